@@ -1,6 +1,10 @@
-// Package cli is Millrace's command line. It parses flags and settings, calls the other packages,
-// and decides what is printed and the exit status. Each command is in a file named cmd_NAME.go;
-// package view has the texts about jobs and workers.
+// Package cli implements Millrace's command line. It parses flags and settings, calls the packages that do the work,
+// and decides what is printed and with which status the process exits. It leaves running a job to package runner, and
+// the formatting of jobs and workers to package view.
+//
+// Each command is in a file named cmd_NAME.go; cmd_run.go and cmd_submit.go describe the path of a job. The other files
+// are grouped by prefix: flags_ (shared flags), help_, jobs_ (finding existing jobs), report_ (progress and outcome),
+// and run_, up_ and worker_ (parts of those commands).
 //
 // # Exit statuses
 //
@@ -124,18 +128,21 @@ func usageErrorf(format string, args ...any) error {
 // failureError wraps err so that the process exits with status 1.
 func failureError(err error) error { return &exitError{exitFailure, err} }
 
+// runCommandLine sets up the process, runs the command that args select, and returns the exit status.
 func (a *app) runCommandLine(args []string, functions []worker.Function) int {
 	registry, err := function.NewRegistry(functions...)
 	if err != nil {
 		return a.reportError(usageErrorf("the functions of this binary: %w", err))
 	}
 	a.functions = registry
+
 	ctx, stop := a.cancelOnSignal()
 	defer stop()
 	a.eventLog.signalCtx = ctx
 	if supervisor.IsChild() {
 		return a.workerChildMain(ctx)
 	}
+
 	// Exit if DuckDB exceeds its limits. Even a client that only parses a query must not keep running while a
 	// statement uses up its memory.
 	duckdb.DefaultPlanningLimits.OnExceeded = func(err error) {
@@ -143,18 +150,22 @@ func (a *app) runCommandLine(args []string, functions []worker.Function) int {
 		temp.RemoveActiveFolders()
 		os.Exit(status)
 	}
+
 	root := a.rootCommandForArgs(args)
 	defer func() { a.flushTraces() }()
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.
 	help := output.New(a.stdout, nil)
 	root.SetOut(help)
+
 	a.rawArgs = args
 	if args, err = rewriteArgsForParser(root, args); err != nil {
 		return a.reportError(usageErrorf("%w", err))
 	}
 	root.SetArgs(args)
+
 	cmd, err := root.ExecuteContextC(ctx)
 	if cmd.Name() == workerCommandName && cmd.Parent() == root {
+		// A pool shows only the last line of a failed worker's output.
 		err = joinErrorLines(err)
 	}
 	return a.reportError(a.closeEventLog(ctx, cmd, cmp.Or(err, help.Err())))
@@ -186,9 +197,8 @@ var commaListFlags = []string{"types", "columns", "partition-by", "ok-exit", "ss
 // The timeout(1) command sends its signal twice: to the process, and then to the process group.
 const duplicateSignalWindow = 20 * time.Millisecond
 
-// cancelOnSignal returns a context that is cancelled by the first SIGINT or SIGTERM. The second signal
-// exits the process. In `millrace worker`, the second signal cancels a.stopNow instead, and the third
-// exits the process.
+// cancelOnSignal returns a context that is cancelled by the first SIGINT or SIGTERM. The second signal exits the
+// process. In `millrace worker`, the second signal cancels a.forceStopCtx instead, and the third exits the process.
 //
 // cancelOnSignal also catches SIGPIPE, so that a write to a closed pipe returns an error. Ignoring
 // SIGPIPE would have the same effect, but child processes would then ignore the signal too.
@@ -196,20 +206,25 @@ func (a *app) cancelOnSignal() (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	stopNow, stop := context.WithCancelCause(context.Background())
 	a.forceStopCtx = stopNow
+
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
+
 	go func() {
 		cancel(signalError{<-signals})
+		// Discard duplicates of the first signal.
 		<-time.After(duplicateSignalWindow)
 		for len(signals) > 0 {
 			<-signals
 		}
+
 		second := signalError{<-signals}
 		if a.drainsOnSignal.Load() {
 			stop(second)
 			second = signalError{<-signals}
 		}
+
 		a.eventLog.closeBeforeForcedExit(second)
 		os.Exit(second.exitStatus())
 	}()
@@ -223,6 +238,7 @@ func cancelOnHangup(parent context.Context) (context.Context, func()) {
 	if !signal.Ignored(syscall.SIGHUP) {
 		signal.Notify(hangups, syscall.SIGHUP)
 	}
+
 	go func() {
 		select {
 		case by := <-hangups:
@@ -236,9 +252,9 @@ func cancelOnHangup(parent context.Context) (context.Context, func()) {
 // errBlockedAfterSignal is the error that runWithGracePeriod returns when it gives up on a task.
 var errBlockedAfterSignal = errors.New("it was still blocked after the signal")
 
-// runWithGracePeriod runs a task that may block forever, and returns the task's error. After ctx has ended, runWithGracePeriod
-// waits at most for the grace period. If the task is still blocked then, runWithGracePeriod returns errBlockedAfterSignal and leaves
-// the task running.
+// runWithGracePeriod runs a task that may block forever, and returns the task's error. After ctx has ended,
+// runWithGracePeriod waits at most for the grace period. If the task is still blocked then, runWithGracePeriod returns
+// errBlockedAfterSignal and leaves the task running.
 func runWithGracePeriod(ctx context.Context, grace time.Duration, task func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- task() }()
@@ -247,6 +263,7 @@ func runWithGracePeriod(ctx context.Context, grace time.Duration, task func() er
 		return err
 	case <-ctx.Done():
 	}
+
 	select {
 	case err := <-done:
 		return err
@@ -285,6 +302,7 @@ func (a *app) reportError(err error) int {
 	if err == nil {
 		return exitSuccess
 	}
+
 	var exitErr *exitError
 	switch known := errors.As(err, &exitErr); {
 	case a.isStdoutError(err) && isClosedPipe(err):
@@ -294,9 +312,10 @@ func (a *app) reportError(err error) int {
 	case !known:
 		exitErr = &exitError{exitUsage, err} // from cobra: an unknown command or flag
 	}
+
 	var faults jobspec.Faults
 	switch {
-	case exitErr.err == nil:
+	case exitErr.err == nil: // the command has already printed its message
 	case errors.As(exitErr.err, &faults):
 		a.printJobFileErrors(faults)
 	default:
@@ -314,8 +333,8 @@ func (a *app) isStdoutError(err error) bool {
 // rootCommand builds the command tree.
 func (a *app) rootCommand() *cobra.Command { return a.buildRootCommand(a.addCommands) }
 
-// rootCommandForArgs returns the root command for a command line. For `millrace run` it leaves out the other commands, because
-// declaring their flags would be a noticeable part of a short job.
+// rootCommandForArgs returns the root command for a command line. For `millrace run` it leaves out the other commands,
+// because declaring their flags would be a noticeable part of a short job.
 func (a *app) rootCommandForArgs(args []string) *cobra.Command {
 	if len(args) == 0 || args[0] != runCommandName {
 		return a.rootCommand()
@@ -354,6 +373,7 @@ Exit statuses:
 		Args:              checkRootArgs,
 		PersistentPreRunE: a.prepareCommand,
 	}
+
 	root.SetIn(a.stdin)
 	root.SetOut(a.stdout)
 	root.SetErr(a.stderr)
@@ -364,6 +384,7 @@ Exit statuses:
 		}
 		return usageErrorf("%w%s%w", withUnknownFlagNote(err), suggestFlag(cmd, err), helpHintError{cmd})
 	})
+
 	version := root.Flags().BoolP("version", "v", false, "print the version")
 	root.RunE = func(cmd *cobra.Command, _ []string) error {
 		if *version {
@@ -376,6 +397,7 @@ Exit statuses:
 		}
 		return cmd.Help()
 	}
+
 	root.SetUsageTemplate(usageTemplate(root))
 	addCommands(root)
 	a.addArgCompletions(root)
@@ -391,6 +413,7 @@ func (a *app) prepareCommand(cmd *cobra.Command, _ []string) error {
 	if cmd.Name() == "pickle" {
 		return nil // this command has no settings
 	}
+
 	a.commandPath = cmd.CommandPath()
 	if err := a.checkRepeatedFlags(cmd); err != nil {
 		return usageErrorf("%w", err)
@@ -413,10 +436,13 @@ func (a *app) addCommands(root *cobra.Command) {
 		}
 		root.AddCommand(cmds...)
 	}
+
 	add("Run a job on this machine:", a.runCommand(), a.describeCommand(), a.checkCommand())
-	add("Manage jobs, on this machine or on a cluster:", a.listCommand(), a.getCommand(), a.retryCommand(), a.deadLettersCommand(), a.logsCommand(),
-		a.resultCommand(), a.webCommand(), a.reportCommand(), a.replayCommand(), a.cancelCommand(), a.removeCommand())
-	add("Use a cluster:", a.upCommand(), a.submitCommand(), a.topCommand(), a.workersCommand(), a.pauseCommand(), a.resumeCommand(),
+	add("Manage jobs, on this machine or on a cluster:",
+		a.listCommand(), a.getCommand(), a.retryCommand(), a.deadLettersCommand(), a.logsCommand(), a.resultCommand(),
+		a.webCommand(), a.reportCommand(), a.replayCommand(), a.cancelCommand(), a.removeCommand())
+	add("Use a cluster:",
+		a.upCommand(), a.submitCommand(), a.topCommand(), a.workersCommand(), a.pauseCommand(), a.resumeCommand(),
 		a.updateCommand(), a.loginCommand(), a.logoutCommand())
 	add("Operate a cluster:", a.coordinatorCommand(), a.workerCommand(), a.adminCommand())
 	root.AddCommand(a.configCommand(), a.versionCommand(), a.pickleCommand())

@@ -24,6 +24,7 @@ or a token file such as ./anna.token. Banning a token also bans every worker
 that joined with it. Only operators can ban.`,
 		Example: "  millrace admin ban anna --cancel\n  millrace admin ban rack7-3\n  millrace admin ban --list",
 	}
+
 	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's unfinished jobs")
 	listing := cmd.Flags().Bool("list", false, "print the banned names")
 	cmd.MarkFlagsMutuallyExclusive("cancel", "list")
@@ -33,6 +34,7 @@ that joined with it. Only operators can ban.`,
 		}
 		return requireOneArg("which name? millrace list shows people, millrace workers shows workers")(cmd, args)
 	}
+
 	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if *listing {
 			return a.listBans(ctx, conn)
@@ -48,10 +50,12 @@ that joined with it. Only operators can ban.`,
 // parseBanTarget returns the name in a token or in a token's file. It returns any other argument unchanged. Only the
 // argument's form says whether it is a file, so that a file named like a person can't redirect a ban.
 func parseBanTarget(arg string) (string, error) {
-	isToken := strings.HasPrefix(arg, identity.TokenPrefix) && len(arg) > maxUserNameBytes
-	if isFile := strings.Contains(arg, "/") || strings.HasSuffix(arg, ".token"); !isToken && !isFile {
+	isToken := strings.HasPrefix(arg, identity.TokenPrefix) && len(arg) > maxUserNameBytes // too long to be a name
+	isFile := strings.Contains(arg, "/") || strings.HasSuffix(arg, ".token")
+	if !isToken && !isFile {
 		return arg, nil
 	}
+
 	text, err := readToken(arg)
 	if err != nil {
 		return "", err
@@ -63,17 +67,19 @@ func parseBanTarget(arg string) (string, error) {
 	return token.Name(), nil
 }
 
-func (a *app) banName(ctx context.Context, conn *connection, name string, cancel bool) error {
+// banName bans a name and prints the result. If cancelJobs is set, it then cancels that user's unfinished jobs.
+func (a *app) banName(ctx context.Context, conn *connection, name string, cancelJobs bool) error {
 	closed, err := conn.Ban(ctx, name)
-	switch {
-	case err != nil:
+	if err != nil {
 		return conn.wrapRPCError(ctx, err)
-	case a.wantsJSON:
+	}
+
+	if a.wantsJSON {
 		err = a.printJSONLine(&pb.BanResponse{Closed: uint32(closed)})
-	default:
+	} else {
 		err = a.printf("%s is banned; %s closed\n", name, view.FormatCount(int64(closed), "connection", "connections"))
 	}
-	if err != nil || !cancel {
+	if err != nil || !cancelJobs {
 		return err
 	}
 	return a.cancelUnfinishedJobs(ctx, conn, name, name+" is banned")
@@ -84,6 +90,7 @@ func (a *app) listBans(ctx context.Context, conn *connection) error {
 	if err != nil {
 		return conn.wrapRPCError(ctx, err)
 	}
+
 	if a.wantsJSON {
 		return a.printJSON(&pb.ListBansResponse{Names: names})
 	}
@@ -104,6 +111,7 @@ the owner a token with another name.`,
 		Example: "  millrace admin unban anna",
 		Args:    requireOneArg("which name? millrace admin ban --list shows the banned names"),
 	}
+
 	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		name, err := parseBanTarget(args[0])
 		if err != nil {

@@ -19,9 +19,11 @@ is committed. Give the IDs or names of jobs, or select a cluster's jobs with
 instead.`,
 		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",
 	}
+
 	user := cmd.Flags().String("user", "", "cancel the unfinished jobs of the user with this `name`")
 	live := cmd.Flags().Bool("live", false, "cancel every unfinished job that you are allowed to cancel; for an operator, this includes all users' jobs")
 	reason := cmd.Flags().String("reason", "", "record this `text` as the reason")
+
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
 		// Refuse an empty --user, which would select the jobs of all users. A script may pass it by accident, as
@@ -35,6 +37,7 @@ instead.`,
 		}
 		return nil
 	}
+
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, ids []string) error {
 		if len(ids) > 0 {
 			return a.cancelJobs(ctx, locator, ids, *reason)
@@ -58,11 +61,13 @@ func (a *app) cancelJobs(ctx context.Context, locator *jobLocator, ids []string,
 // that the caller has no permission to cancel. A coordinator lists at most maxJobsPerPage jobs at a time,
 // so cancelUnfinishedJobs may need several rounds.
 func (a *app) cancelUnfinishedJobs(ctx context.Context, conn *connection, user, reason string) (errs error) {
-	for tried := map[string]bool{}; ; {
+	tried := map[string]bool{} // a job that could not be cancelled is listed again in the next round
+	for {
 		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{PageSize: maxJobsPerPage, Live: true, User: user, Changeable: true})
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
 		}
+
 		var ids []string
 		for _, job := range jobs {
 			if !tried[job.GetId()] {
@@ -73,8 +78,10 @@ func (a *app) cancelUnfinishedJobs(ctx context.Context, conn *connection, user, 
 		if len(tried) == 0 {
 			fmt.Fprintln(a.stderr, "millrace: found no live job that you may cancel")
 		}
+
 		errs = errors.Join(errs, a.cancelJobs(ctx, &jobLocator{clusterConn: conn}, ids, reason))
-		if len(jobs) < maxJobsPerPage || len(ids) == 0 {
+		isLastPage := len(jobs) < maxJobsPerPage
+		if isLastPage || len(ids) == 0 {
 			return errs
 		}
 	}

@@ -20,6 +20,11 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
+// This file implements `millrace admin certs`, which maintains a cluster's key folder. The folder contains a
+// certificate authority (ca.crt and ca.key), a certificate and key for each role or name, and the symmetric keys for
+// gossip and leases. The command is idempotent: it creates the files that are missing, and renews the certificates that
+// are due.
+
 // The default lifetime of a certificate, and the minimum lifetime of a certificate authority.
 const (
 	defaultCertValidity = 365 * 24 * time.Hour
@@ -38,7 +43,8 @@ type credentialOptions struct {
 func (o *credentialOptions) addFlags(cmd *cobra.Command, nameHelp, validityHelp string) {
 	flags := cmd.Flags()
 	flags.StringVar(&o.name, "name", "", nameHelp)
-	flags.Var(settings.MarkRepeatable(settings.FuncValue("name", o.addRole)), "role", "the roles to grant (repeatable): "+strings.Join(roleNames(), ", "))
+	flags.Var(settings.MarkRepeatable(settings.FuncValue("name", o.addRole)), "role",
+		"the roles to grant (repeatable): "+strings.Join(roleNames(), ", "))
 	flags.StringArrayVar(&o.groups, "group", nil, "a `group` whose members share their jobs (repeatable)")
 	flags.Var(settings.FuncValue("time", func(s string) (err error) {
 		o.validity, err = settings.DurationParser(time.Second)(s)
@@ -79,6 +85,7 @@ millrace:worker.`,
   millrace admin certs pki --name rack7-3 --role worker --valid 30d`,
 		Args: requireOneArg("missing the folder for the keys"),
 	}
+
 	flags := cmd.Flags()
 	flags.SortFlags = false
 	o.addFlags(cmd, "make one certificate with this `name`", "how long certificates are valid (default 365d)")
@@ -111,7 +118,8 @@ func (o *certsOptions) validate() error {
 	return nil
 }
 
-// certsResultJSON is the output of `admin certs --json`: the key folder, and the files that were created or renewed in it.
+// certsResultJSON is the output of `admin certs --json`: the key folder, and the files that were created or renewed in
+// it.
 type certsResultJSON struct {
 	Folder       string   `json:"folder"`
 	CreatedFiles []string `json:"made"`
@@ -122,6 +130,7 @@ func (a *app) createOrRenewCerts(folder string, o *certsOptions) error {
 	if err := o.validate(); err != nil {
 		return err
 	}
+
 	if err := durable.MkdirAll(folder, 0o700); err != nil {
 		return failureError(err)
 	}
@@ -130,6 +139,7 @@ func (a *app) createOrRenewCerts(folder string, o *certsOptions) error {
 	if _, err := fileperm.StatOwned(folder); err != nil && os.Geteuid() != 0 {
 		return usageErrorf("%w: name a new folder for the keys", err)
 	}
+
 	builder := &keyFolderBuilder{folder: folder, options: o, createdFiles: []string{}, renewedFiles: []string{}}
 	builder.ensureCA()
 	if o.name != "" {
@@ -147,17 +157,19 @@ func (a *app) createOrRenewCerts(folder string, o *certsOptions) error {
 		}
 		return failureError(err)
 	}
+
 	if a.wantsJSON {
 		return a.printJSON(certsResultJSON{folder, builder.createdFiles, builder.renewedFiles})
 	}
 	if len(builder.renewedFiles) > 0 {
-		return a.printf("%s\nRunning processes reload these files. If you copied them elsewhere, copy them again.\n", builder.formatSummary())
+		return a.printf("%s\nRunning processes reload these files. If you copied them elsewhere, copy them again.\n",
+			builder.formatSummary())
 	}
 	return a.printf("%s%s", builder.formatSummary(), certInstructions(folder, o.name))
 }
 
-// keyFolderBuilder creates the keys and certificates that a folder doesn't have yet, and renews the certificates that are
-// due. It stops at the first file that it can't create, and keeps that error in the err field.
+// keyFolderBuilder creates the keys and certificates that a folder doesn't have yet, and renews the certificates that
+// are due. It stops at the first file that it can't create, and keeps that error in the err field.
 type keyFolderBuilder struct {
 	folder       string
 	options      *certsOptions
@@ -181,6 +193,8 @@ func (b *keyFolderBuilder) checkMissing(name string) bool {
 	return errors.Is(err, fs.ErrNotExist)
 }
 
+// ensureCA creates the certificate authority if it is missing. The authority must outlive the certificates that it
+// signs, so it is valid for at least twice as long as they are.
 func (b *keyFolderBuilder) ensureCA() {
 	if b.checkMissing("ca.crt") {
 		b.err = identity.CreateCA(b.folder, max(minCAValidity, 2*b.options.validity))
@@ -188,6 +202,8 @@ func (b *keyFolderBuilder) ensureCA() {
 	}
 }
 
+// ensureCertificate issues the named certificate if it is missing, and otherwise renews it if that is due. It must be
+// called after ensureCA.
 func (b *keyFolderBuilder) ensureCertificate(name string, roles ...identity.Role) {
 	if !b.checkMissing(name + ".crt") {
 		b.renewIfDue(name, roles)
@@ -210,8 +226,7 @@ func (b *keyFolderBuilder) renewIfDue(name string, roles []identity.Role) {
 	}
 }
 
-// checkExistingCert sets m.err if the certificate with the given name is unusable. It does nothing if the user didn't
-// give --name.
+// checkExistingCert sets b.err if the certificate that the user requested with --name exists but is unusable.
 func (b *keyFolderBuilder) checkExistingCert(name string) {
 	if b.err != nil || b.renewErr != nil || b.options.name == "" {
 		return

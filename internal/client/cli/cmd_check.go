@@ -24,6 +24,7 @@ check the paths of the input and the names of its columns too, use millrace run
   # yaml-language-server: $schema=job.schema.json
   millrace check --schema >job.schema.json`,
 	}
+
 	schema := cmd.Flags().Bool("schema", false, "print the JSON Schema (draft 2020-12) of job files")
 	flags := jobflags.AddParamFlag(cmd)
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
@@ -35,6 +36,7 @@ check the paths of the input and the names of its columns too, use millrace run
 		}
 		return nil
 	}
+
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if *schema {
 			_, err := a.stdout.Write(jobspec.JSONSchema())
@@ -55,6 +57,8 @@ type jobFileErrorJSON struct {
 	Suggestion string `json:"meant"`
 }
 
+// checkJobFiles checks each job file or query in args. It returns the errors of all of them together, which reportError
+// passes to printJobFileErrors.
 func (a *app) checkJobFiles(flags *jobflags.Flags, args []string) error {
 	var all jobspec.Faults
 	for _, arg := range args {
@@ -64,6 +68,7 @@ func (a *app) checkJobFiles(flags *jobflags.Flags, args []string) error {
 		}
 		all = append(all, faults...)
 	}
+
 	switch {
 	case len(all) > 0:
 		return &exitError{exitUsage, all}
@@ -85,9 +90,12 @@ func (a *app) printJobFileErrors(faults jobspec.Faults) {
 		}
 		return
 	}
+
 	list := make([]jobFileErrorJSON, len(faults))
 	for i, f := range faults {
-		list[i] = jobFileErrorJSON{File: f.File, Line: f.Line, Column: f.Column, FieldPath: f.Path, Problem: f.Problem, Suggestion: f.Meant}
+		list[i] = jobFileErrorJSON{
+			File: f.File, Line: f.Line, Column: f.Column, FieldPath: f.Path, Problem: f.Problem, Suggestion: f.Meant,
+		}
 	}
 	if err := a.printJSON(list); err != nil {
 		fmt.Fprintf(a.stderr, "millrace: %v\n", err)

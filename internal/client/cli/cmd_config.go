@@ -21,11 +21,8 @@ const configEnvVar = settings.EnvPrefix + "CONFIG"
 
 // loadSettings resolves a command's settings from its flags, the environment and the config file.
 func (a *app) loadSettings(cmd *cobra.Command) error {
-	named := a.configFlag
-	if named == "" {
-		named = os.Getenv(configEnvVar)
-	}
-	a.configFilePath = settings.FindConfigFile(named, os.LookupEnv)
+	explicitPath := cmp.Or(a.configFlag, os.Getenv(configEnvVar))
+	a.configFilePath = settings.FindConfigFile(explicitPath, os.LookupEnv)
 	var err error
 	if a.configFilePath != "" {
 		a.parsedConfig, err = settings.ReadConfigFile(a.configFilePath, a.throwawayCommands())
@@ -33,6 +30,7 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 			return &exitError{exitUsage, err}
 		}
 	}
+
 	a.resolvedSettings, err = settings.Resolve(cmd, os.LookupEnv, a.parsedConfig)
 	if err != nil {
 		return &exitError{exitUsage, err}
@@ -83,6 +81,7 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
   millrace config coordinator --config cluster.yaml --keep-for 2h`,
 		Args: cobra.NoArgs,
 	}
+
 	all := a.configurableCommands()
 	for _, c := range all {
 		c.cmd.Args = cobra.NoArgs
@@ -96,9 +95,9 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 	return cmd
 }
 
-// configurableCommand describes a command whose settings `millrace config` can show. For example, `config worker` shows the
-// settings of `millrace worker`. The finish function fills in defaults that are computed at run time, such as the
-// number of cores.
+// configurableCommand is a command whose settings `millrace config` can show. For example, `config worker` shows the
+// settings of `millrace worker`. applyDefaults fills in the defaults that are computed at run time, such as the number
+// of cores.
 type configurableCommand struct {
 	cmd           *cobra.Command
 	applyDefaults func() error
@@ -112,6 +111,7 @@ func (a *app) configurableCommands() []configurableCommand {
 	worker := of(workerCommandName, "a worker")
 	submit := of(submitCommandName, "submit and the other client commands")
 	run := of(runCommandName, "a job on this machine")
+
 	forCoordinator := addCoordinatorFlags(coordinator)
 	forWorker := addWorkerFlags(worker)
 	forSubmit := addSubmitFlags(submit)
@@ -140,10 +140,11 @@ func effectiveSettings(command string, c configurableCommand, resolved []setting
 	if err := c.applyDefaults(); err != nil {
 		return nil, err
 	}
+
 	list := make([]settingJSON, len(resolved))
 	for i, s := range resolved {
 		switch own := c.cmd.LocalFlags().Lookup(s.Name); {
-		case s.Origin != settings.FromDefault:
+		case s.Origin != settings.FromDefault: // show the user's value as it is
 		case s.Name == logLevelFlagName:
 			s.Value = strings.ToLower(defaultLogLevel(c.cmd.Name()).String())
 		case own != nil && own.Value.String() != "":
@@ -172,16 +173,20 @@ func (a *app) printAllSettings(all []configurableCommand) error {
 	return a.printSettings(list, nil)
 }
 
+// printSettings warns about unknown environment variables, and prints the list. If err is not nil, it prints only the
+// warnings and returns err, so that callers can pass on the results of effectiveSettings.
 func (a *app) printSettings(list []settingJSON, err error) error {
 	for _, warning := range a.unknownEnvVarWarnings() {
 		fmt.Fprintf(a.stderr, "millrace: %s\n", warning)
 	}
+
 	switch {
 	case err != nil:
 		return err
 	case a.wantsJSON:
 		return a.printJSON(list)
 	}
+
 	file := a.configFilePath
 	if file == "" {
 		file = "none; looked for " + strings.Join(settings.ConfigSearchPaths(os.LookupEnv), ", ")
@@ -198,6 +203,7 @@ func settingTable(list []settingJSON) *view.Table {
 	if several {
 		t.Columns = append([]view.Column{{Title: "COMMAND"}}, t.Columns...)
 	}
+
 	for _, s := range list {
 		cells := []string{s.Name, s.Value, strings.TrimSpace(s.Origin + " " + s.OriginDetail)}
 		if several {
@@ -208,15 +214,15 @@ func settingTable(list []settingJSON) *view.Table {
 	return t
 }
 
-// nonSettingEnvVars lists the valid MILLRACE_ environment variables that are not settings. CONFIG names the config file.
-// The Python package uses PROGRAM, and tests use TEST_VERIFY. Millrace sets the remaining variables for the
+// nonSettingEnvVars lists the valid MILLRACE_ environment variables that are not settings. CONFIG names the config
+// file. The Python package uses PROGRAM, and tests use TEST_VERIFY. Millrace sets the remaining variables for the
 // programs that a job runs.
 var nonSettingEnvVars = []string{
 	"CONFIG", "PROGRAM", "TEST_VERIFY", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
-// kubernetesServiceEnvPattern matches the environment variables, as NAME=VALUE, that Kubernetes sets in a pod for each Service. If
-// a Service is named millrace, these variables look like Millrace's settings.
+// kubernetesServiceEnvPattern matches the environment variables, as NAME=VALUE, that Kubernetes sets in a pod for each
+// Service. If a Service is named millrace, these variables look like Millrace's settings.
 var kubernetesServiceEnvPattern = regexp.MustCompile(`^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_\w+=|PORT=\w+://)`)
 
 // unknownEnvVarWarnings returns a warning for each MILLRACE_ variable that Millrace does not use.
@@ -230,9 +236,11 @@ func (a *app) unknownEnvVarWarnings() (warnings []string) {
 	for _, name := range slices.Concat(nonSettingEnvVars, netpolicy.CredentialEnvVars()) {
 		known = append(known, settings.EnvPrefix+name)
 	}
+
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
-		if strings.HasPrefix(name, settings.EnvPrefix) && !slices.Contains(known, name) && !kubernetesServiceEnvPattern.MatchString(variable) {
+		isUnknown := strings.HasPrefix(name, settings.EnvPrefix) && !slices.Contains(known, name)
+		if isUnknown && !kubernetesServiceEnvPattern.MatchString(variable) {
 			warnings = append(warnings, name+" is not a setting: "+jobspec.DidYouMean(name, known, "it has no effect"))
 		}
 	}

@@ -95,9 +95,12 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c := &o.config
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.AddString(&c.ListenAddr, "listen", "host:port", defaultListenAddr+", or "+allInterfacesAddr+" with --pki", "the address for clients and workers; port 0 picks a free port")
+
+	f.AddString(&c.ListenAddr, "listen", "host:port", defaultListenAddr+", or "+allInterfacesAddr+" with --pki",
+		"the address for clients and workers; port 0 picks a free port")
 	f.AddString(&c.GossipAddr, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
 	f.AddList(&c.JoinAddrs, "join", "host:port", "", "the gossip address of a cluster member, such as another coordinator")
+
 	addPKIFlag(f, &o.pkiDir)
 	addNetworkFlags(f, networkFlagValues{&c.AdvertiseAddr, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
 	c.CertValidity = server.DefaultCertValidity
@@ -105,6 +108,7 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	f.AddDuration(&c.CertValidity, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after a day, or after two thirds of this time if that is sooner")
 	f.AddString(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file, which must be the same on all coordinators")
 	f.AddBool(&c.ShareStore, "share-store", "with TLS, let workers access the store directly; every worker can then read and change all jobs")
+
 	o.addJobFlags(f)
 	o.addWorkerFlags(f)
 	addMonitoringFlags(f, &c.TelemetryAddrs)
@@ -120,6 +124,7 @@ func (o *coordinatorOptions) addJobFlags(f settings.Flags) {
 	c.MaxJobs = defaults.MaxLiveJobs
 	c.MaxUploadBytes = coordinator.DefaultMaxUploadBytes
 	c.NoEligibleWorkerTimeout = defaults.UnschedulableTimeout
+
 	f.AddDuration(&c.JobRetention, "keep-for", "", time.Millisecond, "how long to keep a job and its result after the job ends, unless it was submitted with --keep or is a failed stream; a job that can be retried stays for at least 7d")
 	f.AddInt(&c.MaxEndedJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
 	f.AddInt(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of unfinished jobs; one user can use at most half of the capacity that other users leave free")
@@ -143,6 +148,7 @@ func (o *coordinatorOptions) addWorkerFlags(f settings.Flags) {
 	c.LeaseDuration = defaults.Fleet.LeaseDuration
 	c.TargetBatchTime = defaults.BatchSizing.TargetDuration
 	c.MaxSessions = defaults.Fleet.MaxWorkers
+
 	f.AddDuration(&c.LeaseDuration, "lease", "", 100*time.Millisecond, "reassign a batch if its worker sends no heartbeat for this long")
 	f.AddDuration(&c.HeartbeatInterval, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
 	f.AddDuration(&c.WorkerReconnectTimeout, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
@@ -165,6 +171,7 @@ func (o *coordinatorOptions) validateAndSetDefaults() error {
 			c.CAKeyFile = cmp.Or(c.CAKeyFile, key)
 		}
 	}
+
 	c.ListenAddr = cmp.Or(c.ListenAddr, defaultListenAddr)
 	if c.GossipAddr == "" {
 		next, err := incrementPort(c.ListenAddr)
@@ -173,12 +180,14 @@ func (o *coordinatorOptions) validateAndSetDefaults() error {
 		}
 		c.GossipAddr = next
 	}
+
 	if err := o.checkLeaseDurations(); err != nil {
 		return err
 	}
 	if c.Coordinator.MaxMemoryBytes == 0 {
 		c.Coordinator.MaxMemoryBytes = embedded.DefaultWorkerMemoryLimit()
 	}
+
 	c.Coordinator.SlotQuotasByUser = map[string]int{}
 	for user, slots := range o.slotQuotasByUser {
 		n, _ := strconv.Atoi(slots) // already validated when --quota was parsed
@@ -200,7 +209,8 @@ func (o *coordinatorOptions) checkLeaseDurations() error {
 			jobspec.FormatDuration(c.HeartbeatInterval), jobspec.FormatDuration(c.LeaseDuration))
 	}
 	if c.WorkerReconnectTimeout > 0 && c.WorkerReconnectTimeout < c.LeaseDuration {
-		return usageErrorf("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerReconnectTimeout), jobspec.FormatDuration(c.LeaseDuration))
+		return usageErrorf("--worker-gone %s is less than --lease %s",
+			jobspec.FormatDuration(c.WorkerReconnectTimeout), jobspec.FormatDuration(c.LeaseDuration))
 	}
 	return nil
 }
@@ -212,6 +222,7 @@ func incrementPort(address string) (string, error) {
 	if err != nil {
 		return "", errors.New("expected HOST:PORT, such as 0.0.0.0:7400")
 	}
+
 	n, err := strconv.ParseUint(port, 10, 16)
 	switch {
 	case err != nil:
@@ -224,23 +235,30 @@ func incrementPort(address string) (string, error) {
 	return net.JoinHostPort(host, strconv.FormatUint(n, 10)), nil
 }
 
+// runCoordinator starts a coordinator, prints its addresses, and serves until a signal cancels ctx.
 func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	logger, flush := a.newQueuedLogger()
 	defer flush()
 	if err := o.validateAndSetDefaults(); err != nil {
 		return err
 	}
+
 	o.config.Version = Version
 	o.config.Logger = logger
 	o.config.OpenStore = storeurl.Open
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(o.config.Coordinator.MaxMemoryBytes)
 	}
+
 	s, err := server.New(o.config)
 	if err != nil {
 		return startupError(ctx, err)
 	}
-	err = a.printStartupInfo([]startupInfoField{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.TelemetryServer().MetricsAddr()}, {"pprof", s.TelemetryServer().ProfilesAddr()}})
+
+	err = a.printStartupInfo([]startupInfoField{
+		{"listen", s.Addr()}, {"gossip", s.GossipAddr()},
+		{"metrics", s.TelemetryServer().MetricsAddr()}, {"pprof", s.TelemetryServer().ProfilesAddr()},
+	})
 	if err != nil {
 		return failureError(err)
 	}
@@ -281,6 +299,7 @@ func (a *app) printStartupInfo(values []startupInfoField) error {
 		}
 		return nil
 	}
+
 	all := make(map[string]string, len(values))
 	for _, v := range values {
 		all[v.name] = v.value

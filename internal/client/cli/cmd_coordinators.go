@@ -22,6 +22,7 @@ has no leader.
 		Example: "  millrace admin coordinators --server a,b",
 		Args:    cobra.NoArgs,
 	}
+
 	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		var list []view.CoordinatorStatus
 		for address := range strings.SplitSeq(conn.server, ",") {
@@ -32,6 +33,7 @@ has no leader.
 				list = append(list, view.CoordinatorStatus{Address: address, State: state})
 			}
 		}
+
 		if a.wantsJSON {
 			return a.printJSON(list)
 		}
@@ -46,6 +48,7 @@ func (conn *connection) describeCoordinator(ctx context.Context, address string)
 		return nil, err
 	}
 	defer client.Close()
+
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	return client.DescribeCoordinator(ctx)

@@ -44,6 +44,7 @@ func checkNoneDraining(workers []*pb.Worker) error {
 			names = append(names, w.GetName())
 		}
 	}
+
 	if len(names) == 0 {
 		return nil
 	}

@@ -23,6 +23,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file implements `millrace dead`. A dead letter is a record that a job could not read or process, saved together
+// with its error. Commands refer to a dead letter by its number, which is its position in the job's list, counted from
+// 1.
+//
+// Most of the file serves `dead export`, which writes the records back in the format of the job's input, so that the
+// user can correct them and run the same job on the exported file.
+
 const deadLettersLongHelp = `Inspect dead letters: the bad records that a job skipped because it couldn't
 read or process them. A job skips up to --max-bad records and finishes the
 rest. Dead letters are kept as long as the job.`
@@ -46,8 +53,7 @@ func (a *app) deadLettersCommand() *cobra.Command {
 	return cmd
 }
 
-// forEachDeadLetter calls the visit function with each dead letter (bad record) of a job, and the letter's
-// number. The numbers start at 1.
+// forEachDeadLetter calls visit with each dead letter of a job and its number. It stops at the first error.
 func (conn *connection) forEachDeadLetter(ctx context.Context, id string, visit func(int, *pb.DeadLetter) error) error {
 	n := 0
 	for letter, err := range conn.DeadLetters(ctx, id) {
@@ -73,10 +79,12 @@ by record number.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
 		Args:    requireOneArg(missingJobMessage),
 	}
+
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if a.wantsJSON {
 			return conn.forEachDeadLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error { return a.printJSONLine(letter) })
 		}
+
 		var groups view.DeadLetterGroups
 		err := conn.forEachDeadLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error {
 			groups.Add(letter)
@@ -85,6 +93,7 @@ by record number.`,
 		if err != nil {
 			return err
 		}
+
 		if err := a.printTable(groups.Table()); err != nil {
 			return err
 		}
@@ -108,6 +117,7 @@ the end of standard error. Without a number, the first record is shown.`,
 			return requireOneArg(missingJobMessage)(cmd, args)
 		},
 	}
+
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		number := 1
 		if len(args) > 1 {
@@ -142,13 +152,15 @@ func (conn *connection) fetchDeadLetter(ctx context.Context, id string, number i
 		found = letter
 		return errStopIteration
 	})
+
 	switch {
 	case found != nil:
 		return found, nil
 	case err == nil && last == 0:
 		return nil, conn.noDeadLettersError(ctx, id)
 	case err == nil:
-		return nil, failureError(fmt.Errorf("there is no record %d: job %s has sent %s to the dead letters", number, id, view.FormatCount(int64(last), "record", "records")))
+		return nil, failureError(fmt.Errorf("there is no record %d: job %s has sent %s to the dead letters",
+			number, id, view.FormatCount(int64(last), "record", "records")))
 	}
 	return nil, err
 }
@@ -195,21 +207,29 @@ with status 1. Use millrace retry to process them.`,
 		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
 		Args:    requireOneArg(missingJobMessage),
 	}
+
 	cmd.Flags().StringVarP(&path, outputFlag, "o", "", "write to this `file` instead of standard output")
 	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "replace the output file if it exists")
+
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		job, err := conn.Get(ctx, args[0])
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
 		}
+
 		// Refuse to replace an existing file unless --overwrite is set. The file may be an earlier export that
 		// the user has corrected by hand.
-		rule := overwriteRule{func(io.Reader) bool { return overwrite }, ": choose another name, or add --overwrite, which deletes the old file"}
-		file, err := a.openFlagOutputFile(ctx, commandFiles{outputPathsByFlag: map[string]string{outputFlag: path}}, outputFlag, rule)
+		rule := overwriteRule{
+			canReplaceContent: func(io.Reader) bool { return overwrite },
+			errorSuffix:       ": choose another name, or add --overwrite, which deletes the old file",
+		}
+		files := commandFiles{outputPathsByFlag: map[string]string{outputFlag: path}}
+		file, err := a.openFlagOutputFile(ctx, files, outputFlag, rule)
 		if err != nil {
 			return failureError(err) // exit status 1, as in other commands that can't write --output
 		}
 		defer file.Close()
+
 		to := a.stdout
 		if file != nil {
 			if err := file.truncateOnce(); err != nil {
@@ -217,6 +237,7 @@ with status 1. Use millrace retry to process them.`,
 			}
 			to = file.file
 		}
+
 		out := newResultWriter(to, conn, nil)
 		out.SanitizeIfUntrusted(job)
 		exportErr := a.exportDeadLetters(ctx, conn, job, out) // an export that skips records still writes the others
@@ -240,6 +261,7 @@ func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.J
 	if err != nil {
 		return failureError(err)
 	}
+
 	header := layout.formatHeader()
 	truncatedCount := 0
 	var laterStepCount int64
@@ -248,29 +270,37 @@ func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.J
 			laterStepCount++
 			return nil
 		}
+		record := protocol.DeadLetterRecord(letter)
 		if view.IsRecordTruncated(letter) {
 			truncatedCount++
+			lostBytes := letter.GetRecordBytes() - int64(len(record))
 			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (%s)\n",
-				n, view.FormatBytes(letter.GetRecordBytes()-int64(len(protocol.DeadLetterRecord(letter)))), view.Sanitize(view.FormatRecordLocation(letter)))
+				n, view.FormatBytes(lostBytes), view.Sanitize(view.FormatRecordLocation(letter)))
 			return nil
 		}
-		line := slices.Concat(header, layout.formatRecord(bytes.TrimSuffix(protocol.DeadLetterRecord(letter), []byte("\n"))), []byte{layout.dialect.Newline()})
-		header = nil
+
+		text := layout.formatRecord(bytes.TrimSuffix(record, []byte("\n")))
+		line := slices.Concat(header, text, []byte{layout.dialect.Newline()})
+		header = nil // only the first record is preceded by the header
 		if _, err := encoded.Write(line); err != nil {
 			return failureError(err)
 		}
 		return nil
 	})
-	if err == nil {
-		err = encoded.Close()
+	if err != nil {
+		return err
 	}
-	if err == nil && laterStepCount > 0 {
+	if err := encoded.Close(); err != nil {
+		return err
+	}
+
+	switch {
+	case laterStepCount > 0:
 		return failureError(incompleteExportError(job, laterStepCount, conn.journalStoreURL))
+	case truncatedCount > 0:
+		return &exitError{status: exitFailure} // each of these records was reported above
 	}
-	if err == nil && truncatedCount > 0 {
-		return &exitError{status: exitFailure}
-	}
-	return err
+	return nil
 }
 
 // incompleteExportError says that an export lacks n records of later steps, and how to get their results.
@@ -296,22 +326,28 @@ type inputFileFormat struct {
 	stagePlans    []*workpb.StagePlan
 }
 
-// holdsSourceRecord reports whether a dead letter has a record of the job's input, and not a result of one of its steps.
+// holdsSourceRecord reports whether a dead letter has a record of the job's input, and not a result of one of its
+// steps.
 func (f inputFileFormat) holdsSourceRecord(letter *pb.DeadLetter) bool {
 	n := int(letter.GetRange().GetStage())
 	if n < 1 || n > len(f.stagePlans) {
 		return true
 	}
 	stage := f.stagePlans[n-1]
+
+	// Consider only the user's own steps, and not those that the planner has added.
 	isInternal := func(s *workpb.Step) bool { return s.GetSql() == nil && s.GetJobStage() == 0 }
 	steps := slices.DeleteFunc(slices.Clone(stage.GetSteps()), isInternal)
 	if !stage.GetInput().IsSource() {
-		return len(steps) > 0 && steps[0].GetJobStage() == 1
+		return len(steps) > 0 && steps[0].GetJobStage() == 1 // the stage begins with the job's first step
 	}
-	// A failed batch dead-letters its own input. But a step that skips a record reports the record as it has got it,
-	// and only the first step knows the record's offset.
+
+	// A batch that fails saves its own input as dead letters. However, a step that skips a record saves the record as
+	// that step received it, and only the first step knows the record's offset.
+	isFromFailedBatch := letter.GetAttempts() > 0
+	isFromFirstStep := letter.GetOffset() >= 0
 	hasOneStep := len(steps) <= 1 && !stage.GetCut().GetSerial() // a stream's stage has its steps inside a StreamStep
-	return letter.GetAttempts() > 0 || letter.GetOffset() >= 0 || hasOneStep
+	return isFromFailedBatch || isFromFirstStep || hasOneStep
 }
 
 // fetchInputFileFormat fetches a job's plan, and returns the layout of the job's input files.
@@ -320,6 +356,7 @@ func (a *app) fetchInputFileFormat(ctx context.Context, conn *connection, id str
 	if err != nil {
 		return layout, conn.wrapRPCError(ctx, err)
 	}
+
 	plan := explained.GetPlan()
 	layout.stagePlans = plan.GetStages()
 	layout.encoding = plan.GetEncoding()
@@ -328,6 +365,7 @@ func (a *app) fetchInputFileFormat(ctx context.Context, conn *connection, id str
 	if err != nil {
 		return layout, failureError(err)
 	}
+
 	switch {
 	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
 		return layout, nil
@@ -360,6 +398,7 @@ func (f inputFileFormat) formatRecord(text []byte) []byte {
 	if f.columnNames == nil || !bytes.HasPrefix(text, []byte("{")) || decoder.Decode(&object) != nil {
 		return text
 	}
+
 	fields := make([]string, len(f.columnNames))
 	for i, name := range f.columnNames {
 		switch value, known := object[name]; {

@@ -48,14 +48,17 @@ func (a *app) describeCommand() *cobra.Command {
 		Long: describeLongHelp, Example: describeExample,
 		Args: requireAtLeastOneArg("which files? Name files, folders or patterns, or - for standard input"),
 	}
+
 	job := &commandLineJob{flags: jobflags.AddInputFlags(cmd)}
 	o := addResourceFlags(cmd)
 	addOutcomeFlags(cmd, &job.report)
 	setHelpFlagGroups(cmd, allRunFlagGroups())
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		if _, err := os.Lstat(args[0]); err != nil && jobNamePattern.MatchString(args[0]) {
 			return failureError(fmt.Errorf("%s: no such file or folder; describe is for files: for a job, use millrace get, and for workers, millrace workers", args[0]))
 		}
+
 		job.Job, err = job.flags.ParseInput(args)
 		if err != nil {
 			return &exitError{exitUsage, err}
@@ -65,14 +68,17 @@ func (a *app) describeCommand() *cobra.Command {
 	return cmd
 }
 
-// describeInput runs `millrace describe`. It plans the query `FROM input`, and prints what the plan says about the
-// input. Then it runs the job with a different query, which summarizes the columns.
+// describeInput runs `millrace describe` in two phases. First it plans the query `FROM input`, and prints the format
+// and columns that the planner has detected. Because the columns are now known, it can then replace the query with one
+// that summarizes them, and run the job.
 func (a *app) describeInput(ctx context.Context, job *commandLineJob, o *runOptions) error {
 	r, err := a.newJobReporter(ctx, nil, job.Spec, &job.report)
 	if err != nil {
 		return err
 	}
 	defer r.close()
+
+	// The summary query's result is parsed below instead of printed, so collect it as JSON.
 	var result bytes.Buffer
 	r.resultWriter = output.New(&result, nil)
 	r.resultWriter.Format = output.JSON
@@ -92,6 +98,7 @@ func (a *app) describeInput(ctx context.Context, job *commandLineJob, o *runOpti
 		}
 		return input.WriteFormatAndColumns(r.stdoutAboveBar())
 	}
+
 	return r.finishReport(a.executeInProcess(ctx, r, job, o), func() error {
 		r.printFailureAndBadRecords()
 		if r.summary.GetError() != "" {
@@ -135,7 +142,9 @@ func (r *jobReporter) printInputSummary(input *describe.Input) error {
 	if err := input.WriteSummary(a.stdout, terminalWidth(a.stdout)); err != nil || r.options.quiet {
 		return err
 	}
+
 	job := r.summary.GetJob()
+	// Don't repeat the notes that were already printed with the format.
 	job.Notes = slices.DeleteFunc(job.Notes, func(n *pb.Note) bool { return slices.Contains(input.Notes, n.GetText()) })
 	_, err := fmt.Fprint(a.stderr, view.FormatSummary(r.summary))
 	return err

@@ -12,7 +12,7 @@ import (
 )
 
 func (a *app) drainCommand() *cobra.Command {
-	within := time.Duration(-1)
+	within := time.Duration(-1) // negative means no deadline
 	cmd, o := a.newWorkerActionCommand("drain", "Let workers finish their batches and exit",
 		`Drain workers: they take no new batches, finish the running ones, and exit.
 The command lists the selected workers and returns at once. A host's name
@@ -29,11 +29,13 @@ leader's entire log from the same store.`,
 			workers, err := conn.Drain(ctx, selector, within)
 			return &pb.DrainWorkersResponse{Workers: workers}, err
 		})
-	workers := cmd.RunE
+
+	// With --coordinator, replace the action on workers.
+	drainWorkers := cmd.RunE
 	coordinator := cmd.Flags().Bool("coordinator", false, "stop the leading coordinator and hand its jobs to a standby")
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if !*coordinator {
-			return workers(cmd, names)
+			return drainWorkers(cmd, names)
 		}
 		if len(names) > 0 {
 			return usageErrorf("--coordinator drains the leading coordinator: remove %s", strings.Join(names, " "))
@@ -46,6 +48,7 @@ leader's entire log from the same store.`,
 			return a.printLeaderHandover(ends, next)
 		})
 	}
+
 	cmd.Flags().Var(settings.FuncValue("time", func(s string) (err error) {
 		within, err = settings.DurationParser(0)(s)
 		return err

@@ -48,15 +48,17 @@ func (a *app) getCommand() *cobra.Command {
 		Use: "get ID", Short: "Show a job's status, its progress or its plan", SuggestFor: []string{"status", "show", "inspect"},
 		Long: getLongHelp, Example: getExample, Aliases: []string{"wait"},
 	}
+
 	flags := cmd.Flags()
 	watch := flags.BoolP("watch", "w", false, "show the job's progress until it ends")
 	explain := flags.Bool("explain", false, "show the job's plan, and why it is waiting")
 	leases := flags.Bool("leases", false, "list the running batches")
 	o := &reportOptions{}
 	a.addReportFlags(cmd, o)
+
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		*watch = *watch || cmd.CalledAs() == "wait"
-		if *watch && *explain || *leases && (*watch || *explain) {
+		if *watch && *explain || *watch && *leases || *explain && *leases {
 			return usageErrorf("--watch, --explain and --leases show different things: keep one")
 		}
 		for _, name := range []string{"quiet", deadLettersFlag, eventsFlag} {
@@ -69,6 +71,7 @@ func (a *app) getCommand() *cobra.Command {
 		}
 		return requireOneArg(missingJobMessage)(cmd, args)
 	}
+
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		switch {
 		case *watch:
@@ -80,6 +83,7 @@ func (a *app) getCommand() *cobra.Command {
 			}
 			return a.printRunningBatches(running)
 		}
+
 		job, err := conn.Get(ctx, args[0])
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
@@ -106,6 +110,7 @@ func (a *app) watchJob(ctx context.Context, conn *connection, id string, o *repo
 		return err
 	}
 	defer r.close()
+
 	if a.wantsJSON {
 		return a.watchJobAsJSON(ctx, r, id)
 	}
@@ -116,6 +121,7 @@ func (a *app) watchJob(ctx context.Context, conn *connection, id string, o *repo
 func (a *app) watchJobAsJSON(ctx context.Context, r *jobReporter, id string) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+
 	var writeErr error
 	options := r.runnerOptions()
 	options.Emit = func(event *pb.Event) {
@@ -126,6 +132,7 @@ func (a *app) watchJobAsJSON(ctx context.Context, r *jobReporter, id string) err
 			}
 		}
 	}
+
 	err := runner.Watch(ctx, r.conn.Client, id, options)
 	if writeErr != nil {
 		err = writeErr
@@ -180,7 +187,8 @@ func retryAndLimitHints(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note 
 	return note.AppendUnique(nil, retryCommandHint(job, store), note.WithValues(advice.ForExceededLimit(job, spec), "store", store))
 }
 
-// retryCommandHint returns a note with the command that retries a job.
+// retryCommandHint returns a note with the command that retries a job. The wording differs if the retry would repeat
+// finished work.
 func retryCommandHint(job *pb.Job, store string) *pb.Note {
 	kind := note.RetryRun
 	if note.RetryRepeats.FindIn(job.GetNotes()) != nil || note.RetryStartsOver.FindIn(job.GetNotes()) != nil {
@@ -189,8 +197,8 @@ func retryCommandHint(job *pb.Job, store string) *pb.Note {
 	return kind.New("job", job.GetId(), "store", store)
 }
 
-// canRetryDeadLetters reports whether a job has finished with bad records, and `millrace retry` can process these records
-// again.
+// canRetryDeadLetters reports whether a job has finished with bad records, and `millrace retry` can process these
+// records again.
 func canRetryDeadLetters(job *pb.Job) bool {
 	return job.GetState() == pb.JobState_JOB_STATE_PARTIAL && job.GetRetriable()
 }
@@ -202,6 +210,7 @@ func (conn *connection) formatJobReport(job *pb.Job, waiting []string) string {
 	if conn.jobJournal != nil {
 		key = conn.jobJournal.GetKey()
 	}
+
 	var b strings.Builder
 	b.WriteString(view.FormatJob(job, key, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
@@ -210,7 +219,9 @@ func (conn *connection) formatJobReport(job *pb.Job, waiting []string) string {
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
 	view.WriteDeadLetterSummary(&b, job.GetStats(), deadLettersHint(job, conn.journalStoreURL))
-	if isLocalRun(conn.jobJournal) && job.GetRetriable() || canRetryDeadLetters(job) {
+
+	isRetriableRun := isLocalRun(conn.jobJournal) && job.GetRetriable()
+	if isRetriableRun || canRetryDeadLetters(job) {
 		view.WriteHints(&b, note.Texts(retryAndLimitHints(job, nil, conn.journalStoreURL))...)
 	}
 	return view.OmitRepeatedErrors(b.String(), "")

@@ -17,6 +17,7 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 		Long:    "Show the help of a command or a topic.\n" + formatHelpTopicList(),
 		Example: "  millrace help run\n  millrace help csv\n  millrace help --man | man -l -",
 	}
+
 	man := cmd.Flags().Bool("man", false, "print the man page of all commands, in the format of man(7)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		text := formatHelpTopic(root, strings.Join(args, " "))
@@ -27,6 +28,7 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 			_, err := fmt.Fprint(cmd.OutOrStdout(), text)
 			return err
 		}
+
 		named, rest, err := root.Find(args)
 		if err == nil && named == root {
 			err = checkRootArgs(root, rest)
@@ -37,6 +39,7 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 		named.InitDefaultHelpFlag()
 		return named.Help()
 	}
+
 	cmd.ValidArgsFunction = func(_ *cobra.Command, args []string, _ string) (names []cobra.Completion, _ cobra.ShellCompDirective) {
 		if named, _, err := root.Find(args); err == nil {
 			for _, below := range named.Commands() {

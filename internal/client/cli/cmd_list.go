@@ -19,6 +19,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
+// This file implements `millrace list`, which merges two lists: the local runs in this machine's journals, and the jobs
+// of the cluster. Many users have no cluster, so an unreachable coordinator is an error only if a flag or setting names
+// it. Otherwise the command lists the local runs, and warns only if there is a sign that the user does have a cluster.
+
 // maxJobsPerPage is the maximum number of jobs that a coordinator lists in one response.
 const maxJobsPerPage = 1000
 
@@ -30,6 +34,7 @@ func (a *app) listCommand() *cobra.Command {
 		Example: "  millrace list\n  millrace list --bookmarks\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
 		Args:    rejectUnknownSubcommand,
 	}
+
 	limit := cmd.Flags().IntP("limit", "n", 100, "list the newest `N` jobs, up to 1000, and all older ones that have not ended")
 	filter := &pb.ListJobsRequest{}
 	flags := cmd.Flags()
@@ -44,6 +49,7 @@ func (a *app) listCommand() *cobra.Command {
 	for _, ofJobs := range []string{"limit", "live", "ended", "state", "bad", "skip"} {
 		cmd.MarkFlagsMutuallyExclusive("bookmarks", ofJobs)
 	}
+
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, _ []string) error {
 		if *bookmarks {
 			return locator.listBookmarks(ctx, filter)
@@ -51,6 +57,7 @@ func (a *app) listCommand() *cobra.Command {
 		if *limit < 1 || *limit > maxJobsPerPage {
 			return usageErrorf("--limit is %d, but must be from 1 to 1000", *limit)
 		}
+
 		filter.PageSize = uint32(*limit)
 		jobs, isTruncated, err := locator.listJobs(ctx, filter)
 		defer locator.warnIfClusterDown(err, "runs")
@@ -60,12 +67,15 @@ func (a *app) listCommand() *cobra.Command {
 		if err != nil && len(jobs) == 0 {
 			return err
 		}
+
 		if isTruncated {
+			// These notes are deferred so that they appear below the list.
 			defer fmt.Fprintf(a.stderr, "millrace: older jobs are left out: --skip %d lists them\n", filter.Skip+filter.PageSize)
 		}
 		if filter.State == pb.JobState_JOB_STATE_FAILED && err == nil {
 			defer locator.warnIfPartialJobsOmitted(ctx, filter)
 		}
+
 		if a.wantsJSON {
 			return cmp.Or(a.printJSON(&pb.ListJobsResponse{Jobs: jobs}), err)
 		}
@@ -73,7 +83,8 @@ func (a *app) listCommand() *cobra.Command {
 	})
 }
 
-// warnIfPartialJobsOmitted says that a list of failed jobs lacks the partial ones.
+// warnIfPartialJobsOmitted warns that a list of failed jobs leaves out the partial jobs, if there are any. A partial
+// job has finished, but with failed invocations or bad records.
 func (l *jobLocator) warnIfPartialJobsOmitted(ctx context.Context, failed *pb.ListJobsRequest) {
 	filter := &pb.ListJobsRequest{State: pb.JobState_JOB_STATE_PARTIAL, User: failed.User, Search: failed.Search, PageSize: 1}
 	if jobs, _, _ := l.listJobs(ctx, filter); len(jobs) > 0 {
@@ -81,14 +92,14 @@ func (l *jobLocator) warnIfPartialJobsOmitted(ctx context.Context, failed *pb.Li
 	}
 }
 
-// isOptionalClusterDown reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with
-// --server.
+// isOptionalClusterDown reports whether an error can be ignored: the cluster is down, and the user didn't ask for it
+// with --server.
 func (l *jobLocator) isOptionalClusterDown(err error) bool {
 	return err != nil && l.isClusterDown(err) && !l.hasServerFlag
 }
 
-// canListWithoutCluster reports whether a list may succeed despite an error. It may not if a setting names the cluster, because
-// a script would conclude that the cluster has no jobs.
+// canListWithoutCluster reports whether a listing may succeed although the cluster has returned err. It must fail if a
+// setting names the cluster, because a script would otherwise conclude that the cluster has no jobs.
 func (l *jobLocator) canListWithoutCluster(err error) bool {
 	return l.isOptionalClusterDown(err) && !l.isServerConfigured
 }
@@ -105,8 +116,8 @@ func (l *jobLocator) warnIfClusterDown(err error, items string) {
 // userHasCluster reports whether the user has a cluster, although a call has failed with err. The signs are an address
 // from a setting, a login or `millrace up`, an answer from a standby, and a job that this machine has submitted.
 func (l *jobLocator) userHasCluster(err error) bool {
-	triedDefault := l.clusterConn != nil && l.clusterConn.sameUserCheck != nil
-	return !triedDefault || l.sawClusterSubmission || api.CodeOf(err) == api.NotLeader
+	triedDefaultAddr := l.clusterConn != nil && l.clusterConn.sameUserCheck != nil
+	return !triedDefaultAddr || l.sawClusterSubmission || api.CodeOf(err) == api.NotLeader
 }
 
 // isClusterDown reports whether an error means that the user has no working cluster. It returns false for wrong
@@ -116,24 +127,27 @@ func (l *jobLocator) isClusterDown(err error) bool {
 		text := err.Error() // inspect the text, because gRPC doesn't keep the original error
 		return !strings.Contains(text, "tls: ") && !strings.Contains(text, "certificate")
 	}
-	isAnotherUsers := l.clusterConn != nil && l.clusterConn.sameUserCheck != nil && l.clusterConn.sameUserCheck.isOtherUsersServer.Load()
+	isAnotherUsers := l.clusterConn != nil && l.clusterConn.reachedOtherUsersServer()
 	return errors.Is(err, errOwnClusterCrashed) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
 }
 
 // listJobs returns one page of jobs from this machine and from the cluster, newest first. The first page includes all
-// unfinished jobs. If list fails, it still returns the jobs that it has found.
+// unfinished jobs. If one of the two sources fails, listJobs returns the error together with the jobs that it has
+// found.
 func (l *jobLocator) listJobs(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isTruncated bool, err error) {
 	skip := int(filter.Skip)
 	end := skip + int(filter.PageSize)
-	runs, runsErr := l.listLocalRuns(ctx, filter, end+1)
-	jobs, isTruncated, err := l.listClusterJobs(ctx, filter, end)
+	runs, runsErr := l.listLocalRuns(ctx, filter, end+1) // one more, to find out whether the page is the last
+	jobs, isTruncated, clusterErr := l.listClusterJobs(ctx, filter, end)
+
+	// Merge the two lists without reordering either, so that pages don't overlap.
 	for i := 0; len(runs)+len(jobs) > 0; i++ {
-		next := &jobs // merge the two lists without reordering either, so that pages don't overlap
+		next := &jobs
 		if len(jobs) == 0 || len(runs) > 0 && runs[0].GetSubmitted().AsTime().After(jobs[0].GetSubmitted().AsTime()) {
 			next = &runs
 		}
 		switch job := (*next)[0]; {
-		case i < skip:
+		case i < skip: // on an earlier page
 		case i < end, skip == 0 && isUnfinished(job):
 			page = append(page, job)
 		default:
@@ -141,15 +155,16 @@ func (l *jobLocator) listJobs(ctx context.Context, filter *pb.ListJobsRequest) (
 		}
 		*next = (*next)[1:]
 	}
-	return page, isTruncated, cmp.Or(runsErr, err)
+	return page, isTruncated, cmp.Or(runsErr, clusterErr)
 }
 
 // listLocalRuns returns the newest n local runs that match a filter. It appends any older matching runs that are still
 // in progress.
 func (l *jobLocator) listLocalRuns(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, err error) {
-	if l.journals == nil || l.hasServerFlag {
+	if !l.searchesLocalRuns() {
 		return nil, nil
 	}
+
 	seen := map[string]bool{}
 	user := osUserName()
 	add := func(found *journal.Journal) {
@@ -161,6 +176,7 @@ func (l *jobLocator) listLocalRuns(ctx context.Context, filter *pb.ListJobsReque
 			seen[job.GetId()] = true
 		}
 	}
+
 	running, err := l.journals.ListRunning(ctx)
 	for found, readErr := range l.journals.All(ctx) {
 		if len(jobs) >= n || filter.Live || ctx.Err() != nil {
@@ -182,7 +198,7 @@ func (l *jobLocator) listLocalRuns(ctx context.Context, filter *pb.ListJobsReque
 
 // listClusterJobs is like listLocalRuns, but lists the cluster's jobs. It also reports whether more jobs match.
 func (l *jobLocator) listClusterJobs(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isTruncated bool, err error) {
-	if l.storeURL != "" {
+	if !l.searchesCluster() {
 		return nil, false, nil
 	}
 	conn, err := l.connectToCluster(ctx)
@@ -194,7 +210,9 @@ func (l *jobLocator) listClusterJobs(ctx context.Context, filter *pb.ListJobsReq
 
 // listNewestJobs returns the newest n jobs that match a filter, and reports whether more jobs match. The caller applies
 // filter.Skip. If that is 0, the result also includes up to maxJobsPerPage older jobs that have not ended.
-func (conn *connection) listNewestJobs(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isTruncated bool, err error) {
+func (conn *connection) listNewestJobs(
+	ctx context.Context, filter *pb.ListJobsRequest, n int,
+) (jobs []*pb.Job, isTruncated bool, err error) {
 	request := proto.CloneOf(filter)
 	request.Skip = 0
 	matching := 0
@@ -211,10 +229,12 @@ func (conn *connection) listNewestJobs(ctx context.Context, filter *pb.ListJobsR
 			return jobs, false, nil
 		}
 	}
+
 	if filter.Skip > 0 {
 		return jobs, true, nil
 	}
 
+	// Continue after the last page, but only with unfinished jobs.
 	request.Live = true
 	request.PageSize = maxJobsPerPage
 	older, err := conn.Find(ctx, request)

@@ -72,21 +72,22 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 		return err
 	}
 	token, err := identity.ParseToken(text)
-	if err == nil {
-		err = token.RequireGrantsRole(identity.Client, identity.Operator)
-	}
 	if err != nil {
+		return usageErrorf("%w", err)
+	}
+	if err := token.RequireGrantsRole(identity.Client, identity.Operator); err != nil {
 		return usageErrorf("%w", err)
 	}
 	server, err := normalizeServerList(cmp.Or(o.server, strings.Join(token.Addresses().Servers, ","), defaultListenAddr))
 	if err != nil {
 		return err
 	}
+
 	dir, err := login.Folder()
-	if err == nil {
-		_, err = store.MakeStateFolder()
-	}
 	if err != nil {
+		return failureError(err)
+	}
+	if _, err := store.MakeStateFolder(); err != nil {
 		return failureError(err)
 	}
 	staging, err := os.MkdirTemp(filepath.Dir(dir), "login-")
@@ -98,12 +99,14 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 	if err != nil {
 		return failureError(err)
 	}
+
 	if err := a.renewCertIfDue(ctx, own, server); err != nil {
 		return err
 	}
 	if err := commitStagedLogin(staging, dir, server); err != nil {
 		return failureError(err)
 	}
+
 	if a.wantsJSON {
 		return a.printJSON(map[string]string{"server": server, "name": token.Name()})
 	}
@@ -161,14 +164,18 @@ func (a *app) applySavedLogin(ctx context.Context, o *clientOptions) error {
 	if err != nil || o.tls.IsSet() {
 		return nil // the user has no home folder to hold a login, or o already has a certificate
 	}
-	if folder, server, err := findOwnCluster(o.server); err != nil {
+
+	folder, ownServer, err := findOwnCluster(o.server)
+	if err != nil {
 		return err
-	} else if folder != "" {
-		o.server = server
+	}
+	if folder != "" {
+		o.server = ownServer
 		o.tls = folder.operatorTLSFiles()
 		o.startedByThisUser = true
 		return nil
 	}
+
 	server, err := login.ReadServers(dir)
 	if errors.Is(err, login.ErrNotFound) {
 		return nil
@@ -180,11 +187,16 @@ func (a *app) applySavedLogin(ctx context.Context, o *clientOptions) error {
 	if err != nil {
 		return failureError(err)
 	}
+
 	o.server = cmp.Or(o.server, server)
 	at, err := normalizeServerList(o.server)
-	if err != nil || identity.IsLoopbackAddress(at) && !haveCommonAddress(at, server) {
+	if err != nil {
 		return err
 	}
+	if isOtherCluster := identity.IsLoopbackAddress(at) && !haveCommonAddress(at, server); isOtherCluster {
+		return nil
+	}
+
 	if err := a.renewCertIfDue(ctx, own, at); err != nil {
 		return failureError(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
 	}

@@ -20,6 +20,7 @@ Workers send new lines every second at first, and less often in long jobs.`,
 		Example: "  millrace logs k3x9a-7\n  millrace logs --follow k3x9a-7\n  millrace logs --json k3x9a-7 | jq -r 'select(.batch == \"12\").text'",
 		Args:    requireOneArg(missingJobMessage),
 	}
+
 	follow := cmd.Flags().BoolP("follow", "f", false, "keep printing until the job ends")
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		return a.printJobLogs(ctx, conn, args[0], *follow)
@@ -31,10 +32,12 @@ func (a *app) printJobLogs(ctx context.Context, conn *connection, id string, fol
 	if a.wantsJSON {
 		write = func(to io.Writer, e *pb.LogEntry) error { return view.WriteJSONLine(to, e) }
 	}
+
 	for page, err := range conn.Logs(ctx, id, follow) {
-		if err != nil && follow && isLocalRun(conn.jobJournal) && api.CodeOf(err) == api.Unavailable {
-			// The local run has ended, so read its saved log instead. This happens only if the run had logged
-			// nothing yet. Once the client has received a line, it reconnects by itself.
+		runHasEnded := err != nil && isLocalRun(conn.jobJournal) && api.CodeOf(err) == api.Unavailable
+		if follow && runHasEnded {
+			// Read the run's saved log instead. This happens only if the run had logged nothing yet, because the client
+			// reconnects by itself once it has received a line.
 			return a.printJobLogs(ctx, conn, id, false)
 		}
 		if err != nil {

@@ -24,7 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
-	far "github.com/millrace/millrace/internal/storage/store/remote"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -67,8 +67,10 @@ func (a *app) replayCommand() *cobra.Command {
 			return nil
 		},
 	}
+
 	addOutputFormatFlag(cmd, &format)
 	cmd.Flags().BoolVar(&trust, "trust", false, "run another person's job here, with your permissions")
+
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		which, err := parseReplayTarget(args)
 		if err != nil {
@@ -78,14 +80,18 @@ func (a *app) replayCommand() *cobra.Command {
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
 		}
+
 		if !trust && conn.isOtherUsersJob(job) {
-			return failureError(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], view.Sanitize(job.GetUser())))
+			return failureError(fmt.Errorf(
+				"job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person",
+				args[0], view.Sanitize(job.GetUser())))
 		}
 		if isLocalRun(conn.jobJournal) {
 			if err := os.Chdir(conn.jobJournal.GetWorkDir()); err != nil {
 				return failureError(fmt.Errorf("job %s needs its working directory: %w", args[0], err))
 			}
 		}
+
 		out := newResultWriter(a.stdout, conn, nil)
 		out.Format = format
 		out.SanitizeIfUntrusted(job)
@@ -102,7 +108,7 @@ func parseReplayTarget(args []string) (replayTarget, error) {
 	target := replayTarget{request: &workpb.GetBatchRequest{Id: args[0]}}
 	rest := args[1:]
 	switch {
-	case len(rest) == 0:
+	case len(rest) == 0: // the coordinator selects the batch that failed
 	case len(rest) == 2 && rest[0] == "letter":
 		var err error
 		target.deadLetterNumber, err = parseDeadLetterNumber(rest[1])
@@ -134,6 +140,7 @@ func (a *app) replayBatch(ctx context.Context, conn *connection, target replayTa
 			return err
 		}
 		if !view.IsRecordTruncated(letter) {
+			// The step will parse the record again, so convert it back to the format of the input.
 			layout, err := a.fetchInputFileFormat(ctx, conn, target.request.GetId())
 			if err != nil {
 				return err
@@ -144,21 +151,32 @@ func (a *app) replayBatch(ctx context.Context, conn *connection, target replayTa
 		}
 		target.request.Range = letter.GetRange()
 	}
+
 	batch, err := rpc.GetBatch(ctx, conn, target.request)
 	if err != nil {
 		return conn.wrapRPCError(ctx, err)
 	}
+
+	// Give the job's programs the environment that they had originally.
 	environment := agent.ClusterEnvironment
-	if r := conn.jobJournal; r != nil && r.Header.GetServer() == "" && len(r.Header.GetResources().GetHosts()) == 0 {
-		environment = runner.LocalEnvironment(r.Header.GetExplicitTimeZone())
+	if run := conn.jobJournal; isLocalRun(run) && len(run.Header.GetResources().GetHosts()) == 0 {
+		environment = runner.LocalEnvironment(run.Header.GetExplicitTimeZone())
 	}
+
+	printOutcome := func(o *workpb.Outcome, parts []processor.Part) error { return a.printReplayOutcome(ctx, o, parts, out) }
 	err = temp.WithFolder(func(folder string) error {
-		inputs := far.NewClient(folder, far.WrapClientConn(conn.Conn(), conn.server))
+		inputs := remote.NewClient(folder, remote.WrapClientConn(conn.Conn(), conn.server))
 		return agent.Replay(ctx, agent.Config{
-			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultLocalMemoryLimit(), TempDir: folder,
-			AllowCommands: command.Allowlist{command.AnyProgram}, Functions: a.functions, Store: inputs, Logger: a.newLogger(a.stderr),
-			Environment: environment,
-		}, batch, letter, func(o *workpb.Outcome, parts []processor.Part) error { return a.printReplayOutcome(ctx, o, parts, out) })
+			Name:          "replay",
+			Slots:         max(int(batch.GetLease().GetSlots()), 1),
+			MemoryBytes:   embedded.DefaultLocalMemoryLimit(),
+			TempDir:       folder,
+			AllowCommands: command.Allowlist{command.AnyProgram},
+			Functions:     a.functions,
+			Store:         inputs,
+			Logger:        a.newLogger(a.stderr),
+			Environment:   environment,
+		}, batch, letter, printOutcome)
 	})
 	if err == nil || errors.As(err, new(*exitError)) {
 		return err
@@ -171,11 +189,13 @@ func (a *app) printReplayOutcome(ctx context.Context, o *workpb.Outcome, parts [
 	if status, ok := signalExitStatus(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
 	}
+
 	done := o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DONE
 	if !done && o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS {
 		view.WriteFailure(a.stderr, "the batch", o.GetFailure(), jobflags.WithFlagNames)
 		return &exitError{status: exitFailure}
 	}
+
 	if err := writeOutputParts(ctx, parts, out); err != nil {
 		return err
 	}

@@ -23,21 +23,25 @@ program output.`,
 		Args:    requireOneArg(missingJobMessage),
 	}
 	named := cmd.Flags().StringP(outputFlag, "o", "", "write to this `file`, or - for standard output (default ID.html)")
+
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		path := cmp.Or(*named, filepath.Base(args[0])+".html")
-		file, err := a.openFlagOutputFile(ctx, commandFiles{outputPathsByFlag: map[string]string{outputFlag: path}}, outputFlag, htmlReportOverwriteRule)
+		files := commandFiles{outputPathsByFlag: map[string]string{outputFlag: path}}
+		file, err := a.openFlagOutputFile(ctx, files, outputFlag, htmlReportOverwriteRule)
 		if err != nil {
 			return err
 		}
 		defer file.Close()
+
 		if err := writeHTMLReport(ctx, file, conn.newWebDataSource(ctx, args[0]), args[0]); err != nil {
 			return err
 		}
 		if err := file.syncContent(); err != nil {
 			return failureError(err)
 		}
+
 		if _, isStream := parseFileDescriptorPath(path); isStream {
-			return nil
+			return nil // the path would be mixed into the report, or would be of no use
 		}
 		return a.printNamedValue("path", path)
 	})
@@ -54,10 +58,10 @@ var htmlReportOverwriteRule = overwriteRule{
 
 func writeHTMLReport(ctx context.Context, to io.Writer, source web.DataSource, id string) error {
 	html, err := web.RenderReport(ctx, source, id)
-	if err == nil {
-		_, err = to.Write(html)
-	}
 	if err != nil {
+		return failureError(fmt.Errorf("write the report: %w", err))
+	}
+	if _, err := to.Write(html); err != nil {
 		return failureError(fmt.Errorf("write the report: %w", err))
 	}
 	return nil

@@ -28,11 +28,13 @@ func (a *app) resultCommand() *cobra.Command {
   millrace result k3x9a-7 -o result.parquet`,
 		Args: requireOneArg(missingJobMessage),
 	}
+
 	o := &reportOptions{}
 	addOutputFormatFlag(cmd, &o.outputFormat)
 	cmd.Flags().StringVarP(&o.outputFile, outputFlag, "o", "", "write the result to this `file`, in the format of its extension")
 	cmd.Flags().BoolVar(&o.overwrite, "overwrite", false, "replace the output file if it exists")
 	a.addReportFlags(cmd, o)
+
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if o.outputFile == jobflags.StdoutPath {
 			o.outputFile = ""
@@ -47,6 +49,7 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 	if isLocalRun(conn.jobJournal) && isUnfinished(conn.jobJournal.GetJob()) {
 		return failureError(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace get --watch %[1]s waits for it", id))
 	}
+
 	r, err := a.newJobReporter(ctx, conn, nil, o)
 	if err != nil {
 		return err
@@ -55,8 +58,9 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 	if err := r.openOutput(ctx); err != nil {
 		return err
 	}
+
 	return r.finishReport(runner.Watch(ctx, conn.Client, id, r.runnerOptions()), func() error {
-		if api.Ended(r.firstJobStatus.GetState()) && !a.wantsJSON {
+		if hadAlreadyEnded := api.Ended(r.firstJobStatus.GetState()); hadAlreadyEnded && !a.wantsJSON {
 			r.printFailureAndBadRecords()
 			return nil
 		}

@@ -25,6 +25,16 @@ import (
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
+// This file implements `millrace retry`, which runs the work that a job is still missing:
+//
+//  1. resolveJobToRetry finds the job: the one that the user named, or the newest one of the working directory.
+//  2. A job of `millrace run` continues in this process, from its journal (checkAndRetryLocalRun).
+//  3. A cluster's job continues on its coordinator (retryOnCluster and sendRetry).
+//
+// A receipt is the journal that `millrace submit` saves on the submitting machine. It records the job's server, its
+// local files and its output file. A cluster's job can be retried without a receipt, but it then keeps its uploaded
+// code, and no output file is written.
+
 const retryCommandName = "retry"
 
 const retryLongHelp = `Continue a job that failed, was interrupted, or has dead letters. The retry runs
@@ -91,13 +101,17 @@ func (a *app) retryCommand() *cobra.Command {
 		Use: retryCommandName + " [ID]", Short: "Continue a job that failed, was stopped or has dead letters", Long: retryLongHelp,
 		Example: retryExample, SuggestFor: []string{"continue", "rerun", "resubmit"},
 		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) > 1 || len(args) == 1 && (jobflags.IsQueryTextOrFile(args[0]) || jobflags.IsJobFile(args[0])) {
+			isNewJob := len(args) == 1 && (jobflags.IsQueryTextOrFile(args[0]) || jobflags.IsJobFile(args[0]))
+			if len(args) > 1 || isNewJob {
 				return usageErrorf("retry takes only a job's ID; for another query or input, start a new job with millrace run or millrace submit%w", helpHintError{cmd})
 			}
 			return nil
 		},
 	}
+
 	changes := jobflags.AddRetryFlags(cmd)
+	// Collect the flags that apply only to local runs in their own set, so that they can be refused for a cluster's
+	// job.
 	forRuns := &cobra.Command{}
 	o := &retryOptions{localRun: addMachineFlags(forRuns)}
 	forRuns.Flags().StringVar(&o.localRun.IfChanged, ifChangedFlag, "", "with the `action` 'keep', read input files that you have corrected since the job ran; each record must still be at its original position")
@@ -106,6 +120,7 @@ func (a *app) retryCommand() *cobra.Command {
 	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
 	settings.Flags{FlagSet: cmd.Flags()}.AddString(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	a.addReportFlags(cmd, &o.report)
+
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, args []string) (err error) {
 		o.request, err = changes.BuildRetryRequest()
 		if err != nil {
@@ -116,6 +131,7 @@ func (a *app) retryCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		if isLocalRun(found) {
 			o.localRun.StoreURL = locator.storeURL
 			return a.checkAndRetryLocalRun(ctx, locator, found, o)
@@ -150,6 +166,7 @@ func (a *app) resolveJobToRetry(ctx context.Context, locator *jobLocator, args [
 		o.request.Id = id
 		return locator.findJournal(ctx, id)
 	}
+
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, failureError(err)
@@ -167,6 +184,7 @@ func (a *app) resolveJobToRetry(ctx context.Context, locator *jobLocator, args [
 	case isLocalRun(found) && locator.hasServerFlag:
 		return nil, usageErrorf("the newest job of this directory ran on this machine: leave out --server, or give an ID")
 	}
+
 	o.request.Id = found.GetJob().GetId()
 	fmt.Fprintf(a.stderr, "millrace: the newest job of this directory is %s: %s\n", o.request.Id, view.Sanitize(found.GetJob().GetTitle()))
 	return found, nil
@@ -180,12 +198,14 @@ func (a *app) reportNothingToRetry(ctx context.Context, locator *jobLocator, job
 		state = "complete"
 		switch earlier, err := locator.findNewestRetriableJob(ctx); {
 		case err == nil:
+			hint := retryCommandHint(earlier.Job, location.Redacted(locator.storeURL))
 			return failureError(fmt.Errorf("job %s is complete, but the earlier job %s is not: %s\n  %s", view.Sanitize(job.GetId()),
-				earlier.Job.GetId(), view.Sanitize(earlier.Job.GetTitle()), retryCommandHint(earlier.Job, location.Redacted(locator.storeURL)).GetText()))
+				earlier.Job.GetId(), view.Sanitize(earlier.Job.GetTitle()), hint.GetText()))
 		case !errors.Is(err, journal.ErrNotFound):
 			return failureError(err)
 		}
 	}
+
 	fmt.Fprintf(a.stderr, "millrace: job %s is %s, so there is nothing to retry\n", view.Sanitize(job.GetId()), state)
 	if waiting := note.RecordsWait.FindIn(job.GetNotes()); waiting != nil {
 		view.WriteHints(a.stderr, waiting.GetText())
@@ -203,7 +223,7 @@ func (l *jobLocator) findNewestRetriableJob(ctx context.Context) (*journal.Journ
 		if isLocalRun(found) || found.GetComplete() {
 			return found.CanRetry(ctx)
 		}
-		// Ask the cluster, because a receipt doesn't follow its job.
+		// Ask the cluster, because a receipt is not updated when its job ends.
 		if _, hasAsked := ended[found.Server]; !hasAsked {
 			ended[found.Server] = l.listEndedJobs(ctx, found)
 		}
@@ -212,14 +232,15 @@ func (l *jobLocator) findNewestRetriableJob(ctx context.Context) (*journal.Journ
 	})
 }
 
-// listEndedJobsTimeout is how long a bare retry waits for the cluster of an earlier job.
+// listEndedJobsTimeout is how long a retry without an ID waits for the cluster of an earlier job.
 const listEndedJobsTimeout = 2 * time.Second
 
-// listEndedJobs lists the newest ended jobs of a receipt's user on the receipt's cluster. It ignores errors, because the
-// cluster may be gone for good, and its jobs with it.
+// listEndedJobs lists the newest ended jobs of a receipt's user on the receipt's cluster. It ignores errors, because
+// the cluster may be gone for good, and its jobs with it.
 func (l *jobLocator) listEndedJobs(ctx context.Context, receipt *journal.Journal) []*pb.Job {
 	ctx, cancel := context.WithTimeout(ctx, listEndedJobsTimeout)
 	defer cancel()
+
 	options := *l.clientOptions
 	if receipt.GetNamedServer() && !l.hasServerFlag {
 		options.server = receipt.GetServer()
@@ -235,15 +256,17 @@ func (l *jobLocator) listEndedJobs(ctx context.Context, receipt *journal.Journal
 
 // checkAndRetryLocalRun retries a job of `millrace run`.
 func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, found *journal.Journal, o *retryOptions) error {
-	isDone := found.GetComplete() && found.GetJob().GetState() == pb.JobState_JOB_STATE_DONE && !found.GetJob().GetFollows()
+	job := found.GetJob()
+	isDone := found.GetComplete() && job.GetState() == pb.JobState_JOB_STATE_DONE && !job.GetFollows()
 	switch {
-	case o.retriesNewestJob && (isDone || isUnfinished(found.GetJob())):
-		return a.reportNothingToRetry(ctx, locator, found.GetJob())
+	case o.retriesNewestJob && (isDone || isUnfinished(job)):
+		return a.reportNothingToRetry(ctx, locator, job)
 	case o.noWait:
 		return usageErrorf("job %s runs in this command's own process: leave out --no-wait", o.request.Id)
 	case len(o.request.GetChanges().GetLabels()) > 0:
 		return usageErrorf("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
 	}
+
 	if err := a.checkDefinitionUnchanged(found.Header); err != nil {
 		return err
 	}
@@ -251,8 +274,8 @@ func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, fo
 	return a.resumeLocalRun(ctx, found, o.request, o.localRun, &o.report)
 }
 
-// checkDefinitionUnchanged refuses to retry a job whose query file was edited. If the job file was edited, it only prints a
-// note, because the edit may affect only the limits. The run's header h may be nil.
+// checkDefinitionUnchanged refuses to retry a job whose query file was edited. If the job file was edited, it only
+// prints a note, because the edit may affect only the limits. The run's header h may be nil.
 func (a *app) checkDefinitionUnchanged(h *journalpb.Header) error {
 	if h.GetComplete() {
 		return nil
@@ -262,6 +285,7 @@ func (a *app) checkDefinitionUnchanged(h *journalpb.Header) error {
 		if len(now) == 0 || now[0].Version == before.Version {
 			continue
 		}
+
 		path := view.Sanitize(before.Path)
 		id := h.Job.GetId()
 		if !jobflags.IsJobFile(before.Path) {
@@ -281,8 +305,9 @@ func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *
 	case o.retriesNewestJob && receipt.GetComplete():
 		return a.reportNothingToRetry(ctx, locator, receipt.GetJob())
 	case receipt != nil && receipt.GetNamedServer() && !locator.hasServerFlag:
-		locator.clientOptions.server = receipt.GetServer()
+		locator.clientOptions.server = receipt.GetServer() // the job was submitted with --server, so go back there
 	}
+
 	conn, err := locator.connectToCluster(ctx)
 	if err != nil {
 		return err
@@ -295,9 +320,11 @@ func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *
 	if receipt != nil && conn.isOwnSubmittedJob(receipt, retry.Job, o.user) {
 		retry.SubmissionRecord = receipt.Header
 	}
+
 	// A stream never ends, so wait for it only if this command must write its --dead-letters file.
 	retry.Wait = retry.Wait && (!retry.Job.GetFollows() || o.report.deadLettersPath != "")
 	o.request.User = cmp.Or(o.user, retry.SubmissionRecord.GetJob().GetUser(), osUserName())
+
 	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.IsDoneButUndelivered()
 	if o.retriesNewestJob && (isComplete || isUnfinished(retry.Job)) {
 		return a.reportNothingToRetry(ctx, locator, retry.Job)
@@ -305,7 +332,9 @@ func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *
 	if err := a.checkDefinitionUnchanged(retry.SubmissionRecord); err != nil {
 		return err
 	}
-	if continues := retry.Job.GetRetriable() || retry.IsDoneButUndelivered(); continues && retry.Wait && retry.SubmissionRecord != nil {
+
+	willContinue := retry.Job.GetRetriable() || retry.IsDoneButUndelivered()
+	if willContinue && retry.Wait && retry.SubmissionRecord != nil {
 		if err := o.report.reuseOriginalOutput(receipt); err != nil {
 			return err
 		}
@@ -316,6 +345,7 @@ func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *
 // isOwnSubmittedJob reports whether a receipt (this machine's journal of a submitted job) describes the given job, and
 // whether the current user owns that job. The last argument is the value of --user.
 func (conn *connection) isOwnSubmittedJob(receipt *journal.Journal, job *pb.Job, user string) bool {
+	// A job ID is unique only within a cluster. The same cluster may have another address, so also compare the times.
 	sameJob := haveCommonAddress(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
 	if conn.tls.IsSet() {
 		return sameJob && !conn.isOtherUsersJob(job)
@@ -323,18 +353,20 @@ func (conn *connection) isOwnSubmittedJob(receipt *journal.Journal, job *pb.Job,
 	return sameJob && job.GetUser() == cmp.Or(user, receipt.GetJob().GetUser())
 }
 
-// reuseOriginalOutput sets the options so that a retry writes its result to the job's original output file. It fails if that
-// file has been modified since the job ran.
+// reuseOriginalOutput sets the options so that a retry writes its result to the job's original output file. It fails if
+// that file has been modified since the job ran.
 func (o *reportOptions) reuseOriginalOutput(past *journal.Journal) error {
 	file := outputFilePath(past)
 	version := runner.FileStatVersion(file)
 	startsOver := past.Identity.GetResetsBookmark() && !api.HasResult(past.Job)
 	// An incremental job adds to the file. Don't check such a file here, because it is compared with the job's
 	// bookmark later.
-	adds := past.Identity.GetIncremental() && !startsOver
-	if version != "" && version != past.Output.GetReplaces() && !adds {
+	appendsToFile := past.Identity.GetIncremental() && !startsOver
+	wasModified := version != "" && version != past.Output.GetReplaces()
+	if wasModified && !appendsToFile {
 		return failureError(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, past.Job.GetId()))
 	}
+
 	o.outputFile = file
 	o.overwrite = version != ""
 	o.originalOutput = past.Output
@@ -363,9 +395,11 @@ func (a *app) sendRetry(ctx context.Context, conn *connection, retry runner.Clus
 			return err
 		}
 	}
+
 	if retry.SubmissionRecord == nil && retry.Job.GetRetriable() {
 		r.emitNote(note.ClientHint.New("message", "you didn't submit this job from this machine, so it keeps its Python code and uploaded files"))
 	}
+
 	err = r.finishReport(runner.Retry(ctx, conn.Client, retry, r.runnerOptions()), func() error { return a.printRetryOutcome(r) })
 	if err != nil || retry.Wait {
 		return err
@@ -392,6 +426,7 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 func (a *app) printRetryOutcome(r *jobReporter) error {
 	job := r.summary.GetJob()
 	retry := r.summary.GetRetry()
+
 	switch {
 	case r.resultWriter != nil && r.options.outputFile == "": // the job's result went to standard output, so print nothing else there
 		return r.printOutcome()
@@ -413,6 +448,7 @@ func (a *app) printRetryOutcome(r *jobReporter) error {
 		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", job.GetId())
 		return nil
 	}
+
 	err := a.printf("%s\n", view.FormatRetrySummary(r.summary))
 	if retry.GetSucceeded() < retry.GetRecords() {
 		view.WriteDeadLetterSummary(a.stderr, job.GetStats(), r.deadLettersHint())

@@ -15,6 +15,7 @@ func (a *app) removeCommand() *cobra.Command {
 		Example: "  millrace rm k3x9a-7\n  millrace list --json |\n    jq -r '.jobs[] | select(.state == \"JOB_STATE_FAILED\") |\n      select(.has_earlier_result | not).id' |\n    xargs millrace rm",
 		Args:    requireAtLeastOneArg(missingJobsMessage),
 	}
+
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, ids []string) error {
 		return forEachJob(ids, func(word string) error {
 			id, err := locator.removeJobOrBookmark(ctx, word)
@@ -29,16 +30,19 @@ func (a *app) removeCommand() *cobra.Command {
 	})
 }
 
-// removeJobOrBookmark removes a job or a bookmark, and returns its ID. It doesn't open a run's log, which may be damaged.
+// removeJobOrBookmark removes a job or a bookmark, and returns its ID. It doesn't open a run's log, which may be
+// damaged.
 func (l *jobLocator) removeJobOrBookmark(ctx context.Context, idOrName string) (id string, err error) {
 	if bookmark.IsValidID(idOrName) {
 		return idOrName, l.removeBookmark(ctx, idOrName)
 	}
+
 	if id, err = l.resolveJobID(ctx, idOrName); err != nil {
 		return "", err
 	}
-	if found, _ := l.findJournal(ctx, id); isLocalRun(found) { // if find fails, apply reports the error below
+	if found, _ := l.findJournal(ctx, id); isLocalRun(found) { // applyJobAction reports any error below
 		return id, found.Remove(ctx)
 	}
-	return id, l.applyJobAction(ctx, id, func(ctx context.Context, conn *connection, id string) error { return conn.Remove(ctx, id) })
+	remove := func(ctx context.Context, conn *connection, id string) error { return conn.Remove(ctx, id) }
+	return id, l.applyJobAction(ctx, id, remove)
 }

@@ -18,8 +18,6 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/runner"
-	"github.com/millrace/millrace/internal/client/runner/output"
-	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -28,6 +26,16 @@ import (
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
+
+// This file implements `millrace run`, which runs a job in this process. A job takes these steps:
+//
+//  1. commandLineJob.parseArgs (run_job.go) builds the job's spec from the flags and arguments.
+//  2. runLocalJob checks the options for this machine, and opens a jobReporter with the job's output files.
+//  3. executeInProcess sets the process's memory limits and calls runner.Run, which starts a coordinator and a worker.
+//  4. The jobReporter shows the runner's events (report.go), and finally prints the outcome and chooses the exit
+//     status (report_outcome.go).
+//
+// `millrace retry` and `submit --dry-run` join this path at step 2, and `millrace describe` joins it at step 3.
 
 const runCommandName, ifChangedFlag = "run", jobflags.IfChangedFlag
 
@@ -90,6 +98,7 @@ func (a *app) runCommand() *cobra.Command {
 	job := a.addJobFlags(cmd)
 	o := addRunFlags(cmd)
 	setHelpFlagGroups(cmd, runFlagGroups, formatHelpTopicList())
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := job.parseArgs(args); err != nil {
 			return err
@@ -97,6 +106,7 @@ func (a *app) runCommand() *cobra.Command {
 		if err := checkUntilFlag(cmd.Flags(), job.Spec); err != nil {
 			return err
 		}
+
 		o.IdempotencyKey = job.UseKeyAsBookmarkName(o.IdempotencyKey, o.IsKeyTemporary)
 		o.IfChanged = job.IfChanged
 		if o.dryRun {
@@ -175,103 +185,15 @@ func (o *runOptions) setResourceDefaults() error {
 	return nil
 }
 
-// commandLineJob is a job that the user describes on the command line of `run`, `submit` or `update`.
-type commandLineJob struct {
-	*jobflags.Job        // nil until parse is called
-	flags                *jobflags.Flags
-	report               reportOptions
-	exportedBashFunction string // an exported bash function that the job's command calls, or ""
-}
-
-// addJobFlags defines the common flags of `run`, `submit` and `update`. Their values are stored in the
-// returned job.
-func (a *app) addJobFlags(cmd *cobra.Command) *commandLineJob {
-	job := &commandLineJob{flags: jobflags.AddJobFlags(cmd)}
-	addOutputFormatFlag(cmd, &job.report.outputFormat, output.FolderFormats()...)
-	job.flags.OutputFormat = &job.report.outputFormat
-	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
-	cmd.Flags().BoolVar(&job.report.servesWebPage, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
-	a.addReportFlags(cmd, &job.report)
-	addFlagCompletions(cmd, "function", a.functions.Names()...)
-	return job
-}
-
-// parseArgs builds the job from the flags and the arguments.
-func (j *commandLineJob) parseArgs(args []string) (err error) {
-	j.Job, err = j.flags.Parse(args)
-	if err != nil {
-		return &exitError{exitUsage, err}
-	}
-	j.report.outputFile = j.OutputFile
-	j.report.overwrite = j.Overwrite
-	j.report.queries = j.Queries
-	// An incremental job may find its own earlier output file, so allow an existing file here. The job's bookmark
-	// later shows whether the file belongs to the job.
-	if j.Spec.GetIncremental() {
-		j.report.overwrite = true
-	}
-	j.report.outputFormat = cmp.Or(j.report.outputFormat, j.Format)
-	j.report.csvDialect = j.CSV
-	j.exportedBashFunction = useBashForExportedFuncs(j.Spec)
-	return j.applyExplainPrefix()
-}
-
-// missingBookmarkWarning returns a note for a stream that ends in a function, and has neither an output nor a key. The
-// function may write to a service, which then gets all records again at each start. For other jobs it returns nil.
-func (j *commandLineJob) missingBookmarkWarning() *pb.Note {
-	onlyCalls := j.Spec.GetFollow() != nil && jobspec.ResultGoesToClient(j.Spec.GetSink()) && jobspec.EndsInFunction(j.Spec)
-	readsAgain := !jobspec.HasBookmark(j.Spec) && !runner.ReadsStdin(j.Spec)
-	if onlyCalls && readsAgain && !j.report.explain {
-		return note.StreamStartsOver.New()
-	}
-	return nil
-}
-
-// openNewJobReporter creates the reporter for a new job's progress and outcome. It opens the destination of
-// the job's result. It also warns about likely mistakes, such as a variable in --command without --shell.
-// A job with such a mistake could succeed with a wrong result.
-func (a *app) openNewJobReporter(ctx context.Context, conn *connection, job *commandLineJob) (*jobReporter, error) {
-	r, err := a.newJobReporter(ctx, conn, job.Spec, &job.report)
-	if err != nil {
-		return nil, err
-	}
-	r.emitNote(note.ClientNotice.New("message", job.Warning))
-	if err := r.openOutput(ctx); err != nil {
-		r.close()
-		return nil, err
-	}
-	r.emitNote(advice.ForCommand(job.Spec))
-	if job.exportedBashFunction != "" && (conn != nil || job.report.runsOverSSH) {
-		r.emitNote(note.FunctionNotSent.New("function", job.exportedBashFunction))
-	}
-	return r, nil
-}
-
-// runLocalJob runs a job in this process.
-func (a *app) runLocalJob(ctx context.Context, job *commandLineJob, o *runOptions) (err error) {
-	o.GPUs, err = gpu.ResolveDevices(o.gpuDevices)
-	if err != nil {
-		return &exitError{exitUsage, err}
-	}
-	if err := o.configureSSHHosts(job.Spec); err != nil {
+// runLocalJob runs a job in this process, and reports its progress and outcome.
+func (a *app) runLocalJob(ctx context.Context, job *commandLineJob, o *runOptions) error {
+	if err := o.configureForJob(job); err != nil {
 		return err
 	}
-	if mayContinue := o.IdempotencyKey != "" || job.Spec.GetIncremental() || o.RunToRetry != nil; o.IfChanged != "" && !mayContinue {
-		return usageErrorf("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
-	}
-	o.Resources = &journalpb.Resources{
-		Slots:        int32(o.Slots),
-		MemoryBytes:  o.MemoryBytes,
-		Hosts:        o.sshHosts,
-		GpuDevices:   o.gpuDevices,
-		ExchangePort: o.exchangePort,
-		Files:        o.ExtraUploadPaths,
-	}
-	o.OutputFile = job.report.outputFile
-	o.DefinitionFiles = runner.DefinitionFileVersions(job.DefinitionFiles...)
 	job.report.runsOverSSH = len(o.SSHHosts) > 0
 	job.report.storeURL = location.Redacted(o.StoreURL)
 	job.report.overwrite = job.report.overwrite || o.MayReplaceOutputFile(ctx)
+
 	ctx, stop := cancelOnHangup(ctx)
 	defer stop()
 	r, err := a.openNewJobReporter(ctx, nil, job)
@@ -282,21 +204,53 @@ func (a *app) runLocalJob(ctx context.Context, job *commandLineJob, o *runOption
 	if !o.IsPreview {
 		r.emitNote(job.missingBookmarkWarning())
 	}
+
 	handleJobControlSignals(r.bar)
 	return a.runAndReport(ctx, r, func() error { return a.executeInProcess(ctx, r, job, o) })
+}
+
+// configureForJob validates the options for running the given job, and completes the runner's configuration.
+func (o *runOptions) configureForJob(job *commandLineJob) (err error) {
+	o.GPUs, err = gpu.ResolveDevices(o.gpuDevices)
+	if err != nil {
+		return &exitError{exitUsage, err}
+	}
+	if err := o.configureSSHHosts(job.Spec); err != nil {
+		return err
+	}
+	mayContinueEarlierRun := o.IdempotencyKey != "" || job.Spec.GetIncremental() || o.RunToRetry != nil
+	if o.IfChanged != "" && !mayContinueEarlierRun {
+		return usageErrorf("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
+	}
+
+	// The journal saves these values for a retry. They are taken before executeInProcess fills in the defaults, so that
+	// a retry repeats only the limits that the user specified.
+	o.Resources = &journalpb.Resources{
+		Slots:        int32(o.Slots),
+		MemoryBytes:  o.MemoryBytes,
+		Hosts:        o.sshHosts,
+		GpuDevices:   o.gpuDevices,
+		ExchangePort: o.exchangePort,
+		Files:        o.ExtraUploadPaths,
+	}
+	o.OutputFile = job.report.outputFile
+	o.DefinitionFiles = runner.DefinitionFileVersions(job.DefinitionFiles...)
+	return nil
 }
 
 // executeInProcess configures this process for a job, and runs the job. The reporter gets the job's events and result.
 func (a *app) executeInProcess(ctx context.Context, r *jobReporter, job *commandLineJob, o *runOptions) error {
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
-	// The usual default is capped to keep the engine small, which is no reason to refuse a process that fits the machine.
+	// A local run's default limit is capped to keep the process small. If a step requests memory, use a worker's
+	// uncapped default instead, so that the step isn't refused although it fits the machine.
 	if o.MemoryBytes == 0 && jobspec.MaxStepMemory(job.Spec) > 0 {
 		o.MemoryBytes = embedded.DefaultWorkerMemoryLimit()
 	}
-	o.AllowExtraSlots = o.Slots == 0
+	o.AllowExtraSlots = o.Slots == 0 // must precede setResourceDefaults, which sets o.Slots
 	if err := o.setResourceDefaults(); err != nil {
 		return err
 	}
+
 	o.UsesLocalTimeZone = job.UsesLocalTimeZone
 	o.Functions = a.functions
 	o.Version = Version
@@ -331,6 +285,7 @@ func goMemoryLimit(spec *pb.JobSpec, memory int64) int64 {
 		queries = queries || stage.GetSql() != ""
 		functions = functions || stage.GetFunction() != ""
 	}
+
 	share := memory
 	switch {
 	case queries && functions:

@@ -28,6 +28,8 @@ workers to start or exit. The size lasts until millrace up restarts.`,
   millrace workers scale --min 2 --max 20 --pool gpu`,
 		Args: func(_ *cobra.Command, args []string) error { return setFixedPoolSize(request, args) },
 	}
+
+	// The bounds are pointers, because a bound that the user omits stays unchanged.
 	bound := func(to **uint32, name, text string) {
 		cmd.Flags().Var(settings.FuncValue("N", func(s string) (err error) {
 			*to, err = parseWorkerCount(s)
@@ -37,6 +39,7 @@ workers to start or exit. The size lasts until millrace up restarts.`,
 	bound(&request.Min, "min", "the minimum number of workers, kept even when there are no jobs (default: unchanged)")
 	bound(&request.Max, "max", "the maximum number of workers (default: unchanged)")
 	cmd.Flags().StringVar(&request.Pool, "pool", "", "the pool's `name`, if the cluster has several pools")
+
 	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		before, err := conn.Fleet(ctx)
 		if err != nil {
@@ -46,6 +49,7 @@ workers to start or exit. The size lasts until millrace up restarts.`,
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
 		}
+
 		if p.MemoryCapacity != nil && p.GetMax() > p.GetMemoryCapacity() {
 			fmt.Fprintf(a.stderr, "warning: new workers get the same memory limit as the first ones, and the machine has enough memory for only %d. "+
 				"To avoid running out, restart millrace up local with a lower --max-memory.\n", p.GetMemoryCapacity())
@@ -53,8 +57,8 @@ workers to start or exit. The size lasts until millrace up restarts.`,
 		if a.wantsJSON {
 			return a.printJSON(p)
 		}
-		shrinks := func(old *pb.Pool) bool { return old.GetName() == p.GetName() && old.GetMax() > p.GetMax() }
-		if slices.ContainsFunc(before.GetPools(), shrinks) {
+		wasLarger := func(old *pb.Pool) bool { return old.GetName() == p.GetName() && old.GetMax() > p.GetMax() }
+		if slices.ContainsFunc(before.GetPools(), wasLarger) {
 			defer fmt.Fprintln(a.stderr, "Surplus workers leave when their running batches have finished.")
 		}
 		return a.printf("pool %s is set to %s\n", view.Sanitize(p.GetName()), formatPoolSize(int(p.GetMin()), int(p.GetMax())))
@@ -70,6 +74,7 @@ func setFixedPoolSize(request *pb.ScalePoolRequest, args []string) error {
 	if hasRange || len(args) != 1 {
 		return usageErrorf("specify either one number, as in millrace workers scale 6, or a range with --min and --max")
 	}
+
 	n, err := parseWorkerCount(args[0])
 	if err != nil {
 		return usageErrorf("%w", err)

@@ -66,12 +66,16 @@ func (a *app) storeCommand() *cobra.Command {
   millrace admin store restored s3://backup/millrace`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
+
 	var force bool
-	restored := storeSubcommand(storeurl.Open, func(ctx context.Context, s store.Store) error { return a.prepareRestoredStore(ctx, s, force) })
+	restored := storeSubcommand(storeurl.Open, func(ctx context.Context, s store.Store) error {
+		return a.prepareRestoredStore(ctx, s, force)
+	})
 	restored.Use = "restored URL"
 	restored.Short = "Prepare a restored backup for use"
 	restored.Long = storeRestoredLongHelp
 	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
+
 	check := storeSubcommand(storeurl.OpenForReading, a.checkStore)
 	check.Use = "check URL"
 	check.Short = "Look for damaged and missing objects in a store"
@@ -108,27 +112,35 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	if err != nil {
 		return failureError(err)
 	}
-	runs, findings, err := verifyLocalRuns(ctx, s)
-	bookmarks, damaged, listErr := verifyBookmarks(ctx, s)
-	report.Findings = slices.Concat(report.Findings, findings, damaged)
-	switch err = cmp.Or(err, listErr); {
-	case err != nil:
+	runs, runProblems, runsErr := verifyLocalRuns(ctx, s)
+	bookmarks, bookmarkProblems, bookmarksErr := verifyBookmarks(ctx, s)
+	if err := cmp.Or(runsErr, bookmarksErr); err != nil {
 		return failureError(err)
-	case report.EntryCount+report.SnapshotCount+runs+bookmarks+len(report.Findings) == 0:
+	}
+	report.Findings = slices.Concat(report.Findings, runProblems, bookmarkProblems)
+	if isEmpty := report.EntryCount+report.SnapshotCount+runs+bookmarks+len(report.Findings) == 0; isEmpty {
 		return failureError(errors.New("no coordinator has ever used this store"))
-	case a.wantsJSON:
+	}
+
+	if a.wantsJSON {
 		err = a.printJSON(newStoreCheckJSON(report, runs, bookmarks))
-	default:
+	} else {
 		err = a.printStoreReport(report, runs, bookmarks)
 	}
-	if err == nil && len(report.Findings) > 0 {
+	if err != nil {
+		return err
+	}
+	if len(report.Findings) > 0 {
 		return &exitError{status: exitFailure}
 	}
-	return err
+	return nil
 }
 
 // verifyLocalRuns looks for damage in the data that `millrace run --store` saved under store.RunsPrefix. It
 // returns the number of jobs there, and the problems that it found.
+//
+// Each run has a folder there, which is a complete store of its own and is checked as a whole. The listing is sorted,
+// so the objects of a folder are adjacent. Objects outside of those folders are verified one by one.
 func verifyLocalRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
 	checked := ""
 	for object, err := range s.List(ctx, store.RunsPrefix, "") {
@@ -136,7 +148,7 @@ func verifyLocalRuns(ctx context.Context, s store.Store) (runs int, findings []l
 			return 0, nil, err
 		}
 		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
-		case strings.HasSuffix(object.Name, journal.LockSuffix):
+		case strings.HasSuffix(object.Name, journal.LockSuffix): // a lock is not part of the saved data
 		case !inFolder, strings.HasPrefix(object.Name, journal.IndexPrefix):
 			err := jobdata.Verify(ctx, s, object.Name)
 			if d, ok := errors.AsType[*store.DamageError](err); ok {
@@ -195,16 +207,16 @@ type storeProblemJSON struct {
 
 func newStoreCheckJSON(r log.CheckReport, runs, bookmarks int) storeCheckJSON {
 	v := storeCheckJSON{
-		r.LogName.String(),
-		uint64(r.Term),
-		r.Leader,
-		uint64(r.LastEntry),
-		r.EntryCount,
-		r.SnapshotCount,
-		r.IsRestorable,
-		runs,
-		bookmarks,
-		[]storeProblemJSON{},
+		LogName:       r.LogName.String(),
+		Term:          uint64(r.Term),
+		Leader:        r.Leader,
+		LastLogEntry:  uint64(r.LastEntry),
+		LogEntryCount: r.EntryCount,
+		SnapshotCount: r.SnapshotCount,
+		IsRestorable:  r.IsRestorable,
+		LocalRunCount: runs,
+		BookmarkCount: bookmarks,
+		Problems:      []storeProblemJSON{},
 	}
 	for _, f := range r.Findings {
 		v.Problems = append(v.Problems, storeProblemJSON(f))
@@ -212,6 +224,7 @@ func newStoreCheckJSON(r log.CheckReport, runs, bookmarks int) storeCheckJSON {
 	return v
 }
 
+// printStoreReport prints one line for each problem, and a last line with what was checked and the verdict.
 func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 	for _, f := range r.Findings {
 		line := view.Sanitize(f.String())
@@ -222,6 +235,7 @@ func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 			return err
 		}
 	}
+
 	var checked []string
 	if r.EntryCount+r.SnapshotCount > 0 {
 		checked = append(checked, fmt.Sprintf("log %s: %d entries up to %d, %d snapshots, term %d of %s",
@@ -233,6 +247,7 @@ func (a *app) printStoreReport(r log.CheckReport, runs, bookmarks int) error {
 	if runs > 0 || checked == nil {
 		checked = append(checked, view.FormatCount(int64(runs), "job", "jobs")+" of run --store")
 	}
+
 	verdict := "no problems found"
 	switch {
 	case !r.IsRestorable:
@@ -254,16 +269,19 @@ func (a *app) prepareRestoredStore(ctx context.Context, s store.Store, force boo
 	if !report.IsRestorable {
 		return failureError(errors.New("a coordinator can't serve this store: use another backup; millrace admin store check lists the damage"))
 	}
+
 	if !force && report.Leader != "" {
 		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {
 			conn.Close()
 			return failureError(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Sanitize(report.Leader)))
 		}
 	}
+
 	name, paused, err := coordinator.PrepareRestoredStore(ctx, s)
 	if err != nil {
 		return failureError(err)
 	}
+
 	advice := bansLostInRestoreAdvice
 	if paused > 0 {
 		advice = fmt.Sprintf(resumeAfterRestoreAdvice, view.FormatCount(int64(paused), "unfinished job is", "unfinished jobs are")) + advice

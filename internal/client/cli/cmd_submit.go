@@ -23,6 +23,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file implements `millrace submit`, which sends a job to a cluster. `millrace update` takes the same steps:
+//
+//  1. submitJob builds the job from the command line, and refuses what can't work unless the command waits.
+//  2. sendJob opens a jobReporter and calls runner.Submit, which uploads files and submits the job. The runner also
+//     saves a receipt: a journal on this machine through which later commands find the job's server, key and output.
+//  3. With --wait, the reporter shows the job's progress, result and outcome, as it does for `millrace run`.
+//     Otherwise the command prints the job's ID and exits.
+
 const submitCommandName = "submit"
 
 const submitLongHelp = `Submit a job to a cluster and print its ID. It takes the input and the flags of
@@ -75,8 +83,12 @@ const submitExample = `  # Count requests by status, and wait for the result
 // `submit --help` shows the same sections of flags as `run --help`. It puts submitFlagGroups before them, and
 // clusterSharingFlagGroups after them.
 var (
-	submitFlagGroups         = []flagGroup{{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "cancel-on-interrupt"}}}
-	clusterSharingFlagGroups = []flagGroup{{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "keep-warm", "user"}}}
+	submitFlagGroups = []flagGroup{
+		{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "cancel-on-interrupt"}},
+	}
+	clusterSharingFlagGroups = []flagGroup{
+		{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "keep-warm", "user"}},
+	}
 )
 
 func (a *app) submitCommand() *cobra.Command {
@@ -93,7 +105,8 @@ func (a *app) submitCommand() *cobra.Command {
 func (a *app) addClusterJobFlags(cmd *cobra.Command) (*commandLineJob, *submitOptions) {
 	job := a.addJobFlags(cmd)
 	job.flags.AddClusterSharingFlags()
-	setHelpFlagGroups(cmd, slices.Concat(submitFlagGroups, runFlagGroups, clusterSharingFlagGroups, []flagGroup{{"Connect to the cluster", clientFlagNames}}), formatHelpTopicList())
+	connectGroups := []flagGroup{{"Connect to the cluster", clientFlagNames}}
+	setHelpFlagGroups(cmd, slices.Concat(submitFlagGroups, runFlagGroups, clusterSharingFlagGroups, connectGroups), formatHelpTopicList())
 	return job, addSubmitFlags(cmd)
 }
 
@@ -102,9 +115,9 @@ type submitOptions struct {
 	runner.Submission
 	client         *clientOptions
 	user           string
-	isKeyTemporary bool
+	isKeyTemporary bool // the caller generated --key, which need not outlive the job
 	dryRun         bool
-	isUpdate       bool
+	isUpdate       bool // the command is `millrace update`
 	hasKeepFlag    bool // --keep is set
 	maxMemoryBytes int64
 	serverFlag     *pflag.Flag
@@ -114,15 +127,18 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	o := &submitOptions{client: addClientFlags(cmd)}
 	o.serverFlag = cmd.Flag("server")
 	f := settings.Flags{FlagSet: cmd.Flags()}
+
 	f.BoolVar(&o.Wait, "wait", false, "wait for the job and print its result")
 	f.BoolVar(&o.CancelOnInterrupt, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
 	f.BoolVar(&o.UploadAll, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
 	f.StringArrayVar(&o.ExtraUploadPaths, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
 	f.StringArrayVar(&o.UploadTables, "upload-table", nil, "upload only the --table with this `name`; the workers read all other files directly (repeatable)")
+
 	f.StringVar(&o.IdempotencyKey, "key", "", "make the command safe to repeat: submitting with the same `name` continues the job if it is incomplete, and does nothing if it has succeeded"+keyFlagHelpSuffix)
 	f.BoolVar(&o.isKeyTemporary, "temporary-key", false, "the key was generated, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
 	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job on this machine without submitting it, like millrace run --dry-run")
+
 	// This --max-memory limits a job, whereas the variable MILLRACE_MAX_MEMORY limits a process. So the flag is
 	// not registered as a setting, and takes no value from the environment.
 	f.Var(settings.FuncValue("size", func(s string) (err error) {
@@ -130,6 +146,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 		return err
 	}), "max-memory", "the job's memory limit on each worker (default: the worker's limit)")
 	f.AddString(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
+
 	f.VarP(settings.FuncValue("time", func(s string) error {
 		keep, err := settings.DurationParser(0)(s)
 		o.SubmitOptions = append(o.SubmitOptions, api.KeepFor(keep))
@@ -161,61 +178,102 @@ func (a *app) submitJob(ctx context.Context, job *commandLineJob, args []string,
 	if o.dryRun {
 		return a.dryRunLocally(ctx, job)
 	}
-	reportsOnRun := job.report.isExplainAnalyze || job.report.servesWebPage
-	o.Wait = o.Wait || reportsOnRun
-	if job.report.deadLettersPath != "" && !o.Wait {
-		return usageErrorf("--dead-letters needs --wait; or read the bad records later with millrace dead")
+
+	// EXPLAIN ANALYZE and --web report on the job's run, so they imply --wait.
+	o.Wait = o.Wait || job.report.isExplainAnalyze || job.report.servesWebPage
+	if err := o.checkWaitRequirements(job); err != nil {
+		return err
 	}
-	waits := o.Wait || job.report.explain
-	if job.OutputFile != "" && !waits {
-		return usageErrorf("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", job.OutputFile)
-	}
-	if job.Spec.GetIncremental() && !runner.WorkersWriteResult(job.Spec) && !waits {
-		return usageErrorf("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
-	}
+
 	o.IdempotencyKey = job.UseKeyAsBookmarkName(o.IdempotencyKey, o.isKeyTemporary)
 	o.SubmitOptions = append(o.SubmitOptions, api.As(cmp.Or(o.user, osUserName())))
 	if o.isKeyTemporary {
-		o.SubmitOptions = append(o.SubmitOptions, func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" })
+		keyAsRequestID := func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" }
+		o.SubmitOptions = append(o.SubmitOptions, keyAsRequestID)
 	}
 	if job.UsesLocalTimeZone {
 		o.SubmitOptions = append(o.SubmitOptions, jobspec.WithClientOptions(&workpb.ClientOptions{UsesLocalTimeZone: true}))
 	}
-	formatIsOpen := job.OutputFile == "" && job.report.outputFormat == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
-	return a.withConnection(ctx, o.client, func(conn *connection) error {
-		o.applyPreviousSubmission(ctx, &job.report)
-		r, err := a.openNewJobReporter(ctx, conn, job)
-		if err != nil {
-			return err
-		}
-		defer r.close()
-		if !o.isUpdate { // an update keeps the bookmark of the job that it replaces
-			r.emitNote(job.missingBookmarkWarning())
-		}
-		if formatIsOpen && r.resultWriter.Format != "" && job.Spec.GetFollow() == nil {
-			// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores
-			// no result.
-			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
-		}
-		o.Record = &journalpb.Header{Server: conn.server, NamedServer: o.serverFlag.Changed, Definitions: runner.DefinitionFileVersions(job.DefinitionFiles...)}
-		if o.Wait && !runner.WorkersWriteResult(job.Spec) {
-			o.Record.Output = r.resultWriter.Settings()
-			o.Record.Output.File, o.Record.Output.Replaces = job.report.outputFile, runner.FileStatVersion(job.report.outputFile)
-		}
-		err = a.runAndReport(ctx, r, func() error { return runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()) })
-		if err != nil || waits {
-			return err
-		}
-		if storesResult := !runner.WorkersWriteResult(job.Spec) && job.Spec.GetFollow() == nil; storesResult && !o.hasKeepFlag {
-			defer a.printResultExpiryHint(r)
-		}
-		return a.printSubmittedJob(r.summary.GetJob())
-	})
+
+	return a.withConnection(ctx, o.client, func(conn *connection) error { return a.sendJob(ctx, conn, job, o) })
 }
 
-// applyPreviousSubmission handles a submit with a --key that was used before. It looks for this machine's journal of
-// the earlier job. If that job wrote the existing output file, it changes the options so that the submit doesn't
-// refuse the file.
+// checkWaitRequirements returns an error if the job needs this process after the submission, but --wait is not set.
+func (o *submitOptions) checkWaitRequirements(job *commandLineJob) error {
+	switch {
+	case o.Wait:
+		return nil
+	case job.report.deadLettersPath != "":
+		return usageErrorf("--dead-letters needs --wait; or read the bad records later with millrace dead")
+	case job.report.explain: // the job won't run, so it has no result to deliver
+		return nil
+	case job.OutputFile != "":
+		return usageErrorf("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s",
+			job.OutputFile)
+	case job.Spec.GetIncremental() && !runner.WorkersWriteResult(job.Spec):
+		return usageErrorf("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
+	}
+	return nil
+}
+
+// sendJob submits a validated job over conn. It reports the job's outcome if the command waits, and otherwise prints
+// the job's ID.
+func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob, o *submitOptions) error {
+	// Look at the format first, because opening the reporter records a default format in the spec.
+	userChoseFormat := job.OutputFile != "" || job.report.outputFormat != "" ||
+		job.Spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
+
+	o.applyPreviousSubmission(ctx, &job.report)
+	r, err := a.openNewJobReporter(ctx, conn, job)
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	if !o.isUpdate { // an update keeps the bookmark of the job that it replaces
+		r.emitNote(job.missingBookmarkWarning())
+	}
+
+	// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores no result.
+	if !userChoseFormat && r.resultWriter.Format != "" && job.Spec.GetFollow() == nil {
+		output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
+	}
+
+	o.Record = o.newReceipt(conn.server, job, r.resultWriter)
+	submit := func() error { return runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()) }
+	if err := a.runAndReport(ctx, r, submit); err != nil {
+		return err
+	}
+	if o.Wait || job.report.explain {
+		return nil // the reporter has printed the outcome or the plan
+	}
+
+	err = a.printSubmittedJob(r.summary.GetJob())
+	storesResult := !runner.WorkersWriteResult(job.Spec) && job.Spec.GetFollow() == nil
+	if storesResult && !o.hasKeepFlag {
+		a.printResultExpiryHint(r)
+	}
+	return err
+}
+
+// newReceipt returns what this machine saves about a submitted job. If this command writes the job's result, the
+// receipt includes the destination and its format, so that `millrace retry` can complete the same output.
+func (o *submitOptions) newReceipt(server string, job *commandLineJob, result *output.Writer) *journalpb.Header {
+	receipt := &journalpb.Header{
+		Server:      server,
+		NamedServer: o.serverFlag.Changed,
+		Definitions: runner.DefinitionFileVersions(job.DefinitionFiles...),
+	}
+	if o.Wait && !runner.WorkersWriteResult(job.Spec) {
+		receipt.Output = result.Settings()
+		receipt.Output.File = job.report.outputFile
+		receipt.Output.Replaces = runner.FileStatVersion(job.report.outputFile)
+	}
+	return receipt
+}
+
+// applyPreviousSubmission makes a command with --key safe to repeat although its output file already exists. If a
+// receipt shows that an earlier submission with the same key wrote that file, the file may be overwritten. If that job
+// was also complete, its result counts as delivered.
 func (o *submitOptions) applyPreviousSubmission(ctx context.Context, report *reportOptions) {
 	if o.IdempotencyKey == "" || runner.FileStatVersion(report.outputFile) == "" {
 		return
@@ -225,9 +283,13 @@ func (o *submitOptions) applyPreviousSubmission(ctx context.Context, report *rep
 		return
 	}
 	defer journals.Close()
+
 	version := runner.FileStatVersion(report.outputFile)
 	for found, err := range journals.All(ctx) {
-		if err != nil || isLocalRun(found) || found.GetKey() != o.IdempotencyKey || runner.FileStatVersion(outputFilePath(found)) != version {
+		if err != nil || isLocalRun(found) || found.GetKey() != o.IdempotencyKey {
+			continue
+		}
+		if isSameOutput := runner.FileStatVersion(outputFilePath(found)) == version; !isSameOutput {
 			continue
 		}
 		report.overwrite = report.overwrite || found.GetOutput().GetReplaces() == version
@@ -252,7 +314,9 @@ func (a *app) printSubmittedJob(job *pb.Job) error {
 // printResultExpiryHint tells the user how to fetch the result of a job that was just submitted, and that it expires.
 func (a *app) printResultExpiryHint(r *jobReporter) {
 	if !a.wantsJSON && !r.options.quiet {
-		fmt.Fprintf(a.stderr, "millrace: fetch the result with millrace result %s; by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n", r.summary.GetJob().GetId())
+		fmt.Fprintf(a.stderr,
+			"millrace: fetch the result with millrace result %s; by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n",
+			r.summary.GetJob().GetId())
 	}
 }
 

@@ -60,6 +60,7 @@ expires, and a token for workers includes the gossip keys.`,
   millrace admin token create --role client --name anna --group data`,
 		Args: cobra.NoArgs,
 	}
+
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "how long the token is valid (default 1h)")
 	o.client = addClientFlags(cmd)
@@ -76,6 +77,7 @@ type tokenJSON struct {
 	ExpiresAt time.Time `json:"expires"`
 }
 
+// createToken signs a token and prints it. A token for workers needs no --name, and then gets a random one.
 func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	isWorker := slices.Contains(o.roles, identity.Worker)
 	isNamed := o.name != ""
@@ -87,10 +89,12 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	case o.name == "":
 		return usageErrorf("--name is missing: give the name of the person who will use the token")
 	}
+
 	token, err := a.signToken(ctx, o)
 	if err != nil {
 		return err
 	}
+
 	// Restrict the permissions of standard output. If it is redirected to a file, other users might otherwise read
 	// the token.
 	fileperm.RestrictToOwner(a.stdout)
@@ -109,14 +113,16 @@ func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err
 	if o.caDir != "" {
 		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Validity: o.validity}
 		spec.GossipKeys, err = o.readGossipKeys()
-		if err == nil {
-			token, err = identity.NewToken(identity.CAFilesIn(o.caDir), spec)
+		if err != nil {
+			return "", failureError(err)
 		}
+		token, err = identity.NewToken(identity.CAFilesIn(o.caDir), spec)
 		if err != nil {
 			return "", failureError(err)
 		}
 		return token, nil
 	}
+
 	request := &pb.CreateTokenRequest{Name: o.name, Groups: o.groups, Valid: durationpb.New(o.validity)}
 	for _, role := range o.roles {
 		request.Roles = append(request.Roles, string(role))
@@ -150,12 +156,14 @@ func readToken(arg string) (string, error) {
 	if token := strings.TrimSpace(arg); arg == "" || strings.HasPrefix(token, identity.TokenPrefix) {
 		return token, nil
 	}
+
 	file, err := os.Open(arg)
 	if err != nil {
 		// Keep the argument out of the message, because it may be a secret token with a typo.
 		return "", usageErrorf("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, errors.Unwrap(err))
 	}
 	defer file.Close()
+
 	text, err := io.ReadAll(io.LimitReader(file, maxTokenFileBytes+1))
 	if err != nil {
 		return "", usageErrorf("read the token: %w", err)

@@ -24,6 +24,7 @@ Ctrl-C. In a pipe or with --json, the view is printed once.`,
 		Example: "  millrace top\n  millrace top --every 5s",
 		Args:    cobra.NoArgs,
 	}
+
 	every := time.Second
 	cmd.Flags().Var(settings.FuncValue("time", func(s string) (err error) {
 		every, err = settings.DurationParser(100 * time.Millisecond)(s)
@@ -34,6 +35,8 @@ Ctrl-C. In a pipe or with --json, the view is printed once.`,
 	})
 }
 
+// runTopView redraws the cluster's state at the given interval until ctx is cancelled. With --json, or if standard
+// output is not a terminal, it prints the state once.
 func (a *app) runTopView(ctx context.Context, conn *connection, every time.Duration) error {
 	refresh := time.NewTicker(every)
 	defer refresh.Stop()
@@ -47,6 +50,7 @@ func (a *app) runTopView(ctx context.Context, conn *connection, every time.Durat
 		case a.wantsJSON:
 			return a.printJSON(cluster)
 		}
+
 		width, height, err := term.GetSize(int(a.stdout.Fd()))
 		if err != nil { // not a terminal
 			return cluster.Write(a.stdout, time.Now(), 0, 0)
@@ -58,6 +62,7 @@ func (a *app) runTopView(ctx context.Context, conn *connection, every time.Durat
 		if err := a.printf("%s%s", ansiClearScreen, screen.String()); err != nil {
 			return err
 		}
+
 		select {
 		case <-refresh.C:
 		case <-ctx.Done():

@@ -21,6 +21,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// This file contains what all subcommands of `millrace up` share. Each of them runs a pool, which starts and stops
+// workers as the jobs require. They differ only in their launcher, which starts one worker locally, over ssh, on Slurm,
+// on Kubernetes or through a script.
+//
+// runUp first obtains a cluster: it starts a coordinator (withOwnCluster) or connects to the one at --server
+// (withExistingCluster). Then runPool creates the launcher, decides whose jobs the workers accept, and runs the pool
+// until a signal arrives.
+
 const upCommandName = "up"
 
 // launcherCommands returns the subcommands of `up`. Each subcommand is in a file cmd_up_NAME.go. It adds its own flags,
@@ -82,10 +90,12 @@ func (a *app) runUp(ctx context.Context, o *upOptions, open launcherFactory) err
 	if err := o.validateAndSetDefaults(); err != nil {
 		return err
 	}
+
 	ctx, stop := cancelOnHangup(ctx)
 	defer stop()
 	logger, flush := a.newQueuedLogger()
 	defer flush()
+
 	run := func(ctx context.Context, c poolCluster) error { return a.runPool(ctx, o, c, open, logger) }
 	if o.joinsExistingCluster() {
 		return a.withExistingCluster(ctx, o, run)
@@ -105,18 +115,19 @@ type poolCluster struct {
 
 // withExistingCluster connects to the cluster at --server, and checks that the pool can join it.
 func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(context.Context, poolCluster) error) error {
-	given := *o.client
+	given := *o.client // a copy, because connecting fills in the login's files
 	return a.withConnection(ctx, o.client, func(conn *connection) error {
 		if !conn.tls.IsSet() {
 			return usageErrorf("a pool needs an operator's certificate for %s: use millrace login, or --pki", conn.server)
 		}
 		keeper, err := identity.OpenCertReloader(conn.tls)
-		if err == nil {
-			err = keeper.RequireOwnRole(identity.Operator)
-		}
 		if err != nil {
 			return usageErrorf("only an operator can add a pool: %w", err)
 		}
+		if err := keeper.RequireOwnRole(identity.Operator); err != nil {
+			return usageErrorf("only an operator can add a pool: %w", err)
+		}
+
 		fleet, err := conn.Fleet(ctx)
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
@@ -124,7 +135,13 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 		if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == o.poolName }) {
 			return usageErrorf("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", o.poolName)
 		}
-		c := poolCluster{conn: conn, certUserName: keeper.CommonName(), startupMessage: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server)}
+
+		c := poolCluster{
+			conn:           conn,
+			certUserName:   keeper.CommonName(),
+			startupMessage: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server),
+		}
+		// Connecting renews a login's certificate if that is due.
 		c.renewCert = func() error { return a.withConnection(ctx, new(given), func(*connection) error { return nil }) }
 		if o.client.startedByThisUser {
 			c.owner = keeper.CommonName()
@@ -135,6 +152,7 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 
 // runPool runs the pool until ctx ends, and then stops its workers.
 func (a *app) runPool(ctx context.Context, o *upOptions, c poolCluster, open launcherFactory, logger *slog.Logger) error {
+	// The pool's ID ends in a hash of the cluster's CA certificate, so that it differs between clusters.
 	authority, err := os.ReadFile(c.conn.tls.CA)
 	if err != nil {
 		return failureError(err)
@@ -144,6 +162,7 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c poolCluster, open lau
 	if err != nil {
 		return failureError(err)
 	}
+
 	launcher, tokens, err := open(site)
 	if err != nil {
 		return err
@@ -151,6 +170,8 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c poolCluster, open lau
 	if closer, ok := launcher.(io.Closer); ok {
 		defer closer.Close()
 	}
+
+	// Unless the user has chosen who may use the pool, share it only if other users' jobs can't reach the user's keys.
 	o.letOwnerRunAnyProgram(c.owner)
 	if w := o.worker; o.isSingleUser {
 		w.OnlyFor = []string{w.Owner}
@@ -160,11 +181,13 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c poolCluster, open lau
 			logger.Warn(fmt.Sprintf("the pool is only for %s, because %s; to share it, give a narrower folder", w.OnlyFor[0], exposure))
 		}
 	}
+
 	config := o.poolConfig(site.poolID)
 	config.PrintStatus = a.printTimestampedLine
 	if err := a.printPoolStartup(o, c, site); err != nil {
 		return failureError(err)
 	}
+
 	p := pool.New(config, pool.RemoteCluster{Client: c.conn.Client, RenewCertificate: c.renewCert}, launcher, tokens)
 	p.Run(ctx)
 	if o.keepsWorkersOnExit {
@@ -183,8 +206,11 @@ func (a *app) printTimestampedLine(line string) {
 // printPoolStartup prints the pool's settings and the next steps.
 func (a *app) printPoolStartup(o *upOptions, c poolCluster, site launcherEnv) error {
 	if a.wantsJSON {
-		return a.printStartupInfo([]startupInfoField{{"server", c.conn.server}, {"pool", o.poolName}, {"id", site.poolID}, {"folder", site.stateDir}, {"metrics", c.metricsAddr}})
+		return a.printStartupInfo([]startupInfoField{
+			{"server", c.conn.server}, {"pool", o.poolName}, {"id", site.poolID}, {"folder", site.stateDir}, {"metrics", c.metricsAddr},
+		})
 	}
+
 	var programs []string
 	if o.worker.Owner != "" {
 		programs = append(programs, "any for "+o.worker.Owner)
@@ -192,6 +218,7 @@ func (a *app) printPoolStartup(o *upOptions, c poolCluster, site launcherEnv) er
 	if len(o.worker.AllowCommands) > 0 {
 		programs = append(programs, strings.Join(o.worker.AllowCommands, ", ")+" for all users")
 	}
+
 	privacy := ""
 	if o.isSingleUser {
 		privacy = "The cluster is private: it runs only your jobs, with your environment and no sandbox.\n" +

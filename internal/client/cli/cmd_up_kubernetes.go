@@ -19,6 +19,10 @@ import (
 	"github.com/millrace/millrace/internal/client/pool/kubernetes"
 )
 
+// `millrace up kubernetes` runs twice. On the user's machine it only prints manifests (printManifests). Those manifests
+// start the same command with --in-pod inside the cluster, where it runs the pool and, without --server, the
+// coordinator (runPoolInPod).
+
 const upKubernetesLongHelp = `Print the manifests of a cluster for kubectl apply, and the commands to log in.
 The manifests contain no keys, because the coordinator's pod generates them on
 its volume. That pod also runs the pool, which starts each worker as a Job.
@@ -37,6 +41,7 @@ func (a *app) upKubernetesCommand() *cobra.Command {
 		Use: "kubernetes", Short: "Print the manifests of a cluster on Kubernetes",
 		Long: upKubernetesLongHelp, Example: upKubernetesExample, Args: cobra.NoArgs,
 	}
+
 	var m kubernetes.Manifests
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.AddString(&m.Image, "image", "image", "", "a container image with millrace on its PATH")
@@ -49,6 +54,7 @@ func (a *app) upKubernetesCommand() *cobra.Command {
 	for _, name := range append([]string{"in-pod"}, flagsFixedInPod...) {
 		f.Lookup(name).Hidden = true
 	}
+
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		m.Name = "millrace"
 		if o.poolName != cmd.Name() {
@@ -76,6 +82,7 @@ func (a *app) runPoolInPod(ctx context.Context, o *upOptions, name string) error
 			return fmt.Errorf("log in with the Secret %s-login: %w", name, err)
 		}
 	}
+
 	c := &o.coordinator.config
 	c.ListenAddr = allInterfacesAddr
 	c.TelemetryAddrs.Metrics = ":7402"
@@ -87,9 +94,12 @@ func (a *app) runPoolInPod(ctx context.Context, o *upOptions, name string) error
 // printManifests fills in the Kubernetes manifests from the options, and prints them. It also tells the user what
 // to do next.
 func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
-	if err := cmp.Or(checkManifestOptions(o, m), o.validateAndSetDefaults()); err != nil {
+	optionsErr := checkManifestOptions(o, m)
+	defaultsErr := o.validateAndSetDefaults()
+	if err := cmp.Or(optionsErr, defaultsErr); err != nil {
 		return err
 	}
+
 	resources := map[string]string{"cpu": "2", "memory": "4Gi"}
 	maps.Copy(resources, m.Resources)
 	w := o.worker
@@ -103,6 +113,7 @@ func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 	if m.DataClaim != "" && !slices.ContainsFunc(w.DataRoots, isOnDataVolume) {
 		w.DataRoots = append(w.DataRoots, kubernetes.DataFolder)
 	}
+
 	clusterFlags := []string{"server"}
 	m.Coordinator = !o.joinsExistingCluster()
 	if m.Coordinator {
@@ -110,7 +121,9 @@ func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 		m.BucketStore = o.coordinator.config.StoreURL != ""
 		o.letOwnerRunAnyProgram(o.ownerName())
 	}
-	m.Args = append([]string{upCommandName, o.cmd.Name(), "--in-pod"}, o.nonDefaultFlagArgs(upPoolFlags, upWorkerFlags, clusterFlags)...)
+	flagArgs := o.nonDefaultFlagArgs(upPoolFlags, upWorkerFlags, clusterFlags)
+	m.Args = append([]string{upCommandName, o.cmd.Name(), "--in-pod"}, flagArgs...)
+
 	if err := m.Write(a.stdout); err != nil {
 		return failureError(err)
 	}
@@ -148,7 +161,7 @@ func checkResourceQuantity(name, amount string) error {
 		valid = cpuQuantityPattern.MatchString(amount) && roundUpToCores(amount) > 0
 	case name == "memory", name == "ephemeral-storage":
 		valid = byteQuantityPattern.MatchString(amount)
-	case strings.Contains(name, "/"):
+	case strings.Contains(name, "/"): // a device, such as nvidia.com/gpu
 		valid = deviceCountPattern.MatchString(amount)
 	}
 	if !valid {
@@ -157,7 +170,8 @@ func checkResourceQuantity(name, amount string) error {
 	return nil
 }
 
-// roundUpToCores rounds a CPU amount up to whole cores. The amount must match cpuQuantityPattern.
+// roundUpToCores rounds a CPU amount, such as "1.5" or "500m" (millicores), up to whole cores. The amount must match
+// cpuQuantityPattern.
 func roundUpToCores(amount string) int {
 	cores, _ := strconv.ParseFloat(strings.Replace(amount, "m", "e-3", 1), 64)
 	return int(math.Ceil(cores))

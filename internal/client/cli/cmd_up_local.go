@@ -46,6 +46,7 @@ other users.`,
   millrace up local --workers 8 --slots 1 --data-root /data`,
 		Args: cobra.NoArgs,
 	}
+
 	o := &upOptions{cmd: cmd, maxWorkers: defaultLocalWorkers, workerIdleTimeout: localWorkerIdleTimeout, isLocal: true}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.AddInt(&o.maxWorkers, "workers", "", 1, "the number of workers")
@@ -58,6 +59,7 @@ other users.`,
 	} {
 		replaceDefaultInHelp(f.Lookup(name), text)
 	}
+
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if o.maxWorkers > maxLocalWorkers {
 			return usageErrorf("--workers: one machine takes at most %d", maxLocalWorkers)
@@ -66,6 +68,7 @@ other users.`,
 		if err != nil {
 			return failureError(err)
 		}
+
 		o.fillLocalDefaults(embedded.AvailableCores(), embedded.DefaultWorkerMemoryLimit())
 		if total, known := embedded.TotalMemory(); known {
 			o.maxWorkersByMemory = new(uint32(total / o.worker.MemoryBytes))
@@ -83,10 +86,13 @@ other users.`,
 func (o *upOptions) fillLocalDefaults(cores int, memoryBytes int64) {
 	workers := o.maxWorkers
 	o.minWorkers = workers
+
+	// Divide the machine among the workers, rounding the cores up and the memory down to whole MiB.
 	w := o.worker
 	w.Slots = cmp.Or(w.Slots, (cores+workers-1)/workers)
-	wholeMiB := (memoryBytes / int64(workers)) &^ (1<<20 - 1)
-	w.MemoryBytes = cmp.Or(w.MemoryBytes, max(wholeMiB, minWorkerMemoryBytes))
+	memoryPerWorker := (memoryBytes / int64(workers)) &^ (1<<20 - 1)
+	w.MemoryBytes = cmp.Or(w.MemoryBytes, max(memoryPerWorker, minWorkerMemoryBytes))
+
 	if o.joinsExistingCluster() { // the users of another cluster get no folder by default
 		return
 	}

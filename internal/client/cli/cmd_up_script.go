@@ -25,6 +25,7 @@ POOL_TOKEN_FILE. COMMAND reads that token file when it starts.`,
 		Example: `  millrace up script examples/launcher/local --max 2 --data-root .`,
 		Args:    requireOneArg("missing the script that starts workers"),
 	}
+
 	o := addUpFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		o.launcherScriptPath, _ = exec.LookPath(args[0]) // ignore the error: script.New reports a missing script below

@@ -29,6 +29,7 @@ connect to this machine.`,
 			return nil
 		},
 	}
+
 	o := addUpFlags(cmd)
 	for name, text := range map[string]string{
 		"slots":       "run this many batches at once (default: the allocation's cores)",
@@ -38,7 +39,9 @@ connect to this machine.`,
 		cmd.Flags().Lookup(name).Usage = text
 	}
 	cmd.SetFlagErrorFunc(slurmFlagError)
+
 	cmd.RunE = func(cmd *cobra.Command, options []string) error {
+		// Let sbatch check the options now, because otherwise a mistake would appear only when a job needs a worker.
 		logger, flush := a.newQueuedLogger()
 		err := slurm.Check(cmd.Context(), options, logger)
 		flush()

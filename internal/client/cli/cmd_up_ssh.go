@@ -28,6 +28,7 @@ on that host. Keys and jump hosts come from ~/.ssh/config.`,
 		Example: `  millrace up ssh node1 node2 --data-root /data
   millrace up ssh 4/ada@node1 16/node2 --data-root s3://lake`,
 	}
+
 	o := addUpFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		hosts, err := ssh.ParseHosts(args...)
@@ -37,6 +38,7 @@ on that host. Keys and jump hosts come from ~/.ssh/config.`,
 		for _, host := range hosts {
 			o.hosts = append(o.hosts, host.Name)
 		}
+
 		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
 			launcher, err := a.openSSHLauncher(cmd.Context(), hosts, o, site)
 			return launcher, launcher, err
@@ -57,6 +59,7 @@ func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOption
 	if err != nil {
 		return nil, failureError(err)
 	}
+
 	if err := launcher.CheckHosts(ctx, o.workerArgs()); err != nil {
 		launcher.Close()
 		return nil, a.abnormalStopError(ctx, err)
@@ -65,7 +68,8 @@ func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOption
 	return launcher, nil
 }
 
-// dialLeader opens a TCP connection to the coordinator that answers this client's calls.
+// dialLeader opens a TCP connection to the leading coordinator. It finds the leader's address by making a request and
+// observing which peer answers.
 func (c *connection) dialLeader(ctx context.Context) (net.Conn, error) {
 	const timeout = 10 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, timeout)

@@ -27,6 +27,7 @@ func (a *app) updateCommand() *cobra.Command {
 		Use: "update ID " + jobArgsUsage, Short: "Replace a streaming job with a new version",
 		Long: updateLongHelp, Example: updateExample, Args: cobra.MinimumNArgs(1),
 	}
+
 	job, o := a.addClusterJobFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		id, err := a.resolveClusterJobID(cmd, args[0])
@@ -47,7 +48,9 @@ func (a *app) resolveClusterJobID(cmd *cobra.Command, idOrName string) (string, 
 		return "", err
 	}
 	defer locator.close()
-	locator.hasServerFlag = true
-	locator.journals, _ = journal.OpenExisting(cmd.Context(), "") // without receipts, only keys are unknown
+
+	locator.hasServerFlag = true // ignore local runs
+	// The journals are needed only to look up a job by its key, so carry on without them if they can't be opened.
+	locator.journals, _ = journal.OpenExisting(cmd.Context(), "")
 	return locator.resolveJobID(cmd.Context(), idOrName)
 }

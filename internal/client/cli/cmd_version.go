@@ -35,6 +35,7 @@ func (a *app) printVersion() error {
 		v.Commit, v.Module = sourceRevision(build)
 	}
 	v.Commit = cmp.Or(releaseCommit, v.Commit)
+
 	if a.wantsJSON {
 		return a.printJSON(v)
 	}
@@ -51,6 +52,7 @@ func sourceRevision(build *debug.BuildInfo) (commit, module string) {
 		}
 		return "", ""
 	}
+
 	vcs := map[string]string{}
 	for _, s := range build.Settings {
 		vcs[s.Key] = s.Value

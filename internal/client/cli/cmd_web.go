@@ -47,6 +47,7 @@ front of it.`,
   millrace web --share team.secret                  # read-only, behind a proxy`,
 		Args: cobra.MaximumNArgs(1),
 	}
+
 	listen := defaultWebAddr
 	var secretFile string
 	var insecure bool
@@ -54,7 +55,9 @@ front of it.`,
 	f.AddString(&listen, "page", "host:port", "", "the address for the page; port 0 picks a free port")
 	f.AddString(&secretFile, "share", "file", "", "serve a read-only page for a team; its link contains the secret from this file, which is created if it is missing")
 	f.AddBool(&insecure, "insecure", "let --share listen beyond loopback, where its secret crosses the network without TLS")
+
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, args []string) error {
+		// Without --share, the link grants the user's own permissions, so the page must stay on loopback.
 		switch isLocal := identity.IsLoopbackAddress(listen); {
 		case secretFile != "" && len(args) > 0:
 			return usageErrorf("--share shows all jobs of a cluster, and not only %s: leave out the ID, and add jobs/ID to the link", args[0])
@@ -66,8 +69,11 @@ front of it.`,
 		case !isLocal:
 			return usageErrorf("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L or --share", listen, defaultWebAddr)
 		case len(args) > 0:
-			return locator.withJobConnection(ctx, args[0], func(conn *connection, id string) error { return a.serveWeb(ctx, conn, listen, id) })
+			return locator.withJobConnection(ctx, args[0], func(conn *connection, id string) error {
+				return a.serveWeb(ctx, conn, listen, id)
+			})
 		}
+
 		conn, err := locator.connectToCluster(ctx)
 		if err != nil {
 			return err
@@ -94,6 +100,7 @@ func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, s
 	if err != nil {
 		return err
 	}
+
 	logger := a.newLogger(a.stderr)
 	secret, err := web.LoadSecret(secretFile, logger)
 	if err != nil {
@@ -103,6 +110,7 @@ func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, s
 	if err != nil {
 		return failureError(fmt.Errorf("--page: %w", err))
 	}
+
 	var renewing sync.WaitGroup
 	defer renewing.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -116,10 +124,11 @@ func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, s
 	return a.serveUntilDone(ctx, server, web.LimitConnections(server, at, logger), link)
 }
 
-// renewLoginPeriodically renews the certificate from `millrace login` whenever it is due, until ctx is cancelled. A shared page
-// runs for longer than a certificate lasts.
+// renewLoginPeriodically renews the certificate from `millrace login` whenever it is due, until ctx is cancelled. A
+// shared page runs for longer than a certificate lasts.
 func (a *app) renewLoginPeriodically(ctx context.Context, given clientOptions) {
-	for tick := time.Tick(loginRenewalCheckInterval); ; {
+	tick := time.Tick(loginRenewalCheckInterval)
+	for {
 		select {
 		case <-ctx.Done():
 			return
@@ -158,9 +167,9 @@ func (a *app) newWebPageServer(source web.DataSource, at net.Listener) (_ *http.
 }
 
 func (a *app) newHTTPServer(site http.Handler) *http.Server {
-	const requestWithin, answerWithin = 10 * time.Second, time.Minute
+	const readTimeout, writeTimeout = 10 * time.Second, time.Minute
 	return &http.Server{
-		Handler: site, ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,
+		Handler: site, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, MaxHeaderBytes: 16 << 10,
 		ErrorLog: log.New(a.stderr, "millrace: web: ", 0),
 	}
 }

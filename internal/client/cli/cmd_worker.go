@@ -86,6 +86,7 @@ func (a *app) workerCommand() *cobra.Command {
 		Use: workerCommandName, Short: "Run a worker",
 		Long: workerLongHelp, Example: workerExample, Args: cobra.NoArgs,
 	}
+
 	config := addWorkerFlags(cmd)
 	setHelpFlagGroups(cmd, workerFlagGroups)
 	addSecurityFlagCompletions(cmd)
@@ -95,6 +96,7 @@ func (a *app) workerCommand() *cobra.Command {
 			panic(err)
 		}
 	}
+
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.superviseWorker(cmd.Context(), config) }
 	return cmd
 }
@@ -107,17 +109,20 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
+
 	f.AddList(&c.Join, "join", "host:port", "from --token, or "+defaultGossipAddr, "the gossip address of any cluster member; host names are resolved again periodically")
 	f.AddString(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
 	f.AddString(&c.Host, "host", "name", "the host name", "the machine's name, which identifies the workers that share a host")
 	f.AddMap(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.AddString(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
+
 	f.AddInt(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
 	addGPUFlag(f, &c.GPUDevices)
 	f.AddByteSize(&c.MemoryBytes, "max-memory", "70% of free memory", minWorkerMemoryBytes, "the memory limit for batches")
 	f.AddString(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
 	f.AddByteSize(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for copies of input")
 	f.AddString(&c.Programs.CacheDir, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
+
 	f.AddList(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro is read-only")
 	f.AddList(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
 	f.AddString(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users can't run programs, and --sandbox defaults to auto")
@@ -127,10 +132,12 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.AddList(&c.Programs.ReadablePaths, "allow-read", "path", "", "also let programs read this folder, file or device")
 	f.AddMap(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that specify no environment use the one named default", checkPythonEnv)
 	f.AddChoice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", sandbox.Modes...)
+
 	f.AddString(&c.Gossip, "gossip", "host:port", "port 7403; a free port if 7403 is taken or the address is loopback", "the address for gossip")
 	addExchangePortFlag(f, &c.ExchangePort)
 	addNetworkFlags(f, networkFlagValues{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
 	f.AddSecret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
+
 	addMonitoringFlags(f, &c.Watch)
 	f.AddDuration(&c.IdleExit, "idle-exit", "never", 0, "exit after this long without a batch, or without a coordinator")
 	f.AddDeadline(&c.Until, "until", "exit by this time (RFC 3339, or a duration such as 4h), and accept only batches that should finish by then")
@@ -174,17 +181,20 @@ func (a *app) finalizeWorkerConfig(c *server.Config) error {
 	if c.MemoryBytes == 0 {
 		c.MemoryBytes = embedded.DefaultWorkerMemoryLimit()
 	}
+
 	for i, root := range c.DataRoots {
 		folder := strings.TrimSuffix(root, ":ro")
 		absolute, err := location.Abs(folder)
 		if err != nil {
 			return failureError(err)
 		}
-		c.DataRoots[i] = absolute + root[len(folder):]
+		c.DataRoots[i] = absolute + root[len(folder):] // keep the suffix :ro
 	}
+
 	if cache, err := os.UserCacheDir(); err == nil {
 		c.Programs.CacheDir = cmp.Or(c.Programs.CacheDir, filepath.Join(cache, "millrace", "programs"))
 	}
+	// Tell the sandbox which files contain credentials that programs must not read.
 	c.Programs.Secrets = []sandbox.Secret{{What: "config file (--config)", Path: a.configFilePath}}
 	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
 		c.Programs.Secrets = append(c.Programs.Secrets, sandbox.Secret{What: "token file (--token)", Path: c.Token})
@@ -213,6 +223,7 @@ func startupError(ctx context.Context, err error) error {
 	var network *net.OpError
 	var names *net.DNSError
 	var address *net.AddrError
+
 	switch status, ok := signalExitStatus(ctx); {
 	case ok:
 		return &exitError{status, nil}

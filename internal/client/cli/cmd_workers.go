@@ -46,6 +46,7 @@ started yet, the table shows why.`,
     jq -r '.workers[] | select(.state != "WORKER_STATE_READY").name'`,
 		Args: rejectUnknownSubcommand,
 	}
+
 	cmd.AddCommand(a.scaleCommand(), a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
 	kind := &pb.WorkerKind{}
 	flags := cmd.Flags()
@@ -56,22 +57,27 @@ started yet, the table shows why.`,
 	filter := &pb.WorkerFilter{}
 	flags.Var(stateFlag[pb.WorkerState]{&filter.State}, "state", "list only workers in this `state`")
 	flags.StringVar(&filter.Search, "search", "", "list only workers with this `text` in their name, host, zone or labels")
+
 	return a.asClusterCommand(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		if !*wanted && (flags.Changed("label") || flags.Changed("slots")) {
 			return usageErrorf("--label and --slots describe the workers that --wanted counts; add --wanted")
 		}
+
 		fleet, err := conn.FleetFor(ctx, kind)
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
 		}
 		fleet.Workers = wire.MatchingWorkers(fleet.Workers, filter)
+
 		switch {
 		case a.wantsJSON:
 			return a.printJSON(fleet)
 		case *wanted:
 			return a.printf("%d\n", fleet.GetWantedWorkers())
 		}
-		return cmp.Or(a.printWorkers(fleet), a.printPools(fleet.GetPools()))
+		workersErr := a.printWorkers(fleet)
+		poolsErr := a.printPools(fleet.GetPools())
+		return cmp.Or(workersErr, poolsErr)
 	})
 }
 
@@ -81,6 +87,7 @@ func (a *app) printPools(pools []*pb.Pool) error {
 	if len(pools) == 0 {
 		return nil
 	}
+
 	err := cmp.Or(a.printf("\n"), a.printTable(view.PoolTable(pools)))
 	for _, p := range pools {
 		if p.GetReason() != "" {
@@ -116,13 +123,14 @@ func poolMayReplaceWorker(w *pb.Worker) bool {
 	return leaves && w.GetLabels()[protocol.PoolLabel] != ""
 }
 
-// newWorkerActionCommand builds a command that applies an action to some workers, and then lists these workers. The user
-// selects the workers by name, host or label.
+// newWorkerActionCommand builds a command that applies an action to some workers, and then lists these workers. The
+// user selects the workers by name, host or label.
 func (a *app) newWorkerActionCommand(use, short, long, example string, action workerAction) (*cobra.Command, *clientOptions) {
 	cmd := &cobra.Command{Use: use + " [NAME|HOST…] [--label name=value]", Short: short, Long: long, Example: example}
 	o := addClientFlags(cmd)
 	labels := cmd.Flags().StringToStringP("label", "l", nil, "also select workers with this label, `name=value` (repeatable; all must match)")
 	cmd.Flag("label").DefValue = ""
+
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if len(names) == 0 && len(*labels) == 0 {
 			return usageErrorf("which workers? Give their names or hosts, or select them with --label")
@@ -132,6 +140,7 @@ func (a *app) newWorkerActionCommand(use, short, long, example string, action wo
 			if err != nil {
 				return conn.wrapRPCError(cmd.Context(), err)
 			}
+
 			// The coordinator refuses unknown names. A worker that has left can be uncordoned, but is not listed.
 			if len(changed.GetWorkers()) == 0 && len(names) == 0 {
 				return failureError(fmt.Errorf("no worker has the label %s", view.FormatLabels(*labels)))

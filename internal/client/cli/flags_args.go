@@ -46,6 +46,7 @@ func escapeSQLCommentArgs(args []string) []string {
 	args = slices.Clone(args)
 	for i, arg := range args {
 		flagName, _, _ := strings.Cut(arg, "=")
+		// A flag's name never contains white space, whereas a query needs a new line to end its comment.
 		if strings.HasPrefix(arg, "--") && strings.Contains(arg, "\n") && strings.ContainsAny(flagName, " \n") {
 			args[i] = " " + arg
 		}

@@ -25,6 +25,15 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
+// This file connects a client command to a coordinator. The address and credentials come from the first of these
+// sources that has them:
+//
+//  1. the flags and settings --server, --pki and --tls-*
+//  2. a cluster that the user runs with `millrace up`, or the login that `millrace login` saved (applySavedLogin)
+//  3. the default address on this machine, without TLS, but only if the server there belongs to the same user
+//
+// gRPC connects lazily, so most connection problems appear at the first request, where wrapRPCError explains them.
+
 // connectTimeout is the timeout of one attempt to reach a coordinator.
 const connectTimeout = 5 * time.Second
 
@@ -53,7 +62,11 @@ func addClientFlags(cmd *cobra.Command) *clientOptions {
 // clientOptionsFromFlags returns the current values of cmd's --server, --pki and --tls-* flags.
 func clientOptionsFromFlags(cmd *cobra.Command) *clientOptions {
 	flag := func(name string) string { return cmd.Flag(name).Value.String() }
-	return &clientOptions{server: flag("server"), pkiDir: flag("pki"), tls: identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")}}
+	return &clientOptions{
+		server: flag("server"),
+		pkiDir: flag("pki"),
+		tls:    identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")},
+	}
 }
 
 func addServerFlag(f settings.Flags, o *clientOptions) {
@@ -80,13 +93,20 @@ type sameUserCredentials struct {
 	isOtherUsersServer atomic.Bool
 }
 
-func (c *sameUserCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (c *sameUserCredentials) ClientHandshake(
+	ctx context.Context, authority string, conn net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
 	conn, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, conn)
 	c.isOtherUsersServer.Store(errors.Is(err, sameuser.ErrOtherUser))
 	return conn, info, err
 }
 
 func (c *sameUserCredentials) Clone() credentials.TransportCredentials { return c }
+
+// reachedOtherUsersServer reports whether the latest handshake failed because another user runs the server.
+func (conn *connection) reachedOtherUsersServer() bool {
+	return conn.sameUserCheck != nil && conn.sameUserCheck.isOtherUsersServer.Load()
+}
 
 // isOtherUsersJob reports whether the job belongs to another user. The current user is the name in conn's
 // certificate. Without TLS, users are not authenticated, and isOtherUsersJob returns false.
@@ -114,6 +134,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if err != nil {
 		return nil, err
 	}
+
 	options := []api.DialOption{api.OnWait(func(cause error) { a.warnCoordinatorUnreachable(server, cause) })}
 	var owner *sameUserCredentials
 	// Any user can listen on the default address, so check that the server belongs to the current user.
@@ -125,14 +146,15 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if err != nil {
 		return nil, err
 	}
+
 	if hasCertificate || o.startedByThisUser {
 		a.warnIfCertExpiresSoon(o.tls.Cert)
 	}
 	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, sameUserCheck: owner}, nil
 }
 
-// warnCoordinatorUnreachable tells the user that the command is waiting for the coordinator. It writes to the log, because every
-// command has one, and the Python package shows the log's warnings.
+// warnCoordinatorUnreachable tells the user that the command is waiting for the coordinator. It writes to the log,
+// because every command has one, and the Python package shows the log's warnings.
 func (a *app) warnCoordinatorUnreachable(server string, cause error) {
 	logger := a.newLogger(a.stderr)
 	if bar := a.progressBar.Load(); bar != nil {
@@ -142,7 +164,8 @@ func (a *app) warnCoordinatorUnreachable(server string, cause error) {
 	logger.Warn("waiting for the coordinator", "server", server, "error", reason)
 }
 
-// warnIfCertExpiresSoon warns if the caller's certificate expires soon. A command may connect many times, but warns only once.
+// warnIfCertExpiresSoon warns if the caller's certificate expires soon. A command may connect many times, but warns
+// only once.
 func (a *app) warnIfCertExpiresSoon(certFile string) {
 	end, soon := identity.ExpiresSoon(certFile)
 	if !soon || a.minLogLevel > slog.LevelWarn {
@@ -166,6 +189,7 @@ func dialCoordinators(server string, files identity.Files, more ...api.DialOptio
 		}
 		options = append(options, api.WithTLS(api.TLSFiles(files)))
 	}
+
 	client, err := api.Dial(server, append(options, more...)...)
 	if err != nil {
 		return nil, usageErrorf("%w", err)
@@ -196,6 +220,7 @@ func normalizeServerAddress(text string) (string, error) {
 			return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
 		}
 	}
+
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" || strings.ContainsAny(host, "/ ") {
 		return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
 	}
@@ -210,21 +235,29 @@ func (conn *connection) wrapRPCError(ctx context.Context, err error) error {
 	if status, ok := signalExitStatus(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
 	}
+
+	// gRPC keeps only the text of a transport error, so several of these cases have to match it.
 	switch text := err.Error(); {
 	case isLocalRun(conn.jobJournal) && api.CodeOf(err) == api.Unavailable:
 		return failureError(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.jobJournal.GetJob().GetId()))
 	case strings.Contains(text, "unknown service millrace."):
 		return failureError(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
-	case conn.sameUserCheck != nil && conn.sameUserCheck.isOtherUsersServer.Load() && api.CodeOf(err) == api.Unavailable:
-		return failureError(fmt.Errorf("%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it", transportErrorMessage(err)))
+	case conn.reachedOtherUsersServer() && api.CodeOf(err) == api.Unavailable:
+		return failureError(fmt.Errorf(
+			"%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it",
+			transportErrorMessage(err)))
 	case strings.Contains(text, "certificate signed by unknown authority"):
 		return failureError(fmt.Errorf("another authority has signed the certificate of the server at %s: check --tls-ca, --pki or your login, and the address (%s)",
 			conn.server, transportErrorMessage(err)))
 	case strings.Contains(text, "error reading server preface"):
-		return failureError(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportErrorMessage(err)))
+		return failureError(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)",
+			conn.server, transportErrorMessage(err)))
 	}
+
 	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
-		err = fmt.Errorf("%w at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER", errCoordinatorUnreachable, conn.server, transportErrorMessage(err))
+		err = fmt.Errorf(
+			"%w at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER",
+			errCoordinatorUnreachable, conn.server, transportErrorMessage(err))
 	}
 	if api.CodeOf(err) == api.Invalid {
 		return &exitError{exitUsage, err}

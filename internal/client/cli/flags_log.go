@@ -54,9 +54,12 @@ func (a *app) newQueuedLogger() (_ *slog.Logger, flush func()) {
 	return logger, queue.Close
 }
 
-// A log file is rotated and compressed when it reaches maxLogFileMegabytes. At most maxRotatedLogFiles rotated files are
-// kept.
-const maxLogFileMegabytes, maxRotatedLogFiles = 64, 20
+// A log file is rotated and compressed when it reaches maxLogFileMegabytes. At most maxRotatedLogFiles rotated files
+// are kept.
+const (
+	maxLogFileMegabytes = 64
+	maxRotatedLogFiles  = 20
+)
 
 // teeLoggerToFile returns a logger that writes to the given logger and also appends to a file. The file always logs at
 // level info, regardless of --log, so that it has the audit lines.

@@ -25,11 +25,14 @@ func addPKIFlag(f settings.Flags, folder *string) {
 	f.AddString(folder, "pki", "folder", "", "the key folder from millrace admin certs; a client uses its operator certificate")
 }
 
-// fillTLSPathsFromPKI fills in the TLS paths that are still empty. It takes them from the --pki folder, which `millrace admin
-// certs` creates. That folder has the CA certificate, and a certificate and key for each role.
+// fillTLSPathsFromPKI fills in the TLS paths that are still empty. It takes them from the --pki folder, which `millrace
+// admin certs` creates. That folder has the CA certificate, and a certificate and key for each role.
 func fillTLSPathsFromPKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
-	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
+	files.Cert = cmp.Or(files.Cert, in.Cert)
+	files.Key = cmp.Or(files.Key, in.Key)
+	files.CA = cmp.Or(files.CA, in.CA)
+
 	if _, err := os.Stat(files.Cert); err != nil {
 		return usageErrorf("--pki: %w\nCreate the keys with: millrace admin certs %s", err, folder)
 	}
@@ -44,6 +47,7 @@ type networkFlagValues struct {
 	tls                                         *identity.Files
 }
 
+// addNetworkFlags adds the flags for addresses, gossip and TLS. The last argument describes the default of --advertise.
 func addNetworkFlags(f settings.Flags, e networkFlagValues, advertise string) {
 	f.AddString(e.advertiseAddr, "advertise", "host[:port]", advertise, "the address that other machines use to reach this process")
 	f.AddString(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")

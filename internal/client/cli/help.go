@@ -11,6 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 )
 
+// A job has too many flags for one alphabetical list. This file prints them in titled groups: `run --help` shows the
+// groups that most jobs need, and each help topic (help_topics.go) shows further groups.
+
 // helpWidth is the maximum width of a help text, in characters.
 const helpWidth = 80
 
@@ -47,7 +50,8 @@ func allRunFlagGroups() []flagGroup {
 // usageTemplate returns cobra's usage template, changed so that its lines fit in helpWidth.
 func usageTemplate(cmd *cobra.Command) string {
 	wrapped := fmt.Sprintf("FlagUsagesWrapped %d", helpWidth)
-	return strings.NewReplacer("FlagUsages ", wrapped+" ", "for more information about a command", "for details").Replace(cmd.UsageTemplate())
+	replacer := strings.NewReplacer("FlagUsages ", wrapped+" ", "for more information about a command", "for details")
+	return replacer.Replace(cmd.UsageTemplate())
 }
 
 // setHelpFlagGroups makes cmd's help list its flags in the given sections. Any further arguments are texts to print at
@@ -72,13 +76,14 @@ func formatFlagGroups(cmd *cobra.Command, groups []flagGroup) string {
 	return b.String()
 }
 
-// expandedFlagNames returns the names of g's flags. It expands the placeholder limitFlagsPlaceholder into the flags for a
-// job's limits.* fields. The expansion skips flags that any group already lists by name.
+// expandedFlagNames returns the names of g's flags. It expands the placeholder limitFlagsPlaceholder into the flags for
+// a job's limits.* fields. The expansion skips flags that any group already lists by name.
 func (g flagGroup) expandedFlagNames() []string {
 	at := slices.Index(g.flags, limitFlagsPlaceholder)
 	if at < 0 {
 		return g.flags
 	}
+
 	var limits []string
 	all := allRunFlagGroups()
 	for _, flag := range jobflags.FlagFields() {
@@ -90,6 +95,7 @@ func (g flagGroup) expandedFlagNames() []string {
 	return slices.Concat(g.flags[:at], limits, g.flags[at+1:])
 }
 
+// selectFlags returns those of the named flags that cmd has, in the order of the names.
 func selectFlags(cmd *cobra.Command, names []string) *pflag.FlagSet {
 	set := pflag.NewFlagSet("", pflag.ContinueOnError)
 	set.SortFlags = false

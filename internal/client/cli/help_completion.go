@@ -33,8 +33,8 @@ var shellSafeNamePattern = sync.OnceValue(func() *regexp.Regexp { return regexp.
 // candidate comes with a description.
 type completionSource func(context.Context, *jobLocator) ([]cobra.Completion, error)
 
-// completionJobFilters maps a command's name to a filter for the jobs that tab completion offers. For a command without an
-// entry, all jobs are offered.
+// completionJobFilters maps a command's name to a filter for the jobs that tab completion offers. For a command without
+// an entry, all jobs are offered.
 var completionJobFilters = map[string]func(*pb.Job) bool{
 	"cancel": isUnfinished,
 	"pause":  func(job *pb.Job) bool { return isUnfinished(job) && !job.GetPaused() },
@@ -52,6 +52,7 @@ func (a *app) addArgCompletions(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		a.addArgCompletions(sub)
 	}
+
 	_, arguments, _ := strings.Cut(cmd.Use, " ")
 	first, _, _ := strings.Cut(arguments, " ")
 	var source completionSource
@@ -63,6 +64,7 @@ func (a *app) addArgCompletions(cmd *cobra.Command) {
 	case name == "NAME", name == "NAME|HOST":
 		source = clusterCompletionSource(workerNameCompletions)
 	}
+
 	repeats := strings.Contains(first, "…")
 	takesFiles := strings.Contains(arguments, "file")
 	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
@@ -87,6 +89,7 @@ func (a *app) completeArgument(
 	if err != nil {
 		return nil, directive
 	}
+
 	names = slices.DeleteFunc(names, func(c cobra.Completion) bool {
 		name, _, _ := strings.Cut(c, "\t")
 		return !shellSafeNamePattern().MatchString(name) || !strings.HasPrefix(name, typed) || slices.Contains(args, name)
@@ -94,14 +97,15 @@ func (a *app) completeArgument(
 	return names[:min(len(names), maxCompletions)], directive
 }
 
-// fetchCompletions calls a completionSource to get candidates for tab completion. It first loads cmd's settings, to find the
-// coordinator that cmd would use.
+// fetchCompletions calls a completionSource to get candidates for tab completion. It first loads cmd's settings, to
+// find the coordinator that cmd would use.
 func (a *app) fetchCompletions(cmd *cobra.Command, source completionSource) ([]cobra.Completion, error) {
 	if err := a.loadSettings(cmd); err != nil {
 		return nil, err
 	}
 	// Connecting may renew the certificate from `millrace login`. Hide any warnings about that.
 	a.minLogLevel = slog.LevelError
+
 	ctx, cancel := context.WithTimeout(cmd.Context(), completionTimeout)
 	defer cancel()
 	locator, err := a.openJobLocator(ctx, cmd)

@@ -16,16 +16,19 @@ func generateManPage(root *cobra.Command) string {
 	m := &manPageWriter{}
 	run, _, _ := root.Find([]string{runCommandName}) // can't fail: both commands exist
 	submit, _, _ := root.Find([]string{submitCommandName})
+
 	fmt.Fprintf(m, ".TH MILLRACE 1 \"\" \"Millrace %s\"\n.nh\n.ad l\n.SH NAME\nmillrace \\- %s\n", Version, escapeRoff(root.Short))
 	m.WriteString(".SH SYNOPSIS\n.B millrace\n.I COMMAND\n[flags]\n.SH DESCRIPTION\n")
 	m.writeParagraphs(root.Long + "\n\n" + root.Example)
 	m.WriteString(".SH COMMANDS\n")
 	m.writeCommands(root, run)
+
 	for _, topic := range helpTopics {
 		fmt.Fprintf(m, ".SH \"TOPIC: %s\"\n", strings.ToUpper(topic.name))
 		m.writeParagraphs(topic.text)
 		m.writeFlagGroups(run, topic.flagGroups)
 	}
+
 	m.WriteString(".SH \"FLAGS FOR CONNECTING TO A CLUSTER\"\n")
 	selectFlags(submit, clientFlagNames).VisitAll(m.writeFlag)
 	m.WriteString(".SH \"FLAGS OF ALL COMMANDS\"\n")
@@ -60,6 +63,7 @@ func (w *manPageWriter) writeCommands(parent, run *cobra.Command) {
 	}
 }
 
+// writeLocalFlags writes a command's own flags, except for the connection flags, which have a section of their own.
 func (w *manPageWriter) writeLocalFlags(cmd *cobra.Command) {
 	isClient := cmd.Flag("server") != nil
 	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
@@ -80,6 +84,8 @@ func (w *manPageWriter) writeFlag(f *pflag.Flag) {
 	if f.Hidden || f.Name == "help" {
 		return
 	}
+
+	// Let pflag format the flag. It separates the name from the description with three spaces.
 	one := pflag.NewFlagSet("", pflag.ContinueOnError)
 	one.AddFlag(f)
 	name, usage, _ := strings.Cut(strings.TrimSpace(one.FlagUsages()), "   ")
@@ -100,6 +106,9 @@ func (w *manPageWriter) writeParagraphs(text string) {
 // escapeRoff escapes text for a man page. It keeps dashes and quotes from being typeset, so that users can copy
 // commands.
 func escapeRoff(text string) string {
-	escapes := strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, `"`, `\(dq`, "`", `\(ga`, "^", `\(ha`, "~", `\(ti`, "…", "...", "\n", "\n\\&")
+	escapes := strings.NewReplacer(
+		`\`, `\e`, "-", `\-`, "'", `\(aq`, `"`, `\(dq`, "`", `\(ga`, "^", `\(ha`, "~", `\(ti`, "…", "...",
+		"\n", "\n\\&", // \& keeps a line that begins with a period from being read as a roff request
+	)
 	return `\&` + escapes.Replace(text)
 }

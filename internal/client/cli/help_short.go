@@ -149,6 +149,7 @@ func formatShortHelp(cmd *cobra.Command) string {
 		line = "millrace COMMAND [flags]"
 		tail = fmt.Sprintf("Common commands:\n%s\nFor all commands, run: millrace --help\nFor one command, run: millrace COMMAND -h\n", formatShortHelpCommands(cmd))
 	}
+
 	head := fmt.Sprintf("%s.\n\nUsage:\n  %s\n\nExamples:\n", cmd.Short, line)
 	for example := range strings.SplitSeq(cmd.Example, "\n\n") {
 		example += "\n\n"
@@ -159,6 +160,7 @@ func formatShortHelp(cmd *cobra.Command) string {
 	return head + tail
 }
 
+// formatShortHelpFlags returns the list of flags in cmd's short help.
 func formatShortHelpFlags(cmd *cobra.Command) string {
 	set := pflag.NewFlagSet("", pflag.ContinueOnError)
 	set.SortFlags = false
@@ -173,6 +175,7 @@ func formatShortHelpFlags(cmd *cobra.Command) string {
 		})
 		common = []shortHelpFlag{shortHelpServerFlag, shortHelpJSONFlag}
 	}
+
 	for _, c := range common {
 		if f := cmd.Flag(c.name); f != nil {
 			set.AddFlag(c.toPFlag(f))
@@ -181,8 +184,7 @@ func formatShortHelpFlags(cmd *cobra.Command) string {
 	return set.FlagUsagesWrapped(helpWidth)
 }
 
-// toPFlag returns a copy of f for the short help. The copy has c's one-line description, and shows
-// no default value.
+// toPFlag returns a copy of f for the short help. The copy has the one-line description, and shows no default value.
 func (s shortHelpFlag) toPFlag(f *pflag.Flag) *pflag.Flag {
 	kind, _ := pflag.UnquoteUsage(f)
 	return &pflag.Flag{Name: f.Name, Shorthand: f.Shorthand, Usage: s.usage, Value: helpOnlyFlagValue(kind)}

@@ -19,11 +19,12 @@ import (
 
 // This file suggests the command or flag that the user probably meant when they typed an unknown one.
 
-// flagSuggestion describes flags that users type by mistake, often because another tool has them, and the advice to give.
+// flagSuggestion describes flags that users type by mistake, often because another tool has them, and the advice to
+// give.
 type flagSuggestion struct {
 	mistakenFlags string // the mistaken flags' names, separated by spaces
-	millraceFlag  string // Millrace's related flag; the habit applies only to commands that have this flag
-	advice        string // empty if the flag in the field ours does the same as the typed flag
+	millraceFlag  string // Millrace's related flag; the suggestion applies only to commands that have this flag
+	advice        string // empty if millraceFlag does the same as the mistaken flag
 }
 
 // flagSuggestions lists the flags that users know from other tools, other commands or job files. The first matching row
@@ -102,18 +103,23 @@ func withUnknownFlagNote(err error) error {
 	if !ok {
 		return err
 	}
-	return &api.Error{Code: api.Invalid, Message: err.Error(), Note: note.UnknownFlag.New("reason", err.Error(), "flag", unknown.GetSpecifiedName())}
+	unknownFlagNote := note.UnknownFlag.New("reason", err.Error(), "flag", unknown.GetSpecifiedName())
+	return &api.Error{Code: api.Invalid, Message: err.Error(), Note: unknownFlagNote}
 }
 
 // suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err
 // is another kind of error, or if cmd has no similar flag.
 func suggestFlag(cmd *cobra.Command, err error) string {
-	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Shorthand+invalid.GetValue() == "json" {
-		return "; with -json, did you mean --output-format?"
+	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
+		shorthand, value := invalid.GetFlag().Shorthand, invalid.GetValue()
+		if shorthand+value == "json" { // DuckDB's -json is parsed as -j son
+			return "; with -json, did you mean --output-format?"
+		}
+		if shorthand == "j" && strings.HasSuffix(value, "%") { // as in GNU parallel
+			return fmt.Sprintf("; -j takes no percentage: 100%% is the default, and 200%% of this machine's cores is -j %d", 2*runtime.NumCPU())
+		}
 	}
-	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Shorthand == "j" && strings.HasSuffix(invalid.GetValue(), "%") {
-		return fmt.Sprintf("; -j takes no percentage: 100%% is the default, and 200%% of this machine's cores is -j %d", 2*runtime.NumCPU())
-	}
+
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
 		return ""
@@ -121,6 +127,8 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 	if cmd.Name() == retryCommandName && isJobFlag(unknown.GetSpecifiedName()) {
 		return ": " + retryCannotChangeAdvice
 	}
+
+	// Prefer a known mistake to a flag that merely has a similar spelling.
 	for _, typed := range []string{unknown.GetSpecifiedShortnames(), unknown.GetSpecifiedName()} {
 		for _, h := range flagSuggestions {
 			if slices.Contains(strings.Fields(h.mistakenFlags), typed) && cmd.Flags().Lookup(h.millraceFlag) != nil {
@@ -128,6 +136,7 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 			}
 		}
 	}
+
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })
 	if near := jobspec.DidYouMean("--"+unknown.GetSpecifiedName(), names, ""); near != "" {
@@ -139,7 +148,8 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 	return ""
 }
 
-// queryNeedsCommandAdvice is advice for a user who passes a query directly to millrace, as they would to the duckdb program.
+// queryNeedsCommandAdvice is advice for a user who passes a query directly to millrace, as they would to the duckdb
+// program.
 const queryNeedsCommandAdvice = "a query needs a command: millrace run QUERY, or millrace run FILE.sql"
 
 // commandCorrections maps a word that users mistakenly type as a command to the correct command line.
@@ -151,7 +161,8 @@ var commandCorrections = map[string]string{
 	"sbatch": "submit", "apply": "submit", "squeue": "list", "sacct": "list", "ps": "list", "scancel": "cancel", "sinfo": "workers",
 }
 
-// unknownCommandAdvice lists commands that users know from other tools, and that need more advice than another spelling.
+// unknownCommandAdvice lists commands that users know from other tools, and that need more advice than another
+// spelling.
 var unknownCommandAdvice = []struct{ parent, typed, advice string }{
 	{"millrace", "down", "stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use kubectl delete"},
 	{"millrace", "whoami", "your jobs belong to the name in the token of millrace login, or else to your user name; millrace list shows each job's user"},
@@ -183,6 +194,7 @@ func rejectUnknownSubcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
+
 	text := fmt.Sprintf("unknown command %q", joinRedactedArgs(args[0]))
 	for _, h := range unknownCommandAdvice {
 		if h.parent == cmd.Name() && slices.Contains(strings.Fields(h.typed), args[0]) {
@@ -201,6 +213,7 @@ func similarCommands(parent *cobra.Command, typed string) (names []string) {
 	if meant := commandCorrections[typed]; meant != "" && !parent.HasParent() {
 		return []string{"millrace " + meant}
 	}
+
 	for _, cmd := range parent.Commands() {
 		isTypo := jobspec.DidYouMean(typed, []string{cmd.Name()}, "") != ""
 		isSimilar := isTypo || strings.HasPrefix(cmd.Name(), typed) || slices.Contains(cmd.SuggestFor, typed)

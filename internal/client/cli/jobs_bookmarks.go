@@ -25,13 +25,17 @@ func (l *jobLocator) listBookmarks(ctx context.Context, filter *pb.ListJobsReque
 	if err != nil && len(local) == 0 {
 		return err
 	}
+
 	isFilteredOut := func(b *pb.Bookmark) bool {
 		text := strings.ToLower(fmt.Sprintln(b.GetId(), b.GetName(), b.GetUser(), b.GetOutput()))
-		return cmp.Or(filter.User, b.GetUser()) != b.GetUser() || !strings.Contains(text, strings.ToLower(filter.Search))
+		matchesUser := filter.User == "" || filter.User == b.GetUser()
+		return !matchesUser || !strings.Contains(text, strings.ToLower(filter.Search))
 	}
 	local = slices.DeleteFunc(local, isFilteredOut)
 	ofCluster = slices.DeleteFunc(ofCluster, isFilteredOut)
+
 	if l.app.wantsJSON {
+		// Print this machine's bookmarks even if the cluster has failed, and return its error afterwards.
 		return cmp.Or(l.app.printJSON(&pb.ListBookmarksResponse{Bookmarks: slices.Concat(local, ofCluster)}), err)
 	}
 	return cmp.Or(l.app.printTable(view.BookmarkTable(local, ofCluster, time.Now())), err)
@@ -39,7 +43,7 @@ func (l *jobLocator) listBookmarks(ctx context.Context, filter *pb.ListJobsReque
 
 // fetchBookmarks returns the bookmarks on this machine, followed by the bookmarks in the cluster.
 func (l *jobLocator) fetchBookmarks(ctx context.Context) (local, ofCluster []*pb.Bookmark, err error) {
-	if l.journals != nil && !l.hasServerFlag {
+	if l.searchesLocalRuns() {
 		if local, err = l.journals.ListBookmarks(ctx); err != nil {
 			return nil, nil, failureError(fmt.Errorf("list the bookmarks of this machine: %w", err))
 		}
@@ -47,7 +51,8 @@ func (l *jobLocator) fetchBookmarks(ctx context.Context) (local, ofCluster []*pb
 	for _, b := range local {
 		b.User = osUserName()
 	}
-	if l.storeURL != "" {
+
+	if !l.searchesCluster() {
 		return local, nil, nil
 	}
 	conn, err := l.connectToCluster(ctx)
@@ -64,12 +69,13 @@ func (l *jobLocator) fetchBookmarks(ctx context.Context) (local, ofCluster []*pb
 // removeBookmark removes the bookmark with the given ID. It looks for the bookmark on this machine first, and then
 // in the cluster.
 func (l *jobLocator) removeBookmark(ctx context.Context, id string) error {
-	if l.journals != nil && !l.hasServerFlag {
+	if l.searchesLocalRuns() {
 		if err := l.journals.RemoveBookmark(ctx, id); !errors.Is(err, journal.ErrNotFound) {
 			return err
 		}
 	}
-	if l.storeURL != "" {
+
+	if !l.searchesCluster() {
 		return fmt.Errorf("this --store has no bookmark %s: millrace list --bookmarks shows them", id)
 	}
 	conn, err := l.connectToCluster(ctx)

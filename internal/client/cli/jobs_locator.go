@@ -15,8 +15,17 @@ import (
 	"github.com/millrace/millrace/internal/client/journal"
 )
 
-// jobLocator looks up jobs in two places: this machine's journals of past runs, and a cluster. The same gRPC service
-// gives access to both, so a command uses a connection in either case.
+// This file finds the job that a command such as `millrace get` or `millrace retry` refers to. A job is in one of two
+// places:
+//
+//   - A local run was started by `millrace run`, which saved it in a journal on this machine, or in its --store.
+//   - A cluster's job is on its coordinator. If it was submitted from this machine, it also has a journal here, called
+//     a receipt, which records details such as the job's server, key and output file.
+//
+// Both places offer the same gRPC service, so a command receives a connection and rarely needs to distinguish them. By
+// default both are searched; --server restricts the search to the cluster, and --store to the runs in that store.
+
+// jobLocator looks up jobs in this machine's journals and on a cluster.
 type jobLocator struct {
 	app                  *app
 	clientOptions        *clientOptions
@@ -31,8 +40,16 @@ type jobLocator struct {
 	sawClusterSubmission bool // listLocalRuns has come across a job that was submitted to a cluster
 }
 
+// searchesLocalRuns reports whether there are journals, and the command should consider the local runs in them.
+func (l *jobLocator) searchesLocalRuns() bool { return l.journals != nil && !l.hasServerFlag }
+
+// searchesCluster reports whether the command may contact the cluster.
+func (l *jobLocator) searchesCluster() bool { return l.storeURL == "" }
+
 // asJobLocatorCommand makes cmd a command that works on both local runs and a cluster's jobs, and returns cmd.
-func (a *app) asJobLocatorCommand(cmd *cobra.Command, do func(ctx context.Context, locator *jobLocator, args []string) error) *cobra.Command {
+func (a *app) asJobLocatorCommand(
+	cmd *cobra.Command, do func(ctx context.Context, locator *jobLocator, args []string) error,
+) *cobra.Command {
 	cmd.Flags().String("store", "", "look for jobs in this `folder` or bucket URL, as given to millrace run --store")
 	addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -41,6 +58,7 @@ func (a *app) asJobLocatorCommand(cmd *cobra.Command, do func(ctx context.Contex
 			return err
 		}
 		defer locator.close()
+
 		ctx := cmd.Context()
 		if waitsForJob(cmd) {
 			ctx = api.WithRetryTimeout(ctx, api.RetryForever)
@@ -64,7 +82,8 @@ func waitsForJob(cmd *cobra.Command) bool {
 	return isSet("watch") || isSet("wait")
 }
 
-// asSingleJobCommand is asJobLocatorCommand for a command whose first argument is a job. The function gets the job's ID in its place.
+// asSingleJobCommand is like asJobLocatorCommand, for a command whose first argument is a job's ID, name or key. It
+// resolves that argument, so the function always receives the ID in args[0].
 func (a *app) asSingleJobCommand(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, args []string) error {
 		return locator.withJobConnection(ctx, args[0], func(conn *connection, id string) error {
@@ -73,30 +92,46 @@ func (a *app) asSingleJobCommand(cmd *cobra.Command, do func(ctx context.Context
 	})
 }
 
-// openJobLocator opens the places that cmd's flags select. A command that has no --store flag uses only the cluster.
+// openJobLocator returns a locator for cmd's flags, which the caller must close. If cmd doesn't define --store, the
+// locator opens no journals, and so finds only the cluster's jobs.
 func (a *app) openJobLocator(ctx context.Context, cmd *cobra.Command) (*jobLocator, error) {
-	locator := &jobLocator{app: a, clientOptions: clientOptionsFromFlags(cmd), hasServerFlag: cmd.Flags().Changed("server")}
-	locator.isServerConfigured = locator.clientOptions.server != ""
-	locator.prefersUnfinishedJob = slices.Contains(commandsOnUnfinishedJobs, cmd.Name())
+	options := clientOptionsFromFlags(cmd)
+	locator := &jobLocator{
+		app:                  a,
+		clientOptions:        options,
+		hasServerFlag:        cmd.Flags().Changed("server"),
+		isServerConfigured:   options.server != "",
+		prefersUnfinishedJob: slices.Contains(commandsOnUnfinishedJobs, cmd.Name()),
+	}
 	if cmd.Flag("store") == nil {
 		return locator, nil
 	}
+
 	locator.storeURL = cmd.Flag("store").Value.String()
 	if locator.storeURL != "" && locator.hasServerFlag {
 		return nil, usageErrorf("--store has the jobs of millrace run, and --server those of a cluster: give only one")
 	}
-	switch journals, err := journal.OpenExisting(ctx, locator.storeURL); {
-	case err == nil:
-		locator.journals = journals
-	case locator.storeURL != "" && errors.Is(err, fs.ErrNotExist):
-		return nil, failureError(fmt.Errorf("--store %s has no jobs of millrace run; for those of a coordinator, use --server", location.Redacted(locator.storeURL)))
-	case locator.storeURL != "":
-		return nil, failureError(fmt.Errorf("--store: %w", err))
-	// Only log the error, because a user without a home folder can still use a cluster.
-	case !errors.Is(err, fs.ErrNotExist):
-		a.newLogger(a.stderr).Info("the runs of this machine can't be read", "error", err)
+	if err := locator.openJournals(ctx); err != nil {
+		return nil, err
 	}
 	return locator, nil
+}
+
+// openJournals sets l.journals. Failing to open them is an error only if the user named them with --store, because a
+// user without a home folder can still use a cluster.
+func (l *jobLocator) openJournals(ctx context.Context) error {
+	switch journals, err := journal.OpenExisting(ctx, l.storeURL); {
+	case err == nil:
+		l.journals = journals
+	case l.storeURL != "" && errors.Is(err, fs.ErrNotExist):
+		return failureError(fmt.Errorf("--store %s has no jobs of millrace run; for those of a coordinator, use --server",
+			location.Redacted(l.storeURL)))
+	case l.storeURL != "":
+		return failureError(fmt.Errorf("--store: %w", err))
+	case !errors.Is(err, fs.ErrNotExist):
+		l.app.newLogger(l.app.stderr).Info("the runs of this machine can't be read", "error", err)
+	}
+	return nil
 }
 
 func (l *jobLocator) close() {
@@ -108,9 +143,10 @@ func (l *jobLocator) close() {
 	}
 }
 
-// connectToCluster returns the connection to the cluster.
+// connectToCluster returns the connection to the cluster. It connects on first use, so that commands about local runs
+// work without a cluster.
 func (l *jobLocator) connectToCluster(ctx context.Context) (_ *connection, err error) {
-	if l.storeURL != "" {
+	if !l.searchesCluster() {
 		return nil, usageErrorf("--store needs the ID of a job: millrace list --store shows them")
 	}
 	if l.clusterConn == nil {
@@ -122,41 +158,56 @@ func (l *jobLocator) connectToCluster(ctx context.Context) (_ *connection, err e
 // localRunIDPattern matches the ID of a local run. The IDs of a cluster's jobs are shorter.
 var localRunIDPattern = regexp.MustCompile(`^[a-z0-9]{8}-1$`)
 
-// findJournal returns this machine's journal of a job. For a cluster's job, that journal is the receipt that `submit`
-// saved. It returns nil if the job belongs to a cluster and was submitted from another machine.
-func (l *jobLocator) findJournal(ctx context.Context, id string) (found *journal.Journal, err error) {
-	err = journal.ErrNotFound
-	if l.journals != nil {
-		found, err = l.journals.Find(ctx, id)
+// findJournal returns the journal of a local run, or the receipt of a cluster's job. It returns nil without an error if
+// the caller should ask the cluster without a receipt, for example because the job was submitted from another machine.
+func (l *jobLocator) findJournal(ctx context.Context, id string) (*journal.Journal, error) {
+	found, err := l.readJournal(ctx, id)
+	if err != nil {
+		if l.mayBeOnCluster(id) {
+			return nil, nil
+		}
+		if errors.Is(err, journal.ErrNotFound) {
+			err = fmt.Errorf("there is no job %s: it was removed, has expired, or ran with another --store or on another machine; millrace list shows the jobs", id)
+		}
+		return nil, failureError(err)
 	}
-	switch {
-	case err == nil && l.hasServerFlag && isLocalRun(found):
-		return nil, nil
-	case err == nil:
-		return found, nil
-	case l.hasServerFlag, l.storeURL == "" && !localRunIDPattern.MatchString(id):
-		return nil, nil
-	case errors.Is(err, journal.ErrNotFound):
-		err = fmt.Errorf("there is no job %s: it was removed, has expired, or ran with another --store or on another machine; millrace list shows the jobs", id)
+
+	if isLocalRun(found) && l.hasServerFlag {
+		return nil, nil // --server ignores local runs
 	}
-	return nil, failureError(err)
+	return found, nil
 }
 
-// isLocalRun reports whether a journal belongs to a local job of `millrace run`, and not to a cluster's job. The journal
-// may be nil.
+// readJournal returns the journal with the given ID, or journal.ErrNotFound if there is none.
+func (l *jobLocator) readJournal(ctx context.Context, id string) (*journal.Journal, error) {
+	if l.journals == nil {
+		return nil, journal.ErrNotFound
+	}
+	return l.journals.Find(ctx, id)
+}
+
+// mayBeOnCluster reports whether to ask the cluster about a job that has no readable journal.
+func (l *jobLocator) mayBeOnCluster(id string) bool {
+	return l.hasServerFlag || l.searchesCluster() && !localRunIDPattern.MatchString(id)
+}
+
+// isLocalRun reports whether a journal belongs to a local job of `millrace run`, and not to a cluster's job. The
+// journal may be nil.
 func isLocalRun(found *journal.Journal) bool { return found != nil && found.GetServer() == "" }
 
-// withJobConnection calls a function with a job's ID, and with the connection that serves it. The word is the job's ID, name
-// or key.
+// withJobConnection resolves a job's ID, name or key, and calls do with the ID and a connection to the cluster or local
+// run that has the job. The connection must not be used after do returns.
 func (l *jobLocator) withJobConnection(ctx context.Context, idOrName string, do func(conn *connection, id string) error) error {
 	id, err := l.resolveJobID(ctx, idOrName)
 	if err != nil {
 		return err
 	}
+
 	found, err := l.findJournal(ctx, id)
 	if err != nil {
 		return err
 	}
+
 	if !isLocalRun(found) {
 		conn, err := l.connectToCluster(ctx)
 		if err != nil {
@@ -165,6 +216,7 @@ func (l *jobLocator) withJobConnection(ctx context.Context, idOrName string, do 
 		conn.jobJournal = found
 		return do(conn, id)
 	}
+
 	client, disconnect, err := found.Connect(ctx)
 	if err != nil {
 		return failureError(err)

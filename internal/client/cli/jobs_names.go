@@ -16,18 +16,20 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// This file finds the job that the user means by a name or a key.
+// This file resolves a job's name or key to its ID. Names are searched among the local runs and on the cluster. Keys
+// are known only from this machine's journals: those of local runs, and the receipts that `millrace submit` saves for
+// the jobs that it sends to a cluster.
 
 // jobIDPattern matches the ID of a run or of a cluster's job. It also matches some names, such as daily-1.
 var jobIDPattern = regexp.MustCompile(`^([a-z0-9]{5}|[a-z0-9]{8})-[0-9]+$`)
 
-// commandsOnUnfinishedJobs lists the commands that change a job while it runs. For them, a name means the only live job of
-// that name, even if a newer one has ended.
+// commandsOnUnfinishedJobs lists the commands that change a job while it runs. For them, a name means the only live job
+// of that name, even if a newer one has ended.
 var commandsOnUnfinishedJobs = []string{"cancel", "pause", "resume", "update"}
 
-// resolveJobID returns the ID of the job that a word stands for. The word is an ID, or the name or key of the user's jobs.
-// Of several such jobs, resolveJobID takes the newest. A word in the form of an ID counts as a name only if this machine
-// has started a job of that name, and no job has that ID.
+// resolveJobID returns the ID of the job that an argument refers to: an ID, or the name or key of one of the user's
+// jobs. If several jobs have that name, disambiguateJobName chooses one. An argument that looks like an ID, such as
+// daily-1, counts as a name only if this machine has started a job with that name, and no job has that ID.
 func (l *jobLocator) resolveJobID(ctx context.Context, idOrName string) (string, error) {
 	isID := jobIDPattern.MatchString(idOrName)
 	if isID && l.hasJournal(ctx, idOrName) {
@@ -37,13 +39,15 @@ func (l *jobLocator) resolveJobID(ctx context.Context, idOrName string) (string,
 	if isID && (len(jobs)+len(receipts) == 0 || l.clusterHasJob(ctx, idOrName)) {
 		return idOrName, nil
 	}
+
+	// If the cluster is down, the local runs are enough, unless a receipt shows that the job may be on the cluster.
 	own, others, err := l.findClusterJobsByName(ctx, idOrName, receipts)
-	runsSuffice := l.isOptionalClusterDown(err) && len(receipts) == 0
+	canIgnoreCluster := l.isOptionalClusterDown(err) && len(receipts) == 0
 	jobs = append(jobs, own...)
 	switch {
-	case runsSuffice && len(jobs) == 0 && l.userHasCluster(err):
+	case canIgnoreCluster && len(jobs) == 0 && l.userHasCluster(err):
 		return "", failureError(fmt.Errorf("no run on this machine has the ID, name or key %.80q (see millrace list), and %w", idOrName, err))
-	case err != nil && !runsSuffice:
+	case err != nil && !canIgnoreCluster:
 		return "", err
 	case len(jobs) > 0:
 		return l.disambiguateJobName(idOrName, jobs)
@@ -51,42 +55,42 @@ func (l *jobLocator) resolveJobID(ctx context.Context, idOrName string) (string,
 		return "", failureError(rpc.Errorf(api.NotFound, "you have no job named %.80q: for the one of %s, give its ID, %s",
 			idOrName, view.Sanitize(others[0].GetUser()), view.Sanitize(others[0].GetId())))
 	}
-	return "", failureError(rpc.Errorf(api.NotFound, "there is no job %.80s: none has this ID or name, and this machine has started none with this key; millrace list shows the jobs", idOrName))
+	return "", failureError(rpc.Errorf(api.NotFound,
+		"there is no job %.80s: none has this ID or name, and this machine has started none with this key; millrace list shows the jobs",
+		idOrName))
 }
 
 func (l *jobLocator) hasJournal(ctx context.Context, id string) bool {
-	if l.journals == nil {
-		return false
-	}
-	_, err := l.journals.Find(ctx, id)
+	_, err := l.readJournal(ctx, id)
 	return !errors.Is(err, journal.ErrNotFound)
 }
 
 // clusterHasJob reports whether the cluster answers, and has a job with this ID.
 func (l *jobLocator) clusterHasJob(ctx context.Context, id string) bool {
-	if l.storeURL != "" {
+	if !l.searchesCluster() {
 		return false
 	}
 	conn, err := l.connectToCluster(ctx)
-	if err == nil {
-		_, err = conn.Get(ctx, id)
+	if err != nil {
+		return false
 	}
+	_, err = conn.Get(ctx, id)
 	return err == nil
 }
 
-// hasNameOrTitle reports whether a word is a job's name, or the title that millrace list shows in place of a name.
+// hasNameOrTitle reports whether name is the job's name, or the title that `millrace list` shows in place of a name.
 func hasNameOrTitle(job *pb.Job, word string) bool {
 	return word != "" && (job.GetName() == word || job.GetTitle() == word)
 }
 
-// findJournalsByName returns the runs, and the receipts of cluster jobs, that have a word as their name or key.
+// findJournalsByName returns the local runs, and the receipts of cluster jobs, that have the given name or key.
 func (l *jobLocator) findJournalsByName(ctx context.Context, name string) (runs []*pb.Job, receipts []*journal.Journal) {
 	if l.journals == nil || name == "" {
 		return nil, nil
 	}
 	for found, err := range l.journals.All(ctx) {
 		switch {
-		case err != nil, found.GetKey() != name && !hasNameOrTitle(found.GetJob(), name):
+		case err != nil, found.GetKey() != name && !hasNameOrTitle(found.GetJob(), name): // unreadable, or another job
 		case !isLocalRun(found):
 			receipts = append(receipts, found)
 		case !l.hasServerFlag:
@@ -96,10 +100,12 @@ func (l *jobLocator) findJournalsByName(ctx context.Context, name string) (runs 
 	return runs, receipts
 }
 
-// findClusterJobsByName returns the cluster's jobs that have a word as their name or key: the user's own, and those of
-// other users. A coordinator doesn't list keys, so these come from the receipts.
-func (l *jobLocator) findClusterJobsByName(ctx context.Context, name string, receipts []*journal.Journal) (own, others []*pb.Job, _ error) {
-	if l.storeURL != "" {
+// findClusterJobsByName returns the cluster's jobs that have the given name or key, separated into the user's own and
+// those of other users. A job that was submitted from this machine always counts as the user's own.
+func (l *jobLocator) findClusterJobsByName(
+	ctx context.Context, name string, receipts []*journal.Journal,
+) (own, others []*pb.Job, _ error) {
+	if !l.searchesCluster() {
 		return nil, nil, nil
 	}
 	conn, err := l.connectToCluster(ctx)
@@ -110,6 +116,8 @@ func (l *jobLocator) findClusterJobsByName(ctx context.Context, name string, rec
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// The search doesn't cover keys, so fetch the jobs that match only by the key in their receipt.
 	submittedHere := map[string]bool{}
 	for _, receipt := range receipts {
 		id := receipt.GetJob().GetId()
@@ -123,10 +131,11 @@ func (l *jobLocator) findClusterJobsByName(ctx context.Context, name string, rec
 			return nil, nil, conn.wrapRPCError(ctx, err)
 		}
 	}
+
 	user := conn.userName()
 	for _, job := range jobs {
 		switch {
-		case !hasNameOrTitle(job, name):
+		case !hasNameOrTitle(job, name): // the search also matches substrings, IDs and users
 		case submittedHere[job.GetId()], job.GetUser() == user:
 			own = append(own, job)
 		default:
@@ -146,7 +155,8 @@ func (conn *connection) userName() string {
 	return osUserName()
 }
 
-// disambiguateJobName returns the ID of one of the jobs that share a name.
+// disambiguateJobName returns the ID of the newest of the jobs that share a name. For the commands in
+// commandsOnUnfinishedJobs, it prefers an unfinished job, and fails if there are several.
 func (l *jobLocator) disambiguateJobName(name string, jobs []*pb.Job) (string, error) {
 	slices.SortStableFunc(jobs, func(a, b *pb.Job) int { return b.GetSubmitted().AsTime().Compare(a.GetSubmitted().AsTime()) })
 	var live []string
@@ -155,6 +165,7 @@ func (l *jobLocator) disambiguateJobName(name string, jobs []*pb.Job) (string, e
 			live = append(live, job.GetId())
 		}
 	}
+
 	switch {
 	case len(live) > 1:
 		return "", usageErrorf("%d live jobs are named %.80q: give the IDs that you mean, of %s", len(live), name, strings.Join(live, " "))

@@ -9,7 +9,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -18,19 +17,25 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/client/web"
-	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
+
+// This file reports on a job while it runs. Every command that waits for a job uses a jobReporter in this order:
+//
+//  1. newJobReporter opens the --events and --dead-letters files, and openOutput opens the destination of the result.
+//  2. The runner, configured with runnerOptions, passes each of the job's events to handleEvent. That method updates
+//     the progress bar, prints notes (errors, warnings and hints for the user), and saves the final summary.
+//  3. finishReport (report_outcome.go) prints the outcome, and returns the error that sets the exit status.
+//  4. close releases the files.
 
 // The flags that name a file to write.
 const (
@@ -94,6 +99,7 @@ func addOutputFormatFlag(cmd *cobra.Command, format *string, folderFormats ...st
 	if len(folderFormats) > 0 {
 		names += ", compressed text such as csv.gz and json.zst, delta for a table in a folder, or files to write each record as a file, using its path and content columns"
 	}
+
 	cmd.Flags().Var(settings.FuncValue("format", func(s string) error {
 		*format = s
 		if s == "markdown" || s == "md" {
@@ -120,13 +126,13 @@ type jobReporter struct {
 
 	resultWriter             *output.Writer // receives the job's result; nil if the command doesn't fetch the result
 	deadLettersFile          *flagOutputFile
-	deadLettersErr           error          // the first error from writing to deadLetters
-	existingDeadLetterCounts map[uint64]int // the letters that are already in the file; see prepareDeadLetterAppend
+	deadLettersErr           error          // the first error from writing to deadLettersFile
+	existingDeadLetterCounts map[uint64]int // the dead letters already in the file, by hash; see prepareDeadLetterAppend
 	bar                      *progressBar
 	liveOutput               liveOutputState
 
 	webPage       *web.RunSource                   // nil without --web
-	attachWebPage func(*api.Client, string) func() // see runner.Options.Observe
+	attachWebPage func(*api.Client, string) func() // see runner.Options.StartObserver
 
 	readsStdin      bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	lastWaitReason  string      // the latest explanation of why the job is waiting
@@ -145,27 +151,37 @@ func (a *app) newJobReporter(ctx context.Context, conn *connection, spec *pb.Job
 	r := &jobReporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
 	a.progressBar.Store(r.bar)
+
 	files := commandFiles{spec, map[string]string{
 		outputFlag: o.outputFile, deadLettersFlag: o.deadLettersPath, eventsFlag: a.eventLog.path,
 	}}
-	err := a.openEventLog(ctx, files)
-	if err == nil && !o.explain {
-		r.deadLettersFile, err = a.openFlagOutputFile(ctx, files, deadLettersFlag, deadLettersOverwriteRule)
-	}
-	if err == nil {
-		err = a.checkOutputPath(ctx, files, outputFlag)
-	}
-	if err != nil {
+	if err := r.openReportFiles(ctx, files); err != nil {
 		r.close()
 		return nil, err
 	}
 	return r, nil
 }
 
-// openOutput opens r.out, the destination of the job's result: the --output file or standard output.
-// For a new job, it also records in r.spec which format the job must produce.
+// openReportFiles opens the --events and --dead-letters files, and checks that the path of --output is safe to write.
+func (r *jobReporter) openReportFiles(ctx context.Context, files commandFiles) (err error) {
+	if err := r.app.openEventLog(ctx, files); err != nil {
+		return err
+	}
+	if !r.options.explain {
+		r.deadLettersFile, err = r.app.openFlagOutputFile(ctx, files, deadLettersFlag, deadLettersOverwriteRule)
+		if err != nil {
+			return err
+		}
+	}
+	return r.app.checkOutputPath(ctx, files, outputFlag)
+}
+
+// openOutput opens r.resultWriter, the destination of the job's result: the --output file or standard output. For a new
+// job, it also records in r.spec which format the job must produce.
 func (r *jobReporter) openOutput(ctx context.Context) (err error) {
-	switch o := r.options; {
+	o := r.options
+	isStdoutTaken := o.deadLettersPath == jobflags.StdoutPath || r.app.eventLog.path == jobflags.StdoutPath
+	switch {
 	case o.outputFile == os.DevNull:
 		r.resultWriter = output.New(io.Discard, nil)
 	case o.outputFile != "":
@@ -173,17 +189,18 @@ func (r *jobReporter) openOutput(ctx context.Context) (err error) {
 		if err != nil {
 			return r.withExitStatus(err)
 		}
-	case jobspec.ResultGoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.deadLettersPath, r.app.eventLog.path}, jobflags.StdoutPath):
+	case jobspec.ResultGoesToClient(r.spec.GetSink()) && isStdoutTaken:
 		return usageErrorf("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
 	default:
 		r.resultWriter = newResultWriter(r.app.stdout, r.conn, r.bar)
 	}
-	if earlier := r.options.originalOutput; earlier != nil {
-		r.resultWriter.RestoreSettings(earlier)
+
+	if o.originalOutput != nil { // a retry must continue in the same format
+		r.resultWriter.RestoreSettings(o.originalOutput)
 		return nil
 	}
-	r.resultWriter.Format = r.options.outputFormat
-	r.resultWriter.CSV = r.options.csvDialect
+	r.resultWriter.Format = o.outputFormat
+	r.resultWriter.CSV = o.csvDialect
 	if r.spec == nil {
 		return nil
 	}
@@ -214,7 +231,12 @@ func (r *jobReporter) close() {
 func (r *jobReporter) runnerOptions() runner.Options {
 	hasEvents := r.app.eventLog.path != ""
 	return runner.Options{
-		Emit: r.handleEvent, Output: r.resultWriter, Stdin: r.app.stdin, PlanOnly: r.options.explain, OnJobDetail: r.explainAnalyzeCallback(), StartObserver: r.attachWebPage,
+		Emit:              r.handleEvent,
+		Output:            r.resultWriter,
+		Stdin:             r.app.stdin,
+		PlanOnly:          r.options.explain,
+		OnJobDetail:       r.explainAnalyzeCallback(),
+		StartObserver:     r.attachWebPage,
 		OnPlan:            func(plan *workpb.ExplainJobResponse) { r.explainedPlan = plan },
 		WantWaiting:       hasEvents || r.shouldExplainWaiting(),
 		WantProgramOutput: hasEvents || r.webPage != nil || r.showsProgramOutput(),
@@ -293,6 +315,7 @@ func (r *jobReporter) printNewWarnings(job *pb.Job) {
 	if r.app.wantsJSON {
 		return
 	}
+
 	unseen := slices.DeleteFunc(note.FilterBySeverity(job.GetNotes(), note.Warning), func(n *pb.Note) bool {
 		return r.isHiddenByQuiet(n) || note.Contains(r.printedNotes, n)
 	})
@@ -302,14 +325,16 @@ func (r *jobReporter) printNewWarnings(job *pb.Job) {
 	}
 }
 
-// warningsHiddenByQuiet are about speed or memory, or recur in the runs of a healthy job. Under cron, each would cause a mail.
+// warningsHiddenByQuiet are about speed or memory, or recur in the runs of a healthy job. If --quiet printed them, cron
+// would send an email after every run.
 var warningsHiddenByQuiet = []*note.Kind{
 	note.Restarted, note.UnboundedDistinct, note.LargeBroadcast, note.SharedConcurrency, note.UnplannedAsync, note.LimitWaits,
 	note.ReusedProcess,
 	note.SkippedExisting, note.SkippedCompanions, note.SkippedChanged, note.RenamedFiles,
 }
 
-// isHiddenByQuiet reports whether --quiet is set and hides a note. The flag never hides a sign that the result may be wrong.
+// isHiddenByQuiet reports whether --quiet is set and hides a note. The flag never hides a sign that the result may be
+// wrong.
 func (r *jobReporter) isHiddenByQuiet(n *pb.Note) bool {
 	switch n.GetSeverity() {
 	case note.Notice:
@@ -332,232 +357,3 @@ func (r *jobReporter) showWaitReason(reason string) {
 		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.firstJobStatus.GetId(), reason)
 	}
 }
-
-// finishReport completes a command by finishing the --dead-letters file. If the job has ended, it
-// also calls the function print to show the outcome. The parameter err is the error from running the
-// job. The returned error sets the command's exit status.
-func (r *jobReporter) finishReport(err error, print func() error) error {
-	if r.app.isStdoutError(err) && isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
-		return r.finalizeDeadLettersFile()
-	}
-	err = r.withExitStatus(err)
-	fileErr := r.finalizeDeadLettersFile()
-	if !r.watchedJobToEnd() {
-		return cmp.Or(err, fileErr)
-	}
-	printErr := print()
-	if e, ok := errors.AsType[*api.Error](err); ok && e.Code == api.Failed && r.summary.GetJob().GetFailure() != nil {
-		// The job's failure was already printed above, so this error has no message.
-		err = &exitError{status: exitFailure}
-	}
-	if err = cmp.Or(fileErr, err, printErr); err == nil && r.isResultIncomplete() {
-		return &exitError{status: exitFailure}
-	}
-	return err
-}
-
-func (r *jobReporter) watchedJobToEnd() bool { return r.summary.GetWallTime() != nil }
-
-// withExitStatus wraps err with the exit status that matches its cause. It returns nil if err is nil.
-func (r *jobReporter) withExitStatus(err error) error {
-	signal, isSignal := errors.AsType[signalError](err)
-	switch {
-	case err == nil:
-		return nil
-	case isSignal:
-		return &exitError{signal.exitStatus(), err}
-	case r.conn != nil:
-		return r.conn.wrapRPCError(context.Background(), err)
-	case api.CodeOf(err) == api.Invalid:
-		return &exitError{exitUsage, err}
-	}
-	return failureError(err)
-}
-
-// finalizeDeadLettersFile finishes the --dead-letters file.
-func (r *jobReporter) finalizeDeadLettersFile() error {
-	ranJob := r.watchedJobToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
-	// Replace the file only if it is known whether the job is incremental. For a retry that failed early, this is
-	// unknown: appendsDeadLetters looks at the job's bookmark, which is still missing.
-	knowsJob := r.spec != nil || api.HasResult(r.summary.GetJob())
-	replacesLetters := knowsJob && r.deadLettersFile != nil && (r.deadLettersFile.wasCreated || !r.appendsDeadLetters())
-	if replacesLetters && ranJob && r.deadLettersErr == nil {
-		r.deadLettersErr = r.deadLettersFile.truncateOnce() // empty the file if the job had no dead letters
-	}
-	if r.deadLettersErr == nil {
-		r.deadLettersErr = r.deadLettersFile.syncContent()
-	}
-	if r.deadLettersErr != nil {
-		return failureError(fmt.Errorf("write the dead letters: %w", r.deadLettersErr))
-	}
-	return nil
-}
-
-// isResultIncomplete reports whether the command must fail because the result lacks more than --max-bad allows.
-func (r *jobReporter) isResultIncomplete() bool {
-	return r.summary.GetJob().GetIncomplete() && !r.options.explain
-}
-
-// printOutcome prints the job's plan if --explain is set. Otherwise it prints the job's failure and
-// bad records, if any, and then the job's summary.
-func (r *jobReporter) printOutcome() error {
-	if r.explainedPlan != nil {
-		return r.app.printPlan(r.explainedPlan, r.summary.GetJob())
-	}
-	if r.explainAnalyzeResult != nil {
-		return r.printExplainAnalyze()
-	}
-	resultOnStdout := r.resultWriter != nil && r.options.outputFile == "" && !runner.WorkersWriteResult(r.spec)
-	if r.app.wantsJSON && resultOnStdout {
-		// Don't print the job's problems as text here. The JSON summary goes to standard error, and extra text
-		// would confuse a program that parses it.
-		if r.options.quiet && r.summary.GetJob().GetState() == pb.JobState_JOB_STATE_DONE && r.summary.GetError() == "" {
-			return nil
-		}
-		return view.WriteJSONLine(r.app.stderr, r.summary)
-	}
-	r.printFailureAndBadRecords()
-	defer r.printHints(r.app.stderr, r.localRetryHints())
-	switch {
-	case r.options.quiet:
-		r.printNewWarnings(r.summary.GetJob())
-		return nil
-	case r.app.wantsJSON:
-		return r.app.printJSON(r.summary)
-	// After `submit --wait`, tell the user how to retry the bad records.
-	case r.spec != nil && r.summary.GetLocal() == nil && canRetryDeadLetters(r.summary.GetJob()):
-		defer view.WriteHints(r.app.stderr, note.Texts(retryAndLimitHints(r.summary.GetJob(), r.spec, ""))...)
-	}
-	job := r.summary.GetJob()
-	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(n *pb.Note) bool { return note.Contains(r.printedNotes, n) })
-	_, err := fmt.Fprint(r.app.stderr, view.FormatSummary(r.summary))
-	return err
-}
-
-// failureHints returns the hints to show for a failed job. It starts with the coordinator's hints, and adapts or
-// extends them for this command's options.
-func (r *jobReporter) failureHints(job *pb.Job) []*pb.Note {
-	f := job.GetFailure()
-	hints := note.FilterBySeverity(f.GetNotes(), note.Hint)
-	for i, hint := range hints {
-		if r.readsStdin && hint.Values["input"] != "" {
-			hints[i] = note.WithValues(hint, "input", "standard input")
-		}
-	}
-	if missing := advice.ForSSHFailure(f); r.options.runsOverSSH && missing != nil {
-		hints = []*pb.Note{missing}
-	}
-	if r.spec.GetIncremental() && note.OutputDiffers.Caused(f) {
-		hints = append(hints, note.ClientHint.New("message", "with --incremental, an edited query needs --if-changed keep once, and a converted copy "+
-			"of the folder needs its _bookmark- file; --overwrite deletes the earlier output, and reads all input again"))
-		hints = note.AppendUnique(hints, advice.RepeatedCallsCaution(r.spec))
-	}
-	if retryFailedOnChangedInput(job) {
-		export := "millrace dead export " + job.GetId()
-		if r.options.storeURL != "" {
-			export += " --store " + shellQuote(location.Redacted(r.options.storeURL))
-		}
-		hints = append(hints, note.ClientHint.New("message", "if you have corrected the file, repeat the job's command; "+
-			"or put the file back under its name as it was, and retry; or save the records with: "+export))
-	}
-	return hints
-}
-
-// retryFailedOnChangedInput reports whether the retry of an incremental job failed because the input file with the bad
-// records has changed or is gone.
-func retryFailedOnChangedInput(job *pb.Job) bool {
-	return job.GetBookmark() != nil && job.GetHasEarlierResult() && note.InputChanged.Caused(job.GetFailure())
-}
-
-// localRetryHints returns hints on how to continue a local run. A job that failed before its first batch needs no
-// retry: the user simply starts it again.
-func (r *jobReporter) localRetryHints() (hints []*pb.Note) {
-	job := r.summary.GetJob()
-	id := r.summary.GetLocal().GetJournal()
-	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForExceededLimit(job, r.spec) == nil
-	if id == "" || !job.GetRetriable() || failedAtOnce {
-		return nil
-	}
-	switch {
-	case retryFailedOnChangedInput(job): // add no hint, because failureHints covers this case
-	case !note.InputChanged.Caused(job.GetFailure()), r.spec.GetIncremental():
-		hints = retryAndLimitHints(job, r.spec, r.options.storeURL)
-	case r.options.acceptsChangedInput:
-		hints = append(hints, note.ClientHint.New("message", "a retry needs this file as it was"))
-	default:
-		hints = append(hints, note.EditedInput.New("job", job.GetId(), "store", r.options.storeURL))
-	}
-	for _, hint := range hints {
-		// Only this binary has the job's Go functions, so the hint must name it instead of millrace.
-		if slices.ContainsFunc(jobspec.FlattenedStages(r.spec), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
-			hint.Text = strings.Replace(hint.Text, "millrace", shellQuote(os.Args[0]), 1)
-		}
-	}
-	class := job.GetFailureClass()
-	if lacksFile := class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING ||
-		class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE; lacksFile && !api.HasResult(job) {
-		hints = append(hints, note.ClientHint.New("message", "if a file that the job needs can't be put back, start a new job; one with --key needs another key"))
-	}
-	return hints
-}
-
-func (r *jobReporter) printHints(to io.Writer, hints []*pb.Note) {
-	for _, hint := range hints {
-		if note.Contains(r.printedNotes, hint) {
-			continue
-		}
-		view.WriteHints(to, hint.GetText())
-		r.app.eventLog.write(newNoteEvent(hint))
-	}
-}
-
-// printFailureAndBadRecords prints the job's failure and its bad records, with advice.
-func (r *jobReporter) printFailureAndBadRecords() {
-	job := r.summary.GetJob()
-	stderr := &strings.Builder{}
-	defer func() {
-		report := view.OmitRepeatedErrors(stderr.String(), r.liveOutput.lastPrintedErrorLine(job))
-		fmt.Fprint(r.app.stderr, r.offsetsToLineNumbers(report))
-	}()
-	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
-		reword := func(message string) string {
-			// Remove the advice to run the job again, because failureHints gives different advice for this case.
-			if retryFailedOnChangedInput(job) {
-				message, _, _ = strings.Cut(message, ": run the job again")
-			}
-			return r.options.queries.WithErrorPosition(jobflags.WithFlagNames(message))
-		}
-		view.WriteFailure(stderr, view.FailureSubject(job), r.liveOutput.withoutPrintedDetail(job.GetFailure()), reword)
-		r.printHints(stderr, r.failureHints(job))
-	}
-	if view.OnlyInvocationsFailed(job.GetStats()) {
-		view.WriteFailedInvocations(stderr, job.GetStats(), len(r.spec.GetStages()), r.deadLettersHint())
-	} else {
-		view.WriteDeadLetterSummary(stderr, job.GetStats(), r.deadLettersHint())
-	}
-	// An error, such as the interruption of a stream, determines the exit status regardless of --max-bad.
-	endedNormally := api.Finished(job.GetState()) && r.summary.GetError() == ""
-	lackedMemory := slices.ContainsFunc(job.GetStats().GetSkipped(), func(bad *pb.BadRecord) bool {
-		return note.IndicatesOutOfMemory(bad.GetReason())
-	})
-	if endedNormally && r.isResultIncomplete() && !job.GetBookmark().GetLeavesInput() && !lackedMemory {
-		view.WriteHints(stderr, "the exit status is 1; with --max-bad N, it is 0 for up to N failures")
-	}
-}
-
-// deadLettersHint returns advice on where to find the job's dead letters (bad records).
-func (r *jobReporter) deadLettersHint() string {
-	switch job := r.summary.GetJob(); {
-	case r.deadLettersFile != nil && !job.GetDeadLettersDropped():
-		return "see " + r.options.deadLettersPath
-	case r.conn == nil && r.summary.GetLocal().GetJournal() == "":
-		return "use --dead-letters FILE to save bad records"
-	case r.conn != nil:
-		return deadLettersHint(job, r.conn.journalStoreURL)
-	default:
-		return deadLettersHint(job, r.options.storeURL)
-	}
-}
-
-// isClosedPipe reports whether a write has failed because the pipe's reader is gone.
-func isClosedPipe(err error) bool { return errors.Is(err, syscall.EPIPE) }

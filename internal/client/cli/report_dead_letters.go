@@ -15,12 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// deadLetterDedupTailBytes is how many bytes at the end of an existing --dead-letters file are checked for duplicates before
-// a job appends to the file.
+// This file writes the --dead-letters file, which has one line of JSON for each record that a job could not process.
+// Most jobs replace the file. Streams and incremental jobs append to it, because it covers all of their runs.
+
+// deadLetterDedupTailBytes is how many bytes at the end of an existing --dead-letters file are checked for duplicates
+// before a job appends to the file.
 const deadLetterDedupTailBytes = 64 << 20
 
-// appendsDeadLetters reports whether the job appends to the --dead-letters file instead of replacing it. A job appends if
-// it continues earlier runs. A run that starts over reads all input again, so it replaces the file, just as it
+// appendsDeadLetters reports whether the job appends to the --dead-letters file instead of replacing it. A job appends
+// if it continues earlier runs. A run that starts over reads all input again, so it replaces the file, just as it
 // replaces the output.
 func (r *jobReporter) appendsDeadLetters() bool {
 	bookmark := r.latestJobStatus.GetBookmark()
@@ -32,12 +35,14 @@ func (r *jobReporter) appendsDeadLetters() bool {
 // writeDeadLetter writes a dead letter to the --dead-letters file. When appending, it skips a letter that is already
 // in the file. Such duplicates occur because a job reads some records again after a crash.
 func (r *jobReporter) writeDeadLetter(letter *pb.DeadLetter) (err error) {
+	// needsTruncate is true only before the first write, so an existing file is prepared once.
 	if r.appendsDeadLetters() && r.deadLettersFile.needsTruncate {
 		r.existingDeadLetterCounts, err = prepareDeadLetterAppend(r.deadLettersFile)
 		if err != nil {
 			return err
 		}
 	}
+
 	if key := hashDeadLetter(letter); r.existingDeadLetterCounts[key] > 0 {
 		r.existingDeadLetterCounts[key]--
 		return nil
@@ -45,9 +50,9 @@ func (r *jobReporter) writeDeadLetter(letter *pb.DeadLetter) (err error) {
 	return view.WriteJSONLine(r.deadLettersFile, letter)
 }
 
-// prepareDeadLetterAppend prepares a --dead-letters file for appending. It counts the letters near the end of the file by
-// their hashDeadLetter, so that writeDeadLetter can skip duplicates. Letters without an offset are not counted, because an
-// identical letter could come from a different record.
+// prepareDeadLetterAppend prepares a --dead-letters file for appending. It counts the letters near the end of the file
+// by their hashDeadLetter, so that writeDeadLetter can skip duplicates. Letters without an offset are not counted,
+// because an identical letter could come from a different record.
 func prepareDeadLetterAppend(f *flagOutputFile) (map[uint64]int, error) {
 	f.needsTruncate = false
 	fileperm.RestrictToOwner(f.file)
@@ -55,6 +60,7 @@ func prepareDeadLetterAppend(f *flagOutputFile) (map[uint64]int, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	old, err := os.Open(f.file.Name())
 	if err != nil {
 		return nil, err
@@ -64,12 +70,15 @@ func prepareDeadLetterAppend(f *flagOutputFile) (map[uint64]int, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	letters := map[uint64]int{}
 	for line := range bytes.Lines(text) {
 		if letter := (&pb.DeadLetter{}); protojson.Unmarshal(line, letter) == nil && letter.GetOffset() >= 0 {
 			letters[hashDeadLetter(letter)]++
 		}
 	}
+
+	// A crash may have left an incomplete last line. End it, so that the next dead letter starts on its own line.
 	if isCutOff := len(text) > 0 && text[len(text)-1] != '\n'; isCutOff {
 		_, err = f.file.WriteString("\n")
 	}

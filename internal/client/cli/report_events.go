@@ -66,19 +66,20 @@ func (a *app) closeEventLog(ctx context.Context, cmd *cobra.Command, err error) 
 		// Ignore errors from the --events file, because the command's own error matters more.
 		_ = a.openEventLog(ctx, files)
 	}
+
 	if writeErr := a.eventLog.writeEndAndClose(err); writeErr != nil && !isClosedPipe(writeErr) {
 		return cmp.Or(err, failureError(fmt.Errorf("write the events: %w", writeErr)))
 	}
 	return err
 }
 
-// write appends an event to the --events file as one line of JSON. The end event is an exception: write
-// saves it in l.summary. The method l.end writes it later, when the command's final error is known.
+// write appends an event to the --events file as one line of JSON. The end event is an exception: it is saved in
+// l.summary, and writeEndAndClose writes it later, when the command's final error is known.
 func (l *eventLog) write(event *pb.Event) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
-	case l.file == nil || l.err != nil:
+	case l.file == nil || l.err != nil: // drop the event
 	case event.GetEnd() != nil:
 		l.summary = event.GetEnd()
 	default:
@@ -112,6 +113,7 @@ func (l *eventLog) writeEndAndClose(err error) error {
 	}
 	file := l.file
 	l.file = nil
+
 	// An earlier write is still blocked, perhaps in the middle of a line, so don't write the end event.
 	if errors.Is(l.err, errBlockedAfterSignal) {
 		return l.err
@@ -138,13 +140,14 @@ func (l *eventLog) closeBeforeForcedExit(signal signalError) {
 func summaryWithError(summary *pb.Summary, err error) *pb.Summary {
 	summary = proto.CloneOf(cmp.Or(summary, &pb.Summary{}))
 	exit, hasStatus := errors.AsType[*exitError](err)
+
 	switch {
 	case err == nil:
 		// The command succeeded, so clear the summary's error. It can only be a harmless error, such as a closed
 		// pipe.
 		summary.Error = ""
 		summary.ErrorCode = ""
-	case hasStatus && exit.err == nil:
+	case hasStatus && exit.err == nil: // the summary already describes the failure
 	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == exitUsage:
 		// The command line, the job file or a setting was invalid. This case includes Cobra's errors, such as an
 		// unknown command. Cobra's errors have no exit status, and occur before a job exists.

@@ -29,9 +29,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The code in this file keeps flags such as --dead-letters and --events from overwriting the user's data. For
-// example, --events looks like an on/off flag, but in `--events *.csv` the flag takes the first input
-// file as the path to write.
+// This file keeps flags such as --dead-letters and --events from overwriting the user's data. For example, --events
+// looks like an on/off flag, but in `--events *.csv` it takes the first input file as the path to write.
+//
+// openFlagOutputFile therefore opens the file without truncating it, and refuses it if the command also uses it for
+// something else (checkOutputPath) or if an overwriteRule protects its content. The old content is discarded only at
+// the first write, so a command that fails early leaves the file as it was.
 
 // commandFiles lists the files that one command reads and writes.
 type commandFiles struct {
@@ -69,32 +72,37 @@ func (a *app) openFlagOutputFile(ctx context.Context, files commandFiles, flag s
 	if err != nil {
 		return nil, usageErrorf("--%s: %v", flag, err)
 	}
-	// Check the path only after creating the file, because a pattern in the job's input may match the
-	// new file.
-	err = a.checkOutputPath(ctx, files, flag)
-	if err == nil && f.needsTruncate && !rule.allowsOverwrite(path) {
-		err = usageErrorf("--%s: %s already exists%s", flag, path, rule.errorSuffix)
-	}
-	if err != nil {
+
+	// Check the path only after creating the file, because a pattern in the job's input may match the new file.
+	if err := a.checkOutputPath(ctx, files, flag); err != nil {
 		f.Close()
 		return nil, err
+	}
+	if f.needsTruncate && !rule.allowsOverwrite(path) {
+		f.Close()
+		return nil, usageErrorf("--%s: %s already exists%s", flag, path, rule.errorSuffix)
 	}
 	return f, nil
 }
 
+// openForWriting opens or creates a file without truncating it. It refuses a file that belongs to another user.
 func openForWriting(path string) (*flagOutputFile, error) {
 	if fd, ok := parseFileDescriptorPath(path); ok {
 		file, err := dupInheritedFile(fd, path)
 		return &flagOutputFile{file: file}, err
 	}
+
 	old, err := fileperm.StatOwned(path)
 	created := errors.Is(err, fs.ErrNotExist)
 	if err != nil && !created {
 		return nil, fmt.Errorf("%w: name another file", err)
 	}
+
+	// Create a new file exclusively, in case another user creates it in the meantime. The exception is the user's own
+	// dangling symbolic link, which O_EXCL would refuse to follow.
 	flags := os.O_WRONLY | os.O_CREATE
 	if link, err := os.Lstat(path); created && (err != nil || fileperm.CheckOwner(path, link) != nil) {
-		flags |= os.O_EXCL // fail if another user has created the file in the meantime
+		flags |= os.O_EXCL
 	}
 	file, err := os.OpenFile(path, flags, 0o600)
 	if err != nil {
@@ -136,6 +144,7 @@ func dupInheritedFile(fd int, path string) (*os.File, error) {
 	if fd > unix.Stderr {
 		unix.CloseOnExec(fd) // keep child processes from inheriting fd and holding a pipe open
 	}
+
 	duplicate, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
@@ -150,10 +159,12 @@ func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag stri
 	if location.IsURL(path) && jobReadsObject(ctx, files.spec, path) {
 		return outputIsInputError(path, flag)
 	}
+
 	info, err := os.Stat(path)
 	if err != nil || info.Mode()&fs.ModeCharDevice != 0 { // several flags may write to a terminal or /dev/null
 		return nil
 	}
+
 	for otherFlag, other := range files.outputPathsByFlag {
 		if otherFlag != flag && isSameFile(other, info) {
 			return usageErrorf("--%s and --%s both name %s: use different files", flag, otherFlag, path)
@@ -199,6 +210,7 @@ func isInFolder(path, folder string) bool {
 	if statErr != nil || err != nil {
 		return false
 	}
+
 	for path, _ = filepath.Abs(path); path != filepath.Dir(path); path = filepath.Dir(path) {
 		if isSameFile(filepath.Dir(path), info) {
 			return true
@@ -217,7 +229,7 @@ func (a *app) isJobInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo
 
 // jobReadsObject reports whether a job reads the object at a URL.
 func jobReadsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
-	var anywhere *dataroots.Roots
+	var anywhere *dataroots.Roots // nil roots allow every location
 	b, key, err := anywhere.Bucket(url)
 	if err != nil || location.Parse(url).IsWeb() {
 		return false
@@ -226,8 +238,8 @@ func jobReadsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
 	return err == nil && jobReadsMatchingFile(ctx, spec, location.Parse(url).Bucket, func(path string) bool { return path == url })
 }
 
-// jobReadsMatchingFile reports whether a job reads a file for which the function matches returns true. It checks the job's
-// source and its tables, but only the files in the given bucket. An empty bucket name selects local files.
+// jobReadsMatchingFile reports whether a job reads a file for which the function matches returns true. It checks the
+// job's source and its tables, but only the files in the given bucket. An empty bucket name selects local files.
 func jobReadsMatchingFile(ctx context.Context, spec *pb.JobSpec, bucket string, matches func(path string) bool) bool {
 	includes := func(s *pb.Source) bool {
 		return slices.ContainsFunc(s.GetFiles(), func(pattern string) bool {
@@ -270,8 +282,8 @@ func (rule overwriteRule) allowsOverwrite(path string) bool {
 // record.
 const maxJSONMessageBytes = 16 << 20
 
-// overwriteOwnOutputRule returns a overwriteRule that lets a flag such as --events overwrite its own output from an
-// earlier run. Such a file starts with a JSON message of type M.
+// overwriteOwnOutputRule returns a rule that lets a flag such as --events overwrite its own output from an earlier run.
+// Such a file starts with a JSON message of type M.
 //
 // The function isComplete checks that the message has its essential fields, because {} is valid for
 // every type. The parameter name describes the output in error messages, as in "events".

@@ -14,6 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
+// This file prints what the user should see before a job ends: the standard error of its programs, the first retry, and
+// slow batches. It remembers what it has printed, so that neither later events nor the final report repeat it.
+
 const (
 	// maxRecentOutputBytes is how many bytes of the latest output from a job's programs are assumed to be still on the
 	// screen.
@@ -43,8 +46,8 @@ func (r *jobReporter) isStream() bool {
 
 func (r *jobReporter) showsLiveOutput() bool { return !r.options.quiet && !r.app.wantsJSON }
 
-// showProgramOutput prints whole lines above the progress bar. It leaves out repeated tracebacks, except in a
-// stream, which may never end to count them.
+// showProgramOutput prints whole lines above the progress bar. It counts repeated tracebacks instead of printing them,
+// except in a stream, which may never end and so would never print the counts.
 func (r *jobReporter) showProgramOutput(entry *pb.LogEntry) {
 	switch {
 	case !r.showsProgramOutput():
@@ -55,7 +58,7 @@ func (r *jobReporter) showProgramOutput(entry *pb.LogEntry) {
 	}
 }
 
-// flushProgramOutput prints the rest of the programs' output, and how often each traceback came.
+// flushProgramOutput prints the output that the traceback filter has held back, and how often each traceback occurred.
 func (r *jobReporter) flushProgramOutput() {
 	held, counts := r.liveOutput.tracebacks.Flush()
 	r.printAndRecordOutput(held)
@@ -69,18 +72,20 @@ func (r *jobReporter) printAndRecordOutput(text string) {
 	if text == "" {
 		return
 	}
-	if strings.Contains(text, view.TracebackHeader) { // a function's traceback follows the place of its record
+	if strings.Contains(text, view.TracebackHeader) { // a function's traceback is preceded by its record's offset
 		text = r.offsetsToLineNumbers(text)
 	}
 	_, _ = io.WriteString(r.bar, text) // ignore the error, since there is nowhere else to report it
-	r.liveOutput.recentProgramOutput = append(r.liveOutput.recentProgramOutput, text...)
-	r.liveOutput.recentProgramOutput = r.liveOutput.recentProgramOutput[max(len(r.liveOutput.recentProgramOutput)-maxRecentOutputBytes, 0):]
+
+	recent := append(r.liveOutput.recentProgramOutput, text...)
+	r.liveOutput.recentProgramOutput = recent[max(len(recent)-maxRecentOutputBytes, 0):]
 }
 
 // warnIfWaitingForChild prints a note if the job is waiting for a child process that one of its programs has started.
 // The job may hang until that process exits. The note is printed only once.
 func (r *jobReporter) warnIfWaitingForChild(stats *pb.JobStats) {
-	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" && !r.liveOutput.printedChildWaitNote {
+	p := cmp.Or(stats.GetPrograms()...) // the first running program, or nil
+	if p.GetAwaitedChild() != "" && !r.liveOutput.printedChildWaitNote {
 		r.liveOutput.printedChildWaitNote = true
 		r.emitNote(note.ChildAwaited.New("input", cmp.Or(p.GetInput(), "a batch"), "child", p.GetAwaitedChild()))
 	}
@@ -98,18 +103,20 @@ func (r *jobReporter) showExitStatusHint(job *pb.Job) {
 	}
 }
 
-// showRetryAndSlowBatches prints the first error that causes a batch to be retried. It also prints a note about batches that
-// take unusually long.
+// showRetryAndSlowBatches prints the first error that causes a batch to be retried. It also prints a note about batches
+// that take unusually long.
 func (r *jobReporter) showRetryAndSlowBatches(stats *pb.JobStats) {
 	l := &r.liveOutput
 	if !r.showsLiveOutput() {
 		return
 	}
+
 	if stats.GetRetrying() != "" && !l.printedRetryError {
 		l.printedRetryError = true
 		first, _, _ := strings.Cut(stats.GetRetrying(), "\n")
 		fmt.Fprintf(r.bar, "millrace: retrying after an error: %s\n", r.offsetsToLineNumbers(view.Sanitize(first)))
 	}
+
 	if time.Since(l.lastSlowWarningAt) < slowBatchWarningInterval {
 		return
 	}
@@ -124,12 +131,13 @@ func (r *jobReporter) showRetryAndSlowBatches(stats *pb.JobStats) {
 	l.knownSlowBatches = seen
 }
 
-// withoutPrintedDetail removes a failure's detail text if the user has just seen it in the output of the job's programs. A
-// line that the failure's message quotes counts as seen.
+// withoutPrintedDetail removes a failure's detail text if the user has just seen it in the output of the job's
+// programs. A line that the failure's message quotes counts as seen.
 func (l *liveOutputState) withoutPrintedDetail(f *pb.Failure) *pb.Failure {
 	if f.GetDetail() == "" {
 		return f
 	}
+
 	recent := string(l.recentProgramOutput)
 	for line := range strings.Lines(f.GetDetail()) {
 		line = strings.TrimSpace(line)
@@ -142,9 +150,9 @@ func (l *liveOutputState) withoutPrintedDetail(f *pb.Failure) *pb.Failure {
 	return f
 }
 
-// lastPrintedErrorLine returns a line of a program's standard error that the report of a job's problems need not quote: the
-// line right above the report, or the last line of the failure's detail. With several failed invocations, the quotes tell
-// which invocation has said what.
+// lastPrintedErrorLine returns the line of a program's standard error that the final report need not quote, because the
+// user sees it anyway: either the last line of the failure's detail, or the line right above the report. It returns ""
+// if several invocations have failed, because the quotes then show which of them printed what.
 func (l *liveOutputState) lastPrintedErrorLine(job *pb.Job) string {
 	switch f := job.GetFailure(); {
 	case f == nil && job.GetStats().GetCounters().GetRecordsSkipped() > 1:

@@ -22,6 +22,14 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
+// This file draws the progress bar: a headline, the bar itself, statistics, and a row for each running program.
+//
+//	 42% [=========>--------------]  2 retries  1.2 GB/s  12s left
+//
+// The first update starts a timer, and the bar appears when it fires. The bar shares the terminal with messages and
+// often with the job's result. Messages are printed above it through Write, whereas the result is written between calls
+// to hide and unhide. Those calls nest, and the bar is visible only while hideCount is zero.
+
 // barShowDelay is the time before the progress bar appears, so that short jobs never show one.
 const barShowDelay = 300 * time.Millisecond
 
@@ -119,15 +127,18 @@ func (p *progressBar) show() {
 		return
 	}
 	if isInTerminalBackground(p.out) {
-		p.showTimer.Reset(barShowDelay)
+		p.showTimer.Reset(barShowDelay) // try again later, in case the user brings the job to the foreground
 		return
 	}
+
 	p.renderer = mpb.New(mpb.WithOutput(p.out), mpb.WithWidth(barWidth), mpb.WithRefreshRate(100*time.Millisecond))
 	p.bar = p.renderer.New(0, mpb.BarStyle(),
 		mpb.BarRemoveOnComplete(),
 		mpb.BarBtmExtender(p.runningProgramRows()...),
 		mpb.PrependDecorators(decor.Any(func(decor.Statistics) string { return p.status.Load().headline() + " " })),
-		mpb.AppendDecorators(decor.Any(func(s decor.Statistics) string { return p.status.Load().formatStats(s.AvailableWidth, time.Now()) })))
+		mpb.AppendDecorators(decor.Any(func(s decor.Statistics) string {
+			return p.status.Load().formatStats(s.AvailableWidth, time.Now())
+		})))
 	p.refreshProgress()
 }
 
@@ -141,8 +152,8 @@ func (p *progressBar) refreshProgress() {
 	}
 }
 
-// runningProgramRows returns the rows below the bar. Each row shows the latest line of one running program. Unused rows
-// take no space.
+// runningProgramRows returns the rows below the bar, each of which shows the latest line of one running program. They
+// fill at most two thirds of the terminal, and unused rows take no space.
 func (p *progressBar) runningProgramRows() (rows []mpb.BarFiller) {
 	_, height, _ := term.GetSize(int(p.out.Fd()))
 	for i := range min(protocol.MaxReportedPrograms, height*2/3) {
@@ -191,16 +202,16 @@ func (p *progressBar) unhide() {
 	}
 }
 
-// maxPipeBytesHidingBar is how many bytes of a result can be written to a pipe before the bar stops hiding for each write. A
-// short result may end up on the terminal, as with `| grep`, where it would collide with the bar. A longer result
-// probably goes to a file.
+// maxPipeBytesHidingBar is how many bytes of a result can be written to a pipe before the bar stops hiding for each
+// write. A short result may end up on the terminal, as with `| grep`, where it would collide with the bar. A longer
+// result probably goes to a file.
 const maxPipeBytesHidingBar = 1 << 20
 
-// hideWhileWriting returns a writer for a job's result. If the result may appear on the terminal, the writer hides the bar
-// while it writes.
+// hideWhileWriting returns a writer for a job's result. If the result may appear on the terminal, the writer hides the
+// bar while it writes.
 func (p *progressBar) hideWhileWriting(to *os.File) io.Writer {
 	switch info, err := to.Stat(); {
-	case p == nil || !p.enabled || err != nil:
+	case p == nil || !p.enabled || err != nil: // there is no bar, or the kind of file is unknown
 	case term.IsTerminal(int(to.Fd())):
 		return &barHidingWriter{bar: p, out: to, bytesUntilPassthrough: math.MaxInt64}
 	case info.Mode()&os.ModeNamedPipe != 0:
@@ -222,6 +233,8 @@ func (w *barHidingWriter) Write(text []byte) (int, error) {
 	if w.bytesUntilPassthrough <= 0 || len(text) == 0 {
 		return w.out.Write(text)
 	}
+
+	// Each hide is matched by one unhide, which comes after the write that completes the line.
 	if !w.isMidLine {
 		w.bar.hide()
 	}
@@ -260,6 +273,7 @@ func (s *barStatus) progress() (done, total int64) {
 func (s *barStatus) headline() string {
 	inputs := strings.Replace(view.Sanitize(strings.Join(s.activity.GetInputs(), ", ")), runner.StdinPath, "standard input", 1)
 	done, total := s.progress()
+
 	switch kind := s.activity.GetKind(); {
 	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_PIPES && inputs == "standard input":
 		return "reading standard input: " + view.FormatBytes(s.activity.GetBytesDone()) + " (if it never ends, add --follow)"
@@ -295,8 +309,9 @@ func (s *barStatus) formatStats(width int, now time.Time) string {
 	default:
 		parts = s.formatJobStats(now.Sub(s.timerStartedAt))
 	}
+
 	if width >= minLineWidthForBar {
-		width -= minBarWidth + 2
+		width -= minBarWidth + 2 // leave room for the bar and its brackets
 	}
 	for len(parts) > 1 && len(strings.Join(parts, "  ")) > width-1 {
 		// Drop the second-to-last part. The last part shows the time, and always stays.
@@ -317,7 +332,8 @@ func (s *barStatus) formatUploadStats(elapsed time.Duration) []string {
 	if done == 0 || elapsed < time.Second {
 		return []string{sent, formatSeconds(elapsed)}
 	}
-	return []string{sent, formatSeconds(time.Duration(float64(elapsed)*float64(total-done)/float64(done))) + " left"}
+	remaining := time.Duration(float64(elapsed) * float64(total-done) / float64(done))
+	return []string{sent, formatSeconds(remaining) + " left"}
 }
 
 // formatJobStats returns the job's statistics for the progress bar, most important first. They end with the
@@ -330,6 +346,7 @@ func (s *barStatus) formatJobStats(age time.Duration) []string {
 	if stats.GetStatus() != "" {
 		return []string{view.Sanitize(stats.GetStatus())}
 	}
+
 	var parts []string
 	items := stats.GetItems()
 	if items.GetDone() > 0 || items.GetTotal() > 0 {
@@ -338,7 +355,8 @@ func (s *barStatus) formatJobStats(age time.Duration) []string {
 	if stats.GetRetries() > 0 {
 		parts = append(parts, view.FormatCount(stats.GetRetries(), "retry", "retries"))
 	}
-	elapsed := max(stats.GetElapsed().AsDuration().Seconds(), 0.001)
+
+	elapsed := max(stats.GetElapsed().AsDuration().Seconds(), 0.001) // avoid a division by zero
 	if items.GetDone() > 0 {
 		parts = append(parts, view.FormatSpeed(float64(items.GetDone())/elapsed, items.GetUnit()))
 	}

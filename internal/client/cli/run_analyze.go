@@ -12,23 +12,27 @@ import (
 // applyExplainPrefix sets the report options for a query that begins with EXPLAIN or EXPLAIN ANALYZE. With EXPLAIN
 // ANALYZE, the query's result is discarded if it would otherwise go to standard output.
 func (j *commandLineJob) applyExplainPrefix() error {
-	switch {
-	case j.Queries.ExplainKind() == sqlscript.NoExplain:
-	case j.Queries.ExplainKind() == sqlscript.ExplainPlan || j.report.explain:
+	kind := j.Queries.ExplainKind()
+	if kind == sqlscript.NoExplain {
+		return nil
+	}
+	if kind == sqlscript.ExplainPlan || j.report.explain { // --explain never runs the job, even with ANALYZE
 		j.report.explain = true
-	case j.Spec.GetFollow() != nil:
+		return nil
+	}
+
+	if j.Spec.GetFollow() != nil {
 		return usageErrorf("EXPLAIN ANALYZE measures a query that ends: remove --follow, or watch the stream with --web")
-	default:
-		j.report.isExplainAnalyze = true
-		if j.report.outputFile == "" && !runner.WorkersWriteResult(j.Spec) {
-			j.report.outputFile = os.DevNull
-		}
+	}
+	j.report.isExplainAnalyze = true
+	if j.report.outputFile == "" && !runner.WorkersWriteResult(j.Spec) {
+		j.report.outputFile = os.DevNull
 	}
 	return nil
 }
 
-// explainAnalyzeCallback returns the callback for runner.Options.Analyzed, which saves the job's details for printExplainAnalyze. It
-// returns nil unless the query has EXPLAIN ANALYZE.
+// explainAnalyzeCallback returns the callback for runner.Options.OnJobDetail, which saves the job's details for
+// printExplainAnalyze. It returns nil unless the query has EXPLAIN ANALYZE.
 func (r *jobReporter) explainAnalyzeCallback() func(*pb.JobDetail) {
 	if !r.options.isExplainAnalyze {
 		return nil
@@ -38,7 +42,7 @@ func (r *jobReporter) explainAnalyzeCallback() func(*pb.JobDetail) {
 	}
 }
 
-// printExplainAnalyze prints the answer to EXPLAIN ANALYZE.
+// printExplainAnalyze prints the statistics of each stage in place of the query's result, and then the job's summary.
 func (r *jobReporter) printExplainAnalyze() error {
 	r.printFailureAndBadRecords()
 	if r.app.wantsJSON {

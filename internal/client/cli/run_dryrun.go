@@ -12,24 +12,43 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// convertToDryRun changes a job so that it prints the commands of its first program instead of running them. The job
-// doesn't touch the outputs or the saved progress of real runs.
+// This file implements --dry-run by rewriting the job into one that is safe to run, in one of two ways:
+//
+//   - A job that runs a program for each item prints the commands of its first program instead of running them.
+//   - A stream, or a job that sends alerts to a webhook, prints its results instead of writing or sending them.
+//
+// In either case, the rewritten job touches neither the outputs nor the saved progress of real runs.
+
+// convertToDryRun rewrites the job and its options for --dry-run. It fails if the job has nothing to preview.
 func convertToDryRun(job *commandLineJob, o *runOptions) error {
 	spec := job.Spec
-	hasCommands := func(s *pb.Stage) bool { return jobspec.StageInvocationMode(spec, s) != jobspec.InvokePerBatch }
-	first := slices.IndexFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
-	switch {
-	case !slices.ContainsFunc(jobspec.FlattenedStages(spec), hasCommands) && (spec.GetFollow() != nil || connectorspec.TraitsForSink(spec.GetSink()).SendsAlerts):
+	isStream := spec.GetFollow() != nil
+	invokesPerItem := func(s *pb.Stage) bool { return jobspec.StageInvocationMode(spec, s) != jobspec.InvokePerBatch }
+	hasCommands := slices.ContainsFunc(jobspec.FlattenedStages(spec), invokesPerItem)
+	if !hasCommands && (isStream || connectorspec.TraitsForSink(spec.GetSink()).SendsAlerts) {
 		redirectResultsToStdout(job, o)
 		return nil
-	case first < 0 || !hasCommands(spec.Stages[first]):
+	}
+
+	// Only queries may precede the program, because they are the only steps that are safe to run.
+	first := slices.IndexFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
+	if first < 0 || !invokesPerItem(spec.Stages[first]) {
 		return usageErrorf("--dry-run needs a stream, a webhook, or a --command with {}, ::: or --each-line that only queries precede: " +
 			"for other jobs, --explain shows the plan")
 	}
-	if spec.GetFollow() != nil {
+	if isStream {
 		redirectResultsToStdout(job, o)
 	}
-	o.DryRunSpec = proto.CloneOf(spec)
+	convertToCommandListing(job, o, first)
+	return nil
+}
+
+// convertToCommandListing makes a job end at the stage with the given index, and print that stage's commands.
+func convertToCommandListing(job *commandLineJob, o *runOptions, stageIndex int) {
+	spec := job.Spec
+	o.DryRunSpec = proto.CloneOf(spec) // the real job, before the changes below
+
+	// An incremental job keeps its store, because its bookmark determines which input is new.
 	if spec.GetIncremental() {
 		if to := spec.GetSink(); !jobspec.ResultGoesToClient(to) && !connectorspec.TraitsForSink(to).CannotStoreBookmarkID {
 			// Removing the sink below makes the job print its result, and such an incremental job is valid only if
@@ -40,8 +59,9 @@ func convertToDryRun(job *commandLineJob, o *runOptions) error {
 	} else {
 		o.StoreURL = ""
 	}
-	stage := spec.Stages[first]
-	spec.Stages = append(spec.Stages[:first], &pb.Stage{
+
+	stage := spec.Stages[stageIndex]
+	spec.Stages = append(spec.Stages[:stageIndex], &pb.Stage{
 		Reads: stage.GetReads(), Processor: stage.GetProcessor(),
 		CommandOptions: &pb.CommandOptions{EachLine: stage.GetCommandOptions().GetEachLine(), Shell: stage.GetCommandOptions().GetShell()},
 	})
@@ -51,11 +71,12 @@ func convertToDryRun(job *commandLineJob, o *runOptions) error {
 	if spec.Batch != nil {
 		spec.Batch.Partitions = 0 // partitions apply only to the sink, which was removed above
 	}
+
+	// Write no files, and keep no journal.
 	job.report = reportOptions{quiet: true, explain: job.report.explain, servesWebPage: job.report.servesWebPage}
 	o.IdempotencyKey = ""
 	o.IfChanged = ""
 	o.JournalRetention = 0
-	return nil
 }
 
 // dryRunLocally implements `submit --dry-run`. It needs no cluster, and reads the files of this machine.
@@ -70,7 +91,8 @@ func (a *app) dryRunLocally(ctx context.Context, job *commandLineJob) error {
 	return a.runLocalJob(ctx, job, o)
 }
 
-// redirectResultsToStdout makes a stream, or a job that sends alerts, print its results instead of writing or sending them.
+// redirectResultsToStdout makes a stream, or a job that sends alerts, print its results instead of writing or sending
+// them.
 func redirectResultsToStdout(job *commandLineJob, o *runOptions) {
 	spec := job.Spec
 	if !connectorspec.TraitsForSink(spec.GetSink()).SendsAlerts {

@@ -14,23 +14,27 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 )
 
-// handleJobControlSignals makes Ctrl-Z suspend a local run and Ctrl-\ quit it, as with any other program. The signal handlers
-// stay in effect until the process exits.
+// handleJobControlSignals makes Ctrl-Z suspend a local run and Ctrl-\ quit it, as with any other program. The signal
+// handlers stay in effect until the process exits.
 func handleJobControlSignals(bar *progressBar) {
 	signals := make(chan os.Signal, 1)
-	if session, _ := unix.Getsid(0); session != syscall.Getpgrp() { // allow suspending only if a shell can resume the process
+	// Allow suspending only if a shell can resume the process. In the session leader's own group, none can.
+	if session, _ := unix.Getsid(0); session != syscall.Getpgrp() {
 		signal.Notify(signals, syscall.SIGTSTP)
 	}
 	// Handle SIGQUIT here, because by default Go would print the stacks of all goroutines.
 	if os.Getenv("GOTRACEBACK") == "" && isInTerminalForeground() {
 		signal.Notify(signals, syscall.SIGQUIT)
 	}
+
 	go func() {
 		for by := range signals {
 			if by == syscall.SIGQUIT {
 				temp.RemoveActiveFolders()
 				os.Exit(signalError{by}.exitStatus())
 			}
+
+			// The job's programs are suspended too, and the pause doesn't count against timeouts.
 			bar.hide()
 			command.SuspendAllDuring(func() { activeclock.Pause(suspendProcess) })
 			bar.unhide()
@@ -60,8 +64,8 @@ func exitProcess(status int) {
 	os.Exit(status)
 }
 
-// isInTerminalForeground reports whether one of the standard streams is a terminal, and this process is in that terminal's
-// foreground. If so, keys such as Ctrl-C send signals to this process.
+// isInTerminalForeground reports whether one of the standard streams is a terminal, and this process is in that
+// terminal's foreground. If so, keys such as Ctrl-C send signals to this process.
 func isInTerminalForeground() bool {
 	return slices.ContainsFunc([]int{syscall.Stdin, syscall.Stdout, syscall.Stderr}, func(fd int) bool {
 		group, err := unix.IoctlGetInt(fd, unix.TIOCGPGRP)

@@ -19,9 +19,10 @@ import (
 func (a *app) resumeLocalRun(
 	ctx context.Context, past *journal.Journal, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions,
 ) (err error) {
-	if cmp.Or(o.IfChanged, runner.IfChangedKeep) != runner.IfChangedKeep {
+	if o.IfChanged != "" && o.IfChanged != runner.IfChangedKeep {
 		return usageErrorf("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
 	}
+
 	if err := past.Lock(ctx); err != nil {
 		return failureError(err)
 	}
@@ -30,6 +31,7 @@ func (a *app) resumeLocalRun(
 	if err != nil {
 		return new(jobReporter).withExitStatus(err)
 	}
+
 	previous := past.Resources
 	o.Slots = cmp.Or(o.Slots, int(previous.GetSlots()))
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, previous.GetMemoryBytes())
@@ -56,6 +58,7 @@ func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
 	if version == "" || !isExit {
 		return refusal
 	}
+
 	journals, err := journal.OpenExisting(ctx, o.StoreURL)
 	if err != nil {
 		return refusal

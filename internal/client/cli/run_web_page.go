@@ -13,11 +13,13 @@ import (
 	"github.com/millrace/millrace/internal/contract/redact"
 )
 
-// runAndReport calls a function that runs a new job, and reports the outcome. It also applies --web.
+// runAndReport calls run to run a new job, and reports the outcome. With --web, it also serves a page about the job,
+// and keeps serving it after the job has ended, until the user presses Ctrl-C.
 func (a *app) runAndReport(ctx context.Context, r *jobReporter, run func() error) error {
 	if !r.options.servesWebPage {
 		return r.finishReport(run(), r.printOutcome)
 	}
+
 	r.webPage = &web.RunSource{Secrets: redact.JobSecrets(r.spec).Union(redact.ProcessEnvSecrets())}
 	r.resultWriter.SetPreview(&r.webPage.Preview)
 	stop, err := a.serveJobWebPage(r)
@@ -25,23 +27,24 @@ func (a *app) runAndReport(ctx context.Context, r *jobReporter, run func() error
 		return err
 	}
 	defer stop()
+
 	err = r.finishReport(run(), r.printOutcome)
-	if r.webPage.JobID() == "" { // no job has started
+	if jobHasStarted := r.webPage.JobID() != ""; !jobHasStarted || ctx.Err() != nil {
 		return err
 	}
-	if ctx.Err() == nil {
-		// Close standard output now, because the next program in a pipeline waits for the end of the result.
-		a.stdout.Close()
-		if errors.Unwrap(err) != nil { // print errors that the page doesn't show, such as a full disk
-			fmt.Fprintln(a.stderr, "millrace:", view.SanitizeLines(err.Error()))
-		}
-		fmt.Fprintln(a.stderr, "millrace: the page stays open until you press Ctrl-C")
-		<-ctx.Done()
+
+	// Close standard output now, because the next program in a pipeline waits for the end of the result.
+	a.stdout.Close()
+	if errors.Unwrap(err) != nil { // print errors that the page doesn't show, such as a full disk
+		fmt.Fprintln(a.stderr, "millrace:", view.SanitizeLines(err.Error()))
 	}
+	fmt.Fprintln(a.stderr, "millrace: the page stays open until you press Ctrl-C")
+	<-ctx.Done()
 	return err
 }
 
-// serveJobWebPage serves r.page, and prints its link, as soon as the job exists.
+// serveJobWebPage reserves a port for r.webPage. It starts to serve the page, and prints its link, as soon as the
+// runner has created the job.
 func (a *app) serveJobWebPage(r *jobReporter) (stop func(), err error) {
 	at, err := net.Listen("tcp", defaultWebAddr) // a known port is easier to forward with ssh
 	if err != nil {
@@ -50,6 +53,7 @@ func (a *app) serveJobWebPage(r *jobReporter) (stop func(), err error) {
 	if err != nil {
 		return nil, failureError(fmt.Errorf("--web: %w", err))
 	}
+
 	server, link := a.newWebPageServer(r.webPage, at)
 	start := sync.OnceFunc(func() {
 		go server.Serve(at) //nolint:errcheck // a failure of the page must not stop the job

@@ -16,8 +16,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
 
-// withOwnCluster runs a coordinator for as long as the given function runs. The coordinator keeps running after
-// ctx ends, because draining workers still report to it.
+// withOwnCluster runs a coordinator for as long as the function run does. The coordinator keeps running after ctx ends,
+// because draining workers still report to it. Conversely, if the coordinator fails, the context passed to run is
+// cancelled.
+//
+// How the cluster ends determines whether its lock file stays behind to tell clients about a crash; see clusterFolder.
 func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Logger, run func(context.Context, poolCluster) error) error {
 	folder, unlock, err := lockClusterFolder(o.poolName, a.rawArgs)
 	if err != nil {
@@ -25,6 +28,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	}
 	end := clusterNotStarted
 	defer func() { unlock(end) }()
+
 	if err := folder.ensureKeys(o.ownerName()); err != nil {
 		return failureError(fmt.Errorf("make the keys in %s: %w", folder.keysDir(), err))
 	}
@@ -41,6 +45,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	if err != nil {
 		return err
 	}
+
 	end = clusterCrashed // from here on, a panic or an early return counts as a crash
 	ctx, endPool := context.WithCancel(ctx)
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
@@ -49,14 +54,20 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 		defer endPool()
 		served <- runWithGracePeriod(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
 	}()
+
 	err = run(ctx, poolCluster{
-		conn: &connection{Client: client, server: at.Local, tls: folder.operatorTLSFiles()}, certUserName: o.ownerName(), owner: o.ownerName(),
-		startupMessage: formatClusterUpMessage(o, folder, at), metricsAddr: s.TelemetryServer().MetricsAddr(),
+		conn:           &connection{Client: client, server: at.Local, tls: folder.operatorTLSFiles()},
+		certUserName:   o.ownerName(),
+		owner:          o.ownerName(),
+		startupMessage: formatClusterUpMessage(o, folder, at),
+		metricsAddr:    s.TelemetryServer().MetricsAddr(),
 		renewCert: func() error {
 			return identity.RenewWithCAKeyIfDue(folder.operatorTLSFiles(), identity.CAFilesIn(folder.keysDir()).Key)
 		},
 	})
 	client.Close()
+
+	// Check both conditions before stopping the coordinator, which would make them true.
 	crashed := len(served) > 0
 	wasStopped := ctx.Err() != nil
 	stop()
@@ -66,7 +77,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	case wasStopped:
 		end = clusterStopped
 	default:
-		end = clusterNotStarted
+		end = clusterNotStarted // the pool failed to start
 	}
 	return err
 }
@@ -89,6 +100,7 @@ func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (
 	if err := o.coordinator.validateAndSetDefaults(); err != nil {
 		return nil, at, err
 	}
+
 	c.Version = Version
 	c.Logger = logger
 	c.OpenStore = storeurl.Open
@@ -98,18 +110,20 @@ func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (
 	c.ShareStore = true
 
 	host, port, _ := net.SplitHostPort(c.ListenAddr) // can't fail: the address is already validated
-	choices := [][2]string{{port, portOf(c.GossipAddr)}}
+	type portPair struct{ listen, gossip string }
+	choices := []portPair{{port, portOf(c.GossipAddr)}}
 	if !hasListen || port == "0" {
-		// Prefer the ports from the last time that the cluster ran, because workers and other users' logins still
-		// use them.
+		// Prefer the ports from the last time that the cluster ran, because workers and other users' logins still use
+		// them. As a last resort, take any free ports.
 		if last, err := folder.loadAddresses(); err == nil {
-			choices = slices.Insert(choices, 0, [2]string{portOf(last.Local), last.GossipPort})
+			choices = slices.Insert(choices, 0, portPair{portOf(last.Local), last.GossipPort})
 		}
-		choices = append(choices, [2]string{"0", "0"})
+		choices = append(choices, portPair{"0", "0"})
 	}
+
 	for _, ports := range choices {
-		c.ListenAddr = net.JoinHostPort(host, ports[0])
-		c.GossipAddr = net.JoinHostPort(host, ports[1])
+		c.ListenAddr = net.JoinHostPort(host, ports.listen)
+		c.GossipAddr = net.JoinHostPort(host, ports.gossip)
 		if s, err = server.New(*c); !errors.Is(err, syscall.EADDRINUSE) {
 			break
 		}
@@ -117,6 +131,7 @@ func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (
 	if err != nil {
 		return nil, at, err
 	}
+
 	if host == "" || net.ParseIP(host).IsUnspecified() {
 		host = "127.0.0.1"
 	}

@@ -11,13 +11,14 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
-// describeExposedPath checks whether another user's job could gain the rights of the user who runs the pool. A job could do
-// so by reading the given key files, the store or the temporary files. It could also overwrite a program that the
-// pool runs. The result describes the exposed path, or is empty if there is none.
+// describeExposedPath checks whether another user's job could gain the rights of the user who runs the pool. A job
+// could do so by reading the given key files, the store or the temporary files. It could also overwrite a program that
+// the pool runs. The result describes the exposed path, or is empty if there is none.
 func (o *upOptions) describeExposedPath(keys ...string) string {
 	w := o.worker
 	private := slices.Concat(keys, []string{o.coordinator.config.StoreURL, cmp.Or(w.TempDir, os.TempDir())})
 	program, _ := os.Executable()
+
 	for _, root := range w.DataRoots {
 		folder, readOnly := strings.CutSuffix(root, ":ro")
 		path := firstPathInFolder(folder, private...)
@@ -28,6 +29,7 @@ func (o *upOptions) describeExposedPath(keys ...string) string {
 			return fmt.Sprintf("--data-root %s holds %s", root, path)
 		}
 	}
+
 	othersRunPrograms := len(w.AllowCommands) > 0 || w.Owner == "" && len(w.PythonEnvs) > 0
 	for _, folder := range w.Programs.ReadablePaths {
 		if path := firstPathInFolder(folder, private...); path != "" && othersRunPrograms {

@@ -49,20 +49,24 @@ const (
 	clusterNotStarted // the cluster never started; a lock file from an earlier crash stays in place
 )
 
-// lockClusterFolder creates and locks a cluster's folder. It uses a POSIX lock, which other processes can test without
-// taking it. This process must not call isClusterRunning afterwards, because isClusterRunning closes the lock file, which would release
-// the lock. The last argument is the user's command line. It is used to suggest another command in an error.
+// lockClusterFolder creates and locks a cluster's folder. rawArgs is the user's command line, from which an error
+// derives a suggestion.
+//
+// The lock is a POSIX record lock, which other processes can test without taking it. Closing any descriptor of the file
+// releases such a lock, so this process must not call isClusterRunning afterwards.
 func lockClusterFolder(name string, rawArgs []string) (_ clusterFolder, unlock func(clusterExitState), err error) {
 	path, err := store.MakeStateFolder(upCommandName, name)
 	if err != nil {
 		return "", nil, usageErrorf("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
 	}
 	folder := clusterFolder(path)
+
 	hadCrashed := folder.hasLockFile()
 	lock, err := os.OpenFile(folder.path(clusterLockFile), os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return "", nil, failureError(err)
 	}
+
 	err = syscall.FcntlFlock(lock.Fd(), syscall.F_SETLK, &syscall.Flock_t{Type: syscall.F_WRLCK})
 	if errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EACCES) {
 		lock.Close()
@@ -70,6 +74,7 @@ func lockClusterFolder(name string, rawArgs []string) (_ clusterFolder, unlock f
 		return "", nil, usageErrorf("your cluster %s is already up on %s\nA second pool needs both --name and --server:\n  %s\nFor a second cluster, add only --name.",
 			name, at.Hostname, suggestSecondPoolCommand(rawArgs, name+"-2", at.Advertised))
 	}
+
 	return folder, func(end clusterExitState) {
 		if end == clusterStopped || end == clusterNotStarted && !hadCrashed {
 			os.Remove(lock.Name())
@@ -85,15 +90,19 @@ func suggestSecondPoolCommand(rawArgs []string, name, server string) string {
 	if end < 0 {
 		end = len(rawArgs)
 	}
+
 	words := []string{"millrace"}
 	for i := 0; i < end; i++ {
-		flag, _, hasValue := strings.Cut(rawArgs[i], "=")
-		if flag, ok := strings.CutPrefix(flag, "--"); !ok || flag != "name" && !slices.Contains(upCoordinatorFlags, flag) {
+		nameWithDashes, _, hasValue := strings.Cut(rawArgs[i], "=")
+		flag, isFlag := strings.CutPrefix(nameWithDashes, "--")
+		mustDrop := isFlag && (flag == "name" || slices.Contains(upCoordinatorFlags, flag))
+		if !mustDrop {
 			words = append(words, rawArgs[i])
 		} else if !hasValue {
-			i++
+			i++ // drop the flag's value too
 		}
 	}
+
 	words = slices.Concat(words, []string{"--name", name, "--server", server}, rawArgs[end:])
 	for i, word := range words {
 		if word == "" || strings.ContainsAny(word, " \t\n'\"\\$`*?[]{}()<>|&;#~!") {
@@ -106,8 +115,8 @@ func suggestSecondPoolCommand(rawArgs []string, name, server string) string {
 // hasLockFile reports whether the folder's lock file exists, which means that the cluster is running or has crashed.
 func (f clusterFolder) hasLockFile() bool { return !modTime(f.path(clusterLockFile)).IsZero() }
 
-// isClusterRunning reports whether another process runs the cluster. On a file system without locks, it reports whether the
-// lock file exists.
+// isClusterRunning reports whether another process runs the cluster. On a file system without locks, it reports whether
+// the lock file exists.
 func (f clusterFolder) isClusterRunning() bool {
 	file, err := os.Open(f.path(clusterLockFile))
 	if err != nil {
@@ -121,7 +130,8 @@ func (f clusterFolder) isClusterRunning() bool {
 // ensureKeys creates the cluster's keys if they are missing. It always issues a new certificate for the cluster's
 // owner, with the role of operator.
 func (f clusterFolder) ensureKeys(owner string) error {
-	builder := &keyFolderBuilder{folder: f.keysDir(), options: &certsOptions{credentialOptions: credentialOptions{validity: defaultCertValidity}}}
+	options := &certsOptions{credentialOptions: credentialOptions{validity: defaultCertValidity}}
+	builder := &keyFolderBuilder{folder: f.keysDir(), options: options}
 	builder.ensureCA()
 	builder.ensureCertificate(string(identity.Coordinator), identity.Coordinator)
 	builder.ensureSymmetricKey("gossip.key")
@@ -129,8 +139,10 @@ func (f clusterFolder) ensureKeys(owner string) error {
 	if builder.err != nil {
 		return builder.err
 	}
+
 	operator := f.operatorTLSFiles()
-	// Remove the old files first. If the owner is named "operator", identity.IssueCertificate writes to these same paths.
+	// Remove the old files first. If the owner is named "operator", identity.IssueCertificate writes to these same
+	// paths.
 	_ = os.Remove(operator.Cert)
 	_ = os.Remove(operator.Key)
 	made, err := identity.IssueCertificate(f.keysDir(), owner, []identity.Role{identity.Operator}, nil, defaultCertValidity)
@@ -161,9 +173,10 @@ func (f clusterFolder) saveAddresses(at clusterAddresses) error {
 
 func (f clusterFolder) loadAddresses() (at clusterAddresses, err error) {
 	text, err := os.ReadFile(f.path(clusterAddressFile))
-	if err == nil {
-		err = json.Unmarshal(text, &at)
+	if err != nil {
+		return at, err
 	}
+	err = json.Unmarshal(text, &at)
 	return at, err
 }
 
@@ -196,6 +209,7 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 	if err != nil {
 		return "", "", nil
 	}
+
 	entries, _ := os.ReadDir(filepath.Join(state, upCommandName)) // the folder is missing before the first `up`
 	latest := lastLoginTime()
 	for _, entry := range entries {
@@ -203,7 +217,7 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 		at, err := folder.loadAddresses()
 		isNamed := err == nil && at.matchesServer(server)
 		switch started := modTime(folder.path(clusterAddressFile)); {
-		case !folder.hasLockFile():
+		case !folder.hasLockFile(): // the cluster was stopped in an orderly way
 		case isNamed && folder.isClusterRunning():
 			return folder, server, nil
 		case isNamed: // keep looking: another cluster may be running at the same address
@@ -215,6 +229,7 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 			latest = started
 		}
 	}
+
 	if found != "" && !found.isClusterRunning() {
 		return "", "", failureError(fmt.Errorf("your cluster %s %w\n"+
 			"Run the same millrace up again, and its jobs continue. To stop using this cluster, delete %s",

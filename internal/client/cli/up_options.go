@@ -66,10 +66,10 @@ type upOptions struct {
 	launcherScriptPath string   // the path of the user's launcher
 	// isSingleUser means that the workers serve only the owner, and don't confine programs. Only `up local` sets it.
 	isSingleUser bool
-	// maxWorkersByMemory is pool.Config.MemoryCapacity.
+	// maxWorkersByMemory is how many workers fit in this machine's memory, or nil if that is unknown or irrelevant.
 	maxWorkersByMemory *uint32
-	// keepsWorkersOnExit leaves the workers running when the command ends, so that the pool's next process can take them
-	// over.
+	// keepsWorkersOnExit leaves the workers running when the command ends, so that the pool's next process can take
+	// them over.
 	keepsWorkersOnExit bool
 }
 
@@ -85,7 +85,8 @@ func addUpFlags(cmd *cobra.Command) *upOptions {
 	return o
 }
 
-// addSharedFlags adds the flags that all subcommands of `up` have. The earlier flags count as the pool's.
+// addSharedFlags adds the flags that all subcommands of `up` have. The help lists the flags that the subcommand has
+// added before this call under "The pool".
 func (o *upOptions) addSharedFlags() {
 	cmd := o.cmd
 	f := settings.Flags{FlagSet: cmd.Flags()}
@@ -94,6 +95,7 @@ func (o *upOptions) addSharedFlags() {
 	var ofPool []string
 	f.VisitAll(func(flag *pflag.Flag) { ofPool = append(ofPool, flag.Name) })
 
+	// Define the flags of a worker and a coordinator on throwaway commands, and take over those that `up` offers.
 	worker := &cobra.Command{}
 	coordinator := &cobra.Command{}
 	o.worker = addWorkerFlags(worker)
@@ -101,6 +103,7 @@ func (o *upOptions) addSharedFlags() {
 	o.client = addClientFlags(cmd)
 	f.AddFlagSet(selectFlags(worker, upWorkerFlags))
 	f.AddFlagSet(selectFlags(coordinator, upCoordinatorFlags))
+
 	for name, text := range map[string]string{
 		"owner":    "you, on your own cluster without --allow-command",
 		"only-for": "only you if jobs can access your keys, otherwise all users",
@@ -125,8 +128,8 @@ func replaceDefaultInHelp(flag *pflag.Flag, text string) {
 	settings.MarkAsSetting(flag, text)
 }
 
-// joinsExistingCluster reports whether the pool joins an existing cluster. Only the --server flag counts, because MILLRACE_SERVER
-// and the config file are meant for clients.
+// joinsExistingCluster reports whether the pool joins an existing cluster. Only the --server flag counts, because
+// MILLRACE_SERVER and the config file are meant for clients.
 func (o *upOptions) joinsExistingCluster() bool { return o.cmd.Flags().Changed("server") }
 
 // validateAndSetDefaults checks the options, and fills in defaults. It may be called again.
@@ -135,6 +138,7 @@ func (o *upOptions) validateAndSetDefaults() error {
 	if len(o.hosts) > 0 {
 		o.maxWorkers = min(o.maxWorkers, len(o.hosts))
 	}
+
 	_, hasPoolLabel := o.worker.Labels[protocol.PoolLabel]
 	switch {
 	case !poolNamePattern.MatchString(o.poolName):
@@ -146,6 +150,8 @@ func (o *upOptions) validateAndSetDefaults() error {
 	case hasPoolLabel:
 		return usageErrorf("the label %s holds the pool's name: set it with --name", protocol.PoolLabel)
 	}
+
+	// Refuse the flags that belong to the other mode: joining a cluster, or starting one.
 	unused := clientFlagNames
 	when := "without"
 	if o.joinsExistingCluster() {
@@ -155,15 +161,18 @@ func (o *upOptions) validateAndSetDefaults() error {
 	if i := slices.IndexFunc(unused, o.cmd.Flags().Changed); i >= 0 {
 		return usageErrorf("--%s has no effect %s --server: leave it out", unused[i], when)
 	}
-	return cmp.Or(o.checkNoCredentials(), o.makePathsAbsolute())
+
+	credentialsErr := o.checkNoCredentials()
+	pathsErr := o.makePathsAbsolute()
+	return cmp.Or(credentialsErr, pathsErr)
 }
 
-// allowConnectPattern roughly checks the syntax of --allow-connect; the workers do the full check. Paths must be absolute,
-// because the workers start in another folder or on another machine.
+// allowConnectPattern roughly checks the syntax of --allow-connect; the workers do the full check. Paths must be
+// absolute, because the workers start in another folder or on another machine.
 var allowConnectPattern = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
 
-// checkNoCredentials returns an error if the options contain credentials. The options end up in Kubernetes manifests and
-// on command lines, where others can read them.
+// checkNoCredentials returns an error if the options contain credentials. The options end up in Kubernetes manifests
+// and on command lines, where others can read them.
 func (o *upOptions) checkNoCredentials() error {
 	for _, root := range o.worker.DataRoots {
 		if _, _, err := bucket.ParseSettings(strings.TrimSuffix(root, ":ro")); err != nil {
@@ -194,6 +203,7 @@ func (o *upOptions) makePathsAbsolute() (err error) {
 		err = cmp.Or(err, failure)
 		return resolved + given[len(path):]
 	}
+
 	w := o.worker
 	w.TempDir, w.Programs.CacheDir = absolute(w.TempDir), absolute(w.Programs.CacheDir)
 	for _, paths := range [][]string{w.DataRoots, w.Programs.ReadablePaths} {
@@ -215,15 +225,16 @@ func (o *upOptions) ownerName() string {
 	return cmp.Or(o.worker.Owner, strings.ReplaceAll(osUserName(), `\`, "-"), "owner")
 }
 
-// letOwnerRunAnyProgram lets the cluster's owner run any program, unless --allow-command lists the allowed programs. Only the
-// owner gets this right: the workers check which user submitted each job.
+// letOwnerRunAnyProgram lets the cluster's owner run any program, unless --allow-command lists the allowed programs.
+// Only the owner gets this right: the workers check which user submitted each job.
 func (o *upOptions) letOwnerRunAnyProgram(owner string) {
 	if w := o.worker; len(w.AllowCommands) == 0 {
 		w.Owner = cmp.Or(w.Owner, owner)
 	}
 }
 
-// nonDefaultFlagArgs returns the named flags as arguments for another process. It omits flags that have their default values.
+// nonDefaultFlagArgs returns the named flags as arguments for another process. It omits flags that have their default
+// values.
 func (o *upOptions) nonDefaultFlagArgs(names ...[]string) (args []string) {
 	selectFlags(o.cmd, slices.Concat(names...)).VisitAll(func(f *pflag.Flag) {
 		if value := f.Value.String(); value != f.DefValue {
@@ -249,10 +260,20 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 	default:
 		kind.Gpus = new(uint32(strings.Count(devices, ",") + 1))
 	}
+
 	return pool.Config{
-		Name: o.poolName, ID: id, LauncherName: o.cmd.Name(), WorkerKind: kind, MinWorkers: o.minWorkers, MaxWorkers: o.maxWorkers, Hosts: o.hosts, IdleExit: o.workerIdleTimeout,
-		MaxScalableWorkers: o.launcherWorkerLimit(), WorkersFittingInMemory: o.maxWorkersByMemory,
-		IsLocal: o.isLocal, WorkerArgs: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.poolName),
+		Name:                   o.poolName,
+		ID:                     id,
+		LauncherName:           o.cmd.Name(),
+		WorkerKind:             kind,
+		MinWorkers:             o.minWorkers,
+		MaxWorkers:             o.maxWorkers,
+		Hosts:                  o.hosts,
+		IdleExit:               o.workerIdleTimeout,
+		MaxScalableWorkers:     o.launcherWorkerLimit(),
+		WorkersFittingInMemory: o.maxWorkersByMemory,
+		IsLocal:                o.isLocal,
+		WorkerArgs:             append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.poolName),
 	}
 }
 

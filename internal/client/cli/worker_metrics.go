@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// workerMetrics are sums over all attempts of a worker that have ended.
+// workerMetrics are a worker's Prometheus metrics about the attempts that have ended.
 type workerMetrics struct {
 	attemptDurations *prometheus.HistogramVec
 	// successDurations is the histogram for successful attempts. It is cached because it is used most often.
@@ -34,6 +34,7 @@ func newWorkerMetrics() *workerMetrics {
 	return t
 }
 
+// recordAttempt adds an attempt that has ended to the metrics.
 func (m *workerMetrics) recordAttempt(o *workpb.Outcome) {
 	times := m.successDurations
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
@@ -47,7 +48,8 @@ func (m *workerMetrics) recordAttempt(o *workpb.Outcome) {
 // collectors returns a worker's collectors for Prometheus.
 func (m *workerMetrics) collectors(c server.Config, w *server.Server) []prometheus.Collector {
 	gauge := func(name, help string, value func() int64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "millrace_worker_" + name, Help: help}, func() float64 { return float64(value()) })
+		opts := prometheus.GaugeOpts{Name: "millrace_worker_" + name, Help: help}
+		return prometheus.NewGaugeFunc(opts, func() float64 { return float64(value()) })
 	}
 	return []prometheus.Collector{
 		m.attemptDurations, m.bytesRead, m.bytesWritten,

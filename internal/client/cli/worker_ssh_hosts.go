@@ -18,8 +18,11 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// sshRunWorkerLabel is a worker label. It tells `millrace worker` that it was started by `run --ssh`, and doesn't belong
-// to a cluster.
+// This file contains both ends of `run --ssh`. On the user's machine, configureSSHHosts builds the arguments of the
+// `millrace worker` that is started on each host. There, runSSHHostWorker connects back through the ssh tunnel.
+
+// sshRunWorkerLabel is a worker label. It tells `millrace worker` that it was started by `run --ssh`, and doesn't
+// belong to a cluster.
 const sshRunWorkerLabel = "millrace-run"
 
 // configureSSHHosts sets up the options for running a job on the hosts in --ssh. Flags such as --slots and --max-memory
@@ -38,6 +41,7 @@ func (o *runOptions) configureSSHHosts(spec *pb.JobSpec) (err error) {
 	if err != nil {
 		return usageErrorf("--ssh: %w", err)
 	}
+
 	o.SSHWorkerArgs = []string{"--label=" + sshRunWorkerLabel + "=yes"}
 	if o.Slots > 0 {
 		o.SSHWorkerArgs = append(o.SSHWorkerArgs, fmt.Sprint("--slots=", o.Slots))
@@ -54,16 +58,17 @@ func (o *runOptions) configureSSHHosts(spec *pb.JobSpec) (err error) {
 	return nil
 }
 
-// runSSHHostWorker runs the worker on a host of `run --ssh`, in place of runWorkerChild. When asked to drain, this worker stops
-// at once, because the other hosts can rerun its batches.
+// runSSHHostWorker runs the worker on a host of `run --ssh`, in place of runWorkerChild. When asked to drain, this
+// worker stops at once, because the other hosts can rerun its batches.
 func (a *app) runSSHHostWorker(ctx context.Context, c server.Config, s workerChildSettings) error {
 	gpus, err := gpu.ResolveDevices(c.GPUDevices)
-	if err == nil {
-		err = c.Supervisor.ReportStartupComplete(s)
-	}
 	if err != nil {
 		return failureError(err)
 	}
+	if err := c.Supervisor.ReportStartupComplete(s); err != nil {
+		return failureError(err)
+	}
+
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	go func() {
@@ -74,6 +79,7 @@ func (a *app) runSSHHostWorker(ctx context.Context, c server.Config, s workerChi
 		}
 		stop()
 	}()
+
 	var arrivals agent.ConnActivityTracker
 	dial := func(string) (agent.Conn, error) {
 		return arrivals.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.DialTunnel),
@@ -94,6 +100,7 @@ func (a *app) runSSHHostWorker(ctx context.Context, c server.Config, s workerChi
 		Logger:         c.Logger,
 		ShuffleNetwork: shuffle.NetworkConfig{ListenAddress: c.ExchangeAddress()},
 	})
+
 	// The worker was stopped. Return an error, so that the user's machine reassigns the worker's batches at once.
 	if ctx.Err() != nil {
 		return failureError(errors.New("its worker was stopped"))

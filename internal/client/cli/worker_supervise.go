@@ -23,8 +23,15 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// `millrace worker` is two processes. The supervisor reads the settings, and holds the worker's name,
-// certificate and ports. Its child runs the batches, and is replaced if it crashes.
+// `millrace worker` consists of two processes, so that a batch that crashes or exhausts memory doesn't remove the
+// worker from the cluster:
+//
+//   - The supervisor (superviseWorker) reads the settings, and holds the worker's name, certificate and ports. It
+//     starts the child, and replaces it if it crashes or exceeds its memory limit.
+//   - The child (workerChildMain) runs the batches. Whenever it learns something that a replacement would need, such as
+//     renewed keys, it sends updated workerChildSettings back to the supervisor.
+//
+// The first signal drains the worker, which lets its running batches finish. The second stops it immediately.
 
 // workerChildSettings holds all settings of the child process of `millrace worker`. The child reads no flags and no
 // config file, so a child that is restarted after a crash gets the same settings.
@@ -40,7 +47,7 @@ type workerChildSettings struct {
 // covers Go's uncollected garbage, and the allocations that DuckDB doesn't count against its limit.
 func memoryHeadroomBytes(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
 
-// superviseWorker runs `millrace worker`.
+// superviseWorker runs the supervisor of `millrace worker`, until the worker has drained or was stopped.
 func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	ctx, stop := cancelOnHangup(ctx)
 	defer stop()
@@ -50,6 +57,9 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	}
 	logger, flush := a.newQueuedLogger()
 	defer flush()
+
+	// Without any of these settings, the worker looks for a cluster on this machine. Fail if the user's own has
+	// crashed.
 	if namesCluster := len(c.Join) > 0 || c.Token != "" || c.TLS.IsSet() || c.Tunneled; !namesCluster {
 		if _, _, err := findOwnCluster(""); err != nil {
 			return err
@@ -63,6 +73,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	if err != nil {
 		return err
 	}
+
 	a.drainsOnSignal.Store(true)
 	r, err := server.ReserveResources(ctx, *c)
 	if err != nil {
@@ -79,13 +90,18 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	if !c.Unconfined && (len(c.AllowCommands) > 0 || c.Owner != "") {
 		c.Programs.CgroupPath, _ = sandbox.PrepareOwnCgroup() // ignore the error, because the child prints a warning about it
 	}
+
 	reserve := memoryHeadroomBytes(c.MemoryBytes)
 	status, err := supervisor.Run(supervisor.Config{
-		ChildSettings: workerChildSettings{*c, a.commandPath, a.minLogLevel, a.logFormat, a.wantsJSON}, InheritedFiles: files,
+		ChildSettings:          workerChildSettings{*c, a.commandPath, a.minLogLevel, a.logFormat, a.wantsJSON},
+		InheritedFiles:         files,
 		MaxMemoryBytes:         c.MemoryBytes + reserve,
 		MemoryLimitDescription: fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
 		RestartTimeout:         c.IdleExit,
-		DrainRequested:         ctx.Done(), StopRequested: a.forceStopCtx.Done(), KillRequested: tunnel.killRequested, Logger: logger.With("worker", c.Name),
+		DrainRequested:         ctx.Done(),
+		StopRequested:          a.forceStopCtx.Done(),
+		KillRequested:          tunnel.killRequested,
+		Logger:                 logger.With("worker", c.Name),
 	})
 	if err != nil {
 		// Remove leftover temporary files now, because no further child will start and do so.
@@ -110,11 +126,13 @@ func (a *app) workerChildMain(ctx context.Context) int {
 	if err != nil {
 		return a.reportError(failureError(err))
 	}
+
 	a.commandPath = s.Command
 	a.minLogLevel = s.Level
 	a.logFormat = s.LogFormat
 	a.wantsJSON = s.JSON
 	a.drainsOnSignal.Store(true)
+
 	if err = a.startTraceExporter(); err == nil {
 		err = a.runWorkerChild(ctx, child, s)
 	}
@@ -136,6 +154,7 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 	c.OpenStore = storeurl.Open
 	c.Supervisor = child
 	bucket.SetLogger(c.Logger)
+
 	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
 	c.TempDir, err = filepath.Abs(c.TempDir)
 	if err != nil {
@@ -150,6 +169,7 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 	if err != nil {
 		return failureError(err)
 	}
+
 	var saving sync.Mutex
 	saveForNextChild := func(change func()) {
 		saving.Lock()
@@ -161,10 +181,12 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
 	// by then.
 	c.OnKeysRenewed = func(keys identity.CredentialFiles) { saveForNextChild(func() { s.Worker.Keys = keys }) }
+
 	limitWorkerMemory(c.MemoryBytes)
 	if c.Tunneled && c.Labels[sshRunWorkerLabel] != "" {
 		return a.runSSHHostWorker(ctx, c, s)
 	}
+
 	telemetryServer, err := export.Listen(c.Watch, c.Logger)
 	if err != nil {
 		return startupError(ctx, err)
@@ -176,14 +198,21 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 	if err != nil {
 		return startupError(ctx, err)
 	}
+
 	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
 	s.Worker.Watch = telemetry.ListenAddresses{Metrics: telemetryServer.MetricsAddr(), Profiles: telemetryServer.ProfilesAddr()}
-	if err = child.ReportStartupComplete(s); err == nil && child.PreviousCrash == nil {
-		err = a.printStartupInfo([]startupInfoField{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
-	}
-	if err != nil {
+	if err := child.ReportStartupComplete(s); err != nil {
 		return failureError(err)
 	}
+	if isFirstChild := child.PreviousCrash == nil; isFirstChild {
+		err := a.printStartupInfo([]startupInfoField{
+			{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles},
+		})
+		if err != nil {
+			return failureError(err)
+		}
+	}
+
 	running, stop := context.WithCancelCause(a.forceStopCtx)
 	defer stop(nil)
 	go func() {
@@ -191,6 +220,8 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 			c.Logger.Error("metrics or profiles are no longer served", "error", err)
 		}
 	}()
+
+	// Wait for a request to drain, and then for a request to stop.
 	go func() {
 		select {
 		case <-ctx.Done():
@@ -207,6 +238,7 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 		case <-running.Done():
 		}
 	}()
+
 	if err = w.Run(running); err != nil || running.Err() != nil {
 		return a.abnormalStopError(running, err)
 	}

@@ -22,7 +22,7 @@ type workerTunnel struct {
 }
 
 // openSSHTunnel opens the worker's ssh tunnel, if it has one. When the tunnel closes, the worker stops immediately,
-// without draining: both the returned context and a.stopNow are cancelled.
+// without draining: both the returned context and a.forceStopCtx are cancelled.
 func (a *app) openSSHTunnel(ctx context.Context, c *server.Config) (context.Context, workerTunnel, error) {
 	if !ssh.HasTunnel() {
 		return ctx, workerTunnel{}, nil
@@ -31,6 +31,7 @@ func (a *app) openSSHTunnel(ctx context.Context, c *server.Config) (context.Cont
 	if err != nil {
 		return ctx, workerTunnel{}, fmt.Errorf("connect through ssh: %w", err)
 	}
+
 	c.Tunneled = true
 	c.Token = tunnel.Token
 	c.TunnelHost = ssh.ServerIP()
@@ -38,6 +39,7 @@ func (a *app) openSSHTunnel(ctx context.Context, c *server.Config) (context.Cont
 	c.Join = nil
 	c.TLS = identity.Files{}
 	c.Watch = telemetry.ListenAddresses{}
+
 	ctx, drain := context.WithCancelCause(ctx)
 	stopNow, stop := context.WithCancelCause(a.forceStopCtx)
 	a.forceStopCtx = stopNow

@@ -204,8 +204,8 @@ const duplicateSignalWindow = 20 * time.Millisecond
 // SIGPIPE would have the same effect, but child processes would then ignore the signal too.
 func (a *app) cancelOnSignal() (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(context.Background())
-	stopNow, stop := context.WithCancelCause(context.Background())
-	a.forceStopCtx = stopNow
+	forceStopCtx, forceStop := context.WithCancelCause(context.Background())
+	a.forceStopCtx = forceStopCtx
 
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
@@ -221,7 +221,7 @@ func (a *app) cancelOnSignal() (context.Context, func()) {
 
 		second := signalError{<-signals}
 		if a.drainsOnSignal.Load() {
-			stop(second)
+			forceStop(second)
 			second = signalError{<-signals}
 		}
 
@@ -241,8 +241,8 @@ func cancelOnHangup(parent context.Context) (context.Context, func()) {
 
 	go func() {
 		select {
-		case by := <-hangups:
-			cancel(signalError{by})
+		case sig := <-hangups:
+			cancel(signalError{sig})
 		case <-ctx.Done():
 		}
 	}()
@@ -326,8 +326,8 @@ func (a *app) reportError(err error) int {
 
 // isStdoutError reports whether an error comes from writing to standard output.
 func (a *app) isStdoutError(err error) bool {
-	broken, ok := errors.AsType[*fs.PathError](err)
-	return ok && broken.Op == "write" && broken.Path == a.stdout.Name()
+	pathErr, ok := errors.AsType[*fs.PathError](err)
+	return ok && pathErr.Op == "write" && pathErr.Path == a.stdout.Name()
 }
 
 // rootCommand builds the command tree.

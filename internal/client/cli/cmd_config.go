@@ -25,7 +25,7 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 	a.configFilePath = settings.FindConfigFile(explicitPath, os.LookupEnv)
 	var err error
 	if a.configFilePath != "" {
-		a.parsedConfig, err = settings.ReadConfigFile(a.configFilePath, a.throwawayCommands())
+		a.parsedConfig, err = settings.ReadConfigFile(a.configFilePath, a.commandsForValidation())
 		if err != nil {
 			return &exitError{exitUsage, err}
 		}
@@ -38,9 +38,9 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 	return a.setLogLevel(cmd.Name())
 }
 
-// throwawayCommands returns a throwaway copy of all commands. A config file is validated by setting the
+// commandsForValidation returns a throwaway copy of all commands. A config file is validated by setting the
 // flags of these copies, which leaves the running command's flags unchanged.
-func (a *app) throwawayCommands() []*cobra.Command {
+func (a *app) commandsForValidation() []*cobra.Command {
 	other := &app{functions: a.functions}
 	return allSubcommands(other.rootCommand())
 }
@@ -50,10 +50,10 @@ func (a *app) throwawayCommands() []*cobra.Command {
 func allSubcommands(cmd *cobra.Command) []*cobra.Command {
 	var all []*cobra.Command
 	byName := func(a, b *cobra.Command) int { return strings.Compare(a.Name(), b.Name()) }
-	for _, below := range slices.SortedFunc(slices.Values(cmd.Commands()), byName) {
-		all = append(all, below)
-		if below.Name() != configCommandName {
-			all = append(all, allSubcommands(below)...)
+	for _, sub := range slices.SortedFunc(slices.Values(cmd.Commands()), byName) {
+		all = append(all, sub)
+		if sub.Name() != configCommandName {
+			all = append(all, allSubcommands(sub)...)
 		}
 	}
 	return all
@@ -104,13 +104,13 @@ type configurableCommand struct {
 }
 
 func (a *app) configurableCommands() []configurableCommand {
-	of := func(name, what string) *cobra.Command {
+	newCommand := func(name, what string) *cobra.Command {
 		return &cobra.Command{Use: name, Short: "Show the settings of " + what}
 	}
-	coordinator := of(coordinatorCommandName, "a coordinator")
-	worker := of(workerCommandName, "a worker")
-	submit := of(submitCommandName, "submit and the other client commands")
-	run := of(runCommandName, "a job on this machine")
+	coordinator := newCommand(coordinatorCommandName, "a coordinator")
+	worker := newCommand(workerCommandName, "a worker")
+	submit := newCommand(submitCommandName, "submit and the other client commands")
+	run := newCommand(runCommandName, "a job on this machine")
 
 	forCoordinator := addCoordinatorFlags(coordinator)
 	forWorker := addWorkerFlags(worker)
@@ -199,14 +199,14 @@ func (a *app) printSettings(list []settingJSON, err error) error {
 
 func settingTable(list []settingJSON) *view.Table {
 	t := &view.Table{Columns: []view.Column{{Title: "SETTING"}, {Title: "VALUE"}, {Title: "FROM"}}}
-	several := list[0].Command != ""
-	if several {
+	hasCommandColumn := list[0].Command != ""
+	if hasCommandColumn {
 		t.Columns = append([]view.Column{{Title: "COMMAND"}}, t.Columns...)
 	}
 
 	for _, s := range list {
 		cells := []string{s.Name, s.Value, strings.TrimSpace(s.Origin + " " + s.OriginDetail)}
-		if several {
+		if hasCommandColumn {
 			cells = append([]string{s.Command}, cells...)
 		}
 		t.AddRow(cells...)
@@ -228,7 +228,7 @@ var kubernetesServiceEnvPattern = regexp.MustCompile(`^\w+_(SERVICE_(HOST|PORT\w
 // unknownEnvVarWarnings returns a warning for each MILLRACE_ variable that Millrace does not use.
 func (a *app) unknownEnvVarWarnings() (warnings []string) {
 	var known []string
-	for _, cmd := range a.throwawayCommands() {
+	for _, cmd := range a.commandsForValidation() {
 		for _, flag := range settings.ForCommand(cmd) {
 			known = append(known, settings.EnvVarName(flag.Name))
 		}

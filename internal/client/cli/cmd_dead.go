@@ -253,20 +253,20 @@ with status 1. Use millrace retry to process them.`,
 // the same job would apply its earlier steps to such a record twice.
 func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.Job, to io.Writer) error {
 	id := job.GetId()
-	layout, err := a.fetchInputFileFormat(ctx, conn, id)
+	inputFormat, err := a.fetchInputFileFormat(ctx, conn, id)
 	if err != nil {
 		return err
 	}
-	encoded, err := sources.NewEncodingWriter(to, layout.encoding)
+	encoded, err := sources.NewEncodingWriter(to, inputFormat.encoding)
 	if err != nil {
 		return failureError(err)
 	}
 
-	header := layout.formatHeader()
+	header := inputFormat.formatHeader()
 	truncatedCount := 0
 	var laterStepCount int64
 	err = conn.forEachDeadLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
-		if !layout.holdsSourceRecord(letter) {
+		if !inputFormat.holdsSourceRecord(letter) {
 			laterStepCount++
 			return nil
 		}
@@ -279,8 +279,8 @@ func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.J
 			return nil
 		}
 
-		text := layout.formatRecord(bytes.TrimSuffix(record, []byte("\n")))
-		line := slices.Concat(header, text, []byte{layout.dialect.Newline()})
+		text := inputFormat.formatRecord(bytes.TrimSuffix(record, []byte("\n")))
+		line := slices.Concat(header, text, []byte{inputFormat.dialect.Newline()})
 		header = nil // only the first record is preceded by the header
 		if _, err := encoded.Write(line); err != nil {
 			return failureError(err)
@@ -351,30 +351,30 @@ func (f inputFileFormat) holdsSourceRecord(letter *pb.DeadLetter) bool {
 }
 
 // fetchInputFileFormat fetches a job's plan, and returns the layout of the job's input files.
-func (a *app) fetchInputFileFormat(ctx context.Context, conn *connection, id string) (layout inputFileFormat, err error) {
+func (a *app) fetchInputFileFormat(ctx context.Context, conn *connection, id string) (inputFormat inputFileFormat, err error) {
 	explained, err := rpc.ExplainJob(ctx, conn, id)
 	if err != nil {
-		return layout, conn.wrapRPCError(ctx, err)
+		return inputFormat, conn.wrapRPCError(ctx, err)
 	}
 
 	plan := explained.GetPlan()
-	layout.stagePlans = plan.GetStages()
-	layout.encoding = plan.GetEncoding()
-	layout.skipLineCount = int(plan.GetCsv().GetSkip())
-	layout.dialect, err = format.InputDialect(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
+	inputFormat.stagePlans = plan.GetStages()
+	inputFormat.encoding = plan.GetEncoding()
+	inputFormat.skipLineCount = int(plan.GetCsv().GetSkip())
+	inputFormat.dialect, err = format.InputDialect(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
-		return layout, failureError(err)
+		return inputFormat, failureError(err)
 	}
 
 	switch {
 	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
-		return layout, nil
+		return inputFormat, nil
 	case len(plan.GetHeaders()) > 0:
 		fmt.Fprintln(a.stderr, "millrace: the export has no header, because the input files have different columns")
-		return layout, nil
+		return inputFormat, nil
 	}
-	layout.columnNames = format.ColumnNames(plan.GetColumns())
-	return layout, nil
+	inputFormat.columnNames = format.ColumnNames(plan.GetColumns())
+	return inputFormat, nil
 }
 
 // formatHeader returns the first lines of a file of exported dead letters. They are one empty line for each

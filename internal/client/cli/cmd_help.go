@@ -29,22 +29,22 @@ func helpCommand(root *cobra.Command) *cobra.Command {
 			return err
 		}
 
-		named, rest, err := root.Find(args)
-		if err == nil && named == root {
+		target, rest, err := root.Find(args)
+		if err == nil && target == root {
 			err = checkRootArgs(root, rest)
 		}
 		if err != nil {
 			return err
 		}
-		named.InitDefaultHelpFlag()
-		return named.Help()
+		target.InitDefaultHelpFlag()
+		return target.Help()
 	}
 
 	cmd.ValidArgsFunction = func(_ *cobra.Command, args []string, _ string) (names []cobra.Completion, _ cobra.ShellCompDirective) {
-		if named, _, err := root.Find(args); err == nil {
-			for _, below := range named.Commands() {
-				if below.IsAvailableCommand() {
-					names = append(names, cobra.CompletionWithDesc(below.Name(), below.Short))
+		if target, _, err := root.Find(args); err == nil {
+			for _, sub := range target.Commands() {
+				if sub.IsAvailableCommand() {
+					names = append(names, cobra.CompletionWithDesc(sub.Name(), sub.Short))
 				}
 			}
 		}

@@ -95,12 +95,12 @@ func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
 		return failureError(err)
 	}
 	defer os.RemoveAll(staging)
-	own, err := identity.OpenCertStore(staging, token)
+	certStore, err := identity.OpenCertStore(staging, token)
 	if err != nil {
 		return failureError(err)
 	}
 
-	if err := a.renewCertIfDue(ctx, own, server); err != nil {
+	if err := a.renewCertIfDue(ctx, certStore, server); err != nil {
 		return err
 	}
 	if err := commitStagedLogin(staging, dir, server); err != nil {
@@ -176,30 +176,30 @@ func (a *app) applySavedLogin(ctx context.Context, o *clientOptions) error {
 		return nil
 	}
 
-	server, err := login.ReadServers(dir)
+	savedServers, err := login.ReadServers(dir)
 	if errors.Is(err, login.ErrNotFound) {
 		return nil
 	}
 	if err != nil {
 		return failureError(err)
 	}
-	own, err := identity.OpenCertStore(dir, nil)
+	certStore, err := identity.OpenCertStore(dir, nil)
 	if err != nil {
 		return failureError(err)
 	}
 
-	o.server = cmp.Or(o.server, server)
-	at, err := normalizeServerList(o.server)
+	o.server = cmp.Or(o.server, savedServers)
+	servers, err := normalizeServerList(o.server)
 	if err != nil {
 		return err
 	}
-	if isOtherCluster := identity.IsLoopbackAddress(at) && !haveCommonAddress(at, server); isOtherCluster {
+	if isOtherCluster := identity.IsLoopbackAddress(servers) && !haveCommonAddress(servers, savedServers); isOtherCluster {
 		return nil
 	}
 
-	if err := a.renewCertIfDue(ctx, own, at); err != nil {
-		return failureError(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
+	if err := a.renewCertIfDue(ctx, certStore, servers); err != nil {
+		return failureError(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", savedServers, err))
 	}
-	o.tls = own.TLSFiles()
+	o.tls = certStore.TLSFiles()
 	return nil
 }

@@ -72,7 +72,7 @@ func (a *app) replayCommand() *cobra.Command {
 	cmd.Flags().BoolVar(&trust, "trust", false, "run another person's job here, with your permissions")
 
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		which, err := parseReplayTarget(args)
+		target, err := parseReplayTarget(args)
 		if err != nil {
 			return err
 		}
@@ -95,7 +95,7 @@ func (a *app) replayCommand() *cobra.Command {
 		out := newResultWriter(a.stdout, conn, nil)
 		out.Format = format
 		out.SanitizeIfUntrusted(job)
-		return a.replayBatch(ctx, conn, which, out)
+		return a.replayBatch(ctx, conn, target, out)
 	})
 }
 
@@ -141,11 +141,11 @@ func (a *app) replayBatch(ctx context.Context, conn *connection, target replayTa
 		}
 		if !view.IsRecordTruncated(letter) {
 			// The step will parse the record again, so convert it back to the format of the input.
-			layout, err := a.fetchInputFileFormat(ctx, conn, target.request.GetId())
+			inputFormat, err := a.fetchInputFileFormat(ctx, conn, target.request.GetId())
 			if err != nil {
 				return err
 			}
-			record := layout.formatRecord(protocol.DeadLetterRecord(letter))
+			record := inputFormat.formatRecord(protocol.DeadLetterRecord(letter))
 			protocol.SetDeadLetterRecord(letter, record)
 			letter.RecordBytes = int64(len(record))
 		}

@@ -22,10 +22,10 @@ program output.`,
 		Example: "  millrace report k3x9a-7\n  millrace report k3x9a-7 -o nightly.html",
 		Args:    requireOneArg(missingJobMessage),
 	}
-	named := cmd.Flags().StringP(outputFlag, "o", "", "write to this `file`, or - for standard output (default ID.html)")
+	outputPath := cmd.Flags().StringP(outputFlag, "o", "", "write to this `file`, or - for standard output (default ID.html)")
 
 	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		path := cmp.Or(*named, filepath.Base(args[0])+".html")
+		path := cmp.Or(*outputPath, filepath.Base(args[0])+".html")
 		files := commandFiles{outputPathsByFlag: map[string]string{outputFlag: path}}
 		file, err := a.openFlagOutputFile(ctx, files, outputFlag, htmlReportOverwriteRule)
 		if err != nil {

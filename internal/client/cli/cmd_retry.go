@@ -112,11 +112,11 @@ func (a *app) retryCommand() *cobra.Command {
 	changes := jobflags.AddRetryFlags(cmd)
 	// Collect the flags that apply only to local runs in their own set, so that they can be refused for a cluster's
 	// job.
-	forRuns := &cobra.Command{}
-	o := &retryOptions{localRun: addMachineFlags(forRuns)}
-	forRuns.Flags().StringVar(&o.localRun.IfChanged, ifChangedFlag, "", "with the `action` 'keep', read input files that you have corrected since the job ran; each record must still be at its original position")
-	addFlagCompletions(forRuns, ifChangedFlag, runner.IfChangedKeep)
-	cmd.Flags().AddFlagSet(forRuns.Flags())
+	localOnly := &cobra.Command{}
+	o := &retryOptions{localRun: addMachineFlags(localOnly)}
+	localOnly.Flags().StringVar(&o.localRun.IfChanged, ifChangedFlag, "", "with the `action` 'keep', read input files that you have corrected since the job ran; each record must still be at its original position")
+	addFlagCompletions(localOnly, ifChangedFlag, runner.IfChangedKeep)
+	cmd.Flags().AddFlagSet(localOnly.Flags())
 	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
 	settings.Flags{FlagSet: cmd.Flags()}.AddString(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	a.addReportFlags(cmd, &o.report)
@@ -127,19 +127,19 @@ func (a *app) retryCommand() *cobra.Command {
 			return &exitError{exitUsage, err}
 		}
 		o.retriesNewestJob = len(args) == 0
-		found, err := a.resolveJobToRetry(ctx, locator, args, o)
+		jobJournal, err := a.resolveJobToRetry(ctx, locator, args, o)
 		if err != nil {
 			return err
 		}
 
-		if isLocalRun(found) {
+		if isLocalRun(jobJournal) {
 			o.localRun.StoreURL = locator.storeURL
-			return a.checkAndRetryLocalRun(ctx, locator, found, o)
+			return a.checkAndRetryLocalRun(ctx, locator, jobJournal, o)
 		}
-		if name := firstSpecifiedFlag(forRuns.Flags()); name != "" {
+		if name := firstSpecifiedFlag(localOnly.Flags()); name != "" {
 			return usageErrorf("--%s is for a job of millrace run, but job %s is on a cluster: leave it out", name, o.request.Id)
 		}
-		return a.retryOnCluster(ctx, locator, found, o)
+		return a.retryOnCluster(ctx, locator, jobJournal, o)
 	})
 }
 
@@ -171,23 +171,23 @@ func (a *app) resolveJobToRetry(ctx context.Context, locator *jobLocator, args [
 	if err != nil {
 		return nil, failureError(err)
 	}
-	var found *journal.Journal
+	var newest *journal.Journal
 	err = journal.ErrNotFound
 	if locator.journals != nil {
-		found, err = locator.journals.FindNewest(ctx, workDir, nil)
+		newest, err = locator.journals.FindNewest(ctx, workDir, nil)
 	}
 	switch {
 	case errors.Is(err, journal.ErrNotFound):
 		return nil, failureError(fmt.Errorf("no job is known that started in %s: give an ID from millrace list, or the --store of the run", workDir))
 	case err != nil:
 		return nil, failureError(err)
-	case isLocalRun(found) && locator.hasServerFlag:
+	case isLocalRun(newest) && locator.hasServerFlag:
 		return nil, usageErrorf("the newest job of this directory ran on this machine: leave out --server, or give an ID")
 	}
 
-	o.request.Id = found.GetJob().GetId()
-	fmt.Fprintf(a.stderr, "millrace: the newest job of this directory is %s: %s\n", o.request.Id, view.Sanitize(found.GetJob().GetTitle()))
-	return found, nil
+	o.request.Id = newest.GetJob().GetId()
+	fmt.Fprintf(a.stderr, "millrace: the newest job of this directory is %s: %s\n", o.request.Id, view.Sanitize(newest.GetJob().GetTitle()))
+	return newest, nil
 }
 
 // reportNothingToRetry tells the user that the newest job needs no retry, because it is complete or still running. It
@@ -255,9 +255,9 @@ func (l *jobLocator) listEndedJobs(ctx context.Context, receipt *journal.Journal
 }
 
 // checkAndRetryLocalRun retries a job of `millrace run`.
-func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, found *journal.Journal, o *retryOptions) error {
-	job := found.GetJob()
-	isDone := found.GetComplete() && job.GetState() == pb.JobState_JOB_STATE_DONE && !job.GetFollows()
+func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, run *journal.Journal, o *retryOptions) error {
+	job := run.GetJob()
+	isDone := run.GetComplete() && job.GetState() == pb.JobState_JOB_STATE_DONE && !job.GetFollows()
 	switch {
 	case o.retriesNewestJob && (isDone || isUnfinished(job)):
 		return a.reportNothingToRetry(ctx, locator, job)
@@ -267,11 +267,11 @@ func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, fo
 		return usageErrorf("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
 	}
 
-	if err := a.checkDefinitionUnchanged(found.Header); err != nil {
+	if err := a.checkDefinitionUnchanged(run.Header); err != nil {
 		return err
 	}
 	o.report.acceptsChangedInput = o.localRun.IfChanged == runner.IfChangedKeep
-	return a.resumeLocalRun(ctx, found, o.request, o.localRun, &o.report)
+	return a.resumeLocalRun(ctx, run, o.request, o.localRun, &o.report)
 }
 
 // checkDefinitionUnchanged refuses to retry a job whose query file was edited. If the job file was edited, it only

@@ -17,8 +17,8 @@ func (a *app) removeCommand() *cobra.Command {
 	}
 
 	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, ids []string) error {
-		return forEachJob(ids, func(word string) error {
-			id, err := locator.removeJobOrBookmark(ctx, word)
+		return forEachJob(ids, func(idOrName string) error {
+			id, err := locator.removeJobOrBookmark(ctx, idOrName)
 			if err != nil {
 				return err
 			}

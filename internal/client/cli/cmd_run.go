@@ -280,18 +280,18 @@ const minGoMemoryBytes = 128 << 20
 // of the total if the job has queries but no Go functions, and half if the job has both. Without
 // queries, Go gets the whole total.
 func goMemoryLimit(spec *pb.JobSpec, memory int64) int64 {
-	var queries, functions bool
+	var hasQueries, hasGoFunctions bool
 	for _, stage := range jobspec.FlattenedStages(spec) {
-		queries = queries || stage.GetSql() != ""
-		functions = functions || stage.GetFunction() != ""
+		hasQueries = hasQueries || stage.GetSql() != ""
+		hasGoFunctions = hasGoFunctions || stage.GetFunction() != ""
 	}
 
-	share := memory
+	limit := memory
 	switch {
-	case queries && functions:
-		share = memory / 2
-	case queries:
-		share = memory / 4
+	case hasQueries && hasGoFunctions:
+		limit = memory / 2
+	case hasQueries:
+		limit = memory / 4
 	}
-	return max(share, minGoMemoryBytes)
+	return max(limit, minGoMemoryBytes)
 }

@@ -142,7 +142,7 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 // Each run has a folder there, which is a complete store of its own and is checked as a whole. The listing is sorted,
 // so the objects of a folder are adjacent. Objects outside of those folders are verified one by one.
 func verifyLocalRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
-	checked := ""
+	lastCheckedRun := ""
 	for object, err := range s.List(ctx, store.RunsPrefix, "") {
 		if err != nil {
 			return 0, nil, err
@@ -156,7 +156,7 @@ func verifyLocalRuns(ctx context.Context, s store.Store) (runs int, findings []l
 			} else if err != nil && !errors.Is(err, store.ErrMissing) {
 				return 0, nil, err
 			}
-		case run != checked:
+		case run != lastCheckedRun:
 			report, err := coordinator.CheckStore(ctx, store.WithPrefix(s, store.RunsPrefix+run))
 			if err != nil {
 				return 0, nil, fmt.Errorf("%s: %w", store.RunsPrefix+run, err)
@@ -165,7 +165,7 @@ func verifyLocalRuns(ctx context.Context, s store.Store) (runs int, findings []l
 				findings = append(findings, log.Finding{Object: store.RunsPrefix + run + "/" + f.Object, Problem: f.Problem})
 			}
 			runs++
-			checked = run
+			lastCheckedRun = run
 		}
 	}
 	return runs, findings, nil

@@ -86,7 +86,7 @@ type launcherEnv struct {
 type launcherFactory func(launcherEnv) (pool.Launcher, pool.TokenStore, error)
 
 // runUp runs a pool until a signal arrives. Without --server, it also runs a coordinator.
-func (a *app) runUp(ctx context.Context, o *upOptions, open launcherFactory) error {
+func (a *app) runUp(ctx context.Context, o *upOptions, newLauncher launcherFactory) error {
 	if err := o.validateAndSetDefaults(); err != nil {
 		return err
 	}
@@ -96,7 +96,7 @@ func (a *app) runUp(ctx context.Context, o *upOptions, open launcherFactory) err
 	logger, flush := a.newQueuedLogger()
 	defer flush()
 
-	run := func(ctx context.Context, c poolCluster) error { return a.runPool(ctx, o, c, open, logger) }
+	run := func(ctx context.Context, c poolCluster) error { return a.runPool(ctx, o, c, newLauncher, logger) }
 	if o.joinsExistingCluster() {
 		return a.withExistingCluster(ctx, o, run)
 	}
@@ -115,16 +115,16 @@ type poolCluster struct {
 
 // withExistingCluster connects to the cluster at --server, and checks that the pool can join it.
 func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(context.Context, poolCluster) error) error {
-	given := *o.client // a copy, because connecting fills in the login's files
+	userOptions := *o.client // a copy, because connecting fills in the login's files
 	return a.withConnection(ctx, o.client, func(conn *connection) error {
 		if !conn.tls.IsSet() {
 			return usageErrorf("a pool needs an operator's certificate for %s: use millrace login, or --pki", conn.server)
 		}
-		keeper, err := identity.OpenCertReloader(conn.tls)
+		cert, err := identity.OpenCertReloader(conn.tls)
 		if err != nil {
 			return usageErrorf("only an operator can add a pool: %w", err)
 		}
-		if err := keeper.RequireOwnRole(identity.Operator); err != nil {
+		if err := cert.RequireOwnRole(identity.Operator); err != nil {
 			return usageErrorf("only an operator can add a pool: %w", err)
 		}
 
@@ -138,32 +138,32 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 
 		c := poolCluster{
 			conn:           conn,
-			certUserName:   keeper.CommonName(),
+			certUserName:   cert.CommonName(),
 			startupMessage: fmt.Sprintf("The pool joins the cluster at %s.\n", conn.server),
 		}
 		// Connecting renews a login's certificate if that is due.
-		c.renewCert = func() error { return a.withConnection(ctx, new(given), func(*connection) error { return nil }) }
+		c.renewCert = func() error { return a.withConnection(ctx, new(userOptions), func(*connection) error { return nil }) }
 		if o.client.startedByThisUser {
-			c.owner = keeper.CommonName()
+			c.owner = cert.CommonName()
 		}
 		return run(ctx, c)
 	})
 }
 
 // runPool runs the pool until ctx ends, and then stops its workers.
-func (a *app) runPool(ctx context.Context, o *upOptions, c poolCluster, open launcherFactory, logger *slog.Logger) error {
+func (a *app) runPool(ctx context.Context, o *upOptions, cluster poolCluster, newLauncher launcherFactory, logger *slog.Logger) error {
 	// The pool's ID ends in a hash of the cluster's CA certificate, so that it differs between clusters.
-	authority, err := os.ReadFile(c.conn.tls.CA)
+	caCert, err := os.ReadFile(cluster.conn.tls.CA)
 	if err != nil {
 		return failureError(err)
 	}
-	site := launcherEnv{poolID: fmt.Sprintf("%s-%.3x", o.poolName, sha256.Sum256(authority)), conn: c.conn, logger: logger}
-	site.stateDir, err = store.MakeStateFolder("pools", site.poolID)
+	env := launcherEnv{poolID: fmt.Sprintf("%s-%.3x", o.poolName, sha256.Sum256(caCert)), conn: cluster.conn, logger: logger}
+	env.stateDir, err = store.MakeStateFolder("pools", env.poolID)
 	if err != nil {
 		return failureError(err)
 	}
 
-	launcher, tokens, err := open(site)
+	launcher, tokens, err := newLauncher(env)
 	if err != nil {
 		return err
 	}
@@ -172,23 +172,23 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c poolCluster, open lau
 	}
 
 	// Unless the user has chosen who may use the pool, share it only if other users' jobs can't reach the user's keys.
-	o.letOwnerRunAnyProgram(c.owner)
+	o.letOwnerRunAnyProgram(cluster.owner)
 	if w := o.worker; o.isSingleUser {
 		w.OnlyFor = []string{w.Owner}
 	} else if len(w.OnlyFor) == 0 {
-		if exposure := o.describeExposedPath(c.conn.tls.Key, site.stateDir); exposure != "" {
-			w.OnlyFor = []string{cmp.Or(w.Owner, c.certUserName)}
+		if exposure := o.describeExposedPath(cluster.conn.tls.Key, env.stateDir); exposure != "" {
+			w.OnlyFor = []string{cmp.Or(w.Owner, cluster.certUserName)}
 			logger.Warn(fmt.Sprintf("the pool is only for %s, because %s; to share it, give a narrower folder", w.OnlyFor[0], exposure))
 		}
 	}
 
-	config := o.poolConfig(site.poolID)
+	config := o.poolConfig(env.poolID)
 	config.PrintStatus = a.printTimestampedLine
-	if err := a.printPoolStartup(o, c, site); err != nil {
+	if err := a.printPoolStartup(o, cluster, env); err != nil {
 		return failureError(err)
 	}
 
-	p := pool.New(config, pool.RemoteCluster{Client: c.conn.Client, RenewCertificate: c.renewCert}, launcher, tokens)
+	p := pool.New(config, pool.RemoteCluster{Client: cluster.conn.Client, RenewCertificate: cluster.renewCert}, launcher, tokens)
 	p.Run(ctx)
 	if o.keepsWorkersOnExit {
 		p.Deregister(context.WithoutCancel(ctx))
@@ -204,10 +204,10 @@ func (a *app) printTimestampedLine(line string) {
 }
 
 // printPoolStartup prints the pool's settings and the next steps.
-func (a *app) printPoolStartup(o *upOptions, c poolCluster, site launcherEnv) error {
+func (a *app) printPoolStartup(o *upOptions, cluster poolCluster, env launcherEnv) error {
 	if a.wantsJSON {
 		return a.printStartupInfo([]startupInfoField{
-			{"server", c.conn.server}, {"pool", o.poolName}, {"id", site.poolID}, {"folder", site.stateDir}, {"metrics", c.metricsAddr},
+			{"server", cluster.conn.server}, {"pool", o.poolName}, {"id", env.poolID}, {"folder", env.stateDir}, {"metrics", cluster.metricsAddr},
 		})
 	}
 
@@ -225,7 +225,7 @@ func (a *app) printPoolStartup(o *upOptions, c poolCluster, site launcherEnv) er
 			"To share it, restart with --only-for " + o.worker.Owner + ",USER and a --data-root that contains none of your code.\n"
 	}
 	return a.printf("%s  pool      %s, %s\n  files     %s\n  programs  %s\n%sIn another terminal, use millrace submit and millrace workers. Ctrl-C stops.\n",
-		c.startupMessage, o.poolName, formatPoolSize(o.minWorkers, o.maxWorkers),
+		cluster.startupMessage, o.poolName, formatPoolSize(o.minWorkers, o.maxWorkers),
 		cmp.Or(strings.Join(o.worker.DataRoots, ", "), "none: start with --data-root FOLDER, or use submit --upload"),
 		cmp.Or(strings.Join(programs, "; "), "none (see --allow-command)"), privacy)
 }

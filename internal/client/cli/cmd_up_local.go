@@ -73,8 +73,8 @@ other users.`,
 		if total, known := embedded.TotalMemory(); known {
 			o.maxWorkersByMemory = new(uint32(total / o.worker.MemoryBytes))
 		}
-		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
-			launcher, err := local.New(program, site.stateDir, a.printTimestampedLine)
+		return a.runUp(cmd.Context(), o, func(env launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := local.New(program, env.stateDir, a.printTimestampedLine)
 			launcher.Unconfined = o.isSingleUser
 			return launcher, launcher, err
 		})

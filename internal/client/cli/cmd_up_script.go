@@ -29,8 +29,8 @@ POOL_TOKEN_FILE. COMMAND reads that token file when it starts.`,
 	o := addUpFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		o.launcherScriptPath, _ = exec.LookPath(args[0]) // ignore the error: script.New reports a missing script below
-		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
-			launcher, err := script.New(args[0], site.poolID, site.stateDir)
+		return a.runUp(cmd.Context(), o, func(env launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := script.New(args[0], env.poolID, env.stateDir)
 			return launcher, launcher, err
 		})
 	}

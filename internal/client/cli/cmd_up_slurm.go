@@ -48,8 +48,8 @@ connect to this machine.`,
 		if err != nil {
 			return startupError(cmd.Context(), err)
 		}
-		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
-			launcher, err := slurm.New(site.poolID, site.stateDir, options)
+		return a.runUp(cmd.Context(), o, func(env launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := slurm.New(env.poolID, env.stateDir, options)
 			return launcher, launcher, err
 		})
 	}

@@ -39,8 +39,8 @@ on that host. Keys and jump hosts come from ~/.ssh/config.`,
 			o.hosts = append(o.hosts, host.Name)
 		}
 
-		return a.runUp(cmd.Context(), o, func(site launcherEnv) (pool.Launcher, pool.TokenStore, error) {
-			launcher, err := a.openSSHLauncher(cmd.Context(), hosts, o, site)
+		return a.runUp(cmd.Context(), o, func(env launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := a.openSSHLauncher(cmd.Context(), hosts, o, env)
 			return launcher, launcher, err
 		})
 	}
@@ -48,14 +48,14 @@ on that host. Keys and jump hosts come from ~/.ssh/config.`,
 }
 
 // openSSHLauncher returns a launcher for the hosts. It fails unless at least one host works.
-func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOptions, site launcherEnv) (*ssh.Launcher, error) {
+func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOptions, env launcherEnv) (*ssh.Launcher, error) {
 	report := func(s ssh.HostStatus) { fmt.Fprintln(a.stderr, time.Now().Format(time.TimeOnly), s) }
 	launcher, err := ssh.NewLauncher(ssh.Config{
 		Hosts:          hosts,
 		DataRoots:      o.worker.DataRoots,
 		OnStatusChange: report,
-		Logger:         site.logger,
-	}, site.conn.dialLeader)
+		Logger:         env.logger,
+	}, env.conn.dialLeader)
 	if err != nil {
 		return nil, failureError(err)
 	}
@@ -70,12 +70,12 @@ func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOption
 
 // dialLeader opens a TCP connection to the leading coordinator. It finds the leader's address by making a request and
 // observing which peer answers.
-func (c *connection) dialLeader(ctx context.Context) (net.Conn, error) {
+func (conn *connection) dialLeader(ctx context.Context) (net.Conn, error) {
 	const timeout = 10 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var leader peer.Peer
-	if _, err := pb.NewFleetServiceClient(c.Conn()).ListWorkers(ctx, &pb.ListWorkersRequest{}, grpc.Peer(&leader)); err != nil {
+	if _, err := pb.NewFleetServiceClient(conn.Conn()).ListWorkers(ctx, &pb.ListWorkersRequest{}, grpc.Peer(&leader)); err != nil {
 		return nil, err
 	}
 	return new(net.Dialer).DialContext(ctx, "tcp", leader.Addr.String())

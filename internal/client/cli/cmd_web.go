@@ -85,17 +85,17 @@ front of it.`,
 // serveWeb serves the web page about jobs and workers until ctx is cancelled. If id is not empty, the printed link
 // leads to that job.
 func (a *app) serveWeb(ctx context.Context, conn *connection, listen, id string) error {
-	at, err := net.Listen("tcp", listen)
+	listener, err := net.Listen("tcp", listen)
 	if err != nil {
 		return failureError(fmt.Errorf("--page: %w", err))
 	}
-	server, link := a.newWebPageServer(conn.newWebDataSource(ctx, id), at)
-	return a.serveUntilDone(ctx, server, at, link)
+	server, link := a.newWebPageServer(conn.newWebDataSource(ctx, id), listener)
+	return a.serveUntilDone(ctx, server, listener, link)
 }
 
 // serveSharedWeb serves the read-only page of the cluster until ctx is cancelled.
 func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, secretFile string) error {
-	given := *locator.clientOptions // a copy, because connecting fills in the login's files
+	userOptions := *locator.clientOptions // a copy, because connecting fills in the login's files
 	conn, err := locator.connectToCluster(ctx)
 	if err != nil {
 		return err
@@ -106,7 +106,7 @@ func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, s
 	if err != nil {
 		return usageErrorf("--share: %w", err)
 	}
-	at, err := net.Listen("tcp", listen)
+	listener, err := net.Listen("tcp", listen)
 	if err != nil {
 		return failureError(fmt.Errorf("--page: %w", err))
 	}
@@ -115,18 +115,18 @@ func (a *app) serveSharedWeb(ctx context.Context, locator *jobLocator, listen, s
 	defer renewing.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	renewing.Go(func() { a.renewLoginPeriodically(ctx, given) })
+	renewing.Go(func() { a.renewLoginPeriodically(ctx, userOptions) })
 
 	site := web.NewSharedSite(conn.newWebDataSource(ctx, ""), secret, logger)
 	fileperm.RestrictToOwner(a.stdout) // the link has the secret
-	link := fmt.Sprintf("http://%s%s", at.Addr(), site.RootPath())
+	link := fmt.Sprintf("http://%s%s", listener.Addr(), site.RootPath())
 	server := a.newHTTPServer(site)
-	return a.serveUntilDone(ctx, server, web.LimitConnections(server, at, logger), link)
+	return a.serveUntilDone(ctx, server, web.LimitConnections(server, listener, logger), link)
 }
 
 // renewLoginPeriodically renews the certificate from `millrace login` whenever it is due, until ctx is cancelled. A
 // shared page runs for longer than a certificate lasts.
-func (a *app) renewLoginPeriodically(ctx context.Context, given clientOptions) {
+func (a *app) renewLoginPeriodically(ctx context.Context, userOptions clientOptions) {
 	tick := time.Tick(loginRenewalCheckInterval)
 	for {
 		select {
@@ -134,19 +134,19 @@ func (a *app) renewLoginPeriodically(ctx context.Context, given clientOptions) {
 			return
 		case <-tick:
 		}
-		if err := a.applySavedLogin(ctx, new(given)); err != nil && ctx.Err() == nil {
+		if err := a.applySavedLogin(ctx, new(userOptions)); err != nil && ctx.Err() == nil {
 			a.newLogger(a.stderr).Warn("the login is not renewed", "error", err)
 		}
 	}
 }
 
 // serveUntilDone prints the link, and runs the server until ctx is cancelled.
-func (a *app) serveUntilDone(ctx context.Context, server *http.Server, at net.Listener, link string) error {
+func (a *app) serveUntilDone(ctx context.Context, server *http.Server, listener net.Listener, link string) error {
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	if err := a.printNamedValue("address", link); err != nil {
 		return err
 	}
-	if err := server.Serve(at); !errors.Is(err, http.ErrServerClosed) {
+	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 		return failureError(err)
 	}
 	return nil
@@ -161,9 +161,9 @@ func (conn *connection) newWebDataSource(ctx context.Context, id string) web.Dat
 
 // newWebPageServer returns an HTTP server for the web page, to be served on the given listener. It also returns the URL
 // that the user should open.
-func (a *app) newWebPageServer(source web.DataSource, at net.Listener) (_ *http.Server, link string) {
+func (a *app) newWebPageServer(source web.DataSource, listener net.Listener) (_ *http.Server, link string) {
 	site := web.New(source)
-	return a.newHTTPServer(site), fmt.Sprintf("http://%s%s", at.Addr(), site.LoginPath())
+	return a.newHTTPServer(site), fmt.Sprintf("http://%s%s", listener.Addr(), site.LoginPath())
 }
 
 func (a *app) newHTTPServer(site http.Handler) *http.Server {

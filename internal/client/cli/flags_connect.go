@@ -114,8 +114,8 @@ func (conn *connection) isOtherUsersJob(job *pb.Job) bool {
 	if !conn.tls.IsSet() {
 		return false
 	}
-	keeper, err := identity.OpenCertReloader(conn.tls)
-	return err != nil || keeper.CommonName() != job.GetUser()
+	cert, err := identity.OpenCertReloader(conn.tls)
+	return err != nil || cert.CommonName() != job.GetUser()
 }
 
 // connect creates a client for the coordinators in o.server. If the certificate from `millrace login` is due for
@@ -136,11 +136,11 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	}
 
 	options := []api.DialOption{api.OnWait(func(cause error) { a.warnCoordinatorUnreachable(server, cause) })}
-	var owner *sameUserCredentials
+	var sameUserCheck *sameUserCredentials
 	// Any user can listen on the default address, so check that the server belongs to the current user.
 	if o.server == "" && !o.tls.IsSet() {
-		owner = &sameUserCredentials{TransportCredentials: identity.SameUserCredentials()}
-		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(owner)))
+		sameUserCheck = &sameUserCredentials{TransportCredentials: identity.SameUserCredentials()}
+		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(sameUserCheck)))
 	}
 	client, err := dialCoordinators(server, o.tls, options...)
 	if err != nil {
@@ -150,7 +150,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if hasCertificate || o.startedByThisUser {
 		a.warnIfCertExpiresSoon(o.tls.Cert)
 	}
-	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, sameUserCheck: owner}, nil
+	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, sameUserCheck: sameUserCheck}, nil
 }
 
 // warnCoordinatorUnreachable tells the user that the command is waiting for the coordinator. It writes to the log,

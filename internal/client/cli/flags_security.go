@@ -48,12 +48,12 @@ type networkFlagValues struct {
 }
 
 // addNetworkFlags adds the flags for addresses, gossip and TLS. The last argument describes the default of --advertise.
-func addNetworkFlags(f settings.Flags, e networkFlagValues, advertise string) {
-	f.AddString(e.advertiseAddr, "advertise", "host[:port]", advertise, "the address that other machines use to reach this process")
-	f.AddString(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
-	f.AddChoice(e.gossipProfile, "gossip-profile", "chosen by address", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
-	addTLSFlags(f, e.tls)
-	f.AddBool(e.insecure, "insecure", "communicate with other users and machines without TLS or a gossip key; anyone who can connect gets full control")
+func addNetworkFlags(f settings.Flags, values networkFlagValues, advertiseDefault string) {
+	f.AddString(values.advertiseAddr, "advertise", "host[:port]", advertiseDefault, "the address that other machines use to reach this process")
+	f.AddString(values.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
+	f.AddChoice(values.gossipProfile, "gossip-profile", "chosen by address", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
+	addTLSFlags(f, values.tls)
+	f.AddBool(values.insecure, "insecure", "communicate with other users and machines without TLS or a gossip key; anyone who can connect gets full control")
 }
 
 // securityFlagNames are the flags in the Security group of the help.

@@ -11,9 +11,9 @@ import (
 // monitoringFlagNames are the flags in the Monitoring group of the help.
 var monitoringFlagNames = []string{"metrics", "pprof"}
 
-func addMonitoringFlags(f settings.Flags, at *telemetry.ListenAddresses) {
-	f.AddString(&at.Metrics, "metrics", "host:port", "", "serve Prometheus metrics at /metrics on this address, with TLS if this process has a certificate")
-	f.AddString(&at.Profiles, "pprof", "host:port", "", "serve Go profiles at /debug/pprof/ on this address")
+func addMonitoringFlags(f settings.Flags, addrs *telemetry.ListenAddresses) {
+	f.AddString(&addrs.Metrics, "metrics", "host:port", "", "serve Prometheus metrics at /metrics on this address, with TLS if this process has a certificate")
+	f.AddString(&addrs.Profiles, "pprof", "host:port", "", "serve Go profiles at /debug/pprof/ on this address")
 }
 
 // startTraceExporter starts exporting OpenTelemetry traces, if the OTEL_ environment variables name a

@@ -13,27 +13,27 @@ import (
 // generateManPage generates the man page millrace(1) from the commands and the help topics. Flags that many commands
 // share, such as the job flags and --server, are described only once.
 func generateManPage(root *cobra.Command) string {
-	m := &manPageWriter{}
+	w := &manPageWriter{}
 	run, _, _ := root.Find([]string{runCommandName}) // can't fail: both commands exist
 	submit, _, _ := root.Find([]string{submitCommandName})
 
-	fmt.Fprintf(m, ".TH MILLRACE 1 \"\" \"Millrace %s\"\n.nh\n.ad l\n.SH NAME\nmillrace \\- %s\n", Version, escapeRoff(root.Short))
-	m.WriteString(".SH SYNOPSIS\n.B millrace\n.I COMMAND\n[flags]\n.SH DESCRIPTION\n")
-	m.writeParagraphs(root.Long + "\n\n" + root.Example)
-	m.WriteString(".SH COMMANDS\n")
-	m.writeCommands(root, run)
+	fmt.Fprintf(w, ".TH MILLRACE 1 \"\" \"Millrace %s\"\n.nh\n.ad l\n.SH NAME\nmillrace \\- %s\n", Version, escapeRoff(root.Short))
+	w.WriteString(".SH SYNOPSIS\n.B millrace\n.I COMMAND\n[flags]\n.SH DESCRIPTION\n")
+	w.writeParagraphs(root.Long + "\n\n" + root.Example)
+	w.WriteString(".SH COMMANDS\n")
+	w.writeCommands(root, run)
 
 	for _, topic := range helpTopics {
-		fmt.Fprintf(m, ".SH \"TOPIC: %s\"\n", strings.ToUpper(topic.name))
-		m.writeParagraphs(topic.text)
-		m.writeFlagGroups(run, topic.flagGroups)
+		fmt.Fprintf(w, ".SH \"TOPIC: %s\"\n", strings.ToUpper(topic.name))
+		w.writeParagraphs(topic.text)
+		w.writeFlagGroups(run, topic.flagGroups)
 	}
 
-	m.WriteString(".SH \"FLAGS FOR CONNECTING TO A CLUSTER\"\n")
-	selectFlags(submit, clientFlagNames).VisitAll(m.writeFlag)
-	m.WriteString(".SH \"FLAGS OF ALL COMMANDS\"\n")
-	root.PersistentFlags().VisitAll(m.writeFlag)
-	return m.String()
+	w.WriteString(".SH \"FLAGS FOR CONNECTING TO A CLUSTER\"\n")
+	selectFlags(submit, clientFlagNames).VisitAll(w.writeFlag)
+	w.WriteString(".SH \"FLAGS OF ALL COMMANDS\"\n")
+	root.PersistentFlags().VisitAll(w.writeFlag)
+	return w.String()
 }
 
 // manPageWriter is a man page that is being written.

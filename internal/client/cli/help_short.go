@@ -186,8 +186,8 @@ func formatShortHelpFlags(cmd *cobra.Command) string {
 
 // toPFlag returns a copy of f for the short help. The copy has the one-line description, and shows no default value.
 func (s shortHelpFlag) toPFlag(f *pflag.Flag) *pflag.Flag {
-	kind, _ := pflag.UnquoteUsage(f)
-	return &pflag.Flag{Name: f.Name, Shorthand: f.Shorthand, Usage: s.usage, Value: helpOnlyFlagValue(kind)}
+	placeholder, _ := pflag.UnquoteUsage(f)
+	return &pflag.Flag{Name: f.Name, Shorthand: f.Shorthand, Usage: s.usage, Value: helpOnlyFlagValue(placeholder)}
 }
 
 // helpOnlyFlagValue is a pflag.Value that is used only for printing help. Its text is the word that
@@ -196,7 +196,7 @@ type helpOnlyFlagValue string
 
 func (helpOnlyFlagValue) String() string   { return "" }
 func (helpOnlyFlagValue) Set(string) error { return errors.ErrUnsupported }
-func (p helpOnlyFlagValue) Type() string   { return string(p) }
+func (v helpOnlyFlagValue) Type() string   { return string(v) }
 
 func formatShortHelpCommands(root *cobra.Command) string {
 	var b strings.Builder

@@ -130,9 +130,9 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 
 	// Prefer a known mistake to a flag that merely has a similar spelling.
 	for _, typed := range []string{unknown.GetSpecifiedShortnames(), unknown.GetSpecifiedName()} {
-		for _, h := range flagSuggestions {
-			if slices.Contains(strings.Fields(h.mistakenFlags), typed) && cmd.Flags().Lookup(h.millraceFlag) != nil {
-				return ": " + cmp.Or(h.advice, "did you mean --"+h.millraceFlag+"?")
+		for _, suggestion := range flagSuggestions {
+			if slices.Contains(strings.Fields(suggestion.mistakenFlags), typed) && cmd.Flags().Lookup(suggestion.millraceFlag) != nil {
+				return ": " + cmp.Or(suggestion.advice, "did you mean --"+suggestion.millraceFlag+"?")
 			}
 		}
 	}
@@ -196,9 +196,9 @@ func rejectUnknownSubcommand(cmd *cobra.Command, args []string) error {
 	}
 
 	text := fmt.Sprintf("unknown command %q", joinRedactedArgs(args[0]))
-	for _, h := range unknownCommandAdvice {
-		if h.parent == cmd.Name() && slices.Contains(strings.Fields(h.typed), args[0]) {
-			return usageErrorf("%s: %s", text, h.advice)
+	for _, entry := range unknownCommandAdvice {
+		if entry.parent == cmd.Name() && slices.Contains(strings.Fields(entry.typed), args[0]) {
+			return usageErrorf("%s: %s", text, entry.advice)
 		}
 	}
 	if near := similarCommands(cmd, args[0]); len(near) > 0 {

@@ -17,7 +17,7 @@ import (
 // listBookmarks prints the bookmarks that match the filter's user and search text. It looks both on this machine
 // and in the cluster.
 func (l *jobLocator) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) error {
-	local, ofCluster, err := l.fetchBookmarks(ctx)
+	local, onCluster, err := l.fetchBookmarks(ctx)
 	defer l.warnIfClusterDown(err, "bookmarks")
 	if l.canListWithoutCluster(err) {
 		err = nil
@@ -32,17 +32,17 @@ func (l *jobLocator) listBookmarks(ctx context.Context, filter *pb.ListJobsReque
 		return !matchesUser || !strings.Contains(text, strings.ToLower(filter.Search))
 	}
 	local = slices.DeleteFunc(local, isFilteredOut)
-	ofCluster = slices.DeleteFunc(ofCluster, isFilteredOut)
+	onCluster = slices.DeleteFunc(onCluster, isFilteredOut)
 
 	if l.app.wantsJSON {
 		// Print this machine's bookmarks even if the cluster has failed, and return its error afterwards.
-		return cmp.Or(l.app.printJSON(&pb.ListBookmarksResponse{Bookmarks: slices.Concat(local, ofCluster)}), err)
+		return cmp.Or(l.app.printJSON(&pb.ListBookmarksResponse{Bookmarks: slices.Concat(local, onCluster)}), err)
 	}
-	return cmp.Or(l.app.printTable(view.BookmarkTable(local, ofCluster, time.Now())), err)
+	return cmp.Or(l.app.printTable(view.BookmarkTable(local, onCluster, time.Now())), err)
 }
 
 // fetchBookmarks returns the bookmarks on this machine, followed by the bookmarks in the cluster.
-func (l *jobLocator) fetchBookmarks(ctx context.Context) (local, ofCluster []*pb.Bookmark, err error) {
+func (l *jobLocator) fetchBookmarks(ctx context.Context) (local, onCluster []*pb.Bookmark, err error) {
 	if l.searchesLocalRuns() {
 		if local, err = l.journals.ListBookmarks(ctx); err != nil {
 			return nil, nil, failureError(fmt.Errorf("list the bookmarks of this machine: %w", err))
@@ -59,11 +59,11 @@ func (l *jobLocator) fetchBookmarks(ctx context.Context) (local, ofCluster []*pb
 	if err != nil {
 		return local, nil, err
 	}
-	ofCluster, err = conn.Bookmarks(ctx)
+	onCluster, err = conn.Bookmarks(ctx)
 	if err != nil {
 		return local, nil, conn.wrapRPCError(ctx, err)
 	}
-	return local, ofCluster, nil
+	return local, onCluster, nil
 }
 
 // removeBookmark removes the bookmark with the given ID. It looks for the bookmark on this machine first, and then

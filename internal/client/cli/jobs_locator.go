@@ -32,7 +32,7 @@ type jobLocator struct {
 	hasServerFlag        bool   // --server is on the command line, so local runs are ignored
 	isServerConfigured   bool   // --server or its setting has a value
 	storeURL             string // from --store; if set, the cluster is ignored
-	prefersUnfinishedJob bool   // the command is in commandsOnUnfinishedJobs
+	prefersUnfinishedJob bool   // the command is in commandsNeedingUnfinishedJob
 
 	journals    *journal.Store // this machine's journals of past runs; nil if there are none
 	clusterConn *connection    // nil until the cluster is needed
@@ -101,7 +101,7 @@ func (a *app) openJobLocator(ctx context.Context, cmd *cobra.Command) (*jobLocat
 		clientOptions:        options,
 		hasServerFlag:        cmd.Flags().Changed("server"),
 		isServerConfigured:   options.server != "",
-		prefersUnfinishedJob: slices.Contains(commandsOnUnfinishedJobs, cmd.Name()),
+		prefersUnfinishedJob: slices.Contains(commandsNeedingUnfinishedJob, cmd.Name()),
 	}
 	if cmd.Flag("store") == nil {
 		return locator, nil
@@ -193,7 +193,7 @@ func (l *jobLocator) mayBeOnCluster(id string) bool {
 
 // isLocalRun reports whether a journal belongs to a local job of `millrace run`, and not to a cluster's job. The
 // journal may be nil.
-func isLocalRun(found *journal.Journal) bool { return found != nil && found.GetServer() == "" }
+func isLocalRun(j *journal.Journal) bool { return j != nil && j.GetServer() == "" }
 
 // withJobConnection resolves a job's ID, name or key, and calls do with the ID and a connection to the cluster or local
 // run that has the job. The connection must not be used after do returns.

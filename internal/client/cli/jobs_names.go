@@ -23,9 +23,9 @@ import (
 // jobIDPattern matches the ID of a run or of a cluster's job. It also matches some names, such as daily-1.
 var jobIDPattern = regexp.MustCompile(`^([a-z0-9]{5}|[a-z0-9]{8})-[0-9]+$`)
 
-// commandsOnUnfinishedJobs lists the commands that change a job while it runs. For them, a name means the only live job
-// of that name, even if a newer one has ended.
-var commandsOnUnfinishedJobs = []string{"cancel", "pause", "resume", "update"}
+// commandsNeedingUnfinishedJob lists the commands that change a job while it runs. For them, a name means the only live
+// job of that name, even if a newer one has ended.
+var commandsNeedingUnfinishedJob = []string{"cancel", "pause", "resume", "update"}
 
 // resolveJobID returns the ID of the job that an argument refers to: an ID, or the name or key of one of the user's
 // jobs. If several jobs have that name, disambiguateJobName chooses one. An argument that looks like an ID, such as
@@ -79,8 +79,8 @@ func (l *jobLocator) clusterHasJob(ctx context.Context, id string) bool {
 }
 
 // hasNameOrTitle reports whether name is the job's name, or the title that `millrace list` shows in place of a name.
-func hasNameOrTitle(job *pb.Job, word string) bool {
-	return word != "" && (job.GetName() == word || job.GetTitle() == word)
+func hasNameOrTitle(job *pb.Job, name string) bool {
+	return name != "" && (job.GetName() == name || job.GetTitle() == name)
 }
 
 // findJournalsByName returns the local runs, and the receipts of cluster jobs, that have the given name or key.
@@ -148,15 +148,15 @@ func (l *jobLocator) findClusterJobsByName(
 // userName returns the name in the connection's certificate, or the login name if there is none.
 func (conn *connection) userName() string {
 	if conn.tls.IsSet() {
-		if keeper, err := identity.OpenCertReloader(conn.tls); err == nil {
-			return keeper.CommonName()
+		if cert, err := identity.OpenCertReloader(conn.tls); err == nil {
+			return cert.CommonName()
 		}
 	}
 	return osUserName()
 }
 
 // disambiguateJobName returns the ID of the newest of the jobs that share a name. For the commands in
-// commandsOnUnfinishedJobs, it prefers an unfinished job, and fails if there are several.
+// commandsNeedingUnfinishedJob, it prefers an unfinished job, and fails if there are several.
 func (l *jobLocator) disambiguateJobName(name string, jobs []*pb.Job) (string, error) {
 	slices.SortStableFunc(jobs, func(a, b *pb.Job) int { return b.GetSubmitted().AsTime().Compare(a.GetSubmitted().AsTime()) })
 	var live []string

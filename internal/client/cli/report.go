@@ -136,7 +136,7 @@ type jobReporter struct {
 
 	readsStdin      bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	lastWaitReason  string      // the latest explanation of why the job is waiting
-	printedNotes    []*pb.Note  // the notes that showStreamWarnings and showExitStatusHint have printed
+	printedNotes    []*pb.Note  // the notes that showStreamWarnings and showOKExitHint have printed
 	firstJobStatus  *pb.Job     // the job's status in the first progress event
 	latestJobStatus *pb.Job     // the job's status in the latest progress event
 	summary         *pb.Summary // the job's outcome; nil until the end event arrives
@@ -273,7 +273,7 @@ func (r *jobReporter) handleEvent(event *pb.Event) {
 		r.bar.setJob(e.Progress)
 		r.showStreamWarnings(e.Progress)
 		r.warnIfWaitingForChild(e.Progress.GetStats())
-		r.showExitStatusHint(e.Progress)
+		r.showOKExitHint(e.Progress)
 		r.showRetryAndSlowBatches(e.Progress.GetStats())
 	case *pb.Event_ProgramOutput:
 		r.showProgramOutput(e.ProgramOutput)

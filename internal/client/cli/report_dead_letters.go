@@ -71,10 +71,10 @@ func prepareDeadLetterAppend(f *flagOutputFile) (map[uint64]int, error) {
 		return nil, err
 	}
 
-	letters := map[uint64]int{}
+	countsByHash := map[uint64]int{}
 	for line := range bytes.Lines(text) {
 		if letter := (&pb.DeadLetter{}); protojson.Unmarshal(line, letter) == nil && letter.GetOffset() >= 0 {
-			letters[hashDeadLetter(letter)]++
+			countsByHash[hashDeadLetter(letter)]++
 		}
 	}
 
@@ -82,7 +82,7 @@ func prepareDeadLetterAppend(f *flagOutputFile) (map[uint64]int, error) {
 	if isCutOff := len(text) > 0 && text[len(text)-1] != '\n'; isCutOff {
 		_, err = f.file.WriteString("\n")
 	}
-	return letters, err
+	return countsByHash, err
 }
 
 // hashDeadLetter returns a hash of the position and the content of a dead letter's record.

@@ -31,14 +31,14 @@ func (r *jobReporter) offsetsToLineNumbers(message string) string {
 	if r.conn != nil || r.isStream() {
 		return message
 	}
-	return fileOffsetPattern.ReplaceAllStringFunc(message, func(place string) string {
-		parts := fileOffsetPattern.FindStringSubmatch(place)
+	return fileOffsetPattern.ReplaceAllStringFunc(message, func(match string) string {
+		parts := fileOffsetPattern.FindStringSubmatch(match)
 		prefix, path := parts[1], parts[2]
 		offset, _ := strconv.ParseInt(parts[3], 10, 64) // an overflow gives the largest number, which is refused below
 		if line, found := lineNumberAtOffset(path, offset); found {
 			return fmt.Sprintf("%s%s at line %d", prefix, path, line)
 		}
-		return place
+		return match
 	})
 }
 

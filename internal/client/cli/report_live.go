@@ -27,11 +27,11 @@ const (
 
 // liveOutputState remembers what a reporter has printed while the job ran.
 type liveOutputState struct {
-	recentProgramOutput  []byte // the end of the programs' output
-	printedRetryError    bool   // showRetryAndSlowBatches has printed the error that caused the first retry
-	printedChildWaitNote bool   // warnIfWaitingForChild has printed its note
-	lastSlowWarningAt    time.Time
-	knownSlowBatches     map[uint32]bool // the numbers of the batches that are already known to be slow
+	recentProgramOutput     []byte // the end of the programs' output
+	hasPrintedRetryError    bool   // showRetryAndSlowBatches has printed the error that caused the first retry
+	hasPrintedChildWaitNote bool   // warnIfWaitingForChild has printed its note
+	lastSlowWarningAt       time.Time
+	knownSlowBatches        map[uint32]bool // the numbers of the batches that are already known to be slow
 
 	tracebacks view.TracebackFilter
 }
@@ -85,14 +85,14 @@ func (r *jobReporter) printAndRecordOutput(text string) {
 // The job may hang until that process exits. The note is printed only once.
 func (r *jobReporter) warnIfWaitingForChild(stats *pb.JobStats) {
 	p := cmp.Or(stats.GetPrograms()...) // the first running program, or nil
-	if p.GetAwaitedChild() != "" && !r.liveOutput.printedChildWaitNote {
-		r.liveOutput.printedChildWaitNote = true
+	if p.GetAwaitedChild() != "" && !r.liveOutput.hasPrintedChildWaitNote {
+		r.liveOutput.hasPrintedChildWaitNote = true
 		r.emitNote(note.ChildAwaited.New("input", cmp.Or(p.GetInput(), "a batch"), "child", p.GetAwaitedChild()))
 	}
 }
 
-// showExitStatusHint prints a hint about --ok-exit as soon as one of the job's programs has failed with exit status 1.
-func (r *jobReporter) showExitStatusHint(job *pb.Job) {
+// showOKExitHint prints a hint about --ok-exit as soon as one of the job's programs has failed with exit status 1.
+func (r *jobReporter) showOKExitHint(job *pb.Job) {
 	// This is a retry, and the failures are from the earlier attempt, so show no hint.
 	if job.GetHasEarlierResult() {
 		return
@@ -111,8 +111,8 @@ func (r *jobReporter) showRetryAndSlowBatches(stats *pb.JobStats) {
 		return
 	}
 
-	if stats.GetRetrying() != "" && !l.printedRetryError {
-		l.printedRetryError = true
+	if stats.GetRetrying() != "" && !l.hasPrintedRetryError {
+		l.hasPrintedRetryError = true
 		first, _, _ := strings.Cut(stats.GetRetrying(), "\n")
 		fmt.Fprintf(r.bar, "millrace: retrying after an error: %s\n", r.offsetsToLineNumbers(view.Sanitize(first)))
 	}

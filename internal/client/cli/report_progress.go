@@ -250,10 +250,10 @@ func (w *barHidingWriter) Write(text []byte) (int, error) {
 // file.
 func (p *progressBar) Write(text []byte) (int, error) {
 	p.mu.Lock()
-	bars := p.renderer
+	renderer := p.renderer
 	p.mu.Unlock()
-	if bars != nil {
-		if n, err := bars.Write(text); err == nil {
+	if renderer != nil {
+		if n, err := renderer.Write(text); err == nil {
 			return n, nil
 		}
 	}

@@ -28,10 +28,10 @@ func handleJobControlSignals(bar *progressBar) {
 	}
 
 	go func() {
-		for by := range signals {
-			if by == syscall.SIGQUIT {
+		for sig := range signals {
+			if sig == syscall.SIGQUIT {
 				temp.RemoveActiveFolders()
-				os.Exit(signalError{by}.exitStatus())
+				os.Exit(signalError{sig}.exitStatus())
 			}
 
 			// The job's programs are suspended too, and the pause doesn't count against timeouts.

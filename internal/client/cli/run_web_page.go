@@ -46,17 +46,17 @@ func (a *app) runAndReport(ctx context.Context, r *jobReporter, run func() error
 // serveJobWebPage reserves a port for r.webPage. It starts to serve the page, and prints its link, as soon as the
 // runner has created the job.
 func (a *app) serveJobWebPage(r *jobReporter) (stop func(), err error) {
-	at, err := net.Listen("tcp", defaultWebAddr) // a known port is easier to forward with ssh
+	listener, err := net.Listen("tcp", defaultWebAddr) // a known port is easier to forward with ssh
 	if err != nil {
-		at, err = net.Listen("tcp", "127.0.0.1:0")
+		listener, err = net.Listen("tcp", "127.0.0.1:0")
 	}
 	if err != nil {
 		return nil, failureError(fmt.Errorf("--web: %w", err))
 	}
 
-	server, link := a.newWebPageServer(r.webPage, at)
+	server, link := a.newWebPageServer(r.webPage, listener)
 	start := sync.OnceFunc(func() {
-		go server.Serve(at) //nolint:errcheck // a failure of the page must not stop the job
+		go server.Serve(listener) //nolint:errcheck // a failure of the page must not stop the job
 		// Print the link directly instead of as a note. It contains a secret key, which must not end up in the
 		// --events file.
 		fmt.Fprintf(r.bar, "millrace: watch the job at %s\n", link)
@@ -65,5 +65,5 @@ func (a *app) serveJobWebPage(r *jobReporter) (stop func(), err error) {
 		defer start()
 		return r.webPage.Attach(client, id)
 	}
-	return func() { server.Close(); at.Close() }, nil
+	return func() { server.Close(); listener.Close() }, nil
 }

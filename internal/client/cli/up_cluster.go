@@ -26,27 +26,27 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	if err != nil {
 		return err
 	}
-	end := clusterNotStarted
-	defer func() { unlock(end) }()
+	exitState := clusterNotStarted
+	defer func() { unlock(exitState) }()
 
 	if err := folder.ensureKeys(o.ownerName()); err != nil {
 		return failureError(fmt.Errorf("make the keys in %s: %w", folder.keysDir(), err))
 	}
 	logger, flush := a.teeLoggerToFile(folder.path(clusterLogFile), logger)
 	defer flush()
-	s, at, err := newUpCoordinator(o, folder, logger)
+	s, addrs, err := newUpCoordinator(o, folder, logger)
 	if err != nil {
 		return startupError(ctx, err)
 	}
-	if err := folder.saveAddresses(at); err != nil {
+	if err := folder.saveAddresses(addrs); err != nil {
 		return failureError(err)
 	}
-	client, err := dialCoordinators(at.Local, folder.operatorTLSFiles())
+	client, err := dialCoordinators(addrs.Local, folder.operatorTLSFiles())
 	if err != nil {
 		return err
 	}
 
-	end = clusterCrashed // from here on, a panic or an early return counts as a crash
+	exitState = clusterCrashed // from here on, a panic or an early return counts as a crash
 	ctx, endPool := context.WithCancel(ctx)
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	served := make(chan error, 1)
@@ -56,10 +56,10 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	}()
 
 	err = run(ctx, poolCluster{
-		conn:           &connection{Client: client, server: at.Local, tls: folder.operatorTLSFiles()},
+		conn:           &connection{Client: client, server: addrs.Local, tls: folder.operatorTLSFiles()},
 		certUserName:   o.ownerName(),
 		owner:          o.ownerName(),
-		startupMessage: formatClusterUpMessage(o, folder, at),
+		startupMessage: formatClusterUpMessage(o, folder, addrs),
 		metricsAddr:    s.TelemetryServer().MetricsAddr(),
 		renewCert: func() error {
 			return identity.RenewWithCAKeyIfDue(folder.operatorTLSFiles(), identity.CAFilesIn(folder.keysDir()).Key)
@@ -75,15 +75,15 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	case failure != nil && (crashed || errors.Is(failure, errBlockedAfterSignal)):
 		return failureError(fmt.Errorf("the coordinator: %w", failure))
 	case wasStopped:
-		end = clusterStopped
+		exitState = clusterStopped
 	default:
-		end = clusterNotStarted // the pool failed to start
+		exitState = clusterNotStarted // the pool failed to start
 	}
 	return err
 }
 
-func formatClusterUpMessage(o *upOptions, folder clusterFolder, at clusterAddresses) string {
-	text := fmt.Sprintf("The cluster is up at %s, and you are logged in as %s.\n", at.Advertised, o.ownerName())
+func formatClusterUpMessage(o *upOptions, folder clusterFolder, addrs clusterAddresses) string {
+	text := fmt.Sprintf("The cluster is up at %s, and you are logged in as %s.\n", addrs.Advertised, o.ownerName())
 	if *o.client != (clientOptions{}) {
 		text += "Your settings name a server or keys, which override this login: see millrace config submit.\n"
 	} else if !lastLoginTime().IsZero() {
@@ -93,12 +93,12 @@ func formatClusterUpMessage(o *upOptions, folder clusterFolder, at clusterAddres
 }
 
 // newUpCoordinator creates the coordinator that `up` runs. It listens on the first ports that are free.
-func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, at clusterAddresses, err error) {
+func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, addrs clusterAddresses, err error) {
 	c := &o.coordinator.config
 	hasListen := c.ListenAddr != ""
 	o.coordinator.pkiDir = folder.keysDir()
 	if err := o.coordinator.validateAndSetDefaults(); err != nil {
-		return nil, at, err
+		return nil, addrs, err
 	}
 
 	c.Version = Version
@@ -129,7 +129,7 @@ func newUpCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (
 		}
 	}
 	if err != nil {
-		return nil, at, err
+		return nil, addrs, err
 	}
 
 	if host == "" || net.ParseIP(host).IsUnspecified() {

@@ -70,9 +70,9 @@ func lockClusterFolder(name string, rawArgs []string) (_ clusterFolder, unlock f
 	err = syscall.FcntlFlock(lock.Fd(), syscall.F_SETLK, &syscall.Flock_t{Type: syscall.F_WRLCK})
 	if errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EACCES) {
 		lock.Close()
-		at, _ := folder.loadAddresses()
+		addrs, _ := folder.loadAddresses()
 		return "", nil, usageErrorf("your cluster %s is already up on %s\nA second pool needs both --name and --server:\n  %s\nFor a second cluster, add only --name.",
-			name, at.Hostname, suggestSecondPoolCommand(rawArgs, name+"-2", at.Advertised))
+			name, addrs.Hostname, suggestSecondPoolCommand(rawArgs, name+"-2", addrs.Advertised))
 	}
 
 	return folder, func(end clusterExitState) {
@@ -163,21 +163,21 @@ type clusterAddresses struct {
 	GossipPort string
 }
 
-func (f clusterFolder) saveAddresses(at clusterAddresses) error {
-	text, err := json.Marshal(at)
+func (f clusterFolder) saveAddresses(addrs clusterAddresses) error {
+	text, err := json.Marshal(addrs)
 	if err != nil {
 		return err
 	}
 	return durable.WriteFile(f.path(clusterAddressFile), text, 0o600, durable.ReplaceIfExists)
 }
 
-func (f clusterFolder) loadAddresses() (at clusterAddresses, err error) {
+func (f clusterFolder) loadAddresses() (addrs clusterAddresses, err error) {
 	text, err := os.ReadFile(f.path(clusterAddressFile))
 	if err != nil {
-		return at, err
+		return addrs, err
 	}
-	err = json.Unmarshal(text, &at)
-	return at, err
+	err = json.Unmarshal(text, &addrs)
+	return addrs, err
 }
 
 func (a clusterAddresses) isOnThisMachine() bool {
@@ -214,8 +214,8 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 	latest := lastLoginTime()
 	for _, entry := range entries {
 		folder := clusterFolder(filepath.Join(state, upCommandName, entry.Name()))
-		at, err := folder.loadAddresses()
-		isNamed := err == nil && at.matchesServer(server)
+		addrs, err := folder.loadAddresses()
+		isNamed := err == nil && addrs.matchesServer(server)
 		switch started := modTime(folder.path(clusterAddressFile)); {
 		case !folder.hasLockFile(): // the cluster was stopped in an orderly way
 		case isNamed && folder.isClusterRunning():
@@ -225,7 +225,7 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 			address = server
 		case server == "" && started.After(latest):
 			found = folder
-			address = at.clientAddress()
+			address = addrs.clientAddress()
 			latest = started
 		}
 	}

@@ -92,8 +92,8 @@ func (o *upOptions) addSharedFlags() {
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
 	f.StringVar(&o.poolName, "name", cmd.Name(), "the pool's `name`; without --server, each name starts a separate cluster")
-	var ofPool []string
-	f.VisitAll(func(flag *pflag.Flag) { ofPool = append(ofPool, flag.Name) })
+	var poolFlags []string
+	f.VisitAll(func(flag *pflag.Flag) { poolFlags = append(poolFlags, flag.Name) })
 
 	// Define the flags of a worker and a coordinator on throwaway commands, and take over those that `up` offers.
 	worker := &cobra.Command{}
@@ -115,7 +115,7 @@ func (o *upOptions) addSharedFlags() {
 	}
 	f.Lookup("server").Usage = "add the pool to this cluster instead of starting a coordinator"
 	setHelpFlagGroups(cmd, []flagGroup{
-		{"The pool", ofPool}, {"The pool's workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
+		{"The pool", poolFlags}, {"The pool's workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
 		{"Join an existing cluster", clientFlagNames}, {"Other flags", []string{"help"}},
 	})
 }
@@ -194,14 +194,14 @@ func (o *upOptions) checkNoCredentials() error {
 // makePathsAbsolute makes the paths in the workers' settings absolute, because the workers start in another
 // folder.
 func (o *upOptions) makePathsAbsolute() (err error) {
-	absolute := func(given string) string {
-		path := strings.TrimSuffix(given, ":ro")
+	absolute := func(value string) string {
+		path := strings.TrimSuffix(value, ":ro")
 		if path == "" {
-			return given
+			return value
 		}
 		resolved, failure := location.Abs(path)
 		err = cmp.Or(err, failure)
-		return resolved + given[len(path):]
+		return resolved + value[len(path):]
 	}
 
 	w := o.worker

@@ -18,7 +18,7 @@ type workerMetrics struct {
 }
 
 func newWorkerMetrics() *workerMetrics {
-	t := &workerMetrics{
+	m := &workerMetrics{
 		attemptDurations: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "millrace_worker_batch_seconds", Help: "How long attempts at batches took, by their outcome.",
 			Buckets: prometheus.ExponentialBuckets(0.01, 10, 6), // 10 ms to 17 min
@@ -30,8 +30,8 @@ func newWorkerMetrics() *workerMetrics {
 			Name: "millrace_worker_written_bytes_total", Help: "Bytes in their outputs.",
 		}),
 	}
-	t.successDurations = t.attemptDurations.WithLabelValues(jobspec.EnumShortName(pb.OutcomeClass_OUTCOME_CLASS_DONE))
-	return t
+	m.successDurations = m.attemptDurations.WithLabelValues(jobspec.EnumShortName(pb.OutcomeClass_OUTCOME_CLASS_DONE))
+	return m
 }
 
 // recordAttempt adds an attempt that has ended to the metrics.

@@ -60,12 +60,12 @@ func (o *runOptions) configureSSHHosts(spec *pb.JobSpec) (err error) {
 
 // runSSHHostWorker runs the worker on a host of `run --ssh`, in place of runWorkerChild. When asked to drain, this
 // worker stops at once, because the other hosts can rerun its batches.
-func (a *app) runSSHHostWorker(ctx context.Context, c server.Config, s workerChildSettings) error {
+func (a *app) runSSHHostWorker(ctx context.Context, c server.Config, childSettings workerChildSettings) error {
 	gpus, err := gpu.ResolveDevices(c.GPUDevices)
 	if err != nil {
 		return failureError(err)
 	}
-	if err := c.Supervisor.ReportStartupComplete(s); err != nil {
+	if err := c.Supervisor.ReportStartupComplete(childSettings); err != nil {
 		return failureError(err)
 	}
 
@@ -80,9 +80,9 @@ func (a *app) runSSHHostWorker(ctx context.Context, c server.Config, s workerChi
 		stop()
 	}()
 
-	var arrivals agent.ConnActivityTracker
+	var activity agent.ConnActivityTracker
 	dial := func(string) (agent.Conn, error) {
-		return arrivals.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.DialTunnel),
+		return activity.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.DialTunnel),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
 	}
 	err = runner.RunSSHWorker(ctx, agent.Config{

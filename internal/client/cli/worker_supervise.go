@@ -75,12 +75,12 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 	}
 
 	a.drainsOnSignal.Store(true)
-	r, err := server.ReserveResources(ctx, *c)
+	reserved, err := server.ReserveResources(ctx, *c)
 	if err != nil {
 		return startupError(ctx, err)
 	}
-	defer r.Release()
-	c = &r.Config
+	defer reserved.Release()
+	c = &reserved.Config
 	files := tunnel.inheritedFiles
 	if !c.Tunneled {
 		if files, err = c.GossipPorts.DuplicateFiles(); err != nil {
@@ -145,26 +145,26 @@ func (a *app) workerChildMain(ctx context.Context) int {
 
 // runWorkerChild runs the worker in the child process. The worker drains or stops when the supervisor tells it to, and
 // also on a signal. A terminal or a service manager may signal the supervisor, the child, or both.
-func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s workerChildSettings) (err error) {
+func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, childSettings workerChildSettings) (err error) {
 	log := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	defer log.Close()
-	c := s.Worker
-	c.Logger = log.Logger()
-	c.Functions = a.functions
-	c.OpenStore = storeurl.Open
-	c.Supervisor = child
-	bucket.SetLogger(c.Logger)
+	config := childSettings.Worker
+	config.Logger = log.Logger()
+	config.Functions = a.functions
+	config.OpenStore = storeurl.Open
+	config.Supervisor = child
+	bucket.SetLogger(config.Logger)
 
 	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
-	c.TempDir, err = filepath.Abs(c.TempDir)
+	config.TempDir, err = filepath.Abs(config.TempDir)
 	if err != nil {
 		return failureError(err)
 	}
-	bucket.ConfigureDownloadCache(c.TempDir, c.TempBytes)
-	if c.Tunneled {
-		err = useInheritedTunnel(&c, child.InheritedFiles[0])
+	bucket.ConfigureDownloadCache(config.TempDir, config.TempBytes)
+	if config.Tunneled {
+		err = useInheritedTunnel(&config, child.InheritedFiles[0])
 	} else {
-		c.GossipPorts, err = gossip.SocketsFromFiles(child.InheritedFiles)
+		config.GossipPorts, err = gossip.SocketsFromFiles(child.InheritedFiles)
 	}
 	if err != nil {
 		return failureError(err)
@@ -175,38 +175,38 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 		saving.Lock()
 		defer saving.Unlock()
 		change()
-		_ = child.ReportStartupComplete(s) // can't fail: these settings were encoded before
+		_ = child.ReportStartupComplete(childSettings) // can't fail: these settings were encoded before
 	}
-	c.OnHomeChanged = func(home server.HomeCluster) { saveForNextChild(func() { s.Worker.Home = home }) }
+	config.OnHomeChanged = func(home server.HomeCluster) { saveForNextChild(func() { childSettings.Worker.Home = home }) }
 	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
 	// by then.
-	c.OnKeysRenewed = func(keys identity.CredentialFiles) { saveForNextChild(func() { s.Worker.Keys = keys }) }
+	config.OnKeysRenewed = func(keys identity.CredentialFiles) { saveForNextChild(func() { childSettings.Worker.Keys = keys }) }
 
-	limitWorkerMemory(c.MemoryBytes)
-	if c.Tunneled && c.Labels[sshRunWorkerLabel] != "" {
-		return a.runSSHHostWorker(ctx, c, s)
+	limitWorkerMemory(config.MemoryBytes)
+	if config.Tunneled && config.Labels[sshRunWorkerLabel] != "" {
+		return a.runSSHHostWorker(ctx, config, childSettings)
 	}
 
-	telemetryServer, err := export.Listen(c.Watch, c.Logger)
+	telemetryServer, err := export.Listen(config.Watch, config.Logger)
 	if err != nil {
 		return startupError(ctx, err)
 	}
 	defer telemetryServer.Close()
-	totals := newWorkerMetrics()
-	c.AfterAttempt = totals.recordAttempt
-	w, err := server.New(ctx, c)
+	metrics := newWorkerMetrics()
+	config.AfterAttempt = metrics.recordAttempt
+	w, err := server.New(ctx, config)
 	if err != nil {
 		return startupError(ctx, err)
 	}
 
 	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
-	s.Worker.Watch = telemetry.ListenAddresses{Metrics: telemetryServer.MetricsAddr(), Profiles: telemetryServer.ProfilesAddr()}
-	if err := child.ReportStartupComplete(s); err != nil {
+	childSettings.Worker.Watch = telemetry.ListenAddresses{Metrics: telemetryServer.MetricsAddr(), Profiles: telemetryServer.ProfilesAddr()}
+	if err := child.ReportStartupComplete(childSettings); err != nil {
 		return failureError(err)
 	}
 	if isFirstChild := child.PreviousCrash == nil; isFirstChild {
 		err := a.printStartupInfo([]startupInfoField{
-			{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles},
+			{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", childSettings.Worker.Watch.Metrics}, {"pprof", childSettings.Worker.Watch.Profiles},
 		})
 		if err != nil {
 			return failureError(err)
@@ -216,8 +216,8 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, s wor
 	running, stop := context.WithCancelCause(a.forceStopCtx)
 	defer stop(nil)
 	go func() {
-		if err := telemetryServer.Run(running, w.CertReloader(), totals.collectors(c, w)...); err != nil && running.Err() == nil {
-			c.Logger.Error("metrics or profiles are no longer served", "error", err)
+		if err := telemetryServer.Run(running, w.CertReloader(), metrics.collectors(config, w)...); err != nil && running.Err() == nil {
+			config.Logger.Error("metrics or profiles are no longer served", "error", err)
 		}
 	}()
 

@@ -41,12 +41,12 @@ func (a *app) openSSHTunnel(ctx context.Context, c *server.Config) (context.Cont
 	c.Watch = telemetry.ListenAddresses{}
 
 	ctx, drain := context.WithCancelCause(ctx)
-	stopNow, stop := context.WithCancelCause(a.forceStopCtx)
-	a.forceStopCtx = stopNow
+	forceStopCtx, forceStop := context.WithCancelCause(a.forceStopCtx)
+	a.forceStopCtx = forceStopCtx
 	kill := make(chan struct{})
 	go func() {
 		<-tunnel.Ended()
-		stop(signalError{syscall.SIGHUP})
+		forceStop(signalError{syscall.SIGHUP})
 		drain(signalError{syscall.SIGHUP})
 		time.AfterFunc(ssh.KillTimeout, func() { close(kill) })
 	}()

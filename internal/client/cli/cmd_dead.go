@@ -305,7 +305,7 @@ func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.J
 
 // incompleteExportError says that an export lacks n records of later steps, and how to get their results.
 func incompleteExportError(job *pb.Job, n int64, store string) error {
-	text := view.FormatCount(n, "record is", "records are") + " not exported: the job has kept a later step's input, and not the source's record"
+	text := view.FormatCount(n, "record is", "records are") + " not exported: the job saved a later step's input, which differs from the original record"
 	if job.GetRetriable() {
 		text += "\n  " + retryCommandHint(job, store).GetText()
 	}

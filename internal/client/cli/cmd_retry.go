@@ -178,7 +178,7 @@ func (a *app) resolveJobToRetry(ctx context.Context, locator *jobLocator, args [
 	}
 	switch {
 	case errors.Is(err, journal.ErrNotFound):
-		return nil, failureError(fmt.Errorf("no job is known that started in %s: give an ID from millrace list, or the --store of the run", workDir))
+		return nil, failureError(fmt.Errorf("found no job that was started in %s: give an ID from millrace list, or the --store of the run", workDir))
 	case err != nil:
 		return nil, failureError(err)
 	case isLocalRun(newest) && locator.hasServerFlag:

@@ -211,7 +211,7 @@ func (o *submitOptions) checkWaitRequirements(job *commandLineJob) error {
 		return usageErrorf("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s",
 			job.OutputFile)
 	case job.Spec.GetIncremental() && !runner.WorkersWriteResult(job.Spec):
-		return usageErrorf("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
+		return usageErrorf("an incremental job saves its progress only after this command has printed its result: add --wait, or write to a folder with -o")
 	}
 	return nil
 }

@@ -239,7 +239,7 @@ func (conn *connection) wrapRPCError(ctx context.Context, err error) error {
 	// gRPC keeps only the text of a transport error, so several of these cases have to match it.
 	switch text := err.Error(); {
 	case isLocalRun(conn.jobJournal) && api.CodeOf(err) == api.Unavailable:
-		return failureError(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.jobJournal.GetJob().GetId()))
+		return failureError(fmt.Errorf("the job's process has ended: millrace get %s shows its last saved progress", conn.jobJournal.GetJob().GetId()))
 	case strings.Contains(text, "unknown service millrace."):
 		return failureError(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
 	case conn.reachedOtherUsersServer() && api.CodeOf(err) == api.Unavailable:

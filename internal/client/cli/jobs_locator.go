@@ -109,7 +109,7 @@ func (a *app) openJobLocator(ctx context.Context, cmd *cobra.Command) (*jobLocat
 
 	locator.storeURL = cmd.Flag("store").Value.String()
 	if locator.storeURL != "" && locator.hasServerFlag {
-		return nil, usageErrorf("--store has the jobs of millrace run, and --server those of a cluster: give only one")
+		return nil, usageErrorf("--store selects the jobs of millrace run, whereas --server selects the jobs of a cluster: give only one")
 	}
 	if err := locator.openJournals(ctx); err != nil {
 		return nil, err

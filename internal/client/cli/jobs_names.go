@@ -168,7 +168,7 @@ func (l *jobLocator) disambiguateJobName(name string, jobs []*pb.Job) (string, e
 
 	switch {
 	case len(live) > 1:
-		return "", usageErrorf("%d live jobs are named %.80q: give the IDs that you mean, of %s", len(live), name, strings.Join(live, " "))
+		return "", usageErrorf("%d live jobs are named %.80q: select one or more of them by ID: %s", len(live), name, strings.Join(live, " "))
 	case len(live) == 1:
 		return live[0], nil
 	case len(jobs) > 1:

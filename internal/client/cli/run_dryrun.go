@@ -33,7 +33,7 @@ func convertToDryRun(job *commandLineJob, o *runOptions) error {
 	// Only queries may precede the program, because they are the only steps that are safe to run.
 	first := slices.IndexFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
 	if first < 0 || !invokesPerItem(spec.Stages[first]) {
-		return usageErrorf("--dry-run needs a stream, a webhook, or a --command with {}, ::: or --each-line that only queries precede: " +
+		return usageErrorf("--dry-run needs a stream, a webhook, or a --command with {}, ::: or --each-line as the first step that is not a query: " +
 			"for other jobs, --explain shows the plan")
 	}
 	if isStream {

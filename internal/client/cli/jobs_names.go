@@ -52,12 +52,22 @@ func (l *jobLocator) resolveJobID(ctx context.Context, idOrName string) (string,
 	case len(jobs) > 0:
 		return l.disambiguateJobName(idOrName, jobs)
 	case len(others) > 0:
-		return "", failureError(rpc.Errorf(api.NotFound, "you have no job named %.80q: for the one of %s, give its ID, %s",
-			idOrName, view.Sanitize(others[0].GetUser()), view.Sanitize(others[0].GetId())))
+		return "", failureError(nameNotOwnedError(idOrName, others[0]))
 	}
 	return "", failureError(rpc.Errorf(api.NotFound,
 		"there is no job %.80s: none has this ID or name, and this machine has started none with this key; millrace list shows the jobs",
 		idOrName))
+}
+
+// nameNotOwnedError returns the error for a name that matches only a job that isn't the user's own. That job may have
+// no owner at all, because a client of a cluster without TLS needn't name one.
+func nameNotOwnedError(name string, job *pb.Job) error {
+	ownership := "has no owner"
+	if job.GetUser() != "" {
+		ownership = "belongs to " + view.Sanitize(job.GetUser())
+	}
+	return rpc.Errorf(api.NotFound, "you have no job named %.80q: the job with that name %s; to select it, give its ID, %s",
+		name, ownership, view.Sanitize(job.GetId()))
 }
 
 func (l *jobLocator) hasJournal(ctx context.Context, id string) bool {

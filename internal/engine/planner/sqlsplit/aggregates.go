@@ -162,8 +162,8 @@ func (p *partialColumnSet) addCount(a *aggregateCall, arg string) string {
 
 // sumWireType returns the type in which a sum of small integers is transferred. A 38-digit DECIMAL holds the sum, and
 // is cheaper than text. It returns "" for other types.
-func sumWireType(kind string) string {
-	switch kind {
+func sumWireType(argType string) string {
+	switch argType {
 	case "BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT":
 		return "DECIMAL(38,0)"
 	}
@@ -216,21 +216,21 @@ func (p *partialColumnSet) addVariance(a *aggregateCall) {
 // addAverage splits an average into its exact sum and count. Their quotient may differ from DuckDB's result in
 // the last digit, because DuckDB divides using the machine's long double type.
 func (p *partialColumnSet) addAverage(a *aggregateCall) error {
-	kind := a.argType
-	sum := p.add(a.formatCall("sum", a.args[0]), "sum(%s)", sumWireType(kind))
+	argType := a.argType
+	sum := p.add(a.formatCall("sum", a.args[0]), "sum(%s)", sumWireType(argType))
 	count := p.addCount(a, a.args[0])
 	var width, scale int
-	switch n, _ := fmt.Sscanf(kind, "DECIMAL(%d,%d)", &width, &scale); {
-	case kind == "FLOAT" || kind == "DOUBLE" || kind == "UHUGEINT":
+	switch n, _ := fmt.Sscanf(argType, "DECIMAL(%d,%d)", &width, &scale); {
+	case argType == "FLOAT" || argType == "DOUBLE" || argType == "UHUGEINT":
 		a.finalExpr = fmt.Sprintf("%s / %s", sum, count)
 	// Remove the decimal point from the sum, and divide by count * 10^scale.
 	case n == 2 && scale <= 18:
 		a.finalExpr = fmt.Sprintf("CAST(CAST(replace(CAST(%s AS VARCHAR), '.', '') AS HUGEINT) AS DOUBLE) / CAST(CAST(%s AS HUGEINT) * 1%s AS DOUBLE)",
 			sum, count, strings.Repeat("0", scale))
-	case sumWireType(kind) != "" || kind == "HUGEINT":
+	case sumWireType(argType) != "" || argType == "HUGEINT":
 		a.finalExpr = fmt.Sprintf("CAST(%s AS DOUBLE) / %s", sum, count)
 	default:
-		return unsplittableError("an average of " + kind + " needs all records at once")
+		return unsplittableError("an average of " + argType + " needs all records at once")
 	}
 	return nil
 }

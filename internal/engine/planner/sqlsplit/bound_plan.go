@@ -28,9 +28,9 @@ func toUnsplittableError(err error) error {
 func (sp *splitter) boundPlan(ctx context.Context, query node) (*logicalplan.Plan, error) {
 	printed, err := sp.printReplacingTables(ctx, query, func(i int, table node) string {
 		if r := sp.relationsByName[tableName(table)]; r != nil {
-			return standInTableSQL(i, table, r.Columns)
+			return bindingPlaceholderSQL(i, table, r.Columns)
 		} else if isInputTable(table) {
-			return standInTableSQL(i, table, sp.columns)
+			return bindingPlaceholderSQL(i, table, sp.columns)
 		}
 		return ""
 	})
@@ -47,9 +47,9 @@ func (sp *splitter) boundPlan(ctx context.Context, query node) (*logicalplan.Pla
 	})
 }
 
-// standInTableSQL returns the SQL that takes the place of a table while DuckDB binds the query; see bound.PlaceholderTableSQL. It also
+// bindingPlaceholderSQL returns the SQL that takes the place of a table while DuckDB binds the query; see bound.PlaceholderTableSQL. It also
 // sets the column names on the table's node.
-func standInTableSQL(number int, table node, columns []*workpb.Column) string {
+func bindingPlaceholderSQL(number int, table node, columns []*workpb.Column) string {
 	values := make([]string, len(columns))
 	names := make([]any, len(columns))
 	for i, c := range columns {

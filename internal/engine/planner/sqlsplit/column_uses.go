@@ -33,17 +33,17 @@ func DroppableColumns(ctx context.Context, q Querier, query string, in Input) ([
 	if len(unread) == 0 || len(unread) == len(in.Columns) || err != nil {
 		return nil, err
 	}
-	d := &splitter{querier: q, input: in}
-	root, err := d.composeQueries(ctx, []string{query})
+	sp := &splitter{querier: q, input: in}
+	root, err := sp.composeQueries(ctx, []string{query})
 	if err != nil {
 		return nil, ctx.Err()
 	}
-	plan, err := d.boundPlan(ctx, root)
+	plan, err := sp.boundPlan(ctx, root)
 	if err != nil {
 		return nil, ctx.Err()
 	}
 	var kept []any
-	for _, c := range d.columns {
+	for _, c := range sp.columns {
 		if !slices.Contains(unread, c.GetName()) {
 			kept = append(kept, columnRef(c.GetName()))
 		}
@@ -51,7 +51,7 @@ func DroppableColumns(ctx context.Context, q Querier, query string, in Input) ([
 	for _, table := range findNodes(root, isInputTable) {
 		replaceTableWithSubquery(table.node, selectNode(kept, tableRef(batchTableName, "")))
 	}
-	if narrowed, err := d.boundPlan(ctx, root); err != nil || !narrowed.IsEquivalent(plan) {
+	if narrowed, err := sp.boundPlan(ctx, root); err != nil || !narrowed.IsEquivalent(plan) {
 		return nil, ctx.Err()
 	}
 	return unread, nil
@@ -66,11 +66,11 @@ const unknownFieldPlaceholder = "another member\x01"
 // columns that the sample lacks, as `*` does.
 func ColumnsReadInFull(ctx context.Context, q Querier, query string, in Input) (names []string, err error) {
 	columns := in.Columns
-	wholes := make([][][]string, len(in.Columns))
+	placeholderPaths := make([][][]string, len(in.Columns))
 	in.Columns = nil
 	for i, c := range columns {
 		probed := &workpb.Column{Name: c.GetName()}
-		probed.Type, wholes[i] = withPlaceholderField(c.GetType())
+		probed.Type, placeholderPaths[i] = withPlaceholderField(c.GetType())
 		in.Columns = append(in.Columns, probed)
 	}
 	in.Columns = append(in.Columns, &workpb.Column{Name: unknownFieldPlaceholder, Type: "INTEGER"})
@@ -80,7 +80,7 @@ func ColumnsReadInFull(ctx context.Context, q Querier, query string, in Input) (
 	}
 	for i, c := range columns {
 		isRead := func(path []string) bool { return use(i, path...) != logicalplan.UseNone }
-		if len(wholes[i]) == 0 && isRead(nil) || slices.ContainsFunc(wholes[i], isRead) {
+		if len(placeholderPaths[i]) == 0 && isRead(nil) || slices.ContainsFunc(placeholderPaths[i], isRead) {
 			names = append(names, c.GetName())
 		}
 	}

@@ -76,12 +76,12 @@ func forEachLeafField(typ string, path []string, visit func(typ string, path []s
 // StableColumns reports which result columns of a query over `batch` keep their values in later runs; see
 // bound.Plan.Lasting. It returns nil if the `given` argument is nil, or if it can't tell.
 func StableColumns(ctx context.Context, q Querier, query string, columns []*workpb.Column, stableInputs []bool) []bool {
-	d := &splitter{querier: q, columns: columns}
-	root := d.parseIfReadsInputOnce(ctx, query)
+	sp := &splitter{querier: q, columns: columns}
+	root := sp.parseIfReadsInputOnce(ctx, query)
 	if root == nil || stableInputs == nil {
 		return nil
 	}
-	plan, err := d.boundPlan(ctx, root)
+	plan, err := sp.boundPlan(ctx, root)
 	if err != nil {
 		return nil
 	}

@@ -201,8 +201,8 @@ func (s *stagePlanner) divideSelect(ctx context.Context, query node) (*Stage, er
 	if !s.readsLargeInput(query) {
 		return nil, unsplittableError(s.explainSmallTables())
 	}
-	strategies, cannot := s.strategiesToTry(ctx, query)
-	return s.tryStrategies(ctx, query, strategies, cannot)
+	strategies, whyNot := s.strategiesToTry(ctx, query)
+	return s.tryStrategies(ctx, query, strategies, whyNot)
 }
 
 // tryStrategies tries the given ways of dividing a SELECT in order, and plans the SELECT with the first way that
@@ -210,19 +210,19 @@ func (s *stagePlanner) divideSelect(ctx context.Context, query node) (*Stage, er
 func (s *stagePlanner) tryStrategies(ctx context.Context, query node, strategies []divisionStrategy, whyNot error) (*Stage, error) {
 	before := len(s.stages)
 	failed := map[mergeKind]bool{}
-	for _, w := range strategies {
-		if failed[w.merge] {
+	for _, strategy := range strategies {
+		if failed[strategy.merge] {
 			continue
 		}
-		stage, err := s.applyStrategy(ctx, cloneNode(query), w)
-		if err == nil && w.oversizedBroadcast != nil {
-			stage.OversizedBroadcast = w.oversizedBroadcast
+		stage, err := s.applyStrategy(ctx, cloneNode(query), strategy)
+		if err == nil && strategy.oversizedBroadcast != nil {
+			stage.OversizedBroadcast = strategy.oversizedBroadcast
 		}
 		if _, ok := errors.AsType[unsplittableError](err); !ok {
 			return stage, err
 		}
 		s.stages = s.stages[:before]
-		failed[w.merge] = true
+		failed[strategy.merge] = true
 		whyNot = err
 	}
 	return nil, whyNot
@@ -246,27 +246,27 @@ func (s *stagePlanner) applyStrategy(ctx context.Context, query node, strategy d
 	if strategy.merge == mergeGroups && at.boundSelect.GroupingKeyCount() > 0 {
 		at.mergeMayBeLarge = (at.boundSelect.HasGroupingSets() || anyOutsideSubqueries(query, isDistinctCall)) && s.exceedsSlotMemory("large groups", s.totalTableBytes(query))
 	}
-	parts, err := split(ctx, at, columns)
+	splitPlan, err := split(ctx, at, columns)
 	if err != nil {
 		return nil, err
 	}
-	partial, err := parseQuery(ctx, s.querier, parts.PartialQuery)
+	partial, err := parseQuery(ctx, s.querier, splitPlan.PartialQuery)
 	if err != nil {
 		return nil, err
 	}
 	bytes := s.totalTableBytes(partial)
-	stage, err := s.buildStage(ctx, partial, parts.Reason)
+	stage, err := s.buildStage(ctx, partial, splitPlan.Reason)
 	if err != nil {
 		return nil, err
 	}
-	partials, err := s.addStages(parts.mergeInputColumns, stage)
+	partials, err := s.addStages(splitPlan.mergeInputColumns, stage)
 	if err != nil {
 		return nil, err
 	}
 	partials.EstimatedBytes = bytes
 	partials.holdsPartials = true
 	renameTableRefs(query, batchTableName, partials.Name)
-	last, err := s.planMerge(ctx, query, parts, partials)
+	last, err := s.planMerge(ctx, query, splitPlan, partials)
 	if err == nil {
 		last.castResultTo(columns)
 	}
@@ -274,26 +274,26 @@ func (s *stagePlanner) applyStrategy(ctx context.Context, query node, strategy d
 }
 
 // planMerge plans the merge query, which reads the partial results of the previous stage. It returns the last stage.
-func (s *stagePlanner) planMerge(ctx context.Context, query node, parts *SplitPlan, partials *Relation) (*Stage, error) {
+func (s *stagePlanner) planMerge(ctx context.Context, query node, splitPlan *SplitPlan, partials *Relation) (*Stage, error) {
 	producer := partials.ProducerStages[0]
-	sorts := partials.canRangePartitionBy(parts.sortTerms)
-	limited := parts.limitOffset.Limit >= 0 || parts.limitOffset.Offset > 0
+	sorts := partials.canRangePartitionBy(splitPlan.sortTerms)
+	limited := splitPlan.limitOffset.Limit >= 0 || splitPlan.limitOffset.Offset > 0
 	switch {
-	case sorts && limited && s.isLargeTopN(partials, parts.limitOffset):
-		return s.planDistributedLimit(ctx, partials, parts.mergeInfo, len(listField(query, "select_list")))
+	case sorts && limited && s.isLargeTopN(partials, splitPlan.limitOffset):
+		return s.planDistributedLimit(ctx, partials, splitPlan.mergeInfo, len(listField(query, "select_list")))
 	case sorts && !limited:
-		partials.addRangePartitioning(parts.sortTerms)
-		renameTableRefs(query, partials.Name, s.addPlaceholderTable(dividedTable{TableRead: TableRead{Relation: partials, Mode: readModeRange, KeyDescription: parts.sortTermsForDisplay}}))
+		partials.addRangePartitioning(splitPlan.sortTerms)
+		renameTableRefs(query, partials.Name, s.addPlaceholderTable(dividedTable{TableRead: TableRead{Relation: partials, Mode: readModeRange, KeyDescription: splitPlan.sortTermsForDisplay}}))
 		return s.buildStage(ctx, query, "each batch sorts one range of the key")
-	case parts.expandsGroupingSets:
+	case splitPlan.expandsGroupingSets:
 		partials.holdsPartials = false
 		if s.cluster.CanMeasureOutputs {
 			partials.EstimatedBytes = s.requestSizeMeasurement(partials)
 		}
 		return s.planQuery(ctx, query)
-	case parts.aggregatesSubquery:
+	case splitPlan.aggregatesSubquery:
 		return s.planQuery(ctx, query)
-	case parts.mergesByKey:
+	case splitPlan.mergesByKey:
 		stage, err := s.divideSelect(ctx, query)
 		if _, ok := errors.AsType[unsplittableError](err); !ok {
 			return stage, err
@@ -302,8 +302,8 @@ func (s *stagePlanner) planMerge(ctx context.Context, query node, parts *SplitPl
 	}
 	stage, err := s.buildOneBatchStage(ctx, query, "the partial results are merged")
 	if err == nil && len(stage.OtherInputs) == 0 {
-		producer.CombineQuery = parts.CombineQuery
-		producer.LeadingRowLimit = parts.LeadingRowLimit
+		producer.CombineQuery = splitPlan.CombineQuery
+		producer.LeadingRowLimit = splitPlan.LeadingRowLimit
 	}
 	return stage, err
 }

@@ -104,8 +104,8 @@ func (s divisionStrategy) oversizePenalty() int {
 // isCheapToDivide reports whether the best way to divide a query is light: its undivided tables fit in memory, and several
 // exchanges wouldn't be cheaper.
 func (s *stagePlanner) isCheapToDivide(ctx context.Context, query node) bool {
-	ways, _ := s.strategiesByCost(ctx, query)
-	return len(ways) > 0 && !ways[0].isExpensive
+	strategies, _ := s.strategiesByCost(ctx, query)
+	return len(strategies) > 0 && !strategies[0].isExpensive
 }
 
 // tablesAndUsedBytes returns the tables of a query and, for each table, the size of the columns that the query uses.

@@ -26,11 +26,11 @@ func (s *stagePlanner) isLargeTopN(partials *Relation, m logicalplan.ResultModif
 //
 // A range is identified by its smallest key. That key is unique, because equal keys are always in the same range.
 // The answer consists of the first n columns of the partials.
-func (s *stagePlanner) planDistributedLimit(ctx context.Context, partials *Relation, parts mergeInfo, n int) (*Stage, error) {
-	partials.addRangePartitioning(parts.sortTerms)
-	numbered, err := s.addStageFromSQL(ctx, TableRead{Relation: partials, Mode: readModeRange, KeyDescription: parts.sortTermsForDisplay}, "each batch numbers the rows in one range of the key",
+func (s *stagePlanner) planDistributedLimit(ctx context.Context, partials *Relation, merge mergeInfo, resultColumnCount int) (*Stage, error) {
+	partials.addRangePartitioning(merge.sortTerms)
+	numbered, err := s.addStageFromSQL(ctx, TableRead{Relation: partials, Mode: readModeRange, KeyDescription: merge.sortTermsForDisplay}, "each batch numbers the rows in one range of the key",
 		"SELECT * EXCLUDE (__order), first_value(__order) OVER w AS __range, row_number() OVER w AS __row "+
-			"FROM (SELECT *, "+partials.sortKeyExpr(parts.sortTerms)+" AS __order FROM batch) WINDOW w AS (ORDER BY __order)")
+			"FROM (SELECT *, "+partials.sortKeyExpr(merge.sortTerms)+" AS __order FROM batch) WINDOW w AS (ORDER BY __order)")
 	if err != nil {
 		return nil, err
 	}
@@ -40,13 +40,13 @@ func (s *stagePlanner) planDistributedLimit(ctx context.Context, partials *Relat
 	if err != nil {
 		return nil, err
 	}
-	items := make([]string, n)
+	items := make([]string, resultColumnCount)
 	for i := range items {
-		items[i] = positionalColumnName(i, n)
+		items[i] = positionalColumnName(i, resultColumnCount)
 	}
 	const position = "__before + __row"
-	wanted := fmt.Sprintf("%s > %d", position, max(parts.limitOffset.Offset, 0))
-	if last := limitPlusOffset(parts.limitOffset); last >= 0 {
+	wanted := fmt.Sprintf("%s > %d", position, max(merge.limitOffset.Offset, 0))
+	if last := limitPlusOffset(merge.limitOffset); last >= 0 {
 		wanted += fmt.Sprintf(" AND %s <= %d", position, last)
 	}
 	starts := "SELECT __range, CAST(sum(sum(n)) OVER (ORDER BY __range) - sum(n) AS BIGINT) AS __before FROM " + quoteName(counts.Name) + " GROUP BY 1"

@@ -82,8 +82,8 @@ func (s *stagePlanner) inlineCTEs(ctx context.Context, query node, outer map[str
 			err = s.inlineCTEs(ctx, n, scope)
 		case isTable(n) && entry != nil:
 			own := listField(n, "column_name_alias")
-			given := listField(entry, "aliases")
-			n["column_name_alias"] = append(append([]any{}, own...), given[min(len(own), len(given)):]...)
+			cteAliases := listField(entry, "aliases")
+			n["column_name_alias"] = append(append([]any{}, own...), cteAliases[min(len(own), len(cteAliases)):]...)
 			replaceTableWithSubquery(n, cloneNode(child(child(entry, "query"), "node")))
 		default:
 			return true

@@ -115,18 +115,18 @@ func (s *stagePlanner) extractWindowSubquery(ctx context.Context, query node, _ 
 	if err != nil {
 		return nil, errNoLayerToExtract
 	}
-	l := &windowSubquery{selectScope: newSelectScope(query, base), columnByExpr: map[string]string{}}
+	layer := &windowSubquery{selectScope: newSelectScope(query, base), columnByExpr: map[string]string{}}
 	calls := windowFunctionCalls(query)
-	l.partitionKey = l.mostSharedPartitionKey(calls)
-	if l.partitionKey == "" {
+	layer.partitionKey = layer.mostSharedPartitionKey(calls)
+	if layer.partitionKey == "" {
 		return nil, errNoLayerToExtract
 	}
 	var items []node
-	for i, item := range l.selectItems {
+	for i, item := range layer.selectItems {
 		if nodeClass(item) != "STAR" {
-			items = append(items, l.rewriteOuterExpr(l.resolvedItem(i)))
+			items = append(items, layer.rewriteOuterExpr(layer.resolvedItem(i)))
 		} else if columns, err := s.resultColumns(ctx, selectNode([]any{item}, from), nil); err == nil {
-			items = append(items, l.exportStar(item, columns)...)
+			items = append(items, layer.subqueryColumnsForStar(item, columns)...)
 		}
 	}
 	if len(items) != len(results) {
@@ -136,15 +136,15 @@ func (s *stagePlanner) extractWindowSubquery(ctx context.Context, query node, _ 
 		items[i]["alias"] = c.GetName()
 	}
 	top := selectNode(toAnySlice(items), nil)
-	top["qualify"], top["modifiers"] = l.rewriteOuterClause(query["qualify"], nil), l.rewriteOuterClause(query["modifiers"], results)
+	top["qualify"], top["modifiers"] = layer.rewriteOuterClause(query["qualify"], nil), layer.rewriteOuterClause(query["modifiers"], results)
 	if where := child(query, "where_clause"); where != nil {
-		query["where_clause"] = l.resolveAliases(where)
+		query["where_clause"] = layer.resolveAliases(where)
 	}
-	query["select_list"] = l.selectList
+	query["select_list"] = layer.selectList
 	query["qualify"] = nil
 	query["modifiers"] = []any{}
 	top["from_table"] = subqueryRef(query, windowSubqueryAlias)
-	child(top, "from_table")["column_name_alias"] = toAnySlice(l.columnNames)
+	child(top, "from_table")["column_name_alias"] = toAnySlice(layer.columnNames)
 	if moved := len(windowFunctionCalls(query)); moved == 0 || moved >= len(calls) {
 		return nil, errNoLayerToExtract
 	}
@@ -199,11 +199,11 @@ func (w *windowSubquery) rewriteOuterExpr(e node) node {
 		switch nodeClass(n) {
 		case "WINDOW":
 			if slices.Contains(partitionKeys(n), w.partitionKey) {
-				return w.exportExpr(n), true
+				return w.subqueryColumnFor(n), true
 			}
 		case "COLUMN_REF":
 			if first := foldCase(columnRefParts(n)[0]); w.fromColumns[first] || w.fromTables[first] {
-				return w.exportExpr(n), true
+				return w.subqueryColumnFor(n), true
 			}
 		case "SUBQUERY":
 			if operand := child(n, "child"); operand != nil {
@@ -215,8 +215,8 @@ func (w *windowSubquery) rewriteOuterExpr(e node) node {
 	})
 }
 
-// exportExpr returns the layer's column for an expression, adding the column if it is new.
-func (w *windowSubquery) exportExpr(e node) node {
+// subqueryColumnFor returns the layer's column for an expression, adding the column if it is new.
+func (w *windowSubquery) subqueryColumnFor(e node) node {
 	same := canonicalText(e)
 	if w.columnByExpr[same] == "" || anyNode(e, isVolatile) {
 		name := "__window"
@@ -229,10 +229,10 @@ func (w *windowSubquery) exportExpr(e node) node {
 	return setAlias(columnRef(windowSubqueryAlias, w.columnByExpr[same]), e["alias"])
 }
 
-// exportStar adds a star to the layer's select list. It returns an expression for each of the star's columns, which
+// subqueryColumnsForStar adds a star to the layer's select list. It returns an expression for each of the star's columns, which
 // reads that column from the layer. A REPLACE clause is applied outside the layer, because it may contain window
 // functions, or fail on rows that QUALIFY drops.
-func (w *windowSubquery) exportStar(item node, columns []*workpb.Column) (refs []node) {
+func (w *windowSubquery) subqueryColumnsForStar(item node, columns []*workpb.Column) (refs []node) {
 	replaced := childNodes(item, "replace_list")
 	item["replace_list"] = []any{}
 	w.selectList = append(w.selectList, item)

@@ -10,21 +10,21 @@ import (
 // Derivation.FileCondition does for the input. The perFile argument names the table's columns that are constant
 // within each file. Derive must have accepted the query. A table without a name means the input.
 func TableFileCondition(ctx context.Context, q Querier, query string, in Input, table *Relation, perFile []string) (string, error) {
-	d := &splitter{querier: q, input: in, relationsByName: map[string]*Relation{}}
+	sp := &splitter{querier: q, input: in, relationsByName: map[string]*Relation{}}
 	if table.Name != "" {
-		d.relationsByName[foldCase(table.Name)] = table
+		sp.relationsByName[foldCase(table.Name)] = table
 	}
-	queries, err := d.parseWithPivotQueries(ctx, query)
+	queries, err := sp.parseWithPivotQueries(ctx, query)
 	if err == nil {
-		err = d.resolveVirtualColumns(ctx, queries)
+		err = sp.resolveVirtualColumns(ctx, queries)
 	}
 	if err == nil {
-		err = d.rewriteClockKeywords(ctx, queries[len(queries)-1].(node))
+		err = sp.rewriteClockKeywords(ctx, queries[len(queries)-1].(node))
 	}
 	if err != nil {
 		return "", err
 	}
-	return d.findFileCondition(ctx, queries, isTableNamed(table.Name), func(name string) bool { return hasName(perFile, name) })
+	return sp.findFileCondition(ctx, queries, isTableNamed(table.Name), func(name string) bool { return hasName(perFile, name) })
 }
 
 // isTableNamed returns a predicate that matches references to the named table. An empty name means the input.

@@ -44,11 +44,11 @@ func (a *aggregateCall) distinctArgument() distinctArgument {
 // collectDistinctArgs collects the arguments of the aggregates with DISTINCT in g.values. It also decides whether the
 // partial query makes copies of each record.
 func (g *groupBySplitter) collectDistinctArgs() error {
-	lists := false
+	hasListState := false
 	for _, a := range g.aggregates {
 		switch {
 		case !a.needsDistinctValues():
-			lists = lists || a.combinesViaList()
+			hasListState = hasListState || a.combinesViaList()
 		case !splittableWithDistinct[a.name] || len(a.args) != 1, a.filter != "" && a.distinctArgument().hasFixedSizeArray():
 			return unsplittableError(a.name + " of distinct values needs all records at once")
 		case !slices.Contains(g.distinctArgs, a.distinctArgument()):
@@ -59,7 +59,7 @@ func (g *groupBySplitter) collectDistinctArgs() error {
 	if len(g.distinctArgs) > 1 && !mayCopy {
 		return unsplittableError("distinct values of several expressions need all records at once")
 	}
-	g.replicatesRecords = mayCopy && (len(g.distinctArgs) > 1 || lists)
+	g.replicatesRecords = mayCopy && (len(g.distinctArgs) > 1 || hasListState)
 	return nil
 }
 

@@ -99,16 +99,16 @@ func (sp *splitter) expandHopsAndSessions(ctx context.Context, root node) error 
 			return checkNoHopOrSessionCalls(root)
 		}
 		s := &splitPoint{selectNode: found[0].node, outerCTEs: requiredOuterCTEs(found[0])}
-		t, err := sp.extractRecordsQuery(ctx, s)
+		h, err := sp.extractRecordsQuery(ctx, s)
 		if err != nil {
 			return err
 		}
-		assigned, err := parseQuery(ctx, sp.querier, t.assignWindowsQuery("FROM batch", t.keyColumns))
+		assigned, err := parseQuery(ctx, sp.querier, h.assignWindowsQuery("FROM batch", h.keyColumns))
 		if err != nil {
 			return err
 		}
-		t.recordsQuery["cte_map"] = node{"map": []any{}}
-		replaceTableWithSubquery(findNodes(assigned, isInputTable)[0].node, t.recordsQuery)
+		h.recordsQuery["cte_map"] = node{"map": []any{}}
+		replaceTableWithSubquery(findNodes(assigned, isInputTable)[0].node, h.recordsQuery)
 		s.selectNode["from_table"] = subqueryRef(assigned, "__records")
 	}
 }
@@ -141,15 +141,15 @@ func (sp *splitter) extractRecordsQuery(ctx context.Context, s *splitPoint) (*ho
 		return nil, misplaced
 	}
 	timeKey := innermostOperand(g.keys[at])
-	t, items, err := g.newHopOrSessionGrouping(ctx, timeKey)
+	h, items, err := g.newHopOrSessionGrouping(ctx, timeKey)
 	if err != nil {
 		return nil, err
 	}
-	if !slices.ContainsFunc(g.keys, func(key node) bool { return g.identifiesWindow(ctx, key, t) }) {
+	if !slices.ContainsFunc(g.keys, func(key node) bool { return g.identifiesWindow(ctx, key, h) }) {
 		return nil, misplaced
 	}
 	var terms []any
-	for _, name := range t.keyColumns {
+	for _, name := range h.keyColumns {
 		terms = append(terms, columnRef(name))
 	}
 	for i, key := range g.keys {
@@ -157,31 +157,31 @@ func (sp *splitter) extractRecordsQuery(ctx context.Context, s *splitPoint) (*ho
 		// makes them keys, but they don't change the groups.
 		if !anyOutsideSubqueries(key, isHopOrSessionCall) && nodeClass(key) != "CONSTANT" {
 			name := fmt.Sprint("__key", i)
-			t.keyColumns = append(t.keyColumns, name)
+			h.keyColumns = append(h.keyColumns, name)
 			terms = append(terms, cloneNode(key))
 			items = append(items, setAlias(cloneNode(key), name))
 		}
 	}
-	t.recordsQuery = g.selectFromSource(nil)
-	if where := child(t.recordsQuery, "where_clause"); where != nil {
-		t.recordsQuery["where_clause"] = g.resolveAliases(where)
+	h.recordsQuery = g.selectFromSource(nil)
+	if where := child(h.recordsQuery, "where_clause"); where != nil {
+		h.recordsQuery["where_clause"] = g.resolveAliases(where)
 	}
-	g.rewriteToGroupInputBy(terms, results)
-	t.recordsQuery["select_list"] = toAnySlice(append(items, g.redirectToRecordsQuery(timeKey)...))
-	if anyOutsideSubqueries([]any{s.selectNode["select_list"], s.selectNode["having"], t.recordsQuery["where_clause"]}, isHopOrSessionCall) {
+	g.rewriteAsPlainGroupBy(terms, results)
+	h.recordsQuery["select_list"] = toAnySlice(append(items, g.redirectToRecordsQuery(timeKey)...))
+	if anyOutsideSubqueries([]any{s.selectNode["select_list"], s.selectNode["having"], h.recordsQuery["where_clause"]}, isHopOrSessionCall) {
 		return nil, misplaced
 	}
-	return t, nil
+	return h, nil
 }
 
 // identifiesWindow reports whether a grouping key identifies a window. It must be the time key itself, or an expression
 // from which the time key can be recomputed.
-func (g *groupBySplitter) identifiesWindow(ctx context.Context, key node, t *hopOrSessionGrouping) bool {
+func (g *groupBySplitter) identifiesWindow(ctx context.Context, key node, h *hopOrSessionGrouping) bool {
 	if isHopOrSessionCall(key) || !isHopOrSessionCall(innermostOperand(key)) {
 		return isHopOrSessionCall(key)
 	}
 	types, err := g.inferExprTypes(ctx, []node{innermostOperand(key)})
-	return err == nil && g.invertToWindowStart(ctx, key, sampleWindows{types[0].GetType(), t.sampleWindowStartExpr()}) != nil
+	return err == nil && g.invertToWindowStart(ctx, key, sampleWindows{types[0].GetType(), h.sampleWindowStartExpr()}) != nil
 }
 
 // sampleWindowStartExpr returns the SQL for the start of the window that contains a sample time, for use as sampleWindows.startExpr.
@@ -210,23 +210,23 @@ func (g *groupBySplitter) newHopOrSessionGrouping(ctx context.Context, key node)
 	if err != nil {
 		return nil, nil, err
 	}
-	t := &hopOrSessionGrouping{functionName: name, timeExpr: time, keyColumns: []string{windowStartColumn}}
+	h := &hopOrSessionGrouping{functionName: name, timeExpr: time, keyColumns: []string{windowStartColumn}}
 	at := texts[len(lengths)]
-	t.sizeOrGapMicros, t.hopMicros = g.evalIntervalMicros(ctx, texts[0]), g.evalIntervalMicros(ctx, texts[len(lengths)-1])
+	h.sizeOrGapMicros, h.hopMicros = g.evalIntervalMicros(ctx, texts[0]), g.evalIntervalMicros(ctx, texts[len(lengths)-1])
 	switch {
-	case t.sizeOrGapMicros <= 0 || t.hopMicros <= 0:
+	case h.sizeOrGapMicros <= 0 || h.hopMicros <= 0:
 		return nil, nil, queryErrorf("%s needs constant, positive intervals without months, such as INTERVAL '30 s'", name)
-	case t.sizeOrGapMicros%t.hopMicros != 0 || t.sizeOrGapMicros/t.hopMicros > maxWindowsPerRecord:
+	case h.sizeOrGapMicros%h.hopMicros != 0 || h.sizeOrGapMicros/h.hopMicros > maxWindowsPerRecord:
 		return nil, nil, queryErrorf("in %s(size, hop, ts), the size must be a whole number of hops, and at most %d: "+
 			"for example, INTERVAL '1 minute' and INTERVAL '10 s'", name, maxWindowsPerRecord)
 	}
-	items := ifFiniteExpr(at, t.lastWindowStartExpr(at)) + " AS " + windowStartColumn
+	items := ifFiniteExpr(at, h.lastWindowStartExpr(at)) + " AS " + windowStartColumn
 	if name == sessionWindowFunc {
-		t.keyColumns = append(t.keyColumns, sessionEndColumn)
-		items = fmt.Sprintf("%s AS %s, epoch_us(%[1]s) + %[3]d AS %s", ifFiniteExpr(at, at), windowStartColumn, t.sizeOrGapMicros, sessionEndColumn)
+		h.keyColumns = append(h.keyColumns, sessionEndColumn)
+		items = fmt.Sprintf("%s AS %s, epoch_us(%[1]s) + %[3]d AS %s", ifFiniteExpr(at, at), windowStartColumn, h.sizeOrGapMicros, sessionEndColumn)
 	}
 	parsed, err := parseQuery(ctx, g.querier, "SELECT "+items)
-	return t, childNodes(parsed, "select_list"), err
+	return h, childNodes(parsed, "select_list"), err
 }
 
 // evalIntervalMicros returns the length of an SQL interval in microseconds, or 0 if it has no fixed length.
@@ -239,8 +239,8 @@ func (sp *splitter) evalIntervalMicros(ctx context.Context, interval string) int
 	return n
 }
 
-// rewriteToGroupInputBy rewrites the SELECT so that it reads the table `input`, has no WHERE, and groups by the given terms.
-func (g *groupBySplitter) rewriteToGroupInputBy(terms []any, results []*workpb.Column) {
+// rewriteAsPlainGroupBy rewrites the SELECT so that it reads the table `input`, has no WHERE, and groups by the given terms.
+func (g *groupBySplitter) rewriteAsPlainGroupBy(terms []any, results []*workpb.Column) {
 	var items, set []any
 	for i := range g.selectItems {
 		item := g.resolvedItem(i)

@@ -46,13 +46,13 @@ func IsStateKey(c *workpb.Column) bool {
 // PlanIncremental returns the queries with which an incremental job keeps this query's state between runs. The query must
 // not be Direct. If its state can't be kept, Carried returns nil and the reason.
 func (p *SplitPlan) PlanIncremental(ctx context.Context, q Querier) (_ *IncrementalPlan, reason string, _ error) {
-	d := &splitter{querier: q, columns: p.BatchColumns}
+	sp := &splitter{querier: q, columns: p.BatchColumns}
 	reason = strings.TrimPrefix(p.Reason, protocol.SingleBatchReasonPrefix)
-	root := d.parseIfReadsInputOnce(ctx, p.rewritableSQL)
+	root := sp.parseIfReadsInputOnce(ctx, p.rewritableSQL)
 	if root == nil {
 		return nil, reason, ctx.Err()
 	}
-	switch c, err := d.planIncrementalDistinct(ctx, cloneNode(root), p.ResultColumns); {
+	switch c, err := sp.planIncrementalDistinct(ctx, cloneNode(root), p.ResultColumns); {
 	case err != nil:
 		return nil, firstLine(err), ctx.Err()
 	case c != nil:
@@ -65,7 +65,7 @@ func (p *SplitPlan) PlanIncremental(ctx context.Context, q Querier) (_ *Incremen
 	}
 	// For a PartialMerge, of.Reason describes the split and doesn't say why the query needs all records. Get that
 	// explanation from the plan.
-	if plan, err := d.boundPlan(ctx, root); err == nil && p.Kind == PartialMerge {
+	if plan, err := sp.boundPlan(ctx, root); err == nil && p.Kind == PartialMerge {
 		reason = fmt.Sprint(plan.CheckArbitrarySplit(inputTableIndex(root)))
 	}
 	return nil, reason, ctx.Err()
@@ -82,9 +82,9 @@ func (sp *splitter) parseIfReadsInputOnce(ctx context.Context, query string) nod
 // removeSoleModifier removes a query's modifier, such as DISTINCT or ORDER BY, and returns it. It must be the only
 // modifier and of the given kind, and the rest of the query must treat each record independently. Otherwise
 // removeSoleModifier returns nil, and the caller must discard the tree.
-func (sp *splitter) removeSoleModifier(ctx context.Context, root node, ofKind string) node {
+func (sp *splitter) removeSoleModifier(ctx context.Context, root node, modifierType string) node {
 	modifiers := childNodes(root, "modifiers")
-	if len(modifiers) != 1 || nodeType(modifiers[0]) != ofKind {
+	if len(modifiers) != 1 || nodeType(modifiers[0]) != modifierType {
 		return nil
 	}
 	root["modifiers"] = []any{}
@@ -96,8 +96,8 @@ func (sp *splitter) removeSoleModifier(ctx context.Context, root node, ofKind st
 
 // OnlySorts reports whether the query has an ORDER BY, and otherwise treats each record independently.
 func (p *SplitPlan) OnlySorts(ctx context.Context, q Querier) bool {
-	d := &splitter{querier: q, columns: p.BatchColumns}
-	return len(p.sortTerms) > 0 && d.removeSoleModifier(ctx, d.parseIfReadsInputOnce(ctx, p.rewritableSQL), "ORDER_MODIFIER") != nil
+	sp := &splitter{querier: q, columns: p.BatchColumns}
+	return len(p.sortTerms) > 0 && sp.removeSoleModifier(ctx, sp.parseIfReadsInputOnce(ctx, p.rewritableSQL), "ORDER_MODIFIER") != nil
 }
 
 // planIncrementalDistinct returns the Carried for a query that has a DISTINCT and otherwise treats each record
@@ -133,27 +133,27 @@ func (sp *splitter) planIncrementalDistinct(ctx context.Context, root node, resu
 
 // newIncrementalDistinct builds the queries of a carried DISTINCT. The query `rows` selects the answer's columns, followed by
 // any keys that the answer lacks.
-func newIncrementalDistinct(rows string, columns, result []*workpb.Column, keys []int) (c *IncrementalPlan, err error) {
+func newIncrementalDistinct(rows string, columns, result []*workpb.Column, keys []int) (plan *IncrementalPlan, err error) {
 	for i, column := range columns {
 		column.Name = positionalColumnName(i, len(result))
 	}
-	c = &IncrementalPlan{}
-	c.PartialColumns, err = withWireTypes(columns)
+	plan = &IncrementalPlan{}
+	plan.PartialColumns, err = withWireTypes(columns)
 	if err != nil {
 		return nil, err
 	}
 	for i, at := range keys {
-		c.distinctKeyColumns = append(c.distinctKeyColumns, columns[at].GetName())
-		c.StateColumns = append(c.StateColumns, &workpb.Column{Name: keyColumnName(i), Type: columns[at].GetType()})
-		c.StoredStateColumns = append(c.StoredStateColumns, &workpb.Column{Name: keyColumnName(i), Type: c.PartialColumns[at].GetType()})
+		plan.distinctKeyColumns = append(plan.distinctKeyColumns, columns[at].GetName())
+		plan.StateColumns = append(plan.StateColumns, &workpb.Column{Name: keyColumnName(i), Type: columns[at].GetType()})
+		plan.StoredStateColumns = append(plan.StoredStateColumns, &workpb.Column{Name: keyColumnName(i), Type: plan.PartialColumns[at].GetType()})
 	}
 	made := fmt.Sprintf("(%s) AS made(%s)", rows, duckdb.ColumnNamesSQL(columns))
-	own := c.PartialColumns[:len(result)]
-	c.SourceQuery = fmt.Sprintf("SELECT %s FROM %s", strings.Join(c.distinctKeyColumns, ", "), made)
-	c.PartialQuery = c.firstRowPerKeyQuery(made, columns)
-	c.CombineQuery = c.firstRowPerKeyQuery("(SELECT "+castSelectList(c.PartialColumns, columns)+" FROM batch)", columns)
-	c.MergeQuery = wrapWithCasts("SELECT "+duckdb.ColumnNamesSQL(own)+" FROM batch", own, result)
-	return c, nil
+	own := plan.PartialColumns[:len(result)]
+	plan.SourceQuery = fmt.Sprintf("SELECT %s FROM %s", strings.Join(plan.distinctKeyColumns, ", "), made)
+	plan.PartialQuery = plan.firstRowPerKeyQuery(made, columns)
+	plan.CombineQuery = plan.firstRowPerKeyQuery("(SELECT "+castSelectList(plan.PartialColumns, columns)+" FROM batch)", columns)
+	plan.MergeQuery = wrapWithCasts("SELECT "+duckdb.ColumnNamesSQL(own)+" FROM batch", own, result)
+	return plan, nil
 }
 
 // firstRowPerKeyQuery returns a partial query for a DISTINCT, which keeps the first row of each key. DuckDB's own

@@ -165,13 +165,13 @@ func (g *joinGraph) subjoinAround(core ...string) subjoin {
 }
 
 // estimateSubjoinSize returns the height of a subjoin before filtering, and the fraction of its rows that the filters keep.
-func (g *joinGraph) estimateSubjoinSize(part subjoin) (height int64, share float64) {
-	share = 1
+func (g *joinGraph) estimateSubjoinSize(part subjoin) (height int64, selectivity float64) {
+	selectivity = 1
 	for _, name := range part.tableAliases {
 		height = max(height, g.columnBytesByAlias[name])
-		share = share * g.selectivityByAlias[name]
+		selectivity = selectivity * g.selectivityByAlias[name]
 	}
-	return height, share
+	return height, selectivity
 }
 
 // candidateSubjoins returns the parts of the FROM that could be computed first, best first: large tables with a common key,

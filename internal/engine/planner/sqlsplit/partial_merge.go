@@ -95,11 +95,11 @@ func (p *SplitPlan) WithPartials(ctx context.Context, q Querier) (*SplitPlan, er
 		return nil, err
 	}
 	// Work on copies, because a Memo may have handed the originals to other callers.
-	d := *p.deferredSplitter
+	sp := *p.deferredSplitter
 	out := *p
-	d.querier = q
-	d.input.DeferPartials = false
-	err = out.applySplitResult(d.split(ctx, root, 1, p.ResultColumns))
+	sp.querier = q
+	sp.input.DeferPartials = false
+	err = out.applySplitResult(sp.split(ctx, root, 1, p.ResultColumns))
 	return &out, err
 }
 

@@ -57,7 +57,7 @@ func (sp *splitter) printWithEmptyTables(ctx context.Context, root node, inputCo
 
 // printReplacingTables returns a query's text with its tables replaced by other SQL. The tables keep their aliases.
 //
-// The standInTableSQL callback gets a copy of each table's node and the table's index in allTableRefs. It returns the
+// The bindingPlaceholderSQL callback gets a copy of each table's node and the table's index in allTableRefs. It returns the
 // replacement, or "" to keep the table. The replacement is pasted into the printed text instead of the tree,
 // because it is often larger than the query, and trees are slow to parse and print.
 func (sp *splitter) printReplacingTables(ctx context.Context, root node, standIn func(i int, table node) string) (string, error) {
@@ -163,7 +163,7 @@ func adjustErrorLineNumber(message string, lines int) string {
 // changed. The names can differ because DuckDB names a column after its expression, and reprinting changes the
 // text of lambdas and subqueries.
 func (sp *splitter) restoreColumnNames(columns, written []*workpb.Column) (renamed bool) {
-	written = sp.dropVirtualAddedByStar(columns, written)
+	written = sp.dropVirtualColumnsFromStar(columns, written)
 	if len(columns) != len(written) {
 		return false // the columns can't be paired, so keep the current names
 	}
@@ -184,8 +184,8 @@ func (sp *splitter) restoreColumnNames(columns, written []*workpb.Column) (renam
 	return renamed
 }
 
-// dropVirtualAddedByStar returns the `written` columns without the virtual columns that `*` added.
-func (sp *splitter) dropVirtualAddedByStar(columns, written []*workpb.Column) []*workpb.Column {
+// dropVirtualColumnsFromStar returns the `written` columns without the virtual columns that `*` added.
+func (sp *splitter) dropVirtualColumnsFromStar(columns, written []*workpb.Column) []*workpb.Column {
 	var out []*workpb.Column
 	for _, c := range written {
 		next := len(out)

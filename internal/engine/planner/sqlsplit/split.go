@@ -230,8 +230,8 @@ type splitter struct {
 // Split splits a user's query over input or batch into stages. It returns a *Refusal for a query that
 // is wrong or not allowed.
 func Split(ctx context.Context, q Querier, query string, in Input) (*SplitPlan, error) {
-	d := &splitter{querier: q, input: in}
-	out, err := d.analyzeAndSplit(ctx, query)
+	sp := &splitter{querier: q, input: in}
+	out, err := sp.analyzeAndSplit(ctx, query)
 	return out, AnnotateErrorPosition(err, query)
 }
 

@@ -40,12 +40,12 @@ func (p *SplitPlan) PlanStreamDistinct(ctx context.Context, q Querier, late time
 	if err != nil || len(modifiers) == 0 || nodeType(modifiers[0]) != "DISTINCT_MODIFIER" {
 		return nil, ctx.Err()
 	}
-	d := &splitter{querier: q, columns: p.BatchColumns}
+	sp := &splitter{querier: q, columns: p.BatchColumns}
 	root["modifiers"] = []any{}
-	if !d.isRowWise(ctx, root) || len(modifiers) > 1 && p.StreamGrouping != nil {
+	if !sp.isRowWise(ctx, root) || len(modifiers) > 1 && p.StreamGrouping != nil {
 		return nil, ctx.Err()
 	}
-	from, err := d.splitterForFromClause(ctx, root, upstream)
+	from, err := sp.splitterForFromClause(ctx, root, upstream)
 	if err != nil {
 		return nil, err
 	}
@@ -74,14 +74,14 @@ func (p *SplitPlan) PlanStreamDistinct(ctx context.Context, q Querier, late time
 		keys.extraSelectItems = append(keys.extraSelectItems, e)
 	}
 	root["select_list"] = append(listField(root, "select_list"), toAnySlice(keys.extraSelectItems)...)
-	if !d.isRowWise(ctx, root) || anyOutsideSubqueries(toAnySlice(keys.extraSelectItems), isClass("STAR")) {
+	if !sp.isRowWise(ctx, root) || anyOutsideSubqueries(toAnySlice(keys.extraSelectItems), isClass("STAR")) {
 		return nil, ctx.Err()
 	}
 	rows, err := printQuery(ctx, q, root)
 	if err != nil {
 		return nil, err
 	}
-	key, err := d.encodeKeyExpr(ctx, root, keys.columnIndexes, len(p.ResultColumns))
+	key, err := sp.encodeKeyExpr(ctx, root, keys.columnIndexes, len(p.ResultColumns))
 	if err != nil {
 		return nil, err
 	}
@@ -99,14 +99,14 @@ func (sp *splitter) fromClauseColumns(ctx context.Context, root node) ([]*workpb
 }
 
 // splitterForFromClause returns a deriver whose input is the result of a SELECT's FROM clause.
-func (sp *splitter) splitterForFromClause(ctx context.Context, root node, earlier []UpstreamStage) (*splitter, error) {
+func (sp *splitter) splitterForFromClause(ctx context.Context, root node, upstream []UpstreamStage) (*splitter, error) {
 	columns, err := sp.fromClauseColumns(ctx, root)
 	if err != nil {
 		return nil, err
 	}
 	query, err := printQuery(ctx, sp.querier, selectAllOfFromClause(root))
 	own := UpstreamStage{Query: query, InputColumns: sp.columns, MayDropRecords: anyNode(root, mayDropRecords)}
-	return &splitter{querier: sp.querier, input: Input{UpstreamStages: append(slices.Clip(earlier), own)}, columns: columns}, err
+	return &splitter{querier: sp.querier, input: Input{UpstreamStages: append(slices.Clip(upstream), own)}, columns: columns}, err
 }
 
 // distinctTerms returns the terms of DISTINCT ON, or the numbers of all columns for a plain DISTINCT.
@@ -149,7 +149,7 @@ func (sp *splitter) windowFromOrderBy(ctx context.Context, terms []node, length 
 
 // encodeKeyExpr returns an expression that encodes the key columns of a query as bytes. Two rows get the same bytes if
 // DISTINCT considers their keys equal. The expression refers to the columns by their positionalColumnName.
-func (sp *splitter) encodeKeyExpr(ctx context.Context, root node, keys []int, shown int) (string, error) {
+func (sp *splitter) encodeKeyExpr(ctx context.Context, root node, keys []int, resultColumnCount int) (string, error) {
 	columns, err := sp.resultColumns(ctx, root, sp.columns)
 	if err != nil {
 		return "", err
@@ -163,7 +163,7 @@ func (sp *splitter) encodeKeyExpr(ctx context.Context, root node, keys []int, sh
 	var arguments []string
 	functions := plan.DistinctNormalizers()
 	for _, at := range keys {
-		value := normalizeIntervalsExpr(positionalColumnName(at, shown), columns[at].GetType())
+		value := normalizeIntervalsExpr(positionalColumnName(at, resultColumnCount), columns[at].GetType())
 		for _, function := range slices.Backward(functions[at]) {
 			value = quoteName(function) + "(" + value + ")"
 		}

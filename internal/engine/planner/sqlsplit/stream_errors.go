@@ -49,14 +49,14 @@ func (p *SplitPlan) NotStreamableError(ctx context.Context, q Querier, grouped b
 	if err != nil {
 		return err
 	}
-	d := &splitter{querier: q, columns: p.BatchColumns}
-	plan, err := d.boundPlan(ctx, root)
+	sp := &splitter{querier: q, columns: p.BatchColumns}
+	plan, err := sp.boundPlan(ctx, root)
 	if err == nil {
 		err = plan.CheckUnboundedInput(inputTableIndex(root))
 	}
-	o, known := errors.AsType[*logicalplan.CrossBatchError](err)
+	obstacle, known := errors.AsType[*logicalplan.CrossBatchError](err)
 	hidesAggregates := containsNodeType(root, "PIVOT") || containsNodeType(root, "SHOW_REF")
-	if known && o.Clause == logicalplan.AggregateClause && hidesAggregates {
+	if known && obstacle.Clause == logicalplan.AggregateClause && hidesAggregates {
 		return streamQueryError("PIVOT and SUMMARIZE need all records at once, but a stream has no end", adviceAggregatePerColumn, adviceRunWithoutFollow)
 	}
 	return cmp.Or(ctx.Err(), streamClauseError(cmp.Or(err, errors.New(reason)), false))
@@ -69,14 +69,14 @@ func crossWindowError(err error) error { return streamClauseError(err, true) }
 // streamClauseError turns the error of a plan's check into a refusal. The argument windowed means that the stream
 // groups by windows.
 func streamClauseError(err error, windowed bool) error {
-	o, known := errors.AsType[*logicalplan.CrossBatchError](err)
+	obstacle, known := errors.AsType[*logicalplan.CrossBatchError](err)
 	if !known {
-		o = &logicalplan.CrossBatchError{}
+		obstacle = &logicalplan.CrossBatchError{}
 	}
-	ofGroups := o.ReadsAggregateResult || windowed
-	switch o.Clause {
+	ofGroups := obstacle.ReadsAggregateResult || windowed
+	switch obstacle.Clause {
 	case logicalplan.WindowClause:
-		return windowFunctionError(strings.Join(o.WindowFunctions, "() or "), ofGroups)
+		return windowFunctionError(strings.Join(obstacle.WindowFunctions, "() or "), ofGroups)
 	case logicalplan.TopNClause:
 		const reason = "ORDER BY with LIMIT knows its rows only at the end of the input, but a stream has no end"
 		if ofGroups {

@@ -23,73 +23,73 @@ func truncateToSecondExpr(micros string) string {
 
 // splitHopOrSessionStream derives a query that reads a stream and groups by hopping windows or sessions.
 func (sp *splitter) splitHopOrSessionStream(ctx context.Context, root node, result []*workpb.Column) (*SplitPlan, error) {
-	s, err := sp.findSplitPoint(ctx, root, nil)
-	if err != nil || !anyNode(s.selectNode, isHopOrSessionCall) {
+	point, err := sp.findSplitPoint(ctx, root, nil)
+	if err != nil || !anyNode(point.selectNode, isHopOrSessionCall) {
 		return nil, queryErrorf("in a stream, only the first GROUP BY can have %s or %s: before it, only filter, project and join with tables", hoppingWindowFunc, sessionWindowFunc)
 	}
-	t, err := sp.extractRecordsQuery(ctx, s)
+	grouping, err := sp.extractRecordsQuery(ctx, point)
 	if err != nil {
 		return nil, err
 	}
-	s.removeAbsorbedCTEs(root)
-	if err := checkNoHopOrSessionCalls([]any{root, t.recordsQuery}); err != nil {
+	point.removeAbsorbedCTEs(root)
+	if err := checkNoHopOrSessionCalls([]any{root, grouping.recordsQuery}); err != nil {
 		return nil, err
 	}
-	if s.plan.HasCollation() {
+	if point.plan.HasCollation() {
 		return nil, queryErrorf("%v: use a function such as lower()", logicalplan.ErrCollation)
 	}
-	columns, err := sp.resultColumns(ctx, t.recordsQuery, sp.columns)
+	columns, err := sp.resultColumns(ctx, grouping.recordsQuery, sp.columns)
 	if err != nil {
 		return nil, err
 	}
 	rest := &splitter{querier: sp.querier, input: Input{Columns: columns, OtherTables: sp.input.OtherTables}, columns: columns}
-	keyed, err := rest.checkPartitionedByKey(ctx, root, rest.findWindowIdentifiers(ctx, root, windowStartColumn, t.sampleWindowStartExpr())...)
+	keyed, err := rest.checkPartitionedByKey(ctx, root, rest.findWindowIdentifiers(ctx, root, windowStartColumn, grouping.sampleWindowStartExpr())...)
 	switch {
-	case t.functionName == sessionWindowFunc && (err != nil || keyed.DependsOnOtherGroups):
+	case grouping.functionName == sessionWindowFunc && (err != nil || keyed.DependsOnOtherGroups):
 		return nil, queryErrorf("a stream writes each session when it ends, so it can't rank, limit or group sessions: do that in a second job, or in the database")
 	case err != nil:
 		return nil, crossWindowError(err)
 	}
-	w, err := sp.buildHopOrSessionWindow(ctx, t)
+	w, err := sp.buildHopOrSessionWindow(ctx, grouping)
 	if err != nil {
 		return nil, err
 	}
-	out, keys, err := rest.splitOrPassThrough(ctx, root, result, t.keyColumns)
+	out, keys, err := rest.splitOrPassThrough(ctx, root, result, grouping.keyColumns)
 	if err != nil {
 		return nil, err
 	}
 	// No result column identifies a session's window, because sessions with the same start can close at different
 	// times.
 	w.KeyedQueryInfo = keyed
-	if t.functionName == sessionWindowFunc {
+	if grouping.functionName == sessionWindowFunc {
 		w.KeyResultColumns = nil
 	}
 	out.ResultColumns = result
 	out.StreamGrouping = &StreamGrouping{KeyColumnCount: len(keys), Window: w}
-	return out, sp.addWindowAssignment(ctx, t, out, keys)
+	return out, sp.addWindowAssignment(ctx, grouping, out, keys)
 }
 
 // buildHopOrSessionWindow returns the Window that a stream needs to close the hopping windows or sessions of t.
-func (sp *splitter) buildHopOrSessionWindow(ctx context.Context, t *hopOrSessionGrouping) (*TimeWindow, error) {
-	times := cloneNode(t.recordsQuery)
-	times["select_list"] = []any{t.timeExpr}
+func (sp *splitter) buildHopOrSessionWindow(ctx context.Context, grouping *hopOrSessionGrouping) (*TimeWindow, error) {
+	times := cloneNode(grouping.recordsQuery)
+	times["select_list"] = []any{grouping.timeExpr}
 	time := sp.traceFirstColumn(ctx, times)
 	if time == nil {
-		return nil, cmp.Or(ctx.Err(), queryErrorf("in a stream, the time of %s must come from the input's own columns: compute it in an earlier stage", t.functionName))
+		return nil, cmp.Or(ctx.Err(), queryErrorf("in a stream, the time of %s must come from the input's own columns: compute it in an earlier stage", grouping.functionName))
 	}
 	texts, err := printExpressions(ctx, sp.querier, []node{time})
 	if err != nil {
 		return nil, err
 	}
 	w := &TimeWindow{EventTimeExpr: ifFiniteExpr(texts[0], "epoch_us("+texts[0]+")"), PartialWindowStartExpr: windowClosingColumn, Kind: workpb.WindowKind_WINDOW_KIND_SESSION}
-	of := truncateToSecondExpr
-	if t.functionName == hoppingWindowFunc {
+	closingExpr := truncateToSecondExpr
+	if grouping.functionName == hoppingWindowFunc {
 		w.Kind = workpb.WindowKind_WINDOW_KIND_HOPPING
-		of = func(micros string) string {
-			return fmt.Sprintf("epoch_us(%s) - %d", t.lastWindowStartExpr("make_timestamp("+micros+")"), t.sizeOrGapMicros-t.hopMicros)
+		closingExpr = func(micros string) string {
+			return fmt.Sprintf("epoch_us(%s) - %d", grouping.lastWindowStartExpr("make_timestamp("+micros+")"), grouping.sizeOrGapMicros-grouping.hopMicros)
 		}
 	}
-	w.RecordWindowStartExpr, w.StartOfTimeQuery = of(w.EventTimeExpr), "SELECT CAST("+of("CAST(? AS BIGINT)")+" AS VARCHAR)"
+	w.RecordWindowStartExpr, w.StartOfTimeQuery = closingExpr(w.EventTimeExpr), "SELECT CAST("+closingExpr("CAST(? AS BIGINT)")+" AS VARCHAR)"
 	w.IsTimeComputed, w.TimeOrigin = isComputedTime(time), sp.findEventTimeOrigin(ctx, w.EventTimeExpr)
 	return w, nil
 }
@@ -99,8 +99,8 @@ func (sp *splitter) buildHopOrSessionWindow(ctx context.Context, t *hopOrSession
 // It also returns the names of the key columns in the partials.
 func (sp *splitter) splitOrPassThrough(ctx context.Context, root node, result []*workpb.Column, keys []string) (*SplitPlan, []string, error) {
 	out, err := sp.split(ctx, cloneNode(root), 1, result)
-	why, keeps := errors.AsType[unsplittableError](err)
-	if !keeps {
+	why, passesThrough := errors.AsType[unsplittableError](err)
+	if !passesThrough {
 		var renamed []string
 		for i := range keys {
 			renamed = append(renamed, keyColumnName(i))
@@ -122,20 +122,20 @@ func (sp *splitter) splitOrPassThrough(ctx context.Context, root node, result []
 // addWindowAssignment extends the partial and combine queries in out, so that they assign rows to windows. The partial
 // query then reads the stream's input. Hopping windows are assigned after the partial aggregation, so that each
 // record is aggregated only once.
-func (sp *splitter) addWindowAssignment(ctx context.Context, t *hopOrSessionGrouping, out *SplitPlan, keys []string) error {
-	records, err := printQuery(ctx, sp.querier, renameInputToBatch(t.recordsQuery))
+func (sp *splitter) addWindowAssignment(ctx context.Context, grouping *hopOrSessionGrouping, out *SplitPlan, keys []string) error {
+	records, err := printQuery(ctx, sp.querier, renameInputToBatch(grouping.recordsQuery))
 	if err != nil {
 		return err
 	}
 	name := out.StreamGrouping.Window.PartialWindowStartExpr
 	value := "epoch_us(" + keys[0] + ")"
-	if t.functionName == hoppingWindowFunc {
-		out.PartialQuery = t.assignWindowsQuery(out.PartialQuery, keys)
+	if grouping.functionName == hoppingWindowFunc {
+		out.PartialQuery = grouping.assignWindowsQuery(out.PartialQuery, keys)
 	} else {
 		value = truncateToSecondExpr(keys[1] + " - 1")
-		records = t.assignWindowsQuery(records, t.keyColumns)
+		records = grouping.assignWindowsQuery(records, grouping.keyColumns)
 		combine := cmp.Or(out.CombineQuery, "SELECT * EXCLUDE ("+name+") FROM batch")
-		out.CombineQuery, err = sp.substituteInput(ctx, combine, t.assignWindowsQuery("FROM batch", keys))
+		out.CombineQuery, err = sp.substituteInput(ctx, combine, grouping.assignWindowsQuery("FROM batch", keys))
 		if err != nil {
 			return err
 		}

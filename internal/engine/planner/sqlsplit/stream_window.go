@@ -74,7 +74,7 @@ func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamG
 			"use a time in the records, such as kafka_time, or add now() as a column in a first job and group in a second")
 	}
 	var keys []node
-	var ofKeys node // a query that selects the keys of the innermost GROUP BY
+	var keysQuery node // a query that selects the keys of the innermost GROUP BY
 	s, err := sp.findSplitPoint(ctx, root, plan)
 	if err == nil && s.boundSelect.AggregateInput != nil {
 		g, err := sp.newGroupBySplitter(ctx, s)
@@ -82,16 +82,16 @@ func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamG
 			return nil, ctx.Err()
 		}
 		keys = g.keys
-		ofKeys = g.selectFromSource(g.keys)
+		keysQuery = g.selectFromSource(g.keys)
 	}
 	var refused error
 	for _, c := range sp.findWindowCandidates(ctx, sp.candidateKeyExprs(root)) {
-		start := sp.partialWindowStartExpr(ctx, ofKeys, c.identifiers)
-		var labels []node
+		start := sp.partialWindowStartExpr(ctx, keysQuery, c.identifiers)
+		var identifierExprs []node
 		for _, l := range c.identifiers {
-			labels = append(labels, l.expr)
+			identifierExprs = append(identifierExprs, l.expr)
 		}
-		keyed, err := sp.checkPartitionedByKey(ctx, root, labels...)
+		keyed, err := sp.checkPartitionedByKey(ctx, root, identifierExprs...)
 		if err != nil && start != "" {
 			refused = crossWindowError(err)
 		}
@@ -101,7 +101,7 @@ func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamG
 			return &StreamGrouping{KeyColumnCount: len(keys), Window: c.TimeWindow}, ctx.Err()
 		}
 	}
-	if ofKeys == nil || !s.isRoot || combinesGroups(s.boundSelect) {
+	if keysQuery == nil || !s.isRoot || combinesGroups(s.boundSelect) {
 		return nil, cmp.Or(ctx.Err(), refused)
 	}
 	return &StreamGrouping{KeyColumnCount: len(keys)}, ctx.Err()
@@ -109,11 +109,11 @@ func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamG
 
 // partialWindowStartExpr returns the expression for TimeWindow.PartialWindowStartExpr, or "" if none of the labels is a grouping key. The
 // ofKeys argument is a query that selects the partials' keys, and may be nil.
-func (sp *splitter) partialWindowStartExpr(ctx context.Context, ofKeys node, labels []windowIdentifier) string {
+func (sp *splitter) partialWindowStartExpr(ctx context.Context, ofKeys node, identifiers []windowIdentifier) string {
 	if len(listField(ofKeys, "select_list")) == 0 {
 		return ""
 	}
-	for _, l := range labels {
+	for _, l := range identifiers {
 		if keyed, err := sp.checkPartitionedByKey(ctx, ofKeys, l.expr); err == nil && len(keyed.KeyResultColumns) > 0 {
 			return l.toStartExpr(quoteName(keyColumnName(keyed.KeyResultColumns[0])))
 		}
@@ -158,8 +158,8 @@ func (w *TimeWindow) HasSameEventTime(other *TimeWindow) bool {
 // and a function that recomputes the window's start from the value of e. Otherwise the window is nil.
 func (sp *splitter) windowIdentifiedBy(ctx context.Context, e node) (*TimeWindow, func(string) string) {
 	if bucket := innermostOperand(e); isColumnTimeBucket(bucket) && !anyNode(bucket, isVolatile) {
-		w, of := sp.windowFromBucketCall(ctx, bucket)
-		if start := sp.invertToWindowStart(ctx, e, of); start != nil {
+		w, samples := sp.windowFromBucketCall(ctx, bucket)
+		if start := sp.invertToWindowStart(ctx, e, samples); start != nil {
 			return w, start
 		}
 		return nil, nil
@@ -209,12 +209,12 @@ func (p *SplitPlan) AnalyzePerWindow(ctx context.Context, q Querier, window []st
 	if err != nil {
 		return logicalplan.KeyedQueryInfo{}, queryErrorf("in a stream, a stage after a GROUP BY can't have PIVOT, %s or %s: do that in a second job", hoppingWindowFunc, sessionWindowFunc)
 	}
-	d := &splitter{querier: q, columns: p.BatchColumns}
-	var labels []node
+	sp := &splitter{querier: q, columns: p.BatchColumns}
+	var identifiers []node
 	for _, name := range window {
-		labels = append(labels, d.findWindowIdentifiers(ctx, root, name, quoteName(timePlaceholderColumn))...)
+		identifiers = append(identifiers, sp.findWindowIdentifiers(ctx, root, name, quoteName(timePlaceholderColumn))...)
 	}
-	keyed, err := d.checkPartitionedByKey(ctx, root, labels...)
+	keyed, err := sp.checkPartitionedByKey(ctx, root, identifiers...)
 	if err != nil {
 		return keyed, crossWindowError(err)
 	}

@@ -58,11 +58,11 @@ func (s *stagePlanner) extractSubjoin(j *joinQuery, part subjoin, replacedAlias 
 		holder = findNodes(outer, func(n node) bool { return sameNode(n, ref) })[0].parent.node
 		clause = "condition"
 	}
-	filters := !part.isNullableSide || stringField(holder, "join_type") != "FULL" && sameNode(child(holder, "right"), ref)
+	mayMoveConditions := !part.isNullableSide || stringField(holder, "join_type") != "FULL" && sameNode(child(holder, "right"), ref)
 	var moved, rest []node
 	for i, c := range conjuncts(child(holder, clause)) {
 		wanted := !s.readsLargeInput(c) || slices.Contains(part.subqueryConditionIndexes, i)
-		if wanted && filters && j.dependsOnlyOn(c, part.tableAliases) {
+		if wanted && mayMoveConditions && j.dependsOnlyOn(c, part.tableAliases) {
 			moved = append(moved, c)
 		} else {
 			rest = append(rest, c)
@@ -77,7 +77,7 @@ func (s *stagePlanner) extractSubjoin(j *joinQuery, part subjoin, replacedAlias 
 		rest = allConditions(outer)
 	}
 	keys := j.subjoinKeyExprs(outer, rest, part)
-	inner["select_list"] = j.exportSubjoinColumns(outer, aliasOrName(ref), part.tableAliases, keys)
+	inner["select_list"] = j.redirectToSubjoinColumns(outer, aliasOrName(ref), part.tableAliases, keys)
 	child(ref, "subquery")["node"] = inner
 	return outer, inner, len(keys) > 0
 }
@@ -161,10 +161,10 @@ const computedKeyPrefix = "__expression"
 
 var computedKeyPattern = regexp.MustCompile(computedKeyPrefix + `[0-9_]*`)
 
-// exportSubjoinColumns rewrites the outer SELECT so that it reads from the named subquery. Both the given keys and all columns
+// redirectToSubjoinColumns rewrites the outer SELECT so that it reads from the named subquery. Both the given keys and all columns
 // of the given tables are replaced with columns of the subquery. export returns the select list that the subquery
 // needs for this.
-func (j *joinQuery) exportSubjoinColumns(outer node, name string, tables []string, keys []node) (items []any) {
+func (j *joinQuery) redirectToSubjoinColumns(outer node, name string, tables []string, keys []node) (items []any) {
 	var exported []string
 	known := map[string]string{}
 	add := func(e node, as string) string {

@@ -84,7 +84,7 @@ func (s *stagePlanner) materializeBestSubjoin(ctx context.Context, query node) n
 		t[tableIndexField] = i
 	}
 	graphs := r.buildJoinGraphs(ctx, r.root)
-	for _, parts := range []func(*joinGraph) []subjoin{s.allTableSubjoins, (*joinGraph).candidateSubjoins} {
+	for _, parts := range []func(*joinGraph) []subjoin{s.subjoinsOfAllTables, (*joinGraph).candidateSubjoins} {
 		for _, g := range graphs {
 			if slices.ContainsFunc(parts(g), func(part subjoin) bool { return r.tryMaterializeSubjoin(ctx, g, part) }) {
 				return r.root
@@ -165,19 +165,19 @@ func (r *joinRewriter) pushFiltersIntoSubqueries(ctx context.Context, j *joinQue
 	}
 }
 
-// allTableSubjoins returns the subjoins that contain all tables of a SELECT. They differ in which large subqueries they
+// subjoinsOfAllTables returns the subjoins that contain all tables of a SELECT. They differ in which large subqueries they
 // evaluate. The first evaluates all large subqueries in WHERE, each of the next evaluates a single subquery, and
 // the last evaluates none.
-func (s *stagePlanner) allTableSubjoins(g *joinGraph) (parts []subjoin) {
-	var tests []int
+func (s *stagePlanner) subjoinsOfAllTables(g *joinGraph) (parts []subjoin) {
+	var conditionIndexes []int
 	for i, c := range whereConditions(g.query) {
 		if s.readsLargeInput(c) {
-			tests = append(tests, i)
+			conditionIndexes = append(conditionIndexes, i)
 			parts = append(parts, subjoin{tableAliases: g.tableAliases, subqueryConditionIndexes: []int{i}})
 		}
 	}
-	if len(tests) > 1 {
-		parts = slices.Insert(parts, 0, subjoin{tableAliases: g.tableAliases, subqueryConditionIndexes: tests})
+	if len(conditionIndexes) > 1 {
+		parts = slices.Insert(parts, 0, subjoin{tableAliases: g.tableAliases, subqueryConditionIndexes: conditionIndexes})
 	}
 	alternatives := slices.DeleteFunc(whereConditions(g.query), func(c node) bool { return nodeType(c) != "CONJUNCTION_OR" })
 	walkSkippingSubqueries([]any{g.query["select_list"], toAnySlice(alternatives)}, func(n node) bool {
@@ -194,8 +194,8 @@ func (s *stagePlanner) allTableSubjoins(g *joinGraph) (parts []subjoin) {
 func (r *joinRewriter) tryMaterializeSubjoin(ctx context.Context, g *joinGraph, part subjoin) bool {
 	written := maps.Clone(g.query)
 	before := len(r.stages)
-	for _, place := range part.tableAliases {
-		outer, inner, computes := r.extractSubjoin(g.joinQuery, part, place)
+	for _, replacedAlias := range part.tableAliases {
+		outer, inner, computes := r.extractSubjoin(g.joinQuery, part, replacedAlias)
 		if !computes && !isWorthMaterializing(inner) {
 			return false
 		}
@@ -252,9 +252,9 @@ func (r *joinRewriter) materializeUsedColumns(ctx context.Context, g *joinGraph,
 	if err != nil {
 		return err
 	}
-	height, share := g.estimateSubjoinSize(part)
+	height, selectivity := g.estimateSubjoinSize(part)
 	stored.EstimatedBytes = height * int64(len(items))
-	stored.selectivity = share
+	stored.selectivity = selectivity
 	stored.sourceBytesByColumn = origins
 	if len(items) == len(columns) {
 		ref["table_name"] = stored.Name

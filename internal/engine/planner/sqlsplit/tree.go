@@ -113,15 +113,15 @@ const serializeSQLCall = "json_serialize_sql(CAST(? AS VARCHAR))"
 // parseToNewFormatJSON is like serialize for one text, but uses DuckDB's newer serialization format. Only that format
 // can represent PivotValuesFunction and casts to an ENUM.
 func parseToNewFormatJSON(ctx context.Context, q Querier, text string) (node, error) {
-	const form = "SET storage_compatibility_version = "
+	const setVersion = "SET storage_compatibility_version = "
 	// Ignore cancellation while changing and restoring the setting. It must be restored, because the next job
 	// reuses this DuckDB instance.
 	uninterrupted := context.WithoutCancel(ctx)
-	if _, err := q.Rows(uninterrupted, form+"'v1.5.0'"); err != nil {
+	if _, err := q.Rows(uninterrupted, setVersion+"'v1.5.0'"); err != nil {
 		return nil, err
 	}
 	encoded, err := evaluateForEach(ctx, q, serializeSQLCall, []string{text})
-	if _, failed := q.Rows(uninterrupted, form+"'v0.10.2'"); err != nil || failed != nil {
+	if _, failed := q.Rows(uninterrupted, setVersion+"'v0.10.2'"); err != nil || failed != nil {
 		return nil, toQueryError(cmp.Or(err, failed))
 	}
 	return decodeTree(encoded[0])

@@ -13,8 +13,8 @@ func walk(v any, visit func(n node) bool) {
 		if !visit(v) {
 			return
 		}
-		var room [8]string // a buffer for the keys, which avoids a heap allocation
-		for _, k := range childKeys(v, room[:0]...) {
+		var keyBuffer [8]string // a buffer for the keys, which avoids a heap allocation
+		for _, k := range childKeys(v, keyBuffer[:0]...) {
 			walk(v[k], visit)
 		}
 	case []any:

@@ -27,7 +27,7 @@ func (sp *splitter) resolveVirtualColumns(ctx context.Context, queries []any) er
 			sp.preventAliasShadowing(ctx, queries, c)
 		}
 	}
-	return sp.hideVirtualInTree(ctx, queries)
+	return sp.hideVirtualColumns(ctx, queries)
 }
 
 // mentionedVirtualColumns returns the virtual columns that a tree may name.
@@ -53,7 +53,7 @@ func (sp *splitter) preventAliasShadowing(ctx context.Context, queries []any, c 
 	for _, at := range findNodes(queries, func(n node) bool { return slices.ContainsFunc(childNodes(n, "select_list"), isAlias) }) {
 		for _, table := range directInputRefs(at.node) {
 			before := cloneNode(table)
-			wrapExposingVirtual(table, withoutColumn(sp.virtualColumns, c))
+			wrapWithVirtualColumns(table, withoutColumn(sp.virtualColumns, c))
 			if !sp.tryBind(ctx, cloneValue(queries).([]any)) {
 				overwriteNode(table, before)
 			}
@@ -64,16 +64,16 @@ func (sp *splitter) preventAliasShadowing(ctx context.Context, queries []any, c 
 // tryBind reports whether DuckDB can resolve all names in the queries. The caller must not use the trees afterwards.
 func (sp *splitter) tryBind(ctx context.Context, queries []any) bool {
 	setDummyPivotValues(queries)
-	return sp.hideVirtualInTree(ctx, queries) == nil && !slices.ContainsFunc(queries, func(query any) bool {
+	return sp.hideVirtualColumns(ctx, queries) == nil && !slices.ContainsFunc(queries, func(query any) bool {
 		_, err := sp.resultColumns(ctx, query.(node), sp.columns)
 		return err != nil
 	})
 }
 
-// hideVirtualInTree calls hide for every node of a tree, so that `*` and similar forms omit the virtual columns.
-func (sp *splitter) hideVirtualInTree(ctx context.Context, tree any) error {
+// hideVirtualColumns calls hide for every node of a tree, so that `*` and similar forms omit the virtual columns.
+func (sp *splitter) hideVirtualColumns(ctx context.Context, tree any) error {
 	for n := range allNodes(tree) {
-		if err := sp.hideVirtualInNode(ctx, tree, n); err != nil {
+		if err := sp.hideVirtualColumnsInNode(ctx, tree, n); err != nil {
 			return err
 		}
 	}
@@ -124,9 +124,9 @@ func hasName(names []string, name string) bool {
 	return slices.ContainsFunc(names, func(s string) bool { return sameName(s, name) })
 }
 
-// hideVirtualInNode rewrites the node n so that constructs that use all columns of a table, such as `*`, don't see the virtual
+// hideVirtualColumnsInNode rewrites the node n so that constructs that use all columns of a table, such as `*`, don't see the virtual
 // columns. The argument t is the whole tree.
-func (sp *splitter) hideVirtualInNode(ctx context.Context, tree any, n node) error {
+func (sp *splitter) hideVirtualColumnsInNode(ctx context.Context, tree any, n node) error {
 	tables := directInputRefs(n)
 	switch {
 	case len(tables) == 0 || len(sp.virtualColumns) == 0:
@@ -135,15 +135,15 @@ func (sp *splitter) hideVirtualInNode(ctx context.Context, tree any, n node) err
 		// except for the ones that it mentions.
 		parts := maps.Clone(n)
 		delete(parts, "source")
-		wrapExposingVirtual(child(n, "source"), slices.DeleteFunc(slices.Clone(sp.virtualColumns), func(c *workpb.Column) bool { return !mayReferToColumn(parts, c.GetName()) }))
+		wrapWithVirtualColumns(child(n, "source"), slices.DeleteFunc(slices.Clone(sp.virtualColumns), func(c *workpb.Column) bool { return !mayReferToColumn(parts, c.GetName()) }))
 	case nodeType(n) == "JOIN" && isNaturalJoin(n):
 		return sp.rewriteNaturalJoin(ctx, tree, n)
 	case nodeType(n) == "SELECT_NODE":
 		for _, table := range tables {
 			if slices.ContainsFunc(listFieldOf[string](table, "column_name_alias"), sp.isVirtualColumn) {
 				// One of the table's column aliases clashes with a virtual column, so hide all virtual columns.
-				wrapExposingVirtual(table, nil)
-			} else if err := sp.hideVirtualInSelect(ctx, tree, n, table); err != nil {
+				wrapWithVirtualColumns(table, nil)
+			} else if err := sp.hideVirtualColumnsInSelect(ctx, tree, n, table); err != nil {
 				return err
 			}
 		}
@@ -151,9 +151,9 @@ func (sp *splitter) hideVirtualInNode(ctx context.Context, tree any, n node) err
 	return nil
 }
 
-// wrapExposingVirtual replaces a part of a FROM clause with a subquery that selects `*` and the given virtual columns from it.
+// wrapWithVirtualColumns replaces a part of a FROM clause with a subquery that selects `*` and the given virtual columns from it.
 // Other virtual columns are then hidden.
-func wrapExposingVirtual(from node, virtual []*workpb.Column) {
+func wrapWithVirtualColumns(from node, virtual []*workpb.Column) {
 	inner := maps.Clone(from)
 	items := []any{starNode()}
 	for _, c := range virtual {
@@ -171,8 +171,8 @@ func wrapExposingVirtual(from node, virtual []*workpb.Column) {
 // selectExprFields are the JSON fields of a SELECT that hold expressions over the columns of its FROM clause.
 var selectExprFields = []string{"select_list", "where_clause", "group_expressions", "having", "qualify", "modifiers"}
 
-// hideVirtualInSelect rewrites the expressions of a SELECT so that they omit the virtual columns of one table.
-func (sp *splitter) hideVirtualInSelect(ctx context.Context, tree any, n, table node) error {
+// hideVirtualColumnsInSelect rewrites the expressions of a SELECT so that they omit the virtual columns of one table.
+func (sp *splitter) hideVirtualColumnsInSelect(ctx context.Context, tree any, n, table node) error {
 	for _, item := range childNodes(n, "select_list") {
 		if stringField(item, "alias") == "" && sp.isVirtualColumn(unqualifiedColumnName(item)) {
 			// Add an alias, so that the result column is spelled as in the query.
@@ -351,7 +351,7 @@ func (sp *splitter) starColumns(ctx context.Context, tree any, from node) ([]*wo
 		with = append(with, cteEntries(n)...)
 	}
 	all := prependCTEs(selectNode([]any{starNode()}, cloneNode(from)), with)
-	if err := sp.hideVirtualInTree(ctx, all); err != nil {
+	if err := sp.hideVirtualColumns(ctx, all); err != nil {
 		return nil, err
 	}
 	return sp.resultColumns(ctx, all, sp.columns)

@@ -64,8 +64,8 @@ func unwrapInvertibleCall(e node) (argument, constant node) {
 	return argument, constant
 }
 
-// unwrapAllLevels returns e, followed by the results of applying unwrap repeatedly.
-func unwrapAllLevels(e node) (levels []node) {
+// unwrapInvertibleCalls returns e, followed by the results of applying unwrap repeatedly.
+func unwrapInvertibleCalls(e node) (levels []node) {
 	for ; e != nil; e, _ = unwrapInvertibleCall(e) {
 		levels = append(levels, e)
 	}
@@ -74,7 +74,7 @@ func unwrapAllLevels(e node) (levels []node) {
 
 // innermostOperand returns the expression that remains after all casts and invertible functions around it are removed.
 func innermostOperand(e node) node {
-	levels := unwrapAllLevels(e)
+	levels := unwrapInvertibleCalls(e)
 	return levels[len(levels)-1]
 }
 
@@ -104,7 +104,7 @@ func (s sampleWindows) startExprFor(time string) string {
 // invertToWindowStart returns a function that recomputes a window's start from the value of e, for use as windowIdentifier.toStartExpr. The core
 // of e must be the window's start. invert returns nil if the start can't be recomputed.
 func (sp *splitter) invertToWindowStart(ctx context.Context, e node, sampled sampleWindows) func(value string) string {
-	levels := unwrapAllLevels(cloneNode(e))
+	levels := unwrapInvertibleCalls(cloneNode(e))
 	overwriteNode(levels[len(levels)-1], columnRef(timePlaceholderColumn))
 	constants := make([]node, len(levels))
 	for i, level := range levels {
@@ -156,17 +156,17 @@ func (sp *splitter) invertToWindowStart(ctx context.Context, e node, sampled sam
 // identifies it. The first is the column itself, and the others are labels computed from the column. The start
 // argument is the expression for sampleWindows.startExpr.
 func (sp *splitter) findWindowIdentifiers(ctx context.Context, root node, name, start string) []node {
-	of := sampleWindows{startExpr: start}
+	samples := sampleWindows{startExpr: start}
 	for _, c := range sp.columns {
 		if c.GetName() == name {
-			of.timeType = c.GetType()
+			samples.timeType = c.GetType()
 		}
 	}
-	labels := []node{columnRef(name)}
+	identifiers := []node{columnRef(name)}
 	for _, e := range sp.candidateKeyExprs(root) {
-		if nodeClass(e) != "COLUMN_REF" && unqualifiedColumnName(innermostOperand(e)) == foldCase(name) && sp.invertToWindowStart(ctx, e, of) != nil {
-			labels = append(labels, e)
+		if nodeClass(e) != "COLUMN_REF" && unqualifiedColumnName(innermostOperand(e)) == foldCase(name) && sp.invertToWindowStart(ctx, e, samples) != nil {
+			identifiers = append(identifiers, e)
 		}
 	}
-	return labels
+	return identifiers
 }

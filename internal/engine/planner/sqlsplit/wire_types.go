@@ -59,7 +59,7 @@ func CastToWireTypes(query string, columns []*workpb.Column) (wireQuery string, 
 
 // CastForTextOutput adapts a query whose answer is written as text. It casts intervals to VARCHAR inside DuckDB, because
 // Arrow can't hold the longest intervals.
-func CastForTextOutput(query string, columns []*workpb.Column) (showing string, shown []*workpb.Column) {
+func CastForTextOutput(query string, columns []*workpb.Column) (textQuery string, shown []*workpb.Column) {
 	for _, c := range columns {
 		shown = append(shown, &workpb.Column{Name: c.GetName(), Type: textreader.TransformLeafTypes(c.GetType(), func(t string) string {
 			if t == "INTERVAL" {

@@ -6,6 +6,15 @@ import (
 	"strings"
 )
 
+// This file splits each aggregate function into three expressions, so that batches can be aggregated in parallel:
+//
+//   - a partial expression, which reduces one batch to an intermediate state;
+//   - a combine expression, which reduces several states to one, and may be applied any number of times;
+//   - a final expression, which computes the aggregate's value from the combined state.
+//
+// For example, avg(x) has the partial columns sum(x) and count(x). Each is combined with sum, and the final expression
+// is their quotient. Aggregates share equal columns, so selecting sum(x) as well adds no column.
+
 // partialColumn is a column of a partial result. It holds intermediate state for one or more aggregates.
 type partialColumn struct {
 	name          string // the column's name, quoted
@@ -23,7 +32,7 @@ type aggregateCall struct {
 	filter     string   // the SQL of the FILTER condition; empty if there is none
 	argType    string   // the type of the first argument
 	resultType string   // the type of the result
-	finalExpr  string   // the expression that computes the result from the combined parts
+	finalExpr  string   // the expression that computes the result from the combined partial columns
 }
 
 // formatCall returns the SQL for function(args), followed by the aggregate's FILTER clause if it has one.
@@ -49,14 +58,14 @@ func (a *aggregateCall) withoutNulls() *aggregateCall {
 	return a.withFilter("(" + a.args[0] + ") IS NOT NULL")
 }
 
-// combinesViaList reports whether an aggregate's parts are collected into a list in order to be combined. The order
-// of the list doesn't matter, and NULLs in it are ignored.
+// combinesViaList reports whether an aggregate's partial states are collected into a list in order to be combined. The
+// order of the list doesn't matter, and NULLs in it are ignored.
 func (a *aggregateCall) combinesViaList() bool {
 	return a.name == approxCountDistinct || varianceAggregates[a.name].nameInErrors != ""
 }
 
-// partialColumnPattern matches the name of a column that holds an aggregate's partial state, such as __p0. A query aggregates
-// such a column when it is a merge that is being split again.
+// partialColumnPattern matches the name of a column that holds an aggregate's partial state, such as __p0. A query
+// aggregates such a column when it is a merge that is being split again.
 var partialColumnPattern = regexp.MustCompile(`^__p\d+$`)
 
 // selfCombiningAggregates are the aggregates whose partial results are combined by the same function, such as min.
@@ -83,10 +92,11 @@ const (
 	stddevSampFormula = "CASE WHEN %[1]s.n > 1 THEN sqrt(%[1]s.s / (%[1]s.n - 1)) END"
 )
 
+// varianceFormula is an entry of varianceAggregates.
 type varianceFormula struct{ exprFormat, nameInErrors string }
 
-// splittableWithDistinct are the aggregates that can be split when called with DISTINCT. Their results don't depend on the
-// order of the values.
+// splittableWithDistinct are the aggregates that can be split when called with DISTINCT. Their results don't depend on
+// the order of the values.
 var splittableWithDistinct = map[string]bool{
 	"count": true, "sum": true, "avg": true, "mean": true, "median": true, "bit_xor": true, "product": true,
 	"var_samp": true, "variance": true, "var_pop": true, "stddev": true, "stddev_samp": true, "stddev_pop": true,
@@ -108,16 +118,19 @@ type partialColumnSet struct {
 func (p *partialColumnSet) add(partial, combine, wire string) string {
 	key := partial + "\x00" + combine
 	if p.columnsByExpr[key] == nil {
-		p.columnsByExpr[key] = &partialColumn{name: quoteName(fmt.Sprintf("__p%d", len(p.columns))), partialExpr: partial, combineFormat: combine, wireType: wire}
+		name := quoteName(fmt.Sprintf("__p%d", len(p.columns)))
+		p.columnsByExpr[key] = &partialColumn{name: name, partialExpr: partial, combineFormat: combine, wireType: wire}
 		p.columns = append(p.columns, p.columnsByExpr[key])
 	}
 	return p.columnsByExpr[key].name
 }
 
-// addAggregate adds the partial columns of an aggregate, and sets its final expression.
+// addAggregate adds the partial columns of an aggregate, and sets its final expression. It returns an unsplittableError
+// for an aggregate that has no mergeable state, such as median.
 func (p *partialColumnSet) addAggregate(a *aggregateCall) error {
 	name := a.name
 	hasOneArg := len(a.args) == 1
+
 	switch {
 	case name == "count_star" || name == "count" && len(a.args) == 0:
 		a.finalExpr = p.addCount(a, "*")
@@ -126,6 +139,7 @@ func (p *partialColumnSet) addAggregate(a *aggregateCall) error {
 	case hasOneArg && (name == "count_if" || name == "countif"):
 		// Like sum, count_if returns NULL if there are no rows.
 		a.finalExpr = p.add(a.formatCall(name, a.args[0]), "sum(%s)", "DECIMAL(38,0)")
+
 	case name == "sum" && hasOneArg:
 		a.finalExpr = p.add(a.formatCall("sum", a.args[0]), "sum(%s)", sumWireType(a.argType))
 	case hasOneArg && (name == "fsum" || name == "kahan_sum" || name == "sumkahan"):
@@ -136,6 +150,7 @@ func (p *partialColumnSet) addAggregate(a *aggregateCall) error {
 		a.finalExpr = s + " / " + n
 	case hasOneArg && (name == "avg" || name == "mean"):
 		return p.addAverage(a)
+
 	case selfCombiningAggregates[name] && hasOneArg:
 		a.finalExpr = p.add(a.formatCall(name, a.args[0]), name+"(%s)", "")
 	// The call must include its bounds, so that all partials have the same length.
@@ -145,6 +160,7 @@ func (p *partialColumnSet) addAggregate(a *aggregateCall) error {
 		p.addVariance(a)
 	case name == approxCountDistinct && hasOneArg:
 		p.addHyperLogLog(a)
+
 	// This call occurs in a merge that collects partial states into a list. See combinesViaList.
 	case name == "list" && hasOneArg && partialColumnPattern.MatchString(a.args[0]):
 		a.finalExpr = p.add(a.withoutNulls().formatCall(name, a.args[0]), "flatten(list(%s))", "")
@@ -156,6 +172,8 @@ func (p *partialColumnSet) addAggregate(a *aggregateCall) error {
 	return nil
 }
 
+// addCount adds a column that counts arg, and returns the expression for the total, which is 0 if there are no
+// partials.
 func (p *partialColumnSet) addCount(a *aggregateCall, arg string) string {
 	return "coalesce(" + p.add(a.formatCall("count", arg), "sum(%s)", "") + ", 0)"
 }
@@ -173,8 +191,9 @@ func sumWireType(argType string) string {
 // combineExpr returns the expression that combines the column's partials.
 func (p *partialColumn) combineExpr() string { return fmt.Sprintf(p.combineFormat, p.name) }
 
-// combineExprFromWireType is like total, but for partials that may still have their sumWireType type. DuckDB's cast from that type
-// makes a slow 128-bit division, so a sum below 10^15 goes through a DOUBLE, which is exact up to 2^53.
+// combineExprFromWireType is like combineExpr, but for partials that may still have the type from sumWireType. DuckDB's
+// cast from that type makes a slow 128-bit division, so a sum below 10^15 goes through a DOUBLE, which is exact up to
+// 2^53.
 func (p *partialColumn) combineExprFromWireType() string {
 	if p.wireType == "" || p.partialType != "HUGEINT" {
 		return p.combineExpr()
@@ -184,7 +203,10 @@ func (p *partialColumn) combineExprFromWireType() string {
 }
 
 // argMinMaxAggregates maps aggregates such as arg_min and max_by to "min" or "max".
-var argMinMaxAggregates = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "min", "arg_max": "max", "argmax": "max", "max_by": "max"}
+var argMinMaxAggregates = map[string]string{
+	"arg_min": "min", "argmin": "min", "min_by": "min",
+	"arg_max": "max", "argmax": "max", "max_by": "max",
+}
 
 // addArgMinMax splits an aggregate such as arg_min(value, key). The partial holds both the value and the key.
 // DuckDB ignores rows in which either is NULL. If several rows have the same key, both DuckDB and the merge keep
@@ -207,6 +229,7 @@ func (p *partialColumnSet) addVariance(a *aggregateCall) {
 			"n := a.n + b.n, "+
 			"m := a.m + (b.m - a.m) * b.n / (a.n + b.n), "+
 			"s := a.s + b.s + (b.m - a.m) * (b.m - a.m) * a.n * b.n / (a.n + b.n)))", "")
+
 	formula := varianceAggregates[a.name]
 	value := fmt.Sprintf(formula.exprFormat, column)
 	a.finalExpr = fmt.Sprintf("CASE WHEN %[1]s.n > 0 THEN CASE WHEN isfinite(%[2]s) OR (%[2]s) IS NULL THEN %[2]s"+
@@ -219,12 +242,15 @@ func (p *partialColumnSet) addAverage(a *aggregateCall) error {
 	argType := a.argType
 	sum := p.add(a.formatCall("sum", a.args[0]), "sum(%s)", sumWireType(argType))
 	count := p.addCount(a, a.args[0])
+
 	var width, scale int
-	switch n, _ := fmt.Sscanf(argType, "DECIMAL(%d,%d)", &width, &scale); {
+	scanned, _ := fmt.Sscanf(argType, "DECIMAL(%d,%d)", &width, &scale)
+	isDecimal := scanned == 2
+	switch {
 	case argType == "FLOAT" || argType == "DOUBLE" || argType == "UHUGEINT":
 		a.finalExpr = fmt.Sprintf("%s / %s", sum, count)
 	// Remove the decimal point from the sum, and divide by count * 10^scale.
-	case n == 2 && scale <= 18:
+	case isDecimal && scale <= 18:
 		a.finalExpr = fmt.Sprintf("CAST(CAST(replace(CAST(%s AS VARCHAR), '.', '') AS HUGEINT) AS DOUBLE) / CAST(CAST(%s AS HUGEINT) * 1%s AS DOUBLE)",
 			sum, count, strings.Repeat("0", scale))
 	case sumWireType(argType) != "" || argType == "HUGEINT":

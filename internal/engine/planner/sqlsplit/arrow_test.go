@@ -40,7 +40,7 @@ func (c *recordCollector) asPart() processor.Part {
 	}}
 }
 
-// runSplitViaArrow answers a query through its partial and merge, using the same steps and record batches as a real job.
+// runSplitViaArrow runs a query through its partial and merge, using the same steps and record batches as a real job.
 func (td *testDB) runSplitViaArrow(ctx context.Context, d *SplitPlan) (*queryResult, error) {
 	var partials []*recordCollector
 	td.includeVirtualColumns(d)

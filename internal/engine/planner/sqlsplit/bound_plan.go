@@ -3,18 +3,30 @@ package sqlsplit
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A bound plan is DuckDB's logical plan of a query, in which all names and types are resolved. This package uses it to
+// decide where a query may be split, and to confirm that a rewrite has kept the query's meaning. The input doesn't
+// exist during planning, so each table is replaced by a placeholder with the same columns before DuckDB binds the
+// query.
+
 // unsplittableError is an error that says why a query must run as one batch.
 type unsplittableError string
 
 func (u unsplittableError) Error() string { return string(u) }
 
-// toUnsplittableError converts an error of package logicalplan to an unsplittable. It returns nil if err is nil.
+// isUnsplittable reports whether err is or wraps an unsplittableError.
+func isUnsplittable(err error) bool {
+	_, ok := errors.AsType[unsplittableError](err)
+	return ok
+}
+
+// toUnsplittableError converts an error of package logicalplan to an unsplittableError. It returns nil if err is nil.
 func toUnsplittableError(err error) error {
 	if err == nil {
 		return nil
@@ -23,7 +35,7 @@ func toUnsplittableError(err error) error {
 }
 
 // boundPlan returns the bound plan of a query, with tables numbered as in allTableRefs. If the query doesn't bind,
-// it returns an unsplittable error. If the plan is only partly understood, it returns both the plan and an
+// it returns an unsplittableError. If the plan is only partly understood, it returns both the plan and an
 // unsplittable error. The plan is cached, so callers must not modify it.
 func (sp *splitter) boundPlan(ctx context.Context, query node) (*logicalplan.Plan, error) {
 	printed, err := sp.printReplacingTables(ctx, query, func(i int, table node) string {
@@ -37,6 +49,7 @@ func (sp *splitter) boundPlan(ctx context.Context, query node) (*logicalplan.Pla
 	if err != nil {
 		return nil, err
 	}
+
 	return sp.planCache.getOrCompute(printed, func() (*logicalplan.Plan, error) {
 		rows, err := sp.querier.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", printed)
 		if err != nil {
@@ -47,8 +60,8 @@ func (sp *splitter) boundPlan(ctx context.Context, query node) (*logicalplan.Pla
 	})
 }
 
-// bindingPlaceholderSQL returns the SQL that takes the place of a table while DuckDB binds the query; see bound.PlaceholderTableSQL. It also
-// sets the column names on the table's node.
+// bindingPlaceholderSQL returns the SQL that takes the place of a table while DuckDB binds the query; see
+// logicalplan.PlaceholderTableSQL. It also sets the column names on the table's node.
 func bindingPlaceholderSQL(number int, table node, columns []*workpb.Column) string {
 	values := make([]string, len(columns))
 	names := make([]any, len(columns))
@@ -64,7 +77,7 @@ func bindingPlaceholderSQL(number int, table node, columns []*workpb.Column) str
 // inputTableIndex returns the table number of `input` or `batch` in a query's bound plan.
 func inputTableIndex(query node) int { return slices.IndexFunc(allTableRefs(query), isInputTable) }
 
-// checkTableFunctionArgs returns an unsplittable error if an argument of a table function calls a volatile function. The
+// checkTableFunctionArgs returns an unsplittableError if an argument of a table function calls a volatile function. The
 // plan can't reveal such a call, because DuckDB replaces the argument with a constant while it binds the query.
 func checkTableFunctionArgs(query node) error {
 	for n := range allNodes(query) {
@@ -75,6 +88,7 @@ func checkTableFunctionArgs(query node) error {
 	return nil
 }
 
+// isVolatile reports whether n calls a function, such as random, that may return a different value each time.
 func isVolatile(n node) bool {
 	return nodeClass(n) == "FUNCTION" && logicalplan.IsVolatile(functionName(n))
 }

@@ -11,8 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestBoundPlan_DecidesKindOfAmbiguousQueries runs queries whose meaning isn't clear from the parse tree, only from the bound plan. Each
-// query must be split or not as the table says, and must return the same rows as DuckDB, in the same order.
+// TestBoundPlan_DecidesKindOfAmbiguousQueries runs queries whose meaning isn't clear from the parse tree, only from the
+// bound plan. Each query must be split or not as the table says, and must return the same rows as DuckDB, in the same
+// order.
 func TestBoundPlan_DecidesKindOfAmbiguousQueries(t *testing.T) {
 	longtest.Skip(t)
 	w := openTestDB(t)
@@ -134,7 +135,8 @@ func TestVolatile_StreamRejectsNondeterministicSubquery(t *testing.T) {
 	}
 }
 
-// TestVolatile_ListCoversDuckDBCatalog fails if an upgrade of DuckDB adds a volatile function, or a macro that calls one.
+// TestVolatile_ListCoversDuckDBCatalog fails if an upgrade of DuckDB adds a volatile function, or a macro that calls
+// one.
 func TestVolatile_ListCoversDuckDBCatalog(t *testing.T) {
 	rows, err := openTestDB(t).db.Rows(t.Context(), `SELECT DISTINCT function_name, coalesce(macro_definition, '') FROM duckdb_functions()
 		WHERE stability = 'VOLATILE' AND function_name != 'error' OR function_type = 'macro'`)
@@ -149,7 +151,8 @@ func TestVolatile_ListCoversDuckDBCatalog(t *testing.T) {
 	}
 }
 
-// TestBoundPlan_SameDetectsChangedMeaning tests the comparison of bound plans, which verifies that a rewrite keeps a query's meaning.
+// TestBoundPlan_SameDetectsChangedMeaning tests the comparison of bound plans, which verifies that a rewrite keeps a
+// query's meaning.
 func TestBoundPlan_SameDetectsChangedMeaning(t *testing.T) {
 	w := openTestDB(t)
 	d := &splitter{querier: w.db, columns: w.columns}

@@ -9,6 +9,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 )
 
+// This file restricts what a user's query can reach. A query may read only the job's input, the job's other tables and
+// its own WITH queries, and its result may depend only on that data. The checks work on the parse tree and must run
+// before DuckDB binds the query, because binding already opens the files that a query names. DuckDB's own security
+// settings are a second line of defence.
+
 // The tables that a query may read.
 const (
 	inputTableName = "input"
@@ -38,8 +43,8 @@ var systemViews = strings.Fields(`
 	pg_description pg_enum pg_index pg_indexes pg_namespace pg_prepared_statements pg_proc
 	pg_sequence pg_sequences pg_settings pg_tables pg_tablespace pg_type pg_views`)
 
-// checkAndCountReads returns a refusal if a query uses a forbidden table or function. It also counts how often the queries read
-// `input` and `batch`.
+// checkAndCountReads returns a *QueryError if a query uses a forbidden table or function. It also counts how often the
+// queries read `input` and `batch`.
 func checkAndCountReads(queries []any, otherTables []string) (inputs, batches int, err error) {
 	defined := countCTENames(queries, otherTables...)
 	for _, name := range []string{inputTableName, batchTableName} {
@@ -47,6 +52,7 @@ func checkAndCountReads(queries []any, otherTables []string) (inputs, batches in
 			return 0, 0, queryErrorf("the name %q is reserved for the input: give the WITH query another name", name)
 		}
 	}
+
 	reads := map[string]int{}
 	for n := range allNodes(queries) {
 		if isInputTable(n) {
@@ -60,17 +66,19 @@ func checkAndCountReads(queries []any, otherTables []string) (inputs, batches in
 // security settings also stop such queries.
 var SkipSecurityChecks atomic.Bool
 
-// checkTablesAndCalls refuses queries that read a forbidden table or call a forbidden function. Besides `input` and
+// checkTablesAndCalls rejects queries that read a forbidden table or call a forbidden function. Besides `input` and
 // `batch`, they may read the given tables.
 func checkTablesAndCalls(queries []any, tables []string) error {
 	if SkipSecurityChecks.Load() {
 		return nil
 	}
+
 	for _, at := range findNodes(queries, func(n node) bool { return isTable(n) || CheckCallAllowed(n) != nil }) {
 		if !isTable(at.node) {
 			return CheckCallAllowed(at.node)
 		}
-		if err := checkTableAllowed(at.node, hasName(tables, tableName(at.node)) || at.refersToCTE()); err != nil {
+		isDefined := hasName(tables, tableName(at.node)) || at.refersToCTE()
+		if err := checkTableAllowed(at.node, isDefined); err != nil {
 			return err
 		}
 	}
@@ -86,6 +94,8 @@ func (p *nodePath) refersToCTE() bool {
 			return true
 		}
 	}
+
+	// A recursive WITH query can also refer to itself, but only on the right side of its UNION.
 	for ; p.parent != nil; p = p.parent {
 		if p.parentField == "right" && nodeType(p.parent.node) == "RECURSIVE_CTE_NODE" && lowerCaseField(p.parent.node, "cte_name") == name {
 			return true
@@ -94,7 +104,7 @@ func (p *nodePath) refersToCTE() bool {
 	return false
 }
 
-// CheckCallAllowed returns a *Refusal if the parse tree node n calls a forbidden function.
+// CheckCallAllowed returns a *QueryError if the parse tree node n calls a forbidden function.
 func CheckCallAllowed(n map[string]any) error {
 	function := functionName(n)
 	switch {
@@ -115,6 +125,8 @@ func CheckCallAllowed(n map[string]any) error {
 	return nil
 }
 
+// checkTableAllowed returns a *QueryError unless the table reference n names the input or a defined table. The argument
+// defined means that the name belongs to one of the job's tables, or to a WITH query that is in scope.
 func checkTableAllowed(n node, defined bool) error {
 	if stringField(n, "schema_name") != "" || stringField(n, "catalog_name") != "" {
 		return queryErrorAt(n, "tables have no schema here: a query reads input (all of it) or batch (the micro-batch)")
@@ -128,13 +140,13 @@ func checkTableAllowed(n node, defined bool) error {
 	return queryErrorAt(n, "%v", UnknownTableError(stringField(n, "table_name")))
 }
 
-// UnknownTableError returns the refusal for a table that the job doesn't have.
+// UnknownTableError returns the *QueryError for a table that the job doesn't have.
 func UnknownTableError(name string) error {
 	return queryErrorf("there is no table %s: write FROM input to read the job's input, put a path in single quotes, or add the table with --table %s=FILE", quoteName(name), name)
 }
 
-// tableFunctionAlternatives lists advice for users who call a forbidden table function. An entry applies if the function's name
-// starts with one of its prefixes.
+// tableFunctionAlternatives lists advice for users who call a forbidden table function. An entry applies if the
+// function's name starts with one of its prefixes.
 var tableFunctionAlternatives = []struct{ prefixes, advice string }{
 	{"delta_ iceberg_", "only delta_scan and iceberg_scan read such a table, and millrace describe TABLE shows its version and columns"},
 	{"table_changes", "to read the rows that were appended since the last run, use --incremental"},
@@ -160,7 +172,7 @@ func tableFunctionAdvice(function string) string {
 	return "a query can read files, as in FROM 'logs/*.csv', and call " + strings.Join(append(formats.SQLTableFunctions(), allowedTableFunctions...), ", ")
 }
 
-// queryErrorAt returns a refusal that points to n's position in the query text.
+// queryErrorAt returns a *QueryError that points to n's position in the query text.
 func queryErrorAt(n node, format string, args ...any) error {
 	return &QueryError{Message: fmt.Sprintf(format, args...), Position: toInt(n["query_location"])}
 }

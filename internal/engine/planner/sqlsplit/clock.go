@@ -24,11 +24,19 @@ func mayReadClock(n node) bool {
 	return isClockCall(n) || clockKeywords[unqualifiedColumnName(n)] != ""
 }
 
+// isClockCall reports whether n calls a function that returns the current time or depends on it.
 func isClockCall(n node) bool {
+	if nodeClass(n) != "FUNCTION" {
+		return false
+	}
 	arguments := len(listField(n, "children"))
-	// In a method-style call such as ts.age(), the parser mistakes the first argument for a schema name. So also
-	// try the function with one more argument.
-	return nodeClass(n) == "FUNCTION" && (duckdb.IsClockFunction(functionName(n), arguments) || stringField(n, "schema") != "" && duckdb.IsClockFunction(functionName(n), arguments+1))
+	if duckdb.IsClockFunction(functionName(n), arguments) {
+		return true
+	}
+
+	// In a method-style call such as ts.age(), the parser mistakes the first argument for a schema name. So also try
+	// the function with one more argument.
+	return stringField(n, "schema") != "" && duckdb.IsClockFunction(functionName(n), arguments+1)
 }
 
 // ClockUse describes how a query depends on the current time.
@@ -39,8 +47,8 @@ type ClockUse struct {
 	InResultColumns []bool
 }
 
-// TraceClockUse traces the current time through the query, including its aliases and subqueries. The `given` argument
-// marks the input columns that an earlier query has computed from the time.
+// TraceClockUse traces the current time through the query, including its aliases and subqueries. The inputUsesClock
+// argument marks the input columns that an earlier query has computed from the time.
 func (p *SplitPlan) TraceClockUse(ctx context.Context, q Querier, inputUsesClock []bool) (use ClockUse, err error) {
 	if !p.ReadsClock && !slices.Contains(inputUsesClock, true) {
 		return use, nil
@@ -49,11 +57,13 @@ func (p *SplitPlan) TraceClockUse(ctx context.Context, q Querier, inputUsesClock
 	if err != nil {
 		return use, err
 	}
+
 	readsClock := mayReadClock
 	if plan, err := (&splitter{querier: q, columns: p.BatchColumns}).boundPlan(ctx, root); err == nil {
 		use.InCondition, use.InResultColumns = plan.DependenceOnCurrentTime(inputTableIndex(root), inputUsesClock, duckdb.IsClockFunction)
 		readsClock = isClockCall // the plan has shown whether a name such as localtime is a column
 	}
+
 	// Also search the conditions as they are written. A query over unknown columns has no plan, and tracing a plan
 	// skips lambdas and the arguments of table functions.
 	use.InCondition = use.InCondition || anyNode(root, func(n node) bool {
@@ -62,8 +72,8 @@ func (p *SplitPlan) TraceClockUse(ctx context.Context, q Querier, inputUsesClock
 	return use, ctx.Err()
 }
 
-// rewriteClockKeywords rewrites clock keywords such as current_date as function calls. In the parse tree a keyword looks
-// like a column, so a condition that uses it couldn't skip files, for example. A keyword is rewritten only if
+// rewriteClockKeywords rewrites clock keywords such as current_date as function calls. In the parse tree a keyword
+// looks like a column, so a condition that uses it couldn't skip files, for example. A keyword is rewritten only if
 // DuckDB's plan stays the same.
 func (sp *splitter) rewriteClockKeywords(ctx context.Context, root node) error {
 	for n := range allNodes(root) {
@@ -73,6 +83,7 @@ func (sp *splitter) rewriteClockKeywords(ctx context.Context, root node) error {
 			n["schema"] = ""
 		}
 	}
+
 	for _, keyword := range slices.Sorted(maps.Keys(clockKeywords)) {
 		isKeyword := func(n node) bool { return unqualifiedColumnName(n) == keyword }
 		if !anyNode(root, isKeyword) {
@@ -82,6 +93,7 @@ func (sp *splitter) rewriteClockKeywords(ctx context.Context, root node) error {
 		if err != nil {
 			return err
 		}
+
 		called := rewriteNode(cloneNode(root), func(n node) (node, bool) {
 			if !isKeyword(n) {
 				return n, false
@@ -95,8 +107,8 @@ func (sp *splitter) rewriteClockKeywords(ctx context.Context, root node) error {
 	return nil
 }
 
-// planWithoutNames returns a query's plan without names, as plansWithoutNames does, but takes a parse tree. It returns "" on
-// error.
+// planWithoutNames returns a query's plan without names, as plansWithoutNames does, but takes a parse tree. It returns
+// "" on error.
 func (sp *splitter) planWithoutNames(ctx context.Context, root node) string {
 	query, err := sp.printWithEmptyTables(ctx, root, sp.columns)
 	if err != nil {

@@ -5,14 +5,18 @@ import (
 	"slices"
 )
 
+// This file finds out which columns a query uses when the input's columns are unknown, as they are after a program that
+// doesn't declare its output. Such a query can't be bound, so the analysis relies on the names in its parse tree, and
+// gives up on any construct that may read a column without naming it. For known columns, see column_uses.go.
+
 // ColumnUsage says how a query uses an input whose columns are unknown. All names are in lower case.
 type ColumnUsage struct {
-	// ReferencedNames lists every column that the query may read by name. It may include other names from the query, such as
-	// aliases.
+	// ReferencedNames lists every column that the query may read by name. It may include other names from the query,
+	// such as aliases.
 	ReferencedNames []string
-	// PassesOtherColumns means that the query copies the columns that it doesn't name to its answer, as `*` does. Dropped
-	// lists the columns that EXCLUDE removes from the copy. If Passes is false, the query ignores the columns that
-	// it doesn't name.
+	// PassesOtherColumns means that the query copies the columns that it doesn't name to its result, as `*` does.
+	// ExcludedColumns lists the columns that EXCLUDE removes from the copy. If PassesOtherColumns is false, the query
+	// ignores the columns that it doesn't name.
 	PassesOtherColumns bool
 	ExcludedColumns    []string
 	// ReadsStructFields means that the query may refer to a field of a STRUCT.
@@ -24,16 +28,20 @@ type ColumnUsage struct {
 	NeedsOnlyFirstRecords bool
 }
 
-// InferColumnUsage returns the usage of a query, or nil if the query may read columns that it doesn't name. It recognizes
-// only a SELECT from `input`, or from another such SELECT.
+// InferColumnUsage returns the usage of a query, or nil if the query may read columns that it doesn't name. It
+// recognizes only a SELECT from `input`, or from another such SELECT.
 func InferColumnUsage(ctx context.Context, q Querier, query string) *ColumnUsage {
 	queries, err := parseStatements(ctx, q, query)
 	if err != nil || len(queries) > 1 {
 		return nil
 	}
+
 	root := queries[0].(node)
 	first, _ := leadingRecordsNeeded(root)
 	u := &ColumnUsage{PassesOtherColumns: true, NeedsOnlyFirstRecords: first != nil}
+
+	// Find the stars that only pass columns through. Any other star computes something from columns that it doesn't
+	// name, so the next loop subtracts all stars from the count, which must end at 0.
 	tables := []string{"input", "unnamed_subquery"}
 	stars := 0
 	for _, layer := range selectChainToInput(root) {
@@ -46,6 +54,7 @@ func InferColumnUsage(ctx context.Context, q Querier, query string) *ColumnUsage
 			u.ExcludedColumns = append(u.ExcludedColumns, foldNonEmptyNames(listFieldOf[string](own[0], "exclude_list"))...)
 		}
 	}
+
 	for n := range allNodes(root) {
 		switch nodeClass(n) {
 		case "STAR":
@@ -53,15 +62,18 @@ func InferColumnUsage(ctx context.Context, q Querier, query string) *ColumnUsage
 		case "SUBQUERY", "POSITIONAL_REFERENCE":
 			return nil
 		}
+
 		path := u.addNames(n)
 		// A table's name used as a value stands for the whole row, so the query reads all columns.
 		if len(path) > 0 && slices.Contains(tables, path[len(path)-1]) {
 			return nil
 		}
 		u.HasAmbiguousName = u.HasAmbiguousName || slices.Equal(path, []string{"user"})
+		// Both a.b and t.a.b name a struct's field, but t.a names only a column of the table t.
 		namesMember := len(path) > 2 || len(path) == 2 && !slices.Contains(tables, path[0])
 		u.ReadsStructFields = u.ReadsStructFields || isStructFieldAccess(n) || namesMember
 	}
+
 	if stars != 0 || selectChainToInput(root) == nil {
 		return nil
 	}
@@ -70,7 +82,8 @@ func InferColumnUsage(ctx context.Context, q Querier, query string) *ColumnUsage
 	return u
 }
 
-// NamesWithPassThrough returns Names, together with those of the given columns that the query copies to its answer.
+// NamesWithPassThrough returns ReferencedNames, together with those of the given columns that the query copies to its
+// result.
 func (u *ColumnUsage) NamesWithPassThrough(columns []string) []string {
 	names := slices.Clone(u.ReferencedNames)
 	for _, name := range columns {
@@ -97,8 +110,8 @@ func referencesOwnAlias(query node) bool {
 	return false
 }
 
-// addNames adds the names in a node to u.Names. If the node refers to a column, it returns the dot-separated parts
-// of that reference.
+// addNames adds the names in a node to u.ReferencedNames. If the node refers to a column, it returns the dot-separated
+// parts of that reference.
 func (u *ColumnUsage) addNames(n node) (path []string) {
 	// Include the qualifiers, because in x.lower() the parser mistakes the column x for a schema.
 	path = foldNonEmptyNames(append(columnRefParts(n), stringField(n, "catalog"), stringField(n, "schema")))
@@ -122,13 +135,14 @@ func foldNonEmptyNames(names []string) (lower []string) {
 	return lower
 }
 
+// isStructFieldAccess reports whether n extracts a field, as in (s).a, s['a'] or struct_extract(s, 'a').
 func isStructFieldAccess(n node) bool {
 	byText := nodeType(n) == "ARRAY_EXTRACT" && anyNode(childNodes(n, "children")[1], func(t node) bool { return t["id"] == "VARCHAR" })
 	return byText || nodeType(n) == "STRUCT_EXTRACT" || functionName(n) == "struct_extract"
 }
 
-// selectChainToInput returns a SELECT and its nested SELECTs, down to the one that reads `input`. It returns nil for other
-// queries.
+// selectChainToInput returns a SELECT and its nested SELECTs, down to the one that reads `input`. It returns nil for
+// other queries.
 func selectChainToInput(query node) (layers []node) {
 	for nodeType(query) == "SELECT_NODE" && len(cteEntries(query)) == 0 {
 		table := child(query, "from_table")
@@ -143,16 +157,19 @@ func selectChainToInput(query node) (layers []node) {
 	return nil
 }
 
-// extractPassThroughStars returns the stars in a select list that merely copy their columns to the answer. It treats
+// extractPassThroughStars returns the stars in a select list that merely copy their columns to the result. It treats
 // unnest(struct_update(__record, …)) as such a star too, and replaces __record with a star in the tree. The Python
 // package generates that form to set a column whether or not the column exists.
 func extractPassThroughStars(query node) (stars []node) {
+	// DISTINCT, grouping and ORDER BY a position may depend on columns that the query doesn't name.
 	usesAll := func(n node) bool {
 		return nodeType(n) == "DISTINCT_MODIFIER" || anyNode(n["orders"], func(e node) bool { return nodeClass(e) == "CONSTANT" })
 	}
-	if anyNode(query["modifiers"], usesAll) || len(listField(query, "group_sets")) > 0 || query["aggregate_handling"] != "STANDARD_HANDLING" {
+	isGrouped := len(listField(query, "group_sets")) > 0 || query["aggregate_handling"] != "STANDARD_HANDLING"
+	if anyNode(query["modifiers"], usesAll) || isGrouped {
 		return nil
 	}
+
 	// mayRename is set after a star or an unnest, which can output columns with any name. DuckDB might then rename
 	// a later star's column x to x_1.
 	mayRename := false

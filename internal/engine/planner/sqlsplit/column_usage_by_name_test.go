@@ -9,7 +9,8 @@ import (
 
 func TestInferColumnUsage(t *testing.T) {
 	w := openTestDB(t)
-	// Each wanted text has the fields Names, Passes and Dropped. It is empty if InferColumnUsage returns nil.
+	// Each wanted text has the fields ReferencedNames, PassesOtherColumns and ExcludedColumns. It is empty if
+	// InferColumnUsage returns nil.
 	for query, want := range map[string]string{
 		"SELECT count(*) FROM input":                                            "[] false []",
 		"SELECT A, b.upper() FROM (FROM input WHERE c) ORDER BY d":              "[a b c d] false []",

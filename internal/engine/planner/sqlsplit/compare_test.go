@@ -13,7 +13,7 @@ import (
 // floatTolerance is the relative difference allowed between sums of floats, which depend on the order of the additions.
 const floatTolerance = 1e-9
 
-// diffResults describes how two answers differ, or returns "" if they don't. If ordered is set, rows are compared in
+// diffResults describes how two results differ, or returns "" if they don't. If ordered is set, rows are compared in
 // order. Otherwise they are compared as a multiset.
 func diffResults(want, got *queryResult, ordered bool) string {
 	if fmt.Sprint(want.columns) != fmt.Sprint(got.columns) {
@@ -40,7 +40,7 @@ func firstTenRows(rows [][]string) [][]string { return rows[:min(len(rows), 10)]
 
 func isFloat(kind string) bool { return kind == "DOUBLE" || kind == "FLOAT" }
 
-// sortedRows returns the rows of an answer in sorted order. It compares the float columns last, because their values
+// sortedRows returns the rows of a result in sorted order. It compares the float columns last, because their values
 // may differ slightly.
 func sortedRows(a *queryResult) [][]string {
 	key := func(row []string) string {
@@ -66,8 +66,8 @@ func valuesMatch(kind, a, b string) bool {
 	return isFloat(kind) && withinRelativeError(floatTolerance, a, b)
 }
 
-// withinRelativeError reports whether two floats differ by at most the given fraction of the larger one. A magnitude below 1e-6
-// counts as 1e-6, because a variance of equal values may come out as 1e-17 instead of 0.
+// withinRelativeError reports whether two floats differ by at most the given fraction of the larger one. A magnitude
+// below 1e-6 counts as 1e-6, because a variance of equal values may come out as 1e-17 instead of 0.
 func withinRelativeError(part float64, a, b string) bool {
 	x, errX := strconv.ParseFloat(a, 64)
 	y, errY := strconv.ParseFloat(b, 64)

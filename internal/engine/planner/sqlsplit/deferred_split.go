@@ -7,19 +7,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file recognizes the queries whose split can wait, for Input.DeferPartials. The caller still needs to know the
-// Kind: a Direct query keeps its batches, a LIMIT may end the job early, and the plan says why a query can't be split.
-// So only the common forms that are a PartialMerge without a LeadingRowLimit are recognized. No answer depends on this:
-// the query either runs whole, or WithPartials derives its split from the bound plan.
+// Writing the partial and merge queries takes most of Split's time, and is wasted on a small input that runs as one
+// batch. With Input.DeferPartials, Split therefore skips that work for the queries that this file recognizes.
+//
+// The caller still needs the plan's Kind: a PerBatch query keeps its batches, a LIMIT may end the job early, and the
+// plan explains why a query can't be split. So only common queries that are a PartialMerge without a LeadingRowLimit
+// are recognized. A wrong guess can't change a result, because the query either runs unsplit, or WithPartials computes
+// the split from the bound plan.
 
-// deferredSplitPlan returns a PartialMerge without its queries. The argument byKeys is the value of mergeInfo.mergesByKey.
+// deferredSplitPlan returns a PartialMerge without its queries. The argument byKeys is the value of
+// mergeInfo.mergesByKey.
 func (sp *splitter) deferredSplitPlan(byKeys bool) *SplitPlan {
 	later := &splitter{input: sp.input, virtualColumns: sp.virtualColumns, columns: sp.columns}
 	return &SplitPlan{Kind: PartialMerge, deferredSplitter: later, mergeInfo: mergeInfo{mergesByKey: byKeys}}
 }
 
 // isSimpleAggregation reports whether the parse tree alone shows that a query aggregates a table or an inner join of
-// tables. The result byKeys says whether the query has grouping keys. Without Input.DeferPartials, no query is plain.
+// tables. The result byKeys says whether the query has grouping keys. Without Input.DeferPartials, no query counts as
+// simple.
 func (sp *splitter) isSimpleAggregation(query node) (byKeys, plain bool) {
 	needsPlan := func(n node) bool {
 		isOtherQuery := nodeClass(n) == "SUBQUERY" || len(cteEntries(n)) > 0
@@ -29,9 +34,11 @@ func (sp *splitter) isSimpleAggregation(query node) (byKeys, plain bool) {
 	if !mayWait || !hasOnlyInnerJoins(child(query, "from_table")) || anyNode(query, needsPlan) {
 		return false, false
 	}
+
 	items := childNodes(query, "select_list")
 	switch {
 	case groupsByAll(query):
+		// GROUP BY ALL is recognized only if the select list has a plain column, which is certain to be a key.
 		hasKey := slices.ContainsFunc(items, func(item node) bool { return hasColumn(sp.columns, unqualifiedColumnName(item)) })
 		return hasKey, hasKey
 	case len(listField(query, "group_expressions")) > 0:
@@ -49,20 +56,24 @@ func hasOnlyInnerJoins(from node) bool {
 	return isInner && hasOnlyInnerJoins(child(from, "left")) && hasOnlyInnerJoins(child(from, "right"))
 }
 
+// isCommonAggregate reports whether n calls a built-in function that is known to be an aggregate.
 func isCommonAggregate(n node) bool {
 	name := functionName(n)
 	isCommon := selfCombiningAggregates[name] || splittableWithDistinct[name] || name == "count_star"
 	return nodeClass(n) == "FUNCTION" && isCommon
 }
 
-// isSimpleSort reports whether a query that doesn't aggregate sorts by columns of its answer, and a merge can do so.
+// isSimpleSort reports whether a query that doesn't aggregate sorts by columns of its result, and a merge can do so.
 func isSimpleSort(s *splitPoint, columns []*workpb.Column) bool {
 	m, err := s.boundSelect.Modifiers()
 	if err != nil || !s.isRoot || s.plan.CheckResultHasNoCollation() != nil {
 		return false
 	}
-	_, err = withWireTypes(columns)
+	if _, err := withWireTypes(columns); err != nil {
+		return false
+	}
+
 	isUnselected := func(key logicalplan.SortKey) bool { return key.ResultColumn < 0 }
-	sortsByAnswer := len(m.SortKeys) > 0 && !slices.ContainsFunc(m.SortKeys, isUnselected)
-	return err == nil && sortsByAnswer && !m.Distinct
+	sortsByResult := len(m.SortKeys) > 0 && !slices.ContainsFunc(m.SortKeys, isUnselected)
+	return sortsByResult && !m.Distinct
 }

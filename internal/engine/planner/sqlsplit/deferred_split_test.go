@@ -28,8 +28,8 @@ func (c *countingQuerier) Describe(ctx context.Context, query string) ([]*workpb
 	return c.Querier.Describe(ctx, query)
 }
 
-// TestDeferredSplit_RunsFewStatements counts the statements that a query's split needs with DeferPartials. It subtracts the statements of
-// a query over `batch`, which is checked but never split.
+// TestDeferredSplit_RunsFewStatements counts the statements that a query's split needs with DeferPartials. It subtracts
+// the statements of a query over `batch`, which is checked but never split.
 func TestDeferredSplit_RunsFewStatements(t *testing.T) {
 	w := openTestDB(t)
 	w.exec("CREATE TEMP TABLE names (k BIGINT, name VARCHAR)")
@@ -78,7 +78,8 @@ func TestDeferredSplit_RunsFewStatements(t *testing.T) {
 	}
 }
 
-// TestDeferredSplit_AgreesWithBoundPlan checks with random queries that the forms of deferred_split.go are what DuckDB's bound plan says.
+// TestDeferredSplit_AgreesWithBoundPlan checks with random queries that the queries that deferred_split.go recognizes
+// get the Kind that the bound plan gives.
 func TestDeferredSplit_AgreesWithBoundPlan(t *testing.T) {
 	longtest.Skip(t)
 	w := openTestDB(t)

@@ -11,25 +11,32 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Dependencies lists the columns and settings that affect the answers of some queries.
+// An incremental job keeps results from earlier runs, and those stay valid only while the things that they depend on
+// stay the same. This file finds these dependencies, and the result columns whose values a later run can't change.
+
+// Dependencies lists the columns and settings that affect the results of some queries.
 type Dependencies struct {
 	// InputColumns are the columns that the queries use. Each field of a STRUCT counts as a column.
 	InputColumns []*workpb.Column
-	// TypeSensitiveColumns names the numeric inputs for which a wider type may change the answers.
+	// TypeSensitiveColumns names the numeric inputs for which a wider type may change the results.
 	TypeSensitiveColumns []string
-	// UsesTimeZone means that the answers may depend on the job's time zone, and Clock that they may depend on the
+	// UsesTimeZone means that the results may depend on the job's time zone, and UsesClock that they may depend on the
 	// job's time.
 	UsesTimeZone, UsesClock bool
 }
 
-// AddQuery adds the dependencies of a query over `batch`. It ignores a column if its bound.UseKind is lower than `least`.
-// If the query's plan is not understood, Add assumes that the query depends on all columns and on the time zone.
-func (deps *Dependencies) AddQuery(ctx context.Context, q Querier, query string, columns []*workpb.Column, minUse logicalplan.UseKind) error {
+// AddQuery adds the dependencies of a query over `batch`. It ignores a column if its logicalplan.UseKind is lower than
+// minUse. If the query's plan is not understood, AddQuery assumes that the query depends on all columns and on the time
+// zone.
+func (deps *Dependencies) AddQuery(
+	ctx context.Context, q Querier, query string, columns []*workpb.Column, minUse logicalplan.UseKind,
+) error {
 	root, err := parseQuery(ctx, q, query)
 	if err != nil {
 		return err
 	}
 	deps.UsesClock = deps.UsesClock || anyNode(root, mayReadClock)
+
 	plan, err := (&splitter{querier: q, columns: columns}).boundPlan(ctx, root)
 	if err != nil || len(findNodes(root, isInputTable)) != 1 {
 		for _, c := range columns {
@@ -38,6 +45,7 @@ func (deps *Dependencies) AddQuery(ctx context.Context, q Querier, query string,
 		deps.UsesTimeZone = true
 		return ctx.Err()
 	}
+
 	deps.UsesTimeZone = deps.UsesTimeZone || plan.UsesTimeZone()
 	table := inputTableIndex(root)
 	uses := plan.ColumnUses()
@@ -52,6 +60,7 @@ func (deps *Dependencies) AddQuery(ctx context.Context, q Querier, query string,
 	return nil
 }
 
+// addInput records a dependency on a column. The argument isTyped means that the column is type-sensitive.
 func (deps *Dependencies) addInput(name, typ string, isTyped bool) {
 	deps.InputColumns = append(deps.InputColumns, &workpb.Column{Name: name, Type: typ})
 	// A column with a time zone depends on the job's time zone, in which timestamps without an offset are parsed.
@@ -74,7 +83,8 @@ func forEachLeafField(typ string, path []string, visit func(typ string, path []s
 }
 
 // StableColumns reports which result columns of a query over `batch` keep their values in later runs; see
-// bound.Plan.Lasting. It returns nil if the `given` argument is nil, or if it can't tell.
+// logicalplan.Plan.StableResultColumns. It returns nil if stableInputs, which marks the input columns that keep their
+// values, is nil, or if the plan is not understood.
 func StableColumns(ctx context.Context, q Querier, query string, columns []*workpb.Column, stableInputs []bool) []bool {
 	sp := &splitter{querier: q, columns: columns}
 	root := sp.parseIfReadsInputOnce(ctx, query)
@@ -89,7 +99,7 @@ func StableColumns(ctx context.Context, q Querier, query string, columns []*work
 }
 
 // StableColumns reports which result columns of a query with totals keep their values in later runs; see
-// bound.Plan.Lasting. Grouping keys qualify, because a key is never removed from the state.
+// logicalplan.Plan.StableResultColumns. Grouping keys qualify, because a key is never removed from the state.
 func (p *IncrementalPlan) StableColumns(ctx context.Context, q Querier) []bool {
 	keys := make([]bool, len(p.PartialColumns))
 	for i, column := range p.PartialColumns {

@@ -16,8 +16,8 @@ var randomQueryCount = flag.Int("derive.queries", 0, "random queries of the diff
 
 var firstSeed = flag.Uint64("derive.seed", 0, "the first seed of the differential test")
 
-// TestSplit_RandomQueriesMatchDuckDB runs random queries over random data. It cuts the data into batches at random, and combines the
-// partial results at random. It compares each answer with DuckDB's answer over the whole input.
+// TestSplit_RandomQueriesMatchDuckDB runs random queries over random data. It cuts the data into batches at random, and
+// combines the partial results at random. It compares each result with DuckDB's result over the whole input.
 func TestSplit_RandomQueriesMatchDuckDB(t *testing.T) {
 	longtest.Skip(t)
 	w := openTestDB(t)
@@ -61,7 +61,7 @@ func (td *testDB) checkRandomQuery(seed uint64) string {
 	return td.compareWithDuckDB(seed, query, g.hasTotalOrder)
 }
 
-// compareWithDuckDB runs a query both directly and through its derivation, and compares the two answers.
+// compareWithDuckDB runs a query both directly and through its SplitPlan, and compares the two results.
 func (td *testDB) compareWithDuckDB(seed uint64, query string, ordered bool) string {
 	td.t.Helper()
 	ctx := td.t.Context()

@@ -13,24 +13,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A query is spread from the inside out:
+// This file divides a query into stages that a cluster runs in parallel. Between two stages, an exchange (a shuffle)
+// brings the rows with the same key into one batch. A stage either divides a table among its batches, by key or at
+// arbitrary rows, or broadcasts it, so that every batch reads all of it. A query is distributed from the inside out:
 //
-//  1. WITH queries are inlined. Subqueries that aggregate, limit or unite become stages of their own,
-//     and their results become tables (distribute_subqueries.go).
-//  2. The rest is one SELECT with joins, windows and correlated subqueries. Package logicalplan lists the
-//     valid ways to divide its tables, and the cheapest is taken (distribute_cost.go). If it needs several keys, parts of
-//     its joins are stored first (subjoin_materialize.go).
-//  3. Its own aggregates, DISTINCT, ORDER BY and LIMIT become partials and a merge, as in Derive. The
-//     merge is a query over the partials, and is spread in turn.
+//  1. WITH queries are inlined. Subqueries with an aggregate, a LIMIT or a UNION become stages of their own, and
+//     their results become tables (distribute_subqueries.go).
+//  2. The rest is one SELECT with joins, windows and correlated subqueries. Package logicalplan lists the valid
+//     strategies for dividing its tables, and the cheapest is taken (distribute_cost.go). If the SELECT needs several
+//     keys, some of its joins are materialized first (subjoin_materialize.go).
+//  3. Its own aggregates, DISTINCT, ORDER BY and LIMIT become partials and a merge, as in Split. The merge is a query
+//     over the partials, and is distributed in turn.
 //  4. A table that is divided by a key gets a stage that filters it and adds the key (distribute_exchange.go).
+//
+// Planning backtracks. An unsplittableError means that the current attempt doesn't work, so the caller may discard the
+// attempt's stages and try something else. Any other error ends the planning.
 
-// stagePlanner holds the state of spreading one query.
+// stagePlanner holds the state of distributing one query.
 type stagePlanner struct {
 	*splitter
 	cluster ClusterConfig
-	stages  []*Stage
-	// dividedByPlaceholder maps the name of each placeholder table to the division that it represents. Queries use placeholders
-	// for their divided tables until emit turns them into stages.
+	stages  []*Stage // the stages planned so far; each comes after those whose output it reads
+	// dividedByPlaceholder maps the name of each placeholder table to the division that it represents. Queries use
+	// placeholders for their divided tables until buildStage turns them into stages.
 	dividedByPlaceholder map[string]dividedTable
 	generatedNameCount   int // the number of names generated so far
 }
@@ -39,22 +44,32 @@ type stagePlanner struct {
 const maxStages = 200
 
 // Distribute divides a query into stages that run on many machines, with exchanges between them. The last stage gives
-// the answer, with ResultColumns. The tables argument lists the input first, and then the other tables. If the
-// query can't be spread, Spread returns no stages, and a reason.
-func (p *SplitPlan) Distribute(ctx context.Context, q Querier, tables []*Relation, cluster ClusterConfig) (stages []*Stage, reason string, err error) {
+// the result, with ResultColumns. The tables argument lists the input first, and then the other tables. If the
+// query can't be distributed, Distribute returns no stages, and a reason.
+func (p *SplitPlan) Distribute(
+	ctx context.Context, q Querier, tables []*Relation, cluster ClusterConfig,
+) (stages []*Stage, reason string, err error) {
 	if p.rewritableSQL == "" {
 		return nil, "", nil
 	}
-	distribute := func(copies bool) ([]*Stage, error) {
+
+	distribute := func(copyFilesFirst bool) ([]*Stage, error) {
 		cluster.ForcedStrategies.beginPlan()
-		d := &splitter{querier: q, relationsByName: map[string]*Relation{}}
-		return (&stagePlanner{splitter: d, cluster: cluster, dividedByPlaceholder: map[string]dividedTable{}}).planAllStages(ctx, p, tables, copies)
+		s := &stagePlanner{
+			splitter:             &splitter{querier: q, relationsByName: map[string]*Relation{}},
+			cluster:              cluster,
+			dividedByPlaceholder: map[string]dividedTable{},
+		}
+		return s.planAllStages(ctx, p, tables, copyFilesFirst)
 	}
-	if stages, err = distribute(false); err == nil && cluster.MustScanOnce && !scansFilesOnce(stages) {
+	stages, err = distribute(false)
+	if err == nil && cluster.MustScanOnce && !scansFilesOnce(stages) {
 		stages, err = distribute(true)
 	}
-	_, refused := errors.AsType[*QueryError](err)
-	if _, cannot := errors.AsType[unsplittableError](err); (cannot || refused) && ctx.Err() == nil {
+
+	// The user's query is valid, so a QueryError concerns generated SQL, and one batch can still run the query.
+	_, isInvalid := errors.AsType[*QueryError](err)
+	if (isUnsplittable(err) || isInvalid) && ctx.Err() == nil {
 		return nil, protocol.SingleBatchReasonPrefix + firstLine(err), nil
 	}
 	return stages, "", cmp.Or(err, ctx.Err())
@@ -80,7 +95,7 @@ func firstLine(err error) string {
 	return line
 }
 
-// planAllStages returns all stages for a user's query. If the copies argument is true, the first stages store a copy of
+// planAllStages returns all stages for a user's query. If copyFilesFirst is true, the first stages store a copy of
 // each table of files, so that the files are scanned only once.
 func (s *stagePlanner) planAllStages(ctx context.Context, split *SplitPlan, tables []*Relation, copyFilesFirst bool) ([]*Stage, error) {
 	root, err := parseQuery(ctx, s.querier, split.rewritableSQL)
@@ -94,6 +109,7 @@ func (s *stagePlanner) planAllStages(ctx context.Context, split *SplitPlan, tabl
 	if err := checkDistributable(root, plan); err != nil {
 		return nil, err
 	}
+
 	input := s.cluster.TableNamePrefix + "input"
 	for _, t := range tables[1:] {
 		s.relationsByName[foldCase(t.Name)] = t
@@ -105,6 +121,7 @@ func (s *stagePlanner) planAllStages(ctx context.Context, split *SplitPlan, tabl
 			return nil, err
 		}
 	}
+
 	if err := s.inlineCTEs(ctx, root, nil); err != nil {
 		return nil, err
 	}
@@ -119,7 +136,7 @@ func (s *stagePlanner) planAllStages(ctx context.Context, split *SplitPlan, tabl
 // maxInlinedTableRefs limits the number of table references that a query may have after its WITH queries are inlined.
 const maxInlinedTableRefs = 300
 
-// checkDistributable returns an error if a query must stay as written, and so can't be spread.
+// checkDistributable returns an error if a query must stay as written, and so can't be distributed.
 func checkDistributable(root node, plan *logicalplan.Plan) error {
 	switch {
 	case anyNode(root, func(n node) bool { return nodeType(n) == "RECURSIVE_CTE_NODE" }):
@@ -134,31 +151,38 @@ func checkDistributable(root node, plan *logicalplan.Plan) error {
 	return nil
 }
 
-// planQuery returns the stage that outputs a query's answer. It adds the stages that must run before that stage to
+// planQuery returns the stage that outputs a query's result. It adds the stages that must run before that stage to
 // s.stages. The query must have no WITH clause, and the caller must not use it afterwards.
 func (s *stagePlanner) planQuery(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLargeInput(query) {
 		return s.buildOneBatchStage(ctx, query, s.explainSmallTables())
 	}
-	// Search the original query for subqueries to store. wrapSetOperation wraps a set operation in a SELECT, where the
-	// whole operation would look like a subquery, and be stored as a part of itself.
+
+	// Search the original query for subqueries to materialize. wrapSetOperation wraps a set operation in a SELECT,
+	// where the whole operation would look like a subquery, and be materialized as a part of itself.
 	written := query
 	query, err := s.wrapSetOperation(ctx, query)
-	if err == nil {
-		err = s.precomputeSubqueries(ctx, query)
+	if err != nil {
+		return nil, err
 	}
-	for err == nil {
-		stage, cannot := s.divideWithSubjoins(ctx, query, written)
-		if _, ok := errors.AsType[unsplittableError](cannot); !ok {
-			return stage, cannot
+	if err := s.precomputeSubqueries(ctx, query); err != nil {
+		return nil, err
+	}
+
+	// While the query can't be divided, simplify it by turning one large subquery into a table.
+	for {
+		stage, err := s.divideWithSubjoins(ctx, query, written)
+		if !isUnsplittable(err) {
+			return stage, err
 		}
 		subquery := s.findLargeSubquery(ctx, written)
 		if subquery == nil {
-			return s.buildOneBatchStage(ctx, query, firstLine(cannot))
+			return s.buildOneBatchStage(ctx, query, firstLine(err))
 		}
-		err = s.materialize(ctx, subquery)
+		if err := s.materialize(ctx, subquery); err != nil {
+			return nil, err
+		}
 	}
-	return nil, err
 }
 
 // explainSmallTables returns the explanation for running a query over small tables as one batch.
@@ -171,17 +195,19 @@ func (s *stagePlanner) explainSmallTables() string {
 	return "its tables are small"
 }
 
-// precomputeSubqueries adds stages for the subqueries of a SELECT that are always computed first, however the rest is divided.
+// precomputeSubqueries adds stages for the subqueries of a SELECT that are always computed first, however the rest is
+// divided.
 func (s *stagePlanner) precomputeSubqueries(ctx context.Context, query node) error {
 	if err := s.rewriteNotIn(ctx, query); err != nil {
 		return err
 	}
 	if subquery := s.subqueryUnderGlobalAggregate(ctx, query); subquery != nil {
 		r, err := s.materializeUnmeasured(ctx, subquery)
-		if err == nil {
-			replaceWithTableScan(subquery, r)
+		if err != nil {
+			return err
 		}
-		return err
+		replaceWithTableScan(subquery, r)
+		return nil
 	}
 	return s.materializeSubqueries(ctx, query)
 }
@@ -195,8 +221,8 @@ func (s *stagePlanner) exceedsSlotMemory(feature string, bytes int64) bool {
 	return s.cluster.LargeTableBytes == 0 || bytes > s.cluster.SlotMemoryBytes
 }
 
-// divideSelect plans a SELECT by the cheapest way of dividing its tables that works. It leaves the query unchanged, and
-// adds no stages if it fails.
+// divideSelect plans a SELECT with the cheapest strategy that works. It leaves the query unchanged, and adds no stages
+// if it fails.
 func (s *stagePlanner) divideSelect(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLargeInput(query) {
 		return nil, unsplittableError(s.explainSmallTables())
@@ -205,8 +231,8 @@ func (s *stagePlanner) divideSelect(ctx context.Context, query node) (*Stage, er
 	return s.tryStrategies(ctx, query, strategies, whyNot)
 }
 
-// tryStrategies tries the given ways of dividing a SELECT in order, and plans the SELECT with the first way that
-// works. If the list is empty, it returns the error `cannot`.
+// tryStrategies plans a SELECT with the first of the given strategies that works. Once a strategy has failed, it skips
+// the others with the same kind of merge. If the list is empty, it returns whyNot.
 func (s *stagePlanner) tryStrategies(ctx context.Context, query node, strategies []divisionStrategy, whyNot error) (*Stage, error) {
 	before := len(s.stages)
 	failed := map[mergeKind]bool{}
@@ -218,7 +244,7 @@ func (s *stagePlanner) tryStrategies(ctx context.Context, query node, strategies
 		if err == nil && strategy.oversizedBroadcast != nil {
 			stage.OversizedBroadcast = strategy.oversizedBroadcast
 		}
-		if _, ok := errors.AsType[unsplittableError](err); !ok {
+		if !isUnsplittable(err) {
 			return stage, err
 		}
 		s.stages = s.stages[:before]
@@ -228,7 +254,7 @@ func (s *stagePlanner) tryStrategies(ctx context.Context, query node, strategies
 	return nil, whyNot
 }
 
-// applyStrategy plans a SELECT with its tables divided as w says, and returns the last stage.
+// applyStrategy plans a SELECT with its tables divided according to a strategy, and returns the last stage.
 func (s *stagePlanner) applyStrategy(ctx context.Context, query node, strategy divisionStrategy) (*Stage, error) {
 	columns, err := s.resultColumns(ctx, query, nil)
 	if err != nil {
@@ -238,18 +264,22 @@ func (s *stagePlanner) applyStrategy(ctx context.Context, query node, strategy d
 	if strategy.merge == noMerge {
 		return s.buildStage(ctx, query, "")
 	}
+
+	// Split the SELECT. This replaces query, in place, by the merge over the table `batch`.
 	split := s.splitNonAggregate
 	if strategy.merge == mergeGroups {
 		split = s.splitGroupBy
 	}
 	at := rootSplitPoint(query, strategy.plan)
 	if strategy.merge == mergeGroups && at.boundSelect.GroupingKeyCount() > 0 {
-		at.mergeMayBeLarge = (at.boundSelect.HasGroupingSets() || anyOutsideSubqueries(query, isDistinctCall)) && s.exceedsSlotMemory("large groups", s.totalTableBytes(query))
+		hasLargePartials := at.boundSelect.HasGroupingSets() || anyOutsideSubqueries(query, isDistinctCall)
+		at.mergeMayBeLarge = hasLargePartials && s.exceedsSlotMemory("large groups", s.totalTableBytes(query))
 	}
 	splitPlan, err := split(ctx, at, columns)
 	if err != nil {
 		return nil, err
 	}
+
 	partial, err := parseQuery(ctx, s.querier, splitPlan.PartialQuery)
 	if err != nil {
 		return nil, err
@@ -265,12 +295,14 @@ func (s *stagePlanner) applyStrategy(ctx context.Context, query node, strategy d
 	}
 	partials.EstimatedBytes = bytes
 	partials.holdsPartials = true
+
 	renameTableRefs(query, batchTableName, partials.Name)
 	last, err := s.planMerge(ctx, query, splitPlan, partials)
-	if err == nil {
-		last.castResultTo(columns)
+	if err != nil {
+		return nil, err
 	}
-	return last, err
+	last.castResultTo(columns)
+	return last, nil
 }
 
 // planMerge plans the merge query, which reads the partial results of the previous stage. It returns the last stage.
@@ -278,14 +310,17 @@ func (s *stagePlanner) planMerge(ctx context.Context, query node, splitPlan *Spl
 	producer := partials.ProducerStages[0]
 	sorts := partials.canRangePartitionBy(splitPlan.sortTerms)
 	limited := splitPlan.limitOffset.Limit >= 0 || splitPlan.limitOffset.Offset > 0
+
 	switch {
 	case sorts && limited && s.isLargeTopN(partials, splitPlan.limitOffset):
 		return s.planDistributedLimit(ctx, partials, splitPlan.mergeInfo, len(listField(query, "select_list")))
 	case sorts && !limited:
 		partials.addRangePartitioning(splitPlan.sortTerms)
-		renameTableRefs(query, partials.Name, s.addPlaceholderTable(dividedTable{TableRead: TableRead{Relation: partials, Mode: readModeRange, KeyDescription: splitPlan.sortTermsForDisplay}}))
+		ranges := TableRead{Relation: partials, Mode: readModeRange, KeyDescription: splitPlan.sortTermsForDisplay}
+		renameTableRefs(query, partials.Name, s.addPlaceholderTable(dividedTable{TableRead: ranges}))
 		return s.buildStage(ctx, query, "each batch sorts one range of the key")
 	case splitPlan.expandsGroupingSets:
+		// The merge may read the partials several times, by different keys, so they become an ordinary table.
 		partials.holdsPartials = false
 		if s.cluster.CanMeasureOutputs {
 			partials.EstimatedBytes = s.requestSizeMeasurement(partials)
@@ -295,11 +330,13 @@ func (s *stagePlanner) planMerge(ctx context.Context, query node, splitPlan *Spl
 		return s.planQuery(ctx, query)
 	case splitPlan.mergesByKey:
 		stage, err := s.divideSelect(ctx, query)
-		if _, ok := errors.AsType[unsplittableError](err); !ok {
+		if !isUnsplittable(err) {
 			return stage, err
 		}
-		*producer = partials.producerWithoutKey
+		*producer = partials.producerWithoutKey // undo any exchange key that the attempt has added
 	}
+
+	// One batch merges all partials. If it reads nothing else, they can be combined or cut short beforehand.
 	stage, err := s.buildOneBatchStage(ctx, query, "the partial results are merged")
 	if err == nil && len(stage.OtherInputs) == 0 {
 		producer.CombineQuery = splitPlan.CombineQuery
@@ -308,8 +345,8 @@ func (s *stagePlanner) planMerge(ctx context.Context, query node, splitPlan *Spl
 	return stage, err
 }
 
-// castResultTo changes a stage so that it outputs the given columns. It renames and casts the stage's columns where they
-// differ.
+// castResultTo changes a stage so that it outputs the given columns. It renames and casts the stage's columns where
+// they differ.
 func (stage *Stage) castResultTo(columns []*workpb.Column) {
 	if !sameColumnTypes(stage.ResultColumns, columns) || !sameColumnNames(stage.ResultColumns, columns) {
 		stage.Query = wrapWithCasts(stage.Query, stage.ResultColumns, columns)
@@ -329,7 +366,8 @@ func (s *stagePlanner) addStages(columns []*workpb.Column, stages ...*Stage) (*R
 	return r, nil
 }
 
-// addStagesWithWireTypes is like add, but first casts the stages' columns to types that Arrow can store without loss.
+// addStagesWithWireTypes is like addStages, but first casts the stages' columns to types that Arrow can store without
+// loss.
 func (s *stagePlanner) addStagesWithWireTypes(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
 	columns = withUniqueNames(columns)
 	wire, err := withWireTypes(columns)

@@ -11,9 +11,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// An exchange, or shuffle, brings all rows with the same key into one batch. The stage that writes a table appends each
+// row's partition number, which is a hash of the key, and each batch of the next stage reads some of the partitions.
+// This file adds these writing stages to a plan, and generates the SQL for their keys.
+
 // exchangeInput describes the rows and columns that a query needs from one table.
 type exchangeInput struct {
-	// division says how the table is divided. Its Relation is nil if every batch reads the whole table.
+	// dividedTable says how the table is divided. Its Relation is nil if every batch reads the whole table.
 	dividedTable
 	tableRef    node
 	table       *Relation
@@ -24,10 +28,10 @@ type exchangeInput struct {
 
 func (e *exchangeInput) usedBytes() int64 { return e.table.estimateColumnBytes(e.usedColumns) }
 
-// addExchangeStages adds a stage that copies a table, for each table of a query that is divided by a key or can't be read
-// whole. The copy has only the rows and columns that the query needs. The query is changed to read the copy.
+// addExchangeStages adds a stage that copies a table, for each table of a query that is divided by a key or can't be
+// read whole. The copy has only the rows and columns that the query needs. The query is changed to read the copy.
 //
-// Tables are copied from smallest to largest. If a small table is filtered, and every answer row needs a match in
+// Tables are copied from smallest to largest. If a small table is filtered, and every result row needs a match in
 // it, the copies of the larger tables keep only the rows whose keys occur in the small table (a semi-join
 // reduction).
 func (s *stagePlanner) addExchangeStages(ctx context.Context, query node) error {
@@ -35,31 +39,41 @@ func (s *stagePlanner) addExchangeStages(ctx context.Context, query node) error 
 	if err != nil {
 		return err
 	}
-	// keyHashesQuery is a query that selects the hashes of all keys that can appear in the answer.
+
+	// keyHashesQuery is a query that selects the hashes of all keys that can appear in the result.
 	var keyHashesQuery string
 	var keyBytes int64
 	for _, e := range inputs {
 		filtered := len(e.conditions) > 0
-		if reduces := keyHashesQuery != "" && !s.cluster.IsIterative; reduces && e.Mode == readModeHash && e.usedBytes() > 2*keyBytes {
+		isHashed := e.Mode == readModeHash
+
+		// A reduction pays off only if this table is much larger than the one that supplies the keys.
+		mayReduce := keyHashesQuery != "" && !s.cluster.IsIterative
+		if mayReduce && isHashed && e.usedBytes() > 2*keyBytes {
 			reduction, err := parseExpr(ctx, s.querier, fmt.Sprintf("%s IN (%s)", e.table.hashKeyExpr(e.hashKeyColumns), keyHashesQuery))
 			if err != nil {
 				return err
 			}
 			e.conditions = append(e.conditions, reduction)
 		}
+
 		stored, err := s.addCopyStage(ctx, e.table, e.usedColumns, aliasOrName(e.tableRef), e.conditions)
 		if err != nil {
 			return err
 		}
 		name := stored.Name
-		if e.Mode == readModeHash {
+		if isHashed {
 			s.addHashPartitioning(stored, e.hashKeyColumns)
 			name = s.addPlaceholderTable(dividedTable{TableRead: TableRead{stored, readModeHash, e.KeyDescription, e.MaySplitHotKeys}})
 		}
-		if keyHashesQuery == "" && e.Mode == readModeHash && e.boundsResultKeys && filtered && e.usedBytes() <= s.cluster.SlotMemoryBytes && !s.cluster.MustScanOnce {
+
+		// The first suitable table supplies the keys. Every batch of a later copy reads it, so it must fit in memory.
+		restrictsKeys := isHashed && e.boundsResultKeys && filtered
+		if keyHashesQuery == "" && restrictsKeys && e.usedBytes() <= s.cluster.SlotMemoryBytes && !s.cluster.MustScanOnce {
 			keyHashesQuery = "SELECT " + stored.hashKeyExpr(e.hashKeyColumns) + " FROM " + quoteName(stored.Name)
 			keyBytes = e.usedBytes()
 		}
+
 		stored.ProducerStages[0].OnlyCopiesColumns = e.table.IsUpstreamOutput && len(e.conditions) == 0
 		if err := s.redirectToCopy(ctx, e.tableRef, e.table, name); err != nil {
 			return err
@@ -68,9 +82,9 @@ func (s *stagePlanner) addExchangeStages(ctx context.Context, query node) error 
 	return nil
 }
 
-// prepareExchangeInputs returns the tables of a query that a separate stage must copy, smallest first. It moves the conditions
-// on these tables from the query to the extracts. A table with `partial` or canAddExchangeKey set needs no copy: extracts
-// changes the stage that writes the table, so that it adds the key itself.
+// prepareExchangeInputs returns the tables of a query that a separate stage must copy, smallest first. It moves the
+// conditions on these tables from the query to the results. A table with holdsPartials or canAddExchangeKey set needs
+// no copy. Instead, the stage that writes the table is changed to add the key itself.
 func (s *stagePlanner) prepareExchangeInputs(ctx context.Context, query node) (inputs []*exchangeInput, err error) {
 	for i, at := range findNodes(query, isTable) {
 		d, divided := s.dividedByPlaceholder[tableName(at.node)]
@@ -90,9 +104,12 @@ func (s *stagePlanner) prepareExchangeInputs(ctx context.Context, query node) (i
 			})
 		}
 	}
+
 	if len(inputs) == 0 {
 		return nil, nil
 	}
+
+	// A copy needs the key's columns, and the columns that the query still uses without the moved conditions.
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
 		return nil, err
@@ -111,7 +128,9 @@ func (s *stagePlanner) prepareExchangeInputs(ctx context.Context, query node) (i
 }
 
 // addCopyStage adds a stage that stores the used columns of a table, for the rows that satisfy all conditions.
-func (s *stagePlanner) addCopyStage(ctx context.Context, table *Relation, used []int, alias string, conditions []node) (*Relation, error) {
+func (s *stagePlanner) addCopyStage(
+	ctx context.Context, table *Relation, used []int, alias string, conditions []node,
+) (*Relation, error) {
 	if len(used) == 0 {
 		used = []int{0} // keep one column, because a query can't select zero columns
 	}
@@ -119,19 +138,22 @@ func (s *stagePlanner) addCopyStage(ctx context.Context, table *Relation, used [
 	for _, i := range used {
 		items = append(items, columnRef(table.Columns[i].GetName()))
 	}
-	query := selectNode(items, tableRef(s.addPlaceholderTable(dividedTable{TableRead: TableRead{Relation: table, Mode: readModeForward}}), alias))
+	placeholder := s.addPlaceholderTable(dividedTable{TableRead: TableRead{Relation: table, Mode: readModeForward}})
+	query := selectNode(items, tableRef(placeholder, alias))
 	if len(conditions) > 0 {
 		query["where_clause"] = conjunction(conditions)
 	}
+
 	stage, err := s.buildStage(ctx, query, "")
 	if err != nil {
 		return nil, err
 	}
 	stored, err := s.addStagesWithWireTypes(stage.ResultColumns, stage)
-	if err == nil {
-		stored.EstimatedBytes = table.estimateColumnBytes(used)
+	if err != nil {
+		return nil, err
 	}
-	return stored, err
+	stored.EstimatedBytes = table.estimateColumnBytes(used)
+	return stored, nil
 }
 
 // redirectToCopy changes the table reference ref to read the named copy of the table. Columns that the copy lacks are
@@ -144,11 +166,13 @@ func (s *stagePlanner) redirectToCopy(ctx context.Context, ref node, table *Rela
 			items[i] = fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), items[i])
 		}
 	}
+
 	padded, err := parseQuery(ctx, s.querier, fmt.Sprintf("SELECT %s FROM %s", strings.Join(items, ", "), quoteName(name)))
-	if err == nil {
-		replaceTableWithSubquery(ref, padded)
+	if err != nil {
+		return err
 	}
-	return err
+	replaceTableWithSubquery(ref, padded)
+	return nil
 }
 
 // hashKeyExpr returns an SQL expression for the hash of a key. The hash is never NULL. If a value can't be cast to the
@@ -173,7 +197,7 @@ func (r *Relation) keyCastExprs(key []*workpb.Column) []string {
 func (s *stagePlanner) addHashPartitioning(r *Relation, key []*workpb.Column) {
 	isNull := strings.Join(r.keyCastExprs(key), " IS NULL AND ") + " IS NULL"
 	number := fmt.Sprintf("hash(%s) %% %d", r.hashKeyExpr(key), s.cluster.Partitions)
-	if n := s.cluster.Partitions; n&(n-1) == 0 { // the same number, without a 64-bit division
+	if n := s.cluster.Partitions; n&(n-1) == 0 { // for a power of two, a mask avoids a 64-bit division
 		number = fmt.Sprintf("(hash(%s) & %d)", r.hashKeyExpr(key), n-1)
 	}
 	stage := r.setExchangeKey(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE %s + 1 END AS UINTEGER)", isNull, number))
@@ -185,8 +209,8 @@ func (r *Relation) castToOriginalType(name string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", quoteName(name), format.FindColumn(r.Columns, name).GetType())
 }
 
-// setExchangeKey sets the key of the single stage that writes r, and returns that stage with its original query. The caller
-// must extend the query so that it appends the key to its rows, and returns them in the key's order.
+// setExchangeKey sets the key of the single stage that writes r, and returns that stage with its original query. The
+// caller must extend the query so that it appends the key to its rows, and returns them in the key's order.
 func (r *Relation) setExchangeKey(key string) *Stage {
 	stage := r.ProducerStages[0]
 	*stage = r.producerWithoutKey

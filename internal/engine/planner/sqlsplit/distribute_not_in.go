@@ -7,9 +7,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// notInAsAntiJoinFormat is a format string that expresses `__operand NOT IN (FROM table)` as two conditions. The first is a NOT
-// EXISTS, which can be divided by a key. The second handles NULLs. It is always true if the table is empty, and
-// always false if the table contains a NULL. Otherwise it is true if the operand is not NULL.
+// notInAsAntiJoinFormat is a format string that expresses `__operand NOT IN (FROM table)` as two conditions. The first
+// is a NOT EXISTS, which can be divided by a key. The second handles NULLs, by comparing 0 (the operand is not NULL) or
+// 1 (it is NULL) with a number that summarizes the table:
+//
+//   - 2 if the table is empty, so that every operand passes;
+//   - 1 if the table has no NULL, so that every operand but NULL passes;
+//   - 0 if the table contains a NULL, so that no operand passes.
 const notInAsAntiJoinFormat = `NOT EXISTS (SELECT 1 FROM %[1]s AS __list(__member) WHERE __member = __operand) AND CAST(__operand IS NULL AS INTEGER) <
 	(SELECT CASE count(*) WHEN 0 THEN 2 WHEN count(__member) THEN 1 ELSE 0 END FROM %[1]s AS __list(__member))`
 
@@ -22,12 +26,14 @@ func (s *stagePlanner) rewriteNotIn(ctx context.Context, query node) error {
 		if members == nil || !s.isLargeInSubquery(ctx, members) {
 			continue
 		}
+
 		if err := s.materialize(ctx, members); err != nil {
 			return err
 		}
 		if !s.readsLargeInput(members) {
-			continue
+			continue // the materialized result is small enough to broadcast
 		}
+
 		both, err := parseExpr(ctx, s.querier, fmt.Sprintf(notInAsAntiJoinFormat, quoteName(tableName(child(members, "from_table")))))
 		if err != nil {
 			return err
@@ -63,5 +69,6 @@ func (s *stagePlanner) isLargeInSubquery(ctx context.Context, query node) bool {
 	if err != nil || len(columns) != 1 || !readsTables(query) {
 		return false
 	}
-	return textreader.ParseNestedType(columns[0].GetType()).Kind == "" && s.exceedsSlotMemory("NOT IN", s.totalTableBytes(query))
+	isNested := textreader.ParseNestedType(columns[0].GetType()).Kind != ""
+	return !isNested && s.exceedsSlotMemory("NOT IN", s.totalTableBytes(query))
 }

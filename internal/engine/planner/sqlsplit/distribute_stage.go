@@ -10,12 +10,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file turns a parse tree into a Stage, in two steps. First, each table that a strategy divides is renamed to a
+// placeholder, which records how the table is divided and survives further rewrites of the query. Then buildStage adds
+// the exchanges that the placeholders need, and renames the largest divided table to `batch`, the stage's input.
+
 // dividedTable describes how a table is divided among the batches of a stage.
 type dividedTable struct {
 	TableRead
 	// hashKeyColumns lists the columns of the hash key. Each column has the type to which it is cast for hashing.
 	hashKeyColumns []*workpb.Column
-	// boundsResultKeys means that a key value can appear in the answer only if it occurs in this table.
+	// boundsResultKeys means that a key value can appear in the result only if it occurs in this table.
 	boundsResultKeys bool
 }
 
@@ -26,20 +30,26 @@ func (s *stagePlanner) addPlaceholderTable(d dividedTable) string {
 	return name
 }
 
-// replaceDividedTables replaces each table that w divides with a placeholder table. Later, emit recognizes the divided tables by
-// these names, even if the query was rewritten.
+// replaceDividedTables replaces each table that a strategy divides with a placeholder table. Later, buildStage
+// recognizes the divided tables by these names, even if the query was rewritten.
 func (s *stagePlanner) replaceDividedTables(query node, strategy divisionStrategy) {
 	c, tables := strategy.tableKeys, allTableRefs(query)
 	relations := make([]*Relation, len(tables))
 	for i, t := range tables {
 		relations[i] = s.relationsByName[tableName(t)]
 	}
+
 	for i, t := range tables {
 		key, divided := c.KeyColumnsByTable[i]
 		if !divided {
 			continue
 		}
-		d := dividedTable{TableRead: TableRead{Relation: relations[i], Mode: readModeForward}, boundsResultKeys: slices.Contains(strategy.keyBoundingTables, i)}
+
+		// A table without key columns is split at arbitrary rows, and any other by the hash of its key.
+		d := dividedTable{
+			TableRead:        TableRead{Relation: relations[i], Mode: readModeForward},
+			boundsResultKeys: slices.Contains(strategy.keyBoundingTables, i),
+		}
 		d.MaySplitHotKeys = slices.Contains(strategy.skewSplittableTables, i)
 		for k, index := range key {
 			typ := relations[c.KeyTypeColumns[k].Table].Columns[c.KeyTypeColumns[k].Index].GetType()
@@ -50,24 +60,29 @@ func (s *stagePlanner) replaceDividedTables(query node, strategy divisionStrateg
 		if d.holdsPartials {
 			d.KeyDescription = "the group key"
 		}
+
 		t["alias"] = aliasOrName(t)
 		t["table_name"] = s.addPlaceholderTable(d)
 	}
 }
 
-// buildOneBatchStage returns a stage that answers a query in one batch.
+// buildOneBatchStage returns a stage that runs a query in one batch.
 func (s *stagePlanner) buildOneBatchStage(ctx context.Context, query node, reason string) (*Stage, error) {
 	var input *Relation
-	// Choose the stage's input. Prefer a table whose Whole field is false, because a stage can read such a table
+	// Choose the stage's input. Prefer a table that can't be broadcast, because a stage can read such a table
 	// only as its input. Among equal candidates, take the largest.
 	for _, t := range allTableRefs(query) {
-		if r := s.relationsByName[tableName(t)]; input == nil || input.CanBroadcast && !r.CanBroadcast || input.CanBroadcast == r.CanBroadcast && r.EstimatedBytes > input.EstimatedBytes {
+		switch r := s.relationsByName[tableName(t)]; {
+		case input == nil, input.CanBroadcast && !r.CanBroadcast:
+			input = r
+		case input.CanBroadcast == r.CanBroadcast && r.EstimatedBytes > input.EstimatedBytes:
 			input = r
 		}
 	}
 	if input == nil {
 		return nil, unsplittableError("a subquery without a table must run only once")
 	}
+
 	name := s.addPlaceholderTable(dividedTable{TableRead: TableRead{Relation: input, Mode: readModeAll}})
 	for _, t := range allTableRefs(query) {
 		if s.relationsByName[tableName(t)] == input {
@@ -79,7 +94,7 @@ func (s *stagePlanner) buildOneBatchStage(ctx context.Context, query node, reaso
 }
 
 // buildStage returns the stage that runs a query. The query's divided tables must already be replaced with placeholders
-// (see mark). If a table needs an exchange, emit first adds the stage that writes the exchange.
+// (see replaceDividedTables). If a table needs an exchange, buildStage first adds the stage that writes the exchange.
 func (s *stagePlanner) buildStage(ctx context.Context, query node, reason string) (stage *Stage, err error) {
 	stage = &Stage{Reason: reason}
 	stage.ResultColumns, err = s.resultColumns(ctx, query, nil)
@@ -89,6 +104,8 @@ func (s *stagePlanner) buildStage(ctx context.Context, query node, reason string
 	if err := s.addExchangeStages(ctx, query); err != nil {
 		return nil, err
 	}
+
+	// The largest divided table becomes the stage's input.
 	tables := allTableRefs(query)
 	input := ""
 	for _, t := range tables {
@@ -97,6 +114,8 @@ func (s *stagePlanner) buildStage(ctx context.Context, query node, reason string
 			stage.Input = d.TableRead
 		}
 	}
+
+	// Rename that table to `batch`. The other tables get their real names back, and become additional inputs.
 	for _, t := range tables {
 		read := TableRead{Relation: s.relationsByName[tableName(t)], Mode: readModeAll}
 		if d, ok := s.dividedByPlaceholder[tableName(t)]; ok {
@@ -115,6 +134,7 @@ func (s *stagePlanner) buildStage(ctx context.Context, query node, reason string
 		t["alias"] = aliasOrName(t)
 		t["table_name"] = name
 	}
+
 	// If a batch reads all of the input, the stage has only that one batch.
 	stage.IsOneBatch = stage.Input.Mode == readModeAll
 	if !stage.IsOneBatch {

@@ -10,6 +10,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file decides which subqueries of a distributed query are materialized. To materialize a subquery is to compute
+// it in stages of its own, and to replace it, in the parse tree, by a scan of their output. A subquery that aggregates,
+// sorts or limits is materialized, because the enclosing query could rarely be divided along with it. A subquery that
+// only filters, projects and joins stays in place, which saves writing its rows.
+
 func isQuery(n node) bool { return nodeType(n) == "SELECT_NODE" || nodeType(n) == "SET_OPERATION_NODE" }
 
 func isUnion(n node) bool { return strings.HasPrefix(stringField(n, "setop_type"), "UNION") }
@@ -41,11 +46,12 @@ func replaceTableWithSubquery(table, query node) {
 }
 
 // inlineCTEs replaces each reference to a WITH query with a subquery. The outer argument has the WITH queries of the
-// enclosing scopes, by name. If a WITH query has several readers, inline stores its result so that it runs only
-// once, unless it merely filters and projects one table.
+// enclosing scopes, by name. If a WITH query has several readers, inlineCTEs materializes its result so that it runs
+// only once, unless it merely filters and projects one table.
 func (s *stagePlanner) inlineCTEs(ctx context.Context, query node, outer map[string]node) error {
 	scope := map[string]node{}
 	maps.Copy(scope, outer)
+
 	for len(cteEntries(query)) > 0 {
 		entry := cteEntries(query)[0]
 		query["cte_map"] = node{"map": toAnySlice(cteEntries(query)[1:])}
@@ -55,6 +61,7 @@ func (s *stagePlanner) inlineCTEs(ctx context.Context, query node, outer map[str
 		if readers == 0 {
 			continue
 		}
+
 		if err := s.inlineCTEs(ctx, body, scope); err != nil {
 			return err
 		}
@@ -62,9 +69,11 @@ func (s *stagePlanner) inlineCTEs(ctx context.Context, query node, outer map[str
 		if plan == nil {
 			return unsplittableError("the WITH query " + name + " refers to the outer query")
 		}
+
 		tables := len(allTableRefs(body))
 		costly := tables > 1 || tables == 1 && !plan.IsSelectProjectJoin()
-		if readers > 1 && (costly || err != nil || plan.IsNondeterministic()) {
+		mayDifferPerReader := err != nil || plan.IsNondeterministic()
+		if readers > 1 && (costly || mayDifferPerReader) {
 			if err := s.materialize(ctx, body); err != nil {
 				return err
 			}
@@ -74,6 +83,8 @@ func (s *stagePlanner) inlineCTEs(ctx context.Context, query node, outer map[str
 		}
 		scope[name] = child(entry, "value")
 	}
+
+	// Replace the references. The column aliases of a reference take precedence over those of the WITH query.
 	var err error
 	walk(query, func(n node) bool {
 		switch entry := scope[tableName(n)]; {
@@ -99,8 +110,8 @@ func (s *stagePlanner) isUncorrelated(ctx context.Context, query node) bool {
 	return err == nil
 }
 
-// wrapSetOperation wraps a set operation, such as a UNION, in a SELECT, and moves the operation's DISTINCT, ORDER BY and
-// LIMIT to that SELECT. It returns a query that already is a SELECT unchanged.
+// wrapSetOperation wraps a set operation, such as a UNION, in a SELECT, and moves the operation's DISTINCT, ORDER BY
+// and LIMIT to that SELECT. It returns a query that already is a SELECT unchanged.
 func (s *stagePlanner) wrapSetOperation(ctx context.Context, query node) (node, error) {
 	if nodeType(query) == "SELECT_NODE" {
 		return query, nil
@@ -110,6 +121,7 @@ func (s *stagePlanner) wrapSetOperation(ctx context.Context, query node) (node, 
 	outer["modifiers"] = inner["modifiers"]
 	inner["modifiers"] = []any{}
 	if isUnion(inner) && inner["setop_all"] != true {
+		// A UNION without ALL is a DISTINCT over a UNION ALL, whose sides can run independently.
 		distinct := node{"type": "DISTINCT_MODIFIER", "distinct_on_targets": []any{}}
 		inner["setop_all"], outer["modifiers"] = true, append([]any{distinct}, listField(outer, "modifiers")...)
 	}
@@ -147,6 +159,8 @@ func (s *stagePlanner) shouldMaterialize(ctx context.Context, query node) bool {
 	case hasDistinctOrderOrLimit(query) || isUnion(query) || plan.OutermostSelect().AggregateInput != nil:
 		return true
 	}
+
+	// Compute a small subquery once, so that every batch doesn't repeat its work or get different rows from it.
 	return !s.readsLargeInput(query) && (!plan.IsSelectProjectJoin() || plan.IsNondeterministic())
 }
 
@@ -202,6 +216,7 @@ func (s *stagePlanner) materialize(ctx context.Context, query node) error {
 	if err != nil {
 		return err
 	}
+	// After an aggregate, DISTINCT or LIMIT, the estimate may be far too high, so have the real size measured.
 	if s.cluster.CanMeasureOutputs && r.EstimatedBytes > s.cluster.LargeTableBytes {
 		if plan, err := s.boundPlan(ctx, query); err == nil && plan.HasAggregateOrModifier() {
 			r.EstimatedBytes = s.requestSizeMeasurement(r)
@@ -216,9 +231,9 @@ func replaceWithTableScan(query node, r *Relation) {
 	overwriteNode(query, selectNode([]any{starNode()}, tableRef(r.Name, "")))
 }
 
-// subqueryUnderGlobalAggregate returns the subquery in FROM if it should be stored and the SELECT only aggregates it into one
-// row. Otherwise it returns nil. Such a subquery is not worth measuring, because the SELECT needs no exchange at any
-// size, and the coordinator chooses the number of its batches from the actual size anyway. Aggregates with
+// subqueryUnderGlobalAggregate returns the subquery in FROM if it should be stored and the SELECT only aggregates it
+// into one row. Otherwise it returns nil. Such a subquery is not worth measuring, because the SELECT needs no exchange
+// at any size, and the coordinator chooses the number of its batches from the actual size anyway. Aggregates with
 // DISTINCT are excluded, because they do need an exchange.
 func (s *stagePlanner) subqueryUnderGlobalAggregate(ctx context.Context, query node) node {
 	from := child(child(child(query, "from_table"), "subquery"), "node")
@@ -226,6 +241,7 @@ func (s *stagePlanner) subqueryUnderGlobalAggregate(ctx context.Context, query n
 	if from == nil || len(directSubqueries(query)) != 1 || hasDistinct {
 		return nil
 	}
+
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
 		return nil
@@ -236,8 +252,8 @@ func (s *stagePlanner) subqueryUnderGlobalAggregate(ctx context.Context, query n
 	return from
 }
 
-// materializeUnmeasured adds the stages that compute a subquery, and returns their output table. Unlike store, it keeps
-// the estimated size of the table and doesn't ask for a measurement.
+// materializeUnmeasured adds the stages that compute a subquery, and returns their output table. Unlike materialize, it
+// keeps the estimated size of the table and doesn't request a measurement.
 func (s *stagePlanner) materializeUnmeasured(ctx context.Context, query node) (*Relation, error) {
 	columns, err := s.resultColumns(ctx, query, nil)
 	if err != nil {
@@ -246,10 +262,12 @@ func (s *stagePlanner) materializeUnmeasured(ctx context.Context, query node) (*
 	if err := s.checkNoUntypedNulls(ctx, query, columns); err != nil {
 		return nil, err
 	}
+
 	stages, bytes, err := s.planUnionBranches(ctx, cloneNode(query), columns)
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := s.addStagesWithWireTypes(columns, stages...)
 	if err != nil {
 		return nil, err
@@ -259,14 +277,16 @@ func (s *stagePlanner) materializeUnmeasured(ctx context.Context, query node) (*
 	return r, nil
 }
 
-// requestSizeMeasurement marks a table to be measured once its stages have run. It returns the table's size if the job has
-// already measured it, and 0 otherwise.
+// requestSizeMeasurement marks a table to be measured once its stages have run. It returns the table's size if the job
+// has already measured it, and 0 otherwise.
 func (s *stagePlanner) requestSizeMeasurement(r *Relation) int64 {
 	for _, table := range s.relationsByName {
 		// Forbid further changes to the existing stages. They run before the measurement, so they must not depend
 		// on its result.
 		table.canAddExchangeKey = false
 	}
+
+	// Measurements are matched by position: the nth request of a plan gets the nth measured size.
 	earlier := 0
 	for _, stage := range s.stages {
 		if stage.OutputToMeasure != nil {
@@ -280,11 +300,14 @@ func (s *stagePlanner) requestSizeMeasurement(r *Relation) int64 {
 	return 0
 }
 
-// planUnionBranches plans a query and returns its final stages, which output the given columns. A large UNION ALL gets one
-// final stage for each side, and any other query gets just one. The second result is an upper bound on the total
+// planUnionBranches plans a query and returns its final stages, which output the given columns. A large UNION ALL gets
+// one final stage for each side, and any other query gets just one. The second result is an upper bound on the total
 // size of their outputs, or 0 if the query returns only a few rows.
-func (s *stagePlanner) planUnionBranches(ctx context.Context, query node, columns []*workpb.Column) (stages []*Stage, bytes int64, err error) {
-	if !isUnion(query) || query["setop_all"] != true || hasDistinctOrderOrLimit(query) || !readsTables(query) || !s.readsLargeInput(query) {
+func (s *stagePlanner) planUnionBranches(
+	ctx context.Context, query node, columns []*workpb.Column,
+) (stages []*Stage, bytes int64, err error) {
+	isPlainUnionAll := isUnion(query) && query["setop_all"] == true && !hasDistinctOrderOrLimit(query)
+	if !isPlainUnionAll || !readsTables(query) || !s.readsLargeInput(query) {
 		if !s.returnsFewRows(ctx, query) {
 			bytes = s.totalTableBytes(query)
 		}
@@ -295,6 +318,7 @@ func (s *stagePlanner) planUnionBranches(ctx context.Context, query node, column
 		stage.castResultTo(columns)
 		return []*Stage{stage}, bytes, nil
 	}
+
 	for _, side := range []node{child(query, "left"), child(query, "right")} {
 		own, err := s.resultColumns(ctx, side, nil)
 		if err != nil {
@@ -341,11 +365,12 @@ func (s *stagePlanner) returnsFewRows(ctx context.Context, query node) bool {
 	}
 	outer := plan.OutermostSelect()
 	m, err := outer.Modifiers()
-	return err == nil && m.Limit >= 0 && m.Limit <= maxSmallResultRows || outer.AggregateInput != nil && outer.GroupingKeyCount() == 0
+	hasSmallLimit := err == nil && m.Limit >= 0 && m.Limit <= maxSmallResultRows
+	return hasSmallLimit || outer.AggregateInput != nil && outer.GroupingKeyCount() == 0
 }
 
-// addFileCopyStages adds a stage that copies each table of files that a query reads, and makes the query read the copies. A
-// copy has only the columns that the query uses.
+// addFileCopyStages adds a stage that copies each table of files that a query reads, and makes the query read the
+// copies. A copy has only the columns that the query uses.
 func (s *stagePlanner) addFileCopyStages(ctx context.Context, query node) error {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
@@ -357,6 +382,7 @@ func (s *stagePlanner) addFileCopyStages(ctx context.Context, query node) error 
 	for i, ref := range refs {
 		read[tableName(ref)] = append(read[tableName(ref)], uses.UsedColumnIndexes(i)...)
 	}
+
 	for _, ref := range refs {
 		table := s.relationsByName[tableName(ref)]
 		if table == nil || table.isStageOutput() {

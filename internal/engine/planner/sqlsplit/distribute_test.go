@@ -18,7 +18,7 @@ import (
 
 var randomJoinCount = flag.Int("spread-seeds", 8, "how many random joins TestDistribute_RandomJoinsMatchDuckDB tries")
 
-// fakeCluster simulates a cluster. It runs the stages that Spread returns in one DuckDB, one batch after another.
+// fakeCluster simulates a cluster. It runs the stages that Distribute returns in one DuckDB, one batch after another.
 type fakeCluster struct {
 	*testDB
 	tables []*Relation // the job's tables; the first one is the input
@@ -71,8 +71,8 @@ func (f *fakeCluster) distribute(d *SplitPlan, on ClusterConfig) ([]*Stage, stri
 	return stages, reason
 }
 
-// checkEveryStrategy runs a query repeatedly, until every valid way to divide each of its SELECTs has been used. It compares
-// each answer with DuckDB's, and returns the number of plans that it ran.
+// checkEveryStrategy runs a query repeatedly, until every valid strategy for dividing each of its SELECTs has been
+// used. It compares each result with DuckDB's, and returns the number of plans that it ran.
 func (f *fakeCluster) checkEveryStrategy(query string, partitions ...uint32) (plans int) {
 	f.t.Helper()
 	want, err := f.runQuery(f.t.Context(), query)
@@ -109,7 +109,7 @@ func formatStages(stages []*Stage) (text string) {
 	return text
 }
 
-// runStages runs each stage in n batches, and returns the answer of the last stage.
+// runStages runs each stage in n batches, and returns the result of the last stage.
 func (f *fakeCluster) runStages(stages []*Stage, n int) *queryResult {
 	f.t.Helper()
 	output := func(s *Stage) string { return fmt.Sprint("output", slices.Index(stages, s)) }
@@ -146,7 +146,7 @@ func (f *fakeCluster) runStages(stages []*Stage, n int) *queryResult {
 		f.t.Fatal(err)
 	}
 	for i, name := range format.ColumnNames(last.ResultColumns) {
-		// Restore the column's name. Storing the answer in a table has renamed any duplicates.
+		// Restore the column's name. Storing the result in a table has renamed any duplicates.
 		got.columns[i][0] = name
 	}
 	return got
@@ -220,8 +220,8 @@ func summarizeStages(stages []*Stage) string {
 	return strings.Join(list, "; ")
 }
 
-// TestDistribute_ChoosesExpectedStages checks how Spread divides each query, and the reason that it gives if a query runs as one
-// batch.
+// TestDistribute_ChoosesExpectedStages checks how Distribute divides each query, and the reason that it gives if a
+// query runs as one batch.
 func TestDistribute_ChoosesExpectedStages(t *testing.T) {
 	f := openFakeCluster(t)
 	f.useTables(map[string]int64{"input": 2e9, "b": 1e9, "c": 1e3}, "input", "b", "c")
@@ -297,7 +297,7 @@ func TestMergedSums_AreAddedAsDecimals(t *testing.T) {
 	}
 }
 
-// checkDistributedResult spreads and runs a query, compares its answer with DuckDB's, and returns its stages.
+// checkDistributedResult distributes and runs a query, compares its result with DuckDB's, and returns its stages.
 func (f *fakeCluster) checkDistributedResult(query string, on ClusterConfig) []*Stage {
 	f.t.Helper()
 	want, err := f.runQuery(f.t.Context(), query)

@@ -2,9 +2,9 @@ package sqlsplit
 
 import workpb "github.com/millrace/millrace/internal/gen/workv1"
 
-// Relation is a table that is read by the stages that Spread returns.
+// Relation is a table that is read by the stages that Distribute returns.
 type Relation struct {
-	// Name is the table's name in queries. The query's input needs a name only if Whole is set.
+	// Name is the table's name in queries. The query's input needs a name only if CanBroadcast is set.
 	Name    string
 	Columns []*workpb.Column
 	// EstimatedBytes is the estimated size of the table's values, without compression.
@@ -13,8 +13,8 @@ type Relation struct {
 	IsColumnar bool
 	// CanBroadcast means that every batch of a stage can read the entire table, in addition to the stage's own input.
 	CanBroadcast bool
-	// ProducerStages are the stages of this query that write the table. Earlier means that the table was written before
-	// this query, by earlier stages of the job. If neither is set, the table consists of files.
+	// ProducerStages are the stages of this query that write the table. IsUpstreamOutput means that the table was
+	// written before this query, by earlier stages of the job. If neither is set, the table consists of files.
 	ProducerStages   []*Stage
 	IsUpstreamOutput bool
 	// KeyRanges returns a column's range in each of the table's files, or nil if that is unknown. It may be nil.
@@ -25,21 +25,21 @@ type Relation struct {
 	// holdsPartials means that the table holds partial results that only the next stage reads. That stage may still
 	// choose the key by which the table is exchanged.
 	holdsPartials bool
-	// canAddExchangeKey means that the table is written by a single stage, which may still be changed to add an exchange
-	// key. The first exchange that reads the table does that instead of copying the table.
+	// canAddExchangeKey means that the table is written by a single stage, which may still be changed to add an
+	// exchange key. The first exchange that reads the table does that instead of copying the table.
 	canAddExchangeKey bool
-	// selectivity and origins are set if the table is the result of a subjoin. share is the estimated fraction of rows
-	// that pass the subjoin's filters. origins maps each lower-case column name to the height (see maxColumnBytes) of
-	// the table that the column comes from.
+	// selectivity and sourceBytesByColumn are set if the table is the result of a subjoin (see subjoin_materialize.go).
+	// selectivity is the estimated fraction of rows that pass the subjoin's filters. sourceBytesByColumn maps each
+	// lower-case column name to the maxColumnBytes of the table that the column comes from.
 	selectivity         float64
 	sourceBytesByColumn map[string]int64
-	// producerWithoutKey is a copy of Stages[0] from before an exchange key was added to that stage.
+	// producerWithoutKey is a copy of ProducerStages[0] from before an exchange key was added to that stage.
 	producerWithoutKey Stage
 }
 
 func (r *Relation) isStageOutput() bool { return r.IsUpstreamOutput || len(r.ProducerStages) > 0 }
 
-// ClusterConfig describes the workers on which a query runs, and the options for spreading it.
+// ClusterConfig describes the workers on which a query runs, and the options for distributing it.
 type ClusterConfig struct {
 	// Slots is how many batches run at once.
 	Slots int
@@ -53,9 +53,9 @@ type ClusterConfig struct {
 	// another stage's output. This ensures that a table's bad records are counted only once, even if they are
 	// retried.
 	MustScanOnce bool
-	// CanMeasureOutputs means that the job can measure a stage's output and then plan the remaining stages again. Measured
-	// holds the sizes in bytes of the outputs that have been measured so far. Outputs that haven't been measured
-	// yet are assumed to be small.
+	// CanMeasureOutputs means that the job can measure a stage's output and then plan the remaining stages again.
+	// MeasuredOutputBytes holds the sizes in bytes of the outputs that have been measured so far. Outputs that haven't
+	// been measured yet are assumed to be small.
 	CanMeasureOutputs   bool
 	MeasuredOutputBytes []int64
 	// IsIterative means that the query runs in each round of an iteration. It turns off semi-join reductions, because
@@ -63,17 +63,17 @@ type ClusterConfig struct {
 	IsIterative bool
 	// TableNamePrefix is the prefix of all generated table names.
 	TableNamePrefix string
-	// ForcedStrategies is nil except in tests.
+	// ForcedStrategies replaces the cost model. It is nil except in tests.
 	ForcedStrategies *StrategyEnumerator
 }
 
-// Stage is one of the stages into which Spread divides a query.
+// Stage is one of the stages into which Distribute divides a query.
 type Stage struct {
-	// Query is the stage's SQL. It reads Input under the name `batch`, and each of Tables under its own name.
+	// Query is the stage's SQL. It reads Input under the name `batch`, and each of OtherInputs under its own name.
 	Query       string
 	Input       TableRead
 	OtherInputs []TableRead
-	// IsOneBatch means that the stage is one batch.
+	// IsOneBatch means that the stage runs as a single batch over all of its input.
 	IsOneBatch bool
 	// Reason explains in one sentence how the stage is divided.
 	Reason string
@@ -85,19 +85,19 @@ type Stage struct {
 	HasExchangeKey bool
 	// ExchangeKeyExpr is the SQL expression of the key column.
 	ExchangeKeyExpr string
-	// OnlyCopiesColumns means that the stage only copies some columns of an earlier stage's output, without dropping any
-	// rows.
+	// OnlyCopiesColumns means that the stage only copies some columns of an earlier stage's output, without dropping
+	// any rows.
 	OnlyCopiesColumns bool
-	// CombineQuery and LeadingRowLimit are as in Derivation.
+	// CombineQuery and LeadingRowLimit are as in SplitPlan.
 	CombineQuery    string
 	LeadingRowLimit *int64
 	// BroadcastBytes is the size of the tables that each batch reads whole.
 	BroadcastBytes int64
-	// OversizedBroadcast is set if the tables that each batch reads whole don't fit in a slot's memory together. It is the
-	// largest of these tables.
+	// OversizedBroadcast is set if the tables that each batch reads whole don't fit in a slot's memory together. It is
+	// the largest of these tables.
 	OversizedBroadcast *Relation
-	// OutputToMeasure is set if the size of the table that this stage writes must be measured. If the table turns out to
-	// be large when this stage is done, the later stages should be planned again.
+	// OutputToMeasure is set if the size of the table that this stage writes must be measured. If the table turns out
+	// to be large when this stage is done, the later stages should be planned again.
 	OutputToMeasure *Relation
 }
 
@@ -112,7 +112,7 @@ type TableRead struct {
 	MaySplitHotKeys bool
 }
 
-// Short names for the modes of a Read.
+// Short names for the modes of a TableRead.
 const (
 	readModeAll     = workpb.ReadMode_READ_MODE_ALL
 	readModeForward = workpb.ReadMode_READ_MODE_FORWARD

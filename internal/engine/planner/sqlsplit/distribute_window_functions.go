@@ -3,7 +3,6 @@ package sqlsplit
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -11,19 +10,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// If the groups and window functions of a SELECT have no key in common, the SELECT is computed in layers: first
-// the groups, and then the windows, one key at a time. Each layer is a stored subquery with its own exchange. The
-// rewritten SELECT must have the same plan as the original, so a mistake here can prevent the layering, but can't
-// produce a wrong answer.
+// A stage can be divided by only one key. If the groups and window functions of a SELECT have no key in common, the
+// SELECT is therefore computed in layers: first the groups, and then the windows, one key at a time. Each layer is a
+// materialized subquery with its own exchange. For example, given rank() OVER (PARTITION BY a) and sum(x) OVER
+// (PARTITION BY b), a subquery that is divided by a computes the ranks, and the outer SELECT is divided by b.
+//
+// The rewritten SELECT must have the same plan as the original, so a mistake here can prevent the layering, but can't
+// produce a wrong result.
 
 // materializeWindowLayers adds stages for all layers of a SELECT except the last, and rewrites the SELECT to read their
 // output.
 func (s *stagePlanner) materializeWindowLayers(ctx context.Context, query node) error {
 	for mayNeedWindowLayers(query) && s.readsLargeInput(query) && s.isUncorrelated(ctx, query) {
 		top, err := s.extractFirstLayer(ctx, query)
-		if _, cannot := errors.AsType[unsplittableError](err); cannot {
+		if isUnsplittable(err) {
 			return ctx.Err()
-		} else if err != nil {
+		}
+		if err != nil {
 			return err
 		}
 		if err := s.materialize(ctx, child(child(child(top, "from_table"), "subquery"), "node")); err != nil {
@@ -54,6 +57,7 @@ func (s *stagePlanner) extractFirstLayer(ctx context.Context, query node) (node,
 	if err != nil {
 		return nil, err
 	}
+
 	layered := s.extractWindowSubquery
 	if plan.OutermostSelect().AggregateInput != nil {
 		layered = s.extractAggregateSubquery
@@ -68,19 +72,25 @@ func (s *stagePlanner) extractFirstLayer(ctx context.Context, query node) (node,
 	return top, nil
 }
 
-// extractAggregateSubquery returns an equivalent SELECT in which the aggregation has become a subquery in FROM. It does so
-// only if the groups are too large for one batch to merge, and returns errNoLayerToExtract otherwise.
-func (s *stagePlanner) extractAggregateSubquery(ctx context.Context, query node, plan *logicalplan.Plan, results []*workpb.Column) (node, error) {
+// extractAggregateSubquery returns an equivalent SELECT in which the aggregation has become a subquery in FROM. It does
+// so only if the groups are too large for one batch to merge, and returns errNoLayerToExtract otherwise.
+func (s *stagePlanner) extractAggregateSubquery(
+	ctx context.Context, query node, plan *logicalplan.Plan, results []*workpb.Column,
+) (node, error) {
 	at := rootSplitPoint(query, plan)
+	// Layers are unnecessary if some partitioning suits both the groups and the windows. Table sizes are irrelevant
+	// here.
 	oneKey := len(cmp.Or(at.boundSelect.ModifierInput, plan).ValidPartitionings(make([]int64, len(allTableRefs(query))))) > 0
 	if oneKey || !s.exceedsSlotMemory("windows over groups", s.totalTableBytes(query)) {
 		return nil, errNoLayerToExtract
 	}
+
 	g, top, err := s.separateAggregates(ctx, at, results)
-	if err == nil {
-		top["from_table"] = subqueryRef(g.unsplitAggregateQuery(), "merged")
+	if err != nil {
+		return nil, err
 	}
-	return top, err
+	top["from_table"] = subqueryRef(g.unsplitAggregateQuery(), "merged")
+	return top, nil
 }
 
 // windowFunctionCalls returns the calls of window functions in a SELECT.
@@ -101,26 +111,31 @@ type windowSubquery struct {
 	*selectScope
 	partitionKey string // the canonical text of the PARTITION BY term that the layer's windows share
 	selectList   []any  // the layer's select list
-	// columnNames has the name of each column in the layer's select list. known maps the canonical text of an expression
-	// to the name of the column that holds it.
+	// columnNames has the name of each column in the layer's select list. columnByExpr maps the canonical text of an
+	// expression to the name of the column that holds it.
 	columnNames  []string
 	columnByExpr map[string]string
 }
 
-// extractWindowSubquery finds the PARTITION BY key that most window functions of a SELECT share. It returns an equivalent
-// SELECT in which these functions are computed by a subquery in FROM.
-func (s *stagePlanner) extractWindowSubquery(ctx context.Context, query node, _ *logicalplan.Plan, results []*workpb.Column) (node, error) {
+// extractWindowSubquery finds the PARTITION BY key that most window functions of a SELECT share. It returns an
+// equivalent SELECT in which these functions are computed by a subquery in FROM.
+func (s *stagePlanner) extractWindowSubquery(
+	ctx context.Context, query node, _ *logicalplan.Plan, results []*workpb.Column,
+) (node, error) {
 	from := child(query, "from_table")
 	base, err := s.resultColumns(ctx, selectNode([]any{starNode()}, from), nil)
 	if err != nil {
 		return nil, errNoLayerToExtract
 	}
+
 	layer := &windowSubquery{selectScope: newSelectScope(query, base), columnByExpr: map[string]string{}}
 	calls := windowFunctionCalls(query)
 	layer.partitionKey = layer.mostSharedPartitionKey(calls)
 	if layer.partitionKey == "" {
 		return nil, errNoLayerToExtract
 	}
+
+	// Build the outer SELECT. Rewriting its expressions also fills the subquery's select list.
 	var items []node
 	for i, item := range layer.selectItems {
 		if nodeClass(item) != "STAR" {
@@ -137,6 +152,8 @@ func (s *stagePlanner) extractWindowSubquery(ctx context.Context, query node, _ 
 	}
 	top := selectNode(toAnySlice(items), nil)
 	top["qualify"], top["modifiers"] = layer.rewriteOuterClause(query["qualify"], nil), layer.rewriteOuterClause(query["modifiers"], results)
+
+	// The original SELECT becomes the subquery. It must compute some of the window functions, but not all.
 	if where := child(query, "where_clause"); where != nil {
 		query["where_clause"] = layer.resolveAliases(where)
 	}
@@ -151,8 +168,8 @@ func (s *stagePlanner) extractWindowSubquery(ctx context.Context, query node, _ 
 	return top, nil
 }
 
-// mostSharedPartitionKey returns the PARTITION BY term that the most calls share. It returns "" if layers would not help,
-// because all calls share that term, or because some call needs all rows anyway.
+// mostSharedPartitionKey returns the PARTITION BY term that the most calls share. It returns "" if layers would not
+// help, because all calls share that term, or because some call needs all rows anyway.
 func (w *windowSubquery) mostSharedPartitionKey(calls []node) (first string) {
 	counts := map[string]int{}
 	for _, call := range calls {
@@ -181,8 +198,8 @@ func partitionKeys(call node) (keys []string) {
 	return keys
 }
 
-// rewriteOuterClause rewrites the expressions of a clause so that they read the layer's columns. It leaves references to
-// the SELECT's result columns, given in results, unchanged.
+// rewriteOuterClause rewrites the expressions of a clause so that they read the layer's columns. It leaves references
+// to the SELECT's result columns, given in results, unchanged.
 func (w *windowSubquery) rewriteOuterClause(clause any, results []*workpb.Column) any {
 	return rewriteTree(clause, func(n node) (node, bool) {
 		if nodeClass(n) == "" || hasColumn(results, unqualifiedColumnName(n)) {
@@ -192,8 +209,8 @@ func (w *windowSubquery) rewriteOuterClause(clause any, results []*workpb.Column
 	})
 }
 
-// rewriteOuterExpr rewrites an expression so that it reads the layer's columns. The expression's aliases must already be
-// resolved.
+// rewriteOuterExpr rewrites an expression so that it reads the layer's columns. The expression's aliases must already
+// be resolved.
 func (w *windowSubquery) rewriteOuterExpr(e node) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		switch nodeClass(n) {
@@ -215,7 +232,8 @@ func (w *windowSubquery) rewriteOuterExpr(e node) node {
 	})
 }
 
-// subqueryColumnFor returns the layer's column for an expression, adding the column if it is new.
+// subqueryColumnFor returns a reference to the subquery's column for an expression, and adds the column if it is new. A
+// volatile expression gets a new column each time, because each occurrence has its own value.
 func (w *windowSubquery) subqueryColumnFor(e node) node {
 	same := canonicalText(e)
 	if w.columnByExpr[same] == "" || anyNode(e, isVolatile) {
@@ -229,9 +247,9 @@ func (w *windowSubquery) subqueryColumnFor(e node) node {
 	return setAlias(columnRef(windowSubqueryAlias, w.columnByExpr[same]), e["alias"])
 }
 
-// subqueryColumnsForStar adds a star to the layer's select list. It returns an expression for each of the star's columns, which
-// reads that column from the layer. A REPLACE clause is applied outside the layer, because it may contain window
-// functions, or fail on rows that QUALIFY drops.
+// subqueryColumnsForStar adds a star to the layer's select list. It returns an expression for each of the star's
+// columns, which reads that column from the layer. A REPLACE clause is applied outside the layer, because it may
+// contain window functions, or fail on rows that QUALIFY drops.
 func (w *windowSubquery) subqueryColumnsForStar(item node, columns []*workpb.Column) (refs []node) {
 	replaced := childNodes(item, "replace_list")
 	item["replace_list"] = []any{}
@@ -243,6 +261,7 @@ func (w *windowSubquery) subqueryColumnsForStar(item node, columns []*workpb.Col
 			w.columnByExpr[canonicalText(columnRef(c.GetName()))] = name
 		}
 	}
+
 	for _, e := range replaced {
 		if i := slices.IndexFunc(columns, func(c *workpb.Column) bool { return sameName(c.GetName(), stringField(e, "key")) }); i >= 0 {
 			refs[i] = w.rewriteOuterExpr(w.resolveAliases(child(e, "value")))
@@ -251,8 +270,8 @@ func (w *windowSubquery) subqueryColumnsForStar(item node, columns []*workpb.Col
 	return refs
 }
 
-// addUniqueColumnName picks a unique name for the layer's next column. It stays close to the wanted name, because the user may
-// see it as a key in the job's plan.
+// addUniqueColumnName picks a unique name for the layer's next column. It stays close to the wanted name, because the
+// user may see it as a key in the job's plan.
 func (w *windowSubquery) addUniqueColumnName(wanted string) string {
 	name := wanted
 	for i := 1; hasName(w.columnNames, name); i++ {

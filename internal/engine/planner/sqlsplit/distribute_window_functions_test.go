@@ -36,7 +36,8 @@ var largeQueries = []string{
 	"SELECT id FROM input WHERE k NOT IN (SELECT k FROM b WHERE k > 1) AND v > 3",
 }
 
-// TestDistribute_NeverBroadcastsLargeTables checks that no batch reads a large table whole, and that the answers equal DuckDB's.
+// TestDistribute_NeverBroadcastsLargeTables checks that no batch reads a large table whole, and that the results equal
+// DuckDB's.
 func TestDistribute_NeverBroadcastsLargeTables(t *testing.T) {
 	longtest.Skip(t)
 	f := openFakeCluster(t)
@@ -74,7 +75,8 @@ func (f *fakeCluster) hasAtMostRows(n int, r TableRead, stages []*Stage) bool {
 	return err == nil && len(got.rows) <= n
 }
 
-// TestDistribute_LargeDataPlansHandleCornerCases checks corner cases of the plans for large data, by forcing these plans on small tables.
+// TestDistribute_LargeDataPlansHandleCornerCases checks corner cases of the plans for large data, by forcing these
+// plans on small tables.
 func TestDistribute_LargeDataPlansHandleCornerCases(t *testing.T) {
 	longtest.Skip(t)
 	f := openFakeCluster(t)
@@ -91,8 +93,8 @@ func TestDistribute_LargeDataPlansHandleCornerCases(t *testing.T) {
 	}
 }
 
-// TestDistribute_RewritesEvaluateNoExtraRows checks that a rewritten query evaluates its expressions only on the rows that DuckDB
-// would. The expressions fail, or give different results, if they see any other row.
+// TestDistribute_RewritesEvaluateNoExtraRows checks that a rewritten query evaluates its expressions only on the rows
+// that DuckDB would. The expressions fail, or give different results, if they see any other row.
 func TestDistribute_RewritesEvaluateNoExtraRows(t *testing.T) {
 	longtest.Skip(t)
 	f := openFakeCluster(t)

@@ -8,14 +8,14 @@ import (
 	"strings"
 )
 
-// A generator writes random queries over the table `input`. The queries reuse names on purpose, to test how names
+// A queryGenerator writes random queries over the table `input`. The queries reuse names on purpose, to test how names
 // are resolved.
 type queryGenerator struct {
 	r *rand.Rand
 	// hasTotalOrder means that the query's rows have only one valid order.
 	hasTotalOrder bool
-	// inputIsUnordered means that the input rows have no defined order, as after a join. An aggregate may then pick any of
-	// several rows that tie.
+	// inputIsUnordered means that the input rows have no defined order, as after a join. An aggregate may then pick any
+	// of several rows that tie.
 	inputIsUnordered bool
 }
 

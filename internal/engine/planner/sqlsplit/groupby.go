@@ -1,7 +1,6 @@
 package sqlsplit
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -14,9 +13,12 @@ import (
 // A SELECT that aggregates is split in three steps:
 //
 //  1. Its keys and aggregates are cut out of the parse tree, and the rest of the SELECT is rewritten to read them.
-//  2. The two parts are put together again, and must have the same plan as the user's query (confirm). So a
-//     mistake in step 1 can prevent the split, but can't produce a wrong answer.
-//  3. Each aggregate is taken apart (aggregates.go), and the queries are written (groupby_queries.go).
+//  2. The two parts are put together again, and must have the same plan as the user's query (checkSamePlan). So a
+//     mistake in step 1 can prevent the split, but can't produce a wrong result.
+//  3. Each aggregate is decomposed (aggregates.go), and the queries are written (groupby_queries.go).
+//
+// For example, step 1 turns SELECT k, sum(x) / 2 FROM input GROUP BY k HAVING count(*) > 1 into the key k, the
+// aggregates sum(x) and count(*), and the outer query SELECT __k0, __a0 / 2 WHERE __a1 > 1.
 
 // groupBySplitter holds the state that is needed to split a SELECT with aggregates into a partial query and a merge.
 type groupBySplitter struct {
@@ -40,7 +42,7 @@ type groupBySplitter struct {
 	distinctMergeItems []string // the merge's select items for aggregates with DISTINCT
 }
 
-// newGroupBySplitter returns a grouping for a SELECT that aggregates, and finds the SELECT's keys.
+// newGroupBySplitter returns a groupBySplitter for a SELECT that aggregates, and finds the SELECT's keys.
 func (sp *splitter) newGroupBySplitter(ctx context.Context, s *splitPoint) (*groupBySplitter, error) {
 	n := s.standaloneQuery()
 	base := sp.columns
@@ -50,9 +52,11 @@ func (sp *splitter) newGroupBySplitter(ctx context.Context, s *splitPoint) (*gro
 			return nil, unsplittableError("its FROM can't stand alone")
 		}
 	}
+
 	g := &groupBySplitter{
 		splitter: sp, selectScope: newSelectScope(s.selectNode, base), point: s,
-		keyIndexByExpr: map[string]int{}, aggregateIndexByExpr: map[string]int{}, partials: partialColumnSet{columnsByExpr: map[string]*partialColumn{}},
+		keyIndexByExpr: map[string]int{}, aggregateIndexByExpr: map[string]int{},
+		partials: partialColumnSet{columnsByExpr: map[string]*partialColumn{}},
 	}
 	g.collectKeys()
 	return g, nil
@@ -75,9 +79,13 @@ func (sp *splitter) splitGroupBy(ctx context.Context, s *splitPoint, results []*
 // has no FROM yet.
 func (sp *splitter) separateAggregates(ctx context.Context, s *splitPoint, results []*workpb.Column) (*groupBySplitter, node, error) {
 	m, err := s.boundSelect.Modifiers()
-	if err := cmp.Or(toUnsplittableError(err), sp.checkGroupBySplittable(s, len(results))); err != nil {
+	if err != nil {
+		return nil, nil, toUnsplittableError(err)
+	}
+	if err := sp.checkGroupBySplittable(s, len(results)); err != nil {
 		return nil, nil, err
 	}
+
 	g, err := sp.newGroupBySplitter(ctx, s)
 	if err != nil {
 		return nil, nil, err
@@ -88,10 +96,11 @@ func (sp *splitter) separateAggregates(ctx context.Context, s *splitPoint, resul
 
 // checkGroupBySplittable returns an error if a SELECT that aggregates can't be split.
 func (sp *splitter) checkGroupBySplittable(s *splitPoint, columns int) error {
+	keepsRunningTotals := sp.input.IsStream && !sp.mergesCompleteWindows
 	switch n := s.selectNode; {
-	case sp.input.IsStream && !sp.mergesCompleteWindows && s.boundSelect.HasGroupingSets():
+	case keepsRunningTotals && s.boundSelect.HasGroupingSets():
 		return unsplittableError("grouping sets need all records at once")
-	case sp.input.IsStream && !sp.mergesCompleteWindows && s.boundSelect.HasWindowFunction:
+	case keepsRunningTotals && s.boundSelect.HasWindowFunction:
 		return unsplittableError("a window function needs all records at once")
 	case len(listField(n, "select_list")) != columns || anyOutsideSubqueries([]any{n["select_list"], n["having"]}, isClass("STAR")):
 		return unsplittableError("it selects aggregates without listing its other columns")
@@ -107,6 +116,7 @@ func (g *groupBySplitter) buildOuterSelect(results []*workpb.Column, orders []lo
 		items[i] = setAlias(g.replaceKeysAndAggregates(g.resolvedItem(i)), results[i].GetName())
 	}
 	top := selectNode(items, nil)
+
 	target := g.point.selectNode
 	if having := child(target, "having"); having != nil {
 		top["where_clause"] = g.replaceKeysAndAggregates(g.resolveAliases(g.expandHavingAliases(having)))
@@ -123,21 +133,25 @@ func (g *groupBySplitter) buildOuterSelect(results []*workpb.Column, orders []lo
 	return top
 }
 
-// checkSamePlan returns an unsplittable error unless the rewritten SELECT has the same plan as the original one.
+// checkSamePlan returns an unsplittableError unless the rewritten SELECT has the same plan as the original one.
 func (g *groupBySplitter) checkSamePlan(ctx context.Context, top node) error {
 	whole := cloneNode(top)
 	inner := g.unsplitAggregateQuery()
 	whole["cte_map"] = inner["cte_map"]
 	inner["cte_map"] = node{"map": []any{}}
 	whole["from_table"] = subqueryRef(inner, "merged")
+
 	// With grouping sets, the tree and the plan must have the same number of keys. If the plan treats two of the
 	// tree's keys as one, the merge would wrongly distinguish them.
 	sameKeys := g.groupingSets == nil || len(g.keys) == g.point.boundSelect.GroupingKeyCount()
 	if plan, err := g.boundPlan(ctx, whole); err == nil && sameKeys && plan.IsEquivalent(g.point.plan) {
 		return nil
-	} else if ctx.Err() != nil {
+	}
+	if ctx.Err() != nil {
 		return ctx.Err()
 	}
+
+	// The plans differ. Name the cause if it is an aggregate that the parse tree doesn't show.
 	for _, name := range g.point.boundSelect.AggregateFunctionNames() {
 		if !slices.ContainsFunc(g.aggregates, func(a *aggregateCall) bool { return a.name == name }) {
 			return unsplittableError(name + " is called through a macro, a subquery or another name, and so can't be computed in parts")
@@ -146,8 +160,8 @@ func (g *groupBySplitter) checkSamePlan(ctx context.Context, top node) error {
 	return unsplittableError("its keys and aggregates can't be separated from the rest without changing its meaning")
 }
 
-// unsplitAggregateQuery returns a query that computes the keys and aggregates over all records at once. Its columns have the
-// same names as in the merge.
+// unsplitAggregateQuery returns a query that computes the keys and aggregates over all records at once. Its columns
+// have the same names as in the merge.
 func (g *groupBySplitter) unsplitAggregateQuery() node {
 	items := g.keySelectItems()
 	terms := []any{}
@@ -165,6 +179,8 @@ func (g *groupBySplitter) unsplitAggregateQuery() node {
 		items = append(items, node{"class": "OPERATOR", "type": "GROUPING_FUNCTION", "alias": groupingCallColumnName(i), "children": arguments})
 	}
 	query := g.selectFromSource(append(items, setAlias(callNode("count_star"), "__n")))
+
+	// In the parse tree, a plain GROUP BY is a single grouping set that lists all keys.
 	sets := g.groupingSets
 	if sets == nil && len(terms) > 0 {
 		sets = [][]int{make([]int, len(terms))}
@@ -201,14 +217,16 @@ func (g *groupBySplitter) collectKeys() {
 		}
 		return
 	}
+
 	var keys []int // for each GROUP BY term, its index in g.keys
 	for _, e := range childNodes(g.point.selectNode, "group_expressions") {
-		if n := toInt(child(e, "value")["value"]); nodeClass(e) == "CONSTANT" && n >= 1 && n <= len(g.selectItems) {
+		if n := toInt(child(e, "value")["value"]); nodeClass(e) == "CONSTANT" && n >= 1 && n <= len(g.selectItems) { // as in GROUP BY 2
 			keys = append(keys, g.addKey(g.resolvedItem(n-1)))
 		} else {
 			keys = append(keys, g.addKey(g.resolveAliases(e)))
 		}
 	}
+
 	if !g.point.boundSelect.HasGroupingSets() {
 		return
 	}
@@ -231,8 +249,8 @@ func (g *groupBySplitter) addKey(e node) int {
 	return g.keyIndexByExpr[name]
 }
 
-// replaceKeysAndAggregates replaces the keys and aggregate calls in an expression with references to their columns, such as __k0
-// and __a0. The expression's aliases must already be resolved.
+// replaceKeysAndAggregates replaces the keys and aggregate calls in an expression with references to their columns,
+// such as __k0 and __a0. The expression's aliases must already be resolved.
 func (g *groupBySplitter) replaceKeysAndAggregates(e node) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		if nodeClass(n) == "" {
@@ -256,14 +274,15 @@ func (g *groupBySplitter) replaceKeysAndAggregates(e node) node {
 	})
 }
 
+// These functions name the generated columns of a grouping key, an aggregate and a call of GROUPING.
 func keyColumnName(i int) string { return fmt.Sprintf("__k%d", i) }
 
 func aggregateColumnName(i int) string { return fmt.Sprintf("__a%d", i) }
 
 func groupingCallColumnName(i int) string { return fmt.Sprintf("__g%d", i) }
 
-// aggregateSynonyms lists the aggregates that have several names. If a query makes the same call under two names, DuckDB's
-// plan shows only one of them.
+// aggregateSynonyms lists the aggregates that have several names. If a query makes the same call under two names,
+// DuckDB's plan shows only one of them.
 var aggregateSynonyms = strings.Fields(`count count_if countif avg mean fsum kahan_sum sumkahan var_samp variance stddev stddev_samp
 	arg_min argmin min_by arg_max argmax max_by`)
 
@@ -311,8 +330,8 @@ func (g *groupBySplitter) expandHavingAliases(having node) node {
 	})
 }
 
-// rewriteOrderBy converts the plan's sort keys to ORDER BY terms. A column of the answer is written as its number, and any
-// other key as the user's original term.
+// rewriteOrderBy converts the plan's sort keys to ORDER BY terms. A column of the result is written as its number, and
+// any other key as the user's original term.
 func (g *groupBySplitter) rewriteOrderBy(terms []node, keys []logicalplan.SortKey) (orders []any) {
 	for i, key := range keys {
 		e := integerNode(key.ResultColumn + 1)

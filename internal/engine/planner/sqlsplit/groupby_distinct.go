@@ -8,10 +8,13 @@ import (
 	"strings"
 )
 
-// For an aggregate such as count(DISTINCT x), the partial query groups by x as an additional key. If it grouped by
-// several such arguments at once, it would need a row for each combination of their values. So it makes copies of
-// each record instead: copy i holds only argument i, and copy 0 feeds the other aggregates. Arguments of the same
-// type share a column.
+// For an aggregate such as count(DISTINCT x), the partial query groups by x as an additional key, and the merge counts
+// the values. If the partial query grouped by several such arguments at once, it would need a row for each combination
+// of their values. So it replicates each record instead: copy i holds only argument i, and copy 0 feeds the other
+// aggregates. Arguments of the same type share a column.
+//
+// For example, for count(DISTINCT a), count(DISTINCT b) and sum(c), a record becomes three rows: copy 0 adds c to the
+// sum, copy 1 has a in the column __d0, and copy 2 has b in that column.
 
 // replicaIndexColumn is the name of the column that numbers the copies of a record.
 const replicaIndexColumn = "__copy"
@@ -32,8 +35,8 @@ func (a *aggregateCall) needsDistinctValues() bool {
 	return isDistinctCall(a.node) && !idempotentAggregates[a.name]
 }
 
-// distinctArgument returns the aggregate's argument. If the aggregate has a FILTER, the result is NULL for the rows that the
-// filter rejects.
+// distinctArgument returns the aggregate's argument. If the aggregate has a FILTER, the result is NULL for the rows
+// that the filter rejects.
 func (a *aggregateCall) distinctArgument() distinctArgument {
 	if a.filter == "" {
 		return distinctArgument{a.args[0], a.argType}
@@ -41,31 +44,34 @@ func (a *aggregateCall) distinctArgument() distinctArgument {
 	return distinctArgument{fmt.Sprintf("CASE WHEN %s THEN %s END", a.filter, a.args[0]), a.argType}
 }
 
-// collectDistinctArgs collects the arguments of the aggregates with DISTINCT in g.values. It also decides whether the
-// partial query makes copies of each record.
+// collectDistinctArgs collects the arguments of the aggregates with DISTINCT in g.distinctArgs. It also decides whether
+// the partial query makes copies of each record.
 func (g *groupBySplitter) collectDistinctArgs() error {
 	hasListState := false
 	for _, a := range g.aggregates {
 		switch {
 		case !a.needsDistinctValues():
 			hasListState = hasListState || a.combinesViaList()
-		case !splittableWithDistinct[a.name] || len(a.args) != 1, a.filter != "" && a.distinctArgument().hasFixedSizeArray():
+		case !splittableWithDistinct[a.name] || len(a.args) != 1,
+			a.filter != "" && a.distinctArgument().hasFixedSizeArray(): // a filter needs a CASE
 			return unsplittableError(a.name + " of distinct values needs all records at once")
 		case !slices.Contains(g.distinctArgs, a.distinctArgument()):
 			g.distinctArgs = append(g.distinctArgs, a.distinctArgument())
 		}
 	}
+
 	mayCopy := g.mayReplicateRecords()
 	if len(g.distinctArgs) > 1 && !mayCopy {
 		return unsplittableError("distinct values of several expressions need all records at once")
 	}
+	// Without copies, an aggregate that collects its states in a list would have one state per distinct value.
 	g.replicatesRecords = mayCopy && (len(g.distinctArgs) > 1 || hasListState)
 	return nil
 }
 
-// mayReplicateRecords reports whether the partial query may make one copy of each record per DISTINCT argument. Copies are
-// used only if the merge removes duplicates in a separate step (see deduplicatesInSubquery). Otherwise they would only add
-// work.
+// mayReplicateRecords reports whether the partial query may make one copy of each record per DISTINCT argument. Copies
+// are used only if the merge removes duplicates in a separate step (see deduplicatesInSubquery). Otherwise they would
+// only add work.
 func (g *groupBySplitter) mayReplicateRecords() bool {
 	// WHERE must keep or drop all copies of a record together. That isn't guaranteed if it has a star, which would
 	// include the copy's number, or if random() is evaluated for each copy separately.
@@ -73,8 +79,8 @@ func (g *groupBySplitter) mayReplicateRecords() bool {
 	return g.deduplicatesInSubquery() && !copiesDiffer && !slices.ContainsFunc(g.distinctArgs, distinctArgument.hasFixedSizeArray)
 }
 
-// deduplicatesInSubquery reports whether the merge removes duplicate values in a separate subquery before it aggregates them.
-// The subquery can be divided among batches by those values. That is the only way to divide an aggregate that has
+// deduplicatesInSubquery reports whether the merge removes duplicate values in a separate subquery before it aggregates
+// them. The subquery can be divided among batches by those values. That is the only way to divide an aggregate that has
 // no grouping keys.
 func (g *groupBySplitter) deduplicatesInSubquery() bool {
 	// An incremental job with several DISTINCT arguments needs the subquery, because its state can hold their
@@ -82,7 +88,7 @@ func (g *groupBySplitter) deduplicatesInSubquery() bool {
 	if g.input.IsIncremental && len(g.distinctArgs) > 1 {
 		return g.groupingSets == nil
 	}
-	if len(g.distinctArgs) == 0 || g.relationsByName == nil {
+	if len(g.distinctArgs) == 0 || g.relationsByName == nil { // only Distribute sets relationsByName
 		return false
 	}
 	return len(g.keys) == 0 || g.point.mergeMayBeLarge
@@ -116,7 +122,8 @@ func (g *groupBySplitter) distinctColumnNames() (names []string) {
 func (g *groupBySplitter) addDistinctAggregate(a *aggregateCall, index int) {
 	argument := g.distinctColumnName(a.distinctArgument())
 	if g.replicatesRecords {
-		argument = fmt.Sprintf("CASE WHEN %s = %d THEN %s END", replicaIndexColumn, slices.Index(g.distinctArgs, a.distinctArgument())+1, argument)
+		copyIndex := slices.Index(g.distinctArgs, a.distinctArgument()) + 1
+		argument = fmt.Sprintf("CASE WHEN %s = %d THEN %s END", replicaIndexColumn, copyIndex, argument)
 	}
 	if !g.deduplicatesInSubquery() {
 		argument = "DISTINCT " + argument
@@ -125,7 +132,8 @@ func (g *groupBySplitter) addDistinctAggregate(a *aggregateCall, index int) {
 	g.distinctMergeItems = append(g.distinctMergeItems, fmt.Sprintf("%s(%s) AS %s", a.name, argument, a.finalExpr))
 }
 
-// distinctSelectItems returns the select items with which the partial query computes the columns of distinctColumnNames.
+// distinctSelectItems returns the select items with which the partial query computes the columns of
+// distinctColumnNames.
 func (g *groupBySplitter) distinctSelectItems() (items []string) {
 	for _, name := range g.distinctColumnNames() {
 		var cases []string
@@ -134,6 +142,7 @@ func (g *groupBySplitter) distinctSelectItems() (items []string) {
 				cases = append(cases, fmt.Sprintf("WHEN %d THEN %s", i+1, v.sql))
 			}
 		}
+
 		switch {
 		case !g.replicatesRecords:
 			items = append(items, g.distinctArgs[0].sql+" AS "+name)
@@ -151,9 +160,11 @@ func (g *groupBySplitter) distinctSelectItems() (items []string) {
 func (g *groupBySplitter) replicateRecords(ctx context.Context, partial node) error {
 	first := 1
 	if len(g.partials.columns) > 0 {
-		first = 0
+		first = 0 // other aggregates need copy 0
 	}
-	copied, err := parseQuery(ctx, g.querier, fmt.Sprintf("FROM records CROSS JOIN range(%d, %d) AS __copies(%s)", first, len(g.distinctArgs)+1, replicaIndexColumn))
+
+	copies := fmt.Sprintf("FROM records CROSS JOIN range(%d, %d) AS __copies(%s)", first, len(g.distinctArgs)+1, replicaIndexColumn)
+	copied, err := parseQuery(ctx, g.querier, copies)
 	if err != nil {
 		return err
 	}

@@ -10,6 +10,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file writes the SQL for a SELECT that aggregates, after groupby.go has found its keys and aggregates. Without
+// their casts, the queries for SELECT k, avg(x) FROM input GROUP BY k look like this:
+//
+//	partial: SELECT k AS __k0, sum(x) AS __p0, count(x) AS __p1 FROM batch GROUP BY 1
+//	combine: SELECT __k0, sum(__p0) AS __p0, sum(__p1) AS __p1 FROM batch GROUP BY 1
+//	merge:   SELECT __k0, __p0 / __p1 AS __a0 FROM (the same grouping as in combine)
+//
+// Partials travel as Arrow data, so each query casts its output to wire types (wire_types.go), and the next casts it
+// back.
+
 // decomposeAggregates prepares every aggregate for splitting. It prints the arguments and the filter as SQL, determines
 // the types, and adds the aggregate's columns to the partial result.
 func (g *groupBySplitter) decomposeAggregates(ctx context.Context) error {
@@ -21,6 +31,8 @@ func (g *groupBySplitter) decomposeAggregates(ctx context.Context) error {
 			filters = append(filters, filter)
 		}
 	}
+
+	// Make each request to DuckDB once for all aggregates, because requests are slow.
 	texts, err := printExpressions(ctx, g.querier, slices.Concat(args, filters))
 	if err != nil {
 		return err
@@ -30,12 +42,14 @@ func (g *groupBySplitter) decomposeAggregates(ctx context.Context) error {
 		return err
 	}
 	if g.groupingSets != nil && slices.ContainsFunc(types[:len(g.keys)], hasFixedSizeArray) {
-		g.point.mergeMayBeLarge = false
+		g.point.mergeMayBeLarge = false // expanding the grouping sets needs a CASE, which can't return such an array
 	}
 	results, err := g.inferExprTypes(ctx, calls)
 	if err != nil {
 		return err
 	}
+
+	// The results are in the order of the aggregates, so each aggregate takes its share from the front.
 	argTexts := texts[:len(args)]
 	argTypes := types[len(g.keys):]
 	filterTexts := texts[len(args):]
@@ -106,6 +120,8 @@ func (g *groupBySplitter) buildQueries(ctx context.Context, top node) (*SplitPla
 	if err != nil {
 		return nil, unsplittableError("its parts do not bind: " + err.Error())
 	}
+
+	// Choose the types in which the partials travel. The aggregates' states are the last columns.
 	wire, err := withWireTypes(partialColumns)
 	if err != nil {
 		return nil, unsplittableError(err.Error())
@@ -120,6 +136,8 @@ func (g *groupBySplitter) buildQueries(ctx context.Context, top node) (*SplitPla
 			mergeInput[at] = wire[at]
 		}
 	}
+
+	// Write the merge, and put it in the place of the user's SELECT.
 	var keys, groupings []string
 	for i := range g.keys {
 		keys = append(keys, quoteName(keyColumnName(i)))
@@ -136,12 +154,14 @@ func (g *groupBySplitter) buildQueries(ctx context.Context, top node) (*SplitPla
 	merged, err := g.parseMerge(ctx, g.finalValuesQuery(slices.Concat(keys, groupings), groups))
 	top["from_table"] = subqueryRef(merged, "merged")
 	overwriteNode(g.point.selectNode, top)
+
 	reason := "partial aggregates of each batch, merged once"
 	if len(g.distinctArgs) > 0 {
 		keys = slices.Concat(keys, g.distinctColumnNames())
 		reason = "distinct values and " + reason
 	}
-	// A stream's checkpoint records a digest of Partial and Combine, so a change to their text invalidates saved state.
+	// A stream's checkpoint records a digest of PartialQuery and CombineQuery, so a change to their text invalidates
+	// saved state.
 	combine := g.combineStatesQueryWith((*partialColumn).combineExpr, restored, keys, nil) + groupByClause(len(keys))
 	return &SplitPlan{
 		PartialQuery:   fmt.Sprintf("SELECT %s FROM (%s)", castSelectList(partialColumns, wire), partial),
@@ -196,9 +216,11 @@ func formatKeyColumns(indexes []int) string {
 	return "(" + strings.Join(names, ", ") + ")"
 }
 
-// buildPartialQuery returns the partial query, which aggregates one batch. Its columns are not yet cast to types that Arrow
-// can store.
+// buildPartialQuery returns the partial query, which aggregates one batch. Its columns are not yet cast to types that
+// Arrow can store.
 func (g *groupBySplitter) buildPartialQuery(ctx context.Context) (string, error) {
+	// The aggregates' states exist only as SQL text. Print the query with a marker in their place, and then substitute
+	// them.
 	const marker = "__parts"
 	partial := g.selectFromSource(append(g.keySelectItems(), columnRef(marker)))
 	values := g.distinctSelectItems()
@@ -211,10 +233,12 @@ func (g *groupBySplitter) buildPartialQuery(ctx context.Context) (string, error)
 	if err != nil {
 		return "", err
 	}
+
 	var exprs []string
 	for _, p := range g.partials.columns {
 		exprs = append(exprs, p.partialExpr+" AS "+p.name)
 	}
+	// A query without aggregate states still needs a column here.
 	if len(exprs) == 0 {
 		exprs = append(exprs, "count(*) AS __n")
 	}
@@ -237,20 +261,20 @@ func groupByClause(n int) string {
 	return " GROUP BY " + strings.Join(terms, ", ")
 }
 
-// combineStatesQuery returns a query that combines the aggregate states in the partials. It selects the keys, the combined
-// states, and the extra items in `more`. The caller must append the GROUP BY clause.
+// combineStatesQuery returns a query that combines the aggregate states in the partials. It selects the keys, the
+// combined states, and the extra items in `more`. The caller must append the GROUP BY clause.
 func (g *groupBySplitter) combineStatesQuery(partials string, keys, more []string) string {
 	return g.combineStatesQueryWith((*partialColumn).combineExprFromWireType, partials, keys, more)
 }
 
-// combineStatesQueryWith is like combined, but calls total for the expression that combines each state.
+// combineStatesQueryWith is like combineStatesQuery, but calls total for the expression that combines each state.
 func (g *groupBySplitter) combineStatesQueryWith(total func(*partialColumn) string, partials string, keys, more []string) string {
 	items := slices.Clone(keys)
 	for _, p := range g.partials.columns {
 		items = append(items, fmt.Sprintf("CAST(%s AS %s) AS %s", total(p), p.partialType, p.name))
 	}
 	if len(g.partials.columns) == 0 {
-		items = append(items, "CAST(coalesce(sum(__n), 0) AS BIGINT) AS __n")
+		items = append(items, "CAST(coalesce(sum(__n), 0) AS BIGINT) AS __n") // see buildPartialQuery
 	}
 	return "SELECT " + strings.Join(append(items, more...), ", ") + " FROM " + partials
 }

@@ -1,7 +1,6 @@
 package sqlsplit
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -17,17 +16,17 @@ import (
 // PreviousStateTable is the name of the table that holds the state from an incremental job's earlier runs.
 const PreviousStateTable = "__earlier"
 
-// IncrementalPlan describes a query whose state an incremental job keeps between runs. If the query computes totals, the
-// state is one partial result over all input so far, and each run outputs the whole answer. If the query is a
+// IncrementalPlan describes a query whose state an incremental job keeps between runs. If the query computes totals,
+// the state is one partial result over all input so far, and each run outputs the whole result. If the query is a
 // DISTINCT, the state is the set of keys seen so far, and each run outputs the rows with new keys.
 type IncrementalPlan struct {
-	// PartialQuery, Combine and Merge are as in Derivation, except that Merge reads the result of the update query (see
-	// Update).
+	// PartialQuery, CombineQuery and MergeQuery are as in SplitPlan, except that MergeQuery reads the result of the
+	// update query (see StateUpdateQueries).
 	PartialQuery, CombineQuery, MergeQuery string
-	// PartialColumns are the columns of the partials and of Update's result.
+	// PartialColumns are the columns of the partials and of the update query's result.
 	PartialColumns []*workpb.Column
-	// StateColumns lists the state's columns with their original types. Stored lists the same columns with the types in
-	// which they are stored in Arrow.
+	// StateColumns lists the state's columns with their original types. StoredStateColumns lists the same columns with
+	// the types in which they are stored in Arrow.
 	StateColumns, StoredStateColumns []*workpb.Column
 	// SourceQuery is the query over `batch` from which the state is computed.
 	SourceQuery string
@@ -35,7 +34,7 @@ type IncrementalPlan struct {
 	distinctKeyColumns []string // the columns of the partials that a DISTINCT compares; nil for totals
 }
 
-// OutputsFullResult reports whether each run gives the whole answer.
+// OutputsFullResult reports whether each run gives the whole result.
 func (p *IncrementalPlan) OutputsFullResult() bool { return p.distinctKeyColumns == nil }
 
 // IsStateKey reports whether a column of a state is part of the key that identifies the state's rows.
@@ -43,8 +42,8 @@ func IsStateKey(c *workpb.Column) bool {
 	return !partialColumnPattern.MatchString(c.GetName()) && c.GetName() != "__n"
 }
 
-// PlanIncremental returns the queries with which an incremental job keeps this query's state between runs. The query must
-// not be Direct. If its state can't be kept, Carried returns nil and the reason.
+// PlanIncremental returns the queries with which an incremental job keeps this query's state between runs. The query
+// must not be PerBatch. If its state can't be kept, it returns nil and the reason.
 func (p *SplitPlan) PlanIncremental(ctx context.Context, q Querier) (_ *IncrementalPlan, reason string, _ error) {
 	sp := &splitter{querier: q, columns: p.BatchColumns}
 	reason = strings.TrimPrefix(p.Reason, protocol.SingleBatchReasonPrefix)
@@ -52,18 +51,20 @@ func (p *SplitPlan) PlanIncremental(ctx context.Context, q Querier) (_ *Incremen
 	if root == nil {
 		return nil, reason, ctx.Err()
 	}
+
 	switch c, err := sp.planIncrementalDistinct(ctx, cloneNode(root), p.ResultColumns); {
 	case err != nil:
 		return nil, firstLine(err), ctx.Err()
 	case c != nil:
 		return c, "", nil
-	case p.uncastPartialQuery != "":
+	case p.uncastPartialQuery != "": // the query aggregates, so its partials are the state
 		return &IncrementalPlan{
 			PartialQuery: p.PartialQuery, CombineQuery: p.CombineQuery, MergeQuery: p.MergeQuery, SourceQuery: p.uncastPartialQuery,
 			PartialColumns: p.PartialColumns, StateColumns: p.originalTypeColumns, StoredStateColumns: p.PartialColumns,
 		}, "", nil
 	}
-	// For a PartialMerge, of.Reason describes the split and doesn't say why the query needs all records. Get that
+
+	// For a PartialMerge, p.Reason describes the split and doesn't say why the query needs all records. Get that
 	// explanation from the plan.
 	if plan, err := sp.boundPlan(ctx, root); err == nil && p.Kind == PartialMerge {
 		reason = fmt.Sprint(plan.CheckArbitrarySplit(inputTableIndex(root)))
@@ -71,7 +72,8 @@ func (p *SplitPlan) PlanIncremental(ctx context.Context, q Querier) (_ *Incremen
 	return nil, reason, ctx.Err()
 }
 
-// parseIfReadsInputOnce returns the parse tree of a query that names its input exactly once, or nil for any other query.
+// parseIfReadsInputOnce returns the parse tree of a query that names its input exactly once, or nil for any other
+// query.
 func (sp *splitter) parseIfReadsInputOnce(ctx context.Context, query string) node {
 	if root, err := parseQuery(ctx, sp.querier, query); err == nil && len(findNodes(root, isInputTable)) == 1 {
 		return root
@@ -100,13 +102,14 @@ func (p *SplitPlan) OnlySorts(ctx context.Context, q Querier) bool {
 	return len(p.sortTerms) > 0 && sp.removeSoleModifier(ctx, sp.parseIfReadsInputOnce(ctx, p.rewritableSQL), "ORDER_MODIFIER") != nil
 }
 
-// planIncrementalDistinct returns the Carried for a query that has a DISTINCT and otherwise treats each record
+// planIncrementalDistinct returns the IncrementalPlan for a query that has a DISTINCT and otherwise treats each record
 // independently. It returns nil for any other query.
 func (sp *splitter) planIncrementalDistinct(ctx context.Context, root node, result []*workpb.Column) (*IncrementalPlan, error) {
 	modifier := sp.removeSoleModifier(ctx, root, "DISTINCT_MODIFIER")
 	if modifier == nil {
 		return nil, nil
 	}
+
 	base, err := sp.fromClauseColumns(ctx, root)
 	if err != nil {
 		return nil, err
@@ -116,14 +119,22 @@ func (sp *splitter) planIncrementalDistinct(ctx context.Context, root node, resu
 		return nil, unsplittableError("DISTINCT ON doesn't list its keys")
 	}
 	root["select_list"] = append(listField(root, "select_list"), toAnySlice(keys.extraSelectItems)...)
+
 	plan, err := sp.boundPlan(ctx, root)
 	if err != nil {
 		return nil, err
 	}
 	columns, err := sp.resultColumns(ctx, root, sp.columns)
-	if err := cmp.Or(err, plan.CheckArbitrarySplit(inputTableIndex(root)), plan.CheckResultHasNoCollation()); err != nil {
+	if err != nil {
 		return nil, err
 	}
+	if err := plan.CheckArbitrarySplit(inputTableIndex(root)); err != nil {
+		return nil, err
+	}
+	if err := plan.CheckResultHasNoCollation(); err != nil {
+		return nil, err
+	}
+
 	rows, err := printQuery(ctx, sp.querier, root)
 	if err != nil {
 		return nil, err
@@ -131,8 +142,8 @@ func (sp *splitter) planIncrementalDistinct(ctx context.Context, root node, resu
 	return newIncrementalDistinct(rows, columns, result, keys.columnIndexes)
 }
 
-// newIncrementalDistinct builds the queries of a carried DISTINCT. The query `rows` selects the answer's columns, followed by
-// any keys that the answer lacks.
+// newIncrementalDistinct builds the queries of an incremental DISTINCT. The query `rows` selects the result's columns,
+// followed by any keys that the result lacks.
 func newIncrementalDistinct(rows string, columns, result []*workpb.Column, keys []int) (plan *IncrementalPlan, err error) {
 	for i, column := range columns {
 		column.Name = positionalColumnName(i, len(result))
@@ -145,8 +156,10 @@ func newIncrementalDistinct(rows string, columns, result []*workpb.Column, keys 
 	for i, at := range keys {
 		plan.distinctKeyColumns = append(plan.distinctKeyColumns, columns[at].GetName())
 		plan.StateColumns = append(plan.StateColumns, &workpb.Column{Name: keyColumnName(i), Type: columns[at].GetType()})
-		plan.StoredStateColumns = append(plan.StoredStateColumns, &workpb.Column{Name: keyColumnName(i), Type: plan.PartialColumns[at].GetType()})
+		stored := &workpb.Column{Name: keyColumnName(i), Type: plan.PartialColumns[at].GetType()}
+		plan.StoredStateColumns = append(plan.StoredStateColumns, stored)
 	}
+
 	made := fmt.Sprintf("(%s) AS made(%s)", rows, duckdb.ColumnNamesSQL(columns))
 	own := plan.PartialColumns[:len(result)]
 	plan.SourceQuery = fmt.Sprintf("SELECT %s FROM %s", strings.Join(plan.distinctKeyColumns, ", "), made)
@@ -167,21 +180,26 @@ func (p *IncrementalPlan) firstRowPerKeyQuery(from string, columns []*workpb.Col
 		"QUALIFY row_number() OVER (PARTITION BY %s ORDER BY __row) = 1)", items, from, strings.Join(p.distinctKeyColumns, ", "))
 }
 
-// StateUpdateQueries returns the two queries that add a run to the state. The update query reads the run's partials and the
-// old state, which is in the table Earlier. The old state's column types may differ from those in c.State. The
-// second query, `next`, computes the new state from the update query's result and the old state. It is empty if
-// that result already is the new state.
-func (p *IncrementalPlan) StateUpdateQueries(ctx context.Context, q Querier, previousColumns []*workpb.Column) (update, next string, err error) {
+// StateUpdateQueries returns the two queries that add a run to the state. The update query reads the run's partials and
+// the old state, which is in the table PreviousStateTable. The old state's column types may differ from those in
+// p.StateColumns. The second query, `next`, computes the new state from the update query's result and the old state. It
+// is empty if that result already is the new state.
+func (p *IncrementalPlan) StateUpdateQueries(
+	ctx context.Context, q Querier, previousColumns []*workpb.Column,
+) (update, next string, err error) {
 	var items, matches []string
 	for i, column := range p.StateColumns {
 		items = append(items, castStateColumn(previousColumns[i], column))
 	}
 	state := fmt.Sprintf("(SELECT %s FROM %s)", strings.Join(items, ", "), PreviousStateTable)
 	stored := fmt.Sprintf("SELECT %s FROM %s", castSelectList(p.StateColumns, p.StoredStateColumns), state)
+
 	if p.OutputsFullResult() {
 		update, err = (&splitter{querier: q}).substituteInput(ctx, p.CombineQuery, stored+" UNION ALL FROM batch")
 		return update, "", err
 	}
+
+	// For a DISTINCT, output the rows whose keys are not in the state, and then add those keys to it.
 	for i, name := range format.ColumnNames(p.StateColumns) {
 		matches = append(matches, fmt.Sprintf("CAST(%s AS %s) IS NOT DISTINCT FROM %s", p.distinctKeyColumns[i], p.StateColumns[i].GetType(), name))
 	}
@@ -189,8 +207,8 @@ func (p *IncrementalPlan) StateUpdateQueries(ctx context.Context, q Querier, pre
 	return update, fmt.Sprintf("%s UNION ALL SELECT %s FROM batch", stored, strings.Join(p.distinctKeyColumns, ", ")), nil
 }
 
-// castStateColumn returns a select item that casts a column of the earlier state to its new type. The item raises an SQL
-// error if the cast changes the value of a key. If the new type isn't wider than the old one, it raises the error
+// castStateColumn returns a select item that casts a column of the earlier state to its new type. The item raises an
+// SQL error if the cast changes the value of a key. If the new type isn't wider than the old one, it raises the error
 // for every value except NULL.
 func castStateColumn(from, to *workpb.Column) string {
 	name := quoteName(to.GetName())
@@ -205,13 +223,15 @@ func castStateColumn(from, to *workpb.Column) string {
 	case IsStateKey(to):
 		fits = fmt.Sprintf("TRY_CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM %[1]s", name, typ, old)
 	}
+
 	message := fmt.Sprintf("a value of earlier runs doesn't fit the new type %.60s: keep %.60s with --types, or use --overwrite, "+
 		"which deletes the earlier result and reads all input again", typ, old)
 	return fmt.Sprintf("CASE WHEN %s THEN CAST(%s AS %s) ELSE error(%s) END AS %[2]s", fits, name, typ, quoteString(message))
 }
 
-// IsWiderNumberType reports whether `to` is a wider number type than `from`, so that a cast keeps the meaning of the values.
-// An exact number may become a DOUBLE: a total is then rounded as in a single run, and converted checks each key.
+// IsWiderNumberType reports whether `to` is a wider number type than `from`, so that a cast keeps the meaning of the
+// values. An exact number may become a DOUBLE: a total is then rounded as in a single run, and castStateColumn checks
+// each key.
 func IsWiderNumberType(from, to string) bool {
 	if to == "DOUBLE" {
 		return sqltype.IsExactNumeric(from)

@@ -30,8 +30,8 @@ func (td *testDB) planIncremental(query string) (*SplitPlan, *IncrementalPlan) {
 	return d, c
 }
 
-// checkIncrementalRuns answers a query as an incremental job would, in three runs with two batches each. It compares the
-// output with DuckDB's answer over all input.
+// checkIncrementalRuns runs a query as an incremental job would, in three runs with two batches each. It compares the
+// output with DuckDB's result over all input.
 func (td *testDB) checkIncrementalRuns(query string, d *SplitPlan, c *IncrementalPlan) {
 	td.t.Helper()
 	defer td.dropSavedTables()
@@ -156,7 +156,7 @@ func TestIncremental_FindsStableColumns(t *testing.T) {
 
 func TestIncremental_FindsStateDependencies(t *testing.T) {
 	w := openTestDB(t)
-	// Each wanted text has the number of Inputs, followed by the fields Typed, UsesTimeZone and Clock.
+	// Each wanted text has the number of InputColumns, followed by TypeSensitiveColumns, UsesTimeZone and UsesClock.
 	for query, want := range map[string]string{
 		"SELECT s.f, round(avg(x * 2)), stddev(x), now() FROM input WHERE w > 1 GROUP BY 1": "3 [] false false",
 		"SELECT x::VARCHAR, sum(w // 2), approx_count_distinct(s.f) FROM input GROUP BY 1":  "3 [x w s.f] false false",

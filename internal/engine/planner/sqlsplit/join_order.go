@@ -9,17 +9,18 @@ import (
 // rows, so it should come late. A key can't have more values than the smaller of the two tables has rows, so that
 // row count is the join's weight. Only the joins in a maximum spanning tree are considered. Among them, the join
 // with the smallest result goes first.
+//
+// Row counts are unknown, so the size of one column of a table stands in for them. This is called the table's height.
 
-// assumedSelectivity is the fraction of a table's rows that its conditions are assumed to keep. It affects only the order
-// of joins. The decision to broadcast never relies on it.
+// assumedSelectivity is the fraction of a table's rows that its conditions are assumed to keep. It affects only the
+// order of joins. The decision to broadcast never relies on it.
 const assumedSelectivity = 0.2
 
 // joinEdge is an equality between two tables of a SELECT.
 type joinEdge struct {
 	tables [2]string
 	keys   [2]string // the canonical texts of both sides
-	// smallerSourceBytes and more are the heights (see maxColumnBytes) of the two tables that the compared values come from. The
-	// smaller height is in fewer.
+	// smallerSourceBytes and largerSourceBytes are the heights of the two tables that the compared values come from.
 	smallerSourceBytes, largerSourceBytes int64
 }
 
@@ -46,7 +47,9 @@ func (s *stagePlanner) sourceColumnBytes(j *joinQuery, e node) (height int64) {
 	for n := range allNodes(e) {
 		ref := j.refsByAlias[j.aliasOfColumnRef(n)]
 		for _, t := range allTableRefs(ref) {
-			height = max(height, cmp.Or(s.relationsByName[tableName(t)].sourceBytesByColumn[foldCase(columnRefParts(n)[1])], s.maxColumnBytes(t)))
+			// A materialized subjoin remembers the original table of each of its columns.
+			original := s.relationsByName[tableName(t)].sourceBytesByColumn[foldCase(columnRefParts(n)[1])]
+			height = max(height, cmp.Or(original, s.maxColumnBytes(t)))
 		}
 	}
 	return height
@@ -65,28 +68,31 @@ func (s *stagePlanner) buildJoinGraph(j *joinQuery, bytes []int64, limit int64) 
 			sizes[name] += bytes[toInt(t[tableIndexField])]
 			g.selectivityByAlias[name] *= cmp.Or(s.relationsByName[tableName(t)].selectivity, 1)
 		}
+
 		filters := func(c node) bool { return j.dependsOnlyOn(c, []string{name}) && !s.readsLargeInput(c) }
-		if slices.ContainsFunc(whereConditions(j.query), filters) || anyNode(ref, func(n node) bool { return n["where_clause"] != nil }) {
+		hasWhere := func(n node) bool { return n["where_clause"] != nil }
+		if slices.ContainsFunc(whereConditions(j.query), filters) || anyNode(ref, hasWhere) {
 			g.selectivityByAlias[name] *= assumedSelectivity
 		}
 	}
-	for _, name := range slices.SortedStableFunc(
-		slices.Values(j.tableAliases), func(a, b string) int { return cmp.Compare(sizes[a], sizes[b]) },
-	) {
+
+	bySize := func(a, b string) int { return cmp.Compare(sizes[a], sizes[b]) }
+	for _, name := range slices.SortedStableFunc(slices.Values(j.tableAliases), bySize) {
 		limit -= sizes[name]
 		g.isLargeByAlias[name] = limit < 0
 	}
 	return g
 }
 
-// buildJoinSpanningTree returns a maximum spanning tree of a SELECT's tables. The edges are join equalities, and keys with
-// more distinct values are preferred.
+// buildJoinSpanningTree returns a maximum spanning tree of a SELECT's tables. The edges are join equalities, and keys
+// with more distinct values are preferred.
 func (s *stagePlanner) buildJoinSpanningTree(j *joinQuery) (tree []joinEdge) {
 	conditions := whereConditions(j.query)
 	walk(j.query["from_table"], func(n node) bool {
 		conditions = append(conditions, conjuncts(child(n, "condition"))...)
 		return nodeType(n) == "JOIN"
 	})
+
 	var edges []joinEdge
 	for _, c := range impliedEqualities(conjunction(conditions)) {
 		left := child(c, "left")
@@ -94,9 +100,14 @@ func (s *stagePlanner) buildJoinSpanningTree(j *joinQuery) (tree []joinEdge) {
 		if a, b := j.referencedTables(left), j.referencedTables(right); len(a) == 1 && len(b) == 1 {
 			l := s.sourceColumnBytes(j, left)
 			r := s.sourceColumnBytes(j, right)
-			edges = append(edges, joinEdge{[2]string{a[0], b[0]}, [2]string{canonicalText(left), canonicalText(right)}, min(l, r), max(l, r)})
+			edges = append(edges, joinEdge{
+				tables: [2]string{a[0], b[0]}, keys: [2]string{canonicalText(left), canonicalText(right)},
+				smallerSourceBytes: min(l, r), largerSourceBytes: max(l, r),
+			})
 		}
 	}
+
+	// This is Kruskal's algorithm: take the edges by descending weight, and skip those that would close a cycle.
 	slices.SortStableFunc(edges, func(a, b joinEdge) int {
 		return cmp.Or(cmp.Compare(b.smallerSourceBytes, a.smallerSourceBytes), cmp.Compare(b.largerSourceBytes, a.largerSourceBytes))
 	})
@@ -116,12 +127,14 @@ func impliedEqualities(condition node) (found []node) {
 	} else if nodeClass(condition) != "CONJUNCTION" {
 		return nil
 	}
+
 	for i, part := range childNodes(condition, "children") {
 		own := impliedEqualities(part)
 		if i == 0 || nodeType(condition) == "CONJUNCTION_AND" {
 			found = append(found, own...)
 			continue
 		}
+		// An OR implies only the equalities that all of its branches imply.
 		found = slices.DeleteFunc(found, func(a node) bool {
 			return !slices.ContainsFunc(own, func(b node) bool { return canonicalText(a) == canonicalText(b) })
 		})
@@ -129,8 +142,8 @@ func impliedEqualities(condition node) (found []node) {
 	return found
 }
 
-// reachableTables returns the tables in `from`, plus all tables that can be reached from them along edges, visiting only
-// accepted tables.
+// reachableTables returns the tables in `from`, plus all tables that can be reached from them along edges, visiting
+// only accepted tables.
 func reachableTables(edges []joinEdge, from []string, accept func(table string) bool) []string {
 	tables := slices.Clone(from)
 	for i := 0; i < len(tables); i++ {
@@ -144,7 +157,8 @@ func reachableTables(edges []joinEdge, from []string, accept func(table string) 
 }
 
 // subjoinAround returns the subjoin that is built around the given large tables. It adds the small tables that filter
-// these tables or connect them to other large tables. It also adds the tables that are required by g.needs.
+// these tables or connect them to other large tables. It also adds the tables that are required by
+// g.prerequisiteTables.
 func (g *joinGraph) subjoinAround(core ...string) subjoin {
 	tables := slices.Clone(core)
 	small := func(name string) bool { return !g.isLargeByAlias[name] }
@@ -154,6 +168,7 @@ func (g *joinGraph) subjoinAround(core ...string) subjoin {
 			tables = append(tables, name)
 		}
 	}
+
 	for i := 0; i < len(tables); i++ {
 		for _, name := range g.prerequisiteTables[tables[i]] {
 			if !slices.Contains(tables, name) {
@@ -161,10 +176,13 @@ func (g *joinGraph) subjoinAround(core ...string) subjoin {
 			}
 		}
 	}
-	return subjoin{tableAliases: slices.DeleteFunc(slices.Clone(g.tableAliases), func(t string) bool { return !slices.Contains(tables, t) })}
+
+	isLeftOut := func(t string) bool { return !slices.Contains(tables, t) }
+	return subjoin{tableAliases: slices.DeleteFunc(slices.Clone(g.tableAliases), isLeftOut)}
 }
 
-// estimateSubjoinSize returns the height of a subjoin before filtering, and the fraction of its rows that the filters keep.
+// estimateSubjoinSize returns the height of a subjoin before filtering, and the fraction of its rows that the filters
+// keep.
 func (g *joinGraph) estimateSubjoinSize(part subjoin) (height int64, selectivity float64) {
 	selectivity = 1
 	for _, name := range part.tableAliases {
@@ -174,8 +192,8 @@ func (g *joinGraph) estimateSubjoinSize(part subjoin) (height int64, selectivity
 	return height, selectivity
 }
 
-// candidateSubjoins returns the parts of the FROM that could be computed first, best first: large tables with a common key,
-// then pairs of tables, then single tables, and finally the sides of outer joins.
+// candidateSubjoins returns the parts of the FROM that could be computed first, best first: large tables with a common
+// key, then pairs of tables, then single tables, and finally the sides of outer joins.
 func (g *joinGraph) candidateSubjoins() (parts []subjoin) {
 	isLarge := func(name string) bool { return g.isLargeByAlias[name] }
 	var pairs []subjoin
@@ -188,6 +206,7 @@ func (g *joinGraph) candidateSubjoins() (parts []subjoin) {
 			pairs = append(pairs, g.subjoinAround(e.tables[:]...))
 		}
 	}
+
 	size := func(part subjoin) float64 {
 		height, share := g.estimateSubjoinSize(part)
 		return float64(height) * share
@@ -199,6 +218,8 @@ func (g *joinGraph) candidateSubjoins() (parts []subjoin) {
 			parts = append(parts, g.subjoinAround(name))
 		}
 	}
+
+	// A subjoin is useless if it is the whole FROM, or if it has only small tables.
 	return slices.DeleteFunc(append(parts, g.nullableSides...), func(part subjoin) bool {
 		return len(part.tableAliases) == len(g.tableAliases) || !slices.ContainsFunc(part.tableAliases, isLarge)
 	})

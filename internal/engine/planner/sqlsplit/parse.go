@@ -21,9 +21,11 @@ func DefaultColumnNames(ctx context.Context, q Querier, expressions []map[string
 }
 
 // ParseColumns returns the columns of a list such as "id BIGINT, seen TIMESTAMP", with their types as DuckDB
-// spells them. If the text is anything but such a list, ParseColumns returns a *Refusal and never lets DuckDB bind
+// spells them. If the text is anything but such a list, ParseColumns returns a *QueryError and never lets DuckDB bind
 // the text.
 func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*workpb.Column, error) {
+	// The list is pasted into SQL, so it could inject other code. Parse that SQL together with a harmless version of
+	// it. Apart from the type in the cast, the two trees must be equal.
 	const layout = "SELECT unnest(CAST(NULL AS STRUCT(%s\n)))"
 	query := fmt.Sprintf(layout, definitions)
 	parsed, err := parseStatements(ctx, q, fmt.Sprintf(layout, "a INT")+";"+query)
@@ -33,12 +35,15 @@ func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*workpb
 	if err := checkTablesAndCalls(parsed, nil); err != nil {
 		return nil, err
 	}
+
 	for n := range allNodes(parsed) {
 		delete(n, "cast_type")
 	}
-	if onlyTypes := len(parsed) == 2 && firstDifference(parsed[0].(node), parsed[1].(node)) == nil; !onlyTypes && !SkipSecurityChecks.Load() {
+	onlyTypes := len(parsed) == 2 && firstDifference(parsed[0].(node), parsed[1].(node)) == nil
+	if !onlyTypes && !SkipSecurityChecks.Load() {
 		return nil, queryErrorf("it has more than names and types")
 	}
+
 	columns, err := q.Describe(ctx, query)
 	if err != nil {
 		return nil, toQueryError(err)
@@ -46,8 +51,8 @@ func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*workpb
 	return columns, nil
 }
 
-// AnnotateErrorPosition appends the faulty line of the query, with a caret under the fault, to the message of a *Refusal that has
-// a position. It returns other errors unchanged.
+// AnnotateErrorPosition appends the offending line of the query, with a caret under the error, to the message of a
+// *QueryError that has a position. It returns other errors unchanged.
 func AnnotateErrorPosition(err error, query string) error {
 	r, ok := errors.AsType[*QueryError](err)
 	if !ok {
@@ -59,8 +64,8 @@ func AnnotateErrorPosition(err error, query string) error {
 	return r
 }
 
-// QueryInSetupStatement returns the query inside a statement of SplitPlan.SetupStatements, which is the query that finds a PIVOT's
-// values. It returns "" for the other statements, which read only `batch`.
+// QueryInSetupStatement returns the query inside a statement of SplitPlan.SetupStatements, which is the query that
+// finds a PIVOT's values. It returns "" for the other statements, which read only `batch`.
 func QueryInSetupStatement(statement string) string {
 	if match := createEnumPattern.FindStringSubmatch(statement); match != nil {
 		return match[1]

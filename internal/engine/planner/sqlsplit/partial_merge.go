@@ -11,8 +11,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// split derives the stages of a query that reads `input`. It returns an unsplittable error if the query must run
-// as one batch.
+// This file chooses how a query over `input` runs, which is its Kind. If every row of the result depends on only one
+// record, the query runs unchanged over each batch. Otherwise the innermost SELECT that combines rows (split_point.go)
+// is split into a partial query and a merge, by groupby.go if it aggregates and by non_aggregate.go if it doesn't.
+// Whatever surrounds that SELECT becomes part of the merge. If any step fails, the query runs as one batch.
+
+// split returns the plan of a query that reads `input`, and modifies root. The argument inputs is the number of
+// references to that table. It returns an unsplittableError if the query must run as one batch.
 func (sp *splitter) split(ctx context.Context, root node, inputs int, result []*workpb.Column) (*SplitPlan, error) {
 	if inputs > 1 {
 		return nil, unsplittableError("the query reads input more than once")
@@ -20,6 +25,7 @@ func (sp *splitter) split(ctx context.Context, root node, inputs int, result []*
 	if byKeys, plain := sp.isSimpleAggregation(root); plain {
 		return sp.deferredSplitPlan(byKeys), nil
 	}
+
 	plan, err := sp.boundPlan(ctx, root)
 	switch input := inputTableIndex(root); {
 	case err != nil:
@@ -29,6 +35,7 @@ func (sp *splitter) split(ctx context.Context, root node, inputs int, result []*
 	case plan.CheckArbitrarySplit(input) == nil:
 		return &SplitPlan{Kind: PerBatch, Reason: "rows are filtered and projected: each batch is processed independently, in source order"}, nil
 	}
+
 	point, err := sp.findSplitPoint(ctx, root, plan)
 	if err != nil {
 		return nil, err
@@ -42,6 +49,7 @@ func (sp *splitter) split(ctx context.Context, root node, inputs int, result []*
 			return nil, err
 		}
 	}
+
 	splitSelect := sp.splitNonAggregate
 	if point.boundSelect.AggregateInput != nil {
 		if sp.input.DeferPartials {
@@ -55,23 +63,25 @@ func (sp *splitter) split(ctx context.Context, root node, inputs int, result []*
 	if err != nil {
 		return nil, err
 	}
+
+	// splitSelect has replaced the SELECT in the tree, so root is now the merge.
 	point.removeAbsorbedCTEs(root)
-	parts.MergeQuery, err = sp.buildMergeQuery(ctx, root, parts.PartialColumns, result)
-	if err == nil && parts.CombineQuery != "" {
-		err = sp.checkResultTypes(ctx, parts.CombineQuery, parts.PartialColumns, parts.PartialColumns)
-	}
 	parts.Kind = PartialMerge
-	return parts, err
+	parts.MergeQuery, err = sp.buildMergeQuery(ctx, root, parts.PartialColumns, result)
+	if err != nil || parts.CombineQuery == "" {
+		return parts, err
+	}
+	return parts, sp.checkResultTypes(ctx, parts.CombineQuery, parts.PartialColumns, parts.PartialColumns)
 }
 
-// applySplitResult copies the result of split into the derivation. If split found the query unsplittable, adopt sets the
-// derivation to run as one batch.
+// applySplitResult copies the results of split into p. If split found the query unsplittable, p runs as one batch.
 func (p *SplitPlan) applySplitResult(parts *SplitPlan, err error) error {
 	if why, ok := errors.AsType[unsplittableError](err); ok {
 		parts = &SplitPlan{Kind: OneBatch, Reason: protocol.SingleBatchReasonPrefix + string(why)}
 	} else if err != nil {
 		return err
 	}
+
 	p.Kind = parts.Kind
 	p.Reason = parts.Reason
 	p.deferredSplitter = parts.deferredSplitter
@@ -84,8 +94,8 @@ func (p *SplitPlan) applySplitResult(parts *SplitPlan, err error) error {
 	return nil
 }
 
-// WithPartials completes a derivation that was made with Input.DeferPartials, and returns a copy that has the missing
-// queries. If the query turns out to be unsplittable, the copy's Kind is One.
+// WithPartials completes a SplitPlan that was made with Input.DeferPartials, and returns a copy that has the missing
+// queries. If the query turns out to be unsplittable, the copy's Kind is OneBatch.
 func (p *SplitPlan) WithPartials(ctx context.Context, q Querier) (*SplitPlan, error) {
 	if p.deferredSplitter == nil {
 		return p, nil
@@ -94,7 +104,8 @@ func (p *SplitPlan) WithPartials(ctx context.Context, q Querier) (*SplitPlan, er
 	if err != nil {
 		return nil, err
 	}
-	// Work on copies, because a Memo may have handed the originals to other callers.
+
+	// Work on copies, because a Cache may have handed the originals to other callers.
 	sp := *p.deferredSplitter
 	out := *p
 	sp.querier = q
@@ -103,7 +114,7 @@ func (p *SplitPlan) WithPartials(ctx context.Context, q Querier) (*SplitPlan, er
 	return &out, err
 }
 
-// parseMerge parses the SQL of a merge query. It returns an unsplittable error if DuckDB can't parse it.
+// parseMerge parses the SQL of a merge query. It returns an unsplittableError if DuckDB can't parse it.
 func (sp *splitter) parseMerge(ctx context.Context, merge string) (node, error) {
 	n, err := parseQuery(ctx, sp.querier, merge)
 	if err != nil {
@@ -112,7 +123,7 @@ func (sp *splitter) parseMerge(ctx context.Context, merge string) (node, error) 
 	return n, nil
 }
 
-// checkResultTypes checks that a derived query has the wanted types.
+// checkResultTypes checks that a generated query has the wanted types.
 func (sp *splitter) checkResultTypes(ctx context.Context, query string, inputColumns, want []*workpb.Column) error {
 	got, err := sp.resultColumnsOfSQL(ctx, query, inputColumns)
 	if err != nil {
@@ -131,6 +142,7 @@ func (sp *splitter) buildMergeQuery(ctx context.Context, root node, inputColumns
 	if err != nil {
 		return "", err
 	}
+
 	got, err := sp.resultColumns(ctx, root, inputColumns)
 	switch {
 	case err != nil:

@@ -8,10 +8,14 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// PivotValuesFunction is the name of a placeholder function for PIVOT values that come from the data. ON k IN (__values())
-// means ON k, and ON k IN (__values((query))) means ON k IN (query). Package sqlscript inserts the placeholder,
-// because DuckDB can't serialize the parse tree of the usual forms. As in DuckDB, the values become an ENUM type
-// before the query runs.
+// A dynamic PIVOT has no list of values, so its columns depend on the data. It runs as several statements: for each
+// pivoted column, a setup statement stores the column's distinct values in an ENUM type, and the query then pivots on
+// that type. This file generates those statements.
+
+// PivotValuesFunction is the name of a placeholder function for PIVOT values that come from the data. ON k IN
+// (__values()) means ON k, and ON k IN (__values((query))) means ON k IN (query). Package sqlscript inserts the
+// placeholder, because DuckDB can't serialize the parse tree of the standard syntax. As in DuckDB, the values become an
+// ENUM type before the query runs.
 const PivotValuesFunction = "__values"
 
 // maxPivots limits the calls of PivotValuesFunction in a query, because each call needs a copy of a part of the query.
@@ -19,19 +23,22 @@ const maxPivots = 64
 
 func pivotEnumName(i int) string { return fmt.Sprint("__pivot_enum_", i) }
 
-// parseWithPivotQueries parses a query into a list of trees. The last tree is the user's query. The trees before it find the values
-// of its PIVOTs.
+// parseWithPivotQueries parses a query into a list of trees. The last tree is the user's query. The trees before it
+// find the values of its PIVOTs.
 func (sp *splitter) parseWithPivotQueries(ctx context.Context, query string) ([]any, error) {
 	parsed, err := parseStatements(ctx, sp.querier, query)
 	if err != nil {
 		return nil, err
-	} else if len(parsed) > 1 {
+	}
+	if len(parsed) > 1 {
 		return nil, queryErrorf("%d statements, but only one SELECT is allowed: remove all but one", len(parsed))
 	}
+
 	open := findNodes(parsed, isDynamicPivotColumn)
 	if len(open) > maxPivots {
 		return nil, queryErrorf("more than %d columns of PIVOTs lack their values: write them, as in ON k IN ('a', 'b')", maxPivots)
 	}
+
 	var queries []any
 	// Handle one PIVOT column per iteration, innermost first. The values of an outer PIVOT can be queried only
 	// after the inner PIVOT has its ENUM type.
@@ -67,6 +74,8 @@ func pivotValuesQuery(at *nodePath) node {
 	if given := childNodes(pivotValuesCall(at.node), "children"); len(given) == 1 && nodeClass(given[0]) == "SUBQUERY" {
 		return at.withVisibleCTEs(child(child(given[0], "subquery"), "node"))
 	}
+
+	// Build SELECT DISTINCT CAST(e AS VARCHAR) FROM source WHERE e IS NOT NULL ORDER BY 1.
 	e := childNodes(at.node, "pivot_expressions")[0]
 	query := selectNode([]any{castNode(e, "VARCHAR")}, child(at.parent.node, "source"))
 	query["where_clause"] = node{"class": "OPERATOR", "type": "OPERATOR_IS_NOT_NULL", "alias": "", "children": []any{e}}
@@ -107,19 +116,23 @@ func setDummyPivotValues(v any) {
 // work.
 func (sp *splitter) checkPivots(ctx context.Context, root node) error {
 	for _, at := range findNodes(root, hasPivotEnum) {
-		if pivot := at.parent; !anyNode(pivot.withVisibleCTEs(selectNode(nil, child(pivot.node, "source"))), hasPivotEnum) {
-			alone := pivot.withVisibleCTEs(selectNode([]any{starNode()}, pivot.node))
-			setDummyPivotValues(alone)
-			if _, err := sp.resultColumns(ctx, alone, sp.columns); err != nil {
-				return err
-			}
+		pivot := at.parent
+		source := pivot.withVisibleCTEs(selectNode(nil, child(pivot.node, "source")))
+		if anyNode(source, hasPivotEnum) {
+			continue // the source's columns depend on another dynamic PIVOT
+		}
+
+		alone := pivot.withVisibleCTEs(selectNode([]any{starNode()}, pivot.node))
+		setDummyPivotValues(alone)
+		if _, err := sp.resultColumns(ctx, alone, sp.columns); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// planDynamicPivot derives a query with a PIVOT whose values come from the data. Such a query runs as several statements. It
-// can't be split, because its columns depend on all records.
+// planDynamicPivot plans a query with a PIVOT whose values come from the data. Such a query runs as several statements.
+// It can't be split, because its columns depend on all records.
 func (sp *splitter) planDynamicPivot(ctx context.Context, queries []any) (*SplitPlan, error) {
 	last := len(queries) - 1
 	if len(sp.columns) > 0 {
@@ -127,6 +140,7 @@ func (sp *splitter) planDynamicPivot(ctx context.Context, queries []any) (*Split
 			return nil, err
 		}
 	}
+
 	var roots []node
 	for _, query := range queries {
 		roots = append(roots, renameInputToBatch(query.(node)))
@@ -135,8 +149,12 @@ func (sp *splitter) planDynamicPivot(ctx context.Context, queries []any) (*Split
 	if err != nil {
 		return nil, err
 	}
+
 	for i, values := range texts[:last] {
 		texts[i] = fmt.Sprintf("CREATE OR REPLACE TEMP TYPE %s AS ENUM (%s)", pivotEnumName(i), values)
 	}
-	return &SplitPlan{Kind: OneBatch, SetupStatements: texts[:last], WholeQuery: texts[last], Reason: protocol.SingleBatchReasonPrefix + "the columns of a PIVOT depend on all records"}, nil
+	return &SplitPlan{
+		Kind: OneBatch, SetupStatements: texts[:last], WholeQuery: texts[last],
+		Reason: protocol.SingleBatchReasonPrefix + "the columns of a PIVOT depend on all records",
+	}, nil
 }

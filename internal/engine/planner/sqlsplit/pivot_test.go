@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestSplit_PivotAndUnusualSelectsMatchDuckDB runs statements that DuckDB treats as a SELECT, but that it can't serialize as a parse tree or
-// can't print back as equivalent SQL.
+// TestSplit_PivotAndUnusualSelectsMatchDuckDB runs statements that DuckDB treats as a SELECT, but that it can't
+// serialize as a parse tree or can't print back as equivalent SQL.
 func TestSplit_PivotAndUnusualSelectsMatchDuckDB(t *testing.T) {
 	longtest.Skip(t)
 	w := openTestDB(t)

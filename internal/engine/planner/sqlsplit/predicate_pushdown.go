@@ -6,6 +6,11 @@ import (
 	"slices"
 )
 
+// Predicate pushdown moves a table's conditions into the stage that writes its exchange, so that fewer rows are
+// shuffled. Names in the parse tree only suggest which conditions can move; for example, a WHERE condition can't simply
+// move below an outer join. Each move is therefore verified with the bound plan, which identifies a condition by a
+// digest of its bound expression.
+
 // extractTableFilters looks in the enclosing ON and WHERE clauses for conditions that read only the given table. It
 // removes them from the query and returns them, so that the table can be filtered before it is exchanged. The
 // number argument is the table's number in the query's plan.
@@ -14,6 +19,8 @@ func (s *stagePlanner) extractTableFilters(ctx context.Context, query node, tabl
 	if over == nil {
 		return nil
 	}
+
+	// take removes the table's conditions from the clause holder[key], and returns them.
 	take := func(holder node, key string) (taken []node) {
 		var rest []node
 		for _, c := range conjuncts(child(holder, key)) {
@@ -26,10 +33,12 @@ func (s *stagePlanner) extractTableFilters(ctx context.Context, query node, tabl
 		if len(taken) == 0 {
 			return nil
 		}
+
 		written := holder[key]
 		moved := s.digestConditions(ctx, table.node, taken)
 		before := s.scanConditionDigests(ctx, query, number)
 		holder[key] = conjunction(rest)
+
 		// Verify the move against the bound plan. The conditions that applied directly to the table before the
 		// move must equal the remaining conditions plus the moved ones.
 		after := slices.Concat(s.scanConditionDigests(ctx, query, number), moved)
@@ -39,11 +48,12 @@ func (s *stagePlanner) extractTableFilters(ctx context.Context, query node, tabl
 		}
 		return taken
 	}
+
 	return slices.Concat(take(table.parent.node, "condition"), take(over.node, "where_clause"))
 }
 
-// scanConditionDigests returns digests of the conditions that a query can apply as soon as it scans the given table; see
-// bound.Plan.Conditions. It returns nil if the query's plan is not understood.
+// scanConditionDigests returns digests of the conditions that a query can apply as soon as it scans the given table;
+// see logicalplan.Plan.PushdownPredicateDigests. It returns nil if the query's plan is not understood.
 func (sp *splitter) scanConditionDigests(ctx context.Context, query node, table int) []string {
 	plan, err := sp.boundPlan(ctx, query)
 	if err != nil {
@@ -52,8 +62,8 @@ func (sp *splitter) scanConditionDigests(ctx context.Context, query node, table 
 	return plan.PushdownPredicateDigests(table)
 }
 
-// digestConditions returns digests of the given conditions, which can be compared with the result of d.conditions.
-// It gets them by binding a query that applies the conditions to the given table alone.
+// digestConditions returns digests of the given conditions, which can be compared with the result of
+// scanConditionDigests. It gets them by binding a query that applies the conditions to the given table alone.
 func (sp *splitter) digestConditions(ctx context.Context, table node, conditions []node) []string {
 	table = maps.Clone(table)
 	table["column_name_alias"] = []any{}
@@ -66,6 +76,7 @@ func (sp *splitter) digestConditions(ctx context.Context, table node, conditions
 // clause `from`. It looks only at names, so the caller must verify the result.
 func (s *stagePlanner) refersOnlyToTable(condition, table, from node) bool {
 	return refersOnlyToColumns(condition, table, func(name string, qualified bool) bool {
+		// An unqualified name in USING stands for the columns of both sides of the join.
 		shared := anyNode(from, func(join node) bool { return hasName(listFieldOf[string](join, "using_columns"), name) })
 		return (qualified || !shared) && hasColumn(s.relationsByName[tableName(table)].Columns, name)
 	})
@@ -74,6 +85,7 @@ func (s *stagePlanner) refersOnlyToTable(condition, table, from node) bool {
 // refersOnlyToColumns reports whether a condition depends only on columns of the given table, and the accept function
 // returns true for each of these columns. The condition must name at least one column.
 func refersOnlyToColumns(condition, table node, accept func(name string, qualified bool) bool) bool {
+	// other matches the nodes that may depend on anything else.
 	other := func(n node) bool {
 		switch parts := columnRefParts(n); nodeClass(n) {
 		case "SUBQUERY", "STAR", "LAMBDA", "POSITIONAL_REFERENCE":

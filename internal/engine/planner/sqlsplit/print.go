@@ -8,11 +8,14 @@ import (
 	"strings"
 )
 
-// DuckDB's printer makes mistakes: it drops brackets and quotes, and changes the types of numbers. So each printed
-// query is parsed again, and is used only if that gives the original tree.
+// This file prints parse trees, that is, turns them back into SQL with DuckDB's json_deserialize_sql. That function
+// makes mistakes: it drops brackets and quotes, and changes the types of numbers. So each printed query is parsed
+// again, and is used only if that gives the original tree. If it doesn't, the query is printed once more with the
+// workarounds in print_repair.go. If that fails too, the result is a misprintError, and the user's query runs as
+// written.
 
 // misprintError is the error for a parse tree that DuckDB can't turn back into correct SQL. Its text names the part
-// that printing would change. It unwraps to an unsplittable error.
+// that printing would change. It unwraps to an unsplittableError.
 type misprintError string
 
 func (m misprintError) Error() string {
@@ -21,27 +24,32 @@ func (m misprintError) Error() string {
 
 func (m misprintError) Unwrap() error { return unsplittableError(m.Error()) }
 
-// printQueries turns query nodes back into SQL. It returns a misprint if a printed text would parse to a different
+// printQueries turns query nodes back into SQL. It returns a misprintError if a printed text would parse to a different
 // tree.
 func printQueries(ctx context.Context, q Querier, queries ...node) ([]string, error) {
 	texts, err := printUnchecked(ctx, q, queries...)
 	if err != nil || SkipSecurityChecks.Load() {
 		return texts, err
 	}
+
 	trees, err := parseToJSON(ctx, q, texts...)
-	for i := 0; i < len(trees) && err == nil; i++ {
-		if checkRoundTrip(queries[i], trees[i]) != nil {
-			texts[i], err = reprintWithRepairs(ctx, q, queries[i])
-		}
-	}
 	if err != nil {
 		return nil, err
+	}
+	for i, tree := range trees {
+		if checkRoundTrip(queries[i], tree) == nil {
+			continue
+		}
+		texts[i], err = reprintWithRepairs(ctx, q, queries[i])
+		if err != nil {
+			return nil, err
+		}
 	}
 	return texts, nil
 }
 
-// reprintWithRepairs is the second attempt at a query that DuckDB has misprinted. It applies the workarounds in print_repair.go,
-// and checks that the new text parses to the original tree.
+// reprintWithRepairs is the second attempt at a query that DuckDB has misprinted. It applies the workarounds in
+// print_repair.go, and checks that the new text parses to the original tree.
 func reprintWithRepairs(ctx context.Context, q Querier, query node) (string, error) {
 	repaired, err := printRepaired(ctx, q, query)
 	if err != nil {
@@ -51,6 +59,7 @@ func reprintWithRepairs(ctx context.Context, q Querier, query node) (string, err
 	if err != nil || checkRoundTrip(query, trees[0]) == nil {
 		return repaired, err
 	}
+
 	// Also compare in DuckDB's newer serialization format, because the original tree may be in that format.
 	newer, err := parseToNewFormatJSON(ctx, q, repaired)
 	if err != nil || checkRoundTrip(query, newer) == nil {
@@ -59,8 +68,8 @@ func reprintWithRepairs(ctx context.Context, q Querier, query node) (string, err
 	return "", checkRoundTrip(query, trees[0])
 }
 
-// checkRoundTrip returns a misprint error unless the document holds exactly the given query. The document is the
-// result of calling serialize on the printed text.
+// checkRoundTrip returns a misprintError unless the document holds exactly the given query. The document is the
+// result of calling parseToJSON on the printed text.
 func checkRoundTrip(query, document node) error {
 	statements := childNodes(document, "statements")
 	if len(statements) != 1 {
@@ -87,6 +96,7 @@ func printUnchecked(ctx context.Context, q Querier, queries ...node) ([]string, 
 	return texts, nil
 }
 
+// printQuery is like printQueries, for a single query.
 func printQuery(ctx context.Context, q Querier, query node) (string, error) {
 	texts, err := printQueries(ctx, q, query)
 	if err != nil {
@@ -132,8 +142,9 @@ func trimSelectPrefixes(texts []string) []string {
 	return texts
 }
 
-// checkReprintKeepsPlan returns a misprint error if a query's original text and its reprinted text have different bound
-// plans. Comparing parse trees isn't enough, because DuckDB leaves some details out of the serialized tree.
+// checkReprintKeepsPlan returns a misprintError if a query's original text and its reprinted text have different bound
+// plans. Comparing parse trees isn't enough, because DuckDB leaves some details out of the serialized tree. It also
+// sets sp.hasBoundPlan.
 func (sp *splitter) checkReprintKeepsPlan(ctx context.Context, root node, query, reprint string) error {
 	if SkipSecurityChecks.Load() || !planSurvivesReprint(root) {
 		return nil
@@ -142,13 +153,14 @@ func (sp *splitter) checkReprintKeepsPlan(ctx context.Context, root node, query,
 	if err != nil {
 		return toQueryError(err)
 	}
+
 	sp.hasBoundPlan = plans[0] != ""
 	switch {
 	case !sp.hasBoundPlan || plans[0] == plans[1]:
 		return nil
 	case materializeHintRemover.Replace(plans[0]) != materializeHintRemover.Replace(plans[1]):
 		return misprintError("its meaning")
-	case anyNode(root, isVolatile):
+	case anyNode(root, isVolatile): // only the hints differ, which matters for a volatile query
 		return misprintError("a part (MATERIALIZED)")
 	}
 	return nil
@@ -161,12 +173,13 @@ func planSurvivesReprint(root node) bool {
 	return checkTableFunctionArgs(root) == nil && !anyNode(root, func(n node) bool { return !slices.IsSorted(printedGroupKeyOrder(n)) })
 }
 
-// materializeHintRemover removes the hints MATERIALIZED and NOT MATERIALIZED from a plan. These hints affect the result only
-// if the query calls a volatile function.
+// materializeHintRemover removes the hints MATERIALIZED and NOT MATERIALIZED from a plan. These hints affect the result
+// only if the query calls a volatile function.
 var materializeHintRemover = strings.NewReplacer("CTE_MATERIALIZE_ALWAYS", "CTE_MATERIALIZE_DEFAULT", "CTE_MATERIALIZE_NEVER", "CTE_MATERIALIZE_DEFAULT")
 
 // plansWithoutNames returns the bound plans of queries as JSON text, without column names and text positions. The
-// queries must have passed check. A plan is empty if DuckDB can't bind the query, or can't serialize its plan.
+// queries must have passed checkTablesAndCalls. A plan is empty if DuckDB can't bind the query, or can't serialize its
+// plan.
 func plansWithoutNames(ctx context.Context, q Querier, queries ...string) ([]string, error) {
 	const (
 		name    = `"(?:[^"\\]|\\.)*"`

@@ -11,8 +11,11 @@ import (
 )
 
 // printRepairs are workarounds for mistakes in DuckDB's printer. Each repair modifies a node in a copy of the tree, so
-// that the printed SQL has the original meaning. They exist only so that common queries can still be split. If
-// DuckDB misprints a query in any other way, the query runs as written.
+// that the printed SQL has the original meaning. They exist only so that common queries can still be split. If DuckDB
+// misprints a query in any other way, the query runs as written.
+//
+// Most repairs must edit the text of one subtree. For example, DuckDB prints (~a) + 1 without its brackets. The repair
+// replaces ~a with a placeholder name, prints ~a separately, and substitutes "(~a)" for the name in the query's text.
 var printRepairs = map[string]func(*printRepairer, node){
 	"names":       (*printRepairer).quoteIdentifiers,
 	"numbers":     (*printRepairer).preserveNumberTypes,
@@ -23,12 +26,11 @@ var printRepairs = map[string]func(*printRepairer, node){
 	"values":      (*printRepairer).preserveValuesList,
 }
 
-// printRepairer holds the pieces of a query that are printed separately. In the tree, each piece is replaced by a
-// unique name, its marker.
+// printRepairer collects the subtrees of a query that are printed separately, innermost first.
 type printRepairer struct{ subtrees []detachedSubtree }
 
-// detachedSubtree is a part of a query that is printed as a query of its own. Its edit function turns the printed text into
-// the replacement for the marker.
+// detachedSubtree is a part of a query that is printed as a query of its own. Its edit function turns the printed text
+// into the replacement for the placeholder.
 type detachedSubtree struct {
 	placeholder string
 	query       node
@@ -40,12 +42,13 @@ func printRepaired(ctx context.Context, q Querier, query node) (string, error) {
 	r := &printRepairer{}
 	root := cloneNode(query)
 	order := slices.Sorted(maps.Keys(printRepairs))
-	// Visit inner nodes first, so that they are repaired before an outer node is cut out as a piece.
+	// Visit inner nodes first, so that they are repaired before an outer node is detached.
 	for _, n := range slices.Backward(slices.Collect(allNodes(root))) {
 		for _, name := range order {
 			printRepairs[name](r, n)
 		}
 	}
+
 	var queries []node
 	for _, p := range r.subtrees {
 		queries = append(queries, p.query)
@@ -54,6 +57,8 @@ func printRepaired(ctx context.Context, q Querier, query node) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
+	// Substitute the outer subtrees first, because their texts contain the placeholders of the inner ones.
 	whole := texts[len(r.subtrees)]
 	for i, p := range slices.Backward(r.subtrees) {
 		whole = strings.ReplaceAll(whole, p.placeholder, p.editSQL(texts[i]))
@@ -67,7 +72,11 @@ func newPlaceholderName() string { return "t" + foldCase(rand.Text()) }
 // printExprSeparately arranges for an expression to be printed separately, and for the edit function to be applied to
 // its text.
 func (r *printRepairer) printExprSeparately(e node, edit func(string) string) {
-	p := detachedSubtree{newPlaceholderName(), selectWithoutFrom(setAlias(maps.Clone(e), "")), func(s string) string { return edit(strings.TrimPrefix(s, "SELECT ")) }}
+	p := detachedSubtree{
+		placeholder: newPlaceholderName(),
+		query:       selectWithoutFrom(setAlias(maps.Clone(e), "")),
+		editSQL:     func(s string) string { return edit(strings.TrimPrefix(s, "SELECT ")) },
+	}
 	r.subtrees = append(r.subtrees, p)
 	overwriteNode(e, setAlias(columnRef(p.placeholder), e["alias"]))
 }
@@ -75,12 +84,13 @@ func (r *printRepairer) printExprSeparately(e node, edit func(string) string) {
 // selectStarPrefix is the text that DuckDB prints before the table in a query that selects everything from a table.
 const selectStarPrefix = "SELECT * FROM "
 
-// printTableSeparately arranges for a table to be printed separately, and for the edit function to be applied to its text.
-// The edited text also replaces the text `before`, which DuckDB prints in front of the table.
+// printTableSeparately arranges for a table to be printed separately, and for the edit function to be applied to its
+// text. The edited text also replaces the text `before`, which DuckDB prints in front of the table.
 func (r *printRepairer) printTableSeparately(table node, before string, edit func(string) string) {
 	marker := newPlaceholderName()
 	query := selectNode([]any{starNode()}, maps.Clone(table))
-	r.subtrees = append(r.subtrees, detachedSubtree{before + marker, query, func(s string) string { return edit(strings.TrimPrefix(s, selectStarPrefix)) }})
+	editSQL := func(s string) string { return edit(strings.TrimPrefix(s, selectStarPrefix)) }
+	r.subtrees = append(r.subtrees, detachedSubtree{before + marker, query, editSQL})
 	overwriteNode(table, tableRef(marker, ""))
 }
 
@@ -89,6 +99,7 @@ func parenthesize(sql string) string { return "(" + sql + ")" }
 // unquotedFieldsByClass lists, for each class of node, the fields that hold a name that DuckDB prints without quotes.
 var unquotedFieldsByClass = map[string][]string{"STAR": {"relation_name"}, "WINDOW": {"schema", "function_name"}}
 
+// quoteIdentifiers adds the quotes that DuckDB's printer would omit.
 func (*printRepairer) quoteIdentifiers(n node) {
 	for _, key := range unquotedFieldsByClass[nodeClass(n)] {
 		if name := stringField(n, key); name != "" {
@@ -117,6 +128,7 @@ func (r *printRepairer) preserveNumberTypes(n node) {
 		if decimalPrintsCorrectly(child(n, "value")) {
 			return
 		}
+		// A literal's digits determine its DECIMAL type, so write the point, and pad with zeros to the original width.
 		r.printExprSeparately(n, func(s string) string {
 			unsigned := strings.TrimPrefix(s, "-")
 			whole, fraction, _ := strings.Cut(unsigned, ".")
@@ -172,8 +184,8 @@ func (r *printRepairer) parenthesizeJoins(n node) {
 	}
 }
 
-// makeCrossJoinsExplicit makes DuckDB print the words CROSS JOIN. Otherwise DuckDB would print a comma, which binds less
-// tightly than other joins.
+// makeCrossJoinsExplicit makes DuckDB print the words CROSS JOIN. Otherwise DuckDB would print a comma, which binds
+// less tightly than other joins.
 func (*printRepairer) makeCrossJoinsExplicit(n node) {
 	if stringField(n, "ref_type") == "CROSS" {
 		n["is_implicit"] = false

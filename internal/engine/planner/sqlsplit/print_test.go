@@ -33,7 +33,7 @@ var misprintedQueriesByRepair = map[string][]string{
 }
 
 // Each misprinted query is split if its repair is enabled, and runs as written otherwise. Both ways must give
-// DuckDB's answer.
+// DuckDB's result.
 func TestPrint_RepairsAllowSplitting(t *testing.T) {
 	w := openTestDB(t)
 	w.fillInput(5, 40)
@@ -65,7 +65,7 @@ func TestPrint_PlainDecimalsNeedNoRepair(t *testing.T) {
 	}
 }
 
-// checkResult compares the answer of a query's derivation with DuckDB's.
+// checkResult compares the result of a query's SplitPlan with DuckDB's.
 func (td *testDB) checkResult(query string) *SplitPlan {
 	td.t.Helper()
 	ctx := td.t.Context()

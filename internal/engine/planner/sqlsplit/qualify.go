@@ -12,6 +12,9 @@ import (
 // columnQualifier rewrites a SELECT so that its tables can be reordered. Each table gets a unique alias, each column is
 // qualified with that alias, and stars and USING are written out. The result is not trusted: it is confirmed
 // against the bound plan.
+//
+// For example, SELECT * FROM a JOIN b USING (k) becomes SELECT t1.k AS k, t1.x AS x, t2.y AS y FROM a AS t1 JOIN b AS
+// t2 ON t1.k = t2.k.
 type columnQualifier struct {
 	*stagePlanner
 	// bindingsByOldAlias has the columns of each table, keyed by the table's original alias in lower case.
@@ -38,8 +41,8 @@ func joinLeaves(from node) []node {
 	return append(joinLeaves(child(from, "left")), joinLeaves(child(from, "right"))...)
 }
 
-// qualifyColumns rewrites a SELECT in place, as described at qualifier. It returns the column names of each table, keyed
-// by the table's new alias.
+// qualifyColumns rewrites a SELECT in place, as described at columnQualifier. It returns the column names of each
+// table, keyed by the table's new alias.
 func (s *stagePlanner) qualifyColumns(ctx context.Context, query node) map[string][]string {
 	q := &columnQualifier{s, map[string][]nameBinding{}, map[string][]string{}}
 	from := child(query, "from_table")
@@ -47,12 +50,14 @@ func (s *stagePlanner) qualifyColumns(ctx context.Context, query node) map[strin
 		leaf["alias"] = cmp.Or(aliasOrName(leaf), functionName(child(leaf, "function")), s.newTableName())
 	}
 	visible := q.qualifyFromClause(ctx, from, cloneNode(from), nil)
+
 	var items []node
 	var aliases, shown []string
 	for _, item := range childNodes(query, "select_list") {
 		aliases = append(aliases, stringField(item, "alias"))
 		items = append(items, q.expandSelectItem(ctx, item, visible)...)
 	}
+
 	// Resolve the select list's aliases in WHERE as well, so that a condition that uses an alias can be moved like
 	// any other.
 	inWhere := slices.Clone(visible)
@@ -66,6 +71,8 @@ func (s *stagePlanner) qualifyColumns(ctx context.Context, query node) map[strin
 	q.qualifyExprs(ctx, query["where_clause"], inWhere, nil)
 	q.qualifyExprs(ctx, []any{query["group_expressions"], query["qualify"]}, visible, nil)
 	q.qualifyExprs(ctx, query["having"], visible, aliases)
+
+	// In ORDER BY and DISTINCT ON, a bare name that matches a result column refers to that column, so leave it alone.
 	walk(query["modifiers"], func(n node) bool {
 		if name := unqualifiedColumnName(n); nodeClass(n) != "" && (name == "" || !hasName(shown, name)) {
 			q.qualifyExprs(ctx, n, visible, nil)
@@ -83,6 +90,7 @@ func (s *stagePlanner) joinLeafColumns(ctx context.Context, leaf, from node) (na
 		copy(names, listFieldOf[string](leaf, "column_name_alias"))
 		return names, false
 	}
+	// A leaf that doesn't bind alone is lateral, so select its columns from the whole FROM clause instead.
 	every := starNode()
 	columns, err := s.resultColumns(ctx, selectNode([]any{every}, leaf), nil)
 	if err != nil {
@@ -92,14 +100,15 @@ func (s *stagePlanner) joinLeafColumns(ctx context.Context, leaf, from node) (na
 	return format.ColumnNames(columns), err != nil
 }
 
-// qualifyFromClause qualifies n, which is a part of the FROM clause `whole`. It returns the columns that `*` selects from n.
-// The `before` argument has the columns of the tables to the left of n.
+// qualifyFromClause qualifies n, which is a part of the FROM clause `whole`. It returns the columns that `*` selects
+// from n. The `before` argument has the columns of the tables to the left of n.
 func (q *columnQualifier) qualifyFromClause(ctx context.Context, n, whole node, before []nameBinding) (visible []nameBinding) {
 	if nodeType(n) != "JOIN" {
 		columns, lateral := q.joinLeafColumns(ctx, n, whole)
 		if lateral {
 			q.qualifyExprs(ctx, n, before, nil)
 		}
+
 		former := foldCase(aliasOrName(n))
 		name := q.newTableName()
 		for _, c := range columns {
@@ -110,6 +119,7 @@ func (q *columnQualifier) qualifyFromClause(ctx context.Context, n, whole node, 
 		q.columnsByNewAlias[name] = columns
 		return slices.Clone(visible)
 	}
+
 	left := q.qualifyFromClause(ctx, child(n, "left"), whole, before)
 	right := q.qualifyFromClause(ctx, child(n, "right"), whole, slices.Concat(before, left))
 	q.qualifyExprs(ctx, n["condition"], slices.Concat(left, right), nil)
@@ -117,7 +127,7 @@ func (q *columnQualifier) qualifyFromClause(ctx context.Context, n, whole node, 
 	switch how := stringField(n, "join_type"); {
 	case how == "SEMI" || how == "ANTI":
 		return left
-	case how == "RIGHT" && stringField(n, "ref_type") == "REGULAR":
+	case how == "RIGHT" && stringField(n, "ref_type") == "REGULAR": // turn it into a left join
 		n["join_type"] = "LEFT"
 		n["left"], n["right"] = n["right"], n["left"]
 	}
@@ -134,6 +144,7 @@ func rewriteUsingAsOn(join node, left, right []nameBinding) []nameBinding {
 			using = append(using, b.name)
 		}
 	}
+
 	var conditions []node
 	for _, name := range using {
 		l := indexOfBinding(left, name)
@@ -143,7 +154,10 @@ func rewriteUsingAsOn(join node, left, right []nameBinding) []nameBinding {
 		}
 		a := left[l].expr
 		b := right[r].expr
-		conditions = append(conditions, node{"class": "COMPARISON", "type": "COMPARE_EQUAL", "alias": "", "left": cloneNode(a), "right": cloneNode(b)})
+		conditions = append(conditions, node{
+			"class": "COMPARISON", "type": "COMPARE_EQUAL", "alias": "", "left": cloneNode(a), "right": cloneNode(b),
+		})
+		// The merged column has the value of the side that can't be missing, or of either side in a full join.
 		switch stringField(join, "join_type") {
 		case "RIGHT":
 			left[l].expr = b
@@ -156,8 +170,9 @@ func rewriteUsingAsOn(join node, left, right []nameBinding) []nameBinding {
 		}
 		right = slices.Delete(right, r, r+1)
 	}
+
 	if len(conditions) > 0 {
-		if stringField(join, "ref_type") == "ASOF" {
+		if stringField(join, "ref_type") == "ASOF" { // its last USING column is an inequality
 			conditions[len(conditions)-1]["type"] = "COMPARE_GREATERTHANOREQUALTO"
 		}
 		join["condition"] = conjunction(conditions)
@@ -166,8 +181,8 @@ func rewriteUsingAsOn(join node, left, right []nameBinding) []nameBinding {
 	return right
 }
 
-// expandSelectItem qualifies an item of the select list. It expands a star to its columns. It gives a plain column reference
-// an alias with the column's name.
+// expandSelectItem qualifies an item of the select list. It expands a star to its columns. It gives a plain column
+// reference an alias with the column's name.
 func (q *columnQualifier) expandSelectItem(ctx context.Context, item node, visible []nameBinding) (items []node) {
 	if parts := columnRefParts(item); len(parts) > 0 {
 		item["alias"] = cmp.Or(stringField(item, "alias"), parts[len(parts)-1])
@@ -179,6 +194,8 @@ func (q *columnQualifier) expandSelectItem(ctx context.Context, item node, visib
 	if nodeClass(item) != "STAR" || item["columns"] == true || len(visible) == 0 {
 		return []node{item}
 	}
+
+	// Expand the star, applying its EXCLUDE, REPLACE and RENAME clauses.
 	for _, b := range visible {
 		is := func(c node) bool {
 			return sameName(stringField(c, "column"), b.name) && cmp.Or(lowerCaseField(c, "table"), b.table) == b.table
@@ -186,6 +203,7 @@ func (q *columnQualifier) expandSelectItem(ctx context.Context, item node, visib
 		if hasName(listFieldOf[string](item, "exclude_list"), b.name) || slices.ContainsFunc(childNodes(item, "qualified_exclude_list"), is) {
 			continue
 		}
+
 		value := b.expr
 		name := b.name
 		for _, e := range childNodes(item, "replace_list") {

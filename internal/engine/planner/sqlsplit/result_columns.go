@@ -13,7 +13,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// resultColumns returns the columns of a query's answer. The `over` argument gives the columns of `input` and `batch`.
+// This file asks DuckDB for the names and types of a query's result columns. The input doesn't exist during planning,
+// so each table is first replaced by an empty subquery with the same columns.
+
+// resultColumns returns the columns of a query's result. inputColumns gives the columns of `input` and `batch`.
 func (sp *splitter) resultColumns(ctx context.Context, root node, inputColumns []*workpb.Column) ([]*workpb.Column, error) {
 	query, err := sp.printWithEmptyTables(ctx, root, inputColumns)
 	if err != nil {
@@ -26,12 +29,15 @@ func (sp *splitter) resultColumns(ctx context.Context, root node, inputColumns [
 	return columns, nil
 }
 
-// checkNoUntypedNulls returns an unsplittable error if a subquery has a column of untyped NULLs. The outer query may use
+// checkNoUntypedNulls returns an unsplittableError if a subquery has a column of untyped NULLs. The outer query may use
 // such a column as any type, but DuckDB would store the subquery's result as INTEGER.
 func (sp *splitter) checkNoUntypedNulls(ctx context.Context, subquery node, columns []*workpb.Column) error {
+	// DuckDB describes an untyped NULL as INTEGER. Only typeof reveals it, and the outer join supplies a row to call it
+	// on.
 	if !slices.ContainsFunc(columns, func(c *workpb.Column) bool { return strings.Contains(c.GetType(), "INTEGER") }) {
 		return nil
 	}
+
 	query, err := sp.printWithEmptyTables(ctx, subquery, sp.columns)
 	if err != nil {
 		return err
@@ -57,7 +63,7 @@ func (sp *splitter) printWithEmptyTables(ctx context.Context, root node, inputCo
 
 // printReplacingTables returns a query's text with its tables replaced by other SQL. The tables keep their aliases.
 //
-// The bindingPlaceholderSQL callback gets a copy of each table's node and the table's index in allTableRefs. It returns the
+// The standIn callback gets a copy of each table's node and the table's index in allTableRefs. It returns the
 // replacement, or "" to keep the table. The replacement is pasted into the printed text instead of the tree,
 // because it is often larger than the query, and trees are slow to parse and print.
 func (sp *splitter) printReplacingTables(ctx context.Context, root node, standIn func(i int, table node) string) (string, error) {
@@ -69,6 +75,7 @@ func (sp *splitter) printReplacingTables(ctx context.Context, root node, standIn
 			tables = append(tables, n)
 		}
 	}
+
 	standIns := make([]string, len(tables))
 	for i, table := range tables {
 		standIns[i] = standIn(i, table)
@@ -88,7 +95,7 @@ func (sp *splitter) printReplacingTables(ctx context.Context, root node, standIn
 	})
 }
 
-// resultColumnsOfSQL is like describe, but takes a query's text instead of its parse tree.
+// resultColumnsOfSQL is like resultColumns, but takes a query's text instead of its parse tree.
 func (sp *splitter) resultColumnsOfSQL(ctx context.Context, query string, inputColumns []*workpb.Column) ([]*workpb.Column, error) {
 	root, err := parseQuery(ctx, sp.querier, query)
 	if err != nil {
@@ -120,7 +127,7 @@ func renameInputToBatch(root node) node {
 	return root
 }
 
-// toQueryError turns DuckDB's error about a query into a *Refusal, unless the context has ended.
+// toQueryError turns DuckDB's error about a query into a *QueryError, unless the context has ended.
 func toQueryError(err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		return err
@@ -129,24 +136,26 @@ func toQueryError(err error) error {
 	return queryErrorf("%s", strings.TrimSpace(message))
 }
 
-// bindOriginalQuery returns the result columns of a query's original text, or a refusal with DuckDB's error message. The result
-// may have too many columns, because `*` also expands to the virtual columns here.
+// bindOriginalQuery returns the result columns of a query's original text, or a *QueryError with DuckDB's error
+// message. The result may have too many columns, because `*` also expands to the virtual columns here.
 func (sp *splitter) bindOriginalQuery(ctx context.Context, query string) ([]*workpb.Column, error) {
 	columns, err := sp.querier.Describe(ctx, sp.wrapWithEmptyInput(query))
 	if err != nil && ctx.Err() == nil {
-		return nil, queryErrorf("%s", adjustErrorLineNumber(err.Error(), 1+2*strings.Count(emptyTableQuery(sp.columns), "\n")))
+		// The wrapper takes one line, plus any line breaks in its two copies of the column list.
+		insertedLines := 1 + 2*strings.Count(emptyTableQuery(sp.columns), "\n")
+		return nil, queryErrorf("%s", adjustErrorLineNumber(err.Error(), insertedLines))
 	}
 	return columns, err
 }
 
-// wrapWithEmptyInput wraps a query so that `input` and `batch` are empty tables. The query must have passed check. Its
-// text starts on a new line in the result.
+// wrapWithEmptyInput wraps a query so that `input` and `batch` are empty tables. The query must have passed
+// checkTablesAndCalls. Its text starts on a new line in the result.
 func (sp *splitter) wrapWithEmptyInput(query string) string {
 	return fmt.Sprintf("WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n%s\n)", emptyTableQuery(sp.columns), strings.TrimRight(query, "; \t\r\n"))
 }
 
-// adjustErrorLineNumber corrects the line number in DuckDB's error message, after the given number of lines were inserted above
-// the query.
+// adjustErrorLineNumber corrects the line number in DuckDB's error message, after the given number of lines were
+// inserted above the query.
 func adjustErrorLineNumber(message string, lines int) string {
 	before, after, found := strings.Cut(message, "\nLINE ")
 	line, rest, _ := strings.Cut(after, ":")
@@ -154,6 +163,8 @@ func adjustErrorLineNumber(message string, lines int) string {
 	if !found || err != nil {
 		return message
 	}
+
+	// If the number gets shorter, move the caret on the next line to the left by as many characters.
 	now := strconv.Itoa(n - lines)
 	quoted, caret, _ := strings.Cut(rest, "\n")
 	return before + "\nLINE " + now + ":" + quoted + "\n" + strings.TrimPrefix(caret, strings.Repeat(" ", len(line)-len(now)))
@@ -167,6 +178,7 @@ func (sp *splitter) restoreColumnNames(columns, written []*workpb.Column) (renam
 	if len(columns) != len(written) {
 		return false // the columns can't be paired, so keep the current names
 	}
+
 	seen := map[string]bool{}
 	names := map[string]string{}
 	for i, c := range columns {
@@ -188,9 +200,11 @@ func (sp *splitter) restoreColumnNames(columns, written []*workpb.Column) (renam
 func (sp *splitter) dropVirtualColumnsFromStar(columns, written []*workpb.Column) []*workpb.Column {
 	var out []*workpb.Column
 	for _, c := range written {
+		// Keep a virtual column only where the rewritten query has one too. DuckDB renames a repeated name, as in
+		// filename_1.
 		next := len(out)
-		added := next == len(columns) || !sp.isVirtualColumn(columns[next].GetName())
-		if !added || !sp.isVirtualColumn(strings.TrimRight(c.GetName(), "_0123456789")) {
+		expectsVirtual := next < len(columns) && sp.isVirtualColumn(columns[next].GetName())
+		if expectsVirtual || !sp.isVirtualColumn(strings.TrimRight(c.GetName(), "_0123456789")) {
 			out = append(out, c)
 		}
 	}

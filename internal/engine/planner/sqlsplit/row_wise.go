@@ -7,22 +7,26 @@ import (
 	"slices"
 )
 
-// RewriteIfRowWise checks whether a query over `input` treats each row independently, without knowing the input's columns.
-// If so, it returns the query rewritten to read `batch`. Otherwise it returns "". It recognizes only `SELECT
+// RewriteIfRowWise checks whether a query over `input` treats each row independently, without knowing the input's
+// columns. If so, it returns the query rewritten to read `batch`. Otherwise it returns "". It recognizes only `SELECT
 // expressions FROM input WHERE condition`, possibly nested.
 func RewriteIfRowWise(ctx context.Context, q Querier, query string) (string, error) {
 	queries, err := parseStatements(ctx, q, query)
 	if errors.Is(err, ErrNoParseTree) {
 		return "", nil
-	} else if err != nil || len(queries) > 1 {
+	}
+	if err != nil || len(queries) > 1 {
 		return "", err
 	}
+
 	root := queries[0].(node)
 	layers := selectChainToInput(root)
 	seesOtherRows := func(n node) bool { return nodeClass(n) == "WINDOW" || nodeClass(n) == "SUBQUERY" || n["sample"] != nil }
 	if layers == nil || anyNode(root, seesOtherRows) {
 		return "", nil
 	}
+
+	// Each SELECT must equal one that is built from only its select list, FROM and WHERE.
 	var table node
 	var items []any
 	for _, layer := range layers {
@@ -37,6 +41,7 @@ func RewriteIfRowWise(ctx context.Context, q Querier, query string) (string, err
 	if aggregates, err := callsAggregate(ctx, q, items); aggregates || err != nil {
 		return "", err
 	}
+
 	if stringField(table, "alias") == "" {
 		table["alias"] = table["table_name"]
 	}
@@ -48,6 +53,7 @@ func RewriteIfRowWise(ctx context.Context, q Querier, query string) (string, err
 	return overBatch, err
 }
 
+// functionCallPattern finds the names of the functions that a macro's definition calls.
 var functionCallPattern = regexp.MustCompile(`(\w+)"?\(`)
 
 // callsAggregate reports whether any of the expressions calls an aggregate, either directly or through a macro
@@ -60,6 +66,7 @@ func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, er
 			called = append(called, functionName(n))
 		}
 	}
+
 	isWellKnown := func(name string) bool {
 		return slices.Contains([]string{"count_star", "count", "sum", "avg", "min", "max"}, name)
 	}
@@ -67,6 +74,9 @@ func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, er
 	if found := slices.ContainsFunc(called, isWellKnown); found || len(called) == 0 {
 		return found, nil
 	}
+
+	// In the catalog, a macro has a definition and an aggregate has none. The list `called` grows by the functions that
+	// each macro calls, so nested macros are searched too.
 	functions, err := q.Rows(ctx, `SELECT DISTINCT lower(function_name), lower(coalesce(macro_definition, ''))
 		FROM duckdb_functions() WHERE function_type IN ('aggregate', 'macro')`)
 	for i := 0; i < len(called); i++ {
@@ -75,7 +85,8 @@ func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, er
 			definition := f[1]
 			if name != called[i] {
 				continue
-			} else if definition == "" {
+			}
+			if definition == "" {
 				return true, nil
 			}
 			for _, match := range functionCallPattern.FindAllStringSubmatch(definition, -1) {

@@ -10,30 +10,40 @@ import (
 // selectScope rewrites the expressions of a SELECT so that they refer only to columns of the FROM clause, not to
 // aliases. It also gives equal expressions the same spelling. The result is not trusted: it is confirmed against
 // the bound plan.
+//
+// For example, in SELECT t.a + 1 AS b, b * 2 FROM input t, the second item resolves to (a + 1) * 2.
 type selectScope struct {
 	// fromColumns has the column names of the FROM, in lower case.
 	fromColumns map[string]bool
-	// fromTables are the names of the FROM's tables. shared are the columns that may occur in several of these tables.
+	// fromTables are the names of the FROM's tables. multiTableColumns are the columns that may occur in several of
+	// these tables.
 	fromTables, multiTableColumns map[string]bool
 	// ambiguousColumns are the column names that occur more than once in the FROM's result, because no USING or NATURAL
 	// join merges them.
 	ambiguousColumns map[string]bool
-	// selectItems is the select list. aliases maps each lower-case alias to the index of its item.
+	// selectItems is the select list. itemIndexByAlias maps each lower-case alias to the index of its item.
 	selectItems      []node
 	itemIndexByAlias map[string]int
 }
 
+// newSelectScope returns the scope of the SELECT n, whose FROM clause has the columns base.
 func newSelectScope(n node, base []*workpb.Column) *selectScope {
-	s := &selectScope{fromColumns: map[string]bool{}, fromTables: map[string]bool{}, multiTableColumns: map[string]bool{}, itemIndexByAlias: map[string]int{}, selectItems: childNodes(n, "select_list")}
+	s := &selectScope{
+		fromColumns: map[string]bool{}, fromTables: map[string]bool{}, multiTableColumns: map[string]bool{},
+		selectItems: childNodes(n, "select_list"), itemIndexByAlias: map[string]int{},
+	}
 	for _, c := range base {
 		name := foldCase(c.GetName())
-		s.multiTableColumns[name] = s.fromColumns[name]
+		s.multiTableColumns[name] = s.fromColumns[name] // true from the second occurrence on
 		s.fromColumns[name] = true
 	}
 	s.ambiguousColumns = maps.Clone(s.multiTableColumns)
+
+	// The shared columns of a NATURAL JOIN aren't listed. Record no tables then, so that table names are never dropped.
 	if from := child(n, "from_table"); nodeType(from) != "JOIN" || !anyNode(from, isNaturalJoin) {
 		s.addTables(from)
 	}
+
 	for i, item := range s.selectItems {
 		if name := lowerCaseField(item, "alias"); name != "" {
 			s.itemIndexByAlias[name] = i
@@ -42,7 +52,8 @@ func newSelectScope(n node, base []*workpb.Column) *selectScope {
 	return s
 }
 
-// addTables records the tables of a FROM clause in s.tables, and the USING columns of its joins in s.shared.
+// addTables records the tables of a FROM clause in s.fromTables, and the USING columns of its joins in
+// s.multiTableColumns.
 func (s *selectScope) addTables(from node) {
 	switch {
 	case isTable(from) || nodeType(from) == "SUBQUERY":
@@ -70,14 +81,15 @@ func (s *selectScope) resolveAliases(e node) node {
 	return s.resolveInPlace(cloneNode(e), len(s.selectItems), nil)
 }
 
-// resolvedItem returns a resolved copy of item i of the select list. The item can use only the aliases of earlier items.
+// resolvedItem returns a resolved copy of item i of the select list. The item can use only the aliases of earlier
+// items.
 func (s *selectScope) resolvedItem(i int) node {
 	return s.resolveInPlace(cloneNode(s.selectItems[i]), i, nil)
 }
 
-// resolveInPlace is like resolve, but modifies e in place. The `visible` argument is the number of leading select items
-// whose aliases e can use. The `hidden` argument lists the parameters of the enclosing lambdas, which are left
-// unchanged.
+// resolveInPlace is like resolveAliases, but modifies e in place. The `visible` argument is the number of leading
+// select items whose aliases e can use. The `hidden` argument lists the parameters of the enclosing lambdas, which are
+// left unchanged.
 func (s *selectScope) resolveInPlace(e node, visible int, hidden []string) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		switch nodeClass(n) {
@@ -101,13 +113,14 @@ func (s *selectScope) resolveInPlace(e node, visible int, hidden []string) node 
 	})
 }
 
-// makeStructFieldsExplicit makes the field names in a call such as struct_pack(x) explicit, as in struct_pack(x := x). Otherwise
-// the field's name would change when the column is renamed.
+// makeStructFieldsExplicit makes the field names in a call such as struct_pack(x) explicit, as in struct_pack(x := x).
+// Otherwise the field's name would change when the column is renamed.
 func makeStructFieldsExplicit(call node) {
 	arguments := childNodes(call, "children")
 	switch functionName(call) {
 	case "struct_pack":
 	case "struct_insert", "struct_update":
+		// The first argument is the struct, rather than a field.
 		arguments = arguments[min(len(arguments), 1):]
 	default:
 		return
@@ -123,8 +136,8 @@ func makeStructFieldsExplicit(call node) {
 func (s *selectScope) resolveColumnRef(n node, visible int, hidden []string) node {
 	parts := columnRefParts(n)
 	switch first := foldCase(parts[0]); {
-	case slices.Contains(hidden, first) || s.fromColumns[first]:
-	case len(parts) == 1:
+	case slices.Contains(hidden, first) || s.fromColumns[first]: // a lambda's parameter or a column
+	case len(parts) == 1: // possibly an alias
 		if i, named := s.itemIndexByAlias[first]; named && i < visible {
 			return setAlias(s.resolvedItem(i), n["alias"])
 		}

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
-// Package sqlscript imports derive, so only an external test file can import it.
+// Package sqlscript imports sqlsplit, so only an external test file can import it.
 func init() {
 	sqlsplit.ReadScript = func(ctx context.Context, db sqlsplit.Querier, sql string) (string, error) {
 		query, err := sqlscript.Parse(ctx, db, sql)

@@ -8,6 +8,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// A large ORDER BY runs as a range exchange. The producing stage sorts its rows and appends a binary sort key to each,
+// and each batch of the next stage sorts one range of these keys. The batches' outputs, in order, are then the sorted
+// result. This requires keys whose byte order agrees exactly with ORDER BY, and this file generates the SQL for them.
+
 // sortTerm is a term of ORDER BY over a plain column.
 type sortTerm struct {
 	column, collation      string
@@ -52,10 +56,11 @@ var rangeKeyTypes = []string{
 	"TIME WITH TIME ZONE", "INTERVAL", "TIMESTAMP", "TIMESTAMP_S", "TIMESTAMP_MS", "TIMESTAMP_NS", "TIMESTAMP WITH TIME ZONE",
 }
 
-// sortNormalizerByType maps a type to the function that ORDER BY applies to its values before it builds a sort key. ORDER
-// BY doesn't normalize values inside lists, structs and maps.
+// sortNormalizerByType maps a type to the function that ORDER BY applies to its values before it builds a sort key.
+// ORDER BY doesn't normalize values inside lists, structs and maps.
 var sortNormalizerByType = map[string]string{"INTERVAL": "normalized_interval", "TIME WITH TIME ZONE": "timetz_byte_comparable"}
 
+// isRangeKeyType reports whether a type consists only of rangeKeyTypes, at any depth.
 func isRangeKeyType(typ string) bool {
 	if n := textreader.ParseNestedType(typ); n.Kind != "" {
 		return !slices.ContainsFunc(n.ChildTypes, func(part string) bool { return !isRangeKeyType(part) })
@@ -71,7 +76,8 @@ func (r *Relation) canRangePartitionBy(terms []sortTerm) bool {
 	})
 }
 
-// addRangePartitioning changes the stage that writes r, so that it sorts its rows and appends a binary sort key to each.
+// addRangePartitioning changes the stage that writes r, so that it sorts its rows and appends a binary sort key to
+// each.
 //
 // The stage sorts by the terms themselves, which gives the same order as the key (see rangeKeyTypes). Sorting by the
 // key would be several times slower, because DuckDB would encode that BLOB again and compare it as a long string.

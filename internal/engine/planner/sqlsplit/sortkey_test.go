@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// trickyValuesByType has tricky values for each type: values that are equal although their bytes differ, and values that
-// sort in a different order than their bytes.
+// trickyValuesByType has tricky values for each type: values that are equal although their bytes differ, and values
+// that sort in a different order than their bytes.
 var trickyValuesByType = map[string]string{
 	"BOOLEAN": "true|false", "TINYINT": "-128|1|127", "SMALLINT": "-256|1|256", "INTEGER": "-256|1|256", "BIGINT": "-256|1|256",
 	"UTINYINT": "1|128|255", "USMALLINT": "1|256|65535", "UINTEGER": "1|256|4294967295", "UBIGINT": "1|256|18446744073709551615",

@@ -1,9 +1,11 @@
-// Package sqlsplit splits a query over the table `input` into a partial query for each batch, a query that combines
-// neighbouring partials, and a final merge. For a cluster, Spread also divides joins, windows and merges into
-// stages with exchanges. The package neither reads data nor decides how the input is cut.
+// Package sqlsplit splits a SQL query so that it can run in parallel over batches of its input. Split turns a query
+// over the table `input` into a partial query for each batch, a query that combines neighbouring partials, and a final
+// merge. For example, the partial query for count(*) counts one batch, and the merge adds up the counts. For a cluster,
+// SplitPlan.Distribute also divides joins, windows and merges into stages with exchanges (shuffles) between them.
 //
-// Package logicalplan analyzes DuckDB's bound plan to find out where a query may be split. The parse tree is used only
-// to write the new SQL. If rewriting changes the plan, the query runs as one batch, and the derivation says why.
+// The package neither reads data nor decides how the input is cut. It leaves it to package logicalplan to find out from
+// DuckDB's bound plan where a query may be split, and uses the parse tree only to write the new SQL. If rewriting
+// changes the plan, the query runs as one batch, and SplitPlan.Reason says why.
 //
 // The merge returns the same columns, types and values as DuckDB does for the whole input. Three things depend on
 // how the input is cut, just as they depend on the number of threads in DuckDB:
@@ -43,10 +45,9 @@ type Kind int
 const (
 	// OneBatch runs the query once, over the whole input.
 	OneBatch Kind = iota
-	// PerBatch runs the query over each batch. The answer is the batches' outputs, concatenated in source order.
+	// PerBatch runs the query over each batch. The result is the batches' outputs, concatenated in source order.
 	PerBatch
-	// PartialMerge runs a partial query over each batch, and a merge once over
-	// all partials.
+	// PartialMerge runs a partial query over each batch, and a merge once over all partials.
 	PartialMerge
 )
 
@@ -54,7 +55,7 @@ const (
 type Input struct {
 	// Columns are the columns that `*` expands to.
 	Columns []*workpb.Column
-	// VirtualColumns columns, such as filename, can be selected by name, but `*` leaves them out. A real column hides a
+	// VirtualColumns, such as filename, can be selected by name, but `*` leaves them out. A real column hides a
 	// virtual column of the same name.
 	VirtualColumns []*workpb.Column
 	// PerFileColumns names the columns whose value is the same for all records of a file.
@@ -63,99 +64,99 @@ type Input struct {
 	OtherTables []string
 	// IsAbsent means that the job has no input, so the query must not read `input`.
 	IsAbsent bool
-	// IsStream means that the input is a stream. Derive then fills in SplitPlan.StreamGrouping.
+	// IsStream means that the input is a stream. Split then fills in SplitPlan.StreamGrouping.
 	IsStream bool
 	// UpstreamStages lists the stream's earlier stages, in the order in which the input has passed through them.
 	UpstreamStages []UpstreamStage
-	// IsIncremental means that later runs of an incremental job add to the input, so the query can't run as one batch. See
-	// Carried.
+	// IsIncremental means that later runs of an incremental job add to the input, so the query can't run as one batch.
+	// See SplitPlan.PlanIncremental.
 	IsIncremental bool
-	// DeferPartials means that the caller doesn't expect to run partial queries. Deriving them takes most of Derive's
-	// time, so Derive skips them for a query that aggregates or sorts. The result is then a PartialMerge with an
-	// empty Partial, which WithPartials can fill in later.
+	// DeferPartials means that the caller doesn't expect to run partial queries. Writing them takes most of Split's
+	// time, so Split skips them for a query that aggregates or sorts. The result is then a PartialMerge with an
+	// empty PartialQuery, which WithPartials can fill in later.
 	DeferPartials bool
 }
 
-// SplitPlan holds the queries into which Derive has split a user's query. They all read the table `batch`.
+// SplitPlan holds the queries into which Split has split a user's query. They all read the table `batch`.
 type SplitPlan struct {
 	Kind Kind
 	// Reason explains in one sentence why this Kind was chosen.
 	Reason string
-	// BatchColumns are the columns of `batch` for Whole and Partial: the input's columns, followed by the virtual
-	// columns that the query names.
+	// BatchColumns are the columns of `batch` for WholeQuery and PartialQuery: the input's columns, followed by the
+	// virtual columns that the query names.
 	BatchColumns []*workpb.Column
-	// WholeQuery is the user's query, rewritten to read `batch`. It runs over each micro-batch if the Kind is Direct,
+	// WholeQuery is the user's query, rewritten to read `batch`. It runs over each micro-batch if the Kind is PerBatch,
 	// and otherwise over the whole input.
 	WholeQuery string
-	// SetupStatements are statements that run before Whole, over the same `batch`.
+	// SetupStatements are statements that run before WholeQuery, over the same `batch`.
 	SetupStatements []string
-	// ResultColumns are the columns of the answer; nil if they depend on the data.
+	// ResultColumns are the columns of the result; nil if they depend on the data.
 	ResultColumns []*workpb.Column
 
 	// PartialQuery is the query that runs over each batch if the Kind is PartialMerge.
 	PartialQuery string
-	// PartialColumns are the result columns of Partial and Combine. Their types can be stored in Arrow without
-	// loss.
+	// PartialColumns are the result columns of PartialQuery and CombineQuery. Their types can be stored in Arrow
+	// without loss.
 	PartialColumns []*workpb.Column
 	// CombineQuery reduces several neighbouring partials to one, and may be applied any number of times. It is empty if
 	// concatenating them has the same effect.
 	CombineQuery string
-	// MergeQuery computes the answer from all partials. It runs exactly once, even if there are no rows.
+	// MergeQuery computes the result from all partials. It runs exactly once, even if there are no rows.
 	MergeQuery string
-	// LeadingRowLimit is the number of rows that Merge needs from the start of the partials, in source order. It is
-	// nil if Merge needs all rows.
+	// LeadingRowLimit is the number of rows that MergeQuery needs from the start of the partials, in source order. It
+	// is nil if MergeQuery needs all rows.
 	LeadingRowLimit *int64
-	// LeadingRecordsNeeded and Limited apply to an input whose columns are unknown. LeadingRecordsNeeded, if set, is how many
-	// leading records the query needs. Limited means that the query has a LIMIT and no ORDER BY, so it might need
-	// only the first records.
+	// LeadingRecordsNeeded and HasUnorderedLimit apply to an input whose columns are unknown. LeadingRecordsNeeded, if
+	// set, is how many leading records the query needs. HasUnorderedLimit means that the query has a LIMIT and no ORDER
+	// BY, so it might need only the first records.
 	LeadingRecordsNeeded *int64
 	HasUnorderedLimit    bool
 
-	// FileCondition is the SQL of the query's condition on the PerFileColumns columns, or empty. Files that don't satisfy
+	// FileCondition is the SQL of the query's condition on the Input.PerFileColumns, or empty. Files that don't satisfy
 	// it can be skipped. Evaluating it may fail for some values.
 	FileCondition string
-	// ReadsBatchTable means that the query reads `batch`, so its answer depends on how the input is cut.
+	// ReadsBatchTable means that the query reads `batch`, so its result depends on how the input is cut.
 	ReadsBatchTable bool
 	// VolatileFunctions names the query's functions whose values differ from batch to batch, such as random.
 	VolatileFunctions []string
 	// StreamGrouping is set if the input is a stream, and each row depends only on the records of one group or window.
 	StreamGrouping *StreamGrouping
-	// OnlySelectsColumns means that Whole does nothing but select columns of `batch` by name. ResultColumns lists these
-	// columns.
+	// OnlySelectsColumns means that WholeQuery does nothing but select columns of `batch` by name. ResultColumns lists
+	// these columns.
 	OnlySelectsColumns bool
 	Traits
 
 	hasOrderBy bool // the query has an ORDER BY, at any depth
-	// rewritableSQL is the SQL that Spread rewrites: Whole without the casts that rename its columns. It is empty if the
-	// query can't be rewritten.
+	// rewritableSQL is the SQL that Distribute rewrites: WholeQuery without the casts that rename its columns. It is
+	// empty if the query can't be rewritten.
 	rewritableSQL string
-	// deferredSplitter is the deriver that WithPartials uses to derive the queries that Input.DeferPartials skipped. It has
-	// no Querier. It is nil if nothing was skipped.
+	// deferredSplitter is the splitter that WithPartials uses to write the queries that Input.DeferPartials skipped. It
+	// has no Querier. It is nil if nothing was skipped.
 	deferredSplitter *splitter
 	mergeInfo
 }
 
-// mergeInfo describes the merge of a PartialMerge, for Spread and Carried.
+// mergeInfo describes the merge of a PartialMerge, for Distribute and PlanIncremental.
 type mergeInfo struct {
 	// originalTypeColumns are the PartialColumns in their original types.
 	originalTypeColumns []*workpb.Column
-	// mergeInputColumns are the PartialColumns in the types in which the merge reads them. These are the original types,
-	// except that sums of integers remain decimals until they have been added up.
+	// mergeInputColumns are the PartialColumns in the types in which the merge reads them. These are the original
+	// types, except that sums of integers remain decimals until they have been added up.
 	mergeInputColumns []*workpb.Column
-	// uncastPartialQuery is the partial query before its columns are cast for Arrow. It is set only if the partial query
-	// aggregates or has DISTINCT.
+	// uncastPartialQuery is the partial query before its columns are cast for Arrow. It is set only if the partial
+	// query aggregates or has DISTINCT.
 	uncastPartialQuery string
 	// mergesByKey means that the merge combines rows with equal keys.
 	mergesByKey bool
 	// aggregatesSubquery means that the merge aggregates the groups of a subquery.
 	aggregatesSubquery bool
-	// expandsGroupingSets means that the merge computes grouping sets from copies of the partials' rows (see groupby_sets.go). It
-	// may read the partials several times.
+	// expandsGroupingSets means that the merge computes grouping sets from copies of the partials' rows (see
+	// groupby_sets.go). It may read the partials several times.
 	expandsGroupingSets bool
 	// hasSmallPartials means that each partial is small: it has a single row, or the partial query has a LIMIT.
 	hasSmallPartials bool
-	// sortTerms has the ORDER BY terms if the merge only sorts and limits. sortTermsForDisplay has the same terms with the
-	// user's column names.
+	// sortTerms has the ORDER BY terms if the merge only sorts and limits. sortTermsForDisplay has the same terms with
+	// the user's column names.
 	sortTerms           []sortTerm
 	sortTermsForDisplay string
 	// limitOffset has the LIMIT and OFFSET of a merge that only sorts and limits.
@@ -165,9 +166,9 @@ type mergeInfo struct {
 // MayHaveLargePartials reports whether the partials of a PartialMerge can have as many rows as the input.
 func (p *SplitPlan) MayHaveLargePartials() bool { return !p.hasSmallPartials }
 
-// MaterializedQuery returns a variant of Whole for a batch that runs on several threads. If the answer consists of
-// unordered groups, the variant materializes the answer before returning it. This is faster, because DuckDB uses
-// one thread fewer to finish the groups when it streams an answer.
+// MaterializedQuery returns a variant of WholeQuery for a batch that runs on several threads. If the result consists of
+// unordered groups, the variant materializes the result before returning it. This is faster, because DuckDB uses
+// one thread fewer to finish the groups when it streams a result.
 func (p *SplitPlan) MaterializedQuery() string {
 	if !p.mergesByKey || p.hasOrderBy {
 		return p.WholeQuery
@@ -179,25 +180,25 @@ func (p *SplitPlan) MaterializedQuery() string {
 type QueryError struct {
 	// Message is DuckDB's error message, or advice for the user.
 	Message string
-	// Position is the fault's offset in the query, in bytes; -1 if unknown.
+	// Position is the error's offset in the query, in bytes; -1 if unknown.
 	Position int
 	// Advice lists the alternatives to a query that a stream can't run. Message is then only the reason.
 	Advice []string
 }
 
-// Error is the refusal's message.
+// Error returns the message, without the advice.
 func (e *QueryError) Error() string { return e.Message }
 
 func queryErrorf(format string, args ...any) error {
 	return &QueryError{Message: fmt.Sprintf(format, args...), Position: -1}
 }
 
-// credentialsPattern matches SQL that commonly contains secrets: CREATE SECRET, storage settings, connection strings, and
-// URLs with a user or with parameters.
+// credentialsPattern matches SQL that commonly contains secrets: CREATE SECRET, storage settings, connection strings,
+// and URLs with a user or with parameters.
 var credentialsPattern = regexp.MustCompile(`(?i)\bsecret\b[\w\s]*\(|\bs3_(secret|session)_|\bazure_storage_|\bpassword=|://[^\s']*(@|\?[\w-]+=)`)
 
-// appendSourceLine appends the faulty line of the query to the message, with a caret under the fault. It hides the line if it
-// may contain credentials, because errors end up in logs.
+// appendSourceLine appends the offending line of the query to the message, with a caret under the error. It hides the
+// line if it may contain credentials, because errors end up in logs.
 func (e *QueryError) appendSourceLine(query string) {
 	start := strings.LastIndexByte(query[:e.Position], '\n') + 1
 	line, _, _ := strings.Cut(query[start:], "\n")
@@ -210,7 +211,7 @@ func (e *QueryError) appendSourceLine(query string) {
 	e.Message += fmt.Sprintf("\n\n%s%s\n%s", head, strings.ReplaceAll(line, "\t", " "), caret)
 }
 
-// splitter holds the state of one derivation.
+// splitter holds the state of planning one query.
 type splitter struct {
 	querier        Querier
 	input          Input
@@ -218,16 +219,16 @@ type splitter struct {
 	columns        []*workpb.Column // the input's columns, followed by the virtual columns
 	// mergesCompleteWindows means that the query is in a stream, and its merge always gets complete time windows.
 	mergesCompleteWindows bool
-	// hasBoundPlan means that checkReprintKeepsPlan has got a bound plan of the user's query.
+	// hasBoundPlan means that checkReprintKeepsPlan has obtained a bound plan of the user's query.
 	hasBoundPlan bool
-	// relationsByName holds the tables of the query that Spread is working on, keyed by lower-case name.
+	// relationsByName holds the tables of the query that Distribute is working on, keyed by lower-case name.
 	relationsByName map[string]*Relation
 
 	printCache memoCache[string]            // caches the results of printReplacingTables
 	planCache  memoCache[*logicalplan.Plan] // caches bound plans, keyed by query text
 }
 
-// Split splits a user's query over input or batch into stages. It returns a *Refusal for a query that
+// Split splits a user's query over input or batch into stages. It returns a *QueryError for a query that
 // is wrong or not allowed.
 func Split(ctx context.Context, q Querier, query string, in Input) (*SplitPlan, error) {
 	sp := &splitter{querier: q, input: in}
@@ -235,11 +236,13 @@ func Split(ctx context.Context, q Querier, query string, in Input) (*SplitPlan, 
 	return out, AnnotateErrorPosition(err, query)
 }
 
+// analyzeAndSplit checks a user's query, and plans it.
 func (sp *splitter) analyzeAndSplit(ctx context.Context, query string) (*SplitPlan, error) {
 	queries, err := sp.parseWithPivotQueries(ctx, query)
 	if err != nil {
 		return nil, err
 	}
+
 	inputs, batches, err := checkAndCountReads(queries, sp.input.OtherTables)
 	switch {
 	case err != nil:
@@ -254,8 +257,12 @@ func (sp *splitter) analyzeAndSplit(ctx context.Context, query string) (*SplitPl
 	if err := checkExpandedSize(queries); err != nil {
 		return nil, err
 	}
+
 	traits := inferTraits(queries)
 	volatile := volatileCalls(queries)
+
+	// Inspect the trees first, because splitting modifies them. A query over unknown columns can't be bound, and so it
+	// runs as written.
 	var out *SplitPlan
 	switch {
 	case len(sp.input.Columns) > 0 || len(queries) > 1:
@@ -272,6 +279,7 @@ func (sp *splitter) analyzeAndSplit(ctx context.Context, query string) (*SplitPl
 	if err != nil {
 		return nil, err
 	}
+
 	if sp.input.IsAbsent {
 		out.Kind = OneBatch
 		out.Reason = protocol.SingleBatchReasonPrefix + "the query reads no table"
@@ -283,7 +291,7 @@ func (sp *splitter) analyzeAndSplit(ctx context.Context, query string) (*SplitPl
 	return out, nil
 }
 
-// splitByRewriting derives a query by rewriting its parse trees, which it modifies. It returns a misprint error if DuckDB
+// splitByRewriting plans a query by rewriting its parse trees, which it modifies. It returns a misprintError if DuckDB
 // can't turn the trees back into correct SQL.
 func (sp *splitter) splitByRewriting(ctx context.Context, query string, queries []any, inputs int) (out *SplitPlan, err error) {
 	root := queries[len(queries)-1].(node)
@@ -300,11 +308,13 @@ func (sp *splitter) splitByRewriting(ctx context.Context, query string, queries 
 	if err := sp.rewriteClockKeywords(ctx, root); err != nil {
 		return nil, err
 	}
+
 	ordered := anyNode(queries, func(n node) bool { return len(listField(n, "orders")) > 0 })
 	condition, err := sp.findFileCondition(ctx, queries, isInputTable, sp.isPerFileColumn)
 	if err != nil {
 		return nil, err
 	}
+
 	if len(queries) > 1 {
 		out, err = sp.planDynamicPivot(ctx, queries)
 	} else {
@@ -318,8 +328,8 @@ func (sp *splitter) splitByRewriting(ctx context.Context, query string, queries 
 	return out, nil
 }
 
-// planWithoutRewriting derives a query whose parse tree DuckDB can't turn back into correct SQL. The query runs as the user
-// wrote it. If it can't run without being rewritten, unprinted returns a refusal.
+// planWithoutRewriting plans a query whose parse tree DuckDB can't turn back into correct SQL. The query runs as the
+// user wrote it. If it can't run without being rewritten, planWithoutRewriting returns a *QueryError.
 func (sp *splitter) planWithoutRewriting(ctx context.Context, query string, m misprintError) (*SplitPlan, error) {
 	root, err := parseQuery(ctx, sp.querier, query)
 	if err != nil {
@@ -334,6 +344,8 @@ func (sp *splitter) planWithoutRewriting(ctx context.Context, query string, m mi
 	case anyNode(root, isHopOrSessionCall):
 		return nil, needsRewriteError("sliding or session windows")
 	}
+
+	// Virtual columns require a rewrite. If the query binds only with them, report that instead of DuckDB's error.
 	sp.setVirtualColumns(nil)
 	written, err := sp.bindOriginalQuery(ctx, query)
 	if err != nil {
@@ -345,31 +357,38 @@ func (sp *splitter) planWithoutRewriting(ctx context.Context, query string, m mi
 		}
 		return nil, err
 	}
+
 	if anyNode(root, isTableNamed(batchTableName)) {
 		return &SplitPlan{Kind: PerBatch, WholeQuery: query, ResultColumns: written, Reason: readsBatchReason}, nil
-	} else if sp.input.IsStream {
+	}
+	if sp.input.IsStream {
 		return nil, needsRewriteError("a stream as its input")
 	}
 	return oneBatchAsWritten(query, written, "it runs as it is written, because "+m.Error()), nil
 }
 
-// splitSingleStatement derives a query that consists of a single statement.
+// splitSingleStatement plans a query that consists of a single statement.
 func (sp *splitter) splitSingleStatement(ctx context.Context, query string, root node, inputs int) (*SplitPlan, error) {
+	// Bind both the original text and the tree. Without virtual columns, they differ only if the tree was misprinted.
 	written, bindErr := sp.bindOriginalQuery(ctx, query)
 	result, err := sp.resultColumns(ctx, root, sp.columns)
-	switch known := bindErr == nil && len(sp.virtualColumns) == 0 && ctx.Err() == nil; {
-	case known && (err != nil || !sameColumnTypes(result, written)):
+	mustMatch := bindErr == nil && len(sp.virtualColumns) == 0 && ctx.Err() == nil
+	switch {
+	case mustMatch && (err != nil || !sameColumnTypes(result, written)):
 		return nil, misprintError("its columns")
 	case err != nil:
 		return nil, cmp.Or(bindErr, err)
 	}
 	renamed := sp.restoreColumnNames(result, written)
+
 	var groups *StreamGrouping
-	switch isStream, hasTimeKey := sp.input.IsStream && inputs > 0, anyNode(root, isHopOrSessionCall); {
-	case isStream:
+	hasTimeKey := anyNode(root, isHopOrSessionCall)
+	switch {
+	case sp.input.IsStream && inputs > 0:
 		if err := sp.checkStreamQuery(ctx, root, inputs); err != nil {
 			return nil, err
-		} else if hasTimeKey {
+		}
+		if hasTimeKey {
 			return sp.splitHopOrSessionStream(ctx, root, result)
 		}
 		groups, err = sp.findStreamGrouping(ctx, root)
@@ -380,6 +399,7 @@ func (sp *splitter) splitSingleStatement(ctx context.Context, query string, root
 	if err != nil {
 		return nil, err
 	}
+
 	whole, err := printQuery(ctx, sp.querier, renameInputToBatch(cloneNode(root)))
 	if err != nil {
 		return nil, err
@@ -388,8 +408,13 @@ func (sp *splitter) splitSingleStatement(ctx context.Context, query string, root
 	if renamed {
 		whole = wrapWithCasts(whole, result, result)
 	}
-	out := &SplitPlan{Kind: PerBatch, Reason: readsBatchReason, WholeQuery: whole, ResultColumns: result, StreamGrouping: groups, rewritableSQL: tree}
+	out := &SplitPlan{
+		Kind: PerBatch, Reason: readsBatchReason,
+		WholeQuery: whole, ResultColumns: result, StreamGrouping: groups, rewritableSQL: tree,
+	}
 	out.OnlySelectsColumns = sp.onlySelectsColumns(root, format.ColumnNames(result))
+
+	// A query over `batch` is complete now. A query over `input` must still be split.
 	if inputs > 0 {
 		err = out.applySplitResult(sp.split(ctx, root, inputs, result))
 	}
@@ -398,9 +423,12 @@ func (sp *splitter) splitSingleStatement(ctx context.Context, query string, root
 
 const readsBatchReason = "the query reads batch: each micro-batch is processed independently"
 
-// oneBatchAsWritten derives a query that runs unchanged, as one batch.
+// oneBatchAsWritten plans a query that runs unchanged, as one batch.
 func oneBatchAsWritten(query string, result []*workpb.Column, reason string) *SplitPlan {
-	return &SplitPlan{Kind: OneBatch, WholeQuery: query, ResultColumns: result, SetupStatements: []string{createInputViewSQL}, Reason: protocol.SingleBatchReasonPrefix + reason}
+	return &SplitPlan{
+		Kind: OneBatch, Reason: protocol.SingleBatchReasonPrefix + reason,
+		WholeQuery: query, ResultColumns: result, SetupStatements: []string{createInputViewSQL},
+	}
 }
 
 // createInputViewSQL makes a query's only batch available under the name `input`.

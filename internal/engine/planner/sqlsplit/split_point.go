@@ -11,7 +11,8 @@ import (
 )
 
 // splitPoint describes the SELECT within a query that is split into a partial query and a merge. That SELECT is called
-// the target.
+// the target. Everything inside the target runs in the batches, and everything around it in the merge. For example, in
+// SELECT max(n) FROM (SELECT k, count(*) AS n FROM input GROUP BY k), the target is the inner SELECT.
 type splitPoint struct {
 	selectNode node
 	// outerCTEs lists the WITH queries that the target reads but that are defined outside it, in order of
@@ -24,12 +25,12 @@ type splitPoint struct {
 	// mergeMayBeLarge means that the merge may be too large for one batch, because of aggregates with DISTINCT or
 	// because of grouping sets.
 	mergeMayBeLarge bool
-	// plan is the bound plan of the target as a standalone query, and bound is the target's SELECT in that plan.
+	// plan is the bound plan of the target as a standalone query, and boundSelect is the target's SELECT in that plan.
 	plan        *logicalplan.Plan
 	boundSelect *logicalplan.Select
 }
 
-// rootSplitPoint returns a spot whose target is the whole query.
+// rootSplitPoint returns a splitPoint whose target is the whole query.
 func rootSplitPoint(query node, plan *logicalplan.Plan) *splitPoint {
 	return &splitPoint{selectNode: query, isRoot: true, plan: plan, boundSelect: plan.OutermostSelect()}
 }
@@ -46,6 +47,7 @@ func (sp *splitter) findSplitPoint(ctx context.Context, root node, plan *logical
 	if err := checkInputPosition(root, from); err != nil {
 		return nil, err
 	}
+
 	var with *splitPoint // the WITH query that `from` reads; nil for a table or a subquery
 	var absorbed []string
 	for {
@@ -63,6 +65,8 @@ func (sp *splitter) findSplitPoint(ctx context.Context, root node, plan *logical
 			}
 			return s, err
 		}
+
+		// This SELECT treats rows independently, or doesn't bind alone, so move on to the SELECT that reads it.
 		var name string
 		from, name = findConsumerRef(root, at)
 		if from == nil {
@@ -108,6 +112,7 @@ func (sp *splitter) bindSplitPoint(ctx context.Context, s *splitPoint, whole *lo
 			return false, err
 		}
 	}
+
 	s.plan = plan
 	s.boundSelect = plan.OutermostSelect()
 	// batches is the part of the plan that each batch would run.
@@ -116,8 +121,8 @@ func (sp *splitter) bindSplitPoint(ctx context.Context, s *splitPoint, whole *lo
 	return err == nil && batches == plan, err
 }
 
-// enclosingSelect returns the SELECT whose FROM clause contains the given table or subquery, or nil if it isn't in a FROM
-// clause.
+// enclosingSelect returns the SELECT whose FROM clause contains the given table or subquery, or nil if it isn't in a
+// FROM clause.
 func enclosingSelect(table *nodePath) *nodePath {
 	for at := table; at.parent != nil; at = at.parent {
 		if nodeType(at.parent.node) == "SELECT_NODE" {
@@ -130,19 +135,22 @@ func enclosingSelect(table *nodePath) *nodePath {
 	return nil
 }
 
-// findConsumerRef returns the entry of a FROM clause that reads the given SELECT, or nil if there is none. If the SELECT
-// is a subquery in FROM, the entry is that subquery. If it is a WITH query with exactly one reference, the entry
+// findConsumerRef returns the entry of a FROM clause that reads the given SELECT, or nil if there is none. If the
+// SELECT is a subquery in FROM, the entry is that subquery. If it is a WITH query with exactly one reference, the entry
 // is that reference, and the second result is the WITH query's name.
 func findConsumerRef(root node, query *nodePath) (reader *nodePath, with string) {
 	if query.parentField != "node" {
 		return nil, ""
 	}
+	// A query's parent is a statement, which is held by a subquery in FROM, a subquery expression (which has a class),
+	// or the field "query" of a WITH entry.
 	statement := query.parent
 	if holder := statement.parent; nodeType(holder.node) == "SUBQUERY" && nodeClass(holder.node) == "" {
 		return holder, ""
 	} else if statement.parentField != "query" {
 		return nil, ""
 	}
+
 	name := lowerCaseField(statement.parent.parent.node, "key")
 	readers := findNodes(root, func(n node) bool { return isTable(n) && tableName(n) == name })
 	if len(readers) != 1 || enclosingSelect(readers[0]) == nil {
@@ -166,6 +174,8 @@ func requiredOuterCTEs(query *nodePath) []node {
 			own = own[:i]
 		}
 		entries = append(own, entries...)
+
+		// Go backwards, so that a WITH query also counts if only another required WITH query reads it.
 	}
 	readers := []any{query.node}
 	for _, e := range slices.Backward(entries) {
@@ -173,6 +183,7 @@ func requiredOuterCTEs(query *nodePath) []node {
 			readers = append(readers, e)
 		}
 	}
+
 	return slices.DeleteFunc(entries, func(e node) bool {
 		return !slices.ContainsFunc(readers, func(r any) bool { return sameNode(r.(node), e) })
 	})
@@ -188,9 +199,10 @@ func (s *splitPoint) standaloneQuery() node { return prependCTEs(cloneNode(s.sel
 
 // removeAbsorbedCTEs removes the WITH queries that became part of the target.
 func (s *splitPoint) removeAbsorbedCTEs(root node) {
+	isAbsorbed := func(e any) bool { return slices.Contains(s.absorbedCTENames, lowerCaseField(e.(node), "key")) }
 	for n := range allNodes(root) {
 		if ctes := child(n, "cte_map"); ctes != nil {
-			ctes["map"] = slices.DeleteFunc(listField(ctes, "map"), func(e any) bool { return slices.Contains(s.absorbedCTENames, lowerCaseField(e.(node), "key")) })
+			ctes["map"] = slices.DeleteFunc(listField(ctes, "map"), isAbsorbed)
 		}
 	}
 }

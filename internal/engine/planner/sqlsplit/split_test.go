@@ -80,7 +80,8 @@ func TestSplit_ChoosesKindAndReason(t *testing.T) {
 	}
 }
 
-// TestSplit_CornerCasesMatchDuckDB compares our answers with DuckDB's for corner cases that the random query generator doesn't produce.
+// TestSplit_CornerCasesMatchDuckDB compares our results with DuckDB's for corner cases that the random query generator
+// doesn't produce.
 func TestSplit_CornerCasesMatchDuckDB(t *testing.T) {
 	longtest.Skip(t)
 	w := openTestDB(t)
@@ -314,7 +315,8 @@ var forbiddenQueries = []string{
 	"-- nothing",
 }
 
-// TestAccessCheck_RejectsForbiddenQueries checks that the forbidden queries are refused during planning, before anything runs.
+// TestAccessCheck_RejectsForbiddenQueries checks that the forbidden queries are rejected during planning, before
+// anything runs.
 func TestAccessCheck_RejectsForbiddenQueries(t *testing.T) {
 	w := openTestDB(t)
 	file := filepath.Join(t.TempDir(), "secret.csv")
@@ -384,7 +386,7 @@ func TestWireTypes_MapLossyTypesToText(t *testing.T) {
 	}
 }
 
-// TestWireTypes_NextQueryReadsOriginalValues checks that a query can read the answer of another query.
+// TestWireTypes_NextQueryReadsOriginalValues checks that a query can read the result of another query.
 func TestWireTypes_NextQueryReadsOriginalValues(t *testing.T) {
 	w := openTestDB(t)
 	w.fillInput(3, 40)

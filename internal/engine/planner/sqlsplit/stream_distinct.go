@@ -12,15 +12,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// StreamDistinct describes how a stream runs a SELECT DISTINCT, with or without ON. The first row of each key is output.
+// A stream runs SELECT DISTINCT by remembering the keys that it has seen, and dropping the rows that repeat one. This
+// file writes the two queries around that step: one computes each row with its key and time, and the other restores the
+// user's columns. A time window, if the query has one, lets the stream forget old keys.
+
+// StreamDistinct describes how a stream runs a SELECT DISTINCT, with or without ON. The first row of each key is
+// output.
 type StreamDistinct struct {
-	// KeyedRowsQuery is the query without its DISTINCT. It has three extra columns: the record's time, the key encoded as
-	// bytes, and the start of the record's window plus Lingers. The first and the third are NULL if Window is nil.
+	// KeyedRowsQuery is the query without its DISTINCT. It has three extra columns: the record's time, the key encoded
+	// as bytes, and the start of the record's window plus KeyRetention. The first and the third are NULL if Window is
+	// nil.
 	KeyedRowsQuery string
-	// KeyedRowsColumns are the result columns of Keyed. Their names are unique, and their types can be stored in Arrow
-	// without loss.
+	// KeyedRowsColumns are the result columns of KeyedRowsQuery. Their names are unique, and their types can be stored
+	// in Arrow without loss.
 	KeyedRowsColumns []*workpb.Column
-	// ResultQuery makes the query's answer from the rows of Keyed.
+	// ResultQuery makes the query's result from the rows of KeyedRowsQuery.
 	ResultQuery string
 	// Window is the time window that limits how long a key is remembered. It comes from the first DISTINCT key
 	// that is a time bucket, or from the time in the query's ORDER BY. It is nil if the query has neither.
@@ -30,21 +36,26 @@ type StreamDistinct struct {
 	KeyRetention time.Duration
 }
 
-// PlanStreamDistinct returns how a stream runs a query that has a DISTINCT and otherwise treats each record independently.
-// It returns nil for any other query. The late argument is the job's follow.late, or 0. The `earlier` argument
-// lists the stream's earlier stages, as Input.UpstreamStages does. For the index TimeWindow.TimeOrigin, this query counts as one
-// more stage at the end of that list.
-func (p *SplitPlan) PlanStreamDistinct(ctx context.Context, q Querier, late time.Duration, upstream []UpstreamStage) (*StreamDistinct, error) {
+// PlanStreamDistinct returns how a stream runs a query that has a DISTINCT and otherwise treats each record
+// independently. It returns nil for any other query. The late argument is the job's follow.late, or 0. The upstream
+// argument lists the stream's earlier stages, as Input.UpstreamStages does. For the index TimeWindow.TimeOrigin, this
+// query counts as one more stage at the end of that list.
+func (p *SplitPlan) PlanStreamDistinct(
+	ctx context.Context, q Querier, late time.Duration, upstream []UpstreamStage,
+) (*StreamDistinct, error) {
 	root, err := parseQuery(ctx, q, p.rewritableSQL)
 	modifiers := childNodes(root, "modifiers")
 	if err != nil || len(modifiers) == 0 || nodeType(modifiers[0]) != "DISTINCT_MODIFIER" {
 		return nil, ctx.Err()
 	}
+
 	sp := &splitter{querier: q, columns: p.BatchColumns}
 	root["modifiers"] = []any{}
 	if !sp.isRowWise(ctx, root) || len(modifiers) > 1 && p.StreamGrouping != nil {
 		return nil, ctx.Err()
 	}
+
+	// Find the keys, and the window that limits how long they are remembered.
 	from, err := sp.splitterForFromClause(ctx, root, upstream)
 	if err != nil {
 		return nil, err
@@ -62,6 +73,8 @@ func (p *SplitPlan) PlanStreamDistinct(ctx context.Context, q Querier, late time
 	if err != nil {
 		return nil, err
 	}
+
+	// Append the record's time and its window to the select list.
 	times := []string{"NULL", "NULL"}
 	if out.Window != nil {
 		times = []string{out.Window.EventTimeExpr, fmt.Sprintf("%s + %d", out.Window.RecordWindowStartExpr, out.KeyRetention.Microseconds())}
@@ -77,6 +90,7 @@ func (p *SplitPlan) PlanStreamDistinct(ctx context.Context, q Querier, late time
 	if !sp.isRowWise(ctx, root) || anyOutsideSubqueries(toAnySlice(keys.extraSelectItems), isClass("STAR")) {
 		return nil, ctx.Err()
 	}
+
 	rows, err := printQuery(ctx, q, root)
 	if err != nil {
 		return nil, err
@@ -98,7 +112,7 @@ func (sp *splitter) fromClauseColumns(ctx context.Context, root node) ([]*workpb
 	return sp.resultColumns(ctx, selectAllOfFromClause(root), sp.columns)
 }
 
-// splitterForFromClause returns a deriver whose input is the result of a SELECT's FROM clause.
+// splitterForFromClause returns a splitter whose input is the result of a SELECT's FROM clause.
 func (sp *splitter) splitterForFromClause(ctx context.Context, root node, upstream []UpstreamStage) (*splitter, error) {
 	columns, err := sp.fromClauseColumns(ctx, root)
 	if err != nil {
@@ -130,8 +144,8 @@ func soleAscendingTerm(modifiers []node) []node {
 	return []node{child(orders[0], "expression")}
 }
 
-// windowFromOrderBy returns a Window that divides the ORDER BY term into buckets of the given length. It returns a
-// refusal unless there is exactly one term and that term is a time.
+// windowFromOrderBy returns a TimeWindow that divides the ORDER BY term into buckets of the given length. It returns a
+// *QueryError unless there is exactly one term and that term is a time.
 func (sp *splitter) windowFromOrderBy(ctx context.Context, terms []node, length time.Duration) (*TimeWindow, error) {
 	if len(terms) == 1 && length >= time.Microsecond {
 		bucket, err := parseExpr(ctx, sp.querier, fmt.Sprintf("time_bucket(to_microseconds(%d), ts)", length.Microseconds()))
@@ -154,12 +168,15 @@ func (sp *splitter) encodeKeyExpr(ctx context.Context, root node, keys []int, re
 	if err != nil {
 		return "", err
 	}
+
+	// The plan of a DISTINCT shows which functions DuckDB applies before it compares a column, such as a collation's.
 	distinct := selectNode([]any{starNode()}, subqueryRef(cloneNode(root), "made"))
 	distinct["modifiers"] = []any{node{"type": "DISTINCT_MODIFIER", "distinct_on_targets": []any{}}}
 	plan, err := sp.boundPlan(ctx, distinct)
 	if err != nil {
 		return "", err
 	}
+
 	var arguments []string
 	functions := plan.DistinctNormalizers()
 	for _, at := range keys {
@@ -201,18 +218,18 @@ func (sp *splitter) isRowWise(ctx context.Context, root node) bool {
 
 // distinctKeys are the keys of a DISTINCT.
 type distinctKeys struct {
-	// columnIndexes holds the index of each key. The indexes count the answer's columns first, and then the entries of
-	// `added`.
+	// columnIndexes holds the index of each key. The indexes count the result's columns first, and then the entries of
+	// extraSelectItems.
 	columnIndexes    []int
 	extraSelectItems []node // the expressions that must be appended to the select list
 	resolvedExprs    []node // the keys as expressions over the FROM clause, where these are known
 }
 
 // findDistinctKeys resolves the terms of DISTINCT ON. As in ORDER BY, a number or a name may refer to a column of
-// the answer.
+// the result.
 func findDistinctKeys(s *selectScope, terms []node, result []*workpb.Column) (keys distinctKeys) {
 	for _, term := range terms {
-		at := -1
+		at := -1 // the result column that the term refers to, if any
 		if nodeClass(term) == "CONSTANT" {
 			at = toInt(child(term, "value")["value"]) - 1
 		} else if nodeClass(term) == "POSITIONAL_REFERENCE" {
@@ -224,12 +241,16 @@ func findDistinctKeys(s *selectScope, terms []node, result []*workpb.Column) (ke
 		} else {
 			at = slices.IndexFunc(result, func(c *workpb.Column) bool { return foldCase(c.GetName()) == unqualifiedColumnName(term) })
 		}
+
+		// Select a key that the result lacks, and find the key's expression over the FROM clause.
 		if at < 0 || at >= len(result) {
 			at = len(result) + len(keys.extraSelectItems)
-			keys.extraSelectItems, keys.resolvedExprs = append(keys.extraSelectItems, term), append(keys.resolvedExprs, s.resolveAliases(term))
+			keys.extraSelectItems = append(keys.extraSelectItems, term)
+			keys.resolvedExprs = append(keys.resolvedExprs, s.resolveAliases(term))
 		} else if len(s.selectItems) == len(result) {
 			keys.resolvedExprs = append(keys.resolvedExprs, s.resolvedItem(at))
-		} else if item, named := s.itemIndexByAlias[foldCase(result[at].GetName())]; named { // with a star, items and columns don't line up, so use the alias
+		} else if item, named := s.itemIndexByAlias[foldCase(result[at].GetName())]; named {
+			// With a star, items and columns don't line up, so use the alias.
 			keys.resolvedExprs = append(keys.resolvedExprs, s.resolvedItem(item))
 		} else if s.fromColumns[unqualifiedColumnName(term)] {
 			keys.resolvedExprs = append(keys.resolvedExprs, term)
@@ -239,22 +260,25 @@ func findDistinctKeys(s *selectScope, terms []node, result []*workpb.Column) (ke
 	return keys
 }
 
-// buildQueries fills in the queries of a Distinct. The query `rows` selects the answer's columns followed by the added
-// items. The last two added items are times.
+// buildQueries fills in the queries of a StreamDistinct. The query `rows` selects the result's columns followed by the
+// added items. The last two added items are times.
 func (sd *StreamDistinct) buildQueries(rows string, result []*workpb.Column, added int, key string) (err error) {
 	n := len(result)
 	names := make([]string, n+added)
 	for i := range names {
 		names[i] = positionalColumnName(i, n)
 	}
+
 	keyed := fmt.Sprintf("SELECT %s, %s, %s, %s FROM (%s) AS made(%s)",
 		strings.Join(names[:n], ", "), names[len(names)-2], key, names[len(names)-1], rows, strings.Join(names, ", "))
 	columns := withUniqueNames(append(slices.Clone(result),
-		&workpb.Column{Name: "__key_time", Type: "BIGINT"}, &workpb.Column{Name: "__key", Type: "BLOB"}, &workpb.Column{Name: "__key_window", Type: "BIGINT"}))
+		&workpb.Column{Name: "__key_time", Type: "BIGINT"}, &workpb.Column{Name: "__key", Type: "BLOB"},
+		&workpb.Column{Name: "__key_window", Type: "BIGINT"}))
 	sd.KeyedRowsColumns, err = withWireTypes(columns)
 	if err != nil {
 		return queryErrorf("DISTINCT in a stream: %v", err)
 	}
+
 	var own []string
 	for _, name := range format.ColumnNames(columns[:n]) {
 		own = append(own, quoteName(name))

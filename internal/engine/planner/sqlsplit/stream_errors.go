@@ -11,10 +11,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 )
 
-// This file builds the refusals of queries that need the end of a stream. The bound plan says which clause is the
-// obstacle. A refusal begins with that clause, and lists only the alternatives to it.
+// This file explains why a stream can't run a query. A stream has no end, so it can't run a clause that needs all
+// records, such as ORDER BY. The bound plan says which clause is the obstacle. Each QueryError begins with that clause,
+// and its Advice lists only the alternatives to that clause.
 
-// Advice that several refusals share. The Python package replaces statefulFunctionFlags with its own verb.
+// Advice that several errors share. The Python package replaces statefulFunctionFlags with the equivalent in its own
+// API.
 const (
 	statefulFunctionFlags = "--python f.py:FUNCTION --state-by COLUMN"
 	adviceUseState        = "or use a function that keeps a state for each key: " + statefulFunctionFlags
@@ -31,8 +33,8 @@ func streamQueryError(reason string, advice ...string) error {
 	return &QueryError{Message: reason, Position: -1, Advice: advice}
 }
 
-// NotStreamableError returns the *Refusal for a query that a stream can run neither by records, by groups nor by windows.
-// The argument grouped means that the query's input is the result of an earlier stage's GROUP BY.
+// NotStreamableError returns the *QueryError for a query that a stream can run neither by records, by groups nor by
+// windows. The argument grouped means that the query's input is the result of an earlier stage's GROUP BY.
 func (p *SplitPlan) NotStreamableError(ctx context.Context, q Querier, grouped bool) error {
 	reason := strings.TrimPrefix(p.Reason, protocol.SingleBatchReasonPrefix)
 	switch {
@@ -45,6 +47,7 @@ func (p *SplitPlan) NotStreamableError(ctx context.Context, q Querier, grouped b
 	case p.rewritableSQL == "":
 		return streamQueryError(reason+", but a stream has no end", adviceAggregatePerColumn, adviceRunWithoutFollow)
 	}
+
 	root, err := parseQuery(ctx, q, p.rewritableSQL)
 	if err != nil {
 		return err
@@ -54,7 +57,9 @@ func (p *SplitPlan) NotStreamableError(ctx context.Context, q Querier, grouped b
 	if err == nil {
 		err = plan.CheckUnboundedInput(inputTableIndex(root))
 	}
+
 	obstacle, known := errors.AsType[*logicalplan.CrossBatchError](err)
+	// PIVOT and SUMMARIZE appear in the plan as aggregates, which the user didn't write.
 	hidesAggregates := containsNodeType(root, "PIVOT") || containsNodeType(root, "SHOW_REF")
 	if known && obstacle.Clause == logicalplan.AggregateClause && hidesAggregates {
 		return streamQueryError("PIVOT and SUMMARIZE need all records at once, but a stream has no end", adviceAggregatePerColumn, adviceRunWithoutFollow)
@@ -62,18 +67,19 @@ func (p *SplitPlan) NotStreamableError(ctx context.Context, q Querier, grouped b
 	return cmp.Or(ctx.Err(), streamClauseError(cmp.Or(err, errors.New(reason)), false))
 }
 
-// crossWindowError turns an error of checkPartitionedByKey into a refusal, for a query that has windows and combines the rows
-// of several.
+// crossWindowError turns an error of checkPartitionedByKey into a *QueryError, for a query that has windows and
+// combines the rows of several.
 func crossWindowError(err error) error { return streamClauseError(err, true) }
 
-// streamClauseError turns the error of a plan's check into a refusal. The argument windowed means that the stream
+// streamClauseError turns the error of a plan's check into a *QueryError. The argument windowed means that the stream
 // groups by windows.
 func streamClauseError(err error, windowed bool) error {
 	obstacle, known := errors.AsType[*logicalplan.CrossBatchError](err)
 	if !known {
 		obstacle = &logicalplan.CrossBatchError{}
 	}
-	ofGroups := obstacle.ReadsAggregateResult || windowed
+	ofGroups := obstacle.ReadsAggregateResult || windowed // the clause reads groups rather than records
+
 	switch obstacle.Clause {
 	case logicalplan.WindowClause:
 		return windowFunctionError(strings.Join(obstacle.WindowFunctions, "() or "), ofGroups)
@@ -120,12 +126,14 @@ func streamClauseError(err error, windowed bool) error {
 	return streamQueryError(err.Error()+", but a stream has no end", "leave that part out", adviceRunWithoutFollow)
 }
 
-// windowFunctionError refuses a call with OVER whose PARTITION BY lacks the window.
+// windowFunctionError rejects a call with OVER whose PARTITION BY lacks the time window. The argument ofGroups means
+// that the call reads groups rather than records.
 func windowFunctionError(name string, ofGroups bool) error {
 	reason := name + "() OVER needs the other rows of its partition, but a stream keeps rows only for one window at a time"
 	if ofGroups {
 		return streamQueryError(reason, adviceUseSameWindow, adviceUseStateInSecondJob)
 	}
+
 	const inWindow = "put a window into PARTITION BY, such as time_bucket(INTERVAL '1 minute', ts)"
 	switch name {
 	case "row_number", "rank", "dense_rank":
@@ -137,12 +145,12 @@ func windowFunctionError(name string, ofGroups bool) error {
 	return streamQueryError(reason, inWindow, adviceUseState)
 }
 
-// streamReadTwiceError refuses a query that reads a stream more than once.
+// streamReadTwiceError rejects a query that reads a stream more than once.
 func streamReadTwiceError(root node) error {
 	const inOneWindow = "to compare the rows of one window, use QUALIFY, or aggregates that have a FILTER"
 	inSubquery := anyNode(root, func(n node) bool { return nodeClass(n) == "SUBQUERY" && anyNode(n, isInputTable) })
 	switch {
-	case inSubquery:
+	case inSubquery: // reported below, even if the query also has a join
 	case containsNodeType(root, "JOIN"):
 		return streamQueryError("the query reads the stream twice, but a stream can be joined only with tables",
 			location.TopicJoinAdvice, inOneWindow, adviceUseState)

@@ -11,9 +11,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// windowClosingColumn is the name of the partials' last column, from which the stream determines when a partial's window
-// closes. For a hopping window, the column holds the window's start. For a session, it holds the last second in
-// which a record could still join the session. That value is final only after Combine has run over all partials.
+// This file plans a stream's query that groups by hopping windows or sessions (see hop_session.go). The query is cut
+// into a records query and a plain GROUP BY over it. That GROUP BY is split into partials and a merge as usual, and the
+// assignment of windows is then added to the partial query. Sessions are also assigned again whenever partials are
+// combined, because a later record can extend a session or connect two.
+
+// windowClosingColumn is the name of the partials' last column, from which the stream determines when a partial's
+// window closes. For a hopping window, the column holds the window's start. For a session, it holds the last second in
+// which a record could still join the session. That value is final only after CombineQuery has run over all partials.
 const windowClosingColumn = "__closing"
 
 // truncateToSecondExpr returns an SQL expression that rounds a time in microseconds down to a whole second.
@@ -21,7 +26,7 @@ func truncateToSecondExpr(micros string) string {
 	return fmt.Sprintf("epoch_us(date_trunc('second', make_timestamp(%s)))", micros)
 }
 
-// splitHopOrSessionStream derives a query that reads a stream and groups by hopping windows or sessions.
+// splitHopOrSessionStream plans a query that reads a stream and groups by hopping windows or sessions.
 func (sp *splitter) splitHopOrSessionStream(ctx context.Context, root node, result []*workpb.Column) (*SplitPlan, error) {
 	point, err := sp.findSplitPoint(ctx, root, nil)
 	if err != nil || !anyNode(point.selectNode, isHopOrSessionCall) {
@@ -38,18 +43,22 @@ func (sp *splitter) splitHopOrSessionStream(ctx context.Context, root node, resu
 	if point.plan.HasCollation() {
 		return nil, queryErrorf("%v: use a function such as lower()", logicalplan.ErrCollation)
 	}
+
+	// The rest of the query must treat each window separately, because the stream outputs windows as they close.
 	columns, err := sp.resultColumns(ctx, grouping.recordsQuery, sp.columns)
 	if err != nil {
 		return nil, err
 	}
 	rest := &splitter{querier: sp.querier, input: Input{Columns: columns, OtherTables: sp.input.OtherTables}, columns: columns}
-	keyed, err := rest.checkPartitionedByKey(ctx, root, rest.findWindowIdentifiers(ctx, root, windowStartColumn, grouping.sampleWindowStartExpr())...)
+	identifiers := rest.findWindowIdentifiers(ctx, root, windowStartColumn, grouping.sampleWindowStartExpr())
+	keyed, err := rest.checkPartitionedByKey(ctx, root, identifiers...)
 	switch {
 	case grouping.functionName == sessionWindowFunc && (err != nil || keyed.DependsOnOtherGroups):
 		return nil, queryErrorf("a stream writes each session when it ends, so it can't rank, limit or group sessions: do that in a second job, or in the database")
 	case err != nil:
 		return nil, crossWindowError(err)
 	}
+
 	w, err := sp.buildHopOrSessionWindow(ctx, grouping)
 	if err != nil {
 		return nil, err
@@ -58,6 +67,7 @@ func (sp *splitter) splitHopOrSessionStream(ctx context.Context, root node, resu
 	if err != nil {
 		return nil, err
 	}
+
 	// No result column identifies a session's window, because sessions with the same start can close at different
 	// times.
 	w.KeyedQueryInfo = keyed
@@ -69,7 +79,7 @@ func (sp *splitter) splitHopOrSessionStream(ctx context.Context, root node, resu
 	return out, sp.addWindowAssignment(ctx, grouping, out, keys)
 }
 
-// buildHopOrSessionWindow returns the Window that a stream needs to close the hopping windows or sessions of t.
+// buildHopOrSessionWindow returns the TimeWindow that a stream needs to close the hopping windows or sessions of t.
 func (sp *splitter) buildHopOrSessionWindow(ctx context.Context, grouping *hopOrSessionGrouping) (*TimeWindow, error) {
 	times := cloneNode(grouping.recordsQuery)
 	times["select_list"] = []any{grouping.timeExpr}
@@ -77,11 +87,19 @@ func (sp *splitter) buildHopOrSessionWindow(ctx context.Context, grouping *hopOr
 	if time == nil {
 		return nil, cmp.Or(ctx.Err(), queryErrorf("in a stream, the time of %s must come from the input's own columns: compute it in an earlier stage", grouping.functionName))
 	}
+
 	texts, err := printExpressions(ctx, sp.querier, []node{time})
 	if err != nil {
 		return nil, err
 	}
-	w := &TimeWindow{EventTimeExpr: ifFiniteExpr(texts[0], "epoch_us("+texts[0]+")"), PartialWindowStartExpr: windowClosingColumn, Kind: workpb.WindowKind_WINDOW_KIND_SESSION}
+	w := &TimeWindow{
+		Kind:                   workpb.WindowKind_WINDOW_KIND_SESSION,
+		EventTimeExpr:          ifFiniteExpr(texts[0], "epoch_us("+texts[0]+")"),
+		PartialWindowStartExpr: windowClosingColumn,
+	}
+
+	// closingExpr maps a time to its closing position: the start of its oldest hopping window, or its second for a
+	// session.
 	closingExpr := truncateToSecondExpr
 	if grouping.functionName == hoppingWindowFunc {
 		w.Kind = workpb.WindowKind_WINDOW_KIND_HOPPING
@@ -89,15 +107,19 @@ func (sp *splitter) buildHopOrSessionWindow(ctx context.Context, grouping *hopOr
 			return fmt.Sprintf("epoch_us(%s) - %d", grouping.lastWindowStartExpr("make_timestamp("+micros+")"), grouping.sizeOrGapMicros-grouping.hopMicros)
 		}
 	}
-	w.RecordWindowStartExpr, w.StartOfTimeQuery = closingExpr(w.EventTimeExpr), "SELECT CAST("+closingExpr("CAST(? AS BIGINT)")+" AS VARCHAR)"
-	w.IsTimeComputed, w.TimeOrigin = isComputedTime(time), sp.findEventTimeOrigin(ctx, w.EventTimeExpr)
+	w.RecordWindowStartExpr = closingExpr(w.EventTimeExpr)
+	w.StartOfTimeQuery = "SELECT CAST(" + closingExpr("CAST(? AS BIGINT)") + " AS VARCHAR)"
+	w.IsTimeComputed = isComputedTime(time)
+	w.TimeOrigin = sp.findEventTimeOrigin(ctx, w.EventTimeExpr)
 	return w, nil
 }
 
-// splitOrPassThrough splits a query that groups by the first columns of `input` into a partial query and a merge. If the
-// aggregates can't be split, the partial query passes on the records unchanged, and the merge does all the work.
-// It also returns the names of the key columns in the partials.
-func (sp *splitter) splitOrPassThrough(ctx context.Context, root node, result []*workpb.Column, keys []string) (*SplitPlan, []string, error) {
+// splitOrPassThrough splits a query that groups by the first columns of `input` into a partial query and a merge. If
+// the aggregates can't be split, the partial query passes on the records unchanged, and the merge does all the work. It
+// also returns the names of the key columns in the partials.
+func (sp *splitter) splitOrPassThrough(
+	ctx context.Context, root node, result []*workpb.Column, keys []string,
+) (*SplitPlan, []string, error) {
 	out, err := sp.split(ctx, cloneNode(root), 1, result)
 	why, passesThrough := errors.AsType[unsplittableError](err)
 	if !passesThrough {
@@ -107,15 +129,20 @@ func (sp *splitter) splitOrPassThrough(ctx context.Context, root node, result []
 		}
 		return out, renamed, err
 	}
+
 	wire, err := withWireTypes(sp.columns)
 	if err != nil {
 		return nil, nil, queryErrorf("%v", err)
 	}
-	out = &SplitPlan{Kind: PartialMerge, Reason: string(why), PartialColumns: wire, PartialQuery: "SELECT " + castSelectList(sp.columns, wire) + " FROM batch"}
-	out.MergeQuery, err = sp.buildMergeQuery(ctx, root, sp.columns, result)
-	if err == nil {
-		out.MergeQuery, err = sp.substituteInput(ctx, out.MergeQuery, "SELECT "+castSelectList(wire, sp.columns)+" FROM batch")
+	out = &SplitPlan{
+		Kind: PartialMerge, Reason: string(why),
+		PartialColumns: wire, PartialQuery: "SELECT " + castSelectList(sp.columns, wire) + " FROM batch",
 	}
+	out.MergeQuery, err = sp.buildMergeQuery(ctx, root, sp.columns, result)
+	if err != nil {
+		return out, keys, err
+	}
+	out.MergeQuery, err = sp.substituteInput(ctx, out.MergeQuery, "SELECT "+castSelectList(wire, sp.columns)+" FROM batch")
 	return out, keys, err
 }
 
@@ -127,6 +154,7 @@ func (sp *splitter) addWindowAssignment(ctx context.Context, grouping *hopOrSess
 	if err != nil {
 		return err
 	}
+
 	name := out.StreamGrouping.Window.PartialWindowStartExpr
 	value := "epoch_us(" + keys[0] + ")"
 	if grouping.functionName == hoppingWindowFunc {
@@ -140,6 +168,7 @@ func (sp *splitter) addWindowAssignment(ctx context.Context, grouping *hopOrSess
 			return err
 		}
 	}
+
 	withWindow := func(query string) string { return fmt.Sprintf("SELECT *, %s AS %s FROM (%s)", value, name, query) }
 	if out.CombineQuery != "" {
 		out.CombineQuery = withWindow(out.CombineQuery)

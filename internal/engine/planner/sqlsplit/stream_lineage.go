@@ -12,6 +12,8 @@ import (
 // computed them in a subquery, in a WITH query or in an earlier stage. This file traces such values back to the
 // input by following names through the parse tree. The result is only a guess, which callers confirm against the
 // bound plan.
+//
+// For example, in SELECT w FROM (SELECT date_trunc('hour', ts) AS w FROM input), w traces to date_trunc('hour', ts).
 
 // columnLineage pairs a column name or alias with the expression that computes it from the query's input.
 type columnLineage struct {
@@ -19,15 +21,15 @@ type columnLineage struct {
 	inputExpr node
 }
 
-// lineageScope are the values that a SELECT can refer to. If several have the same name, the first hides the others.
+// lineageScope holds the values that a SELECT can refer to. If several have the same name, the first hides the others.
 type lineageScope struct {
 	// tableAlias is the alias of the table or subquery in FROM through which the input's records arrive.
 	tableAlias string
 	columns    []columnLineage
 }
 
-// maxTracedExprNodes limits the number of nodes in a traced expression. A limit is needed because each level of subqueries
-// can double the expression's size.
+// maxTracedExprNodes limits the number of nodes in a traced expression. A limit is needed because each level of
+// subqueries can double the expression's size.
 const maxTracedExprNodes = 1000
 
 // traceToInput returns a copy of an expression with each known name replaced by its value.
@@ -46,13 +48,15 @@ func (ls lineageScope) traceToInput(e node) node {
 		}
 		return setAlias(structFieldExpr(cloneNode(ls.columns[at].inputExpr), parts[1:]), n["alias"]), true
 	})
+
 	if len(slices.Collect(allNodes(traced))) > maxTracedExprNodes {
-		return integerNode(0)
+		return integerNode(0) // a constant, which callers never accept as a time or a window
 	}
 	return setAlias(traced, "")
 }
 
-// structFieldExpr returns an expression that extracts a nested field from a value, such as value.a.b for the path [a, b].
+// structFieldExpr returns an expression that extracts a nested field from a value, such as value.a.b for the path [a,
+// b].
 func structFieldExpr(value node, path []string) node {
 	if nodeClass(value) == "COLUMN_REF" {
 		return columnRef(append(columnRefParts(value), path...)...)
@@ -68,7 +72,7 @@ func structFieldExpr(value node, path []string) node {
 // tracedSelect is a SELECT through which the input's records pass.
 type tracedSelect struct {
 	query node
-	// scope has the columns of the SELECT's FROM, followed by its aliases. answer has its output columns.
+	// scope has the columns of the SELECT's FROM, followed by its aliases. output has its output columns.
 	scope, output lineageScope
 }
 
@@ -79,6 +83,7 @@ func (sp *splitter) traceSelects(root node) (selects []tracedSelect) {
 	for _, c := range sp.columns {
 		columns = append(columns, columnLineage{c.GetName(), columnRef(c.GetName())})
 	}
+
 	for from := findNodes(root, isInputTable)[0]; from != nil && enclosingSelect(from) != nil; {
 		at := enclosingSelect(from)
 		s := traceSelect(at.node, lineageScope{aliasOrName(from.node), applyColumnAliases(columns, from.node, "column_name_alias")})
@@ -148,8 +153,8 @@ func (ls lineageScope) expandStar(star node) (columns []columnLineage) {
 	return columns
 }
 
-// candidateKeyExprs returns the expressions that may serve as a query's grouping keys, rewritten in terms of its input and
-// without duplicates. The GROUP BY expressions come first. Select items and the terms of PARTITION BY and DISTINCT
+// candidateKeyExprs returns the expressions that may serve as a query's grouping keys, rewritten in terms of its input
+// and without duplicates. The GROUP BY expressions come first. Select items and the terms of PARTITION BY and DISTINCT
 // ON follow.
 func (sp *splitter) candidateKeyExprs(root node) (terms []node) {
 	var keys, others []node
@@ -165,6 +170,7 @@ func (sp *splitter) candidateKeyExprs(root node) (terms []node) {
 			others = append(others, s.scope.traceToInput(e))
 		}
 	}
+
 	seen := map[string]bool{}
 	for _, e := range append(keys, others...) {
 		if name := canonicalText(e); !seen[name] {
@@ -186,6 +192,7 @@ func (sp *splitter) traceFirstColumn(ctx context.Context, query node) node {
 	if anyNode(e, isVolatile) || anyNode(e, isClass("SUBQUERY")) {
 		return nil
 	}
+
 	// Confirm the guess against the bound plan, because the query may combine several records into one row.
 	if keyed, _ := sp.checkPartitionedByKey(ctx, query, e); !slices.Contains(keyed.KeyResultColumns, 0) {
 		return nil
@@ -209,8 +216,8 @@ func (p *SplitPlan) AsUpstreamStage() UpstreamStage {
 	return UpstreamStage{Query: p.rewritableSQL, InputColumns: p.BatchColumns, MayDropRecords: p.MayDropRecords}
 }
 
-// previousStage returns a deriver for the previous stage's input, and that stage's parsed query. It returns nil if no
-// Passage describes a previous stage.
+// previousStage returns a splitter for the previous stage's input, and that stage's parsed query. It returns nil if no
+// UpstreamStage describes a previous stage.
 func (sp *splitter) previousStage(ctx context.Context) (*splitter, node) {
 	n := len(sp.input.UpstreamStages) - 1
 	if n < 0 {
@@ -220,7 +227,8 @@ func (sp *splitter) previousStage(ctx context.Context) (*splitter, node) {
 	if err != nil {
 		return nil, nil
 	}
-	return &splitter{querier: sp.querier, input: Input{UpstreamStages: sp.input.UpstreamStages[:n]}, columns: sp.input.UpstreamStages[n].InputColumns}, query
+	input := Input{UpstreamStages: sp.input.UpstreamStages[:n]}
+	return &splitter{querier: sp.querier, input: input, columns: sp.input.UpstreamStages[n].InputColumns}, query
 }
 
 // traceThroughQuery takes an expression over a query's result columns, and rewrites it in terms of the query's input
@@ -237,24 +245,31 @@ func (sp *splitter) traceThroughQuery(ctx context.Context, query, e node) node {
 type EventTimeOrigin struct {
 	// StageIndex is the number of stages in Input.UpstreamStages that come before this point.
 	StageIndex int
-	// TimeExpr is the expression for the event time, like TimeWindow.EventTimeExpr, but in terms of the columns at this point.
+	// TimeExpr is the expression for the event time, like TimeWindow.EventTimeExpr, but in terms of the columns at this
+	// point.
 	TimeExpr string
-	// MustComputeWatermark means that the watermark must be computed at this point, because later stages may drop records or
-	// their exact times.
+	// MustComputeWatermark means that the watermark must be computed at this point, because later stages may drop
+	// records or their exact times.
 	MustComputeWatermark bool
 }
 
-// findEventTimeOrigin traces the expression of a TimeWindow.EventTimeExpr back through the earlier stages, as far as possible. It
-// reprints the expression, so that different spellings of one expression give the same text.
+// findEventTimeOrigin traces the expression of a TimeWindow.EventTimeExpr back through the earlier stages, as far as
+// possible. It reprints the expression, so that different spellings of one expression give the same text.
 func (sp *splitter) findEventTimeOrigin(ctx context.Context, time string) EventTimeOrigin {
 	first := EventTimeOrigin{StageIndex: len(sp.input.UpstreamStages), TimeExpr: time}
 	e, err := parseExpr(ctx, sp.querier, time)
-	for drops := false; err == nil && e != nil; {
+	if err != nil {
+		return first
+	}
+
+	// Each iteration moves sp and e back by one stage. drops means that one of the stages passed may drop records.
+	for drops := false; e != nil; {
 		texts, err := printExpressions(ctx, sp.querier, []node{e})
 		if err != nil {
 			break
 		}
 		first = EventTimeOrigin{StageIndex: len(sp.input.UpstreamStages), TimeExpr: texts[0], MustComputeWatermark: drops}
+
 		before, query := sp.previousStage(ctx)
 		if before == nil {
 			break

@@ -12,7 +12,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// StreamGrouping describes a query that a stream can answer group by group, or window by window.
+// A stream has no end, so it can run a GROUP BY in only two ways. If a grouping key is a time window, the stream
+// outputs each window once it has closed. Otherwise the stream keeps a running total for each group. This file decides
+// which applies. It looks for time buckets among the query's expressions, and accepts one as the window if the bound
+// plan shows that the query never combines records from different buckets.
+
+// StreamGrouping describes a query that a stream can compute group by group, or window by window.
 type StreamGrouping struct {
 	// KeyColumnCount is the number of leading columns that identify a partial's group.
 	KeyColumnCount int
@@ -24,36 +29,38 @@ type StreamGrouping struct {
 // TimeWindow describes a grouping key that is a time window, such as time_bucket(INTERVAL '10 s', ts). Times are in
 // microseconds since 1970.
 type TimeWindow struct {
-	// Kind says how records are assigned to windows. If a time is in several hopping windows, the fields In and Of
-	// refer to the oldest of these windows.
+	// Kind says how records are assigned to windows. If a time is in several hopping windows, the fields
+	// RecordWindowStartExpr and StartOfTimeQuery refer to the oldest of these windows.
 	Kind workpb.WindowKind
-	// EventTimeExpr and In are expressions over `batch`. Time is a record's time, and In is the start of the record's
+	// EventTimeExpr and RecordWindowStartExpr are expressions over `batch` for a record's time and for the start of its
 	// window.
 	EventTimeExpr, RecordWindowStartExpr string
-	// IsTimeComputed means that the time is computed rather than read from a column. Evaluating Time and In may then
-	// fail for a record, and SQL's TRY can catch the error.
+	// IsTimeComputed means that the time is computed rather than read from a column. Evaluating those expressions may
+	// then fail for a record, and SQL's TRY can catch the error.
 	IsTimeComputed bool
 	// TimeOrigin says at which of the stream's stages the records' time is first available. If an earlier stage has
-	// already computed the window, the exact time is available only there, and Time is just the window's start.
+	// already computed the window, the exact time is available only there, and EventTimeExpr is just the window's
+	// start.
 	TimeOrigin EventTimeOrigin
-	// PartialWindowStartExpr is an expression that computes the window's start from the columns of a partial. It is empty if the
-	// query doesn't compute partial aggregates by window.
+	// PartialWindowStartExpr is an expression that computes the window's start from the columns of a partial. It is
+	// empty if the query doesn't compute partial aggregates by window.
 	PartialWindowStartExpr string
 	// StartOfTimeQuery is a query that takes a time as its parameter, and returns the start of that time's window.
 	StartOfTimeQuery string
-	// ReadsClock means that the query in the field Of calls a clock function, so its result depends on when the
+	// ReadsClock means that StartOfTimeQuery calls a clock function, so its result depends on when the
 	// job was planned.
 	ReadsClock bool
-	// Keyed says what the query does within a window.
+	// KeyedQueryInfo says what the query does within a window.
 	logicalplan.KeyedQueryInfo
 }
 
-// checkStreamQuery refuses a stream's query that reads input twice, or that has a subquery which must run only once.
+// checkStreamQuery rejects a stream's query that reads input twice, or that has a subquery which must run only once.
 func (sp *splitter) checkStreamQuery(ctx context.Context, root node, inputs int) error {
 	plan, err := sp.boundPlan(ctx, root)
 	if inputs > 1 || err == nil && plan.ScansTableRepeatedly(inputTableIndex(root)) {
 		return streamReadTwiceError(root)
-	} else if err != nil {
+	}
+	if err != nil {
 		return ctx.Err()
 	}
 	if err := plan.CheckArbitrarySplit(inputTableIndex(root)); errors.Is(err, logicalplan.ErrNondeterministic) {
@@ -62,8 +69,8 @@ func (sp *splitter) checkStreamQuery(ctx context.Context, root node, inputs int)
 	return nil
 }
 
-// findStreamGrouping describes how a stream can answer a query group by group, or window by window. It returns nil if the
-// query doesn't group, or if an output row may depend on all records.
+// findStreamGrouping describes how a stream can compute a query group by group, or window by window. It returns nil if
+// the query doesn't group, or if an output row may depend on all records.
 func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamGrouping, error) {
 	plan, err := sp.boundPlan(ctx, root)
 	if err != nil || plan.CheckArbitrarySplit(inputTableIndex(root)) == nil {
@@ -73,6 +80,7 @@ func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamG
 		return nil, queryErrorf("a stream can't group by now(), because a replay would count records in other windows: " +
 			"use a time in the records, such as kafka_time, or add now() as a column in a first job and group in a second")
 	}
+
 	var keys []node
 	var keysQuery node // a query that selects the keys of the innermost GROUP BY
 	s, err := sp.findSplitPoint(ctx, root, plan)
@@ -84,6 +92,9 @@ func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamG
 		keys = g.keys
 		keysQuery = g.selectFromSource(g.keys)
 	}
+
+	// Take the first candidate window that all of the query respects. If the innermost GROUP BY has a window that a
+	// later clause violates, remember that as the error to report.
 	var refused error
 	for _, c := range sp.findWindowCandidates(ctx, sp.candidateKeyExprs(root)) {
 		start := sp.partialWindowStartExpr(ctx, keysQuery, c.identifiers)
@@ -101,14 +112,16 @@ func (sp *splitter) findStreamGrouping(ctx context.Context, root node) (*StreamG
 			return &StreamGrouping{KeyColumnCount: len(keys), Window: c.TimeWindow}, ctx.Err()
 		}
 	}
+
+	// Without a window, only the outermost SELECT can keep running totals, and only if its groups are independent.
 	if keysQuery == nil || !s.isRoot || combinesGroups(s.boundSelect) {
 		return nil, cmp.Or(ctx.Err(), refused)
 	}
 	return &StreamGrouping{KeyColumnCount: len(keys)}, ctx.Err()
 }
 
-// partialWindowStartExpr returns the expression for TimeWindow.PartialWindowStartExpr, or "" if none of the labels is a grouping key. The
-// ofKeys argument is a query that selects the partials' keys, and may be nil.
+// partialWindowStartExpr returns the expression for TimeWindow.PartialWindowStartExpr, or "" if none of the window
+// identifiers is a grouping key. The ofKeys argument is a query that selects the partials' keys, and may be nil.
 func (sp *splitter) partialWindowStartExpr(ctx context.Context, ofKeys node, identifiers []windowIdentifier) string {
 	if len(listField(ofKeys, "select_list")) == 0 {
 		return ""
@@ -128,8 +141,8 @@ type windowCandidate struct {
 	identifiers []windowIdentifier
 }
 
-// findWindowCandidates returns the time windows that the given expressions identify. The expressions must be in terms of the
-// input's columns. Windows that are written as direct calls of time_bucket or date_trunc come first.
+// findWindowCandidates returns the time windows that the given expressions identify. The expressions must be in terms
+// of the input's columns. Windows that are written as direct calls of time_bucket or date_trunc come first.
 func (sp *splitter) findWindowCandidates(ctx context.Context, terms []node) (found []*windowCandidate) {
 	plain := slices.DeleteFunc(slices.Clone(terms), func(e node) bool { return !isColumnTimeBucket(e) })
 	for _, e := range append(plain, slices.DeleteFunc(slices.Clone(terms), isColumnTimeBucket)...) {
@@ -154,8 +167,8 @@ func (w *TimeWindow) HasSameEventTime(other *TimeWindow) bool {
 	return w.TimeOrigin.StageIndex == other.TimeOrigin.StageIndex && w.TimeOrigin.TimeExpr == other.TimeOrigin.TimeExpr
 }
 
-// windowIdentifiedBy checks whether e, an expression over the input, identifies a time window. If so, it returns the window,
-// and a function that recomputes the window's start from the value of e. Otherwise the window is nil.
+// windowIdentifiedBy checks whether e, an expression over the input, identifies a time window. If so, it returns the
+// window, and a function that recomputes the window's start from the value of e. Otherwise the window is nil.
 func (sp *splitter) windowIdentifiedBy(ctx context.Context, e node) (*TimeWindow, func(string) string) {
 	if bucket := innermostOperand(e); isColumnTimeBucket(bucket) && !anyNode(bucket, isVolatile) {
 		w, samples := sp.windowFromBucketCall(ctx, bucket)
@@ -164,9 +177,13 @@ func (sp *splitter) windowIdentifiedBy(ctx context.Context, e node) (*TimeWindow
 		}
 		return nil, nil
 	}
+
+	// An earlier stage may have computed the bucket. Trace e back through that stage and search there. This stage then
+	// sees only the window's start, so the watermark must come from the earlier stage.
 	if nodeClass(innermostOperand(e)) != "COLUMN_REF" || !slices.ContainsFunc(sp.input.UpstreamStages, mentionsTimeBucket) {
 		return nil, nil
 	}
+
 	before, query := sp.previousStage(ctx)
 	texts, err := printExpressions(ctx, sp.querier, []node{e})
 	if before == nil || err != nil {
@@ -186,8 +203,8 @@ func (sp *splitter) windowIdentifiedBy(ctx context.Context, e node) (*TimeWindow
 	return w, start
 }
 
-// checkPartitionedByKey returns an error if a query combines records with different keys. The key arguments are expressions over
-// `input` that are equivalent spellings of the key.
+// checkPartitionedByKey returns an error if a query combines records with different keys. The key arguments are
+// expressions over `input` that are equivalent spellings of the key.
 func (sp *splitter) checkPartitionedByKey(ctx context.Context, query node, key ...node) (logicalplan.KeyedQueryInfo, error) {
 	ofKey, err := sp.boundPlan(ctx, selectNode(toAnySlice(key), tableRef(batchTableName, "")))
 	if err != nil {
@@ -201,11 +218,11 @@ func (sp *splitter) checkPartitionedByKey(ctx context.Context, query node, key .
 }
 
 // AnalyzePerWindow analyzes a query that a stream runs on complete windows, after the stage that forms them. The window
-// argument names the input columns that each identify a row's window. Within returns a *Refusal if the query
+// argument names the input columns that each identify a row's window. It returns a *QueryError if the query
 // combines rows from several windows.
 func (p *SplitPlan) AnalyzePerWindow(ctx context.Context, q Querier, window []string) (logicalplan.KeyedQueryInfo, error) {
 	root, err := parseQuery(ctx, q, p.rewritableSQL)
-	// of.tree is empty for a query that can't be rewritten, such as a query with a PIVOT or a time key.
+	// p.rewritableSQL is empty for a query that can't be rewritten, such as a query with a PIVOT or a time key.
 	if err != nil {
 		return logicalplan.KeyedQueryInfo{}, queryErrorf("in a stream, a stage after a GROUP BY can't have PIVOT, %s or %s: do that in a second job", hoppingWindowFunc, sessionWindowFunc)
 	}
@@ -241,29 +258,39 @@ var microsConversionByType = map[string]microsConversion{
 	"DATE":                     {"epoch_us(CAST(%s AS TIMESTAMP))", "CAST(make_timestamp(%s) AS DATE)"},
 }
 
-// windowFromBucketCall returns the Window for a call of time_bucket or date_trunc over `input`. It also returns the sample
-// windows on which labels are tested. The Window is nil if the call doesn't take and return a time.
+// windowFromBucketCall returns the TimeWindow for a call of time_bucket or date_trunc over `input`. It also returns the
+// sample windows on which window identifiers are tested. The TimeWindow is nil if the call doesn't take and return a
+// time.
 func (sp *splitter) windowFromBucketCall(ctx context.Context, key node) (*TimeWindow, sampleWindows) {
 	time := childNodes(key, "children")[bucketTimeArgIndex]
 	types, err := sp.resultColumns(ctx, selectNode([]any{time, key}, tableRef(batchTableName, "")), sp.columns)
 	if err != nil {
 		return nil, sampleWindows{}
 	}
+
 	over := cloneNode(key)
 	listField(over, "children")[bucketTimeArgIndex] = columnRef(timePlaceholderColumn)
 	texts, err := printExpressions(ctx, sp.querier, []node{time, over, key})
-	from, known := microsConversionByType[types[0].GetType()]
-	to, also := microsConversionByType[types[1].GetType()]
-	if err != nil || !known || !also {
+	from, takesTime := microsConversionByType[types[0].GetType()]
+	to, returnsTime := microsConversionByType[types[1].GetType()]
+	if err != nil || !takesTime || !returnsTime {
 		return nil, sampleWindows{}
 	}
+
+	timeSQL := texts[0]
+	placeholderBucketSQL := texts[1]
+	bucketSQL := texts[2]
 	w := &TimeWindow{
-		EventTimeExpr: ifFiniteExpr(texts[0], fmt.Sprintf(from.toMicrosFormat, texts[0])), RecordWindowStartExpr: ifFiniteExpr(texts[0], fmt.Sprintf(to.toMicrosFormat, texts[2])),
-		StartOfTimeQuery: fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT %s AS %s)", fmt.Sprintf(to.toMicrosFormat, texts[1]), fmt.Sprintf(from.fromMicrosFormat, "CAST(? AS BIGINT)"), timePlaceholderColumn),
-		ReadsClock:       anyNode(over, mayReadClock), IsTimeComputed: isComputedTime(time),
+		EventTimeExpr:         ifFiniteExpr(timeSQL, fmt.Sprintf(from.toMicrosFormat, timeSQL)),
+		RecordWindowStartExpr: ifFiniteExpr(timeSQL, fmt.Sprintf(to.toMicrosFormat, bucketSQL)),
+		StartOfTimeQuery: fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT %s AS %s)",
+			fmt.Sprintf(to.toMicrosFormat, placeholderBucketSQL),
+			fmt.Sprintf(from.fromMicrosFormat, "CAST(? AS BIGINT)"), timePlaceholderColumn),
+		ReadsClock:     anyNode(over, mayReadClock),
+		IsTimeComputed: isComputedTime(time),
 	}
 	w.TimeOrigin = sp.findEventTimeOrigin(ctx, w.EventTimeExpr)
-	return w, sampleWindows{types[0].GetType(), texts[1]}
+	return w, sampleWindows{types[0].GetType(), placeholderBucketSQL}
 }
 
 // isComputedTime reports whether a time expression is more than a column reference, and has no subquery. The result is

@@ -9,8 +9,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// mapJoinLeaves returns a copy of a FROM in which each leaf is replaced by the result of replace. If that result is nil,
-// the leaf is removed.
+// This file moves a subjoin, which is a subset of a SELECT's tables, into a subquery that can be materialized (see
+// subjoin_materialize.go). For example, extracting a and b from FROM a, b, c WHERE a.k = b.k AND b.j = c.j gives FROM
+// (SELECT b.j FROM a, b WHERE a.k = b.k) AS t, c WHERE t.j = c.j. The caller verifies the result with the bound plan.
+
+// mapJoinLeaves returns a copy of a FROM in which each leaf is replaced by the result of replace. If that result is
+// nil, the leaf is removed.
 func mapJoinLeaves(from node, replace func(leaf node) node) node {
 	if nodeType(from) != "JOIN" {
 		return replace(from)
@@ -30,14 +34,15 @@ func mapJoinLeaves(from node, replace func(leaf node) node) node {
 	return join
 }
 
-// extractSubjoin moves a subjoin into a subquery. It returns the rewritten SELECT as outer, and the subquery as inner. In
-// the FROM clause, the subquery takes the position of the table whose alias is `place`. The last result reports
-// whether the subquery computes key expressions for the outer SELECT (see subjoinKeyExprs).
+// extractSubjoin moves a subjoin into a subquery. It returns the rewritten SELECT as outer, and the subquery as inner.
+// In the FROM clause, the subquery takes the position of the table whose alias is replacedAlias. The last result
+// reports whether the subquery computes key expressions for the outer SELECT (see subjoinKeyExprs).
 func (s *stagePlanner) extractSubjoin(j *joinQuery, part subjoin, replacedAlias string) (outer, inner node, computes bool) {
 	outer = cloneNode(j.query)
 	inner = selectNode(nil, nil)
 	from := child(outer, "from_table")
 	ref := subqueryRef(nil, s.newTableName())
+
 	inner["from_table"] = mapJoinLeaves(from, func(leaf node) node {
 		if slices.Contains(part.tableAliases, aliasOrName(leaf)) {
 			return leaf
@@ -52,6 +57,10 @@ func (s *stagePlanner) extractSubjoin(j *joinQuery, part subjoin, replacedAlias 
 		}
 		return leaf
 	})
+
+	// Move the conditions that read only the subjoin's tables. They come from WHERE, unless the subjoin is the nullable
+	// side of an outer join. Then they come from that join's ON, and may move only if the join discards the subjoin's
+	// unmatched rows.
 	holder := outer
 	clause := "where_clause"
 	if part.isNullableSide {
@@ -73,6 +82,7 @@ func (s *stagePlanner) extractSubjoin(j *joinQuery, part subjoin, replacedAlias 
 	if len(rest) > 0 {
 		holder[clause] = conjunction(rest)
 	}
+
 	if !part.isNullableSide {
 		rest = allConditions(outer)
 	}
@@ -99,6 +109,7 @@ func (j *joinQuery) subjoinKeyExprs(outer node, conditions []node, part subjoin)
 		isColumn := nodeClass(e) == "COLUMN_REF" && len(columnRefParts(e)) <= 2
 		return !isColumn && j.dependsOnlyOn(e, part.tableAliases) && !anyNode(e, isClass("SUBQUERY"))
 	}
+
 	for _, n := range conditions {
 		left := child(n, "left")
 		right := child(n, "right")
@@ -108,12 +119,15 @@ func (j *joinQuery) subjoinKeyExprs(outer node, conditions []node, part subjoin)
 			keys = append(keys, child(n, "child"))
 		}
 	}
+
 	// Keep only the expressions that the subjoin can compute. If it computes a subquery's value, keep none,
 	// because they may be inside that subquery.
 	keys = slices.DeleteFunc(keys, func(e node) bool { return part.subqueryToCompute != nil || !isKey(e) })
 	if len(part.tableAliases) < len(j.tableAliases) {
 		return keys
 	}
+
+	// The subjoin has all tables, so it can also compute the grouping keys and the subquery's value.
 	wanted := map[string]bool{canonicalText(part.subqueryToCompute): true}
 	for _, e := range j.groupKeys {
 		wanted[canonicalText(e)] = isKey(e) && outer["where_clause"] == nil
@@ -124,6 +138,7 @@ func (j *joinQuery) subjoinKeyExprs(outer node, conditions []node, part subjoin)
 	if clauses == nil {
 		clauses = []any{outer["select_list"], outer["group_expressions"], outer["having"], outer["qualify"], outer["modifiers"]}
 	}
+
 	walkSkippingSubqueries(clauses, func(n node) bool {
 		found := nodeClass(n) != "" && wanted[canonicalText(n)]
 		if found {
@@ -161,9 +176,9 @@ const computedKeyPrefix = "__expression"
 
 var computedKeyPattern = regexp.MustCompile(computedKeyPrefix + `[0-9_]*`)
 
-// redirectToSubjoinColumns rewrites the outer SELECT so that it reads from the named subquery. Both the given keys and all columns
-// of the given tables are replaced with columns of the subquery. export returns the select list that the subquery
-// needs for this.
+// redirectToSubjoinColumns rewrites the outer SELECT so that it reads from the named subquery. Both the given keys and
+// all columns of the given tables are replaced with columns of the subquery. It returns the select list that the
+// subquery needs for this.
 func (j *joinQuery) redirectToSubjoinColumns(outer node, name string, tables []string, keys []node) (items []any) {
 	var exported []string
 	known := map[string]string{}
@@ -176,6 +191,7 @@ func (j *joinQuery) redirectToSubjoinColumns(outer node, name string, tables []s
 		}
 		return known[id]
 	}
+
 	for _, e := range keys {
 		// Skip a key that is listed twice and has already been replaced.
 		if len(j.referencedTables(e)) > 0 {
@@ -187,6 +203,9 @@ func (j *joinQuery) redirectToSubjoinColumns(outer node, name string, tables []s
 			n["column_names"] = toAnySlice(append([]string{name, add(columnRef(parts[:2]...), parts[1])}, parts[2:]...))
 		}
 	}
+
+	// A name that is still unqualified, or a COLUMNS expression, may refer to more columns, so select those too. The
+	// subquery needs at least one column in any case.
 	unresolved := map[string]bool{}
 	for n := range allNodes(outer) {
 		unresolved[unqualifiedColumnName(n)] = true

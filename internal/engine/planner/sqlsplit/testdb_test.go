@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A world is a DuckDB whose table `input` is filled with edge-case values. It answers each query twice: directly
-// over the whole table, and through the query's derivation over random batches.
+// A testDB is a DuckDB whose table `input` is filled with edge-case values. It runs each query twice: directly
+// over the whole table, and through the query's SplitPlan over random batches.
 type testDB struct {
 	t       testing.TB
 	db      *duckdb.DB
@@ -58,7 +58,7 @@ var testInputColumns = []struct{ name, kind, values string }{
 	{"Odd Name", "INTEGER", `1|2|NULL`},
 }
 
-// input describes the world's input for Derive. It includes rowid, which DuckDB's tables have, as a virtual
+// input describes the input for Split. It includes rowid, which DuckDB's tables have, as a virtual
 // column.
 func (td *testDB) input() Input {
 	return Input{Columns: td.columns, VirtualColumns: []*workpb.Column{{Name: "rowid", Type: "BIGINT"}}}
@@ -139,7 +139,7 @@ func (td *testDB) createBatchTable(query string) error {
 	return td.db.Exec(td.t.Context(), "CREATE OR REPLACE TABLE batch AS "+query)
 }
 
-// saveResult stores a query's answer in a new table, and returns a query that reads that table.
+// saveResult stores a query's result in a new table, and returns a query that reads that table.
 func (td *testDB) saveResult(query string, columns []*workpb.Column) (string, error) {
 	td.savedTableCount++
 	name := fmt.Sprintf("kept%d", td.savedTableCount)
@@ -179,7 +179,7 @@ func (td *testDB) randomBatchQueries() []string {
 	return batches
 }
 
-// includeVirtualColumns makes batches include the virtual columns that a derivation needs.
+// includeVirtualColumns makes batches include the virtual columns that a SplitPlan needs.
 func (td *testDB) includeVirtualColumns(d *SplitPlan) {
 	td.batchSelectList = "*"
 	if len(d.BatchColumns) > len(td.columns) {
@@ -187,7 +187,7 @@ func (td *testDB) includeVirtualColumns(d *SplitPlan) {
 	}
 }
 
-// runSplitPlan answers a query by running the queries of its derivation over random batches.
+// runSplitPlan runs a query by running the queries of its SplitPlan over random batches.
 func (td *testDB) runSplitPlan(ctx context.Context, d *SplitPlan) (*queryResult, error) {
 	td.includeVirtualColumns(d)
 	if d.Kind == OneBatch {
@@ -228,7 +228,7 @@ func (td *testDB) runSplitPlan(ctx context.Context, d *SplitPlan) (*queryResult,
 	return td.runQuery(ctx, d.MergeQuery)
 }
 
-// combineRandomPartials applies the Combine query to random groups of neighbouring partials.
+// combineRandomPartials applies the CombineQuery to random groups of neighbouring partials.
 func (td *testDB) combineRandomPartials(d *SplitPlan, partials []string) ([]string, error) {
 	for len(partials) > 1 && d.CombineQuery != "" && td.r.IntN(3) > 0 {
 		from := td.r.IntN(len(partials) - 1)
@@ -245,7 +245,7 @@ func (td *testDB) combineRandomPartials(d *SplitPlan, partials []string) ([]stri
 	return partials, nil
 }
 
-// dropSavedTables drops the tables that the method keep has created.
+// dropSavedTables drops the tables that saveResult has created.
 func (td *testDB) dropSavedTables() {
 	var drops strings.Builder
 	for i := range td.savedTableCount {
@@ -257,7 +257,7 @@ func (td *testDB) dropSavedTables() {
 
 func newRand(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 17)) }
 
-// verifySteps checks that another worker would accept a derivation.
+// verifySteps checks that another worker would accept a SplitPlan.
 func (td *testDB) verifySteps(d *SplitPlan) {
 	td.t.Helper()
 	for _, query := range []string{d.WholeQuery, d.PartialQuery, d.CombineQuery, d.MergeQuery} {
@@ -280,8 +280,8 @@ func (k Kind) String() string {
 	return [...]string{"one", "direct", "partial+merge"}[k]
 }
 
-// withWholeQueryAsPartial lets a Direct derivation be run like a partial query. It returns a derivation whose Partial is d.Whole.
-// Other kinds are returned unchanged.
+// withWholeQueryAsPartial lets a PerBatch plan be run like a partial query. It returns a SplitPlan whose PartialQuery
+// is the WholeQuery. Other kinds are returned unchanged.
 func withWholeQueryAsPartial(d *SplitPlan) *SplitPlan {
 	if d.Kind != PerBatch {
 		return d

@@ -21,14 +21,16 @@ type Traits struct {
 	IsVolatile bool
 	// MayDropRecords means that the query may drop records.
 	MayDropRecords bool
-	// HasJoinOrSubquery means that the query has a join, or a subquery in an expression. Both may change the order of the
-	// records.
+	// HasJoinOrSubquery means that the query has a join, or a subquery in an expression. Both may change the order of
+	// the records.
 	HasJoinOrSubquery bool
 	// SortsOrGroups means that the outermost SELECT sorts or groups, so the query doesn't preserve the order of the
 	// records.
 	SortsOrGroups bool
 }
 
+// inferTraits finds the traits of a query's parse trees, of which the last is the main statement. It errs on the side
+// of setting a trait; for example, any WITH query may be read twice, and so may rescan the input.
 func inferTraits(queries []any) (t Traits) {
 	t.MayRescanInput = len(findNodes(queries, isInputTable)) > 1
 	for n := range allNodes(queries) {
@@ -40,6 +42,7 @@ func inferTraits(queries []any) (t Traits) {
 		t.MayDropRecords = t.MayDropRecords || mayDropRecords(n)
 		t.HasJoinOrSubquery = t.HasJoinOrSubquery || nodeType(n) == "JOIN" || nodeClass(n) == "SUBQUERY"
 	}
+
 	if len(queries) > 0 {
 		root, _ := queries[len(queries)-1].(node)
 		sorts := slices.ContainsFunc(childNodes(root, "modifiers"), func(m node) bool { return nodeType(m) == "ORDER_MODIFIER" })
@@ -51,17 +54,20 @@ func inferTraits(queries []any) (t Traits) {
 // mayDropRecords reports whether a parse tree node may drop records, as a WHERE clause or a join does.
 func mayDropRecords(n node) bool {
 	has := func(clause string) bool { return child(n, clause) != nil }
-	return nodeType(n) == "JOIN" || functionName(n) == "unnest" || slices.ContainsFunc([]string{"where_clause", "having", "qualify", "sample"}, has)
+	hasFilter := slices.ContainsFunc([]string{"where_clause", "having", "qualify", "sample"}, has)
+	return nodeType(n) == "JOIN" || functionName(n) == "unnest" || hasFilter
 }
 
-// onlySelectsColumns reports whether a query does nothing but select columns of the input. It must not rename a column or
-// select it twice.
+// onlySelectsColumns reports whether a query does nothing but select columns of the input. It must not rename a column
+// or select it twice.
 func (sp *splitter) onlySelectsColumns(root node, result []string) bool {
 	table := child(root, "from_table")
 	isPlainTable := isInputTable(table) && table["sample"] == nil && len(listField(table, "column_name_alias")) == 0
+	// Comparing with a SELECT that has only a select list and FROM rules out every other clause.
 	if !isPlainTable || encodeTree(root) != encodeTree(selectNode(listField(root, "select_list"), table)) {
 		return false
 	}
+
 	var selected []string
 	for _, item := range childNodes(root, "select_list") {
 		switch name := unqualifiedColumnName(item); {
@@ -73,5 +79,7 @@ func (sp *splitter) onlySelectsColumns(root node, result []string) bool {
 			return false
 		}
 	}
+
+	// A repeated name would be changed by deduplication, so the two comparisons can't both succeed for it.
 	return slices.EqualFunc(textreader.DeduplicateNames(selected), result, sameName) && slices.EqualFunc(selected, result, sameName)
 }

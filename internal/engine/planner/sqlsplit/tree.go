@@ -15,14 +15,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 )
 
+// This file parses SQL into DuckDB's parse trees, and has the functions that build and read their nodes. A tree is
+// untyped JSON. An expression has a "class", such as COLUMN_REF, and a more specific "type", whereas queries and tables
+// have only a "type". The accessors return zero values for missing fields and nil nodes, so calls such as
+// child(child(n, "subquery"), "node") need no checks. Nodes are maps, so use cloneNode before modifying a shared tree.
+
 // node is an object in DuckDB's parse tree, as json_serialize_sql writes it. Numbers stay
 // json.Number, since some need all 64 bits.
 type node = map[string]any
 
-// ErrNoParseTree is the refusal for a statement that DuckDB can't serialize.
+// ErrNoParseTree is the *QueryError for a statement that DuckDB can't serialize.
 var ErrNoParseTree = queryErrorf("only a SELECT statement can be run: to write its result to files, use COPY (…) TO or --output")
 
-// parseStatements returns the query nodes of one or several SELECT statements. It refuses other statements.
+// parseStatements returns the query nodes of one or several SELECT statements. It rejects other statements.
 func parseStatements(ctx context.Context, q Querier, query string) ([]any, error) {
 	if strings.IndexByte(query, 0) >= 0 {
 		return nil, queryErrorf("the query holds a NUL byte")
@@ -31,15 +36,20 @@ func parseStatements(ctx context.Context, q Querier, query string) ([]any, error
 	if err != nil {
 		return nil, err
 	}
+
 	document := documents[0]
 	switch {
 	// DuckDB can't serialize statements other than SELECT, or a PIVOT without a list of values.
 	case stringField(document, "error_type") == "not implemented":
 		return nil, ErrNoParseTree
 	case document["error"] == true:
-		return nil, &QueryError{Message: "Parser Error: " + stringField(document, "error_message"), Position: byteOffset(query, toInt(document["position"]))}
+		return nil, &QueryError{
+			Message:  "Parser Error: " + stringField(document, "error_message"),
+			Position: byteOffset(query, toInt(document["position"])),
+		}
 	case len(listField(document, "statements")) == 0:
 		return nil, queryErrorf("the query is empty: write a SELECT")
+
 	}
 	var queries []any
 	for _, statement := range childNodes(document, "statements") {
@@ -57,6 +67,7 @@ func restoreMaterializeHints(ctx context.Context, q Querier, query string, trees
 		return nil
 	}
 	newer, err := parseToNewFormatJSON(ctx, q, query)
+
 	hints := map[string]any{}
 	for n := range allNodes(newer) {
 		for _, entry := range cteEntries(n) {
@@ -95,6 +106,7 @@ func parseToJSON(ctx context.Context, q Querier, texts ...string) ([]node, error
 	if err != nil {
 		return nil, toQueryError(err)
 	}
+
 	documents := make([]node, len(texts))
 	for i, document := range encoded {
 		documents[i], err = decodeTree(document)
@@ -110,7 +122,7 @@ func parseToJSON(ctx context.Context, q Querier, texts ...string) ([]node, error
 
 const serializeSQLCall = "json_serialize_sql(CAST(? AS VARCHAR))"
 
-// parseToNewFormatJSON is like serialize for one text, but uses DuckDB's newer serialization format. Only that format
+// parseToNewFormatJSON is like parseToJSON for one text, but uses DuckDB's newer serialization format. Only that format
 // can represent PivotValuesFunction and casts to an ENUM.
 func parseToNewFormatJSON(ctx context.Context, q Querier, text string) (node, error) {
 	const setVersion = "SET storage_compatibility_version = "
@@ -121,8 +133,9 @@ func parseToNewFormatJSON(ctx context.Context, q Querier, text string) (node, er
 		return nil, err
 	}
 	encoded, err := evaluateForEach(ctx, q, serializeSQLCall, []string{text})
-	if _, failed := q.Rows(uninterrupted, setVersion+"'v0.10.2'"); err != nil || failed != nil {
-		return nil, toQueryError(cmp.Or(err, failed))
+	_, restoreErr := q.Rows(uninterrupted, setVersion+"'v0.10.2'")
+	if err != nil || restoreErr != nil {
+		return nil, toQueryError(cmp.Or(err, restoreErr))
 	}
 	return decodeTree(encoded[0])
 }
@@ -171,6 +184,7 @@ func repeatCommaSeparated(item string, n int) string {
 	return strings.Join(slices.Repeat([]string{item}, n), ", ")
 }
 
+// selectNode returns the query SELECT items FROM from.
 func selectNode(items []any, from node) node {
 	return node{
 		"type": "SELECT_NODE", "modifiers": []any{}, "cte_map": node{"map": []any{}},
@@ -231,6 +245,7 @@ func callNode(function string, arguments ...any) node {
 	}
 }
 
+// subqueryRef returns the entry of a FROM clause that reads a query.
 func subqueryRef(query node, alias string) node {
 	return node{
 		"type": "SUBQUERY", "alias": alias, "sample": nil, "column_name_alias": []any{},
@@ -238,6 +253,7 @@ func subqueryRef(query node, alias string) node {
 	}
 }
 
+// child returns the node n[key], or nil if there is none.
 func child(n node, key string) node {
 	c, _ := n[key].(node)
 	return c
@@ -305,6 +321,7 @@ func overwriteNode(n, with node) {
 	maps.Copy(n, with)
 }
 
+// cloneNode returns a deep copy of a tree.
 func cloneNode(n node) node { return cloneValue(n).(node) }
 
 func cloneValue(v any) any {

@@ -8,6 +8,10 @@ import (
 	"strings"
 )
 
+// This file checks that printing a parse tree has kept its meaning (see print.go). The trees can't be compared exactly,
+// because reparsing changes harmless details: text positions, the nesting of ANDs, and the order of some lists. The
+// comparison ignores a fixed list of such differences, and treats any other as a change of meaning.
+
 // firstDifference compares a parse tree with the tree that results from printing it and parsing it again. It returns
 // the innermost expression, table or query that differs, or nil if both trees mean the same.
 func firstDifference(tree, reparsed node) node {
@@ -16,8 +20,10 @@ func firstDifference(tree, reparsed node) node {
 	return c.differingNode
 }
 
+// treeComparer remembers the first, and therefore innermost, node with a type for which a comparison has failed.
 type treeComparer struct{ differingNode node }
 
+// compareValues reports whether two JSON values are equivalent. A missing value equals a zero value.
 func (c *treeComparer) compareValues(a, b any) bool {
 	switch a := a.(type) {
 	case node:
@@ -36,6 +42,7 @@ func (c *treeComparer) compareValues(a, b any) bool {
 	return a == b || b == nil && isZeroValue(a)
 }
 
+// compareFields reports whether the fields of two normalized nodes are equivalent.
 func (c *treeComparer) compareFields(a, b node) bool {
 	for key, v := range b {
 		if _, both := a[key]; !both && !isIgnoredField(a, b, key) && !isZeroValue(v) {
@@ -73,8 +80,8 @@ func isIgnoredField(n, reparsed node, key string) bool {
 	return false
 }
 
-// isNewFormatType reports whether a type is in the newer serialization format (see parseToNewFormatJSON), which stores a
-// type as an expression.
+// isNewFormatType reports whether a type is in the newer serialization format (see parseToNewFormatJSON), which stores
+// a type as an expression.
 func isNewFormatType(typ node) bool { return child(typ, "type_info")["expr"] != nil }
 
 // normalizeForComparison returns a node in a canonical form, for comparisons. For example, it flattens chains of AND,
@@ -92,8 +99,9 @@ func normalizeForComparison(n node) node {
 	// Sort a star's lists, because DuckDB keeps them in hash tables, in no fixed order.
 	case nodeClass(n) == "STAR":
 		n = maps.Clone(n)
+		byText := func(a, b any) int { return cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)) }
 		for _, key := range []string{"exclude_list", "qualified_exclude_list", "replace_list", "rename_list"} {
-			n[key] = slices.SortedFunc(slices.Values(listField(n, key)), func(a, b any) int { return cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
+			n[key] = slices.SortedFunc(slices.Values(listField(n, key)), byText)
 		}
 	case len(listField(n, "group_sets")) > 0:
 		n = maps.Clone(n)
@@ -122,6 +130,7 @@ func flattenSetOperation(n node) (all []any) {
 	if len(sides) == 0 {
 		sides = []node{child(n, "left"), child(n, "right")}
 	}
+
 	for _, side := range sides {
 		sameKind := side["setop_type"] == n["setop_type"] && side["setop_all"] == n["setop_all"]
 		plain := len(listField(side, "modifiers")) == 0 && len(cteEntries(side)) == 0

@@ -5,6 +5,9 @@ import (
 	"slices"
 )
 
+// This file traverses parse trees. Its functions accept a node, a list, or any other JSON value, and call every JSON
+// object in it a node. They visit fields in sorted order, so that a table has the same index in every traversal.
+
 // walk visits v and all objects below it, parents first, in a fixed order. It skips the children of an
 // object for which visit returns false.
 func walk(v any, visit func(n node) bool) {
@@ -62,7 +65,7 @@ func walkSkippingSubqueries(v any, visit func(n node) bool) {
 }
 
 // rewriteTree replaces objects in v from the top down, and returns the result. The replace function returns the
-// object's replacement, and true if rewrite should not descend into that replacement.
+// object's replacement, and true if rewriteTree should not descend into that replacement.
 func rewriteTree(v any, replace func(n node) (node, bool)) any {
 	switch v := v.(type) {
 	case node:
@@ -84,6 +87,7 @@ func rewriteTree(v any, replace func(n node) (node, bool)) any {
 	}
 }
 
+// rewriteNode is like rewriteTree, for a single node.
 func rewriteNode(n node, replace func(n node) (node, bool)) node {
 	return rewriteTree(n, replace).(node)
 }
@@ -98,7 +102,7 @@ func anyOutsideSubqueries(v any, is func(n node) bool) bool {
 	return found
 }
 
-// anyNode is like contains, but also looks into subqueries.
+// anyNode is like anyOutsideSubqueries, but also looks into subqueries.
 func anyNode(v any, is func(n node) bool) bool {
 	for n := range allNodes(v) {
 		if is(n) {
@@ -108,12 +112,14 @@ func anyNode(v any, is func(n node) bool) bool {
 	return false
 }
 
+// isClass returns a predicate that matches the expressions of a class, such as "SUBQUERY".
 func isClass(name string) func(node) bool {
 	return func(n node) bool { return nodeClass(n) == name }
 }
 
 func isTable(n node) bool { return nodeType(n) == "BASE_TABLE" }
 
+// tableName returns the lower-case name of the table that n refers to, or "" if n is not a table.
 func tableName(n node) string { return lowerCaseField(n, "table_name") }
 
 // nodePath is an object with its position in a tree.
@@ -134,6 +140,7 @@ func (p *nodePath) visibleWithClauses() iter.Seq[[]node] {
 	return func(yield func([]node) bool) {
 		for at := p; at.parent != nil; at = at.parent {
 			clause := cteEntries(at.parent.node)
+			// If the parent is a WITH clause, `at` is one of its entries, and sees only the entries before it.
 			if at.parent.parentField == "cte_map" {
 				clause = childNodes(at.parent.node, "map")
 				clause = clause[:slices.IndexFunc(clause, func(entry node) bool { return entry["key"] == at.node["key"] })]
@@ -145,7 +152,7 @@ func (p *nodePath) visibleWithClauses() iter.Seq[[]node] {
 	}
 }
 
-// findNodes returns the places of all objects in v for which the predicate is true, in the order of walk.
+// findNodes returns the paths of all objects in v for which the predicate is true, in the order of walk.
 func findNodes(v any, is func(n node) bool) (found []*nodePath) {
 	var visit func(v any, parent *nodePath, key string)
 	visit = func(v any, parent *nodePath, key string) {

@@ -13,12 +13,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// resolveVirtualColumns finds the virtual columns, such as filename, that the queries need, and adds them to d.columns. A virtual
-// column is needed only if DuckDB can't bind the query without it. So a user's column, alias or table of the same
-// name takes precedence. reach then rewrites the trees so that `*` and similar forms omit the virtual columns.
+// A virtual column, such as filename, can be selected by name, but `*` leaves it out. To DuckDB, however, it is an
+// ordinary column of the table `batch`. This file finds the virtual columns that a query needs, and then hides them
+// from every construct that uses all columns of a table:
+//
+//   - A star or a COLUMNS pattern gets an EXCLUDE clause.
+//   - A table's name that is used as a value becomes a struct of the real columns.
+//   - A NATURAL JOIN becomes a join with USING.
+//   - A PIVOT reads a subquery without the virtual columns that it doesn't mention.
+
+// resolveVirtualColumns finds the virtual columns, such as filename, that the queries need, and adds them to
+// sp.columns. A virtual column is needed only if DuckDB can't bind the query without it. So a user's column, alias or
+// table of the same name takes precedence. It then rewrites the trees so that `*` and similar forms omit the virtual
+// columns.
 func (sp *splitter) resolveVirtualColumns(ctx context.Context, queries []any) error {
 	named := sp.mentionedVirtualColumns(queries)
 	sp.setVirtualColumns(named)
+	// Try to bind without each column in turn, and put it back if that fails.
 	for _, c := range named {
 		with := sp.virtualColumns
 		sp.setVirtualColumns(withoutColumn(with, c))
@@ -37,6 +48,7 @@ func (sp *splitter) mentionedVirtualColumns(v any) []*workpb.Column {
 	})
 }
 
+// setVirtualColumns sets the virtual columns that the query can see, and updates sp.columns to match.
 func (sp *splitter) setVirtualColumns(virtual []*workpb.Column) {
 	sp.virtualColumns = virtual
 	sp.columns = slices.Concat(sp.input.Columns, virtual)
@@ -46,8 +58,8 @@ func withoutColumn(columns []*workpb.Column, c *workpb.Column) []*workpb.Column 
 	return slices.DeleteFunc(slices.Clone(columns), func(other *workpb.Column) bool { return other == c })
 }
 
-// preventAliasShadowing keeps the virtual column c from shadowing an alias of the same name. It hides c from each SELECT
-// that defines such an alias, unless the query would then fail to bind.
+// preventAliasShadowing keeps the virtual column c from shadowing an alias of the same name. It hides c from each
+// SELECT that defines such an alias, unless the query would then fail to bind.
 func (sp *splitter) preventAliasShadowing(ctx context.Context, queries []any, c *workpb.Column) {
 	isAlias := func(item node) bool { return sameName(stringField(item, "alias"), c.GetName()) }
 	for _, at := range findNodes(queries, func(n node) bool { return slices.ContainsFunc(childNodes(n, "select_list"), isAlias) }) {
@@ -70,7 +82,8 @@ func (sp *splitter) tryBind(ctx context.Context, queries []any) bool {
 	})
 }
 
-// hideVirtualColumns calls hide for every node of a tree, so that `*` and similar forms omit the virtual columns.
+// hideVirtualColumns calls hideVirtualColumnsInNode for every node of a tree, so that `*` and similar forms omit the
+// virtual columns.
 func (sp *splitter) hideVirtualColumns(ctx context.Context, tree any) error {
 	for n := range allNodes(tree) {
 		if err := sp.hideVirtualColumnsInNode(ctx, tree, n); err != nil {
@@ -86,8 +99,8 @@ func hasColumn(columns []*workpb.Column, name string) bool {
 
 func (sp *splitter) isVirtualColumn(name string) bool { return hasColumn(sp.virtualColumns, name) }
 
-// directInputRefs returns the references to `input` or `batch` that a SELECT, PIVOT or JOIN reads directly, not through a
-// subquery.
+// directInputRefs returns the references to `input` or `batch` that a SELECT, PIVOT or JOIN reads directly, not through
+// a subquery.
 func directInputRefs(n node) []node {
 	switch nodeType(n) {
 	case "SELECT_NODE":
@@ -109,8 +122,8 @@ func inputRefsInFromClause(from node) []node {
 	return nil
 }
 
-// mayReferToColumn reports whether name occurs in v in a place where it may refer to a column. A NATURAL JOIN may refer to
-// any column.
+// mayReferToColumn reports whether name occurs in v in a place where it may refer to a column. A NATURAL JOIN may refer
+// to any column.
 func mayReferToColumn(v any, name string) bool {
 	return anyNode(v, func(n node) bool {
 		has := func(key string) bool { return hasName(listFieldOf[string](n, key), name) }
@@ -124,8 +137,8 @@ func hasName(names []string, name string) bool {
 	return slices.ContainsFunc(names, func(s string) bool { return sameName(s, name) })
 }
 
-// hideVirtualColumnsInNode rewrites the node n so that constructs that use all columns of a table, such as `*`, don't see the virtual
-// columns. The argument t is the whole tree.
+// hideVirtualColumnsInNode rewrites the node n so that constructs that use all columns of a table, such as `*`, don't
+// see the virtual columns. The argument tree is the whole tree that contains n.
 func (sp *splitter) hideVirtualColumnsInNode(ctx context.Context, tree any, n node) error {
 	tables := directInputRefs(n)
 	switch {
@@ -135,7 +148,8 @@ func (sp *splitter) hideVirtualColumnsInNode(ctx context.Context, tree any, n no
 		// except for the ones that it mentions.
 		parts := maps.Clone(n)
 		delete(parts, "source")
-		wrapWithVirtualColumns(child(n, "source"), slices.DeleteFunc(slices.Clone(sp.virtualColumns), func(c *workpb.Column) bool { return !mayReferToColumn(parts, c.GetName()) }))
+		isUnmentioned := func(c *workpb.Column) bool { return !mayReferToColumn(parts, c.GetName()) }
+		wrapWithVirtualColumns(child(n, "source"), slices.DeleteFunc(slices.Clone(sp.virtualColumns), isUnmentioned))
 	case nodeType(n) == "JOIN" && isNaturalJoin(n):
 		return sp.rewriteNaturalJoin(ctx, tree, n)
 	case nodeType(n) == "SELECT_NODE":
@@ -151,8 +165,8 @@ func (sp *splitter) hideVirtualColumnsInNode(ctx context.Context, tree any, n no
 	return nil
 }
 
-// wrapWithVirtualColumns replaces a part of a FROM clause with a subquery that selects `*` and the given virtual columns from it.
-// Other virtual columns are then hidden.
+// wrapWithVirtualColumns replaces a part of a FROM clause with a subquery that selects `*` and the given virtual
+// columns from it. Other virtual columns are then hidden.
 func wrapWithVirtualColumns(from node, virtual []*workpb.Column) {
 	inner := maps.Clone(from)
 	items := []any{starNode()}
@@ -179,14 +193,15 @@ func (sp *splitter) hideVirtualColumnsInSelect(ctx context.Context, tree any, n,
 			item["alias"] = columnRefParts(item)[0]
 		}
 	}
+
 	err := sp.expandWholeRowRefs(ctx, tree, n, table)
 	for _, key := range selectExprFields {
 		walkSkippingSubqueries(n[key], func(e node) bool {
 			if nodeClass(e) == "STAR" && err == nil {
 				err = sp.excludeVirtualFromStar(ctx, e, aliasOrName(table))
 			}
-			// Refuse a positional reference such as #5 if it could point to a virtual column, or to a column after
-			// one. ORDER BY is exempt, because positions there refer to the answer's columns.
+			// Reject a positional reference such as #5 if it could point to a virtual column, or to a column after
+			// one. ORDER BY is exempt, because positions there refer to the result's columns.
 			if nodeClass(e) == "POSITIONAL_REFERENCE" && toInt(e["index"]) > len(sp.input.Columns) && key != "modifiers" {
 				err = queryErrorAt(e, "a query that reads %s can't name this column by its position: write its name", sp.virtualColumns[0].GetName())
 			}
@@ -196,8 +211,8 @@ func (sp *splitter) hideVirtualColumnsInSelect(ctx context.Context, tree any, n,
 	return err
 }
 
-// expandWholeRowRefs rewrites uses of a table's name as a value, as in SELECT t FROM input t. Each use becomes a struct of
-// the table's real columns, without the virtual ones.
+// expandWholeRowRefs rewrites uses of a table's name as a value, as in SELECT t FROM input t. Each use becomes a struct
+// of the table's real columns, without the virtual ones.
 func (sp *splitter) expandWholeRowRefs(ctx context.Context, tree any, n, table node) error {
 	uses, err := sp.findWholeRowRefs(ctx, tree, n, table)
 	if len(uses) == 0 || err != nil {
@@ -207,6 +222,7 @@ func (sp *splitter) expandWholeRowRefs(ctx context.Context, tree any, n, table n
 	if err != nil {
 		return err
 	}
+
 	for _, at := range uses {
 		if at.parentField == "select_list" && stringField(at.node, "alias") == "" {
 			at.node["alias"] = columnRefParts(at.node)[0]
@@ -216,14 +232,15 @@ func (sp *splitter) expandWholeRowRefs(ctx context.Context, tree any, n, table n
 	return nil
 }
 
-// findWholeRowRefs returns the places in a SELECT where a table's name stands for its whole row, rather than for a column,
-// an alias or a lambda's parameter. To test a place, it substitutes a struct of all columns, and checks that the
-// plan stays the same.
+// findWholeRowRefs returns the places in a SELECT where a table's name stands for its whole row, rather than for a
+// column, an alias or a lambda's parameter. To test a place, it substitutes a struct of all columns, and checks that
+// the plan stays the same.
 func (sp *splitter) findWholeRowRefs(ctx context.Context, tree any, n, table node) ([]*nodePath, error) {
 	uses := findNodes(n, func(e node) bool { return sameName(unqualifiedColumnName(e), aliasOrName(table)) })
 	if len(uses) == 0 {
 		return nil, nil
 	}
+
 	root, isOne := tree.(node)
 	if !isOne {
 		root = tree.([]any)[len(tree.([]any))-1].(node)
@@ -233,6 +250,7 @@ func (sp *splitter) findWholeRowRefs(ctx context.Context, tree any, n, table nod
 	if plan == "" {
 		return sp.guessWholeRowRefs(ctx, tree, n, table, uses)
 	}
+
 	row, err := sp.rowStructExpr(ctx, table, sp.columns)
 	if err != nil {
 		return nil, err
@@ -245,10 +263,11 @@ func (sp *splitter) findWholeRowRefs(ctx context.Context, tree any, n, table nod
 	}), nil
 }
 
-// guessWholeRowRefs is the fallback for findWholeRowRefs if the query has no plan. It assumes that the table's name stands for
-// the whole row wherever it occurs in the SELECT's expressions. If a column has the same name as the table, it
-// returns nothing.
+// guessWholeRowRefs is the fallback for findWholeRowRefs if the query has no plan. It assumes that the table's name
+// stands for the whole row wherever it occurs in the SELECT's expressions. If a column has the same name as the table,
+// it returns nothing.
 func (sp *splitter) guessWholeRowRefs(ctx context.Context, tree any, n, table node, uses []*nodePath) ([]*nodePath, error) {
+	// Keep a use only if the SELECT's field that contains it holds expressions.
 	uses = slices.DeleteFunc(uses, func(at *nodePath) bool {
 		for at.parent.parent != nil {
 			at = at.parent
@@ -258,6 +277,7 @@ func (sp *splitter) guessWholeRowRefs(ctx context.Context, tree any, n, table no
 	if len(uses) == 0 {
 		return nil, nil
 	}
+
 	columns, err := sp.starColumns(ctx, tree, child(n, "from_table"))
 	if err != nil || hasColumn(columns, aliasOrName(table)) || sp.isVirtualColumn(aliasOrName(table)) {
 		return nil, err
@@ -276,7 +296,7 @@ func (sp *splitter) rowStructExpr(ctx context.Context, table node, columns []*wo
 	return parseExpr(ctx, sp.querier, "struct_pack("+strings.Join(fields, ", ")+")")
 }
 
-// isOrderByAll reports whether a term of ORDER BY means all columns of the answer.
+// isOrderByAll reports whether a term of ORDER BY means all columns of the result.
 func isOrderByAll(n node) bool {
 	e := child(n, "expression")
 	return n["null_order"] != nil && nodeClass(e) == "STAR" && isPlainStar(e)
@@ -298,25 +318,30 @@ func (sp *splitter) excludeVirtualFromStar(ctx context.Context, star node, table
 		star["expr"] = e["expr"]
 		return nil // the caller's walk visits the inner star next, and excludes the columns
 	}
-	if relation := stringField(star, "relation_name"); star["expr"] != nil || relation != "" && !sameName(relation, table) {
+
+	relation := stringField(star, "relation_name")
+	isOfOtherTable := relation != "" && !sameName(relation, table)
+	if star["expr"] != nil || isOfOtherTable {
 		return nil
 	}
 	for _, c := range sp.virtualColumns {
 		hidden := node{"catalog": "", "schema": "", "table": table, "column": c.GetName()}
-		if have := listField(star, "qualified_exclude_list"); !slices.ContainsFunc(have, func(v any) bool { return reflect.DeepEqual(v, hidden) }) {
-			star["qualified_exclude_list"] = append(have, hidden)
+		excluded := listField(star, "qualified_exclude_list")
+		if !slices.ContainsFunc(excluded, func(v any) bool { return reflect.DeepEqual(v, hidden) }) {
+			star["qualified_exclude_list"] = append(excluded, hidden)
 		}
 	}
 	return nil
 }
 
+// mayMatchRegexp reports whether a pattern matches a name. It assumes so if Go can't compile the pattern.
 func mayMatchRegexp(pattern, name string) bool {
 	found, err := regexp.MatchString(pattern, name)
 	return found || err != nil
 }
 
-// rewriteNaturalJoin rewrites a NATURAL JOIN as a join with USING. The join columns are the left side's columns that the
-// right side also has. Virtual columns count only on the right side.
+// rewriteNaturalJoin rewrites a NATURAL JOIN as a join with USING. The join columns are the left side's columns that
+// the right side also has. Virtual columns count only on the right side.
 func (sp *splitter) rewriteNaturalJoin(ctx context.Context, tree any, join node) error {
 	// Mark the join as CROSS for now, so that describing its sides doesn't rewrite it again.
 	join["ref_type"] = "CROSS"
@@ -331,6 +356,7 @@ func (sp *splitter) rewriteNaturalJoin(ctx context.Context, tree any, join node)
 	if len(inputRefsInFromClause(child(join, "right"))) > 0 {
 		right = append(right, sp.virtualColumns...)
 	}
+
 	using := []any{}
 	for _, c := range left {
 		if hasColumn(right, c.GetName()) {

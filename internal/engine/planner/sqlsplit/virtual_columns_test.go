@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestVirtualColumns_MatchDuckDB checks that queries over files give the same answers as in DuckDB, whose readers have the virtual
-// column `filename`. In the queries, $ stands for the files.
+// TestVirtualColumns_MatchDuckDB checks that queries over files give the same results as in DuckDB, whose readers have
+// the virtual column `filename`. In the queries, $ stands for the files.
 func TestVirtualColumns_MatchDuckDB(t *testing.T) {
 	longtest.Skip(t)
 	w := openTestDB(t)
@@ -127,7 +127,7 @@ func TestVirtualColumns_RejectPositionalReference(t *testing.T) {
 	}
 }
 
-// If DuckDB can answer a query without a virtual column, the virtual column must not change that answer.
+// If DuckDB can run a query without a virtual column, the virtual column must not change that result.
 func TestVirtualColumns_DoNotShadowOtherNames(t *testing.T) {
 	w := openTestDB(t)
 	w.exec(`CREATE TABLE input AS FROM (VALUES (1, 'x'), (2, 'y')) t(a, k); CREATE TABLE u AS SELECT 1 AS a, 'x' AS filename`)

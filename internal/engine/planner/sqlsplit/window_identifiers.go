@@ -7,24 +7,27 @@ import (
 	"strings"
 )
 
-// A query may identify a time window by something other than its start, such as its end, a number or a text. Such
-// an expression is called a label. It is valid only if the window's start can be recomputed from it, which proves
-// that different windows have different labels. This file builds the reverse computation from a table of inverse
-// functions, and has DuckDB test it on sample times.
+// A query may identify a time window by something other than its start, such as its end, a number or a text. Such a
+// window identifier is valid only if the window's start can be recomputed from it, which proves that different windows
+// have different identifiers. This file builds the reverse computation from a table of inverse functions, and has
+// DuckDB test it on sample times.
+//
+// For example, epoch_ms(time_bucket(…) + INTERVAL '1 minute') is undone by converting the number to a time and
+// subtracting a minute. In contrast, strftime(time_bucket(…), '%H:%M') fails the test, because it loses the date.
 
 // windowIdentifier is an expression over the input that identifies a window.
 type windowIdentifier struct {
 	expr node
-	// toStartExpr returns the window's start in microseconds, given a value of the label.
+	// toStartExpr returns the window's start in microseconds, given a value of expr.
 	toStartExpr func(value string) string
 }
 
-// inverseFunction describes how to undo a function call. The call has one variable argument, and may have a constant as a
-// second argument.
+// inverseFunction describes how to undo a function call. The call has one variable argument, and may have a constant as
+// a second argument.
 type inverseFunction struct {
 	// sqlFormat is a format string, in which %[1]s is the function's result and %[2]s is the constant.
 	sqlFormat string
-	// yieldsMicros means that sql gives a time in microseconds.
+	// yieldsMicros means that sqlFormat gives a time in microseconds.
 	yieldsMicros bool
 }
 
@@ -39,8 +42,8 @@ var inverseFunctions = map[string]inverseFunction{
 	"epoch_ms": {"%[1]s * 1000", true}, "epoch_us": {"%[1]s", true}, "epoch_ns": {"%[1]s // 1000", true},
 }
 
-// unwrapInvertibleCall removes the outermost cast or invertible function from e. It returns the variable argument, and the
-// constant argument if there is one. If e is any other expression, the returned argument is nil.
+// unwrapInvertibleCall removes the outermost cast or invertible function from e. It returns the variable argument, and
+// the constant argument if there is one. If e is any other expression, the returned argument is nil.
 func unwrapInvertibleCall(e node) (argument, constant node) {
 	if nodeClass(e) == "CAST" {
 		return child(e, "child"), nil
@@ -64,7 +67,7 @@ func unwrapInvertibleCall(e node) (argument, constant node) {
 	return argument, constant
 }
 
-// unwrapInvertibleCalls returns e, followed by the results of applying unwrap repeatedly.
+// unwrapInvertibleCalls returns e, followed by the results of applying unwrapInvertibleCall repeatedly.
 func unwrapInvertibleCalls(e node) (levels []node) {
 	for ; e != nil; e, _ = unwrapInvertibleCall(e) {
 		levels = append(levels, e)
@@ -78,32 +81,40 @@ func innermostOperand(e node) node {
 	return levels[len(levels)-1]
 }
 
-// timePlaceholderColumn is the name of the column that stands for the time in the expressions sampleWindows.startExpr and TimeWindow.StartOfTimeQuery.
+// timePlaceholderColumn is the name of the column that stands for the time in the expressions sampleWindows.startExpr
+// and TimeWindow.StartOfTimeQuery.
 const timePlaceholderColumn = "at"
 
-// sampleWindows describes the windows on which a label is tested. They cover every hour of a leap year, to catch
-// daylight saving changes. They also cover every week from 2010 to 2037, to catch weeks that begin on the last day
-// of a month.
+// sampleWindows describes the windows on which a window identifier is tested. They cover every hour of a leap year, to
+// catch daylight saving changes. They also cover every week from 2010 to 2037, to catch weeks that begin on the last
+// day of a month.
 type sampleWindows struct {
 	timeType string
-	// startExpr is an SQL expression for the start of the window that contains the time in the column timePlaceholderColumn.
+	// startExpr is an SQL expression for the start of the window that contains the time in the column
+	// timePlaceholderColumn.
 	startExpr string
 }
 
 // startsSubquery returns a subquery that has the start of each sample window in the column timePlaceholderColumn.
 func (s sampleWindows) startsSubquery() string {
+	// The series start in 2024 and 2010. Their steps, about 53 minutes and 6.8 days, are not round, so that the samples
+	// fall at varying offsets within a window.
 	const millis = "SELECT 1704067200000 + 3197123 * range AS ms FROM range(10000) UNION ALL SELECT 1262304000000 + 587123123 * range FROM range(1500)"
 	time := fmt.Sprintf(microsConversionByType[s.timeType].fromMicrosFormat, "(ms * 1000)")
 	return fmt.Sprintf("(SELECT %s AS %s FROM (%s))", s.startExprFor("CAST("+time+" AS "+s.timeType+")"), quoteName(timePlaceholderColumn), millis)
 }
 
+// startExprFor returns the SQL for the start of the window that contains the given time.
 func (s sampleWindows) startExprFor(time string) string {
 	return strings.ReplaceAll(s.startExpr, quoteName(timePlaceholderColumn), time)
 }
 
-// invertToWindowStart returns a function that recomputes a window's start from the value of e, for use as windowIdentifier.toStartExpr. The core
-// of e must be the window's start. invert returns nil if the start can't be recomputed.
+// invertToWindowStart returns a function that recomputes a window's start from the value of e, for use as
+// windowIdentifier.toStartExpr. The innermost operand of e must be the window's start. It returns nil if the start
+// can't be recomputed.
 func (sp *splitter) invertToWindowStart(ctx context.Context, e node, sampled sampleWindows) func(value string) string {
+	// Get the SQL and the type of each level of e, from the outside in. texts has the levels, followed by their
+	// constants.
 	levels := unwrapInvertibleCalls(cloneNode(e))
 	overwriteNode(levels[len(levels)-1], columnRef(timePlaceholderColumn))
 	constants := make([]node, len(levels))
@@ -125,6 +136,8 @@ func (sp *splitter) invertToWindowStart(ctx context.Context, e node, sampled sam
 	if !isTime {
 		return nil
 	}
+
+	// start undoes one level after another, and casts each result to the type of the next inner level.
 	start := func(value string) string {
 		for i, level := range levels[:len(levels)-1] {
 			typ := types[i+1].GetType()
@@ -143,6 +156,8 @@ func (sp *splitter) invertToWindowStart(ctx context.Context, e node, sampled sam
 		}
 		return fmt.Sprintf(to.toMicrosFormat, value)
 	}
+
+	// Accept the inverse only if it recovers the start of every sample window.
 	if len(levels) > 1 {
 		same := fmt.Sprintf("%s IS NOT DISTINCT FROM %s", start("("+texts[0]+")"), fmt.Sprintf(to.toMicrosFormat, quoteName(timePlaceholderColumn)))
 		if rows, err := sp.querier.Rows(ctx, "SELECT 1 FROM "+sampled.startsSubquery()+" WHERE NOT ("+same+") LIMIT 1"); err != nil || len(rows) > 0 {
@@ -152,8 +167,8 @@ func (sp *splitter) invertToWindowStart(ctx context.Context, e node, sampled sam
 	return start
 }
 
-// findWindowIdentifiers returns the expressions by which a query may identify a window, given the name of an input column that
-// identifies it. The first is the column itself, and the others are labels computed from the column. The start
+// findWindowIdentifiers returns the expressions by which a query may identify a window, given the name of an input
+// column that identifies it. The first is the column itself, and the others are computed from the column. The start
 // argument is the expression for sampleWindows.startExpr.
 func (sp *splitter) findWindowIdentifiers(ctx context.Context, root node, name, start string) []node {
 	samples := sampleWindows{startExpr: start}
@@ -162,9 +177,11 @@ func (sp *splitter) findWindowIdentifiers(ctx context.Context, root node, name, 
 			samples.timeType = c.GetType()
 		}
 	}
+
 	identifiers := []node{columnRef(name)}
 	for _, e := range sp.candidateKeyExprs(root) {
-		if nodeClass(e) != "COLUMN_REF" && unqualifiedColumnName(innermostOperand(e)) == foldCase(name) && sp.invertToWindowStart(ctx, e, samples) != nil {
+		isComputedFromColumn := nodeClass(e) != "COLUMN_REF" && unqualifiedColumnName(innermostOperand(e)) == foldCase(name)
+		if isComputedFromColumn && sp.invertToWindowStart(ctx, e, samples) != nil {
 			identifiers = append(identifiers, e)
 		}
 	}

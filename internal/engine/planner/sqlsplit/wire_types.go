@@ -10,6 +10,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// Rows pass from one query to the next as Arrow data, but Arrow can't represent every DuckDB type exactly. The type in
+// which a column travels is its wire type. For example, a HUGEINT travels as VARCHAR: the producing query casts it to
+// text, and the consuming query casts it back. This file chooses the wire types and writes the casts.
+
 // arrowLosslessTypes are the DuckDB types whose values survive a round trip through Arrow unchanged.
 var arrowLosslessTypes = map[string]bool{
 	"BOOLEAN": true, "TINYINT": true, "SMALLINT": true, "INTEGER": true, "BIGINT": true,
@@ -33,7 +37,8 @@ func withWireTypes(columns []*workpb.Column) (out []*workpb.Column, err error) {
 		out = append(out, &workpb.Column{Name: c.GetName(), Type: textreader.TransformLeafTypes(c.GetType(), func(t string) string {
 			// Accept an ENUM only as the type of a whole column, because DuckDB can't print a cast to a nested
 			// ENUM.
-			if typesSentAsText[t] || strings.HasPrefix(t, "ENUM(") && t == c.GetType() {
+			isTopLevelEnum := strings.HasPrefix(t, "ENUM(") && t == c.GetType()
+			if typesSentAsText[t] || isTopLevelEnum {
 				return "VARCHAR"
 			}
 			if !arrowLosslessTypes[t] && !strings.HasPrefix(t, "DECIMAL(") {
@@ -45,9 +50,9 @@ func withWireTypes(columns []*workpb.Column) (out []*workpb.Column, err error) {
 	return out, err
 }
 
-// CastToWireTypes adapts a query so that its answer can be passed to another query as Arrow data. It returns the adapted
-// query and two descriptions of its columns, both with unique names. `seen` has the original types, which the next
-// query sees. `wire` has the types that are used in Arrow.
+// CastToWireTypes adapts a query so that its result can be passed to another query as Arrow data. It returns the
+// adapted query and two descriptions of its columns, both with unique names. `logical` has the original types, which
+// the next query sees. `wire` has the types that are used in Arrow.
 func CastToWireTypes(query string, columns []*workpb.Column) (wireQuery string, logical, wire []*workpb.Column, err error) {
 	logical = withUniqueNames(columns)
 	wire, err = withWireTypes(logical)
@@ -57,8 +62,8 @@ func CastToWireTypes(query string, columns []*workpb.Column) (wireQuery string, 
 	return query, logical, wire, err
 }
 
-// CastForTextOutput adapts a query whose answer is written as text. It casts intervals to VARCHAR inside DuckDB, because
-// Arrow can't hold the longest intervals.
+// CastForTextOutput adapts a query whose result is written as text. It casts intervals to VARCHAR inside DuckDB,
+// because Arrow can't hold the longest intervals.
 func CastForTextOutput(query string, columns []*workpb.Column) (textQuery string, shown []*workpb.Column) {
 	for _, c := range columns {
 		shown = append(shown, &workpb.Column{Name: c.GetName(), Type: textreader.TransformLeafTypes(c.GetType(), func(t string) string {

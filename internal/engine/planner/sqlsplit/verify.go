@@ -40,7 +40,7 @@ func VerifyStep(ctx context.Context, q Querier, step *workpb.SqlStep) error {
 			return queryErrorf("a query has several statements")
 		}
 		if inferTraits(parsed).SetsRandomSeed && !step.GetSetsSeed() {
-			return queryErrorf("a query sets the seed of other jobs")
+			return queryErrorf("the query calls setseed, but its step does not declare that, so it could change the random numbers of other jobs")
 		}
 
 		// Call checkTablesAndCalls rather than checkAndCountReads, because a generated query, unlike a user's query,

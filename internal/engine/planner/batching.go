@@ -9,12 +9,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// batchingPolicy returns the rule for cutting the source into batches, according to the job's batching options. A stream's
-// driver applies these options itself, so the stream's plan doesn't depend on them.
+// batchingPolicy returns the rule for cutting the source into batches, according to the job's batching options. The
+// default, CUT_RULE_LATE, lets the coordinator size each batch by measured speed when it leases the batch. A stream's
+// driver applies the options itself, so the stream's plan doesn't depend on them.
 func (p *planner) batchingPolicy() *workpb.CutPolicy {
 	if p.spec.GetFollow() != nil {
 		return &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE}
 	}
+
 	batching := p.spec.GetBatch()
 	cut := &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
 	switch {
@@ -31,33 +33,38 @@ func (p *planner) batchingPolicy() *workpb.CutPolicy {
 	return cut
 }
 
-// finalizeBatching finalizes how a stage's input is cut into batches. If the stage's result depends on batch boundaries,
-// each batch gets whole files, unless the job sets a batch size. If the cut differs from what the job asked for,
-// finalizeBatching explains why in the stage's Reason.
+// finalizeBatching finalizes how a stage's input is cut into batches. If the stage's result depends on batch
+// boundaries, each batch gets whole files, unless the job sets a batch size. If the cut differs from what the job asked
+// for, finalizeBatching explains why in the stage's Reason.
 func (b *stageBuilder) finalizeBatching(stage *workpb.StagePlan) {
 	cut := stage.GetCut()
 	fragments := b.plan.GetFragments()
 	reason := ""
+
 	cut.Seen = b.boundaryExposure != boundariesHidden
-	switch ofFiles := len(fragments) == 0 || fragments[0].Place() != ""; {
+	readsFiles := len(fragments) == 0 || fragments[0].Place() != ""
+	isSplittable := func(f *workpb.Fragment) bool { return !f.GetWhole() }
+	switch {
 	case jobspec.HasFilePerInput(b.spec):
 		cut.WholeFiles = true
 		cut.MaxFiles = 1
 		stage.ByItem = true
 		reason = "one file per batch, because outputs are named after inputs"
-	case b.boundaryExposure == boundariesAffectResult && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && ofFiles:
+	case b.boundaryExposure == boundariesAffectResult && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && readsFiles:
 		cut.WholeFiles = true
 		cut.MaxFiles = cmp.Or(cut.GetMaxFiles(), 1)
 		reason = "whole files, because the stage's result depends on batch boundaries"
-	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return !f.GetWhole() }):
+	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, isSplittable):
 		reason = "files like these are read whole, so there may be fewer batches"
 	}
+
 	if slices.ContainsFunc(stage.GetSteps(), tagsOutputWithFileName) {
 		cut.MaxFiles = 1
 	}
 	if calls := stage.GetCalls(); calls != nil && b.needsWholeBatches() && !hasSingleRecordBatches(stage) {
 		calls.MayStop = false
 	}
+
 	stage.Reason = joinReasons(reason, stage.GetReason())
 }
 
@@ -75,7 +82,10 @@ const smallSourceBytes = 64 << 10
 // over it then needs no merge.
 func (b *stageBuilder) isSmallSource() bool {
 	fragments := b.plan.GetFragments()
-	return b.canReadSourceInOneBatch() && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSourceBytes
+	if !b.canReadSourceInOneBatch() || len(fragments) != 1 {
+		return false
+	}
+	return max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSourceBytes
 }
 
 // hasSingleRecordBatches reports whether each batch of a stage consists of exactly one line, row or value.

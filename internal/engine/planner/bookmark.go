@@ -18,6 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
+// A bookmark records the progress of an incremental job or a stream between runs. The planner opens a draft of the
+// bookmark's next commit, records in it what this run will read, and saves it. The job's commit stage later commits
+// the draft together with the output. A run without new input has no such stage, so the planner commits for it.
+
 func (p *planner) usesBookmark() bool { return p.spec.GetIncremental() || p.streamHasBookmark() }
 
 // originalSpec returns the job as the user wrote it. In a dry run, that differs from the job being planned, which has
@@ -34,7 +38,7 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 	switch {
 	case !p.usesBookmark(), p.newStreamColumns != nil:
 		return nil
-	case p.measuredResultBytes != nil:
+	case p.measuredResultBytes != nil: // a running job is being replanned, so it already has a draft
 		p.bookmark, err = bookmark.ReopenDraft(ctx, p.deps.BookmarkStore, p.previousPlan.GetBookmark())
 	default:
 		job := proto.CloneOf(p.job)
@@ -42,6 +46,7 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 		job.PlanOnly = p.isPlanOnly || p.deps.IsDryRun
 		p.bookmark, err = p.bookmarkStore().OpenDraft(ctx, job)
 	}
+
 	if err != nil {
 		return p.wrapAsStreamOutage(err)
 	}
@@ -52,6 +57,7 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 	if p.bookmark.WasOutputReplaced {
 		p.addNote(note.TableRefilled.New("output", p.bookmark.GetOutput()))
 	}
+
 	if p.stagingTarget != nil {
 		job := proto.CloneOf(p.job)
 		job.Plan = &workpb.Plan{Bookmark: p.plan.Bookmark}
@@ -69,6 +75,7 @@ func (p *planner) saveBookmarkDraft(ctx context.Context) error {
 	if err := p.checkTimeZone(); err != nil {
 		return err
 	}
+
 	if at := slices.IndexFunc(p.plan.Stages, (*workpb.StagePlan).GetCommits); at >= 0 && len(p.bookmark.ChangeStages) > 0 {
 		commit := p.plan.Stages[at]
 		if len(commit.Reads) == 0 {
@@ -76,6 +83,7 @@ func (p *planner) saveBookmarkDraft(ctx context.Context) error {
 		}
 		commit.Reads = append(commit.Reads, &workpb.StageRead{Stages: p.bookmark.ChangeStages, Table: sink.BookmarkChangesTable})
 	}
+
 	p.markFilesAsItems()
 	p.warnOfPendingDeadLetters()
 	if p.isPlanOnly {
@@ -93,14 +101,14 @@ func (p *planner) commitBookmarkWithoutRows(ctx context.Context) error {
 	if err == nil {
 		err = p.bookmarkStore().CommitEmpty(ctx, p.jobWithCurrentPlan(), p.plan.Bookmark)
 	}
-	p.bookmark.Committed = true
+	p.bookmark.Committed = true // even after a failure
 	return err
 }
 
 var errNoNewInput = errors.New("nothing is new")
 
-// reportNoNewInput returns the error that ends the planning of a job without new input. The argument where completes the
-// note, as in "in 12 files".
+// reportNoNewInput returns the error that ends the planning of a job without new input. The argument where completes
+// the note, as in "in 12 files".
 func (p *planner) reportNoNewInput(where string) error {
 	if p.bookmark.StartsOver {
 		return processor.Fatal("there is nothing to read %s, so --overwrite would only delete: check the input", where)
@@ -119,10 +127,10 @@ func (p *planner) reportNoNewInput(where string) error {
 // createOutputFolder creates the output folder even though there are no rows yet, so that a later job can use it as its
 // input.
 func (p *planner) createOutputFolder() {
-	to := p.spec.GetSink().GetFiles()
+	sinkSpec := p.spec.GetSink().GetFiles()
 	changesNothing := p.isPlanOnly || p.deps.IsDryRun
-	if to != nil && !location.IsURL(to.GetFolder()) && !changesNothing {
-		_ = p.deps.DataRoots.MkdirAll(to.GetFolder()) // on failure, the first run with rows reports the error
+	if sinkSpec != nil && !location.IsURL(sinkSpec.GetFolder()) && !changesNothing {
+		_ = p.deps.DataRoots.MkdirAll(sinkSpec.GetFolder()) // on failure, the first run with rows reports the error
 	}
 }
 
@@ -133,24 +141,32 @@ func (p *planner) planEmptyRun(ctx context.Context) (err error) {
 	draft.ReplacesResult = false
 	draft.ChangeStages = nil
 	p.warnOfPendingDeadLetters()
+
+	// Even without rows, the run commits if it has something else to record.
 	adoptsOutput := draft.BaseCommit == nil && jobspec.SinkIfExists(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 	// The output table may not exist yet, because only a run with rows creates it.
 	lacksTable := p.plan.GetOutputTable() != nil && p.plan.GetOutputTable().GetId() == ""
 	// A folder's success mark follows the exit status, also if the run has nothing else to commit.
 	hasStaleMark := p.spec.GetSink().GetFiles() != nil && draft.BaseCommit.GetIncomplete() != p.plan.GetLeavesInput()
-	hasAccepted := p.hasQueryChanged || p.incremental.mustCommit
-	needsCommit := draft.HasUnsavedEdits() || hasAccepted || adoptsOutput || hasStaleMark
+	acceptsChange := p.hasQueryChanged || p.incremental.mustCommit
+	needsCommit := draft.HasUnsavedEdits() || acceptsChange || adoptsOutput || hasStaleMark
+
 	// A command that has made none of the named outputs doesn't bind later runs, so a typo in it can be corrected.
 	if jobspec.PublishesOutputsPerItem(p.originalSpec()) && len(draft.BaseCommit.GetDefinition()) == 0 {
 		clear(draft.Definition)
 	}
+
 	if needsCommit && !lacksTable {
 		err = p.commitBookmarkWithoutRows(ctx)
 	} else if draft.BaseCommit == nil {
 		p.createOutputFolder()
 	}
 	draft.Committed = true
-	p.plan.Notes = slices.DeleteFunc(slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is), note.SkippedCompanions.Is) // an idle run should print just one line
+
+	// An idle run should print just one line.
+	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is)
+	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedCompanions.Is)
+
 	encode := &workpb.Step{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}}}
 	p.plan.Fragments = nil
 	p.plan.Format = pb.Format_FORMAT_LINES

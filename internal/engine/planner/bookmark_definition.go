@@ -41,6 +41,7 @@ func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 	if err := p.pinDefinitionEntry(paramsDefinitionKey, hashProto(&pb.JobSpec{Params: p.spec.GetParams()})); err != nil {
 		return err
 	}
+
 	spec := proto.CloneOf(&pb.JobSpec{Stages: p.originalSpec().GetStages()})
 	for _, query := range jobspec.SQLQueryFields(spec) {
 		outline, err := p.catalog.NormalizeQuery(ctx, *query, p.plan.GetTable().GetName())
@@ -53,6 +54,7 @@ func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 		p.warnIfCodeChanged(s)
 		stripTunableOptions(s)
 	}
+
 	// Also hash the commands with their full paths. The loop below shortens a path only if its file exists, which
 	// may change between runs.
 	asWritten := hashProto(spec)
@@ -61,7 +63,12 @@ func (p *planner) checkJobMatchesBookmark(ctx context.Context) error {
 			s.Processor = &pb.Stage_Command{Command: commandWordPattern.ReplaceAllStringFunc(s.GetCommand(), p.baseNameIfFile)}
 		}
 	}
-	return cmp.Or(p.pinDefinitionEntry(stagesDefinitionKey, asWritten, hashProto(spec)), p.pinDefinitionEntry("the form of the output", hashProto(connectorspec.TraitsForSink(p.originalSpec().GetSink()).WriteOptions)))
+	if err := p.pinDefinitionEntry(stagesDefinitionKey, asWritten, hashProto(spec)); err != nil {
+		return err
+	}
+
+	writeOptions := connectorspec.TraitsForSink(p.originalSpec().GetSink()).WriteOptions
+	return p.pinDefinitionEntry("the form of the output", hashProto(writeOptions))
 }
 
 // commandWordPattern matches a word of a command that may name a file.
@@ -84,6 +91,7 @@ func (p *planner) warnIfCodeChanged(s *pb.Stage) {
 			p.addNote(note.CodeChanged.New("code", "a Python file that "+name+" may import"))
 		}
 	}
+
 	if path, function, ok := jobspec.ParsePythonReference(s.GetPython()); ok {
 		compare(filepath.Base(path)+":"+function, path, jobspec.ModuleVersion(s))
 	}
@@ -95,16 +103,19 @@ func (p *planner) warnIfCodeChanged(s *pb.Stage) {
 	}
 }
 
-// recordLookupTableVersions is like warnIfCodeChanged, for the lookup tables. It also computes the hashes that identify what this run
-// does with a file. It precedes the listing of the source, because planning ends there if nothing is new.
+// recordLookupTableVersions warns if a lookup table has changed since the last commit. It also computes the hashes that
+// identify what this run does with a file. It must run before the source is listed, because planning ends there if
+// nothing is new.
 func (p *planner) recordLookupTableVersions(ctx context.Context) error {
 	if p.incremental == nil || p.bookmark.IsReplanned() {
 		return nil
 	}
+
 	tables, err := p.listLookupTables(ctx)
 	if err != nil {
 		return err
 	}
+
 	var all []string
 	for _, t := range tables {
 		var versions strings.Builder
@@ -117,6 +128,7 @@ func (p *planner) recordLookupTableVersions(ctx context.Context) error {
 		}
 		all = append(all, versions.String())
 	}
+
 	for stages := range strings.FieldsSeq(p.bookmark.Definition[stagesDefinitionKey]) {
 		hash := sha256.Sum256(fmt.Appendln(nil, stages, p.bookmark.Definition[paramsDefinitionKey], all))
 		p.incremental.definitionHashes = append(p.incremental.definitionHashes, fmt.Sprintf("%.8x", hash))
@@ -132,6 +144,7 @@ func (p *planner) listLookupTables(ctx context.Context) ([]*workpb.Table, error)
 	if !slices.ContainsFunc(jobspec.FlattenedStages(p.spec), jobspec.RunsUserCode) {
 		return tables, nil
 	}
+
 	for _, t := range p.declaredTables {
 		if slices.Contains(tables, t) || t.GetName() == p.plan.GetTable().GetName() {
 			continue
@@ -156,7 +169,8 @@ const (
 	entryChanged
 )
 
-// updateDefinitionEntry is like define, for an entry that may change.
+// updateDefinitionEntry stores the hash of a value in the definition, and compares it with the last commit. Unlike
+// pinDefinitionEntry, it allows the value to change.
 func (p *planner) updateDefinitionEntry(entry, value string) entryComparison {
 	hash := fmt.Sprintf("%.8x", sha256.Sum256([]byte(value)))
 	p.bookmark.Definition[entry] = hash
@@ -185,12 +199,13 @@ func (p *planner) hashScript(path string) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// hashImportedModules is like hashScript, for the user's own modules that a Python file imports. Without Deps.PythonImports,
-// it covers all other uploaded modules.
+// hashImportedModules is like hashScript, for the user's own modules that a Python file imports. Without
+// Deps.PythonImports, it covers all other uploaded modules.
 func (p *planner) hashImportedModules(path string) string {
 	if filepath.Ext(path) != ".py" {
 		return ""
 	}
+
 	var files, versions []string
 	if p.deps.PythonImports != nil {
 		files = p.deps.PythonImports(path)
@@ -201,6 +216,7 @@ func (p *planner) hashImportedModules(path string) string {
 			}
 		}
 	}
+
 	for _, file := range files {
 		if filepath.Ext(file) == ".py" {
 			versions = append(versions, p.hashScript(file))
@@ -237,17 +253,19 @@ func (p *planner) checkTimeZone() error {
 	return p.pinDefinitionEntry("the time zone (--time-zone)", p.timeZone())
 }
 
-// pinDefinitionEntry sets one entry of the job's definition in the bookmark, and fails if the entry has changed in a way that
-// isn't allowed. The arguments are the entry's name, and the equivalent spellings of its value. The entry counts
-// as unchanged if the earlier runs had any of these spellings.
+// pinDefinitionEntry sets one entry of the job's definition in the bookmark, and fails if the entry has changed in a
+// way that isn't allowed. The arguments are the entry's name, and the equivalent spellings of its value. The entry
+// counts as unchanged if the earlier runs had any of these spellings.
 func (p *planner) pinDefinitionEntry(entry string, spellings ...string) error {
-	d := p.bookmark
-	earlier := strings.Fields(d.BaseCommit.GetDefinition()[entry])
-	changed := len(earlier) > 0 && !slices.ContainsFunc(spellings, func(s string) bool { return slices.Contains(earlier, s) })
+	draft := p.bookmark
+	earlier := strings.Fields(draft.BaseCommit.GetDefinition()[entry])
+	wasUsedEarlier := func(spelling string) bool { return slices.Contains(earlier, spelling) }
+	changed := len(earlier) > 0 && !slices.ContainsFunc(spellings, wasUsedEarlier)
 	p.hasQueryChanged = p.hasQueryChanged || changed
-	if d.IsReplanned() { // retrying an old job must not restore its old definition
+	if draft.IsReplanned() { // retrying an old job must not restore its old definition
 		return nil
 	}
+
 	if changed && !p.isStreamUpdate() && !p.hasIfChangedPolicy(pb.IfChanged_IF_CHANGED_KEEP) {
 		use := "to apply that to new input only"
 		if p.hasSavedState() {
@@ -257,7 +275,7 @@ func (p *planner) pinDefinitionEntry(entry string, spellings ...string) error {
 		}
 		return processor.FatalWithNote(note.QueryChanged.New("what", entry, "use", use))
 	}
-	d.Definition[entry] = strings.Join(spellings, " ")
+	draft.Definition[entry] = strings.Join(spellings, " ")
 	return nil
 }
 

@@ -15,8 +15,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file walks the job's graph (graph.go), and adds each of the user's stages to the plan.
+//
 // A stage passes its output straight to the next stage if nothing else reads it. Otherwise the output is stored as
-// a table, and each stage that reads this table begins a new branch of the plan.
+// a table, and each stage that reads this table begins a new branch of the plan. For example, if stages b and c both
+// read stage a, then a is stored, and b and c each begin a branch that scans the stored table.
 
 // nodeOutput describes the records of a node that has been planned.
 type nodeOutput struct {
@@ -26,16 +29,17 @@ type nodeOutput struct {
 	textFormat pb.Format
 	// storedColumns is nil until the output has been stored as a table.
 	storedColumns []*workpb.Column
-	// isSingleBatch means that a single batch produces all records. The field hidesBatchBoundaries has the same meaning as in
-	// builder.
-	isSingleBatch, hidesBatchBoundaries bool
+	// isSingleBatch means that a single batch produces all records.
+	isSingleBatch bool
+	// hidesBatchBoundaries has the same meaning as in stageBuilder.
+	hidesBatchBoundaries bool
 }
 
 // storedTableName returns the name of the table in which a stage's output is stored.
 func (n *jobNode) storedTableName() string { return cmp.Or(n.stage.GetName(), "__stage "+n.name) }
 
-// storedTableReader is a dummy SQL stage that stands for the readers of an output that is stored as a table. Like a query,
-// those readers need records with their true types.
+// storedTableReader is a dummy SQL stage that stands for the readers of an output that is stored as a table. Like a
+// query, those readers need records with their true types.
 var storedTableReader = &pb.Stage{Processor: &pb.Stage_Sql{Sql: sql.IdentityQuery}}
 
 // These constants estimate the size of the result of a merge that runs as one batch. The estimate is
@@ -45,17 +49,20 @@ const (
 	maxMergeEstimateBytes = 1 << 20
 )
 
-// addNodes adds a list of the user's stages to the plan. The argument after is the stage that reads the output of
-// the list's last stage, or nil if the sink reads that output.
+// addNodes adds a list of the user's stages to the plan. finalReader is the stage that reads the output of the list's
+// last stage, or nil if the sink reads that output.
 func (b *stageBuilder) addNodes(ctx context.Context, nodes []*jobNode, finalReader *pb.Stage) error {
 	for i, n := range nodes {
 		next := finalReader
 		if i+1 < len(nodes) {
 			next = storedTableReader
-			if f := nodes[i+1]; n.readerCount == 1 && slices.Contains(f.inputCandidates, n) && f.loopBody == nil {
-				next = f.stage
+			successor := nodes[i+1]
+			isOnlyReader := n.readerCount == 1 && slices.Contains(successor.inputCandidates, n)
+			if isOnlyReader && successor.loopBody == nil {
+				next = successor.stage
 			}
 		}
+
 		stageCountBefore := len(b.stages)
 		if err := b.addNode(ctx, n, next); err != nil {
 			return err
@@ -70,14 +77,17 @@ func (b *stageBuilder) addNodes(ctx context.Context, nodes []*jobNode, finalRead
 }
 
 // addNode adds the steps of one of the user's stages. The argument next is the stage that reads its output.
-func (b *stageBuilder) addNode(ctx context.Context, n *jobNode, next *pb.Stage) (err error) {
+func (b *stageBuilder) addNode(ctx context.Context, n *jobNode, next *pb.Stage) error {
 	if err := b.setInputCoverage(n); err != nil {
 		return err
 	}
+
+	// The largest candidate is divided into batches, and the stage reads the others as tables.
 	in := slices.MaxFunc(n.inputCandidates, func(x, y *jobNode) int { return cmp.Compare(b.estimateNodeBytes(x), b.estimateNodeBytes(y)) })
 	if err := b.switchInputTo(ctx, in, n); err != nil {
 		return err
 	}
+
 	b.node = n
 	b.inputNode = in
 	b.nextUserStage = next
@@ -93,40 +103,55 @@ func (b *stageBuilder) addNode(ctx context.Context, n *jobNode, next *pb.Stage) 
 			return err
 		}
 	}
+
 	// A program or a function replaces all values, unless it is a Python step that keeps its records. So no
 	// earlier column passes through it.
 	if n.stage.GetSql() == "" && !jobspec.PassesRecordsThrough(n.stage.GetPythonOptions()) {
 		b.passThroughs = nil
 		b.passThroughStepIndexes = nil
 	}
-	switch s := n.stage; {
-	case s.GetRepeat() != nil:
+
+	if n.stage.GetRepeat() != nil {
 		n.estimatedBytes = b.estimateNodeBytes(in)
 		return b.addLoop(ctx, n)
-	case n.readsInputByName:
-		var query string
-		if query, err = b.catalog.ReplaceTableWithInput(ctx, s.GetSql(), in.name); err == nil {
-			err = b.addQuery(ctx, &pb.Stage{Processor: &pb.Stage_Sql{Sql: query}})
-		}
-	case s.GetSql() != "":
-		hadLines := b.lastOutput.isSourceLines || b.lastOutput.isUnreadSource && b.lastOutput.format == pb.Format_FORMAT_LINES
-		err = b.addQuery(ctx, s)
-		b.lastOutput.isSourceLines = err == nil && hadLines && b.selectsAllColumns(ctx, s)
-	case s.GetCommand() != "":
-		err = b.addCommand(ctx, s)
-	case s.GetPython() != "":
-		err = b.addPythonFunction(ctx, s)
-	default:
-		err = b.addGoFunction(ctx, s)
+	}
+	if err := b.addNodeProcessor(ctx, n); err != nil {
+		return err
 	}
 	b.addTableChangeChecks(n.stage)
+
 	n.estimatedBytes = b.estimateNodeBytes(in)
 	if b.isSingleBatchStage() && n.isAggregateOrLimit() {
 		n.estimatedBytes = min(n.estimatedBytes/mergeReductionFactor, maxMergeEstimateBytes)
 	} else if n.stage.GetPythonOptions().GetSplits() {
 		n.estimatedBytes = max(n.estimatedBytes, assumedSplitOutputBytes)
 	}
-	return err
+	return nil
+}
+
+// addNodeProcessor adds the steps that run the current node's query, program or function.
+func (b *stageBuilder) addNodeProcessor(ctx context.Context, n *jobNode) error {
+	switch s := n.stage; {
+	case n.readsInputByName:
+		query, err := b.catalog.ReplaceTableWithInput(ctx, s.GetSql(), b.inputNode.name)
+		if err != nil {
+			return err
+		}
+		return b.addQuery(ctx, &pb.Stage{Processor: &pb.Stage_Sql{Sql: query}})
+	case s.GetSql() != "":
+		hadLines := b.lastOutput.isSourceLines || b.lastOutput.isUnreadSource && b.lastOutput.format == pb.Format_FORMAT_LINES
+		if err := b.addQuery(ctx, s); err != nil {
+			return err
+		}
+		b.lastOutput.isSourceLines = hadLines && b.selectsAllColumns(ctx, s)
+		return nil
+	case s.GetCommand() != "":
+		return b.addCommand(ctx, s)
+	case s.GetPython() != "":
+		return b.addPythonFunction(ctx, s)
+	default:
+		return b.addGoFunction(ctx, s)
+	}
 }
 
 // estimateNodeBytes estimates the size of a node.
@@ -140,14 +165,14 @@ func (b *stageBuilder) estimateNodeBytes(n *jobNode) int64 {
 	return estimateDecodedBytes(b.plan.GetFragments())
 }
 
-// switchInputTo prepares the builder for the next node, reader, by making the output of its input node the current flow.
-// If that needs a new branch, switchInputTo first stores the output of the last node.
+// switchInputTo prepares the builder for the next node, reader, by making b.lastOutput describe the output of its input
+// node. If that needs a new branch, switchInputTo first stores the output of the last node.
 func (b *stageBuilder) switchInputTo(ctx context.Context, in, reader *jobNode) error {
 	switch last := b.node; {
 	case last.storedColumns != nil: // the last output is already stored
-	// There is no output to store. The stages so far only copy inputs; see addInputCopyStages.
 	case last == b.graph.source && (b.source.traits.IsNonRepeatable || len(b.stages) > 0):
-	case in == last && (last.readerCount == 1 || last.stage == nil):
+		// There is no output to store. The stages so far only copy inputs; see addInputCopyStages.
+	case in == last && (last.readerCount == 1 || last.stage == nil): // the reader continues the current branch
 		b.stageName = reader.name
 		return nil
 	case last.stage != nil:
@@ -178,41 +203,46 @@ func (b *stageBuilder) beginBranch(ctx context.Context, in *jobNode, reader *pb.
 			text = b.lastOutput.format
 		}
 	default:
-		read := &workpb.StageRead{
-			Stages: slices.Clone(b.storedTablesByName[sqlname.FoldCase(in.storedTableName())].writerStages), Mode: workpb.ReadMode_READ_MODE_FORWARD,
-		}
+		stored := b.storedTablesByName[sqlname.FoldCase(in.storedTableName())]
+		read := &workpb.StageRead{Stages: slices.Clone(stored.writerStages), Mode: workpb.ReadMode_READ_MODE_FORWARD}
 		b.beginStage(b.newPartitionedStage(read), arrowOutput(in.storedColumns))
-		// Read the output in one batch if one batch wrote it, and it is small or there is only one machine. An
-		// exchange would not help then.
-		if in.isSingleBatch && (in.estimatedBytes < b.shuffleThresholdBytes() || b.deps.ClusterSlots == 0 && b.shuffleThresholdBytes() > 0) {
+
+		// A shuffle would not help if one batch wrote the output, and it is small or there is only one machine.
+		isSmall := in.estimatedBytes < b.shuffleThresholdBytes()
+		isOneMachine := b.deps.ClusterSlots == 0 && b.shuffleThresholdBytes() > 0
+		if in.isSingleBatch && (isSmall || isOneMachine) {
 			b.collectIntoOneBatch("")
 		}
 		b.hidesBatchBoundaries = in.hidesBatchBoundaries
 	}
+
+	// A query reads its input itself. Any other reader needs a step that produces the records.
 	if reader.GetSql() != "" {
 		return nil
 	}
 	if err := b.addIdentityQuery(reader.GetRepeat() != nil); err != nil {
 		return err
 	}
-	if text == pb.Format_FORMAT_LINES || text != 0 && (reader == nil || reader.GetCommand() != "") {
+	// Lines stay lines. CSV and JSON are restored only for a program or the sink.
+	readerWantsText := reader == nil || reader.GetCommand() != ""
+	if text == pb.Format_FORMAT_LINES || text != pb.Format_FORMAT_UNSPECIFIED && readerWantsText {
 		b.addEncodeStep(stepOutput{format: text, columns: b.lastOutput.columns}, true)
 	}
 	return nil
 }
 
-// addIdentityQuery adds a query that passes on all records unchanged. Set carry if other queries will read the records.
-// Leave it false if a program, a function or the sink will read them.
+// addIdentityQuery adds a query that passes on all records unchanged. Set isForQuery if other queries will read the
+// records. Leave it false if a program, a function or the sink will read them.
 func (b *stageBuilder) addIdentityQuery(isForQuery bool) (err error) {
 	step := &workpb.SqlStep{Columns: b.lastOutput.columns, Query: sql.IdentityQuery, Result: b.lastOutput.columns}
-	seen := step.Result
+	logicalColumns := step.Result
 	if isForQuery {
-		step.Query, seen, step.Result, err = sqlsplit.CastToWireTypes(sql.IdentityQuery, step.Columns)
+		step.Query, logicalColumns, step.Result, err = sqlsplit.CastToWireTypes(sql.IdentityQuery, step.Columns)
 		if err != nil {
 			return processor.Fatal("stage %s: its input can't be kept: %v", b.stageName, err)
 		}
 	}
-	b.addSQLStep(step, arrowOutput(seen))
+	b.addSQLStep(step, noQueryTraits, arrowOutput(logicalColumns))
 	return nil
 }
 
@@ -225,22 +255,28 @@ func (b *stageBuilder) materializeNode(ctx context.Context, n *jobNode) error {
 	if err := b.resolveColumns(ctx); err != nil {
 		return rewriteFailureMessage(err, func(message string) string { return "stage " + n.name + ": " + message })
 	}
+
 	if len(b.lastOutput.columns) == 0 {
 		return processor.Fatal("stage %s is kept as a table for later stages, so its columns must be known: "+
 			"declare them (columns: id BIGINT, name VARCHAR), list the values of a PIVOT, or add --command-output lines to an earlier program", n.name)
 	}
-	err := b.convertToRecords(ctx, nil)
-	if err == nil && len(b.currentStage.GetSteps()) == 0 {
-		err = b.addIdentityQuery(true)
-	}
-	if err != nil {
+
+	if err := b.convertToRecords(ctx, nil); err != nil {
 		return err
 	}
+	if len(b.currentStage.GetSteps()) == 0 {
+		if err := b.addIdentityQuery(true); err != nil {
+			return err
+		}
+	}
+
 	for _, c := range b.lastOutput.columns {
 		n.storedColumns = append(n.storedColumns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Form: c.GetForm()})
 	}
 	n.isSingleBatch = b.isSingleBatchStage()
 	n.hidesBatchBoundaries = b.hidesBatchBoundaries
+
 	b.endStage()
-	return b.registerStoredTable(ctx, n.storedTableName(), n.storedColumns, storedTable{[]uint32{uint32(len(b.stages))}, n.estimatedBytes})
+	stored := storedTable{writerStages: []uint32{uint32(len(b.stages))}, estimatedBytes: n.estimatedBytes}
+	return b.registerStoredTable(ctx, n.storedTableName(), n.storedColumns, stored)
 }

@@ -20,12 +20,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Only a scan can read an input with the layout connector.LayoutRecords, and a step can't read it whole, as it does a table
-// of files. So a stage copies such a table, and queries read the copy.
+// This file handles inputs that only their connector can read, such as a database's table (connector.LayoutRecords).
+// A stage can scan such an input, but a query can't open it as it does a table of files. So one stage copies the
+// table, and queries read the copy.
 //
-// Each read of an input that is connector.Traits.ReadOnce could see other rows, so exactly one batch reads it. If its
-// only reader is a query that reads nothing else, the query runs in that batch. Otherwise the batch copies the rows,
-// and later stages divide the copy.
+// If an input is non-repeatable (connector.Traits.IsNonRepeatable), each read could see other rows, so exactly one
+// batch reads it. If its only reader is a query that reads nothing else, the query runs in that batch. Otherwise the
+// batch copies the rows, and later stages divide the copy.
 
 // addInputCopyStages adds a stage for each input that must be copied.
 func (b *stageBuilder) addInputCopyStages() {
@@ -33,6 +34,7 @@ func (b *stageBuilder) addInputCopyStages() {
 		b.stageName = "read"
 		b.sourceCopyStage = b.finishCopyStage(b.source, b.beginSourceScan())
 	}
+
 	for i, t := range b.tables {
 		in := b.tableInputsByName[t.GetName()]
 		if !in.isConnectorOnly() {
@@ -45,7 +47,9 @@ func (b *stageBuilder) addInputCopyStages() {
 			b.copiedTables = append(b.copiedTables, t)
 		}
 		b.tables[i] = &workpb.Table{Name: t.GetName(), Columns: t.GetColumns(), OfStages: true}
-		b.storedTablesByName[sqlname.FoldCase(t.GetName())] = storedTable{[]uint32{stage}, estimateDecodedBytes(t.GetFiles().GetFragments())}
+		b.storedTablesByName[sqlname.FoldCase(t.GetName())] = storedTable{
+			writerStages: []uint32{stage}, estimatedBytes: estimateDecodedBytes(t.GetFiles().GetFragments()),
+		}
 	}
 	b.namedOutputStageIndex = len(b.stages)
 }
@@ -58,7 +62,8 @@ func (p *planner) isSourceTable(t *workpb.Table) bool {
 
 // canQuerySourceWithoutCopy reports whether the source's only reader is a query that may run in one batch.
 func (b *stageBuilder) canQuerySourceWithoutCopy() bool {
-	needsBatches := !jobspec.JobBadRecordLimit(b.spec).AllowsNone() || !b.batchingPolicy().GetRule().IsLate() || b.shuffleThresholdBytes() == 0
+	allowsBadRecords := !jobspec.JobBadRecordLimit(b.spec).AllowsNone()
+	needsBatches := allowsBadRecords || !b.batchingPolicy().GetRule().IsLate() || b.shuffleThresholdBytes() == 0
 	first := b.graph.stages[0]
 	readsOnlySource := slices.Equal(first.dependencies, []*jobNode{b.graph.source}) && first.stage.GetSql() != ""
 	hasOneReader := b.graph.source.readerCount == 1 && !slices.ContainsFunc(b.tables, b.isSourceTable)
@@ -66,9 +71,9 @@ func (b *stageBuilder) canQuerySourceWithoutCopy() bool {
 }
 
 // isIdentityQuery reports whether a query returns the source's records unchanged, and so doesn't need DuckDB.
-func (b *stageBuilder) isIdentityQuery(d *sqlsplit.SplitPlan) bool {
+func (b *stageBuilder) isIdentityQuery(split *sqlsplit.SplitPlan) bool {
 	readsTable := b.source.isConnectorOnly() && b.lastOutput.isUnreadSource
-	if !readsTable || !d.OnlySelectsColumns || !sameColumns(d.ResultColumns, b.source.columns) {
+	if !readsTable || !split.OnlySelectsColumns || !sameColumns(split.ResultColumns, b.source.columns) {
 		return false
 	}
 	mayChange := func(f arrow.Field) bool { return format.HasTypeTags(f) || arrow.IsNested(f.Type.ID()) }
@@ -92,7 +97,7 @@ func (b *stageBuilder) finishCopyStage(in *input, stage *workpb.StagePlan) uint3
 	return uint32(len(b.stages))
 }
 
-// beginSnapshotScan begins a stage that reads a source that is ReadOnce, or its copy.
+// beginSnapshotScan begins a stage that reads a non-repeatable source, or its copy.
 func (b *stageBuilder) beginSnapshotScan() {
 	if b.sourceCopyStage > 0 {
 		b.beginCopyScan(b.sourceCopyStage, b.source.columns)
@@ -111,11 +116,11 @@ func (b *stageBuilder) beginCopyScan(stage uint32, columns []*workpb.Column) {
 	b.hidesBatchBoundaries = b.batchingPolicy().GetRule().IsLate()
 }
 
-// reportConnectorScans adds notes that say which rows and columns the job reads through its connectors. Call it after all
-// stages have been added.
+// reportConnectorScans adds notes that say which rows and columns the job reads through its connectors. Call it after
+// all stages have been added. It fails if a row may be read again in a later run, and would then be aggregated twice.
 func (b *stageBuilder) reportConnectorScans() error {
 	for _, in := range b.scannedInputs() {
-		if explainer, is := in.Source.(connector.Explainer); is {
+		if explainer, ok := in.Source.(connector.Explainer); ok {
 			in.addNote(note.NewPlanDetail(explainer.Explain(in.scanPlan.GetFragments())))
 		}
 		for _, c := range in.columns {
@@ -125,6 +130,7 @@ func (b *stageBuilder) reportConnectorScans() error {
 			}
 		}
 	}
+
 	if column := b.source.listing.RowVersionColumn; column != "" && len(b.statefulQueries) > 0 {
 		return processor.Fatal("a row can come again when its %s changes or repeats, and would then count twice: "+
 			"copy the rows into a table with a key, and combine them there", column)

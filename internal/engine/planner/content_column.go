@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// With the format "files", the column "content" is removed from the plan if the source's only reader doesn't use
-// it.
+// With the format "files", each record is one file, with the columns path, size and content. Reading the content is
+// expensive, so that column is removed from the plan if the source's only reader doesn't use it.
 
 // canPruneContentColumn reports whether the source has the format "files", and the next step is its only reader.
 func (b *stageBuilder) canPruneContentColumn() bool {
@@ -23,8 +23,8 @@ func withoutContentColumn(columns []*workpb.Column) []*workpb.Column {
 	return slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool { return c.GetName() == source.ContentColumn })
 }
 
-// fileListingColumns returns the columns "path" and "size" if the format is "files", and nil otherwise. A condition on these
-// columns can skip files.
+// fileListingColumns returns the columns "path" and "size" if the format is "files", and nil otherwise. A condition on
+// these columns can skip files.
 func (in *input) fileListingColumns() []*workpb.Column {
 	if in.scanPlan.GetFormat() != pb.Format_FORMAT_FILES {
 		return nil
@@ -32,7 +32,7 @@ func (in *input) fileListingColumns() []*workpb.Column {
 	return withoutContentColumn(in.scanPlan.GetColumns())
 }
 
-// pruneContentForQuery drops the content if a query's answer doesn't depend on it. The query sees NULL.
+// pruneContentForQuery drops the content if a query's result doesn't depend on it. The query sees NULL.
 func (b *stageBuilder) pruneContentForQuery(ctx context.Context, query string) error {
 	unread, err := sqlsplit.UnreadColumns(ctx, b.sqlEngine, query, b.sourceInputTable(b.lastOutput.columns))
 	if slices.Contains(unread, source.ContentColumn) {

@@ -161,7 +161,7 @@ func TestReplan_ChangesPlanOnlyForLargeResult(t *testing.T) {
 }
 
 // A Parquet file is cut at its row groups, unless the job sets a batch size. A table that is read whole
-// gets no cut points.
+// gets no split points.
 func TestSplitPoints_MatchParquetRowGroups(t *testing.T) {
 	t.Chdir(testenv.NewWorkingDir(t))
 	db, err := duckdb.OpenUnrestricted()

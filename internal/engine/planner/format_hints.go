@@ -12,21 +12,22 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// A file such as app.log is read as lines under every query, even if it looks like JSON or CSV. The planner only
-// advises the format that would give the columns.
+// A file such as app.log is read as lines because of its name, even if its content looks like JSON or CSV. A query that
+// expects columns then fails in a confusing way. This file adds hints that name the format which would provide them.
 
-// missingColumnsPattern matches the failures that other columns may mend: those of a query, --partition-by and --types.
+// missingColumnsPattern matches the errors that reading the input with columns may fix: those of a query,
+// --partition-by and --types.
 var missingColumnsPattern = regexp.MustCompile(`Binder Error|its columns are line\b|the input is lines`)
 
-// addFormatHintsToError adds the hints about such files to an error of planning.
+// addFormatHintsToError adds a hint to a planning error for each input that is read as lines but seems to have columns.
 func (p *planner) addFormatHintsToError(err error) {
 	if failed, ok := errors.AsType[*processor.Failure](err); ok && missingColumnsPattern.MatchString(failed.Error()) {
 		failed.Detail.Notes = note.AppendUnique(failed.Detail.Notes, p.formatHintNotes(note.HasColumns)...)
 	}
 }
 
-// warnOfUnparsedColumns warns of such files in a job with several inputs. In a subquery, a name that the lines lack can
-// mean a column of the outer table, so the query doesn't fail.
+// warnOfUnparsedColumns gives the same hints as warnings, if a job with several inputs has been planned successfully.
+// In a subquery, a name that the lines lack can resolve to a column of the outer table, so the query doesn't fail.
 func (p *planner) warnOfUnparsedColumns() {
 	if len(p.inferredInputs()) > 1 {
 		p.plan.Notes = note.AppendUnique(p.plan.Notes, p.formatHintNotes(note.UnreadColumns)...)
@@ -54,6 +55,7 @@ func (b *stageBuilder) addSchemaHintToError(ctx context.Context, query string, e
 	if !ok {
 		return err
 	}
+
 	reason := ""
 	switch message := refused.Message; {
 	case unknownColumnPattern.MatchString(message) && b.lastOutput.isUnreadSource:
@@ -65,6 +67,7 @@ func (b *stageBuilder) addSchemaHintToError(ctx context.Context, query string, e
 			}
 		}
 	}
+
 	if reason == "" {
 		return err
 	}

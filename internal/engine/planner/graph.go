@@ -13,6 +13,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file resolves the names in a job's stages to a graph. By default, each stage reads the previous one. A stage can
+// instead name its input with `reads`, and a query can name earlier stages and tables in its FROM clauses. Stages can
+// refer only to earlier stages, so their order in the job is a topological order.
+
 // jobNode is the source, a table or a stage in the graph of a job file.
 type jobNode struct {
 	// name identifies the node in messages. For an unnamed stage, it is the stage's number.
@@ -25,23 +29,25 @@ type jobNode struct {
 	readsInputByName bool
 	// dependencies are all nodes that the stage reads.
 	dependencies []*jobNode
-	// queryAnalysis is the derivation of the stage's query. It is set when the query is added to a finite job.
+	// queryAnalysis says how the stage's query can be split. It is set when the query is added to a finite job.
 	queryAnalysis *sqlsplit.SplitPlan
-	// pipelinedQuery is set if the stage is a query over undeclared results that doesn't wait until all their columns are
-	// known. It is the query's step.
+	// pipelinedQuery is set if the stage is a query over undeclared results that doesn't wait until all their columns
+	// are known. It is the query's step.
 	pipelinedQuery *workpb.SqlStep
 	coverage       inputCoverage
 	// stableColumns marks the columns whose values, once they appear in one run's result, appear in all later results;
-	// see derive.StableColumns. It is set if the node's records are computed from totals.
+	// see sqlsplit.StableColumns. It is set if the node's records are computed from totals.
 	stableColumns []bool
 	// currentTimeUse describes how the stage's query depends on the current time. It is set only in an incremental job.
 	currentTimeUse sqlsplit.ClockUse
 	// readerCount counts the reads of the node by later stages.
 	readerCount int
-	// loopBody holds the stages of one round of a repeat, and until is the query that ends the repeat. The field
-	// until may be nil.
-	loopBody      []*jobNode
+	// loopBody holds the stages of one round of a repeat.
+	loopBody []*jobNode
+	// loopCondition is the `until` query that ends the repeat. It may be nil.
 	loopCondition *jobNode
+	// isInLoop means that the node belongs to a repeat's loopBody, or is its loopCondition.
+	isInLoop bool
 	nodeOutput
 }
 
@@ -69,7 +75,12 @@ type jobGraph struct {
 // newJobGraph builds the graph of a job's stages, by resolving the names that each stage reads. The spec must have
 // passed jobspec.Check.
 func newJobGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query string) ([]string, error)) (*jobGraph, error) {
-	g := &jobGraph{source: &jobNode{name: jobspec.SourceName}, nodesByName: map[string]*jobNode{}, isStream: spec.GetFollow() != nil, tableNamesInQuery: reads}
+	g := &jobGraph{
+		source:            &jobNode{name: jobspec.SourceName},
+		nodesByName:       map[string]*jobNode{},
+		isStream:          spec.GetFollow() != nil,
+		tableNamesInQuery: reads,
+	}
 	if spec.GetIncremental() {
 		g.source.coverage = coversNewInput
 	}
@@ -79,6 +90,7 @@ func newJobGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query stri
 	for _, s := range jobspec.FlattenedStages(spec) {
 		g.stageNames = append(g.stageNames, sqlname.FoldCase(s.GetName()))
 	}
+
 	var err error
 	g.stages, err = g.addStages(spec.GetStages(), g.source, "")
 	if err != nil {
@@ -91,12 +103,15 @@ func newJobGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query stri
 }
 
 // addStages adds a list of stages. An unnamed stage is named by the prefix and its number.
-func (g *jobGraph) addStages(stages []*pb.Stage, previous *jobNode, prefix string) (nodes []*jobNode, err error) {
+func (g *jobGraph) addStages(stages []*pb.Stage, previous *jobNode, prefix string) ([]*jobNode, error) {
+	var nodes []*jobNode
 	for i, s := range stages {
-		if previous, err = g.addStage(s, cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1)), previous); err != nil {
+		n, err := g.addStage(s, cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1)), previous)
+		if err != nil {
 			return nil, err
 		}
-		nodes = append(nodes, previous)
+		nodes = append(nodes, n)
+		previous = n
 	}
 	return nodes, nil
 }
@@ -113,16 +128,22 @@ func (g *jobGraph) addStage(s *pb.Stage, name string, previous *jobNode) (n *job
 	if s.GetRepeat() == nil {
 		return n, nil
 	}
+
 	n.loopBody, err = g.addStages(s.GetRepeat().GetStages(), n, name+".")
 	if err != nil {
 		return nil, err
+	}
+	for _, inner := range n.loopBody {
+		inner.isInLoop = true
 	}
 	if query := s.GetRepeat().GetUntil(); query != "" {
 		n.loopCondition, err = g.addStage(&pb.Stage{Processor: &pb.Stage_Sql{Sql: query}}, name+".until", lastOf(n.loopBody))
 		if err != nil {
 			return nil, err
 		}
+		n.loopCondition.isInLoop = true
 	}
+
 	g.hasBranches = true
 	g.hasLoop = true
 	// Forget the readers inside the round. The final state must have a reader after the repeat.
@@ -136,6 +157,7 @@ func (g *jobGraph) resolveInputs(n, previous *jobNode) error {
 	if err != nil {
 		return err
 	}
+
 	input := previous
 	reads := sqlname.FoldCase(n.stage.GetReads())
 	if reads == jobspec.SourceName {
@@ -143,6 +165,8 @@ func (g *jobGraph) resolveInputs(n, previous *jobNode) error {
 	} else if known := g.nodesByName[reads]; known != nil && !g.isStream {
 		input = known
 	}
+
+	// A query that never mentions `input` takes its input from the nodes that it names.
 	n.inputCandidates = []*jobNode{input}
 	n.readsInputByName = !readsInput && !g.isStream && len(named) > 0
 	n.dependencies = slices.Clone(named)
@@ -155,6 +179,7 @@ func (g *jobGraph) resolveInputs(n, previous *jobNode) error {
 	case !slices.Contains(named, input):
 		return processor.Fatal("stage %s reads %s, but its query doesn't: write FROM input, or leave out `reads`", n.name, input.name)
 	}
+
 	for _, other := range named {
 		other.readerCount++
 		g.hasBranches = g.hasBranches || other.stage != nil
@@ -163,8 +188,8 @@ func (g *jobGraph) resolveInputs(n, previous *jobNode) error {
 	return nil
 }
 
-// referencedNodes returns the stages and tables that a stage's query refers to by name. It also reports whether the query
-// reads the table `input`.
+// referencedNodes returns the stages and tables that a stage's query refers to by name. It also reports whether the
+// query reads the table `input`.
 func (g *jobGraph) referencedNodes(n *jobNode) (named []*jobNode, readsInput bool, err error) {
 	tables, err := g.tableNamesInQuery(n.stage.GetSql())
 	for _, table := range tables {
@@ -172,10 +197,10 @@ func (g *jobGraph) referencedNodes(n *jobNode) (named []*jobNode, readsInput boo
 		switch known := g.nodesByName[name]; {
 		case jobspec.IsStageInputAlias(name):
 			readsInput = true
-		case slices.Contains(named, known):
+		case slices.Contains(named, known): // named twice
 		case known != nil:
 			named = append(named, known)
-		case name == "" || !slices.Contains(g.stageNames, name):
+		case name == "" || !slices.Contains(g.stageNames, name): // not a stage; DuckDB resolves or rejects the name
 		case g.isStream:
 			return nil, false, processor.Fatal("stage %s: in a stream, a query can't name the stage %s: FROM input reads the previous stage", n.name, table)
 		default:

@@ -1,7 +1,6 @@
 package planner
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -19,18 +18,23 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// columnsBookmarkPart names the part of a bookmark that holds describe.TableSchema.Next. Each job also keeps the version that it has
-// started from, under the same name.
+// An incremental job processes only the input that is new since its last run. This file loads what earlier runs have
+// saved in the bookmark, asks the source's connector to list only the new input, and records the connector's next
+// position in the bookmark's draft. Related files handle aggregates across runs (incremental_aggregate.go and
+// incremental_state.go), corrected input files (incremental_replace.go) and lists of values (incremental_values.go).
+
+// columnsBookmarkPart names the part of a bookmark that holds infer.TableSchema.NextRunSchema. Each job also keeps the
+// version that it has started from, under the same name.
 const columnsBookmarkPart = "columns"
 
 // incrementalState holds the columns and queries that an incremental job's earlier runs have saved.
 type incrementalState struct {
-	savedSchema  *workpb.Plan               // see describe.Request.Earlier
+	savedSchema  *workpb.Plan               // see infer.Request.LastRunSchema
 	savedQueries *bookmarkpb.CarriedQueries // the queries whose state earlier runs have saved
 	newFilePaths []string                   // the paths of the source's new fragments, as they were listed
 	// mustCommit means that even a run without new input commits, to record moved part files or a changed lookup table.
 	mustCommit       bool
-	definitionHashes []string // see connector.IncrementalFileSettings.Definitions
+	definitionHashes []string // see connector.IncrementalFileSettings.JobDefinitionHashes
 }
 
 // loadIncrementalState reads the bookmark's data that an incremental job needs. It comes from earlier runs, or from the
@@ -39,14 +43,17 @@ func (p *planner) loadIncrementalState(ctx context.Context) (err error) {
 	if !p.spec.GetIncremental() {
 		return nil
 	}
-	n := &incrementalState{savedSchema: &workpb.Plan{}, savedQueries: &bookmarkpb.CarriedQueries{}}
+	state := &incrementalState{savedSchema: &workpb.Plan{}, savedQueries: &bookmarkpb.CarriedQueries{}}
+	p.incremental = state
 	if p.bookmark.IsReplanned() {
-		err = p.bookmark.ReadKeptForReplan(ctx, columnsBookmarkPart, n.savedSchema)
+		err = p.bookmark.ReadKeptForReplan(ctx, columnsBookmarkPart, state.savedSchema)
 	} else {
-		err = p.bookmark.ReadPart(ctx, columnsBookmarkPart, n.savedSchema)
+		err = p.bookmark.ReadPart(ctx, columnsBookmarkPart, state.savedSchema)
 	}
-	p.incremental = n
-	return cmp.Or(err, p.bookmark.ReadPart(ctx, statefulQueriesPart, n.savedQueries))
+	if err != nil {
+		return err
+	}
+	return p.bookmark.ReadPart(ctx, statefulQueriesPart, state.savedQueries)
 }
 
 // saveSourceColumns stores the source's columns for the next run.
@@ -66,10 +73,11 @@ func (p *planner) programReadsWholeFiles() bool {
 	readsBatches := func(s *pb.Stage) bool {
 		return s.GetCommand() != "" && jobspec.StageInvocationMode(p.spec, s) == jobspec.InvokePerBatch
 	}
-	return p.batchingPolicy().GetRule() == workpb.CutRule_CUT_RULE_LATE && slices.ContainsFunc(jobspec.FlattenedStages(p.spec), readsBatches)
+	return p.batchingPolicy().GetRule() == workpb.CutRule_CUT_RULE_LATE &&
+		slices.ContainsFunc(jobspec.FlattenedStages(p.spec), readsBatches)
 }
 
-// incrementalListRequest is like request, but asks for only the new input.
+// incrementalListRequest is like listRequest, but requests only the new input.
 func (p *planner) incrementalListRequest(ctx context.Context, in *input) connector.ListRequest {
 	part := in.connector.BookmarkSectionName
 	r := p.listRequest(in)
@@ -93,12 +101,14 @@ func (p *planner) incrementalListRequest(ctx context.Context, in *input) connect
 	r.Increment.FileSettings.RunNumber = p.bookmark.GetMarker().GetNumber()
 	r.Increment.FileSettings.JobDefinitionHashes = p.incremental.definitionHashes
 	r.Increment.FileSettings.WhyRunsNotReplaceable = func(runs map[uint64]bool) (string, error) { return p.whyCannotReplaceRuns(ctx, runs) }
+
 	if p.hasFilePerInput() {
 		r.Increment.FileSettings.OutputNamePattern = p.outputNamePattern()
 	}
 	if p.hasFilePerInput() && jobspec.PublishesOutputsPerItem(p.originalSpec()) {
 		r.Increment.FileSettings.OutputModTimes = p.originalOutputFolder().ModTimes
 	}
+
 	if p.bookmark.IsReplanned() {
 		r.Increment.ReadPlannedSelection = func(into proto.Message) error { return p.bookmark.ReadKeptForReplan(ctx, part, into) }
 	} else {
@@ -107,8 +117,8 @@ func (p *planner) incrementalListRequest(ctx context.Context, in *input) connect
 	return r
 }
 
-// findGrowingTable finds the source of an incremental job that names its inputs in a query. That is the query's only table,
-// or else the only one that grows. It also returns the table's fragments, if finding it has listed them.
+// findGrowingTable finds the source of an incremental job that names its inputs in a query. That is the query's only
+// table, or else the only one that grows. It also returns the table's fragments, if finding it has listed them.
 func (p *planner) findGrowingTable(ctx context.Context, tables []*workpb.Table) (found *workpb.Table, listed []*workpb.Fragment, _ error) {
 	growing := 0
 	for _, t := range tables {
@@ -118,8 +128,8 @@ func (p *planner) findGrowingTable(ctx context.Context, tables []*workpb.Table) 
 		}
 		var fragments []*workpb.Fragment
 		grows := !in.traits.IsStatic
-		if surveyor, is := in.Source.(connector.GrowthDetector); is {
-			if fragments, grows, err = surveyor.ListAndDetectGrowth(ctx, p.incrementalListRequest(ctx, in)); err != nil {
+		if detector, ok := in.Source.(connector.GrowthDetector); ok {
+			if fragments, grows, err = detector.ListAndDetectGrowth(ctx, p.incrementalListRequest(ctx, in)); err != nil {
 				return nil, nil, wrapTableError(t, err)
 			}
 		}
@@ -128,6 +138,7 @@ func (p *planner) findGrowingTable(ctx context.Context, tables []*workpb.Table) 
 			growing++
 		}
 	}
+
 	if growing != 1 {
 		return nil, nil, processor.Fatal("--incremental can't tell which of the query's tables gets new files: " +
 			"write FROM input for that table, and name its files after the query; the other tables are read whole")
@@ -139,6 +150,8 @@ func (p *planner) findGrowingTable(ctx context.Context, tables []*workpb.Table) 
 func (p *planner) prepareIncrementalSource(ctx context.Context) error {
 	has := func(part string) bool { return len(p.bookmark.PartObjects(part)) > 0 }
 	hasInput := slices.ContainsFunc(connector.All(), func(c *connector.Connector) bool { return has(c.BookmarkSectionName) })
+
+	// Earlier runs have tracked either files or values, and this run must track the same.
 	switch byValue := p.tracksInputByValue(); {
 	case byValue && hasInput:
 		return processor.FatalWithNote(note.ValuesDiffer.New("old", "its files", "now", "its values"))
@@ -157,30 +170,36 @@ func (p *planner) prepareIncrementalSource(ctx context.Context) error {
 	return p.prepareNewInput(ctx, p.incrementalListRequest(ctx, p.source))
 }
 
-// prepareNewInput lists and describes the source, and records its progress in the bookmark's draft. It returns errNoNewInput if
-// there is no input.
+// prepareNewInput lists the source, infers its schema, and records its progress in the bookmark's draft. It returns
+// errNoNewInput if there is no input.
 func (p *planner) prepareNewInput(ctx context.Context, r connector.ListRequest) error {
 	if err := p.listSource(ctx, r); err != nil {
 		return err
 	}
-	l := p.source.listing
+
+	listing := p.source.listing
 	part := p.source.connector.BookmarkSectionName
-	p.plan.LeavesInput = p.plan.LeavesInput || l.HasDeferredInput
-	p.bookmark.ReplaceableFiles = append(p.bookmark.ReplaceableFiles, l.ReplaceableOutputs...)
-	if l.NextPosition != nil {
-		p.bookmark.ReplacePart(part, l.NextPosition)
+	p.plan.LeavesInput = p.plan.LeavesInput || listing.HasDeferredInput
+	p.bookmark.ReplaceableFiles = append(p.bookmark.ReplaceableFiles, listing.ReplaceableOutputs...)
+	if listing.NextPosition != nil {
+		p.bookmark.ReplacePart(part, listing.NextPosition)
 		p.bookmark.TakesFailed = p.source.traits.Layout == connector.LayoutFiles
 	}
-	if l.NothingNewDetail != "" {
-		return cmp.Or(p.warnIfTotalsFilesMissing(ctx), p.reportNoNewInput(l.NothingNewDetail))
+
+	if listing.NothingNewDetail != "" {
+		if err := p.warnIfTotalsFilesMissing(ctx); err != nil {
+			return err
+		}
+		return p.reportNoNewInput(listing.NothingNewDetail)
 	}
-	for _, f := range l.Fragments {
+
+	for _, f := range listing.Fragments {
 		p.incremental.newFilePaths = append(p.incremental.newFilePaths, f.GetPath())
 	}
-	if l.Selection != nil {
-		p.bookmark.KeepForReplan(part, l.Selection)
+	if listing.Selection != nil {
+		p.bookmark.KeepForReplan(part, listing.Selection)
 	}
-	if err := p.recordReplaceableRun(ctx, l.ReplacedRuns); err != nil {
+	if err := p.recordReplaceableRun(ctx, listing.ReplacedRuns); err != nil {
 		return err
 	}
 	return p.inferSourceSchema(ctx, r)
@@ -192,6 +211,7 @@ func (p *planner) markFilesAsItems() {
 	if p.incremental == nil || p.newValues != nil || p.bookmark.IsReplanned() || p.source.traits.Layout != connector.LayoutFiles {
 		return
 	}
+
 	first := p.plan.GetStages()[0]
 	hasInvocationPerFile := first.GetInvocations().GetOfItems() && first.GetCut().GetWholeFiles()
 	isItem := hasInvocationPerFile || p.hasFilePerInput() || p.plan.GetFormat() == pb.Format_FORMAT_FILES
@@ -204,14 +224,15 @@ func (p *planner) markFilesAsItems() {
 	if !isItem || !isOnlyScan || !slices.EqualFunc(files, p.incremental.newFilePaths, isListed) {
 		return
 	}
+
 	p.bookmark.HasItems = true
 	for _, f := range files[len(files)-p.source.listing.PreviouslyFailedCount:] {
 		p.bookmark.FailedBefore += f.GetExtent()
 	}
 }
 
-// warnOfPendingDeadLetters warns of the records that earlier jobs have dead-lettered, and that this job won't add. Unless a limit on bad
-// records has allowed them, the job is partial.
+// warnOfPendingDeadLetters warns of the records that earlier jobs have dead-lettered, and that this job won't add.
+// Unless a limit on bad records has allowed them, the job is partial.
 func (p *planner) warnOfPendingDeadLetters() {
 	if p.incremental == nil {
 		return
@@ -220,6 +241,7 @@ func (p *planner) warnOfPendingDeadLetters() {
 	if len(waiting) == 0 {
 		return
 	}
+
 	job := lastOf(waiting).GetJobId()
 	jobs := "job " + job + " has"
 	if len(waiting) > 1 {
@@ -230,12 +252,14 @@ func (p *planner) warnOfPendingDeadLetters() {
 		kind = note.RecordsUnreadable
 	}
 	p.addNote(kind.New("jobs", jobs, "job", job))
+
 	isUnexcused := func(job *bookmarkpb.KeptJob) bool { return !job.GetAllowed() }
 	p.plan.LeavesInput = p.plan.LeavesInput || slices.ContainsFunc(waiting, isUnexcused)
 }
 
-// CheckIncrementalInput fails if the input of a continued incremental job has changed other than by growing. Otherwise the job's
-// finished batches would commit content that the user has since corrected, or it would run values that were removed.
+// CheckIncrementalInput fails if the input of a continued incremental job has changed other than by growing. Otherwise
+// the job's finished batches would commit content that the user has since corrected, or it would run values that were
+// removed.
 func CheckIncrementalInput(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	draft := job.GetPlan().GetBookmark()
 	isContinued := job.GetSubmittedUnixNanos() != 0 && !draft.GetRetry()
@@ -248,11 +272,14 @@ func CheckIncrementalInput(ctx context.Context, job *workpb.JobContext, deps Dep
 	if !isContinued || commitsValues || at < 0 {
 		return nil
 	}
+
 	d, err := bookmark.ReopenDraft(ctx, deps.BookmarkStore, draft)
-	if errors.Is(err, bookmark.ErrConcurrentChange) || err == nil && d.BaseCommit.GetMarker().GetTag() == draft.GetMarker().GetTag() {
-		// Another job has committed to the bookmark, or this job has. The commit stage handles both cases.
-		return nil
-	} else if err != nil {
+	isCommittedByOther := errors.Is(err, bookmark.ErrConcurrentChange)
+	isCommittedByThis := err == nil && d.BaseCommit.GetMarker().GetTag() == draft.GetMarker().GetTag()
+	if isCommittedByOther || isCommittedByThis {
+		return nil // the commit stage handles both cases
+	}
+	if err != nil {
 		return err
 	}
 	return all[at].CheckSelectionUnchanged(ctx, deps.connectorEnv().ForSource(), job, func(into proto.Message) error {

@@ -15,10 +15,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A run of an incremental job sees only new input, yet the output must equal that of one run over all input. A filter
+// can simply process the new records. An aggregate such as count(*) must carry its partial results from run to run, and
+// a query that can do neither is refused. To tell these cases apart, the planner tracks each node's inputCoverage.
+
 // inputCoverage says whether a node's records represent all input of an incremental job, or only the input that is new
 // in this run. Any stage may read records that represent all input. A stage may read records of only the new input
-// in two cases: it is known to process each record or batch independently, or its state is carried over from run
-// to run.
+// if it processes each record or batch independently, or if its state is carried over from run to run.
 type inputCoverage int
 
 const (
@@ -32,12 +35,13 @@ const (
 	coversAllInput
 )
 
-// setInputCoverage sets a stage's coverage (new input, all input or none), based on the nodes that the stage reads. If one of
-// those nodes has the new records, it becomes the stage's input, even if it is not the largest.
+// setInputCoverage sets a stage's coverage (new input, all input or none), based on the nodes that the stage reads. If
+// one of those nodes has the new records, it becomes the stage's input, even if it is not the largest.
 func (b *stageBuilder) setInputCoverage(n *jobNode) error {
 	if b.incremental == nil {
 		return nil
 	}
+
 	var incrementalReads []*jobNode
 	for _, read := range n.dependencies {
 		if read.table != nil && read.name == b.plan.GetTable().GetName() {
@@ -50,6 +54,7 @@ func (b *stageBuilder) setInputCoverage(n *jobNode) error {
 	if len(incrementalReads) == 1 && slices.Contains(n.inputCandidates, incrementalReads[0]) {
 		n.inputCandidates = incrementalReads
 	}
+
 	if !slices.ContainsFunc(incrementalReads, func(read *jobNode) bool { return read.coverage == coversNewInput }) {
 		return nil
 	}
@@ -59,7 +64,7 @@ func (b *stageBuilder) setInputCoverage(n *jobNode) error {
 		return errCombinesRuns(n, "it reads the input more than once")
 	case n.inputCandidates[0] != incrementalReads[0]:
 		return errCombinesRuns(n, "it reads the stage "+incrementalReads[0].name+" as a table")
-	case n.stage.GetRepeat() != nil || b.isInLoopBody:
+	case n.stage.GetRepeat() != nil || n.isInLoop:
 		return errCombinesRuns(n, "each round of a repeat needs all records")
 	case !jobspec.IsForwardExchange(n.stage.GetExchange()):
 		return errCombinesRuns(n, "its exchange is "+jobspec.EnumShortName(n.stage.GetExchange()))
@@ -77,33 +82,39 @@ func errCombinesRuns(n *jobNode, reason string) error {
 	return processor.FatalWithNote(note.CombinesRuns.New("stage", n.name, "reason", reason, "way", way))
 }
 
-// addIncrementalQuery adds a query of an incremental job.
-func (b *stageBuilder) addIncrementalQuery(ctx context.Context, d *sqlsplit.SplitPlan) (err error) {
+// addIncrementalQuery adds a query of an incremental job. If the query combines new records with each other, it must
+// combine them with those of earlier runs too, so its state is carried over.
+func (b *stageBuilder) addIncrementalQuery(ctx context.Context, split *sqlsplit.SplitPlan) (err error) {
 	n := b.node
-	n.currentTimeUse, err = d.TraceClockUse(ctx, b.sqlEngine, b.inputNode.currentTimeUse.InResultColumns)
+	n.currentTimeUse, err = split.TraceClockUse(ctx, b.sqlEngine, b.inputNode.currentTimeUse.InResultColumns)
 	if err != nil {
 		return err
 	}
+
 	if n.coverage != coversNewInput {
-		n.stableColumns = sqlsplit.StableColumns(ctx, b.sqlEngine, d.WholeQuery, d.BatchColumns, b.inputNode.stableColumns)
-		return b.addBoundedQuery(ctx, d)
+		n.stableColumns = sqlsplit.StableColumns(ctx, b.sqlEngine, split.WholeQuery, split.BatchColumns, b.inputNode.stableColumns)
+		return b.chooseAndApplyStrategy(ctx, split)
 	}
-	if d.Kind == sqlsplit.PerBatch || b.sinkIgnoresRowOrder() && d.OnlySorts(ctx, b.sqlEngine) {
+
+	if split.Kind == sqlsplit.PerBatch || b.sinkIgnoresRowOrder() && split.OnlySorts(ctx, b.sqlEngine) {
 		if err := n.checkNoCurrentTimeFilter(); err != nil {
 			return err
 		}
-		return b.addBoundedQuery(ctx, d)
+		return b.chooseAndApplyStrategy(ctx, split)
 	}
-	c, reason, err := d.PlanIncremental(ctx, b.sqlEngine)
-	switch {
-	case err != nil:
+
+	stateful, reason, err := split.PlanIncremental(ctx, b.sqlEngine)
+	if err != nil {
 		return err
-	case c == nil:
-		return errCombinesRuns(n, reason)
-	case c.OutputsFullResult():
-		n.coverage, n.stableColumns = coversAllInput, c.StableColumns(ctx, b.sqlEngine)
 	}
-	return b.addCrossRunAggregate(ctx, d, c)
+	if stateful == nil {
+		return errCombinesRuns(n, reason)
+	}
+	if stateful.OutputsFullResult() {
+		n.coverage = coversAllInput
+		n.stableColumns = stateful.StableColumns(ctx, b.sqlEngine)
+	}
+	return b.addCrossRunAggregate(ctx, split, stateful)
 }
 
 // checkNoCurrentTimeFilter refuses a stage that selects new records by the current time, either itself or by joining a
@@ -117,8 +128,8 @@ func (n *jobNode) checkNoCurrentTimeFilter() error {
 	return nil
 }
 
-// sinkIgnoresRowOrder reports whether the order of the current stage's records is irrelevant. That is the case if they go
-// to a database's table without a key. With a key, order matters, because the last row wins.
+// sinkIgnoresRowOrder reports whether the order of the current stage's records is irrelevant. That is the case if they
+// go to a database's table without a key. With a key, order matters, because the last row wins.
 func (b *stageBuilder) sinkIgnoresRowOrder() bool {
 	return b.nextUserStage == nil && b.sinkTraits.CommitMode == connectorspec.CommitRows && len(b.upsertKeyColumns()) == 0
 }
@@ -131,43 +142,47 @@ func (p *planner) upsertKeyColumns() []string {
 	return p.sinkTraits.KeyColumns
 }
 
-// addCrossRunAggregate adds a query whose state is carried over from run to run. It adds the query's partial aggregation,
-// and a stage that combines the partial results with the state of earlier runs. Two more stages read the combined
-// result: the first stores the next state, and the second computes the answer.
-func (b *stageBuilder) addCrossRunAggregate(ctx context.Context, d *sqlsplit.SplitPlan, c *sqlsplit.IncrementalPlan) error {
+// addCrossRunAggregate adds a query whose state is carried over from run to run. It adds the query's partial
+// aggregation, and a stage that combines the partial results with the state of earlier runs. Two more stages read the
+// combined result: the first stores the next state, and the second computes the result.
+func (b *stageBuilder) addCrossRunAggregate(ctx context.Context, split *sqlsplit.SplitPlan, stateful *sqlsplit.IncrementalPlan) error {
 	part := fmt.Sprint(statefulQueriesPart, len(b.statefulQueries)+1)
-	earlier, err := b.registerQueryState(ctx, d, c)
+	earlier, err := b.registerQueryState(ctx, split, stateful)
 	if err != nil {
 		return err
 	}
-	update, next, err := c.StateUpdateQueries(ctx, b.sqlEngine, earlier)
+	update, next, err := stateful.StateUpdateQueries(ctx, b.sqlEngine, earlier)
 	if err != nil {
 		return err
 	}
+
 	addOverState := func(query string, result []*workpb.Column) *workpb.StagePlan {
 		table := &workpb.Table{Name: sqlsplit.PreviousStateTable, Columns: earlier, OfStages: true}
-		step := &workpb.SqlStep{Query: query, Columns: c.PartialColumns, Result: result, Tables: []*workpb.Table{table}}
+		step := &workpb.SqlStep{Query: query, Columns: stateful.PartialColumns, Result: result, Tables: []*workpb.Table{table}}
 		saved := &workpb.SavedTable{Name: sqlsplit.PreviousStateTable, Objects: b.bookmark.PartObjects(part)}
 		return b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}, Saved: saved}, "sql", arrowOutput(result))
 	}
 
 	b.splitOversubscribedStage()
-	b.amortizeBroadcastCost(totalRelationBytes(b.queryRelations(d)[1:]))
-	appendStageReason(b.addSQLStep(&workpb.SqlStep{Query: c.PartialQuery, Columns: d.BatchColumns, Result: c.PartialColumns}, arrowOutput(c.PartialColumns)), "each batch gives a partial result")
-	b.setCombinerAndLimit(c.CombineQuery, nil)
+	b.amortizeBroadcastCost(totalRelationBytes(b.queryRelations(split)[1:]))
+	partial := &workpb.SqlStep{Query: stateful.PartialQuery, Columns: split.BatchColumns, Result: stateful.PartialColumns}
+	appendStageReason(b.addSQLStep(partial, split.Traits, arrowOutput(stateful.PartialColumns)), "each batch gives a partial result")
+	b.setCombinerAndLimit(stateful.CombineQuery, split.Traits, nil)
 	b.endStage()
-	appendStageReason(addOverState(update, c.PartialColumns), protocol.SingleBatchReasonPrefix+"the partial results are combined with the state of earlier runs")
+
+	stage := addOverState(update, stateful.PartialColumns)
+	appendStageReason(stage, protocol.SingleBatchReasonPrefix+"the partial results are combined with the state of earlier runs")
 	updated := uint32(len(b.stages))
 
-	b.beginStage(newCollectStage(updated), arrowOutput(c.PartialColumns))
+	b.beginStage(newCollectStage(updated), arrowOutput(stateful.PartialColumns))
 	if next != "" {
-		addOverState(next, c.StoredStateColumns)
+		addOverState(next, stateful.StoredStateColumns)
 	}
 	save := &workpb.Step{Processor: &workpb.Step_Save{Save: &workpb.SaveStep{Part: part}}}
 	appendStageReason(b.addStep(save, "", stepOutput{}), protocol.SingleBatchReasonPrefix+"the state is stored for the next run")
 
-	b.beginStage(newCollectStage(updated), arrowOutput(c.PartialColumns))
-	return b.addResultQuery(c.MergeQuery, c.PartialColumns, d, protocol.SingleBatchReasonPrefix+"the combined results give the answer")
+	b.beginStage(newCollectStage(updated), arrowOutput(stateful.PartialColumns))
+	return b.addResultQuery(stateful.MergeQuery, stateful.PartialColumns, split, protocol.SingleBatchReasonPrefix+"the combined results give the answer")
 }
 
 // newCollectStage returns a stage without steps that reads all outputs of the given stage in one batch.
@@ -193,6 +208,7 @@ func (b *stageBuilder) checkSinkReplacesTotals(to connectorspec.OutputTraits) er
 	case b.hasQueryChanged && b.hasSavedTotals():
 		return errIncompatibleState("the job has changed, and rows with the earlier keys would stay in the table")
 	}
+
 	for i, c := range b.lastOutput.columns {
 		isKey := slices.ContainsFunc(b.upsertKeyColumns(), func(name string) bool { return sqlname.Equal(name, c.GetName()) })
 		if isKey && !b.node.stableColumns[i] {

@@ -15,6 +15,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
+// If the user corrects an input file that an earlier run has processed, an incremental job can replace that run: it
+// reads the run's input again, and deletes the part files (the numbered output files) that the run wrote. The bookmark
+// therefore remembers the part files of recent runs. This file decides when a run is replaceable, and warns when
+// remembered files have disappeared.
+
 // writesPartFiles reports whether the job's output is a plain folder of numbered files.
 func (p *planner) writesPartFiles() bool {
 	spec := p.originalSpec()
@@ -22,7 +27,7 @@ func (p *planner) writesPartFiles() bool {
 	return spec.GetSink().GetFiles() != nil && !isTable && jobspec.OutputNamePattern(spec) == ""
 }
 
-// whyCannotReplaceRuns implements connector.IncrementalFileSettings.WhyNotReplace.
+// whyCannotReplaceRuns implements connector.IncrementalFileSettings.WhyRunsNotReplaceable.
 func (p *planner) whyCannotReplaceRuns(ctx context.Context, numbers map[uint64]bool) (string, error) {
 	runs, areKnown := p.bookmark.FindRuns(numbers)
 	switch {
@@ -35,6 +40,7 @@ func (p *planner) whyCannotReplaceRuns(ctx context.Context, numbers map[uint64]b
 	case !areKnown:
 		return fmt.Sprintf("the bookmark knows the part files of only its last %d runs", bookmark.MaxRememberedRuns), nil
 	}
+
 	missing, err := p.originalOutputFolder().FindMissingParts(ctx, runs)
 	if len(missing) > 0 {
 		return "a file " + missing[0] + " of the same run is no longer in the output folder", nil
@@ -42,27 +48,30 @@ func (p *planner) whyCannotReplaceRuns(ctx context.Context, numbers map[uint64]b
 	return "", err
 }
 
-// recordReplaceableRun makes the job a run whose files a later job can replace. The argument has the earlier runs that this job
-// replaces.
+// recordReplaceableRun makes the job a run whose files a later job can replace. replaced contains the earlier runs that
+// this job replaces.
 func (p *planner) recordReplaceableRun(ctx context.Context, replaced map[uint64]bool) error {
-	d := p.bookmark
-	if d.IsReplanned() || !p.writesPartFiles() || p.source.traits.Layout != connector.LayoutFiles || p.tracksInputByValue() {
+	draft := p.bookmark
+	if draft.IsReplanned() || !p.writesPartFiles() || p.source.traits.Layout != connector.LayoutFiles || p.tracksInputByValue() {
 		return nil
 	}
-	d.Run = d.GetMarker().GetNumber()
+	draft.Run = draft.GetMarker().GetNumber()
 	if len(replaced) == 0 {
 		return nil
 	}
-	runs, _ := d.FindRuns(replaced) // whyCannotReplaceRuns has found all of them
-	d.ReplaceRuns(runs)
+	runs, _ := draft.FindRuns(replaced) // whyCannotReplaceRuns has found all of them
+	draft.ReplaceRuns(runs)
 	p.replacesOutput = true
 	return p.inspectOutputFolder(ctx) // look again, because the new files needn't fit the replaced ones
 }
 
-// warnIfPartFilesMissing warns if part files of earlier runs have left the output folder. That is no error, because the user
-// may have moved or compacted them.
+// warnIfPartFilesMissing warns if part files of earlier runs have left the output folder. That is no error, because the
+// user may have moved or compacted them.
 func (p *planner) warnIfPartFilesMissing(ctx context.Context) error {
-	if p.incremental == nil || p.bookmark.IsReplanned() || !p.writesPartFiles() || p.hasSavedTotals() || len(p.bookmark.BaseCommit.GetRuns()) == 0 {
+	if p.incremental == nil || p.bookmark.IsReplanned() {
+		return nil
+	}
+	if !p.writesPartFiles() || p.hasSavedTotals() || len(p.bookmark.BaseCommit.GetRuns()) == 0 {
 		return nil
 	}
 	missing, err := p.originalOutputFolder().FindMissingParts(ctx, p.bookmark.BaseCommit.GetRuns())
@@ -70,8 +79,8 @@ func (p *planner) warnIfPartFilesMissing(ctx context.Context) error {
 	return err
 }
 
-// reportMissingPartFiles warns of missing part files, unless the user has accepted their absence. It reports whether the next
-// run will warn too.
+// reportMissingPartFiles warns of missing part files, unless the user has accepted their absence. It reports whether
+// the next run will warn too.
 func (p *planner) reportMissingPartFiles(missing []string) bool {
 	const entry = "the missing part files"
 	if len(missing) == 0 { // files that have returned may be lost again
@@ -90,8 +99,8 @@ func (p *planner) reportMissingPartFiles(missing []string) bool {
 	return true
 }
 
-// warnIfTotalsFilesMissing is for a run without new input, which doesn't write its totals again. It reports if their part files
-// have left the output folder.
+// warnIfTotalsFilesMissing is for a run without new input, which doesn't write its totals again. It reports if their
+// part files have left the output folder.
 func (p *planner) warnIfTotalsFilesMissing(ctx context.Context) error {
 	runs := p.bookmark.BaseCommit.GetRuns()
 	if !p.writesPartFiles() || len(runs) == 0 {
@@ -108,19 +117,21 @@ func (p *planner) warnIfTotalsFilesMissing(ctx context.Context) error {
 	return err
 }
 
-// warnOfDeletedInputFiles adds the number of known files that are gone to each note that advises to start over, because the
-// output would lose their rows. The notes are those of the plan, and those of the error.
+// warnOfDeletedInputFiles adds the number of known files that are gone to each note that advises to start over, because
+// the output would lose their rows. The notes are those of the plan, and those of the error.
 func (p *planner) warnOfDeletedInputFiles(ctx context.Context, err error) {
 	if p.incremental == nil || p.source == nil || p.bookmark.BaseCommit == nil || p.bookmark.IsReplanned() {
 		return
 	}
+
 	notes := p.plan.GetNotes()
-	if failed, is := errors.AsType[*processor.Failure](err); is {
+	if failed, ok := errors.AsType[*processor.Failure](err); ok {
 		notes = failed.Detail.GetNotes()
 	}
 	startsOver := func(r *pb.Remedy) bool { return r.GetDeletesData() && len(r.GetCommand()) == 0 } // `dead drop` doesn't
 	isHarmless := func(n *pb.Note) bool { return !slices.ContainsFunc(n.GetRemedies(), startsOver) }
 	notes = slices.DeleteFunc(slices.Clone(notes), isHarmless)
+
 	lister, canList := p.source.Source.(connector.DeletedFileLister)
 	if len(notes) == 0 || !canList {
 		return
@@ -129,6 +140,7 @@ func (p *planner) warnOfDeletedInputFiles(ctx context.Context, err error) {
 	if len(gone) == 0 {
 		return
 	}
+
 	for _, n := range notes {
 		before := n.GetText()
 		note.AppendDeletedInputsWarning(n, gone)

@@ -22,8 +22,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// statefulQueriesPart names the part of a bookmark that describes the queries whose state is carried over from run to run.
-// Each query's state is in a separate part, whose name is statefulQueriesPart plus the query's number.
+// An incremental job with an aggregate or a DISTINCT saves that query's state for the next run. The state is usable
+// only if the next run computes the same thing, so the bookmark also stores a fingerprint of each such query: a digest
+// of the stages that feed the state, the types of their columns, and the time zone if it matters. This file computes
+// the fingerprints, and refuses a job whose fingerprints don't match the saved ones.
+
+// statefulQueriesPart names the part of a bookmark that describes the queries whose state is carried over from run to
+// run. Each query's state is in a separate part, whose name is statefulQueriesPart plus the query's number.
 const statefulQueriesPart = "carried"
 
 // stateKindEntry is the entry in a bookmark's definition that says which state is carried over between runs. The
@@ -48,19 +53,23 @@ const queryChangedReason = "the query groups, filters or aggregates its input in
 
 // registerQueryState checks that the state saved by earlier runs has the same meaning as this run's state. It returns
 // the columns of the saved state.
-func (b *stageBuilder) registerQueryState(ctx context.Context, d *sqlsplit.SplitPlan, c *sqlsplit.IncrementalPlan) ([]*workpb.Column, error) {
-	current, typeSensitive, err := b.fingerprintQueryState(ctx, d, c)
+func (b *stageBuilder) registerQueryState(
+	ctx context.Context, split *sqlsplit.SplitPlan, stateful *sqlsplit.IncrementalPlan,
+) ([]*workpb.Column, error) {
+	current, typeSensitive, err := b.fingerprintQueryState(ctx, split, stateful)
 	if err != nil {
 		return nil, err
 	}
 	b.statefulQueries = append(b.statefulQueries, current)
+
 	if b.savedStateKind() == "" {
-		return c.StateColumns, nil
+		return stateful.StateColumns, nil
 	}
 	all := b.incremental.savedQueries.GetQueries()
 	if len(all) < len(b.statefulQueries) {
 		return nil, errIncompatibleState(queryChangedReason)
 	}
+
 	switch earlier := all[len(b.statefulQueries)-1]; {
 	case b.hasQueryChanged && b.bookmark.GetRetry():
 		return nil, processor.Fatal("a later run has changed the query, so this job can't add to its result: put the records into a new input file")
@@ -79,14 +88,13 @@ func (p *planner) timeZone() string {
 }
 
 // fingerprintQueryState returns the bookmark's description of the state that the current stage's query carries over
-// between runs. The result typed names the numeric input columns for which a wider type may change the query's
-// answer.
+// between runs. typeSensitive names the numeric input columns for which a wider type may change the query's result.
 func (b *stageBuilder) fingerprintQueryState(
-	ctx context.Context, d *sqlsplit.SplitPlan, c *sqlsplit.IncrementalPlan,
+	ctx context.Context, split *sqlsplit.SplitPlan, stateful *sqlsplit.IncrementalPlan,
 ) (_ *bookmarkpb.CarriedQuery, typeSensitive []string, _ error) {
 	dependencies := &sqlsplit.Dependencies{}
-	stages := []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.SourceQuery}}}
-	err := dependencies.AddQuery(ctx, b.sqlEngine, c.SourceQuery, d.BatchColumns, logicalplan.UseCopied)
+	stages := []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: stateful.SourceQuery}}}
+	err := dependencies.AddQuery(ctx, b.sqlEngine, stateful.SourceQuery, split.BatchColumns, logicalplan.UseCopied)
 	for _, n := range b.node.ancestors() {
 		stages = append(stages, proto.CloneOf(n.stage))
 		stripTunableOptions(lastOf(stages))
@@ -96,14 +104,16 @@ func (b *stageBuilder) fingerprintQueryState(
 			err = cmp.Or(err, dependencies.AddQuery(ctx, b.sqlEngine, query.WholeQuery, query.BatchColumns, logicalplan.UseComputed))
 		}
 	}
+
 	if dependencies.UsesClock {
 		return nil, nil, processor.FatalWithNote(note.CarriedClock.New("stage", b.stageName))
 	}
+
 	source := &pb.JobSpec{Stages: stages}
 	if slices.ContainsFunc(stages, jobspec.RunsUserCode) { // a query's text already has the values of its parameters
 		source.Params = b.spec.GetParams()
 	}
-	state := &bookmarkpb.CarriedQuery{Digest: hashProto(source), State: c.StateColumns, Inputs: dependencies.InputColumns}
+	state := &bookmarkpb.CarriedQuery{Digest: hashProto(source), State: stateful.StateColumns, Inputs: dependencies.InputColumns}
 	if dependencies.UsesTimeZone {
 		state.TimeZone = b.timeZone()
 	}
@@ -127,12 +137,15 @@ func (n *jobNode) ancestors() []*jobNode {
 // numeric column may get a wider type, if the query's result doesn't depend on that type. A column that had no
 // values may get any type.
 func (b *stageBuilder) checkStateTypes(earlier, current *bookmarkpb.CarriedQuery, typeSensitive []string) error {
-	if old, names := format.ColumnNames(earlier.GetInputs()), format.ColumnNames(current.GetInputs()); !slices.EqualFunc(old, names, sqlname.Equal) {
-		return errIncompatibleState("earlier runs used the columns %.300q, and this one uses %.300q", strings.Join(old, ", "), strings.Join(names, ", "))
+	savedNames, currentNames := format.ColumnNames(earlier.GetInputs()), format.ColumnNames(current.GetInputs())
+	if !slices.EqualFunc(savedNames, currentNames, sqlname.Equal) {
+		return errIncompatibleState("earlier runs used the columns %.300q, and this one uses %.300q",
+			strings.Join(savedNames, ", "), strings.Join(currentNames, ", "))
 	}
 	if !slices.Equal(format.ColumnNames(earlier.GetState()), format.ColumnNames(current.GetState())) {
 		return errIncompatibleState(queryChangedReason)
 	}
+
 	wasEmpty := false
 	for i, c := range current.GetInputs() {
 		sampled := format.FindColumn(b.incremental.savedSchema.GetColumns(), c.GetName())
@@ -144,20 +157,22 @@ func (b *stageBuilder) checkStateTypes(earlier, current *bookmarkpb.CarriedQuery
 			return errIncompatibleState("they have the column %.60q as %.60s, and this job reads it as %.60s (--types declares it)", c.GetName(), old, c.GetType())
 		}
 	}
+
 	for i, c := range current.GetState() {
 		old := earlier.GetState()[i].GetType()
 		// Don't widen a column that may be part of the output table's key. As text, 1.0 and 1 would be different
 		// keys.
 		mayBeTableKey := sqlsplit.IsStateKey(c) && len(b.upsertKeyColumns()) > 0
-		if converts := wasEmpty || sqlsplit.IsWiderNumberType(old, c.GetType()) && !mayBeTableKey; old != c.GetType() && !converts {
+		isConvertible := wasEmpty || sqlsplit.IsWiderNumberType(old, c.GetType()) && !mayBeTableKey
+		if old != c.GetType() && !isConvertible {
 			return errIncompatibleState("they have a value as %.60s, and this job computes it as %.60s", old, c.GetType())
 		}
 	}
 	return nil
 }
 
-// recordStateInBookmark records in the bookmark's draft which state an incremental job carries over between runs. Call it
-// once the stages have their final numbers.
+// recordStateInBookmark records in the bookmark's draft which state an incremental job carries over between runs. Call
+// it once the stages have their final numbers.
 func (b *stageBuilder) recordStateInBookmark() error {
 	if b.incremental == nil {
 		return nil
@@ -170,6 +185,7 @@ func (b *stageBuilder) recordStateInBookmark() error {
 	} else if len(b.statefulQueries) > 0 {
 		stateKind = stateKindDistinctKeys
 	}
+
 	isAlike := stateKind == b.savedStateKind() && len(b.statefulQueries) == len(b.incremental.savedQueries.GetQueries())
 	if b.savedStateKind() != "" && !isAlike {
 		return errIncompatibleState(queryChangedReason)
@@ -178,11 +194,13 @@ func (b *stageBuilder) recordStateInBookmark() error {
 	if next := (&bookmarkpb.CarriedQueries{Queries: b.statefulQueries}); !proto.Equal(next, b.incremental.savedQueries) {
 		draft.ReplacePart(statefulQueriesPart, next)
 	}
+
 	for i, stage := range b.stages {
 		if slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetSave() != nil }) {
 			draft.ChangeStages = append(draft.ChangeStages, uint32(i+1))
 		}
 	}
+
 	if !draft.ReplacesResult {
 		if jobspec.SavesNonAppendableFile(b.spec.GetSink()) {
 			return processor.FatalWithNote(note.RowsNeedFolder.New())
@@ -190,5 +208,8 @@ func (b *stageBuilder) recordStateInBookmark() error {
 		return nil
 	}
 	// Check the time zone too, because a different zone counts as a changed query.
-	return cmp.Or(b.checkTimeZone(), b.checkSinkReplacesTotals(connectorspec.TraitsForSink(b.spec.GetSink())))
+	if err := b.checkTimeZone(); err != nil {
+		return err
+	}
+	return b.checkSinkReplacesTotals(connectorspec.TraitsForSink(b.spec.GetSink()))
 }

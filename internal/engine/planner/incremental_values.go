@@ -54,13 +54,14 @@ func (p *planner) useNewValuesAsSource(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	p.newValues = newValues
-	l := &connector.Listing{Format: pb.Format_FORMAT_LINES, Fragments: source.InlineFragment(int64(len(newValues.GetValues())))}
+	listing := &connector.Listing{Format: pb.Format_FORMAT_LINES, Fragments: source.InlineFragment(int64(len(newValues.GetValues())))}
 	for _, name := range newValues.GetColumns() {
-		l.Columns = append(l.Columns, &workpb.Column{Name: name, Type: "VARCHAR"})
+		listing.Columns = append(listing.Columns, &workpb.Column{Name: name, Type: "VARCHAR"})
 	}
 	p.source = &input{traits: connector.Traits{Layout: connector.LayoutFiles}, options: p.source.options, fileAccess: p.source.fileAccess}
-	return p.source.inferSchema(ctx, p.sourceInferenceRequest(p.listRequest(p.source)), l, p.plan)
+	return p.source.inferSchema(ctx, p.sourceInferenceRequest(p.listRequest(p.source)), listing, p.plan)
 }
 
 // selectNewValues returns the new values, and adds the updated known values to the bookmark's draft.
@@ -68,6 +69,7 @@ func (p *planner) selectNewValues(ctx context.Context) (*bookmarkpb.NewValues, e
 	if err := p.prepareValueSource(ctx); err != nil {
 		return nil, err
 	}
+
 	known := &bookmarkpb.KnownValues{}
 	if err := p.bookmark.ReadPart(ctx, protocol.BookmarkValuesKey, known); err != nil {
 		return nil, err
@@ -80,6 +82,7 @@ func (p *planner) selectNewValues(ctx context.Context) (*bookmarkpb.NewValues, e
 	if err != nil {
 		return nil, err
 	}
+
 	newValues, failedBefore := selection.SelectedValues()
 	switch {
 	case hasSucceeded && selection.SeenRecords > 0 && !slices.Equal(known.GetColumns(), lister.KeyColumns):
@@ -90,6 +93,7 @@ func (p *planner) selectNewValues(ctx context.Context) (*bookmarkpb.NewValues, e
 		p.plan.LeavesInput = true
 		p.addNote(note.MoreFiles.New("files", note.FormatCount(selection.DeferredRecords, "new value"), "most", fmt.Sprintf("%d MiB of them", maxNewValueBytes>>20)))
 	}
+
 	if n := selection.UnmatchedFailureCount(); n > 0 && selection.DeferredRecords == 0 {
 		p.addNote(note.FailedGone.New("items", note.FormatCount(int64(n), "value")))
 	}
@@ -98,6 +102,7 @@ func (p *planner) selectNewValues(ctx context.Context) (*bookmarkpb.NewValues, e
 		p.bookmark.ReplacePart(protocol.BookmarkValuesKey, next)
 		p.bookmark.TakesFailed = true
 	}
+
 	if len(newValues.GetValues()) == 0 {
 		return nil, p.reportNoNewInput("in " + note.FormatCount(selection.SeenRecords, "value"))
 	}
@@ -108,8 +113,9 @@ func (p *planner) selectNewValues(ctx context.Context) (*bookmarkpb.NewValues, e
 	return newValues, nil
 }
 
-// addValuesToSelection passes the source's records to a selection. If the invocations have named outputs, it compares each record with
-// its output as Make does. It reports whether it has adopted an output.
+// addValuesToSelection passes the source's records to a selection. If the invocations have named outputs, it compares
+// each record with its output as Make does. An existing, up-to-date output that the bookmark doesn't attribute to any
+// record is adopted, which means that its record counts as done. The result reports whether that has happened.
 func (p *planner) addValuesToSelection(
 	ctx context.Context, s *doneitems.Selection, writers *doneitems.OutputOwners, lister *command.ItemLister,
 ) (adopts bool, _ error) {
@@ -117,14 +123,17 @@ func (p *planner) addValuesToSelection(
 	if !p.determinesOutputNames(stage) {
 		return false, p.scanSourceValues(ctx, stage, lister)
 	}
+
 	written, err := p.invocationOutputTimes(ctx, stage)
 	if err != nil {
 		return false, err
 	}
+
 	lists := map[string]*workpb.Fragment{}
 	for _, f := range p.plan.GetFragments() {
 		lists[f.GetPath()] = f
 	}
+
 	var adopted, stale []sink.ItemOutput
 	lister.Visit = func(key []string, value func() processor.InvocationInput) error {
 		v := value()
@@ -141,7 +150,7 @@ func (p *planner) addValuesToSelection(
 		case !exists:
 			writers.SetOwner(output.Name, key)
 			return s.Select(key, value)
-		case isOwn:
+		case isOwn: // this record has already written the output
 		case (isKnown || sink.IsOlderThanInput(at, lists[v.File])) && !p.hasIfChangedPolicy(pb.IfChanged_IF_CHANGED_SKIP):
 			stale = append(stale, output)
 		default:
@@ -150,6 +159,7 @@ func (p *planner) addValuesToSelection(
 		}
 		return nil
 	}
+
 	err = p.scanSourceValues(ctx, stage, lister)
 	if n := len(adopted); n > 0 {
 		p.addNote(note.AdoptedOutputs.New("outputs", note.FormatCountSuchAs(n, "existing output", "existing outputs"), "name", adopted[0].Name))
@@ -161,15 +171,18 @@ func (p *planner) addValuesToSelection(
 	return len(adopted) > 0, err
 }
 
-// invocationOutputTimes checks the output names of all of the source's records, and returns each existing output's time.
-// No output counts if the job overwrites its folder.
+// invocationOutputTimes checks the output names of all of the source's records, and returns each existing output's
+// time. No output counts if the job overwrites its folder.
 func (p *planner) invocationOutputTimes(ctx context.Context, stage *pb.Stage) (map[string]time.Time, error) {
 	outputs, err := p.listInvocationOutputs(ctx, stage)
-	if err == nil {
-		err = sink.CheckOutputNames(outputs)
-	}
-	if err != nil || !jobspec.PublishesOutputsPerItem(p.originalSpec()) {
+	if err != nil {
 		return nil, err
+	}
+	if err := sink.CheckOutputNames(outputs); err != nil {
+		return nil, err
+	}
+	if !jobspec.PublishesOutputsPerItem(p.originalSpec()) {
+		return nil, nil
 	}
 	names := make([]string, len(outputs))
 	for i, o := range outputs {
@@ -182,7 +195,7 @@ func formatValueColumns(columns []string) string {
 	return fmt.Sprintf("the values of {%.300s}", strings.Join(columns, "}, {"))
 }
 
-// prepareValueSource lists and describes all of the source's records, old and new.
+// prepareValueSource lists all of the source's records, old and new, and infers their schema.
 func (p *planner) prepareValueSource(ctx context.Context) error {
 	src := p.source.options
 	if p.source.traits.Layout != connector.LayoutFiles || len(src.GetLists()) > 0 {
@@ -205,12 +218,13 @@ func (p *planner) prepareValueSource(ctx context.Context) error {
 func (p *planner) scanSourceValues(ctx context.Context, stage *pb.Stage, lister *command.ItemLister) error {
 	b := p.newStageBuilder()
 	step, err := newCommandStep(p.spec, stage, false)
-	if err == nil {
-		err = b.preparePlaceholderColumns(ctx, stage)
-	}
 	if err != nil {
 		return err
 	}
+	if err := b.preparePlaceholderColumns(ctx, stage); err != nil {
+		return err
+	}
+
 	step.Options = stage.GetCommandOptions()
 	lister.Step = step
 	lister.ExtraTemplate = p.placeholderTemplates(stage)
@@ -218,15 +232,18 @@ func (p *planner) scanSourceValues(ctx context.Context, stage *pb.Stage, lister 
 	for _, step := range b.currentStage.GetSteps() {
 		links = append(links, chain.PreparedStep{Step: p.decodingProcessor(step), OutputFormat: pb.Format_FORMAT_ARROW})
 	}
+
 	var splits []*workpb.Split
 	for i, f := range p.plan.GetFragments() {
 		splits = append(splits, &workpb.Split{Fragment: uint32(i), To: f.GetExtent(), Source: f})
 	}
+
 	a := &processor.Attempt{TimeZone: p.spec.GetTimeZone(), Threads: 1, ReportRead: func(int64, int64) {},
 		SkipBadRecord: func(bad *processor.BadRecord) error {
 			return processor.Fatal("%s has a record that can't be read, so correct or remove it: %s", bad.File, bad.Reason)
 		}}
-	return chain.Run(ctx, a, append(links, chain.PreparedStep{Step: processor.StepFunc(lister.Run)}), p.source.newReader().StepInput(splits), nil)
+	links = append(links, chain.PreparedStep{Step: processor.StepFunc(lister.Run)})
+	return chain.Run(ctx, a, links, p.source.newReader().StepInput(splits), nil)
 }
 
 // decodingProcessor returns the processor of a step that converts the source to records.
@@ -239,8 +256,8 @@ func (p *planner) decodingProcessor(step *workpb.Step) processor.Step {
 	})
 }
 
-// checkFailedValuesTraceable refuses a plan in which a failed value could not be traced back to its position in the input.
-// Such a value would wrongly count as done.
+// checkFailedValuesTraceable refuses a plan in which a failed value could not be traced back to its position in the
+// input. Such a value would wrongly count as done.
 func (p *planner) checkFailedValuesTraceable() error {
 	first := p.plan.GetStages()[0]
 	if !p.tracksInputByValue() || first.GetCalls().GetMayStop() && first.GetSteps()[0].GetCommand().GetEach() {

@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// input is the job's source or one of its tables, with what each phase has found out about it.
+// input is the job's source or one of its tables. Its fields are filled in the order of the planning phases: opening
+// sets the first group, listing the second, and schema inference the rest.
 type input struct {
 	connector.Source
 	connector *connector.Connector
@@ -31,28 +32,29 @@ type input struct {
 	// fileAccess says how the input's files are reached.
 	fileAccess source.Options
 
-	// listing is nil until the input is listed. Once the input is described, it has no fragments.
+	// listing is nil until the input is listed. After schema inference it has no fragments, because scanPlan has them.
 	listing *connector.Listing
 	// prefetchedListing is the result of prefetchTable, until planner.listInput has used it. It may be nil.
 	prefetchedListing *listResult
-	// prunedObjects holds the objects that the query doesn't seem to need (see pruneObjectsTentatively). It is nil once the builder has
-	// confirmed that.
+	// prunedObjects holds the objects that the query doesn't seem to need (see pruneObjectsTentatively). It is nil once
+	// the builder has confirmed that.
 	prunedObjects []*workpb.Fragment
 
-	// inferred is nil until the input is described.
+	// inferred is nil until the input's format has been inferred.
 	inferred *infer.Input
 
-	// scanPlan is the builder's copy of the description. For the job's source, it is the job's plan.
+	// scanPlan is the builder's copy of the inferred files, format and columns, which pushdown may narrow. For the
+	// job's source, it is the job's plan.
 	scanPlan *workpb.Plan
-	// columns are the columns of the files and their folders, and folders are the latter. They are nil before
-	// inferColumnTypes.
+	// columns are all columns of the input, and partitionColumns are those that come from folder names. Both are nil
+	// before inferColumnTypes.
 	columns, partitionColumns []*workpb.Column
 	// pushdown has the columns and rows that a query needs from a connector.PushdownSource. It may be nil.
 	pushdown *workpb.Selection
 }
 
-// openInput finds the connector of the job's source, or of the table with the given name. Only uploaded has files if it is
-// not nil.
+// openInput finds the connector of the job's source, or of the table with the given name. If uploaded is not nil, the
+// input's files are looked up there instead of on this machine.
 func (p *planner) openInput(ctx context.Context, name string, src *pb.Source, uploaded *uploads.JobFiles) (_ *input, err error) {
 	env := p.deps.connectorEnv()
 	env.Uploads = uploaded
@@ -67,6 +69,7 @@ func (p *planner) openInput(ctx context.Context, name string, src *pb.Source, up
 	if p.spec.GetFollow() != nil {
 		in.fileAccess.FlagForbiddingArchives = "--follow"
 	}
+
 	in.Source, in.connector, err = p.deps.OpenConnector(env, ctx, src)
 	if err != nil {
 		return nil, err
@@ -94,12 +97,16 @@ func (p *planner) newTableInput(ctx context.Context, t *workpb.Table) (*input, e
 	if err != nil {
 		return nil, err
 	}
+
 	// A format that several tables share can't be meant for a folder that is a table with its own format.
 	own := p.spec.GetTableOptions()[t.GetName()].GetFormat()
-	if shared := p.sharedFormatOptions.GetFormat(); in.traits.Layout == connector.LayoutFiles && shared == in.options.GetFormat() && shared != own {
-		plain := proto.CloneOf(in.options)
-		plain.Format = own
-		if other, err := p.openInput(ctx, t.GetName(), plain, in.fileAccess.Uploads); err == nil && other.traits.Layout == connector.LayoutTableFiles {
+	shared := p.sharedFormatOptions.GetFormat()
+	usesSharedFormat := shared == in.options.GetFormat() && shared != own
+	if in.traits.Layout == connector.LayoutFiles && usesSharedFormat {
+		options := proto.CloneOf(in.options)
+		options.Format = own
+		other, err := p.openInput(ctx, t.GetName(), options, in.fileAccess.Uploads)
+		if err == nil && other.traits.Layout == connector.LayoutTableFiles {
 			in = other
 		}
 	}
@@ -122,20 +129,22 @@ func (p *planner) listRequest(in *input) connector.ListRequest {
 	if in.tableName != "" {
 		return r
 	}
+
 	r.Job = p.spec
 	r.PreviousPlan = p.previousPlan
 	// Several tables share the options, so a flag without a table's name would apply to all of them.
 	if p.sharedFormatOptions != nil {
 		r.FileOptions.TableNameForHints = p.plan.GetTable().GetName()
 	}
-	real := cmp.Or(p.deps.DryRunSpec, p.spec)
+
+	original := cmp.Or(p.deps.DryRunSpec, p.spec)
 	r.FileOptions.AllowUTF16 = p.spec.GetStages()[0].GetCommand() != "" && !r.IsStream
-	r.FileOptions.PreferLinesFormat = in.fileAccess.PreferLinesFormat || source.FirstStepTakesRawBytes(real)
-	r.FileOptions.UsesPositionalColumns = source.UsesPositionalColumns(real)
+	r.FileOptions.PreferLinesFormat = in.fileAccess.PreferLinesFormat || source.FirstStepTakesRawBytes(original)
+	r.FileOptions.UsesPositionalColumns = source.UsesPositionalColumns(original)
 	return r
 }
 
-// isConnectorOnly reports whether only its connector can read an input. A nil input has none.
+// isConnectorOnly reports whether only its connector can read an input, as for a database. It is false for nil.
 func (in *input) isConnectorOnly() bool {
 	return in != nil && in.traits.Layout == connector.LayoutRecords
 }
@@ -158,7 +167,7 @@ func (p *planner) inferredTables() (all []*input) {
 	return all
 }
 
-// inferredInputs is like inferredTables, but begins with the job's source, if that is described.
+// inferredInputs is like inferredTables, but begins with the job's source, if its format has been inferred.
 func (p *planner) inferredInputs() []*input {
 	if !p.source.isInferred() {
 		return p.inferredTables()

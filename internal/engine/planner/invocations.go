@@ -1,7 +1,6 @@
 package planner
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -17,6 +16,7 @@ func (b *stageBuilder) addPerItemProgram(ctx context.Context, s *pb.Stage) error
 	if jobspec.StageInvocationMode(b.spec, s) == jobspec.InvokePerFile && !b.lastOutput.isUnreadSource {
 		return processor.Fatal("stage %s gets no files: the stage before it needs an {out} that is no column, and no other reader", b.stageName)
 	}
+
 	readsSource := b.lastOutput.isUnreadSource
 	if err := b.preparePlaceholderColumns(ctx, s); err != nil {
 		return err
@@ -27,16 +27,19 @@ func (b *stageBuilder) addPerItemProgram(ctx context.Context, s *pb.Stage) error
 			return err
 		}
 	}
+
 	options := callOptions{hasCallTimeout: true, runsProgram: true}
 	options.needsRecordNumbers = slices.Contains(placeholder.FindItemPlaceholders(b.placeholderTemplates(s)), "{#}")
 	if err := b.prepareStageForCalls(options); err != nil {
 		return err
 	}
+	// hasPositions means that the batch's positions map directly to this program's invocations.
 	calls := b.currentStage.GetCalls()
 	hasPositions := calls.GetMayStop() && int(calls.GetStep()) == len(b.currentStage.GetSteps())
 	if options.needsRecordNumbers && !hasPositions && !b.isSingleBatchStage() {
 		return processor.Fatal("stage %s: {#} can't number these records: leave out {#}, the stage's exchange or the job's sink.files.name", b.stageName)
 	}
+
 	if err := b.addCommandStep(ctx, s, commandOptionsWithDefaults(s.GetCommandOptions(), b.lastOutput.format)); err != nil {
 		return err
 	}
@@ -44,16 +47,20 @@ func (b *stageBuilder) addPerItemProgram(ctx context.Context, s *pb.Stage) error
 		b.hasOutputFilePerBatch = true
 		b.namedOutputStageIndex = len(b.stages) - 1
 	}
+
 	if b.mustStayInSameBatch() {
-		return cmp.Or(b.setOneInvocationPerBatch(hasPositions), b.addSideTables(ctx, false))
+		if err := b.setOneInvocationPerBatch(hasPositions); err != nil {
+			return err
+		}
+	} else {
+		// Hide the batch boundaries from later programs, because the boundaries depend on timing.
+		b.hidesBatchBoundaries = jobspec.StageInvocationMode(b.spec, s) == jobspec.InvokePerRecord && b.spec.GetFollow() == nil
 	}
-	// Hide the batch boundaries from later programs, because the boundaries depend on timing.
-	b.hidesBatchBoundaries = jobspec.StageInvocationMode(b.spec, s) == jobspec.InvokePerRecord && b.spec.GetFollow() == nil
 	return b.addSideTables(ctx, false)
 }
 
-// preparePlaceholderColumns finds the columns whose values fill a program's placeholders. For a text source, the program's step
-// reads the text itself, so that the values keep their spelling.
+// preparePlaceholderColumns finds the columns whose values fill a program's placeholders. For a text source, the
+// program's step reads the text itself, so that the values keep their spelling.
 func (b *stageBuilder) preparePlaceholderColumns(ctx context.Context, s *pb.Stage) error {
 	switch {
 	case b.lastOutput.isUnreadSource && b.plan.GetFormat() == pb.Format_FORMAT_FILES:

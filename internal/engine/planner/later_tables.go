@@ -65,15 +65,16 @@ func digestTableListing(t *workpb.Table, files []*workpb.Fragment) *workpb.Liste
 	}
 }
 
-// WarnIfLaterTablesChanged reports a warning for each table of a later stage whose files have changed. Call it after each
-// batch. Large tables are listed only after the stage's first batch.
+// WarnIfLaterTablesChanged reports a warning for each table of a later stage whose files have changed. Call it after
+// each batch. Large tables are listed only after the stage's first batch.
 func WarnIfLaterTablesChanged(ctx context.Context, stage *workpb.StagePlan, isFirst bool, r *dataroots.Roots, report func(*pb.Note)) {
 	for _, planned := range stage.GetLaterTables() {
 		t := planned.GetTable()
 		outOfReach := func(entry string) bool {
 			return location.Parse(entry).IsWeb() || r.Origin() != nil && !location.IsURL(entry)
 		}
-		if slices.ContainsFunc(t.GetSource().GetFiles(), outOfReach) || planned.GetFiles() > protocol.MaxInlineFiles && !isFirst {
+		isTooLargeToRelist := planned.GetFiles() > protocol.MaxInlineFiles && !isFirst
+		if slices.ContainsFunc(t.GetSource().GetFiles(), outOfReach) || isTooLargeToRelist {
 			continue
 		}
 		// Ignore a listing error here. The stage that reads the table will report it.

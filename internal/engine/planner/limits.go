@@ -23,8 +23,8 @@ func (p *planner) stepLimits() jobspec.LimitsByStep {
 	return jobspec.NewLimitsByStep(p.spec)
 }
 
-// hasCompatibleLimits reports whether the steps of the current stage have the same concurrency and retries as the user's
-// stage that is being added.
+// hasCompatibleLimits reports whether the steps of the current stage have the same concurrency and retries as the
+// user's stage that is being added.
 func (b *stageBuilder) hasCompatibleLimits() bool {
 	all := b.stepLimits()
 	own := all.ForStep(&workpb.Step{JobStage: b.jobStageNumber(b.node.stage)})
@@ -34,16 +34,17 @@ func (b *stageBuilder) hasCompatibleLimits() bool {
 	})
 }
 
-// splitStageOnLimitConflict begins a new stage if the next step's concurrency or retries differ from those of the current
-// stage. But a new stage has different batch boundaries. So if the result depends on the boundaries, the steps
+// splitStageOnLimitConflict begins a new stage if the next step's concurrency or retries differ from those of the
+// current stage. But a new stage has different batch boundaries. So if the result depends on the boundaries, the steps
 // stay together, and checkLimitsEnforceable deals with the conflict.
 func (b *stageBuilder) splitStageOnLimitConflict() {
 	switch {
-	case b.hasCompatibleLimits(), b.spec.GetFollow() != nil, b.mustStayInSameBatch():
+	case b.hasCompatibleLimits(): // no conflict
+	case b.spec.GetFollow() != nil, b.mustStayInSameBatch(): // the stage can't be split
 	case b.isSingleBatchStage():
 		b.currentStage.Name = b.inputNode.name
 		b.endStage()
-	case b.readsBatchesOnStdin(b.node.stage), b.readsBatchesOnStdin(b.nextUserStage):
+	case b.readsBatchesOnStdin(b.node.stage), b.readsBatchesOnStdin(b.nextUserStage): // a program sees the boundaries
 	default:
 		b.currentStage.Name = b.inputNode.name
 		b.beginStage(b.newPartitionedStage(b.readOfLastStage()), b.lastOutput)
@@ -51,7 +52,8 @@ func (b *stageBuilder) splitStageOnLimitConflict() {
 	}
 }
 
-// readsBatchesOnStdin reports whether s is a program that reads the batches of the previous stage. The stage s may be nil.
+// readsBatchesOnStdin reports whether s is a program that reads the batches of the previous stage. The stage s may be
+// nil.
 func (b *stageBuilder) readsBatchesOnStdin(s *pb.Stage) bool {
 	return s.GetCommand() != "" && jobspec.StageInvocationMode(b.spec, s) == jobspec.InvokePerBatch && jobspec.IsForwardExchange(s.GetExchange())
 }
@@ -63,7 +65,8 @@ func (p *planner) checkLimitsEnforceable(stages []*workpb.StagePlan) error {
 			"if a program reads their output on standard input, with --output-name or {out}, and in a stream", conflict)
 	}
 	if i := slices.IndexFunc(stages, p.stepLimits().HasMixedConcurrency); i >= 0 && p.deps.ClusterSlots > 0 {
-		p.addNote(note.SharedConcurrency.New("stage", stages[i].GetName(), "most", fmt.Sprint(p.stepLimits().CombinedForBatch(stages[i]).GetConcurrency())))
+		concurrency := p.stepLimits().CombinedForBatch(stages[i]).GetConcurrency()
+		p.addNote(note.SharedConcurrency.New("stage", stages[i].GetName(), "most", fmt.Sprint(concurrency)))
 	}
 	return nil
 }

@@ -23,19 +23,20 @@ import (
 // program's input item, or the next step reads it on the same worker, in a batch with just that item. Only the
 // file's text or records can reach another stage.
 
-// mustStayInSameBatch reports whether the next step must run in the batches of the current stage. That is the case if each
-// batch has a named output file, or leaves files on its worker's disk.
+// mustStayInSameBatch reports whether the next step must run in the batches of the current stage. That is the case if
+// each batch has a named output file, or leaves files on its worker's disk.
 func (b *stageBuilder) mustStayInSameBatch() bool {
 	return b.hasOutputFilePerBatch || b.lastOutput.localFiles != nil
 }
 
-// programInputItems describes the items (records or files) for which a program runs if it is the next step. It returns false
-// if the items won't be known until the program runs.
+// programInputItems describes the items (records or files) for which a program runs if it is the next step. It returns
+// false if the items won't be known until the program runs.
 func (b *stageBuilder) programInputItems(s *pb.Stage) (_ placeholder.ItemSchema, known bool) {
 	switch {
 	case b.lastOutput.localFiles != nil:
 		return b.lastOutput.localFiles.ItemSchema, b.lastOutput.localFiles.areItemsKnown
-	case jobspec.StageInvocationMode(b.spec, s) != jobspec.InvokePerRecord, b.lastOutput.isUnreadSource && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
+	case jobspec.StageInvocationMode(b.spec, s) != jobspec.InvokePerRecord,
+		b.lastOutput.isUnreadSource && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
 		return placeholder.ItemSchema{ItemsAreFiles: true}, true
 	case b.lastOutput.isUnreadSource && b.plan.GetFormat() == pb.Format_FORMAT_LINES && !b.tracksInputByValue():
 		return placeholder.ItemSchema{Columns: placeholder.ColumnNames{"line"}}, true
@@ -51,7 +52,8 @@ type localOutFiles struct {
 	areItemsKnown bool // whether the items are known before the program runs; see programInputItems
 }
 
-// outPlaceholderUse returns what happens to the file that a stage's program writes to {out}. The argument out may be nil.
+// outPlaceholderUse returns what happens to the file that a stage's program writes to {out}. The argument out may be
+// nil.
 func (b *stageBuilder) outPlaceholderUse(out *placeholder.OutputTarget) workpb.OutUse {
 	switch next := b.nextUserStage; {
 	case out == nil:
@@ -77,20 +79,24 @@ func (b *stageBuilder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, c
 	} else if err := items.CheckCommand(s.GetCommand()); err != nil {
 		return stepOutput{}, processor.Fatal("the command of stage %s %v", b.stageName, err)
 	}
+
 	declared := s.GetCommandOptions().GetOutputFormat()
 	if step.Prints {
 		return stepOutput{format: pb.Format_FORMAT_LINES}, nil
-	} else if !items.Columns.HasOutPlaceholder(s.GetCommand()) {
+	}
+	if !items.Columns.HasOutPlaceholder(s.GetCommand()) {
 		return b.programStepOutput(step, declared, columns), nil
 	}
+
 	parsed, err := placeholder.Parse(step.GetArgv(), jobspec.RunsInShell(step.GetOptions()), items.Columns)
-	if err == nil {
-		step.Out = b.outPlaceholderUse(parsed.OutputTarget)
-		err = b.checkOutPlaceholder(s, step.Out, parsed.OutputTarget)
-	}
 	if err != nil {
 		return stepOutput{}, processor.Fatal("the command of stage %s %v", b.stageName, err)
 	}
+	step.Out = b.outPlaceholderUse(parsed.OutputTarget)
+	if err := b.checkOutPlaceholder(s, step.Out, parsed.OutputTarget); err != nil {
+		return stepOutput{}, processor.Fatal("the command of stage %s %v", b.stageName, err)
+	}
+
 	out := stepOutput{format: pb.Format_FORMAT_LINES}
 	made := &localOutFiles{placeholder.ItemSchema{Columns: items.Columns, ItemsAreFiles: true}, known}
 	switch step.Out {
@@ -113,33 +119,37 @@ func (b *stageBuilder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, c
 // outFileFormat returns the format in which the next step gets the files at an {out}. It is unspecified if the format
 // must be detected from the files' text.
 func outFileFormat(out *placeholder.OutputTarget) pb.Format {
-	called := source.FormatByExtension("out" + out.FileExtension)
-	if formats.Lookup(called).IsBinary() || source.HasOpaqueBinaryExtension(out.FileExtension) {
+	byName := source.FormatByExtension("out" + out.FileExtension)
+	if formats.Lookup(byName).IsBinary() || source.HasOpaqueBinaryExtension(out.FileExtension) {
 		return pb.Format_FORMAT_ARROW
 	}
-	return called
+	return byName
 }
 
-// checkOutPlaceholder refuses an {out} that has no destination, or whose options would have no effect. The error's text is
-// meant to continue a sentence about the command.
+// checkOutPlaceholder refuses an {out} that has no destination, or whose options would have no effect. The error's text
+// is meant to continue a sentence about the command.
 func (b *stageBuilder) checkOutPlaceholder(s *pb.Stage, use workpb.OutUse, out *placeholder.OutputTarget) error {
-	to := b.spec.GetSink()
+	sinkSpec := b.spec.GetSink()
 	options := s.GetCommandOptions()
 	isResult := use == workpb.OutUse_OUT_USE_RESULT
 	if out == nil {
 		return errors.New("has an {out} that its quotes divide")
 	}
-	mayJoin := source.FormatByExtension("out"+out.FileExtension) != pb.Format_FORMAT_UNSPECIFIED && (to.GetFiles() == nil || b.spec.GetFollow() != nil)
+
+	// Files of a known format can be concatenated into one result, so they need no names of their own.
+	hasKnownFormat := source.FormatByExtension("out"+out.FileExtension) != pb.Format_FORMAT_UNSPECIFIED
+	mayJoin := hasKnownFormat && (sinkSpec.GetFiles() == nil || b.spec.GetFollow() != nil)
 	describesText := s.GetColumns() != "" || options.GetOutputFormat() != pb.Format_FORMAT_UNSPECIFIED
 	isTagLost := isResult || use != workpb.OutUse_OUT_USE_NEXT_PROGRAM && outFileFormat(out) == pb.Format_FORMAT_ARROW
+
 	switch {
 	case b.spec.GetFollow() != nil && use == workpb.OutUse_OUT_USE_NEXT_PROGRAM:
 		return errors.New("has {out}, but a stream passes no paths between its steps: do both steps in one script")
 	case b.nextUserStage == nil && !isResult && !mayJoin:
 		return fmt.Errorf("has {out}, so its files need names: add -o FOLDER --output-name '{dir}/{stem}%s'", cmp.Or(out.Extension, ".EXT"))
-	case isResult && out.IsFolder && location.IsURL(to.GetFiles().GetFolder()):
+	case isResult && out.IsFolder && location.IsURL(sinkSpec.GetFiles().GetFolder()):
 		return errors.New("can't run: " + sink.FolderInBucketMessage)
-	case isResult && (to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || to.GetParquet() != nil):
+	case isResult && (sinkSpec.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || sinkSpec.GetParquet() != nil):
 		return errors.New("writes the output files itself: leave out --output-format and --compression, or add a step such as --sql 'FROM input'")
 	case describesText && use != workpb.OutUse_OUT_USE_CONTENT, options.GetTag() && isTagLost:
 		return errors.New("passes its {out} on unchanged: leave out --tag, --columns and --command-output")
@@ -149,7 +159,8 @@ func (b *stageBuilder) checkOutPlaceholder(s *pb.Stage, use workpb.OutUse, out *
 
 // addProgramOverOutFiles adds a program that runs once for each file that the previous program has written.
 func (b *stageBuilder) addProgramOverOutFiles(ctx context.Context, s *pb.Stage) error {
-	if err := b.prepareStageForCalls(callOptions{hasCallTimeout: b.currentStage.GetCalls() != nil, runsProgram: true, needsWholeBatch: true}); err != nil {
+	options := callOptions{hasCallTimeout: b.currentStage.GetCalls() != nil, runsProgram: true, needsWholeBatch: true}
+	if err := b.prepareStageForCalls(options); err != nil {
 		return err
 	}
 	if err := b.addCommandStep(ctx, s, commandOptionsWithDefaults(s.GetCommandOptions(), b.lastOutput.format)); err != nil {
@@ -160,7 +171,8 @@ func (b *stageBuilder) addProgramOverOutFiles(ctx context.Context, s *pb.Stage) 
 	return b.addSideTables(ctx, false)
 }
 
-// setOneInvocationPerBatch cuts the current stage so that each batch is exactly one invocation of the program that was just added.
+// setOneInvocationPerBatch cuts the current stage so that each batch is exactly one invocation of the program that was
+// just added.
 func (b *stageBuilder) setOneInvocationPerBatch(hasPositions bool) error {
 	stage := b.currentStage
 	stage.ByItem = true

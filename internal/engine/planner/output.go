@@ -23,20 +23,28 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// inspectOutputFolder inspects the output folder. If the job adds to existing files, the job takes over their partition columns.
+// This file decides the format, extension and compression of the files that a job writes to a folder. Options that the
+// job specifies come first. Otherwise new files match those already in the folder, so that it stays readable as one
+// table, and only then do defaults apply. An option that contradicts the existing files is an error.
+
+// inspectOutputFolder inspects the output folder. If the job adds to existing files, the job takes over their partition
+// columns.
 func (p *planner) inspectOutputFolder(ctx context.Context) (err error) {
 	files := p.spec.GetSink().GetFiles()
 	if files == nil {
 		return nil
 	}
+
 	if to, isTable := p.outputSink.(sink.LakehouseTable); isTable {
 		err = p.inspectOutputTable(ctx, to)
 	} else {
-		p.existingOutput, err = p.outputSink.(sink.OutputFolder).InspectExistingFiles(ctx, cmp.Or(p.spec.GetSink().GetFormat(), source.OutputFormatByExtension(files.GetExtension())))
+		namedFormat := cmp.Or(p.spec.GetSink().GetFormat(), source.OutputFormatByExtension(files.GetExtension()))
+		p.existingOutput, err = p.outputSink.(sink.OutputFolder).InspectExistingFiles(ctx, namedFormat)
 	}
 	if err != nil {
 		return err
 	}
+
 	if p.existingOutput != nil {
 		if err := p.adoptExistingPartitioning(); err != nil {
 			return err
@@ -48,23 +56,24 @@ func (p *planner) inspectOutputFolder(ctx context.Context) (err error) {
 	return nil
 }
 
+// adoptExistingPartitioning makes the job partition its output by the same columns as the existing files.
 func (p *planner) adoptExistingPartitioning() error {
 	files := p.spec.GetSink().GetFiles()
-	theirs := p.existingOutput.PartitionBy
-	how := sink.FormatPartitioning(theirs, nil)
+	existing := p.existingOutput.PartitionBy
+	how := sink.FormatPartitioning(existing, nil)
 	switch own := files.GetPartitionBy(); {
-	case len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal):
+	case len(own) > 0 && !slices.EqualFunc(own, existing, sqlname.Equal):
 		return format.SchemaMismatchError("they are %s; leave out --partition-by", how)
-	case len(theirs) > 0 && files.GetSingle():
+	case len(existing) > 0 && files.GetSingle():
 		return format.SchemaMismatchError("they are %s; leave out --single", how)
 	}
 	p.makeSpecMutable()
-	p.spec.Sink.Files.PartitionBy = theirs
+	p.spec.Sink.Files.PartitionBy = existing
 	return nil
 }
 
-// refineOutputNotEmptyError adapts the advice in an "output is not empty" error to the job and to the output's content. For
-// example, if the user repeats a run that has --store, appending is bad advice, because it would add the earlier
+// refineOutputNotEmptyError adapts the advice in an "output is not empty" error to the job and to the output's content.
+// For example, if the user repeats a run that has --store, appending is bad advice, because it would add the earlier
 // records again.
 func (p *planner) refineOutputNotEmptyError(ctx context.Context, err error) error {
 	failed, ok := errors.AsType[*processor.Failure](err)
@@ -75,10 +84,12 @@ func (p *planner) refineOutputNotEmptyError(ctx context.Context, err error) erro
 	if mayRepeat && (note.TableNotEmpty.Caused(failed.Detail) || note.DeltaNotEmpty.Caused(failed.Detail)) {
 		return processor.FailWithNote(failed.Class, note.OutputOfEarlierRun.New("output", jobspec.OutputDisplayName(p.spec.GetSink())))
 	}
+
 	n := note.OutputNotEmpty.FindIn(failed.Detail.GetNotes())
 	if n == nil {
 		return err
 	}
+
 	folder := n.GetValues()["folder"]
 	existing, refused := source.OutputSurvey{Roots: p.deps.DataRoots, Folder: folder, IsAppending: true}.InspectFolder(ctx)
 	switch other, ok := errors.AsType[*processor.Failure](refused); {
@@ -98,20 +109,22 @@ func (b *stageBuilder) planResultFormat(ctx context.Context) (pb.Format, error) 
 	if b.plan.GetOutputTable() != nil {
 		return pb.Format_FORMAT_PARQUET, b.planOutputTable(ctx)
 	}
-	to := b.spec.GetSink()
-	want := cmp.Or(to.GetFormat(), b.lastOutput.format)
+
+	sinkSpec := b.spec.GetSink()
+	want := cmp.Or(sinkSpec.GetFormat(), b.lastOutput.format)
 	if b.existingOutput != nil && want == pb.Format_FORMAT_LINES && !b.existingOutput.HasCertainFormat() {
 		b.existingOutput = nil
 	}
-	if to.GetFiles() != nil {
-		want = cmp.Or(to.GetFormat(), b.defaultOutputFormat())
+	if sinkSpec.GetFiles() != nil {
+		want = cmp.Or(sinkSpec.GetFormat(), b.defaultOutputFormat())
 	}
-	if to.GetParquet() != nil && want != pb.Format_FORMAT_PARQUET && !jobspec.WantsParquetRowGroups(to) {
+	if sinkSpec.GetParquet() != nil && want != pb.Format_FORMAT_PARQUET && !jobspec.WantsParquetRowGroups(sinkSpec) {
 		return 0, processor.Fatal("%s", jobspec.ParquetOnlyOptionsMessage)
 	}
-	if to.GetFiles() == nil {
+	if sinkSpec.GetFiles() == nil {
 		return want, nil
 	}
+
 	if err := b.checkOutputFormat(want); err != nil {
 		return 0, err
 	}
@@ -139,6 +152,8 @@ func (b *stageBuilder) defaultOutputFormat() pb.Format {
 	case b.lastOutput.format != pb.Format_FORMAT_ARROW:
 		return cmp.Or(files.GetDefaultFormat(), b.lastOutput.format)
 	}
+
+	// The result is records. Use the format in the output's name, if any, and otherwise follow the input's format.
 	if f := source.OutputFormatByExtension(cmp.Or(files.GetName(), location.Clean(files.GetFolder()))); formats.Lookup(f).HasColumns() {
 		return f
 	}
@@ -162,8 +177,8 @@ func (b *stageBuilder) writesTextUnchanged(want pb.Format) bool {
 	return b.lastOutput.isText() && unchanged && len(b.spec.GetSink().GetFiles().GetPartitionBy()) == 0
 }
 
-// isFormatCompatible reports whether files of one format can hold a result of another format. A program's lines fit any text
-// format.
+// isFormatCompatible reports whether files of one format can hold a result of another format. A program's lines fit any
+// text format.
 func (b *stageBuilder) isFormatCompatible(file, result pb.Format) bool {
 	return file == result || result == pb.Format_FORMAT_LINES && b.writesTextUnchanged(result) && formats.Lookup(file).IsText
 }
@@ -184,36 +199,43 @@ func (b *stageBuilder) checkOutputFormat(want pb.Format) error {
 		return format.SchemaMismatchError("Millrace can't write such files (%v); convert them", b.existingOutput.UnparsableErr)
 	case !b.isFormatCompatible(b.existingOutput.Format, namedFormat):
 		return format.SchemaMismatchError("they are %s, such as %s, and the job asks for %s; name no format",
-			formats.Lookup(b.existingOutput.Format).DisplayName, b.existingOutput.SampledFiles[0].GetName(), formats.Lookup(namedFormat).DisplayName)
+			formats.Lookup(b.existingOutput.Format).DisplayName, b.existingOutput.SampledFiles[0].GetName(),
+			formats.Lookup(namedFormat).DisplayName)
 	}
 	return nil
 }
 
 // planOutputFiles decides how the folder's new files are written and named.
 func (b *stageBuilder) planOutputFiles(ctx context.Context, want pb.Format) (err error) {
-	to := b.spec.GetSink()
+	sinkSpec := b.spec.GetSink()
 	step := &workpb.EncodeStep{
 		Format:      want,
 		Header:      want == pb.Format_FORMAT_CSV,
-		PartitionBy: to.GetFiles().GetPartitionBy(),
-		Parquet:     to.GetParquet(),
+		PartitionBy: sinkSpec.GetFiles().GetPartitionBy(),
+		Parquet:     sinkSpec.GetParquet(),
 	}
 	b.plan.FileEncoding = step
-	name := to.GetFiles().GetName()
+
+	name := sinkSpec.GetFiles().GetName()
 	if name == "" {
 		if name, err = b.applyOutputCompression(step, b.partFileExtension(want)); err != nil {
 			return err
 		}
 		b.plan.PartExtension = name
 	}
-	called := format.OptionsForFileName(name)
-	step.Delimiter = uint32(called.Delimiter)
-	step.ArrowFile = called.UseArrowFileFormat && want == pb.Format_FORMAT_ARROW
+
+	byName := format.OptionsForFileName(name)
+	step.Delimiter = uint32(byName.Delimiter)
+	step.ArrowFile = byName.UseArrowFileFormat && want == pb.Format_FORMAT_ARROW
+
 	if b.writesTextUnchanged(want) && b.mustReencodeText(step) {
-		err = b.convertToRecords(ctx, nil)
+		if err := b.convertToRecords(ctx, nil); err != nil {
+			return err
+		}
 	}
-	if err != nil || b.existingOutput == nil || b.writesTextUnchanged(want) {
-		return err
+	// The conversion above changes the result of writesTextUnchanged.
+	if b.existingOutput == nil || b.writesTextUnchanged(want) {
+		return nil
 	}
 	return b.conformToExistingFiles(ctx, step)
 }
@@ -222,11 +244,12 @@ func (b *stageBuilder) planOutputFiles(ctx context.Context, want pb.Format) (err
 // with the columns or the delimiter of the output's existing files. If the text is not converted, the commit
 // checks it.
 func (b *stageBuilder) mustReencodeText(step *workpb.EncodeStep) bool {
-	isHeld := func(c *workpb.Column) bool {
+	isInExistingFiles := func(c *workpb.Column) bool {
 		return b.existingOutput != nil && format.FindColumn(b.existingOutput.Columns, c.GetName()) != nil
 	}
-	sharesColumns := slices.ContainsFunc(b.lastOutput.columns, isHeld)
-	if b.job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
+	sharesColumns := slices.ContainsFunc(b.lastOutput.columns, isInExistingFiles)
+	// A retry must match the batches that the earlier plan has written.
+	if b.job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED {
 		sharesColumns = b.previousPlan.GetFileEncoding().GetExisting() != nil
 	}
 	isDeclared := b.lastOutput.isProgramCSVOrJSON() && len(b.lastOutput.columns) > 0 && step.GetFormat() == b.lastOutput.format
@@ -234,15 +257,16 @@ func (b *stageBuilder) mustReencodeText(step *workpb.EncodeStep) bool {
 	return isDeclared && needsRecords
 }
 
-// partFileExtension returns the extension for the output's numbered files. It uses the first of these that is available:
-// the extension that the job sets, that of the folder's existing files, the one in the folder's own name, and the
-// format's default. So a pattern that matches the old files also matches the new ones.
+// partFileExtension returns the extension for the output's numbered files. It uses the first of these that is
+// available: the extension that the job sets, that of the folder's existing files, the one in the folder's own name,
+// and the format's default. So a pattern that matches the old files also matches the new ones.
 func (b *stageBuilder) partFileExtension(want pb.Format) string {
 	files := b.spec.GetSink().GetFiles()
 	exampleName := location.Clean(files.GetFolder())
 	if b.existingOutput != nil {
 		exampleName = b.existingOutput.SampledFiles[0].GetName()
 	}
+
 	_, plain := jobspec.CutCompressionSuffix(exampleName)
 	ext := path.Ext(plain)
 	suffix := exampleName[len(plain):]
@@ -258,8 +282,8 @@ func (b *stageBuilder) partFileExtension(want pb.Format) string {
 	return ext + suffix
 }
 
-// applyOutputCompression chooses the compression, which must match the folder's existing files. It returns the extension for
-// that compression.
+// applyOutputCompression chooses the compression, which must match the folder's existing files. It returns the
+// extension for that compression.
 func (b *stageBuilder) applyOutputCompression(step *workpb.EncodeStep, ext string) (string, error) {
 	files := b.spec.GetSink().GetFiles()
 	formatInfo := formats.Lookup(step.GetFormat())
@@ -268,12 +292,14 @@ func (b *stageBuilder) applyOutputCompression(step *workpb.EncodeStep, ext strin
 	if formatInfo.ID == pb.Format_FORMAT_PARQUET && named == pb.Compression_COMPRESSION_UNSPECIFIED {
 		return ext, b.applyParquetCodec(step)
 	}
+
 	if files.GetExtension() != "" {
 		compression = cmp.Or(named, pb.Compression_COMPRESSION_NONE)
 		if cmp.Or(files.GetCompression(), compression) != compression {
 			return "", processor.Fatal("the name *%s and the job's compression, %s, differ: keep one", ext, jobspec.EnumShortName(files.GetCompression()))
 		}
 	}
+
 	compression = cmp.Or(compression, named)
 	has := func(f *workpb.Fragment) bool { return f.GetCompression() == compression }
 	needsProgram := jobspec.IsInputOnlyCompression(compression) && !b.writesTextUnchanged(formatInfo.ID)
@@ -289,7 +315,7 @@ func (b *stageBuilder) applyOutputCompression(step *workpb.EncodeStep, ext strin
 	return ext, nil
 }
 
-// applyParquetCodec is like compress, but for Parquet.
+// applyParquetCodec is like applyOutputCompression, but for Parquet, whose compression is inside the file.
 func (b *stageBuilder) applyParquetCodec(step *workpb.EncodeStep) error {
 	number, _ := jobspec.ParseEnum(pb.ParquetCodec(0).Descriptor(), jobspec.EnumShortName(b.spec.GetSink().GetFiles().GetCompression()))
 	own := cmp.Or(pb.ParquetCodec(number), step.GetParquet().GetCompression())
@@ -308,8 +334,8 @@ func (b *stageBuilder) applyParquetCodec(step *workpb.EncodeStep) error {
 	return nil
 }
 
-func errCompressionMismatch(theirs, own string) error {
-	return format.SchemaMismatchError("their compression is %s, and the job asks for %s; name no compression", theirs, own)
+func errCompressionMismatch(existing, own string) error {
+	return format.SchemaMismatchError("their compression is %s, and the job asks for %s; name no compression", existing, own)
 }
 
 // makeSpecMutable copies p.spec, so that the planner can change it. The stages are not copied, because they are

@@ -22,14 +22,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// conformToExistingFiles makes an encoding step write the dialect and the columns of the folder's existing files. It fails if a
-// result column that is already known can't fit those files. When the step runs, it checks the remaining columns,
-// and the values.
+// New files in a folder must be readable together with the existing ones. This file makes the encoding step adopt the
+// existing columns, types and CSV dialect, and warns of differences that are legal but may surprise a reader.
+
+// conformToExistingFiles makes an encoding step write the dialect and the columns of the folder's existing files. It
+// fails if a result column that is already known can't fit those files. When the step runs, it checks the remaining
+// columns, and the values.
 func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.EncodeStep) (err error) {
 	step.Existing = &workpb.ExistingFiles{Digest: b.existingOutput.SchemaDigest()}
 	if err := b.adoptExistingDialect(step); err != nil {
 		return err
 	}
+
 	r := infer.Request{FileOptions: source.Options{OnNote: b.addNote}, PrewarmDuckDB: b.deps.PrewarmDuckDB}
 	if b.deps.hasSQL() && len(b.existingOutput.FileSchemas) > 0 {
 		if err := b.ensureSQLEngine(ctx); err != nil {
@@ -41,13 +45,15 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	if err != nil {
 		return format.SchemaMismatchError("they can't be read together (%v); move some away", err)
 	}
+
 	files.FillExistingSchema(ctx, step)
 	b.adoptTypeVariants(files, step.GetExisting())
 	// Skip the check if the input is an empty CSV, because its columns are only placeholders.
-	noLines := b.source.inferred.IsBlankCSV()
-	if len(b.lastOutput.columns) == 0 || noLines {
+	isBlankCSV := b.source.inferred.IsBlankCSV()
+	if len(b.lastOutput.columns) == 0 || isBlankCSV {
 		return nil
 	}
+
 	for _, name := range step.GetPartitionBy() {
 		if format.FindColumn(b.lastOutput.columns, name) == nil {
 			return format.SchemaMismatchError("they are partitioned by %s, which the result lacks; select that column", name)
@@ -58,53 +64,58 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	return format.CheckMatchesExistingFiles(step, b.lastOutput.columns, b.mayBeAllNullType)
 }
 
-// warnOfUntypedColumns warns if an incremental job stores columns or nested fields as text because they have no values, since a
-// later run can't change the stored type. It also reports the nested fields whose numbers are read as text for that
-// reason. Other numbers are converted, and reported, when they are written.
+// warnOfUntypedColumns warns if an incremental job stores columns or nested fields as text because they have no values,
+// since a later run can't change the stored type. It also reports the nested fields whose numbers are read as text for
+// that reason. Other numbers are converted, and reported, when they are written.
 func (b *stageBuilder) warnOfUntypedColumns(ctx context.Context) {
 	storesTypes := b.plan.GetFileEncoding() != nil && !formats.Lookup(b.plan.GetFileEncoding().GetFormat()).IsText
 	if b.incremental == nil || b.source.inferred == nil || !storesTypes || b.bookmark.GetReplacesResult() {
 		return
 	}
-	var empty, types, text, newText []string
+
+	// emptyPaths and declarations are for the warning. textColumns are the result's columns that contain text, and
+	// newTextColumns are those of them that the output doesn't have yet.
+	var emptyPaths, declarations, textColumns, newTextColumns []string
 	for _, c := range b.plan.GetResultColumns() {
-		u := b.source.inferred.FindUntypedFields(c, b.plan.GetFileEncoding().GetExisting().GetColumns())
-		for _, path := range u.NumericPaths {
+		untyped := b.source.inferred.FindUntypedFields(c, b.plan.GetFileEncoding().GetExisting().GetColumns())
+		for _, path := range untyped.NumericPaths {
 			b.addNote(note.NumbersAsText.New("column", path))
 		}
 		// An existing lake table gains a column only once that has values, except for a list.
 		hasName := func(f *workpb.LakeField) bool { return sqlname.Equal(f.GetName(), c.GetName()) }
 		isInTable := b.usesExistingTableSchema() && slices.ContainsFunc(b.plan.GetOutputTable().GetColumns(), hasName)
 		isNewList := strings.HasSuffix(c.GetType(), "[]") && !isInTable
-		if len(u.EmptyPaths) > 0 && (isNewList || !b.usesExistingTableSchema()) {
-			empty = append(empty, u.EmptyPaths...)
-			types = append(types, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+u.SuggestedType)
+		if len(untyped.EmptyPaths) > 0 && (isNewList || !b.usesExistingTableSchema()) {
+			emptyPaths = append(emptyPaths, untyped.EmptyPaths...)
+			declarations = append(declarations, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+untyped.SuggestedType)
 		}
 		if strings.Contains(c.GetType(), "VARCHAR") {
-			text = append(text, c.GetName())
+			textColumns = append(textColumns, c.GetName())
 			if !isInTable && format.FindColumn(b.plan.GetFileEncoding().GetExisting().GetColumns(), c.GetName()) == nil {
-				newText = append(newText, c.GetName())
+				newTextColumns = append(newTextColumns, c.GetName())
 			}
 		}
 	}
+
 	// The remaining input columns may reach the output under another name, or as part of an expression.
-	inText := b.newLineageFilter(ctx, text)
-	inNewText := b.newLineageFilter(ctx, newText)
+	inText := b.newLineageFilter(ctx, textColumns)
+	inNewText := b.newLineageFilter(ctx, newTextColumns)
 	for i, c := range b.source.columns {
 		if format.FindColumn(b.plan.GetResultColumns(), c.GetName()).GetType() == c.GetType() {
 			continue
 		}
-		u := b.source.inferred.FindUntypedFields(c, nil)
-		for _, path := range inText(i, u.NumericPaths) {
+		untyped := b.source.inferred.FindUntypedFields(c, nil)
+		for _, path := range inText(i, untyped.NumericPaths) {
 			b.addNote(note.NumbersAsText.New("column", path))
 		}
-		if paths := inNewText(i, u.EmptyPaths); len(paths) > 0 {
-			empty = append(empty, paths...)
-			types = append(types, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+u.SuggestedType)
+		if paths := inNewText(i, untyped.EmptyPaths); len(paths) > 0 {
+			emptyPaths = append(emptyPaths, paths...)
+			declarations = append(declarations, textreader.QuoteFieldNameIfNeeded(c.GetName())+" "+untyped.SuggestedType)
 		}
 	}
-	if len(empty) > 0 {
-		b.addNote(note.EmptyAsText.New("columns", note.JoinTruncated(empty), "types", strings.Join(types, ", ")))
+
+	if len(emptyPaths) > 0 {
+		b.addNote(note.EmptyAsText.New("columns", note.JoinTruncated(emptyPaths), "types", strings.Join(declarations, ", ")))
 	}
 }
 
@@ -118,6 +129,7 @@ func (b *stageBuilder) newLineageFilter(ctx context.Context, results []string) f
 	if len(results) == 0 || b.sqlEngine == nil || slices.Contains(queries, "") {
 		return func(int, []string) []string { return nil }
 	}
+
 	feeds := sync.OnceValue(func() func(int, ...string) bool {
 		return sqlsplit.TraceResultInputs(ctx, b.sqlEngine, queries, b.sourceInputTable(b.source.columns), results)
 	})
@@ -146,23 +158,23 @@ func (b *stageBuilder) adoptTypeVariants(files *infer.Input, existing *workpb.Ex
 	}
 }
 
-// warnOfTimeZoneMismatch adds a note for each timestamp column whose time zone in the folder's files differs from the job's
-// time zone.
+// warnOfTimeZoneMismatch adds a note for each timestamp column whose time zone in the folder's files differs from the
+// job's time zone.
 func (b *stageBuilder) warnOfTimeZoneMismatch(files *infer.Input) {
 	own := cmp.Or(b.spec.GetTimeZone(), "UTC")
 	for _, c := range b.existingOutput.Columns {
 		if c.GetType() != textreader.TimestampTZ || format.FindColumn(b.lastOutput.columns, c.GetName()) == nil {
 			continue
 		}
-		if theirs := files.TypeFromFileMetadata(func(s *source.FileSchema) string { return cmp.Or(s.TimeZoneByColumn[c.GetName()], "UTC") }); theirs != "" && theirs != own {
+		if existing := files.TypeFromFileMetadata(func(s *source.FileSchema) string { return cmp.Or(s.TimeZoneByColumn[c.GetName()], "UTC") }); existing != "" && existing != own {
 			b.addNote(note.ChangedOnWrite.New("column", c.GetName(), "change", fmt.Sprintf(
-				"has the time zone %.60q in the output folder, and gets the job's (--time-zone): the instants are right, but Polars needs one zone in all files", theirs)))
+				"has the time zone %.60q in the output folder, and gets the job's (--time-zone): the instants are right, but Polars needs one zone in all files", existing)))
 		}
 	}
 }
 
-// warnOfZeroPaddedPartitions warns if an integer partition column has existing folders with zero-padded names, such as month=01.
-// The job's own folders would be named month=1.
+// warnOfZeroPaddedPartitions warns if an integer partition column has existing folders with zero-padded names, such as
+// month=01. The job's own folders would be named month=1.
 func (b *stageBuilder) warnOfZeroPaddedPartitions(c *workpb.Column, names []string) {
 	isPadded := func(name string) bool {
 		return len(name) > 1 && name[0] == '0' && strings.Trim(name, "0123456789") == ""
@@ -189,8 +201,8 @@ func (b *stageBuilder) adoptExistingDialect(step *workpb.EncodeStep) error {
 	return nil
 }
 
-// mayBeAllNullType reports whether a column of the given type might hold only NULLs. That applies to two types: the type
-// of a NULL literal in a query, and the type that is guessed for an empty column of a text file.
+// mayBeAllNullType reports whether a column of the given type might hold only NULLs. That applies to two types: the
+// type of a NULL literal in a query, and the type that is guessed for an empty column of a text file.
 func (p *planner) mayBeAllNullType(typ string) bool {
 	hasEmpty := slices.ContainsFunc(p.inferredInputs(), func(in *input) bool { return in.inferred.HasEmptyColumnOfType(typ) })
 	return hasEmpty || typ == "INTEGER" || typ == sql.NullType

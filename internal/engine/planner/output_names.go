@@ -25,24 +25,30 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// With --output-name, each input file or invocation gets its own output file, named by a pattern such as
+// {dir}/{stem}.txt. This file expands the names during planning wherever the items are already known, so that a
+// duplicate or invalid name fails the job before any work is done, and items whose outputs exist can be skipped.
+
 func (p *planner) outputNamePattern() string { return jobspec.PerItemOutputPattern(p.originalSpec()) }
 
 func (p *planner) hasFilePerInput() bool { return jobspec.HasFilePerInput(p.originalSpec()) }
 
-// originalOutputFolder returns the output folder of the real job, only for looking at it.
+// originalOutputFolder returns the output folder of the original job, for reading only.
 func (p *planner) originalOutputFolder() sink.OutputFolder {
-	return sink.NewOutputFolder(p.deps.DataRoots, &workpb.JobContext{Spec: p.originalSpec(), Plan: &workpb.Plan{Bookmark: p.plan.GetBookmark()}})
+	job := &workpb.JobContext{Spec: p.originalSpec(), Plan: &workpb.Plan{Bookmark: p.plan.GetBookmark()}}
+	return sink.NewOutputFolder(p.deps.DataRoots, job)
 }
 
 // hasPlaceholder reports whether the given built-in placeholder, such as {dir}, appears in the job's output name
 // or in one of its commands.
 func (p *planner) hasPlaceholder(text string) bool {
 	has := func(s string) bool { return slices.Contains(placeholder.FindItemPlaceholders(s), text) }
-	return has(p.outputNamePattern()) || slices.ContainsFunc(jobspec.FlattenedStages(p.spec), func(s *pb.Stage) bool { return has(s.GetCommand()) })
+	commandHas := func(s *pb.Stage) bool { return has(s.GetCommand()) }
+	return has(p.outputNamePattern()) || slices.ContainsFunc(jobspec.FlattenedStages(p.spec), commandHas)
 }
 
-// planPerFileOutputNames finds the folder that {dir} is relative to. If outputs are named after the input files, it also checks
-// those names, and returns a listing without the input files that the job skips.
+// planPerFileOutputNames finds the folder that {dir} is relative to. If outputs are named after the input files, it
+// also checks those names, and returns a listing without the input files that the job skips.
 func (p *planner) planPerFileOutputNames(ctx context.Context, all *connector.Listing) (*connector.Listing, error) {
 	files := all.Fragments
 	if p.hasPlaceholder("{dir}") {
@@ -54,42 +60,47 @@ func (p *planner) planPerFileOutputNames(ctx context.Context, all *connector.Lis
 	if !p.hasFilePerInput() {
 		return all, nil
 	}
+
 	files = p.excludeOwnOutputFiles(files)
-	l := new(*all)
-	l.Fragments = files
+	listing := new(*all)
+	listing.Fragments = files
 	outputs := make([]sink.ItemOutput, len(files))
 	for i, f := range files {
 		outputs[i] = sink.OutputForInput(p.outputNamePattern(), f, i, p.plan.GetInputFolder())
 	}
+
 	skipped, err := p.checkOutputNames(ctx, outputs)
 	// Dropping files would change the numbers in {#}. So if that is used, keep all files, and let the workers skip
 	// them.
 	if !slices.Contains(skipped, true) || p.hasPlaceholder("{#}") {
-		return l, err
+		return listing, err
 	}
-	l.Fragments = nil
+
+	listing.Fragments = nil
 	for i, f := range files {
 		if !skipped[i] {
-			l.Fragments = append(l.Fragments, f)
+			listing.Fragments = append(listing.Fragments, f)
 		}
 	}
-	if len(l.Fragments) == 0 { // a plan needs at least one file; the worker will skip it
-		l.Fragments = files[:1]
+	if len(listing.Fragments) == 0 { // a plan needs at least one file; the worker will skip it
+		listing.Fragments = files[:1]
 	}
-	return l, err
+	return listing, err
 }
 
-// excludeOwnOutputFiles applies to a job that skips existing outputs. It drops each input file that is itself the output
-// for another input file. Otherwise every further run would convert those outputs again.
+// excludeOwnOutputFiles applies to a job that skips existing outputs. It drops each input file that is itself the
+// output for another input file. Otherwise every further run would convert those outputs again.
 func (p *planner) excludeOwnOutputFiles(files []*workpb.Fragment) []*workpb.Fragment {
 	if !jobspec.SkipsExistingOutputs(p.originalSpec()) || p.incremental != nil || len(p.source.fileAccess.Uploads.Inputs()) > 0 {
 		return files
 	}
+
 	folder := location.Clean(p.originalSpec().GetSink().GetFiles().GetFolder())
 	if !location.IsAbs(folder) {
 		folder, _ = filepath.Abs(folder) // on failure, the sink reports the error later
 	}
 	folder = p.source.fileAccess.ResolveSymlinks(folder)
+
 	inputs := source.NewInputFolderSet(p.spec.GetSource(), files, p.source.fileAccess)
 	isOutput := map[string]bool{}
 	for i, f := range files {
@@ -98,6 +109,7 @@ func (p *planner) excludeOwnOutputFiles(files []*workpb.Fragment) []*workpb.Frag
 			isOutput[output] = true
 		}
 	}
+
 	others := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
 		path := inputs.BookmarkPath(f)
 		// Also check the file's parent folders, because an output may be a folder.
@@ -112,11 +124,12 @@ func (p *planner) excludeOwnOutputFiles(files []*workpb.Fragment) []*workpb.Frag
 	return others
 }
 
-// determinesOutputNames reports whether the output files are named after the invocations of the program in stage s. It identifies
-// stages by their index, so that it also works for a dry run, whose first stages are the same as in the real job.
+// determinesOutputNames reports whether the output files are named after the invocations of the program in stage s. It
+// identifies stages by their index, so that it also works for a dry run, whose first stages are the same as in the real
+// job.
 func (p *planner) determinesOutputNames(s *pb.Stage) bool {
-	real := p.originalSpec()
-	naming := slices.Index(real.GetStages(), jobspec.FilePerInvocationStage(real))
+	original := p.originalSpec()
+	naming := slices.Index(original.GetStages(), jobspec.FilePerInvocationStage(original))
 	return naming >= 0 && naming == slices.Index(p.spec.GetStages(), s)
 }
 
@@ -125,7 +138,8 @@ func (p *planner) determinesOutputNames(s *pb.Stage) bool {
 func (p *planner) placeholderTemplates(s *pb.Stage) string {
 	texts := []string{s.GetCommand()}
 	all := jobspec.FlattenedStages(p.originalSpec())
-	for i := slices.Index(jobspec.FlattenedStages(p.spec), s) + 1; i < len(all) && jobspec.RunsPerPreviousOutputFile(p.originalSpec(), all[i]); i++ {
+	next := slices.Index(jobspec.FlattenedStages(p.spec), s) + 1
+	for i := next; i < len(all) && jobspec.RunsPerPreviousOutputFile(p.originalSpec(), all[i]); i++ {
 		texts = append(texts, all[i].GetCommand())
 	}
 	if p.determinesOutputNames(s) {
@@ -134,28 +148,32 @@ func (p *planner) placeholderTemplates(s *pb.Stage) string {
 	return strings.Join(texts, " ")
 }
 
-// configureDryRunStep makes a step print its commands instead of running them. The printed commands name the real job's output
-// files.
+// configureDryRunStep makes a step print its commands instead of running them. The printed commands name the real job's
+// output files.
 func (b *stageBuilder) configureDryRunStep(s *pb.Stage, step *workpb.CommandStep) {
-	real := b.originalSpec()
-	if len(real.GetStages()) > len(b.spec.GetStages()) {
+	original := b.originalSpec()
+	if len(original.GetStages()) > len(b.spec.GetStages()) {
 		b.addNote(note.DryRunEnds.New("stage", b.stageName))
 	}
 	step.Prints = true
-	step.NamesOutput = b.determinesOutputNames(s) || jobspec.HasFilePerInput(real)
+	step.NamesOutput = b.determinesOutputNames(s) || jobspec.HasFilePerInput(original)
 	if !step.NamesOutput {
 		return
 	}
-	b.plan.DryOutput = proto.CloneOf(real.GetSink().GetFiles())
-	if b.incremental != nil && jobspec.HasFilePerInput(real) { // the planner has left out the files whose outputs stay
+
+	b.plan.DryOutput = proto.CloneOf(original.GetSink().GetFiles())
+	if b.incremental != nil && jobspec.HasFilePerInput(original) { // the planner has left out the files whose outputs stay
 		b.plan.DryOutput.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
 	}
-	if items, _ := b.programInputItems(s); len(real.GetStages()) == len(b.spec.GetStages()) && items.Columns.HasOutPlaceholder(s.GetCommand()) {
+	items, _ := b.programInputItems(s)
+	isLastStage := len(original.GetStages()) == len(b.spec.GetStages())
+	if isLastStage && items.Columns.HasOutPlaceholder(s.GetCommand()) {
 		step.Out = workpb.OutUse_OUT_USE_RESULT
 	}
 }
 
-// checkInvocationOutputNames checks the output names of a stage's invocations, as far as they are known before the job runs.
+// checkInvocationOutputNames checks the output names of a stage's invocations, as far as they are known before the job
+// runs.
 func (b *stageBuilder) checkInvocationOutputNames(ctx context.Context, s *pb.Stage, readsSource bool) error {
 	items, known := b.programInputItems(s)
 	if !known {
@@ -176,16 +194,18 @@ func (b *stageBuilder) checkInvocationOutputNames(ctx context.Context, s *pb.Sta
 // checkSourceRecordOutputs checks the output names of a program that runs for each record of the source.
 func (p *planner) checkSourceRecordOutputs(ctx context.Context, s *pb.Stage) error {
 	outputs, err := p.listInvocationOutputs(ctx, s)
-	if err == nil {
-		_, err = p.checkOutputNames(ctx, outputs)
+	if err != nil {
+		return err
 	}
+	_, err = p.checkOutputNames(ctx, outputs)
 	return err
 }
 
 // invocationOutputName names the output of the invocation for a record with the given columns.
 func (p *planner) invocationOutputName(columns []string, v processor.InvocationInput) sink.ItemOutput {
 	values := placeholder.Values{WholeItem: v.WholeRecordValues, Columns: v.ColumnValues, ItemNumber: v.SequenceNumber}
-	return sink.ItemOutput{Name: placeholder.ColumnNames(columns).ExpandOutputName(p.outputNamePattern(), values), ItemDescription: values.FormatItem()}
+	name := placeholder.ColumnNames(columns).ExpandOutputName(p.outputNamePattern(), values)
+	return sink.ItemOutput{Name: name, ItemDescription: values.FormatItem()}
 }
 
 // listInvocationOutputs names the outputs of a program that runs for each record of the source.
@@ -193,7 +213,7 @@ func (p *planner) listInvocationOutputs(ctx context.Context, s *pb.Stage) ([]sin
 	var outputs []sink.ItemOutput
 	lister := &command.ItemLister{}
 	add := func(v processor.InvocationInput) error {
-		// Skip a faulty value. Its invocation will fail, so it needs no output name.
+		// Skip an invalid value. Its invocation will fail, so it needs no output name.
 		if v.InvalidReason == "" {
 			outputs = append(outputs, p.invocationOutputName(lister.Columns, v))
 		}
@@ -202,22 +222,29 @@ func (p *planner) listInvocationOutputs(ctx context.Context, s *pb.Stage) ([]sin
 		}
 		return p.checkArgsNotOverwritten(slices.Concat(v.WholeRecordValues, v.ColumnValues))
 	}
-	var err error
-	if own := p.newValues; own == nil {
+
+	if p.newValues == nil {
 		lister.Visit = func(_ []string, value func() processor.InvocationInput) error { return add(value()) }
-		err = p.scanSourceValues(ctx, s, lister)
-	} else {
-		var all []processor.InvocationInput
-		all, err = doneitems.DecodeValues(own, 0, int64(len(own.GetValues())))
-		for lister.Columns = own.GetColumns(); len(all) > 0 && err == nil; all = all[1:] {
-			err = add(all[0])
+		err := p.scanSourceValues(ctx, s, lister)
+		return outputs, err
+	}
+
+	// An incremental job has already read its new values.
+	values, err := doneitems.DecodeValues(p.newValues, 0, int64(len(p.newValues.GetValues())))
+	if err != nil {
+		return nil, err
+	}
+	lister.Columns = p.newValues.GetColumns()
+	for _, v := range values {
+		if err := add(v); err != nil {
+			return nil, err
 		}
 	}
-	return outputs, err
+	return outputs, nil
 }
 
-// checkArgsNotOverwritten fails if one of an invocation's argument values names a local file that overwriting the output folder
-// would remove.
+// checkArgsNotOverwritten fails if one of an invocation's argument values names a local file that overwriting the
+// output folder would remove.
 func (p *planner) checkArgsNotOverwritten(values []string) error {
 	if !p.replacesOutput || p.previousPlan != nil || p.outputFolder == nil {
 		return nil

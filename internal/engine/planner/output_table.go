@@ -1,7 +1,6 @@
 package planner
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -18,15 +17,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file plans the output to a Delta or Iceberg table. An existing table determines the columns and partitioning of
+// the new rows, while a new table gets those of the result. The plan's OutputTable has an empty ID if the table is new.
+
 // detectOutputTable checks whether a job's output folder holds a lake table. If so, it sets the job's output format
 // to the table's format.
 func (p *planner) detectOutputTable(ctx context.Context) error {
 	// Set the format in a copy of the real job too, because the marker of that job's bookmark is in the table.
-	real := p.deps.DryRunSpec
-	if found := p.deps.connectorEnv().DetectTableFormat(ctx, real.GetSink()); found != jobspec.OutputTableFormat(real.GetSink()) {
-		p.deps.DryRunSpec = proto.CloneOf(real)
+	original := p.deps.DryRunSpec
+	if found := p.deps.connectorEnv().DetectTableFormat(ctx, original.GetSink()); found != jobspec.OutputTableFormat(original.GetSink()) {
+		p.deps.DryRunSpec = proto.CloneOf(original)
 		p.deps.DryRunSpec.Sink.Format = found
 	}
+
 	found := p.deps.connectorEnv().DetectTableFormat(ctx, p.spec.GetSink())
 	if found == jobspec.OutputTableFormat(p.spec.GetSink()) {
 		return nil
@@ -34,6 +37,7 @@ func (p *planner) detectOutputTable(ctx context.Context) error {
 	if field, problem, remedy := jobspec.FindOutputTableConflict(p.spec, found); field != "" {
 		return processor.Fatal("%s: the job's %s %s: %s", p.spec.GetSink().GetFiles().GetFolder(), field, problem, remedy)
 	}
+
 	p.makeSpecMutable()
 	p.job = proto.CloneOf(p.job)
 	p.spec.Sink.Format = found
@@ -42,45 +46,51 @@ func (p *planner) detectOutputTable(ctx context.Context) error {
 	return nil
 }
 
-// inspectOutputTable is like look, but for an output table. If the table exists, the job takes over its columns and
+// inspectOutputTable is like inspectOutputFolder, for a table. If the table exists, the job takes over its columns and
 // partition columns.
 func (p *planner) inspectOutputTable(ctx context.Context, to sink.LakehouseTable) (err error) {
 	found := proto.CloneOf(p.job.GetPlan().GetOutputTable())
-	theirs := p.job.GetPlan().GetFileEncoding().GetPartitionBy()
+	existing := p.job.GetPlan().GetFileEncoding().GetPartitionBy()
 	// Don't inspect the table again when a running job is replanned. That job keeps the description from its first
 	// plan.
 	if isRunning := p.measuredResultBytes != nil || p.newStreamColumns != nil; !isRunning {
-		found, theirs, err = to.Describe(ctx)
+		found, existing, err = to.Describe(ctx)
 	}
 	p.plan.OutputTable = found
 	if err != nil || found.GetId() == "" {
 		return p.wrapAsStreamOutage(err)
 	}
+
 	files := p.spec.GetSink().GetFiles()
-	how := sink.FormatPartitioning(theirs, found.GetComputed())
-	if own := files.GetPartitionBy(); len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal) {
+	how := sink.FormatPartitioning(existing, found.GetComputed())
+	if own := files.GetPartitionBy(); len(own) > 0 && !slices.EqualFunc(own, existing, sqlname.Equal) {
 		return processor.Fatal("the table %s is %s: leave out --partition-by, or write a new table", files.GetFolder(), how)
 	}
-	if len(theirs) == 0 && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS {
+	if len(existing) == 0 && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS {
 		return processor.Fatal("the table %s is not partitioned: use --overwrite to replace all of its rows, or write a new table with --partition-by", files.GetFolder())
 	}
+
 	p.makeSpecMutable()
-	p.spec.Sink.Files.PartitionBy = theirs
+	p.spec.Sink.Files.PartitionBy = existing
 	return nil
 }
 
 // planOutputTable decides how a table's files are written, and which columns a new table gets.
 func (b *stageBuilder) planOutputTable(ctx context.Context) (err error) {
-	to := b.spec.GetSink()
+	sinkSpec := b.spec.GetSink()
 	planned := b.plan.GetOutputTable()
 	b.plan.FileEncoding = &workpb.EncodeStep{
 		Format:      pb.Format_FORMAT_PARQUET,
-		PartitionBy: to.GetFiles().GetPartitionBy(),
-		Parquet:     to.GetParquet(),
+		PartitionBy: sinkSpec.GetFiles().GetPartitionBy(),
+		Parquet:     sinkSpec.GetParquet(),
 	}
-	if err := cmp.Or(b.applyParquetCodec(b.plan.FileEncoding), b.convertToRecords(ctx, nil)); err != nil {
+	if err := b.applyParquetCodec(b.plan.FileEncoding); err != nil {
 		return err
 	}
+	if err := b.convertToRecords(ctx, nil); err != nil {
+		return err
+	}
+
 	if b.usesExistingTableSchema() {
 		b.plan.FileEncoding.Existing = &workpb.ExistingFiles{}
 	}
@@ -88,16 +98,18 @@ func (b *stageBuilder) planOutputTable(ctx context.Context) (err error) {
 	if err := b.warnIfTableHasBookmarks(ctx); err != nil {
 		return err
 	}
-	name := to.GetFiles().GetFolder()
-	switch noLines := b.source.inferred.IsBlankCSV(); {
+
+	name := sinkSpec.GetFiles().GetFolder()
+	switch isBlankCSV := b.source.inferred.IsBlankCSV(); {
 	case b.plan.GetBookmark().GetReplacesResult() && location.IsCatalogTable(name):
 		return processor.Fatal("each run's totals replace the earlier ones, but Millrace only appends to Iceberg tables: write them to a Delta table")
 	case len(b.lastOutput.columns) == 0 && planned.GetId() == "" && b.spec.GetFollow() != nil:
 		return errStreamNeedsColumns("a stream creates the table " + name + " before it has results, so it needs the last stage's columns")
 	// The result's columns aren't known yet, so the batches check them when they write.
-	case len(b.lastOutput.columns) == 0, noLines && planned.GetId() != "":
+	case len(b.lastOutput.columns) == 0, isBlankCSV && planned.GetId() != "":
 		return nil
 	}
+
 	if planned.GetId() != "" {
 		planned.Columns, err = b.outputTableTarget().PlanColumns(b.resultColumnsWithNullTypes(), b.mayBeAllNullType, b.addNote)
 		return err
@@ -109,7 +121,8 @@ func (b *stageBuilder) planOutputTable(ctx context.Context) (err error) {
 	return err
 }
 
-// resultColumnsWithNullTypes returns the result's columns. Those whose type no value of the input has shown get the type NULL.
+// resultColumnsWithNullTypes returns the result's columns. Those whose type no value of the input has shown get the
+// type NULL.
 func (b *stageBuilder) resultColumnsWithNullTypes() []*workpb.Column {
 	columns := slices.Clone(b.lastOutput.columns)
 	for i, c := range columns {
@@ -120,8 +133,8 @@ func (b *stageBuilder) resultColumnsWithNullTypes() []*workpb.Column {
 	return columns
 }
 
-// warnIfTableHasBookmarks says so if a job overwrites a table from itself, and incremental jobs write to that table. They won't
-// notice any rows that the job leaves out.
+// warnIfTableHasBookmarks says so if a job overwrites a table from itself, and incremental jobs write to that table.
+// They won't notice any rows that the job leaves out.
 func (b *stageBuilder) warnIfTableHasBookmarks(ctx context.Context) error {
 	to := b.outputTableTarget()
 	if !b.plan.GetOutputTable().GetIsRead() || !to.OverwritesSchema() || b.usesBookmark() {
@@ -141,10 +154,12 @@ func (b *stageBuilder) columnsWithGuessedTypes() []*workpb.Column {
 	})
 }
 
-// usesExistingTableSchema reports whether a finite job writes to a table that existed before the job, and keeps its columns.
+// usesExistingTableSchema reports whether a finite job writes to a table that existed before the job, and keeps its
+// columns.
 func (b *stageBuilder) usesExistingTableSchema() bool {
 	exists := b.plan.GetOutputTable().GetId() != "" && b.spec.GetFollow() == nil
-	if b.job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
+	// A retry must match the batches that the earlier plan has written.
+	if b.job.GetRepairMode() != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED {
 		return exists && b.previousPlan.GetFileEncoding().GetExisting() != nil
 	}
 	return exists && !b.outputTableTarget().OverwritesSchema()
@@ -156,7 +171,8 @@ func (b *stageBuilder) usesExistingTableSchema() bool {
 func (p *planner) guardSelfOverwrite() {
 	planned := p.plan.GetOutputTable()
 	for _, read := range p.plan.GetSnapshots() {
-		if _, asked := location.CutTableParams(read.GetTable()); read.GetId() == planned.GetId() && len(asked) == 0 {
+		_, versionParams := location.CutTableParams(read.GetTable())
+		if read.GetId() == planned.GetId() && len(versionParams) == 0 {
 			planned.Version = min(planned.GetVersion(), read.GetVersion())
 			planned.IsRead = true
 		}
@@ -177,7 +193,7 @@ func (p *planner) outputTableTarget() sink.LakehouseTable {
 
 // createStagingArea creates the job's staging area.
 func (p *planner) createStagingArea(ctx context.Context) (string, error) {
-	// Open the table from the plan so far, because p.target doesn't know the folder of a new table.
+	// Open the table from the plan so far, because p.stagingTarget doesn't know the folder of a new table.
 	if p.plan.GetOutputTable() != nil {
 		return p.outputTableTarget().CreateStaging(ctx)
 	}

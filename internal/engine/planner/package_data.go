@@ -13,7 +13,8 @@ import (
 // maxListedDataFiles limits the names in the note package_data.
 const maxListedDataFiles = 20
 
-// reportUploadedDataFiles lists the data files of the uploaded Python packages, which the user may not know to have sent.
+// reportUploadedDataFiles lists the data files of the uploaded Python packages, which the user may not know to have
+// sent.
 func (b *stageBuilder) reportUploadedDataFiles() {
 	isUploaded := map[string]bool{}
 	for _, u := range b.job.GetUploads() {

@@ -12,11 +12,23 @@ import (
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/source"
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
+
+// The build phase turns the user's stages into the plan's stages. The two don't correspond one to one: a stage of the
+// plan is a list of steps that run together on each batch, so a filter, a function and an encoder may share one stage,
+// while a single GROUP BY needs two.
+//
+// The stageBuilder works like a cursor. addStep appends to currentStage, and sets lastOutput to describe what the next
+// step will receive. A step that needs other batches first calls one of these:
+//
+//   - endStage, after which the next step begins a stage that collects all outputs in one batch;
+//   - collectIntoOneBatch, which does the same unless the current stage can itself become a single batch;
+//   - beginStage, for a stage with explicit inputs, such as the partitions of a shuffle.
+//
+// Plans refer to stages by number, starting at 1, so len(b.stages) is the number of the latest stage.
 
 // stepOutput describes the output of the steps so far.
 type stepOutput struct {
@@ -27,45 +39,46 @@ type stepOutput struct {
 	isUnreadSource bool
 	// isSortedKeyValues means that the records are the keys and values that a keyed Go function has emitted.
 	isSortedKeyValues bool
-	// hasPerCallSchema means that the records are undeclared results of a Python function, and that each record batch has its
-	// own columns. Only a Python function or a UniteStep can read them.
+	// hasPerCallSchema means that the records are undeclared results of a Python function, and that each record batch
+	// has its own columns. Only a Python function or a UniteStep can read them.
 	hasPerCallSchema bool
-	// hasPerBatchSchema means that the records come from tables that a Python function returns without declared columns. All
-	// records of a batch have the same columns, but other batches may have other columns.
+	// hasPerBatchSchema means that the records come from tables that a Python function returns without declared
+	// columns. All records of a batch have the same columns, but other batches may have other columns.
 	hasPerBatchSchema bool
 	// isSourceLines means that the records are still the source's lines, which have only passed through a filter or a
 	// SELECT * query.
 	isSourceLines bool
 	// programText is set while a program's text may still become records.
 	programText *programOutput
-	// isFormatUndeclared means that the flow is a program's text, and that the job says nothing about its format.
+	// isFormatUndeclared means that the output is a program's text, and that the job says nothing about its format.
 	isFormatUndeclared bool
-	// framedOutput is set if each record holds the raw text of one invocation of a program. A UniteStep later parses that text.
+	// framedOutput is set if each record holds the raw text of one invocation of a program. A UniteStep later parses
+	// that text.
 	framedOutput *workpb.Printed
 	// localFiles is set if the output is files on the worker's disk.
 	localFiles *localOutFiles
-	// isUnreadTable means that the stage scans the files of a table other than the source, and that no step has read them
-	// yet.
+	// isUnreadTable means that the stage scans the files of a table other than the source, and that no step has read
+	// them yet.
 	isUnreadTable bool
-	// checkedJSONObjects and unread are copied to the SqlStep of the query that reads text files. See the fields of SqlStep
-	// with the same names.
+	// checkedJSONObjects and unusedColumns become SqlStep.Members and SqlStep.Unread of the query that reads text
+	// files.
 	checkedJSONObjects, unusedColumns []string
-	// windowColumns lists the columns that identify a stream's window, such as its start and its end. Any one of them is
-	// enough.
+	// windowColumns lists the columns that identify a stream's window, such as its start and its end. Any one of them
+	// is enough.
 	windowColumns []string
 }
 
-// arrowOutput returns a flow that describes Arrow records with the given columns.
+// arrowOutput describes Arrow records with the given columns.
 func arrowOutput(columns []*workpb.Column) stepOutput {
 	return stepOutput{format: pb.Format_FORMAT_ARROW, columns: format.ColumnsAfterRoundTrip(columns)}
 }
 
-// isText reports whether the flow is lines, CSV or JSON.
+// isText reports whether the output is lines, CSV or JSON.
 func (o stepOutput) isText() bool {
 	return formats.Lookup(o.format).IsText
 }
 
-// isProgramCSVOrJSON reports whether the flow is the CSV or JSON that a program wrote.
+// isProgramCSVOrJSON reports whether the output is the CSV or JSON that a program wrote.
 func (o stepOutput) isProgramCSVOrJSON() bool {
 	return !o.isUnreadSource && !o.isUnreadTable && formats.Lookup(o.format).SchemaSource == formats.InferredSchema
 }
@@ -80,35 +93,35 @@ type stageBuilder struct {
 	// currentStage is the stage that takes the next step. It is nil after a stage has ended.
 	currentStage *workpb.StagePlan
 	lastOutput   stepOutput
-	// hidesBatchBoundaries means that the current stage has a query's answer in several batches, whose boundaries must
+	// hidesBatchBoundaries means that the current stage has a query's result in several batches, whose boundaries must
 	// stay hidden from the user's code.
 	hidesBatchBoundaries bool
 	// boundaryExposure says how much the user's code can see of the source's batch boundaries. It only ever increases.
 	boundaryExposure boundaryExposure
 	// needsRecordNumbers means that the positions of the source's text must be the numbers of its records.
 	needsRecordNumbers bool
-	// stagesBeforeAggregation is the number of stages, counted from the first, whose results a later step combines, as in an
-	// aggregation.
+	// stagesBeforeAggregation is the number of stages, counted from the first, whose results a later step combines, as
+	// in an aggregation.
 	stagesBeforeAggregation int
-	// hasOutputFilePerBatch means that one stage writes a separately named output file for each of its batches. The field
-	// namedOutputStageIndex is the index of that stage.
+	// hasOutputFilePerBatch means that one stage writes a separately named output file for each of its batches. The
+	// field namedOutputStageIndex is the index of that stage.
 	hasOutputFilePerBatch bool
 	namedOutputStageIndex int
 	// storedTablesByName has the tables that are outputs of stages, by lower-case name.
 	storedTablesByName map[string]storedTable
-	// sourceCopyStage is the number of the stage that copies a source that is ReadOnce; 0 if there is none.
+	// sourceCopyStage is the number of the stage that copies a non-repeatable source; 0 if there is none.
 	sourceCopyStage uint32
-	// copiedTables are the tables, apart from the source, that a stage copies; see addInputCopyStages. In b.tables, they
-	// are replaced by their stored copies.
+	// copiedTables are the tables, apart from the source, that a stage copies; see addInputCopyStages. In b.tables,
+	// they are replaced by their stored copies.
 	copiedTables []*workpb.Table
-	// repartitionKeysByStage holds the stages whose only purpose is to partition a table by a key. Each maps to the key's SQL.
+	// repartitionKeysByStage holds the stages whose only purpose is to partition a table by a key. Each maps to the
+	// key's SQL.
 	repartitionKeysByStage map[*workpb.StagePlan]string
 	// volatileQueries are the queries that may return different rows each time they run.
 	volatileQueries []*workpb.SqlStep
-	// reorderingJoinStage names the stage whose join may have changed the order of the records; see trackJoinReordering.
+	// reorderingJoinStage names the stage whose join may have changed the order of the records; see
+	// trackJoinReordering.
 	reorderingJoinStage string
-	// isInLoopBody means that the stages of an iteration are being added.
-	isInLoopBody bool
 	// statefulQueries describes the queries, among those added so far, whose state an incremental job carries between
 	// runs.
 	statefulQueries []*bookmarkpb.CarriedQuery
@@ -118,13 +131,11 @@ type stageBuilder struct {
 type userStageContext struct {
 	// stageName is the name that new stages of the plan get.
 	stageName string
-	// node is the graph node of the user's stage. Before the first stage is added, it is the source's node. The
-	// field input is the node that the stage reads.
+	// node is the graph node of the user's stage, and inputNode is the node that it reads. Before the first stage is
+	// added, node is the source's node.
 	node, inputNode *jobNode
 	// nextUserStage is the user's stage that reads this stage's output. It is nil if the sink reads that output.
 	nextUserStage *pb.Stage
-	// queryTraits are the traits of the stage's query, if it has one.
-	queryTraits sqlsplit.Traits
 }
 
 // boundaryExposure says how much the user's code can see of where batches begin and end.
@@ -141,38 +152,50 @@ func (b *stageBuilder) exposeBatchBoundaries(exposure boundaryExposure) {
 	b.boundaryExposure = max(b.boundaryExposure, exposure)
 }
 
-// isSingleBatchStage reports whether the latest stage runs as a single batch. All further steps are added to such a stage.
+// isSingleBatchStage reports whether the latest stage runs as a single batch. All further steps are added to such a
+// stage.
 func (b *stageBuilder) isSingleBatchStage() bool {
 	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
 
 func (p *planner) newStageBuilder() *stageBuilder {
-	b := &stageBuilder{planner: p, lastOutput: stepOutput{format: source.StepInputFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), isUnreadSource: true}}
-	b.storedTablesByName = map[string]storedTable{}
-	b.repartitionKeysByStage = map[*workpb.StagePlan]string{}
-	b.node = p.graph.source
-	b.hasOutputFilePerBatch = jobspec.HasFilePerInput(p.spec)
-	return b
+	return &stageBuilder{
+		planner:                p,
+		userStageContext:       userStageContext{node: p.graph.source},
+		lastOutput:             p.unreadSourceOutput(),
+		hasOutputFilePerBatch:  jobspec.HasFilePerInput(p.spec),
+		storedTablesByName:     map[string]storedTable{},
+		repartitionKeysByStage: map[*workpb.StagePlan]string{},
+	}
+}
+
+// unreadSourceOutput describes the source as the input of a first step.
+func (p *planner) unreadSourceOutput() stepOutput {
+	return stepOutput{format: source.StepInputFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), isUnreadSource: true}
 }
 
 // buildStages adds the steps of all the user's stages.
-func (p *planner) buildStages(ctx context.Context) (b *stageBuilder, err error) {
-	b = p.newStageBuilder()
+func (p *planner) buildStages(ctx context.Context) (*stageBuilder, error) {
+	b := p.newStageBuilder()
 	b.addInputCopyStages()
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
 		return nil, err
 	}
+
 	// The last output is stored as a table, because it is an iteration's state. Begin a stage that reads it for
 	// the sink.
 	if b.node.storedColumns != nil {
 		b.nextUserStage = nil
-		err = b.beginBranch(ctx, b.node, nil)
+		if err := b.beginBranch(ctx, b.node, nil); err != nil {
+			return nil, err
+		}
 	}
+
 	b.removeRedundantShuffles()
 	for _, step := range b.repeatSteps() {
 		b.hoistLoopInvariantStages(step)
 	}
-	return b, err
+	return b, nil
 }
 
 // ensureStage returns the stage to which the next step is added. It begins a new stage if the last one has ended.
@@ -197,6 +220,7 @@ func (b *stageBuilder) ensureStage() *workpb.StagePlan {
 // the name, and no other stage has that name.
 func (b *stageBuilder) keepsStageName() bool {
 	name := b.currentStage.GetName()
+	// Unnamed stages have names such as "2" or "2.1".
 	isUserSpecified := strings.Trim(name, "0123456789.") != "" && len(b.currentStage.GetSteps()) > 0
 	elsewhere := slices.ContainsFunc(b.stages, func(s *workpb.StagePlan) bool { return s != b.currentStage && s.GetName() == name })
 	return isUserSpecified && !elsewhere && b.node.stage.GetSql() != ""
@@ -222,8 +246,8 @@ func (b *stageBuilder) shufflePartitionCount() uint32 {
 	return cmp.Or(b.spec.GetBatch().GetPartitions(), defaultPartitions)
 }
 
-// newPartitionedStage returns a stage without steps that reads partitions. If the job sets the number of partitions, each
-// partition is one batch.
+// newPartitionedStage returns a stage without steps that reads partitions. If the job sets the number of partitions,
+// each partition is one batch.
 func (b *stageBuilder) newPartitionedStage(reads ...*workpb.StageRead) *workpb.StagePlan {
 	cut := &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE}
 	if n := b.spec.GetBatch().GetPartitions(); n > 0 {
@@ -233,11 +257,13 @@ func (b *stageBuilder) newPartitionedStage(reads ...*workpb.StageRead) *workpb.S
 	return &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.shufflePartitionCount(), Cut: cut, Reads: reads}
 }
 
-// addStep appends a step to the current stage. The argument out describes the step's output.
+// addStep appends a step to the current stage, and returns that stage. requires names the processor that a worker needs
+// for the step, if any, and out describes the step's output.
 func (b *stageBuilder) addStep(step *workpb.Step, requires string, out stepOutput) *workpb.StagePlan {
 	stage := b.ensureStage()
 	stage.Steps = append(stage.Steps, step)
-	b.lastOutput, stage.Output = out, out.outputKind()
+	stage.Output = out.outputKind()
+	b.lastOutput = out
 	requireProcessor(stage, requires)
 	return stage
 }
@@ -252,8 +278,8 @@ func requireProcessor(stage *workpb.StagePlan, name string) {
 // endStage ends the current stage: the next step reads all of its outputs at once.
 func (b *stageBuilder) endStage() { b.currentStage = nil }
 
-// collectIntoOneBatch makes all further steps run in one batch. If no step has read the source yet, the source is simply not
-// cut. Otherwise a new stage collects the outputs so far.
+// collectIntoOneBatch makes all further steps run in one batch. If no step has read the source yet, the source is
+// simply not cut. Otherwise a new stage collects the outputs so far.
 func (b *stageBuilder) collectIntoOneBatch(reason string) {
 	switch {
 	case b.isSingleBatchStage():
@@ -280,7 +306,7 @@ func (b *stageBuilder) makeStageSingleBatch() {
 	}
 }
 
-// outputKind returns how the flow is stored between stages.
+// outputKind returns how the output is stored between stages.
 func (o stepOutput) outputKind() workpb.OutputKind {
 	switch {
 	case o.isSortedKeyValues:
@@ -306,9 +332,10 @@ func joinReasons(a, b string) string {
 
 // beginTableScan begins a stage that splits a table of files into batches.
 func (b *stageBuilder) beginTableScan(t *workpb.Table) *workpb.StagePlan {
-	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.batchingPolicy(), Scan: &workpb.Scan{Table: withoutFragments(t)}}
+	scan := &workpb.Scan{Table: withoutFragments(t)}
+	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.batchingPolicy(), Scan: scan}
 	b.beginStage(stage, stepOutput{format: source.StepInputFormat(t.GetFiles().GetFormat()), columns: t.GetColumns(), isUnreadTable: true})
-	// Make any unknown JSON field an error, as it is when the table is read in one piece.
+	// Make any unknown JSON field an error, as it is when the table is read whole. "" stands for the top-level object.
 	if b.lastOutput.format == pb.Format_FORMAT_JSON {
 		b.lastOutput.checkedJSONObjects = append(format.ColumnNames(t.GetColumns()), "")
 	}
@@ -318,7 +345,7 @@ func (b *stageBuilder) beginTableScan(t *workpb.Table) *workpb.StagePlan {
 // beginSourceScan begins a stage that splits the job's source into batches.
 func (b *stageBuilder) beginSourceScan() *workpb.StagePlan {
 	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.batchingPolicy()}
-	in := stepOutput{format: source.StepInputFormat(b.plan.GetFormat()), columns: b.plan.GetColumns(), isUnreadSource: true}
+	in := b.unreadSourceOutput()
 	if b.source.columns != nil {
 		in.columns = b.source.columns
 	}

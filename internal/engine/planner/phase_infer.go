@@ -21,11 +21,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The inference phase finds the format, dialect and columns of each listed input, with the help of package infer. It
+// has two steps, because a program can read files that have no columns: inferSchema finds the format, and
+// inferColumnTypes finds the types once a step needs them.
+
 // tableSampleBytes is the size of a table's sample. It is large enough to cover most tables completely, because a
 // table that is read whole can't skip bad records.
 const tableSampleBytes = 16 << 20
 
-// prepareSource lists and describes the source of a finite job.
+// prepareSource lists the source of a finite job, and infers its schema.
 func (p *planner) prepareSource(ctx context.Context) error {
 	if err := p.checkFileOnlyOptions(p.source); err != nil {
 		return err
@@ -64,33 +68,38 @@ func (p *planner) checkFileOnlyOptions(in *input) error {
 
 // resolveDataListing returns the listing of what is read for an input's records.
 func (in *input) resolveDataListing(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
-	if describer, is := in.Source.(connector.ListingRefiner); is {
+	if describer, ok := in.Source.(connector.ListingRefiner); ok {
 		return describer.RefineListing(ctx, r, in.listing)
 	}
 	return in.listing, nil
 }
 
-// inferSourceSchema describes the listed source. The request is the one that has listed it.
+// inferSourceSchema infers the schema of the listed source. The request is the one that has listed it.
 func (p *planner) inferSourceSchema(ctx context.Context, r connector.ListRequest) error {
 	in := p.source
-	l, err := in.resolveDataListing(ctx, r)
+	listing, err := in.resolveDataListing(ctx, r)
 	if err != nil {
 		return err
 	}
-	all := l.Fragments
+
+	all := listing.Fragments
 	if in.traits.Layout == connector.LayoutFiles && len(in.options.GetLists()) == 0 {
-		l, err = p.planPerFileOutputNames(ctx, l)
+		listing, err = p.planPerFileOutputNames(ctx, listing)
+		if err != nil {
+			return err
+		}
 	}
-	if err := cmp.Or(err, p.checkInputsNotOverwritten(all)); err != nil {
+	if err := p.checkInputsNotOverwritten(all); err != nil {
 		return err
 	}
+
 	if !p.skipsSourcePruning {
-		l = p.pruneObjectsTentatively(ctx, in, l, p.soleSourceQuery())
+		listing = p.pruneObjectsTentatively(ctx, in, listing, p.soleSourceQuery())
 	}
-	return in.inferSchema(ctx, p.sourceInferenceRequest(r), l, p.plan)
+	return in.inferSchema(ctx, p.sourceInferenceRequest(r), listing, p.plan)
 }
 
-// inferenceRequest returns the part of a describe.Request that the source and the tables have in common.
+// inferenceRequest returns the part of a infer.Request that the source and the tables have in common.
 func (p *planner) inferenceRequest(in *input, r connector.ListRequest) infer.Request {
 	return infer.Request{
 		Source:                r.Source,
@@ -111,6 +120,7 @@ func (p *planner) sourceInferenceRequest(listed connector.ListRequest) infer.Req
 	first := p.spec.GetStages()[0]
 	r.AllowsBadRecords = !jobspec.JobBadRecordLimit(p.spec).AllowsNone()
 	r.RunsProgramPerRecord = source.FirstStepRunsPerLine(cmp.Or(p.deps.DryRunSpec, p.spec))
+
 	// Later files may remove an incremental job's doubt about a header, and --tag passes the names on to a later step.
 	r.NeedsColumnNames = p.spec.GetIncremental() || len(p.spec.GetStages()) > 1 && first.GetCommandOptions().GetTag()
 	r.IsStream = listed.IsStream
@@ -118,6 +128,7 @@ func (p *planner) sourceInferenceRequest(listed connector.ListRequest) infer.Req
 	r.HasQueryChanged = p.hasQueryChanged
 	mayHaveChanged := p.hasQueryChanged || p.isStreamUpdate() || p.hasIfChangedPolicy(pb.IfChanged_IF_CHANGED_KEEP)
 	r.KeepsPreviousColumns = p.streamHasBookmark() && !mayHaveChanged
+
 	if p.incremental != nil && !p.tracksInputByValue() {
 		r.LastRunSchema = p.incremental.savedSchema
 		r.IsIncrementalReplan = p.bookmark.IsReplanned()
@@ -131,7 +142,7 @@ func (p *planner) sourceInferenceRequest(listed connector.ListRequest) infer.Req
 	return r
 }
 
-// passThroughColumns implements describe.Request.PassedOn.
+// passThroughColumns implements infer.Request.FindPassThroughColumns.
 func (p *planner) passThroughColumns(ctx context.Context, t *infer.TableSchema, hasEmpty bool) ([]string, error) {
 	if p.graph.hasBranches || !protocol.CanRestartWithWiderTypes(p.spec) && !hasEmpty {
 		return nil, nil
@@ -146,15 +157,15 @@ func (p *planner) passThroughColumns(ctx context.Context, t *infer.TableSchema, 
 	return sqlsplit.PassThroughColumns(ctx, p.sqlEngine, queries, p.sourceTableWithPartitions(t.Columns, t.PartitionColumns))
 }
 
-// inferSchema describes a listing of the input, and fills the builder's copy of the description, which is files.
-func (in *input) inferSchema(ctx context.Context, r infer.Request, l *connector.Listing, files *workpb.Plan) error {
-	described, err := infer.New(ctx, r, l)
+// inferSchema infers the format of a listing of the input, and writes the result to files, which becomes in.scanPlan.
+func (in *input) inferSchema(ctx context.Context, r infer.Request, listing *connector.Listing, files *workpb.Plan) error {
+	inferred, err := infer.New(ctx, r, listing)
 	if err != nil {
 		return err
 	}
-	in.inferred = described
-	in.listing = new(*l)
-	in.listing.Fragments = nil // the description has them, and a million take much memory
+	in.inferred = inferred
+	in.listing = new(*listing)
+	in.listing.Fragments = nil // in.inferred has them, and a million take much memory
 	in.scanPlan = files
 	in.inferred.FillPlan(files)
 	if in.inferred.HasInferredColumns() {
@@ -163,19 +174,22 @@ func (in *input) inferSchema(ctx context.Context, r infer.Request, l *connector.
 	return err
 }
 
-// inferColumnTypes sets the input's columns, once. It returns the describe.TableSchema.Next of the first call.
+// inferColumnTypes sets the input's columns, once. The first call returns infer.TableSchema.NextRunSchema.
 func (in *input) inferColumnTypes(ctx context.Context) (next *workpb.Plan, _ error) {
 	if in.columns != nil {
 		return nil, nil
 	}
+
 	t, err := in.inferred.InferSchema(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if in.fileListingColumns() != nil && format.FindColumn(in.scanPlan.GetColumns(), source.ContentColumn) == nil { // see pruneContentForUserCode
+	// pruneContentForUserCode may have removed the content column.
+	if in.fileListingColumns() != nil && format.FindColumn(in.scanPlan.GetColumns(), source.ContentColumn) == nil {
 		t.Columns = withoutContentColumn(t.Columns)
 		t.FileColumns = withoutContentColumn(t.FileColumns)
 	}
+
 	in.columns = t.Columns
 	in.partitionColumns = t.PartitionColumns
 	in.scanPlan.Columns = t.FileColumns
@@ -215,6 +229,7 @@ func (p *planner) inferTableSchema(ctx context.Context, t *workpb.Table) error {
 	if t.GetColumns() != nil {
 		return nil
 	}
+
 	in := p.tableInputsByName[t.GetName()]
 	in.fileAccess.OnNote = func(n *pb.Note) { p.addNote(note.ForTable(n, t.GetName())) }
 	if err := p.resolveTableOptions(ctx, in, t, in.listing.Fragments); err != nil {
@@ -223,17 +238,22 @@ func (p *planner) inferTableSchema(ctx context.Context, t *workpb.Table) error {
 	if err := p.checkFileOnlyOptions(in); err != nil {
 		return err
 	}
+
 	listed := p.listRequest(in)
-	l, err := in.resolveDataListing(ctx, listed)
+	listing, err := in.resolveDataListing(ctx, listed)
 	if err != nil {
 		return err
 	}
-	if !p.skipsTablePruning && slices.ContainsFunc(l.Fragments, source.IsRemoteObject) {
-		l = p.pruneObjectsTentatively(ctx, in, l, p.soleQueryReading(t))
+	if !p.skipsTablePruning && slices.ContainsFunc(listing.Fragments, source.IsRemoteObject) {
+		listing = p.pruneObjectsTentatively(ctx, in, listing, p.soleQueryReading(t))
 	}
+
 	r := p.inferenceRequest(in, listed)
 	r.SampleBytes = tableSampleBytes
-	if err := cmp.Or(in.inferSchema(ctx, r, l, t.GetFiles()), ctx.Err()); err != nil {
+	if err := in.inferSchema(ctx, r, listing, t.GetFiles()); err != nil {
+		return err
+	}
+	if err := ctx.Err(); err != nil {
 		return err
 	}
 	if err := in.inferred.CheckParsable(); err != nil {
@@ -242,6 +262,7 @@ func (p *planner) inferTableSchema(ctx context.Context, t *workpb.Table) error {
 	if _, err := in.inferColumnTypes(ctx); err != nil {
 		return err
 	}
+
 	t.Columns = in.columns
 	// Count a lake table's rows now for a stream. For other jobs, assignScanFragments counts them later.
 	if p.spec.GetFollow() != nil {
@@ -250,12 +271,13 @@ func (p *planner) inferTableSchema(ctx context.Context, t *workpb.Table) error {
 	return nil
 }
 
-// resolveTableOptions sets the options of an input that is a table with the given fragments. A default option of the job is
-// dropped if it can only be meant for other tables, such as a CSV option for Parquet files.
+// resolveTableOptions sets the options of an input that is a table with the given fragments. A default option of the
+// job is dropped if it can only be meant for other tables, such as a CSV option for Parquet files.
 func (p *planner) resolveTableOptions(ctx context.Context, in *input, t *workpb.Table, fragments []*workpb.Fragment) (err error) {
 	src := proto.CloneOf(t.GetSource())
 	own := p.spec.GetTableOptions()[t.GetName()]
 	in.options = src
+
 	// Treat an input with its own types like Parquet, because options for text don't apply to it.
 	detected := pb.Format_FORMAT_PARQUET
 	var first *workpb.Fragment
@@ -264,16 +286,21 @@ func (p *planner) resolveTableOptions(ctx context.Context, in *input, t *workpb.
 		if len(fragments) == 0 {
 			return nil
 		}
-		first = fragments[max(slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
+		nonEmpty := slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 })
+		first = fragments[max(nonEmpty, 0)]
 		detected = source.FormatByExtension(first.GetPath())
 	}
+
 	if formats.Lookup(detected).HasColumns() && src.GetFormat() == p.sharedFormatOptions.GetFormat() {
 		src.Format = own.GetFormat()
 	}
 	if p.sharedFormatOptions != nil && cmp.Or(src.GetFormat(), detected) == pb.Format_FORMAT_UNSPECIFIED {
 		detected, err = infer.DetectFormatByContent(ctx, src, first, in.fileAccess)
 	}
-	if f := cmp.Or(src.GetFormat(), detected); p.sharedFormatOptions != nil && formats.Lookup(f).HasColumns() && f != pb.Format_FORMAT_CSV {
+
+	// Where the shared options can't apply to this format, keep only those that were specified for this table.
+	f := cmp.Or(src.GetFormat(), detected)
+	if p.sharedFormatOptions != nil && formats.Lookup(f).HasColumns() && f != pb.Format_FORMAT_CSV {
 		src.Csv = own.GetCsv()
 		src.RecordStart = own.GetRecordStart()
 		if formats.Lookup(f).IsBinary() {
@@ -302,6 +329,7 @@ func (p *planner) checkInputsNotOverwritten(fragments []*workpb.Fragment) error 
 			read = append(read, t.GetFiles().GetFragments()...)
 		}
 	}
+
 	for i, f := range read {
 		read[i] = source.ContainingFile(f)
 	}

@@ -23,8 +23,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// resolveSourceAndTables opens the source, and lists the tables that the job reads. It replaces p.spec with a copy in which the
-// queries refer to all tables by name. If the job has no input, one of the tables becomes its source.
+// The listing phase opens the job's inputs, and asks their connectors which files or ranges they contain. One input is
+// the source, which is divided into batches. The others are tables, which queries read by name.
+
+// resolveSourceAndTables opens the source, and lists the tables that the job reads. It replaces p.spec with a copy in
+// which the queries refer to all tables by name. If the job has no input, one of the tables becomes its source.
 func (p *planner) resolveSourceAndTables(ctx context.Context) (err error) {
 	if len(jobspec.SQLQueryFields(p.spec)) > 0 {
 		if err := p.ensureSQLEngine(ctx); err != nil {
@@ -37,12 +40,14 @@ func (p *planner) resolveSourceAndTables(ctx context.Context) (err error) {
 	}
 	p.spec = p.catalog.Spec
 	p.plan.Notes = note.AppendUnique(p.plan.Notes, p.catalog.Notes...)
+
 	all := p.catalog.Tables
 	for _, t := range all {
 		if jobspec.IsStageInputAlias(t.GetName()) {
 			return processor.Fatal("a table can't be called %s, which is the job's input: give it another name", t.GetName())
 		}
 	}
+
 	p.declaredTables = all[:len(p.spec.GetTables())]
 	if !jobspec.HasInput(p.spec) {
 		if len(all) > 1 {
@@ -55,6 +60,7 @@ func (p *planner) resolveSourceAndTables(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	var names []string
 	for _, query := range jobspec.SQLQueryFields(p.spec) {
 		read, err := p.catalog.TableNamesReadBy(ctx, *query)
@@ -161,18 +167,23 @@ func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
 	if in.isConnectorOnly() && p.spec.GetFollow() != nil {
 		return processor.Fatal("a stream can't join %s: save it to a file with a second job, since a stream reloads a joined file when it changes", in.traits.DisplayName)
 	}
+
 	isFiles := in.traits.Layout == connector.LayoutFiles
 	err = p.listInput(ctx, in, p.listRequest(in))
 	if err != nil && !isFiles {
 		return err // the error already names the table
 	}
-	if problem, ok := errors.AsType[*source.InputError](err); ok && problem.Kind == source.NoMatchingFiles && p.spec.GetStages()[0].GetCommand() != "" {
-		return rewriteFailureMessage(wrapTableError(t, err), func(message string) string { return message + "\nIf a stage writes them: " + stageWrittenFilesAdvice })
-	} else if err != nil {
+	problem, ok := errors.AsType[*source.InputError](err)
+	if ok && problem.Kind == source.NoMatchingFiles && p.spec.GetStages()[0].GetCommand() != "" {
+		addAdvice := func(message string) string { return message + "\nIf a stage writes them: " + stageWrittenFilesAdvice }
+		return rewriteFailureMessage(wrapTableError(t, err), addAdvice)
+	}
+	if err != nil {
 		return wrapTableError(t, err)
 	}
-	l := in.listing
-	t.Files = &workpb.Plan{Fragments: l.Fragments, Format: l.Format, Columns: l.Columns, LakeSchema: l.LakeSchema}
+
+	listing := in.listing
+	t.Files = &workpb.Plan{Fragments: listing.Fragments, Format: listing.Format, Columns: listing.Columns, LakeSchema: listing.LakeSchema}
 	if !isFiles {
 		return nil
 	}
@@ -180,15 +191,15 @@ func (p *planner) listTable(ctx context.Context, t *workpb.Table) error {
 	t.Reloads = p.spec.GetFollow() != nil
 	// Save the listing, so that later changes to the table can be detected. That isn't needed for archive members,
 	// because reading a member detects a changed archive.
-	hasMembers := slices.ContainsFunc(l.Fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil })
+	hasMembers := slices.ContainsFunc(listing.Fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil })
 	if in.fileAccess.Uploads == nil && len(jobspec.FlattenedStages(p.spec)) > 1 && !hasMembers {
-		p.listingsByTable[t] = digestTableListing(t, l.Fragments)
+		p.listingsByTable[t] = digestTableListing(t, listing.Fragments)
 	}
 	return nil
 }
 
-// listInput sets an input's listing. It records the listed version of a table in the plan, so that the job reads one version
-// however often it names the table or is planned.
+// listInput sets an input's listing. It records the listed version of a table in the plan, so that the job reads one
+// version however often it names the table or is planned.
 func (p *planner) listInput(ctx context.Context, in *input, r connector.ListRequest) (err error) {
 	if result := in.prefetchedListing; result != nil {
 		in.prefetchedListing = nil
@@ -200,6 +211,7 @@ func (p *planner) listInput(ctx context.Context, in *input, r connector.ListRequ
 	if err != nil || in.listing.Snapshot == nil {
 		return err
 	}
+
 	pin := in.listing.Snapshot
 	at := slices.IndexFunc(p.plan.Snapshots, func(s *workpb.LakeSnapshot) bool { return s.GetTable() == pin.GetTable() })
 	if at < 0 {
@@ -210,8 +222,8 @@ func (p *planner) listInput(ctx context.Context, in *input, r connector.ListRequ
 	return nil
 }
 
-// chooseSourceTable makes a table of the first stage the job's source: the one that grows if the job is incremental, and
-// otherwise the largest.
+// chooseSourceTable makes a table of the first stage the job's source: the one that grows if the job is incremental,
+// and otherwise the largest.
 func (p *planner) chooseSourceTable(ctx context.Context) error {
 	read, err := p.catalog.FirstStageTables(ctx)
 	if err != nil {
@@ -224,6 +236,7 @@ func (p *planner) chooseSourceTable(ctx context.Context) error {
 		p.source, err = p.openInput(ctx, "", p.spec.GetSource(), p.deps.Uploads)
 		return err
 	}
+
 	choose := p.findLargestTable
 	if p.incremental != nil {
 		choose = p.findGrowingTable
@@ -232,6 +245,7 @@ func (p *planner) chooseSourceTable(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	first := p.spec.GetStages()[0]
 	first.Reads = ""
 	if first.GetSql() != "" {
@@ -241,6 +255,7 @@ func (p *planner) chooseSourceTable(ctx context.Context) error {
 		}
 		first.Processor = &pb.Stage_Sql{Sql: query}
 	}
+
 	p.plan.Table = &workpb.Table{Name: t.GetName(), Source: t.GetSource()}
 	p.plan.Encoding = t.GetSource().GetEncoding()
 	// The source takes over the table's listing. If a later query reads the table, it is listed again.
@@ -278,36 +293,39 @@ func (p *planner) listSource(ctx context.Context, r connector.ListRequest) error
 	return nil
 }
 
-// If a query's condition on folder columns excludes an object in a bucket, the planner should send no request for
+// If a query's condition on partition columns excludes an object in a bucket, the planner should send no request for
 // that object. But the condition's meaning depends on the files' columns, which are not known yet. So the planner
-// first holds back the objects that the condition seems to exclude, and detects the columns from the other
-// objects. If the builder later finds that a held-back object is needed, planning restarts with all objects. This
+// first prunes, tentatively, the objects that the condition seems to exclude, and infers the columns from the other
+// objects. If the builder later finds that a pruned object is needed, planning restarts with all objects. This
 // applies to the source, and to every other table that only one query reads.
 
-// errPrunedNeededObjects aborts planning if it has held back objects that the job needs.
+// errPrunedNeededObjects aborts planning if it has pruned objects that the job needs.
 var errPrunedNeededObjects = errors.New("the plan lacks some objects")
 
-// pruneObjectsTentatively returns a listing without the objects that a query doesn't seem to need, and sets in.heldBack to them. The
-// query is the input's only reader, or "" if there is none.
+// pruneObjectsTentatively returns a listing without the objects that a query doesn't seem to need, and sets
+// in.prunedObjects to them. The query is the input's only reader, or "" if there is none.
 func (p *planner) pruneObjectsTentatively(ctx context.Context, in *input, all *connector.Listing, query string) *connector.Listing {
 	needsAll := in.options.GetUnionByName() || infer.SourceForSniffing(in.options, all).GetFormat() == pb.Format_FORMAT_FILES
-	if needsAll || query == "" || in.traits.Layout != connector.LayoutFiles || !slices.ContainsFunc(all.Fragments, source.IsRemoteObject) {
+	hasObjects := in.traits.Layout == connector.LayoutFiles && slices.ContainsFunc(all.Fragments, source.IsRemoteObject)
+	if needsAll || query == "" || !hasObjects {
 		return all
 	}
+
 	folders := infer.GuessPartitionColumns(in.options, all.Fragments)
 	condition := sqlsplit.GuessFileCondition(ctx, p.sqlEngine, query, in.tableName, append(format.ColumnNames(folders), "filename"))
 	if condition == "" {
 		return all
 	}
-	l := *all
-	l.PartitionPaths = all.Fragments
+
+	listing := *all
+	listing.PartitionPaths = all.Fragments
 	filter := infer.PathFilter{Condition: condition, PartitionColumns: folders, NowUnixMicros: p.pinQueryTime()}
-	l.Fragments, in.prunedObjects = filter.PruneFiles(ctx, p.sqlEngine, in.options, all.Fragments)
-	if len(l.Fragments) == 0 { // keep one file, which provides the columns
-		l.Fragments = all.Fragments[:1]
+	listing.Fragments, in.prunedObjects = filter.PruneFiles(ctx, p.sqlEngine, in.options, all.Fragments)
+	if len(listing.Fragments) == 0 { // keep one file, which provides the columns
+		listing.Fragments = all.Fragments[:1]
 		in.prunedObjects = all.Fragments[1:]
 	}
-	return &l
+	return &listing
 }
 
 // soleSourceQuery returns the job's first query if it is the source's only reader. Otherwise it returns "".
@@ -350,8 +368,8 @@ func (p *planner) hasUnconfirmedPruning() bool {
 	return p.source.hasPrunedObjects() || p.tablesHavePrunedObjects()
 }
 
-// cloneWithLessPruning returns a new planner for the same job that holds back fewer objects. If the tables have held
-// back objects, the new planner opens all objects of the tables. Otherwise it holds back nothing at all.
+// cloneWithLessPruning returns a new planner for the same job that prunes fewer objects. If objects of the tables were
+// pruned, the new planner opens all objects of the tables. Otherwise it prunes nothing at all.
 func (p *planner) cloneWithLessPruning() *planner {
 	again := p.cloneForRetry()
 	again.skipsTablePruning = true

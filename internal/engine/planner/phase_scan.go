@@ -13,8 +13,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// assignScanFragments appends the fragments of the scanned tables to the plan's fragments, and tells each scanning stage
-// where its fragments are. The source's fragments must not change afterwards.
+// The scan phase is the last. A fragment is a file or a range of an input, and the coordinator cuts batches from the
+// plan's single list of fragments. The source's fragments come first in that list, followed by those of each table that
+// a stage scans, and a workpb.Scan identifies each input's range. This phase builds the list, finds the split points
+// at which files may be cut, and sets the minimum size of batches.
+
+// assignScanFragments appends the fragments of the scanned tables to the plan's fragments, and tells each scanning
+// stage where its fragments are. The source's fragments must not change afterwards.
 func (b *stageBuilder) assignScanFragments(ctx context.Context) error {
 	if err := b.fillLakeRowCounts(ctx, b.plan); err != nil {
 		return err
@@ -24,6 +29,7 @@ func (b *stageBuilder) assignScanFragments(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if i := slices.IndexFunc(b.stages, scansJobSource); i >= 0 {
 		if err := b.measureRecordsForCalls(ctx); err != nil {
 			return err
@@ -35,8 +41,11 @@ func (b *stageBuilder) assignScanFragments(ctx context.Context) error {
 			return err
 		}
 	}
+
 	b.addRemoteParquetPushdown(ctx)
 	b.warnOfLossyReads(ctx)
+
+	// A later plan may scan any table, so a job that replans needs the fragments of all of them.
 	replans := slices.ContainsFunc(b.stages, (*workpb.StagePlan).GetReplans)
 	scans := []*workpb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
 	for _, t := range slices.Concat(b.tables, b.copiedTables) {
@@ -47,7 +56,8 @@ func (b *stageBuilder) assignScanFragments(ctx context.Context) error {
 		}
 		options := b.source.fileAccess
 		options.Uploads = b.deps.Uploads.ForTable(t)
-		if err := b.indexSplitPoints(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), t.GetFiles(), b.batchingPolicy()); err != nil {
+		reader := source.NewReader(t.GetSource(), t.GetFiles(), options)
+		if err := b.indexSplitPoints(ctx, reader, t.GetFiles(), b.batchingPolicy()); err != nil {
 			return wrapTableError(t, err)
 		}
 		scans = append(scans, &workpb.Scan{
@@ -57,7 +67,8 @@ func (b *stageBuilder) assignScanFragments(ctx context.Context) error {
 		})
 		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), proto.CloneOf(t.GetFiles()).GetFragments())
 	}
-	// Drop the cut points from the tables that steps get as a whole, because those are never split into batches.
+
+	// Drop the split points from the tables that steps get as a whole, because those are never split into batches.
 	for _, t := range b.tables {
 		clearSplitPoints(t.GetFiles())
 	}
@@ -81,8 +92,8 @@ func linkStagesToScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 	}
 }
 
-// indexSplitPoints finds the offsets at which a table's files may be cut. That is needed only if the job sets the number of
-// records in a batch, and for the row groups of a lake table.
+// indexSplitPoints finds the offsets at which a table's files may be cut. That is needed only if the job sets the
+// number of records in a batch, and for the row groups of a lake table.
 func (p *planner) indexSplitPoints(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.CutPolicy) error {
 	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {
 		clearSplitPoints(files) // cut by the job's batch size, and not at row groups
@@ -90,14 +101,15 @@ func (p *planner) indexSplitPoints(ctx context.Context, r *source.Reader, files 
 	if files.GetLakeSchema() != nil && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !p.isPlanOnly {
 		return source.CutAtRowGroups(ctx, makeFragmentsMutable(files), source.Options{Roots: p.deps.DataRoots, Threads: p.deps.Threads})
 	}
-	if byRecords := cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles(); p.isPlanOnly || !byRecords {
+	byRecords := cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles()
+	if p.isPlanOnly || !byRecords {
 		return nil
 	}
 	return r.CutEveryNRecords(ctx, makeFragmentsMutable(files), cut.GetSize())
 }
 
 // makeFragmentsMutable replaces the fragments of a plan by copies, which may be changed, and returns these. See
-// describe.Input.Fill.
+// infer.Input.FillPlan.
 func makeFragmentsMutable(files *workpb.Plan) []*workpb.Fragment {
 	files.Fragments = proto.CloneOf(&workpb.Plan{Fragments: files.GetFragments()}).GetFragments()
 	return files.GetFragments()
@@ -124,12 +136,12 @@ func (p *planner) fillLakeRowCounts(ctx context.Context, files *workpb.Plan) err
 // and those bytes should lie within the batch.
 const minObjectBatchBytes = 20 << 20
 
-// minRowGroupBatchBytes is the minimum size of a batch that encodes row groups of a single Parquet file. The small batches
-// at the start and the end of a stage would fill no row group, and so leave their rows to the client.
+// minRowGroupBatchBytes is the minimum size of a batch that encodes row groups of a single Parquet file. The small
+// batches at the start and the end of a stage would fill no row group, and so leave their rows to the client.
 const minRowGroupBatchBytes = 64 << 20
 
-// raiseMinBatchBytes gives large batches to the stages that scan objects, or encode a single Parquet file. It skips stages
-// that run the user's code, which may be slow.
+// raiseMinBatchBytes gives large batches to the stages that scan objects, or encode a single Parquet file. It skips
+// stages that run the user's code, which may be slow.
 func (b *stageBuilder) raiseMinBatchBytes() {
 	for _, stage := range b.stages {
 		fragments := b.plan.GetFragments()
@@ -149,35 +161,38 @@ func (b *stageBuilder) raiseMinBatchBytes() {
 	}
 }
 
-// measureRecordsForCalls counts or estimates the records of a text source, so that the stages that call the user's code can
-// cut their batches by records.
+// measureRecordsForCalls counts or estimates the records of a text source, so that the stages that call the user's code
+// can cut their batches by records.
 func (b *stageBuilder) measureRecordsForCalls(ctx context.Context) error {
-	var all []*workpb.CallTraits
-	exact := int64(maxExactCountBytes)
+	var sourceCalls []*workpb.CallTraits
+	maxBytesToCount := int64(maxExactCountBytes)
 	for _, stage := range b.stages {
 		cut := stage.GetCut()
 		calls := stage.GetCalls()
 		bySpeed := cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !cut.GetWholeFiles()
 		if scansJobSource(stage) && calls != nil && (bySpeed || b.needsRecordNumbers) {
-			all = append(all, calls)
+			sourceCalls = append(sourceCalls, calls)
 			if calls.GetPositions() > 1 {
-				exact = maxBatchedCallCountBytes
+				maxBytesToCount = maxBatchedCallCountBytes
 			}
 		}
 	}
+
 	fragments := b.plan.GetFragments()
 	isText := formats.Lookup(b.plan.GetFormat()).IsText && !b.plan.GetDocuments()
-	if len(all) == 0 || b.isPlanOnly || !isText || !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetPath() != "" }) {
+	hasFiles := slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetPath() != "" })
+	if len(sourceCalls) == 0 || b.isPlanOnly || !isText || !hasFiles {
 		return nil
 	}
 	if b.needsRecordNumbers {
-		exact = math.MaxInt64
+		maxBytesToCount = math.MaxInt64
 	} else if slices.ContainsFunc(fragments, (*workpb.Fragment).GetAssumed) { // don't count exactly, which would open all objects
-		exact = 0
+		maxBytesToCount = 0
 	}
+
 	fragments = makeFragmentsMutable(b.plan)
-	perRecord, err := b.source.newReader().CountOrEstimateRecords(ctx, fragments, exact)
-	for _, calls := range all {
+	perRecord, err := b.source.newReader().CountOrEstimateRecords(ctx, fragments, maxBytesToCount)
+	for _, calls := range sourceCalls {
 		calls.Positions *= perRecord
 	}
 	if b.needsRecordNumbers && slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() > 0 }) {

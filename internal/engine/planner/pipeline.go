@@ -11,14 +11,16 @@ import (
 // pipeline has at most one stage with GPUs and one that declares its memory, because two such stages would keep
 // unloading each other's models.
 func (b *stageBuilder) markPipelinedStages() {
+	// These describe the pipeline that ends with the producer.
 	hasGPUs := false
 	hasMemory := false
 	for i := 1; i < len(b.stages); i++ {
 		producer := b.stages[i-1]
 		consumer := b.stages[i]
-		hasGPUs = hasGPUs || resources.TotalsForStage(producer).GPUs > 0
-		hasMemory = hasMemory || resources.TotalsForStage(producer).MemoryBytes > 0
-		competes := hasGPUs && resources.TotalsForStage(consumer).GPUs > 0 || hasMemory && resources.TotalsForStage(consumer).MemoryBytes > 0
+		producerNeeds, consumerNeeds := resources.TotalsForStage(producer), resources.TotalsForStage(consumer)
+		hasGPUs = hasGPUs || producerNeeds.GPUs > 0
+		hasMemory = hasMemory || producerNeeds.MemoryBytes > 0
+		competes := hasGPUs && consumerNeeds.GPUs > 0 || hasMemory && consumerNeeds.MemoryBytes > 0
 		producer.Feeds = !competes && canPipelineStages(producer, consumer) && b.feedsOnlyNextStage(uint32(i))
 		hasGPUs = hasGPUs && producer.Feeds
 		hasMemory = hasMemory && producer.Feeds
@@ -30,8 +32,8 @@ func canPipelineStages(producer, consumer *workpb.StagePlan) bool {
 	if consumer.GetInput() != workpb.StageInput_STAGE_INPUT_RECORDS || producer.PrefixLimit != nil {
 		return false
 	}
-	flows := func(s *workpb.StagePlan) bool { return isAdaptivePythonStage(s) || startsWithRowWiseQuery(s) }
-	return flows(producer) && flows(consumer)
+	canOverlap := func(s *workpb.StagePlan) bool { return isAdaptivePythonStage(s) || startsWithRowWiseQuery(s) }
+	return canOverlap(producer) && canOverlap(consumer)
 }
 
 // isAdaptivePythonStage reports whether a stage calls Python and no program, and its batch sizes follow the measured

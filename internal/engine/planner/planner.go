@@ -1,21 +1,22 @@
-// Package planner makes a job's plan: which stages run, and how their inputs are cut. It asks connectors for their
-// traits, and names none. Package sqlsplit decides how a query is split, and the coordinator decides where each batch
-// ends.
+// Package planner turns a job's spec into a plan: which stages run, which steps each stage has, and how its input is
+// cut into batches. It leaves the analysis of SQL to package sqlsplit, and the exact end of each batch to the
+// coordinator. It asks connectors for their traits, and names none.
 //
 // # Phases
 //
 // A plan is made in four phases. Each has a file, and changes no earlier phase's result.
 //
 //  1. List (phase_list.go): each input's connector returns a connector.Listing. An incremental job gets only what is
-//     new, and the objects that a query's conditions on folders seem to exclude are held back.
-//  2. Describe (phase_infer.go): package infer finds each listing's format and dialect. It finds the types when
-//     the first step needs them, because a program can read files that have none. A stream describes its first records.
-//  3. Build (phase_build.go): the builder adds the user's stages and the sink. It works on its own copy of each
-//     description, from which a query's filters remove files, rows and columns.
+//     new, and the objects that a query's conditions on folders seem to exclude are pruned tentatively.
+//  2. Infer (phase_infer.go): package infer finds each listing's format and dialect. It finds the types when the
+//     first step needs them, because a program can read files that have none. A stream uses its first records.
+//  3. Build (phase_build.go): the stageBuilder adds the user's stages and the sink. It works on its own copy of each
+//     input's files and columns, which a query's filters narrow. query.go chooses how each query runs.
 //  4. Scan (phase_scan.go): the remaining fragments get their positions, and each stage learns which ones it reads.
 //
-// Planning again repeats all phases with more input: measured sizes (Replan), wider types (JobContext.widenings), a
-// stream's new columns (Grow), or the objects that were held back wrongly (errPrunedNeededObjects).
+// Planning again repeats all phases with more information: measured sizes (ReplanProcessor), wider types
+// (JobContext.widenings), a stream's new columns (ReplanForNewColumns), or the objects that were pruned wrongly
+// (errPrunedNeededObjects).
 package planner
 
 import (
@@ -66,14 +67,14 @@ type Deps struct {
 	IsResumable bool
 	// SlotMemoryBytes is how much memory the job gets in one of this worker's slots.
 	SlotMemoryBytes int64
-	// RunSampleQuery runs a query over a sample of the input, so that the planner can see how many rows it returns. It is
-	// used only on one machine, and may be nil.
+	// RunSampleQuery runs a query over a sample of the input, so that the planner can see how many rows it returns. It
+	// is used only on one machine, and may be nil.
 	RunSampleQuery func(ctx context.Context, step *workpb.SqlStep, in processor.Input, out processor.Output) error
-	// IsPythonAsync asks Python whether the function of a stage is async. If IsPythonAsync is nil, no function counts as
-	// async.
+	// IsPythonAsync asks Python whether the function of a stage is async. If IsPythonAsync is nil, no function counts
+	// as async.
 	IsPythonAsync func(context.Context, *workpb.JobContext, *pb.Stage) (bool, error)
-	// PythonImports returns the user's own files that a Python file imports. It is nil unless the worker runs only the jobs of
-	// its own user.
+	// PythonImports returns the user's own files that a Python file imports. It is nil unless the worker runs only the
+	// jobs of its own user.
 	PythonImports func(path string) []string
 	// OpenSQL opens the SQL engine. If it is nil, sql.OpenPlanner is used.
 	OpenSQL func() (*sql.Planner, error)
@@ -81,7 +82,7 @@ type Deps struct {
 	DisableSQL bool
 	// OpenConnector finds the connector of an input. If it is nil, the registered connectors are asked.
 	OpenConnector func(connector.Env, context.Context, *pb.Source) (connector.Source, *connector.Connector, error)
-	// QueryAnalysisCache caches the derivations of queries. It may be nil.
+	// QueryAnalysisCache caches the analyses of queries. It may be nil.
 	QueryAnalysisCache *sqlsplit.Cache
 	// ForcedStrategy makes the planner divide queries in a given way. It is nil except in tests.
 	ForcedStrategy *sqlsplit.StrategyEnumerator
@@ -96,8 +97,8 @@ type Deps struct {
 	BookmarkStore store.Store
 	// Uploads are the files that the job's client has uploaded.
 	Uploads *uploads.JobFiles
-	// TempDir is the folder for unpacked copies of archives. Each copy is limited to MaxTempCopyBytes, unless MaxTempCopyBytes
-	// is 0.
+	// TempDir is the folder for unpacked copies of archives. Each copy is limited to MaxTempCopyBytes, unless
+	// MaxTempCopyBytes is 0.
 	TempDir          string
 	MaxTempCopyBytes int64
 	// StoreFolders are the folders that hold this process's store. An incremental job leaves them out of its input.
@@ -134,12 +135,13 @@ func (d *Deps) hasSQL() bool { return duckdb.IsAvailable && !d.DisableSQL }
 
 // StreamStart is the start of a stream's input.
 type StreamStart struct {
-	// SamplePath is a temporary file with the first records. The caller removes it. Name is how messages refer to the
-	// input.
+	// SamplePath is a temporary file with the first records. The caller removes it. InputName is how messages refer to
+	// the input.
 	SamplePath, InputName string
-	// Sample is the text of the file at Path. It is empty for messages with schemas.
+	// Sample is the text of the file at SamplePath. It is empty for messages with schemas.
 	Sample []byte
-	// PositionsByFragment holds the position at which reading begins, for each fragment that is not read from its start.
+	// PositionsByFragment holds the position at which reading begins, for each fragment that is not read from its
+	// start.
 	PositionsByFragment map[string]int64
 	// WindowCutoff is the time before which windows are left out. If it is zero, no windows are left out.
 	WindowCutoff time.Time
@@ -190,13 +192,15 @@ func (p *planner) openSinks(job *workpb.JobContext) {
 // twice.
 func (p *planner) addNote(n *pb.Note) { p.plan.Notes = note.AppendUnique(p.plan.Notes, n) }
 
+// planWithRetries plans the job, and starts over if objects were pruned that the job may need.
 func (p *planner) planWithRetries(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.planOnce(ctx)
-	if failed, _ := errors.AsType[*processor.Failure](err); p.hasUnconfirmedPruning() &&
-		(failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
-		// Plan again with more objects, because the query may name a column that only the held-back objects have.
+	failed, _ := errors.AsType[*processor.Failure](err)
+	if p.hasUnconfirmedPruning() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
+		// Plan again with more objects, because the query may name a column that only the pruned objects have.
 		return p.cloneWithLessPruning().planWithRetries(ctx)
-	} else if failed != nil {
+	}
+	if failed != nil {
 		for _, n := range p.recoveredCommitNotes { // a refused job has no plan, so put its notes into the error
 			failed.Detail.Message = n.GetText() + "; then: " + failed.Error()
 		}
@@ -210,6 +214,7 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 	if err := jobspec.CheckNoUnknownFields(p.spec); err != nil {
 		return nil, processor.Ineligible("%v: this worker is older than its coordinator, so upgrade it", err)
 	}
+
 	err := p.runPlanningPhases(ctx)
 	if err == nil {
 		p.warnOfUnparsedColumns()
@@ -217,12 +222,15 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 	p.warnOfDeletedInputFiles(ctx, err) // do this before planEmptyRun, whose commit deletes the list of known files
 	if errors.Is(err, errNoNewInput) {
 		err = p.planEmptyRun(ctx)
-	} else if err == nil && p.incremental != nil && p.bookmark.BaseCommit != nil { // only for an incremental job, since a stream's driver adds these notes
+	} else if err == nil && p.incremental != nil && p.bookmark.BaseCommit != nil {
+		// For a stream, the driver adds these notes.
 		p.plan.Notes = note.AppendUnique(p.plan.Notes, advice.ForLostFunctionState(p.spec)...)
 	}
 	if err != nil {
-		return nil, cmp.Or(context.Cause(ctx), classifyError(sink.ToBookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err)))
+		failure := classifyError(sink.ToBookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err))
+		return nil, cmp.Or(context.Cause(ctx), failure)
 	}
+
 	// Discard the plan if planning was canceled, because an interrupted query may have been mistaken for a real
 	// result.
 	if ctx.Err() != nil {
@@ -241,13 +249,13 @@ type planner struct {
 	isPlanOnly      bool // the plan is only shown, and the job will not run
 	plan            *workpb.Plan
 	sqlEngine       *sql.Planner // nil before the first query
-	queryTimeMicros int64        // the time that queries see (see clock); 0 until a query reads it
+	queryTimeMicros int64        // the time that queries see (see pinQueryTime); 0 until a query reads it
 
 	// These are the inputs of planning again.
 	previousPlan         *workpb.Plan           // the plan of the job that this job replaces; nil if there is none
 	pinnedSnapshots      []*workpb.LakeSnapshot // the versions of tables that earlier plans have read
 	measuredResultBytes  []int64                // the measured sizes of results
-	newStreamColumns     []*workpb.Column       // the source's new columns, when Grow replans a stream
+	newStreamColumns     []*workpb.Column       // the source's new columns; see ReplanForNewColumns
 	skipsSourcePruning   bool                   // pruneObjectsTentatively is disabled for the source's objects
 	skipsTablePruning    bool                   // pruneObjectsTentatively is disabled for the tables' objects
 	recoveredCommitNotes []*pb.Note             // notes about the interrupted commits that finishInterruptedCommits has completed
@@ -287,7 +295,7 @@ func (p *planner) close() {
 	}
 }
 
-// ensureSQLEngine opens p.queries on first use.
+// ensureSQLEngine opens p.sqlEngine on first use.
 func (p *planner) ensureSQLEngine(ctx context.Context) error {
 	if p.sqlEngine != nil {
 		return nil
@@ -304,7 +312,7 @@ func (p *planner) ensureSQLEngine(ctx context.Context) error {
 	return nil
 }
 
-// openSQLEngine is like ensureSQLEngine, but returns p.queries.
+// openSQLEngine is like ensureSQLEngine, but returns p.sqlEngine.
 func (p *planner) openSQLEngine(ctx context.Context) (*sql.Planner, error) {
 	err := p.ensureSQLEngine(ctx)
 	return p.sqlEngine, err
@@ -358,11 +366,17 @@ func (p *planner) runPlanningPhases(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if faults := catalog.CheckParams(p.spec); len(faults) > 0 {
-		return processor.Fatal("%v", faults)
+	if problems := catalog.CheckParams(p.spec); len(problems) > 0 {
+		return processor.Fatal("%v", problems)
 	}
+
 	for _, step := range []func(context.Context) error{
-		p.detectOutputTable, p.finishInterruptedCommits, p.openBookmark, p.loadIncrementalState, p.resolveSourceAndTables, p.checkJobMatchesBookmark,
+		p.detectOutputTable,
+		p.finishInterruptedCommits,
+		p.openBookmark,
+		p.loadIncrementalState,
+		p.resolveSourceAndTables,
+		p.checkJobMatchesBookmark,
 	} {
 		if err := step(ctx); err != nil {
 			return err
@@ -372,40 +386,70 @@ func (p *planner) runPlanningPhases(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if p.spec.GetFollow() != nil {
 		return p.planStream(ctx)
 	}
+	return p.planFiniteJob(ctx)
+}
+
+// planFiniteJob runs the remaining phases for a job that is not a stream.
+func (p *planner) planFiniteJob(ctx context.Context) error {
 	if p.outputSink != nil && !p.deps.IsDryRun {
 		if err := p.outputSink.Check(ctx); err != nil {
 			return p.refineOutputNotEmptyError(ctx, err)
 		}
 		p.replacesOutput = p.wouldReplaceExistingData(ctx)
 	}
-	for _, step := range []func(context.Context) error{p.inspectOutputFolder, p.warnIfPartFilesMissing, p.recordLookupTableVersions, p.prepareSource, p.inferTableSchemas} {
+	for _, step := range []func(context.Context) error{
+		p.inspectOutputFolder, p.warnIfPartFilesMissing, p.recordLookupTableVersions, p.prepareSource, p.inferTableSchemas,
+	} {
 		if err := step(ctx); err != nil {
 			return err
 		}
 	}
+
 	b, err := p.buildStages(ctx)
-	err = p.addEmptyTopicHint(err)
-	if err == nil && p.hasUnconfirmedPruning() {
-		err = errPrunedNeededObjects
+	if err != nil {
+		return p.addEmptyTopicHint(err)
 	}
-	if err == nil {
-		err = cmp.Or(p.checkUnusedOptions(), b.reportConnectorScans(), b.recordStateInBookmark())
+	if p.hasUnconfirmedPruning() {
+		return errPrunedNeededObjects
 	}
-	if err == nil {
-		err = b.addSink(ctx)
+	if err := p.checkUnusedOptions(); err != nil {
+		return err
 	}
-	if err == nil {
-		err = cmp.Or(p.queryParseErr, p.checkFailedValuesTraceable(), p.checkLimitsEnforceable(b.stages), b.assignScanFragments(ctx))
+	if err := b.reportConnectorScans(); err != nil {
+		return err
 	}
-	if err == nil {
-		b.warnOfUntypedColumns(ctx)
-		b.markPipelinedStages()
-		err = p.saveBookmarkDraft(ctx)
+	if err := b.recordStateInBookmark(); err != nil {
+		return err
 	}
-	if err == nil && p.stagingTarget != nil && !p.isPlanOnly { // do this last, so that failed planning leaves nothing behind
+	if err := b.addSink(ctx); err != nil {
+		return err
+	}
+
+	// The stages are now final.
+	if p.queryParseErr != nil {
+		return p.queryParseErr
+	}
+	if err := p.checkFailedValuesTraceable(); err != nil {
+		return err
+	}
+	if err := p.checkLimitsEnforceable(b.stages); err != nil {
+		return err
+	}
+	if err := b.assignScanFragments(ctx); err != nil {
+		return err
+	}
+	b.warnOfUntypedColumns(ctx)
+	b.markPipelinedStages()
+
+	// Write last, so that failed planning leaves nothing behind.
+	if err := p.saveBookmarkDraft(ctx); err != nil {
+		return err
+	}
+	if p.stagingTarget != nil && !p.isPlanOnly {
 		p.plan.SinkMarker, err = p.createStagingArea(ctx)
 	}
 	return err
@@ -416,7 +460,7 @@ func (p *planner) finishInterruptedCommits(ctx context.Context) error {
 	if _, isFolder := p.outputSink.(sink.OutputFolder); !isFolder || p.isPlanOnly {
 		return nil
 	}
-	// Open the sink here instead of using p.folder, which is nil for a stream.
+	// Open the sink here instead of using p.outputFolder, which is nil for a stream.
 	jobs, err := sink.NewOutputFolder(p.deps.DataRoots, p.job).FinishCommits(ctx)
 	for _, job := range jobs {
 		p.recoveredCommitNotes = append(p.recoveredCommitNotes, note.FinishedCommit.New("job", job, "folder", p.spec.GetSink().GetFiles().GetFolder()))

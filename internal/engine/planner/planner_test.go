@@ -20,8 +20,8 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// TestPlan_MatchesGoldenFiles plans the jobs in testdata. Each file holds sections that begin with `-- name --`: the job, the files
-// of its source, and finally the expected plan.
+// TestPlan_MatchesGoldenFiles plans the jobs in testdata. Each file holds sections that begin with `-- name --`: the
+// job, the files of its source, and finally the expected plan.
 func TestPlan_MatchesGoldenFiles(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
@@ -77,8 +77,8 @@ func writeInputFiles(t *testing.T, head string) (job string) {
 	return job
 }
 
-// expandRepeatedLines repeats each line that ends in ` *N` N times, to make files that are large enough to be cut. In such a
-// line, \n stands for a newline.
+// expandRepeatedLines repeats each line that ends in ` *N` N times, to make files that are large enough to be cut. In
+// such a line, \n stands for a newline.
 func expandRepeatedLines(body string) string {
 	var out strings.Builder
 	for line := range strings.Lines(body + "\n") {
@@ -113,7 +113,8 @@ func planJobAsText(t *testing.T, job string) string {
 	return strings.ReplaceAll(text, folder+"/", "")
 }
 
-// TestSchemaInference_SamplesEverySmallFile checks that the planner samples every one of many small files, and not only some.
+// TestSchemaInference_SamplesEverySmallFile checks that the planner samples every one of many small files, and not only
+// some.
 func TestSchemaInference_SamplesEverySmallFile(t *testing.T) {
 	t.Chdir(testenv.NewWorkingDir(t))
 	for i := range 300 {

@@ -21,8 +21,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A query's filters remove files, rows and columns from the builder's copy of an input. They apply only to an input
-// that nothing else reads.
+// This file implements predicate and projection pushdown: a query's filters remove files, rows and columns from the
+// builder's copy of an input. A connector that implements connector.PushdownSource receives the columns and conditions,
+// and plain files are pruned by their names and partition columns. Pushdown applies only to an input that nothing else
+// reads, because another reader may need what this query doesn't.
 
 // exclusiveInputs returns the inputs that only the current query reads.
 func (b *stageBuilder) exclusiveInputs() (inputs []*input) {
@@ -41,23 +43,26 @@ func (b *stageBuilder) exclusiveInputs() (inputs []*input) {
 }
 
 // pushDownFilters tells each connector.PushdownSource what the current query needs.
-func (b *stageBuilder) pushDownFilters(ctx context.Context, query string, d *sqlsplit.SplitPlan) {
+func (b *stageBuilder) pushDownFilters(ctx context.Context, query string, split *sqlsplit.SplitPlan) {
 	inputs := slices.DeleteFunc(b.exclusiveInputs(), func(in *input) bool {
 		_, filters := in.Source.(connector.PushdownSource)
 		return !filters
 	})
-	answersEachBatch := d.ReadsBatchTable && !b.isSingleBatchStage()
-	// Keep all input if each of several batches gets its own answer, or if other statements precede the query.
-	needsAllInput := answersEachBatch || len(d.SetupStatements) > 0
+	// Keep all input if each of several batches gets its own result, or if other statements precede the query.
+	hasResultPerBatch := split.ReadsBatchTable && !b.isSingleBatchStage()
+	needsAllInput := hasResultPerBatch || len(split.SetupStatements) > 0
 	if len(inputs) == 0 || needsAllInput {
 		return
 	}
-	scans, now := b.analyzeTableScans(ctx, d) // if scans is nil, all rows are needed
+
+	scans, now := b.analyzeTableScans(ctx, split) // if scans is nil, all rows are needed
 	for _, in := range inputs {
-		in.pushdown = b.pushdownSelection(in, scans, d)
-		if !jobspec.JobBadRecordLimit(b.spec).AllowsNone() && in.pushdown != nil { // read all columns, because a dead letter shows its whole record
+		in.pushdown = b.pushdownSelection(in, scans, split)
+		// Read all columns if bad records are allowed, because a dead letter shows its whole record.
+		if !jobspec.JobBadRecordLimit(b.spec).AllowsNone() && in.pushdown != nil {
 			in.pushdown.Columns = format.ColumnNames(in.columns)
 		}
+
 		all := in.scanPlan.GetFragments()
 		kept := in.Source.(connector.PushdownSource).Filter(all, connector.Pushdown{
 			Selection: in.pushdown,
@@ -65,8 +70,8 @@ func (b *stageBuilder) pushDownFilters(ctx context.Context, query string, d *sql
 				return b.rowsFailingPredicate(ctx, in, query, now, columns, rows)
 			},
 		})
-		if left := len(all) - len(kept); left > 0 {
-			in.addNote(prunedFilesNote(left, len(all)))
+		if pruned := len(all) - len(kept); pruned > 0 {
+			in.addNote(prunedFilesNote(pruned, len(all)))
 		}
 		in.scanPlan.Fragments = kept
 		if len(kept) == 0 {
@@ -77,14 +82,14 @@ func (b *stageBuilder) pushDownFilters(ctx context.Context, query string, d *sql
 
 // analyzeTableScans returns the columns and filters that DuckDB pushes into a query's table scans, or nil if they are
 // unknown. It also returns the time that the query sees as the current time.
-func (b *stageBuilder) analyzeTableScans(ctx context.Context, d *sqlsplit.SplitPlan) (_ logicalplan.TableScans, now int64) {
-	if d.ReadsClock {
+func (b *stageBuilder) analyzeTableScans(ctx context.Context, split *sqlsplit.SplitPlan) (_ logicalplan.TableScans, now int64) {
+	if split.ReadsClock {
 		now = b.pinQueryTime()
 	}
 	plan, _ := b.sqlEngine.OptimizedPlanJSON(ctx, &workpb.SqlStep{
-		Query:         d.WholeQuery,
-		Columns:       d.BatchColumns,
-		Tables:        b.tablesReadBy(d.WholeQuery),
+		Query:         split.WholeQuery,
+		Columns:       split.BatchColumns,
+		Tables:        b.tablesReadBy(split.WholeQuery),
 		NowUnixMicros: now,
 	})
 	scans, _ := logicalplan.ParseTableScans(plan)
@@ -97,14 +102,15 @@ func (b *stageBuilder) isPrimaryInput(in *input) bool {
 }
 
 // pushdownSelection returns the columns and rows that the current query needs from an input.
-func (b *stageBuilder) pushdownSelection(in *input, scans logicalplan.TableScans, d *sqlsplit.SplitPlan) *workpb.Selection {
+func (b *stageBuilder) pushdownSelection(in *input, scans logicalplan.TableScans, split *sqlsplit.SplitPlan) *workpb.Selection {
 	name := in.tableName
 	columns := in.columns
 	if b.isPrimaryInput(in) {
 		name = "batch"
-		columns = d.BatchColumns
+		columns = split.BatchColumns
 	}
-	return scans.PushdownSelection(name, columns, func(c *workpb.Column) bool { return format.FindColumn(in.scanPlan.GetColumns(), c.GetName()) != nil })
+	isInFiles := func(c *workpb.Column) bool { return format.FindColumn(in.scanPlan.GetColumns(), c.GetName()) != nil }
+	return scans.PushdownSelection(name, columns, isInFiles)
 }
 
 // extractPredicate returns the current query's conditions that use only the given columns of an input. It returns "" if
@@ -122,13 +128,17 @@ func (b *stageBuilder) extractPredicate(ctx context.Context, in *input, query st
 	return condition
 }
 
-// rowsFailingPredicate implements connector.Pushdown.Fails. If evaluating the condition causes an error, no row fails. DuckDB gets
-// the values as JSON, because a VALUES clause is slow for many rows.
-func (b *stageBuilder) rowsFailingPredicate(ctx context.Context, in *input, query string, now int64, names []string, rows [][]*string) (failing []int) {
+// rowsFailingPredicate implements connector.Pushdown.NonMatchingRows. If evaluating the condition causes an error, no
+// row fails. DuckDB gets the values as JSON, because a VALUES clause is slow for many rows.
+func (b *stageBuilder) rowsFailingPredicate(
+	ctx context.Context, in *input, query string, now int64, names []string, rows [][]*string,
+) (failing []int) {
 	condition := b.extractPredicate(ctx, in, query, names)
 	if condition == "" {
 		return nil
 	}
+
+	// Each row becomes a list of its index and its values. DuckDB counts from 1, so value i is at position i+2.
 	var columns []string
 	for i, name := range names {
 		columns = append(columns, fmt.Sprintf("CAST(texts[%d] AS %s) AS %s", i+2, format.FindColumn(in.columns, name).GetType(), duckdb.QuoteName(name)))
@@ -138,6 +148,7 @@ func (b *stageBuilder) rowsFailingPredicate(ctx context.Context, in *input, quer
 		numbered[i] = append([]*string{new(strconv.Itoa(i))}, values...)
 	}
 	encoded, _ := json.Marshal(numbered) // can't fail: the rows are text
+
 	found, err := b.sqlEngine.RowsWithFrozenClock(duckdb.WithoutPlanningLimits(ctx), now, fmt.Sprintf(
 		`SELECT "file/index" FROM (SELECT texts[1] AS "file/index", %s FROM unnest(from_json(%s, '[["VARCHAR"]]')) t(texts)) WHERE (%s) IS NOT TRUE`,
 		strings.Join(columns, ", "), duckdb.QuoteString(string(encoded)), condition))
@@ -152,9 +163,9 @@ func (b *stageBuilder) rowsFailingPredicate(ctx context.Context, in *input, quer
 	return failing
 }
 
-// pruneSourceFiles drops the source's files that a query's condition rules out by their file name or folder columns. It always
-// keeps one file, which provides the columns.
-func (b *stageBuilder) pruneSourceFiles(ctx context.Context, d *sqlsplit.SplitPlan) error {
+// pruneSourceFiles drops the source's files that a query's condition rules out by their file name or folder columns. It
+// always keeps one file, which provides the columns.
+func (b *stageBuilder) pruneSourceFiles(ctx context.Context, split *sqlsplit.SplitPlan) error {
 	in := b.source
 	if b.spec.GetFollow() != nil {
 		return nil // a stream finds its files while it runs, so there are none to drop yet
@@ -162,10 +173,13 @@ func (b *stageBuilder) pruneSourceFiles(ctx context.Context, d *sqlsplit.SplitPl
 	if in.fileListingColumns() != nil && format.FindColumn(in.scanPlan.GetColumns(), source.ContentColumn) == nil {
 		return nil // the job opens no file, so dropping files would save nothing
 	}
-	filter := infer.PathFilter{Condition: d.FileCondition, PartitionColumns: in.partitionColumns, ListingColumns: in.fileListingColumns()}
-	if d.ReadsClock {
+	filter := infer.PathFilter{
+		Condition: split.FileCondition, PartitionColumns: in.partitionColumns, ListingColumns: in.fileListingColumns(),
+	}
+	if split.ReadsClock {
 		filter.NowUnixMicros = b.pinQueryTime()
 	}
+
 	opened := in.scanPlan.GetFragments()
 	all := len(opened) + len(in.prunedObjects)
 	if err := b.confirmPrunedObjects(ctx, in, filter); err != nil {
@@ -175,33 +189,37 @@ func (b *stageBuilder) pruneSourceFiles(ctx context.Context, d *sqlsplit.SplitPl
 	if len(kept) == 0 {
 		kept = opened[:min(len(opened), 1)]
 	}
+
 	in.scanPlan.Fragments = kept
-	if left := all - len(kept); left > 0 {
-		in.addNote(prunedFilesNote(left, all))
+	if pruned := all - len(kept); pruned > 0 {
+		in.addNote(prunedFilesNote(pruned, all))
 	}
 	return ctx.Err()
 }
 
-// confirmTablePruning checks that a query really needs none of the objects that were held back from its tables.
+// confirmTablePruning checks that a query really needs none of the objects that were tentatively pruned from its
+// tables.
 func (b *stageBuilder) confirmTablePruning(ctx context.Context, query string) error {
 	for _, in := range b.exclusiveInputs() {
 		if in == b.source || !in.hasPrunedObjects() {
 			continue
 		}
-		left := len(in.prunedObjects)
+		pruned := len(in.prunedObjects)
 		condition := b.extractPredicate(ctx, in, query, format.ColumnNames(in.partitionColumns))
 		if condition == "" {
 			return errPrunedNeededObjects
 		}
-		if err := b.confirmPrunedObjects(ctx, in, infer.PathFilter{Condition: condition, PartitionColumns: in.partitionColumns, NowUnixMicros: b.pinQueryTime()}); err != nil {
+		filter := infer.PathFilter{Condition: condition, PartitionColumns: in.partitionColumns, NowUnixMicros: b.pinQueryTime()}
+		if err := b.confirmPrunedObjects(ctx, in, filter); err != nil {
 			return err
 		}
-		in.addNote(prunedFilesNote(left, left+len(in.scanPlan.GetFragments())))
+		in.addNote(prunedFilesNote(pruned, pruned+len(in.scanPlan.GetFragments())))
 	}
 	return nil
 }
 
-// confirmPrunedObjects forgets an input's held-back objects, unless one of them passes the query's real condition.
+// confirmPrunedObjects makes an input's tentative pruning final. It fails if a pruned object passes the query's real
+// condition.
 func (b *stageBuilder) confirmPrunedObjects(ctx context.Context, in *input, filter infer.PathFilter) error {
 	if !in.hasPrunedObjects() {
 		return nil

@@ -14,8 +14,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// Once the stages are final, DuckDB's optimizer shows which columns and rows each query reads. This file uses that to
+// download only those parts of remote Parquet files, and to warn about lossy conversions only for columns in use.
+
+// isRemoteParquet reports whether workers must fetch Parquet files over the network.
 func (b *stageBuilder) isRemoteParquet(files *workpb.Plan) bool {
-	return files.GetFormat() == pb.Format_FORMAT_PARQUET && (b.deps.RunsOnSSHHosts || slices.ContainsFunc(files.GetFragments(), source.IsRemoteObject))
+	return files.GetFormat() == pb.Format_FORMAT_PARQUET &&
+		(b.deps.RunsOnSSHHosts || slices.ContainsFunc(files.GetFragments(), source.IsRemoteObject))
 }
 
 // addRemoteParquetPushdown tells each query's step which parts of remote Parquet files it needs.
@@ -89,8 +94,8 @@ func (b *stageBuilder) filesScannedBy(stage *workpb.StagePlan) *workpb.Plan {
 	return nil
 }
 
-// pushdownSelections returns the columns and conditions that a query needs from each of the tables. It returns nil if it can't
-// tell.
+// pushdownSelections returns the columns and conditions that a query needs from each of the tables. It returns nil if
+// it can't tell.
 func (p *planner) pushdownSelections(ctx context.Context, step *workpb.SqlStep, tables []*workpb.Table) (list []*workpb.Selection) {
 	if len(step.GetBefore()) > 0 || step.GetQuery() == sql.IdentityQuery {
 		return nil

@@ -18,6 +18,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// By default, a Python function maps each record to its results. This file plans the other modes: a function that
+// receives whole groups (group_by), one that filters its records, and one that sets a single column.
+
 // preparePythonInput adds the steps that convert the current records to the input that a Python function expects.
 func (b *stageBuilder) preparePythonInput(ctx context.Context, step *workpb.PythonStep) error {
 	o := step.GetOptions()
@@ -29,6 +32,7 @@ func (b *stageBuilder) preparePythonInput(ctx context.Context, step *workpb.Pyth
 			return err
 		}
 	}
+
 	known := format.ColumnNames(b.lastOutput.visibleColumns())
 	for _, name := range slices.Concat(o.GetInputs(), o.GetGroupBy(), o.GetStateBy()) {
 		isAlias := name == python.ContentColumnAlias && slices.Contains(known, source.ContentColumn)
@@ -36,6 +40,7 @@ func (b *stageBuilder) preparePythonInput(ctx context.Context, step *workpb.Pyth
 			return processor.Fatal("stage %s: there is no column %q: its input has %.1000s", b.stageName, name, strings.Join(known, ", "))
 		}
 	}
+
 	if len(o.GetGroupBy()) > 0 {
 		return b.addGroupBySteps(ctx, o.GetGroupBy())
 	}
@@ -59,6 +64,7 @@ func (b *stageBuilder) addGroupBySteps(ctx context.Context, names []string) erro
 	if b.spec.GetFollow() != nil || b.node.coverage == coversNewInput {
 		return processor.Fatal("stage %s: group_by needs all records, but a stream or an incremental job has only the new ones: use GROUP BY in a query", b.stageName)
 	}
+
 	if err := b.resolveColumns(ctx); err != nil {
 		return err
 	}
@@ -66,6 +72,7 @@ func (b *stageBuilder) addGroupBySteps(ctx context.Context, names []string) erro
 	if b.lastOutput.hasPerBatchSchema {
 		b.unifySchemaAcrossBatches()
 	}
+
 	keys := make([]string, len(names))
 	for i, name := range names {
 		keys[i] = duckdb.QuoteName(name)
@@ -73,6 +80,7 @@ func (b *stageBuilder) addGroupBySteps(ctx context.Context, names []string) erro
 	if err := b.addSortBy(ctx, []string{sortKeyExpression(keys)}, strings.Join(names, ", ")); err != nil {
 		return err
 	}
+
 	sorted := lastOf(b.currentStage.GetSteps()).GetSql()
 	// Leave Result empty. The step finds the result's columns when it runs.
 	sorted.Query = withSortKeyColumn(sorted.GetQuery(), keys)
@@ -81,8 +89,8 @@ func (b *stageBuilder) addGroupBySteps(ctx context.Context, names []string) erro
 	return nil
 }
 
-// filterOrSetColumnOutput describes the output of a Python function that filters its records or sets one column. The argument
-// declared holds that column, if its type is known.
+// filterOrSetColumnOutput describes the output of a Python function that filters its records or sets one column. The
+// argument declared holds that column, if its type is known.
 func (b *stageBuilder) filterOrSetColumnOutput(o *pb.PythonOptions, declared []*workpb.Column) (stepOutput, error) {
 	out := arrowOutput(b.lastOutput.visibleColumns())
 	out.hasPerCallSchema = b.lastOutput.hasPerCallSchema
@@ -93,7 +101,7 @@ func (b *stageBuilder) filterOrSetColumnOutput(o *pb.PythonOptions, declared []*
 			b.addNote(note.StaleRows.New("stage", b.stageName))
 		}
 		out.isSourceLines = b.passesLinesAsStrings()
-	case len(declared) == 0:
+	case len(declared) == 0: // the column's type is unknown until the function runs
 		out.columns = nil
 		out.hasPerCallSchema = true
 		out.hasPerBatchSchema = true
@@ -111,8 +119,8 @@ func (b *stageBuilder) filterOrSetColumnOutput(o *pb.PythonOptions, declared []*
 	return out, nil
 }
 
-// passesLinesAsStrings reports whether a Python function gets each record as a Python str. That is the case if the records'
-// only column is "line".
+// passesLinesAsStrings reports whether a Python function gets each record as a Python str. That is the case if the
+// records' only column is "line".
 func (b *stageBuilder) passesLinesAsStrings() bool {
 	return b.lastOutput.isSourceLines || b.lastOutput.format == pb.Format_FORMAT_LINES || b.inputNode.stage.GetCommand() != ""
 }

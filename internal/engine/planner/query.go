@@ -14,7 +14,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
-	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -23,21 +22,81 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file adds a SQL query to the plan. addQuery proceeds in these steps:
+//
+//  1. Prepare the input, so that its columns are known.
+//  2. Analyze the query. The resulting sqlsplit.SplitPlan says how the query could be divided.
+//  3. Push the query's columns and filters down to the inputs.
+//  4. Add the steps. Streams (stream.go), incremental jobs (incremental_aggregate.go) and inputs with unknown columns
+//     (undeclared_columns.go) have special cases. All other queries get a queryStrategy (query_strategy.go).
+//
+// One query may become several steps. Each of them must receive the query's sqlsplit.Traits, so that, for example, they
+// all see the same current time.
+
 // minPrewarmSourceBytes is the size from which a source is large enough to give batches to several slots.
 const minPrewarmSourceBytes = 16 << 20
 
+// noQueryTraits is for a step that implements no part of a user's query.
+var noQueryTraits sqlsplit.Traits
+
 // addQuery adds the stages of a query.
 func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
-	tables := b.queryRelations(&sqlsplit.SplitPlan{WholeQuery: s.GetSql()})
-	isSingleBatch := b.singleBatchReasonBySize(tables) != ""
+	query := s.GetSql()
+	isStream := b.spec.GetFollow() != nil
+	tables := b.queryRelations(&sqlsplit.SplitPlan{WholeQuery: query})
+	expectsSingleBatch := b.singleBatchReasonBySize(tables) != ""
+	if err := b.prepareQueryInput(ctx, expectsSingleBatch); err != nil {
+		return err
+	}
+
+	// Deriving partial aggregates takes time, so postpone it if the sizes suggest another strategy.
+	expectsShuffle := b.deps.ClusterSlots > 0 && totalRelationBytes(tables) > largeTableBytes
+	deferPartials := (expectsSingleBatch || expectsShuffle) && !isStream
+	split, err := b.analyzeQuery(ctx, query, deferPartials)
+	if err != nil {
+		return b.annotateQueryError(s, b.addSchemaHintToError(ctx, query, err))
+	}
+	whole := &workpb.SqlStep{Query: split.WholeQuery, Columns: split.BatchColumns, Tables: b.tablesReadBy(query)}
+	if err := b.sqlEngine.CheckParamRounding(ctx, whole, query, b.spec.GetParams()); err != nil {
+		return b.annotateQueryError(s, err)
+	}
+	split = b.withFieldMetadata(ctx, split)
+	b.trackJoinReordering(split.Traits)
+
+	if err := b.narrowQueryInputs(ctx, query, split); err != nil {
+		return err
+	}
+	for _, name := range split.VolatileFunctions {
+		b.addNote(note.NewPlanDetail("stage " + b.stageName + ": " + name + "() is evaluated again for each batch and each retry"))
+	}
+	b.warnIfRowsGoStale(ctx, split, split.WholeQuery, split.BatchColumns, b.inputNode.stableColumns)
+
+	if len(b.lastOutput.windowColumns) > 0 && !split.ReadsBatchTable {
+		return b.addPerWindowQuery(ctx, s, split)
+	}
+	if isStream && split.Kind != sqlsplit.PerBatch {
+		return b.addStatefulStreamQuery(ctx, s, split)
+	}
+	b.node.queryAnalysis = split
+	if err := b.addBatchQuery(ctx, split); err != nil {
+		return err
+	}
+	b.recordPassThrough(split.AsUpstreamStage())
+	return nil
+}
+
+// prepareQueryInput resolves the columns of the current output, and decodes it if it is a program's CSV or JSON. For a
+// large source, it also starts a DuckDB instance for the batches, so that this overlaps with planning.
+func (b *stageBuilder) prepareQueryInput(ctx context.Context, expectsSingleBatch bool) error {
 	if b.lastOutput.isUnreadSource && b.source.inferred.CheckParsable() == nil {
 		if err := b.ensureSQLEngine(ctx); err != nil {
 			return err
 		}
-		if b.deps.PrewarmDuckDB != nil && !isSingleBatch && source.TotalBytes(b.plan.GetFragments()) > minPrewarmSourceBytes {
+		if b.deps.PrewarmDuckDB != nil && !expectsSingleBatch && source.TotalBytes(b.plan.GetFragments()) > minPrewarmSourceBytes {
 			b.deps.PrewarmDuckDB()
 		}
 	}
+
 	b.frameOutputForQuery()
 	if err := b.resolveColumns(ctx); err != nil {
 		return err
@@ -45,125 +104,60 @@ func (b *stageBuilder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if b.lastOutput.isProgramCSVOrJSON() {
 		b.addDecodeStep(b.lastOutput.columns)
 	}
-	exchanges := b.deps.ClusterSlots > 0 && totalRelationBytes(tables) > largeTableBytes
-	d, err := b.analyzeQuery(ctx, s.GetSql(), (isSingleBatch || exchanges) && b.spec.GetFollow() == nil)
-	if err != nil {
-		return b.annotateQueryError(s, b.addSchemaHintToError(ctx, s.GetSql(), err))
-	}
-	whole := &workpb.SqlStep{Query: d.WholeQuery, Columns: d.BatchColumns, Tables: b.tablesReadBy(s.GetSql())}
-	if err := b.sqlEngine.CheckParamRounding(ctx, whole, s.GetSql(), b.spec.GetParams()); err != nil {
-		return b.annotateQueryError(s, err)
-	}
-	d, b.queryTraits = b.withFieldMetadata(ctx, d), d.Traits
-	defer func() { b.queryTraits = sqlsplit.Traits{} }()
-	b.trackJoinReordering(d.Traits)
-	if err := b.recordColumnUsage(ctx, s.GetSql()); err != nil {
-		return err
-	}
-	b.pushDownFilters(ctx, s.GetSql(), d)
-	// Don't skip files if each file gets its own answer, or if the source has another reader.
-	if b.lastOutput.isUnreadSource && d.FileCondition != "" && !d.ReadsBatchTable && b.graph.source.readerCount == 1 {
-		if err := b.pruneSourceFiles(ctx, d); err != nil {
-			return err
-		}
-	}
-	if err := b.confirmTablePruning(ctx, s.GetSql()); err != nil {
-		return err
-	}
-	for _, name := range d.VolatileFunctions {
-		b.addNote(note.NewPlanDetail("stage " + b.stageName + ": " + name + "() is evaluated again for each batch and each retry"))
-	}
-	b.warnIfRowsGoStale(ctx, d, d.WholeQuery, d.BatchColumns, b.inputNode.stableColumns)
-	if len(b.lastOutput.windowColumns) > 0 && !d.ReadsBatchTable {
-		return b.addPerWindowQuery(ctx, s, d)
-	}
-	if b.spec.GetFollow() != nil && d.Kind != sqlsplit.PerBatch {
-		defer b.freezeCurrentTime()
-		if added, err := b.tryAddStreamDistinct(ctx, s, d); added || err != nil {
-			return err
-		}
-		return b.addStreamAggregation(ctx, s, d)
-	}
-	b.node.queryAnalysis = d
-	defer b.recordPassThrough(d.AsUpstreamStage())
-	if b.incremental != nil {
-		return b.addIncrementalQuery(ctx, d)
-	}
-	if added, err := b.tryAddPipelinedQuery(ctx, d); added || err != nil {
-		return err
-	}
-	if added, err := b.tryAddRowWiseQuery(ctx, d); added || err != nil {
-		return err
-	}
-	return b.addBoundedQuery(ctx, d)
+	return nil
 }
 
-// withFieldMetadata returns a derivation in which the result columns keep the properties that DuckDB's types can't
-// express, such as a tensor's shape. This applies only to input columns that the query passes through unchanged.
-func (b *stageBuilder) withFieldMetadata(ctx context.Context, d *sqlsplit.SplitPlan) *sqlsplit.SplitPlan {
-	step := &workpb.SqlStep{Query: d.WholeQuery, Columns: slices.Clone(d.BatchColumns), Tables: b.tablesReadBy(d.WholeQuery), Result: d.ResultColumns}
-	// Use the current input's columns. The derivation may come from the cache, and its columns may have other
-	// forms.
-	copy(step.Columns, b.lastOutput.columns)
-	if len(d.ResultColumns) == 0 || !sql.ReadsFieldMetadata(step) {
-		return d
+// narrowQueryInputs removes the columns, rows and files that a query doesn't need from its inputs.
+func (b *stageBuilder) narrowQueryInputs(ctx context.Context, query string, split *sqlsplit.SplitPlan) error {
+	if err := b.recordColumnUsage(ctx, query, split.Traits); err != nil {
+		return err
 	}
-	annotated := *d
-	shown := false
-	annotated.ResultColumns, shown = b.sqlEngine.InferFieldMetadata(ctx, step)
-	if !shown {
+	b.pushDownFilters(ctx, query, split)
+	// Don't skip files if each file gets its own result, or if the source has another reader.
+	isOnlySourceReader := b.lastOutput.isUnreadSource && b.graph.source.readerCount == 1
+	if isOnlySourceReader && split.FileCondition != "" && !split.ReadsBatchTable {
+		if err := b.pruneSourceFiles(ctx, split); err != nil {
+			return err
+		}
+	}
+	return b.confirmTablePruning(ctx, query)
+}
+
+// addBatchQuery adds a query whose input is finite: the input of a finite job, or one batch of a stream.
+func (b *stageBuilder) addBatchQuery(ctx context.Context, split *sqlsplit.SplitPlan) error {
+	if b.incremental != nil {
+		return b.addIncrementalQuery(ctx, split)
+	}
+	// These two cases apply only if the input's columns are unknown until the job runs.
+	if added, err := b.tryAddPipelinedQuery(ctx, split); added || err != nil {
+		return err
+	}
+	if added, err := b.tryAddRowWiseQuery(ctx, split); added || err != nil {
+		return err
+	}
+	return b.chooseAndApplyStrategy(ctx, split)
+}
+
+// withFieldMetadata returns an analysis in which the result columns keep the properties that DuckDB's types can't
+// express, such as a tensor's shape. This applies only to input columns that the query passes through unchanged.
+func (b *stageBuilder) withFieldMetadata(ctx context.Context, split *sqlsplit.SplitPlan) *sqlsplit.SplitPlan {
+	step := &workpb.SqlStep{
+		Query: split.WholeQuery, Columns: slices.Clone(split.BatchColumns),
+		Tables: b.tablesReadBy(split.WholeQuery), Result: split.ResultColumns,
+	}
+	// Use the current input's columns, because the analysis may have been cached for columns with other metadata.
+	copy(step.Columns, b.lastOutput.columns)
+	if len(split.ResultColumns) == 0 || !sql.ReadsFieldMetadata(step) {
+		return split
+	}
+
+	columns, isPreserved := b.sqlEngine.InferFieldMetadata(ctx, step)
+	if !isPreserved {
 		b.addNote(note.LostForms.New())
 	}
+	annotated := *split
+	annotated.ResultColumns = columns
 	return &annotated
-}
-
-// addBoundedQuery adds a query over a finite input. It chooses one of four ways to run the query: with exchanges, on
-// each batch separately, as partial queries and a merge, or as one batch.
-func (b *stageBuilder) addBoundedQuery(ctx context.Context, d *sqlsplit.SplitPlan) error {
-	if d.ReadsBatchTable {
-		b.collectDistributedResult()
-	}
-	if d.LeadingRowLimit == nil && !d.ReadsBatchTable {
-		b.splitOversubscribedStage()
-	}
-	tables := b.queryRelations(d)
-	stages, reason, err := b.planDistributedQuery(ctx, d, tables)
-	switch {
-	case err != nil:
-		return err
-	case len(stages) > 0:
-		return b.addDistributedQuery(ctx, d, stages, tables[0])
-	case b.isIdentityQuery(d):
-		b.addDecodeStep(b.source.columns)
-		return nil
-	case b.isSingleBatchStage():
-		return b.addResultQuery(d.WholeQuery, d.BatchColumns, d, "")
-	case d.Kind == sqlsplit.PerBatch:
-		if d.ReadsBatchTable {
-			b.exposeBatchBoundaries(boundariesAffectResult)
-		}
-		b.amortizeBroadcastCost(totalRelationBytes(tables[1:]))
-		return b.addResultQuery(d.WholeQuery, d.BatchColumns, d, d.Reason)
-	case b.singleBatchReasonBySize(tables) == "":
-		if d, err = d.WithPartials(ctx, b.sqlEngine); err != nil {
-			return err
-		}
-	}
-	if d.Kind == sqlsplit.OneBatch {
-		b.pushLimitIntoCalls(d)
-		b.collectIntoOneBatch("")
-		return b.addResultQuery(d.WholeQuery, d.BatchColumns, d, cmp.Or(reason, d.Reason))
-	}
-	whole := d.WholeQuery
-	reason = b.singleBatchReason(ctx, d, tables)
-	if reason == "" {
-		b.amortizeBroadcastCost(totalRelationBytes(tables[1:]))
-		return b.addPartialAndMerge(d)
-	} else if tables[0].EstimatedBytes > minInputBytesForSampling {
-		whole = d.MaterializedQuery()
-	}
-	b.collectIntoOneBatch("")
-	return b.addResultQuery(whole, d.BatchColumns, d, reason)
 }
 
 // resolveColumns finds the columns of the current records, so that a query can be planned over them. The columns stay
@@ -182,7 +176,7 @@ func (b *stageBuilder) resolveColumns(ctx context.Context) error {
 	case b.lastOutput.format == pb.Format_FORMAT_LINES:
 		b.lastOutput.columns = format.LineColumns()[:1]
 		return b.checkUndeclaredOutputFormat("--columns")
-	case len(b.lastOutput.columns) > 0:
+	case len(b.lastOutput.columns) > 0: // already known
 	case b.spec.GetFollow() != nil && !b.isSingleBatchStage():
 		return errStreamNeedsColumns("a query or an output with types needs the columns of the program or function before it, which a stream can't infer")
 	case b.lastOutput.isProgramCSVOrJSON():
@@ -198,8 +192,8 @@ func errStreamNeedsColumns(reason string) error {
 
 const declareColumnsHint = "as in --columns 'id BIGINT, name VARCHAR' (in a job file, add to the stage: columns: id BIGINT, name VARCHAR)"
 
-// checksUnknownFields reports whether the reader must look for JSON fields that were not in the sample. In a finite job,
-// such a field makes its record bad. A stream only reports such fields in a note, because it is bound to meet
+// checksUnknownFields reports whether the reader must look for JSON fields that were not in the sample. In a finite
+// job, such a field makes its record bad. A stream only reports such fields in a note, because it is bound to meet
 // some. A stream reports new columns in CSV headers in the same way.
 func (b *stageBuilder) checksUnknownFields() bool {
 	isJSON := b.plan.GetFormat() == pb.Format_FORMAT_JSON
@@ -209,17 +203,18 @@ func (b *stageBuilder) checksUnknownFields() bool {
 	return b.lastOutput.isUnreadSource && isJSON && !b.source.inferred.IsFullySampled()
 }
 
-// recordColumnUsage finds which columns and JSON objects of a text source a query uses, because that decides which records
-// are bad. If the query reads all fields of a JSON object, an unknown field in that object makes the record bad. A
-// column that the query ignores may hold any value. That stays true even if a stream converts the column, or if a
-// batch is stored to be scanned again.
-func (b *stageBuilder) recordColumnUsage(ctx context.Context, query string) (err error) {
+// recordColumnUsage finds which columns and JSON objects of a text source a query uses, because that decides which
+// records are bad. If the query reads all fields of a JSON object, an unknown field in that object makes the record
+// bad. A column that the query ignores may hold any value. That stays true even if a stream converts the column, or if
+// a batch is stored to be scanned again.
+func (b *stageBuilder) recordColumnUsage(ctx context.Context, query string, traits sqlsplit.Traits) (err error) {
 	if b.canPruneContentColumn() {
 		return b.pruneContentForQuery(ctx, query)
 	}
 	if !b.lastOutput.isUnreadSource || !b.lastOutput.isText() {
 		return nil
 	}
+
 	in := b.sourceInputTable(b.lastOutput.columns)
 	if b.checksUnknownFields() {
 		b.lastOutput.checkedJSONObjects, err = sqlsplit.ColumnsReadInFull(ctx, b.sqlEngine, query, in)
@@ -227,21 +222,24 @@ func (b *stageBuilder) recordColumnUsage(ctx context.Context, query string) (err
 			return err
 		}
 	}
-	if hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*workpb.Column).GetEmpty); !hasEmpty && !b.queryTraits.MayRescanInput {
+
+	// Column.Empty marks a column whose sample had no values. Keep that mark only if something reads the column.
+	hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*workpb.Column).GetEmpty)
+	if !hasEmpty && !traits.MayRescanInput {
 		return nil
 	}
 	unread, err := sqlsplit.UnreadColumns(ctx, b.sqlEngine, query, in)
 	for _, c := range b.plan.GetColumns() {
 		c.Empty = c.GetEmpty() && (!slices.Contains(unread, c.GetName()) || b.graph.source.readerCount > 1)
 	}
-	if b.queryTraits.MayRescanInput {
+	if traits.MayRescanInput {
 		b.lastOutput.unusedColumns = unread
 	}
 	return err
 }
 
-// isReadableAsRecords reports whether the current output can go to a step that reads records, without a conversion. That is
-// true for the lines of files, and for Arrow with the same columns in all files.
+// isReadableAsRecords reports whether the current output can go to a step that reads records, without a conversion.
+// That is true for the lines of files, and for Arrow with the same columns in all files.
 func (b *stageBuilder) isReadableAsRecords() bool {
 	switch b.lastOutput.format {
 	case pb.Format_FORMAT_LINES:
@@ -252,14 +250,14 @@ func (b *stageBuilder) isReadableAsRecords() bool {
 	return false
 }
 
-// needsSQLToMergeFiles reports whether the current output is files that only a query can turn into one table, because their
-// columns differ or come from their paths.
+// needsSQLToMergeFiles reports whether the current output is files that only a query can turn into one table, because
+// their columns differ or come from their paths.
 func (b *stageBuilder) needsSQLToMergeFiles() bool {
 	return b.lastOutput.isUnreadSource && (b.plan.GetMixed() || b.source.inferred.HasPathColumns())
 }
 
 // convertToRecords adds the steps that convert the current output to records, for a step or a sink that needs them. The
-// function wanted returns the type to convert a column to. If wanted is nil, the columns keep their own types.
+// function targetType returns the type to convert a column to. If it is nil, the columns keep their own types.
 func (b *stageBuilder) convertToRecords(ctx context.Context, targetType func(*workpb.Column) string) error {
 	switch {
 	case b.lastOutput.isUnreadSource && b.source.inferred.CheckParsable() != nil:
@@ -280,6 +278,7 @@ func (b *stageBuilder) convertToRecords(ctx context.Context, targetType func(*wo
 	case !b.deps.hasSQL() && !b.lastOutput.isText() && !b.needsSQLToMergeFiles(): // the format's own decoder gives the records
 		return nil
 	}
+
 	if err := b.resolveColumns(ctx); err != nil {
 		return err
 	}
@@ -290,18 +289,20 @@ func (b *stageBuilder) convertToRecords(ctx context.Context, targetType func(*wo
 			columns[i].Type = targetType(c)
 		}
 	}
-	exact := b.lastOutput.isText() && textReaderSupportsTypes(b.lastOutput.format, columns)
-	if exact || !b.lastOutput.isUnreadSource {
+
+	// The text reader is cheaper than DuckDB, so use a query only for what the reader can't do.
+	readerSuffices := b.lastOutput.isText() && textReaderSupportsTypes(b.lastOutput.format, columns)
+	if readerSuffices || !b.lastOutput.isUnreadSource {
 		b.addDecodeStep(columns)
 	}
-	if exact {
+	if readerSuffices {
 		return nil
 	}
-	return b.addConversionQuery(ctx, columns)
+	return b.addConversionQuery(ctx, columns, noQueryTraits)
 }
 
-// textReaderSupportsTypes reports whether the text reader can produce all columns in their final types. The reader can't do
-// that for rare types, such as UUID, which it leaves as text for DuckDB to cast.
+// textReaderSupportsTypes reports whether the text reader can produce all columns in their final types. The reader
+// can't do that for rare types, such as UUID, which it leaves as text for DuckDB to cast.
 func textReaderSupportsTypes(f pb.Format, columns []*workpb.Column) bool {
 	decoder, err := format.ReadRequest{Columns: columns}.NewDecoder(processor.Input{Format: f, Columns: columns})
 	return err == nil && decoder.ProducesRequestedTypes()
@@ -311,26 +312,27 @@ func textReaderSupportsTypes(f pb.Format, columns []*workpb.Column) bool {
 func (b *stageBuilder) addDecodeStep(columns []*workpb.Column) {
 	step := &workpb.ReadStep{Columns: columns, Program: !b.lastOutput.isUnreadSource}
 	if b.checksUnknownFields() {
-		step.Members = append(format.ColumnNames(columns), "")
+		step.Members = append(format.ColumnNames(columns), "") // "" stands for the top-level object
 	}
 	b.addStep(&workpb.Step{Processor: &workpb.Step_Read{Read: step}}, "", arrowOutput(columns))
 }
 
-// addConversionQuery adds a query that converts the flow to records of these columns.
-func (b *stageBuilder) addConversionQuery(ctx context.Context, columns []*workpb.Column) error {
+// addConversionQuery adds a query that converts the current output to records of these columns. The traits are those of
+// the user's query for which the conversion is made, if any.
+func (b *stageBuilder) addConversionQuery(ctx context.Context, columns []*workpb.Column, traits sqlsplit.Traits) error {
 	if err := b.ensureSQLEngine(ctx); err != nil {
 		return err
 	}
-	if err := b.recordColumnUsage(ctx, sql.IdentityQuery); err != nil {
+	if err := b.recordColumnUsage(ctx, sql.IdentityQuery, traits); err != nil {
 		return err
 	}
-	b.addSQLStep(&workpb.SqlStep{Query: sql.IdentityQuery, Columns: columns, Result: columns}, arrowOutput(columns))
+	b.addSQLStep(&workpb.SqlStep{Query: sql.IdentityQuery, Columns: columns, Result: columns}, traits, arrowOutput(columns))
 	return nil
 }
 
 // analyzeQuery analyzes a query over the output of the steps so far, and returns how the query can be split. If
-// noPartials is set, it postpones splitting aggregates into partial queries and a merge.
-func (b *stageBuilder) analyzeQuery(ctx context.Context, query string, noPartials bool) (*sqlsplit.SplitPlan, error) {
+// deferPartials is set, it postpones splitting aggregates into partial queries and a merge.
+func (b *stageBuilder) analyzeQuery(ctx context.Context, query string, deferPartials bool) (*sqlsplit.SplitPlan, error) {
 	if err := b.ensureSQLEngine(ctx); err != nil {
 		return nil, err
 	}
@@ -338,7 +340,7 @@ func (b *stageBuilder) analyzeQuery(ctx context.Context, query string, noPartial
 	table.IsStream = b.spec.GetFollow() != nil
 	table.IsIncremental = b.node.coverage == coversNewInput
 	table.UpstreamStages = b.passThroughs
-	table.DeferPartials = noPartials && !table.IsIncremental
+	table.DeferPartials = deferPartials && !table.IsIncremental
 	return b.deps.QueryAnalysisCache.Split(ctx, b.sqlEngine, query, table)
 }
 
@@ -376,24 +378,13 @@ func (p *planner) sourceTableWithPartitions(columns, folders []*workpb.Column) s
 // numberAsTimePattern matches DuckDB's error for a window over a number instead of a time.
 var numberAsTimePattern = regexp.MustCompile(`argument types '(time_bucket|date_trunc)\([^']*, (BIGINT|INTEGER|DOUBLE)\)'`)
 
+// annotateQueryError adds hints to the error of a query, and the stage's name if the job has several stages.
 func (b *stageBuilder) annotateQueryError(s *pb.Stage, err error) error {
-	if refused, ok := errors.AsType[*sqlsplit.QueryError](err); ok && len(refused.Advice) > 0 {
-		return b.errNeedsBoundedInput(refused)
-	} else if ok {
-		hint := ""
-		if b.spec.GetFollow() != nil && strings.Contains(refused.Message, "VARCHAR)") {
-			hint = "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
+	if refused, ok := errors.AsType[*sqlsplit.QueryError](err); ok {
+		if len(refused.Advice) > 0 {
+			return b.errNeedsBoundedInput(refused)
 		}
-		followsJSON := b.spec.GetFollow() != nil && b.lastOutput.isUnreadSource && b.lastOutput.format == pb.Format_FORMAT_JSON
-		if followsJSON && unknownColumnPattern.MatchString(refused.Message) {
-			hint = "\nThe columns come from the first records: declare a field that they lack, as in --types 'paid DOUBLE' (source.types)"
-		}
-		if numberAsTimePattern.MatchString(refused.Message) {
-			hint = "\nThe time is a number: write epoch_ms(ts) for milliseconds since 1970, or to_timestamp(ts) for seconds"
-		}
-		if b.readsProgramLines() && strings.Contains(refused.Message, "Referenced column") {
-			hint = "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + declareColumnsHint
-		}
+		hint := b.queryErrorHint(refused.Message)
 		if strings.Contains(refused.Message, "VARCHAR") {
 			hint += b.textColumnHint(s.GetSql())
 		}
@@ -403,6 +394,23 @@ func (b *stageBuilder) annotateQueryError(s *pb.Stage, err error) error {
 		return processor.Fatal("stage %s: %s", b.stageName, known.Error())
 	}
 	return err
+}
+
+// queryErrorHint returns advice on the likely cause of one of DuckDB's errors, or "".
+func (b *stageBuilder) queryErrorHint(message string) string {
+	isStream := b.spec.GetFollow() != nil
+	followsJSON := isStream && b.lastOutput.isUnreadSource && b.lastOutput.format == pb.Format_FORMAT_JSON
+	switch {
+	case b.readsProgramLines() && strings.Contains(message, "Referenced column"):
+		return "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + declareColumnsHint
+	case numberAsTimePattern.MatchString(message):
+		return "\nThe time is a number: write epoch_ms(ts) for milliseconds since 1970, or to_timestamp(ts) for seconds"
+	case followsJSON && unknownColumnPattern.MatchString(message):
+		return "\nThe columns come from the first records: declare a field that they lack, as in --types 'paid DOUBLE' (source.types)"
+	case isStream && strings.Contains(message, "VARCHAR)"):
+		return "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
+	}
+	return ""
 }
 
 // errNeedsBoundedInput returns the failure for a query that a stream can't run.
@@ -415,25 +423,25 @@ func (b *stageBuilder) errNeedsBoundedInput(refused *sqlsplit.QueryError) error 
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, cause)
 }
 
-// addResultQuery adds a step that runs a query over a table with the given columns. It adapts the query's result to the
-// step that reads it next, which may be another query.
-func (b *stageBuilder) addResultQuery(query string, columns []*workpb.Column, d *sqlsplit.SplitPlan, reason string) (err error) {
-	step := &workpb.SqlStep{Columns: columns, Before: d.SetupStatements, Query: query, Result: d.ResultColumns}
-	seen := step.Result
-	if b.nextIsQuery() && len(d.ResultColumns) > 0 {
-		step.Query, seen, step.Result, err = sqlsplit.CastToWireTypes(query, d.ResultColumns)
+// addResultQuery adds the step that computes a query's final result from a table with the given columns. If another
+// query reads that result, the step casts it to types that Arrow carries without loss.
+func (b *stageBuilder) addResultQuery(query string, columns []*workpb.Column, split *sqlsplit.SplitPlan, reason string) (err error) {
+	step := &workpb.SqlStep{Columns: columns, Before: split.SetupStatements, Query: query, Result: split.ResultColumns}
+	logicalColumns := step.Result
+	if b.nextIsQuery() && len(split.ResultColumns) > 0 {
+		step.Query, logicalColumns, step.Result, err = sqlsplit.CastToWireTypes(query, split.ResultColumns)
 		if err != nil {
 			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.stageName, err)
 		}
 	}
-	step.OnlySelects = d.OnlySelectsColumns && step.GetQuery() == d.WholeQuery
+	step.OnlySelects = split.OnlySelectsColumns && step.GetQuery() == split.WholeQuery
 	b.unifySchemaPerBatch()
-	appendStageReason(b.addSQLStep(step, arrowOutput(seen)), reason)
+	appendStageReason(b.addSQLStep(step, split.Traits, arrowOutput(logicalColumns)), reason)
 	return nil
 }
 
 // addSQLStep adds a query's step to the current stage, together with the tables that the query names.
-func (b *stageBuilder) addSQLStep(step *workpb.SqlStep, out stepOutput) *workpb.StagePlan {
+func (b *stageBuilder) addSQLStep(step *workpb.SqlStep, traits sqlsplit.Traits, out stepOutput) *workpb.StagePlan {
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {
 		queries = append(queries, sqlsplit.QueryInSetupStatement(statement))
@@ -446,48 +454,26 @@ func (b *stageBuilder) addSQLStep(step *workpb.SqlStep, out stepOutput) *workpb.
 	}
 	step.Members = b.lastOutput.checkedJSONObjects
 	step.Unread = b.lastOutput.unusedColumns
-	b.applyQueryTraits(step)
+	b.applyQueryTraits(step, traits)
 	return b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}, "sql", out)
 }
 
 // applyQueryTraits copies the traits of the user's query to a step that implements a part of that query.
-func (b *stageBuilder) applyQueryTraits(step *workpb.SqlStep) {
-	step.Recursive = b.queryTraits.IsRecursive
-	step.SetsSeed = b.queryTraits.SetsRandomSeed
-	if b.queryTraits.IsVolatile {
+func (b *stageBuilder) applyQueryTraits(step *workpb.SqlStep, traits sqlsplit.Traits) {
+	step.Recursive = traits.IsRecursive
+	step.SetsSeed = traits.SetsRandomSeed
+	if traits.IsVolatile {
 		b.volatileQueries = append(b.volatileQueries, step)
 	}
-	if b.queryTraits.ReadsClock {
+	if traits.ReadsClock {
 		step.NowUnixMicros = b.pinQueryTime()
 		b.stepsUsingCurrentTime = append(b.stepsUsingCurrentTime, step)
 	}
 }
 
-// pinQueryTime returns the time that the job's queries see as the current time, in microseconds since 1970.
+// pinQueryTime returns the time that the job's queries see as the current time, in microseconds since 1970. The first
+// call fixes it.
 func (p *planner) pinQueryTime() int64 {
 	p.queryTimeMicros = cmp.Or(p.queryTimeMicros, time.Now().UnixMicro())
 	return p.queryTimeMicros
-}
-
-// addPartialAndMerge adds a query in two stages. The first computes partial results, and the second merges them.
-func (b *stageBuilder) addPartialAndMerge(d *sqlsplit.SplitPlan) error {
-	stage := b.addSQLStep(&workpb.SqlStep{Query: d.PartialQuery, Columns: d.BatchColumns, Result: d.PartialColumns}, arrowOutput(d.PartialColumns))
-	appendStageReason(stage, d.Reason)
-	b.setCombinerAndLimit(d.CombineQuery, d.LeadingRowLimit)
-	b.endStage()
-	return b.addResultQuery(d.MergeQuery, d.PartialColumns, d, protocol.SingleBatchReasonPrefix+"the partial results are merged")
-}
-
-// setCombinerAndLimit sets two optional properties of the current stage. The argument combine is the query that combines
-// several of the stage's partial results into one. The argument enough is the number of rows after which the stage
-// may stop.
-func (b *stageBuilder) setCombinerAndLimit(combine string, rowLimit *int64) {
-	if canStopEarly(b.currentStage) {
-		b.currentStage.PrefixLimit = rowLimit
-	}
-	if combine != "" {
-		step := &workpb.SqlStep{Query: combine, Columns: b.lastOutput.columns, Result: b.lastOutput.columns}
-		b.applyQueryTraits(step)
-		b.currentStage.Combine = &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}
-	}
 }

@@ -11,6 +11,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file checks the options that depend on the order of records. sink.unordered delivers each result as soon as it
+// is ready, which requires that no later step waits for all results. Conversely, deletes and upserts in a database
+// rely on the order of a key's records, which a join may change.
+
 const unorderedSinkErrorFormat = "results can't come as the invocations or calls end, because %s: %sleave out the job's sink.unordered"
 
 func runsUserCode(s *workpb.Step) bool {
@@ -22,7 +26,7 @@ func runsUserCode(s *workpb.Step) bool {
 func (b *stageBuilder) checkUnorderedSink() error {
 	switch last := lastOf(b.stages); {
 	case !b.spec.GetSink().GetUnordered():
-	case slices.ContainsFunc(last.GetSteps(), runsUserCode) && last.PrefixLimit == nil:
+	case slices.ContainsFunc(last.GetSteps(), runsUserCode) && last.PrefixLimit == nil: // results go straight to the sink
 	case lastOf(jobspec.FlattenedStages(b.spec)).GetSql() != "":
 		return processor.Fatal(unorderedSinkErrorFormat, "the query after them waits for all", "")
 	case lastOf(jobspec.FlattenedStages(b.spec)).GetCommand() != "":
@@ -33,8 +37,8 @@ func (b *stageBuilder) checkUnorderedSink() error {
 	return nil
 }
 
-// trackJoinReordering updates b.joinedIn for a query. A join may change the order of the records, so the stage's name is
-// recorded. A query that sorts or groups makes the earlier order irrelevant, so the name is cleared.
+// trackJoinReordering updates b.reorderingJoinStage for a query. A join may change the order of the records, so the
+// stage's name is recorded. A query that sorts or groups makes the earlier order irrelevant, so the name is cleared.
 func (b *stageBuilder) trackJoinReordering(query sqlsplit.Traits) {
 	if query.SortsOrGroups {
 		b.reorderingJoinStage = ""

@@ -1,7 +1,6 @@
 package planner
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -14,14 +13,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A `repeat` stage is a loop over a table, called its state. The plan contains the stages of one round only once, and a
+// workpb.RepeatStep identifies them by number:
+//
+//	Before        writes the initial state
+//	First..After  compute the next state from the previous one
+//	..Last        evaluate `until`, and decide whether another round runs (see RepeatProcessor)
+
 // addLoop adds an iteration. It stores the current output as the first state, and adds the stages of one round.
 // The coordinator runs these stages again for each round.
 func (b *stageBuilder) addLoop(ctx context.Context, n *jobNode) error {
 	if err := b.materializeInitialLoopState(ctx, n); err != nil {
 		return err
 	}
-	b.isInLoopBody = true
-	defer func() { b.isInLoopBody = false }()
+
 	before := uint32(len(b.stages))
 	result := lastOf(n.loopBody)
 	if err := b.addNodes(ctx, n.loopBody, storedTableReader); err != nil {
@@ -30,10 +35,12 @@ func (b *stageBuilder) addLoop(ctx context.Context, n *jobNode) error {
 	if err := b.materializeNode(ctx, result); err != nil {
 		return err
 	}
-	if first, next := formatColumnDefinitions(n.storedColumns), formatColumnDefinitions(result.storedColumns); !sqlname.Equal(first, next) {
+	first, next := formatColumnDefinitions(n.storedColumns), formatColumnDefinitions(result.storedColumns)
+	if !sqlname.Equal(first, next) {
 		return processor.Fatal("stage %s: the state begins as (%s), but a round returns (%s): give both the same columns in the same order, "+
 			"and CAST them to the same types", n.name, first, next)
 	}
+
 	step := &workpb.RepeatStep{
 		First: before + 1, Before: before, After: uint32(len(b.stages)),
 		MaxRounds: n.stage.GetRepeat().GetMaxRounds(), Until: n.loopCondition != nil,
@@ -48,6 +55,8 @@ func (b *stageBuilder) addLoop(ctx context.Context, n *jobNode) error {
 	step.Last = uint32(len(b.stages))
 	appendStageReason(stage, "the round ends here, and up to "+note.FormatCount(int64(step.GetMaxRounds()), "round")+" run")
 	b.endStage()
+
+	// Later stages read the loop's node, whose output is the last round's state.
 	b.node = n
 	n.nodeOutput = result.nodeOutput
 	if result.coverage == coversAllInput || n.loopCondition != nil && n.loopCondition.coverage == coversAllInput {
@@ -75,9 +84,9 @@ func (b *stageBuilder) addLoopCondition(ctx context.Context, n *jobNode, after u
 	return nil
 }
 
-// materializeInitialLoopState stores the current output as the iteration's first state. Each round will replace the outputs of the
-// stage that stores the state. That isn't possible for a stage whose positions identify input records, so
-// materializeInitialLoopState adds a copying stage after such a stage.
+// materializeInitialLoopState stores the current output as the iteration's first state. Each round will replace the
+// outputs of the stage that stores the state. That isn't possible for a stage whose positions identify input records,
+// so materializeInitialLoopState adds a copying stage after such a stage.
 func (b *stageBuilder) materializeInitialLoopState(ctx context.Context, n *jobNode) error {
 	if err := b.materializeNode(ctx, n); err != nil {
 		return err
@@ -85,7 +94,11 @@ func (b *stageBuilder) materializeInitialLoopState(ctx context.Context, n *jobNo
 	if in := lastOf(b.stages).GetInput(); in == workpb.StageInput_STAGE_INPUT_COLLECT || in == workpb.StageInput_STAGE_INPUT_PARTITIONS {
 		return nil
 	}
-	if err := cmp.Or(b.beginBranch(ctx, n, storedTableReader), b.addIdentityQuery(true)); err != nil {
+
+	if err := b.beginBranch(ctx, n, storedTableReader); err != nil {
+		return err
+	}
+	if err := b.addIdentityQuery(true); err != nil {
 		return err
 	}
 	appendStageReason(b.currentStage, "the first state")
@@ -106,8 +119,8 @@ func (b *stageBuilder) repeatSteps() (steps []*workpb.RepeatStep) {
 	return steps
 }
 
-// hoistLoopInvariantStages finds the stages of a round that would give the same records in every round, and moves them in front of
-// the iteration. A table that never changes then goes through its exchange only once.
+// hoistLoopInvariantStages finds the stages of a round that would give the same records in every round, and moves them
+// in front of the iteration. A table that never changes then goes through its exchange only once.
 func (b *stageBuilder) hoistLoopInvariantStages(step *workpb.RepeatStep) {
 	changes := map[uint32]bool{step.GetBefore(): true}
 	var once, round []*workpb.StagePlan

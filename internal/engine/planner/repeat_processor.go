@@ -27,6 +27,7 @@ func (r RepeatProcessor) Run(ctx context.Context, a *processor.Attempt, in proce
 			return err
 		}
 	}
+
 	if isLast && !done {
 		return processor.Fatal("stage %s: `until` is not true after %s: raise max_rounds, or leave out `until` to accept the state after the last round",
 			a.Stage, note.FormatCount(int64(step.GetRound()), "round"))

@@ -35,7 +35,8 @@ func (b *stageBuilder) addReplanStage(read *workpb.StageRead) {
 		FleetSlots: uint32(b.deps.ClusterSlots),
 		SlotBytes:  b.deps.SlotMemoryBytes,
 	}
-	b.addStep(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.lastOutput).Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+	stage := b.addStep(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.lastOutput)
+	stage.Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 }
 
 // replanStageCount counts the stages that addReplanStage has added so far.
@@ -48,23 +49,24 @@ func (b *stageBuilder) replanStageCount() (n int) {
 	return n
 }
 
-// fingerprintReplanSteps stores the job's time and a hash of its input files in each ReplanStep of a finished plan. If the
-// files change, a later plan then has different ReplanSteps, and so is rejected.
+// fingerprintReplanSteps stores the job's time and a hash of its input files in each ReplanStep of a finished plan. If
+// the files change, a later plan then has different ReplanSteps, and so is rejected.
 func (p *planner) fingerprintReplanSteps() {
 	var sum []byte
 	for _, stage := range p.plan.GetStages() {
 		step := stage.GetSteps()[0].GetReplan()
-		if step != nil && sum == nil {
+		if step == nil {
+			continue
+		}
+		if sum == nil {
 			hash := sha256.New()
 			for _, f := range p.plan.GetFragments() {
 				fmt.Fprintln(hash, f.GetSizeBytes(), f.GetModifiedUnixNanos(), f.GetPath()+f.GetVersion())
 			}
 			sum = hash.Sum(nil)
 		}
-		if step != nil {
-			step.Files = sum
-			step.NowUnixMicros = p.queryTimeMicros
-		}
+		step.Files = sum
+		step.NowUnixMicros = p.queryTimeMicros
 	}
 }
 
@@ -83,6 +85,7 @@ func (r ReplanProcessor) Run(ctx context.Context, a *processor.Attempt, _ proces
 	if len(a.UpstreamInputs) != 1 {
 		return processor.ForgedPlanError("it measures %d tables", len(a.UpstreamInputs))
 	}
+
 	deps := r.NewDeps(ctx)
 	defer deps.Uploads.Close()
 	deps.ClusterSlots = int(r.Step.GetFleetSlots())
@@ -96,9 +99,11 @@ func (r ReplanProcessor) Run(ctx context.Context, a *processor.Attempt, _ proces
 	if a.UpstreamInputs[0].TotalBytes <= p.shuffleThresholdBytes() {
 		return nil
 	}
+
 	plan, err := p.planWithRetries(ctx)
-	if err != nil || finishedStageCount >= min(len(plan.GetStages()), len(old.GetStages())) || !sameColumns(plan.GetColumns(), old.GetColumns()) {
-		return context.Cause(ctx)
+	hasLaterStages := finishedStageCount < min(len(plan.GetStages()), len(old.GetStages()))
+	if err != nil || !hasLaterStages || !sameColumns(plan.GetColumns(), old.GetColumns()) {
+		return context.Cause(ctx) // nil unless the attempt was canceled
 	}
 	// The files in the output folder have changed since the first plan, so keep that plan.
 	if !proto.Equal(plan.GetFileEncoding(), old.GetFileEncoding()) {
@@ -113,12 +118,15 @@ func (r ReplanProcessor) Run(ctx context.Context, a *processor.Attempt, _ proces
 	for _, stage := range plan.GetStages() {
 		stage.Requires = append(stage.Requires, protocol.PlanVersionRequirement())
 	}
-	if slices.EqualFunc(plan.Stages[:finishedStageCount], old.Stages[:finishedStageCount], func(a, b *workpb.StagePlan) bool { return proto.Equal(a, b) }) {
-		a.ReplaceLaterStages(plan.Stages[finishedStageCount:])
-		for _, n := range plan.GetNotes() {
-			if a.EmitNote != nil && note.LargeBroadcast.Is(n) {
-				a.EmitNote(n)
-			}
+	sameStage := func(a, b *workpb.StagePlan) bool { return proto.Equal(a, b) }
+	if !slices.EqualFunc(plan.Stages[:finishedStageCount], old.Stages[:finishedStageCount], sameStage) {
+		return nil
+	}
+
+	a.ReplaceLaterStages(plan.Stages[finishedStageCount:])
+	for _, n := range plan.GetNotes() {
+		if a.EmitNote != nil && note.LargeBroadcast.Is(n) {
+			a.EmitNote(n)
 		}
 	}
 	return nil

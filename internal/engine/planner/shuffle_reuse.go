@@ -13,8 +13,8 @@ import (
 // earlier stage write the key itself, if possible. All queries that need this key then read that stage's
 // partitions directly, and their copy stages are removed.
 
-// removeRedundantShuffles removes the stages that only copy an output to partition it by a key, wherever another output can
-// provide the same key.
+// removeRedundantShuffles removes the stages that only copy an output to partition it by a key, wherever another output
+// can provide the same key.
 func (b *stageBuilder) removeRedundantShuffles() {
 	if len(b.repartitionKeysByStage) == 0 {
 		return
@@ -43,9 +43,9 @@ func (b *stageBuilder) coPartitionedStages(n uint32) []uint32 {
 	return []uint32{n}
 }
 
-// removableRepartitions returns the stages that only copy the given stage's output to add a key, and that may be removed. A
-// copy stage after a ReplanStep must stay. Removing it would change the stages before the ReplanStep, and a new
-// plan, which may not have that copy, must begin with the same stages.
+// removableRepartitions returns the stages that only copy the given stage's output to add a key, and that may be
+// removed. A copy stage after a ReplanStep must stay. Removing it would change the stages before the ReplanStep, and a
+// new plan, which may not have that copy, must begin with the same stages.
 func (b *stageBuilder) removableRepartitions(from uint32) []uint32 {
 	return slices.DeleteFunc(b.downstreamStages(from), func(n uint32) bool {
 		stage := b.stages[n-1]
@@ -63,8 +63,8 @@ func (b *stageBuilder) replansBetween(from, to uint32) bool {
 	})
 }
 
-// pushShuffleKeyIntoWriters makes the stages that write a table partition their output by a key, so that the stages that copy the
-// table just to add this key can be removed. It chooses the key that most of those copy stages use.
+// pushShuffleKeyIntoWriters makes the stages that write a table partition their output by a key, so that the stages
+// that copy the table just to add this key can be removed. It chooses the key that most of those copy stages use.
 func (b *stageBuilder) pushShuffleKeyIntoWriters(writers []uint32) {
 	byKey := map[string][]uint32{}
 	key := ""
@@ -80,6 +80,7 @@ func (b *stageBuilder) pushShuffleKeyIntoWriters(writers []uint32) {
 	if key == "" {
 		return
 	}
+
 	// Collect the readers that don't need the key. The list grows from one writer to the next, because a stage
 	// that reads an iteration's state before a round also gets the state that the round writes.
 	var others []uint32
@@ -89,6 +90,7 @@ func (b *stageBuilder) pushShuffleKeyIntoWriters(writers []uint32) {
 			return
 		}
 	}
+
 	for _, w := range writers {
 		query := finalSQLStep(b.stages[w-1])
 		query.Query, query.Result = sqlsplit.WithPartitionColumn(query.GetQuery(), query.GetResult(), key)
@@ -100,8 +102,8 @@ func (b *stageBuilder) pushShuffleKeyIntoWriters(writers []uint32) {
 	}
 }
 
-// canPartitionOutput reports whether stage n can sort its outputs by a key. The argument others lists the stage's readers
-// that don't need the key.
+// canPartitionOutput reports whether stage n can sort its outputs by a key. The argument others lists the stage's
+// readers that don't need the key.
 func (b *stageBuilder) canPartitionOutput(n uint32, others []uint32) bool {
 	stage := b.stages[n-1]
 	plain := stage.GetOutput() == workpb.OutputKind_OUTPUT_KIND_ARROW && stage.GetCombine() == nil && stage.PrefixLimit == nil
@@ -121,8 +123,8 @@ func (b *stageBuilder) hasArbitraryRowOrder(n uint32) bool {
 	return stage.GetReads()[0].GetMode() == workpb.ReadMode_READ_MODE_HASH
 }
 
-// deduplicateRepartitions looks at the stages that copy one stage's output to add a key. If an earlier copy has the same key
-// and all the needed columns, it replaces the later copy.
+// deduplicateRepartitions looks at the stages that copy one stage's output to add a key. If an earlier copy has the
+// same key and all the needed columns, it replaces the later copy.
 func (b *stageBuilder) deduplicateRepartitions(from uint32) {
 	copies := b.removableRepartitions(from)
 	for i, n := range copies {
@@ -133,8 +135,8 @@ func (b *stageBuilder) deduplicateRepartitions(from uint32) {
 	}
 }
 
-// subsumesRepartition reports whether the first copy of a table can replace the second, because it has the same key and all its
-// columns.
+// subsumesRepartition reports whether the first copy of a table can replace the second, because it has the same key and
+// all its columns.
 func (b *stageBuilder) subsumesRepartition(one, other *workpb.StagePlan) bool {
 	lacks := func(c *workpb.Column) bool {
 		return format.FindColumn(finalSQLStep(one).GetResult(), c.GetName()) == nil
@@ -142,8 +144,8 @@ func (b *stageBuilder) subsumesRepartition(one, other *workpb.StagePlan) bool {
 	return b.repartitionKeysByStage[one] == b.repartitionKeysByStage[other] && !slices.ContainsFunc(finalSQLStep(other).GetResult(), lacks)
 }
 
-// redirectReaders makes the readers of one stage read another stage instead. The column order may differ, because queries
-// find their columns by name.
+// redirectReaders makes the readers of one stage read another stage instead. The column order may differ, because
+// queries find their columns by name.
 func (b *stageBuilder) redirectReaders(from, to uint32) {
 	for _, n := range b.downstreamStages(from) {
 		b.stages[n-1].Reads = b.stageReads(n)

@@ -20,34 +20,36 @@ const (
 	// maxSingleBatchParquetBytes is the size up to which a query over Parquet takes only seconds. Such a query needs no
 	// batches to show its progress, or to make retries cheap.
 	maxSingleBatchParquetBytes = 4 << 30
-	// minInputBytesForSampling is the minimum input size for a trial. In a trial, the planner runs the partial query on
+	// minInputBytesForSampling is the input size above which the planner runs the partial query on a sample of
 	// aggregateSampleRows records, to see how much it shrinks them.
 	minInputBytesForSampling = 256 << 20
 	aggregateSampleRows      = 20_000
-	// minPartialReductionRatio is the minimum ratio of input records to partial rows at which splitting a query is worth the
-	// merge.
+	// minPartialReductionRatio is the minimum ratio of input records to partial rows at which splitting a query is
+	// worth the merge.
 	minPartialReductionRatio = 3
 )
 
 // singleBatchReason decides whether a query that could be split into partials and a merge should run as one batch
 // instead. It returns the reason if so, and "" otherwise. The argument tables holds the query's input, followed by
 // its other tables.
-func (b *stageBuilder) singleBatchReason(ctx context.Context, d *sqlsplit.SplitPlan, tables []*sqlsplit.Relation) string {
+func (b *stageBuilder) singleBatchReason(ctx context.Context, split *sqlsplit.SplitPlan, tables []*sqlsplit.Relation) string {
 	switch reason := b.singleBatchReasonBySize(tables); {
 	case b.isSmallSource():
 		return reason
-	case d.LeadingRowLimit != nil || !b.canReadSourceInOneBatch():
+	case split.LeadingRowLimit != nil || !b.canReadSourceInOneBatch(): // with a LIMIT, batches let the job stop early
 		return ""
 	case reason != "":
 		return reason
-	case tables[0].EstimatedBytes > minInputBytesForSampling && len(tables) == 1 && b.samplePartialRowCount(ctx, d) > aggregateSampleRows/minPartialReductionRatio:
+	}
+	isWorthSampling := tables[0].EstimatedBytes > minInputBytesForSampling && len(tables) == 1
+	if isWorthSampling && b.samplePartialRowCount(ctx, split) > aggregateSampleRows/minPartialReductionRatio {
 		return protocol.SingleBatchReasonPrefix + "partial results would hardly be smaller than the input, and there is one machine"
 	}
 	return ""
 }
 
-// singleBatchReasonBySize is the part of singleBatchReason that depends only on the tables' sizes, and so can run before the
-// query is analyzed.
+// singleBatchReasonBySize is the part of singleBatchReason that depends only on the tables' sizes, and so can run
+// before the query is analyzed.
 func (b *stageBuilder) singleBatchReasonBySize(tables []*sqlsplit.Relation) string {
 	switch {
 	case !b.canReadSourceInOneBatch():
@@ -62,18 +64,20 @@ func (b *stageBuilder) singleBatchReasonBySize(tables []*sqlsplit.Relation) stri
 	return ""
 }
 
-// canReadSourceInOneBatch reports whether the whole source may be read as one batch. That requires that no step has read the
-// source yet, that there is one machine, and that none of the job's options needs several batches.
+// canReadSourceInOneBatch reports whether the whole source may be read as one batch. That requires that no step has
+// read the source yet, that there is one machine, and that none of the job's options needs several batches.
 func (b *stageBuilder) canReadSourceInOneBatch() bool {
-	return b.lastOutput.isUnreadSource && len(b.currentStage.GetSteps()) == 0 && b.deps.ClusterSlots == 0 && !b.deps.IsResumable &&
-		proto.Equal(b.batchingPolicy(), &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE}) && jobspec.JobBadRecordLimit(b.spec).AllowsNone()
+	isUnread := b.lastOutput.isUnreadSource && len(b.currentStage.GetSteps()) == 0
+	hasDefaultBatches := proto.Equal(b.batchingPolicy(), &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_LATE})
+	needsBatches := b.deps.IsResumable || !hasDefaultBatches || !jobspec.JobBadRecordLimit(b.spec).AllowsNone()
+	return isUnread && b.deps.ClusterSlots == 0 && !needsBatches
 }
 
-// samplePartialRowCount runs a partial query on the first records, and returns the number of result rows. It returns 0 if the
-// query fails. The job itself will then report the error.
-func (b *stageBuilder) samplePartialRowCount(ctx context.Context, d *sqlsplit.SplitPlan) int64 {
-	// Skip the trial for remote Parquet, because it would download a whole file.
-	if b.deps.RunSampleQuery == nil || !d.MayHaveLargePartials() || b.isRemoteParquet(b.plan) {
+// samplePartialRowCount runs a partial query on the first records, and returns the number of result rows. It returns 0
+// if the query fails. The job itself will then report the error.
+func (b *stageBuilder) samplePartialRowCount(ctx context.Context, split *sqlsplit.SplitPlan) int64 {
+	// Don't sample remote Parquet, because that would download a whole file.
+	if b.deps.RunSampleQuery == nil || !split.MayHaveLargePartials() || b.isRemoteParquet(b.plan) {
 		return 0
 	}
 	var splits []*workpb.Split
@@ -81,8 +85,10 @@ func (b *stageBuilder) samplePartialRowCount(ctx context.Context, d *sqlsplit.Sp
 	for i, f := range fragments[:min(len(fragments), protocol.MaxInlineFiles/10)] {
 		splits = append(splits, &workpb.Split{Fragment: uint32(i), To: f.GetExtent(), Source: f})
 	}
+
 	var rows rowCounter
-	step := &workpb.SqlStep{Query: fmt.Sprintf("WITH batch AS (FROM batch LIMIT %d) FROM (%s)", aggregateSampleRows, d.PartialQuery), Columns: d.BatchColumns}
+	query := fmt.Sprintf("WITH batch AS (FROM batch LIMIT %d) FROM (%s)", aggregateSampleRows, split.PartialQuery)
+	step := &workpb.SqlStep{Query: query, Columns: split.BatchColumns}
 	if b.deps.RunSampleQuery(ctx, step, b.source.newReader().StepInput(splits), &rows) != nil {
 		return 0
 	}

@@ -17,23 +17,32 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file ends the plan of a finite job. It converts the last stage's output to what the sink needs: records for a
+// database or a lake table, messages for a topic or a webhook, and encoded bytes for a folder or the client. Batches
+// write to a staging area, and commit stages publish that output once all batches have succeeded.
+
 // addSink adds the steps that convert and commit the results, and finalizes how the source is cut.
-func (b *stageBuilder) addSink(ctx context.Context) (err error) {
-	if b.sinkTraits.CommitMode == connectorspec.CommitRows {
-		return cmp.Or(b.checkDeleteOrdering(), b.addDatabaseSink(ctx))
-	}
-	if b.sinkTraits.CommitMode == connectorspec.SendMessages {
+func (b *stageBuilder) addSink(ctx context.Context) error {
+	switch {
+	case b.sinkTraits.CommitMode == connectorspec.CommitRows:
+		if err := b.checkDeleteOrdering(); err != nil {
+			return err
+		}
+		return b.addDatabaseSink(ctx)
+	case b.sinkTraits.CommitMode == connectorspec.SendMessages:
 		return b.addMessageSink(ctx)
-	}
-	if jobspec.HasFilePerRecord(b.spec) {
+	case jobspec.HasFilePerRecord(b.spec):
 		return b.addFilePerRecordSink(ctx)
-	}
-	if b.lastOutput.localFiles != nil { // the program writes the files
-		b.plan.ResultFormat, err = b.lastOutput.format, b.planResultFileLayout(b.lastOutput.format)
+	case b.lastOutput.localFiles != nil: // the program writes the files
+		b.plan.ResultFormat = b.lastOutput.format
+		if err := b.planResultFileLayout(b.lastOutput.format); err != nil {
+			return err
+		}
 		b.addCommitStages()
 		b.finalizeStages()
-		return err
+		return nil
 	}
+
 	want, err := b.prepareResultForSink(ctx)
 	if err != nil {
 		return err
@@ -48,24 +57,32 @@ func (b *stageBuilder) addSink(ctx context.Context) (err error) {
 	if err := b.planResultFileLayout(want); err != nil {
 		return err
 	}
+
 	b.plan.ResultColumns = b.lastOutput.columns
 	b.plan.ResultFormat = want
 	switch {
 	// No encoding step is needed, because a table's sink converts and encodes the records itself.
 	case b.plan.GetOutputTable() != nil:
-		err = b.ensureUniformRecords(ctx)
+		if err := b.ensureUniformRecords(ctx); err != nil {
+			return err
+		}
 		b.addCommitStages()
 	case b.spec.GetSink().GetFiles() != nil:
 		b.addFolderOutput(want)
 	default:
-		err = cmp.Or(b.addClientOutput(want), b.checkUnorderedSink())
+		if err := b.addClientOutput(want); err != nil {
+			return err
+		}
+		if err := b.checkUnorderedSink(); err != nil {
+			return err
+		}
 	}
 	b.finalizeStages()
-	return err
+	return nil
 }
 
-// prepareResultForSink returns the result's format. If that format needs a single schema, it also unites the records of a
-// Python function.
+// prepareResultForSink returns the result's format. If that format needs a single schema, it also unifies the schemas
+// of a Python function's results.
 func (b *stageBuilder) prepareResultForSink(ctx context.Context) (pb.Format, error) {
 	files := b.spec.GetSink().GetFiles()
 	if b.lastOutput.format == pb.Format_FORMAT_PARQUET {
@@ -74,17 +91,20 @@ func (b *stageBuilder) prepareResultForSink(ctx context.Context) (pb.Format, err
 	if err := b.adaptProgramOutputToSink(ctx); err != nil {
 		return 0, err
 	}
-	if b.usesExistingTableSchema() && b.lastOutput.hasPerBatchSchema { // give each batch the table's columns, so that a retry can add rows
+
+	// Give each batch the table's columns, so that a retry can add rows.
+	if b.usesExistingTableSchema() && b.lastOutput.hasPerBatchSchema {
 		b.unifySchemaPerBatch()
 		b.lastOutput.hasPerBatchSchema = false
 	}
+
 	// A Python function returns records and not text, so convert its results to a table.
 	if lastOf(b.spec.GetStages()).GetPython() != "" {
 		if files != nil && !files.GetSingle() {
 			b.unifySchemaInParallel()
 		}
-		if to := b.spec.GetSink(); to.GetUnordered() && to.GetFormat() == pb.Format_FORMAT_JSON {
-			b.unifySchemaPerBatch() // unite only within each batch: JSON lines need no common columns
+		if sinkSpec := b.spec.GetSink(); sinkSpec.GetUnordered() && sinkSpec.GetFormat() == pb.Format_FORMAT_JSON {
+			b.unifySchemaPerBatch() // unify only within each batch: JSON lines need no common columns
 		}
 		if err := b.convertToRecords(ctx, nil); err != nil {
 			return 0, err
@@ -93,6 +113,7 @@ func (b *stageBuilder) prepareResultForSink(ctx context.Context) (pb.Format, err
 	if files != nil && !files.GetSingle() && b.lastOutput.format == pb.Format_FORMAT_ARROW {
 		b.splitOversubscribedStage()
 	}
+
 	want, err := b.planResultFormat(ctx)
 	if b.lastOutput.hasPerBatchSchema && want != pb.Format_FORMAT_JSON && files.GetName() == "" {
 		b.unifySchemaAcrossBatches()
@@ -122,13 +143,16 @@ func (b *stageBuilder) planResultFileLayout(want pb.Format) error {
 	files := b.spec.GetSink().GetFiles()
 	// CSV with columns that are unknown until the job runs needs a single writer, because the coordinator can't
 	// write its header.
-	unnamed := want == pb.Format_FORMAT_CSV && b.lastOutput.format == pb.Format_FORMAT_ARROW && len(b.lastOutput.columns) == 0
-	whole := unnamed || !formats.Lookup(want).IsPipeable || want == pb.Format_FORMAT_ARROW && b.lastOutput.format != want
-	if (files.GetSingle() || files == nil && whole) && !b.isSingleBatchStage() {
+	hasUnknownHeader := want == pb.Format_FORMAT_CSV && b.lastOutput.format == pb.Format_FORMAT_ARROW && len(b.lastOutput.columns) == 0
+	encodesArrow := want == pb.Format_FORMAT_ARROW && b.lastOutput.format != want
+	clientNeedsOneWriter := hasUnknownHeader || !formats.Lookup(want).IsPipeable || encodesArrow
+	needsOneWriter := files.GetSingle() || files == nil && clientNeedsOneWriter
+	if needsOneWriter && !b.isSingleBatchStage() {
 		b.endStage()
 		b.stageName = lastOf(b.stages).GetName()
 		appendStageReason(b.ensureStage(), protocol.SingleBatchReasonPrefix+"the results become one file")
 	}
+
 	if files.GetName() != "" && (len(b.stages) > b.namedOutputStageIndex+1 || b.isSingleBatchStage()) {
 		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
 			"each file separately, or leave out the job's sink.files.name", b.stageName, lastOf(b.stages).GetReason())
@@ -139,7 +163,8 @@ func (b *stageBuilder) planResultFileLayout(want pb.Format) error {
 // addFolderOutput adds the step that encodes the output files, and the stages that commit them. It skips the
 // encoding step if the last step already writes text in the wanted format.
 func (b *stageBuilder) addFolderOutput(want pb.Format) {
-	if isWritten := want == b.lastOutput.format && b.lastOutput.isText() && len(b.currentStage.GetSteps()) > 0; !isWritten {
+	isEncoded := want == b.lastOutput.format && b.lastOutput.isText() && len(b.currentStage.GetSteps()) > 0
+	if !isEncoded {
 		b.addStep(&workpb.Step{Processor: &workpb.Step_Encode{Encode: b.plan.GetFileEncoding()}}, "", stepOutput{format: want})
 	}
 	b.addCommitStages()
@@ -161,9 +186,9 @@ func (b *stageBuilder) addClientOutput(want pb.Format) (err error) {
 	return err
 }
 
-// addFilePerRecordSink is like sink, for the format "files", whose records need no common schema.
+// addFilePerRecordSink is like addSink, for the format "files", whose records need no common schema.
 func (b *stageBuilder) addFilePerRecordSink(ctx context.Context) error {
-	b.unifySchemaPerBatch() // unite only within each batch, so that a retry can add files
+	b.unifySchemaPerBatch() // unify only within each batch, so that a retry can add files
 	b.lastOutput.hasPerBatchSchema = false
 	if err := b.convertToRecords(ctx, nil); err != nil {
 		return err
@@ -175,7 +200,7 @@ func (b *stageBuilder) addFilePerRecordSink(ctx context.Context) error {
 	return nil
 }
 
-// addDatabaseSink is like sink, but for a database's table, which needs records with one schema.
+// addDatabaseSink is like addSink, but for a database's table, which needs records with one schema.
 func (b *stageBuilder) addDatabaseSink(ctx context.Context) error {
 	if err := b.convertToRecords(ctx, nil); err != nil {
 		return err
@@ -201,27 +226,29 @@ func (b *stageBuilder) ensureUniformRecords(ctx context.Context) error {
 		b.unifySchemaAcrossBatches()
 	}
 	if len(b.currentStage.GetSteps()) == 0 {
-		if err := b.addConversionQuery(ctx, b.lastOutput.columns); err != nil {
+		if err := b.addConversionQuery(ctx, b.lastOutput.columns, noQueryTraits); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// addMessageSink is like sink, for an output that takes messages. The result goes to the store, and one more stage sends
-// it.
+// addMessageSink is like addSink, for an output that takes messages. The result goes to the store, and one more stage
+// sends it.
 func (b *stageBuilder) addMessageSink(ctx context.Context) error {
 	if b.lastOutput.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal(parquetOutputErrorFormat, b.stageName)
 	}
+
 	if len(b.sinkTraits.KeyColumns) == 0 && !b.sinkTraits.NeedsColumns {
-		b.unifySchemaPerBatch() // unite only within each batch: messages need no common columns, and a retry can add more
+		b.unifySchemaPerBatch() // unify only within each batch: messages need no common columns, and a retry can add more
 		b.lastOutput.hasPerBatchSchema = false
 		wantsJSON := b.sendsRecordsAsJSON() || b.lastOutput.programText.isTagged() && b.spec.GetSink().GetFormat() != pb.Format_FORMAT_LINES
 		if wantsJSON && b.canConvertProgramOutput(pb.Format_FORMAT_JSON) {
 			b.convertProgramOutput(pb.Format_FORMAT_JSON)
 		}
 	}
+
 	if b.sendsRecordsAsJSON() {
 		if err := b.ensureUniformRecords(ctx); err != nil {
 			return err
@@ -229,11 +256,12 @@ func (b *stageBuilder) addMessageSink(ctx context.Context) error {
 	} else if len(b.currentStage.GetSteps()) == 0 {
 		b.addEncodeStep(stepOutput{format: b.lastOutput.format}, false)
 	}
+
 	b.plan.ResultColumns = b.lastOutput.columns
 	b.plan.ResultFormat = b.lastOutput.format
 	b.plan.SinkMarker = rand.Text()
-	b.stages = append(b.stages,
-		newCommitStage(workpb.CommitPhase_COMMIT_PHASE_SEND, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.SingleBatchReasonPrefix+"the result is sent in order"))
+	b.stages = append(b.stages, newCommitStage(workpb.CommitPhase_COMMIT_PHASE_SEND, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED,
+		protocol.SingleBatchReasonPrefix+"the result is sent in order"))
 	b.finalizeStages()
 	return b.checkResultColumns(ctx)
 }
@@ -254,7 +282,7 @@ func (b *stageBuilder) sendsRecordsAsJSON() bool {
 
 // checkResultColumns asks the sink whether it takes the result's columns, if those are known.
 func (b *stageBuilder) checkResultColumns(ctx context.Context) error {
-	if to, is := b.outputSink.(sink.ColumnChecker); is && len(b.lastOutput.columns) > 0 {
+	if to, ok := b.outputSink.(sink.ColumnChecker); ok && len(b.lastOutput.columns) > 0 {
 		return to.CheckColumns(ctx, format.ColumnNames(b.lastOutput.columns))
 	}
 	return nil

@@ -16,7 +16,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// addSortBy sorts the flow's records by SQL expressions. It uses a range exchange, unless the current stage is one
+// This file plans the sorts that the planner itself adds: for `exchange: sort`, for a function's group_by, and for
+// partitioned output. A distributed sort takes two stages. The first sorts each batch and appends a binary sort key,
+// and each batch of the second reads one range of keys from all of those outputs.
+
+// addSortBy sorts the current records by SQL expressions. It uses a range exchange, unless the current stage is one
 // batch. Records with equal keys end up in the same batch, and keep their order. The argument label names the keys
 // for the user.
 func (b *stageBuilder) addSortBy(ctx context.Context, keys []string, label string) error {
@@ -28,29 +32,33 @@ func (b *stageBuilder) addSortBy(ctx context.Context, keys []string, label strin
 	// Open the stage before the check below. If that begins a stage that collects all outputs, the sort runs as
 	// one batch.
 	b.ensureStage()
+
 	if !b.isSingleBatchStage() {
 		keyed, err := newKeyedSortStep(query, keys, columns)
 		if err != nil {
 			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.stageName, label, err)
 		}
-		b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: keyed}}, "sql", arrowOutput(columns)).Output = workpb.OutputKind_OUTPUT_KIND_KEYED
+		stage := b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: keyed}}, "sql", arrowOutput(columns))
+		stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		b.beginStage(b.newPartitionedStage(&workpb.StageRead{
 			Stages: []uint32{uint32(len(b.stages))},
 			Mode:   workpb.ReadMode_READ_MODE_RANGE,
 			Key:    label,
 		}), b.lastOutput)
 	}
+
 	sorted := &workpb.SqlStep{Columns: columns, Query: query, Result: columns}
 	b.addStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: sorted}}, "sql", arrowOutput(sorted.GetResult()))
 	return nil
 }
 
-// newKeyedSortStep extends a sorting query so that it appends the exchange's key to each record. The key is added after the
-// sort, so the sort doesn't hold it in memory. The argument columns is nil if the columns are unknown.
+// newKeyedSortStep extends a sorting query so that it appends the exchange's key to each record. The key is added after
+// the sort, so the sort doesn't hold it in memory. The argument columns is nil if the columns are unknown.
 func newKeyedSortStep(query string, keys []string, columns []*workpb.Column) (step *workpb.SqlStep, err error) {
 	step = &workpb.SqlStep{Query: withSortKeyColumn(query, keys), Columns: columns}
 	if len(columns) > 0 {
-		step.Query, _, step.Result, err = sqlsplit.CastToWireTypes(step.GetQuery(), append(slices.Clone(columns), &workpb.Column{Name: "__sort_key", Type: "BLOB"}))
+		withKey := append(slices.Clone(columns), &workpb.Column{Name: "__sort_key", Type: "BLOB"})
+		step.Query, _, step.Result, err = sqlsplit.CastToWireTypes(step.GetQuery(), withKey)
 	}
 	return step, err
 }
@@ -75,13 +83,13 @@ func (b *stageBuilder) nextIsQuery() bool {
 	return b.nextUserStage.GetSql() != ""
 }
 
-// addLineSort sorts the flow as lines, by the bytes before the first tab. Records become lines with tabs
+// addLineSort sorts the output as lines, by the bytes before the first tab. Records become lines with tabs
 // between their columns.
 func (b *stageBuilder) addLineSort(ctx context.Context) error {
 	reducer := b.stageName
 	// Add these steps under the previous stage's name, so that the logs and errors of its program keep that name.
 	b.stageName = lastOf(b.stages).GetName()
-	defer func() { b.stageName = reducer }()
+
 	lines := stepOutput{format: pb.Format_FORMAT_LINES}
 	if !b.lastOutput.isText() {
 		if err := b.convertToRecords(ctx, nil); err != nil {
@@ -89,17 +97,20 @@ func (b *stageBuilder) addLineSort(ctx context.Context) error {
 		}
 		b.addEncodeStep(lines, false)
 	}
+
 	b.addStep(&workpb.Step{Processor: &workpb.Step_Pair{Pair: &workpb.PairStep{}}}, "", arrowOutput(format.KeyValueLineColumns()))
 	if err := b.addSortBy(ctx, []string{`"key"`}, "the text before the first tab"); err != nil {
 		return err
 	}
-	appendStageReason(b.addStep(&workpb.Step{Processor: &workpb.Step_Pair{Pair: &workpb.PairStep{Join: true}}}, "", lines), "lines are sorted by key, and equal keys are in one batch")
+	stage := b.addStep(&workpb.Step{Processor: &workpb.Step_Pair{Pair: &workpb.PairStep{Join: true}}}, "", lines)
+	appendStageReason(stage, "lines are sorted by key, and equal keys are in one batch")
+	b.stageName = reducer
 	return nil
 }
 
-// partitionSortKeySQL is the SQL for the sort key of a partition column: the bytes of each value's text. Sorting by text is
-// needed because some values compare equal but go to different folders, such as 0.0 and -0.0, or a and A in some
-// collations. All NaNs go to one folder, whatever their sign.
+// partitionSortKeySQL is the SQL for the sort key of a partition column: the bytes of each value's text. Sorting by
+// text is needed because some values compare equal but go to different folders, such as 0.0 and -0.0, or a and A in
+// some collations. All NaNs go to one folder, whatever their sign.
 const partitionSortKeySQL = `encode(CASE WHEN regexp_matches(typeof(%[1]s), 'FLOAT|DOUBLE') THEN replace(CAST(%[1]s AS VARCHAR), '-nan', 'nan') ELSE CAST(%[1]s AS VARCHAR) END)`
 
 // partitionSortColumns returns the columns whose order brings the rows of a table's computed partitions together.
@@ -119,6 +130,7 @@ func (b *stageBuilder) addPartitionSort(ctx context.Context, names []string) err
 	if len(names)+len(sources) == 0 {
 		return nil
 	}
+
 	if err := b.convertToRecords(ctx, nil); err != nil {
 		return err
 	}
@@ -128,6 +140,7 @@ func (b *stageBuilder) addPartitionSort(ctx context.Context, names []string) err
 			return err
 		}
 	}
+
 	keys := make([]string, len(names))
 	for i, name := range names {
 		keys[i] = fmt.Sprintf(partitionSortKeySQL, duckdb.QuoteName(name))
@@ -139,6 +152,7 @@ func (b *stageBuilder) addPartitionSort(ctx context.Context, names []string) err
 	if err := b.addSortBy(ctx, keys, label); err != nil {
 		return err
 	}
+
 	effect := "each value gets one file"
 	if len(b.plan.GetOutputTable().GetComputed()) > 0 {
 		effect = "each partition gets few files"

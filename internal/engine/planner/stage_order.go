@@ -6,6 +6,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// Stages refer to each other by number, starting at 1. This file follows those references, and rewrites them when an
+// optimization removes or moves stages.
+
 // stageReads returns the inputs of stage n. Stages are numbered from 1. If the stage names no input, it reads all
 // outputs of the previous stage.
 func (b *stageBuilder) stageReads(n uint32) []*workpb.StageRead {
@@ -34,12 +37,13 @@ func (b *stageBuilder) downstreamStages(from uint32) (readers []uint32) {
 }
 
 // reorderStages puts the stages into a new order, which may omit stages without readers. It updates the stage numbers
-// inside the stages, except for RepeatStep.first, which the method hoist sets. The numbers in b.stored become
-// stale, so stored tables can't be read afterwards.
+// inside the stages, except for RepeatStep.First, which hoistLoopInvariantStages sets. It discards
+// b.storedTablesByName, whose numbers would be stale, so stored tables can't be read afterwards.
 func (b *stageBuilder) reorderStages(stages []*workpb.StagePlan) {
 	moved := func(n uint32) uint32 { return uint32(slices.Index(stages, b.stages[n-1]) + 1) }
 	for i, stage := range b.stages {
 		n := uint32(i + 1)
+		// A stage that no longer follows its predecessor must name that input explicitly.
 		if n > 1 && moved(n-1)+1 != moved(n) {
 			stage.Reads = b.stageReads(n)
 		}
@@ -60,6 +64,7 @@ func (b *stageBuilder) reorderStages(stages []*workpb.StagePlan) {
 			}
 		}
 	}
+
 	b.stages = stages
 	b.storedTablesByName = nil
 }

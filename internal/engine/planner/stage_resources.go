@@ -5,8 +5,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// hasCompatibleResources reports whether the user's stage that is being added can join the current stage, given the GPUs and
-// labels that it needs.
+// hasCompatibleResources reports whether the user's stage that is being added can join the current stage, given the
+// GPUs and labels that it needs.
 func (b *stageBuilder) hasCompatibleResources() bool {
 	own := resources.FromStageSpec(b.node.stage)
 	// A step with special needs can't join a stage whose leases share slots, because most of them have no slot of
@@ -21,7 +21,7 @@ func (b *stageBuilder) hasCompatibleResources() bool {
 func (b *stageBuilder) splitStageIfIncompatible() error {
 	b.splitStageOnLimitConflict()
 	switch {
-	case b.hasCompatibleResources():
+	case b.hasCompatibleResources(): // the step can join the current stage
 	case b.spec.GetFollow() != nil || b.mustStayInSameBatch():
 		return processor.Fatal("stage %s: in a stream, and with --output-name or {out}, all stages run on one worker: "+
 			"give them the same labels, and shares of one GPU that add up to at most 1", b.stageName)

@@ -12,10 +12,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A function with `state_by` needs all records of a key, in their order, in one place. In a stream that is the driver,
-// and otherwise a stage with a single batch.
+// A function with `state_by` keeps a state for each key, so one process must receive all records of a key, in order. In
+// a stream that process is the driver, and in a finite job the function runs in a stage with a single batch.
 
-// prepareStatefulFunction brings all records to one place, if a function has state.
+// prepareStatefulFunction checks that a function with state can run here, and collects its input into one batch.
 func (b *stageBuilder) prepareStatefulFunction(step *workpb.PythonStep) error {
 	switch {
 	case !jobspec.HasKeyedState(step.GetOptions()):
@@ -31,8 +31,8 @@ func (b *stageBuilder) prepareStatefulFunction(step *workpb.PythonStep) error {
 	return nil
 }
 
-// checkStatefulNotGrouped refuses a stream that has a function with state, and groups or a DISTINCT too. These need a replay
-// after a crash, which would call the function again.
+// checkStatefulNotGrouped refuses a stream that has a function with state, and groups or a DISTINCT too. These need a
+// replay after a crash, which would call the function again.
 func (b *stageBuilder) checkStatefulNotGrouped() error {
 	if stateKeyColumns(b.spec) != "" && (b.grouping != nil || b.distinct != nil) {
 		return processor.Fatal("a stream that has a function with state can't also have GROUP BY, a window or DISTINCT: " +
@@ -66,20 +66,22 @@ func stateKeyColumns(spec *pb.JobSpec) string {
 func (p *planner) pinStateKey() error {
 	const entry = "the key of the states"
 	key := stateKeyColumns(p.spec)
+
 	earlier := ""
 	for _, s := range p.job.GetPlan().GetStages() {
 		for _, step := range jobspec.UserCodeSteps(s.GetSteps()) {
 			earlier = cmp.Or(earlier, strings.Join(step.GetPython().GetOptions().GetStateBy(), ","))
 		}
 	}
-	if d := p.bookmark; d != nil {
-		earlier = cmp.Or(earlier, d.BaseCommit.GetDefinition()[entry])
+	if draft := p.bookmark; draft != nil {
+		earlier = cmp.Or(earlier, draft.BaseCommit.GetDefinition()[entry])
 		if key != "" {
-			d.Definition[entry] = key
+			draft.Definition[entry] = key
 		}
 	}
+
 	switch {
-	case earlier == "":
+	case earlier == "": // there are no states to lose
 	case key != earlier:
 		return processor.Fatal("the stream has states for the key %s, which this job would lose: keep --state-by %[1]s, "+
 			"or start a new stream with its own output", earlier)

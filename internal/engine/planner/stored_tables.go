@@ -16,8 +16,9 @@ type storedTable struct {
 	estimatedBytes int64
 }
 
-// registerStoredTable registers the outputs of stages as a table that later queries can name. The name must be new. The given
-// columns have the table's true types, although the outputs hold them in the types that derive.CastToWireTypes chooses.
+// registerStoredTable registers the outputs of stages as a table that later queries can name. The name must be new. The
+// given columns have the table's true types, although the outputs hold them in the types that sqlsplit.CastToWireTypes
+// chooses.
 func (b *stageBuilder) registerStoredTable(ctx context.Context, name string, columns []*workpb.Column, s storedTable) error {
 	if err := b.ensureSQLEngine(ctx); err != nil {
 		return err
@@ -29,16 +30,18 @@ func (b *stageBuilder) registerStoredTable(ctx context.Context, name string, col
 }
 
 // addBroadcastRead lets every batch of the current stage read all of a stored table, unless the stage has
-// its own Read of that name.
+// its own StageRead of that name.
 func (b *stageBuilder) addBroadcastRead(name string) {
 	stage := b.ensureStage()
 	s := b.storedTablesByName[sqlname.FoldCase(name)]
 	if slices.ContainsFunc(stage.GetReads(), func(r *workpb.StageRead) bool { return sqlname.Equal(r.GetTable(), name) }) {
 		return
 	}
-	// A stage's first Read is its input. This stage reads the previous stage implicitly, so add that Read first.
+	// A stage's first StageRead is its input. This stage reads the previous stage implicitly, so add that StageRead
+	// first.
 	if len(stage.GetReads()) == 0 && stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
 		stage.Reads = []*workpb.StageRead{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: workpb.ReadMode_READ_MODE_ALL}}
 	}
-	stage.Reads = append(stage.Reads, &workpb.StageRead{Stages: slices.Clone(s.writerStages), Mode: workpb.ReadMode_READ_MODE_ALL, Table: name})
+	read := &workpb.StageRead{Stages: slices.Clone(s.writerStages), Mode: workpb.ReadMode_READ_MODE_ALL, Table: name}
+	stage.Reads = append(stage.Reads, read)
 }

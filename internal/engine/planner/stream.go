@@ -1,7 +1,6 @@
 package planner
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -30,6 +29,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A stream is planned as an ordinary job over a sample of its first records. The resulting stages are then folded into
+// a single workpb.StreamStep, whose lists of steps the stream's driver and executors run:
+//
+//   - Rows turn input into rows, and compute each row's event time and window.
+//   - Partial and Combine reduce those rows to the stream's state.
+//   - Merge computes the results from the state, when a window closes or a group changes.
+//
+// A stream that only filters or transforms records has just Rows. A DISTINCT (stream_distinct.go) and a function with
+// state (stateful_function.go) move some of these steps to the driver.
+
 // maxCheckpoints is how many checkpoints a stream may have.
 const maxCheckpoints = 1 << 40
 
@@ -53,6 +62,7 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 	if err := p.loadPreviousStreamPlan(ctx); err != nil {
 		return err
 	}
+
 	start, err := p.deps.SampleStreamStart(ctx, p.spec)
 	if err != nil {
 		return err
@@ -60,18 +70,21 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 	defer os.RemoveAll(filepath.Dir(start.SamplePath))
 	rename := strings.NewReplacer(start.SamplePath, start.InputName).Replace // messages must not name the temporary file
 	defer func() { err = rewriteFailureMessage(classifyError(err), rename) }()
-	l, err := follower.ListForStream(ctx, p.listRequest(p.source), connector.FollowOptions{StopsAtCurrentEnd: p.deps.IsDryRun}, start.Sample)
+
+	options := connector.FollowOptions{StopsAtCurrentEnd: p.deps.IsDryRun}
+	listing, err := follower.ListForStream(ctx, p.listRequest(p.source), options, start.Sample)
 	if err != nil {
 		return p.wrapAsStreamOutage(err)
 	}
 	if p.source.traits.HasMessageSchemas {
-		err = p.inferFromMessageSchemas(ctx, l)
+		err = p.inferFromMessageSchemas(ctx, listing)
 	} else {
-		err = p.inferFromStreamSample(ctx, l, start.SamplePath, rename)
+		err = p.inferFromStreamSample(ctx, listing, start.SamplePath, rename)
 	}
 	if err != nil {
 		return err
 	}
+
 	if err := p.inspectOutputFolder(ctx); err != nil {
 		return err
 	}
@@ -80,17 +93,18 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 
 // openStreamSource returns the source of a stream, and fails if a stream can't read it.
 func (p *planner) openStreamSource(ctx context.Context) (connector.StreamSource, error) {
-	of := p.spec.GetSource()
+	src := p.spec.GetSource()
 	if p.deps.SampleStreamStart == nil {
 		return nil, processor.Ineligible("this worker can't follow an input")
 	}
-	if of.GetFormat() == pb.Format_FORMAT_WEBDATASET {
+	if src.GetFormat() == pb.Format_FORMAT_WEBDATASET {
 		return nil, processor.Fatal("a stream can't read WebDataset: to read only new shards, use --incremental in place of --follow")
 	}
+
 	inputs := []*input{p.source}
-	for _, entry := range of.GetFiles() {
+	for _, entry := range src.GetFiles() {
 		// Ignore errors here. The stream reports any other problem with its input later.
-		if one, err := p.openInput(ctx, "", &pb.Source{Files: []string{entry}, Folder: of.GetFolder(), Format: of.GetFormat()}, p.deps.Uploads); err == nil {
+		if one, err := p.openInput(ctx, "", &pb.Source{Files: []string{entry}, Folder: src.GetFolder(), Format: src.GetFormat()}, p.deps.Uploads); err == nil {
 			inputs = append(inputs, one)
 		}
 	}
@@ -100,13 +114,14 @@ func (p *planner) openStreamSource(ctx context.Context) (connector.StreamSource,
 				"run the job with --incremental in place of --follow, as from cron", in.traits.DisplayName)
 		}
 	}
+
 	p.applyStreamMaxBadDefault()
-	return p.source.Source.(connector.StreamSource), checkSingleByteNewline(of)
+	return p.source.Source.(connector.StreamSource), checkSingleByteNewline(src)
 }
 
-// inferFromMessageSchemas describes a stream of messages whose columns come from their schemas.
-func (p *planner) inferFromMessageSchemas(ctx context.Context, l *connector.Listing) error {
-	if len(l.Columns) == 0 && len(p.previousPlan.GetColumns()) == 0 && p.spec.GetSource().GetTypes() == "" {
+// inferFromMessageSchemas infers the schema of a stream of messages whose columns come from their schemas.
+func (p *planner) inferFromMessageSchemas(ctx context.Context, listing *connector.Listing) error {
+	if len(listing.Columns) == 0 && len(p.previousPlan.GetColumns()) == 0 && p.spec.GetSource().GetTypes() == "" {
 		// With this class, the stream waits and tries again instead of failing.
 		class := pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
 		if p.isPlanOnly || p.deps.IsDryRun {
@@ -114,11 +129,12 @@ func (p *planner) inferFromMessageSchemas(ctx context.Context, l *connector.List
 		}
 		return processor.Fail(class, "%s has no message yet, and the registry has no schema for it", p.source.traits.DisplayName)
 	}
-	return p.source.inferSchema(ctx, p.sourceInferenceRequest(p.listRequest(p.source)), l, p.plan)
+	return p.source.inferSchema(ctx, p.sourceInferenceRequest(p.listRequest(p.source)), listing, p.plan)
 }
 
-// ReplanForNewColumns replans a running stream that has no state, after the stream's schemas have gained columns. It returns the
-// stream's new step, and has no side effects. The columns may come from another worker, so they are not trusted.
+// ReplanForNewColumns replans a running stream that has no state, after the stream's schemas have gained columns. It
+// returns the stream's new step, and has no side effects. The columns may come from another worker, so they are not
+// trusted.
 func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column, deps Deps) (*workpb.StreamStep, error) {
 	for _, c := range columns {
 		if !sqlsplit.IsSafeTypeName(c.GetType()) {
@@ -128,6 +144,7 @@ func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []
 	if job.GetSpec().GetFollow() == nil || len(columns) == 0 {
 		return nil, errNoSchema()
 	}
+
 	p := newPlanner(job, deps)
 	p.isPlanOnly = true
 	p.newStreamColumns = proto.CloneOf(&workpb.Plan{Columns: columns}).Columns
@@ -141,12 +158,13 @@ func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []
 	return plan.GetStages()[0].GetSteps()[0].GetStream(), nil
 }
 
-// replanStreamWithNewColumns is like follow, for Grow. The stream keeps its start position, and the format and partitions
-// of its output files.
+// replanStreamWithNewColumns is planStream for ReplanForNewColumns. The stream keeps its start position, and the format
+// and partitions of its output files.
 func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
 	if !p.source.traits.HasMessageSchemas {
 		return errNoSchema()
 	}
+
 	running := p.job.GetPlan()
 	if running.GetOutputTable() != nil {
 		if err := p.inspectOutputFolder(ctx); err != nil {
@@ -157,8 +175,11 @@ func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
 		p.spec.Sink.Format = running.GetResultFormat()
 		p.spec.Sink.Files.PartitionBy = running.GetFileEncoding().GetPartitionBy()
 	}
-	l := &connector.Listing{Format: pb.Format_FORMAT_JSON, Columns: p.newStreamColumns, MessageSample: &connector.MessageSample{IsPartial: true}}
-	if err := p.inferFromMessageSchemas(ctx, l); err != nil {
+
+	listing := &connector.Listing{
+		Format: pb.Format_FORMAT_JSON, Columns: p.newStreamColumns, MessageSample: &connector.MessageSample{IsPartial: true},
+	}
+	if err := p.inferFromMessageSchemas(ctx, listing); err != nil {
 		return err
 	}
 	return p.buildStreamPlan(ctx, &StreamStart{})
@@ -175,16 +196,19 @@ func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(b.checkStatefulNotGrouped(), p.pinStateKey()); err != nil {
-		return err
-	}
-	if err := cmp.Or(b.checkStreamOptions(), b.checkAlertOptions(), b.checkDeleteOrdering(), p.checkUnusedOptions()); err != nil {
-		return err
+
+	for _, check := range []func() error{
+		b.checkStatefulNotGrouped, p.pinStateKey, b.checkStreamOptions, b.checkAlertOptions, b.checkDeleteOrdering, p.checkUnusedOptions,
+	} {
+		if err := check(); err != nil {
+			return err
+		}
 	}
 	resultFormat, err := b.prepareStreamResult(ctx)
 	if err != nil {
 		return err
 	}
+
 	stage := b.buildStreamStage()
 	if err := p.checkLimitsEnforceable([]*workpb.StagePlan{stage}); err != nil {
 		return err
@@ -193,6 +217,7 @@ func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error
 	if err := b.checkUnorderedStream(step); err != nil {
 		return err
 	}
+
 	step.Folders = p.source.inferred.PartitionColumns()
 	step.Start = start.PositionsByFragment
 	if !start.WindowCutoff.IsZero() {
@@ -209,36 +234,38 @@ func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error
 }
 
 // checkSingleByteNewline refuses an encoding in which a stream can't find the ends of lines.
-func checkSingleByteNewline(of *pb.Source) error {
-	if text, err := source.NewUTF8Reader(strings.NewReader("\n"), of); err == nil {
+func checkSingleByteNewline(src *pb.Source) error {
+	if text, err := source.NewUTF8Reader(strings.NewReader("\n"), src); err == nil {
 		if line, err := io.ReadAll(text); err != nil || string(line) != "\n" {
-			return processor.Fatal("text in %s can't be followed, because its newline has several bytes: pipe it through iconv -f %[1]s -t utf-8", of.GetEncoding())
+			return processor.Fatal("text in %s can't be followed, because its newline has several bytes: pipe it through iconv -f %[1]s -t utf-8", src.GetEncoding())
 		}
 	}
 	return nil
 }
 
-// inferFromStreamSample describes a stream by the temporary file that holds its first records, which replaces the job's
-// source. The listing comes from connector.StreamSource.Start, and the function rename replaces the file's path in notes.
+// inferFromStreamSample infers a stream's schema from the temporary file that holds its first records, which replaces
+// the job's source. The listing comes from connector.StreamSource.ListForStream, and rename replaces the file's path in
+// notes.
 func (p *planner) inferFromStreamSample(ctx context.Context, start *connector.Listing, path string, rename func(string) string) error {
-	of := p.spec.GetSource()
+	src := p.spec.GetSource()
 	p.makeSpecMutable()
 	p.spec.Source = &pb.Source{
 		Files:            []string{path},
-		Format:           of.GetFormat(),
-		Csv:              of.GetCsv(),
-		MaxRecordBytes:   of.MaxRecordBytes,
-		Encoding:         of.GetEncoding(),
-		Types:            of.GetTypes(),
-		RecordStart:      of.GetRecordStart(),
-		AllText:          of.GetAllText(),
-		IgnoreErrors:     of.GetIgnoreErrors(),
-		HivePartitioning: of.HivePartitioning,
-		Filename:         of.GetFilename(),
+		Format:           src.GetFormat(),
+		Csv:              src.GetCsv(),
+		MaxRecordBytes:   src.MaxRecordBytes,
+		Encoding:         src.GetEncoding(),
+		Types:            src.GetTypes(),
+		RecordStart:      src.GetRecordStart(),
+		AllText:          src.GetAllText(),
+		IgnoreErrors:     src.GetIgnoreErrors(),
+		HivePartitioning: src.HivePartitioning,
+		Filename:         src.GetFilename(),
 	}
 	if len(start.PartitionPaths) == 0 { // don't derive columns from the folders above the sample file
 		p.spec.Source.HivePartitioning = new(false)
 	}
+
 	in := p.source
 	in.options = p.spec.GetSource()
 	in.fileAccess = source.Options{Threads: p.deps.Threads, OnNote: func(n *pb.Note) {
@@ -247,15 +274,22 @@ func (p *planner) inferFromStreamSample(ctx context.Context, start *connector.Li
 	}}
 	in.fileAccess.PreferLinesFormat = start.MessageSample != nil // messages have no header, so don't look for one
 	r := p.sourceInferenceRequest(p.listRequest(in))
-	r.IsFileStream = len(of.GetFiles()) > 0 && start.MessageSample == nil
+	r.IsFileStream = len(src.GetFiles()) > 0 && start.MessageSample == nil
+
 	fragments, err := source.ListWithoutStats(ctx, in.options, r.FileOptions)
 	if err != nil {
 		return err
 	}
-	l := &connector.Listing{Fragments: fragments, PartitionPaths: start.PartitionPaths, MessageSample: start.MessageSample, IsRecordPerFile: jobspec.PassesPathsToProgram(p.spec)}
-	if err := in.inferSchema(ctx, r, l, p.plan); err != nil {
+	listing := &connector.Listing{
+		Fragments:       fragments,
+		PartitionPaths:  start.PartitionPaths,
+		MessageSample:   start.MessageSample,
+		IsRecordPerFile: jobspec.PassesPathsToProgram(p.spec),
+	}
+	if err := in.inferSchema(ctx, r, listing, p.plan); err != nil {
 		return err
 	}
+
 	if p.plan.GetDocuments() {
 		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
 	}
@@ -283,7 +317,7 @@ func (b *stageBuilder) checkStreamOptions() error {
 	switch follow := b.spec.GetFollow(); {
 	case b.grouping == nil && follow.GetResults() != pb.Results_RESULTS_UNSPECIFIED:
 		return processor.Fatal("the job's follow.results can only be used with a query that groups records: leave it out")
-	case b.window != nil, b.distinct != nil && b.distinct.Window != nil:
+	case b.window != nil, b.distinct != nil && b.distinct.Window != nil: // the remaining options apply to the window
 	case follow.GetLate() != nil:
 		return processor.Fatal(needsWindow, "late", remedy)
 	case follow.GetIdle() != nil:
@@ -305,8 +339,8 @@ func (b *stageBuilder) checkAlertOptions() error {
 	return nil
 }
 
-// prepareStreamResult returns the format of a stream's results. If the last stage writes text, results adds steps that convert
-// the text to records, unless the sink takes it unchanged.
+// prepareStreamResult returns the format of a stream's results. If the last stage writes text, it adds steps that
+// convert the text to records, unless the sink takes it unchanged.
 func (b *stageBuilder) prepareStreamResult(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
 	sendsMessages := b.sinkTraits.CommitMode == connectorspec.SendMessages
@@ -318,25 +352,35 @@ func (b *stageBuilder) prepareStreamResult(ctx context.Context) (want pb.Format,
 	} else {
 		err = b.adaptProgramOutputToSink(ctx)
 	}
-	if err == nil {
-		want, err = b.planResultFormat(ctx)
+	if err != nil {
+		return 0, err
 	}
-	asItIs := want == b.lastOutput.format && len(b.lastOutput.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
+	want, err = b.planResultFormat(ctx)
+	if err != nil {
+		return 0, err
+	}
+
+	passesUnchanged := want == b.lastOutput.format && len(b.lastOutput.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()
-	findsKey := b.sinkTraits.CanReadKeyFromJSON && b.endsWithUndeclaredJSON()
-	needsColumns := len(partitionBy) > 0 || b.sinkTraits.NeedsColumns && !findsKey
-	if err == nil && (!asItIs || needsColumns) {
-		err = b.convertToRecords(ctx, nil)
+	sinkFindsKey := b.sinkTraits.CanReadKeyFromJSON && b.endsWithUndeclaredJSON()
+	needsColumns := len(partitionBy) > 0 || b.sinkTraits.NeedsColumns && !sinkFindsKey
+	if !passesUnchanged || needsColumns {
+		if err := b.convertToRecords(ctx, nil); err != nil {
+			return 0, err
+		}
 	}
-	if err == nil && len(partitionBy) > 0 && len(b.lastOutput.columns) > 0 {
-		_, err = sink.PartitionColumnIndexes(format.ColumnNames(b.lastOutput.columns), partitionBy)
+	if len(partitionBy) > 0 && len(b.lastOutput.columns) > 0 {
+		if _, err := sink.PartitionColumnIndexes(format.ColumnNames(b.lastOutput.columns), partitionBy); err != nil {
+			return 0, err
+		}
 	}
+
 	// Check the result's columns now only if the sink sends messages. An output table is checked at the first
 	// commit instead, because a stream must be able to start while its database is down.
-	if err == nil && sendsMessages {
-		err = b.checkResultColumns(ctx)
+	if sendsMessages {
+		return want, b.checkResultColumns(ctx)
 	}
-	return want, err
+	return want, nil
 }
 
 // endsWithUndeclaredJSON reports whether the last step is a Python function that writes JSON lines, because it
@@ -359,6 +403,8 @@ func (b *stageBuilder) buildStreamStage() *workpb.StagePlan {
 		Steps:  []*workpb.Step{{Processor: &workpb.Step_Stream{Stream: step}}},
 		Reason: "records are processed as they come",
 	}
+
+	// Only a grouping query ends the first stage.
 	if len(rest) > 0 {
 		step.Rows = first.GetSteps()[:b.stepsBeforeGrouping]
 		step.Partial = first.GetSteps()[b.stepsBeforeGrouping:]
@@ -373,11 +419,13 @@ func (b *stageBuilder) buildStreamStage() *workpb.StagePlan {
 			stage.Reason = "groups are emitted whenever they change"
 		}
 	}
+
 	b.splitStepsAtDistinct(stage, step)
 	splitAtStatefulFunction(stage, step)
 	for _, s := range b.stepsUsingCurrentTime {
 		s.NowUnixMicros = sql.ClockAtQueryStart
 	}
+
 	for _, s := range b.stages {
 		if s != first {
 			step.Merge = append(step.Merge, s.GetSteps()...)
@@ -399,9 +447,9 @@ type streamAnalysis struct {
 	virtualColumns      []*workpb.Column // the virtual columns that the query reads
 
 	passThroughs           []sqlsplit.UpstreamStage // the latest run of stages that pass column values through unchanged
-	passThroughStepIndexes []int                    // the index of the step for each of the passages
-	// eventTimeQuery reads the records' time before any step can drop them. It is nil if no step drops records before the
-	// time is computed.
+	passThroughStepIndexes []int                    // the index of the step for each of the passThroughs
+	// eventTimeQuery reads the records' time before any step can drop them. It is nil if no step drops records before
+	// the time is computed.
 	eventTimeQuery *workpb.TimeProbe
 
 	distinct *streamDistinct // nil without a DISTINCT
@@ -409,8 +457,8 @@ type streamAnalysis struct {
 	stepsUsingCurrentTime []*workpb.SqlStep
 }
 
-// freezeCurrentTime makes all steps so far see the time of planning as the current time, instead of the real time. These
-// steps feed the stream's state, and a replay must build the same state.
+// freezeCurrentTime makes all steps so far see the time of planning as the current time, instead of the real time.
+// These steps feed the stream's state, and a replay must build the same state.
 func (b *stageBuilder) freezeCurrentTime() {
 	if len(b.stepsUsingCurrentTime) > 0 {
 		b.addNote(note.StoppedClock.New())
@@ -418,45 +466,63 @@ func (b *stageBuilder) freezeCurrentTime() {
 	b.stepsUsingCurrentTime = nil
 }
 
-// addStreamAggregation adds a query that groups the records of a stream.
-func (b *stageBuilder) addStreamAggregation(ctx context.Context, s *pb.Stage, d *sqlsplit.SplitPlan) error {
-	keepsGroups := d.StreamGrouping != nil && (d.StreamGrouping.Window != nil || d.Kind != sqlsplit.OneBatch)
-	if b.isSingleBatchStage() || !keepsGroups {
-		return b.annotateQueryError(s, d.NotStreamableError(ctx, b.sqlEngine, b.isSingleBatchStage()))
+// addStatefulStreamQuery adds a stream's DISTINCT or aggregation.
+func (b *stageBuilder) addStatefulStreamQuery(ctx context.Context, s *pb.Stage, split *sqlsplit.SplitPlan) error {
+	added, err := b.tryAddStreamDistinct(ctx, s, split)
+	if err != nil {
+		return err
 	}
-	var err error
-	if b.lastOutput.isUnreadSource {
-		if err := b.decodeStreamSource(ctx, s.GetSql(), d.BatchColumns); err != nil {
+	if !added {
+		if err := b.addStreamAggregation(ctx, s, split); err != nil {
 			return err
 		}
-		if d, err = b.analyzeQuery(ctx, s.GetSql(), false); err != nil {
+	}
+	b.freezeCurrentTime()
+	return nil
+}
+
+// addStreamAggregation adds a query that groups the records of a stream.
+func (b *stageBuilder) addStreamAggregation(ctx context.Context, s *pb.Stage, split *sqlsplit.SplitPlan) error {
+	keepsGroups := split.StreamGrouping != nil && (split.StreamGrouping.Window != nil || split.Kind != sqlsplit.OneBatch)
+	if b.isSingleBatchStage() || !keepsGroups {
+		return b.annotateQueryError(s, split.NotStreamableError(ctx, b.sqlEngine, b.isSingleBatchStage()))
+	}
+
+	var err error
+	if b.lastOutput.isUnreadSource {
+		if err := b.decodeStreamSource(ctx, s.GetSql(), split); err != nil {
+			return err
+		}
+		if split, err = b.analyzeQuery(ctx, s.GetSql(), false); err != nil {
 			return b.annotateQueryError(s, err)
 		}
 	} else if b.lastOutput.format != pb.Format_FORMAT_ARROW { // convert a program's text, because partials need records
-		if err := b.addConversionQuery(ctx, b.lastOutput.columns); err != nil {
+		if err := b.addConversionQuery(ctx, b.lastOutput.columns, split.Traits); err != nil {
 			return err
 		}
 	}
-	if d, err = b.pruneWindowedColumns(ctx, d); err != nil {
+	if split, err = b.pruneWindowedColumns(ctx, split); err != nil {
 		return err
 	}
-	b.grouping = d.StreamGrouping
+
+	b.grouping = split.StreamGrouping
 	w := b.grouping.Window
 	if err := b.checkGroupingAfterDistinct(w); err != nil {
 		return err
 	}
-	b.warnIfGroupsGoStale(ctx, d)
+	b.warnIfGroupsGoStale(ctx, split)
 	if w == nil {
 		if b.spec.GetFollow().GetResults() == pb.Results_RESULTS_UNSPECIFIED {
 			b.addNote(note.RunningTotals.New())
 		}
-		return b.addStreamStateSteps(d)
+		return b.addStreamStateSteps(split)
 	}
+
 	if w.Kind == workpb.WindowKind_WINDOW_KIND_SESSION && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("sessions can still merge while they are open, and a stream retracts no rows: leave out --results changes")
 	}
-	b.addGroupWindowColumns(windowToleratingBadTimes(d))
-	if err := b.addStreamStateSteps(d); err != nil {
+	b.addGroupWindowColumns(windowToleratingBadTimes(split), split.Traits)
+	if err := b.addStreamStateSteps(split); err != nil {
 		return err
 	}
 	return b.propagateWindowColumns(w.KeyedQueryInfo)
@@ -468,25 +534,28 @@ func (b *stageBuilder) emitsGroupUpdates() bool {
 	return b.grouping != nil && (results == pb.Results_RESULTS_CHANGES || b.grouping.Window == nil && results != pb.Results_RESULTS_FINAL)
 }
 
-// warnIfGroupsGoStale calls warnIfRowsGoStale for a stream's grouping query. If the state holds partial aggregates, only
-// the group keys count as values that never change. If it holds records, all columns do.
-func (b *stageBuilder) warnIfGroupsGoStale(ctx context.Context, d *sqlsplit.SplitPlan) {
-	if keepsPartialAggregates(d) {
-		b.warnIfRowsGoStale(ctx, d, d.MergeQuery, d.PartialColumns, slices.Repeat([]bool{true}, d.StreamGrouping.KeyColumnCount))
+// warnIfGroupsGoStale calls warnIfRowsGoStale for a stream's grouping query. If the state holds partial aggregates,
+// only the group keys count as values that never change. If it holds records, all columns do.
+func (b *stageBuilder) warnIfGroupsGoStale(ctx context.Context, split *sqlsplit.SplitPlan) {
+	if keepsPartialAggregates(split) {
+		isStable := slices.Repeat([]bool{true}, split.StreamGrouping.KeyColumnCount)
+		b.warnIfRowsGoStale(ctx, split, split.MergeQuery, split.PartialColumns, isStable)
 	} else {
-		b.warnIfRowsGoStale(ctx, d, d.WholeQuery, d.BatchColumns, slices.Repeat([]bool{true}, len(d.BatchColumns)))
+		b.warnIfRowsGoStale(ctx, split, split.WholeQuery, split.BatchColumns, slices.Repeat([]bool{true}, len(split.BatchColumns)))
 	}
 }
 
 // warnIfRowsGoStale warns if a query's filter may drop a group that was already written, which would leave a stale row
-// in an output with keys. The argument given marks the input columns whose values never change or vanish; see
-// derive.StableColumns.
-func (b *stageBuilder) warnIfRowsGoStale(ctx context.Context, d *sqlsplit.SplitPlan, query string, columns []*workpb.Column, isStable []bool) {
+// in an output with keys. isStable marks the input columns whose values never change or vanish; see
+// sqlsplit.StableColumns.
+func (b *stageBuilder) warnIfRowsGoStale(
+	ctx context.Context, split *sqlsplit.SplitPlan, query string, columns []*workpb.Column, isStable []bool,
+) {
 	if !b.upsertsGroups() {
 		return
 	}
 	b.node.stableColumns = sqlsplit.StableColumns(ctx, b.sqlEngine, query, columns, isStable)
-	if b.node.stableColumns == nil && d.Traits.MayDropRecords {
+	if b.node.stableColumns == nil && split.Traits.MayDropRecords {
 		b.addNote(note.StaleRows.New("stage", b.stageName))
 	}
 }
@@ -497,12 +566,12 @@ func (b *stageBuilder) upsertsGroups() bool {
 }
 
 // addPerWindowQuery adds a stream's query whose input is all the rows of a window.
-func (b *stageBuilder) addPerWindowQuery(ctx context.Context, s *pb.Stage, d *sqlsplit.SplitPlan) error {
-	keyed, err := d.AnalyzePerWindow(ctx, b.sqlEngine, b.lastOutput.windowColumns)
+func (b *stageBuilder) addPerWindowQuery(ctx context.Context, s *pb.Stage, split *sqlsplit.SplitPlan) error {
+	keyed, err := split.AnalyzePerWindow(ctx, b.sqlEngine, b.lastOutput.windowColumns)
 	if err != nil {
 		return b.annotateQueryError(s, err)
 	}
-	if err := b.addResultQuery(d.WholeQuery, d.BatchColumns, d, ""); err != nil {
+	if err := b.addResultQuery(split.WholeQuery, split.BatchColumns, split, ""); err != nil {
 		return err
 	}
 	// The input is already grouped, so any further grouping must wait for the window to close, as ranking does.
@@ -510,7 +579,7 @@ func (b *stageBuilder) addPerWindowQuery(ctx context.Context, s *pb.Stage, d *sq
 	return b.propagateWindowColumns(keyed)
 }
 
-// propagateWindowColumns tells the next stage which column of a query's answer is the window.
+// propagateWindowColumns tells the next stage which column of a query's result is the window.
 func (b *stageBuilder) propagateWindowColumns(keyed logicalplan.KeyedQueryInfo) error {
 	if keyed.DependsOnOtherGroups && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("a window's rows can be ranked or grouped again only when it has closed: leave out --results changes")
@@ -523,38 +592,39 @@ func (b *stageBuilder) propagateWindowColumns(keyed logicalplan.KeyedQueryInfo) 
 
 // keepsPartialAggregates reports whether a stream's query keeps partial aggregates as its state. If not, it keeps the
 // records themselves.
-func keepsPartialAggregates(d *sqlsplit.SplitPlan) bool {
-	return d.Kind == sqlsplit.PartialMerge && (d.StreamGrouping.Window == nil || d.StreamGrouping.Window.PartialWindowStartExpr != "")
+func keepsPartialAggregates(split *sqlsplit.SplitPlan) bool {
+	return split.Kind == sqlsplit.PartialMerge && (split.StreamGrouping.Window == nil || split.StreamGrouping.Window.PartialWindowStartExpr != "")
 }
 
-// addStreamStateSteps adds the steps that turn rows into a stream's state, and the steps that compute the results from that
-// state.
-func (b *stageBuilder) addStreamStateSteps(d *sqlsplit.SplitPlan) error {
+// addStreamStateSteps adds the steps that turn rows into a stream's state, and the steps that compute the results from
+// that state.
+func (b *stageBuilder) addStreamStateSteps(split *sqlsplit.SplitPlan) error {
 	b.stepsBeforeGrouping = len(b.ensureStage().GetSteps())
-	if keepsPartialAggregates(d) {
-		b.stateColumns = d.PartialColumns
-		return b.addPartialAndMerge(d)
+	if keepsPartialAggregates(split) {
+		b.stateColumns = split.PartialColumns
+		return b.addPartialAndMerge(split)
 	}
 	_, window := timeAndWindowColumns(b.lastOutput.columns)
 	b.window.Start = window.GetName()
 	b.stateColumns = append(slices.Clone(b.lastOutput.columns), window)
-	b.collectIntoOneBatch(d.Reason)
-	return b.addResultQuery(d.WholeQuery, d.BatchColumns, d, d.Reason)
+	b.collectIntoOneBatch(split.Reason)
+	return b.addResultQuery(split.WholeQuery, split.BatchColumns, split, split.Reason)
 }
 
-// decodeStreamSource adds the steps that convert a stream's source to records. The records include any virtual columns, such as
-// filename, that the query reads.
-func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, read []*workpb.Column) (err error) {
+// decodeStreamSource adds the steps that convert a stream's source to records. The records include any virtual columns,
+// such as filename, that the query reads.
+func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, split *sqlsplit.SplitPlan) (err error) {
 	for _, c := range b.source.inferred.VirtualColumns() {
-		if format.FindColumn(read, c.GetName()) != nil && format.FindColumn(b.source.columns, c.GetName()) == nil {
+		if format.FindColumn(split.BatchColumns, c.GetName()) != nil && format.FindColumn(b.source.columns, c.GetName()) == nil {
 			b.virtualColumns = append(b.virtualColumns, c)
 		}
 	}
 	if err := b.resolveColumns(ctx); err != nil {
 		return err
 	}
+
 	in := b.sourceInputTable(b.lastOutput.columns)
-	if err := b.addConversionQuery(ctx, b.lastOutput.columns); err != nil {
+	if err := b.addConversionQuery(ctx, b.lastOutput.columns, split.Traits); err != nil {
 		return err
 	}
 	// Use the user's query to decide which JSON objects must be checked for unknown fields. The step that was just
@@ -565,40 +635,42 @@ func (b *stageBuilder) decodeStreamSource(ctx context.Context, query string, rea
 	return err
 }
 
-// pruneWindowedColumns drops the columns that a windowed query doesn't read. It keeps all columns if late records are dead-lettered,
-// because those records must be complete.
-func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, d *sqlsplit.SplitPlan) (*sqlsplit.SplitPlan, error) {
-	if b.spec.GetFollow().GetKeepLate() || d.StreamGrouping.Window == nil {
-		return d, nil
+// pruneWindowedColumns drops the columns that a windowed query doesn't read. It keeps all columns if late records are
+// dead-lettered, because those records must be complete.
+func (b *stageBuilder) pruneWindowedColumns(ctx context.Context, split *sqlsplit.SplitPlan) (*sqlsplit.SplitPlan, error) {
+	if b.spec.GetFollow().GetKeepLate() || split.StreamGrouping.Window == nil {
+		return split, nil
 	}
-	query := d.WholeQuery
-	if keepsPartialAggregates(d) {
-		query = d.PartialQuery
+	query := split.WholeQuery
+	if keepsPartialAggregates(split) {
+		query = split.PartialQuery
 	}
-	dropped, err := sqlsplit.DroppableColumns(ctx, b.sqlEngine, query, b.queryInputTable(d.BatchColumns))
+	dropped, err := sqlsplit.DroppableColumns(ctx, b.sqlEngine, query, b.queryInputTable(split.BatchColumns))
 	unread := func(c *workpb.Column) bool { return slices.Contains(dropped, c.GetName()) }
-	narrow := *d // copy, because d may be shared
-	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
+	narrow := *split // copy, because the analysis may be cached
+	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(split.BatchColumns), unread)
 	b.lastOutput.columns = slices.DeleteFunc(slices.Clone(b.lastOutput.columns), unread)
 	return &narrow, err
 }
 
-// addWindowColumns adds the timeAndWindowColumns to the rows.
-func (b *stageBuilder) addWindowColumns(w *sqlsplit.TimeWindow) {
+// addWindowColumns adds the timeAndWindowColumns to the rows. It extends the last step if that only converts the rows.
+func (b *stageBuilder) addWindowColumns(w *sqlsplit.TimeWindow, traits sqlsplit.Traits) {
 	b.window = &workpb.Window{Start: w.PartialWindowStartExpr, Of: w.StartOfTimeQuery, Kind: w.Kind}
 	if w.ReadsClock {
 		b.window.NowUnixMicros = b.pinQueryTime()
 	}
 	b.eventTimeQuery = b.buildEventTimeQuery(w.TimeOrigin)
+
 	time, window := timeAndWindowColumns(b.lastOutput.columns)
-	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.ColumnNamesSQL(b.lastOutput.columns), w.EventTimeExpr, time.GetName(), w.RecordWindowStartExpr, window.GetName())
+	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch",
+		duckdb.ColumnNamesSQL(b.lastOutput.columns), w.EventTimeExpr, time.GetName(), w.RecordWindowStartExpr, window.GetName())
 	timed := append(slices.Clone(b.lastOutput.columns), time, window)
 	steps := b.ensureStage().GetSteps()
 	if n := len(steps); n > 0 && steps[n-1].GetSql().GetQuery() == sql.IdentityQuery {
 		steps[n-1].GetSql().Query = query
 		steps[n-1].GetSql().Result = timed
-		b.applyQueryTraits(steps[n-1].GetSql())
+		b.applyQueryTraits(steps[n-1].GetSql(), traits)
 		return
 	}
-	b.addSQLStep(&workpb.SqlStep{Query: query, Columns: b.lastOutput.columns, Result: timed}, b.lastOutput)
+	b.addSQLStep(&workpb.SqlStep{Query: query, Columns: b.lastOutput.columns, Result: timed}, traits, b.lastOutput)
 }

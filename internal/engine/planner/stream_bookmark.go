@@ -15,8 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// A stream may be continued by a series of jobs. Each of these jobs makes one commit to the bookmark, without any
-// rows. The job's driver then amends that commit as it runs.
+// A stream may be continued by a series of jobs, which share a bookmark. Each of these jobs makes one commit to the
+// bookmark while it is planned, without any rows. The job's driver then amends that commit as it runs. An update is a
+// job that replaces a stream which is still running.
 
 // streamHasBookmark reports whether the job is a stream that a later job can continue.
 func (p *planner) streamHasBookmark() bool {
@@ -35,8 +36,8 @@ func (p *planner) inheritBookmarkName() {
 	}
 }
 
-// checkBookmarkMode fails if an incremental job uses a stream's bookmark, or a stream uses an incremental job's bookmark.
-// The two kinds of job store different parts in a bookmark.
+// checkBookmarkMode fails if an incremental job uses a stream's bookmark, or a stream uses an incremental job's
+// bookmark. The two kinds of job store different parts in a bookmark.
 func (p *planner) checkBookmarkMode() error {
 	head := p.bookmark.BaseCommit
 	mode := "incremental"
@@ -50,13 +51,13 @@ func (p *planner) checkBookmarkMode() error {
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OtherMode.New("bookmark", head.GetMarker().GetId(), "mode", mode))
 }
 
-// replacesLastCommitter reports whether this job replaces the job that made the bookmark's last commit. The old job keeps
-// running until the new one is ready, so its commit must remain the last.
+// replacesLastCommitter reports whether this job replaces the job that made the bookmark's last commit. The old job
+// keeps running until the new one is ready, so its commit must remain the last.
 func (p *planner) replacesLastCommitter() bool {
 	return p.bookmark.BaseCommit != nil && proto.Equal(p.job.GetPlan().GetBookmark().GetMarker(), p.bookmark.BaseCommit.GetMarker())
 }
 
-// loadPreviousStreamPlan sets p.before to the plan that is stored in the bookmark, if any.
+// loadPreviousStreamPlan sets p.previousPlan to the plan that is stored in the bookmark, if any.
 func (p *planner) loadPreviousStreamPlan(ctx context.Context) error {
 	draft := p.bookmark
 	switch {
@@ -70,6 +71,7 @@ func (p *planner) loadPreviousStreamPlan(ctx context.Context) error {
 		draft.Generation = cmp.Or(p.previousPlan.GetBookmark().GetGeneration(), draft.Generation)
 		return nil
 	}
+
 	job := proto.CloneOf(p.job)
 	job.Plan = &workpb.Plan{Bookmark: draft.BookmarkDraft}
 	var output sink.Sink
@@ -87,9 +89,11 @@ func (p *planner) loadPreviousStreamPlan(ctx context.Context) error {
 // they were computed may be gone. If the state is only open windows, they are rebuilt instead, since they need
 // only recent input. An update of a running stream is always allowed, because it rereads the history by design.
 func (p *planner) checkStreamState(step *workpb.StreamStep) error {
-	if needsNoState := p.canLoadStreamState == nil || len(step.GetKept()) == 0; needsNoState || p.isStreamUpdate() || p.canLoadStreamState(step) {
+	needsNoState := p.canLoadStreamState == nil || len(step.GetKept()) == 0
+	if needsNoState || p.isStreamUpdate() || p.canLoadStreamState(step) {
 		return nil
 	}
+
 	const change = "the stream groups, filters or types its input in another way than in earlier runs"
 	hasGroups := len(step.GetMerge()) > 0
 	switch window := step.GetWindow(); {
@@ -116,6 +120,7 @@ func (p *planner) commitStreamBookmark(ctx context.Context, step *workpb.StreamS
 	if draft.BaseCommit == nil || p.hasQueryChanged {
 		draft.Definition[bookmark.StreamQueryVersionKey] = draft.Marker.GetTag()
 	}
+
 	if p.replacesLastCommitter() {
 		p.plan.Bookmark = proto.CloneOf(p.previousPlan.GetBookmark())
 		p.plan.Bookmark.Definition = draft.Definition
@@ -124,14 +129,15 @@ func (p *planner) commitStreamBookmark(ctx context.Context, step *workpb.StreamS
 	if err := p.checkStreamState(step); err != nil {
 		return err
 	}
+
 	if draft.BaseCommit != nil {
 		p.addNote(note.ContinuedStream.New("bookmark", draft.Marker.GetId()))
 	}
 	return p.wrapAsStreamOutage(p.commitBookmarkWithoutRows(ctx))
 }
 
-// wrapAsStreamOutage turns an error from a stream's output or store into an outage, so that the stream waits, as it would
-// while running. An error that already has an outcome class is returned unchanged.
+// wrapAsStreamOutage turns an error from a stream's output or store into an outage, so that the stream waits, as it
+// would while running. An error that already has an outcome class is returned unchanged.
 func (p *planner) wrapAsStreamOutage(err error) error {
 	if err == nil || p.isPlanOnly || p.spec.GetFollow() == nil {
 		return err

@@ -30,35 +30,43 @@ func (d *streamDistinct) keyColumns() []*workpb.Column {
 }
 
 // tryAddStreamDistinct adds a stream's query if it is a DISTINCT over records.
-func (b *stageBuilder) tryAddStreamDistinct(ctx context.Context, s *pb.Stage, d *sqlsplit.SplitPlan) (added bool, _ error) {
+func (b *stageBuilder) tryAddStreamDistinct(ctx context.Context, s *pb.Stage, split *sqlsplit.SplitPlan) (added bool, _ error) {
 	if b.isSingleBatchStage() {
 		return false, nil
 	}
-	distinct, err := d.PlanStreamDistinct(ctx, b.sqlEngine, b.spec.GetFollow().GetLate().AsDuration(), b.passThroughs)
+	distinct, err := split.PlanStreamDistinct(ctx, b.sqlEngine, b.spec.GetFollow().GetLate().AsDuration(), b.passThroughs)
 	if err != nil || distinct == nil {
 		return false, b.annotateQueryError(s, err)
-	} else if b.distinct != nil {
+	}
+	if b.distinct != nil {
 		return false, processor.Fatal("stage %s: a stream can have only one DISTINCT: move this one to a second job", b.stageName)
 	}
+
 	b.unifySchemaPerBatch()
-	stage := b.addSQLStep(&workpb.SqlStep{Query: distinct.KeyedRowsQuery, Columns: d.BatchColumns, Result: distinct.KeyedRowsColumns}, arrowOutput(distinct.KeyedRowsColumns))
-	b.recordPassThrough(d.AsUpstreamStage())
+	keyed := &workpb.SqlStep{Query: distinct.KeyedRowsQuery, Columns: split.BatchColumns, Result: distinct.KeyedRowsColumns}
+	stage := b.addSQLStep(keyed, split.Traits, arrowOutput(distinct.KeyedRowsColumns))
+	b.recordPassThrough(split.AsUpstreamStage())
 	b.distinct = &streamDistinct{StreamDistinct: distinct, keyStepCount: len(stage.GetSteps())}
+
 	if w := distinct.Window; w != nil {
-		added := distinct.KeyedRowsColumns[len(d.ResultColumns):]
+		// The keyed rows end with three extra columns: the time, the key and the window.
+		extra := distinct.KeyedRowsColumns[len(split.ResultColumns):]
 		b.addWindowColumns(&sqlsplit.TimeWindow{
-			EventTimeExpr: duckdb.ColumnNamesSQL(added[:1]), RecordWindowStartExpr: fmt.Sprintf("%s - %d", duckdb.ColumnNamesSQL(added[2:]), distinct.KeyRetention.Microseconds()),
-			TimeOrigin: w.TimeOrigin, StartOfTimeQuery: w.StartOfTimeQuery, ReadsClock: w.ReadsClock,
-		})
+			EventTimeExpr:         duckdb.ColumnNamesSQL(extra[:1]),
+			RecordWindowStartExpr: fmt.Sprintf("%s - %d", duckdb.ColumnNamesSQL(extra[2:]), distinct.KeyRetention.Microseconds()),
+			TimeOrigin:            w.TimeOrigin,
+			StartOfTimeQuery:      w.StartOfTimeQuery,
+			ReadsClock:            w.ReadsClock,
+		}, split.Traits)
 	} else {
 		b.addNote(note.UnboundedDistinct.New())
 	}
 	b.distinct.stepsBeforeDedup = len(stage.GetSteps())
-	return true, b.addResultQuery(distinct.ResultQuery, distinct.KeyedRowsColumns, d, "")
+	return true, b.addResultQuery(distinct.ResultQuery, distinct.KeyedRowsColumns, split, "")
 }
 
-// checkGroupingAfterDistinct refuses a grouping that can't follow the stream's DISTINCT. The argument w is the grouping's
-// window, and may be nil.
+// checkGroupingAfterDistinct refuses a grouping that can't follow the stream's DISTINCT. The argument w is the
+// grouping's window, and may be nil.
 func (b *stageBuilder) checkGroupingAfterDistinct(w *sqlsplit.TimeWindow) error {
 	if b.distinct == nil {
 		return nil
@@ -79,19 +87,19 @@ func (b *stageBuilder) checkGroupingAfterDistinct(w *sqlsplit.TimeWindow) error 
 	return nil
 }
 
-// addGroupWindowColumns adds the step that computes each row's time and window, for a query that groups by window. If the
-// stream has a DISTINCT, the new step goes right after the steps that compute the DISTINCT's keys, and replaces
-// all later steps.
-func (b *stageBuilder) addGroupWindowColumns(w *sqlsplit.TimeWindow) {
+// addGroupWindowColumns adds the step that computes each row's time and window, for a query that groups by window. If
+// the stream has a DISTINCT, the new step goes right after the steps that compute the DISTINCT's keys, and replaces all
+// later steps.
+func (b *stageBuilder) addGroupWindowColumns(w *sqlsplit.TimeWindow, traits sqlsplit.Traits) {
 	if b.distinct == nil {
-		b.addWindowColumns(w)
+		b.addWindowColumns(w, traits)
 		return
 	}
 	stage := b.ensureStage()
 	columns := b.lastOutput.columns
 	stage.Steps = stage.GetSteps()[:b.distinct.keyStepCount]
 	b.lastOutput.columns = slices.Concat(columns, b.distinct.keyColumns())
-	b.addWindowColumns(w)
+	b.addWindowColumns(w, traits)
 	b.distinct.stepsBeforeDedup = len(stage.GetSteps())
 	b.lastOutput.columns = columns
 }

@@ -26,11 +26,12 @@ func (b *stageBuilder) recordPassThrough(p sqlsplit.UpstreamStage) {
 // one of their columns.
 func pythonPassThrough(o *pb.PythonOptions, columns []*workpb.Column) sqlsplit.UpstreamStage {
 	kept := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), o.GetColumn()) })
-	return sqlsplit.UpstreamStage{Query: "SELECT " + duckdb.ColumnNamesSQL(kept) + " FROM batch", InputColumns: columns, MayDropRecords: o.GetFilter()}
+	query := "SELECT " + duckdb.ColumnNamesSQL(kept) + " FROM batch"
+	return sqlsplit.UpstreamStage{Query: query, InputColumns: columns, MayDropRecords: o.GetFilter()}
 }
 
-// buildEventTimeQuery returns the query that reads the records' time before any step can drop them. It returns nil if the time
-// of the final rows is just as good for the watermark.
+// buildEventTimeQuery returns the query that reads the records' time before any step can drop them. It returns nil if
+// the time of the final rows is just as good for the watermark.
 func (b *stageBuilder) buildEventTimeQuery(first sqlsplit.EventTimeOrigin) *workpb.TimeProbe {
 	if !first.MustComputeWatermark {
 		return nil
@@ -39,21 +40,22 @@ func (b *stageBuilder) buildEventTimeQuery(first sqlsplit.EventTimeOrigin) *work
 		Query:   "SELECT " + wrapInSQLTry(first.TimeExpr) + " AS time FROM batch",
 		Columns: b.passThroughs[first.StageIndex].InputColumns, Result: []*workpb.Column{{Name: "time", Type: "BIGINT"}},
 	}
-	return &workpb.TimeProbe{After: uint32(b.passThroughStepIndexes[first.StageIndex]), Step: &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}}
+	stepIndex := b.passThroughStepIndexes[first.StageIndex]
+	return &workpb.TimeProbe{After: uint32(stepIndex), Step: &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}}
 }
 
-// wrapInSQLTry wraps a time expression so that it gives NULL instead of an error for an invalid time. Such a record must
-// not fail here, because a later filter may drop it. The lambda keeps DuckDB from moving repeated parts of the
+// wrapInSQLTry wraps a time expression so that it gives NULL instead of an error for an invalid time. Such a record
+// must not fail here, because a later filter may drop it. The lambda keeps DuckDB from moving repeated parts of the
 // expression out of TRY.
 func wrapInSQLTry(time string) string {
 	return "list_transform([0], lambda __unused: TRY(" + time + "))[1]"
 }
 
-// windowToleratingBadTimes returns a query's window, changed to tolerate invalid times if the query's filter may drop such
-// records. A record with an invalid time that passes the filter still fails in the partial query.
-func windowToleratingBadTimes(d *sqlsplit.SplitPlan) *sqlsplit.TimeWindow {
-	w := *d.StreamGrouping.Window // copy, because d may be shared
-	if w.IsTimeComputed && d.MayDropRecords && keepsPartialAggregates(d) {
+// windowToleratingBadTimes returns a query's window, changed to tolerate invalid times if the query's filter may drop
+// such records. A record with an invalid time that passes the filter still fails in the partial query.
+func windowToleratingBadTimes(split *sqlsplit.SplitPlan) *sqlsplit.TimeWindow {
+	w := *split.StreamGrouping.Window // copy, because the analysis may be cached
+	if w.IsTimeComputed && split.MayDropRecords && keepsPartialAggregates(split) {
 		w.EventTimeExpr = wrapInSQLTry(w.EventTimeExpr)
 		w.RecordWindowStartExpr = wrapInSQLTry(w.RecordWindowStartExpr)
 	}

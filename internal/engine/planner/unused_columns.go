@@ -14,7 +14,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// newBlankUnusedStep returns the input columns that a chain of stages neither reads nor passes on.
+// This file finds the columns of a function's results that no later stage uses, so that they need not be stored.
+
+// newBlankUnusedStep returns a step that sets to NULL the columns that a chain of stages neither reads nor passes on.
+// The step's Names are the unused columns or, if Others is set, the only used ones.
 func (b *stageBuilder) newBlankUnusedStep(ctx context.Context, chain iter.Seq[*jobNode]) *workpb.BlankStep {
 	var read []string
 	step := &workpb.BlankStep{}
@@ -27,7 +30,8 @@ func (b *stageBuilder) newBlankUnusedStep(ctx context.Context, chain iter.Seq[*j
 		if !usage.PassesOtherColumns {
 			return &workpb.BlankStep{Names: read, Others: true}
 		}
-		step.Names = append(step.Names, slices.DeleteFunc(usage.ExcludedColumns, func(name string) bool { return slices.Contains(read, name) })...)
+		isRead := func(name string) bool { return slices.Contains(read, name) }
+		step.Names = append(step.Names, slices.DeleteFunc(usage.ExcludedColumns, isRead)...)
 	}
 	return step
 }
@@ -57,6 +61,7 @@ func (b *stageBuilder) columnUsage(ctx context.Context, n *jobNode) *sqlsplit.Co
 func (b *stageBuilder) unusedDeclaredColumns(ctx context.Context, declared []*workpb.Column) []string {
 	blank := b.newBlankUnusedStep(ctx, b.linearStageChainFrom(slices.Index(b.graph.stages, b.node)+1, b.node))
 	unused := slices.DeleteFunc(format.ColumnNames(declared), func(name string) bool {
+		// Delete the used columns. They are the listed ones if Others is set, and otherwise the unlisted ones.
 		return slices.Contains(blank.GetNames(), sqlname.FoldCase(name)) == blank.GetOthers()
 	})
 	if len(unused) > 0 && len(unused) == len(declared) {

@@ -14,14 +14,15 @@ import (
 // This file detects options that have no effect. jobspec.Check can't detect these, because it has neither the
 // parsed queries nor the detected formats.
 
-// checkUnusedOptions fails if a format option applies to none of the files. It also adds notes about unused tables. Call
-// it after all stages have been added.
+// checkUnusedOptions fails if a format option applies to none of the files. It also adds notes about unused tables.
+// Call it after all stages have been added.
 func (p *planner) checkUnusedOptions() error {
 	userSpec := p.job.GetSpec()
 	var shared []pb.Format // the formats of the files that get the source's options
 	if !p.hasEmptySource() {
 		shared = append(shared, p.plan.GetFormat())
 	}
+
 	for _, t := range p.catalog.Tables {
 		f, isRead := p.tableFormat(t)
 		if !isRead {
@@ -35,6 +36,7 @@ func (p *planner) checkUnusedOptions() error {
 			shared = append(shared, f)
 		}
 	}
+
 	// In this case, prepareValueSource has already checked the source's options.
 	if p.tracksInputByValue() {
 		return nil
@@ -50,8 +52,8 @@ func (p *planner) tableFormat(t *workpb.Table) (f pb.Format, isRead bool) {
 	return t.GetFiles().GetFormat(), t.GetFiles() != nil
 }
 
-// warnOfUnusedTable warns that a table is unused. It stays silent if a query reads the same files through a call such as
-// read_csv.
+// warnOfUnusedTable warns that a table is unused. It stays silent if a query reads the same files through a call such
+// as read_csv.
 func (p *planner) warnOfUnusedTable(t *workpb.Table) {
 	hasItsFiles := func(other *workpb.Table) bool {
 		return slices.Contains(other.GetSource().GetFiles(), t.GetSource().GetFiles()[0])
@@ -66,6 +68,7 @@ func (p *planner) checkFormatOptions(options *pb.Source, read ...pb.Format) erro
 	hasText := slices.ContainsFunc(read, func(f pb.Format) bool { return formats.Lookup(f).SchemaSource != formats.StoredSchema })
 	hasLines := slices.ContainsFunc(read, func(f pb.Format) bool { return !formats.Lookup(f).HasColumns() })
 	runsCode := slices.ContainsFunc(jobspec.FlattenedStages(p.spec), func(s *pb.Stage) bool { return s.GetSql() == "" && s.GetRepeat() == nil })
+
 	for _, o := range []struct {
 		field, needs string
 		set, applies bool

@@ -23,27 +23,30 @@ type callOptions struct {
 	recordsPerCall uint32
 	// needsWholeBatch means that the step can't end a batch early.
 	needsWholeBatch bool
-	// sharesProcess and timed have the same meaning as in workpb.Calls.
+	// sharesProcess and hasCallTimeout correspond to Shared and Timed in workpb.CallTraits.
 	sharesProcess, hasCallTimeout bool
 	// runsProgram means that each call runs a program. Such a step doesn't share its stage with other calls.
 	runsProgram bool
-	// needsRecordNumbers means that a record's position must equal the number of records before it, even if that requires
-	// counting a large source. Blank lines, comments and unreadable records are counted too.
+	// needsRecordNumbers means that a record's position must equal the number of records before it, even if that
+	// requires counting a large source. Blank lines, comments and unreadable records are counted too.
 	needsRecordNumbers bool
-	// isOneCallPerBatch has the same meaning as in workpb.Calls.
+	// isOneCallPerBatch corresponds to OneCall in workpb.CallTraits.
 	isOneCallPerBatch bool
 	// hasState means that the step needs all records in one batch.
 	hasState bool
 }
 
-// prepareStageForCalls makes the current stage ready for a step that calls the user's code. The steps so far must already
-// produce that step's input, and the caller must add the step next.
+// prepareStageForCalls makes the current stage ready for a step that calls the user's code. The steps so far must
+// already produce that step's input, and the caller must add the step next.
 func (b *stageBuilder) prepareStageForCalls(options callOptions) error {
 	b.ensureStage()
 	if b.spec.GetFollow() != nil {
 		return b.splitStageIfIncompatible()
 	}
-	direct := b.readsSourceDirectly() || b.currentStage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS && len(b.currentStage.GetSteps()) == 0
+
+	// direct means that the stage's positions are those of the step's own input records.
+	startsRecordStage := b.currentStage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS && len(b.currentStage.GetSteps()) == 0
+	direct := b.readsSourceDirectly() || startsRecordStage
 	if !direct && !b.canFuseCalls(options) && b.canMaterializeInput(options) {
 		if err := b.beginRecordStage(); err != nil {
 			return err
@@ -53,6 +56,7 @@ func (b *stageBuilder) prepareStageForCalls(options callOptions) error {
 	if err := b.splitStageIfIncompatible(); err != nil {
 		return err
 	}
+
 	stage := b.ensureStage()
 	calls := stage.GetCalls()
 	if calls == nil {
@@ -63,7 +67,10 @@ func (b *stageBuilder) prepareStageForCalls(options callOptions) error {
 			Retries: jobspec.CallRetries(jobspec.EffectiveLimits(b.spec, b.node.stage).Retries, options.runsProgram),
 			Shared:  options.sharesProcess, Timed: true, OneCall: options.isOneCallPerBatch,
 		}
-		stage.Calls, b.needsRecordNumbers = calls, b.needsRecordNumbers || options.needsRecordNumbers && scansJobSource(stage)
+		stage.Calls = calls
+		if options.needsRecordNumbers && scansJobSource(stage) {
+			b.needsRecordNumbers = true
+		}
 	}
 	calls.Positions = max(calls.GetPositions(), int64(options.recordsPerCall), 1)
 	calls.Timed = calls.GetTimed() && options.hasCallTimeout
@@ -140,8 +147,8 @@ func (b *stageBuilder) hasRateLimit() bool {
 	return b.stepLimits().CombinedForBatch(b.currentStage).GetRate() != nil
 }
 
-// minShardsForDirectRead is enough WebDataset shards to keep all slots busy with one shard per batch. With at least this many
-// shards, a function reads them directly, because a stored copy of their samples might not fit on any disk.
+// minShardsForDirectRead is enough WebDataset shards to keep all slots busy with one shard per batch. With at least
+// this many shards, a function reads them directly, because a stored copy of their samples might not fit on any disk.
 const minShardsForDirectRead = 32
 
 // canMaterializeInput reports whether the output of the steps so far may be stored, to become the input of a new stage.
@@ -155,10 +162,12 @@ func (b *stageBuilder) canMaterializeInput(options callOptions) bool {
 	case b.mustStayInSameBatch(), options.hasState:
 		return false
 	}
+
 	if options.runsProgram || b.nextUserStage.GetCommandOptions().GetEachLine() {
 		return true
 	}
-	if b.lastOutput.isUnreadSource && b.plan.GetFormat() == pb.Format_FORMAT_WEBDATASET && len(b.plan.GetFragments()) >= minShardsForDirectRead {
+	isWebDataset := b.lastOutput.isUnreadSource && b.plan.GetFormat() == pb.Format_FORMAT_WEBDATASET
+	if isWebDataset && len(b.plan.GetFragments()) >= minShardsForDirectRead {
 		return false
 	}
 	programGetsFiles := b.nextUserStage.GetCommand() != "" && scansJobSource(b.currentStage) && !b.isSingleBatchStage()
@@ -178,6 +187,7 @@ func (b *stageBuilder) beginRecordStage() error {
 			return err
 		}
 	}
+
 	if b.inputNode.stage != nil {
 		b.currentStage.Name = b.inputNode.name
 	}
@@ -188,7 +198,7 @@ func (b *stageBuilder) beginRecordStage() error {
 	return nil
 }
 
-// readOfLastStage returns a Read of the latest stage's output that sends each record to exactly one batch.
+// readOfLastStage returns a StageRead of the latest stage's output that sends each record to exactly one batch.
 func (b *stageBuilder) readOfLastStage() *workpb.StageRead {
 	return &workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
 }
@@ -199,10 +209,12 @@ const maxBatchesPerThread = 4
 // oversubscribesCores reports whether a machine may run far more batches of the current stage than it has cores.
 func (b *stageBuilder) oversubscribesCores() bool {
 	isProgram := func(s *workpb.Step) bool { return s.GetCommand() != nil }
-	usersCode := b.currentStage.GetCalls() != nil || slices.ContainsFunc(b.currentStage.GetSteps(), isProgram)
+	hasUserCode := b.currentStage.GetCalls() != nil || slices.ContainsFunc(b.currentStage.GetSteps(), isProgram)
+	// Outside a cluster, the job's concurrency determines the number of slots.
 	slotsFollowJob := b.deps.ClusterSlots == 0 || b.deps.RunsOnSSHHosts
-	manySlots := slotsFollowJob && int(b.stepLimits().CombinedForBatch(b.currentStage).GetConcurrency()) > maxBatchesPerThread*max(b.deps.Threads, 1)
-	return b.currentStage.GetCalls().GetShared() || usersCode && manySlots
+	maxBatches := maxBatchesPerThread * max(b.deps.Threads, 1)
+	hasManySlots := slotsFollowJob && int(b.stepLimits().CombinedForBatch(b.currentStage).GetConcurrency()) > maxBatches
+	return b.currentStage.GetCalls().GetShared() || hasUserCode && hasManySlots
 }
 
 // splitOversubscribedStage begins a new stage if a machine may run far more batches of the current stage than it has
@@ -221,22 +233,22 @@ func canStopEarly(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// pushLimitIntoCalls makes a function's calls stop once the following query has enough records for its LIMIT. It is used
-// when the function's result columns are unknown.
-func (b *stageBuilder) pushLimitIntoCalls(d *sqlsplit.SplitPlan) {
+// pushLimitIntoCalls makes a function's calls stop once the following query has enough records for its LIMIT. It is
+// used when the function's result columns are unknown.
+func (b *stageBuilder) pushLimitIntoCalls(split *sqlsplit.SplitPlan) {
 	switch {
 	// The calls can't stop early here, because the stage counts lines, but a record may span several lines.
-	case b.lastOutput.framedOutput != nil && d.HasUnorderedLimit:
+	case b.lastOutput.framedOutput != nil && split.HasUnorderedLimit:
 		b.addNote(note.LimitWaits.New())
 	case b.currentStage.GetCalls() == nil && !startsWithRowWiseQuery(b.currentStage), !canStopEarly(b.currentStage):
-	case d.LeadingRecordsNeeded != nil:
-		b.currentStage.PrefixLimit = d.LeadingRecordsNeeded
-	case d.HasUnorderedLimit:
+	case split.LeadingRecordsNeeded != nil:
+		b.currentStage.PrefixLimit = split.LeadingRecordsNeeded
+	case split.HasUnorderedLimit:
 		b.addNote(note.NewPlanDetail("stage " + b.stageName + ": the LIMIT can stop the calls before it only if their columns are declared, " + declareColumnsHint))
 	}
 }
 
-// The planner counts the records of a text source if the source has at most maxExactCountBytes. That takes milliseconds.
-// If each call gets a fixed number of records, the limit is maxBatchedCallCountBytes instead. Without a count, batches
-// are cut by bytes, and each batch would end with a call that is not full.
+// The planner counts the records of a text source if the source has at most maxExactCountBytes. That takes
+// milliseconds. If each call gets a fixed number of records, the limit is maxBatchedCallCountBytes instead. Without a
+// count, batches are cut by bytes, and each batch would end with a call that is not full.
 const maxExactCountBytes, maxBatchedCallCountBytes = 4 << 20, 64 << 20

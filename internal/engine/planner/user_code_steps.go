@@ -27,6 +27,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file adds the steps that run the user's code: programs, Python functions and Go functions. Each is added in the
+// same order: convert the current output to the input that the code expects, begin a new stage if the code needs one
+// (user_code_calls.go), add the step, and attach its side tables.
+
 // addCommand adds a program to the current stage.
 func (b *stageBuilder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if b.lastOutput.localFiles != nil {
@@ -35,19 +39,21 @@ func (b *stageBuilder) addCommand(ctx context.Context, s *pb.Stage) (err error) 
 	if jobspec.StageInvocationMode(b.spec, s) != jobspec.InvokePerBatch {
 		return b.addPerItemProgram(ctx, s)
 	}
+
 	if b.hidesBatchBoundaries && !b.isSingleBatchStage() && b.inputNode.stage.GetCommand() != "" {
 		b.addNote(note.JoinedInvocations.New("stage", b.stageName))
 	}
 	b.collectDistributedResult()
 	b.warnOfCompressedStdin(s)
+
 	options := commandOptionsWithDefaults(s.GetCommandOptions(), b.lastOutput.format)
 	want := options.GetInputFormat()
-	asItIs := want == pb.Format_FORMAT_LINES || want == b.lastOutput.format && want != pb.Format_FORMAT_ARROW
+	passesUnchanged := want == pb.Format_FORMAT_LINES || want == b.lastOutput.format && want != pb.Format_FORMAT_ARROW
 	switch {
-	case !asItIs && b.canConvertProgramOutput(want):
+	case !passesUnchanged && b.canConvertProgramOutput(want):
 		b.collectIfFormatUndeclared()
 		b.convertProgramOutput(want)
-	case !asItIs:
+	case !passesUnchanged:
 		err = b.convertToRecords(ctx, nil)
 	case b.lastOutput.isUnreadSource && (len(b.plan.GetHeaders()) > 0 || b.spec.GetSource().GetCsv().GetSkip() > 0):
 		err = b.normalizeCSV(ctx)
@@ -55,12 +61,14 @@ func (b *stageBuilder) addCommand(ctx context.Context, s *pb.Stage) (err error) 
 	if err != nil {
 		return err
 	}
+
 	if err := b.splitStageIfIncompatible(); err != nil {
 		return err
 	}
 	if err := b.addCommandStep(ctx, s, options); err != nil {
 		return err
 	}
+
 	b.currentStage.ByItem = b.currentStage.ByItem || b.lastOutput.localFiles != nil
 	if calls := b.currentStage.GetCalls(); calls != nil {
 		// Don't limit the time of each call. This program is limited only by its batch's timeout.
@@ -89,7 +97,8 @@ func (b *stageBuilder) warnOfCompressedStdin(s *pb.Stage) {
 	}
 }
 
-// expectsRawFileBytes reports whether a command's first program computes a checksum, decompresses, or identifies a file.
+// expectsRawFileBytes reports whether a command's first program computes a checksum, decompresses, or identifies a
+// file.
 func expectsRawFileBytes(words []string) bool {
 	const (
 		always      = "md5sum sha1sum sha224sum sha256sum sha384sum sha512sum shasum b2sum b3sum cksum xxhsum file zcat bzcat xzcat zstdcat gunzip bunzip2 unxz unzstd unpigz"
@@ -111,6 +120,7 @@ func (b *stageBuilder) addCommandStep(ctx context.Context, s *pb.Stage, options 
 	if err != nil {
 		return err
 	}
+
 	step, err := newCommandStep(b.spec, s, b.lastOutput.localFiles != nil)
 	if err != nil {
 		return processor.Fatal("stage %s: %v", b.stageName, err)
@@ -120,6 +130,7 @@ func (b *stageBuilder) addCommandStep(ctx context.Context, s *pb.Stage, options 
 	if b.deps.DryRunSpec != nil {
 		b.configureDryRunStep(s, step)
 	}
+
 	out, err := b.planPlaceholders(s, step, columns)
 	if err != nil {
 		return err
@@ -127,13 +138,16 @@ func (b *stageBuilder) addCommandStep(ctx context.Context, s *pb.Stage, options 
 	if step.GetEach() && out.format == pb.Format_FORMAT_CSV {
 		step.Header = format.ColumnNames(columns)
 	}
+
 	program := command.ProgramName(step)
 	if b.deps.Uploads.HasWorkDirFiles() {
 		// Require a worker that allows every program, because the program may be an uploaded file, or may run one.
 		program = command.AnyProgram
 		b.reportUploadedDataFiles()
 	}
-	b.addStep(&workpb.Step{JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, out)
+	b.addStep(&workpb.Step{
+		JobStage: b.jobStageNumber(s), Needs: resources.FromStageSpec(s), Processor: &workpb.Step_Command{Command: step},
+	}, "command:"+program, out)
 	return nil
 }
 
@@ -157,15 +171,15 @@ func newCommandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.Co
 // normalizeCSV adds steps that convert files with different columns, or with a preamble, to uniform CSV. The values
 // keep their spelling.
 func (b *stageBuilder) normalizeCSV(ctx context.Context) error {
-	err := b.convertToRecords(ctx, func(*workpb.Column) string { return "VARCHAR" })
-	if err == nil {
-		b.addEncodeStep(stepOutput{format: pb.Format_FORMAT_CSV}, b.plan.GetCsv().GetHeader())
+	if err := b.convertToRecords(ctx, func(*workpb.Column) string { return "VARCHAR" }); err != nil {
+		return err
 	}
-	return err
+	b.addEncodeStep(stepOutput{format: pb.Format_FORMAT_CSV}, b.plan.GetCsv().GetHeader())
+	return nil
 }
 
-// commandOptionsWithDefaults returns a program's options, with defaults filled in for the input and output formats. A warm
-// program, which stays running between batches, reads and writes Arrow.
+// commandOptionsWithDefaults returns a program's options, with defaults filled in for the input and output formats. A
+// warm program, which stays running between batches, reads and writes Arrow.
 func commandOptionsWithDefaults(specified *pb.CommandOptions, input pb.Format) *pb.CommandOptions {
 	if formats.Lookup(input).IsBinary() {
 		input = pb.Format_FORMAT_CSV
@@ -181,8 +195,8 @@ func commandOptionsWithDefaults(specified *pb.CommandOptions, input pb.Format) *
 	return o
 }
 
-// pythonOptionsWithoutEnv returns a stage's options for its step. It leaves out environment variables, which plans never
-// contain; see WithCurrentEnvAndCode.
+// pythonOptionsWithoutEnv returns a stage's options for its step. It leaves out environment variables, which plans
+// never contain; see WithCurrentEnvAndCode.
 func pythonOptionsWithoutEnv(s *pb.Stage) *pb.PythonOptions {
 	o := proto.CloneOf(cmp.Or(s.GetPythonOptions(), &pb.PythonOptions{}))
 	o.Env = nil
@@ -194,7 +208,8 @@ func (b *stageBuilder) jobStageNumber(s *pb.Stage) uint32 {
 	return uint32(slices.Index(jobspec.FlattenedStages(b.spec), s) + 1)
 }
 
-// WithCurrentEnvAndCode returns a step with the job's current environment variables, its parameters and its Python module.
+// WithCurrentEnvAndCode returns a step with the job's current environment variables, its parameters and its Python
+// module.
 func WithCurrentEnvAndCode(step *workpb.Step, spec *pb.JobSpec) *workpb.Step {
 	s := jobStageForStep(step, spec)
 	if s == nil {
@@ -235,17 +250,25 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 	if err := b.detectAsyncPython(ctx, s, step); err != nil {
 		return err
 	}
+
 	hasState := jobspec.HasKeyedState(step.GetOptions())
 	if err := b.preparePythonInput(ctx, step); err != nil {
 		return err
 	}
-	options := callOptions{recordsPerCall: jobspec.RecordsPerCall(step.GetOptions()), sharesProcess: jobspec.CallsShareProcess(step), hasCallTimeout: true, hasState: hasState}
 	splits := step.GetOptions().GetSplits()
-	options.isOneCallPerBatch = splits
-	options.needsRecordNumbers = splits
+	options := callOptions{
+		recordsPerCall:     jobspec.RecordsPerCall(step.GetOptions()),
+		sharesProcess:      jobspec.CallsShareProcess(step),
+		hasCallTimeout:     true,
+		hasState:           hasState,
+		isOneCallPerBatch:  splits,
+		needsRecordNumbers: splits,
+	}
 	if err := b.prepareStageForCalls(options); err != nil {
 		return err
 	}
+
+	// Describe the function's output. Without declared columns, each call may return a different schema.
 	columns, err := b.parseDeclaredColumns(ctx, s)
 	if err != nil {
 		return err
@@ -262,6 +285,7 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 	if getsUsersBatches && !b.isSingleBatchStage() {
 		b.exposeBatchBoundaries(boundariesVisible)
 	}
+
 	writesTables := batches || splits || jobspec.PassesRecordsThrough(step.GetOptions())
 	if jobspec.PassesRecordsThrough(step.GetOptions()) {
 		if out, err = b.filterOrSetColumnOutput(step.GetOptions(), columns); err != nil {
@@ -272,6 +296,7 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 		isForClient := b.nextUserStage == nil && jobspec.ResultGoesToClient(b.spec.GetSink())
 		step.KeepsEmptyColumns = out.hasPerCallSchema && isForClient && b.spec.GetFollow() == nil
 	}
+
 	// The driver passes only records from a function with state to later steps.
 	needsRecords := writesTables || hasState && b.nextUserStage != nil
 	asText := !needsRecords && b.nextReadsJSON()
@@ -279,6 +304,7 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 		step.Json = true
 		out = stepOutput{format: pb.Format_FORMAT_JSON}
 	}
+
 	b.reportUploadedDataFiles()
 	arguments := b.lastOutput.visibleColumns()
 	b.addStep(
@@ -292,6 +318,7 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}
+
 	// Give each batch one schema, because the function's calls within a batch may return different types.
 	needsSchema := writesTables || b.streamsArrowToClient()
 	nextTakesAny := b.nextUserStage.GetPython() != "" || b.nextIsQuery()
@@ -299,7 +326,7 @@ func (b *stageBuilder) addPythonFunction(ctx context.Context, s *pb.Stage) error
 		b.addStep(newUnifySchemaStep(nil), "", stepOutput{format: pb.Format_FORMAT_ARROW, hasPerBatchSchema: b.spec.GetFollow() == nil})
 	}
 	if !python.CanConvertResultsTo(columns) {
-		b.addSQLStep(&workpb.SqlStep{Query: sql.IdentityQuery, Columns: out.columns, Result: out.columns}, out)
+		b.addSQLStep(&workpb.SqlStep{Query: sql.IdentityQuery, Columns: out.columns, Result: out.columns}, noQueryTraits, out)
 	}
 	declaresRecords := !writesTables && len(columns) > 0
 	if declaresRecords && b.nextUserStage != nil && b.nextReadsJSON() {
@@ -327,16 +354,16 @@ func (b *stageBuilder) nextReadsJSON() bool {
 	return b.nextUserStage.GetFunction() != "" || endsStream && !b.streamsArrowToClient()
 }
 
-// streamsArrowToClient reports whether the current stage is the last of a stream that writes Arrow to standard output. That
-// output takes other columns in each batch.
+// streamsArrowToClient reports whether the current stage is the last of a stream that writes Arrow to standard output.
+// That output takes other columns in each batch.
 func (b *stageBuilder) streamsArrowToClient() bool {
-	to := b.spec.GetSink()
+	sinkSpec := b.spec.GetSink()
 	isLast := b.nextUserStage == nil && b.spec.GetFollow() != nil
-	return isLast && jobspec.ResultGoesToClient(to) && to.GetFormat() == pb.Format_FORMAT_ARROW
+	return isLast && jobspec.ResultGoesToClient(sinkSpec) && sinkSpec.GetFormat() == pb.Format_FORMAT_ARROW
 }
 
-// needsSchemaUnification reports whether the flow is the undeclared results of a Python function or a program, which don't have
-// a common schema yet.
+// needsSchemaUnification reports whether the output is the undeclared results of a Python function or a program, which
+// don't have a common schema yet.
 func (o stepOutput) needsSchemaUnification() bool { return o.framedOutput != nil || o.hasPerCallSchema }
 
 // unifySchemaPerBatch gives undeclared results one schema in each batch of the current stage.
@@ -346,12 +373,11 @@ func (b *stageBuilder) unifySchemaPerBatch() {
 	}
 }
 
-// unifySchemaAcrossBatches gives the undeclared results of a Python function one schema for the whole job. If the output files are
-// named after their inputs, each file gets its own schema instead.
+// unifySchemaAcrossBatches gives the undeclared results of a Python function one schema for the whole job. If the
+// output files are named after their inputs, each file gets its own schema instead.
 func (b *stageBuilder) unifySchemaAcrossBatches() {
 	if steps := b.currentStage.GetSteps(); b.lastOutput.hasPerBatchSchema && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
-		// Remove the UniteStep that unites each batch by itself. The UniteStep that is added below makes it
-		// redundant.
+		// Remove the UniteStep that unifies each batch by itself, because the one added below makes it redundant.
 		b.currentStage.Steps = steps[:len(steps)-1]
 		b.lastOutput.hasPerCallSchema = true
 	}
@@ -370,7 +396,8 @@ func (b *stageBuilder) parseDeclaredColumns(ctx context.Context, s *pb.Stage) ([
 	return b.parseColumnDefinitions(ctx, "stage "+b.stageName+": its columns", s.GetColumns())
 }
 
-// parseColumnDefinitions parses column definitions as in CREATE TABLE. The second argument names their setting in error messages.
+// parseColumnDefinitions parses column definitions as in CREATE TABLE. The second argument names their setting in error
+// messages.
 func (p *planner) parseColumnDefinitions(ctx context.Context, what, text string) ([]*workpb.Column, error) {
 	return infer.ParseDeclaredColumns(ctx, what, text, p.openSQLEngine)
 }
@@ -396,6 +423,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return err
 	}
+
 	if info.InputColumns != nil && b.canConvertProgramOutput(pb.Format_FORMAT_JSON) {
 		b.collectIfFormatUndeclared()
 		b.convertProgramOutput(pb.Format_FORMAT_JSON)
@@ -407,6 +435,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 			return err
 		}
 	}
+
 	result := stepOutput{format: pb.Format_FORMAT_LINES}
 	if len(info.ResultColumns) > 0 {
 		result = arrowOutput(info.ResultColumns)
@@ -417,6 +446,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	if info.TakesWholeBatch && !b.isSingleBatchStage() {
 		b.exposeBatchBoundaries(boundariesVisible)
 	}
+
 	requires := "function:" + s.GetFunction()
 	if !info.IsKeyed {
 		b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
@@ -425,16 +455,22 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		}
 		return nil
 	}
+
 	if b.shouldShuffleInput() {
 		scatter := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, arrowOutput(nil))
 		scatter.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		appendStageReason(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
-		b.beginStage(b.newPartitionedStage(&workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}), b.lastOutput)
-		appendStageReason(b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result), "each batch combines the values of a range of keys")
+		ranges := &workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}
+		b.beginStage(b.newPartitionedStage(ranges), b.lastOutput)
+		gather := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result)
+		appendStageReason(gather, "each batch combines the values of a range of keys")
 		b.hidesBatchBoundaries = true
 		return nil
 	}
-	mapping := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, stepOutput{format: pb.Format_FORMAT_ARROW, isSortedKeyValues: true})
+
+	// Without a shuffle, each batch sorts its values, and one batch merges them.
+	sorted := stepOutput{format: pb.Format_FORMAT_ARROW, isSortedKeyValues: true}
+	mapping := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, sorted)
 	if !b.isSingleBatchStage() {
 		appendStageReason(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
 		mapping.Combine = b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
@@ -444,7 +480,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	return nil
 }
 
-// shouldShuffleInput reports whether a keyed function's values go through an exchange. On one machine, a single
+// shouldShuffleInput reports whether the current stage's input is large enough to shuffle. On one machine, a single
 // merge uses all cores, and costs less.
 func (b *stageBuilder) shouldShuffleInput() bool {
 	if b.isSingleBatchStage() || b.spec.GetFollow() != nil {

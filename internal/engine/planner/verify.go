@@ -25,8 +25,8 @@ import (
 
 // VerifyStage checks that a stage matches the job's spec. The spec comes from the client, but the stage was planned by
 // another worker, which may be hostile. A plan that passes can still compute a wrong result. But it runs only the
-// spec's programs and functions, and only queries that a client could submit. Verify uses the Roots, Network,
-// Queries and Uploads of deps.
+// spec's programs and functions, and only queries that a client could submit. Of deps, VerifyStage uses DataRoots,
+// NetworkRules, OpenSQL, DisableSQL and Uploads.
 func VerifyStage(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	planned := &workpb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
 	// A stage that replans gets the plan's other stages too. Skip them, because each is verified when it runs.
@@ -34,12 +34,14 @@ func VerifyStage(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 		planned.Plan = proto.CloneOf(job.GetPlan())
 		planned.Plan.Stages = nil
 	}
+
 	if d := job.GetPlan().GetBookmark(); d != nil && (d.GetOwner() != job.GetUser() || d.GetName() != job.GetSpec().GetBookmark()) {
 		return processor.ForgedPlanError("it has another bookmark")
 	}
 	if job.GetPlan().GetDryOutput() != nil {
 		return processor.ForgedPlanError("it is a dry run")
 	}
+
 	tables := sync.OnceValues(func() ([]*workpb.Table, error) { return resolveSpecTables(ctx, job.GetSpec(), deps) })
 	return jobspec.WalkProtoValues(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
 		m, ok := value.(protoreflect.Message)
@@ -53,8 +55,8 @@ func VerifyStage(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	})
 }
 
-// resolveSpecTables returns the tables that a job's spec refers to. On a worker without DuckDB, it can't parse queries, and
-// returns only the tables that the spec declares by name.
+// resolveSpecTables returns the tables that a job's spec refers to. On a worker without DuckDB, it can't parse queries,
+// and returns only the tables that the spec declares by name.
 func resolveSpecTables(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*workpb.Table, error) {
 	if !deps.hasSQL() || len(jobspec.SQLQueryFields(spec)) == 0 {
 		return catalog.JobTables(ctx, spec), nil
@@ -83,7 +85,8 @@ func verifyPlanMessage(ctx context.Context, part proto.Message, spec *pb.JobSpec
 			return processor.ForgedPlanError("it runs a program or function that the job does not have")
 		}
 	case *workpb.Step:
-		if takesCode := p.GetCommand() != nil || p.GetPython() != nil; takesCode && !stageSpecifiesCode(spec, jobStageForStep(p, spec), userCodeInStep(p)) {
+		takesCode := p.GetCommand() != nil || p.GetPython() != nil
+		if takesCode && !stageSpecifiesCode(spec, jobStageForStep(p, spec), userCodeInStep(p)) {
 			return processor.ForgedPlanError("it runs a program or function that the job does not have")
 		}
 		return verifyStepResources(p, spec)
@@ -190,7 +193,8 @@ func stageSpecifiesCode(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool 
 	return false
 }
 
-// stageSpecifiesCommand is like stageSpecifiesCode, but for a program. The planner may choose only the form of the program's output.
+// stageSpecifiesCommand is like stageSpecifiesCode, but for a program. It rebuilds the step from the spec, copies the
+// fields that the planner may choose, which concern only the program's input and output formats, and compares the rest.
 func stageSpecifiesCommand(spec *pb.JobSpec, s *pb.Stage, p *workpb.CommandStep) bool {
 	want, err := newCommandStep(spec, s, p.GetGetsFiles() && jobspec.RunsPerPreviousOutputFile(spec, s))
 	want.Options = commandOptionsWithDefaults(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
@@ -213,29 +217,34 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 		return nil
 	}
 	specTables, err := tables()
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case !slices.ContainsFunc(specTables, func(g *workpb.Table) bool {
-		return g.GetName() == t.GetName() && proto.Equal(g.GetSource(), t.GetSource())
-	}):
+	}
+	isSameTable := func(other *workpb.Table) bool {
+		return other.GetName() == t.GetName() && proto.Equal(other.GetSource(), t.GetSource())
+	}
+	if !slices.ContainsFunc(specTables, isSameTable) {
 		if !deps.hasSQL() && len(jobspec.SQLQueryFields(spec)) > 0 {
 			return processor.Ineligible("the job needs SQL to find the table %q, but this worker has no SQL", t.GetName())
 		}
 		return processor.ForgedPlanError("it reads a table %q", t.GetName())
 	}
+
 	uploaded := deps.Uploads.ForTable(t) != nil
 	scope, err := source.NewPathScope(t.GetSource())
+	if err != nil {
+		return err
+	}
 	for _, f := range t.GetFiles().GetFragments() {
 		// An uploaded file needs no check. Its path is only looked up among the uploads, and is never opened.
 		if uploaded && !source.IsRemoteObject(source.ContainingFile(f)) {
 			continue
 		}
-		if err == nil {
-			err = VerifyFragment(ctx, f, scope, fmt.Sprintf("the table %q", t.GetName()), deps)
+		if err := VerifyFragment(ctx, f, scope, fmt.Sprintf("the table %q", t.GetName()), deps); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
 // VerifyFragment checks that a fragment's data file or archive, and its delete files, are in the scope of its source.
@@ -244,6 +253,7 @@ func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.PathS
 	if f.GetMember() != nil && !source.HasValidMemberPath(f) {
 		return processor.ForgedPlanError("it reads %s from another archive", f.GetPath())
 	}
+
 	paths := []string{source.ContainingFile(f).GetPath()}
 	for _, d := range f.GetLake().GetDeletes() {
 		paths = append(paths, d.GetPath())
@@ -264,6 +274,7 @@ func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.PathS
 	return nil
 }
 
+// verifyQuery checks that a step's SQL is a query that a client could have submitted.
 func verifyQuery(ctx context.Context, step *workpb.SqlStep, deps Deps) error {
 	if !deps.hasSQL() {
 		return nil // without DuckDB the step can't run, so it can do no harm

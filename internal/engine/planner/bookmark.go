@@ -84,7 +84,7 @@ func (p *planner) saveBookmarkDraft(ctx context.Context) error {
 		commit.Reads = append(commit.Reads, &workpb.StageRead{Stages: p.bookmark.ChangeStages, Table: sink.BookmarkChangesTable})
 	}
 
-	p.markFilesAsItems()
+	p.trackFailuresPerFile()
 	p.warnOfPendingDeadLetters()
 	if p.isPlanOnly {
 		return nil

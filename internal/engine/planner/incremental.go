@@ -205,9 +205,9 @@ func (p *planner) prepareNewInput(ctx context.Context, r connector.ListRequest) 
 	return p.inferSourceSchema(ctx, r)
 }
 
-// markFilesAsItems sets BookmarkDraft.has_items if the first stage's fragments are the listed files, and if a failure
-// there concerns a whole file. The stages must be final.
-func (p *planner) markFilesAsItems() {
+// trackFailuresPerFile sets BookmarkDraft.has_items if the first stage's fragments are the listed files, and if a
+// failure there concerns a whole file. The stages must be final.
+func (p *planner) trackFailuresPerFile() {
 	if p.incremental == nil || p.newValues != nil || p.bookmark.IsReplanned() || p.source.traits.Layout != connector.LayoutFiles {
 		return
 	}
@@ -253,8 +253,8 @@ func (p *planner) warnOfPendingDeadLetters() {
 	}
 	p.addNote(kind.New("jobs", jobs, "job", job))
 
-	isUnexcused := func(job *bookmarkpb.KeptJob) bool { return !job.GetAllowed() }
-	p.plan.LeavesInput = p.plan.LeavesInput || slices.ContainsFunc(waiting, isUnexcused)
+	isNotAllowed := func(job *bookmarkpb.KeptJob) bool { return !job.GetAllowed() }
+	p.plan.LeavesInput = p.plan.LeavesInput || slices.ContainsFunc(waiting, isNotAllowed)
 }
 
 // CheckIncrementalInput fails if the input of a continued incremental job has changed other than by growing. Otherwise

@@ -47,7 +47,7 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	}
 
 	files.FillExistingSchema(ctx, step)
-	b.adoptTypeVariants(files, step.GetExisting())
+	b.adoptStorageVariants(files, step.GetExisting())
 	// Skip the check if the input is an empty CSV, because its columns are only placeholders.
 	isBlankCSV := b.source.inferred.IsBlankCSV()
 	if len(b.lastOutput.columns) == 0 || isBlankCSV {
@@ -144,9 +144,9 @@ func (b *stageBuilder) newLineageFilter(ctx context.Context, results []string) f
 	}
 }
 
-// adoptTypeVariants records how the folder's files store each column, such as text stored as categories. If all files
-// use the same such variant, its name is appended to the column's type. See format.StorageVariant.
-func (b *stageBuilder) adoptTypeVariants(files *infer.Input, existing *workpb.ExistingFiles) {
+// adoptStorageVariants records how the folder's files store each column, such as text stored as categories. If all
+// files use the same such variant, its name is appended to the column's type. See format.StorageVariant.
+func (b *stageBuilder) adoptStorageVariants(files *infer.Input, existing *workpb.ExistingFiles) {
 	for _, c := range existing.GetColumns() {
 		switch variant := files.TypeFromFileMetadata(func(s *source.FileSchema) string { return s.TypeVariantByColumn[c.GetName()] }); {
 		case variant == format.UnwritableVariant:

@@ -68,8 +68,8 @@ func (p *planner) checkFileOnlyOptions(in *input) error {
 
 // resolveDataListing returns the listing of what is read for an input's records.
 func (in *input) resolveDataListing(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
-	if describer, ok := in.Source.(connector.ListingRefiner); ok {
-		return describer.RefineListing(ctx, r, in.listing)
+	if refiner, ok := in.Source.(connector.ListingRefiner); ok {
+		return refiner.RefineListing(ctx, r, in.listing)
 	}
 	return in.listing, nil
 }

@@ -61,9 +61,9 @@ func stateKeyColumns(spec *pb.JobSpec) string {
 	return ""
 }
 
-// pinStateKey refuses a stream that would lose the states of the job that it continues or replaces. Any other
+// pinStateKeyColumns refuses a stream that would lose the states of the job that it continues or replaces. Any other
 // change keeps them.
-func (p *planner) pinStateKey() error {
+func (p *planner) pinStateKeyColumns() error {
 	const entry = "the key of the states"
 	key := stateKeyColumns(p.spec)
 

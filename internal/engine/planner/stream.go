@@ -142,7 +142,7 @@ func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []
 		}
 	}
 	if job.GetSpec().GetFollow() == nil || len(columns) == 0 {
-		return nil, errNoSchema()
+		return nil, errNewColumnsWithoutSchema()
 	}
 
 	p := newPlanner(job, deps)
@@ -162,7 +162,7 @@ func ReplanForNewColumns(ctx context.Context, job *workpb.JobContext, columns []
 // and partitions of its output files.
 func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
 	if !p.source.traits.HasMessageSchemas {
-		return errNoSchema()
+		return errNewColumnsWithoutSchema()
 	}
 
 	running := p.job.GetPlan()
@@ -185,7 +185,7 @@ func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
 	return p.buildStreamPlan(ctx, &StreamStart{})
 }
 
-func errNoSchema() error { return processor.ForgedPlanError("it gains columns without a schema") }
+func errNewColumnsWithoutSchema() error { return processor.ForgedPlanError("it gains columns without a schema") }
 
 // buildStreamPlan makes a stream's plan, once the format and the columns of its source are known.
 func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error {
@@ -198,7 +198,8 @@ func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error
 	}
 
 	for _, check := range []func() error{
-		b.checkStatefulNotGrouped, p.pinStateKey, b.checkStreamOptions, b.checkAlertOptions, b.checkDeleteOrdering, p.checkUnusedOptions,
+		b.checkStatefulNotGrouped, p.pinStateKeyColumns, b.checkStreamOptions, b.checkAlertOptions,
+		b.checkDeleteOrdering, p.checkUnusedOptions,
 	} {
 		if err := check(); err != nil {
 			return err

@@ -109,7 +109,7 @@ func (b *stageBuilder) markPipelinedQueries(ctx context.Context) bool {
 // nullOutUnusedColumns adds a step that replaces a column's values by NULL, if the next queries neither read that
 // column nor pass it on.
 func (b *stageBuilder) nullOutUnusedColumns(ctx context.Context) {
-	if step := b.newBlankUnusedStep(ctx, b.linearStageChain()); step.GetOthers() || len(step.GetNames()) > 0 {
+	if step := b.newNullOutStep(ctx, b.linearStageChain()); step.GetOthers() || len(step.GetNames()) > 0 {
 		b.addStep(&workpb.Step{Processor: &workpb.Step_Blank{Blank: step}}, "", b.lastOutput)
 	}
 }

@@ -16,9 +16,9 @@ import (
 
 // This file finds the columns of a function's results that no later stage uses, so that they need not be stored.
 
-// newBlankUnusedStep returns a step that sets to NULL the columns that a chain of stages neither reads nor passes on.
+// newNullOutStep returns a step that sets to NULL the columns that a chain of stages neither reads nor passes on.
 // The step's Names are the unused columns or, if Others is set, the only used ones.
-func (b *stageBuilder) newBlankUnusedStep(ctx context.Context, chain iter.Seq[*jobNode]) *workpb.BlankStep {
+func (b *stageBuilder) newNullOutStep(ctx context.Context, chain iter.Seq[*jobNode]) *workpb.BlankStep {
 	var read []string
 	step := &workpb.BlankStep{}
 	for n := range chain {
@@ -59,7 +59,7 @@ func (b *stageBuilder) columnUsage(ctx context.Context, n *jobNode) *sqlsplit.Co
 // unusedDeclaredColumns returns the names of the columns that the stage being added declares, but that no later stage
 // uses. At least one column always counts as used, so that the records can be counted.
 func (b *stageBuilder) unusedDeclaredColumns(ctx context.Context, declared []*workpb.Column) []string {
-	blank := b.newBlankUnusedStep(ctx, b.linearStageChainFrom(slices.Index(b.graph.stages, b.node)+1, b.node))
+	blank := b.newNullOutStep(ctx, b.linearStageChainFrom(slices.Index(b.graph.stages, b.node)+1, b.node))
 	unused := slices.DeleteFunc(format.ColumnNames(declared), func(name string) bool {
 		// Delete the used columns. They are the listed ones if Others is set, and otherwise the unlisted ones.
 		return slices.Contains(blank.GetNames(), sqlname.FoldCase(name)) == blank.GetOthers()

@@ -47,7 +47,7 @@ func (b *stageBuilder) prepareStageForCalls(options callOptions) error {
 	// direct means that the stage's positions are those of the step's own input records.
 	startsRecordStage := b.currentStage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS && len(b.currentStage.GetSteps()) == 0
 	direct := b.readsSourceDirectly() || startsRecordStage
-	if !direct && !b.canFuseCalls(options) && b.canMaterializeInput(options) {
+	if !direct && !b.canShareStageWithCalls(options) && b.canMaterializeInput(options) {
 		if err := b.beginRecordStage(); err != nil {
 			return err
 		}
@@ -100,9 +100,9 @@ func (b *stageBuilder) readsSourceDirectly() bool {
 	})
 }
 
-// canFuseCalls reports whether a step can run in the same leases as the function before it. The step's input then
-// need not be stored.
-func (b *stageBuilder) canFuseCalls(options callOptions) bool {
+// canShareStageWithCalls reports whether a step can run in the same leases as the function before it. The step's input
+// then need not be stored.
+func (b *stageBuilder) canShareStageWithCalls(options callOptions) bool {
 	first := b.currentStage.GetCalls()
 	if first == nil || b.isSingleBatchStage() || options.runsProgram || !b.hasCompatibleResources() {
 		return false

@@ -239,7 +239,7 @@ func (b *stageBuilder) addIdentityQuery(isForQuery bool) (err error) {
 	if isForQuery {
 		step.Query, logicalColumns, step.Result, err = sqlsplit.CastToWireTypes(sql.IdentityQuery, step.Columns)
 		if err != nil {
-			return processor.Fatal("stage %s: its input can't be kept: %v", b.stageName, err)
+			return processor.Fatal("stage %s: its input can't be stored for later queries: %v", b.stageName, err)
 		}
 	}
 	b.addSQLStep(step, noQueryTraits, arrowOutput(logicalColumns))

@@ -132,7 +132,7 @@ func (b *stageBuilder) reportConnectorScans() error {
 	}
 
 	if column := b.source.listing.RowVersionColumn; column != "" && len(b.statefulQueries) > 0 {
-		return processor.Fatal("a row can come again when its %s changes or repeats, and would then count twice: "+
+		return processor.Fatal("a later run may read a row again when its %s changes or repeats, and would then count twice: "+
 			"copy the rows into a table with a key, and combine them there", column)
 	}
 	return nil

@@ -88,7 +88,7 @@ func (p *planner) selectNewValues(ctx context.Context) (*bookmarkpb.NewValues, e
 	case hasSucceeded && selection.SeenRecords > 0 && !slices.Equal(known.GetColumns(), lister.KeyColumns):
 		return nil, processor.FatalWithNote(note.ValuesDiffer.New("old", formatValueColumns(known.GetColumns()), "now", formatValueColumns(lister.KeyColumns)))
 	case selection.HashCount() > maxKnownValues:
-		return nil, processor.Fatal("a bookmark can know at most %d values: give the new ones another output or --key", maxKnownValues)
+		return nil, processor.Fatal("an incremental job can track at most %d values: use another output or --key for the new ones", maxKnownValues)
 	case selection.DeferredRecords > 0:
 		p.plan.LeavesInput = true
 		p.addNote(note.MoreFiles.New("files", note.FormatCount(selection.DeferredRecords, "new value"), "most", fmt.Sprintf("%d MiB of them", maxNewValueBytes>>20)))

@@ -14,7 +14,7 @@ import (
 // addPerItemProgram adds a program that runs once for each record or file.
 func (b *stageBuilder) addPerItemProgram(ctx context.Context, s *pb.Stage) error {
 	if jobspec.StageInvocationMode(b.spec, s) == jobspec.InvokePerFile && !b.lastOutput.isUnreadSource {
-		return processor.Fatal("stage %s gets no files: the stage before it needs an {out} that is no column, and no other reader", b.stageName)
+		return processor.Fatal("stage %s gets no files: the previous stage must write them to {out}, must have no input column named out, and must not be read by another stage", b.stageName)
 	}
 
 	readsSource := b.lastOutput.isUnreadSource

@@ -133,7 +133,7 @@ func (b *stageBuilder) checkOutPlaceholder(s *pb.Stage, use workpb.OutUse, out *
 	options := s.GetCommandOptions()
 	isResult := use == workpb.OutUse_OUT_USE_RESULT
 	if out == nil {
-		return errors.New("has an {out} that its quotes divide")
+		return errors.New("has an {out} that is split by quotes: keep the whole placeholder inside or outside the quotes")
 	}
 
 	// Files of a known format can be concatenated into one result, so they need no names of their own.

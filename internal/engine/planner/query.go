@@ -431,7 +431,7 @@ func (b *stageBuilder) addResultQuery(query string, columns []*workpb.Column, sp
 	if b.nextIsQuery() && len(split.ResultColumns) > 0 {
 		step.Query, logicalColumns, step.Result, err = sqlsplit.CastToWireTypes(query, split.ResultColumns)
 		if err != nil {
-			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.stageName, err)
+			return processor.Fatal("stage %s: its result can't be passed to the next query: %v", b.stageName, err)
 		}
 	}
 	step.OnlySelects = split.OnlySelectsColumns && step.GetQuery() == split.WholeQuery

@@ -185,7 +185,9 @@ func (p *planner) replanStreamWithNewColumns(ctx context.Context) error {
 	return p.buildStreamPlan(ctx, &StreamStart{})
 }
 
-func errNewColumnsWithoutSchema() error { return processor.ForgedPlanError("it gains columns without a schema") }
+func errNewColumnsWithoutSchema() error {
+	return processor.ForgedPlanError("it gains columns without a schema")
+}
 
 // buildStreamPlan makes a stream's plan, once the format and the columns of its source are known.
 func (p *planner) buildStreamPlan(ctx context.Context, start *StreamStart) error {

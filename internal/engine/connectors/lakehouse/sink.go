@@ -193,11 +193,11 @@ func (t *TableSink) Check(ctx context.Context) error {
 	if t.job.GetRepairMode() == workpb.RepairMode_REPAIR_MODE_REPLACE {
 		_, err = t.listFilesReplacedByRetry(ctx, s)
 	}
-	return cmp.Or(err, t.checkEmptyUnlessModeSet(ctx, s))
+	return cmp.Or(err, t.checkEmptyUnlessIfExistsSet(ctx, s))
 }
 
-// checkEmptyUnlessModeSet refuses a table that has rows, unless the job says what to do with them. The snapshot may be nil.
-func (t *TableSink) checkEmptyUnlessModeSet(ctx context.Context, s *lake.Snapshot) error {
+// checkEmptyUnlessIfExistsSet refuses a table that has rows, unless the job says what to do with them. The snapshot may be nil.
+func (t *TableSink) checkEmptyUnlessIfExistsSet(ctx context.Context, s *lake.Snapshot) error {
 	if sink.EffectiveIfExists(t.job) != pb.IfExists_IF_EXISTS_UNSPECIFIED {
 		return nil
 	}
@@ -230,9 +230,9 @@ func (t *TableSink) Begin(ctx context.Context, worker, attempt string, _ []*work
 	if err != nil {
 		return nil, err
 	}
-	f := t.newRecordConverter()
-	f.shouldReplaceColumns = t.OverwritesSchema() && len(t.job.GetPlan().GetResultColumns()) == 0 // otherwise Fit has replaced them
-	return &attemptWriter{TableWriter: files, ctx: ctx, converter: f}, nil
+	converter := t.newRecordConverter()
+	converter.shouldReplaceColumns = t.OverwritesSchema() && len(t.job.GetPlan().GetResultColumns()) == 0 // otherwise Fit has replaced them
+	return &attemptWriter{TableWriter: files, ctx: ctx, converter: converter}, nil
 }
 
 // PlanCommit implements sink.StagedTarget. The list's Remove field names the bookmark markers that the commit makes obsolete.

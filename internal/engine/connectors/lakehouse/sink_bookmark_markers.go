@@ -56,22 +56,22 @@ func (t *TableSink) checkMarkerNames(intent *commitIntent) error {
 
 // createBookmarkMarker creates the job's marker file, if the table is still in the state that the planner found.
 func (t *TableSink) createBookmarkMarker(ctx context.Context, c *lake.Change) error {
-	d := t.bookmarkDraft()
-	if d == nil {
+	draft := t.bookmarkDraft()
+	if draft == nil {
 		return nil
 	}
 	markers, err := t.ReadMarkers(ctx)
-	wasEmptied := len(markers.EmptiedIDs) > 0 && !d.GetStartsOver()
-	if err != nil || wasEmptied || !proto.Equal(markers.ForKey(d.GetName()), d.GetFound()) {
+	wasEmptied := len(markers.EmptiedIDs) > 0 && !draft.GetStartsOver()
+	if err != nil || wasEmptied || !proto.Equal(markers.ForKey(draft.GetName()), draft.GetFound()) {
 		return cmp.Or(err, bookmark.ErrConcurrentChange)
 	}
 	files := 0
-	if d.GetFound() != nil && !d.GetStartsOver() {
-		if files, err = t.readMarkerFileCount(ctx, c.Folder, d.GetFound()); err != nil {
+	if draft.GetFound() != nil && !draft.GetStartsOver() {
+		if files, err = t.readMarkerFileCount(ctx, c.Folder, draft.GetFound()); err != nil {
 			return err
 		}
 	}
-	err = lake.NewStorage(t.dataRoots).Create(ctx, t.markerPath(c.Folder, d.GetMarker()), fmt.Append(nil, files+len(c.AddedFiles)-len(c.RemovedFiles)))
+	err = lake.NewStorage(t.dataRoots).Create(ctx, t.markerPath(c.Folder, draft.GetMarker()), fmt.Append(nil, files+len(c.AddedFiles)-len(c.RemovedFiles)))
 	if errors.Is(err, fs.ErrExist) {
 		return nil
 	}
@@ -121,7 +121,7 @@ func (t *TableSink) ReadMarkers(ctx context.Context) (found sink.BookmarkMarkers
 	if err != nil {
 		return found, err
 	}
-	own := bookmarkWriterName(t.job.GetSpec().GetBookmark())
+	ownWriter := bookmarkWriterName(t.job.GetSpec().GetBookmark())
 	for _, m := range all {
 		writer := writerNamePrefix + bookmark.ExtractIDPrefix(m.GetId())
 		last, err := t.lastCommittedEpoch(ctx, writer)
@@ -131,7 +131,7 @@ func (t *TableSink) ReadMarkers(ctx context.Context) (found sink.BookmarkMarkers
 			continue
 		}
 		found.All = append(found.All, m)
-		if writer != own {
+		if writer != ownWriter {
 			continue
 		}
 		if err := t.recordIfEmptiedOrRefilled(ctx, s, writer, m, &found); err != nil {

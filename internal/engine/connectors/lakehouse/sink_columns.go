@@ -33,10 +33,10 @@ var storageTypesByDuckType = map[string]struct{ delta, iceberg string }{
 func (t *TableSink) columnsForNewTable(resultFields []arrow.Field) ([]lake.Field, error) {
 	columns := make([]lake.Field, len(resultFields))
 	for i, field := range resultFields {
-		var lacked string
-		columns[i], lacked = t.toTableField(field.Name, format.SimplifyFieldType(field))
-		if lacked != "" {
-			return nil, t.unsupportedTypeError(field.Name, format.FieldSQLType(field), lacked)
+		var unsupportedType string
+		columns[i], unsupportedType = t.toTableField(field.Name, format.SimplifyFieldType(field))
+		if unsupportedType != "" {
+			return nil, t.unsupportedTypeError(field.Name, format.FieldSQLType(field), unsupportedType)
 		}
 	}
 	if t.isIceberg() {
@@ -47,7 +47,7 @@ func (t *TableSink) columnsForNewTable(resultFields []arrow.Field) ([]lake.Field
 
 // toTableField returns the table field that stores an Arrow field. If the table format doesn't support the field's
 // type, or a type nested in it, the second result is the name of the unsupported type.
-func (t *TableSink) toTableField(name string, resultField arrow.Field) (f lake.Field, lacked string) {
+func (t *TableSink) toTableField(name string, resultField arrow.Field) (f lake.Field, unsupportedType string) {
 	f = lake.Field{Name: name, Type: format.FieldSQLType(resultField)}
 	children := format.ChildFields(resultField)
 	names := format.UniqueColumnNames(arrow.NewSchema(children, nil))
@@ -69,9 +69,9 @@ func (t *TableSink) toTableField(name string, resultField arrow.Field) (f lake.F
 		return f, f.Type
 	}
 	for i, child := range children {
-		c, lacked := t.toTableField(names[i], child)
-		if lacked != "" {
-			return f, lacked
+		c, unsupportedType := t.toTableField(names[i], child)
+		if unsupportedType != "" {
+			return f, unsupportedType
 		}
 		c.IsRequired = f.Type == "MAP" && i == 0
 		f.Children = append(f.Children, c)

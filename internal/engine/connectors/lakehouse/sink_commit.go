@@ -92,15 +92,15 @@ func (t *TableSink) ApplyCommit(ctx context.Context, list *workpb.CommitList) er
 	if err := t.stageCommitIntent(ctx, intent); err != nil {
 		return err
 	}
-	failed := t.publishAndCommit(ctx, intent, list.GetFiles())
+	commitErr := t.publishAndCommit(ctx, intent, list.GetFiles())
 	// Read the outcome even if the commit failed, because another try may have succeeded.
 	last, err := t.lastCommittedEpoch(ctx, intent.WriterName)
 	if err != nil {
-		return t.withUnknownOutcomeAdvice(cmp.Or(failed, err), intent)
+		return t.withUnknownOutcomeAdvice(cmp.Or(commitErr, err), intent)
 	}
 	outcome := intent.outcomeAtEpoch(last)
 	if outcome == outcomePending {
-		return cmp.Or(failed, fmt.Errorf("the table %s doesn't show the commit that it has taken", t.folderOrURL))
+		return cmp.Or(commitErr, fmt.Errorf("the table %s doesn't show the commit that it has taken", t.folderOrURL))
 	}
 	if err := cmp.Or(t.dataFolder().RemoveStagingMarker(ctx), t.cleanUpAfterCommit(ctx, t.dataFolder(), intent, outcome)); err != nil || outcome == outcomeCommitted {
 		return err
@@ -175,7 +175,7 @@ func (t *TableSink) publishAndCommit(ctx context.Context, intent *commitIntent, 
 	if t.plannedTable.GetId() == "" {
 		change.PreCommitCheck = func(ctx context.Context) error { return t.dataFolder().Publish(ctx, nil) }
 	}
-	if err := cmp.Or(t.checkEmptyUnlessModeSet(ctx, change.BaseSnapshot), t.selectFilesToReplace(ctx, change)); err != nil {
+	if err := cmp.Or(t.checkEmptyUnlessIfExistsSet(ctx, change.BaseSnapshot), t.selectFilesToReplace(ctx, change)); err != nil {
 		return err
 	}
 	if err := t.createBookmarkMarker(ctx, change); err != nil {
@@ -187,17 +187,17 @@ func (t *TableSink) publishAndCommit(ctx context.Context, intent *commitIntent, 
 // unifyFileColumns returns the table columns that can read all files of the job's attempts.
 func (t *TableSink) unifyFileColumns(files []*workpb.OutputFile) (all []lake.Field, _ error) {
 	for _, file := range files {
-		own := fieldsFromProto(file.GetColumns())
-		if own == nil {
+		fileColumns := fieldsFromProto(file.GetColumns())
+		if fileColumns == nil {
 			continue
 		} else if all == nil {
-			all = own
+			all = fileColumns
 		}
-		united, ok := lake.UnifyFields(all, own)
+		unified, ok := lake.UnifyFields(all, fileColumns)
 		if !ok {
 			return nil, inconsistentColumnsError()
 		}
-		all = united
+		all = unified
 	}
 	if all == nil {
 		return fieldsFromProto(t.plannedTable.GetColumns()), nil
@@ -315,14 +315,14 @@ func (t *TableSink) fencePendingCommit(ctx context.Context, c epochClaim) (commi
 
 // cleanUpAfterCommit removes the staging folder of a commit that has begun. It also removes the files that, given the commit's
 // outcome, the table can't need.
-func (t *TableSink) cleanUpAfterCommit(ctx context.Context, data sink.TableFolder, intent *commitIntent, o commitOutcome) (err error) {
-	if o == outcomeCommitted {
+func (t *TableSink) cleanUpAfterCommit(ctx context.Context, data sink.TableFolder, intent *commitIntent, outcome commitOutcome) (err error) {
+	if outcome == outcomeCommitted {
 		err = data.Remove(ctx, intent.ObsoleteMarkerFiles)
-	} else if o == outcomeRejected && intent.BookmarkMarkerFile != "" {
+	} else if outcome == outcomeRejected && intent.BookmarkMarkerFile != "" {
 		err = data.Remove(ctx, []string{intent.BookmarkMarkerFile})
 	}
 	if err == nil {
-		err = data.RemoveJobFiles(ctx, intent.Files, o != outcomeRejected)
+		err = data.RemoveJobFiles(ctx, intent.Files, outcome != outcomeRejected)
 	}
 	if err != nil {
 		return fmt.Errorf("remove the files of attempts: %w", err)

@@ -41,79 +41,79 @@ func (t *TableSink) newRecordConverter() *recordConverter {
 	return &recordConverter{table: t, baseColumns: planned, columns: planned}
 }
 
-func (f *recordConverter) emitNote(n *pb.Note) {
-	if f.onNote != nil {
-		f.onNote(n)
+func (rc *recordConverter) emitNote(n *pb.Note) {
+	if rc.onNote != nil {
+		rc.onNote(n)
 	}
 }
 
 // PlanColumns implements sink.LakehouseTable. For an append, it returns the table's columns without the result's new ones. The
 // attempts add those, so that a result without rows adds none.
 func (t *TableSink) PlanColumns(result []*workpb.Column, mayBeNull func(typ string) bool, onNote func(*pb.Note)) ([]*workpb.LakeField, error) {
-	f := t.newRecordConverter()
-	isAppend := f.columns != nil && !t.OverwritesSchema()
+	converter := t.newRecordConverter()
+	isAppend := converter.columns != nil && !t.OverwritesSchema()
 	if !isAppend {
-		f.shouldReplaceColumns = true
-		f.onNote = onNote
+		converter.shouldReplaceColumns = true
+		converter.onNote = onNote
 	}
-	own := format.ToArrowSchema(result)
-	if err := f.adaptToSchema(own, fieldsWithUniqueNames(own)); err != nil {
+	resultSchema := format.ToArrowSchema(result)
+	if err := converter.adaptToSchema(resultSchema, fieldsWithUniqueNames(resultSchema)); err != nil {
 		return nil, err
 	}
-	for i, at := range f.inputIndexByColumn {
-		if at >= 0 && !format.MayConvertToSimpleType(f.inputSchema.Field(at), f.outputSchema.Field(i)) && !mayBeNull(result[at].GetType()) {
-			return nil, f.typeMismatchError(i, "")
+	for i, at := range converter.inputIndexByColumn {
+		if at >= 0 && !format.MayConvertToSimpleType(converter.inputSchema.Field(at), converter.outputSchema.Field(i)) && !mayBeNull(result[at].GetType()) {
+			return nil, converter.typeMismatchError(i, "")
 		}
 	}
 	if isAppend {
 		return t.plannedTable.GetColumns(), nil
 	}
-	return fieldsToProto(f.columns), nil
+	return fieldsToProto(converter.columns), nil
 }
 
 // adaptToSchema prepares the fitter for records with the given schema, whose values show the given fields.
-func (f *recordConverter) adaptToSchema(inputSchema *arrow.Schema, inferredFields []arrow.Field) (err error) {
+func (rc *recordConverter) adaptToSchema(inputSchema *arrow.Schema, inferredFields []arrow.Field) (err error) {
 	fields := fieldsWithUniqueNames(inputSchema)
-	before := f.columns
+	before := rc.columns
 	switch {
-	case f.baseColumns == nil:
-		f.columns, err = f.table.columnsForNewTable(fields)
-		f.baseColumns = f.columns
-	case f.shouldReplaceColumns:
-		err = f.replaceColumns(inferredFields)
-		f.baseColumns = f.columns
+	case rc.baseColumns == nil:
+		rc.columns, err = rc.table.columnsForNewTable(fields)
+		rc.baseColumns = rc.columns
+	case rc.shouldReplaceColumns:
+		err = rc.replaceColumns(inferredFields)
+		rc.baseColumns = rc.columns
 	default:
-		err = f.extendColumns(inferredFields)
+		err = rc.extendColumns(inferredFields)
 	}
-	if err == nil && !lake.SameFields(before, f.columns) {
-		err = f.table.checkFieldNamesUnique(f.columns, "", map[string]string{})
+	if err == nil && !lake.SameFields(before, rc.columns) {
+		err = rc.table.checkFieldNamesUnique(rc.columns, "", map[string]string{})
 	}
 	if err != nil {
 		return err
 	}
-	f.shouldReplaceColumns = false
-	f.inferredFields = inferredFields
-	from := make([]int, len(f.columns))
-	fitted := make([]arrow.Field, len(f.columns))
-	for i, c := range f.columns {
-		fitted[i] = toArrowField(c)
-		from[i] = slices.IndexFunc(fields, func(field arrow.Field) bool { return sqlname.Equal(field.Name, c.Name) })
-		if from[i] >= 0 {
+	rc.shouldReplaceColumns = false
+	rc.inferredFields = inferredFields
+	inputIndexes := make([]int, len(rc.columns))
+	outputFields := make([]arrow.Field, len(rc.columns))
+	for i, c := range rc.columns {
+		outputFields[i] = toArrowField(c)
+		inputIndexes[i] = slices.IndexFunc(fields, func(field arrow.Field) bool { return sqlname.Equal(field.Name, c.Name) })
+		if inputIndexes[i] >= 0 {
 			continue
 		}
-		if c.IsRequired || f.table.isPartitionColumn(c.Name) {
-			return f.missingColumnError(c.Name)
+		if c.IsRequired || rc.table.isPartitionColumn(c.Name) {
+			return rc.missingColumnError(c.Name)
 		}
-		f.warnColumnChange(c.Name, "is in the table, but not in the result, so it is NULL in the new rows")
+		rc.warnColumnChange(c.Name, "is in the table, but not in the result, so it is NULL in the new rows")
 	}
-	f.inputSchema = inputSchema
-	f.outputSchema = arrow.NewSchema(fitted, nil)
-	f.inputIndexByColumn = from
-	return checkPartitionColumns(f.columns, f.table.partitionBy())
+	rc.inputSchema = inputSchema
+	rc.outputSchema = arrow.NewSchema(outputFields, nil)
+	rc.inputIndexByColumn = inputIndexes
+	return checkPartitionColumns(rc.columns, rc.table.partitionBy())
 }
 
-func (f *recordConverter) missingColumnError(column string) error {
-	return processor.Fatal("the result lacks the column %.100q, which the table %s needs: select it", column, f.table.folderOrURL)
+func (rc *recordConverter) missingColumnError(column string) error {
+	return processor.Fatal("the result lacks the column %.100q, which the table %s needs: select it", column, rc.table.folderOrURL)
 }
 
 func inconsistentColumnsError() error {
@@ -122,58 +122,58 @@ func inconsistentColumnsError() error {
 
 // typeMismatchError returns the error for a result type that doesn't fit column i. The argument detail describes the
 // offending value.
-func (f *recordConverter) typeMismatchError(i int, detail string) error {
-	column := f.columns[i]
-	own := f.inputSchema.Field(f.inputIndexByColumn[i])
+func (rc *recordConverter) typeMismatchError(i int, detail string) error {
+	column := rc.columns[i]
+	resultField := rc.inputSchema.Field(rc.inputIndexByColumn[i])
 	remedies := fmt.Sprintf("to round or cut the values, select CAST(%s AS %s) AS %[1]s", duckdb.QuoteName(column.Name), formatTypeForMessage(column))
-	if widening := f.table.formatWideningAdvice(column, own); widening != "" {
+	if widening := rc.table.formatWideningAdvice(column, resultField); widening != "" {
 		remedies = widening + note.LineBreak + "or " + remedies
 	}
 	return processor.Fatal("the column %.60q is %s in the table %s, but %.200s in the result%s%s",
-		column.Name, formatTypeForMessage(column), f.table.folderOrURL, format.FieldSQLType(own), detail, note.LineBreak+remedies)
+		column.Name, formatTypeForMessage(column), rc.table.folderOrURL, format.FieldSQLType(resultField), detail, note.LineBreak+remedies)
 }
 
 // convertBatch converts a batch. The caller releases the result.
-func (f *recordConverter) convertBatch(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+func (rc *recordConverter) convertBatch(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	inferredFields := inferFieldsFromValues(batch)
-	isMatched := f.inputSchema != nil && format.SameSchema(f.inputSchema, batch.Schema()) && slices.EqualFunc(f.inferredFields, inferredFields, arrow.Field.Equal)
+	isMatched := rc.inputSchema != nil && format.SameSchema(rc.inputSchema, batch.Schema()) && slices.EqualFunc(rc.inferredFields, inferredFields, arrow.Field.Equal)
 	if !isMatched {
-		if err := f.adaptToSchema(batch.Schema(), inferredFields); err != nil {
+		if err := rc.adaptToSchema(batch.Schema(), inferredFields); err != nil {
 			return nil, err
 		}
 	}
-	columns := make([]arrow.Array, len(f.inputIndexByColumn))
-	for i, at := range f.inputIndexByColumn {
-		if field := f.outputSchema.Field(i); at < 0 {
+	columns := make([]arrow.Array, len(rc.inputIndexByColumn))
+	for i, at := range rc.inputIndexByColumn {
+		if field := rc.outputSchema.Field(i); at < 0 {
 			columns[i], err = format.ConvertToSimpleType(array.NewNull(int(batch.NumRows())), arrow.Field{Type: arrow.Null}, field)
 		} else {
-			columns[i], err = format.ConvertToSimpleType(batch.Column(at), f.inputSchema.Field(at), field)
-			format.WarnNumbersBecomeText(field.Name, batch.Column(at), field, f.emitNote)
+			columns[i], err = format.ConvertToSimpleType(batch.Column(at), rc.inputSchema.Field(at), field)
+			format.WarnNumbersBecomeText(field.Name, batch.Column(at), field, rc.emitNote)
 		}
 		if err != nil {
-			return nil, f.typeMismatchError(i, " ("+err.Error()+")")
+			return nil, rc.typeMismatchError(i, " ("+err.Error()+")")
 		}
 		defer columns[i].Release()
-		if err := f.checkValues(f.columns[i], columns[i]); err != nil {
+		if err := rc.checkValues(rc.columns[i], columns[i]); err != nil {
 			return nil, err
 		}
 	}
-	return f.withComputedPartitions(columns, batch.NumRows())
+	return rc.withComputedPartitions(columns, batch.NumRows())
 }
 
 // checkValues refuses values that the table can't hold. A stream can't leave this check to the table's commit,
 // because its epoch is already committed by then.
-func (f *recordConverter) checkValues(c lake.Field, values arrow.Array) error {
+func (rc *recordConverter) checkValues(c lake.Field, values arrow.Array) error {
 	if hasNullInRequiredField(c, values, 0, values.Len()) {
-		return processor.Fatal("the table %s allows no NULL in the column %.60q, or in a part of it: filter such rows out, or use coalesce()", f.table.folderOrURL, c.Name)
+		return processor.Fatal("the table %s allows no NULL in the column %.60q, or in a part of it: filter such rows out, or use coalesce()", rc.table.folderOrURL, c.Name)
 	}
-	if !f.table.isPartitionColumn(c.Name) {
+	if !rc.table.isPartitionColumn(c.Name) {
 		return nil
 	}
 	for row := range values.Len() {
-		if values.IsValid(row) && !f.table.isValidPartitionValue(values, row) {
+		if values.IsValid(row) && !rc.table.isValidPartitionValue(values, row) {
 			return processor.Fatal("%s tables can't have the value %q in the partition column %.60q: make it NULL, as with nullif()",
-				f.table.formatDisplayName(), format.NewTextAppender(values)(nil, row), c.Name)
+				rc.table.formatDisplayName(), format.NewTextAppender(values)(nil, row), c.Name)
 		}
 	}
 	return nil
@@ -253,18 +253,18 @@ type attemptWriter struct {
 // continued keeps its plan, although the user may have altered the table as an error advised. The commit checks that
 // the job's earlier files still fit.
 func (w *attemptWriter) reloadTableColumns() bool {
-	f := w.converter
-	t := f.table
-	if t.OverwritesSchema() || !lake.SameFields(f.columns, f.baseColumns) {
+	converter := w.converter
+	t := converter.table
+	if t.OverwritesSchema() || !lake.SameFields(converter.columns, converter.baseColumns) {
 		return false
 	}
 	s, _ := t.loadCurrentSnapshot(w.ctx) // after an error, the caller's own error stands
-	if s == nil || s.TableID != t.plannedTable.GetId() || lake.SameFields(s.Columns, f.baseColumns) {
+	if s == nil || s.TableID != t.plannedTable.GetId() || lake.SameFields(s.Columns, converter.baseColumns) {
 		return false
 	}
-	f.baseColumns = s.Columns
-	f.columns = s.Columns
-	f.inputSchema = nil
+	converter.baseColumns = s.Columns
+	converter.columns = s.Columns
+	converter.inputSchema = nil
 	return true
 }
 
@@ -277,14 +277,14 @@ func (w *attemptWriter) WriteRecords(batch arrow.RecordBatch) error {
 		return nil
 	}
 	before := w.converter.columns
-	fitted, err := w.converter.convertBatch(batch)
+	converted, err := w.converter.convertBatch(batch)
 	if err != nil && w.reloadTableColumns() {
-		fitted, err = w.converter.convertBatch(batch)
+		converted, err = w.converter.convertBatch(batch)
 	}
 	if err != nil {
 		return err
 	}
-	defer fitted.Release()
+	defer converted.Release()
 	// The planner didn't know the columns, so the values have decided their types.
 	if before == nil {
 		var guessed []*workpb.Column
@@ -298,7 +298,7 @@ func (w *attemptWriter) WriteRecords(batch arrow.RecordBatch) error {
 			return err
 		}
 	}
-	return w.TableWriter.WriteRecords(fitted)
+	return w.TableWriter.WriteRecords(converted)
 }
 
 // Finish implements sink.AttemptWriter.

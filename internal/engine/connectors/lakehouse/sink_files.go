@@ -40,11 +40,11 @@ func (t *TableSink) readDataFileStats(ctx context.Context, columns []lake.Field,
 		return nil, err
 	}
 	data := t.dataFolder()
-	described := make([]*lake.DataFile, len(files))
-	calls, ctx := errgroup.WithContext(ctx)
-	calls.SetLimit(bucket.DefaultConcurrency)
+	dataFiles := make([]*lake.DataFile, len(files))
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(bucket.DefaultConcurrency)
 	for i, file := range files {
-		calls.Go(func() error {
+		group.Go(func() error {
 			footer, err := readFooter(ctx, data, file)
 			if isMissingOrOutsideRoots(err) {
 				return processor.InputMissing("the output file %s is gone from %s, or has changed: run the job again", file.GetName(), t.folderOrURL)
@@ -56,14 +56,14 @@ func (t *TableSink) readDataFileStats(ctx context.Context, columns []lake.Field,
 				return processor.Fatal("another writer has changed the columns of the table %s, so it can't take the rows that wait in %s: "+
 					"restore the columns, or start over with --overwrite", t.folderOrURL, file.GetName())
 			}
-			described[i] = &lake.DataFile{
+			dataFiles[i] = &lake.DataFile{
 				Path: location.Join(folder, file.GetName()), SizeBytes: file.GetBytes(), RowCount: footer.GetNumRows(),
 				PartitionValues: partitionValuesFromPath(file.GetName()), BoundsByColumn: boundsFromFooter(footer, columns),
 			}
 			return nil
 		})
 	}
-	return described, calls.Wait()
+	return dataFiles, group.Wait()
 }
 
 // fileSchemaFitsTable reports whether every column of a file is among the table's columns. This may be false for a

@@ -33,19 +33,19 @@ func (t *TableSink) isPartitionColumn(column string) bool {
 
 // withComputedPartitions returns a batch of the table's columns, followed by the computed partition values. Package sink names
 // the files' folders after those values, and the commit reads them from there. The caller releases the result.
-func (f *recordConverter) withComputedPartitions(columns []arrow.Array, rows int64) (arrow.RecordBatch, error) {
-	fields := f.outputSchema.Fields()
-	for _, c := range f.table.computedPartitions() {
-		at := lake.FieldIndex(f.columns, c.GetColumn())
+func (rc *recordConverter) withComputedPartitions(columns []arrow.Array, rows int64) (arrow.RecordBatch, error) {
+	fields := rc.outputSchema.Fields()
+	for _, c := range rc.table.computedPartitions() {
+		at := lake.FieldIndex(rc.columns, c.GetColumn())
 		if at < 0 {
 			return nil, processor.ForgedPlanError("it partitions by the column %q", c.GetColumn())
 		}
 		if slices.ContainsFunc(fields, func(field arrow.Field) bool { return sqlname.Equal(field.Name, c.GetName()) }) {
-			return nil, processor.Fatal("the table %s has a column %q, and Millrace needs that name for a partition: rename the column", f.table.folderOrURL, c.GetName())
+			return nil, processor.Fatal("the table %s has a column %q, and Millrace needs that name for a partition: rename the column", rc.table.folderOrURL, c.GetName())
 		}
-		values, err := iceberg.ComputePartitionValues(c.GetTransform(), f.columns[at].Type, columns[at])
+		values, err := iceberg.ComputePartitionValues(c.GetTransform(), rc.columns[at].Type, columns[at])
 		if err != nil {
-			return nil, processor.Fatal("the table %s is partitioned by %s(%s), but %v: filter such rows out", f.table.folderOrURL, c.GetTransform(), c.GetColumn(), err)
+			return nil, processor.Fatal("the table %s is partitioned by %s(%s), but %v: filter such rows out", rc.table.folderOrURL, c.GetTransform(), c.GetColumn(), err)
 		}
 		defer values.Release()
 		fields = append(fields, arrow.Field{Name: c.GetName(), Type: values.DataType(), Nullable: true})

@@ -17,18 +17,18 @@ import (
 func (t *TableSink) selectFilesToReplace(ctx context.Context, c *lake.Change) (err error) {
 	mode := sink.EffectiveIfExists(t.job)
 	repair := t.job.GetRepairMode()
-	ofPartitions := mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+	overwritesPartitions := mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	switch {
 	case mode == pb.IfExists_IF_EXISTS_OVERWRITE:
 		return t.setOverwriteScope(ctx, c, lake.ReplacesAll)
-	case ofPartitions && repair == workpb.RepairMode_REPAIR_MODE_UNSPECIFIED:
+	case overwritesPartitions && repair == workpb.RepairMode_REPAIR_MODE_UNSPECIFIED:
 		return t.setOverwriteScope(ctx, c, lake.ReplacesPartitions)
 	case t.bookmarkDraft().GetReplacesResult() && t.bookmarkDraft().GetFound() != nil:
 		c.RemovedFiles, err = t.listRunningTotalFiles(ctx, c.BaseSnapshot)
 	case repair == workpb.RepairMode_REPAIR_MODE_REPLACE:
 		c.RemovedFiles, err = t.listFilesReplacedByRetry(ctx, c.BaseSnapshot)
 	}
-	if err == nil && ofPartitions {
+	if err == nil && overwritesPartitions {
 		err = t.checkNoForeignPartitions(ctx, c)
 	}
 	return err
@@ -36,8 +36,8 @@ func (t *TableSink) selectFilesToReplace(ctx context.Context, c *lake.Change) (e
 
 // setOverwriteScope makes c replace the given part of the table, based on the snapshot that the planner saw. The
 // commit then fails if another writer has changed that part since planning.
-func (t *TableSink) setOverwriteScope(ctx context.Context, c *lake.Change, part lake.ReplaceScope) (err error) {
-	c.ReplaceScope = part
+func (t *TableSink) setOverwriteScope(ctx context.Context, c *lake.Change, scope lake.ReplaceScope) (err error) {
+	c.ReplaceScope = scope
 	if t.plannedTable.GetId() == "" {
 		c.BaseSnapshot = nil
 	} else if c.BaseSnapshot.Version != t.plannedTable.GetVersion() {

@@ -43,16 +43,16 @@ type addedField struct {
 func (a addedField) String() string { return strings.Join(a.path, ".") }
 
 // extendColumns adds the new columns and fields of a result to f.columns.
-func (f *recordConverter) extendColumns(resultFields []arrow.Field) error {
-	t := f.table
-	columns, added, err := t.extendFields(f.baseColumns, resultFields, nil)
+func (rc *recordConverter) extendColumns(resultFields []arrow.Field) error {
+	t := rc.table
+	columns, added, err := t.extendFields(rc.baseColumns, resultFields, nil)
 	switch {
 	case err != nil || len(added) == 0:
 		return err
 	case !t.plannedTable.GetOwn():
 		return processor.Fatal("the table %s has no column %.100q, and Millrace adds columns only to tables that it has created"+note.LineBreak+
 			"first run this in Spark: %.2000s"+note.LineBreak+"or leave the column out, or rename it with AS", t.folderOrURL, added[0], t.formatSparkAlterTable(added))
-	case !slices.ContainsFunc(resultFields, func(c arrow.Field) bool { return lake.FieldIndex(f.baseColumns, c.Name) >= 0 }):
+	case !slices.ContainsFunc(resultFields, func(c arrow.Field) bool { return lake.FieldIndex(rc.baseColumns, c.Name) >= 0 }):
 		return processor.Fatal("the table %s has no column %.100q, nor any other column of the result: check the output's name; "+
 			"or rename the columns with AS", t.folderOrURL, added[0])
 	case countFields(columns) > maxTableFields:
@@ -62,14 +62,14 @@ func (f *recordConverter) extendColumns(resultFields []arrow.Field) error {
 	if t.isIceberg() {
 		assignFieldIDs(columns, new(max(t.plannedTable.GetLastFieldId(), lake.MaxFieldID(columns))))
 	}
-	columns, ok := lake.UnifyFields(f.columns, withoutNullTypedFields(columns))
+	columns, ok := lake.UnifyFields(rc.columns, withoutNullTypedFields(columns))
 	if !ok {
 		return inconsistentColumnsError()
 	}
 	for _, a := range added {
-		f.warnColumnChange(a.String(), "is new in the table, as "+formatTypeForMessage(a.Field)+": it is NULL in the earlier rows")
+		rc.warnColumnChange(a.String(), "is new in the table, as "+formatTypeForMessage(a.Field)+": it is NULL in the earlier rows")
 	}
-	f.columns = columns
+	rc.columns = columns
 	return nil
 }
 
@@ -123,9 +123,9 @@ func (t *TableSink) extendFields(tableFields []lake.Field, resultFields []arrow.
 	all = slices.Clone(tableFields)
 	for _, field := range resultFields {
 		field = format.SimplifyFieldType(field)
-		here := append(slices.Clone(path), field.Name)
+		fieldPath := append(slices.Clone(path), field.Name)
 		if at := lake.FieldIndex(tableFields, field.Name); at >= 0 {
-			children, more, err := t.extendChildren(tableFields[at], field, here)
+			children, more, err := t.extendChildren(tableFields[at], field, fieldPath)
 			if err != nil {
 				return nil, nil, err
 			}
@@ -134,12 +134,12 @@ func (t *TableSink) extendFields(tableFields []lake.Field, resultFields []arrow.
 		} else if field.Type.ID() == arrow.NULL {
 			all = append(all, lake.Field{Name: field.Name, Type: placeholderNullType})
 		} else {
-			fresh, lacked := t.toTableField(field.Name, field)
-			if lacked != "" {
-				return nil, nil, t.unsupportedTypeError(strings.Join(here, "."), format.FieldSQLType(field), lacked)
+			newField, unsupportedType := t.toTableField(field.Name, field)
+			if unsupportedType != "" {
+				return nil, nil, t.unsupportedTypeError(strings.Join(fieldPath, "."), format.FieldSQLType(field), unsupportedType)
 			}
-			all = append(all, fresh)
-			added = append(added, addedField{here, fresh})
+			all = append(all, newField)
+			added = append(added, addedField{fieldPath, newField})
 		}
 	}
 	return all, added, nil
@@ -175,34 +175,34 @@ func countFields(fields []lake.Field) int {
 
 // replaceColumns sets f.columns to a result's columns, as an overwrite does. A column stays as it is in the table if
 // the result has the same type for it, or only the type NULL.
-func (f *recordConverter) replaceColumns(resultFields []arrow.Field) error {
-	columns, err := f.table.columnsForNewTable(resultFields)
+func (rc *recordConverter) replaceColumns(resultFields []arrow.Field) error {
+	columns, err := rc.table.columnsForNewTable(resultFields)
 	if err != nil {
 		return err
 	}
 	for i, c := range columns {
-		switch at := lake.FieldIndex(f.columns, c.Name); {
+		switch at := lake.FieldIndex(rc.columns, c.Name); {
 		case at < 0:
-			f.warnColumnChange(c.Name, "is new in the table, as "+formatTypeForMessage(c))
-		case resultFields[i].Type.ID() == arrow.NULL, fullDuckDBType(c) == fullDuckDBType(f.columns[at]):
-			columns[i] = f.columns[at]
+			rc.warnColumnChange(c.Name, "is new in the table, as "+formatTypeForMessage(c))
+		case resultFields[i].Type.ID() == arrow.NULL, fullDuckDBType(c) == fullDuckDBType(rc.columns[at]):
+			columns[i] = rc.columns[at]
 			columns[i].Name = c.Name
 		default:
-			f.warnColumnChange(c.Name, "was "+formatTypeForMessage(f.columns[at])+" in the table, and becomes "+formatTypeForMessage(c))
+			rc.warnColumnChange(c.Name, "was "+formatTypeForMessage(rc.columns[at])+" in the table, and becomes "+formatTypeForMessage(c))
 		}
-		if at := slices.IndexFunc(f.table.partitionBy(), matchesSQLName(c.Name)); at >= 0 { // the log spells these names too
-			columns[i].Name = f.table.partitionBy()[at]
+		if at := slices.IndexFunc(rc.table.partitionBy(), matchesSQLName(c.Name)); at >= 0 { // the log spells these names too
+			columns[i].Name = rc.table.partitionBy()[at]
 		}
 	}
-	for _, c := range f.columns {
+	for _, c := range rc.columns {
 		if lake.FieldIndex(columns, c.Name) >= 0 {
 			continue
-		} else if f.table.isPartitionColumn(c.Name) {
-			return f.missingColumnError(c.Name)
+		} else if rc.table.isPartitionColumn(c.Name) {
+			return rc.missingColumnError(c.Name)
 		}
-		f.warnColumnChange(c.Name, "is not in the result, so the table loses it")
+		rc.warnColumnChange(c.Name, "is not in the result, so the table loses it")
 	}
-	f.columns = columns
+	rc.columns = columns
 	return nil
 }
 
@@ -214,8 +214,8 @@ func formatTypeForMessage(f lake.Field) string {
 	return protocol.Truncate(fullDuckDBType(f), maxTypeTextBytes)
 }
 
-func (f *recordConverter) warnColumnChange(column, change string) {
-	f.emitNote(note.ChangedOnWrite.New("column", protocol.Truncate(column, maxTypeTextBytes), "change", change))
+func (rc *recordConverter) warnColumnChange(column, change string) {
+	rc.emitNote(note.ChangedOnWrite.New("column", protocol.Truncate(column, maxTypeTextBytes), "change", change))
 }
 
 // formatSparkAlterTable returns the statement by which Spark adds fields to the table.
@@ -314,9 +314,9 @@ func widenField(tableField, resultField lake.Field) lake.Field {
 	case holdsBoth(resultField.Type), tableField.Type == "DATE" && resultField.Type == "TIMESTAMP":
 		return lake.Field{Name: tableField.Name, Type: resultField.Type}
 	case areNumbers && sqltype.IsExactNumeric(tableField.Type) && sqltype.IsExactNumeric(resultField.Type):
-		_, theirScale, _ := sqltype.ParseDecimal(tableField.Type)
-		_, ownScale, _ := sqltype.ParseDecimal(resultField.Type)
-		return lake.Field{Name: tableField.Name, Type: sqltype.FormatDecimal(sqltype.MaxDecimalPrecision, max(theirScale, ownScale))}
+		_, tableScale, _ := sqltype.ParseDecimal(tableField.Type)
+		_, resultScale, _ := sqltype.ParseDecimal(resultField.Type)
+		return lake.Field{Name: tableField.Name, Type: sqltype.FormatDecimal(sqltype.MaxDecimalPrecision, max(tableScale, resultScale))}
 	case areNumbers:
 		return lake.Field{Name: tableField.Name, Type: "DOUBLE"}
 	}

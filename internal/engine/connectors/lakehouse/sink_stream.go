@@ -44,28 +44,28 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 			return err
 		}
 	}
-	f := t.newRecordConverter()
-	f.onNote = r.OnNote
-	fitted := &sink.EpochResults{Text: r.Text, OnNote: r.OnNote}
-	defer fitted.Release()
+	converter := t.newRecordConverter()
+	converter.onNote = r.OnNote
+	converted := &sink.EpochResults{Text: r.Text, OnNote: r.OnNote}
+	defer converted.Release()
 	for _, batch := range r.Records {
 		if batch.NumRows() == 0 {
 			continue
 		}
-		batch, err := f.convertBatch(batch)
+		batch, err := converter.convertBatch(batch)
 		if err != nil {
 			return err
 		}
-		fitted.Records = append(fitted.Records, batch)
+		converted.Records = append(converted.Records, batch)
 	}
-	return t.streamSink().Commit(ctx, fitted, offsets)
+	return t.streamSink().Commit(ctx, converted, offsets)
 }
 
 // commitNewColumns adds the new fields of a stream's records to the table, in a commit of their own. It updates t.planned.
 func (t *TableSink) commitNewColumns(ctx context.Context, batch arrow.RecordBatch, onNote func(*pb.Note)) error {
 	planned := fieldsFromProto(t.plannedTable.GetColumns())
-	shown := inferFieldsFromValues(batch)
-	if _, added, _ := t.extendFields(planned, shown, nil); len(added) == 0 || batch.NumRows() == 0 {
+	inferredFields := inferFieldsFromValues(batch)
+	if _, added, _ := t.extendFields(planned, inferredFields, nil); len(added) == 0 || batch.NumRows() == 0 {
 		return nil // the conversion reports any error
 	}
 	// Look at the table again, because an earlier lease or another writer may have added the fields.
@@ -75,12 +75,12 @@ func (t *TableSink) commitNewColumns(ctx context.Context, batch arrow.RecordBatc
 	} else if change.BaseSnapshot != nil {
 		t.plannedTable = toOutputTableProto(change.BaseSnapshot)
 	}
-	f := t.newRecordConverter()
-	f.onNote = onNote
-	if err := f.adaptToSchema(batch.Schema(), shown); err != nil || lake.SameFields(f.columns, fieldsFromProto(t.plannedTable.GetColumns())) {
+	converter := t.newRecordConverter()
+	converter.onNote = onNote
+	if err := converter.adaptToSchema(batch.Schema(), inferredFields); err != nil || lake.SameFields(converter.columns, fieldsFromProto(t.plannedTable.GetColumns())) {
 		return err
 	}
-	change.Columns = f.columns
+	change.Columns = converter.columns
 	change.WriterName = streamTableLog{t}.streamWriterName() + "-columns"
 	last, err := t.lastCommittedEpoch(ctx, change.WriterName)
 	if err != nil {
@@ -94,7 +94,7 @@ func (t *TableSink) commitNewColumns(ctx context.Context, batch arrow.RecordBatc
 	s, err := t.loadCurrentSnapshot(ctx)
 	if err != nil {
 		return err
-	} else if s == nil || !lake.CanReadFields(s.Columns, f.columns) {
+	} else if s == nil || !lake.CanReadFields(s.Columns, converter.columns) {
 		return t.tableAlteredError()
 	}
 	t.plannedTable = toOutputTableProto(s)

@@ -20,24 +20,24 @@ import (
 )
 
 // listAppendedFiles lists the files that were appended since the version that the last run has read.
-func (in *tableSource) listAppendedFiles(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
-	done := &workpb.LakeSnapshot{}
-	if err := cmp.Or(in.loadSnapshotOnce(ctx, r.TimeZone, r.PinnedSnapshots), r.Increment.ReadLastPosition(done)); err != nil {
+func (src *tableSource) listAppendedFiles(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
+	lastRead := &workpb.LakeSnapshot{}
+	if err := cmp.Or(src.loadSnapshotOnce(ctx, r.TimeZone, r.PinnedSnapshots), r.Increment.ReadLastPosition(lastRead)); err != nil {
 		return nil, err
 	}
-	s := in.snapshot
+	s := src.snapshot
 	var after *int64
-	switch isFirst := done.GetFormat() == pb.Format_FORMAT_UNSPECIFIED; {
+	switch isFirst := lastRead.GetFormat() == pb.Format_FORMAT_UNSPECIFIED; {
 	case isAlsoJobOutput(s, r):
-		return nil, processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output", in.Name)
-	case !isFirst && done.GetId() != s.TableID && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP):
-		return nil, processor.FatalWithNote(note.OtherTable.New("name", in.Name))
-	case !isFirst && done.GetId() == s.TableID && done.GetVersion() >= 0:
-		after = new(done.GetVersion())
+		return nil, processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output", src.Name)
+	case !isFirst && lastRead.GetId() != s.TableID && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP):
+		return nil, processor.FatalWithNote(note.OtherTable.New("name", src.Name))
+	case !isFirst && lastRead.GetId() == s.TableID && lastRead.GetVersion() >= 0:
+		after = new(lastRead.GetVersion())
 	}
-	files, changes, err := in.ListDataFiles(ctx, s, after)
+	files, changes, err := src.ListDataFiles(ctx, s, after)
 	if err == nil && after != nil {
-		err = checkVersionUnchanged(ctx, in.tableRef, done.GetVersion(), done.GetChecksum())
+		err = checkVersionUnchanged(ctx, src.tableRef, lastRead.GetVersion(), lastRead.GetChecksum())
 	}
 	if after != nil && isFatal(err) {
 		return nil, processor.FatalWithNote(note.NotOnlyAppended.New("problem", err.Error()))
@@ -47,16 +47,16 @@ func (in *tableSource) listAppendedFiles(ctx context.Context, r connector.ListRe
 	if len(changes) > 0 && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP) {
 		return nil, processor.FatalWithNote(note.RowsChanged.New("problem", changes[0].Description))
 	}
-	in.warnSkippedCommits(r, changes)
-	l, err := in.buildListing(files, after)
+	src.warnSkippedCommits(r, changes)
+	l, err := src.buildListing(files, after)
 	if err != nil {
 		return nil, err
 	}
-	if next := (&workpb.LakeSnapshot{Format: in.format, Id: s.TableID, Version: s.Version, Checksum: s.CommitChecksum}); !proto.Equal(next, done) {
+	if next := (&workpb.LakeSnapshot{Format: src.format, Id: s.TableID, Version: s.Version, Checksum: s.CommitChecksum}); !proto.Equal(next, lastRead) {
 		l.NextPosition = next
 	}
 	if len(files) == 0 {
-		l.NothingNewDetail = fmt.Sprintf("in %s up to version %d", in.Name, s.Version)
+		l.NothingNewDetail = fmt.Sprintf("in %s up to version %d", src.Name, s.Version)
 	}
 	l.Selection = l.Snapshot
 	return l, nil
@@ -66,7 +66,7 @@ func (in *tableSource) listAppendedFiles(ctx context.Context, r connector.ListRe
 const maxVersionsInWarning = 20
 
 // warnSkippedCommits warns of the commits that a job passes over, if there are any.
-func (in *tableSource) warnSkippedCommits(r connector.ListRequest, changes []lake.RowChangingCommit) {
+func (src *tableSource) warnSkippedCommits(r connector.ListRequest, changes []lake.RowChangingCommit) {
 	if len(changes) == 0 {
 		return
 	}
@@ -77,9 +77,9 @@ func (in *tableSource) warnSkippedCommits(r connector.ListRequest, changes []lak
 	if len(changes) > maxVersionsInWarning {
 		versions = append(versions, "…", fmt.Sprint(changes[len(changes)-1].Version))
 	}
-	r.AddNote(note.SkippedCommits.New("commits", note.FormatCount(int64(len(changes)), "commit"), "name", in.Name, "versions", strings.Join(versions, ", ")))
+	r.AddNote(note.SkippedCommits.New("commits", note.FormatCount(int64(len(changes)), "commit"), "name", src.Name, "versions", strings.Join(versions, ", ")))
 	if at := slices.IndexFunc(changes, func(c lake.RowChangingCommit) bool { return c.PairedAppendID != 0 }); at >= 0 {
-		r.AddNote(note.AppendMayRepeat.New("name", in.Name, "append", fmt.Sprint(changes[at].PairedAppendID), "skipped", fmt.Sprint(changes[at].Version)))
+		r.AddNote(note.AppendMayRepeat.New("name", src.Name, "append", fmt.Sprint(changes[at].PairedAppendID), "skipped", fmt.Sprint(changes[at].Version)))
 	}
 }
 
@@ -112,19 +112,19 @@ func isFatal(err error) bool {
 }
 
 // relistPlannedAppends lists the same files as listAppendedFiles did for the job's first plan.
-func (in *tableSource) relistPlannedAppends(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
+func (src *tableSource) relistPlannedAppends(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
 	first := &workpb.LakeSnapshot{}
 	if err := r.Increment.ReadPlannedSelection(first); err != nil {
 		return nil, err
 	}
-	first.Table = in.SnapshotKey
-	if err := in.loadSnapshotOnce(ctx, r.TimeZone, []*workpb.LakeSnapshot{first}); err != nil {
+	first.Table = src.SnapshotKey
+	if err := src.loadSnapshotOnce(ctx, r.TimeZone, []*workpb.LakeSnapshot{first}); err != nil {
 		return nil, err
 	}
-	files, changes, err := in.ListDataFiles(ctx, in.snapshot, first.After)
+	files, changes, err := src.ListDataFiles(ctx, src.snapshot, first.After)
 	if err != nil {
 		return nil, err
 	}
-	in.warnSkippedCommits(r, changes)
-	return in.buildListing(files, first.After)
+	src.warnSkippedCommits(r, changes)
+	return src.buildListing(files, first.After)
 }

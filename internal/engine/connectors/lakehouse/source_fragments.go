@@ -96,13 +96,13 @@ func dataFileToFragment(columns []lake.Field, file *lake.DataFile) *workpb.Fragm
 }
 
 // readDeletedRows implements source.DeletedRowsReader.
-func readDeletedRows(ctx context.Context, in *dataroots.Roots, d *workpb.LakeDeletes) (*roaring64.Bitmap, error) {
+func readDeletedRows(ctx context.Context, roots *dataroots.Roots, d *workpb.LakeDeletes) (*roaring64.Bitmap, error) {
 	read := iceberg.ReadDeletedRows
 	kind := lake.DeleteEncoding(d.GetKind())
 	if kind == lake.DeltaDeletionVector {
 		read = delta.ReadDeletedRows
 	}
-	return read(ctx, lake.NewStorage(in), lake.DeletedRowsRef{
+	return read(ctx, lake.NewStorage(roots), lake.DeletedRowsRef{
 		Kind:            kind,
 		Path:            d.GetPath(),
 		Offset:          d.GetOffset(),

@@ -55,10 +55,10 @@ func resolveTableRef(ctx context.Context, src *pb.Source, env connector.Env) (*t
 	if err != nil {
 		return nil, err
 	}
-	switch detects := ref.format == pb.Format_FORMAT_UNSPECIFIED || ref.format == pb.Format_FORMAT_PARQUET; {
-	case location.IsCatalogTable(path), detects && icebergMetadataPattern.MatchString(path):
+	switch shouldDetect := ref.format == pb.Format_FORMAT_UNSPECIFIED || ref.format == pb.Format_FORMAT_PARQUET; {
+	case location.IsCatalogTable(path), shouldDetect && icebergMetadataPattern.MatchString(path):
 		ref.format = pb.Format_FORMAT_ICEBERG
-	case detects && len(env.Uploads.Inputs()) == 0:
+	case shouldDetect && len(env.Uploads.Inputs()) == 0:
 		ref.format, err = source.DetectLakeFormat(ctx, env.Roots, path)
 	}
 	switch {
@@ -97,8 +97,8 @@ func isLakehouseFormat(f pb.Format) bool { return formats.IsLakehouseTable(forma
 // source.CheckNotInLakeTable catches the tables that must be recognized by their folder's content.
 func checkNoTableAmongPaths(src *pb.Source) error {
 	isTable := func(entry string) bool {
-		_, choices := location.CutTableParams(entry)
-		return location.IsCatalogTable(entry) || len(choices) > 0
+		_, params := location.CutTableParams(entry)
+		return location.IsCatalogTable(entry) || len(params) > 0
 	}
 	if isLakehouseFormat(src.GetFormat()) || slices.ContainsFunc(src.GetFiles(), isTable) {
 		return source.InputErrorf("an input can be only one Delta or Iceberg table, by its path: combine several in the query, as in FROM 'a' UNION ALL BY NAME FROM 'b'")

@@ -132,16 +132,16 @@ func parseActions(content []byte) (actions []action, _ error) {
 			return actions, nil
 		case err != nil:
 			return nil, fmt.Errorf("action %d: %w", n, err)
-		case a.setFieldCount() > 1:
+		case a.countNonNilFields() > 1:
 			return nil, fmt.Errorf("line %d has several actions", n)
-		case a.setFieldCount() == 1:
+		case a.countNonNilFields() == 1:
 			actions = append(actions, a)
 		}
 	}
 }
 
-// setFieldCount returns the number of fields that are set.
-func (a action) setFieldCount() (n int) {
+// countNonNilFields returns the number of fields that are set.
+func (a action) countNonNilFields() (n int) {
 	for _, isSet := range []bool{
 		a.CommitInfo != nil,
 		a.Protocol != nil,

@@ -183,12 +183,12 @@ func appendStatsJSON(text []byte, column arrow.Array, row int) []byte {
 	case *array.Date32:
 		value = c.Value(row).ToTime().Format(time.DateOnly)
 	case *array.Timestamp:
-		of := c.DataType().(*arrow.TimestampType)
+		typ := c.DataType().(*arrow.TimestampType)
 		layout := "2006-01-02T15:04:05.999999"
-		if of.TimeZone != "" {
+		if typ.TimeZone != "" {
 			layout += "Z"
 		}
-		value = c.Value(row).ToTime(of.Unit).Format(layout)
+		value = c.Value(row).ToTime(typ.Unit).Format(layout)
 	}
 	if encoded, err := json.Marshal(value); err == nil {
 		return append(text, encoded...)

@@ -135,9 +135,9 @@ func visitActionRows(batch arrow.RecordBatch, visit func(action) error) error {
 	for i := 0; err == nil && i < rows.Len(); i++ {
 		var a action
 		decode(i, reflect.ValueOf(&a).Elem())
-		if a.setFieldCount() > 1 {
+		if a.countNonNilFields() > 1 {
 			return errors.New("a row has several actions")
-		} else if a.setFieldCount() == 1 {
+		} else if a.countNonNilFields() == 1 {
 			err = visit(a)
 		}
 	}

@@ -59,8 +59,8 @@ func (t *Table) loadLatestOrEmpty(ctx context.Context) (*tableState, error) {
 // Commit implements lake.WritableTable. It creates the log file of the next version. If another writer creates that
 // file first, Commit checks the other commit for conflicts, and then tries the following version.
 func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
-	var d *pendingCommit
-	for stalls := 0; ; {
+	var pc *pendingCommit
+	for unreadableRetries := 0; ; {
 		s, err := t.loadLatestOrEmpty(ctx)
 		if err != nil {
 			return err
@@ -68,22 +68,22 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 		if c.IsCommittedOrStale(s.lastEpochOfWriter(c.WriterName)) {
 			return nil
 		}
-		if d == nil {
-			if d, err = t.newPendingCommit(ctx, c, s); err != nil {
+		if pc == nil {
+			if pc, err = t.newPendingCommit(ctx, c, s); err != nil {
 				return err
 			}
-		} else if s.version != d.conflictFreeVersion {
-			stalls = 0
+		} else if s.version != pc.conflictFreeVersion {
+			unreadableRetries = 0
 		} else {
-			stalls++
-			if stalls > maxUnreadableCommitRetries {
+			unreadableRetries++
+			if unreadableRetries > maxUnreadableCommitRetries {
 				return fmt.Errorf("%s is taken, but can't be read", t.logPath(commitFileName(s.version+1)))
 			}
 		}
-		if err := cmp.Or(c.RunPreCommitCheck(ctx), t.rebase(ctx, d, s)); err != nil {
+		if err := cmp.Or(c.RunPreCommitCheck(ctx), t.rebase(ctx, pc, s)); err != nil {
 			return err
 		}
-		content := d.encodeCommitFile(s, time.Now())
+		content := pc.encodeCommitFile(s, time.Now())
 		if err := t.storage.Create(ctx, t.logPath(commitFileName(s.version+1)), content); err == nil {
 			return t.recordOwnCommit(ctx, s, content)
 		} else if !errors.Is(err, fs.ErrExist) {
@@ -128,50 +128,50 @@ type pendingCommit struct {
 
 // newPendingCommit converts a change to a draft, given the latest state.
 func (t *Table) newPendingCommit(ctx context.Context, c *lake.Change, latest *tableState) (_ *pendingCommit, err error) {
-	d := &pendingCommit{Change: c, replacedPartitions: map[string]bool{}, filesInReplacedPartitions: map[string]bool{}, conflictFreeVersion: -1}
+	pc := &pendingCommit{Change: c, replacedPartitions: map[string]bool{}, filesInReplacedPartitions: map[string]bool{}, conflictFreeVersion: -1}
 	base := emptyState()
 	if c.BaseSnapshot == nil {
-		err = t.setColumns(d, &protocol{MinReaderVersion: 1, MinWriterVersion: 2}, newMetadata(c.PartitionBy), c.Columns)
+		err = t.setColumns(pc, &protocol{MinReaderVersion: 1, MinWriterVersion: 2}, newMetadata(c.PartitionBy), c.Columns)
 	} else {
-		if base, err = t.loadBaseState(ctx, d, latest); err != nil {
+		if base, err = t.loadBaseState(ctx, pc, latest); err != nil {
 			return nil, err
 		}
-		d.conflictFreeVersion = base.version
-		err = t.reconcileSchema(d, base)
+		pc.conflictFreeVersion = base.version
+		err = t.reconcileSchema(pc, base)
 	}
 	if err != nil {
 		return nil, err
 	}
 	for _, file := range c.AddedFiles {
-		a, err := t.newAddAction(d.schema, file)
+		a, err := t.newAddAction(pc.schema, file)
 		if err != nil {
 			return nil, err
 		}
-		d.adds = append(d.adds, a)
+		pc.adds = append(pc.adds, a)
 		if c.ReplaceScope == lake.ReplacesPartitions {
-			d.replacedPartitions[d.partitionKey(a)] = true
+			pc.replacedPartitions[pc.partitionKey(a)] = true
 		}
 	}
-	if !d.isAppend() {
-		err = t.collectReplacedFiles(ctx, d, base)
+	if !pc.isAppend() {
+		err = t.collectReplacedFiles(ctx, pc, base)
 	}
-	return d, err
+	return pc, err
 }
 
 // loadBaseState returns the state of the table that a change was made for. For an append, it returns the latest state
 // instead, because an append depends only on the table's columns. That matters for a stream, whose base version
 // may be long gone.
-func (t *Table) loadBaseState(ctx context.Context, d *pendingCommit, latest *tableState) (*tableState, error) {
-	if !d.isAppend() {
-		return t.loadSnapshotState(ctx, d.BaseSnapshot)
+func (t *Table) loadBaseState(ctx context.Context, pc *pendingCommit, latest *tableState) (*tableState, error) {
+	if !pc.isAppend() {
+		return t.loadSnapshotState(ctx, pc.BaseSnapshot)
 	} else if latest.version < 0 {
 		return nil, t.fatalErrorf("is gone")
 	}
 	return latest, nil
 }
 
-func (d *pendingCommit) isAppend() bool {
-	return len(d.RemovedFiles) == 0 && d.ReplaceScope == lake.ReplacesNothing
+func (pc *pendingCommit) isAppend() bool {
+	return len(pc.RemovedFiles) == 0 && pc.ReplaceScope == lake.ReplacesNothing
 }
 
 // newAddAction returns the action that adds a file.
@@ -217,91 +217,91 @@ func escapePathAsURI(path string) string {
 var deltalakeURIReplacer = strings.NewReplacer("%21", "!", "%27", "'", "%28", "(", "%29", ")", ":", "%3A")
 
 // partitionKey identifies a file's partition, regardless of how the file's writer spelled the values.
-func (d *pendingCommit) partitionKey(a *addAction) string {
+func (pc *pendingCommit) partitionKey(a *addAction) string {
 	// Ignore the error. A file with invalid values gets a key that matches none of the partitions in d.partitions.
-	values, _ := d.schema.parsePartitionValues(a.PartitionValues)
+	values, _ := pc.schema.parsePartitionValues(a.PartitionValues)
 	key, _ := json.Marshal(values) // can't fail: the values are strings
 	return string(key)
 }
 
-func (d *pendingCommit) replacesPartitionOf(a *addAction) bool {
-	return d.ReplaceScope == lake.ReplacesAll || d.replacedPartitions[d.partitionKey(a)]
+func (pc *pendingCommit) replacesPartitionOf(a *addAction) bool {
+	return pc.ReplaceScope == lake.ReplacesAll || pc.replacedPartitions[pc.partitionKey(a)]
 }
 
 // collectReplacedFiles finds the files of the base state that a change removes. It also records the partitions of those files,
 // and all other files in these partitions, so that conflicts can be detected later.
-func (t *Table) collectReplacedFiles(ctx context.Context, d *pendingCommit, base *tableState) error {
+func (t *Table) collectReplacedFiles(ctx context.Context, pc *pendingCommit, base *tableState) error {
 	live, _, err := t.replayFileActions(ctx, base, "add")
 	if err != nil {
 		return err
 	}
 	wanted := map[string]bool{}
-	for _, file := range d.RemovedFiles {
+	for _, file := range pc.RemovedFiles {
 		wanted[lake.CanonicalPath(file.Path)] = true
 	}
 	for _, a := range live {
 		if _, err := base.schema.parsePartitionValues(a.PartitionValues); err != nil {
 			return t.corruptLogErrorf("the file %.200q %v", a.Path, err)
 		}
-		if path := canonicalFilePath(t.folder, a.Path); wanted[path] || d.replacesPartitionOf(a) {
-			d.removes = append(d.removes, a)
+		if path := canonicalFilePath(t.folder, a.Path); wanted[path] || pc.replacesPartitionOf(a) {
+			pc.removes = append(pc.removes, a)
 			delete(wanted, path)
 		}
 	}
 	for path := range wanted {
 		return t.fatalErrorf("no longer has the file %s, which the job must replace: another writer has compacted, updated or deleted its rows", path)
 	}
-	for _, a := range d.removes {
-		d.replacedPartitions[d.partitionKey(a)] = true
+	for _, a := range pc.removes {
+		pc.replacedPartitions[pc.partitionKey(a)] = true
 	}
 	for _, a := range live {
-		if d.replacesPartitionOf(a) {
-			d.filesInReplacedPartitions[canonicalFilePath(t.folder, a.Path)] = true
+		if pc.replacesPartitionOf(a) {
+			pc.filesInReplacedPartitions[canonicalFilePath(t.folder, a.Path)] = true
 		}
 	}
 	return nil
 }
 
 // rebase checks that a draft can be committed on top of a state.
-func (t *Table) rebase(ctx context.Context, d *pendingCommit, s *tableState) error {
-	if d.BaseSnapshot == nil && s.version < 0 {
+func (t *Table) rebase(ctx context.Context, pc *pendingCommit, s *tableState) error {
+	if pc.BaseSnapshot == nil && s.version < 0 {
 		return nil
-	} else if s.version < max(d.conflictFreeVersion, 0) {
+	} else if s.version < max(pc.conflictFreeVersion, 0) {
 		return t.fatalErrorf("is gone, or has lost versions")
 	}
-	if err := t.reconcileSchema(d, s); err != nil {
+	if err := t.reconcileSchema(pc, s); err != nil {
 		return err
 	}
-	if len(d.removes) > 0 && s.metadata.isPropertyTrue("delta.appendOnly") {
+	if len(pc.removes) > 0 && s.metadata.isPropertyTrue("delta.appendOnly") {
 		return t.fatalErrorf("is append-only (delta.appendOnly), so its rows can't be replaced")
 	}
-	if !d.isAppend() {
-		commits, err := t.readCommitsAfter(ctx, d.conflictFreeVersion, s)
+	if !pc.isAppend() {
+		commits, err := t.readCommitsAfter(ctx, pc.conflictFreeVersion, s)
 		if err != nil {
 			return err
 		}
 		for _, c := range commits {
-			if slices.ContainsFunc(c.actions, func(a action) bool { return d.conflictsWith(t.folder, a) }) {
+			if slices.ContainsFunc(c.actions, func(a action) bool { return pc.conflictsWith(t.folder, a) }) {
 				return t.fatalErrorf("was changed by another writer in version %d%s, where this job replaces rows. Nothing was committed: run the job again",
 					c.version, c.formatOperationSuffix())
 			}
 		}
 	}
-	d.conflictFreeVersion = s.version
+	pc.conflictFreeVersion = s.version
 	return nil
 }
 
 // reconcileSchema checks that a draft's files may be added to the table in state s. It gives the draft the schema that the table
 // has afterwards, and the actions that change the table to it.
-func (t *Table) reconcileSchema(d *pendingCommit, s *tableState) error {
-	partitionBy := d.PartitionBy // without a base, another writer has just created the table
-	if d.BaseSnapshot != nil {
-		partitionBy = d.BaseSnapshot.PartitionBy
-		if s.metadata.ID != d.BaseSnapshot.TableID {
+func (t *Table) reconcileSchema(pc *pendingCommit, s *tableState) error {
+	partitionBy := pc.PartitionBy // without a base, another writer has just created the table
+	if pc.BaseSnapshot != nil {
+		partitionBy = pc.BaseSnapshot.PartitionBy
+		if s.metadata.ID != pc.BaseSnapshot.TableID {
 			return t.tableReplacedError()
 		}
 	}
-	columns, ok := d.ColumnsAfterCommit(t.toSnapshot(s))
+	columns, ok := pc.ColumnsAfterCommit(t.toSnapshot(s))
 	if !ok || !slices.Equal(s.schema.partitionBy, partitionBy) {
 		return t.fatalErrorf("was given other columns or partitions while the job ran. Nothing was committed: run the job again")
 	}
@@ -309,24 +309,24 @@ func (t *Table) reconcileSchema(d *pendingCommit, s *tableState) error {
 		return err
 	}
 	if lake.SameFields(columns, s.schema.fields) {
-		d.protocol = nil
-		d.metadata = nil
-		d.schema = s.schema
+		pc.protocol = nil
+		pc.metadata = nil
+		pc.schema = s.schema
 		return nil
 	}
 	if !lake.CanReadFields(columns, s.schema.fields) && slices.Contains(s.protocol.WriterFeatures, "clustering") {
 		return t.fatalErrorf("is clustered, so Millrace can't replace its columns: give the result the table's columns and types, or write a new table")
 	}
-	return t.setColumns(d, s.protocol, s.metadata, columns)
+	return t.setColumns(pc, s.protocol, s.metadata, columns)
 }
 
 // setColumns makes a draft give other columns to a table with the given protocol and metadata.
-func (t *Table) setColumns(d *pendingCommit, p *protocol, m *tableMetadata, columns []lake.Field) (err error) {
-	d.protocol, d.metadata, err = withColumns(p, m, columns)
+func (t *Table) setColumns(pc *pendingCommit, p *protocol, m *tableMetadata, columns []lake.Field) (err error) {
+	pc.protocol, pc.metadata, err = withColumns(p, m, columns)
 	if err != nil {
 		return err
 	}
-	d.schema, err = parseSchema(d.protocol, d.metadata)
+	pc.schema, err = parseSchema(pc.protocol, pc.metadata)
 	if err != nil {
 		return t.fatalErrorf("can't get the result's columns: it %v", err)
 	}
@@ -335,40 +335,40 @@ func (t *Table) setColumns(d *pendingCommit, p *protocol, m *tableMetadata, colu
 
 // conflictsWith reports whether another writer's action changes one of the partitions that the draft removes files
 // from.
-func (d *pendingCommit) conflictsWith(folder string, a action) bool {
+func (pc *pendingCommit) conflictsWith(folder string, a action) bool {
 	if a.Remove != nil {
-		return d.filesInReplacedPartitions[canonicalFilePath(folder, a.Remove.Path)]
+		return pc.filesInReplacedPartitions[canonicalFilePath(folder, a.Remove.Path)]
 	}
-	return a.Add != nil && d.replacesPartitionOf(a.Add)
+	return a.Add != nil && pc.replacesPartitionOf(a.Add)
 }
 
 // encodeCommitFile returns the content of the commit that applies the draft on top of a state.
-func (d *pendingCommit) encodeCommitFile(s *tableState, now time.Time) []byte {
+func (pc *pendingCommit) encodeCommitFile(s *tableState, now time.Time) []byte {
 	millis := now.UnixMilli()
 	mode := "Overwrite"
-	if d.isAppend() {
+	if pc.isAppend() {
 		mode = "Append"
 	}
 	// Mark an append as blind, which means that it read nothing from the table. Spark's concurrent updates then
 	// don't conflict with it.
-	info := &commitInfo{Timestamp: millis, Operation: "WRITE", OperationParameters: jsonObject{"mode": mode}, IsBlindAppend: d.isAppend(), EngineInfo: millraceEngineInfo}
+	info := &commitInfo{Timestamp: millis, Operation: "WRITE", OperationParameters: jsonObject{"mode": mode}, IsBlindAppend: pc.isAppend(), EngineInfo: millraceEngineInfo}
 	if s.hasInCommitTimestamps() {
 		info.InCommitTimestamp = max(millis, s.committedAt.UnixMilli()+1)
 	}
 	actions := []action{{CommitInfo: info}}
 	if s.version < 0 {
-		d.metadata.ID = uuid.NewString()
-		d.metadata.CreatedAtMillis = &millis
+		pc.metadata.ID = uuid.NewString()
+		pc.metadata.CreatedAtMillis = &millis
 	}
-	if d.metadata != nil {
+	if pc.metadata != nil {
 		// Repeat no protocol that the table has already, because Spark's writers fail beside any protocol action.
-		if d.protocol != s.protocol {
-			actions = append(actions, action{Protocol: d.protocol})
+		if pc.protocol != s.protocol {
+			actions = append(actions, action{Protocol: pc.protocol})
 		}
-		actions = append(actions, action{Metadata: d.metadata})
+		actions = append(actions, action{Metadata: pc.metadata})
 	}
-	actions = append(actions, action{Txn: &txnAction{d.WriterName, d.Epoch, &millis}})
-	for _, a := range d.removes {
+	actions = append(actions, action{Txn: &txnAction{pc.WriterName, pc.Epoch, &millis}})
+	for _, a := range pc.removes {
 		actions = append(actions, action{Remove: &removeAction{
 			Path:                a.Path,
 			DeletedAtMillis:     &millis,
@@ -379,7 +379,7 @@ func (d *pendingCommit) encodeCommitFile(s *tableState, now time.Time) []byte {
 			DeletionVector:      a.DeletionVector,
 		}})
 	}
-	for _, a := range d.adds {
+	for _, a := range pc.adds {
 		a.ModifiedAtMillis = millis
 		actions = append(actions, action{Add: a})
 	}

@@ -49,37 +49,37 @@ func (v *deletionVector) uniqueID() string {
 // locateDeletionVector describes the deletion vector of a data file. The argument rows is the data file's row count, or -1 if
 // unknown. If the vector is stored in a file, the returned byte range also covers the length field before the
 // vector, and the checksum after it.
-func (t *Table) locateDeletionVector(a *addAction, rows int64) (d lake.DeletedRowsRef, err error) {
+func (t *Table) locateDeletionVector(a *addAction, rows int64) (ref lake.DeletedRowsRef, err error) {
 	v := a.DeletionVector
 	// The offset defaults to 1, because byte 0 of a vector file holds the format version.
-	d = lake.DeletedRowsRef{Kind: lake.DeltaDeletionVector, DeletedRowCount: v.DeletedRowCount, Offset: 1, Length: int64(v.SizeBytes) + 8}
+	ref = lake.DeletedRowsRef{Kind: lake.DeltaDeletionVector, DeletedRowCount: v.DeletedRowCount, Offset: 1, Length: int64(v.SizeBytes) + 8}
 	if v.Offset != nil {
-		d.Offset = int64(*v.Offset)
+		ref.Offset = int64(*v.Offset)
 	}
-	isValid := min(int64(v.SizeBytes)-1, v.DeletedRowCount, d.Offset) >= 0 && (rows < 0 || v.DeletedRowCount <= rows)
+	isValid := min(int64(v.SizeBytes)-1, v.DeletedRowCount, ref.Offset) >= 0 && (rows < 0 || v.DeletedRowCount <= rows)
 	switch v.StorageType {
 	case "i":
 		decoded := decodeZ85(v.PathOrInlineData)
 		isValid = isValid && len(decoded) >= int(v.SizeBytes)
 		if isValid {
-			d.InlineVector = decoded[:v.SizeBytes]
-			d.Offset = 0
-			d.Length = 0
+			ref.InlineVector = decoded[:v.SizeBytes]
+			ref.Offset = 0
+			ref.Length = 0
 		}
 	case "p":
-		d.Path, err = resolveFileURI(t.folder, v.PathOrInlineData, t.extraFolders...)
+		ref.Path, err = resolveFileURI(t.folder, v.PathOrInlineData, t.extraFolders...)
 	case "u":
 		cut := max(len(v.PathOrInlineData)-z85UUIDLength, 0)
 		id, invalid := uuid.FromBytes(decodeZ85(v.PathOrInlineData[cut:]))
 		isValid = isValid && invalid == nil
-		d.Path, err = resolveFileURI(t.folder, escapePathAsURI(location.Join(v.PathOrInlineData[:cut], "deletion_vector_"+id.String()+".bin")))
+		ref.Path, err = resolveFileURI(t.folder, escapePathAsURI(location.Join(v.PathOrInlineData[:cut], "deletion_vector_"+id.String()+".bin")))
 	default:
-		return d, t.fatalErrorf("has a deletion vector of the storage type %.40q, which Millrace can't read", v.StorageType)
+		return ref, t.fatalErrorf("has a deletion vector of the storage type %.40q, which Millrace can't read", v.StorageType)
 	}
 	if !isValid {
-		return d, t.corruptLogErrorf("the deletion vector of %.200q is not valid", a.Path)
+		return ref, t.corruptLogErrorf("the deletion vector of %.200q is not valid", a.Path)
 	}
-	return d, err
+	return ref, err
 }
 
 // decodeZ85 decodes text in the Z85 encoding. It returns nil if the text is not valid.
@@ -102,36 +102,36 @@ func decodeZ85(text string) (decoded []byte) {
 }
 
 // ReadDeletedRows returns the numbers of the rows that a deletion vector deletes.
-func ReadDeletedRows(ctx context.Context, storage lake.Storage, d lake.DeletedRowsRef) (*roaring64.Bitmap, error) {
+func ReadDeletedRows(ctx context.Context, storage lake.Storage, ref lake.DeletedRowsRef) (*roaring64.Bitmap, error) {
 	damaged := func(err error) error {
-		if d.Path == "" {
+		if ref.Path == "" {
 			return processor.Fatal("a deletion vector in the table's log is damaged: %v", err)
 		}
-		return processor.Fatal("the deletion vector at byte %d of %s is damaged: %v", d.Offset, d.Path, err)
+		return processor.Fatal("the deletion vector at byte %d of %s is damaged: %v", ref.Offset, ref.Path, err)
 	}
-	encoded := d.InlineVector
-	if d.Path != "" {
-		file, err := storage.Open(ctx, d.Path)
+	encoded := ref.InlineVector
+	if ref.Path != "" {
+		file, err := storage.Open(ctx, ref.Path)
 		if err != nil {
 			return nil, err
 		}
 		defer file.Close()
-		if d.Offset < 0 || d.Length < 8 || d.Length > file.Size()-d.Offset {
-			return nil, damaged(fmt.Errorf("it can't have %d bytes", d.Length))
-		} else if d.Length > maxDeletionVectorBytes {
-			return nil, processor.Fatal("%s %v: compact the table", d.Path, lake.LimitErrorf("a deletion vector has more than %d MiB", maxDeletionVectorBytes>>20))
+		if ref.Offset < 0 || ref.Length < 8 || ref.Length > file.Size()-ref.Offset {
+			return nil, damaged(fmt.Errorf("it can't have %d bytes", ref.Length))
+		} else if ref.Length > maxDeletionVectorBytes {
+			return nil, processor.Fatal("%s %v: compact the table", ref.Path, lake.LimitErrorf("a deletion vector has more than %d MiB", maxDeletionVectorBytes>>20))
 		}
-		framed := make([]byte, d.Length)
-		if _, err := io.ReadFull(io.NewSectionReader(file, d.Offset, d.Length), framed); err != nil {
+		framed := make([]byte, ref.Length)
+		if _, err := io.ReadFull(io.NewSectionReader(file, ref.Offset, ref.Length), framed); err != nil {
 			return nil, err
 		}
-		encoded = framed[4 : d.Length-4]
+		encoded = framed[4 : ref.Length-4]
 		if int(binary.BigEndian.Uint32(framed)) != len(encoded) ||
-			binary.BigEndian.Uint32(framed[d.Length-4:]) != crc32.ChecksumIEEE(encoded) {
+			binary.BigEndian.Uint32(framed[ref.Length-4:]) != crc32.ChecksumIEEE(encoded) {
 			return nil, damaged(errors.New("its length or its checksum is wrong"))
 		}
 	}
-	rows, err := decodeDeletionVector(encoded, d.DeletedRowCount)
+	rows, err := decodeDeletionVector(encoded, ref.DeletedRowCount)
 	if err != nil {
 		return nil, damaged(err)
 	}

@@ -15,13 +15,13 @@ func (t *Table) WasRolledBack(ctx context.Context, writer string) (bool, error) 
 	if err != nil || s.txnsByWriter[writer] == nil {
 		return false, err
 	}
-	kept := s.version // the restores seen so far have undone all versions after kept
+	lastKeptVersion := s.version // the restores seen so far have undone all versions after kept
 	own, err := t.walkBackToWriterCommit(ctx, s, writer, func(c *commit) {
-		if c.version <= kept && c.info.Operation == "RESTORE" {
-			kept = c.restoredVersion()
+		if c.version <= lastKeptVersion && c.info.Operation == "RESTORE" {
+			lastKeptVersion = c.restoredVersion()
 		}
 	})
-	return own != nil && own.version > kept, err
+	return own != nil && own.version > lastKeptVersion, err
 }
 
 // WereAllFilesReplaced implements lake.WritableTable. It counts files: after a commit that removes all files, the table has only that
@@ -31,27 +31,27 @@ func (t *Table) WereAllFilesReplaced(ctx context.Context, writer string) (bool, 
 	if err != nil || s.txnsByWriter[writer] == nil {
 		return false, err
 	}
-	gained := 0 // the files that the commits seen so far have added, minus those that they have removed
-	maxIfReplaced := -1
-	kept := s.version // the restores seen so far have undone all versions after kept
+	netAddedFiles := 0 // the files that the commits seen so far have added, minus those that they have removed
+	maxFilesIfReplaced := -1
+	lastKeptVersion := s.version // the restores seen so far have undone all versions after kept
 	_, err = t.walkBackToWriterCommit(ctx, s, writer, func(c *commit) {
 		adds, removes := c.countAddsAndRemoves()
 		// An update of a small table rewrites all files too, and so does a job of Millrace that reads its output.
 		isUpdate := slices.Contains([]any{"UPDATE", "MERGE", "DELETE"}, c.info.Operation) || c.info.EngineInfo == millraceEngineInfo
 		switch {
-		case c.version > kept: // undone by a later restore
+		case c.version > lastKeptVersion: // undone by a later restore
 		case c.info.Operation == "RESTORE":
-			kept = c.restoredVersion()
+			lastKeptVersion = c.restoredVersion()
 		case c.updatesOrDeletesRows() && (adds == 0 || !isUpdate):
-			maxIfReplaced = max(maxIfReplaced, gained+adds)
+			maxFilesIfReplaced = max(maxFilesIfReplaced, netAddedFiles+adds)
 		}
-		gained += adds - removes
+		netAddedFiles += adds - removes
 	})
-	if err != nil || maxIfReplaced < 0 {
+	if err != nil || maxFilesIfReplaced < 0 {
 		return false, err
 	}
 	live, _, err := t.replayFileActions(ctx, s, "add")
-	return len(live) <= maxIfReplaced, err
+	return len(live) <= maxFilesIfReplaced, err
 }
 
 func (c *commit) countAddsAndRemoves() (adds, removes int) {

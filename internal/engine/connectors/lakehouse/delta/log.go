@@ -52,13 +52,13 @@ type logListing struct {
 
 // listLogFrom lists the log from a version on.
 func (t *Table) listLogFrom(ctx context.Context, from int64) (*logListing, error) {
-	type identity struct {
+	type checkpointID struct {
 		version int64
 		parts   int
 		name    string // the file's name, if the checkpoint has one part
 	}
 	l := &logListing{latestVersion: -1, modTimesByVersion: map[int64]time.Time{}}
-	found := map[identity][]string{}
+	found := map[checkpointID][]string{}
 	for entry, err := range t.storage.List(ctx, t.logPath(""), fmt.Sprintf("%020d", from)) {
 		if err != nil {
 			return nil, err
@@ -67,7 +67,7 @@ func (t *Table) listLogFrom(ctx context.Context, from int64) (*logListing, error
 		if match == nil {
 			continue
 		}
-		id := identity{parts: 1, name: entry.Name}
+		id := checkpointID{parts: 1, name: entry.Name}
 		id.version, _ = strconv.ParseInt(match[1], 10, 64)
 		if match[3] != "" {
 			id.parts, _ = strconv.Atoi(match[3])

@@ -231,16 +231,16 @@ func (t *Table) loadAtTime(ctx context.Context, at time.Time) (*tableState, erro
 		return nil, err
 	}
 	versions := slices.Sorted(maps.Keys(l.modTimesByVersion))
-	recorded := len(versions) // the index of the first commit with an in-commit timestamp
+	firstTimestamped := len(versions) // the index of the first commit with an in-commit timestamp
 	if s.hasInCommitTimestamps() {
 		since, _ := strconv.ParseInt(s.metadata.Configuration["delta.inCommitTimestampEnablementVersion"], 10, 64)
-		recorded, _ = slices.BinarySearch(versions, since)
+		firstTimestamped, _ = slices.BinarySearch(versions, since)
 	}
 	// In-commit timestamps always increase, so use a binary search for the commits that have them. Older commits
 	// have only file modification times, which may be out of order. Those commits are scanned up to the first one
 	// that is too late.
-	count := recorded + sort.Search(len(versions)-recorded, func(i int) bool {
-		c, failed := t.readCommit(ctx, versions[recorded+i])
+	count := firstTimestamped + sort.Search(len(versions)-firstTimestamped, func(i int) bool {
+		c, failed := t.readCommit(ctx, versions[firstTimestamped+i])
 		err = cmp.Or(err, failed)
 		return failed != nil || timeFromJSONMillis(c.info.InCommitTimestamp).After(at)
 	})
@@ -248,7 +248,7 @@ func (t *Table) loadAtTime(ctx context.Context, at time.Time) (*tableState, erro
 		return nil, t.fatalIfNotExist(err, "lost versions while it was read: run the job again")
 	}
 	isLater := func(version int64) bool { return l.modTimesByVersion[version].Truncate(time.Millisecond).After(at) }
-	if i := slices.IndexFunc(versions[:recorded], isLater); count == recorded && i >= 0 {
+	if i := slices.IndexFunc(versions[:firstTimestamped], isLater); count == firstTimestamped && i >= 0 {
 		count = i
 	}
 	if count == 0 {

@@ -36,14 +36,14 @@ func (s *schema) parseStats(a *addAction) (rows int64, bounds map[string]lake.Co
 	rows = -1
 	bounds = make(map[string]lake.ColumnBounds, min(len(s.columnsByPhysicalName), len(text)/32))
 	isTight := a.DeletionVector == nil
-	for part, values := range iterateJSONMembers(text) {
-		switch part {
+	for statistic, values := range iterateJSONMembers(text) {
+		switch statistic {
 		case "numRecords":
 			rows = parseCountOrUnknown(values)
 		case "tightBounds":
 			isTight = isTight && values != "false"
 		case "minValues", "maxValues", "nullCount":
-			s.addBoundsFromStats(part, values, bounds)
+			s.addBoundsFromStats(statistic, values, bounds)
 		}
 	}
 	// The NULL counts may or may not include deleted rows. So trust a count only if it says that no rows or all
@@ -59,7 +59,7 @@ func (s *schema) parseStats(a *addAction) (rows int64, bounds map[string]lake.Co
 }
 
 // addBoundsFromStats adds one part of a file's statistics (minValues, maxValues or nullCount) to bounds.
-func (s *schema) addBoundsFromStats(part, values string, bounds map[string]lake.ColumnBounds) {
+func (s *schema) addBoundsFromStats(statistic, values string, bounds map[string]lake.ColumnBounds) {
 	for name, value := range iterateJSONMembers(values) {
 		c := s.columnsByPhysicalName[name]
 		if c == nil || value == "null" {
@@ -69,7 +69,7 @@ func (s *schema) addBoundsFromStats(part, values string, bounds map[string]lake.
 		if !ok {
 			b.NullCount = -1
 		}
-		switch part {
+		switch statistic {
 		case "minValues":
 			b.Min = s.parseSafeBound(c, value, false)
 		case "maxValues":

@@ -156,11 +156,11 @@ func (a *appendCommit) newAvroPath(prefix string) string {
 // toCatalogPath rewrites a path to use the same scheme and prefix as the table's location in the catalog, so that other
 // engines can open it with their settings. A path outside the table's bucket or file system is returned unchanged.
 func (m *tableMetadata) toCatalogPath(path string) string {
-	theirs := strings.TrimRight(m.Location, "/")
-	ours := m.tableFolder
-	key := location.Parse(ours).Key
-	if rest, isSameStore := strings.CutPrefix(path, strings.TrimSuffix(ours, key)); isSameStore && strings.HasSuffix(theirs, key) {
-		return strings.TrimSuffix(theirs, key) + rest
+	catalogFolder := strings.TrimRight(m.Location, "/")
+	canonicalFolder := m.tableFolder
+	key := location.Parse(canonicalFolder).Key
+	if rest, isSameStore := strings.CutPrefix(path, strings.TrimSuffix(canonicalFolder, key)); isSameStore && strings.HasSuffix(catalogFolder, key) {
+		return strings.TrimSuffix(catalogFolder, key) + rest
 	}
 	return path
 }

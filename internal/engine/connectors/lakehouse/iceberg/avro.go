@@ -232,7 +232,7 @@ func optionalAvroField(id int32, name string, t any) jsonObject {
 
 // manifestListSchema returns the schema of a manifest list of version 2.
 func manifestListSchema() jsonObject {
-	span := avroRecord("r508", requiredAvroField(509, "contains_null", "boolean"), optionalAvroField(518, "contains_nan", "boolean"),
+	summary := avroRecord("r508", requiredAvroField(509, "contains_null", "boolean"), optionalAvroField(518, "contains_nan", "boolean"),
 		optionalAvroField(510, "lower_bound", "bytes"), optionalAvroField(511, "upper_bound", "bytes"))
 	return avroRecord("manifest_file",
 		requiredAvroField(500, "manifest_path", "string"), requiredAvroField(501, "manifest_length", "long"), requiredAvroField(502, "partition_spec_id", "int"),
@@ -240,7 +240,7 @@ func manifestListSchema() jsonObject {
 		requiredAvroField(503, "added_snapshot_id", "long"),
 		requiredAvroField(504, "added_files_count", "int"), requiredAvroField(505, "existing_files_count", "int"), requiredAvroField(506, "deleted_files_count", "int"),
 		requiredAvroField(512, "added_rows_count", "long"), requiredAvroField(513, "existing_rows_count", "long"), requiredAvroField(514, "deleted_rows_count", "long"),
-		optionalAvroField(507, "partitions", jsonObject{"type": "array", "items": span, "element-id": 508}))
+		optionalAvroField(507, "partitions", jsonObject{"type": "array", "items": summary, "element-id": 508}))
 }
 
 // manifestSchema returns the Avro schema of a manifest that lists data files, in format version 2. The argument

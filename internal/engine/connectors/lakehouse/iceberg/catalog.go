@@ -123,8 +123,8 @@ func (c *catalogTable) parseURLParameters(tableURL *url.URL) error {
 
 // loadEndpointPaths fetches the catalog's configuration, once, and returns the paths for later requests.
 func (c *catalogTable) loadEndpointPaths(ctx context.Context) (*endpointPaths, error) {
-	if r := c.cachedPaths.Load(); r != nil {
-		return r, nil
+	if paths := c.cachedPaths.Load(); paths != nil {
+		return paths, nil
 	}
 	type settings struct {
 		Prefix    string `json:"prefix"`
@@ -140,23 +140,23 @@ func (c *catalogTable) loadEndpointPaths(ctx context.Context) (*endpointPaths, e
 	} else if err != nil {
 		return nil, err
 	}
-	r := &endpointPaths{}
+	paths := &endpointPaths{}
 	for part := range strings.SplitSeq(cmp.Or(config.Overrides.Prefix, config.Defaults.Prefix), "/") {
 		part = unescapeIfValid(part)
 		if !isEmptyOrDotSegment(part) {
-			r.namespaces += "/" + escapePathSegment(part)
+			paths.namespaces += "/" + escapePathSegment(part)
 		}
 	}
-	r.namespaces += "/namespaces"
+	paths.namespaces += "/namespaces"
 	separator := fmt.Sprintf("%%%02X", unescapeIfValid(cmp.Or(config.Overrides.Separator, config.Defaults.Separator, "%1F"))[0])
 	var levels []string
 	for _, level := range c.namespace {
 		levels = append(levels, escapePathSegment(level))
 	}
-	r.tables = r.namespaces + "/" + strings.Join(levels, separator) + "/tables"
-	r.table = r.tables + "/" + escapePathSegment(c.tableName)
-	c.cachedPaths.Store(r)
-	return r, nil
+	paths.tables = paths.namespaces + "/" + strings.Join(levels, separator) + "/tables"
+	paths.table = paths.tables + "/" + escapePathSegment(c.tableName)
+	c.cachedPaths.Store(paths)
+	return paths, nil
 }
 
 // escapePathSegment escapes a name for a URL path. It also escapes the plus sign, which some catalogs read as a space.
@@ -173,14 +173,14 @@ func unescapeIfValid(text string) string {
 
 // loadTable returns the table's current metadata.
 func (c *catalogTable) loadTable(ctx context.Context) (*tableMetadata, error) {
-	r, err := c.loadEndpointPaths(ctx)
+	paths, err := c.loadEndpointPaths(ctx)
 	if err != nil {
 		return nil, err
 	}
-	m, err := c.requestTableMetadata(ctx, r.table, nil)
+	m, err := c.requestTableMetadata(ctx, paths.table, nil)
 	// Trust a 404 only if it comes from the catalog itself. A proxy in front of a stopped catalog may answer 404
 	// too. The table would then seem to be gone, together with the record of which epochs were committed.
-	if answer, _ := errors.AsType[httpStatusError](err); answer.status == http.StatusNotFound && answer.isFromCatalog {
+	if statusErr, _ := errors.AsType[httpStatusError](err); statusErr.status == http.StatusNotFound && statusErr.isFromCatalog {
 		return nil, tableNotFoundError(c.displayURL + ": the catalog has no such table")
 	}
 	return m, err
@@ -188,11 +188,11 @@ func (c *catalogTable) loadTable(ctx context.Context) (*tableMetadata, error) {
 
 // requestTableMetadata makes a request whose answer has the table's metadata.
 func (c *catalogTable) requestTableMetadata(ctx context.Context, path string, body any) (*tableMetadata, error) {
-	var answer struct{ Metadata json.RawMessage }
-	if err := c.sendWithTokenRefresh(ctx, path, body, &answer); err != nil {
+	var response struct{ Metadata json.RawMessage }
+	if err := c.sendWithTokenRefresh(ctx, path, body, &response); err != nil {
 		return nil, err
 	}
-	m, err := parseMetadata(c.displayURL, answer.Metadata)
+	m, err := parseMetadata(c.displayURL, response.Metadata)
 	if err != nil {
 		return nil, err
 	}
@@ -282,28 +282,28 @@ func (e httpStatusError) Unwrap() error { return e.error }
 
 // httpStatusCode returns the HTTP status of an error, or 0.
 func httpStatusCode(err error) int {
-	r, _ := errors.AsType[httpStatusError](err)
-	return r.status
+	statusErr, _ := errors.AsType[httpStatusError](err)
+	return statusErr.status
 }
 
 func (c *catalogTable) newStatusError(status int, content []byte, token string) error {
-	var answer struct{ Error struct{ Message string } }
-	_ = json.Unmarshal(content, &answer) // ignore errors: a proxy's response has no message
-	message := c.networkAccess.Redact(cmp.Or(answer.Error.Message, http.StatusText(status)))
+	var response struct{ Error struct{ Message string } }
+	_ = json.Unmarshal(content, &response) // ignore errors: a proxy's response has no message
+	message := c.networkAccess.Redact(cmp.Or(response.Error.Message, http.StatusText(status)))
 	if token != "" {
 		message = strings.ReplaceAll(message, token, "(the token)")
 	}
 	text := fmt.Sprintf("the catalog of %s answers %d %.300q", c.displayURL, status, message)
-	r := httpStatusError{status: status, isFromCatalog: answer.Error.Message != "", error: processor.Fatal("%s", text)}
+	statusErr := httpStatusError{status: status, isFromCatalog: response.Error.Message != "", error: processor.Fatal("%s", text)}
 	switch {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden, status == statusTokenExpired:
-		r.error = processor.Ineligible("%s: it needs a password with the right to use this table, which is a valid token, or OAuth client credentials as ID:SECRET; %s", text, c.networkAccess.PasswordSetupHint())
+		statusErr.error = processor.Ineligible("%s: it needs a password with the right to use this table, which is a valid token, or OAuth client credentials as ID:SECRET; %s", text, c.networkAccess.PasswordSetupHint())
 	case status/100 == 3:
-		r.error = processor.Fatal("%s, and redirects are not followed: name the final address", text)
+		statusErr.error = processor.Fatal("%s, and redirects are not followed: name the final address", text)
 	case status/100 == 5 || slices.Contains([]int{
 		http.StatusNotFound, http.StatusRequestTimeout, http.StatusConflict, http.StatusTooManyRequests,
 	}, status):
-		r.error = errors.New(text)
+		statusErr.error = errors.New(text)
 	}
-	return r
+	return statusErr
 }

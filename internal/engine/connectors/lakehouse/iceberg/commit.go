@@ -173,23 +173,23 @@ func (c *catalogTable) FolderForNewTable(ctx context.Context) (string, error) {
 // createTable asks the catalog to create a table. It also creates a missing namespace, just as other outputs create a
 // missing folder.
 func (c *catalogTable) createTable(ctx context.Context, request jsonObject) (*tableMetadata, error) {
-	r, err := c.loadEndpointPaths(ctx)
+	paths, err := c.loadEndpointPaths(ctx)
 	if err != nil {
 		return nil, err
 	}
 	request["name"] = c.tableName
 	request["properties"] = jsonObject{"format-version": strconv.Itoa(writableFormatVersion), lake.CreatedByMillraceProperty: "true"}
-	m, err := c.requestTableMetadata(ctx, r.tables, request)
+	m, err := c.requestTableMetadata(ctx, paths.tables, request)
 	if httpStatusCode(err) != http.StatusNotFound {
 		return m, err
 	}
 	for level := range c.namespace {
-		err := c.sendWithTokenRefresh(ctx, r.namespaces, jsonObject{"namespace": c.namespace[:level+1]}, nil)
+		err := c.sendWithTokenRefresh(ctx, paths.namespaces, jsonObject{"namespace": c.namespace[:level+1]}, nil)
 		if isLast := level == len(c.namespace)-1; err != nil && isLast && httpStatusCode(err) != http.StatusConflict {
 			return nil, err
 		}
 	}
-	return c.requestTableMetadata(ctx, r.tables, request)
+	return c.requestTableMetadata(ctx, paths.tables, request)
 }
 
 // loadOrCreateTable returns the table's metadata, and creates an empty table if there is none. If the process dies
@@ -230,19 +230,19 @@ func (c *catalogTable) loadOrCreateTable(ctx context.Context, change *lake.Chang
 // columnsAfterCommit returns the columns that the table has after a change. It fails unless the table can still take the
 // change's files.
 func (m *tableMetadata) columnsAfterCommit(change *lake.Change) ([]lake.Field, error) {
-	now, err := m.snapshotAt(lake.SnapshotSelector{})
+	current, err := m.snapshotAt(lake.SnapshotSelector{})
 	if err != nil {
 		return nil, err
 	}
 	base := change.BaseSnapshot
 	if base == nil {
-		base = &lake.Snapshot{TableID: now.TableID, Folder: change.Folder, PartitionBy: change.PartitionBy}
+		base = &lake.Snapshot{TableID: current.TableID, Folder: change.Folder, PartitionBy: change.PartitionBy}
 	}
-	if now.TableID != base.TableID {
+	if current.TableID != base.TableID {
 		return nil, m.tableReplacedError()
 	}
-	columns, ok := change.ColumnsAfterCommit(now)
-	if !ok || !slices.Equal(now.PartitionBy, base.PartitionBy) || now.Folder != base.Folder {
+	columns, ok := change.ColumnsAfterCommit(current)
+	if !ok || !slices.Equal(current.PartitionBy, base.PartitionBy) || current.Folder != base.Folder {
 		return nil, processor.Fatal("another writer has changed the columns, the partitioning or the folder of %s while the job ran: run the job again", m.tableName)
 	}
 	return columns, nil

@@ -44,13 +44,13 @@ const unpartitionedKey = ""
 
 // buildDeleteIndex reads the manifests of a snapshot's delete files.
 func (r manifestReader) buildDeleteIndex(ctx context.Context, manifests []*manifest) (*deleteIndex, error) {
-	x := &deleteIndex{
+	idx := &deleteIndex{
 		tableMetadata:             r.tableMetadata,
 		byDataFilePath:            map[string][]deleteFile{},
 		byPartition:               map[string][]deleteFile{},
 		maxEqualitySeqByPartition: map[string]int64{},
 	}
-	return x, readParallelInOrder(ctx, manifests, func(ctx context.Context, m *manifest) (files []deleteFile, err error) {
+	return idx, readParallelInOrder(ctx, manifests, func(ctx context.Context, m *manifest) (files []deleteFile, err error) {
 		err = r.forEachEntry(ctx, m, func(e *manifestEntry) error {
 			if e.Status == statusDeleted {
 				return nil
@@ -60,7 +60,7 @@ func (r manifestReader) buildDeleteIndex(ctx context.Context, manifests []*manif
 			return err
 		})
 		return files, err
-	}, x.add)
+	}, idx.add)
 }
 
 func (r manifestReader) toDeleteFile(e *manifestEntry) (f deleteFile, err error) {
@@ -110,14 +110,14 @@ func (f deleteFile) mayApplyTo(path string) bool {
 	return f.minDataFilePath <= path && (f.maxDataFilePath == "" || path <= f.maxDataFilePath)
 }
 
-func (x *deleteIndex) add(f deleteFile) error {
+func (idx *deleteIndex) add(f deleteFile) error {
 	switch {
 	case f.isEqualityDelete:
-		x.maxEqualitySeqByPartition[f.partitionKey] = max(x.maxEqualitySeqByPartition[f.partitionKey], f.sequenceNumber)
+		idx.maxEqualitySeqByPartition[f.partitionKey] = max(idx.maxEqualitySeqByPartition[f.partitionKey], f.sequenceNumber)
 	case f.appliesToOneFile():
-		x.byDataFilePath[f.minDataFilePath] = append(x.byDataFilePath[f.minDataFilePath], f)
+		idx.byDataFilePath[f.minDataFilePath] = append(idx.byDataFilePath[f.minDataFilePath], f)
 	default:
-		x.byPartition[f.partitionKey] = append(x.byPartition[f.partitionKey], f)
+		idx.byPartition[f.partitionKey] = append(idx.byPartition[f.partitionKey], f)
 	}
 	return nil
 }
@@ -145,16 +145,16 @@ func (m *tableMetadata) partitionKey(d *dataFile) string {
 // deletesForFile returns the deletes that apply to a data file. Positional deletes apply to the files of their own commit and
 // of earlier commits. Equality deletes apply only to the files of earlier commits. A deletion vector replaces the
 // file's positional deletes, because it includes them.
-func (x *deleteIndex) deletesForFile(e *manifestEntry) ([]lake.DeletedRowsRef, error) {
-	if len(x.byDataFilePath)+len(x.byPartition)+len(x.maxEqualitySeqByPartition) == 0 {
+func (idx *deleteIndex) deletesForFile(e *manifestEntry) ([]lake.DeletedRowsRef, error) {
+	if len(idx.byDataFilePath)+len(idx.byPartition)+len(idx.maxEqualitySeqByPartition) == 0 {
 		return nil, nil
 	}
-	path, partition := e.File.Path, x.partitionKey(&e.File)
-	if *e.DataSequenceNumber < max(x.maxEqualitySeqByPartition[partition], x.maxEqualitySeqByPartition[unpartitionedKey]) {
-		return nil, x.unsupportedError("equality deletes", "compact it, as with Spark's rewrite_data_files")
+	path, partition := e.File.Path, idx.partitionKey(&e.File)
+	if *e.DataSequenceNumber < max(idx.maxEqualitySeqByPartition[partition], idx.maxEqualitySeqByPartition[unpartitionedKey]) {
+		return nil, idx.unsupportedError("equality deletes", "compact it, as with Spark's rewrite_data_files")
 	}
 	var vectors, positions []lake.DeletedRowsRef
-	for _, candidates := range [][]deleteFile{x.byDataFilePath[path], x.byPartition[partition]} {
+	for _, candidates := range [][]deleteFile{idx.byDataFilePath[path], idx.byPartition[partition]} {
 		for _, f := range candidates {
 			switch {
 			case f.sequenceNumber < *e.DataSequenceNumber || !f.mayApplyTo(path):
@@ -171,8 +171,8 @@ func (x *deleteIndex) deletesForFile(e *manifestEntry) ([]lake.DeletedRowsRef, e
 		return nil, corruptFileError(vectors[0].Path, fmt.Errorf("the data file %s has several deletion vectors, or more deleted rows than rows", path))
 	case len(vectors) == 1:
 		return vectors, nil
-	case x.filePairCount.Add(int64(len(positions))) > maxDeleteFilePairs:
-		return nil, x.unsupportedError("millions of pairs of a data file and a delete file", "compact it, as with Spark's rewrite_data_files")
+	case idx.filePairCount.Add(int64(len(positions))) > maxDeleteFilePairs:
+		return nil, idx.unsupportedError("millions of pairs of a data file and a delete file", "compact it, as with Spark's rewrite_data_files")
 	}
 	return positions, nil
 }

@@ -22,20 +22,20 @@ const maxDeletedRowPosition = 1 << 32
 
 // ReadDeletedRows returns the numbers of the deleted rows, which it reads from a deletion vector or from a file of
 // positional deletes.
-func ReadDeletedRows(ctx context.Context, storage lake.Storage, d lake.DeletedRowsRef) (*roaring64.Bitmap, error) {
+func ReadDeletedRows(ctx context.Context, storage lake.Storage, ref lake.DeletedRowsRef) (*roaring64.Bitmap, error) {
 	// Iceberg encodes deletion vectors exactly as Delta does.
-	if d.Kind == lake.IcebergDeletionVector {
-		return delta.ReadDeletedRows(ctx, storage, d)
+	if ref.Kind == lake.IcebergDeletionVector {
+		return delta.ReadDeletedRows(ctx, storage, ref)
 	}
-	opened, err := storage.Open(ctx, d.Path)
+	opened, err := storage.Open(ctx, ref.Path)
 	if err != nil {
 		return nil, err
 	}
 	defer opened.Close()
 	rows := roaring64.New()
 	in := &errorRecordingReader{FileReader: opened}
-	err = decodeWithRecover(d.Path, func() error {
-		return readPositionDeletes(ctx, io.NewSectionReader(in, 0, in.Size()), d.DataFilePath, rows)
+	err = decodeWithRecover(ref.Path, func() error {
+		return readPositionDeletes(ctx, io.NewSectionReader(in, 0, in.Size()), ref.DataFilePath, rows)
 	})
 	return rows, cmp.Or(context.Cause(ctx), in.readErr, err)
 }

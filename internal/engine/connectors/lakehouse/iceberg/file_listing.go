@@ -89,34 +89,34 @@ func (l *fileLister) yieldAppendedFiles(ctx context.Context, after, last int64, 
 		id = *s.ParentID
 	}
 	slices.Reverse(chain)
-	type found struct {
+	type listedItem struct {
 		file    *lake.DataFile
 		changes *snapshot // set in place of file, for a snapshot that changes rows
 	}
-	read := func(ctx context.Context, commit []*snapshot) (all []found, _ error) {
+	read := func(ctx context.Context, commit []*snapshot) (all []listedItem, _ error) {
 		for _, s := range commit {
 			files, err := l.readFilesAddedBy(ctx, s)
 			if errors.Is(err, errChangesRows) {
-				return []found{{changes: s}}, nil
+				return []listedItem{{changes: s}}, nil
 			} else if err != nil {
 				return nil, err
 			}
 			for _, f := range files {
-				all = append(all, found{file: f})
+				all = append(all, listedItem{file: f})
 			}
 		}
 		return all, nil
 	}
 	commits := l.groupSnapshotsByCommit(after, chain)
-	sequels := l.findPairedAppends(commits)
+	pairedAppendIDs := l.findPairedAppends(commits)
 	yieldFile := l.rejectDuplicates(yield)
-	return readParallelInOrder(ctx, commits, read, func(next found) error {
+	return readParallelInOrder(ctx, commits, read, func(next listedItem) error {
 		s := next.changes
 		if s == nil {
 			return yieldFile(next.file)
 		}
 		problem := fmt.Sprintf("the snapshot %d of the Iceberg table %s updates or deletes rows", s.ID, l.tableName)
-		skip(lake.RowChangingCommit{Version: s.ID, Description: problem, PairedAppendID: sequels[s.ID]})
+		skip(lake.RowChangingCommit{Version: s.ID, Description: problem, PairedAppendID: pairedAppendIDs[s.ID]})
 		return nil
 	})
 }
@@ -145,7 +145,7 @@ func (m *tableMetadata) groupSnapshotsByCommit(after int64, chain []*snapshot) (
 // Each commit writes a metadata file, so two snapshots have separate commits if such a file was
 // written between them. The times come from several clocks, so they are only good for a warning.
 func (m *tableMetadata) findPairedAppends(commits [][]*snapshot) map[int64]int64 {
-	sequels := map[int64]int64{}
+	pairedAppendIDs := map[int64]int64{}
 	for i := 1; i < len(commits); i++ {
 		before := commits[i-1][0]
 		next := commits[i][0]
@@ -153,10 +153,10 @@ func (m *tableMetadata) findPairedAppends(commits [][]*snapshot) map[int64]int64
 			return before.TimestampMillis <= file.TimestampMillis && file.TimestampMillis < next.TimestampMillis
 		}
 		if next.Summary["operation"] == "append" && !slices.ContainsFunc(m.MetadataLog, liesBetween) {
-			sequels[before.ID] = next.ID
+			pairedAppendIDs[before.ID] = next.ID
 		}
 	}
-	return sequels
+	return pairedAppendIDs
 }
 
 var errChangesRows = errors.New("the snapshot updates or deletes rows")

@@ -130,8 +130,8 @@ func loadMetadataFile(ctx context.Context, storage lake.Storage, path string) (*
 
 // loadFromVersionHint reads the metadata file that version-hint.text names.
 func loadFromVersionHint(ctx context.Context, storage lake.Storage, folder string) (*tableMetadata, error) {
-	in := location.Join(folder, metadataFolder)
-	hintPath := location.Join(in, "version-hint.text")
+	metadataPath := location.Join(folder, metadataFolder)
+	hintPath := location.Join(metadataPath, "version-hint.text")
 	content, err := readFile(ctx, storage, hintPath)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, missingVersionHintError(ctx, storage, folder)
@@ -142,7 +142,7 @@ func loadFromVersionHint(ctx context.Context, storage lake.Storage, folder strin
 	if hint == "" || len(hint) > maxPathBytes || strings.ContainsAny(hint, "/\\\x00") {
 		return nil, corruptFileError(hintPath, errors.New("it holds neither a version nor a file's name"))
 	}
-	path, err := findHintedMetadataFile(ctx, storage, in, hint)
+	path, err := findHintedMetadataFile(ctx, storage, metadataPath, hint)
 	if err != nil {
 		return nil, err
 	} else if path == "" {
@@ -152,7 +152,7 @@ func loadFromVersionHint(ctx context.Context, storage lake.Storage, folder strin
 	// before it updates the hint.
 	if version, err := strconv.ParseUint(hint, 10, 32); err == nil {
 		for lag := uint64(1); ; lag++ {
-			next, err := findFirstExistingFile(ctx, storage, in, metadataFileNames(strconv.FormatUint(version+lag, 10)))
+			next, err := findFirstExistingFile(ctx, storage, metadataPath, metadataFileNames(strconv.FormatUint(version+lag, 10)))
 			if err != nil {
 				return nil, err
 			} else if next == "" {

@@ -126,8 +126,8 @@ func (t partitionTransform) applyToInteger(n int64) (text string, fits bool) {
 	case "bucket":
 		return t.hashToBucket(binary.LittleEndian.AppendUint64(nil, uint64(n))), true
 	case "truncate":
-		least := floorDivide(n, t.bucketsOrWidth) * t.bucketsOrWidth
-		return strconv.FormatInt(least, 10), least <= n && (t.sourceType.name == "long" || least >= math.MinInt32)
+		truncated := floorDivide(n, t.bucketsOrWidth) * t.bucketsOrWidth
+		return strconv.FormatInt(truncated, 10), truncated <= n && (t.sourceType.name == "long" || truncated >= math.MinInt32)
 	case "hour":
 		hours := floorDivide(n, microsPerHour)
 		return strconv.FormatInt(hours, 10), hours == int64(int32(hours))
@@ -157,8 +157,8 @@ func (t partitionTransform) applyToDecimal(n *big.Int) (text string, fits bool) 
 	if t.name == "bucket" {
 		return t.hashToBucket(trimSignExtension(t.sourceType.toTwosComplement(n))), true
 	}
-	least := new(big.Int).Sub(n, new(big.Int).Mod(n, big.NewInt(t.bucketsOrWidth))) // Mod is never negative
-	return t.sourceType.formatDecimal(least)
+	truncated := new(big.Int).Sub(n, new(big.Int).Mod(n, big.NewInt(t.bucketsOrWidth))) // Mod is never negative
+	return t.sourceType.formatDecimal(truncated)
 }
 
 // applyToText takes a string, or the text of a UUID. A string is cut after a number of characters, and not of bytes.

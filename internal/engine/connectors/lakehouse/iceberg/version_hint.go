@@ -19,30 +19,30 @@ var metadataVersionPattern = sync.OnceValue(func() *regexp.Regexp { return regex
 // FindNewerMetadataFile returns the path of the newest metadata file beside the given one, or "" if none is newer than that one.
 // The newer file may belong to a failed commit, so only the user can decide to read it.
 func FindNewerMetadataFile(ctx context.Context, storage lake.Storage, path string) (string, error) {
-	var all []lake.DirEntry
-	var own lake.DirEntry
+	var others []lake.DirEntry
+	var hinted lake.DirEntry
 	for entry, err := range storage.List(ctx, location.Dir(path), "") {
 		switch {
 		case err != nil:
 			return "", err
 		case entry.Name == location.Base(path):
-			own = entry
+			hinted = entry
 		case isMetadataFile(entry.Name) && metadataVersionPattern().MatchString(entry.Name):
-			all = append(all, entry)
+			others = append(others, entry)
 		}
 	}
-	if len(all) == 0 {
+	if len(others) == 0 {
 		return "", nil
 	}
-	if highest := slices.MaxFunc(all, compareMetadataVersions); compareMetadataVersions(highest, own) > 0 {
+	if highest := slices.MaxFunc(others, compareMetadataVersions); compareMetadataVersions(highest, hinted) > 0 {
 		return location.Join(location.Dir(path), highest.Name), nil
 	}
 	// A table that was dropped and created again counts from 0, so its files have lower numbers.
-	latest := slices.MaxFunc(all, func(a, b lake.DirEntry) int {
+	latest := slices.MaxFunc(others, func(a, b lake.DirEntry) int {
 		return cmp.Or(a.ModifiedAt.Compare(b.ModifiedAt), compareMetadataVersions(a, b))
 	})
 	other := location.Join(location.Dir(path), latest.Name)
-	if !latest.ModifiedAt.Before(own.ModifiedAt) && isRecreatedTable(ctx, storage, other, path) {
+	if !latest.ModifiedAt.Before(hinted.ModifiedAt) && isRecreatedTable(ctx, storage, other, path) {
 		return other, nil
 	}
 	return "", nil

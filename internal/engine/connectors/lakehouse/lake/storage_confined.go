@@ -202,11 +202,11 @@ func (s confinedStorage) Replace(ctx context.Context, path string, content []byt
 	if err != nil {
 		return err
 	}
-	draft := bucket.Object{Key: location.Parse(tempPathFor(path)).Key, Size: int64(len(content))}
-	if err := b.Create(ctx, draft.Key, bytes.NewReader(content)); err != nil {
+	temp := bucket.Object{Key: location.Parse(tempPathFor(path)).Key, Size: int64(len(content))}
+	if err := b.Create(ctx, temp.Key, bytes.NewReader(content)); err != nil {
 		return err
 	}
-	return cmp.Or(b.Copy(ctx, draft, key), b.Delete(ctx, draft.Key))
+	return cmp.Or(b.Copy(ctx, temp, key), b.Delete(ctx, temp.Key))
 }
 
 // tempPathFor returns a temporary name in the same folder as a path. Readers of a table's log ignore such names.
@@ -220,21 +220,21 @@ func (s confinedStorage) writeLocalAtomically(path string, content []byte, publi
 		return errTableOnSSHClient
 	}
 	folder := filepath.Dir(path)
-	draft := tempPathFor(path)
+	tempPath := tempPathFor(path)
 	if err := s.mkdirAllDurably(folder); err != nil {
 		return err
 	}
-	file, err := s.roots.Create(draft)
+	file, err := s.roots.Create(tempPath)
 	if err != nil {
 		return err
 	}
 	// Ignore the error, because a leftover temporary file does no harm.
-	defer func() { _ = s.roots.Remove(draft) }()
+	defer func() { _ = s.roots.Remove(tempPath) }()
 	_, err = file.Write(content)
 	if err = cmp.Or(err, file.Sync(), file.Close()); err != nil {
 		return err
 	}
-	if err := publish(draft, path); err != nil {
+	if err := publish(tempPath, path); err != nil {
 		return err
 	}
 	return s.syncDir(folder)

@@ -34,8 +34,8 @@ func TestConformance_Iceberg(t *testing.T) {
 	})
 }
 
-// runConformanceSuite runs the suite with tables that the connector both writes and reads. Package internal/tests/tables compares
-// these with other writers and readers.
+// runConformanceSuite runs the suite with tables that the connector both writes and reads. Package
+// internal/tests/tables compares these with other writers and readers.
 func runConformanceSuite(t *testing.T, format pb.Format, newName func(testing.TB) string) {
 	sinkOf := func(name string) *pb.Sink {
 		return &pb.Sink{Format: format, Files: &pb.FileSink{Folder: name, IfExists: pb.IfExists_IF_EXISTS_APPEND}}

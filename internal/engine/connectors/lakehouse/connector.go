@@ -20,6 +20,7 @@ func init() {
 	source.RegisterDeletedRowsReader(readDeletedRows)
 }
 
+// newSink implements connector.Connector.NewSink. It returns nil if the job's output is not a table.
 func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	if plannedOutputFormat(job) == pb.Format_FORMAT_UNSPECIFIED {
 		return nil

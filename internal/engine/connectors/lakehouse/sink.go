@@ -25,8 +25,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// TableSink is one job's output table. It implements sink.StagedTarget and sink.MarkerReader. For streams, it also implements
-// sink.FileProducer.
+// This file contains the sink's part in planning a job and in starting its attempts. The planner inspects the table
+// with Describe and Check, each attempt writes data files through Begin, and PlanCommit lists what the commit will add
+// and remove. The commit itself is in sink_commit.go, and streams are in sink_stream.go.
+
+// TableSink is one job's output table. It implements sink.StagedTarget and sink.MarkerReader. For streams, it also
+// implements sink.FileProducer.
 type TableSink struct {
 	dataRoots    *dataroots.Roots
 	networkRules *netpolicy.Rules
@@ -35,12 +39,12 @@ type TableSink struct {
 	format       pb.Format
 	plannedTable *workpb.OutputTable // nil before the job is planned
 
-	tableLog         lake.WritableTable // see open
-	cachedStreamSink sink.FileProducer  // see stream
+	tableLog         lake.WritableTable // nil until openTableLog is called
+	cachedStreamSink sink.FileProducer  // nil until streamSink is called
 }
 
-// plannedOutputFormat returns the format (Delta or Iceberg) of a job's output table, based only on the job's spec and plan. The
-// format is unspecified if neither shows that the output is a table.
+// plannedOutputFormat returns the format (Delta or Iceberg) of a job's output table, based only on the job's spec and
+// plan. The format is unspecified if neither shows that the output is a table.
 func plannedOutputFormat(job *workpb.JobContext) pb.Format {
 	if job.GetPlan().GetOutputTable() != nil {
 		return cmp.Or(jobspec.OutputTableFormat(job.GetSpec().GetSink()), pb.Format_FORMAT_DELTA)
@@ -48,11 +52,13 @@ func plannedOutputFormat(job *workpb.JobContext) pb.Format {
 	return jobspec.OutputTableFormat(job.GetSpec().GetSink())
 }
 
-// detectOutputFormat implements connector.Connector.Holds.
+// detectOutputFormat implements connector.Connector.DetectTableFormat. If the job names no table format, an output
+// folder that already contains a Delta log is treated as a Delta table.
 func detectOutputFormat(ctx context.Context, env connector.Env, output *pb.Sink) pb.Format {
 	if named := jobspec.OutputTableFormat(output); named != pb.Format_FORMAT_UNSPECIFIED || output.GetFiles() == nil {
 		return named
 	}
+
 	for _, err := range lake.NewStorage(env.Roots).List(ctx, location.Join(output.GetFiles().GetFolder(), "_delta_log"), "") {
 		if err == nil {
 			return pb.Format_FORMAT_DELTA
@@ -61,7 +67,7 @@ func detectOutputFormat(ctx context.Context, env connector.Env, output *pb.Sink)
 	return pb.Format_FORMAT_UNSPECIFIED
 }
 
-// NewTableSink returns a job's output table. Access is confined to the worker's data roots and network rules. New itself
+// NewTableSink returns a job's output table. Access is confined to the worker's data roots and network rules. It
 // reads nothing.
 func NewTableSink(r *dataroots.Roots, rules *netpolicy.Rules, job *workpb.JobContext) *TableSink {
 	return &TableSink{
@@ -72,8 +78,8 @@ func NewTableSink(r *dataroots.Roots, rules *netpolicy.Rules, job *workpb.JobCon
 
 func (t *TableSink) isIceberg() bool { return t.format == pb.Format_FORMAT_ICEBERG }
 
-// openTableLog initializes t.log if it is not yet set. This is done lazily, because an attempt that only writes data files
-// doesn't need the catalog.
+// openTableLog initializes t.tableLog if it is not yet set. This is done lazily, because an attempt that only writes
+// data files doesn't need the catalog.
 func (t *TableSink) openTableLog() (err error) {
 	switch {
 	case t.tableLog != nil:
@@ -134,10 +140,12 @@ func (t *TableSink) Describe(ctx context.Context) (_ *workpb.OutputTable, partit
 	if s != nil {
 		return toOutputTableProto(s), s.PartitionBy, t.tableLog.CheckWritable(s)
 	}
-	// A job that is only planned must change nothing, and NewFolder may create a namespace in the catalog.
+
+	// A job that is only planned must change nothing, and FolderForNewTable may create a namespace in the catalog.
 	if t.isIceberg() && t.job.GetPlanOnly() {
 		return &workpb.OutputTable{Own: true}, nil, nil
 	}
+
 	folder, err := t.tableLog.FolderForNewTable(ctx)
 	if err == nil && !t.isIceberg() {
 		err = t.checkFolderUnused(ctx, folder)
@@ -168,6 +176,7 @@ func (t *TableSink) checkFolderUnused(ctx context.Context, folder string) error 
 	if err := source.CheckOutputNotInTable(ctx, t.dataRoots, location.Dir(folder)); err != nil {
 		return err
 	}
+
 	var other string
 	err := t.dataFolderIn(folder).Walk(ctx, func(name string, _ time.Time) {
 		isHidden := strings.HasPrefix(name, "_") || strings.HasPrefix(name, ".")
@@ -190,13 +199,16 @@ func (t *TableSink) Check(ctx context.Context) error {
 	if err := t.checkNoUnrecordedCommit(ctx); err != nil {
 		return err
 	}
+
 	if t.job.GetRepairMode() == workpb.RepairMode_REPAIR_MODE_REPLACE {
 		_, err = t.listFilesReplacedByRetry(ctx, s)
 	}
-	return cmp.Or(err, t.checkEmptyUnlessIfExistsSet(ctx, s))
+	notEmptyErr := t.checkEmptyUnlessIfExistsSet(ctx, s)
+	return cmp.Or(err, notEmptyErr)
 }
 
-// checkEmptyUnlessIfExistsSet refuses a table that has rows, unless the job says what to do with them. The snapshot may be nil.
+// checkEmptyUnlessIfExistsSet refuses a table that has rows, unless the job says what to do with them. The snapshot may
+// be nil.
 func (t *TableSink) checkEmptyUnlessIfExistsSet(ctx context.Context, s *lake.Snapshot) error {
 	if sink.EffectiveIfExists(t.job) != pb.IfExists_IF_EXISTS_UNSPECIFIED {
 		return nil
@@ -204,6 +216,7 @@ func (t *TableSink) checkEmptyUnlessIfExistsSet(ctx context.Context, s *lake.Sna
 	if has, err := t.hasDataFiles(ctx, s); err != nil || !has {
 		return err
 	}
+
 	kind := note.DeltaNotEmpty
 	if t.isIceberg() {
 		kind = note.IcebergNotEmpty
@@ -213,13 +226,14 @@ func (t *TableSink) checkEmptyUnlessIfExistsSet(ctx context.Context, s *lake.Sna
 
 // hasDataFiles reports whether a snapshot, which may be nil, has a data file.
 func (t *TableSink) hasDataFiles(ctx context.Context, s *lake.Snapshot) (bool, error) {
-	if s != nil {
-		for _, err := range t.tableLog.Files(ctx, s) {
-			if errors.As(err, new(lake.OutsideTableError)) { // the file isn't read, so it may be anywhere
-				return true, nil
-			}
-			return err == nil, err
+	if s == nil {
+		return false, nil
+	}
+	for _, err := range t.tableLog.Files(ctx, s) { // the first result decides
+		if errors.As(err, new(lake.OutsideTableError)) { // the file isn't read, so it may be anywhere
+			return true, nil
 		}
+		return err == nil, err
 	}
 	return false, nil
 }
@@ -230,17 +244,21 @@ func (t *TableSink) Begin(ctx context.Context, worker, attempt string, _ []*work
 	if err != nil {
 		return nil, err
 	}
+
 	converter := t.newRecordConverter()
-	converter.shouldReplaceColumns = t.OverwritesSchema() && len(t.job.GetPlan().GetResultColumns()) == 0 // otherwise Fit has replaced them
+	// If the planner knew the result's columns, PlanColumns has already replaced the table's.
+	converter.shouldReplaceColumns = t.OverwritesSchema() && len(t.job.GetPlan().GetResultColumns()) == 0
 	return &attemptWriter{TableWriter: files, ctx: ctx, converter: converter}, nil
 }
 
-// PlanCommit implements sink.StagedTarget. The list's Remove field names the bookmark markers that the commit makes obsolete.
+// PlanCommit implements sink.StagedTarget. The list's Remove field names the bookmark markers that the commit makes
+// obsolete.
 func (t *TableSink) PlanCommit(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	list := &workpb.CommitList{Files: files}
 	if found := t.bookmarkDraft().GetFound(); found != nil {
 		list.Remove = [][]byte{[]byte(markerFileName(found))}
 	}
+
 	// An overwrite deletes the rows of other bookmarks, so it must remove their markers too. A rewrite keeps the
 	// markers, as an UPDATE does.
 	isRewrite := t.plannedTable.GetIsRead() && t.bookmarkDraft() == nil

@@ -1,7 +1,6 @@
 package lakehouse
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -23,17 +22,24 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// bookmarkMarkersFolder is the folder that holds bookmark marker files, beside the data files. The table's log stores only
-// one number per writer, and a marker doesn't fit into that number. So each commit first creates a file here that
-// is named after its marker. The file is valid as long as the number in the log contains the marker's hash; see
-// markerCommitID.
+// This file records in a table how far an incremental job has come. A bookmark marker identifies one commit of a
+// bookmark, and must become valid atomically with that commit's rows. However, the table's log stores only one number
+// per writer, and a marker doesn't fit into that number. So a commit takes three steps:
+//
+//  1. It creates a file that is named after the marker, and contains the number of the bookmark's data files.
+//  2. It commits the rows, with the marker's hash in the writer's epoch. This makes the marker valid.
+//  3. It removes the file of the previous marker.
+//
+// A crash can leave extra marker files behind. ReadMarkers ignores them, because the epoch doesn't contain their hash.
+
+// bookmarkMarkersFolder is the folder that holds bookmark marker files, beside the data files.
 const bookmarkMarkersFolder = "_bookmarks"
 
 func markerFileName(m *workpb.BookmarkMarker) string {
 	return path.Join(bookmarkMarkersFolder, bookmark.FormatMarker(m))
 }
 
-// markerCommitID returns a hash of a marker. The hash is never 0.
+// markerCommitID returns a hash of a marker. It is never 0, which stands for "no commit" in an epoch.
 func markerCommitID(m *workpb.BookmarkMarker) uint32 {
 	sum := sha256.Sum256([]byte(bookmark.FormatMarker(m)))
 	return max(binary.BigEndian.Uint32(sum[:]), 1)
@@ -47,7 +53,8 @@ func (t *TableSink) isThisJobsMarker(m *workpb.BookmarkMarker) bool {
 // needed because the commit may remove the named files.
 func (t *TableSink) checkMarkerNames(intent *commitIntent) error {
 	for _, name := range append(slices.Clone(intent.ObsoleteMarkerFiles), intent.BookmarkMarkerFile) {
-		if text, ok := strings.CutPrefix(name, bookmarkMarkersFolder+"/"); name != "" && (!ok || bookmark.ParseMarker(text) == nil) {
+		text, isInFolder := strings.CutPrefix(name, bookmarkMarkersFolder+"/")
+		if name != "" && (!isInFolder || bookmark.ParseMarker(text) == nil) {
 			return processor.Fatal("the commit to %s may not touch %q: tell the operator, because a worker may be compromised", t.folderOrURL, name)
 		}
 	}
@@ -60,19 +67,27 @@ func (t *TableSink) createBookmarkMarker(ctx context.Context, c *lake.Change) er
 	if draft == nil {
 		return nil
 	}
+
 	markers, err := t.ReadMarkers(ctx)
-	wasEmptied := len(markers.EmptiedIDs) > 0 && !draft.GetStartsOver()
-	if err != nil || wasEmptied || !proto.Equal(markers.ForKey(draft.GetName()), draft.GetFound()) {
-		return cmp.Or(err, bookmark.ErrConcurrentChange)
+	if err != nil {
+		return err
 	}
+	wasEmptied := len(markers.EmptiedIDs) > 0 && !draft.GetStartsOver()
+	if wasEmptied || !proto.Equal(markers.ForKey(draft.GetName()), draft.GetFound()) {
+		return bookmark.ErrConcurrentChange
+	}
+
+	// The new marker continues the file count of the previous one.
 	files := 0
 	if draft.GetFound() != nil && !draft.GetStartsOver() {
 		if files, err = t.readMarkerFileCount(ctx, c.Folder, draft.GetFound()); err != nil {
 			return err
 		}
 	}
-	err = lake.NewStorage(t.dataRoots).Create(ctx, t.markerPath(c.Folder, draft.GetMarker()), fmt.Append(nil, files+len(c.AddedFiles)-len(c.RemovedFiles)))
-	if errors.Is(err, fs.ErrExist) {
+	files += len(c.AddedFiles) - len(c.RemovedFiles)
+
+	err = lake.NewStorage(t.dataRoots).Create(ctx, t.markerPath(c.Folder, draft.GetMarker()), fmt.Append(nil, files))
+	if errors.Is(err, fs.ErrExist) { // an earlier try of this commit has created it
 		return nil
 	}
 	return err
@@ -82,8 +97,8 @@ func (t *TableSink) markerPath(folder string, m *workpb.BookmarkMarker) string {
 	return location.Join(t.dataFolderPath(folder), markerFileName(m))
 }
 
-// readMarkerFileCount returns the number that is stored in a marker's file. It counts the data files that the bookmark has
-// added and not yet replaced.
+// readMarkerFileCount returns the number that is stored in a marker's file. It counts the data files that the bookmark
+// has added and not yet replaced.
 func (t *TableSink) readMarkerFileCount(ctx context.Context, folder string, m *workpb.BookmarkMarker) (int, error) {
 	text, err := t.readFile(ctx, t.markerPath(folder, m))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -91,6 +106,7 @@ func (t *TableSink) readMarkerFileCount(ctx context.Context, folder string, m *w
 	} else if err != nil {
 		return 0, err
 	}
+
 	files, err := strconv.Atoi(string(text))
 	if err != nil {
 		return 0, processor.Fatal("%s is damaged: remove it, and run once with --overwrite", t.markerPath(folder, m))
@@ -111,7 +127,8 @@ func (t *TableSink) listBookmarkMarkers(ctx context.Context, folder string) (all
 	return all, nil
 }
 
-// ReadMarkers implements sink.MarkerReader. The result's lists Emptied and Refilled can contain only the job's own bookmark.
+// ReadMarkers implements sink.MarkerReader. The result's EmptiedIDs and RefilledIDs can contain only the job's own
+// bookmark.
 func (t *TableSink) ReadMarkers(ctx context.Context) (found sink.BookmarkMarkers, _ error) {
 	s, err := t.loadCurrentSnapshot(ctx)
 	if err != nil || s == nil {
@@ -121,6 +138,7 @@ func (t *TableSink) ReadMarkers(ctx context.Context) (found sink.BookmarkMarkers
 	if err != nil {
 		return found, err
 	}
+
 	ownWriter := bookmarkWriterName(t.job.GetSpec().GetBookmark())
 	for _, m := range all {
 		writer := writerNamePrefix + bookmark.ExtractIDPrefix(m.GetId())
@@ -128,8 +146,9 @@ func (t *TableSink) ReadMarkers(ctx context.Context) (found sink.BookmarkMarkers
 		if err != nil {
 			return found, err
 		} else if commitIDFromEpoch(last) != markerCommitID(m) {
-			continue
+			continue // the marker's commit has failed, is still under way, or was superseded
 		}
+
 		found.All = append(found.All, m)
 		if writer != ownWriter {
 			continue
@@ -138,20 +157,25 @@ func (t *TableSink) ReadMarkers(ctx context.Context) (found sink.BookmarkMarkers
 			return found, err
 		}
 	}
+
 	if len(found.All) == 0 {
 		found.HasUnmarkedRows, err = t.hasDataFiles(ctx, s)
 	}
 	return found, err
 }
 
-// recordIfEmptiedOrRefilled adds a marker's bookmark to found.Emptied if another program has emptied the table since the marker's commit,
-// or has undone that commit. It adds the bookmark to found.Refilled if the table has got other rows in place of all earlier
-// ones. The writer's epoch can't reveal this, because the log keeps the epoch in all these cases.
-func (t *TableSink) recordIfEmptiedOrRefilled(ctx context.Context, s *lake.Snapshot, writer string, m *workpb.BookmarkMarker, found *sink.BookmarkMarkers) error {
+// recordIfEmptiedOrRefilled adds a marker's bookmark to found.EmptiedIDs if another program has emptied the table since
+// the marker's commit, or has undone that commit. It adds the bookmark to found.RefilledIDs if all earlier rows were
+// replaced by others. The writer's epoch can't reveal this, because the log keeps the epoch in all these cases.
+func (t *TableSink) recordIfEmptiedOrRefilled(
+	ctx context.Context, s *lake.Snapshot, writer string, m *workpb.BookmarkMarker, found *sink.BookmarkMarkers,
+) error {
 	if undone, err := t.tableLog.WasRolledBack(ctx, writer); err != nil || undone {
 		found.EmptiedIDs = append(found.EmptiedIDs, m.GetId())
 		return err
 	}
+
+	// A bookmark without data files has no rows to lose.
 	if files, err := t.readMarkerFileCount(ctx, s.Folder, m); err != nil || files == 0 {
 		return err
 	}
@@ -159,6 +183,7 @@ func (t *TableSink) recordIfEmptiedOrRefilled(ctx context.Context, s *lake.Snaps
 		found.EmptiedIDs = append(found.EmptiedIDs, m.GetId())
 		return err
 	}
+
 	replaced, err := t.tableLog.WereAllFilesReplaced(ctx, writer)
 	if replaced {
 		found.RefilledIDs = append(found.RefilledIDs, m.GetId())

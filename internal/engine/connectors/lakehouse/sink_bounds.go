@@ -16,6 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file derives the column statistics that a table's log stores for each data file from the file's Parquet footer.
+// Readers skip files by these bounds, so a bound may be too wide or missing, but never too narrow. For example, a text
+// minimum that is too long is truncated, whereas such a maximum is dropped.
+
 // maxTextBoundBytes limits the length of a text column's minimum and maximum, so that whole documents don't end up in
 // the log.
 const maxTextBoundBytes = 64
@@ -52,6 +56,7 @@ func mergeRowGroupBounds(footer *metadata.FileMetaData, column int, typ string) 
 			groups = append(groups, stats)
 		}
 	}
+
 	var minValue, maxValue any
 	for _, stats := range groups {
 		low, high := rowGroupMinMax(stats, typ)
@@ -65,6 +70,7 @@ func mergeRowGroupBounds(footer *metadata.FileMetaData, column int, typ string) 
 			maxValue = high
 		}
 	}
+
 	b.Min = formatBound(minValue, typ)
 	b.Max = formatBound(maxValue, typ)
 	if text, isText := minValue.(string); isText && b.Min == nil { // a prefix of the minimum is still a lower bound
@@ -73,7 +79,7 @@ func mergeRowGroupBounds(footer *metadata.FileMetaData, column int, typ string) 
 	return b, true
 }
 
-// rowGroupMinMax returns a row group's least and greatest value as *big.Int, float64 or string; nil if they are unknown.
+// rowGroupMinMax returns a row group's minimum and maximum as *big.Int, float64 or string; nil if they are unknown.
 func rowGroupMinMax(stats metadata.TypedStatistics, typ string) (low, high any) {
 	if !stats.HasMinMax() {
 		return nil, nil
@@ -110,7 +116,7 @@ func decodeTwosComplement(bytes []byte) *big.Int {
 	return n
 }
 
-// compareBounds compares two values that the function extremes returned.
+// compareBounds compares two values that rowGroupMinMax returned.
 func compareBounds(a, b any) int {
 	switch a := a.(type) {
 	case *big.Int:
@@ -121,8 +127,8 @@ func compareBounds(a, b any) int {
 	return cmp.Compare(a.(string), b.(string))
 }
 
-// formatBound formats a minimum or maximum, as returned by extremes, as a value of the given type. It returns nil if
-// a table's log can't represent the value.
+// formatBound formats a minimum or maximum, as returned by rowGroupMinMax, as a value of the given type. It returns nil
+// if a table's log can't represent the value.
 func formatBound(value any, typ string) *string {
 	switch v := value.(type) {
 	case string:
@@ -145,7 +151,8 @@ func formatIntegerBound(n *big.Int, typ arrow.DataType) *string {
 	layout := time.DateOnly
 	switch t := typ.(type) {
 	case *arrow.Decimal128Type:
-		return new(new(big.Rat).SetFrac(n, new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(t.Scale)), nil)).FloatString(int(t.Scale)))
+		divisor := new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(t.Scale)), nil)
+		return new(new(big.Rat).SetFrac(n, divisor).FloatString(int(t.Scale)))
 	case *arrow.Date32Type:
 		at = arrow.Date32(n.Int64()).ToTime()
 	case *arrow.TimestampType:
@@ -159,6 +166,7 @@ func formatIntegerBound(n *big.Int, typ arrow.DataType) *string {
 	default:
 		return new(n.String())
 	}
+
 	if !hasFourDigitYear(at) {
 		return nil
 	}

@@ -15,6 +15,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file converts between the three descriptions of a column: the Arrow field of a result or a data file, the
+// lake.Field of a table, and the workpb.LakeField of a plan. It also checks that a table can have the columns.
+
 // storageTypesByDuckType maps each DuckDB type, except decimals, to its storage types in a new Delta table and in a new
 // Iceberg table. An empty name means that the format can't store the type. If converting a value to the storage
 // type would change it, writing that value fails.
@@ -39,6 +42,7 @@ func (t *TableSink) columnsForNewTable(resultFields []arrow.Field) ([]lake.Field
 			return nil, t.unsupportedTypeError(field.Name, format.FieldSQLType(field), unsupportedType)
 		}
 	}
+
 	if t.isIceberg() {
 		assignFieldIDs(columns, new(int32))
 	}
@@ -51,6 +55,7 @@ func (t *TableSink) toTableField(name string, resultField arrow.Field) (f lake.F
 	f = lake.Field{Name: name, Type: format.FieldSQLType(resultField)}
 	children := format.ChildFields(resultField)
 	names := format.UniqueColumnNames(arrow.NewSchema(children, nil))
+
 	switch stored := storageTypesByDuckType[f.Type]; {
 	case resultField.Type.ID() == arrow.LIST:
 		f.Type = "LIST"
@@ -60,7 +65,7 @@ func (t *TableSink) toTableField(name string, resultField arrow.Field) (f lake.F
 		names = []string{"key", "value"}
 	case len(children) > 0 && haveUniqueNames(children):
 		f.Type = "STRUCT"
-	case strings.HasPrefix(f.Type, "DECIMAL"):
+	case strings.HasPrefix(f.Type, "DECIMAL"): // both formats store decimals as they are
 	case t.isIceberg() && stored.iceberg != "":
 		f.Type = stored.iceberg
 	case stored.delta != "":
@@ -68,12 +73,13 @@ func (t *TableSink) toTableField(name string, resultField arrow.Field) (f lake.F
 	default:
 		return f, f.Type
 	}
+
 	for i, child := range children {
 		c, unsupportedType := t.toTableField(names[i], child)
 		if unsupportedType != "" {
 			return f, unsupportedType
 		}
-		c.IsRequired = f.Type == "MAP" && i == 0
+		c.IsRequired = f.Type == "MAP" && i == 0 // a map's key can't be NULL
 		f.Children = append(f.Children, c)
 	}
 	return f, ""
@@ -91,7 +97,8 @@ func (t *TableSink) unsupportedTypeError(column, typ, unsupportedType string) er
 	if strings.HasPrefix(unsupportedType, "STRUCT") { // a STRUCT is unsupported if its members have no names; suggest JSON
 		wanted = "JSON"
 	}
-	return processor.Fatal("%s tables lack the type %.100s of the column %q: select CAST(%s AS %.300s) AS %[4]s", t.formatDisplayName(), unsupportedType, column,
+	return processor.Fatal("%s tables lack the type %.100s of the column %q: select CAST(%s AS %.300s) AS %[4]s",
+		t.formatDisplayName(), unsupportedType, column,
 		duckdb.QuoteName(column), strings.ReplaceAll(typ, unsupportedType, wanted))
 }
 
@@ -102,7 +109,8 @@ func (t *TableSink) formatDisplayName() string {
 	return "Delta"
 }
 
-// assignFieldIDs gives an ID to each field that has none, in the order that lake.Change describes.
+// assignFieldIDs gives an ID to each field that has none, in the order that lake.Change describes. It continues after
+// *last, and leaves the highest ID there.
 func assignFieldIDs(fields []lake.Field, last *int32) {
 	for i := range fields {
 		if fields[i].ID == 0 {
@@ -115,13 +123,15 @@ func assignFieldIDs(fields []lake.Field, last *int32) {
 	}
 }
 
-// checkFieldNamesUnique fails if other programs can't tell two fields apart. They ignore the case of all letters, and not only of
-// those in ASCII. Iceberg also joins the names of a nested field with dots. The map seen has the earlier fields' paths.
+// checkFieldNamesUnique fails if other programs can't tell two fields apart. They ignore the case of all letters, and
+// not only of those in ASCII. Iceberg also joins the names of a nested field with dots. The map seen has the earlier
+// fields' paths.
 func (t *TableSink) checkFieldNamesUnique(fields []lake.Field, parent string, seen map[string]string) error {
 	separator := " → "
 	if t.isIceberg() {
 		separator = "."
 	}
+
 	for _, f := range fields {
 		path := parent + f.Name
 		if other, isTaken := seen[strings.ToLower(path)]; isTaken {
@@ -157,6 +167,7 @@ func toArrowField(f lake.Field) arrow.Field {
 	for i, child := range f.Children {
 		children[i] = toArrowField(child)
 	}
+
 	field := arrow.Field{Name: f.Name}
 	switch {
 	case f.Type == "STRUCT":
@@ -172,6 +183,7 @@ func toArrowField(f lake.Field) arrow.Field {
 	default:
 		field = format.ToArrowSchema([]*workpb.Column{{Name: f.Name, Type: f.Type}}).Field(0)
 	}
+
 	// Match the table's nullability, because some readers refuse a file in which a required member is optional.
 	field.Nullable = !f.IsRequired
 	if f.ID != 0 {
@@ -184,7 +196,13 @@ func toArrowField(f lake.Field) arrow.Field {
 
 func fieldsToProto(fields []lake.Field) (list []*workpb.LakeField) {
 	for _, f := range fields {
-		list = append(list, &workpb.LakeField{Name: f.Name, Type: f.Type, Children: fieldsToProto(f.Children), Id: f.ID, Required: f.IsRequired})
+		list = append(list, &workpb.LakeField{
+			Name:     f.Name,
+			Type:     f.Type,
+			Children: fieldsToProto(f.Children),
+			Id:       f.ID,
+			Required: f.IsRequired,
+		})
 	}
 	return list
 }

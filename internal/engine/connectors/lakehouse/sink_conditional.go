@@ -18,6 +18,7 @@ func (t *TableSink) checkConditionalWrites(ctx context.Context) error {
 	if t.isIceberg() || !location.IsURL(t.folderOrURL) {
 		return nil
 	}
+
 	// The name is random, so that another attempt's check cannot delete the object between the two writes.
 	b, key, err := t.dataRoots.WritableBucket(t.dataFolder().StagedPath("probe-" + rand.Text()))
 	if err != nil {

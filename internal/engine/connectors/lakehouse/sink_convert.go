@@ -20,22 +20,27 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// recordConverter converts records to the columns of a table. It matches columns by name, and changes no value. Records may
-// change the columns; see sink_schema_evolution.go.
+// This file converts a result's records to the columns of the output table, before they are written to data files.
+// Whenever the records' schema changes, adaptToSchema decides the table's columns and maps the input to them. Then
+// convertBatch casts each column, fills missing ones with NULLs, and checks the values against the table's constraints.
+// A cast that would change a value is an error.
+
+// recordConverter converts records to the columns of a table. It matches columns by name, and changes no value. Records
+// may change the columns; see sink_schema_evolution.go.
 type recordConverter struct {
 	table       *TableSink
 	baseColumns []lake.Field   // the columns that records may extend; for a new table, nil until the first records arrive
-	columns     []lake.Field   // base, with the fields that records have added
-	onNote      func(*pb.Note) // gets the notes; may be nil
+	columns     []lake.Field   // baseColumns, with the fields that records have added
+	onNote      func(*pb.Note) // receives the notes; may be nil
 	// shouldReplaceColumns means that the columns of the next records replace the table's.
 	shouldReplaceColumns bool
 
 	inputSchema, outputSchema *arrow.Schema // the last batch's schema before and after conversion
 	inferredFields            []arrow.Field // the last batch's inferFieldsFromValues
-	inputIndexByColumn        []int         // each table column's index in the schema own; -1 if the records lack it
+	inputIndexByColumn        []int         // each table column's index in inputSchema; -1 if the records lack it
 }
 
-// newRecordConverter returns a fitter for the planned columns.
+// newRecordConverter returns a converter for the planned columns.
 func (t *TableSink) newRecordConverter() *recordConverter {
 	planned := fieldsFromProto(t.plannedTable.GetColumns())
 	return &recordConverter{table: t, baseColumns: planned, columns: planned}
@@ -47,31 +52,42 @@ func (rc *recordConverter) emitNote(n *pb.Note) {
 	}
 }
 
-// PlanColumns implements sink.LakehouseTable. For an append, it returns the table's columns without the result's new ones. The
-// attempts add those, so that a result without rows adds none.
-func (t *TableSink) PlanColumns(result []*workpb.Column, mayBeNull func(typ string) bool, onNote func(*pb.Note)) ([]*workpb.LakeField, error) {
+// PlanColumns implements sink.LakehouseTable. For an append, it returns the table's columns without the result's new
+// ones. The attempts add those, so that a result without rows adds none.
+func (t *TableSink) PlanColumns(
+	result []*workpb.Column, mayBeNull func(typ string) bool, onNote func(*pb.Note),
+) ([]*workpb.LakeField, error) {
 	converter := t.newRecordConverter()
 	isAppend := converter.columns != nil && !t.OverwritesSchema()
 	if !isAppend {
 		converter.shouldReplaceColumns = true
 		converter.onNote = onNote
 	}
+
 	resultSchema := format.ToArrowSchema(result)
 	if err := converter.adaptToSchema(resultSchema, fieldsWithUniqueNames(resultSchema)); err != nil {
 		return nil, err
 	}
+
+	// Report a type mismatch now, unless the column may turn out to contain only NULLs, which fit every type.
 	for i, at := range converter.inputIndexByColumn {
-		if at >= 0 && !format.MayConvertToSimpleType(converter.inputSchema.Field(at), converter.outputSchema.Field(i)) && !mayBeNull(result[at].GetType()) {
+		if at < 0 {
+			continue
+		}
+		mayConvert := format.MayConvertToSimpleType(converter.inputSchema.Field(at), converter.outputSchema.Field(i))
+		if !mayConvert && !mayBeNull(result[at].GetType()) {
 			return nil, converter.typeMismatchError(i, "")
 		}
 	}
+
 	if isAppend {
 		return t.plannedTable.GetColumns(), nil
 	}
 	return fieldsToProto(converter.columns), nil
 }
 
-// adaptToSchema prepares the fitter for records with the given schema, whose values show the given fields.
+// adaptToSchema prepares the converter for records with the given schema, and updates rc.columns if the records change
+// them. The inferred fields are the schema's fields as inferFieldsFromValues returns them.
 func (rc *recordConverter) adaptToSchema(inputSchema *arrow.Schema, inferredFields []arrow.Field) (err error) {
 	fields := fieldsWithUniqueNames(inputSchema)
 	before := rc.columns
@@ -85,14 +101,19 @@ func (rc *recordConverter) adaptToSchema(inputSchema *arrow.Schema, inferredFiel
 	default:
 		err = rc.extendColumns(inferredFields)
 	}
-	if err == nil && !lake.SameFields(before, rc.columns) {
-		err = rc.table.checkFieldNamesUnique(rc.columns, "", map[string]string{})
-	}
 	if err != nil {
 		return err
 	}
+	if !lake.SameFields(before, rc.columns) {
+		if err := rc.table.checkFieldNamesUnique(rc.columns, "", map[string]string{}); err != nil {
+			return err
+		}
+	}
+
 	rc.shouldReplaceColumns = false
 	rc.inferredFields = inferredFields
+
+	// Find each of the table's columns in the input.
 	inputIndexes := make([]int, len(rc.columns))
 	outputFields := make([]arrow.Field, len(rc.columns))
 	for i, c := range rc.columns {
@@ -106,6 +127,7 @@ func (rc *recordConverter) adaptToSchema(inputSchema *arrow.Schema, inferredFiel
 		}
 		rc.warnColumnChange(c.Name, "is in the table, but not in the result, so it is NULL in the new rows")
 	}
+
 	rc.inputSchema = inputSchema
 	rc.outputSchema = arrow.NewSchema(outputFields, nil)
 	rc.inputIndexByColumn = inputIndexes
@@ -136,12 +158,14 @@ func (rc *recordConverter) typeMismatchError(i int, detail string) error {
 // convertBatch converts a batch. The caller releases the result.
 func (rc *recordConverter) convertBatch(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	inferredFields := inferFieldsFromValues(batch)
-	isMatched := rc.inputSchema != nil && format.SameSchema(rc.inputSchema, batch.Schema()) && slices.EqualFunc(rc.inferredFields, inferredFields, arrow.Field.Equal)
-	if !isMatched {
+	isAdapted := rc.inputSchema != nil && format.SameSchema(rc.inputSchema, batch.Schema()) &&
+		slices.EqualFunc(rc.inferredFields, inferredFields, arrow.Field.Equal)
+	if !isAdapted {
 		if err := rc.adaptToSchema(batch.Schema(), inferredFields); err != nil {
 			return nil, err
 		}
 	}
+
 	columns := make([]arrow.Array, len(rc.inputIndexByColumn))
 	for i, at := range rc.inputIndexByColumn {
 		if field := rc.outputSchema.Field(i); at < 0 {
@@ -167,6 +191,7 @@ func (rc *recordConverter) checkValues(c lake.Field, values arrow.Array) error {
 	if hasNullInRequiredField(c, values, 0, values.Len()) {
 		return processor.Fatal("the table %s allows no NULL in the column %.60q, or in a part of it: filter such rows out, or use coalesce()", rc.table.folderOrURL, c.Name)
 	}
+
 	if !rc.table.isPartitionColumn(c.Name) {
 		return nil
 	}
@@ -197,18 +222,20 @@ func (t *TableSink) isValidPartitionValue(values arrow.Array, row int) bool {
 	return true
 }
 
-// hasNullInRequiredField reports whether a required field is NULL in any of the rows [from, to). A NULL doesn't count if
-// the field's parent is NULL too.
+// hasNullInRequiredField reports whether a required field is NULL in any of the rows [from, to). A NULL doesn't count
+// if the field's parent is NULL too.
 func hasNullInRequiredField(f lake.Field, values arrow.Array, from, to int) bool {
 	if !mayHaveNullInRequiredField(f, values) {
 		return false
 	}
+
 	for row := from; row < to; row++ {
 		if values.IsNull(row) && f.IsRequired {
 			return true
 		}
 		for i, child := range f.Children {
-			if inner, start, end := childValuesOfRow(values, i, row); values.IsValid(row) && hasNullInRequiredField(child, inner, start, end) {
+			inner, start, end := childValuesOfRow(values, i, row)
+			if values.IsValid(row) && hasNullInRequiredField(child, inner, start, end) {
 				return true
 			}
 		}
@@ -216,8 +243,8 @@ func hasNullInRequiredField(f lake.Field, values arrow.Array, from, to int) bool
 	return false
 }
 
-// mayHaveNullInRequiredField reports whether f, or a field nested in it, is required and has any NULL. It is a quick check before
-// hasNullInRequiredField.
+// mayHaveNullInRequiredField reports whether f, or a field nested in it, is required and has any NULL. It is a quick
+// check before hasNullInRequiredField.
 func mayHaveNullInRequiredField(f lake.Field, values arrow.Array) bool {
 	for i, child := range f.Children {
 		if values.Len() == 0 {
@@ -229,7 +256,8 @@ func mayHaveNullInRequiredField(f lake.Field, values arrow.Array) bool {
 	return f.IsRequired && values.NullN() > 0
 }
 
-// childValuesOfRow returns a child array of a nested column, and the range [from, to) of its values that belong to a row.
+// childValuesOfRow returns a child array of a nested column, and the range [from, to) of its values that belong to a
+// row.
 func childValuesOfRow(values arrow.Array, child, row int) (inner arrow.Array, from, to int) {
 	if structs, ok := values.(*array.Struct); ok {
 		return structs.Field(child), row, row + 1
@@ -249,19 +277,21 @@ type attemptWriter struct {
 	converter *recordConverter
 }
 
-// reloadTableColumns gives the fitter the columns that the table has now, and reports whether they are other ones. A job that is
-// continued keeps its plan, although the user may have altered the table as an error advised. The commit checks that
-// the job's earlier files still fit.
+// reloadTableColumns gives the converter the table's current columns, and reports whether they differ from the planned
+// ones. A resumed job keeps its plan, although the user may have altered the table as an error advised. The commit
+// checks that the job's earlier files still fit.
 func (w *attemptWriter) reloadTableColumns() bool {
 	converter := w.converter
 	t := converter.table
 	if t.OverwritesSchema() || !lake.SameFields(converter.columns, converter.baseColumns) {
 		return false
 	}
+
 	s, _ := t.loadCurrentSnapshot(w.ctx) // after an error, the caller's own error stands
 	if s == nil || s.TableID != t.plannedTable.GetId() || lake.SameFields(s.Columns, converter.baseColumns) {
 		return false
 	}
+
 	converter.baseColumns = s.Columns
 	converter.columns = s.Columns
 	converter.inputSchema = nil
@@ -276,6 +306,7 @@ func (w *attemptWriter) WriteRecords(batch arrow.RecordBatch) error {
 	if batch.NumRows() == 0 { // skip an empty batch, because its columns may be placeholders
 		return nil
 	}
+
 	before := w.converter.columns
 	converted, err := w.converter.convertBatch(batch)
 	if err != nil && w.reloadTableColumns() {
@@ -285,6 +316,7 @@ func (w *attemptWriter) WriteRecords(batch arrow.RecordBatch) error {
 		return err
 	}
 	defer converted.Release()
+
 	// The planner didn't know the columns, so the values have decided their types.
 	if before == nil {
 		var guessed []*workpb.Column
@@ -293,6 +325,8 @@ func (w *attemptWriter) WriteRecords(batch arrow.RecordBatch) error {
 		}
 		w.converter.emitNote(sink.GuessedTypesNote(w.converter.table.folderOrURL, guessed))
 	}
+
+	// A data file has one schema, so new columns need a new file.
 	if !lake.SameFields(before, w.converter.columns) {
 		if err := w.EndFile(); err != nil {
 			return err

@@ -7,9 +7,18 @@ import (
 // epochClaim is a commit's request to advance its writer's epoch, a number that the table stores for each writer. A
 // writer is a job or a bookmark. If several claims start from the same epoch, the table accepts only one of them.
 //
-// The table stores only this one number per writer, so an epoch packs two values. The upper half counts the
-// commits. The lower half is the stamp, which identifies the last commit that had a result. A stamp is either a
-// job's retry number plus 1, or a markerCommitID.
+// The table stores only this one number per writer, so an epoch packs two values. The upper half counts the commits.
+// The lower half is the commit ID, which identifies the last commit that had a result. A commit ID is either a job's
+// retry number plus 1, or a markerCommitID.
+//
+// For example, write an epoch as (count, commit ID), and take a claim with the ID 7 that follows (2, 5). The writer's
+// last epoch then shows the claim's outcome:
+//
+//	(2, 5)  pending    nothing has happened yet
+//	(3, 7)  committed
+//	(4, 7)  committed  and an empty commit has followed
+//	(3, 5)  rejected   an empty commit came first
+//	(4, 9)  unknown    a later commit has overwritten the ID
 type epochClaim struct {
 	WriterName    string `json:"Writer"`
 	PreviousEpoch int64  `json:"After"` // the epoch that this claim follows; -1 for a writer's first commit
@@ -18,10 +27,11 @@ type epochClaim struct {
 
 const epochCommitIDBits = 32
 
-// commitIDFromEpoch returns the stamp in the lower half of an epoch. It returns 0 if the writer has not committed any
-// result.
+// commitIDFromEpoch returns the commit ID in the lower half of an epoch. It returns 0 if the writer has not committed
+// any result.
 func commitIDFromEpoch(epoch int64) uint32 { return uint32(max(epoch, 0)) }
 
+// nextEpochWith returns the epoch whose count is one more than that of PreviousEpoch, and which has the given ID.
 func (c epochClaim) nextEpochWith(commitID uint32) int64 {
 	return (c.PreviousEpoch>>epochCommitIDBits+1)<<epochCommitIDBits | int64(commitID)
 }
@@ -40,7 +50,7 @@ const (
 	outcomePending   commitOutcome = iota // the commit may still be made
 	outcomeCommitted                      // the table has the commit
 	outcomeRejected                       // the table will never have the commit
-	outcomeUnknown                        // later commits hide the answer, or the table is gone
+	outcomeUnknown                        // later commits hide the outcome, or the table is gone
 )
 
 // outcomeAtEpoch returns the claim's state, given its writer's last epoch.
@@ -48,10 +58,10 @@ func (c epochClaim) outcomeAtEpoch(lastEpoch int64) commitOutcome {
 	switch {
 	case lastEpoch == c.PreviousEpoch:
 		return outcomePending
-	// Compare only the stamp, because a later empty commit (a fence) raises the count but keeps the stamp.
+	// Compare only the ID, because a later empty commit (a fence) raises the count but keeps the ID.
 	case lastEpoch > c.PreviousEpoch && commitIDFromEpoch(lastEpoch) == c.CommitID:
 		return outcomeCommitted
-	case lastEpoch>>epochCommitIDBits == c.epochIfCommitted()>>epochCommitIDBits:
+	case lastEpoch>>epochCommitIDBits == c.epochIfCommitted()>>epochCommitIDBits: // another commit took this one's turn
 		return outcomeRejected
 	}
 	return outcomeUnknown

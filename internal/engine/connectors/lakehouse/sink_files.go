@@ -22,9 +22,12 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file describes a job's finished data files for the table's log. A file's row count and bounds come from its
+// Parquet footer, and its partition values come from the names of its folders.
+
 const (
-	// initialFooterReadBytes is how many bytes are read from the end of a file in the first try to get its footer. Most footers
-	// are shorter.
+	// initialFooterReadBytes is how many bytes are read from the end of a file in the first try to get its footer. Most
+	// footers are shorter.
 	initialFooterReadBytes = 64 << 10
 	// parquetTrailerBytes is the number of bytes after a Parquet file's footer. They hold the footer's length and the
 	// magic bytes.
@@ -39,6 +42,7 @@ func (t *TableSink) readDataFileStats(ctx context.Context, columns []lake.Field,
 	if err != nil {
 		return nil, err
 	}
+
 	data := t.dataFolder()
 	dataFiles := make([]*lake.DataFile, len(files))
 	group, ctx := errgroup.WithContext(ctx)
@@ -51,11 +55,13 @@ func (t *TableSink) readDataFileStats(ctx context.Context, columns []lake.Field,
 			} else if err != nil {
 				return err
 			}
+
 			// An Iceberg table needs no such check, because its columns keep their IDs when they change.
 			if !t.isIceberg() && !fileSchemaFitsTable(footer, columns) {
 				return processor.Fatal("another writer has changed the columns of the table %s, so it can't take the rows that wait in %s: "+
 					"restore the columns, or start over with --overwrite", t.folderOrURL, file.GetName())
 			}
+
 			dataFiles[i] = &lake.DataFile{
 				Path: location.Join(folder, file.GetName()), SizeBytes: file.GetBytes(), RowCount: footer.GetNumRows(),
 				PartitionValues: partitionValuesFromPath(file.GetName()), BoundsByColumn: boundsFromFooter(footer, columns),
@@ -73,13 +79,14 @@ func fileSchemaFitsTable(footer *metadata.FileMetaData, columns []lake.Field) bo
 	return err == nil && isSubsetOfTableField(arrow.Field{Type: arrow.StructOf(schema.Fields()...)}, lake.Field{Type: "STRUCT", Children: columns})
 }
 
-// isSubsetOfTableField reports whether a file's field matches a table's field. The table's field may have additional struct
-// members.
+// isSubsetOfTableField reports whether a file's field matches a table's field. The table's field may have additional
+// struct members.
 func isSubsetOfTableField(fileField arrow.Field, tableField lake.Field) bool {
 	wanted := toArrowField(tableField)
 	if len(tableField.Children) == 0 || fileField.Type.ID() != wanted.Type.ID() {
 		return format.FieldSQLType(fileField) == format.FieldSQLType(wanted)
 	}
+
 	for at, child := range format.ChildFields(fileField) {
 		if tableField.Type == "STRUCT" {
 			at = lake.FieldIndex(tableField.Children, child.Name)
@@ -93,6 +100,8 @@ func isSubsetOfTableField(fileField arrow.Field, tableField lake.Field) bool {
 
 // readFooter returns a file's footer. The error matches fs.ErrNotExist if the file is not the one that was written.
 func readFooter(ctx context.Context, data sink.TableFolder, file *workpb.OutputFile) (*metadata.FileMetaData, error) {
+	// Read a tail that probably contains the footer. If the trailer shows that it doesn't, read again with the exact
+	// size.
 	for n := min(file.GetBytes(), initialFooterReadBytes); parquetTrailerBytes <= n && n <= file.GetBytes(); {
 		tail, err := data.ReadTail(ctx, file, n)
 		if err != nil {
@@ -100,6 +109,7 @@ func readFooter(ctx context.Context, data sink.TableFolder, file *workpb.OutputF
 		} else if int64(len(tail)) != n {
 			break
 		}
+
 		needed := int64(binary.LittleEndian.Uint32(tail[n-parquetTrailerBytes:])) + parquetTrailerBytes
 		if needed <= n {
 			return metadata.NewFileMetaData(tail[n-needed:n-parquetTrailerBytes], nil)

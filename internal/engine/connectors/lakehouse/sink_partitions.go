@@ -13,14 +13,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file handles Iceberg's hidden partitioning, in which a partition value is computed from a column by a transform,
+// as in day(ts). The values are appended to each batch as extra columns, which only decide the files' folders.
+
 func computedPartitionsToProto(s *lake.Snapshot) (list []*workpb.ComputedPartition) {
 	for _, c := range s.ComputedPartitions {
-		list = append(list, &workpb.ComputedPartition{Name: c.Name, Column: c.SourceColumn, Transform: c.Transform, Ordered: c.PreservesOrder})
+		list = append(list, &workpb.ComputedPartition{
+			Name: c.Name, Column: c.SourceColumn, Transform: c.Transform, Ordered: c.PreservesOrder,
+		})
 	}
 	return list
 }
 
-// computedPartitions returns the computed partitions that package sink expects. Unlike t.planned, they never change.
+// computedPartitions returns the computed partitions that package sink expects. Unlike t.plannedTable, they never
+// change.
 func (t *TableSink) computedPartitions() []*workpb.ComputedPartition {
 	return t.job.GetPlan().GetOutputTable().GetComputed()
 }
@@ -31,8 +37,9 @@ func (t *TableSink) isPartitionColumn(column string) bool {
 		slices.ContainsFunc(t.computedPartitions(), func(c *workpb.ComputedPartition) bool { return c.GetColumn() == column })
 }
 
-// withComputedPartitions returns a batch of the table's columns, followed by the computed partition values. Package sink names
-// the files' folders after those values, and the commit reads them from there. The caller releases the result.
+// withComputedPartitions returns a batch of the table's columns, followed by the computed partition values. Package
+// sink names the files' folders after those values, and the commit reads them from there. The caller releases the
+// result.
 func (rc *recordConverter) withComputedPartitions(columns []arrow.Array, rows int64) (arrow.RecordBatch, error) {
 	fields := rc.outputSchema.Fields()
 	for _, c := range rc.table.computedPartitions() {
@@ -43,6 +50,7 @@ func (rc *recordConverter) withComputedPartitions(columns []arrow.Array, rows in
 		if slices.ContainsFunc(fields, func(field arrow.Field) bool { return sqlname.Equal(field.Name, c.GetName()) }) {
 			return nil, processor.Fatal("the table %s has a column %q, and Millrace needs that name for a partition: rename the column", rc.table.folderOrURL, c.GetName())
 		}
+
 		values, err := iceberg.ComputePartitionValues(c.GetTransform(), rc.columns[at].Type, columns[at])
 		if err != nil {
 			return nil, processor.Fatal("the table %s is partitioned by %s(%s), but %v: filter such rows out", rc.table.folderOrURL, c.GetTransform(), c.GetColumn(), err)

@@ -13,11 +13,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file decides which existing files a commit removes from the table. There are three reasons to remove files:
+//
+//   - The job overwrites the table, or the partitions that it writes to.
+//   - An incremental job keeps running totals, and the new totals replace those of its last run.
+//   - A retry has recomputed the job's whole result, which replaces the result of the earlier tries.
+//
+// In the last two cases, the job recognizes its own files by their names. If another writer has compacted these files
+// or deleted rows from them, the old rows can't be removed exactly, so the job fails rather than duplicate them.
+
 // selectFilesToReplace finds the existing files that the commit replaces, and records them in c.
 func (t *TableSink) selectFilesToReplace(ctx context.Context, c *lake.Change) (err error) {
 	mode := sink.EffectiveIfExists(t.job)
 	repair := t.job.GetRepairMode()
 	overwritesPartitions := mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+
 	switch {
 	case mode == pb.IfExists_IF_EXISTS_OVERWRITE:
 		return t.setOverwriteScope(ctx, c, lake.ReplacesAll)
@@ -28,6 +38,7 @@ func (t *TableSink) selectFilesToReplace(ctx context.Context, c *lake.Change) (e
 	case repair == workpb.RepairMode_REPAIR_MODE_REPLACE:
 		c.RemovedFiles, err = t.listFilesReplacedByRetry(ctx, c.BaseSnapshot)
 	}
+
 	if err == nil && overwritesPartitions {
 		err = t.checkNoForeignPartitions(ctx, c)
 	}
@@ -46,8 +57,8 @@ func (t *TableSink) setOverwriteScope(ctx context.Context, c *lake.Change, scope
 	return err
 }
 
-// splitFilesByOwner divides a snapshot's files into two groups: files written by one of the owners (see sink.IsFileWrittenBy), and
-// all other files. The snapshot may be nil.
+// splitFilesByOwner divides a snapshot's files into two groups: files written by one of the owners (see
+// sink.IsFileWrittenBy), and all other files. The snapshot may be nil.
 func (t *TableSink) splitFilesByOwner(ctx context.Context, s *lake.Snapshot, owners []string) (own, others []*lake.DataFile, _ error) {
 	if s == nil {
 		return nil, nil, nil
@@ -64,23 +75,27 @@ func (t *TableSink) splitFilesByOwner(ctx context.Context, s *lake.Snapshot, own
 	return own, others, nil
 }
 
-// listRunningTotalFiles returns the files that hold the running totals of the job's bookmark. It fails if another writer
-// has changed these files, because some of the totals may then have moved to other files.
+// listRunningTotalFiles returns the files that hold the running totals of the job's bookmark. It fails if another
+// writer has changed these files, because some of the totals may then have moved to other files.
 func (t *TableSink) listRunningTotalFiles(ctx context.Context, s *lake.Snapshot) ([]*lake.DataFile, error) {
 	written, err := t.readMarkerFileCount(ctx, t.plannedTable.GetFolder(), t.bookmarkDraft().GetFound())
 	if err != nil {
 		return nil, err
 	}
+
 	own, err := t.listUnchangedOwnFiles(ctx, s, t.bookmarkDraft().GetReplacedTags())
-	if err == nil && len(own) != written {
-		err = processor.Fatal("the new totals must replace the earlier ones, but another writer has changed their files in the table %s, "+
+	if err != nil {
+		return nil, err
+	}
+	if len(own) != written {
+		return nil, processor.Fatal("the new totals must replace the earlier ones, but another writer has changed their files in the table %s, "+
 			"as a compaction does: compute all totals again with --overwrite", t.folderOrURL)
 	}
-	return own, err
+	return own, nil
 }
 
-// listUnchangedOwnFiles returns the snapshot's files that were written by one of the owners (see sink.IsFileWrittenBy), leaving out
-// files that have deleted rows.
+// listUnchangedOwnFiles returns the snapshot's files that were written by one of the owners (see sink.IsFileWrittenBy),
+// leaving out files that have deleted rows.
 func (t *TableSink) listUnchangedOwnFiles(ctx context.Context, s *lake.Snapshot, owners []string) ([]*lake.DataFile, error) {
 	own, _, err := t.splitFilesByOwner(ctx, s, owners)
 	return slices.DeleteFunc(own, func(f *lake.DataFile) bool { return len(f.Deletes) > 0 }), err
@@ -92,10 +107,15 @@ func (t *TableSink) checkNoUnrecordedCommit(ctx context.Context) error {
 	if t.job.GetSpec().GetIncremental() { // no check is needed, because the bookmark tracks the commits
 		return nil
 	}
+
 	last, err := t.lastCommittedEpoch(ctx, t.writerName())
-	isKnown := func(c *workpb.Commit) bool { return c.GetRetryNumber()+1 == commitIDFromEpoch(last) }
-	if err != nil || commitIDFromEpoch(last) == 0 || slices.ContainsFunc(t.job.GetEarlierCommits(), isKnown) {
+	if err != nil {
 		return err
+	}
+	commitID := commitIDFromEpoch(last)
+	isSameCommit := func(c *workpb.Commit) bool { return c.GetRetryNumber()+1 == commitID }
+	if commitID == 0 || slices.ContainsFunc(t.job.GetEarlierCommits(), isSameCommit) {
+		return nil
 	}
 	return processor.Fatal("the table %s has the rows of this job's last try, which was stopped after its commit: another try would double them", t.folderOrURL)
 }
@@ -110,29 +130,35 @@ func (t *TableSink) earlierCommitNames() (owners []string, files int64) {
 	return owners, files
 }
 
-// listFilesReplacedByRetry returns the files that a retry replaces. It fails unless the table has them as they were written.
+// listFilesReplacedByRetry returns the files that a retry replaces. It fails unless the table has them as they were
+// written.
 func (t *TableSink) listFilesReplacedByRetry(ctx context.Context, s *lake.Snapshot) ([]*lake.DataFile, error) {
 	owners, written := t.earlierCommitNames()
 	if t.isIceberg() && written > 0 {
 		return nil, processor.Fatal("this retry must replace the job's rows, because a step combines the records or unites their columns, "+
 			"but Millrace only appends to Iceberg tables: delete the job's rows from %s, and run it again", t.folderOrURL)
 	}
+
 	own, err := t.listUnchangedOwnFiles(ctx, s, owners)
-	if err == nil && int64(len(own)) != written {
-		err = t.unsafeRetryError(fmt.Sprintf("it has %d of the job's %d files unchanged", len(own), written))
+	if err != nil {
+		return nil, err
 	}
-	return own, err
+	if int64(len(own)) != written {
+		return nil, t.unsafeRetryError(fmt.Sprintf("it has %d of the job's %d files unchanged", len(own), written))
+	}
+	return own, nil
 }
 
 // checkNoForeignPartitions fails if a retry would add rows to a partition in which all existing rows come from other
-// writers. Those rows may be newer than the job. They may also be older rows that survived because the job dead-lettered
-// all its records for the partition. The retry can't tell which.
+// writers. Those rows may be newer than the job. They may also be older rows that survived because the job
+// dead-lettered all its records for the partition. The retry can't tell which.
 func (t *TableSink) checkNoForeignPartitions(ctx context.Context, c *lake.Change) error {
 	owners, _ := t.earlierCommitNames()
 	own, others, err := t.splitFilesByOwner(ctx, c.BaseSnapshot, owners)
 	if err != nil || t.bookmarkDraft() != nil {
 		return err
 	}
+
 	foreign := map[string]bool{}
 	for _, file := range others {
 		foreign[partitionKey(c, file)] = true
@@ -140,6 +166,7 @@ func (t *TableSink) checkNoForeignPartitions(ctx context.Context, c *lake.Change
 	for _, file := range own {
 		delete(foreign, partitionKey(c, file))
 	}
+
 	for _, file := range c.AddedFiles {
 		if foreign[partitionKey(c, file)] {
 			return t.unsafeRetryError("another writer's rows fill the partition " + path.Base(path.Dir(file.Path)))

@@ -24,13 +24,13 @@ import (
 // comment for how such a change is committed.
 
 const (
-	// maxTableFields limits the fields of a table that gains some. A result whose keys are data, such as a dict with a key
-	// for each user, would otherwise add fields without end.
+	// maxTableFields limits the fields of a table that gains some. A result whose keys are data, such as a dict with a
+	// key for each user, would otherwise add fields without end.
 	maxTableFields = 10_000
 	// maxTypeTextBytes limits a type in a message.
 	maxTypeTextBytes = 200
-	// placeholderNullType is the type of a new field that has had only NULLs. The field keeps its place while IDs are assigned, so
-	// that attempts with and without values for it give the same IDs to the fields after it.
+	// placeholderNullType is the type of a new field that has had only NULLs. The field keeps its position while IDs
+	// are assigned, so that attempts with and without values for it give the same IDs to the fields after it.
 	placeholderNullType = "NULL"
 )
 
@@ -42,7 +42,7 @@ type addedField struct {
 
 func (a addedField) String() string { return strings.Join(a.path, ".") }
 
-// extendColumns adds the new columns and fields of a result to f.columns.
+// extendColumns adds the new columns and fields of a result to rc.columns.
 func (rc *recordConverter) extendColumns(resultFields []arrow.Field) error {
 	t := rc.table
 	columns, added, err := t.extendFields(rc.baseColumns, resultFields, nil)
@@ -59,6 +59,7 @@ func (rc *recordConverter) extendColumns(resultFields []arrow.Field) error {
 		return processor.Fatal("the field %.100q would give the table %s more than the limit of %d fields: make its column a MAP or JSON",
 			added[len(added)-1], t.folderOrURL, maxTableFields)
 	}
+
 	if t.isIceberg() {
 		assignFieldIDs(columns, new(max(t.plannedTable.GetLastFieldId(), lake.MaxFieldID(columns))))
 	}
@@ -66,6 +67,7 @@ func (rc *recordConverter) extendColumns(resultFields []arrow.Field) error {
 	if !ok {
 		return inconsistentColumnsError()
 	}
+
 	for _, a := range added {
 		rc.warnColumnChange(a.String(), "is new in the table, as "+formatTypeForMessage(a.Field)+": it is NULL in the earlier rows")
 	}
@@ -84,8 +86,9 @@ func withoutNullTypedFields(fields []lake.Field) (kept []lake.Field) {
 	return kept
 }
 
-// inferFieldsFromValues returns a batch's fields, with the types that its values show. Readers and functions call a column or a
-// struct's member text if it has only NULLs. Here it gets the type NULL.
+// inferFieldsFromValues returns a batch's fields, with types corrected by the values. Readers and functions declare a
+// column or a struct's member as text if it has only NULLs. Here it gets the type NULL, so that the table doesn't gain
+// a text column for values whose real type is still unknown.
 func inferFieldsFromValues(batch arrow.RecordBatch) []arrow.Field {
 	fields := fieldsWithUniqueNames(batch.Schema())
 	for i := range fields {
@@ -116,10 +119,12 @@ func fieldsWithUniqueNames(schema *arrow.Schema) []arrow.Field {
 	return fields
 }
 
-// extendFields returns a copy of the fields theirs, with the fields that only own has, at every depth. The path leads to the
-// struct that has these fields, and is empty for the columns. A new field whose type is NULL gets placeholderNullType, and is no
-// addition, because a later result will show its real type.
-func (t *TableSink) extendFields(tableFields []lake.Field, resultFields []arrow.Field, path []string) (all []lake.Field, added []addedField, _ error) {
+// extendFields returns a copy of tableFields, with the fields that only resultFields has, at every depth. The path
+// leads to the struct that has these fields, and is empty for the columns. A new field whose type is NULL gets
+// placeholderNullType, and doesn't count as added, because a later result will show its real type.
+func (t *TableSink) extendFields(
+	tableFields []lake.Field, resultFields []arrow.Field, path []string,
+) (all []lake.Field, added []addedField, _ error) {
 	all = slices.Clone(tableFields)
 	for _, field := range resultFields {
 		field = format.SimplifyFieldType(field)
@@ -145,7 +150,7 @@ func (t *TableSink) extendFields(tableFields []lake.Field, resultFields []arrow.
 	return all, added, nil
 }
 
-// extendChildren is like extend, for the children of a field that both the table and the result have.
+// extendChildren is like extendFields, for the children of a field that both the table and the result have.
 func (t *TableSink) extendChildren(tableField lake.Field, resultField arrow.Field, path []string) ([]lake.Field, []addedField, error) {
 	children := format.ChildFields(resultField)
 	switch {
@@ -153,11 +158,12 @@ func (t *TableSink) extendChildren(tableField lake.Field, resultField arrow.Fiel
 		return tableField.Children, nil, nil
 	case tableField.Type == "STRUCT" && !haveUniqueNames(children):
 		return nil, nil, t.unsupportedTypeError(strings.Join(path, "."), format.FieldSQLType(resultField), format.FieldSQLType(resultField))
-	case tableField.Type != "STRUCT":
+	case tableField.Type != "STRUCT": // the children of a list or a map match by position
 		for i := range children {
 			children[i].Name = tableField.Children[i].Name
 		}
 	}
+
 	all, added, err := t.extendFields(tableField.Children, children, path)
 	if err == nil && tableField.Type == "MAP" && !lake.SameFields(withoutNullTypedFields(all[:1]), tableField.Children[:1]) {
 		err = processor.Fatal("the table %s has no column %.100q, and the keys of a map can't gain fields: leave it out", t.folderOrURL, added[0])
@@ -173,13 +179,14 @@ func countFields(fields []lake.Field) int {
 	return n
 }
 
-// replaceColumns sets f.columns to a result's columns, as an overwrite does. A column stays as it is in the table if
+// replaceColumns sets rc.columns to a result's columns, as an overwrite does. A column stays as it is in the table if
 // the result has the same type for it, or only the type NULL.
 func (rc *recordConverter) replaceColumns(resultFields []arrow.Field) error {
 	columns, err := rc.table.columnsForNewTable(resultFields)
 	if err != nil {
 		return err
 	}
+
 	for i, c := range columns {
 		switch at := lake.FieldIndex(rc.columns, c.Name); {
 		case at < 0:
@@ -194,6 +201,8 @@ func (rc *recordConverter) replaceColumns(resultFields []arrow.Field) error {
 			columns[i].Name = rc.table.partitionBy()[at]
 		}
 	}
+
+	// Report the columns that the table loses.
 	for _, c := range rc.columns {
 		if lake.FieldIndex(columns, c.Name) >= 0 {
 			continue
@@ -229,6 +238,7 @@ func (t *TableSink) formatSparkAlterTable(added []addedField) string {
 		folder, _ := location.Abs(location.Clean(t.folderOrURL)) // Describe has reported any error
 		name = "delta." + quoteSparkName(folder)
 	}
+
 	var fields []string
 	for _, a := range added {
 		fields = append(fields, quoteSparkName(a.path...)+" "+formatSparkType(a.Field))
@@ -270,12 +280,13 @@ func formatSparkType(f lake.Field) string {
 	return name + "<" + strings.Join(parts, ", ") + ">"
 }
 
-// formatWideningAdvice returns the remedy that makes room for the values of a result's field in a column of the table. It returns
-// "" if the column's type is the widest there is.
+// formatWideningAdvice tells the user how to widen a column of the table, so that it can hold the values of a result's
+// field. It returns "" if the column's type is the widest there is.
 func (t *TableSink) formatWideningAdvice(column lake.Field, resultField arrow.Field) string {
 	if t.isIceberg() {
 		return "to keep the values in a new column, rename it with AS"
 	}
+
 	stored, _ := t.toTableField(column.Name, format.SimplifyFieldType(resultField))
 	wanted := fullDuckDBType(widenField(column, stored))
 	effect := "keep its rows"
@@ -287,13 +298,14 @@ func (t *TableSink) formatWideningAdvice(column lake.Field, resultField arrow.Fi
 	case strings.Count(wanted, "DOUBLE") > strings.Count(fullDuckDBType(column), "DOUBLE"):
 		effect += ", with numbers rounded to about 16 digits"
 	}
+
 	query := fmt.Sprintf("SELECT * REPLACE (CAST(%s AS %s) AS %[1]s) FROM input", jobspec.QuoteIdentifierIfNeeded(column.Name), wanted)
 	return fmt.Sprintf("to change the table's type and %s, run this before the job: millrace run %s %s -o %[3]s --overwrite",
 		effect, jobspec.ShellQuote(query), jobspec.ShellQuote(t.folderOrURL))
 }
 
-// widenField returns a table's field with a type for both its own values and those of the other field. If nothing else has
-// room for both, that type is text.
+// widenField returns a table's field with a type that holds both its own values and those of the result's field. For
+// example, INTEGER and BIGINT give BIGINT, and BIGINT and FLOAT give DOUBLE. The last resort is text.
 func widenField(tableField, resultField lake.Field) lake.Field {
 	if len(tableField.Children) > 0 && tableField.Type == resultField.Type {
 		tableField.Children = slices.Clone(tableField.Children)
@@ -304,8 +316,10 @@ func widenField(tableField, resultField lake.Field) lake.Field {
 		}
 		return tableField
 	}
+
 	holdsBoth := func(typ string) bool {
-		return sqltype.CastCompatibility(typ, tableField.Type) == sqltype.AlwaysFits && sqltype.CastCompatibility(typ, resultField.Type) == sqltype.AlwaysFits
+		return sqltype.CastCompatibility(typ, tableField.Type) == sqltype.AlwaysFits &&
+			sqltype.CastCompatibility(typ, resultField.Type) == sqltype.AlwaysFits
 	}
 	areNumbers := sqltype.IsNumber(tableField.Type) && sqltype.IsNumber(resultField.Type)
 	switch {

@@ -32,7 +32,8 @@ func nullRowWithColumn(column string) arrow.RecordBatch {
 	return b.NewRecordBatch()
 }
 
-// writeAttemptPerColumn runs one attempt for each column, which writes a row with that column. It returns the commit list.
+// writeAttemptPerColumn runs one attempt for each column, which writes a row with that column. It returns the commit
+// list.
 func (l tableFixture) writeAttemptPerColumn(job *workpb.JobContext, columns ...string) *workpb.CommitList {
 	l.Helper()
 	var files []*workpb.OutputFile

@@ -12,6 +12,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file writes a stream to a table. Package sink commits each epoch to the data folder as it would for plain files,
+// and then calls streamTableLog.AddEpoch, which adds the epoch's files to the table's log. The log records the epoch's
+// number with the files, so adding an epoch again after a crash does nothing.
+//
+// An epoch's files may be added by a later job with another plan. New columns are therefore committed first, on their
+// own, before any file that contains them is written.
+
 // streamSink returns the sink that commits a stream's epochs.
 func (t *TableSink) streamSink() sink.FileProducer {
 	if t.cachedStreamSink == nil {
@@ -44,6 +51,7 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 			return err
 		}
 	}
+
 	converter := t.newRecordConverter()
 	converter.onNote = r.OnNote
 	converted := &sink.EpochResults{Text: r.Text, OnNote: r.OnNote}
@@ -58,16 +66,19 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 		}
 		converted.Records = append(converted.Records, batch)
 	}
+
 	return t.streamSink().Commit(ctx, converted, offsets)
 }
 
-// commitNewColumns adds the new fields of a stream's records to the table, in a commit of their own. It updates t.planned.
+// commitNewColumns adds the new fields of a stream's records to the table, in a commit of their own. It updates
+// t.plannedTable.
 func (t *TableSink) commitNewColumns(ctx context.Context, batch arrow.RecordBatch, onNote func(*pb.Note)) error {
 	planned := fieldsFromProto(t.plannedTable.GetColumns())
 	inferredFields := inferFieldsFromValues(batch)
 	if _, added, _ := t.extendFields(planned, inferredFields, nil); len(added) == 0 || batch.NumRows() == 0 {
 		return nil // the conversion reports any error
 	}
+
 	// Look at the table again, because an earlier lease or another writer may have added the fields.
 	change, err := t.newAppendChange(ctx, planned, nil)
 	if err != nil {
@@ -75,11 +86,16 @@ func (t *TableSink) commitNewColumns(ctx context.Context, batch arrow.RecordBatc
 	} else if change.BaseSnapshot != nil {
 		t.plannedTable = toOutputTableProto(change.BaseSnapshot)
 	}
+
 	converter := t.newRecordConverter()
 	converter.onNote = onNote
-	if err := converter.adaptToSchema(batch.Schema(), inferredFields); err != nil || lake.SameFields(converter.columns, fieldsFromProto(t.plannedTable.GetColumns())) {
+	if err := converter.adaptToSchema(batch.Schema(), inferredFields); err != nil {
 		return err
 	}
+	if lake.SameFields(converter.columns, fieldsFromProto(t.plannedTable.GetColumns())) {
+		return nil
+	}
+
 	change.Columns = converter.columns
 	change.WriterName = streamTableLog{t}.streamWriterName() + "-columns"
 	last, err := t.lastCommittedEpoch(ctx, change.WriterName)
@@ -90,6 +106,7 @@ func (t *TableSink) commitNewColumns(ctx context.Context, batch arrow.RecordBatc
 	if err := t.tableLog.Commit(ctx, change); err != nil {
 		return err
 	}
+
 	// Don't assume that this commit has won: a frozen worker may have taken its epoch for other columns.
 	s, err := t.loadCurrentSnapshot(ctx)
 	if err != nil {
@@ -107,20 +124,21 @@ func (t *TableSink) TakeFileCounters() *pb.Counters { return t.streamSink().Take
 // Close implements sink.Sink.
 func (t *TableSink) Close() error { return nil }
 
-// streamTableLog is the sink.TableLog of a Table.
+// streamTableLog is the sink.TableLog of a TableSink.
 type streamTableLog struct{ *TableSink }
 
 func (l streamTableLog) streamWriterName() string {
 	return writerNamePrefix + "stream-" + sink.WriterName(l.job)
 }
 
-// LastEpoch implements sink.TableLog. It refuses a table that was rolled back, because the stream's committed offsets were not
-// rolled back with it.
+// LastEpoch implements sink.TableLog. It refuses a table that was rolled back, because the stream's committed offsets
+// were not rolled back with it.
 func (l streamTableLog) LastEpoch(ctx context.Context) (int64, error) {
 	last, err := l.lastCommittedEpoch(ctx, l.streamWriterName())
 	if err != nil || last < 0 {
 		return last, err
 	}
+
 	if undone, err := l.tableLog.WasRolledBack(ctx, l.streamWriterName()); err != nil || !undone {
 		return last, err
 	}

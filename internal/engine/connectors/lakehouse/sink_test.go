@@ -79,8 +79,8 @@ func (l tableFixture) planJob(job *workpb.JobContext) *workpb.JobContext {
 	return job
 }
 
-// writeAttempts runs a winning attempt that writes the given number of rows, and a losing attempt. It returns the commit
-// list.
+// writeAttempts runs a winning attempt that writes the given number of rows, and a losing attempt. It returns the
+// commit list.
 func (l tableFixture) writeAttempts(job *workpb.JobContext, rows int) *workpb.CommitList {
 	l.Helper()
 	file := &workpb.OutputFile{}
@@ -105,8 +105,8 @@ func (l tableFixture) runJob(job *workpb.JobContext, rows int) {
 	must.OK(l, newTestSink(job).ApplyCommit(l.Context(), list))
 }
 
-// wantFileRowCounts checks the number of rows in each of the table's files. It also checks that the folder has no staged files.
-// The argument others is the expected number of data files that the table doesn't use.
+// wantFileRowCounts checks the number of rows in each of the table's files. It also checks that the folder has no
+// staged files. The argument others is the expected number of data files that the table doesn't use.
 func (l tableFixture) wantFileRowCounts(others int, rows ...int64) {
 	l.Helper()
 	t := newTestSink(l.newJob("reader", 0))
@@ -204,7 +204,7 @@ func TestDiscard_JobAddsNothingToLaterTable(t *testing.T) {
 	l.wantFileRowCounts(1, 2)
 }
 
-// unreachableLog wraps a table's log. It makes one commit, and then stops answering.
+// unreachableLog wraps a table's log. It makes one commit, and then stops responding.
 type unreachableLog struct{ lake.WritableTable }
 
 func (unreachableLog) LastCommittedEpoch(context.Context, string) (int64, error) {

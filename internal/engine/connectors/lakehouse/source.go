@@ -23,6 +23,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file lists a table's data files for the planner. The first listing fixes the snapshot, and a job that is planned
+// again passes that snapshot back as a pin, so all its listings agree. Filter then drops the files that the query can't
+// need, using only the table's log. Incremental listings are in source_appended.go.
+
 // tableSource is a table that a job reads. It is read at one snapshot, however often the job lists it.
 type tableSource struct {
 	*tableRef
@@ -31,7 +35,7 @@ type tableSource struct {
 	filesByPath   map[string]*lake.DataFile // the listed files, by their paths
 }
 
-// openSource implements connector.Connector.Open.
+// openSource implements connector.Connector.OpenSource. It returns nil if the source is not a table.
 func openSource(ctx context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
 	table, err := resolveTableRef(ctx, src, env)
 	if table == nil || err != nil {
@@ -101,30 +105,36 @@ func (src *tableSource) listForRequest(ctx context.Context, r connector.ListRequ
 	return src.listAppendedFiles(ctx, r)
 }
 
-// loadSnapshotOnce sets in.snapshot to the pinned version, or else to the version that the source selects.
+// loadSnapshotOnce sets src.snapshot to the pinned version, or else to the version that the source selects.
 func (src *tableSource) loadSnapshotOnce(ctx context.Context, zone string, pinned []*workpb.LakeSnapshot) error {
 	if src.snapshot != nil {
 		return nil
 	}
 	s, err := src.LoadSelectedSnapshot(ctx, zone)
-	if i := slices.IndexFunc(pinned, func(pin *workpb.LakeSnapshot) bool { return pin.GetTable() == src.SnapshotKey }); i >= 0 && err == nil {
+	if err != nil {
+		return err
+	}
+
+	if i := slices.IndexFunc(pinned, func(pin *workpb.LakeSnapshot) bool { return pin.GetTable() == src.SnapshotKey }); i >= 0 {
 		switch pin := pinned[i]; {
 		case pin.GetId() != s.TableID:
 			return processor.Fatal("%s was replaced by another table since the job began: start a new job", src.Name)
 		case pin.GetVersion() != s.Version:
-			s, err = src.LoadEarlierSnapshot(ctx, s, pin.GetVersion())
+			if s, err = src.LoadEarlierSnapshot(ctx, s, pin.GetVersion()); err != nil {
+				return err
+			}
 		}
 	}
-	if err == nil {
-		src.snapshot = s
-	}
-	return err
+	src.snapshot = s
+	return nil
 }
 
 func (src *tableSource) listAllFiles(ctx context.Context, r connector.ListRequest) (_ *connector.Listing, err error) {
 	if err := src.loadSnapshotOnce(ctx, r.TimeZone, r.PinnedSnapshots); err != nil {
 		return nil, err
 	}
+
+	// A stream would never see later versions, so make the user choose one explicitly.
 	if r.IsStream && !src.isPinnedToSnapshot() {
 		pinnedName := location.TableParam{Name: location.VersionParam, Value: fmt.Sprint(src.snapshot.Version)}.AppendTo(src.Name)
 		_, params := location.CutTableParams(src.userSpecifiedName)
@@ -135,6 +145,7 @@ func (src *tableSource) listAllFiles(ctx context.Context, r connector.ListReques
 		}
 		return nil, processor.Fatal("a stream doesn't reload a Delta or Iceberg table: join one version, as in '%s', or use --incremental in place of --follow", pinnedName)
 	}
+
 	if src.snapshotFiles == nil {
 		src.snapshotFiles, _, err = src.ListDataFiles(ctx, src.snapshot, nil)
 		if err != nil {
@@ -144,8 +155,8 @@ func (src *tableSource) listAllFiles(ctx context.Context, r connector.ListReques
 	return src.buildListing(src.snapshotFiles, nil)
 }
 
-// buildListing returns the listing of some of the snapshot's files. If they are those that were appended after a version,
-// after is that version.
+// buildListing returns the listing of some of the snapshot's files, and remembers them for Filter. If they are the
+// files that were appended after a version, after is that version.
 func (src *tableSource) buildListing(files []*lake.DataFile, after *int64) (*connector.Listing, error) {
 	read, err := newSnapshotReadPlan(src.snapshot, files, src.userSpecifiedFolder(src.snapshot))
 	if err != nil {
@@ -154,6 +165,7 @@ func (src *tableSource) buildListing(files []*lake.DataFile, after *int64) (*con
 	for _, f := range files {
 		src.filesByPath[f.Path] = f
 	}
+
 	pin := src.snapshotToProto(src.snapshot)
 	pin.After = after
 	return &connector.Listing{
@@ -186,14 +198,15 @@ func formatSnapshotSummary(name string, s *lake.Snapshot) string {
 	return text
 }
 
-// Filter implements connector.PushdownSource. The table's log has the partition values and the statistics of its files, so
-// they can be left out unopened. First the comparisons with constants are tested against the log. Then the query's
+// Filter implements connector.PushdownSource. The table's log has the partition values and the statistics of its files,
+// so they can be left out unopened. First the comparisons with constants are tested against the log. Then the query's
 // other conditions on partition columns are evaluated, such as year(day) = 2026.
 func (src *tableSource) Filter(fragments []*workpb.Fragment, wanted connector.Pushdown) []*workpb.Fragment {
 	kept := slices.DeleteFunc(slices.Clone(fragments), func(f *workpb.Fragment) bool {
 		file := src.filesByPath[f.GetPath()]
 		return file != nil && !file.MayMatch(wanted.Selection.GetRows())
 	})
+
 	var tested []int // the index in kept of each row
 	var rows [][]*string
 	for i, f := range kept {
@@ -205,6 +218,7 @@ func (src *tableSource) Filter(fragments []*workpb.Fragment, wanted connector.Pu
 	if len(rows) == 0 {
 		return kept
 	}
+
 	for _, row := range wanted.NonMatchingRows(src.snapshot.PartitionBy, rows) {
 		kept[tested[row]] = nil
 	}

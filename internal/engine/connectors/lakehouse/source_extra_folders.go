@@ -14,12 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// A place is a folder outside a table from which the table's files may be read, as in orders?files=s3://other/data.
-// Only the job names places, because a log is input from outside.
+// This file handles extra folders: folders outside a table from which the table's files may be read, as in
+// orders?files=s3://other/data. Only the job can name them, because a table's log is untrusted input, and could
+// otherwise make a worker read any file.
 
 func isExtraFolderParameter(c location.TableParam) bool { return c.Name == location.FilesParam }
 
-// extractExtraFolders moves the places from l.Choices to l.places. It fails if a place is outside the data roots.
+// extractExtraFolders moves the files= parameters from ref.SnapshotSelectors to ref.extraFolders. It fails if a folder
+// is outside the data roots.
 func (ref *tableRef) extractExtraFolders(src *pb.Source) error {
 	for _, c := range ref.SnapshotSelectors {
 		if !isExtraFolderParameter(c) {
@@ -29,21 +31,23 @@ func (ref *tableRef) extractExtraFolders(src *pb.Source) error {
 		if text == "" || !lake.IsLocalOrBucketPath(text) {
 			return source.InputErrorf("%s: files= names no folder: write a path, or s3://, gs:// or az:// and a bucket, with %%25 for %% and %%26 for &", ref.Name)
 		}
+
 		folder, err := absoluteSourcePath(src, text)
-		if err == nil {
-			err = ref.checkInsideDataRoots(folder)
-		}
 		if err != nil {
+			return source.WrapTableAccessError(err)
+		}
+		if err := ref.checkInsideDataRoots(folder); err != nil {
 			return source.WrapTableAccessError(err)
 		}
 		ref.extraFolders = append(ref.extraFolders, folder)
 	}
+
 	ref.SnapshotSelectors = slices.DeleteFunc(ref.SnapshotSelectors, isExtraFolderParameter)
 	return nil
 }
 
-// checkInsideDataRoots fails if a place is outside the data roots. The place need not exist. Each file is checked again when it
-// is opened, because it may be a link.
+// checkInsideDataRoots fails if a folder, which need not exist, is outside the data roots. Each file is checked again
+// when it is opened, because it may be a link.
 func (ref *tableRef) checkInsideDataRoots(folder string) error {
 	if _, err := ref.dataRoots.Real(folder); errors.As(err, new(*dataroots.DeniedPathError)) {
 		return err
@@ -51,13 +55,15 @@ func (ref *tableRef) checkInsideDataRoots(folder string) error {
 	return ref.dataRoots.CheckPath(folder)
 }
 
-// withExtraFolderAdvice extends the error about a file outside the table with the name that allows the file. It returns other
-// errors unchanged.
+// withExtraFolderAdvice extends the error about a file outside the table with the name that allows the file. It returns
+// other errors unchanged.
 func (ref *tableRef) withExtraFolderAdvice(err error) error {
 	outside, is := errors.AsType[lake.OutsideTableError](err)
 	if !is {
 		return err
 	}
+
+	// Suggest a folder that covers the other partitions too: for /data/t/day=1/a.parquet, that is /data/t.
 	folder := location.Dir(outside.Path)
 	for isPartitionLikeFolder(location.Base(folder)) && !isBucketOrTopLevelFolder(location.Dir(folder)) {
 		folder = location.Dir(folder)
@@ -66,14 +72,15 @@ func (ref *tableRef) withExtraFolderAdvice(err error) error {
 	return processor.Fatal("%v: if the table may read that place, name it as '%s'", err, location.TableParam{Name: location.FilesParam, Value: escaped}.AppendTo(ref.userSpecifiedName))
 }
 
-// isBucketOrTopLevelFolder reports whether a folder is too much to advise: a whole bucket, or a top-level folder such as /home.
+// isBucketOrTopLevelFolder reports whether a folder is too much to advise: a whole bucket, or a top-level folder such
+// as /home.
 func isBucketOrTopLevelFolder(folder string) bool {
 	key := strings.Trim(location.Parse(folder).Key, "/")
 	return key == "" || !location.IsURL(folder) && !strings.Contains(key, "/")
 }
 
-// isPartitionLikeFolder reports whether a folder's name looks like one of many: a partition, a part of a date, or the bits of
-// a hash that spreads a table's files over a bucket.
+// isPartitionLikeFolder reports whether a folder's name looks like one of many: a partition, a part of a date, or the
+// bits of a hash that spreads a table's files over a bucket.
 func isPartitionLikeFolder(name string) bool {
 	return strings.Contains(name, "=") || strings.Trim(name, "0123456789-") == ""
 }

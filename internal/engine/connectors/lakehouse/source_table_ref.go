@@ -24,12 +24,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
+// This file turns the name of an input, such as orders?version=3 or iceberg://host/sales/orders, into an open table. It
+// detects the table's format, and splits off the parameters that select a snapshot or allow extra folders. Its methods
+// then load snapshots and list files, and turn the errors into messages about the job's input.
+
 // tableRef is a Delta or Iceberg table that a source names.
 type tableRef struct {
 	format pb.Format
 	// Name is the table as the job spells it, without the parameters that location.CutTableParams removes.
 	Name string
-	// SnapshotKey identifies the table together with the requested snapshot. It is the same however the path is spelled.
+	// SnapshotKey identifies the table together with the requested snapshot. It is the same however the path is
+	// spelled.
 	SnapshotKey string
 	// SnapshotSelectors has the version, time, branch or tag that the job asks for, if any.
 	SnapshotSelectors []location.TableParam
@@ -55,6 +60,7 @@ func resolveTableRef(ctx context.Context, src *pb.Source, env connector.Env) (*t
 	if err != nil {
 		return nil, err
 	}
+
 	switch shouldDetect := ref.format == pb.Format_FORMAT_UNSPECIFIED || ref.format == pb.Format_FORMAT_PARQUET; {
 	case location.IsCatalogTable(path), shouldDetect && icebergMetadataPattern.MatchString(path):
 		ref.format = pb.Format_FORMAT_ICEBERG
@@ -69,6 +75,7 @@ func resolveTableRef(ctx context.Context, src *pb.Source, env connector.Env) (*t
 	case !isLakehouseFormat(ref.format):
 		return nil, nil
 	}
+
 	if err := ref.extractExtraFolders(src); err != nil {
 		return nil, err
 	}
@@ -93,8 +100,8 @@ func (ref *tableRef) isPinnedToSnapshot() bool {
 
 func isLakehouseFormat(f pb.Format) bool { return formats.IsLakehouseTable(formats.Lookup(f)) }
 
-// checkNoTableAmongPaths fails if a source names a table together with other paths. It recognizes tables only by their paths.
-// source.CheckNotInLakeTable catches the tables that must be recognized by their folder's content.
+// checkNoTableAmongPaths fails if a source names a table together with other paths. It recognizes tables only by their
+// paths. source.CheckNotInLakeTable catches the tables that must be recognized by their folder's content.
 func checkNoTableAmongPaths(src *pb.Source) error {
 	isTable := func(entry string) bool {
 		_, params := location.CutTableParams(entry)
@@ -118,6 +125,8 @@ func (ref *tableRef) openTable(path string, env connector.Env) (err error) {
 	default:
 		ref.table = iceberg.Open(storage, path, ref.extraFolders...)
 	}
+
+	// Resolve links, so that all spellings of the table give the same key.
 	if real, failed := env.Roots.Real(path); failed == nil {
 		path = real
 	}
@@ -128,8 +137,8 @@ func (ref *tableRef) openTable(path string, env connector.Env) (err error) {
 	return source.WrapTableAccessError(err)
 }
 
-// LoadSelectedSnapshot returns the snapshot that the job asks for. A timestamp without an offset is interpreted in the given
-// time zone.
+// LoadSelectedSnapshot returns the snapshot that the job asks for. A timestamp without an offset is interpreted in the
+// given time zone.
 func (ref *tableRef) LoadSelectedSnapshot(ctx context.Context, zone string) (*lake.Snapshot, error) {
 	var at lake.SnapshotSelector
 	for _, c := range ref.SnapshotSelectors {
@@ -155,6 +164,7 @@ func (ref *tableRef) LoadSelectedSnapshot(ctx context.Context, zone string) (*la
 			return nil, source.InputErrorf("%s: the %s is %q: write its name, with %%25 for %% and %%26 for &", ref.Name, c.Name, c.Value)
 		}
 	}
+
 	return ref.LoadSnapshot(ctx, at)
 }
 
@@ -178,9 +188,9 @@ func (ref *tableRef) LoadSnapshot(ctx context.Context, at lake.SnapshotSelector)
 	return s, source.WrapTableAccessError(err)
 }
 
-// LoadEarlierSnapshot returns the snapshot that Chosen would have returned when the table was at the given version. An Iceberg
-// table's columns can change without a new snapshot, so the columns stored with that version may be out of date.
-// Earlier therefore takes the columns from the argument chosen, unless the job asks for one snapshot.
+// LoadEarlierSnapshot returns the snapshot that LoadSelectedSnapshot would have returned when the table was at the
+// given version. An Iceberg table's columns can change without a new snapshot, so the columns stored with that version
+// may be out of date. They are therefore taken from the snapshot chosen, unless the job is pinned to one snapshot.
 func (ref *tableRef) LoadEarlierSnapshot(ctx context.Context, chosen *lake.Snapshot, version int64) (*lake.Snapshot, error) {
 	s, err := ref.LoadSnapshot(ctx, lake.SnapshotSelector{Version: &version})
 	if err == nil && ref.format == pb.Format_FORMAT_ICEBERG && !ref.isPinnedToSnapshot() {
@@ -190,15 +200,18 @@ func (ref *tableRef) LoadEarlierSnapshot(ctx context.Context, chosen *lake.Snaps
 	return s, err
 }
 
-// ListDataFiles returns a snapshot's data files. If after is not nil, it returns only the files whose rows were appended
-// after that version, and the commits that it has passed over because they change rows.
-func (ref *tableRef) ListDataFiles(ctx context.Context, s *lake.Snapshot, after *int64) (files []*lake.DataFile, changes []lake.RowChangingCommit, _ error) {
+// ListDataFiles returns a snapshot's data files. If after is not nil, it returns only the files whose rows were
+// appended after that version, and the commits that it has skipped because they change rows.
+func (ref *tableRef) ListDataFiles(
+	ctx context.Context, s *lake.Snapshot, after *int64,
+) (files []*lake.DataFile, changes []lake.RowChangingCommit, _ error) {
 	var all iter.Seq2[*lake.DataFile, error]
 	if after == nil {
 		all = ref.table.Files(ctx, s)
 	} else {
 		all = ref.table.AppendedFiles(ctx, *after, s, func(c lake.RowChangingCommit) { changes = append(changes, c) })
 	}
+
 	for f, err := range all {
 		if err == nil && len(files) == jobspec.MaxFragments {
 			err = source.InputErrorf("%s: has more than %d files: compact it", ref.Name, jobspec.MaxFragments)
@@ -215,8 +228,8 @@ func (ref *tableRef) ListDataFiles(ctx context.Context, s *lake.Snapshot, after 
 	return files, changes, nil
 }
 
-// userSpecifiedFolder returns the table's folder as the job spells it. For a table in a catalog, it returns the snapshot's
-// folder.
+// userSpecifiedFolder returns the table's folder as the job spells it. For a table in a catalog, it returns the
+// snapshot's folder.
 func (ref *tableRef) userSpecifiedFolder(s *lake.Snapshot) string {
 	switch {
 	case location.IsCatalogTable(ref.Name):

@@ -14,6 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file defines the actions of which a Delta log consists, under the names that Delta's PROTOCOL.md gives them.
+// Each commit is a file with one JSON action per line, and replaying all actions in order gives the table's state.
+
 // action is a line of a commit, or a row of a checkpoint. Exactly one of its fields is set. The struct tags name
 // both the JSON members and the Parquet columns. The structs include every field that a checkpoint must preserve,
 // even if Millrace doesn't use it.
@@ -38,6 +41,7 @@ type commitInfo struct {
 	EngineInfo          any `json:"engineInfo"`
 }
 
+// protocol states what a program must support to read the table, and to write to it.
 type protocol struct {
 	MinReaderVersion int32    `json:"minReaderVersion"`
 	MinWriterVersion int32    `json:"minWriterVersion"`
@@ -45,6 +49,7 @@ type protocol struct {
 	WriterFeatures   []string `json:"writerFeatures,omitzero"`
 }
 
+// tableMetadata holds the table's ID, schema and settings. A later action replaces an earlier one completely.
 type tableMetadata struct {
 	ID          string `json:"id"`
 	Name        string `json:"name,omitzero"`
@@ -78,6 +83,7 @@ type sidecarAction struct {
 	Path string `json:"path"`
 }
 
+// addAction adds a data file to the table.
 type addAction struct {
 	Path                    string             `json:"path"`
 	PartitionValues         map[string]*string `json:"partitionValues"`
@@ -96,6 +102,7 @@ type addAction struct {
 // parsedStatsJSON holds, as JSON, the statistics that a checkpoint stores as a struct.
 type parsedStatsJSON string
 
+// removeAction removes a data file from the table. Checkpoints keep it for a while, as a tombstone.
 type removeAction struct {
 	Path                    string             `json:"path"`
 	DeletedAtMillis         *int64             `json:"deletionTimestamp,omitzero"`
@@ -159,8 +166,7 @@ func (a action) countNonNilFields() (n int) {
 	return n
 }
 
-// formatOperationSuffix returns the name of the commit's operation in a form that can be appended to a message, such as "
-// (DELETE)".
+// formatOperationSuffix returns the name of the commit's operation in parentheses, for appending to a message.
 func (c *commit) formatOperationSuffix() string {
 	if name, ok := c.info.Operation.(string); ok {
 		return fmt.Sprintf(" (%.40s)", strings.Trim(fmt.Sprintf("%q", name), `"`))
@@ -176,7 +182,8 @@ func timeFromJSONMillis(field any) time.Time {
 	return time.Time{}
 }
 
-// resolveFileURI returns the file that a URI in the log names. It refuses a file outside the folder and the places.
+// resolveFileURI returns the file that a URI in the log names. It refuses a file outside the folder and the extra
+// folders.
 func resolveFileURI(folder, uri string, extraFolders ...string) (string, error) {
 	path, err := url.PathUnescape(uri)
 	if err != nil || strings.ContainsRune(path, 0) {
@@ -185,8 +192,8 @@ func resolveFileURI(folder, uri string, extraFolders ...string) (string, error) 
 	return lake.ResolveConfinedPath(folder, path, extraFolders...)
 }
 
-// canonicalFilePath returns a canonical spelling of a file's URI. A file outside the folder is not an error here, because a
-// later commit may remove it.
+// canonicalFilePath returns a canonical spelling of a file's URI. A file outside the folder is not an error here,
+// because a later commit may remove it.
 func canonicalFilePath(folder, uri string) string {
 	path, err := resolveFileURI(folder, uri)
 	if outside, is := errors.AsType[lake.OutsideTableError](err); is {

@@ -19,6 +19,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file reads and writes checkpoints. A checkpoint stores the result of replaying the log up to one version, so
+// that a reader needs only the commits after it. It consists of one or more parts, in Parquet or JSON, which may refer
+// to sidecar files with further actions. Millrace reads all these variants, and writes a single Parquet file.
+
 const (
 	defaultCheckpointInterval = 100 // commits between two checkpoints
 	// defaultTombstoneRetention is how long checkpoints keep remove actions. These actions tell VACUUM which files old
@@ -42,11 +46,13 @@ func (t *Table) readCheckpoint(ctx context.Context, c checkpoint, columns []stri
 		apply(a)
 		return nil
 	}
+
 	for _, name := range c.partFileNames {
 		if err := t.readCheckpointPart(ctx, name, columns, visit); err != nil {
 			return err
 		}
 	}
+
 	for _, uri := range slices.Sorted(maps.Keys(sidecars)) {
 		// Always look for a sidecar in the _sidecars folder, even if its path is absolute, because the table may
 		// have moved.
@@ -64,6 +70,7 @@ func (t *Table) readCheckpoint(ctx context.Context, c checkpoint, columns []stri
 // readCheckpointPart reads one file of a checkpoint.
 func (t *Table) readCheckpointPart(ctx context.Context, name string, columns []string, visit func(action) error) error {
 	const missingPartFormat = "lacks the file %.200q of a checkpoint"
+	// Errors of the storage are returned at once, because a retry may fix them. Only decodeErr means a bad file.
 	var decodeErr error
 	if strings.HasSuffix(name, ".json") {
 		content, err := t.readLogFile(ctx, name)
@@ -87,6 +94,7 @@ func (t *Table) readCheckpointPart(ctx context.Context, name string, columns []s
 			return t.fatalIfNotExist(err, missingPartFormat, name)
 		}
 	}
+
 	if limit, is := errors.AsType[lake.LimitError](decodeErr); is {
 		return t.fatalErrorf("%v, in %.200q: read the table with Spark", limit, name)
 	} else if decodeErr != nil {
@@ -102,11 +110,13 @@ func (t *Table) checkpointIfDue(ctx context.Context, s *tableState) {
 	if err != nil || interval < 1 {
 		interval = defaultCheckpointInterval
 	}
+
 	t.lock.Lock()
 	defer t.lock.Unlock()
 	if s.version-max(s.checkpoint.version, t.attemptedCheckpointVersion) < interval {
 		return
 	}
+
 	t.attemptedCheckpointVersion = s.version
 	s, err = t.loadFromCheckpoint(ctx, s.version) // another writer may have made a checkpoint since
 	if err == nil && s.version-max(s.checkpoint.version, 0) >= interval {
@@ -116,6 +126,7 @@ func (t *Table) checkpointIfDue(ctx context.Context, s *tableState) {
 		slog.Warn("writing a checkpoint of a Delta table failed", "table", t.folder, "error", err)
 		return
 	}
+
 	t.latestState = s
 	t.attemptedCheckpointVersion = 0
 }
@@ -132,12 +143,14 @@ func (t *Table) writeCheckpoint(ctx context.Context, s *tableState) (*tableState
 	if err != nil {
 		return nil, err
 	}
+
 	name := fmt.Sprintf("%020d.checkpoint.parquet", s.version)
 	if err := t.storage.Create(ctx, t.logPath(name), content); errors.Is(err, fs.ErrExist) {
 		return t.loadFromCheckpoint(ctx, s.version)
 	} else if err != nil {
 		return nil, err
 	}
+
 	s = new(*s)
 	s.checkpoint = checkpoint{s.version, []string{name}}
 	s.commitsSinceCheckpoint = nil
@@ -155,15 +168,19 @@ func (s *tableState) checkpointActions(live []*addAction, removed []*removeActio
 	for _, name := range slices.Sorted(maps.Keys(s.domainMetadataByName)) {
 		actions = append(actions, action{DomainMetadata: s.domainMetadataByName[name]})
 	}
+
 	for _, a := range live {
 		kept := *a
 		kept.DataChange = new(false)
 		kept.StatsJSON = cmp.Or(a.StatsJSON, string(a.ParsedStats))
 		actions = append(actions, action{Add: &kept})
 	}
+
 	retention, expires := s.metadata.tombstoneRetention()
 	for _, r := range removed {
-		if kept := *r; !expires || r.DeletedAtMillis != nil && now.Sub(time.UnixMilli(*r.DeletedAtMillis)) <= retention {
+		isRecent := r.DeletedAtMillis != nil && now.Sub(time.UnixMilli(*r.DeletedAtMillis)) <= retention
+		if !expires || isRecent {
+			kept := *r
 			kept.DataChange = new(false)
 			actions = append(actions, action{Remove: &kept})
 		}
@@ -171,10 +188,12 @@ func (s *tableState) checkpointActions(live []*addAction, removed []*removeActio
 	return actions
 }
 
-var durationsByUnitName = map[string]time.Duration{"second": time.Second, "minute": time.Minute, "hour": time.Hour, "day": 24 * time.Hour, "week": 7 * 24 * time.Hour}
+var durationsByUnitName = map[string]time.Duration{
+	"second": time.Second, "minute": time.Minute, "hour": time.Hour, "day": 24 * time.Hour, "week": 7 * 24 * time.Hour,
+}
 
-// tombstoneRetention returns how long checkpoints keep a remove action. It returns false if the setting is not of the form
-// "interval 2 weeks". Remove actions are then kept forever, which does no harm.
+// tombstoneRetention returns how long checkpoints keep a remove action. It returns false if the setting is not of the
+// form "interval 2 weeks". Remove actions are then kept forever, which does no harm.
 func (m *tableMetadata) tombstoneRetention() (time.Duration, bool) {
 	setting, ok := m.Configuration["delta.deletedFileRetentionDuration"]
 	if !ok {

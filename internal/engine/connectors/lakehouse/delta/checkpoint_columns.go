@@ -14,8 +14,11 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 )
 
-// This file converts between actions and the Parquet columns of a checkpoint. The columns are named by the JSON
-// tags of the actions' struct fields.
+// This file converts between actions and the Parquet columns of a checkpoint. It uses reflection, so that the structs
+// in actions.go are the only definition of both formats: each column is named by the JSON tag of a struct field.
+//
+// To read, newColumnDecoder checks a column's type once per batch, and builds a tree of closures that mirrors the Go
+// type. To write, arrowTypeForGoType derives the schema, and appendToBuilder adds one action at a time.
 
 // jsonTaggedField describes a struct field of an action, with the name from its JSON tag.
 type jsonTaggedField struct {
@@ -27,12 +30,14 @@ type jsonTaggedField struct {
 // omittedCheckpointFields lists the fields that Millrace's checkpoints don't have.
 var omittedCheckpointFields = []string{"commitInfo", "sidecar", "stats_parsed"}
 
+// taggedFieldsByType caches the results of jsonTaggedFields.
 var taggedFieldsByType sync.Map
 
 func jsonTaggedFields(t reflect.Type) []jsonTaggedField {
 	if fields, ok := taggedFieldsByType.Load(t); ok {
 		return fields.([]jsonTaggedField)
 	}
+
 	var fields []jsonTaggedField
 	for i := range t.NumField() {
 		name, isOptional := strings.CutSuffix(t.Field(i).Tag.Get("json"), ",omitzero")
@@ -46,8 +51,8 @@ func jsonTaggedFields(t reflect.Type) []jsonTaggedField {
 // the row is NULL.
 type columnDecoder func(row int, into reflect.Value)
 
-// newColumnDecoder returns a decoder that reads a column into values of the Go type t. The decoder ignores struct members
-// that t lacks.
+// newColumnDecoder returns a decoder that reads a column into values of the Go type t. The decoder ignores struct
+// members that t lacks.
 func newColumnDecoder(column arrow.Array, t reflect.Type) (columnDecoder, error) {
 	if column.NullN() == column.Len() { // skip all-NULL columns, whose type differs between writers
 		return func(int, reflect.Value) {}, nil
@@ -60,11 +65,16 @@ func newColumnDecoder(column arrow.Array, t reflect.Type) (columnDecoder, error)
 	}, err
 }
 
+// newNonNullDecoder is like newColumnDecoder, for rows that are known not to be NULL.
 func newNonNullDecoder(column arrow.Array, t reflect.Type) (columnDecoder, error) {
 	if t.Kind() == reflect.Pointer {
 		decode, err := newNonNullDecoder(column, t.Elem())
-		return func(row int, into reflect.Value) { into.Set(reflect.New(t.Elem())); decode(row, into.Elem()) }, err
+		return func(row int, into reflect.Value) {
+			into.Set(reflect.New(t.Elem()))
+			decode(row, into.Elem())
+		}, err
 	}
+
 	isInteger := t.Kind() == reflect.Int32 || t.Kind() == reflect.Int64
 	switch c := column.(type) {
 	case *array.Boolean:
@@ -114,6 +124,7 @@ func newStructDecoder(c *array.Struct, t reflect.Type) (columnDecoder, error) {
 			decoders = append(decoders, decode)
 		}
 	}
+
 	return func(row int, into reflect.Value) {
 		for i, decode := range decoders {
 			decode(row, into.Field(indexes[i]))
@@ -161,7 +172,8 @@ func appendStatsJSON(text []byte, column arrow.Array, row int) []byte {
 		for i := range c.NumField() {
 			if c.Field(i).IsValid(row) {
 				name, _ := json.Marshal(c.DataType().(*arrow.StructType).Field(i).Name) // can't fail for a string
-				text = append(appendStatsJSON(append(append(text, name...), ':'), c.Field(i), row), ',')
+				text = append(append(text, name...), ':')
+				text = append(appendStatsJSON(text, c.Field(i), row), ',')
 			}
 		}
 		if text[len(text)-1] == ',' {
@@ -190,6 +202,7 @@ func appendStatsJSON(text []byte, column arrow.Array, row int) []byte {
 		}
 		value = c.Value(row).ToTime(typ.Unit).Format(layout)
 	}
+
 	if encoded, err := json.Marshal(value); err == nil {
 		return append(text, encoded...)
 	}
@@ -214,6 +227,7 @@ func arrowTypeForGoType(t reflect.Type) arrow.DataType {
 	case reflect.Map:
 		return arrow.MapOf(arrowTypeForGoType(t.Key()), arrowTypeForGoType(t.Elem()))
 	}
+
 	var fields []arrow.Field
 	for _, f := range jsonTaggedFields(t) {
 		if !slices.Contains(omittedCheckpointFields, f.jsonName) {
@@ -223,14 +237,15 @@ func arrowTypeForGoType(t reflect.Type) arrow.DataType {
 	return arrow.StructOf(fields...)
 }
 
-// appendToBuilder appends a value to a column builder. The builder's type must be the result of arrowTypeForGoType for the value's
-// Go type.
+// appendToBuilder appends a value to a column builder. The builder's type must be the result of arrowTypeForGoType for
+// the value's Go type.
 func appendToBuilder(column array.Builder, v reflect.Value) {
 	v = reflect.Indirect(v)
 	if !v.IsValid() {
 		column.AppendNull()
 		return
 	}
+
 	switch b := column.(type) {
 	case *array.BooleanBuilder:
 		b.Append(v.Bool())

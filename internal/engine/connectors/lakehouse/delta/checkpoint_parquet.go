@@ -20,6 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 )
 
+// This file reads and writes the Parquet files of a checkpoint. A file may be damaged or malicious, and must not crash
+// the worker. So reading checks the footer first, limits each allocation and the number of rows, and turns a panic of
+// the Parquet library into an error.
+
 const (
 	checkpointReadBatchRows = 1024
 	checkpointRowGroupRows  = 1 << 16
@@ -48,8 +52,8 @@ func mustFitBufferLimit(size int) int {
 	return size
 }
 
-// errorRecordingReader wraps a file, and remembers a read error from the storage. Arrow's reader would report such an error as
-// if the file were damaged.
+// errorRecordingReader wraps a file, and remembers a read error from the storage. Arrow's reader would report such an
+// error as if the file were damaged.
 type errorRecordingReader struct {
 	io.ReaderAt
 	readErr error
@@ -76,6 +80,7 @@ func readParquetActions(ctx context.Context, in *io.SectionReader, columns []str
 	if err != nil {
 		return err
 	}
+
 	// Drop any Arrow schema that the writer has recorded, so that the column types don't depend on the writer.
 	parquetFile.MetaData().FileMetaData.KeyValueMetadata = nil
 	leaves := leafColumnIndexes(parquetFile, columns)
@@ -85,6 +90,7 @@ func readParquetActions(ctx context.Context, in *io.SectionReader, columns []str
 	} else if len(leaves) == 0 {
 		return nil
 	}
+
 	reader, err := pqarrow.NewFileReader(parquetFile, pqarrow.ArrowReadProperties{BatchSize: checkpointReadBatchRows}, &limitedAllocator{})
 	if err != nil {
 		return err
@@ -108,6 +114,7 @@ func readParquetActions(ctx context.Context, in *io.SectionReader, columns []str
 		}
 		batches.Release()
 	}
+
 	if remainingRows != 0 {
 		return errors.New("its rows are not those that its footer counts")
 	}
@@ -132,18 +139,25 @@ func visitActionRows(batch arrow.RecordBatch, visit func(action) error) error {
 	rows := array.RecordToStructArray(batch)
 	defer rows.Release()
 	decode, err := newColumnDecoder(rows, reflect.TypeFor[action]())
-	for i := 0; err == nil && i < rows.Len(); i++ {
+	if err != nil {
+		return err
+	}
+
+	for i := range rows.Len() {
 		var a action
 		decode(i, reflect.ValueOf(&a).Elem())
 		if a.countNonNilFields() > 1 {
 			return errors.New("a row has several actions")
 		} else if a.countNonNilFields() == 1 {
-			err = visit(a)
+			if err := visit(a); err != nil {
+				return err
+			}
 		}
 	}
-	return err
+	return nil
 }
 
+// encodeCheckpoint returns the content of a Parquet file with one row for each action.
 func encodeCheckpoint(actions []action) ([]byte, error) {
 	rows := array.NewStructBuilder(memory.DefaultAllocator, arrowTypeForGoType(reflect.TypeFor[action]()).(*arrow.StructType))
 	defer rows.Release()
@@ -154,6 +168,7 @@ func encodeCheckpoint(actions []action) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for group := range slices.Chunk(actions, checkpointRowGroupRows) {
 		for _, a := range group {
 			appendToBuilder(rows, reflect.ValueOf(a))

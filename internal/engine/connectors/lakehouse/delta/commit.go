@@ -21,9 +21,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// maxUnreadableCommitRetries limits how often a commit is retried when the next version's file exists but can't be read. That
-// happens in a bucket, which reports a name as taken while another writer's request for that name is still in
-// progress.
+// This file commits a change with optimistic concurrency control. Version N exists once the log file for N does, and
+// the storage lets only one writer create that file. Commit therefore repeats these steps until it wins:
+//
+//  1. It loads the latest version, and stops if the writer's epoch shows that the change is committed or stale.
+//  2. On the first pass, newPendingCommit converts the change to add and remove actions.
+//  3. rebase checks the versions that other writers have added. An append conflicts only with an incompatible change of
+//     the table's schema or protocol. A change that removes files also conflicts with any change to their partitions.
+//  4. It tries to create the next version's file, which contains both the actions and the writer's new epoch.
+
+// maxUnreadableCommitRetries limits how often a commit is retried when the next version's file exists but can't be
+// read. That happens in a bucket, which reports a name as taken while another writer's request for that name is still
+// in progress.
 const maxUnreadableCommitRetries = 10
 
 // millraceEngineInfo is the name by which a commit says that Millrace has made it.
@@ -68,21 +77,26 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 		if c.IsCommittedOrStale(s.lastEpochOfWriter(c.WriterName)) {
 			return nil
 		}
+
 		if pc == nil {
 			if pc, err = t.newPendingCommit(ctx, c, s); err != nil {
 				return err
 			}
-		} else if s.version != pc.conflictFreeVersion {
+		} else if s.version != pc.conflictFreeVersion { // another writer has won the last version
 			unreadableRetries = 0
-		} else {
+		} else { // the file exists, but the log doesn't show it yet
 			unreadableRetries++
 			if unreadableRetries > maxUnreadableCommitRetries {
 				return fmt.Errorf("%s is taken, but can't be read", t.logPath(commitFileName(s.version+1)))
 			}
 		}
-		if err := cmp.Or(c.RunPreCommitCheck(ctx), t.rebase(ctx, pc, s)); err != nil {
+
+		checkErr := c.RunPreCommitCheck(ctx)
+		rebaseErr := t.rebase(ctx, pc, s)
+		if err := cmp.Or(checkErr, rebaseErr); err != nil {
 			return err
 		}
+
 		content := pc.encodeCommitFile(s, time.Now())
 		if err := t.storage.Create(ctx, t.logPath(commitFileName(s.version+1)), content); err == nil {
 			return t.recordOwnCommit(ctx, s, content)
@@ -102,6 +116,7 @@ func (t *Table) recordOwnCommit(ctx context.Context, s *tableState, content []by
 	if s, err = t.stateAfterCommits(s, c); err != nil {
 		return err
 	}
+
 	t.lock.Lock()
 	t.latestState = s
 	t.lock.Unlock()
@@ -119,16 +134,21 @@ type pendingCommit struct {
 	adds     []*addAction
 	removes  []*addAction
 
-	// replacedPartitions holds the partitions from which the change removes files, by partitionKey. Other writers must not
-	// change them.
+	// replacedPartitions holds the partitions from which the change removes files, by partitionKey. Other writers must
+	// not change them.
 	replacedPartitions        map[string]bool
 	filesInReplacedPartitions map[string]bool // the base snapshot's files in those partitions, by path
 	conflictFreeVersion       int64           // the last version that is known not to conflict
 }
 
-// newPendingCommit converts a change to a draft, given the latest state.
+// newPendingCommit converts a change to the log's actions, given the latest state.
 func (t *Table) newPendingCommit(ctx context.Context, c *lake.Change, latest *tableState) (_ *pendingCommit, err error) {
-	pc := &pendingCommit{Change: c, replacedPartitions: map[string]bool{}, filesInReplacedPartitions: map[string]bool{}, conflictFreeVersion: -1}
+	pc := &pendingCommit{
+		Change:                    c,
+		replacedPartitions:        map[string]bool{},
+		filesInReplacedPartitions: map[string]bool{},
+		conflictFreeVersion:       -1,
+	}
 	base := emptyState()
 	if c.BaseSnapshot == nil {
 		err = t.setColumns(pc, &protocol{MinReaderVersion: 1, MinWriterVersion: 2}, newMetadata(c.PartitionBy), c.Columns)
@@ -142,6 +162,7 @@ func (t *Table) newPendingCommit(ctx context.Context, c *lake.Change, latest *ta
 	if err != nil {
 		return nil, err
 	}
+
 	for _, file := range c.AddedFiles {
 		a, err := t.newAddAction(pc.schema, file)
 		if err != nil {
@@ -152,6 +173,7 @@ func (t *Table) newPendingCommit(ctx context.Context, c *lake.Change, latest *ta
 			pc.replacedPartitions[pc.partitionKey(a)] = true
 		}
 	}
+
 	if !pc.isAppend() {
 		err = t.collectReplacedFiles(ctx, pc, base)
 	}
@@ -181,6 +203,7 @@ func (t *Table) newAddAction(s *schema, file *lake.DataFile) (*addAction, error)
 		return nil, processor.Fatal("%v", err)
 	}
 	relative, _ := location.RelativePath(lake.CanonicalPath(t.folder), path)
+
 	a := &addAction{
 		Path:            escapePathAsURI(relative),
 		Size:            file.SizeBytes,
@@ -188,6 +211,7 @@ func (t *Table) newAddAction(s *schema, file *lake.DataFile) (*addAction, error)
 		StatsJSON:       s.formatStats(file),
 		PartitionValues: map[string]*string{},
 	}
+
 	for _, c := range s.partitionColumns {
 		value, ok := lookUpIgnoringCase(file.PartitionValues, c.name)
 		if !ok {
@@ -208,7 +232,7 @@ func (t *Table) newAddAction(s *schema, file *lake.DataFile) (*addAction, error)
 }
 
 // escapePathAsURI returns a relative path as a URI, spelled as the deltalake library would spell it. With any other
-// spelling, that library fails to remove the old rows when it updates the file. Unlike the library, escape also
+// spelling, that library fails to remove the old rows when it updates the file. Unlike the library, this function also
 // escapes a colon, which could look like the end of a URI scheme.
 func escapePathAsURI(path string) string {
 	return deltalakeURIReplacer.Replace((&url.URL{Path: path}).EscapedPath())
@@ -218,7 +242,8 @@ var deltalakeURIReplacer = strings.NewReplacer("%21", "!", "%27", "'", "%28", "(
 
 // partitionKey identifies a file's partition, regardless of how the file's writer spelled the values.
 func (pc *pendingCommit) partitionKey(a *addAction) string {
-	// Ignore the error. A file with invalid values gets a key that matches none of the partitions in d.partitions.
+	// Ignore the error. A file with invalid values gets a key that matches none of the partitions in
+	// pc.replacedPartitions.
 	values, _ := pc.schema.parsePartitionValues(a.PartitionValues)
 	key, _ := json.Marshal(values) // can't fail: the values are strings
 	return string(key)
@@ -228,8 +253,8 @@ func (pc *pendingCommit) replacesPartitionOf(a *addAction) bool {
 	return pc.ReplaceScope == lake.ReplacesAll || pc.replacedPartitions[pc.partitionKey(a)]
 }
 
-// collectReplacedFiles finds the files of the base state that a change removes. It also records the partitions of those files,
-// and all other files in these partitions, so that conflicts can be detected later.
+// collectReplacedFiles finds the files of the base state that a change removes. It also records the partitions of those
+// files, and all other files in these partitions, so that conflicts can be detected later.
 func (t *Table) collectReplacedFiles(ctx context.Context, pc *pendingCommit, base *tableState) error {
 	live, _, err := t.replayFileActions(ctx, base, "add")
 	if err != nil {
@@ -239,6 +264,7 @@ func (t *Table) collectReplacedFiles(ctx context.Context, pc *pendingCommit, bas
 	for _, file := range pc.RemovedFiles {
 		wanted[lake.CanonicalPath(file.Path)] = true
 	}
+
 	for _, a := range live {
 		if _, err := base.schema.parsePartitionValues(a.PartitionValues); err != nil {
 			return t.corruptLogErrorf("the file %.200q %v", a.Path, err)
@@ -248,9 +274,10 @@ func (t *Table) collectReplacedFiles(ctx context.Context, pc *pendingCommit, bas
 			delete(wanted, path)
 		}
 	}
-	for path := range wanted {
+	for path := range wanted { // any path that is left over is an error
 		return t.fatalErrorf("no longer has the file %s, which the job must replace: another writer has compacted, updated or deleted its rows", path)
 	}
+
 	for _, a := range pc.removes {
 		pc.replacedPartitions[pc.partitionKey(a)] = true
 	}
@@ -262,19 +289,22 @@ func (t *Table) collectReplacedFiles(ctx context.Context, pc *pendingCommit, bas
 	return nil
 }
 
-// rebase checks that a draft can be committed on top of a state.
+// rebase checks that a pending commit can be applied on top of a state, and records that state's version as free of
+// conflicts, so that the next call checks only newer commits.
 func (t *Table) rebase(ctx context.Context, pc *pendingCommit, s *tableState) error {
 	if pc.BaseSnapshot == nil && s.version < 0 {
 		return nil
 	} else if s.version < max(pc.conflictFreeVersion, 0) {
 		return t.fatalErrorf("is gone, or has lost versions")
 	}
+
 	if err := t.reconcileSchema(pc, s); err != nil {
 		return err
 	}
 	if len(pc.removes) > 0 && s.metadata.isPropertyTrue("delta.appendOnly") {
 		return t.fatalErrorf("is append-only (delta.appendOnly), so its rows can't be replaced")
 	}
+
 	if !pc.isAppend() {
 		commits, err := t.readCommitsAfter(ctx, pc.conflictFreeVersion, s)
 		if err != nil {
@@ -291,8 +321,8 @@ func (t *Table) rebase(ctx context.Context, pc *pendingCommit, s *tableState) er
 	return nil
 }
 
-// reconcileSchema checks that a draft's files may be added to the table in state s. It gives the draft the schema that the table
-// has afterwards, and the actions that change the table to it.
+// reconcileSchema checks that a pending commit's files may be added to the table in state s. It sets pc.schema to the
+// table's schema after the commit, and pc.protocol and pc.metadata to the actions that establish it, if any.
 func (t *Table) reconcileSchema(pc *pendingCommit, s *tableState) error {
 	partitionBy := pc.PartitionBy // without a base, another writer has just created the table
 	if pc.BaseSnapshot != nil {
@@ -301,6 +331,7 @@ func (t *Table) reconcileSchema(pc *pendingCommit, s *tableState) error {
 			return t.tableReplacedError()
 		}
 	}
+
 	columns, ok := pc.ColumnsAfterCommit(t.toSnapshot(s))
 	if !ok || !slices.Equal(s.schema.partitionBy, partitionBy) {
 		return t.fatalErrorf("was given other columns or partitions while the job ran. Nothing was committed: run the job again")
@@ -308,6 +339,7 @@ func (t *Table) reconcileSchema(pc *pendingCommit, s *tableState) error {
 	if err := t.checkWritable(s); err != nil {
 		return err
 	}
+
 	if lake.SameFields(columns, s.schema.fields) {
 		pc.protocol = nil
 		pc.metadata = nil
@@ -320,7 +352,7 @@ func (t *Table) reconcileSchema(pc *pendingCommit, s *tableState) error {
 	return t.setColumns(pc, s.protocol, s.metadata, columns)
 }
 
-// setColumns makes a draft give other columns to a table with the given protocol and metadata.
+// setColumns makes a pending commit give other columns to a table with the given protocol and metadata.
 func (t *Table) setColumns(pc *pendingCommit, p *protocol, m *tableMetadata, columns []lake.Field) (err error) {
 	pc.protocol, pc.metadata, err = withColumns(p, m, columns)
 	if err != nil {
@@ -333,8 +365,8 @@ func (t *Table) setColumns(pc *pendingCommit, p *protocol, m *tableMetadata, col
 	return nil
 }
 
-// conflictsWith reports whether another writer's action changes one of the partitions that the draft removes files
-// from.
+// conflictsWith reports whether another writer's action changes one of the partitions that the pending commit removes
+// files from.
 func (pc *pendingCommit) conflictsWith(folder string, a action) bool {
 	if a.Remove != nil {
 		return pc.filesInReplacedPartitions[canonicalFilePath(folder, a.Remove.Path)]
@@ -342,7 +374,7 @@ func (pc *pendingCommit) conflictsWith(folder string, a action) bool {
 	return a.Add != nil && pc.replacesPartitionOf(a.Add)
 }
 
-// encodeCommitFile returns the content of the commit that applies the draft on top of a state.
+// encodeCommitFile returns the content of the commit that applies the actions on top of a state.
 func (pc *pendingCommit) encodeCommitFile(s *tableState, now time.Time) []byte {
 	millis := now.UnixMilli()
 	mode := "Overwrite"
@@ -351,10 +383,17 @@ func (pc *pendingCommit) encodeCommitFile(s *tableState, now time.Time) []byte {
 	}
 	// Mark an append as blind, which means that it read nothing from the table. Spark's concurrent updates then
 	// don't conflict with it.
-	info := &commitInfo{Timestamp: millis, Operation: "WRITE", OperationParameters: jsonObject{"mode": mode}, IsBlindAppend: pc.isAppend(), EngineInfo: millraceEngineInfo}
+	info := &commitInfo{
+		Timestamp:           millis,
+		Operation:           "WRITE",
+		OperationParameters: jsonObject{"mode": mode},
+		IsBlindAppend:       pc.isAppend(),
+		EngineInfo:          millraceEngineInfo,
+	}
 	if s.hasInCommitTimestamps() {
 		info.InCommitTimestamp = max(millis, s.committedAt.UnixMilli()+1)
 	}
+
 	actions := []action{{CommitInfo: info}}
 	if s.version < 0 {
 		pc.metadata.ID = uuid.NewString()
@@ -368,6 +407,7 @@ func (pc *pendingCommit) encodeCommitFile(s *tableState, now time.Time) []byte {
 		actions = append(actions, action{Metadata: pc.metadata})
 	}
 	actions = append(actions, action{Txn: &txnAction{pc.WriterName, pc.Epoch, &millis}})
+
 	for _, a := range pc.removes {
 		actions = append(actions, action{Remove: &removeAction{
 			Path:                a.Path,
@@ -383,6 +423,7 @@ func (pc *pendingCommit) encodeCommitFile(s *tableState, now time.Time) []byte {
 		a.ModifiedAtMillis = millis
 		actions = append(actions, action{Add: a})
 	}
+
 	var content bytes.Buffer
 	for _, a := range actions {
 		_ = json.NewEncoder(&content).Encode(a) // can't fail: all values are valid

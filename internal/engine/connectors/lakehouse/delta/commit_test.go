@@ -282,7 +282,7 @@ func TestCheckpoint_PreservesAllActionFields(t *testing.T) {
 	}
 }
 
-// In each case, the writer commits version 1 and other commits follow. Undone must also work if a checkpoint has
+// In each case, the writer commits version 1 and other commits follow. WasRolledBack must also work if a checkpoint has
 // been written since.
 func TestWasRolledBack(t *testing.T) {
 	restore := func(parameters string) string {

@@ -19,6 +19,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file locates and reads deletion vectors. A deletion vector is a roaring bitmap of the row numbers that were
+// deleted from one data file. A small one is stored inline in the log, in Z85, a text encoding of 4 bytes as 5
+// characters. In a file, each vector is framed as follows:
+//
+//	length (4 bytes) | magic number (4) | bitmap | CRC-32 of the magic number and the bitmap (4)
+
 const (
 	deletionVectorMagic    = 1681511377
 	maxDeletionVectorBytes = 256 << 20
@@ -46,8 +52,8 @@ func (v *deletionVector) uniqueID() string {
 	return fmt.Sprintf("%s%s@%d", v.StorageType, v.PathOrInlineData, *v.Offset)
 }
 
-// locateDeletionVector describes the deletion vector of a data file. The argument rows is the data file's row count, or -1 if
-// unknown. If the vector is stored in a file, the returned byte range also covers the length field before the
+// locateDeletionVector describes the deletion vector of a data file. The argument rows is the data file's row count, or
+// -1 if unknown. If the vector is stored in a file, the returned byte range also covers the length field before the
 // vector, and the checksum after it.
 func (t *Table) locateDeletionVector(a *addAction, rows int64) (ref lake.DeletedRowsRef, err error) {
 	v := a.DeletionVector
@@ -56,9 +62,11 @@ func (t *Table) locateDeletionVector(a *addAction, rows int64) (ref lake.Deleted
 	if v.Offset != nil {
 		ref.Offset = int64(*v.Offset)
 	}
-	isValid := min(int64(v.SizeBytes)-1, v.DeletedRowCount, ref.Offset) >= 0 && (rows < 0 || v.DeletedRowCount <= rows)
+	hasValidSizes := v.SizeBytes > 0 && v.DeletedRowCount >= 0 && ref.Offset >= 0
+	isValid := hasValidSizes && (rows < 0 || v.DeletedRowCount <= rows)
+
 	switch v.StorageType {
-	case "i":
+	case "i": // inline
 		decoded := decodeZ85(v.PathOrInlineData)
 		isValid = isValid && len(decoded) >= int(v.SizeBytes)
 		if isValid {
@@ -66,9 +74,9 @@ func (t *Table) locateDeletionVector(a *addAction, rows int64) (ref lake.Deleted
 			ref.Offset = 0
 			ref.Length = 0
 		}
-	case "p":
+	case "p": // in a file with an absolute path
 		ref.Path, err = resolveFileURI(t.folder, v.PathOrInlineData, t.extraFolders...)
-	case "u":
+	case "u": // in a file of the table, given as an optional subfolder followed by a UUID
 		cut := max(len(v.PathOrInlineData)-z85UUIDLength, 0)
 		id, invalid := uuid.FromBytes(decodeZ85(v.PathOrInlineData[cut:]))
 		isValid = isValid && invalid == nil
@@ -76,6 +84,7 @@ func (t *Table) locateDeletionVector(a *addAction, rows int64) (ref lake.Deleted
 	default:
 		return ref, t.fatalErrorf("has a deletion vector of the storage type %.40q, which Millrace can't read", v.StorageType)
 	}
+
 	if !isValid {
 		return ref, t.corruptLogErrorf("the deletion vector of %.200q is not valid", a.Path)
 	}
@@ -109,6 +118,7 @@ func ReadDeletedRows(ctx context.Context, storage lake.Storage, ref lake.Deleted
 		}
 		return processor.Fatal("the deletion vector at byte %d of %s is damaged: %v", ref.Offset, ref.Path, err)
 	}
+
 	encoded := ref.InlineVector
 	if ref.Path != "" {
 		file, err := storage.Open(ctx, ref.Path)
@@ -121,6 +131,7 @@ func ReadDeletedRows(ctx context.Context, storage lake.Storage, ref lake.Deleted
 		} else if ref.Length > maxDeletionVectorBytes {
 			return nil, processor.Fatal("%s %v: compact the table", ref.Path, lake.LimitErrorf("a deletion vector has more than %d MiB", maxDeletionVectorBytes>>20))
 		}
+
 		framed := make([]byte, ref.Length)
 		if _, err := io.ReadFull(io.NewSectionReader(file, ref.Offset, ref.Length), framed); err != nil {
 			return nil, err
@@ -131,6 +142,7 @@ func ReadDeletedRows(ctx context.Context, storage lake.Storage, ref lake.Deleted
 			return nil, damaged(errors.New("its length or its checksum is wrong"))
 		}
 	}
+
 	rows, err := decodeDeletionVector(encoded, ref.DeletedRowCount)
 	if err != nil {
 		return nil, damaged(err)
@@ -144,6 +156,7 @@ func decodeDeletionVector(encoded []byte, count int64) (_ *roaring64.Bitmap, err
 	if len(encoded) < 12 || binary.LittleEndian.Uint32(encoded) != deletionVectorMagic {
 		return nil, errors.New("its format is unknown")
 	}
+
 	rows := roaring64.New()
 	if _, err := rows.ReadFrom(bytes.NewReader(encoded[4:])); err != nil {
 		return nil, err

@@ -34,7 +34,7 @@ type Table struct {
 var _ lake.WritableTable = (*Table)(nil)
 
 // Open returns the table in a folder, which need not exist. It reads nothing. The table's data files may also
-// be in the given places.
+// be in the given extra folders.
 func Open(storage lake.Storage, folder string, extraFolders ...string) *Table {
 	return &Table{storage: storage, folder: location.Clean(folder), extraFolders: extraFolders}
 }
@@ -61,7 +61,8 @@ func (t *Table) Snapshot(ctx context.Context, at lake.SnapshotSelector) (*lake.S
 
 func (t *Table) toSnapshot(s *tableState) *lake.Snapshot {
 	return &lake.Snapshot{
-		TableID: s.metadata.ID, Folder: t.folder, Version: s.version, CommittedAt: s.committedAt, Columns: s.schema.fields, PartitionBy: s.schema.partitionBy,
+		TableID: s.metadata.ID, Folder: t.folder, Version: s.version, CommittedAt: s.committedAt,
+		Columns: s.schema.fields, PartitionBy: s.schema.partitionBy,
 		CommitChecksum: s.commitChecksum, IsCreatedByMillrace: s.metadata.isPropertyTrue(lake.CreatedByMillraceProperty),
 	}
 }
@@ -75,22 +76,28 @@ func (t *Table) Files(ctx context.Context, snapshot *lake.Snapshot) iter.Seq2[*l
 }
 
 // AppendedFiles implements lake.Table.
-func (t *Table) AppendedFiles(ctx context.Context, after int64, to *lake.Snapshot, skip func(lake.RowChangingCommit)) iter.Seq2[*lake.DataFile, error] {
+func (t *Table) AppendedFiles(
+	ctx context.Context, after int64, to *lake.Snapshot, skip func(lake.RowChangingCommit),
+) iter.Seq2[*lake.DataFile, error] {
 	return t.iterateFiles(ctx, to, func(s *tableState) ([]*addAction, error) { return t.listAppendedActions(ctx, after, s, skip) })
 }
 
 // iterateFiles yields some files of a snapshot. It calls list with the snapshot's state to choose them.
-func (t *Table) iterateFiles(ctx context.Context, snapshot *lake.Snapshot, list func(*tableState) ([]*addAction, error)) iter.Seq2[*lake.DataFile, error] {
+func (t *Table) iterateFiles(
+	ctx context.Context, snapshot *lake.Snapshot, list func(*tableState) ([]*addAction, error),
+) iter.Seq2[*lake.DataFile, error] {
 	return func(yield func(*lake.DataFile, error) bool) {
-		var adds []*addAction
 		s, err := t.loadSnapshotState(ctx, snapshot)
-		if err == nil {
-			adds, err = list(s)
-		}
 		if err != nil {
 			yield(nil, err)
 			return
 		}
+		adds, err := list(s)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+
 		for _, a := range adds {
 			if file, err := t.toDataFile(s.schema, a); !yield(file, err) || err != nil {
 				return
@@ -113,6 +120,7 @@ func (t *Table) toDataFile(s *schema, a *addAction) (_ *lake.DataFile, err error
 	if err != nil {
 		return nil, t.corruptLogErrorf("the file %.200q %v", a.Path, err)
 	}
+
 	file.RowCount, file.BoundsByColumn = s.parseStats(a)
 	if a.DeletionVector != nil {
 		deletes, err := t.locateDeletionVector(a, file.RowCount)
@@ -124,9 +132,11 @@ func (t *Table) toDataFile(s *schema, a *addAction) (_ *lake.DataFile, err error
 	return file, nil
 }
 
-// listAppendedActions returns the files with the rows that were added after the given version, up to state s. It passes over the
-// commits that change rows, and calls skip for them.
-func (t *Table) listAppendedActions(ctx context.Context, after int64, s *tableState, skip func(lake.RowChangingCommit)) (adds []*addAction, _ error) {
+// listAppendedActions returns the files with the rows that were added after the given version, up to state s. It skips
+// the commits that change rows, and calls skip for them.
+func (t *Table) listAppendedActions(
+	ctx context.Context, after int64, s *tableState, skip func(lake.RowChangingCommit),
+) (adds []*addAction, _ error) {
 	if after < -1 || after > s.version {
 		return nil, t.fatalErrorf("is at version %d, so it has no rows after version %d", s.version, after)
 	}
@@ -134,8 +144,11 @@ func (t *Table) listAppendedActions(ctx context.Context, after int64, s *tableSt
 	if err != nil {
 		return nil, err
 	}
+
 	seen := map[string]bool{}
-	mayBeRemoved := false // the table may have lost some files of adds, so its later columns need not fit them
+	// Once a skipped commit may have removed some of the files in adds, the table's later columns need not fit
+	// those files. From then on, every commit must keep the columns.
+	mayBeRemoved := false
 	for _, c := range commits {
 		if err := t.checkSameTableAndReadable(c, s); err != nil {
 			return nil, err
@@ -147,6 +160,7 @@ func (t *Table) listAppendedActions(ctx context.Context, after int64, s *tableSt
 				return nil, err
 			}
 		}
+
 		if changesRows {
 			failure := t.fatalErrorf("had rows updated or deleted in version %d%s", c.version, c.formatOperationSuffix())
 			skip(lake.RowChangingCommit{Version: c.version, Description: failure.Error()})
@@ -162,8 +176,8 @@ func (t *Table) listAppendedActions(ctx context.Context, after int64, s *tableSt
 	return adds, nil
 }
 
-// updatesOrDeletesRows reports whether a commit does more to the rows than to append some. A RESTORE may only add files, but
-// their rows are old.
+// updatesOrDeletesRows reports whether a commit does more to the rows than to append some. A RESTORE may only add
+// files, but their rows are old.
 func (c *commit) updatesOrDeletesRows() bool {
 	removesRows := func(a action) bool { return a.Remove != nil && isDataChange(a.Remove.DataChange) }
 	addsRows := func(a action) bool { return a.Add != nil && isDataChange(a.Add.DataChange) }
@@ -192,6 +206,7 @@ func (t *Table) checkKeepsColumns(ctx context.Context, c *commit) error {
 	if !slices.ContainsFunc(c.actions, func(a action) bool { return a.Metadata != nil }) {
 		return nil
 	}
+
 	before, err := t.loadFromCheckpoint(ctx, c.version-1)
 	if err != nil {
 		return err
@@ -200,7 +215,9 @@ func (t *Table) checkKeepsColumns(ctx context.Context, c *commit) error {
 	if err != nil {
 		return err
 	}
-	if !lake.CanReadFields(after.schema.fields, before.schema.fields) || !slices.Equal(after.schema.partitionBy, before.schema.partitionBy) {
+
+	if !lake.CanReadFields(after.schema.fields, before.schema.fields) ||
+		!slices.Equal(after.schema.partitionBy, before.schema.partitionBy) {
 		return t.fatalErrorf("got other columns in version %d%s, before the rows of earlier versions were read", c.version, c.formatOperationSuffix())
 	}
 	return nil
@@ -215,7 +232,7 @@ func (t *Table) corruptLogErrorf(format string, args ...any) error {
 	return t.fatalErrorf("has a damaged log: "+format, args...)
 }
 
-// fatalIfNotExist replaces a "file not found" error with an error from refuse, because callers take fs.ErrNotExist to mean
+// fatalIfNotExist replaces a "file not found" error with a fatal one, because callers take fs.ErrNotExist to mean
 // that the whole table doesn't exist. It returns other errors unchanged.
 func (t *Table) fatalIfNotExist(err error, format string, args ...any) error {
 	if errors.Is(err, fs.ErrNotExist) {

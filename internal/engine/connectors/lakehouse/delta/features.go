@@ -12,6 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file decides whether Millrace may read a table, and whether it may write to it. Delta's protocol requires a
+// program to refuse a table that needs a feature which the program lacks. Otherwise a reader could return wrong rows,
+// and a writer could violate a constraint.
+
 // From these protocol versions on, a table lists its features explicitly. Older versions imply a fixed set of
 // features, and the lists below include all of them.
 const (
@@ -19,16 +23,16 @@ const (
 	featuresWriterVersion = 7
 )
 
-// supportedReaderFeatures lists the supported reader features. The variant features are accepted here, but a column of type
-// variant is refused.
+// supportedReaderFeatures lists the supported reader features. The variant features are accepted here, but a column of
+// type variant is refused.
 var supportedReaderFeatures = []string{
 	"columnMapping", "deletionVectors", "timestampNtz", "timestampWithoutTimezone", "typeWidening", "typeWidening-preview",
 	"v2Checkpoint", "vacuumProtocolCheck", "variantType", "variantType-preview", "variantShredding", "variantShredding-preview",
 }
 
-// supportedWriterFeatures lists the writer features that are supported in addition to those in readable. Some of them may be
-// enabled, but are refused if the table actually uses them. A change data feed is supported because commits that
-// add and remove whole files need no change files.
+// supportedWriterFeatures lists the writer features that are supported in addition to supportedReaderFeatures. Some of
+// them may be enabled, but are refused if the table actually uses them. A change data feed is supported because commits
+// that add and remove whole files need no change files.
 var supportedWriterFeatures = []string{
 	"allowColumnDefaults", "appendOnly", "changeDataFeed", "checkConstraints", "checkpointProtection", "clustering",
 	"domainMetadata", "generatedColumns", "identityColumns", "inCommitTimestamp", "invariants",
@@ -43,8 +47,8 @@ var unsupportedColumnRules = map[string]string{
 	"__CHAR_VARCHAR_TYPE_STRING": "a limited length",
 }
 
-// featuresByWriterVersion lists the features that each older writer version adds to those of the versions before it. Column
-// mapping is missing, because it depends on the reader version.
+// featuresByWriterVersion lists the features that each older writer version adds to those of the versions before it.
+// Column mapping is missing, because it depends on the reader version.
 var featuresByWriterVersion = [featuresWriterVersion][]string{
 	2: {"appendOnly", "invariants"},
 	3: {"checkConstraints"},
@@ -52,12 +56,14 @@ var featuresByWriterVersion = [featuresWriterVersion][]string{
 	6: {"identityColumns"},
 }
 
-// withFeature returns a protocol that also has a feature for readers and writers. It returns p itself if p has that feature.
-// The protocol must be writable.
+// withFeature returns a protocol that also has a feature for readers and writers. It returns p itself if p has that
+// feature. The protocol must be writable.
 func (p *protocol) withFeature(feature string) *protocol {
 	if slices.Contains(p.ReaderFeatures, feature) {
 		return p
 	}
+
+	// A protocol that lists features must also list those that its older version numbers implied.
 	added := []string{feature}
 	if p.MinReaderVersion == 2 {
 		added = append(added, "columnMapping")

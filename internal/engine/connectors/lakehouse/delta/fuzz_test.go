@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// exerciseTable reads a table in every way, and also writes to it if writes is true. Each step must either work, or fail
-// with a fatal error.
+// exerciseTable reads a table in every way, and also writes to it if writes is true. Each step must either work, or
+// fail with a fatal error.
 func exerciseTable(t *testing.T, m *memoryStorage, writes bool) {
 	check := func(files []*lake.DataFile, err error) bool {
 		if got := formatOutcome(nil, err); strings.HasPrefix(got, "failed: ") {

@@ -8,14 +8,22 @@ import (
 	"strconv"
 )
 
-// WasRolledBack implements lake.WritableTable. It walks back from the latest version to the writer's commit, and tracks the
-// RESTORE commits on the way.
+// This file searches the log for what other programs have done to a writer's rows since its last commit. The writer's
+// epoch survives a RESTORE or a DELETE, so without this search, an incremental job or a stream would assume that its
+// earlier rows are still there.
+//
+// The search goes backwards from the latest version. For example, if version 9 restores version 5, then versions 6 to 8
+// are undone, and so is any RESTORE among them.
+
+// WasRolledBack implements lake.WritableTable. It walks back from the latest version to the writer's commit, and tracks
+// the RESTORE commits on the way.
 func (t *Table) WasRolledBack(ctx context.Context, writer string) (bool, error) {
 	s, err := t.loadLatestOrEmpty(ctx)
 	if err != nil || s.txnsByWriter[writer] == nil {
 		return false, err
 	}
-	lastKeptVersion := s.version // the restores seen so far have undone all versions after kept
+
+	lastKeptVersion := s.version // the restores seen so far have undone all versions after this one
 	own, err := t.walkBackToWriterCommit(ctx, s, writer, func(c *commit) {
 		if c.version <= lastKeptVersion && c.info.Operation == "RESTORE" {
 			lastKeptVersion = c.restoredVersion()
@@ -24,16 +32,17 @@ func (t *Table) WasRolledBack(ctx context.Context, writer string) (bool, error) 
 	return own != nil && own.version > lastKeptVersion, err
 }
 
-// WereAllFilesReplaced implements lake.WritableTable. It counts files: after a commit that removes all files, the table has only that
-// commit's files, plus the net gain of later commits. It ignores restores and the commits that they undo.
+// WereAllFilesReplaced implements lake.WritableTable. It counts files: after a commit that removes all files, the table
+// has only that commit's files, plus the net gain of later commits. It ignores restores and the commits that they undo.
 func (t *Table) WereAllFilesReplaced(ctx context.Context, writer string) (bool, error) {
 	s, err := t.loadLatestOrEmpty(ctx)
 	if err != nil || s.txnsByWriter[writer] == nil {
 		return false, err
 	}
-	netAddedFiles := 0 // the files that the commits seen so far have added, minus those that they have removed
-	maxFilesIfReplaced := -1
-	lastKeptVersion := s.version // the restores seen so far have undone all versions after kept
+
+	netAddedFiles := 0           // the files that the commits seen so far have added, minus those that they have removed
+	maxFilesIfReplaced := -1     // the most files that the table can have now if a commit has replaced all of them
+	lastKeptVersion := s.version // the restores seen so far have undone all versions after this one
 	_, err = t.walkBackToWriterCommit(ctx, s, writer, func(c *commit) {
 		adds, removes := c.countAddsAndRemoves()
 		// An update of a small table rewrites all files too, and so does a job of Millrace that reads its output.
@@ -47,6 +56,7 @@ func (t *Table) WereAllFilesReplaced(ctx context.Context, writer string) (bool, 
 		}
 		netAddedFiles += adds - removes
 	})
+
 	if err != nil || maxFilesIfReplaced < 0 {
 		return false, err
 	}
@@ -65,10 +75,11 @@ func (c *commit) countAddsAndRemoves() (adds, removes int) {
 	return adds, removes
 }
 
-// walkBackToWriterCommit visits the commits from state s back to a writer's last commit, which it returns without a visit. It returns
-// nil if the log no longer has that commit.
+// walkBackToWriterCommit visits the commits from state s back to a writer's last commit, which it returns without a
+// visit. It returns nil if the log no longer has that commit.
 func (t *Table) walkBackToWriterCommit(ctx context.Context, s *tableState, writer string, visit func(*commit)) (_ *commit, err error) {
 	isOwn := func(a action) bool { return a.Txn != nil && a.Txn.WriterName == writer }
+	// Visit the commits in memory first, and then read the older ones in groups.
 	for commits, next := s.commitsSinceCheckpoint, s.checkpoint.version; ; {
 		for _, c := range slices.Backward(commits) {
 			if slices.ContainsFunc(c.actions, isOwn) {
@@ -100,9 +111,10 @@ func (c *commit) restoredVersion() int64 {
 	return -1
 }
 
-// readCommitsEndingAt returns a few consecutive commits, the last of which has the given version. It returns no commits if
-// log cleanup has deleted that version.
+// readCommitsEndingAt returns a few consecutive commits, the last of which has the given version. It returns no commits
+// if log cleanup has deleted that version.
 func (t *Table) readCommitsEndingAt(ctx context.Context, last int64) ([]*commit, error) {
+	// Try a full group first. If its oldest commit has been cleaned up, fall back to a single commit.
 	for _, first := range []int64{max(last+1-maxParallelCommitReads, 0), last} {
 		if _, err := t.readLogFile(ctx, commitFileName(first)); !errors.Is(err, fs.ErrNotExist) {
 			return t.readCommits(ctx, first-1, last)

@@ -19,6 +19,14 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
+// This file lists and reads the files in a table's folder _delta_log. Their names begin with the version, padded to 20
+// digits (V below):
+//
+//	V.json                               a commit
+//	V.checkpoint.parquet                 a checkpoint
+//	V.checkpoint.PART.PARTS.parquet      one part of a checkpoint, which counts only if all parts exist
+//	V.checkpoint.UUID.json or .parquet   a checkpoint that may have sidecar files
+
 const (
 	maxLogFileBytes = 1 << 30 // the maximum size of a commit
 	// maxActions limits the actions in a checkpoint, and the actions in all commits that are read together.
@@ -27,8 +35,8 @@ const (
 	lastCheckpointFileName = "_last_checkpoint"
 )
 
-// logFilePattern matches a commit or a checkpoint. Its groups are the version, ".json" for a commit, and the number of a
-// checkpoint's parts.
+// logFilePattern matches a commit or a checkpoint. Its groups are the version, ".json" for a commit, and the number of
+// a checkpoint's parts.
 var logFilePattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`^(00\d{18})(?:(\.json)|\.checkpoint\.(?:parquet|\d{10}\.(\d{10})\.parquet|[-0-9a-fA-F]{36}\.(?:json|parquet)))$`)
 })
@@ -59,6 +67,7 @@ func (t *Table) listLogFrom(ctx context.Context, from int64) (*logListing, error
 	}
 	l := &logListing{latestVersion: -1, modTimesByVersion: map[int64]time.Time{}}
 	found := map[checkpointID][]string{}
+
 	for entry, err := range t.storage.List(ctx, t.logPath(""), fmt.Sprintf("%020d", from)) {
 		if err != nil {
 			return nil, err
@@ -67,19 +76,25 @@ func (t *Table) listLogFrom(ctx context.Context, from int64) (*logListing, error
 		if match == nil {
 			continue
 		}
+
+		versionText := match[1]
+		isCommit := match[2] != ""
+		partCountText := match[3]
 		id := checkpointID{parts: 1, name: entry.Name}
-		id.version, _ = strconv.ParseInt(match[1], 10, 64)
-		if match[3] != "" {
-			id.parts, _ = strconv.Atoi(match[3])
+		id.version, _ = strconv.ParseInt(versionText, 10, 64)
+		if partCountText != "" {
+			id.parts, _ = strconv.Atoi(partCountText)
 			id.name = ""
 		}
 		l.latestVersion = max(l.latestVersion, id.version)
-		if match[2] != "" {
+		if isCommit {
+
 			l.modTimesByVersion[id.version] = entry.ModifiedAt
 		} else if entry.SizeBytes > 0 { // skip empty files, which a failed writer may leave behind
 			found[id] = append(found[id], entry.Name)
 		}
 	}
+
 	for id, names := range found {
 		if len(names) == id.parts {
 			l.checkpoints = append(l.checkpoints, checkpoint{id.version, slices.Sorted(slices.Values(names))})
@@ -101,13 +116,15 @@ func (l *logListing) checkpointAtOrBefore(version int64) checkpoint {
 	return checkpoint{version: -1}
 }
 
-// lastCheckpointHint names a recent checkpoint, so that a reader need not list the whole log. It may be stale or damaged.
+// lastCheckpointHint names a recent checkpoint, so that a reader need not list the whole log. It may be stale or
+// damaged.
 type lastCheckpointHint struct {
 	Version     int64 `json:"version"`
 	ActionCount int   `json:"size"`
 }
 
-// listLogForVersion lists enough of the log to read a version.
+// listLogForVersion lists enough of the log to read a version. It starts at the hinted checkpoint if that one is
+// usable, and otherwise lists the whole log.
 func (t *Table) listLogForVersion(ctx context.Context, version int64) (*logListing, error) {
 	var h lastCheckpointHint
 	content, err := t.readLogFile(ctx, lastCheckpointFileName)
@@ -133,6 +150,7 @@ func (t *Table) readLogFile(ctx context.Context, name string) ([]byte, error) {
 	if file.Size() > maxLogFileBytes {
 		return nil, t.fatalErrorf("has the log file %s of %d bytes, and the limit is %d", name, file.Size(), maxLogFileBytes)
 	}
+
 	content := make([]byte, file.Size())
 	_, err = io.ReadFull(io.NewSectionReader(file, 0, file.Size()), content)
 	return content, err
@@ -170,6 +188,7 @@ func (t *Table) readCommits(ctx context.Context, after, last int64) (commits []*
 			reads.Go(func() { group[i], errs[i] = t.readCommit(ctx, after+1+int64(i)) })
 		}
 		reads.Wait()
+
 		for i, err := range errs {
 			if errors.Is(err, fs.ErrNotExist) {
 				return nil, t.fatalErrorf("no longer has version %d: %s is gone from its log", after+1+int64(i), commitFileName(after+1+int64(i)))

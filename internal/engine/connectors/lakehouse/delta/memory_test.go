@@ -156,7 +156,7 @@ func collectFiles(files iter.Seq2[*lake.DataFile, error]) (all []*lake.DataFile,
 	return all, nil
 }
 
-// appendedAfter collects the files that lake.Table.Appended yields. A commit that changes rows is an error.
+// appendedAfter collects the files that lake.Table.AppendedFiles yields. A commit that changes rows is an error.
 func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.DataFile, error) {
 	var changed error
 	files, err := collectFiles(table.AppendedFiles(ctx, after, s, func(c lake.RowChangingCommit) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Description)) }))

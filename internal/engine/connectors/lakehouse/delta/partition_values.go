@@ -13,6 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
+// This file parses partition values, which the log stores as text. Writers spell the same value differently, such as
+// 1.50 and 1.5, so each value is converted to one canonical spelling before partitions are compared. Both a missing
+// value and the empty text mean NULL.
+
 // These are time layouts that both Delta and DuckDB can parse.
 const (
 	timestampNTZLayout = "2006-01-02 15:04:05.000000"
@@ -26,12 +30,13 @@ var (
 	})
 )
 
-// parsePartitionValues returns a file's partition values in the form of lake.DataFile.Values. Its error texts are meant to follow
-// the words "the file X".
+// parsePartitionValues returns a file's partition values in the form of lake.DataFile.PartitionValues. Its error texts
+// are meant to follow the words "the file X".
 func (s *schema) parsePartitionValues(stored map[string]*string) (map[string]*string, error) {
 	if len(s.partitionColumns) == 0 {
 		return nil, nil
 	}
+
 	values := make(map[string]*string, len(s.partitionColumns))
 	found := 0
 	for _, c := range s.partitionColumns {
@@ -47,6 +52,7 @@ func (s *schema) parsePartitionValues(stored map[string]*string) (map[string]*st
 			return nil, fmt.Errorf("has the partition value %.200q for %.200q, which is no %s", *text, c.name, c.duckType())
 		}
 	}
+
 	// Some writers omit NULL values, so a missing value alone is fine. But if the file also has a value under an
 	// unknown name, that might be the missing value, so report an error.
 	if found < len(s.partitionColumns) && found < len(stored) {
@@ -111,6 +117,7 @@ func canonicalFloat(text string, bits int) (string, bool) {
 	return strconv.FormatFloat(x, 'g', -1, bits), err == nil
 }
 
+// canonicalDecimal rounds a decimal to the column's scale. It fails if there are too many digits before the point.
 func (c *primitiveColumn) canonicalDecimal(text string) (string, bool) {
 	if !decimalValuePattern().MatchString(text) {
 		return "", false
@@ -119,6 +126,7 @@ func (c *primitiveColumn) canonicalDecimal(text string) (string, bool) {
 	if !ok {
 		return "", false
 	}
+
 	text = exact.FloatString(c.scale)
 	whole, _, _ := strings.Cut(strings.TrimLeft(text, "-0"), ".")
 	return text, len(whole) <= c.precision-c.scale

@@ -19,6 +19,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file converts between Delta's schema, a JSON document in the table's metadata, and lake.Field. With column
+// mapping, a column has a physical name or an ID in the data files, so that it can be renamed without rewriting them.
+// The JSON is handled as untyped maps, because a changed schema must preserve the members that Millrace doesn't know.
+
 const (
 	maxSchemaBytes = 16 << 20
 	maxSchemaDepth = 64
@@ -48,8 +52,8 @@ type primitiveColumn struct {
 	name, physicalName string
 	deltaType          string // Delta's type, or "decimal"
 	precision, scale   int
-	// wasWidenedFromFloat means that the column was widened from float to double. Text that was written before that would now
-	// parse to a different value.
+	// wasWidenedFromFloat means that the column was widened from float to double. Text that was written before that
+	// would now parse to a different value.
 	wasWidenedFromFloat bool
 }
 
@@ -65,10 +69,15 @@ func jsonMember[T any](o any, name string) T {
 
 // parseSchema reads the columns. Its error texts are meant to follow the words "the Delta table X".
 func parseSchema(p *protocol, m *tableMetadata) (_ *schema, err error) {
-	s := &schema{columnsByPhysicalName: map[string]*primitiveColumn{}, columnMappingMode: m.columnMappingMode(), statsStringPrefixBytes: statsStringPrefixLength}
+	s := &schema{
+		columnsByPhysicalName:  map[string]*primitiveColumn{},
+		columnMappingMode:      m.columnMappingMode(),
+		statsStringPrefixBytes: statsStringPrefixLength,
+	}
 	if n, err := strconv.Atoi(m.Configuration["delta.dataSkippingStringPrefixLength"]); err == nil {
 		s.statsStringPrefixBytes = min(n, statsStringPrefixLength)
 	}
+
 	var root jsonObject
 	switch allowsMapping := p.MinReaderVersion == 2 || slices.Contains(p.ReaderFeatures, "columnMapping"); {
 	case !sqlname.Equal(m.Format.Provider, "parquet"):
@@ -82,10 +91,13 @@ func parseSchema(p *protocol, m *tableMetadata) (_ *schema, err error) {
 	case json.Unmarshal([]byte(m.SchemaJSON), &root) != nil:
 		return nil, errors.New("has a damaged log: its schema is not valid")
 	}
+
 	s.fields, err = s.parseStructFields(root, "", 0)
 	if err != nil {
 		return nil, err
 	}
+
+	// Index the top-level columns of primitive types, which can have statistics or be partition columns.
 	byName := map[string]*primitiveColumn{}
 	for i, f := range jsonMember[[]any](root, "fields") {
 		if c := parsePrimitiveType(jsonMember[string](f, "type")); c != nil {
@@ -96,6 +108,8 @@ func parseSchema(p *protocol, m *tableMetadata) (_ *schema, err error) {
 			byName[sqlname.FoldCase(c.name)] = c
 		}
 	}
+
+	// Move the partition columns from columnsByPhysicalName to partitionColumns.
 	for _, name := range m.PartitionColumns {
 		c := byName[sqlname.FoldCase(name)]
 		if c == nil || s.columnsByPhysicalName[c.physicalName] == nil {
@@ -138,6 +152,8 @@ func (s *schema) parseStructFields(structType any, prefix string, depth int) (fi
 		if err != nil {
 			return nil, err
 		}
+
+		// The field's name, and its physical name and ID if they are used, must be present and unique.
 		keys := []any{sqlname.FoldCase(name)}
 		isValid := name != ""
 		if stored := jsonMember[string](fieldMetadata, "delta.columnMapping.physicalName"); s.columnMappingMode != "none" {
@@ -150,6 +166,7 @@ func (s *schema) parseStructFields(structType any, prefix string, depth int) (fi
 			keys = append(keys, int32(id))
 			isValid = isValid && ok && math.Abs(id) <= math.MaxInt32
 		}
+
 		for _, key := range keys {
 			isValid = isValid && !taken[key]
 			taken[key] = true
@@ -162,14 +179,15 @@ func (s *schema) parseStructFields(structType any, prefix string, depth int) (fi
 		}
 		fields = append(fields, field)
 	}
+
 	if len(fields) == 0 {
 		return nil, fmt.Errorf("has no columns in %.200s", cmp.Or(strings.TrimSuffix(prefix, "."), "its schema"))
 	}
 	return fields, nil
 }
 
-// applyFieldMetadata records the rules that a field's metadata imposes on writers. It returns an error if the field's type
-// was changed other than by widening.
+// applyFieldMetadata records the rules that a field's metadata imposes on writers. It returns an error if the field's
+// type was changed other than by widening.
 func (s *schema) applyFieldMetadata(field any, path string) error {
 	for _, key := range slices.Sorted(maps.Keys(jsonMember[jsonObject](field, "metadata"))) {
 		if rule := unsupportedColumnRules[key]; rule != "" {
@@ -177,7 +195,9 @@ func (s *schema) applyFieldMetadata(field any, path string) error {
 		}
 	}
 	for _, change := range typeChanges(field) {
-		if from, to := jsonMember[string](change, "fromType"), jsonMember[string](change, "toType"); !isLosslessWidening(parsePrimitiveType(from), parsePrimitiveType(to)) {
+		from := jsonMember[string](change, "fromType")
+		to := jsonMember[string](change, "toType")
+		if !isLosslessWidening(parsePrimitiveType(from), parsePrimitiveType(to)) {
 			return fmt.Errorf("has the column %.200q, whose type was changed from %.40q to %.40q, which Millrace can't read", path, from, to)
 		}
 	}
@@ -188,8 +208,8 @@ func typeChanges(field any) []any {
 	return jsonMember[[]any](jsonMember[jsonObject](field, "metadata"), "delta.typeChanges")
 }
 
-// isLosslessWidening reports whether a change of a column's type keeps all values. Delta's dates end with the year 9999, so
-// every date fits a timestamp.
+// isLosslessWidening reports whether a change of a column's type keeps all values. Delta's dates end with the year
+// 9999, so every date fits a timestamp.
 func isLosslessWidening(from, to *primitiveColumn) bool {
 	if from == nil || to == nil {
 		return false
@@ -198,16 +218,18 @@ func isLosslessWidening(from, to *primitiveColumn) bool {
 	return keepsNumbers || from.deltaType == "date" && to.deltaType == "timestamp_ntz"
 }
 
+// parseField converts one field with its children. The path is the field's full name, for messages.
 func (s *schema) parseField(name string, deltaType, nullable any, path string, depth int) (f lake.Field, err error) {
 	f = lake.Field{Name: name, IsRequired: nullable == false}
 	if depth > maxSchemaDepth {
 		return f, fmt.Errorf("has the column %.200q, which is nested more than %d deep", path, maxSchemaDepth)
 	}
-	child := func(name, typeKey string, nullable any) lake.Field {
+	child := func(name, typeKey string, nullable any) lake.Field { // sets err if it fails
 		field, failed := s.parseField(name, jsonMember[any](deltaType, typeKey), nullable, path, depth+1)
 		err = cmp.Or(err, failed)
 		return field
 	}
+
 	named, _ := deltaType.(string)
 	switch c, nested := parsePrimitiveType(named), jsonMember[string](deltaType, "type"); {
 	case c != nil:
@@ -220,9 +242,11 @@ func (s *schema) parseField(name string, deltaType, nullable any, path string, d
 		f.Type = "STRUCT"
 		f.Children, err = s.parseStructFields(deltaType, path+".", depth+1)
 	case nested == "array":
-		f.Type, f.Children = "LIST", []lake.Field{child("element", "elementType", jsonMember[any](deltaType, "containsNull"))}
+		f.Type = "LIST"
+		f.Children = []lake.Field{child("element", "elementType", jsonMember[any](deltaType, "containsNull"))}
 	case nested == "map":
-		f.Type, f.Children = "MAP", []lake.Field{child("key", "keyType", false), child("value", "valueType", jsonMember[any](deltaType, "valueContainsNull"))}
+		f.Type = "MAP"
+		f.Children = []lake.Field{child("key", "keyType", false), child("value", "valueType", jsonMember[any](deltaType, "valueContainsNull"))}
 	default:
 		err = fmt.Errorf("has the column %.200q of the type %.40q, which Millrace can't read", path, cmp.Or(named, nested))
 	}
@@ -231,18 +255,22 @@ func (s *schema) parseField(name string, deltaType, nullable any, path string, d
 
 // newMetadata returns the metadata of a new table, without its ID and its columns.
 func newMetadata(partitionBy []string) *tableMetadata {
-	m := &tableMetadata{PartitionColumns: append([]string{}, partitionBy...), Configuration: map[string]string{lake.CreatedByMillraceProperty: "true"}}
+	m := &tableMetadata{
+		PartitionColumns: append([]string{}, partitionBy...),
+		Configuration:    map[string]string{lake.CreatedByMillraceProperty: "true"},
+	}
 	m.Format.Provider = "parquet"
 	m.Format.Options = map[string]string{}
 	return m
 }
 
-// withColumns returns a table's protocol and metadata after it has got other columns. It returns p itself unless the
+// withColumns returns a table's protocol and metadata with the given columns. It returns p itself unless the
 // columns need a new feature.
 func withColumns(p *protocol, m *tableMetadata, columns []lake.Field) (*protocol, *tableMetadata, error) {
 	if len(m.PartitionColumns) >= len(columns) {
 		return nil, nil, processor.Fatal("a Delta table needs a column that it is not partitioned by")
 	}
+
 	var old any
 	_ = json.Unmarshal([]byte(m.SchemaJSON), &old) // a new table has no schema, and any other was parsed before
 	root, err := toDeltaType(lake.Field{Type: "STRUCT", Children: columns}, old)
@@ -252,6 +280,7 @@ func withColumns(p *protocol, m *tableMetadata, columns []lake.Field) (*protocol
 	text, _ := json.Marshal(root) // can't fail: it has only JSON's own values
 	m = new(*m)
 	m.SchemaJSON = string(text)
+
 	if hasTimestampNTZ(columns) {
 		p = p.withFeature("timestampNtz")
 	}
@@ -271,6 +300,7 @@ func toDeltaField(f lake.Field, oldStruct any) (any, error) {
 			old = candidate
 		}
 	}
+
 	typ, err := toDeltaType(f, jsonMember[any](old, "type"))
 	fieldMetadata := jsonObject{}
 	maps.Copy(fieldMetadata, jsonMember[jsonObject](old, "metadata"))
@@ -294,6 +324,7 @@ func toDeltaType(f lake.Field, old any) (_ any, err error) {
 			return nil, err
 		}
 	}
+
 	switch f.Type {
 	case "STRUCT":
 		return jsonObject{"type": "struct", "fields": children}, nil
@@ -302,6 +333,7 @@ func toDeltaType(f lake.Field, old any) (_ any, err error) {
 	case "MAP":
 		return jsonObject{"type": "map", "keyType": children[0], "valueType": children[1], "valueContainsNull": !f.Children[1].IsRequired}, nil
 	}
+
 	for name, duckType := range duckTypesByDeltaType {
 		if duckType == f.Type {
 			return name, nil

@@ -18,10 +18,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file reconstructs a version of the table from its nearest checkpoint and the commits after it. That takes two
+// stages, because a table may have millions of files. Loading a tableState reads only the checkpoint's small actions,
+// such as the schema and the writers' epochs. The list of files is built by replayFileActions when it is needed.
+//
+// A Table caches its latest state, and brings it up to date by reading just the new commits; see catchUpWithLog.
+
 const (
+	// latestVersion, passed as a version, selects the newest one.
 	latestVersion = math.MaxInt64
-	// maxCatchUpCommits is the maximum number of new commits that are read one by one. For more commits, listing the log
-	// is faster.
+	// maxCatchUpCommits is the maximum number of new commits that are read one by one. For more commits, listing the
+	// log is faster.
 	maxCatchUpCommits = 20
 )
 
@@ -42,7 +49,12 @@ type tableState struct {
 }
 
 func emptyState() *tableState {
-	return &tableState{version: -1, checkpoint: checkpoint{version: -1}, txnsByWriter: map[string]*txnAction{}, domainMetadataByName: map[string]*domainMetadata{}}
+	return &tableState{
+		version:              -1,
+		checkpoint:           checkpoint{version: -1},
+		txnsByWriter:         map[string]*txnAction{},
+		domainMetadataByName: map[string]*domainMetadata{},
+	}
 }
 
 // applyAction applies an action to the state. It ignores actions that add or remove files.
@@ -63,26 +75,29 @@ func (s *tableState) applyAction(a action) {
 	}
 }
 
-// stateAfterCommits returns the state that results from applying further commits to a state. It fails if Millrace can't read
-// the resulting version.
+// stateAfterCommits returns the state that results from applying further commits to a state. It fails if Millrace can't
+// read the resulting version.
 func (t *Table) stateAfterCommits(from *tableState, commits ...*commit) (_ *tableState, err error) {
 	s := new(*from)
 	s.commitsSinceCheckpoint = slices.Concat(s.commitsSinceCheckpoint, commits)
 	s.txnsByWriter = maps.Clone(s.txnsByWriter)
 	s.domainMetadataByName = maps.Clone(s.domainMetadataByName)
+
 	for _, c := range commits {
 		for _, a := range c.actions {
 			s.applyAction(a)
 		}
 		s.setVersionFromCommit(c)
 	}
+
 	if s.protocol == nil || s.metadata == nil {
 		return nil, t.corruptLogErrorf("version %d has no protocol or no metadata", s.version)
 	}
-	if s.schema == nil {
-		if err = s.protocol.checkReadable(); err == nil {
-			s.schema, err = parseSchema(s.protocol, s.metadata)
+	if s.schema == nil { // applyAction has reset it, or it was never parsed
+		if err := s.protocol.checkReadable(); err != nil {
+			return nil, t.fatalErrorf("%v", err)
 		}
+		s.schema, err = parseSchema(s.protocol, s.metadata)
 		if err != nil {
 			return nil, t.fatalErrorf("%v", err)
 		}
@@ -100,8 +115,8 @@ func (s *tableState) setVersionFromCommit(c *commit) {
 	}
 }
 
-// hasInCommitTimestamps reports whether the table uses in-commit timestamps. Otherwise a commit's time is the modification
-// time of its file.
+// hasInCommitTimestamps reports whether the table uses in-commit timestamps. Otherwise a commit's time is the
+// modification time of its file.
 func (s *tableState) hasInCommitTimestamps() bool {
 	hasFeature := s.protocol != nil && slices.Contains(s.protocol.WriterFeatures, "inCommitTimestamp")
 	return hasFeature && s.metadata != nil && s.metadata.isPropertyTrue("delta.enableInCommitTimestamps")
@@ -120,15 +135,18 @@ func (t *Table) loadFromCheckpoint(ctx context.Context, version int64) (*tableSt
 	case version > l.latestVersion:
 		return nil, t.fatalErrorf("has no version %d: its latest is %d", version, l.latestVersion)
 	}
+
 	s := emptyState()
 	s.checkpoint = l.checkpointAtOrBefore(version)
 	if _, hasFirst := l.modTimesByVersion[0]; !hasFirst && s.checkpoint.version < 0 && len(l.checkpoints) > 0 {
 		return nil, t.fatalErrorf("no longer has version %d: its oldest is %d", version, l.checkpoints[0].version)
 	}
 	s.version = s.checkpoint.version
+
 	if err := t.readCheckpoint(ctx, s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata"}, s.applyAction); err != nil {
 		return nil, err
 	}
+	// If the checkpoint is at the requested version, no commit is replayed, so read the time and checksum separately.
 	if _, hasCommit := l.modTimesByVersion[version]; hasCommit && s.version == version {
 		c, err := t.readCommit(ctx, version)
 		if err != nil {
@@ -136,14 +154,18 @@ func (t *Table) loadFromCheckpoint(ctx context.Context, version int64) (*tableSt
 		}
 		s.setVersionFromCommit(c)
 	}
+
 	commits, err := t.readCommits(ctx, s.version, version)
 	if err != nil {
 		return nil, err
 	}
-	if s, err = t.stateAfterCommits(s, commits...); err == nil && !s.hasInCommitTimestamps() {
+	if s, err = t.stateAfterCommits(s, commits...); err != nil {
+		return nil, err
+	}
+	if !s.hasInCommitTimestamps() {
 		s.committedAt = l.modTimesByVersion[version]
 	}
-	return s, err
+	return s, nil
 }
 
 // loadLatest returns the latest version.
@@ -176,6 +198,7 @@ func (t *Table) catchUpWithLog(ctx context.Context, s *tableState) (*tableState,
 		}
 		commits = append(commits, c)
 	}
+
 	switch own, err := t.readLogFile(ctx, commitFileName(s.version)); {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
@@ -209,6 +232,7 @@ func (t *Table) loadSnapshotState(ctx context.Context, snapshot *lake.Snapshot) 
 			return s, nil
 		}
 	}
+
 	s, err := t.loadAtVersion(ctx, snapshot.Version)
 	if err == nil && s.metadata.ID != snapshot.TableID {
 		return nil, t.tableReplacedError()
@@ -230,6 +254,7 @@ func (t *Table) loadAtTime(ctx context.Context, at time.Time) (*tableState, erro
 	if err != nil {
 		return nil, err
 	}
+
 	versions := slices.Sorted(maps.Keys(l.modTimesByVersion))
 	firstTimestamped := len(versions) // the index of the first commit with an in-commit timestamp
 	if s.hasInCommitTimestamps() {
@@ -247,6 +272,7 @@ func (t *Table) loadAtTime(ctx context.Context, at time.Time) (*tableState, erro
 	if err != nil {
 		return nil, t.fatalIfNotExist(err, "lost versions while it was read: run the job again")
 	}
+
 	isLater := func(version int64) bool { return l.modTimesByVersion[version].Truncate(time.Millisecond).After(at) }
 	if i := slices.IndexFunc(versions[:firstTimestamped], isLater); count == firstTimestamped && i >= 0 {
 		count = i
@@ -257,9 +283,11 @@ func (t *Table) loadAtTime(ctx context.Context, at time.Time) (*tableState, erro
 	return t.loadAtVersion(ctx, versions[count-1])
 }
 
-// replayFileActions returns the live files of a state, oldest first. It also returns the remove actions of the files that
-// have not been added again. It reads only the given columns of the checkpoint.
-func (t *Table) replayFileActions(ctx context.Context, s *tableState, columns ...string) (live []*addAction, removed []*removeAction, _ error) {
+// replayFileActions returns the live files of a state, oldest first. It also returns the remove actions of the files
+// that have not been added again. It reads only the given columns of the checkpoint.
+func (t *Table) replayFileActions(
+	ctx context.Context, s *tableState, columns ...string,
+) (live []*addAction, removed []*removeAction, _ error) {
 	// The same path with a different deletion vector is a different logical file.
 	type logicalFile struct{ path, vector string }
 	adds := map[logicalFile]*addAction{}
@@ -275,6 +303,7 @@ func (t *Table) replayFileActions(ctx context.Context, s *tableState, columns ..
 			delete(adds, file)
 		}
 	}
+
 	if err := t.readCheckpoint(ctx, s.checkpoint, append(columns, "sidecar"), apply); err != nil {
 		return nil, nil, err
 	}
@@ -283,6 +312,7 @@ func (t *Table) replayFileActions(ctx context.Context, s *tableState, columns ..
 			apply(a)
 		}
 	}
+
 	paths := make(map[string]bool, len(adds))
 	for file, a := range adds {
 		if paths[file.path] {

@@ -13,11 +13,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file reads and writes the statistics of a data file, which the log stores as JSON:
+//
+//	{"numRecords": 3, "minValues": {"x": 1}, "maxValues": {"x": 7}, "nullCount": {"x": 0}}
+//
+// Queries skip files by these bounds, so a bound that is too narrow loses rows. Other writers truncate strings, round
+// timestamps and decimals, and ignore NaN. Each bound is therefore widened, or dropped, until it is safe whichever
+// program wrote it.
+
 const (
 	// statsStringPrefixLength is the number of characters after which Spark cuts off a string in statistics.
 	statsStringPrefixLength = 32
-	// maxExactDoubleDigits is the number of decimal digits that a double holds exactly. Some writers convert decimals to
-	// doubles for their statistics.
+	// maxExactDoubleDigits is the number of decimal digits that a double holds exactly. Some writers convert decimals
+	// to doubles for their statistics.
 	maxExactDoubleDigits = 15
 	// lastJulianCalendarYear is the last year for which Spark may use the Julian calendar.
 	lastJulianCalendarYear = 1582
@@ -33,6 +41,7 @@ func (s *schema) parseStats(a *addAction) (rows int64, bounds map[string]lake.Co
 	if !json.Valid([]byte(text)) {
 		return -1, nil
 	}
+
 	rows = -1
 	bounds = make(map[string]lake.ColumnBounds, min(len(s.columnsByPhysicalName), len(text)/32))
 	isTight := a.DeletionVector == nil
@@ -46,6 +55,7 @@ func (s *schema) parseStats(a *addAction) (rows int64, bounds map[string]lake.Co
 			s.addBoundsFromStats(statistic, values, bounds)
 		}
 	}
+
 	// The NULL counts may or may not include deleted rows. So trust a count only if it says that no rows or all
 	// rows are NULL.
 	if !isTight {
@@ -88,8 +98,8 @@ func parseCountOrUnknown(text string) int64 {
 	return -1
 }
 
-// parseSafeBound converts a minimum or a maximum from JSON to a bound that is safe to use, whichever program wrote it. It
-// returns nil if there is no safe bound.
+// parseSafeBound converts a minimum or a maximum from JSON to a bound that is safe to use, whichever program wrote it.
+// It returns nil if there is no safe bound.
 func (s *schema) parseSafeBound(c *primitiveColumn, value string, isUpper bool) *string {
 	if c.deltaType == "timestamp" || c.deltaType == "timestamp_ntz" {
 		return c.parseTimestampBound(unquoteJSON(value), isUpper)
@@ -98,6 +108,7 @@ func (s *schema) parseSafeBound(c *primitiveColumn, value string, isUpper bool) 
 	if !ok {
 		return nil
 	}
+
 	switch c.deltaType {
 	case "binary":
 		ok = false
@@ -111,7 +122,8 @@ func (s *schema) parseSafeBound(c *primitiveColumn, value string, isUpper bool) 
 		// A trailing U+FFFD is not part of the value. It is Spark's mark for a truncated string, or half of a
 		// character.
 		whole := strings.TrimRight(text, "\uFFFD")
-		if mayBeCut := len(text) >= s.statsStringPrefixBytes || whole != text; ok && mayBeCut && isUpper {
+		mayBeTruncated := len(text) >= s.statsStringPrefixBytes || whole != text
+		if ok && mayBeTruncated && isUpper {
 			text, ok = upperBoundForPrefix(strings.TrimSuffix(whole, "\x7F")) // \x7F is another truncation mark
 		} else {
 			text = whole
@@ -123,8 +135,8 @@ func (s *schema) parseSafeBound(c *primitiveColumn, value string, isUpper bool) 
 	return &text
 }
 
-// parseTimestampBound is like bound, but for a timestamp. It widens the bound, because some writers drop the microseconds,
-// or drop the seconds from the UTC offsets of historical time zones.
+// parseTimestampBound is like parseSafeBound, but for a timestamp. It widens the bound, because some writers drop the
+// microseconds, or drop the seconds from the UTC offsets of historical time zones.
 func (c *primitiveColumn) parseTimestampBound(text string, isUpper bool) *string {
 	at, ok := parseTime(text)
 	if !ok || at.Year() <= lastJulianCalendarYear {
@@ -140,8 +152,8 @@ func (c *primitiveColumn) parseTimestampBound(text string, isUpper bool) *string
 	return new(c.formatTime(at.Add(-margin)))
 }
 
-// upperBoundForPrefix returns a string that is greater than all strings with the given prefix. It returns false if there is no
-// such string.
+// upperBoundForPrefix returns a string that is greater than all strings with the given prefix, such as "ac" for "ab".
+// It returns false if there is no such string.
 func upperBoundForPrefix(prefix string) (string, bool) {
 	for prefix != "" {
 		last, size := utf8.DecodeLastRuneInString(prefix)
@@ -153,22 +165,22 @@ func upperBoundForPrefix(prefix string) (string, bool) {
 	return "", false
 }
 
-// iterateJSONMembers yields the names and the JSON values of an object, which must be valid JSON. It is several times faster
-// than decoding into maps, which would dominate the time to list a table.
+// iterateJSONMembers yields the names and the JSON values of an object, which must be valid JSON. It is several times
+// faster than decoding into maps, which would dominate the time to list a table.
 func iterateJSONMembers(object string) iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
 		depth := 0
-		start := 0
+		start := 0 // where the current name or value begins
 		name := ""
 		for i := 0; i < len(object); i++ {
 			switch b := object[i]; {
-			case b == '"':
+			case b == '"': // skip a string, which may contain brackets
 				for i++; object[i] != '"'; i++ {
 					if object[i] == '\\' {
 						i++
 					}
 				}
-			case b == '[' && depth == 0:
+			case b == '[' && depth == 0: // an array has no members
 				return
 			case b == '{' && depth == 0:
 				depth = 1
@@ -220,6 +232,7 @@ func (s *schema) formatStats(file *lake.DataFile) string {
 			highs[name] = high
 		}
 	}
+
 	// This can't fail, because all values are valid.
 	text, _ := json.Marshal(jsonObject{"numRecords": file.RowCount, "minValues": lows, "maxValues": highs, "nullCount": nulls})
 	return string(text)
@@ -235,6 +248,7 @@ func (c *primitiveColumn) boundToJSONValue(bound *string, isUpper bool) any {
 	if !ok || !utf8.ValidString(text) {
 		return nil
 	}
+
 	switch c.deltaType {
 	case "binary":
 		return nil

@@ -16,6 +16,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file writes the files of a new snapshot. In Iceberg, a snapshot refers to one manifest list, the list refers to
+// manifests, and each manifest lists data files. An append therefore writes:
+//
+//  1. A manifest with the new data files.
+//  2. A manifest list with that manifest and those of the parent snapshot.
+//
+// Neither is visible until the catalog accepts the request from newCommitRequest. If another writer commits first,
+// catalogTable.Commit tries again, with a new list and the same manifest.
+
 // A stream adds a manifest with each commit, and every reader must open all of them. So a commit merges Millrace's
 // own small manifests once there are enough. The manifest list then grows with the number of files, and not with
 // the number of commits.
@@ -38,8 +47,8 @@ type appendCommit struct {
 	addedFilesManifest *manifest // the manifest of the new files, which later attempts reuse
 }
 
-// writeSnapshotFiles writes the manifest files for a new snapshot on top of the table's current snapshot. It returns the
-// catalog request that commits the new snapshot.
+// writeSnapshotFiles writes the manifest files for a new snapshot on top of the table's current snapshot. It returns
+// the catalog request that commits the new snapshot.
 func (a *appendCommit) writeSnapshotFiles(ctx context.Context, r manifestReader) (request jsonObject, err error) {
 	a.schema, err = r.writableSchema()
 	if err != nil {
@@ -55,8 +64,17 @@ func (a *appendCommit) writeSnapshotFiles(ctx context.Context, r manifestReader)
 			return nil, err
 		}
 	}
-	a.manifestReader, a.sequenceNumber = r, r.LastSequenceNumber+1
-	s := snapshot{ID: a.snapshotID, SequenceNumber: a.sequenceNumber, TimestampMillis: max(time.Now().UnixMilli(), r.UpdatedAtMillis), SchemaID: &a.schema.id}
+
+	a.manifestReader = r
+	a.sequenceNumber = r.LastSequenceNumber + 1
+	s := snapshot{
+		ID:              a.snapshotID,
+		SequenceNumber:  a.sequenceNumber,
+		TimestampMillis: max(time.Now().UnixMilli(), r.UpdatedAtMillis),
+		SchemaID:        &a.schema.id,
+	}
+
+	// Collect the snapshot's manifests: the new one, followed by those of the parent.
 	parent := r.snapshotsByID[r.CurrentSnapshotID]
 	var manifests []*manifest
 	if parent != nil {
@@ -74,6 +92,7 @@ func (a *appendCommit) writeSnapshotFiles(ctx context.Context, r manifestReader)
 		}
 		manifests = slices.Insert(manifests, 0, a.addedFilesManifest)
 	}
+
 	header := map[string]string{"snapshot-id": fmt.Sprint(s.ID), "sequence-number": fmt.Sprint(s.SequenceNumber), "parent-snapshot-id": "null"}
 	if parent != nil {
 		header["parent-snapshot-id"] = fmt.Sprint(parent.ID)
@@ -84,12 +103,15 @@ func (a *appendCommit) writeSnapshotFiles(ctx context.Context, r manifestReader)
 	if err != nil {
 		return nil, processor.Fatal("can't append to %s, because its manifest list is incomplete (%v): rewrite it, as with Spark's rewrite_manifests", r.tableName, err)
 	}
+
 	path := a.newAvroPath(fmt.Sprintf("snap-%d-", s.ID))
 	s.ManifestListPath = r.toCatalogPath(path)
 	s.Summary = newSnapshotSummary(parent, a.change)
 	return a.newCommitRequest(s), r.storage.Create(ctx, path, list)
 }
 
+// newCommitRequest returns the request that adds a snapshot, makes it current, and sets the writer's epoch. Its
+// requirements make the catalog refuse it if the table has changed since its metadata was read.
 func (a *appendCommit) newCommitRequest(s snapshot) jsonObject {
 	requirements := []jsonObject{
 		{"type": "assert-table-uuid", "uuid": a.UUID},
@@ -97,6 +119,7 @@ func (a *appendCommit) newCommitRequest(s snapshot) jsonObject {
 		{"type": "assert-current-schema-id", "current-schema-id": a.CurrentSchemaID},
 		{"type": "assert-default-spec-id", "default-spec-id": a.DefaultSpecID},
 	}
+
 	var updates []jsonObject
 	if a.schema.id != a.CurrentSchemaID {
 		const lastAdded = -1
@@ -106,6 +129,7 @@ func (a *appendCommit) newCommitRequest(s snapshot) jsonObject {
 			{"action": "set-current-schema", "schema-id": lastAdded},
 		}
 	}
+
 	updates = append(updates,
 		jsonObject{"action": "add-snapshot", "snapshot": s},
 		a.newMainBranchUpdate(s.ID),
@@ -114,8 +138,8 @@ func (a *appendCommit) newCommitRequest(s snapshot) jsonObject {
 	return jsonObject{"requirements": requirements, "updates": updates}
 }
 
-// newMainBranchUpdate returns the update that makes a snapshot the current one. The update repeats the branch's retention
-// settings, because it would otherwise erase them.
+// newMainBranchUpdate returns the update that makes a snapshot the current one. The update repeats the branch's
+// retention settings, because it would otherwise erase them.
 func (a *appendCommit) newMainBranchUpdate(id int64) jsonObject {
 	update := jsonObject{}
 	for name, value := range a.RefsByName[mainBranch] {
@@ -130,11 +154,14 @@ func (a *appendCommit) newMainBranchUpdate(id int64) jsonObject {
 
 // newSnapshotSummary returns the snapshot summary for an append. Other engines use its totals for query planning.
 func newSnapshotSummary(parent *snapshot, change *lake.Change) map[string]string {
-	added := map[string]int64{"data-files": int64(len(change.AddedFiles)), "records": 0, "files-size": 0, "delete-files": 0, "position-deletes": 0, "equality-deletes": 0}
+	added := map[string]int64{
+		"data-files": int64(len(change.AddedFiles)), "records": 0, "files-size": 0, "delete-files": 0, "position-deletes": 0, "equality-deletes": 0,
+	}
 	for _, f := range change.AddedFiles {
 		added["records"] += f.RowCount
 		added["files-size"] += f.SizeBytes
 	}
+
 	s := map[string]string{"operation": "append", "engine-name": "millrace", writerSummaryKey: change.WriterName}
 	for name, n := range added {
 		if n > 0 {
@@ -153,19 +180,22 @@ func (a *appendCommit) newAvroPath(prefix string) string {
 	return location.Join(a.tableFolder, metadataFolder, prefix+strings.ToLower(rand.Text())+".avro")
 }
 
-// toCatalogPath rewrites a path to use the same scheme and prefix as the table's location in the catalog, so that other
-// engines can open it with their settings. A path outside the table's bucket or file system is returned unchanged.
+// toCatalogPath rewrites a path, such as s3://b/t/x to s3a://b/t/x, to use the same scheme and prefix as the table's
+// location in the catalog, so that other engines can open it with their settings. A path outside the table's bucket or
+// file system is returned unchanged.
 func (m *tableMetadata) toCatalogPath(path string) string {
 	catalogFolder := strings.TrimRight(m.Location, "/")
 	canonicalFolder := m.tableFolder
 	key := location.Parse(canonicalFolder).Key
-	if rest, isSameStore := strings.CutPrefix(path, strings.TrimSuffix(canonicalFolder, key)); isSameStore && strings.HasSuffix(catalogFolder, key) {
+	rest, isSameStore := strings.CutPrefix(path, strings.TrimSuffix(canonicalFolder, key))
+	if isSameStore && strings.HasSuffix(catalogFolder, key) {
 		return strings.TrimSuffix(catalogFolder, key) + rest
 	}
 	return path
 }
 
-// mergeSmallManifests combines the small manifests that Millrace has written into one manifest, if there are enough of them.
+// mergeSmallManifests combines the small manifests that Millrace has written into one manifest, if there are enough of
+// them.
 func (a *appendCommit) mergeSmallManifests(ctx context.Context, manifests []*manifest) ([]*manifest, error) {
 	var small, others []*manifest
 	for _, m := range manifests {
@@ -179,6 +209,7 @@ func (a *appendCommit) mergeSmallManifests(ctx context.Context, manifests []*man
 	if len(small) < minManifestsToMerge {
 		return manifests, nil
 	}
+
 	var all []*manifestEntry
 	err := readParallelInOrder(ctx, small, func(ctx context.Context, m *manifest) (live []*manifestEntry, err error) {
 		err = a.forEachEntry(ctx, m, func(e *manifestEntry) error {
@@ -196,6 +227,7 @@ func (a *appendCommit) mergeSmallManifests(ctx context.Context, manifests []*man
 	if err != nil {
 		return nil, err
 	}
+
 	merged, err := a.writeManifest(ctx, all)
 	return slices.Insert(others, 0, merged), err
 }
@@ -215,14 +247,15 @@ func (a *appendCommit) widenPartitionValues(d *dataFile) (err error) {
 	return nil
 }
 
-// writeAddedFilesManifest writes the manifest of the new files, unless an earlier attempt has written it. Its entries inherit
-// their sequence number from the manifest list, so the manifest can be reused after a lost race.
+// writeAddedFilesManifest writes the manifest of the new files, unless an earlier attempt has written it. Its entries
+// inherit their sequence number from the manifest list, so the manifest can be reused after a lost race.
 func (a *appendCommit) writeAddedFilesManifest(ctx context.Context) (err error) {
 	if a.addedFilesManifest != nil && a.addedFilesManifest.PartitionSpecID == a.DefaultSpecID {
 		a.addedFilesManifest.SequenceNumber = a.sequenceNumber
 		a.addedFilesManifest.MinSequenceNumber = a.sequenceNumber
 		return nil
 	}
+
 	var entries []*manifestEntry
 	for _, f := range a.change.AddedFiles {
 		e := &manifestEntry{Status: statusAdded, SnapshotID: &a.snapshotID}
@@ -236,12 +269,20 @@ func (a *appendCommit) writeAddedFilesManifest(ctx context.Context) (err error) 
 	return err
 }
 
+// toManifestFile converts a new data file to its description in a manifest.
 func (a *appendCommit) toManifestFile(f *lake.DataFile) (d dataFile, err error) {
 	path, err := lake.ResolveConfinedPath(a.tableFolder, f.Path)
 	if err != nil {
 		return d, err
 	}
-	d = dataFile{Path: a.toCatalogPath(path), Format: "PARQUET", RowCount: &f.RowCount, SizeBytes: f.SizeBytes, partitionValues: make([]any, len(a.partitionSpecsByID[a.DefaultSpecID]))}
+	d = dataFile{
+		Path:            a.toCatalogPath(path),
+		Format:          "PARQUET",
+		RowCount:        &f.RowCount,
+		SizeBytes:       f.SizeBytes,
+		partitionValues: make([]any, len(a.partitionSpecsByID[a.DefaultSpecID])),
+	}
+
 	for i, field := range a.partitionSpecsByID[a.DefaultSpecID] {
 		c, _ := a.schema.columnByFieldID(field.SourceFieldID)
 		name := c.name
@@ -259,6 +300,7 @@ func (a *appendCommit) toManifestFile(f *lake.DataFile) (d dataFile, err error) 
 			}
 		}
 	}
+
 	for _, c := range a.schema.columns {
 		if b, has := f.BoundsByColumn[c.Name]; has && len(c.Children) == 0 {
 			d.addStatistics(c.ID, primitiveFromDuckType(c.Type), b)
@@ -302,7 +344,15 @@ func (t primitiveType) encodeBound(text *string) []byte {
 // "existing".
 func (a *appendCommit) writeManifest(ctx context.Context, entries []*manifestEntry) (*manifest, error) {
 	spec := append([]partitionField{}, a.partitionSpecsByID[a.DefaultSpecID]...)
-	m := &manifest{PartitionSpecID: a.DefaultSpecID, SequenceNumber: a.sequenceNumber, MinSequenceNumber: a.sequenceNumber, AddedSnapshotID: &a.snapshotID, PartitionSummaries: &[]partitionSummary{}}
+	m := &manifest{
+		PartitionSpecID:    a.DefaultSpecID,
+		SequenceNumber:     a.sequenceNumber,
+		MinSequenceNumber:  a.sequenceNumber,
+		AddedSnapshotID:    &a.snapshotID,
+		PartitionSummaries: &[]partitionSummary{},
+	}
+
+	// Count the files and rows by status, for the manifest list.
 	var files [statusDeleted + 1]int32
 	var rows [statusDeleted + 1]int64
 	for _, e := range entries {
@@ -317,13 +367,16 @@ func (a *appendCommit) writeManifest(ctx context.Context, entries []*manifestEnt
 	m.AddedRowCount = &rows[statusAdded]
 	m.ExistingRowCount = &rows[statusExisting]
 	m.DeletedRowCount = &rows[statusDeleted]
+
+	// Give the entries their partition values, and derive the Avro field and the range of each partition field.
 	var partition []jsonObject
 	for i, f := range spec {
 		c, _ := a.schema.columnByFieldID(f.SourceFieldID)
 		name := sanitizeAvroName(f.Name)
 		values := make([]any, len(entries))
 		for j, e := range entries {
-			e.File.Partition[name], values[j] = e.File.partitionValues[i], e.File.partitionValues[i]
+			values[j] = e.File.partitionValues[i]
+			e.File.Partition[name] = values[j]
 		}
 		t := transformResultType(f.Transform, c)
 		if f.Transform == "day" { // other writers mark the number as a date
@@ -332,6 +385,7 @@ func (a *appendCommit) writeManifest(ctx context.Context, entries []*manifestEnt
 		partition = append(partition, optionalAvroField(f.ID, name, t.avroType(f.ID)))
 		*m.PartitionSummaries = append(*m.PartitionSummaries, t.summarizePartition(values))
 	}
+
 	specText, _ := json.Marshal(spec) // can't fail: it has only numbers and text
 	content, err := encodeAvroFile(manifestSchema(partition), map[string]string{
 		"content": "data", "schema": string(a.schema.rawJSON), "schema-id": fmt.Sprint(a.schema.id),
@@ -340,6 +394,7 @@ func (a *appendCommit) writeManifest(ctx context.Context, entries []*manifestEnt
 	if err != nil {
 		return nil, processor.Fatal("write a manifest of %s: %v", a.tableName, err)
 	}
+
 	path := a.newAvroPath(millraceManifestPrefix)
 	m.Path = a.toCatalogPath(path)
 	m.SizeBytes = int64(len(content))

@@ -14,6 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file defines the records of manifest lists and manifests, and reads and writes them as Avro files. The names and
+// numeric field IDs in the schemas are fixed by Iceberg's specification, and other engines find the fields by those
+// IDs.
+
 // The statuses of a manifest's entry.
 const (
 	statusExisting = iota
@@ -88,8 +92,8 @@ type dataFile struct {
 	LowerBounds           []columnStatistic[[]byte] `avro:"lower_bounds"`
 	UpperBounds           []columnStatistic[[]byte] `avro:"upper_bounds"`
 	EncryptionKeyMetadata []byte                    `avro:"key_metadata"`
-	// ReferencedDataFile is set if a delete file applies to just one data file, and names that file. A deletion vector always sets
-	// it. The next fields then give the vector's position within the delete file.
+	// ReferencedDataFile is set if a delete file applies to just one data file, and names that file. A deletion vector
+	// always sets it. The next fields then give the vector's position within the delete file.
 	ReferencedDataFile   string `avro:"referenced_data_file"`
 	DeletionVectorOffset *int64 `avro:"content_offset"`
 	DeletionVectorBytes  *int64 `avro:"content_size_in_bytes"`
@@ -104,8 +108,8 @@ type columnStatistic[T any] struct {
 	Value   T     `avro:"value"`
 }
 
-// readAvro reads an Avro file. It calls the function begin with the file's schema. Then it calls the second
-// function for every record, and stops when that function returns false.
+// readAvro reads an Avro file. It calls begin with the file's schema, and then calls each for every record, until that
+// returns false. Values of logical types, such as dates, are left as the numbers or bytes that store them.
 func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*T) bool) error {
 	options := []avro.SchemaOpt{avro.WithLaxNames(nil)}
 	for _, raw := range []string{"date", "time-micros", "timestamp-micros", "timestamp-nanos", "decimal", "uuid"} {
@@ -121,6 +125,7 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 		return err
 	}
 	defer in.Close()
+
 	if err := begin(in.Schema()); err != nil {
 		return err
 	}
@@ -160,6 +165,7 @@ func (c reusingDeflateCodec) DecompressBounded(block []byte, limit int64) ([]byt
 
 // partitionFieldNames returns the names that a manifest's schema gives to the fields of a spec.
 func partitionFieldNames(schema *avro.Schema, spec []partitionField) (names []string, _ error) {
+	// Descend to the record data_file.partition.
 	fields := schema.Root().Fields
 	for _, name := range []string{"data_file", "partition"} {
 		outer := fields
@@ -170,6 +176,7 @@ func partitionFieldNames(schema *avro.Schema, spec []partitionField) (names []st
 			}
 		}
 	}
+
 	byID := map[string]string{}
 	for _, f := range fields {
 		byID[fmt.Sprint(f.Props["field-id"])] = f.Name
@@ -194,6 +201,7 @@ func encodeAvroFile[T any](record jsonObject, header map[string]string, records 
 	if err != nil {
 		return nil, err
 	}
+
 	metadata := map[string][]byte{"format-version": fmt.Append(nil, writableFormatVersion)}
 	for key, value := range header {
 		metadata[key] = []byte(value)
@@ -209,6 +217,7 @@ func encodeAvroFile[T any](record jsonObject, header map[string]string, records 
 	if err != nil {
 		return nil, err
 	}
+
 	for _, r := range records {
 		if err := out.Encode(r); err != nil {
 			return nil, err
@@ -235,11 +244,19 @@ func manifestListSchema() jsonObject {
 	summary := avroRecord("r508", requiredAvroField(509, "contains_null", "boolean"), optionalAvroField(518, "contains_nan", "boolean"),
 		optionalAvroField(510, "lower_bound", "bytes"), optionalAvroField(511, "upper_bound", "bytes"))
 	return avroRecord("manifest_file",
-		requiredAvroField(500, "manifest_path", "string"), requiredAvroField(501, "manifest_length", "long"), requiredAvroField(502, "partition_spec_id", "int"),
-		requiredAvroField(517, "content", "int"), requiredAvroField(515, "sequence_number", "long"), requiredAvroField(516, "min_sequence_number", "long"),
+		requiredAvroField(500, "manifest_path", "string"),
+		requiredAvroField(501, "manifest_length", "long"),
+		requiredAvroField(502, "partition_spec_id", "int"),
+		requiredAvroField(517, "content", "int"),
+		requiredAvroField(515, "sequence_number", "long"),
+		requiredAvroField(516, "min_sequence_number", "long"),
 		requiredAvroField(503, "added_snapshot_id", "long"),
-		requiredAvroField(504, "added_files_count", "int"), requiredAvroField(505, "existing_files_count", "int"), requiredAvroField(506, "deleted_files_count", "int"),
-		requiredAvroField(512, "added_rows_count", "long"), requiredAvroField(513, "existing_rows_count", "long"), requiredAvroField(514, "deleted_rows_count", "long"),
+		requiredAvroField(504, "added_files_count", "int"),
+		requiredAvroField(505, "existing_files_count", "int"),
+		requiredAvroField(506, "deleted_files_count", "int"),
+		requiredAvroField(512, "added_rows_count", "long"),
+		requiredAvroField(513, "existing_rows_count", "long"),
+		requiredAvroField(514, "deleted_rows_count", "long"),
 		optionalAvroField(507, "partitions", jsonObject{"type": "array", "items": summary, "element-id": 508}))
 }
 
@@ -251,12 +268,20 @@ func manifestSchema(partition []jsonObject) jsonObject {
 		return optionalAvroField(id, name, jsonObject{"type": "array", "logicalType": "map", "items": pair})
 	}
 	file := avroRecord("r2",
-		requiredAvroField(134, "content", "int"), requiredAvroField(100, "file_path", "string"), requiredAvroField(101, "file_format", "string"),
-		requiredAvroField(102, "partition", avroRecord("r102", partition...)), requiredAvroField(103, "record_count", "long"), requiredAvroField(104, "file_size_in_bytes", "long"),
-		statistics(109, "value_counts", 119, "long"), statistics(110, "null_value_counts", 121, "long"), statistics(137, "nan_value_counts", 138, "long"),
-		statistics(125, "lower_bounds", 126, "bytes"), statistics(128, "upper_bounds", 129, "bytes"))
+		requiredAvroField(134, "content", "int"),
+		requiredAvroField(100, "file_path", "string"),
+		requiredAvroField(101, "file_format", "string"),
+		requiredAvroField(102, "partition", avroRecord("r102", partition...)),
+		requiredAvroField(103, "record_count", "long"),
+		requiredAvroField(104, "file_size_in_bytes", "long"),
+		statistics(109, "value_counts", 119, "long"),
+		statistics(110, "null_value_counts", 121, "long"),
+		statistics(137, "nan_value_counts", 138, "long"),
+		statistics(125, "lower_bounds", 126, "bytes"),
+		statistics(128, "upper_bounds", 129, "bytes"))
 	return avroRecord("manifest_entry", requiredAvroField(0, "status", "int"), optionalAvroField(1, "snapshot_id", "long"),
-		optionalAvroField(3, "sequence_number", "long"), optionalAvroField(4, "file_sequence_number", "long"), requiredAvroField(2, "data_file", file))
+		optionalAvroField(3, "sequence_number", "long"), optionalAvroField(4, "file_sequence_number", "long"),
+		requiredAvroField(2, "data_file", file))
 }
 
 // avroType returns the Avro type for a partition field of type t with the given field ID.
@@ -285,7 +310,7 @@ func sanitizeAvroName(name string) string {
 		switch isDigit := '0' <= r && r <= '9'; {
 		case isDigit && at == 0:
 			valid.WriteString("_" + string(r))
-		case isDigit, r == '_', 'a' <= r|0x20 && r|0x20 <= 'z':
+		case isDigit, r == '_', 'a' <= r|0x20 && r|0x20 <= 'z': // r|0x20 is an ASCII letter's lower case
 			valid.WriteRune(r)
 		default:
 			fmt.Fprintf(&valid, "_x%X", r)

@@ -21,6 +21,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file is the client of an Iceberg REST catalog, which holds the current metadata of each table. The first request
+// fetches /v1/config, whose response determines the paths of the others. An HTTP error is classified in newStatusError,
+// so that a temporary one is retried, and a lack of credentials makes the worker ineligible. Commits are in commit.go.
+
 const (
 	// requestTimeout limits one request to a catalog, including the time to read the response.
 	requestTimeout = 2 * time.Minute
@@ -58,19 +62,30 @@ type endpointPaths struct{ namespaces, tables, table string }
 //
 // A namespace may have several levels. The URL may have the parameters warehouse, path, scope and tls. The path is the
 // part of the catalog's URI after the host. TLS is on by default, except for loopback addresses. The address's password
-// is a bearer token, or OAuth client credentials; see token. The table's files may also be in the given places.
+// is a bearer token, or OAuth client credentials; see fetchBearerToken. The table's files may also be in the extra
+// folders.
 func OpenInCatalog(storage lake.Storage, rules *netpolicy.Rules, tableURL string, extraFolders ...string) (lake.WritableTable, error) {
 	parsed, err := url.Parse(tableURL)
-	if namesHost := err == nil && parsed.Scheme == "iceberg" && parsed.Hostname() != ""; !namesHost || parsed.Fragment != "" {
+	namesHost := err == nil && parsed.Scheme == "iceberg" && parsed.Hostname() != ""
+	if !namesHost || parsed.Fragment != "" {
 		return nil, processor.Fatal("the URL of an Iceberg table is malformed: %s", urlSyntaxAdvice)
 	}
-	c := &catalogTable{networkRules: rules, client: rules.NewHTTPClient(netpolicy.Iceberg, requestTimeout), displayURL: "iceberg://" + parsed.Host + parsed.Path}
+
+	c := &catalogTable{
+		networkRules: rules,
+		client:       rules.NewHTTPClient(netpolicy.Iceberg, requestTimeout),
+		displayURL:   "iceberg://" + parsed.Host + parsed.Path,
+	}
 	c.storage = storage
 	c.extraFolders = extraFolders
 	c.loadMetadata = c.loadTable
-	if err := cmp.Or(c.parseNamespaceAndTable(parsed), c.parseURLParameters(parsed)); err != nil {
+	if err := c.parseNamespaceAndTable(parsed); err != nil {
 		return nil, err
 	}
+	if err := c.parseURLParameters(parsed); err != nil {
+		return nil, err
+	}
+
 	c.networkAccess, err = rules.Authorize(netpolicy.Iceberg, netpolicy.HostPort(&c.apiBaseURL))
 	if err != nil {
 		return nil, err
@@ -86,6 +101,7 @@ func (c *catalogTable) parseNamespaceAndTable(tableURL *url.URL) error {
 	for i := range names {
 		names[i], _ = url.PathUnescape(names[i]) // url.Parse has checked the escapes
 	}
+
 	if len(names) < 2 || slices.ContainsFunc(names, isEmptyOrDotSegment) {
 		return processor.Fatal("%s doesn't name a namespace and a table: %s", c.displayURL, urlSyntaxAdvice)
 	}
@@ -101,10 +117,12 @@ func (c *catalogTable) parseURLParameters(tableURL *url.URL) error {
 	if tableURL.User != nil || slices.ContainsFunc(location.SecretParameters, parameters.Has) {
 		return processor.Fatal("%s: a job can't hold credentials: the catalog's token, or ID:SECRET, comes from MILLRACE_ICEBERG_PASSWORD, or on a worker from --allow-connect", c.displayURL)
 	}
+
 	c.apiBaseURL = url.URL{Scheme: "https", Host: tableURL.Host}
 	if tls := parameters.Get("tls"); tls == "false" || tls == "" && netpolicy.IsLoopback(tableURL.Hostname()) {
 		c.apiBaseURL.Scheme = "http"
 	}
+
 	for name := range parameters {
 		isKnown := slices.Contains([]string{"warehouse", "path", "scope"}, name) ||
 			name == "tls" && slices.Contains([]string{"true", "false"}, parameters.Get(name))
@@ -115,9 +133,14 @@ func (c *catalogTable) parseURLParameters(tableURL *url.URL) error {
 	if err != nil {
 		return processor.Fatal("%s has an unknown parameter: %s", c.displayURL, urlSyntaxAdvice)
 	}
+
 	c.apiBaseURL.Path = strings.TrimSuffix("/"+strings.Trim(parameters.Get("path"), "/"), "/") + "/v1"
 	c.warehouse = parameters.Get("warehouse")
-	c.oauthGrant = netpolicy.OAuthGrant{TokenURL: c.apiBaseURL.String() + "/oauth/tokens", Scope: cmp.Or(parameters.Get("scope"), defaultOAuthScope), IssuingService: netpolicy.Iceberg}
+	c.oauthGrant = netpolicy.OAuthGrant{
+		TokenURL:       c.apiBaseURL.String() + "/oauth/tokens",
+		Scope:          cmp.Or(parameters.Get("scope"), defaultOAuthScope),
+		IssuingService: netpolicy.Iceberg,
+	}
 	return nil
 }
 
@@ -126,6 +149,7 @@ func (c *catalogTable) loadEndpointPaths(ctx context.Context) (*endpointPaths, e
 	if paths := c.cachedPaths.Load(); paths != nil {
 		return paths, nil
 	}
+
 	type settings struct {
 		Prefix    string `json:"prefix"`
 		Separator string `json:"namespace-separator"`
@@ -140,6 +164,7 @@ func (c *catalogTable) loadEndpointPaths(ctx context.Context) (*endpointPaths, e
 	} else if err != nil {
 		return nil, err
 	}
+
 	paths := &endpointPaths{}
 	for part := range strings.SplitSeq(cmp.Or(config.Overrides.Prefix, config.Defaults.Prefix), "/") {
 		part = unescapeIfValid(part)
@@ -148,6 +173,8 @@ func (c *catalogTable) loadEndpointPaths(ctx context.Context) (*endpointPaths, e
 		}
 	}
 	paths.namespaces += "/namespaces"
+
+	// The levels of a namespace share one path segment, separated by a percent-encoded byte.
 	separator := fmt.Sprintf("%%%02X", unescapeIfValid(cmp.Or(config.Overrides.Separator, config.Defaults.Separator, "%1F"))[0])
 	var levels []string
 	for _, level := range c.namespace {
@@ -177,8 +204,9 @@ func (c *catalogTable) loadTable(ctx context.Context) (*tableMetadata, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	m, err := c.requestTableMetadata(ctx, paths.table, nil)
-	// Trust a 404 only if it comes from the catalog itself. A proxy in front of a stopped catalog may answer 404
+	// Trust a 404 only if it comes from the catalog itself. A proxy in front of a stopped catalog may return 404
 	// too. The table would then seem to be gone, together with the record of which epochs were committed.
 	if statusErr, _ := errors.AsType[httpStatusError](err); statusErr.status == http.StatusNotFound && statusErr.isFromCatalog {
 		return nil, tableNotFoundError(c.displayURL + ": the catalog has no such table")
@@ -186,7 +214,7 @@ func (c *catalogTable) loadTable(ctx context.Context) (*tableMetadata, error) {
 	return m, err
 }
 
-// requestTableMetadata makes a request whose answer has the table's metadata.
+// requestTableMetadata makes a request whose response has the table's metadata.
 func (c *catalogTable) requestTableMetadata(ctx context.Context, path string, body any) (*tableMetadata, error) {
 	var response struct{ Metadata json.RawMessage }
 	if err := c.sendWithTokenRefresh(ctx, path, body, &response); err != nil {
@@ -196,6 +224,7 @@ func (c *catalogTable) requestTableMetadata(ctx context.Context, path string, bo
 	if err != nil {
 		return nil, err
 	}
+
 	// Refuse a table whose location is a web URL. Otherwise the catalog could make this process send requests to
 	// any web server.
 	if !lake.IsLocalOrBucketPath(m.tableFolder) || !location.IsAbs(m.tableFolder) {
@@ -204,8 +233,8 @@ func (c *catalogTable) requestTableMetadata(ctx context.Context, path string, bo
 	return m, nil
 }
 
-// sendWithTokenRefresh sends a GET, or a POST if there is a body. It decodes the response into answer, unless answer is nil. If
-// the catalog refuses an OAuth token, call tries once more with a new one.
+// sendWithTokenRefresh sends a GET, or a POST if there is a body. It decodes the response into result, unless result is
+// nil. If the catalog refuses an OAuth token, it tries once more with a new one.
 func (c *catalogTable) sendWithTokenRefresh(ctx context.Context, path string, body, result any) error {
 	err := c.sendRequest(ctx, path, body, result)
 	isExpired := httpStatusCode(err) == http.StatusUnauthorized || httpStatusCode(err) == statusTokenExpired
@@ -216,9 +245,9 @@ func (c *catalogTable) sendWithTokenRefresh(ctx context.Context, path string, bo
 	return c.sendRequest(ctx, path, body, result)
 }
 
-// fetchBearerToken returns the bearer token. Client credentials are exchanged for it at the catalog's own token endpoint, whose
-// address is the one that the password belongs to. On a worker, a job can't choose the endpoint's path: it is the usual
-// one, or the one that the operator has named.
+// fetchBearerToken returns the bearer token. Client credentials are exchanged for it at the catalog's own token
+// endpoint, whose address is the one that the password belongs to. On a worker, a job can't choose the endpoint's path:
+// it is the default one, or the one that the operator has named.
 func (c *catalogTable) fetchBearerToken(ctx context.Context) (string, error) {
 	withTLS := c.apiBaseURL.Scheme == "https"
 	if !c.networkAccess.HasClientSecret() {
@@ -232,7 +261,7 @@ func (c *catalogTable) fetchBearerToken(ctx context.Context) (string, error) {
 	return c.networkRules.OAuthToken(ctx, c.oauthGrant)
 }
 
-// sendRequest is like call, but makes only one request.
+// sendRequest is like sendWithTokenRefresh, but makes only one request.
 func (c *catalogTable) sendRequest(ctx context.Context, path string, body, result any) (err error) {
 	method := http.MethodGet
 	content := []byte(nil)
@@ -243,6 +272,7 @@ func (c *catalogTable) sendRequest(ctx context.Context, path string, body, resul
 			return err
 		}
 	}
+
 	request, err := http.NewRequestWithContext(ctx, method, c.apiBaseURL.String()+path, bytes.NewReader(content))
 	if err != nil {
 		return err
@@ -254,6 +284,7 @@ func (c *catalogTable) sendRequest(ctx context.Context, path string, body, resul
 		}
 		request.Header.Set("Authorization", "Bearer "+token)
 	}
+
 	response, err := c.client.Do(request)
 	if err != nil {
 		return fmt.Errorf("ask the catalog of %s: %w", c.displayURL, err)
@@ -262,6 +293,7 @@ func (c *catalogTable) sendRequest(ctx context.Context, path string, body, resul
 	if content, err = io.ReadAll(io.LimitReader(response.Body, maxMetadataFileBytes)); err != nil {
 		return fmt.Errorf("read the answer of the catalog of %s: %w", c.displayURL, err)
 	}
+
 	if response.StatusCode/100 != 2 {
 		return c.newStatusError(response.StatusCode, content, token)
 	}
@@ -271,7 +303,7 @@ func (c *catalogTable) sendRequest(ctx context.Context, path string, body, resul
 	return nil
 }
 
-// httpStatusError is a catalog's answer with an error status.
+// httpStatusError is a catalog's response with an error status.
 type httpStatusError struct {
 	status        int
 	isFromCatalog bool // whether the response is in a catalog's error format, unlike a proxy's
@@ -286,6 +318,7 @@ func httpStatusCode(err error) int {
 	return statusErr.status
 }
 
+// newStatusError returns the error for a response with an error status. It removes secrets from the catalog's message.
 func (c *catalogTable) newStatusError(status int, content []byte, token string) error {
 	var response struct{ Error struct{ Message string } }
 	_ = json.Unmarshal(content, &response) // ignore errors: a proxy's response has no message
@@ -293,6 +326,7 @@ func (c *catalogTable) newStatusError(status int, content []byte, token string) 
 	if token != "" {
 		message = strings.ReplaceAll(message, token, "(the token)")
 	}
+
 	text := fmt.Sprintf("the catalog of %s answers %d %.300q", c.displayURL, status, message)
 	statusErr := httpStatusError{status: status, isFromCatalog: response.Error.Message != "", error: processor.Fatal("%s", text)}
 	switch {
@@ -303,7 +337,7 @@ func (c *catalogTable) newStatusError(status int, content []byte, token string) 
 	case status/100 == 5 || slices.Contains([]int{
 		http.StatusNotFound, http.StatusRequestTimeout, http.StatusConflict, http.StatusTooManyRequests,
 	}, status):
-		statusErr.error = errors.New(text)
+		statusErr.error = errors.New(text) // a retry may succeed
 	}
 	return statusErr
 }

@@ -16,6 +16,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file implements lake.WritableTable for a table in a REST catalog. Commits use optimistic concurrency control,
+// and repeat these steps:
+//
+//  1. Load the table's metadata, and stop if the writer's epoch shows that the change is committed or stale.
+//  2. Write the new snapshot's manifests; see append.go.
+//  3. Ask the catalog to add the snapshot and set the epoch, provided that the table is still as it was in step 1.
+//
+// Step 1 also resolves a request whose response was lost, so a retry never adds the rows twice.
+
 const (
 	// writableFormatVersion is the only Iceberg format version that commits support.
 	writableFormatVersion = 2
@@ -45,6 +54,7 @@ func (c *catalogTable) CheckWritable(*lake.Snapshot) error {
 	if _, err := m.writableSchema(); err != nil || m.CurrentSnapshotID == noSnapshotID {
 		return err
 	}
+
 	// An append must read the current list of manifests.
 	if _, err := (manifestReader{tableMetadata: m}).resolvePath(m.snapshotsByID[m.CurrentSnapshotID].ManifestListPath); err != nil {
 		return processor.Fatal("can't append to the Iceberg table %s, because %v, as with write.metadata.path: write to a new table", m.tableName, err)
@@ -52,8 +62,8 @@ func (c *catalogTable) CheckWritable(*lake.Snapshot) error {
 	return nil
 }
 
-// writableSchema returns the current schema. It returns an error if the table has a feature that an append would have to
-// support.
+// writableSchema returns the current schema. It returns an error if the table has a feature that an append would have
+// to support.
 func (m *tableMetadata) writableSchema() (*schema, error) {
 	refuse := func(format string, args ...any) (*schema, error) {
 		return nil, processor.Fatal("can't append to the Iceberg table %s, because it has %s: write to a new table", m.tableName, fmt.Sprintf(format, args...))
@@ -68,6 +78,7 @@ func (m *tableMetadata) writableSchema() (*schema, error) {
 	if schema.fixedTypeColumn != "" {
 		return refuse("the type fixed in the column %q", schema.fixedTypeColumn)
 	}
+
 	fields, known := m.partitionSpecsByID[m.DefaultSpecID]
 	if !known {
 		return nil, corruptFileError(m.filePath, fmt.Errorf("it lacks its partition spec %d", m.DefaultSpecID))
@@ -108,7 +119,8 @@ func (m *tableMetadata) lastEpochOfWriter(writer string) (int64, error) {
 	return epoch, nil
 }
 
-// WasRolledBack implements lake.WritableTable. It looks for the writer's last snapshot among the ancestors of the current one.
+// WasRolledBack implements lake.WritableTable. It looks for the writer's last snapshot among the ancestors of the
+// current one.
 func (c *catalogTable) WasRolledBack(ctx context.Context, writer string) (bool, error) {
 	m, err := c.loadMetadata(ctx)
 	if err != nil {
@@ -120,6 +132,7 @@ func (c *catalogTable) WasRolledBack(ctx context.Context, writer string) (bool, 
 			own = s
 		}
 	}
+
 	s := m.snapshotsByID[m.CurrentSnapshotID]
 	for range m.Snapshots { // bound the loop, because a damaged table may have a cycle
 		switch {
@@ -142,6 +155,7 @@ func (c *catalogTable) WereAllFilesReplaced(ctx context.Context, writer string) 
 	if err != nil {
 		return false, err
 	}
+
 	s := m.snapshotsByID[m.CurrentSnapshotID]
 	for range m.Snapshots { // bound the loop, because a damaged table may have a cycle
 		if s == nil || s.ParentID == nil || s.Summary[writerSummaryKey] == writer {
@@ -156,8 +170,8 @@ func (c *catalogTable) WereAllFilesReplaced(ctx context.Context, writer string) 
 	return false, nil
 }
 
-// FolderForNewTable implements lake.WritableTable. It asks the catalog to stage the table without creating it, so that the
-// catalog chooses the folder.
+// FolderForNewTable implements lake.WritableTable. It asks the catalog to stage the table without creating it, so that
+// the catalog chooses the folder.
 func (c *catalogTable) FolderForNewTable(ctx context.Context) (string, error) {
 	placeholder := jsonObject{"type": "struct", "fields": []jsonObject{{"id": 1, "name": "id", "type": "long", "required": false}}}
 	m, err := c.createTable(ctx, jsonObject{"schema": placeholder, "stage-create": true})
@@ -177,12 +191,15 @@ func (c *catalogTable) createTable(ctx context.Context, request jsonObject) (*ta
 	if err != nil {
 		return nil, err
 	}
+
 	request["name"] = c.tableName
 	request["properties"] = jsonObject{"format-version": strconv.Itoa(writableFormatVersion), lake.CreatedByMillraceProperty: "true"}
 	m, err := c.requestTableMetadata(ctx, paths.tables, request)
 	if httpStatusCode(err) != http.StatusNotFound {
 		return m, err
 	}
+
+	// Create each level of the namespace. Only the last level's error matters, because its parents may exist already.
 	for level := range c.namespace {
 		err := c.sendWithTokenRefresh(ctx, paths.namespaces, jsonObject{"namespace": c.namespace[:level+1]}, nil)
 		if isLast := level == len(c.namespace)-1; err != nil && isLast && httpStatusCode(err) != http.StatusConflict {
@@ -201,6 +218,7 @@ func (c *catalogTable) loadOrCreateTable(ctx context.Context, change *lake.Chang
 	} else if change.BaseSnapshot != nil {
 		return nil, processor.Fatal("%s was dropped while the job ran: run the job again", c.displayURL)
 	}
+
 	schema, err := toIcebergSchema(change.Columns)
 	if err != nil {
 		return nil, err
@@ -211,8 +229,14 @@ func (c *catalogTable) loadOrCreateTable(ctx context.Context, change *lake.Chang
 		if at < 0 {
 			return nil, processor.Fatal("%s has no column %q to partition by", c.displayURL, name)
 		}
-		spec.Fields = append(spec.Fields, partitionField{ID: firstPartitionFieldID + int32(i), Name: name, SourceFieldID: change.Columns[at].ID, Transform: "identity"})
+		spec.Fields = append(spec.Fields, partitionField{
+			ID:            firstPartitionFieldID + int32(i),
+			Name:          name,
+			SourceFieldID: change.Columns[at].ID,
+			Transform:     "identity",
+		})
 	}
+
 	// Stage the table first, to learn how the catalog spells the folder, for example with abfss:// or file:. Then
 	// create it with that spelling.
 	if m, err = c.createTable(ctx, jsonObject{"schema": schema, "stage-create": true}); err == nil {
@@ -227,13 +251,14 @@ func (c *catalogTable) loadOrCreateTable(ctx context.Context, change *lake.Chang
 	return m, err
 }
 
-// columnsAfterCommit returns the columns that the table has after a change. It fails unless the table can still take the
-// change's files.
+// columnsAfterCommit returns the columns that the table has after a change. It fails unless the table can still take
+// the change's files.
 func (m *tableMetadata) columnsAfterCommit(change *lake.Change) ([]lake.Field, error) {
 	current, err := m.snapshotAt(lake.SnapshotSelector{})
 	if err != nil {
 		return nil, err
 	}
+
 	base := change.BaseSnapshot
 	if base == nil {
 		base = &lake.Snapshot{TableID: current.TableID, Folder: change.Folder, PartitionBy: change.PartitionBy}
@@ -257,6 +282,7 @@ func (c *catalogTable) Commit(ctx context.Context, change *lake.Change) error {
 	if len(change.RemovedFiles) > 0 || change.ReplaceScope != lake.ReplacesNothing {
 		return processor.Fatal("Millrace only appends to Iceberg tables, and can't replace files in %s: write to a new table, or to a Delta table", c.displayURL)
 	}
+
 	a := &appendCommit{change: change, snapshotID: rand.Int64()}
 	var previous *tableMetadata
 	var failure error
@@ -268,6 +294,7 @@ func (c *catalogTable) Commit(ctx context.Context, change *lake.Change) error {
 		if last, err := m.lastEpochOfWriter(change.WriterName); err != nil || change.IsCommittedOrStale(last) {
 			return err
 		}
+
 		if previous != nil {
 			// Decide whether the last attempt lost a race. The status alone is not enough, because catalogs return
 			// different statuses for a stale request. So also check whether the table has changed.
@@ -277,10 +304,12 @@ func (c *catalogTable) Commit(ctx context.Context, change *lake.Change) error {
 				failures++
 			}
 		}
+		// A fatal error is final, unless a lost race explains it.
 		isRefused := errors.As(failure, new(*processor.Failure)) && failures > 0
 		if isRefused || failures == maxCommitFailures || races == maxCommitConflicts {
 			return failure
 		}
+
 		if err := change.RunPreCommitCheck(ctx); err != nil {
 			return err
 		}
@@ -288,14 +317,18 @@ func (c *catalogTable) Commit(ctx context.Context, change *lake.Change) error {
 		if err != nil {
 			return err
 		}
-		previous, failure = m, c.sendWithTokenRefresh(ctx, c.cachedPaths.Load().table, request, nil)
+		previous = m
+		failure = c.sendWithTokenRefresh(ctx, c.cachedPaths.Load().table, request, nil)
 		if failure == nil {
 			return nil
 		}
+
+		// Back off exponentially, with jitter. A lost race doubles the limit, and any other failure multiplies it by 8.
+		backoff := min(maxCommitBackoff, 10*time.Millisecond<<min(races+3*failures, 10))
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-time.After(rand.N(min(maxCommitBackoff, 10*time.Millisecond<<min(races+3*failures, 10)))):
+		case <-time.After(rand.N(backoff)):
 		}
 	}
 }

@@ -24,8 +24,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// catalogFixture is a test table in a real catalog server. The table's namespace is the name of the test. Its data files are
-// only named in manifests, and are never written.
+// catalogFixture is a test table in a real catalog server. The table's namespace is the name of the test. Its data
+// files are only named in manifests, and are never written.
 type catalogFixture struct {
 	*testing.T
 	address string

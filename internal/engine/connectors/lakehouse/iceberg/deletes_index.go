@@ -11,6 +11,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file matches a snapshot's delete files with its data files. Iceberg records deleted rows in three ways:
+//
+//   - A file of positional deletes lists pairs of a data file's path and a row number.
+//   - A deletion vector is a bitmap of row numbers for one data file.
+//   - A file of equality deletes lists column values. Millrace refuses a table in which these may apply to a file.
+//
+// Sequence numbers order the commits, and a delete never applies to a data file that was committed after it.
+
 const (
 	// filePathFieldID is the field ID of the column file_path in a file of positional deletes.
 	filePathFieldID = 2147483546
@@ -21,8 +29,8 @@ const (
 // deleteIndex finds the delete files that apply to a data file.
 type deleteIndex struct {
 	*tableMetadata
-	// byDataFilePath holds the delete files that apply to just one data file, keyed by that file's path as the manifests
-	// spell it.
+	// byDataFilePath holds the delete files that apply to just one data file, keyed by that file's path as the
+	// manifests spell it.
 	byDataFilePath            map[string][]deleteFile
 	byPartition               map[string][]deleteFile // other positional deletes
 	maxEqualitySeqByPartition map[string]int64        // the highest sequence number of equality deletes, by partition
@@ -65,10 +73,15 @@ func (r manifestReader) buildDeleteIndex(ctx context.Context, manifests []*manif
 
 func (r manifestReader) toDeleteFile(e *manifestEntry) (f deleteFile, err error) {
 	d := &e.File
-	f = deleteFile{sequenceNumber: *e.DataSequenceNumber, partitionKey: r.partitionKey(d), isEqualityDelete: d.ContentKind == contentEqualityDeletes}
+	f = deleteFile{
+		sequenceNumber:   *e.DataSequenceNumber,
+		partitionKey:     r.partitionKey(d),
+		isEqualityDelete: d.ContentKind == contentEqualityDeletes,
+	}
 	if f.isEqualityDelete {
 		return f, nil
 	}
+
 	if err := r.checkFileFormat(d, "delete", "PARQUET", "PUFFIN"); err != nil {
 		return f, err
 	}
@@ -76,6 +89,7 @@ func (r manifestReader) toDeleteFile(e *manifestEntry) (f deleteFile, err error)
 	if err != nil {
 		return f, err
 	}
+
 	f.minDataFilePath = cmp.Or(d.ReferencedDataFile, findFilePathBound(d.LowerBounds))
 	f.maxDataFilePath = cmp.Or(d.ReferencedDataFile, findFilePathBound(d.UpperBounds))
 	switch {
@@ -93,6 +107,7 @@ func (r manifestReader) toDeleteFile(e *manifestEntry) (f deleteFile, err error)
 	return f, nil
 }
 
+// findFilePathBound returns a delete file's bound for the column file_path, or "" if it has none.
 func findFilePathBound(bounds []columnStatistic[[]byte]) string {
 	for _, b := range bounds {
 		if b.FieldID == filePathFieldID && len(b.Value) <= maxPathBytes {
@@ -142,22 +157,25 @@ func (m *tableMetadata) partitionKey(d *dataFile) string {
 	return key.String()
 }
 
-// deletesForFile returns the deletes that apply to a data file. Positional deletes apply to the files of their own commit and
-// of earlier commits. Equality deletes apply only to the files of earlier commits. A deletion vector replaces the
-// file's positional deletes, because it includes them.
+// deletesForFile returns the deletes that apply to a data file. Positional deletes apply to the files of their own
+// commit and of earlier commits. Equality deletes apply only to the files of earlier commits. A deletion vector
+// replaces the file's positional deletes, because it includes them.
 func (idx *deleteIndex) deletesForFile(e *manifestEntry) ([]lake.DeletedRowsRef, error) {
 	if len(idx.byDataFilePath)+len(idx.byPartition)+len(idx.maxEqualitySeqByPartition) == 0 {
 		return nil, nil
 	}
-	path, partition := e.File.Path, idx.partitionKey(&e.File)
+
+	path := e.File.Path
+	partition := idx.partitionKey(&e.File)
 	if *e.DataSequenceNumber < max(idx.maxEqualitySeqByPartition[partition], idx.maxEqualitySeqByPartition[unpartitionedKey]) {
 		return nil, idx.unsupportedError("equality deletes", "compact it, as with Spark's rewrite_data_files")
 	}
+
 	var vectors, positions []lake.DeletedRowsRef
 	for _, candidates := range [][]deleteFile{idx.byDataFilePath[path], idx.byPartition[partition]} {
 		for _, f := range candidates {
 			switch {
-			case f.sequenceNumber < *e.DataSequenceNumber || !f.mayApplyTo(path):
+			case f.sequenceNumber < *e.DataSequenceNumber || !f.mayApplyTo(path): // older than the data file, or for other files
 			case f.Kind == lake.IcebergDeletionVector:
 				vectors = append(vectors, f.DeletedRowsRef)
 			default:
@@ -166,6 +184,7 @@ func (idx *deleteIndex) deletesForFile(e *manifestEntry) ([]lake.DeletedRowsRef,
 			}
 		}
 	}
+
 	switch {
 	case len(vectors) > 1 || len(vectors) == 1 && vectors[0].DeletedRowCount > *e.File.RowCount:
 		return nil, corruptFileError(vectors[0].Path, fmt.Errorf("the data file %s has several deletion vectors, or more deleted rows than rows", path))

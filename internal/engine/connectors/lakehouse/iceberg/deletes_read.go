@@ -17,6 +17,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 )
 
+// This file reads the deleted rows of one data file. A file of positional deletes is a Parquet file with the columns
+// file_path and pos, and may cover many data files. So the reader skips the row groups whose statistics exclude the
+// path, and compares the path of each remaining row.
+
 // maxDeletedRowPosition limits the row number of a deleted row, and thereby the size of the bitmap.
 const maxDeletedRowPosition = 1 << 32
 
@@ -27,11 +31,13 @@ func ReadDeletedRows(ctx context.Context, storage lake.Storage, ref lake.Deleted
 	if ref.Kind == lake.IcebergDeletionVector {
 		return delta.ReadDeletedRows(ctx, storage, ref)
 	}
+
 	opened, err := storage.Open(ctx, ref.Path)
 	if err != nil {
 		return nil, err
 	}
 	defer opened.Close()
+
 	rows := roaring64.New()
 	in := &errorRecordingReader{FileReader: opened}
 	err = decodeWithRecover(ref.Path, func() error {
@@ -40,8 +46,8 @@ func ReadDeletedRows(ctx context.Context, storage lake.Storage, ref lake.Deleted
 	return rows, cmp.Or(context.Cause(ctx), in.readErr, err)
 }
 
-// errorRecordingReader wraps a file, and remembers a read error. A retry may fix such an error, so it must not be mistaken for
-// a damaged file.
+// errorRecordingReader wraps a file, and remembers a read error. A retry may fix such an error, so it must not be
+// mistaken for a damaged file.
 type errorRecordingReader struct {
 	lake.FileReader
 	readErr error
@@ -71,6 +77,7 @@ func readPositionDeletes(ctx context.Context, in *io.SectionReader, dataFilePath
 	if pathAt < 0 || positionAt < 0 {
 		return errors.New("it lacks the column file_path or pos")
 	}
+
 	for i := range pf.NumRowGroups() {
 		group := pf.RowGroup(i)
 		if statsExcludePath(group, pathAt, dataFilePath) {
@@ -78,12 +85,13 @@ func readPositionDeletes(ctx context.Context, in *io.SectionReader, dataFilePath
 		} else if !isColumnSizeWithinFile(group, pathAt, in.Size()) || !isColumnSizeWithinFile(group, positionAt, in.Size()) {
 			return errors.New("a column is larger than the file")
 		}
-		first, firstErr := group.Column(pathAt)
-		second, secondErr := group.Column(positionAt)
-		paths, arePaths := first.(*file.ByteArrayColumnChunkReader)
-		positions, arePositions := second.(*file.Int64ColumnChunkReader)
+
+		pathColumn, pathErr := group.Column(pathAt)
+		positionColumn, positionErr := group.Column(positionAt)
+		paths, arePaths := pathColumn.(*file.ByteArrayColumnChunkReader)
+		positions, arePositions := positionColumn.(*file.Int64ColumnChunkReader)
 		if !arePaths || !arePositions {
-			return cmp.Or(firstErr, secondErr, errors.New("the column file_path or pos has the wrong type"))
+			return cmp.Or(pathErr, positionErr, errors.New("the column file_path or pos has the wrong type"))
 		}
 		if err := addDeletedPositions(ctx, paths, positions, group.NumRows(), dataFilePath, rows); err != nil {
 			return err
@@ -92,8 +100,8 @@ func readPositionDeletes(ctx context.Context, in *io.SectionReader, dataFilePath
 	return nil
 }
 
-// isColumnSizeWithinFile reports whether a column's declared size is within the size of its file. The check is needed because the
-// reader allocates the declared size.
+// isColumnSizeWithinFile reports whether a column's declared size is within the size of its file. The check is needed
+// because the reader allocates the declared size.
 func isColumnSizeWithinFile(group *file.RowGroupReader, column int, size int64) bool {
 	chunk, err := group.MetaData().ColumnChunk(column)
 	return err == nil && chunk.TotalCompressedSize() <= size
@@ -112,6 +120,7 @@ func statsExcludePath(group *file.RowGroupReader, column int, path string) bool 
 	return hasBounds && (path < string(s.Min()) || path > string(s.Max()))
 }
 
+// addDeletedPositions reads count rows of both columns, and adds the positions that belong to dataFilePath to rows.
 func addDeletedPositions(
 	ctx context.Context,
 	paths *file.ByteArrayColumnChunkReader,
@@ -131,6 +140,7 @@ func addDeletedPositions(
 		if err := cmp.Or(namesErr, numbersErr); err != nil || int64(min(gotNames, gotNumbers)) != wanted {
 			return cmp.Or(err, errors.New("a path or a position is missing"))
 		}
+
 		for i, n := range numbers[:wanted] {
 			if n >= maxDeletedRowPosition {
 				return lake.LimitErrorf("it deletes the row %d, and a data file may have %d rows", n, int64(maxDeletedRowPosition))

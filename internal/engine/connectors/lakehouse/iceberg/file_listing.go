@@ -11,6 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file lists data files in two ways. A full listing reads all manifests of one snapshot, and attaches the deletes
+// to each file. An incremental listing follows the chain of snapshots since an earlier one, and yields the files that
+// each has added, except for commits that update or delete rows. Both read in parallel, but yield in a fixed order.
+
 // fileLister lists a table's data files. For some columns, it also gives each file's partition values and bounds.
 type fileLister struct {
 	manifestReader
@@ -34,6 +38,7 @@ func (l *fileLister) yieldSnapshotFiles(ctx context.Context, id int64, yield fun
 	} else if l.snapshotsByID[id] == nil {
 		return l.noSuchSnapshotError(id)
 	}
+
 	manifests, err := l.readManifestList(ctx, l.snapshotsByID[id])
 	if err != nil {
 		return err
@@ -42,6 +47,7 @@ func (l *fileLister) yieldSnapshotFiles(ctx context.Context, id int64, yield fun
 	if err != nil {
 		return err
 	}
+
 	manifests = slices.DeleteFunc(manifests, func(m *manifest) bool { return !isDataManifest(m) })
 	return readParallelInOrder(ctx, manifests, func(ctx context.Context, m *manifest) (files []*lake.DataFile, err error) {
 		err = l.forEachEntry(ctx, m, func(e *manifestEntry) error {
@@ -49,10 +55,11 @@ func (l *fileLister) yieldSnapshotFiles(ctx context.Context, id int64, yield fun
 				return nil
 			}
 			f, err := l.toDataFile(&e.File)
-			if err == nil {
-				files = append(files, f)
-				f.Deletes, err = deletes.deletesForFile(e)
+			if err != nil {
+				return err
 			}
+			files = append(files, f)
+			f.Deletes, err = deletes.deletesForFile(e)
 			return err
 		})
 		return files, err
@@ -61,8 +68,8 @@ func (l *fileLister) yieldSnapshotFiles(ctx context.Context, id int64, yield fun
 
 func isDataManifest(m *manifest) bool { return m.ContentKind == contentData }
 
-// rejectDuplicates wraps yield in a function that fails if a file appears twice. The Iceberg specification leaves the rows of
-// such a table undefined.
+// rejectDuplicates wraps yield in a function that fails if a file appears twice. The Iceberg specification leaves the
+// rows of such a table undefined.
 func (l *fileLister) rejectDuplicates(yield func(*lake.DataFile, error) bool) func(*lake.DataFile) error {
 	seen := map[string]bool{}
 	return func(f *lake.DataFile) error {
@@ -77,8 +84,12 @@ func (l *fileLister) rejectDuplicates(yield func(*lake.DataFile, error) bool) fu
 	}
 }
 
-// yieldAppendedFiles yields the files that were appended after one snapshot, up to another. See lake.Table.Appended.
-func (l *fileLister) yieldAppendedFiles(ctx context.Context, after, last int64, skip func(lake.RowChangingCommit), yield func(*lake.DataFile, error) bool) error {
+// yieldAppendedFiles yields the files that were appended after one snapshot, up to another. See
+// lake.Table.AppendedFiles.
+func (l *fileLister) yieldAppendedFiles(
+	ctx context.Context, after, last int64, skip func(lake.RowChangingCommit), yield func(*lake.DataFile, error) bool,
+) error {
+	// Follow the parents from the last snapshot back to the first.
 	var chain []*snapshot
 	for id, steps := last, 0; id != after; steps++ {
 		s := l.snapshotsByID[id]
@@ -89,6 +100,7 @@ func (l *fileLister) yieldAppendedFiles(ctx context.Context, after, last int64, 
 		id = *s.ParentID
 	}
 	slices.Reverse(chain)
+
 	type listedItem struct {
 		file    *lake.DataFile
 		changes *snapshot // set in place of file, for a snapshot that changes rows
@@ -107,6 +119,7 @@ func (l *fileLister) yieldAppendedFiles(ctx context.Context, after, last int64, 
 		}
 		return all, nil
 	}
+
 	commits := l.groupSnapshotsByCommit(after, chain)
 	pairedAppendIDs := l.findPairedAppends(commits)
 	yieldFile := l.rejectDuplicates(yield)
@@ -121,15 +134,17 @@ func (l *fileLister) yieldAppendedFiles(ctx context.Context, after, last int64, 
 	})
 }
 
-// groupSnapshotsByCommit groups the snapshots that follow the given one by the commits that made them current. One commit may have
-// several snapshots: pyiceberg overwrites by a delete and an append. The table's history then has only the last of them.
-// Where the history says nothing, as on a branch or after it was trimmed, each snapshot counts as a commit.
+// groupSnapshotsByCommit groups the snapshots that follow the given one by the commits that made them current. One
+// commit may have several snapshots: pyiceberg overwrites by a delete and an append. The table's history then has only
+// the last of them. Where the history says nothing, as on a branch or after it was trimmed, each snapshot counts as a
+// commit.
 func (m *tableMetadata) groupSnapshotsByCommit(after int64, chain []*snapshot) (commits [][]*snapshot) {
 	wasCurrent := map[int64]bool{}
 	for _, e := range m.SnapshotLog {
 		wasCurrent[e.SnapshotID] = true
 	}
 	for len(chain) > 0 {
+		// The commit extends to the next snapshot that was ever current.
 		n := 1
 		if wasCurrent[after] {
 			n = max(1, 1+slices.IndexFunc(chain, func(s *snapshot) bool { return wasCurrent[s.ID] }))
@@ -161,8 +176,8 @@ func (m *tableMetadata) findPairedAppends(commits [][]*snapshot) map[int64]int64
 
 var errChangesRows = errors.New("the snapshot updates or deletes rows")
 
-// readFilesAddedBy returns the files that a snapshot has added, or errChangesRows if the snapshot removes rows. It checks
-// the manifests and not the operation's name, because some overwrites and merges remove no rows: for example, an
+// readFilesAddedBy returns the files that a snapshot has added, or errChangesRows if the snapshot removes rows. It
+// checks the manifests and not the operation's name, because some overwrites and merges remove no rows: for example, an
 // overwrite of a new partition.
 func (l *fileLister) readFilesAddedBy(ctx context.Context, s *snapshot) (files []*lake.DataFile, err error) {
 	if s.Summary["operation"] == "replace" { // a compaction
@@ -171,6 +186,7 @@ func (l *fileLister) readFilesAddedBy(ctx context.Context, s *snapshot) (files [
 	if slices.ContainsFunc([]string{"deleted-data-files", "deleted-records", "added-delete-files"}, s.hasNonzeroSummary) {
 		return nil, errChangesRows
 	}
+
 	manifests, err := l.readManifestList(ctx, s)
 	if err != nil {
 		return nil, err
@@ -200,7 +216,8 @@ func (l *fileLister) readFilesAddedBy(ctx context.Context, s *snapshot) (files [
 	return files, nil
 }
 
-// toDataFile converts a manifest's description of a data file to a lake.DataFile. It doesn't fill in the file's deletes.
+// toDataFile converts a manifest's description of a data file to a lake.DataFile. It doesn't fill in the file's
+// deletes.
 func (l *fileLister) toDataFile(d *dataFile) (*lake.DataFile, error) {
 	if err := l.checkFileFormat(d, "data", "PARQUET"); err != nil {
 		return nil, err
@@ -210,6 +227,7 @@ func (l *fileLister) toDataFile(d *dataFile) (*lake.DataFile, error) {
 		return nil, err
 	}
 	f := &lake.DataFile{Path: path, SizeBytes: d.SizeBytes, RowCount: *d.RowCount, BoundsByColumn: l.columnBounds(d)}
+
 	for i, field := range l.partitionSpecsByID[d.partitionSpecID] {
 		switch c, isRead := l.columnsByFieldID[field.SourceFieldID]; {
 		case !isRead:
@@ -232,8 +250,8 @@ func (r manifestReader) checkFileFormat(d *dataFile, kind string, known ...strin
 	return nil
 }
 
-// setPartitionValue records a file's partition value. The value is needed because files that were imported from Hive lack
-// their partition columns.
+// setPartitionValue records a file's partition value. The value is needed because files that were imported from Hive
+// lack their partition columns.
 func setPartitionValue(f *lake.DataFile, c column, value any) (ok bool) {
 	if f.PartitionValues == nil {
 		f.PartitionValues = map[string]*string{}
@@ -256,7 +274,11 @@ func addTransformBounds(f *lake.DataFile, c column, transform string, value any)
 	if lower, upper := c.typ.transformBounds(transform, value); lower != nil {
 		// The file has no NULLs in this column, because a NULL would be in the NULL partition.
 		const nulls = 0
-		f.BoundsByColumn[c.name] = lake.ColumnBounds{Min: cmp.Or(b.Min, c.typ.formatBound(lower)), Max: cmp.Or(b.Max, c.typ.formatBound(upper)), NullCount: nulls}
+		f.BoundsByColumn[c.name] = lake.ColumnBounds{
+			Min:       cmp.Or(b.Min, c.typ.formatBound(lower)),
+			Max:       cmp.Or(b.Max, c.typ.formatBound(upper)),
+			NullCount: nulls,
+		}
 	}
 }
 
@@ -272,6 +294,7 @@ func (l *fileLister) columnBounds(d *dataFile) map[string]lake.ColumnBounds {
 			bounds[c.name] = change(c.typ, b)
 		}
 	}
+
 	for _, s := range d.NullCounts {
 		update(s.FieldID, func(_ primitiveType, b lake.ColumnBounds) lake.ColumnBounds { b.NullCount = max(s.Value, -1); return b })
 	}

@@ -71,7 +71,7 @@ func FuzzTable(f *testing.F) {
 	})
 }
 
-// readAll lists a table's files with both Files and Appended, reads the files' deletes, and returns the errors.
+// readAll lists a table's files with both Files and AppendedFiles, reads the files' deletes, and returns the errors.
 func readAll(t *testing.T, storage memoryStorage) []error {
 	opened := Open(storage, "/t")
 	s, err := opened.Snapshot(t.Context(), lake.SnapshotSelector{})

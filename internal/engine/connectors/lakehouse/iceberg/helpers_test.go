@@ -78,7 +78,7 @@ func collectFiles(files iter.Seq2[*lake.DataFile, error]) (list []*lake.DataFile
 	return list, nil
 }
 
-// appendedAfter collects the files that lake.Table.Appended yields. A commit that changes rows is an error.
+// appendedAfter collects the files that lake.Table.AppendedFiles yields. A commit that changes rows is an error.
 func appendedAfter(ctx context.Context, table lake.Table, after int64, s *lake.Snapshot) ([]*lake.DataFile, error) {
 	var changed error
 	files, err := collectFiles(table.AppendedFiles(ctx, after, s, func(c lake.RowChangingCommit) { changed = cmp.Or[error](changed, processor.Fatal("%s", c.Description)) }))
@@ -94,9 +94,9 @@ func listCurrentFiles(ctx context.Context, table lake.Table) ([]*lake.DataFile, 
 	return collectFiles(table.Files(ctx, s))
 }
 
-// tableBuilder is a test table in /t that is written with iceberg-go. It covers cases that no available engine produces.
-// Partition spec 0 has no fields, and spec 1 partitions by the column p. Snapshot n has the sequence number n, and
-// was committed n seconds after 1970.
+// tableBuilder is a test table in /t that is written with iceberg-go. It covers cases that no available engine
+// produces. Partition spec 0 has no fields, and spec 1 partitions by the column p. Snapshot n has the sequence number
+// n, and was committed n seconds after 1970.
 type tableBuilder struct {
 	memoryStorage
 	metadataJSON jsonObject

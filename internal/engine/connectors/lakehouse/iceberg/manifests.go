@@ -16,6 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file reads the two levels of Avro files below a snapshot: its manifest list, and the manifests, whose entries
+// describe data files and delete files. An entry may omit its snapshot ID and sequence numbers, and then inherits them
+// from the manifest list. Entries are completed and validated here, so that callers can rely on those fields.
+
 // maxParallelReads is the number of files that are read at once. In a bucket, each file costs a round trip.
 const maxParallelReads = 16
 
@@ -49,6 +53,7 @@ func (r manifestReader) readManifestList(ctx context.Context, s *snapshot) (list
 	if err != nil {
 		return nil, err
 	}
+
 	var resolveErr error
 	err = decodeWithRecover(path, func() error {
 		return readAvro(content, func(*avro.Schema) error { return nil }, func(m *manifest) bool {
@@ -60,6 +65,7 @@ func (r manifestReader) readManifestList(ctx context.Context, s *snapshot) (list
 			return resolveErr == nil
 		})
 	})
+
 	err = cmp.Or(resolveErr, err)
 	if err == nil && len(list) == 0 && s.hasNonzeroSummary("total-data-files") { // detect truncation: Avro has no end marker
 		err = corruptFileError(path, io.ErrUnexpectedEOF)
@@ -86,9 +92,11 @@ func (r manifestReader) forEachEntry(ctx context.Context, m *manifest, each func
 	if !known {
 		return corruptFileError(path, fmt.Errorf("the table lacks its partition spec %d", m.PartitionSpecID))
 	}
+
 	var names []string
 	var entryErr error
-	remainingEntries := int64(derefOrZero(m.AddedFileCount)) + int64(derefOrZero(m.ExistingFileCount)) + int64(derefOrZero(m.DeletedFileCount))
+	remainingEntries := int64(derefOrZero(m.AddedFileCount)) + int64(derefOrZero(m.ExistingFileCount)) +
+		int64(derefOrZero(m.DeletedFileCount))
 	err = decodeWithRecover(path, func() error {
 		return readAvro(content, func(schema *avro.Schema) (err error) {
 			names, err = partitionFieldNames(schema, spec)
@@ -103,6 +111,7 @@ func (r manifestReader) forEachEntry(ctx context.Context, m *manifest, each func
 			return entryErr == nil
 		})
 	})
+
 	if err = cmp.Or(entryErr, err); err == nil && remainingEntries > 0 { // detect truncation: Avro has no end marker
 		return corruptFileError(path, fmt.Errorf("it lacks %d of its entries", remainingEntries))
 	}
@@ -111,21 +120,25 @@ func (r manifestReader) forEachEntry(ctx context.Context, m *manifest, each func
 
 func derefOrZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
-// inheritAndValidate fills in the fields that an entry inherits from its manifest, and reports whether the entry is valid
-// afterwards.
+// inheritAndValidate fills in the fields that an entry inherits from its manifest, and reports whether the entry is
+// valid afterwards.
 func (e *manifestEntry) inheritAndValidate(m *manifest, partitionNames []string) bool {
 	e.SnapshotID = cmp.Or(e.SnapshotID, m.AddedSnapshotID)
+	// Only new entries inherit sequence numbers, except in format version 1, where all of them are 0.
 	if e.Status == statusAdded || m.SequenceNumber == 0 {
 		e.DataSequenceNumber = cmp.Or(e.DataSequenceNumber, &m.SequenceNumber)
 		e.FileSequenceNumber = cmp.Or(e.FileSequenceNumber, &m.SequenceNumber)
 	}
+
 	f := &e.File
 	f.partitionSpecID = m.PartitionSpecID
 	f.Format = strings.ToUpper(f.Format)
 	for _, name := range partitionNames {
 		f.partitionValues = append(f.partitionValues, f.Partition[name])
 	}
+
 	hasStatus := e.Status == statusDeleted || isBetween(statusExisting, int(e.Status), statusAdded) && e.DataSequenceNumber != nil
+	// Both kinds of delete file belong in a manifest whose content kind is 1.
 	hasContent := isBetween(contentData, int(f.ContentKind), contentEqualityDeletes) && min(f.ContentKind, 1) == m.ContentKind
 	hasSize := f.RowCount != nil && *f.RowCount >= 0 && f.SizeBytes > 0
 	return e.SnapshotID != nil && hasStatus && hasContent && hasSize
@@ -143,8 +156,10 @@ func readParallelInOrder[Item, Result any](
 	defer readers.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	var pending []chan outcome
 	for len(items)+len(pending) > 0 {
+		// Keep up to maxParallelReads reads in flight, and wait for the oldest.
 		for ; len(items) > 0 && len(pending) < maxParallelReads; items = items[1:] {
 			item := items[0]
 			done := make(chan outcome, 1)
@@ -154,6 +169,7 @@ func readParallelInOrder[Item, Result any](
 			})
 			pending = append(pending, done)
 		}
+
 		next := <-pending[0]
 		pending = pending[1:]
 		if ctx.Err() != nil {

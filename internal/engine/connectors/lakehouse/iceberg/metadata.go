@@ -20,6 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file parses a table's metadata file, the JSON document at the root of an Iceberg table. It lists the table's
+// schemas, partition specs and snapshots, and names the current one of each. The file also selects a snapshot by ID,
+// time, branch or tag, and maps the paths in the metadata to the folder in which the table was found.
+
 const (
 	// noSnapshotID is the version of a table without snapshots.
 	noSnapshotID = -1
@@ -60,7 +64,7 @@ type tableMetadata struct {
 	tableName          string // the table's name, for error messages
 	filePath           string // the metadata file's path, for error messages
 	tableFolder        string // where the table is. It differs from Location if the table was copied or moved.
-	hintedMetadataPath string // see lake.Snapshot.Hinted
+	hintedMetadataPath string // see lake.Snapshot.HintedMetadataPath
 	snapshotsByID      map[int64]*snapshot
 	partitionSpecsByID map[int32][]partitionField
 }
@@ -71,6 +75,7 @@ type snapshotRef map[string]json.RawMessage
 // kind returns location.BranchParam or location.TagParam, which are also Iceberg's words.
 func (r snapshotRef) kind() string { return strings.ToLower(strings.Trim(string(r["type"]), `"`)) }
 
+// snapshot is one version of the table's rows.
 type snapshot struct {
 	ID               int64             `json:"snapshot-id"`
 	ParentID         *int64            `json:"parent-snapshot-id,omitempty"`
@@ -81,6 +86,7 @@ type snapshot struct {
 	SchemaID         *int              `json:"schema-id"`
 }
 
+// partitionSpec is one of the ways in which the table is, or used to be, partitioned.
 type partitionSpec struct {
 	ID     int32            `json:"spec-id"`
 	Fields []partitionField `json:"fields"`
@@ -113,6 +119,8 @@ func parseMetadata(path string, content []byte) (*tableMetadata, error) {
 		}
 		return cmp.Or(json.Unmarshal(content, m), m.validateAndIndex())
 	})
+
+	// Check the version first, because a newer format may be the reason why parsing has failed.
 	switch {
 	case m.FormatVersion > maxFormatVersion:
 		return nil, m.unsupportedError(fmt.Sprintf("format version %d", m.FormatVersion), "Millrace reads versions 1 to 3")
@@ -145,6 +153,7 @@ func (m *tableMetadata) validateAndIndex() error {
 	if m.FormatVersion < 1 || m.Location == "" {
 		return errors.New("it lacks format-version or location")
 	}
+
 	if len(m.PartitionSpecs) == 0 {
 		m.PartitionSpecs = []partitionSpec{{Fields: m.V1PartitionSpec}}
 	}
@@ -155,6 +164,7 @@ func (m *tableMetadata) validateAndIndex() error {
 		}
 		m.partitionSpecsByID[spec.ID] = spec.Fields
 	}
+
 	m.snapshotsByID = make(map[int64]*snapshot, len(m.Snapshots))
 	for i, s := range m.Snapshots {
 		if m.snapshotsByID[s.ID] != nil || s.ID == noSnapshotID {
@@ -175,11 +185,12 @@ func (m *tableMetadata) tableID() string { return cmp.Or(m.UUID, m.Location) }
 //
 // A path below the table's recorded location, which may be relative, is mapped into the folder where the table was
 // found. So a copy of a table reads its own files, and never the original's. The result is always inside that folder,
-// or inside one of the reader's places.
+// or inside one of the reader's extra folders.
 func (r manifestReader) resolvePath(path string) (string, error) {
 	if len(path) > maxPathBytes {
 		return "", limitExceededError(r.filePath, lake.LimitErrorf("the table names a path of more than %d bytes", maxPathBytes), useSparkAdvice)
 	}
+
 	recorded := lake.CanonicalPath(r.Location)
 	if rest, isInside := location.RelativePath(recorded, lake.CanonicalPath(path)); isInside {
 		path = r.tableFolder + "/" + rest
@@ -196,6 +207,7 @@ func (m *tableMetadata) snapshotAt(at lake.SnapshotSelector) (*lake.Snapshot, er
 	if err != nil {
 		return nil, err
 	}
+
 	schemaID := m.CurrentSchemaID
 	timeMs := m.UpdatedAtMillis
 	if s := m.snapshotsByID[id]; s != nil {
@@ -209,10 +221,17 @@ func (m *tableMetadata) snapshotAt(at lake.SnapshotSelector) (*lake.Snapshot, er
 	if err != nil {
 		return nil, err
 	}
-	found := &lake.Snapshot{TableID: m.tableID(), Folder: m.tableFolder, Version: id, CommittedAt: time.UnixMilli(timeMs).UTC(), Columns: schema.columns}
-	found.IsCreatedByMillrace = m.Properties[lake.CreatedByMillraceProperty] == "true"
-	found.LastFieldID = m.LastFieldID
-	found.HintedMetadataPath = m.hintedMetadataPath
+
+	found := &lake.Snapshot{
+		TableID:             m.tableID(),
+		Folder:              m.tableFolder,
+		Version:             id,
+		CommittedAt:         time.UnixMilli(timeMs).UTC(),
+		Columns:             schema.columns,
+		IsCreatedByMillrace: m.Properties[lake.CreatedByMillraceProperty] == "true",
+		LastFieldID:         m.LastFieldID,
+		HintedMetadataPath:  m.hintedMetadataPath,
+	}
 	for _, f := range m.partitionSpecsByID[m.DefaultSpecID] {
 		switch c, isColumn := schema.columnByFieldID(f.SourceFieldID); {
 		case !isColumn, f.Transform == voidTransform:
@@ -225,8 +244,8 @@ func (m *tableMetadata) snapshotAt(at lake.SnapshotSelector) (*lake.Snapshot, er
 	return found, nil
 }
 
-// selectSnapshotID returns the ID of the snapshot that at selects. It looks up a time in the table's history, which accounts
-// for rollbacks and branches.
+// selectSnapshotID returns the ID of the snapshot that at selects. It looks up a time in the table's history, which
+// accounts for rollbacks and branches.
 func (m *tableMetadata) selectSnapshotID(at lake.SnapshotSelector) (int64, error) {
 	id := m.CurrentSnapshotID
 	switch {
@@ -247,6 +266,7 @@ func (m *tableMetadata) selectSnapshotID(at lake.SnapshotSelector) (int64, error
 			return 0, processor.Fatal("%s has no snapshot at or before %s%s", m.tableName, at.Time.UTC().Format(time.RFC3339Nano), m.formatOldestSnapshot())
 		}
 	}
+
 	if id != noSnapshotID && m.snapshotsByID[id] == nil {
 		return 0, m.noSuchSnapshotError(id)
 	}
@@ -264,6 +284,7 @@ func (m *tableMetadata) resolveRef(kind, name string) (int64, error) {
 		}
 		return 0, processor.Fatal("%s has no %s %.100q: choose one of %.500q", m.tableName, kind, name, strings.Join(choices, ", "))
 	}
+
 	id, err := strconv.ParseInt(string(m.RefsByName[name]["snapshot-id"]), 10, 64)
 	if err != nil || m.snapshotsByID[id] == nil {
 		return 0, corruptFileError(m.filePath, fmt.Errorf("it lacks the snapshot of the %s %q", kind, name))

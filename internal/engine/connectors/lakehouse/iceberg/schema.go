@@ -10,6 +10,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file converts between Iceberg's JSON schemas and lake.Field. Every field, including a list's element and a map's
+// key and value, has a unique ID by which it is found in data files. The JSON is handled as untyped maps, because an
+// extended schema must preserve the members that Millrace doesn't know.
+
 const (
 	// maxSchemaDepth limits the nesting of types.
 	maxSchemaDepth = 100
@@ -33,7 +37,8 @@ type primitiveType struct {
 // primitiveFromDuckType returns the Iceberg primitive type for a DuckDB type.
 func primitiveFromDuckType(duck string) primitiveType {
 	t := primitiveType{name: "decimal"}
-	if _, err := fmt.Sscanf(duck, "DECIMAL(%d,%d)", &t.precision, &t.scale); err == nil && isBetween(0, t.scale, t.precision) && isBetween(1, t.precision, maxDecimalPrecision) {
+	_, err := fmt.Sscanf(duck, "DECIMAL(%d,%d)", &t.precision, &t.scale)
+	if err == nil && isBetween(0, t.scale, t.precision) && isBetween(1, t.precision, maxDecimalPrecision) {
 		return t
 	}
 	for name, known := range duckTypesByIcebergType {
@@ -54,7 +59,8 @@ type schema struct {
 	id      int
 	rawJSON json.RawMessage
 	columns []lake.Field
-	// fixedTypeColumn names a field of Iceberg's type "fixed", which is read as BLOB. It is empty if there is no such field.
+	// fixedTypeColumn names a field of Iceberg's type "fixed", which is read as BLOB. It is empty if there is no such
+	// field.
 	fixedTypeColumn string
 
 	tableMetadata        *tableMetadata
@@ -84,6 +90,7 @@ func (m *tableMetadata) parseSchema(id int) (_ *schema, err error) {
 	if json.Unmarshal(s.rawJSON, &root) != nil {
 		return nil, corruptFileError(m.filePath, fmt.Errorf("it lacks the schema %d", id))
 	}
+
 	if text, has := m.Properties["schema.name-mapping.default"]; has {
 		var mapping []nameMappingEntry
 		if err := json.Unmarshal([]byte(text), &mapping); err != nil {
@@ -92,6 +99,7 @@ func (m *tableMetadata) parseSchema(id int) (_ *schema, err error) {
 		s.mappedNamesByFieldID = map[int32][]string{}
 		s.addNameMapping(mapping)
 	}
+
 	s.columns, err = s.parseChildFields(root, "", 0, map[int32]bool{})
 	return s, err
 }
@@ -107,8 +115,8 @@ func parseSchemaID(text json.RawMessage) int {
 	return head.ID
 }
 
-// withAddedFields returns a new schema of the table. The columns must begin with those of s at every depth, as lake.UnifyFields
-// returns them. The old fields keep their comments and their other properties.
+// withAddedFields returns a new schema of the table. The columns must begin with those of s at every depth, as
+// lake.UnifyFields returns them. The old fields keep their comments and their other properties.
 func (s *schema) withAddedFields(columns []lake.Field) (*schema, error) {
 	next := new(*s)
 	next.columns = columns
@@ -116,6 +124,7 @@ func (s *schema) withAddedFields(columns []lake.Field) (*schema, error) {
 		next.id = max(next.id, parseSchemaID(text))
 	}
 	next.id++ // catalogs number a new schema in the same way
+
 	var root jsonObject
 	_ = json.Unmarshal(s.rawJSON, &root) // can't fail: s was parsed from this text
 	root["schema-id"] = next.id
@@ -168,8 +177,8 @@ func (s *schema) addNameMapping(mapping []nameMappingEntry) {
 	}
 }
 
-// childFieldsJSON returns the children of a struct, list or map type. It describes each child as if it were a field of a
-// struct.
+// childFieldsJSON returns the children of a struct, list or map type. It describes each child as if it were a field of
+// a struct.
 func childFieldsJSON(t jsonObject) (parts []any) {
 	part := func(name string) any {
 		return jsonObject{"name": name, "id": t[name+"-id"], "type": t[name], "required": name == "key" || t[name+"-required"] == true}
@@ -185,12 +194,13 @@ func childFieldsJSON(t jsonObject) (parts []any) {
 	return parts
 }
 
-// parseChildFields converts the children of a nested type to lake.Fields. The map taken holds the field IDs that were
+// parseChildFields converts the children of a nested type to lake.Fields. seenIDs holds the field IDs that were
 // already seen.
 func (s *schema) parseChildFields(t jsonObject, parent string, depth int, seenIDs map[int32]bool) (list []lake.Field, err error) {
 	if depth > maxSchemaDepth {
 		return nil, limitExceededError(s.tableMetadata.filePath, lake.LimitErrorf("its schema is nested more than %d deep", maxSchemaDepth), useSparkAdvice)
 	}
+
 	for _, part := range childFieldsJSON(t) {
 		fieldJSON, _ := part.(jsonObject)
 		id, _ := fieldJSON["id"].(float64)
@@ -201,6 +211,7 @@ func (s *schema) parseChildFields(t jsonObject, parent string, depth int, seenID
 		if fieldJSON["initial-default"] != nil {
 			return nil, s.tableMetadata.unsupportedError(fmt.Sprintf("a default value for the column %q", parent+name), "read it with Spark")
 		}
+
 		f := lake.Field{Name: name, IsRequired: fieldJSON["required"] == true, ID: int32(id), PhysicalNames: s.mappedNamesByFieldID[int32(id)]}
 		seenIDs[f.ID] = true
 		if s.mappedNamesByFieldID != nil && len(f.PhysicalNames) == 0 {
@@ -208,6 +219,7 @@ func (s *schema) parseChildFields(t jsonObject, parent string, depth int, seenID
 			// with the same name, that column is a different field.
 			f.PhysicalNames = []string{""}
 		}
+
 		if nested, isNested := fieldJSON["type"].(jsonObject); isNested {
 			f.Type = strings.ToUpper(fmt.Sprint(nested["type"]))
 			f.Children, err = s.parseChildFields(nested, parent+name+".", depth+1, seenIDs)
@@ -219,12 +231,14 @@ func (s *schema) parseChildFields(t jsonObject, parent string, depth int, seenID
 		}
 		list = append(list, f)
 	}
+
 	if len(list) == 0 {
 		return nil, s.tableMetadata.unsupportedError(fmt.Sprintf("an empty struct or an unknown nested type in %q", parent), "read it with Spark")
 	}
 	return list, nil
 }
 
+// parsePrimitiveType returns the DuckDB type for an Iceberg type. It records a column of the type "fixed" in s.
 func (s *schema) parsePrimitiveType(name, column string) (string, error) {
 	duck := strings.ToUpper(strings.ReplaceAll(name, " ", ""))
 	switch {
@@ -256,6 +270,7 @@ func toIcebergType(f lake.Field) (any, error) {
 		}
 		parts = append(parts, jsonObject{"id": child.ID, "name": child.Name, "required": child.IsRequired, "type": t})
 	}
+
 	switch t := primitiveFromDuckType(f.Type); {
 	case f.Type == "STRUCT":
 		return jsonObject{"type": "struct", "fields": parts}, nil
@@ -264,7 +279,9 @@ func toIcebergType(f lake.Field) (any, error) {
 	case f.Type == "MAP" && len(parts) == 2:
 		key := parts[0]
 		value := parts[1]
-		return jsonObject{"type": "map", "key-id": key["id"], "key": key["type"], "value-id": value["id"], "value": value["type"], "value-required": value["required"]}, nil
+		return jsonObject{
+			"type": "map", "key-id": key["id"], "key": key["type"], "value-id": value["id"], "value": value["type"], "value-required": value["required"],
+		}, nil
 	case t.name == "decimal":
 		return fmt.Sprintf("decimal(%d, %d)", t.precision, t.scale), nil
 	case t.name != "" && t.name != "timestamp_ns":

@@ -1,8 +1,12 @@
-// Package iceberg reads Apache Iceberg tables of versions 1 to 3, and appends to them through a REST catalog.
-// It decides which files and rows belong to a snapshot, and reads no data file.
+// Package iceberg reads Apache Iceberg tables of versions 1 to 3, and appends to them through a REST catalog. It
+// decides which files and rows belong to a snapshot, and leaves reading the data files to package source.
 //
-// It reads and writes manifests with an Avro library. The library iceberg-go is used only in tests, because merely
-// importing its root package adds 4 to 7 ms to every start of the binary.
+// A table is a tree of immutable files. Its metadata file (metadata.go) lists snapshots, each snapshot has a list of
+// manifests (manifests.go), and each manifest lists data files or delete files. The current metadata file is named by a
+// catalog (catalog.go), or else by the file version-hint.text in the table's folder.
+//
+// The package reads and writes manifests with an Avro library. The library iceberg-go is used only in tests, because
+// merely importing its root package adds 4 to 7 ms to every start of the binary.
 package iceberg
 
 import (
@@ -44,7 +48,7 @@ type table struct {
 }
 
 // Open returns the table at an absolute path. The path is either a folder that has metadata/version-hint.text, or
-// one of the table's metadata files. The table's other files may also be in the given places. Open does no I/O.
+// one of the table's metadata files. The table's other files may also be in the extra folders. Open does no I/O.
 func Open(storage lake.Storage, folderOrMetadataFile string, extraFolders ...string) lake.Table {
 	path := location.Clean(folderOrMetadataFile)
 	return &table{storage: storage, extraFolders: extraFolders, loadMetadata: func(ctx context.Context) (*tableMetadata, error) {
@@ -75,15 +79,18 @@ func (t *table) Files(ctx context.Context, s *lake.Snapshot) iter.Seq2[*lake.Dat
 	return t.AppendedFiles(ctx, noSnapshotID, s, nil)
 }
 
-// AppendedFiles implements lake.Table. If the argument after is noSnapshotID, the table used to be empty, so all rows are
-// new.
-func (t *table) AppendedFiles(ctx context.Context, after int64, s *lake.Snapshot, skip func(lake.RowChangingCommit)) iter.Seq2[*lake.DataFile, error] {
+// AppendedFiles implements lake.Table. If the argument after is noSnapshotID, the table used to be empty, so all rows
+// are new.
+func (t *table) AppendedFiles(
+	ctx context.Context, after int64, s *lake.Snapshot, skip func(lake.RowChangingCommit),
+) iter.Seq2[*lake.DataFile, error] {
 	return func(yield func(*lake.DataFile, error) bool) {
 		l, err := t.listerForSnapshot(ctx, s)
 		if err != nil {
 			yield(nil, err)
 			return
 		}
+
 		if after == noSnapshotID {
 			err = l.yieldSnapshotFiles(ctx, s.Version, yield)
 		} else {
@@ -109,12 +116,13 @@ func (t *table) listerForSnapshot(ctx context.Context, s *lake.Snapshot) (_ *fil
 	return newFileLister(manifestReader{m, t.storage, t.extraFolders}, s.Columns), nil
 }
 
-// loadMetadataFile reads a metadata file. The table's folder is derived from the file's path, and the location in the file
-// is not trusted. Otherwise a table with the location / could refer to any file.
+// loadMetadataFile reads a metadata file. The table's folder is derived from the file's path, and the location in the
+// file is not trusted. Otherwise a table with the location / could refer to any file.
 func loadMetadataFile(ctx context.Context, storage lake.Storage, path string) (*tableMetadata, error) {
 	if location.Base(location.Dir(path)) != metadataFolder {
 		return nil, processor.Fatal("%s is outside its Iceberg table: name a file in the table's folder %s/", path, metadataFolder)
 	}
+
 	content, err := readFile(ctx, storage, path)
 	if err != nil {
 		return nil, err
@@ -123,6 +131,7 @@ func loadMetadataFile(ctx context.Context, storage lake.Storage, path string) (*
 	if err != nil {
 		return nil, err
 	}
+
 	m.tableFolder = location.Dir(location.Dir(path))
 	m.tableName = m.tableFolder
 	return m, nil
@@ -138,6 +147,7 @@ func loadFromVersionHint(ctx context.Context, storage lake.Storage, folder strin
 	} else if err != nil {
 		return nil, err
 	}
+
 	hint := strings.TrimSpace(string(content))
 	if hint == "" || len(hint) > maxPathBytes || strings.ContainsAny(hint, "/\\\x00") {
 		return nil, corruptFileError(hintPath, errors.New("it holds neither a version nor a file's name"))
@@ -148,6 +158,7 @@ func loadFromVersionHint(ctx context.Context, storage lake.Storage, folder strin
 	} else if path == "" {
 		return nil, corruptFileError(hintPath, fmt.Errorf("there is no metadata file for its version %q", hint))
 	}
+
 	// Look for newer versions than the hint names. A writer commits by creating the next file, and may crash
 	// before it updates the hint.
 	if version, err := strconv.ParseUint(hint, 10, 32); err == nil {
@@ -163,15 +174,17 @@ func loadFromVersionHint(ctx context.Context, storage lake.Storage, folder strin
 			path = next
 		}
 	}
+
 	m, err := loadMetadataFile(ctx, storage, path)
-	if err == nil {
-		m.hintedMetadataPath = path
+	if err != nil {
+		return nil, err
 	}
-	return m, err
+	m.hintedMetadataPath = path
+	return m, nil
 }
 
-// findHintedMetadataFile returns the metadata file that a version hint refers to, or "" if there is none. Spark writes a
-// number as the hint, and other writers write a file name.
+// findHintedMetadataFile returns the metadata file that a version hint refers to, or "" if there is none. Spark writes
+// a number as the hint, and other writers write a file name.
 func findHintedMetadataFile(ctx context.Context, storage lake.Storage, folder, hint string) (string, error) {
 	if isMetadataFile(hint) {
 		return findFirstExistingFile(ctx, storage, folder, []string{hint})
@@ -240,8 +253,8 @@ func limitExceededError(path string, limit error, remedy string) error {
 	return processor.Fatal("%s, a file of an Iceberg table, %v: %s", path, limit, remedy)
 }
 
-// decodeWithRecover runs a function that decodes a file with a third-party library. It reports a panic as a damaged file,
-// because a file's content must not crash the process.
+// decodeWithRecover runs a function that decodes a file with a third-party library. It reports a panic as a damaged
+// file, because a file's content must not crash the process.
 func decodeWithRecover(path string, decoder func() error) (err error) {
 	defer func() {
 		if r := recover(); r != nil {

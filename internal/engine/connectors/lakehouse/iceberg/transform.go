@@ -18,6 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file implements Iceberg's partition transforms, which compute a row's partition from one of its columns. For
+// example, day gives the days since 1970, truncate[10] turns 37 into 30, and bucket[16] gives a hash modulo 16. The
+// results must match the specification exactly, because other engines apply the same transforms to skip files.
+
 // The transforms that compute nothing: the partition value is the column's value, or always NULL.
 const (
 	identityTransform = "identity"
@@ -57,11 +61,16 @@ func parseTransform(text string, sourceType primitiveType) (_ partitionTransform
 	return partitionTransform{name, n, sourceType}, isComplete && slices.Contains(sourceTypesByTransform[name], sourceType.name)
 }
 
-// newComputedPartition describes a transform of a column. The name has the whole transform, so that a file which was written for
-// another partitioning lacks the value.
+// newComputedPartition describes a transform of a column. The name has the whole transform, so that a file which was
+// written for another partitioning lacks the value.
 func newComputedPartition(c column, transform string) lake.ComputedPartition {
 	name := sanitizeAvroName(c.name) + "." + strings.NewReplacer("[", "", "]", "").Replace(transform)
-	return lake.ComputedPartition{Name: name, SourceColumn: c.name, Transform: transform, PreservesOrder: !strings.HasPrefix(transform, "bucket")}
+	return lake.ComputedPartition{
+		Name:           name,
+		SourceColumn:   c.name,
+		Transform:      transform,
+		PreservesOrder: !strings.HasPrefix(transform, "bucket"),
+	}
 }
 
 // transformResultType returns the type of a transform's values for a column.
@@ -73,13 +82,14 @@ func transformResultType(transform string, c column) primitiveType {
 	return primitiveType{name: "int"}
 }
 
-// ComputePartitionValues returns the texts of the values that a transform computes from a column of the given DuckDB type, for
-// lake.DataFile.Values. The caller releases the result.
+// ComputePartitionValues returns the texts of the values that a transform computes from a column of the given DuckDB
+// type, for lake.DataFile.PartitionValues. The caller releases the result.
 func ComputePartitionValues(transform, duckType string, values arrow.Array) (arrow.Array, error) {
 	t, isValid := parseTransform(transform, primitiveFromDuckType(duckType))
 	if !isValid {
 		return nil, fmt.Errorf("that transform doesn't take the type %s", duckType)
 	}
+
 	texts := array.NewStringBuilder(arrowmemory.DefaultAllocator)
 	defer texts.Release()
 	for row := range values.Len() {
@@ -120,18 +130,22 @@ func (t partitionTransform) applyToRow(values arrow.Array, row int) (text string
 	return "", false
 }
 
-// applyToInteger takes a number, the days of a date, or the microseconds of a time. Periods are counted from 1970 in UTC.
+// applyToInteger takes a number, the days of a date, or the microseconds of a time. Periods are counted from 1970 in
+// UTC.
 func (t partitionTransform) applyToInteger(n int64) (text string, fits bool) {
 	switch t.name {
 	case "bucket":
 		return t.hashToBucket(binary.LittleEndian.AppendUint64(nil, uint64(n))), true
 	case "truncate":
 		truncated := floorDivide(n, t.bucketsOrWidth) * t.bucketsOrWidth
+		// Rounding down overflows near the type's minimum.
 		return strconv.FormatInt(truncated, 10), truncated <= n && (t.sourceType.name == "long" || truncated >= math.MinInt32)
 	case "hour":
 		hours := floorDivide(n, microsPerHour)
 		return strconv.FormatInt(hours, 10), hours == int64(int32(hours))
 	}
+
+	// The transform is year, month or day.
 	if t.sourceType.isTimestamp() {
 		n = floorDivide(n, microsPerDay)
 	}
@@ -167,6 +181,7 @@ func (t partitionTransform) applyToText(s string) (text string, fits bool) {
 		value, err := t.sourceType.parseValue(s)
 		return t.hashToBucket(t.sourceType.encodeValue(value)), err == nil
 	}
+
 	characters := int64(0)
 	for at := range s {
 		if characters == t.bucketsOrWidth {

@@ -15,9 +15,12 @@ import (
 	"unicode/utf8"
 )
 
-// In this file, a value has the Go type that Avro decodes it to: bool, int32, int64, float32, float64, string,
-// []byte, or nil. The value's column may have been widened since the value was written. So a column of type long
-// may have int32 values. So may a timestamp column that used to be a date column.
+// This file converts primitive values between three representations: the Go values that Avro decodes, the text that
+// DuckDB casts, and the binary encoding of Iceberg's bounds. Partition values and statistics need these conversions.
+//
+// A value is a bool, int32, int64, float32, float64, string, []byte, or nil. Its column may have been widened since the
+// value was written. So a column of type long may have int32 values, and so may a timestamp column that used to be a
+// date column.
 
 const (
 	secondsPerDay   = 24 * 60 * 60
@@ -78,6 +81,7 @@ func (t primitiveType) formatBytes(b []byte) (text string, ok bool) {
 	case t.name == "uuid" && len(b) == 16:
 		return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:]), true
 	}
+
 	var escaped strings.Builder
 	for _, c := range b {
 		fmt.Fprintf(&escaped, `\x%02X`, c)
@@ -129,6 +133,7 @@ func (t primitiveType) parseValue(text string) (any, error) {
 		}
 	case "decimal":
 		n, ok := new(big.Rat).SetString(text)
+		// The number must have no more digits than the scale and the precision allow.
 		if ok && n.Mul(n, new(big.Rat).SetInt(bigPow(10, t.scale))).IsInt() && n.Num().CmpAbs(bigPow(10, t.precision)) < 0 {
 			return t.toTwosComplement(n.Num()), nil
 		}
@@ -148,6 +153,7 @@ func (t primitiveType) decimalSizeBytes() int { return bigPow(10, t.precision).B
 
 // trimSignExtension removes the bytes that only repeat the sign of a number in two's complement.
 func trimSignExtension(b []byte) []byte {
+	// The shift yields 0x00 or 0xFF, according to the sign of the second byte.
 	for len(b) > 1 && int8(b[0]) == int8(b[1])>>7 {
 		b = b[1:]
 	}
@@ -193,12 +199,13 @@ func (t primitiveType) decodeBound(b []byte) any {
 	return nil
 }
 
-// formatBound converts a value to a bound for lake.DataFile. It returns nil if DuckDB might read the text as a different
-// value.
+// formatBound converts a value to a bound for lake.DataFile. It returns nil if DuckDB might read the text as a
+// different value.
 func (t primitiveType) formatBound(value any) *string {
 	text, ok := t.formatValue(value)
-	hasOddYear := (t.isTimestamp() || t.name == "date") && strings.IndexByte(text, '-') != len("2006")
-	if isUnsure := isNaN(value) || hasOddYear || strings.Contains(text, "\x00"); !ok || isUnsure {
+	lacksFourDigitYear := (t.isTimestamp() || t.name == "date") && strings.IndexByte(text, '-') != len("2006")
+	mayBeMisread := isNaN(value) || lacksFourDigitYear || strings.Contains(text, "\x00")
+	if !ok || mayBeMisread {
 		return nil
 	}
 	return &text
@@ -228,6 +235,7 @@ func (t primitiveType) transformBounds(transform string, value any) (lower, uppe
 		}
 		return nil, nil
 	}
+
 	// Give no bounds for partitions up to 0. Writers before Iceberg 0.11 put times before 1970 into the following
 	// partition, which can be partition 0.
 	n, _ := value.(int32)
@@ -278,7 +286,7 @@ func (t primitiveType) summarizePartition(values []any) partitionSummary {
 
 func isNull(value any) bool { return value == nil }
 
-// compareValues orders two results of parse as Iceberg does.
+// compareValues orders two results of parseValue as Iceberg does.
 func (t primitiveType) compareValues(a, b any) int {
 	switch a := a.(type) {
 	case int32:

@@ -12,12 +12,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 )
 
+// This file detects a stale version hint. A table in a folder is read at the metadata file that version-hint.text
+// names, but a writer that commits through a catalog doesn't update the hint. The job would then silently read old
+// rows, so the source looks for a newer metadata file, and warns if there is one.
+
 // metadataVersionPattern matches the two ways to number metadata files: v3.metadata.json without a catalog, and
 // 00003-UUID.metadata.json with one.
 var metadataVersionPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(v?)([0-9]{1,18})[-.]`) })
 
-// FindNewerMetadataFile returns the path of the newest metadata file beside the given one, or "" if none is newer than that one.
-// The newer file may belong to a failed commit, so only the user can decide to read it.
+// FindNewerMetadataFile returns the path of the newest metadata file beside the given one, or "" if none is newer than
+// that one. The newer file may belong to a failed commit, so only the user can decide to read it.
 func FindNewerMetadataFile(ctx context.Context, storage lake.Storage, path string) (string, error) {
 	var others []lake.DirEntry
 	var hinted lake.DirEntry
@@ -34,9 +38,11 @@ func FindNewerMetadataFile(ctx context.Context, storage lake.Storage, path strin
 	if len(others) == 0 {
 		return "", nil
 	}
+
 	if highest := slices.MaxFunc(others, compareMetadataVersions); compareMetadataVersions(highest, hinted) > 0 {
 		return location.Join(location.Dir(path), highest.Name), nil
 	}
+
 	// A table that was dropped and created again counts from 0, so its files have lower numbers.
 	latest := slices.MaxFunc(others, func(a, b lake.DirEntry) int {
 		return cmp.Or(a.ModifiedAt.Compare(b.ModifiedAt), compareMetadataVersions(a, b))
@@ -48,8 +54,8 @@ func FindNewerMetadataFile(ctx context.Context, storage lake.Storage, path strin
 	return "", nil
 }
 
-// isRecreatedTable reports whether a metadata file belongs to another table than the hinted file, and was written later.
-// It reports false if it can't read the files, because a failed commit may leave a damaged one.
+// isRecreatedTable reports whether a metadata file belongs to another table than the hinted file, and was written
+// later. It reports false if it can't read the files, because a failed commit may leave a damaged one.
 func isRecreatedTable(ctx context.Context, storage lake.Storage, path, hinted string) bool {
 	other, err := loadMetadataFile(ctx, storage, path)
 	if err != nil {
@@ -59,14 +65,16 @@ func isRecreatedTable(ctx context.Context, storage lake.Storage, path, hinted st
 	return err == nil && other.tableID() != own.tableID() && other.UpdatedAtMillis > own.UpdatedAtMillis
 }
 
-// compareMetadataVersions orders two metadata files by their numbers. Files that are not numbered in the same way are ordered
-// by their times, because a catalog that takes a table over counts from 0 again.
+// compareMetadataVersions orders two metadata files by their numbers. Files that are not numbered in the same way are
+// ordered by their times, because a catalog that takes a table over counts from 0 again.
 func compareMetadataVersions(a, b lake.DirEntry) int {
 	first := metadataVersionPattern().FindStringSubmatch(a.Name)
 	second := metadataVersionPattern().FindStringSubmatch(b.Name)
+	// Group 1 is the prefix "v", which tells the two numberings apart, and group 2 is the number.
 	if first == nil || second == nil || first[1] != second[1] {
 		return a.ModifiedAt.Compare(b.ModifiedAt)
 	}
+
 	number := func(digits string) int64 {
 		n, _ := strconv.ParseInt(digits, 10, 64) // can't fail: there are at most 18 digits
 		return n

@@ -12,10 +12,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// MayMatch reports whether any row of the file may pass a condition, judging by the file's Values and Bounds. When
-// in doubt, it returns true.
+// This file decides from a table's log alone whether a query can skip a data file. It compares the file's minimum and
+// maximum with the constant in each condition: x > 10 can't match a file whose maximum of x is 7. A partition value
+// counts as both the minimum and the maximum. Bounds are text, and one that can't be parsed never excludes a file.
+
+// MayMatch reports whether any row of the file may pass a condition, judging by the file's partition values and bounds.
+// When in doubt, it returns true.
 func (f *DataFile) MayMatch(c *workpb.Condition) bool { return c.MayPass(f.statisticsForCondition) }
 
+// statisticsForCondition returns what the log says about the column of one comparison. Least and Most are the results
+// of comparing the column's minimum and maximum with the comparison's constant.
 func (f *DataFile) statisticsForCondition(test *workpb.Condition) workpb.Statistics {
 	b, known := f.BoundsByColumn[test.GetColumn().GetName()]
 	s := workpb.Statistics{HasNulls: b.NullCount != 0, HasValues: b.NullCount < 0 || b.NullCount != f.RowCount}
@@ -26,6 +32,7 @@ func (f *DataFile) statisticsForCondition(test *workpb.Condition) workpb.Statist
 	} else if !known {
 		return workpb.NoStatistics
 	}
+
 	s.Least = compareBoundToCondition(b.Min, test, -1)
 	s.Most = compareBoundToCondition(b.Max, test, 1)
 	if typ := test.GetColumn().GetType(); test.GetOperator() != "=" && (typ == "FLOAT" || typ == "DOUBLE") {
@@ -36,7 +43,8 @@ func (f *DataFile) statisticsForCondition(test *workpb.Condition) workpb.Statist
 	return s
 }
 
-// compareBoundToCondition compares a bound with a condition's value. If they can't be compared, it returns the argument unknown.
+// compareBoundToCondition compares a bound with a condition's value. If they can't be compared, it returns the argument
+// unknown.
 func compareBoundToCondition(bound *string, c *workpb.Condition, unknown int) int {
 	switch typ := c.GetColumn().GetType(); {
 	case bound == nil:
@@ -78,8 +86,8 @@ func parseDecimal(text string) *big.Rat {
 	return n
 }
 
-// parseToDuckDBNumber converts the text of a value to the number that DuckDB stores for it, such as days since 1970 for a DATE.
-// Condition.value uses the same representation. It returns nil if it can't convert the value.
+// parseToDuckDBNumber converts the text of a value to the number that DuckDB stores for it, such as days since 1970 for
+// a DATE. Condition.value uses the same representation. It returns nil if it can't convert the value.
 func parseToDuckDBNumber(text, typ string) *big.Rat {
 	const secondsPerDay = 24 * 60 * 60
 	var width, scale int64
@@ -100,7 +108,8 @@ func parseToDuckDBNumber(text, typ string) *big.Rat {
 		}
 	default:
 		if _, err := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &width, &scale); err == nil && parseDecimal(text) != nil {
-			return new(big.Rat).Mul(parseDecimal(text), new(big.Rat).SetInt(new(big.Int).Exp(big.NewInt(10), big.NewInt(scale), nil)))
+			multiplier := new(big.Int).Exp(big.NewInt(10), big.NewInt(scale), nil)
+			return new(big.Rat).Mul(parseDecimal(text), new(big.Rat).SetInt(multiplier))
 		}
 	}
 	return nil

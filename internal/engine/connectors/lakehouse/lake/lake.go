@@ -1,6 +1,7 @@
-// Package lake describes the tables of a data lake. A table's log says which Parquet files, and which of their
-// rows, belong to the table. Packages delta and iceberg read and write such logs. They don't touch data
-// files: package source reads those, and package tables writes them.
+// Package lake defines what Delta and Iceberg tables have in common: snapshots, columns, data files and commits. A
+// table's log says which Parquet files, and which of their rows, belong to the table. Packages delta and iceberg
+// implement Table and WritableTable for their logs. They don't touch data files, which package source reads and package
+// lakehouse writes.
 package lake
 
 import (
@@ -18,7 +19,7 @@ type Table interface {
 	// Files yields a snapshot's data files. The order is the same at each call.
 	Files(ctx context.Context, s *Snapshot) iter.Seq2[*DataFile, error]
 	// AppendedFiles yields the files that hold the rows appended after the given version, up to and including snapshot
-	// s. Files from a compaction are not included. It passes over each commit that updates or deletes rows, and calls
+	// s. Files from a compaction are not included. It skips each commit that updates or deletes rows, and calls
 	// skip for it. It fails if a version in between is gone.
 	AppendedFiles(ctx context.Context, after int64, s *Snapshot, skip func(RowChangingCommit)) iter.Seq2[*DataFile, error]
 }
@@ -27,8 +28,8 @@ type Table interface {
 type RowChangingCommit struct {
 	Version     int64  // Delta's version, or Iceberg's snapshot ID
 	Description string // a sentence that names the table and the commit
-	// PairedAppendID is the ID of an Iceberg snapshot that appends rows, and may belong to the same commit; 0 if there is
-	// none. Its files are not passed over.
+	// PairedAppendID is the ID of an Iceberg snapshot that appends rows, and may belong to the same commit; 0 if there
+	// is none. Its files are not skipped.
 	PairedAppendID int64
 }
 
@@ -46,7 +47,7 @@ type SnapshotSelector struct {
 // Snapshot is one version of a table.
 type Snapshot struct {
 	TableID     string // the table's unique ID, which changes if the table is dropped and created again
-	Folder      string // the absolute path or URL below which its files lie; see Within
+	Folder      string // the absolute path or URL below which its files lie; see ResolveConfinedPath
 	Version     int64  // Delta's version, or Iceberg's snapshot ID; -1 for an Iceberg table without snapshots
 	CommittedAt time.Time
 	Columns     []Field
@@ -57,8 +58,8 @@ type Snapshot struct {
 	ComputedPartitions []ComputedPartition
 	// HintedMetadataPath is the path of the Iceberg metadata file to which a version hint has led, or "".
 	HintedMetadataPath string
-	// CommitChecksum is the checksum of the Delta commit that made this version, or 0. It is needed because a table that
-	// is restored from a backup reuses version numbers.
+	// CommitChecksum is the checksum of the Delta commit that made this version, or 0. It is needed because a table
+	// that is restored from a backup reuses version numbers.
 	CommitChecksum uint64
 	// IsCreatedByMillrace means that the table has CreatedByMillraceProperty.
 	IsCreatedByMillrace bool
@@ -85,18 +86,18 @@ type Field struct {
 	IsRequired bool
 	// ID is the Parquet field ID. It is 0 if files are matched by name alone.
 	ID int32
-	// PhysicalNames lists the names that the field may have in a file without field IDs. If Stored is empty, Name is
+	// PhysicalNames lists the names that the field may have in a file without field IDs. If it is empty, Name is
 	// used.
 	PhysicalNames []string
 }
 
 // DataFile is a Parquet file of a table.
 type DataFile struct {
-	Path      string // a result of Within
-	SizeBytes int64  // in bytes
-	RowCount  int64  // including deleted rows; -1 if unknown
-	// PartitionValues holds the columns whose value comes from the log instead of the file, such as partition columns. The
-	// keys are the columns' names in the snapshot. Each value is text that DuckDB casts to the column's type, or
+	Path      string // a result of ResolveConfinedPath
+	SizeBytes int64
+	RowCount  int64 // including deleted rows; -1 if unknown
+	// PartitionValues holds the columns whose value comes from the log instead of the file, such as partition columns.
+	// The keys are the columns' names in the snapshot. Each value is text that DuckDB casts to the column's type, or
 	// nil for NULL.
 	PartitionValues map[string]*string
 	// BoundsByColumn has the statistics of top-level columns, by their names in the snapshot.
@@ -104,8 +105,8 @@ type DataFile struct {
 	Deletes        []DeletedRowsRef
 }
 
-// ColumnBounds is a range that contains all values of a column in a file. The range may be wider than the actual values,
-// but never narrower.
+// ColumnBounds is a range that contains all values of a column in a file. The range may be wider than the actual
+// values, but never narrower.
 type ColumnBounds struct {
 	Min, Max  *string // text that DuckDB casts to the column's type; nil if unknown
 	NullCount int64   // -1 if unknown
@@ -114,7 +115,7 @@ type ColumnBounds struct {
 // DeletedRowsRef says where to find the list of a file's deleted rows. Rows are numbered from 0.
 type DeletedRowsRef struct {
 	Kind           DeleteEncoding
-	Path           string // a result of Within; empty if Inline is set
+	Path           string // a result of ResolveConfinedPath; empty if InlineVector is set
 	Offset, Length int64  // the bytes of a deletion vector in that file
 	InlineVector   []byte
 	// DataFilePath is the data file's path, spelled exactly as in the file of positional deletes.
@@ -144,30 +145,32 @@ type WritableTable interface {
 	// WasRolledBack reports whether a rollback of the table has undone a writer's last commit, although the table still
 	// records that commit's epoch. It reports false if the log no longer shows that commit.
 	WasRolledBack(ctx context.Context, writer string) (bool, error)
-	// WereAllFilesReplaced reports whether another program has removed all of the table's files at once since a writer's last
-	// commit, by a delete or an overwrite. A compaction doesn't count. Only the commits that the log still has are seen.
+	// WereAllFilesReplaced reports whether another program has removed all of the table's files at once since a
+	// writer's last commit, by a delete or an overwrite. A compaction doesn't count. Only the commits that the log
+	// still has are seen.
 	WereAllFilesReplaced(ctx context.Context, writer string) (bool, error)
 	// FolderForNewTable returns the folder for the files of a table that doesn't exist yet. It creates no table.
 	FolderForNewTable(ctx context.Context) (string, error)
-	// Commit applies a change exactly once, even with concurrent writers: it does nothing if Change.IsCommittedOrStale is
-	// true. It creates the table if Change.BaseSnapshot is nil and the table doesn't exist. A change without files still
-	// records its epoch.
+	// Commit applies a change exactly once, even with concurrent writers: it does nothing if Change.IsCommittedOrStale
+	// is true. It creates the table if Change.BaseSnapshot is nil and the table doesn't exist. A change without files
+	// still records its epoch.
 	Commit(ctx context.Context, c *Change) error
 }
 
 // Change is one commit.
 type Change struct {
 	WriterName string // the job or the bookmark
-	Epoch      int64  // increases with each of the writer's commits, except when After is set
-	// ExpectedLastEpoch, if not nil, makes the commit conditional: it succeeds only if the writer's last committed epoch
-	// equals *After. The value -1 means that the writer has not committed yet. So if several changes have the same
-	// After, at most one of them is committed, and Committed tells which.
+	Epoch      int64  // increases with each of the writer's commits, except when ExpectedLastEpoch is set
+	// ExpectedLastEpoch, if not nil, makes the commit conditional: it succeeds only if the writer's last committed
+	// epoch has this value, which is -1 before the writer's first commit. So if several changes expect the same epoch,
+	// at most one of them is committed, and LastCommittedEpoch tells which.
 	ExpectedLastEpoch *int64
-	// PreCommitCheck is called before each try to commit, after the table was read. Its error ends the commit. It may be nil.
+	// PreCommitCheck is called before each try to commit, after the table was read. Its error ends the commit. It may
+	// be nil.
 	PreCommitCheck func(context.Context) error
-	// BaseSnapshot is the snapshot that the files were written for. The commit fails if the table's partitioning has changed
-	// since that snapshot, or if ColumnsAfterCommit refuses its columns. A commit that removes files also fails if another
-	// writer has changed the partitions of those files.
+	// BaseSnapshot is the snapshot that the files were written for. The commit fails if the table's partitioning has
+	// changed since that snapshot, or if ColumnsAfterCommit refuses its columns. A commit that removes files also fails
+	// if another writer has changed the partitions of those files.
 	BaseSnapshot *Snapshot
 	// Columns are the columns that the added files were written for. They may be nil if there are no such files.
 	//
@@ -178,12 +181,12 @@ type Change struct {
 	Folder                   string
 	PartitionBy              []string
 	AddedFiles, RemovedFiles []*DataFile
-	// ReplaceScope selects the partitions that the commit replaces. All of Base's files in those partitions are
-	// removed, in addition to the files in Remove.
+	// ReplaceScope selects the partitions that the commit replaces. All of BaseSnapshot's files in those partitions are
+	// removed, in addition to RemovedFiles.
 	ReplaceScope ReplaceScope
 }
 
-// RunPreCommitCheck calls c.Check, if there is one.
+// RunPreCommitCheck calls c.PreCommitCheck, if there is one.
 func (c *Change) RunPreCommitCheck(ctx context.Context) error {
 	if c.PreCommitCheck == nil {
 		return nil
@@ -191,8 +194,8 @@ func (c *Change) RunPreCommitCheck(ctx context.Context) error {
 	return c.PreCommitCheck(ctx)
 }
 
-// IsCommittedOrStale reports whether committing the change must do nothing, because the change is already committed or is
-// out of date. The argument last is the last epoch that the change's writer has committed, or -1.
+// IsCommittedOrStale reports whether committing the change must do nothing, because the change is already committed or
+// is out of date. lastEpoch is the last epoch that the change's writer has committed, or -1.
 func (c *Change) IsCommittedOrStale(lastEpoch int64) bool {
 	if c.ExpectedLastEpoch != nil {
 		return lastEpoch != *c.ExpectedLastEpoch

@@ -6,7 +6,7 @@ import "fmt"
 // a file as damaged.
 type LimitError string
 
-// LimitErrorf returns a Limit. The text says what is too large, and names the limit.
+// LimitErrorf returns a LimitError. The text says what is too large, and names the limit.
 func LimitErrorf(format string, args ...any) error { return LimitError(fmt.Sprintf(format, args...)) }
 
 // Error implements error. The text continues the name of a file or a table.

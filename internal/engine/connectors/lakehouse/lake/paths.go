@@ -7,8 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// OutsideTableError is the error for a file that a table's log names, but that is neither in the table's folder nor in a
-// place that the job names.
+// OutsideTableError is the error for a file that a table's log names, but that is neither in the table's folder nor in
+// an extra folder that the job names.
 type OutsideTableError struct {
 	Path  string // absolute, in a folder or a bucket
 	error        // a *processor.Failure
@@ -17,19 +17,23 @@ type OutsideTableError struct {
 // Unwrap returns the failure.
 func (e OutsideTableError) Unwrap() error { return e.error }
 
-// ResolveConfinedPath takes a path from a table's log or manifest, and returns its absolute form. It fails unless the path is
-// below the table's folder, or below one of the places, which must come from the job and never from the table. A
-// relative path starts at the table's folder. Within decodes no escapes, and follows no links.
+// ResolveConfinedPath takes a path from a table's log or manifest, and returns its absolute form. A log is untrusted
+// input, so the path must be below the table's folder or one of the extra folders, which must come from the job and
+// never from the table. A relative path starts at the table's folder. No escapes are decoded, and no links are
+// followed.
 func ResolveConfinedPath(folder, path string, extraFolders ...string) (string, error) {
 	folder = CanonicalPath(folder)
 	resolved := CanonicalPath(path)
 	if !location.IsAbs(resolved) {
 		resolved = location.Join(folder, resolved)
 	}
+
 	isPlain := !location.HasPathTraversal(path) && !location.HasPathTraversal(resolved)
 	if isPlain && location.IsBelowAny(resolved, append([]string{folder}, extraFolders...)...) {
 		return resolved, nil
 	}
+
+	// Return an OutsideTableError only if naming an extra folder would make the path acceptable.
 	refusal := processor.Fatal("the table names the file %q, which is outside its folder %s", location.Redacted(path), folder)
 	if !isPlain || !IsLocalOrBucketPath(resolved) {
 		return "", refusal
@@ -48,6 +52,7 @@ func CanonicalPath(path string) string {
 	if rest, isFile := strings.CutPrefix(path, "file:/"); isFile {
 		return location.Clean("/" + strings.TrimPrefix(rest, "/localhost/"))
 	}
+
 	l := location.Parse(path)
 	switch l.Scheme {
 	case "s3a", "s3n":

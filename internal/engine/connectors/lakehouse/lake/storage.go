@@ -25,7 +25,7 @@ type Storage interface {
 // DirEntry is a file in a folder.
 type DirEntry struct {
 	Name       string
-	SizeBytes  int64 // in bytes
+	SizeBytes  int64
 	ModifiedAt time.Time
 }
 

@@ -20,6 +20,12 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file implements Storage for three kinds of location: local files, objects in a bucket, and, for reading only,
+// files on the machine of a user who runs a job with --ssh. Every access goes through the data roots.
+//
+// Delta's commits rely on Create being atomic and exclusive. A bucket provides that with a conditional write. A local
+// file is written and synced under a temporary name, and then hard-linked to its final name, which fails if it exists.
+
 // NewStorage returns a Storage that is confined to the given data roots. Nil roots allow every path. On a host of `run
 // --ssh`, Open reads local paths from the user's machine, and the other methods refuse local paths.
 func NewStorage(r *dataroots.Roots) Storage { return confinedStorage{r} }
@@ -49,6 +55,7 @@ func (s confinedStorage) listLocalFiles(_ context.Context, folder, after string,
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) {
 		return nil
 	}
+
 	for _, e := range entries {
 		if e.Name() <= after {
 			continue
@@ -72,9 +79,16 @@ func (s confinedStorage) listObjects(ctx context.Context, folder, after string, 
 	if after != "" {
 		after = prefix + after
 	}
+
 	for o, err := range b.List(ctx, prefix, after, true) {
-		if err != nil || !o.IsFolder && !yield(DirEntry{Name: strings.TrimPrefix(o.Key, prefix), SizeBytes: o.Size, ModifiedAt: o.ModifiedAt}) {
+		if err != nil {
 			return err
+		}
+		if o.IsFolder {
+			continue
+		}
+		if !yield(DirEntry{Name: strings.TrimPrefix(o.Key, prefix), SizeBytes: o.Size, ModifiedAt: o.ModifiedAt}) {
+			return nil
 		}
 	}
 	return nil
@@ -89,6 +103,7 @@ func (s confinedStorage) Open(ctx context.Context, path string) (FileReader, err
 		}
 		return openObject(ctx, b, key)
 	}
+
 	if origin := s.roots.Origin(); origin != nil {
 		o, err := origin.Stat(ctx, path)
 		if err != nil {
@@ -96,6 +111,7 @@ func (s confinedStorage) Open(ctx context.Context, path string) (FileReader, err
 		}
 		return &objectReader{ctx: ctx, remote: origin, Object: o}, nil
 	}
+
 	local, err := s.roots.Open(path)
 	if err != nil {
 		return nil, source.RecordIOError(ctx, err)
@@ -113,11 +129,11 @@ type localFile struct {
 	size int64
 }
 
-// Size implements Opened.
+// Size implements FileReader.
 func (f localFile) Size() int64 { return f.size }
 
-// minReadBlockBytes is the minimum size of a read request. Most files of a table's log are smaller, and so take only one
-// request.
+// minReadBlockBytes is the minimum size of a read request. Most files of a table's log are smaller, and so take only
+// one request.
 const minReadBlockBytes = 4 << 20
 
 // objectReader is an open object in a bucket. It caches the block of bytes that it has read last.
@@ -129,10 +145,11 @@ type objectReader struct {
 	}
 
 	lock              sync.Mutex
-	cachedBlockOffset int64 // the offset of block in the object
+	cachedBlockOffset int64 // the offset of cachedBlock in the object
 	cachedBlock       []byte
 }
 
+// openObject reads the object's first block at once. If the block isn't full, that also gives the object's size.
 func openObject(ctx context.Context, b bucket.Bucket, key string) (_ FileReader, err error) {
 	o := &objectReader{ctx: ctx, remote: b, Object: bucket.Object{Key: key}}
 	if err := o.fetchBlock(0, minReadBlockBytes); err != nil {
@@ -156,18 +173,20 @@ func (o *objectReader) fetchBlock(offset, length int64) error {
 	return err
 }
 
-// ReadAt implements Opened.
+// ReadAt implements FileReader.
 func (o *objectReader) ReadAt(p []byte, offset int64) (int, error) {
 	if offset < 0 {
 		return 0, fs.ErrInvalid
 	} else if offset >= o.Size() {
 		return 0, io.EOF
 	}
+
 	o.lock.Lock()
 	defer o.lock.Unlock()
 	rest := o.Size() - offset
 	wanted := min(int64(len(p)), rest)
-	if offset < o.cachedBlockOffset || offset+wanted > o.cachedBlockOffset+int64(len(o.cachedBlock)) {
+	isCached := o.cachedBlockOffset <= offset && offset+wanted <= o.cachedBlockOffset+int64(len(o.cachedBlock))
+	if !isCached {
 		if err := o.fetchBlock(offset, min(max(wanted, minReadBlockBytes), rest)); err != nil {
 			return 0, err
 		}
@@ -175,10 +194,10 @@ func (o *objectReader) ReadAt(p []byte, offset int64) (int, error) {
 	return bytes.NewReader(o.cachedBlock).ReadAt(p, offset-o.cachedBlockOffset)
 }
 
-// Size implements Opened.
+// Size implements FileReader.
 func (o *objectReader) Size() int64 { return o.Object.Size }
 
-// Close implements Opened.
+// Close implements FileReader.
 func (o *objectReader) Close() error { return nil }
 
 // Create implements Storage.
@@ -202,11 +221,14 @@ func (s confinedStorage) Replace(ctx context.Context, path string, content []byt
 	if err != nil {
 		return err
 	}
+
 	temp := bucket.Object{Key: location.Parse(tempPathFor(path)).Key, Size: int64(len(content))}
 	if err := b.Create(ctx, temp.Key, bytes.NewReader(content)); err != nil {
 		return err
 	}
-	return cmp.Or(b.Copy(ctx, temp, key), b.Delete(ctx, temp.Key))
+	copyErr := b.Copy(ctx, temp, key)
+	deleteErr := b.Delete(ctx, temp.Key)
+	return cmp.Or(copyErr, deleteErr)
 }
 
 // tempPathFor returns a temporary name in the same folder as a path. Readers of a table's log ignore such names.
@@ -214,7 +236,8 @@ func tempPathFor(path string) string {
 	return location.Join(location.Dir(path), "."+location.Base(path)+"."+rand.Text()+".tmp")
 }
 
-// writeLocalAtomically writes a local file under a temporary name, and then calls publish to give the file its final name.
+// writeLocalAtomically writes a local file under a temporary name, and then calls publish to give the file its final
+// name.
 func (s confinedStorage) writeLocalAtomically(path string, content []byte, publish func(from, to string) error) error {
 	if s.roots.Origin() != nil {
 		return errTableOnSSHClient
@@ -224,16 +247,20 @@ func (s confinedStorage) writeLocalAtomically(path string, content []byte, publi
 	if err := s.mkdirAllDurably(folder); err != nil {
 		return err
 	}
+
 	file, err := s.roots.Create(tempPath)
 	if err != nil {
 		return err
 	}
 	// Ignore the error, because a leftover temporary file does no harm.
 	defer func() { _ = s.roots.Remove(tempPath) }()
-	_, err = file.Write(content)
-	if err = cmp.Or(err, file.Sync(), file.Close()); err != nil {
+	_, writeErr := file.Write(content)
+	syncErr := file.Sync()
+	closeErr := file.Close()
+	if err := cmp.Or(writeErr, syncErr, closeErr); err != nil {
 		return err
 	}
+
 	if err := publish(tempPath, path); err != nil {
 		return err
 	}
@@ -260,5 +287,7 @@ func (s confinedStorage) syncDir(folder string) error {
 	if err != nil {
 		return err
 	}
-	return cmp.Or(opened.Sync(), opened.Close())
+	syncErr := opened.Sync()
+	closeErr := opened.Close()
+	return cmp.Or(syncErr, closeErr)
 }

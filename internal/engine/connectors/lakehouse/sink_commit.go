@@ -118,7 +118,7 @@ func (t *TableSink) ApplyCommit(ctx context.Context, list *workpb.CommitList) er
 	}
 	outcome := intent.outcomeAtEpoch(last)
 	if outcome == outcomePending {
-		return cmp.Or(commitErr, fmt.Errorf("the table %s doesn't show the commit that it has taken", t.folderOrURL))
+		return cmp.Or(commitErr, fmt.Errorf("the table %s accepted the commit, but its log doesn't contain it", t.folderOrURL))
 	}
 
 	// The outcome is final. Clean up even if the marker can't be removed.
@@ -307,7 +307,7 @@ func (t *TableSink) Discard(ctx context.Context) error {
 
 	intent := &commitIntent{}
 	if err := cmp.Or(err, json.Unmarshal(text, intent), t.checkMarkerNames(intent)); err != nil {
-		return fmt.Errorf("read the record of the commit to %s: %w", t.folderOrURL, err)
+		return fmt.Errorf("read the staged commit intent for %s: %w", t.folderOrURL, err)
 	}
 
 	outcome, err := t.fencePendingCommit(ctx, intent.epochClaim)

@@ -117,7 +117,7 @@ func checkVersionUnchanged(ctx context.Context, ref *tableRef, version int64, ch
 	case err != nil && !isFatal(err):
 		return err
 	case err == nil && s.CommitChecksum != 0 && s.CommitChecksum != checksum:
-		return processor.Fatal("%s has another version %d than the last run has read, as after it was restored from a backup", ref.Name, version)
+		return processor.Fatal("%s: version %d has changed since the last run read it, which happens if the table is restored from a backup", ref.Name, version)
 	}
 	return nil
 }

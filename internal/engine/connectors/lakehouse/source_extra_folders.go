@@ -69,7 +69,7 @@ func (ref *tableRef) withExtraFolderAdvice(err error) error {
 		folder = location.Dir(folder)
 	}
 	escaped := strings.NewReplacer("%", "%25", "&", "%26", "#", "%23", "'", "%27").Replace(folder)
-	return processor.Fatal("%v: if the table may read that place, name it as '%s'", err, location.TableParam{Name: location.FilesParam, Value: escaped}.AppendTo(ref.userSpecifiedName))
+	return processor.Fatal("%v: to allow the table to read files from that folder, name it as '%s'", err, location.TableParam{Name: location.FilesParam, Value: escaped}.AppendTo(ref.userSpecifiedName))
 }
 
 // isBucketOrTopLevelFolder reports whether a folder is too much to advise: a whole bucket, or a top-level folder such

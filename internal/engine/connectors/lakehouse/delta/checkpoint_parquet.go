@@ -116,7 +116,7 @@ func readParquetActions(ctx context.Context, in *io.SectionReader, columns []str
 	}
 
 	if remainingRows != 0 {
-		return errors.New("its rows are not those that its footer counts")
+		return errors.New("its number of rows differs from the number in its footer")
 	}
 	return nil
 }

@@ -87,7 +87,7 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 		} else { // the file exists, but the log doesn't show it yet
 			unreadableRetries++
 			if unreadableRetries > maxUnreadableCommitRetries {
-				return fmt.Errorf("%s is taken, but can't be read", t.logPath(commitFileName(s.version+1)))
+				return fmt.Errorf("the log file %s already exists, but can't be read", t.logPath(commitFileName(s.version+1)))
 			}
 		}
 

@@ -104,7 +104,7 @@ func (r manifestReader) forEachEntry(ctx context.Context, m *manifest, each func
 		}, func(e *manifestEntry) bool {
 			remainingEntries--
 			if !e.inheritAndValidate(m, names) {
-				entryErr = corruptFileError(path, errors.New("an entry lacks a part, or has an invalid one"))
+				entryErr = corruptFileError(path, errors.New("an entry has a missing or invalid field"))
 			} else {
 				entryErr = each(e)
 			}

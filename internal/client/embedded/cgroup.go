@@ -72,34 +72,34 @@ type cgroupDir struct {
 // cgroupAndAncestors returns this process's cgroup for a controller such as "memory". It also returns all parent cgroups that
 // the process can see.
 func cgroupAndAncestors(root fs.FS, controller string) (all []cgroupDir) {
-	own, kind := processCgroup(root, controller)
+	cgroupPath, fsType := processCgroup(root, controller)
 	mounts, _ := fs.ReadFile(root, "proc/self/mountinfo")
 	for line := range strings.Lines(string(mounts)) {
 		before, after, _ := strings.Cut(line, " - ")
 		mount := strings.Fields(before)
 		source := strings.Fields(after)
-		if len(mount) < 5 || len(source) < 3 || source[0] != kind {
+		if len(mount) < 5 || len(source) < 3 || source[0] != fsType {
 			continue
 		}
 		// A container may mount only a subtree of the cgroup hierarchy, so get both the subtree's root and its
 		// mount point.
-		top := mount[3]
-		point := mount[4]
-		below, visible := strings.CutPrefix(own+"/", strings.TrimSuffix(top, "/")+"/")
-		if !visible || kind == "cgroup" && !commaListContains(source[2], controller) {
+		subtreeRoot := mount[3]
+		mountPoint := mount[4]
+		relativePath, visible := strings.CutPrefix(cgroupPath+"/", strings.TrimSuffix(subtreeRoot, "/")+"/")
+		if !visible || fsType == "cgroup" && !commaListContains(source[2], controller) {
 			continue
 		}
-		for dir := path.Clean("/" + below); dir != "/"; dir = path.Dir(dir) {
-			all = append(all, cgroupDir{root, point + dir})
+		for dir := path.Clean("/" + relativePath); dir != "/"; dir = path.Dir(dir) {
+			all = append(all, cgroupDir{root, mountPoint + dir})
 		}
-		all = append(all, cgroupDir{root, point})
+		all = append(all, cgroupDir{root, mountPoint})
 	}
 	return all
 }
 
 // processCgroup returns the path of this process's cgroup for a controller. It also returns the type of the cgroup's
 // file system: "cgroup" or "cgroup2".
-func processCgroup(root fs.FS, controller string) (own, kind string) {
+func processCgroup(root fs.FS, controller string) (cgroupPath, fsType string) {
 	text, _ := fs.ReadFile(root, "proc/self/cgroup")
 	for line := range strings.Lines(string(text)) {
 		switch parts := strings.SplitN(strings.TrimSpace(line), ":", 3); {
@@ -107,11 +107,11 @@ func processCgroup(root fs.FS, controller string) (own, kind string) {
 		case commaListContains(parts[1], controller):
 			return parts[2], "cgroup"
 		case parts[1] == "":
-			own = parts[2]
-			kind = "cgroup2"
+			cgroupPath = parts[2]
+			fsType = "cgroup2"
 		}
 	}
-	return own, kind
+	return cgroupPath, fsType
 }
 
 func commaListContains(list, name string) bool {

@@ -52,7 +52,7 @@ func (r *journaledRun) finishEarlierIncrementalRun(ctx context.Context) error {
 	}
 	spec := r.spec
 	earlier := &journaledRun{jobRun: r.jobRun, localConfig: r.localConfig, journalStore: r.journalStore}
-	if action == retries.Resume && err == nil && earlier.adoptWithCurrentSettings(old, oldSpec) == nil {
+	if action == retries.Resume && err == nil && earlier.prepareResumeWithNewSettings(old, oldSpec) == nil {
 		if err := r.runEmbedded(ctx, r.localConfig, earlier.runOnNewCluster); err != nil && !failedPermanently(r.latestJobStatus.Load(), err) {
 			return err
 		}

@@ -35,13 +35,13 @@ import (
 )
 
 const (
-	// maxRetainedBytes limits the size of a result that a run keeps in the state folder. It also limits the finished
+	// maxJournalResultBytes limits the size of a result that a run keeps in the state folder. It also limits the finished
 	// batches that an incomplete run copies there.
-	maxRetainedBytes = 1 << 30
-	// maxRetainedQueryBytes is the largest result, in bytes, that is kept for a job whose batches aren't logged as it
+	maxJournalResultBytes = 1 << 30
+	// maxUnloggedResultBytes is the largest result, in bytes, that is kept for a job whose batches aren't logged as it
 	// runs, such as a plain query. Queries are cheap to repeat, and should not need temporary space for a large
 	// result.
-	maxRetainedQueryBytes = 128 << 20
+	maxUnloggedResultBytes = 128 << 20
 	// minFreeDiskBytesForLog is how much free space the state folder must have for a running job's batches to be logged
 	// there.
 	minFreeDiskBytesForLog = 256 << 20
@@ -72,28 +72,28 @@ func (r *jobRun) runJournaled(ctx context.Context, local LocalConfig) (err error
 	if local.IsKeyTemporary && (local.JournalRetention == 0 || r.readsPipe()) {
 		local.IdempotencyKey = ""
 	}
-	c := &journaledRun{jobRun: r, localConfig: local, journalHeader: r.newJournalHeader(local)}
-	if err := c.openJournalStore(ctx); err != nil {
+	run := &journaledRun{jobRun: r, localConfig: local, journalHeader: r.newJournalHeader(local)}
+	if err := run.openJournalStore(ctx); err != nil {
 		return err
 	}
-	if c.journalStore != nil {
-		defer c.journalStore.Close()
+	if run.journalStore != nil {
+		defer run.journalStore.Close()
 	}
-	unlock, err := c.journalStore.LockBookmark(ctx, c.journalHeader)
+	unlock, err := run.journalStore.LockBookmark(ctx, run.journalHeader)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	if err := c.finishEarlierIncrementalRun(ctx); err != nil {
+	if err := run.finishEarlierIncrementalRun(ctx); err != nil {
 		return err
 	}
-	defer c.unlockJournal()
-	if c.journalStore != nil && local.IdempotencyKey != "" {
-		if isComplete, err := c.adoptJobWithSameKey(ctx); err != nil || isComplete {
+	defer run.unlockJournal()
+	if run.journalStore != nil && local.IdempotencyKey != "" {
+		if isComplete, err := run.resolveJobWithSameKey(ctx); err != nil || isComplete {
 			return err
 		}
 	}
-	return r.runEmbedded(ctx, local, c.runOnNewCluster)
+	return r.runEmbedded(ctx, local, run.runOnNewCluster)
 }
 
 func (r *jobRun) readsPipe() bool { return ReadsStdin(r.spec) || len(pipeInputs(r.spec)) > 0 }
@@ -193,14 +193,14 @@ func (r *journaledRun) runOnNewCluster(ctx context.Context, config embedded.Conf
 		err = r.submitAndAwait(ctx, cluster.Context())
 	}
 	r.warnOfEditedCode(r.journalHeader.Code)
-	ending := journal.RunOutcome{Detail: r.fetchJobDetail(cluster.Context()), WroteToStdout: r.writesResultToStdout(r.localConfig)}
+	outcome := journal.RunOutcome{Detail: r.fetchJobDetail(cluster.Context()), WroteToStdout: r.writesResultToStdout(r.localConfig)}
 	err = cmp.Or(err, r.stopCluster(ctx, cluster))
 	// This run's lock has expired and another run has taken over the job, so leave the journal alone.
 	if errors.Is(context.Cause(cluster.Context()), embedded.ErrJobTakenOver) {
 		return embedded.ErrJobTakenOver
 	}
-	ending.StoredJob = cluster.StoredJob()
-	if failed := r.recordEndInJournal(ctx, ending); failed != nil {
+	outcome.StoredJob = cluster.StoredJob()
+	if failed := r.recordEndInJournal(ctx, outcome); failed != nil {
 		r.emitNoticef("the journal of job %s is incomplete: %v", r.journalHeader.Job.GetId(), failed)
 	}
 	return err
@@ -252,7 +252,7 @@ func (r *journaledRun) createJournal(ctx context.Context) (retainBytes int64, er
 	}
 	h.Durable = r.localConfig.requiresJournal()
 	isCostly := h.Key != "" || slices.ContainsFunc(jobspec.FlattenedStages(r.spec), jobspec.RunsUserCode)
-	switch spare := r.journalStore.FreeBytes(); {
+	switch freeBytes := r.journalStore.FreeBytes(); {
 	case r.localConfig.JournalRetention == 0:
 		return 0, nil
 	case len(r.inputNamesByCopyPath) > 0, r.spec.GetSource().GetStdin():
@@ -260,15 +260,15 @@ func (r *journaledRun) createJournal(ctx context.Context) (retainBytes int64, er
 	// A stream needs no log. If it fails, it saves its checkpoint at the end. If it is killed, its bookmark has a
 	// checkpoint.
 	case h.Job.Follows:
-		retainBytes = maxRetainedQueryBytes
+		retainBytes = maxUnloggedResultBytes
 	case r.localConfig.StoreURL != "":
 		h.HasBatches = true
 		retainBytes = math.MaxInt64
-	case h.Durable, isCostly && spare > minFreeDiskBytesForLog:
+	case h.Durable, isCostly && freeBytes > minFreeDiskBytesForLog:
 		h.HasBatches = true
-		retainBytes = min(maxRetainedBytes, spare/2)
+		retainBytes = min(maxJournalResultBytes, freeBytes/2)
 	default:
-		retainBytes = maxRetainedQueryBytes
+		retainBytes = maxUnloggedResultBytes
 	}
 	r.journal, err = r.journalStore.Create(ctx, h)
 	if err != nil && !h.Durable {
@@ -311,12 +311,12 @@ func (r *journaledRun) fetchJobDetail(rpcCtx context.Context) *pb.JobDetail {
 }
 
 // recordEndInJournal records the outcome, after the cluster has stopped.
-func (r *journaledRun) recordEndInJournal(ctx context.Context, e journal.RunOutcome) error {
+func (r *journaledRun) recordEndInJournal(ctx context.Context, outcome journal.RunOutcome) error {
 	h := r.journalHeader
 	job := r.latestJobStatus.Load()
 	interrupted := ctx.Err() != nil
 	ctx = context.WithoutCancel(ctx)
-	if interrupted && job.GetStats().GetBatchesDone() > 0 && !api.Finished(job.GetState()) && r.isOneOffMessageJob() {
+	if interrupted && job.GetStats().GetBatchesDone() > 0 && !api.Finished(job.GetState()) && r.sendsMessagesWithoutBookmark() {
 		r.emitNoticef("%s may have a part of the result, and a new job sends all records again", jobspec.OutputDisplayName(r.spec.GetSink()))
 	}
 	delivered := api.Finished(job.GetState()) && r.summary.GetWallTime() != nil && !r.isResultUndelivered
@@ -327,25 +327,25 @@ func (r *journaledRun) recordEndInJournal(ctx context.Context, e journal.RunOutc
 	switch {
 	case r.journal == nil:
 		return nil
-	case e.StoredJob == nil && r.retryRequest == nil && job == nil: // the job was refused, so there is nothing to record
+	case outcome.StoredJob == nil && r.retryRequest == nil && job == nil: // the job was refused, so there is nothing to record
 		return r.journal.RemoveAndFreeKey(ctx)
-	case e.StoredJob == nil || job == nil: // the outcome is unknown, so leave the journal as a killed run would
+	case outcome.StoredJob == nil || job == nil: // the outcome is unknown, so leave the journal as a killed run would
 		return nil
 	}
 	if r.localConfig.StoreURL == "" && note.StoreFull.Caused(job.GetFailure()) {
 		r.emitNoticef("the state folder has no room for this job's batches: run it with --store FOLDER on a larger disk, or with --keep 0")
 	}
-	lacksRecords := job.GetRetriable() || e.StoredJob.IsResultConsumed() && deadLetterCount(job) > 0
+	lacksRecords := job.GetRetriable() || outcome.StoredJob.IsResultConsumed() && deadLetterCount(job) > 0
 	h.Complete = delivered && !lacksRecords
 	if !h.Complete {
-		h.Obstacle = cmp.Or(h.Obstacle, r.nonRetriableReason(job, e.StoredJob, interrupted))
+		h.Obstacle = cmp.Or(h.Obstacle, r.nonRetriableReason(job, outcome.StoredJob, interrupted))
 	}
 	if r.Output.SavedOutput() != nil {
 		h.Output.Replaces = FileStatVersion(h.Output.File)
 	}
-	h.Job = r.jobStatusForJournal(cmp.Or(e.Detail.GetJob(), job))
+	h.Job = r.jobStatusForJournal(cmp.Or(outcome.Detail.GetJob(), job))
 	h.Job.Retriable = !h.Complete && h.Obstacle == ""
-	err := r.journal.SaveOutcome(ctx, e)
+	err := r.journal.SaveOutcome(ctx, outcome)
 
 	job = proto.CloneOf(job)
 	job.Retriable = h.Job.Retriable
@@ -360,7 +360,7 @@ func (r *journaledRun) recordEndInJournal(ctx context.Context, e journal.RunOutc
 	return err
 }
 
-func (r *jobRun) isOneOffMessageJob() bool {
+func (r *jobRun) sendsMessagesWithoutBookmark() bool {
 	return jobspec.SendsMessages(r.spec.GetSink()) && r.spec.GetFollow() == nil && !r.spec.GetIncremental()
 }
 func (r *jobRun) isOutputPipeClosed() bool { return errors.Is(r.Output.Err(), syscall.EPIPE) }
@@ -382,8 +382,8 @@ func (r *journaledRun) nonRetriableReason(job *pb.Job, stored *coordinator.Store
 	// After Ctrl-C, a closed pipe is no obstacle, because Ctrl-C also ends the pipe's reader.
 	case r.isOutputPipeClosed() && !interrupted:
 		return "the reader of its output had read enough"
-	case stored.SizeBytes() > maxRetainedBytes:
-		return fmt.Sprintf("its finished batches exceed %d GiB (a job with --store has no such limit)", maxRetainedBytes>>30)
+	case stored.SizeBytes() > maxJournalResultBytes:
+		return fmt.Sprintf("its finished batches exceed %d GiB (a job with --store has no such limit)", maxJournalResultBytes>>30)
 	}
 	return ""
 }

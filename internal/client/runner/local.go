@@ -169,9 +169,9 @@ func (r *jobRun) runEmbedded(ctx context.Context, local LocalConfig, runOn embed
 }
 
 func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder string, runOn embeddedRunFunc) error {
-	stopAdvice := r.scheduleSlowStdinHint()
+	cancelHint := r.scheduleSlowStdinHint()
 	err := r.replacePipesWithFiles(ctx, folder)
-	stopAdvice()
+	cancelHint()
 	if err != nil {
 		return err
 	}
@@ -265,7 +265,7 @@ func (r *jobRun) submitAndAwait(ctx, rpcCtx context.Context) error {
 	}
 	// Wait for the answer even after an interruption. The coordinator may have accepted the job, and only a
 	// cancellation, which needs the job's ID, removes its staged output.
-	if err := r.submit(rpcCtx, "", api.ReadOnce()); err != nil {
+	if err := r.submitSpec(rpcCtx, "", api.ReadOnce()); err != nil {
 		return preferInterruptCause(ctx, err)
 	}
 	defer r.cancelOnInterrupt(ctx, rpcCtx)()

@@ -65,7 +65,7 @@ func (r *jobRun) sendRetryRequest(ctx context.Context, c ClusterRetry) (*pb.Retr
 	}
 	retry, err := r.client.RetryWith(ctx, c.Request)
 	if err != nil {
-		r.warnIfInterrupted(ctx)
+		r.warnIfStartUnconfirmed(ctx)
 		return nil, err
 	}
 	r.latestJobStatus.Store(retry.GetJob())

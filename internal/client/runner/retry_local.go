@@ -82,8 +82,8 @@ func checkNeedsNoPythonSession(past *journal.Journal, spec *pb.JobSpec, stage *p
 func newLocalRetry(past *journal.Journal, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*LocalRetry, error) {
 	changes.Id = past.Job.GetId()
 	changes.User = ""
-	spec, faults := jobspec.ApplyRetryChanges(spec, changes)
-	return &LocalRetry{spec, past, changes}, rpc.ValidationError(append(faults, jobspec.Check(spec)...))
+	spec, validationErrs := jobspec.ApplyRetryChanges(spec, changes)
+	return &LocalRetry{spec, past, changes}, rpc.ValidationError(append(validationErrs, jobspec.Check(spec)...))
 }
 
 // decideRetryAction returns what a request does with the job of a journal. If the job continues, it also returns the job's
@@ -135,20 +135,20 @@ func loadRetryFacts(ctx context.Context, past *journal.Journal, job *retries.Ear
 
 // runLocalRetry continues the job of LocalConfig.RunToRetry.
 func (r *jobRun) runLocalRetry(ctx context.Context, local LocalConfig) error {
-	c := &journaledRun{jobRun: r, localConfig: local, journalStore: local.RunToRetry.journal.Store()}
-	if err := c.adoptEarlierRun(local.RunToRetry); err != nil {
+	run := &journaledRun{jobRun: r, localConfig: local, journalStore: local.RunToRetry.journal.Store()}
+	if err := run.prepareResume(local.RunToRetry); err != nil {
 		return err
 	}
-	unlock, err := c.journalStore.LockBookmark(ctx, c.journalHeader)
+	unlock, err := run.journalStore.LockBookmark(ctx, run.journalHeader)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	return r.runEmbedded(ctx, local, c.runOnNewCluster)
+	return r.runEmbedded(ctx, local, run.runOnNewCluster)
 }
 
-// adoptEarlierRun makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
-func (r *journaledRun) adoptEarlierRun(retry *LocalRetry) error {
+// prepareResume makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
+func (r *journaledRun) prepareResume(retry *LocalRetry) error {
 	r.spec = retry.Spec
 	r.journal = retry.journal
 	r.journalHeader = retry.journal.Header
@@ -168,9 +168,9 @@ func (r *journaledRun) adoptEarlierRun(retry *LocalRetry) error {
 
 func changeDirectory(to string) error { return errors.Join(os.Chdir(to), os.Setenv("PWD", to)) }
 
-// adoptJobWithSameKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
-// complete, adoptJobWithSameKey returns true, and the run has nothing more to do.
-func (r *journaledRun) adoptJobWithSameKey(ctx context.Context) (isComplete bool, err error) {
+// resolveJobWithSameKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
+// complete, resolveJobWithSameKey returns true, and the run has nothing more to do.
+func (r *journaledRun) resolveJobWithSameKey(ctx context.Context) (isComplete bool, err error) {
 	h := r.journalHeader
 	if !h.TemporaryKey {
 		h.Input = inputVersion(ctx, r.spec)
@@ -216,23 +216,23 @@ func (r *journaledRun) adoptJobWithSameKey(ctx context.Context) (isComplete bool
 	old.Keep = h.Keep
 	old.Definitions = h.Definitions
 	old.TemporaryKey = old.TemporaryKey && h.TemporaryKey
-	return false, r.adoptWithCurrentSettings(old, spec)
+	return false, r.prepareResumeWithNewSettings(old, spec)
 }
 
-// adoptWithCurrentSettings makes this run continue the job of a locked journal, with this run's limits, variables and code.
-func (r *journaledRun) adoptWithCurrentSettings(old *journal.Journal, spec *pb.JobSpec) error {
+// prepareResumeWithNewSettings makes this run continue the job of a locked journal, with this run's limits, variables and code.
+func (r *journaledRun) prepareResumeWithNewSettings(old *journal.Journal, spec *pb.JobSpec) error {
 	reopened, err := newLocalRetry(old, spec, &pb.RetryJobRequest{Like: jobspec.CloneWithoutInputData(r.spec)})
 	if err != nil {
 		return err
 	}
-	return r.adoptEarlierRun(reopened)
+	return r.prepareResume(reopened)
 }
 
 // discardEarlierJob discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
 // would duplicate the earlier job's output.
 func (r *journaledRun) discardEarlierJob(ctx context.Context, changed []string) error {
 	replacesOutput := r.clientReadsResult() || r.journalHeader.Identity.GetOverwritesOutput()
-	if old := r.journal; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || r.isOneOffMessageJob()) {
+	if old := r.journal; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || r.sendsMessagesWithoutBookmark()) {
 		return rpc.Errorf(api.Conflict, "the output may have records of job %s, which a restart would add again: leave out --if-changed restart", old.Job.GetId())
 	}
 	r.emitNoticef("starting over: %s", formatChangedFiles(changed))

@@ -39,8 +39,8 @@ func (r *jobRun) chooseSlotCount(local LocalConfig) int {
 // slots, it returns that smaller number and the name of the limit.
 func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit string) {
 	stages, wanted := stagesNeedingSlotPerCall(spec)
-	overlapping := slotsForPythonFunctions(spec, local.Slots)
-	if max(wanted, overlapping) <= local.Slots {
+	pythonSlots := slotsForPythonFunctions(spec, local.Slots)
+	if max(wanted, pythonSlots) <= local.Slots {
 		return local.Slots, ""
 	}
 	maxSlots := embedded.MaxSlots
@@ -56,26 +56,26 @@ func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit 
 	if wanted > maxSlots {
 		return maxSlots, cause
 	}
-	return max(wanted, min(overlapping, maxSlots)), ""
+	return max(wanted, min(pythonSlots, maxSlots)), ""
 }
 
 // slotsForPythonFunctions returns the number of slots that lets all of a job's Python functions run at their full
 // concurrency at once. Functions without a concurrency setting share the cores.
 func slotsForPythonFunctions(spec *pb.JobSpec, cores int) int {
-	own := 0
-	common := 0
+	dedicatedSlots := 0
+	sharedSlots := 0
 	for _, s := range jobspec.FlattenedStages(spec) {
 		switch limit := int(jobspec.EffectiveLimits(spec, s).GetConcurrency()); {
 		case s.GetPython() == "" || spec.GetFollow() != nil:
 		case runsCallsInOneProcess(s):
-			own++
+			dedicatedSlots++
 		case limit > 0:
-			own += limit
+			dedicatedSlots += limit
 		default:
-			common = cores
+			sharedSlots = cores
 		}
 	}
-	return own + common
+	return dedicatedSlots + sharedSlots
 }
 
 // stagesNeedingSlotPerCall returns the stages that need one slot for each concurrent call, and the highest concurrency among
@@ -106,26 +106,26 @@ func declaredFunctionKind(s *pb.Stage) pyimports.FunctionKind {
 // markNoAsyncFunctions is a submit option that spares the planner from starting Python, if the outlines of the job's
 // modules show that no function is async.
 func markNoAsyncFunctions(r *pb.SubmitJobRequest) {
-	plain := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), func(s *pb.Stage) bool { return declaredFunctionKind(s) != pyimports.SyncFunction })
-	jobspec.WithClientOptions(&workpb.ClientOptions{NoAsyncFunctions: plain})(r)
+	allSync := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), func(s *pb.Stage) bool { return declaredFunctionKind(s) != pyimports.SyncFunction })
+	jobspec.WithClientOptions(&workpb.ClientOptions{NoAsyncFunctions: allSync})(r)
 }
 
 // stagesWithPerHostLimits returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of
 // hosts.
 func stagesWithPerHostLimits(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
-	own := proto.CloneOf(&pb.JobSpec{Stages: spec.GetStages()})
-	for _, s := range jobspec.FlattenedStages(own) {
+	hostSpec := proto.CloneOf(&pb.JobSpec{Stages: spec.GetStages()})
+	for _, s := range jobspec.FlattenedStages(hostSpec) {
 		s.Limits = &pb.StepLimits{Concurrency: (jobspec.EffectiveLimits(spec, s).GetConcurrency() + hosts - 1) / hosts}
 	}
-	return own.Stages
+	return hostSpec.Stages
 }
 
 // maxOpenFiles returns this process's limit on open files. Go has already raised it as far as the system allows.
 func maxOpenFiles() int {
-	const plenty = 1 << 30
+	const unlimited = 1 << 30
 	var limit syscall.Rlimit
 	if syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) != nil {
-		return plenty
+		return unlimited
 	}
-	return int(min(limit.Cur, plenty))
+	return int(min(limit.Cur, unlimited))
 }

@@ -33,16 +33,16 @@ func (r *jobRun) runOnSSHHosts(ctx context.Context, local LocalConfig, config em
 	}
 	r.warnOfOmittedPackageFiles(&selection)
 	r.warnOfUnsentFileArgs(setup)
-	running, giveUp := context.WithCancelCause(ctx)
-	defer giveUp(nil)
+	runCtx, abortRun := context.WithCancelCause(ctx)
+	defer abortRun(nil)
 	config.SSHOrigin = &origin.Config{
 		Hosts: local.SSHHosts, Args: local.SSHWorkerArgs, Logger: local.Logger, Setup: setup, ProgramPaths: programs,
 		InputScopes: sync.OnceValue(func() []*source.PathScope { return inputPathScopes(ctx, r.spec) }),
-		Notef:       r.emitNoticef, Hintf: r.emitHintf, OnNoUsableHost: giveUp,
+		Notef:       r.emitNoticef, Hintf: r.emitHintf, OnNoUsableHost: abortRun,
 	}
-	err = runOn(running, config)
+	err = runOn(runCtx, config)
 	if ctx.Err() == nil {
-		return preferInterruptCause(running, err)
+		return preferInterruptCause(runCtx, err)
 	}
 	return err
 }

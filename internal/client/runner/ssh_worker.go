@@ -63,11 +63,11 @@ func sshShuffleNetworkConfig(listen string, keys identity.CredentialFiles) (shuf
 	if len(keys) == 0 {
 		return shuffle.NetworkConfig{}, nil
 	}
-	_, keeper, err := identity.NewInMemoryCertStore(keys, nil)
+	_, certStore, err := identity.NewInMemoryCertStore(keys, nil)
 	if err != nil {
 		return shuffle.NetworkConfig{}, fmt.Errorf("read the keys for exchanges: %w", err)
 	}
-	return shuffle.TLSNetworkConfig(listen, keeper), nil
+	return shuffle.TLSNetworkConfig(listen, certStore), nil
 }
 
 // fetchProgramsAndChdir fetches the programs' files from the origin. It then sets this process's working directory and

@@ -124,8 +124,8 @@ func (r *jobRun) submitToCluster(ctx context.Context, s Submission, uploads []*p
 	if len(uploads) > 0 { // giving up could leave a job that waits for files from a client that has exited
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
 	}
-	if err := r.submit(ctx, s.IdempotencyKey, append(s.SubmitOptions, api.With(uploads), markNoAsyncFunctions)...); err != nil {
-		r.warnIfInterrupted(ctx)
+	if err := r.submitSpec(ctx, s.IdempotencyKey, append(s.SubmitOptions, api.With(uploads), markNoAsyncFunctions)...); err != nil {
+		r.warnIfStartUnconfirmed(ctx)
 		return err
 	}
 	if s.IdempotencyKey != "" && r.submitResponse.GetExisted() {
@@ -137,16 +137,16 @@ func (r *jobRun) submitToCluster(ctx context.Context, s Submission, uploads []*p
 	return nil
 }
 
-// warnIfInterrupted is called when a request that starts a job has failed. If the user has interrupted the request,
+// warnIfStartUnconfirmed is called when a request that starts a job has failed. If the user has interrupted the request,
 // the coordinator may have received it nevertheless.
-func (r *jobRun) warnIfInterrupted(ctx context.Context) {
+func (r *jobRun) warnIfStartUnconfirmed(ctx context.Context) {
 	if ctx.Err() != nil {
 		r.emitAsNotice(note.ClientNotice.New("message", "the coordinator has not confirmed the job, but may still run it: check with millrace list"))
 	}
 }
 
-// submit sends r.spec to the coordinator, and stores the returned job in r.latest.
-func (r *jobRun) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
+// submitSpec sends r.spec to the coordinator, and stores the returned job in r.latest.
+func (r *jobRun) submitSpec(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
 	r.startedAt = time.Now()
 	if r.Output.CanReset() {
 		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{CanReread: true}))

@@ -88,10 +88,10 @@ func (r *jobRun) emitNewJobNotices(job *pb.Job) {
 		r.emittedJobNotices = slices.DeleteFunc(r.emittedJobNotices, func(n *pb.Note) bool { return !note.Contains(job.GetNotes(), n) })
 	}
 	for _, n := range note.FilterBySeverity(job.GetNotes(), note.Notice) {
-		sameDoubt := func(planned *pb.Note) bool {
+		isSameWarning := func(planned *pb.Note) bool {
 			return note.DroppedNanoseconds.Is(n) && note.GuessedType.Is(planned) && planned.Values["column"] == n.Values["column"]
 		}
-		if !isOutputConversionNote(n) && !slices.ContainsFunc(job.GetNotes(), sameDoubt) && !note.Contains(r.emittedJobNotices, n) {
+		if !isOutputConversionNote(n) && !slices.ContainsFunc(job.GetNotes(), isSameWarning) && !note.Contains(r.emittedJobNotices, n) {
 			r.emittedJobNotices = append(r.emittedJobNotices, n)
 			r.emitNote(n)
 		}

@@ -46,9 +46,9 @@ func (r *jobRun) submitWithUploads(ctx context.Context, s Submission, files []*p
 	}
 	// After an interruption, give the submission time to finish. Cancelling the job needs the job ID
 	// from the response.
-	submitting, stop := withGracePeriod(ctx, cancelTimeout)
+	submitCtx, stop := withGracePeriod(ctx, cancelTimeout)
 	defer stop()
-	if err := r.submitToCluster(submitting, s, declared); err != nil {
+	if err := r.submitToCluster(submitCtx, s, declared); err != nil {
 		return err
 	}
 	return r.uploadOrCancel(ctx, files)
@@ -66,9 +66,9 @@ func (r *jobRun) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err er
 	if ctx.Err() == nil {
 		reason = "the client could not upload its files: " + reason
 	}
-	cancelling, cancel := context.WithTimeout(context.Background(), cancelTimeout)
+	cancelCtx, cancel := context.WithTimeout(context.Background(), cancelTimeout)
 	defer cancel()
-	r.cancelJob(cancelling, protocol.Truncate(reason, maxCancelReasonBytes))
+	r.cancelJob(cancelCtx, protocol.Truncate(reason, maxCancelReasonBytes))
 	return err
 }
 
@@ -300,10 +300,10 @@ func checkNotLakehouseTable(ctx context.Context, src *pb.Source, files []*workpb
 	if table, is := opened.(connector.LakehouseSource); is {
 		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", opened.Traits().DisplayName, formats.Lookup(table.Format()).DisplayName)
 	}
-	suspects := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
+	dataFiles := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
 		return !source.IsLakeFileFormat(cmp.Or(src.GetFormat(), source.FormatByExtension(f.GetPath())))
 	})
-	return source.CheckNotInLakeTable(src, suspects, nil)
+	return source.CheckNotInLakeTable(src, dataFiles, nil)
 }
 
 // addStageFiles adds the files that a stage's program or function needs.

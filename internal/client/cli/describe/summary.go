@@ -52,9 +52,9 @@ func (in *Input) groupColumnsByType() (groups []*columnGroup, maxGroupSize int) 
 			byType[c.Type] = &columnGroup{sqlType: c.Type}
 			groups = append(groups, byType[c.Type])
 		}
-		s := byType[c.Type]
-		s.columns = append(s.columns, &columns[i])
-		maxGroupSize = max(maxGroupSize, len(s.columns))
+		group := byType[c.Type]
+		group.columns = append(group.columns, &columns[i])
+		maxGroupSize = max(maxGroupSize, len(group.columns))
 	}
 	return groups, maxGroupSize
 }
@@ -95,10 +95,10 @@ func (in *Input) SummaryQuery() string {
 	}
 	inner := []string{level + " AS level"}
 	summaries := []string{}
-	for i, s := range groups {
-		values, types := s.valueAndTypeSQL(maxGroupSize)
+	for i, group := range groups {
+		values, types := group.valueAndTypeSQL(maxGroupSize)
 		inner = append(inner, fmt.Sprintf("%s AS v%d, %s AS t%[2]d", values, i, types))
-		summaries = append(summaries, in.aggregatesSQL(s, fmt.Sprint("v", i), fmt.Sprint("t", i)))
+		summaries = append(summaries, in.aggregatesSQL(group, fmt.Sprint("v", i), fmt.Sprint("t", i)))
 	}
 	return fmt.Sprintf("SELECT any_value(level) AS position, count(*) AS records, [%s] AS stacks FROM (SELECT %s FROM input)%s",
 		strings.Join(summaries, ", "), strings.Join(inner, ", "), grouping)
@@ -106,17 +106,17 @@ func (in *Input) SummaryQuery() string {
 
 // aggregatesSQL returns the SQL for a stack's aggregates. The last two arguments name the SQL columns that hold the
 // stack's values and their types.
-func (in *Input) aggregatesSQL(s *columnGroup, value, typ string) string {
+func (in *Input) aggregatesSQL(group *columnGroup, value, typ string) string {
 	distinct := "count(DISTINCT " + value + ")"
 	if !in.DistinctIsExact {
 		distinct = in.columnSketch().bitCountSQL(value)
 	}
 	extremes := "min: NULL, max: NULL"
 	moments := "numbers: 0, mean: NULL, stddev: NULL"
-	if s.sqlType != "" {
+	if group.sqlType != "" {
 		extremes = fmt.Sprintf("min: min(%s)::VARCHAR, max: max(%[1]s)::VARCHAR", value)
 	}
-	if numericTypePattern.MatchString(s.sqlType) {
+	if numericTypePattern.MatchString(group.sqlType) {
 		// Leave out NaN, infinity and numbers whose squares overflow, because DuckDB's stddev fails on them.
 		number := fmt.Sprintf("CASE WHEN abs(%s::DOUBLE) < 1e140 THEN %[1]s::DOUBLE END", value)
 		moments = fmt.Sprintf("numbers: count(%s), mean: avg(%[1]s), stddev: stddev(%[1]s)", number)

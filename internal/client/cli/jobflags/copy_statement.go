@@ -28,8 +28,8 @@ func convertCopyToOutput(job *Job) error {
 		return nil
 	}
 	last := stages[len(stages)-1]
-	query, c, err := sqlscript.CutCopy(last.GetSql(), job.Spec.GetParams())
-	if c == nil {
+	query, statement, err := sqlscript.CutCopy(last.GetSql(), job.Spec.GetParams())
+	if statement == nil {
 		return err
 	}
 	if slices.ContainsFunc(stages[:len(stages)-1], func(s *pb.Stage) bool { return sqlscript.HasCopy(s.GetSql()) }) {
@@ -40,14 +40,14 @@ func convertCopyToOutput(job *Job) error {
 		proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
 		// Treat a flag such as --append as an option of the COPY statement. The combination must work, because the
 		// error for a non-empty output folder recommends such flags.
-		c.Options = append(c.Options, sqlscript.Constant{Name: jobspec.EnumShortName(choice), Text: "true"})
+		statement.Options = append(statement.Options, sqlscript.Constant{Name: jobspec.EnumShortName(choice), Text: "true"})
 	} else if sink != nil {
 		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
 	}
 	// A parameter may be used only by the destination, which the planner never sees.
 	editAndPruneParams(job.Spec, func() { last.Processor = &pb.Stage_Sql{Sql: query} })
-	target := &copyTarget{path: c.Path, format: source.FormatByExtension(c.Path)}
-	for _, option := range c.Options {
+	target := &copyTarget{path: statement.Path, format: source.FormatByExtension(statement.Path)}
+	for _, option := range statement.Options {
 		if err := target.setOption(option); err != nil {
 			return fmt.Errorf("COPY: the option %s %w", strings.ToUpper(option.Name), err)
 		}
@@ -171,9 +171,9 @@ func (c *copyTarget) applyToJob(job *Job) error {
 	case c.isFolder() && (job.CSV.NoHeader || cmp.Or(job.CSV.Delimiter, ',') != ','):
 		return errors.New("the CSV files in a new folder always have a header and commas, and later ones are like the first: remove HEADER and DELIMITER, or write one file")
 	case c.isFolder():
-		empties := c.overwrite != nil && *c.overwrite
+		emptiesFolder := c.overwrite != nil && *c.overwrite
 		// Refuse to empty the folder, because the same statement would delete no files in DuckDB.
-		if empties && !c.optionsRequireFolder() {
+		if emptiesFolder && !c.optionsRequireFolder() {
 			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
 		}
 		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Compression: c.partFileCompression}
@@ -182,14 +182,14 @@ func (c *copyTarget) applyToJob(job *Job) error {
 			sink.Format = c.format
 			job.Format = ""
 		}
-		for choice, given := range map[pb.IfExists]bool{
-			pb.IfExists_IF_EXISTS_OVERWRITE:            empties,
+		for choice, isSet := range map[pb.IfExists]bool{
+			pb.IfExists_IF_EXISTS_OVERWRITE:            emptiesFolder,
 			pb.IfExists_IF_EXISTS_APPEND:               c.appends,
 			pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS: c.overwritesPartitions,
 		} {
-			if given && sink.Files.IfExists != pb.IfExists_IF_EXISTS_UNSPECIFIED {
+			if isSet && sink.Files.IfExists != pb.IfExists_IF_EXISTS_UNSPECIFIED {
 				return errors.New("keep one of OVERWRITE, OVERWRITE_PARTITIONS and APPEND")
-			} else if given {
+			} else if isSet {
 				sink.Files.IfExists = choice
 			}
 		}

@@ -56,8 +56,8 @@ var processorFlags = []string{"sql", "command", "python", "function", "mapper", 
 func (f *Flags) applyToSpec(spec *pb.JobSpec) {
 	f.appendStepStages(spec)
 	for _, flag := range f.definitions {
-		for _, u := range flag.occurrences {
-			f.applyOccurrence(spec, flag, u)
+		for _, occurrence := range flag.occurrences {
+			f.applyOccurrence(spec, flag, occurrence)
 		}
 	}
 }

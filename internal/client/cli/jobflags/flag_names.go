@@ -112,19 +112,19 @@ func (f *Flags) fieldDisplayName(path string) string {
 	field := listIndexPattern.ReplaceAllString(path, "")
 	for _, known := range FlagFields() {
 		flagField := known.Path
-		given := f.isAnyFlagSet(known.Flag)
+		isSet := f.isAnyFlagSet(known.Flag)
 		if n := f.stepNumberForPath(path); n > 0 {
 			flagField = perStageFieldPath(known.Path)
-			given = f.isSetAfterStep(known.Flag, n) || !f.stepSetsField(n, field) && f.isSetAfterStep(known.Flag, 0)
+			isSet = f.isSetAfterStep(known.Flag, n) || !f.stepSetsField(n, field) && f.isSetAfterStep(known.Flag, 0)
 		}
 		flagField = strings.ReplaceAll(flagField, "[]", "")
 		mapKey, setsField := cutParentPath(field, flagField)
 		_, setsChild := cutParentPath(flagField, field)
 		flag := "--" + known.Flag + strings.ReplaceAll(mapKey, ".", " ")
 		switch {
-		case given && (field == flagField || flagField != "" && equivalentFileSinkPath(field) == flagField):
+		case isSet && (field == flagField || flagField != "" && equivalentFileSinkPath(field) == flagField):
 			exact = append(exact, flag)
-		case given && (setsField || setsChild):
+		case isSet && (setsField || setsChild):
 			related = append(related, flag)
 		case setsField && !f.hasJobFile && flagField != ifExistsPath:
 			fallback = flag

@@ -33,9 +33,9 @@ func AddRetryFlags(cmd *cobra.Command) *Flags {
 // isJobLevelLimit reports whether the field at a path is a limit of the job as a whole. It returns false for the
 // limits of a stage and for stream options.
 func isJobLevelLimit(path string) bool {
-	isOfPart := strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow")
+	isStageOrStreamField := strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow")
 	// Exclude if_changed too, because a retry reads the same files as the original job.
-	if path == "" || path == "if_changed" || isOfPart {
+	if path == "" || path == "if_changed" || isStageOrStreamField {
 		return false
 	}
 	return jobspec.FieldOptionClass(specFieldDescriptor(path)) == pb.OptionClass_OPTION_CLASS_LIMIT

@@ -60,27 +60,27 @@ func perStageFieldPath(path string) string {
 }
 
 // applyOccurrence updates spec with one use of a flag.
-func (f *Flags) applyOccurrence(spec *pb.JobSpec, flag *jobFlag, u flagOccurrence) {
+func (f *Flags) applyOccurrence(spec *pb.JobSpec, flag *jobFlag, occurrence flagOccurrence) {
 	switch stagePath := perStageFieldPath(flag.fieldPath); {
 	// Before the first step, --each-line describes the job's input. So don't apply it to a step that reads the
 	// files that the previous step wrote to {out}.
-	case f.hasMultipleSteps() && u.precedingSteps == 0 && flag.name == "each-line":
+	case f.hasMultipleSteps() && occurrence.precedingSteps == 0 && flag.name == "each-line":
 		getsFiles := func(s *pb.Stage) bool { return jobspec.RunsPerPreviousOutputFile(spec, s) }
-		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), getsFiles)}, u.parsedValue)
+		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), getsFiles)}, occurrence.parsedValue)
 	// Don't apply --tag to a step whose output goes to a program, because that program would read the tags as
 	// data.
-	case f.hasMultipleSteps() && u.precedingSteps == 0 && flag.name == "tag":
+	case f.hasMultipleSteps() && occurrence.precedingSteps == 0 && flag.name == "tag":
 		feedsProgram := func(s *pb.Stage) bool {
 			next := slices.Index(spec.Stages, s) + 1
 			return next < len(spec.Stages) && spec.Stages[next].GetCommand() != ""
 		}
-		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), feedsProgram)}, u.parsedValue)
-	case !f.hasMultipleSteps() || u.precedingSteps == 0 || stagePath == "":
-		flag.apply(spec, u.parsedValue)
+		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), feedsProgram)}, occurrence.parsedValue)
+	case !f.hasMultipleSteps() || occurrence.precedingSteps == 0 || stagePath == "":
+		flag.apply(spec, occurrence.parsedValue)
 	case stagePath != flag.fieldPath:
-		setField(spec.Stages[u.precedingSteps-1].ProtoReflect(), strings.TrimPrefix(stagePath, "stages[]."), u.parsedValue)
+		setField(spec.Stages[occurrence.precedingSteps-1].ProtoReflect(), strings.TrimPrefix(stagePath, "stages[]."), occurrence.parsedValue)
 	default:
-		flag.apply(&pb.JobSpec{Stages: spec.Stages[u.precedingSteps-1 : u.precedingSteps]}, u.parsedValue)
+		flag.apply(&pb.JobSpec{Stages: spec.Stages[occurrence.precedingSteps-1 : occurrence.precedingSteps]}, occurrence.parsedValue)
 	}
 }
 

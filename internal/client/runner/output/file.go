@@ -22,16 +22,16 @@ import (
 
 // outputFile is a single output file that the client writes, as in `-o out.parquet`.
 type outputFile struct {
-	path             string // as the user typed it
-	draft            draftFile
-	incrementalDraft *incrementalDraft // the same value as draft after Writer.PrepareIncremental; otherwise nil
-	compressor       io.WriteCloser    // writes to draft; nil before the first write
-	leadingBytes     source.FilePrefix
-	savedOutput      *pb.SavedOutput // nil until commit
+	path          string // as the user typed it
+	pending       pendingOutput
+	pendingAppend *pendingAppend // the same value as draft after Writer.PrepareIncremental; otherwise nil
+	compressor    io.WriteCloser // writes to draft; nil before the first write
+	leadingBytes  source.FilePrefix
+	savedOutput   *pb.SavedOutput // nil until commit
 }
 
-// draftFile holds a file's bytes, invisible to readers, until the result is complete.
-type draftFile interface {
+// pendingOutput holds a file's bytes, invisible to readers, until the result is complete.
+type pendingOutput interface {
 	io.Writer
 	// truncate discards the bytes.
 	truncate() error
@@ -59,13 +59,13 @@ func CreateFile(ctx context.Context, path string, overwrite bool) (_ *Writer, er
 		compressible := formats.Extensions(func(r *formats.Descriptor) bool { return r.CanWriteCompressed })
 		return nil, rpc.Errorf(api.Invalid, "can't write %s: only %s can be compressed this way; remove %s", path, compressible.JoinWithOr(), ext)
 	}
-	if err := checkOutsideManagedTable(ctx, path); err != nil {
+	if err := checkNotInsideTable(ctx, path); err != nil {
 		return nil, err
 	}
 	if location.IsURL(path) {
-		f.draft, err = createBucketDraft(ctx, path, overwrite)
+		f.pending, err = createPendingBucketObject(ctx, path, overwrite)
 	} else {
-		f.draft, err = createLocalDraft(path, overwrite)
+		f.pending, err = createPendingLocalFile(path, overwrite)
 	}
 	if err != nil {
 		return nil, err
@@ -73,10 +73,10 @@ func CreateFile(ctx context.Context, path string, overwrite bool) (_ *Writer, er
 	return &Writer{destination: f, file: f}, nil
 }
 
-// checkOutsideManagedTable refuses a path inside a table that another system manages.
-func checkOutsideManagedTable(ctx context.Context, path string) error {
+// checkNotInsideTable refuses a path inside a table that another system manages.
+func checkNotInsideTable(ctx context.Context, path string) error {
 	if location.Parse(path).IsWeb() {
-		return nil // skip the check, because createBucketDraft refuses a web URL
+		return nil // skip the check, because createPendingBucketObject refuses a web URL
 	}
 	err := source.CheckOutputNotInTable(ctx, nil, location.Dir(path))
 	if failed, ok := errors.AsType[*processor.Failure](err); ok {
@@ -127,7 +127,7 @@ func (w *Writer) SavedOutput() *pb.SavedOutput {
 // Close removes the temporary file, if there is one.
 func (w *Writer) Close() {
 	if w.file != nil {
-		w.file.draft.close()
+		w.file.pending.close()
 	}
 }
 
@@ -167,13 +167,13 @@ func (f *outputFile) conversionFormat(produced pb.Format) string {
 // Write appends to the draft, with the compression that the file's name implies.
 func (f *outputFile) Write(p []byte) (n int, err error) {
 	n = len(p)
-	if f.incrementalDraft != nil {
-		if p, err = f.incrementalDraft.stripDuplicateHeader(p); err != nil {
+	if f.pendingAppend != nil {
+		if p, err = f.pendingAppend.stripDuplicateHeader(p); err != nil {
 			return 0, err
 		}
 	}
 	if f.compressor == nil {
-		f.compressor, err = sink.NewCompressingWriter(f.draft, f.path, p)
+		f.compressor, err = sink.NewCompressingWriter(f.pending, f.path, p)
 		if err != nil {
 			return 0, err
 		}
@@ -193,7 +193,7 @@ func (f *outputFile) commit() error {
 	if err := f.compressor.Close(); err != nil {
 		return err
 	}
-	size, err := f.draft.commit()
+	size, err := f.pending.commit()
 	if err == nil {
 		f.savedOutput = &pb.SavedOutput{Path: strings.ToValidUTF8(f.path, "\uFFFD"), Bytes: size}
 	}
@@ -206,5 +206,5 @@ func (f *outputFile) truncate() (err error) {
 		f.compressor = nil
 		f.leadingBytes = nil
 	}
-	return errors.Join(err, f.draft.truncate())
+	return errors.Join(err, f.pending.truncate())
 }

@@ -77,9 +77,9 @@ func (v fileVersion) encode() []byte {
 	return text
 }
 
-// incrementalDraft is the next version of an incremental job's output file, while it is being written.
-type incrementalDraft struct {
-	draftFile
+// pendingAppend is the next version of an incremental job's output file, while it is being written.
+type pendingAppend struct {
+	pendingOutput
 	path                string // as the user typed it
 	discardsEarlierRuns bool
 	// isBookmarkNamedAfterFile means that the bookmark is named after the file, which must therefore contain the result of all
@@ -107,7 +107,7 @@ func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
 		w.showsFullTable = true
 		return nil
 	}
-	incremental := &incrementalDraft{draftFile: w.file.draft, path: w.file.path, discardsEarlierRuns: b.GetStartsOver()}
+	incremental := &pendingAppend{pendingOutput: w.file.pending, path: w.file.path, discardsEarlierRuns: b.GetStartsOver()}
 	incremental.isBookmarkNamedAfterFile = bookmark.ExtractIDPrefix(b.GetId()) == bookmark.IDPrefixForName(BookmarkName(incremental.path))
 	// Ignore the error. A receipt from another kind of client is left empty, and so matches no file.
 	_ = json.Unmarshal(b.GetReceipt(), &incremental.committedVersion)
@@ -132,8 +132,8 @@ func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
 	if b.GetNothingNew() {
 		return nil
 	}
-	w.file.draft = incremental
-	w.file.incrementalDraft = incremental
+	w.file.pending = incremental
+	w.file.pendingAppend = incremental
 	return incremental.truncate()
 }
 
@@ -144,7 +144,7 @@ func (w *Writer) ConfirmDelivery(commit func(receipt []byte) error) error {
 	if w.file == nil {
 		return commit(nil)
 	}
-	incremental := w.file.incrementalDraft
+	incremental := w.file.pendingAppend
 	if err := commit(incremental.newVersion.encode()); err != nil {
 		return err
 	}
@@ -155,33 +155,33 @@ func (w *Writer) ConfirmDelivery(commit func(receipt []byte) error) error {
 
 // loadCommittedPrefix determines which part of the existing output file was committed by earlier runs, and must be kept. It
 // sets a.found and a.kept.
-func (d *incrementalDraft) loadCommittedPrefix() (err error) {
-	d.existingChecksum, err = d.readOutputChecksum()
+func (a *pendingAppend) loadCommittedPrefix() (err error) {
+	a.existingChecksum, err = a.readOutputChecksum()
 	switch {
-	case err != nil, d.existingChecksum == "":
+	case err != nil, a.existingChecksum == "":
 		return err
-	case d.existingChecksum == d.committedVersion.Sum:
-		d.retainedPrefix = d.committedVersion
+	case a.existingChecksum == a.committedVersion.Sum:
+		a.retainedPrefix = a.committedVersion
 		return nil
 	}
-	undo, err := d.openSibling(d.undoFileName(d.existingChecksum))
+	undo, err := a.openSibling(a.undoFileName(a.existingChecksum))
 	if errors.Is(err, fs.ErrNotExist) {
-		return d.fileChangedError()
+		return a.fileChangedError()
 	} else if err != nil {
 		return err
 	}
 	defer undo.Close()
 	const maxUndoBytes = 1 << 10
-	return json.NewDecoder(io.LimitReader(undo, maxUndoBytes)).Decode(&d.retainedPrefix)
+	return json.NewDecoder(io.LimitReader(undo, maxUndoBytes)).Decode(&a.retainedPrefix)
 }
 
 // readOutputChecksum returns the checksum of the output file. It returns "" if the file is missing or empty, or may be
 // overwritten.
-func (d *incrementalDraft) readOutputChecksum() (string, error) {
-	if d.discardsEarlierRuns {
+func (a *pendingAppend) readOutputChecksum() (string, error) {
+	if a.discardsEarlierRuns {
 		return "", nil
 	}
-	content, err := d.openSibling("")
+	content, err := a.openSibling("")
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil
 	} else if err != nil {
@@ -198,85 +198,85 @@ func (d *incrementalDraft) readOutputChecksum() (string, error) {
 func shortChecksum(h hash.Hash) string { return fmt.Sprintf("%.16x", h.Sum(nil)) }
 
 // undoFileName names the undo file for a version of the output.
-func (d *incrementalDraft) undoFileName(sum string) string {
-	return fmt.Sprintf("%sundo-%.16x", durable.TempPrefix, sha256.Sum256(fmt.Appendln(nil, location.Base(d.path), d.committedVersion.Sum, sum)))
+func (a *pendingAppend) undoFileName(sum string) string {
+	return fmt.Sprintf("%sundo-%.16x", durable.TempPrefix, sha256.Sum256(fmt.Appendln(nil, location.Base(a.path), a.committedVersion.Sum, sum)))
 }
 
 // Write implements draft.
-func (d *incrementalDraft) Write(p []byte) (int, error) {
-	d.contentHash.Write(p)
-	return d.draftFile.Write(p)
+func (a *pendingAppend) Write(p []byte) (int, error) {
+	a.contentHash.Write(p)
+	return a.pendingOutput.Write(p)
 }
 
 // truncate discards this run's rows from the draft, and leaves only the rows of earlier runs.
-func (d *incrementalDraft) truncate() error {
-	d.contentHash = sha256.New()
-	d.newVersion.Header = d.retainedPrefix.Header
-	if err := d.draftFile.truncate(); err != nil || d.retainedPrefix.Bytes == 0 {
+func (a *pendingAppend) truncate() error {
+	a.contentHash = sha256.New()
+	a.newVersion.Header = a.retainedPrefix.Header
+	if err := a.pendingOutput.truncate(); err != nil || a.retainedPrefix.Bytes == 0 {
 		return err
 	}
-	earlier, err := d.openSibling("")
+	earlier, err := a.openSibling("")
 	if err != nil {
 		return err
 	}
 	defer earlier.Close()
-	_, err = io.CopyN(d, earlier, d.retainedPrefix.Bytes)
+	_, err = io.CopyN(a, earlier, a.retainedPrefix.Bytes)
 	return err
 }
 
 // stripDuplicateHeader takes the next bytes of the result, and returns the bytes to write. It removes the result's CSV
 // header if the file already has that header.
-func (d *incrementalDraft) stripDuplicateHeader(p []byte) ([]byte, error) {
-	for d.partialCSVHeader != nil && len(p) > 0 {
+func (a *pendingAppend) stripDuplicateHeader(p []byte) ([]byte, error) {
+	for a.partialCSVHeader != nil && len(p) > 0 {
 		end := cmp.Or(bytes.IndexByte(p, '\n')+1, len(p))
-		header := append(d.partialCSVHeader, p[:end]...)
-		d.partialCSVHeader = header
+		header := append(a.partialCSVHeader, p[:end]...)
+		a.partialCSVHeader = header
 		p = p[end:]
 		if header[len(header)-1] != '\n' || bytes.Count(header, []byte(`"`))%2 == 1 {
 			continue
 		}
-		d.partialCSVHeader = nil
-		d.newVersion.Header = fmt.Sprintf("%.8x", sha256.Sum256(header))
-		if d.retainedPrefix.Header == "" {
+		a.partialCSVHeader = nil
+		a.newVersion.Header = fmt.Sprintf("%.8x", sha256.Sum256(header))
+		if a.retainedPrefix.Header == "" {
 			return append(header, p...), nil
-		} else if d.retainedPrefix.Header != d.newVersion.Header {
-			return nil, d.cannotAppendError("the columns have changed")
+		} else if a.retainedPrefix.Header != a.newVersion.Header {
+			return nil, a.cannotAppendError("the columns have changed")
 		}
 	}
 	return p, nil
 }
 
-func (d *incrementalDraft) commit() (_ int64, err error) {
-	if now, err := d.readOutputChecksum(); err != nil || now != d.existingChecksum {
-		return 0, cmp.Or(err, d.fileChangedError())
+func (a *pendingAppend) commit() (_ int64, err error) {
+	if now, err := a.readOutputChecksum(); err != nil || now != a.existingChecksum {
+		return 0, cmp.Or(err, a.fileChangedError())
 	}
-	d.newVersion.Sum = shortChecksum(d.contentHash)
-	if err := d.writeSibling(d.undoFileName(d.newVersion.Sum), d.retainedPrefix.encode()); err != nil {
+	a.newVersion.Sum = shortChecksum(a.contentHash)
+	if err := a.writeSibling(a.undoFileName(a.newVersion.Sum), a.retainedPrefix.encode()); err != nil {
 		return 0, err
 	}
-	d.newVersion.Bytes, err = d.draftFile.commit()
-	return d.newVersion.Bytes - d.retainedPrefix.Bytes, err
+	a.newVersion.Bytes, err = a.pendingOutput.commit()
+	return a.newVersion.Bytes - a.retainedPrefix.Bytes, err
 }
 
-func (d *incrementalDraft) fileChangedError() error {
-	if d.isBookmarkNamedAfterFile && d.committedVersion.Sum == "" {
-		return d.needsRebuildError("no earlier run is known to have written it (if one did, use that run's --key or store)")
+func (a *pendingAppend) fileChangedError() error {
+	if a.isBookmarkNamedAfterFile && a.committedVersion.Sum == "" {
+		return a.needsRebuildError("no earlier run is known to have written it (if one did, use that run's --key or store)")
 	}
-	if d.isBookmarkNamedAfterFile {
-		return d.needsRebuildError("it was written or changed by something other than this job's earlier runs")
+	if a.isBookmarkNamedAfterFile {
+		return a.needsRebuildError("it was written or changed by something other than this job's earlier runs")
 	}
-	return conflictError(note.FileDiffers.New("file", d.path))
+	return conflictError(note.FileDiffers.New("file", a.path))
 }
 
-func (d *incrementalDraft) needsRebuildError(reason string) error {
-	return conflictError(note.FileNeedsRebuild.New("file", d.path, "reason", reason))
+func (a *pendingAppend) needsRebuildError(reason string) error {
+	return conflictError(note.FileNeedsRebuild.New("file", a.path, "reason", reason))
 }
 
-func (d *incrementalDraft) cannotAppendError(reason string) error {
-	if d.isBookmarkNamedAfterFile {
-		return d.needsRebuildError(reason)
+func (a *pendingAppend) cannotAppendError(reason string) error {
+	if a.isBookmarkNamedAfterFile {
+		return a.needsRebuildError(reason)
 	}
-	return conflictError(note.FileCannotGrow.New("file", d.path, "reason", reason))
+	return conflictError(note.FileCannotGrow.New("file", a.path, "reason", reason))
 }
 
 func conflictError(n *pb.Note) error {

@@ -118,8 +118,8 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) {
 		return nil
 	}
-	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.incrementalDraft != nil {
-		w.file.incrementalDraft.partialCSVHeader = []byte{}
+	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.pendingAppend != nil {
+		w.file.pendingAppend.partialCSVHeader = []byte{}
 	}
 	switch {
 	case err != nil:

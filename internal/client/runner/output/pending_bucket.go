@@ -23,9 +23,9 @@ import (
 // cleanupTimeout limits the wait for the removal of a temporary object.
 const cleanupTimeout = 10 * time.Second
 
-// bucketDraft implements draft for an output in a bucket. The data is uploaded while the job runs. An existing object
+// pendingBucketObject implements draft for an output in a bucket. The data is uploaded while the job runs. An existing object
 // can only be replaced by copying another object over it, so with --overwrite the upload goes to a temporary key.
-type bucketDraft struct {
+type pendingBucketObject struct {
 	ctx            context.Context
 	url            string
 	bucket         bucket.Bucket
@@ -34,7 +34,7 @@ type bucketDraft struct {
 	upload         *sink.Upload
 }
 
-func createBucketDraft(ctx context.Context, url string, overwrite bool) (*bucketDraft, error) {
+func createPendingBucketObject(ctx context.Context, url string, overwrite bool) (*pendingBucketObject, error) {
 	if location.Parse(url).IsWeb() {
 		return nil, rpc.Errorf(api.Invalid, "%s is on a web server, which can only be read: write to a path, s3://, gs:// or az://", location.Redacted(url))
 	}
@@ -48,7 +48,7 @@ func createBucketDraft(ctx context.Context, url string, overwrite bool) (*bucket
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
-	o := &bucketDraft{ctx: ctx, url: url, bucket: b, finalKey: key, uploadedObject: bucket.Object{Key: key}}
+	o := &pendingBucketObject{ctx: ctx, url: url, bucket: b, finalKey: key, uploadedObject: bucket.Object{Key: key}}
 	if overwrite {
 		folder, _ := path.Split(key)
 		o.uploadedObject.Key = folder + durable.TempPrefix + rand.Text()
@@ -58,56 +58,58 @@ func createBucketDraft(ctx context.Context, url string, overwrite bool) (*bucket
 }
 
 // Write implements draft.
-func (d *bucketDraft) Write(p []byte) (int, error) {
-	d.uploadedObject.Size += int64(len(p))
-	return d.upload.Write(p)
+func (o *pendingBucketObject) Write(p []byte) (int, error) {
+	o.uploadedObject.Size += int64(len(p))
+	return o.upload.Write(p)
 }
 
-func (d *bucketDraft) truncate() error {
-	d.upload.Abort()
-	d.upload = sink.StartUpload(d.ctx, d.bucket, d.uploadedObject.Key)
-	d.uploadedObject.Size = 0
+func (o *pendingBucketObject) truncate() error {
+	o.upload.Abort()
+	o.upload = sink.StartUpload(o.ctx, o.bucket, o.uploadedObject.Key)
+	o.uploadedObject.Size = 0
 	return nil
 }
 
-func (d *bucketDraft) commit() (int64, error) {
-	err := d.upload.Close()
-	if d.uploadedObject.Key == d.finalKey {
+func (o *pendingBucketObject) commit() (int64, error) {
+	err := o.upload.Close()
+	if o.uploadedObject.Key == o.finalKey {
 		if errors.Is(err, fs.ErrExist) {
-			err = outputExistsError(d.url)
+			err = outputExistsError(o.url)
 		}
-		return d.uploadedObject.Size, err
+		return o.uploadedObject.Size, err
 	}
 	if err == nil {
-		err = d.bucket.Copy(d.ctx, d.uploadedObject, d.finalKey)
+		err = o.bucket.Copy(o.ctx, o.uploadedObject, o.finalKey)
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(d.ctx), cleanupTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(o.ctx), cleanupTimeout)
 	defer cancel()
 	// Ignore the error. A leftover object is harmless, because readers skip hidden objects.
-	_ = d.bucket.Delete(ctx, d.uploadedObject.Key)
-	return d.uploadedObject.Size, err
+	_ = o.bucket.Delete(ctx, o.uploadedObject.Key)
+	return o.uploadedObject.Size, err
 }
 
-func (d *bucketDraft) close() { d.upload.Abort() }
+func (o *pendingBucketObject) close() { o.upload.Abort() }
 
 // siblingKey returns the key of an object in the output's folder. If name is "", it returns the output's key.
-func (d *bucketDraft) siblingKey(name string) string {
-	folder, own := path.Split(d.finalKey)
+func (o *pendingBucketObject) siblingKey(name string) string {
+	folder, own := path.Split(o.finalKey)
 	return folder + cmp.Or(name, own)
 }
 
-func (d *bucketDraft) openSibling(name string) (io.ReadCloser, error) {
-	found, err := d.bucket.Stat(d.ctx, d.siblingKey(name))
+func (o *pendingBucketObject) openSibling(name string) (io.ReadCloser, error) {
+	found, err := o.bucket.Stat(o.ctx, o.siblingKey(name))
 	if err != nil {
 		return nil, err
 	}
-	return d.bucket.Read(d.ctx, found, 0, found.Size)
+	return o.bucket.Read(o.ctx, found, 0, found.Size)
 }
 
-func (d *bucketDraft) writeSibling(name string, content []byte) error {
-	d.removeSibling(name)
-	return d.bucket.Create(d.ctx, d.siblingKey(name), bytes.NewReader(content))
+func (o *pendingBucketObject) writeSibling(name string, content []byte) error {
+	o.removeSibling(name)
+	return o.bucket.Create(o.ctx, o.siblingKey(name), bytes.NewReader(content))
 }
 
 // removeSibling deletes a hidden object in the output's folder. It ignores errors, because readers skip hidden objects.
-func (d *bucketDraft) removeSibling(name string) { _ = d.bucket.Delete(d.ctx, d.siblingKey(name)) }
+func (o *pendingBucketObject) removeSibling(name string) {
+	_ = o.bucket.Delete(o.ctx, o.siblingKey(name))
+}

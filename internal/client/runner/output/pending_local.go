@@ -14,9 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// localDraft implements draft for a local output. It writes a temporary file, which is renamed when the result is
+// pendingLocalFile implements draft for a local output. It writes a temporary file, which is renamed when the result is
 // complete.
-type localDraft struct {
+type pendingLocalFile struct {
 	path      string // as the user typed it
 	overwrite bool
 
@@ -25,8 +25,8 @@ type localDraft struct {
 	bytesSinceWriteback int // bytes written since the last call of startWriteback
 }
 
-func createLocalDraft(path string, overwrite bool) (*localDraft, error) {
-	f := &localDraft{path: path, overwrite: overwrite}
+func createPendingLocalFile(path string, overwrite bool) (*pendingLocalFile, error) {
+	f := &pendingLocalFile{path: path, overwrite: overwrite}
 	old, err := os.Stat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -62,7 +62,7 @@ func createLocalDraft(path string, overwrite bool) (*localDraft, error) {
 const writebackIntervalBytes = 8 << 20
 
 // Write appends to the temporary file.
-func (f *localDraft) Write(p []byte) (n int, err error) {
+func (f *pendingLocalFile) Write(p []byte) (n int, err error) {
 	f.bytesSinceWriteback += len(p)
 	if f.bytesSinceWriteback >= writebackIntervalBytes {
 		f.bytesSinceWriteback = 0
@@ -73,7 +73,7 @@ func (f *localDraft) Write(p []byte) (n int, err error) {
 
 // commit publishes the temporary file. Without --overwrite, it fails if another file with the same name has appeared
 // while the job ran.
-func (f *localDraft) commit() (int64, error) {
+func (f *pendingLocalFile) commit() (int64, error) {
 	info, err := f.tempFile.Stat()
 	if err != nil {
 		return 0, err
@@ -90,27 +90,27 @@ func (f *localDraft) commit() (int64, error) {
 	return info.Size(), err
 }
 
-func (f *localDraft) close() { f.tempFile.Close() }
+func (f *pendingLocalFile) close() { f.tempFile.Close() }
 
 // truncate empties the temporary file.
-func (f *localDraft) truncate() error {
+func (f *pendingLocalFile) truncate() error {
 	_, seekErr := f.tempFile.Seek(0, io.SeekStart)
 	return errors.Join(seekErr, f.tempFile.Truncate(0))
 }
 
 // siblingPath returns the path of a file in the target's folder. If name is "", it returns the target.
-func (f *localDraft) siblingPath(name string) string {
+func (f *pendingLocalFile) siblingPath(name string) string {
 	folder, own := filepath.Split(f.resolvedPath)
 	return folder + cmp.Or(name, own)
 }
 
-func (f *localDraft) openSibling(name string) (io.ReadCloser, error) {
+func (f *pendingLocalFile) openSibling(name string) (io.ReadCloser, error) {
 	return os.Open(f.siblingPath(name))
 }
-func (f *localDraft) removeSibling(name string) { os.Remove(f.siblingPath(name)) }
+func (f *pendingLocalFile) removeSibling(name string) { os.Remove(f.siblingPath(name)) }
 
-func (f *localDraft) writeSibling(name string, content []byte) error {
-	other, err := createLocalDraft(f.siblingPath(name), true)
+func (f *pendingLocalFile) writeSibling(name string, content []byte) error {
+	other, err := createPendingLocalFile(f.siblingPath(name), true)
 	if err != nil {
 		return err
 	}

@@ -11,6 +11,10 @@ import (
 	"strings"
 )
 
+// In a container or a systemd unit, a cgroup may allow less CPU and memory than the machine has. This file finds those
+// limits. A limit on any ancestor of the process's cgroup applies too, so the lowest one counts. Cgroup v1 and v2 name
+// their files differently, and the code simply reads both names, because only one of them exists.
+
 // rootFS is the root of the file system.
 var rootFS = os.DirFS("/")
 
@@ -38,8 +42,8 @@ func cgroupCoreLimit(root fs.FS) int {
 	return cores
 }
 
-// unlimitedMemoryThreshold is the lowest value that counts as no limit. Where cgroup v2 reports "max", v1 reports a number
-// just below math.MaxInt64 that depends on the page size.
+// unlimitedMemoryThreshold is the lowest value that counts as no limit. Where cgroup v2 reports "max", v1 reports a
+// number just below math.MaxInt64 that depends on the page size.
 const unlimitedMemoryThreshold = 1 << 62
 
 // cgroupAvailableMemory returns how many more bytes this process may use before it reaches a cgroup's memory limit. It
@@ -49,8 +53,11 @@ func cgroupAvailableMemory(root fs.FS) int64 {
 	left := int64(math.MaxInt64)
 	for _, g := range cgroupAndAncestors(root, "memory") {
 		stat := g.readWords("memory.stat")
-		cached := max(parseStatValue(stat, "active_file")+parseStatValue(stat, "inactive_file"), parseStatValue(stat, "total_active_file")+parseStatValue(stat, "total_inactive_file"))
+		cached := max( // cgroup v1 counts the pages of child cgroups only in the total_ values
+			parseStatValue(stat, "active_file")+parseStatValue(stat, "inactive_file"),
+			parseStatValue(stat, "total_active_file")+parseStatValue(stat, "total_inactive_file"))
 		used := max(parseIntAt(g.readWords("memory.current", "memory.usage_in_bytes"), 0)-cached, 0)
+
 		for _, limit := range []int64{
 			parseIntAt(g.readWords("memory.max", "memory.limit_in_bytes"), 0), parseIntAt(g.readWords("memory.high"), 0),
 			parseStatValue(stat, "hierarchical_memory_limit"), // covers parent cgroups that a container can't see
@@ -69,18 +76,22 @@ type cgroupDir struct {
 	folder string
 }
 
-// cgroupAndAncestors returns this process's cgroup for a controller such as "memory". It also returns all parent cgroups that
-// the process can see.
+// cgroupAndAncestors returns this process's cgroup for a controller such as "memory". It also returns all parent
+// cgroups that the process can see.
 func cgroupAndAncestors(root fs.FS, controller string) (all []cgroupDir) {
 	cgroupPath, fsType := processCgroup(root, controller)
+
 	mounts, _ := fs.ReadFile(root, "proc/self/mountinfo")
 	for line := range strings.Lines(string(mounts)) {
+		// A line looks like "35 24 0:30 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw". After the dash come the type of the
+		// file system, its source, and its options, which name the controllers in cgroup v1.
 		before, after, _ := strings.Cut(line, " - ")
 		mount := strings.Fields(before)
 		source := strings.Fields(after)
 		if len(mount) < 5 || len(source) < 3 || source[0] != fsType {
 			continue
 		}
+
 		// A container may mount only a subtree of the cgroup hierarchy, so get both the subtree's root and its
 		// mount point.
 		subtreeRoot := mount[3]
@@ -89,6 +100,7 @@ func cgroupAndAncestors(root fs.FS, controller string) (all []cgroupDir) {
 		if !visible || fsType == "cgroup" && !commaListContains(source[2], controller) {
 			continue
 		}
+
 		for dir := path.Clean("/" + relativePath); dir != "/"; dir = path.Dir(dir) {
 			all = append(all, cgroupDir{root, mountPoint + dir})
 		}
@@ -102,6 +114,7 @@ func cgroupAndAncestors(root fs.FS, controller string) (all []cgroupDir) {
 func processCgroup(root fs.FS, controller string) (cgroupPath, fsType string) {
 	text, _ := fs.ReadFile(root, "proc/self/cgroup")
 	for line := range strings.Lines(string(text)) {
+		// A line looks like "4:cpu,cpuacct:/path" in cgroup v1, and like "0::/path" in v2. If both exist, v1 applies.
 		switch parts := strings.SplitN(strings.TrimSpace(line), ":", 3); {
 		case len(parts) < 3:
 		case commaListContains(parts[1], controller):
@@ -135,7 +148,8 @@ func parseIntAt(words []string, i int) (n int64) {
 	return n
 }
 
-// parseStatValue returns the number that follows the given name in a list of words. It returns 0 if the name is missing.
+// parseStatValue returns the number that follows the given name in a list of words. It returns 0 if the name is
+// missing.
 func parseStatValue(words []string, name string) int64 {
 	if i := slices.Index(words, name); i >= 0 {
 		return parseIntAt(words, i+1)

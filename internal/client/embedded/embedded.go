@@ -44,9 +44,9 @@ const (
 	flowControlWindowBytes = 4 << 20
 )
 
-// The temporary store keeps the outputs of batches in memory up to a limit, and writes further outputs to a
-// folder. The limit is the worker's memory divided by storeMemoryDivisor, but at most maxStoreMemoryBytes bytes. The limit is
-// low because Go's heap grows to three times its live data before a garbage collection.
+// The temporary store keeps the outputs of batches in memory up to a limit, and writes further outputs to a folder. The
+// limit is the worker's memory divided by storeMemoryDivisor, but at most maxStoreMemoryBytes bytes. The limit is low
+// because Go's heap grows to three times its live data before a garbage collection.
 const (
 	storeMemoryDivisor  = 8
 	maxStoreMemoryBytes = 16 << 20
@@ -67,13 +67,13 @@ type Config struct {
 	// TempDir holds temporary files, and outputs that don't fit in memory. The folder must exist, and the
 	// caller removes it.
 	TempDir string
-	// Store holds the job's objects. If Store is nil, the objects are kept in memory and spill to Folder.
+	// Store holds the job's objects. If Store is nil, the objects are kept in memory and spill to TempDir.
 	Store store.Store
 	// BookmarkStore is the store that holds the bookmarks. If it is nil, Store is used.
 	BookmarkStore store.Store
 	// HasDurableLog keeps the coordinator's log in Store, so that another process can continue the job.
 	HasDurableLog bool
-	// PreloadedJob is a stored job that the coordinator starts with, or nil. See coordinator.Config.Shows.
+	// PreloadedJob is a stored job that the coordinator starts with, or nil. See coordinator.Config.PreloadedJob.
 	PreloadedJob *coordinator.StoredJob
 	// JobID is the ID of the cluster's only job, and must end in "-1". It may be empty. If it is set, the caller
 	// must make sure that no other cluster writes to Store.
@@ -89,15 +89,15 @@ type Config struct {
 	IsResumable bool
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// MaxRetainedResultBytes is the size up to which a result stays in Store after it was read, so that a retry can use it.
-	// See coordinator.Config.MaxRetainedResultBytes.
+	// MaxRetainedResultBytes is the size up to which a result stays in Store after it was read, so that a retry can use
+	// it. See coordinator.Config.MaxRetainedResultBytes.
 	MaxRetainedResultBytes int64
-	// AcceptsEditedFiles lets the worker read input files that have changed since the job was planned. OwnStoreFolders are the
-	// folders of this process's store, which an incremental job leaves out of its input.
+	// AcceptsEditedFiles lets the worker read input files that have changed since the job was planned.
 	AcceptsEditedFiles bool
-	OwnStoreFolders    []string
-	// SSHHostCount is the number of remote machines that the job is planned for. If Origin is set, the cluster starts
-	// workers on these machines. The worker in this process then only plans and commits the job.
+	// OwnStoreFolders are the folders of this process's store, which an incremental job leaves out of its input.
+	OwnStoreFolders []string
+	// SSHHostCount is the number of remote machines that the job is planned for. If SSHOrigin is set, the cluster
+	// starts workers on these machines. The worker in this process then only plans and commits the job.
 	SSHHostCount int
 	SSHOrigin    *origin.Config
 	// WorkerLabels are the worker's labels. They should include every label that the job requires.
@@ -116,7 +116,8 @@ type Config struct {
 	Functions *function.Registry
 	// PrewarmSQL opens DuckDB at startup instead of at the first query. Set it if the job has a query.
 	PrewarmSQL bool
-	// NoEligibleWorkerTimeout is how long a job that the worker can't run waits before it fails. 0 means the coordinator's default.
+	// NoEligibleWorkerTimeout is how long a job that the worker can't run waits before it fails. 0 means the
+	// coordinator's default.
 	NoEligibleWorkerTimeout time.Duration
 	// AdjustWorkerConfig changes the configuration of the worker. Only tests and package millracetest set it.
 	AdjustWorkerConfig func(*agent.Config)
@@ -144,7 +145,7 @@ type Cluster struct {
 	cancel           context.CancelCauseFunc
 	becameLeader     chan struct{} // closed once the coordinator is the leader and accepts jobs
 	componentResults chan error    // receives the result of each goroutine: coordinator, server and worker
-	componentCount   int           // the number of goroutines that send their result to c.ended
+	componentCount   int           // the number of goroutines that send their result to componentResults
 }
 
 // errClosed is the cause of the cluster's cancelled context after a call to Close.
@@ -154,8 +155,8 @@ var errClosed = errors.New("the embedded cluster is closed")
 // called, or the coordinator or the worker has failed.
 func (c *Cluster) Context() context.Context { return c.lifetimeCtx }
 
-// WaitUntilReady waits until the coordinator accepts jobs. If Config.HasDurableLog is set, the coordinator must first take
-// over the job log that an earlier process left in the store.
+// WaitUntilReady waits until the coordinator accepts jobs. If Config.HasDurableLog is set, the coordinator must first
+// take over the job log that an earlier process left in the store.
 func (c *Cluster) WaitUntilReady(ctx context.Context) error {
 	select {
 	case <-c.becameLeader:
@@ -167,7 +168,7 @@ func (c *Cluster) WaitUntilReady(ctx context.Context) error {
 	}
 }
 
-// Cancel tells the coordinator and the worker to stop. It cancels the context that Alive returns. The
+// Cancel tells the coordinator and the worker to stop. It cancels the context that Context returns. The
 // caller must still call Close.
 func (c *Cluster) Cancel(cause error) { c.cancel(cause) }
 
@@ -175,10 +176,16 @@ func (c *Cluster) Cancel(cause error) { c.cancel(cause) }
 func Start(config Config) (*Cluster, error) {
 	c := &Cluster{listener: bufconn.Listen(connBufferBytes), becameLeader: make(chan struct{}), componentResults: make(chan error, 4)}
 	c.lifetimeCtx, c.cancel = context.WithCancelCause(context.Background())
+
 	coordinatorConfig := coordinator.Config{
-		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, MaxRetainedResultBytes: config.MaxRetainedResultBytes,
-		PreloadedJob: config.PreloadedJob,
-		JobIDPrefix:  strings.TrimSuffix(config.JobID, "1"), JobRetention: JobRetention, NoEligibleWorkerTimeout: config.NoEligibleWorkerTimeout,
+		Logger:                  config.Logger,
+		InProcessWorker:         true,
+		Cores:                   config.Cores,
+		MaxRetainedResultBytes:  config.MaxRetainedResultBytes,
+		PreloadedJob:            config.PreloadedJob,
+		JobIDPrefix:             strings.TrimSuffix(config.JobID, "1"), // the coordinator appends the number of its first job
+		JobRetention:            JobRetention,
+		NoEligibleWorkerTimeout: config.NoEligibleWorkerTimeout,
 		// Use the job's ID as the address. A coordinator that continues the job then has the same address as the
 		// previous leader, and so can take over without waiting.
 		Address: cmp.Or(config.JobID, "run-"+rand.Text()),
@@ -196,6 +203,7 @@ func Start(config Config) (*Cluster, error) {
 	} else {
 		close(c.becameLeader)
 	}
+
 	if config.Store == nil {
 		if err := addScratchStore(&config); err != nil {
 			return nil, err
@@ -205,17 +213,20 @@ func Start(config Config) (*Cluster, error) {
 		config.Store = store.Mount(config.Store, bookmark.RootPrefix, config.BookmarkStore)
 	}
 	coordinatorConfig.Store = config.Store
+
 	coord, err := coordinator.New(coordinatorConfig)
 	if err != nil {
 		return nil, err
 	}
 	c.coordinator = coord
 	c.store = config.Store
+
 	c.server = grpc.NewServer(coord.ServerOptions()...)
 	coord.Register(c.server)
 	c.startComponent("coordinator", func() error { return coord.Run(c.lifetimeCtx) })
 	c.startComponent("server", func() error { return c.server.Serve(c.listener) })
 	c.serveOnUnixSocket(config.SocketPath)
+
 	if err := c.connectClientAndWorker(config); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
@@ -225,8 +236,8 @@ func Start(config Config) (*Cluster, error) {
 	return c, nil
 }
 
-// serveOnUnixSocket additionally serves the coordinator on a Unix socket. If that fails, for example because the path is too
-// long, other processes can see the job only in the store.
+// serveOnUnixSocket additionally serves the coordinator on a Unix socket. If that fails, for example because the path
+// is too long, other processes can see the job only in the store.
 func (c *Cluster) serveOnUnixSocket(socket string) {
 	if socket == "" {
 		return
@@ -237,10 +248,11 @@ func (c *Cluster) serveOnUnixSocket(socket string) {
 }
 
 // StoredJob returns the job that remains after the cluster was closed, or nil if there is none. Some of the job's
-// objects may be in Config.OutputDir.
+// objects may be in Config.TempDir.
 func (c *Cluster) StoredJob() *coordinator.StoredJob { return c.coordinator.AwaitStopAndGetJob() }
 
-// keepsUncommittedFiles reports whether the worker must leave the job's uncommitted output files in place when it stops.
+// keepsUncommittedFiles reports whether the worker must leave the job's uncommitted output files in place when it
+// stops.
 func (c *Cluster) keepsUncommittedFiles() bool {
 	// If the cluster didn't stop through Close, the job's state is unknown, so keep the files.
 	if !errors.Is(context.Cause(c.lifetimeCtx), errClosed) {
@@ -256,11 +268,11 @@ const JobRetention = 10 * 365 * 24 * time.Hour
 // workerName names the worker in this process.
 const workerName = "embedded"
 
-// sshHostLeaseDuration is how long a remote host may be silent before its leases expire. It can be long, because the ssh
-// connection reports a lost host anyway.
+// sshHostLeaseDuration is how long a remote host may be silent before its leases expire. It can be long, because the
+// ssh connection reports a lost host anyway.
 const sshHostLeaseDuration = 30 * time.Second
 
-// startSSHHosts starts the hosts of config.Origin, if there are any.
+// startSSHHosts starts the hosts of config.SSHOrigin, if there are any.
 func (c *Cluster) startSSHHosts(config Config) (err error) {
 	if config.SSHOrigin == nil {
 		return nil
@@ -268,6 +280,7 @@ func (c *Cluster) startSSHHosts(config Config) (err error) {
 	if slices.ContainsFunc(config.SSHOrigin.Hosts, func(h ssh.Host) bool { return h.Name == workerName }) {
 		return rpc.Errorf(api.Invalid, "a host can't be called %s, like the worker on this machine: write USER@%[1]s", workerName)
 	}
+
 	config.SSHOrigin.Setup.ReadsEdited = config.AcceptsEditedFiles
 	c.sshHostLogs = joblog.New(workerName, c.store, config.Logger)
 	hosts := *config.SSHOrigin
@@ -278,6 +291,7 @@ func (c *Cluster) startSSHHosts(config Config) (err error) {
 			config.OnProgramOutput(entry)
 		}
 	}
+
 	c.sshHostServer, err = origin.Start(hosts, c.coordinator, c.store)
 	return err
 }
@@ -298,7 +312,7 @@ func addScratchStore(config *Config) error {
 func (c *Cluster) enableDurableLog(config *coordinator.Config) {
 	config.HasDurableLog = true
 	config.OnLeadershipChange = func(term uint64, _ gossip.LogName) {
-		if term == 0 {
+		if term == 0 { // this coordinator is no longer the leader
 			c.cancel(ErrJobTakenOver)
 		} else {
 			close(c.becameLeader)
@@ -309,8 +323,8 @@ func (c *Cluster) enableDurableLog(config *coordinator.Config) {
 	}
 }
 
-// ErrJobTakenOver means that another process has taken over Config.StoreURL. The cluster then stops, and
-// cancels its Alive context with this error as the cause.
+// ErrJobTakenOver means that another process has taken over Config.Store. The cluster then stops, and
+// cancels its Context with this error as the cause.
 var ErrJobTakenOver = errors.New("another process started the same job and has taken it over")
 
 // connectClientAndWorker creates the worker and the client. Each has its own connection to the coordinator, so that
@@ -324,14 +338,22 @@ func (c *Cluster) connectClientAndWorker(config Config) error {
 	if config.Slots == 0 {
 		return nil
 	}
+
 	workerConfig := agent.Config{
-		IsSingleUser: !config.HasDurableLog || config.JobOutlivesCluster, IsResumable: config.IsResumable, AllowCommands: command.Allowlist{command.AnyProgram},
-		Name: workerName, SSHHostCount: config.SSHHostCount, Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
-		MemoryBytes: config.MemoryBytes, TempDir: config.TempDir, Labels: config.WorkerLabels,
-		PrewarmSQL: config.PrewarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
+		Name: workerName, Version: config.Version, Labels: config.WorkerLabels, Logger: config.Logger,
+		Dial: func(string) (agent.Conn, error) { return c.dial() },
+
+		Slots: config.Slots, Cores: config.Cores, GPUs: config.GPUs, MemoryBytes: config.MemoryBytes,
+		SSHHostCount: config.SSHHostCount,
+
+		Store: config.Store, TempDir: config.TempDir, OwnStoreFolders: config.OwnStoreFolders,
+		IsResumable: config.IsResumable, AcceptsEditedFiles: config.AcceptsEditedFiles,
+
+		IsSingleUser:  !config.HasDurableLog || config.JobOutlivesCluster,
+		AllowCommands: command.Allowlist{command.AnyProgram},
+		Functions:     config.Functions, PrewarmSQL: config.PrewarmSQL, Environment: config.Environment,
 		Console: config.Console, OnProgramOutput: config.OnProgramOutput,
-		AcceptsEditedFiles: config.AcceptsEditedFiles, OwnStoreFolders: config.OwnStoreFolders, Environment: config.Environment,
-		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
+
 		// Avoid the worker's default, which would treat Close as an interruption.
 		Interrupted: cmp.Or(config.Interrupted, make(<-chan struct{})), OnUncleanExit: config.OnUncleanExit,
 	}
@@ -341,6 +363,7 @@ func (c *Cluster) connectClientAndWorker(config Config) error {
 	if config.AdjustWorkerConfig != nil {
 		config.AdjustWorkerConfig(&workerConfig)
 	}
+
 	worker, err := agent.New(workerConfig)
 	if err != nil {
 		return err
@@ -364,8 +387,8 @@ func Dial(open func(context.Context) (net.Conn, error)) (*grpc.ClientConn, error
 	)
 }
 
-// startComponent runs one part of the cluster in a goroutine. The parts are the coordinator, the gRPC server
-// and the worker. When any part ends, the whole cluster stops.
+// startComponent runs one component of the cluster in a goroutine. The components are the coordinator, the gRPC server
+// and the worker. When any of them ends, the whole cluster stops.
 func (c *Cluster) startComponent(name string, run func() error) {
 	c.componentCount++
 	go func() {
@@ -375,8 +398,8 @@ func (c *Cluster) startComponent(name string, run func() error) {
 	}()
 }
 
-// AwaitRemoteProcessExits waits until the hosts have ended the processes of a job that has ended. Close would kill these
-// processes, whereas it waits for those on this machine.
+// AwaitRemoteProcessExits waits until the hosts have ended the processes of a job that has ended. Close would kill
+// these processes, whereas it waits for those on this machine.
 func (c *Cluster) AwaitRemoteProcessExits(ctx context.Context) {
 	if c.sshHostServer != nil {
 		c.sshHostServer.AwaitProcessExits(ctx)
@@ -391,11 +414,13 @@ func (c *Cluster) Close() error {
 		c.sshHostServer.Close()
 		c.sshHostLogs.Close()
 	}
+
 	c.cancel(errClosed)
 	if c.Client != nil {
 		c.Client.Close() // ignore the error, which only says that open calls were interrupted
 	}
 	c.server.Stop()
+
 	var errs []error
 	for range c.componentCount {
 		errs = append(errs, dropShutdownErrors(<-c.componentResults))

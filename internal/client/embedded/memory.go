@@ -16,8 +16,8 @@ const (
 	minDefaultMemoryBytes = 64 << 20
 )
 
-// fallbackMemoryBytes is the default limit, in bytes, if the free memory is unknown. For example, /proc/meminfo is missing
-// on macOS and under systemd's ProcSubset=pid.
+// fallbackMemoryBytes is the default limit, in bytes, if the free memory is unknown. For example, /proc/meminfo is
+// missing on macOS and under systemd's ProcSubset=pid.
 const fallbackMemoryBytes = 1 << 30
 
 // DefaultLocalMemoryLimit returns the default memory limit of a local run, in bytes. The limit is the result of
@@ -32,11 +32,13 @@ func DefaultWorkerMemoryLimit() int64 {
 	if free == math.MaxInt64 {
 		return fallbackMemoryBytes
 	}
-	return int64(max(float64(free)*defaultMemoryFraction, minDefaultMemoryBytes)) &^ (1<<20 - 1)
+	const mib = 1 << 20
+	limit := int64(max(float64(free)*defaultMemoryFraction, minDefaultMemoryBytes))
+	return limit - limit%mib
 }
 
 // TotalMemory returns the size of the machine's memory in bytes, or what remains of the cgroup's limit if that is less.
-// The result known is false if neither is available.
+// If neither is available, known is false.
 func TotalMemory() (bytes int64, known bool) {
 	bytes = min(cgroupAvailableMemory(rootFS), readMeminfoBytes("MemTotal:"))
 	return bytes, bytes != math.MaxInt64
@@ -49,10 +51,11 @@ func readMeminfoBytes(field string) int64 {
 		return math.MaxInt64
 	}
 	defer file.Close()
+
 	for lines := bufio.NewScanner(file); lines.Scan(); {
 		if fields := strings.Fields(lines.Text()); len(fields) >= 2 && fields[0] == field {
 			if n, err := strconv.ParseInt(fields[1], 10, 64); err == nil {
-				return n << 10
+				return n << 10 // the file counts in KiB
 			}
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/fileperm"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/journal"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -20,6 +21,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/storeurl"
 )
+
+// This file contains the client's side of an incremental job, whose bookmark records which input has been processed.
+// Before the job starts, finishEarlierIncrementalRun completes an interrupted run of the same job, so that its work
+// isn't repeated. If the client writes the result, commitResult commits the output first and the bookmark second. A
+// crash between the two therefore makes the next run read the input again, rather than skip it.
 
 // checkIncrementalInput refuses an incremental job whose input reaches the planner only as a temporary copy, such as a
 // pipe. The exception is a program that runs once per record, because its records are identified by their values.
@@ -35,35 +41,56 @@ func checkIncrementalInput(spec *pb.JobSpec) error {
 	return nil
 }
 
-// finishEarlierIncrementalRun finishes an earlier, unfinished run of the same incremental job. It may also return nil without
-// finishing that run. The new job then reads the earlier run's input too, and supersedes that run.
+// finishEarlierIncrementalRun finishes an earlier, unfinished run of the same incremental job. If that run can't be
+// resumed, it returns nil all the same, and the new job then reads the earlier run's input too and supersedes it.
 func (r *journaledRun) finishEarlierIncrementalRun(ctx context.Context) error {
 	if !r.spec.GetIncremental() || r.localConfig.IfChanged == IfChangedRestart {
 		return nil
 	}
+
 	old := r.journalStore.FindUnfinishedRun(ctx, r.journalHeader)
-	if old == nil || old.Lock(ctx) != nil {
+	if old == nil {
+		return nil
+	}
+	if err := old.Lock(ctx); err != nil {
 		return nil
 	}
 	defer old.Unlock()
+
 	action, oldSpec, err := decideRetryAction(ctx, retries.ByBookmark, old, r.localConfig, nil)
 	if action == retries.Refuse {
 		return err
 	}
-	spec := r.spec
+
+	// Both runs share one jobRun. Resuming replaces its spec and the working directory, which are restored below.
+	newSpec := r.spec
 	earlier := &journaledRun{jobRun: r.jobRun, localConfig: r.localConfig, journalStore: r.journalStore}
-	if action == retries.Resume && err == nil && earlier.prepareResumeWithNewSettings(old, oldSpec) == nil {
-		if err := r.runEmbedded(ctx, r.localConfig, earlier.runOnNewCluster); err != nil && !failedPermanently(r.latestJobStatus.Load(), err) {
+	if action == retries.Resume && err == nil {
+		if err := earlier.tryResume(ctx, old, oldSpec); err != nil {
 			return err
 		}
-		r.flushEarlierJobSummary()
 	}
-	r.spec = spec
+
+	r.spec = newSpec
 	return changeDirectory(r.journalHeader.WorkDir)
 }
 
-// failedPermanently reports whether a continued earlier job has failed for a reason that wouldn't affect a new job, such
-// as changed input.
+// tryResume runs an earlier incremental job to its end. It returns only the errors that must also stop the new job.
+func (r *journaledRun) tryResume(ctx context.Context, old *journal.Journal, spec *pb.JobSpec) error {
+	if err := r.prepareResumeWithNewSettings(old, spec); err != nil {
+		return nil // the new job supersedes the earlier one
+	}
+
+	err := r.runEmbedded(ctx, r.localConfig, r.runOnNewCluster)
+	if err != nil && !failedPermanently(r.latestJobStatus.Load(), err) {
+		return err
+	}
+	r.flushEarlierJobSummary()
+	return nil
+}
+
+// failedPermanently reports whether a continued earlier job has failed for a reason that wouldn't affect a new job,
+// such as changed input.
 func failedPermanently(job *pb.Job, err error) bool {
 	switch api.CodeOf(err) {
 	case api.Failed:
@@ -79,6 +106,7 @@ func failedPermanently(job *pb.Job, err error) bool {
 func (r *jobRun) flushEarlierJobSummary() {
 	job := r.latestJobStatus.Swap(nil)
 	r.summary.Job = job
+
 	if api.Finished(job.GetState()) {
 		r.finishedEarlierJobID = job.GetId()
 		for line := range strings.Lines(view.FormatSummary(r.summary)) {
@@ -90,6 +118,7 @@ func (r *jobRun) flushEarlierJobSummary() {
 	} else {
 		r.emitHintf("the earlier job can't be finished, so this run reads its input again")
 	}
+
 	r.emittedJobNotices = nil
 	r.summary = &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
 }
@@ -105,20 +134,27 @@ func (r *jobRun) prepareIncrementalOutput(rpcCtx context.Context, id string) err
 	if !r.clientCommitsBookmark() {
 		return nil
 	}
+
 	for job, err := range r.client.Watch(rpcCtx, id) {
 		if err != nil {
 			return err
 		}
-		if hasFailed := api.Ended(job.GetState()) && !api.Finished(job.GetState()); job.GetBookmark() != nil && !hasFailed {
-			if err = r.Output.PrepareIncremental(job.GetBookmark()); err != nil {
-				r.cancelJob(rpcCtx, "its output can't take the result")
-				// Only the plan describes the expected output, and workers start as soon as the plan exists.
-				if !job.GetBookmark().GetNothingNew() && slices.ContainsFunc(jobspec.FlattenedStages(r.spec), jobspec.RunsUserCode) {
-					err = fmt.Errorf("%w%scalls for new input may already have begun, and the next run will repeat them", err, note.LineBreak)
-				}
-			}
-			return err
+		hasFailed := api.Ended(job.GetState()) && !api.Finished(job.GetState())
+		if job.GetBookmark() == nil || hasFailed {
+			continue // not planned yet, or there will be no result
 		}
+
+		err = r.Output.PrepareIncremental(job.GetBookmark())
+		if err == nil {
+			return nil
+		}
+
+		// Only the plan describes the expected output, and workers start as soon as the plan exists.
+		r.cancelJob(rpcCtx, "its output can't take the result")
+		if !job.GetBookmark().GetNothingNew() && slices.ContainsFunc(jobspec.FlattenedStages(r.spec), jobspec.RunsUserCode) {
+			return fmt.Errorf("%w%scalls for new input may already have begun, and the next run will repeat them", err, note.LineBreak)
+		}
+		return err
 	}
 	return nil
 }
@@ -128,8 +164,11 @@ func (r *jobRun) commitResult(rpcCtx context.Context, job *pb.Job) error {
 	if job.GetBookmark().GetNothingNew() {
 		return nil
 	}
-	if err := r.Output.Commit(); err != nil || !r.clientCommitsBookmark() {
+	if err := r.Output.Commit(); err != nil {
 		return err
+	}
+	if !r.clientCommitsBookmark() {
+		return nil
 	}
 	return r.Output.ConfirmDelivery(func(receipt []byte) error { return r.client.Confirm(rpcCtx, job, receipt) })
 }
@@ -146,8 +185,8 @@ func (l LocalConfig) stateFolders() (folders []string) {
 	return folders
 }
 
-// openBookmarksReadOnly opens the store with the user's bookmarks, for a job that must not change them. Writes go only to
-// memory.
+// openBookmarksReadOnly opens the store with the user's bookmarks, for a job that must not change them. Writes go only
+// to memory.
 func (l LocalConfig) openBookmarksReadOnly(ctx context.Context) (_ store.Store, err error) {
 	storeURL := l.StoreURL
 	if storeURL == "" {
@@ -155,6 +194,7 @@ func (l LocalConfig) openBookmarksReadOnly(ctx context.Context) (_ store.Store, 
 			return nil, err
 		}
 	}
+
 	durableStore, err := storeurl.OpenForReading(ctx, storeURL)
 	if errors.Is(err, fs.ErrNotExist) {
 		return store.NewMemory(), nil

@@ -11,6 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
+// This file emits a job's dead letters as events, if Options.WantDeadLetters is set. Those of an ordinary job are read
+// once, after the job has ended. A stream may never end, so its new dead letters are read with each status update, and
+// a cursor prevents duplicates.
+
 // deadLetterCursor is how far a run has read the dead letters of a stream.
 type deadLetterCursor struct {
 	nextPosition int64 // where the next read starts; see ReadDeadLettersRequest.from
@@ -22,6 +26,7 @@ func (r *jobRun) emitDeadLetters(rpcCtx context.Context, job *pb.Job) error {
 	if !r.WantDeadLetters || deadLetterCount(job) == r.deadLetterCursor.emittedCount || job.GetDeadLettersDropped() {
 		return nil
 	}
+
 	read := r.emitAllDeadLetters
 	if job.GetFollows() {
 		read = r.emitNewDeadLetters
@@ -43,15 +48,16 @@ func (r *jobRun) emitAllDeadLetters(rpcCtx context.Context, job *pb.Job) error {
 }
 
 // emitNewDeadLetters emits a stream's dead letters that have not been emitted yet. It resumes after the last emitted
-// letter, even if an earlier call failed midway.
+// one, even if an earlier call failed midway.
 func (r *jobRun) emitNewDeadLetters(rpcCtx context.Context, job *pb.Job) error {
 	rpcCtx, cancel := context.WithCancel(rpcCtx)
 	defer cancel()
+
 	pages, err := pb.NewJobServiceClient(r.client.Conn()).ReadDeadLetters(rpcCtx, &pb.ReadDeadLettersRequest{
 		Id:   job.GetId(),
 		From: r.deadLetterCursor.nextPosition,
 	})
-	for err == nil {
+	for err == nil { // a nil page, which comes with an error, is empty and doesn't move the cursor
 		var page *pb.ReadDeadLettersResponse
 		page, err = pages.Recv()
 		for _, letter := range page.GetLetters() {
@@ -62,10 +68,12 @@ func (r *jobRun) emitNewDeadLetters(rpcCtx context.Context, job *pb.Job) error {
 	if !errors.Is(err, io.EOF) {
 		return err
 	}
+
 	r.deadLetterCursor.emittedCount = deadLetterCount(job)
 	return nil
 }
 
+// emitDeadLetter emits a dead letter, after replacing the paths of temporary copies in it with the user's input names.
 func (r *jobRun) emitDeadLetter(letter *pb.DeadLetter) {
 	letter.File = cmp.Or(r.inputNamesByCopyPath[letter.GetFile()], letter.GetFile())
 	if f := letter.GetFailure(); f != nil {

@@ -23,7 +23,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The values of Local.IfChanged.
+// A job that is resumed keeps the results of its finished batches, even if its code or input has changed since. This
+// file detects such changes, so that the runner can warn the user or start over. It does so by comparing a fingerprint
+// of the current files with the one in the job's journal.
+
+// The values of LocalConfig.IfChanged.
 const (
 	// IfChangedKeep keeps the finished batches, and runs the rest with the new code.
 	IfChangedKeep = "keep"
@@ -45,11 +49,15 @@ func computeFingerprint(spec *pb.JobSpec, files []*workpb.Fragment) jobFingerpri
 			f.CodeVersionsByPath[path] = fileContentVersion(path)
 		}
 	}
+
+	// A Python stage runs the source text in the spec, so its version comes from there rather than from the file.
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		if path, _, ok := jobspec.ParsePythonReference(stage.GetPython()); ok {
-			f.CodeVersionsByPath[path] = sha256Hex([]byte(cmp.Or(jobspec.ModuleDirectiveValue(stage, "version"), stage.GetPythonOptions().GetModule())))
+			versionOrSource := cmp.Or(jobspec.ModuleDirectiveValue(stage, "version"), stage.GetPythonOptions().GetModule())
+			f.CodeVersionsByPath[path] = sha256Hex([]byte(versionOrSource))
 		}
 	}
+
 	hash := sha256.New()
 	for _, file := range files {
 		fmt.Fprintln(hash, source.FileVersion(file), file.GetPath())
@@ -74,11 +82,12 @@ func listInputFiles(ctx context.Context, spec *pb.JobSpec) (files []*workpb.Frag
 // snapshot.
 func listSourceFiles(ctx context.Context, src *pb.Source, zone string) []*workpb.Fragment {
 	opened, _, _ := connector.Env{}.OpenSource(ctx, src)
-	if table, is := opened.(connector.LakehouseSource); is {
+	if table, ok := opened.(connector.LakehouseSource); ok {
 		if s, err := table.Version(ctx, zone); err == nil {
 			return []*workpb.Fragment{{Path: fmt.Sprint(s.GetId(), " ", s.GetVersion())}}
 		}
 	}
+
 	files, _ := source.List(ctx, src, source.Options{IncludeUncommitted: true, ListArchivesAsFiles: true})
 	return files
 }
@@ -123,6 +132,7 @@ func changedCodeFiles(before, now map[string]string) []string {
 	})
 }
 
+// notifyCodeChanged tells the user which code files of a resumed job have changed, if any.
 func (r *jobRun) notifyCodeChanged(files []string) {
 	if len(files) > 0 {
 		changes := strings.ReplaceAll(formatChangedFiles(files), jobspec.ModuleUploadPrefix, "")
@@ -135,11 +145,14 @@ func (r *jobRun) warnOfEditedCode(atStart map[string]string) {
 	// Replacing this binary doesn't affect its running Go functions, and the job may itself have created a file.
 	self, _ := os.Executable()
 	isHarmless := func(path string) bool { return path == self || atStart[path] == "" }
-	if edited := slices.DeleteFunc(changedCodeFiles(atStart, computeFingerprint(r.spec, nil).CodeVersionsByPath), isHarmless); len(edited) > 0 {
+
+	changed := changedCodeFiles(atStart, computeFingerprint(r.spec, nil).CodeVersionsByPath)
+	if edited := slices.DeleteFunc(changed, isHarmless); len(edited) > 0 {
 		r.emitAsNotice(note.CodeEdited.New("changes", formatChangedFiles(edited)))
 	}
 }
 
+// formatChangedFiles returns a phrase such as "a.py and b.py have changed". The list must not be empty.
 func formatChangedFiles(names []string) string {
 	const maxListBytes = 300
 	if len(names) == 1 {

@@ -27,6 +27,15 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
+// A local run starts an embedded cluster, which is a coordinator and a worker in this process, and submits the job to
+// it like any other client. A new job takes this path:
+//
+//  1. Run checks that this machine can run the job.
+//  2. runJournaled (journaled_run.go) opens the job's journal. Dry runs and plans have none, and use runUnjournaled.
+//  3. runEmbedded copies pipes to temporary files, and configures the cluster.
+//  4. runOnNewCluster (journaled_run.go) starts the cluster, and stops it after the next step.
+//  5. submitAndAwait submits the job, and awaitJobAndWriteResult (watch.go) delivers its result.
+
 // LocalConfig configures a job that runs in this process.
 type LocalConfig struct {
 	// Slots is how many batches run at once.
@@ -56,32 +65,33 @@ type LocalConfig struct {
 	JournalRetention time.Duration
 	// StoreURL is the folder or bucket URL for the journal and the bookmark, or "" for the state folder.
 	StoreURL string
-	// IdempotencyKey names the job, so that a later run continues it. If IsKeyTemporary is set, the key expires with the
-	// journal, and the job's result isn't kept.
+	// IdempotencyKey names the job, so that a later run continues it. If IsKeyTemporary is set, the key expires with
+	// the journal, and the job's result isn't kept.
 	IdempotencyKey string
 	IsKeyTemporary bool
 	// RunToRetry is the run to continue, or nil.
 	RunToRetry *LocalRetry
-	// Resources, Definitions, OutputFile and UsesLocalTimeZone describe the command line, for the journal. OutputFile
-	// is empty for standard output. UsesLocalTimeZone means that the user has named no time zone.
+	// Resources, DefinitionFiles, OutputFile and UsesLocalTimeZone describe the command line, for the journal.
+	// OutputFile is empty for standard output. UsesLocalTimeZone means that the user has named no time zone.
 	Resources         *journalpb.Resources
 	DefinitionFiles   []*journalpb.Definition
 	OutputFile        string
 	UsesLocalTimeZone bool
 
-	// DryRunSpec is set in a dry run. It is the real job, whose commands this job only prints. A dry run reads Store
-	// but doesn't change it.
+	// DryRunSpec is set in a dry run. It is the real job, whose commands this job only prints. A dry run reads the
+	// store but doesn't change it.
 	DryRunSpec *pb.JobSpec
 
-	// IfChanged says what to do if the code or the input of a continued job has changed: Keep or Restart.
+	// IfChanged says what to do if the code or the input of a continued job has changed: IfChangedKeep or
+	// IfChangedRestart.
 	IfChanged string
 
 	// IsPreview previews a job without side effects. A stream stops at the end of the existing data, and a
 	// webhook sink prints its requests instead of sending them. Bookmarks stay unchanged.
 	IsPreview bool
 
-	// ReviseAfterPlanning, if set, is called with the job's plan before the job runs, and may change the job's stages. Input
-	// pipes are copied once, and serve both the plan and the run. Revise can't be used with Store.
+	// ReviseAfterPlanning, if set, is called with the job's plan before the job runs, and may change the job's stages.
+	// Input pipes are copied once, and serve both the plan and the run. It can't be combined with StoreURL.
 	ReviseAfterPlanning func(*workpb.ExplainJobResponse) error
 }
 
@@ -91,34 +101,52 @@ func Run(ctx context.Context, spec *pb.JobSpec, local LocalConfig, o Options) er
 	r := newJobRun(nil, spec, o)
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
 	dropStageWorkerLabels(spec)
-	gpus := len(local.GPUs)
-	memoryBytes := local.MemoryBytes
-	if len(local.SSHHosts) > 0 { // skip the checks for GPUs and memory here, because each host checks its own
-		gpus = math.MaxInt
-		memoryBytes = math.MaxInt64
-	}
-	err := cmp.Or(checkProcessorsAvailable(spec, local.Functions), checkResourcesAvailable(spec, gpus, memoryBytes), checkIncrementalInput(spec), checkStoreFlag(spec, local))
-	if err == nil {
-		err = r.runLocal(ctx, local)
-	}
+
+	err := r.runLocal(ctx, local)
+
 	r.summary.Local.PeakMemoryBytes, r.summary.Local.PeakChildMemoryBytes = peakMemoryBytes()
 	return r.emitEndEvent(ctx, err)
 }
 
 // runLocal runs the job as a retry, as a run without a journal, or as a journaled run.
 func (r *jobRun) runLocal(ctx context.Context, local LocalConfig) error {
+	if err := checkLocalJob(r.spec, local); err != nil {
+		return err
+	}
+
 	r.isDryRun = local.isDryRun()
 	switch {
 	case local.RunToRetry != nil:
 		return r.runLocalRetry(ctx, local)
 	case r.PlanOnly, r.isDryRun, local.ReviseAfterPlanning != nil:
-		return r.runEmbedded(
-			ctx,
-			local,
-			func(ctx context.Context, config embedded.Config) error { return r.runUnjournaled(ctx, local, config) },
-		)
+		return r.runEmbedded(ctx, local, func(ctx context.Context, config embedded.Config) error {
+			return r.runUnjournaled(ctx, local, config)
+		})
+	default:
+		return r.runJournaled(ctx, local)
 	}
-	return r.runJournaled(ctx, local)
+}
+
+// checkLocalJob returns an error if the job can't run in this process with the given configuration.
+func checkLocalJob(spec *pb.JobSpec, local LocalConfig) error {
+	if err := checkProcessorsAvailable(spec, local.Functions); err != nil {
+		return err
+	}
+
+	gpus := len(local.GPUs)
+	memoryBytes := local.MemoryBytes
+	if len(local.SSHHosts) > 0 { // each host checks its own GPUs and memory
+		gpus = math.MaxInt
+		memoryBytes = math.MaxInt64
+	}
+	if err := checkResourcesAvailable(spec, gpus, memoryBytes); err != nil {
+		return err
+	}
+
+	if err := checkIncrementalInput(spec); err != nil {
+		return err
+	}
+	return checkStoreFlag(spec, local)
 }
 
 // isDryRun reports whether the job only shows what a real run would do.
@@ -130,10 +158,13 @@ func checkStoreFlag(spec *pb.JobSpec, local LocalConfig) error {
 	if lacksKey := spec.GetFollow() != nil && !jobspec.HasBookmark(spec) && !ReadsStdin(spec); lacksKey && local.StoreURL != "" {
 		return invalidRequestf("this stream's output can't name a bookmark, so it would start over despite --store: add --key NAME")
 	}
+
 	mayOverwrite := spec.GetIncremental() || jobspec.ResetsBookmark(spec)
 	if files := spec.GetSink().GetFiles(); local.StoreURL != "" && files != nil && mayOverwrite {
 		workDir, _ := os.Getwd() // on an error, relative paths are compared as they are
-		if _, inside := location.RelativePath(absolutePath(workDir, files.GetFolder()), absolutePath(workDir, location.Redacted(local.StoreURL))); inside {
+		outputFolder := absolutePath(workDir, files.GetFolder())
+		storeFolder := absolutePath(workDir, location.Redacted(local.StoreURL))
+		if _, inside := location.RelativePath(outputFolder, storeFolder); inside {
 			return invalidRequestf("--overwrite would remove the --store, which is in the output folder: keep the store elsewhere")
 		}
 	}
@@ -163,7 +194,7 @@ func checkProcessorsAvailable(spec *pb.JobSpec, functions *function.Registry) er
 // embeddedRunFunc starts an embedded cluster, runs the job on it, and stops it.
 type embeddedRunFunc func(context.Context, embedded.Config) error
 
-// runEmbedded prepares the job's temporary files, slots and hosts, and calls runOnNewCluster.
+// runEmbedded prepares the job's temporary files, slots and hosts, and passes the resulting configuration to runOn.
 func (r *jobRun) runEmbedded(ctx context.Context, local LocalConfig, runOn embeddedRunFunc) error {
 	return temp.WithFolder(func(folder string) error { return r.runInTempDir(ctx, local, folder, runOn) })
 }
@@ -175,6 +206,7 @@ func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder str
 	if err != nil {
 		return err
 	}
+
 	config := embedded.Config{
 		Slots:         local.Slots,
 		MemoryBytes:   local.MemoryBytes,
@@ -184,8 +216,11 @@ func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder str
 		SSHHostCount:  len(local.SSHHosts),
 		Interrupted:   ctx.Done(),
 		OnUncleanExit: func(err error) { r.emitNoticef("%v", err) },
-		Functions:     local.Functions, Version: local.Version, Logger: local.Logger, IsResumable: local.requiresJournal(),
-		PrewarmSQL: slices.ContainsFunc(jobspec.FlattenedStages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
+		Functions:     local.Functions,
+		Version:       local.Version,
+		Logger:        local.Logger,
+		IsResumable:   local.requiresJournal(),
+		PrewarmSQL:    slices.ContainsFunc(jobspec.FlattenedStages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
 	if r.spec.GetFollow() != nil || r.isDryRun {
 		config.Console = r.newConsole(ctx, local)
@@ -196,9 +231,12 @@ func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder str
 	if r.WantProgramOutput {
 		config.OnProgramOutput = r.emitProgramOutput
 	}
+
 	if len(local.SSHHosts) > 0 && !r.PlanOnly {
 		return r.runOnSSHHosts(ctx, local, config, runOn)
 	}
+
+	// A job that asks for more concurrency gets extra slots, but its queries still use only the configured number.
 	if slots := max(r.chooseSlotCount(local), slotsForResources(r.spec, local)); slots > local.Slots {
 		config.Slots = slots
 		config.Cores = local.Slots
@@ -218,10 +256,11 @@ func LocalEnvironment(explicitTimeZone bool) agent.EnvironmentMode {
 // startCluster starts an embedded cluster, and connects the run to it.
 func (r *jobRun) startCluster(ctx context.Context, config embedded.Config) (*embedded.Cluster, error) {
 	cluster, err := embedded.Start(config)
-	if err == nil {
-		r.client = cluster.Client
+	if err != nil {
+		return nil, err
 	}
-	return cluster, err
+	r.client = cluster.Client
+	return cluster, nil
 }
 
 // stopCluster stops an embedded cluster, after the job's processes have run their exit handlers.
@@ -244,14 +283,21 @@ func (r *jobRun) runUnjournaled(ctx context.Context, local LocalConfig, config e
 		}
 		defer config.BookmarkStore.Close()
 	}
+
 	cluster, err := r.startCluster(ctx, config)
 	if err != nil {
 		return err
 	}
+
+	var jobErr error
 	if local.ReviseAfterPlanning != nil {
-		return cmp.Or(r.planReviseAndRun(ctx, cluster.Context(), local.ReviseAfterPlanning), r.stopCluster(ctx, cluster))
+		jobErr = r.planReviseAndRun(ctx, cluster.Context(), local.ReviseAfterPlanning)
+	} else {
+		jobErr = r.submitAndAwait(ctx, cluster.Context())
 	}
-	return cmp.Or(r.submitAndAwait(ctx, cluster.Context()), r.stopCluster(ctx, cluster))
+
+	stopErr := r.stopCluster(ctx, cluster)
+	return cmp.Or(jobErr, stopErr)
 }
 
 // streamStopGracePeriod is how long an interrupted stream may take to write its last results.
@@ -263,12 +309,15 @@ func (r *jobRun) submitAndAwait(ctx, rpcCtx context.Context) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	// Wait for the answer even after an interruption. The coordinator may have accepted the job, and only a
+
+	// Wait for the response even after an interruption. The coordinator may have accepted the job, and only a
 	// cancellation, which needs the job's ID, removes its staged output.
 	if err := r.submitSpec(rpcCtx, "", api.ReadOnce()); err != nil {
 		return preferInterruptCause(ctx, err)
 	}
-	defer r.cancelOnInterrupt(ctx, rpcCtx)()
+
+	stopHandlingInterrupt := r.cancelOnInterrupt(ctx, rpcCtx)
+	defer stopHandlingInterrupt()
 	return r.awaitJobAndWriteResult(ctx, rpcCtx)
 }
 
@@ -283,8 +332,8 @@ func (r *jobRun) cancelOnInterrupt(ctx, rpcCtx context.Context) (stop func() boo
 	})
 }
 
-// streamMayHaveStarted reports whether a stream may have written results, and so must end with a checkpoint. It asks the
-// coordinator, because the first results can be written before r.latest is updated.
+// streamMayHaveStarted reports whether a stream may have written results, and so must end with a checkpoint. It asks
+// the coordinator, because the first results can be written before r.latestJobStatus is updated.
 func (r *jobRun) streamMayHaveStarted(rpcCtx context.Context) bool {
 	rpcCtx, cancel := context.WithTimeout(rpcCtx, time.Second)
 	defer cancel()
@@ -300,6 +349,7 @@ func (r *jobRun) planReviseAndRun(ctx, rpcCtx context.Context, revise func(*work
 	if err := r.submitAndAwait(ctx, rpcCtx); err != nil {
 		return err
 	}
+
 	r.PlanOnly = false
 	r.summary = &pb.Summary{Local: r.summary.Local}
 	if err := revise(explained); err != nil {

@@ -18,6 +18,7 @@ func peakMemoryBytes() (own, child int64) {
 	if child <= own {
 		child = 0
 	}
+
 	if peak := readProcStatusPeakBytes("/proc/self/status"); peak > 0 {
 		own = peak
 	}
@@ -32,6 +33,7 @@ func readProcStatusPeakBytes(path string) int64 {
 	if err != nil {
 		return 0
 	}
+
 	for line := range strings.Lines(string(data)) {
 		if fields := strings.Fields(line); len(fields) == 3 && fields[0] == "VmHWM:" {
 			kilobytes, _ := strconv.ParseInt(fields[1], 10, 64)

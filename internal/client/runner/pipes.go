@@ -24,7 +24,11 @@ import (
 )
 
 // Standard input and pipes can be read only once, but a batch may run several times. So the runner
-// copies them to temporary files, and the job reads those files.
+// copies them to temporary files, and the job reads those files. The user never sees the paths of these
+// copies, because restoreInputNames replaces them with the original names in every status and error.
+//
+// There are two exceptions. A local stream reads standard input directly, and a job that is submitted without --upload
+// carries a small standard input in its spec (see inlineStdin).
 
 const (
 	// stdinArg stands for standard input in a list of files.
@@ -58,12 +62,15 @@ func (r *jobRun) replacePipesWithFiles(ctx context.Context, folder string) error
 	s := ensureSource(r.spec)
 	pipes := pipeInputs(r.spec)
 	isStream := r.spec.GetFollow() != nil
+
 	switch piped := slices.ContainsFunc(s.GetFiles(), func(name string) bool { return pipes[name] != "" }); {
 	case piped && isStream:
 		return invalidRequestf("a stream can follow a pipe only as standard input: write PROGRAM | millrace run --follow … -")
 	case piped && jobspec.HasFilePerInput(r.spec):
 		return invalidRequestf("--output-name names files after their inputs, but an input is a pipe: leave it out, or name input files")
 	}
+
+	// Add standard input to the pipes to copy, unless a stream reads it directly.
 	switch {
 	case !ReadsStdin(r.spec):
 	case isStream:
@@ -84,6 +91,7 @@ func (r *jobRun) replacePipesWithFiles(ctx context.Context, folder string) error
 	if len(pipes) == 0 {
 		return nil
 	}
+
 	if err := r.copyPipesToFolder(ctx, folder, pipes); err != nil {
 		return preferInterruptCause(ctx, err)
 	}
@@ -93,11 +101,12 @@ func (r *jobRun) replacePipesWithFiles(ctx context.Context, folder string) error
 	return nil
 }
 
-// slowStdinHintDelay is how long a program waits for the end of standard input before the user learns why.
+// slowStdinHintDelay is how long the runner waits for the end of standard input before it explains the delay to the
+// user.
 const slowStdinHintDelay = 2 * time.Second
 
-// scheduleSlowStdinHint emits a note if a job's first step is a program that reads standard input, unless the caller calls
-// stop within slowStdinHintDelay.
+// scheduleSlowStdinHint emits a note if a job's first step is a program that reads standard input, unless the caller
+// calls stop within slowStdinHintDelay.
 func (r *jobRun) scheduleSlowStdinHint() (stop func() bool) {
 	waits := ReadsStdin(r.spec) && r.spec.GetFollow() == nil && r.spec.GetStages()[0].GetCommand() != ""
 	return time.AfterFunc(slowStdinHintDelay, func() {
@@ -117,6 +126,7 @@ func (r *jobRun) copyPipesToFolder(ctx context.Context, folder string, pipes map
 	defer r.startActivityEvents(func() *pb.Activity {
 		return &pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_READING_PIPES, Inputs: names, BytesDone: copied.Load()}
 	})()
+
 	done := make(chan error, len(pipes))
 	for name, from := range pipes {
 		to := source.PipeCopyPath(folder, name)
@@ -126,22 +136,26 @@ func (r *jobRun) copyPipesToFolder(ctx context.Context, folder string, pipes map
 			done <- errors.Join(os.MkdirAll(filepath.Dir(to), 0o700), os.Symlink(file, to))
 			continue
 		}
+
 		file, err := createPipeCopyFile(to)
 		if err != nil {
 			return err
 		}
 		go func() {
-			err := errors.Join(r.copyPipe(from, &countingWriter{file, &copied}), file.Close())
-			if err != nil {
-				err = fmt.Errorf("read %s: %w", name, err)
-				// Backdate the copy. Otherwise the planner would assume that the file is still being written, and wait
-				// for the rest of its last line.
-			} else if r.spec.GetIncremental() {
-				err = os.Chtimes(to, time.Time{}, time.Now().Add(-time.Hour))
+			if err := errors.Join(r.copyPipe(from, &countingWriter{file, &copied}), file.Close()); err != nil {
+				done <- fmt.Errorf("read %s: %w", name, err)
+				return
 			}
-			done <- err
+			if !r.spec.GetIncremental() {
+				done <- nil
+				return
+			}
+			// Backdate the copy. Otherwise the planner would assume that the file is still being written, and wait for
+			// the rest of its last line.
+			done <- os.Chtimes(to, time.Time{}, time.Now().Add(-time.Hour))
 		}()
 	}
+
 	for range pipes {
 		select {
 		case <-ctx.Done(): // a read can't be cancelled, so its goroutine is left behind
@@ -182,6 +196,7 @@ func (r *jobRun) restoreInputNames(job *pb.Job) {
 	if len(r.inputNamesByCopyPath) == 0 {
 		return
 	}
+
 	f := job.GetFailure()
 	if f != nil {
 		f.Message = r.withOriginalInputNames(f.Message)
@@ -189,6 +204,7 @@ func (r *jobRun) restoreInputNames(job *pb.Job) {
 		f.Input = r.withOriginalInputNames(f.Input)
 		note.ReplaceFileNames(r.withOriginalInputNames, f.Notes...)
 	}
+
 	if stats := job.GetStats(); stats != nil {
 		stats.Retrying = r.withOriginalInputNames(stats.Retrying)
 		for _, reason := range stats.GetReasons() {
@@ -199,11 +215,12 @@ func (r *jobRun) restoreInputNames(job *pb.Job) {
 		}
 		for _, slow := range stats.GetSlow() {
 			slow.SlowRecord = r.withOriginalInputNames(slow.SlowRecord)
-			if place := slow.GetPlace(); place != nil {
-				place.File = r.withOriginalInputNames(place.File)
+			if position := slow.GetPlace(); position != nil {
+				position.File = r.withOriginalInputNames(position.File)
 			}
 		}
 	}
+
 	for _, bad := range slices.Concat(f.GetBadRecords(), job.GetStats().GetSkipped()) {
 		bad.File = cmp.Or(r.inputNamesByCopyPath[bad.File], bad.File)
 		bad.Reason = r.withOriginalInputNames(bad.Reason)
@@ -267,6 +284,7 @@ func (r *jobRun) inlineStdin(ctx context.Context) error {
 	case !slices.Contains([]pb.Format{pb.Format_FORMAT_UNSPECIFIED, pb.Format_FORMAT_LINES, pb.Format_FORMAT_JSON}, s.GetFormat()):
 		return cannotInlineStdinError("it is " + jobspec.EnumShortName(s.GetFormat()) + ", not lines")
 	}
+
 	data, err := readAllCancellable(ctx, io.LimitReader(r.Stdin, jobspec.MaxInlineBytes+1))
 	switch {
 	case err != nil:
@@ -278,15 +296,18 @@ func (r *jobRun) inlineStdin(ctx context.Context) error {
 	case bytes.ContainsRune(data, 0) || !source.MayBeText(data):
 		return cannotInlineStdinError("it is not text")
 	}
+
 	if s.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
 		s.Format = source.DetectTextFormat(data, source.FirstStepTakesRawBytes(r.spec))
 		if s.GetFormat() == pb.Format_FORMAT_CSV {
 			return cannotInlineStdinError("it looks like CSV with a header (--format lines sends it as lines)")
 		}
 	}
+
 	s.Files = nil
 	s.Stdin = false
 	s.Records = strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
+
 	if jobspec.UsesInvocationMode(r.spec, jobspec.InvokePerRecord) {
 		return nil
 	}

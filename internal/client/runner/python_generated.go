@@ -13,11 +13,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 )
 
+// When a Python session submits a function, the Python client generates a module that loads it. Comments at the start
+// of that module, called directives, name the local files that the function needs: "attach" names one accompanying
+// file, and "modules" lists the user's own modules and packages as JSON. This file adds both to the job's uploads.
+
 func isGeneratedPythonStage(stage *pb.Stage) bool {
 	return jobspec.HasGeneratedModule(stage.GetPython())
 }
 
-// pythonAttachmentPaths returns the files that accompany a job's generated Python modules. Every worker needs these files.
+// pythonAttachmentPaths returns the files that accompany a job's generated Python modules. Every worker needs these
+// files.
 func pythonAttachmentPaths(spec *pb.JobSpec) (paths []string) {
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		if path := jobspec.ModuleDirectiveValue(stage, "attach"); path != "" {
@@ -27,8 +32,8 @@ func pythonAttachmentPaths(spec *pb.JobSpec) (paths []string) {
 	return paths
 }
 
-// addPythonAttachments adds the files from attachments to the upload list. Workers put them in the folder in which the
-// job's programs run.
+// addPythonAttachments adds the files from pythonAttachmentPaths to the upload list. Workers put them in the folder in
+// which the job's programs run.
 func (u *uploadList) addPythonAttachments(spec *pb.JobSpec) error {
 	for _, path := range pythonAttachmentPaths(spec) {
 		if err := u.addProgramFileAs(filepath.Base(path), path); err != nil {
@@ -42,9 +47,9 @@ func uploadsPythonModules(stage *pb.Stage) bool {
 	return jobspec.ModuleDirectiveValue(stage, "modules") != ""
 }
 
-// selectModuleFiles returns the absolute paths of the files of the modules that a job's generated stages import. The
-// result includes those of the named files, from --upload-file, that are inside one of the packages. If a module
-// might locate them through __file__, it includes all of them.
+// selectModuleFiles returns the absolute paths of the module files that a job's generated stages import. The argument
+// named lists the files from --upload-file. The result includes those that are inside an imported package, and also
+// those inside the working directory if a module might locate them through __file__.
 func selectModuleFiles(selection *pyimports.FileSelector, spec *pb.JobSpec, named []string) (files []string, _ error) {
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		if !uploadsPythonModules(stage) {
@@ -85,13 +90,14 @@ func resolvedWorkDir() string {
 	return folder
 }
 
-// rebasePathsInside returns the paths that are inside a folder, spelled with the folder's path. Comparing prefixes isn't
-// enough, because Python resolves the links in its working directory and Go doesn't.
+// rebasePathsInside returns the paths that are inside a folder, spelled with the folder's path. Comparing prefixes
+// isn't enough, because Python resolves the links in its working directory and Go doesn't.
 func rebasePathsInside(folder string, paths []string) (inside []string) {
 	wanted, err := os.Stat(folder)
 	if err != nil {
 		return nil
 	}
+
 	for _, path := range paths {
 		path, _ = filepath.Abs(path) // the caller has already found the working directory
 		for parent := filepath.Dir(path); parent != filepath.Dir(parent); parent = filepath.Dir(parent) {

@@ -7,12 +7,14 @@ import (
 	"github.com/millrace/millrace/internal/contract/resources"
 )
 
-// slotsForResources returns the number of slots that a job needs so that each stage gets the cores it asks for, and
-// all GPUs are used.
+// slotsForResources returns the number of slots that a job needs so that each stage gets the cores it asks for, and all
+// GPUs are used. It is the cores of one lease times the number of concurrent leases. For example, a stage with --cpus 2
+// and --gpus 0.5 on a machine with two GPUs runs four leases at once, and so needs eight slots.
 func slotsForResources(spec *pb.JobSpec, local LocalConfig) int {
 	if !local.AllowExtraSlots {
 		return local.Slots
 	}
+
 	cpus := 0
 	leases := 1
 	concurrency := 0
@@ -25,6 +27,7 @@ func slotsForResources(spec *pb.JobSpec, local LocalConfig) int {
 			leases = max(leases, share.CountFittingOn(len(local.GPUs)))
 		}
 	}
+
 	if cpus > 1 {
 		leases = max(leases, concurrency)
 	}

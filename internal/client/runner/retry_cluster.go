@@ -12,23 +12,28 @@ import (
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
+// A job on a cluster is continued in two ways: explicitly with Retry, or by a submission that repeats the job's key
+// (attachToExistingJob). In both cases the coordinator decides which work runs again. The client sends the current
+// code, and avoids emitting program output from before the retry.
+
 // ClusterRetry configures the retry of a job on a cluster.
 type ClusterRetry struct {
 	// Job is the job's current status.
 	Job *pb.Job
 	// Request has the user's changes.
 	Request *pb.RetryJobRequest
-	// SubmissionRecord is the journal that this machine saved when it submitted the job. It lists the job's code files. If
-	// it is nil, the retry reads no local file.
+	// SubmissionRecord is the journal that this machine saved when it submitted the job. It lists the job's code files.
+	// If it is nil, the retry reads no local file.
 	SubmissionRecord *journalpb.Header
-	// Wait makes Retry wait for the job, as Follow does.
+	// Wait makes Retry wait for the job, as Watch does.
 	Wait bool
 }
 
 // IsDoneButUndelivered reports whether the job is done, but its result has never reached the client that waited
 // for it.
 func (c ClusterRetry) IsDoneButUndelivered() bool {
-	return c.Wait && c.Job.GetState() == pb.JobState_JOB_STATE_DONE && c.SubmissionRecord.GetOutput() != nil && !c.SubmissionRecord.GetComplete()
+	isUndelivered := c.SubmissionRecord.GetOutput() != nil && !c.SubmissionRecord.GetComplete()
+	return c.Wait && c.Job.GetState() == pb.JobState_JOB_STATE_DONE && isUndelivered
 }
 
 // Retry runs the failed or unfinished work of an ended job again.
@@ -39,10 +44,13 @@ func Retry(ctx context.Context, client *api.Client, c ClusterRetry, o Options) e
 	if c.Wait && r.WantProgramOutput {
 		r.preRetryLogEntries = fetchLogEntryKeys(ctx, client, c.Job.GetId())
 	}
+
 	retry, err := r.sendRetryRequest(ctx, c)
 	if err != nil || !c.Wait {
 		return r.emitEndEvent(ctx, preferInterruptCause(ctx, err))
 	}
+
+	// The retry of an incremental job's failed records adds to the earlier output. Any other retry prints everything.
 	if onlyAdds := r.clientCommitsBookmark() && retry.GetRecords() > 0; !onlyAdds {
 		r.notifyStdoutReplay()
 	}
@@ -60,6 +68,7 @@ func (r *jobRun) sendRetryRequest(ctx context.Context, c ClusterRetry) (*pb.Retr
 	if obstacle := c.SubmissionRecord.GetObstacle(); obstacle != "" {
 		return nil, rpc.Errorf(api.Conflict, "job %s %s", c.Request.GetId(), obstacle)
 	}
+
 	if err := r.addCurrentCodeToRetry(c.Request, c.SubmissionRecord); err != nil {
 		return nil, err
 	}
@@ -68,6 +77,7 @@ func (r *jobRun) sendRetryRequest(ctx context.Context, c ClusterRetry) (*pb.Retr
 		r.warnIfStartUnconfirmed(ctx)
 		return nil, err
 	}
+
 	r.latestJobStatus.Store(retry.GetJob())
 	r.summary.Retry = newRetryOutcome(retry)
 	r.notifyCodeChanged(append(retry.GetChangedCode(), refreshScriptVersions(c.SubmissionRecord)...))
@@ -80,8 +90,8 @@ func (r *jobRun) notifyStdoutReplay() {
 	}
 }
 
-// onlyReprintsResult reports whether a submission with a repeated key merely prints the result again: the job is
-// done, and the submission names no output file. The earlier receipt is then kept, because it may name an output
+// onlyReprintsResult reports whether a submission with a repeated key merely prints the result again: the job is done,
+// and the submission names no output file. The earlier submission record is then kept, because it may name an output
 // file.
 func (r *jobRun) onlyReprintsResult(s Submission) bool {
 	return r.latestJobStatus.Load().GetState() == pb.JobState_JOB_STATE_DONE && s.Record.GetOutput().GetFile() == ""
@@ -98,8 +108,10 @@ func (r *jobRun) attachToExistingJob(ctx context.Context, s Submission, response
 			r.preRetryLogEntries = fetchLogEntryKeys(ctx, r.client, job.GetId())
 			maps.DeleteFunc(r.preRetryLogEntries, func(entry logEntryKey, _ bool) bool { return entry.unixNanos > r.startedAt.UnixNano() })
 		}
+
 	case response.GetChangesIgnored() && !api.Ended(job.GetState()):
 		r.emitNoticef("job %s has this key and still runs, with its earlier limits and code: to change them, run millrace cancel %[1]s, and repeat this command", job.GetId())
+
 	case job.GetState() == pb.JobState_JOB_STATE_DONE:
 		r.emitNote(note.AlreadyComplete.New("job", job.GetId(), "key", s.IdempotencyKey,
 			"detail", "; if its code or input has changed since, choose another --key to run it again"))

@@ -28,6 +28,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file resumes a local job from its journal. That happens for `millrace retry` (PrepareLocalRetry), for a run that
+// repeats the key of an incomplete job (resolveJobWithSameKey), and for an incremental job whose last run didn't finish
+// (finishEarlierIncrementalRun). All three take the same steps:
+//
+//  1. decideRetryAction collects the facts about the earlier job, and lets package retries decide what to do with it.
+//  2. prepareResume switches the run to that job's spec, journal and working directory.
+//  3. resumeAndAwait continues the job, after the embedded cluster has loaded it from the journal.
+
 // LocalRetry is a local run that can be continued. To continue it, pass it to Run as LocalConfig.RunToRetry.
 type LocalRetry struct {
 	// Spec is the job with the retry's changes.
@@ -37,13 +45,14 @@ type LocalRetry struct {
 	request *pb.RetryJobRequest
 }
 
-// PrepareLocalRetry prepares the retry of a locked journal, or returns an error that says why no retry is possible. It adds
-// the text of any edited Python files to the request in the parameter changes.
+// PrepareLocalRetry prepares the retry of a locked journal, or returns an error that says why no retry is possible. It
+// adds the current text of the job's Python files to changes.
 func PrepareLocalRetry(ctx context.Context, past *journal.Journal, changes *pb.RetryJobRequest) (*LocalRetry, error) {
 	_, spec, err := decideRetryAction(ctx, retries.ByUserRetry, past, LocalConfig{}, nil)
 	if err != nil {
 		return nil, err
 	}
+
 	changes.Modules = map[string]string{}
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		if err := checkNeedsNoPythonSession(past, spec, stage); err != nil {
@@ -68,7 +77,7 @@ func checkNeedsNoPythonSession(past *journal.Journal, spec *pb.JobSpec, stage *p
 	switch {
 	case !isGeneratedPythonStage(stage):
 		return nil
-	case !spec.GetIncremental():
+	case !spec.GetIncremental(): // refuse with the remedy above
 	case !jobspec.ResultGoesToClient(spec.GetSink()) && jobspec.ModuleDirectiveValue(stage, "attach") == "":
 		return nil
 	case past.Committed == nil:
@@ -86,8 +95,9 @@ func newLocalRetry(past *journal.Journal, spec *pb.JobSpec, changes *pb.RetryJob
 	return &LocalRetry{spec, past, changes}, rpc.ValidationError(append(validationErrs, jobspec.Check(spec)...))
 }
 
-// decideRetryAction returns what a request does with the job of a journal. If the job continues, it also returns the job's
-// spec. The error is either the refusal, or says that the journal can't be read.
+// decideRetryAction decides what a request does with the job of a journal, such as resuming it or starting a new one.
+// If the job can be resumed, it also returns the job's spec. The error is either the refusal, or says that the journal
+// can't be read.
 func decideRetryAction(
 	ctx context.Context, request retries.Trigger, past *journal.Journal, local LocalConfig, submitted *workpb.JobIdentity,
 ) (retries.Action, *pb.JobSpec, error) {
@@ -100,22 +110,26 @@ func decideRetryAction(
 	return action, spec, cmp.Or(err, readErr)
 }
 
-// loadRetryFacts adds the facts that come from other journals and from the job's log. It returns the spec from the log.
+// loadRetryFacts fills in the fields of job that come from other journals and from the job's log. It returns the spec
+// from the log, or nil if the job can't be resumed.
 func loadRetryFacts(ctx context.Context, past *journal.Journal, job *retries.EarlierJob) (_ *pb.JobSpec, err error) {
 	if past.Complete {
 		return nil, nil
 	}
+
 	// Look for running jobs before committed jobs, because a running job may commit between the two checks.
 	job.RunningSupersedingJob = past.RunningSupersedingJob(ctx)
 	job.SupersededBy, err = past.FindSupersedingJob(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	if !past.Job.GetRetriable() {
 		job.NotRetriableReason = cmp.Or(past.Obstacle, "it was killed, and a query survives that only with --key or --store")
 		return nil, nil
 	}
 	job.IsTakenOverByLaterRun = !past.CanRetry(ctx)
+
 	switch stored, err := past.ReadStoredJob(ctx); {
 	case !slices.Contains(protocol.SupportedPlanVersions(), past.Version):
 		job.NotRetriableReason = "another version of millrace has planned it"
@@ -139,6 +153,7 @@ func (r *jobRun) runLocalRetry(ctx context.Context, local LocalConfig) error {
 	if err := run.prepareResume(local.RunToRetry); err != nil {
 		return err
 	}
+
 	unlock, err := run.journalStore.LockBookmark(ctx, run.journalHeader)
 	if err != nil {
 		return err
@@ -147,12 +162,14 @@ func (r *jobRun) runLocalRetry(ctx context.Context, local LocalConfig) error {
 	return r.runEmbedded(ctx, local, run.runOnNewCluster)
 }
 
-// prepareResume makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
+// prepareResume makes this run continue an earlier run. It changes the process's working directory to the earlier
+// run's.
 func (r *journaledRun) prepareResume(retry *LocalRetry) error {
 	r.spec = retry.Spec
 	r.journal = retry.journal
 	r.journalHeader = retry.journal.Header
 	r.retryRequest = retry.request
+
 	// Compare the paths as text, because the paths in the job's plan use exactly this spelling.
 	if workDir, _ := os.Getwd(); workDir == r.journalHeader.WorkDir {
 		return nil
@@ -168,19 +185,23 @@ func (r *journaledRun) prepareResume(retry *LocalRetry) error {
 
 func changeDirectory(to string) error { return errors.Join(os.Chdir(to), os.Setenv("PWD", to)) }
 
-// resolveJobWithSameKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
-// complete, resolveJobWithSameKey returns true, and the run has nothing more to do.
+// resolveJobWithSameKey looks up the job that has the run's key. If that job is incomplete, it either prepares this run
+// to resume the job, or discards the job so that a new one can start. If the job is complete, it reports that and
+// returns true, and the run has nothing more to do.
 func (r *journaledRun) resolveJobWithSameKey(ctx context.Context) (isComplete bool, err error) {
 	h := r.journalHeader
 	if !h.TemporaryKey {
 		h.Input = inputVersion(ctx, r.spec)
 	}
+
 	old, err := r.journalStore.FindByKey(ctx, h.Key)
 	if errors.Is(err, journal.ErrNotFound) {
 		return false, nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return false, fmt.Errorf("read the job of the key %q: %w", h.Key, err)
 	}
+
 	var lockErr error
 	if old.Complete {
 		_ = old.FinishCleanup(ctx) // ignore the error, because the result is valid anyway
@@ -188,19 +209,28 @@ func (r *journaledRun) resolveJobWithSameKey(ctx context.Context) (isComplete bo
 		lockErr = old.Lock(ctx)
 	}
 	r.journal = old
+
+	// That the key belongs to a different job is the more useful error, even if that job is locked. Other refusals
+	// wait until below, because --if-changed restart overrides them.
 	action, spec, err := decideRetryAction(ctx, retries.ByJobKey, old, r.localConfig, h.Identity)
 	if err != nil && note.KeyTaken.Is(api.AsError(err).Note) {
 		return false, err
-	} else if lockErr != nil {
+	}
+	if lockErr != nil {
 		return false, lockErr
 	}
+
 	changed := changedCodeFiles(old.Code, h.Code)
 	inputChanged := old.Input != "" && h.Input != "" && old.Input != h.Input
 	if inputChanged {
 		changed = append(changed, "the input")
 	}
+
+	// A job that has produced nothing is planned again, and so sees the changed input.
 	onlyFailed := note.NoInvocationSucceeded.Caused(old.Job.GetFailure()) && len(r.spec.GetStages()) == 1
-	plansAgain := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0 || onlyFailed
+	finishedNoBatch := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0
+	plansAgain := finishedNoBatch || onlyFailed
+
 	switch {
 	case action == retries.ReturnExistingJob:
 		return true, r.reportCompletedJob(ctx, old, changed)
@@ -213,13 +243,15 @@ func (r *journaledRun) resolveJobWithSameKey(ctx context.Context) (isComplete bo
 	case inputChanged && !plansAgain:
 		r.emitNoticef("the input has changed since job %s began: new files and changes to finished records are ignored", old.Job.GetId())
 	}
+
 	old.Keep = h.Keep
 	old.Definitions = h.Definitions
 	old.TemporaryKey = old.TemporaryKey && h.TemporaryKey
 	return false, r.prepareResumeWithNewSettings(old, spec)
 }
 
-// prepareResumeWithNewSettings makes this run continue the job of a locked journal, with this run's limits, variables and code.
+// prepareResumeWithNewSettings makes this run continue the job of a locked journal, with this run's limits, variables
+// and code.
 func (r *journaledRun) prepareResumeWithNewSettings(old *journal.Journal, spec *pb.JobSpec) error {
 	reopened, err := newLocalRetry(old, spec, &pb.RetryJobRequest{Like: jobspec.CloneWithoutInputData(r.spec)})
 	if err != nil {
@@ -228,8 +260,8 @@ func (r *journaledRun) prepareResumeWithNewSettings(old *journal.Journal, spec *
 	return r.prepareResume(reopened)
 }
 
-// discardEarlierJob discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
-// would duplicate the earlier job's output.
+// discardEarlierJob discards the earlier job that has the run's key, so that a new job can start. It refuses if the new
+// job would duplicate the earlier job's output.
 func (r *journaledRun) discardEarlierJob(ctx context.Context, changed []string) error {
 	replacesOutput := r.clientReadsResult() || r.journalHeader.Identity.GetOverwritesOutput()
 	if old := r.journal; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || r.sendsMessagesWithoutBookmark()) {
@@ -261,11 +293,13 @@ func (r *journaledRun) reportCompletedJob(ctx context.Context, old *journal.Jour
 		}
 	}
 	r.emitNote(note.AlreadyComplete.New("key", old.Key, "job", id, "detail", detail))
+
 	r.startedAt = time.Now()
 	r.latestJobStatus.Store(old.Job)
 	if !old.IsRemovedOrExpired() {
 		r.summary.Local.Journal = id
 	}
+
 	if !r.writesResultToStdout(r.localConfig) {
 		r.summary.WallTime = durationpb.New(0)
 		return nil
@@ -273,6 +307,7 @@ func (r *journaledRun) reportCompletedJob(ctx context.Context, old *journal.Jour
 	if old.IsRemovedOrExpired() || !old.HasBatches {
 		return rpc.Errorf(api.Conflict, "the result of job %s was not kept, so it can't be printed again: choose another --key to run the job again", id)
 	}
+
 	client, disconnect, err := old.Connect(ctx)
 	if err != nil {
 		return err
@@ -282,8 +317,8 @@ func (r *journaledRun) reportCompletedJob(ctx context.Context, old *journal.Jour
 	return preferInterruptCause(ctx, r.awaitJobAndWriteResult(ctx, ctx))
 }
 
-// resumeAndAwait continues the job that the embedded cluster has loaded from its log, and waits for the job to end. If the
-// job's result is already complete, resumeAndAwait only delivers the result.
+// resumeAndAwait continues the job that the embedded cluster has loaded from its log, and waits for the job to end. If
+// the job's result is already complete, resumeAndAwait only delivers the result.
 func (r *journaledRun) resumeAndAwait(ctx, rpcCtx context.Context) error {
 	r.startedAt = time.Now()
 	job, err := r.client.Get(rpcCtx, r.retryRequest.GetId())
@@ -291,6 +326,8 @@ func (r *journaledRun) resumeAndAwait(ctx, rpcCtx context.Context) error {
 		return err
 	}
 	r.latestJobStatus.Store(job)
+
+	// A job whose process was killed continues by itself. One that has ended needs a retry request.
 	retry := &pb.RetryJobResponse{Job: job}
 	retriesRecords := job.GetRetriable() && !r.isFirstCommitPending()
 	if api.Ended(job.GetState()) && (retriesRecords || !api.HasResult(job)) {
@@ -304,13 +341,18 @@ func (r *journaledRun) resumeAndAwait(ctx, rpcCtx context.Context) error {
 		}
 		r.latestJobStatus.Store(retry.GetJob())
 	}
+
 	r.announceResume(retry)
-	if hasInvocations := jobspec.UsesInvocationMode(r.spec, jobspec.InvokePerFile) ||
-		jobspec.UsesInvocationMode(r.spec, jobspec.InvokePerRecord); hasInvocations && wasInterrupted(job) {
+	hasInvocations := jobspec.UsesInvocationMode(r.spec, jobspec.InvokePerFile) ||
+		jobspec.UsesInvocationMode(r.spec, jobspec.InvokePerRecord)
+	if hasInvocations && wasInterrupted(job) {
 		r.emitHintf("interrupted invocations start again; very short invocations, and invocations for -o FOLDER/, share batches, so the last finished ones may run again too")
 	}
-	defer r.cancelOnInterrupt(ctx, rpcCtx)()
+
+	stopHandlingInterrupt := r.cancelOnInterrupt(ctx, rpcCtx)
+	defer stopHandlingInterrupt()
 	err = r.awaitJobAndWriteResult(ctx, rpcCtx)
+
 	r.summarizeRetry(retry)
 	if retry.GetFolder() != "" {
 		// Leave the output out of the summary, because its totals would include the earlier run's files.
@@ -327,10 +369,11 @@ func wasInterrupted(job *pb.Job) bool {
 	return !api.Ended(job.GetState()) || job.GetState() == pb.JobState_JOB_STATE_CANCELLED || note.StartedOnce.Caused(job.GetFailure())
 }
 
-// acceptsEditedFiles reports whether a continued job reads its unfinished files as they are now. Without --if-changed keep,
-// it does so only if each file is one item, which then has no output yet, and if the user has edited a file since the
-// job ended. An earlier change may be damage by the failed program. An incremental job is excluded, because its
-// bookmark has the old version.
+// acceptsEditedFiles reports whether a resumed job may read input files that have changed since it was planned. With
+// --if-changed keep, it always may. Otherwise this is meant for a user who has repaired a bad file. Each file must be
+// one item, so that an unfinished file has no output yet, and a file must have been edited after the job ended, because
+// an earlier change may be damage by the failed program. An incremental job is excluded, because its bookmark has the
+// old version.
 func (r *journaledRun) acceptsEditedFiles(ctx context.Context) bool {
 	switch job := r.journalHeader.Job; {
 	case r.retryRequest == nil:
@@ -355,17 +398,19 @@ func treatsEachFileAsOneItem(spec *pb.JobSpec) bool {
 	case jobspec.PassesPathsToProgram(spec), src.GetFormat() == pb.Format_FORMAT_FILES, !slices.ContainsFunc(src.GetFiles(), isText):
 		return true
 	}
+
 	first := spec.GetStages()[0]
 	return first.GetCommand() != "" && jobspec.StageInvocationMode(spec, first) == jobspec.InvokePerBatch && spec.GetBatch() == nil
 }
 
-// isFirstCommitPending reports whether an incremental job has yet to deliver its first result. A retry of its dead-lettered
-// records only adds to that result.
+// isFirstCommitPending reports whether an incremental job has yet to deliver its first result. A retry of its
+// dead-lettered records only adds to that result.
 func (r *journaledRun) isFirstCommitPending() bool {
 	return r.spec.GetIncremental() && r.journalHeader.Committed == nil
 }
 
-// announceResume tells the user how a job continues.
+// announceResume tells the user how a job continues, and which code has changed. It also stores the current versions of
+// the code in the journal's header.
 func (r *journaledRun) announceResume(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
 	if n := retry.GetRecords(); n > 0 {
@@ -379,11 +424,13 @@ func (r *journaledRun) announceResume(retry *pb.RetryJobResponse) {
 	} else if stats := retry.GetJob().GetStats(); stats.GetBatchesDone() > 0 {
 		text += " after " + view.FormatItemProgress(stats)
 	}
+
 	printsAgain := r.writesResultToStdout(r.localConfig) && (!r.spec.GetIncremental() || r.isFirstCommitPending())
 	if fromPython := slices.ContainsFunc(jobspec.FlattenedStages(r.spec), isGeneratedPythonStage); printsAgain && !fromPython {
 		text += "; standard output is printed again from its start"
 	}
 	r.emitNoticef("%s", text)
+
 	code := computeFingerprint(r.spec, nil).CodeVersionsByPath
 	r.notifyCodeChanged(changedCodeFiles(r.journalHeader.Code, code))
 	r.journalHeader.Code = code
@@ -402,18 +449,20 @@ func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
 	return computeFingerprint(nil, files).InputHash
 }
 
-// MayReplaceOutputFile reports whether a run with a key may start although its output file exists. That is allowed if the
-// earlier job with this key wrote the file. It is also allowed if that job is complete, because the run then
-// writes nothing.
+// MayReplaceOutputFile reports whether a run with a key may start although its output file exists. That is allowed if
+// the earlier job with this key wrote the file. It is also allowed if that job is complete, because the run then writes
+// nothing.
 func (l LocalConfig) MayReplaceOutputFile(ctx context.Context) bool {
 	if l.IdempotencyKey == "" || FileStatVersion(l.OutputFile) == "" {
 		return false
 	}
+
 	s, err := journal.OpenExisting(ctx, l.StoreURL)
 	if err != nil { // drop the error, because the run itself reports a store that it can't open
 		return false
 	}
 	defer s.Close()
+
 	old, err := s.FindByKey(ctx, l.IdempotencyKey)
 	return err == nil && (old.Complete || old.Output.GetReplaces() == FileStatVersion(l.OutputFile))
 }
@@ -427,6 +476,7 @@ func FileStatVersion(path string) string {
 		}
 		return ""
 	}
+
 	var anywhere *dataroots.Roots
 	b, key, err := anywhere.Bucket(path)
 	if err != nil {

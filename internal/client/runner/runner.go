@@ -1,11 +1,14 @@
-// Package runner starts a job, follows it and reads its result, in this process or on a cluster. It
+// Package runner starts a job, watches it and reads its result, in this process or on a cluster. It
 // decides when a result is read, what an interruption does, and which error describes the outcome. It
 // reports everything as events. The caller prints the events and chooses an exit status.
 //
-// [Run], [Submit], [Follow] and [Retry] differ only in how they obtain a job. The last event of each
+// [Run], [Submit], [Watch] and [Retry] differ only in how they obtain a job. The last event of each
 // call is an End event, which describes the error that the call returns. Cancelling the context
 // interrupts the call; the error then wraps the context's cause. The error code [api.Invalid] means that
 // the request is wrong, and [api.Failed] means that the job failed.
+//
+// To read the package, begin with local.go or submit.go, which start a job. Both continue in watch.go, which waits for
+// the job and delivers its result.
 package runner
 
 import (
@@ -35,14 +38,14 @@ type Options struct {
 	// Emit receives the events, one at a time, and must not change them. The job may stall while
 	// Emit blocks.
 	Emit func(*pb.Event)
-	// Output receives the job's result. Before Run or Submit, call Output.Prepare with the job's spec.
-	// If Output is nil, Follow and Retry don't read the result.
+	// Output receives the job's result. Before Run or Submit, call Output.NegotiateFormat with the job's spec.
+	// If Output is nil, Watch and Retry don't read the result.
 	Output *output.Writer
 	// Stdin is the job's standard input.
 	Stdin *os.File
 	// PlanOnly makes Run and Submit plan the job without running it.
 	PlanOnly bool
-	// OnPlan receives the job's plan if Explain is set.
+	// OnPlan receives the job's plan if PlanOnly is set.
 	OnPlan func(*workpb.ExplainJobResponse)
 	// OnJobDetail receives the details of a job that is done. It may be nil.
 	OnJobDetail func(*pb.JobDetail)
@@ -57,11 +60,11 @@ type Options struct {
 	WantDeadLetters   bool
 }
 
-// jobRun is the state of one call of Run, Submit, Follow or Retry.
+// jobRun is the state of one call of Run, Submit, Watch or Retry.
 type jobRun struct {
 	Options
 	client *api.Client
-	spec   *pb.JobSpec // nil in Follow and Retry, whose job was submitted earlier
+	spec   *pb.JobSpec // nil in Watch and Retry, whose job was submitted earlier
 	// inputNamesByCopyPath maps the path of a temporary copy to the input name that the user gave. Pipes are
 	// copied to files before the job reads them.
 	inputNamesByCopyPath map[string]string
@@ -89,8 +92,8 @@ type jobRun struct {
 	isDryRun          bool   // see LocalConfig.isDryRun
 	abortLocalCluster func() // stops a local job if its store can't record the cancellation; may be nil
 
-	observerMu   sync.Mutex // held while Observe runs, so that an interruption can't miss stopObserver
-	stopObserver func()     // the function that the latest call of Observe returned
+	observerMu   sync.Mutex // held while StartObserver runs, so that an interruption can't miss stopObserver
+	stopObserver func()     // the function that the latest call of StartObserver returned
 
 	emitMu            sync.Mutex
 	noticesForJournal []*pb.Note // the first few notices that were emitted, to be saved in the run's journal
@@ -108,6 +111,7 @@ func Watch(ctx context.Context, client *api.Client, id string, o Options) error 
 	if err != nil {
 		return r.emitEndEvent(ctx, preferInterruptCause(ctx, err))
 	}
+
 	r.readsPreRetryResult = job.GetHasEarlierResult() && r.clientReadsResult()
 	r.startedAt = job.GetSubmitted().AsTime()
 	// The wall time is measured until now. Move its start forward by the time since the job ended, so that only
@@ -126,6 +130,7 @@ func newRetryOutcome(retry *pb.RetryJobResponse) *pb.RetryOutcome {
 func (r *jobRun) summarizeRetry(retry *pb.RetryJobResponse) {
 	outcome := newRetryOutcome(retry)
 	r.summary.Retry = outcome
+
 	switch last := r.latestJobStatus.Load(); {
 	case api.Finished(last.GetState()):
 		deadLetteredAgain := deadLetterCount(last) - deadLetterCount(retry.GetJob())
@@ -140,14 +145,16 @@ func (r *jobRun) summarizeRetry(retry *pb.RetryJobResponse) {
 func (r *jobRun) emit(event *pb.Event) {
 	r.emitMu.Lock()
 	defer r.emitMu.Unlock()
-	if !r.hasEmittedEnd {
-		r.hasEmittedEnd = event.GetEnd() != nil
-		event.Time = timestamppb.Now()
-		if n := event.GetNote(); n.GetSeverity() == note.Notice && len(r.noticesForJournal) < note.MaxAttemptNotes {
-			r.noticesForJournal = append(r.noticesForJournal, n)
-		}
-		r.Emit(event)
+	if r.hasEmittedEnd {
+		return
 	}
+
+	r.hasEmittedEnd = event.GetEnd() != nil
+	event.Time = timestamppb.Now()
+	if n := event.GetNote(); n.GetSeverity() == note.Notice && len(r.noticesForJournal) < note.MaxAttemptNotes {
+		r.noticesForJournal = append(r.noticesForJournal, n)
+	}
+	r.Emit(event)
 }
 
 func (r *jobRun) emitNote(n *pb.Note) { r.emit(&pb.Event{Kind: &pb.Event_Note{Note: n}}) }
@@ -164,7 +171,7 @@ func (r *jobRun) emitNoticef(format string, args ...any) {
 	r.emitNote(note.ClientNotice.New("message", protocol.Truncate(fmt.Sprintf(format, args...), maxEventTextBytes)))
 }
 
-// emitHintf is like notef, but --quiet hides the note.
+// emitHintf is like emitNoticef, but --quiet hides the note.
 func (r *jobRun) emitHintf(format string, args ...any) {
 	r.emitNote(note.ClientHint.New("message", protocol.Truncate(fmt.Sprintf(format, args...), maxEventTextBytes)))
 }
@@ -223,12 +230,14 @@ func (r *jobRun) emitEndEvent(ctx context.Context, err error) error {
 		r.summary.Job = proto.CloneOf(r.summary.Job)
 		r.summary.Job.EarlierJob = r.finishedEarlierJobID
 	}
-	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) {
+
+	if isInterruption := ctx.Err() != nil && errors.Is(err, context.Cause(ctx)); isInterruption {
 		SetSummaryError(r.summary, api.Cancelled, err)
 	} else if err != nil {
 		err = r.addRepeatedCallsWarning(err)
 		SetSummaryError(r.summary, api.CodeOf(err), err)
 	}
+
 	r.emit(&pb.Event{Kind: &pb.Event_End{End: r.summary}})
 	return err
 }

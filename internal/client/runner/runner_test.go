@@ -70,7 +70,7 @@ func TestInterrupt_CancelsJobAndReturnsCause(t *testing.T) {
 	}
 }
 
-// interruptingConn interrupts the user after the coordinator has handled a call, and before the answer arrives.
+// interruptingConn simulates an interruption after the coordinator has handled a call, and before the response arrives.
 type interruptingConn struct {
 	grpc.ClientConnInterface
 	interrupt func()

@@ -13,6 +13,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// By default a local run has one slot per core, and each call of a program or a synchronous function occupies a slot.
+// A job with -j 100 on eight cores would therefore run only eight calls at once. This file raises the number of slots
+// to match the job's concurrency, as far as the limit on open files allows. A Python function that is async or uses
+// threads needs only one slot, because all its calls run in one process.
+
 const (
 	// openFilesPerProcess is how many open files a batch needs for one program: its pipes, input and output.
 	openFilesPerProcess = 10
@@ -43,6 +48,7 @@ func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit 
 	if max(wanted, pythonSlots) <= local.Slots {
 		return local.Slots, ""
 	}
+
 	maxSlots := embedded.MaxSlots
 	cause := "one machine"
 	if fit := (maxOpenFiles() - reservedOpenFiles) / (openFilesPerProcess * max(len(stages), 1)); fit < maxSlots {
@@ -53,6 +59,8 @@ func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit 
 		maxSlots = local.Slots
 		cause = "--slots"
 	}
+
+	// Only the concurrency that the user asked for is worth a warning. The slots for Python are a best effort.
 	if wanted > maxSlots {
 		return maxSlots, cause
 	}
@@ -67,6 +75,7 @@ func slotsForPythonFunctions(spec *pb.JobSpec, cores int) int {
 	for _, s := range jobspec.FlattenedStages(spec) {
 		switch limit := int(jobspec.EffectiveLimits(spec, s).GetConcurrency()); {
 		case s.GetPython() == "" || spec.GetFollow() != nil:
+			continue
 		case runsCallsInOneProcess(s):
 			dedicatedSlots++
 		case limit > 0:
@@ -78,8 +87,8 @@ func slotsForPythonFunctions(spec *pb.JobSpec, cores int) int {
 	return dedicatedSlots + sharedSlots
 }
 
-// stagesNeedingSlotPerCall returns the stages that need one slot for each concurrent call, and the highest concurrency among
-// these stages.
+// stagesNeedingSlotPerCall returns the stages that need one slot for each concurrent call, and the highest concurrency
+// among these stages.
 func stagesNeedingSlotPerCall(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
 	for _, s := range jobspec.FlattenedStages(spec) {
 		if jobspec.RunsUserCode(s) && !runsCallsInOneProcess(s) {
@@ -94,8 +103,8 @@ func runsCallsInOneProcess(s *pb.Stage) bool {
 	return s.GetPythonOptions().GetThreads() || declaredFunctionKind(s) == pyimports.AsyncFunction
 }
 
-// declaredFunctionKind returns the kind of a stage's Python function, such as plain or async, as far as the function's own
-// file shows it. Unlike the planner, it doesn't look at other files.
+// declaredFunctionKind returns the kind of a stage's Python function, such as sync or async, as far as the function's
+// own file shows it. Unlike the planner, it doesn't look at other files.
 func declaredFunctionKind(s *pb.Stage) pyimports.FunctionKind {
 	if _, name, ok := jobspec.ParsePythonReference(s.GetPython()); ok && !isGeneratedPythonStage(s) {
 		return pyimports.ParseModule(s.GetPythonOptions().GetModule()).Globals[name]
@@ -103,15 +112,16 @@ func declaredFunctionKind(s *pb.Stage) pyimports.FunctionKind {
 	return pyimports.SyncFunction
 }
 
-// markNoAsyncFunctions is a submit option that spares the planner from starting Python, if the outlines of the job's
-// modules show that no function is async.
+// markNoAsyncFunctions is a submit option that spares the planner from starting Python, if the source text of the job's
+// modules shows that no function is async.
 func markNoAsyncFunctions(r *pb.SubmitJobRequest) {
-	allSync := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), func(s *pb.Stage) bool { return declaredFunctionKind(s) != pyimports.SyncFunction })
+	mayBeAsync := func(s *pb.Stage) bool { return declaredFunctionKind(s) != pyimports.SyncFunction }
+	allSync := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), mayBeAsync)
 	jobspec.WithClientOptions(&workpb.ClientOptions{NoAsyncFunctions: allSync})(r)
 }
 
-// stagesWithPerHostLimits returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of
-// hosts.
+// stagesWithPerHostLimits returns a copy of a job's stages for one host. Each stage's concurrency is divided by the
+// number of hosts, and rounded up.
 func stagesWithPerHostLimits(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
 	hostSpec := proto.CloneOf(&pb.JobSpec{Stages: spec.GetStages()})
 	for _, s := range jobspec.FlattenedStages(hostSpec) {

@@ -23,8 +23,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// runOnSSHHosts calls runOnNewCluster for a job whose batches run on LocalConfig.SSHHosts. If all hosts are lost, the job stops as if it
-// had been interrupted, so a later run can continue it.
+// With `run --ssh`, this machine is the origin: it runs the coordinator, and serves the job's input and program files
+// to workers on the SSH hosts. This file decides which files the hosts may read, and which they receive before they
+// start. The hosts' side is in ssh_worker.go.
+
+// runOnSSHHosts calls runOn for a job whose batches run on LocalConfig.SSHHosts. If all hosts are lost, the job stops
+// as if it had been interrupted, so a later run can continue it.
 func (r *jobRun) runOnSSHHosts(ctx context.Context, local LocalConfig, config embedded.Config, runOn embeddedRunFunc) error {
 	var selection pyimports.FileSelector
 	setup, programs, err := buildSSHHostSetup(r.spec, local, &selection)
@@ -33,6 +37,7 @@ func (r *jobRun) runOnSSHHosts(ctx context.Context, local LocalConfig, config em
 	}
 	r.warnOfOmittedPackageFiles(&selection)
 	r.warnOfUnsentFileArgs(setup)
+
 	runCtx, abortRun := context.WithCancelCause(ctx)
 	defer abortRun(nil)
 	config.SSHOrigin = &origin.Config{
@@ -40,6 +45,7 @@ func (r *jobRun) runOnSSHHosts(ctx context.Context, local LocalConfig, config em
 		InputScopes: sync.OnceValue(func() []*source.PathScope { return inputPathScopes(ctx, r.spec) }),
 		Notef:       r.emitNoticef, Hintf: r.emitHintf, OnNoUsableHost: abortRun,
 	}
+
 	err = runOn(runCtx, config)
 	if ctx.Err() == nil {
 		return preferInterruptCause(runCtx, err)
@@ -76,8 +82,11 @@ func inputPathScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Pa
 	return scopes
 }
 
-// buildSSHHostSetup returns the settings for a job's hosts. Its second result is the value for origin.Config.Programs.
-func buildSSHHostSetup(spec *pb.JobSpec, local LocalConfig, selection *pyimports.FileSelector) (*originpb.GetSetupResponse, map[string]string, error) {
+// buildSSHHostSetup returns the settings for a job's hosts. Its second result is the value for
+// origin.Config.ProgramPaths, which maps the absolute path of each program file to the path as the user spelled it.
+func buildSSHHostSetup(
+	spec *pb.JobSpec, local LocalConfig, selection *pyimports.FileSelector,
+) (*originpb.GetSetupResponse, map[string]string, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, nil, fmt.Errorf("find the working directory: %w", err)
@@ -86,6 +95,8 @@ func buildSSHHostSetup(spec *pb.JobSpec, local LocalConfig, selection *pyimports
 		Spec:     &pb.JobSpec{Stages: stagesWithPerHostLimits(spec, uint32(len(local.SSHHosts))), Labels: spec.GetLabels()},
 		AddSlots: local.AllowExtraSlots, WorkDir: workDir,
 	}
+
+	// Collect the files that programs need, and the folders in which Python must look for modules.
 	var paths []string
 	for _, path := range local.ExtraUploadPaths {
 		if err := walkFiles(path, func(file string) error { paths = append(paths, file); return nil }); err != nil {
@@ -98,6 +109,7 @@ func buildSSHHostSetup(spec *pb.JobSpec, local LocalConfig, selection *pyimports
 		return nil, nil, err
 	}
 	paths = append(paths, modules...)
+
 	folders := pythonPath()
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		if path, _, ok := jobspec.ParsePythonReference(stage.GetPython()); ok && filepath.IsAbs(path) {
@@ -112,6 +124,8 @@ func buildSSHHostSetup(spec *pb.JobSpec, local LocalConfig, selection *pyimports
 	for _, folder := range folders {
 		setup.PythonPath = append(setup.PythonPath, absolutePath(workDir, folder))
 	}
+
+	// List each regular file once.
 	programs := map[string]string{}
 	for _, spelling := range paths {
 		path := filepath.Clean(absolutePath(workDir, spelling))

@@ -30,11 +30,13 @@ func RunSSHWorker(ctx context.Context, config agent.Config) error {
 		return err
 	}
 	defer conn.Close()
+
 	return temp.WithFolderIn(config.TempDir, func(folder string) error {
 		config.TempDir, err = filepath.Abs(folder)
 		if err != nil {
 			return err
 		}
+
 		client, err := origin.Connect(ctx, conn, config.TempDir)
 		if err != nil {
 			return err
@@ -45,6 +47,7 @@ func RunSSHWorker(ctx context.Context, config agent.Config) error {
 		if err := fetchProgramsAndChdir(ctx, client); err != nil {
 			return fmt.Errorf("copy the program's files: %w", err)
 		}
+
 		config.ShuffleNetwork, err = sshShuffleNetworkConfig(config.ShuffleNetwork.ListenAddress, client.Setup.GetKeys())
 		if err != nil {
 			return err
@@ -57,8 +60,8 @@ func RunSSHWorker(ctx context.Context, config agent.Config) error {
 	})
 }
 
-// sshShuffleNetworkConfig returns the network over which the hosts of one run exchange data. It is secured with the keys that
-// the origin has sent.
+// sshShuffleNetworkConfig returns the network over which the hosts of one run exchange data. It is secured with the
+// keys that the origin has sent.
 func sshShuffleNetworkConfig(listen string, keys identity.CredentialFiles) (shuffle.NetworkConfig, error) {
 	if len(keys) == 0 {
 		return shuffle.NetworkConfig{}, nil
@@ -76,6 +79,7 @@ func fetchProgramsAndChdir(ctx context.Context, client *origin.Client) error {
 	if err := client.FetchPrograms(ctx); err != nil {
 		return err
 	}
+
 	if folders := slices.Clone(client.Setup.GetPythonPath()); len(folders) > 0 {
 		for i := range folders {
 			folders[i] = client.HostPath(folders[i])
@@ -84,6 +88,7 @@ func fetchProgramsAndChdir(ctx context.Context, client *origin.Client) error {
 			return err
 		}
 	}
+
 	workDir := client.HostPath(client.Setup.GetWorkDir())
 	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir))
 }
@@ -94,7 +99,9 @@ func sshWorkerConfig(ctx context.Context, c agent.Config, client *origin.Client)
 	spec := client.Setup.GetSpec()
 	local := LocalConfig{Slots: c.Slots, AllowExtraSlots: setup.GetAddSlots(), GPUs: c.GPUs}
 	slots, _ := slotsForConcurrency(spec, local)
-	c.Slots, c.Cores = max(slots, slotsForResources(spec, local)), c.Slots
+	c.Cores = c.Slots // queries don't use the extra slots
+	c.Slots = max(slots, slotsForResources(spec, local))
+
 	c.IsSingleUser = true
 	c.AllowCommands = command.Allowlist{command.AnyProgram}
 	c.DataRoots = dataroots.ForSSHHost(client)

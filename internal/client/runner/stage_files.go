@@ -15,10 +15,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 )
 
+// A job doesn't declare the files that its programs need, so this file infers them from the command. For example,
+// `python train.py --config=app.toml` needs train.py, the local modules that it imports, and app.toml. The command is
+// split into every word that might be a path, and the words that name no existing file are never uploaded.
+
 // stageFiles are the files that a stage's program or function needs. A file may be listed twice.
 type stageFiles struct {
-	// uploadPaths lists the files that go to other machines, with --upload or --ssh. It omits a command's absolute paths
-	// and the programs on the PATH, which each machine must provide.
+	// uploadPaths lists the files that go to other machines, with --upload or --ssh. It omits a command's absolute
+	// paths and the programs on the PATH, which each machine must provide.
 	uploadPaths []string
 	// codePaths lists the programs, scripts and modules. Changes to these files matter when a job is continued.
 	codePaths []string
@@ -35,6 +39,7 @@ func selectStageFiles(selection *pyimports.FileSelector, stage *pb.Stage, folder
 	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
 		return stageFiles{codePaths: []string{self}}
 	}
+
 	words := commandWords(stage)
 	module, _, isPython := jobspec.ParsePythonReference(stage.GetPython())
 	if isPython {
@@ -42,6 +47,7 @@ func selectStageFiles(selection *pyimports.FileSelector, stage *pb.Stage, folder
 	}
 	folders = append(slices.Clip(folders), ".")
 	scripts := interpreterScriptFiles(words, folders)
+
 	for i, word := range slices.Concat(words, scripts) {
 		if strings.Contains(word, variableMarker) {
 			continue
@@ -53,6 +59,7 @@ func selectStageFiles(selection *pyimports.FileSelector, stage *pb.Stage, folder
 				continue
 			}
 		}
+
 		isLocal := isPython || !filepath.IsAbs(word)
 		findImports := pyimports.LocalImports
 		if isLocal {
@@ -101,6 +108,7 @@ func commandWords(stage *pb.Stage) []string {
 	if jobspec.RunsInShell(stage.GetCommandOptions()) {
 		return splitShellWords(line)
 	}
+
 	words, _ := jobspec.SplitCommand(line) // ignore the error, because jobspec.Check reports a malformed command
 	for i, word := range words {
 		if i > 0 && inlineScriptFlagPattern.MatchString(words[i-1]) {
@@ -123,10 +131,10 @@ func splitShellWords(script string) []string {
 
 var interpreterNamePattern = regexp.MustCompile(`^((ba|da|k|z)?sh|source|[gm]?awk|python|pypy|perl|ruby|node|php|lua|julia|Rscript)[0-9.]*$`)
 
-// interpreterScriptFiles returns the script files that a command passes to an interpreter, as in "sh job" or "python -m job".
-// These files may have any extension. Modules are looked up in the given folders.
+// interpreterScriptFiles returns the script files that a command passes to an interpreter, as in "sh job" or "python -m
+// job". These files may have any extension. Modules are looked up in the given folders.
 func interpreterScriptFiles(words, folders []string) (files []string) {
-	awaitsScript := false
+	awaitsScript := false // true after an interpreter's name, until the next word that is not an option
 	for i, word := range words {
 		switch {
 		case !awaitsScript:
@@ -135,7 +143,8 @@ func interpreterScriptFiles(words, folders []string) (files []string) {
 		case words[i-1] == "-m":
 			top, _, _ := strings.Cut(word, ".")
 			for _, folder := range folders {
-				files = append(files, pyimports.KeepPythonFiles(new(pyimports.FileSelector).SelectModuleFiles(filepath.Join(folder, top)))...)
+				moduleFiles := new(pyimports.FileSelector).SelectModuleFiles(filepath.Join(folder, top))
+				files = append(files, pyimports.KeepPythonFiles(moduleFiles)...)
 			}
 		default:
 			files = append(files, word)

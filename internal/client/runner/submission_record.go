@@ -20,20 +20,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A receipt is the journal that the client saves when it submits a job to a cluster. It is a header with the paths
-// of the job's code and output file. A retry takes local paths only from the receipt, so a coordinator can't make
+// A submission record is the journal that the client saves when it submits a job to a cluster. It is a header with the
+// paths of the job's code and output file. A retry takes local paths only from the record, so a coordinator can't make
 // the client read or write other files.
 
-// clusterJobIDPattern matches the job IDs that a coordinator assigns. No receipt is saved under any other ID, because such
-// an ID could name a local run's journal, or a path.
+// clusterJobIDPattern matches the job IDs that a coordinator assigns. No record is saved under any other ID, because
+// such an ID could name a local run's journal, or a path.
 var clusterJobIDPattern = regexp.MustCompile(`^[a-z0-9]{5}-[0-9]{1,20}$`)
 
-// createSubmissionRecord saves the receipt of the job that was just submitted.
+// createSubmissionRecord saves the submission record of the job that was just submitted.
 func (r *jobRun) createSubmissionRecord(ctx context.Context, s Submission, uploads []*pb.Upload) {
 	workDir, err := os.Getwd()
 	if err != nil || s.Record == nil || r.PlanOnly || !clusterJobIDPattern.MatchString(r.latestJobStatus.Load().GetId()) {
 		return
 	}
+
 	h := s.Record
 	h.WorkDir = workDir
 	h.Key = s.IdempotencyKey
@@ -44,12 +45,14 @@ func (r *jobRun) createSubmissionRecord(ctx context.Context, s Submission, uploa
 	}
 	h.Identity = &workpb.JobIdentity{Incremental: r.spec.GetIncremental(), ResetsBookmark: r.spec.GetStartOver()}
 	h.Code = absoluteScriptVersions(r.spec)
+
 	temporary := pythonAttachmentPaths(r.spec)
 	for _, file := range uploads {
 		if jobspec.IsWorkDirUpload(file) && !slices.Contains(temporary, file.GetPath()) {
 			h.Programs = append(h.Programs, file)
 		}
 	}
+
 	r.submissionRecord = h
 	h.Job = &pb.Job{Id: r.latestJobStatus.Load().GetId()}
 	if s.IdempotencyKey != "" {
@@ -59,7 +62,7 @@ func (r *jobRun) createSubmissionRecord(ctx context.Context, s Submission, uploa
 }
 
 // reuseFirstSubmissionPaths handles a submission that repeats an earlier key. It copies the paths from the job's first
-// receipt into h. The job still refers to its Python stages by those paths, and `millrace retry` looks for the job
+// record into h. The job still refers to its Python stages by those paths, and `millrace retry` looks for the job
 // in the first working directory.
 func reuseFirstSubmissionPaths(ctx context.Context, h *journalpb.Header, job *pb.Job) {
 	journals, err := journal.OpenExisting(ctx, "")
@@ -67,10 +70,12 @@ func reuseFirstSubmissionPaths(ctx context.Context, h *journalpb.Header, job *pb
 		return
 	}
 	defer journals.Close()
+
 	first, err := journals.Find(ctx, job.GetId())
 	if err != nil || first.Key != h.Key || !proto.Equal(first.Job.GetSubmitted(), job.GetSubmitted()) {
 		return
 	}
+
 	h.Modules = first.Modules
 	// If programs were uploaded, keep the new working directory, because their names are relative to it.
 	if first.WasStartedIn(h.WorkDir) || len(h.Programs) > 0 {
@@ -96,8 +101,8 @@ func absoluteScriptVersions(spec *pb.JobSpec) map[string]string {
 	return versions
 }
 
-// refreshScriptVersions returns the paths of the scripts in a receipt that have changed since the receipt was saved. It
-// also updates their versions in the receipt.
+// refreshScriptVersions returns the paths of the scripts in a submission record that have changed since the record was
+// saved. It also updates their versions in the record.
 func refreshScriptVersions(h *journalpb.Header) []string {
 	before := maps.Clone(h.GetCode())
 	for path := range before {
@@ -106,33 +111,36 @@ func refreshScriptVersions(h *journalpb.Header) []string {
 	return changedCodeFiles(before, h.GetCode())
 }
 
-// saveSubmissionRecord updates the job's receipt, if it has one. The parameter succeeded says that the client has
-// followed the job to its end, without an error.
+// saveSubmissionRecord updates the job's submission record, if it has one. The parameter succeeded says that the client
+// has watched the job to its end, without an error.
 func (r *jobRun) saveSubmissionRecord(ctx context.Context, succeeded bool) {
 	h := r.submissionRecord
 	job := r.latestJobStatus.Load()
 	if h == nil {
 		return
 	}
+
 	h.Job = &pb.Job{Id: h.Job.Id, Title: job.GetTitle(), User: job.GetUser(), Submitted: job.GetSubmitted(), State: job.GetState()}
 	h.Complete = h.Complete || succeeded && job.GetState() == pb.JobState_JOB_STATE_DONE
 	if h.Output != nil && r.Output != nil && r.Output.SavedOutput() != nil {
 		h.Output.Replaces = FileStatVersion(absolutePath(h.WorkDir, h.Output.File))
 	}
+
 	ctx = context.WithoutCancel(ctx)
 	if journals, err := journal.Open(ctx, ""); err == nil {
 		defer journals.Close()
 		// Ignore the error, because submitting must work without a home folder. A later retry reports that the
-		// receipt is missing.
+		// record is missing.
 		_ = journals.PutHeader(ctx, h)
 	}
 }
 
-// maxResentProgramFiles is the number of program files up to which a retry request lists all of them. Above that, it lists
-// only the files whose size or time has changed, so that the request stays small.
+// maxResentProgramFiles is the number of program files up to which a retry request lists all of them. Above that, it
+// lists only the files whose size or time has changed, so that the request stays small.
 const maxResentProgramFiles = 1000
 
-// addCurrentCodeToRetry adds the current versions of the job's code files to a retry request. The receipt h names these files.
+// addCurrentCodeToRetry adds the current versions of the job's code files to a retry request. The submission record h
+// names these files. A file that can't be read only causes a notice, because the job can keep its earlier version.
 func (r *jobRun) addCurrentCodeToRetry(request *pb.RetryJobRequest, h *journalpb.Header) error {
 	request.Modules = map[string]string{}
 	var unreadable error
@@ -143,6 +151,7 @@ func (r *jobRun) addCurrentCodeToRetry(request *pb.RetryJobRequest, h *journalpb
 			request.Modules[stage] = text
 		}
 	}
+
 	u := newUploadList(h.GetWorkDir())
 	for _, file := range h.GetPrograms() {
 		u.pythonFileSelection.MarkAlwaysSent(file.GetPath())
@@ -161,10 +170,12 @@ func (r *jobRun) addCurrentCodeToRetry(request *pb.RetryJobRequest, h *journalpb
 			return err
 		}
 	}
+
 	r.warnOfOmittedPackageFiles(&u.pythonFileSelection)
 	if unreadable != nil {
 		r.emitNoticef("the job keeps its earlier version of a file: %v", unreadable)
 	}
+
 	for _, file := range u.files {
 		// Clear SameAs, because it is an index into this list, which differs from the job's list.
 		file.SameAs = 0

@@ -1,7 +1,6 @@
 package runner
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -26,10 +25,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file submits a job to a cluster. The workers share neither the client's working directory nor its pipes, so the
+// job is first made independent of them:
+//
+//  1. submitWithInputs makes paths absolute, and puts standard input into the spec or lists the files to upload.
+//  2. submitToCluster sends the spec, and saves a submission record for later retries.
+//  3. submitWithUploads (uploads.go), which wraps the previous step if there are files, then sends their content.
+//  4. awaitClusterJob (watch.go) waits for the job and delivers its result, if the caller wants that.
+
 // Submission configures a job that runs on a cluster.
 type Submission struct {
-	// IdempotencyKey makes the submission safe to repeat. A repeated submission finds the same job, and continues the job if
-	// it is incomplete. Key may be empty.
+	// IdempotencyKey makes the submission safe to repeat. A repeated submission finds the same job, and continues the
+	// job if it is incomplete. It may be empty.
 	IdempotencyKey string
 	// Record is the local journal of this submission, for later retries. The caller sets the server and the
 	// output, and Submit fills in the rest and saves it. It may be nil.
@@ -40,10 +47,10 @@ type Submission struct {
 	SubmitOptions []api.SubmitOption
 	// UploadAll sends the job's input, tables and programs to the cluster.
 	UploadAll bool
-	// ExtraUploadPaths are additional files and folders to upload for the job's programs. If there are any, Upload is
-	// implied.
+	// ExtraUploadPaths are additional files and folders to upload for the job's programs. If there are any, UploadAll
+	// is implied.
 	ExtraUploadPaths []string
-	// UploadTables names the tables to upload even without Upload.
+	// UploadTables names the tables to upload even without UploadAll.
 	UploadTables []string
 	// Wait makes Submit wait until the job ends, and read the job's result.
 	Wait bool
@@ -55,21 +62,25 @@ type Submission struct {
 // Submit submits a job to a cluster. It may modify spec.
 func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
 	r := newJobRun(client, spec, o)
-	if s.Wait || r.PlanOnly {
+	waitsForJob := s.Wait || r.PlanOnly
+	if waitsForJob {
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
 	}
+
 	if err := r.submitWithInputs(ctx, s); err != nil {
 		return r.emitEndEvent(ctx, preferInterruptCause(ctx, err))
 	}
 	if s.Wait && r.isAlreadyDelivered {
 		r.addResultToSummary(r.latestJobStatus.Load())
 	}
-	if !s.Wait && !r.PlanOnly || r.isAlreadyDelivered {
+	if !waitsForJob || r.isAlreadyDelivered {
 		return r.emitEndEvent(ctx, nil)
 	}
+
 	job := r.latestJobStatus.Load()
 	err := r.awaitClusterJob(ctx, job, s.CancelOnInterrupt)
 	r.saveSubmissionRecord(ctx, err == nil)
+
 	if (s.UploadAll || len(s.ExtraUploadPaths) > 0) && note.OutputUnreachable.Caused(r.latestJobStatus.Load().GetFailure()) {
 		r.emitNote(note.OutputOnWorkers.New())
 	}
@@ -82,9 +93,13 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 // submitWithInputs makes the job's inputs available to the workers, and submits the job.
 func (r *jobRun) submitWithInputs(ctx context.Context, s Submission) error {
 	s.UploadAll = s.UploadAll || len(s.ExtraUploadPaths) > 0
-	if err := cmp.Or(checkIncrementalInput(r.spec), checkClusterInputs(r.spec, s.UploadAll)); err != nil {
+	if err := checkIncrementalInput(r.spec); err != nil {
 		return err
 	}
+	if err := checkClusterInputs(r.spec, s.UploadAll); err != nil {
+		return err
+	}
+
 	if ReadsStdin(r.spec) && !s.UploadAll {
 		if err := r.inlineStdin(ctx); err != nil {
 			return err
@@ -93,13 +108,18 @@ func (r *jobRun) submitWithInputs(ctx context.Context, s Submission) error {
 	if err := makePathsAbsolute(r.spec); err != nil {
 		return err
 	}
-	if !s.UploadAll && len(s.UploadTables)+len(pythonAttachmentPaths(r.spec)) == 0 && !slices.ContainsFunc(jobspec.FlattenedStages(r.spec), uploadsPythonModules) {
+
+	hasUploads := s.UploadAll || len(s.UploadTables) > 0 || len(pythonAttachmentPaths(r.spec)) > 0 ||
+		slices.ContainsFunc(jobspec.FlattenedStages(r.spec), uploadsPythonModules)
+	if !hasUploads {
 		return r.submitToCluster(ctx, s, nil)
 	}
 	return temp.WithFolder(func(folder string) error {
 		if err := r.replacePipesWithFiles(ctx, folder); err != nil {
 			return err
 		}
+
+		// toUpload is the subset of the job whose files are uploaded.
 		toUpload := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
 		for _, name := range s.UploadTables {
 			toUpload.Tables[name] = r.spec.GetTables()[name]
@@ -110,6 +130,7 @@ func (r *jobRun) submitWithInputs(ctx context.Context, s Submission) error {
 		if s.UploadAll {
 			toUpload = r.spec
 		}
+
 		files, err := r.collectUploads(ctx, toUpload, s.ExtraUploadPaths...)
 		if err != nil {
 			return err
@@ -118,34 +139,41 @@ func (r *jobRun) submitWithInputs(ctx context.Context, s Submission) error {
 	})
 }
 
+// submitToCluster submits the job together with the list of its uploads, but not their content. If the job's key
+// already exists, it attaches to that job instead.
 func (r *jobRun) submitToCluster(ctx context.Context, s Submission, uploads []*pb.Upload) error {
 	ctx, span := telemetry.StartSpan(ctx, "submit")
 	defer span.End()
 	if len(uploads) > 0 { // giving up could leave a job that waits for files from a client that has exited
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
 	}
+
 	if err := r.submitSpec(ctx, s.IdempotencyKey, append(s.SubmitOptions, api.With(uploads), markNoAsyncFunctions)...); err != nil {
 		r.warnIfStartUnconfirmed(ctx)
 		return err
 	}
+
 	if s.IdempotencyKey != "" && r.submitResponse.GetExisted() {
-		if err := r.attachToExistingJob(ctx, s, r.submitResponse); err != nil || r.isAlreadyDelivered || r.onlyReprintsResult(s) {
+		if err := r.attachToExistingJob(ctx, s, r.submitResponse); err != nil {
 			return err
+		}
+		if r.isAlreadyDelivered || r.onlyReprintsResult(s) {
+			return nil // keep the earlier submission record
 		}
 	}
 	r.createSubmissionRecord(ctx, s, uploads)
 	return nil
 }
 
-// warnIfStartUnconfirmed is called when a request that starts a job has failed. If the user has interrupted the request,
-// the coordinator may have received it nevertheless.
+// warnIfStartUnconfirmed is called when a request that starts a job has failed. If the user has interrupted the
+// request, the coordinator may have received it nevertheless.
 func (r *jobRun) warnIfStartUnconfirmed(ctx context.Context) {
 	if ctx.Err() != nil {
 		r.emitAsNotice(note.ClientNotice.New("message", "the coordinator has not confirmed the job, but may still run it: check with millrace list"))
 	}
 }
 
-// submitSpec sends r.spec to the coordinator, and stores the returned job in r.latest.
+// submitSpec sends r.spec to the coordinator, and stores the returned job in r.latestJobStatus.
 func (r *jobRun) submitSpec(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
 	r.startedAt = time.Now()
 	if r.Output.CanReset() {
@@ -155,6 +183,7 @@ func (r *jobRun) submitSpec(ctx context.Context, key string, options ...api.Subm
 	if jobspec.HasProgram(r.spec) && !addsToFile && FileStatVersion(r.Output.Path()) != "" {
 		options = append(options, jobspec.WithClientOptions(&workpb.ClientOptions{ReplacesFile: true}))
 	}
+
 	var job *pb.Job
 	if r.PlanOnly {
 		job, err = r.client.Plan(ctx, r.spec, options...)
@@ -188,6 +217,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	if err != nil {
 		return fmt.Errorf("find the working directory: %w", err)
 	}
+
 	paths := []string{spec.GetSource().GetFolder(), spec.GetSink().GetFiles().GetFolder()}
 	entries := slices.Concat(spec.GetSource().GetFiles(), slices.Sorted(maps.Values(spec.GetTables())))
 	for _, query := range jobspec.SQLQueryFields(spec) {
@@ -204,6 +234,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 			return invalidRequestf("%v", err)
 		}
 	}
+
 	// Input paths, table paths and paths in queries stay as they were given. Only the folder that they are
 	// relative to is made absolute.
 	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(jobspec.SQLQueryFields(spec)) > 0 {

@@ -28,6 +28,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A job whose files the workers can't reach uploads them in two phases. The submission first declares the files, which
+// collectUploads has listed: input, tables, programs and Python modules. The job then waits until uploadFiles has sent
+// their content. If the second phase fails, the client cancels the job, so that it doesn't keep waiting.
+
 const (
 	// cancelTimeout limits the time for cancelling a job whose upload has failed.
 	cancelTimeout = 5 * time.Second
@@ -44,6 +48,7 @@ func (r *jobRun) submitWithUploads(ctx context.Context, s Submission, files []*p
 			return err
 		}
 	}
+
 	// After an interruption, give the submission time to finish. Cancelling the job needs the job ID
 	// from the response.
 	submitCtx, stop := withGracePeriod(ctx, cancelTimeout)
@@ -62,6 +67,7 @@ func (r *jobRun) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err er
 	if err = preferInterruptCause(ctx, r.uploadFiles(ctx, files)); err == nil {
 		return nil
 	}
+
 	reason := err.Error()
 	if ctx.Err() == nil {
 		reason = "the client could not upload its files: " + reason
@@ -113,6 +119,7 @@ func (r *jobRun) assignContentBasedPaths(files []*pb.Upload, folder string) ([]*
 		if !isCopy {
 			continue
 		}
+
 		// Only a real copy needs a new path. A link to the user's file is already listed under that
 		// file's stable path.
 		if file.GetPath() == copyPath {
@@ -166,18 +173,23 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 	}
 	u := newUploadList(workDir)
 	listing := source.Options{OnNote: r.emitAsNotice, ListArchivesAsFiles: true}
+
 	if local := withoutURLs(spec.GetSource()); len(local.GetFiles()) > 0 {
 		if spec.GetIncremental() {
 			awaitUnterminatedFiles(ctx, local)
 		}
 		inputs, err := source.List(ctx, local, listing)
-		if err = cmp.Or(checkNotLakehouseTable(ctx, local, inputs), err); err != nil {
+		if tableErr := checkNotLakehouseTable(ctx, local, inputs); tableErr != nil { // takes precedence over the listing's error
+			return nil, invalidRequestf("%v", tableErr)
+		}
+		if err != nil {
 			return nil, invalidRequestf("%v", err)
 		}
 		for _, f := range inputs {
 			u.add(fragmentToUpload(f))
 		}
 	}
+
 	if !duckdb.IsAvailable && !jobspec.HasInput(spec) && len(spec.GetTables()) == 0 {
 		return nil, invalidRequestf("this build has no SQL, so --upload can't find the files that a query names: give them as the input, or with --table NAME=FILE")
 	}
@@ -187,6 +199,8 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 			return nil, err
 		}
 	}
+
+	// Add the files that the user has named first, because they affect which files of Python packages are selected.
 	for _, path := range extraPaths {
 		if err := walkFiles(path, u.addProgramFile); err != nil {
 			return nil, invalidRequestf("--upload-file: %v", err)
@@ -199,6 +213,7 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 			named = append(named, file.GetPath())
 		}
 	}
+
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		if err := u.addStageFiles(stage); err != nil {
 			return nil, err
@@ -212,8 +227,8 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 	return u.files, err
 }
 
-// awaitUnterminatedFiles waits until the text files that lack their last newline would count as finished. A worker can't wait
-// for that, because it has only a copy. The caller's listing reports any error.
+// awaitUnterminatedFiles waits until the text files that lack their last newline would count as finished. A worker
+// can't wait for that, because it has only a copy. The caller's listing reports any error.
 func awaitUnterminatedFiles(ctx context.Context, src *pb.Source) {
 	files, _ := source.List(ctx, src, source.Options{ListArchivesAsFiles: true})
 	var longest time.Duration
@@ -223,6 +238,7 @@ func awaitUnterminatedFiles(ctx context.Context, src *pb.Source) {
 			longest = left
 		}
 	}
+
 	select {
 	case <-time.After(longest):
 	case <-ctx.Done():
@@ -283,6 +299,7 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 		if err := checkNotLakehouseTable(ctx, withoutURLs(table.GetSource()), files); err != nil {
 			return invalidRequestf("the table %s: %v", table.GetName(), err)
 		}
+
 		for _, f := range files {
 			file := fragmentToUpload(f)
 			file.Table = true
@@ -293,20 +310,22 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 	return nil
 }
 
-// checkNotLakehouseTable returns an error if a Parquet or Avro file to upload belongs to a Delta, Hudi or Iceberg table. The
-// workers can't detect this, because they get only the data files.
+// checkNotLakehouseTable returns an error if a Parquet or Avro file to upload belongs to a Delta, Hudi or Iceberg
+// table. The workers can't detect this, because they get only the data files.
 func checkNotLakehouseTable(ctx context.Context, src *pb.Source, files []*workpb.Fragment) error {
 	opened, _, _ := connector.Env{}.OpenSource(ctx, src)
-	if table, is := opened.(connector.LakehouseSource); is {
+	if table, ok := opened.(connector.LakehouseSource); ok {
 		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", opened.Traits().DisplayName, formats.Lookup(table.Format()).DisplayName)
 	}
+
 	dataFiles := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
 		return !source.IsLakeFileFormat(cmp.Or(src.GetFormat(), source.FormatByExtension(f.GetPath())))
 	})
 	return source.CheckNotInLakeTable(src, dataFiles, nil)
 }
 
-// addStageFiles adds the files that a stage's program or function needs.
+// addStageFiles adds the files that a stage's program or function needs. If it adds a Python function's file, it
+// changes the stage to name that file relative to the working directory.
 func (u *uploadList) addStageFiles(stage *pb.Stage) error {
 	// Don't search this machine's PYTHONPATH, because workers have their own.
 	files := selectStageFiles(&u.pythonFileSelection, stage, nil).uploadPaths
@@ -350,11 +369,17 @@ func walkFiles(path string, visit func(string) error) error {
 	case !info.IsDir():
 		return fmt.Errorf("%s is neither a file nor a folder", path)
 	}
+
 	entries, err := os.ReadDir(path)
-	for i := 0; i < len(entries) && err == nil; i++ {
-		err = walkFiles(filepath.Join(path, entries[i].Name()), visit)
+	if err != nil {
+		return err
 	}
-	return err
+	for _, entry := range entries {
+		if err := walkFiles(filepath.Join(path, entry.Name()), visit); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (u *uploadList) addProgramFile(path string) error {
@@ -371,9 +396,11 @@ func (u *uploadList) addProgramFileAs(name, path string) error {
 		return nil
 	}
 	u.listedProgramFiles[name] = true
+
 	info, err := os.Stat(path)
-	if err == nil {
-		u.add(&pb.Upload{Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})
+	if err != nil {
+		return err
 	}
-	return err
+	u.add(&pb.Upload{Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})
+	return nil
 }

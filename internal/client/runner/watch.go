@@ -4,9 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -18,55 +16,128 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// awaitJobAndWriteResult watches the job in r.latest until the job ends, and writes the result to r.Output. The returned
-// error describes how the job ended.
+// This file waits for a job that has started, locally or on a cluster, and delivers its result. While a goroutine emits
+// the job's progress (watch_progress.go), the result reaches the client in one of three ways:
 //
-// The first context ends when the user interrupts. The second context is for requests to the coordinator.
-// It can outlive the first, so that the runner still sees an interrupted job end.
+//   - The workers write it to the job's sink, and the client reads nothing.
+//   - The coordinator stores it (Job.Kept), and the client reads it after the job has ended.
+//   - It isn't stored, so the job waits for a reader, and the client must read it while the job runs.
+//
+// In the last two cases, the output is committed only after the job has ended with a result.
+//
+// Many functions take two contexts. ctx ends when the user interrupts the command. rpcCtx is for requests to the
+// coordinator, and can outlive ctx, so that the runner can cancel an interrupted job and still see it end.
+
+// awaitClusterJob waits for a job on a cluster to end, emits its progress, and writes its result. An
+// interruption cancels the job if cancelOnInterrupt is set. Otherwise an interruption only ends the
+// wait, and the job keeps running.
+func (r *jobRun) awaitClusterJob(ctx context.Context, job *pb.Job, cancelOnInterrupt bool) error {
+	r.latestJobStatus.Store(job)
+	rpcCtx, cancelRPCs := context.WithCancel(api.WithRetryTimeout(context.Background(), api.RetryForever))
+	defer cancelRPCs()
+
+	stopHandlingInterrupt := context.AfterFunc(ctx, func() {
+		if cancelOnInterrupt {
+			r.cancelJobAfter(ctx, rpcCtx, 0)
+		} else {
+			cancelRPCs()
+		}
+	})
+	defer stopHandlingInterrupt()
+
+	var logs sync.WaitGroup
+	if r.WantProgramOutput && r.mayHaveProgramOutput() {
+		logs.Go(func() { r.tailProgramOutput(rpcCtx, job.GetId()) })
+	}
+
+	err := r.awaitJobAndWriteResult(ctx, rpcCtx)
+	wasDetached := rpcCtx.Err() != nil // an interruption has ended the wait, but not the job
+	hasEnded := api.Ended(r.latestJobStatus.Load().GetState())
+
+	// The log of an ended job is read to its end, but that of a running job has no end to wait for.
+	if !hasEnded {
+		cancelRPCs()
+	}
+	logs.Wait()
+
+	if err == nil || !wasDetached {
+		return err
+	}
+	if hasEnded {
+		return context.Cause(ctx)
+	}
+	const advice = "stopped waiting, but job %s is still running; use millrace get --watch %[1]s or millrace cancel %[1]s"
+	return &interruptedError{fmt.Sprintf(advice, job.GetId()), context.Cause(ctx)}
+}
+
+// awaitJobAndWriteResult watches the job in r.latestJobStatus until it ends, and writes its result to r.Output. The
+// returned error describes how the job ended.
 func (r *jobRun) awaitJobAndWriteResult(ctx, rpcCtx context.Context) error {
 	job := r.latestJobStatus.Load()
 	id := job.GetId()
-	defer r.startObserver(rpcCtx, id)()
-	watching, stopWatching := context.WithCancelCause(rpcCtx)
+	endObserver := r.startObserver(rpcCtx, id)
+	defer endObserver()
+
+	watchCtx, stopWatching := context.WithCancelCause(rpcCtx)
 	defer stopWatching(nil)
-	watched := make(chan error, 1)
-	go func() { watched <- r.watchProgress(watching, id) }()
+	watchDone := make(chan error, 1)
+	go func() { watchDone <- r.watchProgress(watchCtx, id) }()
 
 	if err := r.prepareIncrementalOutput(rpcCtx, id); err != nil {
 		stopWatching(err)
-		<-watched
+		<-watchDone
 		return err
 	}
-	var readErr error
-	// If the result isn't stored, the job waits for a reader. So read the result while the job runs.
+
+	var streamErr error
 	if r.clientReadsResult() && !job.GetKept() {
-		readErr = r.copyResultToOutput(rpcCtx, job)
-		if r.Output.Err() != nil {
-			r.cancelJob(rpcCtx, "the result could not be written")
-			// Stop waiting after a read error, because the job may never end without a reader.
-		} else if readErr != nil && r.isJobStillRunning(rpcCtx, id) {
-			stopWatching(r.resultReadError(id, readErr))
-		}
+		streamErr = r.streamResult(rpcCtx, job, stopWatching)
 	}
-	if err := <-watched; err != nil {
+	if err := <-watchDone; err != nil {
 		return err
 	}
-	job = r.latestJobStatus.Load()
-	// If a retry of an incremental job fails, the earlier result was already delivered, and there is nothing to
-	// add.
-	isDelivered := job.GetHasEarlierResult() && r.clientCommitsBookmark()
-	if r.clientReadsResult() && api.HasResult(job) && !isDelivered {
-		if job.GetKept() {
-			readErr = r.copyResultToOutput(rpcCtx, job)
-		}
-		// Don't commit a result that was streamed to the client during a retry that then failed.
-		if isMixed := job.GetHasEarlierResult() && !job.GetKept(); readErr == nil && !isMixed {
-			readErr = r.commitResult(rpcCtx, job)
-		}
+
+	endedJob := r.latestJobStatus.Load()
+	readErr := r.finishResultDelivery(rpcCtx, endedJob, streamErr)
+	r.isResultUndelivered = api.HasResult(endedJob) && readErr != nil
+	r.addResultToSummary(endedJob)
+
+	// Even a failed job has notices and dead letters to report.
+	outcomeErr := r.outcomeError(ctx, endedJob, readErr)
+	reportErr := r.reportEndedJob(rpcCtx, endedJob)
+	return cmp.Or(outcomeErr, reportErr)
+}
+
+// streamResult copies the result of a running job to r.Output. The job may never end without a reader, so a failure
+// must end the wait for it: a write error cancels the job, and a read error stops watching it.
+func (r *jobRun) streamResult(rpcCtx context.Context, job *pb.Job, stopWatching context.CancelCauseFunc) error {
+	err := r.copyResultToOutput(rpcCtx, job)
+	switch {
+	case r.Output.Err() != nil:
+		r.cancelJob(rpcCtx, "the result could not be written")
+	case err != nil && r.isJobStillRunning(rpcCtx, job.GetId()):
+		stopWatching(r.resultReadError(job.GetId(), err))
 	}
-	r.isResultUndelivered = api.HasResult(job) && readErr != nil
-	r.addResultToSummary(job)
-	return cmp.Or(r.outcomeError(ctx, job, readErr), r.reportEndedJob(rpcCtx, job))
+	return err
+}
+
+// finishResultDelivery reads the stored result of an ended job, and commits the output if it is complete. If the result
+// was streamed instead, streamErr is the error of streamResult.
+func (r *jobRun) finishResultDelivery(rpcCtx context.Context, job *pb.Job, streamErr error) error {
+	hasFailedRetry := job.GetHasEarlierResult()
+	switch {
+	case !r.clientReadsResult() || !api.HasResult(job):
+		return streamErr
+	case hasFailedRetry && r.clientCommitsBookmark():
+		return streamErr // an incremental job has delivered its earlier result, and there is nothing to add
+	case job.GetKept():
+		if err := r.copyResultToOutput(rpcCtx, job); err != nil {
+			return err
+		}
+	case streamErr != nil || hasFailedRetry:
+		return streamErr // what was streamed is incomplete, so don't commit it
+	}
+	return r.commitResult(rpcCtx, job)
 }
 
 // startObserver passes a job to Options.StartObserver, unless the job's cluster has already stopped.
@@ -91,7 +162,7 @@ func (r *jobRun) abortCluster(cluster *embedded.Cluster, cause error) {
 	cluster.Cancel(cause)
 }
 
-// isJobStillRunning asks the coordinator whether a job is still running. The status in r.latest may be out of
+// isJobStillRunning asks the coordinator whether a job is still running. The status in r.latestJobStatus may be out of
 // date.
 func (r *jobRun) isJobStillRunning(rpcCtx context.Context, id string) bool {
 	job, err := r.client.Get(rpcCtx, id)
@@ -130,6 +201,7 @@ func (r *jobRun) copyResultToOutput(rpcCtx context.Context, job *pb.Job) error {
 		defer result.Close()
 		return r.Output.WriteResult(job, result)
 	}
+
 	err := read()
 	restarted := err != nil && !job.GetKept() && api.CodeOf(err) == api.Stale
 	if !restarted || !r.Output.CanReset() {
@@ -176,15 +248,15 @@ func jobCancelledError(job *pb.Job) error {
 	return rpc.Errorf(api.Cancelled, "the job was %s", state)
 }
 
-// reportEndedJob adds details after a job has ended. If the job was only planned, it passes the plan to
-// r.Explained. Otherwise it emits a note about any dropped late records. It also emits the dead letters if
-// the caller wants them.
+// reportEndedJob passes the details of an ended job to the caller: its plan if the job was only planned, and otherwise
+// its notices, warnings about missing records, and dead letters.
 func (r *jobRun) reportEndedJob(rpcCtx context.Context, job *pb.Job) (err error) {
 	if r.PlanOnly && api.HasResult(job) {
 		explained, err := rpc.ExplainJob(rpcCtx, r.client, job.GetId())
 		r.OnPlan(explained)
 		return err
 	}
+
 	if r.OnJobDetail != nil && api.HasResult(job) {
 		seen, err := r.client.Inspect(rpcCtx, &pb.InspectRequest{Jobs: []string{job.GetId()}})
 		if err != nil {
@@ -194,8 +266,10 @@ func (r *jobRun) reportEndedJob(rpcCtx context.Context, job *pb.Job) (err error)
 			r.OnJobDetail(detail)
 		}
 	}
+
 	r.emitConversionNotes(job)
 	r.emitNewJobNotices(job)
+
 	// Warn that some outputs may lack records. That isn't so if only whole program invocations failed, because a failed
 	// invocation writes no output.
 	if jobspec.SkipsExistingOutputs(r.spec) && deadLetterCount(job) > 0 && !view.OnlyInvocationsFailed(job.GetStats()) {
@@ -208,84 +282,21 @@ func (r *jobRun) reportEndedJob(rpcCtx context.Context, job *pb.Job) (err error)
 	return r.emitDeadLetters(rpcCtx, job)
 }
 
-// watchProgress emits a job's progress until the job ends.
-func (r *jobRun) watchProgress(rpcCtx context.Context, id string) error {
-	var idleSince atomic.Pointer[time.Time]    // when the job became idle; nil while a batch runs
-	var lastStatusAt atomic.Pointer[time.Time] // when the last state arrived
-	idleSince.Store(new(time.Now()))
-	lastStatusAt.Store(new(time.Now()))
-	if r.WantWaiting {
-		defer runInBackground(rpcCtx, func(ctx context.Context) { r.pollWaitReasons(ctx, id, &idleSince, &lastStatusAt) })()
-	}
-	for job, err := range r.client.Watch(rpcCtx, id) {
-		if err != nil {
-			return cmp.Or(context.Cause(rpcCtx), err)
-		}
-		lastStatusAt.Store(new(time.Now()))
-		if job.GetStats().GetBatchesRunning() > 0 {
-			idleSince.Store(nil)
-		} else {
-			idleSince.CompareAndSwap(nil, new(time.Now()))
-		}
-		r.restoreInputNames(job)
-		r.latestJobStatus.Store(job)
-		r.emit(&pb.Event{Kind: &pb.Event_Progress{Progress: job}})
-		// A stream may never end, so emit its notices and dead letters while it runs.
-		if job.GetFollows() && !r.PlanOnly && !api.Ended(job.GetState()) {
-			r.emitNewJobNotices(job)
-			r.emitDeadLetters(rpcCtx, job) //nolint:errcheck // the next status tries again, and so does report
-		}
-	}
-	return nil
-}
-
-// waitReasonPollInterval is how long a job must be idle before the runner asks the coordinator why the job
-// waits. It is also the time between two such requests.
-const waitReasonPollInterval = time.Second
-
-// statusSilenceThreshold is how long the runner waits for the next status of a running job. After that, it asks the
-// coordinator why the job waits, even if the job didn't look idle.
-const statusSilenceThreshold = 5 * time.Second
-
-// pollWaitReasons asks the coordinator periodically why an idle job waits. It emits an event whenever the reasons
-// change. It also asks when no status arrives. That happens if the coordinator's store fails, for example on a
-// full disk, and the coordinator then answers with the store's error.
-func (r *jobRun) pollWaitReasons(ctx context.Context, id string, idleSince, lastStatusAt *atomic.Pointer[time.Time]) {
-	var emitted []string
-	for ticks := time.Tick(waitReasonPollInterval); ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticks:
-		}
-		var reasons []string
-		since := idleSince.Load()
-		if isIdle := since != nil && time.Since(*since) >= waitReasonPollInterval; isIdle || time.Since(*lastStatusAt.Load()) >= statusSilenceThreshold {
-			// Only an error from the coordinator's store is shown here. r.watch reports all other errors.
-			switch waiting, err := rpc.GetWaitReasons(api.WithRetryTimeout(ctx, 0), r.client, id); {
-			case err != nil && api.CodeOf(err) == api.Unavailable && api.AsError(err).Answered:
-				reasons = []string{api.AsError(err).Message}
-			case isIdle:
-				reasons = waiting
-			}
-		}
-		if !slices.Equal(reasons, emitted) {
-			emitted = reasons
-			r.emit(&pb.Event{Kind: &pb.Event_Waiting{Waiting: &pb.Waiting{Reasons: reasons}}})
-		}
-	}
-}
-
 // cancelJob asks the coordinator to cancel the job, and doesn't wait for the job to end. It is no error if
 // the job has already ended.
 func (r *jobRun) cancelJob(rpcCtx context.Context, reason string) {
 	id := r.latestJobStatus.Load().GetId()
 	_, err := r.client.Cancel(api.WithRetryTimeout(rpcCtx, api.DefaultRetryTimeout), id, reason)
-	if err != nil && api.CodeOf(err) != api.Conflict && r.latestJobStatus.Load().GetEnded() == nil {
-		r.emitNoticef("job %s could not be cancelled: %v", id, err)
-		if r.abortLocalCluster != nil && api.CodeOf(err) == api.Unavailable {
-			r.abortLocalCluster()
-		}
+	if err == nil {
+		return
+	}
+	if hasEnded := api.CodeOf(err) == api.Conflict || r.latestJobStatus.Load().GetEnded() != nil; hasEnded {
+		return
+	}
+
+	r.emitNoticef("job %s could not be cancelled: %v", id, err)
+	if r.abortLocalCluster != nil && api.CodeOf(err) == api.Unavailable {
+		r.abortLocalCluster()
 	}
 }
 
@@ -294,86 +305,4 @@ func (r *jobRun) cancelJob(rpcCtx context.Context, reason string) {
 func (r *jobRun) cancelJobAfter(ctx, rpcCtx context.Context, delay time.Duration) {
 	time.AfterFunc(delay, func() { r.cancelJob(rpcCtx, context.Cause(ctx).Error()) })
 	r.emitActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_CANCELLING})
-}
-
-// awaitClusterJob waits for a job on a cluster to end, emits its progress, and writes its result. An
-// interruption cancels the job if cancelOnInterrupt is set. Otherwise an interruption only ends the
-// wait, and the job keeps running.
-func (r *jobRun) awaitClusterJob(ctx context.Context, job *pb.Job, cancelOnInterrupt bool) error {
-	r.latestJobStatus.Store(job)
-	rpcCtx, cancelRPCs := context.WithCancel(api.WithRetryTimeout(context.Background(), api.RetryForever))
-	defer cancelRPCs()
-	defer context.AfterFunc(ctx, func() {
-		if cancelOnInterrupt {
-			r.cancelJobAfter(ctx, rpcCtx, 0)
-		} else {
-			cancelRPCs()
-		}
-	})()
-	var logs sync.WaitGroup
-	if r.WantProgramOutput && r.mayHaveProgramOutput() {
-		logs.Go(func() { r.tailProgramOutput(rpcCtx, job.GetId()) })
-	}
-	err := r.awaitJobAndWriteResult(ctx, rpcCtx)
-	detached := rpcCtx.Err() != nil
-	ended := api.Ended(r.latestJobStatus.Load().GetState())
-	if !ended {
-		cancelRPCs()
-	}
-	logs.Wait()
-	switch {
-	case err == nil || !detached:
-		return err
-	case ended:
-		return context.Cause(ctx)
-	}
-	const advice = "stopped waiting, but job %s is still running; use millrace get --watch %[1]s or millrace cancel %[1]s"
-	return &interruptedError{fmt.Sprintf(advice, job.GetId()), context.Cause(ctx)}
-}
-
-// mayHaveProgramOutput reports whether the job may run a program that writes log lines. For other jobs, such as
-// SQL queries, the runner doesn't fetch logs, which saves listing the store and waiting for the workers.
-func (r *jobRun) mayHaveProgramOutput() bool {
-	if r.spec == nil || r.spec.GetFollow() != nil {
-		return true
-	}
-	isProgram := func(s *pb.Stage) bool { return s.GetCommand() != "" || s.GetPython() != "" }
-	return !r.PlanOnly && slices.ContainsFunc(jobspec.FlattenedStages(r.spec), isProgram)
-}
-
-// tailProgramOutput emits the output of a job's programs until the job ends.
-func (r *jobRun) tailProgramOutput(rpcCtx context.Context, id string) {
-	for page, err := range r.client.Logs(rpcCtx, id, true) {
-		if err != nil && rpcCtx.Err() == nil {
-			r.emitNoticef("the programs' output is incomplete: %v", err)
-		}
-		for _, entry := range page.GetEntries() {
-			if !r.preRetryLogEntries[newLogEntryKey(entry)] {
-				r.emitProgramOutput(entry)
-			}
-		}
-	}
-}
-
-// logEntryKey identifies an entry of a job's log.
-type logEntryKey struct {
-	worker    string
-	batch     uint64
-	unixNanos int64
-}
-
-func newLogEntryKey(entry *pb.LogEntry) logEntryKey {
-	return logEntryKey{entry.GetWorker(), entry.GetBatch(), entry.GetTime().AsTime().UnixNano()}
-}
-
-// fetchLogEntryKeys returns the current entries of a job's log, so that a retry doesn't emit them again. It ignores
-// errors, because the only harm is that an entry is emitted twice.
-func fetchLogEntryKeys(ctx context.Context, client *api.Client, id string) map[logEntryKey]bool {
-	entries := map[logEntryKey]bool{}
-	for page := range client.Logs(ctx, id, false) {
-		for _, entry := range page.GetEntries() {
-			entries[newLogEntryKey(entry)] = true
-		}
-	}
-	return entries
 }

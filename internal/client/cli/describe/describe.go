@@ -1,4 +1,4 @@
-// Package infer produces the output of `millrace describe`. It describes an input from a plan, writes the query
+// Package describe produces the output of `millrace describe`. It describes an input from a plan, writes the query
 // that summarizes the columns, and formats the results as text. It runs no job and reads no file.
 package describe
 
@@ -34,7 +34,7 @@ type Input struct {
 	// number is estimated.
 	DistinctIsExact bool `json:"distinct_is_exact"`
 
-	// hasNoFiles marks the input of a connector. Format then has the scheme of its URL.
+	// hasNoFiles is true if a connector reads the input, such as a database table. Format is then its URL's scheme.
 	hasNoFiles bool
 }
 
@@ -83,10 +83,13 @@ func New(explained *workpb.ExplainJobResponse, src *pb.Source, bytes int64) *Inp
 		Compression: []string{}, Notes: note.Texts(plan.GetNotes()),
 	}
 	for _, f := range plan.GetFragments() {
-		if name := jobspec.EnumShortName(f.GetCompression()); jobspec.IsCompressed(f.GetCompression()) && !slices.Contains(in.Compression, name) {
+		name := jobspec.EnumShortName(f.GetCompression())
+		if jobspec.IsCompressed(f.GetCompression()) && !slices.Contains(in.Compression, name) {
 			in.Compression = append(in.Compression, name)
 		}
 	}
+
+	// A lakehouse table or a connector is described by its own format, rather than by that of its data files.
 	for _, s := range plan.GetSnapshots() {
 		in.Format = jobspec.EnumShortName(s.GetFormat())
 		in.Version = new(s.GetVersion())
@@ -102,6 +105,7 @@ func New(explained *workpb.ExplainJobResponse, src *pb.Source, bytes int64) *Inp
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {
 		in.CSV = dialectFromProto(plan.GetCsv())
 	}
+
 	// The query's result has the same columns as the input, but may use a substitute for some types, such as
 	// VARCHAR for TIMETZ. So take each column's type from the input if possible.
 	inputColumnsByName := map[string]*workpb.Column{}
@@ -112,6 +116,7 @@ func New(explained *workpb.ExplainJobResponse, src *pb.Source, bytes int64) *Inp
 		c = cmp.Or(inputColumnsByName[c.GetName()], c)
 		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat()})
 	}
+
 	in.DistinctIsExact = bytes <= maxExactDistinctBytes
 	return in
 }

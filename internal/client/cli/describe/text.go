@@ -21,8 +21,8 @@ const (
 	labelWidth = 9
 )
 
-// WriteFormatAndColumns writes the first part of the description: the files, their format and their columns. This part is
-// known before the data is read.
+// WriteFormatAndColumns writes the first part of the description: the files, their format and their columns. This part
+// is known before the data is read.
 func (in *Input) WriteFormatAndColumns(to io.Writer) error {
 	var b strings.Builder
 	if !in.hasNoFiles {
@@ -36,6 +36,7 @@ func (in *Input) WriteFormatAndColumns(to io.Writer) error {
 	if in.CSV != nil {
 		writeLabelledLines(&b, "dialect", wrapCommaList(in.CSV.formatOptions())...)
 	}
+
 	var columns, times []string
 	for _, c := range in.Columns {
 		columns = append(columns, c.Name+" "+c.Type)
@@ -46,6 +47,7 @@ func (in *Input) WriteFormatAndColumns(to io.Writer) error {
 	writeLabelledLines(&b, "columns", wrapCommaList(columns)...)
 	writeLabelledLines(&b, "times", wrapCommaList(times)...)
 	writeLabelledLines(&b, "notes", in.Notes...)
+
 	_, err := io.WriteString(to, b.String())
 	return err
 }
@@ -58,6 +60,7 @@ func (d *Dialect) formatOptions() []string {
 		header = "header"
 	}
 	list := []string{"delimiter " + quoteOptionValue(d.Delimiter), "quote " + quoteOptionValue(d.Quote), header}
+
 	add := func(name, value, defaultValue string) {
 		if value != defaultValue {
 			list = append(list, name+" "+quoteOptionValue(value))
@@ -88,7 +91,7 @@ func wrapCommaList(items []string) (lines []string) {
 		switch last := len(lines) - 1; {
 		case last < 0:
 			lines = []string{item}
-		case labelWidth+len(lines[last])+len(", ,")+len(item) <= lineWidth:
+		case labelWidth+len(lines[last])+len(", ,")+len(item) <= lineWidth: // leave room for a comma on both sides
 			lines[last] += ", " + item
 		default:
 			lines[last] += ","
@@ -114,6 +117,7 @@ func (in *Input) WriteSummary(to io.Writer, width int) error {
 	if in.DistinctIsExact {
 		distinct = "DISTINCT"
 	}
+
 	table := &view.Table{Columns: []view.Column{
 		{Title: "COLUMN"}, {Title: "TYPE"}, {Title: "NULLS", AlignRight: true}, {Title: distinct, AlignRight: true},
 		{Title: "MIN"}, {Title: "MAX"}, {Title: "MEAN", AlignRight: true, OmitRank: 1}, {Title: "STDDEV", AlignRight: true, OmitRank: 2},
@@ -130,6 +134,7 @@ func (in *Input) WriteSummary(to io.Writer, width int) error {
 			formatStatistic(c.Stddev),
 		)
 	}
+
 	var b strings.Builder
 	writeLabelledLines(&b, "records", view.FormatInt(in.Records))
 	b.WriteString("\n")
@@ -141,7 +146,8 @@ func (in *Input) WriteSummary(to io.Writer, width int) error {
 	return err
 }
 
-// formatValue formats a value for the table. It shows an empty string in quotes, to distinguish it from a missing value.
+// formatValue formats a value for the table. It shows an empty string in quotes, to distinguish it from a missing
+// value.
 func formatValue(value *string) string {
 	if value == nil {
 		return ""
@@ -149,8 +155,8 @@ func formatValue(value *string) string {
 	return cmp.Or(view.Truncate(*value, maxValueWidth), "''")
 }
 
-// formatStatistic formats a statistic with six significant digits. A number from 1e5 to 1e15 is rounded to a whole number
-// instead, which avoids an exponent.
+// formatStatistic formats a statistic with six significant digits. A number from 1e5 to 1e15 is rounded to a whole
+// number instead, which avoids an exponent.
 func formatStatistic(value *float64) string {
 	switch {
 	case value == nil:

@@ -27,5 +27,6 @@ func DelayFirstGC() {
 		return
 	}
 	debug.SetGCPercent(initialGCPercent)
+	// The cleanup of an unreachable object runs after the first collection, and switches to the steady setting.
 	runtime.AddCleanup(new([1 << 10]byte), func(percent int) { debug.SetGCPercent(percent) }, steadyGCPercent)
 }

@@ -10,6 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb/startup"
 )
 
+// init starts to open DuckDB before the flags are parsed, so that this overlaps with the initialization of other
+// packages.
 func init() {
 	if mayRunQuery(os.Args[1:]) {
 		startup.OpenInBackground()
@@ -27,6 +29,7 @@ func mayRunQuery(args []string) bool {
 		name, _, _ := strings.Cut(arg, "=")
 		return slices.Contains([]string{"--command", "--python", "--function", "--mapper", "--reducer"}, name)
 	}
+
 	if slices.Contains(args, "run") {
 		return slices.ContainsFunc(args, isQuery) && !slices.ContainsFunc(args, isOtherStep)
 	}

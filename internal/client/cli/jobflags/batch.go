@@ -20,6 +20,7 @@ import (
 func (f *Flags) addBatchFlag() {
 	const usage = "the size of each batch, such as 1000 (records), 64MB, 10files or 1/8 (of the input). You can add a limit on files, as in 64MB,10files. " +
 		"In a stream, use 500 (records), 5s (after the first record), or 500,5s for whichever comes first"
+
 	limits := &pb.Batching{}
 	added := addRepeatableFlag(f, "batch", "", "size", usage, func(s string) (*pb.Batching, error) {
 		for part := range strings.SplitSeq(s, ",") {
@@ -29,6 +30,7 @@ func (f *Flags) addBatchFlag() {
 		}
 		return limits, nil
 	})
+
 	added.extraFieldPaths = []string{"batch.batches", "batch.records", "batch.bytes", "batch.files", "batch.interval"}
 	added.apply = func(spec *pb.JobSpec, _ any) {
 		if spec.Batch == nil {
@@ -47,7 +49,8 @@ func (f *Flags) addBatchFlag() {
 	}
 }
 
-// batchFlagVariantsByPath names the forms of --batch that only some jobs take. Such a job refuses the form, and not the flag.
+// batchFlagVariantsByPath names the variants of --batch that only some jobs support. An error can then reject "--batch
+// with bytes", for example, rather than the flag as a whole.
 var batchFlagVariantsByPath = map[string]string{
 	"batch.batches": "1/N", "batch.bytes": "with bytes", "batch.files": "with files", "batch.interval": "with an interval",
 }
@@ -57,7 +60,8 @@ func hasBatchSize(b *pb.Batching) bool { return b.Batches > 0 || b.Records > 0 |
 // fileCountPattern matches a limit such as 10files or 1file.
 var fileCountPattern = regexp.MustCompile(`^(.*?) *files?$`)
 
-// addBatchLimit parses one part of the value of --batch, and adds it to b.
+// addBatchLimit parses one of the comma-separated limits in --batch, such as 64MB, and adds it to b. A batch may have
+// one size, one limit on files and one interval.
 func addBatchLimit(b *pb.Batching, text string) (err error) {
 	if interval, err := jobspec.ParseDuration(text); err == nil && interval > 0 {
 		if b.Interval != nil {
@@ -66,6 +70,7 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 		b.Interval = durationpb.New(interval)
 		return nil
 	}
+
 	part := &pb.Batching{}
 	if files := fileCountPattern.FindStringSubmatch(text); files != nil {
 		part.Files, err = parseUnsigned[uint32](files[1])
@@ -76,6 +81,7 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 	} else {
 		part.Records, err = parseUnsigned[uint64](text)
 	}
+
 	switch {
 	case err != nil, !hasBatchSize(part) && part.Files == 0:
 		return fmt.Errorf("%q is not a size: write 1000 for records, 64MB for bytes, 10files, 1/8 for eight batches, or 5s for a stream's interval", text)
@@ -108,6 +114,7 @@ func (f *Flags) addPythonBatchesFlag() {
 		return s, nil
 	})
 	f.cmd.Flags().Lookup(added.name).NoOptDefVal = "true"
+
 	added.extraFieldPaths = []string{pythonBatchTypePath}
 	added.apply = func(spec *pb.JobSpec, v any) {
 		on, _ := strconv.ParseBool(v.(string)) // false if the value names a type, such as pandas

@@ -15,8 +15,11 @@ import (
 // IfChangedFlag is the name of the flag --if-changed, which tells a job how to handle changes since an earlier run.
 const IfChangedFlag = "if-changed"
 
+// addIncrementalFlags adds --incremental and --if-changed. The values of --if-changed are stored in the spec, except
+// for "restart", which only concerns the client.
 func (f *Flags) addIncrementalFlags() {
 	f.addFieldFlag("incremental", "incremental", "read only the input that is new since the earlier runs, and add to their output")
+
 	enum := pb.IfChanged(0).Descriptor()
 	names := append(jobspec.EnumShortNames(enum), "restart")
 	var choices []any
@@ -35,6 +38,7 @@ func (f *Flags) addIncrementalFlags() {
 		}
 		return choices, nil
 	})
+
 	// This can't fail, because the flag has no completion yet.
 	_ = f.cmd.RegisterFlagCompletionFunc(IfChangedFlag, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp))
 }
@@ -44,8 +48,8 @@ func isIncrementalOrStream(spec *pb.JobSpec) bool {
 	return spec.GetIncremental() || spec.GetFollow() != nil
 }
 
-// resolveIfChanged sets job.IfChanged to "restart" or "keep" if --if-changed is meant for a local run that continues
-// an unfinished job. It then removes "keep" from the job's spec.
+// resolveIfChanged separates the two purposes of --if-changed. For a job with a bookmark, "keep" stays in the spec. For
+// any other job it tells a local run how to resume, as "restart" always does, and so it moves to job.IfChanged.
 func (f *Flags) resolveIfChanged(job *Job) {
 	onlyKeeps := slices.Equal(job.Spec.GetIfChanged(), []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP})
 	if f.restartsIfChanged {
@@ -56,9 +60,9 @@ func (f *Flags) resolveIfChanged(job *Job) {
 	}
 }
 
-// UseKeyAsBookmarkName handles the value of --key. If the job can have a bookmark, UseKeyAsBookmarkName uses the key as the bookmark's name,
-// and returns "". For any other job, it returns the key unchanged. A temporary key is never used as a bookmark's
-// name. If nothing else names the bookmark, it is named after the job's output file.
+// UseKeyAsBookmarkName interprets --key, and returns the job's idempotency key. For a job that can't have a bookmark,
+// that is the key itself. Otherwise the result is "", and the key names the bookmark instead, unless it is temporary.
+// If nothing else names the bookmark, it is named after the job's output file.
 func (j *Job) UseKeyAsBookmarkName(key string, isTemporary bool) string {
 	if !isIncrementalOrStream(j.Spec) {
 		return key

@@ -20,8 +20,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// convertCopyToOutput rewrites a last stage of the form COPY (query) TO target. The target becomes the job's output, and the
-// stage keeps only the query.
+// A query may name its output in DuckDB's syntax, as in COPY (FROM input) TO 'out/' (FORMAT parquet). DuckDB never runs
+// that statement, because the job's sink writes the result. Instead, this file collects the statement's options in a
+// copyTarget, and translates them to the same settings that --output and its flags would produce. An option without
+// an equivalent is an error rather than being ignored.
+
+// convertCopyToOutput rewrites a last stage of the form COPY (query) TO target. The target becomes the job's output,
+// and the stage keeps only the query.
 func convertCopyToOutput(job *Job) error {
 	stages := job.Spec.GetStages()
 	if len(stages) == 0 {
@@ -35,17 +40,21 @@ func convertCopyToOutput(job *Job) error {
 	if slices.ContainsFunc(stages[:len(stages)-1], func(s *pb.Stage) bool { return sqlscript.HasCopy(s.GetSql()) }) {
 		return errors.New(sqlscript.SingleOutputMessage)
 	}
+
 	sink := job.Spec.GetSink()
-	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED &&
-		proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
+	choice := sink.GetFiles().GetIfExists()
+	setsOnlyIfExists := choice != pb.IfExists_IF_EXISTS_UNSPECIFIED && proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}})
+	if setsOnlyIfExists {
 		// Treat a flag such as --append as an option of the COPY statement. The combination must work, because the
 		// error for a non-empty output folder recommends such flags.
 		statement.Options = append(statement.Options, sqlscript.Constant{Name: jobspec.EnumShortName(choice), Text: "true"})
 	} else if sink != nil {
 		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
 	}
+
 	// A parameter may be used only by the destination, which the planner never sees.
 	editAndPruneParams(job.Spec, func() { last.Processor = &pb.Stage_Sql{Sql: query} })
+
 	target := &copyTarget{path: statement.Path, format: source.FormatByExtension(statement.Path)}
 	for _, option := range statement.Options {
 		if err := target.setOption(option); err != nil {
@@ -94,8 +103,8 @@ func isCopyOutputFormat(r *formats.Descriptor) bool {
 	return formats.WritesColumns(r) || formats.IsLakehouseTable(r)
 }
 
-// setOption applies one option of the COPY statement. The caller puts the words "the option NAME" before the text of the
-// error.
+// setOption applies one option of the COPY statement. The caller puts the words "the option NAME" before the text of
+// the error.
 func (c *copyTarget) setOption(v sqlscript.Constant) (err error) {
 	var yes bool
 	switch v.Name {
@@ -135,19 +144,28 @@ func (c *copyTarget) setOption(v sqlscript.Constant) (err error) {
 	case "overwrite_or_ignore":
 		return errors.New("is not supported: write OVERWRITE to replace all files, OVERWRITE_PARTITIONS to replace the partitions that are written, or APPEND")
 	default:
-		if only, fixed := defaultOnlyCopyOptions[v.Name]; !fixed {
-			return errors.New("is not supported: the options are " + strings.Join(supportedCopyOptions, ", "))
-		} else if isDefault := strings.EqualFold(v.Text, only); !isDefault && v.Name == "array" {
-			return errors.New("is not supported: JSON is written with one object per line; for an array, pipe --output-format json through jq -s")
-		} else if !isDefault {
-			return fmt.Errorf("is supported only with its default, %q: leave it out", only)
-		}
+		return checkDefaultOnlyOption(v)
 	}
 	return err
 }
 
-// allowedCSVDelimiters are the allowed CSV delimiters. None of them occurs in numbers or times, which the CSV writer never
-// quotes.
+// checkDefaultOnlyOption refuses an option that setOption doesn't know, unless it merely spells out a default.
+func checkDefaultOnlyOption(v sqlscript.Constant) error {
+	defaultValue, isKnown := defaultOnlyCopyOptions[v.Name]
+	switch {
+	case !isKnown:
+		return errors.New("is not supported: the options are " + strings.Join(supportedCopyOptions, ", "))
+	case strings.EqualFold(v.Text, defaultValue):
+		return nil
+	case v.Name == "array":
+		return errors.New("is not supported: JSON is written with one object per line; for an array, pipe --output-format json through jq -s")
+	default:
+		return fmt.Errorf("is supported only with its default, %q: leave it out", defaultValue)
+	}
+}
+
+// allowedCSVDelimiters are the allowed CSV delimiters. None of them occurs in numbers or times, which the CSV writer
+// never quotes.
 const allowedCSVDelimiters = ",;|\t#~^*!$%&=@/\x01\x1f"
 
 // applyToJob sets a job's output. As in DuckDB, the default format is CSV, and a single file is replaced.
@@ -162,11 +180,13 @@ func (c *copyTarget) applyToJob(job *Job) error {
 	if err := c.configureCompression(sink); err != nil {
 		return err
 	}
+
 	job.Spec.Sink = sink
 	job.Format = jobspec.EnumShortName(sink.Format)
 	if sink.Format == pb.Format_FORMAT_CSV {
 		job.CSV = c.csvDialect
 	}
+
 	switch {
 	case c.isFolder() && (job.CSV.NoHeader || cmp.Or(job.CSV.Delimiter, ',') != ','):
 		return errors.New("the CSV files in a new folder always have a header and commas, and later ones are like the first: remove HEADER and DELIMITER, or write one file")
@@ -176,12 +196,15 @@ func (c *copyTarget) applyToJob(job *Job) error {
 		if emptiesFolder && !c.optionsRequireFolder() {
 			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
 		}
+
 		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Compression: c.partFileCompression}
+		// Unless the statement names a format, new files use the format of the folder's existing files.
 		if adds := c.appends || c.overwritesPartitions; adds && c.format == pb.Format_FORMAT_UNSPECIFIED {
 			sink.Files.DefaultFormat = sink.Format
 			sink.Format = c.format
 			job.Format = ""
 		}
+
 		for choice, isSet := range map[pb.IfExists]bool{
 			pb.IfExists_IF_EXISTS_OVERWRITE:            emptiesFolder,
 			pb.IfExists_IF_EXISTS_APPEND:               c.appends,
@@ -214,8 +237,8 @@ func (c *copyTarget) isFolder() bool {
 	return c.optionsRequireFolder() || hasFolderSyntax(c.path) || strings.HasPrefix(filepath.Base(c.path), "*.")
 }
 
-// configureCompression sets the compression options of a Parquet sink. For a single file in any other format, the file's name
-// determines the compression.
+// configureCompression sets the compression options of a Parquet sink. For a single file in any other format, the
+// file's name determines the compression.
 func (c *copyTarget) configureCompression(sink *pb.Sink) error {
 	if sink.GetFormat() == pb.Format_FORMAT_PARQUET {
 		codecs := pb.ParquetCodec(0).Descriptor()
@@ -226,6 +249,7 @@ func (c *copyTarget) configureCompression(sink *pb.Sink) error {
 		sink.Parquet = &pb.ParquetOptions{Compression: pb.ParquetCodec(n), RowGroupSize: uint32(c.rowGroupSize)}
 		return nil
 	}
+
 	named, _ := jobspec.CutCompressionSuffix(c.path)
 	switch {
 	case c.rowGroupSize > 0:

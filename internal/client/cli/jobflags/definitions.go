@@ -12,6 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
+// This file lists the job flags. Most definitions give a flag's name, the path of the JobSpec field that it sets, and
+// its help text (see flag_types.go). A path that begins with "stages[]." is a field of a stage, and setTargetStages
+// says which stages receive the value. The order of the definitions matters, because flags are applied in that order.
+
 // AddJobFlags defines the job flags of cmd, such as --sql and --output. After cmd has parsed its command line,
 // call Flags.Parse to get the job.
 func AddJobFlags(cmd *cobra.Command) *Flags {
@@ -126,6 +130,7 @@ var timeOfDayDirectivePattern = regexp.MustCompile(`%-?[HIMSTXc]`)
 func (f *Flags) addDateFormatFlag() {
 	const usage = "the strftime format of dates, such as %d.%m.%Y, or of timestamps, such as '%d.%m.%Y %H:%M' (repeatable)"
 	const date, timestamp = "source.csv.date_format", "source.csv.timestamp_format"
+
 	formats := map[string]string{}
 	added := addRepeatableFlag(f, "csv-date-format", date, "format", usage, func(s string) (string, error) {
 		path := date
@@ -138,6 +143,7 @@ func (f *Flags) addDateFormatFlag() {
 		formats[path] = s
 		return s, nil
 	})
+
 	added.extraFieldPaths = []string{timestamp}
 	added.apply = func(spec *pb.JobSpec, _ any) {
 		for path, format := range formats {
@@ -277,12 +283,12 @@ func nonReducerCommandStages(spec *pb.JobSpec) []*pb.Stage {
 
 // batchedPythonStages returns the stages that call a Python function with batches.
 func batchedPythonStages(spec *pb.JobSpec) []*pb.Stage {
-	return matchingStagesOrFirst(&pb.JobSpec{Stages: pythonStages(spec)}, func(s *pb.Stage) bool { return s.GetPythonOptions().GetBatches() })
+	takesBatches := func(s *pb.Stage) bool { return s.GetPythonOptions().GetBatches() }
+	return matchingStagesOrFirst(&pb.JobSpec{Stages: pythonStages(spec)}, takesBatches)
 }
 
-// stagesForColumnsFlag returns the stages that --columns applies to. In a chain of steps, these are all stages that run a
-// program or a Python function. For a job file, or for a mapper and a reducer, it returns only the last such
-// stage.
+// stagesForColumnsFlag returns the stages that --columns applies to. In a chain of steps, these are all stages that run
+// a program or a Python function. For a job file, or for a mapper and a reducer, it returns only the last such stage.
 func (f *Flags) stagesForColumnsFlag(spec *pb.JobSpec) []*pb.Stage {
 	stages := commandAndPythonStages(spec)
 	if f.hasMultipleSteps() {

@@ -28,7 +28,7 @@ type FlagField struct {
 var FlagFields = sync.OnceValue(func() []FlagField {
 	f := AddJobFlags(&cobra.Command{})
 	f.AddClusterSharingFlags()
-	fields := []FlagField{{"output-format", "sink.format"}} // package cli defines --output-format, so f.all lacks it
+	fields := []FlagField{{"output-format", "sink.format"}} // package cli defines --output-format, so f.definitions lacks it
 	for _, flag := range f.definitions {
 		fields = append(fields, FlagField{flag.name, flag.fieldPath})
 		for _, path := range flag.extraFieldPaths {
@@ -43,17 +43,17 @@ var FlagFields = sync.OnceValue(func() []FlagField {
 const workerErrorFieldPrefix = "the job's "
 
 var (
-	// fieldPathOrUserDataPattern matches the path of a nested field in an error message, such as stages[0].sql, together with an
-	// optional workerErrorFieldPrefix. It also matches the user's data: quoted text, an excerpt of a query, or a file's
-	// path. Such a match has no submatches, so text in the data is never taken for a field's path.
+	// fieldPathOrUserDataPattern matches the path of a nested field in an error message, such as stages[0].sql,
+	// together with an optional workerErrorFieldPrefix. It also matches the user's data: quoted text, an excerpt of a
+	// query, or a file's path. Such a match has no submatches, so text in the data is never taken for a field's path.
 	fieldPathOrUserDataPattern = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\B'[^']*'|\nLINE .*|[\w.-]*[/-][\w./-]*|` +
 		`\b(` + workerErrorFieldPrefix + `)?([a-z_]+(?:\[\d*\])?(?:\.[a-z_]+(?:\[\d*\])?)+)`)
 	// listIndexPattern matches an index in a path, such as [0].
 	listIndexPattern = regexp.MustCompile(`\[\d*\]`)
 )
 
-// rewriteFieldPaths rewrites the field paths in an error message. It passes each path and its prefix to the given function,
-// and replaces both with the text that the function returns. The rewritten message is only for display.
+// rewriteFieldPaths rewrites the field paths in an error message. It passes each path and its prefix to the given
+// function, and replaces both with the text that the function returns. The rewritten message is only for display.
 func rewriteFieldPaths(message string, name func(prefix, path string) string) string {
 	return fieldPathOrUserDataPattern.ReplaceAllStringFunc(message, func(match string) string {
 		if parts := fieldPathOrUserDataPattern.FindStringSubmatch(match); parts[2] != "" {
@@ -63,23 +63,26 @@ func rewriteFieldPaths(message string, name func(prefix, path string) string) st
 	})
 }
 
-// replacePathsWithFlagNames returns a copy of faults with flag names in place of field paths. For example, source.format
-// becomes --format. See fieldDisplayName for the rules.
+// replacePathsWithFlagNames returns a copy of faults with flag names in place of field paths. For example,
+// source.format becomes --format. See fieldDisplayName for the rules.
 func (f *Flags) replacePathsWithFlagNames(faults jobspec.Faults) jobspec.Faults {
 	translated := make(jobspec.Faults, len(faults))
 	name := func(prefix, path string) string { return prefix + f.fieldDisplayName(path) }
 	for i, fault := range faults {
 		fault.Path = f.fieldDisplayName(fault.Path)
-		if form := batchFlagVariantsByPath[faults[i].Path]; form != "" && fault.OutOfScope && fault.Path == "--batch" {
-			fault.Path += " " + form
+		if variant := batchFlagVariantsByPath[faults[i].Path]; variant != "" && fault.OutOfScope && fault.Path == "--batch" {
+			fault.Path += " " + variant
 		}
-		fault.Problem, fault.Meant = rewriteFieldPaths(fault.Problem, name), rewriteFieldPaths(fault.Meant, name)
+		fault.Problem = rewriteFieldPaths(fault.Problem, name)
+		fault.Meant = rewriteFieldPaths(fault.Meant, name)
 		translated[i] = f.prefixWithStep(fault, faults[i].Path)
 	}
 	return translated
 }
 
-// equivalentFileSinkPath returns the field from which resolveConnectorOutput takes the value of the given field, or "".
+// equivalentFileSinkPath maps a field of a connector's sink to the field of sink.files from which
+// resolveConnectorOutput has moved its value. For example, sink.url.url comes from sink.files.folder. It returns "" for
+// other fields.
 func equivalentFileSinkPath(field string) string {
 	switch parts := strings.Split(field, "."); {
 	case len(parts) != 3 || parts[0] != "sink":
@@ -107,16 +110,20 @@ func (f *Flags) fieldDisplayName(path string) string {
 	if path == "source.lists" && !f.hasJobFile {
 		return "the lists after " + valueListSeparator
 	}
+
 	var exact, related []string
 	fallback := path
 	field := listIndexPattern.ReplaceAllString(path, "")
 	for _, known := range FlagFields() {
 		flagField := known.Path
 		isSet := f.isAnyFlagSet(known.Flag)
+		// In a chain, a flag concerns step n if it follows that step, or if it precedes all steps and step n doesn't
+		// override it.
 		if n := f.stepNumberForPath(path); n > 0 {
 			flagField = perStageFieldPath(known.Path)
 			isSet = f.isSetAfterStep(known.Flag, n) || !f.stepSetsField(n, field) && f.isSetAfterStep(known.Flag, 0)
 		}
+
 		flagField = strings.ReplaceAll(flagField, "[]", "")
 		mapKey, setsField := cutParentPath(field, flagField)
 		_, setsChild := cutParentPath(flagField, field)

@@ -18,6 +18,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
+// A job flag works in two phases, because the job may come from a file that isn't read until all flags are parsed.
+// While cobra parses the command line, each flag only parses its value and records it as an occurrence. Later,
+// Flags.applyToSpec passes each occurrence to the flag's apply function, which by default sets the JobSpec field at the
+// flag's path through protobuf reflection. This file has a constructor and a parser for each type of field.
+
 // Flags holds a command's job flags, such as --sql. If the user gives both a flag and a job file, the
 // flag overrides the matching field. All other fields keep their values from the file.
 type Flags struct {
@@ -32,8 +37,8 @@ type Flags struct {
 	restartsIfChanged bool
 	// hasJobFile is true if the job comes from a job file.
 	hasJobFile bool
-	// hasUnboundedInputArg is true if a command-line argument names an endless input, such as a topic, and the job had no topic
-	// before.
+	// hasUnboundedInputArg is true if a command-line argument names an unbounded input, such as a topic, and the job
+	// had no topic before.
 	hasUnboundedInputArg bool
 }
 
@@ -67,6 +72,7 @@ var shorthandsByFlag = map[string]string{"format": "f", "output": "o", "concurre
 func addFlag[T any](f *Flags, name, path, placeholder, usage string, parse func(string) (T, error)) *jobFlag {
 	added := &jobFlag{name: name, fieldPath: path, apply: func(spec *pb.JobSpec, v any) { setField(spec.ProtoReflect(), path, v) }}
 	f.definitions = append(f.definitions, added)
+
 	value := settings.FuncValue(placeholder, func(s string) error {
 		parsed, err := parse(s)
 		if perStageFieldPath(path) == "" {
@@ -84,7 +90,7 @@ func addFlag[T any](f *Flags, name, path, placeholder, usage string, parse func(
 	return added
 }
 
-// addRepeatableFlag defines a flag that may be given many times. It is otherwise like the function flag. Its parse
+// addRepeatableFlag defines a flag that may be given many times. It is otherwise like addFlag. Its parse
 // function must collect the values of all uses.
 func addRepeatableFlag[T any](f *Flags, name, path, placeholder, usage string, parse func(string) (T, error)) *jobFlag {
 	added := addFlag(f, name, path, placeholder, usage, parse)
@@ -92,7 +98,7 @@ func addRepeatableFlag[T any](f *Flags, name, path, placeholder, usage string, p
 	return added
 }
 
-// addHiddenAlias adds a hidden flag that users know from another tool. It passes its value to the flag called ours, and also
+// addHiddenAlias adds a hidden flag that users know from another tool. It passes its value to the target flag, and also
 // turns the given switches on.
 func (f *Flags) addHiddenAlias(name, target string, switches ...string) {
 	flags := f.cmd.Flags()
@@ -208,11 +214,14 @@ func (f *Flags) addEnumFlag(name, path, usage string) *jobFlag {
 		number, ok := jobspec.ParseEnum(enum, s)
 		if s == "protobuf" && strings.HasSuffix(name, "format") {
 			return 0, errors.New("only a topic can have that format: leave the flag out, and add ?registry=URL to the topic's URL")
-		} else if !ok || slices.Contains(jobspec.EnumShortNames(enum), s) && !slices.Contains(names, s) {
+		}
+		isDisallowed := slices.Contains(jobspec.EnumShortNames(enum), s) && !slices.Contains(names, s)
+		if !ok || isDisallowed {
 			return 0, fmt.Errorf("%q is not one of %s", s, strings.Join(names, ", "))
 		}
 		return number, nil
 	})
+
 	if err := f.cmd.RegisterFlagCompletionFunc(name, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp)); err != nil {
 		panic(err) // can't happen: the flag exists, and has no completion yet
 	}
@@ -230,6 +239,7 @@ func (f *Flags) addMapFlag(name, path, usage string) *jobFlag {
 			all = map[string]string{}
 			steps = len(f.steps)
 		}
+
 		key, v, ok := strings.Cut(s, "=")
 		if !ok && name == "env" {
 			return nil, fmt.Errorf(`%q is not NAME=VALUE: to pass on your own value, write %[1]s="$%[1]s"`, s)
@@ -240,6 +250,7 @@ func (f *Flags) addMapFlag(name, path, usage string) *jobFlag {
 		if before, given := all[key]; given && before != v {
 			return nil, fmt.Errorf("%s is given twice, with different values", key)
 		}
+
 		all[key] = v
 		return all, nil
 	})
@@ -337,8 +348,8 @@ func parseCommaList(s string) (all []any, _ error) {
 	return all, nil
 }
 
-// parseMessageValue parses text into a message of type M, such as a rate, that users write as a single value. It returns
-// nil for empty text.
+// parseMessageValue parses text into a message of type M, such as a rate, that users write as a single value. It
+// returns nil for empty text.
 func parseMessageValue[M proto.Message](s string) (any, error) {
 	m, err := jobspec.ParseScalarMessage[M](s)
 	if err != nil || s == "" {

@@ -23,10 +23,12 @@ func resolveQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 	if catalog.AnyQueryTokenMatches(spec, jobspec.IsStageInputAlias) && catalog.LacksInput(ctx, spec) {
 		return catalog.ErrNoInput
 	}
+
 	isPipe := func(path string) bool { return path == runner.StdinPath || strings.HasPrefix(path, "/dev/fd/") }
 	if !catalog.AnyQueryTokenMatches(spec, isPipe) {
 		return nil
 	}
+	// JobTables lists the declared tables first, so skip those. The others are the files that the queries name.
 	for _, t := range catalog.JobTables(ctx, spec)[len(spec.GetTables()):] {
 		for _, path := range t.GetSource().GetFiles() {
 			// Declare the pipe as a table of the job, so that its content is copied to a file first.
@@ -65,6 +67,7 @@ func expandBraceRanges(paths []string) (all []string) {
 			all = append(all, path)
 			continue
 		}
+
 		first, _ := strconv.Atoi(match[2])
 		last, _ := strconv.Atoi(match[3])
 		if _, err := os.Lstat(path); err == nil || last < first || last-first >= maxPaths {
@@ -78,7 +81,8 @@ func expandBraceRanges(paths []string) (all []string) {
 	return all
 }
 
-// resolveConnectorInput lets a connector that has its own message take its URL from a source's files.
+// resolveConnectorInput handles a connector's URL among a source's files. A connector with dedicated fields in the
+// source, such as Kafka, moves the URL there. The method also sets f.hasUnboundedInputArg for resolveStreamMode.
 func (f *Flags) resolveConnectorInput(s *pb.Source) error {
 	for _, path := range s.GetFiles() {
 		kind := connectorspec.KindForURL(path)

@@ -56,6 +56,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if len(f.steps) > 0 && f.isAnyFlagSet("mapper", "reducer") {
 		return nil, errors.New("--mapper and --reducer can't be chained with --sql, --command, --python or --function: write a job file, with exchange: sort for the reducer")
 	}
+
 	lists, args, err := splitValueLists(args)
 	if err != nil {
 		return nil, err
@@ -64,6 +65,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	spec := &pb.JobSpec{}
 	files := queries.filePaths()
 	if !f.isAnyFlagSet(processorFlags...) && len(args) > 0 && IsJobFile(args[0]) {
@@ -74,6 +76,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		files = args[:1]
 		args = args[1:]
 	}
+
 	if len(args) > 0 && len(lists) > 0 {
 		return nil, fmt.Errorf("%q comes before :::, but a job has either files or lists: put the whole command in quotes, as in --command 'gzip {}' ::: a b", args[0])
 	}
@@ -89,6 +92,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 			return nil, err
 		}
 	}
+
 	return f.finalizeJob(&Job{Spec: spec, Queries: queries, DefinitionFiles: files, Warning: f.jobFileAsInputWarning(args)})
 }
 
@@ -111,7 +115,12 @@ func (f *Flags) finalizeJob(job *Job) (*Job, error) {
 		return nil, err
 	}
 	f.applyToSpec(spec)
-	if err := cmp.Or(f.resolveStreamMode(spec), f.checkBatchSize(spec)); err != nil {
+
+	// Resolve the input, and then the output, which depends on whether the job is a stream.
+	if err := f.resolveStreamMode(spec); err != nil {
+		return nil, err
+	}
+	if err := f.checkBatchSize(spec); err != nil {
 		return nil, err
 	}
 	if jobspec.LacksRequiredInput(spec) && isStdinRedirected() {
@@ -132,6 +141,7 @@ func (f *Flags) finalizeJob(job *Job) (*Job, error) {
 		output.SetJobFormat(spec, pb.Format_FORMAT_FILES)
 	}
 	f.resolveIfChanged(job)
+
 	if err := f.checkStagesAndInput(spec); err != nil {
 		return nil, err
 	}
@@ -141,12 +151,15 @@ func (f *Flags) finalizeJob(job *Job) (*Job, error) {
 	if err := embedRequirements(spec); err != nil {
 		return nil, err
 	}
+
 	job.UsesLocalTimeZone = spec.GetTimeZone() == ""
 	if job.UsesLocalTimeZone {
 		spec.TimeZone = LocalTimeZone()
 	}
-	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), jobspec.CheckShellOperators("stages", spec.GetStages()))
-	if len(faults) == 0 { // these faults quote the query, which must have no secret
+
+	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()),
+		jobspec.CheckShellOperators("stages", spec.GetStages()))
+	if len(faults) == 0 { // these errors quote the query, which must have no secret
 		faults = catalog.CheckParams(spec)
 	}
 	if len(faults) > 0 {
@@ -155,15 +168,18 @@ func (f *Flags) finalizeJob(job *Job) (*Job, error) {
 	return job, nil
 }
 
-// inferStdinInput makes standard input the input of a job that names none, if the job plainly takes it line by line. As in
-// GNU parallel, a command with a placeholder such as {} then runs for each line.
+// inferStdinInput makes standard input the input of a job that names none, if the job evidently processes it line by
+// line. As in GNU parallel, a command with a placeholder such as {} then runs for each line.
 func (f *Flags) inferStdinInput(spec *pb.JobSpec) {
 	var command string
 	if len(f.steps) > 0 {
 		command = spec.GetStages()[0].GetCommand()
 	}
-	usesFirstColumn := make(placeholder.ColumnNames, 1).ReferencesColumn(command, 0) // as {1}; a name in braces may be the program's own syntax
+
+	// Only {1} counts as a column here, because a name in braces may be the program's own syntax.
+	usesFirstColumn := make(placeholder.ColumnNames, 1).ReferencesColumn(command, 0)
 	hasPlaceholder := (len(placeholder.FindItemPlaceholders(command)) > 0 || usesFirstColumn) && !advice.BracesBelongToProgram(command)
+
 	if hasPlaceholder {
 		setField(spec.GetStages()[0].ProtoReflect(), "command_options.each_line", true)
 	}
@@ -184,6 +200,7 @@ func (f *Flags) jobFileAsInputWarning(inputs []string) string {
 	if f.hasJobFile || len(inputs) != 1 || !IsJobFile(inputs[0]) {
 		return ""
 	}
+
 	// Skip large files, which are probably data. On a long line of JSON, the YAML parser can take
 	// minutes to report a syntax error.
 	const maxLikelyJobBytes = 8 << 10

@@ -60,8 +60,8 @@ retries: %retries
 `
 )
 
-// fullJobYAML returns the YAML text of the job that writeJobFile writes. The arguments are pairs of a placeholder in fullJobTemplate
-// and the text to put in its place.
+// fullJobYAML returns the YAML text of the job that writeJobFile writes. The arguments are pairs of a placeholder in
+// fullJobTemplate and the text to put in its place.
 func fullJobYAML(replace ...string) string {
 	text := strings.NewReplacer(replace...).Replace(fullJobTemplate)
 	return strings.NewReplacer("%source", "", "%name", "from the file", "%env", "", "%options", "", "%last", "",

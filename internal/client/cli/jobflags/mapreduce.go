@@ -13,6 +13,7 @@ func (f *Flags) addMapReduceFlags() {
 	// --mapper and --reducer create whole stages instead of setting one field, so their field path is "".
 	mapper := addFlag(f, "mapper", "", "command", "run a shell command for each file or batch; it writes a tab-separated key and value on each line (default cat)", parseShellCommand)
 	mapper.apply = func(s *pb.JobSpec, v any) { setField(ensureMapReduceStages(s)[0].ProtoReflect(), "command", v) }
+
 	reducer := addFlag(f, "reducer", "", "command", "run a shell command over the mapper's lines, sorted by key, as in Hadoop Streaming (default cat)", parseShellCommand)
 	reducer.apply = func(s *pb.JobSpec, v any) { setField(ensureMapReduceStages(s)[1].ProtoReflect(), "command", v) }
 }
@@ -28,7 +29,12 @@ func parseShellCommand(text string) (string, error) {
 // with `cat` as their command.
 func ensureMapReduceStages(spec *pb.JobSpec) []*pb.Stage {
 	stage := func(name string, exchange pb.Exchange) *pb.Stage {
-		return &pb.Stage{Name: name, Exchange: exchange, Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}
+		return &pb.Stage{
+			Name:           name,
+			Exchange:       exchange,
+			Processor:      &pb.Stage_Command{Command: "cat"},
+			CommandOptions: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH},
+		}
 	}
 	if len(spec.GetStages()) != 2 {
 		spec.Stages = []*pb.Stage{stage("mapper", pb.Exchange_EXCHANGE_UNSPECIFIED), stage("reducer", pb.Exchange_EXCHANGE_SORT)}

@@ -17,6 +17,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
+// The flag --output always stores its value in sink.files.folder, and resolveOutput then decides what the value means:
+//
+//   - A connector's URL, such as kafka://host/topic, moves to that connector's fields of the sink.
+//   - A folder (out/) or a pattern (out/*.csv.gz) stays in sink.files, and the workers write the files.
+//   - A single file (out.csv) or standard output (-) is removed from the sink, because the client writes it.
+
 // StdoutPath is the value of --output that means standard output.
 const StdoutPath = "-"
 
@@ -36,6 +42,7 @@ func isSingleFileOutput(path string) bool {
 	if path == os.DevNull {
 		return true
 	}
+
 	_, uncompressed := jobspec.CutCompressionSuffix(path)
 	return uncompressed != path || source.FormatByExtension(path) != pb.Format_FORMAT_UNSPECIFIED || source.UnwritableExtension(path) != ""
 }
@@ -75,14 +82,13 @@ func (f *Flags) checkIfExistsConflict() error {
 	return nil
 }
 
-// resolveOutput handles an --output that names a single file or standard output. In both cases the client writes
-// the result, not the workers. Flags.applyToSpec has stored the path in job.Spec as the workers' output folder, so
-// resolveOutput removes it from there.
+// resolveOutput interprets the job's output, and refuses flags that don't suit it. The first case that matches applies.
 func (f *Flags) resolveOutput(job *Job) error {
 	spec := job.Spec
 	files := job.Spec.GetSink().GetFiles()
 	overwrites := f.isAnyFlagSet("overwrite") && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
 	kind := connectorspec.KindForOutputURL(files.GetFolder(), spec.GetFollow() != nil)
+
 	switch path := files.GetFolder(); {
 	case overwrites && isIncrementalOrStream(spec) && isMessageSink(kind, spec.GetSink()):
 		return errors.New("--overwrite can't take back the messages of a topic or a webhook: leave it out; a new --key sends all input again")
@@ -91,6 +97,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 	case overwrites && isIncrementalOrStream(spec) && isStdoutSink(spec.GetSink()):
 		spec.Sink.Files = nil
 		spec.StartOver = true
+
+	// These paths would create a folder, although the user probably means a file or a format.
 	case slices.Contains(unwritableDocExtensions, strings.ToLower(location.Ext(path))) && f.isImplicitOutputFolder(path):
 		return fmt.Errorf("can't write %s files: name a file such as out.csv, or redirect standard output; for a folder, write %s/", location.Ext(path), path)
 	case slices.Contains(outputFormatNames, path) && f.isImplicitOutputFolder(path):
@@ -98,6 +106,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 			"or name a file (-o out.parquet) or a folder (-o %[1]s/)", path)
 	case !f.isAnyFlagSet("output"), isFolderOutput(path):
 		return f.resolveOutputFolder(spec.GetSink())
+
+	// From here on, the output is a single file or standard output.
 	case f.isAnyFlagSet("output-name"):
 		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
 	case f.isAnyFlagSet("skip-existing"):
@@ -127,8 +137,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 // outputFormatNames are the values with which -o chooses a format in tools such as kubectl.
 var outputFormatNames = strings.Fields("json jsonl ndjson csv tsv parquet arrow table yaml markdown")
 
-// unwritableDocExtensions name text files that no format writes. Unlike those of source.UnwritableExtension, they are allowed in
-// --output-name, where a query may write such files as lines.
+// unwritableDocExtensions are the extensions of text documents that no output format produces. Unlike those of
+// source.UnwritableExtension, they are allowed in --output-name, where a query may write such files as lines.
 var unwritableDocExtensions = strings.Fields(".md .markdown .htm .rst .tex .toml .sql")
 
 // isImplicitOutputFolder reports whether --output is a new path, and no slash or flag shows that the user means a
@@ -137,6 +147,7 @@ func (f *Flags) isImplicitOutputFolder(path string) bool {
 	if !f.isAnyFlagSet("output") || hasFolderSyntax(path) || location.IsURL(path) {
 		return false
 	}
+
 	info, err := os.Stat(path)
 	isFolder := err == nil && info.IsDir() || strings.Contains(path, "*")
 	choosesFormat := f.OutputFormat != nil && *f.OutputFormat != "" && slices.Contains(outputFormatNames, path)
@@ -151,8 +162,8 @@ func isStdoutSink(to *pb.Sink) bool {
 	return isPlain && cmp.Or(files.GetFolder(), StdoutPath) == StdoutPath
 }
 
-// areOptionsImpliedByPath reports whether the given options are redundant. They are redundant if they only set the compression
-// that the file's name already implies, as in out.csv.gz.
+// areOptionsImpliedByPath reports whether the given options are redundant. They are redundant if they only set the
+// compression that the file's name already implies, as in out.csv.gz.
 func areOptionsImpliedByPath(o *pb.ParquetOptions, path string) bool {
 	named, plain := jobspec.CutCompressionSuffix(path)
 	return plain != path && o.GetRowGroupSize() == 0 && jobspec.EnumShortName(named) == jobspec.EnumShortName(o.GetCompression())
@@ -170,10 +181,13 @@ func (f *Flags) resolveOutputFolder(sink *pb.Sink) error {
 		files.Folder = location.Dir(files.GetFolder())
 		files.Extension = name[1:]
 	}
+
 	isNamedDelta := strings.HasSuffix(location.Clean(files.GetFolder()), ".delta") && files.GetExtension() == "" && files.GetName() == ""
 	if isNamedDelta && sink.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && !location.IsCatalogTable(files.GetFolder()) {
 		sink.Format = pb.Format_FORMAT_DELTA
 	}
+
+	// The files of a folder are numbered unless --output-name names them, in which case the name sets the compression.
 	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.EnumShortName(sink.GetParquet().GetCompression()))
 	isNumbered := files != nil && files.GetName() == ""
 	if isNumbered && f.isAnyFlagSet("compression") && suitsText {
@@ -186,9 +200,9 @@ func (f *Flags) resolveOutputFolder(sink *pb.Sink) error {
 	return nil
 }
 
-// resolveConnectorOutput handles an output that is a connector's. The flags --output, --append and --overwrite have set fields of
-// sink.files, so resolveConnectorOutput moves their values to the connector's message or to sink.url. The kind is nil if a job file
-// has named the output.
+// resolveConnectorOutput handles an output that a connector writes. The flags --output, --append and --overwrite have
+// set fields of sink.files, so it moves their values to the connector's own fields or to sink.url. The kind is nil if a
+// job file has named the output.
 func resolveConnectorOutput(kind *connectorspec.Kind, sink *pb.Sink) error {
 	files := sink.GetFiles()
 	switch {
@@ -199,6 +213,7 @@ func resolveConnectorOutput(kind *connectorspec.Kind, sink *pb.Sink) error {
 	case kind != nil:
 		sink.Url = &pb.UrlSink{Url: files.GetFolder()}
 	}
+
 	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()}) {
 		return errors.New("the output has no files: leave out --single, --output-name and --partition-by")
 	}

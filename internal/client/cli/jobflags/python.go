@@ -25,6 +25,7 @@ func embedPythonModules(spec *pb.JobSpec) error {
 		if location.IsURL(path) {
 			return fmt.Errorf("the Python file %s must be local: download it", location.Redacted(path))
 		}
+
 		path = findPythonModuleFile(path)
 		stage.Processor = &pb.Stage_Python{Python: path + ":" + function}
 		text, err := readSourceFile(path)
@@ -36,14 +37,15 @@ func embedPythonModules(spec *pb.JobSpec) error {
 	return nil
 }
 
-// findPythonModuleFile finds the source file of a Python module such as pkg.job, in the working directory or on PYTHONPATH.
-// If the argument is not the name of such a module, it is returned unchanged.
+// findPythonModuleFile finds the source file of a Python module such as pkg.job, in the working directory or on
+// PYTHONPATH. If the argument is not the name of such a module, it is returned unchanged.
 func findPythonModuleFile(path string) string {
 	files := []string{path}
 	for _, folder := range append([]string{"."}, filepath.SplitList(os.Getenv("PYTHONPATH"))...) {
 		module := filepath.Join(folder, strings.ReplaceAll(path, ".", "/"))
 		files = append(files, module+"/__init__.py", module+".py")
 	}
+
 	for _, file := range files {
 		if info, err := os.Stat(file); err == nil && !info.IsDir() {
 			return file

@@ -13,6 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 )
 
+// A query on the command line is either SQL text or the path of a .sql file. This file tells both apart from input
+// paths and reads them. It also maps the errors of DuckDB back to a line and a column of the user's query file.
+
 // sqlKeywordPattern matches a word that nearly every query has.
 var sqlKeywordPattern = regexp.MustCompile(`(?i)\b(select|from)\b`)
 
@@ -30,7 +33,8 @@ func IsQueryText(arg string) bool {
 	if _, err := os.Lstat(table); err == nil {
 		return false
 	}
-	return !IsJobFile(arg) && !isQueryFile(arg) || sqlKeywordPattern.MatchString(arg)
+	looksLikeFileName := IsJobFile(arg) || isQueryFile(arg)
+	return !looksLikeFileName || sqlKeywordPattern.MatchString(arg)
 }
 
 // IsQueryTextOrFile reports whether an argument is a query, or the path of a file with a query.
@@ -53,6 +57,7 @@ func readQuery(arg string) (Query, error) {
 	if !isQueryFile(arg) || IsQueryText(arg) {
 		return Query{Text: arg}, nil
 	}
+
 	text, err := readSourceFile(arg)
 	if err != nil {
 		return Query{}, fmt.Errorf("query file: %w", err)
@@ -77,11 +82,13 @@ func (f *Flags) extractQueries(args []string) (all Queries, rest []string, err e
 		}
 		args = args[1:]
 	}
+
 	// The job already has steps from flags, so refuse a query that is given without --sql. It would be unclear
 	// where that query belongs among the steps.
 	if len(f.steps) > 0 && len(args) > 0 && IsQueryText(args[0]) && queryStartPattern.MatchString(args[0]) {
 		return nil, nil, fmt.Errorf("%.60q looks like a query, but the job has another step: put --sql before it. Steps run in the order of their flags", args[0])
 	}
+
 	all = make(Queries, len(f.steps))
 	for i, s := range f.steps {
 		if s.flagName != "sql" {
@@ -115,12 +122,16 @@ func (all Queries) ExplainKind() (first sqlscript.ExplainMode) {
 	return first
 }
 
-// duckDBErrorExcerptPattern matches the excerpt at the end of a DuckDB error message: one line of the query, and a caret below
-// the mistake. DuckDB shortens a long line with "...".
+// duckDBErrorExcerptPattern matches the excerpt at the end of a DuckDB error message: one line of the query, which may
+// be shortened with "...", and a caret below the mistake. It captures the label, the line number, the excerpt and the
+// caret's indentation. For example:
+//
+//	LINE 2: ... WHERE prize > 10
+//	                  ^
 var duckDBErrorExcerptPattern = regexp.MustCompile(`(?m)^(LINE (\d+): (?:\.\.\.)?)(.*?)(?:\.\.\.)?\r?\n( *)\^`)
 
-// errorPosition returns the line and the column in the query that a DuckDB error points to, counted from 1. It returns 0,
-// 0 if the error quotes no part of the query.
+// errorPosition returns the line and the column in the query that a DuckDB error points to, counted from 1. It returns
+// 0, 0 if the error quotes no part of the query.
 func (q Query) errorPosition(message string) (line, column int) {
 	match := duckDBErrorExcerptPattern.FindStringSubmatch(message)
 	if match == nil {
@@ -129,27 +140,31 @@ func (q Query) errorPosition(message string) (line, column int) {
 	label := match[1]
 	excerpt := match[3]
 	indent := match[4]
+
 	lines := strings.Split(q.Text, "\n")
 	line, _ = strconv.Atoi(match[2])
 	if line < 1 || line > len(lines) {
 		return 0, 0
 	}
+
+	// Find the excerpt in the line. DuckDB may have seen the query with its comments replaced by spaces.
 	quoted := lines[line-1]
 	if !strings.Contains(quoted, excerpt) {
 		quoted = strings.Split(sqlscript.WithoutComments(q.Text), "\n")[line-1]
 	}
 	before, _, found := strings.Cut(quoted, excerpt)
-	// The excerpt is not from the user's query, but from a query that the planner has generated.
 	if !found {
-		return 0, 0
+		return 0, 0 // the excerpt is from a query that the planner has generated
 	}
+
 	// Count the characters of the original line, because a blanked comment has one space for each byte.
-	head := fmt.Sprintf("%.*s", len([]rune(before))+max(len(indent)-len(label), 0), quoted)
+	caretOffset := max(len(indent)-len(label), 0) // within the excerpt
+	head := fmt.Sprintf("%.*s", len([]rune(before))+caretOffset, quoted)
 	return line, len([]rune(lines[line-1][:len(head)])) + 1
 }
 
-// WithErrorPosition prefixes an error message with a file name, line and column, if the message points into a query file.
-// It returns other messages unchanged.
+// WithErrorPosition prefixes an error message with a file name, line and column, if the message points into a query
+// file. It returns other messages unchanged.
 func (all Queries) WithErrorPosition(message string) string {
 	for _, q := range all {
 		if line, column := q.errorPosition(message); line > 0 && q.File != "" {
@@ -159,8 +174,9 @@ func (all Queries) WithErrorPosition(message string) string {
 	return message
 }
 
-// annotateErrorPositions relabels the faults that are about queries from the command line. It names the query, as in "the query of
-// step 2". If the query came from a file, it also sets the fault's line and column in that file.
+// annotateErrorPositions relabels the validation errors that are about queries from the command line. It names the
+// query, as in "the query of step 2". If the query came from a file, it also sets the error's line and column in that
+// file.
 func (all Queries) annotateErrorPositions(faults jobspec.Faults) jobspec.Faults {
 	for n, q := range all {
 		name := "the query"

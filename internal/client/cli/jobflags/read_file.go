@@ -31,7 +31,8 @@ func openPathOrURL(ctx context.Context, path string) (io.ReadCloser, error) {
 	case location.HTTP:
 		return nil, fmt.Errorf("%s: anyone on the network could change this code: use https://, or download the file", location.Redacted(path))
 	}
-	var anywhere *dataroots.Roots
+
+	var anywhere *dataroots.Roots // nil allows every location
 	b, key, err := anywhere.Bucket(path)
 	if err != nil {
 		return nil, err

@@ -16,6 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/redact"
 )
 
+// A Python function may list its packages in a pip requirements file, which each worker installs with uv. Workers don't
+// have the client's files, so the job carries the text of the requirements, with all included files expanded.
+
 // requirementsSyntax has the patterns for a line of a requirements file. All other syntax is left to uv.
 type requirementsSyntax struct {
 	commentPattern     *regexp.Regexp
@@ -114,11 +117,12 @@ func (s requirementsSyntax) splitLine(line string) (option, value string) {
 	return "", ""
 }
 
-// checkRequirementPortable refuses a result of splitLine that depends on the client's files.
+// checkRequirementPortable refuses a line, as split by splitLine, that depends on the client's files.
 func checkRequirementPortable(option, value string) error {
 	scheme, _, isURL := strings.Cut(value, "://")
 	isRemote := isURL && !strings.HasSuffix(scheme, "file")
 	isLocal := value != "" && !isRemote && !strings.HasPrefix(value, "${") // uv expands variables on the worker
+
 	switch option {
 	case "-e", "--editable":
 		return errors.New("is an editable install, which workers cannot repeat; remove it, and send your own modules with the job")

@@ -17,14 +17,18 @@ const retryStepFlag = "step"
 // AddRetryFlags defines the job flags that a retry may change. After cmd has parsed its command line, call
 // Flags.BuildRetryRequest.
 func AddRetryFlags(cmd *cobra.Command) *Flags {
+	// Define all job flags on a throwaway command, and move only --env and the limits to cmd.
 	f := AddJobFlags(&cobra.Command{})
 	f.AddClusterSharingFlags()
-	f.definitions = slices.DeleteFunc(f.definitions, func(flag *jobFlag) bool { return flag.name != "env" && !isJobLevelLimit(flag.fieldPath) })
+	f.definitions = slices.DeleteFunc(f.definitions, func(flag *jobFlag) bool {
+		return flag.name != "env" && !isJobLevelLimit(flag.fieldPath)
+	})
 	for _, flag := range f.definitions {
 		defined := f.cmd.Flags().Lookup(flag.name)
 		defined.Usage, _, _ = strings.Cut(defined.Usage, " (default") // in a retry, the default is the job's current value
 		cmd.Flags().AddFlag(defined)
 	}
+
 	f.cmd = cmd
 	cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate, --retries, --timeout and --env only for these `steps`, by number or name, such as 2 or 1,3")
 	return f
@@ -41,8 +45,8 @@ func isJobLevelLimit(path string) bool {
 	return jobspec.FieldOptionClass(specFieldDescriptor(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
 }
 
-// BuildRetryRequest returns a retry request that holds the flags that the user gave. The coordinator later checks whether
-// these changes are valid for the job.
+// BuildRetryRequest returns a retry request that holds the flags that the user gave. The coordinator later checks
+// whether these changes are valid for the job.
 func (f *Flags) BuildRetryRequest() (*pb.RetryJobRequest, error) {
 	r := &pb.RetryJobRequest{Changes: &pb.JobSpec{}}
 	for _, flag := range f.definitions {
@@ -58,6 +62,7 @@ func (f *Flags) BuildRetryRequest() (*pb.RetryJobRequest, error) {
 			r.Fields = append(r.Fields, flag.fieldPath)
 		}
 	}
+
 	r.Steps, _ = f.cmd.Flags().GetStringSlice(retryStepFlag) // can't fail: AddRetryFlags has defined the flag
 	changesStep := len(r.Env) > 0 || slices.ContainsFunc(r.Fields, func(path string) bool { return perStageFieldPath(path) != "" })
 	if len(r.Steps) > 0 && !changesStep {

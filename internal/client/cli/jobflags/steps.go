@@ -12,7 +12,8 @@ import (
 
 // Flags such as --sql and --command each add a step, and several steps form a chain. Other flags, such as --shell,
 // configure a step. In a chain, such a flag applies to the step that precedes it on the command line. If it comes
-// before the first step, it applies to every step that supports it.
+// before the first step, it applies to every step that supports it. For example, only the second program
+// runs in a shell in `--command A --command B --shell`, but both do in `--shell --command A --command B`.
 
 // stepArgument is one occurrence of a flag that adds a step, such as --command.
 type stepArgument struct{ flagName, value string }
@@ -59,33 +60,43 @@ func perStageFieldPath(path string) string {
 	return ""
 }
 
-// applyOccurrence updates spec with one use of a flag.
+// applyOccurrence updates spec with one use of a flag. To restrict a flag to some stages, it applies the flag to a
+// temporary spec that points to only those stages.
 func (f *Flags) applyOccurrence(spec *pb.JobSpec, flag *jobFlag, occurrence flagOccurrence) {
+	precedesChain := f.hasMultipleSteps() && occurrence.precedingSteps == 0
+
 	switch stagePath := perStageFieldPath(flag.fieldPath); {
 	// Before the first step, --each-line describes the job's input. So don't apply it to a step that reads the
 	// files that the previous step wrote to {out}.
-	case f.hasMultipleSteps() && occurrence.precedingSteps == 0 && flag.name == "each-line":
+	case precedesChain && flag.name == "each-line":
 		getsFiles := func(s *pb.Stage) bool { return jobspec.RunsPerPreviousOutputFile(spec, s) }
 		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), getsFiles)}, occurrence.parsedValue)
+
 	// Don't apply --tag to a step whose output goes to a program, because that program would read the tags as
 	// data.
-	case f.hasMultipleSteps() && occurrence.precedingSteps == 0 && flag.name == "tag":
+	case precedesChain && flag.name == "tag":
 		feedsProgram := func(s *pb.Stage) bool {
 			next := slices.Index(spec.Stages, s) + 1
 			return next < len(spec.Stages) && spec.Stages[next].GetCommand() != ""
 		}
 		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), feedsProgram)}, occurrence.parsedValue)
+
+	// The flag applies to the whole job.
 	case !f.hasMultipleSteps() || occurrence.precedingSteps == 0 || stagePath == "":
 		flag.apply(spec, occurrence.parsedValue)
+
+	// A limit such as -j follows a step, and so becomes that step's own limit.
 	case stagePath != flag.fieldPath:
 		setField(spec.Stages[occurrence.precedingSteps-1].ProtoReflect(), strings.TrimPrefix(stagePath, "stages[]."), occurrence.parsedValue)
+
+	// An option of a stage applies to the preceding step.
 	default:
 		flag.apply(&pb.JobSpec{Stages: spec.Stages[occurrence.precedingSteps-1 : occurrence.precedingSteps]}, occurrence.parsedValue)
 	}
 }
 
-// stageLimitOverrideWarning returns a warning if a flag such as -j has no effect on a stage, because the job file gives that
-// stage its own limit.
+// stageLimitOverrideWarning returns a warning if a flag such as -j has no effect on a stage, because the job file gives
+// that stage its own limit.
 func (f *Flags) stageLimitOverrideWarning(spec *pb.JobSpec) string {
 	for _, flag := range f.definitions {
 		if !f.hasJobFile || !f.isAnyFlagSet(flag.name) {
@@ -124,8 +135,8 @@ func (f *Flags) stepSetsField(step int, field string) bool {
 	})
 }
 
-// prefixWithStep prefixes a fault with the step that it is about, as in "step 2 (--sql): ". It returns the fault
-// unchanged if the field at path doesn't belong to a step of a chain.
+// prefixWithStep prefixes a validation error with the step that it is about, as in "step 2 (--sql): ". It returns the
+// error unchanged if the field at path doesn't belong to a step of a chain.
 func (f *Flags) prefixWithStep(fault jobspec.Fault, path string) jobspec.Fault {
 	n := f.stepNumberForPath(path)
 	if n == 0 {

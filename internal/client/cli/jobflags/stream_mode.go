@@ -10,6 +10,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
+// A job is a stream if it has --follow, or by default if its input is unbounded, such as a Kafka topic. The flag
+// --until now does the opposite: it reads to the current end of the input as an ordinary job.
+
 func parseUntil(s string) (string, error) {
 	if s != "now" {
 		return "", errors.New("the only value is now")
@@ -28,8 +31,8 @@ func (f *Flags) resolveStreamMode(spec *pb.JobSpec) error {
 	return nil
 }
 
-// convertStreamToBoundedJob implements --until now, which turns a stream into an ordinary job. If stream options come from a job
-// file, it drops them. If they come from the command line, it returns an error.
+// convertStreamToBoundedJob implements --until now, which turns a stream into an ordinary job. If stream options come
+// from a job file, it drops them. If they come from the command line, it returns an error.
 func (f *Flags) convertStreamToBoundedJob(spec *pb.JobSpec) error {
 	const tryStream = "to try a stream on the existing input, write --follow --dry-run in place of --until now"
 	for _, flag := range f.definitions {
@@ -37,17 +40,21 @@ func (f *Flags) convertStreamToBoundedJob(spec *pb.JobSpec) error {
 			return fmt.Errorf("--%s is for streams, but --until now makes an ordinary job: leave it out; %s", flag.name, tryStream)
 		}
 	}
+
 	if spec.Follow == nil {
 		return nil
 	}
 	if connectorspec.TraitsForSink(spec.GetSink()).SendsAlerts {
 		return errors.New("--until now would send alerts about the past to the stream's webhook: " + tryStream)
 	}
+
+	// Drop the settings that only a stream can have.
 	spec.Follow = nil
 	if spec.Batch != nil && !f.isAnyFlagSet("batch") {
 		spec.Batch.Interval = nil
 	}
-	if kind := connectorspec.KindForProtoField(connectorspec.SourceFieldName(spec.GetSource())); kind != nil && kind.ClearStreamSettings != nil && !f.hasUnboundedInputArg {
+	kind := connectorspec.KindForProtoField(connectorspec.SourceFieldName(spec.GetSource()))
+	if kind != nil && kind.ClearStreamSettings != nil && !f.hasUnboundedInputArg {
 		kind.ClearStreamSettings(spec.GetSource())
 	}
 	if files := spec.GetSink().GetFiles(); files != nil {

@@ -12,6 +12,7 @@ import (
 
 // addTableOptionFlag adds --table-option, which applies a format flag such as --csv-header to one table.
 func (f *Flags) addTableOptionFlag() {
+	// Each table has a private set of format flags, which parses the option as if it were on the command line.
 	tables := map[string]*Flags{}
 	parse := func(s string) (bool, error) {
 		name, option, value, ok := splitTableOption(s)
@@ -21,21 +22,23 @@ func (f *Flags) addTableOptionFlag() {
 		if tables[name] == nil {
 			tables[name] = newInputFormatFlags()
 		}
-		if given := tables[name].cmd.Flags().Lookup(option); given.Changed &&
-			!settings.IsRepeatable(given) && given.Value.String() != value {
+
+		flag := tables[name].cmd.Flags().Lookup(option)
+		if flag.Changed && !settings.IsRepeatable(flag) && flag.Value.String() != value {
 			return false, fmt.Errorf("%s.%s is given twice, with different values", name, option)
 		}
 		return true, tables[name].cmd.Flags().Set(option, value)
 	}
+
 	added := addRepeatableFlag(f, "table-option", "table_options", "TABLE.FLAG=VALUE", "set a format flag for one table, such as users.csv-delimiter=';' (repeatable)", parse)
 	added.apply = func(spec *pb.JobSpec, _ any) {
 		if spec.TableOptions == nil {
 			spec.TableOptions = map[string]*pb.Source{}
 		}
 		for table, flags := range tables {
-			own := &pb.JobSpec{Source: spec.TableOptions[table]}
-			flags.applyToSpec(own)
-			spec.TableOptions[table] = own.GetSource()
+			tableSpec := &pb.JobSpec{Source: spec.TableOptions[table]}
+			flags.applyToSpec(tableSpec)
+			spec.TableOptions[table] = tableSpec.GetSource()
 		}
 	}
 }

@@ -24,14 +24,15 @@ func LocalTimeZone() string {
 	if _, below, found := strings.Cut(name, zoneInfoFolder); found {
 		name = below
 	}
+
 	if _, err := time.LoadLocation(name); err != nil || name == "" || name == "Local" || filepath.IsAbs(name) {
 		return "UTC"
 	}
 	return name
 }
 
-// checkTimeZone returns a fault unless the name is in the IANA database. DuckDB accepts other spellings too, but
-// programs would interpret them differently: in TZ, for example, UTC+3 is three hours behind UTC.
+// checkTimeZone reports a validation error unless the name is in the IANA database. DuckDB accepts other spellings too,
+// but programs would interpret them differently: in TZ, for example, UTC+3 is three hours behind UTC.
 func checkTimeZone(name string) jobspec.Faults {
 	if _, err := time.LoadLocation(name); err == nil {
 		return nil

@@ -15,12 +15,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// As in GNU parallel, a job's input can be lists of values on the command line: `--command 'gzip {}' ::: a b`. Values
+// may look like flags, so the lists are handled in two steps. EscapeValueLists protects them before cobra parses the
+// command line, and splitValueLists separates them from the other arguments afterwards.
+
 // valueListSeparator precedes each list of values on the command line, as in GNU parallel.
 const valueListSeparator = ":::"
 
 // EscapeValueLists inserts "--" before the first ::: list of a command line, so that a list value such as -1 or -rf is
-// not parsed as a flag. If the command line plainly ends with flags, as in -o out.csv, it moves them before the lists.
-// It refuses any other value that is also one of the command's flags, because the user could mean either.
+// not parsed as a flag. If the command line evidently ends with flags, as in -o out.csv, it moves them before the
+// lists. It refuses any other value that is also one of the command's flags, because the user could mean either.
 func EscapeValueLists(root *cobra.Command, args []string) ([]string, error) {
 	first := slices.Index(args, valueListSeparator)
 	if first < 1 || slices.Contains(args[:first], "--") {
@@ -33,6 +37,7 @@ func EscapeValueLists(root *cobra.Command, args []string) ([]string, error) {
 	if before := lookupFlag(cmd, args[first-1]); before != nil && before.NoOptDefVal == "" {
 		return args, nil // the ::: is the value of the preceding flag
 	}
+
 	lists := args[first:]
 	flags := []string(nil)
 	if at := slices.IndexFunc(lists, func(arg string) bool { return lookupFlagIgnoringValue(cmd, arg) != nil || arg == "--help" }); at >= 0 {
@@ -47,7 +52,8 @@ func EscapeValueLists(root *cobra.Command, args []string) ([]string, error) {
 // optionLikePattern matches a value that may belong to a list of a program's options, in which "" stands for no option.
 var optionLikePattern = regexp.MustCompile(`^$|^-[^0-9.]`)
 
-// lastListLooksLikeOptions reports whether the last of some lists is empty so far, or has a value that looks like an option.
+// lastListLooksLikeOptions reports whether the last list is empty, or has a value that looks like an option. A flag
+// that follows such a list may well be one more of its values. The argument must begin with valueListSeparator.
 func lastListLooksLikeOptions(lists []string) bool {
 	last := len(lists)
 	for lists[last-1] != valueListSeparator {
@@ -57,16 +63,17 @@ func lastListLooksLikeOptions(lists []string) bool {
 }
 
 // areFlagsWithValue reports whether args are only flags of cmd and their values, and at least one flag needs a value.
-// An argument that names a file is no flag, because a pattern such as * may have produced it.
+// An argument that names a file is not a flag, because a pattern such as * may have produced it.
 func areFlagsWithValue(cmd *cobra.Command, args []string) (hasValue bool) {
 	for i := 0; i < len(args); i++ {
 		flag := lookupFlagIgnoringValue(cmd, args[i])
 		if flag == nil || escapeDashFileName(args[i]) != args[i] {
 			return false
 		}
+
 		needsValue := flag.NoOptDefVal == ""
 		hasValue = hasValue || needsValue
-		if needsValue && lookupFlag(cmd, args[i]) != nil {
+		if needsValue && lookupFlag(cmd, args[i]) != nil { // the value is the next argument, as in -o out.csv
 			i++
 			if i == len(args) || lookupFlagIgnoringValue(cmd, args[i]) != nil {
 				return false
@@ -93,14 +100,15 @@ func lookupFlag(cmd *cobra.Command, arg string) *pflag.Flag {
 	return nil
 }
 
-// convertValueListToLines converts a job's ::: list into lines of text, one for each value. It does so only if the job has a
-// single list, and the first stage is a Python or Go function.
+// convertValueListToLines converts a job's ::: list into lines of text, one for each value. It does so only if the job
+// has a single list, and the first stage is a Python or Go function.
 func convertValueListToLines(spec *pb.JobSpec) error {
 	s := spec.GetSource()
 	stages := spec.GetStages()
 	if len(s.GetLists()) != 1 || len(stages) == 0 {
 		return nil
 	}
+
 	switch values := s.Lists[0].GetValues(); {
 	case !isPython(stages[0]) && stages[0].GetFunction() == "":
 	case len(values) == 0:
@@ -115,8 +123,8 @@ func convertValueListToLines(spec *pb.JobSpec) error {
 	return nil
 }
 
-// escapeDashFileName prefixes a value with ./ if the value starts with a dash and names a file. A program would otherwise
-// take the name for an option. Such values can come from `::: *`.
+// escapeDashFileName prefixes a value with ./ if the value starts with a dash and names a file. A program would
+// otherwise take the name for an option. Such values can come from `::: *`.
 func escapeDashFileName(value string) string {
 	if !strings.HasPrefix(value, "-") {
 		return value

@@ -20,6 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
+// A config file is read in two passes. The first parses the YAML into entries that hold their values as text, and the
+// second validates each entry by assigning it to the matching flag, so that a value has the same syntax as on the
+// command line. Neither pass stops at an error, so the user sees all problems at once.
+
 // MaxConfigFileBytes is the size limit of a config file.
 const MaxConfigFileBytes = 1 << 20
 
@@ -50,12 +54,14 @@ func ReadConfigFile(path string, cmds []*cobra.Command) (*ConfigFile, error) {
 	if err != nil {
 		return nil, fmt.Errorf("config file: %w", err)
 	}
+
 	f := &ConfigFile{Path: path, entriesBySection: map[string]map[string]*configEntry{}}
 	f.parse(data, sectionNames(cmds))
 	f.validateEntries(cmds)
 	if len(f.validationErrors) == 0 {
 		return f, nil
 	}
+
 	slices.SortStableFunc(f.validationErrors, func(a, b jobspec.Fault) int {
 		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column))
 	})
@@ -68,11 +74,15 @@ func readFileWithLimit(path string, limit int64) ([]byte, error) {
 		return nil, err
 	}
 	defer file.Close()
+
 	data, err := io.ReadAll(io.LimitReader(file, limit+1))
-	if err == nil && int64(len(data)) > limit {
-		err = fmt.Errorf("%s has more than %d bytes", path, limit)
+	if err != nil {
+		return nil, err
 	}
-	return data, err
+	if int64(len(data)) > limit {
+		return nil, fmt.Errorf("%s has more than %d bytes", path, limit)
+	}
+	return data, nil
 }
 
 // sectionNames returns the names of the commands that have settings. Each of these commands may have a
@@ -99,16 +109,17 @@ func (f *ConfigFile) findEntry(section, name string) *configEntry {
 	return f.entriesBySection[""][name]
 }
 
-// applyTo sets a flag to the value that f holds. For a list or a map, this value replaces all of the flag's
+// applyTo sets a flag to the entry's value. For a list or a map, this value replaces all of the flag's
 // earlier entries.
 func (e *configEntry) applyTo(flag *pflag.Flag) error {
-	v, ours := flag.Value.(*flagValue)
+	v, isFlagValue := flag.Value.(*flagValue)
 	switch {
-	case ours && v.reset != nil:
+	case isFlagValue && v.reset != nil:
 		v.reset()
 	case e.isList:
 		return errors.New("expected one value, not a list")
 	}
+
 	for _, text := range e.rawValues {
 		if err := flag.Value.Set(text); err != nil {
 			return err
@@ -118,7 +129,7 @@ func (e *configEntry) applyTo(flag *pflag.Flag) error {
 }
 
 // validateEntries validates each setting in the config file. To do so, it assigns the value to the matching flag
-// in cmds. Problems are recorded in f.faults.
+// in cmds. Problems are recorded in f.validationErrors.
 func (f *ConfigFile) validateEntries(cmds []*cobra.Command) {
 	flagsBySection := map[string]map[string]*pflag.Flag{"": {}}
 	for _, cmd := range cmds {
@@ -128,6 +139,7 @@ func (f *ConfigFile) validateEntries(cmds []*cobra.Command) {
 			flagsBySection[""][flag.Name] = flag
 		}
 	}
+
 	for section, fields := range f.entriesBySection {
 		for name, found := range fields {
 			f.validateEntry(section, name, found, flagsBySection)
@@ -150,6 +162,7 @@ func (f *ConfigFile) validateEntry(section, name string, entry *configEntry, fla
 	}
 }
 
+// recordError records a problem with an entry. The argument meant says what was expected instead.
 func (f *ConfigFile) recordError(at *configEntry, path, problem, meant string) {
 	f.validationErrors = append(f.validationErrors, jobspec.Fault{
 		File: f.Path, Line: at.line, Column: at.column, Path: path, Problem: problem, Meant: meant,
@@ -164,11 +177,14 @@ func (f *ConfigFile) parse(data []byte, sections []string) {
 			f.recordError(&configEntry{line: 1, column: 1}, "the file", "can't be read as YAML", "simplify it")
 		}
 	}()
-	file, err := parser.ParseBytes(bytes.TrimPrefix(data, []byte("\xef\xbb\xbf")), 0, parser.AllowDuplicateMapKey())
+
+	const byteOrderMark = "\xef\xbb\xbf"
+	file, err := parser.ParseBytes(bytes.TrimPrefix(data, []byte(byteOrderMark)), 0, parser.AllowDuplicateMapKey())
 	if err != nil {
 		f.recordSyntaxError(err)
 		return
 	}
+
 	for _, doc := range file.Docs {
 		switch doc.Body.(type) {
 		case nil, *ast.CommentGroupNode, *ast.NullNode:
@@ -198,6 +214,7 @@ func (f *ConfigFile) parseSection(section string, node ast.Node, sections []stri
 		f.recordError(newEntryAt(node), cmp.Or(section, "the file"), "has no fields", "expected names with values, such as slots: 4")
 		return
 	}
+
 	if f.entriesBySection[section] == nil {
 		f.entriesBySection[section] = map[string]*configEntry{}
 	}

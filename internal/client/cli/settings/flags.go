@@ -26,7 +26,7 @@ type flagValue struct {
 	format      func() string
 	parse       func(string) error
 
-	isRepeatable bool // see Repeatable
+	isRepeatable bool // see MarkRepeatable
 	beginsStep   bool // see MarkBeginsStep
 	oncePerStep  bool // see MarkOncePerStep
 }
@@ -35,30 +35,34 @@ func (v *flagValue) String() string     { return v.format() }
 func (v *flagValue) Type() string       { return v.placeholder }
 func (v *flagValue) Set(s string) error { return v.parse(s) }
 
-// FuncValue returns a pflag.Value that passes the flag's argument to the given function. The kind, such as "file", is
-// the placeholder for that argument in the help. To let the environment and the config file set the flag too, call
-// Mark.
+// FuncValue returns a pflag.Value that passes the flag's argument to the given function. The placeholder, such as
+// "file", stands for that argument in the help. To let the environment and the config file set the flag too, call
+// MarkAsSetting.
 func FuncValue(placeholder string, parse func(string) error) pflag.Value {
 	var text string
 	return &flagValue{placeholder: placeholder, format: func() string { return text }, parse: func(s string) error {
-		err := parse(s)
-		if err == nil {
-			text = s
+		if err := parse(s); err != nil {
+			return err
 		}
-		return err
+		text = s
+		return nil
 	}}
 }
 
-// addSetting adds a setting of type T. The functions parse and show convert the value from and to text.
-func addSetting[T any](f Flags, to *T, name, placeholder, defaultText, usage string, parse func(string) (T, error), format func(T) string) *pflag.Flag {
+// addSetting adds a setting of type T. The functions parse and format convert the value from and to text.
+func addSetting[T any](
+	f Flags, to *T, name, placeholder, defaultText, usage string, parse func(string) (T, error), format func(T) string,
+) *pflag.Flag {
 	v := &flagValue{placeholder: placeholder, format: func() string { return format(*to) }}
 	v.parse = func(s string) error {
 		parsed, err := parse(s)
-		if err == nil {
-			*to = parsed
+		if err != nil {
+			return err
 		}
-		return err
+		*to = parsed
+		return nil
 	}
+
 	if defaultText != "" {
 		usage += " (default: " + defaultText + ")"
 	}
@@ -67,8 +71,7 @@ func addSetting[T any](f Flags, to *T, name, placeholder, defaultText, usage str
 	return flag
 }
 
-// AddString adds a string setting. The parameter kind is the value's placeholder in the help, such as
-// "file".
+// AddString adds a string setting. The placeholder, such as "file", stands for the value in the help.
 func (f Flags) AddString(to *string, name, placeholder, defaultText, usage string) {
 	addSetting(f, to, name, placeholder, defaultText, usage, func(s string) (string, error) { return s, nil },
 		func(s string) string { return s })
@@ -200,6 +203,7 @@ func (f Flags) AddList(to *[]string, name, placeholder, defaultText, usage strin
 		if err != nil {
 			return nil, err
 		}
+
 		before := *to
 		if !isSet {
 			// the first value replaces the default
@@ -219,6 +223,7 @@ func (f Flags) AddMap(to *map[string]string, name, placeholder, usage string, ch
 		if err != nil {
 			return nil, err
 		}
+
 		all := maps.Clone(*to)
 		if all == nil {
 			all = map[string]string{}

@@ -7,18 +7,18 @@ import (
 )
 
 // MarkRepeatable marks a flag as repeatable, which means that it collects the values of all its uses. It returns v,
-// which must have been created by Func.
+// which must have been created by FuncValue.
 func MarkRepeatable(v pflag.Value) pflag.Value {
 	v.(*flagValue).isRepeatable = true
 	return v
 }
 
 // MarkBeginsStep marks a flag that adds a step to a job each time it is used, such as --sql. The value v must have
-// been created by Func.
+// been created by FuncValue.
 func MarkBeginsStep(v pflag.Value) { v.(*flagValue).beginsStep = true }
 
 // MarkOncePerStep marks a flag that may be given once for each step of a job. The value v must have been created by
-// Func.
+// FuncValue.
 func MarkOncePerStep(v pflag.Value) { v.(*flagValue).oncePerStep = true }
 
 // IsRepeatable reports whether a flag collects the values of all its uses.
@@ -39,6 +39,8 @@ func CheckRepeatedFlags(flags *pflag.FlagSet, args []string) error {
 		flag *pflag.Flag
 		step int
 	}
+
+	// List every occurrence of a flag, with the step that it belongs to.
 	var occurrences []flagInStep
 	var texts []string
 	parser := pflag.NewFlagSet("", pflag.ContinueOnError)
@@ -47,18 +49,19 @@ func CheckRepeatedFlags(flags *pflag.FlagSet, args []string) error {
 	// Ignore parse errors, because they are reported when the command parses its arguments itself.
 	_ = parser.ParseAll(args, func(flag *pflag.Flag, text string) error {
 		at := flagInStep{flag: flag}
-		if v, ours := flag.Value.(*flagValue); ours && v.beginsStep {
+		if v, ok := flag.Value.(*flagValue); ok && v.beginsStep {
 			steps++
-		} else if ours && v.oncePerStep {
+		} else if ok && v.oncePerStep {
 			at.step = steps
 		}
 		occurrences = append(occurrences, at)
 		texts = append(texts, text)
 		return nil
 	})
+
 	previousValues := map[flagInStep]string{}
 	for i, at := range occurrences {
-		if steps < 2 {
+		if steps < 2 { // with only one step, a flag means the same before and after it
 			at.step = 0
 		}
 		before, twice := previousValues[at]

@@ -1,7 +1,7 @@
 // Package settings resolves a command's settings. It decides where a value can come from, which
 // source wins, and how values are parsed and errors reported. The commands define the settings.
 //
-// A setting is a flag that can also be set in the environment or in a config file (see Mark). Its value
+// A setting is a flag that can also be set in the environment or in a config file (see MarkAsSetting). Its value
 // comes from the first of these sources that has one:
 //
 //  1. the flag, --keep-for 2h
@@ -71,7 +71,7 @@ func MarkAsSetting(flag *pflag.Flag, defaultText string) {
 func isSetting(flag *pflag.Flag) bool { return flag.Annotations[settingAnnotationKey] != nil }
 
 // DefaultText returns a setting's default value as text. For a default that is computed at run time, it
-// returns the description that was passed to Mark.
+// returns the description that was passed to MarkAsSetting.
 func DefaultText(flag *pflag.Flag) string {
 	if defaultText := flag.Annotations[settingAnnotationKey]; len(defaultText) > 0 && defaultText[0] != "" {
 		return defaultText[0]
@@ -94,7 +94,7 @@ func ForCommand(cmd *cobra.Command) []*pflag.Flag {
 }
 
 // Resolve reads settings from the environment and the config file. Values from the command line take
-// precedence. The function lookup reads an environment variable. The config file may be nil. Resolve
+// precedence. The function lookupEnv reads an environment variable. The config file may be nil. Resolve
 // returns all of the command's settings with their origins. The error lists every invalid value.
 func Resolve(cmd *cobra.Command, lookupEnv func(string) (string, bool), file *ConfigFile) ([]Setting, error) {
 	var all []Setting
@@ -107,11 +107,13 @@ func Resolve(cmd *cobra.Command, lookupEnv func(string) (string, bool), file *Co
 	return all, errors.Join(errs...)
 }
 
+// resolveSetting sets a flag from the first source that has a value for it, and describes the result.
 func resolveSetting(flag *pflag.Flag, section string, lookupEnv func(string) (string, bool), file *ConfigFile) (Setting, error) {
 	s := Setting{Name: flag.Name, Origin: FromDefault, Value: DefaultText(flag)}
 	variable := EnvVarName(flag.Name)
 	text, _ := lookupEnv(variable) // an empty variable counts as unset
 	found := file.findEntry(section, flag.Name)
+
 	switch {
 	case flag.Changed:
 		s.Origin = FromFlag
@@ -130,6 +132,7 @@ func resolveSetting(flag *pflag.Flag, section string, lookupEnv func(string) (st
 	default:
 		return s, nil
 	}
+
 	s.Value = flag.Value.String()
 	return s, nil
 }

@@ -80,7 +80,8 @@ func parseConfigText(t *testing.T, text string) (*ConfigFile, error) {
 	return ReadConfigFile(writeConfigFile(t, text), []*cobra.Command{cmd})
 }
 
-// TestResolve_AppliesSourcePrecedence checks which source wins, for every combination of sources and every kind of setting.
+// TestResolve_AppliesSourcePrecedence checks which source wins, for every combination of sources and every kind of
+// setting.
 func TestResolve_AppliesSourcePrecedence(t *testing.T) {
 	for _, s := range []struct{ name, flag, env, section, top, byDefault string }{
 		{"listen", "f:1", "e:1", "s:1", "t:1", "here:1"},

@@ -4,7 +4,7 @@ import (
 	"github.com/goccy/go-yaml/ast"
 )
 
-// newEntryAt returns an empty field with the position of a YAML node.
+// newEntryAt returns an empty entry with the position of a YAML node.
 func newEntryAt(node ast.Node) *configEntry {
 	at := &configEntry{line: 1, column: 1}
 	if pair, ok := node.(*ast.MappingValueNode); ok {
@@ -28,8 +28,8 @@ func mappingEntries(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	return nil, false
 }
 
-// parseValue stores a YAML value in f.texts. A scalar becomes one text. A list becomes one text per item. A
-// mapping becomes one NAME=VALUE text per entry. The method returns false for any other form, such as a
+// parseValue stores a YAML value in e.rawValues. A scalar becomes one text. A list becomes one text per item. A
+// mapping becomes one NAME=VALUE text per entry. The method returns false for any other value, such as a
 // nested list.
 func (e *configEntry) parseValue(node ast.Node) bool {
 	if fields, ok := mappingEntries(node); ok {
@@ -43,6 +43,7 @@ func (e *configEntry) parseValue(node ast.Node) bool {
 		}
 		return true
 	}
+
 	if list, ok := node.(*ast.SequenceNode); ok {
 		e.isList = true
 		for _, each := range list.Values {
@@ -54,6 +55,7 @@ func (e *configEntry) parseValue(node ast.Node) bool {
 		}
 		return true
 	}
+
 	text, ok := scalarText(node)
 	e.rawValues = append(e.rawValues, text)
 	return ok

@@ -20,12 +20,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
+// A single output file appears atomically, so that a failed or interrupted job never leaves half a result behind. Bytes
+// pass from the Writer through an outputFile, which compresses them, to a pendingOutput, which hides them until Commit.
+// That is a temporary local file or an unfinished upload, and an incremental job wraps it in a pendingAppend.
+
 // outputFile is a single output file that the client writes, as in `-o out.parquet`.
 type outputFile struct {
 	path          string // as the user typed it
 	pending       pendingOutput
-	pendingAppend *pendingAppend // the same value as draft after Writer.PrepareIncremental; otherwise nil
-	compressor    io.WriteCloser // writes to draft; nil before the first write
+	pendingAppend *pendingAppend // the same value as pending after Writer.PrepareIncremental; otherwise nil
+	compressor    io.WriteCloser // writes to pending; nil before the first write
 	leadingBytes  source.FilePrefix
 	savedOutput   *pb.SavedOutput // nil until commit
 }
@@ -40,7 +44,7 @@ type pendingOutput interface {
 	// close removes any temporary files.
 	close()
 
-	// These methods read, write and remove other files in the output's folder. An empty name makes open read the
+	// These methods read, write and remove other files in the output's folder. An empty name makes openSibling read the
 	// output itself.
 	openSibling(name string) (io.ReadCloser, error)
 	writeSibling(name string, content []byte) error
@@ -51,17 +55,19 @@ type pendingOutput interface {
 // compression. The file appears only when Commit is called. The caller must close the Writer.
 func CreateFile(ctx context.Context, path string, overwrite bool) (_ *Writer, err error) {
 	f := &outputFile{path: path}
-	if ext := source.UnwritableExtension(path); ext != "" {
+	if unwritable := source.UnwritableExtension(path); unwritable != "" {
 		return nil, rpc.Errorf(api.Invalid, "can't write %s files: use %s, and .gz or .zst to compress text. "+
-			"For a folder, write %s/; for a program's own output, redirect standard output", ext, formats.Extensions(formats.IsWritableAsFile).JoinWithOr(), path)
+			"For a folder, write %s/; for a program's own output, redirect standard output", unwritable, formats.Extensions(formats.IsWritableAsFile).JoinWithOr(), path)
 	}
-	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && !formats.Lookup(source.FormatByExtension(path)).CanWriteCompressed {
+	ext := strings.ToLower(filepath.Ext(path))
+	if isCompressed := ext != f.extension(); isCompressed && !formats.Lookup(source.FormatByExtension(path)).CanWriteCompressed {
 		compressible := formats.Extensions(func(r *formats.Descriptor) bool { return r.CanWriteCompressed })
 		return nil, rpc.Errorf(api.Invalid, "can't write %s: only %s can be compressed this way; remove %s", path, compressible.JoinWithOr(), ext)
 	}
 	if err := checkNotInsideTable(ctx, path); err != nil {
 		return nil, err
 	}
+
 	if location.IsURL(path) {
 		f.pending, err = createPendingBucketObject(ctx, path, overwrite)
 	} else {
@@ -73,7 +79,7 @@ func CreateFile(ctx context.Context, path string, overwrite bool) (_ *Writer, er
 	return &Writer{destination: f, file: f}, nil
 }
 
-// checkNotInsideTable refuses a path inside a table that another system manages.
+// checkNotInsideTable refuses a path inside a table, such as a Delta table, whose files must not be changed directly.
 func checkNotInsideTable(ctx context.Context, path string) error {
 	if location.Parse(path).IsWeb() {
 		return nil // skip the check, because createPendingBucketObject refuses a web URL
@@ -86,7 +92,7 @@ func checkNotInsideTable(ctx context.Context, path string) error {
 }
 
 // CanReset reports whether Reset can discard the data written so far. It reports true for a Writer from
-// Create, and false for a Writer from New.
+// CreateFile, and false for a Writer from New.
 func (w *Writer) CanReset() bool { return w.file != nil }
 
 // Path returns the output file's path or URL, or "" for a Writer from New.
@@ -164,7 +170,7 @@ func (f *outputFile) conversionFormat(produced pb.Format) string {
 	return jobspec.EnumShortName(named)
 }
 
-// Write appends to the draft, with the compression that the file's name implies.
+// Write appends to the pending output, with the compression that the file's name implies.
 func (f *outputFile) Write(p []byte) (n int, err error) {
 	n = len(p)
 	if f.pendingAppend != nil {
@@ -172,12 +178,14 @@ func (f *outputFile) Write(p []byte) (n int, err error) {
 			return 0, err
 		}
 	}
+
 	if f.compressor == nil {
 		f.compressor, err = sink.NewCompressingWriter(f.pending, f.path, p)
 		if err != nil {
 			return 0, err
 		}
 	}
+
 	f.leadingBytes.AppendUntilFull(p)
 	if _, err := f.compressor.Write(p); err != nil {
 		return 0, err
@@ -193,11 +201,13 @@ func (f *outputFile) commit() error {
 	if err := f.compressor.Close(); err != nil {
 		return err
 	}
+
 	size, err := f.pending.commit()
-	if err == nil {
-		f.savedOutput = &pb.SavedOutput{Path: strings.ToValidUTF8(f.path, "\uFFFD"), Bytes: size}
+	if err != nil {
+		return err
 	}
-	return err
+	f.savedOutput = &pb.SavedOutput{Path: strings.ToValidUTF8(f.path, "\uFFFD"), Bytes: size}
+	return nil
 }
 
 func (f *outputFile) truncate() (err error) {

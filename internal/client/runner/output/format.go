@@ -16,6 +16,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
+// Two formats are involved in a result that the client writes: the one that the user wants (Writer.Format), and the one
+// in which the job delivers it. They are the same where possible, because the workers then encode the result in
+// parallel and the client only copies bytes. Otherwise the job delivers Arrow records and the client encodes them, for
+// example as a table for a terminal. NegotiateFormat chooses both formats before the job is submitted, and
+// chooseOutputFormat checks the format that actually arrives.
+
 // Values of Writer.Format.
 const (
 	CSV     = "csv"
@@ -29,7 +35,7 @@ const (
 // Formats lists all values of Writer.Format.
 func Formats() []string { return append(formats.Names(formats.IsWritableAsFile), Table) }
 
-// FolderFormats lists the additional formats that Prepare accepts for a folder, such as csv.gz.
+// FolderFormats lists the additional formats that NegotiateFormat accepts for a folder, such as csv.gz.
 func FolderFormats() (names []string) {
 	for _, name := range formats.Names(func(r *formats.Descriptor) bool { return r.CanWriteCompressed }) {
 		names = append(names, name+".gz", name+".zst")
@@ -55,12 +61,14 @@ func parseFormat(name string) pb.Format {
 }
 
 // NegotiateFormat chooses w.Format for a new job, and records in spec which format the job must produce. Call it
-// before the job is submitted. If the last stage is a Go function, the registry tells Prepare whether
+// before the job is submitted. If the last stage is a Go function, the registry tells NegotiateFormat whether
 // that function returns records or text.
 func (w *Writer) NegotiateFormat(spec *pb.JobSpec, functions *function.Registry) error {
 	if err := w.moveCompressionToSink(spec.GetSink().GetFiles()); err != nil {
 		return err
 	}
+
+	// Handle the outputs that the workers write.
 	if out := connectorspec.TraitsForSink(spec.GetSink()); out.CommitMode == connectorspec.CommitRows {
 		if w.Format != "" {
 			return rpc.Errorf(api.Invalid, "%s has no file format: leave out --output-format", out.DisplayName)
@@ -73,6 +81,8 @@ func (w *Writer) NegotiateFormat(spec *pb.JobSpec, functions *function.Registry)
 	if !jobspec.ResultGoesToClient(spec.GetSink()) {
 		return w.negotiateSinkFormat(spec)
 	}
+
+	// --output-format takes precedence, then the output file's extension, and then the format in the spec.
 	stages := jobspec.FlattenedStages(spec)
 	last := stages[len(stages)-1]
 	records := producesRecords(last, functions)
@@ -89,6 +99,7 @@ func (w *Writer) NegotiateFormat(spec *pb.JobSpec, functions *function.Registry)
 		w.Format = cmp.Or(w.Format, w.file.conversionFormat(last.GetCommandOptions().GetOutputFormat()))
 	}
 	w.Format = cmp.Or(w.Format, jobspec.EnumShortName(spec.GetSink().GetFormat()))
+
 	w.parquetOptions = spec.GetSink().GetParquet()
 	if w.parquetOptions != nil && w.Format != Parquet {
 		return rpc.Errorf(api.Invalid, "%s", jobspec.ParquetOnlyOptionsMessage)
@@ -96,6 +107,8 @@ func (w *Writer) NegotiateFormat(spec *pb.JobSpec, functions *function.Registry)
 	if spec.GetFollow() != nil {
 		return w.negotiateStreamFormat(spec, last, records)
 	}
+
+	// If nothing has named a format, records become a table on a terminal, and CSV elsewhere.
 	declaredCSV := stageWritesFormat(last, pb.Format_FORMAT_CSV) && last.GetColumns() != ""
 	switch {
 	case w.Format != "":
@@ -107,13 +120,16 @@ func (w *Writer) NegotiateFormat(spec *pb.JobSpec, functions *function.Registry)
 		return nil // no format is needed: the last stage's output is copied unchanged
 	}
 	SetJobFormat(spec, w.requiredJobFormat(last))
+
 	// The planner refuses an incremental job that would add rows to a binary file, before any of the user's code runs.
 	// It recognizes that file by the extension, so a result for standard output must have none.
 	printsIncrement := spec.GetIncremental() && w.file == nil
 	if spec.GetIncremental() && w.file != nil && !w.canAppend() {
 		spec.Sink.Extension = jobspec.ArrowRecordsExtension
 	}
-	// Larger row groups than the default need the rows of several batches, so the client encodes them itself.
+
+	// Let the workers encode Parquet row groups, which the client only concatenates. Larger row groups than the default
+	// need the rows of several batches, so the client encodes those itself.
 	if w.Format == Parquet && w.parquetOptions.GetRowGroupSize() <= format.DefaultRowGroupRows && !printsIncrement {
 		spec.Sink.Extension = jobspec.ParquetRowGroupsExtension
 	} else {
@@ -138,8 +154,9 @@ func (w *Writer) moveCompressionToSink(files *pb.FileSink) error {
 	if w.file != nil {
 		name = w.file.path
 	}
+
 	switch named, _ := jobspec.CutCompressionSuffix(name); {
-	case plain == w.Format, named == compression:
+	case plain == w.Format, named == compression: // no suffix, or the file's name already implies it
 	case files == nil || name != "":
 		return rpc.Errorf(api.Invalid, "--output-format %s is for a folder of numbered files, such as -o out/: for other files, end the name in .%[1]s", w.Format)
 	case cmp.Or(files.GetCompression(), compression) != compression:
@@ -151,7 +168,7 @@ func (w *Writer) moveCompressionToSink(files *pb.FileSink) error {
 	return nil
 }
 
-// negotiateSinkFormat is Prepare for a job whose workers write the output. It copies w.Format into
+// negotiateSinkFormat is NegotiateFormat for a job whose workers write the output. It copies w.Format into
 // spec.
 func (w *Writer) negotiateSinkFormat(spec *pb.JobSpec) error {
 	if w.Format == Table {
@@ -163,7 +180,7 @@ func (w *Writer) negotiateSinkFormat(spec *pb.JobSpec) error {
 	return nil
 }
 
-// negotiateStreamFormat is Prepare for a streaming job. A stream needs a format that can be written record by
+// negotiateStreamFormat is NegotiateFormat for a streaming job. A stream needs a format that can be written record by
 // record. The parameter records says whether the last stage produces records with columns.
 func (w *Writer) negotiateStreamFormat(spec *pb.JobSpec, last *pb.Stage, records bool) error {
 	switch {
@@ -176,6 +193,7 @@ func (w *Writer) negotiateStreamFormat(spec *pb.JobSpec, last *pb.Stage, records
 	case stageWritesFormat(last, pb.Format_FORMAT_JSON):
 		w.Format = JSON
 	}
+
 	format := parseFormat(w.Format)
 	if w.Format == Table || formats.Lookup(format).IsBinary() && format != pb.Format_FORMAT_ARROW {
 		usable := formats.Names(func(r *formats.Descriptor) bool { return r.IsText || r.ID == pb.Format_FORMAT_ARROW })
@@ -214,6 +232,7 @@ func (w *Writer) chooseOutputFormat(produced pb.Format) (string, error) {
 	if w.file != nil && format == "" {
 		format = w.file.conversionFormat(produced)
 	}
+
 	isCSV := produced == pb.Format_FORMAT_CSV
 	switch {
 	case produced == pb.Format_FORMAT_ARROW:

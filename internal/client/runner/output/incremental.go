@@ -42,19 +42,20 @@ func BookmarkName(path string) string {
 		}
 		abs = resolveParentSymlinks(path)
 	}
+
 	name := location.Redacted(abs)
 	if !utf8.ValidString(name) {
 		name = url.PathEscape(name)
 	}
-	if len(name) > jobspec.MaxKeyBytes {
+	if len(name) > jobspec.MaxKeyBytes { // replace the start of the name with a hash of all of it
 		prefix := fmt.Sprintf("%.16x...", sha256.Sum256([]byte(name)))
 		name = prefix + strings.ToValidUTF8(name[len(name)-jobspec.MaxKeyBytes+len(prefix):], "")
 	}
 	return name
 }
 
-// resolveParentSymlinks returns a file's absolute path, with the symbolic links in its folder resolved. It doesn't clean the
-// path first, because ".." after a link refers to the parent of the link's target.
+// resolveParentSymlinks returns a file's absolute path, with the symbolic links in its folder resolved. It doesn't
+// clean the path first, because ".." after a link refers to the parent of the link's target.
 func resolveParentSymlinks(path string) string {
 	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(path) {
 		path = workDir + "/" + path
@@ -73,7 +74,7 @@ type fileVersion struct {
 }
 
 func (v fileVersion) encode() []byte {
-	text, _ := json.Marshal(v) // can't fail, because r has only strings and a number
+	text, _ := json.Marshal(v) // can't fail, because v has only strings and a number
 	return text
 }
 
@@ -82,22 +83,22 @@ type pendingAppend struct {
 	pendingOutput
 	path                string // as the user typed it
 	discardsEarlierRuns bool
-	// isBookmarkNamedAfterFile means that the bookmark is named after the file, which must therefore contain the result of all
-	// runs. With a --key, the user may instead move the file away between runs.
+	// isBookmarkNamedAfterFile means that the bookmark is named after the file, which must therefore contain the result
+	// of all runs. With a --key, the user may instead move the file away between runs.
 	isBookmarkNamedAfterFile bool
 
 	committedVersion fileVersion // the version of the file that the bookmark has recorded
-	existingChecksum string      // the checksum of the file that the draft replaces
-	retainedPrefix   fileVersion // the part of the existing file that is copied to the start of the draft
+	existingChecksum string      // the checksum of the file that the new version replaces
+	retainedPrefix   fileVersion // the part of the existing file that is copied to the start of the new version
 	newVersion       fileVersion
 	contentHash      hash.Hash
 
 	partialCSVHeader []byte // the result's CSV header so far; nil once it is complete, or if there is none
 }
 
-// PrepareIncremental prepares the output for the result of an incremental job, after the job has been planned. The result is
-// appended to the rows of earlier runs, or replaces their totals. It returns an error if earlier runs wrote to a
-// file but w doesn't.
+// PrepareIncremental prepares the output for the result of an incremental job, after the job has been planned. The
+// result is appended to the rows of earlier runs, or replaces their totals. It returns an error if earlier runs wrote
+// to a file but w doesn't.
 func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
 	if w.file == nil {
 		if len(b.GetReceipt()) > 0 && !b.GetStartsOver() {
@@ -107,6 +108,7 @@ func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
 		w.showsFullTable = true
 		return nil
 	}
+
 	incremental := &pendingAppend{pendingOutput: w.file.pending, path: w.file.path, discardsEarlierRuns: b.GetStartsOver()}
 	incremental.isBookmarkNamedAfterFile = bookmark.ExtractIDPrefix(b.GetId()) == bookmark.IDPrefixForName(BookmarkName(incremental.path))
 	// Ignore the error. A receipt from another kind of client is left empty, and so matches no file.
@@ -115,6 +117,8 @@ func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
 		return err
 	}
 	incremental.newVersion.Format = w.Format
+
+	// Decide whether the rows of earlier runs can be kept and appended to.
 	isGone := incremental.existingChecksum == "" && incremental.committedVersion.Bytes > 0 && !incremental.discardsEarlierRuns
 	switch {
 	case isGone && incremental.isBookmarkNamedAfterFile:
@@ -123,12 +127,13 @@ func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
 		incremental.retainedPrefix = fileVersion{}
 	case incremental.retainedPrefix.Bytes == 0 && incremental.committedVersion.Bytes > 0:
 		w.addNote(note.FileMissing.New("file", incremental.path))
-	case incremental.retainedPrefix.Bytes == 0, b.GetNothingNew():
+	case incremental.retainedPrefix.Bytes == 0, b.GetNothingNew(): // nothing to append to, or nothing to append
 	case incremental.retainedPrefix.Format != w.Format:
 		return incremental.cannotAppendError("it has another format")
 	case !w.canAppend():
 		return incremental.cannotAppendError("only a folder can take more rows in the format " + w.Format)
 	}
+
 	if b.GetNothingNew() {
 		return nil
 	}
@@ -138,12 +143,13 @@ func (w *Writer) PrepareIncremental(b *pb.JobBookmark) error {
 }
 
 // ConfirmDelivery completes the delivery of an incremental job's result. It passes the size and checksum of the output
-// file (the receipt) to the function commit, which must commit the job's bookmark. Confirm then removes the undo
-// files.
+// file (the receipt) to the function commit, which must commit the job's bookmark. ConfirmDelivery then removes the
+// undo files.
 func (w *Writer) ConfirmDelivery(commit func(receipt []byte) error) error {
 	if w.file == nil {
 		return commit(nil)
 	}
+
 	incremental := w.file.pendingAppend
 	if err := commit(incremental.newVersion.encode()); err != nil {
 		return err
@@ -153,8 +159,8 @@ func (w *Writer) ConfirmDelivery(commit func(receipt []byte) error) error {
 	return nil
 }
 
-// loadCommittedPrefix determines which part of the existing output file was committed by earlier runs, and must be kept. It
-// sets a.found and a.kept.
+// loadCommittedPrefix determines which part of the existing output file was committed by earlier runs, and must be
+// kept. It sets a.existingChecksum and a.retainedPrefix.
 func (a *pendingAppend) loadCommittedPrefix() (err error) {
 	a.existingChecksum, err = a.readOutputChecksum()
 	switch {
@@ -164,6 +170,8 @@ func (a *pendingAppend) loadCommittedPrefix() (err error) {
 		a.retainedPrefix = a.committedVersion
 		return nil
 	}
+
+	// The file isn't the committed version. Unless the user has changed it, a run has crashed and left an undo file.
 	undo, err := a.openSibling(a.undoFileName(a.existingChecksum))
 	if errors.Is(err, fs.ErrNotExist) {
 		return a.fileChangedError()
@@ -171,6 +179,7 @@ func (a *pendingAppend) loadCommittedPrefix() (err error) {
 		return err
 	}
 	defer undo.Close()
+
 	const maxUndoBytes = 1 << 10
 	return json.NewDecoder(io.LimitReader(undo, maxUndoBytes)).Decode(&a.retainedPrefix)
 }
@@ -181,6 +190,7 @@ func (a *pendingAppend) readOutputChecksum() (string, error) {
 	if a.discardsEarlierRuns {
 		return "", nil
 	}
+
 	content, err := a.openSibling("")
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil
@@ -188,6 +198,7 @@ func (a *pendingAppend) readOutputChecksum() (string, error) {
 		return "", err
 	}
 	defer content.Close()
+
 	sum := sha256.New()
 	if n, err := io.Copy(sum, content); err != nil || n == 0 {
 		return "", err
@@ -197,24 +208,26 @@ func (a *pendingAppend) readOutputChecksum() (string, error) {
 
 func shortChecksum(h hash.Hash) string { return fmt.Sprintf("%.16x", h.Sum(nil)) }
 
-// undoFileName names the undo file for a version of the output.
+// undoFileName names the undo file for the version of the output that has the given checksum. The name also depends on
+// the committed version, so an undo file no longer applies once the bookmark has advanced.
 func (a *pendingAppend) undoFileName(sum string) string {
 	return fmt.Sprintf("%sundo-%.16x", durable.TempPrefix, sha256.Sum256(fmt.Appendln(nil, location.Base(a.path), a.committedVersion.Sum, sum)))
 }
 
-// Write implements draft.
+// Write implements pendingOutput.
 func (a *pendingAppend) Write(p []byte) (int, error) {
 	a.contentHash.Write(p)
 	return a.pendingOutput.Write(p)
 }
 
-// truncate discards this run's rows from the draft, and leaves only the rows of earlier runs.
+// truncate discards this run's rows from the new version, and leaves only the rows of earlier runs.
 func (a *pendingAppend) truncate() error {
 	a.contentHash = sha256.New()
 	a.newVersion.Header = a.retainedPrefix.Header
 	if err := a.pendingOutput.truncate(); err != nil || a.retainedPrefix.Bytes == 0 {
 		return err
 	}
+
 	earlier, err := a.openSibling("")
 	if err != nil {
 		return err
@@ -232,9 +245,11 @@ func (a *pendingAppend) stripDuplicateHeader(p []byte) ([]byte, error) {
 		header := append(a.partialCSVHeader, p[:end]...)
 		a.partialCSVHeader = header
 		p = p[end:]
-		if header[len(header)-1] != '\n' || bytes.Count(header, []byte(`"`))%2 == 1 {
+		isInsideQuotes := bytes.Count(header, []byte(`"`))%2 == 1 // a column's name may contain a line break
+		if header[len(header)-1] != '\n' || isInsideQuotes {
 			continue
 		}
+
 		a.partialCSVHeader = nil
 		a.newVersion.Header = fmt.Sprintf("%.8x", sha256.Sum256(header))
 		if a.retainedPrefix.Header == "" {
@@ -246,10 +261,13 @@ func (a *pendingAppend) stripDuplicateHeader(p []byte) ([]byte, error) {
 	return p, nil
 }
 
+// commit writes the undo file, and then replaces the output, in that order. It returns the number of bytes that this
+// run has added. It fails if the output has changed while the job ran.
 func (a *pendingAppend) commit() (_ int64, err error) {
 	if now, err := a.readOutputChecksum(); err != nil || now != a.existingChecksum {
 		return 0, cmp.Or(err, a.fileChangedError())
 	}
+
 	a.newVersion.Sum = shortChecksum(a.contentHash)
 	if err := a.writeSibling(a.undoFileName(a.newVersion.Sum), a.retainedPrefix.encode()); err != nil {
 		return 0, err

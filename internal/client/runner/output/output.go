@@ -1,6 +1,9 @@
 // Package output writes a job's result to a single file or to an io.Writer, such as standard output. It
 // decides the format of the output, and the format that the job must produce. The caller decides when the
 // result is read.
+//
+// A [Writer] comes from [New] or [CreateFile]. Call [Writer.NegotiateFormat] before the job is submitted,
+// [Writer.WriteResult] when its result arrives, and [Writer.Commit] once the result is known to be complete.
 package output
 
 import (
@@ -18,7 +21,7 @@ type Terminal struct {
 	// Width is the terminal's width in characters.
 	Width int
 	// IsUntrustedJob reports whether control characters in a job's result must be replaced, so that the
-	// result can't send commands to the terminal. Untrusted may be nil.
+	// result can't send commands to the terminal. It may be nil.
 	IsUntrustedJob func(*pb.Job) bool
 }
 
@@ -33,8 +36,8 @@ type Writer struct {
 
 	destination       io.Writer
 	terminal          *Terminal          // nil unless the output goes to a terminal
-	file              *outputFile        // the output file of a Writer from Create; otherwise nil
-	parquetOptions    *pb.ParquetOptions // from Prepare; nil for the defaults
+	file              *outputFile        // the output file of a Writer from CreateFile; otherwise nil
+	parquetOptions    *pb.ParquetOptions // from NegotiateFormat; nil for the defaults
 	notes             []*pb.Note         // notes about columns that the output format changes
 	masksControlChars bool               // Write replaces control characters with question marks
 	// showsFullTable means that a table is printed in full instead of being cut to fit the terminal. An incremental job
@@ -57,8 +60,8 @@ func New(to io.Writer, terminal *Terminal) *Writer {
 	return &Writer{destination: to, terminal: terminal}
 }
 
-// Settings returns the settings that Prepare has chosen, so that a later run can write the result in the same way.
-// See Restore.
+// Settings returns the settings that NegotiateFormat has chosen, so that a later run can write the result in the same
+// way. See RestoreSettings.
 func (w *Writer) Settings() *journalpb.Output {
 	o := &journalpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquetOptions}
 	if w.file != nil {
@@ -71,15 +74,15 @@ func (w *Writer) Settings() *journalpb.Output {
 	return o
 }
 
-// RestoreSettings applies the settings that Describe has returned. Call it instead of Prepare.
+// RestoreSettings applies the settings that Settings has returned. Call it instead of NegotiateFormat.
 func (w *Writer) RestoreSettings(o *journalpb.Output) {
 	w.Format = o.GetFormat()
 	w.CSV = CSVDialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}
 	w.parquetOptions = o.GetParquet()
 }
 
-// SanitizeIfUntrusted tells the Writer which job's data it will write next. If the output is a terminal and Terminal.IsUntrustedJob
-// returns true for the job, Write replaces control characters with question marks.
+// SanitizeIfUntrusted tells the Writer which job's data it will write next. If the output is a terminal and
+// Terminal.IsUntrustedJob returns true for the job, Write replaces control characters with question marks.
 func (w *Writer) SanitizeIfUntrusted(job *pb.Job) {
 	w.masksControlChars = w.terminal != nil && w.terminal.IsUntrustedJob != nil && w.terminal.IsUntrustedJob(job)
 }
@@ -90,6 +93,7 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 	if w.err != nil || len(p) == 0 {
 		return 0, w.err
 	}
+
 	w.preview.addText(p)
 	if w.masksControlChars {
 		_, w.err = io.WriteString(w.destination, view.SanitizeLines(string(p)))
@@ -113,14 +117,18 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	produced := result.Header().GetFormat()
 	format, err := w.chooseOutputFormat(produced)
 	w.preview.resetForText(format == CSV && len(result.Header().GetColumns()) > 0)
+
 	// An empty result needs no conversion, so ignore the error. This happens when an incremental job finds no new
 	// input.
 	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) {
 		return nil
 	}
+
+	// An incremental job must not repeat the header that its file already has, so start to look for it.
 	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.pendingAppend != nil {
 		w.file.pendingAppend.partialCSVHeader = []byte{}
 	}
+
 	switch {
 	case err != nil:
 		return err

@@ -23,8 +23,9 @@ import (
 // cleanupTimeout limits the wait for the removal of a temporary object.
 const cleanupTimeout = 10 * time.Second
 
-// pendingBucketObject implements draft for an output in a bucket. The data is uploaded while the job runs. An existing object
-// can only be replaced by copying another object over it, so with --overwrite the upload goes to a temporary key.
+// pendingBucketObject implements pendingOutput for an output in a bucket. The data is uploaded while the job runs. An
+// existing object can only be replaced by copying another object over it, so with --overwrite the upload goes to a
+// temporary key.
 type pendingBucketObject struct {
 	ctx            context.Context
 	url            string
@@ -43,11 +44,13 @@ func createPendingBucketObject(ctx context.Context, url string, overwrite bool) 
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "%v", err)
 	}
+
 	if _, err := b.Stat(ctx, key); err == nil && !overwrite {
 		return nil, outputExistsError(url)
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
+
 	o := &pendingBucketObject{ctx: ctx, url: url, bucket: b, finalKey: key, uploadedObject: bucket.Object{Key: key}}
 	if overwrite {
 		folder, _ := path.Split(key)
@@ -57,7 +60,7 @@ func createPendingBucketObject(ctx context.Context, url string, overwrite bool) 
 	return o, nil
 }
 
-// Write implements draft.
+// Write implements pendingOutput.
 func (o *pendingBucketObject) Write(p []byte) (int, error) {
 	o.uploadedObject.Size += int64(len(p))
 	return o.upload.Write(p)
@@ -70,6 +73,8 @@ func (o *pendingBucketObject) truncate() error {
 	return nil
 }
 
+// commit completes the upload. An upload to a temporary key is then copied to the final key, and removed even if that
+// fails.
 func (o *pendingBucketObject) commit() (int64, error) {
 	err := o.upload.Close()
 	if o.uploadedObject.Key == o.finalKey {
@@ -78,9 +83,11 @@ func (o *pendingBucketObject) commit() (int64, error) {
 		}
 		return o.uploadedObject.Size, err
 	}
+
 	if err == nil {
 		err = o.bucket.Copy(o.ctx, o.uploadedObject, o.finalKey)
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(o.ctx), cleanupTimeout)
 	defer cancel()
 	// Ignore the error. A leftover object is harmless, because readers skip hidden objects.
@@ -92,8 +99,8 @@ func (o *pendingBucketObject) close() { o.upload.Abort() }
 
 // siblingKey returns the key of an object in the output's folder. If name is "", it returns the output's key.
 func (o *pendingBucketObject) siblingKey(name string) string {
-	folder, own := path.Split(o.finalKey)
-	return folder + cmp.Or(name, own)
+	folder, outputName := path.Split(o.finalKey)
+	return folder + cmp.Or(name, outputName)
 }
 
 func (o *pendingBucketObject) openSibling(name string) (io.ReadCloser, error) {
@@ -104,6 +111,8 @@ func (o *pendingBucketObject) openSibling(name string) (io.ReadCloser, error) {
 	return o.bucket.Read(o.ctx, found, 0, found.Size)
 }
 
+// writeSibling replaces an object in the output's folder. It removes the old object first, because Create can't
+// overwrite.
 func (o *pendingBucketObject) writeSibling(name string, content []byte) error {
 	o.removeSibling(name)
 	return o.bucket.Create(o.ctx, o.siblingKey(name), bytes.NewReader(content))

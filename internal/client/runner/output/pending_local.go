@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// pendingLocalFile implements draft for a local output. It writes a temporary file, which is renamed when the result is
-// complete.
+// pendingLocalFile implements pendingOutput for a local output. It writes a temporary file, which is renamed when the
+// result is complete.
 type pendingLocalFile struct {
 	path      string // as the user typed it
 	overwrite bool
@@ -98,15 +98,16 @@ func (f *pendingLocalFile) truncate() error {
 	return errors.Join(seekErr, f.tempFile.Truncate(0))
 }
 
-// siblingPath returns the path of a file in the target's folder. If name is "", it returns the target.
+// siblingPath returns the path of a file in the output's folder. If name is "", it returns the output's path.
 func (f *pendingLocalFile) siblingPath(name string) string {
-	folder, own := filepath.Split(f.resolvedPath)
-	return folder + cmp.Or(name, own)
+	folder, outputName := filepath.Split(f.resolvedPath)
+	return folder + cmp.Or(name, outputName)
 }
 
 func (f *pendingLocalFile) openSibling(name string) (io.ReadCloser, error) {
 	return os.Open(f.siblingPath(name))
 }
+
 func (f *pendingLocalFile) removeSibling(name string) { os.Remove(f.siblingPath(name)) }
 
 func (f *pendingLocalFile) writeSibling(name string, content []byte) error {
@@ -115,8 +116,10 @@ func (f *pendingLocalFile) writeSibling(name string, content []byte) error {
 		return err
 	}
 	defer other.close()
-	if _, err = other.Write(content); err == nil {
-		_, err = other.commit()
+
+	if _, err := other.Write(content); err != nil {
+		return err
 	}
+	_, err = other.commit()
 	return err
 }

@@ -18,7 +18,11 @@ import (
 )
 
 // The limits of a Preview.
-const maxPreviewRows, maxPreviewBytes, maxPreviewValueBytes = 100, 256 << 10, 1 << 10
+const (
+	maxPreviewRows       = 100
+	maxPreviewBytes      = 256 << 10
+	maxPreviewValueBytes = 1 << 10
+)
 
 // Preview keeps the first rows that pass through a Writer. It can be read while the Writer is in use. A nil
 // Preview keeps nothing.
@@ -32,7 +36,7 @@ type previewContent struct {
 	records     *PreviewRows
 	text        []byte
 	isCSV       bool
-	sizeBytes   int  // in bytes
+	sizeBytes   int
 	isTruncated bool // a limit was reached, and part of the result was left out
 }
 
@@ -44,7 +48,7 @@ type PreviewRows struct {
 	Binary  bool // the result is binary data, and can't be shown as rows
 }
 
-// SetPreview makes the Writer copy its first rows to p. Call it after Prepare.
+// SetPreview makes the Writer copy its first rows to p. Call it after NegotiateFormat.
 func (w *Writer) SetPreview(p *Preview) {
 	w.preview = p
 	p.resetForText(w.Format == CSV)
@@ -57,6 +61,7 @@ func ReadPreview(ctx context.Context, client *api.Client, job *pb.Job) (*Preview
 		return nil, err
 	}
 	defer result.Close()
+
 	p := &Preview{}
 	w := &Writer{destination: previewLimitWriter{p}, preview: p}
 	if err := w.WriteResult(job, result); err != nil && !p.isTruncated {
@@ -65,8 +70,8 @@ func ReadPreview(ctx context.Context, client *api.Client, job *pb.Job) (*Preview
 	return p, nil
 }
 
-// previewLimitWriter is a writer that discards its input. It fails once the preview is full, which stops the reading of the
-// result.
+// previewLimitWriter is a writer that discards its input. It fails once the preview is full, which stops the reading of
+// the result.
 type previewLimitWriter struct{ preview *Preview }
 
 func (w previewLimitWriter) Write(p []byte) (int, error) {
@@ -76,6 +81,7 @@ func (w previewLimitWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
+// withLock calls apply while holding the lock. It does nothing for a nil Preview.
 func (p *Preview) withLock(apply func()) {
 	if p != nil {
 		p.mu.Lock()
@@ -118,6 +124,7 @@ func (p *Preview) addRecords(batch arrow.RecordBatch) {
 			if p.isTruncated {
 				return
 			}
+
 			values := make([]string, batch.NumCols())
 			for column := range values {
 				text, _ := textOf(nil, row, column)
@@ -133,12 +140,14 @@ func (p *Preview) addRecords(batch arrow.RecordBatch) {
 func (p *Preview) Rows() PreviewRows {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.records != nil {
 		return PreviewRows{Columns: p.records.Columns, Values: slices.Clone(p.records.Values), More: p.isTruncated}
 	}
 	if !p.isCSV && bytes.IndexByte(p.text, 0) >= 0 {
 		return PreviewRows{Binary: true}
 	}
+
 	rows := PreviewRows{}
 	text := strings.ToValidUTF8(string(p.text), "\uFFFD")
 	if p.isCSV {
@@ -146,6 +155,7 @@ func (p *Preview) Rows() PreviewRows {
 	} else {
 		rows.Values = firstLines(text)
 	}
+
 	// Drop the last row, which is either beyond the limit or truncated.
 	rows.More = p.isTruncated || len(rows.Values) > maxPreviewRows
 	if rows.More && len(rows.Values) > 1 {
@@ -166,6 +176,7 @@ func firstCSVRows(text string) (header []string, rows [][]string) {
 			row, _ = reader.Read() // can't fail, because any text is valid with LazyQuotes
 			size = int(reader.InputOffset())
 		}
+
 		text = text[size:]
 		if header == nil {
 			header = row

@@ -33,7 +33,7 @@ func (w *Writer) NewRecordWriter() *RecordWriter {
 	return &RecordWriter{format: cmp.Or(w.Format, w.defaultRecordFormat()), output: w}
 }
 
-// writeArrow writes a result that is an Arrow stream, of records or of pieces.
+// writeArrow writes a result that is an Arrow stream, of records or of encoded Parquet row groups.
 func (w *Writer) writeArrow(result io.Reader, as string) error {
 	records := &RecordWriter{format: as, output: w}
 	from := &errorRecordingReader{Reader: result}
@@ -63,7 +63,8 @@ const tableRenderDelay = 2 * time.Second
 // flush writes out the buffered rows. It does nothing for an output file, which becomes visible only at the end
 // anyway.
 func (w *RecordWriter) flush() error {
-	if w.output.file != nil || w.firstRowAt.IsZero() || w.format == Table && time.Since(w.firstRowAt) < tableRenderDelay {
+	isCollectingRows := w.format == Table && time.Since(w.firstRowAt) < tableRenderDelay
+	if w.output.file != nil || w.firstRowAt.IsZero() || isCollectingRows {
 		return nil
 	}
 	return format.Flush(w.encoder)
@@ -72,26 +73,36 @@ func (w *RecordWriter) flush() error {
 // Write encodes Arrow record batches. All batches must have the same columns.
 func (w *RecordWriter) Write(records processor.Records) error {
 	for batch, err := range records {
-		switch {
-		case err != nil:
-		case w.encoder == nil:
-			err = w.createEncoder(batch.Schema())
-		case !w.schema.Equal(batch.Schema()):
-			err = checkSameColumns(w.schema, batch.Schema())
-		}
-		if err == nil && batch.NumRows() > 0 {
-			w.firstRowAt = cmp.Or(w.firstRowAt, time.Now())
-			w.output.preview.addRecords(batch)
-			err = w.encoder.Write(batch)
-		}
-		if err == nil {
-			err = w.flush()
-		}
 		if err != nil {
+			return err
+		}
+		if err := w.writeBatch(batch); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// writeBatch encodes one batch. The first batch determines the columns, even if it has no rows.
+func (w *RecordWriter) writeBatch(batch arrow.RecordBatch) error {
+	if w.encoder == nil {
+		if err := w.createEncoder(batch.Schema()); err != nil {
+			return err
+		}
+	} else if !w.schema.Equal(batch.Schema()) {
+		if err := checkSameColumns(w.schema, batch.Schema()); err != nil {
+			return err
+		}
+	}
+
+	if batch.NumRows() > 0 {
+		w.firstRowAt = cmp.Or(w.firstRowAt, time.Now())
+		w.output.preview.addRecords(batch)
+		if err := w.encoder.Write(batch); err != nil {
+			return err
+		}
+	}
+	return w.flush()
 }
 
 // Join appends the row groups of a Parquet file without decoding them. It returns false if the output has another
@@ -115,6 +126,7 @@ func (w *RecordWriter) Close() error {
 func (w *RecordWriter) createEncoder(schema *arrow.Schema) (err error) {
 	w.schema = schema
 	w.output.preview.resetForRecords(schema)
+
 	if w.format == Table {
 		options := format.TableOptions{MaxRows: math.MaxInt}
 		if terminal := w.output.terminal; terminal != nil && !w.output.showsFullTable {
@@ -123,10 +135,15 @@ func (w *RecordWriter) createEncoder(schema *arrow.Schema) (err error) {
 		w.encoder = format.NewTableEncoder(w.output, schema, options)
 		return nil
 	}
+
 	fileOptions := w.output.file.encoderOptions()
 	options := format.EncoderOptions{
-		WriteHeader: !w.output.CSV.NoHeader, Delimiter: cmp.Or(w.output.CSV.Delimiter, fileOptions.Delimiter), UseArrowFileFormat: fileOptions.UseArrowFileFormat,
-		Threads: min(runtime.GOMAXPROCS(0), format.MaxEncoderThreads), Parquet: w.output.parquetOptions, OnNote: w.output.addNote,
+		WriteHeader:        !w.output.CSV.NoHeader,
+		Delimiter:          cmp.Or(w.output.CSV.Delimiter, fileOptions.Delimiter),
+		UseArrowFileFormat: fileOptions.UseArrowFileFormat,
+		Threads:            min(runtime.GOMAXPROCS(0), format.MaxEncoderThreads),
+		Parquet:            w.output.parquetOptions,
+		OnNote:             w.output.addNote,
 	}
 	w.encoder, err = format.NewEncoder(parseFormat(w.format), w.output, schema, options)
 	return err

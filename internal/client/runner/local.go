@@ -156,7 +156,7 @@ func (l LocalConfig) isDryRun() bool { return l.IsPreview || l.DryRunSpec != nil
 // is a stream that has no bookmark to resume from.
 func checkStoreFlag(spec *pb.JobSpec, local LocalConfig) error {
 	if lacksKey := spec.GetFollow() != nil && !jobspec.HasBookmark(spec) && !ReadsStdin(spec); lacksKey && local.StoreURL != "" {
-		return invalidRequestf("this stream's output can't name a bookmark, so it would start over despite --store: add --key NAME")
+		return invalidRequestf("this stream has no name to save its progress under, so it would start over despite --store: add --key NAME")
 	}
 
 	mayOverwrite := spec.GetIncremental() || jobspec.ResetsBookmark(spec)

@@ -201,7 +201,7 @@ func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	isStream := spec.GetFollow() != nil
 	for pipe := range pipeInputs(spec) {
 		if !upload || isStream {
-			return invalidRequestf("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
+			return invalidRequestf("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is not a stream", pipe)
 		}
 	}
 	return nil

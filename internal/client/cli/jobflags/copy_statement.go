@@ -189,7 +189,7 @@ func (c *copyTarget) applyToJob(job *Job) error {
 
 	switch {
 	case c.isFolder() && (job.CSV.NoHeader || cmp.Or(job.CSV.Delimiter, ',') != ','):
-		return errors.New("the CSV files in a new folder always have a header and commas, and later ones are like the first: remove HEADER and DELIMITER, or write one file")
+		return errors.New("the CSV files in a new folder always have a header and commas, and files that are added later use the dialect of the existing ones: remove HEADER and DELIMITER, or write one file")
 	case c.isFolder():
 		emptiesFolder := c.overwrite != nil && *c.overwrite
 		// Refuse to empty the folder, because the same statement would delete no files in DuckDB.

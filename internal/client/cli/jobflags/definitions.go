@@ -138,7 +138,7 @@ func (f *Flags) addDateFormatFlag() {
 			path = timestamp
 		}
 		if before, given := formats[path]; given && before != s {
-			return "", fmt.Errorf("%q is given too: keep one format for dates, and one for timestamps", before)
+			return "", fmt.Errorf("the format %q was already given: keep one format for dates, and one for timestamps", before)
 		}
 		formats[path] = s
 		return s, nil

@@ -10,7 +10,7 @@ import (
 
 // An error about a value names the flag if the user typed one, and the field if the value came from a job file.
 func TestFlagNames_AppearInValidationErrors(t *testing.T) {
-	const orMove = ", or move it: a flag belongs to the step before it, and before the first step it holds for each"
+	const orMove = ", or move it: a flag belongs to the step before it, and a flag before the first step applies to all steps"
 	t.Chdir(filepath.Dir(writeJobFile(t)))
 	for _, test := range []struct{ args, want string }{
 		{"--command=cat --batch=1/99999999 a", "--batch is 99999999: it must be from 0 to 10000000"},

@@ -103,7 +103,7 @@ func (f *Flags) stageLimitOverrideWarning(spec *pb.JobSpec) string {
 			continue
 		}
 		if n := jobspec.FirstStepOverridingLimit(spec, flag.fieldPath); n > 0 {
-			return fmt.Sprintf("--%s doesn't hold for stage %d, which has its own: change it in the job file", flag.name, n)
+			return fmt.Sprintf("--%s doesn't apply to stage %d, which has its own limit: change that limit in the job file", flag.name, n)
 		}
 	}
 	return ""
@@ -144,7 +144,7 @@ func (f *Flags) prefixWithStep(fault jobspec.Fault, path string) jobspec.Fault {
 	}
 	fault.Path = fmt.Sprintf("step %d (--%s): %s", n, f.steps[n-1].flagName, fault.Path)
 	if fault.OutOfScope {
-		fault.Meant += ", or move it: a flag belongs to the step before it, and before the first step it holds for each"
+		fault.Meant += ", or move it: a flag belongs to the step before it, and a flag before the first step applies to all steps"
 	}
 	return fault
 }

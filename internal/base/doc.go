@@ -1,16 +1,15 @@
-// Package base has no code of its own. Its subpackages are small helpers that know nothing about jobs, and import no
-// other layer.
+// Package base groups small helpers that know nothing about jobs, and import no other layer. It has no code of its own.
 //
-//	awake      a clock that stands still during Ctrl-Z
-//	buildid    identifies the build of the running binary
-//	connlimit  bounds the connections that a process accepts
-//	durable    publishes a file so that it survives a power cut
-//	linkwait   measures the time spent waiting for the network
-//	location   what a path or a URL means
-//	login      reads the folder that millrace login saves
-//	mtls       what a certificate grants
-//	private    whether a file belongs to this user, and where the user's state is kept
-//	sameuser   whether a connection comes from this user
-//	sqlname    whether two names of columns are equal
-//	sqltype    which of DuckDB's types holds the values of which other
+//	activeclock  provides a clock that stands still during Ctrl-Z
+//	buildid      identifies the build of the running binary
+//	connlimit    bounds the connections that a process accepts
+//	durable      publishes a file so that it survives a power cut
+//	fileperm     checks that a file belongs to this user, and locates the user's state folder
+//	location     parses and validates paths and URLs
+//	login        reads the folder that millrace login saves
+//	mtls         verifies certificates, and reads the roles that they grant
+//	netwait      measures the time spent waiting for the network
+//	sameuser     checks that a connection comes from this user
+//	sqlname      compares the names of columns as DuckDB does
+//	sqltype      decides which of DuckDB's types can hold the values of another
 package base

@@ -1,6 +1,6 @@
-// Package storage has no code of its own. Its subpackages keep what must outlive a process.
+// Package storage groups the packages that keep data which must outlive a process. It has no code of its own.
 //
-//	bookmark  what incremental jobs and streams have done
-//	store     immutable objects, in a folder, in a bucket or in memory
-//	bucket    S3, Google Cloud Storage, Azure and web servers
+//	bookmark  records the progress of incremental jobs and streams
+//	store     keeps immutable objects in a folder, in a bucket or in memory
+//	bucket    accesses S3, Google Cloud Storage, Azure and web servers
 package storage

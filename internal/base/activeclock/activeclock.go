@@ -1,5 +1,5 @@
-// Package activeclock is a clock that stands still while the user has suspended this process with Ctrl-Z. Leases and the
-// time limits of programs use this clock, so that they don't expire during the pause.
+// Package activeclock is a clock that stands still while the user has suspended this process with Ctrl-Z. Leases and
+// the time limits of programs use this clock, so that they don't expire during the pause.
 package activeclock
 
 import (
@@ -32,15 +32,17 @@ func Now() time.Time {
 // Since returns the time that has passed since a result of Now.
 func Since(t time.Time) time.Duration { return Now().Sub(t) }
 
-// WithTimeout returns a context that is cancelled with a cause when the clock has advanced by limit. Time
-// during a [Hold] doesn't count.
+// WithTimeout returns a context that is cancelled with a cause when the clock has advanced by limit. Time during
+// [SuspendTimeouts] doesn't count.
 func WithTimeout(parent context.Context, limit time.Duration, cause error) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(parent)
 	clock := timeoutClockFromContext(parent)
+
+	// A timer can't be paused, so sleep for the remaining time, and then check how far the clock has really advanced.
 	go func(began time.Time) {
 		for left := limit; left > 0; left = limit - clock.now().Sub(began) {
 			select {
-			case <-time.After(max(left, time.Millisecond)): // don't spin during a hold
+			case <-time.After(max(left, time.Millisecond)): // don't spin while the timeout is suspended
 			case <-ctx.Done():
 				return
 			}

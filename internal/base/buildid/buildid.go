@@ -20,6 +20,7 @@ var cachedBuildID = sync.OnceValue(func() string {
 	if runtime.GOOS != "linux" {
 		path, _ = os.Executable() // after an error, Open fails too
 	}
+
 	program, err := os.Open(path)
 	if err != nil {
 		return ""
@@ -38,8 +39,11 @@ func readBuildID(program io.ReaderAt) string {
 			offset = int64(section.Offset)
 		}
 	}
+
 	header := make([]byte, maxHeaderBytes)
 	n, _ := program.ReadAt(header, offset) // a short read may still contain the ID
+
+	// A build ID consists of four hashes of 20 characters, separated by slashes. The last hash covers the binary.
 	found := regexp.MustCompile(`(?:[\w-]{20}/){3}[\w-]{12}([\w-]{8})`).FindSubmatch(header[:n])
 	if found == nil {
 		return ""

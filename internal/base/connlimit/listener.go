@@ -19,11 +19,13 @@ const handshakeTimeout = 5 * time.Second
 type Listener struct {
 	net.Listener
 	handshakePool, admittedPool *Pool
-	// connsByAddr maps a connection's net.Addr to its *handshake. After Admit, the value is the function that releases
-	// the connection.
+	// connsByAddr maps a connection's net.Addr to its *pendingHandshake. After Admit, the value is the function that
+	// releases the connection.
 	connsByAddr sync.Map
 }
 
+// pendingHandshake is a connection that has been accepted, but has not authenticated yet. Either its timer closes it,
+// or Admit stops the timer and moves it to admittedPool.
 type pendingHandshake struct {
 	conn             net.Conn
 	timeoutTimer     *time.Timer
@@ -49,6 +51,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	h := &pendingHandshake{conn: c, releasePoolEntry: l.handshakePool.Add(c)}
 	l.connsByAddr.Store(c.RemoteAddr(), h)
 	h.timeoutTimer = time.AfterFunc(handshakeTimeout, func() {
@@ -59,20 +62,26 @@ func (l *Listener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// Admit records that a connection has authenticated as the given peer. The connection counts against that peer's
-// limit until Closed is called. If the peer is already at its limit, Admit closes the connection.
+// Admit records that a connection has authenticated as the given peer. The connection counts against that peer's limit
+// until RecordClosed is called. If the peer is already at its limit, Admit closes the connection.
 func (l *Listener) Admit(remote net.Addr, peer string, limit int) {
-	found, _ := l.connsByAddr.Load(remote)
-	if h, ok := found.(*pendingHandshake); ok && h.timeoutTimer.Stop() {
-		h.releasePoolEntry()
-		l.connsByAddr.Store(remote, l.admittedPool.addForPeer(h.conn, peer, limit))
+	entry, _ := l.connsByAddr.Load(remote)
+	handshake, isPending := entry.(*pendingHandshake)
+	if !isPending {
+		return
 	}
+	if stopped := handshake.timeoutTimer.Stop(); !stopped {
+		return // the handshake has timed out
+	}
+
+	handshake.releasePoolEntry()
+	l.connsByAddr.Store(remote, l.admittedPool.addForPeer(handshake.conn, peer, limit))
 }
 
 // RecordClosed records that a connection has ended.
 func (l *Listener) RecordClosed(remote net.Addr) {
-	found, _ := l.connsByAddr.LoadAndDelete(remote)
-	if release, ok := found.(func()); ok {
+	entry, _ := l.connsByAddr.LoadAndDelete(remote)
+	if release, ok := entry.(func()); ok {
 		release()
 	}
 }

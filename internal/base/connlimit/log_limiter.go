@@ -8,7 +8,7 @@ import (
 const (
 	// maxLogKeys limits the keys that a LogLimiter remembers.
 	maxLogKeys = 1_000
-	// maxLogLinesPerInterval limits the total number of lines in each logInterval interval. A limit per key is not enough,
+	// maxLogLinesPerInterval limits the total number of lines in each logInterval. A limit per key is not enough,
 	// because a peer can cause events with many different keys.
 	maxLogLinesPerInterval = 100
 )
@@ -33,12 +33,16 @@ type logKeyState struct {
 func (l *LogLimiter) Allow(key string, now time.Time) (suppressed int, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	// Apply the limit per key.
 	last, known := l.statesByKey[key]
 	if known && now.Sub(last.lastLoggedAt) < logInterval {
 		last.suppressedCount++
 		l.statesByKey[key] = last
 		return 0, false
 	}
+
+	// Apply the limit for all keys together.
 	if now.Sub(l.intervalStartedAt) >= logInterval {
 		l.intervalStartedAt = now
 		l.linesInInterval = 0
@@ -47,6 +51,8 @@ func (l *LogLimiter) Allow(key string, now time.Time) (suppressed int, ok bool) 
 	if l.linesInInterval > maxLogLinesPerInterval {
 		return 0, false
 	}
+
+	// Forgetting all keys at once bounds the memory, and at worst repeats some lines early.
 	if l.statesByKey == nil || len(l.statesByKey) >= maxLogKeys {
 		l.statesByKey = make(map[string]logKeyState)
 	}

@@ -28,7 +28,7 @@ type Pool struct {
 	mu           sync.Mutex
 	connsByPeer  map[string][]*pooledConn // each peer's connections, oldest first
 	openCount    int
-	lastSequence uint64 // the serial number of the newest entry
+	lastSequence uint64 // the sequence number of the newest connection
 }
 
 type pooledConn struct {
@@ -40,7 +40,13 @@ type pooledConn struct {
 // NewPool returns a pool for short-lived connections. When the pool overflows, it closes the oldest connection of
 // the peer that has the most connections, and logs the given warning.
 func NewPool(size int, log *slog.Logger, warning string) *Pool {
-	return &Pool{capacity: size, log: log, overflowWarning: warning, warningLimiter: rate.Sometimes{Interval: logInterval}, connsByPeer: map[string][]*pooledConn{}}
+	return &Pool{
+		capacity:        size,
+		log:             log,
+		overflowWarning: warning,
+		warningLimiter:  rate.Sometimes{Interval: logInterval},
+		connsByPeer:     map[string][]*pooledConn{},
+	}
 }
 
 // Add adds a connection to the pool, and counts it against its remote host. The returned function removes the
@@ -49,32 +55,39 @@ func (p *Pool) Add(c net.Conn) (release func()) {
 	return p.addForPeer(c, HostWithoutPort(c.RemoteAddr()), p.capacity)
 }
 
-// addForPeer counts a connection against a peer's limit.
+// addForPeer counts a connection against a peer's limit. If that exceeds the limit or the pool's capacity, it closes
+// one connection, which may be the new one.
 func (p *Pool) addForPeer(c net.Conn, peer string, limit int) (release func()) {
 	p.mu.Lock()
 	p.openCount++
 	p.lastSequence++
-	e := &pooledConn{c, peer, p.lastSequence}
-	p.connsByPeer[peer] = append(p.connsByPeer[peer], e)
+	added := &pooledConn{c, peer, p.lastSequence}
+	p.connsByPeer[peer] = append(p.connsByPeer[peer], added)
 	victim := p.chooseConnToEvict(peer, limit)
 	if victim != nil {
 		p.remove(victim)
 	}
 	p.mu.Unlock()
-	if victim != nil && victim.conn.Close() == nil {
-		p.warningLimiter.Do(func() {
-			p.log.Warn(p.overflowWarning, "peer", victim.peer, "at", c.LocalAddr().String(), "limit", min(limit, p.capacity))
-		})
+
+	if victim != nil {
+		// Close fails if the server has already closed the connection, which is no reason to warn.
+		if err := victim.conn.Close(); err == nil {
+			p.warningLimiter.Do(func() {
+				p.log.Warn(p.overflowWarning, "peer", victim.peer, "at", c.LocalAddr().String(), "limit", min(limit, p.capacity))
+			})
+		}
 	}
+
 	return func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.remove(e)
+		p.remove(added)
 	}
 }
 
 // chooseConnToEvict chooses the connection to close, after the given peer has added a new connection. It returns nil if
-// neither the peer's limit nor the pool's size is exceeded.
+// neither the peer's limit nor the pool's capacity is exceeded. A peer above its own limit loses a connection itself.
+// Otherwise the peer with the most connections does, and the oldest connection breaks a tie unless evictsNewest is set.
 func (p *Pool) chooseConnToEvict(peer string, limit int) *pooledConn {
 	largest := p.connsByPeer[peer]
 	if len(largest) <= limit {
@@ -88,22 +101,25 @@ func (p *Pool) chooseConnToEvict(peer string, limit int) *pooledConn {
 			}
 		}
 	}
+
 	if p.evictsNewest {
 		return largest[len(largest)-1]
 	}
 	return largest[0]
 }
 
-func (p *Pool) remove(e *pooledConn) {
-	list := p.connsByPeer[e.peer]
-	i := slices.Index(list, e)
+// remove removes a connection if it is still in the pool. The caller holds p.mu.
+func (p *Pool) remove(c *pooledConn) {
+	list := p.connsByPeer[c.peer]
+	i := slices.Index(list, c)
 	if i < 0 {
 		return
 	}
+
 	p.openCount--
-	p.connsByPeer[e.peer] = slices.Delete(list, i, i+1)
+	p.connsByPeer[c.peer] = slices.Delete(list, i, i+1)
 	if len(list) == 1 {
-		delete(p.connsByPeer, e.peer)
+		delete(p.connsByPeer, c.peer)
 	}
 }
 

@@ -2,9 +2,9 @@
 // success. It serves output files, keys and logins. The store and the sinks have their own code, because they work
 // within confined roots.
 //
-// A file is written as a Draft, which readers cannot see. Publishing syncs the content, gives the file its name, and
-// syncs the folder. Without the first sync a power cut could leave an empty file, and without the last it could bring
-// back the previous one.
+// A file is written as a PendingFile, which readers cannot see. Publishing syncs the content, gives the file its name,
+// and syncs the folder. Without the first sync a power cut could leave an empty file, and without the last it could
+// bring back the previous one.
 //
 // Paths are never cleaned, because ".." after a symbolic link refers to the parent of the link's target.
 package durable
@@ -41,8 +41,9 @@ type PendingFile struct {
 	isUnnamed  bool // the file was opened with O_TMPFILE, and Publish links it to tempPath
 }
 
-// NewPendingFile creates a draft of the file at path, with the given mode before the umask. The caller must close the
-// draft, and must pass an absolute path if the working directory may change in the meantime.
+// NewPendingFile creates a temporary file that will become the file at path, with the given mode before the umask. The
+// caller must close the pending file, and must pass an absolute path if the working directory may change in the
+// meantime.
 func NewPendingFile(path string, mode fs.FileMode) (*PendingFile, error) {
 	folder, _ := filepath.Split(path)
 	tempPath := folder + TempPrefix + rand.Text()
@@ -57,8 +58,8 @@ func NewPendingFile(path string, mode fs.FileMode) (*PendingFile, error) {
 	return &PendingFile{File: file, targetPath: path, tempPath: tempPath}, nil
 }
 
-// Publish moves the draft to its destination, and returns once its content and its name are durable. After an error,
-// the destination is either unchanged or contains the whole draft.
+// Publish moves the file to its destination, and returns once its content and its name are durable. After an error, the
+// destination is either unchanged or contains the whole content.
 func (f *PendingFile) Publish(ifExists IfExists) error {
 	if err := f.Sync(); err != nil {
 		return err
@@ -75,6 +76,8 @@ func (f *PendingFile) Publish(ifExists IfExists) error {
 	return SyncParent(f.targetPath)
 }
 
+// moveIntoPlace gives the file its final name. A rename would replace an existing file, so FailIfExists uses a hard
+// link where possible.
 func (f *PendingFile) moveIntoPlace(ifExists IfExists) error {
 	if f.isUnnamed {
 		if err := linkUnnamed(f.File, f.tempPath); err != nil {
@@ -96,7 +99,7 @@ func (f *PendingFile) moveIntoPlace(ifExists IfExists) error {
 	return os.Rename(f.tempPath, f.targetPath)
 }
 
-// Close closes the draft, and discards it unless it was published.
+// Close closes the file, and discards it unless it was published.
 func (f *PendingFile) Close() {
 	f.File.Close()
 	os.Remove(f.tempPath)
@@ -104,16 +107,16 @@ func (f *PendingFile) Close() {
 
 // WriteFile publishes a file with the given content.
 func WriteFile(path string, content []byte, mode fs.FileMode, ifExists IfExists) error {
-	draft, err := NewPendingFile(path, mode)
+	file, err := NewPendingFile(path, mode)
 	if err != nil {
 		return err
 	}
-	defer draft.Close()
+	defer file.Close()
 
-	if _, err := draft.Write(content); err != nil {
+	if _, err := file.Write(content); err != nil {
 		return err
 	}
-	return draft.Publish(ifExists)
+	return file.Publish(ifExists)
 }
 
 // MkdirAll is like os.MkdirAll, but also syncs the parent of each folder that it creates.

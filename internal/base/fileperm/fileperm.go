@@ -21,8 +21,11 @@ func CheckOwner(path string, info fs.FileInfo) error {
 	if info.Mode()&fs.ModeDevice != 0 {
 		return nil
 	}
-	if o := ownerFromFileInfo(info); o.userID != 0 && int(o.userID) != os.Geteuid() && !mapsToCurrentUser(o, path) {
-		return fmt.Errorf("%s belongs to another user (ID %d)", path, o.userID)
+
+	owner := ownerFromFileInfo(info)
+	isRootOrCurrentUser := owner.userID == 0 || int(owner.userID) == os.Geteuid()
+	if !isRootOrCurrentUser && !mapsToCurrentUser(owner, path) {
+		return fmt.Errorf("%s belongs to another user (ID %d)", path, owner.userID)
 	}
 	return nil
 }
@@ -47,12 +50,14 @@ func mapsToCurrentUser(o fileOwner, path string) bool {
 	if _, known := currentUserAliases.Load(o); known {
 		return true
 	}
+
 	probe, err := os.CreateTemp(filepath.Dir(filepath.Clean(path)), durable.TempPrefix)
 	if err != nil {
 		return false
 	}
 	defer os.Remove(probe.Name())
 	defer probe.Close()
+
 	info, err := probe.Stat()
 	if err != nil || ownerFromFileInfo(info) != o {
 		return false
@@ -70,20 +75,25 @@ func CheckOwnedFolder(path string, info fs.FileInfo) error {
 	return CheckOwner(path, info)
 }
 
-// StatOwned is os.Stat for a path that the user has named. The path may be a link. Stat fails if the link or its
+// StatOwned is os.Stat for a path that the user has named. The path may be a link. StatOwned fails if the link or its
 // target belongs to another user.
 func StatOwned(path string) (fs.FileInfo, error) {
 	for len(path) > 1 && os.IsPathSeparator(path[len(path)-1]) {
 		path = path[:len(path)-1] // remove trailing slashes, with which Lstat would follow the link
 	}
+
 	info, err := os.Lstat(path)
-	if err == nil {
-		err = CheckOwner(path, info)
-	}
-	if err != nil || info.Mode()&fs.ModeSymlink == 0 {
+	if err != nil {
 		return info, err
 	}
-	// Resolving fails for a link to a pipe. The link's own path is used then.
+	if err := CheckOwner(path, info); err != nil {
+		return info, err
+	}
+	if info.Mode()&fs.ModeSymlink == 0 {
+		return info, nil
+	}
+
+	// Check the link's target too. Resolving fails for a link to a pipe. The link's own path is used then.
 	if target, err := filepath.EvalSymlinks(path); err == nil {
 		path = target
 	}
@@ -107,8 +117,8 @@ func OpenCheckedFolder(path string, checked fs.FileInfo) (*os.Root, error) {
 	return dir, nil
 }
 
-// MakePrivateFolder creates a folder and its parents with mode 700. If the folder exists, MakePrivateFolder verifies its owner
-// with Stat and changes its mode to 700.
+// MakePrivateFolder creates a folder and its parents with mode 700. If the folder exists, MakePrivateFolder verifies
+// its owner with StatOwned and changes its mode to 700.
 func MakePrivateFolder(path string) error {
 	if err := durable.MkdirAll(path, 0o700); err != nil {
 		return err

@@ -19,6 +19,7 @@ func StateFolder() (string, error) {
 		}
 		state = filepath.Join(home, ".local", "state")
 	}
+
 	state = filepath.Join(state, "millrace")
 	if _, err := StatOwned(state); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return "", fmt.Errorf("the state folder (XDG_STATE_HOME): %w", err)

@@ -9,6 +9,10 @@ import (
 	"unicode"
 )
 
+// A job's URLs are stored in the coordinator's log and shown in messages, so they must not contain credentials. They
+// must also mean the same to every server, because access checks compare them with the folders that a job may use. This
+// file rejects URLs that break these rules, and advises users who have written a URL in another tool's syntax.
+
 // schemeAliases maps the URL schemes that other tools use to Millrace's schemes.
 var schemeAliases = map[string]string{
 	"s3a": S3, "s3n": S3, "r2": S3, "gcs": Google,
@@ -36,6 +40,7 @@ func Check(path string) error {
 	if err := checkScheme(l.Scheme); err != nil {
 		return err
 	}
+
 	switch {
 	case hasUserInfo(l) || hasAnyQueryParameter(path, SecretParameters):
 		if l.IsWeb() {
@@ -54,10 +59,12 @@ func Check(path string) error {
 	return nil
 }
 
-// TopicJoinAdvice is the advice for every refused join of two streams. It ends with a query, on a line of its own.
+// TopicJoinAdvice is the advice for a query that joins two streams, which is not supported. It ends with a query, on a
+// line of its own.
 const TopicJoinAdvice = "to join two topics one to one, read both as kafka://BROKER/orders,pays, and pair the records that are less than 10 s apart:\n" +
 	"    SELECT id, max(price), max(paid), session_start(INTERVAL '10 s', ts) AS w FROM input GROUP BY id, w HAVING count(price) > 0 AND count(paid) > 0"
 
+// checkScheme accepts the schemes in Schemes. For any other scheme, the error suggests what to write instead.
 func checkScheme(scheme string) error {
 	lower := strings.ToLower(scheme)
 	switch {
@@ -82,24 +89,28 @@ func checkScheme(scheme string) error {
 	return fmt.Errorf("%s:// is not supported: use a path, s3://, gs://, az:// or https://", scheme)
 }
 
+// hasValidBucket reports whether the name of the bucket or host contains only permitted characters.
 func (l Location) hasValidBucket() bool {
-	marks := ".-_"
+	punctuation := ".-_"
 	if l.IsWeb() {
-		marks += ":[]" // allow a port and an IPv6 address
+		punctuation += ":[]" // allow a port and an IPv6 address
 	}
 	return !strings.ContainsFunc(l.Bucket, func(c rune) bool {
-		return !unicode.IsLetter(c) && !unicode.IsDigit(c) && !strings.ContainsRune(marks, c)
+		return !unicode.IsLetter(c) && !unicode.IsDigit(c) && !strings.ContainsRune(punctuation, c)
 	})
 }
 
 // hasUserInfo reports whether a URL has user:password@ before its host. It also looks for the @ in l.Key, because the
-// password may be a secret key that contains a slash.
+// password may be a secret key that contains a slash. For example, s3://id:ab/cd@logs is parsed as the bucket "id:ab"
+// and the key "cd@logs". What follows the colon is not a port number, so it must be a password.
 func hasUserInfo(l Location) bool {
+	// Skip an IPv6 address in brackets, whose colons mean something else.
 	_, afterColon, _ := strings.Cut(l.Bucket[strings.LastIndexByte(l.Bucket, ']')+1:], ":")
 	isPort := strings.Trim(afterColon, "0123456789") == ""
 	return strings.Contains(l.Bucket, "@") || !isPort && strings.Contains(l.Key, "@")
 }
 
+// hasAnyQueryParameter reports whether a URL's query sets one of the parameters, whose names must be in lower case.
 func hasAnyQueryParameter(path string, names []string) bool {
 	_, query, _ := strings.Cut(path, "?")
 	for pair := range strings.SplitSeq(query, "&") {
@@ -115,10 +126,12 @@ func Redacted(path string) string {
 	if !IsURL(path) {
 		return path
 	}
+
 	// This is a JDBC URL. Hide all of it, because each driver puts the password in a different place.
 	if scheme := Parse(path).Scheme; strings.Contains(scheme, ":") {
 		return scheme + "://…"
 	}
+
 	if before, query, _ := strings.Cut(path, "?"); strings.Contains(query, "=") {
 		path = before
 	}
@@ -128,9 +141,9 @@ func Redacted(path string) string {
 	return path
 }
 
-// NormalizedSegments splits a URL's key into path elements in the way that the most lenient server would, for use in access
-// checks. Servers and proxies may merge slashes, treat a backslash as a slash, and decode a web address more than
-// once.
+// NormalizedSegments splits a URL's key into path elements in the way that the most lenient server would, for use in
+// access checks. Servers and proxies may merge slashes, treat a backslash as a slash, and decode a web address more
+// than once.
 func (l Location) NormalizedSegments() []string {
 	key := l.Key
 	if l.IsWeb() {
@@ -145,6 +158,7 @@ func percentDecodeRepeatedly(text string) string {
 	var decoded []byte
 	for i := range len(text) {
 		decoded = append(decoded, text[i])
+		// Decoding an escape at the end may complete another one, so look at the last three bytes again.
 		for at := len(decoded) - 3; at >= 0 && decoded[at] == '%'; at = len(decoded) - 3 {
 			c, err := url.PathUnescape(string(decoded[at:]))
 			if err != nil {
@@ -159,6 +173,7 @@ func percentDecodeRepeatedly(text string) string {
 // HasDotSegments reports whether a server may interpret one of a URL's path elements as `.` or `..`.
 func (l Location) HasDotSegments() bool {
 	return slices.ContainsFunc(l.NormalizedSegments(), func(name string) bool {
+		// Some web servers ignore the rest of a segment after these characters, so that "..;x" means "..".
 		if end := strings.IndexAny(name, ";#?\x00"); end >= 0 && l.IsWeb() {
 			name = name[:end]
 		}

@@ -48,8 +48,10 @@ func Parse(path string) Location {
 // schemeLength returns the number of bytes before a URL's "://", or 0 for a local path.
 func schemeLength(path string) int {
 	for i := range len(path) {
-		switch c := path[i]; {
-		case 'a' <= c|0x20 && c|0x20 <= 'z', i > 0 && strings.IndexByte("0123456789+-.", c) >= 0:
+		c := path[i]
+		isLetter := 'a' <= c|0x20 && c|0x20 <= 'z' // the bit 0x20 converts a letter to lower case
+		switch {
+		case isLetter, i > 0 && strings.IndexByte("0123456789+-.", c) >= 0: // the scheme continues
 		case strings.HasPrefix(path[i:], "://"):
 			return i
 		case c == ':' && i > 0: // a scheme may contain a colon, as in jdbc:postgresql://
@@ -154,7 +156,8 @@ func RelativePath(folder, path string) (rest string, ok bool) {
 	return strings.CutPrefix(path, folder+"/")
 }
 
-// IsBelowAny reports whether a path is below one of the folders, and has no names such as .. that could lead out of it.
+// IsBelowAny reports whether a path is below one of the folders, and has no elements such as ".." that could lead out
+// of it.
 func IsBelowAny(path string, folders ...string) bool {
 	return !HasPathTraversal(path) && slices.ContainsFunc(folders, func(folder string) bool {
 		rest, isInside := RelativePath(folder, path)
@@ -162,7 +165,7 @@ func IsBelowAny(path string, folders ...string) bool {
 	})
 }
 
-// HasPathTraversal reports whether a path has the name .., or is a URL with a name of dots.
+// HasPathTraversal reports whether a path has the element "..", or is a URL with a dot segment (see HasDotSegments).
 func HasPathTraversal(path string) bool {
 	return slices.Contains(strings.Split(path, "/"), "..") || IsURL(path) && Parse(path).HasDotSegments()
 }

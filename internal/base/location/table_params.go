@@ -8,7 +8,8 @@ import (
 // IsCatalogTable reports whether a location is a table in an Iceberg catalog, as in iceberg://HOST/NAMESPACE/TABLE.
 func IsCatalogTable(path string) bool { return Parse(path).Scheme == "iceberg" }
 
-// CheckAllowingCatalog is like Check, but also accepts a table in a catalog. The catalog's client does the remaining checks.
+// CheckAllowingCatalog is like Check, but also accepts a table in a catalog. The catalog's client does the remaining
+// checks.
 func CheckAllowingCatalog(path string) error {
 	switch {
 	case !IsCatalogTable(path):
@@ -19,7 +20,7 @@ func CheckAllowingCatalog(path string) error {
 	return nil
 }
 
-// The parameters in the name of a Delta or Iceberg table, as in orders?version=3. Files names a folder outside the
+// The parameters in the name of a Delta or Iceberg table, as in orders?version=3. FilesParam names a folder outside the
 // table from which its files may be read. The others choose a snapshot.
 const (
 	VersionParam   = "version"
@@ -35,19 +36,20 @@ var tableParamAliases = map[string]string{
 	TimestampParam: TimestampParam, "timestampasof": TimestampParam, BranchParam: BranchParam, TagParam: TagParam, FilesParam: FilesParam,
 }
 
-// TableParam is a parameter that says what to read of a table.
+// TableParam is a parameter that selects a table's snapshot or files.
 type TableParam struct {
 	Name  string // one of the parameters above
 	Value string
 }
 
-// CutTableParams removes the parameters that say what to read of a table from a location, and returns them separately.
-// A web address is returned unchanged.
+// CutTableParams removes each TableParam from a location, and returns them separately, with their canonical names. A
+// web address is returned unchanged.
 func CutTableParams(path string) (table string, params []TableParam) {
 	table, query, found := strings.Cut(path, "?")
 	if !found || Parse(path).IsWeb() {
 		return path, nil
 	}
+
 	var others []string
 	for pair := range strings.SplitSeq(query, "&") {
 		if name, value, ok := strings.Cut(pair, "="); ok && tableParamAliases[strings.ToLower(name)] != "" {
@@ -56,6 +58,7 @@ func CutTableParams(path string) (table string, params []TableParam) {
 			others = append(others, pair)
 		}
 	}
+
 	if others != nil {
 		table += "?" + strings.Join(others, "&")
 	}

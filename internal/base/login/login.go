@@ -16,7 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/base/mtls"
 )
 
-// The files of a login, besides ca.crt. Clients in other languages read them too, so their names and formats are public.
+// The files of a login, besides ca.crt. Clients in other languages read them too, so their names and formats are
+// public.
 const (
 	// KeyPairFile contains both the certificate and its key, so that a renewal replaces them together.
 	KeyPairFile = "own.pem"

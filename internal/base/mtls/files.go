@@ -59,6 +59,7 @@ func (f Files) Read() (*Keys, error) {
 	if err := errors.Join(errCert, errKey, errCA); err != nil {
 		return nil, err
 	}
+
 	if f.Key == f.Cert {
 		key = cert // another process may have replaced the file with a renewed pair between the two reads
 	}
@@ -72,22 +73,26 @@ func (f Files) Parse(cert, key, ca []byte) (*Keys, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	pair, err := tls.X509KeyPair(cert, key)
 	if err != nil {
 		return nil, fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, err)
 	}
+	// Reject a revocation list rather than ignore it, or the operator would believe that it is enforced.
 	if PeerFromCertificate(pair.Leaf).HasAnyRole(Coordinator) && bytes.Contains(ca, []byte("BEGIN X509 CRL")) {
 		return nil, fmt.Errorf("CA file %s has a revocation list, which has no effect: remove its X509 CRL block, and ban the names instead (millrace admin ban)", f.CA)
 	}
+
 	k := &Keys{Cert: pair, CAs: x509.NewCertPool(), caFile: f.CA}
 	for _, c := range cas {
 		k.CAs.AddCert(c)
 	}
+
 	intermediates, err := x509.ParseCertificates(bytes.Join(pair.Certificate[1:], nil))
-	if err == nil {
-		err = k.verifyChain(pair.Leaf, x509.ExtKeyUsageAny, intermediates)
-	}
 	if err != nil {
+		return nil, fmt.Errorf("certificate %s: %w", f.Cert, err)
+	}
+	if err := k.verifyChain(pair.Leaf, x509.ExtKeyUsageAny, intermediates); err != nil {
 		return nil, fmt.Errorf("certificate %s: %w", f.Cert, err)
 	}
 	return k, nil
@@ -108,12 +113,14 @@ func ParseCAs(path string, text []byte) (cas []*x509.Certificate, err error) {
 		}
 		cas = append(cas, c)
 	}
+
 	if len(cas) == 0 {
 		return nil, fmt.Errorf("CA file %s: no certificate in it%s", path, privateKeyHint(text))
 	}
 	return cas, nil
 }
 
+// privateKeyHint returns advice for a user who has passed the CA's key instead of its certificate, and otherwise "".
 func privateKeyHint(text []byte) string {
 	if bytes.Contains(text, []byte("PRIVATE KEY")) {
 		return ", but a private key: name ca.crt, and keep ca.key to yourself"
@@ -135,13 +142,15 @@ func (k *Keys) VerifyPeer(chain []*x509.Certificate, usage x509.ExtKeyUsage) (Pe
 // verifyChain checks a certificate's chain. Its errors tell the user how to fix the problem.
 func (k *Keys) verifyChain(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates []*x509.Certificate) error {
 	pool := x509.NewCertPool()
-	for _, b := range intermediates {
-		pool.AddCert(b)
+	for _, intermediate := range intermediates {
+		pool.AddCert(intermediate)
 	}
+
 	_, err := c.Verify(x509.VerifyOptions{Roots: k.CAs, Intermediates: pool, KeyUsages: []x509.ExtKeyUsage{usage}})
 	if err == nil {
 		return nil
 	}
+
 	name := c.Subject.CommonName
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
 		return newValidityError(invalid.Cert, time.Now())
@@ -170,8 +179,17 @@ func (e *ValidityError) Error() string {
 
 // newValidityError explains that a certificate has expired or is not valid yet.
 func newValidityError(c *x509.Certificate, now time.Time) error {
+	name := c.Subject.CommonName
 	if now.Before(c.NotBefore) {
-		return &ValidityError{fmt.Sprintf("the certificate of %s is not valid before %s", c.Subject.CommonName, c.NotBefore.Format(time.RFC3339)), now, "check the clocks"}
+		return &ValidityError{
+			Problem:   fmt.Sprintf("the certificate of %s is not valid before %s", name, c.NotBefore.Format(time.RFC3339)),
+			checkedAt: now,
+			advice:    "check the clocks",
+		}
 	}
-	return &ValidityError{fmt.Sprintf("the certificate of %s expired at %s", c.Subject.CommonName, c.NotAfter.Format(time.RFC3339)), now, "issue a new one, for example by repeating the millrace admin certs command that created it"}
+	return &ValidityError{
+		Problem:   fmt.Sprintf("the certificate of %s expired at %s", name, c.NotAfter.Format(time.RFC3339)),
+		checkedAt: now,
+		advice:    "issue a new one, for example by repeating the millrace admin certs command that created it",
+	}
 }

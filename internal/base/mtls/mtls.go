@@ -33,10 +33,14 @@ func ClientConfig(keys func() *Keys, want ...Role) *tls.Config {
 		InsecureSkipVerify: true,
 		VerifyConnection: func(s tls.ConnectionState) error {
 			server, err := keys().VerifyPeer(s.PeerCertificates, x509.ExtKeyUsageServerAuth)
-			if err == nil && !server.HasAnyRole(want...) {
-				err = fmt.Errorf("the certificate of %s has %s, but needs the role %s", server.Name, server.FormatRoles(), JoinRoles(want, " or "))
+			if err != nil {
+				return err
 			}
-			return err
+			if !server.HasAnyRole(want...) {
+				return fmt.Errorf("the certificate of %s has %s, but needs the role %s",
+					server.Name, server.FormatRoles(), JoinRoles(want, " or "))
+			}
+			return nil
 		},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &keys().Cert, nil

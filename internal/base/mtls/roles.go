@@ -13,7 +13,7 @@ type Role string
 const (
 	// Worker leases batches and serves outputs.
 	Worker Role = "worker"
-	// Client submits jobs, follows them and reads results.
+	// Client submits jobs, watches them and reads results.
 	Client Role = "client"
 	// Operator has a client's permissions on the jobs of all users. An operator can also drain workers, create
 	// tokens and ban names.
@@ -27,7 +27,7 @@ const (
 	JoinToken Role = "newcomer"
 )
 
-// RegularRoles returns the roles of regular certificates: all but Newcomer.
+// RegularRoles returns the roles of regular certificates: all but JoinToken.
 func RegularRoles() []Role { return []Role{Worker, Client, Operator, Coordinator, Monitor} }
 
 // Prefixes of the organizational units that Millrace reads. Other units, which a company's own
@@ -101,8 +101,8 @@ func orgUnitsWithPrefix(c *x509.Certificate, prefix string) (units []string) {
 	return units
 }
 
-// RolesWithPrefix returns the roles in a certificate's organizational units that have the given prefix. The order of the
-// roles is fixed.
+// RolesWithPrefix returns the roles in a certificate's organizational units that have the given prefix. The order of
+// the roles is fixed.
 func RolesWithPrefix(c *x509.Certificate, prefix string) (roles []Role) {
 	units := orgUnitsWithPrefix(c, prefix)
 	for _, role := range append(RegularRoles(), JoinToken) {

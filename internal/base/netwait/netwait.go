@@ -1,8 +1,8 @@
 // Package netwait measures the wall time that an attempt spends waiting for network links. The attempt's context
-// carries a [Meter], and code that blocks on a link calls [On]. The ledger decides what to do with that time.
+// carries a [Meter], and code that blocks on a link calls [Begin]. The ledger decides what to do with that time.
 //
-// A background transfer, such as a read-ahead, gets its own meter. So does a transfer that several attempts share.
-// The time of such a transfer counts for an attempt only while the attempt waits for it: see [For].
+// A background transfer, such as a read-ahead, gets its own meter. So does a transfer that several attempts share. The
+// time of such a transfer counts for an attempt only while the attempt waits for it: see [BeginWaitOnMeter].
 package netwait
 
 import (
@@ -16,7 +16,7 @@ import (
 // Destination identifies a network link by what is at its other end.
 type Destination uint8
 
-// The links.
+// The destinations.
 const (
 	Coordinator Destination = iota // the store, reached through a coordinator on another machine
 	Store                          // the store itself, in a bucket or on a network file system
@@ -32,9 +32,9 @@ var metersMu sync.Mutex
 // Meter adds up the time during which at least one wait is in progress. The zero value is ready to use, and a
 // Meter is safe for concurrent use.
 type Meter struct {
-	activeWaits       [destinationCount]int // the waits in progress for each link, including waits propagated by For
-	dependentMeters   []*Meter
-	updatedAt         time.Time // when the totals were last updated
+	activeWaits       [destinationCount]int // the waits in progress, including those of the meters that this one awaits
+	dependentMeters   []*Meter              // the meters that await this one; see BeginWaitOnMeter
+	updatedAt         time.Time             // when the totals were last updated
 	totalWait         time.Duration
 	waitByDestination [destinationCount]time.Duration // the waiting time for each link; these times may overlap
 }
@@ -47,35 +47,38 @@ func WithMeter(ctx context.Context, m *Meter) context.Context {
 }
 
 // Begin records that the caller is waiting for a link. The caller must call end exactly once, when the wait is over.
-// Without a meter in ctx, On does nothing.
+// Without a meter in ctx, Begin does nothing.
 func Begin(ctx context.Context, destination Destination) (end func()) {
 	m, _ := ctx.Value(meterKey{}).(*Meter)
 	if m == nil {
 		return func() {}
 	}
-	var one [destinationCount]int
-	one[destination] = 1
+
+	var wait [destinationCount]int
+	wait[destination] = 1
 	change := func(sign int) {
 		metersMu.Lock()
 		defer metersMu.Unlock()
-		m.adjustActiveWaits(one, sign)
+		m.adjustActiveWaits(wait, sign)
 	}
 	change(+1)
 	return func() { change(-1) }
 }
 
-// BeginWaitOnMeter records that the caller is waiting for background work that has its own meter, `other`. The caller must call
-// end exactly once. Until then, each link wait in the background work also counts for the meter in ctx. The
-// background work must never call For with the caller's meter, which would form a cycle.
+// BeginWaitOnMeter records that the caller is waiting for background work that has its own meter, `other`. The caller
+// must call end exactly once. Until then, each link wait in the background work also counts for the meter in ctx. The
+// background work must never call BeginWaitOnMeter with the caller's meter, which would form a cycle.
 func BeginWaitOnMeter(ctx context.Context, other *Meter) (end func()) {
 	m, _ := ctx.Value(meterKey{}).(*Meter)
 	if m == nil || m == other {
 		return func() {}
 	}
+
 	metersMu.Lock()
 	defer metersMu.Unlock()
 	other.dependentMeters = append(other.dependentMeters, m)
 	m.adjustActiveWaits(other.activeWaits, +1)
+
 	return func() {
 		metersMu.Lock()
 		defer metersMu.Unlock()
@@ -85,7 +88,7 @@ func BeginWaitOnMeter(ctx context.Context, other *Meter) (end func()) {
 	}
 }
 
-// adjustActiveWaits starts (sign +1) or ends (sign -1) the given waits in m, and in all meters that are linked to it by For.
+// adjustActiveWaits starts (sign +1) or ends (sign -1) the given waits in m, and in all meters that await it.
 func (m *Meter) adjustActiveWaits(waits [destinationCount]int, sign int) {
 	m.accumulateElapsed()
 	for destination, n := range waits {
@@ -96,7 +99,8 @@ func (m *Meter) adjustActiveWaits(waits [destinationCount]int, sign int) {
 	}
 }
 
-// accumulateElapsed adds the time since the last update to the totals.
+// accumulateElapsed adds the time since the last update to the totals. It must be called before every change of
+// activeWaits.
 func (m *Meter) accumulateElapsed() {
 	now := time.Now()
 	passed := now.Sub(m.updatedAt)

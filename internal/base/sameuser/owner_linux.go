@@ -9,6 +9,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// Linux reports the owner of a socket through the netlink protocol sock_diag(7), which the tool ss also uses. Both ends
+// of a connection within one machine are in the same kernel, so we can look up the peer's socket by its addresses. The
+// structs below mirror the kernel's, and their blank fields skip what we don't need.
+
 // socketID is inet_diag_sockid of sock_diag(7). Its ports and addresses are big-endian.
 type socketID struct {
 	Port, PeerPort       [2]byte
@@ -62,6 +66,7 @@ func newSockDiagRequest(local, peer *net.TCPAddr) sockDiagRequest {
 	if local.IP.To4() != nil {
 		r.Family = unix.AF_INET
 	}
+
 	binary.BigEndian.PutUint16(r.ID.Port[:], uint16(local.Port))
 	binary.BigEndian.PutUint16(r.ID.PeerPort[:], uint16(peer.Port))
 	copy(r.ID.Address[:], local.AddrPort().Addr().Unmap().AsSlice())
@@ -76,16 +81,19 @@ func querySockDiag(r sockDiagRequest) (s sockDiagResponse, err error) {
 		return s, err
 	}
 	defer unix.Close(kernel)
+
 	message, _ := binary.Append(nil, binary.NativeEndian, r) // can't fail, because r has a fixed size
 	if _, err := unix.Write(kernel, message); err != nil {
 		return s, err
 	}
-	// The kernel drops the part of its answer that doesn't fit into this buffer.
+
+	// The kernel drops the part of its response that doesn't fit into this buffer.
 	response := make([]byte, unix.SizeofNlMsghdr+binary.Size(s))
 	n, err := unix.Read(kernel, response)
 	if err != nil {
 		return s, err
 	}
+
 	var header unix.NlMsghdr
 	if _, err := binary.Decode(response[:n], binary.NativeEndian, &header); err != nil {
 		return s, err

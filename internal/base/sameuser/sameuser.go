@@ -27,9 +27,12 @@ const minAcceptPollInterval, maxAcceptPollInterval = 50 * time.Microsecond, 50 *
 func Check(c net.Conn) error {
 	local, _ := c.LocalAddr().(*net.TCPAddr)
 	peer, isTCP := c.RemoteAddr().(*net.TCPAddr)
-	if isHere := isTCP && (peer.IP.IsLoopback() || peer.IP.Equal(local.IP)); !isHere {
+	isOnThisMachine := isTCP && (peer.IP.IsLoopback() || peer.IP.Equal(local.IP))
+	if !isOnThisMachine {
 		return fmt.Errorf("%s %w", c.RemoteAddr(), ErrOtherUser)
 	}
+
+	// Look up the peer's socket, for which the two addresses are swapped.
 	switch user, err := socketUserID(peer, local); {
 	case err != nil:
 		return fmt.Errorf("the user of %s is unknown: %w", peer, err)

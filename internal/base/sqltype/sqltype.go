@@ -1,12 +1,14 @@
-// Package sqltype decides which of DuckDB's types holds the values of which other: always, if each value is
-// checked, or never. Its callers decide what follows, such as a wider column, text or a failure. They also take
-// nested types apart, because each matches the fields of structs in its own way.
+// Package sqltype decides whether one DuckDB type can hold the values of another: always, only for some values, or
+// never. It models each numeric or time type as a range with a step size. For example, DECIMAL(5,2) always fits into
+// DECIMAL(9,3), which has a wider range and a finer step, but only some of its values fit into INTEGER.
+//
+// Callers decide what to do about a mismatch, such as widening a column or failing. They also compare nested types
+// themselves, because each caller matches the fields of structs in its own way.
 package sqltype
 
 import (
 	"fmt"
 	"math/big"
-	"slices"
 	"strconv"
 	"strings"
 )
@@ -17,7 +19,7 @@ type Compatibility int
 const (
 	// NeverFits means that the types are for different kinds of values.
 	NeverFits Compatibility = iota
-	// SomeValuesFit means that some values fit and others don't, so each value must be checked. See Rounds.
+	// SomeValuesFit means that some values fit and others don't, so each value must be checked. See CastMayRound.
 	SomeValuesFit
 	// AlwaysFits means that every value stays the same.
 	AlwaysFits
@@ -32,7 +34,7 @@ const (
 	MaxExactDoubleInteger = 1 << 53
 )
 
-// typeFamily is a kind of values. A type can hold values of another type in its family.
+// typeFamily groups the types whose ranges can be compared with each other.
 type typeFamily int
 
 const (
@@ -44,7 +46,7 @@ const (
 // valueRange describes a type's values as all multiples of a step within a range.
 type valueRange struct {
 	family typeFamily
-	// minWhole and high are the least and the greatest whole value: a number, or for times a year.
+	// minWhole and maxWhole are the smallest and the largest whole value: a number, or for times a year.
 	minWhole, maxWhole *big.Int
 	// scale is the number of digits after the point. For times, it counts the digits of a second.
 	scale int
@@ -55,12 +57,24 @@ type valueRange struct {
 // dateScale is the scale of a DATE, whose step is larger than a second.
 const dateScale = -1
 
-// rangesByType has a row for each number and time type, except for decimals, whose names give their rows.
+// rangesByType has a row for each number and time type, except for decimals, whose range follows from their precision
+// and scale.
 var rangesByType = map[string]valueRange{
-	"TINYINT": signedRange(8), "SMALLINT": signedRange(16), "INTEGER": signedRange(32), "BIGINT": signedRange(64), "HUGEINT": signedRange(128),
-	"UTINYINT": unsignedRange(8), "USMALLINT": unsignedRange(16), "UINTEGER": unsignedRange(32), "UBIGINT": unsignedRange(64), "UHUGEINT": unsignedRange(128),
-	"BIGNUM": signedRange(2048), // it has no limit; this range exceeds that of every other type
-	"FLOAT":  floatRange(1 << 24), "DOUBLE": floatRange(MaxExactDoubleInteger),
+	"TINYINT":   signedRange(8),
+	"SMALLINT":  signedRange(16),
+	"INTEGER":   signedRange(32),
+	"BIGINT":    signedRange(64),
+	"HUGEINT":   signedRange(128),
+	"UTINYINT":  unsignedRange(8),
+	"USMALLINT": unsignedRange(16),
+	"UINTEGER":  unsignedRange(32),
+	"UBIGINT":   unsignedRange(64),
+	"UHUGEINT":  unsignedRange(128),
+	"BIGNUM":    signedRange(2048), // it has no limit; this range exceeds that of every other type
+
+	// A float's range is the range in which it holds every integer.
+	"FLOAT":  floatRange(1 << 24),
+	"DOUBLE": floatRange(MaxExactDoubleInteger),
 
 	"DATE":         timeRange(-5877641, 5881580, dateScale),
 	"TIMESTAMP_S":  timeRange(-290308, 294247, 0),
@@ -92,6 +106,7 @@ func maxValueWithDigits(base int64, digits int) *big.Int {
 	return n.Sub(n, big.NewInt(1))
 }
 
+// rangeForType returns a type's range. Its family is noFamily unless the type is a number or a local time.
 func rangeForType(typ string) valueRange {
 	digits, scale, isDecimal := ParseDecimal(typ)
 	if !isDecimal {
@@ -105,8 +120,8 @@ func (r valueRange) covers(other valueRange) bool {
 	return r.minWhole.Cmp(other.minWhole) <= 0 && r.maxWhole.Cmp(other.maxWhole) >= 0
 }
 
-// CastCompatibility says whether the type `to` holds the values of the type `from`. The names may be any text. A nested or
-// unknown type holds only itself.
+// CastCompatibility says whether the type `to` holds the values of the type `from`. The names may be any text. A nested
+// or unknown type holds only itself.
 func CastCompatibility(to, from string) Compatibility {
 	target := rangeForType(to)
 	source := rangeForType(from)
@@ -127,8 +142,8 @@ func CastCompatibility(to, from string) Compatibility {
 	return SomeValuesFit
 }
 
-// CastMayRound reports whether a cast from one type to another silently rounds some values. For the other pairs of types
-// whose fit is Checked, the cast is a sufficient check: it keeps a value, or fails.
+// CastMayRound reports whether a cast from one type to another silently rounds some values. For the other pairs of
+// types that are classified as SomeValuesFit, the cast is a sufficient check: it keeps a value, or fails.
 func CastMayRound(to, from string) bool {
 	target := rangeForType(to)
 	source := rangeForType(from)
@@ -146,7 +161,7 @@ func CastIsExactOrFails(to, from string) bool {
 	return CastCompatibility(to, from) != NeverFits && !CastMayRound(to, from)
 }
 
-// FitsInDouble is the check of one integer that is to become a DOUBLE.
+// FitsInDouble reports whether an integer is in the range in which a DOUBLE holds every integer exactly.
 func FitsInDouble(n int64) bool { return -MaxExactDoubleInteger <= n && n <= MaxExactDoubleInteger }
 
 // IsNumber reports whether a type is an integer, a DECIMAL, FLOAT or DOUBLE.
@@ -162,8 +177,8 @@ func IsInteger(typ string) bool {
 
 func isEnum(typ string) bool { return strings.HasPrefix(typ, "ENUM(") && strings.HasSuffix(typ, ")") }
 
-// maxParsedPrecision limits the digits in a DECIMAL's name. It exceeds MaxDecimalPrecision, so that the decimals of other
-// systems can be compared too.
+// maxParsedPrecision limits the digits in a DECIMAL's name. It exceeds MaxDecimalPrecision, so that the decimals of
+// other systems can be compared too.
 const maxParsedPrecision = 1000
 
 // ParseDecimal returns the number of digits of a type such as DECIMAL(9,2), and how many of them follow the point.
@@ -173,14 +188,16 @@ func ParseDecimal(typ string) (digits, scale int, isDecimal bool) {
 	if !hasPrefix || !hasSuffix {
 		return 0, 0, false
 	}
+
 	first, second, _ := strings.Cut(inner, ",")
 	digits, digitsErr := strconv.Atoi(first)
 	scale, scaleErr := strconv.Atoi(second)
-	if digitsErr != nil || scaleErr != nil || !slices.IsSorted([]int{0, scale, digits, maxParsedPrecision}) {
+	isInRange := 0 <= scale && scale <= digits && digits <= maxParsedPrecision
+	if digitsErr != nil || scaleErr != nil || !isInRange {
 		return 0, 0, false
 	}
 	return digits, scale, true
 }
 
-// FormatDecimal is the reverse of Decimal.
+// FormatDecimal is the reverse of ParseDecimal.
 func FormatDecimal(digits, scale int) string { return fmt.Sprintf("DECIMAL(%d,%d)", digits, scale) }

@@ -12,6 +12,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// A commit has two phases, because no transaction covers both the bookmark and the job's output (see doc.go):
+//
+//	draft --BeginCommit--> pending --FinishCommit--> done
+//	                          |
+//	                          +------AbortCommit---> void
+//
+// A bookmark has at most one pending commit. Each transition is a compare-and-swap of the whole state (see
+// updateState), and recognizes a repeated call by the commit's unique tag.
+
 const (
 	// maxJobsKeptForRetry limits how many jobs a bookmark remembers. A bookmark remembers a job so that the job's
 	// dead-lettered records can be retried.
@@ -27,20 +36,20 @@ type JobResult struct {
 	Changes []*workpb.BookmarkChange
 	// OmittedRecords describes the records that the job has dead-lettered. It is nil if there are none.
 	OmittedRecords *workpb.OmittedRecords
-	// IsOutputIncomplete means that the commit leaves a folder without its success mark; see workpb.JobContext.
+	// IsOutputIncomplete means that the commit doesn't mark the output folder as successful; see workpb.JobContext.
 	IsOutputIncomplete bool
 	// AddedFileCount is the number of files that the commit adds to a folder.
 	AddedFileCount int64
 	// ClientFileReceipt is the client's description of its output file.
 	ClientFileReceipt []byte
-	// JobRetryNumber is the job's retry number. Unsent is the whole result, if it must still be sent to a topic or a
-	// webhook. Both are copied into the bookmarkpb.Commit.
+	// JobRetryNumber counts how often the user has retried the job.
 	JobRetryNumber uint32
-	UnsentResult   *bookmarkpb.Unsent
+	// UnsentResult is the whole result, if it must still be sent to a topic or a webhook.
+	UnsentResult *bookmarkpb.Unsent
 }
 
-// BeginCommit turns a draft into the bookmark's pending commit, and returns that commit. It returns nil if the commit is
-// already done. Like all changes to a bookmark, Begin is idempotent, and may run on several workers at once.
+// BeginCommit turns a draft into the bookmark's pending commit, and returns that commit. It returns nil if the commit
+// is already done. Like all changes to a bookmark, BeginCommit is idempotent, and may run on several workers at once.
 func BeginCommit(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, r JobResult) (*bookmarkpb.Commit, error) {
 	v, err := updateState(ctx, s, d.GetMarker().GetId(), func(v stateVersion) error { return v.beginCommit(d, r) })
 	if err != nil || !v.isCommitPending(d.GetMarker()) {
@@ -54,8 +63,8 @@ func FinishCommit(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) 
 	return updateAndCollectGarbage(ctx, s, m.GetId(), func(v stateVersion) error { return v.finishCommit(m) })
 }
 
-// AbortCommit abandons a commit, if it is pending. The caller must have made sure that the commit can no longer reach its
-// output.
+// AbortCommit abandons a commit, if it is pending. The caller must have made sure that the commit can no longer reach
+// its output.
 func AbortCommit(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) error {
 	return updateAndCollectGarbage(ctx, s, m.GetId(), func(v stateVersion) error {
 		if v.isCommitPending(m) {
@@ -80,8 +89,8 @@ func CommitInOneStep(ctx context.Context, s store.Store, d *workpb.BookmarkDraft
 	})
 }
 
-// AmendCommit modifies a commit that is already done. The argument d is the draft from which the commit was made. Amend
-// replaces the commit's definition, and the one part that the change names. The commit must still be the
+// AmendCommit modifies a commit that is already done. The argument d is the draft from which the commit was made.
+// AmendCommit replaces the commit's definition, and the one part that the change names. The commit must still be the
 // bookmark's latest. The marker in the output doesn't change.
 func AmendCommit(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, change *workpb.BookmarkChange) error {
 	var replaced []string
@@ -97,6 +106,9 @@ func AmendCommit(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, ch
 	if err != nil {
 		return err
 	}
+
+	// deleteUnusedObjects keeps objects that were written for a later commit number, as those of an earlier amendment
+	// were, so delete the replaced objects explicitly.
 	v.deleteUnusedObjects(ctx, s)
 	for _, name := range replaced {
 		if !slices.Contains(referencedObjectNames(v.Done), name) {
@@ -106,12 +118,14 @@ func AmendCommit(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, ch
 	return nil
 }
 
+// updateAndCollectGarbage is like updateState, and then deletes the objects that are no longer needed.
 func updateAndCollectGarbage(ctx context.Context, s store.Store, id string, change func(stateVersion) error) error {
 	v, err := updateState(ctx, s, id, change)
-	if err == nil {
-		v.deleteUnusedObjects(ctx, s)
+	if err != nil {
+		return err
 	}
-	return err
+	v.deleteUnusedObjects(ctx, s)
+	return nil
 }
 
 func (v stateVersion) isCommitPending(m *workpb.BookmarkMarker) bool {
@@ -135,17 +149,21 @@ func (v stateVersion) hasAllObjects(changes ...*workpb.BookmarkChange) bool {
 	return true
 }
 
+// beginCommit makes the draft the pending commit in v, unless it is already pending or done. It fails with
+// ErrConcurrentChange if another job has changed the bookmark since the draft was made.
 func (v stateVersion) beginCommit(d *workpb.BookmarkDraft, r JobResult) error {
 	if v.isCommitPending(d.GetMarker()) || v.isCommitDone(d.GetMarker()) {
 		return nil
 	}
+
 	changes := slices.Concat(d.GetChanges(), r.Changes)
-	isNext := v.GetPending() == nil && v.GetDone().GetMarker().GetTag() == d.GetBaseTag() &&
-		!slices.Contains(v.VoidTags, d.GetMarker().GetTag())
-	isOwn := v.number == 0 || v.GetOwner() == d.GetOwner()
-	if !isNext || !isOwn || !v.hasAllObjects(changes...) {
+	followsLastCommit := v.GetPending() == nil && v.GetDone().GetMarker().GetTag() == d.GetBaseTag()
+	wasAborted := slices.Contains(v.VoidTags, d.GetMarker().GetTag())
+	isNewOrSameOwner := v.number == 0 || v.GetOwner() == d.GetOwner()
+	if !followsLastCommit || wasAborted || !isNewOrSameOwner || !v.hasAllObjects(changes...) {
 		return ErrConcurrentChange
 	}
+
 	v.Id = d.GetMarker().GetId()
 	v.Owner = d.GetOwner()
 	v.Name = d.GetName()
@@ -156,6 +174,8 @@ func (v stateVersion) beginCommit(d *workpb.BookmarkDraft, r JobResult) error {
 	return nil
 }
 
+// finishCommit turns the pending commit in v into the last done commit. It fails if the commit is neither pending nor
+// done, for example because another job has aborted it.
 func (v stateVersion) finishCommit(m *workpb.BookmarkMarker) error {
 	if v.isCommitPending(m) {
 		v.Done = v.Pending
@@ -176,6 +196,7 @@ func buildNextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Job
 	if !d.GetStartsOver() {
 		proto.Merge(c, previous)
 	}
+
 	c.Marker = d.GetMarker()
 	c.Generation = d.GetGeneration()
 	// A command that has produced nothing doesn't bind later runs, so a typo in it can simply be corrected.
@@ -191,13 +212,19 @@ func buildNextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Job
 	if d.GetReplacesResult() {
 		c.ResultTag = c.Marker.GetTag()
 	}
+
 	recordRun(c, d, r.AddedFileCount)
 	removeSupersededJobs(c, d)
-	if left := r.OmittedRecords; left != nil {
+
+	// Remember a job that has dead-lettered records, together with the objects that its retry will need.
+	if omitted := r.OmittedRecords; omitted != nil {
 		job := &bookmarkpb.KeptJob{
-			JobId: c.JobId, Tag: c.Marker.GetTag(),
-			FailedItems: left.GetFailedItemBounds(), OnlyTotals: left.GetOnlyTotals(), Allowed: left.GetWithinLimit(),
-			Unretriable: left.GetHasUnretriable(),
+			JobId:       c.JobId,
+			Tag:         c.Marker.GetTag(),
+			FailedItems: omitted.GetFailedItemBounds(),
+			OnlyTotals:  omitted.GetOnlyTotals(),
+			Allowed:     omitted.GetWithinLimit(),
+			Unretriable: omitted.GetHasUnretriable(),
 		}
 		for _, o := range d.GetKept() {
 			job.Objects = append(job.Objects, o.GetName())

@@ -13,6 +13,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file defines the names by which stores and outputs refer to bookmarks. They are stored, so they must not change.
+//
+//	ID of a named bookmark     "bk", 10 hex digits from its name, 8 hex digits from its owner
+//	ID of an unnamed bookmark  "bu", 14 hex digits (see NewID)
+//	tag of a commit            DATE-TIME-SUFFIX, as in 20260314-091500-42abcdef
+//	marker in an output        ID-NUMBER-TAG-EDITION, where NUMBER counts the commits and EDITION is optional
+
 // RootPrefix is the prefix of all bookmark objects in the store.
 const RootPrefix = "bookmarks/"
 
@@ -28,8 +35,8 @@ var (
 	})
 )
 
-// IDPrefixForName returns the start of the ID of any bookmark with the given name. The name may be empty. The prefix is the
-// same for all users. An output has at most one marker for each prefix.
+// IDPrefixForName returns the start of the ID of any bookmark with the given name. The name may be empty. The prefix is
+// the same for all users. An output has at most one marker for each prefix.
 func IDPrefixForName(name string) string {
 	if name == "" {
 		return unnamedIDPrefix
@@ -37,11 +44,12 @@ func IDPrefixForName(name string) string {
 	return fmt.Sprintf("bk%.5x", sha256.Sum256([]byte(name)))
 }
 
-// ExtractIDPrefix returns the Prefix that a bookmark's ID begins with.
+// ExtractIDPrefix returns the prefix of a bookmark's ID, as defined by IDPrefixForName.
 func ExtractIDPrefix(id string) string {
 	if strings.HasPrefix(id, unnamedIDPrefix) {
 		return unnamedIDPrefix
 	}
+	// The prefixes of all names have the same length.
 	return id[:min(len(id), len(IDPrefixForName("any")))]
 }
 
@@ -54,7 +62,7 @@ func unnamedID(seed ...any) string {
 	return fmt.Sprintf("%s%.7x", unnamedIDPrefix, sha256.Sum256(fmt.Appendln(nil, seed...)))
 }
 
-// IsValidID reports whether a text has the form of a bookmark's ID.
+// IsValidID reports whether a string has the syntax of a bookmark's ID.
 func IsValidID(s string) bool { return idPattern().MatchString(s) }
 
 // IDFromObjectName returns the ID of the bookmark that an object belongs to, or "" if it belongs to none.
@@ -68,8 +76,8 @@ func IDFromObjectName(object string) string {
 
 func bookmarkFolder(id string) string { return RootPrefix + id + "/" }
 
-// newCommitTag returns a tag, which is a unique name for a new commit. Tags appear in the names of output files, so they
-// are made to sort by time.
+// newCommitTag returns a tag, which is a unique name for a new commit. Tags appear in the names of output files, so
+// they are made to sort by time. The suffix consists of the hundredths of a second and six random characters.
 func newCommitTag() string {
 	now := time.Now().UTC()
 	return fmt.Sprintf("%s-%02d%.6s", now.Format("20060102-150405"), now.Nanosecond()/1e7, strings.ToLower(rand.Text()))

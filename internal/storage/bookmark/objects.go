@@ -17,13 +17,18 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// A commit keeps its data in immutable objects in the bookmark's folder, and records each object's size and checksum.
+// An object's name contains the number of the first commit that may refer to it, so that garbage collection can tell an
+// abandoned object from one whose commit is still to come.
+
 // PutObject stores a data object under a new name in the bookmark's folder. The bookmark's next commit deletes the
 // object, unless one of the commit's changes refers to it.
 func PutObject(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, content io.Reader) (*workpb.BookmarkObject, error) {
 	number := d.GetMarker().GetNumber()
 	if d.GetCommitted() {
-		number++
+		number++ // the draft's own commit is done, so protect the object until the next one
 	}
+
 	name := fmt.Sprintf(dataNameFormat, number, strings.ToLower(rand.Text()))
 	counted := &checksumReader{source: content}
 	err := s.Create(ctx, bookmarkFolder(d.GetMarker().GetId())+name, counted)
@@ -42,19 +47,23 @@ func OpenObject(ctx context.Context, s store.Store, id string, o *workpb.Bookmar
 	return &verifyingReader{checksumReader{source: from}, from, id, o}, nil
 }
 
-// diagnoseMissingObject returns the error for a missing object. Either a later commit has deleted the object, or the bookmark
-// is damaged.
+// diagnoseMissingObject returns the error for a missing object. Either a later commit has deleted the object, or the
+// bookmark is damaged.
 func diagnoseMissingObject(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObject) error {
 	state, err := Load(ctx, s, id)
 	if err != nil {
 		return err
 	}
-	if slices.Contains(referencedObjectNames(state.GetDone()), o.GetName()) || state.GetPending().GetUnsent().GetObject().GetName() == o.GetName() {
+
+	isInDoneCommit := slices.Contains(referencedObjectNames(state.GetDone()), o.GetName())
+	isUnsentResult := state.GetPending().GetUnsent().GetObject().GetName() == o.GetName()
+	if isInDoneCommit || isUnsentResult {
 		return damageError(id, o.GetName()+" is missing")
 	}
 	return ErrConcurrentChange
 }
 
+// checksumReader computes the size and the CRC-32 of the bytes that are read through it.
 type checksumReader struct {
 	source    io.Reader
 	bytesRead int64
@@ -68,6 +77,7 @@ func (r *checksumReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// verifyingReader fails at the end of an object whose size or checksum differs from what was recorded.
 type verifyingReader struct {
 	checksumReader
 	io.Closer
@@ -77,8 +87,9 @@ type verifyingReader struct {
 
 func (r *verifyingReader) Read(p []byte) (int, error) {
 	n, err := r.checksumReader.Read(p)
-	isWhole := r.bytesRead == r.expected.GetBytes() && r.checksum == r.expected.GetChecksum()
-	if atEnd := err == io.EOF || r.bytesRead >= r.expected.GetBytes(); atEnd && !isWhole {
+	isAtEnd := err == io.EOF || r.bytesRead >= r.expected.GetBytes()
+	isIntact := r.bytesRead == r.expected.GetBytes() && r.checksum == r.expected.GetChecksum()
+	if isAtEnd && !isIntact {
 		return 0, damageError(r.bookmarkID, r.expected.GetName()+" doesn't match its checksum")
 	}
 	return n, err
@@ -92,7 +103,8 @@ func WriteChange(w io.Writer, c *workpb.BookmarkChange) error {
 
 // ReadChanges reads the changes that WriteChange has written.
 func ReadChanges(r io.Reader) (changes []*workpb.BookmarkChange, _ error) {
-	for from := bufio.NewReader(r); ; {
+	from := bufio.NewReader(r)
+	for {
 		c := &workpb.BookmarkChange{}
 		if err := protodelim.UnmarshalFrom(from, c); err == io.EOF {
 			return changes, nil

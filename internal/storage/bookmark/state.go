@@ -17,10 +17,16 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// A bookmark's state is stored as a sequence of immutable versions, state-1, state-2 and so on, of which the highest is
+// current. To change the state, a writer creates the next version. The store lets only one writer create each name, so
+// this is a compare-and-swap, and the loser reloads the state and tries again. Older versions are deleted later.
+//
+// Each version consists of a format version, a bookmarkpb.State and a CRC-32 of both.
+
 const (
 	stateNameFormat = "state-%012d"
-	// dataNameFormat is the format for the name of a data object. The name has two parts: the number of the first commit
-	// that may refer to the object, and a random string.
+	// dataNameFormat is the format for the name of a data object. The name has two parts: the number of the first
+	// commit that may refer to the object, and a random string.
 	dataNameFormat = "data-%012d-%s"
 	maxStateBytes  = 64 << 20
 	// maxConflictRetries limits the attempts to read or change a state while other jobs keep changing it.
@@ -53,11 +59,13 @@ func loadLatestVersion(ctx context.Context, s store.Store, id string) (v stateVe
 	return v, err
 }
 
+// tryLoadLatestVersion lists a bookmark's folder, and reads the highest version in the listing.
 func tryLoadLatestVersion(ctx context.Context, s store.Store, id string) (stateVersion, error) {
 	v := stateVersion{State: &bookmarkpb.State{}}
 	if !IsValidID(id) {
 		return v, fmt.Errorf("%.100q is not the ID of a bookmark", id)
 	}
+
 	for o, err := range s.List(ctx, bookmarkFolder(id), "") {
 		if err != nil {
 			return v, err
@@ -69,6 +77,7 @@ func tryLoadLatestVersion(ctx context.Context, s store.Store, id string) (stateV
 	if v.number == 0 {
 		return v, nil
 	}
+
 	data, err := store.ReadAll(ctx, s, bookmarkFolder(id)+fmt.Sprintf(stateNameFormat, v.number), 0, maxStateBytes)
 	if err != nil {
 		return v, err
@@ -76,11 +85,13 @@ func tryLoadLatestVersion(ctx context.Context, s store.Store, id string) (stateV
 	return v, decodeState(id, data, v.State)
 }
 
+// decodeState verifies and decodes one stored version of a bookmark's state.
 func decodeState(id string, data []byte, into *bookmarkpb.State) error {
 	body := data[:max(len(data)-crc32.Size, 0)]
 	if len(body) == 0 || !bytes.Equal(appendChecksum(body), data) {
 		return damageError(id, "its state doesn't match its checksum")
 	}
+
 	message, err := store.StripFormatVersion(body)
 	if errors.Is(err, store.ErrNewerFormat) {
 		return fmt.Errorf("the bookmark %s can't be read, because %w: upgrade Millrace on this machine, and run the job again", id, err)
@@ -89,14 +100,15 @@ func decodeState(id string, data []byte, into *bookmarkpb.State) error {
 		return fmt.Errorf("the bookmark %s can't be read, because %w: use that version; "+
 			"or remove it with `millrace rm %[1]s` and build the output again with --overwrite", id, err)
 	}
+
 	if proto.Unmarshal(message, into) != nil {
 		return damageError(id, "its state can't be decoded")
 	}
 	return nil
 }
 
-// parseObjectNumber returns the number in an object's name. It returns 0 if the object is not of the given kind, such as
-// "data".
+// parseObjectNumber returns the number in an object's name. It returns 0 if the object is not of the given kind, such
+// as "data".
 func parseObjectNumber(name, kind string) (n uint64) {
 	_, _ = fmt.Sscanf(name, kind+"-%d", &n)
 	return n
@@ -121,14 +133,18 @@ func updateState(ctx context.Context, s store.Store, id string, change func(stat
 		if err != nil {
 			return v, err
 		}
+
 		before := proto.CloneOf(v.State)
 		if err := change(v); err != nil || proto.Equal(before, v.State) {
 			return v, err
 		}
+
 		body, err := proto.Marshal(v.State)
-		if err == nil {
-			err = s.Create(ctx, bookmarkFolder(id)+fmt.Sprintf(stateNameFormat, v.number+1), bytes.NewReader(appendChecksum(store.PrependFormatVersion(body))))
+		if err != nil {
+			return v, err
 		}
+		name := bookmarkFolder(id) + fmt.Sprintf(stateNameFormat, v.number+1)
+		err = s.Create(ctx, name, bytes.NewReader(appendChecksum(store.PrependFormatVersion(body))))
 		if err != nil && !errors.Is(err, store.ErrExists) {
 			return v, err
 		}
@@ -136,21 +152,24 @@ func updateState(ctx context.Context, s store.Store, id string, change func(stat
 	return stateVersion{}, ErrConcurrentChange
 }
 
-// deleteUnusedObjects deletes the older versions of the state, and the data objects that no commit can refer to any more. If a
-// deletion fails, the next sweep tries again.
+// deleteUnusedObjects deletes the older versions of the state, and the data objects that no commit can refer to any
+// more. If a deletion fails, the next call tries again.
 func (v stateVersion) deleteUnusedObjects(ctx context.Context, s store.Store) {
 	used := slices.Concat(referencedObjectNames(v.GetDone()), referencedObjectNames(v.GetPending()))
 	for _, name := range v.objectNames {
-		state := parseObjectNumber(name, "state")
-		data := parseObjectNumber(name, "data")
-		isOld := state > 0 && state < v.number
-		isUnused := data > 0 && data <= v.GetDone().GetMarker().GetNumber() && !slices.Contains(used, name)
-		if isOld || isUnused {
+		versionNumber := parseObjectNumber(name, "state")
+		isOldVersion := versionNumber > 0 && versionNumber < v.number
+
+		// A data object with a higher commit number may belong to a job that is still running.
+		commitNumber := parseObjectNumber(name, "data")
+		isUnusedData := commitNumber > 0 && commitNumber <= v.GetDone().GetMarker().GetNumber() && !slices.Contains(used, name)
+		if isOldVersion || isUnusedData {
 			_ = s.Delete(ctx, bookmarkFolder(v.GetId())+name)
 		}
 	}
 }
 
+// referencedObjectNames returns the names of the data objects that a commit needs. The commit may be nil.
 func referencedObjectNames(c *bookmarkpb.Commit) (names []string) {
 	for _, part := range c.GetParts() {
 		for _, o := range part.GetObjects() {
@@ -170,7 +189,7 @@ func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlie
 	for i := range maxConflictRetries {
 		id := unnamedID(owner, output, i)
 		switch state, err := Load(ctx, s, id); {
-		case errors.Is(err, store.ErrDamaged):
+		case errors.Is(err, store.ErrDamaged): // the ID is taken, so try the next one
 		case err != nil, state.GetDone() == nil:
 			return id, earlier, err
 		}
@@ -199,6 +218,7 @@ func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
 			sizes[id] += o.Size
 		}
 	}
+
 	for _, id := range slices.Compact(ids) {
 		switch state, err := Load(ctx, s, id); {
 		case store.IsUnreadable(err):
@@ -219,6 +239,7 @@ func Remove(ctx context.Context, s store.Store, id string) error {
 	if err != nil && !store.IsUnreadable(err) {
 		return err
 	}
+
 	for _, name := range slices.DeleteFunc(v.objectNames, func(name string) bool { return parseObjectNumber(name, "state") == 0 }) {
 		if err := s.Delete(ctx, bookmarkFolder(id)+name); err != nil {
 			return err

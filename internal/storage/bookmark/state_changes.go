@@ -16,8 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// A stream whose function has a state for each key stores the changes of that state in its bookmark's folder. The
-// stream's committed offsets refer to these objects, and the bookmark's commits don't, so the stream deletes them itself.
+// A stream whose function keeps state per key stores the changes to that state in its bookmark's folder, in objects
+// that are numbered by epoch (the interval between two checkpoints). The offsets that the stream commits to its output
+// refer to these objects, but the bookmark's commits don't. The bookmark's garbage collection therefore ignores them,
+// and the stream deletes them itself.
 
 const (
 	stateChangesPrefix = "changes-"
@@ -46,29 +48,34 @@ func PutStateChanges(ctx context.Context, s store.Store, id string, epoch uint64
 	return StateChangesRef{Bookmark: id, Name: name, Bytes: counted.bytesRead, Checksum: counted.checksum}, err
 }
 
-// Open returns a reader for the object, which fails at the end if the content doesn't match its checksum. The error
-// is store.ErrDamaged if the object is missing. The reference may come from an output that others can write to.
+// Open returns a reader for the object, which fails at the end if the content doesn't match its checksum. The error is
+// store.ErrDamaged if the object is missing. The reference is validated first, because it may come from an output that
+// others can write to.
 func (c StateChangesRef) Open(ctx context.Context, s store.Store) (io.ReadCloser, error) {
 	if !IsValidID(c.Bookmark) || !stateChangesNamePattern().MatchString(c.Name) {
 		return nil, fmt.Errorf("the output's committed offsets are %w: they name no object of a bookmark", store.ErrDamaged)
 	}
+
 	from, err := s.Read(ctx, bookmarkFolder(c.Bookmark)+c.Name, 0, -1)
 	if errors.Is(err, store.ErrMissing) {
 		return nil, damageError(c.Bookmark, c.Name+" is missing")
 	} else if err != nil {
 		return nil, err
 	}
+
 	want := &workpb.BookmarkObject{Name: c.Name, Bytes: c.Bytes, Checksum: c.Checksum}
 	return &verifyingReader{checksumReader{source: from}, from, c.Bookmark, want}, nil
 }
 
-// DeleteStateChanges deletes a bookmark's changes up to and including an epoch. If that fails, a later call deletes them.
+// DeleteStateChanges deletes a bookmark's changes up to and including an epoch. If that fails, a later call deletes
+// them.
 func DeleteStateChanges(ctx context.Context, s store.Store, id string, epoch uint64) {
-	later := bookmarkFolder(id) + fmt.Sprintf(stateChangesNameFormat, epoch+1, "")
+	// Epochs are padded with zeros, so the names sort by epoch.
+	firstNameToKeep := bookmarkFolder(id) + fmt.Sprintf(stateChangesNameFormat, epoch+1, "")
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentDeletes)
 	for o, err := range s.List(ctx, bookmarkFolder(id)+stateChangesPrefix, "") {
-		if err != nil || o.Name >= later {
+		if err != nil || o.Name >= firstNameToKeep {
 			break
 		}
 		group.Go(func() error { return s.Delete(ctx, o.Name) })

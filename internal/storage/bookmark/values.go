@@ -9,11 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// ReadNewValues returns the NewValues that a job's first stage reads.
+// ReadNewValues returns the input of an incremental job that identifies its records by their values: those values that
+// no earlier run has processed. The planner has saved them with the draft, and the job's first stage reads them.
 func ReadNewValues(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*bookmarkpb.NewValues, error) {
-	all := &bookmarkpb.NewValues{}
-	if err := (&Draft{BookmarkDraft: d, store: s}).ReadKeptForReplan(ctx, protocol.BookmarkValuesKey, all); err != nil {
+	draft := &Draft{BookmarkDraft: d, store: s}
+	values := &bookmarkpb.NewValues{}
+	if err := draft.ReadKeptForReplan(ctx, protocol.BookmarkValuesKey, values); err != nil {
 		return nil, err
 	}
-	return all, nil
+	return values, nil
 }

@@ -26,7 +26,8 @@ import (
 // copyPollInterval is the time between two status requests for a pending copy.
 const copyPollInterval = 200 * time.Millisecond
 
-// azureClient is the client for Azure Blob Storage.
+// azureClient implements providerClient for Azure Blob Storage, where a bucket is called a container and an object a
+// blob. The SDK's own retries are turned off, because cloudBucket retries.
 type azureClient struct {
 	*container.Client
 	isAuthenticated bool
@@ -34,11 +35,13 @@ type azureClient struct {
 
 func (a azureClient) hasCredentials() bool { return a.isAuthenticated }
 
-// openAzure opens a container. It finds the account, endpoint and credentials in the same way as the Azure CLI.
+// openAzure opens a container. It finds the account, endpoint and credentials in the same way as the Azure CLI, which
+// prefers a connection string, then an account key, then a SAS token, and finally a login.
 func openAzure(name string, s Settings, t limitedTransport) (clientFactory, error) {
 	options := &container.ClientOptions{
 		ClientOptions: policy.ClientOptions{Transport: t.newHTTPClient(), Retry: policy.RetryOptions{MaxRetries: -1}},
 	}
+
 	connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING")
 	sameAccount := s.Account == "" || strings.Contains(connection+";", "AccountName="+s.Account+";")
 	if connection != "" && sameAccount && s.Endpoint == "" {
@@ -48,15 +51,19 @@ func openAzure(name string, s Settings, t limitedTransport) (clientFactory, erro
 		}
 		return authenticatedAzureFactory(c), nil
 	}
+
 	account := cmp.Or(s.Account, os.Getenv("AZURE_STORAGE_ACCOUNT"))
 	if account == "" {
 		return nil, errors.New("the storage account is missing: set AZURE_STORAGE_ACCOUNT, or add ?account=NAME to the data root or store")
 	}
-	endpoint, err := parseEndpoint(cmp.Or(s.Endpoint, getenvForAccount(account, "AZURE_STORAGE_SERVICE_ENDPOINT"), "https://"+account+".blob.core.windows.net"))
+	endpoint, err := parseEndpoint(cmp.Or(
+		s.Endpoint, getenvForAccount(account, "AZURE_STORAGE_SERVICE_ENDPOINT"), "https://"+account+".blob.core.windows.net",
+	))
 	if err != nil {
 		return nil, err
 	}
 	address := endpoint.JoinPath(name)
+
 	if secret := getenvForAccount(account, "AZURE_STORAGE_KEY"); secret != "" {
 		key, err := container.NewSharedKeyCredential(account, secret)
 		if err != nil {
@@ -91,22 +98,30 @@ func authenticatedAzureFactory(c *container.Client) clientFactory {
 // unsigned requests.
 func azureLogin(ctx context.Context, address *url.URL, options *container.ClientOptions) (providerClient, error) {
 	if address.Scheme == "https" {
-		identity, err := azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{
-			ClientOptions: policy.ClientOptions{Transport: loginClient, Retry: options.Retry},
-		})
-		if err == nil {
-			_, err = identity.GetToken(ctx, policy.TokenRequestOptions{Scopes: []string{"https://storage.azure.com/.default"}})
-		}
+		identity, err := findAzureIdentity(ctx, options)
 		if err == nil {
 			c, err := container.NewClient(address.String(), identity, options)
 			return azureClient{c, true}, err
 		}
+		// A user who has configured an identity expects it to be used, so don't fall back to unsigned requests.
 		if os.Getenv("AZURE_CLIENT_ID") != "" || ctx.Err() != nil {
 			return nil, convertAzureError(err)
 		}
 	}
 	c, err := container.NewClientWithNoCredential(address.String(), options)
 	return azureClient{c, false}, err
+}
+
+// findAzureIdentity returns the default credential, after checking that it can obtain a token.
+func findAzureIdentity(ctx context.Context, options *container.ClientOptions) (azcore.TokenCredential, error) {
+	identity, err := azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{
+		ClientOptions: policy.ClientOptions{Transport: loginClient, Retry: options.Retry},
+	})
+	if err != nil {
+		return nil, err
+	}
+	_, err = identity.GetToken(ctx, policy.TokenRequestOptions{Scopes: []string{"https://storage.azure.com/.default"}})
+	return identity, err
 }
 
 // convertAzureError shortens a multi-line error of the Azure SDK to its HTTP status and error code.
@@ -176,6 +191,7 @@ func (a azureClient) listPage(ctx context.Context, q listRequest) ([]Object, str
 		}).NextPage(ctx)
 		return convertAzureBlobs(derefOrZero(resp.Segment).BlobItems), derefOrZero(resp.NextMarker), convertAzureError(err)
 	}
+
 	resp, err := a.NewListBlobsHierarchyPager(q.delimiter, &container.ListBlobsHierarchyOptions{
 		Prefix: nilIfEmpty(q.prefix), StartFrom: nilIfEmpty(q.startAfter), Marker: nilIfEmpty(q.pageToken), Include: include,
 	}).NextPage(ctx)
@@ -191,7 +207,12 @@ func (a azureClient) stat(ctx context.Context, key string) (Object, string, erro
 	if isAzureFolder(p.Metadata) {
 		err = &requestFailure{class: classObjectMissing}
 	}
-	o := Object{Key: key, Size: derefOrZero(p.ContentLength), ModifiedAt: derefOrZero(p.LastModified), Version: versionFromAzureETag(p.ETag)}
+	o := Object{
+		Key:        key,
+		Size:       derefOrZero(p.ContentLength),
+		ModifiedAt: derefOrZero(p.LastModified),
+		Version:    versionFromAzureETag(p.ETag),
+	}
 	return o, metadataValue(p.Metadata, writerIDMetadataKey), convertAzureError(err)
 }
 
@@ -201,9 +222,13 @@ func (a azureClient) getRange(ctx context.Context, o Object, offset, length int6
 		etag := azcore.ETag(strconv.Quote(o.Version))
 		options.AccessConditions = &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfMatch: &etag}}
 	}
+
 	resp, err := a.NewBlobClient(o.Key).DownloadStream(ctx, options)
 	return rangeResponse{
-		resp.Body, versionFromAzureETag(resp.ETag), derefOrZero(resp.ContentRange), *cmp.Or(resp.ContentLength, new(int64(-1))),
+		body:          resp.Body,
+		version:       versionFromAzureETag(resp.ETag),
+		contentRange:  derefOrZero(resp.ContentRange),
+		contentLength: *cmp.Or(resp.ContentLength, new(int64(-1))),
 	}, convertAzureError(err)
 }
 
@@ -222,6 +247,7 @@ func (a azureClient) putIfAbsent(ctx context.Context, u upload, data []byte) err
 	return convertAzureError(err)
 }
 
+// beginUpload does nothing, because Azure accepts blocks without an upload ID.
 func (a azureClient) beginUpload(context.Context, upload) (string, error) { return "", nil }
 
 // putPart uploads one part as an uncommitted block. Azure keeps the uncommitted blocks of all uploads to the same
@@ -254,6 +280,7 @@ func (a azureClient) copyObject(ctx context.Context, from, to, id string) (strin
 		}
 		return interpretCopyStatus(derefOrZero(resp.CopyID), derefOrZero(resp.CopyStatus))
 	}
+
 	sleep(ctx, copyPollInterval)
 	p, err := target.GetProperties(ctx, nil)
 	if err != nil {
@@ -264,6 +291,7 @@ func (a azureClient) copyObject(ctx context.Context, from, to, id string) (strin
 	return interpretCopyStatus(id, derefOrZero(p.CopyStatus))
 }
 
+// interpretCopyStatus converts a copy's status to the results of copyObject.
 func interpretCopyStatus(id string, status blob.CopyStatusType) (string, error) {
 	switch {
 	case status == blob.CopyStatusTypeSuccess:

@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// DefaultConcurrency is the number of concurrent requests that a caller should use to read or write many objects. It doesn't
-// depend on the number of cores.
+// DefaultConcurrency is the number of concurrent requests that a caller should use to read or write many objects. It
+// doesn't depend on the number of cores.
 const DefaultConcurrency = 64
 
 // Object describes an object.
@@ -38,8 +38,8 @@ type Bucket interface {
 	// omits the placeholder objects that some tools create for folders. If oneLevel is true, List doesn't descend
 	// into folders: it yields one entry for each folder, provided that the folder's key sorts after `after`.
 	//
-	// If Settings.IsClusterStore is set, List yields the keys in byte order, and fails if the server uses another order.
-	// Otherwise the order is unspecified, so a caller can't resume a listing from the last key that it received.
+	// If Settings.IsClusterStore is set, List yields the keys in byte order, and fails if the server uses another
+	// order. Otherwise the order is unspecified, so a caller can't resume a listing from the last key that it received.
 	List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error]
 	// Stat describes an object. If there is none, the error matches fs.ErrNotExist.
 	Stat(ctx context.Context, key string) (Object, error)
@@ -84,24 +84,24 @@ type Error struct {
 	Message string
 }
 
-// Error returns the location and the text.
+// Error returns the location and the message.
 func (e *Error) Error() string { return e.Location + ": " + e.Message }
 
 // Unwrap returns the kind.
 func (e *Error) Unwrap() error { return e.Kind }
 
-// Settings say how to reach a bucket. They come from an operator, never from a job. If a setting is empty, this
+// Settings specify how to reach a bucket. They come from an operator, never from a job. If a setting is empty, this
 // package looks for its value where the cloud's command-line tools do, such as in environment variables.
 type Settings struct {
 	Endpoint string
 	Region   string // S3 only
 	Profile  string // S3 only
 	Account  string // Azure only
-	// IsClusterStore is true if the bucket is a cluster's store. Leader elections depend on the store, so requests to it
-	// are never queued behind other requests, and are retried for only about a second.
+	// IsClusterStore is true if the bucket is a cluster's store. Leader elections depend on the store, so requests to
+	// it are never queued behind other requests, and are retried for only about a second.
 	IsClusterStore bool
-	// CheckRedirect is called when a web server redirects, and may refuse the new URL. It gets the URL without the
-	// query. If CheckRedirect is nil, all redirects are followed, except from https to http. Clients of cloud
-	// buckets never follow redirects.
+	// CheckRedirect is called when a web server redirects, and may refuse the new URL. It receives the URL without the
+	// query. If CheckRedirect is nil, all redirects are followed, except from https to http. Clients of cloud buckets
+	// never follow redirects.
 	CheckRedirect func(url string) error
 }

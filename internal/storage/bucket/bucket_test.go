@@ -46,7 +46,7 @@ func serve(t *testing.T, handle http.HandlerFunc) string {
 	return s.URL
 }
 
-// serveObject answers a GET or a HEAD as all clouds do.
+// serveObject responds to a GET or a HEAD as all clouds do.
 func serveObject(w http.ResponseWriter, r *http.Request, content string) {
 	w.Header().Set("ETag", `"`+content+`"`)
 	if span := r.Header.Get("X-Ms-Range"); span != "" {

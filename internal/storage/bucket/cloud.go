@@ -16,13 +16,21 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// providerClient implements the protocol of one cloud provider. Its methods don't retry. The cloud struct, which wraps a
+// cloudBucket implements everything that the clouds have in common. Each request passes through these layers:
+//
+//  1. serverState.retry repeats it after transient failures, and converts the final failure to an *Error.
+//  2. runWithCredentials supplies a client, and replaces that client once if its credentials are rejected.
+//  3. A providerClient (s3.go, google.go or azure.go) translates it to the cloud's protocol.
+//  4. limitedTransport limits the number of concurrent requests, and cancels those that stall.
+
+// providerClient implements the protocol of one cloud provider. Its methods don't retry. cloudBucket, which wraps a
 // client, adds the retries.
 type providerClient interface {
 	// hasCredentials reports whether the client signs its requests, which it does if it has found credentials.
 	hasCredentials() bool
 	// listPage returns one page of a listing, and the token of the next page, if there is one.
 	listPage(ctx context.Context, q listRequest) (page []Object, next string, err error)
+	// stat describes an object, and returns the upload.writerID that is stored with it.
 	stat(ctx context.Context, key string) (o Object, writerID string, err error)
 	// getRange requests a byte range of an object in the version o.Version. If o.Version is empty, any version will do.
 	// The length must not be 0.
@@ -32,25 +40,26 @@ type providerClient interface {
 	putIfAbsent(ctx context.Context, u upload, data []byte) error
 	// beginUpload starts a multipart upload, and returns its ID.
 	beginUpload(ctx context.Context, u upload) (string, error)
-	// putPart sends part n, counted from 0, and returns its ID. Every part except the last has the size uploadPartBytes.
+	// putPart sends part n, counted from 0, and returns its ID. Every part except the last has the size
+	// uploadPartBytes.
 	putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error)
 	// completeUpload creates the object from the parts.
 	completeUpload(ctx context.Context, u upload, parts []string) error
 	abortUpload(ctx context.Context, u upload) error
 
-	// copyObject starts a copy, or continues the copy that the token identifies. It returns the token for the next call,
-	// even with an error. The copy is complete when the token is empty and the error is nil.
+	// copyObject starts a copy, or continues the copy that the token identifies. It returns the token for the next
+	// call, even with an error. The copy is complete when the token is empty and the error is nil.
 	copyObject(ctx context.Context, from, to, token string) (string, error)
 	// deleteObjects deletes at most cloudProvider.maxKeysPerDelete objects.
 	deleteObjects(ctx context.Context, keys []string) error
 }
 
-// listRequest holds the parameters of a request for one page of objects. Some servers ignore the `after` parameter.
+// listRequest holds the parameters of a request for one page of objects. Some servers ignore startAfter.
 type listRequest struct{ prefix, startAfter, delimiter, pageToken string }
 
 const (
 	// metadataServiceTimeout is how long to wait for credentials from the machine's metadata service, if no other
-	// credentials were found. The timeout is short because the service never answers outside a cloud, and a public
+	// credentials were found. The timeout is short because the service never responds outside a cloud, and a public
 	// bucket can be read without credentials.
 	metadataServiceTimeout = time.Second
 	// loginTimeout limits a request for a token.
@@ -68,19 +77,22 @@ type cloudBucket struct {
 	isKnownToExist atomic.Bool // the bucket is known to exist, so a 404 means a missing object
 }
 
-// getOrRefreshClient returns the current client. If there is no client yet, it looks up the credentials and creates one. If
-// the server has rejected a client's credentials, the caller passes that client as the last argument to have it
+// getOrRefreshClient returns the current client. If there is no client yet, it looks up the credentials and creates
+// one. If the server has rejected a client's credentials, the caller passes that client as the last argument to have it
 // replaced.
 func (b *cloudBucket) getOrRefreshClient(ctx context.Context, rejected *providerClient) (*providerClient, error) {
 	if c := b.currentClient.Load(); c != rejected {
 		return c, nil
 	}
+
 	select {
 	case b.clientLock <- struct{}{}:
 		defer func() { <-b.clientLock }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
+	// Another request may have replaced the client while this one was waiting for the lock.
 	if b.currentClient.Load() == rejected {
 		c, err := b.newClient(ctx)
 		if err != nil {
@@ -91,7 +103,7 @@ func (b *cloudBucket) getOrRefreshClient(ctx context.Context, rejected *provider
 	return b.currentClient.Load(), nil
 }
 
-// runWithCredentials runs a request. If the server rejects the credentials, authorized looks them up again and repeats the
+// runWithCredentials runs a request. If the server rejects the credentials, it looks them up again and repeats the
 // request once. That helps if a tool has renewed the credentials file, or if the metadata service was slow.
 func (b *cloudBucket) runWithCredentials(ctx context.Context, request func(providerClient) error) (err error) {
 	var c *providerClient
@@ -99,22 +111,26 @@ func (b *cloudBucket) runWithCredentials(ctx context.Context, request func(provi
 		if c, err = b.getOrRefreshClient(ctx, c); err != nil {
 			return err
 		}
+
 		err = request(*c)
-		if hasClass(err, classAccessDenied) && (*c).hasCredentials() {
-			return err
-		} else if !hasClass(err, classAccessDenied) && !hasClass(err, classBadCredentials) {
+		isDenied := hasClass(err, classAccessDenied)
+		if isDenied && (*c).hasCredentials() {
+			return err // the credentials are valid but lack a permission, so looking them up again won't help
+		}
+		if !isDenied && !hasClass(err, classBadCredentials) {
 			return b.detectMissingBucket(ctx, *c, err)
 		}
 	}
+
 	if !(*c).hasCredentials() {
 		return &requestFailure{class: classNoCredentials, message: classifyError(err).message}
 	}
 	return err
 }
 
-// detectMissingBucket takes the error of a request. If the error says that an object is missing, detectMissingBucket checks
-// whether the whole bucket is missing, and reports that instead. A 404 response doesn't always distinguish the two
-// cases. Any other error is returned unchanged.
+// detectMissingBucket takes the error of a request. If the error says that an object is missing, detectMissingBucket
+// checks whether the whole bucket is missing, and reports that instead. A 404 response doesn't always distinguish the
+// two cases. Any other error is returned unchanged.
 func (b *cloudBucket) detectMissingBucket(ctx context.Context, c providerClient, result error) error {
 	if hasClass(result, classObjectMissing) && !b.isKnownToExist.Load() {
 		// Any list request shows whether the bucket exists. Use a prefix that is unlikely to match any object, and
@@ -130,8 +146,8 @@ func (b *cloudBucket) detectMissingBucket(ctx context.Context, c providerClient,
 	return result
 }
 
-// runWithRetries runs a request with credentials, and retries it if necessary. The key names the object that the request is
-// for.
+// runWithRetries runs a request with credentials, and retries it if necessary. The key names the object that the
+// request is for.
 func (b *cloudBucket) runWithRetries(ctx context.Context, key string, request func(providerClient) error) error {
 	return b.retry(ctx, key, func() error { return b.runWithCredentials(ctx, request) })
 }
@@ -143,23 +159,29 @@ func (b *cloudBucket) List(ctx context.Context, prefix, after string, oneLevel b
 		if oneLevel {
 			q.delimiter = "/"
 		}
-		for last := ""; ; {
+
+		var previousKey string
+		for {
 			page, next, err := b.listPage(ctx, q)
 			if err != nil {
 				yield(Object{}, err)
 				return
 			}
+
 			for _, o := range page {
-				if b.isClusterStore && o.Key < last {
-					text := fmt.Sprintf("the bucket doesn't list objects in the order of their names: %s comes after %s", o.Key, last)
+				if b.isClusterStore && o.Key < previousKey {
+					text := fmt.Sprintf("the bucket doesn't list objects in the order of their names: %s comes after %s", o.Key, previousKey)
 					yield(Object{}, b.toPublicError(prefix, &requestFailure{class: classRefused, message: text}))
 					return
 				}
-				if o.Key > after && o.Key != last && !yield(o, nil) {
+				// Some servers ignore startAfter, or repeat a key on the next page.
+				isNew := o.Key > after && o.Key != previousKey
+				if isNew && !yield(o, nil) {
 					return
 				}
-				last = o.Key
+				previousKey = o.Key
 			}
+
 			q.pageToken = next
 			if next == "" {
 				return
@@ -179,6 +201,7 @@ func (b *cloudBucket) listPage(ctx context.Context, q listRequest) (page []Objec
 		}
 		return err
 	})
+
 	page = slices.DeleteFunc(page, func(o Object) bool { return isFolderPlaceholder(o) || !strings.HasPrefix(o.Key, q.prefix) })
 	// Servers send folders and objects in separate lists, so sort the combined page. A cluster's store is an
 	// exception. Its listings have no folders, and a check at startup must see the order in which the server
@@ -189,7 +212,8 @@ func (b *cloudBucket) listPage(ctx context.Context, q listRequest) (page []Objec
 	return page, next, err
 }
 
-// isFolderPlaceholder reports whether an object is a placeholder for a folder. Web consoles and Hadoop create such objects.
+// isFolderPlaceholder reports whether an object is a placeholder for a folder. Web consoles and Hadoop create such
+// objects.
 func isFolderPlaceholder(o Object) bool {
 	byHadoop := o.Size == 0 && strings.HasSuffix(o.Key, "_$folder$")
 	return !o.IsFolder && (byHadoop || isFolderKey(o.Key))
@@ -211,7 +235,7 @@ func (b *cloudBucket) Stat(ctx context.Context, key string) (o Object, err error
 
 // Read implements Bucket.
 func (b *cloudBucket) Read(ctx context.Context, o Object, offset, length int64) (io.ReadCloser, error) {
-	// A folder is not an object. With an empty key, the server would even take the request for a listing.
+	// A folder is not an object. With an empty key, the server would even interpret the request as a listing.
 	if isFolderKey(o.Key) {
 		return nil, b.toPublicError(o.Key, &requestFailure{class: classObjectMissing})
 	}
@@ -221,6 +245,7 @@ func (b *cloudBucket) Read(ctx context.Context, o Object, offset, length int64) 
 func (b *cloudBucket) getRange(ctx context.Context, o Object, offset, length int64) (r rangeResponse, err error) {
 	err = b.runWithCredentials(ctx, func(c providerClient) (err error) {
 		r, err = c.getRange(ctx, o, offset, length)
+
 		// These errors don't tell whether the object has changed, so look up its current version. For example, a
 		// server may check the range before the version. Google reports an old version as missing, and Azure
 		// reports a missing object as changed.
@@ -242,6 +267,7 @@ func (b *cloudBucket) Delete(ctx context.Context, keys ...string) error {
 	if slices.Contains(keys, "") {
 		return b.toPublicError("", errEmptyKey)
 	}
+
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(DefaultConcurrency)
 	for batch := range slices.Chunk(keys, b.provider.maxKeysPerDelete) {

@@ -14,12 +14,18 @@ import (
 	"time"
 )
 
+// Workers read different ranges of a file, and must all see the same version. That is impossible to ensure if a web
+// server doesn't support range requests or sends no strong ETag. Each process then downloads the whole file once,
+// serves the ranges from its local copy, and uses the content's hash as the version.
+//
+// The copies are reference-counted, and only those without readers are evicted.
+
 const (
-	// contentHashVersionPrefix is the prefix of a downloaded file's version. The version is a hash of the content, so every
-	// worker computes the same value.
+	// contentHashVersionPrefix is the prefix of a downloaded file's version. The version is a hash of the content, so
+	// every worker computes the same value.
 	contentHashVersionPrefix = "content-sha256:"
-	// defaultDownloadCacheBytes limits the total size of downloads if ConfigureDownloadCache was not called. It equals the
-	// default of --temp-bytes.
+	// defaultDownloadCacheBytes limits the total size of downloads if ConfigureDownloadCache was not called. It equals
+	// the default of --temp-bytes.
 	defaultDownloadCacheBytes = 64 << 30
 	// The cache drops a download that has no readers if it holds more than maxCachedDownloads files, or after
 	// downloadTTL.
@@ -29,8 +35,8 @@ const (
 
 var downloads = &downloadCache{maxBytes: defaultDownloadCacheBytes}
 
-// ConfigureDownloadCache sets the folder in which this process keeps copies of web files, and the limit on their total size.
-// Call it before the first request.
+// ConfigureDownloadCache sets the folder in which this process keeps copies of web files, and the limit on their total
+// size. Call it before the first request.
 func ConfigureDownloadCache(folder string, maxBytes int64) {
 	downloads = &downloadCache{folder: folder, maxBytes: maxBytes}
 }
@@ -56,15 +62,18 @@ type cachedDownload struct {
 	expiryTimer  *time.Timer
 }
 
-// acquireOrDownload returns the local copy of the given version of a web file. If the cache has no such copy, open downloads
-// the file's current version. Concurrent callers share one download. The caller must release the returned
+// acquireOrDownload returns the local copy of the given version of a web file. If the cache has no such copy, it
+// downloads the file's current version. Concurrent callers share one download. The caller must release the returned
 // download.
-func (c *downloadCache) acquireOrDownload(ctx context.Context, url, version string, get func() (*http.Response, error)) (*cachedDownload, error) {
+func (c *downloadCache) acquireOrDownload(
+	ctx context.Context, url, version string, get func() (*http.Response, error),
+) (*cachedDownload, error) {
 	unlock, err := c.lockURL(ctx, url)
 	if err != nil {
 		return nil, err
 	}
 	defer unlock()
+
 	if d := c.acquireCached(url, version); d != nil {
 		return d, nil
 	}
@@ -75,12 +84,13 @@ func (c *downloadCache) acquireOrDownload(ctx context.Context, url, version stri
 	return c.saveResponse(url, resp)
 }
 
+// lockURL waits until no other caller holds the lock for the URL, and takes it.
 func (c *downloadCache) lockURL(ctx context.Context, url string) (unlock func(), err error) {
-	own := make(chan struct{})
+	released := make(chan struct{})
 	for {
-		other, taken := c.locksByURL.LoadOrStore(url, own)
+		other, taken := c.locksByURL.LoadOrStore(url, released)
 		if !taken {
-			return func() { c.locksByURL.Delete(url); close(own) }, nil
+			return func() { c.locksByURL.Delete(url); close(released) }, nil
 		}
 		select {
 		case <-other.(chan struct{}):
@@ -90,6 +100,7 @@ func (c *downloadCache) lockURL(ctx context.Context, url string) (unlock func(),
 	}
 }
 
+// acquireCached adds a reader to the copy of the given version, and returns that copy. It returns nil if there is none.
 func (c *downloadCache) acquireCached(url, version string) *cachedDownload {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -102,23 +113,27 @@ func (c *downloadCache) acquireCached(url, version string) *cachedDownload {
 	return nil
 }
 
-// saveResponse saves a response's body in the cache, and closes the body. The caller must release the returned download.
+// saveResponse saves a response's body in the cache, and closes the body. The caller must release the returned
+// download.
 func (c *downloadCache) saveResponse(url string, resp *http.Response) (*cachedDownload, error) {
 	defer resp.Body.Close()
 	if resp.ContentLength > c.maxBytes {
 		return nil, c.tooLargeError()
 	}
+
 	d := &cachedDownload{cache: c, url: url, readerCount: 1}
 	err := d.saveBody(resp.Body)
-	if _, local := errors.AsType[*fs.PathError](err); local {
+	if _, isDiskError := errors.AsType[*fs.PathError](err); isDiskError {
 		err = &requestFailure{class: classBadSetup, message: "the download can't be saved (" + err.Error() + "): set TMPDIR, or a worker's --temp-dir, to a folder with more room"}
 	}
-	same := c.acquireCached(url, d.version)
+
+	// Discard the new copy if it is incomplete, or if the cache already contains the same content.
+	existing := c.acquireCached(url, d.version)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err != nil || same != nil {
+	if err != nil || existing != nil {
 		c.evict(d)
-		return same, err
+		return existing, err
 	}
 	d.expiryTimer = time.AfterFunc(downloadTTL, func() { c.evictIfUnused(d) })
 	c.files = append(c.files, d)
@@ -130,6 +145,7 @@ func (c *downloadCache) tooLargeError() error {
 		"copy the file to a folder or a bucket, or raise the workers' --temp-bytes", c.maxBytes)}
 }
 
+// saveBody copies a body to a new unlinked file, and sets the version to the body's hash.
 func (d *cachedDownload) saveBody(body io.Reader) (err error) {
 	d.file, err = os.CreateTemp(d.cache.folder, "millrace-download-")
 	if err != nil {
@@ -138,6 +154,7 @@ func (d *cachedDownload) saveBody(body io.Reader) (err error) {
 	if err := os.Remove(d.file.Name()); err != nil {
 		return err
 	}
+
 	hash := sha256.New()
 	if _, err := io.Copy(io.MultiWriter(d, hash), body); err != nil {
 		return err
@@ -146,7 +163,7 @@ func (d *cachedDownload) saveBody(body io.Reader) (err error) {
 	return nil
 }
 
-// Write appends to the file, if the cache has room.
+// Write appends to the file, if the cache has enough capacity.
 func (d *cachedDownload) Write(p []byte) (int, error) {
 	if !d.cache.tryReserveBytes(d, int64(len(p))) {
 		return 0, d.cache.tooLargeError()
@@ -154,13 +171,15 @@ func (d *cachedDownload) Write(p []byte) (int, error) {
 	return d.file.Write(p)
 }
 
-// tryReserveBytes increases a download's size by the given number of bytes. It drops other downloads from the cache if it
-// needs room. It returns false if there is still not enough room.
+// tryReserveBytes increases a download's size by the given number of bytes. It drops other downloads from the cache if
+// it needs their space. It returns false if the cache is still over its limit. The bytes count even then, until the
+// download is evicted.
 func (c *downloadCache) tryReserveBytes(d *cachedDownload, bytes int64) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	d.size += bytes
 	c.usedBytes += bytes
+
 	for c.usedBytes > c.maxBytes || len(c.files) >= maxCachedDownloads {
 		unused := slices.IndexFunc(c.files, func(d *cachedDownload) bool { return d.readerCount == 0 })
 		if unused < 0 {
@@ -171,6 +190,7 @@ func (c *downloadCache) tryReserveBytes(d *cachedDownload, bytes int64) bool {
 	return c.usedBytes <= c.maxBytes
 }
 
+// release removes a reader from a download, and restarts the download's TTL.
 func (c *downloadCache) release(d *cachedDownload) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -237,8 +237,8 @@ func (e emulatorTest) gzipStaysCompressed() {
 	wantRanges(e.T, e, Object{Key: "a.gz"}, packed.String())
 }
 
-// The server holds back its responses until the number of concurrent requests reaches Requests. So the test hangs
-// if the client sends fewer at once.
+// The server holds back its responses until the number of concurrent requests reaches DefaultConcurrency. So the test
+// hangs if the client sends fewer at once.
 func (e emulatorTest) throttling() {
 	o := e.put("a", "content")
 	var arrived atomic.Int64

@@ -16,6 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
+// Errors are translated in two steps. First, classifyResponse and classifyError reduce the many errors of servers and
+// libraries to a requestFailure, whose class determines whether the request is retried. When the retries are over,
+// toPublicError converts the failure to an *Error with advice for the user, and removes anything that may be secret.
+
 // failureClass says why a request failed.
 type failureClass int
 
@@ -78,7 +82,7 @@ var classByErrorCode = map[string]failureClass{
 	"PendingCopyOperation":     classTransient,
 	"AuthenticationFailed":     classBadCredentials,
 	"PublicAccessNotPermitted": classAccessDenied,
-	"ResourceNotFound":         classAccessDenied, // a private container's answer to an unsigned request
+	"ResourceNotFound":         classAccessDenied, // a private container's response to an unsigned request
 }
 
 var classByHTTPStatus = map[int]failureClass{
@@ -101,6 +105,7 @@ func classifyResponse(status int, code, message string) *requestFailure {
 	if !known && status >= http.StatusInternalServerError {
 		c = classTransient
 	}
+
 	text := fmt.Sprintf("%d %.60s", status, cmp.Or(code, http.StatusText(status)))
 	if message != "" {
 		text += fmt.Sprintf(": %.400s", strings.TrimSuffix(message, "."))
@@ -167,6 +172,7 @@ func (s *serverState) toPublicError(key string, f *requestFailure) error {
 		kind = fs.ErrPermission
 		text = "access is denied (" + text + "), and no credentials were found: " + advice.loginAdvice
 	}
+
 	// Clean removes the trailing slash that a listing adds to the path that the user gave.
 	where := location.Clean(s.location.WithKey(key))
 	return &Error{Location: location.WithoutQuery(where), Kind: cmp.Or(f.kindOverride, kind), Message: sanitizeMessage(text)}
@@ -176,8 +182,8 @@ func (s *serverState) toPublicError(key string, f *requestFailure) error {
 // mark.
 var urlQueryPattern = regexp.MustCompile(`(\S)\?[^\s"]+`)
 
-// sanitizeMessage turns a message from a server or a library into one printable line. It removes the queries of URLs, which
-// may hold signatures.
+// sanitizeMessage turns a message from a server or a library into one printable line. It removes the queries of URLs,
+// which may hold signatures.
 func sanitizeMessage(text string) string {
 	words := strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
 	return urlQueryPattern.ReplaceAllString(strings.Join(words, " "), "$1")

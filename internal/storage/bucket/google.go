@@ -21,8 +21,8 @@ import (
 	googleauth "golang.org/x/oauth2/google"
 )
 
-// gcsClient is the client for Google Cloud Storage. It calls the JSON API directly, because the official library
-// would add thirty times as much code to the binary as this client does.
+// gcsClient implements providerClient for Google Cloud Storage. It calls the JSON API directly, because the official
+// library would add thirty times as much code to the binary as this client does.
 type gcsClient struct {
 	http        *http.Client
 	tokenSource oauth2.TokenSource // nil for unsigned requests
@@ -41,6 +41,7 @@ func openGoogle(name string, s Settings, t limitedTransport) (clientFactory, err
 	if err != nil {
 		return nil, err
 	}
+
 	return func(context.Context) (_ providerClient, err error) {
 		g := gcsClient{
 			http:       t.newHTTPClient(),
@@ -64,12 +65,15 @@ func googleLogin() (oauth2.TokenSource, error) {
 		creds, _ := googleauth.FindDefaultCredentials(ctx, "https://www.googleapis.com/auth/devstorage.read_write") //nolint:errcheck // it may quote a key
 		found <- derefOrZero(creds).TokenSource
 	}()
+
+	// Wait without a limit for a key file that the user has named, and report it if it is invalid.
 	if os.Getenv("GOOGLE_APPLICATION_CREDENTIALS") != "" {
 		if tokens := <-found; tokens != nil {
 			return tokens, nil
 		}
 		return nil, &requestFailure{class: classBadCredentials, message: "GOOGLE_APPLICATION_CREDENTIALS names no valid key file"}
 	}
+
 	select {
 	case tokens := <-found:
 		return tokens, nil
@@ -89,7 +93,9 @@ func escapeKey(key string) string { return strings.ReplaceAll(url.QueryEscape(ke
 
 // sendRequest sends a request. It returns the response if the status is a success or 308. The server uses 308 to ask
 // for the next part of an upload. The caller closes the body.
-func (g gcsClient) sendRequest(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+func (g gcsClient) sendRequest(
+	ctx context.Context, method, target string, q url.Values, header http.Header, body []byte,
+) (*http.Response, error) {
 	if len(q) > 0 {
 		target += "?" + q.Encode()
 	}
@@ -100,6 +106,7 @@ func (g gcsClient) sendRequest(ctx context.Context, method, target string, q url
 	if header != nil {
 		req.Header = header
 	}
+
 	if g.hasCredentials() {
 		token, err := g.tokenSource.Token()
 		if rejected, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
@@ -109,14 +116,17 @@ func (g gcsClient) sendRequest(ctx context.Context, method, target string, q url
 		}
 		token.SetAuthHeader(req)
 	}
+
 	resp, err := g.http.Do(req)
 	if err != nil {
 		return nil, err
 	}
+
 	wantsMore := method == http.MethodPut && resp.StatusCode == http.StatusPermanentRedirect
 	if resp.StatusCode < http.StatusMultipleChoices || wantsMore {
 		return resp, nil
 	}
+
 	defer resp.Body.Close()
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 4<<10)) //nolint:errcheck // the status is enough
 	return nil, classifyResponse(resp.StatusCode, "", parseErrorMessage(text))
@@ -134,7 +144,9 @@ func parseErrorMessage(text []byte) string {
 }
 
 // sendAndDiscardBody sends a request and discards the response body.
-func (g gcsClient) sendAndDiscardBody(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+func (g gcsClient) sendAndDiscardBody(
+	ctx context.Context, method, target string, q url.Values, header http.Header, body []byte,
+) (*http.Response, error) {
 	resp, err := g.sendRequest(ctx, method, target, q, header, body)
 	if err != nil {
 		return nil, err
@@ -162,8 +174,8 @@ func (g gcsClient) sendAndDecodeJSON(ctx context.Context, method, target string,
 	return nil
 }
 
-// encodeWriterMetadata returns the JSON metadata of a new object, which holds the ID of the object's writer. That ID has no
-// characters that need escaping.
+// encodeWriterMetadata returns the JSON metadata of a new object, which holds the ID of the object's writer. That ID
+// has no characters that need escaping.
 func encodeWriterMetadata(writerID string) []byte {
 	return fmt.Appendf(nil, `{"metadata":{%q:%q}}`, writerIDMetadataKey, writerID)
 }
@@ -178,6 +190,7 @@ func (g gcsClient) putIfAbsent(ctx context.Context, u upload, data []byte) error
 	}
 	add("application/json", encodeWriterMetadata(u.writerID))
 	add("application/octet-stream", data)
+
 	parts.Close()
 	header := http.Header{"Content-Type": {"multipart/related; boundary=" + parts.Boundary()}}
 	_, err := g.sendAndDiscardBody(ctx, http.MethodPost, g.uploadsURL, createIfAbsentQuery("multipart", u.key), header, body.Bytes())
@@ -186,7 +199,9 @@ func (g gcsClient) putIfAbsent(ctx context.Context, u upload, data []byte) error
 
 // beginUpload starts a resumable upload, and returns the upload's URL.
 func (g gcsClient) beginUpload(ctx context.Context, u upload) (string, error) {
-	resp, err := g.sendAndDiscardBody(ctx, http.MethodPost, g.uploadsURL, createIfAbsentQuery("resumable", u.key), http.Header{"Content-Type": {"application/json"}}, encodeWriterMetadata(u.writerID))
+	query := createIfAbsentQuery("resumable", u.key)
+	header := http.Header{"Content-Type": {"application/json"}}
+	resp, err := g.sendAndDiscardBody(ctx, http.MethodPost, g.uploadsURL, query, header, encodeWriterMetadata(u.writerID))
 	if err != nil {
 		return "", err
 	}
@@ -197,22 +212,26 @@ func (g gcsClient) beginUpload(ctx context.Context, u upload) (string, error) {
 // has. Google's own clients rely on this too. Sending the last part creates the object.
 func (g gcsClient) putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error) {
 	begin := n * uploadPartBytes
-	total := "*"
 	end := begin + len(data)
+	total := "*" // the object's size is unknown until the last part
 	if last {
 		total = strconv.Itoa(end)
 	}
 	span := fmt.Sprintf("bytes %d-%d/%s", begin, end-1, total)
+
 	resp, err := g.sendAndDiscardBody(ctx, http.MethodPut, u.multipartID, nil, http.Header{"Content-Range": {span}}, data)
 	if err != nil || resp.StatusCode != http.StatusPermanentRedirect {
 		return "", err
 	}
+
+	// The server expects more. That is correct only if this is not the last part, and all of it has arrived.
 	if received := resp.Header.Get("Range"); last || !strings.HasSuffix(received, fmt.Sprintf("-%d", end-1)) {
 		return "", fmt.Errorf("the bucket received only part of the %d bytes that were sent: %s", end, received)
 	}
 	return "", nil
 }
 
+// completeUpload does nothing, because the last putPart has created the object.
 func (g gcsClient) completeUpload(context.Context, upload, []string) error { return nil }
 
 func (g gcsClient) abortUpload(ctx context.Context, u upload) error {
@@ -230,11 +249,13 @@ func (g gcsClient) getRange(ctx context.Context, o Object, offset, length int64)
 	if o.Version != "" {
 		q.Set("generation", o.Version)
 	}
+
 	resp, err := g.sendRequest(ctx, http.MethodGet, g.objectURL(o.Key), q, header, nil)
 	if err != nil {
 		return rangeResponse{}, err
 	}
-	return rangeResponse{resp.Body, cmp.Or(resp.Header.Get("X-Goog-Generation"), o.Version), resp.Header.Get("Content-Range"), resp.ContentLength}, nil
+	version := cmp.Or(resp.Header.Get("X-Goog-Generation"), o.Version)
+	return rangeResponse{resp.Body, version, resp.Header.Get("Content-Range"), resp.ContentLength}, nil
 }
 
 // googleObject is an object's description in JSON.
@@ -265,12 +286,14 @@ func (g gcsClient) listPage(ctx context.Context, l listRequest) (page []Object, 
 			q.Set(name, value)
 		}
 	}
+
 	var resp struct {
 		Items         []googleObject
 		Prefixes      []string
 		NextPageToken string
 	}
 	err = g.sendAndDecodeJSON(ctx, http.MethodGet, g.objectsURL, q, &resp)
+
 	for _, o := range resp.Items {
 		page = append(page, o.toObject())
 	}
@@ -290,6 +313,7 @@ func (g gcsClient) copyObject(ctx context.Context, from, to, token string) (stri
 		Done         bool
 		RewriteToken string
 	}
+
 	err := g.sendAndDecodeJSON(ctx, http.MethodPost, g.objectURL(from)+"/rewriteTo/b/"+g.bucket+"/o/"+escapeKey(to), q, &resp)
 	switch {
 	case err != nil:

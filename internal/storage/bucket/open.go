@@ -15,13 +15,13 @@ import (
 // clientFactory finds the credentials, and returns a client that uses them.
 type clientFactory func(context.Context) (providerClient, error)
 
-// cloudProvider describes a cloud.
+// cloudProvider describes a cloud's limits and conventions, and how to create its client.
 type cloudProvider struct {
 	open          func(name string, s Settings, t limitedTransport) (clientFactory, error)
 	urlParameters []string // the query parameters that an operator may add to a bucket's URL
 
 	maxUploadParts       int  // the maximum number of parts in one upload
-	needsSequentialParts bool // the server takes an upload's parts one after the other
+	needsSequentialParts bool // the server accepts an upload's parts only in order
 	maxKeysPerDelete     int  // the maximum number of keys in one delete request
 
 	// Advice for error messages: how to get credentials, and which permissions they need.
@@ -31,20 +31,30 @@ type cloudProvider struct {
 
 var providersByScheme = map[string]cloudProvider{
 	location.S3: {
-		open: openS3, urlParameters: []string{"endpoint", "region", "profile"},
-		maxUploadParts: s3MaxParts, maxKeysPerDelete: 1000, endpointEnvVar: "AWS_ENDPOINT_URL",
+		open:              openS3,
+		urlParameters:     []string{"endpoint", "region", "profile"},
+		maxUploadParts:    s3MaxParts,
+		maxKeysPerDelete:  1000,
+		endpointEnvVar:    "AWS_ENDPOINT_URL",
 		loginAdvice:       "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set AWS_PROFILE (after `aws sso login`, if it needs that), or give the machine a role; keys for a server other than Amazon's also need AWS_ENDPOINT_URL",
 		permissionsAdvice: "s3:ListBucket and s3:GetObject to read, and s3:PutObject and s3:DeleteObject to write",
 	},
 	location.Google: {
-		open: openGoogle, urlParameters: []string{"endpoint"},
-		maxUploadParts: 5 << 40 / uploadPartBytes, needsSequentialParts: true, maxKeysPerDelete: 1, endpointEnvVar: "STORAGE_EMULATOR_HOST",
-		loginAdvice:       "run `gcloud auth application-default login`, or set GOOGLE_APPLICATION_CREDENTIALS to the path of a key file, or give the machine a service account",
-		permissionsAdvice: "the role Storage Object Viewer to read, or Storage Object User to write",
+		open:                 openGoogle,
+		urlParameters:        []string{"endpoint"},
+		maxUploadParts:       5 << 40 / uploadPartBytes, // an object may have 5 TiB
+		needsSequentialParts: true,
+		maxKeysPerDelete:     1,
+		endpointEnvVar:       "STORAGE_EMULATOR_HOST",
+		loginAdvice:          "run `gcloud auth application-default login`, or set GOOGLE_APPLICATION_CREDENTIALS to the path of a key file, or give the machine a service account",
+		permissionsAdvice:    "the role Storage Object Viewer to read, or Storage Object User to write",
 	},
 	location.Azure: {
-		open: openAzure, urlParameters: []string{"endpoint", "account"},
-		maxUploadParts: 50_000, maxKeysPerDelete: 1, endpointEnvVar: "AZURE_STORAGE_SERVICE_ENDPOINT",
+		open:              openAzure,
+		urlParameters:     []string{"endpoint", "account"},
+		maxUploadParts:    50_000,
+		maxKeysPerDelete:  1,
+		endpointEnvVar:    "AZURE_STORAGE_SERVICE_ENDPOINT",
 		loginAdvice:       "run `az login`, or set AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN, or give the machine an identity",
 		permissionsAdvice: "the role Storage Blob Data Reader to read, or Storage Blob Data Contributor to write",
 	},
@@ -61,12 +71,13 @@ func Open(l location.Location, s Settings) (Bucket, error) {
 	if l.IsWeb() {
 		return openWeb(server, s.CheckRedirect), nil
 	}
-	service := providersByScheme[l.Scheme]
-	connect, err := service.open(l.Bucket, s, limitedTransport{server, sharedHTTPTransport})
+
+	provider := providersByScheme[l.Scheme]
+	newClient, err := provider.open(l.Bucket, s, limitedTransport{server, sharedHTTPTransport})
 	if err != nil {
 		return nil, server.toPublicError(l.Key, &requestFailure{class: classRefused, message: err.Error()})
 	}
-	return &cloudBucket{serverState: server, provider: service, newClient: connect, clientLock: make(chan struct{}, 1)}, nil
+	return &cloudBucket{serverState: server, provider: provider, newClient: newClient, clientLock: make(chan struct{}, 1)}, nil
 }
 
 // bucketNamePattern matches the bucket names that are safe to use unescaped in any part of a URL.
@@ -95,6 +106,7 @@ func ParseSettings(text string) (location.Location, Settings, error) {
 	if !location.IsURL(text) {
 		return location.Parse(text), Settings{}, nil
 	}
+
 	text, query, _ := strings.Cut(text, "?")
 	l := location.Parse(text)
 	if err := validateLocation(l); err != nil {
@@ -107,10 +119,12 @@ func ParseSettings(text string) (location.Location, Settings, error) {
 	return l, s, nil
 }
 
+// parseSettingsQuery parses a URL's query, which may contain only the known parameters.
 func parseSettingsQuery(query string, known []string) (Settings, error) {
 	if query != "" && len(known) == 0 {
 		return Settings{}, errors.New("a web server has no settings: remove the question mark and what follows")
 	}
+
 	q, err := url.ParseQuery(query)
 	if err != nil {
 		return Settings{}, errors.New("invalid settings: write ?NAME=VALUE&NAME=VALUE")
@@ -120,6 +134,7 @@ func parseSettingsQuery(query string, known []string) (Settings, error) {
 			return Settings{}, fmt.Errorf("there is no parameter %.12q, only %s", name, strings.Join(known, ", "))
 		}
 	}
+
 	if q.Has("endpoint") {
 		_, err = parseEndpoint(q.Get("endpoint"))
 	}

@@ -10,7 +10,11 @@ import (
 	"sync"
 )
 
-// rangeResponse is a successful answer to a GET.
+// A read can last longer than a connection does. resumingReader therefore tracks its offset, and after a failure it
+// requests the remaining bytes with a new GET. Every GET must return the version that the first one did, so the caller
+// never receives a mixture of two versions.
+
+// rangeResponse is a successful response to a GET.
 type rangeResponse struct {
 	body          io.ReadCloser
 	version       string
@@ -24,8 +28,8 @@ type rangeGetter func(ctx context.Context, o Object, offset, length int64) (rang
 // unknownEndOffset is the end offset of a range that extends to the end of an object whose size is unknown.
 const unknownEndOffset = math.MaxInt64
 
-// startAndObjectSize returns the offset in the object at which the body starts, and the size of the whole object. If the size is
-// unknown, it is returned as unknownEndOffset.
+// startAndObjectSize returns the offset in the object at which the body starts, and the size of the whole object. If
+// the size is unknown, it is returned as unknownEndOffset.
 func (r rangeResponse) startAndObjectSize() (start, size int64, err error) {
 	switch {
 	case r.contentRange != "":
@@ -67,15 +71,19 @@ type resumingReader struct {
 	err               error         // once set, no more bytes can be read
 }
 
+// openRangeReader implements Bucket.Read. It sends the first request at once, so that a missing object is reported
+// here.
 func (s *serverState) openRangeReader(ctx context.Context, get rangeGetter, o Object, offset, length int64) (io.ReadCloser, error) {
 	if o.Version == "" {
 		o.Size = 0 // forget the size, which may be that of an older version
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	r := &resumingReader{ctx: ctx, cancel: cancel, server: s, getRange: get, object: o, offset: offset, endOffset: unknownEndOffset}
-	if length >= 0 && length < unknownEndOffset-offset {
+	if length >= 0 && length < unknownEndOffset-offset { // the second test prevents an overflow
 		r.endOffset = offset + length
 	}
+
 	if err := s.retry(ctx, o.Key, r.requestRemainingBytes); err != nil {
 		cancel()
 		return nil, err
@@ -83,20 +91,23 @@ func (s *serverState) openRangeReader(ctx context.Context, get rangeGetter, o Ob
 	return r, nil
 }
 
-// requestRemainingBytes requests the bytes that remain to be read. It checks the version and the range of the response, because a
-// server may ignore both.
+// requestRemainingBytes requests the bytes that remain to be read. It checks the version and the range of the response,
+// because a server may ignore both.
 func (r *resumingReader) requestRemainingBytes() error {
 	length := max(r.endOffset-r.offset, 1) // request at least one byte, because an HTTP range can't be empty
 	if r.endOffset == unknownEndOffset {
 		length = -1
 	}
+
 	resp, err := r.getRange(r.ctx, r.object, r.offset, length)
+	// A range after the object's end is simply empty, unless the object is known to be longer.
 	if hasClass(err, classRangePastEnd) && r.offset >= r.object.Size {
 		r.endOffset = r.offset
 		return nil
 	} else if err != nil {
 		return err
 	}
+
 	start, size, err := resp.startAndObjectSize()
 	switch {
 	case r.object.Version != "" && resp.version != r.object.Version:
@@ -130,18 +141,22 @@ func (r *resumingReader) Read(p []byte) (n int, err error) {
 	return n, r.err
 }
 
-// readOnce returns bytes or an error, and never both.
+// readOnce reads from the current response, and sends a new request if there is none. It returns bytes or an error, and
+// never both. An io.EOF before endOffset means that the connection broke, and is retried like any other failure.
 func (r *resumingReader) readOnce(p []byte) (int, error) {
 	if r.body == nil {
 		if err := r.requestRemainingBytes(); err != nil || r.offset >= r.endOffset {
 			return 0, err
 		}
 	}
+
 	n, err := r.body.Read(p[:min(int64(len(p)), r.endOffset-r.offset)])
 	r.offset += int64(n)
 	if err != nil {
 		r.closeBody()
 	}
+
+	// If the server has not stated the size, only the end of the body reveals where the object ends.
 	if err == io.EOF && r.endOffset == unknownEndOffset && r.offset >= r.object.Size {
 		r.endOffset = r.offset
 	}

@@ -18,7 +18,7 @@ const (
 	initialBackoff = 100 * time.Millisecond
 	maxBackoff     = 5 * time.Second
 	// quickFailAttempts is the number of attempts for a request to a cluster's store, or to a server that has never
-	// answered. The pauses between these attempts add up to at most 1.5 s. All other requests are retried until
+	// responded. The pauses between these attempts add up to at most 1.5 s. All other requests are retried until
 	// maxRetryDuration has passed, and their failures are logged.
 	quickFailAttempts    = 5
 	maxRetryDuration     = time.Minute
@@ -42,10 +42,14 @@ type serverState struct {
 	warningRateLimit rate.Sometimes
 }
 
-func newServerState(l location.Location, isStore bool) *serverState {
+func newServerState(l location.Location, isClusterStore bool) *serverState {
 	return &serverState{
-		location: l, isClusterStore: isStore, maxRetryDuration: maxRetryDuration, idleTimeout: idleTimeout,
-		limiter: requestLimiter{limit: maxConcurrentRequests}, warningRateLimit: rate.Sometimes{Interval: retryWarningInterval},
+		location:         l,
+		isClusterStore:   isClusterStore,
+		maxRetryDuration: maxRetryDuration,
+		idleTimeout:      idleTimeout,
+		limiter:          requestLimiter{limit: maxConcurrentRequests},
+		warningRateLimit: rate.Sometimes{Interval: retryWarningInterval},
 	}
 }
 
@@ -57,6 +61,7 @@ func (s *serverState) retry(ctx context.Context, key string, request func() erro
 	if !s.isClusterStore {
 		defer netwait.Begin(ctx, netwait.Bucket)()
 	}
+
 	var firstFailure time.Time
 	for try, backoff := 1, initialBackoff; ctx.Err() == nil; try, backoff = try+1, min(2*backoff, maxBackoff) {
 		err := request()
@@ -65,29 +70,39 @@ func (s *serverState) retry(ctx context.Context, key string, request func() erro
 		} else if ctx.Err() != nil {
 			break
 		}
+
 		if try == 1 {
 			firstFailure = time.Now()
 		}
 		f := classifyError(err)
 		spent := time.Since(firstFailure)
-		prolonged := try >= quickFailAttempts || spent >= connectTimeout
+		isProlonged := try >= quickFailAttempts || spent >= connectTimeout
 		switch {
 		case f.class != classTransient && f.class != classUnreachable:
 			return s.toPublicError(key, f)
-		case f.class == classUnreachable && prolonged && !s.hasResponded.Load():
-			address := "address"
-			if service, ok := providersByScheme[s.location.Scheme]; ok {
-				address = "endpoint (" + service.endpointEnvVar + ")"
-			}
-			return s.toPublicError(key, &requestFailure{class: classBadSetup, message: "the server can't be reached (" + f.message + "): check its " + address + " and the network"})
+		case f.class == classUnreachable && isProlonged && !s.hasResponded.Load():
+			// A server that has never responded is more likely to be misconfigured than down.
+			return s.toPublicError(key, s.neverReachedFailure(f))
 		case s.isClusterStore && try == quickFailAttempts, spent >= s.maxRetryDuration:
-			return s.toPublicError(key, &requestFailure{class: classTransient, message: fmt.Sprintf("the server is unavailable after %d tries (%s)", try, f.message)})
-		case prolonged:
+			message := fmt.Sprintf("the server is unavailable after %d tries (%s)", try, f.message)
+			return s.toPublicError(key, &requestFailure{class: classTransient, message: message})
+		case isProlonged:
 			s.warnRetrying(s.toPublicError(key, f))
 		}
+
 		sleep(ctx, rand.N(backoff))
 	}
 	return ctx.Err()
+}
+
+// neverReachedFailure converts a failure to connect into advice to check the server's address.
+func (s *serverState) neverReachedFailure(cause *requestFailure) *requestFailure {
+	address := "address"
+	if provider, ok := providersByScheme[s.location.Scheme]; ok {
+		address = "endpoint (" + provider.endpointEnvVar + ")"
+	}
+	message := "the server can't be reached (" + cause.message + "): check its " + address + " and the network"
+	return &requestFailure{class: classBadSetup, message: message}
 }
 
 func (s *serverState) warnRetrying(err error) {

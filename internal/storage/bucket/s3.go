@@ -19,31 +19,34 @@ import (
 
 const s3MaxParts = 10_000
 
-// s3Client is the client for S3 and compatible servers.
+// s3Client implements providerClient for S3 and compatible servers. It sends requests with minio-go, whose own retries
+// are turned off, and obtains credentials from the AWS SDK (see s3_config.go).
 type s3Client struct {
 	bucket           string
 	endpoint         *url.URL
 	transport        limitedTransport
 	credentials      aws.CredentialsProvider // nil for unsigned requests
-	configuredRegion string                  // as configured
+	configuredRegion string
 	redirectedRegion *atomic.Pointer[string] // the correct region, if the server has named another one
 }
 
 func (s *s3Client) hasCredentials() bool { return s.credentials != nil }
 
-// callInBucketRegion runs a request in the bucket's region. If the server names a different region, call repeats the request
-// there once.
+// callInBucketRegion runs a request in the bucket's region. If the server names a different region, it repeats the
+// request there once.
 func (s *s3Client) callInBucketRegion(ctx context.Context, request func(*minio.Core) error) error {
 	region := *cmp.Or(s.redirectedRegion.Load(), &s.configuredRegion)
 	core, err := s.newMinioClient(ctx, region)
 	if err != nil {
 		return err
 	}
+
 	err = request(core)
 	resp, ok := errors.AsType[minio.ErrorResponse](err)
 	if !ok {
 		return err
 	}
+
 	// If the body was not an S3 error, minio-go uses the HTTP status as the code. Discard such a code and its
 	// message.
 	if strings.HasPrefix(resp.Code, strconv.Itoa(resp.StatusCode)) {
@@ -51,8 +54,10 @@ func (s *s3Client) callInBucketRegion(ctx context.Context, request func(*minio.C
 		resp.Message = ""
 	}
 	f := classifyResponse(resp.StatusCode, resp.Code, resp.Message)
-	namesOther := resp.Region != "" && resp.Region != region
-	if namesOther && resp.StatusCode <= http.StatusBadRequest {
+
+	// Only the first redirect is followed, which ends the recursion.
+	namesOtherRegion := resp.Region != "" && resp.Region != region
+	if namesOtherRegion && resp.StatusCode <= http.StatusBadRequest {
 		s.redirectedRegion.CompareAndSwap(nil, &resp.Region)
 		if *s.redirectedRegion.Load() != region {
 			return s.callInBucketRegion(ctx, request)
@@ -71,6 +76,7 @@ func (s *s3Client) newMinioClient(ctx context.Context, region string) (_ *minio.
 			return nil, classifyAWSLoginError(err)
 		}
 	}
+
 	core, err := minio.NewCore(s.endpoint.Host, &minio.Options{
 		Creds:      credentials.NewStaticV4(keys.AccessKeyID, keys.SecretAccessKey, keys.SessionToken),
 		Secure:     s.endpoint.Scheme == "https",
@@ -81,6 +87,7 @@ func (s *s3Client) newMinioClient(ctx context.Context, region string) (_ *minio.
 	if err != nil {
 		return nil, &requestFailure{class: classBadSetup, message: err.Error()}
 	}
+
 	// By default, minio-go always connects to S3's dual-stack (IPv4 and IPv6) host names. Use them only if the
 	// endpoint has one, because firewalls and private DNS that are set up for the AWS tools may not know them.
 	core.SetS3EnableDualstack(strings.Contains(s.endpoint.Host, ".dualstack."))
@@ -114,6 +121,7 @@ func (s *s3Client) listPage(ctx context.Context, q listRequest) (page []Object, 
 		result, err = c.ListObjectsV2(s.bucket, q.prefix, q.startAfter, q.pageToken, q.delimiter, 0)
 		return err
 	})
+
 	for _, o := range result.Contents {
 		page = append(page, convertS3Object(o))
 	}
@@ -132,6 +140,7 @@ func (s *s3Client) stat(ctx context.Context, key string) (Object, string, error)
 		o, err = c.StatObject(ctx, s.bucket, key, minio.StatObjectOptions{})
 		return err
 	})
+
 	// The response to a HEAD request has no body, so send a GET to learn the reason for the error.
 	if hasClass(err, classRefused) || hasClass(err, classAccessDenied) {
 		if resp, reason := s.getRange(ctx, Object{Key: key}, 0, 1); reason != nil {
@@ -151,6 +160,7 @@ func (s *s3Client) getRange(ctx context.Context, o Object, offset, length int64)
 	if o.Version != "" {
 		options.Set("If-Match", strconv.Quote(o.Version))
 	}
+
 	err = s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		body, info, header, err := c.GetObject(ctx, s.bucket, o.Key, options)
 		resp = rangeResponse{body, unquoteETag(info.ETag), header.Get("Content-Range"), info.Size}
@@ -165,7 +175,7 @@ func putOptionsWithWriterID(u upload) minio.PutObjectOptions {
 
 func (s *s3Client) putIfAbsent(ctx context.Context, u upload, data []byte) error {
 	options := putOptionsWithWriterID(u)
-	options.SetMatchETagExcept("*")
+	options.SetMatchETagExcept("*") // sends If-None-Match: *
 	return s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		_, err := c.PutObject(ctx, s.bucket, u.key, bytes.NewReader(data), int64(len(data)), "", "", options)
 		return err
@@ -182,7 +192,8 @@ func (s *s3Client) beginUpload(ctx context.Context, u upload) (id string, err er
 
 func (s *s3Client) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (etag string, err error) {
 	err = s.callInBucketRegion(ctx, func(c *minio.Core) error {
-		part, err := c.PutObjectPart(ctx, s.bucket, u.key, u.multipartID, n+1, bytes.NewReader(data), int64(len(data)), minio.PutObjectPartOptions{})
+		body := bytes.NewReader(data)
+		part, err := c.PutObjectPart(ctx, s.bucket, u.key, u.multipartID, n+1, body, int64(len(data)), minio.PutObjectPartOptions{})
 		etag = part.ETag
 		return err
 	})
@@ -198,6 +209,7 @@ func (s *s3Client) completeUpload(ctx context.Context, u upload, etags []string)
 	for i, etag := range etags {
 		parts[i] = minio.CompletePart{PartNumber: i + 1, ETag: etag}
 	}
+
 	return s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		_, err := c.CompleteMultipartUpload(ctx, s.bucket, u.key, u.multipartID, parts, options)
 		return err
@@ -215,6 +227,8 @@ func (s *s3Client) copyObject(ctx context.Context, from, to, _ string) (string, 
 	})
 }
 
+// copyPart copies a range of an object into part n of a multipart upload. Parts are counted from 0 here, but from 1 in
+// S3.
 func (s *s3Client) copyPart(ctx context.Context, u upload, n int, from string, offset, length int64) (etag string, err error) {
 	err = s.callInBucketRegion(ctx, func(c *minio.Core) error {
 		part, err := c.CopyObjectPart(ctx, s.bucket, from, s.bucket, u.key, u.multipartID, n+1, offset, length, nil)
@@ -224,8 +238,8 @@ func (s *s3Client) copyPart(ctx context.Context, u upload, n int, from string, o
 	return etag, err
 }
 
-// checkCopyCompleted detects a copy that fails after S3 has already sent status 200. The minio-go library reports such a
-// copy as successful.
+// checkCopyCompleted detects a copy that fails after S3 has already sent status 200. The minio-go library reports such
+// a copy as successful.
 func checkCopyCompleted(etag string, err error) error {
 	if err == nil && etag == "" {
 		return errIncompleteCopy
@@ -235,8 +249,11 @@ func checkCopyCompleted(etag string, err error) error {
 
 func (s *s3Client) deleteObjects(ctx context.Context, keys []string) error {
 	if len(keys) == 1 {
-		return s.callInBucketRegion(ctx, func(c *minio.Core) error { return c.RemoveObject(ctx, s.bucket, keys[0], minio.RemoveObjectOptions{}) })
+		return s.callInBucketRegion(ctx, func(c *minio.Core) error {
+			return c.RemoveObject(ctx, s.bucket, keys[0], minio.RemoveObjectOptions{})
+		})
 	}
+
 	objects := make([]minio.ObjectInfo, len(keys))
 	for i, key := range keys {
 		objects[i].Key = key

@@ -25,11 +25,14 @@ const credentialRenewalMargin = time.Minute
 
 // openS3 opens a bucket. It finds the credentials, region and endpoint in the same way as the AWS CLI.
 func openS3(name string, s Settings, t limitedTransport) (clientFactory, error) {
-	redirected := new(atomic.Pointer[string])
-	return func(ctx context.Context) (providerClient, error) {
+	redirected := new(atomic.Pointer[string]) // shared, so that a client with renewed credentials remembers the region
+	newClient := func(ctx context.Context) (providerClient, error) {
 		cfg, err := config.LoadDefaultConfig(ctx,
-			config.WithSharedConfigProfile(s.Profile), config.WithRegion(s.Region), config.WithDefaultRegion("us-east-1"),
-			config.WithHTTPClient(awshttp.NewBuildableClient().WithTimeout(loginTimeout)), config.WithLogger(logging.Nop{}),
+			config.WithSharedConfigProfile(s.Profile),
+			config.WithRegion(s.Region),
+			config.WithDefaultRegion("us-east-1"),
+			config.WithHTTPClient(awshttp.NewBuildableClient().WithTimeout(loginTimeout)),
+			config.WithLogger(logging.Nop{}),
 			config.WithCredentialsCacheOptions(func(o *aws.CredentialsCacheOptions) { o.ExpiryWindow = credentialRenewalMargin }))
 		if err != nil {
 			return nil, &requestFailure{class: classBadSetup, message: "the AWS configuration can't be used (" + err.Error() + "): check the profile's name and ~/.aws/config"}
@@ -38,30 +41,44 @@ func openS3(name string, s Settings, t limitedTransport) (clientFactory, error) 
 		if err != nil {
 			return nil, &requestFailure{class: classBadSetup, message: err.Error()}
 		}
-		c := &s3Client{bucket: name, endpoint: endpoint, configuredRegion: cfg.Region, redirectedRegion: redirected, transport: withCABundle(t, cfg)}
+
+		c := &s3Client{
+			bucket:           name,
+			endpoint:         endpoint,
+			configuredRegion: cfg.Region,
+			redirectedRegion: redirected,
+			transport:        withCABundle(t, cfg),
+		}
 		if hasCredentials(ctx, cfg.Credentials) {
 			c.credentials = cfg.Credentials
 		}
 		return c, ctx.Err()
-	}, s3utils.CheckValidBucketName(name)
+	}
+	return newClient, s3utils.CheckValidBucketName(name)
 }
 
+// s3Endpoint returns the server's URL. The settings take precedence over the environment, which takes precedence over
+// the AWS profile. The default is Amazon's own server.
 func s3Endpoint(ctx context.Context, s Settings, cfg aws.Config) (*url.URL, error) {
 	var configured string
 	if ignored, _, _ := config.GetIgnoreConfiguredEndpoints(ctx, cfg.ConfigSources); !ignored { //nolint:errcheck // it only reads fields
-		var ofProfile string
+		var fromProfile string
 		for _, source := range cfg.ConfigSources {
 			if profile, ok := source.(config.SharedConfig); ok {
-				ofProfile, _, _ = profile.GetServiceBaseEndpoint(ctx, "S3") //nolint:errcheck // as above
+				fromProfile, _, _ = profile.GetServiceBaseEndpoint(ctx, "S3") //nolint:errcheck // as above
 			}
 		}
-		configured = cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), ofProfile, aws.ToString(cfg.BaseEndpoint))
+		configured = cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), fromProfile, aws.ToString(cfg.BaseEndpoint))
 	}
+
 	endpoint, err := parseEndpoint(cmp.Or(s.Endpoint, configured, "https://s3.amazonaws.com"))
-	if err == nil && endpoint.Path != "" {
+	if err != nil {
+		return nil, err
+	}
+	if endpoint.Path != "" {
 		return nil, errors.New("an S3 endpoint has no path: remove what follows its host and port")
 	}
-	return endpoint, err
+	return endpoint, nil
 }
 
 // withCABundle returns a transport that trusts the certificate authorities in AWS_CA_BUNDLE, or in the ca_bundle

@@ -30,6 +30,7 @@ func openWeb(s *serverState, check func(url string) error) *webBucket {
 	}}
 }
 
+// checkRedirect refuses redirect loops, downgrades from https, and targets that the function check rejects.
 func checkRedirect(next *http.Request, via []*http.Request, check func(url string) error) error {
 	next.Header.Del("Referer") // don't pass on the previous URL, whose query may hold a signature
 	target := next.URL.Scheme + "://" + next.URL.Host + next.URL.EscapedPath()
@@ -41,6 +42,7 @@ func checkRedirect(next *http.Request, via []*http.Request, check func(url strin
 	case check == nil:
 		return nil
 	}
+
 	if err := check(target); err != nil {
 		return &requestFailure{kindOverride: err, message: "the server's redirect is refused: " + err.Error()}
 	}
@@ -59,6 +61,7 @@ func (w *webBucket) sendGet(ctx context.Context, key, span string) (*http.Respon
 	if span != "" {
 		req.Header.Set("Range", span)
 	}
+
 	resp, err := w.http.Do(req)
 	if err != nil {
 		return nil, err
@@ -67,6 +70,7 @@ func (w *webBucket) sendGet(ctx context.Context, key, span string) (*http.Respon
 	if resp.StatusCode == http.StatusOK || isRange {
 		return resp, nil
 	}
+
 	resp.Body.Close()
 	f := classifyResponse(resp.StatusCode, "", "")
 	if f.class == classAccessDenied || f.class == classBadCredentials {
@@ -75,6 +79,8 @@ func (w *webBucket) sendGet(ctx context.Context, key, span string) (*http.Respon
 	return nil, f
 }
 
+// toRangeResponse converts a response. The version stays empty if the ETag is weak ("W/"), because a weak ETag doesn't
+// guarantee identical bytes.
 func toRangeResponse(resp *http.Response) rangeResponse {
 	r := rangeResponse{body: resp.Body, contentRange: resp.Header.Get("Content-Range"), contentLength: resp.ContentLength}
 	if etag := resp.Header.Get("ETag"); !strings.HasPrefix(etag, "W/") && isSafeETag(etag) {
@@ -104,8 +110,8 @@ func (w *webBucket) Stat(ctx context.Context, key string) (o Object, err error) 
 // ranges, and signed URLs don't allow HEAD.
 func (w *webBucket) stat(ctx context.Context, key string) (Object, error) {
 	resp, err := w.sendGet(ctx, key, formatRangeHeader(0, 1))
-	partial := err == nil && resp.Header.Get("Content-Range") != ""
-	if partial {
+	isPartial := err == nil && resp.Header.Get("Content-Range") != ""
+	if isPartial {
 		r := toRangeResponse(resp)
 		io.CopyN(io.Discard, r.body, 2) //nolint:errcheck // it only keeps the connection open
 		r.body.Close()
@@ -113,12 +119,15 @@ func (w *webBucket) stat(ctx context.Context, key string) (Object, error) {
 			return Object{Key: key, Size: size, ModifiedAt: lastModified(resp), Version: r.version}, nil
 		}
 	}
-	if partial || hasClass(err, classRangePastEnd) {
+
+	// The file can't be read in ranges, so download it. A server that has ignored the range is already sending it.
+	if isPartial || hasClass(err, classRangePastEnd) {
 		resp, err = w.sendGet(ctx, key, "")
 	}
 	if err != nil {
 		return Object{}, err
 	}
+
 	d, err := downloads.saveResponse(w.location.WithKey(key), resp)
 	if err != nil {
 		return Object{}, err
@@ -154,6 +163,7 @@ func (w *webBucket) getRange(ctx context.Context, o Object, offset, length int64
 	// the end of the file.
 	resp, err := w.sendGet(ctx, o.Key, cmp.Or(formatRangeHeader(offset, length), "bytes=0-"))
 	if hasClass(err, classRangePastEnd) {
+		// The file may have become shorter.
 		if now, err := w.stat(ctx, o.Key); err != nil {
 			return rangeResponse{}, err
 		} else if now.Version != o.Version {
@@ -166,10 +176,11 @@ func (w *webBucket) getRange(ctx context.Context, o Object, offset, length int64
 	return toRangeResponse(resp), nil
 }
 
-// getRangeFromDownload serves a range request from this process's local copy of the file. The response looks as if it came
-// from a server that supports ranges.
+// getRangeFromDownload serves a range request from this process's local copy of the file. The response looks as if it
+// came from a server that supports ranges.
 func (w *webBucket) getRangeFromDownload(ctx context.Context, o Object, offset, _ int64) (rangeResponse, error) {
-	d, err := downloads.acquireOrDownload(ctx, w.location.WithKey(o.Key), o.Version, func() (*http.Response, error) { return w.sendGet(ctx, o.Key, "") })
+	getWholeFile := func() (*http.Response, error) { return w.sendGet(ctx, o.Key, "") }
+	d, err := downloads.acquireOrDownload(ctx, w.location.WithKey(o.Key), o.Version, getWholeFile)
 	if err != nil {
 		return rangeResponse{}, err
 	}

@@ -10,25 +10,25 @@ import (
 	"time"
 )
 
-// ErrUnsuitable means that Check saw the storage violate a guarantee of Store. Don't retry: a second run could pass by
-// luck. Other errors of Check may be transient.
+// ErrUnsuitable means that CheckGuarantees saw the storage violate a guarantee of Store. Don't retry: a second run
+// could pass by luck. Other errors of CheckGuarantees may be transient.
 var ErrUnsuitable = errors.New("this storage is unsuitable as a store")
 
 const (
-	checkFolder         = "check" // the folder for the objects of Check
+	checkFolder         = "check" // the folder for the objects of CheckGuarantees
 	staleCheckObjectAge = 24 * time.Hour
 )
 
-// CheckGuarantees tests the guarantees of Store, as far as one process can. It takes about 500 requests,
-// and deletes its objects.
+// CheckGuarantees tests the guarantees of Store, as far as one process can. Leader election depends on them, and some
+// servers that imitate S3 ignore the conditions on writes. It takes about 500 requests, and deletes its objects.
 func CheckGuarantees(ctx context.Context, s Store) error {
-	t := guaranteeChecker{WithPrefix(s, checkFolder+"/"+rand.Text())}
+	c := guaranteeChecker{WithPrefix(s, checkFolder+"/"+rand.Text())}
 	for _, step := range []func() error{
-		func() error { return t.checkCreateReadList(ctx) },
-		func() error { return t.checkNoOverwrite(ctx) },
-		func() error { return t.checkConcurrentCreates(ctx) },
+		func() error { return c.checkCreateReadList(ctx) },
+		func() error { return c.checkNoOverwrite(ctx) },
+		func() error { return c.checkConcurrentCreates(ctx) },
 		func() error { return deleteStaleCheckObjects(ctx, s) },
-		func() error { return deleteAllAndVerify(ctx, t) },
+		func() error { return deleteAllAndVerify(ctx, c) },
 	} {
 		if err := step(); err != nil {
 			return fmt.Errorf("test the store: %w", err)
@@ -37,7 +37,7 @@ func CheckGuarantees(ctx context.Context, s Store) error {
 	return nil
 }
 
-// guaranteeChecker runs the steps of Check in a folder of its own.
+// guaranteeChecker runs the steps of CheckGuarantees in a folder of its own.
 type guaranteeChecker struct{ Store }
 
 // checkCreateReadList creates an object, reads it and lists it.
@@ -48,11 +48,15 @@ func (c guaranteeChecker) checkCreateReadList(ctx context.Context) error {
 	if err := c.expectContent(ctx, "one", "first"); err != nil {
 		return err
 	}
+
 	all, err := listAll(ctx, c)
-	if err == nil && (len(all) != 1 || all[0].Name != "one" || all[0].Size != 5) {
+	if err != nil {
+		return err
+	}
+	if len(all) != 1 || all[0].Name != "one" || all[0].Size != int64(len("first")) {
 		return fmt.Errorf("%w: it doesn't list an object that was just created", ErrUnsuitable)
 	}
-	return err
+	return nil
 }
 
 // checkNoOverwrite checks that the object can't be overwritten.
@@ -82,20 +86,22 @@ func (c guaranteeChecker) checkConcurrentCreates(ctx context.Context) error {
 		}
 	}
 	group.Wait()
-	decided := false
+
+	hasWinner := false
 	for _, r := range results {
-		switch refused := [2]bool{errors.Is(r[0], ErrExists), errors.Is(r[1], ErrExists)}; {
+		switch {
 		case r[0] == nil && r[1] == nil:
 			return fmt.Errorf("%w: two concurrent requests both created the same object", ErrUnsuitable)
-		case refused[0] && refused[1]:
+		case errors.Is(r[0], ErrExists) && errors.Is(r[1], ErrExists):
 			return fmt.Errorf("%w: it told both of two concurrent requests that the other had created an object", ErrUnsuitable)
 		case r[0] == nil || r[1] == nil:
-			decided = true
+			hasWinner = true
 		}
 	}
+
 	// A busy store may fail some requests. But if no race had a clear winner, nothing was tested, so return the
 	// errors.
-	if !decided {
+	if !hasWinner {
 		return errors.Join(results[0][:]...)
 	}
 	return nil
@@ -106,10 +112,13 @@ func (c guaranteeChecker) expectContent(ctx context.Context, name, want string) 
 	if errors.Is(err, ErrMissing) {
 		return fmt.Errorf("%w: it can't find an object that was just created", ErrUnsuitable)
 	}
-	if err == nil && string(data) != want {
+	if err != nil {
+		return err
+	}
+	if string(data) != want {
 		return fmt.Errorf("%w: an object contains %q, but was created with %q", ErrUnsuitable, data, want)
 	}
-	return err
+	return nil
 }
 
 // deleteStaleCheckObjects deletes the objects of interrupted checks. It takes the store's current time
@@ -119,6 +128,7 @@ func deleteStaleCheckObjects(ctx context.Context, s Store) error {
 	if err != nil {
 		return err
 	}
+
 	var now time.Time
 	for _, o := range all {
 		if o.ModifiedAt.After(now) {
@@ -133,11 +143,14 @@ func deleteAllAndVerify(ctx context.Context, s Store) error {
 	if err := DeleteAll(ctx, s, ""); err != nil {
 		return err
 	}
-	left, err := listAll(ctx, s)
-	if err == nil && len(left) > 0 {
+	remaining, err := listAll(ctx, s)
+	if err != nil {
+		return err
+	}
+	if len(remaining) > 0 {
 		return fmt.Errorf("%w: it still has an object that was deleted", ErrUnsuitable)
 	}
-	return err
+	return nil
 }
 
 func listAll(ctx context.Context, s Store) (all []Object, err error) {

@@ -40,13 +40,13 @@ func TestCheckGuarantees_DetectsUnsuitableStores(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s.Memory = store.NewMemory()
 			if err := store.CheckGuarantees(t.Context(), s); !errors.Is(err, store.ErrUnsuitable) {
-				t.Errorf("%+v: got %v, want ErrUnfit", s, err)
+				t.Errorf("%+v: got %v, want ErrUnsuitable", s, err)
 			}
 		})
 	}
 }
 
-// An interrupted Check leaves its objects behind.
+// An interrupted CheckGuarantees leaves its objects behind.
 func TestCheckGuarantees_DeletesStaleObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := store.NewMemory()

@@ -12,7 +12,7 @@ var ErrDamaged = errors.New("damaged")
 
 // DamageError is the error for a damaged object. It wraps ErrDamaged.
 type DamageError struct {
-	Object  string // empty for an inline output
+	Object  string // empty for an inline output, which is small enough to be sent in a message
 	Problem string // what is wrong, as a sentence such as "it is missing"
 }
 
@@ -35,14 +35,15 @@ const DamageAdvice = "submit the job again (with a new --key, if it would contin
 
 type damageContextKey struct{}
 
-// WithDamageRecorder returns a context that records damage. The first Damage that a read finds under this context is
-// stored in the given pointer. The read's own error is not enough, because it may pass through DuckDB or a user's
+// WithDamageRecorder returns a context that records damage. The first DamageError that a read finds under this context
+// is stored in the given pointer. The read's own error is not enough, because it may pass through DuckDB or a user's
 // program, which can reword or ignore it.
 func WithDamageRecorder(ctx context.Context, first *atomic.Pointer[DamageError]) context.Context {
 	return context.WithValue(ctx, damageContextKey{}, first)
 }
 
-// ReportDamage returns the error for a damaged object. If ctx comes from WithDamageRecorder, it also records the damage there.
+// ReportDamage returns the error for a damaged object. If ctx comes from WithDamageRecorder, it also records the damage
+// there.
 func ReportDamage(ctx context.Context, object, problem string) error {
 	d := &DamageError{object, problem}
 	if first, ok := ctx.Value(damageContextKey{}).(*atomic.Pointer[DamageError]); ok {
@@ -51,7 +52,7 @@ func ReportDamage(ctx context.Context, object, problem string) error {
 	return d
 }
 
-// ReadVerified is like ReadAll, for bytes that have a checksum. The function intact verifies the checksum. If the
+// ReadVerified is like ReadAll, for bytes that have a checksum. The function isIntact verifies the checksum. If the
 // check fails, ReadVerified reads the bytes once more, because they may have been corrupted in transit. A missing
 // object counts as damaged.
 func ReadVerified(ctx context.Context, s Store, name string, offset, length int64, isIntact func([]byte) bool) ([]byte, error) {

@@ -17,10 +17,17 @@ import (
 	"time"
 )
 
-// Folder is a store in a folder, which several machines may share. Each object is a file.
-// Create writes a temporary file, syncs it, and hard-links it to the object's name, which
-// fails if the name exists. The whole folder must be on one file system that has hard links.
-// Only the folder's owner can use the store.
+// Folder is a store in a folder, which several machines may share. Each object is a file, and only the folder's owner
+// can use the store. The whole folder must be on one file system that has hard links.
+//
+// Create must be atomic, exclusive and durable, so it works in these steps:
+//
+//  1. It writes the content to a temporary file, and syncs that file.
+//  2. It creates the object's parent folders, and syncs their entries.
+//  3. It hard-links the file to the object's name. Unlike a rename, a link fails if the name exists.
+//  4. It syncs the object's folder, and removes the temporary name.
+//
+// A crash can leave a temporary file behind, but never a partial object. OpenFolder removes such files later.
 type Folder struct {
 	root        *os.Root
 	syncsToDisk bool
@@ -36,8 +43,8 @@ const (
 	tempFolder              = ".aside" // holds temporary files; not a valid object name
 	abandonedTempFileAge    = 15 * time.Minute
 	maxCachedDurableFolders = 10_000
-	// maxLinkTries limits the tries of Folder.hardLinkWithRetry, which retries if a concurrent Delete removes the object's
-	// folder.
+	// maxLinkTries limits the tries of Folder.hardLinkWithRetry, which retries if a concurrent Delete removes the
+	// object's folder.
 	maxLinkTries = 100
 )
 
@@ -66,20 +73,23 @@ func openFolder(path string, synced bool) (*Folder, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open the store: %w; name a new folder, or one that only you can change", err)
 	}
+
 	f := &Folder{root: root, syncsToDisk: synced, isNetworkFS: isOnNetworkFS(path), durableFolders: map[string]bool{}}
+	var errSync error
 	if errMkdir == nil {
-		err = f.syncFolder(os.Open, filepath.Dir(path))
+		errSync = f.syncFolder(os.Open, filepath.Dir(path)) // make the new folder itself durable
 	}
-	if err = cmp.Or(err, f.prepareTempFolder()); err != nil {
+	errPrepare := f.prepareTempFolder()
+	if err := cmp.Or(errSync, errPrepare); err != nil {
 		f.Close()
 		return nil, fmt.Errorf("open the store %s: %w", path, err)
 	}
 	return f, nil
 }
 
-// prepareTempFolder checks that the file system has hard links, and removes the temporary files of crashed processes. It
-// recognizes these files by their age, measured with the file system's clock. It may also remove the file of a
-// live but stalled writer, whose Create then fails.
+// prepareTempFolder checks that the file system has hard links, and removes the temporary files of crashed processes.
+// It recognizes these files by their age, measured with the file system's clock. It may also remove the file of a live
+// but stalled writer, whose Create then fails.
 func (f *Folder) prepareTempFolder() error {
 	if err := f.root.Mkdir(tempFolder, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
@@ -87,16 +97,19 @@ func (f *Folder) prepareTempFolder() error {
 	if !f.syncsToDisk {
 		return nil
 	}
+
 	probe, err := f.writeTempFile(context.Background(), strings.NewReader(""))
 	if err != nil {
 		return err
 	}
-	defer f.root.Remove(probe.name) //nolint:errcheck // a later prepare removes leftovers
+	defer f.root.Remove(probe.name) //nolint:errcheck // a later OpenFolder removes leftovers
+
 	linked := probe.name + "-linked"
 	if err := f.root.Link(probe.name, linked); err != nil {
 		return fmt.Errorf("its file system has no hard links, which a store needs: %w", err)
 	}
 	f.root.Remove(linked) //nolint:errcheck // as above
+
 	entries, err := fs.ReadDir(f.root.FS(), tempFolder)
 	for _, entry := range entries {
 		if info, err := entry.Info(); err == nil && probe.info.ModTime().Sub(info.ModTime()) > abandonedTempFileAge {
@@ -122,11 +135,12 @@ func (f *Folder) Create(ctx context.Context, name string, content io.Reader) err
 
 // createObject creates an object and returns its size in bytes.
 func (f *Folder) createObject(ctx context.Context, name string, content io.Reader) (int64, error) {
+
 	file, err := f.writeTempFile(ctx, f.enforceLogReserve(name, content))
 	if err != nil {
 		return 0, err
 	}
-	defer f.root.Remove(file.name) //nolint:errcheck // prepare removes leftovers
+	defer f.root.Remove(file.name) //nolint:errcheck // prepareTempFolder removes leftovers
 	return file.info.Size(), f.publishTempFile(file, name)
 }
 
@@ -136,13 +150,15 @@ func (f *Folder) publishTempFile(file tempFile, name string) error {
 	err := f.hardLinkWithRetry(file.name, name)
 	switch {
 	case errors.Is(err, fs.ErrExist) && f.isSameFile(name, file.info):
-		err = nil
+		err = nil // the link is our own
 	case errors.Is(err, fs.ErrExist):
 		err = ErrExists
 	case err != nil:
 		return err
 	}
-	return cmp.Or(f.syncFolder(f.root.Open, path.Dir(name)), err)
+
+	errSync := f.syncFolder(f.root.Open, path.Dir(name))
+	return cmp.Or(errSync, err)
 }
 
 // isSameFile reports whether an object is the given file. This detects a false EEXIST on NFS: if the reply to a
@@ -165,21 +181,24 @@ func (f *Folder) writeTempFile(ctx context.Context, content io.Reader) (tempFile
 	if err != nil {
 		return tempFile{}, err
 	}
-	info, err := f.writeAndSync(file, contextReader{ctx, content})
-	if err = cmp.Or(err, file.Close()); err != nil {
-		f.root.Remove(name) //nolint:errcheck // prepare removes leftovers
+
+	info, errWrite := f.writeAndSync(file, contextReader{ctx, content})
+	errClose := file.Close()
+	if err := cmp.Or(errWrite, errClose); err != nil {
+		f.root.Remove(name) //nolint:errcheck // prepareTempFolder removes leftovers
 		return tempFile{}, err
 	}
 	return tempFile{name, info}, nil
 }
 
 func (f *Folder) writeAndSync(file *os.File, content io.Reader) (fs.FileInfo, error) {
-	_, err := io.Copy(file, content)
-	if err == nil && f.syncsToDisk {
-		err = file.Sync()
-	}
-	if err != nil {
+	if _, err := io.Copy(file, content); err != nil {
 		return nil, err
+	}
+	if f.syncsToDisk {
+		if err := file.Sync(); err != nil {
+			return nil, err
+		}
 	}
 	return file.Stat()
 }
@@ -199,8 +218,8 @@ func (f *Folder) hardLinkWithRetry(file, name string) error {
 	}
 }
 
-// makeDurableFolder durably creates a folder and its parents. It also syncs an existing folder once, because the process
-// that created the folder may not have synced it yet.
+// makeDurableFolder durably creates a folder and its parents. It also syncs an existing folder once, because the
+// process that created the folder may not have synced it yet.
 func (f *Folder) makeDurableFolder(name string) error {
 	if name == "." || f.isFolderDurable(name) {
 		return nil
@@ -214,6 +233,7 @@ func (f *Folder) makeDurableFolder(name string) error {
 	if err := f.syncFolder(f.root.Open, path.Dir(name)); err != nil {
 		return err
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if len(f.durableFolders) == maxCachedDurableFolders {
@@ -245,20 +265,22 @@ func (f *Folder) syncFolder(open func(string) (*os.File, error), name string) er
 	if err != nil {
 		return err
 	}
-	return cmp.Or(folder.Sync(), folder.Close())
+	errSync := folder.Sync()
+	errClose := folder.Close()
+	return cmp.Or(errSync, errClose)
 }
 
 // Read implements Store.
 func (f *Folder) Read(_ context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	file, err := f.openObjectFile(name)
-	if err == nil {
-		if _, err = file.Seek(offset, io.SeekStart); err != nil {
-			file.Close()
-		}
-	}
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
+	if _, err := file.Seek(offset, io.SeekStart); err != nil {
+		file.Close()
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+
 	if length < 0 {
 		return file, nil
 	}
@@ -272,6 +294,7 @@ func (f *Folder) openObjectFile(name string) (*os.File, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err
 	}
+
 	file, err := f.root.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		// An NFS client caches a failed lookup for up to a minute. Opening the folder
@@ -289,15 +312,17 @@ func (f *Folder) openObjectFile(name string) (*os.File, error) {
 
 // Delete implements Store. It also removes folders that become empty.
 func (f *Folder) Delete(_ context.Context, name string) error {
-	err := CheckName(name)
-	if err == nil {
-		err = f.root.Remove(name)
-	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := CheckName(name); err != nil {
 		return fmt.Errorf("delete %w", err)
 	}
-	for folder := path.Dir(name); folder != "." && f.root.Remove(folder) == nil; {
-		folder = path.Dir(folder)
+	if err := f.root.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("delete %w", err)
+	}
+
+	for folder := path.Dir(name); folder != "."; folder = path.Dir(folder) {
+		if err := f.root.Remove(folder); err != nil {
+			break // the folder is not empty
+		}
 	}
 	return nil
 }

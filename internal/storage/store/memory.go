@@ -27,13 +27,14 @@ type Memory struct {
 	objectsByName map[string]memoryObject
 }
 
+// memoryObject is an object whose content is either in data or in a spill file.
 type memoryObject struct {
 	Object
 	data          chunkBuffer
 	spillFileName string // the random name of the spilled content, or ""
 }
 
-// chunkBuffer holds an object's content in the pieces in which it was written. Joining the pieces would cost another
+// chunkBuffer holds an object's content in the chunks in which it was written. Joining the chunks would cost another
 // copy.
 type chunkBuffer [][]byte
 
@@ -68,6 +69,7 @@ func (m *Memory) Create(ctx context.Context, name string, content io.Reader) err
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
 	}
+
 	o, err := m.bufferOrSpill(ctx, content)
 	if err = cmp.Or(err, ctx.Err()); err == nil {
 		err = m.insertIfAbsent(name, o)
@@ -81,8 +83,8 @@ func (m *Memory) Create(ctx context.Context, name string, content io.Reader) err
 // budgetCheckIntervalBytes is how much is read between two checks of the memory budget.
 const budgetCheckIntervalBytes = 256 << 10
 
-// bufferOrSpill stores content in memory, or in a file if the memory budget runs out. It deducts from the budget while it
-// reads, because other Creates run concurrently. After an error, the caller must release the object.
+// bufferOrSpill stores content in memory, or in a file if the memory budget runs out. It deducts from the budget while
+// it reads, because other Creates run concurrently. After an error, the caller must call freeObject.
 func (m *Memory) bufferOrSpill(ctx context.Context, content io.Reader) (o memoryObject, err error) {
 	for err == nil && m.freeBytes.Load() >= 0 {
 		var n int64
@@ -96,6 +98,9 @@ func (m *Memory) bufferOrSpill(ctx context.Context, content io.Reader) (o memory
 	case err == io.EOF && m.freeBytes.Load() >= 0:
 		return o, nil
 	}
+
+	// The budget is exhausted. Write the buffered bytes and the rest to a file, and return the buffer's size to the
+	// budget.
 	defer m.freeBytes.Add(o.Size)
 	file := rand.Text()
 	size, err := m.spillFolder.createObject(ctx, file, io.MultiReader(o.data.newReader(), content))
@@ -131,9 +136,11 @@ func (m *Memory) Read(ctx context.Context, name string, offset, length int64) (i
 	if !ok {
 		return nil, fmt.Errorf("read %s: %w", name, ErrMissing)
 	}
+
 	if o.spillFileName != "" {
 		return m.spillFolder.Read(ctx, o.spillFileName, offset, length)
 	}
+
 	from := o.data.newReader()
 	if _, err := io.CopyN(io.Discard, from, offset); err != nil && !errors.Is(err, io.EOF) {
 		return nil, err

@@ -19,6 +19,7 @@ func Unmount(s Store) Store {
 	return s
 }
 
+// mountView implements Store by routing each call according to the object's name.
 type mountView struct {
 	Store
 	prefix  string

@@ -11,6 +11,7 @@ import (
 // Closing the view closes the store.
 func WithPrefix(s Store, folder string) Store { return prefixView{s, folder + "/"} }
 
+// prefixView implements Store by adding a prefix to the names in each call, and removing it from listings.
 type prefixView struct {
 	Store
 	prefix string

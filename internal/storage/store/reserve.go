@@ -15,8 +15,8 @@ import (
 const (
 	maxLogReserveBytes = 64 << 20
 	logReserveDivisor  = 50
-	// Writers share the free space, so each writer checks it repeatedly. The next check comes after freeSpaceRecheckBytes,
-	// or after 1/freeSpaceRecheckDivisor of the spare space if that is less.
+	// Writers share the free space, so each writer checks it repeatedly. The next check comes after
+	// freeSpaceRecheckBytes, or after 1/freeSpaceRecheckDivisor of the spare space if that is less.
 	freeSpaceRecheckBytes   = 4 << 20
 	freeSpaceRecheckDivisor = 1024
 
@@ -33,7 +33,7 @@ func BytesAboveLogReserve(s Store) int64 {
 	return math.MaxInt64
 }
 
-// Spare returns the free bytes above the log's reserve.
+// Spare returns the free bytes above the log's reserve. See BytesAboveLogReserve.
 func (f *Folder) Spare() int64 { return f.freeBytesAbove(maxLogReserveBytes) }
 
 // freeBytesAbove returns how many bytes can be written while leaving floor bytes free. The floor is capped at the size
@@ -46,13 +46,14 @@ func (f *Folder) freeBytesAbove(floor int64) int64 {
 	return available - min(floor, maxLogReserveBytes, total/logReserveDivisor)
 }
 
-// enforceLogReserve wraps an object's content in a reader that fails if the object would use the disk space reserved for the
-// log. Log entries themselves may use the whole reserve.
+// enforceLogReserve wraps an object's content in a reader that fails if the object would use the disk space reserved
+// for the log. Log entries themselves may use the whole reserve.
 func (f *Folder) enforceLogReserve(name string, content io.Reader) io.Reader {
 	// Strip runs/ID/ from the name, because each run has its own log under that prefix.
 	if inRun, ok := strings.CutPrefix(name, RunsPrefix); ok {
 		_, name, _ = strings.Cut(inRun, "/")
 	}
+
 	snapshot := strings.HasPrefix(name, snapshotPrefix)
 	if strings.HasPrefix(name, logPrefix) && !snapshot {
 		return content
@@ -60,12 +61,13 @@ func (f *Folder) enforceLogReserve(name string, content io.Reader) io.Reader {
 	return &logReserveReader{Reader: content, folder: f, isLogSnapshot: snapshot}
 }
 
+// logReserveReader reads an object's content, and checks the free space at intervals while the object is being written.
 type logReserveReader struct {
 	io.Reader
 	folder          *Folder
 	isLogSnapshot   bool
-	bytesRead       int64 // bytes so far
-	nextCheckOffset int64 // the value of read at which the free space is checked next
+	bytesRead       int64
+	nextCheckOffset int64 // the value of bytesRead at which the free space is checked next
 }
 
 // Read fails with ENOSPC if writing the bytes just read would use the disk space reserved for the log.
@@ -75,6 +77,7 @@ func (r *logReserveReader) Read(p []byte) (int, error) {
 	if r.bytesRead < r.nextCheckOffset {
 		return n, err
 	}
+
 	floor := int64(maxLogReserveBytes)
 	if r.isLogSnapshot { // a snapshot lets old log entries be deleted, so it may use half of the remaining space
 		floor = r.bytesRead
@@ -83,6 +86,7 @@ func (r *logReserveReader) Read(p []byte) (int, error) {
 	if spare < 0 {
 		return 0, errSpaceReservedForLog
 	}
+
 	r.nextCheckOffset = r.bytesRead + min(freeSpaceRecheckBytes, spare/freeSpaceRecheckDivisor)
 	return n, err
 }

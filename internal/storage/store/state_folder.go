@@ -6,7 +6,7 @@ import (
 	"github.com/millrace/millrace/internal/base/fileperm"
 )
 
-// RunsPrefix is where `millrace run` keeps jobs. Package journal describes the objects there.
+// RunsPrefix is where `millrace run` keeps its jobs in the state folder. Package journal describes the objects there.
 const RunsPrefix = "runs/"
 
 // MakeStateFolder creates the state folder, and the named subfolders nested inside each other. Only this user can

@@ -59,24 +59,32 @@ const (
 // CheckName returns ErrInvalidName if a name is invalid. A valid name means the same in every kind of
 // store, and can't escape from a folder.
 func CheckName(name string) error {
-	ok := len(name) <= maxNameBytes
-	for part := range strings.SplitSeq(name, "/") {
-		ok = ok && part != "" && len(part) <= maxNameSegmentBytes && strings.Trim(part, ".") == part && !strings.ContainsFunc(part, isForbiddenNameRune)
-	}
-	if !ok {
+	if len(name) > maxNameBytes {
 		return fmt.Errorf("%q: %w", name, ErrInvalidName)
+	}
+	for segment := range strings.SplitSeq(name, "/") {
+		if !isValidNameSegment(segment) {
+			return fmt.Errorf("%q: %w", name, ErrInvalidName)
+		}
 	}
 	return nil
 }
 
+func isValidNameSegment(segment string) bool {
+	hasValidLength := segment != "" && len(segment) <= maxNameSegmentBytes
+	hasDotAtEitherEnd := strings.Trim(segment, ".") != segment
+	return hasValidLength && !hasDotAtEitherEnd && !strings.ContainsFunc(segment, isForbiddenNameRune)
+}
+
 func isForbiddenNameRune(r rune) bool {
-	letter := 'a' <= r && r <= 'z' || 'A' <= r && r <= 'Z'
-	return !letter && (r < '0' || r > '9') && r != '-' && r != '_' && r != '.'
+	isLetter := 'a' <= r && r <= 'z' || 'A' <= r && r <= 'Z'
+	isDigit := '0' <= r && r <= '9'
+	return !isLetter && !isDigit && r != '-' && r != '_' && r != '.'
 }
 
 // CrossesNetwork reports whether a store's objects travel over a network, so that compressing them
 // saves time. A store without a CrossesNetwork method is local.
 func CrossesNetwork(s Store) bool {
-	distant, ok := s.(interface{ CrossesNetwork() bool })
-	return ok && distant.CrossesNetwork()
+	reporter, ok := s.(interface{ CrossesNetwork() bool })
+	return ok && reporter.CrossesNetwork()
 }

@@ -18,7 +18,7 @@ func TestMemory_PassesConformanceSuite(t *testing.T) {
 	storetest.RunSuite(t, store.NewMemory(), 10_000)
 }
 
-// Spill passes the suite with all, some or none of its objects in memory.
+// Memory passes the suite with all, some or none of its objects in memory.
 func TestMemory_PassesConformanceSuiteWhenSpilling(t *testing.T) {
 	for _, memory := range []int64{0, 100, 1 << 20} {
 		folder, err := store.OpenFolderWithoutSync(filepath.Join(t.TempDir(), "store"))

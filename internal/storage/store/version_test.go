@@ -11,7 +11,7 @@ func TestStripFormatVersion_AcceptsOnlySupportedRange(t *testing.T) {
 		message, err := StripFormatVersion([]byte{0, format, 'm'})
 		if format < firstReleased || format > formatVersion {
 			if !errors.Is(err, ErrUnsupportedFormat) {
-				t.Errorf("format %d: got %v, want ErrVersion", format, err)
+				t.Errorf("format %d: got %v, want ErrUnsupportedFormat", format, err)
 			}
 		} else if err != nil || string(message) != "m" {
 			t.Errorf("format %d: got %q, %v", format, message, err)

@@ -29,16 +29,21 @@ const (
 	maxBlockBytes = 8 << 20
 )
 
+// indexBytes returns the size of the index for the given number of files.
 func indexBytes(files int64) int64 {
 	return (files + filesPerBlock - 1) / filesPerBlock * indexEntryBytes
 }
 
 // Write stores fragments as an object, and returns a FileList that refers to the object. It moves each fragment's
 // Cuts into the FileList's Layout. The same fragments always give the same hash.
+//
+// The layout is a compact summary of the fragments' sizes and split points (Cuts). It stays in the plan, so that
+// batches can be cut without reading the list.
 func Write(ctx context.Context, to store.Store, object string, fragments []*workpb.Fragment) (*workpb.FileList, error) {
 	list := &workpb.FileList{Object: object, Files: int64(len(fragments)), ObjectBytes: indexBytes(int64(len(fragments)))}
 	var index, encoded, buffer []byte
 	var blocks []io.Reader
+
 	for group := range slices.Chunk(fragments, filesPerBlock) {
 		buffer = buffer[:0]
 		for _, f := range group {
@@ -51,12 +56,14 @@ func Write(ctx context.Context, to store.Store, object string, fragments []*work
 			}
 			buffer = append(binary.AppendUvarint(buffer, uint64(len(encoded))), encoded...)
 		}
+
 		block := bytes.Clone(buffer)
 		list.ObjectBytes += int64(len(block))
 		sum := sha256.Sum256(block)
 		index = append(binary.BigEndian.AppendUint64(index, uint64(list.ObjectBytes)), sum[:]...)
 		blocks = append(blocks, bytes.NewReader(block))
 	}
+
 	sum := sha256.Sum256(index)
 	list.Sha256 = sum[:]
 	if err := to.Create(ctx, object, io.MultiReader(bytes.NewReader(index), io.MultiReader(blocks...))); err != nil {
@@ -65,7 +72,9 @@ func Write(ctx context.Context, to store.Store, object string, fragments []*work
 	return list, nil
 }
 
-// appendLayout appends a fragment's entry of FileList.layout.
+// appendLayout appends a fragment's entry of FileList.layout. The entry is a sequence of varints: the extent, the size
+// in bytes, the number of cuts shifted left by one with the flag Whole in the lowest bit, and each cut's distance from
+// the previous one.
 func appendLayout(b []byte, f *workpb.Fragment) []byte {
 	flags := uint64(len(f.GetCuts())) << 1
 	if f.GetWhole() {
@@ -74,6 +83,7 @@ func appendLayout(b []byte, f *workpb.Fragment) []byte {
 	b = binary.AppendUvarint(b, uint64(f.GetExtent()))
 	b = binary.AppendUvarint(b, uint64(f.GetSizeBytes()))
 	b = binary.AppendUvarint(b, flags)
+
 	last := int64(0)
 	for _, at := range f.GetCuts() {
 		b = binary.AppendUvarint(b, uint64(at-last))

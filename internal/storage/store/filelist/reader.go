@@ -27,7 +27,7 @@ type Reader struct {
 	cachedBytes int // the total size of the cache, in bytes
 }
 
-// objectRange is the index or a block of a list.
+// objectRange identifies the index or a block of a list, and is the key of the cache.
 type objectRange struct {
 	objectName   string
 	from, to     int64
@@ -41,6 +41,7 @@ func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[obje
 func (r *Reader) FragmentsFrom(ctx context.Context, list *workpb.FileList, first int64) iter.Seq2[*workpb.Fragment, error] {
 	return func(yield func(*workpb.Fragment, error) bool) {
 		var block []byte
+		// Entries vary in length, so start at the beginning of the block, and skip those before the first.
 		for i := first - first%filesPerBlock; i < list.GetFiles(); i++ {
 			if i%filesPerBlock == 0 {
 				var err error
@@ -49,11 +50,13 @@ func (r *Reader) FragmentsFrom(ctx context.Context, list *workpb.FileList, first
 					return
 				}
 			}
+
 			encoded, n := protowire.ConsumeBytes(block)
 			if n >= 0 && i < first {
 				block = block[n:]
 				continue
 			}
+
 			f := &workpb.Fragment{}
 			if n < 0 || proto.Unmarshal(encoded, f) != nil {
 				yield(nil, store.ReportDamage(ctx, list.GetObject(), "it has an invalid entry"))
@@ -67,8 +70,8 @@ func (r *Reader) FragmentsFrom(ctx context.Context, list *workpb.FileList, first
 	}
 }
 
-// Splits yields the part of each file (a split) that a batch reads, together with the file's fragment. The
-// parameter ends holds the batch's first and last split, or its only split. An error ends the sequence.
+// Splits yields the part of each file (a split) that a batch reads, together with the file's fragment. The parameter
+// firstAndLast holds the batch's first and last split, or its only split. An error ends the sequence.
 func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, firstAndLast []*workpb.Split) iter.Seq2[*workpb.Split, error] {
 	return func(yield func(*workpb.Split, error) bool) {
 		first := firstAndLast[0]
@@ -80,10 +83,12 @@ func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, firstAndLast
 				yield(nil, err)
 				return
 			}
+
 			split := &workpb.Split{Fragment: i, From: from, To: f.GetExtent(), Source: f}
 			if i == last.GetFragment() {
 				split.To = last.GetTo()
 			}
+
 			if split.From >= split.To || split.To > f.GetExtent() {
 				break
 			}
@@ -93,6 +98,8 @@ func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, firstAndLast
 			i++
 			from = 0
 		}
+
+		// The list has ended before the last split, or a split lies outside its file.
 		yield(nil, store.ReportDamage(ctx, list.GetObject(), "it doesn't match the plan's layout"))
 	}
 }
@@ -112,14 +119,21 @@ func Verify(ctx context.Context, s store.Store, object store.Object) error {
 		}
 		return false
 	})
+
+	if err != nil {
+		return err
+	}
+
 	blocks := int64(len(index) / indexEntryBytes)
 	sum := sha256.Sum256(index)
 	r := NewReader(s)
 	list := &workpb.FileList{Object: object.Name, Files: blocks * filesPerBlock, Sha256: sum[:]}
-	for n := int64(0); n < blocks && err == nil; n++ {
-		_, err = r.readBlock(ctx, list, n)
+	for n := range blocks {
+		if _, err := r.readBlock(ctx, list, n); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 // readBlock returns a list's nth block.
@@ -128,15 +142,19 @@ func (r *Reader) readBlock(ctx context.Context, list *workpb.FileList, n int64) 
 	if err != nil {
 		return nil, err
 	}
+
+	// An entry contains the block's end offset and its hash. The block starts where the previous block or the index
+	// ends.
 	entry := index[n*indexEntryBytes:][:indexEntryBytes]
 	from := int64(len(index))
 	if n > 0 {
 		from = int64(binary.BigEndian.Uint64(index[(n-1)*indexEntryBytes:]))
 	}
-	return r.readCachedRange(ctx, objectRange{list.GetObject(), from, int64(binary.BigEndian.Uint64(entry)), string(entry[8:])})
+	to := int64(binary.BigEndian.Uint64(entry))
+	return r.readCachedRange(ctx, objectRange{list.GetObject(), from, to, string(entry[8:])})
 }
 
-// readCachedRange returns a part from the cache or the store.
+// readCachedRange returns an index or a block from the cache, or reads it from the store and verifies its hash.
 func (r *Reader) readCachedRange(ctx context.Context, p objectRange) ([]byte, error) {
 	r.mu.Lock()
 	data := r.cache[p]
@@ -144,9 +162,11 @@ func (r *Reader) readCachedRange(ctx context.Context, p objectRange) ([]byte, er
 	if data != nil {
 		return data, nil
 	}
+
 	if p.from < 0 || p.to <= p.from || p.to-p.from > maxBlockBytes {
 		return nil, store.ReportDamage(ctx, p.objectName, "it has an invalid index")
 	}
+
 	data, err := store.ReadVerified(ctx, r.store, p.objectName, p.from, p.to-p.from, func(data []byte) bool {
 		sum := sha256.Sum256(data)
 		return string(sum[:]) == p.expectedHash && int64(len(data)) == p.to-p.from
@@ -158,7 +178,7 @@ func (r *Reader) readCachedRange(ctx context.Context, p objectRange) ([]byte, er
 	return data, nil
 }
 
-// addToCache adds an index or a block to the cache. It evicts random entries to make room.
+// addToCache adds an index or a block to the cache. It evicts random entries to stay within maxCacheBytes.
 func (r *Reader) addToCache(p objectRange, data []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -8,8 +8,8 @@ import (
 )
 
 // Bit packing shrinks columns of integers, dates and decimals about as much as Zstandard does, in a fraction of the
-// time. It needs no schema, because it reads each block of the content as four interleaved lanes of 32-bit words. A lane
-// then contains the same part of every 4-, 8- or 16-byte value, such as the upper half, which rarely varies.
+// time. It needs no schema, because it reads each block of the content as four interleaved lanes of 32-bit words. A
+// lane then contains the same part of every 4-, 8- or 16-byte value, such as the upper half, which rarely varies.
 //
 //	body  = block..., the bytes after the last whole block, unchanged
 //	block = lane, lane, lane, lane
@@ -23,8 +23,8 @@ const (
 	blockBytes      = wordBytes * lanesPerBlock * wordsPerLane
 	laneHeaderBytes = wordBytes + 1
 
-	// A block that packs into more than poorlyPackedBlockBytes probably contains text or floats. If more than one block in
-	// poorlyPackedBlockDivisor does, the content is left to Zstandard.
+	// A block that packs into more than poorlyPackedBlockBytes probably contains text or floats. If more than one block
+	// in poorlyPackedBlockDivisor does, the content is left to Zstandard.
 	poorlyPackedBlockBytes   = blockBytes * 13 / 16
 	poorlyPackedBlockDivisor = 8
 )
@@ -53,6 +53,8 @@ func packBits(body, content []byte) (_ []byte, ok bool) {
 	return append(body, content...), true
 }
 
+// packLane appends one lane of a block to body. For example, if its words range from 1000 to 1007, it stores the
+// minimum 1000, the width 3, and 3 bits for each word.
 func packLane(body []byte, block *[blockBytes]byte, lane int) []byte {
 	var words [wordsPerLane]uint32
 	low, high := uint32(math.MaxUint32), uint32(0)
@@ -67,6 +69,7 @@ func packLane(body []byte, block *[blockBytes]byte, lane int) []byte {
 		return body
 	}
 
+	// Collect the bits in pending, and append them 32 at a time. The lane's 64 words always end on such a boundary.
 	var pending uint64
 	var pendingBits uint
 	for _, word := range &words {
@@ -95,6 +98,7 @@ func unpackBits(content, body []byte) (ok bool) {
 	return len(body) == len(content)
 }
 
+// unpackLane reverses packLane, and returns the rest of the body. It returns false if the body is invalid.
 func unpackLane(body []byte, block *[blockBytes]byte, lane int) (rest []byte, ok bool) {
 	if len(body) < laneHeaderBytes {
 		return nil, false

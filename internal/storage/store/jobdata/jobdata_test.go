@@ -87,7 +87,7 @@ func TestCompression_UsedOnlyIfSmaller(t *testing.T) {
 	}
 }
 
-// Hexadecimal hashes have no repeats, but use only 16 different bytes. An incompressible piece before them must
+// Hexadecimal hashes have no repeats, but use only 16 different bytes. An incompressible chunk before them must
 // not turn compression off.
 func TestCompression_HalvesHexHashes(t *testing.T) {
 	hashes := hex.AppendEncode(nil, noise(4*maxChunkBytes))
@@ -129,7 +129,7 @@ func TestFrames_FormatIsStable(t *testing.T) {
 	}
 }
 
-// A reader never returns a corrupted byte. It reads a corrupted piece a second time, and recovers if the piece is
+// A reader never returns a corrupted byte. It reads a corrupted chunk a second time, and recovers if the chunk is
 // then intact.
 func TestReader_DetectsEveryCorruptedByte(t *testing.T) {
 	want := [][]byte{[]byte("raw"), text(maxChunkBytes + 1000), nil, []byte("another output"), nil}
@@ -185,7 +185,7 @@ func TestReader_BrokenConnectionIsNotDamage(t *testing.T) {
 	}
 }
 
-// encodeChunk returns a piece with valid checksums.
+// encodeChunk returns a chunk with valid checksums.
 func encodeChunk(left int, c codec, body []byte) []byte {
 	b := make([]byte, ChunkHeaderBytes)
 	chunkHeader{left, c, len(body), checksum(body)}.encodeInto(b)
@@ -219,7 +219,7 @@ func TestUploadEncoder_RoundTripsWithPredictedSize(t *testing.T) {
 	}
 }
 
-// FuzzReader reads arbitrary bytes, and a forged piece that passes the checksums.
+// FuzzReader reads arbitrary bytes, and a forged chunk that passes the checksums.
 func FuzzReader(f *testing.F) {
 	f.Add(EncodeSingleFrame([]byte("abc")), uint32(3), byte(codecRaw))
 	f.Add(encode(f, true, [][]byte{text(maxChunkBytes + 600), nil}), uint32(MaxFrameBytes), byte(codecZstd))

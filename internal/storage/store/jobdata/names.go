@@ -16,6 +16,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// All objects of a job are below one prefix:
+//
+//	jobs/JOB/stage-STAGE/FENCE  the output of one attempt, or its dead letters (see DeadLetterStage)
+//	jobs/JOB/upload/INDEX       a file that the client has uploaded
+//	jobs/JOB/log/TIME-UNIQUE    the standard error of a program
+//	jobs/JOB/files/FENCE        the input files of a large plan (see package filelist)
+//
+// A fence identifies a lease by the log's ID, the leader's term and the lease's number. Two attempts at the same batch
+// therefore never write the same object.
+
 // RootPrefix is the prefix of all objects of jobs.
 const RootPrefix = "jobs/"
 
@@ -70,8 +80,8 @@ func BatchOutputPrefix(job uint64) string { return JobPrefix(job) + "stage-" }
 // programs.
 func ProgramLogPrefix(job uint64) string { return JobPrefix(job) + "log/" }
 
-// ProgramLogName returns the name of an object under ProgramLogPrefix. The names sort by time, and the unique suffix prevents
-// collisions.
+// ProgramLogName returns the name of an object under ProgramLogPrefix. The names sort by time, and the unique suffix
+// prevents collisions.
 func ProgramLogName(job uint64, at time.Time, unique string) string {
 	return fmt.Sprintf("%s%020d-%s", ProgramLogPrefix(job), at.UnixNano(), unique)
 }
@@ -110,5 +120,5 @@ func HashFromOverflowName(name string) []byte {
 	return sum
 }
 
-// MaxSeekPoints limits Output.seek_points.
+// MaxSeekPoints limits Output.seek_points, the positions from which a reader can start in the middle of an output.
 const MaxSeekPoints = 64

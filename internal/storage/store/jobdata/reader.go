@@ -21,25 +21,29 @@ const (
 	maxPreallocatedBytes = 16 << 20
 )
 
-// Reader reads concatenated outputs frame by frame. It verifies each piece of a frame before returning any bytes
-// of that piece. If a checksum is wrong, it reads the piece once more from the store, and fails with a
-// store.DamageError if it is still wrong. After an error, every call returns that error.
+// Reader reads concatenated outputs frame by frame. It verifies each chunk of a frame before returning any bytes of
+// that chunk. If a checksum is wrong, it reads the chunk once more from the store, and fails with a store.DamageError
+// if it is still wrong. After an error, every call returns that error.
+//
+// As with tar.Reader, the caller alternates between NextFrame, which advances to a frame, and Read, which returns that
+// frame's content. NextFrame must read the header of the frame's first chunk to learn the frame's length, so that
+// header waits in nextHeader until the chunk's body is needed. See frame.go for the format.
 type Reader struct {
 	ctx        context.Context
 	store      store.Store
 	objectName string // empty for an inline output
 	source     io.Reader
 	closer     io.Closer // nil if the caller must close the underlying reader itself
-	offset     int64     // the offset in the object of the next byte in r.from
+	offset     int64     // the offset in the object of the next byte in source
 	err        error
 
 	isInsideOutput      bool        // the current output has not ended
 	remainingFrameBytes int         // bytes of the current frame that aren't loaded yet
-	nextHeader          chunkHeader // the header of the next piece to load; valid if headed is true
+	nextHeader          chunkHeader // the header of the next chunk to load; valid if hasNextHeader is true
 	hasNextHeader       bool
-	unreadBytes         []byte // verified bytes of the current frame; a slice of content
-	chunkBuffer         []byte // a piece that didn't fit into the caller's buffer
-	compressedBuffer    []byte // a compressed piece
+	unreadBytes         []byte // verified bytes of the current frame; a slice of chunkBuffer
+	chunkBuffer         []byte // a chunk that didn't fit into the caller's buffer
+	compressedBuffer    []byte // a compressed chunk
 	headerBuffer        [ChunkHeaderBytes]byte
 }
 
@@ -64,7 +68,7 @@ func OpenRange(ctx context.Context, s store.Store, object string, offset, length
 }
 
 // NewReader returns a Reader for data that the caller has already opened. The data must begin at the given offset
-// of the named object, so that a damaged piece can be read again from the store.
+// of the named object, so that a damaged chunk can be read again from the store.
 func NewReader(ctx context.Context, s store.Store, object string, from io.Reader, offset int64) *Reader {
 	return &Reader{ctx: ctx, store: s, objectName: object, source: from, offset: offset}
 }
@@ -93,12 +97,14 @@ func (r *Reader) NextFrame() (int64, error) {
 		r.err = r.bufferNextChunk()
 	}
 	r.unreadBytes = nil
+
 	if r.err == nil {
 		r.err = r.readHeader()
 	}
 	if r.err != nil {
 		return 0, r.err
 	}
+
 	r.remainingFrameBytes = r.nextHeader.remainingFrameBytes
 	r.isInsideOutput = r.nextHeader.remainingFrameBytes > 0
 	return int64(r.remainingFrameBytes), nil
@@ -107,6 +113,7 @@ func (r *Reader) NextFrame() (int64, error) {
 // Read reads from the current frame, and returns io.EOF at the frame's end.
 func (r *Reader) Read(p []byte) (int, error) {
 	if len(r.unreadBytes) == 0 && r.remainingFrameBytes > 0 && r.err == nil {
+		// Decode the next chunk directly into p if it fits, which saves a copy.
 		if n := min(r.remainingFrameBytes, maxChunkBytes); len(p) >= n {
 			r.err = r.readChunkInto(p[:n])
 			if r.err == nil {
@@ -116,6 +123,7 @@ func (r *Reader) Read(p []byte) (int, error) {
 			r.err = r.bufferNextChunk()
 		}
 	}
+
 	if r.err != nil {
 		return 0, r.err
 	}
@@ -127,13 +135,14 @@ func (r *Reader) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// ReadRestOfFrame returns the unread part of the current frame. It uses the given buffer if that is large enough. For a large
-// frame, it allocates memory gradually as the bytes arrive. The caller must still check the frame's length,
+// ReadRestOfFrame returns the unread part of the current frame. It uses the given buffer if that is large enough. For a
+// large frame, it allocates memory gradually as the bytes arrive. The caller must still check the frame's length,
 // because a few compressed bytes can expand to a huge frame.
 func (r *Reader) ReadRestOfFrame(buffer []byte) ([]byte, error) {
 	frame := buffer[:0]
 	size := len(r.unreadBytes) + r.remainingFrameBytes
 	for have := 0; have < size; have = len(frame) {
+		// Grow eightfold at a time, so that a forged length can't allocate much more than has really arrived.
 		next := min(size, max(8*have, maxPreallocatedBytes, cap(frame)))
 		if next > cap(frame) {
 			frame = append(make([]byte, 0, next), frame...)
@@ -146,7 +155,7 @@ func (r *Reader) ReadRestOfFrame(buffer []byte) ([]byte, error) {
 	return frame, nil
 }
 
-// readHeader reads the next piece's header. It returns io.EOF after the last output.
+// readHeader reads the next chunk's header. It returns io.EOF after the last output.
 func (r *Reader) readHeader() error {
 	err := r.readVerified(r.headerBuffer[:], isHeaderIntact)
 	if err != nil {
@@ -160,6 +169,7 @@ func (r *Reader) readHeader() error {
 	return nil
 }
 
+// bufferNextChunk loads the frame's next chunk into unreadBytes.
 func (r *Reader) bufferNextChunk() error {
 	n := min(r.remainingFrameBytes, maxChunkBytes)
 	r.chunkBuffer = slices.Grow(r.chunkBuffer[:0], n)[:n]
@@ -167,7 +177,7 @@ func (r *Reader) bufferNextChunk() error {
 	return r.readChunkInto(r.chunkBuffer)
 }
 
-// readChunkInto reads the content of the frame's next piece into p, which must have exactly that size.
+// readChunkInto reads the content of the frame's next chunk into p, which must have exactly that size.
 func (r *Reader) readChunkInto(p []byte) error {
 	if !r.hasNextHeader {
 		if err := r.readHeader(); err != nil {
@@ -176,19 +186,23 @@ func (r *Reader) readChunkInto(p []byte) error {
 	}
 	r.hasNextHeader = false
 	r.remainingFrameBytes -= len(p)
+
 	if r.nextHeader.codec == codecRaw {
 		return r.readVerified(p, r.nextHeader.isBodyIntact)
 	}
+
 	r.compressedBuffer = slices.Grow(r.compressedBuffer[:0], r.nextHeader.bodyBytes)[:r.nextHeader.bodyBytes]
 	if err := r.readVerified(r.compressedBuffer, r.nextHeader.isBodyIntact); err != nil {
 		return err
 	}
+
 	if r.nextHeader.codec == codecBitPacked {
 		if !unpackBits(p, r.compressedBuffer) {
 			return r.ReportDamage("a frame can't be decompressed")
 		}
 		return nil
 	}
+
 	switch content, err := zstdDecoder.DecodeAll(r.compressedBuffer, p[:0:len(p)]); {
 	case err != nil:
 		return r.ReportDamage("a frame can't be decompressed")
@@ -200,7 +214,7 @@ func (r *Reader) readChunkInto(p []byte) error {
 	return nil
 }
 
-// readVerified reads a header or a body into p. If the bytes fail the given checksum test, fill reads them once more from
+// readVerified reads a header or a body into p. If the bytes fail the given checksum test, it reads them once more from
 // the store.
 func (r *Reader) readVerified(p []byte, isIntact func([]byte) bool) error {
 	at := r.offset
@@ -218,6 +232,8 @@ func (r *Reader) readVerified(p []byte, isIntact func([]byte) bool) error {
 	case r.objectName == "":
 		return r.ReportDamage(store.ProblemChecksumMismatch)
 	}
+
+	// The bytes may have been corrupted in transit rather than in the store.
 	again, err := store.ReadAll(r.ctx, r.store, r.objectName, at, int64(len(p)))
 	if err == nil && (copy(p, again) < len(p) || !isIntact(p)) {
 		return r.ReportDamage(store.ProblemChecksumMismatch)
@@ -243,12 +259,13 @@ func (c contentReader) Read(p []byte) (int, error) {
 	}
 }
 
-// NextFrameOfSingleOutput is like Frame, for a Reader of exactly one output. At the output's end, it checks that nothing follows
-// and returns io.EOF.
+// NextFrameOfSingleOutput is like NextFrame, for a Reader of exactly one output. At the output's end, it checks that
+// nothing follows and returns io.EOF.
 func (r *Reader) NextFrameOfSingleOutput() (int64, error) {
 	if r.err != nil {
 		return 0, r.err
 	}
+
 	n, err := r.NextFrame()
 	switch {
 	case err == io.EOF:
@@ -256,20 +273,23 @@ func (r *Reader) NextFrameOfSingleOutput() (int64, error) {
 	case err != nil || n > 0:
 		return n, err
 	}
+
+	// This was the empty frame that ends the output.
 	if _, err = r.NextFrame(); err == nil {
 		return 0, r.ReportDamage("more follows its end")
 	}
 	return 0, err
 }
 
-// ReadSingleFrame returns the content of an object that was encoded with Single. It fails if the content exceeds limit
-// bytes.
+// ReadSingleFrame returns the content of an object that was encoded with EncodeSingleFrame. It fails if the content
+// exceeds limit bytes.
 func ReadSingleFrame(ctx context.Context, s store.Store, object string, limit int64) ([]byte, error) {
 	r, err := OpenRange(ctx, s, object, 0, -1)
 	if err != nil {
 		return nil, err
 	}
 	defer r.Close()
+
 	content, err := io.ReadAll(io.LimitReader(r.ContentReader(), limit+1))
 	if int64(len(content)) > limit {
 		return nil, r.ReportDamage(fmt.Sprintf("it has over %d bytes", limit))
@@ -284,6 +304,7 @@ func Verify(ctx context.Context, s store.Store, object string) error {
 		return err
 	}
 	defer r.Close()
+
 	for err == nil {
 		_, err = r.NextFrame()
 	}

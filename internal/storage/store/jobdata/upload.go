@@ -47,6 +47,7 @@ func UploadFrameOffset(frame int64) int64 { return frame * (ChunkHeaderBytes + U
 
 // UploadObjectBytes returns the size of the object that holds a file of the given size.
 func UploadObjectBytes(size int64) int64 {
+	// Each frame has one header, and so does the empty frame at the end.
 	frames := (size + UploadFrameBytes - 1) / UploadFrameBytes
 	return size + (frames+1)*ChunkHeaderBytes
 }
@@ -58,8 +59,8 @@ type uploadEncoder struct {
 	file          io.Reader
 	rawBuffer     bytes.Buffer
 	encodedFrames []byte
-	unreadBytes   []byte // the part of f.framed that has not been read yet
-	hasFinalFrame bool   // f.framed includes the final empty frame
+	unreadBytes   []byte // the part of encodedFrames that has not been read yet
+	hasFinalFrame bool   // encodedFrames includes the final empty frame
 }
 
 // Read reads one frame from the file at a time.
@@ -68,11 +69,14 @@ func (e *uploadEncoder) Read(into []byte) (int, error) {
 		if e.hasFinalFrame {
 			return 0, io.EOF
 		}
+
 		e.rawBuffer.Reset()
 		n, err := e.rawBuffer.ReadFrom(io.LimitReader(e.file, UploadFrameBytes))
 		if err != nil {
 			return 0, err
 		}
+
+		// A short frame is the file's last. Unless it is empty itself, an empty frame must follow to end the object.
 		e.encodedFrames = AppendFrame(e.encodedFrames[:0], e.rawBuffer.Bytes())
 		e.hasFinalFrame = n < UploadFrameBytes
 		if e.hasFinalFrame && n > 0 {
@@ -80,6 +84,7 @@ func (e *uploadEncoder) Read(into []byte) (int, error) {
 		}
 		e.unreadBytes = e.encodedFrames
 	}
+
 	n := copy(into, e.unreadBytes)
 	e.unreadBytes = e.unreadBytes[n:]
 	return n, nil

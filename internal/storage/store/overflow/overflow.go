@@ -56,8 +56,8 @@ type cacheEntry struct {
 // NewReader returns a reader of the objects in a store.
 func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[string]*cacheEntry{}} }
 
-// RestoreJobContext returns a job context with the fields that were moved to the store filled in again. After an error it
-// returns the incomplete context.
+// RestoreJobContext returns a job context with the fields that were moved to the store filled in again. After an error
+// it returns the incomplete context.
 func (r *Reader) RestoreJobContext(ctx context.Context, c *workpb.JobContext) (*workpb.JobContext, error) {
 	// Loop, because the stored part of the context may itself refer to a stored job spec.
 	for c.GetOverflow() != nil {
@@ -65,6 +65,8 @@ func (r *Reader) RestoreJobContext(ctx context.Context, c *workpb.JobContext) (*
 		if err != nil {
 			return c, err
 		}
+
+		// Overlaying the contexts would replace the whole spec, so combine the specs' fields separately.
 		spec := overlayFields(c.GetSpec(), stored.GetSpec())
 		c = overlayFields(c, stored)
 		c.Spec = spec
@@ -111,19 +113,23 @@ func overlayFields[M proto.Message](base, top M) M {
 	return both.Interface().(M)
 }
 
-// readCachedMessage returns the message that is stored in an object. If it isn't cached, read loads the object and decodes it
-// into the given empty message.
+// readCachedMessage returns the message that is stored in an object. If it isn't cached, it loads the object and
+// decodes it into the given empty message.
 func readCachedMessage[M proto.Message](ctx context.Context, r *Reader, o *workpb.OverflowObject, empty M) (M, error) {
 	e := r.getOrCreateEntry(o)
+
+	// Concurrent callers wait for a single read of the object.
 	select {
 	case e.loadLock <- struct{}{}:
 		defer func() { <-e.loadLock }()
 	case <-ctx.Done():
 		return empty, context.Cause(ctx)
 	}
+
 	if cached, ok := e.message.(M); ok {
 		return cached, nil
 	}
+
 	data, err := readVerifiedObject(ctx, r.store, o)
 	if err != nil {
 		return empty, err
@@ -151,7 +157,8 @@ func Verify(ctx context.Context, from store.Store, object store.Object) error {
 	return err
 }
 
-// getOrCreateEntry returns an object's cache entry, and creates it if necessary. It evicts random entries to make room.
+// getOrCreateEntry returns an object's cache entry, and creates it if necessary. It evicts random entries to stay
+// within maxCacheBytes.
 func (r *Reader) getOrCreateEntry(o *workpb.OverflowObject) *cacheEntry {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -18,8 +18,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Client is a store that is reached through a coordinator. Its Link retries interrupted calls. It is safe for
-// concurrent use.
+// Client is a store that is reached through a coordinator. Its LeaderConn retries interrupted calls: an upload starts
+// again from a local copy of its content (the spool), and a download resumes at its offset. It is safe for concurrent
+// use.
 type Client struct {
 	spoolFolder string
 	leaderConn  *LeaderConn
@@ -27,7 +28,7 @@ type Client struct {
 
 var _ store.Store = (*Client)(nil)
 
-// NewClient returns a client that uses a link. Create spools its content to the folder temp, so that it can retry.
+// NewClient returns a client that uses leaderConn. Create copies its content to spoolFolder, so that it can retry.
 func NewClient(spoolFolder string, leaderConn *LeaderConn) *Client {
 	return &Client{spoolFolder, leaderConn}
 }
@@ -44,6 +45,7 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 	return c.createFromSpool(ctx, name, spooled)
 }
 
+// createFromSpool uploads an object, and starts again from its first byte after each interruption.
 func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spoolingReader) error {
 	err := c.retry(ctx, func(client workpb.StoreServiceClient) error {
 		ctx, cancel := context.WithCancel(ctx)
@@ -56,15 +58,18 @@ func (c *Client) createFromSpool(ctx context.Context, name string, spooled *spoo
 		if err != nil {
 			return err
 		}
+
 		err = sendObject(ctx, stream, name, data)
 		if spooled.hasReadFailed() {
-			return nil
+			return nil // a retry can't repair the content, so stop here, and report its error below
 		}
 		return err
 	})
+
 	switch {
 	case spooled.hasReadFailed():
 		err = spooled.readErr
+	// An earlier try has created the object, but its response was lost.
 	case spooled.openCount > 1 && status.Code(err) == codes.AlreadyExists:
 		err = nil
 	}
@@ -76,6 +81,7 @@ func sendObject(ctx context.Context, stream workpb.StoreService_CreateObjectClie
 	message := &workpb.CreateObjectRequest{Name: name, Lease: LeaseFromContext(ctx)}
 	chunkLimit := watchChunkLimit(stream)
 	chunk := bytes.NewBuffer(make([]byte, 0, readChunkBytes+bytes.MinRead)) // ReadFrom would otherwise double the buffer
+
 	for {
 		limit := chunkLimit.Load()
 		chunk.Reset()
@@ -83,6 +89,7 @@ func sendObject(ctx context.Context, stream workpb.StoreService_CreateObjectClie
 		if err != nil {
 			return err
 		}
+
 		last := n < limit
 		message.Data = chunk.Bytes()
 		// Finish after the last chunk or a failed Send. In the second case, CloseAndRecv returns the cause.
@@ -90,6 +97,7 @@ func sendObject(ctx context.Context, stream workpb.StoreService_CreateObjectClie
 			_, err := stream.CloseAndRecv()
 			return err
 		}
+		// Only the first message carries the name and the lease.
 		message.Name = ""
 		message.Lease = nil
 	}
@@ -117,8 +125,8 @@ type objectReader struct {
 	ctx        context.Context
 	cancel     context.CancelFunc
 	objectName string
-	// offset is the next byte to request. left is the number of bytes still wanted, or negative to read to the
-	// end.
+	// offset is the next byte to request. remainingBytes is the number of bytes still wanted, or negative to read to
+	// the end.
 	offset, remainingBytes int64
 	stream                 grpc.ServerStreamingClient[workpb.ReadObjectResponse]
 	unreadBytes            []byte
@@ -161,6 +169,7 @@ func (r *objectReader) receiveChunkWithRetry() error {
 	return toStoreError("read", r.objectName, err)
 }
 
+// receiveChunk receives the next chunk into unreadBytes. If there is no stream, it opens one at the current offset.
 func (r *objectReader) receiveChunk(client workpb.StoreServiceClient) (err error) {
 	if r.stream == nil {
 		request := &workpb.ReadObjectRequest{Name: r.objectName, Offset: r.offset, Lease: LeaseFromContext(r.ctx)}
@@ -172,6 +181,7 @@ func (r *objectReader) receiveChunk(client workpb.StoreServiceClient) (err error
 			return err
 		}
 	}
+
 	chunk, err := r.stream.Recv()
 	if err != nil {
 		return err
@@ -202,8 +212,10 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store
 				yield(store.Object{}, toStoreError("list", prefix, err))
 				return
 			}
-			for _, request.StartAfter = range page.Names {
-				if !yield(store.Object{Name: request.StartAfter}, nil) {
+
+			for _, name := range page.Names {
+				request.StartAfter = name
+				if !yield(store.Object{Name: name}, nil) {
 					return
 				}
 			}
@@ -227,7 +239,7 @@ func (c *Client) AuthorizePeerRead(ctx context.Context, r *workpb.CheckReaderReq
 	})
 }
 
-// Close does nothing: the caller of New owns the link.
+// Close does nothing: the caller of NewClient owns the connection.
 func (c *Client) Close() error { return nil }
 
 // toStoreError converts a gRPC error to the errors of package store, and adds context.

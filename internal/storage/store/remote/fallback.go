@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// FallbackStore is a store that a worker accesses directly. If a call fails, Fallback completes it through the coordinator,
-// so the worker need not decide whether the store or its own access is at fault.
+// FallbackStore is a store that a worker accesses directly. If a call fails, FallbackStore completes it through the
+// coordinator, so the worker need not decide whether the store or its own access is at fault.
 type FallbackStore struct {
 	Direct         store.Store
 	ViaCoordinator *Client
@@ -20,8 +20,8 @@ type FallbackStore struct {
 
 type noSpoolContextKey struct{}
 
-// WithoutSpool returns a context in which Fallback.Create keeps no copy of the content, and returns ErrOutputLost after
-// a failure. Use it for outputs that are safe to compute again.
+// WithoutSpool returns a context in which FallbackStore.Create keeps no copy of the content, and returns ErrOutputLost
+// after a failure. Use it for outputs that are safe to compute again.
 func WithoutSpool(ctx context.Context) context.Context {
 	return context.WithValue(ctx, noSpoolContextKey{}, true)
 }
@@ -33,6 +33,7 @@ func (f *FallbackStore) Create(ctx context.Context, name string, content io.Read
 		spooled = newSpoolingReader(f.ViaCoordinator.spoolFolder, content)
 	}
 	defer spooled.close()
+
 	data, err := spooled.openFromStart()
 	if err != nil {
 		return err
@@ -56,10 +57,15 @@ func (f *FallbackStore) Read(ctx context.Context, name string, offset, length in
 		f.OnDirectFailure(err)
 		return f.ViaCoordinator.Read(ctx, name, offset, length)
 	}
+
 	if err != nil {
 		return nil, err
 	}
-	return &fallbackReader{direct: object, viaCoordinator: f.ViaCoordinator.newReader(ctx, name, offset, length), onDirectFailure: f.OnDirectFailure}, nil
+	return &fallbackReader{
+		direct:          object,
+		viaCoordinator:  f.ViaCoordinator.newReader(ctx, name, offset, length),
+		onDirectFailure: f.OnDirectFailure,
+	}, nil
 }
 
 // fallbackReader reads an object directly, and continues at the same offset through the coordinator after a failure.
@@ -74,13 +80,15 @@ func (r *fallbackReader) Read(into []byte) (int, error) {
 	if r.hasDirectFailed {
 		return r.viaCoordinator.Read(into)
 	}
+
 	n, err := r.direct.Read(into)
 	if isStoreFailure(r.viaCoordinator.ctx, err) {
 		r.onDirectFailure(err)
 		r.hasDirectFailed = true
 		return r.viaCoordinator.Read(into)
 	}
-	r.viaCoordinator.advanceOffset(n)
+
+	r.viaCoordinator.advanceOffset(n) // so that it can take over at the right offset
 	return n, err
 }
 
@@ -120,5 +128,5 @@ func (f *FallbackStore) Delete(ctx context.Context, name string) error {
 // CrossesNetwork reports whether direct access uses a network.
 func (f *FallbackStore) CrossesNetwork() bool { return store.CrossesNetwork(f.Direct) }
 
-// Close does nothing: the creator of the Fallback owns both stores.
+// Close does nothing: the creator of the FallbackStore owns both stores.
 func (f *FallbackStore) Close() error { return nil }

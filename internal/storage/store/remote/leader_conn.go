@@ -16,14 +16,15 @@ import (
 const (
 	// retryDelay is the wait before a retry.
 	retryDelay = 100 * time.Millisecond
-	// A call is given up after maxCallFailures failures that are at least minFailureInterval from each other, so that the burst
+	// A call is abandoned after maxCallFailures failures that are at least minFailureInterval apart, so that the burst
 	// of errors from one short interruption counts once.
-	maxCallFailures, minFailureInterval = 3, 30 * time.Second
-	// giveUpGracePeriod is how long the session must last after the final failure. If that failure was the leader's death,
-	// the session ends sooner, and the next leader resets the count.
+	maxCallFailures    = 3
+	minFailureInterval = 30 * time.Second
+	// giveUpGracePeriod is how long the session must last after the final failure. If that failure was the leader's
+	// death, the session ends sooner, and the next leader resets the count.
 	giveUpGracePeriod = 10 * time.Second
-	// maxFailuresDuringOutages replaces maxCallFailures if the session broke too, because the cause was then an outage, which is over.
-	// Without any limit, a link that resets more often than an upload takes would hang its job.
+	// maxFailuresDuringOutages replaces maxCallFailures if the session broke too, because the cause was then an outage,
+	// which is over. Without any limit, a link that resets more often than an upload takes would hang its job.
 	maxFailuresDuringOutages = 10
 )
 
@@ -43,9 +44,11 @@ type Leader struct {
 	Term    uint64
 }
 
-// LeaderConn is a worker's data connection to the leader. The session has its own connection, so heartbeats never wait
-// behind data. This also means that heartbeats keep a lease alive while its data goes nowhere, so the Link must decide
-// when to give up. It is safe for concurrent use.
+// LeaderConn is a worker's data connection to the leader. The worker's session, which is the stream that carries its
+// leases and heartbeats, has a separate connection, so heartbeats never wait behind data. This also means that
+// heartbeats keep a lease alive while its transfers fail, so LeaderConn must decide when to give up. For example, a
+// call that fails continuously is counted at 0, 30 and 60 seconds, and abandoned at 70 seconds. It is safe for
+// concurrent use.
 //
 // Invariants:
 //
@@ -54,7 +57,7 @@ type Leader struct {
 //   - Time counts only while the worker has a session, and a new leader resets the count. An outage of the coordinator
 //     therefore ends no call, however long it lasts. Neither does an outage of the store; see AwaitLogWriteFunc.
 type LeaderConn struct {
-	// Dial connects to exactly one address, without waiting for an answer.
+	// Dial connects to exactly one address, without waiting for a response.
 	Dial func(address string) (Conn, error)
 	// OnTransferAbandoned is called with the context and the error of each call that is given up. It may be nil.
 	OnTransferAbandoned func(context.Context, error)
@@ -69,8 +72,8 @@ type LeaderConn struct {
 	pastSessionsDuration time.Duration // the total duration of earlier sessions
 }
 
-// WrapClientConn returns a link for a client, whose own connection to the address follows the leader. A client has no
-// session, so all time counts. The link never closes the connection.
+// WrapClientConn returns a LeaderConn for a client, whose own connection to the address follows the leader. A client
+// has no session, so all time counts. The LeaderConn never closes the connection.
 func WrapClientConn(conn grpc.ClientConnInterface, address string) *LeaderConn {
 	l := &LeaderConn{Dial: func(string) (Conn, error) { return borrowedConn{conn}, nil }}
 	l.StartSession(Leader{Address: address})
@@ -81,8 +84,8 @@ type borrowedConn struct{ grpc.ClientConnInterface }
 
 func (borrowedConn) Close() error { return nil }
 
-// StartSession records the start of a session. Running calls continue if the leader is unchanged, and otherwise start again
-// on a new connection.
+// StartSession records the start of a session. Running calls continue if the leader is unchanged, and otherwise start
+// again on a new connection.
 func (c *LeaderConn) StartSession(to Leader) {
 	c.EndSession()
 	c.mu.Lock()
@@ -131,11 +134,11 @@ type sessionSnapshot struct {
 func (c *LeaderConn) snapshotSessions() sessionSnapshot {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	m := sessionSnapshot{c.leader, c.sessionCount, c.pastSessionsDuration}
+	snapshot := sessionSnapshot{c.leader, c.sessionCount, c.pastSessionsDuration}
 	if !c.sessionStartedAt.IsZero() {
-		m.totalSessionTime += c.now().Sub(c.sessionStartedAt)
+		snapshot.totalSessionTime += c.now().Sub(c.sessionStartedAt)
 	}
-	return m
+	return snapshot
 }
 
 func (c *LeaderConn) now() time.Time {
@@ -149,44 +152,52 @@ func (c *LeaderConn) now() time.Time {
 type failureCounter struct {
 	leader                   *Leader
 	count                    int
-	sessionTimeAtLastFailure time.Duration // the uptime at the last failure that counted
+	sessionTimeAtLastFailure time.Duration // totalSessionTime at the last failure that counted
 	lastFailedSession        int           // the session in which that failed try began
 }
 
+// recordFailure counts a failed try, given snapshots from its start and its end. A failure doesn't count if no leader
+// is known, or if it follows the previous one too closely.
 func (f *failureCounter) recordFailure(began, ended sessionSnapshot) {
-	if f.leader != nil && (f.count == 0 || ended.totalSessionTime-f.sessionTimeAtLastFailure >= minFailureInterval) {
-		f.count++
-		f.sessionTimeAtLastFailure = ended.totalSessionTime
-		f.lastFailedSession = began.sessionCount
+	isSameInterruption := f.count > 0 && ended.totalSessionTime-f.sessionTimeAtLastFailure < minFailureInterval
+	if f.leader == nil || isSameInterruption {
+		return
 	}
+	f.count++
+	f.sessionTimeAtLastFailure = ended.totalSessionTime
+	f.lastFailedSession = began.sessionCount
 }
 
+// mayTryAgain reports whether the call is within its limit, which is higher if a new session has begun since it failed.
 func (f *failureCounter) mayTryAgain(now sessionSnapshot) bool {
 	wasOutage := now.sessionCount != f.lastFailedSession
 	return f.count < maxCallFailures || wasOutage && f.count < maxFailuresDuringOutages
 }
 
-// CallWithRetry repeats a call until it succeeds or fails permanently, or ctx ends. If the call keeps failing because of the
-// network or the store, the error wraps ErrTransferAbandoned. Each use of Retry has its own count, so a transfer that can resume uses
-// it once for each chunk.
+// CallWithRetry repeats a call until it succeeds or fails permanently, or ctx ends. If the call keeps failing because
+// of the network or the store, the error wraps ErrTransferAbandoned. Each use of CallWithRetry has its own count, so a
+// transfer that can resume uses it once for each chunk.
 func (c *LeaderConn) CallWithRetry(ctx context.Context, call func(grpc.ClientConnInterface) error) (err error) {
-	var failed failureCounter
+	var failures failureCounter
 	for {
 		now := c.snapshotSessions()
-		if now.leader != failed.leader {
-			failed = failureCounter{leader: now.leader}
+		if now.leader != failures.leader {
+			failures = failureCounter{leader: now.leader}
 		}
-		if failed.mayTryAgain(now) {
+
+		if failures.mayTryAgain(now) {
 			err = c.callOnce(call)
 			if !isRetryable(err) || ctx.Err() != nil {
 				return err
 			}
+			// An outage of the whole store doesn't count (see outage.go).
 			if extractFailureReason(err) != reasonLogStalled {
-				failed.recordFailure(now, c.snapshotSessions())
+				failures.recordFailure(now, c.snapshotSessions())
 			}
-		} else if now.totalSessionTime-failed.sessionTimeAtLastFailure >= giveUpGracePeriod {
+		} else if now.totalSessionTime-failures.sessionTimeAtLastFailure >= giveUpGracePeriod {
 			return c.abandonTransfer(ctx, now.leader, err)
 		}
+
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -195,6 +206,7 @@ func (c *LeaderConn) CallWithRetry(ctx context.Context, call func(grpc.ClientCon
 	}
 }
 
+// abandonTransfer reports that a call has been given up, and returns an error with advice that fits its last failure.
 func (c *LeaderConn) abandonTransfer(ctx context.Context, leader *Leader, last error) error {
 	err := fmt.Errorf("%w, because the link to the coordinator keeps failing (%s): check the MTU, firewalls and proxies on the way to %s",
 		ErrTransferAbandoned, api.AsError(last).Message, leader.Address)
@@ -215,6 +227,7 @@ func (c *LeaderConn) callOnce(call func(grpc.ClientConnInterface) error) error {
 	if err != nil {
 		return rpc.Errorf(api.Unavailable, "%v", err)
 	}
+
 	err = call(conn)
 	if err != nil && api.CodeOf(err) == api.NotLeader {
 		c.mu.Lock()
@@ -232,6 +245,7 @@ func (c *LeaderConn) getOrDialConn() (Conn, error) {
 	if c.leader == nil {
 		return nil, errors.New("no coordinator is known yet")
 	}
+
 	if c.conn == nil {
 		conn, err := c.Dial(c.leader.Address)
 		if err != nil {

@@ -16,14 +16,14 @@ import (
 // A transfer must outlast an outage of the store, but one unreadable object must not hang its job. A worker cannot tell
 // these cases apart, whereas the leader can, because its log is in the same store:
 //
-//  1. If a worker's direct access fails, the worker repeats the call through the coordinator. See Fallback.
+//  1. If a worker's direct access fails, the worker repeats the call through the coordinator. See FallbackStore.
 //  2. If the call fails there too, the leader writes a log entry, and delays its response until that entry is durable.
 //     The worker therefore waits for the whole outage, without sending its data again and again.
-//  3. The response is UNAVAILABLE, so the Link repeats the call. The failure counts toward the Link's limit, unless the
-//     log has stalled in step 2.
+//  3. The response is UNAVAILABLE, so LeaderConn repeats the call. The failure counts toward its limit, unless the log
+//     has stalled in step 2.
 
-// AwaitLogWriteFunc writes an entry to the leader's log, waits until it is durable, and reports whether the log has stalled in
-// the meantime. It fails if ctx ends, or if the coordinator does not lead.
+// AwaitLogWriteFunc writes an entry to the leader's log, waits until it is durable, and reports whether the log has
+// stalled in the meantime. It fails if ctx ends, or if the coordinator does not lead.
 type AwaitLogWriteFunc func(ctx context.Context) (stalled bool, err error)
 
 // storeFailureReason says, in the ErrorInfo of a status, why the coordinator could not use its store.
@@ -37,7 +37,7 @@ const (
 )
 
 // isStoreFailure reports whether an error means that a store is not working. A missing object or a full disk is not a
-// fault, because repeating the call would give the same answer.
+// failure of the store, because repeating the call would give the same result.
 func isStoreFailure(ctx context.Context, err error) bool {
 	if err == nil || err == io.EOF || ctx.Err() != nil {
 		return false
@@ -50,8 +50,10 @@ func isStoreFailure(ctx context.Context, err error) bool {
 	return true
 }
 
-// awaitStoreRecovery converts the error of a call to a gRPC status. If the store is at fault, it first waits for the log.
+// awaitStoreRecovery converts the error of a call to a gRPC status. If the store has failed, it first waits until the
+// log can be written (step 2 above).
 func (s *readOnlyService) awaitStoreRecovery(ctx context.Context, cause error) error {
+	// An error that already has a specific status, such as a denied authorization, is not a failure of the store.
 	code := status.Code(cause)
 	isRefusal := code != codes.Unknown && code != codes.Unavailable
 	if s.awaitLogWrite == nil || isRefusal || !isStoreFailure(ctx, cause) {
@@ -66,11 +68,11 @@ func (s *readOnlyService) awaitStoreRecovery(ctx context.Context, cause error) e
 	if stalled {
 		info.Reason = string(reasonLogStalled)
 	}
-	fault, err := status.New(codes.Unavailable, cause.Error()).WithDetails(info)
+	unavailable, err := status.New(codes.Unavailable, cause.Error()).WithDetails(info)
 	if err != nil {
 		return toRPCError(err)
 	}
-	return fault.Err()
+	return unavailable.Err()
 }
 
 // extractFailureReason returns the reason that awaitStoreRecovery has put into an error, or "".

@@ -51,18 +51,23 @@ type AuthorizePeerReadFunc func(context.Context, *workpb.CheckReaderRequest) err
 // ReadFunc is the type of store.Store's Read.
 type ReadFunc func(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
 
-// RegisterServer serves the objects of jobs on a gRPC server. If awaitLogWrite is nil, clients don't retry a failure of the store.
-func RegisterServer(server grpc.ServiceRegistrar, objects store.Store, authorize AuthorizeFunc, checkReader AuthorizePeerReadFunc, awaitLog AwaitLogWriteFunc) {
-	reads := readOnlyService{readObject: objects.Read, authorize: authorize, awaitLogWrite: awaitLog}
-	workpb.RegisterStoreServiceServer(server, &storeService{reads, objects, checkReader})
+// RegisterServer serves the objects of jobs on a gRPC server. If awaitLogWrite is nil, clients don't retry a failure of
+// the store.
+func RegisterServer(
+	server grpc.ServiceRegistrar, objects store.Store,
+	authorize AuthorizeFunc, authorizePeerRead AuthorizePeerReadFunc, awaitLogWrite AwaitLogWriteFunc,
+) {
+	reads := readOnlyService{readObject: objects.Read, authorize: authorize, awaitLogWrite: awaitLogWrite}
+	workpb.RegisterStoreServiceServer(server, &storeService{reads, objects, authorizePeerRead})
 }
 
-// NewReadOnlyServer returns a StoreService that serves only ReadObject. Workers use it to serve the outputs that they hold
-// on their own disk.
+// NewReadOnlyServer returns a StoreService that serves only ReadObject. Workers use it to serve the outputs that they
+// hold on their own disk.
 func NewReadOnlyServer(read ReadFunc, authorize AuthorizeFunc) workpb.StoreServiceServer {
 	return &readOnlyService{readObject: read, authorize: authorize}
 }
 
+// readOnlyService implements the part of StoreService that both workers and coordinators serve.
 type readOnlyService struct {
 	workpb.UnimplementedStoreServiceServer
 	readObject    ReadFunc
@@ -70,6 +75,7 @@ type readOnlyService struct {
 	awaitLogWrite AwaitLogWriteFunc // may be nil
 }
 
+// storeService is the coordinator's complete StoreService.
 type storeService struct {
 	readOnlyService
 	store             store.Store
@@ -93,6 +99,7 @@ func (s *storeService) CreateObject(stream grpc.ClientStreamingServer[workpb.Cre
 	if err := s.checkAccess(stream.Context(), OpCreate, first.GetName(), first.GetLease()); err != nil {
 		return err
 	}
+
 	if err := s.store.Create(stream.Context(), first.GetName(), &uploadStreamReader{stream, first.GetData()}); err != nil {
 		return s.awaitStoreRecovery(stream.Context(), err)
 	}
@@ -125,6 +132,7 @@ func (s *readOnlyService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.Se
 	if err := s.checkAccess(stream.Context(), OpRead, r.GetName(), r.GetLease()); err != nil {
 		return err
 	}
+
 	length := int64(-1)
 	if r.Length != nil {
 		length = r.GetLength()
@@ -132,11 +140,13 @@ func (s *readOnlyService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.Se
 	if r.GetOffset() < 0 || r.Length != nil && length < 0 {
 		return rpc.Errorf(api.Invalid, "read %d bytes of %s from %d: neither can be negative", length, r.GetName(), r.GetOffset())
 	}
+
 	object, err := s.readObject(stream.Context(), r.GetName(), r.GetOffset(), length)
 	if err != nil {
 		return s.awaitStoreRecovery(stream.Context(), err)
 	}
 	defer object.Close()
+
 	chunk := make([]byte, readChunkBytes)
 	for {
 		n, err := protocol.ReadChunk(object, chunk)
@@ -170,6 +180,7 @@ func (s *storeService) ListObjects(ctx context.Context, r *workpb.ListObjectsReq
 	if err := s.authorize(ctx, OpList, r.GetPrefix(), r.GetLease()); err != nil {
 		return nil, s.awaitStoreRecovery(ctx, err)
 	}
+
 	page := &workpb.ListObjectsResponse{}
 	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetStartAfter()) {
 		page.HasMore = len(page.Names) == namesPerPage
@@ -192,9 +203,13 @@ func (s *readOnlyService) checkAccess(ctx context.Context, op Op, name string, l
 	if len(name) > maxNameBytes || !isServed || !fs.ValidPath(name) {
 		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Truncate(name, maxNameBytes))
 	}
-	if op != OpRead && strings.HasPrefix(strings.ToLower(name)+"/", jobdata.UploadPrefix(jobdata.JobIDFromName(name))) {
+
+	// Compare in lower case, because the store's file system may ignore case.
+	isUpload := strings.HasPrefix(strings.ToLower(name)+"/", jobdata.UploadPrefix(jobdata.JobIDFromName(name)))
+	if op != OpRead && isUpload {
 		return rpc.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
 	}
+
 	err := s.authorize(ctx, op, name, lease)
 	if isBookmarkFolder(path.Dir(name)) { // authorization reads the bookmark's owner from the store
 		return s.awaitStoreRecovery(ctx, err)

@@ -10,17 +10,20 @@ import (
 // ErrOutputLost means that Create was interrupted, and has no copy of the content to send again.
 var ErrOutputLost = errors.New("the output can't be sent again")
 
-// spoolingReader copies content to a temporary file as it is read, so that it can be sent again.
+// spoolingReader copies content to a temporary file as it is read, so that an interrupted upload can be sent again
+// although its source can be read only once. A retry replays the file, and then continues with the unread content.
+//
+// The copy is best effort. If the file can't be written, the first try continues without it, and only a retry fails.
 type spoolingReader struct {
 	content      io.Reader
 	readErr      error    // the error or io.EOF that reading the content has returned
 	file         *os.File // nil if there is no complete copy
 	fileErr      error    // why the file could not be written
 	spooledBytes int64    // the number of bytes in the file
-	openCount    int      // how often open has succeeded
+	openCount    int      // how often openFromStart has succeeded
 }
 
-// newSpoolingReader returns a spool whose file is in a folder.
+// newSpoolingReader returns a reader whose copy is an unlinked file in the given folder.
 func newSpoolingReader(folder string, content io.Reader) *spoolingReader {
 	s := &spoolingReader{content: content}
 	s.file, s.fileErr = os.CreateTemp(folder, "sent-")
@@ -43,8 +46,8 @@ func (s *spoolingReader) openFromStart() (io.Reader, error) {
 	return io.MultiReader(io.NewSectionReader(s.file, 0, s.spooledBytes), s), nil
 }
 
-// outputLostError explains why there is no copy. It doesn't wrap the file's error, which would classify the attempt as having
-// found a full disk.
+// outputLostError explains why there is no copy. It doesn't wrap the file's error, which would make callers treat the
+// failure as a full disk.
 func (s *spoolingReader) outputLostError() error {
 	if s.fileErr == nil {
 		return ErrOutputLost
@@ -57,6 +60,7 @@ func (s *spoolingReader) Read(into []byte) (int, error) {
 	if s.readErr != nil {
 		return 0, s.readErr
 	}
+
 	n, err := s.content.Read(into)
 	s.readErr = err
 	if s.file != nil {

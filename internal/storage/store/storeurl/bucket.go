@@ -26,7 +26,7 @@ func toStoreError(action, name string, err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case !ok:
+	case !ok: // the error of the context or of the content
 	case failed.Kind == fs.ErrExist:
 		err = store.ErrExists
 	case failed.Kind == fs.ErrNotExist:
@@ -42,6 +42,7 @@ func (s bucketStore) Create(ctx context.Context, name string, content io.Reader)
 	if err := store.CheckName(name); err != nil {
 		return err
 	}
+
 	source := &errorRecordingReader{Reader: content}
 	err := s.bucket.Create(ctx, name, source)
 	// If reading the content failed, wrap that error unchanged, because it may come from a bucket that the job
@@ -96,7 +97,7 @@ func (r objectReader) Read(p []byte) (int, error) {
 func (s bucketStore) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		if strings.Contains("/"+prefix, "/../") {
-			// No object has ".." in its name. Don't ask the server, because some servers answer with an error.
+			// No object has ".." in its name. Don't send the request, because some servers respond with an error.
 			return
 		}
 		for o, err := range s.bucket.List(ctx, prefix, after, false) {

@@ -72,8 +72,8 @@ func startChild(t *testing.T, job, location string) childProcess {
 
 const contestedObjects = 100
 
-// raceToCreate races another process to create the same objects, and prints the name of each object that it has created. It
-// starts when it reads a byte from standard input.
+// raceToCreate races another process to create the same objects, and prints the name of each object that it has
+// created. It starts when it reads a byte from standard input.
 func raceToCreate(ctx context.Context, s store.Store) error {
 	fmt.Println("ready")
 	if _, err := os.Stdin.Read(make([]byte, 1)); err != nil {

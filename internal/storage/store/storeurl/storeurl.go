@@ -26,6 +26,7 @@ func Open(ctx context.Context, path string) (store.Store, error) {
 	if !location.IsURL(path) {
 		return store.OpenFolder(path)
 	}
+
 	l, settings, err := bucket.ParseSettings(path)
 	if err != nil {
 		return nil, fmt.Errorf("open the store: %w", err)
@@ -34,6 +35,8 @@ func Open(ctx context.Context, path string) (store.Store, error) {
 	if err != nil {
 		return nil, toStoreError("open the store", l.String(), err)
 	}
+
+	// Opening a bucket sends no request, so list one object to check that the bucket is reachable.
 	for _, err := range s.List(ctx, "", "") {
 		if err != nil {
 			s.Close()
@@ -44,7 +47,7 @@ func Open(ctx context.Context, path string) (store.Store, error) {
 	return s, nil
 }
 
-// OpenForReading opens a store that exists, for reading. Unlike Store, it writes nothing.
+// OpenForReading opens a store that exists, for reading. Unlike Open, it writes nothing.
 func OpenForReading(ctx context.Context, path string) (store.Store, error) {
 	if location.IsURL(path) {
 		return Open(ctx, path)
@@ -56,11 +59,13 @@ func openBucket(l location.Location, settings bucket.Settings) (store.Store, err
 	if l.IsWeb() {
 		return nil, errors.New("a web server can only be read; " + storeLocationAdvice)
 	}
+
 	settings.IsClusterStore = true
 	b, err := bucket.Open(l, settings)
 	if err != nil {
 		return nil, err
 	}
+
 	folder := strings.Trim(l.Key, "/")
 	if folder == "" {
 		return bucketStore{b}, nil

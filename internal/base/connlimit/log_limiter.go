@@ -8,7 +8,7 @@ import (
 const (
 	// maxLogKeys limits the keys that a LogLimiter remembers.
 	maxLogKeys = 1_000
-	// maxLogLinesPerInterval limits the total number of lines in each logInterval. A limit per key is not enough,
+	// maxLogLinesPerInterval limits the total number of lines in each logRepeatInterval. A limit per key is not enough,
 	// because a peer can cause events with many different keys.
 	maxLogLinesPerInterval = 100
 )
@@ -36,14 +36,14 @@ func (l *LogLimiter) Allow(key string, now time.Time) (suppressed int, ok bool) 
 
 	// Apply the limit per key.
 	last, known := l.statesByKey[key]
-	if known && now.Sub(last.lastLoggedAt) < logInterval {
+	if known && now.Sub(last.lastLoggedAt) < logRepeatInterval {
 		last.suppressedCount++
 		l.statesByKey[key] = last
 		return 0, false
 	}
 
 	// Apply the limit for all keys together.
-	if now.Sub(l.intervalStartedAt) >= logInterval {
+	if now.Sub(l.intervalStartedAt) >= logRepeatInterval {
 		l.intervalStartedAt = now
 		l.linesInInterval = 0
 	}

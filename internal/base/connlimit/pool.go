@@ -13,8 +13,8 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// logInterval is the minimum time before the same warning is logged again.
-const logInterval = time.Minute
+// logRepeatInterval is the minimum time before the same warning is logged again.
+const logRepeatInterval = time.Minute
 
 // Pool holds a bounded number of connections. When the pool is full, it closes a connection of the peer with the
 // most connections, so that one peer can't lock the others out.
@@ -44,7 +44,7 @@ func NewPool(size int, log *slog.Logger, warning string) *Pool {
 		capacity:        size,
 		log:             log,
 		overflowWarning: warning,
-		warningLimiter:  rate.Sometimes{Interval: logInterval},
+		warningLimiter:  rate.Sometimes{Interval: logRepeatInterval},
 		connsByPeer:     map[string][]*pooledConn{},
 	}
 }

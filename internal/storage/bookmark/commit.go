@@ -95,7 +95,7 @@ func CommitInOneStep(ctx context.Context, s store.Store, d *workpb.BookmarkDraft
 func AmendCommit(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, change *workpb.BookmarkChange) error {
 	var replaced []string
 	v, err := updateState(ctx, s, d.GetMarker().GetId(), func(v stateVersion) error {
-		if v.GetPending() != nil || !proto.Equal(v.GetDone().GetMarker(), d.GetMarker()) || !v.hasAllObjects(change) {
+		if v.GetPending() != nil || !proto.Equal(v.GetDone().GetMarker(), d.GetMarker()) || !v.allReferencedObjectsExist(change) {
 			return ErrConcurrentChange
 		}
 		replaced = append(replaced, referencedObjectNames(v.Done)...)
@@ -107,9 +107,9 @@ func AmendCommit(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, ch
 		return err
 	}
 
-	// deleteUnusedObjects keeps objects that were written for a later commit number, as those of an earlier amendment
+	// deleteUnreferencedObjects keeps objects that were written for a later commit number, as those of an earlier amendment
 	// were, so delete the replaced objects explicitly.
-	v.deleteUnusedObjects(ctx, s)
+	v.deleteUnreferencedObjects(ctx, s)
 	for _, name := range replaced {
 		if !slices.Contains(referencedObjectNames(v.Done), name) {
 			_ = s.Delete(ctx, bookmarkFolder(v.GetId())+name) // if this fails, the next commit deletes the object
@@ -124,7 +124,7 @@ func updateAndCollectGarbage(ctx context.Context, s store.Store, id string, chan
 	if err != nil {
 		return err
 	}
-	v.deleteUnusedObjects(ctx, s)
+	v.deleteUnreferencedObjects(ctx, s)
 	return nil
 }
 
@@ -136,9 +136,9 @@ func (v stateVersion) isCommitDone(m *workpb.BookmarkMarker) bool {
 	return slices.Contains(v.DoneTags, m.GetTag())
 }
 
-// hasAllObjects reports whether all objects that the changes refer to still exist. They are missing if the bookmark was
+// allReferencedObjectsExist reports whether all objects that the changes refer to still exist. They are missing if the bookmark was
 // removed in the meantime.
-func (v stateVersion) hasAllObjects(changes ...*workpb.BookmarkChange) bool {
+func (v stateVersion) allReferencedObjectsExist(changes ...*workpb.BookmarkChange) bool {
 	for _, c := range changes {
 		for _, o := range c.GetObjects() {
 			if _, found := slices.BinarySearch(v.objectNames, o.GetName()); !found {
@@ -160,7 +160,7 @@ func (v stateVersion) beginCommit(d *workpb.BookmarkDraft, r JobResult) error {
 	followsLastCommit := v.GetPending() == nil && v.GetDone().GetMarker().GetTag() == d.GetBaseTag()
 	wasAborted := slices.Contains(v.VoidTags, d.GetMarker().GetTag())
 	isNewOrSameOwner := v.number == 0 || v.GetOwner() == d.GetOwner()
-	if !followsLastCommit || wasAborted || !isNewOrSameOwner || !v.hasAllObjects(changes...) {
+	if !followsLastCommit || wasAborted || !isNewOrSameOwner || !v.allReferencedObjectsExist(changes...) {
 		return ErrConcurrentChange
 	}
 

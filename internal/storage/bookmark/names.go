@@ -24,8 +24,8 @@ import (
 const RootPrefix = "bookmarks/"
 
 const (
-	unnamedIDPrefix = "bu"
-	idRegexpSource  = `bu[0-9a-f]{14}|bk[0-9a-f]{18}`
+	unnamedBookmarkIDPrefix = "bu"
+	idRegexpSource          = `bu[0-9a-f]{14}|bk[0-9a-f]{18}`
 )
 
 var (
@@ -39,15 +39,15 @@ var (
 // the same for all users. An output has at most one marker for each prefix.
 func IDPrefixForName(name string) string {
 	if name == "" {
-		return unnamedIDPrefix
+		return unnamedBookmarkIDPrefix
 	}
 	return fmt.Sprintf("bk%.5x", sha256.Sum256([]byte(name)))
 }
 
 // ExtractIDPrefix returns the prefix of a bookmark's ID, as defined by IDPrefixForName.
 func ExtractIDPrefix(id string) string {
-	if strings.HasPrefix(id, unnamedIDPrefix) {
-		return unnamedIDPrefix
+	if strings.HasPrefix(id, unnamedBookmarkIDPrefix) {
+		return unnamedBookmarkIDPrefix
 	}
 	// The prefixes of all names have the same length.
 	return id[:min(len(id), len(IDPrefixForName("any")))]
@@ -58,8 +58,8 @@ func NamedID(owner, name string) string {
 	return fmt.Sprintf("%s%.4x", IDPrefixForName(name), sha256.Sum256([]byte(owner)))
 }
 
-func unnamedID(seed ...any) string {
-	return fmt.Sprintf("%s%.7x", unnamedIDPrefix, sha256.Sum256(fmt.Appendln(nil, seed...)))
+func unnamedBookmarkID(seed ...any) string {
+	return fmt.Sprintf("%s%.7x", unnamedBookmarkIDPrefix, sha256.Sum256(fmt.Appendln(nil, seed...)))
 }
 
 // IsValidID reports whether a string has the syntax of a bookmark's ID.

@@ -29,7 +29,7 @@ func PutObject(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, cont
 		number++ // the draft's own commit is done, so protect the object until the next one
 	}
 
-	name := fmt.Sprintf(dataNameFormat, number, strings.ToLower(rand.Text()))
+	name := fmt.Sprintf(dataObjectNameFormat, number, strings.ToLower(rand.Text()))
 	counted := &checksumReader{source: content}
 	err := s.Create(ctx, bookmarkFolder(d.GetMarker().GetId())+name, counted)
 	return &workpb.BookmarkObject{Name: name, Bytes: counted.bytesRead, Checksum: counted.checksum}, err

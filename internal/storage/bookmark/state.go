@@ -24,11 +24,11 @@ import (
 // Each version consists of a format version, a bookmarkpb.State and a CRC-32 of both.
 
 const (
-	stateNameFormat = "state-%012d"
-	// dataNameFormat is the format for the name of a data object. The name has two parts: the number of the first
+	stateObjectNameFormat = "state-%012d"
+	// dataObjectNameFormat is the format for the name of a data object. The name has two parts: the number of the first
 	// commit that may refer to the object, and a random string.
-	dataNameFormat = "data-%012d-%s"
-	maxStateBytes  = 64 << 20
+	dataObjectNameFormat = "data-%012d-%s"
+	maxStateBytes        = 64 << 20
 	// maxConflictRetries limits the attempts to read or change a state while other jobs keep changing it.
 	maxConflictRetries = 16
 )
@@ -78,7 +78,7 @@ func tryLoadLatestVersion(ctx context.Context, s store.Store, id string) (stateV
 		return v, nil
 	}
 
-	data, err := store.ReadAll(ctx, s, bookmarkFolder(id)+fmt.Sprintf(stateNameFormat, v.number), 0, maxStateBytes)
+	data, err := store.ReadAll(ctx, s, bookmarkFolder(id)+fmt.Sprintf(stateObjectNameFormat, v.number), 0, maxStateBytes)
 	if err != nil {
 		return v, err
 	}
@@ -143,7 +143,7 @@ func updateState(ctx context.Context, s store.Store, id string, change func(stat
 		if err != nil {
 			return v, err
 		}
-		name := bookmarkFolder(id) + fmt.Sprintf(stateNameFormat, v.number+1)
+		name := bookmarkFolder(id) + fmt.Sprintf(stateObjectNameFormat, v.number+1)
 		err = s.Create(ctx, name, bytes.NewReader(appendChecksum(store.PrependFormatVersion(body))))
 		if err != nil && !errors.Is(err, store.ErrExists) {
 			return v, err
@@ -152,9 +152,9 @@ func updateState(ctx context.Context, s store.Store, id string, change func(stat
 	return stateVersion{}, ErrConcurrentChange
 }
 
-// deleteUnusedObjects deletes the older versions of the state, and the data objects that no commit can refer to any
+// deleteUnreferencedObjects deletes the older versions of the state, and the data objects that no commit can refer to any
 // more. If a deletion fails, the next call tries again.
-func (v stateVersion) deleteUnusedObjects(ctx context.Context, s store.Store) {
+func (v stateVersion) deleteUnreferencedObjects(ctx context.Context, s store.Store) {
 	used := slices.Concat(referencedObjectNames(v.GetDone()), referencedObjectNames(v.GetPending()))
 	for _, name := range v.objectNames {
 		versionNumber := parseObjectNumber(name, "state")
@@ -187,7 +187,7 @@ func referencedObjectNames(c *bookmarkpb.Commit) (names []string) {
 // behind. The second result is the ID of a previous bookmark for this output, or "".
 func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlier string, _ error) {
 	for i := range maxConflictRetries {
-		id := unnamedID(owner, output, i)
+		id := unnamedBookmarkID(owner, output, i)
 		switch state, err := Load(ctx, s, id); {
 		case errors.Is(err, store.ErrDamaged): // the ID is taken, so try the next one
 		case err != nil, state.GetDone() == nil:
@@ -195,7 +195,7 @@ func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlie
 		}
 		earlier = id
 	}
-	return unnamedID(rand.Text()), earlier, nil
+	return unnamedBookmarkID(rand.Text()), earlier, nil
 }
 
 // Summary describes a bookmark. If the bookmark is unreadable, only the ID is set in State.

@@ -51,20 +51,20 @@ func PutStateChanges(ctx context.Context, s store.Store, id string, epoch uint64
 // Open returns a reader for the object, which fails at the end if the content doesn't match its checksum. The error is
 // store.ErrDamaged if the object is missing. The reference is validated first, because it may come from an output that
 // others can write to.
-func (c StateChangesRef) Open(ctx context.Context, s store.Store) (io.ReadCloser, error) {
-	if !IsValidID(c.Bookmark) || !stateChangesNamePattern().MatchString(c.Name) {
+func (r StateChangesRef) Open(ctx context.Context, s store.Store) (io.ReadCloser, error) {
+	if !IsValidID(r.Bookmark) || !stateChangesNamePattern().MatchString(r.Name) {
 		return nil, fmt.Errorf("the output's committed offsets are %w: they name no object of a bookmark", store.ErrDamaged)
 	}
 
-	from, err := s.Read(ctx, bookmarkFolder(c.Bookmark)+c.Name, 0, -1)
+	from, err := s.Read(ctx, bookmarkFolder(r.Bookmark)+r.Name, 0, -1)
 	if errors.Is(err, store.ErrMissing) {
-		return nil, damageError(c.Bookmark, c.Name+" is missing")
+		return nil, damageError(r.Bookmark, r.Name+" is missing")
 	} else if err != nil {
 		return nil, err
 	}
 
-	want := &workpb.BookmarkObject{Name: c.Name, Bytes: c.Bytes, Checksum: c.Checksum}
-	return &verifyingReader{checksumReader{source: from}, from, c.Bookmark, want}, nil
+	want := &workpb.BookmarkObject{Name: r.Name, Bytes: r.Bytes, Checksum: r.Checksum}
+	return &verifyingReader{checksumReader{source: from}, from, r.Bookmark, want}, nil
 }
 
 // DeleteStateChanges deletes a bookmark's changes up to and including an epoch. If that fails, a later call deletes

@@ -71,10 +71,10 @@ type cloudBucket struct {
 	*serverState
 	provider cloudProvider
 
-	newClient      clientFactory
-	clientLock     chan struct{} // a mutex whose wait can be cancelled by a context
-	currentClient  atomic.Pointer[providerClient]
-	isKnownToExist atomic.Bool // the bucket is known to exist, so a 404 means a missing object
+	newClient            clientFactory
+	clientLock           chan struct{} // a mutex whose wait can be cancelled by a context
+	currentClient        atomic.Pointer[providerClient]
+	isBucketKnownToExist atomic.Bool // the bucket is known to exist, so a 404 means a missing object
 }
 
 // getOrRefreshClient returns the current client. If there is no client yet, it looks up the credentials and creates
@@ -132,7 +132,7 @@ func (b *cloudBucket) runWithCredentials(ctx context.Context, request func(provi
 // checks whether the whole bucket is missing, and reports that instead. A 404 response doesn't always distinguish the
 // two cases. Any other error is returned unchanged.
 func (b *cloudBucket) detectMissingBucket(ctx context.Context, c providerClient, result error) error {
-	if hasClass(result, classObjectMissing) && !b.isKnownToExist.Load() {
+	if hasClass(result, classObjectMissing) && !b.isBucketKnownToExist.Load() {
 		// Any list request shows whether the bucket exists. Use a prefix that is unlikely to match any object, and
 		// that is inside the opened location.
 		_, _, err := c.listPage(ctx, listRequest{prefix: path.Join(b.location.Key, "_none")})
@@ -141,7 +141,7 @@ func (b *cloudBucket) detectMissingBucket(ctx context.Context, c providerClient,
 		}
 	}
 	if result == nil || hasClass(result, classObjectMissing) {
-		b.isKnownToExist.Store(true)
+		b.isBucketKnownToExist.Store(true)
 	}
 	return result
 }

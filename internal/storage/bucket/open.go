@@ -69,7 +69,7 @@ func Open(l location.Location, s Settings) (Bucket, error) {
 	}
 	server := newServerState(l, s.IsClusterStore)
 	if l.IsWeb() {
-		return openWeb(server, s.CheckRedirect), nil
+		return openWebBucket(server, s.CheckRedirect), nil
 	}
 
 	provider := providersByScheme[l.Scheme]

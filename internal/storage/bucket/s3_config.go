@@ -49,7 +49,7 @@ func openS3(name string, s Settings, t limitedTransport) (clientFactory, error) 
 			redirectedRegion: redirected,
 			transport:        withCABundle(t, cfg),
 		}
-		if hasCredentials(ctx, cfg.Credentials) {
+		if hasAWSCredentials(ctx, cfg.Credentials) {
 			c.credentials = cfg.Credentials
 		}
 		return c, ctx.Err()
@@ -93,9 +93,9 @@ func withCABundle(t limitedTransport, cfg aws.Config) limitedTransport {
 	return t
 }
 
-// hasCredentials reports whether AWS credentials are available: either they are configured, or the machine has an
+// hasAWSCredentials reports whether AWS credentials are available: either they are configured, or the machine has an
 // EC2 instance role.
-func hasCredentials(ctx context.Context, provider aws.CredentialsProvider) bool {
+func hasAWSCredentials(ctx context.Context, provider aws.CredentialsProvider) bool {
 	if !aws.IsCredentialsProvider(provider, (*ec2rolecreds.Provider)(nil)) {
 		return true
 	}

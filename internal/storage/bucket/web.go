@@ -23,7 +23,7 @@ type webBucket struct {
 	http *http.Client
 }
 
-func openWeb(s *serverState, check func(url string) error) *webBucket {
+func openWebBucket(s *serverState, check func(url string) error) *webBucket {
 	return &webBucket{s, &http.Client{
 		Transport:     limitedTransport{s, sharedHTTPTransport},
 		CheckRedirect: func(next *http.Request, via []*http.Request) error { return checkRedirect(next, via, check) },

@@ -15,14 +15,14 @@ import (
 var ErrUnsuitable = errors.New("this storage is unsuitable as a store")
 
 const (
-	checkFolder         = "check" // the folder for the objects of CheckGuarantees
-	staleCheckObjectAge = 24 * time.Hour
+	guaranteeCheckFolder = "check" // the folder for the objects of CheckGuarantees
+	staleCheckObjectAge  = 24 * time.Hour
 )
 
 // CheckGuarantees tests the guarantees of Store, as far as one process can. Leader election depends on them, and some
 // servers that imitate S3 ignore the conditions on writes. It takes about 500 requests, and deletes its objects.
 func CheckGuarantees(ctx context.Context, s Store) error {
-	c := guaranteeChecker{WithPrefix(s, checkFolder+"/"+rand.Text())}
+	c := guaranteeChecker{WithPrefix(s, guaranteeCheckFolder+"/"+rand.Text())}
 	for _, step := range []func() error{
 		func() error { return c.checkCreateReadList(ctx) },
 		func() error { return c.checkNoOverwrite(ctx) },
@@ -124,7 +124,7 @@ func (c guaranteeChecker) expectContent(ctx context.Context, name, want string) 
 // deleteStaleCheckObjects deletes the objects of interrupted checks. It takes the store's current time
 // from the newest object, which this check has just created.
 func deleteStaleCheckObjects(ctx context.Context, s Store) error {
-	all, err := listAll(ctx, WithPrefix(s, checkFolder))
+	all, err := listAll(ctx, WithPrefix(s, guaranteeCheckFolder))
 	if err != nil {
 		return err
 	}
@@ -135,7 +135,7 @@ func deleteStaleCheckObjects(ctx context.Context, s Store) error {
 			now = o.ModifiedAt
 		}
 	}
-	return DeleteIf(ctx, s, checkFolder+"/", func(o Object) bool { return now.Sub(o.ModifiedAt) >= staleCheckObjectAge })
+	return DeleteIf(ctx, s, guaranteeCheckFolder+"/", func(o Object) bool { return now.Sub(o.ModifiedAt) >= staleCheckObjectAge })
 }
 
 // deleteAllAndVerify deletes all objects and checks that they are gone.

@@ -43,9 +43,9 @@ const (
 	tempFolder              = ".aside" // holds temporary files; not a valid object name
 	abandonedTempFileAge    = 15 * time.Minute
 	maxCachedDurableFolders = 10_000
-	// maxLinkTries limits the tries of Folder.hardLinkWithRetry, which retries if a concurrent Delete removes the
+	// maxHardLinkAttempts limits the tries of Folder.hardLinkWithRetry, which retries if a concurrent Delete removes the
 	// object's folder.
-	maxLinkTries = 100
+	maxHardLinkAttempts = 100
 )
 
 // OpenFolder opens a store in a folder. It creates the folder, but not its parent.
@@ -211,7 +211,7 @@ func (f *Folder) hardLinkWithRetry(file, name string) error {
 		if err == nil {
 			err = f.root.Link(file, name)
 		}
-		if !errors.Is(err, fs.ErrNotExist) || tries == maxLinkTries {
+		if !errors.Is(err, fs.ErrNotExist) || tries == maxHardLinkAttempts {
 			return err
 		}
 		f.forgetDurableFolders()

@@ -18,7 +18,7 @@ const (
 )
 
 // topLevelFolders are the entries that Millrace makes at the top of a store.
-var topLevelFolders = []string{tempFolder, checkFolder, "jobs", "log", "probe", "runs"}
+var topLevelFolders = []string{tempFolder, guaranteeCheckFolder, "jobs", "log", "probe", "runs"}
 
 // openPrivateRoot opens a store's folder, and denies other users access to the store. Otherwise they could read the
 // jobs' secrets, or plant a job.

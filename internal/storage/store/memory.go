@@ -39,14 +39,14 @@ type memoryObject struct {
 type chunkBuffer [][]byte
 
 // Write appends a copy of p.
-func (s *chunkBuffer) Write(p []byte) (int, error) {
-	*s = append(*s, bytes.Clone(p))
+func (b *chunkBuffer) Write(p []byte) (int, error) {
+	*b = append(*b, bytes.Clone(p))
 	return len(p), nil
 }
 
-func (s chunkBuffer) newReader() io.Reader {
-	readers := make([]io.Reader, len(s))
-	for i, p := range s {
+func (b chunkBuffer) newReader() io.Reader {
+	readers := make([]io.Reader, len(b))
+	for i, p := range b {
 		readers[i] = bytes.NewReader(p)
 	}
 	return io.MultiReader(readers...)

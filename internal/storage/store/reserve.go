@@ -34,11 +34,11 @@ func BytesAboveLogReserve(s Store) int64 {
 }
 
 // Spare returns the free bytes above the log's reserve. See BytesAboveLogReserve.
-func (f *Folder) Spare() int64 { return f.freeBytesAbove(maxLogReserveBytes) }
+func (f *Folder) Spare() int64 { return f.freeBytesAboveFloor(maxLogReserveBytes) }
 
-// freeBytesAbove returns how many bytes can be written while leaving floor bytes free. The floor is capped at the size
+// freeBytesAboveFloor returns how many bytes can be written while leaving floor bytes free. The floor is capped at the size
 // of the log's reserve.
-func (f *Folder) freeBytesAbove(floor int64) int64 {
+func (f *Folder) freeBytesAboveFloor(floor int64) int64 {
 	available, total := diskSpace(f.root.Name())
 	if total == 0 { // the file system doesn't report its size
 		return math.MaxInt64
@@ -82,7 +82,7 @@ func (r *logReserveReader) Read(p []byte) (int, error) {
 	if r.isLogSnapshot { // a snapshot lets old log entries be deleted, so it may use half of the remaining space
 		floor = r.bytesRead
 	}
-	spare := r.folder.freeBytesAbove(floor) - int64(n)
+	spare := r.folder.freeBytesAboveFloor(floor) - int64(n)
 	if spare < 0 {
 		return 0, errSpaceReservedForLog
 	}

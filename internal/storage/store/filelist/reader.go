@@ -155,31 +155,31 @@ func (r *Reader) readBlock(ctx context.Context, list *workpb.FileList, n int64) 
 }
 
 // readCachedRange returns an index or a block from the cache, or reads it from the store and verifies its hash.
-func (r *Reader) readCachedRange(ctx context.Context, p objectRange) ([]byte, error) {
+func (r *Reader) readCachedRange(ctx context.Context, key objectRange) ([]byte, error) {
 	r.mu.Lock()
-	data := r.cache[p]
+	data := r.cache[key]
 	r.mu.Unlock()
 	if data != nil {
 		return data, nil
 	}
 
-	if p.from < 0 || p.to <= p.from || p.to-p.from > maxBlockBytes {
-		return nil, store.ReportDamage(ctx, p.objectName, "it has an invalid index")
+	if key.from < 0 || key.to <= key.from || key.to-key.from > maxBlockBytes {
+		return nil, store.ReportDamage(ctx, key.objectName, "it has an invalid index")
 	}
 
-	data, err := store.ReadVerified(ctx, r.store, p.objectName, p.from, p.to-p.from, func(data []byte) bool {
+	data, err := store.ReadVerified(ctx, r.store, key.objectName, key.from, key.to-key.from, func(data []byte) bool {
 		sum := sha256.Sum256(data)
-		return string(sum[:]) == p.expectedHash && int64(len(data)) == p.to-p.from
+		return string(sum[:]) == key.expectedHash && int64(len(data)) == key.to-key.from
 	})
 	if err != nil {
 		return nil, fmt.Errorf("read the list of the job's files: %w", err)
 	}
-	r.addToCache(p, data)
+	r.addToCache(key, data)
 	return data, nil
 }
 
 // addToCache adds an index or a block to the cache. It evicts random entries to stay within maxCacheBytes.
-func (r *Reader) addToCache(p objectRange, data []byte) {
+func (r *Reader) addToCache(key objectRange, data []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for other, old := range r.cache {
@@ -189,6 +189,6 @@ func (r *Reader) addToCache(p objectRange, data []byte) {
 		r.cachedBytes -= len(old)
 		delete(r.cache, other)
 	}
-	r.cachedBytes += len(data) - len(r.cache[p])
-	r.cache[p] = data
+	r.cachedBytes += len(data) - len(r.cache[key])
+	r.cache[key] = data
 }

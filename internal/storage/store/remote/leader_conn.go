@@ -148,8 +148,8 @@ func (c *LeaderConn) now() time.Time {
 	return c.Now()
 }
 
-// failureCounter counts the failures of one call under one leader.
-type failureCounter struct {
+// callFailureCounter counts the failures of one call under one leader.
+type callFailureCounter struct {
 	leader                   *Leader
 	count                    int
 	sessionTimeAtLastFailure time.Duration // totalSessionTime at the last failure that counted
@@ -158,7 +158,7 @@ type failureCounter struct {
 
 // recordFailure counts a failed try, given snapshots from its start and its end. A failure doesn't count if no leader
 // is known, or if it follows the previous one too closely.
-func (f *failureCounter) recordFailure(began, ended sessionSnapshot) {
+func (f *callFailureCounter) recordFailure(began, ended sessionSnapshot) {
 	isSameInterruption := f.count > 0 && ended.totalSessionTime-f.sessionTimeAtLastFailure < minFailureInterval
 	if f.leader == nil || isSameInterruption {
 		return
@@ -169,7 +169,7 @@ func (f *failureCounter) recordFailure(began, ended sessionSnapshot) {
 }
 
 // mayTryAgain reports whether the call is within its limit, which is higher if a new session has begun since it failed.
-func (f *failureCounter) mayTryAgain(now sessionSnapshot) bool {
+func (f *callFailureCounter) mayTryAgain(now sessionSnapshot) bool {
 	wasOutage := now.sessionCount != f.lastFailedSession
 	return f.count < maxCallFailures || wasOutage && f.count < maxFailuresDuringOutages
 }
@@ -178,11 +178,11 @@ func (f *failureCounter) mayTryAgain(now sessionSnapshot) bool {
 // of the network or the store, the error wraps ErrTransferAbandoned. Each use of CallWithRetry has its own count, so a
 // transfer that can resume uses it once for each chunk.
 func (c *LeaderConn) CallWithRetry(ctx context.Context, call func(grpc.ClientConnInterface) error) (err error) {
-	var failures failureCounter
+	var failures callFailureCounter
 	for {
 		now := c.snapshotSessions()
 		if now.leader != failures.leader {
-			failures = failureCounter{leader: now.leader}
+			failures = callFailureCounter{leader: now.leader}
 		}
 
 		if failures.mayTryAgain(now) {

@@ -37,8 +37,8 @@ type pendingHandshake struct {
 func Listen(l net.Listener, maxHandshakes, maxAdmitted int, log *slog.Logger) *Listener {
 	limited := &Listener{
 		Listener:      l,
-		handshakePool: NewPool(maxHandshakes, log, "too many open handshakes: the host with the most loses its oldest"),
-		admittedPool:  NewPool(maxAdmitted, log, "too many connections: the peer with the most loses its newest"),
+		handshakePool: NewPool(maxHandshakes, log, "too many open handshakes: closed the oldest connection of the host that has the most"),
+		admittedPool:  NewPool(maxAdmitted, log, "too many connections: closed the newest connection of the peer that has the most"),
 	}
 	limited.admittedPool.evictsNewest = true
 	return limited

@@ -123,7 +123,7 @@ func ParseCAs(path string, text []byte) (cas []*x509.Certificate, err error) {
 // privateKeyHint returns advice for a user who has passed the CA's key instead of its certificate, and otherwise "".
 func privateKeyHint(text []byte) string {
 	if bytes.Contains(text, []byte("PRIVATE KEY")) {
-		return ", but a private key: name ca.crt, and keep ca.key to yourself"
+		return ", but a private key: specify ca.crt instead, and keep ca.key to yourself"
 	}
 	return ""
 }

@@ -53,7 +53,7 @@ func PutStateChanges(ctx context.Context, s store.Store, id string, epoch uint64
 // others can write to.
 func (r StateChangesRef) Open(ctx context.Context, s store.Store) (io.ReadCloser, error) {
 	if !IsValidID(r.Bookmark) || !stateChangesNamePattern().MatchString(r.Name) {
-		return nil, fmt.Errorf("the output's committed offsets are %w: they name no object of a bookmark", store.ErrDamaged)
+		return nil, fmt.Errorf("the output's committed offsets are %w: their reference to the stream's saved state is invalid", store.ErrDamaged)
 	}
 
 	from, err := s.Read(ctx, bookmarkFolder(r.Bookmark)+r.Name, 0, -1)

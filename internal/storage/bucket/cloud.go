@@ -284,4 +284,4 @@ func (b *cloudBucket) Delete(ctx context.Context, keys ...string) error {
 
 // errEmptyKey is the error for a write without an object name. The server would apply such a request to the bucket
 // itself.
-var errEmptyKey = &requestFailure{class: classRefused, message: "the object's name is missing after the bucket's"}
+var errEmptyKey = &requestFailure{class: classRefused, message: "the object's name is missing: add it after the bucket's name"}

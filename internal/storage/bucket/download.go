@@ -141,7 +141,7 @@ func (c *downloadCache) saveResponse(url string, resp *http.Response) (*cachedDo
 }
 
 func (c *downloadCache) tooLargeError() error {
-	return &requestFailure{class: classRefused, message: fmt.Sprintf("the server offers no ranges or no strong ETag, and downloads are limited to %d bytes at a time: "+
+	return &requestFailure{class: classRefused, message: fmt.Sprintf("the whole file must be downloaded, because the server lacks range requests or a strong ETag, but downloads are limited to %d bytes at a time: "+
 		"copy the file to a folder or a bucket, or raise the workers' --temp-bytes", c.maxBytes)}
 }
 

@@ -89,7 +89,7 @@ func parseChunkHeader(b []byte, remainingBytes int) (chunkHeader, error) {
 	case h.codec > codecBitPacked:
 		return h, errors.New("a frame has an unknown codec")
 	case !h.hasValidBodySize():
-		return h, errors.New("a piece of a frame has an invalid length")
+		return h, errors.New("a chunk of a frame has an invalid length")
 	}
 	return h, nil
 }

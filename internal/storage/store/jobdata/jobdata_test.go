@@ -198,7 +198,7 @@ func TestReader_RejectsForgedChunks(t *testing.T) {
 		"a frame can't be decompressed":            encodeChunk(maxChunkBytes, codecZstd, compressZstd(nil, make([]byte, 16<<20))),
 		"can't be decompressed":                    encodeChunk(100, codecZstd, []byte{100, 0xff}),
 		"unknown codec":                            encodeChunk(1, codecBitPacked+1, []byte{1}),
-		"a piece of a frame has an invalid length": encodeChunk(1, codecRaw, []byte{1, 2}),
+		"a chunk of a frame has an invalid length": encodeChunk(1, codecRaw, []byte{1, 2}),
 		": a frame has an invalid length":          append(encodeChunk(maxChunkBytes+2, codecRaw, text(maxChunkBytes)), encodeChunk(1, codecRaw, []byte{1})...),
 	} {
 		if _, err := readAll(newInlineReader(t, AppendFrame(data)), 100); !errors.Is(err, store.ErrDamaged) || !strings.Contains(err.Error(), want) {

@@ -276,7 +276,7 @@ func (r *Reader) NextFrameOfSingleOutput() (int64, error) {
 
 	// This was the empty frame that ends the output.
 	if _, err = r.NextFrame(); err == nil {
-		return 0, r.ReportDamage("more follows its end")
+		return 0, r.ReportDamage("it has extra data after its end")
 	}
 	return 0, err
 }

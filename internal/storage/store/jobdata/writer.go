@@ -60,7 +60,7 @@ func (w *Writer) WriteFrame(parts ...[]byte) error {
 		left += len(p)
 	}
 	if left > MaxFrameBytes {
-		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", left, MaxFrameBytes)
+		return fmt.Errorf("a batch of records has %d bytes, which exceeds the limit of %d bytes", left, MaxFrameBytes)
 	}
 
 	if w.openChunkBytes > 0 {

@@ -136,8 +136,8 @@ func (v stateVersion) isCommitDone(m *workpb.BookmarkMarker) bool {
 	return slices.Contains(v.DoneTags, m.GetTag())
 }
 
-// allReferencedObjectsExist reports whether all objects that the changes refer to still exist. They are missing if the bookmark was
-// removed in the meantime.
+// allReferencedObjectsExist reports whether all objects that the changes refer to still exist. They are missing if the
+// bookmark was removed in the meantime.
 func (v stateVersion) allReferencedObjectsExist(changes ...*workpb.BookmarkChange) bool {
 	for _, c := range changes {
 		for _, o := range c.GetObjects() {

@@ -28,8 +28,9 @@
 //   - Commits form one chain. A draft that another job has overtaken fails with [ErrConcurrentChange], however long its
 //     worker was frozen. TestBookmarkCommit_OvertakenJobCommitsNothing, TestCommit_FrozenWorkerFailsAndLeavesNoObjects.
 //   - Each input reaches the output once, wherever a commit stops, and even if its worker wakes up later or a second
-//     attempt runs beside it. TestBookmarkCommit_NextRunResolvesStoppedCommit, TestBookmarkCommit_TwoAttemptsCommitOnce,
-//     TestIncremental_SurvivesKillAtEachRename. A webhook has no marker, and may get a message twice.
+//     attempt runs beside it. TestBookmarkCommit_NextRunResolvesStoppedCommit,
+//     TestBookmarkCommit_TwoAttemptsCommitOnce, TestIncremental_SurvivesKillAtEachRename. A webhook has no marker,
+//     and may get a message twice.
 //   - Of two jobs that start from the same marker, at most one commits, even if they use different stores.
 //     TestBookmarkCommit_OnlyOneOfTwoStoresSucceeds.
 //   - An output that doesn't match its bookmark is refused, such as a restored backup, or an output whose store was

@@ -152,8 +152,8 @@ func updateState(ctx context.Context, s store.Store, id string, change func(stat
 	return stateVersion{}, ErrConcurrentChange
 }
 
-// deleteUnreferencedObjects deletes the older versions of the state, and the data objects that no commit can refer to any
-// more. If a deletion fails, the next call tries again.
+// deleteUnreferencedObjects deletes the older versions of the state, and the data objects that no commit can refer to
+// any more. If a deletion fails, the next call tries again.
 func (v stateVersion) deleteUnreferencedObjects(ctx context.Context, s store.Store) {
 	used := slices.Concat(referencedObjectNames(v.GetDone()), referencedObjectNames(v.GetPending()))
 	for _, name := range v.objectNames {

@@ -36,8 +36,8 @@ func BytesAboveLogReserve(s Store) int64 {
 // Spare returns the free bytes above the log's reserve. See BytesAboveLogReserve.
 func (f *Folder) Spare() int64 { return f.freeBytesAboveFloor(maxLogReserveBytes) }
 
-// freeBytesAboveFloor returns how many bytes can be written while leaving floor bytes free. The floor is capped at the size
-// of the log's reserve.
+// freeBytesAboveFloor returns how many bytes can be written while leaving floor bytes free. The floor is capped at the
+// size of the log's reserve.
 func (f *Folder) freeBytesAboveFloor(floor int64) int64 {
 	available, total := diskSpace(f.root.Name())
 	if total == 0 { // the file system doesn't report its size

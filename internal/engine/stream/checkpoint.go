@@ -91,8 +91,8 @@ type progress struct {
 func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
 		// The sink has no committed offsets, so continue from the progress in the replaced job's checkpoint.
-		if d.replacedProgress != nil {
-			return d.resumeFromReplacedJob(ctx, &committedOffsets{progress: *d.replacedProgress})
+		if d.replacedJobProgress != nil {
+			return d.resumeFromReplacedJob(ctx, &committedOffsets{progress: *d.replacedJobProgress})
 		}
 		return nil
 	}
@@ -146,15 +146,15 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 		return nil
 	}
 	d.fileDeletedAt = from.progress.FileDeletedAt
-	fits := from.progress.isStateCompatible(d.plan, d.specDigest())
+	isCompatible := from.progress.isStateCompatible(d.plan, d.specDigest())
 	sameTypes := slices.Equal(from.progress.StateTypes, stateColumnTypes(d.plan))
 	from.progress.StateTypes = nil
 	from.progress.EvolvedColumns = nil
 	// --since applies only when this job replaces a running job. A job that just continues a bookmark ignores it.
 	restarts := d.plan.Since != nil && d.isPreparingTakeover()
-	if d.startedInFirstLease && (!fits || restarts) { // the earlier job's state can't be reused, so don't load it
+	if d.startedInFirstLease && (!isCompatible || restarts) { // the earlier job's state can't be reused, so don't load it
 		d.SinkState = from.progress.SinkState
-		d.replacedProgress = from.progress
+		d.replacedJobProgress = from.progress
 		return nil
 	}
 	d.progress = *from.progress
@@ -209,17 +209,17 @@ func (d *driver) forgetDeletedFiles(now time.Time) {
 	if !known || d.replayTarget != nil {
 		return
 	}
-	missing := map[string]int64{}
+	deletedAt := map[string]int64{}
 	for _, fragment := range deleted {
 		if since := cmp.Or(d.fileDeletedAt[fragment], now.Unix()); now.Sub(time.Unix(since, 0)) < deletedFileRetention {
-			missing[fragment] = since
+			deletedAt[fragment] = since
 			continue
 		}
 		delete(d.Positions, fragment)
-		delete(d.advancedSinceClose, fragment)
+		delete(d.positionsSinceLastClose, fragment)
 		d.inputBuffer.ForgetFragment(fragment)
 	}
-	d.fileDeletedAt = missing
+	d.fileDeletedAt = deletedAt
 }
 
 // After a crash, a new driver repeats all work since the last checkpoint. To limit the repeated work, a lease may
@@ -240,17 +240,17 @@ func (d *driver) isCheckpointCheap() bool {
 	if d.state == nil || d.buffersResults() {
 		return false
 	}
-	tables := int64(0)
+	tableBytes := int64(0)
 	for _, s := range d.lookupTables.snapshots {
-		tables += s.Bytes
+		tableBytes += s.Bytes
 	}
-	return d.state.rowAndKeyCount() <= cheapCheckpointRows && tables <= cheapCheckpointTableBytes
+	return d.state.rowAndKeyCount() <= cheapCheckpointRows && tableBytes <= cheapCheckpointTableBytes
 }
 
 // shouldCheckpointEarly reports whether the lease should end early with a checkpoint, so that a replay after a crash stays
 // short.
-func (l *lease) shouldCheckpointEarly(now time.Time) bool {
-	return now.Sub(l.startedAt) >= minLeaseLength && l.totalStepTime >= minWorkToCheckpoint && l.isCheckpointCheap()
+func (l *leasedDriver) shouldCheckpointEarly(now time.Time) bool {
+	return now.Sub(l.leaseStartedAt) >= minLeaseLength && l.totalStepTime >= minWorkToCheckpoint && l.isCheckpointCheap()
 }
 
 // trimCloseHistory trims k.ends, the history of when windows were closed, to the entries that a replay may still need. A
@@ -295,10 +295,10 @@ func (d *driver) beginCheckpoint(ctx context.Context, to io.Writer) (stateSnapsh
 	d.FileDeletedAt = d.fileDeletedAt
 	d.KnownFiles = d.inputBuffer.KnownFilesFor(d.Positions)
 	d.Tables = d.lookupTables.snapshots
-	head := d.progress
-	head.StateTypes = stateColumnTypes(d.plan)
-	head.EvolvedColumns = d.evolvedColumns
-	line, err := json.Marshal(&head)
+	header := d.progress
+	header.StateTypes = stateColumnTypes(d.plan)
+	header.EvolvedColumns = d.evolvedColumns
+	line, err := json.Marshal(&header)
 	if err != nil {
 		return nil, err
 	}

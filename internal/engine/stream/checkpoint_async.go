@@ -23,14 +23,14 @@ type stateSnapshotWriter func(to io.Writer) error
 // snapshot takes a snapshot of the state without copying it. The snapshot has the keys of DISTINCT, if any, and then
 // the rows as an Arrow stream. The rows of pending groups come first, in batches of their own.
 func (s *queryState) snapshot(ctx context.Context) (stateSnapshotWriter, error) {
-	writeSeen := func(io.Writer) error { return nil }
+	writeDistinctKeys := func(io.Writer) error { return nil }
 	if s.distinctKeys != nil {
-		writeSeen = s.distinctKeys.Snapshot()
+		writeDistinctKeys = s.distinctKeys.Snapshot()
 	}
 	parts, release, err := s.snapshotRows(ctx)
 	return func(to io.Writer) error {
 		defer release()
-		if err := writeSeen(to); err != nil {
+		if err := writeDistinctKeys(to); err != nil {
 			return err
 		}
 		return writeArrowStream(to, parts)
@@ -45,11 +45,11 @@ func (s *queryState) snapshotRows(ctx context.Context) (parts []processor.Record
 		return []processor.Records{s.groupIndex.SnapshotPending(groupstate.NoWindow), s.groupIndex.SnapshotWritten()}, func() {}, nil
 	}
 	db, release, err := s.db.Snapshot(ctx, "kept")
-	then := &queryState{db: db}
+	frozen := &queryState{db: db}
 	if s.hasPendingGroups {
-		return []processor.Records{then.streamQuery(ctx, s.pendingJoinClause(joinPendingGroups)), then.streamQuery(ctx, s.pendingJoinClause(joinWrittenGroups))}, release, err
+		return []processor.Records{frozen.streamQuery(ctx, s.pendingJoinClause(joinPendingGroups)), frozen.streamQuery(ctx, s.pendingJoinClause(joinWrittenGroups))}, release, err
 	}
-	return []processor.Records{then.scanAllRows(ctx)}, release, err
+	return []processor.Records{frozen.scanAllRows(ctx)}, release, err
 }
 
 func writeArrowStream(to io.Writer, parts []processor.Records) error {
@@ -80,15 +80,15 @@ func (s *queryState) rowAndKeyCount() int64 {
 
 // needsAsyncCheckpoint reports whether the state is so large that writing a checkpoint would delay the results. The
 // checkpoint is then written in the background, while the stream continues.
-func (l *lease) needsAsyncCheckpoint() bool {
+func (l *leasedDriver) needsAsyncCheckpoint() bool {
 	live := l.replayTarget == nil && !l.isPreparingTakeover() && !l.isDryRun
-	mustWait := l.buffersResults() || l.mustCheckpointFirst()
+	mustWait := l.buffersResults() || l.mustCheckpointBeforeInput()
 	return live && !mustWait && l.state.rowAndKeyCount() >= largeStateRows
 }
 
 // writeAsyncCheckpoint writes a checkpoint in the background, and processes new records meanwhile. After a crash, a
 // new driver replays these records, as it does for all records between a checkpoint and the sink's committed offsets.
-func (l *lease) writeAsyncCheckpoint(to io.Writer) (err error) {
+func (l *leasedDriver) writeAsyncCheckpoint(to io.Writer) (err error) {
 	write, err := l.beginCheckpoint(l.ctx, to)
 	if err != nil {
 		return err
@@ -136,9 +136,9 @@ type postponedReports struct {
 	reports                 bundleResult
 }
 
-func (l *lease) postponeReports() {
+func (l *leasedDriver) postponeReports() {
 	p := &postponedReports{reports: bundleResult{userCounters: map[string]int64{}}}
-	l.postponed = p
+	l.postponedReports = p
 	l.attempt = new(*l.attempt)
 	// Read needs no lock, because no step calls it.
 	l.attempt.ReportRead = func(records, bytes int64) {
@@ -165,9 +165,9 @@ func (l *lease) postponeReports() {
 	}
 }
 
-func (l *lease) reportPostponed() error {
-	p := l.postponed
-	l.postponed = nil
+func (l *leasedDriver) sendPostponedReports() error {
+	p := l.postponedReports
+	l.postponedReports = nil
 	if p == nil {
 		return nil
 	}

@@ -134,8 +134,8 @@ func (d *driver) checkBookmarkOwner(ctx context.Context) (err error) {
 
 // copyToBookmark copies a checkpoint and the plan into the bookmark.
 func (d *driver) copyToBookmark(ctx context.Context, checkpoint io.Reader) error {
-	of := d.job.GetPlan()
-	plan, err := proto.Marshal(&workpb.Plan{Format: of.GetFormat(), Columns: of.GetColumns(), FileEncoding: of.GetFileEncoding()})
+	jobPlan := d.job.GetPlan()
+	plan, err := proto.Marshal(&workpb.Plan{Format: jobPlan.GetFormat(), Columns: jobPlan.GetColumns(), FileEncoding: jobPlan.GetFileEncoding()})
 	if err != nil {
 		return err
 	}
@@ -152,11 +152,11 @@ func (d *driver) copyToBookmark(ctx context.Context, checkpoint io.Reader) error
 
 // startBookmarkCopy starts copying the lease's starting checkpoint into the bookmark. It returns a function that
 // waits until the copy is complete.
-func (l *lease) startBookmarkCopy(open checkpointOpener) (wait func() error) {
+func (l *leasedDriver) startBookmarkCopy(open checkpointOpener) (wait func() error) {
 	if l.bookmarkDraft == nil || l.attempt.StartPosition == 0 {
 		return func() error { return nil }
 	}
-	earlier := l.olderCheckpointEpoch
+	olderEpoch := l.olderCheckpointEpoch
 	wait = sync.OnceValue(func() error {
 		file, err := open(l.ctx)
 		if err != nil {
@@ -166,7 +166,7 @@ func (l *lease) startBookmarkCopy(open checkpointOpener) (wait func() error) {
 		if err := l.copyToBookmark(l.ctx, file); err != nil {
 			return err
 		}
-		l.deleteChangelogs(l.ctx, earlier)
+		l.deleteChangelogs(l.ctx, olderEpoch)
 		return nil
 	})
 	go wait() //nolint:errcheck // each caller gets the error
@@ -175,17 +175,17 @@ func (l *lease) startBookmarkCopy(open checkpointOpener) (wait func() error) {
 
 // writeFinalCheckpoint writes a job's last checkpoint, and also copies it into the bookmark. Normally the next lease makes
 // this copy, but there is no next lease.
-func (l *lease) writeFinalCheckpoint(out io.Writer) error {
+func (l *leasedDriver) writeFinalCheckpoint(out io.Writer) error {
 	from, to := io.Pipe()
-	published := make(chan error, 1)
+	copied := make(chan error, 1)
 	go func() {
 		err := l.copyToBookmark(l.ctx, from)
 		from.CloseWithError(err)
-		published <- err
+		copied <- err
 	}()
 	err := l.writeCheckpoint(l.ctx, io.MultiWriter(out, to))
 	to.CloseWithError(err)
-	if err := cmp.Or(err, <-published); err != nil {
+	if err := cmp.Or(err, <-copied); err != nil {
 		return err
 	}
 	l.deleteChangelogs(l.ctx, l.Epoch)

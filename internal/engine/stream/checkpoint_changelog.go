@@ -84,9 +84,9 @@ func (d *driver) replayChangelog(ctx context.Context, offsets *committedOffsets)
 }
 
 // readChangelog gives the changes in an object to the function read, and returns the previous object.
-func (d *driver) readChangelog(ctx context.Context, of bookmark.StateChangesRef, read func(*bufio.Reader) error) (bookmark.StateChangesRef, error) {
+func (d *driver) readChangelog(ctx context.Context, ref bookmark.StateChangesRef, read func(*bufio.Reader) error) (bookmark.StateChangesRef, error) {
 	var previous bookmark.StateChangesRef
-	file, err := of.Open(ctx, d.store)
+	file, err := ref.Open(ctx, d.store)
 	if err != nil {
 		return previous, err
 	}
@@ -97,8 +97,8 @@ func (d *driver) readChangelog(ctx context.Context, of bookmark.StateChangesRef,
 		err = cmp.Or(json.Unmarshal(line, &previous), read(from))
 	}
 	// Read to the end, because the checksum is only verified there.
-	_, damage := io.Copy(io.Discard, from)
-	return previous, cmp.Or(damage, err)
+	_, checksumErr := io.Copy(io.Discard, from)
+	return previous, cmp.Or(checksumErr, err)
 }
 
 // loadKeyedStates applies saved states or changes.

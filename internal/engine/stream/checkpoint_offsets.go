@@ -140,9 +140,9 @@ func closesAfterEpoch(closes []windowClose, epoch uint64) []windowClose {
 	return closes
 }
 
-func changedEntries[V comparable](base, now map[string]V) map[string]V {
+func changedEntries[V comparable](base, current map[string]V) map[string]V {
 	changed := map[string]V{}
-	for fragment, value := range now {
+	for fragment, value := range current {
 		if before, known := base[fragment]; !known || value != before {
 			changed[fragment] = value
 		}

@@ -31,7 +31,7 @@ func TestOffsets_DoNotGrowWithIdleFiles(t *testing.T) {
 		for i := range moved {
 			k.advancePositions([]sources.Chunk{{Fragment: fmt.Sprintf("%040d", i), To: int64(k.Epoch)}})
 		}
-		k.closeHistory, k.advancedSinceClose = append(k.closeHistory, windowClose{Epoch: k.Epoch, Positions: k.advancedSinceClose, ClosedBefore: 0}), sources.Positions{}
+		k.closeHistory, k.positionsSinceLastClose = append(k.closeHistory, windowClose{Epoch: k.Epoch, Positions: k.positionsSinceLastClose, ClosedBefore: 0}), sources.Positions{}
 		data, err := k.encodeOffsets()
 		if err != nil {
 			t.Fatal(err)

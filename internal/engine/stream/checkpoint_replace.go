@@ -121,17 +121,17 @@ func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOf
 	next.KnownFiles = offsets.KnownFiles
 	next.CommitCount = offsets.CommitCount
 	next.Bookmark = offsets.Bookmark
-	to := windowClose{Epoch: offsets.Epoch, Positions: offsets.Positions, ClosedBefore: watermark.MinTime}
+	lastClose := windowClose{Epoch: offsets.Epoch, Positions: offsets.Positions, ClosedBefore: watermark.MinTime}
 	if offsets.WindowsClosedBefore != watermark.MinTime && d.plan.GetWindow() != nil {
 		start, err := d.state.windowStartFor(ctx, int64(offsets.WindowsClosedBefore))
 		if err != nil {
 			return err
 		}
-		to.ClosedBefore = watermark.UnixMicros(start)
+		lastClose.ClosedBefore = watermark.UnixMicros(start)
 		// If the windows are unchanged, keep m.Ended exactly. It may lie just after the start of a closed window,
 		// and rounding it down would reopen that window.
 		if offsets.WindowDigest == d.WindowDigest {
-			to.ClosedBefore = offsets.WindowsClosedBefore
+			lastClose.ClosedBefore = offsets.WindowsClosedBefore
 		} else if d.job.GetWriterId() != "" { // only for a replacement; otherwise the planner adds this note
 			d.lossReporter.addNote(note.OtherWindows.New())
 		}
@@ -139,33 +139,33 @@ func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOf
 		case hasSessionWindows(d.plan): // replay everything: an open session may have begun at any time
 		case d.hasGroups() && d.plan.GetWindow().GetStart() == "": // replay everything: totals after a DISTINCT span all its windows
 		case d.plan.GetDistinct() != nil: // replay from further back: keys may outlast their window
-			if start, err = d.state.windowStartFor(ctx, int64(to.ClosedBefore.Add(-2*d.watermarks.AllowedLateness))); err != nil {
+			if start, err = d.state.windowStartFor(ctx, int64(lastClose.ClosedBefore.Add(-2*d.watermarks.AllowedLateness))); err != nil {
 				return err
 			}
 			d.MinWindowStart = max(d.MinWindowStart, watermark.UnixMicros(start))
 		default:
-			d.MinWindowStart = max(d.MinWindowStart, to.ClosedBefore)
+			d.MinWindowStart = max(d.MinWindowStart, lastClose.ClosedBefore)
 		}
 	}
 	next.Epoch = offsets.Epoch
 	next.Positions = offsets.Positions
-	next.WindowsClosedBefore = to.ClosedBefore
+	next.WindowsClosedBefore = lastClose.ClosedBefore
 	if d.state == nil || offsets.IsFinished { // there is no state to rebuild
 		d.progress = next
 		return nil
 	}
-	d.replayTarget = &committedOffsets{progress: next, WindowCloses: []windowClose{to}, ClosesAfterEpoch: d.Epoch, HasPendingGroups: offsets.HasPendingGroups}
+	d.replayTarget = &committedOffsets{progress: next, WindowCloses: []windowClose{lastClose}, ClosesAfterEpoch: d.Epoch, HasPendingGroups: offsets.HasPendingGroups}
 	return nil
 }
 
 // takeOverSink makes this job the sink's only writer. If the query or the sink has changed, a stream of changes writes
 // all groups again, because the sink may hold different results for them.
-func (l *lease) takeOverSink() error {
-	before := l.SpecDigest
+func (l *leasedDriver) takeOverSink() error {
+	previousDigest := l.SpecDigest
 	l.SpecDigest = l.specDigest()
 	if hasPredecessor := l.job.GetWriterId() != "" || l.bookmarkDraft != nil && l.Epoch > 0; hasPredecessor && !l.IsSoleWriter {
 		l.IsSoleWriter = true
-		if l.plan.GetChanges() && l.hasGroups() && l.SpecDigest != before {
+		if l.plan.GetChanges() && l.hasGroups() && l.SpecDigest != previousDigest {
 			if err := l.state.markAllGroupsPending(l.ctx); err != nil {
 				return err
 			}

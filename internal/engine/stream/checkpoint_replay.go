@@ -17,7 +17,7 @@ const replayReadTimeout = time.Minute
 // replayToCommittedOffsets replays the input between the checkpoint and the sink's committed offsets, without writing results. It closes windows at
 // the same positions as the first run did, so that the same records are late. If the lease ends first, the next lease
 // continues the replay.
-func (l *lease) replayToCommittedOffsets() error {
+func (l *leasedDriver) replayToCommittedOffsets() error {
 	if l.replayTarget == nil {
 		return nil
 	}
@@ -37,7 +37,7 @@ func (l *lease) replayToCommittedOffsets() error {
 			l.epochStartedAt = now
 			continue
 		}
-		if l.hasAppliedBundle && !l.isRebuildingState() && !now.Before(l.endsAt) {
+		if l.hasAppliedBundle && !l.isRebuildingState() && !now.Before(l.leaseEndsAt) {
 			return nil
 		}
 		if !l.inputBuffer.AreFragmentsAnnounced() { // no fragment counts as gone while the source is still listing them
@@ -65,15 +65,15 @@ func (l *lease) replayToCommittedOffsets() error {
 // isRebuildingState reports whether the driver is rebuilding the state of an earlier job. This happens only in a job's
 // first lease.
 func (d *driver) isRebuildingState() bool {
-	return d.isPreparingTakeover() || d.replacedProgress != nil
+	return d.isPreparingTakeover() || d.replacedJobProgress != nil
 }
 
 // enqueueReplayBundles queues the bundles of a replay and the window closes that the first run recorded, as long as executors
 // have room. If the source has not delivered enough records yet, it returns the positions that the source must
 // still reach.
-func (l *lease) enqueueReplayBundles(closes []windowClose, now time.Time) (missing sources.Positions) {
+func (l *leasedDriver) enqueueReplayBundles(closes []windowClose, now time.Time) (missing sources.Positions) {
 	l.pool.queue.HasMoreInput = l.hasMoreReplayInput(closes)
-	l.abandonFutileOutageWait(false, now)
+	l.forceLastTriesIfStuck(false, now)
 	for l.pool.dispatchBundles(now) {
 		closes = closesAfterEpoch(closes, max(l.Epoch, l.lastQueuedClose.Epoch))
 		if len(closes) == 0 || l.lastQueuedClose.IsTableRefresh && l.lastQueuedClose.Epoch > l.Epoch {
@@ -97,7 +97,7 @@ func (l *lease) enqueueReplayBundles(closes []windowClose, now time.Time) (missi
 }
 
 // hasMoreReplayInput reports whether enqueueReplayBundles can cut another bundle without waiting for the queue to drain.
-func (l *lease) hasMoreReplayInput(closes []windowClose) bool {
+func (l *leasedDriver) hasMoreReplayInput(closes []windowClose) bool {
 	if size, _, _, _ := l.inputBuffer.PendingInput(); size == 0 || l.lastQueuedClose.IsTableRefresh && l.lastQueuedClose.Epoch > l.Epoch { //nolint:errcheck // replayToCommittedOffsets handles it
 		return false
 	}
@@ -114,9 +114,9 @@ func (d *driver) unreachedPositions(until sources.Positions) sources.Positions {
 	missing := maps.Clone(until)
 	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return d.Positions[fragment] >= at })
 	for b := range d.pool.queuedBundles {
-		for _, p := range b.chunks {
-			if p.To >= missing[p.Fragment] {
-				delete(missing, p.Fragment)
+		for _, chunk := range b.chunks {
+			if chunk.To >= missing[chunk.Fragment] {
+				delete(missing, chunk.Fragment)
 			}
 		}
 	}
@@ -124,7 +124,7 @@ func (d *driver) unreachedPositions(until sources.Positions) sources.Positions {
 }
 
 // replayEpoch applies the answered bundles at the front of the queue to the state, without writing results.
-func (l *lease) replayEpoch() error {
+func (l *leasedDriver) replayEpoch() error {
 	e := &epoch{}
 	defer e.output.Release()
 	last, err := l.popFinishedBundles(e)
@@ -167,7 +167,7 @@ func (d *driver) skipUnreadableInput(missing sources.Positions) error {
 // compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
 // job did.
 func (d *driver) maySkipFragment(fragment string) bool {
-	rests, known := d.inputBuffer.IdleSinceByFragment()[fragment]
+	idleSince, known := d.inputBuffer.IdleSinceByFragment()[fragment]
 	maySkip := d.isRebuildingState() || d.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
-	return maySkip && (!known || !rests.IsZero())
+	return maySkip && (!known || !idleSince.IsZero())
 }

@@ -78,14 +78,14 @@ type driver struct {
 	warnedLostVariables  bool // see warnLostVariables
 
 	postDistinctSteps []chain.PreparedStep // the steps after a DISTINCT
-	postponed         *postponedReports    // counts that the previous lease left unreported; may be nil
+	postponedReports  *postponedReports    // counts that the previous lease left unreported; may be nil
 
 	bookmarkDraft *workpb.BookmarkDraft // nil without a bookmark
 	store         store.Store
 
-	offsetsEncoder     offsetsEncoder
-	advancedSinceClose sources.Positions // the positions of the fragments that have advanced since windows last closed
-	fileDeletedAt      map[string]int64  // see progress.FileDeletedAt
+	offsetsEncoder          offsetsEncoder
+	positionsSinceLastClose sources.Positions // the positions of the fragments that have advanced since windows last closed
+	fileDeletedAt           map[string]int64  // see progress.FileDeletedAt
 
 	closeHistory                               []windowClose     // the history of window closes after the epoch k.since, for replays
 	olderCheckpointEpoch, newerCheckpointEpoch uint64            // the epochs of an older and a newer checkpoint; see trimCloseHistory
@@ -95,7 +95,7 @@ type driver struct {
 	replayTarget                               *committedOffsets // the sink's committed offsets, while the state must catch up with them; otherwise nil
 	isDryRun                                   bool              // see Deps.IsDryRun
 	startedInFirstLease                        bool              // the driver was created in the job's first lease
-	replacedProgress                           *progress         // the replaced job's progress, if its state can't be reused
+	replacedJobProgress                        *progress         // the replaced job's progress, if its state can't be reused
 }
 
 // delayedInputBufferBytes is the size of the input buffer for a job that uses --start-after.
@@ -103,7 +103,7 @@ const delayedInputBufferBytes = 64 << 20
 
 func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	follow := job.GetSpec().GetFollow()
-	wanted := batchPolicyFromSpec(plan, job.GetSpec())
+	batchPolicy := batchPolicyFromSpec(plan, job.GetSpec())
 	d := &driver{
 		progress: progress{
 			StateJobID:   job.GetJobId(),
@@ -114,12 +114,12 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 		},
 		bookmarkDraft:  job.GetPlan().GetBookmark(),
 		statelessSteps: &statelessSteps{plan: plan, job: job}, originalPlan: plan,
-		inputBuffer: sources.NewBuffer(), advancedSinceClose: sources.Positions{}, recordDelay: job.GetSpec().GetDelay().AsDuration(),
+		inputBuffer: sources.NewBuffer(), positionsSinceLastClose: sources.Positions{}, recordDelay: job.GetSpec().GetDelay().AsDuration(),
 		watermarks:   watermark.NewTracker(durationOr(follow.GetLate(), DefaultAllowedLateness), durationOr(follow.GetIdle(), DefaultIdleTimeout)),
-		lookupTables: &lookupTables{readers: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
-		epochTuner:   autotune.EpochTuner{LatencyTarget: durationOr(follow.GetLatency(), wanted.DefaultLatencyTarget(DefaultLatency))},
+		lookupTables: &lookupTables{references: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
+		epochTuner:   autotune.EpochTuner{LatencyTarget: durationOr(follow.GetLatency(), batchPolicy.DefaultLatencyTarget(DefaultLatency))},
 	}
-	d.batching.BatchPolicy = wanted
+	d.batching.BatchPolicy = batchPolicy
 	d.lossReporter.typeAdvice = rawJSONAdvice(job)
 	d.pool = newExecutorPool(d.recordBundleTiming)
 	d.localExecutor = &localExecutor{steps: d.statelessSteps}
@@ -144,11 +144,11 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	return d
 }
 
-func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Duration {
-	if given == nil {
-		return otherwise
+func durationOr(specified *durationpb.Duration, defaultValue time.Duration) time.Duration {
+	if specified == nil {
+		return defaultValue
 	}
-	return given.AsDuration()
+	return specified.AsDuration()
 }
 
 // startReading begins to read the input.
@@ -202,13 +202,13 @@ func (d *driver) close() error {
 	return errors.Join(errs...)
 }
 
-// lease is a driver's work from one checkpoint to the next.
-type lease struct {
+// leasedDriver is a driver's work from one checkpoint to the next.
+type leasedDriver struct {
 	*driver
 	ctx              context.Context
 	attempt          *processor.Attempt
-	endsAt           time.Time
-	startedAt        time.Time
+	leaseEndsAt      time.Time
+	leaseStartedAt   time.Time
 	epochStartedAt   time.Time         // when the last epoch began; at first, when the lease began
 	hasAppliedBundle bool              // the lease has applied at least one bundle
 	totalStepTime    time.Duration     // the time that the steps took for the applied bundles
@@ -219,12 +219,12 @@ type lease struct {
 	stopDeadline     time.Time         // when a halted job stops waiting for its bundles; see stops
 }
 
-// newLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
+// beginLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
 // fields are counted for the stream's loss reports.
-func newLease(ctx context.Context, d *driver, a *processor.Attempt, length time.Duration) *lease {
-	l := &lease{driver: d, ctx: ctx, attempt: new(*a), startedAt: time.Now(), endsAt: time.Now().Add(length)}
-	l.epochStartedAt = l.startedAt
-	d.localExecutor.switchLease(a)
+func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length time.Duration) *leasedDriver {
+	l := &leasedDriver{driver: d, ctx: ctx, attempt: new(*a), leaseStartedAt: time.Now(), leaseEndsAt: time.Now().Add(length)}
+	l.epochStartedAt = l.leaseStartedAt
+	d.localExecutor.switchToLease(a)
 	d.addNote = a.EmitNote
 	l.attempt.SkipBadRecord = func(bad *processor.BadRecord) error {
 		if err := a.SkipBadRecord(bad); err != nil {
@@ -232,7 +232,7 @@ func newLease(ctx context.Context, d *driver, a *processor.Attempt, length time.
 		}
 		l.deadLetterCount.Add(1)
 		now := time.Now()
-		l.shortenForDeadLetter(d.lossReporter.recordDeadLetter(bad, now), now)
+		l.shortenLeaseForDeadLetter(d.lossReporter.recordDeadLetter(bad, now), now)
 		return nil
 	}
 	l.attempt.EmitNote = func(n *pb.Note) {
@@ -262,15 +262,15 @@ func newLease(ctx context.Context, d *driver, a *processor.Attempt, length time.
 	return l
 }
 
-// shortenForDeadLetter shortens the lease after a record was dead-lettered, because the record's dead letter is saved only
+// shortenLeaseForDeadLetter shortens the lease after a record was dead-lettered, because the record's dead letter is saved only
 // with the next checkpoint.
-func (l *lease) shortenForDeadLetter(toldAtOnce bool, now time.Time) {
+func (l *leasedDriver) shortenLeaseForDeadLetter(wasReportedAtOnce bool, now time.Time) {
 	end := now.Add(maxDeadLetterDelay)
 	switch hasLimit := l.job.GetSpec().GetLimits().GetMaxBad() != nil; {
 	case l.buffersResults():
 		// Ending the lease would write an extra result file. That isn't worth it for an error that was reported
 		// before.
-		if !toldAtOnce {
+		if !wasReportedAtOnce {
 			return
 		}
 	// End the lease at once. The next bad record may exceed the limit and fail the lease. A stream without state
@@ -278,13 +278,13 @@ func (l *lease) shortenForDeadLetter(toldAtOnce bool, now time.Time) {
 	case hasLimit && l.state == nil:
 		end = now
 	}
-	if end.Before(l.endsAt) {
-		l.endsAt = end
+	if end.Before(l.leaseEndsAt) {
+		l.leaseEndsAt = end
 	}
 }
 
 // run processes records from one checkpoint until the next checkpoint is due, and then writes the new checkpoint.
-func (l *lease) run(from checkpointOpener, out io.Writer) (ended bool, err error) {
+func (l *leasedDriver) run(from checkpointOpener, out io.Writer) (ended bool, err error) {
 	defer l.pendingResults.Release()
 	defer func() { l.logLossNotes(time.Now()) }()
 	published := l.startBookmarkCopy(from)
@@ -314,24 +314,24 @@ func (l *lease) run(from checkpointOpener, out io.Writer) (ended bool, err error
 }
 
 // replayAndFollow first replays the input up to the sink's committed offsets, and then processes new input.
-func (l *lease) replayAndFollow() (ended bool, err error) {
-	if err = l.reportPostponed(); err == nil {
+func (l *leasedDriver) replayAndFollow() (ended bool, err error) {
+	if err = l.sendPostponedReports(); err == nil {
 		err = l.replayToCommittedOffsets()
 	}
 	if err != nil || l.replayTarget != nil || l.isPreparingTakeover() {
 		return false, err
 	}
-	if err = l.takeOverSink(); err != nil || l.mustCheckpointFirst() {
+	if err = l.takeOverSink(); err != nil || l.mustCheckpointBeforeInput() {
 		return false, err
 	}
 	l.warnLostVariables()
 	return l.followInput()
 }
 
-// mustCheckpointFirst reports whether a checkpoint must be written before new records are processed. This is the case after
+// mustCheckpointBeforeInput reports whether a checkpoint must be written before new records are processed. This is the case after
 // the table snapshots have changed. It is also the case in the first lease of a job with a bookmark, which must
 // record the job's starting point and column types.
-func (l *lease) mustCheckpointFirst() bool {
+func (l *leasedDriver) mustCheckpointBeforeInput() bool {
 	return l.lookupTables.needsCheckpoint || l.bookmarkDraft != nil && l.attempt.StartPosition == 0
 }
 
@@ -343,7 +343,7 @@ func (d *driver) buffersResults() bool {
 }
 
 // reportSourceLosses reports the records that the source has missed or dropped.
-func (l *lease) reportSourceLosses() (err error) {
+func (l *leasedDriver) reportSourceLosses() (err error) {
 	lost := l.inputBuffer.TakeLosses()
 	if lost.MissedRecords > 0 {
 		l.attempt.AddToCounter("missed", lost.MissedRecords)
@@ -360,9 +360,9 @@ func (l *lease) reportSourceLosses() (err error) {
 
 // advancePositions marks the pieces as processed, by advancing the stream's positions past them.
 func (d *driver) advancePositions(chunks []sources.Chunk) {
-	for _, p := range chunks {
-		d.Positions[p.Fragment] = p.To
-		d.advancedSinceClose[p.Fragment] = p.To
+	for _, chunk := range chunks {
+		d.Positions[chunk.Fragment] = chunk.To
+		d.positionsSinceLastClose[chunk.Fragment] = chunk.To
 	}
 	d.trimOutOfOrderRanges()
 }
@@ -380,8 +380,8 @@ func (d *driver) updateIdleFragments() {
 func (d *driver) idleSinceByFragment() map[string]time.Time {
 	idleSince := d.inputBuffer.IdleSinceByFragment()
 	for b := range d.pool.queuedBundles {
-		for _, p := range b.chunks {
-			idleSince[p.Fragment] = time.Time{}
+		for _, chunk := range b.chunks {
+			idleSince[chunk.Fragment] = time.Time{}
 		}
 	}
 	return idleSince
@@ -389,7 +389,7 @@ func (d *driver) idleSinceByFragment() map[string]time.Time {
 
 // runIdleTasks does the work that is due while no records arrive. It retries a webhook's alerts, and closes windows by the
 // wall clock.
-func (l *lease) runIdleTasks() error {
+func (l *leasedDriver) runIdleTasks() error {
 	if l.alerter != nil {
 		if err := l.alerter.RetryFailed(l.ctx); err != nil {
 			return err
@@ -403,7 +403,7 @@ func (l *lease) runIdleTasks() error {
 }
 
 // closeAndCommitWindows commits the results of the windows that are over.
-func (l *lease) closeAndCommitWindows() error {
+func (l *leasedDriver) closeAndCommitWindows() error {
 	if err := l.closeExpiredWindows(); err != nil {
 		return err
 	}
@@ -411,7 +411,7 @@ func (l *lease) closeAndCommitWindows() error {
 }
 
 // commitFinalResults commits the remaining results when the input has ended.
-func (l *lease) commitFinalResults() error {
+func (l *leasedDriver) commitFinalResults() error {
 	if err := l.commitPendingGroups(); err != nil {
 		return err
 	}
@@ -437,7 +437,7 @@ const maxBufferedResultBytes = 128 << 20
 
 // commitResults writes the lease's results to the sink, or collects them for a later file; see gathers. A webhook gets a
 // commit even for an empty window.
-func (l *lease) commitResults() (err error) {
+func (l *leasedDriver) commitResults() (err error) {
 	defer l.pendingResults.Release()
 	count := l.pendingResults.RecordCount()
 	size := l.pendingResults.SizeBytes()

@@ -25,11 +25,11 @@ type batchingState struct {
 // batchPolicyFromSpec returns the size and the interval that a job names. The size of a function's calls counts only if the
 // function comes before any groups or DISTINCT, because later steps don't get the input's records.
 func batchPolicyFromSpec(plan *workpb.StreamStep, spec *pb.JobSpec) autotune.BatchPolicy {
-	w := autotune.BatchPolicy{RecordsPerBatch: int64(spec.GetBatch().GetRecords()), Interval: spec.GetBatch().GetInterval().AsDuration()}
+	policy := autotune.BatchPolicy{RecordsPerBatch: int64(spec.GetBatch().GetRecords()), Interval: spec.GetBatch().GetInterval().AsDuration()}
 	for _, step := range slices.Concat(plan.GetRows(), plan.GetStateful()) {
-		w.RecordsPerCall = max(w.RecordsPerCall, int64(step.GetPython().GetOptions().GetSize()))
+		policy.RecordsPerCall = max(policy.RecordsPerCall, int64(step.GetPython().GetOptions().GetSize()))
 	}
-	return w
+	return policy
 }
 
 // usesExplicitBatches reports whether the job's size and interval decide the next bundle.
@@ -39,24 +39,24 @@ func (d *driver) usesExplicitBatches() bool {
 
 // takeBundleInput removes the next bundle's records from the buffer. The bundle has about the measured size in bytes, unless the
 // job names a size or an interval. For the other arguments, see sources.Buffer.Take.
-func (d *driver) takeBundleInput(measured int64, before time.Time, until sources.Positions) []sources.Chunk {
+func (d *driver) takeBundleInput(tunedBytes int64, before time.Time, until sources.Positions) []sources.Chunk {
 	if !d.usesExplicitBatches() {
-		return d.inputBuffer.Take(measured, before, until)
+		return d.inputBuffer.Take(tunedBytes, before, until)
 	}
-	records := d.batching.MaxBundleRecords(d.inputBuffer.EstimateRecords(measured, before))
+	records := d.batching.MaxBundleRecords(d.inputBuffer.EstimateRecords(tunedBytes, before))
 	return d.inputBuffer.TakeRecords(records, sources.MaxBatchBytes, before, until)
 }
 
 // enqueueNewInput cuts a bundle of new input, and reports whether there was any. It remembers the size and the wait of a
 // batch, and says once if the latency target has ended a batch early.
-func (l *lease) enqueueNewInput(measured int64, now time.Time) bool {
+func (l *leasedDriver) enqueueNewInput(tunedBytes int64, now time.Time) bool {
 	if !l.usesExplicitBatches() {
-		return l.enqueueBundle(l.takeBundleInput(measured, now.Add(-l.recordDelay), nil), now)
+		return l.enqueueBundle(l.takeBundleInput(tunedBytes, now.Add(-l.recordDelay), nil), now)
 	}
 	b := &l.batching
 	first, complete := l.inputBuffer.NextBatchTimes(l.recordDelay)
 	due, incomplete := b.BatchDueAt(first, complete, &l.bundleSizer)
-	chunks := l.takeBundleInput(measured, now.Add(-l.recordDelay), nil)
+	chunks := l.takeBundleInput(tunedBytes, now.Add(-l.recordDelay), nil)
 	records := sources.CountRecords(chunks)
 	b.lastBatchRecords = records / b.CountBatches(records)
 	b.lastBatchWait = max(now.Sub(first), 0)
@@ -70,7 +70,7 @@ func (l *lease) enqueueNewInput(measured int64, now time.Time) bool {
 
 // enqueueLastBatch ends the waiting batch when the job is told to stop. A later run may be unable to read the batch's
 // records, because they came from standard input or from a file that is now deleted.
-func (l *lease) enqueueLastBatch(now time.Time) {
+func (l *leasedDriver) enqueueLastBatch(now time.Time) {
 	if !l.usesExplicitBatches() || !l.refreshTablesIfDue(now) {
 		return
 	}
@@ -80,7 +80,7 @@ func (l *lease) enqueueLastBatch(now time.Time) {
 }
 
 // warnDroppedBatch tells the user if a stream stops before a batch from standard input has its results.
-func (l *lease) warnDroppedBatch(now time.Time) {
+func (l *leasedDriver) warnDroppedBatch(now time.Time) {
 	waiting, _, _, _ := l.inputBuffer.PendingInput() //nolint:errcheck // the job ends anyway
 	for b := range l.pool.queuedBundles {
 		waiting += totalChunkBytes(b.chunks)

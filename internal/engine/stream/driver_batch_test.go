@@ -146,7 +146,7 @@ func (b *batchingFixture) run(t *testing.T) {
 		defer k.close() //nolint:errcheck // the step can't fail
 		// The leases are shorter than some waits, which must outlast them.
 		for ended := false; !ended && err == nil; {
-			ended, err = newLease(t.Context(), k, a, 3*time.Second).run(nil, io.Discard)
+			ended, err = beginLease(t.Context(), k, a, 3*time.Second).run(nil, io.Discard)
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -63,9 +63,9 @@ func (d *driver) nextBundleDue(now time.Time) (due time.Time, maxBytes int64) {
 
 // enqueueDueBundles cuts the bundles that are due, as long as executors have room for them. It returns the time at which the
 // next bundle is due, or the zero time if the driver must wait for records or answers.
-func (l *lease) enqueueDueBundles(now time.Time) time.Time {
+func (l *leasedDriver) enqueueDueBundles(now time.Time) time.Time {
 	enlarged := l.backlogBundleBytes()
-	for l.dispatchBundles(now) && !l.isStopRequested() && !l.hasFullEpoch() {
+	for l.dispatchBundles(now) && !l.isStopRequested() && !l.isStatefulEpochFull() {
 		due, maxBytes := l.nextBundleDue(now)
 		if !due.Equal(now) {
 			return due
@@ -79,11 +79,11 @@ func (l *lease) enqueueDueBundles(now time.Time) time.Time {
 
 // dispatchBundles tells the queue whether more bundles will follow, and calls executorPool.dispatchBundles. It is not used during a
 // replay.
-func (l *lease) dispatchBundles(now time.Time) (room bool) {
+func (l *leasedDriver) dispatchBundles(now time.Time) (hasCapacity bool) {
 	_, _, ended, failure := l.inputBuffer.PendingInput() // ignore a failure here: the caller's loop handles it
 	due, _ := l.nextBundleDue(now)
 	l.pool.queue.HasMoreInput = due.Equal(now) || ended && !due.IsZero()
-	l.abandonFutileOutageWait(ended && failure == nil, now)
+	l.forceLastTriesIfStuck(ended && failure == nil, now)
 	return l.pool.dispatchBundles(now)
 }
 
@@ -98,7 +98,7 @@ func (d *driver) backlogBundleBytes() int64 {
 }
 
 // enqueueBundle adds pieces of input to the queue as one bundle. It returns false if there are no pieces.
-func (l *lease) enqueueBundle(chunks []sources.Chunk, now time.Time) bool {
+func (l *leasedDriver) enqueueBundle(chunks []sources.Chunk, now time.Time) bool {
 	if len(chunks) == 0 {
 		return false
 	}
@@ -151,7 +151,7 @@ func (a *bundleAverage) estimateDuration(bytes int64) time.Duration {
 
 // blamesCrashOnRecord reports whether a crash of a step should be blamed on a record. That is the case if this lease is
 // already a retry, or if no retry is possible.
-func (l *lease) blamesCrashOnRecord() bool {
+func (l *leasedDriver) blamesCrashOnRecord() bool {
 	spec := l.job.GetSpec()
 	retries := jobspec.NewLimitsByStep(spec).CombinedForBatch(l.job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0

@@ -9,7 +9,7 @@ import (
 )
 
 // nextEpochAt returns when to apply the answered bundles at the front of the queue. It returns zero if there are none.
-func (l *lease) nextEpochAt() time.Time {
+func (l *leasedDriver) nextEpochAt() time.Time {
 	switch l.pool.queue.ReadyCount() {
 	case 0:
 		return time.Time{}
@@ -20,7 +20,7 @@ func (l *lease) nextEpochAt() time.Time {
 }
 
 // applyDueEpoch takes the executors' answers, and applies them if an epoch is due.
-func (l *lease) applyDueEpoch() error {
+func (l *leasedDriver) applyDueEpoch() error {
 	l.pool.runPostedEvents()
 	if l.isUnordered() {
 		if err := l.commitOutOfOrder(); err != nil {
@@ -49,16 +49,16 @@ type epoch struct {
 
 // popFinishedBundles moves the answers at the front of the queue into an epoch. It stops at an entry that closes windows, or at a
 // failed bundle, and returns that entry.
-func (l *lease) popFinishedBundles(e *epoch) (last *queueEntry, err error) {
+func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error) {
 	for {
 		last = l.pool.queue.PopReady()
 		if last == nil || last.IsWindowClose || last.Value.err != nil {
 			return last, nil
 		}
-		t := last.Value
+		task := last.Value
 		result := last.Value.result
 		// An earlier run has already written this bundle's results, so drop the new results.
-		if l.wasWrittenOutOfOrder(t.bundle) {
+		if l.wasWrittenOutOfOrder(task.bundle) {
 			result.output.Release()
 			result.badRecords = nil
 		}
@@ -70,18 +70,18 @@ func (l *lease) popFinishedBundles(e *epoch) (last *queueEntry, err error) {
 			return nil, err
 		}
 		if e.enqueuedAt.IsZero() {
-			e.recordsArrivedAt, e.enqueuedAt = t.bundle.chunks[0].ProducedAt.Add(l.recordDelay), t.enqueuedAt
+			e.recordsArrivedAt, e.enqueuedAt = task.bundle.chunks[0].ProducedAt.Add(l.recordDelay), task.enqueuedAt
 		}
 		e.recordCount += result.recordCount
 		e.batchCount += l.batching.CountBatches(result.recordCount)
 		e.inputBytes += result.inputBytes
 		e.lateCount += result.lateCount
 		e.nullTimeCount += result.nullTimeCount
-		l.advancePositions(t.bundle.chunks)
-		for _, p := range t.bundle.chunks {
-			if high, timed := result.maxEventTimes[p.Fragment]; timed {
-				l.watermarks.RecordEventTime(p.Fragment, high)
-				l.watermarks.RecordWriteTime(high, p.WrittenAt)
+		l.advancePositions(task.bundle.chunks)
+		for _, chunk := range task.bundle.chunks {
+			if maxTime, ok := result.maxEventTimes[chunk.Fragment]; ok {
+				l.watermarks.RecordEventTime(chunk.Fragment, maxTime)
+				l.watermarks.RecordWriteTime(maxTime, chunk.WrittenAt)
 			}
 		}
 		if result.hasPassedRecord {
@@ -93,7 +93,7 @@ func (l *lease) popFinishedBundles(e *epoch) (last *queueEntry, err error) {
 }
 
 // reportBundleResult reports an answer's notes and custom counters, and dead-letters its bad records.
-func (l *lease) reportBundleResult(result *bundleResult) error {
+func (l *leasedDriver) reportBundleResult(result *bundleResult) error {
 	for _, n := range result.notes {
 		l.attempt.EmitNote(n)
 	}
@@ -109,7 +109,7 @@ func (l *lease) reportBundleResult(result *bundleResult) error {
 }
 
 // reportBundleFailure returns the error, if any, of the queue entry that ended an epoch. The entry may be nil.
-func (l *lease) reportBundleFailure(last *queueEntry) error {
+func (l *leasedDriver) reportBundleFailure(last *queueEntry) error {
 	if last == nil || last.IsWindowClose {
 		return nil
 	}
@@ -117,7 +117,7 @@ func (l *lease) reportBundleFailure(last *queueEntry) error {
 }
 
 // reportEpochCounts reports the records that an epoch has read.
-func (l *lease) reportEpochCounts(e *epoch) {
+func (l *leasedDriver) reportEpochCounts(e *epoch) {
 	l.attempt.ReportRead(e.recordCount, e.inputBytes)
 	if e.nullTimeCount > 0 {
 		l.lossReporter.recordNullTimes(e.nullTimeCount, time.Now())
@@ -132,7 +132,7 @@ func (l *lease) reportEpochCounts(e *epoch) {
 }
 
 // applyEpoch applies the answered bundles at the front of the queue, and commits their results.
-func (l *lease) applyEpoch() error {
+func (l *leasedDriver) applyEpoch() error {
 	e := &epoch{}
 	defer e.output.Release()
 	last, err := l.popFinishedBundles(e)
@@ -170,7 +170,7 @@ func (l *lease) applyEpoch() error {
 }
 
 // commitEpoch commits an epoch's results, and records the epoch's timing.
-func (l *lease) commitEpoch(e *epoch) error {
+func (l *leasedDriver) commitEpoch(e *epoch) error {
 	defer l.slotScaler.recordEpochTime(l.epochStartedAt, time.Now())
 	if err := l.commitResults(); err != nil || e.enqueuedAt.IsZero() {
 		return err

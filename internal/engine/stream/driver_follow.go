@@ -16,7 +16,7 @@ const (
 )
 
 // followInput processes records until the lease is over or the input has ended.
-func (l *lease) followInput() (ended bool, err error) {
+func (l *leasedDriver) followInput() (ended bool, err error) {
 	for !l.IsFinished {
 		if err := l.applyDueEpoch(); err != nil {
 			return false, err
@@ -64,7 +64,7 @@ func (l *lease) followInput() (ended bool, err error) {
 
 // advanceShutdown reports whether a job that was told to stop should write its last checkpoint now. Any unfinished bundles
 // are repeated by the next run.
-func (l *lease) advanceShutdown(now time.Time) bool {
+func (l *leasedDriver) advanceShutdown(now time.Time) bool {
 	if !l.isStopRequested() {
 		return false
 	}
@@ -99,9 +99,9 @@ func (d *driver) oldestUnappliedAt(buffered time.Time) time.Time {
 
 // isCheckpointDue reports whether the lease should end with a checkpoint now, even if records are waiting or bundles
 // are running.
-func (l *lease) isCheckpointDue(now time.Time) bool {
+func (l *leasedDriver) isCheckpointDue(now time.Time) bool {
 	switch {
-	case now.Before(l.endsAt):
+	case now.Before(l.leaseEndsAt):
 		return l.shouldCheckpointEarly(now)
 	case l.pool.queue.Len() == 0:
 		due, _ := l.nextBundleDue(now)
@@ -111,15 +111,15 @@ func (l *lease) isCheckpointDue(now time.Time) bool {
 	case l.lookupTables.isStale && l.buffersResults() && l.outageNotice.statusText == "":
 		return false
 	}
-	return l.hasAppliedBundle || now.Sub(l.endsAt) >= firstEpochGracePeriod
+	return l.hasAppliedBundle || now.Sub(l.leaseEndsAt) >= firstEpochGracePeriod
 }
 
 // waitForWork blocks until one of these happens: a record or an answer arrives, the earliest non-zero time in times is
 // reached, or the lease's next periodic check is due. The argument now is the time of the caller's last check.
-func (l *lease) waitForWork(now time.Time, times ...time.Time) error {
+func (l *leasedDriver) waitForWork(now time.Time, times ...time.Time) error {
 	next := now.Add(min(max(l.epochTuner.LatencyTarget/2, 10*time.Millisecond), statusInterval))
-	if l.endsAt.After(now) {
-		times = append(times, l.endsAt)
+	if l.leaseEndsAt.After(now) {
+		times = append(times, l.leaseEndsAt)
 	}
 	for _, at := range append(times, l.pool.queue.NextWakeupAt(now)) {
 		if !at.IsZero() && at.Before(next) {

@@ -47,7 +47,7 @@ func TestOutage_PostStateStepReportsWhileWaiting(t *testing.T) {
 		time.AfterFunc(time.Minute, func() { close(halt) })
 		k.lossReporter.recordLateRecords(1, time.Now())
 
-		err = newLease(ctx, k, a, defaultCheckpointInterval).runPostStateSteps(steps, k.rowSteps, iterateBatches([]arrow.RecordBatch{row}), &sink.EpochResults{})
+		err = beginLease(ctx, k, a, defaultCheckpointInterval).runPostStateSteps(steps, k.rowSteps, iterateBatches([]arrow.RecordBatch{row}), &sink.EpochResults{})
 		if !slices.EqualFunc([]*note.Kind{note.StreamWaits, note.StreamLate, note.StreamUnsaved}, told, (*note.Kind).Is) {
 			t.Errorf("it told %v, and ended with: %v", told, err)
 		}

@@ -59,10 +59,10 @@ type executorPool struct {
 	eventPosted  chan struct{} // signals that an event was posted
 }
 
-func newExecutorPool(learn func(bytes int64, took time.Duration)) *executorPool {
-	c := &executorPool{queue: queue.New[*queueTask](rand.Text()), executorsByID: map[queue.ExecutorID]executor{}, onBundleTimed: learn, eventPosted: make(chan struct{}, 1)}
-	c.ctx, c.cancel = context.WithCancel(context.Background())
-	return c
+func newExecutorPool(onBundleTimed func(bytes int64, took time.Duration)) *executorPool {
+	p := &executorPool{queue: queue.New[*queueTask](rand.Text()), executorsByID: map[queue.ExecutorID]executor{}, onBundleTimed: onBundleTimed, eventPosted: make(chan struct{}, 1)}
+	p.ctx, p.cancel = context.WithCancel(context.Background())
+	return p
 }
 
 // postEvent queues a function for the driver's goroutine to call.
@@ -105,30 +105,30 @@ func (p *executorPool) removeExecutor(id queue.ExecutorID) {
 
 // dispatchBundles sends the bundles that are waiting to run to executors. It reports whether the executors have room for
 // another bundle.
-func (p *executorPool) dispatchBundles(now time.Time) (room bool) {
-	for _, order := range p.queue.AssignBundles(now) {
-		x := p.executorsByID[order.Executor]
-		s := new(*order.Bundle.Value.bundle)
-		s.id = order.Bundle.ID
-		s.callFailurePolicy = failurePolicyForEntry(p.queue, order.Bundle, p.holdsFailedRecords)
+func (p *executorPool) dispatchBundles(now time.Time) (hasCapacity bool) {
+	for _, assignment := range p.queue.AssignBundles(now) {
+		x := p.executorsByID[assignment.Executor]
+		run := new(*assignment.Bundle.Value.bundle)
+		run.id = assignment.Bundle.ID
+		run.callFailurePolicy = failurePolicyForEntry(p.queue, assignment.Bundle, p.holdsFailedRecords)
 		p.goroutines.Go(func() {
-			result, err := x.execute(p.ctx, s)
+			result, err := x.execute(p.ctx, run)
 			if result == nil {
 				result = &bundleResult{}
 			}
-			p.postEvent(func() { p.handleBundleResult(order.Executor, s.id, result, err) })
+			p.postEvent(func() { p.handleBundleResult(assignment.Executor, run.id, result, err) })
 		})
 	}
 	return !p.hasFailedBundle && p.queue.HasCapacity(now)
 }
 
-func (p *executorPool) handleBundleResult(by queue.ExecutorID, name queue.EntryID, result *bundleResult, err error) {
+func (p *executorPool) handleBundleResult(executorID queue.ExecutorID, entryID queue.EntryID, result *bundleResult, err error) {
 	if errors.Is(err, errExecutorLost) {
-		p.removeExecutor(by)
-		p.queue.ReleaseBundle(by, name)
+		p.removeExecutor(executorID)
+		p.queue.ReleaseBundle(executorID, entryID)
 		return
 	}
-	entry := p.queue.RecordResult(by, name, result.output.SizeBytes())
+	entry := p.queue.RecordResult(executorID, entryID, result.output.SizeBytes())
 	if entry == nil {
 		result.output.Release()
 		return
@@ -177,8 +177,8 @@ type localExecutor struct {
 	attempt atomic.Pointer[processor.Attempt]
 }
 
-// switchLease switches the executor to a new lease. From then on, program files and logs belong to that lease.
-func (x *localExecutor) switchLease(lease *processor.Attempt) {
+// switchToLease switches the executor to a new lease. From then on, program files and logs belong to that lease.
+func (x *localExecutor) switchToLease(lease *processor.Attempt) {
 	a := *lease
 	if lease.ProgramWorkDir != nil {
 		folder, err := lease.ProgramWorkDir()

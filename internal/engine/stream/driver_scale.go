@@ -24,67 +24,67 @@ type slotScaler struct {
 
 // maxUsableSlots returns how many slots the stream can use.
 func (d *driver) maxUsableSlots() int {
-	switch lanes := d.pool.queue.MaxConcurrentBundles; {
+	switch concurrency := d.pool.queue.MaxConcurrentBundles; {
 	case !isDistributed(d.plan):
 		return 1
-	case lanes > 1:
-		return (lanes-1)/sharedCallsPerSlot + 1
+	case concurrency > 1:
+		return (concurrency-1)/sharedCallsPerSlot + 1
 	}
 	return cmp.Or(int(jobspec.NewLimitsByStep(d.job.GetSpec()).CombinedForBatch(d.job.GetStage()).GetConcurrency()), math.MaxInt32)
 }
 
 // isBehind reports whether results are overdue because records are queueing up. The records' age alone doesn't show
 // that, because records may already be old when they arrive.
-func (d *driver) isBehind(waiting int64, oldest, now time.Time) bool {
-	if waiting == 0 || now.Sub(oldest)-d.recordDelay <= d.epochTuner.LatencyTarget {
+func (d *driver) isBehind(waitingBytes int64, oldest, now time.Time) bool {
+	if waitingBytes == 0 || now.Sub(oldest)-d.recordDelay <= d.epochTuner.LatencyTarget {
 		return false
 	}
 	if d.usesExplicitBatches() { // an incomplete batch waits on purpose
 		_, complete := d.inputBuffer.NextBatchTimes(d.recordDelay)
 		return !complete.IsZero() || d.pool.queue.UnstartedBytes() > 0
 	}
-	full, _ := d.nextBundleLimits(false)
-	return waiting > full || !d.pool.queue.HasCapacity(now)
+	fullBundleBytes, _ := d.nextBundleLimits(false)
+	return waitingBytes > fullBundleBytes || !d.pool.queue.HasCapacity(now)
 }
 
 // updateWantedSlots takes a sample if one is due, and reports whether the wanted number of slots has changed.
 func (d *driver) updateWantedSlots(behind bool, now time.Time) (changed bool) {
-	c := &d.slotScaler
-	c.workSinceSample.Elapsed = now.Sub(cmp.Or(c.sampledAt, d.readStartedAt))
-	if c.workSinceSample.Elapsed < rescaleInterval {
+	scaler := &d.slotScaler
+	scaler.workSinceSample.Elapsed = now.Sub(cmp.Or(scaler.sampledAt, d.readStartedAt))
+	if scaler.workSinceSample.Elapsed < rescaleInterval {
 		return false
 	}
 	slots := d.pool.queue.SlotCount()
-	atOnce := max(d.pool.queue.MaxConcurrentBundles/slots, 1) // the number of bundles that run at once on each slot
-	c.MaxSlots = d.maxUsableSlots()
-	c.workSinceSample.StepTime /= time.Duration(atOnce)
+	bundlesPerSlot := max(d.pool.queue.MaxConcurrentBundles/slots, 1) // the number of bundles that run at once on each slot
+	scaler.MaxSlots = d.maxUsableSlots()
+	scaler.workSinceSample.StepTime /= time.Duration(bundlesPerSlot)
 	if !isDistributed(d.plan) { // plain SQL runs on the driver's slot
-		c.workSinceSample.DriverTime += c.workSinceSample.StepTime
-		c.workSinceSample.StepTime = 0
+		scaler.workSinceSample.DriverTime += scaler.workSinceSample.StepTime
+		scaler.workSinceSample.StepTime = 0
 	}
 	arrived, backlog := d.inputBuffer.ArrivalMetrics()
-	before := c.WantedSlots()
+	before := scaler.WantedSlots()
 	sample := autotune.LoadSample{
-		WorkMetrics:  c.workSinceSample,
+		WorkMetrics:  scaler.workSinceSample,
 		SlotCount:    slots,
-		ArrivedBytes: arrived - c.arrivedBytesAtSample,
+		ArrivedBytes: arrived - scaler.arrivedBytesAtSample,
 		BacklogBytes: backlog + d.pool.queue.UnstartedBytes(),
 		IsBehind:     behind,
 	}
-	waits := d.pool.queue.Outage().ConsecutiveFailures >= queue.OutageFailureThreshold
-	if !waits { // ignore the cost during an outage, because more slots wouldn't help
-		sample.SecondsPerByte = d.stepSecondsPerByte(behind) / float64(atOnce)
+	isInOutage := d.pool.queue.Outage().ConsecutiveFailures >= queue.OutageFailureThreshold
+	if !isInOutage { // ignore the cost during an outage, because more slots wouldn't help
+		sample.SecondsPerByte = d.stepSecondsPerByte(behind) / float64(bundlesPerSlot)
 		sample.IsCostStable = d.bundleSizer.IsCostStable()
 	}
-	c.RecordSample(sample)
+	scaler.RecordSample(sample)
 	// Records are waiting, but the calls are so slow that none has finished and been measured. Double the slots.
-	if noAnswers := behind && c.workSinceSample.BundleCount == 0; d.isUnordered() && noAnswers && !waits {
-		c.RaiseWantedSlots(2 * slots)
+	if noAnswers := behind && scaler.workSinceSample.BundleCount == 0; d.isUnordered() && noAnswers && !isInOutage {
+		scaler.RaiseWantedSlots(2 * slots)
 	}
-	c.workSinceSample = autotune.WorkMetrics{}
-	c.sampledAt = now
-	c.arrivedBytesAtSample = arrived
-	return c.WantedSlots() != before
+	scaler.workSinceSample = autotune.WorkMetrics{}
+	scaler.sampledAt = now
+	scaler.arrivedBytesAtSample = arrived
+	return scaler.WantedSlots() != before
 }
 
 // stepSecondsPerByte returns the time that the steps take per byte, in seconds. A backlog makes bundles larger and cheaper, unless

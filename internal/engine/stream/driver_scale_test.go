@@ -131,7 +131,7 @@ func runWithAutoscaling(t *testing.T, from *timestampSource, through *service, t
 			time.AfterFunc(200*time.Millisecond, func() { k.pool.addExecutor(serialExecutor{k.localExecutor, make(chan struct{}, 1)}) })
 		}
 	}
-	if _, err := newLease(t.Context(), k, a, 20*time.Second).run(nil, io.Discard); err != nil {
+	if _, err := beginLease(t.Context(), k, a, 20*time.Second).run(nil, io.Discard); err != nil {
 		t.Fatal(err)
 	}
 	return slices.Compact(wanted), limit

@@ -58,9 +58,9 @@ type tableSnapshot struct {
 
 // lookupTables holds the snapshots of a stream's tables. It is empty if the stream has no state.
 type lookupTables struct {
-	deps      Deps
-	readers   map[string]tableReference // by snapshotKey
-	snapshots map[string]*tableSnapshot // by snapshotKey
+	deps       Deps
+	references map[string]tableReference // by snapshotKey
+	snapshots  map[string]*tableSnapshot // by snapshotKey
 
 	needsCheckpoint      bool      // no checkpoint has the snapshots yet
 	needsBookmarkCopy    bool      // the bookmark may lack the snapshots
@@ -99,15 +99,15 @@ func (ts *lookupTables) makeStep(planned *workpb.Step) (processor.Step, error) {
 		return created, err
 	}
 	for _, t := range tablesReadByStep(planned) {
-		ts.readers[snapshotKey(planned, t)] = tableReference{planned, t}
+		ts.references[snapshotKey(planned, t)] = tableReference{planned, t}
 	}
 	return &snapshotStep{Step: created, plan: planned, tables: ts}, nil
 }
 
 // loadMissingSnapshots reads the tables that have no snapshot yet, and drops the snapshots that no step reads.
 func (ts *lookupTables) loadMissingSnapshots(ctx context.Context, a *processor.Attempt) error {
-	maps.DeleteFunc(ts.snapshots, func(key string, _ *tableSnapshot) bool { return ts.readers[key].table == nil })
-	for key, r := range ts.readers {
+	maps.DeleteFunc(ts.snapshots, func(key string, _ *tableSnapshot) bool { return ts.references[key].table == nil })
+	for key, r := range ts.references {
 		if ts.snapshots[key] == nil {
 			if err := ts.takeSnapshot(ctx, a, key, ts.currentVersion(ctx, r.table)); err != nil {
 				return err
@@ -119,7 +119,7 @@ func (ts *lookupTables) loadMissingSnapshots(ctx context.Context, a *processor.A
 
 // refresh reads the tables whose files have changed. A table that can't be read keeps its snapshot.
 func (ts *lookupTables) refresh(ctx context.Context, a *processor.Attempt) {
-	for key, r := range ts.readers {
+	for key, r := range ts.references {
 		old, version := ts.snapshots[key], ts.changedVersion(ctx, key)
 		if version == "" {
 			continue
@@ -139,7 +139,7 @@ func (ts *lookupTables) refresh(ctx context.Context, a *processor.Attempt) {
 // table that a user's program or function reads is checked only once, because every change would restart the
 // program's process.
 func (ts *lookupTables) changedVersion(ctx context.Context, key string) string {
-	r := ts.readers[key]
+	r := ts.references[key]
 	if ts.hasCheckedFiles && r.step.GetSql() == nil {
 		return ""
 	}
@@ -161,7 +161,7 @@ func (ts *lookupTables) currentVersion(ctx context.Context, t *workpb.Table) str
 
 // takeSnapshot reads a table's files, and stores the content as the new snapshot for key.
 func (ts *lookupTables) takeSnapshot(ctx context.Context, a *processor.Attempt, key, version string) (err error) {
-	r := ts.readers[key]
+	r := ts.references[key]
 	content := &snapshotBuffer{}
 	quiet := *a
 	quiet.ReportRead = func(int64, int64) {}
@@ -241,18 +241,18 @@ func (ts *lookupTables) writeSnapshots(to io.Writer) error {
 }
 
 // readSnapshots reverses save.
-func (ts *lookupTables) readSnapshots(heads map[string]*tableSnapshot, from io.Reader) error {
-	ts.needsBookmarkCopy = len(heads) > 0
-	for _, key := range slices.Sorted(maps.Keys(heads)) {
+func (ts *lookupTables) readSnapshots(headers map[string]*tableSnapshot, from io.Reader) error {
+	ts.needsBookmarkCopy = len(headers) > 0
+	for _, key := range slices.Sorted(maps.Keys(headers)) {
 		var content bytes.Buffer
-		if heads[key] == nil {
+		if headers[key] == nil {
 			return fmt.Errorf("the table %s has no description", key)
 		}
-		if _, err := io.CopyN(&content, from, heads[key].Bytes); err != nil {
+		if _, err := io.CopyN(&content, from, headers[key].Bytes); err != nil {
 			return err
 		}
-		heads[key].content = content.Bytes()
-		ts.snapshots[key] = heads[key]
+		headers[key].content = content.Bytes()
+		ts.snapshots[key] = headers[key]
 	}
 	return nil
 }
@@ -261,7 +261,7 @@ func (ts *lookupTables) readSnapshots(heads map[string]*tableSnapshot, from io.R
 // changed, it returns false until no bundle is running, and then reads the files. The lease must then end with a
 // checkpoint. If results are being collected for a file, the refresh is put off until the next lease, because the
 // checkpoint would write that file early.
-func (l *lease) refreshTablesIfDue(now time.Time) bool {
+func (l *leasedDriver) refreshTablesIfDue(now time.Time) bool {
 	if l.isCheckpointing { // don't refresh now, because a refresh needs a new checkpoint
 		return true
 	}
@@ -274,15 +274,15 @@ func (l *lease) refreshTablesIfDue(now time.Time) bool {
 		ts.isUnusedSinceRefresh = false
 		ts.nextCheckAt = now.Add(minTableRefreshInterval)
 	}
-	if len(ts.readers) == 0 || now.Before(ts.nextCheckAt) && !ts.isStale {
+	if len(ts.references) == 0 || now.Before(ts.nextCheckAt) && !ts.isStale {
 		return true
 	}
 	if !l.pool.queue.IsDrained() {
-		for key := range ts.readers {
+		for key := range ts.references {
 			ts.isStale = ts.isStale || ts.changedVersion(l.ctx, key) != ""
 		}
 		ts.nextCheckAt = now.Add(min(l.epochTuner.LatencyTarget, minTableRefreshInterval))
-		return !ts.isStale || !l.bufferedResults.IsEmpty() && now.Before(l.endsAt)
+		return !ts.isStale || !l.bufferedResults.IsEmpty() && now.Before(l.leaseEndsAt)
 	}
 	if !l.bufferedResults.IsEmpty() {
 		return true
@@ -290,8 +290,8 @@ func (l *lease) refreshTablesIfDue(now time.Time) bool {
 	ts.refresh(l.ctx, l.attempt)
 	if ts.needsCheckpoint {
 		l.Epoch++
-		l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.advancedSinceClose, ClosedBefore: l.WindowsClosedBefore, IsTableRefresh: true})
-		l.advancedSinceClose = sources.Positions{}
+		l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.positionsSinceLastClose, ClosedBefore: l.WindowsClosedBefore, IsTableRefresh: true})
+		l.positionsSinceLastClose = sources.Positions{}
 	}
 	return !ts.needsCheckpoint
 }

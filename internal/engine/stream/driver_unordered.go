@@ -28,19 +28,21 @@ func (d *driver) needsSingleRecordBundles() bool {
 
 // wasWrittenOutOfOrder reports whether the results of a bundle are written already.
 func (d *driver) wasWrittenOutOfOrder(b *bundle) bool {
-	return len(d.OutOfOrderRanges) > 0 && !slices.ContainsFunc(b.chunks, func(p sources.Chunk) bool {
-		covers := func(e outOfOrderRange) bool { return e.Fragment == p.Fragment && e.From <= p.From && p.To <= e.To }
-		return len(p.Text) > 0 && !slices.ContainsFunc(d.OutOfOrderRanges, covers)
+	return len(d.OutOfOrderRanges) > 0 && !slices.ContainsFunc(b.chunks, func(chunk sources.Chunk) bool {
+		covers := func(e outOfOrderRange) bool {
+			return e.Fragment == chunk.Fragment && e.From <= chunk.From && chunk.To <= e.To
+		}
+		return len(chunk.Text) > 0 && !slices.ContainsFunc(d.OutOfOrderRanges, covers)
 	})
 }
 
 // addOutOfOrderRange records in k.Early that a piece's results were written out of order. It merges the piece's range with
 // adjacent ranges.
-func (d *driver) addOutOfOrderRange(p sources.Chunk) {
-	added := outOfOrderRange{p.Fragment, p.From, p.To}
+func (d *driver) addOutOfOrderRange(chunk sources.Chunk) {
+	added := outOfOrderRange{chunk.Fragment, chunk.From, chunk.To}
 	var others []outOfOrderRange
 	for _, e := range d.OutOfOrderRanges {
-		if e.Fragment == p.Fragment && e.From <= p.To && p.From <= e.To {
+		if e.Fragment == chunk.Fragment && e.From <= chunk.To && chunk.From <= e.To {
 			added.From = min(added.From, e.From)
 			added.To = max(added.To, e.To)
 		} else {
@@ -58,7 +60,7 @@ func (d *driver) trimOutOfOrderRanges() {
 // commitOutOfOrder commits the results of all answered bundles, even if earlier bundles are unfinished. The exception is a
 // bundle with a bad record. It waits until it reaches the front of the queue, because bad records are dead-lettered
 // only there.
-func (l *lease) commitOutOfOrder() error {
+func (l *leasedDriver) commitOutOfOrder() error {
 	for entry := range l.pool.queue.All() {
 		t := entry.Value
 		passed := t.result != nil && t.err == nil && len(t.result.badRecords) == 0
@@ -67,8 +69,8 @@ func (l *lease) commitOutOfOrder() error {
 		}
 		t.isCommitted = true
 		l.pendingResults.MoveFrom(&t.result.output)
-		for _, p := range t.bundle.chunks {
-			l.addOutOfOrderRange(p)
+		for _, chunk := range t.bundle.chunks {
+			l.addOutOfOrderRange(chunk)
 		}
 	}
 	if l.pendingResults.IsEmpty() {

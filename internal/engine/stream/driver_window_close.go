@@ -11,7 +11,7 @@ import (
 )
 
 // applyRowsToState adds an epoch's rows to the state, and computes the results that are due.
-func (l *lease) applyRowsToState(rows []arrow.RecordBatch) error {
+func (l *leasedDriver) applyRowsToState(rows []arrow.RecordBatch) error {
 	if err := l.addRowsToState(rows); err != nil {
 		return err
 	}
@@ -26,7 +26,7 @@ func (l *lease) applyRowsToState(rows []arrow.RecordBatch) error {
 
 // closeExpiredWindows closes the windows that the watermark has passed. If bundles are still running, the order to close is queued
 // behind them, so that a slow executor can't make a record late.
-func (l *lease) closeExpiredWindows() error {
+func (l *leasedDriver) closeExpiredWindows() error {
 	mark, idle := l.watermarks.Advance()
 	if mark <= l.WindowsClosedBefore || mark == watermark.MinTime {
 		return nil
@@ -40,13 +40,13 @@ func (l *lease) closeExpiredWindows() error {
 	}
 	// Once a close is queued, later bundles treat all rows before its bound as late. So queue a close only if it is
 	// certain to close all windows up to that bound.
-	sure := !idle
+	isCertainToClose := !idle
 	// A webhook closes no empty windows before its first window with rows (see commitEmptyWindows), so check that there are
 	// rows.
-	if sure && l.alerter != nil && l.WindowsClosedBefore == watermark.MinTime {
-		_, sure, err = l.state.findWindowStart(l.ctx, "min", start)
+	if isCertainToClose && l.alerter != nil && l.WindowsClosedBefore == watermark.MinTime {
+		_, isCertainToClose, err = l.state.findWindowStart(l.ctx, "min", start)
 	}
-	if sure {
+	if isCertainToClose {
 		l.pool.queue.AddWindowClose(&queueTask{}, watermark.UnixMicros(start))
 	}
 	return err
@@ -54,7 +54,7 @@ func (l *lease) closeExpiredWindows() error {
 
 // closeWindowsBefore closes the windows that start before the given time. For a webhook, it commits each window
 // separately, unless the stream writes changes.
-func (l *lease) closeWindowsBefore(start int64, idle bool) error {
+func (l *leasedDriver) closeWindowsBefore(start int64, idle bool) error {
 	if l.alerter == nil || l.plan.GetChanges() {
 		return l.finalizeWindowsBefore(start, idle)
 	}
@@ -63,7 +63,7 @@ func (l *lease) closeWindowsBefore(start int64, idle bool) error {
 
 // commitEachWindow closes the windows that start before a time, and commits each separately. After a series of empty
 // windows, it also commits the last empty window, so that the sink can resolve its alerts.
-func (l *lease) commitEachWindow(start int64, idle bool) error {
+func (l *leasedDriver) commitEachWindow(start int64, idle bool) error {
 	for {
 		at, found, err := l.state.findWindowStart(l.ctx, "min", start)
 		if err != nil || !found && idle {
@@ -85,7 +85,7 @@ func (l *lease) commitEachWindow(start int64, idle bool) error {
 
 // commitEmptyWindows closes the empty windows that precede the window starting at the given time, and commits the last of
 // them.
-func (l *lease) commitEmptyWindows(before int64) error {
+func (l *leasedDriver) commitEmptyWindows(before int64) error {
 	last, err := l.state.previousWindowStart(l.ctx, before)
 	if err != nil || l.WindowsClosedBefore == watermark.MinTime || watermark.UnixMicros(last) < l.WindowsClosedBefore {
 		return err
@@ -97,14 +97,14 @@ func (l *lease) commitEmptyWindows(before int64) error {
 }
 
 // commitWindow commits the results of a closed window.
-func (l *lease) commitWindow(start int64) error {
+func (l *leasedDriver) commitWindow(start int64) error {
 	l.pendingResults.ClosedWindowStart = time.UnixMicro(start).UTC()
 	return l.commitResults()
 }
 
 // finalizeWindowsBefore closes the windows that start before the given time, and computes their results. If the input is idle,
 // it closes no window after the last window that has records.
-func (l *lease) finalizeWindowsBefore(start int64, idle bool) error {
+func (l *leasedDriver) finalizeWindowsBefore(start int64, idle bool) error {
 	last, found, err := l.state.findWindowStart(l.ctx, "max", start)
 	if err != nil || idle && !found {
 		return err
@@ -114,8 +114,8 @@ func (l *lease) finalizeWindowsBefore(start int64, idle bool) error {
 	}
 	l.WindowsClosedBefore = watermark.UnixMicros(start)
 	l.Epoch++
-	l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.advancedSinceClose, ClosedBefore: l.WindowsClosedBefore})
-	l.advancedSinceClose = sources.Positions{}
+	l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.positionsSinceLastClose, ClosedBefore: l.WindowsClosedBefore})
+	l.positionsSinceLastClose = sources.Positions{}
 	if !found {
 		return nil
 	}
@@ -130,6 +130,6 @@ func (l *lease) finalizeWindowsBefore(start int64, idle bool) error {
 }
 
 // finalizeGroups computes the final results from the state rows of some groups.
-func (l *lease) finalizeGroups(groups processor.Records) error {
+func (l *leasedDriver) finalizeGroups(groups processor.Records) error {
 	return l.runPostStateSteps(l.plan.GetMerge(), l.mergeSteps, groups, &l.pendingResults)
 }

@@ -112,18 +112,18 @@ func (st *statelessSteps) close() error {
 // directly, because a bundle may run several times and only one answer is used. After an error, the answer has no
 // results.
 func (st *statelessSteps) runBundle(ctx context.Context, a *processor.Attempt, b *bundle) (*bundleResult, error) {
-	e := st.newBundleRun(ctx, a, b)
+	run := st.newBundleRun(ctx, a, b)
 	began := time.Now()
-	err := chain.CatchPanic(e.processBundle)
+	err := chain.CatchPanic(run.processBundle)
 	if err != nil {
-		e.output.Release()
+		run.output.Release()
 	}
-	e.stepTime = max(time.Since(began)-e.processStartupTime, 0)
-	e.lock.Lock()
-	defer e.lock.Unlock()
-	result := *e.bundleResult
+	run.stepTime = max(time.Since(began)-run.processStartupTime, 0)
+	run.lock.Lock()
+	defer run.lock.Unlock()
+	result := *run.bundleResult
 	// Detach the answer's counters, because a long-lived program may still add counts after the run has ended.
-	e.userCounters = map[string]int64{}
+	run.userCounters = map[string]int64{}
 	return &result, err
 }
 
@@ -142,45 +142,45 @@ type bundleRun struct {
 }
 
 func (st *statelessSteps) newBundleRun(ctx context.Context, a *processor.Attempt, b *bundle) *bundleRun {
-	e := &bundleRun{
+	run := &bundleRun{
 		statelessSteps: st,
 		bundle:         b,
 		bundleResult:   &bundleResult{maxEventTimes: map[string]watermark.UnixMicros{}, userCounters: map[string]int64{}},
 		ctx:            ctx,
 		attempt:        new(*a),
 	}
-	e.attempt.MaySkipBadRecords = b.maySkipBadRecords
-	e.attempt.MaySkipFailedInvocations = b.maySkipBadRecords
-	e.attempt.ReportRead = func(records, bytes int64) {
-		e.lock.Lock()
-		defer e.lock.Unlock()
-		e.recordCount += records
-		e.inputBytes += bytes
+	run.attempt.MaySkipBadRecords = b.maySkipBadRecords
+	run.attempt.MaySkipFailedInvocations = b.maySkipBadRecords
+	run.attempt.ReportRead = func(records, bytes int64) {
+		run.lock.Lock()
+		defer run.lock.Unlock()
+		run.recordCount += records
+		run.inputBytes += bytes
 	}
-	e.attempt.AddToCounter = func(name string, delta int64) {
-		e.lock.Lock()
-		defer e.lock.Unlock()
-		e.userCounters[name] += delta
+	run.attempt.AddToCounter = func(name string, delta int64) {
+		run.lock.Lock()
+		defer run.lock.Unlock()
+		run.userCounters[name] += delta
 	}
-	e.attempt.EmitNote = func(n *pb.Note) {
-		e.lock.Lock()
-		defer e.lock.Unlock()
-		e.notes = note.MergeAttemptNotes(e.notes, n)
+	run.attempt.EmitNote = func(n *pb.Note) {
+		run.lock.Lock()
+		defer run.lock.Unlock()
+		run.notes = note.MergeAttemptNotes(run.notes, n)
 	}
-	e.attempt.SkipBadRecord = func(bad *processor.BadRecord) error {
-		e.lock.Lock()
-		defer e.lock.Unlock()
-		e.badRecords = append(e.badRecords, bad)
+	run.attempt.SkipBadRecord = func(bad *processor.BadRecord) error {
+		run.lock.Lock()
+		defer run.lock.Unlock()
+		run.badRecords = append(run.badRecords, bad)
 		return nil
 	}
-	return e
+	return run
 }
 
 // hasTooManyBadRecords reports whether it is pointless to keep searching for bad records. That is the case if the steps fail
 // for every record, or if this bundle alone has more bad records than the job allows.
 func (r *bundleRun) hasTooManyBadRecords() bool {
-	if maxBytes, ok := r.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok &&
-		uint64(len(r.badRecords)) > maxBytes.Records {
+	if limit, ok := r.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok &&
+		uint64(len(r.badRecords)) > limit.Records {
 		return true
 	}
 	return !r.anyRecordPassed && !r.hasProcessedRecord.Load() && r.failedRecordCount.Load() >= maxInitialBadRecords

@@ -66,25 +66,25 @@ func withRetriesAndTimeouts(makeStep func(*workpb.Step) (processor.Step, error),
 		}
 		limits := jobspec.NewLimitsByStep(spec).ForStep(planned)
 		retries := int(jobspec.CallRetries(limits.Retries, planned.GetCommand().GetEach()))
-		c := &userCodeStep{
-			Step:      created,
-			plan:      planned,
-			callRules: processor.CallPolicy{MaxRetries: retries, InstantFailureStreak: new(atomic.Int64), IsStreamBundle: true},
+		step := &userCodeStep{
+			Step:       created,
+			plan:       planned,
+			callPolicy: processor.CallPolicy{MaxRetries: retries, InstantFailureStreak: new(atomic.Int64), IsStreamBundle: true},
 		}
 		if timeout := limits.GetTimeout().AsDuration(); jobspec.HasPerCallTimeout(planned) {
-			c.callRules.CallTimeout = timeout
+			step.callPolicy.CallTimeout = timeout
 		} else {
-			c.bundleTimeout = timeout
+			step.bundleTimeout = timeout
 		}
-		return c, nil
+		return step, nil
 	}
 }
 
 // userCodeStep wraps a stream's step that calls a user's program or function.
 type userCodeStep struct {
 	processor.Step
-	plan      *workpb.Step
-	callRules processor.CallPolicy
+	plan       *workpb.Step
+	callPolicy processor.CallPolicy
 	// bundleTimeout limits the time for a whole bundle, if the step doesn't time its own calls. Zero means no limit.
 	bundleTimeout time.Duration
 }
@@ -95,14 +95,14 @@ func (s *userCodeStep) stepIndex() int { return int(s.plan.GetJobStage() % queue
 // Run runs the step over one bundle. If ctx carries a *watch, Run reports to it whether the calls succeeded.
 func (s *userCodeStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
-	rules := s.callRules
-	tracker, watched := ctx.Value(callTrackerKey{}).(*callTracker)
-	if !watched {
+	policy := s.callPolicy
+	tracker, isTracked := ctx.Value(callTrackerKey{}).(*callTracker)
+	if !isTracked {
 		tracker = &callTracker{}
 	}
 	var passed atomic.Int64 // the number of records that have passed the step
 	if tracker.holdsFailedRecords {
-		rules.BeforeSkip = func(at processor.RecordPosition, f *processor.Failure) error {
+		policy.BeforeSkip = func(at processor.RecordPosition, f *processor.Failure) error {
 			return tracker.handleFailedRecord(s, at, f)
 		}
 		// the step may always try to skip; Skip enforces the job's limit
@@ -112,10 +112,10 @@ func (s *userCodeStep) Run(ctx context.Context, a *processor.Attempt, in process
 		own.SkipBadRecord = func(bad *processor.BadRecord) error { passed.Add(-1); return a.SkipBadRecord(bad) }
 	}
 	if tracker.skipsRetries {
-		rules.MaxRetries = 0
-		rules.ExpectsFailures = true
+		policy.MaxRetries = 0
+		policy.ExpectsFailures = true
 	}
-	own.Calls = processor.NewCallTracker(rules)
+	own.Calls = processor.NewCallTracker(policy)
 	own.IsSplittable = true
 	err := s.runWithTimeout(ctx, &own, in, out)
 	tracker.recordStepRun(s, err == nil && passed.Load() > 0, own.Calls.Report().StartupTime)
@@ -123,8 +123,8 @@ func (s *userCodeStep) Run(ctx context.Context, a *processor.Attempt, in process
 	// Check whether the run has failed as a whole, rather than at one call. This happens if a program refuses its
 	// batch, or if a function's process can't start.
 	failure, failed := errors.AsType[*processor.Failure](err)
-	isOwn := failed && ctx.Err() == nil && !errors.As(err, new(*callFailure))
-	if tracker.holdsFailedRecords && isOwn && mayBeOutage(failure) {
+	failedAsWhole := failed && ctx.Err() == nil && !errors.As(err, new(*callFailure))
+	if tracker.holdsFailedRecords && failedAsWhole && mayBeOutage(failure) {
 		return &callFailure{Failure: failure, stepIndex: s.stepIndex(), calls: own.Calls}
 	}
 	return err

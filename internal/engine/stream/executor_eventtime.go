@@ -27,18 +27,18 @@ func (r *bundleRun) runRowSteps(a *processor.Attempt, chunks []sources.Chunk, to
 	if len(r.eventTimeSteps) == 0 {
 		return r.runStepsBeforeEventTime(a, r.rowSteps, in, to)
 	}
-	before := r.plan.GetProbe().GetAfter()
-	if before > 0 {
+	stepsBefore := r.plan.GetProbe().GetAfter()
+	if stepsBefore > 0 {
 		var output sink.EpochResults
 		defer output.Release()
-		if err := r.runStepsBeforeEventTime(a, r.rowSteps[:before], in, &output); err != nil {
+		if err := r.runStepsBeforeEventTime(a, r.rowSteps[:stepsBefore], in, &output); err != nil {
 			return err
 		}
-		in = r.outputAsInput(&output, r.rowSteps[before-1].OutputFormat, chunks[0].DisplayName)
+		in = r.outputAsInput(&output, r.rowSteps[stepsBefore-1].OutputFormat, chunks[0].DisplayName)
 		a = new(*a)
 		a.ReportRead = func(int64, int64) {} // these records are not the job's input
 	}
-	if err := chain.Run(r.ctx, a, r.rowSteps[before:], in, to); err != nil || r.stoppedAtFailedCall() {
+	if err := chain.Run(r.ctx, a, r.rowSteps[stepsBefore:], in, to); err != nil || r.stoppedAtFailedCall() {
 		return err
 	}
 	return r.runEventTimeQuery(chunks[0].Fragment, in)
@@ -47,13 +47,13 @@ func (r *bundleRun) runRowSteps(a *processor.Attempt, chunks []sources.Chunk, to
 // stoppedAtFailedCall reports whether the steps have stopped at a failed call. The remaining records run again later, so
 // their times must not move the watermark yet.
 func (r *bundleRun) stoppedAtFailedCall() bool {
-	tracker, watched := r.ctx.Value(callTrackerKey{}).(*callTracker)
-	return watched && tracker.failedRecord != nil
+	tracker, isTracked := r.ctx.Value(callTrackerKey{}).(*callTracker)
+	return isTracked && tracker.failedRecord != nil
 }
 
 // outputAsInput wraps a step's output as the input of the next steps. They may read it more than once.
-func (r *bundleRun) outputAsInput(output *sink.EpochResults, text pb.Format, name string) processor.Input {
-	in := processor.Input{Format: text, MaxRecordBytes: r.inputTemplate.MaxRecordBytes}
+func (r *bundleRun) outputAsInput(output *sink.EpochResults, textFormat pb.Format, name string) processor.Input {
+	in := processor.Input{Format: textFormat, MaxRecordBytes: r.inputTemplate.MaxRecordBytes}
 	part := processor.Part{Name: name, UserPath: name, Offset: -1}
 	switch {
 	case len(output.Records) > 0:
@@ -93,24 +93,24 @@ func (r *bundleRun) runEventTimeQuery(fragment string, in processor.Input) error
 // recordMaxEventTime updates a fragment's highest event time from the times in a column. It ignores times that are too far in the
 // future, and reports them in a note.
 func (r *bundleRun) recordMaxEventTime(fragment string, column arrow.Array) {
-	high, known := r.maxEventTimes[fragment]
+	maxTime, known := r.maxEventTimes[fragment]
 	if !known {
-		high = watermark.MinTime
+		maxTime = watermark.MinTime
 	}
-	ahead := watermark.FromTime(time.Now().Add(watermark.MaxFutureSkew))
+	futureLimit := watermark.FromTime(time.Now().Add(watermark.MaxFutureSkew))
 	inFuture := false
 	if times, ok := column.(*array.Int64); ok {
 		for i, at := range times.Int64Values() {
 			switch {
 			case times.IsNull(i):
-			case watermark.UnixMicros(at) > ahead:
+			case watermark.UnixMicros(at) > futureLimit:
 				inFuture = true
 			default:
-				high = max(high, watermark.UnixMicros(at))
+				maxTime = max(maxTime, watermark.UnixMicros(at))
 			}
 		}
 	}
-	r.maxEventTimes[fragment] = high
+	r.maxEventTimes[fragment] = maxTime
 	if inFuture {
 		r.attempt.EmitNote(note.StreamFutureTimes.New("duration", watermark.MaxFutureSkew.String()))
 	}

@@ -24,50 +24,50 @@ func messageMetadataColumns(plan *workpb.StreamStep) []string {
 }
 
 // messagesAsInputPart wraps a piece that consists of Kafka messages as an input part for the first step.
-func messagesAsInputPart(p sources.Chunk, of *pb.Source) processor.Part {
+func messagesAsInputPart(chunk sources.Chunk, spec *pb.Source) processor.Part {
 	var err error
-	if of.GetEncoding() != "" {
-		p, err = decodeMessages(p, of)
+	if spec.GetEncoding() != "" {
+		chunk, err = decodeMessages(chunk, spec)
 	}
 	return processor.Part{
-		Name: p.DisplayName, UserPath: p.DisplayName, Offset: p.From, EstimatedBytes: int64(len(p.Text)), CSVHeaderNames: p.Columns, Messages: p.MessageEnds,
-		OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(p.Text)), err },
+		Name: chunk.DisplayName, UserPath: chunk.DisplayName, Offset: chunk.From, EstimatedBytes: int64(len(chunk.Text)), CSVHeaderNames: chunk.Columns, Messages: chunk.MessageEnds,
+		OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(chunk.Text)), err },
 	}
 }
 
 // bisectMessages cuts a piece of messages in two, like halves. If the piece is a single message, it sets the piece's
 // start to that message's offset.
-func bisectMessages(p sources.Chunk) (first, second []sources.Chunk) {
+func bisectMessages(chunk sources.Chunk) (first, second []sources.Chunk) {
 	size := 0
-	for _, end := range p.MessageEnds[:len(p.MessageEnds)/2] {
+	for _, end := range chunk.MessageEnds[:len(chunk.MessageEnds)/2] {
 		size += end.Bytes
 	}
 	if size == 0 {
-		p.From = p.MessageEnds[0].Position - 1
-		return []sources.Chunk{p}, nil
+		chunk.From = chunk.MessageEnds[0].Position - 1
+		return []sources.Chunk{chunk}, nil
 	}
-	head, tail := p.SplitAtByte(size)
+	head, tail := chunk.SplitAtByte(size)
 	return []sources.Chunk{head}, []sources.Chunk{tail}
 }
 
 // decodeMessages converts each message in a piece to UTF-8. This may change the messages' lengths.
-func decodeMessages(p sources.Chunk, of *pb.Source) (sources.Chunk, error) {
+func decodeMessages(chunk sources.Chunk, spec *pb.Source) (sources.Chunk, error) {
 	var text bytes.Buffer
-	rest := p.Text
-	ends := slices.Clone(p.MessageEnds)
+	rest := chunk.Text
+	ends := slices.Clone(chunk.MessageEnds)
 	for i, end := range ends {
-		message, err := source.NewUTF8Reader(bytes.NewReader(rest[:end.Bytes]), of)
+		message, err := source.NewUTF8Reader(bytes.NewReader(rest[:end.Bytes]), spec)
 		if err != nil {
-			return p, err
+			return chunk, err
 		}
 		size, err := text.ReadFrom(message)
 		if err != nil {
-			return p, err
+			return chunk, err
 		}
 		rest = rest[end.Bytes:]
 		ends[i].Bytes = int(size)
 	}
-	p.Text = text.Bytes()
-	p.MessageEnds = ends
-	return p, nil
+	chunk.Text = text.Bytes()
+	chunk.MessageEnds = ends
+	return chunk, nil
 }

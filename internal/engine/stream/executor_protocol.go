@@ -82,21 +82,21 @@ func (r *bundleRequest) codeFields(c *peer.Codec) {
 	peer.Bool(c, &r.skipsRetries)
 }
 
-func codeChunk(c *peer.Codec, p *sources.Chunk) {
-	peer.Bytes(c, &p.Fragment)
-	peer.Bytes(c, &p.DisplayName)
-	peer.Int(c, &p.From)
-	peer.Int(c, &p.To)
-	peer.List(c, &p.Columns, peer.Bytes)
-	peer.Bytes(c, &p.Text)
-	left := len(p.Text)
-	peer.List(c, &p.MessageEnds, func(c *peer.Codec, end *sources.MessageEnd) {
+func codeChunk(c *peer.Codec, chunk *sources.Chunk) {
+	peer.Bytes(c, &chunk.Fragment)
+	peer.Bytes(c, &chunk.DisplayName)
+	peer.Int(c, &chunk.From)
+	peer.Int(c, &chunk.To)
+	peer.List(c, &chunk.Columns, peer.Bytes)
+	peer.Bytes(c, &chunk.Text)
+	remainingBytes := len(chunk.Text)
+	peer.List(c, &chunk.MessageEnds, func(c *peer.Codec, end *sources.MessageEnd) {
 		peer.Int(c, &end.Bytes)
 		peer.Int(c, &end.Position)
 		peer.Bytes(c, &end.Envelope)
 		peer.Bytes(c, &end.Fault)
-		left -= end.Bytes
-		if end.Bytes < 1 || left < 0 {
+		remainingBytes -= end.Bytes
+		if end.Bytes < 1 || remainingBytes < 0 {
 			c.RecordError(peer.ErrMalformed)
 		}
 	})

@@ -131,7 +131,7 @@ func (x *remoteExecutor) receiveResponses() error {
 		if err := receiveMessage(x.conn, r); err != nil {
 			return err
 		}
-		if left := x.deliverResponse(r); left {
+		if hasLeft := x.deliverResponse(r); hasLeft {
 			return nil
 		}
 	}
@@ -139,7 +139,7 @@ func (x *remoteExecutor) receiveResponses() error {
 
 // deliverResponse hands a reply to the caller that waits for it. It reports whether the executor has left, so that no more
 // replies will come.
-func (x *remoteExecutor) deliverResponse(r *bundleResponse) (left bool) {
+func (x *remoteExecutor) deliverResponse(r *bundleResponse) (hasLeft bool) {
 	x.lock.Lock()
 	defer x.lock.Unlock()
 	if r.isLeaving {

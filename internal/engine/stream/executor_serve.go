@@ -42,51 +42,51 @@ type executorServer struct {
 
 // runExecutorLease runs an executor's lease: it answers the bundles of whichever driver it reaches.
 func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt) (err error) {
-	v := s.idleServers.take(a.LeasedGPUs)
-	if v == nil {
-		if v, err = s.newExecutorServer(a.LeasedGPUs); err != nil {
+	server := s.idleServers.take(a.LeasedGPUs)
+	if server == nil {
+		if server, err = s.newExecutorServer(a.LeasedGPUs); err != nil {
 			return err
 		}
 	}
-	stays, leave := context.WithTimeout(ctx, maxExecutorLeaseLength-rand.N(maxExecutorLeaseLength/4))
-	defer leave()
+	leaseCtx, endLease := context.WithTimeout(ctx, maxExecutorLeaseLength-rand.N(maxExecutorLeaseLength/4))
+	defer endLease()
 	go func() {
 		select {
 		case <-s.deps.Draining:
-			leave()
-		case <-stays.Done():
+			endLease()
+		case <-leaseCtx.Done():
 		}
 	}()
-	for err == nil && stays.Err() == nil {
-		if raw, failed := s.deps.DialDriver(stays); failed == nil {
-			err = v.serve(ctx, stays, a, peer.New(ctx, raw))
+	for err == nil && leaseCtx.Err() == nil {
+		if raw, dialErr := s.deps.DialDriver(leaseCtx); dialErr == nil {
+			err = server.serve(ctx, leaseCtx, a, peer.New(ctx, raw))
 		}
 		select {
 		case <-time.After(redialDelay):
-		case <-stays.Done():
+		case <-leaseCtx.Done():
 		}
 	}
 	if err != nil {
-		return errors.Join(err, v.close())
+		return errors.Join(err, server.close())
 	}
-	s.idleServers.put(v)
+	s.idleServers.put(server)
 	return context.Cause(ctx)
 }
 
 func (s *streamStep) newExecutorServer(gpus resources.GPUSet) (*executorServer, error) {
-	v := &executorServer{
+	server := &executorServer{
 		statelessSteps: statelessSteps{plan: s.plan, job: s.job}, streamStep: s, gpus: gpus,
-		lookupTables: &lookupTables{deps: s.deps, readers: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
+		lookupTables: &lookupTables{deps: s.deps, references: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
 	}
-	if err := v.open(s.stepFactory(v.lookupTables)); err != nil {
-		return nil, errors.Join(err, v.close())
+	if err := server.open(s.stepFactory(server.lookupTables)); err != nil {
+		return nil, errors.Join(err, server.close())
 	}
-	return v, nil
+	return server, nil
 }
 
 // serve answers bundles until the connection ends. When the context `stays` is cancelled, serve asks the driver to
 // close the connection. It returns an error only if this worker can't run the steps.
-func (v *executorServer) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
+func (srv *executorServer) serve(ctx, leaseCtx context.Context, a *processor.Attempt, conn *peer.Conn) error {
 	var listening sync.WaitGroup
 	defer listening.Wait()
 	defer conn.Close(nil)
@@ -104,24 +104,24 @@ func (v *executorServer) serve(ctx, stays context.Context, a *processor.Attempt,
 			}
 		}
 	})
-	sendMessage(conn, v.newHello())
-	defer context.AfterFunc(stays, func() { sendMessage(conn, &bundleResponse{isLeaving: true}) })()
-	return v.serveRequests(ctx, a, conn, requests)
+	sendMessage(conn, srv.newHello())
+	defer context.AfterFunc(leaseCtx, func() { sendMessage(conn, &bundleResponse{isLeaving: true}) })()
+	return srv.serveRequests(ctx, a, conn, requests)
 }
 
 // serveRequests replies to requests until there are no more. If this worker itself fails, serveRequests ends the
 // connection.
-func (v *executorServer) serveRequests(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *bundleRequest) error {
+func (srv *executorServer) serveRequests(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *bundleRequest) error {
 	var running errgroup.Group
-	running.SetLimit(maxConcurrentBundles(v.plan, v.job))
+	running.SetLimit(maxConcurrentBundles(srv.plan, srv.job))
 	isFirst := true
 	for r := range requests {
 		if len(r.tableSnapshots) > 0 { // tables may change only while no bundle reads them
 			running.Wait() //nolint:errcheck // the last Wait returns it
-			maps.Copy(v.lookupTables.snapshots, r.tableSnapshots)
+			maps.Copy(srv.lookupTables.snapshots, r.tableSnapshots)
 		}
 		if isFirst {
-			if err := v.rebuildForColumns(ctx, r.newInputColumns); err != nil && ctx.Err() == nil {
+			if err := srv.rebuildForColumns(ctx, r.newInputColumns); err != nil && ctx.Err() == nil {
 				return err
 			}
 			isFirst = false
@@ -130,7 +130,7 @@ func (v *executorServer) serveRequests(ctx context.Context, a *processor.Attempt
 			if conn.Context().Err() != nil {
 				return nil
 			}
-			reply, err := v.handleRequest(ctx, a, (*bundle)(r))
+			reply, err := srv.handleRequest(ctx, a, (*bundle)(r))
 			defer reply.output.Release()
 			switch {
 			case ctx.Err() != nil:
@@ -146,21 +146,21 @@ func (v *executorServer) serveRequests(ctx context.Context, a *processor.Attempt
 	return running.Wait()
 }
 
-func (v *executorServer) newHello() *executorHello {
-	h := &executorHello{planDigest: protoDigest(v.streamStep.plan), snapshotDigests: map[string]string{}}
-	for key, table := range v.lookupTables.snapshots {
+func (srv *executorServer) newHello() *executorHello {
+	h := &executorHello{planDigest: protoDigest(srv.streamStep.plan), snapshotDigests: map[string]string{}}
+	for key, table := range srv.lookupTables.snapshots {
 		h.snapshotDigests[key] = table.contentDigest()
 	}
 	return h
 }
 
 // handleRequest runs a bundle. A failure that would occur on any worker goes into the reply. Other failures are returned.
-func (v *executorServer) handleRequest(ctx context.Context, a *processor.Attempt, b *bundle) (*bundleResponse, error) {
+func (srv *executorServer) handleRequest(ctx context.Context, a *processor.Attempt, b *bundle) (*bundleResponse, error) {
 	r := &bundleResponse{bundleNumber: b.id.Sequence}
 	if len(b.chunks) == 0 {
-		return r, chain.CatchPanic(func() error { return v.startProcesses(ctx, a) })
+		return r, chain.CatchPanic(func() error { return srv.startProcesses(ctx, a) })
 	}
-	result, err := v.runBundle(ctx, a, b)
+	result, err := srv.runBundle(ctx, a, b)
 	r.bundleResult = *result
 	if f, is := errors.AsType[*processor.Failure](err); is && wouldFailOnAnyWorker(f) {
 		r.failure = &processor.Failure{Class: f.Class, Detail: protocol.TruncateFailure(f.Detail), IsInSideTable: f.IsInSideTable}
@@ -171,14 +171,14 @@ func (v *executorServer) handleRequest(ctx context.Context, a *processor.Attempt
 
 // startProcesses launches the steps' long-lived processes before any bundle arrives. A bundle that had to wait for a process
 // to start would delay all results.
-func (v *executorServer) startProcesses(ctx context.Context, a *processor.Attempt) error {
+func (srv *executorServer) startProcesses(ctx context.Context, a *processor.Attempt) error {
 	own := *a
 	own.OnlyStartsProcess = true
-	for i, planned := range v.plan.GetRows() {
+	for i, planned := range srv.plan.GetRows() {
 		if !resources.KeepsProcessesWarm(planned) {
 			continue
 		}
-		if err := chain.Run(ctx, &own, v.rowSteps[i:i+1], processor.Input{}, nil); err != nil {
+		if err := chain.Run(ctx, &own, srv.rowSteps[i:i+1], processor.Input{}, nil); err != nil {
 			return err
 		}
 	}
@@ -197,27 +197,27 @@ type idleServerPool struct {
 func (p *idleServerPool) take(gpus resources.GPUSet) *executorServer {
 	p.lock.Lock()
 	defer p.lock.Unlock()
-	for i, v := range slices.Backward(p.idle) {
-		if v.gpus == gpus && v.idleTimer.Stop() {
+	for i, server := range slices.Backward(p.idle) {
+		if server.gpus == gpus && server.idleTimer.Stop() {
 			p.idle = slices.Delete(p.idle, i, i+1)
 			p.unclosedServers.Done()
-			return v
+			return server
 		}
 	}
 	return nil
 }
 
-func (p *idleServerPool) put(v *executorServer) {
+func (p *idleServerPool) put(server *executorServer) {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	p.unclosedServers.Add(1)
-	p.idle = append(p.idle, v)
-	v.idleTimer = time.AfterFunc(nextLeaseTimeout, func() {
+	p.idle = append(p.idle, server)
+	server.idleTimer = time.AfterFunc(nextLeaseTimeout, func() {
 		defer p.unclosedServers.Done()
-		v.close() //nolint:errcheck // there is no lease to report to
+		server.close() //nolint:errcheck // there is no lease to report to
 		p.lock.Lock()
 		defer p.lock.Unlock()
-		p.idle = slices.DeleteFunc(p.idle, func(other *executorServer) bool { return other == v })
+		p.idle = slices.DeleteFunc(p.idle, func(other *executorServer) bool { return other == server })
 	})
 }
 

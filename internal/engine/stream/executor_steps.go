@@ -42,16 +42,16 @@ func (r *bundleRun) processBundle() error {
 		return nil
 	}
 	if steps := r.plan.GetRows(); len(steps) > 0 && steps[0].GetCommand() != nil {
-		return r.processByHeader(r.chunks)
+		return r.processByCSVHeader(r.chunks)
 	}
 	return r.runWithBisection(r.chunks)
 }
 
-// processByHeader processes CSV pieces with different headers separately, because a program gets only one header.
-func (r *bundleRun) processByHeader(chunks []sources.Chunk) error {
+// processByCSVHeader processes CSV pieces with different headers separately, because a program gets only one header.
+func (r *bundleRun) processByCSVHeader(chunks []sources.Chunk) error {
 	from := 0
-	for i, p := range chunks {
-		if !slices.Equal(p.Columns, chunks[from].Columns) {
+	for i, chunk := range chunks {
+		if !slices.Equal(chunk.Columns, chunks[from].Columns) {
 			if err := r.runWithBisection(chunks[from:i]); err != nil {
 				return err
 			}
@@ -61,9 +61,9 @@ func (r *bundleRun) processByHeader(chunks []sources.Chunk) error {
 	return r.runWithBisection(chunks[from:])
 }
 
-// tryChunks runs the steps over some of the bundle's pieces. It keeps the output and the counts only if the steps
+// tryRunChunks runs the steps over some of the bundle's pieces. It keeps the output and the counts only if the steps
 // succeed, or if they stop cleanly at a failed record.
-func (r *bundleRun) tryChunks(chunks []sources.Chunk) error {
+func (r *bundleRun) tryRunChunks(chunks []sources.Chunk) error {
 	tracker := &callTracker{callFailurePolicy: r.callFailurePolicy, locateRecord: func(c *userCodeStep, at processor.RecordPosition) (after, size int64) {
 		if c.plan != r.plan.GetRows()[0] {
 			return 0, 0
@@ -71,26 +71,26 @@ func (r *bundleRun) tryChunks(chunks []sources.Chunk) error {
 		return r.locateRecord(chunks, at)
 	}}
 	tracker.skipsRetries = tracker.skipsRetries || r.isBisecting
-	part := r.newBundleRun(tracker.attachToContext(r.ctx), r.attempt, r.bundle)
-	part.attempt.AddToCounter = r.attempt.AddToCounter
-	part.attempt.EmitNote = r.attempt.EmitNote
-	err := part.runSteps(chunks)
+	subRun := r.newBundleRun(tracker.attachToContext(r.ctx), r.attempt, r.bundle)
+	subRun.attempt.AddToCounter = r.attempt.AddToCounter
+	subRun.attempt.EmitNote = r.attempt.EmitNote
+	err := subRun.runSteps(chunks)
 	r.succeededSteps |= tracker.succeededSteps
 	r.processStartupTime += tracker.processStartupTime
 	size := totalChunkBytes(chunks)
 	if tracker.failedRecord != nil && !r.isLastTry {
 		size = tracker.failedRecord.offset
-		part.dropBadRecordsAfter(chunks, size)
+		subRun.dropBadRecordsAfter(chunks, size)
 	}
 	switch stoppedAtOnce := tracker.failedRecord != nil && size == 0; {
 	// The very first record failed, so the later steps got no input. Ignore any error from them.
 	case stoppedAtOnce:
-		part.output.Release()
+		subRun.output.Release()
 	case err != nil:
-		part.output.Release()
+		subRun.output.Release()
 		return err
 	default:
-		r.mergeSubRun(part)
+		r.mergeSubRun(subRun)
 		r.hasPassedRecord = true
 		r.hasProcessedRecord.Store(true)
 	}
@@ -108,14 +108,14 @@ func (r *bundleRun) runWithBisection(chunks []sources.Chunk) error {
 	if r.failedRecord != nil && !r.isLastTry {
 		return nil
 	}
-	err := r.tryChunks(chunks)
+	err := r.tryRunChunks(chunks)
 	if r.isLastTry {
-		err = retryRun(r.ctx, err, func() error { return r.tryChunks(chunks) })
+		err = retryRun(r.ctx, err, func() error { return r.tryRunChunks(chunks) })
 	}
 	call, isCall := errors.AsType[*callFailure](err)
-	failure, isData := asRecordFailure(err, r.blameCrashOnRecord || isCall)
+	failure, mayBeBadRecord := asRecordFailure(err, r.blameCrashOnRecord || isCall)
 	switch empty := totalChunkBytes(chunks) == 0; {
-	case !isData, r.ctx.Err() != nil:
+	case !mayBeBadRecord, r.ctx.Err() != nil:
 		return err
 	case isCall && empty:
 		return nil
@@ -151,23 +151,23 @@ func (r *bundleRun) runWithBisection(chunks []sources.Chunk) error {
 const maxInitialBadRecords = 20
 
 // mergeSubRun moves the output and the counts of part, an execution over some of the pieces, into e.
-func (r *bundleRun) mergeSubRun(part *bundleRun) {
-	r.output.MoveFrom(&part.output)
-	r.badRecords = append(r.badRecords, part.badRecords...)
-	r.recordCount += part.recordCount
-	r.inputBytes += part.inputBytes
-	r.lateCount += part.lateCount
-	r.nullTimeCount += part.nullTimeCount
-	for fragment, high := range part.maxEventTimes {
-		if known, ok := r.maxEventTimes[fragment]; !ok || high > known {
-			r.maxEventTimes[fragment] = high
+func (r *bundleRun) mergeSubRun(subRun *bundleRun) {
+	r.output.MoveFrom(&subRun.output)
+	r.badRecords = append(r.badRecords, subRun.badRecords...)
+	r.recordCount += subRun.recordCount
+	r.inputBytes += subRun.inputBytes
+	r.lateCount += subRun.lateCount
+	r.nullTimeCount += subRun.nullTimeCount
+	for fragment, maxTime := range subRun.maxEventTimes {
+		if known, ok := r.maxEventTimes[fragment]; !ok || maxTime > known {
+			r.maxEventTimes[fragment] = maxTime
 		}
 	}
 }
 
 // asRecordFailure reports whether err may have been caused by a record. If again is true, a crash of a step also counts;
 // see blamesCrashOnRecord.
-func asRecordFailure(err error, again bool) (*processor.Failure, bool) {
+func asRecordFailure(err error, blameCrashOnRecord bool) (*processor.Failure, bool) {
 	failure, is := errors.AsType[*processor.Failure](err)
 	if !is {
 		return nil, false
@@ -176,7 +176,7 @@ func asRecordFailure(err error, again bool) (*processor.Failure, bool) {
 	case pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA:
 		return failure, true
 	case pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, pb.OutcomeClass_OUTCOME_CLASS_FATAL, pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL:
-		return failure, again
+		return failure, blameCrashOnRecord
 	}
 	return failure, false
 }
@@ -186,25 +186,25 @@ func bisectChunks(chunks []sources.Chunk, dialect *textreader.Dialect) (first, s
 	if n := len(chunks); n > 1 {
 		return chunks[:n/2], chunks[n/2:]
 	}
-	p := chunks[0]
-	if len(p.MessageEnds) > 0 {
-		return bisectMessages(p)
+	chunk := chunks[0]
+	if len(chunk.MessageEnds) > 0 {
+		return bisectMessages(chunk)
 	}
-	next := func(from int) int { return from + dialect.FirstRecordEnd(p.Text[from:], true) }
+	next := func(from int) int { return from + dialect.FirstRecordEnd(chunk.Text[from:], true) }
 	at := next(0)
-	for at < len(p.Text)/2 {
+	for at < len(chunk.Text)/2 {
 		at = next(at)
 	}
-	if at == len(p.Text) { // the last record spans the middle, so cut before that record
+	if at == len(chunk.Text) { // the last record spans the middle, so cut before that record
 		at = 0
-		for to := 0; to < len(p.Text); to = next(to) {
+		for to := 0; to < len(chunk.Text); to = next(to) {
 			at = to
 		}
 	}
 	if at == 0 {
 		return chunks, nil
 	}
-	head, tail := p.SplitAtByte(at)
+	head, tail := chunk.SplitAtByte(at)
 	return []sources.Chunk{head}, []sources.Chunk{tail}
 }
 
@@ -237,7 +237,7 @@ func (r *bundleRun) runWindowed(chunks []sources.Chunk) error {
 	// The last step adds the time column. If that is the only step, each record yields at most one row, so a
 	// single run may be enough.
 	if len(fragments) > 1 && len(r.plan.GetRows()) == 1 {
-		if divided, err := r.tryRunFragmentsTogether(fragments); divided || err != nil {
+		if succeeded, err := r.tryRunFragmentsTogether(fragments); succeeded || err != nil {
 			return err
 		}
 		// tryRunFragmentsTogether has already counted the records, and dead-lettered the bad ones.
@@ -260,14 +260,14 @@ func (r *bundleRun) runWindowed(chunks []sources.Chunk) error {
 // tryRunFragmentsTogether runs the steps once for all fragments, and uses each fragment's record count to assign the output
 // rows to it. This works only if every record yields a row. Otherwise tryRunFragmentsTogether adds no rows and returns
 // false.
-func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (divided bool, err error) {
+func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (succeeded bool, err error) {
 	counts := make([]int64, len(fragments))
 	total := int64(0)
 	for i, chunks := range fragments {
-		for _, p := range chunks {
-			records := len(p.MessageEnds)
+		for _, chunk := range chunks {
+			records := len(chunk.MessageEnds)
 			if records == 0 {
-				_, records = r.dialect.CompleteRecords(p.Text, true)
+				_, records = r.dialect.CompleteRecords(chunk.Text, true)
 			}
 			counts[i] += int64(records)
 		}
@@ -291,8 +291,8 @@ func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (divide
 // groupByFragment groups pieces by fragment, and keeps their order within each.
 func groupByFragment(chunks []sources.Chunk) (fragments [][]sources.Chunk) {
 	grouped := map[string][]sources.Chunk{}
-	for _, p := range chunks {
-		grouped[p.Fragment] = append(grouped[p.Fragment], p)
+	for _, chunk := range chunks {
+		grouped[chunk.Fragment] = append(grouped[chunk.Fragment], chunk)
 	}
 	for _, name := range slices.Sorted(maps.Keys(grouped)) {
 		fragments = append(fragments, grouped[name])
@@ -318,15 +318,15 @@ func splitBatchesAtRow(batches []arrow.RecordBatch, rows int64) (first, rest []a
 // chunksAsInput wraps pieces as the input of the first step.
 func (r *bundleRun) chunksAsInput(chunks []sources.Chunk) processor.Input {
 	in := r.inputTemplate
-	for _, p := range chunks {
-		if len(p.MessageEnds) > 0 {
-			in.Parts = append(in.Parts, messagesAsInputPart(p, r.job.GetSpec().GetSource()))
+	for _, chunk := range chunks {
+		if len(chunk.MessageEnds) > 0 {
+			in.Parts = append(in.Parts, messagesAsInputPart(chunk, r.job.GetSpec().GetSource()))
 			continue
 		}
 		in.Parts = append(in.Parts, processor.Part{
-			Name: p.DisplayName, UserPath: p.DisplayName, HivePartitionPath: r.partitionFolders(p), Offset: p.From, EstimatedBytes: int64(len(p.Text)), CSVHeaderNames: p.Columns,
+			Name: chunk.DisplayName, UserPath: chunk.DisplayName, HivePartitionPath: r.partitionFolders(chunk), Offset: chunk.From, EstimatedBytes: int64(len(chunk.Text)), CSVHeaderNames: chunk.Columns,
 			OpenText: func(context.Context) (io.ReadCloser, error) {
-				text, err := source.NewUTF8Reader(bytes.NewReader(p.Text), r.job.GetSpec().GetSource())
+				text, err := source.NewUTF8Reader(bytes.NewReader(chunk.Text), r.job.GetSpec().GetSource())
 				return io.NopCloser(text), err
 			},
 		})
@@ -335,8 +335,8 @@ func (r *bundleRun) chunksAsInput(chunks []sources.Chunk) processor.Input {
 }
 
 // partitionFolders returns the folder path from which a piece of a file gets its partition columns, such as year=2026.
-func (r *bundleRun) partitionFolders(p sources.Chunk) string {
-	return source.HivePartitionPath(r.job.GetSpec().GetSource(), &workpb.Fragment{Name: p.DisplayName})
+func (r *bundleRun) partitionFolders(chunk sources.Chunk) string {
+	return source.HivePartitionPath(r.job.GetSpec().GetSource(), &workpb.Fragment{Name: chunk.DisplayName})
 }
 
 // checkPartitionFolders fails if the value in a new partition folder's name doesn't fit the column's type. Every record in
@@ -345,11 +345,11 @@ func (r *bundleRun) partitionFolders(p sources.Chunk) string {
 func (r *bundleRun) checkPartitionFolders() error {
 	for _, c := range r.plan.GetFolders() {
 		column := textreader.Column{Name: c.GetName(), Type: c.GetType(), IsTypeInferred: c.GetGuessed()}
-		for _, p := range r.chunks {
-			value, found := format.ColumnValueFromPath(processor.Part{HivePartitionPath: r.partitionFolders(p)}, column.Name)
+		for _, chunk := range r.chunks {
+			value, found := format.ColumnValueFromPath(processor.Part{HivePartitionPath: r.partitionFolders(chunk)}, column.Name)
 			if found && !textreader.AcceptsPartitionValue(column, value) {
 				return processor.Fatal("%s: the folder's value %.60q doesn't fit the type %s of the column %s: declare another, as in --types '%[4]s VARCHAR' (source.types)",
-					p.DisplayName, value, column.Type, column.Name)
+					chunk.DisplayName, value, column.Type, column.Name)
 			}
 		}
 	}
@@ -358,7 +358,7 @@ func (r *bundleRun) checkPartitionFolders() error {
 
 // runChain runs steps over records.
 func (st *statelessSteps) runChain(
-	ctx context.Context, a *processor.Attempt, links []chain.PreparedStep, batches processor.Records, to processor.Output,
+	ctx context.Context, a *processor.Attempt, steps []chain.PreparedStep, batches processor.Records, to processor.Output,
 ) error {
 	quiet := *a
 	quiet.ReportRead = func(int64, int64) {} // these records are not the job's input
@@ -366,17 +366,17 @@ func (st *statelessSteps) runChain(
 		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: st.dialect.MaxRecordBytes,
 		Parts: []processor.Part{{Records: func(context.Context) processor.Records { return batches }}},
 	}
-	return chain.Run(ctx, &quiet, links, in, to)
+	return chain.Run(ctx, &quiet, steps, in, to)
 }
 
 // addOnTimeRows moves the rows that belong to open windows into the answer, and counts the other rows as late. It also
 // records the highest event time. The last two columns of each batch must be the event time and the window's
 // start.
-func (r *bundleRun) addOnTimeRows(of *sources.Chunk, batches []arrow.RecordBatch) (err error) {
-	var left []arrow.RecordBatch
+func (r *bundleRun) addOnTimeRows(chunk *sources.Chunk, batches []arrow.RecordBatch) (err error) {
+	var onTime []arrow.RecordBatch
 	for _, batch := range batches {
 		times := batch.Column(int(batch.NumCols()) - 2)
-		r.recordMaxEventTime(of.Fragment, times)
+		r.recordMaxEventTime(chunk.Fragment, times)
 		starts, _ := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
 		from := int64(0)
 		for i := range batch.NumRows() {
@@ -389,26 +389,26 @@ func (r *bundleRun) addOnTimeRows(of *sources.Chunk, batches []arrow.RecordBatch
 			}
 			if start >= r.minWindowStart {
 				r.lateCount++
-				err = errors.Join(err, r.deadLetterLateRow(of, batch.NewSlice(i, i+1), start))
+				err = errors.Join(err, r.deadLetterLateRow(chunk, batch.NewSlice(i, i+1), start))
 			}
 			if hasHoppingWindows(r.plan) { // keep the late row, because its later hopping windows may still be open
 				continue
 			}
 			if i > from {
-				left = append(left, batch.NewSlice(from, i))
+				onTime = append(onTime, batch.NewSlice(from, i))
 			}
 			from = i + 1
 		}
 		if from == 0 {
-			left = append(left, batch)
+			onTime = append(onTime, batch)
 			continue
 		}
-		if from < batch.NumRows() || len(left) == 0 {
-			left = append(left, batch.NewSlice(from, batch.NumRows()))
+		if from < batch.NumRows() || len(onTime) == 0 {
+			onTime = append(onTime, batch.NewSlice(from, batch.NumRows()))
 		}
 		batch.Release()
 	}
-	r.output.Records = append(r.output.Records, left...)
+	r.output.Records = append(r.output.Records, onTime...)
 	return err
 }
 
@@ -423,8 +423,8 @@ func (r *bundleRun) countNullTimeRows() error {
 	defer rows.Release()
 	defer passed.Release()
 	for _, batch := range r.output.Records {
-		if runs := nullRowRanges(batch.Column(int(batch.NumCols()) - 2)); len(runs) > 0 {
-			picked, err := selectRowRanges(batch, runs)
+		if ranges := nullRowRanges(batch.Column(int(batch.NumCols()) - 2)); len(ranges) > 0 {
+			picked, err := selectRowRanges(batch, ranges)
 			if err != nil {
 				return err
 			}
@@ -441,20 +441,20 @@ func (r *bundleRun) countNullTimeRows() error {
 }
 
 // nullRowRanges returns the half-open ranges of a column's NULLs.
-func nullRowRanges(column arrow.Array) (runs [][2]int64) {
+func nullRowRanges(column arrow.Array) (ranges [][2]int64) {
 	if column.NullN() == 0 {
 		return nil
 	}
 	for i := range column.Len() {
 		if column.IsNull(i) {
-			runs = addRowToRanges(runs, int64(i))
+			ranges = addRowToRanges(ranges, int64(i))
 		}
 	}
-	return runs
+	return ranges
 }
 
 // deadLetterLateRow dead-letters a late row, if the job asks for that.
-func (r *bundleRun) deadLetterLateRow(of *sources.Chunk, row arrow.RecordBatch, start watermark.UnixMicros) error {
+func (r *bundleRun) deadLetterLateRow(chunk *sources.Chunk, row arrow.RecordBatch, start watermark.UnixMicros) error {
 	defer row.Release()
 	if !r.job.GetSpec().GetFollow().GetKeepLate() {
 		return nil
@@ -466,6 +466,6 @@ func (r *bundleRun) deadLetterLateRow(of *sources.Chunk, row arrow.RecordBatch, 
 	if r.plan.GetDistinct() != nil {
 		text = rowTextWithoutKeys(record)
 	}
-	why := fmt.Sprintf("too late: its window began at %s, and has ended", time.UnixMicro(int64(start)).UTC().Format(time.DateTime))
-	return r.attempt.SkipBadRecord(format.NewBadRecord(of.DisplayName, of.From, text, why))
+	reason := fmt.Sprintf("too late: its window began at %s, and has ended", time.UnixMicro(int64(start)).UTC().Format(time.DateTime))
+	return r.attempt.SkipBadRecord(format.NewBadRecord(chunk.DisplayName, chunk.From, text, reason))
 }

@@ -58,33 +58,33 @@ func (p *executorPool) holdFailedRecord(e *queueEntry, result *bundleResult, now
 	e.Value.result = result
 }
 
-// abandonFutileOutageWait stops waiting for an outage to end if no later record can show whether the held records are bad.
+// forceLastTriesIfStuck stops waiting for an outage to end if no later record can show whether the held records are bad.
 // The held records then get their last try.
-func (l *lease) abandonFutileOutageWait(inputEnded bool, now time.Time) {
-	o := l.pool.queue.Outage()
-	waited := now.Sub(o.StartedAt)
-	several := o.ConsecutiveFailures >= queue.OutageFailureThreshold
-	pastBadRecordCutoff := false
+func (l *leasedDriver) forceLastTriesIfStuck(inputEnded bool, now time.Time) {
+	outage := l.pool.queue.Outage()
+	waited := now.Sub(outage.StartedAt)
+	isLikelyOutage := outage.ConsecutiveFailures >= queue.OutageFailureThreshold
+	isStuck := false
 	switch {
-	case o.HeldRecords == 0:
+	case outage.HeldRecords == 0:
 	case l.replayTarget != nil: // a replay stops at the sink's committed offsets, so no later records will come
-		pastBadRecordCutoff = o.NothingLeftToTry && isOutageWaitFutile(o, now)
-	case o.IsQueueFull:
-		pastBadRecordCutoff = o.NothingLeftToTry && !several && waited >= maxOutageWait
-	case inputEnded && several && !o.StepEverSucceeded:
-		pastBadRecordCutoff = waited >= maxWaitForFirstSuccess
+		isStuck = outage.NothingLeftToTry && areHeldRecordsLikelyBad(outage, now)
+	case outage.IsQueueFull:
+		isStuck = outage.NothingLeftToTry && !isLikelyOutage && waited >= maxOutageWait
+	case inputEnded && isLikelyOutage && !outage.StepEverSucceeded:
+		isStuck = waited >= maxWaitForFirstSuccess
 	case inputEnded:
-		pastBadRecordCutoff = o.NothingLeftToTry && (!several || waited >= maxOutageWait)
+		isStuck = outage.NothingLeftToTry && (!isLikelyOutage || waited >= maxOutageWait)
 	}
-	if pastBadRecordCutoff {
+	if isStuck {
 		l.pool.queue.ForceLastTries()
 	}
 }
 
-// isOutageWaitFutile reports whether held records are probably bad, so that waiting for an outage to end is pointless.
+// areHeldRecordsLikelyBad reports whether held records are probably bad, so that waiting for an outage to end is pointless.
 // It is used in a replay and for steps after a GROUP BY, where no later records are available as a test. Both
 // cases use a new queue, so o.Proven means that the step has succeeded only moments ago.
-func isOutageWaitFutile(o queue.Outage, now time.Time) bool {
+func areHeldRecordsLikelyBad(o queue.Outage, now time.Time) bool {
 	return o.ConsecutiveFailures < queue.OutageFailureThreshold && (o.StepEverSucceeded || now.Sub(o.StartedAt) >= maxOutageWait)
 }
 
@@ -95,7 +95,7 @@ type outageNotice struct {
 }
 
 // updateOutageNotice tells the user when the stream begins to wait for an outage to end, and when it resumes.
-func (l *lease) updateOutageNotice(o queue.Outage, reason string, now time.Time) {
+func (l *leasedDriver) updateOutageNotice(o queue.Outage, reason string, now time.Time) {
 	n := &l.outageNotice
 	switch waits := o.HeldRecords > 0 && now.Sub(o.StartedAt) >= outageNoticeDelay; {
 	case waits:

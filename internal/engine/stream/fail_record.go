@@ -39,8 +39,8 @@ type callFailure struct {
 // Unwrap returns the failure.
 func (f *callFailure) Unwrap() error { return f.Failure }
 
-func (f *callFailure) toFailedRecord(after, bytes int64) *failedRecord {
-	return &failedRecord{after, bytes, f.stepIndex, protocol.Truncate(f.Error(), protocol.MaxProgressTextBytes)}
+func (f *callFailure) toFailedRecord(offset, bytes int64) *failedRecord {
+	return &failedRecord{offset, bytes, f.stepIndex, protocol.Truncate(f.Error(), protocol.MaxProgressTextBytes)}
 }
 
 // callFailurePolicy says what the steps do with a failed call.
@@ -76,29 +76,29 @@ func (t *callTracker) attachToContext(ctx context.Context) context.Context {
 
 // handleFailedRecord handles a record for which every call has failed. If the record can be located in the input, the run
 // stops at that record and keeps the results so far. That way no successful call has to be repeated.
-func (t *callTracker) handleFailedRecord(c *userCodeStep, at processor.RecordPosition, failure *processor.Failure) error {
+func (t *callTracker) handleFailedRecord(step *userCodeStep, at processor.RecordPosition, failure *processor.Failure) error {
 	t.lock.Lock()
 	defer t.lock.Unlock()
-	f := &callFailure{Failure: failure, stepIndex: c.stepIndex()}
+	f := &callFailure{Failure: failure, stepIndex: step.stepIndex()}
 	if t.isLastTry {
 		t.failedRecord = f.toFailedRecord(0, 0)
 		return nil
 	}
-	after, size := t.locateRecord(c, at)
+	offset, size := t.locateRecord(step, at)
 	if size == 0 {
 		return f
 	}
-	t.failedRecord = f.toFailedRecord(after, size)
+	t.failedRecord = f.toFailedRecord(offset, size)
 	return processor.ErrBatchEndedEarly
 }
 
 // recordStepRun records that a step has run, whether it succeeded, and how long its process took to start.
-func (t *callTracker) recordStepRun(c *userCodeStep, succeeded bool, loading time.Duration) {
+func (t *callTracker) recordStepRun(step *userCodeStep, succeeded bool, startupTime time.Duration) {
 	t.lock.Lock()
 	defer t.lock.Unlock()
-	t.processStartupTime += loading
+	t.processStartupTime += startupTime
 	if succeeded {
-		t.succeededSteps |= 1 << c.stepIndex()
+		t.succeededSteps |= 1 << step.stepIndex()
 	}
 }
 
@@ -129,23 +129,23 @@ func retryRun(ctx context.Context, err error, run func() error) error {
 
 // locateRecord finds the record that the first step has marked, and returns its offset within pieces and its size, in
 // bytes. Both are 0 if the record can't be identified with certainty.
-func (r *bundleRun) locateRecord(chunks []sources.Chunk, at processor.RecordPosition) (after, size int64) {
-	has := chunkContainsOffset(at.File, at.Offset)
-	i := slices.IndexFunc(chunks, has)
-	if i < 0 || slices.ContainsFunc(chunks[i+1:], has) || r.job.GetSpec().GetSource().GetEncoding() != "" {
+func (r *bundleRun) locateRecord(chunks []sources.Chunk, at processor.RecordPosition) (offset, size int64) {
+	containsRecord := chunkContainsOffset(at.File, at.Offset)
+	i := slices.IndexFunc(chunks, containsRecord)
+	if i < 0 || slices.ContainsFunc(chunks[i+1:], containsRecord) || r.job.GetSpec().GetSource().GetEncoding() != "" {
 		return 0, 0
 	}
-	p := chunks[i]
+	chunk := chunks[i]
 	before := totalChunkBytes(chunks[:i])
-	for _, end := range p.MessageEnds {
+	for _, end := range chunk.MessageEnds {
 		if end.Position-1 == at.Offset {
 			return before, int64(end.Bytes)
 		}
 		before += int64(end.Bytes)
 	}
-	for n := 0; p.MessageEnds == nil && n < len(p.Text); {
-		length := r.dialect.FirstRecordEnd(p.Text[n:], true)
-		if p.From+int64(n) == at.Offset {
+	for n := 0; chunk.MessageEnds == nil && n < len(chunk.Text); {
+		length := r.dialect.FirstRecordEnd(chunk.Text[n:], true)
+		if chunk.From+int64(n) == at.Offset {
 			return before + int64(n), int64(length)
 		}
 		n += length
@@ -169,13 +169,15 @@ func (r *bundleRun) dropBadRecordsAfter(chunks []sources.Chunk, n int64) {
 }
 
 func chunkContainsOffset(file string, offset int64) func(sources.Chunk) bool {
-	return func(p sources.Chunk) bool { return p.DisplayName == file && p.From <= offset && offset < p.To }
+	return func(chunk sources.Chunk) bool {
+		return chunk.DisplayName == file && chunk.From <= offset && offset < chunk.To
+	}
 }
 
 // totalChunkBytes returns the total size of the pieces in bytes.
 func totalChunkBytes(chunks []sources.Chunk) (n int64) {
-	for _, p := range chunks {
-		n += int64(len(p.Text))
+	for _, chunk := range chunks {
+		n += int64(len(chunk.Text))
 	}
 	return n
 }
@@ -185,13 +187,13 @@ func splitChunksAt(chunks []sources.Chunk, n int64) (head, tail []sources.Chunk)
 	if n == 0 {
 		return nil, chunks
 	}
-	for i, p := range chunks {
-		if size := int64(len(p.Text)); n >= size {
+	for i, chunk := range chunks {
+		if size := int64(len(chunk.Text)); n >= size {
 			n -= size
 		} else if n == 0 {
 			return chunks[:i:i], chunks[i:]
 		} else {
-			first, second := p.SplitAtByte(int(n))
+			first, second := chunk.SplitAtByte(int(n))
 			return append(chunks[:i:i], first), append([]sources.Chunk{second}, chunks[i+1:]...)
 		}
 	}

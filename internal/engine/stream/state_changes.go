@@ -17,7 +17,7 @@ import (
 // groups, so that no change is lost after a crash.
 
 // finalizePendingGroups computes the results of the groups that have changed since their last result.
-func (l *lease) finalizePendingGroups() error {
+func (l *leasedDriver) finalizePendingGroups() error {
 	if !l.state.hasPendingGroups {
 		return nil
 	}
@@ -35,7 +35,7 @@ func (s *queryState) takePendingGroups(ctx context.Context) processor.Records {
 }
 
 // commitPendingGroups computes and commits the results of the groups that have changed since their last result.
-func (l *lease) commitPendingGroups() error {
+func (l *leasedDriver) commitPendingGroups() error {
 	if l.state == nil || !l.state.hasPendingGroups {
 		return nil
 	}

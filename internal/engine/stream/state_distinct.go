@@ -20,19 +20,19 @@ func (d *driver) hasGroups() bool { return len(d.plan.GetMerge()) > 0 }
 
 // addRowsToState adds the rows of an epoch to the state. If the query has a DISTINCT, only the first row of each key is
 // kept. If no GROUP BY follows the DISTINCT, that row also becomes a result, except during a replay.
-func (l *lease) addRowsToState(rows []arrow.RecordBatch) error {
+func (l *leasedDriver) addRowsToState(rows []arrow.RecordBatch) error {
 	if l.state.distinctKeys == nil {
 		return l.state.addNewRows(l.ctx, rows)
 	}
 	var output sink.EpochResults
 	defer output.Release()
-	first, err := l.dedupeRows(rows)
-	defer first.Release()
+	newRows, err := l.dedupeRows(rows)
+	defer newRows.Release()
 	switch {
-	case err != nil || first.IsEmpty():
+	case err != nil || newRows.IsEmpty():
 		return err
 	case l.hasGroups():
-		if err := l.runPostDistinctSteps(first.Records, &output); err != nil {
+		if err := l.runPostDistinctSteps(newRows.Records, &output); err != nil {
 			return err
 		}
 		if hasHoppingWindows(l.plan) {
@@ -42,45 +42,45 @@ func (l *lease) addRowsToState(rows []arrow.RecordBatch) error {
 	case l.replayTarget != nil:
 		return nil
 	}
-	return l.runPostDistinctSteps(first.Records, &l.pendingResults)
+	return l.runPostDistinctSteps(newRows.Records, &l.pendingResults)
 }
 
 // dedupeRows returns the rows whose keys are new, and remembers these keys.
-func (d *driver) dedupeRows(batches []arrow.RecordBatch) (first sink.EpochResults, _ error) {
+func (d *driver) dedupeRows(batches []arrow.RecordBatch) (newRows sink.EpochResults, _ error) {
 	d.state.distinctKeys.DropWindowsBefore(int64(d.WindowsClosedBefore)) // forget the keys of closed windows, whose new rows are late anyway
 	// If the DISTINCT has an ORDER BY, a key is remembered for as long as the allowed lateness. Otherwise the
 	// window is part of the key.
-	distance := d.watermarks.AllowedLateness.Microseconds()
+	retentionMicros := d.watermarks.AllowedLateness.Microseconds()
 	for _, batch := range batches {
 		keys, starts := d.distinctKeyColumns(batch)
 		if keys == nil || starts == nil {
-			return first, processor.Fatal("the rows of a DISTINCT have no key: %v", batch.Schema())
+			return newRows, processor.Fatal("the rows of a DISTINCT have no key: %v", batch.Schema())
 		}
-		var runs [][2]int64
+		var ranges [][2]int64
 		for i := range batch.NumRows() {
 			start := int64(groupstate.NoWindow)
 			if starts.IsValid(int(i)) {
 				start = starts.Value(int(i))
 			}
-			if d.state.distinctKeys.Add(start, distance, keys.Value(int(i))) {
-				runs = addRowToRanges(runs, i)
+			if d.state.distinctKeys.Add(start, retentionMicros, keys.Value(int(i))) {
+				ranges = addRowToRanges(ranges, i)
 			}
 		}
-		if len(runs) == 0 {
+		if len(ranges) == 0 {
 			continue
 		}
-		picked, err := selectRowRanges(batch, runs)
+		picked, err := selectRowRanges(batch, ranges)
 		if err != nil {
-			return first, err
+			return newRows, err
 		}
-		first.Records = append(first.Records, picked)
+		newRows.Records = append(newRows.Records, picked)
 	}
 	// Don't fail if the state also has keyed.Groups, because these free their memory at their next change.
-	if !d.state.tryReserveMemory() && d.state.groupIndex == nil {
-		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
+	if !d.state.updateMemoryUsage() && d.state.groupIndex == nil {
+		return newRows, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
 			"as in ORDER BY ts with --late 10m, or raise --max-memory", d.state.distinctKeys.Size().Rows)
 	}
-	return first, nil
+	return newRows, nil
 }
 
 // distinctKeyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They are
@@ -98,24 +98,24 @@ func (d *driver) distinctKeyColumns(batch arrow.RecordBatch) (keys *array.Binary
 }
 
 // addRowToRanges adds a row number to a sorted list of half-open ranges. The row must come after all ranges in the list.
-func addRowToRanges(runs [][2]int64, row int64) [][2]int64 {
-	if len(runs) == 0 || runs[len(runs)-1][1] < row {
-		runs = append(runs, [2]int64{row, row})
+func addRowToRanges(ranges [][2]int64, row int64) [][2]int64 {
+	if len(ranges) == 0 || ranges[len(ranges)-1][1] < row {
+		ranges = append(ranges, [2]int64{row, row})
 	}
-	runs[len(runs)-1][1]++
-	return runs
+	ranges[len(ranges)-1][1]++
+	return ranges
 }
 
 // selectRowRanges returns the given half-open ranges of rows as one batch, which the caller releases.
-func selectRowRanges(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, error) {
-	if len(runs) == 1 {
-		return batch.NewSlice(runs[0][0], runs[0][1]), nil
+func selectRowRanges(batch arrow.RecordBatch, ranges [][2]int64) (arrow.RecordBatch, error) {
+	if len(ranges) == 1 {
+		return batch.NewSlice(ranges[0][0], ranges[0][1]), nil
 	}
 	columns := make([]arrow.Array, batch.NumCols())
-	parts := make([]arrow.Array, len(runs))
+	parts := make([]arrow.Array, len(ranges))
 	for c, column := range batch.Columns() {
-		for i, run := range runs {
-			parts[i] = array.NewSlice(column, run[0], run[1])
+		for i, rows := range ranges {
+			parts[i] = array.NewSlice(column, rows[0], rows[1])
 		}
 		joined, err := array.Concatenate(parts, memory.DefaultAllocator)
 		for _, part := range parts {
@@ -131,7 +131,7 @@ func selectRowRanges(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatc
 }
 
 // runPostDistinctSteps runs the steps that follow a DISTINCT.
-func (l *lease) runPostDistinctSteps(rows []arrow.RecordBatch, to *sink.EpochResults) error {
+func (l *leasedDriver) runPostDistinctSteps(rows []arrow.RecordBatch, to *sink.EpochResults) error {
 	if len(l.postDistinctSteps) == 0 {
 		for _, batch := range rows {
 			batch.Retain()
@@ -144,16 +144,16 @@ func (l *lease) runPostDistinctSteps(rows []arrow.RecordBatch, to *sink.EpochRes
 
 // runIsolatingBadRows runs steps that come after the state, and treat each row alone. If a row makes them fail, it finds the row
 // by bisection and dead-letters it.
-func (l *lease) runIsolatingBadRows(steps []*workpb.Step, links []chain.PreparedStep, rows []arrow.RecordBatch, to *sink.EpochResults) error {
+func (l *leasedDriver) runIsolatingBadRows(steps []*workpb.Step, prepared []chain.PreparedStep, rows []arrow.RecordBatch, to *sink.EpochResults) error {
 	var output sink.EpochResults
 	defer output.Release()
-	err := l.runPostStateSteps(steps, links, iterateBatches(rows), &output)
+	err := l.runPostStateSteps(steps, prepared, iterateBatches(rows), &output)
 	if err == nil {
 		to.MoveFrom(&output)
 		return nil
 	}
-	failure, isData := asRecordFailure(err, l.attempt.AttemptNumber > 1)
-	if !isData || !l.attempt.MaySkipBadRecords || l.ctx.Err() != nil {
+	failure, mayBeBadRow := asRecordFailure(err, l.attempt.AttemptNumber > 1)
+	if !mayBeBadRow || !l.attempt.MaySkipBadRecords || l.ctx.Err() != nil {
 		return err
 	}
 	if n := rows[0].NumRows(); len(rows) == 1 && n == 1 {
@@ -164,10 +164,10 @@ func (l *lease) runIsolatingBadRows(steps []*workpb.Step, links []chain.Prepared
 		defer rows[0].Release()
 		defer rows[1].Release()
 	}
-	if err := l.runIsolatingBadRows(steps, links, rows[:len(rows)/2], to); err != nil {
+	if err := l.runIsolatingBadRows(steps, prepared, rows[:len(rows)/2], to); err != nil {
 		return err
 	}
-	return l.runIsolatingBadRows(steps, links, rows[len(rows)/2:], to)
+	return l.runIsolatingBadRows(steps, prepared, rows[len(rows)/2:], to)
 }
 
 // rowTextWithoutKeys returns the text of a batch's first row, without the key columns that a DISTINCT has appended.

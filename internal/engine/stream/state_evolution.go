@@ -35,21 +35,21 @@ func (s *streamStep) planForColumns(ctx context.Context, columns []*workpb.Colum
 	if len(columns) == 0 {
 		return s.plan, s.job, nil
 	}
-	grown, err := s.deps.ReplanForColumns(ctx, columns)
+	replanned, err := s.deps.ReplanForColumns(ctx, columns)
 	if err != nil {
 		return nil, nil, err
 	}
 	plan := proto.CloneOf(s.plan)
 	job := proto.CloneOf(s.job)
-	plan.Rows = grown.GetRows()
-	plan.Stateful = grown.GetStateful()
+	plan.Rows = replanned.GetRows()
+	plan.Stateful = replanned.GetStateful()
 	job.Plan.Columns = columns
 	return plan, job, nil
 }
 
-// newDriver returns a driver whose plan matches the input columns recorded in a checkpoint. The checkpoint may be
+// newDriverForCheckpoint returns a driver whose plan matches the input columns recorded in a checkpoint. The checkpoint may be
 // nil. A job's first lease always uses the job's own plan, because its checkpoint comes from another job.
-func (s *streamStep) newDriver(ctx context.Context, a *processor.Attempt, from *checkpointReader) (*driver, error) {
+func (s *streamStep) newDriverForCheckpoint(ctx context.Context, a *processor.Attempt, from *checkpointReader) (*driver, error) {
 	var columns []*workpb.Column
 	if from != nil && a.StartPosition > 0 {
 		columns = from.progress.EvolvedColumns
@@ -67,8 +67,8 @@ func (s *streamStep) newDriver(ctx context.Context, a *processor.Attempt, from *
 // asSchemaChange examines the error with which a source has stopped. If the source needs new columns, growth returns these
 // columns. It returns any other error unchanged.
 func asSchemaChange(err error) ([]*workpb.Column, error) {
-	if needs, is := errors.AsType[*sources.SchemaChangeError](err); is {
-		return needs.Columns, nil
+	if change, is := errors.AsType[*sources.SchemaChangeError](err); is {
+		return change.Columns, nil
 	}
 	return nil, err
 }
@@ -76,14 +76,14 @@ func asSchemaChange(err error) ([]*workpb.Column, error) {
 // canEvolveSchema reports whether the driver has finished the records that precede a new schema, and so can switch to new
 // columns. The argument is the number of bytes in the buffer. Records that are held during an outage are left to
 // the next driver, because only later records can show whether the outage is over.
-func (l *lease) canEvolveSchema(waiting int64) bool {
+func (l *leasedDriver) canEvolveSchema(bufferedBytes int64) bool {
 	q := l.pool.queue
-	return q.Len() == 0 && waiting == 0 || q.Outage().HeldRecords > 0 && q.ReadyCount() == 0
+	return q.Len() == 0 && bufferedBytes == 0 || q.Outage().HeldRecords > 0 && q.ReadyCount() == 0
 }
 
 // beginSchemaEvolution makes this lease the driver's last, and tells the user which columns change.
-func (l *lease) beginSchemaEvolution(columns []*workpb.Column) {
-	const most = 1000 // in bytes
+func (l *leasedDriver) beginSchemaEvolution(columns []*workpb.Column) {
+	const maxNoteBytes = 1000 // in bytes
 	var changed []string
 	for _, c := range columns {
 		if format.FindColumn(l.job.GetPlan().GetColumns(), c.GetName()).GetType() != c.GetType() {
@@ -92,11 +92,11 @@ func (l *lease) beginSchemaEvolution(columns []*workpb.Column) {
 	}
 	l.evolvedColumns = columns
 	l.hasSchemaChanged = true
-	l.logAndSaveNote(note.SchemaChanged.New("columns", protocol.Truncate(strings.Join(changed, ", "), most)))
+	l.logAndSaveNote(note.SchemaChanged.New("columns", protocol.Truncate(strings.Join(changed, ", "), maxNoteBytes)))
 }
 
 // logAndSaveNote shows a note at once, and keeps it for the job's summary.
-func (l *lease) logAndSaveNote(n *pb.Note) {
+func (l *leasedDriver) logAndSaveNote(n *pb.Note) {
 	if l.attempt.EmitNote != nil {
 		l.attempt.EmitNote(n)
 	}
@@ -105,19 +105,19 @@ func (l *lease) logAndSaveNote(n *pb.Note) {
 
 // rebuildForColumns rebuilds an executor's steps if the driver's input columns have changed. It must not be called while a bundle
 // is running.
-func (v *executorServer) rebuildForColumns(ctx context.Context, columns []*workpb.Column) (err error) {
-	if slices.EqualFunc(v.evolvedColumns, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {
+func (srv *executorServer) rebuildForColumns(ctx context.Context, columns []*workpb.Column) (err error) {
+	if slices.EqualFunc(srv.evolvedColumns, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {
 		return nil
 	}
-	plan, job, err := v.streamStep.planForColumns(ctx, columns)
+	plan, job, err := srv.streamStep.planForColumns(ctx, columns)
 	if err != nil {
 		return err
 	}
-	err = v.statelessSteps.close()
-	v.plan = plan
-	v.job = job
-	v.evolvedColumns = columns
-	v.rowSteps = nil
-	v.partialAggSteps = nil
-	return errors.Join(err, v.open(v.streamStep.stepFactory(v.lookupTables)))
+	err = srv.statelessSteps.close()
+	srv.plan = plan
+	srv.job = job
+	srv.evolvedColumns = columns
+	srv.rowSteps = nil
+	srv.partialAggSteps = nil
+	return errors.Join(err, srv.open(srv.streamStep.stepFactory(srv.lookupTables)))
 }

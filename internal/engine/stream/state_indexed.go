@@ -43,8 +43,8 @@ func (b *memoryBudget) updateUsage(bytes int64) bool {
 	return b.guaranteedBytes == 0 || bytes <= b.guaranteedBytes || all <= b.processLimitBytes
 }
 
-// tryReserveMemory reports whether the in-memory part of the state is within its memory allowance.
-func (s *queryState) tryReserveMemory() bool {
+// updateMemoryUsage reports whether the in-memory part of the state is within its memory allowance.
+func (s *queryState) updateMemoryUsage() bool {
 	var bytes int64
 	if s.groupIndex != nil {
 		bytes += s.groupIndex.Size().Bytes
@@ -90,7 +90,7 @@ func (s *queryState) moveToIndex(ctx context.Context) error {
 			s.groupIndex = groupstate.NewGroups(arrow.NewSchema(fields, nil), len(s.groupKeyColumns()))
 		}
 		s.groupIndex.Add(batch, false)
-		if !s.tryReserveMemory() {
+		if !s.updateMemoryUsage() {
 			s.dropIndex()
 			return nil
 		}
@@ -102,7 +102,7 @@ func (s *queryState) moveToIndex(ctx context.Context) error {
 
 func (s *queryState) dropIndex() {
 	s.groupIndex = nil
-	s.tryReserveMemory()
+	s.updateMemoryUsage()
 }
 
 // moveToTable moves the state from keyed.Groups back into the DuckDB table.
@@ -161,7 +161,7 @@ func (s *queryState) addRowsToIndex(ctx context.Context, batches []arrow.RecordB
 		s.compactionBudgetRows += compactedRowsPerNewRow * batch.NumRows()
 	}
 	s.rowCount = s.groupIndex.Size().Rows
-	if !s.tryReserveMemory() {
+	if !s.updateMemoryUsage() {
 		return s.moveToTable(ctx)
 	}
 	return nil
@@ -169,8 +169,8 @@ func (s *queryState) addRowsToIndex(ctx context.Context, batches []arrow.RecordB
 
 // compactIndex combines the rows of each pending group.
 func (s *queryState) compactIndex(ctx context.Context, combine string) error {
-	rows, repeats := s.groupIndex.CountPendingRows()
-	if !repeats || rows > s.compactionBudgetRows {
+	rows, hasRepeatedKeys := s.groupIndex.CountPendingRows()
+	if !hasRepeatedKeys || rows > s.compactionBudgetRows {
 		return nil
 	}
 	err := s.groupIndex.CompactPending(func(rows processor.Records) processor.Records { return s.queryOverRows(ctx, combine, rows) })

@@ -41,12 +41,12 @@ func (d *driver) openStatefulFunc(makeStep func(*workpb.Step) (processor.Step, e
 	if len(steps) == 0 {
 		return nil
 	}
-	p := &statefulFunction{memoryBudget: memory, stateTTL: steps[0].GetPython().GetOptions().GetStateTtl().AsDuration(), ttlCountedUntil: time.Now()}
-	p.states = keystate.New(p.memoryBudget.updateUsage)
-	p.states.MaxExpiredKeys = 1
-	p.epochSizer = autotune.BundleSizer{LatencyTarget: d.epochTuner.LatencyTarget, FirstBundleBytes: 1, OneRecordPerCall: true}
-	d.statefulFunc = p
-	p.steps, err = chain.PrepareSteps(steps, makeStep)
+	f := &statefulFunction{memoryBudget: memory, stateTTL: steps[0].GetPython().GetOptions().GetStateTtl().AsDuration(), ttlCountedUntil: time.Now()}
+	f.states = keystate.New(f.memoryBudget.updateUsage)
+	f.states.MaxExpiredKeys = 1
+	f.epochSizer = autotune.BundleSizer{LatencyTarget: d.epochTuner.LatencyTarget, FirstBundleBytes: 1, OneRecordPerCall: true}
+	d.statefulFunc = f
+	f.steps, err = chain.PrepareSteps(steps, makeStep)
 	return err
 }
 
@@ -66,8 +66,8 @@ func (f *statefulFunction) maxEpochBytes() int64 {
 	return f.epochSizer.NextBundleBytes(true)
 }
 
-// hasFullEpoch reports whether the answered bundles are all that the function can take in one epoch.
-func (d *driver) hasFullEpoch() bool {
+// isStatefulEpochFull reports whether the answered bundles are all that the function can take in one epoch.
+func (d *driver) isStatefulEpochFull() bool {
 	if d.statefulFunc == nil {
 		return false
 	}
@@ -86,20 +86,20 @@ func (d *driver) hasFullEpoch() bool {
 // advanceTTLClock advances the clock of expiry, and returns the present time on it. A gap counts for at most sources.UnreachableTimeout,
 // since nothing is known about the source during a longer one.
 func (d *driver) advanceTTLClock(now time.Time) time.Duration {
-	p := d.statefulFunc
-	p.ttlClock = max(p.ttlClock, d.AppliedTTLClock) // a new driver continues from the saved time
-	if p.stateTTL == 0 {
-		return p.ttlClock
+	f := d.statefulFunc
+	f.ttlClock = max(f.ttlClock, d.AppliedTTLClock) // a new driver continues from the saved time
+	if f.stateTTL == 0 {
+		return f.ttlClock
 	}
-	if readTo := d.inputBuffer.CaughtUpUntil(); readTo.After(p.ttlCountedUntil) {
-		p.ttlClock += min(readTo.Sub(p.ttlCountedUntil), sources.UnreachableTimeout)
-		p.ttlCountedUntil = readTo
+	if readTo := d.inputBuffer.CaughtUpUntil(); readTo.After(f.ttlCountedUntil) {
+		f.ttlClock += min(readTo.Sub(f.ttlCountedUntil), sources.UnreachableTimeout)
+		f.ttlCountedUntil = readTo
 	}
-	return p.ttlClock + min(max(now.Sub(p.ttlCountedUntil), 0), sources.UnreachableTimeout)
+	return f.ttlClock + min(max(now.Sub(f.ttlCountedUntil), 0), sources.UnreachableTimeout)
 }
 
 // applyStatefulEpoch calls the function for an epoch's rows.
-func (l *lease) applyStatefulEpoch(e *epoch) error {
+func (l *leasedDriver) applyStatefulEpoch(e *epoch) error {
 	began := time.Now()
 	l.statefulFunc.states.Now = l.advanceTTLClock(began)
 	l.statefulFunc.states.ExpireBefore = 0
@@ -109,7 +109,7 @@ func (l *lease) applyStatefulEpoch(e *epoch) error {
 }
 
 // expireIdleKeys ends the keys that have had no record for the job's state_ttl.
-func (l *lease) expireIdleKeys(now time.Time) error {
+func (l *leasedDriver) expireIdleKeys(now time.Time) error {
 	if l.statefulFunc == nil || l.statefulFunc.stateTTL == 0 || l.isDryRun {
 		return nil
 	}
@@ -121,17 +121,17 @@ func (l *lease) expireIdleKeys(now time.Time) error {
 	}
 	waited := max(now.Sub(arrived), 0)
 	l.AppliedTTLClock = max(l.AppliedTTLClock, l.statefulFunc.ttlClock-waited)
-	some, err := l.expireKeysBefore(l.AppliedTTLClock - l.statefulFunc.stateTTL)
-	if some {
+	expiredAny, err := l.expireKeysBefore(l.AppliedTTLClock - l.statefulFunc.stateTTL)
+	if expiredAny {
 		l.pool.postEvent(func() {}) // more keys may be due, so the driver must not wait
 	}
 	return err
 }
 
 // expireAllKeys ends all keys at the end of the input.
-func (l *lease) expireAllKeys() error {
+func (l *leasedDriver) expireAllKeys() error {
 	for {
-		if some, err := l.expireKeysBefore(keystate.MaxTime); err != nil || !some {
+		if expiredAny, err := l.expireKeysBefore(keystate.MaxTime); err != nil || !expiredAny {
 			return err
 		}
 	}
@@ -142,7 +142,7 @@ const targetExpiryEpochTime = 200 * time.Millisecond
 
 // expireKeysBefore makes the last calls for some of the keys whose last record came before a time, and commits them as an
 // epoch. It reports whether there was such a key.
-func (l *lease) expireKeysBefore(before time.Duration) (some bool, _ error) {
+func (l *leasedDriver) expireKeysBefore(before time.Duration) (expiredAny bool, _ error) {
 	states := l.statefulFunc.states
 	states.ExpireBefore = before
 	keys := len(states.ExpiredKeys())
@@ -154,30 +154,30 @@ func (l *lease) expireKeysBefore(before time.Duration) (some bool, _ error) {
 	if err := l.callStatefulFunc(nil); err != nil {
 		return false, err
 	}
-	fitting := keys * int(targetExpiryEpochTime) / max(int(time.Since(began)), 1)
-	states.MaxExpiredKeys = max(min(fitting, 4*keys), 1)
+	keysInTargetTime := keys * int(targetExpiryEpochTime) / max(int(time.Since(began)), 1)
+	states.MaxExpiredKeys = max(min(keysInTargetTime, 4*keys), 1)
 	return true, l.commitResults()
 }
 
 // callStatefulFunc runs the function over rows and then over the expired keys, and runs the later steps over its results.
-func (l *lease) callStatefulFunc(rows []arrow.RecordBatch) error {
-	p := l.statefulFunc
+func (l *leasedDriver) callStatefulFunc(rows []arrow.RecordBatch) error {
+	f := l.statefulFunc
 	a := *l.attempt
-	a.KeyStates = p.states
+	a.KeyStates = f.states
 	// By default, a stream dead-letters a record if its calls keep failing. Here all later results of its key would
 	// then be wrong, so the user must ask for that.
 	a.MaySkipBadRecords = a.MaySkipBadRecords && l.job.GetSpec().GetLimits().GetMaxBad() != nil
 	var output sink.EpochResults
 	defer output.Release()
-	if err := l.runChain(l.ctx, &a, p.steps[:1], iterateBatches(rows), &output); err != nil {
+	if err := l.runChain(l.ctx, &a, f.steps[:1], iterateBatches(rows), &output); err != nil {
 		return err
 	}
-	if len(p.steps) == 1 {
+	if len(f.steps) == 1 {
 		l.pendingResults.MoveFrom(&output)
 		return nil
 	}
 	if output.RecordCount() == 0 {
 		return nil
 	}
-	return l.runIsolatingBadRows(l.plan.GetStateful()[1:], p.steps[1:], output.Records, &l.pendingResults)
+	return l.runIsolatingBadRows(l.plan.GetStateful()[1:], f.steps[1:], output.Records, &l.pendingResults)
 }

@@ -46,9 +46,9 @@ func newQueryState(ctx context.Context, plan *workpb.StreamStep, o duckdb.Option
 	if err != nil {
 		return nil, err
 	}
-	k := &queryState{db: db, plan: plan}
+	s := &queryState{db: db, plan: plan}
 	if plan.GetDistinct() != nil {
-		k.distinctKeys = groupstate.NewDistinctKeys()
+		s.distinctKeys = groupstate.NewDistinctKeys()
 	}
 	err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE kept (%s)", duckdb.ColumnDefinitionsSQL(plan.GetKept())))
 	if now := plan.GetWindow().GetNowUnixMicros(); err == nil && now != 0 {
@@ -57,7 +57,7 @@ func newQueryState(ctx context.Context, plan *workpb.StreamStep, o duckdb.Option
 	if err != nil {
 		return nil, errors.Join(err, db.Close())
 	}
-	return k, nil
+	return s, nil
 }
 
 func (s *queryState) close() error {
@@ -134,12 +134,12 @@ func iterateBatches(batches []arrow.RecordBatch) processor.Records {
 // compactIfDue compacts the state by combining the rows of each group. It does so only when the number of rows has at
 // least doubled since the last compaction.
 func (s *queryState) compactIfDue(ctx context.Context) error {
-	const few = 10_000
+	const minNewRows = 10_000
 	combine := s.plan.GetCombine().GetSql().GetQuery()
 	if s.groupIndex != nil {
 		return s.compactIndex(ctx, combine)
 	}
-	if combine == "" || s.rowCount < 2*s.rowsAfterCompaction+few {
+	if combine == "" || s.rowCount < 2*s.rowsAfterCompaction+minNewRows {
 		return nil
 	}
 	if s.hasPendingGroups && len(s.groupKeyColumns()) > 0 {

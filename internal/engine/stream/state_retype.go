@@ -40,15 +40,15 @@ func (p *progress) isStateCompatible(plan *workpb.StreamStep, spec string) bool 
 // value's meaning or fail. Text may be cast to any type, because a column that was empty in the sample is guessed
 // to be text.
 func isWideningCast(from, to string) bool {
-	old := textreader.ParseNestedType(from)
-	now := textreader.ParseNestedType(to)
-	if old.Kind != "" && old.Kind == now.Kind {
-		for i := range old.ChildTypes {
+	fromType := textreader.ParseNestedType(from)
+	toType := textreader.ParseNestedType(to)
+	if fromType.Kind != "" && fromType.Kind == toType.Kind {
+		for i := range fromType.ChildTypes {
 			at := i
-			if old.Kind == "STRUCT" {
-				at = slices.Index(now.FieldNamePrefixes, old.FieldNamePrefixes[i])
+			if fromType.Kind == "STRUCT" {
+				at = slices.Index(toType.FieldNamePrefixes, fromType.FieldNamePrefixes[i])
 			}
-			if at < 0 || !isWideningCast(old.ChildTypes[i], now.ChildTypes[at]) {
+			if at < 0 || !isWideningCast(fromType.ChildTypes[i], toType.ChildTypes[at]) {
 				return false
 			}
 		}

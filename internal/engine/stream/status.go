@@ -23,7 +23,7 @@ var sampleLatencyTargets = []time.Duration{100 * time.Millisecond, time.Second, 
 
 // rescaleAndReport updates the wanted number of slots, and sends a status report if necessary. It sends a report if that
 // number has changed, if there is a new note, or if a periodic report is due.
-func (l *lease) rescaleAndReport(now time.Time) {
+func (l *leasedDriver) rescaleAndReport(now time.Time) {
 	waiting, since, _, _ := l.inputBuffer.PendingInput() //nolint:errcheck // the caller's loop handles it
 	waiting += l.pool.queue.UnstartedBytes()
 	since = l.oldestUnappliedAt(since)
@@ -51,7 +51,7 @@ func (d *driver) hasResultsInOpenWindow() bool {
 // warnStalledWindows logs a warning, once, if windows stay open because a quiet fragment has only old records. Old records
 // look like a replay of historical data, for which there is no default idle timeout. The user must be told,
 // because the records may be live data with timestamps in the wrong time zone.
-func (l *lease) warnStalledWindows() {
+func (l *leasedDriver) warnStalledWindows() {
 	if !l.hasResultsInOpenWindow() {
 		return
 	}
@@ -69,7 +69,7 @@ func (l *lease) warnStalledWindows() {
 
 // warnLostVariables warns the user if this driver continues the work of another driver. The user's functions then run
 // in new processes, and have lost the values of their variables.
-func (l *lease) warnLostVariables() {
+func (l *leasedDriver) warnLostVariables() {
 	if l.warnedLostVariables {
 		return
 	}
@@ -85,17 +85,17 @@ func (l *lease) warnLostVariables() {
 // updateRecordRate updates the rate of records per second.
 func (d *driver) updateRecordRate(now time.Time) {
 	took := max(now.Sub(d.lastStatusAt), time.Millisecond).Seconds()
-	came := float64(d.recordsSinceStatus) / took
+	currentRate := float64(d.recordsSinceStatus) / took
 	if d.recordsPerSecond == 0 {
-		d.recordsPerSecond = came
+		d.recordsPerSecond = currentRate
 	}
-	d.recordsPerSecond += (1 - math.Exp(-took/rateAveragingWindow.Seconds())) * (came - d.recordsPerSecond)
+	d.recordsPerSecond += (1 - math.Exp(-took/rateAveragingWindow.Seconds())) * (currentRate - d.recordsPerSecond)
 	d.recordsSinceStatus = 0
 }
 
 // formatStatus returns the stream's status line. It describes the latency, the cores that this latency costs, the
 // backlog, and the fragment that keeps windows open.
-func (d *driver) formatStatus(waiting int64, since time.Time, now time.Time) string {
+func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time) string {
 	switch {
 	case d.outageNotice.statusText != "":
 		return d.outageNotice.statusText
@@ -103,7 +103,7 @@ func (d *driver) formatStatus(waiting int64, since time.Time, now time.Time) str
 		return "it reads records again, to rebuild its groups"
 	case d.lastEpochLatency == 0 && d.pool.queue.Len() > 0:
 		return "the first records are in the steps"
-	case d.lastEpochLatency == 0 && waiting > 0 && d.batching.IsExplicit():
+	case d.lastEpochLatency == 0 && waitingBytes > 0 && d.batching.IsExplicit():
 		return "the first records wait for their batch"
 	case d.lastEpochLatency == 0 && d.Epoch == 0:
 		return "no record has come yet"
@@ -114,13 +114,13 @@ func (d *driver) formatStatus(waiting int64, since time.Time, now time.Time) str
 	if d.batching.IsExplicit() {
 		parts = append(parts, d.batching.String())
 	}
-	if behind := now.Sub(since) - d.recordDelay; waiting > 0 && behind > 2*time.Second+d.batching.MaxBatchWait(&d.bundleSizer) {
+	if behind := now.Sub(since) - d.recordDelay; waitingBytes > 0 && behind > 2*time.Second+d.batching.MaxBatchWait(&d.bundleSizer) {
 		_, backlog := d.inputBuffer.ArrivalMetrics()
 		backlog += d.pool.queue.UnstartedBytes()
 		parts = append(parts, fmt.Sprintf("%.1f MB wait, %s behind", float64(backlog)/1e6, behind.Round(time.Second)))
 	}
-	if p := d.statefulFunc; p != nil {
-		parts = append(parts, fmt.Sprintf("states of %d keys take %.1f MB", p.states.Len(), float64(p.states.MemoryBytes())/1e6))
+	if f := d.statefulFunc; f != nil {
+		parts = append(parts, fmt.Sprintf("states of %d keys take %.1f MB", f.states.Len(), float64(f.states.MemoryBytes())/1e6))
 	} else if d.slotScaler.IsScaleUpPaused() {
 		parts = append(parts, "more slots gained nothing")
 	} else if !isDistributed(d.plan) && !d.batching.IsExplicit() {
@@ -129,12 +129,12 @@ func (d *driver) formatStatus(waiting int64, since time.Time, now time.Time) str
 	if !d.hasResultsInOpenWindow() {
 		return strings.Join(parts, "; ")
 	}
-	if silent := now.Sub(d.inputBuffer.LastSourceContact()); silent > sources.UnreachableTimeout && waiting == 0 {
+	if silent := now.Sub(d.inputBuffer.LastSourceContact()); silent > sources.UnreachableTimeout && waitingBytes == 0 {
 		parts = append(parts, fmt.Sprintf("windows wait for the input, which has not answered for %s", silent.Round(time.Second)))
-	} else if fragment, high := d.watermarks.SlowestFragment(); fragment != "" {
+	} else if fragment, maxEventTime := d.watermarks.SlowestFragment(); fragment != "" {
 		at := "no time yet"
-		if high != watermark.MinTime {
-			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)
+		if maxEventTime != watermark.MinTime {
+			at = time.UnixMicro(int64(maxEventTime)).UTC().Format(time.DateTime)
 		}
 		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", d.inputBuffer.DisplayName(fragment), at))
 	}
@@ -143,18 +143,18 @@ func (d *driver) formatStatus(waiting int64, since time.Time, now time.Time) str
 
 // formatCoreEstimates says how many cores each of several latency targets would take, for a stream on one slot.
 func (d *driver) formatCoreEstimates() string {
-	var prices []string
-	for i, ceiling := range append([]time.Duration{d.epochTuner.LatencyTarget}, sampleLatencyTargets...) {
-		cores, held := d.epochTuner.EstimateCores(ceiling, d.recordsPerSecond)
+	var estimates []string
+	for i, target := range append([]time.Duration{d.epochTuner.LatencyTarget}, sampleLatencyTargets...) {
+		cores, isAchievable := d.epochTuner.EstimateCores(target, d.recordsPerSecond)
 		switch {
-		case i > 0 && ceiling == d.epochTuner.LatencyTarget:
-		case !held:
-			prices = append(prices, fmt.Sprintf("%s can't be kept here", ceiling))
+		case i > 0 && target == d.epochTuner.LatencyTarget:
+		case !isAchievable:
+			estimates = append(estimates, fmt.Sprintf("%s can't be kept here", target))
 		case i == 0:
-			prices = append(prices, fmt.Sprintf("%s takes %.2f cores", ceiling, cores))
+			estimates = append(estimates, fmt.Sprintf("%s takes %.2f cores", target, cores))
 		default:
-			prices = append(prices, fmt.Sprintf("%s %.2f", ceiling, cores))
+			estimates = append(estimates, fmt.Sprintf("%s %.2f", target, cores))
 		}
 	}
-	return strings.Join(prices, ", ")
+	return strings.Join(estimates, ", ")
 }

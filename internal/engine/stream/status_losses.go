@@ -167,7 +167,7 @@ func (r *lossReporter) recordChangedColumn(n *pb.Note, now time.Time) {
 // recordUnknownField counts a reader's note about an unknown field. If the field should be reported at once, it returns
 // the note to show, and otherwise nil. That note suggests a column type that covers all unknown fields seen in the
 // column.
-func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (told *pb.Note) {
+func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (reported *pb.Note) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	column := n.Values["column"]
@@ -187,9 +187,9 @@ func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (told *pb.N
 		r.summarizeUnknownFields(n.Values["field"], now)
 		return nil
 	}
-	told = note.WithValues(n, "type", typ, "advice", r.typeAdvice)
-	r.pendingNotes = append(r.pendingNotes, told)
-	return told
+	reported = note.WithValues(n, "type", typ, "advice", r.typeAdvice)
+	r.pendingNotes = append(r.pendingNotes, reported)
+	return reported
 }
 
 // summarizeUnknownFields adds a summary of the unknown fields. It suggests types for as many columns as fit into a note.

@@ -58,7 +58,7 @@ func (r *recentActivity) addClosedWindow(start watermark.UnixMicros, rows int64)
 
 // logLossNotes shows any notes about lost records or fields that are due, and reports whether there were any. A dry run
 // shows them only in its summary.
-func (l *lease) logLossNotes(now time.Time) bool {
+func (l *leasedDriver) logLossNotes(now time.Time) bool {
 	notes := l.lossReporter.takeNotes(now)
 	if l.isDryRun {
 		return false
@@ -70,7 +70,7 @@ func (l *lease) logLossNotes(now time.Time) bool {
 }
 
 // logNote adds a note to the job's log, and to the next reports.
-func (l *lease) logNote(n *pb.Note) {
+func (l *leasedDriver) logNote(n *pb.Note) {
 	if l.attempt.LogNote != nil {
 		l.attempt.LogNote(n)
 	}
@@ -80,7 +80,7 @@ func (l *lease) logNote(n *pb.Note) {
 
 // reportStreamStatus sends the stream's state to the attempt. The argument oldest is the arrival time of the oldest waiting
 // record, or zero. The job's own --start-after doesn't count as lag.
-func (l *lease) reportStreamStatus(oldest, now time.Time) {
+func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 	if l.attempt.ReportStreamStatus == nil {
 		return
 	}
@@ -117,7 +117,7 @@ func (l *lease) reportStreamStatus(oldest, now time.Time) {
 	l.recentActivity.epochTotals = epochTotals{}
 	// The first attempt of a lease directly follows a checkpoint, so its start is the checkpoint's time.
 	if l.attempt.StartPosition > 0 && l.attempt.AttemptNumber == 1 {
-		s.Checkpoint = timestamppb.New(l.startedAt)
+		s.Checkpoint = timestamppb.New(l.leaseStartedAt)
 	}
 	if l.plan.GetWindow() != nil {
 		s.Watermark = toProtoTimestamp(max(l.watermarks.LastWatermark, l.WindowsClosedBefore))
@@ -132,17 +132,17 @@ func (l *lease) reportStreamStatus(oldest, now time.Time) {
 // partitionStatuses returns the status of the fragments to report. The fragment that holds the watermark back comes
 // first, followed by the fragments with the largest backlog.
 func (d *driver) partitionStatuses() (list []*pb.StreamPartition) {
-	holder, _ := d.watermarks.SlowestFragment()
+	slowest, _ := d.watermarks.SlowestFragment()
 	contactedAt := d.inputBuffer.LastSourceContact()
-	all := d.inputBuffer.LargestBacklogs(holder, maxReportedPartitions)
+	all := d.inputBuffer.LargestBacklogs(slowest, maxReportedPartitions)
 	for _, b := range all {
 		p := &pb.StreamPartition{
 			Name:    d.fragmentDisplayName(b.Fragment),
 			Backlog: b.Size,
 			Idle:    !b.IdleSince.IsZero() && contactedAt.Sub(b.IdleSince) >= d.watermarks.IdleTimeoutFor(b.Fragment),
 		}
-		if high, known := d.watermarks.MaxEventTimes[b.Fragment]; known {
-			p.EventTime = toProtoTimestamp(high)
+		if maxEventTime, known := d.watermarks.MaxEventTimes[b.Fragment]; known {
+			p.EventTime = toProtoTimestamp(maxEventTime)
 		}
 		list = append(list, p)
 	}

@@ -121,7 +121,7 @@ func (s *streamStep) Run(ctx context.Context, a *processor.Attempt, in processor
 		}
 	}()
 	length := d.checkpointInterval >> min(a.AttemptNumber-1, maxLeaseHalvings)
-	ended, err := newLease(ctx, d, a, length).run(from, out)
+	ended, err := beginLease(ctx, d, a, length).run(from, out)
 	if err != nil {
 		return s.makeFatalIfStdin(ctx, err)
 	}
@@ -165,8 +165,8 @@ func (s *streamStep) makeFatalIfStdin(ctx context.Context, err error) error {
 	if ctx.Err() != nil || !s.job.GetSpec().GetSource().GetStdin() {
 		return err
 	}
-	if known, is := errors.AsType[*processor.Failure](err); is {
-		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: known.Detail}
+	if failure, is := errors.AsType[*processor.Failure](err); is {
+		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure.Detail}
 	}
 	return processor.Fatal("%v", err)
 }
@@ -205,17 +205,17 @@ func (s *streamStep) closeIdleDriver() error {
 }
 
 // stepFactory returns the function that makes the steps of one slot.
-func (s *streamStep) stepFactory(ts *lookupTables) func(*workpb.Step) (processor.Step, error) {
+func (s *streamStep) stepFactory(tables *lookupTables) func(*workpb.Step) (processor.Step, error) {
 	makeStep := s.deps.MakeStep
 	if len(s.plan.GetKept()) > 0 {
-		makeStep = ts.makeStep
+		makeStep = tables.makeStep
 	}
 	return withRetriesAndTimeouts(makeStep, s.job.GetSpec())
 }
 
 // startDriver makes a driver that continues from a checkpoint, or from the start if that is nil.
 func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from *checkpointReader) (_ *driver, err error) {
-	d, err := s.newDriver(ctx, a, from)
+	d, err := s.newDriverForCheckpoint(ctx, a, from)
 	if err != nil {
 		return nil, err
 	}
@@ -253,9 +253,9 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 		return nil, err
 	}
 	if len(s.plan.GetKept()) > 0 {
-		o := duckdb.Options{TempDir: s.deps.TempDir}
-		o.Settings = duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: s.deps.MaxSpillBytes, TimeZone: a.TimeZone}
-		d.state, err = newQueryState(ctx, s.plan, o)
+		options := duckdb.Options{TempDir: s.deps.TempDir}
+		options.Settings = duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: s.deps.MaxSpillBytes, TimeZone: a.TimeZone}
+		d.state, err = newQueryState(ctx, s.plan, options)
 		if err != nil {
 			return nil, err
 		}

@@ -20,32 +20,41 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// progress records how far a stream has processed its input. Checkpoints and committed offsets store it as JSON, so its field
-// names must not change.
+// This file writes and restores checkpoints. A checkpoint consists of:
+//
+//  1. a line of JSON with the progress;
+//  2. the snapshots of the lookup tables;
+//  3. the state: either a query's (queryState.snapshot) or a function's (keystate.Table.WriteAll).
+//
+// Buffered results are committed before a checkpoint is written, so the sink is never behind the checkpoint, but it is
+// often ahead. So a new driver calls restoreCheckpoint first, and then resumeFromOffsets to catch up with the sink.
+
+// progress records how far a stream has processed its input. Checkpoints and committed offsets store it as JSON, so its
+// JSON names must not change.
 type progress struct {
 	// CheckpointID identifies a checkpoint uniquely.
 	CheckpointID string `json:"Name"`
-	// StateJobID is the ID of the job that started building the stream's state. Plan is a digest of the steps that build
-	// the state.
+	// StateJobID is the ID of the job that started building the stream's state. StateDigest is a digest of the steps
+	// that build the state.
 	StateJobID  string `json:"Job"`
 	StateDigest string `json:"Plan"`
 	// SpecDigest identifies the source, stages and sink of the job that last owned the sink.
 	SpecDigest string `json:"Spec,omitempty"`
 	// WindowDigest identifies the length and origin of the windows.
 	WindowDigest string `json:"Window,omitempty"`
-	// InheritedOffsetsID is set if this job replaces another job. It identifies the last committed offsets of the old job that this
-	// progress takes into account.
+	// InheritedOffsetsID is set if this job replaces another job. It identifies the last committed offsets of the old
+	// job that this progress takes into account.
 	InheritedOffsetsID string `json:"Inherited,omitempty"`
 	// Epoch counts the epochs so far.
 	Epoch uint64
 	// Positions has the position of the next record in each fragment.
 	Positions sources.Positions
-	// OutOfOrderRanges lists the records beyond Positions whose results have already been written. Only an unordered stream
-	// writes results ahead of its positions.
+	// OutOfOrderRanges lists the records beyond Positions whose results have already been written. Only an unordered
+	// stream writes results ahead of its positions.
 	OutOfOrderRanges []outOfOrderRange `json:"Early,omitempty"`
 	// FileDeletedAt maps each deleted file to the Unix time at which it disappeared. Committed offsets omit it.
 	FileDeletedAt map[string]int64 `json:"Missing,omitempty"`
-	// Known describes the files that appear in Positions.
+	// KnownFiles describes the files that appear in Positions.
 	sources.KnownFiles
 	// CommitCount counts the sink's commits. Bookmark is the ID of the bookmark that the last commit belongs to.
 	CommitCount uint64 `json:"Commits"`
@@ -53,8 +62,8 @@ type progress struct {
 	// HasState is true if the stream has state. Such a stream must rebuild its state after a crash, by replaying
 	// the input between the checkpoint and the sink's committed offsets.
 	HasState bool `json:",omitempty"`
-	// HasKeyedState is true if a function has a state for each key. Changes is the latest object with changes of these
-	// states, and Watched is the time up to which keys may expire; see state_perkey.go.
+	// HasKeyedState is true if a function has a state for each key. LatestChangelog is the latest object with changes
+	// of these states, and AppliedTTLClock is the time up to which keys may expire; see state_perkey.go.
 	HasKeyedState   bool                     `json:"PerKey,omitempty"`
 	LatestChangelog bookmark.StateChangesRef `json:"Changes,omitzero"`
 	AppliedTTLClock time.Duration            `json:"Watched,omitempty"`
@@ -76,8 +85,8 @@ type progress struct {
 	MinWindowStart watermark.UnixMicros `json:"Since"`
 	// IsFinished means that the input has ended, and all results are written.
 	IsFinished bool `json:"Over,omitempty"`
-	// AnyRecordPassed is true once any record has gone through the steps without an error. Failed counts the bad records
-	// until then.
+	// AnyRecordPassed is true once any record has gone through the steps without an error. InitialBadRecords counts the
+	// bad records until then.
 	AnyRecordPassed   bool  `json:"Passed,omitempty"`
 	InitialBadRecords int64 `json:"Failed,omitempty"`
 	// IsSoleWriter is true once the job that this job replaces has stopped writing results.
@@ -86,8 +95,8 @@ type progress struct {
 	SinkState json.RawMessage `json:"Sink,omitempty"`
 }
 
-// resumeFromOffsets makes the driver continue after the sink's last committed offsets, which are given in data. The results up to them
-// are already written, so the driver must bring its state up to the offsets without writing the results again.
+// resumeFromOffsets makes the driver continue after the sink's last committed offsets, given in data. The results up to
+// them are already written, so the driver must bring its state up to the offsets without writing them again.
 func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
 		// The sink has no committed offsets, so continue from the progress in the replaced job's checkpoint.
@@ -96,31 +105,34 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		}
 		return nil
 	}
+
 	offsets, err := decodeOffsets(data)
 	if err != nil {
 		return fmt.Errorf("read the sink's progress: %w", err)
 	}
 	offsets.IsSoleWriter = offsets.IsSoleWriter && offsets.WriterJobID == d.job.GetJobId()
+
+	isFromOtherState := offsets.StateJobID != d.StateJobID
 	switch {
-	case offsets.StateJobID != d.StateJobID && offsets.HasKeyedState && d.usesChangelog():
+	case isFromOtherState && offsets.HasKeyedState && d.usesChangelog(): // a function's states can't be rebuilt
 		return errStateHistoryMismatch()
-	case offsets.StateJobID != d.StateJobID:
+	case isFromOtherState:
 		return d.resumeFromReplacedJob(ctx, offsets)
-	case offsets.Epoch <= d.Epoch:
+	case offsets.Epoch <= d.Epoch: // nothing was committed after the checkpoint
 	case d.statefulFunc != nil:
 		return d.replayChangelog(ctx, offsets)
 	case d.state == nil || offsets.IsFinished: // there is no state to rebuild
 		d.progress = offsets.progress
 	case offsets.ClosesAfterEpoch > d.Epoch:
-		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d", offsets.Epoch, offsets.ClosesAfterEpoch, d.Epoch)
+		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d",
+			offsets.Epoch, offsets.ClosesAfterEpoch, d.Epoch)
 	default:
 		d.replayTarget = offsets
 	}
 	return nil
 }
 
-// checkpointReader is a checkpoint that is being read. The stored form is a line of JSON with the progress, then the
-// snapshots of the tables, and then the state (see queryState.snapshot, and keystate.Table.WriteAll).
+// checkpointReader is a checkpoint whose progress has been decoded, and whose body is still unread.
 type checkpointReader struct {
 	progress *progress
 	body     *bufio.Reader
@@ -131,20 +143,22 @@ type checkpointReader struct {
 func readCheckpoint(from io.Reader) (*checkpointReader, error) {
 	c := &checkpointReader{progress: &progress{}, body: bufio.NewReader(from)}
 	line, err := c.body.ReadBytes('\n')
-	if err == nil {
-		err = json.Unmarshal(line, c.progress)
-	}
 	if err != nil {
+		return nil, fmt.Errorf("read a checkpoint: %w", err)
+	}
+	if err := json.Unmarshal(line, c.progress); err != nil {
 		return nil, fmt.Errorf("read a checkpoint: %w", err)
 	}
 	return c, nil
 }
 
-// restoreCheckpoint restores a checkpoint, which may be nil.
+// restoreCheckpoint loads the progress and the state from a checkpoint, which may be nil. If the checkpoint comes from
+// an earlier job whose state doesn't fit this plan, it only sets replacedJobProgress, and the state is rebuilt.
 func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) error {
 	if from == nil {
 		return nil
 	}
+
 	d.fileDeletedAt = from.progress.FileDeletedAt
 	isCompatible := from.progress.isStateCompatible(d.plan, d.specDigest())
 	sameTypes := slices.Equal(from.progress.StateTypes, stateColumnTypes(d.plan))
@@ -157,6 +171,7 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 		d.replacedJobProgress = from.progress
 		return nil
 	}
+
 	d.progress = *from.progress
 	d.IsSoleWriter = d.IsSoleWriter && !d.startedInFirstLease
 	if d.SavedWatermarks != nil {
@@ -165,6 +180,7 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 		d.SavedWatermarks.ExtendIdleForOldData = d.watermarks.ExtendIdleForOldData
 		d.watermarks = d.SavedWatermarks
 	}
+
 	if d.statefulFunc != nil {
 		return d.loadKeyedStates(from.body)
 	}
@@ -179,12 +195,13 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 			return fmt.Errorf("read a checkpoint: %w", err)
 		}
 	}
+
 	for batch, err := range format.ReadArrowRecords(from.body) {
 		if err != nil {
 			return fmt.Errorf("read a checkpoint: %w", err)
 		}
 		add := d.state.addWrittenRows
-		if d.state.rowCount < from.progress.PendingRows {
+		if d.state.rowCount < from.progress.PendingRows { // the rows of pending groups come first
 			add = d.state.addNewRows
 		}
 		if sameTypes {
@@ -199,11 +216,11 @@ func (d *driver) restoreCheckpoint(ctx context.Context, from *checkpointReader) 
 	return nil
 }
 
-// deletedFileRetention is how long the stream remembers its position in a deleted file. The file may come back, for example
-// after a failed mount. Without the position, it would then be read twice.
+// deletedFileRetention is how long the stream remembers its position in a deleted file. The file may come back, for
+// example after a failed mount. Without the position, it would then be read twice.
 const deletedFileRetention = 24 * time.Hour
 
-// forgetDeletedFiles drops the positions of files that have been gone for forgetAfter.
+// forgetDeletedFiles drops the positions of files that have been gone for deletedFileRetention.
 func (d *driver) forgetDeletedFiles(now time.Time) {
 	deleted, known := d.inputBuffer.DeletedFiles(d.Positions)
 	if !known || d.replayTarget != nil {
@@ -211,7 +228,8 @@ func (d *driver) forgetDeletedFiles(now time.Time) {
 	}
 	deletedAt := map[string]int64{}
 	for _, fragment := range deleted {
-		if since := cmp.Or(d.fileDeletedAt[fragment], now.Unix()); now.Sub(time.Unix(since, 0)) < deletedFileRetention {
+		since := cmp.Or(d.fileDeletedAt[fragment], now.Unix())
+		if now.Sub(time.Unix(since, 0)) < deletedFileRetention {
 			deletedAt[fragment] = since
 			continue
 		}
@@ -222,14 +240,13 @@ func (d *driver) forgetDeletedFiles(now time.Time) {
 	d.fileDeletedAt = deletedAt
 }
 
-// After a crash, a new driver repeats all work since the last checkpoint. To limit the repeated work, a lease may
-// end as early as minLeaseLength. It does so if its steps have worked for at least minWorkToCheckpoint, and if writing a
+// After a crash, a new driver repeats all work since the last checkpoint. To limit the repeated work, a lease may end
+// as early as minLeaseLength. It does so if its steps have worked for at least minWorkToCheckpoint, and if writing a
 // checkpoint is cheap.
 const (
 	minLeaseLength      = 2 * time.Second
 	minWorkToCheckpoint = time.Second
-	// cheapCheckpointRows and cheapCheckpointTableBytes define a cheap checkpoint. Its state has at most cheapCheckpointRows rows, and its table
-	// snapshots have at most cheapCheckpointTableBytes bytes.
+	// A checkpoint is cheap if its state and its table snapshots are within these limits.
 	cheapCheckpointRows       = 50_000
 	cheapCheckpointTableBytes = 1 << 20
 )
@@ -247,15 +264,14 @@ func (d *driver) isCheckpointCheap() bool {
 	return d.state.rowAndKeyCount() <= cheapCheckpointRows && tableBytes <= cheapCheckpointTableBytes
 }
 
-// shouldCheckpointEarly reports whether the lease should end early with a checkpoint, so that a replay after a crash stays
-// short.
+// shouldCheckpointEarly reports whether the lease should end early, to keep a replay after a crash short.
 func (l *leasedDriver) shouldCheckpointEarly(now time.Time) bool {
 	return now.Sub(l.leaseStartedAt) >= minLeaseLength && l.totalStepTime >= minWorkToCheckpoint && l.isCheckpointCheap()
 }
 
-// trimCloseHistory trims k.ends, the history of when windows were closed, to the entries that a replay may still need. A
-// replay may start from the previous checkpoint. If leases are short, it may start from an even earlier
-// checkpoint, because a replacement job takes time to prepare.
+// trimCloseHistory drops the window closes that no replay can need any more. A replay may start from the previous
+// checkpoint, or from an even earlier one if leases are short, because a replacement job takes time to prepare. So it
+// tracks two checkpoints that are at least a full checkpointInterval apart, and keeps the closes after the older one.
 func (d *driver) trimCloseHistory(now time.Time) {
 	if now.Sub(d.newerCheckpointAt) >= d.checkpointInterval {
 		d.closeHistory = closesAfterEpoch(d.closeHistory, d.newerCheckpointEpoch)
@@ -276,16 +292,22 @@ func (d *driver) writeCheckpoint(ctx context.Context, to io.Writer) error {
 
 // beginCheckpoint writes a checkpoint's progress and tables. It returns a function that writes the state.
 func (d *driver) beginCheckpoint(ctx context.Context, to io.Writer) (stateSnapshotWriter, error) {
-	err := d.flushBufferedResults(ctx)
-	if err == nil {
-		err = d.writeChangelog(ctx)
+	if err := d.flushBufferedResults(ctx); err != nil {
+		return nil, err
 	}
-	if d.alerter != nil && err == nil {
+	if err := d.writeChangelog(ctx); err != nil {
+		return nil, err
+	}
+
+	// Bring the progress up to date.
+	var err error
+	if d.alerter != nil {
 		d.SinkState, err = d.alerter.MarshalState()
+		if err != nil {
+			return nil, err
+		}
 	}
-	if err == nil {
-		d.PendingRows, err = d.state.countPendingRows(ctx)
-	}
+	d.PendingRows, err = d.state.countPendingRows(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -295,6 +317,7 @@ func (d *driver) beginCheckpoint(ctx context.Context, to io.Writer) (stateSnapsh
 	d.FileDeletedAt = d.fileDeletedAt
 	d.KnownFiles = d.inputBuffer.KnownFilesFor(d.Positions)
 	d.Tables = d.lookupTables.snapshots
+
 	header := d.progress
 	header.StateTypes = stateColumnTypes(d.plan)
 	header.EvolvedColumns = d.evolvedColumns
@@ -306,6 +329,7 @@ func (d *driver) beginCheckpoint(ctx context.Context, to io.Writer) (stateSnapsh
 		return nil, err
 	}
 	d.trimCloseHistory(time.Now())
+
 	if d.statefulFunc != nil {
 		return d.statefulFunc.states.WriteAll, nil
 	}

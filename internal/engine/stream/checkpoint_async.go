@@ -16,8 +16,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/groupstate"
 )
 
-// stateSnapshotWriter is a function that writes a snapshot of the state. It must be called exactly once, before the state is
-// closed. It may run in another goroutine while the state changes.
+// Writing a large state takes long enough to delay results. So the driver takes a snapshot of the state, writes it in
+// the background, and keeps processing records until the write has finished. These records come after the checkpoint,
+// and belong to the next lease. Their results are committed at once, but their counts and dead letters are postponed,
+// because a replay from the checkpoint would report them a second time.
+
+// stateSnapshotWriter is a function that writes a snapshot of the state. It must be called exactly once, before the
+// state is closed. It may run in another goroutine while the state changes.
 type stateSnapshotWriter func(to io.Writer) error
 
 // snapshot takes a snapshot of the state without copying it. The snapshot has the keys of DISTINCT, if any, and then
@@ -37,6 +42,7 @@ func (s *queryState) snapshot(ctx context.Context) (stateSnapshotWriter, error) 
 	}, err
 }
 
+// snapshotRows returns the state's rows as of now, those of pending groups first. Call release after reading them.
 func (s *queryState) snapshotRows(ctx context.Context) (parts []processor.Records, release func(), _ error) {
 	if s.groupIndex != nil {
 		if !s.hasPendingGroups {
@@ -47,7 +53,9 @@ func (s *queryState) snapshotRows(ctx context.Context) (parts []processor.Record
 	db, release, err := s.db.Snapshot(ctx, "kept")
 	frozen := &queryState{db: db}
 	if s.hasPendingGroups {
-		return []processor.Records{frozen.streamQuery(ctx, s.pendingJoinClause(joinPendingGroups)), frozen.streamQuery(ctx, s.pendingJoinClause(joinWrittenGroups))}, release, err
+		pending := frozen.streamQuery(ctx, s.pendingJoinClause(joinPendingGroups))
+		written := frozen.streamQuery(ctx, s.pendingJoinClause(joinWrittenGroups))
+		return []processor.Records{pending, written}, release, err
 	}
 	return []processor.Records{frozen.scanAllRows(ctx)}, release, err
 }
@@ -56,10 +64,10 @@ func writeArrowStream(to io.Writer, parts []processor.Records) error {
 	w := ipc.NewWriter(to)
 	for _, part := range parts {
 		for batch, err := range part {
-			if err == nil {
-				err = w.Write(batch)
-			}
 			if err != nil {
+				return err
+			}
+			if err := w.Write(batch); err != nil {
 				return err
 			}
 		}
@@ -81,9 +89,9 @@ func (s *queryState) rowAndKeyCount() int64 {
 // needsAsyncCheckpoint reports whether the state is so large that writing a checkpoint would delay the results. The
 // checkpoint is then written in the background, while the stream continues.
 func (l *leasedDriver) needsAsyncCheckpoint() bool {
-	live := l.replayTarget == nil && !l.isPreparingTakeover() && !l.isDryRun
+	isFollowingInput := l.replayTarget == nil && !l.isPreparingTakeover() && !l.isDryRun
 	mustWait := l.buffersResults() || l.mustCheckpointBeforeInput()
-	return live && !mustWait && l.state.rowAndKeyCount() >= largeStateRows
+	return isFollowingInput && !mustWait && l.state.rowAndKeyCount() >= largeStateRows
 }
 
 // writeAsyncCheckpoint writes a checkpoint in the background, and processes new records meanwhile. After a crash, a
@@ -93,6 +101,7 @@ func (l *leasedDriver) writeAsyncCheckpoint(to io.Writer) (err error) {
 	if err != nil {
 		return err
 	}
+
 	written := make(chan error, 1)
 	finish := l.attempt.FinishOutput
 	go func() {
@@ -105,23 +114,32 @@ func (l *leasedDriver) writeAsyncCheckpoint(to io.Writer) (err error) {
 		l.pool.postEvent(func() {}) // wakes the driver from its wait
 	}()
 	defer func() { err = cmp.Or(err, <-written) }()
+
+	// Meanwhile, run a reduced version of followInput.
 	l.isCheckpointing = true
 	l.postponeReports()
 	for {
-		if err := l.applyDueEpoch(); err != nil || len(written) > 0 {
+		if err := l.applyDueEpoch(); err != nil {
 			return err
 		}
-		size, _, ended, failure := l.inputBuffer.PendingInput()
-		switch empty := l.pool.queue.Len() == 0 && size == 0; {
-		case failure != nil, l.isStopRequested(), empty && ended: // stop following; the next lease handles the failure, the halt or the end
+		if isWritten := len(written) > 0; isWritten {
 			return nil
-		case empty:
+		}
+
+		bufferedBytes, _, inputEnded, sourceErr := l.inputBuffer.PendingInput()
+		isCaughtUp := l.pool.queue.Len() == 0 && bufferedBytes == 0
+		if sourceErr != nil || l.isStopRequested() || (isCaughtUp && inputEnded) {
+			return nil // the next lease handles these cases
+		}
+
+		if isCaughtUp {
 			if err := l.runIdleTasks(); err != nil {
 				return err
 			}
 		}
 		now := time.Now()
-		if err := l.waitForWork(now, l.enqueueDueBundles(now), l.nextEpochAt()); err != nil {
+		nextBundleAt := l.enqueueDueBundles(now)
+		if err := l.waitForWork(now, nextBundleAt, l.nextEpochAt()); err != nil {
 			return err
 		}
 	}
@@ -136,11 +154,13 @@ type postponedReports struct {
 	reports                 bundleResult
 }
 
+// postponeReports redirects the attempt's reports into l.postponedReports for the rest of the lease.
 func (l *leasedDriver) postponeReports() {
 	p := &postponedReports{reports: bundleResult{userCounters: map[string]int64{}}}
 	l.postponedReports = p
 	l.attempt = new(*l.attempt)
-	// Read needs no lock, because no step calls it.
+
+	// ReportRead needs no lock, because no step calls it.
 	l.attempt.ReportRead = func(records, bytes int64) {
 		p.recordCount += records
 		p.inputBytes += bytes
@@ -165,6 +185,7 @@ func (l *leasedDriver) postponeReports() {
 	}
 }
 
+// sendPostponedReports reports what the previous lease has postponed, if anything.
 func (l *leasedDriver) sendPostponedReports() error {
 	p := l.postponedReports
 	l.postponedReports = nil

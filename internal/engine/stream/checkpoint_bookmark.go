@@ -19,8 +19,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// A stream stores two objects in its bookmark: the plan and the checkpoint. Neither exists before the first
-// checkpoint.
+// A job's checkpoints end with the job, whereas its bookmark lets a later job continue the stream. This file copies
+// checkpoints into the bookmark, and finds them there again. A lease copies the checkpoint that it starts from, rather
+// than the one that it writes, because only the former is known to have been accepted by the coordinator.
+
+// A stream stores two objects in its bookmark: the plan and the checkpoint. Both appear with the first checkpoint.
 const (
 	bookmarkPartName                       = "stream"
 	planObjectIndex, checkpointObjectIndex = 0, 1
@@ -29,8 +32,7 @@ const (
 // checkpointOpener opens a checkpoint.
 type checkpointOpener func(context.Context) (io.ReadCloser, error)
 
-// bookmarkCheckpointOpener returns a function that opens the checkpoint stored in a bookmark, or nil if there is no
-// checkpoint.
+// bookmarkCheckpointOpener returns a function that opens a bookmark's checkpoint, or nil if there is none.
 func bookmarkCheckpointOpener(s store.Store, d *bookmark.Draft) checkpointOpener {
 	objects := d.PartObjects(bookmarkPartName)
 	if len(objects) <= checkpointObjectIndex {
@@ -41,10 +43,10 @@ func bookmarkCheckpointOpener(s store.Store, d *bookmark.Draft) checkpointOpener
 	}
 }
 
-// LoadPreviousPlan describes the job that wrote a bookmark's checkpoint. It returns that job's plan, and a function that
-// reports whether a step can load the checkpoint's state. Both are nil if there is no checkpoint.
+// LoadPreviousPlan describes the job that wrote a bookmark's checkpoint. It returns that job's plan, and a function
+// that reports whether a step can load the checkpoint's state. Both are nil if there is no checkpoint.
 //
-// Earlier fails if the output lacks results from before the checkpoint. The output's marker can't reveal missing
+// It fails if the output lacks results from before the checkpoint. The output's marker can't reveal missing
 // results, because the marker doesn't change while a job runs.
 func LoadPreviousPlan(
 	ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink,
@@ -53,6 +55,7 @@ func LoadPreviousPlan(
 	if open == nil {
 		return nil, nil, nil
 	}
+
 	file, err := open(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -69,32 +72,39 @@ func LoadPreviousPlan(
 	canLoad = func(step *workpb.StreamStep) bool {
 		return from.progress.isStateCompatible(step, bookmarkedSpecDigest(step, d.BookmarkDraft))
 	}
-	return plan, canLoad, cmp.Or(err, d.ReadObject(ctx, d.PartObjects(bookmarkPartName)[planObjectIndex], plan))
+	planErr := d.ReadObject(ctx, d.PartObjects(bookmarkPartName)[planObjectIndex], plan) // even if the checks have failed
+	return plan, canLoad, cmp.Or(err, planErr)
 }
 
+// checkOutputMatchesCheckpoint fails if the output's committed offsets can't be reached from the saved checkpoint, for
+// example because either was restored from a backup.
 func checkOutputMatchesCheckpoint(ctx context.Context, d *bookmark.Draft, saved *progress, output sink.Sink) error {
 	data, err := output.LastOffsets(ctx)
+	if err != nil {
+		return err
+	}
 	offsets := &committedOffsets{}
-	if err == nil && len(data) > 0 {
+	if len(data) > 0 {
 		if offsets, err = decodeOffsets(data); err != nil {
 			return processor.Fatal("read the sink's progress: %v", err)
 		}
 	}
+
 	id := d.GetMarker().GetId()
 	hasState := saved.HasState || saved.HasKeyedState
+	isTooOldToReplay := offsets.StateJobID == saved.StateJobID && offsets.ClosesAfterEpoch > saved.Epoch
 	problem := ""
 	switch {
-	case err != nil:
-		return err
 	case saved.Bookmark == id && offsets.CommitCount < saved.CommitCount:
 		problem = "it lacks results that the stream has written, as a copy or a backup would"
 	case saved.Bookmark == id && offsets.Bookmark != id:
 		problem = "an update has moved the stream to another output"
-	case offsets.StateJobID == saved.StateJobID && offsets.ClosesAfterEpoch > saved.Epoch && hasState:
+	case hasState && isTooOldToReplay:
 		problem = "the store is older, as a copy or a backup would be"
 	default:
 		return nil
 	}
+
 	kind := note.StreamDiffers
 	if _, canOverwrite := output.(sink.StagedTarget); !canOverwrite {
 		kind = note.TopicBookmark
@@ -102,15 +112,16 @@ func checkOutputMatchesCheckpoint(ctx context.Context, d *bookmark.Draft, saved 
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, kind.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
 }
 
-// findStartCheckpoint returns the checkpoint from which a lease starts, or nil if there is none. A job's first lease normally
-// starts from the checkpoint in the bookmark. But if the job replaces another job with the same bookmark, the
+// findStartCheckpoint returns the checkpoint from which a lease starts, or nil if there is none. A job's first lease
+// normally starts from the checkpoint in the bookmark. But if the job replaces another job with the same bookmark, the
 // lease starts from the old job's checkpoint, which may be newer.
 func (s *streamStep) findStartCheckpoint(ctx context.Context, a *processor.Attempt, in processor.Input) (open checkpointOpener, _ error) {
 	if len(in.Parts) > 0 {
 		open = in.Parts[0].OpenText
 	}
 	draft := s.job.GetPlan().GetBookmark()
-	if isHandedOver := open != nil && draft.GetJobId() != s.job.GetJobId(); draft == nil || a.StartPosition > 0 || isHandedOver {
+	isHandedOver := open != nil && draft.GetJobId() != s.job.GetJobId()
+	if draft == nil || a.StartPosition > 0 || isHandedOver {
 		return open, nil
 	}
 	d, err := bookmark.ReopenDraft(ctx, s.deps.Store, draft)
@@ -135,7 +146,8 @@ func (d *driver) checkBookmarkOwner(ctx context.Context) (err error) {
 // copyToBookmark copies a checkpoint and the plan into the bookmark.
 func (d *driver) copyToBookmark(ctx context.Context, checkpoint io.Reader) error {
 	jobPlan := d.job.GetPlan()
-	plan, err := proto.Marshal(&workpb.Plan{Format: jobPlan.GetFormat(), Columns: jobPlan.GetColumns(), FileEncoding: jobPlan.GetFileEncoding()})
+	saved := &workpb.Plan{Format: jobPlan.GetFormat(), Columns: jobPlan.GetColumns(), FileEncoding: jobPlan.GetFileEncoding()}
+	plan, err := proto.Marshal(saved)
 	if err != nil {
 		return err
 	}
@@ -173,8 +185,8 @@ func (l *leasedDriver) startBookmarkCopy(open checkpointOpener) (wait func() err
 	return wait
 }
 
-// writeFinalCheckpoint writes a job's last checkpoint, and also copies it into the bookmark. Normally the next lease makes
-// this copy, but there is no next lease.
+// writeFinalCheckpoint writes a job's last checkpoint, and also copies it into the bookmark. Normally the next lease
+// makes this copy, but there is no next lease.
 func (l *leasedDriver) writeFinalCheckpoint(out io.Writer) error {
 	from, to := io.Pipe()
 	copied := make(chan error, 1)
@@ -183,9 +195,10 @@ func (l *leasedDriver) writeFinalCheckpoint(out io.Writer) error {
 		from.CloseWithError(err)
 		copied <- err
 	}()
-	err := l.writeCheckpoint(l.ctx, io.MultiWriter(out, to))
-	to.CloseWithError(err)
-	if err := cmp.Or(err, <-copied); err != nil {
+	writeErr := l.writeCheckpoint(l.ctx, io.MultiWriter(out, to))
+	to.CloseWithError(writeErr)
+	copyErr := <-copied
+	if err := cmp.Or(writeErr, copyErr); err != nil {
 		return err
 	}
 	l.deleteChangelogs(l.ctx, l.Epoch)

@@ -18,20 +18,21 @@ import (
 )
 
 // A replay can't rebuild the states of a function. The function may be random or edited, and a second reading mixes
-// the partitions in another order. So the driver stores the changes of the states instead.
+// the partitions in another order. So the driver stores a changelog of the states instead, as a linked list of objects.
 //
 //  1. Before each commit and each checkpoint, it writes the keys that have changed as a new object in the bookmark's
-//     folder. The object's first line names the previous object.
-//  2. The committed offsets and the checkpoint name the latest object. A checkpoint also has all states.
-//  3. A new driver loads the checkpoint. If the sink's committed offsets are ahead, the driver follows the objects from there back
-//     to the checkpoint, applies them in their order, and continues at the committed offsets.
+//     folder. The object's first line refers to the previous object.
+//  2. The committed offsets and the checkpoint refer to the latest object. A checkpoint also contains all states.
+//  3. A new driver loads the checkpoint. If the sink's committed offsets are ahead, the driver follows the objects from
+//     there back to the checkpoint, applies them in their order, and continues at the committed offsets.
 //  4. When the bookmark gets a checkpoint, the objects before an earlier checkpoint are deleted. The later ones remain
 //     for a job that is preparing to replace this one.
 //
 // The invariant: a new driver has exactly the states that the last committed call has left. A driver that dies or is
-// fenced before its commit leaves an object that no committed offsets name. TestKeyedState_MatchesCommittedResults, TestStream_KeyedStateSurvivesKills.
+// fenced before its commit leaves an object that no committed offsets refer to. TestKeyedState_MatchesCommittedResults,
+// TestStream_KeyedStateSurvivesKills.
 //
-// A sink without committed offsets needs no objects. Its stream continues from the checkpoint, and repeats the later results.
+// A sink without committed offsets needs no objects. Its stream resumes at the checkpoint, and repeats later results.
 
 // usesChangelog reports whether the driver stores the changes of its function's states.
 func (d *driver) usesChangelog() bool {
@@ -45,10 +46,13 @@ func (d *driver) writeChangelog(ctx context.Context) error {
 		return nil
 	}
 	var content bytes.Buffer
-	err := errors.Join(json.NewEncoder(&content).Encode(d.LatestChangelog), d.statefulFunc.states.WriteChanges(&content))
-	if err == nil {
-		d.LatestChangelog, err = bookmark.PutStateChanges(ctx, d.store, d.bookmarkDraft.GetMarker().GetId(), d.Epoch, &content)
+	headerErr := json.NewEncoder(&content).Encode(d.LatestChangelog)
+	changesErr := d.statefulFunc.states.WriteChanges(&content)
+	err := errors.Join(headerErr, changesErr)
+	if err != nil {
+		return fmt.Errorf("save the changes of the function's states: %w", err)
 	}
+	d.LatestChangelog, err = bookmark.PutStateChanges(ctx, d.store, d.bookmarkDraft.GetMarker().GetId(), d.Epoch, &content)
 	if err != nil {
 		return fmt.Errorf("save the changes of the function's states: %w", err)
 	}
@@ -57,11 +61,14 @@ func (d *driver) writeChangelog(ctx context.Context) error {
 
 // replayChangelog brings the states from the checkpoint up to later committed offsets (step 3).
 func (d *driver) replayChangelog(ctx context.Context, offsets *committedOffsets) error {
-	// Standard output knows its last committed offsets as long as this process lives. It gets no result twice in one run.
+	// Standard output remembers its offsets for as long as this process lives, but has no changelog. Continuing from
+	// the checkpoint would print results twice in one run.
 	if !d.usesChangelog() {
 		return processor.Fatal("the stream has failed after results whose states are not saved: run it again, " +
 			"and it repeats the results since its last checkpoint")
 	}
+
+	// Walk back from the sink's latest object to the checkpoint's, and then apply the objects oldest first.
 	var objects []bookmark.StateChangesRef
 	for at := offsets.LatestChangelog; at != d.LatestChangelog; {
 		if at.Name == "" || slices.Contains(objects, at) {
@@ -83,9 +90,10 @@ func (d *driver) replayChangelog(ctx context.Context, offsets *committedOffsets)
 	return nil
 }
 
-// readChangelog gives the changes in an object to the function read, and returns the previous object.
-func (d *driver) readChangelog(ctx context.Context, ref bookmark.StateChangesRef, read func(*bufio.Reader) error) (bookmark.StateChangesRef, error) {
-	var previous bookmark.StateChangesRef
+// readChangelog passes the changes in an object to read, and returns the previous object.
+func (d *driver) readChangelog(
+	ctx context.Context, ref bookmark.StateChangesRef, read func(*bufio.Reader) error,
+) (previous bookmark.StateChangesRef, _ error) {
 	file, err := ref.Open(ctx, d.store)
 	if err != nil {
 		return previous, err
@@ -94,9 +102,12 @@ func (d *driver) readChangelog(ctx context.Context, ref bookmark.StateChangesRef
 	from := bufio.NewReader(file)
 	line, err := from.ReadSlice('\n')
 	if err == nil {
-		err = cmp.Or(json.Unmarshal(line, &previous), read(from))
+		headerErr := json.Unmarshal(line, &previous)
+		changesErr := read(from)
+		err = cmp.Or(headerErr, changesErr)
 	}
-	// Read to the end, because the checksum is only verified there.
+
+	// Read to the end even after an error. The checksum is only verified there, and a mismatch explains the error.
 	_, checksumErr := io.Copy(io.Discard, from)
 	return previous, cmp.Or(checksumErr, err)
 }

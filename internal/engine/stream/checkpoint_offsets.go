@@ -14,8 +14,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
-// windowClose records the input positions at which windows were closed. A driver that resumes from an earlier checkpoint
-// closes the windows at the same positions, so that the same records count as late.
+// This file encodes the committed offsets: the progress that a sink stores atomically with each commit, and from which
+// a new driver learns which results are already written.
+//
+// The offsets have an entry for each input file, so rewriting them whole would make commits slow for a stream over
+// thousands of files. Large offsets are therefore split into a base, which is a complete earlier version, and a head
+// with the changes since that base. Sinks don't rewrite an unchanged base. Small offsets consist of a head alone. The
+// head carries a checksum of both.
+
+// windowClose records the input positions at which windows were closed. A driver that resumes from an earlier
+// checkpoint closes the windows at the same positions, so that the same records count as late.
 type windowClose struct {
 	Epoch uint64
 	// Positions holds the positions of the fragments that have advanced since the previous window close.
@@ -30,16 +38,19 @@ type committedOffsets struct {
 	progress
 	// WriterJobID is the ID of the job that wrote the results.
 	WriterJobID string `json:"By"`
-	// WindowCloses lists all window closes since the epoch with the number After.
+	// WindowCloses lists all window closes after the epoch ClosesAfterEpoch.
 	WindowCloses     []windowClose `json:"Ends"`
 	ClosesAfterEpoch uint64        `json:"After"`
 	// HasPendingGroups is true if some groups have changes that the committed results don't include yet.
 	HasPendingGroups bool `json:"Pending,omitempty"`
 }
 
-// encodeOffsets encodes the offsets for the next commit.
+// encodeOffsets encodes the offsets for the next commit. It leaves out the fields that only a checkpoint needs.
 func (d *driver) encodeOffsets() ([]byte, error) {
-	offsets := committedOffsets{progress: d.progress, WriterJobID: d.job.GetJobId(), WindowCloses: d.closeHistory, ClosesAfterEpoch: d.olderCheckpointEpoch}
+	offsets := committedOffsets{
+		progress: d.progress, WriterJobID: d.job.GetJobId(),
+		WindowCloses: d.closeHistory, ClosesAfterEpoch: d.olderCheckpointEpoch,
+	}
 	offsets.HasPendingGroups = d.state != nil && d.state.hasPendingGroups
 	offsets.CheckpointID = ""
 	offsets.SavedWatermarks = nil
@@ -50,8 +61,8 @@ func (d *driver) encodeOffsets() ([]byte, error) {
 	return d.offsetsEncoder.encode(offsets)
 }
 
-// addChecksum wraps the head of the committed offsets in JSON, together with the CRC-32 of the base and the head. The argument baseSum
-// is the CRC-32 of the base, or 0 if there is no base.
+// addChecksum wraps the head of the committed offsets in JSON, together with the CRC-32 of the base and the head. The
+// argument baseSum is the CRC-32 of the base, or 0 if there is no base.
 func addChecksum(head []byte, baseSum uint32) []byte {
 	return fmt.Appendf(nil, `{"Sum":%d,"Head":%s}`, crc32.Update(baseSum, crc32.IEEETable, head), head)
 }
@@ -66,13 +77,11 @@ func verifyChecksum(data []byte) (head, base []byte, _ error) {
 	return s.Head, base, nil
 }
 
-// maxUnsplitOffsetsBytes is the maximum size in bytes of offsets that are written whole with each commit. Larger ones are split;
-// see offsetsEncoder.
+// maxUnsplitOffsetsBytes is the maximum size in bytes of offsets that are written whole with each commit. Larger ones
+// are split; see offsetsEncoder.
 const maxUnsplitOffsetsBytes = 16 << 10
 
-// offsetsEncoder splits large committed offsets into a base and a head. The base has earlier offsets, and the head has the
-// changes since then. Sinks don't rewrite an unchanged base, so input files that haven't changed add nothing to a
-// commit.
+// offsetsEncoder remembers the current base, to encode later offsets as changes. The zero value has no base.
 type offsetsEncoder struct {
 	baseJSON            []byte
 	baseChecksum        uint32                       // the checksum of the base
@@ -82,8 +91,8 @@ type offsetsEncoder struct {
 	deltaBytesSinceBase int                          // the total size of the heads written since the base
 }
 
-// encode returns the bytes of the committed offsets. It starts a new base once the heads written since the last base add up to
-// more than the base's size.
+// encode returns the encoded offsets. It starts a new base if a head would be too large for the sink, or once the heads
+// since the last base add up to the base's size. This way, bases never cost much more than heads.
 func (e *offsetsEncoder) encode(offsets committedOffsets) ([]byte, error) {
 	if e.deltaBytesSinceBase < len(e.baseJSON) {
 		if head, err := e.encodeDelta(offsets); err != nil || len(head) <= sink.MaxOffsetsHeadBytes {
@@ -95,11 +104,15 @@ func (e *offsetsEncoder) encode(offsets committedOffsets) ([]byte, error) {
 		*e = offsetsEncoder{}
 		return addChecksum(whole, 0), err
 	}
-	*e = offsetsEncoder{baseJSON: whole, baseChecksum: crc32.ChecksumIEEE(whole), baseEpoch: offsets.Epoch, basePositions: maps.Clone(offsets.Positions), baseFiles: offsets.Files}
+	*e = offsetsEncoder{
+		baseJSON: whole, baseChecksum: crc32.ChecksumIEEE(whole),
+		baseEpoch: offsets.Epoch, basePositions: maps.Clone(offsets.Positions), baseFiles: offsets.Files,
+	}
 	head, err := e.encodeDelta(offsets)
 	return sink.JoinOffsets(head, e.baseJSON), err
 }
 
+// encodeDelta returns a head with the differences between the offsets and the base, and counts its size.
 func (e *offsetsEncoder) encodeDelta(offsets committedOffsets) ([]byte, error) {
 	offsets.Positions = changedEntries(e.basePositions, offsets.Positions)
 	offsets.Files = changedEntries(e.baseFiles, offsets.Files)
@@ -110,7 +123,7 @@ func (e *offsetsEncoder) encodeDelta(offsets committedOffsets) ([]byte, error) {
 	return head, err
 }
 
-// decodeOffsets reverses encode. The result may still list files that were forgotten after the base was written.
+// decodeOffsets reverses offsetsEncoder.encode. The result may list files that were forgotten since the base.
 func decodeOffsets(data []byte) (*committedOffsets, error) {
 	head, rest, err := verifyChecksum(data)
 	if err != nil {
@@ -133,6 +146,7 @@ func decodeOffsets(data []byte) (*committedOffsets, error) {
 	return offsets, nil
 }
 
+// closesAfterEpoch returns the closes after an epoch, from a list that is sorted by epoch.
 func closesAfterEpoch(closes []windowClose, epoch uint64) []windowClose {
 	for len(closes) > 0 && closes[0].Epoch <= epoch {
 		closes = closes[1:]
@@ -140,6 +154,7 @@ func closesAfterEpoch(closes []windowClose, epoch uint64) []windowClose {
 	return closes
 }
 
+// changedEntries returns the entries of current that are new or differ from base. It ignores deleted entries.
 func changedEntries[V comparable](base, current map[string]V) map[string]V {
 	changed := map[string]V{}
 	for fragment, value := range current {

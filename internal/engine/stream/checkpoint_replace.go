@@ -16,9 +16,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
-// When a job replaces another, the new job's first lease only prepares. It loads the old job's checkpoint, or
-// rebuilds the state by replaying the input up to that checkpoint. Then the ledger ends the old job. The new job's
-// next lease takes over the sink, and catches up with the results that the old job has written meanwhile.
+// This file lets a job replace a running stream, for example with an edited query, without losing or repeating results:
+//
+//  1. The new job's first lease only prepares, while the old job keeps running. It loads the old job's checkpoint if
+//     the digests show that the state is compatible. Otherwise it rebuilds the state by replaying the input.
+//  2. The ledger ends the old job.
+//  3. The new job's next lease fences the sink, catches up with the results that the old job has written meanwhile, and
+//     becomes the only writer (takeOverSink).
 
 // isPreparingTakeover reports whether this job is preparing to replace another job that is still running.
 func (d *driver) isPreparingTakeover() bool {
@@ -59,6 +63,7 @@ func (d *driver) specDigest() string {
 	source.Since = nil
 	source.OnGap = 0
 	source.Types = "" // leave the types out too; progress.isStateCompatible compares them
+
 	return stateLayoutDigest(d.plan) + protoDigest(&pb.JobSpec{
 		Source:       source,
 		Stages:       s.GetStages(),
@@ -71,7 +76,7 @@ func (d *driver) specDigest() string {
 }
 
 // clearCallSize removes the size of a function's calls from its options, which may be nil. Like the job's batch
-// size, it only divides the records, so another size is no other query.
+// size, it only divides the records, so changing it doesn't change the query.
 func clearCallSize(o *pb.PythonOptions) {
 	if o != nil {
 		o.Size = 0
@@ -100,15 +105,15 @@ func protoDigest(m proto.Message) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// resumeFromReplacedJob makes the driver continue after the last committed offsets of the job that it replaces. The state is rebuilt from the
-// input up to those offsets, leaving out the windows whose results are already written.
+// resumeFromReplacedJob makes the driver continue after the last committed offsets of the job that it replaces. It sets
+// up a replay that rebuilds the state up to those offsets, leaving out the windows that are already written.
 func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOffsets) error {
 	inherited := fmt.Sprint(offsets.StateJobID, "/", offsets.WriterJobID, "/", offsets.Epoch)
 	if d.IsSoleWriter || d.InheritedOffsetsID == inherited {
-		return nil
+		return nil // the driver has already caught up with these offsets
 	}
-	// Start no later than the old job's committed offsets, so that --since can't skip records whose results haven't been
-	// written.
+
+	// Start no later than the old job's offsets, so that --since can't skip records whose results are unwritten.
 	for fragment, at := range d.Positions {
 		if written, known := offsets.Positions[fragment]; !known {
 			delete(d.Positions, fragment)
@@ -116,46 +121,69 @@ func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOf
 			d.Positions[fragment] = written
 		}
 	}
-	next := d.progress
-	next.InheritedOffsetsID = inherited
-	next.KnownFiles = offsets.KnownFiles
-	next.CommitCount = offsets.CommitCount
-	next.Bookmark = offsets.Bookmark
-	lastClose := windowClose{Epoch: offsets.Epoch, Positions: offsets.Positions, ClosedBefore: watermark.MinTime}
+
+	// The target is the progress that the driver will have after the replay.
+	target := d.progress
+	target.InheritedOffsetsID = inherited
+	target.KnownFiles = offsets.KnownFiles
+	target.CommitCount = offsets.CommitCount
+	target.Bookmark = offsets.Bookmark
+	target.Epoch = offsets.Epoch
+	target.Positions = offsets.Positions
+	target.WindowsClosedBefore = watermark.MinTime
 	if offsets.WindowsClosedBefore != watermark.MinTime && d.plan.GetWindow() != nil {
-		start, err := d.state.windowStartFor(ctx, int64(offsets.WindowsClosedBefore))
+		closedBefore, err := d.inheritClosedWindows(ctx, offsets)
 		if err != nil {
 			return err
 		}
-		lastClose.ClosedBefore = watermark.UnixMicros(start)
-		// If the windows are unchanged, keep m.Ended exactly. It may lie just after the start of a closed window,
-		// and rounding it down would reopen that window.
-		if offsets.WindowDigest == d.WindowDigest {
-			lastClose.ClosedBefore = offsets.WindowsClosedBefore
-		} else if d.job.GetWriterId() != "" { // only for a replacement; otherwise the planner adds this note
-			d.lossReporter.addNote(note.OtherWindows.New())
-		}
-		switch {
-		case hasSessionWindows(d.plan): // replay everything: an open session may have begun at any time
-		case d.hasGroups() && d.plan.GetWindow().GetStart() == "": // replay everything: totals after a DISTINCT span all its windows
-		case d.plan.GetDistinct() != nil: // replay from further back: keys may outlast their window
-			if start, err = d.state.windowStartFor(ctx, int64(lastClose.ClosedBefore.Add(-2*d.watermarks.AllowedLateness))); err != nil {
-				return err
-			}
-			d.MinWindowStart = max(d.MinWindowStart, watermark.UnixMicros(start))
-		default:
-			d.MinWindowStart = max(d.MinWindowStart, lastClose.ClosedBefore)
-		}
+		target.WindowsClosedBefore = closedBefore
 	}
-	next.Epoch = offsets.Epoch
-	next.Positions = offsets.Positions
-	next.WindowsClosedBefore = lastClose.ClosedBefore
+
 	if d.state == nil || offsets.IsFinished { // there is no state to rebuild
-		d.progress = next
+		d.progress = target
 		return nil
 	}
-	d.replayTarget = &committedOffsets{progress: next, WindowCloses: []windowClose{lastClose}, ClosesAfterEpoch: d.Epoch, HasPendingGroups: offsets.HasPendingGroups}
+	d.replayTarget = &committedOffsets{
+		progress:         target,
+		WindowCloses:     []windowClose{{Epoch: target.Epoch, Positions: target.Positions, ClosedBefore: target.WindowsClosedBefore}},
+		ClosesAfterEpoch: d.Epoch,
+		HasPendingGroups: offsets.HasPendingGroups,
+	}
 	return nil
+}
+
+// inheritClosedWindows translates the replaced job's bound of closed windows into this job's windows, and returns it.
+// It also raises MinWindowStart, so that the replay skips the windows that no future result depends on.
+func (d *driver) inheritClosedWindows(ctx context.Context, offsets *committedOffsets) (watermark.UnixMicros, error) {
+	start, err := d.state.windowStartFor(ctx, int64(offsets.WindowsClosedBefore))
+	if err != nil {
+		return 0, err
+	}
+	closedBefore := watermark.UnixMicros(start)
+	// If the windows are unchanged, keep the exact bound. It may lie just after the start of a closed window, and
+	// rounding it down would reopen that window.
+	if offsets.WindowDigest == d.WindowDigest {
+		closedBefore = offsets.WindowsClosedBefore
+	} else if d.job.GetWriterId() != "" { // only for a replacement; otherwise the planner adds this note
+		d.lossReporter.addNote(note.OtherWindows.New())
+	}
+
+	switch {
+	case hasSessionWindows(d.plan):
+		// Replay everything, because an open session may have begun at any time.
+	case d.hasGroups() && d.plan.GetWindow().GetStart() == "":
+		// Replay everything, because the totals after a DISTINCT span all of its windows.
+	case d.plan.GetDistinct() != nil:
+		// Replay from further back, because a key may be remembered beyond its window.
+		start, err := d.state.windowStartFor(ctx, int64(closedBefore.Add(-2*d.watermarks.AllowedLateness)))
+		if err != nil {
+			return 0, err
+		}
+		d.MinWindowStart = max(d.MinWindowStart, watermark.UnixMicros(start))
+	default:
+		d.MinWindowStart = max(d.MinWindowStart, closedBefore)
+	}
+	return closedBefore, nil
 }
 
 // takeOverSink makes this job the sink's only writer. If the query or the sink has changed, a stream of changes writes
@@ -163,7 +191,8 @@ func (d *driver) resumeFromReplacedJob(ctx context.Context, offsets *committedOf
 func (l *leasedDriver) takeOverSink() error {
 	previousDigest := l.SpecDigest
 	l.SpecDigest = l.specDigest()
-	if hasPredecessor := l.job.GetWriterId() != "" || l.bookmarkDraft != nil && l.Epoch > 0; hasPredecessor && !l.IsSoleWriter {
+	hasPredecessor := l.job.GetWriterId() != "" || (l.bookmarkDraft != nil && l.Epoch > 0)
+	if hasPredecessor && !l.IsSoleWriter {
 		l.IsSoleWriter = true
 		if l.plan.GetChanges() && l.hasGroups() && l.SpecDigest != previousDigest {
 			if err := l.state.markAllGroupsPending(l.ctx); err != nil {

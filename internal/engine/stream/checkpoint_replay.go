@@ -10,26 +10,37 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// replayReadTimeout is how long a replay waits for the source to deliver records again. The time counts only once the source
-// has announced its fragments.
+// After a crash, the sink may contain results from beyond the last checkpoint. A replay brings the state up to the
+// sink's committed offsets, by processing the input in between again without writing results.
+//
+// Whether a record is late depends on when its window was closed, so a replay can't use the watermark. Instead it
+// follows the history of closes in the offsets. For example, if the history says that the windows before 12:00 were
+// closed at position 500, the replay queues bundles up to exactly 500, then that close, and then the bundles up to the
+// next entry. An entry may also be a refresh of the lookup tables, for which the queue must drain first.
+
+// replayReadTimeout is how long a replay waits for the source to deliver records again. The time counts only once the
+// source has announced its fragments.
 const replayReadTimeout = time.Minute
 
-// replayToCommittedOffsets replays the input between the checkpoint and the sink's committed offsets, without writing results. It closes windows at
-// the same positions as the first run did, so that the same records are late. If the lease ends first, the next lease
-// continues the replay.
+// replayToCommittedOffsets runs the replay, if one is needed, and clears replayTarget when it is complete. If the lease
+// ends first, the next lease continues the replay.
 func (l *leasedDriver) replayToCommittedOffsets() error {
-	if l.replayTarget == nil {
+	target := l.replayTarget
+	if target == nil {
 		return nil
 	}
-	closes := append(slices.Clip(l.replayTarget.WindowCloses), windowClose{Epoch: l.replayTarget.Epoch, Positions: l.replayTarget.Positions, ClosedBefore: l.replayTarget.WindowsClosedBefore})
-	for l.Epoch < l.replayTarget.Epoch {
-		_, _, ended, err := l.inputBuffer.PendingInput()
+	end := windowClose{Epoch: target.Epoch, Positions: target.Positions, ClosedBefore: target.WindowsClosedBefore}
+	closes := append(slices.Clip(target.WindowCloses), end)
+
+	for l.Epoch < target.Epoch {
+		_, _, inputEnded, err := l.inputBuffer.PendingInput()
 		if err != nil {
 			return err
 		}
 		l.pool.runPostedEvents()
 		now := time.Now()
 		l.rescaleAndReport(now)
+
 		if l.pool.queue.ReadyCount() > 0 {
 			if err := l.replayEpoch(); err != nil {
 				return err
@@ -38,13 +49,16 @@ func (l *leasedDriver) replayToCommittedOffsets() error {
 			continue
 		}
 		if l.hasAppliedBundle && !l.isRebuildingState() && !now.Before(l.leaseEndsAt) {
-			return nil
+			return nil // save the partial replay in a checkpoint
 		}
-		if !l.inputBuffer.AreFragmentsAnnounced() { // no fragment counts as gone while the source is still listing them
+
+		// The read timeout counts from epochStartedAt, and doesn't run while the source is still listing fragments.
+		if !l.inputBuffer.AreFragmentsAnnounced() {
 			l.epochStartedAt = now
 		}
 		missing := l.enqueueReplayBundles(closes, now)
-		if gone := ended || now.Sub(l.epochStartedAt) >= replayReadTimeout; gone && l.pool.queue.Len() == 0 && len(missing) > 0 {
+		isSourceExhausted := inputEnded || now.Sub(l.epochStartedAt) >= replayReadTimeout
+		if isSourceExhausted && l.pool.queue.Len() == 0 && len(missing) > 0 {
 			err = l.skipUnreadableInput(missing)
 			l.epochStartedAt = now
 		} else if l.pool.queue.ReadyCount() == 0 {
@@ -54,51 +68,64 @@ func (l *leasedDriver) replayToCommittedOffsets() error {
 			return err
 		}
 	}
-	l.progress = l.replayTarget.progress
-	l.closeHistory = l.replayTarget.WindowCloses
-	l.olderCheckpointEpoch = l.replayTarget.ClosesAfterEpoch
-	l.state.hasPendingGroups = l.state.hasPendingGroups && l.replayTarget.HasPendingGroups
+
+	l.progress = target.progress
+	l.closeHistory = target.WindowCloses
+	l.olderCheckpointEpoch = target.ClosesAfterEpoch
+	l.state.hasPendingGroups = l.state.hasPendingGroups && target.HasPendingGroups
 	l.replayTarget = nil
 	return nil
 }
 
-// isRebuildingState reports whether the driver is rebuilding the state of an earlier job. This happens only in a job's
-// first lease.
+// isRebuildingState reports whether the driver is rebuilding an earlier job's state, in this job's first lease.
 func (d *driver) isRebuildingState() bool {
 	return d.isPreparingTakeover() || d.replacedJobProgress != nil
 }
 
-// enqueueReplayBundles queues the bundles of a replay and the window closes that the first run recorded, as long as executors
-// have room. If the source has not delivered enough records yet, it returns the positions that the source must
-// still reach.
+// enqueueReplayBundles queues the bundles of a replay and the window closes that the first run recorded, as long as
+// executors have capacity. If records are lacking, it returns the positions that the source must still reach.
 func (l *leasedDriver) enqueueReplayBundles(closes []windowClose, now time.Time) (missing sources.Positions) {
 	l.pool.queue.HasMoreInput = l.hasMoreReplayInput(closes)
 	l.forceLastTriesIfStuck(false, now)
-	for l.pool.dispatchBundles(now) {
-		closes = closesAfterEpoch(closes, max(l.Epoch, l.lastQueuedClose.Epoch))
-		if len(closes) == 0 || l.lastQueuedClose.IsTableRefresh && l.lastQueuedClose.Epoch > l.Epoch {
+
+	for {
+		if hasCapacity := l.pool.dispatchBundles(now); !hasCapacity {
 			return nil
 		}
+		closes = closesAfterEpoch(closes, max(l.Epoch, l.lastQueuedClose.Epoch))
+		if len(closes) == 0 || l.isTableRefreshQueued() {
+			return nil
+		}
+
+		// Queue the input up to the next close, and then the close itself.
 		next := closes[0]
 		missing = l.unreachedPositions(next.Positions)
 		if len(missing) > 0 {
-			if maxBytes, _ := l.nextBundleLimits(true); !l.enqueueBundle(l.takeBundleInput(maxBytes, time.Now(), next.Positions), now) {
+			maxBytes, _ := l.nextBundleLimits(true)
+			chunks := l.takeBundleInput(maxBytes, time.Now(), next.Positions)
+			if enqueued := l.enqueueBundle(chunks, now); !enqueued {
 				return missing
 			}
 			continue
 		}
-		if next.IsTableRefresh && !l.pool.queue.IsDrained() { // wait for the queue to drain: tables may change only while no bundle reads them
-			return nil
+		if next.IsTableRefresh && !l.pool.queue.IsDrained() {
+			return nil // tables may change only while no bundle reads them
 		}
 		l.pool.queue.AddWindowClose(&queueTask{replayedClose: &next}, next.ClosedBefore)
 		l.lastQueuedClose = next
 	}
-	return nil
 }
 
-// hasMoreReplayInput reports whether enqueueReplayBundles can cut another bundle without waiting for the queue to drain.
+// isTableRefreshQueued reports whether the replay has queued a table refresh that is not applied yet. No bundle may be
+// cut until then, because it would read the old snapshots.
+func (d *driver) isTableRefreshQueued() bool {
+	return d.lastQueuedClose.IsTableRefresh && d.lastQueuedClose.Epoch > d.Epoch
+}
+
+// hasMoreReplayInput reports whether enqueueReplayBundles can cut another bundle before the queue has drained.
 func (l *leasedDriver) hasMoreReplayInput(closes []windowClose) bool {
-	if size, _, _, _ := l.inputBuffer.PendingInput(); size == 0 || l.lastQueuedClose.IsTableRefresh && l.lastQueuedClose.Epoch > l.Epoch { //nolint:errcheck // replayToCommittedOffsets handles it
+	size, _, _, _ := l.inputBuffer.PendingInput() //nolint:errcheck // replayToCommittedOffsets handles it
+	if size == 0 || l.isTableRefreshQueued() {
 		return false
 	}
 	for _, next := range closesAfterEpoch(closes, max(l.Epoch, l.lastQueuedClose.Epoch)) {
@@ -123,7 +150,7 @@ func (d *driver) unreachedPositions(until sources.Positions) sources.Positions {
 	return missing
 }
 
-// replayEpoch applies the answered bundles at the front of the queue to the state, without writing results.
+// replayEpoch applies the finished bundles at the front of the queue to the state, without writing results.
 func (l *leasedDriver) replayEpoch() error {
 	e := &epoch{}
 	defer e.output.Release()
@@ -138,6 +165,7 @@ func (l *leasedDriver) replayEpoch() error {
 	if last == nil || !last.IsWindowClose {
 		return l.reportBundleFailure(last)
 	}
+
 	recorded := last.Value.replayedClose
 	if recorded.ClosedBefore > l.WindowsClosedBefore {
 		if err := l.state.dropWindowsBefore(l.ctx, int64(recorded.ClosedBefore)); err != nil {
@@ -152,7 +180,7 @@ func (l *leasedDriver) replayEpoch() error {
 	return nil
 }
 
-// skipUnreadableInput advances the positions past records that can't be read again. It fails unless the job allows such gaps.
+// skipUnreadableInput advances the positions past records that can't be read again, or fails if gaps are forbidden.
 func (d *driver) skipUnreadableInput(missing sources.Positions) error {
 	for name, at := range missing {
 		if !d.maySkipFragment(name) {
@@ -163,11 +191,12 @@ func (d *driver) skipUnreadableInput(missing sources.Positions) error {
 	return nil
 }
 
-// maySkipFragment reports whether a replay may leave out a fragment that is gone, such as a log file that was rotated and
-// compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
+// maySkipFragment reports whether a replay may leave out a fragment that is gone, such as a log file that was rotated
+// and compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
 // job did.
 func (d *driver) maySkipFragment(fragment string) bool {
 	idleSince, known := d.inputBuffer.IdleSinceByFragment()[fragment]
 	maySkip := d.isRebuildingState() || d.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
-	return maySkip && (!known || !idleSince.IsZero())
+	hasNothingToRead := !known || !idleSince.IsZero()
+	return maySkip && hasNothingToRead
 }

@@ -30,14 +30,24 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// driver is the part of a stream that reads the input, holds the state and writes to the sink. It is reused from
-// one lease to the next.
+// This file defines the driver, and the course of one of its leases (leasedDriver.run):
+//
+//  1. The checkpoint from which the lease starts is copied into the bookmark, in the background.
+//  2. If the sink is ahead of that checkpoint, the driver replays the input up to the sink's offsets.
+//  3. followInput (driver_follow.go) processes new input, and commits the results of each epoch.
+//  4. The driver writes the next checkpoint, which is the lease's output.
+//
+// The driver's state belongs to the goroutine that runs the lease. The source delivers records through inputBuffer, and
+// executors deliver their results through the pool.
+
+// driver is the part of a stream that reads the input, holds the state and writes to the sink, over many leases.
 type driver struct {
 	progress
 	*statelessSteps
-	originalPlan     *workpb.StreamStep // the coordinator's original plan, before any columns were added
-	hasSchemaChanged bool               // columns were added, so the next lease needs a new driver; see grow
+	originalPlan     *workpb.StreamStep // the coordinator's plan, before any columns were added
+	hasSchemaChanged bool               // columns were added, so the next lease needs a new driver
 
+	// Running bundles.
 	pool                 *executorPool
 	localExecutor        *localExecutor
 	bundleSizer          autotune.BundleSizer
@@ -45,19 +55,21 @@ type driver struct {
 	slotScaler           slotScaler
 	averageBundle        bundleAverage
 	outageNotice         outageNotice
-	warnNoSinkOnce       sync.Once // tells the user that results go nowhere
-	warnFutureTimesOnce  sync.Once // tells the user that timestamps lie in the future
-	warnDeletedFilesOnce sync.Once // tells the user that written files will be deleted
+	warnNoSinkOnce       sync.Once // warns that the results are discarded
+	warnFutureTimesOnce  sync.Once // warns that timestamps lie in the future
+	warnDeletedFilesOnce sync.Once // warns that written files will be deleted
 
+	// Reading the input.
 	inputBuffer   *sources.Buffer
-	readStartedAt time.Time          // when the reading began
-	stopRequested <-chan struct{}    // closed when the job is told to stop
-	cancelRead    context.CancelFunc // ends the reading
-	readDone      chan struct{}      // closed when the reading has ended
+	readStartedAt time.Time
+	stopRequested <-chan struct{}    // closed to stop the job
+	cancelRead    context.CancelFunc // stops the source
+	readDone      chan struct{}      // closed when the source has stopped
 
-	mergeSteps   []chain.PreparedStep
-	state        *queryState       // the state; nil if the stream has none
-	statefulFunc *statefulFunction // nil unless a function has a state for each key
+	// Turning epochs into results.
+	mergeSteps   []chain.PreparedStep // compute a group's results from its state rows
+	state        *queryState          // nil if the stream has no state
+	statefulFunc *statefulFunction    // nil unless a function has a state for each key
 	lookupTables *lookupTables
 	sink         sink.Sink
 	addNote      func(*pb.Note) // adds a note to the current lease
@@ -66,11 +78,11 @@ type driver struct {
 	epochTuner   autotune.EpochTuner
 	recordDelay  time.Duration // how old a record must be before it is processed
 
-	lastStatusAt       time.Time         // when the status was last set
+	lastStatusAt       time.Time
 	recordsSinceStatus int64             // the number of records applied since lastStatusAt
-	recordsPerSecond   float64           // records per second
+	recordsPerSecond   float64           // a moving average
 	lastEpochLatency   time.Duration     // the age of the last epoch's oldest record
-	bufferedResults    sink.EpochResults // results that wait for the next checkpoint, if the sink gathers them
+	bufferedResults    sink.EpochResults // results that wait for the next checkpoint; see buffersResults
 
 	recentActivity       recentActivity
 	lossReporter         lossReporter
@@ -80,22 +92,24 @@ type driver struct {
 	postDistinctSteps []chain.PreparedStep // the steps after a DISTINCT
 	postponedReports  *postponedReports    // counts that the previous lease left unreported; may be nil
 
-	bookmarkDraft *workpb.BookmarkDraft // nil without a bookmark
+	bookmarkDraft *workpb.BookmarkDraft // the bookmark's planned commit; nil without a bookmark
 	store         store.Store
 
 	offsetsEncoder          offsetsEncoder
-	positionsSinceLastClose sources.Positions // the positions of the fragments that have advanced since windows last closed
+	positionsSinceLastClose sources.Positions // of the fragments that have advanced since windows last closed
 	fileDeletedAt           map[string]int64  // see progress.FileDeletedAt
 
-	closeHistory                               []windowClose     // the history of window closes after the epoch k.since, for replays
-	olderCheckpointEpoch, newerCheckpointEpoch uint64            // the epochs of an older and a newer checkpoint; see trimCloseHistory
-	newerCheckpointAt                          time.Time         // when the checkpoint at epoch k.saved was written
-	checkpointInterval                         time.Duration     // the usual length of a lease
-	lastQueuedClose                            windowClose       // the last window close that a replay has queued
-	replayTarget                               *committedOffsets // the sink's committed offsets, while the state must catch up with them; otherwise nil
-	isDryRun                                   bool              // see Deps.IsDryRun
-	startedInFirstLease                        bool              // the driver was created in the job's first lease
-	replacedJobProgress                        *progress         // the replaced job's progress, if its state can't be reused
+	// What a replay needs; see checkpoint_replay.go and trimCloseHistory.
+	closeHistory                               []windowClose // the window closes after olderCheckpointEpoch
+	olderCheckpointEpoch, newerCheckpointEpoch uint64
+	newerCheckpointAt                          time.Time
+	checkpointInterval                         time.Duration     // the normal length of a lease
+	lastQueuedClose                            windowClose       // the last window close that the replay has queued
+	replayTarget                               *committedOffsets // where the replay ends; nil unless replaying
+
+	isDryRun            bool      // see Deps.DryRun
+	startedInFirstLease bool      // the driver was created in the job's first lease
+	replacedJobProgress *progress // the replaced job's progress, if its state can't be reused
 }
 
 // delayedInputBufferBytes is the size of the input buffer for a job that uses --start-after.
@@ -104,23 +118,34 @@ const delayedInputBufferBytes = 64 << 20
 func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	follow := job.GetSpec().GetFollow()
 	batchPolicy := batchPolicyFromSpec(plan, job.GetSpec())
+	window := &workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}
+	allowedLateness := durationOr(follow.GetLate(), DefaultAllowedLateness)
+	latencyTarget := durationOr(follow.GetLatency(), batchPolicy.DefaultLatencyTarget(DefaultLatency))
+
 	d := &driver{
 		progress: progress{
-			StateJobID:   job.GetJobId(),
-			StateDigest:  stateDigest(plan),
-			WindowDigest: protoDigest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
-			Positions:    sources.Positions{}, WindowsClosedBefore: watermark.MinTime, MinWindowStart: watermark.MinTime, HasState: len(plan.GetKept()) > 0,
-			HasKeyedState: len(plan.GetStateful()) > 0,
+			StateJobID:          job.GetJobId(),
+			StateDigest:         stateDigest(plan),
+			WindowDigest:        protoDigest(window),
+			Positions:           sources.Positions{},
+			WindowsClosedBefore: watermark.MinTime,
+			MinWindowStart:      watermark.MinTime,
+			HasState:            len(plan.GetKept()) > 0,
+			HasKeyedState:       len(plan.GetStateful()) > 0,
 		},
-		bookmarkDraft:  job.GetPlan().GetBookmark(),
-		statelessSteps: &statelessSteps{plan: plan, job: job}, originalPlan: plan,
-		inputBuffer: sources.NewBuffer(), positionsSinceLastClose: sources.Positions{}, recordDelay: job.GetSpec().GetDelay().AsDuration(),
-		watermarks:   watermark.NewTracker(durationOr(follow.GetLate(), DefaultAllowedLateness), durationOr(follow.GetIdle(), DefaultIdleTimeout)),
-		lookupTables: &lookupTables{references: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
-		epochTuner:   autotune.EpochTuner{LatencyTarget: durationOr(follow.GetLatency(), batchPolicy.DefaultLatencyTarget(DefaultLatency))},
+		bookmarkDraft:           job.GetPlan().GetBookmark(),
+		statelessSteps:          &statelessSteps{plan: plan, job: job},
+		originalPlan:            plan,
+		inputBuffer:             sources.NewBuffer(),
+		positionsSinceLastClose: sources.Positions{},
+		recordDelay:             job.GetSpec().GetDelay().AsDuration(),
+		watermarks:              watermark.NewTracker(allowedLateness, durationOr(follow.GetIdle(), DefaultIdleTimeout)),
+		lookupTables:            &lookupTables{references: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
+		epochTuner:              autotune.EpochTuner{LatencyTarget: latencyTarget},
 	}
 	d.batching.BatchPolicy = batchPolicy
 	d.lossReporter.typeAdvice = rawJSONAdvice(job)
+
 	d.pool = newExecutorPool(d.recordBundleTiming)
 	d.localExecutor = &localExecutor{steps: d.statelessSteps}
 	d.bundleSizer = autotune.BundleSizer{
@@ -132,6 +157,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 	d.pool.queue.MaxConcurrentBundles = maxConcurrentBundles(plan, job)
 	d.pool.queue.NoPrefetch = d.isUnordered()
 	d.pool.executorsByID[d.pool.queue.AddExecutor(true)] = d.localExecutor
+
 	d.watermarks.ExtendIdleForOldData = follow.GetIdle() == nil
 	maps.Copy(d.Positions, plan.GetStart())
 	if plan.Since != nil {
@@ -151,17 +177,19 @@ func durationOr(specified *durationpb.Duration, defaultValue time.Duration) time
 	return specified.AsDuration()
 }
 
-// startReading begins to read the input.
+// startReading starts a goroutine that reads the input into the buffer, from the driver's positions.
 func (d *driver) startReading(input sources.Source) {
 	if isDistributed(d.plan) {
 		d.pool.dialect = d.dialect
 	}
-	if splitsPieces := isDistributed(d.plan) || d.statefulFunc != nil || d.batching.IsExplicit(); splitsPieces {
+	// With a dialect, the buffer can find the ends of records, and so cut small or exactly sized bundles.
+	if isDistributed(d.plan) || d.statefulFunc != nil || d.batching.IsExplicit() {
 		d.inputBuffer.Dialect = d.dialect
 	}
 	if d.batching.IsExplicit() {
 		d.inputBuffer.FullBatchRecords = d.batching.FullBatchRecords()
 	}
+
 	text := sources.TextFormat{Dialect: *d.dialect, MetadataColumns: messageMetadataColumns(d.plan)}
 	if d.allowsSchemaEvolution() {
 		text.EvolvableColumns = d.job.GetPlan().GetColumns()
@@ -169,6 +197,7 @@ func (d *driver) startReading(input sources.Source) {
 	if text.Header {
 		text.HeaderColumns = format.ColumnNames(d.job.GetPlan().GetColumns())
 	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	d.cancelRead = stop
 	d.readDone = make(chan struct{})
@@ -185,6 +214,7 @@ func (d *driver) startReading(input sources.Source) {
 	}()
 }
 
+// close stops the source and the executors, and releases everything. It also works on a partly started driver.
 func (d *driver) close() error {
 	if d.cancelRead != nil {
 		d.cancelRead()
@@ -202,7 +232,8 @@ func (d *driver) close() error {
 	return errors.Join(errs...)
 }
 
-// leasedDriver is a driver's work from one checkpoint to the next.
+// leasedDriver is a driver together with the state that it has only during one lease, from one checkpoint to the next.
+// Work that reports to the lease's attempt, or needs its context, is a method of this type.
 type leasedDriver struct {
 	*driver
 	ctx              context.Context
@@ -216,16 +247,17 @@ type leasedDriver struct {
 	deadLetterCount  atomic.Int64      // records that were dead-lettered
 	pendingResults   sink.EpochResults // the results that are not committed yet
 	isCheckpointing  bool              // the lease's checkpoint is being written
-	stopDeadline     time.Time         // when a halted job stops waiting for its bundles; see stops
+	stopDeadline     time.Time         // when a stopping job abandons its bundles; zero until a stop is requested
 }
 
-// beginLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
-// fields are counted for the stream's loss reports.
+// beginLease binds a driver to a lease of the given length. It wraps the attempt's SkipBadRecord and EmitNote, so that
+// bad records and unknown fields are counted for the stream's loss reports.
 func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length time.Duration) *leasedDriver {
 	l := &leasedDriver{driver: d, ctx: ctx, attempt: new(*a), leaseStartedAt: time.Now(), leaseEndsAt: time.Now().Add(length)}
 	l.epochStartedAt = l.leaseStartedAt
 	d.localExecutor.switchToLease(a)
 	d.addNote = a.EmitNote
+
 	l.attempt.SkipBadRecord = func(bad *processor.BadRecord) error {
 		if err := a.SkipBadRecord(bad); err != nil {
 			return err
@@ -236,25 +268,27 @@ func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length tim
 		return nil
 	}
 	l.attempt.EmitNote = func(n *pb.Note) {
-		if note.UnknownField.Is(n) {
-			n = d.lossReporter.recordUnknownField(n, time.Now())
-		} else if note.ChangedOnRead.Is(n) {
+		switch {
+		case note.UnknownField.Is(n):
+			n = d.lossReporter.recordUnknownField(n, time.Now()) // nil for a repeat
+		case note.ChangedOnRead.Is(n):
 			d.lossReporter.recordChangedColumn(n, time.Now())
-		} else if note.StreamFutureTimes.Is(n) {
+		case note.StreamFutureTimes.Is(n):
 			d.warnFutureTimesOnce.Do(func() { d.lossReporter.addNote(n) })
-		} else if note.DeletedFiles.Is(n) {
+		case note.DeletedFiles.Is(n):
 			d.warnDeletedFilesOnce.Do(func() { d.lossReporter.addNote(n) })
 		}
 		if n != nil && a.EmitNote != nil {
 			a.EmitNote(n)
 		}
 	}
-	if r, is := d.sink.(sink.RecordRejecter); is {
-		r.OnReject(l.attempt.SkipBadRecord)
+
+	if rejecter, ok := d.sink.(sink.RecordRejecter); ok {
+		rejecter.OnReject(l.attempt.SkipBadRecord)
 	}
-	if g, is := d.sink.(sink.SchemaEvolver); is {
-		g.OnSchemas(schema.FieldNames(d.job.GetPlan().GetColumns()), func(n *pb.Note) {
-			if isOfGroup := note.NullKey.Is(n) && d.hasGroups(); !isOfGroup {
+	if evolver, ok := d.sink.(sink.SchemaEvolver); ok {
+		evolver.OnSchemas(schema.FieldNames(d.job.GetPlan().GetColumns()), func(n *pb.Note) {
+			if isNullGroupKey := note.NullKey.Is(n) && d.hasGroups(); !isNullGroupKey {
 				l.logAndSaveNote(n)
 			}
 		})
@@ -262,20 +296,19 @@ func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length tim
 	return l
 }
 
-// shortenLeaseForDeadLetter shortens the lease after a record was dead-lettered, because the record's dead letter is saved only
-// with the next checkpoint.
+// shortenLeaseForDeadLetter shortens the lease after a record was dead-lettered, because the record's dead letter is
+// saved only with the next checkpoint.
 func (l *leasedDriver) shortenLeaseForDeadLetter(wasReportedAtOnce bool, now time.Time) {
 	end := now.Add(maxDeadLetterDelay)
 	switch hasLimit := l.job.GetSpec().GetLimits().GetMaxBad() != nil; {
 	case l.buffersResults():
-		// Ending the lease would write an extra result file. That isn't worth it for an error that was reported
-		// before.
+		// Ending the lease would write an extra result file. That isn't worth it for a repeated error.
 		if !wasReportedAtOnce {
 			return
 		}
-	// End the lease at once. The next bad record may exceed the limit and fail the lease. A stream without state
-	// doesn't replay, so this dead letter would then be lost.
 	case hasLimit && l.state == nil:
+		// End the lease at once. The next bad record may exceed the limit and fail the lease. A stream without state
+		// doesn't replay, so this dead letter would then be lost.
 		end = now
 	}
 	if end.Before(l.leaseEndsAt) {
@@ -283,56 +316,76 @@ func (l *leasedDriver) shortenLeaseForDeadLetter(wasReportedAtOnce bool, now tim
 	}
 }
 
-// run processes records from one checkpoint until the next checkpoint is due, and then writes the new checkpoint.
-func (l *leasedDriver) run(from checkpointOpener, out io.Writer) (ended bool, err error) {
+// leaseOutcome says whether another lease follows. It has no meaning if the lease has failed.
+type leaseOutcome uint8
+
+const (
+	streamContinues leaseOutcome = iota // the next lease starts from this lease's checkpoint
+	streamEnded                         // the input has ended, or the job was stopped
+)
+
+// run processes records from one checkpoint until the next is due, and then writes the new checkpoint to out.
+func (l *leasedDriver) run(from checkpointOpener, out io.Writer) (outcome leaseOutcome, err error) {
 	defer l.pendingResults.Release()
 	defer func() { l.logLossNotes(time.Now()) }()
-	published := l.startBookmarkCopy(from)
-	// Wait until the bookmark has this checkpoint, because a replay from an earlier checkpoint would give
-	// different results.
+
+	// Normally the bookmark may lag behind. However, if this is the job's first checkpoint or has new table snapshots,
+	// a replay from an earlier one would give different results, so nothing may be committed before the copy is done.
+	waitForBookmarkCopy := l.startBookmarkCopy(from)
 	if l.attempt.StartPosition == 1 || l.lookupTables.needsBookmarkCopy {
-		err = published()
+		err = waitForBookmarkCopy()
 		l.lookupTables.needsBookmarkCopy = false
+		if err != nil {
+			return streamContinues, err
+		}
 	}
-	if err == nil {
-		ended, err = l.replayAndFollow()
+
+	outcome, followErr := l.replayAndFollow()
+	copyErr := waitForBookmarkCopy() // even after a failure, so that the copy doesn't outlive the lease
+	if err := cmp.Or(followErr, copyErr); err != nil {
+		return streamContinues, err
 	}
-	switch err = cmp.Or(err, published()); {
-	case err != nil:
-		return false, err
-	case !ended && l.needsAsyncCheckpoint():
-		return false, l.writeAsyncCheckpoint(out)
-	case ended && l.bookmarkDraft != nil:
+
+	switch {
+	case outcome == streamContinues && l.needsAsyncCheckpoint():
+		return streamContinues, l.writeAsyncCheckpoint(out)
+	case outcome == streamEnded && l.bookmarkDraft != nil:
 		err = l.writeFinalCheckpoint(out)
 	default:
 		err = l.writeCheckpoint(l.ctx, out)
 	}
-	if files, is := l.sink.(sink.FileProducer); is {
+	if files, ok := l.sink.(sink.FileProducer); ok {
 		l.attempt.ReportDelivered(files.TakeFileCounters())
 	}
-	return ended, err
+	return outcome, err
 }
 
 // replayAndFollow first replays the input up to the sink's committed offsets, and then processes new input.
-func (l *leasedDriver) replayAndFollow() (ended bool, err error) {
-	if err = l.sendPostponedReports(); err == nil {
-		err = l.replayToCommittedOffsets()
+func (l *leasedDriver) replayAndFollow() (leaseOutcome, error) {
+	if err := l.sendPostponedReports(); err != nil {
+		return streamContinues, err
 	}
-	if err != nil || l.replayTarget != nil || l.isPreparingTakeover() {
-		return false, err
+	if err := l.replayToCommittedOffsets(); err != nil {
+		return streamContinues, err
 	}
-	if err = l.takeOverSink(); err != nil || l.mustCheckpointBeforeInput() {
-		return false, err
+	if l.replayTarget != nil || l.isPreparingTakeover() {
+		return streamContinues, nil // nothing may be written until the replay is complete and the old job has ended
+	}
+	if err := l.takeOverSink(); err != nil {
+		return streamContinues, err
+	}
+	if l.mustCheckpointBeforeInput() {
+		return streamContinues, nil
 	}
 	l.warnLostVariables()
 	return l.followInput()
 }
 
-// mustCheckpointBeforeInput reports whether a checkpoint must be written before new records are processed. This is the case after
-// the table snapshots have changed. It is also the case in the first lease of a job with a bookmark, which must
-// record the job's starting point and column types.
+// mustCheckpointBeforeInput reports whether a checkpoint must be written before new records are processed. This is the
+// case after the table snapshots have changed. It is also the case in the first lease of a job with a bookmark, which
+// must record the job's starting point and column types.
 func (l *leasedDriver) mustCheckpointBeforeInput() bool {
-	return l.lookupTables.needsCheckpoint || l.bookmarkDraft != nil && l.attempt.StartPosition == 0
+	return l.lookupTables.needsCheckpoint || (l.bookmarkDraft != nil && l.attempt.StartPosition == 0)
 }
 
 // buffersResults reports whether results are collected until the next checkpoint instead of being committed in each
@@ -358,7 +411,7 @@ func (l *leasedDriver) reportSourceLosses() (err error) {
 	return err
 }
 
-// advancePositions marks the pieces as processed, by advancing the stream's positions past them.
+// advancePositions marks the chunks as processed, by advancing the stream's positions past them.
 func (d *driver) advancePositions(chunks []sources.Chunk) {
 	for _, chunk := range chunks {
 		d.Positions[chunk.Fragment] = chunk.To
@@ -367,16 +420,15 @@ func (d *driver) advancePositions(chunks []sources.Chunk) {
 	d.trimOutOfOrderRanges()
 }
 
-// updateIdleFragments updates the clock that computes the watermark. It passes on which fragments have had nothing to read, and
-// when the source last answered.
+// updateIdleFragments updates the watermark tracker with which fragments are idle, and when the source last responded.
 func (d *driver) updateIdleFragments() {
-	contactedAt := d.inputBuffer.LastSourceContact() // read this first, so that the result of k.quiet isn't older
+	contactedAt := d.inputBuffer.LastSourceContact() // read first, so that the idle times are at least as recent
 	d.watermarks.RotatedFiles = d.inputBuffer.RotatedFiles()
 	d.watermarks.UpdateIdleFragments(d.idleSinceByFragment(), contactedAt)
 }
 
-// idleSinceByFragment returns, for each fragment, the time since which it has had nothing to read. The time is zero for a fragment
-// with unread records, or with bundles in the queue.
+// idleSinceByFragment returns, for each fragment, the time since which it has had nothing to read. The time is zero for
+// a fragment with unread records, or with bundles in the queue.
 func (d *driver) idleSinceByFragment() map[string]time.Time {
 	idleSince := d.inputBuffer.IdleSinceByFragment()
 	for b := range d.pool.queuedBundles {
@@ -387,15 +439,15 @@ func (d *driver) idleSinceByFragment() map[string]time.Time {
 	return idleSince
 }
 
-// runIdleTasks does the work that is due while no records arrive. It retries a webhook's alerts, and closes windows by the
-// wall clock.
+// runIdleTasks retries a webhook's alerts, and closes windows by the wall clock, while no records arrive.
 func (l *leasedDriver) runIdleTasks() error {
 	if l.alerter != nil {
 		if err := l.alerter.RetryFailed(l.ctx); err != nil {
 			return err
 		}
 	}
-	if l.state == nil || l.state.rowCount == 0 || l.plan.GetWindow() == nil || !l.inputBuffer.AreFragmentsAnnounced() {
+	hasOpenWindows := l.state != nil && l.state.rowCount != 0 && l.plan.GetWindow() != nil
+	if !hasOpenWindows || !l.inputBuffer.AreFragmentsAnnounced() {
 		return nil
 	}
 	l.updateIdleFragments()
@@ -418,12 +470,12 @@ func (l *leasedDriver) commitFinalResults() error {
 	if l.statefulFunc != nil && l.statefulFunc.stateTTL > 0 {
 		return l.expireAllKeys()
 	}
-	if l.state == nil || l.plan.GetChanges() {
+	if l.state == nil || l.plan.GetChanges() { // these streams hold no results back
 		return nil
 	}
 	l.IsFinished = true
 	if l.plan.GetWindow() != nil && l.alerter != nil {
-		return l.commitEachWindow(math.MaxInt64, true)
+		return l.commitEachWindow(math.MaxInt64, closeUpToLastRows)
 	}
 	if err := l.finalizeGroups(l.state.scanAllRows(l.ctx)); err != nil {
 		return err
@@ -432,35 +484,41 @@ func (l *leasedDriver) commitFinalResults() error {
 	return l.commitResults()
 }
 
-// maxBufferedResultBytes is the size at which collected results are written to a file, without waiting for the checkpoint.
+// maxBufferedResultBytes is the size at which buffered results are written to a file before the checkpoint.
 const maxBufferedResultBytes = 128 << 20
 
-// commitResults writes the lease's results to the sink, or collects them for a later file; see gathers. A webhook gets a
-// commit even for an empty window.
-func (l *leasedDriver) commitResults() (err error) {
+// commitResults writes pendingResults to the sink, or buffers them for a later file (see buffersResults), and clears
+// them. A webhook receives a commit even for an empty window.
+func (l *leasedDriver) commitResults() error {
 	defer l.pendingResults.Release()
 	count := l.pendingResults.RecordCount()
 	size := l.pendingResults.SizeBytes()
-	if _, drops := l.sink.(sink.Null); drops && count > 0 {
+	if _, discardsResults := l.sink.(sink.Null); discardsResults && count > 0 {
 		l.warnNoSinkOnce.Do(func() { l.logAndSaveNote(note.StreamDropsResults.New()) })
 	}
+
 	switch {
 	case l.buffersResults():
+		size = 0 // this sink counts the bytes of its files instead
 		l.bufferedResults.MoveFrom(&l.pendingResults)
 		if l.bufferedResults.SizeBytes() >= maxBufferedResultBytes {
-			err = l.flushBufferedResults(l.ctx)
+			if err := l.flushBufferedResults(l.ctx); err != nil {
+				return err
+			}
 		}
-		size = 0 // don't count bytes here, because this sink counts the bytes of its files
 	case !l.pendingResults.IsEmpty() || !l.pendingResults.ClosedWindowStart.IsZero():
-		err = l.commitToSink(l.ctx, &l.pendingResults)
+		if err := l.commitToSink(l.ctx, &l.pendingResults); err != nil {
+			return err
+		}
 	}
-	if err == nil {
-		l.inputBuffer.SetProcessed(l.Positions)
-		l.attempt.ReportDelivered(&pb.Counters{RecordsOut: count, BytesOut: size})
-	}
-	return err
+
+	l.inputBuffer.SetProcessed(l.Positions)
+	l.attempt.ReportDelivered(&pb.Counters{RecordsOut: count, BytesOut: size})
+	return nil
 }
 
+// commitToSink commits results together with the driver's current offsets. The changelog is written first, because the
+// offsets refer to it.
 func (d *driver) commitToSink(ctx context.Context, results *sink.EpochResults) error {
 	if err := d.writeChangelog(ctx); err != nil {
 		return err
@@ -473,14 +531,16 @@ func (d *driver) commitToSink(ctx context.Context, results *sink.EpochResults) e
 	}
 	results.OnNote = d.addNote
 	hasOutput := !results.IsEmpty()
-	err = d.sink.Commit(ctx, results, offsets)
-	if err == nil && hasOutput {
+	if err := d.sink.Commit(ctx, results, offsets); err != nil {
+		return err
+	}
+	if hasOutput {
 		d.recentActivity.lastOutputAt.Store(timestamppb.Now())
 	}
-	return err
+	return nil
 }
 
-// flushBufferedResults writes the gathered results.
+// flushBufferedResults commits the buffered results.
 func (d *driver) flushBufferedResults(ctx context.Context) error {
 	defer d.bufferedResults.Release()
 	if d.bufferedResults.IsEmpty() {

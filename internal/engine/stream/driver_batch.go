@@ -12,20 +12,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file applies pace.BatchPolicy, the rule for a job that names a batch size or an interval.
+// The driver normally tunes the size of its bundles itself. This file handles a job that specifies explicit batches
+// instead, as in --batch 500,5s: a bundle is then cut when it has 500 records, or five seconds after its first record.
+// autotune.BatchPolicy makes these decisions. The code here applies them, and reports the actual sizes to the user.
 
-// batchingState is the rule for a stream's batches, and what has come of it.
+// batchingState is a job's batch policy, together with measurements of the last batch.
 type batchingState struct {
 	autotune.BatchPolicy
 	lastBatchRecords   int64         // the size of the last batch
 	lastBatchWait      time.Duration // the time from the last batch's first record until it was cut
-	warnedShortBatches bool          // the user knows that the latency target leaves batches short
+	warnedShortBatches bool          // the user was warned that the latency target cuts batches short
 }
 
-// batchPolicyFromSpec returns the size and the interval that a job names. The size of a function's calls counts only if the
-// function comes before any groups or DISTINCT, because later steps don't get the input's records.
+// batchPolicyFromSpec returns the batch size and the interval that a job specifies. The size of a function's calls
+// counts only if the function comes before any GROUP BY or DISTINCT, because later steps don't see the input.
 func batchPolicyFromSpec(plan *workpb.StreamStep, spec *pb.JobSpec) autotune.BatchPolicy {
-	policy := autotune.BatchPolicy{RecordsPerBatch: int64(spec.GetBatch().GetRecords()), Interval: spec.GetBatch().GetInterval().AsDuration()}
+	batch := spec.GetBatch()
+	policy := autotune.BatchPolicy{RecordsPerBatch: int64(batch.GetRecords()), Interval: batch.GetInterval().AsDuration()}
 	for _, step := range slices.Concat(plan.GetRows(), plan.GetStateful()) {
 		policy.RecordsPerCall = max(policy.RecordsPerCall, int64(step.GetPython().GetOptions().GetSize()))
 	}
@@ -37,8 +40,9 @@ func (d *driver) usesExplicitBatches() bool {
 	return d.batching.IsExplicit() && !d.needsSingleRecordBundles()
 }
 
-// takeBundleInput removes the next bundle's records from the buffer. The bundle has about the measured size in bytes, unless the
-// job names a size or an interval. For the other arguments, see sources.Buffer.Take.
+// takeBundleInput removes the next bundle's records from the buffer. The bundle has about tunedBytes, unless the job
+// specifies explicit batches. It contains only records that arrived before the given time and, unless until is nil, lie
+// before those positions.
 func (d *driver) takeBundleInput(tunedBytes int64, before time.Time, until sources.Positions) []sources.Chunk {
 	if !d.usesExplicitBatches() {
 		return d.inputBuffer.Take(tunedBytes, before, until)
@@ -47,8 +51,8 @@ func (d *driver) takeBundleInput(tunedBytes int64, before time.Time, until sourc
 	return d.inputBuffer.TakeRecords(records, sources.MaxBatchBytes, before, until)
 }
 
-// enqueueNewInput cuts a bundle of new input, and reports whether there was any. It remembers the size and the wait of a
-// batch, and says once if the latency target has ended a batch early.
+// enqueueNewInput cuts a bundle of new input, and reports whether there was any. For explicit batches, it also records
+// the batch's size and wait, and warns once if the latency target has ended a batch early.
 func (l *leasedDriver) enqueueNewInput(tunedBytes int64, now time.Time) bool {
 	if !l.usesExplicitBatches() {
 		return l.enqueueBundle(l.takeBundleInput(tunedBytes, now.Add(-l.recordDelay), nil), now)
@@ -63,23 +67,28 @@ func (l *leasedDriver) enqueueNewInput(tunedBytes int64, now time.Time) bool {
 	endedByLatency := incomplete && b.Interval == 0 && !due.After(now)
 	if endedByLatency && records < b.BatchRecords() && !b.warnedShortBatches {
 		b.warnedShortBatches = true
-		l.logAndSaveNote(note.ShortBatches.New("records", fmt.Sprint(records), "size", fmt.Sprint(b.BatchRecords()), "latency", l.epochTuner.LatencyTarget.String()))
+		l.logAndSaveNote(note.ShortBatches.New(
+			"records", fmt.Sprint(records), "size", fmt.Sprint(b.BatchRecords()), "latency", l.epochTuner.LatencyTarget.String()))
 	}
 	return l.enqueueBundle(chunks, now)
 }
 
-// enqueueLastBatch ends the waiting batch when the job is told to stop. A later run may be unable to read the batch's
+// enqueueLastBatch cuts the waiting batch early when the job is stopped. A later run may be unable to read the batch's
 // records, because they came from standard input or from a file that is now deleted.
 func (l *leasedDriver) enqueueLastBatch(now time.Time) {
-	if !l.usesExplicitBatches() || !l.refreshTablesIfDue(now) {
+	if !l.usesExplicitBatches() {
 		return
 	}
-	if _, complete := l.inputBuffer.NextBatchTimes(l.recordDelay); complete.IsZero() || l.job.GetSpec().GetSource().GetStdin() {
+	if tables := l.refreshTablesIfDue(now); tables != tablesReady {
+		return
+	}
+	_, completeAt := l.inputBuffer.NextBatchTimes(l.recordDelay)
+	if isIncomplete := completeAt.IsZero(); isIncomplete || l.job.GetSpec().GetSource().GetStdin() {
 		l.enqueueNewInput(0, now)
 	}
 }
 
-// warnDroppedBatch tells the user if a stream stops before a batch from standard input has its results.
+// warnDroppedBatch warns the user if a stream stops before a batch from standard input has its results.
 func (l *leasedDriver) warnDroppedBatch(now time.Time) {
 	waiting, _, _, _ := l.inputBuffer.PendingInput() //nolint:errcheck // the job ends anyway
 	for b := range l.pool.queuedBundles {

@@ -22,11 +22,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// steadySource is a source that delivers pieces at a steady rate, and ends some time after the last.
+// steadySource is a source that delivers chunks at a steady rate, and ends some time after the last.
 type steadySource struct {
 	sources.Source
-	pieces, each int           // the number of pieces, and of records in each (default: 1)
-	every, rest  time.Duration // the pause after each piece, and before the end
+	pieces, each int           // the number of chunks, and of records in each (default: 1)
+	every, rest  time.Duration // the pause after each chunk, and before the end
 	age          time.Duration // how old the records are when they come
 	padding      int           // more bytes in each record
 	partitions   int           // if set, the records are messages in that many partitions
@@ -145,8 +145,8 @@ func (b *batchingFixture) run(t *testing.T) {
 		}
 		defer k.close() //nolint:errcheck // the step can't fail
 		// The leases are shorter than some waits, which must outlast them.
-		for ended := false; !ended && err == nil; {
-			ended, err = beginLease(t.Context(), k, a, 3*time.Second).run(nil, io.Discard)
+		for outcome := streamContinues; outcome == streamContinues && err == nil; {
+			outcome, err = beginLease(t.Context(), k, a, 3*time.Second).run(nil, io.Discard)
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -8,18 +8,29 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/autotune"
 )
 
-// nextEpochAt returns when to apply the answered bundles at the front of the queue. It returns zero if there are none.
+// An epoch consists of the finished bundles at the front of the queue, which the driver applies and commits together:
+//
+//  1. popFinishedBundles collects their output, and advances the input positions and the event times past them.
+//  2. The output goes into the state or the stateful function. Without either, it already is the results.
+//  3. The windows that are over are closed, which adds their results.
+//  4. commitEpoch commits the results together with the new positions.
+//
+// Bundles may finish in any order, but are applied in the order in which they were cut. Therefore the positions always
+// mark a prefix of the input, all of which has been applied.
+
+// nextEpochAt returns when to apply the finished bundles at the front of the queue, or zero if there are none. While
+// later bundles are still running, the epoch waits for a small part of the latency target, to share its commit.
 func (l *leasedDriver) nextEpochAt() time.Time {
 	switch l.pool.queue.ReadyCount() {
 	case 0:
 		return time.Time{}
 	case l.pool.queue.Len():
-		return l.epochStartedAt
+		return l.epochStartedAt // a time in the past: there is nothing to wait for
 	}
 	return l.epochStartedAt.Add(min(l.epochTuner.LatencyTarget/10, maxCommitDelay))
 }
 
-// applyDueEpoch takes the executors' answers, and applies them if an epoch is due.
+// applyDueEpoch receives the executors' results, and applies them if an epoch is due.
 func (l *leasedDriver) applyDueEpoch() error {
 	l.pool.runPostedEvents()
 	if l.isUnordered() {
@@ -31,32 +42,33 @@ func (l *leasedDriver) applyDueEpoch() error {
 	if due := l.nextEpochAt(); due.IsZero() || due.After(now) {
 		return nil
 	}
-	if isDistributed(l.plan) { // the executors work during the commit
+	if isDistributed(l.plan) { // keep the executors busy during the commit
 		l.enqueueDueBundles(now)
 	}
 	l.epochStartedAt = now
 	return l.applyEpoch()
 }
 
-// epoch is a series of consecutive answers that are applied and committed together.
+// epoch is a series of consecutive finished bundles that are applied and committed together.
 type epoch struct {
 	output                       sink.EpochResults // the steps' output, not yet added to the state or the results
 	recordsArrivedAt, enqueuedAt time.Time         // when the first bundle's records arrived, and when that bundle was cut from them
 
 	recordCount, inputBytes, lateCount, nullTimeCount int64
-	batchCount                                        int64 // see pace.BatchPolicy.Batches
+	batchCount                                        int64 // see autotune.BatchPolicy.CountBatches
 }
 
-// popFinishedBundles moves the answers at the front of the queue into an epoch. It stops at an entry that closes windows, or at a
-// failed bundle, and returns that entry.
+// popFinishedBundles moves the finished bundles at the front of the queue into an epoch. If it reaches a window close
+// or a failed bundle, it removes and returns that entry too. Otherwise last is nil.
 func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error) {
 	for {
 		last = l.pool.queue.PopReady()
 		if last == nil || last.IsWindowClose || last.Value.err != nil {
 			return last, nil
 		}
+
 		task := last.Value
-		result := last.Value.result
+		result := task.result
 		// An earlier run has already written this bundle's results, so drop the new results.
 		if l.wasWrittenOutOfOrder(task.bundle) {
 			result.output.Release()
@@ -69,14 +81,17 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 		if err := l.reportBundleResult(result); err != nil {
 			return nil, err
 		}
-		if e.enqueuedAt.IsZero() {
-			e.recordsArrivedAt, e.enqueuedAt = task.bundle.chunks[0].ProducedAt.Add(l.recordDelay), task.enqueuedAt
+
+		if e.enqueuedAt.IsZero() { // the epoch's first bundle
+			e.recordsArrivedAt = task.bundle.chunks[0].ProducedAt.Add(l.recordDelay)
+			e.enqueuedAt = task.enqueuedAt
 		}
 		e.recordCount += result.recordCount
 		e.batchCount += l.batching.CountBatches(result.recordCount)
 		e.inputBytes += result.inputBytes
 		e.lateCount += result.lateCount
 		e.nullTimeCount += result.nullTimeCount
+
 		l.advancePositions(task.bundle.chunks)
 		for _, chunk := range task.bundle.chunks {
 			if maxTime, ok := result.maxEventTimes[chunk.Fragment]; ok {
@@ -92,7 +107,7 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 	}
 }
 
-// reportBundleResult reports an answer's notes and custom counters, and dead-letters its bad records.
+// reportBundleResult reports a bundle's notes and custom counters, and dead-letters its bad records.
 func (l *leasedDriver) reportBundleResult(result *bundleResult) error {
 	for _, n := range result.notes {
 		l.attempt.EmitNote(n)
@@ -113,7 +128,10 @@ func (l *leasedDriver) reportBundleFailure(last *queueEntry) error {
 	if last == nil || last.IsWindowClose {
 		return nil
 	}
-	return cmp.Or(l.reportBundleResult(last.Value.result), last.Value.err)
+	if err := l.reportBundleResult(last.Value.result); err != nil {
+		return err
+	}
+	return last.Value.err
 }
 
 // reportEpochCounts reports the records that an epoch has read.
@@ -131,7 +149,7 @@ func (l *leasedDriver) reportEpochCounts(e *epoch) {
 	}
 }
 
-// applyEpoch applies the answered bundles at the front of the queue, and commits their results.
+// applyEpoch applies the finished bundles at the front of the queue, and commits their results.
 func (l *leasedDriver) applyEpoch() error {
 	e := &epoch{}
 	defer e.output.Release()
@@ -139,6 +157,7 @@ func (l *leasedDriver) applyEpoch() error {
 	if err != nil {
 		return err
 	}
+
 	l.Epoch++
 	switch {
 	case l.statefulFunc != nil:
@@ -151,12 +170,16 @@ func (l *leasedDriver) applyEpoch() error {
 	if err != nil {
 		return err
 	}
-	// A bundle has failed and has left the queue, so its records are missing. Commit, but don't close any window.
+
+	// If a bundle has failed, commit the bundles before it, but close no window, because its records are missing.
 	if last != nil && last.Value.err != nil {
-		return cmp.Or(l.commitEpoch(e), l.reportBundleFailure(last))
+		commitErr := l.commitEpoch(e)
+		bundleErr := l.reportBundleFailure(last)
+		return cmp.Or(commitErr, bundleErr)
 	}
-	if last != nil {
-		if err := l.closeWindowsBefore(int64(last.WindowBound), false); err != nil {
+
+	if last != nil { // a queued window close
+		if err := l.closeWindowsBefore(int64(last.WindowBound), closeAllWindows); err != nil {
 			return err
 		}
 	}
@@ -172,8 +195,11 @@ func (l *leasedDriver) applyEpoch() error {
 // commitEpoch commits an epoch's results, and records the epoch's timing.
 func (l *leasedDriver) commitEpoch(e *epoch) error {
 	defer l.slotScaler.recordEpochTime(l.epochStartedAt, time.Now())
-	if err := l.commitResults(); err != nil || e.enqueuedAt.IsZero() {
+	if err := l.commitResults(); err != nil {
 		return err
+	}
+	if e.enqueuedAt.IsZero() {
+		return nil // the epoch has no bundles, so there is nothing to measure
 	}
 	l.reportEpochCounts(e)
 	done := time.Now()
@@ -181,6 +207,9 @@ func (l *leasedDriver) commitEpoch(e *epoch) error {
 	l.recordsSinceStatus += e.recordCount
 	l.bundleSizer.RecordCommitTime(done.Sub(l.epochStartedAt))
 	l.recentActivity.addEpoch(e.recordCount, e.batchCount, e.enqueuedAt, done, l.lastEpochLatency)
-	l.epochTuner.RecordEpoch(autotune.EpochSample{Records: e.recordCount, Bytes: e.inputBytes, CollectTime: e.enqueuedAt.Sub(e.recordsArrivedAt), ProcessingTime: done.Sub(e.enqueuedAt), Latency: l.lastEpochLatency})
+	l.epochTuner.RecordEpoch(autotune.EpochSample{
+		Records: e.recordCount, Bytes: e.inputBytes, Latency: l.lastEpochLatency,
+		CollectTime: e.enqueuedAt.Sub(e.recordsArrivedAt), ProcessingTime: done.Sub(e.enqueuedAt),
+	})
 	return nil
 }

@@ -1,84 +1,101 @@
 package stream
 
 import (
-	"cmp"
 	"context"
 	"time"
 )
 
+// This file contains the driver's main loop. Ordinarily, each iteration does three things:
+//
+//  1. It commits the bundles that the executors have finished, as one epoch (driver_epoch.go).
+//  2. It cuts newly arrived records into bundles, and sends them to the executors (driver_bundles.go).
+//  3. It waits for records, for a finished bundle, or for a timer.
+//
+// Between the first two steps, the loop checks whether the lease should end. Running bundles don't normally delay that,
+// because the queue outlives the lease, and a checkpoint covers only the bundles that have been applied.
+
 const (
 	// firstEpochGracePeriod is the extra time that a lease gets to finish its first epoch.
 	firstEpochGracePeriod = time.Second
-	// maxCommitDelay limits how long an answer waits for later answers so that they can share one commit.
+	// maxCommitDelay limits how long a finished bundle waits for later bundles, so that they can share one commit.
 	maxCommitDelay = 100 * time.Millisecond
-	// stopGracePeriod is how long running bundles may take to finish after the job was told to stop.
+	// stopGracePeriod is how long running bundles may take to finish after a stop was requested.
 	stopGracePeriod = time.Second
 )
 
-// followInput processes records until the lease is over or the input has ended.
-func (l *leasedDriver) followInput() (ended bool, err error) {
+// followInput processes records until a checkpoint is due or the stream ends.
+func (l *leasedDriver) followInput() (leaseOutcome, error) {
 	for !l.IsFinished {
+		// Commit the finished work.
 		if err := l.applyDueEpoch(); err != nil {
-			return false, err
+			return streamContinues, err
 		}
 		if err := l.expireIdleKeys(time.Now()); err != nil {
-			return false, err
+			return streamContinues, err
 		}
-		size, _, ended, failure := l.inputBuffer.PendingInput()
-		needed, failure := asSchemaChange(failure)
+
+		// Look at the input, and report the stream's status.
+		bufferedBytes, _, inputEnded, sourceErr := l.inputBuffer.PendingInput()
+		newColumns, sourceErr := asSchemaChange(sourceErr)
 		l.advancePastEmptyInput()
 		if err := l.reportSourceLosses(); err != nil {
-			return false, err
+			return streamContinues, err
 		}
 		now := time.Now()
-		empty := l.pool.queue.Len() == 0
+		isCaughtUp := l.pool.queue.Len() == 0 && bufferedBytes == 0
 		l.rescaleAndReport(now)
+
+		// End the lease if there is a reason to.
+		if l.isStopRequested() && !l.isStopping() {
+			l.enqueueLastBatch(now)
+			l.stopDeadline = now.Add(stopGracePeriod)
+		}
 		switch {
-		case l.advanceShutdown(now):
+		case l.isStopping() && l.isReadyToStop(now):
 			l.warnDroppedBatch(now)
-			return true, nil
-		case failure != nil:
-			return false, failure
-		case needed != nil && l.canEvolveSchema(size):
-			l.beginSchemaEvolution(needed)
-			return false, nil
-		case empty && ended && size == 0:
-			return true, l.commitFinalResults()
-		case l.isCheckpointDue(now) && l.stopDeadline.IsZero():
-			return false, nil
-		case empty && size == 0:
+			return streamEnded, nil
+		case sourceErr != nil:
+			return streamContinues, sourceErr
+		case newColumns != nil && l.canEvolveSchema(bufferedBytes):
+			l.beginSchemaEvolution(newColumns)
+			return streamContinues, nil
+		case isCaughtUp && inputEnded:
+			return streamEnded, l.commitFinalResults()
+		case l.isCheckpointDue(now) && !l.isStopping():
+			return streamContinues, nil
+		}
+
+		// Start new work, and wait.
+		if isCaughtUp {
 			if err := l.runIdleTasks(); err != nil {
-				return false, err
+				return streamContinues, err
 			}
 		}
-		next := l.enqueueDueBundles(time.Now())
+		nextBundleAt := l.enqueueDueBundles(time.Now())
 		if l.lookupTables.needsCheckpoint {
-			return false, nil
+			return streamContinues, nil // a table has been reloaded, and no bundle may read it before it is saved
 		}
-		if err := l.waitForWork(now, next, l.nextEpochAt(), l.stopDeadline); err != nil {
-			return false, err
+		if err := l.waitForWork(now, nextBundleAt, l.nextEpochAt(), l.stopDeadline); err != nil {
+			return streamContinues, err
 		}
 	}
-	return true, nil
+	return streamEnded, nil
 }
 
-// advanceShutdown reports whether a job that was told to stop should write its last checkpoint now. Any unfinished bundles
-// are repeated by the next run.
-func (l *leasedDriver) advanceShutdown(now time.Time) bool {
-	if !l.isStopRequested() {
-		return false
+// isStopping reports whether the main loop has seen a request to stop, and is letting the running bundles finish.
+func (l *leasedDriver) isStopping() bool { return !l.stopDeadline.IsZero() }
+
+// isReadyToStop reports whether a stopping job should write its last checkpoint now. It doesn't wait for running
+// bundles during an outage, or after stopGracePeriod. The next run repeats them.
+func (l *leasedDriver) isReadyToStop(now time.Time) bool {
+	if l.pool.queue.Len() == 0 {
+		return true
 	}
-	if l.stopDeadline.IsZero() {
-		l.enqueueLastBatch(now)
-	}
-	l.stopDeadline = cmp.Or(l.stopDeadline, now.Add(stopGracePeriod))
-	// Waiting for bundles is pointless during an outage, or once stopGracePeriod is over.
-	q := l.pool.queue
-	waitsInVain := l.outageNotice.statusText != "" || !now.Before(l.stopDeadline)
-	return q.Len() == 0 || q.ReadyCount() == 0 && waitsInVain
+	isWaitPointless := l.isWaitingOnOutage() || !now.Before(l.stopDeadline)
+	return isWaitPointless && l.pool.queue.ReadyCount() == 0
 }
 
-// isStopRequested reports whether the job has been told to stop.
+// isStopRequested reports whether the job has been asked to stop.
 func (d *driver) isStopRequested() bool {
 	select {
 	case <-d.stopRequested:
@@ -88,8 +105,8 @@ func (d *driver) isStopRequested() bool {
 	}
 }
 
-// oldestUnappliedAt returns the arrival time of the oldest record that is not applied yet. The argument is the arrival time
-// of the oldest record in the buffer.
+// oldestUnappliedAt returns the arrival time of the oldest record that is not applied yet. The argument is the arrival
+// time of the oldest record in the buffer.
 func (d *driver) oldestUnappliedAt(buffered time.Time) time.Time {
 	for b := range d.pool.queuedBundles {
 		return b.chunks[0].ProducedAt
@@ -98,47 +115,55 @@ func (d *driver) oldestUnappliedAt(buffered time.Time) time.Time {
 }
 
 // isCheckpointDue reports whether the lease should end with a checkpoint now, even if records are waiting or bundles
-// are running.
+// are running. A lease that has work is extended a little until it has applied a bundle, so that it makes progress.
 func (l *leasedDriver) isCheckpointDue(now time.Time) bool {
 	switch {
 	case now.Before(l.leaseEndsAt):
 		return l.shouldCheckpointEarly(now)
 	case l.pool.queue.Len() == 0:
 		due, _ := l.nextBundleDue(now)
-		return l.hasAppliedBundle || !due.Equal(now)
-	// A table has changed, and the next lease can reload it only if it starts with no gathered results. So let the
-	// running bundles finish first; see refreshTablesIfDue.
-	case l.lookupTables.isStale && l.buffersResults() && l.outageNotice.statusText == "":
+		isBundleDue := due.Equal(now)
+		return l.hasAppliedBundle || !isBundleDue
+	case l.lookupTables.isStale && l.buffersResults() && !l.isWaitingOnOutage():
+		// A table has changed, and the next lease can reload it only if it starts with no buffered results. So let the
+		// running bundles finish first; see refreshTablesIfDue.
 		return false
+	default:
+		return l.hasAppliedBundle || now.Sub(l.leaseEndsAt) >= firstEpochGracePeriod
 	}
-	return l.hasAppliedBundle || now.Sub(l.leaseEndsAt) >= firstEpochGracePeriod
 }
 
-// waitForWork blocks until one of these happens: a record or an answer arrives, the earliest non-zero time in times is
-// reached, or the lease's next periodic check is due. The argument now is the time of the caller's last check.
+// waitForWork blocks until a record arrives, a bundle finishes, a stop is requested, or the earliest non-zero time in
+// times is reached. It also returns for periodic work, such as status reports. The argument now is the time of the
+// caller's last check.
 func (l *leasedDriver) waitForWork(now time.Time, times ...time.Time) error {
-	next := now.Add(min(max(l.epochTuner.LatencyTarget/2, 10*time.Millisecond), statusInterval))
+	// Wake up twice per latency target, so that windows that close by the wall clock meet the target too.
+	pollInterval := min(max(l.epochTuner.LatencyTarget/2, 10*time.Millisecond), statusInterval)
+	wakeAt := now.Add(pollInterval)
 	if l.leaseEndsAt.After(now) {
 		times = append(times, l.leaseEndsAt)
 	}
 	for _, at := range append(times, l.pool.queue.NextWakeupAt(now)) {
-		if !at.IsZero() && at.Before(next) {
-			next = at
+		if !at.IsZero() && at.Before(wakeAt) {
+			wakeAt = at
 		}
 	}
-	records := l.inputBuffer.InputAvailable()
-	halt := l.stopRequested
+
+	// Ignore the events that the caller can't act on, because they would make it spin.
+	inputAvailable := l.inputBuffer.InputAvailable()
 	if !l.pool.queue.HasCapacity(now) {
-		records = nil
+		inputAvailable = nil
 	}
-	if !l.stopDeadline.IsZero() || l.replayTarget != nil {
-		halt = nil
+	stopRequested := l.stopRequested
+	if l.isStopping() || l.replayTarget != nil {
+		stopRequested = nil
 	}
+
 	select {
-	case <-time.After(time.Until(next)):
+	case <-time.After(time.Until(wakeAt)):
 	case <-l.pool.eventPosted:
-	case <-records:
-	case <-halt:
+	case <-inputAvailable:
+	case <-stopRequested:
 	case <-l.ctx.Done():
 	}
 	return context.Cause(l.ctx)

@@ -16,6 +16,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
+// This file runs the queue's bundles on executors. The queue decides which executor receives which bundle, and
+// dispatchBundles starts a goroutine for each such run. The goroutine posts the outcome as an event, which the driver's
+// goroutine later passes to handleBundleResult. The result then stays in its queue entry until an epoch applies it.
+//
+// A bundle may run more than once, because its executor is lost or slow. Only the first result counts.
+
 // queueEntry is an element of the queue: a bundle, or an order to close windows.
 type queueEntry = queue.Entry[*queueTask]
 
@@ -25,8 +31,8 @@ type queueTask struct {
 	inputBytes int64
 	enqueuedAt time.Time
 
-	result      *bundleResult // the first answer to arrive
-	err         error         // the error that came with that answer
+	result      *bundleResult // the first result to arrive
+	err         error         // the error that came with that result
 	isCommitted bool          // the results were committed out of order; see commitOutOfOrder
 
 	replayedClose *windowClose // in a replay, the window close from the first run that this entry repeats
@@ -36,11 +42,12 @@ type queueTask struct {
 func (t *queueTask) subtask(chunks []sources.Chunk) queue.BundlePart[*queueTask] {
 	s := *t.bundle
 	s.chunks = chunks
-	return queue.BundlePart[*queueTask]{Value: &queueTask{bundle: &s, inputBytes: totalChunkBytes(chunks), enqueuedAt: t.enqueuedAt}, Bytes: totalChunkBytes(chunks)}
+	size := totalChunkBytes(chunks)
+	return queue.BundlePart[*queueTask]{Value: &queueTask{bundle: &s, inputBytes: size, enqueuedAt: t.enqueuedAt}, Bytes: size}
 }
 
-// executorPool connects a driver's queue with its executors. It lives longer than a single lease, so a checkpoint doesn't
-// have to wait for running bundles. Only the driver's goroutine touches the queue; other goroutines post events.
+// executorPool connects a driver's queue with its executors. It lives longer than a single lease, so a checkpoint
+// doesn't have to wait for running bundles. Only the driver's goroutine touches the queue; others post events.
 type executorPool struct {
 	ctx        context.Context // cancelled when the driver is closed
 	cancel     context.CancelFunc
@@ -48,9 +55,9 @@ type executorPool struct {
 
 	queue              *queue.Queue[*queueTask]
 	executorsByID      map[queue.ExecutorID]executor
-	onBundleTimed      func(bytes int64, took time.Duration) // called with the first answer of each bundle
+	onBundleTimed      func(bytes int64, took time.Duration) // called with the first result of each bundle
 	hasFailedBundle    bool                                  // a bundle has failed, so later bundles need not run
-	holdsFailedRecords bool                                  // failed records are held for a later retry; see callMode
+	holdsFailedRecords bool                                  // failed records are held for a later retry; see callFailurePolicy
 	dialect            *textreader.Dialect                   // the dialect of the bundles' text
 	lastHeldError      string                                // the error of the most recently held record
 
@@ -60,7 +67,10 @@ type executorPool struct {
 }
 
 func newExecutorPool(onBundleTimed func(bytes int64, took time.Duration)) *executorPool {
-	p := &executorPool{queue: queue.New[*queueTask](rand.Text()), executorsByID: map[queue.ExecutorID]executor{}, onBundleTimed: onBundleTimed, eventPosted: make(chan struct{}, 1)}
+	p := &executorPool{
+		queue: queue.New[*queueTask](rand.Text()), executorsByID: map[queue.ExecutorID]executor{},
+		onBundleTimed: onBundleTimed, eventPosted: make(chan struct{}, 1),
+	}
 	p.ctx, p.cancel = context.WithCancel(context.Background())
 	return p
 }
@@ -76,7 +86,7 @@ func (p *executorPool) postEvent(event func()) {
 	}
 }
 
-// runPostedEvents handles the posted events.
+// runPostedEvents calls the posted functions in order. Only the driver's goroutine may call it.
 func (p *executorPool) runPostedEvents() {
 	p.lock.Lock()
 	events := p.postedEvents
@@ -87,8 +97,7 @@ func (p *executorPool) runPostedEvents() {
 	}
 }
 
-// addExecutor adds a remote executor, which gets bundles until leave is called. Both join and leave may be called from any
-// goroutine.
+// addExecutor adds a remote executor to the pool until leave is called. Any goroutine may call either function.
 func (p *executorPool) addExecutor(x executor) (leave func()) {
 	var id queue.ExecutorID
 	p.postEvent(func() {
@@ -103,12 +112,12 @@ func (p *executorPool) removeExecutor(id queue.ExecutorID) {
 	delete(p.executorsByID, id)
 }
 
-// dispatchBundles sends the bundles that are waiting to run to executors. It reports whether the executors have room for
-// another bundle.
+// dispatchBundles sends the bundles that are waiting to run to executors. It reports whether the executors have
+// capacity for another bundle.
 func (p *executorPool) dispatchBundles(now time.Time) (hasCapacity bool) {
 	for _, assignment := range p.queue.AssignBundles(now) {
 		x := p.executorsByID[assignment.Executor]
-		run := new(*assignment.Bundle.Value.bundle)
+		run := new(*assignment.Bundle.Value.bundle) // a copy, because each run has its own failure policy
 		run.id = assignment.Bundle.ID
 		run.callFailurePolicy = failurePolicyForEntry(p.queue, assignment.Bundle, p.holdsFailedRecords)
 		p.goroutines.Go(func() {
@@ -122,23 +131,27 @@ func (p *executorPool) dispatchBundles(now time.Time) (hasCapacity bool) {
 	return !p.hasFailedBundle && p.queue.HasCapacity(now)
 }
 
+// handleBundleResult records the outcome of one run of a bundle.
 func (p *executorPool) handleBundleResult(executorID queue.ExecutorID, entryID queue.EntryID, result *bundleResult, err error) {
 	if errors.Is(err, errExecutorLost) {
 		p.removeExecutor(executorID)
 		p.queue.ReleaseBundle(executorID, entryID)
 		return
 	}
+
 	entry := p.queue.RecordResult(executorID, entryID, result.output.SizeBytes())
-	if entry == nil {
+	if entry == nil { // the result is no longer needed, for example because another run was faster
 		result.output.Release()
 		return
 	}
+
 	now := time.Now()
 	p.queue.RecordSucceededSteps(entry, result.succeededSteps, now)
 	if err == nil && result.failedRecord != nil && !entry.IsLastTry() {
 		p.holdFailedRecord(entry, result, now)
 		return
 	}
+
 	entry.Value.result = result
 	entry.Value.err = err
 	p.hasFailedBundle = p.hasFailedBundle || err != nil
@@ -148,7 +161,7 @@ func (p *executorPool) handleBundleResult(executorID queue.ExecutorID, entryID q
 	}
 }
 
-// queuedBundles yields the bundles in the queue, whose answers have not been applied yet, oldest first.
+// queuedBundles yields the bundles in the queue, which have not been applied yet, oldest first.
 func (p *executorPool) queuedBundles(yield func(*bundle) bool) {
 	for entry := range p.queue.All() {
 		if !entry.IsWindowClose && !yield(entry.Value.bundle) {
@@ -157,7 +170,7 @@ func (p *executorPool) queuedBundles(yield func(*bundle) bool) {
 	}
 }
 
-// close ends all runs, and drops their answers.
+// close cancels all runs, and drops their results.
 func (p *executorPool) close() {
 	p.cancel()
 	p.goroutines.Wait()

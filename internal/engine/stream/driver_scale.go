@@ -11,6 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 )
 
+// A stream asks for as many slots as it needs to keep up with its input. The driver measures how much input arrives,
+// and how long the steps, the driver itself and the sink take for it. It periodically passes these samples to
+// autotune.SlotScaler, and its status reports carry the resulting number of slots to the coordinator.
+
 // rescaleInterval is how often a driver reconsiders the number of slots that it needs.
 const rescaleInterval = 100 * time.Millisecond
 
@@ -28,9 +32,10 @@ func (d *driver) maxUsableSlots() int {
 	case !isDistributed(d.plan):
 		return 1
 	case concurrency > 1:
-		return (concurrency-1)/sharedCallsPerSlot + 1
+		return (concurrency-1)/sharedCallsPerSlot + 1 // rounded up
 	}
-	return cmp.Or(int(jobspec.NewLimitsByStep(d.job.GetSpec()).CombinedForBatch(d.job.GetStage()).GetConcurrency()), math.MaxInt32)
+	limits := jobspec.NewLimitsByStep(d.job.GetSpec()).CombinedForBatch(d.job.GetStage())
+	return cmp.Or(int(limits.GetConcurrency()), math.MaxInt32)
 }
 
 // isBehind reports whether results are overdue because records are queueing up. The records' age alone doesn't show
@@ -54,14 +59,17 @@ func (d *driver) updateWantedSlots(behind bool, now time.Time) (changed bool) {
 	if scaler.workSinceSample.Elapsed < rescaleInterval {
 		return false
 	}
+
+	// Convert the steps' time into the time for which they occupied a slot, which may run several bundles at once.
 	slots := d.pool.queue.SlotCount()
-	bundlesPerSlot := max(d.pool.queue.MaxConcurrentBundles/slots, 1) // the number of bundles that run at once on each slot
+	bundlesPerSlot := max(d.pool.queue.MaxConcurrentBundles/slots, 1)
 	scaler.MaxSlots = d.maxUsableSlots()
 	scaler.workSinceSample.StepTime /= time.Duration(bundlesPerSlot)
 	if !isDistributed(d.plan) { // plain SQL runs on the driver's slot
 		scaler.workSinceSample.DriverTime += scaler.workSinceSample.StepTime
 		scaler.workSinceSample.StepTime = 0
 	}
+
 	arrived, backlog := d.inputBuffer.ArrivalMetrics()
 	before := scaler.WantedSlots()
 	sample := autotune.LoadSample{
@@ -77,18 +85,20 @@ func (d *driver) updateWantedSlots(behind bool, now time.Time) (changed bool) {
 		sample.IsCostStable = d.bundleSizer.IsCostStable()
 	}
 	scaler.RecordSample(sample)
+
 	// Records are waiting, but the calls are so slow that none has finished and been measured. Double the slots.
-	if noAnswers := behind && scaler.workSinceSample.BundleCount == 0; d.isUnordered() && noAnswers && !isInOutage {
+	if isStarved := behind && scaler.workSinceSample.BundleCount == 0; d.isUnordered() && isStarved && !isInOutage {
 		scaler.RaiseWantedSlots(2 * slots)
 	}
+
 	scaler.workSinceSample = autotune.WorkMetrics{}
 	scaler.sampledAt = now
 	scaler.arrivedBytesAtSample = arrived
 	return scaler.WantedSlots() != before
 }
 
-// stepSecondsPerByte returns the time that the steps take per byte, in seconds. A backlog makes bundles larger and cheaper, unless
-// the job names their size.
+// stepSecondsPerByte returns the time that the steps take per byte, in seconds. A backlog makes bundles larger and
+// cheaper, unless the job specifies their size.
 func (d *driver) stepSecondsPerByte(behind bool) float64 {
 	measured := d.bundleSizer.CostPerByte(behind)
 	if d.batching.RecordsPerBatch == 0 || measured == 0 {
@@ -97,7 +107,7 @@ func (d *driver) stepSecondsPerByte(behind bool) float64 {
 	return d.averageBundle.seconds / d.averageBundle.bytes
 }
 
-// recordBundleWork records the size of an answered bundle and the time that the steps took for it.
+// recordBundleWork records the size of a finished bundle and the time that the steps took for it.
 func (s *slotScaler) recordBundleWork(bytes int64, took time.Duration) {
 	s.workSinceSample.Add(autotune.WorkMetrics{BundleCount: 1, ProcessedBytes: bytes, StepTime: took})
 }
@@ -109,7 +119,7 @@ func (s *slotScaler) recordEpochTime(began, commitBegan time.Time) {
 
 // bottleneck returns which part of the stream is currently its bottleneck.
 func (d *driver) bottleneck() pb.StreamLimit {
-	if d.outageNotice.statusText != "" {
+	if d.isWaitingOnOutage() {
 		return pb.StreamLimit_STREAM_LIMIT_STEPS
 	}
 	switch d.slotScaler.Bottleneck() {

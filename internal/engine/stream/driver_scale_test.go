@@ -106,8 +106,8 @@ func (x serialExecutor) execute(ctx context.Context, s *bundle) (*bundleResult, 
 	return x.executor.execute(ctx, s)
 }
 
-// runWithAutoscaling runs a driver for 20 s in a cluster of 16 slots. A requested slot arrives after 200 ms. It returns the
-// sequence of slot counts that the driver asked for, and the bottleneck that it reported last.
+// runWithAutoscaling runs a driver for 20 s in a cluster of 16 slots. A requested slot arrives after 200 ms. It returns
+// the sequence of slot counts that the driver asked for, and the bottleneck that it reported last.
 func runWithAutoscaling(t *testing.T, from *timestampSource, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
 	s := &streamStep{
 		plan: &workpb.StreamStep{Rows: []*workpb.Step{{}}},

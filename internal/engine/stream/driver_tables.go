@@ -19,17 +19,21 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A replay must put each record into the same group as the first run did, or the sink would count the record
-// twice. A table that changes in between could break this. So if a stream has state, its steps read snapshots of
-// their tables, and checkpoints store these snapshots. No result may depend on a snapshot until a checkpoint has
-// saved that snapshot.
+// This file manages the lookup tables that a stream's steps read, for example in a join.
+//
+// A replay must put each record into the same group as the first run did, or the sink would count the record twice. A
+// table that changes in between could break this. So if a stream has state, its steps read snapshots of their tables,
+// and no result may depend on a snapshot until a checkpoint has saved it. A change of a table's files therefore goes
+// through these stages, each with its flag in lookupTables:
+//
+//  1. isStale: the driver has noticed the change, and cuts no bundles until the running ones have finished.
+//  2. needsCheckpoint: it has taken a new snapshot, and ends the lease with a checkpoint.
+//  3. needsBookmarkCopy: the next lease waits until the bookmark has that checkpoint too, and then continues.
 
-// minTableRefreshInterval is the minimum time between two refreshes of the table snapshots, because each refresh costs a
-// checkpoint.
+// minTableRefreshInterval is the minimum time between refreshes of the snapshots, because each costs a checkpoint.
 const minTableRefreshInterval = 2 * time.Second
 
 // maxTableSnapshotBytes limits the size of a table snapshot, because the snapshot is kept in memory and written at each
@@ -47,13 +51,13 @@ type tableSnapshot struct {
 	Rows    int64
 	// Bytes is the length of the content.
 	Bytes int64
-	// TooLarge is true if the table exceeded maxTableSnapshotBytes. The snapshot then has no content, and the steps read
-	// the table's files directly.
+	// TooLarge is true if the table exceeded maxTableSnapshotBytes. The snapshot then has no content, and the steps
+	// read the table's files directly.
 	TooLarge bool `json:",omitempty"`
 
 	content      []byte
 	digestOnce   sync.Once
-	cachedDigest string // see identity
+	cachedDigest string // see contentDigest
 }
 
 // lookupTables holds the snapshots of a stream's tables. It is empty if the stream has no state.
@@ -77,7 +81,7 @@ type tableReference struct {
 }
 
 // snapshotKey returns the key of a table's snapshot. The key also depends on the step, because queries, programs and
-// functions each need the table in a different form.
+// functions each need the table in a different format.
 func snapshotKey(step *workpb.Step, t *workpb.Table) string {
 	switch {
 	case step.GetSql() != nil:
@@ -136,8 +140,7 @@ func (ts *lookupTables) refresh(ctx context.Context, a *processor.Attempt) {
 }
 
 // changedVersion returns the current version of a table's files if the snapshot is out of date, and otherwise "". A
-// table that a user's program or function reads is checked only once, because every change would restart the
-// program's process.
+// table that a user's program or function reads is checked only once, because every change would restart its process.
 func (ts *lookupTables) changedVersion(ctx context.Context, key string) string {
 	r := ts.references[key]
 	if ts.hasCheckedFiles && r.step.GetSql() == nil {
@@ -149,8 +152,7 @@ func (ts *lookupTables) changedVersion(ctx context.Context, key string) string {
 	return ""
 }
 
-// currentVersion returns a string that identifies a table's current files and columns. The string is empty if the files
-// can't be listed.
+// currentVersion returns a string that identifies a table's current files and columns, or "" if listing them fails.
 func (ts *lookupTables) currentVersion(ctx context.Context, t *workpb.Table) string {
 	_, files, err := source.OpenTable(ctx, t, source.Options{Roots: ts.deps.DataRoots})
 	if err != nil {
@@ -170,6 +172,7 @@ func (ts *lookupTables) takeSnapshot(ctx context.Context, a *processor.Attempt, 
 	} else {
 		err = ts.deps.SnapshotTable(ctx, &quiet, r.step, r.table, content)
 	}
+
 	switch {
 	case content.exceededLimit:
 		ts.snapshots[key] = &tableSnapshot{Version: version, TooLarge: true}
@@ -192,9 +195,14 @@ func (ts *lookupTables) takeSnapshot(ctx context.Context, a *processor.Attempt, 
 	return nil
 }
 
-// scanWithSQL writes a table's records to the given output, in the form in which an SQL query reads them.
+// scanWithSQL writes a table's records to the given output, in the format in which an SQL query reads them.
 func (ts *lookupTables) scanWithSQL(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
-	all := &workpb.SqlStep{Query: "FROM " + duckdb.QuoteName(t.GetName()), Columns: format.LineColumns()[:1], Result: t.GetColumns(), Tables: []*workpb.Table{t}}
+	all := &workpb.SqlStep{
+		Query:   "FROM " + duckdb.QuoteName(t.GetName()),
+		Columns: format.LineColumns()[:1], // a placeholder: the query doesn't read the step's input
+		Result:  t.GetColumns(),
+		Tables:  []*workpb.Table{t},
+	}
 	step, err := ts.deps.MakeStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: all}})
 	if err != nil {
 		return err
@@ -229,18 +237,20 @@ func (b *snapshotBuffer) WriteRecords(batch arrow.RecordBatch) error {
 	return b.arrowWriter.Write(batch)
 }
 
-// writeSnapshots writes the snapshots' contents, in the order of their keys.
+// writeSnapshots writes the snapshots' contents to a checkpoint, in the order of their keys. If they are new, the
+// bookmark needs them next.
 func (ts *lookupTables) writeSnapshots(to io.Writer) error {
 	for _, key := range slices.Sorted(maps.Keys(ts.snapshots)) {
 		if _, err := to.Write(ts.snapshots[key].content); err != nil {
 			return err
 		}
 	}
-	ts.needsCheckpoint, ts.needsBookmarkCopy = false, ts.needsCheckpoint
+	ts.needsBookmarkCopy = ts.needsCheckpoint
+	ts.needsCheckpoint = false
 	return nil
 }
 
-// readSnapshots reverses save.
+// readSnapshots reads the contents that writeSnapshots has written. The headers come from the checkpoint's progress.
 func (ts *lookupTables) readSnapshots(headers map[string]*tableSnapshot, from io.Reader) error {
 	ts.needsBookmarkCopy = len(headers) > 0
 	for _, key := range slices.Sorted(maps.Keys(headers)) {
@@ -257,43 +267,57 @@ func (ts *lookupTables) readSnapshots(headers map[string]*tableSnapshot, from io
 	return nil
 }
 
-// refreshTablesIfDue reports whether a bundle may be cut with the current table snapshots. If a table's files have
-// changed, it returns false until no bundle is running, and then reads the files. The lease must then end with a
-// checkpoint. If results are being collected for a file, the refresh is put off until the next lease, because the
-// checkpoint would write that file early.
-func (l *leasedDriver) refreshTablesIfDue(now time.Time) bool {
-	if l.isCheckpointing { // don't refresh now, because a refresh needs a new checkpoint
-		return true
+// tableReadiness says whether a bundle may be cut with the current table snapshots.
+type tableReadiness uint8
+
+const (
+	tablesReady           tableReadiness = iota
+	tablesAwaitDrain                     // a table has changed, and is reloaded once the running bundles have finished
+	tablesAwaitCheckpoint                // a table has been reloaded, so the lease must end with a checkpoint
+)
+
+// refreshTablesIfDue checks whether the tables' files have changed, and reloads them if no bundle is running. While
+// results are being buffered for a file, the reload is put off until the next lease, which avoids writing that file
+// early.
+func (l *leasedDriver) refreshTablesIfDue(now time.Time) tableReadiness {
+	// A refresh needs a checkpoint of its own, and an empty queue. During an outage, the queue drains only after a
+	// later record has succeeded, so the driver must keep cutting bundles.
+	if l.isCheckpointing || l.pool.queue.Outage().HeldRecords > 0 {
+		return tablesReady
 	}
-	// Don't wait for the queue to drain during an outage. It drains only after a later record has succeeded.
-	if l.pool.queue.Outage().HeldRecords > 0 {
-		return true
-	}
+
 	ts := l.lookupTables
 	if ts.isUnusedSinceRefresh {
 		ts.isUnusedSinceRefresh = false
 		ts.nextCheckAt = now.Add(minTableRefreshInterval)
 	}
-	if len(ts.references) == 0 || now.Before(ts.nextCheckAt) && !ts.isStale {
-		return true
+	isCheckDue := ts.isStale || !now.Before(ts.nextCheckAt)
+	if len(ts.references) == 0 || !isCheckDue {
+		return tablesReady
 	}
+
+	// While bundles are running, only look for changes.
 	if !l.pool.queue.IsDrained() {
 		for key := range ts.references {
 			ts.isStale = ts.isStale || ts.changedVersion(l.ctx, key) != ""
 		}
 		ts.nextCheckAt = now.Add(min(l.epochTuner.LatencyTarget, minTableRefreshInterval))
-		return !ts.isStale || !l.bufferedResults.IsEmpty() && now.Before(l.leaseEndsAt)
+		isFillingFile := !l.bufferedResults.IsEmpty() && now.Before(l.leaseEndsAt)
+		if ts.isStale && !isFillingFile {
+			return tablesAwaitDrain
+		}
+		return tablesReady
 	}
+
 	if !l.bufferedResults.IsEmpty() {
-		return true
+		return tablesReady
 	}
 	ts.refresh(l.ctx, l.attempt)
-	if ts.needsCheckpoint {
-		l.Epoch++
-		l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.positionsSinceLastClose, ClosedBefore: l.WindowsClosedBefore, IsTableRefresh: true})
-		l.positionsSinceLastClose = sources.Positions{}
+	if !ts.needsCheckpoint {
+		return tablesReady
 	}
-	return !ts.needsCheckpoint
+	l.addToCloseHistory(windowClose{IsTableRefresh: true})
+	return tablesAwaitCheckpoint
 }
 
 // snapshotStep runs a step with the current snapshots of its tables.
@@ -307,8 +331,7 @@ type snapshotStep struct {
 	tableReads     []processor.UpstreamInput
 }
 
-// Run runs the wrapped step. If a snapshot has changed since the step was created, Run first creates the step
-// again.
+// Run runs the wrapped step. If a snapshot has changed since the step was created, Run first rebuilds it.
 func (s *snapshotStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if err := s.rebuildIfStale(); err != nil {
 		return err
@@ -331,7 +354,7 @@ func (s *snapshotStep) rebuildIfStale() error {
 	return s.rebuildWithSnapshots(current)
 }
 
-// rebuildWithSnapshots replaces the step with a new step that reads the snapshots as if they were the outputs of an earlier stage.
+// rebuildWithSnapshots replaces the step with one that reads the snapshots like the outputs of an earlier stage.
 func (s *snapshotStep) rebuildWithSnapshots(snapshots []*tableSnapshot) error {
 	step := proto.CloneOf(s.plan)
 	var reads []processor.UpstreamInput
@@ -343,12 +366,14 @@ func (s *snapshotStep) rebuildWithSnapshots(snapshots []*tableSnapshot) error {
 		t.Reloads = false
 		t.Columns = snapshots[i].Columns
 		content := snapshots[i].content
-		reads = append(reads, processor.UpstreamInput{TableName: t.GetName(), BroadcastID: "snapshot " + snapshots[i].contentDigest(), Parts: []processor.Part{{
+		id := "snapshot " + snapshots[i].contentDigest()
+		reads = append(reads, processor.UpstreamInput{TableName: t.GetName(), BroadcastID: id, Parts: []processor.Part{{
 			EstimatedRows: snapshots[i].Rows,
 			OpenText:      func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil },
 			Records:       func(context.Context) processor.Records { return format.ReadArrowRecords(bytes.NewReader(content)) },
 		}}})
 	}
+
 	created, err := s.tables.deps.MakeStep(step)
 	if err != nil {
 		return err

@@ -10,6 +10,25 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
+// This file closes windows: it computes their results and removes them from the state. A window is identified by its
+// start, in Unix microseconds. Windows close in order, so one bound describes them all: a window is closed if it starts
+// before progress.WindowsClosedBefore, and a record that arrives for it is late. Each move of the bound is added to the
+// close history, so that a replay finds the same records late.
+//
+// A sink that sends alerts, which is a webhook, needs one commit per window, because it resolves an alert when a window
+// lacks the alert's row. For other sinks, the results of many windows share a commit.
+
+// closeExtent says how far a close advances the bound of the closed windows.
+type closeExtent uint8
+
+const (
+	// closeAllWindows closes every window before the requested bound, even if it is empty.
+	closeAllWindows closeExtent = iota
+	// closeUpToLastRows leaves the empty windows after the last rows open. It is used while the input is idle: the
+	// watermark is then a guess from the wall clock, and closing these windows would only make records late.
+	closeUpToLastRows
+)
+
 // applyRowsToState adds an epoch's rows to the state, and computes the results that are due.
 func (l *leasedDriver) applyRowsToState(rows []arrow.RecordBatch) error {
 	if err := l.addRowsToState(rows); err != nil {
@@ -24,57 +43,71 @@ func (l *leasedDriver) applyRowsToState(rows []arrow.RecordBatch) error {
 	return l.finalizePendingGroups()
 }
 
-// closeExpiredWindows closes the windows that the watermark has passed. If bundles are still running, the order to close is queued
-// behind them, so that a slow executor can't make a record late.
+// closeExpiredWindows closes the windows that the watermark has passed. If bundles are still running, the order to
+// close is queued behind them, so that a slow executor can't make a record late.
 func (l *leasedDriver) closeExpiredWindows() error {
-	mark, idle := l.watermarks.Advance()
+	mark, isInputIdle := l.watermarks.Advance()
 	if mark <= l.WindowsClosedBefore || mark == watermark.MinTime {
 		return nil
 	}
 	start, err := l.state.windowStartFor(l.ctx, int64(mark))
-	if err != nil || watermark.UnixMicros(start) <= max(l.WindowsClosedBefore, l.pool.queue.MaxCloseBound()) {
+	if err != nil {
 		return err
 	}
+	if watermark.UnixMicros(start) <= max(l.WindowsClosedBefore, l.pool.queue.MaxCloseBound()) {
+		return nil // these windows are closed already, or their close is queued
+	}
+
 	if l.pool.queue.Len() == 0 {
-		return l.closeWindowsBefore(start, idle)
+		if isInputIdle {
+			return l.closeWindowsBefore(start, closeUpToLastRows)
+		}
+		return l.closeWindowsBefore(start, closeAllWindows)
 	}
+
 	// Once a close is queued, later bundles treat all rows before its bound as late. So queue a close only if it is
-	// certain to close all windows up to that bound.
-	isCertainToClose := !idle
-	// A webhook closes no empty windows before its first window with rows (see commitEmptyWindows), so check that there are
-	// rows.
-	if isCertainToClose && l.alerter != nil && l.WindowsClosedBefore == watermark.MinTime {
-		_, isCertainToClose, err = l.state.findWindowStart(l.ctx, "min", start)
+	// certain to close all windows up to that bound. That isn't so if the input is idle, or if a webhook has not had
+	// its first window with rows (see commitEmptyWindows).
+	if isInputIdle {
+		return nil
 	}
-	if isCertainToClose {
-		l.pool.queue.AddWindowClose(&queueTask{}, watermark.UnixMicros(start))
+	if l.alerter != nil && l.WindowsClosedBefore == watermark.MinTime {
+		_, hasRows, err := l.state.findWindowStart(l.ctx, "min", start)
+		if err != nil || !hasRows {
+			return err
+		}
 	}
-	return err
+	l.pool.queue.AddWindowClose(&queueTask{}, watermark.UnixMicros(start))
+	return nil
 }
 
 // closeWindowsBefore closes the windows that start before the given time. For a webhook, it commits each window
 // separately, unless the stream writes changes.
-func (l *leasedDriver) closeWindowsBefore(start int64, idle bool) error {
+func (l *leasedDriver) closeWindowsBefore(start int64, extent closeExtent) error {
 	if l.alerter == nil || l.plan.GetChanges() {
-		return l.finalizeWindowsBefore(start, idle)
+		return l.finalizeWindowsBefore(start, extent)
 	}
-	return l.commitEachWindow(start, idle)
+	return l.commitEachWindow(start, extent)
 }
 
 // commitEachWindow closes the windows that start before a time, and commits each separately. After a series of empty
 // windows, it also commits the last empty window, so that the sink can resolve its alerts.
-func (l *leasedDriver) commitEachWindow(start int64, idle bool) error {
+func (l *leasedDriver) commitEachWindow(start int64, extent closeExtent) error {
 	for {
 		at, found, err := l.state.findWindowStart(l.ctx, "min", start)
-		if err != nil || !found && idle {
+		switch {
+		case err != nil:
 			return err
-		} else if !found {
+		case !found && extent == closeUpToLastRows:
+			return nil
+		case !found:
 			return l.commitEmptyWindows(start)
 		}
+
 		if err := l.commitEmptyWindows(at); err != nil {
 			return err
 		}
-		if err := l.finalizeWindowsBefore(at+1, true); err != nil {
+		if err := l.finalizeWindowsBefore(at+1, closeUpToLastRows); err != nil {
 			return err
 		}
 		if err := l.commitWindow(at); err != nil {
@@ -83,14 +116,17 @@ func (l *leasedDriver) commitEachWindow(start int64, idle bool) error {
 	}
 }
 
-// commitEmptyWindows closes the empty windows that precede the window starting at the given time, and commits the last of
-// them.
+// commitEmptyWindows closes the empty windows that start before the given time, and commits the last of them.
 func (l *leasedDriver) commitEmptyWindows(before int64) error {
 	last, err := l.state.previousWindowStart(l.ctx, before)
-	if err != nil || l.WindowsClosedBefore == watermark.MinTime || watermark.UnixMicros(last) < l.WindowsClosedBefore {
+	if err != nil {
 		return err
 	}
-	if err := l.finalizeWindowsBefore(before, false); err != nil {
+	// Before the first window with rows, there is no alert to resolve.
+	if l.WindowsClosedBefore == watermark.MinTime || watermark.UnixMicros(last) < l.WindowsClosedBefore {
+		return nil
+	}
+	if err := l.finalizeWindowsBefore(before, closeAllWindows); err != nil {
 		return err
 	}
 	return l.commitWindow(last)
@@ -102,31 +138,44 @@ func (l *leasedDriver) commitWindow(start int64) error {
 	return l.commitResults()
 }
 
-// finalizeWindowsBefore closes the windows that start before the given time, and computes their results. If the input is idle,
-// it closes no window after the last window that has records.
-func (l *leasedDriver) finalizeWindowsBefore(start int64, idle bool) error {
-	last, found, err := l.state.findWindowStart(l.ctx, "max", start)
-	if err != nil || idle && !found {
+// finalizeWindowsBefore closes the windows that start before the given time, and adds their results to pendingResults.
+func (l *leasedDriver) finalizeWindowsBefore(start int64, extent closeExtent) error {
+	last, hasRows, err := l.state.findWindowStart(l.ctx, "max", start)
+	if err != nil {
 		return err
 	}
-	if idle {
+	if extent == closeUpToLastRows {
+		if !hasRows {
+			return nil
+		}
 		start = last + 1
 	}
+
 	l.WindowsClosedBefore = watermark.UnixMicros(start)
-	l.Epoch++
-	l.closeHistory = append(l.closeHistory, windowClose{Epoch: l.Epoch, Positions: l.positionsSinceLastClose, ClosedBefore: l.WindowsClosedBefore})
-	l.positionsSinceLastClose = sources.Positions{}
-	if !found {
+	l.addToCloseHistory(windowClose{})
+	if !hasRows {
 		return nil
 	}
-	before := l.pendingResults.RecordCount()
-	if !l.plan.GetChanges() || l.state.hasPendingGroups {
+
+	countBefore := l.pendingResults.RecordCount()
+	if !l.plan.GetChanges() || l.state.hasPendingGroups { // a stream of changes has written its other groups already
 		if err := l.finalizeGroups(l.state.scanWindowsBefore(l.ctx, start)); err != nil {
 			return err
 		}
 	}
-	l.recentActivity.addClosedWindow(watermark.UnixMicros(last), l.pendingResults.RecordCount()-before)
+	l.recentActivity.addClosedWindow(watermark.UnixMicros(last), l.pendingResults.RecordCount()-countBefore)
 	return l.state.dropWindowsBefore(l.ctx, start)
+}
+
+// addToCloseHistory begins a new epoch for a window close or a table refresh, and appends the entry to the history with
+// the driver's current positions and window bound.
+func (d *driver) addToCloseHistory(entry windowClose) {
+	d.Epoch++
+	entry.Epoch = d.Epoch
+	entry.Positions = d.positionsSinceLastClose
+	entry.ClosedBefore = d.WindowsClosedBefore
+	d.closeHistory = append(d.closeHistory, entry)
+	d.positionsSinceLastClose = sources.Positions{}
 }
 
 // finalizeGroups computes the final results from the state rows of some groups.

@@ -22,21 +22,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file defines what passes between a driver and an executor: a bundle of input, and the result of running the
+// stateless steps over it. These are the steps before the stream's state, such as filters, functions and partial
+// aggregation. A bundle carries everything that its run depends on, and a run reports only through its result, so the
+// driver can repeat a bundle on any executor.
+
 // bundle is a group of records that an executor processes together. It never changes once it is cut.
 type bundle struct {
 	id     queue.EntryID
 	chunks []sources.Chunk
-	// A row is late if its window starts before the time bound. A row is dropped silently if its window starts
-	// before the time since.
+	// A row is late if its window starts before lateBefore. Before minWindowStart, it is dropped silently.
 	lateBefore, minWindowStart watermark.UnixMicros
 	tableSnapshots             map[string]*tableSnapshot // the snapshots of the tables, if the stream has state
-	newInputColumns            []*workpb.Column          // the input's new columns (see stateless); set only in an executor's first bundle
+	newInputColumns            []*workpb.Column          // the driver's evolvedColumns; set only in an executor's first bundle
 
 	maySkipBadRecords  bool // the job may dead-letter bad records
 	blameCrashOnRecord bool // a crash is blamed on a record; see blamesCrashOnRecord
 	anyRecordPassed    bool // at least one record has passed through the steps, on some executor
 
-	callFailurePolicy // like name, set separately for each run, in that run's copy of the bundle
+	callFailurePolicy // like id, set separately for each run, in that run's copy of the bundle
 }
 
 // bundleResult is the output of the stateless steps for one bundle.
@@ -58,14 +62,14 @@ type bundleResult struct {
 
 // executor runs the stateless steps.
 type executor interface {
-	// execute runs the steps over a bundle and returns the answer. It returns errExecutorLost if the bundle must be run by
-	// another executor. Any other error fails the driver's lease. Such an error may come with an answer that lists
-	// the bad records found so far. On a remote executor, execute may be called concurrently. The context is
-	// cancelled when the driver is closed.
+	// execute runs the steps over a bundle and returns the result. It returns errExecutorLost if the bundle must be run
+	// by another executor. Any other error fails the driver's lease. Such an error may come with a result that lists
+	// the bad records found so far. On a remote executor, execute may be called concurrently. The context is cancelled
+	// when the driver is closed.
 	execute(ctx context.Context, s *bundle) (*bundleResult, error)
 }
 
-// errExecutorLost means that an executor won't answer a bundle, and takes no new ones.
+// errExecutorLost means that an executor won't finish a bundle, and takes no new ones.
 var errExecutorLost = errors.New("the executor is gone")
 
 // statelessSteps holds the steps that run over bundles, on one slot.
@@ -77,7 +81,7 @@ type statelessSteps struct {
 	evolvedColumns []*workpb.Column // the input's columns, if they have changed since the original plan
 
 	rowSteps, partialAggSteps []chain.PreparedStep
-	eventTimeSteps            []chain.PreparedStep // the steps of the time probe; empty unless the plan has one
+	eventTimeSteps            []chain.PreparedStep // the query that reads event times, if any; see runRowSteps
 	hasProcessedRecord        atomic.Bool          // at least one record has passed through the steps
 	failedRecordCount         atomic.Int64         // how many records have failed
 }
@@ -108,9 +112,8 @@ func (st *statelessSteps) close() error {
 	return chain.Close(slices.Concat(st.rowSteps, st.eventTimeSteps, st.partialAggSteps))
 }
 
-// runBundle runs the steps over a bundle. Counts and bad records are stored in the answer instead of being reported
-// directly, because a bundle may run several times and only one answer is used. After an error, the answer has no
-// results.
+// runBundle runs the steps over a bundle. Counts and bad records are stored in the result instead of being reported
+// directly, because a bundle may run several times and only one result is used. After an error, the output is empty.
 func (st *statelessSteps) runBundle(ctx context.Context, a *processor.Attempt, b *bundle) (*bundleResult, error) {
 	run := st.newBundleRun(ctx, a, b)
 	began := time.Now()
@@ -122,7 +125,7 @@ func (st *statelessSteps) runBundle(ctx context.Context, a *processor.Attempt, b
 	run.lock.Lock()
 	defer run.lock.Unlock()
 	result := *run.bundleResult
-	// Detach the answer's counters, because a long-lived program may still add counts after the run has ended.
+	// Detach the result's counters, because a long-lived program may still add counts after the run has ended.
 	run.userCounters = map[string]int64{}
 	return &result, err
 }
@@ -133,14 +136,15 @@ type bundleRun struct {
 	*bundle
 	*bundleResult
 	ctx     context.Context
-	attempt *processor.Attempt // an Attempt whose reports are stored in the answer
-	lock    sync.Mutex         // guards the answer, because a chain's steps report concurrently
+	attempt *processor.Attempt // an Attempt whose reports are stored in the result
+	lock    sync.Mutex         // guards the result, because a chain's steps report concurrently
 
 	processedBytes     int64         // the bytes of the bundle that are processed
 	processStartupTime time.Duration // the time spent on starting processes
 	isBisecting        bool          // a call has failed, and the bundle is being bisected to find the record
 }
 
+// newBundleRun returns a run whose attempt collects counts, notes and bad records in the run's result.
 func (st *statelessSteps) newBundleRun(ctx context.Context, a *processor.Attempt, b *bundle) *bundleRun {
 	run := &bundleRun{
 		statelessSteps: st,
@@ -151,6 +155,7 @@ func (st *statelessSteps) newBundleRun(ctx context.Context, a *processor.Attempt
 	}
 	run.attempt.MaySkipBadRecords = b.maySkipBadRecords
 	run.attempt.MaySkipFailedInvocations = b.maySkipBadRecords
+
 	run.attempt.ReportRead = func(records, bytes int64) {
 		run.lock.Lock()
 		defer run.lock.Unlock()
@@ -176,12 +181,13 @@ func (st *statelessSteps) newBundleRun(ctx context.Context, a *processor.Attempt
 	return run
 }
 
-// hasTooManyBadRecords reports whether it is pointless to keep searching for bad records. That is the case if the steps fail
-// for every record, or if this bundle alone has more bad records than the job allows.
+// hasTooManyBadRecords reports whether it is pointless to keep searching for bad records. That is the case if the steps
+// fail for every record, or if this bundle alone has more bad records than the job allows.
 func (r *bundleRun) hasTooManyBadRecords() bool {
-	if limit, ok := r.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok &&
-		uint64(len(r.badRecords)) > limit.Records {
+	limit, hasLimit := r.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records)
+	if hasLimit && uint64(len(r.badRecords)) > limit.Records {
 		return true
 	}
-	return !r.anyRecordPassed && !r.hasProcessedRecord.Load() && r.failedRecordCount.Load() >= maxInitialBadRecords
+	hasEverSucceeded := r.anyRecordPassed || r.hasProcessedRecord.Load()
+	return !hasEverSucceeded && r.failedRecordCount.Load() >= maxInitialBadRecords
 }

@@ -16,6 +16,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file applies a job's limits on concurrency, retries and timeouts to the steps that call a user's program or
+// function. It wraps each such step in a userCodeStep, which also reports the outcome of the calls, so that the driver
+// can tell a bad record from an outage (fail_outage.go).
+
 const (
 	// maxSharedProcessCalls limits the number of concurrent calls to functions that run in a shared process.
 	maxSharedProcessCalls = 1024
@@ -24,9 +28,9 @@ const (
 	sharedCallsPerSlot = 64
 )
 
-// maxConcurrentBundles returns how many bundles may run at once on one slot. The result is 1, unless every user function in the
-// stream runs its calls in a shared process. In that case the result is the function's configured concurrency,
-// which is a total that all slots share.
+// maxConcurrentBundles returns how many bundles may run at once on one slot. The result is 1, unless every user
+// function in the stream runs its calls in a shared process. In that case the result is the function's configured
+// concurrency, which is a total that all slots share.
 func maxConcurrentBundles(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	if !isDistributed(plan) {
 		return 1
@@ -34,7 +38,8 @@ func maxConcurrentBundles(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	n := 1
 	for _, step := range plan.GetRows() {
 		if jobspec.CallsShareProcess(step.GetPython()) {
-			n = min(cmp.Or(int(jobspec.NewLimitsByStep(job.GetSpec()).ForStep(step).GetConcurrency()), jobspec.DefaultAsyncConcurrency), maxSharedProcessCalls)
+			configured := int(jobspec.NewLimitsByStep(job.GetSpec()).ForStep(step).GetConcurrency())
+			n = min(cmp.Or(configured, jobspec.DefaultAsyncConcurrency), maxSharedProcessCalls)
 		} else if callsUserCode(step) {
 			return 1
 		}
@@ -46,8 +51,8 @@ func callsUserCode(step *workpb.Step) bool {
 	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
 }
 
-// mayRetryDuringOutage reports whether the stream may repeat failed calls to test whether an outage is over. Such a test,
-// called a probe, runs all of the steps. So probes are forbidden if any step has `retries: 0`.
+// mayRetryDuringOutage reports whether the stream may repeat failed calls to test whether an outage is over. Such a
+// test, called a probe, runs all of the steps. So probes are forbidden if any step has `retries: 0`.
 func mayRetryDuringOutage(steps []*workpb.Step, spec *pb.JobSpec) bool {
 	runsOnce := func(step *workpb.Step) bool {
 		retries := jobspec.NewLimitsByStep(spec).ForStep(step).Retries
@@ -56,14 +61,17 @@ func mayRetryDuringOutage(steps []*workpb.Step, spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(steps, callsUserCode) && !slices.ContainsFunc(steps, runsOnce)
 }
 
-// withRetriesAndTimeouts wraps makeStep, which is a Deps.MakeStep. The wrapper applies the configured retries and timeout to
-// each step that runs a user's program or function.
-func withRetriesAndTimeouts(makeStep func(*workpb.Step) (processor.Step, error), spec *pb.JobSpec) func(*workpb.Step) (processor.Step, error) {
+// withRetriesAndTimeouts wraps makeStep, which is a Deps.MakeStep. The wrapper applies the configured retries and
+// timeout to each step that runs a user's program or function.
+func withRetriesAndTimeouts(
+	makeStep func(*workpb.Step) (processor.Step, error), spec *pb.JobSpec,
+) func(*workpb.Step) (processor.Step, error) {
 	return func(planned *workpb.Step) (processor.Step, error) {
 		created, err := makeStep(planned)
 		if err != nil || !callsUserCode(planned) {
 			return created, err
 		}
+
 		limits := jobspec.NewLimitsByStep(spec).ForStep(planned)
 		retries := int(jobspec.CallRetries(limits.Retries, planned.GetCommand().GetEach()))
 		step := &userCodeStep{
@@ -89,10 +97,10 @@ type userCodeStep struct {
 	bundleTimeout time.Duration
 }
 
-// stepIndex returns the step's index in a queue.StepSet set.
+// stepIndex returns the step's index in a queue.StepSet.
 func (s *userCodeStep) stepIndex() int { return int(s.plan.GetJobStage() % queue.MaxSteps) }
 
-// Run runs the step over one bundle. If ctx carries a *watch, Run reports to it whether the calls succeeded.
+// Run runs the step over one bundle. If ctx carries a callTracker, Run reports to it whether the calls succeeded.
 func (s *userCodeStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
 	policy := s.callPolicy
@@ -100,16 +108,23 @@ func (s *userCodeStep) Run(ctx context.Context, a *processor.Attempt, in process
 	if !isTracked {
 		tracker = &callTracker{}
 	}
+
 	var passed atomic.Int64 // the number of records that have passed the step
 	if tracker.holdsFailedRecords {
 		policy.BeforeSkip = func(at processor.RecordPosition, f *processor.Failure) error {
 			return tracker.handleFailedRecord(s, at, f)
 		}
-		// the step may always try to skip; Skip enforces the job's limit
+		// The step may always try to skip a record, because SkipBadRecord enforces the job's limit.
 		own.MaySkipBadRecords = true
 		own.MaySkipFailedInvocations = true
-		own.ReportRead = func(records, bytes int64) { passed.Add(records); a.ReportRead(records, bytes) }
-		own.SkipBadRecord = func(bad *processor.BadRecord) error { passed.Add(-1); return a.SkipBadRecord(bad) }
+		own.ReportRead = func(records, bytes int64) {
+			passed.Add(records)
+			a.ReportRead(records, bytes)
+		}
+		own.SkipBadRecord = func(bad *processor.BadRecord) error {
+			passed.Add(-1)
+			return a.SkipBadRecord(bad)
+		}
 	}
 	if tracker.skipsRetries {
 		policy.MaxRetries = 0
@@ -117,6 +132,7 @@ func (s *userCodeStep) Run(ctx context.Context, a *processor.Attempt, in process
 	}
 	own.Calls = processor.NewCallTracker(policy)
 	own.IsSplittable = true
+
 	err := s.runWithTimeout(ctx, &own, in, out)
 	tracker.recordStepRun(s, err == nil && passed.Load() > 0, own.Calls.Report().StartupTime)
 
@@ -145,12 +161,13 @@ func (s *userCodeStep) runWithTimeout(ctx context.Context, a *processor.Attempt,
 	return err
 }
 
-// checkInitialFailures fails if a job's first records are all bad and no call has succeeded since. Without this
-// check, a broken function would cause the whole input to be dead-lettered.
+// checkInitialFailures counts a bundle's bad records for as long as no record of the job has succeeded, and fails once
+// there are too many. Without this check, a broken function would cause the whole input to be dead-lettered.
 func (d *driver) checkInitialFailures(result *bundleResult) error {
 	failed := int64(len(result.badRecords))
 	laterPassed := result.failedRecord != nil && d.pool.queue.HasStepSucceeded(result.failedRecord.stepIndex)
-	d.AnyRecordPassed = d.AnyRecordPassed || result.recordCount > failed || result.lateCount > 0 || laterPassed
+	hasGoodRecord := result.recordCount > failed || result.lateCount > 0 // a late record has passed the steps too
+	d.AnyRecordPassed = d.AnyRecordPassed || hasGoodRecord || laterPassed
 	if d.AnyRecordPassed || failed == 0 || d.mayAllRecordsFail() {
 		return nil
 	}
@@ -158,11 +175,12 @@ func (d *driver) checkInitialFailures(result *bundleResult) error {
 	if d.InitialBadRecords <= maxInitialBadRecords {
 		return nil
 	}
-	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s", d.InitialBadRecords, result.badRecords[0].Reason)
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s",
+		d.InitialBadRecords, result.badRecords[0].Reason)
 }
 
-// mayAllRecordsFail reports whether a job may continue although all of its first records fail. For example, a program that
-// runs once for each record may fail every time.
+// mayAllRecordsFail reports whether a job may continue although all of its first records fail. For example, a program
+// that runs once for each record may fail every time.
 func (d *driver) mayAllRecordsFail() bool {
 	each := slices.ContainsFunc(d.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
 	return each || !isDistributed(d.plan) || d.job.GetSpec().GetLimits().GetMaxBad() != nil

@@ -19,14 +19,20 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
-// runRowSteps runs the steps over the pieces of one fragment. If the plan has a time probe, a query that only reads
-// the records' event times, runRowSteps runs that too. The probe lets records advance the watermark even if the steps
-// filter them out.
+// This file finds the highest event time in each fragment of a bundle, from which the driver computes the watermark.
+//
+// Reading the times from the steps' output isn't always enough. With a filter such as WHERE level = 'error', an hour
+// without errors would stop the watermark, and leave the last window open. So the plan may contain a separate query
+// (StreamStep.Probe) that reads the times of the records before the steps that may drop them.
+
+// runRowSteps runs the steps over the chunks of one fragment, and also the event time query if the plan has one.
 func (r *bundleRun) runRowSteps(a *processor.Attempt, chunks []sources.Chunk, to *sink.EpochResults) error {
 	in := r.chunksAsInput(chunks)
 	if len(r.eventTimeSteps) == 0 {
 		return r.runStepsBeforeEventTime(a, r.rowSteps, in, to)
 	}
+
+	// The query may need the output of the first few steps. It then shares that output with the remaining steps.
 	stepsBefore := r.plan.GetProbe().GetAfter()
 	if stepsBefore > 0 {
 		var output sink.EpochResults
@@ -38,14 +44,15 @@ func (r *bundleRun) runRowSteps(a *processor.Attempt, chunks []sources.Chunk, to
 		a = new(*a)
 		a.ReportRead = func(int64, int64) {} // these records are not the job's input
 	}
+
 	if err := chain.Run(r.ctx, a, r.rowSteps[stepsBefore:], in, to); err != nil || r.stoppedAtFailedCall() {
 		return err
 	}
 	return r.runEventTimeQuery(chunks[0].Fragment, in)
 }
 
-// stoppedAtFailedCall reports whether the steps have stopped at a failed call. The remaining records run again later, so
-// their times must not move the watermark yet.
+// stoppedAtFailedCall reports whether the steps have stopped at a failed call. The remaining records run again later,
+// so their times must not move the watermark yet.
 func (r *bundleRun) stoppedAtFailedCall() bool {
 	tracker, isTracked := r.ctx.Value(callTrackerKey{}).(*callTracker)
 	return isTracked && tracker.failedRecord != nil
@@ -57,7 +64,8 @@ func (r *bundleRun) outputAsInput(output *sink.EpochResults, textFormat pb.Forma
 	part := processor.Part{Name: name, UserPath: name, Offset: -1}
 	switch {
 	case len(output.Records) > 0:
-		in.Format, part.Records = pb.Format_FORMAT_ARROW, func(context.Context) processor.Records { return iterateBatches(output.Records) }
+		in.Format = pb.Format_FORMAT_ARROW
+		part.Records = func(context.Context) processor.Records { return iterateBatches(output.Records) }
 	case len(output.Text) > 0:
 		part.OpenText = func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(output.Text)), nil }
 	default:
@@ -67,8 +75,8 @@ func (r *bundleRun) outputAsInput(output *sink.EpochResults, textFormat pb.Forma
 	return in
 }
 
-// silentAttempt returns an attempt that reports nothing, for a second run over records. The first run has already counted
-// them and reported the bad records.
+// silentAttempt returns an attempt that reports nothing, for a second run over records. The first run has already
+// counted them and reported the bad records.
 func (r *bundleRun) silentAttempt() *processor.Attempt {
 	silent := *r.attempt
 	silent.ReportRead = func(int64, int64) {}
@@ -78,8 +86,7 @@ func (r *bundleRun) silentAttempt() *processor.Attempt {
 	return &silent
 }
 
-// runEventTimeQuery runs the time probe, a query that reads only the event times of an input. It records the highest time
-// for the fragment.
+// runEventTimeQuery runs the event time query over an input, and records the fragment's highest time.
 func (r *bundleRun) runEventTimeQuery(fragment string, in processor.Input) error {
 	var times sink.EpochResults
 	defer times.Release()
@@ -90,13 +97,14 @@ func (r *bundleRun) runEventTimeQuery(fragment string, in processor.Input) error
 	return err
 }
 
-// recordMaxEventTime updates a fragment's highest event time from the times in a column. It ignores times that are too far in the
-// future, and reports them in a note.
+// recordMaxEventTime updates a fragment's highest event time from the times in a column. It ignores times that are too
+// far in the future, and reports them in a note.
 func (r *bundleRun) recordMaxEventTime(fragment string, column arrow.Array) {
 	maxTime, known := r.maxEventTimes[fragment]
 	if !known {
 		maxTime = watermark.MinTime
 	}
+
 	futureLimit := watermark.FromTime(time.Now().Add(watermark.MaxFutureSkew))
 	inFuture := false
 	if times, ok := column.(*array.Int64); ok {
@@ -110,15 +118,18 @@ func (r *bundleRun) recordMaxEventTime(fragment string, column arrow.Array) {
 			}
 		}
 	}
+
 	r.maxEventTimes[fragment] = maxTime
 	if inFuture {
 		r.attempt.EmitNote(note.StreamFutureTimes.New("duration", watermark.MaxFutureSkew.String()))
 	}
 }
 
-// runStepsBeforeEventTime runs the steps up to the step that assigns event times. If a user's program or function among them
-// drops all records, the watermark can't advance, and the user gets a note.
-func (r *bundleRun) runStepsBeforeEventTime(a *processor.Attempt, steps []chain.PreparedStep, in processor.Input, to *sink.EpochResults) error {
+// runStepsBeforeEventTime runs the steps up to the step that assigns event times. If a user's program or function among
+// them drops all records, the watermark can't advance, and the user gets a note.
+func (r *bundleRun) runStepsBeforeEventTime(
+	a *processor.Attempt, steps []chain.PreparedStep, in processor.Input, to *sink.EpochResults,
+) error {
 	if err := chain.Run(r.ctx, a, steps, in, to); err != nil || r.stoppedAtFailedCall() {
 		return err
 	}

@@ -14,8 +14,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// messageMetadataColumns returns the names of the message metadata columns, such as the Kafka offset, that the first step
-// reads; see format.KafkaMetadataColumns.
+// This file handles chunks of Kafka messages. A message is one record even if it contains line breaks, so such a chunk
+// stores the messages back to back in Text, and lists the length of each in MessageEnds. An entry's Position is the
+// offset after its message.
+
+// messageMetadataColumns returns the names of the message metadata columns, such as the Kafka offset, that the first
+// step reads; see format.KafkaMetadataColumns.
 func messageMetadataColumns(plan *workpb.StreamStep) []string {
 	if steps := slices.Concat(plan.GetRows(), plan.GetPartial()); len(steps) > 0 {
 		return format.KafkaMetadataNames(steps[0].GetSql().GetColumns())
@@ -23,20 +27,22 @@ func messageMetadataColumns(plan *workpb.StreamStep) []string {
 	return nil
 }
 
-// messagesAsInputPart wraps a piece that consists of Kafka messages as an input part for the first step.
+// messagesAsInputPart wraps a chunk that consists of Kafka messages as input for the first step. A decoding error is
+// returned when the step opens the input.
 func messagesAsInputPart(chunk sources.Chunk, spec *pb.Source) processor.Part {
 	var err error
 	if spec.GetEncoding() != "" {
 		chunk, err = decodeMessages(chunk, spec)
 	}
 	return processor.Part{
-		Name: chunk.DisplayName, UserPath: chunk.DisplayName, Offset: chunk.From, EstimatedBytes: int64(len(chunk.Text)), CSVHeaderNames: chunk.Columns, Messages: chunk.MessageEnds,
+		Name: chunk.DisplayName, UserPath: chunk.DisplayName, Offset: chunk.From,
+		EstimatedBytes: int64(len(chunk.Text)), CSVHeaderNames: chunk.Columns, Messages: chunk.MessageEnds,
 		OpenText: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(chunk.Text)), err },
 	}
 }
 
-// bisectMessages cuts a piece of messages in two, like halves. If the piece is a single message, it sets the piece's
-// start to that message's offset.
+// bisectMessages cuts a chunk of messages in two, for bisectChunks. A single message is returned as the first half,
+// with From set to its exact offset, so that a dead letter identifies it.
 func bisectMessages(chunk sources.Chunk) (first, second []sources.Chunk) {
 	size := 0
 	for _, end := range chunk.MessageEnds[:len(chunk.MessageEnds)/2] {
@@ -50,7 +56,7 @@ func bisectMessages(chunk sources.Chunk) (first, second []sources.Chunk) {
 	return []sources.Chunk{head}, []sources.Chunk{tail}
 }
 
-// decodeMessages converts each message in a piece to UTF-8. This may change the messages' lengths.
+// decodeMessages converts each message in a chunk to UTF-8. This may change the messages' lengths.
 func decodeMessages(chunk sources.Chunk, spec *pb.Source) (sources.Chunk, error) {
 	var text bytes.Buffer
 	rest := chunk.Text

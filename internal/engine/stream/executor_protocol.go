@@ -25,6 +25,10 @@ import (
 // each. The first request has no records, and makes the executor start its programs. At the end of its lease, the
 // executor announces that it is leaving. The driver closes the connection once it has all outstanding replies.
 //
+// Each message has one codeFields method that both encodes and decodes it, depending on the direction of the
+// peer.Codec, so the two can't disagree about the order of fields. The functions named code… do the same for one value,
+// and reject values that a correct peer can't send.
+//
 // Any change to these messages needs a new protocol.PlanVersion. During an upgrade, old and new workers share a
 // stream, so a new worker must keep using the old messages for a plan of an older version.
 
@@ -33,23 +37,26 @@ type wireMessage interface{ codeFields(*peer.Codec) }
 
 // sendMessage writes a message. If that fails, the connection ends.
 func sendMessage(conn *peer.Conn, m wireMessage) {
-	if parts, err := peer.Encode(m.codeFields); err != nil {
+	parts, err := peer.Encode(m.codeFields)
+	if err != nil {
 		conn.Close(err)
-	} else {
-		conn.Send(parts)
+		return
 	}
+	conn.Send(parts)
 }
 
 // receiveMessage reads a message. If that fails, the connection ends.
 func receiveMessage(conn *peer.Conn, m wireMessage) error {
 	parts, err := conn.Receive()
-	if err == nil {
-		err = peer.Decode(parts, m.codeFields)
-	}
 	if err != nil {
 		conn.Close(err)
+		return err
 	}
-	return err
+	if err := peer.Decode(parts, m.codeFields); err != nil {
+		conn.Close(err)
+		return err
+	}
+	return nil
 }
 
 // executorHello introduces an executor.
@@ -63,7 +70,7 @@ func (h *executorHello) codeFields(c *peer.Codec) {
 	peer.Map(c, &h.snapshotDigests, peer.Bytes)
 }
 
-// bundleRequest is a bundle in the form in which it is sent to an executor. It includes only the table snapshots that the
+// bundleRequest is a bundle as it is sent to an executor. It includes only the table snapshots that the
 // executor lacks. It doesn't name the driver, because each connection belongs to one driver.
 type bundleRequest bundle
 
@@ -89,6 +96,8 @@ func codeChunk(c *peer.Codec, chunk *sources.Chunk) {
 	peer.Int(c, &chunk.To)
 	peer.List(c, &chunk.Columns, peer.Bytes)
 	peer.Bytes(c, &chunk.Text)
+
+	// The messages must fit into the text, because their lengths are later used to slice it.
 	remainingBytes := len(chunk.Text)
 	peer.List(c, &chunk.MessageEnds, func(c *peer.Codec, end *sources.MessageEnd) {
 		peer.Int(c, &end.Bytes)
@@ -119,10 +128,10 @@ func codeTableSnapshot(c *peer.Codec, p **tableSnapshot) {
 	peer.Bytes(c, &s.content)
 }
 
-// bundleResponse answers a request, or announces that the executor is leaving.
+// bundleResponse is the reply to a request, or announces that the executor is leaving.
 type bundleResponse struct {
 	isLeaving    bool
-	bundleNumber uint64 // the number of the bundle that is answered
+	bundleNumber uint64 // the sequence number of the request's bundle
 	bundleResult
 	failure *processor.Failure // set if the steps have failed
 }
@@ -140,6 +149,7 @@ func (r *bundleResponse) codeFields(c *peer.Codec) {
 		codeProtoMessage(c, list)
 		r.notes = protocol.TruncateNotes(list.Notes, note.MaxAttemptNotes)
 	}
+
 	peer.Bool(c, &r.hasPassedRecord)
 	peer.Int(c, &r.succeededSteps)
 	if peer.PresenceFlag(c, r.failedRecord != nil) {
@@ -151,6 +161,8 @@ func (r *bundleResponse) codeFields(c *peer.Codec) {
 			c.RecordError(peer.ErrMalformed)
 		}
 	}
+
+	// An executor sends only failures that would occur anywhere. It closes the connection after any other.
 	if peer.PresenceFlag(c, r.failure != nil) {
 		f := peer.EnsureAllocated(&r.failure)
 		peer.Int(c, &f.Class)
@@ -205,8 +217,7 @@ func codeProtoMessage(c *peer.Codec, m proto.Message) {
 	c.RecordError(err)
 }
 
-// codeRecordBatch encodes or decodes one batch as a separate Arrow stream, because a function's batches may have
-// different columns.
+// codeRecordBatch uses a separate Arrow stream for each batch, because a function's batches may differ in columns.
 func codeRecordBatch(c *peer.Codec, batch *arrow.RecordBatch) {
 	var stream bytes.Buffer
 	if !c.IsDecoding {

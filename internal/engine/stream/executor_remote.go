@@ -12,6 +12,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file is the driver's side of the connection to an executor on another slot; executor_serve.go is the other side.
+// A connection goes through these phases:
+//
+//  1. The executor sends a hello, which shows that it has the same plan.
+//  2. The driver sends a bundle without records, which makes the executor start its programs. After the reply, the
+//     executor joins the pool.
+//  3. Each call of execute sends a bundle, and waits until receiveResponses delivers the reply with the same number.
+//  4. The executor announces that it is leaving, or the connection fails. It then receives no new bundles, and any
+//     bundle that remains without a reply runs elsewhere.
+
 // acceptExecutors accepts connections from executors until the driver is closed.
 func (d *driver) acceptExecutors(accept func(context.Context) (io.ReadWriteCloser, error)) {
 	if accept == nil || !isDistributed(d.plan) {
@@ -28,26 +38,30 @@ func (d *driver) acceptExecutors(accept func(context.Context) (io.ReadWriteClose
 	})
 }
 
-// serveExecutorConn serves one executor's connection. It waits until the executor has started its programs, and then sends
-// bundles until the executor leaves or is lost.
+// serveExecutorConn serves one executor's connection, until the executor leaves or is lost.
 func (d *driver) serveExecutorConn(conn *peer.Conn) {
 	defer conn.Close(nil)
 	x, err := receiveHello(conn, d.originalPlan)
 	if err != nil {
 		return
 	}
+
+	// Only the driver's goroutine may read the snapshots, but it must not wait for the executor's programs to start.
 	d.pool.postEvent(func() {
 		start := &bundle{tableSnapshots: maps.Clone(d.lookupTables.snapshots), newInputColumns: d.evolvedColumns}
 		d.pool.goroutines.Go(func() {
-			if _, err := x.execute(d.pool.ctx, start); err == nil {
-				context.AfterFunc(x.acceptingCtx, d.pool.addExecutor(x))
+			if _, err := x.execute(d.pool.ctx, start); err != nil {
+				return
 			}
+			leavePool := d.pool.addExecutor(x)
+			context.AfterFunc(x.acceptingCtx, leavePool)
 		})
 	})
-	if err := x.receiveResponses(); errors.Is(err, peer.ErrUnresponsive) || errors.Is(err, peer.ErrMalformed) || errors.Is(err, peer.ErrTooLarge) {
-		if a := d.localExecutor.attempt.Load(); a != nil && a.Log != nil {
-			a.Log(fmt.Appendf(nil, "an executor is lost, and its records run again: %v\n", err))
-		}
+
+	err = x.receiveResponses()
+	isAbnormal := errors.Is(err, peer.ErrUnresponsive) || errors.Is(err, peer.ErrMalformed) || errors.Is(err, peer.ErrTooLarge)
+	if a := d.localExecutor.attempt.Load(); isAbnormal && a != nil && a.Log != nil {
+		a.Log(fmt.Appendf(nil, "an executor is lost, and its records run again: %v\n", err))
 	}
 }
 
@@ -58,10 +72,10 @@ type remoteExecutor struct {
 	stopAccepting context.CancelFunc
 
 	sendLock        sync.Mutex
-	snapshotDigests map[string]string // the snapshots that the executor has; see hello
+	snapshotDigests map[string]string // the snapshots that the executor has; see executorHello
 
 	lock             sync.Mutex
-	pendingResponses map[uint64]chan *bundleResponse // the channel for each unanswered bundle, by number; closed if no reply comes
+	pendingResponses map[uint64]chan *bundleResponse // by bundle number; a channel is closed if no reply comes
 }
 
 // receiveHello reads an executor's hello.
@@ -88,6 +102,7 @@ func (x *remoteExecutor) execute(_ context.Context, b *bundle) (*bundleResult, e
 	case r == nil:
 		return nil, errExecutorLost
 	case r.failedRecord != nil && !b.isLastTry && !r.failedRecord.isWithinBundle(b):
+		// The driver would split the bundle at this record, so it can't use a position outside the bundle.
 		r.output.Release()
 		x.conn.Close(peer.ErrMalformed)
 		return nil, errExecutorLost
@@ -109,6 +124,7 @@ func (x *remoteExecutor) registerResponse(number uint64) chan *bundleResponse {
 	return x.pendingResponses[number]
 }
 
+// sendRequest sends a bundle, with only those table snapshots that the executor lacks.
 func (x *remoteExecutor) sendRequest(b *bundle) {
 	x.sendLock.Lock()
 	defer x.sendLock.Unlock()
@@ -123,7 +139,7 @@ func (x *remoteExecutor) sendRequest(b *bundle) {
 	sendMessage(x.conn, &r)
 }
 
-// receiveResponses reads replies and hands them to the waiting callers, until the executor has left or the connection fails.
+// receiveResponses hands replies to the waiting callers, until the executor has left or the connection fails.
 func (x *remoteExecutor) receiveResponses() error {
 	defer x.failPendingRequests()
 	for {
@@ -137,8 +153,8 @@ func (x *remoteExecutor) receiveResponses() error {
 	}
 }
 
-// deliverResponse hands a reply to the caller that waits for it. It reports whether the executor has left, so that no more
-// replies will come.
+// deliverResponse hands a reply to the caller that waits for it. It reports whether the executor has left, so that no
+// more replies will come.
 func (x *remoteExecutor) deliverResponse(r *bundleResponse) (hasLeft bool) {
 	x.lock.Lock()
 	defer x.lock.Unlock()

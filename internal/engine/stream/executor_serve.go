@@ -19,19 +19,25 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 )
 
+// This file is the executor's side of a stream; executor_remote.go is the driver's side. During its lease, an executor
+// connects to the driver, runs the bundles that it receives, and reconnects if the connection breaks. At the end of the
+// lease, it announces that it is leaving, and finishes its bundles before the driver closes the connection.
+//
+// Starting a user's programs may be slow, so the executorServer that holds them is kept for the slot's next lease.
+
 const (
-	// maxExecutorLeaseLength is the maximum length of an executor's lease. Each lease is shortened by up to a quarter, so that
-	// the leases don't all end at once.
+	// maxExecutorLeaseLength is the maximum length of an executor's lease. Each lease is shortened by up to a quarter,
+	// so that the leases don't all end at once.
 	maxExecutorLeaseLength = 20 * time.Second
 	// redialDelay is the pause before reconnecting after a connection breaks.
 	redialDelay = 100 * time.Millisecond
-	// orphanedBundleTimeout is how long a bundle keeps running after its driver is gone. The bundle isn't cancelled at once,
-	// because that would end the programs that the executor has started.
+	// orphanedBundleTimeout is how long a bundle keeps running after its driver is gone. The bundle isn't cancelled at
+	// once, because that would end the programs that the executor has started.
 	orphanedBundleTimeout = 2 * time.Second
 )
 
-// executorServer is the executor's side of a connection to the driver. It holds the steps and tables of one slot, and is
-// reused from one lease to the next.
+// executorServer is the executor's side of a connection to the driver. It holds the steps and tables of one slot, and
+// is reused from one lease to the next.
 type executorServer struct {
 	statelessSteps
 	streamStep   *streamStep
@@ -40,7 +46,7 @@ type executorServer struct {
 	idleTimer    *time.Timer      // closes the server if no new lease reuses it in time
 }
 
-// runExecutorLease runs an executor's lease: it answers the bundles of whichever driver it reaches.
+// runExecutorLease runs an executor's lease: it processes the bundles of whichever driver it reaches.
 func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt) (err error) {
 	server := s.idleServers.take(a.LeasedGPUs)
 	if server == nil {
@@ -48,6 +54,7 @@ func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt)
 			return err
 		}
 	}
+
 	leaseCtx, endLease := context.WithTimeout(ctx, maxExecutorLeaseLength-rand.N(maxExecutorLeaseLength/4))
 	defer endLease()
 	go func() {
@@ -57,6 +64,7 @@ func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt)
 		case <-leaseCtx.Done():
 		}
 	}()
+
 	for err == nil && leaseCtx.Err() == nil {
 		if raw, dialErr := s.deps.DialDriver(leaseCtx); dialErr == nil {
 			err = server.serve(ctx, leaseCtx, a, peer.New(ctx, raw))
@@ -66,6 +74,7 @@ func (s *streamStep) runExecutorLease(ctx context.Context, a *processor.Attempt)
 		case <-leaseCtx.Done():
 		}
 	}
+
 	if err != nil {
 		return errors.Join(err, server.close())
 	}
@@ -84,33 +93,39 @@ func (s *streamStep) newExecutorServer(gpus resources.GPUSet) (*executorServer, 
 	return server, nil
 }
 
-// serve answers bundles until the connection ends. When the context `stays` is cancelled, serve asks the driver to
-// close the connection. It returns an error only if this worker can't run the steps.
+// serve processes bundles until the connection ends. When leaseCtx is cancelled, it asks the driver to close the
+// connection, whereas ctx cancels the running bundles too. It returns an error only if this worker can't run the steps.
 func (srv *executorServer) serve(ctx, leaseCtx context.Context, a *processor.Attempt, conn *peer.Conn) error {
 	var listening sync.WaitGroup
 	defer listening.Wait()
 	defer conn.Close(nil)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(conn.Context(), func() { time.AfterFunc(orphanedBundleTimeout, cancel) })()
+	stopWatchingConn := context.AfterFunc(conn.Context(), func() { time.AfterFunc(orphanedBundleTimeout, cancel) })
+	defer stopWatchingConn()
 
 	requests := make(chan *bundleRequest, queue.MaxBundlesPerExecutor)
 	listening.Go(func() {
 		defer close(requests)
-		for r := new(bundleRequest); receiveMessage(conn, r) == nil; r = new(bundleRequest) {
+		for {
+			r := new(bundleRequest)
+			if err := receiveMessage(conn, r); err != nil {
+				return
+			}
 			select {
 			case requests <- r:
 			case <-conn.Context().Done():
 			}
 		}
 	})
+
 	sendMessage(conn, srv.newHello())
-	defer context.AfterFunc(leaseCtx, func() { sendMessage(conn, &bundleResponse{isLeaving: true}) })()
+	stopWatchingLease := context.AfterFunc(leaseCtx, func() { sendMessage(conn, &bundleResponse{isLeaving: true}) })
+	defer stopWatchingLease()
 	return srv.serveRequests(ctx, a, conn, requests)
 }
 
-// serveRequests replies to requests until there are no more. If this worker itself fails, serveRequests ends the
-// connection.
+// serveRequests replies to requests until there are no more. If this worker itself fails, it ends the connection.
 func (srv *executorServer) serveRequests(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *bundleRequest) error {
 	var running errgroup.Group
 	running.SetLimit(maxConcurrentBundles(srv.plan, srv.job))
@@ -126,6 +141,7 @@ func (srv *executorServer) serveRequests(ctx context.Context, a *processor.Attem
 			}
 			isFirst = false
 		}
+
 		running.Go(func() error {
 			if conn.Context().Err() != nil {
 				return nil
@@ -154,10 +170,10 @@ func (srv *executorServer) newHello() *executorHello {
 	return h
 }
 
-// handleRequest runs a bundle. A failure that would occur on any worker goes into the reply. Other failures are returned.
+// handleRequest runs a bundle. A failure that would occur on any worker goes into the reply; others are returned.
 func (srv *executorServer) handleRequest(ctx context.Context, a *processor.Attempt, b *bundle) (*bundleResponse, error) {
 	r := &bundleResponse{bundleNumber: b.id.Sequence}
-	if len(b.chunks) == 0 {
+	if len(b.chunks) == 0 { // the connection's first request
 		return r, chain.CatchPanic(func() error { return srv.startProcesses(ctx, a) })
 	}
 	result, err := srv.runBundle(ctx, a, b)
@@ -169,8 +185,8 @@ func (srv *executorServer) handleRequest(ctx context.Context, a *processor.Attem
 	return r, err
 }
 
-// startProcesses launches the steps' long-lived processes before any bundle arrives. A bundle that had to wait for a process
-// to start would delay all results.
+// startProcesses launches the steps' long-lived processes before any bundle arrives. A bundle that had to wait for a
+// process to start would delay all results.
 func (srv *executorServer) startProcesses(ctx context.Context, a *processor.Attempt) error {
 	own := *a
 	own.OnlyStartsProcess = true
@@ -198,7 +214,10 @@ func (p *idleServerPool) take(gpus resources.GPUSet) *executorServer {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	for i, server := range slices.Backward(p.idle) {
-		if server.gpus == gpus && server.idleTimer.Stop() {
+		if server.gpus != gpus {
+			continue
+		}
+		if stopped := server.idleTimer.Stop(); stopped { // otherwise the timer is already closing the server
 			p.idle = slices.Delete(p.idle, i, i+1)
 			p.unclosedServers.Done()
 			return server
@@ -207,6 +226,7 @@ func (p *idleServerPool) take(gpus resources.GPUSet) *executorServer {
 	return nil
 }
 
+// put adds an idle server, and starts the timer that closes it.
 func (p *idleServerPool) put(server *executorServer) {
 	p.lock.Lock()
 	defer p.lock.Unlock()

@@ -27,8 +27,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// executorFixture is a test fixture that runs a stream in virtual time. The input is the numbers below fixtureRecords, and the
-// stream's function takes one second to copy each number.
+// executorFixture is a test fixture that runs a stream in virtual time. The input is the numbers below fixtureRecords,
+// and the stream's function takes one second to copy each number.
 type executorFixture struct {
 	sources.Source
 	sink.Sink
@@ -77,7 +77,7 @@ func (r *executorFixture) Commit(_ context.Context, results *sink.EpochResults, 
 	return nil
 }
 
-// makeStep returns the rig's Go function as the step, whichever step the plan asks for.
+// makeStep returns the fixture's Go function as the step, whichever step the plan asks for.
 func (r *executorFixture) makeStep(*workpb.Step) (processor.Step, error) {
 	r.made.Add(1)
 	functions, err := function.NewRegistry(function.Map("f", func(_ context.Context, line string, emit func(string)) error {

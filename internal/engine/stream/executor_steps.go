@@ -26,13 +26,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// processBundle processes the bundle.
+// This file runs the stateless steps over one bundle. From the outside in:
+//
+//  1. processBundle divides the bundle's chunks into groups that can run together.
+//  2. runWithBisection isolates a record that makes the steps fail, by halving the input and running each half.
+//  3. tryRunChunks makes one such run, and keeps its output only if it succeeds.
+//  4. runSteps runs the row steps, drops the late rows of a windowed stream, and computes partial aggregates.
+//
+// A bad record is dead-lettered, and the run continues after it. However, a failed call to a user's code may be due to
+// an outage, so the run then ends at that record, and reports it as failedRecord. The driver retries it later, and only
+// a failure in its last try dead-letters it (fail_outage.go).
+
+// processBundle runs the steps over all of the bundle's chunks.
 func (r *bundleRun) processBundle() error {
 	if err := r.checkPartitionFolders(); err != nil {
 		return err
 	}
-	// Process one piece at a time. The run must stop at the first failed record, and e.timed would reorder the
-	// pieces.
+
+	// Process the chunks singly: the run must stop at the first failed record, but runWindowed would reorder them.
 	if r.holdsFailedRecords && r.plan.GetWindow() != nil {
 		for i := range r.chunks {
 			if err := r.runWithBisection(r.chunks[i : i+1]); err != nil {
@@ -47,7 +58,7 @@ func (r *bundleRun) processBundle() error {
 	return r.runWithBisection(r.chunks)
 }
 
-// processByCSVHeader processes CSV pieces with different headers separately, because a program gets only one header.
+// processByCSVHeader processes CSV chunks with different headers separately, because a program gets only one header.
 func (r *bundleRun) processByCSVHeader(chunks []sources.Chunk) error {
 	from := 0
 	for i, chunk := range chunks {
@@ -61,30 +72,34 @@ func (r *bundleRun) processByCSVHeader(chunks []sources.Chunk) error {
 	return r.runWithBisection(chunks[from:])
 }
 
-// tryRunChunks runs the steps over some of the bundle's pieces. It keeps the output and the counts only if the steps
+// tryRunChunks runs the steps over some of the bundle's chunks. It keeps the output and the counts only if the steps
 // succeed, or if they stop cleanly at a failed record.
 func (r *bundleRun) tryRunChunks(chunks []sources.Chunk) error {
-	tracker := &callTracker{callFailurePolicy: r.callFailurePolicy, locateRecord: func(c *userCodeStep, at processor.RecordPosition) (after, size int64) {
-		if c.plan != r.plan.GetRows()[0] {
-			return 0, 0
+	tracker := &callTracker{callFailurePolicy: r.callFailurePolicy}
+	tracker.locateRecord = func(step *userCodeStep, at processor.RecordPosition) (offset, size int64) {
+		if step.plan != r.plan.GetRows()[0] {
+			return 0, 0 // a later step's positions don't refer to the chunks
 		}
 		return r.locateRecord(chunks, at)
-	}}
+	}
 	tracker.skipsRetries = tracker.skipsRetries || r.isBisecting
+
 	subRun := r.newBundleRun(tracker.attachToContext(r.ctx), r.attempt, r.bundle)
 	subRun.attempt.AddToCounter = r.attempt.AddToCounter
 	subRun.attempt.EmitNote = r.attempt.EmitNote
 	err := subRun.runSteps(chunks)
 	r.succeededSteps |= tracker.succeededSteps
 	r.processStartupTime += tracker.processStartupTime
+
+	// If the run has stopped at a failed record, only the bytes before it count as processed.
 	size := totalChunkBytes(chunks)
 	if tracker.failedRecord != nil && !r.isLastTry {
 		size = tracker.failedRecord.offset
 		subRun.dropBadRecordsAfter(chunks, size)
 	}
 	switch stoppedAtOnce := tracker.failedRecord != nil && size == 0; {
-	// The very first record failed, so the later steps got no input. Ignore any error from them.
 	case stoppedAtOnce:
+		// The very first record failed, so the later steps got no input. Ignore any error from them.
 		subRun.output.Release()
 	case err != nil:
 		subRun.output.Release()
@@ -94,42 +109,48 @@ func (r *bundleRun) tryRunChunks(chunks []sources.Chunk) error {
 		r.hasPassedRecord = true
 		r.hasProcessedRecord.Store(true)
 	}
+
 	if tracker.failedRecord != nil {
 		r.failedRecord = tracker.failedRecord
-		tracker.failedRecord.offset = r.processedBytes + tracker.failedRecord.offset
+		r.failedRecord.offset += r.processedBytes // make it relative to the bundle
 	}
 	r.processedBytes += size
 	return nil
 }
 
-// runWithBisection runs the steps over pieces. If a record makes the steps fail, process finds the record by bisection and
-// dead-letters it. If the cause may be an outage, process instead ends the bundle at that record.
+// runWithBisection runs the steps over chunks. If a record makes the steps fail, it finds the record by bisection and
+// dead-letters it. If the cause may be an outage, it ends the bundle at that record instead.
 func (r *bundleRun) runWithBisection(chunks []sources.Chunk) error {
 	if r.failedRecord != nil && !r.isLastTry {
-		return nil
+		return nil // the bundle has ended at an earlier record
 	}
 	err := r.tryRunChunks(chunks)
 	if r.isLastTry {
 		err = retryRun(r.ctx, err, func() error { return r.tryRunChunks(chunks) })
 	}
+
+	// Search only if a single record may be the cause, and if that record could then be held or skipped.
 	call, isCall := errors.AsType[*callFailure](err)
 	failure, mayBeBadRecord := asRecordFailure(err, r.blameCrashOnRecord || isCall)
 	switch empty := totalChunkBytes(chunks) == 0; {
-	case !mayBeBadRecord, r.ctx.Err() != nil:
+	case !mayBeBadRecord, r.ctx.Err() != nil: // includes success
 		return err
-	case isCall && empty:
+	case isCall && empty: // there is no record to hold
 		return nil
 	case !isCall && (!r.maySkipBadRecords || empty || r.hasTooManyBadRecords()):
 		return err
 	}
+
 	first, second := bisectChunks(chunks, r.dialect)
 	if len(second) > 0 {
-		r.isBisecting = r.isBisecting || isCall && !r.isLastTry
+		r.isBisecting = r.isBisecting || (isCall && !r.isLastTry)
 		if err := r.runWithBisection(first); err != nil {
 			return err
 		}
 		return r.runWithBisection(second)
 	}
+
+	// One record is left, so it is the cause.
 	record := first[0]
 	if isCall {
 		r.failedRecord = call.toFailedRecord(r.processedBytes, totalChunkBytes(first))
@@ -146,11 +167,11 @@ func (r *bundleRun) runWithBisection(chunks []sources.Chunk) error {
 	return r.attempt.SkipBadRecord(format.NewBadRecord(record.DisplayName, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
 }
 
-// maxInitialBadRecords is how many records may fail before any record has succeeded. If more fail, the steps themselves are
-// assumed to be broken.
+// maxInitialBadRecords is how many records may fail before any record has succeeded. If more fail, the steps themselves
+// are assumed to be broken.
 const maxInitialBadRecords = 20
 
-// mergeSubRun moves the output and the counts of part, an execution over some of the pieces, into e.
+// mergeSubRun moves the output and the counts of a run over some of the chunks into r.
 func (r *bundleRun) mergeSubRun(subRun *bundleRun) {
 	r.output.MoveFrom(&subRun.output)
 	r.badRecords = append(r.badRecords, subRun.badRecords...)
@@ -165,8 +186,8 @@ func (r *bundleRun) mergeSubRun(subRun *bundleRun) {
 	}
 }
 
-// asRecordFailure reports whether err may have been caused by a record. If again is true, a crash of a step also counts;
-// see blamesCrashOnRecord.
+// asRecordFailure reports whether err may have been caused by a record. If blameCrashOnRecord is true, a crash of a
+// step also counts; see blamesCrashOnRecord.
 func asRecordFailure(err error, blameCrashOnRecord bool) (*processor.Failure, bool) {
 	failure, is := errors.AsType[*processor.Failure](err)
 	if !is {
@@ -181,7 +202,7 @@ func asRecordFailure(err error, blameCrashOnRecord bool) (*processor.Failure, bo
 	return failure, false
 }
 
-// bisectChunks cuts pieces in two, near the middle. The second half is empty if the pieces hold only one record.
+// bisectChunks cuts chunks in two, near the middle. The second half is empty if the chunks hold only one record.
 func bisectChunks(chunks []sources.Chunk, dialect *textreader.Dialect) (first, second []sources.Chunk) {
 	if n := len(chunks); n > 1 {
 		return chunks[:n/2], chunks[n/2:]
@@ -190,6 +211,8 @@ func bisectChunks(chunks []sources.Chunk, dialect *textreader.Dialect) (first, s
 	if len(chunk.MessageEnds) > 0 {
 		return bisectMessages(chunk)
 	}
+
+	// Find the first end of a record at or after the middle.
 	next := func(from int) int { return from + dialect.FirstRecordEnd(chunk.Text[from:], true) }
 	at := next(0)
 	for at < len(chunk.Text)/2 {
@@ -201,6 +224,7 @@ func bisectChunks(chunks []sources.Chunk, dialect *textreader.Dialect) (first, s
 			at = to
 		}
 	}
+
 	if at == 0 {
 		return chunks, nil
 	}
@@ -208,25 +232,32 @@ func bisectChunks(chunks []sources.Chunk, dialect *textreader.Dialect) (first, s
 	return []sources.Chunk{head}, []sources.Chunk{tail}
 }
 
-// runSteps runs the steps over pieces.
-func (r *bundleRun) runSteps(chunks []sources.Chunk) (err error) {
+// runSteps runs the row steps over chunks, and then the partial aggregation if the plan has one.
+func (r *bundleRun) runSteps(chunks []sources.Chunk) error {
 	if r.plan.GetWindow() != nil {
-		if err = r.runWindowed(chunks); err == nil {
-			err = r.countNullTimeRows()
+		if err := r.runWindowed(chunks); err != nil {
+			return err
 		}
-	} else {
-		err = chain.Run(r.ctx, r.attempt, r.rowSteps, r.chunksAsInput(chunks), &r.output)
-	}
-	if err != nil || len(r.partialAggSteps) == 0 {
+		if err := r.countNullTimeRows(); err != nil {
+			return err
+		}
+	} else if err := chain.Run(r.ctx, r.attempt, r.rowSteps, r.chunksAsInput(chunks), &r.output); err != nil {
 		return err
 	}
+	if len(r.partialAggSteps) == 0 {
+		return nil
+	}
+
 	rows := r.output
 	defer rows.Release()
 	r.output = sink.EpochResults{}
-	if err = r.runChain(r.ctx, r.attempt, r.partialAggSteps, iterateBatches(rows.Records), &r.output); err == nil && hasHoppingWindows(r.plan) {
+	if err := r.runChain(r.ctx, r.attempt, r.partialAggSteps, iterateBatches(rows.Records), &r.output); err != nil {
+		return err
+	}
+	if hasHoppingWindows(r.plan) {
 		r.output.Records = dropClosedHoppingWindows(r.output.Records, max(r.lateBefore, r.minWindowStart))
 	}
-	return err
+	return nil
 }
 
 // runWindowed runs the steps of a windowed stream, and drops the late rows. Each fragment has its own watermark, so the
@@ -244,6 +275,7 @@ func (r *bundleRun) runWindowed(chunks []sources.Chunk) error {
 		attempt.ReportRead = func(int64, int64) {}
 		attempt.SkipBadRecord = func(*processor.BadRecord) error { return nil }
 	}
+
 	for _, chunks := range fragments {
 		var output sink.EpochResults
 		if err := r.runRowSteps(&attempt, chunks, &output); err != nil {
@@ -257,9 +289,8 @@ func (r *bundleRun) runWindowed(chunks []sources.Chunk) error {
 	return nil
 }
 
-// tryRunFragmentsTogether runs the steps once for all fragments, and uses each fragment's record count to assign the output
-// rows to it. This works only if every record yields a row. Otherwise tryRunFragmentsTogether adds no rows and returns
-// false.
+// tryRunFragmentsTogether runs the steps once for all fragments, and uses each fragment's record count to assign the
+// output rows to it. This works only if every record yields a row. Otherwise it adds no rows and returns false.
 func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (succeeded bool, err error) {
 	counts := make([]int64, len(fragments))
 	total := int64(0)
@@ -273,11 +304,14 @@ func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (succee
 		}
 		total += counts[i]
 	}
+
 	var output sink.EpochResults
 	defer output.Release()
-	if err := chain.Run(r.ctx, r.attempt, r.rowSteps, r.chunksAsInput(slices.Concat(fragments...)), &output); err != nil || output.RecordCount() != total {
+	in := r.chunksAsInput(slices.Concat(fragments...))
+	if err := chain.Run(r.ctx, r.attempt, r.rowSteps, in, &output); err != nil || output.RecordCount() != total {
 		return false, err
 	}
+
 	for i, chunks := range fragments {
 		var own []arrow.RecordBatch
 		own, output.Records = splitBatchesAtRow(output.Records, counts[i])
@@ -288,7 +322,7 @@ func (r *bundleRun) tryRunFragmentsTogether(fragments [][]sources.Chunk) (succee
 	return true, nil
 }
 
-// groupByFragment groups pieces by fragment, and keeps their order within each.
+// groupByFragment groups chunks by fragment, and keeps their order within each.
 func groupByFragment(chunks []sources.Chunk) (fragments [][]sources.Chunk) {
 	grouped := map[string][]sources.Chunk{}
 	for _, chunk := range chunks {
@@ -315,7 +349,7 @@ func splitBatchesAtRow(batches []arrow.RecordBatch, rows int64) (first, rest []a
 	return first, nil
 }
 
-// chunksAsInput wraps pieces as the input of the first step.
+// chunksAsInput wraps chunks as the input of the first step.
 func (r *bundleRun) chunksAsInput(chunks []sources.Chunk) processor.Input {
 	in := r.inputTemplate
 	for _, chunk := range chunks {
@@ -324,7 +358,8 @@ func (r *bundleRun) chunksAsInput(chunks []sources.Chunk) processor.Input {
 			continue
 		}
 		in.Parts = append(in.Parts, processor.Part{
-			Name: chunk.DisplayName, UserPath: chunk.DisplayName, HivePartitionPath: r.partitionFolders(chunk), Offset: chunk.From, EstimatedBytes: int64(len(chunk.Text)), CSVHeaderNames: chunk.Columns,
+			Name: chunk.DisplayName, UserPath: chunk.DisplayName, HivePartitionPath: r.partitionFolders(chunk),
+			Offset: chunk.From, EstimatedBytes: int64(len(chunk.Text)), CSVHeaderNames: chunk.Columns,
 			OpenText: func(context.Context) (io.ReadCloser, error) {
 				text, err := source.NewUTF8Reader(bytes.NewReader(chunk.Text), r.job.GetSpec().GetSource())
 				return io.NopCloser(text), err
@@ -334,14 +369,13 @@ func (r *bundleRun) chunksAsInput(chunks []sources.Chunk) processor.Input {
 	return in
 }
 
-// partitionFolders returns the folder path from which a piece of a file gets its partition columns, such as year=2026.
+// partitionFolders returns the folder path from which a chunk of a file gets its partition columns, such as year=2026.
 func (r *bundleRun) partitionFolders(chunk sources.Chunk) string {
 	return source.HivePartitionPath(r.job.GetSpec().GetSource(), &workpb.Fragment{Name: chunk.DisplayName})
 }
 
-// checkPartitionFolders fails if the value in a new partition folder's name doesn't fit the column's type. Every record in
-// that folder would be dead-lettered as bad. It is better to stop the stream, so that an updated job can process the
-// records.
+// checkPartitionFolders fails if the value in a new partition folder's name doesn't fit the column's type. Every record
+// in that folder would be dead-lettered as bad. It is better to stop, so that an updated job can process them.
 func (r *bundleRun) checkPartitionFolders() error {
 	for _, c := range r.plan.GetFolders() {
 		column := textreader.Column{Name: c.GetName(), Type: c.GetType(), IsTypeInferred: c.GetGuessed()}
@@ -369,16 +403,16 @@ func (st *statelessSteps) runChain(
 	return chain.Run(ctx, &quiet, steps, in, to)
 }
 
-// addOnTimeRows moves the rows that belong to open windows into the answer, and counts the other rows as late. It also
-// records the highest event time. The last two columns of each batch must be the event time and the window's
-// start.
+// addOnTimeRows moves the rows that belong to open windows into the result, and counts the other rows as late. It also
+// records the highest event time. A batch's last two columns must be the event time and the window's start.
 func (r *bundleRun) addOnTimeRows(chunk *sources.Chunk, batches []arrow.RecordBatch) (err error) {
 	var onTime []arrow.RecordBatch
 	for _, batch := range batches {
 		times := batch.Column(int(batch.NumCols()) - 2)
 		r.recordMaxEventTime(chunk.Fragment, times)
 		starts, _ := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
-		from := int64(0)
+
+		from := int64(0) // the first row after the last dropped one
 		for i := range batch.NumRows() {
 			if times.IsNull(int(i)) {
 				continue
@@ -399,6 +433,7 @@ func (r *bundleRun) addOnTimeRows(chunk *sources.Chunk, batches []arrow.RecordBa
 			}
 			from = i + 1
 		}
+
 		if from == 0 {
 			onTime = append(onTime, batch)
 			continue
@@ -431,8 +466,10 @@ func (r *bundleRun) countNullTimeRows() error {
 			rows.Records = append(rows.Records, picked)
 		}
 	}
+
 	if !rows.IsEmpty() && len(r.partialAggSteps) > 0 {
-		if err := r.runChain(r.ctx, r.silentAttempt(), r.partialAggSteps, iterateBatches(rows.Records), &passed); err != nil || passed.RecordCount() == 0 {
+		err := r.runChain(r.ctx, r.silentAttempt(), r.partialAggSteps, iterateBatches(rows.Records), &passed)
+		if err != nil || passed.RecordCount() == 0 {
 			return err
 		}
 	}
@@ -459,7 +496,7 @@ func (r *bundleRun) deadLetterLateRow(chunk *sources.Chunk, row arrow.RecordBatc
 	if !r.job.GetSpec().GetFollow().GetKeepLate() {
 		return nil
 	}
-	n := int(row.NumCols()) - 2
+	n := int(row.NumCols()) - 2 // without the event time and the window's start
 	record := array.NewRecordBatch(arrow.NewSchema(row.Schema().Fields()[:n], nil), row.Columns()[:n], 1)
 	defer record.Release()
 	text := format.FormatRowAsJSON(record, 0)

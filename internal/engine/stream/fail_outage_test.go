@@ -29,8 +29,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// outageFixture is a test fixture that runs a stream of numbers in virtual time. The stream's step calls a service that is
-// sometimes down. The service also always refuses certain "poison" records.
+// outageFixture is a test fixture that runs a stream of numbers in virtual time. The stream's step calls a service that
+// is sometimes down. The service also always refuses certain "poison" records.
 type outageFixture struct {
 	executorFixture
 	records  int
@@ -317,8 +317,8 @@ func TestOutage_ZeroRetriesDisablesProbing(t *testing.T) {
 	}
 }
 
-// The job allows only one bad record, so the second would fail it. A retry would start at the sink's committed offsets, past
-// the first bad record. So the first record's dead letter must be saved before that can happen.
+// The job allows only one bad record, so the second would fail it. A retry would start at the sink's committed offsets,
+// past the first bad record. So the first record's dead letter must be saved before that can happen.
 func TestDeadLetters_SavedBeforeLimitCanBeExceeded(t *testing.T) {
 	n := &outageFixture{records: 10, arrives: every(time.Second / 2), poison: []int{3, 5}, length: time.Minute}
 	n.spec = &pb.JobSpec{Retries: new(uint32(0)), Limits: &pb.Limits{MaxBad: &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: 1}}}}

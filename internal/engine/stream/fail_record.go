@@ -14,10 +14,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
+// This file finds out for which record a call to a user's program or function has failed, so that the driver can hold
+// that record for a retry (fail_outage.go). There are two ways:
+//
+//   - If the first step reports the record's position, callTracker stops the run there, and keeps the output so far.
+//   - Otherwise the run fails with a callFailure, and the caller finds the record by bisecting the input.
+
 // failedRecord identifies a record within a bundle for which every call has failed.
 type failedRecord struct {
 	offset, length int64 // the record's offset in the bundle and its length, in bytes
-	stepIndex      int   // the number of the step that failed; see queue.StepSet
+	stepIndex      int   // the step that failed; see queue.StepSet
 	reason         string
 }
 
@@ -50,17 +56,17 @@ type callFailurePolicy struct {
 	skipsRetries       bool // failed calls are not retried within the run
 }
 
+// failurePolicyForEntry returns the policy for the next run of a queue entry.
 func failurePolicyForEntry[T any](q *queue.Queue[T], e *queue.Entry[T], holds bool) callFailurePolicy {
 	return callFailurePolicy{holdsFailedRecords: holds, isLastTry: e.RunKind == queue.LastTry, skipsRetries: q.ShouldSkipRetries(e)}
 }
 
-// callTracker tracks the calls to users' programs and functions during one run of a chain of steps. The steps get the
-// watch from their context.
+// callTracker tracks the calls to users' programs and functions during one run of a chain of steps. The steps receive
+// it through their context.
 type callTracker struct {
 	callFailurePolicy
-	// locateRecord returns the offset and the size of a failed record in the chain's input. The size is 0 if it can't find
-	// the record.
-	locateRecord func(*userCodeStep, processor.RecordPosition) (after, size int64)
+	// locateRecord returns the offset and the size of a failed record in the chain's input, or a size of 0 if unknown.
+	locateRecord func(*userCodeStep, processor.RecordPosition) (offset, size int64)
 
 	lock               sync.Mutex
 	succeededSteps     queue.StepSet
@@ -74,13 +80,13 @@ func (t *callTracker) attachToContext(ctx context.Context) context.Context {
 	return context.WithValue(ctx, callTrackerKey{}, t)
 }
 
-// handleFailedRecord handles a record for which every call has failed. If the record can be located in the input, the run
-// stops at that record and keeps the results so far. That way no successful call has to be repeated.
+// handleFailedRecord handles a record for which every call has failed. If the record can be located in the input, the
+// run stops at that record and keeps the results so far. That way no successful call has to be repeated.
 func (t *callTracker) handleFailedRecord(step *userCodeStep, at processor.RecordPosition, failure *processor.Failure) error {
 	t.lock.Lock()
 	defer t.lock.Unlock()
 	f := &callFailure{Failure: failure, stepIndex: step.stepIndex()}
-	if t.isLastTry {
+	if t.isLastTry { // let the step dead-letter the record
 		t.failedRecord = f.toFailedRecord(0, 0)
 		return nil
 	}
@@ -102,8 +108,7 @@ func (t *callTracker) recordStepRun(step *userCodeStep, succeeded bool, startupT
 	}
 }
 
-// mayBeOutage reports whether a failure may be temporary, so that the step could succeed later with the same
-// records.
+// mayBeOutage reports whether a failure may be temporary, so that the same records could succeed later.
 func mayBeOutage(f *processor.Failure) bool {
 	return f.Class == pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || f.Class == pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL
 }
@@ -112,7 +117,7 @@ func mayBeOutage(f *processor.Failure) bool {
 // returns the last error. The pauses are always short, because the stream holds the records if the retries fail.
 func retryRun(ctx context.Context, err error, run func() error) error {
 	first, is := errors.AsType[*callFailure](err)
-	if !is || first.calls == nil {
+	if !is || first.calls == nil { // not a failure of the whole run
 		return err
 	}
 	for retry := 1; retry <= first.calls.Policy().MaxRetries && errors.As(err, new(*callFailure)); retry++ {
@@ -127,14 +132,17 @@ func retryRun(ctx context.Context, err error, run func() error) error {
 	return err
 }
 
-// locateRecord finds the record that the first step has marked, and returns its offset within pieces and its size, in
-// bytes. Both are 0 if the record can't be identified with certainty.
+// locateRecord finds the record at a position that the first step has reported, and returns its offset within the
+// chunks and its size, in bytes. Both are 0 if the record can't be identified with certainty.
 func (r *bundleRun) locateRecord(chunks []sources.Chunk, at processor.RecordPosition) (offset, size int64) {
 	containsRecord := chunkContainsOffset(at.File, at.Offset)
 	i := slices.IndexFunc(chunks, containsRecord)
-	if i < 0 || slices.ContainsFunc(chunks[i+1:], containsRecord) || r.job.GetSpec().GetSource().GetEncoding() != "" {
+	isTranscoded := r.job.GetSpec().GetSource().GetEncoding() != "" // the step's offsets then refer to other bytes
+	if i < 0 || slices.ContainsFunc(chunks[i+1:], containsRecord) || isTranscoded {
 		return 0, 0
 	}
+
+	// A position is a message's offset in a topic, or a byte offset in a file. Only one of the loops applies.
 	chunk := chunks[i]
 	before := totalChunkBytes(chunks[:i])
 	for _, end := range chunk.MessageEnds {
@@ -153,17 +161,14 @@ func (r *bundleRun) locateRecord(chunks []sources.Chunk, at processor.RecordPosi
 	return 0, 0
 }
 
-// dropBadRecordsAfter drops the reports of bad records that lie beyond the first n bytes of pieces. The parser runs ahead
-// of the calls, so it may have reported records past the point where the run stopped. The next run reports them
-// again.
+// dropBadRecordsAfter drops the reports of bad records that lie beyond the first n bytes of chunks. The parser runs
+// ahead of the calls, so it may have reported records past the stop. The next run reports them again.
 func (r *bundleRun) dropBadRecordsAfter(chunks []sources.Chunk, n int64) {
 	_, rest := splitChunksAt(chunks, n)
 	found := len(r.badRecords)
-	r.badRecords = slices.DeleteFunc(
-		r.badRecords, func(bad *processor.BadRecord) bool {
-			return slices.ContainsFunc(rest, chunkContainsOffset(bad.File, bad.Offset))
-		},
-	)
+	r.badRecords = slices.DeleteFunc(r.badRecords, func(bad *processor.BadRecord) bool {
+		return slices.ContainsFunc(rest, chunkContainsOffset(bad.File, bad.Offset))
+	})
 	r.recordCount = max(r.recordCount-int64(found-len(r.badRecords)), 0)
 	r.inputBytes = n
 }
@@ -174,7 +179,7 @@ func chunkContainsOffset(file string, offset int64) func(sources.Chunk) bool {
 	}
 }
 
-// totalChunkBytes returns the total size of the pieces in bytes.
+// totalChunkBytes returns the total size of the chunks in bytes.
 func totalChunkBytes(chunks []sources.Chunk) (n int64) {
 	for _, chunk := range chunks {
 		n += int64(len(chunk.Text))
@@ -182,17 +187,18 @@ func totalChunkBytes(chunks []sources.Chunk) (n int64) {
 	return n
 }
 
-// splitChunksAt cuts pieces in two after n bytes, which must be the end of a record. A side without any text is nil.
+// splitChunksAt cuts chunks in two after n bytes, which must be the end of a record. A side without any text is nil.
 func splitChunksAt(chunks []sources.Chunk, n int64) (head, tail []sources.Chunk) {
 	if n == 0 {
 		return nil, chunks
 	}
 	for i, chunk := range chunks {
-		if size := int64(len(chunk.Text)); n >= size {
+		switch size := int64(len(chunk.Text)); {
+		case n >= size:
 			n -= size
-		} else if n == 0 {
+		case n == 0:
 			return chunks[:i:i], chunks[i:]
-		} else {
+		default:
 			first, second := chunk.SplitAtByte(int(n))
 			return append(chunks[:i:i], first), append([]sources.Chunk{second}, chunks[i+1:]...)
 		}

@@ -44,8 +44,8 @@ func (r record) line() string {
 	return fmt.Sprintf(`{"ts":"%s","pad":"x","key":"%s"}`+"\n", time.Unix(int64(r.at), 0).UTC().Format("2006-01-02 15:04:05"), r.key)
 }
 
-// replayableSource is a test source that acts like a Kafka topic. It can be read again from any position, and divides the
-// records into different pieces each time.
+// replayableSource is a test source that acts like a Kafka topic. It can be read again from any position, and divides
+// the records into different chunks each time.
 type replayableSource struct {
 	fragments map[string][]record
 	sample    []byte // if set, Sample returns this instead of the first records
@@ -209,7 +209,7 @@ func newLeaseRunner(t testing.TB, job *workpb.JobContext, query string, follow *
 	return p
 }
 
-// planStream plans a query over an endless JSON input, and returns a function that makes the stream's step.
+// planStream plans a query over an unbounded JSON input, and returns a function that makes the stream's step.
 func planStream(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
 	engine := sql.NewEngine(sql.Options{MinIdleInstances: stream.SQLEngineInstances})
 	t.Cleanup(func() { engine.Close() })

@@ -11,12 +11,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// ExecutorFault decides what an executor does with a bundle: how long it delays the answer, and whether the executor is then
-// lost.
+// ExecutorFault decides what an executor does with a bundle: how long it delays the result, and whether the executor is
+// then lost.
 type ExecutorFault func() (delay time.Duration, lost bool)
 
-// WithSimulatedExecutors appends the step last to a stream's stateless steps, and gives the stream one simulated executor per
-// Fate. The executors join once a checkpoint exists. A lost executor joins again.
+// WithSimulatedExecutors appends the step last to a stream's stateless steps, and gives the stream one simulated
+// executor per ExecutorFault. The executors join once a checkpoint exists. A lost executor joins again.
 func WithSimulatedExecutors(of processor.Step, last processor.Step, fates ...ExecutorFault) processor.Step {
 	s, _ := of.(*streamStep)
 	s.plan = proto.CloneOf(s.plan)

@@ -44,7 +44,7 @@ type jobSequence struct {
 
 // next runs one job and returns its results, sorted, as in "a=1 b=2".
 func (r *jobSequence) next(query string, from sources.Source) string {
-	// Set a delay, so that pieces that arrive at the same virtual time go into one epoch.
+	// Set a delay, so that chunks that arrive at the same virtual time go into one epoch.
 	job := &workpb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
 	if r.jobs++; r.jobs > 1 {
 		job.WriterId = "job0"
@@ -78,8 +78,8 @@ func (r *jobSequence) next(query string, from sources.Source) string {
 	return strings.Join(results, " ")
 }
 
-// scriptedSource is a scripted source for tests in virtual time. Each entry of the script is one epoch, and maps fragments
-// to their new text.
+// scriptedSource is a scripted source for tests in virtual time. Each entry of the script is one epoch, and maps
+// fragments to their new text.
 type scriptedSource struct {
 	replayableSource
 	epochs []map[string]string

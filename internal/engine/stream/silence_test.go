@@ -29,13 +29,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// stateSnapshotWriter is a connection that delivers no data during a given period.
-type stateSnapshotWriter struct {
+// stallingConn is a connection that delivers no data during a given period.
+type stallingConn struct {
 	net.Conn
 	from, to time.Time
 }
 
-func (f stateSnapshotWriter) Read(p []byte) (int, error) {
+func (f stallingConn) Read(p []byte) (int, error) {
 	n, err := f.Conn.Read(p)
 	if now := time.Now(); now.After(f.from) && now.Before(f.to) {
 		time.Sleep(f.to.Sub(now))
@@ -89,7 +89,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 		if err != nil || address != cluster.ListenAddrs()[0] {
 			return conn, err
 		}
-		return stateSnapshotWriter{conn, start.Add(17500 * time.Millisecond), start.Add(26500 * time.Millisecond)}, nil
+		return stallingConn{conn, start.Add(17500 * time.Millisecond), start.Add(26500 * time.Millisecond)}, nil
 	}
 	producer, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.Dialer(network.DialContext), kgo.RecordPartitioner(kgo.ManualPartitioner()))
 	if err != nil {

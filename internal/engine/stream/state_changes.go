@@ -15,6 +15,10 @@ import (
 // changes until that result is computed, which normally happens after each epoch. In a dry run, each result is
 // computed only once: when the group's window closes, or when the input ends. Checkpoints record the pending
 // groups, so that no change is lost after a crash.
+//
+// If the state is in the DuckDB table `kept`, a second table, `touched`, lists the keys of the pending groups. Its
+// contents are valid only while hasPendingGroups is true. If the state is in groupIndex, the index tracks them itself.
+// A query without group keys has a single group, for which hasPendingGroups is enough.
 
 // finalizePendingGroups computes the results of the groups that have changed since their last result.
 func (l *leasedDriver) finalizePendingGroups() error {
@@ -24,8 +28,8 @@ func (l *leasedDriver) finalizePendingGroups() error {
 	return l.finalizeGroups(l.state.takePendingGroups(l.ctx))
 }
 
-// takePendingGroups streams the state rows of the groups that have changed since their last result. These groups then no
-// longer count as pending.
+// takePendingGroups streams the state rows of the groups that have changed since their last result. These groups then
+// no longer count as pending.
 func (s *queryState) takePendingGroups(ctx context.Context) processor.Records {
 	s.hasPendingGroups = false
 	if s.groupIndex != nil {
@@ -46,8 +50,8 @@ func (l *leasedDriver) commitPendingGroups() error {
 	return l.commitResults()
 }
 
-// groupKeyColumns returns the columns that identify a group. If the state holds whole records instead of partial aggregates,
-// it returns only the window column, so each window counts as one group.
+// groupKeyColumns returns the columns that identify a group. If the state holds whole records instead of partial
+// aggregates, it returns only the window column, so each window counts as one group.
 func (s *queryState) groupKeyColumns() []*workpb.Column {
 	columns := s.plan.GetKept()
 	if s.plan.GetCombine() == nil {
@@ -56,8 +60,8 @@ func (s *queryState) groupKeyColumns() []*workpb.Column {
 	return columns[:s.plan.GetKeys()]
 }
 
-// beginTrackingPending empties the table `touched`, which lists the keys of changed groups. It does nothing if there are
-// still pending groups.
+// beginTrackingPending sets hasPendingGroups. If it was false, the list of pending groups is left over from results
+// that are now written, and is cleared.
 func (s *queryState) beginTrackingPending(ctx context.Context) error {
 	begun := s.hasPendingGroups
 	s.hasPendingGroups = true
@@ -71,11 +75,14 @@ func (s *queryState) beginTrackingPending(ctx context.Context) error {
 	return s.db.Exec(ctx, "CREATE OR REPLACE TABLE touched ("+duckdb.ColumnDefinitionsSQL(s.groupKeyColumns())+")")
 }
 
-// markGroupsPending marks the groups that the new rows belong to as pending. It isn't needed for a state in keyed.Groups,
-// which marks the groups when rows are added.
+// markGroupsPending marks the groups of the new rows as pending. If the state is in groupIndex, it only sets
+// hasPendingGroups, because the index marks the groups when the rows are added.
 func (s *queryState) markGroupsPending(ctx context.Context, rows processor.Records) error {
-	if err := s.beginTrackingPending(ctx); err != nil || len(s.groupKeyColumns()) == 0 || s.groupIndex != nil {
+	if err := s.beginTrackingPending(ctx); err != nil {
 		return err
+	}
+	if len(s.groupKeyColumns()) == 0 || s.groupIndex != nil {
+		return nil
 	}
 	return s.insertRows(ctx, "touched", s.groupKeyColumns(), rows)
 }
@@ -99,10 +106,11 @@ const (
 	joinWrittenGroups = "ANTI"
 )
 
-// pendingJoinClause returns a FROM clause that selects the rows of the pending groups (joinPendingGroups), or of the others (joinWrittenGroups).
+// pendingJoinClause returns a FROM clause that selects the rows of the pending groups (joinPendingGroups), or of the
+// others (joinWrittenGroups).
 func (s *queryState) pendingJoinClause(join string) string {
 	if len(s.groupKeyColumns()) == 0 {
-		return fmt.Sprintf("FROM (FROM kept WHERE %t)", join == joinPendingGroups)
+		return fmt.Sprintf("FROM (FROM kept WHERE %t)", join == joinPendingGroups) // the only group is pending
 	}
 	var same []string
 	for _, c := range s.groupKeyColumns() {

@@ -15,6 +15,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file implements DISTINCT for a stream. The executors append a binary key to each row. The driver remembers the
+// keys that it has seen, and lets only the first row of each key pass to the later steps. To bound the memory, each key
+// belongs to a window, and is forgotten when that window closes.
+
 // hasGroups reports whether the stream's state includes GROUP BY groups, rather than only the keys of a DISTINCT.
 func (d *driver) hasGroups() bool { return len(d.plan.GetMerge()) > 0 }
 
@@ -47,7 +51,9 @@ func (l *leasedDriver) addRowsToState(rows []arrow.RecordBatch) error {
 
 // dedupeRows returns the rows whose keys are new, and remembers these keys.
 func (d *driver) dedupeRows(batches []arrow.RecordBatch) (newRows sink.EpochResults, _ error) {
-	d.state.distinctKeys.DropWindowsBefore(int64(d.WindowsClosedBefore)) // forget the keys of closed windows, whose new rows are late anyway
+	// Forget the keys of closed windows, whose new rows are late anyway.
+	d.state.distinctKeys.DropWindowsBefore(int64(d.WindowsClosedBefore))
+
 	// If the DISTINCT has an ORDER BY, a key is remembered for as long as the allowed lateness. Otherwise the
 	// window is part of the key.
 	retentionMicros := d.watermarks.AllowedLateness.Microseconds()
@@ -56,6 +62,7 @@ func (d *driver) dedupeRows(batches []arrow.RecordBatch) (newRows sink.EpochResu
 		if keys == nil || starts == nil {
 			return newRows, processor.Fatal("the rows of a DISTINCT have no key: %v", batch.Schema())
 		}
+
 		var ranges [][2]int64
 		for i := range batch.NumRows() {
 			start := int64(groupstate.NoWindow)
@@ -75,20 +82,21 @@ func (d *driver) dedupeRows(batches []arrow.RecordBatch) (newRows sink.EpochResu
 		}
 		newRows.Records = append(newRows.Records, picked)
 	}
-	// Don't fail if the state also has keyed.Groups, because these free their memory at their next change.
-	if !d.state.updateMemoryUsage() && d.state.groupIndex == nil {
+
+	// If the state also has a group index, don't fail, because the index moves to DuckDB at its next change.
+	if fits := d.state.updateMemoryUsage(); !fits && d.state.groupIndex == nil {
 		return newRows, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
 			"as in ORDER BY ts with --late 10m, or raise --max-memory", d.state.distinctKeys.Size().Rows)
 	}
 	return newRows, nil
 }
 
-// distinctKeyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They are
-// nil if the batch lacks them.
+// distinctKeyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They
+// are nil if the batch lacks them.
 func (d *driver) distinctKeyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
 	at := int(batch.NumCols()) - 2
 	if d.plan.GetWindow() != nil {
-		at -= 2
+		at -= 2 // the event time and the start of the stream's window come last
 	}
 	if at >= 0 {
 		keys, _ = batch.Column(at).(*array.Binary)
@@ -97,7 +105,7 @@ func (d *driver) distinctKeyColumns(batch arrow.RecordBatch) (keys *array.Binary
 	return keys, starts
 }
 
-// addRowToRanges adds a row number to a sorted list of half-open ranges. The row must come after all ranges in the list.
+// addRowToRanges adds a row number to a sorted list of half-open ranges. The row must come after all of them.
 func addRowToRanges(ranges [][2]int64, row int64) [][2]int64 {
 	if len(ranges) == 0 || ranges[len(ranges)-1][1] < row {
 		ranges = append(ranges, [2]int64{row, row})
@@ -142,9 +150,11 @@ func (l *leasedDriver) runPostDistinctSteps(rows []arrow.RecordBatch, to *sink.E
 	return l.runIsolatingBadRows(l.plan.GetDistinct().GetRows(), l.postDistinctSteps, rows, to)
 }
 
-// runIsolatingBadRows runs steps that come after the state, and treat each row alone. If a row makes them fail, it finds the row
-// by bisection and dead-letters it.
-func (l *leasedDriver) runIsolatingBadRows(steps []*workpb.Step, prepared []chain.PreparedStep, rows []arrow.RecordBatch, to *sink.EpochResults) error {
+// runIsolatingBadRows runs steps that come after the state, and that process each row independently. If a row makes
+// them fail, it finds the row by bisection and dead-letters it.
+func (l *leasedDriver) runIsolatingBadRows(
+	steps []*workpb.Step, prepared []chain.PreparedStep, rows []arrow.RecordBatch, to *sink.EpochResults,
+) error {
 	var output sink.EpochResults
 	defer output.Release()
 	err := l.runPostStateSteps(steps, prepared, iterateBatches(rows), &output)
@@ -152,14 +162,19 @@ func (l *leasedDriver) runIsolatingBadRows(steps []*workpb.Step, prepared []chai
 		to.MoveFrom(&output)
 		return nil
 	}
+
 	failure, mayBeBadRow := asRecordFailure(err, l.attempt.AttemptNumber > 1)
 	if !mayBeBadRow || !l.attempt.MaySkipBadRecords || l.ctx.Err() != nil {
 		return err
 	}
-	if n := rows[0].NumRows(); len(rows) == 1 && n == 1 {
+
+	n := rows[0].NumRows()
+	if len(rows) == 1 && n == 1 {
 		reason, _, _ := strings.Cut(failure.Error(), "\n") // keep only the first line, to drop the query's text
 		return l.attempt.SkipBadRecord(format.NewBadRecord("", -1, rowTextWithoutKeys(rows[0]), reason))
-	} else if len(rows) == 1 {
+	}
+
+	if len(rows) == 1 {
 		rows = []arrow.RecordBatch{rows[0].NewSlice(0, n/2), rows[0].NewSlice(n/2, n)}
 		defer rows[0].Release()
 		defer rows[1].Release()

@@ -23,8 +23,8 @@ import (
 // lists the new columns, and ends. The next driver and its executors plan their steps again for these columns. The
 // coordinator keeps the original plan.
 
-// allowsSchemaEvolution reports whether the stream accepts new columns. A stream that writes CSV files doesn't, because all files
-// of a folder need the same header.
+// allowsSchemaEvolution reports whether the stream accepts new columns. A stream that writes CSV files doesn't, because
+// all files of a folder need the same header.
 func (d *driver) allowsSchemaEvolution() bool {
 	return len(d.plan.GetKept()) == 0 && d.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
 }
@@ -47,8 +47,8 @@ func (s *streamStep) planForColumns(ctx context.Context, columns []*workpb.Colum
 	return plan, job, nil
 }
 
-// newDriverForCheckpoint returns a driver whose plan matches the input columns recorded in a checkpoint. The checkpoint may be
-// nil. A job's first lease always uses the job's own plan, because its checkpoint comes from another job.
+// newDriverForCheckpoint returns a driver whose plan matches the input columns recorded in a checkpoint. The checkpoint
+// may be nil. A job's first lease always uses the job's own plan, because its checkpoint comes from another job.
 func (s *streamStep) newDriverForCheckpoint(ctx context.Context, a *processor.Attempt, from *checkpointReader) (*driver, error) {
 	var columns []*workpb.Column
 	if from != nil && a.StartPosition > 0 {
@@ -64,7 +64,7 @@ func (s *streamStep) newDriverForCheckpoint(ctx context.Context, a *processor.At
 	return d, nil
 }
 
-// asSchemaChange examines the error with which a source has stopped. If the source needs new columns, growth returns these
+// asSchemaChange examines the error with which a source has stopped. If the source needs new columns, it returns these
 // columns. It returns any other error unchanged.
 func asSchemaChange(err error) ([]*workpb.Column, error) {
 	if change, is := errors.AsType[*sources.SchemaChangeError](err); is {
@@ -73,17 +73,18 @@ func asSchemaChange(err error) ([]*workpb.Column, error) {
 	return nil, err
 }
 
-// canEvolveSchema reports whether the driver has finished the records that precede a new schema, and so can switch to new
-// columns. The argument is the number of bytes in the buffer. Records that are held during an outage are left to
-// the next driver, because only later records can show whether the outage is over.
+// canEvolveSchema reports whether the driver has finished the records that precede a new schema, and so can switch to
+// new columns. Records that are held during an outage are left to the next driver, because only later records can show
+// whether the outage is over.
 func (l *leasedDriver) canEvolveSchema(bufferedBytes int64) bool {
 	q := l.pool.queue
-	return q.Len() == 0 && bufferedBytes == 0 || q.Outage().HeldRecords > 0 && q.ReadyCount() == 0
+	isCaughtUp := q.Len() == 0 && bufferedBytes == 0
+	return isCaughtUp || (q.Outage().HeldRecords > 0 && q.ReadyCount() == 0)
 }
 
-// beginSchemaEvolution makes this lease the driver's last, and tells the user which columns change.
+// beginSchemaEvolution makes this lease the driver's last, and notifies the user which columns change.
 func (l *leasedDriver) beginSchemaEvolution(columns []*workpb.Column) {
-	const maxNoteBytes = 1000 // in bytes
+	const maxNoteBytes = 1000
 	var changed []string
 	for _, c := range columns {
 		if format.FindColumn(l.job.GetPlan().GetColumns(), c.GetName()).GetType() != c.GetType() {
@@ -95,7 +96,7 @@ func (l *leasedDriver) beginSchemaEvolution(columns []*workpb.Column) {
 	l.logAndSaveNote(note.SchemaChanged.New("columns", protocol.Truncate(strings.Join(changed, ", "), maxNoteBytes)))
 }
 
-// logAndSaveNote shows a note at once, and keeps it for the job's summary.
+// logAndSaveNote logs a note at once, and keeps it for the job's summary.
 func (l *leasedDriver) logAndSaveNote(n *pb.Note) {
 	if l.attempt.EmitNote != nil {
 		l.attempt.EmitNote(n)
@@ -103,8 +104,8 @@ func (l *leasedDriver) logAndSaveNote(n *pb.Note) {
 	l.logNote(n)
 }
 
-// rebuildForColumns rebuilds an executor's steps if the driver's input columns have changed. It must not be called while a bundle
-// is running.
+// rebuildForColumns rebuilds an executor's steps if the driver's input columns have changed. It must not be called
+// while a bundle is running.
 func (srv *executorServer) rebuildForColumns(ctx context.Context, columns []*workpb.Column) (err error) {
 	if slices.EqualFunc(srv.evolvedColumns, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {
 		return nil

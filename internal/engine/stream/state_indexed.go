@@ -13,9 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/groupstate"
 )
 
-// A stream of changes looks up the changed groups in every epoch. With the state in a DuckDB table, each lookup
-// scans the whole table. So a large state is moved into keyed.Groups, an in-memory index. If the state outgrows
-// its memory allowance, it moves back into the table, which can spill to disk.
+// A stream of changes, which writes a group's result whenever it changes, looks up the changed groups in every epoch.
+// With the state in a DuckDB table, each lookup scans the whole table. So a large state is moved into groupIndex, an
+// in-memory index. It moves back into the table, which can spill to disk, if it outgrows its memory budget or if epochs
+// become so large that scanning is cheaper. The rows are always in exactly one of the two.
 
 // largeStateRows is the number of rows at which a state becomes slow to scan and to write.
 var largeStateRows int64 = 100_000
@@ -26,24 +27,24 @@ func (d *driver) needsGroupLookups() bool {
 	return hasKeys && d.plan.GetChanges()
 }
 
-// processStateBytes is the total memory that all streams in this process use for keyed.Groups and keyed.DistinctKeys.
+// processStateBytes is the total memory that all streams in this process use for their in-memory state.
 var processStateBytes atomic.Int64
 
-// memoryBudget is the memory budget for a stream's in-memory state (keyed.Groups and keyed.DistinctKeys), in bytes.
+// memoryBudget limits a stream's in-memory state: its group index, its DISTINCT keys or a function's states.
 type memoryBudget struct {
 	guaranteedBytes   int64 // the stream may always use this much; 0 means no limit
-	processLimitBytes int64 // the stream may exceed own while all streams together stay within this limit
+	processLimitBytes int64 // the stream may use more while all streams together stay within this limit
 	usedBytes         int64
 }
 
-// updateUsage records the state's new size, and reports whether that size is within the allowance.
+// updateUsage records the state's new size, and reports whether that size is within the budget.
 func (b *memoryBudget) updateUsage(bytes int64) bool {
 	all := processStateBytes.Add(bytes - b.usedBytes)
 	b.usedBytes = bytes
 	return b.guaranteedBytes == 0 || bytes <= b.guaranteedBytes || all <= b.processLimitBytes
 }
 
-// updateMemoryUsage reports whether the in-memory part of the state is within its memory allowance.
+// updateMemoryUsage records the current size of the in-memory state, and reports whether it is within the budget.
 func (s *queryState) updateMemoryUsage() bool {
 	var bytes int64
 	if s.groupIndex != nil {
@@ -55,9 +56,10 @@ func (s *queryState) updateMemoryUsage() bool {
 	return s.memoryBudget.updateUsage(bytes)
 }
 
-// moveToCheaperStorage moves the state between the DuckDB table and keyed.Groups, to wherever epochs are cheaper. The state moves
-// into keyed.Groups if it is much larger than the number of rows that an epoch adds. It moves back once a series
-// of large epochs has added twice as many rows as the state holds.
+// moveToCheaperStorage moves the state between the DuckDB table and the index, to wherever epochs are cheaper. The
+// state moves into the index once it exceeds largeStateRows by eight times the rows that an epoch adds. It moves back
+// only after consecutive larger epochs have added twice as many rows as the state holds, so one burst can't move it
+// twice.
 func (s *queryState) moveToCheaperStorage(ctx context.Context, added int64) error {
 	if s.rowCount >= largeStateRows+8*added {
 		s.largeEpochRows = 0
@@ -71,13 +73,14 @@ func (s *queryState) moveToCheaperStorage(ctx context.Context, added int64) erro
 	return s.moveToTable(ctx)
 }
 
-// moveToIndex moves the state from the DuckDB table into keyed.Groups. If the rows don't fit into memory, later calls
-// don't try again.
+// moveToIndex moves the state from the DuckDB table into the index, and empties the table. If the rows don't fit into
+// memory, or have unsupported types, they stay in the table, and later calls don't try again.
 func (s *queryState) moveToIndex(ctx context.Context) error {
 	if !s.mayUseIndex || s.hasPendingGroups {
 		return nil
 	}
 	s.mayUseIndex = false
+
 	for batch, err := range s.streamQuery(ctx, s.withWindowStartColumn("FROM kept")) {
 		if err != nil {
 			return err
@@ -90,11 +93,12 @@ func (s *queryState) moveToIndex(ctx context.Context) error {
 			s.groupIndex = groupstate.NewGroups(arrow.NewSchema(fields, nil), len(s.groupKeyColumns()))
 		}
 		s.groupIndex.Add(batch, false)
-		if !s.updateMemoryUsage() {
+		if fits := s.updateMemoryUsage(); !fits {
 			s.dropIndex()
 			return nil
 		}
 	}
+
 	err := s.rewriteTable(ctx, "FROM batch LIMIT 0")
 	s.rowCount = s.groupIndex.Size().Rows
 	return err
@@ -105,13 +109,13 @@ func (s *queryState) dropIndex() {
 	s.updateMemoryUsage()
 }
 
-// moveToTable moves the state from keyed.Groups back into the DuckDB table.
+// moveToTable moves the state from the index back into the DuckDB table.
 func (s *queryState) moveToTable(ctx context.Context) error {
 	groups := s.groupIndex
 	pending := s.hasPendingGroups
 	s.dropIndex()
 	if pending {
-		s.hasPendingGroups = false
+		s.hasPendingGroups = false // makes markGroupsPending recreate the table of pending keys
 		if err := s.markGroupsPending(ctx, groups.SnapshotPending(groupstate.NoWindow)); err != nil {
 			return err
 		}
@@ -122,7 +126,7 @@ func (s *queryState) moveToTable(ctx context.Context) error {
 }
 
 // withWindowStartColumn wraps a query that returns state rows, and appends a column with each row's window start.
-// keyed.Groups needs that column.
+// The index needs that column.
 func (s *queryState) withWindowStartColumn(query string) string {
 	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", s.windowStartExpr(), int64(groupstate.NoWindow), query)
 }
@@ -151,7 +155,7 @@ func (s *queryState) queryOverRows(ctx context.Context, query string, rows proce
 // large, such as the values of count(DISTINCT), is rarely combined.
 const compactedRowsPerNewRow = 4
 
-// addRowsToIndex adds rows to a state that is in keyed.Groups.
+// addRowsToIndex adds rows to the index, and moves the state to the table if it no longer fits into memory.
 func (s *queryState) addRowsToIndex(ctx context.Context, batches []arrow.RecordBatch, pending bool) error {
 	for batch, err := range s.queryOverRows(ctx, "FROM batch", iterateBatches(batches)) {
 		if err != nil {
@@ -161,13 +165,13 @@ func (s *queryState) addRowsToIndex(ctx context.Context, batches []arrow.RecordB
 		s.compactionBudgetRows += compactedRowsPerNewRow * batch.NumRows()
 	}
 	s.rowCount = s.groupIndex.Size().Rows
-	if !s.updateMemoryUsage() {
+	if fits := s.updateMemoryUsage(); !fits {
 		return s.moveToTable(ctx)
 	}
 	return nil
 }
 
-// compactIndex combines the rows of each pending group.
+// compactIndex combines the rows of each pending group, if the compaction budget allows.
 func (s *queryState) compactIndex(ctx context.Context, combine string) error {
 	rows, hasRepeatedKeys := s.groupIndex.CountPendingRows()
 	if !hasRepeatedKeys || rows > s.compactionBudgetRows {
@@ -179,7 +183,7 @@ func (s *queryState) compactIndex(ctx context.Context, combine string) error {
 	return err
 }
 
-// findIndexedWindowStart is like queryState.findWindowStart, but for a state that is in keyed.Groups.
+// findIndexedWindowStart is like queryState.findWindowStart, but for a state that is in the index.
 func (s *queryState) findIndexedWindowStart(extreme string, before int64) (start int64, found bool) {
 	switch starts := s.groupIndex.WindowStartsBefore(before); {
 	case len(starts) == 0:

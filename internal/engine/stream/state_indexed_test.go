@@ -94,7 +94,7 @@ func (s runningSumState) restored(indexed bool) runningSumState {
 	return next
 }
 
-// The state must hold the same groups as a plain DuckDB table would, even if it is moved into keyed.Groups, is
+// The state must hold the same groups as a plain DuckDB table would, even if it is moved into groupstate.Groups, is
 // restored from a checkpoint, or runs short of memory.
 func TestGroupIndex_MatchesDuckDBTable(t *testing.T) {
 	AlwaysLarge(t)
@@ -176,7 +176,7 @@ func TestGroupIndex_LargeEpochsMoveStateToTable(t *testing.T) {
 }
 
 // BenchmarkLargeState measures the time that an epoch spends on updating a large state, with and without
-// keyed.Groups.
+// groupstate.Groups.
 func BenchmarkLargeState(b *testing.B) {
 	for _, c := range []struct{ keys, changed int }{{200_000, 100}, {200_000, 50_000}, {5_000_000, 100}, {5_000_000, 50_000}} {
 		for _, indexed := range []bool{false, true} {

@@ -16,13 +16,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// The driver calls a function with `state_by` itself, over the rows of each epoch in their order. The function runs
-// apart from the other steps, because those are repeated to find a bad row, and are probed with later rows. A call
-// whose retries fail ends the job before its epoch is committed. checkpoint_changelog.go saves the states.
+// This file runs a function that has a state for each key (`state_by`). The driver calls it itself, over the rows of
+// each epoch in their order. It can't run with the stateless steps, because those are repeated to find a bad row, and
+// run out of order during an outage. A call whose retries fail ends the job before its epoch is committed.
+// checkpoint_changelog.go saves the states.
 //
-// A key expires by the stream's own clock. That clock runs only while the source is read up to the present, so it
-// stands still during a restart, a backlog or an outage of the source. A key's next record may also be read but not
-// yet applied. So keys expire only up to progress.AppliedTTLClock, the time on that clock before which all input is applied.
+// A key expires after state_ttl without a record, and the function then receives a last call for it. Expiry uses the
+// stream's own TTL clock, which runs only while the source is read up to the present. That clock stands still during a
+// restart, a backlog or an outage of the source, when a key may have records that the driver hasn't seen. A record may
+// also be read but not yet applied, so keys expire only up to progress.AppliedTTLClock, the time on that clock before
+// which all input is applied.
 
 // statefulFunction is a driver's function with a state for each key.
 type statefulFunction struct {
@@ -31,19 +34,20 @@ type statefulFunction struct {
 	steps           []chain.PreparedStep // the function, and the steps after it
 	stateTTL        time.Duration        // 0 if keys never expire
 	epochSizer      autotune.BundleSizer // measures the function's time for each byte of input
-	ttlClock        time.Duration        // the clock of expiry
+	ttlClock        time.Duration        // the time on the TTL clock
 	ttlCountedUntil time.Time            // the time in the source up to which that clock has counted
 }
 
-// openStatefulFunc makes the function with state, if the plan has one.
+// openStatefulFunc creates the stateful function, if the plan has one.
 func (d *driver) openStatefulFunc(makeStep func(*workpb.Step) (processor.Step, error), memory memoryBudget) (err error) {
 	steps := d.plan.GetStateful()
 	if len(steps) == 0 {
 		return nil
 	}
-	f := &statefulFunction{memoryBudget: memory, stateTTL: steps[0].GetPython().GetOptions().GetStateTtl().AsDuration(), ttlCountedUntil: time.Now()}
+	ttl := steps[0].GetPython().GetOptions().GetStateTtl().AsDuration()
+	f := &statefulFunction{memoryBudget: memory, stateTTL: ttl, ttlCountedUntil: time.Now()}
 	f.states = keystate.New(f.memoryBudget.updateUsage)
-	f.states.MaxExpiredKeys = 1
+	f.states.MaxExpiredKeys = 1 // until expireKeysBefore has measured the function
 	f.epochSizer = autotune.BundleSizer{LatencyTarget: d.epochTuner.LatencyTarget, FirstBundleBytes: 1, OneRecordPerCall: true}
 	d.statefulFunc = f
 	f.steps, err = chain.PrepareSteps(steps, makeStep)
@@ -66,7 +70,7 @@ func (f *statefulFunction) maxEpochBytes() int64 {
 	return f.epochSizer.NextBundleBytes(true)
 }
 
-// isStatefulEpochFull reports whether the answered bundles are all that the function can take in one epoch.
+// isStatefulEpochFull reports whether the finished bundles are all that the function can take in one epoch.
 func (d *driver) isStatefulEpochFull() bool {
 	if d.statefulFunc == nil {
 		return false
@@ -83,8 +87,9 @@ func (d *driver) isStatefulEpochFull() bool {
 	return bytes >= d.statefulFunc.maxEpochBytes()
 }
 
-// advanceTTLClock advances the clock of expiry, and returns the present time on it. A gap counts for at most sources.UnreachableTimeout,
-// since nothing is known about the source during a longer one.
+// advanceTTLClock advances the TTL clock to the time up to which the source has been read, and returns an estimate of
+// the present time on that clock. A gap counts for at most sources.UnreachableTimeout, because nothing is known about
+// the source during a longer one.
 func (d *driver) advanceTTLClock(now time.Time) time.Duration {
 	f := d.statefulFunc
 	f.ttlClock = max(f.ttlClock, d.AppliedTTLClock) // a new driver continues from the saved time
@@ -108,11 +113,13 @@ func (l *leasedDriver) applyStatefulEpoch(e *epoch) error {
 	return err
 }
 
-// expireIdleKeys ends the keys that have had no record for the job's state_ttl.
+// expireIdleKeys expires the keys that have had no record for the job's state_ttl.
 func (l *leasedDriver) expireIdleKeys(now time.Time) error {
 	if l.statefulFunc == nil || l.statefulFunc.stateTTL == 0 || l.isDryRun {
 		return nil
 	}
+
+	// The applied time lags behind the clock by the wait of the oldest record that is not applied yet.
 	l.advanceTTLClock(now)
 	arrived := cmp.Or(l.inputBuffer.OldestWrittenAt(), now)
 	for b := range l.pool.queuedBundles {
@@ -128,7 +135,7 @@ func (l *leasedDriver) expireIdleKeys(now time.Time) error {
 	return err
 }
 
-// expireAllKeys ends all keys at the end of the input.
+// expireAllKeys expires all keys at the end of the input.
 func (l *leasedDriver) expireAllKeys() error {
 	for {
 		if expiredAny, err := l.expireKeysBefore(keystate.MaxTime); err != nil || !expiredAny {
@@ -137,11 +144,12 @@ func (l *leasedDriver) expireAllKeys() error {
 	}
 }
 
-// targetExpiryEpochTime is about how long the last calls of one epoch take, so that new records and Ctrl-C need not wait for all.
+// targetExpiryEpochTime is roughly how long one epoch spends on expiring keys, so that new records and Ctrl-C need not
+// wait until all of them have expired.
 const targetExpiryEpochTime = 200 * time.Millisecond
 
-// expireKeysBefore makes the last calls for some of the keys whose last record came before a time, and commits them as an
-// epoch. It reports whether there was such a key.
+// expireKeysBefore makes the last calls for some of the keys whose last record came before a time, and commits them as
+// an epoch. It reports whether there was such a key.
 func (l *leasedDriver) expireKeysBefore(before time.Duration) (expiredAny bool, _ error) {
 	states := l.statefulFunc.states
 	states.ExpireBefore = before
@@ -154,12 +162,14 @@ func (l *leasedDriver) expireKeysBefore(before time.Duration) (expiredAny bool, 
 	if err := l.callStatefulFunc(nil); err != nil {
 		return false, err
 	}
+
+	// Size the next epoch for the target time at the measured speed, but let it grow at most fourfold.
 	keysInTargetTime := keys * int(targetExpiryEpochTime) / max(int(time.Since(began)), 1)
 	states.MaxExpiredKeys = max(min(keysInTargetTime, 4*keys), 1)
 	return true, l.commitResults()
 }
 
-// callStatefulFunc runs the function over rows and then over the expired keys, and runs the later steps over its results.
+// callStatefulFunc runs the function over rows and the expired keys, and then the later steps over its results.
 func (l *leasedDriver) callStatefulFunc(rows []arrow.RecordBatch) error {
 	f := l.statefulFunc
 	a := *l.attempt

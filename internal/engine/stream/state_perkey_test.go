@@ -26,7 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// stageOf returns a stage for a query. The text "state" stands for the function link, and "state 1m" gives it a
+// stageOf returns a stage for a query. The text "state" stands for randomStatefulFunc, and "state 1m" gives it a
 // state_ttl.
 func stageOf(text string) *pb.Stage {
 	ttl, hasState := strings.CutPrefix(text, "state")
@@ -40,8 +40,8 @@ func stageOf(text string) *pb.Stage {
 	return &pb.Stage{Processor: &pb.Stage_Python{Python: "f.py:link"}, PythonOptions: options}
 }
 
-// randomStatefulFunc stands for a random function with state. For each record, it returns its key's state as T, and draws a new
-// state N. For an expired key, N is 0.
+// randomStatefulFunc stands for a random function with state. For each record, it returns its key's state as T, and
+// draws a new state N. For an expired key, N is 0.
 func randomStatefulFunc(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	results := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{
 		{Name: "t", Type: arrow.BinaryTypes.String}, {Name: "key", Type: arrow.BinaryTypes.String}, {Name: "n", Type: arrow.PrimitiveTypes.Int64},
@@ -119,8 +119,8 @@ func TestKeyedState_MatchesCommittedResults(t *testing.T) {
 	}
 }
 
-// keyActivitySource is a source in virtual time. Each second of its script is a letter for a record with that key, '.' for no
-// record, '!' for a source that doesn't answer, or '<' for a backlog that is still being read.
+// keyActivitySource is a source in virtual time. Each second of its script is a letter for a record with that key, '.'
+// for no record, '!' for a source that doesn't respond, or '<' for a backlog that is still being read.
 type keyActivitySource struct {
 	replayableSource
 	script string

@@ -17,24 +17,27 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// queryState is a stream's state. It is a DuckDB table that holds the partial aggregates, or the rows, of the groups
-// that are not final yet. The table is only appended to or replaced, because updates and deletes make DuckDB's
-// memory grow.
+// queryState is the state of a streaming query: the partial aggregates, or the rows, of the groups that are not final
+// yet. They are normally stored in the DuckDB table `kept`, whose columns are the plan's Kept. A large state may move
+// into an in-memory index instead (state_indexed.go).
+//
+// Each epoch appends its rows, so a group may have many. From time to time, the plan's Combine query compacts them. The
+// table is only appended to or replaced, because updates and deletes make DuckDB's memory grow.
 type queryState struct {
 	db                  *duckdb.DB
 	plan                *workpb.StreamStep
-	rowCount            int64 // the number of state rows, in the table or in k.groups
+	rowCount            int64 // the number of state rows, in the table or in groupIndex
 	rowsAfterCompaction int64 // the number of rows when the table was last replaced
 	// hasPendingGroups means that a stream of changes has groups whose last change is not written yet. The table
 	// `touched` has their keys.
 	hasPendingGroups bool
 
 	groupIndex           *groupstate.Groups       // if not nil, holds the rows and the pending keys instead of the tables
-	mayUseIndex          bool                     // the rows may be moved into k.groups
+	mayUseIndex          bool                     // the rows may be moved into groupIndex
 	compactionBudgetRows int64                    // how many rows may still be combined; see compactedRowsPerNewRow
-	largeEpochRows       int64                    // the rows added by a series of large epochs; see place
+	largeEpochRows       int64                    // the rows added by a series of large epochs; see moveToCheaperStorage
 	distinctKeys         *groupstate.DistinctKeys // the keys that a DISTINCT has seen; nil if the query has no DISTINCT
-	memoryBudget         memoryBudget             // the memory budget for k.groups and k.seen
+	memoryBudget         memoryBudget             // the memory budget for groupIndex and distinctKeys
 }
 
 // newQueryState creates an empty state, in a new DuckDB instance.
@@ -46,16 +49,18 @@ func newQueryState(ctx context.Context, plan *workpb.StreamStep, o duckdb.Option
 	if err != nil {
 		return nil, err
 	}
+
 	s := &queryState{db: db, plan: plan}
 	if plan.GetDistinct() != nil {
 		s.distinctKeys = groupstate.NewDistinctKeys()
 	}
-	err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE kept (%s)", duckdb.ColumnDefinitionsSQL(plan.GetKept())))
-	if now := plan.GetWindow().GetNowUnixMicros(); err == nil && now != 0 {
-		err = db.Exec(ctx, duckdb.FreezeClocksSQL(now))
-	}
-	if err != nil {
+	if err := db.Exec(ctx, fmt.Sprintf("CREATE TABLE kept (%s)", duckdb.ColumnDefinitionsSQL(plan.GetKept()))); err != nil {
 		return nil, errors.Join(err, db.Close())
+	}
+	if now := plan.GetWindow().GetNowUnixMicros(); now != 0 { // a replay must see the same now()
+		if err := db.Exec(ctx, duckdb.FreezeClocksSQL(now)); err != nil {
+			return nil, errors.Join(err, db.Close())
+		}
 	}
 	return s, nil
 }
@@ -71,7 +76,7 @@ func (s *queryState) addNewRows(ctx context.Context, batches []arrow.RecordBatch
 	return s.addRows(ctx, batches, s.plan.GetChanges())
 }
 
-// addWrittenRows adds rows whose results are already written. Unlike add, it doesn't mark their groups as pending.
+// addWrittenRows adds rows whose results are already written. It doesn't mark their groups as pending.
 func (s *queryState) addWrittenRows(ctx context.Context, batches []arrow.RecordBatch) error {
 	return s.addRows(ctx, batches, false)
 }
@@ -103,8 +108,8 @@ func (s *queryState) insertRows(ctx context.Context, table string, columns []*wo
 	})
 }
 
-// withRowsAttached lets SQL read the rows through duckdb.StreamFunctionName while it calls read. It does nothing if rows
-// yields no batch.
+// withRowsAttached lets SQL read the rows through duckdb.StreamFunctionName while it calls read. It does nothing if
+// rows yields no batch.
 func (s *queryState) withRowsAttached(ctx context.Context, rows processor.Records, read func() error) error {
 	stream, err := duckdb.NewStream(ctx, rows)
 	if err != nil {
@@ -132,7 +137,7 @@ func iterateBatches(batches []arrow.RecordBatch) processor.Records {
 }
 
 // compactIfDue compacts the state by combining the rows of each group. It does so only when the number of rows has at
-// least doubled since the last compaction.
+// least doubled since the last compaction, which keeps the amortized cost per row constant.
 func (s *queryState) compactIfDue(ctx context.Context) error {
 	const minNewRows = 10_000
 	combine := s.plan.GetCombine().GetSql().GetQuery()
@@ -150,8 +155,7 @@ func (s *queryState) compactIfDue(ctx context.Context) error {
 	return s.rewriteTable(ctx, combine)
 }
 
-// rewriteTable replaces the state table with the result of a query. The query reads the old table under the name
-// `batch`.
+// rewriteTable replaces the state table with the result of a query. The query reads the old table as `batch`.
 func (s *queryState) rewriteTable(ctx context.Context, query string) error {
 	err := s.db.Exec(ctx, "CREATE OR REPLACE TEMP VIEW batch AS FROM kept; CREATE TABLE next AS "+query+
 		"; DROP VIEW batch; DROP TABLE kept; ALTER TABLE next RENAME TO kept")
@@ -192,8 +196,8 @@ func (s *queryState) findWindowStart(ctx context.Context, extreme string, before
 	return s.queryInt64(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, s.windowStartExpr(), before))
 }
 
-// scanWindowsBefore streams the state rows of the windows that start before the given time. If any groups are pending, it
-// streams only the rows of pending groups.
+// scanWindowsBefore streams the state rows of the windows that start before the given time. If any groups are pending,
+// it streams only the rows of pending groups.
 func (s *queryState) scanWindowsBefore(ctx context.Context, before int64) processor.Records {
 	if s.groupIndex != nil {
 		return s.groupIndex.SnapshotPending(before - 1)
@@ -244,8 +248,11 @@ func (s *queryState) streamQuery(ctx context.Context, query string) processor.Re
 // windowStartFor returns the start of the window that contains the given time. Both times are in microseconds.
 func (s *queryState) windowStartFor(ctx context.Context, at int64) (int64, error) {
 	start, found, err := s.queryInt64(ctx, s.plan.GetWindow().GetOf(), fmt.Sprint(at))
-	if err == nil && !found {
-		err = fmt.Errorf("the time %d has no window", at)
+	if err != nil {
+		return 0, err
 	}
-	return start, err
+	if !found {
+		return 0, fmt.Errorf("the time %d has no window", at)
+	}
+	return start, nil
 }

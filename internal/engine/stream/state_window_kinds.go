@@ -10,8 +10,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// hasHoppingWindows reports whether a stream has hopping windows, so that each record belongs to several windows. Such a record
-// is reported as late if its oldest window is closed, but is still included in its open windows.
+// Most of the package treats windows as tumbling: each record belongs to exactly one. This file handles the two other
+// kinds. Hopping windows overlap, such as windows of ten minutes that start every minute. A session window has no fixed
+// length, and grows for as long as its records keep arriving.
+
+// hasHoppingWindows reports whether a stream has hopping windows, so that each record belongs to several windows. Such
+// a record is reported as late if its oldest window is closed, but is still included in its open windows.
 func hasHoppingWindows(plan *workpb.StreamStep) bool {
 	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_HOPPING
 }
@@ -21,12 +25,12 @@ func hasSessionWindows(plan *workpb.StreamStep) bool {
 	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_SESSION
 }
 
-// dropClosedHoppingWindows drops the partial aggregates of the hopping windows that start before bound, and returns the rest. It
-// releases the given batches.
+// dropClosedHoppingWindows drops the partial aggregates of the hopping windows that start before bound, and returns the
+// rest. It releases the given batches.
 func dropClosedHoppingWindows(partials []arrow.RecordBatch, bound watermark.UnixMicros) (open []arrow.RecordBatch) {
 	for _, batch := range partials {
 		starts := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
-		from := 0
+		from := 0 // the first row after the last dropped one
 		for i, start := range starts.Int64Values() {
 			if starts.IsNull(i) || watermark.UnixMicros(start) >= bound {
 				continue
@@ -52,6 +56,10 @@ func (s *queryState) mergeSessions(ctx context.Context) error {
 }
 
 // previousWindowStart returns the start of the window that precedes the window with the given start.
+//
+// windowStartFor returns the oldest window that contains a time. For windows of 10 minutes that start every minute, it
+// maps 12:00 to 11:51, an overlap of 9 minutes. The window at 12:00 is then the oldest from 12:09 on, so the instant
+// before that yields the previous window, 11:59.
 func (s *queryState) previousWindowStart(ctx context.Context, start int64) (int64, error) {
 	oldest, err := s.windowStartFor(ctx, start)
 	if err != nil {

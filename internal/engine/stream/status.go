@@ -11,25 +11,28 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
+// This file builds the status line that users see for a running stream, and logs the warnings that depend on the
+// stream's status. status_report.go sends the same information in structured form.
+
 // statusInterval is how often a driver updates its status.
 const statusInterval = time.Second
 
 // rateAveragingWindow is roughly the time over which the rate is averaged.
 const rateAveragingWindow = 5 * time.Second
 
-// sampleLatencyTargets are sample latency targets. The status shows how many cores each would need, next to the figure for the
-// job's own target.
+// sampleLatencyTargets are the alternative targets for which the status also estimates the cores.
 var sampleLatencyTargets = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
 
-// rescaleAndReport updates the wanted number of slots, and sends a status report if necessary. It sends a report if that
-// number has changed, if there is a new note, or if a periodic report is due.
+// rescaleAndReport updates the wanted number of slots, and sends a status report if necessary. It sends a report if
+// that number has changed, if there is a new note, or if a periodic report is due.
 func (l *leasedDriver) rescaleAndReport(now time.Time) {
 	waiting, since, _, _ := l.inputBuffer.PendingInput() //nolint:errcheck // the caller's loop handles it
 	waiting += l.pool.queue.UnstartedBytes()
 	since = l.oldestUnappliedAt(since)
 	l.updateOutageNotice(l.pool.queue.Outage(), l.pool.lastHeldError, now)
-	told := l.logLossNotes(now)
-	if changed := l.updateWantedSlots(l.isBehind(waiting, since, now), now); !changed && !told && now.Sub(l.lastStatusAt) < statusInterval {
+	hasNewNotes := l.logLossNotes(now)
+	wantsOtherSlots := l.updateWantedSlots(l.isBehind(waiting, since, now), now)
+	if !wantsOtherSlots && !hasNewNotes && now.Sub(l.lastStatusAt) < statusInterval {
 		return
 	}
 	l.updateRecordRate(now)
@@ -43,28 +46,29 @@ func (l *leasedDriver) rescaleAndReport(now time.Time) {
 // at once, and have windows only to forget old keys.
 func (d *driver) writesAtWindowClose() bool { return d.plan.GetWindow() != nil && !d.plan.GetChanges() }
 
-// hasResultsInOpenWindow reports whether an open window holds back results now. Only then may a status say that windows wait.
+// hasResultsInOpenWindow reports whether an open window holds back results, so that the status may mention it.
 func (d *driver) hasResultsInOpenWindow() bool {
 	return d.writesAtWindowClose() && d.state.rowCount > 0
 }
 
-// warnStalledWindows logs a warning, once, if windows stay open because a quiet fragment has only old records. Old records
-// look like a replay of historical data, for which there is no default idle timeout. The user must be told,
+// warnStalledWindows logs a warning, once, if windows stay open because a quiet fragment has only old records. Old
+// records look like a replay of historical data, for which there is no default idle timeout. The user must be told,
 // because the records may be live data with timestamps in the wrong time zone.
 func (l *leasedDriver) warnStalledWindows() {
-	if !l.hasResultsInOpenWindow() {
+	if !l.hasResultsInOpenWindow() || l.warnedStalledWindows || l.attempt.Log == nil {
 		return
 	}
 	fragment, _ := l.watermarks.SlowestFragment()
-	if l.warnedStalledWindows || l.attempt.Log == nil || l.watermarks.IdleTimeoutFor(fragment) == l.watermarks.IdleTimeout {
+	if hasOldRecords := l.watermarks.IdleTimeoutFor(fragment) != l.watermarks.IdleTimeout; !hasOldRecords {
 		return
 	}
 	idleSince := l.idleSinceByFragment()[fragment]
-	l.warnedStalledWindows = !idleSince.IsZero() && l.inputBuffer.LastSourceContact().Sub(idleSince) >= l.watermarks.IdleTimeout
-	if l.warnedStalledWindows {
-		l.attempt.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay, which has no idle time by default; give --idle 5s to close them. "+
-			"If the records are live, check their time zone\n", l.inputBuffer.DisplayName(fragment)))
+	if idleSince.IsZero() || l.inputBuffer.LastSourceContact().Sub(idleSince) < l.watermarks.IdleTimeout {
+		return
 	}
+	l.warnedStalledWindows = true
+	l.attempt.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay, which has no idle time by default; give --idle 5s to close them. "+
+		"If the records are live, check their time zone\n", l.inputBuffer.DisplayName(fragment)))
 }
 
 // warnLostVariables warns the user if this driver continues the work of another driver. The user's functions then run
@@ -82,14 +86,16 @@ func (l *leasedDriver) warnLostVariables() {
 	}
 }
 
-// updateRecordRate updates the rate of records per second.
+// updateRecordRate updates the exponential moving average of records per second. The intervals between reports vary, so
+// a sample's weight grows with the time that it covers.
 func (d *driver) updateRecordRate(now time.Time) {
 	took := max(now.Sub(d.lastStatusAt), time.Millisecond).Seconds()
 	currentRate := float64(d.recordsSinceStatus) / took
 	if d.recordsPerSecond == 0 {
 		d.recordsPerSecond = currentRate
 	}
-	d.recordsPerSecond += (1 - math.Exp(-took/rateAveragingWindow.Seconds())) * (currentRate - d.recordsPerSecond)
+	weight := 1 - math.Exp(-took/rateAveragingWindow.Seconds())
+	d.recordsPerSecond += weight * (currentRate - d.recordsPerSecond)
 	d.recordsSinceStatus = 0
 }
 
@@ -97,7 +103,7 @@ func (d *driver) updateRecordRate(now time.Time) {
 // backlog, and the fragment that keeps windows open.
 func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time) string {
 	switch {
-	case d.outageNotice.statusText != "":
+	case d.isWaitingOnOutage():
 		return d.outageNotice.statusText
 	case d.replayTarget != nil:
 		return "it reads records again, to rebuild its groups"
@@ -110,15 +116,19 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 	case d.lastEpochLatency == 0:
 		return "no new record has come since the stream resumed"
 	}
+
 	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", d.recordsPerSecond, d.lastEpochLatency.Round(time.Millisecond))}
 	if d.batching.IsExplicit() {
 		parts = append(parts, d.batching.String())
 	}
-	if behind := now.Sub(since) - d.recordDelay; waitingBytes > 0 && behind > 2*time.Second+d.batching.MaxBatchWait(&d.bundleSizer) {
+	// Mention the backlog only if it is clearly older than the wait that the job has asked for.
+	behind := now.Sub(since) - d.recordDelay
+	if waitingBytes > 0 && behind > 2*time.Second+d.batching.MaxBatchWait(&d.bundleSizer) {
 		_, backlog := d.inputBuffer.ArrivalMetrics()
 		backlog += d.pool.queue.UnstartedBytes()
 		parts = append(parts, fmt.Sprintf("%.1f MB wait, %s behind", float64(backlog)/1e6, behind.Round(time.Second)))
 	}
+
 	if f := d.statefulFunc; f != nil {
 		parts = append(parts, fmt.Sprintf("states of %d keys take %.1f MB", f.states.Len(), float64(f.states.MemoryBytes())/1e6))
 	} else if d.slotScaler.IsScaleUpPaused() {
@@ -126,6 +136,8 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 	} else if !isDistributed(d.plan) && !d.batching.IsExplicit() {
 		parts = append(parts, d.formatCoreEstimates())
 	}
+
+	// Say what keeps the windows open.
 	if !d.hasResultsInOpenWindow() {
 		return strings.Join(parts, "; ")
 	}
@@ -141,13 +153,14 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 	return strings.Join(parts, "; ")
 }
 
-// formatCoreEstimates says how many cores each of several latency targets would take, for a stream on one slot.
+// formatCoreEstimates says how many cores each of several latency targets would take, for a stream on one slot. An
+// example is "200ms takes 0.30 cores, 100ms 0.55, 1s 0.08, 10s 0.03".
 func (d *driver) formatCoreEstimates() string {
 	var estimates []string
 	for i, target := range append([]time.Duration{d.epochTuner.LatencyTarget}, sampleLatencyTargets...) {
 		cores, isAchievable := d.epochTuner.EstimateCores(target, d.recordsPerSecond)
 		switch {
-		case i > 0 && target == d.epochTuner.LatencyTarget:
+		case i > 0 && target == d.epochTuner.LatencyTarget: // already listed first
 		case !isAchievable:
 			estimates = append(estimates, fmt.Sprintf("%s can't be kept here", target))
 		case i == 0:

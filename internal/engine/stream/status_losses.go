@@ -19,11 +19,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A stream may run for months, so it can't leave reports of lost data, such as bad or late records, to the job's
+// summary. Logging every loss would flood the log, however. This file therefore reports the first loss of each cause at
+// once, and counts the repeats for a summary every minute.
+
 const (
-	// lossSummaryInterval is the minimum time between two summary notes about one kind of lost data, such as late records.
+	// lossSummaryInterval is the minimum time between two summary notes about one kind of lost data.
 	lossSummaryInterval = time.Minute
-	// maxReportedLossCauses limits how many distinct causes of one kind of loss are reported immediately. Further causes
-	// appear only in summaries.
+	// maxReportedLossCauses limits how many distinct causes of one kind of loss are reported immediately. Further
+	// causes appear only in summaries.
 	maxReportedLossCauses = 20
 )
 
@@ -36,7 +40,7 @@ type lossThrottle struct {
 	latestDetail    string // describes the last loss that is not reported yet
 }
 
-// recordLoss counts losses, and returns true if the caller should report them at once.
+// recordLoss counts losses, and returns true if the caller should report them at once. Otherwise a summary does.
 func (t *lossThrottle) recordLoss(count int64, cause, text string, now time.Time) (atOnce bool) {
 	if t.seenCauses == nil {
 		t.seenCauses = map[string]bool{}
@@ -45,6 +49,8 @@ func (t *lossThrottle) recordLoss(count int64, cause, text string, now time.Time
 	if isNew {
 		t.seenCauses[cause] = true
 	}
+
+	// If no summary is pending, this report begins a new period.
 	if t.unreportedCount == 0 && (isNew || now.Sub(t.periodStartedAt) >= lossSummaryInterval) {
 		t.periodStartedAt = now
 		return true
@@ -66,14 +72,16 @@ func (t *lossThrottle) takeDueCount(now time.Time) (count int64) {
 	return count
 }
 
-// lossReporter makes the notes about the records and fields that a stream leaves out. It does no I/O, and reads no clock.
+// lossReporter creates the notes about the records and fields that a stream leaves out. It has no I/O or clock.
 type lossReporter struct {
-	lock                                                                    sync.Mutex // needed because the steps of a chain run concurrently
-	deadLetters, lateRecords, nullTimeRecords, unknownFields, inputWarnings lossThrottle
-	changedColumns                                                          lossThrottle      // the columns whose values the reader has changed
-	suggestedTypes                                                          map[string]string // for each column, a type that would also hold its unknown fields
-	pendingNotes                                                            []*pb.Note        // the notes that the method take has not returned yet
-	typeAdvice                                                              string            // appended to the notes about unknown fields and mismatched types
+	lock sync.Mutex // needed because the steps of a chain run concurrently
+
+	deadLetters, lateRecords, nullTimeRecords    lossThrottle
+	unknownFields, inputWarnings, changedColumns lossThrottle
+
+	suggestedTypes map[string]string // for each column, a type that would also hold its unknown fields
+	pendingNotes   []*pb.Note        // the notes that takeNotes has not returned yet
+	typeAdvice     string            // appended to the notes about unknown fields and mismatched types
 }
 
 // rawJSONAdvice returns the advice for avoiding guessed column types altogether. It is empty unless the stream passes
@@ -91,6 +99,7 @@ func rawJSONAdvice(job *workpb.JobContext) string {
 	return ". To receive every message unchanged, use --format lines and call json.loads in the function"
 }
 
+// addTimedNote adds a note with a timestamp. The caller must hold the lock.
 func (r *lossReporter) addTimedNote(kind *note.Kind, now time.Time, pairs ...string) {
 	r.pendingNotes = append(r.pendingNotes, newTimestampedNote(kind, now, pairs...))
 }
@@ -107,8 +116,8 @@ func (r *lossReporter) addNote(n *pb.Note) {
 	r.pendingNotes = append(r.pendingNotes, n)
 }
 
-// recordDeadLetter counts a bad record. It returns true if it has created a note for the record immediately, rather than
-// leaving it for a summary.
+// recordDeadLetter counts a bad record. It returns true if it has created a note for the record immediately, rather
+// than leaving it for a summary.
 func (r *lossReporter) recordDeadLetter(bad *processor.BadRecord, now time.Time) (atOnce bool) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
@@ -155,7 +164,7 @@ func (r *lossReporter) recordInputWarning(message string, now time.Time) {
 	}
 }
 
-// recordChangedColumn tells a reader's note about changed values, unless it is a repeat.
+// recordChangedColumn passes on a reader's note about changed values, unless it is a repeat.
 func (r *lossReporter) recordChangedColumn(n *pb.Note, now time.Time) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
@@ -165,11 +174,12 @@ func (r *lossReporter) recordChangedColumn(n *pb.Note, now time.Time) {
 }
 
 // recordUnknownField counts a reader's note about an unknown field. If the field should be reported at once, it returns
-// the note to show, and otherwise nil. That note suggests a column type that covers all unknown fields seen in the
-// column.
+// the note to show, and otherwise nil. That note suggests a column type that covers all of the column's unknown fields.
 func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (reported *pb.Note) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
+
+	// Widen the column's suggested type to include this field.
 	column := n.Values["column"]
 	typ := n.Values["type"]
 	if r.suggestedTypes == nil {
@@ -179,6 +189,8 @@ func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (reported *
 		typ = format.SuggestedType(textreader.UnifyTypes(cmp.Or(known, typ), typ))
 		r.suggestedTypes[column] = typ
 	}
+
+	// A new field gets a note of its own. A known field that is due to be reported again triggers a summary.
 	causes := len(r.unknownFields.seenCauses)
 	if !r.unknownFields.recordLoss(1, n.Values["field"], n.Values["field"], now) {
 		return nil
@@ -192,7 +204,7 @@ func (r *lossReporter) recordUnknownField(n *pb.Note, now time.Time) (reported *
 	return reported
 }
 
-// summarizeUnknownFields adds a summary of the unknown fields. It suggests types for as many columns as fit into a note.
+// summarizeUnknownFields adds a summary of the unknown fields, with as many suggested types as fit into a note.
 func (r *lossReporter) summarizeUnknownFields(latest string, now time.Time) {
 	var declared []string
 	for _, column := range slices.Sorted(maps.Keys(r.suggestedTypes)) {
@@ -208,6 +220,7 @@ func (r *lossReporter) summarizeUnknownFields(latest string, now time.Time) {
 func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
+
 	if n := r.deadLetters.takeDueCount(now); n > 0 {
 		r.addTimedNote(note.StreamDeadLetterSum, now, "records", formatCount(n, "more record"), "detail", r.deadLetters.latestDetail)
 	}
@@ -223,6 +236,7 @@ func (r *lossReporter) takeNotes(now time.Time) (notes []*pb.Note) {
 	if n := r.inputWarnings.takeDueCount(now); n > 0 {
 		r.addTimedNote(note.StreamInput, now, "message", formatCount(n, "more message")+" about the input; the last: "+r.inputWarnings.latestDetail)
 	}
+
 	notes = r.pendingNotes
 	r.pendingNotes = nil
 	return notes

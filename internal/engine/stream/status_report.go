@@ -15,6 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
+// This file builds the StreamStatus, the structured report that a driver regularly sends to the coordinator. It shows
+// users the stream's lag, partitions and windows, and carries the number of slots that the stream wants.
+
 // These constants limit the size of a StreamStatus.
 const (
 	maxReportedPartitions = 20
@@ -35,7 +38,7 @@ type recentActivity struct {
 // epochTotals holds totals over consecutive epochs.
 type epochTotals struct {
 	epochCount, recordCount           int64
-	batchCount                        int64 // see pace.BatchPolicy.Batches
+	batchCount                        int64 // see autotune.BatchPolicy.CountBatches
 	processingTime, timeBetweenStarts time.Duration
 	latencySum                        time.Duration // the sum, over the epochs, of the oldest record's age at commit time
 }
@@ -56,7 +59,7 @@ func (r *recentActivity) addClosedWindow(start watermark.UnixMicros, rows int64)
 	r.closedWindows = r.closedWindows[max(len(r.closedWindows)-maxReportedWindows, 0):]
 }
 
-// logLossNotes shows any notes about lost records or fields that are due, and reports whether there were any. A dry run
+// logLossNotes logs any notes about lost records or fields that are due, and reports whether there were any. A dry run
 // shows them only in its summary.
 func (l *leasedDriver) logLossNotes(now time.Time) bool {
 	notes := l.lossReporter.takeNotes(now)
@@ -78,17 +81,25 @@ func (l *leasedDriver) logNote(n *pb.Note) {
 	l.recentActivity.notes = notes[max(len(notes)-maxReportedNotes, 0):]
 }
 
-// reportStreamStatus sends the stream's state to the attempt. The argument oldest is the arrival time of the oldest waiting
-// record, or zero. The job's own --start-after doesn't count as lag.
+// reportStreamStatus sends a StreamStatus, and resets the epoch totals for the next one. The argument oldest is the
+// arrival time of the oldest waiting record, or zero.
 func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 	if l.attempt.ReportStreamStatus == nil {
 		return
 	}
+
 	s := &pb.StreamStatus{
-		WantedSlots: uint32(l.slotScaler.WantedSlots()), Executors: uint32(l.pool.queue.SlotCount()), Limit: l.bottleneck(),
-		Target: durationpb.New(l.epochTuner.LatencyTarget), LateRecords: l.lateRecordCount, BadRecords: l.deadLetterCount.Load(),
-		Partitions: l.partitionStatuses(), Windows: slices.Clone(l.recentActivity.closedWindows), Notes: slices.Clone(l.recentActivity.notes),
-		Visible: l.recentActivity.lastOutputAt.Load(), WantedRecords: uint64(l.batching.BatchRecords()),
+		WantedSlots:   uint32(l.slotScaler.WantedSlots()),
+		Executors:     uint32(l.pool.queue.SlotCount()),
+		Limit:         l.bottleneck(),
+		Target:        durationpb.New(l.epochTuner.LatencyTarget),
+		LateRecords:   l.lateRecordCount,
+		BadRecords:    l.deadLetterCount.Load(),
+		Partitions:    l.partitionStatuses(),
+		Windows:       slices.Clone(l.recentActivity.closedWindows),
+		Notes:         slices.Clone(l.recentActivity.notes),
+		Visible:       l.recentActivity.lastOutputAt.Load(),
+		WantedRecords: uint64(l.batching.BatchRecords()),
 	}
 	if l.batching.Interval > 0 {
 		s.WantedInterval = durationpb.New(l.batching.Interval)
@@ -97,6 +108,9 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 		s.StateKeys = int64(l.statefulFunc.states.Len())
 		s.StateBytes = l.statefulFunc.states.MemoryBytes()
 	}
+
+	// The lag is the age of the oldest waiting record beyond the job's --start-after, or the recent epochs' mean
+	// latency if that is higher.
 	lag := max(now.Sub(cmp.Or(oldest, now))-l.recordDelay, 0)
 	// The source is unreachable and may have records waiting, so report the time of its silence as the lag.
 	if silent := now.Sub(l.inputBuffer.LastSourceContact()); oldest.IsZero() && silent > sources.UnreachableTimeout {
@@ -115,6 +129,7 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 	}
 	s.Lag = durationpb.New(lag)
 	l.recentActivity.epochTotals = epochTotals{}
+
 	// The first attempt of a lease directly follows a checkpoint, so its start is the checkpoint's time.
 	if l.attempt.StartPosition > 0 && l.attempt.AttemptNumber == 1 {
 		s.Checkpoint = timestamppb.New(l.leaseStartedAt)
@@ -153,7 +168,7 @@ func (d *driver) fragmentDisplayName(fragment string) string {
 	return protocol.Truncate(d.inputBuffer.DisplayName(fragment), protocol.MaxProgressTextBytes)
 }
 
-// toProtoTimestamp converts a time to a Protobuf timestamp. It returns nil for clock.MinTime.
+// toProtoTimestamp converts a time to a Protobuf timestamp. It returns nil for watermark.MinTime.
 func toProtoTimestamp(at watermark.UnixMicros) *timestamppb.Timestamp {
 	if at == watermark.MinTime {
 		return nil

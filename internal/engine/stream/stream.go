@@ -32,11 +32,11 @@ const SQLEngineInstances = 8
 const (
 	// defaultCheckpointInterval is the default length of a lease.
 	defaultCheckpointInterval = 20 * time.Second
-	// maxLeaseHalvings is the maximum number of times that a lease's length is halved. Each consecutive failure halves the
-	// length, so that a stream that fails every few seconds still reaches a checkpoint.
+	// maxLeaseHalvings is the maximum number of times that a lease's length is halved. Each consecutive failure halves
+	// the length, so that a stream that fails every few seconds still reaches a checkpoint.
 	maxLeaseHalvings = 5
-	// maxDeadLetterDelay is the longest time that a lease continues after it has dead-lettered a record. The time is short
-	// because dead letters are reported only at the end of a lease.
+	// maxDeadLetterDelay is the longest time that a lease continues after it has dead-lettered a record. The time is
+	// short because dead letters are reported only at the end of a lease.
 	maxDeadLetterDelay = 2 * time.Second
 	// nextLeaseTimeout is how long a driver waits for its next lease before it is closed.
 	nextLeaseTimeout = 10 * time.Second
@@ -67,8 +67,7 @@ type Deps struct {
 	CheckpointInterval time.Duration
 	// StopRequested is closed to end the job early; it may be nil.
 	StopRequested <-chan struct{}
-	// DryRun means that the stream reads only the data that already exists, and then ends. Each group's result is
-	// written only once.
+	// DryRun means that the stream reads only the existing data and then ends, writing each group's result once.
 	DryRun bool
 	// Store has the stream's bookmark, if its plan names one.
 	Store store.Store
@@ -80,7 +79,9 @@ type Deps struct {
 	MemoryBytes int64
 }
 
-// streamStep runs a stream's leases, and holds the driver between them.
+// streamStep is the step that a worker runs for each lease of a stream. A driver's lease starts from a checkpoint, and
+// its output is the next checkpoint. Loading a checkpoint is slow, so the step keeps the driver between leases, and
+// reuses it if the next lease starts where the previous one ended.
 type streamStep struct {
 	plan *workpb.StreamStep
 	job  *workpb.JobContext
@@ -98,14 +99,15 @@ func New(plan *workpb.StreamStep, job *workpb.JobContext, deps Deps) processor.S
 	return &streamStep{plan: plan, job: job, deps: deps}
 }
 
-// Run processes the stream's input until the next checkpoint is due, starting from the checkpoint that the
-// argument `in` holds. If the lease is for an executor rather than the driver, Run answers bundles instead. Several
-// executor leases may run at once.
+// Run processes the stream's input until the next checkpoint is due. It starts from the checkpoint in the step's input,
+// and writes the new checkpoint to out. If the lease is for an executor rather than the driver, Run processes the
+// driver's bundles instead. Several executor leases may run at once.
 func (s *streamStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	if a.IsStreamExecutor {
 		return s.runExecutorLease(ctx, a)
 	}
 	defer func() { err = sink.ToBookmarkFailure(s.job.GetPlan().GetBookmark().GetMarker().GetId(), err) }()
+
 	from, err := s.findStartCheckpoint(ctx, a, in)
 	if err != nil {
 		return err
@@ -114,24 +116,27 @@ func (s *streamStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	if err != nil {
 		return err
 	}
-	waits := false
-	defer func() { // close the driver unless it waits for another lease, even after a panic
-		if !waits {
+	keepsDriver := false
+	defer func() { // deferred, so that a panic closes the driver too
+		if !keepsDriver {
 			err = errors.Join(err, d.close())
 		}
 	}()
-	length := d.checkpointInterval >> min(a.AttemptNumber-1, maxLeaseHalvings)
-	ended, err := beginLease(ctx, d, a, length).run(from, out)
+
+	leaseLength := d.checkpointInterval >> min(a.AttemptNumber-1, maxLeaseHalvings)
+	outcome, err := beginLease(ctx, d, a, leaseLength).run(from, out)
 	if err != nil {
 		return s.makeFatalIfStdin(ctx, err)
 	}
-	if ended {
+	if outcome == streamEnded {
 		a.MarkLastBatch()
-	} else {
-		waits = !d.isPreparingTakeover() && !d.hasSchemaChanged
-		if waits {
-			s.putIdleDriver(d)
-		}
+		return nil
+	}
+
+	// A new driver is needed to fence the sink after a takeover, and to plan the steps for new columns.
+	keepsDriver = !d.isPreparingTakeover() && !d.hasSchemaChanged
+	if keepsDriver {
+		s.putIdleDriver(d)
 	}
 	return nil
 }
@@ -150,10 +155,12 @@ func (s *streamStep) resumeDriver(ctx context.Context, a *processor.Attempt, ope
 			return nil, err
 		}
 	}
-	if d := s.takeIdleDriver(); d != nil && from != nil && d.CheckpointID == from.progress.CheckpointID {
-		return d, nil
-	} else if d != nil {
-		if err := d.close(); err != nil {
+
+	if idle := s.takeIdleDriver(); idle != nil {
+		if from != nil && idle.CheckpointID == from.progress.CheckpointID {
+			return idle, nil
+		}
+		if err := idle.close(); err != nil {
 			return nil, err
 		}
 	}
@@ -204,7 +211,8 @@ func (s *streamStep) closeIdleDriver() error {
 	return nil
 }
 
-// stepFactory returns the function that makes the steps of one slot.
+// stepFactory returns the function that creates the steps of one slot. If the stream has state, which the plan's Kept
+// columns describe, the steps read their tables from snapshots.
 func (s *streamStep) stepFactory(tables *lookupTables) func(*workpb.Step) (processor.Step, error) {
 	makeStep := s.deps.MakeStep
 	if len(s.plan.GetKept()) > 0 {
@@ -213,12 +221,15 @@ func (s *streamStep) stepFactory(tables *lookupTables) func(*workpb.Step) (proce
 	return withRetriesAndTimeouts(makeStep, s.job.GetSpec())
 }
 
-// startDriver makes a driver that continues from a checkpoint, or from the start if that is nil.
+// startDriver creates a driver that continues from a checkpoint, or from the start if that is nil. The order matters:
+// the checkpoint is loaded into the steps and the state, the sink's offsets are compared with the checkpoint, and only
+// then is the position known at which to start reading.
 func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from *checkpointReader) (_ *driver, err error) {
 	d, err := s.newDriverForCheckpoint(ctx, a, from)
 	if err != nil {
 		return nil, err
 	}
+
 	d.stopRequested = s.deps.StopRequested
 	d.store = s.deps.Store
 	d.startedInFirstLease = a.StartPosition == 0
@@ -234,6 +245,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 			err = errors.Join(err, d.close())
 		}
 	}()
+
 	d.lookupTables.deps = s.deps
 	makeStep := s.stepFactory(d.lookupTables)
 	if err = d.open(makeStep); err != nil {
@@ -247,6 +259,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 	if err != nil {
 		return nil, err
 	}
+
 	// Allow the state only a small share of the memory, because uncollected garbage doubles the real memory use.
 	memory := memoryBudget{guaranteedBytes: a.MemoryBytes / 3, processLimitBytes: s.deps.MemoryBytes / 5}
 	if err = d.openStatefulFunc(makeStep, memory); err != nil {
@@ -254,7 +267,9 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 	}
 	if len(s.plan.GetKept()) > 0 {
 		options := duckdb.Options{TempDir: s.deps.TempDir}
-		options.Settings = duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: s.deps.MaxSpillBytes, TimeZone: a.TimeZone}
+		options.Settings = duckdb.Settings{
+			Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: s.deps.MaxSpillBytes, TimeZone: a.TimeZone,
+		}
 		d.state, err = newQueryState(ctx, s.plan, options)
 		if err != nil {
 			return nil, err
@@ -262,6 +277,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 		d.state.mayUseIndex = d.needsGroupLookups()
 		d.state.memoryBudget = memory
 	}
+
 	if err = d.restoreCheckpoint(ctx, from); err != nil {
 		return nil, err
 	}
@@ -274,6 +290,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 	if err = s.openSink(ctx, d); err != nil {
 		return nil, err
 	}
+
 	input, err := s.deps.OpenSource()
 	if err != nil {
 		return nil, err
@@ -283,7 +300,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 	return d, nil
 }
 
-// openSink gives a driver its sink, and lets it continue from the sink's last committed offsets.
+// openSink opens the driver's sink, and makes the driver continue from the sink's last committed offsets.
 func (s *streamStep) openSink(ctx context.Context, d *driver) (err error) {
 	d.sink, err = s.deps.OpenSink()
 	if err != nil {
@@ -298,6 +315,8 @@ func (s *streamStep) openSink(ctx context.Context, d *driver) (err error) {
 			return err
 		}
 	}
+
+	// Fencing locks out earlier writers, so it must wait while the job to be replaced is still running.
 	lastOffsets := d.sink.Fence
 	if d.isPreparingTakeover() {
 		lastOffsets = d.sink.LastOffsets

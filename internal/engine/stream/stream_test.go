@@ -65,7 +65,8 @@ func TestSchema_AcceptsFieldsMissingFromSample(t *testing.T) {
 	}
 }
 
-// sequentialSource is a test log whose fragments are read one after the other. The input ends only when the test ends it.
+// sequentialSource is a test log whose fragments are read one after the other. The input ends only when the test ends
+// it.
 type sequentialSource struct {
 	*replayableSource
 	ends bool

@@ -64,8 +64,8 @@ func (d *driver) replayChangelog(ctx context.Context, offsets *committedOffsets)
 	// Standard output remembers its offsets for as long as this process lives, but has no changelog. Continuing from
 	// the checkpoint would print results twice in one run.
 	if !d.usesChangelog() {
-		return processor.Fatal("the stream has failed after results whose states are not saved: run it again, " +
-			"and it repeats the results since its last checkpoint")
+		return processor.Fatal("the stream failed after writing results, but before saving its function's states: run it again, " +
+			"which repeats the results since its last checkpoint")
 	}
 
 	// Walk back from the sink's latest object to the checkpoint's, and then apply the objects oldest first.
@@ -129,6 +129,6 @@ func (d *driver) deleteChangelogs(ctx context.Context, upToEpoch uint64) {
 }
 
 func errStateHistoryMismatch() error {
-	return processor.Fatal("the output's last results come from states that the stream's checkpoint doesn't lead to: " +
-		"restore the store that wrote them, or give the stream another output")
+	return processor.Fatal("the stream's saved function states don't match the last results in its output: " +
+		"restore the store that was used to write those results, or give the stream another output")
 }

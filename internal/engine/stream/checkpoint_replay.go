@@ -184,7 +184,7 @@ func (l *leasedDriver) replayEpoch() error {
 func (d *driver) skipUnreadableInput(missing sources.Positions) error {
 	for name, at := range missing {
 		if !d.maySkipFragment(name) {
-			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) continues without it", name, d.Positions[name], at)
+			return fmt.Errorf("%s can't be read again from %d to %d, and these records are needed to rebuild the open windows and groups; if it is gone, on_gap: skip (--on-gap) continues without it", name, d.Positions[name], at)
 		}
 		d.Positions[name] = at
 	}

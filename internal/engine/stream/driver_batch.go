@@ -96,7 +96,7 @@ func (l *leasedDriver) warnDroppedBatch(now time.Time) {
 	}
 	if waiting > 0 && l.usesExplicitBatches() && l.job.GetSpec().GetSource().GetStdin() {
 		l.lossReporter.recordInputWarning(fmt.Sprintf("the stream stops without results for %d bytes of standard input, which it can't read again: "+
-			"to finish all records, end the input in place of the stream", waiting), now)
+			"to finish all records, close standard input instead of stopping the stream", waiting), now)
 	}
 }
 

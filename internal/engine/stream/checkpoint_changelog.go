@@ -49,10 +49,9 @@ func (d *driver) writeChangelog(ctx context.Context) error {
 	headerErr := json.NewEncoder(&content).Encode(d.LatestChangelog)
 	changesErr := d.statefulFunc.states.WriteChanges(&content)
 	err := errors.Join(headerErr, changesErr)
-	if err != nil {
-		return fmt.Errorf("save the changes of the function's states: %w", err)
+	if err == nil {
+		d.LatestChangelog, err = bookmark.PutStateChanges(ctx, d.store, d.bookmarkDraft.GetMarker().GetId(), d.Epoch, &content)
 	}
-	d.LatestChangelog, err = bookmark.PutStateChanges(ctx, d.store, d.bookmarkDraft.GetMarker().GetId(), d.Epoch, &content)
 	if err != nil {
 		return fmt.Errorf("save the changes of the function's states: %w", err)
 	}

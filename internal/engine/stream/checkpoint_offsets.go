@@ -48,8 +48,7 @@ type committedOffsets struct {
 // encodeOffsets encodes the offsets for the next commit. It leaves out the fields that only a checkpoint needs.
 func (d *driver) encodeOffsets() ([]byte, error) {
 	offsets := committedOffsets{
-		progress: d.progress, WriterJobID: d.job.GetJobId(),
-		WindowCloses: d.closeHistory, ClosesAfterEpoch: d.olderCheckpointEpoch,
+		progress: d.progress, WriterJobID: d.job.GetJobId(), WindowCloses: d.closeHistory, ClosesAfterEpoch: d.olderCheckpointEpoch,
 	}
 	offsets.HasPendingGroups = d.state != nil && d.state.hasPendingGroups
 	offsets.CheckpointID = ""

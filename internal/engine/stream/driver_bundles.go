@@ -57,11 +57,11 @@ func (d *driver) nextBundleDue(now time.Time) (due time.Time, maxBytes int64) {
 	due = since.Add(d.recordDelay)
 	isBehind := now.Sub(due) > d.epochTuner.LatencyTarget
 	maxBytes, interval := d.nextBundleLimits(isBehind)
-	cannotGrow := size >= maxBytes || (ended && d.recordDelay == 0)
+	isComplete := size >= maxBytes || (ended && d.recordDelay == 0)
 	if d.usesExplicitBatches() {
 		first, complete := d.inputBuffer.NextBatchTimes(d.recordDelay)
 		due, _ = d.batching.BatchDueAt(first, complete, &d.bundleSizer)
-	} else if !cannotGrow {
+	} else if !isComplete {
 		due = due.Add(interval)
 	}
 	if due.Before(now) {

@@ -73,8 +73,7 @@ func (l *leasedDriver) runPostStateSteps(
 	}
 
 	runner := &postStateRunner{
-		leasedDriver: l, steps: prepared[sqlStepCount:], firstStep: steps[sqlStepCount],
-		rows: rows.Records, queue: queue.New[*rowRange](""),
+		leasedDriver: l, steps: prepared[sqlStepCount:], firstStep: steps[sqlStepCount], rows: rows.Records, queue: queue.New[*rowRange](""),
 	}
 	runner.queue.AddExecutor(true)
 	runner.queue.AddBundle(&rowRange{to: rows.RecordCount()}, 0, 0)

@@ -200,8 +200,7 @@ func (ts *lookupTables) scanWithSQL(ctx context.Context, a *processor.Attempt, t
 	all := &workpb.SqlStep{
 		Query:   "FROM " + duckdb.QuoteName(t.GetName()),
 		Columns: format.LineColumns()[:1], // a placeholder: the query doesn't read the step's input
-		Result:  t.GetColumns(),
-		Tables:  []*workpb.Table{t},
+		Result:  t.GetColumns(), Tables: []*workpb.Table{t},
 	}
 	step, err := ts.deps.MakeStep(&workpb.Step{Processor: &workpb.Step_Sql{Sql: all}})
 	if err != nil {

@@ -46,8 +46,7 @@ func (d *driver) addOutOfOrderRange(chunk sources.Chunk) {
 	added := outOfOrderRange{chunk.Fragment, chunk.From, chunk.To}
 	var others []outOfOrderRange
 	for _, e := range d.OutOfOrderRanges {
-		touchesChunk := e.Fragment == chunk.Fragment && e.From <= chunk.To && chunk.From <= e.To
-		if touchesChunk {
+		if e.Fragment == chunk.Fragment && e.From <= chunk.To && chunk.From <= e.To { // overlapping or adjacent
 			added.From = min(added.From, e.From)
 			added.To = max(added.To, e.To)
 		} else {

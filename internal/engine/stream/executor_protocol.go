@@ -48,15 +48,13 @@ func sendMessage(conn *peer.Conn, m wireMessage) {
 // receiveMessage reads a message. If that fails, the connection ends.
 func receiveMessage(conn *peer.Conn, m wireMessage) error {
 	parts, err := conn.Receive()
+	if err == nil {
+		err = peer.Decode(parts, m.codeFields)
+	}
 	if err != nil {
 		conn.Close(err)
-		return err
 	}
-	if err := peer.Decode(parts, m.codeFields); err != nil {
-		conn.Close(err)
-		return err
-	}
-	return nil
+	return err
 }
 
 // executorHello introduces an executor.

@@ -214,10 +214,7 @@ func (p *idleServerPool) take(gpus resources.GPUSet) *executorServer {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	for i, server := range slices.Backward(p.idle) {
-		if server.gpus != gpus {
-			continue
-		}
-		if stopped := server.idleTimer.Stop(); stopped { // otherwise the timer is already closing the server
+		if server.gpus == gpus && server.idleTimer.Stop() { // Stop fails if the timer is already closing the server
 			p.idle = slices.Delete(p.idle, i, i+1)
 			p.unclosedServers.Done()
 			return server

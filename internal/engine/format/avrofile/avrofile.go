@@ -49,19 +49,19 @@ func newRecordReader(content *bufio.Reader) (array.RecordReader, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := &arrowConverter{blockReader: blocks}
-	f.avroSchema, err = schema.ParseAvro(blocks.headerMetadata[SchemaMetadataKey], nil)
+	c := &arrowConverter{blockReader: blocks}
+	c.avroSchema, err = schema.ParseAvro(blocks.headerMetadata[SchemaMetadataKey], nil)
 	if err != nil {
 		return nil, fmt.Errorf("its schema: %.300v", err)
 	}
-	columns, _ := f.avroSchema.ExtendColumns(nil)
+	columns, _ := c.avroSchema.ExtendColumns(nil)
 	request := format.ReadRequest{Columns: columns, FallbackParser: parseBlobOrInterval}
-	f.jsonDecoder, err = request.NewDecoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes})
+	c.jsonDecoder, err = request.NewDecoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes})
 	if err != nil {
 		return nil, err
 	}
-	f.arrowSchema = arrow.NewSchema(format.WithTypeTags(f.jsonDecoder.Schema(), columns).Fields(), new(arrow.MetadataFrom(blocks.headerMetadata)))
-	return array.ReaderFromIter(f.arrowSchema, f.yieldRecordBatches), nil
+	c.arrowSchema = arrow.NewSchema(format.WithTypeTags(c.jsonDecoder.Schema(), columns).Fields(), new(arrow.MetadataFrom(blocks.headerMetadata)))
+	return array.ReaderFromIter(c.arrowSchema, c.yieldRecordBatches), nil
 }
 
 // yieldRecordBatches yields the file's records. It stops after the first error.

@@ -52,7 +52,7 @@ func openContainer(in *bufio.Reader) (*containerReader, error) {
 		return nil, errors.New("it doesn't begin like an Avro file")
 	}
 	remainingBytes := int64(maxHeaderBytes)
-	text := func() string {
+	readText := func() string {
 		const entryBytes = 64 // about the memory that even an empty text takes in the map
 		value := c.readLengthPrefixed("its header", remainingBytes)
 		remainingBytes -= int64(len(value)) + entryBytes
@@ -64,8 +64,8 @@ func openContainer(in *bufio.Reader) (*containerReader, error) {
 			c.readLong() // skip the size in bytes that follows a negative count
 		}
 		for ; count != 0 && c.err == nil; count-- {
-			key := text()
-			c.headerMetadata[key] = text()
+			key := readText()
+			c.headerMetadata[key] = readText()
 		}
 	}
 	c.compressionCodec = cmp.Or(c.headerMetadata["avro.codec"], "null")

@@ -279,17 +279,17 @@ func (t *avroType) addChildName(name string, opensObject bool) {
 // one field per branch. A name includes its namespace only if the short name is ambiguous.
 func (t *avroType) nameUnionBranches() {
 	uses := map[string]int{}
-	values := 0
+	nonNullCount := 0
 	for _, branch := range t.children {
 		uses[stripNamespace(branch.unionBranchName)]++
 		if branch.kind != avroNull {
-			values++
+			nonNullCount++
 		}
 	}
 	for _, branch := range t.children {
-		if short := stripNamespace(branch.unionBranchName); values > 1 && uses[short] == 1 {
+		if short := stripNamespace(branch.unionBranchName); nonNullCount > 1 && uses[short] == 1 {
 			t.addChildName(short, true)
-		} else if values > 1 {
+		} else if nonNullCount > 1 {
 			t.addChildName(branch.unionBranchName, true)
 		}
 	}
@@ -297,19 +297,19 @@ func (t *avroType) nameUnionBranches() {
 
 // setPrimitive compiles a type without parts. As Avro prescribes, an unknown or invalid logical type is ignored.
 func (t *avroType) setPrimitive(n *avro.SchemaNode) {
-	row, isLogical := avroPrimitives[n.LogicalType]
+	primitive, isLogical := avroPrimitives[n.LogicalType]
 	switch {
 	case n.LogicalType == "decimal" && n.OkLogicalType():
-		row = avroType{kind: avroDecimal, sqlType: decimalType(n.Precision, n.Scale), decimalScale: int64(n.Scale)}
+		primitive = avroType{kind: avroDecimal, sqlType: decimalType(n.Precision, n.Scale), decimalScale: int64(n.Scale)}
 	case !isLogical || !n.OkLogicalType():
-		row = avroPrimitives[n.Type]
+		primitive = avroPrimitives[n.Type]
 	case n.LogicalType == "uuid" && n.Type == "fixed":
-		row.kind = avroUUID
+		primitive.kind = avroUUID
 	}
-	row.unionBranchName = t.unionBranchName
-	row.isFixed = n.Type == "fixed"
-	row.fixedSizeBytes = n.Size
-	*t = row
+	primitive.unionBranchName = t.unionBranchName
+	primitive.isFixed = n.Type == "fixed"
+	primitive.fixedSizeBytes = n.Size
+	*t = primitive
 }
 
 // sqlType returns the SQL type of t. The slice outer lists the enclosing types. A recursive reference gets the
@@ -326,11 +326,11 @@ func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
 		return "JSON"
 	}
 	var names, types []string
-	for i, part := range t.children {
-		if t.kind == avroUnion && part.kind == avroNull {
+	for i, child := range t.children {
+		if t.kind == avroUnion && child.kind == avroNull {
 			continue
 		}
-		types = append(types, c.sqlType(part, append(outer, t)))
+		types = append(types, c.sqlType(child, append(outer, t)))
 		if t.childNames != nil {
 			names = append(names, t.childNames[i])
 			c.fieldNameBytes += len(t.childNames[i])

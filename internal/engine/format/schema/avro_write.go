@@ -219,7 +219,7 @@ func appendUnscaledDecimal(to []byte, high int64, low uint64) []byte {
 // temporalEncoder returns the Avro type and the encoder for a column of dates, times or timestamps, or nil for other
 // columns.
 func (w *AvroWriter) temporalEncoder(column arrow.Array) (any, avroEncoder) {
-	finite := func(to []byte, v, infinity, factor int64) []byte {
+	appendFinite := func(to []byte, v, infinity, factor int64) []byte {
 		if v >= infinity/factor || v <= -infinity/factor {
 			w.err = errInfiniteTime
 		}
@@ -227,7 +227,7 @@ func (w *AvroWriter) temporalEncoder(column arrow.Array) (any, avroEncoder) {
 	}
 	switch c := column.(type) {
 	case *array.Date32:
-		return logicalType("int", "date"), func(to []byte, row int) []byte { return finite(to, int64(c.Value(row)), math.MaxInt32, 1) }
+		return logicalType("int", "date"), func(to []byte, row int) []byte { return appendFinite(to, int64(c.Value(row)), math.MaxInt32, 1) }
 	case *array.Time64:
 		if c.DataType().(*arrow.Time64Type).Unit == arrow.Microsecond {
 			return logicalType("long", "time-micros"), func(to []byte, row int) []byte { return binary.AppendVarint(to, int64(c.Value(row))) }
@@ -243,7 +243,7 @@ func (w *AvroWriter) temporalEncoder(column arrow.Array) (any, avroEncoder) {
 		if t.Unit == arrow.Second {
 			factor = 1000
 		}
-		return logicalType("long", name), func(to []byte, row int) []byte { return finite(to, int64(c.Value(row)), math.MaxInt64, factor) }
+		return logicalType("long", name), func(to []byte, row int) []byte { return appendFinite(to, int64(c.Value(row)), math.MaxInt64, factor) }
 	}
 	return nil, nil
 }

@@ -70,9 +70,9 @@ func mergeFieldsByName(fields []evolutionField) (distinct []evolutionField) {
 // findFieldsReadAsNull compares two versions of one record. The prefix is the record's path, such as "address.".
 func findFieldsReadAsNull(prefix string, earlier, later []evolutionField) (fields []string) {
 	byName := map[string]evolutionField{}
-	names := map[string]string{}
+	namesByID := map[string]string{}
 	for _, f := range earlier {
-		byName[f.name], names[f.nameOrNumber] = f, f.name
+		byName[f.name], namesByID[f.nameOrNumber] = f, f.name
 	}
 	for _, f := range later {
 		if same, has := byName[f.name]; has {
@@ -81,17 +81,17 @@ func findFieldsReadAsNull(prefix string, earlier, later []evolutionField) (field
 			}
 			continue
 		}
-		var instead string
+		var standardValue string
 		if f.defaultValue != "" {
-			instead = fmt.Sprintf("default %.60s", f.defaultValue)
+			standardValue = fmt.Sprintf("default %.60s", f.defaultValue)
 		}
 		for _, id := range f.formerIDs {
-			if names[id] != "" {
-				instead = "earlier " + names[id]
+			if namesByID[id] != "" {
+				standardValue = "earlier " + namesByID[id]
 			}
 		}
-		if instead != "" {
-			fields = append(fields, prefix+f.name+" ("+instead+")")
+		if standardValue != "" {
+			fields = append(fields, prefix+f.name+" ("+standardValue+")")
 		}
 	}
 	return fields

@@ -16,12 +16,12 @@ func ParseJSONSchema(text string, references []Reference) (*Schema, error) {
 	if !json.Valid([]byte(text)) {
 		return nil, errors.New("it is no valid JSON")
 	}
-	c := &jsonSchemaMapper{documentsByName: map[string]json.RawMessage{"": []byte(text)}, parsedObjectsByPath: map[string]map[string]json.RawMessage{}}
+	m := &jsonSchemaMapper{documentsByName: map[string]json.RawMessage{"": []byte(text)}, parsedObjectsByPath: map[string]map[string]json.RawMessage{}}
 	for _, r := range references {
-		c.documentsByName[r.Name] = []byte(r.Text)
+		m.documentsByName[r.Name] = []byte(r.Text)
 	}
-	typ := c.sqlType([]byte(text), "", []string{"#"})
-	if c.isTooLarge() {
+	typ := m.sqlType([]byte(text), "", []string{"#"})
+	if m.isTooLarge() {
 		return nil, errSchemaTooLarge
 	}
 	return newSchema(typ, func(to, data []byte, _ int) ([]byte, []byte, error) {
@@ -62,15 +62,15 @@ type jsonSchemaMapper struct {
 // can reach the limit, because a definition is parsed again each time it is used.
 const maxParsedBytes = 128 << 20
 
-func (c *jsonSchemaMapper) isTooLarge() bool {
-	return c.schemaSize.isTooLarge() || c.parsedBytes > maxParsedBytes
+func (m *jsonSchemaMapper) isTooLarge() bool {
+	return m.schemaSize.isTooLarge() || m.parsedBytes > maxParsedBytes
 }
 
 // sqlType returns the SQL type of a schema that appears in the named document. The type is JSON if the schema
 // allows any value. The slice outer has one entry per enclosing schema. If that schema was reached through a
 // reference, the entry is the reference.
-func (c *jsonSchemaMapper) sqlType(text json.RawMessage, document string, outer []string) string {
-	if types := c.allowedSQLTypes(text, document, outer); len(types) > 0 {
+func (m *jsonSchemaMapper) sqlType(text json.RawMessage, document string, outer []string) string {
+	if types := m.allowedSQLTypes(text, document, outer); len(types) > 0 {
 		typ := types[0]
 		for _, other := range types[1:] {
 			typ = unifyTypes(typ, other)
@@ -81,30 +81,30 @@ func (c *jsonSchemaMapper) sqlType(text json.RawMessage, document string, outer 
 }
 
 // allowedSQLTypes returns the types that a schema allows, other than null.
-func (c *jsonSchemaMapper) allowedSQLTypes(text json.RawMessage, document string, outer []string) (types []string) {
+func (m *jsonSchemaMapper) allowedSQLTypes(text json.RawMessage, document string, outer []string) (types []string) {
 	var k jsonSchemaKeywords
-	c.typeCount++
-	c.parsedBytes += len(text)
-	if c.isTooLarge() || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
+	m.typeCount++
+	m.parsedBytes += len(text)
+	if m.isTooLarge() || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
 		return []string{"JSON"}
 	}
 	if k.Ref != "" {
-		types = c.resolveRef(k.Ref, document, outer)
+		types = m.resolveRef(k.Ref, document, outer)
 	}
 	outer = append(outer, "")
 	for _, part := range slices.Concat(k.AllOf, k.OneOf, k.AnyOf) {
-		types = append(types, c.allowedSQLTypes(part, document, outer)...)
+		types = append(types, m.allowedSQLTypes(part, document, outer)...)
 	}
-	hasParts := len(types) > 0
+	hasSubschemaTypes := len(types) > 0
 	for _, name := range k.typeNames() {
 		switch {
 		case name == "object" && len(k.Properties) > 0:
-			types = append(types, c.objectSQLType(k.Properties, document, outer))
-		case name == "null", hasParts:
+			types = append(types, m.objectSQLType(k.Properties, document, outer))
+		case name == "null", hasSubschemaTypes:
 		case name == "object" && bytes.HasPrefix(k.AdditionalProperties, []byte("{")):
-			types = append(types, "MAP(VARCHAR, "+c.sqlType(k.AdditionalProperties, document, outer)+")")
+			types = append(types, "MAP(VARCHAR, "+m.sqlType(k.AdditionalProperties, document, outer)+")")
 		case name == "array":
-			types = append(types, c.sqlType(k.Items, document, outer)+"[]")
+			types = append(types, m.sqlType(k.Items, document, outer)+"[]")
 		case sqlTypeByJSONType[name+" "+k.Format] != "":
 			types = append(types, sqlTypeByJSONType[name+" "+k.Format])
 		case sqlTypeByJSONType[name] != "":
@@ -145,7 +145,7 @@ func (k *jsonSchemaKeywords) typeNames() (names []string) {
 }
 
 // objectSQLType returns the type of an object, with its properties in their order.
-func (c *jsonSchemaMapper) objectSQLType(properties json.RawMessage, document string, outer []string) string {
+func (m *jsonSchemaMapper) objectSQLType(properties json.RawMessage, document string, outer []string) string {
 	var names, types []string
 	d := json.NewDecoder(bytes.NewReader(properties))
 	if open, _ := d.Token(); open != json.Delim('{') {
@@ -155,11 +155,11 @@ func (c *jsonSchemaMapper) objectSQLType(properties json.RawMessage, document st
 		var text json.RawMessage
 		key, _ := d.Token() // can't fail: the caller has already parsed this JSON
 		if name, is := key.(string); is && d.Decode(&text) == nil {
-			c.fieldNameBytes += len(name)
-			names, types = append(names, name), append(types, c.sqlType(text, document, outer))
+			m.fieldNameBytes += len(name)
+			names, types = append(names, name), append(types, m.sqlType(text, document, outer))
 		}
 	}
-	if c.isTooLarge() {
+	if m.isTooLarge() {
 		return "JSON"
 	}
 	return structSQLType(names, types)
@@ -167,24 +167,24 @@ func (c *jsonSchemaMapper) objectSQLType(properties json.RawMessage, document st
 
 // resolveRef resolves a reference and returns the types that the referenced schema allows. It returns the type JSON if
 // the reference is recursive, or if the registry lacks the referenced schema.
-func (c *jsonSchemaMapper) resolveRef(reference, document string, outer []string) []string {
+func (m *jsonSchemaMapper) resolveRef(reference, document string, outer []string) []string {
 	name, pointer, _ := strings.Cut(reference, "#")
 	if name != "" {
 		document = name
 	}
-	text := c.documentsByName[document]
+	text := m.documentsByName[document]
 	objectPath := document + "#"
 	pointer, _ = url.PathUnescape(pointer)
 	if isAnchor := pointer != "" && pointer[0] != '/'; isAnchor || slices.Contains(outer, objectPath+pointer) {
 		return []string{"JSON"}
 	}
 	for _, key := range strings.Split(pointer, "/")[1:] {
-		members, known := c.parsedObjectsByPath[objectPath]
+		members, known := m.parsedObjectsByPath[objectPath]
 		if !known && json.Unmarshal(text, &members) == nil {
-			c.parsedObjectsByPath[objectPath] = members
+			m.parsedObjectsByPath[objectPath] = members
 		}
 		text = members[strings.ReplaceAll(strings.ReplaceAll(key, "~1", "/"), "~0", "~")]
 		objectPath = objectPath + "/" + key
 	}
-	return c.allowedSQLTypes(text, document, append(outer, objectPath))
+	return m.allowedSQLTypes(text, document, append(outer, objectPath))
 }

@@ -104,11 +104,11 @@ func (f *ProtoFile) MessageNameAt(indexes []int) (name string, err error) {
 // that way, it returns the name of the first type.
 func (f *ProtoFile) RootMessageName() string {
 	all := allMessages(f.file.Messages())
-	isPart := map[protoreflect.FullName]bool{}
+	isFieldType := map[protoreflect.FullName]bool{}
 	for _, m := range all {
 		for i := range m.Fields().Len() {
-			if part := m.Fields().Get(i).Message(); part != nil && part != m {
-				isPart[part.FullName()] = true
+			if fieldType := m.Fields().Get(i).Message(); fieldType != nil && fieldType != m {
+				isFieldType[fieldType.FullName()] = true
 			}
 		}
 	}
@@ -116,7 +116,7 @@ func (f *ProtoFile) RootMessageName() string {
 		return ""
 	}
 	return string(all[max(
-		slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return !isPart[m.FullName()] }), 0,
+		slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return !isFieldType[m.FullName()] }), 0,
 	)].FullName())
 }
 
@@ -134,9 +134,9 @@ func (f *ProtoFile) MessageSchema(name string) (*Schema, error) {
 	if at < 0 {
 		return nil, errors.New("it has no such message type")
 	}
-	var c protoTypeMapper
-	typ := c.messageSQLType(all[at], nil)
-	if c.isTooLarge() {
+	var mapper protoTypeMapper
+	typ := mapper.messageSQLType(all[at], nil)
+	if mapper.isTooLarge() {
 		return nil, errSchemaTooLarge
 	}
 	s := newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
@@ -220,7 +220,7 @@ type protoTypeMapper struct{ schemaSize }
 
 // messageSQLType returns the SQL type of a message. The slice outer lists the enclosing messages. A recursive
 // reference gets the type JSON.
-func (c *protoTypeMapper) messageSQLType(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) string {
+func (mapper *protoTypeMapper) messageSQLType(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) string {
 	switch kind := classifyWellKnownType(m); {
 	case kind == wellKnownWrapper:
 		return sqlTypeByProtoKind[m.Fields().Get(0).Kind()]
@@ -230,25 +230,25 @@ func (c *protoTypeMapper) messageSQLType(m protoreflect.MessageDescriptor, outer
 		return "DECIMAL(21,9)"
 	case kind == wellKnownDecimal: // use text, because the scale can differ from value to value
 		return "VARCHAR"
-	case kind == wellKnownJSON, c.isTooLarge(), len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
+	case kind == wellKnownJSON, mapper.isTooLarge(), len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
 		return "JSON"
 	}
 	var names, types []string
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
-		names, types = append(names, string(field.Name())), append(types, c.fieldSQLType(field, append(outer, m.FullName())))
+		names, types = append(names, string(field.Name())), append(types, mapper.fieldSQLType(field, append(outer, m.FullName())))
 	}
 	return structSQLType(names, types)
 }
 
-func (c *protoTypeMapper) fieldSQLType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
-	c.typeCount++
-	c.fieldNameBytes += len(f.Name())
+func (mapper *protoTypeMapper) fieldSQLType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
+	mapper.typeCount++
+	mapper.fieldNameBytes += len(f.Name())
 	typ := sqlTypeByProtoKind[f.Kind()]
 	if f.IsMap() {
-		return "MAP(" + c.fieldSQLType(f.MapKey(), outer) + ", " + c.fieldSQLType(f.MapValue(), outer) + ")"
+		return "MAP(" + mapper.fieldSQLType(f.MapKey(), outer) + ", " + mapper.fieldSQLType(f.MapValue(), outer) + ")"
 	} else if typ == "" {
-		typ = c.messageSQLType(f.Message(), outer)
+		typ = mapper.messageSQLType(f.Message(), outer)
 	}
 	if f.IsList() {
 		return typ + "[]"

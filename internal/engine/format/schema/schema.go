@@ -114,22 +114,22 @@ func (s *Schema) ExtendColumns(columns []*workpb.Column) (_ []*workpb.Column, ch
 			declared[sqlname.FoldCase(name)] = true
 		}
 	}
-	had := len(columns)
-	for _, own := range s.columns {
-		if at, has := indexByName[own.Name]; has {
-			if wider := unifyTypes(columns[at].GetType(), own.Type); wider != columns[at].GetType() {
+	oldCount := len(columns)
+	for _, column := range s.columns {
+		if at, has := indexByName[column.Name]; has {
+			if wider := unifyTypes(columns[at].GetType(), column.Type); wider != columns[at].GetType() {
 				columns[at] = proto.CloneOf(columns[at])
 				columns[at].Type = wider
 				changed = true
 			}
-		} else if !declared[sqlname.FoldCase(own.Name)] {
-			indexByName[own.Name] = len(columns)
-			columns = append(columns, &workpb.Column{Name: own.Name, Type: own.Type, OfSchema: true})
+		} else if !declared[sqlname.FoldCase(column.Name)] {
+			indexByName[column.Name] = len(columns)
+			columns = append(columns, &workpb.Column{Name: column.Name, Type: column.Type, OfSchema: true})
 			changed = true
 		}
 	}
-	for i, name := range textreader.DeduplicateNames(format.ColumnNames(columns))[had:] {
-		if added := columns[had+i]; added.Name != name {
+	for i, name := range textreader.DeduplicateNames(format.ColumnNames(columns))[oldCount:] {
+		if added := columns[oldCount+i]; added.Name != name {
 			added.Name, added.Member = name, new(added.Name)
 		}
 	}

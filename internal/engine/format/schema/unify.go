@@ -48,13 +48,13 @@ func unifyTypes(a, b string) string {
 
 // unifyNestedTypes is unite for two lists, two maps or two structs. A united struct has the fields of both structs.
 func unifyNestedTypes(x, y textreader.NestedType) textreader.NestedType {
-	for i, label := range y.FieldNamePrefixes {
+	for i, prefix := range y.FieldNamePrefixes {
 		at := i
 		if x.Kind == "STRUCT" {
-			at = slices.Index(x.FieldNamePrefixes, label)
+			at = slices.Index(x.FieldNamePrefixes, prefix)
 		}
 		if at < 0 {
-			x.FieldNamePrefixes = append(x.FieldNamePrefixes, label)
+			x.FieldNamePrefixes = append(x.FieldNamePrefixes, prefix)
 			x.ChildTypes = append(x.ChildTypes, y.ChildTypes[i])
 		} else {
 			x.ChildTypes[at] = unifyTypes(x.ChildTypes[at], y.ChildTypes[i])

@@ -168,8 +168,8 @@ func (b *columnBuilder) createChildBuilders() {
 // producesRequestedType reports whether the builder produces values of the wanted type. If not, it produces text that still needs
 // a cast.
 func (b *columnBuilder) producesRequestedType() bool {
-	inexact := func(child *columnBuilder) bool { return !child.producesRequestedType() }
-	return (b.kind != kindText || b.sqlType == "VARCHAR") && !slices.ContainsFunc(b.children, inexact)
+	needsCast := func(child *columnBuilder) bool { return !child.producesRequestedType() }
+	return (b.kind != kindText || b.sqlType == "VARCHAR") && !slices.ContainsFunc(b.children, needsCast)
 }
 
 // reset starts a new batch, and reserves as much room as the last batch needed.
@@ -245,9 +245,9 @@ func (b *columnBuilder) appendBoolean(text []byte) bool {
 }
 
 // parseBoolean parses a boolean. If the column's type was guessed, it accepts only the words true and false.
-func parseBoolean(text []byte, guessed bool) (value, ok bool) {
+func parseBoolean(text []byte, isTypeInferred bool) (value, ok bool) {
 	words := []string{"false", "true", "f", "t", "no", "yes", "0", "1", "n", "y"}
-	if guessed {
+	if isTypeInferred {
 		words = words[:2]
 	}
 	for i, word := range words {

@@ -93,8 +93,8 @@ func swarDigitsToInt(x uint64) uint64 {
 func (b *columnBuilder) appendNumber(text []byte) bool {
 	if b.options.Format == CSV && b.options.DecimalMark|b.options.ThousandsSeparator != 0 {
 		var buffer [48]byte
-		plain, ok := b.options.normalizeNumber(buffer[:0], bytes.TrimSpace(text))
-		return ok && b.appendNormalizedNumber(plain)
+		normalized, ok := b.options.normalizeNumber(buffer[:0], bytes.TrimSpace(text))
+		return ok && b.appendNormalizedNumber(normalized)
 	}
 	return b.appendNormalizedNumber(text)
 }
@@ -273,14 +273,14 @@ func (n numberLiteral) scaledMagnitude(scale int) (magnitude decimal128.Num, exa
 // normalizeNumber rewrites a number in standard notation, with a decimal point and without thousands separators, and
 // appends it to a buffer. It returns false if a thousands separator is not between groups of digits, as it is in
 // 1,234,567 or 12,34,567.
-func (d *Dialect) normalizeNumber(to, text []byte) (plain []byte, ok bool) {
+func (d *Dialect) normalizeNumber(to, text []byte) (normalized []byte, ok bool) {
 	fraction := false
 	for i, c := range text {
 		switch {
 		case c == d.ThousandsSeparator && c != 0:
 			group, rest := cutDigits(text[i+1:])
-			inner := len(group) == 2 && len(rest) > 0 && rest[0] == d.ThousandsSeparator
-			if fraction || i == 0 || text[i-1]-'0' > 9 || len(group) != 3 && !inner {
+			isInnerPair := len(group) == 2 && len(rest) > 0 && rest[0] == d.ThousandsSeparator
+			if fraction || i == 0 || text[i-1]-'0' > 9 || len(group) != 3 && !isInnerPair {
 				return nil, false
 			}
 		case c == d.DecimalMark && c != 0, c == '.' && d.DecimalMark == 0:

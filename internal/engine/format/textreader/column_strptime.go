@@ -11,10 +11,10 @@ const strptimeDefaultEpochDay = -25567
 
 // CheckTimeFormat returns an error if a TimeFormat has a specifier that can't be read.
 func CheckTimeFormat(format string) error {
-	var f strptimeParser
-	f.matchFormat(format, true)
-	if f.unknownSpecifier != "" {
-		return fmt.Errorf("%q has the unknown specifier %s; known are %%Y %%y %%m %%b %%B %%d %%j %%a %%A %%H %%I %%p %%M %%S %%g %%f %%n %%z %%Z %%c %%x %%X %%T %%%%", format, f.unknownSpecifier)
+	var p strptimeParser
+	p.matchFormat(format, true)
+	if p.unknownSpecifier != "" {
+		return fmt.Errorf("%q has the unknown specifier %s; known are %%Y %%y %%m %%b %%B %%d %%j %%a %%A %%H %%I %%p %%M %%S %%g %%f %%n %%z %%Z %%c %%x %%X %%T %%%%", format, p.unknownSpecifier)
 	}
 	return nil
 }
@@ -32,24 +32,24 @@ type strptimeParser struct {
 
 // parseStrptime reads a timestamp in a strptime format, with DuckDB's specifiers.
 func parseStrptime(text []byte, format string) (parsedTime, bool) {
-	f := strptimeParser{timeScanner: timeScanner{unread: text}, year: 1900, month: 1, day: 1, dayOfYear: -1}
-	f.matchFormat(format, false)
-	days, ok := daysSinceEpoch(f.year, f.month, f.day)
-	if f.dayOfYear >= 0 {
-		first, _ := daysSinceEpoch(f.year, 1, 1)
-		last, _ := daysSinceEpoch(f.year, 12, 31)
-		days = first + int64(f.dayOfYear) - 1
+	p := strptimeParser{timeScanner: timeScanner{unread: text}, year: 1900, month: 1, day: 1, dayOfYear: -1}
+	p.matchFormat(format, false)
+	days, ok := daysSinceEpoch(p.year, p.month, p.day)
+	if p.dayOfYear >= 0 {
+		first, _ := daysSinceEpoch(p.year, 1, 1)
+		last, _ := daysSinceEpoch(p.year, 12, 31)
+		days = first + int64(p.dayOfYear) - 1
 		ok = first <= days && days <= last
 	}
-	if f.meridiem != 0 {
-		ok = ok && 1 <= f.hour && f.hour <= 12
-		f.hour = f.hour%12 + 12*(f.meridiem-1)
+	if p.meridiem != 0 {
+		ok = ok && 1 <= p.hour && p.hour <= 12
+		p.hour = p.hour%12 + 12*(p.meridiem-1)
 	}
-	f.wallSeconds = days*secondsPerDay + int64(f.hour*3600+f.minute*60+f.second)
-	if f.location != nil {
-		f.parsedTime.utcOffsetSeconds = utcOffsetAtWallTime(f.location, f.wallSeconds)
+	p.wallSeconds = days*secondsPerDay + int64(p.hour*3600+p.minute*60+p.second)
+	if p.location != nil {
+		p.parsedTime.utcOffsetSeconds = utcOffsetAtWallTime(p.location, p.wallSeconds)
 	}
-	return f.parsedTime, ok && f.isFullyParsed()
+	return p.parsedTime, ok && p.isFullyParsed()
 }
 
 // matchFormat matches the text against a format, and stops at the first mismatch. If `all` is set, it continues to the

@@ -36,44 +36,44 @@ func (b *columnBuilder) appendTime(text []byte) bool {
 	}
 	switch t := b.field.Type.(type) {
 	case *arrow.Time64Type:
-		m, ok := parseTimeOfDay(text, b.column.TimeFormat)
-		return ok && b.appendTimeInUnit(m, t.Unit)
+		parsed, ok := parseTimeOfDay(text, b.column.TimeFormat)
+		return ok && b.appendTimeInUnit(parsed, t.Unit)
 	case *arrow.TimestampType:
-		m, ok := parseDateOrTimestamp(text, b.column.TimeFormat)
-		if !ok || b.hasZoneMismatch(m) {
+		parsed, ok := parseDateOrTimestamp(text, b.column.TimeFormat)
+		if !ok || b.hasZoneMismatch(parsed) {
 			return false
 		}
-		if zone := b.options.TimeZone; zone != nil && t.TimeZone != "" && !m.hasZone {
-			m.utcOffsetSeconds = utcOffsetAtWallTime(zone, m.wallSeconds)
-		} else if zone != nil && t.TimeZone == "" && m.hasZone { // convert to the job's zone, in which SQL reads a TIMESTAMP
-			_, offset := time.Unix(m.wallSeconds-int64(m.utcOffsetSeconds), 0).In(zone).Zone()
-			m.utcOffsetSeconds -= int32(offset)
+		if zone := b.options.TimeZone; zone != nil && t.TimeZone != "" && !parsed.hasZone {
+			parsed.utcOffsetSeconds = utcOffsetAtWallTime(zone, parsed.wallSeconds)
+		} else if zone != nil && t.TimeZone == "" && parsed.hasZone { // convert to the job's zone, in which SQL reads a TIMESTAMP
+			_, offset := time.Unix(parsed.wallSeconds-int64(parsed.utcOffsetSeconds), 0).In(zone).Zone()
+			parsed.utcOffsetSeconds -= int32(offset)
 		}
-		return b.appendTimeInUnit(m, t.Unit)
+		return b.appendTimeInUnit(parsed, t.Unit)
 	}
-	m, ok := parseDateOrTimestamp(text, b.column.TimeFormat)
-	if !ok || m.wallSeconds%secondsPerDay != 0 || m.nanos != 0 || m.utcOffsetSeconds != 0 || b.hasZoneMismatch(m) {
+	parsed, ok := parseDateOrTimestamp(text, b.column.TimeFormat)
+	if !ok || parsed.wallSeconds%secondsPerDay != 0 || parsed.nanos != 0 || parsed.utcOffsetSeconds != 0 || b.hasZoneMismatch(parsed) {
 		return false
 	}
-	b.appendFixedWidth(uint64(m.wallSeconds/secondsPerDay + int64(m.infinitySign)*math.MaxInt32))
+	b.appendFixedWidth(uint64(parsed.wallSeconds/secondsPerDay + int64(parsed.infinitySign)*math.MaxInt32))
 	return true
 }
 
 // hasZoneMismatch reports whether a value disagrees with the column's guessed type about time zones: one of them has a
 // zone, and the other doesn't.
-func (b *columnBuilder) hasZoneMismatch(m parsedTime) bool {
-	return b.column.IsTypeInferred && m.infinitySign == 0 && m.hasZone != (b.sqlType == TimestampTZ)
+func (b *columnBuilder) hasZoneMismatch(parsed parsedTime) bool {
+	return b.column.IsTypeInferred && parsed.infinitySign == 0 && parsed.hasZone != (b.sqlType == TimestampTZ)
 }
 
 // appendTimeInUnit subtracts a moment's UTC offset, and appends the result in the given unit. As in DuckDB, a type in
 // microseconds drops any finer digits. A type with a coarser unit refuses a value that has finer digits.
-func (b *columnBuilder) appendTimeInUnit(m parsedTime, unit arrow.TimeUnit) bool {
-	seconds := m.wallSeconds - int64(m.utcOffsetSeconds)
-	nanos := int64(m.nanos)
+func (b *columnBuilder) appendTimeInUnit(parsed parsedTime, unit arrow.TimeUnit) bool {
+	seconds := parsed.wallSeconds - int64(parsed.utcOffsetSeconds)
+	nanos := int64(parsed.nanos)
 	var ticks int64
 	switch {
-	case m.infinitySign != 0:
-		ticks = int64(m.infinitySign) * math.MaxInt64
+	case parsed.infinitySign != 0:
+		ticks = int64(parsed.infinitySign) * math.MaxInt64
 	case unit == arrow.Microsecond:
 		ticks = seconds*1e6 + nanos/1e3
 		if nanos%1e3 != 0 {
@@ -106,22 +106,22 @@ func (b *columnBuilder) takeDroppedNanos() (typ string) {
 }
 
 // parseDateOrTimestamp reads a date or a timestamp in a Column's TimeFormat.
-func parseDateOrTimestamp(text []byte, format string) (m parsedTime, ok bool) {
+func parseDateOrTimestamp(text []byte, format string) (parsed parsedTime, ok bool) {
 	if format != "" {
 		return parseStrptime(text, format)
 	}
 	if len(text) >= 19 && (text[10] == ' ' || text[10] == 'T') {
 		days, isDate := parseYYYYMMDD(text)
 		if seconds, isClock := parseHHMMSS(text[11:]); isDate && isClock {
-			m.wallSeconds = days*secondsPerDay + seconds
-			m.hasTimeOfDay = true
+			parsed.wallSeconds = days*secondsPerDay + seconds
+			parsed.hasTimeOfDay = true
 			if len(text) == 19 {
-				return m, true
+				return parsed, true
 			}
-			p := timeScanner{unread: text[19:]}
-			m.nanos = p.readOptionalFraction()
-			p.readOptionalZone(&m)
-			return m, p.isFullyParsed()
+			scanner := timeScanner{unread: text[19:]}
+			parsed.nanos = scanner.readOptionalFraction()
+			scanner.readOptionalZone(&parsed)
+			return parsed, scanner.isFullyParsed()
 		}
 	}
 	return parseRelaxedISO8601(text)
@@ -129,47 +129,47 @@ func parseDateOrTimestamp(text []byte, format string) (m parsedTime, ok bool) {
 
 // parseRelaxedISO8601 reads ISO 8601 and the variants that databases write: other separators, numbers
 // without their leading zero, zone names, years before 1, and infinity.
-func parseRelaxedISO8601(text []byte) (m parsedTime, ok bool) {
-	p := timeScanner{unread: text}
+func parseRelaxedISO8601(text []byte) (parsed parsedTime, ok bool) {
+	scanner := timeScanner{unread: text}
 	switch {
-	case p.skipWord("infinity"):
-		return parsedTime{infinitySign: 1}, p.isFullyParsed()
-	case p.skipWord("-infinity"):
-		return parsedTime{infinitySign: -1}, p.isFullyParsed()
+	case scanner.skipWord("infinity"):
+		return parsedTime{infinitySign: 1}, scanner.isFullyParsed()
+	case scanner.skipWord("-infinity"):
+		return parsedTime{infinitySign: -1}, scanner.isFullyParsed()
 	}
-	year := p.readNumber(4, 5, 99999)
-	if p.hasFailed || len(p.unread) == 0 || strings.IndexByte("-/. ", p.unread[0]) < 0 {
-		return m, false
+	year := scanner.readNumber(4, 5, 99999)
+	if scanner.hasFailed || len(scanner.unread) == 0 || strings.IndexByte("-/. ", scanner.unread[0]) < 0 {
+		return parsed, false
 	}
-	separator := p.unread[0]
-	p.expectByte(separator)
-	month := p.readNumber(1, 2, 12)
-	p.expectByte(separator)
-	day := p.readNumber(1, 2, 31)
-	if p.skipWord(" (BC)") {
+	separator := scanner.unread[0]
+	scanner.expectByte(separator)
+	month := scanner.readNumber(1, 2, 12)
+	scanner.expectByte(separator)
+	day := scanner.readNumber(1, 2, 31)
+	if scanner.skipWord(" (BC)") {
 		year = 1 - year
 	}
 	days, ok := daysSinceEpoch(year, month, day)
-	if p.skipByte(' ') || p.skipByte('T') {
-		m = p.readTimeOfDay()
+	if scanner.skipByte(' ') || scanner.skipByte('T') {
+		parsed = scanner.readTimeOfDay()
 	}
-	m.wallSeconds += days * secondsPerDay
-	if m.hasTimeOfDay {
-		p.readOptionalZone(&m)
+	parsed.wallSeconds += days * secondsPerDay
+	if parsed.hasTimeOfDay {
+		scanner.readOptionalZone(&parsed)
 	}
-	return m, ok && p.isFullyParsed()
+	return parsed, ok && scanner.isFullyParsed()
 }
 
 // parseTimeOfDay parses a time of day that has neither a date nor a UTC offset.
-func parseTimeOfDay(text []byte, format string) (m parsedTime, ok bool) {
+func parseTimeOfDay(text []byte, format string) (parsed parsedTime, ok bool) {
 	if format != "" {
-		m, ok = parseStrptime(text, format)
-		m.wallSeconds -= strptimeDefaultEpochDay * secondsPerDay
-		return m, ok && !m.hasZone && 0 <= m.wallSeconds && m.wallSeconds < secondsPerDay
+		parsed, ok = parseStrptime(text, format)
+		parsed.wallSeconds -= strptimeDefaultEpochDay * secondsPerDay
+		return parsed, ok && !parsed.hasZone && 0 <= parsed.wallSeconds && parsed.wallSeconds < secondsPerDay
 	}
-	p := timeScanner{unread: text}
-	m = p.readTimeOfDay()
-	return m, p.isFullyParsed()
+	scanner := timeScanner{unread: text}
+	parsed = scanner.readTimeOfDay()
+	return parsed, scanner.isFullyParsed()
 }
 
 // parseYYYYMMDD reads YYYY-MM-DD at the start of text, as days since 1970.
@@ -287,28 +287,28 @@ func (s *timeScanner) readOptionalFraction() (nanos int32) {
 
 // readTimeOfDay reads H:MM[:SS[.fraction]], up to 24:00.
 func (s *timeScanner) readTimeOfDay() parsedTime {
-	m := parsedTime{hasTimeOfDay: true, wallSeconds: int64(s.readNumber(1, 2, 24)) * 3600}
+	t := parsedTime{hasTimeOfDay: true, wallSeconds: int64(s.readNumber(1, 2, 24)) * 3600}
 	s.expectByte(':')
-	m.wallSeconds += int64(s.readNumber(2, 2, 59)) * 60
+	t.wallSeconds += int64(s.readNumber(2, 2, 59)) * 60
 	if s.skipByte(':') {
-		m.wallSeconds += int64(s.readNumber(2, 2, 59))
-		m.nanos = s.readOptionalFraction()
+		t.wallSeconds += int64(s.readNumber(2, 2, 59))
+		t.nanos = s.readOptionalFraction()
 	}
-	s.hasFailed = s.hasFailed || m.wallSeconds > secondsPerDay || m.wallSeconds == secondsPerDay && m.nanos > 0
-	return m
+	s.hasFailed = s.hasFailed || t.wallSeconds > secondsPerDay || t.wallSeconds == secondsPerDay && t.nanos > 0
+	return t
 }
 
 // readOptionalZone reads the time zone, if any text is left. The zone is either a UTC offset, or a space followed by a
 // zone name.
-func (s *timeScanner) readOptionalZone(m *parsedTime) {
+func (s *timeScanner) readOptionalZone(parsed *parsedTime) {
 	if len(s.unread) == 0 {
 		return
 	}
-	m.hasZone = true
+	parsed.hasZone = true
 	if !s.skipByte(' ') || len(s.unread) > 0 && (s.unread[0] == '+' || s.unread[0] == '-') {
-		m.utcOffsetSeconds = s.readUTCOffset()
+		parsed.utcOffsetSeconds = s.readUTCOffset()
 	} else {
-		m.utcOffsetSeconds = utcOffsetAtWallTime(s.readZoneName(), m.wallSeconds)
+		parsed.utcOffsetSeconds = utcOffsetAtWallTime(s.readZoneName(), parsed.wallSeconds)
 	}
 }
 

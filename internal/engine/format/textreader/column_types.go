@@ -111,15 +111,15 @@ func ParseNestedType(name string) NestedType {
 	if !ok || kind != "MAP" && kind != "STRUCT" {
 		return NestedType{}
 	}
-	labels := make([]string, len(types))
+	prefixes := make([]string, len(types))
 	for i, part := range types {
 		if kind == "STRUCT" {
 			_, t := CutFieldName(part)
 			types[i] = strings.TrimSpace(t)
-			labels[i] = strings.TrimSuffix(part, types[i])
+			prefixes[i] = strings.TrimSuffix(part, types[i])
 		}
 	}
-	return NestedType{Kind: kind, FieldNamePrefixes: labels, ChildTypes: types}
+	return NestedType{Kind: kind, FieldNamePrefixes: prefixes, ChildTypes: types}
 }
 
 // FieldName returns the name of a STRUCT's field, without quotes.
@@ -146,17 +146,17 @@ func SplitTypeList(list string) ([]string, bool) {
 	var parts []string
 	depth := 0
 	from := 0
-	quoted := byte(0)
+	openQuote := byte(0)
 	for i := range len(list) {
 		switch c := list[i]; {
-		case quoted != 0:
-			if c == quoted {
+		case openQuote != 0:
+			if c == openQuote {
 				// A doubled quote needs no special case: its first half closes the quotes, and its second half
 				// reopens them.
-				quoted = 0
+				openQuote = 0
 			}
 		case c == '"' || c == '\'':
-			quoted = c
+			openQuote = c
 		case c == '(':
 			depth++
 		case c == ')':
@@ -169,7 +169,7 @@ func SplitTypeList(list string) ([]string, bool) {
 			from = i + 1
 		}
 	}
-	return append(parts, strings.TrimSpace(list[from:])), depth == 0 && quoted == 0
+	return append(parts, strings.TrimSpace(list[from:])), depth == 0 && openQuote == 0
 }
 
 // CutFieldName splits a STRUCT's field into its name, which may be quoted, and its type.

@@ -102,14 +102,14 @@ func (d *Decoder) addCSV(block Block) (used int) {
 // hasRepeatedHeader reports whether a row of the table equals the file's header. It runs for all rows, so it first looks at
 // only one field: the first that has its name from the header.
 func (d *Decoder) hasRepeatedHeader() bool {
-	isOwn := func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }
-	field := max(slices.IndexFunc(d.csv.fieldNames, isOwn), 0)
+	isFromHeader := func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }
+	field := max(slices.IndexFunc(d.csv.fieldNames, isFromHeader), 0)
 	name := []byte(d.csv.fieldNames[field])
 	c := d.columnCells(field)
-	isEscaped := bytes.IndexByte(name, c.Quote) >= 0
+	nameHasQuote := bytes.IndexByte(name, c.Quote) >= 0
 	for row := range c.rows {
 		cell := c.trimQuotesAndCR(c.rawCell(row))
-		if isEscaped {
+		if nameHasQuote {
 			cell = c.unescapedValue(row)
 		}
 		mayBeName := bytes.Equal(bytes.TrimSpace(cell), name) || strings.HasPrefix(unsafeString(cell), BOM)
@@ -228,7 +228,7 @@ func (t *csvFieldTable) addRegularRows(lines []uint32, r csvRowSpan, width uint3
 func (d *Decoder) addRaggedRow(r csvRowSpan) bool {
 	s := &d.csv
 	fields := 0
-	filled := 0
+	trimmedFields := 0
 	record := s.fieldTable.text[r.startOffset:r.endOffset]
 	if d.isSkippableBlankLine(record) {
 		return true
@@ -237,15 +237,15 @@ func (d *Decoder) addRaggedRow(r csvRowSpan) bool {
 	_, _ = d.options.scanCSVRecord(record, true, func(raw []byte, _ bool) {
 		fields++
 		if len(raw) > 0 {
-			filled = fields
+			trimmedFields = fields
 		}
 	})
-	if err := d.checkFieldCount(fields, filled); err != nil {
+	if err := d.checkFieldCount(fields, trimmedFields); err != nil {
 		s.badRows = append(s.badRows, badRow{r, err})
 		return true
 	}
 	s.fieldTable.rows = append(s.fieldTable.rows, r)
-	s.hasSurplusFields = s.hasSurplusFields || filled > len(s.fieldNames)
+	s.hasSurplusFields = s.hasSurplusFields || trimmedFields > len(s.fieldNames)
 	return fields > len(s.fieldNames) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
 }
 
@@ -257,9 +257,9 @@ func (d *Decoder) isSkippableBlankLine(record []byte) bool {
 
 // checkFieldCount returns an error if a record has too few or too many fields. The filled argument is the number of
 // fields without trailing empty ones. Extra fields are allowed if they are empty.
-func (d *Decoder) checkFieldCount(fields, filled int) error {
+func (d *Decoder) checkFieldCount(fields, trimmedFields int) error {
 	width := len(d.csv.fieldNames)
-	if fields < width && !d.options.NullPadding || filled > width && !d.options.Lenient {
+	if fields < width && !d.options.NullPadding || trimmedFields > width && !d.options.Lenient {
 		return FieldCountError{fields, width}
 	}
 	return nil
@@ -275,12 +275,12 @@ func (d *Decoder) hasRecordFieldCount(line []byte) bool {
 func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
 	s := &d.csv
 	fields := 0
-	filled := 0
+	trimmedFields := 0
 	t := s.resetFieldTable(s.copiedText[:0], false)
-	add := func(raw []byte, quoted bool) {
+	addField := func(raw []byte, quoted bool) {
 		fields++
 		if len(raw) > 0 {
-			filled = fields
+			trimmedFields = fields
 		}
 		if quoted {
 			t.text = d.options.unescape(t.text, raw)
@@ -290,15 +290,15 @@ func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
 		t.fieldEnds = append(t.fieldEnds, uint32(len(t.text)))
 		t.text = append(t.text, 0)
 	}
-	for room := d.remainingRecordCapacity(); room > 0 && used < len(text); room-- {
+	for capacity := d.remainingRecordCapacity(); capacity > 0 && used < len(text); capacity-- {
 		r := csvRowSpan{fieldEndsIndex: uint32(len(t.fieldEnds) - 1), startOffset: uint32(used)}
 		fields = 0
-		filled = 0
-		size, err := d.options.scanCSVRecord(text[used:], true, add)
+		trimmedFields = 0
+		size, err := d.options.scanCSVRecord(text[used:], true, addField)
 		used += size
 		r.endOffset = uint32(used)
 		if err == nil {
-			err = d.checkFieldCount(fields, filled)
+			err = d.checkFieldCount(fields, trimmedFields)
 		}
 		switch record := text[r.startOffset:r.endOffset]; {
 		case d.options.IsComment(record) && d.options.RejectAmbiguousComments && d.hasRecordFieldCount(record[1:]):
@@ -307,9 +307,9 @@ func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
 		case err != nil:
 			s.badRows = append(s.badRows, badRow{r, err})
 		default:
-			s.hasSurplusFields = s.hasSurplusFields || filled > len(s.fieldNames)
+			s.hasSurplusFields = s.hasSurplusFields || trimmedFields > len(s.fieldNames)
 			for fields < len(s.fieldNames) {
-				add(nil, false)
+				addField(nil, false)
 			}
 			t.rows = append(t.rows, r)
 		}

@@ -16,7 +16,7 @@ import (
 // index.
 func (d *Decoder) convertCSVColumns() (mismatches map[int]TypeMismatches) {
 	s := &d.csv
-	refuse := func(row int, m TypeMismatch) {
+	addMismatch := func(row int, m TypeMismatch) {
 		if mismatches == nil {
 			mismatches = map[int]TypeMismatches{}
 		}
@@ -39,13 +39,13 @@ func (d *Decoder) convertCSVColumns() (mismatches map[int]TypeMismatches) {
 			if c.isNull(value) {
 				b.appendNull()
 			} else if !b.appendValue(value) {
-				refuse(row, b.newTypeMismatch(value))
+				addMismatch(row, b.newTypeMismatch(value))
 				b.appendNull()
 			}
 		}
 		for row := 0; b.versionSpellings != nil && row < len(c.rows); row++ {
 			if value := c.trimQuotesAndCR(c.rawCell(row)); b.versionSpellings.conflictsWithSample(value) && !c.isNull(value) {
-				refuse(row, TypeMismatch{Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: "VARCHAR"})
+				addMismatch(row, TypeMismatch{Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: "VARCHAR"})
 			}
 		}
 	}
@@ -200,12 +200,12 @@ func (c *csvColumnCells) appendNumbers(b *columnBuilder, row int) int {
 	values := arrow.Uint64Traits.CastFromBytes(b.data[len(b.data):cap(b.data)])[:len(c.rows)-row]
 	float := b.kind == kindFloat
 	n := 0
-	for ok, again := false, 0; ; n++ {
-		if n >= again {
+	for ok, retryTinyAt := false, 0; ; n++ {
+		if n >= retryTinyAt {
 			n += parseTinyNumbers(values[n:], c.rows[row+n:], c.fieldEnds, c.text, float)
 			// Wait 8 rows before trying the fast path again, because the column may have no numbers that are short
 			// enough for it.
-			again = n + 8
+			retryTinyAt = n + 8
 		}
 		if n == len(values) {
 			break

@@ -30,14 +30,14 @@ func (d *Dialect) SplitFields(record []byte) (values []string, err error) {
 
 // scanCSVRecord returns the length of the first record of text, as End does. If the `field` callback is not nil, scanCSVRecord
 // calls it with the text of each field, without the enclosing quotes.
-func (d *Dialect) scanCSVRecord(text []byte, last bool, field func(raw []byte, quoted bool)) (size int, quoteErr error) {
+func (d *Dialect) scanCSVRecord(text []byte, last bool, visitField func(raw []byte, quoted bool)) (size int, quoteErr error) {
 	if d.IsComment(text) {
 		return d.lineEnd(text, 0, last), nil
 	}
-	line := 0 // where the line's content ends
+	contentEnd := 0 // where the line's content ends
 	// searched avoids repeated searches for a closing quote in a lenient dialect. An earlier search found none
 	// before this offset.
-	searched := 0
+	searchedUpTo := 0
 	for at := d.indentLength(text); ; {
 		start := at
 		open := d.findOpeningQuote(text, at)
@@ -57,17 +57,17 @@ func (d *Dialect) scanCSVRecord(text []byte, last bool, field func(raw []byte, q
 			if size < 0 {
 				return -1, nil
 			}
-			line = at + len(TrimLineEnd(text[at:size]))
+			contentEnd = at + len(TrimLineEnd(text[at:size]))
 		}
-		end, next := d.fieldEnd(text[:max(line, at)], at)
+		end, next := d.fieldEnd(text[:max(contentEnd, at)], at)
 		if stray := closing; stray >= 0 && at < end && len(bytes.TrimLeft(text[at:end], " ")) > 0 {
 			closing = -1
 			if !d.Lenient {
 				quoteErr = ErrStrayQuote
-			} else if at >= searched {
-				closing, end, next = d.lenientFieldEnd(text[:line], at)
+			} else if at >= searchedUpTo {
+				closing, end, next = d.lenientFieldEnd(text[:contentEnd], at)
 				if closing < 0 {
-					searched = line
+					searchedUpTo = contentEnd
 				}
 			}
 			if first := d.lineEnd(text[:stray], open, false); first >= 0 && (closing < 0 || d.endsAtFieldBoundary(text[:stray])) {
@@ -75,10 +75,10 @@ func (d *Dialect) scanCSVRecord(text []byte, last bool, field func(raw []byte, q
 				return first, ErrUnclosedQuote
 			}
 		}
-		if field != nil && closing >= 0 {
-			field(text[open+1:closing], true)
-		} else if field != nil {
-			field(text[start:end], false)
+		if visitField != nil && closing >= 0 {
+			visitField(text[open+1:closing], true)
+		} else if visitField != nil {
+			visitField(text[start:end], false)
 		}
 		at = next
 		if at < 0 {
@@ -240,6 +240,6 @@ func (d *Dialect) HasUnclosedQuote(record []byte) bool {
 	if !d.hasQuote(record) {
 		return false
 	}
-	_, flaw := d.scanCSVRecord(record, true, nil)
-	return flaw == ErrUnclosedQuote
+	_, quoteErr := d.scanCSVRecord(record, true, nil)
+	return quoteErr == ErrUnclosedQuote
 }

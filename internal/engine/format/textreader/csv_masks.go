@@ -35,14 +35,14 @@ func (idx *csvStructuralIndex) tryBuild(d *Dialect, text []byte) bool {
 	if len(d.Delimiter) != 1 || d.hasComments(text) || d.LinesEndInCR && bytes.HasSuffix(text, newline) {
 		return false
 	}
-	whole := len(text) / bytesPerMaskWord
-	idx.maskWords = slices.Grow(idx.maskWords[:0], whole+1)[:whole+1]
+	fullWords := len(text) / bytesPerMaskWord
+	idx.maskWords = slices.Grow(idx.maskWords[:0], fullWords+1)[:fullWords+1]
 	var tail [bytesPerMaskWord]byte
-	copy(tail[:], text[whole*bytesPerMaskWord:])
-	quoted, high := classifyBytes(text[:whole*bytesPerMaskWord], d.Delimiter[0], d.Newline(), d.Quote, idx.maskWords)
-	_, tailHigh := classifyBytes(tail[:], d.Delimiter[0], d.Newline(), d.Quote, idx.maskWords[whole:])
+	copy(tail[:], text[fullWords*bytesPerMaskWord:])
+	quoted, high := classifyBytes(text[:fullWords*bytesPerMaskWord], d.Delimiter[0], d.Newline(), d.Quote, idx.maskWords)
+	_, tailHigh := classifyBytes(tail[:], d.Delimiter[0], d.Newline(), d.Quote, idx.maskWords[fullWords:])
 	idx.truncate(len(text))
-	idx.hasQuotes = d.Quote != 0 && (quoted || idx.maskWords[whole].quotes != 0)
+	idx.hasQuotes = d.Quote != 0 && (quoted || idx.maskWords[fullWords].quotes != 0)
 	idx.isASCII = !high && !tailHigh
 	idx.hasDoubledQuotes = false
 	if !idx.hasQuotes {
@@ -139,19 +139,19 @@ var structuralIndexPool = sync.Pool{New: func() any { return new(csvStructuralIn
 
 // completeRecordsByIndex is a fast version of Whole that uses bit masks. If csvStructuralIndex.tryBuild can't handle the text, it reports no
 // records.
-func (d *Dialect) completeRecordsByIndex(text []byte) (size, records int, m *csvStructuralIndex) {
-	m = structuralIndexPool.Get().(*csvStructuralIndex)
-	if !m.tryBuild(d, text) {
-		structuralIndexPool.Put(m)
+func (d *Dialect) completeRecordsByIndex(text []byte) (size, records int, index *csvStructuralIndex) {
+	index = structuralIndexPool.Get().(*csvStructuralIndex)
+	if !index.tryBuild(d, text) {
+		structuralIndexPool.Put(index)
 		return 0, 0, nil
 	}
-	for i, w := range m.maskWords {
+	for i, w := range index.maskWords {
 		if w.newlines != 0 {
 			size = i*bytesPerMaskWord + bits.Len64(w.newlines)
 			records += bits.OnesCount64(w.newlines)
 		}
 	}
-	return size, records, m
+	return size, records, index
 }
 
 // swarLowBits has a one in each of its eight bytes.

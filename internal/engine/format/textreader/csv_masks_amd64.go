@@ -25,9 +25,9 @@ func appendBitOffsets(words []maskWord, base uint32, separators, newlines []uint
 	}
 	s := len(separators)
 	n := len(newlines)
-	room := (len(words) + 1) * bytesPerMaskWord
-	s += placesBMI(&words[0].separators, len(words), &separators[s : s+room][0], base)
-	n += placesBMI(&words[0].newlines, len(words), &newlines[n : n+room][0], base)
+	capacity := (len(words) + 1) * bytesPerMaskWord
+	s += placesBMI(&words[0].separators, len(words), &separators[s : s+capacity][0], base)
+	n += placesBMI(&words[0].newlines, len(words), &newlines[n : n+capacity][0], base)
 	return separators[:s], newlines[:n]
 }
 

@@ -216,7 +216,7 @@ type Decoder struct {
 func NewDecoder(o DecoderOptions) *Decoder {
 	d := &Decoder{batch: Batch{offsetsPool: newBufferPool()}, options: o}
 	fields := make([]arrow.Field, len(o.Columns))
-	leaves := 1
+	valuesPerRow := 1
 	for i := range o.Columns {
 		c := &o.Columns[i]
 		options := &d.options
@@ -226,10 +226,10 @@ func NewDecoder(o DecoderOptions) *Decoder {
 		b := newColumnBuilder(c.Name, c.Type, c, options)
 		d.builders = append(d.builders, b)
 		fields[i] = b.field
-		leaves += b.valuesPerNull()
+		valuesPerRow += b.valuesPerNull()
 	}
 	d.schema = arrow.NewSchema(fields, nil)
-	d.maxBatchRecords = min(max(targetBatchBytes/8/leaves, minBatchRowLimit), maxBatchRows)
+	d.maxBatchRecords = min(max(targetBatchBytes/8/valuesPerRow, minBatchRowLimit), maxBatchRows)
 	d.prepareEnvelopes()
 	return d
 }

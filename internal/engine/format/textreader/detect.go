@@ -54,32 +54,32 @@ func DetectCSV(samples []Sample, specified UserCSVOptions) *CSVDetection {
 	}
 	// The leader is the sample that decides whether there is a header. Prefer a sample with at least two lines,
 	// because one line is weak evidence.
-	firstWith := func(lines int) int {
+	firstSampleWithLines := func(lines int) int {
 		return slices.IndexFunc(samples, func(s Sample) bool {
 			return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()})+1 >= d.SkipLines+lines
 		})
 	}
-	leader := firstWith(2)
-	if leader < 0 {
-		leader = max(firstWith(1), 0)
+	headerSample := firstSampleWithLines(2)
+	if headerSample < 0 {
+		headerSample = max(firstSampleWithLines(1), 0)
 	}
-	d.samples[0], d.samples[leader] = samples[leader], samples[0]
+	d.samples[0], d.samples[headerSample] = samples[headerSample], samples[0]
 	var trials []*dialectTrial
 	for _, delimiter := range d.delimitersToTry() {
 		trials = append(trials, d.tryQuotes(delimiter))
 	}
 	best := slices.MaxFunc(trials, d.compareTrials)
-	other := d.alternativeDelimiter(best, trials)
-	skip := d.alternativeSkipLines(best, trials)
+	otherDelimiter := d.alternativeDelimiter(best, trials)
+	otherSkipLines := d.alternativeSkipLines(best, trials)
 	if d.needsFullSampleScan(best) {
 		d.windowBytes = math.MaxInt
 		best = d.tryQuotes(best.Delimiter)
 	}
-	t := d.buildDetection(best)
-	t.HeaderSampleIndex = leader
-	t.AlternativeDelimiter = other
-	t.AlternativeSkipLines = skip
-	return t
+	det := d.buildDetection(best)
+	det.HeaderSampleIndex = headerSample
+	det.AlternativeDelimiter = otherDelimiter
+	det.AlternativeSkipLines = otherSkipLines
+	return det
 }
 
 // csvDetector tries dialects on samples.
@@ -116,16 +116,16 @@ func linesEndInCR(samples []Sample) bool {
 		text = quotedFieldPattern.ReplaceAll(text, []byte("${1}x"))
 		first, _, _ := bytes.Cut(text, []byte("\n"))
 		lines := bytes.Count(text, []byte("\n"))
-		alone := 0
+		loneCRs := 0
 		if bytes.IndexByte(TrimLineEnd(first), '\r') >= 0 {
 			for line := range bytes.Lines(text) {
-				alone += bytes.Count(TrimLineEnd(line), []byte("\r"))
+				loneCRs += bytes.Count(TrimLineEnd(line), []byte("\r"))
 			}
 		}
 		if lines == 0 {
-			alone = bytes.Count(text, []byte("\r"))
+			loneCRs = bytes.Count(text, []byte("\r"))
 		}
-		votes += cmp.Compare(alone, lines)
+		votes += cmp.Compare(loneCRs, lines)
 	}
 	return votes > 0
 }
@@ -140,13 +140,13 @@ func (d *csvDetector) delimitersToTry() (list []string) {
 	if d.HasDelimiter {
 		return []string{d.Delimiter}
 	}
-	absent := false
+	hasAbsentCandidate := false
 	for _, delimiter := range candidateDelimiters {
 		c := delimiter[0]
 		occurs := d.anySampleContains(delimiter)
-		if c != d.Quote && c != d.Comment && (occurs || !absent) && !(d.isNumberSeparator(delimiter) && d.startsWithOneField(c)) {
+		if c != d.Quote && c != d.Comment && (occurs || !hasAbsentCandidate) && !(d.isNumberSeparator(delimiter) && d.startsWithOneField(c)) {
 			list = append(list, delimiter)
-			absent = absent || !occurs
+			hasAbsentCandidate = hasAbsentCandidate || !occurs
 		}
 	}
 	// No candidate is left, because the job's options give each of them another meaning.
@@ -164,9 +164,9 @@ func (d *csvDetector) isNumberSeparator(delimiter string) bool {
 // or it doesn't contain the delimiter.
 func (d *csvDetector) startsWithOneField(delimiter byte) bool {
 	text := d.samples[0].Text
-	plain := d.Dialect
-	plain.Header = false
-	start, _ := plain.ScanHeader(text, true)
+	headerless := d.Dialect
+	headerless.Header = false
+	start, _ := headerless.ScanHeader(text, true)
 	first := bytes.TrimSpace(text[start:d.lineEnd(text, start, true)])
 	types, _ := d.candidateNumberTypes(first)
 	return types != 0 || bytes.IndexByte(first, delimiter) < 0
@@ -207,13 +207,13 @@ func (d *csvDetector) tryEscapes(delimiter string, quote byte) *dialectTrial {
 }
 
 func (d *csvDetector) tryDialect(delimiter string, quote, escape byte) *dialectTrial {
-	given := d.UserCSVOptions
-	given.Delimiter = delimiter
-	given.Quote = quote
-	given.Escape = escape
-	t := &dialectTrial{Dialect: given.Dialect}
+	options := d.UserCSVOptions
+	options.Delimiter = delimiter
+	options.Quote = quote
+	options.Escape = escape
+	t := &dialectTrial{Dialect: options.Dialect}
 	for _, s := range d.samples {
-		l := newSampleLayout(&given, s, d.windowBytes)
+		l := newSampleLayout(&options, s, d.windowBytes)
 		t.sampleLayouts = append(t.sampleLayouts, l)
 		t.badOrSkippedCount += l.countBadOrSkipped()
 		t.totalColumnCount += l.columnCount
@@ -285,34 +285,34 @@ func (d *csvDetector) needsFullSampleScan(t *dialectTrial) bool {
 
 // buildDetection builds the detection result from the best trial, and fills in the remaining fields of its dialect.
 func (d *csvDetector) buildDetection(best *dialectTrial) *CSVDetection {
-	leader := best.sampleLayouts[0]
-	t := &CSVDetection{Dialect: best.Dialect, HasQuotedFields: best.quotedFieldCount > 0, headerSampleLayout: leader, headerlessColumnCount: leader.columnCount, columnIndexByName: map[string]int{}}
-	is, evident := leader.detectHeader(leader.tableRecords())
-	t.Header, t.IsHeaderUncertain = is, !(is && best.samplesShareFirstRecord()) && leader.isHeaderUncertain(is, evident)
-	t.SkipLines += leader.linesToSkip()
-	if !t.Header && d.NullPadding {
+	layout := best.sampleLayouts[0]
+	det := &CSVDetection{Dialect: best.Dialect, HasQuotedFields: best.quotedFieldCount > 0, headerSampleLayout: layout, headerlessColumnCount: layout.columnCount, columnIndexByName: map[string]int{}}
+	isHeader, isCertain := layout.detectHeader(layout.tableRecords())
+	det.Header, det.IsHeaderUncertain = isHeader, !(isHeader && best.samplesShareFirstRecord()) && layout.isHeaderUncertain(isHeader, isCertain)
+	det.SkipLines += layout.linesToSkip()
+	if !det.Header && d.NullPadding {
 		for _, l := range best.sampleLayouts {
 			for _, r := range l.tableRecords() {
-				t.headerlessColumnCount = max(t.headerlessColumnCount, r.fieldCount)
+				det.headerlessColumnCount = max(det.headerlessColumnCount, r.fieldCount)
 			}
 		}
 	}
 	if !d.HasComment && !slices.ContainsFunc(best.sampleLayouts, (*sampleLayout).hasRecordStartingWithHash) {
 		// If possible, treat comments at the top as a preamble rather than setting Comment, because a later record
 		// may begin with #.
-		varies := slices.ContainsFunc(best.sampleLayouts, func(l *sampleLayout) bool { return l.linesToSkip() != leader.linesToSkip() })
+		isSkippingUnsafe := slices.ContainsFunc(best.sampleLayouts, func(l *sampleLayout) bool { return l.linesToSkip() != layout.linesToSkip() })
 		// Skipping a fixed number of lines is unsafe if there is no header. A file outside the sample could have
 		// fewer comment lines, and would silently lose records.
-		varies = varies || !t.Header && len(best.sampleLayouts) > 1 && leader.linesToSkip() > 0
-		if varies && !slices.ContainsFunc(best.sampleLayouts, (*sampleLayout).hasNonCommentPreamble) {
-			t.Comment = '#'
-			t.SkipLines = d.SkipLines
+		isSkippingUnsafe = isSkippingUnsafe || !det.Header && len(best.sampleLayouts) > 1 && layout.linesToSkip() > 0
+		if isSkippingUnsafe && !slices.ContainsFunc(best.sampleLayouts, (*sampleLayout).hasNonCommentPreamble) {
+			det.Comment = '#'
+			det.SkipLines = d.SkipLines
 		} else if slices.ContainsFunc(best.sampleLayouts, func(l *sampleLayout) bool { return l.hasCommentLines }) {
-			t.Comment = '#'
-			if !leader.hasNonCommentPreamble() {
-				t.SkipLines = d.SkipLines
+			det.Comment = '#'
+			if !layout.hasNonCommentPreamble() {
+				det.SkipLines = d.SkipLines
 			}
 		}
 	}
-	return t
+	return det
 }

@@ -88,21 +88,21 @@ func DeduplicateNames(names []string) []string {
 func (det *CSVDetection) AddSample(s Sample, names []string) {
 	columnIndexes := make([]int, len(names))
 	for i, name := range names {
-		place, known := det.columnIndexByName[sqlname.FoldCase(name)]
+		column, known := det.columnIndexByName[sqlname.FoldCase(name)]
 		if !known {
-			place = len(det.columnNames)
-			det.columnIndexByName[sqlname.FoldCase(name)] = place
+			column = len(det.columnNames)
+			det.columnIndexByName[sqlname.FoldCase(name)] = column
 			det.columnNames, det.typeGuesses = append(det.columnNames, name), append(det.typeGuesses, typeGuess{rules: det.headerSampleLayout.inferenceRules()})
 		}
-		columnIndexes[i] = place
+		columnIndexes[i] = column
 	}
 	d := NewDecoder(DecoderOptions{Dialect: det.Dialect, FieldNames: names})
 	file := &File{}
 	d.maxBatchRecords = min(max(targetBatchBytes/8/max(len(names), 1), 1), maxBatchRows)
 	for block, cells := det.SampleRecords(s), 0; len(block.Text) > 0 && cells < maxSampledCells; d.TakeBatch() {
 		block = d.AddBlock(block, file)
-		for field, place := range columnIndexes {
-			det.typeGuesses[place].addCells(d.columnCells(field))
+		for field, column := range columnIndexes {
+			det.typeGuesses[column].addCells(d.columnCells(field))
 		}
 		cells += len(columnIndexes) * (1 + len(d.csv.fieldTable.rows) + len(d.batch.BadRecords))
 	}
@@ -114,10 +114,10 @@ func (d *Dialect) SampleRecords(s Sample) Block {
 	start, _ := d.ScanHeader(s.Text, true)
 	block := Block{Text: s.Text}.SliceFrom(start)
 	if !s.IsWholeFile {
-		// longestValue is the most lines that an incomplete last record may have. A longer remainder must be the
+		// maxIncompleteLines is the most lines that an incomplete last record may have. A longer remainder must be the
 		// result of an unclosed quote.
-		const longestValue = 1000
-		if size, _ := d.CompleteRecords(block.Text, false); bytes.Count(block.Text[size:], []byte{d.Newline()}) < longestValue {
+		const maxIncompleteLines = 1000
+		if size, _ := d.CompleteRecords(block.Text, false); bytes.Count(block.Text[size:], []byte{d.Newline()}) < maxIncompleteLines {
 			block.Text = block.Text[:size]
 		}
 	}
@@ -127,11 +127,11 @@ func (d *Dialect) SampleRecords(s Sample) Block {
 // addCells refines the guess with the values of a column. It skips values with invalid UTF-8, because no type
 // would accept them.
 func (g *typeGuess) addCells(c *csvColumnCells) {
-	plain := c.DecimalMark|c.ThousandsSeparator == 0 && len(c.NullValues) == 0
+	hasDefaultNotation := c.DecimalMark|c.ThousandsSeparator == 0 && len(c.NullValues) == 0
 	for row := 0; row < len(c.rows) && !g.canOnlyBeText(); row++ {
 		value := c.unescapedValue(row)
 		// Fast path for the usual case, which avoids calling add.
-		if plain && g.hasUnambiguousValue && g.ruledOutTypes|numericTypes == ^typeSet(0) {
+		if hasDefaultNotation && g.hasUnambiguousValue && g.ruledOutTypes|numericTypes == ^typeSet(0) {
 			if digits, places, ok := parseShortDecimal(trimMinusSign(value)); ok && digits <= 1<<53 && (places == 0 || g.hasNonInteger) {
 				if places > 0 && !g.versionDetector.hasEnoughValues() {
 					g.versionDetector.addDecimal(value, digits, places)

@@ -71,14 +71,14 @@ func (r *inferenceRules) inferDateOrder(columns []typeGuess) tableDateOrder {
 		evidence = append(evidence, columns[i].remainingTypes())
 	}
 	order := tableDateOrder{matchingFormats: day, swappedFormats: month}
-	for _, left := range evidence {
+	for _, types := range evidence {
 		switch {
-		case left == 0:
-		case left&^day == 0:
+		case types == 0:
+		case types&^day == 0:
 			return tableDateOrder{day, month, true}
-		case left&^month == 0:
+		case types&^month == 0:
 			return tableDateOrder{month, day, true}
-		case left&-left&month != 0:
+		case types&-types&month != 0:
 			order = tableDateOrder{matchingFormats: month, swappedFormats: day}
 		}
 	}
@@ -88,21 +88,21 @@ func (r *inferenceRules) inferDateOrder(columns []typeGuess) tableDateOrder {
 // chooseColumnFormat picks a format with the table's order of day and month for a date or time column. A column in the job's
 // own format is left unchanged. If the column's values fit only the opposite order, its type becomes VARCHAR.
 func (o tableDateOrder) chooseColumnFormat(g *typeGuess, c *Column) {
-	left := g.remainingTypes()
-	if c.TimeFormat == "" || left&g.rules.userSpecifiedFormats != 0 {
+	types := g.remainingTypes()
+	if c.TimeFormat == "" || types&g.rules.userSpecifiedFormats != 0 {
 		return
 	}
-	if left&^o.swappedFormats == 0 {
+	if types&^o.swappedFormats == 0 {
 		c.Type, c.Ambiguity = "VARCHAR", TypeAmbiguity{Evidence: "another order of day and month than the table", AlternativeType: c.Type}
 		return
 	}
-	left &^= o.swappedFormats
-	if o.isCertain && left&o.matchingFormats != 0 {
-		left &= o.matchingFormats
+	types &^= o.swappedFormats
+	if o.isCertain && types&o.matchingFormats != 0 {
+		types &= o.matchingFormats
 	}
-	c.Type, c.TimeFormat = g.rules.typeForBit(bits.TrailingZeros64(uint64(left)))
+	c.Type, c.TimeFormat = g.rules.typeForBit(bits.TrailingZeros64(uint64(types)))
 	c.ExampleDate = g.exampleDate
-	c.IsDateOrderGuessed = !o.isCertain && left&-left&o.matchingFormats != 0
+	c.IsDateOrderGuessed = !o.isCertain && types&-types&o.matchingFormats != 0
 }
 
 // dayEqualsMonth reports whether a date's first two numbers are equal, so that it reads the same in both orders.

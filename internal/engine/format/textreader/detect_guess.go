@@ -98,26 +98,26 @@ func (g *typeGuess) addValue(value []byte) {
 		g.hasUnambiguousValue = true
 		return
 	}
-	left := g.rules.allowedTypes() &^ g.ruledOutTypes
+	candidates := g.rules.allowedTypes() &^ g.ruledOutTypes
 	var fits typeSet
 	value = bytes.TrimSpace(value)
-	if left&numericTypes != 0 {
+	if candidates&numericTypes != 0 {
 		fits = g.addNumber(value)
 	}
 	g.hasUnambiguousValue = g.hasUnambiguousValue || fits == 0
-	if left&typeBoolean != 0 {
+	if candidates&typeBoolean != 0 {
 		if _, ok := parseBoolean(value, true); ok {
 			fits |= typeBoolean
 		}
 	}
-	if left >= typeTime {
-		fits |= g.rules.candidateTimeTypes(value, left)
+	if candidates >= typeTime {
+		fits |= g.rules.candidateTimeTypes(value, candidates)
 		g.hasNanoseconds = g.hasNanoseconds || fits&dateOrTimestampTypes != 0 && hasNanoseconds(value)
 	}
 	if fits >= firstTimeFormatBit && (g.exampleDate == "" || dayEqualsMonth([]byte(g.exampleDate))) {
 		g.exampleDate = string(value)
 	}
-	g.ruledOutTypes |= ^(fits & left)
+	g.ruledOutTypes |= ^(fits & candidates)
 }
 
 // addNumber returns the number types that suit a value. It also records how the value is written, such as whether
@@ -177,18 +177,18 @@ func (g *typeGuess) merge(other typeGuess) {
 
 // remainingTypes returns the types that all values fit. The set is empty if there were no values.
 func (g *typeGuess) remainingTypes() typeSet {
-	left := ^g.ruledOutTypes
+	types := ^g.ruledOutTypes
 	// All values are integers, so rule out DOUBLE. Integers that are too long for HUGEINT then stay exact as text.
 	if !g.hasNonInteger && g.exampleWordLikeNumber == "" {
-		left &^= typeDouble | typeNumberAsText
+		types &^= typeDouble | typeNumberAsText
 	}
 	switch {
-	case !g.hasUnambiguousValue || left == 0:
+	case !g.hasUnambiguousValue || types == 0:
 		return 0
-	case left&g.rules.userSpecifiedFormats != 0:
-		return left & g.rules.userSpecifiedFormats
+	case types&g.rules.userSpecifiedFormats != 0:
+		return types & g.rules.userSpecifiedFormats
 	}
-	return left
+	return types
 }
 
 // typeForBit returns the type and the TimeFormat that a bit of a typeSet stands for.
@@ -202,11 +202,11 @@ func (r *inferenceRules) typeForBit(bit int) (typ, format string) {
 
 // bestType returns the guessed type and its TimeFormat. If no values were added, the type is VARCHAR.
 func (g *typeGuess) bestType() (typ, format string) {
-	left := g.remainingTypes()
-	if left == 0 || left&-left == typeDouble && g.versionDetector.mayBeVersions() && g.versionDetector.findEqualValuedPair() != nil {
+	types := g.remainingTypes()
+	if types == 0 || types&-types == typeDouble && g.versionDetector.mayBeVersions() && g.versionDetector.findEqualValuedPair() != nil {
 		return "VARCHAR", ""
 	}
-	return g.rules.typeForBit(bits.TrailingZeros64(uint64(left)))
+	return g.rules.typeForBit(bits.TrailingZeros64(uint64(types)))
 }
 
 // TypeAmbiguity is a reason why a column may need another type than the guessed one.
@@ -219,7 +219,7 @@ type TypeAmbiguity struct {
 
 // ambiguity returns a reason why the guessed type may be wrong, if there is one.
 func (g *typeGuess) ambiguity() TypeAmbiguity {
-	switch left := g.remainingTypes(); left & -left {
+	switch types := g.remainingTypes(); types & -types {
 	case typeNumberAsText:
 		if g.exampleNonstandardExponent != "" {
 			return TypeAmbiguity{"codes such as " + g.exampleNonstandardExponent, "DOUBLE"}
@@ -243,11 +243,11 @@ func (g *typeGuess) ambiguity() TypeAmbiguity {
 
 func (g *typeGuess) ambiguityOfDouble() TypeAmbiguity {
 	both := func(pair []string) string { return "both " + strings.Join(pair, " and ") }
-	switch twins := g.versionDetector.findEqualValuedPair(); {
-	case twins != nil && g.versionDetector.mayBeVersions():
-		return TypeAmbiguity{both(twins), "DOUBLE"}
-	case twins != nil:
-		return TypeAmbiguity{both(twins), "VARCHAR"}
+	switch equalPair := g.versionDetector.findEqualValuedPair(); {
+	case equalPair != nil && g.versionDetector.mayBeVersions():
+		return TypeAmbiguity{both(equalPair), "DOUBLE"}
+	case equalPair != nil:
+		return TypeAmbiguity{both(equalPair), "VARCHAR"}
 	case g.versionDetector.mayBeVersions() && g.versionDetector.findMisorderedPair() != nil:
 		return TypeAmbiguity{both(g.versionDetector.findMisorderedPair()), "VARCHAR"}
 	case g.versionDetector.mayBeVersions() && g.versionDetector.findVersionLikePair() != nil:
@@ -414,7 +414,7 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 
 // hasIntegersBeyondDouble reports whether any of the most recent integers is too long for a DOUBLE.
 func (b *columnBuilder) hasIntegersBeyondDouble() bool {
-	const looked = 256
-	return b.bytesPerValue == 8 && slices.ContainsFunc(arrow.Int64Traits.CastFromBytes(b.data[8*max(b.rowCount-looked, 0):]),
+	const recentRows = 256
+	return b.bytesPerValue == 8 && slices.ContainsFunc(arrow.Int64Traits.CastFromBytes(b.data[8*max(b.rowCount-recentRows, 0):]),
 		func(v int64) bool { return !sqltype.FitsInDouble(v) })
 }

@@ -24,26 +24,26 @@ const (
 
 // detectHeader reports whether the first record is a header. evident is true if the values prove the answer, and false
 // if the answer is only a guess.
-func (l *sampleLayout) detectHeader(records []sampledRecord) (isHeader, evident bool) {
+func (l *sampleLayout) detectHeader(records []sampledRecord) (isHeader, isCertain bool) {
 	switch {
 	case l.HasHeader && !l.Header:
 		return false, false
 	case len(records) == 0:
 		return true, false
 	}
-	isHeader, evident = l.compareFirstRecordToRest(records)
-	return isHeader || l.HasHeader, evident
+	isHeader, isCertain = l.compareFirstRecordToRest(records)
+	return isHeader || l.HasHeader, isCertain
 }
 
 func (l *sampleLayout) hasCertainHeader(records []sampledRecord) bool {
-	_, evident := l.detectHeader(records)
-	return evident
+	_, isCertain := l.detectHeader(records)
+	return isCertain
 }
 
 // compareFirstRecordToRest decides whether the first record is a header, by comparing each field with the values below it. The
 // record is a header if a field is of a different kind than these values, such as a word above numbers. It is data
 // if it has a number above numbers, or a time above times. If all columns are text, it is taken to be a header.
-func (l *sampleLayout) compareFirstRecordToRest(records []sampledRecord) (isHeader, evident bool) {
+func (l *sampleLayout) compareFirstRecordToRest(records []sampledRecord) (isHeader, isCertain bool) {
 	width := records[0].fieldCount
 	// A single field above a wider table is not a header. It is a title that could not be skipped.
 	if usual, count := mostCommonFieldCount(records); width == 1 && usual > 1 && count > 1 && 10*count >= 9*(len(records)-1) {
@@ -56,16 +56,16 @@ func (l *sampleLayout) compareFirstRecordToRest(records []sampledRecord) (isHead
 		return true, true
 	}
 	for i, name := range names {
-		own := l.classifyValue(name)
+		nameClass := l.classifyValue(name)
 		usual := l.majorityValueClass(columns[i])
 		switch {
 		// An empty name is plausible above text, or above the row numbers that pandas writes in the first column.
 		case l.isNull([]byte(name)):
 			isHeader = isHeader && (usual == classText || i == 0 && columns[0][0] == "0")
 		case len(columns[i]) == 0:
-			isHeader = isHeader && own != classNumber && own != classTime
+			isHeader = isHeader && nameClass != classNumber && nameClass != classTime
 		case usual == classText:
-		case own == usual:
+		case nameClass == usual:
 			isHeader = false
 		// A name of a different kind proves a header, unless it also occurs among the values, as n/a might.
 		case !slices.Contains(columns[i], name):
@@ -139,10 +139,10 @@ func isPandasDefaultHeader(names []string, columns [][]string) bool {
 func (l *sampleLayout) majorityValueClass(values []string) valueClass {
 	var counts [valueClassCount]int
 	for _, value := range values {
-		own := l.classifyValue(value)
-		counts[own]++
-		if 2*counts[own] > len(values) {
-			return own
+		class := l.classifyValue(value)
+		counts[class]++
+		if 2*counts[class] > len(values) {
+			return class
 		}
 	}
 	return classText
@@ -150,15 +150,15 @@ func (l *sampleLayout) majorityValueClass(values []string) valueClass {
 
 func (l *sampleLayout) classifyValue(text string) valueClass {
 	value := bytes.TrimSpace([]byte(text))
-	plain, _ := l.normalizeNumber(nil, value)
-	_, number := parseNumberLiteral(plain)
-	_, truth := parseBoolean(value, false)
+	normalized, _ := l.normalizeNumber(nil, value)
+	_, isNumber := parseNumberLiteral(normalized)
+	_, isBoolean := parseBoolean(value, false)
 	switch {
-	case number || isInfOrNaN(value):
+	case isNumber || isInfOrNaN(value):
 		return classNumber
-	case truth && bytes.ContainsAny(value, "tfTF") && len(value) == 1:
+	case isBoolean && bytes.ContainsAny(value, "tfTF") && len(value) == 1:
 		return classBooleanLetter
-	case truth && len(value) > 1:
+	case isBoolean && len(value) > 1:
 		return classBooleanWord
 	case bytes.ContainsAny(value, "0123456789") && l.inferenceRules().candidateTimeTypes(value, l.inferenceRules().allowedTypes()) != 0:
 		return classTime
@@ -175,12 +175,12 @@ func (l *sampleLayout) inferenceRules() *inferenceRules {
 		return l.cachedRules
 	}
 	l.cachedRules = &inferenceRules{dialect: l.Dialect}
-	add := func(typ, given string, usual []timeFormat) {
-		if given != "" {
+	add := func(typ, specified string, formats []timeFormat) {
+		if specified != "" {
 			l.cachedRules.userSpecifiedFormats |= firstTimeFormatBit << len(l.cachedRules.timeFormats)
-			usual = []timeFormat{{typ, given}}
+			formats = []timeFormat{{typ, specified}}
 		}
-		l.cachedRules.timeFormats = append(l.cachedRules.timeFormats, usual...)
+		l.cachedRules.timeFormats = append(l.cachedRules.timeFormats, formats...)
 	}
 	timestamp := "TIMESTAMP"
 	if strings.Contains(strings.ToLower(l.TimestampFormat), "%z") {

@@ -42,28 +42,28 @@ type sampleLayout struct {
 func newSampleLayout(specified *UserCSVOptions, sample Sample, window int) *sampleLayout {
 	l := &sampleLayout{UserCSVOptions: specified, columnCount: 1}
 	l.scanRecords(sample, window)
-	plain := l.records
-	if slices.ContainsFunc(plain, startsWithHash) {
-		plain = slices.DeleteFunc(slices.Clone(plain), startsWithHash)
+	withoutHash := l.records
+	if slices.ContainsFunc(withoutHash, startsWithHash) {
+		withoutHash = slices.DeleteFunc(slices.Clone(withoutHash), startsWithHash)
 	}
-	if len(plain) == 0 {
+	if len(withoutHash) == 0 {
 		l.columnCount = l.inferColumnCount(l.records)
 		return l
 	}
 	if !l.HasSkip && (!l.HasHeader || l.Header) {
-		plain = plain[l.countPreambleLines(plain):]
+		withoutHash = withoutHash[l.countPreambleLines(withoutHash):]
 	}
-	l.columnCount = l.inferColumnCount(plain)
+	l.columnCount = l.inferColumnCount(withoutHash)
 	if !l.HasSkip {
-		l.firstTableRecordIndex = slices.IndexFunc(l.records, func(r sampledRecord) bool { return r.endOffset == plain[0].endOffset })
+		l.firstTableRecordIndex = slices.IndexFunc(l.records, func(r sampledRecord) bool { return r.endOffset == withoutHash[0].endOffset })
 	}
 	// A line that begins with # and has the table's width is a header or a record, not a comment, unless an
 	// evident header follows it.
-	above := func() bool {
+	hasHashRecordAbove := func() bool {
 		return l.firstTableRecordIndex > 0 && l.records[l.firstTableRecordIndex-1].startsWithHash && l.hasFieldCount(l.records[l.firstTableRecordIndex-1], l.columnCount)
 	}
-	if above() && !l.hasCertainHeader(plain) {
-		for above() {
+	if hasHashRecordAbove() && !l.hasCertainHeader(withoutHash) {
+		for hasHashRecordAbove() {
 			l.firstTableRecordIndex--
 		}
 	}
@@ -93,14 +93,14 @@ func (l *sampleLayout) scanRecords(sample Sample, window int) {
 	}
 	for at := 0; at < len(l.text) && (at < window || len(l.records) < minSampleRecords); at = r.endOffset {
 		r = sampledRecord{}
-		size, flaw := d.scanCSVRecord(l.text[at:], sample.IsWholeFile, count)
+		size, quoteErr := d.scanCSVRecord(l.text[at:], sample.IsWholeFile, count)
 		if size < 0 {
 			return
 		}
 		r.text = l.text[at : at+size]
 		r.endOffset = at + size
-		r.hasBadQuoting = flaw != nil
-		if flaw == ErrUnclosedQuote {
+		r.hasBadQuoting = quoteErr != nil
+		if quoteErr == ErrUnclosedQuote {
 			r.fieldCount++
 		}
 		r.isMultiline = r.quotedFieldCount > 0 && d.lineEnd(r.text, 0, true) < size
@@ -138,14 +138,14 @@ func (l *sampleLayout) countPreambleLines(records []sampledRecord) int {
 // startsWithHeaderAndRows reports whether the records are a header followed by its rows. The length and width arguments
 // describe the preamble above the records. If the values don't prove the header, as when all of them are text,
 // stricter rules apply: no row may be bad, and there must be at least as many rows as preamble lines.
-func (l *sampleLayout) startsWithHeaderAndRows(records []sampledRecord, length, width int) bool {
+func (l *sampleLayout) startsWithHeaderAndRows(records []sampledRecord, preambleLines, preambleWidth int) bool {
 	rows := 0
 	for _, r := range records[1:] {
-		if l.hasFieldCount(r, records[0].fieldCount) || l.NullPadding && r.fieldCount > width && r.fieldCount < records[0].fieldCount {
+		if l.hasFieldCount(r, records[0].fieldCount) || l.NullPadding && r.fieldCount > preambleWidth && r.fieldCount < records[0].fieldCount {
 			rows++
 		}
 	}
-	if rows == 0 || 2*rows < len(records)-1 || length > rows+maxPreambleLinesOverRows || records[0].hasBadQuoting {
+	if rows == 0 || 2*rows < len(records)-1 || preambleLines > rows+maxPreambleLinesOverRows || records[0].hasBadQuoting {
 		return false
 	}
 	names, _ := l.SplitFields(records[0].text)
@@ -153,8 +153,8 @@ func (l *sampleLayout) startsWithHeaderAndRows(records []sampledRecord, length, 
 		!isHeaderOfYears(names, l.valuesBelowFirstRecord(records, len(names))) {
 		return false
 	}
-	header, evident := l.compareFirstRecordToRest(records)
-	return evident || header && !looksLikeProse(names) && width == 1 && rows == len(records)-1 && rows >= length
+	header, isCertain := l.compareFirstRecordToRest(records)
+	return isCertain || header && !looksLikeProse(names) && preambleWidth == 1 && rows == len(records)-1 && rows >= preambleLines
 }
 
 // looksLikeProse reports whether the fields look like ordinary prose, because a space follows a delimiter, as in "Smith,
@@ -169,13 +169,13 @@ func (l *sampleLayout) inferColumnCount(records []sampledRecord) int {
 	if len(records) == 0 {
 		return 1
 	}
-	usual, _ := mostCommonFieldCount(records)
-	if usual != records[0].fieldCount {
+	commonWidth, _ := mostCommonFieldCount(records)
+	if commonWidth != records[0].fieldCount {
 		if header, _ := l.detectHeader(records); header {
 			return records[0].fieldCount
 		}
 	}
-	return usual
+	return commonWidth
 }
 
 // mostCommonFieldCount returns the most common number of fields, and how many records have it.

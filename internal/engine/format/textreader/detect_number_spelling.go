@@ -142,8 +142,8 @@ func (d *versionNumberDetector) findEqualValuedPair() []string {
 	first := map[string]string{}
 	for _, text := range d.distinctTexts {
 		short := strings.TrimRight(text, "0")
-		if twin, found := first[short]; found && !strings.HasSuffix(short, ".") {
-			return []string{twin, text}
+		if earlier, found := first[short]; found && !strings.HasSuffix(short, ".") {
+			return []string{earlier, text}
 		}
 		first[short] = text
 	}
@@ -232,8 +232,8 @@ func newVersionSpellings(list string) *versionSpellings {
 			continue
 		}
 		v.spellingByTrimmedText[short] = text
-		for _, twin := range []string{short, short + "0", short + "00", short + "000"} {
-			v.suffixFilter[packLastTwoChars(twin)] = v.suffixFilter[packLastTwoChars(twin)] || twin != text
+		for _, spelling := range []string{short, short + "0", short + "00", short + "000"} {
+			v.suffixFilter[packLastTwoChars(spelling)] = v.suffixFilter[packLastTwoChars(spelling)] || spelling != text
 		}
 	}
 	return v

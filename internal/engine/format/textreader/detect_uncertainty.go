@@ -11,7 +11,7 @@ import (
 
 // isHeaderUncertain reports whether it is uncertain that the sample's first record is a header. The arguments are the
 // results of sampleLayout.detectHeader.
-func (l *sampleLayout) isHeaderUncertain(isHeader, evident bool) bool {
+func (l *sampleLayout) isHeaderUncertain(isHeader, isProven bool) bool {
 	records := l.tableRecords()
 	if l.HasHeader || len(records) == 0 {
 		return false
@@ -23,10 +23,10 @@ func (l *sampleLayout) isHeaderUncertain(isHeader, evident bool) bool {
 	}
 	var likeName, likeValue, typedValue bool
 	for i, name := range names {
-		switch usual := l.majorityValueClass(columns[i]); {
+		switch columnClass := l.majorityValueClass(columns[i]); {
 		case l.isNull([]byte(name)):
-		case usual != classText:
-			typedValue = typedValue || usual != classBooleanLetter && l.classifyValue(name) == usual
+		case columnClass != classText:
+			typedValue = typedValue || columnClass != classBooleanLetter && l.classifyValue(name) == columnClass
 		case slices.Contains(columns[i], name):
 			likeValue = true
 		case l.classifyValue(name) == classText:
@@ -34,7 +34,7 @@ func (l *sampleLayout) isHeaderUncertain(isHeader, evident bool) bool {
 		}
 	}
 	switch {
-	case evident:
+	case isProven:
 		return typedValue
 	case isHeader:
 		return likeValue || !likeName
@@ -144,10 +144,10 @@ func (d *csvDetector) alternativeDelimiter(best *dialectTrial, trials []*dialect
 
 // layoutWithDelimiter reads the start of the first sample with the given delimiter, and returns the resulting layout.
 func (d *csvDetector) layoutWithDelimiter(delimiter string) *sampleLayout {
-	given := d.UserCSVOptions
-	given.Delimiter = delimiter
-	given.Quote = '"'
-	return newSampleLayout(&given, d.samples[0], min(d.windowBytes, detectionWindowBytes/8))
+	options := d.UserCSVOptions
+	options.Delimiter = delimiter
+	options.Quote = '"'
+	return newSampleLayout(&options, d.samples[0], min(d.windowBytes, detectionWindowBytes/8))
 }
 
 // betterRareDelimiter returns one of the rareDelimiters if it looks better than the chosen delimiter, and ""
@@ -170,10 +170,10 @@ func (d *csvDetector) betterRareDelimiter(chosen *sampleLayout) string {
 // delimiterForSingleColumn returns a delimiter that would turn a single column of text into a table, or "" if there is none.
 // Spaces and colons also occur in sentences, so they qualify only if the table is aligned, or has numbers or
 // times.
-func (d *csvDetector) delimiterForSingleColumn(one *dialectTrial) string {
-	whole := one.sampleLayouts[0]
-	records := whole.tableRecords()
-	if len(records) < 2 || whole.majorityValueClass(whole.valuesBelowFirstRecord(records, 1)[0]) != classText {
+func (d *csvDetector) delimiterForSingleColumn(trial *dialectTrial) string {
+	unsplit := trial.sampleLayouts[0]
+	records := unsplit.tableRecords()
+	if len(records) < 2 || unsplit.majorityValueClass(unsplit.valuesBelowFirstRecord(records, 1)[0]) != classText {
 		return ""
 	}
 	for _, delimiter := range slices.Concat(rareDelimiters, proseDelimiters) {
@@ -256,7 +256,7 @@ func LooksLikeNull(value string) bool {
 
 // IsNumber reports whether a value is a number with the dialect's DecimalMark and Thousands.
 func (d *Dialect) IsNumber(value string) bool {
-	plain, _ := d.normalizeNumber(nil, []byte(strings.TrimSpace(value)))
-	_, ok := parseNumberLiteral(plain)
+	normalized, _ := d.normalizeNumber(nil, []byte(strings.TrimSpace(value)))
+	_, ok := parseNumberLiteral(normalized)
 	return ok
 }

@@ -68,11 +68,11 @@ func UnifyTypes(earlier, later string) string {
 	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
 		return cmp.Or(WidenTypes(earlier, later), later)
 	}
-	for i, label := range b.FieldNamePrefixes {
-		if at := slices.Index(a.FieldNamePrefixes, label); at >= 0 {
+	for i, prefix := range b.FieldNamePrefixes {
+		if at := slices.Index(a.FieldNamePrefixes, prefix); at >= 0 {
 			a.ChildTypes[at] = UnifyTypes(a.ChildTypes[at], b.ChildTypes[i])
 		} else {
-			a.FieldNamePrefixes = append(a.FieldNamePrefixes, label)
+			a.FieldNamePrefixes = append(a.FieldNamePrefixes, prefix)
 			a.ChildTypes = append(a.ChildTypes, b.ChildTypes[i])
 		}
 	}

@@ -134,29 +134,29 @@ func (d *Dialect) isOneRecordPerLine(text []byte) bool {
 
 // CompleteRecords finds the complete records at the start of text. It returns their total size in bytes, and their number.
 func (d *Dialect) CompleteRecords(text []byte, last bool) (size, records int) {
-	size, records, m := d.completeRecordsAndIndex(text, last)
-	if m != nil {
-		structuralIndexPool.Put(m)
+	size, records, index := d.completeRecordsAndIndex(text, last)
+	if index != nil {
+		structuralIndexPool.Put(index)
 	}
 	return size, records
 }
 
 // completeRecordsAndIndex is like Whole, but also returns the text's masks if it had to compute them.
-func (d *Dialect) completeRecordsAndIndex(text []byte, last bool) (size, records int, m *csvStructuralIndex) {
+func (d *Dialect) completeRecordsAndIndex(text []byte, last bool) (size, records int, index *csvStructuralIndex) {
 	if d.isOneRecordPerLine(text) {
 		size = bytes.LastIndexByte(text, d.Newline()) + 1
 		records = bytes.Count(text, []byte{d.Newline()})
 	} else if d.Format == CSV {
-		size, records, m = d.completeRecordsByIndex(text)
+		size, records, index = d.completeRecordsByIndex(text)
 	}
 	for {
 		end := d.FirstRecordEnd(text[size:], last)
 		if end < 0 {
-			return size, records, m
+			return size, records, index
 		}
 		size += end
 		records++
-		m = nil
+		index = nil
 	}
 }
 

@@ -135,8 +135,8 @@ func (d *Decoder) addJSONLine(block Block) (end int) {
 		end = len(block.Text)
 	}
 	s.text = block.Text[:s.recordStart+len(TrimLineEnd(block.Text[s.recordStart:end]))]
-	for at, place := skipSpace(s.text, s.recordStart), s.recordStart; at < len(s.text); place = at {
-		at = d.addJSONRow(at, block.FileOffset(place))
+	for at, rowStart := skipSpace(s.text, s.recordStart), s.recordStart; at < len(s.text); rowStart = at {
+		at = d.addJSONRow(at, block.FileOffset(rowStart))
 		if at == failedOffset {
 			break
 		}

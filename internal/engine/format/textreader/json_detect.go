@@ -17,11 +17,11 @@ import (
 //
 // Malformed records are ignored. If some lines hold objects, lines with other values are ignored too.
 // If all records are malformed, the error describes the first one.
-func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
+func DetectJSON(isMultiline bool, samples ...[]byte) ([]Column, error) {
 	var d jsonDetector
 	for _, text := range samples {
 		text = bytes.TrimPrefix(text, []byte(BOM))
-		if !documents {
+		if !isMultiline {
 			for line := range bytes.Lines(text) {
 				d.addRecord(TrimLineEnd(line))
 			}
@@ -36,7 +36,7 @@ func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
 		}
 		d.firstErr = cmp.Or(d.firstErr, err)
 	}
-	if !documents && d.rootShape.kinds&jsonKindObject != 0 {
+	if !isMultiline && d.rootShape.kinds&jsonKindObject != 0 {
 		d.rootShape.kinds = jsonKindObject
 	}
 	if d.hasValidRecord {

@@ -20,14 +20,14 @@ func IsMultilineJSON(start []byte) bool {
 		return false
 	}
 	_, later, _ := bytes.Cut(p.text, newline)
-	array, end := p.text[0] == '[', p.skipValue(0)
+	isArray, end := p.text[0] == '[', p.skipValue(0)
 	if end == failedOffset { // the first value is cut off, or is a bad line
 		second, _, _ := bytes.Cut(later, newline)
 		lines := bytes.Count(p.text[:min(p.syntaxErrorOffset, len(p.text))], newline)
-		return lines > 2 || lines > 0 && (array || p.syntaxErrorOffset >= len(p.text)) || (array || lines > 0) && !isJSONLine(second)
+		return lines > 2 || lines > 0 && (isArray || p.syntaxErrorOffset >= len(p.text)) || (isArray || lines > 0) && !isJSONLine(second)
 	}
 	if len(later) == 0 {
-		return array || p.peek(skipSpace(p.text, end)) == '{' && !bytes.Contains(start, newline)
+		return isArray || p.peek(skipSpace(p.text, end)) == '{' && !bytes.Contains(start, newline)
 	}
 	for at := 0; end != failedOffset; end = p.skipValue(at) {
 		if bytes.Contains(p.text[at:end], newline) {

@@ -77,59 +77,59 @@ func (k *jsonKeyPrefix) matchesFastAt(text []byte, at int) bool {
 		(binary.LittleEndian.Uint64(text)&k.packedTextMasks[0]^k.packedText[0])|(binary.LittleEndian.Uint64(text[8:])&k.packedTextMasks[1]^k.packedText[1]) == 0
 }
 
-func newJSONKeyRouter(nodes []*jsonNode, known []string, closed bool) *jsonKeyRouter {
-	o := &jsonKeyRouter{fieldNodes: nodes, nodesByKey: map[string]*jsonNode{}, rejectsUnknownKeys: closed, keyPrefixCache: map[string]*jsonKeyPrefix{}}
+func newJSONKeyRouter(nodes []*jsonNode, known []string, rejectsUnknown bool) *jsonKeyRouter {
+	r := &jsonKeyRouter{fieldNodes: nodes, nodesByKey: map[string]*jsonNode{}, rejectsUnknownKeys: rejectsUnknown, keyPrefixCache: map[string]*jsonKeyPrefix{}}
 	for _, key := range known {
-		o.nodesByKey[key] = nil
+		r.nodesByKey[key] = nil
 	}
 	for _, n := range slices.Backward(nodes) {
-		n.nextWithSameKey = o.nodesByKey[n.key]
-		o.nodesByKey[n.key] = n
+		n.nextWithSameKey = r.nodesByKey[n.key]
+		r.nodesByKey[n.key] = n
 	}
-	return o
+	return r
 }
 
 // appendObject appends the fields of the object at offset `at` to their builders, as the given row.
-func (s *jsonState) appendObject(o *jsonKeyRouter, at, row int) int {
+func (s *jsonState) appendObject(router *jsonKeyRouter, at, row int) int {
 	s.depth++
 	if s.depth > maxJSONDepth {
 		return s.fail(errJSONTooDeep)
 	}
-	var inexact []deferredJSONValue
-	for step, text := &o.keyChainHead, s.text; ; {
-		if next := step.predictedNext; next != nil && (next.matchesFastAt(text, at) || hasPrefixAt(text, at, next.text)) {
-			step = next
+	var caseFolded []deferredJSONValue
+	for prefix, text := &router.keyChainHead, s.text; ; {
+		if next := prefix.predictedNext; next != nil && (next.matchesFastAt(text, at) || hasPrefixAt(text, at, next.text)) {
+			prefix = next
 			at = skipSpace(text, at+len(next.text))
 		} else if s.peek(at) == '}' {
 			at++
 			break
 		} else {
-			step, at = s.parseKeyPrefix(o, step, at)
-			if step == nil {
+			prefix, at = s.parseKeyPrefix(router, prefix, at)
+			if prefix == nil {
 				break
 			}
 		}
 		switch {
-		case step.valueNode == nil && step.unreportedUnknownKey != nil:
-			at = s.skipAndRecordUnknownField(o, step, at)
-		case step.valueNode == nil:
+		case prefix.valueNode == nil && prefix.unreportedUnknownKey != nil:
+			at = s.skipAndRecordUnknownField(router, prefix, at)
+		case prefix.valueNode == nil:
 			at = s.skipValue(at)
-		case step.differsInCase:
-			inexact, at = append(inexact, deferredJSONValue{step.valueNode, at}), s.skipValue(at)
-		case step.valueNode.rowCount == row && step.valueNode.nextWithSameKey == nil:
-			at = s.appendValue(step.valueNode, at)
+		case prefix.differsInCase:
+			caseFolded, at = append(caseFolded, deferredJSONValue{prefix.valueNode, at}), s.skipValue(at)
+		case prefix.valueNode.rowCount == row && prefix.valueNode.nextWithSameKey == nil:
+			at = s.appendValue(prefix.valueNode, at)
 		default:
-			at = s.appendField(step.valueNode, at, row)
+			at = s.appendField(prefix.valueNode, at, row)
 		}
 		if at == failedOffset {
 			break
 		}
 	}
-	if at == failedOffset || inexact != nil && !s.appendCaseFoldedFields(inexact, row) {
+	if at == failedOffset || caseFolded != nil && !s.appendCaseFoldedFields(caseFolded, row) {
 		return failedOffset
 	}
 	s.depth--
-	return s.padMissingFields(o, row, at)
+	return s.padMissingFields(router, row, at)
 }
 
 // deferredJSONValue pairs a node with the offset of its value in the text.
@@ -162,8 +162,8 @@ func (s *jsonState) appendField(n *jsonNode, at, row int) int {
 
 // padMissingFields appends a NULL for each field that an object lacks. It returns the `end` argument, or the constant `failed`
 // on error.
-func (s *jsonState) padMissingFields(o *jsonKeyRouter, row, end int) int {
-	for _, n := range o.fieldNodes {
+func (s *jsonState) padMissingFields(router *jsonKeyRouter, row, end int) int {
+	for _, n := range router.fieldNodes {
 		if n.rowCount == row && s.appendNull(n, end) == failedOffset {
 			return failedOffset
 		}
@@ -174,29 +174,29 @@ func (s *jsonState) padMissingFields(o *jsonKeyRouter, row, end int) int {
 // parseKeyPrefix parses the text from the end of one value of an object to the start of the next value. It returns the
 // jsonStep for that text, and the offset of the next value. The `after` argument is the previous step. At the end
 // of the object, the returned step is nil.
-func (s *jsonState) parseKeyPrefix(o *jsonKeyRouter, after *jsonKeyPrefix, from int) (step *jsonKeyPrefix, at int) {
-	key, at := s.nextKey(from, after == &o.keyChainHead)
+func (s *jsonState) parseKeyPrefix(router *jsonKeyRouter, previous *jsonKeyPrefix, from int) (prefix *jsonKeyPrefix, at int) {
+	key, at := s.nextKey(from, previous == &router.keyChainHead)
 	if key == nil {
 		return nil, at
 	}
 	text := s.text[from:at]
-	step = o.keyPrefixCache[string(text)]
-	if step == nil {
-		step, s.err = o.resolveKey(key)
+	prefix = router.keyPrefixCache[string(text)]
+	if prefix == nil {
+		prefix, s.err = router.resolveKey(key)
 		if s.err != nil {
 			return nil, failedOffset
 		}
-		o.keyPrefixCacheBytes += len(text) + 128
-		if o.keyPrefixCacheBytes > maxKeyPrefixCacheBytes+256*len(o.nodesByKey) {
-			clear(o.keyPrefixCache)
-			o.keyPrefixCacheBytes = 0
-			o.keyChainHead.predictedNext = nil
+		router.keyPrefixCacheBytes += len(text) + 128
+		if router.keyPrefixCacheBytes > maxKeyPrefixCacheBytes+256*len(router.nodesByKey) {
+			clear(router.keyPrefixCache)
+			router.keyPrefixCacheBytes = 0
+			router.keyChainHead.predictedNext = nil
 		}
-		step.setText(text)
-		o.keyPrefixCache[step.text] = step
+		prefix.setText(text)
+		router.keyPrefixCache[prefix.text] = prefix
 	}
-	after.predictedNext = step
-	return step, at
+	previous.predictedNext = prefix
+	return prefix, at
 }
 
 // resolveKey finds the node for a key as written in the text. Case is ignored only for declared columns.

@@ -121,20 +121,20 @@ func (s *jsonShape) merge(other *jsonShape) {
 // valueShapeIfMap decides whether the objects should be a MAP rather than a STRUCT. If so, it returns the shape of the
 // map's values, which combines all fields. Otherwise it returns nil.
 func (s *jsonShape) valueShapeIfMap() *jsonShape {
-	var share, similarity float64
+	var frequencySum, similarity float64
 	for _, f := range s.fields {
-		share += float64(f.occurrenceCount) / float64(s.objectCount)
+		frequencySum += float64(f.occurrenceCount) / float64(s.objectCount)
 	}
 	keys := float64(len(s.fields))
-	certain := keys == 0 || keys > maxStructFields || share/keys < maxKeyFrequencyForMap
-	if !certain && keys < minKeyCountForMap {
+	mustBeMap := keys == 0 || keys > maxStructFields || frequencySum/keys < maxKeyFrequencyForMap
+	if !mustBeMap && keys < minKeyCountForMap {
 		return nil
 	}
 	all := s.mergedFieldShape()
 	for _, f := range s.fields {
 		similarity += all.similarity(&f.jsonShape)
 	}
-	if certain || similarity/keys >= minValueSimilarityForMap {
+	if mustBeMap || similarity/keys >= minValueSimilarityForMap {
 		return all
 	}
 	return nil
@@ -170,12 +170,12 @@ func (s *jsonShape) similarity(part *jsonShape) float64 {
 // inferColumn returns c with its type set to the type for this shape.
 func (s *jsonShape) inferColumn(c Column) Column {
 	var t sqlTypeNamer
-	c.Type = t.nameShape(s, 0)
+	c.Type = t.typeForShape(s, 0)
 	if t.firstAmbiguityEvidence != "" {
-		c.Ambiguity = TypeAmbiguity{t.firstAmbiguityEvidence, (&sqlTypeNamer{useAlternativeType: true}).nameShape(s, 0)}
+		c.Ambiguity = TypeAmbiguity{t.firstAmbiguityEvidence, (&sqlTypeNamer{useAlternativeType: true}).typeForShape(s, 0)}
 	}
-	if shown := (&sqlTypeNamer{nullOnlyFieldType: NullOnlyType}).nameShape(s, 0); s.kinds != 0 && shown != c.Type {
-		c.TypeWithNullLeaves = shown
+	if withNulls := (&sqlTypeNamer{nullOnlyFieldType: NullOnlyType}).typeForShape(s, 0); s.kinds != 0 && withNulls != c.Type {
+		c.TypeWithNullLeaves = withNulls
 	}
 	if c.Source == SourceRecord && s.kinds == 0 {
 		c.Type = "JSON"
@@ -195,7 +195,7 @@ type sqlTypeNamer struct {
 	firstAmbiguityEvidence string // the reason for the first ambiguity, from TypeAmbiguity.Evidence
 }
 
-func (t *sqlTypeNamer) nameShape(s *jsonShape, depth int) string {
+func (t *sqlTypeNamer) typeForShape(s *jsonShape, depth int) string {
 	switch {
 	case bits.OnesCount8(uint8(s.kinds)) > 1, s.kinds >= jsonKindArray && depth >= maxTypeDepth:
 		return "JSON"
@@ -203,23 +203,23 @@ func (t *sqlTypeNamer) nameShape(s *jsonShape, depth int) string {
 		return "BOOLEAN"
 	case s.kinds == jsonKindNumber:
 		// If no number type fits, fall back to JSON. VARCHAR would turn long numbers into strings.
-		return t.nameGuess(&s.numberGuess, "JSON")
+		return t.typeForGuess(&s.numberGuess, "JSON")
 	case s.kinds == jsonKindString && !s.hasNonUUIDString:
 		return "UUID"
 	case s.kinds == jsonKindString:
-		return t.nameGuess(&s.stringGuess, "VARCHAR")
+		return t.typeForGuess(&s.stringGuess, "VARCHAR")
 	case s.kinds == jsonKindArray:
-		return t.nameShape(s.ensureElementShape(), depth+1) + "[]"
+		return t.typeForShape(s.ensureElementShape(), depth+1) + "[]"
 	case s.kinds == jsonKindObject:
-		return t.nameObject(s, depth)
+		return t.typeForObject(s, depth)
 	}
 	// The sample has only nulls. Choose VARCHAR, because a later value of any kind can be read as text.
 	return cmp.Or(t.nullOnlyFieldType, "VARCHAR")
 }
 
-// nameGuess returns the type that a guess has found. If that type is VARCHAR, it returns the `text` argument
+// typeForGuess returns the type that a guess has found. If that type is VARCHAR, it returns the `text` argument
 // instead.
-func (t *sqlTypeNamer) nameGuess(g *typeGuess, text string) string {
+func (t *sqlTypeNamer) typeForGuess(g *typeGuess, fallback string) string {
 	typ, _ := g.bestType()
 	ambiguity := g.ambiguity()
 	t.firstAmbiguityEvidence = cmp.Or(t.firstAmbiguityEvidence, ambiguity.Evidence)
@@ -227,12 +227,12 @@ func (t *sqlTypeNamer) nameGuess(g *typeGuess, text string) string {
 	case t.useAlternativeType && ambiguity.Evidence != "":
 		return ambiguity.AlternativeType
 	case typ == "VARCHAR":
-		return text
+		return fallback
 	}
 	return typ
 }
 
-func (t *sqlTypeNamer) nameObject(s *jsonShape, depth int) string {
+func (t *sqlTypeNamer) typeForObject(s *jsonShape, depth int) string {
 	values := s.valueShapeIfMap()
 	if values == nil && !s.hasValidStructKeys() {
 		values = s.mergedFieldShape()
@@ -241,11 +241,11 @@ func (t *sqlTypeNamer) nameObject(s *jsonShape, depth int) string {
 	case values != nil && values.kinds == 0:
 		return "MAP(VARCHAR, JSON)"
 	case values != nil:
-		return "MAP(VARCHAR, " + t.nameShape(values, depth+1) + ")"
+		return "MAP(VARCHAR, " + t.typeForShape(values, depth+1) + ")"
 	}
 	fields := make([]string, len(s.fields))
 	for i, f := range s.fields {
-		fields[i] = QuoteFieldNameIfNeeded(f.key) + " " + t.nameShape(&f.jsonShape, depth+1)
+		fields[i] = QuoteFieldNameIfNeeded(f.key) + " " + t.typeForShape(&f.jsonShape, depth+1)
 	}
 	return "STRUCT(" + strings.Join(fields, ", ") + ")"
 }

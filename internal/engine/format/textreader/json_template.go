@@ -54,11 +54,11 @@ func (t *jsonLineTemplate) resetForNewBatch() {
 func (t *jsonLineTemplate) appendFixedText(text []byte) *templateSegment {
 	for {
 		t.segments = append(t.segments, templateSegment{})
-		piece := &t.segments[len(t.segments)-1]
+		segment := &t.segments[len(t.segments)-1]
 		size := min(len(text), 16)
-		piece.setText(text[:size])
+		segment.setText(text[:size])
 		if size == len(text) {
-			return piece
+			return segment
 		}
 		text = text[size:]
 	}
@@ -69,43 +69,43 @@ func (t *jsonLineTemplate) appendFixedText(text []byte) *templateSegment {
 // object's keys become part of the layout's fixed text.
 func (t *jsonLineTemplate) learnFromLine(fields *jsonKeyRouter, line []byte) {
 	p := jsonParser{text: line}
-	last := 0
+	lastValueEnd := 0
 	t.missingColumnCount = len(fields.fieldNodes)
-	var object func(at int) int
-	object = func(at int) int {
+	var learnObject func(at int) int
+	learnObject = func(at int) int {
 		return p.visitMembers(at, func(key []byte, at int) int {
-			step := &jsonKeyPrefix{}
+			prefix := &jsonKeyPrefix{}
 			if p.depth == 1 {
-				step, _ = fields.resolveKey(key)
+				prefix, _ = fields.resolveKey(key)
 			}
-			n := step.valueNode
+			n := prefix.valueNode
 			if n != nil {
 				t.missingColumnCount--
 			} else if line[at] == '{' {
-				return object(at)
+				return learnObject(at)
 			}
-			piece := t.appendFixedText(line[last:at])
-			piece.valueNode = n
-			piece.nestingDepth = p.depth
+			segment := t.appendFixedText(line[lastValueEnd:at])
+			segment.valueNode = n
+			segment.nestingDepth = p.depth
 			switch {
 			case n == nil:
-				piece.valueAction = actionSkipValue
-			case step.differsInCase || n.nextWithSameKey != nil:
+				segment.valueAction = actionSkipValue
+			case prefix.differsInCase || n.nextWithSameKey != nil:
 				return failedOffset
 			case n.sqlType == "VARCHAR":
-				piece.valueAction = actionAppendText
+				segment.valueAction = actionAppendText
 			case n.isBigintOrDouble:
-				piece.valueAction = actionAppendNumber
+				segment.valueAction = actionAppendNumber
 			default:
-				piece.valueAction = actionAppendOther
+				segment.valueAction = actionAppendOther
 			}
-			last = p.skipValue(at)
-			return last
+			lastValueEnd = p.skipValue(at)
+			return lastValueEnd
 		})
 	}
 	if len(line) <= maxTemplateLineBytes && line[0] == '{' && line[len(line)-1] == '\n' {
-		if end := object(0); end != failedOffset && skipSpace(line, end) == len(line) {
-			t.appendFixedText(line[last:])
+		if end := learnObject(0); end != failedOffset && skipSpace(line, end) == len(line) {
+			t.appendFixedText(line[lastValueEnd:])
 			return
 		}
 	}
@@ -134,27 +134,27 @@ func (d *Decoder) tryAddTemplateLine(block Block) (end int) {
 func (s *jsonState) appendByTemplate(text []byte, at int) int {
 	s.text = nil
 	for i := range s.lineTemplate.segments {
-		p := &s.lineTemplate.segments[i]
-		if !p.matchesFastAt(text, at) && !hasPrefixAt(text, at, p.text) {
+		segment := &s.lineTemplate.segments[i]
+		if !segment.matchesFastAt(text, at) && !hasPrefixAt(text, at, segment.text) {
 			return failedOffset
 		}
-		at += len(p.text)
-		if p.valueAction == actionNoValue {
+		at += len(segment.text)
+		if segment.valueAction == actionNoValue {
 			continue
 		}
 		size := 0
 		switch {
 		case at > len(text)-len(valueLookahead{}):
-		case p.valueAction == actionSkipValue && text[at] == '"':
+		case segment.valueAction == actionSkipValue && text[at] == '"':
 			if end := indexQuoteOrEscape(text, at+1); end < len(text) && text[end] == '"' {
 				size = end + 1 - at
 			}
-		case p.valueAction == actionSkipValue:
+		case segment.valueAction == actionSkipValue:
 			size = simpleLiteralLength((*valueLookahead)(text[at:]))
-		case p.valueAction == actionAppendText:
-			size = p.valueNode.appendShortString((*valueLookahead)(text[at:]))
-		case p.valueAction == actionAppendNumber:
-			size = p.valueNode.appendTinyNumber((*valueLookahead)(text[at:]))
+		case segment.valueAction == actionAppendText:
+			size = segment.valueNode.appendShortString((*valueLookahead)(text[at:]))
+		case segment.valueAction == actionAppendNumber:
+			size = segment.valueNode.appendTinyNumber((*valueLookahead)(text[at:]))
 		}
 		at += size
 		if size > 0 {
@@ -164,11 +164,11 @@ func (s *jsonState) appendByTemplate(text []byte, at int) int {
 		if s.text == nil {
 			s.text = text[:at+max(bytes.IndexByte(text[at:], '\n'), 0)]
 		}
-		s.depth = p.nestingDepth
-		if p.valueNode == nil {
+		s.depth = segment.nestingDepth
+		if segment.valueNode == nil {
 			at = s.skipValue(at)
 		} else {
-			at = s.appendValue(p.valueNode, at)
+			at = s.appendValue(segment.valueNode, at)
 		}
 		if at == failedOffset {
 			break

@@ -24,14 +24,14 @@ const (
 
 // skipAndRecordUnknownField skips the value of an unknown field. It reports the field when it first sees a value that shows the
 // field's type.
-func (s *jsonState) skipAndRecordUnknownField(o *jsonKeyRouter, step *jsonKeyPrefix, at int) (end int) {
+func (s *jsonState) skipAndRecordUnknownField(router *jsonKeyRouter, prefix *jsonKeyPrefix, at int) (end int) {
 	end = s.skipValue(at)
 	if end == failedOffset {
 		return failedOffset
 	}
-	key := *step.unreportedUnknownKey
-	if len(s.ignoredFields) == maxIgnoredFields || len(key) > maxIgnoredKeyBytes || o.reportedUnknownKeys[key] {
-		step.unreportedUnknownKey = nil
+	key := *prefix.unreportedUnknownKey
+	if len(s.ignoredFields) == maxIgnoredFields || len(key) > maxIgnoredKeyBytes || router.reportedUnknownKeys[key] {
+		prefix.unreportedUnknownKey = nil
 		return end
 	}
 	if value := string(s.text[at:end]); value == "null" || value == "[]" || value == "{}" {
@@ -43,18 +43,18 @@ func (s *jsonState) skipAndRecordUnknownField(o *jsonKeyRouter, step *jsonKeyPre
 		return end
 	}
 	field := IgnoredField{Path: key, SuggestedColumn: key, SuggestedType: columns[0].Type}
-	if n := o.structNode; n != nil {
+	if n := router.structNode; n != nil {
 		wider := ParseNestedType(n.sqlType)
 		wider.FieldNamePrefixes = append(wider.FieldNamePrefixes, `"`+strings.ReplaceAll(key, `"`, `""`)+`" `)
 		wider.ChildTypes = append(wider.ChildTypes, field.SuggestedType)
 		field = IgnoredField{Path: n.column.Name + "." + key, SuggestedColumn: n.column.Name, SuggestedType: n.rootBuilder.typeWithChildReplaced(n.columnBuilder, wider.String())}
 	}
-	if o.reportedUnknownKeys == nil {
-		o.reportedUnknownKeys = map[string]bool{}
+	if router.reportedUnknownKeys == nil {
+		router.reportedUnknownKeys = map[string]bool{}
 	}
 	s.ignoredFields = append(s.ignoredFields, field)
-	o.reportedUnknownKeys[key] = true
-	step.unreportedUnknownKey = nil
+	router.reportedUnknownKeys[key] = true
+	prefix.unreportedUnknownKey = nil
 	return end
 }
 

@@ -157,10 +157,10 @@ func (s *jsonState) appendString(n *jsonNode, at int) int {
 		}
 		text = s.scratch
 	}
-	switch guessed := n.column.IsTypeInferred; {
-	case guessed && n.kind != kindText && n.kind != kindTime:
+	switch isInferred := n.column.IsTypeInferred; {
+	case isInferred && n.kind != kindText && n.kind != kindTime:
 		s.recordTypeMismatch(n, text, "")
-	case guessed && n.sqlType == "UUID" && !isUUID(text):
+	case isInferred && n.sqlType == "UUID" && !isUUID(text):
 		s.recordTypeMismatch(n, text, "VARCHAR")
 	case n.appendValue(text), n.appendUsingFallback(text, true):
 		return end

@@ -19,7 +19,7 @@ func (d *Decoder) addLines(block Block) (used int) {
 	}
 	text := block.Text
 	valid := utf8.Valid(block.Text)
-	for room := d.remainingRecordCapacity(); room > 0 && used < len(text); room-- {
+	for capacity := d.remainingRecordCapacity(); capacity > 0 && used < len(text); capacity-- {
 		from := used
 		if block.Messages != nil {
 			used += block.Messages[0].Bytes

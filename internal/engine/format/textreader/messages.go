@@ -86,8 +86,8 @@ func (d *Decoder) addMessageValues(block Block) (used int) {
 		}
 		used += rest[0].Bytes
 		// Report the text untrimmed: it may be binary, and end in bytes that look like a line ending.
-		if fault := rest[0].Fault; fault != "" {
-			d.batch.BadRecords = append(d.batch.BadRecords, BadRecord{d.currentFile.Name, block.FileOffset(end), bytes.Clone(block.Text[end : used-1]), BadMessageError(fault)})
+		if reason := rest[0].Fault; reason != "" {
+			d.batch.BadRecords = append(d.batch.BadRecords, BadRecord{d.currentFile.Name, block.FileOffset(end), bytes.Clone(block.Text[end : used-1]), BadMessageError(reason)})
 		} else {
 			d.rejectRecord(block, end, used, ErrNotOneRecord)
 		}

@@ -69,9 +69,9 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 	for {
 		text = s.fillBuffer(text)
 		size := len(text)
-		m := (*csvStructuralIndex)(nil)
+		index := (*csvStructuralIndex)(nil)
 		if s.err != io.EOF {
-			size, _, m = s.dialect.completeRecordsAndIndex(text, false)
+			size, _, index = s.dialect.completeRecordsAndIndex(text, false)
 		}
 		// An unclosed quote is recognized only MaxRecordBytes bytes later, so finding a record's end may take twice
 		// that much text.
@@ -83,7 +83,7 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 			s.err = &RecordTooLongError{s.pending.Offset, s.dialect.MaxRecordBytes}
 			return Block{}, s.err
 		case allowed > 0:
-			block := Block{Text: text[:allowed], Offset: s.pending.Offset, structuralIndex: m}
+			block := Block{Text: text[:allowed], Offset: s.pending.Offset, structuralIndex: index}
 			s.pending = Block{Text: append(s.pending.Text[:0], text[allowed:]...), Offset: block.FileOffset(allowed)}
 			return block, nil
 		case s.err != nil:

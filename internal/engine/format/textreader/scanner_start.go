@@ -23,17 +23,17 @@ const initialLookbackBytes = 4 << 10
 // The error is a *RecordTooLongError or an error from reading the file. If Documents is set, the file can't be cut, so
 // only its first record counts as a start.
 func (d *Dialect) FindRecordStart(file io.ReaderAt, size, knownStart, splitPoint int64) (int64, error) {
-	s := recordStartFinder{d, file, size}
+	finder := recordStartFinder{d, file, size}
 	switch {
 	case splitPoint <= knownStart:
 		return knownStart, nil
 	case splitPoint >= size, d.Format == JSON && d.MultilineJSON:
 		return size, nil
 	case d.Format != CSV || d.Quote == 0:
-		return s.findUnquotedStart(splitPoint)
+		return finder.findUnquotedStart(splitPoint)
 	}
 	for window := int64(initialLookbackBytes); splitPoint-window > knownStart; window *= 4 {
-		line, err := s.findByte(d.Newline(), splitPoint-window, splitPoint)
+		line, err := finder.findByte(d.Newline(), splitPoint-window, splitPoint)
 		if err != nil {
 			return 0, err
 		}
@@ -42,23 +42,23 @@ func (d *Dialect) FindRecordStart(file io.ReaderAt, size, knownStart, splitPoint
 		}
 		reach := min(size, line+1+d.MaxRecordBytes)
 		searched := min(reach, splitPoint+(splitPoint-knownStart))
-		quote, err := s.findByte(d.Quote, line+1, searched)
+		quote, err := finder.findByte(d.Quote, line+1, searched)
 		switch {
 		case err != nil:
 			return 0, err
 		// No closing quote is within reach, so the line can't be inside a quoted field.
 		case quote < 0 && searched == reach:
-			return s.scanToRecordStart(s.readerFrom(line+1), line+1, splitPoint)
+			return finder.scanToRecordStart(finder.readerFrom(line+1), line+1, splitPoint)
 		// No quote was found so far. Reading forward from the known record start now costs less than searching
 		// further for a quote.
 		case quote < 0:
-			return s.scanToRecordStart(s.readerFrom(knownStart), knownStart, splitPoint)
+			return finder.scanToRecordStart(finder.readerFrom(knownStart), knownStart, splitPoint)
 		}
-		if start, proven, err := s.tryBothQuoteStates(line+1, quote, splitPoint); proven || err != nil {
+		if start, proven, err := finder.tryBothQuoteStates(line+1, quote, splitPoint); proven || err != nil {
 			return start, err
 		}
 	}
-	return s.scanToRecordStart(s.readerFrom(knownStart), knownStart, splitPoint)
+	return finder.scanToRecordStart(finder.readerFrom(knownStart), knownStart, splitPoint)
 }
 
 // recordStartFinder looks for record starts in a file.
@@ -73,8 +73,8 @@ func (f recordStartFinder) readerFrom(at int64) io.Reader {
 }
 
 // findUnquotedStart is like Start, for text in which a line by itself shows whether it begins a record.
-func (f recordStartFinder) findUnquotedStart(cut int64) (int64, error) {
-	line, err := f.findByte(f.Newline(), cut-1, f.fileSize)
+func (f recordStartFinder) findUnquotedStart(splitPoint int64) (int64, error) {
+	line, err := f.findByte(f.Newline(), splitPoint-1, f.fileSize)
 	switch {
 	case err != nil || line < 0:
 		return f.fileSize, err
@@ -89,13 +89,13 @@ func (f recordStartFinder) findUnquotedStart(cut int64) (int64, error) {
 // tryBothQuoteStates tries to find the first record start at or after cut. It reads from the start of a line twice: once
 // assuming that the line starts outside quotes, and once assuming that it starts inside. The result is proven if
 // both readings agree. The quote argument is the offset of the first quote after the line's start.
-func (f recordStartFinder) tryBothQuoteStates(line, quote, cut int64) (start int64, proven bool, err error) {
-	if start, err = f.scanToRecordStart(f.readerFrom(line), line, cut); err == nil && start <= quote {
+func (f recordStartFinder) tryBothQuoteStates(line, quote, splitPoint int64) (start int64, proven bool, err error) {
+	if start, err = f.scanToRecordStart(f.readerFrom(line), line, splitPoint); err == nil && start <= quote {
 		// The readings can't agree. If the line starts inside quotes, this offset is still inside them.
 		return 0, false, nil
 	}
 	// Prepend a quote, so that the line is read as if it were inside quotes.
-	other, otherErr := f.scanToRecordStart(io.MultiReader(strings.NewReader(string([]byte{f.Quote})), f.readerFrom(line)), line-1, cut)
+	other, otherErr := f.scanToRecordStart(io.MultiReader(strings.NewReader(string([]byte{f.Quote})), f.readerFrom(line)), line-1, splitPoint)
 	for _, err := range []error{err, otherErr} {
 		if _, long := errors.AsType[*RecordTooLongError](err); err != nil && !long {
 			return 0, false, err
@@ -106,21 +106,21 @@ func (f recordStartFinder) tryBothQuoteStates(line, quote, cut int64) (start int
 
 // scanToRecordStart reads the records of a text that begins at offset `at`, and returns the first record start at or after
 // cut.
-func (f recordStartFinder) scanToRecordStart(text io.Reader, at, cut int64) (int64, error) {
+func (f recordStartFinder) scanToRecordStart(text io.Reader, at, splitPoint int64) (int64, error) {
 	buffer := seekBufferPool.Get().(*[seekBufferBytes]byte)
 	defer seekBufferPool.Put(buffer)
-	for scanner := NewScanner(f.Dialect, text, at); at < cut; {
-		block, err := scanner.Next(buffer[:min(cut-at+initialLookbackBytes, seekBufferBytes)])
+	for scanner := NewScanner(f.Dialect, text, at); at < splitPoint; {
+		block, err := scanner.Next(buffer[:min(splitPoint-at+initialLookbackBytes, seekBufferBytes)])
 		if err == io.EOF {
 			return at, nil
 		} else if err != nil {
 			return 0, err
 		}
-		if at+int64(len(block.Text)) <= cut {
+		if at+int64(len(block.Text)) <= splitPoint {
 			at += int64(len(block.Text))
 			continue
 		}
-		for at < cut {
+		for at < splitPoint {
 			at += int64(f.FirstRecordEnd(block.Text[at-block.Offset:], true))
 		}
 	}

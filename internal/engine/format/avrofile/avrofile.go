@@ -23,8 +23,14 @@ import (
 
 func init() {
 	format.Register(formats.Descriptor{
-		ID: pb.Format_FORMAT_AVRO, DisplayName: "Avro", Extensions: []string{".avro"}, MagicBytes: magic, SQLTableFunctions: []string{"read_avro"},
-		SchemaSource: formats.StoredSchema, CanReadCompressed: true, IsInputOnly: true,
+		ID:                pb.Format_FORMAT_AVRO,
+		DisplayName:       "Avro",
+		Extensions:        []string{".avro"},
+		MagicBytes:        magic,
+		SQLTableFunctions: []string{"read_avro"},
+		SchemaSource:      formats.StoredSchema,
+		CanReadCompressed: true,
+		IsInputOnly:       true,
 	}, format.Codec{Read: newRecordReader})
 }
 
@@ -39,7 +45,7 @@ type arrowConverter struct {
 	arrowSchema *arrow.Schema
 
 	unreadBlockData      []byte // the unread part of the current block
-	recordsLeftInBlock   int64  // the number of records left in block
+	recordsLeftInBlock   int64  // the number of records in unreadBlockData
 	convertedRecordCount int64  // the number of records converted so far
 }
 
@@ -49,18 +55,23 @@ func newRecordReader(content *bufio.Reader) (array.RecordReader, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := &arrowConverter{blockReader: blocks}
 	c.avroSchema, err = schema.ParseAvro(blocks.headerMetadata[SchemaMetadataKey], nil)
 	if err != nil {
 		return nil, fmt.Errorf("its schema: %.300v", err)
 	}
+
 	columns, _ := c.avroSchema.ExtendColumns(nil)
 	request := format.ReadRequest{Columns: columns, FallbackParser: parseBlobOrInterval}
-	c.jsonDecoder, err = request.NewDecoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes})
+	input := processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes}
+	c.jsonDecoder, err = request.NewDecoder(input)
 	if err != nil {
 		return nil, err
 	}
-	c.arrowSchema = arrow.NewSchema(format.WithTypeTags(c.jsonDecoder.Schema(), columns).Fields(), new(arrow.MetadataFrom(blocks.headerMetadata)))
+
+	fields := format.WithTypeTags(c.jsonDecoder.Schema(), columns).Fields()
+	c.arrowSchema = arrow.NewSchema(fields, new(arrow.MetadataFrom(blocks.headerMetadata)))
 	return array.ReaderFromIter(c.arrowSchema, c.yieldRecordBatches), nil
 }
 
@@ -68,6 +79,7 @@ func newRecordReader(content *bufio.Reader) (array.RecordReader, error) {
 func (c *arrowConverter) yieldRecordBatches(yield func(arrow.RecordBatch, error) bool) {
 	var text []byte
 	for err := error(nil); err != io.EOF; {
+		// Convert records to JSON lines until there is enough text, or the file ends.
 		for text = text[:0]; len(text) < targetBatchJSONBytes && err == nil; {
 			text, err = c.appendNextRecordJSON(text)
 		}
@@ -75,6 +87,8 @@ func (c *arrowConverter) yieldRecordBatches(yield func(arrow.RecordBatch, error)
 			yield(nil, err)
 			return
 		}
+
+		// Decode the lines. A bad record is fatal, because the columns come from the file's own schema.
 		for rest := (textreader.Block{Text: text}); len(rest.Text) > 0; {
 			rest = c.jsonDecoder.AddBlock(rest, &textreader.File{})
 			batch := c.jsonDecoder.TakeBatch()
@@ -100,6 +114,7 @@ func (c *arrowConverter) appendNextRecordJSON(text []byte) (_ []byte, err error)
 			return text, err
 		}
 	}
+
 	c.recordsLeftInBlock--
 	c.convertedRecordCount++
 	text, c.unreadBlockData, err = c.avroSchema.AppendJSONRecord(text, c.unreadBlockData, maxBlockBytes)
@@ -109,8 +124,8 @@ func (c *arrowConverter) appendNextRecordJSON(text []byte) (_ []byte, err error)
 	return append(text, '\n'), nil
 }
 
-// parseBlobOrInterval converts BLOB and INTERVAL values from the text that package schema writes for them to their binary
-// form. The JSON reader calls it as its Fallback.
+// parseBlobOrInterval converts BLOB and INTERVAL values from the text that package schema writes for them to their
+// binary form. The JSON reader calls it as its FallbackParser.
 func parseBlobOrInterval(typ string, text []byte, _ bool) ([]byte, bool) {
 	switch typ {
 	case "BLOB":

@@ -49,7 +49,8 @@ func readFirstColumn(content string, batches int) (values []string, _ error) {
 	return values, r.Err()
 }
 
-// sequentialNumbersFile returns an Avro file that holds the numbers from 0 to count-1. The Avro library writes the file.
+// sequentialNumbersFile returns an Avro file that holds the numbers from 0 to count-1. The Avro library writes the
+// file.
 func sequentialNumbersFile(t testing.TB, count int, codec ocf.Codec) string {
 	var file bytes.Buffer
 	w, err := ocf.NewWriter(&file, avro.MustParse(`"long"`), ocf.WithCodec(codec), ocf.WithBlockCount(1000))

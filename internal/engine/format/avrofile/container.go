@@ -17,6 +17,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// This file reads Avro's object container format. A file has a header followed by blocks:
+//
+//	header: magic, a map of metadata (including the schema and the codec), sync marker
+//	block:  record count, size in bytes, compressed records, sync marker
+//
+// The file is untrusted, so every count and size in it is checked against a limit before it is used.
+
 // SchemaMetadataKey is the key under which a file's header has the Avro schema. The header's keys and values become the
 // metadata of the records' Arrow schema.
 const SchemaMetadataKey = "avro.schema"
@@ -51,6 +58,7 @@ func openContainer(in *bufio.Reader) (*containerReader, error) {
 	if start := c.readN(int64(len(magic))); c.err == nil && string(start) != magic {
 		return nil, errors.New("it doesn't begin like an Avro file")
 	}
+
 	remainingBytes := int64(maxHeaderBytes)
 	readText := func() string {
 		const entryBytes = 64 // about the memory that even an empty text takes in the map
@@ -58,6 +66,8 @@ func openContainer(in *bufio.Reader) (*containerReader, error) {
 		remainingBytes -= int64(len(value)) + entryBytes
 		return string(value)
 	}
+
+	// The metadata is an Avro map: runs of entries that each begin with their count, ended by a count of 0.
 	for count := c.readLong(); count != 0; count = c.readLong() {
 		if count < 0 {
 			count = -count
@@ -68,6 +78,7 @@ func openContainer(in *bufio.Reader) (*containerReader, error) {
 			c.headerMetadata[key] = readText()
 		}
 	}
+
 	c.compressionCodec = cmp.Or(c.headerMetadata["avro.codec"], "null")
 	c.syncMarker = c.readN(syncMarkerBytes)
 	return c, c.err
@@ -81,6 +92,7 @@ func (c *containerReader) readBlock() (content []byte, records int64, err error)
 	} else if string(start) == magic { // as the start of a block, these bytes would be a negative count
 		return nil, 0, format.ErrConcatenatedFiles
 	}
+
 	records = c.readLong()
 	block := c.readLengthPrefixed("a block", maxBlockBytes)
 	switch marker := c.readN(syncMarkerBytes); {
@@ -92,6 +104,7 @@ func (c *containerReader) readBlock() (content []byte, records int64, err error)
 	case records < 0 || records > maxBlockBytes:
 		return nil, 0, fmt.Errorf("a block claims to have %d records", records)
 	}
+
 	// Look up the codec here and not in openContainer, so that an unsupported codec is an error only if the blocks
 	// are read. A job may just pass the file's path to a program that supports the codec.
 	if c.decompress == nil {
@@ -100,6 +113,7 @@ func (c *containerReader) readBlock() (content []byte, records int64, err error)
 			return nil, 0, err
 		}
 	}
+
 	if content, err = c.decompress(block, maxBlockBytes); err != nil {
 		return nil, 0, fmt.Errorf("a block can't be decompressed by %s: %v", c.compressionCodec, err)
 	}
@@ -135,7 +149,7 @@ func (c *containerReader) readLengthPrefixed(what string, limit int64) []byte {
 	return c.readN(size)
 }
 
-// readN reads n bytes. Since n comes from the file and may be wrong, take doesn't allocate n bytes up front, but
+// readN reads n bytes. Since n comes from the file and may be wrong, readN doesn't allocate n bytes up front, but
 // grows its buffer as bytes arrive.
 func (c *containerReader) readN(n int64) []byte {
 	if c.err != nil {

@@ -18,16 +18,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 )
 
+// This file is the client's side of the chunk stream that the package comment describes. The chunks come from workers
+// and are untrusted, so a malformed chunk must produce an error rather than a crash.
+
 // Destination receives the rows of a result in order.
 type Destination interface {
-	// Write takes records.
+	// Write receives decoded records.
 	Write(processor.Records) error
-	// Join takes the rows of a parquet piece without decoding them, as format.TryAppendRowGroups does. If it returns false,
-	// Write gets these rows.
+	// Join receives a Parquet chunk, and appends its rows without decoding them, as format.TryAppendRowGroups does. If
+	// it returns false, the chunk is decoded and passed to Write instead.
 	Join(file []byte) (joined bool, err error)
 }
 
-// CopyResult passes an untrusted result to its destination. The result may be pieces, or ordinary records.
+// CopyResult passes an untrusted result to its destination. The result may be a stream of chunks, or ordinary records.
 func CopyResult(to Destination, result processor.Records) error {
 	r := chunkReader{destination: to}
 	for batch, err := range result {
@@ -46,22 +49,28 @@ func CopyResult(to Destination, result processor.Records) error {
 	return nil
 }
 
+// chunkReader passes chunks to a destination. It remembers the schema of each Arrow chunk, because the Parquet chunks
+// that follow it don't carry the exact types.
 type chunkReader struct {
 	destination Destination
-	schema      *arrow.Schema // that of the last arrow piece
+	schema      *arrow.Schema // the schema of the last Arrow chunk
 }
 
-func (r *chunkReader) readChunks(batch arrow.RecordBatch) (err error) {
+func (r *chunkReader) readChunks(batch arrow.RecordBatch) error {
 	streams := batch.Column(arrowColumn).(*array.Binary)
 	files := batch.Column(parquetColumn).(*array.Binary)
-	for i := 0; i < streams.Len() && err == nil; i++ {
+	for i := range streams.Len() {
+		var err error
 		if streams.IsValid(i) {
 			err = r.readArrowChunk(streams.Value(i))
 		} else {
 			err = r.readParquetChunk(files.Value(i))
 		}
+		if err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 func (r *chunkReader) readArrowChunk(chunk []byte) error {
@@ -77,12 +86,14 @@ func (r *chunkReader) readArrowChunk(chunk []byte) error {
 	})
 }
 
+// readParquetChunk offers a row group to the destination as it is, and decodes it only if the destination declines.
 func (r *chunkReader) readParquetChunk(chunk []byte) (err error) {
 	defer func() {
 		if p := recover(); p != nil { // Arrow's library panics at some malformed files
 			err = fmt.Errorf("a row group of the result is malformed: %v", p)
 		}
 	}()
+
 	if r.schema == nil {
 		return errors.New("a row group of the result comes before its schema")
 	}
@@ -93,6 +104,7 @@ func (r *chunkReader) readParquetChunk(chunk []byte) (err error) {
 	if joined, err := r.destination.Join(chunk); joined || err != nil {
 		return err
 	}
+
 	rows, err := openParquet(content)
 	if err != nil {
 		return err
@@ -118,7 +130,7 @@ func openParquet(content *io.SectionReader) (pqarrow.RecordReader, error) {
 	if err != nil {
 		return nil, err
 	}
-	stored.MetaData().FileMetaData.KeyValueMetadata = nil // restore takes the types from the arrow piece
+	stored.MetaData().FileMetaData.KeyValueMetadata = nil // castToResultSchema uses the Arrow chunk's types instead
 	columns, err := pqarrow.NewFileReader(stored, pqarrow.ArrowReadProperties{BatchSize: decodeBatchRows}, memory.DefaultAllocator)
 	if err != nil {
 		return nil, err

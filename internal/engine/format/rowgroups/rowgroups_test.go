@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// result collects the pieces of several batches, as a coordinator does.
+// result collects the chunks of several batches, as a coordinator does.
 type result struct {
 	io.Writer
 	chunks []arrow.RecordBatch
@@ -30,7 +30,7 @@ func (r *result) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// add converts one batch to pieces. The writer gets the rows in slices.
+// add converts one batch to chunks. The writer gets the rows in slices.
 func (r *result) add(t *testing.T, rows arrow.RecordBatch, groupRows uint32) {
 	t.Helper()
 	sliceRows := max(1001, rows.NumRows()/3)
@@ -275,7 +275,7 @@ func TestWriter_RejectsSchemaChange(t *testing.T) {
 	}
 }
 
-// A worker's malformed piece may give wrong rows or an error, but doesn't crash the client.
+// A worker's malformed chunk may give wrong rows or an error, but doesn't crash the client.
 func FuzzJoin(f *testing.F) {
 	var valid result
 	w := NewWriter(&valid, format.EncoderOptions{Parquet: &pb.ParquetOptions{RowGroupSize: 2}})

@@ -1,15 +1,15 @@
 // Package rowgroups carries a result from the workers to a client that saves it as one Parquet file. Workers encode the
 // row groups, and the client only joins them. The planner decides which results travel this way.
 //
-// The result is an Arrow stream, which the coordinator joins like any other. Each of its rows is one piece, and has a
+// The result is an Arrow stream, which the coordinator joins like any other. Each of its rows is one chunk, and has a
 // value in one of two binary columns:
 //
 //   - arrow: an Arrow stream with the result's schema, and any number of its rows.
-//   - parquet: a Parquet file with one row group, whose schema is that of the last arrow piece.
+//   - parquet: a Parquet file with one row group, whose schema is that of the last arrow chunk.
 //
-// Each batch begins with an arrow piece. A batch that doesn't fill a row group sends its rows there, and the client
+// Each batch begins with an arrow chunk. A batch that doesn't fill a row group sends its rows there, and the client
 // gathers the rows of such batches into full groups: short groups would make the file larger. A batch with a column
-// that Parquet would change sends only arrow pieces too. So the pieces hold exactly the result's values, and a client
+// that Parquet would change sends only arrow chunks too. So the chunks hold exactly the result's values, and a client
 // can still convert them to any format.
 package rowgroups
 
@@ -31,10 +31,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// The columns of a stream of pieces.
+// The columns of a stream of chunks.
 const arrowColumn, parquetColumn = 0, 1
 
-// chunkStreamMetadataKey is the key in the schema's metadata that tells a stream of pieces from other records.
+// chunkStreamMetadataKey is the key in the schema's metadata that tells a stream of chunks from other records.
 const chunkStreamMetadataKey = "millrace.pieces"
 
 var chunkStreamSchema = arrow.NewSchema([]arrow.Field{
@@ -42,35 +42,43 @@ var chunkStreamSchema = arrow.NewSchema([]arrow.Field{
 	parquetColumn: {Name: "parquet", Type: arrow.BinaryTypes.Binary, Nullable: true},
 }, new(arrow.NewMetadata([]string{chunkStreamMetadataKey}, []string{"1"})))
 
-// Writer converts the records of one batch to pieces. It is a processor.Output.
+// Writer converts the records of one batch to chunks. It is a processor.Output.
+//
+// It starts by buffering rows. If they fill a row group, it switches to Parquet for the rest of the batch, which sets
+// encoder. If the batch ends first, or has a column that Parquet would change, the rows are sent as Arrow chunks.
 type Writer struct {
-	processor.Output // receives the pieces
+	processor.Output // receives the chunks
 	options          format.EncoderOptions
-	rowGroupLimit    format.RowGroupSize // of held
+	rowGroupLimit    format.RowGroupSize // the bufferedSize at which the rows fill a row group
 
 	schema          *arrow.Schema       // nil before the first records
-	bufferedBatches []arrow.RecordBatch // the rows that are still too few
-	bufferedSize    format.RowGroupSize // of held
-	encoder         format.Encoder      // nil until there are enough rows
+	bufferedBatches []arrow.RecordBatch // the rows that don't fill a row group yet
+	bufferedSize    format.RowGroupSize
+	encoder         format.Encoder // nil until there are enough rows
 }
 
 // NewWriter returns a Writer that encodes row groups with the given options. The caller must call Close or Abandon.
 func NewWriter(to processor.Output, o format.EncoderOptions) *Writer {
-	// Keep the default limit of bytes even if the job sets a size, because the held rows may become one piece.
-	limit := format.RowGroupSize{Rows: cmp.Or(int64(o.Parquet.GetRowGroupSize()), format.DefaultRowGroupRows), Bytes: format.DefaultRowGroupBytes}
+	// Keep the default limit of bytes even if the job sets a size, because the buffered rows may become one chunk.
+	limit := format.RowGroupSize{
+		Rows:  cmp.Or(int64(o.Parquet.GetRowGroupSize()), format.DefaultRowGroupRows),
+		Bytes: format.DefaultRowGroupBytes,
+	}
 	return &Writer{Output: to, options: o, rowGroupLimit: limit}
 }
 
-// WriteRecords takes the next rows. It fails if their schema differs from that of the first rows.
+// WriteRecords buffers or encodes the next rows. It fails if their schema differs from that of the first rows.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	w.schema = cmp.Or(w.schema, batch.Schema())
 	if !w.schema.Equal(batch.Schema()) {
 		return processor.Fatal("the columns change from %s to %s: declare the stage's columns",
 			format.FormatSchema(w.schema), format.FormatSchema(batch.Schema()))
 	}
+
 	if w.encoder != nil {
 		return w.encoder.Write(batch)
 	}
+
 	w.bufferBatch(batch)
 	switch {
 	case !w.bufferedSize.Reaches(w.rowGroupLimit):
@@ -105,7 +113,7 @@ func mayBeLossyInParquet(f arrow.Field) bool {
 	return !pages.SupportsType(f.Type)
 }
 
-// sendBufferedRows sends the held rows as an arrow piece.
+// sendBufferedRows sends the buffered rows as an arrow chunk.
 func (w *Writer) sendBufferedRows() error {
 	defer w.releaseBufferedRows()
 	return w.sendArrowChunk(w.bufferedBatches)
@@ -119,19 +127,26 @@ func (w *Writer) releaseBufferedRows() {
 	w.bufferedSize = format.RowGroupSize{}
 }
 
-// startParquetEncoding makes row groups of the held rows, and of all later rows.
+// startParquetEncoding makes row groups of the buffered rows, and of all later rows.
 func (w *Writer) startParquetEncoding() (err error) {
 	defer w.releaseBufferedRows()
+	// An Arrow chunk without rows announces the schema of the Parquet chunks.
 	if err := w.sendArrowChunk(nil); err != nil {
 		return err
 	}
 	w.encoder, err = format.NewRowGroupFileEncoder(w.schema, w.options, func(file []byte) error {
 		return w.sendChunk(parquetColumn, bytes.Clone(file))
 	})
-	for i := 0; i < len(w.bufferedBatches) && err == nil; i++ {
-		err = w.encoder.Write(w.bufferedBatches[i])
+	if err != nil {
+		return err
 	}
-	return err
+
+	for _, batch := range w.bufferedBatches {
+		if err := w.encoder.Write(batch); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (w *Writer) sendArrowChunk(batches []arrow.RecordBatch) error {
@@ -148,14 +163,15 @@ func (w *Writer) sendArrowChunk(batches []arrow.RecordBatch) error {
 	return w.sendChunk(arrowColumn, chunk.Bytes())
 }
 
-// maxChunkBytes keeps a piece within the limit of a frame, and of Arrow's binary values.
+// maxChunkBytes keeps a chunk within the limit of a frame, and of Arrow's binary values.
 const maxChunkBytes = 2000 << 20
 
-// sendChunk writes a piece as a row that has a value in the given column.
+// sendChunk writes a chunk as a row that has a value in the given column.
 func (w *Writer) sendChunk(column int, chunk []byte) error {
 	if len(chunk) > maxChunkBytes {
 		return fmt.Errorf("a batch of records has more than %d bytes", maxChunkBytes)
 	}
+
 	null := array.MakeArrayOfNull(memory.DefaultAllocator, arrow.BinaryTypes.Binary, 1)
 	offsets := memory.NewBufferBytes(arrow.GetBytes([]int32{0, int32(len(chunk))}))
 	value := array.NewData(arrow.BinaryTypes.Binary, 1, []*memory.Buffer{nil, offsets, memory.NewBufferBytes(chunk)}, nil, 0, 0)
@@ -181,6 +197,7 @@ func (w *Writer) Abandon() {
 	_ = w.Close() // the rows are lost anyway
 }
 
+// discardOutput lets Abandon close the encoder without sending its last row group.
 type discardOutput struct{ io.Writer }
 
 func (discardOutput) WriteRecords(arrow.RecordBatch) error { return nil }

@@ -14,6 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file compiles an Avro schema into a tree of avroTypes. The tree determines both the SQL type of the columns and
+// how avroDecoder converts each value to JSON. The Avro library only parses the schema: it doesn't decode values.
+//
+// Records become STRUCTs. A union of null and one type becomes that type, and any other union becomes a STRUCT with one
+// field per branch, of which at most one is set. A recursive type can't be expressed in SQL, so the recursive reference
+// gets the type JSON.
+
 // ParseAvro parses an Avro schema. The references are other schemas that define the named types it uses. Each reference
 // must come after the references that it depends on.
 func ParseAvro(text string, references []Reference) (*Schema, error) {
@@ -29,12 +36,14 @@ func ParseAvro(text string, references []Reference) (*Schema, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := &avroCompiler{typesByName: map[string]*avroType{}}
 	root := c.compile(parsed.Root(), "")
 	typ := c.sqlType(root, nil)
 	if c.err != nil {
 		return nil, c.err
 	}
+
 	s := newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
 		d := avroDecoder{output: to, input: data, maxOutputBytes: limit}
 		d.convertValue(root)
@@ -44,15 +53,16 @@ func ParseAvro(text string, references []Reference) (*Schema, error) {
 	if s.isRecord {
 		s.fields = parseAvroFields(text)
 	}
-	// A reference counts as one more field, so that Unresolved compares the records that it defines.
+
+	// A reference counts as one more field, so that FieldsReadAsNull compares the records that it defines.
 	for _, r := range references {
 		s.fields = append(s.fields, evolutionField{name: r.Name, nestedFields: parseAvroFields(r.Text)})
 	}
 	return s, nil
 }
 
-// stripUnneededAttributes returns a schema without the attributes that decoding doesn't need. Schema registries accept invalid
-// attributes, such as a null default for a string, and the Avro library would refuse a schema that has them.
+// stripUnneededAttributes returns a schema without the attributes that decoding doesn't need. Schema registries accept
+// invalid attributes, such as a null default for a string, and the Avro library would refuse a schema that has them.
 func stripUnneededAttributes(text string) string {
 	var root any
 	if json.Unmarshal([]byte(text), &root) != nil {
@@ -63,6 +73,7 @@ func stripUnneededAttributes(text string) string {
 	return string(short)
 }
 
+// dropUnneededAttributes removes those attributes from a parsed schema in place, and neutralizes invalid decimals.
 func dropUnneededAttributes(node any) {
 	switch n := node.(type) {
 	case []any:
@@ -92,6 +103,7 @@ func dropUnneededAttributes(node any) {
 func isValidDecimal(n jsonObject) bool {
 	precision, _ := n["precision"].(float64)
 	scale, isNumber := cmp.Or(n["scale"], any(0.0)).(float64)
+	// A fixed type has 8*size-1 bits besides the sign, and each bit holds log10(2) decimal digits.
 	if size, isFixed := n["size"].(float64); isFixed && precision > (8*size-1)*math.Log10(2) {
 		return false
 	}
@@ -105,18 +117,20 @@ func parseAvroFields(text string) []evolutionField {
 	return avroEvolutionFields(tree)
 }
 
-// avroEvolutionFields returns the fields of the records that a type defines, also inside arrays, maps and unions. It doesn't
-// follow references to named types.
+// avroEvolutionFields returns the fields of the records that a type defines, also inside arrays, maps and unions. It
+// doesn't follow references to named types.
 func avroEvolutionFields(typ any) (fields []evolutionField) {
 	if branches, isUnion := typ.([]any); isUnion {
 		for _, branch := range branches {
 			fields = append(fields, avroEvolutionFields(branch)...)
 		}
 	}
+
 	n, isObject := typ.(jsonObject)
 	if !isObject {
 		return fields
 	}
+
 	list, _ := n["fields"].([]any)
 	for _, item := range list {
 		attributes, _ := item.(jsonObject)
@@ -175,9 +189,9 @@ type avroType struct {
 	// children holds a record's fields or a union's branches. For an array or a map, it holds only the type of the
 	// values.
 	children   []*avroType
-	childNames []string // the parts' names; nil for a union of null and one other type
-	// precomputedJSON holds JSON text that is prepared in advance. For an enum, these are the quoted symbols. For a record
-	// or a union, they are the text before each part's value, such as `,"name":`.
+	childNames []string // the children's names; nil for a union of null and one other type
+	// precomputedJSON holds JSON text that is prepared in advance. For an enum, these are the quoted symbols. For a
+	// record or a union, they are the text before each child's value, such as `,"name":`.
 	precomputedJSON []string
 }
 
@@ -223,6 +237,7 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 		t.unionBranchName = strings.TrimPrefix(n.Namespace+"."+stripNamespace(n.Name), ".")
 		c.typesByName[t.unionBranchName] = t
 	}
+
 	switch n.Type {
 	case "record", "error":
 		t.kind = avroRecord
@@ -253,7 +268,7 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 		if n.LogicalType != "" && !n.OkLogicalType() && n.Type != "string" {
 			c.ignoredLogicalTypes = append(c.ignoredLogicalTypes, fmt.Sprintf("%.200s (%.60s)", cmp.Or(strings.Join(c.fieldPath, "."), scalarColumnName), n.LogicalType))
 		}
-	default:
+	default: // a reference to a named type
 		t = cmp.Or(c.typesByName[namespace+"."+n.Type], c.typesByName[n.Type])
 		if t == nil {
 			t = &avroType{}
@@ -265,7 +280,7 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 
 func stripNamespace(name string) string { return name[strings.LastIndexByte(name, '.')+1:] }
 
-// addChildName names the next part of a record or a union.
+// addChildName names the next child of a record or a union.
 func (t *avroType) addChildName(name string, opensObject bool) {
 	before := ","
 	if opensObject {
@@ -286,6 +301,7 @@ func (t *avroType) nameUnionBranches() {
 			nonNullCount++
 		}
 	}
+
 	for _, branch := range t.children {
 		if short := stripNamespace(branch.unionBranchName); nonNullCount > 1 && uses[short] == 1 {
 			t.addChildName(short, true)
@@ -295,7 +311,7 @@ func (t *avroType) nameUnionBranches() {
 	}
 }
 
-// setPrimitive compiles a type without parts. As Avro prescribes, an unknown or invalid logical type is ignored.
+// setPrimitive compiles a type without children. As Avro prescribes, an unknown or invalid logical type is ignored.
 func (t *avroType) setPrimitive(n *avro.SchemaNode) {
 	primitive, isLogical := avroPrimitives[n.LogicalType]
 	switch {
@@ -306,6 +322,7 @@ func (t *avroType) setPrimitive(n *avro.SchemaNode) {
 	case n.LogicalType == "uuid" && n.Type == "fixed":
 		primitive.kind = avroUUID
 	}
+
 	primitive.unionBranchName = t.unionBranchName
 	primitive.isFixed = n.Type == "fixed"
 	primitive.fixedSizeBytes = n.Size
@@ -319,12 +336,14 @@ func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
 	if c.isTooLarge() {
 		c.err = errSchemaTooLarge
 	}
+
 	if t.sqlType != "" {
 		return t.sqlType
 	}
 	if c.err != nil || len(outer) >= maxTypeDepth || slices.Contains(outer, t) {
 		return "JSON"
 	}
+
 	var names, types []string
 	for i, child := range t.children {
 		if t.kind == avroUnion && child.kind == avroNull {
@@ -336,6 +355,7 @@ func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
 			c.fieldNameBytes += len(t.childNames[i])
 		}
 	}
+
 	switch {
 	case c.isTooLarge():
 		c.err = errSchemaTooLarge

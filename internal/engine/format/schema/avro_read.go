@@ -13,7 +13,8 @@ import (
 
 var errTruncatedValue = errors.New("it ends too early")
 
-// avroDecoder converts one value to JSON. After an error it drops the remaining data, so that decoding ends
+// avroDecoder converts one value from Avro's binary encoding to JSON, consuming input and appending to output. The
+// first error is kept in err and discards the remaining input, so callers need not check each read, and decoding ends
 // quickly.
 type avroDecoder struct {
 	output, input                []byte
@@ -21,6 +22,7 @@ type avroDecoder struct {
 	err                          error
 }
 
+// recordError keeps err if it is the first error. It ignores nil.
 func (d *avroDecoder) recordError(err error) {
 	if err != nil && d.err == nil {
 		d.err = err
@@ -76,6 +78,7 @@ func (d *avroDecoder) convertString() {
 	d.recordError(err)
 }
 
+// convertValue converts the next value, which has the type t.
 func (d *avroDecoder) convertValue(t *avroType) {
 	switch t.kind {
 	case avroNull:
@@ -117,6 +120,8 @@ func (d *avroDecoder) convertValue(t *avroType) {
 	}
 }
 
+// convertUnion converts the selected branch. In a union of several non-null types, the value is wrapped in an object
+// whose only key names the branch.
 func (d *avroDecoder) convertUnion(t *avroType) {
 	switch i := d.readIndex(len(t.children)); {
 	case i < 0:
@@ -140,6 +145,7 @@ func (d *avroDecoder) enforceLimits() bool {
 	return d.err == nil
 }
 
+// convertRecord converts a record to an object. The text before the first field includes the opening brace.
 func (d *avroDecoder) convertRecord(t *avroType) {
 	if len(t.children) == 0 {
 		d.output = append(d.output, '{')
@@ -153,7 +159,8 @@ func (d *avroDecoder) convertRecord(t *avroType) {
 	d.output = append(d.output, '}')
 }
 
-// convertArrayOrMap converts the blocks of an array or a map.
+// convertArrayOrMap converts an array or a map. Avro stores the items in blocks that begin with their count, and ends
+// the sequence with a count of 0. A negative count is followed by the block's size.
 func (d *avroDecoder) convertArrayOrMap(t *avroType, brackets string) {
 	d.output = append(d.output, brackets[0])
 	start := len(d.output)
@@ -176,8 +183,8 @@ func (d *avroDecoder) convertArrayOrMap(t *avroType, brackets string) {
 	d.output = append(d.output, brackets[1])
 }
 
-// convertLogicalType converts a value of a logical type, such as a date, to JSON. It doesn't check the year: package textreader
-// later refuses years outside SQL's range.
+// convertLogicalType converts a value of a logical type, such as a date, to JSON. It doesn't check the year: package
+// textreader later refuses years outside SQL's range.
 func (d *avroDecoder) convertLogicalType(t *avroType) {
 	const day = 24 * time.Hour
 	var err error
@@ -197,7 +204,7 @@ func (d *avroDecoder) convertLogicalType(t *avroType) {
 		d.output = appendJSONTimestamp(d.output, time.Unix(ticks/perSecond, ticks%perSecond*t.timeUnitNanos), t.hasTimeZone)
 	case avroDecimal:
 		d.output, err = appendDecimal(d.output, d.readBytesOrFixed(t), t.decimalScale)
-	case avroBigDecimal:
+	case avroBigDecimal: // bytes that contain the unscaled value and then the scale
 		inner := avroDecoder{input: d.readBytesOrFixed(t)}
 		d.output, err = appendDecimal(d.output, inner.readBytesOrFixed(t), inner.readLong())
 		d.recordError(inner.err)

@@ -17,8 +17,11 @@ import (
 
 var errInfiniteTime = errors.New("Avro has no infinite dates or timestamps") //nolint:staticcheck // a name
 
-// AvroWriter writes the rows of one batch as Avro records. Every field is optional, so that a later schema with
-// more columns is compatible with an earlier schema.
+// AvroWriter writes the rows of one batch as Avro records. Every field is optional, so that a later schema with more
+// columns is compatible with an earlier schema.
+//
+// Each of the functions named ...Encoder returns an Avro type together with the closure that encodes a column's values
+// in that type, so the schema and the data can't diverge.
 type AvroWriter struct {
 	// SchemaJSON is the records' schema, as JSON.
 	SchemaJSON string
@@ -40,6 +43,7 @@ func NewAvroWriter(name string, batch arrow.RecordBatch) (*AvroWriter, error) {
 	for i, distinct := range format.UniqueColumnNames(batch.Schema()) {
 		fields[i].Name = distinct
 	}
+
 	typ, write := w.recordEncoder("millrace."+sanitizeAvroName(name), fields, batch.Column)
 	text, _ := json.Marshal(typ) // can't fail: typ has only maps, lists, strings and integers
 	w.SchemaJSON = string(text)
@@ -88,6 +92,7 @@ func (w *AvroWriter) recordEncoder(name string, fields []arrow.Field, column fun
 		// The final underscore keeps a nested record from having a reserved name, such as "int".
 		list[i]["type"], encoders[i] = w.nullableEncoder(name+"."+f.Name+"_", f, column(i))
 	}
+
 	return jsonObject{"type": "record", "name": name, "fields": list}, func(to []byte, row int) []byte {
 		for _, encode := range encoders {
 			to = encode(to, row)
@@ -102,14 +107,15 @@ func (w *AvroWriter) nullableEncoder(name string, f arrow.Field, column arrow.Ar
 	allNull := column.DataType().ID() == arrow.NULL
 	return []any{"null", typ}, func(to []byte, row int) []byte {
 		if allNull || column.IsNull(row) {
+			// A union's value begins with the index of its branch.
 			return binary.AppendVarint(to, 0)
 		}
 		return encode(binary.AppendVarint(to, 1), row)
 	}
 }
 
-// nonNullEncoder returns the Avro type and the encoder for a column's non-NULL values. Types that Avro lacks are written
-// as text.
+// nonNullEncoder returns the Avro type and the encoder for a column's non-NULL values. Types that Avro lacks are
+// written as text.
 func (w *AvroWriter) nonNullEncoder(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
 	if typ, encode := avroNumberEncoder(column); encode != nil {
 		return typ, encode
@@ -117,13 +123,16 @@ func (w *AvroWriter) nonNullEncoder(name string, f arrow.Field, column arrow.Arr
 	if typ, encode := w.temporalEncoder(column); encode != nil {
 		return typ, encode
 	}
+
 	switch c := column.(type) {
 	case *array.Struct:
 		return w.recordEncoder(name, c.DataType().(*arrow.StructType).Fields(), c.Field)
 	case *array.Map:
 		key := avroStringEncoder(c.Keys())
 		typ, value := w.nullableEncoder(name, c.DataType().(*arrow.MapType).ItemField(), c.Items())
-		return jsonObject{"type": "map", "values": typ}, avroCollectionEncoder(c, func(to []byte, i int) []byte { return value(key(to, i), i) })
+		return jsonObject{"type": "map", "values": typ}, avroCollectionEncoder(c, func(to []byte, i int) []byte {
+			return value(key(to, i), i)
+		})
 	case array.ListLike:
 		typ, item := w.nullableEncoder(name, c.DataType().(arrow.ListLikeType).ElemField(), c.ListValues())
 		return jsonObject{"type": "array", "items": typ}, avroCollectionEncoder(c, item)
@@ -167,7 +176,8 @@ func avroCollectionEncoder(list array.ListLike, item avroEncoder) avroEncoder {
 	}
 }
 
-// avroNumberEncoder returns the Avro type and the encoder for a column of numbers or booleans, or nil for other columns.
+// avroNumberEncoder returns the Avro type and the encoder for a column of numbers or booleans, or nil for other
+// columns.
 func avroNumberEncoder(column arrow.Array) (any, avroEncoder) {
 	if integer := format.IntGetter(column); integer != nil {
 		typ := "int"
@@ -176,6 +186,7 @@ func avroNumberEncoder(column arrow.Array) (any, avroEncoder) {
 		}
 		return typ, func(to []byte, row int) []byte { return binary.AppendVarint(to, integer(row)) }
 	}
+
 	switch c := column.(type) {
 	case *array.Boolean:
 		return "boolean", func(to []byte, row int) []byte {
@@ -210,6 +221,7 @@ func avroDecimalType(precision, scale int32) jsonObject {
 // appendUnscaledDecimal appends an integer of 128 bits in the fewest bytes that keep its sign.
 func appendUnscaledDecimal(to []byte, high int64, low uint64) []byte {
 	b := binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), uint64(high)), low)
+	// The first byte is redundant if it only repeats the sign bit of the second.
 	for len(b) > 1 && int8(b[0]) == int8(b[1])>>7 {
 		b = b[1:]
 	}
@@ -219,12 +231,14 @@ func appendUnscaledDecimal(to []byte, high int64, low uint64) []byte {
 // temporalEncoder returns the Avro type and the encoder for a column of dates, times or timestamps, or nil for other
 // columns.
 func (w *AvroWriter) temporalEncoder(column arrow.Array) (any, avroEncoder) {
+	// DuckDB represents infinity by the largest value of the type. The factor converts v to Avro's unit.
 	appendFinite := func(to []byte, v, infinity, factor int64) []byte {
 		if v >= infinity/factor || v <= -infinity/factor {
 			w.err = errInfiniteTime
 		}
 		return binary.AppendVarint(to, v*factor)
 	}
+
 	switch c := column.(type) {
 	case *array.Date32:
 		return logicalType("int", "date"), func(to []byte, row int) []byte { return appendFinite(to, int64(c.Value(row)), math.MaxInt32, 1) }
@@ -240,7 +254,7 @@ func (w *AvroWriter) temporalEncoder(column arrow.Array) (any, avroEncoder) {
 		if t.TimeZone == "" {
 			name = "local-" + name
 		}
-		if t.Unit == arrow.Second {
+		if t.Unit == arrow.Second { // Avro has no timestamps in seconds
 			factor = 1000
 		}
 		return logicalType("long", name), func(to []byte, row int) []byte { return appendFinite(to, int64(c.Value(row)), math.MaxInt64, factor) }

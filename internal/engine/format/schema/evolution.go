@@ -6,11 +6,15 @@ import (
 	"slices"
 )
 
+// Millrace matches the fields of different schema versions by name, and reads a field that a message lacks as NULL.
+// Standard Avro and Protobuf readers instead use the field's default, or the value stored under its former name. This
+// file finds the fields for which that makes a difference, so that the user can be warned.
+
 // evolutionField describes one field of a schema for schema evolution. Standard Avro and Protobuf readers use this
 // information to find the field's value in a message that was written with an earlier schema.
 type evolutionField struct {
 	name string
-	// nameOrNumber is the field's name in Avro, or its number in Protobuf. The slice sources lists the IDs that the field
+	// nameOrNumber is the field's name in Avro, or its number in Protobuf. formerIDs lists the IDs that the field
 	// may have had in an earlier schema.
 	nameOrNumber string
 	formerIDs    []string
@@ -27,13 +31,14 @@ func (s *Schema) FieldsReadAsNull(later *Schema) []string {
 	return findFieldsReadAsNull("", s.fields, later.fields)
 }
 
-// AvroFieldsReadAsNull is like Unresolved, but for Avro schemas whose order is unknown. It compares each schema with the
-// fields of all, and returns the results by the schema's text.
+// AvroFieldsReadAsNull is like FieldsReadAsNull, but for Avro schemas whose order is unknown. It compares each schema
+// with the fields of all, and returns the results by the schema's text.
 func AvroFieldsReadAsNull(texts []string) map[string][]string {
 	versions := make([][]evolutionField, len(texts))
 	for i, text := range texts {
 		versions[i] = parseAvroFields(text)
 	}
+
 	all := mergeFieldsByName(slices.Concat(versions...))
 	fields := map[string][]string{}
 	for i, text := range texts {
@@ -42,8 +47,8 @@ func AvroFieldsReadAsNull(texts []string) map[string][]string {
 	return fields
 }
 
-// mergeFieldsByName combines the fields that have the same name. Such a field gets all their aliases and parts, and the first
-// default.
+// mergeFieldsByName combines the fields that have the same name. Such a field gets all their aliases and nested fields,
+// and the first default.
 func mergeFieldsByName(fields []evolutionField) (distinct []evolutionField) {
 	indexByName := map[string]int{}
 	for _, f := range fields {
@@ -58,6 +63,7 @@ func mergeFieldsByName(fields []evolutionField) (distinct []evolutionField) {
 		all.formerIDs = append(all.formerIDs, f.formerIDs...)
 		all.nestedFields = append(all.nestedFields, f.nestedFields...)
 	}
+
 	for i := range distinct {
 		all := &distinct[i]
 		slices.Sort(all.formerIDs)
@@ -67,13 +73,16 @@ func mergeFieldsByName(fields []evolutionField) (distinct []evolutionField) {
 	return distinct
 }
 
-// findFieldsReadAsNull compares two versions of one record. The prefix is the record's path, such as "address.".
+// findFieldsReadAsNull compares two versions of one record. The prefix is the record's path, such as "address.". Each
+// result names a field and what a standard reader would use, as in "address.zip (earlier postcode)".
 func findFieldsReadAsNull(prefix string, earlier, later []evolutionField) (fields []string) {
 	byName := map[string]evolutionField{}
 	namesByID := map[string]string{}
 	for _, f := range earlier {
-		byName[f.name], namesByID[f.nameOrNumber] = f, f.name
+		byName[f.name] = f
+		namesByID[f.nameOrNumber] = f.name
 	}
+
 	for _, f := range later {
 		if same, has := byName[f.name]; has {
 			if len(same.nestedFields) > 0 {
@@ -81,6 +90,8 @@ func findFieldsReadAsNull(prefix string, earlier, later []evolutionField) (field
 			}
 			continue
 		}
+
+		// The field is new. A value under a former name takes precedence over the default.
 		var standardValue string
 		if f.defaultValue != "" {
 			standardValue = fmt.Sprintf("default %.60s", f.defaultValue)

@@ -13,6 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// This file writes the scalar values that the Avro and Protobuf decoders share, as JSON that package textreader parses
+// back without loss. These functions run for every value, so they append to a buffer and have fast paths.
+
 // maxDecimalDigits limits both the size in bytes and the scale of a decimal, because converting a decimal to text
 // takes quadratic time.
 const maxDecimalDigits = 1000
@@ -22,7 +25,7 @@ var (
 	errDecimalTooLong = errors.New("a decimal has too many digits")
 )
 
-// appendJSONString appends a JSON string.
+// appendJSONString appends text as a JSON string, and fails if it is not UTF-8. Plain ASCII is copied directly.
 func appendJSONString(to, text []byte) ([]byte, error) {
 	for _, c := range text {
 		if c >= ' ' && c < utf8.RuneSelf && c != '"' && c != '\\' {
@@ -53,8 +56,8 @@ func appendTwoDigits[N int | int64](to []byte, n N) []byte {
 	return append(to, '0'+byte(n/10), '0'+byte(n%10))
 }
 
-// appendJSONTimestamp appends a timestamp in UTC. The text includes the time zone only if zoned is true. The function is
-// three times as fast as Time.AppendFormat.
+// appendJSONTimestamp appends a timestamp in UTC. The text includes the time zone only if zoned is true. The function
+// is three times as fast as Time.AppendFormat.
 func appendJSONTimestamp(to []byte, at time.Time, zoned bool) []byte {
 	year, month, day := at.UTC().Date()
 	to = append(to, '"')
@@ -63,9 +66,12 @@ func appendJSONTimestamp(to []byte, at time.Time, zoned bool) []byte {
 	} else {
 		to = appendTwoDigits(appendTwoDigits(to, year/100), year%100)
 	}
+
 	hour, minute, second := at.UTC().Clock()
 	to = appendTwoDigits(append(appendTwoDigits(append(to, '-'), int(month)), '-'), day)
 	to = appendTwoDigits(append(appendTwoDigits(append(appendTwoDigits(append(to, 'T'), hour), ':'), minute), ':'), second)
+
+	// Write the fraction in groups of three digits, and omit trailing groups of zeros.
 	if at.Nanosecond() > 0 {
 		to = append(to, '.')
 	}
@@ -83,6 +89,7 @@ func appendDecimal(to, unscaled []byte, scale int64) ([]byte, error) {
 	if len(unscaled) > maxDecimalDigits || scale > maxDecimalDigits || scale < -maxDecimalDigits {
 		return to, errDecimalTooLong
 	}
+
 	start := len(to)
 	negative := len(unscaled) > 0 && unscaled[0] >= 0x80
 	var n int64
@@ -90,6 +97,8 @@ func appendDecimal(to, unscaled []byte, scale int64) ([]byte, error) {
 		start += len("-")
 		n = -1
 	}
+
+	// Write the unscaled integer. For a negative number, n starts as all ones, which extends the sign.
 	if len(unscaled) <= 8 {
 		for _, b := range unscaled {
 			n = n<<8 | int64(b)
@@ -99,6 +108,8 @@ func appendDecimal(to, unscaled []byte, scale int64) ([]byte, error) {
 		sign := new(big.Int).Lsh(big.NewInt(n), uint(8*len(unscaled)))
 		to = sign.Add(sign, new(big.Int).SetBytes(unscaled)).Append(to, 10)
 	}
+
+	// Apply the scale. For example, 5 becomes 5e2 with the scale -2, and 0.05 with the scale 2.
 	switch {
 	case scale < 0:
 		return strconv.AppendInt(append(to, 'e'), -scale, 10), nil

@@ -11,15 +11,24 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file derives an SQL type from a JSON Schema. A schema may allow several types, through a list in "type" or
+// through allOf, anyOf and oneOf, so the mapper collects all of them and unifies them into one. Whatever it can't
+// describe, such as a recursive reference or an unconstrained value, gets the type JSON.
+
 // ParseJSONSchema parses a JSON Schema. Only the schema's types are used: values are not validated against it.
 func ParseJSONSchema(text string, references []Reference) (*Schema, error) {
 	if !json.Valid([]byte(text)) {
 		return nil, errors.New("it is no valid JSON")
 	}
-	m := &jsonSchemaMapper{documentsByName: map[string]json.RawMessage{"": []byte(text)}, parsedObjectsByPath: map[string]map[string]json.RawMessage{}}
+
+	m := &jsonSchemaMapper{
+		documentsByName:     map[string]json.RawMessage{"": []byte(text)},
+		parsedObjectsByPath: map[string]map[string]json.RawMessage{},
+	}
 	for _, r := range references {
 		m.documentsByName[r.Name] = []byte(r.Text)
 	}
+
 	typ := m.sqlType([]byte(text), "", []string{"#"})
 	if m.isTooLarge() {
 		return nil, errSchemaTooLarge
@@ -53,7 +62,8 @@ type jsonSchemaMapper struct {
 	schemaSize
 	// documentsByName holds the referenced schemas by name. The main schema has the name "".
 	documentsByName map[string]json.RawMessage
-	// parsedObjectsByPath caches the JSON objects that were parsed while resolving references. The key is the object's path.
+	// parsedObjectsByPath caches the JSON objects that were parsed while resolving references. The key is the object's
+	// path.
 	parsedObjectsByPath map[string]map[string]json.RawMessage
 	parsedBytes         int // bytes parsed so far; see maxParsedBytes
 }
@@ -88,6 +98,7 @@ func (m *jsonSchemaMapper) allowedSQLTypes(text json.RawMessage, document string
 	if m.isTooLarge() || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
 		return []string{"JSON"}
 	}
+
 	if k.Ref != "" {
 		types = m.resolveRef(k.Ref, document, outer)
 	}
@@ -95,6 +106,8 @@ func (m *jsonSchemaMapper) allowedSQLTypes(text json.RawMessage, document string
 	for _, part := range slices.Concat(k.AllOf, k.OneOf, k.AnyOf) {
 		types = append(types, m.allowedSQLTypes(part, document, outer)...)
 	}
+
+	// Add the schema's own types. If subschemas have supplied types, only its own properties can add information.
 	hasSubschemaTypes := len(types) > 0
 	for _, name := range k.typeNames() {
 		switch {
@@ -131,9 +144,11 @@ func (k *jsonSchemaKeywords) typeNames() (names []string) {
 	if len(names) > 0 {
 		return names
 	}
+
 	if len(k.Properties) > 0 {
 		return []string{"object"}
 	}
+	// An enum or a constant is text if all its values are strings or null. The made-up name "any" maps to JSON.
 	for _, value := range append(k.Enum, k.Const) {
 		if _, isString := value.(string); isString {
 			names = []string{"string"}
@@ -151,14 +166,17 @@ func (m *jsonSchemaMapper) objectSQLType(properties json.RawMessage, document st
 	if open, _ := d.Token(); open != json.Delim('{') {
 		return "JSON"
 	}
+
 	for d.More() {
 		var text json.RawMessage
 		key, _ := d.Token() // can't fail: the caller has already parsed this JSON
 		if name, is := key.(string); is && d.Decode(&text) == nil {
 			m.fieldNameBytes += len(name)
-			names, types = append(names, name), append(types, m.sqlType(text, document, outer))
+			names = append(names, name)
+			types = append(types, m.sqlType(text, document, outer))
 		}
 	}
+
 	if m.isTooLarge() {
 		return "JSON"
 	}
@@ -178,6 +196,8 @@ func (m *jsonSchemaMapper) resolveRef(reference, document string, outer []string
 	if isAnchor := pointer != "" && pointer[0] != '/'; isAnchor || slices.Contains(outer, objectPath+pointer) {
 		return []string{"JSON"}
 	}
+
+	// Follow the JSON Pointer (RFC 6901), in which ~1 stands for a slash and ~0 for a tilde.
 	for _, key := range strings.Split(pointer, "/")[1:] {
 		members, known := m.parsedObjectsByPath[objectPath]
 		if !known && json.Unmarshal(text, &members) == nil {

@@ -17,11 +17,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file compiles Protobuf schemas at run time, and derives an SQL type from a message type. Messages become
+// STRUCTs, except for well-known types such as Timestamp, which become scalars. protoDecoder writes the values in the
+// corresponding form.
+
 // ProtoFile is a Protobuf schema, which may define several types of messages.
 type ProtoFile struct{ file protoreflect.FileDescriptor }
 
-// builtInProtoFiles holds the .proto files that a schema in a registry may import without declaring a reference to them.
-// Protobuf's standard files may be imported too, but are not listed here.
+// builtInProtoFiles holds the .proto files that a schema in a registry may import without declaring a reference to
+// them. Protobuf's standard files may be imported too, but are not listed here.
 var builtInProtoFiles = map[string]string{
 	"confluent/meta.proto": `package confluent; import "google/protobuf/descriptor.proto";
 		message Meta { string doc = 1; map<string, string> params = 2; repeated string tags = 3; }
@@ -56,6 +60,8 @@ func ParseProtobuf(ctx context.Context, text string, references []Reference) (*P
 		if at < 0 || isBuiltInProtoFile(path) {
 			return protocompile.SearchResult{}, fmt.Errorf("it has no reference for the import %.200q", path)
 		}
+
+		// A schema registry may supply either a descriptor in base64 or source text.
 		file := &descriptorpb.FileDescriptorProto{}
 		if data, err := base64.StdEncoding.DecodeString(sources[at].Text); err == nil && proto.Unmarshal(data, file) == nil {
 			file.Name = &path
@@ -64,6 +70,7 @@ func ParseProtobuf(ctx context.Context, text string, references []Reference) (*P
 		}
 		return protocompile.SearchResult{Source: strings.NewReader(sources[at].Text)}, nil
 	})
+
 	files, err := (&protocompile.Compiler{Resolver: protocompile.WithStandardImports(find)}).Compile(ctx, mainProtoFileName)
 	if err != nil {
 		return nil, err
@@ -100,8 +107,8 @@ func (f *ProtoFile) MessageNameAt(indexes []int) (name string, err error) {
 	return name, nil
 }
 
-// RootMessageName returns the name of the first message type that no other message uses as a field. If all types are used
-// that way, it returns the name of the first type.
+// RootMessageName returns the name of the first message type that no other message uses as a field. If all types are
+// used that way, it returns the name of the first type.
 func (f *ProtoFile) RootMessageName() string {
 	all := allMessages(f.file.Messages())
 	isFieldType := map[protoreflect.FullName]bool{}
@@ -112,14 +119,15 @@ func (f *ProtoFile) RootMessageName() string {
 			}
 		}
 	}
+
 	if len(all) == 0 {
 		return ""
 	}
-	return string(all[max(
-		slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return !isFieldType[m.FullName()] }), 0,
-	)].FullName())
+	root := slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return !isFieldType[m.FullName()] })
+	return string(all[max(root, 0)].FullName())
 }
 
+// allMessages returns the message types in list, each followed by the types nested in it.
 func allMessages(list protoreflect.MessageDescriptors) (all []protoreflect.MessageDescriptor) {
 	for i := range list.Len() {
 		all = append(append(all, list.Get(i)), allMessages(list.Get(i).Messages())...)
@@ -134,11 +142,13 @@ func (f *ProtoFile) MessageSchema(name string) (*Schema, error) {
 	if at < 0 {
 		return nil, errors.New("it has no such message type")
 	}
+
 	var mapper protoTypeMapper
 	typ := mapper.messageSQLType(all[at], nil)
 	if mapper.isTooLarge() {
 		return nil, errSchemaTooLarge
 	}
+
 	s := newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
 		m := dynamicpb.NewMessage(all[at])
 		if err := (proto.UnmarshalOptions{AllowPartial: true, RecursionLimit: maxValueDepth}).Unmarshal(data, m); err != nil {
@@ -148,17 +158,19 @@ func (f *ProtoFile) MessageSchema(name string) (*Schema, error) {
 		d.appendMessage(m)
 		return d.output, nil, d.err
 	})
+
 	s.ProtoMessageName, s.fields = name, protoEvolutionFields(all[at], nil)
 	return s, nil
 }
 
-// protoEvolutionFields returns a message's fields. If a field is not repeated and doesn't track presence, its fallback is
-// set to its default value. The slice outer lists the enclosing messages, so that the recursion ends when a
-// message contains itself.
+// protoEvolutionFields returns a message's fields. If a field is not repeated and doesn't track presence, its
+// defaultValue is set. The slice outer lists the enclosing messages, so that the recursion ends when a message contains
+// itself.
 func protoEvolutionFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) (fields []evolutionField) {
 	if m == nil || len(outer) >= maxTypeDepth || slices.Contains(outer, m.FullName()) {
 		return nil
 	}
+
 	list := m.Fields()
 	outer = append(outer, m.FullName())
 	for i := range list.Len() {
@@ -167,9 +179,14 @@ func protoEvolutionFields(m protoreflect.MessageDescriptor, outer []protoreflect
 		if !f.HasPresence() && f.Cardinality() != protoreflect.Repeated {
 			value.appendValue(f, f.Default())
 		}
+
 		number := fmt.Sprint(f.Number())
 		fields = append(fields, evolutionField{
-			name: string(f.Name()), nameOrNumber: number, formerIDs: []string{number}, defaultValue: fmt.Sprintf("%.60s", value.output), nestedFields: protoEvolutionFields(f.Message(), outer),
+			name:         string(f.Name()),
+			nameOrNumber: number,
+			formerIDs:    []string{number},
+			defaultValue: fmt.Sprintf("%.60s", value.output),
+			nestedFields: protoEvolutionFields(f.Message(), outer),
 		})
 	}
 	return fields
@@ -197,8 +214,8 @@ const (
 	wellKnownDecimal
 )
 
-// classifyWellKnownType classifies a message by the file that defines it. A schema can't replace the built-in files, so the
-// fields of their messages are known in advance.
+// classifyWellKnownType classifies a message by the file that defines it. A schema can't replace the built-in files, so
+// the fields of their messages are known in advance.
 func classifyWellKnownType(m protoreflect.MessageDescriptor) wellKnownType {
 	switch m.ParentFile().Path() {
 	case "google/protobuf/wrappers.proto":
@@ -233,14 +250,17 @@ func (mapper *protoTypeMapper) messageSQLType(m protoreflect.MessageDescriptor, 
 	case kind == wellKnownJSON, mapper.isTooLarge(), len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
 		return "JSON"
 	}
+
 	var names, types []string
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
-		names, types = append(names, string(field.Name())), append(types, mapper.fieldSQLType(field, append(outer, m.FullName())))
+		names = append(names, string(field.Name()))
+		types = append(types, mapper.fieldSQLType(field, append(outer, m.FullName())))
 	}
 	return structSQLType(names, types)
 }
 
+// fieldSQLType returns the SQL type of a field, and counts the field against the limits on a schema's size.
 func (mapper *protoTypeMapper) fieldSQLType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
 	mapper.typeCount++
 	mapper.fieldNameBytes += len(f.Name())

@@ -24,6 +24,7 @@ type protoDecoder struct {
 	err            error // the first error
 }
 
+// setOutput stores the results of an append function, and keeps the first error.
 func (d *protoDecoder) setOutput(text []byte, err error) {
 	d.output = text
 	d.err = cmp.Or(d.err, err)
@@ -36,11 +37,14 @@ func (d *protoDecoder) appendSeparator() {
 	}
 }
 
+// appendMessage converts a message to an object that has all its fields. An unset field is null if it tracks presence,
+// and otherwise has its default value.
 func (d *protoDecoder) appendMessage(m protoreflect.Message) {
 	if kind := classifyWellKnownType(m.Descriptor()); kind != notWellKnown {
 		d.appendWellKnownType(kind, m)
 		return
 	}
+
 	d.output = append(d.output, '{')
 	for i, fields := 0, m.Descriptor().Fields(); i < fields.Len(); i++ {
 		d.appendSeparator()
@@ -76,6 +80,7 @@ func (d *protoDecoder) appendMap(values protoreflect.FieldDescriptor, m protoref
 		keys = append(keys, key)
 	}
 	slices.SortFunc(keys, func(a, b protoreflect.MapKey) int { return cmp.Compare(a.String(), b.String()) })
+
 	d.output = append(d.output, '{')
 	for _, key := range keys {
 		d.appendSeparator()
@@ -86,11 +91,13 @@ func (d *protoDecoder) appendMap(values protoreflect.FieldDescriptor, m protoref
 	d.output = append(d.output, '}')
 }
 
+// appendValue converts a single value of the field f. An enum becomes its name, or its number as text if unknown.
 func (d *protoDecoder) appendValue(f protoreflect.FieldDescriptor, value protoreflect.Value) {
 	if len(d.output) > d.maxOutputBytes {
 		d.err = ErrValueTooLong
 		return
 	}
+
 	switch v := value.Interface().(type) {
 	case bool:
 		d.output = strconv.AppendBool(d.output, v)
@@ -115,13 +122,15 @@ func (d *protoDecoder) appendValue(f protoreflect.FieldDescriptor, value protore
 	}
 }
 
+// appendWellKnownType converts a message that stands for a simple value. Its fields are accessed by index, which is
+// safe because a schema can't redefine these types.
 func (d *protoDecoder) appendWellKnownType(kind wellKnownType, m protoreflect.Message) {
 	fields := m.Descriptor().Fields()
 	field := func(i int) protoreflect.Value { return m.Get(fields.Get(i)) }
 	switch kind {
 	case wellKnownWrapper:
 		d.appendValue(fields.Get(0), field(0))
-	case wellKnownTimestamp:
+	case wellKnownTimestamp: // seconds, nanos
 		d.output = appendJSONTimestamp(d.output, time.Unix(field(0).Int(), field(1).Int()), true)
 	case wellKnownDuration:
 		seconds := field(0).Int()
@@ -135,7 +144,7 @@ func (d *protoDecoder) appendWellKnownType(kind wellKnownType, m protoreflect.Me
 		if nanos < 0 || nanos >= 1e9 {
 			d.err = errors.New("a duration is malformed")
 		}
-	case wellKnownDecimal:
+	case wellKnownDecimal: // value, precision, scale
 		d.setOutput(appendDecimal(d.output, field(0).Bytes(), field(2).Int()))
 	case wellKnownJSON:
 		text, err := protojson.Marshal(m.Interface())

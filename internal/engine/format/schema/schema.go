@@ -1,6 +1,6 @@
 // Package schema derives columns from Avro, Protobuf and JSON schemas. It converts messages to JSON text, which
 // package textreader then decodes into those columns without loss. It also writes rows as Avro. It does no I/O, and
-// knows nothing about Kafka or schema registries.
+// leaves Kafka and schema registries to its callers.
 package schema
 
 import (
@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// maxTypesPerSchema limits the number of types in one schema, and maxTotalFieldNameBytes limits the total size of its field
-	// names. A named type counts each time it is used.
+	// maxTypesPerSchema limits the number of types in one schema, and maxTotalFieldNameBytes limits the total size of
+	// its field names. A named type counts each time it is used.
 	maxTypesPerSchema, maxTotalFieldNameBytes = 20_000, 1 << 20
 	// maxTypeDepth is the nesting depth at which a type is replaced by JSON.
 	maxTypeDepth = 32
@@ -55,8 +55,9 @@ type jsonConverter func(to, data []byte, limit int) (text, rest []byte, err erro
 type Schema struct {
 	// ProtoMessageName is the full name of a Protobuf message type; empty in other formats.
 	ProtoMessageName string
-	// IgnoredLogicalTypes lists the Avro fields whose logical type is unknown or invalid, as in "at (timestamp-seconds)". They are
-	// read as their underlying types. Strings are not listed, because they don't change their meaning that way.
+	// IgnoredLogicalTypes lists the Avro fields whose logical type is unknown or invalid, as in "at
+	// (timestamp-seconds)". They are read as their underlying types. Strings are not listed, because they don't change
+	// their meaning that way.
 	IgnoredLogicalTypes []string
 
 	columns       []*workpb.Column
@@ -72,6 +73,7 @@ func newSchema(typ string, convert jsonConverter) *Schema {
 	if !s.isRecord {
 		record = textreader.NestedType{FieldNamePrefixes: []string{scalarColumnName + " "}, ChildTypes: []string{typ}}
 	}
+
 	for i, typ := range record.ChildTypes {
 		s.columns = append(s.columns, &workpb.Column{Name: record.FieldName(i), Type: replaceInvalidStructs(typ)})
 	}
@@ -83,6 +85,7 @@ func (s *Schema) AppendJSONValue(to, data []byte, maxBytes int) (text, rest []by
 	if len(data) > maxBytes { // refuse early: decoding Protobuf takes 100 times the data's size in memory
 		return to, nil, ErrValueTooLong
 	}
+
 	limit := len(to) + maxBytes
 	if text, rest, err = s.convertToJSON(to, data, limit); err == nil && len(text) > limit {
 		err = ErrValueTooLong
@@ -104,7 +107,8 @@ func (s *Schema) AppendJSONRecord(to, data []byte, maxBytes int) (text, rest []b
 // It appends missing columns, and widens existing columns that have OfSchema set.
 func (s *Schema) ExtendColumns(columns []*workpb.Column) (_ []*workpb.Column, changed bool) {
 	columns = slices.Clone(columns)
-	// declared columns match case-insensitively
+
+	// Columns from schemas match by exact name. Columns that the user has declared match regardless of case.
 	indexByName := map[string]int{}
 	declared := map[string]bool{}
 	for i, c := range columns {
@@ -114,6 +118,7 @@ func (s *Schema) ExtendColumns(columns []*workpb.Column) (_ []*workpb.Column, ch
 			declared[sqlname.FoldCase(name)] = true
 		}
 	}
+
 	oldCount := len(columns)
 	for _, column := range s.columns {
 		if at, has := indexByName[column.Name]; has {
@@ -128,6 +133,8 @@ func (s *Schema) ExtendColumns(columns []*workpb.Column) (_ []*workpb.Column, ch
 			changed = true
 		}
 	}
+
+	// SQL names ignore case, so rename a new column that collides with another. Member keeps the field's real name.
 	for i, name := range textreader.DeduplicateNames(format.ColumnNames(columns))[oldCount:] {
 		if added := columns[oldCount+i]; added.Name != name {
 			added.Name, added.Member = name, new(added.Name)
@@ -147,6 +154,7 @@ func FieldNames(columns []*workpb.Column) (names []string) {
 			}
 		}
 	}
+
 	for _, c := range columns {
 		if c.GetOfSchema() {
 			add(c.GetName(), c.GetType())
@@ -164,22 +172,25 @@ func structSQLType(names, types []string) string {
 		}
 		n.FieldNamePrefixes = append(n.FieldNamePrefixes, textreader.QuoteFieldNameIfNeeded(name)+" ")
 	}
+
 	if len(names) == 0 {
 		return "JSON"
 	}
 	return n.String()
 }
 
-// replaceInvalidStructs returns typ with each invalid STRUCT replaced by JSON. A STRUCT is invalid if two of its field names
-// differ only in case.
+// replaceInvalidStructs returns typ with each invalid STRUCT replaced by JSON. A STRUCT is invalid if two of its field
+// names differ only in case.
 func replaceInvalidStructs(typ string) string {
 	n := textreader.ParseNestedType(typ)
 	if n.Kind == "" {
 		return typ
 	}
+
 	names := map[string]bool{}
 	for i := range n.ChildTypes {
-		n.ChildTypes[i], names[sqlname.FoldCase(n.FieldName(i))] = replaceInvalidStructs(n.ChildTypes[i]), true
+		n.ChildTypes[i] = replaceInvalidStructs(n.ChildTypes[i])
+		names[sqlname.FoldCase(n.FieldName(i))] = true
 	}
 	if n.Kind == "STRUCT" && len(names) < len(n.ChildTypes) {
 		return "JSON"

@@ -82,7 +82,7 @@ func TestExtendColumns_UnifiesSchemaVersions(t *testing.T) {
 	}
 }
 
-// If the user has declared a column for a field, Extend must not add a second column for that field. Otherwise a
+// If the user has declared a column for a field, ExtendColumns must not add a second column for that field. Otherwise a
 // stream would stop in order to add the column.
 func TestExtendColumns_DoesNotDuplicateDeclaredColumn(t *testing.T) {
 	s := mustAvro(t, avroRecordSchema("a", `"int"`, "A", `"int"`))

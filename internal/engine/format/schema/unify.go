@@ -25,17 +25,21 @@ func unifyTypes(a, b string) string {
 	if a == b {
 		return a
 	}
+
 	for _, t := range widenedNumericTypes {
 		if canWidenNumber(a, t) && canWidenNumber(b, t) {
 			return t
 		}
 	}
+
+	// Two decimals need the larger number of digits on each side of the point.
 	if digits, scale, is := sqltype.ParseDecimal(a); is {
 		if otherDigits, otherScale, is := sqltype.ParseDecimal(b); is {
 			whole := max(digits-scale, otherDigits-otherScale)
 			return decimalType(whole+max(scale, otherScale), max(scale, otherScale))
 		}
 	}
+
 	switch x, y := textreader.ParseNestedType(a), textreader.ParseNestedType(b); {
 	case a == "JSON", b == "JSON", x.Kind != y.Kind:
 		return "JSON"
@@ -46,7 +50,8 @@ func unifyTypes(a, b string) string {
 	}
 }
 
-// unifyNestedTypes is unite for two lists, two maps or two structs. A united struct has the fields of both structs.
+// unifyNestedTypes is unifyTypes for two lists, two maps or two structs. The unified struct has the fields of both
+// structs. It modifies the slices of x.
 func unifyNestedTypes(x, y textreader.NestedType) textreader.NestedType {
 	for i, prefix := range y.FieldNamePrefixes {
 		at := i

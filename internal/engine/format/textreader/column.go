@@ -33,20 +33,24 @@ const (
 	kindMap
 )
 
-// columnBuilder collects the values of one column, or of a part of a nested column. It replaces Arrow's builders, which
-// can't remove the values of a record that turns out to be bad.
+// columnBuilder collects the values of one column, or of a child of a nested column, directly in Arrow's memory layout.
+// It replaces Arrow's builders, which can't remove the values of a record that turns out to be bad.
+//
+// Values are appended row by row, truncate undoes the rows of a bad record, and finish hands the buffers to an Arrow
+// array. Between records, data holds rowCount*bytesPerValue bytes for a fixed-width type, and endOffsets has rowCount+1
+// entries for text, lists and maps. A boolean occupies a whole byte until finish packs it into a bit.
 type columnBuilder struct {
 	column          *Column
 	options         *DecoderOptions
 	sqlType         string // the name of the type in DuckDB
 	field           arrow.Field
 	kind            builderKind
-	bytesPerValue   int // bytes per value; 0 if values vary in size
+	bytesPerValue   int // 0 if values vary in size
 	fixedListLength int // the length of a fixed-size list; 0 for other types
 	// children has the builders for a struct's fields, for a list's elements, or for a map's entries. A map entry
 	// is a struct of key and value.
 	children         []*columnBuilder
-	versionSpellings *versionSpellings // nil unless the column has Versions
+	versionSpellings *versionSpellings // nil unless Column.SampledVersionNumbers is set
 
 	hasDroppedNanos bool // a time in this batch had digits beyond microseconds
 
@@ -61,7 +65,7 @@ type columnBuilder struct {
 }
 
 // bufferPool keeps the buffers of released batches for reuse. Allocating new buffers would take an eighth of a simple
-// query's time. Each column has its own spares, because buffer sizes differ between columns. It is not a
+// query's time. Each column has its own pool, because buffer sizes differ between columns. It is not a
 // sync.Pool, because that would cost memory for each column on each core.
 type bufferPool struct {
 	*memory.GoAllocator
@@ -92,7 +96,9 @@ func (p bufferPool) getBuffer(size int) []byte {
 // their values are kept as text.
 func newColumnBuilder(name, typ string, column *Column, o *DecoderOptions) *columnBuilder {
 	typ = strings.TrimSpace(typ)
-	b := &columnBuilder{column: column, options: o, sqlType: typ, field: arrow.Field{Name: name, Type: ToArrowType(typ), Nullable: true}}
+	b := &columnBuilder{column: column, options: o, sqlType: typ}
+	b.field = arrow.Field{Name: name, Type: ToArrowType(typ), Nullable: true}
+
 	switch t := b.field.Type; {
 	case t.ID() == arrow.BOOL:
 		b.kind = kindBoolean
@@ -123,6 +129,7 @@ func newColumnBuilder(name, typ string, column *Column, o *DecoderOptions) *colu
 	default:
 		b.field.Type = arrow.BinaryTypes.String
 	}
+
 	if fixed, ok := b.field.Type.(arrow.FixedWidthDataType); ok {
 		b.bytesPerValue = max(fixed.BitWidth()/8, 1)
 	}
@@ -138,6 +145,7 @@ func (b *columnBuilder) createChildBuilders() {
 		b.children = append(b.children, newColumnBuilder(name, typ, b.column, b.options))
 		return b.children[len(b.children)-1].field
 	}
+
 	switch n := ParseNestedType(b.sqlType); n.Kind {
 	case "LIST":
 		if fixed, ok := b.field.Type.(*arrow.FixedSizeListType); ok {
@@ -165,14 +173,14 @@ func (b *columnBuilder) createChildBuilders() {
 	}
 }
 
-// producesRequestedType reports whether the builder produces values of the wanted type. If not, it produces text that still needs
-// a cast.
+// producesRequestedType reports whether the builder produces values of the wanted type. If not, it produces text that
+// still needs a cast.
 func (b *columnBuilder) producesRequestedType() bool {
 	needsCast := func(child *columnBuilder) bool { return !child.producesRequestedType() }
 	return (b.kind != kindText || b.sqlType == "VARCHAR") && !slices.ContainsFunc(b.children, needsCast)
 }
 
-// reset starts a new batch, and reserves as much room as the last batch needed.
+// reset starts a new batch, and reserves as much capacity as the last batch needed.
 func (b *columnBuilder) reset() {
 	b.data = b.dataPool.getBuffer(len(b.data))
 	if b.bytesPerValue == 0 && b.kind != kindStruct {
@@ -187,6 +195,8 @@ func (b *columnBuilder) reset() {
 func (b *columnBuilder) appendValue(text []byte) bool {
 	switch b.kind {
 	case kindText, kindJSON:
+		// A column that is VARCHAR only for lack of sampled values refuses numbers, so that its type can be widened.
+		// For JSON, the caller makes this check, because it can tell numbers from strings.
 		if !utf8.Valid(text) || b.column.IsEmptyInSample && b.options.Format != JSON && b.widerTypeFor(text) != "" {
 			return false
 		}
@@ -212,6 +222,7 @@ func (b *columnBuilder) appendUsingFallback(text []byte, quoted bool) bool {
 	if !ok || b.kind != kindFallback {
 		return ok && b.appendValue(value)
 	}
+
 	b.data = append(b.data, value...)
 	if b.bytesPerValue == 0 {
 		b.endRow(len(b.data))
@@ -246,7 +257,7 @@ func (b *columnBuilder) appendBoolean(text []byte) bool {
 
 // parseBoolean parses a boolean. If the column's type was guessed, it accepts only the words true and false.
 func parseBoolean(text []byte, isTypeInferred bool) (value, ok bool) {
-	words := []string{"false", "true", "f", "t", "no", "yes", "0", "1", "n", "y"}
+	words := []string{"false", "true", "f", "t", "no", "yes", "0", "1", "n", "y"} // false and true alternate
 	if isTypeInferred {
 		words = words[:2]
 	}
@@ -282,6 +293,7 @@ func (b *columnBuilder) truncate(rows int) {
 	for len(b.nullRows) > 0 && int(b.nullRows[len(b.nullRows)-1]) >= rows {
 		b.nullRows = b.nullRows[:len(b.nullRows)-1]
 	}
+
 	switch {
 	case b.bytesPerValue > 0:
 		b.data = b.data[:rows*b.bytesPerValue]
@@ -304,6 +316,8 @@ func (b *columnBuilder) finish() arrow.ArrayData {
 	if b.endOffsets != nil && b.fixedListLength == 0 {
 		buffers = append(buffers, memory.NewBufferWithAllocator(arrow.Int32Traits.CastToBytes(b.endOffsets), b.offsetsPool))
 	}
+
+	// Arrow stores one bit per boolean. Nested types have no data of their own.
 	if b.kind == kindBoolean {
 		packed := make([]byte, bitutil.BytesForBits(int64(b.rowCount)))
 		for row, v := range b.data {
@@ -313,10 +327,12 @@ func (b *columnBuilder) finish() arrow.ArrayData {
 	} else if b.children == nil {
 		buffers = append(buffers, memory.NewBufferWithAllocator(b.data, b.dataPool))
 	}
+
 	var children []arrow.ArrayData
 	for _, child := range b.children {
 		children = append(children, child.finish())
 	}
+
 	defer b.reset()
 	defer memory.ReleaseBuffers(buffers)
 	return array.NewData(b.field.Type, b.rowCount, buffers, children, len(b.nullRows), 0)

@@ -11,8 +11,8 @@ import (
 
 var identifierPattern = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 
-// QuoteFieldNameIfNeeded returns the name of a STRUCT's field as DuckDB prints it, with quotes only where DuckDB adds them.
-// Types are compared as text, so needless quotes would make equal types differ.
+// QuoteFieldNameIfNeeded returns the name of a STRUCT's field as DuckDB prints it, with quotes only where DuckDB adds
+// them. Types are compared as text, so needless quotes would make equal types differ.
 func QuoteFieldNameIfNeeded(name string) string {
 	if _, keyword := slices.BinarySearch(duckDBKeywords(), sqlname.FoldCase(name)); !keyword && identifierPattern.MatchString(name) {
 		return name

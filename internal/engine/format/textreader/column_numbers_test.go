@@ -139,7 +139,7 @@ func TestNumbers_AcceptCustomSeparators(t *testing.T) {
 	}
 }
 
-// A record's misfits are all reported, and leave no trace in the other columns.
+// A record's type mismatches are all reported, and leave no trace in the other columns.
 func TestDecoder_ReportsAllTypeMismatchesOfRecord(t *testing.T) {
 	o := textOptions(rfc4180, 3)
 	o.Columns[1].Type, o.Columns[2].Type = "BIGINT", "BOOLEAN"

@@ -34,6 +34,7 @@ type strptimeParser struct {
 func parseStrptime(text []byte, format string) (parsedTime, bool) {
 	p := strptimeParser{timeScanner: timeScanner{unread: text}, year: 1900, month: 1, day: 1, dayOfYear: -1}
 	p.matchFormat(format, false)
+
 	days, ok := daysSinceEpoch(p.year, p.month, p.day)
 	if p.dayOfYear >= 0 {
 		first, _ := daysSinceEpoch(p.year, 1, 1)
@@ -41,10 +42,13 @@ func parseStrptime(text []byte, format string) (parsedTime, bool) {
 		days = first + int64(p.dayOfYear) - 1
 		ok = first <= days && days <= last
 	}
+
+	// Convert from the 12-hour clock, on which 12 AM is hour 0 and 12 PM is hour 12.
 	if p.meridiem != 0 {
 		ok = ok && 1 <= p.hour && p.hour <= 12
 		p.hour = p.hour%12 + 12*(p.meridiem-1)
 	}
+
 	p.wallSeconds = days*secondsPerDay + int64(p.hour*3600+p.minute*60+p.second)
 	if p.location != nil {
 		p.parsedTime.utcOffsetSeconds = utcOffsetAtWallTime(p.location, p.wallSeconds)
@@ -52,12 +56,12 @@ func parseStrptime(text []byte, format string) (parsedTime, bool) {
 	return p.parsedTime, ok && p.isFullyParsed()
 }
 
-// matchFormat matches the text against a format, and stops at the first mismatch. If `all` is set, it continues to the
-// end of the format regardless.
+// matchFormat matches the text against a format, and stops at the first mismatch unless continueOnMismatch is set.
+// CheckTimeFormat sets it in order to visit all specifiers without any text.
 func (p *strptimeParser) matchFormat(format string, continueOnMismatch bool) {
 	for i := 0; i < len(format) && (continueOnMismatch || !p.hasFailed); i++ {
 		switch c := format[i]; c {
-		case ' ':
+		case ' ': // any run of spaces in the format matches any run of spaces in the text
 			for p.expectByte(' '); p.skipByte(' '); {
 			}
 			for i+1 < len(format) && format[i+1] == ' ' {
@@ -86,7 +90,7 @@ func (p *strptimeParser) readSpecifier(specifier byte) bool {
 	case 'Y':
 		p.year = p.readNumber(4, 4, 9999)
 	case 'y':
-		p.year = 1969 + (p.readNumber(2, 2, 99)+31)%100
+		p.year = 1969 + (p.readNumber(2, 2, 99)+31)%100 // as in POSIX: 69 is 1969, and 68 is 2068
 	case 'm':
 		p.month = p.readNumber(1, 2, 12)
 	case 'b', 'h', 'B':

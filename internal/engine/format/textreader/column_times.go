@@ -14,6 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
+// This file parses dates, times of day and timestamps in two steps. A parser first produces a parsedTime, which is the
+// wall-clock time and the UTC offset as they are written. appendTime then converts it to the column's time zone and
+// unit, and refuses the value if the column's type can't represent it.
+//
+// The fixed-width forms YYYY-MM-DD and HH:MM:SS have fast paths that check eight bytes at once. Other variants of ISO
+// 8601 are read with a timeScanner, and user-specified formats by parseStrptime.
+
 const secondsPerDay = 24 * 60 * 60
 
 // parsedTime is a date, a time of day or a timestamp, as it is written.
@@ -28,12 +35,14 @@ type parsedTime struct {
 
 // appendTime appends a date, a time of day or a timestamp.
 func (b *columnBuilder) appendTime(text []byte) bool {
+	// Fast path for a DATE, which is the only time type of four bytes.
 	if len(text) == 10 && b.bytesPerValue == 4 && b.column.TimeFormat == "" {
 		if days, ok := parseYYYYMMDD(text); ok {
 			b.appendFixedWidth(uint64(days))
 			return true
 		}
 	}
+
 	switch t := b.field.Type.(type) {
 	case *arrow.Time64Type:
 		parsed, ok := parseTimeOfDay(text, b.column.TimeFormat)
@@ -49,8 +58,11 @@ func (b *columnBuilder) appendTime(text []byte) bool {
 			_, offset := time.Unix(parsed.wallSeconds-int64(parsed.utcOffsetSeconds), 0).In(zone).Zone()
 			parsed.utcOffsetSeconds -= int32(offset)
 		}
+
 		return b.appendTimeInUnit(parsed, t.Unit)
 	}
+
+	// The type is DATE, which accepts a timestamp only at midnight UTC. DuckDB stores infinity as MaxInt32 days.
 	parsed, ok := parseDateOrTimestamp(text, b.column.TimeFormat)
 	if !ok || parsed.wallSeconds%secondsPerDay != 0 || parsed.nanos != 0 || parsed.utcOffsetSeconds != 0 || b.hasZoneMismatch(parsed) {
 		return false
@@ -65,7 +77,7 @@ func (b *columnBuilder) hasZoneMismatch(parsed parsedTime) bool {
 	return b.column.IsTypeInferred && parsed.infinitySign == 0 && parsed.hasZone != (b.sqlType == TimestampTZ)
 }
 
-// appendTimeInUnit subtracts a moment's UTC offset, and appends the result in the given unit. As in DuckDB, a type in
+// appendTimeInUnit subtracts a time's UTC offset, and appends the result in the given unit. As in DuckDB, a type in
 // microseconds drops any finer digits. A type with a coarser unit refuses a value that has finer digits.
 func (b *columnBuilder) appendTimeInUnit(parsed parsedTime, unit arrow.TimeUnit) bool {
 	seconds := parsed.wallSeconds - int64(parsed.utcOffsetSeconds)
@@ -110,6 +122,8 @@ func parseDateOrTimestamp(text []byte, format string) (parsed parsedTime, ok boo
 	if format != "" {
 		return parseStrptime(text, format)
 	}
+
+	// Fast path for a text that begins with "YYYY-MM-DD HH:MM:SS", which has 19 bytes.
 	if len(text) >= 19 && (text[10] == ' ' || text[10] == 'T') {
 		days, isDate := parseYYYYMMDD(text)
 		if seconds, isClock := parseHHMMSS(text[11:]); isDate && isClock {
@@ -137,10 +151,12 @@ func parseRelaxedISO8601(text []byte) (parsed parsedTime, ok bool) {
 	case scanner.skipWord("-infinity"):
 		return parsedTime{infinitySign: -1}, scanner.isFullyParsed()
 	}
+
 	year := scanner.readNumber(4, 5, 99999)
 	if scanner.hasFailed || len(scanner.unread) == 0 || strings.IndexByte("-/. ", scanner.unread[0]) < 0 {
 		return parsed, false
 	}
+
 	separator := scanner.unread[0]
 	scanner.expectByte(separator)
 	month := scanner.readNumber(1, 2, 12)
@@ -149,6 +165,7 @@ func parseRelaxedISO8601(text []byte) (parsed parsedTime, ok bool) {
 	if scanner.skipWord(" (BC)") {
 		year = 1 - year
 	}
+
 	days, ok := daysSinceEpoch(year, month, day)
 	if scanner.skipByte(' ') || scanner.skipByte('T') {
 		parsed = scanner.readTimeOfDay()
@@ -177,9 +194,11 @@ func parseYYYYMMDD(text []byte) (days int64, ok bool) {
 	x := binary.LittleEndian.Uint64(text) ^ 0x2d_3030_2d_30303030 // XOR with "0000-00-" turns digits into their values
 	tens := text[8] - '0'
 	units := text[9] - '0'
+	// Every byte must now be at most 9, as in swarAllDigits, and the bytes of the two dashes must be 0.
 	if (x|(x+swarLowBits*6))&(swarLowBits*0xf0)|x&0xff_0000_ff_00000000 != 0 || tens > 9 || units > 9 {
 		return 0, false
 	}
+
 	x = x*10 + x>>8 // combine each digit with the next one into a two-digit number
 	return daysSinceEpoch(int(x&0xff*100+x>>16&0xff), int(x>>40&0xff), int(tens*10+units))
 }
@@ -187,8 +206,9 @@ func parseYYYYMMDD(text []byte) (days int64, ok bool) {
 // parseHHMMSS reads HH:MM:SS at the start of text, as seconds since midnight.
 func parseHHMMSS(text []byte) (seconds int64, ok bool) {
 	x := binary.LittleEndian.Uint64(text) ^ 0x3030_3a_3030_3a_3030 // XOR with "00:00:00" turns digits into their values
+	// Every byte must now be at most 9, as in swarAllDigits, and the bytes of the two colons must be 0.
 	ok = (x|(x+swarLowBits*6))&(swarLowBits*0xf0)|x&0xff_0000_ff_0000 == 0
-	x = x*10 + x>>8
+	x = x*10 + x>>8 // combine each digit with the next one into a two-digit number
 	hour := x & 0xff
 	minute := x >> 24 & 0xff
 	second := x >> 48 & 0xff
@@ -203,36 +223,42 @@ var (
 
 // daysSinceEpoch returns the days since 1970 of a date in the Gregorian calendar, if the date exists.
 func daysSinceEpoch(year, month, day int) (days int64, ok bool) {
+	// Reject a month or a day that is out of range, and 29 February outside leap years.
 	if uint(month-1) >= 12 || uint(day-1) >= uint(maxDaysInMonth[month-1]) ||
 		day == 29 && month == 2 && (year%4 != 0 || year%100 == 0 && year%400 != 0) {
 		return 0, false
 	}
+
 	const cycles, cycleDays, before1970 = 250, 146097, 719468 // a cycle has 400 years
 	// Years begin in March here, so that a leap day is the last day of its year. Adding whole 400-year cycles
-	// makes the year positive without changing its calendar.
+	// makes the year positive without changing its calendar. The term (month-3)>>8 is -1 in January and February, and 0
+	// otherwise.
 	y := uint32(year + 400*cycles + (month-3)>>8)
 	return int64(365*y+y/4-y/100+y/400) + int64(daysSinceMarch[month-1]) + int64(day-1) - cycles*cycleDays - before1970, true
 }
 
-// utcOffsetAtWallTime returns a zone's UTC offset at a wall-clock time. It handles clock changes as DuckDB does. If the time
-// occurs twice, the later occurrence counts. If the clocks skip the time, the offset from before the change
+// utcOffsetAtWallTime returns a zone's UTC offset at a wall-clock time. It handles clock changes as DuckDB does. If the
+// time occurs twice, the later occurrence counts. If the clocks skip the time, the offset from before the change
 // applies.
 func utcOffsetAtWallTime(zone *time.Location, wall int64) int32 {
 	if zone == time.UTC {
 		return 0
 	}
+
 	at := func(seconds int64) int64 {
 		_, offset := time.Unix(seconds, 0).In(zone).Zone()
 		return int64(offset)
 	}
+
+	// Use the offset that applies a day later if it is already in effect at this time, and else that of a day before.
 	if after := at(wall + secondsPerDay); at(wall-after) == after {
 		return int32(after)
 	}
 	return int32(at(wall - secondsPerDay))
 }
 
-// timeScanner is a parser that holds the unread rest of a date or time. After a failure, its methods return
-// meaningless values.
+// timeScanner reads the components of a date or time from left to right. A failure is sticky: later methods return
+// meaningless values, so callers need to check only isFullyParsed at the end.
 type timeScanner struct {
 	unread    []byte
 	hasFailed bool
@@ -259,7 +285,7 @@ func (s *timeScanner) skipWord(word string) bool {
 	return true
 }
 
-// readNumber reads a number that has between `fewest` and `most` digits, and is at most limit.
+// readNumber reads a number that has between minDigits and maxDigits digits, and is at most limit.
 func (s *timeScanner) readNumber(minDigits, maxDigits, limit int) (value int) {
 	n := 0
 	for ; n < min(maxDigits, len(s.unread)) && s.unread[n]-'0' <= 9; n++ {
@@ -270,13 +296,14 @@ func (s *timeScanner) readNumber(minDigits, maxDigits, limit int) (value int) {
 	return value
 }
 
-// readFractionNanos reads up to `most` digits after a point, as nanoseconds.
+// readFractionNanos reads up to maxDigits digits after a point, as nanoseconds.
 func (s *timeScanner) readFractionNanos(maxDigits int) int32 {
 	before := len(s.unread)
 	digits := s.readNumber(1, maxDigits, math.MaxInt32)
 	return int32(digits) * int32(powersOfTen[9-(before-len(s.unread))])
 }
 
+// readOptionalFraction reads a point and its digits, if present. It discards digits beyond nanoseconds.
 func (s *timeScanner) readOptionalFraction() (nanos int32) {
 	if s.skipByte('.') {
 		nanos = s.readFractionNanos(9)
@@ -317,11 +344,13 @@ func (s *timeScanner) readUTCOffset() int32 {
 	if s.skipByte('Z') {
 		return 0
 	}
+
 	sign := -1
 	if !s.skipByte('-') {
 		sign = 1
 		s.expectByte('+')
 	}
+
 	seconds := s.readNumber(2, 2, 23) * 3600
 	if s.skipByte(':') || len(s.unread) > 0 && s.unread[0]-'0' <= 9 {
 		seconds += s.readNumber(2, 2, 59) * 60
@@ -335,17 +364,20 @@ func (s *timeScanner) readUTCOffset() int32 {
 // locationCache caches *time.Location by name.
 var locationCache sync.Map
 
-// readZoneName reads UTC, GMT or a name such as Europe/Vienna. It refuses abbreviations such as CST, which are ambiguous.
+// readZoneName reads UTC, GMT or a name such as Europe/Vienna. It refuses abbreviations such as CST, which are
+// ambiguous.
 func (s *timeScanner) readZoneName() *time.Location {
 	if s.hasFailed || s.skipWord("UTC") || s.skipWord("GMT") {
 		return time.UTC
 	}
+
 	word, _, _ := bytes.Cut(s.unread, []byte(" "))
 	name := string(word)
 	s.unread = s.unread[len(word):]
 	if zone, ok := locationCache.Load(name); ok {
 		return zone.(*time.Location)
 	}
+
 	// Refuse names with redundant path elements, such as Europe//Vienna. There are endlessly many such spellings,
 	// so they would let the cache grow without limit.
 	if strings.Contains(name, "/") && !strings.Contains(name, "//") && !strings.Contains(name, ".") {

@@ -91,7 +91,7 @@ func TestTimes_ParseOrSuggestWiderType(t *testing.T) {
 	}
 }
 
-// The test uses package time to write random moments, and to decide which damaged texts are valid.
+// The test uses package time to write random times, and to decide which damaged texts are valid.
 func TestTimes_MatchStandardLibrary(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for _, c := range []struct{ typ, format, layout string }{
@@ -133,7 +133,7 @@ func TestCheckTimeFormat(t *testing.T) {
 }
 
 func TestNumbers_MismatchSuggestsWiderType(t *testing.T) {
-	for _, row := range [][4]string{ // type, an earlier value, the misfit, Wider
+	for _, row := range [][4]string{ // type, an earlier value, the mismatched value, WiderType
 		{"INTEGER", "1", "3000000000", "BIGINT"},
 		{"BIGINT", "1", "15878708649682983132", "HUGEINT"},
 		{"BIGINT", "1", strings.Repeat("9", 40), ""},

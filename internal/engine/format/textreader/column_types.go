@@ -8,7 +8,11 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// typeTagKey is the Arrow metadata key under which a field records its DuckDB type. See Mark.
+// Column types are passed around as DuckDB's type names, such as "STRUCT(a BIGINT, b VARCHAR[])". This file takes these
+// names apart, and maps them to Arrow types. Where Arrow has no equivalent of a DuckDB type, the Arrow field carries a
+// type tag: an entry in its metadata that names the DuckDB type.
+
+// typeTagKey is the Arrow metadata key under which a field records its DuckDB type. See NewTypeTag.
 const typeTagKey = "millrace.type"
 
 // NewTypeTag returns the metadata for an Arrow field whose values have a DuckDB type that Arrow lacks.
@@ -16,7 +20,7 @@ func NewTypeTag(typ string) arrow.Metadata {
 	return arrow.NewMetadata([]string{typeTagKey}, []string{typ})
 }
 
-// FieldTypeTag returns the DuckDB type that Mark has recorded in a field's metadata, or "" if there is none.
+// FieldTypeTag returns the DuckDB type that NewTypeTag has recorded in a field's metadata, or "" if there is none.
 func FieldTypeTag(f arrow.Field) string {
 	typ, _ := f.Metadata.GetValue(typeTagKey)
 	return typ
@@ -52,6 +56,7 @@ func ToArrowType(name string) arrow.DataType {
 	if t, ok := arrowTypesBySQLName[name]; ok {
 		return t
 	}
+
 	switch n := ParseNestedType(name); {
 	case n.Kind == "LIST":
 		if size, err := strconv.ParseInt(n.FixedListSize, 10, 32); err == nil && size > 0 {
@@ -69,8 +74,10 @@ func ToArrowType(name string) arrow.DataType {
 	case strings.HasPrefix(name, "GEOMETRY("): // a GEOMETRY type that names its coordinate system
 		return arrowTypesBySQLName["GEOMETRY"]
 	}
+
 	var precision, scale int32
-	if n, _ := fmt.Sscanf(name, "DECIMAL(%d,%d)", &precision, &scale); n == 2 && 0 <= scale && scale <= precision && 1 <= precision && precision <= 38 {
+	n, _ := fmt.Sscanf(name, "DECIMAL(%d,%d)", &precision, &scale)
+	if n == 2 && 0 <= scale && scale <= precision && 1 <= precision && precision <= 38 {
 		return &arrow.Decimal128Type{Precision: precision, Scale: scale}
 	}
 	return arrow.BinaryTypes.String
@@ -82,14 +89,14 @@ type NestedType struct {
 	Kind string
 	// FixedListSize is the text between a list's brackets.
 	FixedListSize string
-	// FieldNamePrefixes and Types describe the parts. Types holds each part's type name, and Labels holds the text before
-	// that name. In a STRUCT, a label is the field's name and a space.
+	// ChildTypes holds the type name of each child, and FieldNamePrefixes holds the text before that name. In a STRUCT,
+	// the prefix is the field's name and a space; in other types it is empty.
 	FieldNamePrefixes, ChildTypes []string
 }
 
-// TransformLeafTypes returns the type name t with the function `change` applied to each leaf type, that is, each type that is
-// not a list, struct or map. An unnamed struct field stays unnamed, so a type with such a field can't be used in a
-// cast.
+// TransformLeafTypes returns the type name t with the function `change` applied to each leaf type, that is, each type
+// that is not a list, struct or map. An unnamed struct field stays unnamed, so a type with such a field can't be used
+// in a cast.
 func TransformLeafTypes(t string, change func(string) string) string {
 	n := ParseNestedType(t)
 	if n.Kind == "" {
@@ -106,11 +113,13 @@ func ParseNestedType(name string) NestedType {
 	if open := strings.LastIndexByte(name, '['); open > 0 && strings.HasSuffix(name, "]") {
 		return NestedType{"LIST", name[open+1 : len(name)-1], []string{""}, []string{name[:open]}}
 	}
+
 	kind, inner, _ := strings.Cut(strings.TrimSuffix(name, ")"), "(")
 	types, ok := SplitTypeList(inner)
 	if !ok || kind != "MAP" && kind != "STRUCT" {
 		return NestedType{}
 	}
+
 	prefixes := make([]string, len(types))
 	for i, part := range types {
 		if kind == "STRUCT" {
@@ -147,6 +156,7 @@ func SplitTypeList(list string) ([]string, bool) {
 	depth := 0
 	from := 0
 	openQuote := byte(0)
+
 	for i := range len(list) {
 		switch c := list[i]; {
 		case openQuote != 0:
@@ -183,6 +193,8 @@ func CutFieldName(field string) (name, t string) {
 		}
 		return name, t
 	}
+
+	// Find the closing quote, skipping doubled quotes.
 	end := 1
 	for end < len(field) && (field[end] != '"' || strings.HasPrefix(field[end:], `""`)) {
 		if field[end] == '"' {

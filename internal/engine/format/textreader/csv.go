@@ -11,7 +11,16 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// ErrAmbiguousComment is the error for a comment line that has as many fields as a record, if RejectAmbiguousComments is set.
+// This file decodes a block of CSV in two passes. The first pass fills the field table, which records where each field
+// of each row lies in the text. The second pass, convertCSVColumns, parses the table one column at a time, so that each
+// type has a tight loop of its own and unwanted columns cost nothing.
+//
+// There are two ways to fill the table. splitFieldsWithIndex derives it from the bit masks of a csvStructuralIndex, and
+// leaves the text in place. If the text has anything unusual, such as comments, escapes or stray quotes,
+// splitFieldsByScanning starts over and copies the unescaped values. Both must produce the same rows and bad records.
+
+// ErrAmbiguousComment is the error for a comment line that has as many fields as a record, if RejectAmbiguousComments
+// is set.
 var ErrAmbiguousComment = errors.New("it could be a comment or a record")
 
 // FieldCountError is the error for a CSV record with too few or too many fields.
@@ -44,14 +53,15 @@ type csvState struct {
 type csvFieldTable struct {
 	text []byte
 	// fieldEnds has offsets into the text: first the offset of the byte before the first field, and then the end of
-	// each field.
+	// each field. For "ab,c\nd,e\n" it is [-1 2 4 6 8], where -1 is stored as MaxUint32 and wraps around. Field i is
+	// therefore always text[fieldEnds[i]+1 : fieldEnds[i+1]].
 	fieldEnds []uint32
 	rows      []csvRowSpan
 	// isRawText means that fields still have their quotes, and that the last field still has its carriage returns.
 	isRawText bool
 }
 
-// csvRowSpan is a record of a table. The assembly code knows its layout.
+// csvRowSpan is a record of a table. The assembly code depends on its layout.
 type csvRowSpan struct {
 	fieldEndsIndex         uint32 // the index in csvFieldTable.fieldEnds of the entry just before the row's first field
 	startOffset, endOffset uint32 // the row's byte range in the block
@@ -72,6 +82,8 @@ func (d *Decoder) addCSV(block Block) (used int) {
 		used = d.splitFieldsByScanning(block.Text)
 	}
 	d.batch.DroppedSurplusFields = d.batch.DroppedSurplusFields || s.hasSurplusFields
+
+	// Rows with type mismatches are rare, so convert all rows first. If some fail, remove them and convert again.
 	if mismatches := d.convertCSVColumns(); len(mismatches) > 0 {
 		good := s.fieldTable.rows[:0]
 		for i, r := range s.fieldTable.rows {
@@ -85,12 +97,14 @@ func (d *Decoder) addCSV(block Block) (used int) {
 		s.fieldTable.rows = good
 		d.convertCSVColumns()
 	}
+
 	if d.options.Header && len(s.fieldNames) > 0 && d.hasRepeatedHeader() {
 		d.batch.FilesWithRepeatedHeader = append(d.batch.FilesWithRepeatedHeader, d.currentFile.Name)
 	}
 	for _, bad := range s.badRows {
 		d.rejectRecord(block, int(bad.startOffset), int(bad.endOffset), bad.err)
 	}
+
 	offsets := slices.Grow(d.batch.rowOffsets, len(s.fieldTable.rows))
 	for _, r := range s.fieldTable.rows {
 		offsets = append(offsets, block.FileOffset(int(r.startOffset)))
@@ -99,14 +113,15 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	return used
 }
 
-// hasRepeatedHeader reports whether a row of the table equals the file's header. It runs for all rows, so it first looks at
-// only one field: the first that has its name from the header.
+// hasRepeatedHeader reports whether a row of the table equals the file's header. It runs for all rows, so it first
+// looks at only one field: the first that has its name from the header.
 func (d *Decoder) hasRepeatedHeader() bool {
 	isFromHeader := func(name string) bool { return !strings.HasPrefix(name, unnamedColumnPrefix) }
 	field := max(slices.IndexFunc(d.csv.fieldNames, isFromHeader), 0)
 	name := []byte(d.csv.fieldNames[field])
 	c := d.columnCells(field)
 	nameHasQuote := bytes.IndexByte(name, c.Quote) >= 0
+
 	for row := range c.rows {
 		cell := c.trimQuotesAndCR(c.rawCell(row))
 		if nameHasQuote {
@@ -141,11 +156,13 @@ func (d *Decoder) mapColumnsToFields() {
 	if fields == nil {
 		fields = d.options.FieldNames
 	}
+
 	if s.fieldIndexByColumn != nil && slices.Equal(fields, s.fieldNames) {
 		return
 	}
 	s.fieldNames = fields
 	s.fieldIndexByColumn = make([]int, len(d.builders))
+
 	numbers := make(map[string]int, len(fields)) // holds index+1, so that 0 means not found
 	for i, name := range fields {
 		numbers[sqlname.FoldCase(name)] = i + 1
@@ -157,15 +174,20 @@ func (d *Decoder) mapColumnsToFields() {
 
 // resetFieldTable empties the table.
 func (s *csvState) resetFieldTable(text []byte, raw bool) *csvFieldTable {
-	s.fieldTable = csvFieldTable{text: text, fieldEnds: append(s.fieldTable.fieldEnds[:0], math.MaxUint32), rows: s.fieldTable.rows[:0], isRawText: raw}
+	s.fieldTable = csvFieldTable{
+		text:      text,
+		fieldEnds: append(s.fieldTable.fieldEnds[:0], math.MaxUint32),
+		rows:      s.fieldTable.rows[:0],
+		isRawText: raw,
+	}
 	s.badRows = s.badRows[:0]
 	s.hasSurplusFields = false
 	return &s.fieldTable
 }
 
-// splitFieldsWithIndex is the fast way to fill the table: it finds the separators with bit masks. It returns false if the
-// text needs splitFieldsByScanning instead. The `made` argument holds the masks that the scanner has already computed
-// for the text, or is nil.
+// splitFieldsWithIndex is the fast way to fill the table: it finds the separators with bit masks. It returns false if
+// the text needs splitFieldsByScanning instead. If precomputed is not nil, it is the index that the scanner has already
+// built for the text, and this function takes ownership of it.
 func (d *Decoder) splitFieldsWithIndex(text []byte, precomputed *csvStructuralIndex) (used int, ok bool) {
 	s := &d.csv
 	if precomputed != nil {
@@ -175,15 +197,19 @@ func (d *Decoder) splitFieldsWithIndex(text []byte, precomputed *csvStructuralIn
 	} else if !s.structuralIndex.tryBuild(&d.options.Dialect, text) || s.structuralIndex.endsInsideQuotes {
 		return 0, false
 	}
+
 	if n := len(text); n > 0 && text[n-1] != d.options.Newline() { // the last line has no newline
 		w := &s.structuralIndex.maskWords[n/bytesPerMaskWord]
 		w.separators |= 1 << (n % bytesPerMaskWord)
 		w.newlines |= 1 << (n % bytesPerMaskWord)
 	}
+
 	t := s.resetFieldTable(text, true)
 	width := uint32(len(s.fieldNames))
 	capacity := d.remainingRecordCapacity()
 	t.fieldEnds, s.lineEnds = s.structuralIndex.appendSeparatorOffsets(t.fieldEnds, s.lineEnds[:0])
+
+	// Alternate between a run of rows with the expected number of fields and a single row with any other number.
 	var r csvRowSpan
 	for lines := s.lineEnds[:min(capacity, len(s.lineEnds))]; len(lines) > 0; lines = lines[1:] {
 		lines, r = t.addRegularRows(lines, r, width)
@@ -209,6 +235,7 @@ func (t *csvFieldTable) addRegularRows(lines []uint32, r csvRowSpan, width uint3
 	ends := t.fieldEnds
 	size := uint32(len(t.text))
 	n := 0
+
 	for ; n < len(lines); n++ {
 		last := r.fieldEndsIndex + width
 		if int(last) >= len(ends) || ends[last] != lines[n] {
@@ -233,6 +260,7 @@ func (d *Decoder) addRaggedRow(r csvRowSpan) bool {
 	if d.isSkippableBlankLine(record) {
 		return true
 	}
+
 	// Ignore the error, because computing the masks has already checked the quotes.
 	_, _ = d.options.scanCSVRecord(record, true, func(raw []byte, _ bool) {
 		fields++
@@ -240,23 +268,27 @@ func (d *Decoder) addRaggedRow(r csvRowSpan) bool {
 			trimmedFields = fields
 		}
 	})
+
 	if err := d.checkFieldCount(fields, trimmedFields); err != nil {
 		s.badRows = append(s.badRows, badRow{r, err})
 		return true
 	}
+
 	s.fieldTable.rows = append(s.fieldTable.rows, r)
 	s.hasSurplusFields = s.hasSurplusFields || trimmedFields > len(s.fieldNames)
+	// The table can describe a row with surplus fields, because they are never read. However, carriage returns would be
+	// trimmed from the wrong field.
 	return fields > len(s.fieldNames) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
 }
 
-// isSkippableBlankLine reports whether a line is blank and should be skipped. If the file has only one column, an empty line is
-// not skipped, because it stands for a NULL.
+// isSkippableBlankLine reports whether a line is blank and should be skipped. If the file has only one column, an empty
+// line is not skipped, because it stands for a NULL.
 func (d *Decoder) isSkippableBlankLine(record []byte) bool {
 	return len(d.csv.fieldNames) != 1 && len(TrimLineEnd(record[d.options.indentLength(record):])) == 0
 }
 
-// checkFieldCount returns an error if a record has too few or too many fields. The filled argument is the number of
-// fields without trailing empty ones. Extra fields are allowed if they are empty.
+// checkFieldCount returns an error if a record has too few or too many fields. trimmedFields is the number of fields
+// without trailing empty ones, because surplus fields are allowed if they are empty.
 func (d *Decoder) checkFieldCount(fields, trimmedFields int) error {
 	width := len(d.csv.fieldNames)
 	if fields < width && !d.options.NullPadding || trimmedFields > width && !d.options.Lenient {
@@ -277,6 +309,7 @@ func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
 	fields := 0
 	trimmedFields := 0
 	t := s.resetFieldTable(s.copiedText[:0], false)
+
 	addField := func(raw []byte, quoted bool) {
 		fields++
 		if len(raw) > 0 {
@@ -288,8 +321,9 @@ func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
 			t.text = append(t.text, raw...)
 		}
 		t.fieldEnds = append(t.fieldEnds, uint32(len(t.text)))
-		t.text = append(t.text, 0)
+		t.text = append(t.text, 0) // one byte separates the fields, as in the raw text
 	}
+
 	for capacity := d.remainingRecordCapacity(); capacity > 0 && used < len(text); capacity-- {
 		r := csvRowSpan{fieldEndsIndex: uint32(len(t.fieldEnds) - 1), startOffset: uint32(used)}
 		fields = 0
@@ -297,13 +331,14 @@ func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
 		size, err := d.options.scanCSVRecord(text[used:], true, addField)
 		used += size
 		r.endOffset = uint32(used)
+
 		if err == nil {
 			err = d.checkFieldCount(fields, trimmedFields)
 		}
 		switch record := text[r.startOffset:r.endOffset]; {
 		case d.options.IsComment(record) && d.options.RejectAmbiguousComments && d.hasRecordFieldCount(record[1:]):
 			s.badRows = append(s.badRows, badRow{r, ErrAmbiguousComment})
-		case d.options.IsComment(record), d.isSkippableBlankLine(record):
+		case d.options.IsComment(record), d.isSkippableBlankLine(record): // skip the line
 		case err != nil:
 			s.badRows = append(s.badRows, badRow{r, err})
 		default:
@@ -314,6 +349,7 @@ func (d *Decoder) splitFieldsByScanning(text []byte) (used int) {
 			t.rows = append(t.rows, r)
 		}
 	}
+
 	s.copiedText = t.text
 	return used
 }

@@ -11,8 +11,13 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// convertCSVColumns parses the rows of the current CSV table, and appends their values to the columns. A second call for the
-// same table replaces the values from the first call. It returns the values that don't fit their types, by row
+// This file is the second pass of CSV decoding, which converts the field table to columns. A cell is the text of one
+// field in one row. For each column, a fast path appends cells for as long as they are written in the most common way.
+// The general parser, columnBuilder.appendValue, then handles one cell, and the fast path resumes. A fast path
+// therefore never has to reject a value: it just stops.
+
+// convertCSVColumns parses the rows of the current CSV table, and appends their values to the columns. A second call
+// for the same table replaces the values from the first call. It returns the values that don't fit their types, by row
 // index.
 func (d *Decoder) convertCSVColumns() (mismatches map[int]TypeMismatches) {
 	s := &d.csv
@@ -22,6 +27,7 @@ func (d *Decoder) convertCSVColumns() (mismatches map[int]TypeMismatches) {
 		}
 		mismatches[row] = append(mismatches[row], m)
 	}
+
 	for i, b := range d.builders {
 		if b.column.Source != SourceField {
 			continue
@@ -33,6 +39,7 @@ func (d *Decoder) convertCSVColumns() (mismatches map[int]TypeMismatches) {
 			}
 			continue
 		}
+
 		c := d.columnCells(s.fieldIndexByColumn[i])
 		for row := c.appendFastPath(b, 0); row < len(c.rows); row = c.appendFastPath(b, row+1) {
 			value := c.unescapedValue(row)
@@ -43,6 +50,8 @@ func (d *Decoder) convertCSVColumns() (mismatches map[int]TypeMismatches) {
 				b.appendNull()
 			}
 		}
+
+		// Refuse a value that differs from a sampled one only in trailing zeros, such as the version 1.10 after 1.1.
 		for row := 0; b.versionSpellings != nil && row < len(c.rows); row++ {
 			if value := c.trimQuotesAndCR(c.rawCell(row)); b.versionSpellings.conflictsWithSample(value) && !c.isNull(value) {
 				addMismatch(row, TypeMismatch{Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: "VARCHAR"})
@@ -68,9 +77,14 @@ func (d *Decoder) columnCells(field int) *csvColumnCells {
 	s := &d.csv
 	t := &s.fieldTable
 	return &csvColumnCells{
-		Dialect: &d.options.Dialect, text: t.text, rows: t.rows, fieldEnds: t.fieldEnds[min(field, len(t.fieldEnds)):],
-		mayBeQuoted: t.isRawText && s.structuralIndex.hasQuotes, mayHaveDoubledQuotes: t.isRawText && s.structuralIndex.hasDoubledQuotes,
-		mayEndInCR: t.isRawText && field == len(s.fieldNames)-1, isASCII: t.isRawText && s.structuralIndex.isASCII,
+		Dialect:              &d.options.Dialect,
+		text:                 t.text,
+		rows:                 t.rows,
+		fieldEnds:            t.fieldEnds[min(field, len(t.fieldEnds)):],
+		mayBeQuoted:          t.isRawText && s.structuralIndex.hasQuotes,
+		mayHaveDoubledQuotes: t.isRawText && s.structuralIndex.hasDoubledQuotes,
+		mayEndInCR:           t.isRawText && field == len(s.fieldNames)-1,
+		isASCII:              t.isRawText && s.structuralIndex.isASCII,
 	}
 }
 
@@ -151,6 +165,8 @@ func (c *csvColumnCells) appendTexts(b *columnBuilder, row int) int {
 				break
 			}
 		}
+
+		// Stop at a cell that is NULL, needs unescaping or is invalid UTF-8.
 		cell := c.trimQuotesAndCR(c.rawCell(row))
 		if len(cell) == 0 || c.mayHaveDoubledQuotes && bytes.IndexByte(cell, c.Quote) >= 0 || !c.isASCII && !utf8.Valid(cell) {
 			break
@@ -158,6 +174,7 @@ func (c *csvColumnCells) appendTexts(b *columnBuilder, row int) int {
 		data = append(data, cell...)
 		ends = append(ends, int32(len(data)))
 	}
+
 	b.data = data
 	b.endOffsets = ends
 	b.rowCount = len(ends) - 1
@@ -185,6 +202,8 @@ func (c *csvColumnCells) copyShortTexts(data []byte, ends []int32, rows []csvRow
 			from++
 			to--
 		}
+
+		// The copy always moves 16 bytes, so the cell must have 1 to 16 bytes, and both buffers must extend that far.
 		if uint(to-from-1) >= maxShortTextBytes || from+maxShortTextBytes > len(c.text) || size+maxShortTextBytes > len(data) {
 			return i, size
 		}
@@ -195,11 +214,14 @@ func (c *csvColumnCells) copyShortTexts(data []byte, ends []int32, rows []csvRow
 	return len(rows), size
 }
 
+// appendNumbers is the fast path for BIGINT and DOUBLE. It converts runs of "tiny" numbers, which fit in eight bytes,
+// with parseTinyNumbers, and the numbers between these runs with parseShortNumberBits.
 func (c *csvColumnCells) appendNumbers(b *columnBuilder, row int) int {
 	b.data = slices.Grow(b.data, 8*(len(c.rows)-row))
 	values := arrow.Uint64Traits.CastFromBytes(b.data[len(b.data):cap(b.data)])[:len(c.rows)-row]
 	float := b.kind == kindFloat
 	n := 0
+
 	for ok, retryTinyAt := false, 0; ; n++ {
 		if n >= retryTinyAt {
 			n += parseTinyNumbers(values[n:], c.rows[row+n:], c.fieldEnds, c.text, float)
@@ -215,13 +237,14 @@ func (c *csvColumnCells) appendNumbers(b *columnBuilder, row int) int {
 			break
 		}
 	}
+
 	b.data = b.data[:len(b.data)+8*n]
 	b.rowCount += n
 	return row + n
 }
 
-// parseTinyNumbersGeneric converts cells until it meets one that is not an unsigned number of up to eight characters. It
-// returns the number of converted cells. It calls no functions, so its variables stay in registers.
+// parseTinyNumbersGeneric converts cells until it meets one that is not an unsigned number of up to eight characters.
+// It returns the number of converted cells. It calls no functions, so its variables stay in registers.
 func parseTinyNumbersGeneric(values []uint64, rows []csvRowSpan, ends []uint32, text []byte, float bool) int {
 	rows = rows[:len(values)]
 	for i := range values {
@@ -231,15 +254,18 @@ func parseTinyNumbersGeneric(values []uint64, rows []csvRowSpan, ends []uint32, 
 		if uint(size-1) >= 8 || from > len(text)-8 {
 			return i
 		}
+
+		// Load the cell as digit values, one per byte, with the first character in the lowest byte.
 		x := binary.LittleEndian.Uint64(text[from:from+8]) ^ swarLowBits*'0'
 		places := 0
 		if byte(x) == 0 && size > 1 && byte(x>>8) != swarDecimalPoint { // leave a number with a leading zero to the slow path
 			return i
 		}
-		x <<= uint(8-size) * 8 & 63
+		x <<= uint(8-size) * 8 & 63 // discard the bytes beyond the cell
 		if float && x>>56 != swarDecimalPoint {
 			x, places = swarRemovePoint(x)
 		}
+
 		if !swarAllDigits(x) {
 			return i
 		}

@@ -6,6 +6,17 @@ import (
 	"strings"
 )
 
+// This file is the general CSV parser, which handles every dialect and defines where the fields and records of a
+// malformed text end. The faster csvStructuralIndex must agree with it wherever it applies.
+//
+// A bad quote should cost only one record. For example, in the two lines
+//
+//	1,"abc
+//	2,"def"
+//
+// the quote before def seems to close the first field, but text follows it. The parser concludes that the first line
+// has an unclosed quote, ends that record at its newline, and reads the second line normally.
+
 // The ways in which a CSV record can break the rules for quotes.
 var (
 	// ErrUnclosedQuote is the error for a quote that is not closed within MaxRecordBytes bytes. It also applies if the
@@ -28,17 +39,19 @@ func (d *Dialect) SplitFields(record []byte) (values []string, err error) {
 	return values, err
 }
 
-// scanCSVRecord returns the length of the first record of text, as End does. If the `field` callback is not nil, scanCSVRecord
-// calls it with the text of each field, without the enclosing quotes.
+// scanCSVRecord returns the length of the first record of text, as FirstRecordEnd does, or -1 if more text is needed.
+// If visitField is not nil, it is called with the text of each field, without the enclosing quotes.
 func (d *Dialect) scanCSVRecord(text []byte, last bool, visitField func(raw []byte, quoted bool)) (size int, quoteErr error) {
 	if d.IsComment(text) {
 		return d.lineEnd(text, 0, last), nil
 	}
+
 	contentEnd := 0 // where the line's content ends
-	// searched avoids repeated searches for a closing quote in a lenient dialect. An earlier search found none
+	// searchedUpTo avoids repeated searches for a closing quote in a lenient dialect. An earlier search found none
 	// before this offset.
 	searchedUpTo := 0
 	for at := d.indentLength(text); ; {
+		// If the field is quoted, advance to the byte after its closing quote.
 		start := at
 		open := d.findOpeningQuote(text, at)
 		closing := -1
@@ -52,6 +65,8 @@ func (d *Dialect) scanCSVRecord(text []byte, last bool, visitField func(raw []by
 			}
 			at = closing + 1
 		}
+
+		// Find the end of the line for the first field, and again whenever a quoted field has spanned lines.
 		if at >= size {
 			size = d.lineEnd(text, at, last)
 			if size < 0 {
@@ -59,6 +74,8 @@ func (d *Dialect) scanCSVRecord(text []byte, last bool, visitField func(raw []by
 			}
 			contentEnd = at + len(TrimLineEnd(text[at:size]))
 		}
+
+		// Only spaces may lie between a closing quote and the delimiter. Any other text makes it a stray quote.
 		end, next := d.fieldEnd(text[:max(contentEnd, at)], at)
 		if stray := closing; stray >= 0 && at < end && len(bytes.TrimLeft(text[at:end], " ")) > 0 {
 			closing = -1
@@ -75,6 +92,7 @@ func (d *Dialect) scanCSVRecord(text []byte, last bool, visitField func(raw []by
 				return first, ErrUnclosedQuote
 			}
 		}
+
 		if visitField != nil && closing >= 0 {
 			visitField(text[open+1:closing], true)
 		} else if visitField != nil {
@@ -131,8 +149,8 @@ func (d *Dialect) findClosingQuote(text []byte, open int) int {
 // hasDistinctEscapeChar reports whether the dialect has an escape other than the quote.
 func (d *Dialect) hasDistinctEscapeChar() bool { return d.Escape != 0 && d.Escape != d.Quote }
 
-// startsEscapeSequence reports whether text[at], inside quotes, makes the next byte literal. The fast path has the same rule
-// for doubled quotes, in csvStructuralIndex.clearQuotedSeparators.
+// startsEscapeSequence reports whether text[at], inside quotes, makes the next byte literal. The fast path has the same
+// rule for doubled quotes, in csvStructuralIndex.clearQuotedSeparators.
 func (d *Dialect) startsEscapeSequence(text []byte, at int) bool {
 	if at+1 == len(text) {
 		return false
@@ -153,10 +171,12 @@ func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 		}
 		return at + i, at + i + len(d.Delimiter)
 	}
+
 	i := bytes.IndexAny(rest, " \t")
 	if i < 0 {
 		return len(line), -1
 	}
+
 	rest = bytes.TrimLeft(rest[i:], " \t")
 	if len(rest) == 0 {
 		return at + i, -1
@@ -178,10 +198,12 @@ func (d *Dialect) lenientFieldEnd(line []byte, from int) (closing, end, next int
 	return -1, end, next
 }
 
-// endsAtFieldBoundary reports whether text ends with a delimiter or a newline, so that a new field could begin after it.
+// endsAtFieldBoundary reports whether text ends with a delimiter or a newline, so that a new field could begin after
+// it.
 func (d *Dialect) endsAtFieldBoundary(text []byte) bool {
 	c := text[len(text)-1]
-	return c == d.Newline() || strings.HasSuffix(unsafeString(text), d.Delimiter) || d.Delimiter == WhitespaceDelimiter && (c == ' ' || c == '\t')
+	return c == d.Newline() || strings.HasSuffix(unsafeString(text), d.Delimiter) ||
+		d.Delimiter == WhitespaceDelimiter && (c == ' ' || c == '\t')
 }
 
 // unescape removes the escapes from raw, the text between a field's quotes, and appends the result to a buffer.
@@ -189,6 +211,7 @@ func (d *Dialect) unescape(to, raw []byte) []byte {
 	if !d.hasDistinctEscapeChar() && bytes.IndexByte(raw, d.Quote) < 0 {
 		return append(to, raw...)
 	}
+
 	for at := 0; at < len(raw); at++ {
 		if d.startsEscapeSequence(raw, at) {
 			at++
@@ -213,6 +236,8 @@ func (d *Dialect) AppendRecord(to []byte, values []string) []byte {
 	return append(to, d.Newline())
 }
 
+// appendField appends a value, in quotes if it contains a special character. With WhitespaceDelimiter, an empty value
+// needs quotes too, because it would otherwise vanish between its neighbours.
 func (d *Dialect) appendField(to []byte, value string) []byte {
 	special := d.Delimiter + "\r\n" + string([]byte{d.Quote, d.Comment})
 	if d.Delimiter == WhitespaceDelimiter {
@@ -221,6 +246,7 @@ func (d *Dialect) appendField(to []byte, value string) []byte {
 	if d.Quote == 0 || !strings.ContainsAny(value, special) && (value != "" || d.Delimiter != WhitespaceDelimiter) {
 		return append(to, value...)
 	}
+
 	escape := d.Quote
 	if d.hasDistinctEscapeChar() {
 		escape = d.Escape

@@ -8,6 +8,17 @@ import (
 	"sync"
 )
 
+// This file finds the separators of a CSV text without a branch for each byte. The structural index has one bit per
+// byte of text, in three masks. After the separators inside quotes have been cleared, it looks like this:
+//
+//	text        a,"b,c",d\n
+//	quotes      0010001000
+//	separators  0100000101
+//	newlines    0000000001
+//
+// The first byte corresponds to the lowest bit, so shifting a mask left selects the bytes that follow. The functions
+// whose names end in Generic have faster equivalents in assembly, which must produce the same results.
+
 // bytesPerMaskWord is the number of text bytes that one word covers, with one bit per byte.
 const bytesPerMaskWord = 64
 
@@ -35,6 +46,8 @@ func (idx *csvStructuralIndex) tryBuild(d *Dialect, text []byte) bool {
 	if len(d.Delimiter) != 1 || d.hasComments(text) || d.LinesEndInCR && bytes.HasSuffix(text, newline) {
 		return false
 	}
+
+	// Classify the last, partial word from a padded copy. It exists even if it is empty.
 	fullWords := len(text) / bytesPerMaskWord
 	idx.maskWords = slices.Grow(idx.maskWords[:0], fullWords+1)[:fullWords+1]
 	var tail [bytesPerMaskWord]byte
@@ -42,19 +55,22 @@ func (idx *csvStructuralIndex) tryBuild(d *Dialect, text []byte) bool {
 	quoted, high := classifyBytes(text[:fullWords*bytesPerMaskWord], d.Delimiter[0], d.Newline(), d.Quote, idx.maskWords)
 	_, tailHigh := classifyBytes(tail[:], d.Delimiter[0], d.Newline(), d.Quote, idx.maskWords[fullWords:])
 	idx.truncate(len(text))
+
 	idx.hasQuotes = d.Quote != 0 && (quoted || idx.maskWords[fullWords].quotes != 0)
 	idx.isASCII = !high && !tailHigh
 	idx.hasDoubledQuotes = false
 	if !idx.hasQuotes {
 		return true
 	}
+
+	// Only scanCSVRecord interprets escapes, and limits a quoted field to MaxRecordBytes.
 	if int64(len(text)) > d.MaxRecordBytes || d.hasDistinctEscapeChar() && bytes.IndexByte(text, d.Escape) >= 0 {
 		return false
 	}
 	return idx.clearQuotedSeparators(text)
 }
 
-// truncate truncates the masks to the first size bytes. The cut must lie outside quotes.
+// truncate shortens the masks to the first size bytes. The cut must lie outside quotes.
 func (idx *csvStructuralIndex) truncate(size int) {
 	idx.maskWords = idx.maskWords[:size/bytesPerMaskWord+1]
 	idx.endsInsideQuotes = false
@@ -85,29 +101,39 @@ func (idx *csvStructuralIndex) clearQuotedSeparators(text []byte) bool {
 		in ^= in<<32 ^ inside
 		w.separators &^= in
 		w.newlines &^= in
+
+		// A doubled quote looks like a closing quote that is directly followed by an opening quote.
 		opens := w.quotes & in
 		closes := w.quotes &^ in
 		afterClose |= closes << 1
 		doubled |= opens & afterClose
+
+		// An opening quote must follow a separator or a closing quote.
 		if opens&^(w.separators<<1|afterSeparator|afterClose) != 0 {
 			return false
 		}
+
+		// A closing quote must be followed by a separator, a quote, a carriage return that ends the line, or nothing.
 		for stray := afterClose &^ (w.separators | w.quotes); stray != 0; stray &= stray - 1 {
 			at := i*bytesPerMaskWord + bits.TrailingZeros64(stray)
 			if rest := text[at:]; len(rest) > 0 && (rest[0] != '\r' || len(rest) > 1 && rest[1] != '\n') {
 				return false
 			}
 		}
+
+		// Carry the state of the last byte into the next word.
 		inside = uint64(int64(in) >> 63)
 		afterClose = closes >> 63
 		afterSeparator = w.separators >> 63
 	}
+
 	idx.endsInsideQuotes = inside != 0
 	idx.hasDoubledQuotes = doubled != 0
 	return true
 }
 
-// appendSeparatorOffsets appends the offsets of the separators to the first list, and the offsets of the newlines to the second.
+// appendSeparatorOffsets appends the offsets of the separators to the first list, and the offsets of the newlines to
+// the second.
 func (idx *csvStructuralIndex) appendSeparatorOffsets(separators, newlines []uint32) ([]uint32, []uint32) {
 	// Process this many words at a time, so that the lists need little spare capacity.
 	const strip = 64
@@ -120,8 +146,8 @@ func (idx *csvStructuralIndex) appendSeparatorOffsets(separators, newlines []uin
 	return separators, newlines
 }
 
-// appendBitOffsetsGeneric is the portable implementation of csvStructuralIndex.appendSeparatorOffsets. The base argument is the offset in the text at
-// which the first word begins.
+// appendBitOffsetsGeneric is the portable implementation of csvStructuralIndex.appendSeparatorOffsets. The base
+// argument is the offset in the text at which the first word begins.
 func appendBitOffsetsGeneric(words []maskWord, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
 	for _, w := range words {
 		for rest := w.separators; rest != 0; rest &= rest - 1 {
@@ -137,14 +163,15 @@ func appendBitOffsetsGeneric(words []maskWord, base uint32, separators, newlines
 
 var structuralIndexPool = sync.Pool{New: func() any { return new(csvStructuralIndex) }}
 
-// completeRecordsByIndex is a fast version of Whole that uses bit masks. If csvStructuralIndex.tryBuild can't handle the text, it reports no
-// records.
+// completeRecordsByIndex is a fast version of CompleteRecords that uses bit masks, and also returns the index. If
+// csvStructuralIndex.tryBuild can't handle the text, it reports no records.
 func (d *Dialect) completeRecordsByIndex(text []byte) (size, records int, index *csvStructuralIndex) {
 	index = structuralIndexPool.Get().(*csvStructuralIndex)
 	if !index.tryBuild(d, text) {
 		structuralIndexPool.Put(index)
 		return 0, 0, nil
 	}
+
 	for i, w := range index.maskWords {
 		if w.newlines != 0 {
 			size = i*bytesPerMaskWord + bits.Len64(w.newlines)
@@ -154,16 +181,18 @@ func (d *Dialect) completeRecordsByIndex(text []byte) (size, records int, index 
 	return size, records, index
 }
 
-// swarLowBits has a one in each of its eight bytes.
+// swarLowBits has a one in each of its eight bytes, so multiplying it by a byte repeats that byte eight times. SWAR
+// ("SIMD within a register") means processing all bytes of a uint64 at once.
 const swarLowBits = 0x0101010101010101
 
-// classifyBytesGeneric computes the masks for a text, one word for each 64 bytes. It processes eight bytes at a time. It
-// reports whether the text has quotes, and whether it has non-ASCII bytes.
+// classifyBytesGeneric computes the masks for a text, one word for each 64 bytes. It processes eight bytes at a time.
+// It reports whether the text has quotes, and whether it has non-ASCII bytes.
 func classifyBytesGeneric(text []byte, delimiter, newline, quote byte, words []maskWord) (quoted, high bool) {
 	var quotes, all uint64
 	d := swarLowBits * uint64(delimiter)
 	n := swarLowBits * uint64(newline)
 	q := swarLowBits * uint64(quote)
+
 	for i := range len(text) / bytesPerMaskWord {
 		var w maskWord
 		chunk := (*[bytesPerMaskWord]byte)(text[i*bytesPerMaskWord:])

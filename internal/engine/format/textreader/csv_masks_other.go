@@ -1,6 +1,8 @@
 //go:build !amd64
 
-package reader
+package textreader
+
+// Processors other than amd64 have no assembly code, so they use the portable implementations.
 
 func classifyBytes(text []byte, delimiter, newline, quote byte, words []maskWord) (quoted, high bool) {
 	return classifyBytesGeneric(text, delimiter, newline, quote, words)

@@ -276,7 +276,7 @@ func TestCSV_MatchesStandardLibrary(t *testing.T) {
 	}
 }
 
-// Start must agree with reading the file from its beginning, also in damaged text and in text
+// FindRecordStart must agree with reading the file from its beginning, also in damaged text and in text
 // that looks the same inside and outside quotes.
 func TestFindRecordStart_MatchesSequentialRead(t *testing.T) {
 	for seed := range uint64(120) {

@@ -20,12 +20,12 @@ const (
 	SourceField ColumnSource = iota
 	// SourceRecord is a whole line or a whole JSON value.
 	SourceRecord
-	// SourceOffset is the record's place in its file, as a BIGINT.
+	// SourceOffset is the record's byte offset in its file, as a BIGINT.
 	SourceOffset
 	// SourceConstant takes the value from File.ConstantsByColumn, where it is stored under the column's name.
 	SourceConstant
-	// SourceEnvelope takes the value from the field of Message.Envelope whose name is Column.SourceKey. The value is NULL if
-	// the record doesn't come from a message.
+	// SourceEnvelope takes the value from the field of Message.Envelope whose name is Column.SourceKey. The value is
+	// NULL if the record doesn't come from a message.
 	SourceEnvelope
 )
 
@@ -49,11 +49,11 @@ type Column struct {
 	// IsEmptyInSample means that the column is VARCHAR only because the sample had no values for it. A number in such a
 	// column is refused, because queries would compare it as text.
 	IsEmptyInSample bool
-	// TypeWithNullLeaves is set if the sample had no values for some nested fields, which are therefore VARCHAR in Type. It is
-	// the same type with NullOnlyType for those fields.
+	// TypeWithNullLeaves is set if the sample had no values for some nested fields, which are therefore VARCHAR in
+	// Type. It is the same type with NullOnlyType for those fields.
 	TypeWithNullLeaves string
-	// RejectUnknownFields makes a record bad if a JSON object in this column has a field that is not in the column's STRUCT
-	// type.
+	// RejectUnknownFields makes a record bad if a JSON object in this column has a field that is not in the column's
+	// STRUCT type.
 	RejectUnknownFields bool
 	// SampledVersionNumbers is set if the column's values may be version numbers. It lists the decimals in the sample,
 	// separated by spaces. A later value is refused if it is a different spelling of one of these numbers, such as
@@ -63,8 +63,8 @@ type Column struct {
 	// have them swapped.
 	IsDateOrderGuessed bool
 
-	// Ambiguity and Date are set by detection, for use in notes to the user. Date is a sample value in the guessed
-	// TimeFormat.
+	// Ambiguity and ExampleDate are set by detection, for use in notes to the user. ExampleDate is a sampled value in
+	// the guessed TimeFormat.
 	Ambiguity   TypeAmbiguity
 	ExampleDate string
 }
@@ -76,30 +76,31 @@ type DecoderOptions struct {
 	Columns []Column
 	// FieldNames are the names of all CSV fields in their order, or of all known JSON fields.
 	FieldNames []string
-	// RejectUnknownFields makes a JSON object bad if it has a field that is not in Fields.
+	// RejectUnknownFields makes a JSON object bad if it has a field that is not in FieldNames.
 	RejectUnknownFields bool
-	// WarnUnknownFields overrides Closed: a record with unknown fields is kept, and Batch.IgnoredFields lists these fields.
+	// WarnUnknownFields overrides RejectUnknownFields: a record with unknown fields is kept, and Batch.IgnoredFields
+	// lists these fields.
 	WarnUnknownFields bool
-	// AllowNonObjects means that a JSON record may be any JSON value, not only an object. Without it, that holds only if
-	// a column has the Source Record.
+	// AllowNonObjects means that a JSON record may be any JSON value, not only an object. Without it, that holds only
+	// if a column has the source SourceRecord.
 	AllowNonObjects bool
 	// TimeZone is the time zone of timestamps without an offset, or nil for UTC. It is used only if a value has no
 	// offset but its declared type has a zone, or the other way round.
 	TimeZone *time.Location
 	// FallbackParser is optional. It is called for each JSON value that doesn't fit its type, and may return a
 	// replacement text. It also parses BLOB and INTERVAL values, for which it returns the bytes that Arrow stores.
-	// If Fallback is set, NaN becomes NULL in all types except floats.
+	// If FallbackParser is set, NaN becomes NULL in all types except floats.
 	FallbackParser func(typ string, text []byte, quoted bool) ([]byte, bool)
 }
 
 // File describes the file that a block comes from.
 type File struct {
 	Name string
-	// FieldNames replaces DecoderOptions.FieldNames for a CSV file that has a different header. A wanted column is NULL if this
-	// list lacks its field.
+	// FieldNames replaces DecoderOptions.FieldNames for a CSV file that has a different header. A wanted column is NULL
+	// if this list lacks its field.
 	FieldNames []string
-	// ConstantsByColumn has the values for columns whose Source is Constant, by column name. A column without an entry is
-	// NULL.
+	// ConstantsByColumn has the values for columns whose Source is SourceConstant, by column name. A column without an
+	// entry is NULL.
 	ConstantsByColumn map[string]string
 }
 
@@ -110,7 +111,7 @@ type BadRecord struct {
 	Offset int64
 	// Record is the record's text, without its line end.
 	Record []byte
-	// Err is the reason. It is Misfits if values don't fit their columns' types.
+	// Err is the reason. It is TypeMismatches if values don't fit their columns' types.
 	Err error
 }
 
@@ -123,7 +124,7 @@ type TypeMismatch struct {
 	Value        string
 	// WiderType is a type that holds both the column's values and this value without loss. It is VARCHAR only if the
 	// column's type could parse the value but would change it, as with 007. If the value needs text for any other
-	// reason, Wider is empty.
+	// reason, WiderType is empty.
 	WiderType string
 	// ActualTimeFormat is the value's actual TimeFormat, if the value shows that the guessed order of day and month is
 	// wrong.
@@ -143,20 +144,26 @@ func (m TypeMismatches) Error() string {
 
 // newTypeMismatch describes a value that appendValue has refused.
 func (b *columnBuilder) newTypeMismatch(value []byte) TypeMismatch {
-	return TypeMismatch{Column: b.column, ExpectedType: b.sqlType, Value: string(value), WiderType: b.widerTypeFor(value), ActualTimeFormat: b.swappedDateFormatFor(value)}
+	return TypeMismatch{
+		Column:           b.column,
+		ExpectedType:     b.sqlType,
+		Value:            string(value),
+		WiderType:        b.widerTypeFor(value),
+		ActualTimeFormat: b.swappedDateFormatFor(value),
+	}
 }
 
-// Batch is a record batch that also knows the file and offset of each row. It lists the bad records that were
+// Batch is a record batch that also records the file and offset of each row. It lists the bad records that were
 // found between these rows.
 type Batch struct {
 	arrow.RecordBatch
 	// BadRecords lists the bad records, in the order of the text.
 	BadRecords []BadRecord
-	// ColumnsWithDroppedNanos lists the undeclared columns in which a time lost digits beyond microseconds. The Type of each
-	// entry is the type of that time.
+	// ColumnsWithDroppedNanos lists the undeclared columns in which a time lost digits beyond microseconds. The Type of
+	// each entry is the type of that time.
 	ColumnsWithDroppedNanos []Column
-	// DroppedSurplusFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had a
-	// value.
+	// DroppedSurplusFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had
+	// a value.
 	DroppedSurplusFields bool
 	// FilesWithRepeatedHeader lists the CSV files from which the batch has a row that equals the header.
 	FilesWithRepeatedHeader []string
@@ -165,10 +172,10 @@ type Batch struct {
 
 	rowOffsets  []int64
 	fileRanges  []fileRowRange
-	offsetsPool bufferPool // spare buffers for offsets
+	offsetsPool bufferPool // recycles the buffers of rowOffsets
 }
 
-// Recycle releases the batch, and lets its decoder reuse the memory. Retained columns stay valid, but Place must
+// Recycle releases the batch, and lets its decoder reuse the memory. Retained columns stay valid, but LocateRow must
 // not be called afterwards.
 func (b *Batch) Recycle() {
 	b.offsetsPool.Free(arrow.Int64Traits.CastToBytes(b.rowOffsets))
@@ -176,7 +183,7 @@ func (b *Batch) Recycle() {
 	b.Release()
 }
 
-// fileRowRange says which file a range of rows came from. The range stops before row `end`, and starts where the
+// fileRowRange says which file a range of rows came from. The range stops before row endRow, and starts where the
 // previous fileRowRange stops.
 type fileRowRange struct {
 	fileName string
@@ -197,24 +204,29 @@ const (
 	targetBatchBytes = 32 << 20
 )
 
-// Decoder converts blocks of text into record batches. One goroutine may use it at a time.
+// Decoder converts blocks of text into record batches. Call AddBlock until it returns a non-empty remainder or you have
+// no more blocks, and then TakeBatch. A Decoder is not safe for concurrent use.
+//
+// Between calls, every builder has exactly one value for each entry of batch.rowOffsets. A bad record is rolled back in
+// all builders, and appears only in Batch.BadRecords.
 type Decoder struct {
 	options         DecoderOptions
 	schema          *arrow.Schema
 	builders        []*columnBuilder // one for each column
-	maxBatchRecords int              // the most records in a batch, including bad ones
+	maxBatchRecords int              // the maximum number of records in a batch, including bad ones
 
 	currentFile *File // the file of the block that is being added
 	batch       Batch // the batch so far, with an offset for each row
 	csv         csvState
 	json        jsonState
 
-	envelopeJSON jsonState
+	envelopeJSON jsonState // decodes Message.Envelope
 }
 
 // NewDecoder returns a decoder with an empty batch.
 func NewDecoder(o DecoderOptions) *Decoder {
 	d := &Decoder{batch: Batch{offsetsPool: newBufferPool()}, options: o}
+
 	fields := make([]arrow.Field, len(o.Columns))
 	valuesPerRow := 1
 	for i := range o.Columns {
@@ -229,6 +241,8 @@ func NewDecoder(o DecoderOptions) *Decoder {
 		valuesPerRow += b.valuesPerNull()
 	}
 	d.schema = arrow.NewSchema(fields, nil)
+
+	// Estimate the size of a row at eight bytes per value.
 	d.maxBatchRecords = min(max(targetBatchBytes/8/valuesPerRow, minBatchRowLimit), maxBatchRows)
 	d.prepareEnvelopes()
 	return d
@@ -251,14 +265,15 @@ func (b *columnBuilder) valuesPerNull() int {
 // Schema returns the schema of the batches.
 func (d *Decoder) Schema() *arrow.Schema { return d.schema }
 
-// ProducesRequestedTypes reports whether the decoder produces every column in its wanted type. If not, some columns hold text that
-// DuckDB must still cast.
+// ProducesRequestedTypes reports whether the decoder produces every column in its wanted type. If not, some columns
+// hold text that DuckDB must still cast.
 func (d *Decoder) ProducesRequestedTypes() bool {
 	return !slices.ContainsFunc(d.builders, func(b *columnBuilder) bool { return !b.producesRequestedType() })
 }
 
-// AddBlock appends the records of a block to the batch until the batch is full, and returns the rest of the block. The
-// batch keeps no reference to the block's text. A block from a Scanner may be added only once.
+// AddBlock appends the records of a block to the batch until the batch is full or a limit on bytes is reached, and
+// returns the rest of the block. The batch keeps no reference to the block's text. A block from a Scanner may be added
+// only once.
 func (d *Decoder) AddBlock(block Block, file *File) (rest Block) {
 	d.currentFile = file
 	first := len(d.batch.rowOffsets)
@@ -267,6 +282,7 @@ func (d *Decoder) AddBlock(block Block, file *File) (rest Block) {
 	} else {
 		rest = block.SliceFrom(d.addText(block))
 	}
+
 	for _, b := range d.builders {
 		d.fillMetadataColumn(b, d.batch.rowOffsets[first:])
 	}
@@ -285,7 +301,7 @@ func (d *Decoder) addText(block Block) (used int) {
 	return d.addLines(d.firstChunk(block))
 }
 
-// maxChunkBytes limits how much CSV or line text one call of Add examines, unless a single record is longer. The
+// maxChunkBytes limits how much CSV or line text one call of AddBlock examines, unless a single record is longer. The
 // limit is needed because a scanner returns much larger blocks after a long record.
 const maxChunkBytes = 1 << 20
 
@@ -310,6 +326,7 @@ func (d *Decoder) remainingRecordCapacity() int {
 func (d *Decoder) TakeBatch() *Batch {
 	batch := d.batch
 	rows := len(d.batch.rowOffsets)
+
 	columns := make([]arrow.Array, len(d.builders))
 	for i, b := range d.builders {
 		if typ := b.takeDroppedNanos(); typ != "" && (b.column.IsTypeInferred || b.column.IsTypeFromSchema) {
@@ -320,14 +337,15 @@ func (d *Decoder) TakeBatch() *Batch {
 		data.Release()
 		defer columns[i].Release()
 	}
+
 	batch.IgnoredFields = d.json.takeIgnoredFields()
 	batch.RecordBatch = array.NewRecordBatch(d.schema, columns, int64(rows))
 	d.batch = Batch{rowOffsets: arrow.Int64Traits.CastFromBytes(batch.offsetsPool.getBuffer(8 * rows)), offsetsPool: batch.offsetsPool}
 	return &batch
 }
 
-// fillMetadataColumn appends values for the new rows to a column that doesn't come from the records' text, such as an Offset
-// or Constant column.
+// fillMetadataColumn appends values for the new rows to a column that doesn't come from the records' text, such as an
+// offset or a constant. It leaves other columns unchanged.
 func (d *Decoder) fillMetadataColumn(b *columnBuilder, offsets []int64) {
 	switch b.column.Source {
 	case SourceOffset:
@@ -351,5 +369,6 @@ func (d *Decoder) fillMetadataColumn(b *columnBuilder, offsets []int64) {
 
 // rejectRecord reports the record at block.Text[from:to] as bad.
 func (d *Decoder) rejectRecord(block Block, from, to int, err error) {
-	d.batch.BadRecords = append(d.batch.BadRecords, BadRecord{d.currentFile.Name, block.FileOffset(from), bytes.Clone(TrimLineEnd(block.Text[from:to])), err})
+	record := bytes.Clone(TrimLineEnd(block.Text[from:to]))
+	d.batch.BadRecords = append(d.batch.BadRecords, BadRecord{d.currentFile.Name, block.FileOffset(from), record, err})
 }

@@ -8,6 +8,16 @@ import (
 	"slices"
 )
 
+// This file detects the dialect of CSV files from samples of their first bytes. It works by trial:
+//
+//  1. Decide how lines end, and choose the sample that will show whether there is a header.
+//  2. For each candidate delimiter, read the start of every sample, and keep the quote and escape characters that lose
+//     the fewest records. The outcome is a dialectTrial.
+//  3. Choose the best trial with compareTrials, and record the plausible alternatives for warnings.
+//  4. Derive the header, the preamble (the lines above the table) and the comment character from that trial.
+//
+// Column types are inferred afterwards, by CSVDetection.AddSample.
+
 // Sample is the start of a file's text. For CSV, it ends at the end of a line.
 type Sample struct {
 	Text []byte
@@ -20,7 +30,7 @@ type UserCSVOptions struct {
 	// Dialect holds the values that the job specifies. Detection may fill in a field only if the field has a Has
 	// flag below and that flag is false.
 	Dialect
-	// These flags say which fields of Dialect are given.
+	// These flags say which fields of Dialect the job specifies.
 	HasDelimiter, HasQuote, HasEscape, HasComment, HasLineEnd, HasSkip, HasHeader bool
 	// DateFormat and TimestampFormat are strptime formats. If set, they replace the default formats that detection
 	// tries in addition to ISO 8601.
@@ -52,7 +62,8 @@ func DetectCSV(samples []Sample, specified UserCSVOptions) *CSVDetection {
 			d.Delimiter = string(m[1])
 		}
 	}
-	// The leader is the sample that decides whether there is a header. Prefer a sample with at least two lines,
+
+	// Move the sample that decides whether there is a header to the front. Prefer a sample with at least two lines,
 	// because one line is weak evidence.
 	firstSampleWithLines := func(lines int) int {
 		return slices.IndexFunc(samples, func(s Sample) bool {
@@ -64,6 +75,7 @@ func DetectCSV(samples []Sample, specified UserCSVOptions) *CSVDetection {
 		headerSample = max(firstSampleWithLines(1), 0)
 	}
 	d.samples[0], d.samples[headerSample] = samples[headerSample], samples[0]
+
 	var trials []*dialectTrial
 	for _, delimiter := range d.delimitersToTry() {
 		trials = append(trials, d.tryQuotes(delimiter))
@@ -75,6 +87,7 @@ func DetectCSV(samples []Sample, specified UserCSVOptions) *CSVDetection {
 		d.windowBytes = math.MaxInt
 		best = d.tryQuotes(best.Delimiter)
 	}
+
 	det := d.buildDetection(best)
 	det.HeaderSampleIndex = headerSample
 	det.AlternativeDelimiter = otherDelimiter
@@ -113,6 +126,8 @@ func linesEndInCR(samples []Sample) bool {
 			votes -= min(bytes.Count(text, []byte("\n")), 1)
 			continue
 		}
+
+		// Replace quoted fields by a placeholder, and let the sample vote for its more frequent line end.
 		text = quotedFieldPattern.ReplaceAll(text, []byte("${1}x"))
 		first, _, _ := bytes.Cut(text, []byte("\n"))
 		lines := bytes.Count(text, []byte("\n"))
@@ -140,18 +155,23 @@ func (d *csvDetector) delimitersToTry() (list []string) {
 	if d.HasDelimiter {
 		return []string{d.Delimiter}
 	}
+
 	hasAbsentCandidate := false
 	for _, delimiter := range candidateDelimiters {
 		c := delimiter[0]
 		occurs := d.anySampleContains(delimiter)
-		if c != d.Quote && c != d.Comment && (occurs || !hasAbsentCandidate) && !(d.isNumberSeparator(delimiter) && d.startsWithOneField(c)) {
+		// Skip a character that the job uses as its quote or comment, or in numbers if the first line is a single
+		// field.
+		if c != d.Quote && c != d.Comment && (occurs || !hasAbsentCandidate) &&
+			!(d.isNumberSeparator(delimiter) && d.startsWithOneField(c)) {
 			list = append(list, delimiter)
 			hasAbsentCandidate = hasAbsentCandidate || !occurs
 		}
 	}
+
 	// No candidate is left, because the job's options give each of them another meaning.
 	if len(list) == 0 {
-		return []string{"\x1f"}
+		return []string{"\x1f"} // ASCII's unit separator, which text rarely contains
 	}
 	return list
 }
@@ -178,14 +198,17 @@ func (d *csvDetector) tryQuotes(delimiter string) *dialectTrial {
 	if d.HasQuote {
 		return d.tryEscapes(delimiter, d.Quote)
 	}
+
 	best := d.tryEscapes(delimiter, '"')
 	if d.anySampleContains("'") {
+		// Apostrophes are common in text, so single quotes must either rescue records or be harmless.
 		single := d.tryEscapes(delimiter, '\'')
 		harmless := single.badOrSkippedCount == best.badOrSkippedCount && best.quotedFieldCount == 0 && !single.hasMultilineRecord
 		if single.quotedFieldCount > single.badQuotingCount && (single.badOrSkippedCount < best.badOrSkippedCount || harmless) {
 			return single
 		}
 	}
+
 	// Consider turning quoting off only if records with invalid quoting outnumber the quoted fields. One broken
 	// record must not turn the quotes of all other records into text.
 	if best.badQuotingCount > best.quotedFieldCount && !d.Lenient {
@@ -196,6 +219,8 @@ func (d *csvDetector) tryQuotes(delimiter string) *dialectTrial {
 	return best
 }
 
+// tryEscapes tries a backslash as the escape character if the samples contain one before a quote, and keeps it only if
+// fewer records are lost.
 func (d *csvDetector) tryEscapes(delimiter string, quote byte) *dialectTrial {
 	best := d.tryDialect(delimiter, quote, d.Escape)
 	if !d.HasEscape && quote != 0 && best.badOrSkippedCount > 0 && d.anySampleContains(string([]byte{'\\', quote})) {
@@ -206,12 +231,14 @@ func (d *csvDetector) tryEscapes(delimiter string, quote byte) *dialectTrial {
 	return best
 }
 
+// tryDialect reads all samples in one dialect, and counts how well they fit it.
 func (d *csvDetector) tryDialect(delimiter string, quote, escape byte) *dialectTrial {
 	options := d.UserCSVOptions
 	options.Delimiter = delimiter
 	options.Quote = quote
 	options.Escape = escape
 	t := &dialectTrial{Dialect: options.Dialect}
+
 	for _, s := range d.samples {
 		l := newSampleLayout(&options, s, d.windowBytes)
 		t.sampleLayouts = append(t.sampleLayouts, l)
@@ -229,8 +256,8 @@ func (d *csvDetector) tryDialect(delimiter string, quote, escape byte) *dialectT
 	return t
 }
 
-// compareTrials returns a positive number if trial a has a better delimiter than trial b. A delimiter that gives several
-// columns and some bad records beats one that gives a single column and no bad records.
+// compareTrials returns a positive number if trial a has a better delimiter than trial b. A delimiter that gives
+// several columns and some bad records beats one that gives a single column and no bad records.
 func (d *csvDetector) compareTrials(a, b *dialectTrial) int {
 	count := func(is bool) int {
 		if is {
@@ -238,11 +265,13 @@ func (d *csvDetector) compareTrials(a, b *dialectTrial) int {
 		}
 		return 0
 	}
+
+	// The criteria are in order of importance; the first on which the trials differ decides.
 	return cmp.Or(
-		min(a.sampleLayouts[0].columnCount, 2)-min(b.sampleLayouts[0].columnCount, 2),
+		min(a.sampleLayouts[0].columnCount, 2)-min(b.sampleLayouts[0].columnCount, 2), // more than one column
 		b.badOrSkippedCount-a.badOrSkippedCount,
 		a.quotedFieldCount-b.quotedFieldCount,
-		count(d.isNumberSeparator(b.Delimiter))-count(d.isNumberSeparator(a.Delimiter)),
+		count(d.isNumberSeparator(b.Delimiter))-count(d.isNumberSeparator(a.Delimiter)), // not also used inside numbers
 		cmp.Compare(a.nonTextFieldFraction(), b.nonTextFieldFraction()),
 		a.totalColumnCount-b.totalColumnCount,
 		// Prefer tabs and semicolons: values rarely contain them, but often contain commas.
@@ -270,26 +299,47 @@ func (t *dialectTrial) nonTextFieldFraction() float64 {
 	return float64(typed) / float64(max(min(len(values), headerComparisonRecords), 1))
 }
 
-// needsFullSampleScan reports whether detection should read more of the samples than the first d.window bytes, because
+// needsFullSampleScan reports whether detection should read more of the samples than the first windowBytes, because
 // the rest may reveal different quoting or comments.
 func (d *csvDetector) needsFullSampleScan(t *dialectTrial) bool {
 	if !slices.ContainsFunc(d.samples, func(s Sample) bool { return len(s.Text) > d.windowBytes }) {
 		return false
 	}
-	var m csvStructuralIndex
-	irregular := func(s Sample) bool { return !m.tryBuild(&t.Dialect, s.Text) }
-	return !d.HasComment && d.anySampleContains("#") && d.anySampleContains(string([]byte{d.Newline(), '#'})) ||
-		!d.HasQuote && (t.Quote != '"' || d.anySampleContains("'") && d.anySampleContains(t.Delimiter+"'")) ||
-		!(d.HasQuote && d.HasEscape) && d.anySampleContains(`"`) && slices.ContainsFunc(d.samples, irregular)
+
+	mayHaveComments := !d.HasComment && d.anySampleContains("#") && d.anySampleContains(string([]byte{d.Newline(), '#'}))
+	if mayHaveComments {
+		return true
+	}
+
+	mayHaveOtherQuotes := !d.HasQuote && (t.Quote != '"' || d.anySampleContains("'") && d.anySampleContains(t.Delimiter+"'"))
+	if mayHaveOtherQuotes {
+		return true
+	}
+
+	// If the structural index can't be built, the sample may have escaped or stray quotes.
+	var index csvStructuralIndex
+	isIrregular := func(s Sample) bool { return !index.tryBuild(&t.Dialect, s.Text) }
+	return !(d.HasQuote && d.HasEscape) && d.anySampleContains(`"`) && slices.ContainsFunc(d.samples, isIrregular)
 }
 
 // buildDetection builds the detection result from the best trial, and fills in the remaining fields of its dialect.
 func (d *csvDetector) buildDetection(best *dialectTrial) *CSVDetection {
 	layout := best.sampleLayouts[0]
-	det := &CSVDetection{Dialect: best.Dialect, HasQuotedFields: best.quotedFieldCount > 0, headerSampleLayout: layout, headerlessColumnCount: layout.columnCount, columnIndexByName: map[string]int{}}
+	det := &CSVDetection{
+		Dialect:               best.Dialect,
+		HasQuotedFields:       best.quotedFieldCount > 0,
+		headerSampleLayout:    layout,
+		headerlessColumnCount: layout.columnCount,
+		columnIndexByName:     map[string]int{},
+	}
+
+	// A first record that several different files share confirms a guessed header.
 	isHeader, isCertain := layout.detectHeader(layout.tableRecords())
-	det.Header, det.IsHeaderUncertain = isHeader, !(isHeader && best.samplesShareFirstRecord()) && layout.isHeaderUncertain(isHeader, isCertain)
+	det.Header = isHeader
+	det.IsHeaderUncertain = !(isHeader && best.samplesShareFirstRecord()) && layout.isHeaderUncertain(isHeader, isCertain)
 	det.SkipLines += layout.linesToSkip()
+
+	// Short records will be padded, so without a header the longest record determines the width.
 	if !det.Header && d.NullPadding {
 		for _, l := range best.sampleLayouts {
 			for _, r := range l.tableRecords() {
@@ -297,10 +347,14 @@ func (d *csvDetector) buildDetection(best *dialectTrial) *CSVDetection {
 			}
 		}
 	}
+
+	// Lines that begin with # can be comments only if none of them could be a record.
 	if !d.HasComment && !slices.ContainsFunc(best.sampleLayouts, (*sampleLayout).hasRecordStartingWithHash) {
 		// If possible, treat comments at the top as a preamble rather than setting Comment, because a later record
 		// may begin with #.
-		isSkippingUnsafe := slices.ContainsFunc(best.sampleLayouts, func(l *sampleLayout) bool { return l.linesToSkip() != layout.linesToSkip() })
+		isSkippingUnsafe := slices.ContainsFunc(best.sampleLayouts, func(l *sampleLayout) bool {
+			return l.linesToSkip() != layout.linesToSkip()
+		})
 		// Skipping a fixed number of lines is unsafe if there is no header. A file outside the sample could have
 		// fewer comment lines, and would silently lose records.
 		isSkippingUnsafe = isSkippingUnsafe || !det.Header && len(best.sampleLayouts) > 1 && layout.linesToSkip() > 0

@@ -15,7 +15,8 @@ import (
 // limit.
 const maxSampledCells = 8 << 20
 
-// CSVDetection is a detected CSV dialect. It also collects the columns of files, matched by name, and their types.
+// CSVDetection is a detected CSV dialect. It also infers the columns of the files, which it matches by name. For each
+// file, call ColumnNames and pass the result to AddSample; then call Columns.
 type CSVDetection struct {
 	Dialect
 	// HeaderSampleIndex is the index of the sample from which the preamble and the header were detected.
@@ -27,12 +28,12 @@ type CSVDetection struct {
 	// AlternativeDelimiter is a second delimiter that fits the samples about as well as Delimiter. It is empty if there
 	// is none.
 	AlternativeDelimiter string
-	// AlternativeSkipLines is set if the real table may start further down. It is the number of lines above that later start,
-	// or 0.
+	// AlternativeSkipLines is set if the real table may start further down. It is the number of lines above that later
+	// start, or 0.
 	AlternativeSkipLines int
 
 	headerSampleLayout    *sampleLayout
-	nonTextValuesByColumn map[int][]string // the first values of each non-text column in the sample at index Leader
+	nonTextValuesByColumn map[int][]string // the first values of each non-text column in the sample at HeaderSampleIndex
 	headerlessColumnCount int              // the number of columns in a file without a header
 	columnNames           []string
 	typeGuesses           []typeGuess    // the type guess for each column name
@@ -70,8 +71,8 @@ func headerToColumnNames(names []string) []string {
 	return DeduplicateNames(names)
 }
 
-// DeduplicateNames makes names unique by numbering duplicates as DuckDB does: a second "a" becomes "a_1". It ignores case,
-// and modifies its argument.
+// DeduplicateNames makes names unique by numbering duplicates as DuckDB does: a second "a" becomes "a_1". It ignores
+// case, and modifies its argument.
 func DeduplicateNames(names []string) []string {
 	used := make(map[string]int, len(names))
 	for i, name := range names {
@@ -83,8 +84,8 @@ func DeduplicateNames(names []string) []string {
 	return names
 }
 
-// AddSample uses the values of a file to refine the column types. The names argument is the result of Names for that
-// file. Bad records don't affect the types.
+// AddSample uses the values of a file to refine the column types. The names argument is the result of ColumnNames for
+// that file. Bad records don't affect the types.
 func (det *CSVDetection) AddSample(s Sample, names []string) {
 	columnIndexes := make([]int, len(names))
 	for i, name := range names {
@@ -92,10 +93,13 @@ func (det *CSVDetection) AddSample(s Sample, names []string) {
 		if !known {
 			column = len(det.columnNames)
 			det.columnIndexByName[sqlname.FoldCase(name)] = column
-			det.columnNames, det.typeGuesses = append(det.columnNames, name), append(det.typeGuesses, typeGuess{rules: det.headerSampleLayout.inferenceRules()})
+			det.columnNames = append(det.columnNames, name)
+			det.typeGuesses = append(det.typeGuesses, typeGuess{rules: det.headerSampleLayout.inferenceRules()})
 		}
 		columnIndexes[i] = column
 	}
+
+	// A decoder without columns only splits the records into fields, which remain in its field table.
 	d := NewDecoder(DecoderOptions{Dialect: det.Dialect, FieldNames: names})
 	file := &File{}
 	d.maxBatchRecords = min(max(targetBatchBytes/8/max(len(names), 1), 1), maxBatchRows)
@@ -114,7 +118,7 @@ func (d *Dialect) SampleRecords(s Sample) Block {
 	start, _ := d.ScanHeader(s.Text, true)
 	block := Block{Text: s.Text}.SliceFrom(start)
 	if !s.IsWholeFile {
-		// maxIncompleteLines is the most lines that an incomplete last record may have. A longer remainder must be the
+		// maxIncompleteLines limits the lines of an incomplete last record. A longer remainder must be the
 		// result of an unclosed quote.
 		const maxIncompleteLines = 1000
 		if size, _ := d.CompleteRecords(block.Text, false); bytes.Count(block.Text[size:], []byte{d.Newline()}) < maxIncompleteLines {
@@ -130,7 +134,9 @@ func (g *typeGuess) addCells(c *csvColumnCells) {
 	hasDefaultNotation := c.DecimalMark|c.ThousandsSeparator == 0 && len(c.NullValues) == 0
 	for row := 0; row < len(c.rows) && !g.canOnlyBeText(); row++ {
 		value := c.unescapedValue(row)
-		// Fast path for the usual case, which avoids calling add.
+
+		// Fast path: if only numeric types remain, a short number that a DOUBLE holds exactly can't rule out any more
+		// of them, unless it is the column's first fraction.
 		if hasDefaultNotation && g.hasUnambiguousValue && g.ruledOutTypes|numericTypes == ^typeSet(0) {
 			if digits, places, ok := parseShortDecimal(trimMinusSign(value)); ok && digits <= 1<<53 && (places == 0 || g.hasNonInteger) {
 				if places > 0 && !g.versionDetector.hasEnoughValues() {
@@ -145,8 +151,8 @@ func (g *typeGuess) addCells(c *csvColumnCells) {
 	}
 }
 
-// maxSampledVersionBytes limits the total size of Column.SampledVersionNumbers over all columns, because these lists are stored in
-// the job's plan.
+// maxSampledVersionBytes limits the total size of Column.SampledVersionNumbers over all columns, because these lists
+// are stored in the job's plan.
 const maxSampledVersionBytes = 32 << 10
 
 // Columns returns the columns of all files that were added, in the order of their first appearance.
@@ -154,16 +160,20 @@ func (det *CSVDetection) Columns() []Column {
 	columns := make([]Column, len(det.columnNames))
 	order := det.headerSampleLayout.inferenceRules().inferDateOrder(det.typeGuesses)
 	versionBytesLeft := maxSampledVersionBytes
+
 	for i, name := range det.columnNames {
 		g := &det.typeGuesses[i]
 		c := &columns[i]
 		*c = Column{Name: name, SourceKey: name, IsTypeInferred: true, IsEmptyInSample: !g.hasUnambiguousValue, Ambiguity: g.ambiguity()}
 		c.Type, c.TimeFormat = g.bestType()
 		order.chooseColumnFormat(g, c)
+
 		if c.Type == "DOUBLE" && c.Ambiguity.Evidence == "" {
 			c.Ambiguity = g.versionDetector.ambiguityFromColumnName(name)
 		}
-		if list := strings.Join(g.versionDetector.distinctTexts, " "); c.Type == "DOUBLE" && g.versionDetector.mayBeVersions() && len(list) <= versionBytesLeft {
+
+		list := strings.Join(g.versionDetector.distinctTexts, " ")
+		if c.Type == "DOUBLE" && g.versionDetector.mayBeVersions() && len(list) <= versionBytesLeft {
 			c.SampledVersionNumbers = list
 			versionBytesLeft -= len(list)
 		}
@@ -171,13 +181,14 @@ func (det *CSVDetection) Columns() []Column {
 	return columns
 }
 
-// InferPartitionType returns the type of a column whose values come from folder names. It is VARCHAR unless all values are
-// booleans, numbers, dates or timestamps. Numbers with a fraction get a number type only if that type preserves
+// InferPartitionType returns the type of a column whose values come from folder names. It is VARCHAR unless all values
+// are booleans, numbers, dates or timestamps. Numbers with a fraction get a number type only if that type preserves
 // their spelling, so that the versions 1.1 and 1.10 stay distinct.
 func InferPartitionType(values []string) string {
 	all := func(test func(string) bool) bool {
 		return len(values) > 0 && !slices.ContainsFunc(values, func(value string) bool { return !test(value) })
 	}
+
 	switch {
 	case all(func(value string) bool { return value == "true" || value == "false" }):
 		return "BOOLEAN"
@@ -188,6 +199,7 @@ func InferPartitionType(values []string) string {
 	}):
 		return fmt.Sprintf("DECIMAL(%d,%d)", partitionDecimalPrecision, decimalPlaces(values[0]))
 	}
+
 	g := typeGuess{rules: &inferenceRules{excludedTypes: ^(typeBigint | dateOrTimestampTypes)}}
 	for _, value := range values {
 		g.addValue([]byte(value))

@@ -14,6 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/base/sqltype"
 )
 
+// This file infers the type of a column by elimination. A typeGuess starts with all candidate types, and each value
+// rules out those that can't hold it. The most preferred remaining type wins, or VARCHAR if none remains. For example,
+// after "1" the numeric types remain and BIGINT wins; "2.5" then leaves DOUBLE; and "n/a" leaves nothing.
+//
+// A typeSet has its bits in order of preference, so x & -x, the lowest bit, is the winner. If a value outside the
+// sample doesn't fit the inferred type, widerTypeFor applies the same rules to suggest a replacement.
+
 // typeSet is a bit set of column types. If several types fit, the type with the lowest bit is chosen.
 type typeSet uint64
 
@@ -38,6 +45,7 @@ const (
 	dateOrTimestampTypes = typeDate | typeTimestamp | typeTimestampTZ | typeMixedZonesAsText
 )
 
+// typeNamesByBit has the SQL type for each bit of a typeSet below firstTimeFormatBit.
 var typeNamesByBit = [...]string{"BOOLEAN", "BIGINT", "HUGEINT", "DOUBLE", "VARCHAR", "TIME", "DATE", "TIMESTAMP", TimestampTZ, "VARCHAR"}
 
 // timeFormat is a type with a strptime format.
@@ -46,15 +54,15 @@ type timeFormat struct{ sqlType, format string }
 // inferenceRules say which types a guess chooses from.
 type inferenceRules struct {
 	excludedTypes typeSet
-	// userSpecifiedFormats is the set of time formats that the job specifies. They are preferred to all other types, so a value
-	// such as 20260102 can be a date rather than a number.
+	// userSpecifiedFormats is the set of time formats that the job specifies. They are preferred to all other types, so
+	// a value such as 20260102 can be a date rather than a number.
 	userSpecifiedFormats typeSet
 	timeFormats          []timeFormat
 	dialect              Dialect // for the separators in numbers
 }
 
-// jsonStringRules are the rules for guessing the type of JSON strings. They recognize times only in ISO 8601, because no
-// other format proves that a string is a time.
+// jsonStringRules are the rules for guessing the type of JSON strings. They recognize times only in ISO 8601, because
+// no other format proves that a string is a time.
 var jsonStringRules = inferenceRules{excludedTypes: typeBoolean | numericTypes}
 
 // defaultTimeFormats returns the formats that are tried for DATE or TIMESTAMP, the preferred one first.
@@ -66,6 +74,7 @@ func defaultTimeFormats(typ string) (all []timeFormat) {
 		}
 		formats = append(formats, "%m-%d-%y %I:%M:%S %p", "%m-%d-%Y %I:%M:%S %p", "%d-%m-%y %I:%M:%S %p", "%d-%m-%Y %I:%M:%S %p")
 	}
+
 	for _, separator := range "-/. " {
 		for _, format := range formats {
 			// Accept a leading two-digit year only with dashes, so that 31/12/24 isn't read as a date in 2031.
@@ -98,6 +107,7 @@ func (g *typeGuess) addValue(value []byte) {
 		g.hasUnambiguousValue = true
 		return
 	}
+
 	candidates := g.rules.allowedTypes() &^ g.ruledOutTypes
 	var fits typeSet
 	value = bytes.TrimSpace(value)
@@ -105,15 +115,17 @@ func (g *typeGuess) addValue(value []byte) {
 		fits = g.addNumber(value)
 	}
 	g.hasUnambiguousValue = g.hasUnambiguousValue || fits == 0
+
 	if candidates&typeBoolean != 0 {
 		if _, ok := parseBoolean(value, true); ok {
 			fits |= typeBoolean
 		}
 	}
-	if candidates >= typeTime {
+	if candidates >= typeTime { // some date or time type remains
 		fits |= g.rules.candidateTimeTypes(value, candidates)
 		g.hasNanoseconds = g.hasNanoseconds || fits&dateOrTimestampTypes != 0 && hasNanoseconds(value)
 	}
+
 	if fits >= firstTimeFormatBit && (g.exampleDate == "" || dayEqualsMonth([]byte(g.exampleDate))) {
 		g.exampleDate = string(value)
 	}
@@ -131,7 +143,7 @@ func (g *typeGuess) addNumber(value []byte) typeSet {
 		g.hasNonInteger = true
 		g.exampleNonstandardExponent = cmp.Or(g.exampleNonstandardExponent, string(value))
 		return typeNumberAsText
-	case types == 0:
+	case types == 0: // not a number
 	// Treat the value as a number without further checks. JSON's syntax, or the job's options for number
 	// separators, show that it is meant as one.
 	case d.Format == JSON || d.DecimalMark|d.ThousandsSeparator != 0:
@@ -161,6 +173,7 @@ func hasNanoseconds(text []byte) bool {
 // canOnlyBeText reports whether the result is VARCHAR, whatever values follow.
 func (g *typeGuess) canOnlyBeText() bool { return g.ruledOutTypes == math.MaxUint64 }
 
+// allowedTypes returns the candidates with which a guess starts: all types and formats that are not excluded.
 func (r *inferenceRules) allowedTypes() typeSet {
 	return (firstTimeFormatBit<<len(r.timeFormats) - 1) &^ r.excludedTypes
 }
@@ -182,6 +195,7 @@ func (g *typeGuess) remainingTypes() typeSet {
 	if !g.hasNonInteger && g.exampleWordLikeNumber == "" {
 		types &^= typeDouble | typeNumberAsText
 	}
+
 	switch {
 	case !g.hasUnambiguousValue || types == 0:
 		return 0
@@ -203,7 +217,12 @@ func (r *inferenceRules) typeForBit(bit int) (typ, format string) {
 // bestType returns the guessed type and its TimeFormat. If no values were added, the type is VARCHAR.
 func (g *typeGuess) bestType() (typ, format string) {
 	types := g.remainingTypes()
-	if types == 0 || types&-types == typeDouble && g.versionDetector.mayBeVersions() && g.versionDetector.findEqualValuedPair() != nil {
+	if types == 0 {
+		return "VARCHAR", ""
+	}
+
+	// A DOUBLE would make the versions 1.1 and 1.10 equal.
+	if types&-types == typeDouble && g.versionDetector.mayBeVersions() && g.versionDetector.findEqualValuedPair() != nil {
 		return "VARCHAR", ""
 	}
 	return g.rules.typeForBit(bits.TrailingZeros64(uint64(types)))
@@ -241,6 +260,7 @@ func (g *typeGuess) ambiguity() TypeAmbiguity {
 	return TypeAmbiguity{}
 }
 
+// ambiguityOfDouble is ambiguity for a column whose values all parse as a DOUBLE, but may be versions or codes.
 func (g *typeGuess) ambiguityOfDouble() TypeAmbiguity {
 	both := func(pair []string) string { return "both " + strings.Join(pair, " and ") }
 	switch equalPair := g.versionDetector.findEqualValuedPair(); {
@@ -258,25 +278,31 @@ func (g *typeGuess) ambiguityOfDouble() TypeAmbiguity {
 	return TypeAmbiguity{}
 }
 
-// candidateNumberTypes returns the number types that suit a value. It returns no types for a code such as 007.
+// candidateNumberTypes returns the number types that suit a value. It returns no types for a code such as 007. The
+// second result is true if the number is not written as an integer.
 func (d *Dialect) candidateNumberTypes(value []byte) (types typeSet, fraction bool) {
 	if d.Format == CSV && d.DecimalMark|d.ThousandsSeparator != 0 {
 		value, _ = d.normalizeNumber(nil, value)
 	}
+
+	// Fast path: a DOUBLE holds every integer up to 2^53 exactly.
 	if digits, places, ok := parseShortDecimal(trimMinusSign(value)); ok && places == 0 && digits <= 1<<53 {
 		return numericTypes, false
 	} else if ok && digits <= 1<<53 {
 		return typeDouble | typeNumberAsText, true
 	}
+
 	n, ok := parseNumberLiteral(value)
 	if !ok && !isInfOrNaN(value) || ok && n.looksLikeIdentifier(d.Format) || value[0] == '+' {
 		return 0, false
 	}
+
 	if double, err := strconv.ParseFloat(unsafeString(value), 64); err == nil && n.losesDigitsAsDouble(double) {
 		types = typeNumberAsText
 	} else if err == nil {
 		types = typeDouble | typeNumberAsText
 	}
+
 	if !ok || !n.isInteger {
 		return types, true
 	}
@@ -296,11 +322,13 @@ func trimMinusSign(number []byte) []byte {
 	return number
 }
 
-// candidateTimeTypes returns the date and time types that suit a value. It may omit types that are not in the set `wanted`.
+// candidateTimeTypes returns the date and time types that suit a value. It may omit types that are not in the set
+// `wanted`.
 func (r *inferenceRules) candidateTimeTypes(value []byte, wanted typeSet) (types typeSet) {
 	if r.userSpecifiedFormats == 0 && looksLikeVersion(value) {
 		return 0
 	}
+
 	if wanted&typeTime != 0 {
 		if _, ok := parseTimeOfDay(value, ""); ok {
 			types = typeTime
@@ -309,6 +337,7 @@ func (r *inferenceRules) candidateTimeTypes(value []byte, wanted typeSet) (types
 	if wanted&dateOrTimestampTypes != 0 {
 		types |= candidateISOTimeTypes(value)
 	}
+	// Visit each wanted strptime format. A DATE format fits only if the value has no time of day and no zone.
 	for rest := wanted / firstTimeFormatBit; rest != 0; rest &= rest - 1 {
 		i := bits.TrailingZeros64(uint64(rest))
 		f := r.timeFormats[i]
@@ -319,13 +348,14 @@ func (r *inferenceRules) candidateTimeTypes(value []byte, wanted typeSet) (types
 	return types
 }
 
-// looksLikeVersion reports whether three numbers with dots are more likely a version than a date. That is true of 1.2.10 and
-// 2026.1.5, but not of 1.2.2026 or 01.02.10.
+// looksLikeVersion reports whether three numbers with dots are more likely a version than a date. That is true of
+// 1.2.10 and 2026.1.5, but not of 1.2.2026 or 01.02.10.
 func looksLikeVersion(value []byte) bool {
 	first, rest := cutDigits(value)
 	if len(rest) == 0 || rest[0] != '.' {
 		return false
 	}
+
 	second, rest := cutDigits(rest[1:])
 	third, rest := cutDigits(bytes.TrimPrefix(rest, []byte(".")))
 	return len(rest) == 0 && len(third) < 4 && min(len(first), len(second), len(third)) < 2
@@ -379,10 +409,12 @@ func (b *columnBuilder) widerTypeFor(value []byte) string {
 	return ""
 }
 
+// widerNumericTypeFor is widerTypeFor for a numeric column. It returns the first type that keeps the value exact.
 func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 	if b.options.Format == CSV && b.options.DecimalMark|b.options.ThousandsSeparator != 0 {
 		value, _ = b.options.normalizeNumber(nil, value)
 	}
+
 	n, ok := parseNumberLiteral(value)
 	if ok && n.looksLikeIdentifier(b.options.Format) && b.column.IsTypeInferred {
 		// With a leading plus, the value may be a phone number or just a positive number.
@@ -391,13 +423,15 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 		}
 		return "VARCHAR"
 	}
+
 	types, fraction := (&Dialect{Format: b.options.Format}).candidateNumberTypes(bytes.TrimPrefix(value, []byte("+")))
 	switch {
-	case types == typeNumberAsText && fraction && b.options.Format != JSON:
+	case types == typeNumberAsText && fraction && b.options.Format != JSON: // no numeric type keeps all digits
 		return "VARCHAR"
+	// An integer that a DOUBLE would round, in a column that already has fractions.
 	case b.kind == kindFloat && b.column.IsTypeInferred && ok && n.isInteger && types&typeDouble == 0:
 		return widestDecimalType
-	case b.kind != kindInteger:
+	case b.kind != kindInteger: // the remaining cases widen only integer columns
 	case types&typeBigint != 0 && b.sqlType != "UBIGINT":
 		return "BIGINT"
 	case types&typeHugeint != 0:
@@ -405,6 +439,7 @@ func (b *columnBuilder) widerNumericTypeFor(value []byte) string {
 	case fraction && types&typeDouble != 0 && !b.hasIntegersBeyondDouble():
 		return "DOUBLE"
 	case fraction && ok:
+		// These are the scale and the precision of widestDecimalType.
 		if digits, exact := n.scaledMagnitude(18); exact && digits.FitsInPrecision(38) {
 			return widestDecimalType
 		}

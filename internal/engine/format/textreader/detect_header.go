@@ -7,7 +7,13 @@ import (
 	"strings"
 )
 
-// headerComparisonRecords is the number of records with which the first line is compared, to decide whether it is a header.
+// This file decides whether the first record of a CSV sample is a header. It assigns each value a rough class, and
+// compares each field of the first record with the majority class of the values below it. For example, "price" above
+// numbers proves a header, whereas "17" above numbers suggests data. A table that has only text proves nothing, and is
+// assumed to have a header.
+
+// headerComparisonRecords is the number of records with which the first line is compared, to decide whether it is a
+// header.
 const headerComparisonRecords = 64
 
 // valueClass is the rough kind of a value. Unlike a type, it ignores leading zeros and formats.
@@ -22,8 +28,7 @@ const (
 	valueClassCount
 )
 
-// detectHeader reports whether the first record is a header. evident is true if the values prove the answer, and false
-// if the answer is only a guess.
+// detectHeader reports whether the first record is a header. isCertain is true if the values prove that it is one.
 func (l *sampleLayout) detectHeader(records []sampledRecord) (isHeader, isCertain bool) {
 	switch {
 	case l.HasHeader && !l.Header:
@@ -31,6 +36,7 @@ func (l *sampleLayout) detectHeader(records []sampledRecord) (isHeader, isCertai
 	case len(records) == 0:
 		return true, false
 	}
+
 	isHeader, isCertain = l.compareFirstRecordToRest(records)
 	return isHeader || l.HasHeader, isCertain
 }
@@ -40,32 +46,36 @@ func (l *sampleLayout) hasCertainHeader(records []sampledRecord) bool {
 	return isCertain
 }
 
-// compareFirstRecordToRest decides whether the first record is a header, by comparing each field with the values below it. The
-// record is a header if a field is of a different kind than these values, such as a word above numbers. It is data
-// if it has a number above numbers, or a time above times. If all columns are text, it is taken to be a header.
+// compareFirstRecordToRest decides whether the first record is a header, by comparing each field with the values below
+// it. The record is a header if a field is of a different kind than these values, such as a word above numbers. It is
+// data if it has a number above numbers, or a time above times. If all columns are text, it is taken to be a header.
 func (l *sampleLayout) compareFirstRecordToRest(records []sampledRecord) (isHeader, isCertain bool) {
 	width := records[0].fieldCount
 	// A single field above a wider table is not a header. It is a title that could not be skipped.
-	if usual, count := mostCommonFieldCount(records); width == 1 && usual > 1 && count > 1 && 10*count >= 9*(len(records)-1) {
+	commonWidth, count := mostCommonFieldCount(records)
+	isRestUniform := count > 1 && 10*count >= 9*(len(records)-1) // at least 90% of the other records
+	if width == 1 && commonWidth > 1 && isRestUniform {
 		return false, false
 	}
+
 	names, _ := l.SplitFields(records[0].text)
 	columns := l.valuesBelowFirstRecord(records, len(names))
 	isHeader = true
 	if isHeaderOfYears(names, columns) || isPandasDefaultHeader(names, columns) {
 		return true, true
 	}
+
 	for i, name := range names {
 		nameClass := l.classifyValue(name)
-		usual := l.majorityValueClass(columns[i])
+		columnClass := l.majorityValueClass(columns[i])
 		switch {
 		// An empty name is plausible above text, or above the row numbers that pandas writes in the first column.
 		case l.isNull([]byte(name)):
-			isHeader = isHeader && (usual == classText || i == 0 && columns[0][0] == "0")
+			isHeader = isHeader && (columnClass == classText || i == 0 && columns[0][0] == "0")
 		case len(columns[i]) == 0:
 			isHeader = isHeader && nameClass != classNumber && nameClass != classTime
-		case usual == classText:
-		case nameClass == usual:
+		case columnClass == classText: // text above text is no evidence
+		case nameClass == columnClass:
 			isHeader = false
 		// A name of a different kind proves a header, unless it also occurs among the values, as n/a might.
 		case !slices.Contains(columns[i], name):
@@ -82,6 +92,7 @@ func (l *sampleLayout) valuesBelowFirstRecord(records []sampledRecord, width int
 	good := func(r sampledRecord) bool { return !r.hasBadQuoting && l.hasFieldCount(r, width) }
 	onlyGood := slices.ContainsFunc(below, good)
 	columns := make([][]string, width)
+
 	for _, r := range below {
 		if onlyGood && !good(r) {
 			continue
@@ -103,6 +114,7 @@ func isHeaderOfYears(names []string, columns [][]string) bool {
 		n, err := strconv.Atoi(strings.TrimSpace(value))
 		return err == nil && len(strings.TrimSpace(value)) == 4 && 1800 <= n && n <= 2200
 	}
+
 	if last := len(names) - 1; last > 0 && names[last] == "" && len(columns[last]) == 0 { // each line ends in a delimiter
 		names = names[:last]
 	}
@@ -110,6 +122,7 @@ func isHeaderOfYears(names []string, columns [][]string) bool {
 	if first < 1 || first == len(names)-1 {
 		return false
 	}
+
 	order := strings.Compare(names[first], names[first+1])
 	for i := first; i < len(names); i++ {
 		if !isYear(names[i]) || i > first && (order == 0 || strings.Compare(names[i-1], names[i]) != order) {
@@ -119,12 +132,13 @@ func isHeaderOfYears(names []string, columns [][]string) bool {
 			return false
 		}
 	}
+
 	_, isNumber := parseNumberLiteral([]byte(names[0]))
 	return !isNumber
 }
 
-// isPandasDefaultHeader reports whether the names are the default header that pandas writes: an empty name above the row
-// numbers, followed by 0, 1 and so on.
+// isPandasDefaultHeader reports whether the names are the default header that pandas writes: an empty name above the
+// row numbers, followed by 0, 1 and so on.
 func isPandasDefaultHeader(names []string, columns [][]string) bool {
 	for i, name := range names[min(1, len(names)):] {
 		if name != strconv.Itoa(i) {
@@ -153,6 +167,7 @@ func (l *sampleLayout) classifyValue(text string) valueClass {
 	normalized, _ := l.normalizeNumber(nil, value)
 	_, isNumber := parseNumberLiteral(normalized)
 	_, isBoolean := parseBoolean(value, false)
+
 	switch {
 	case isNumber || isInfOrNaN(value):
 		return classNumber
@@ -169,12 +184,13 @@ func (l *sampleLayout) classifyValue(text string) valueClass {
 // csvDateFormats and csvTimestampFormats are the time formats that detection tries for CSV values.
 var csvDateFormats, csvTimestampFormats = defaultTimeFormats("DATE"), defaultTimeFormats("TIMESTAMP")
 
-// inferenceRules returns the rules for guessing the column types.
+// inferenceRules returns the rules for guessing the column types. A user-specified format replaces the default ones.
 func (l *sampleLayout) inferenceRules() *inferenceRules {
 	if l.cachedRules != nil {
 		return l.cachedRules
 	}
 	l.cachedRules = &inferenceRules{dialect: l.Dialect}
+
 	add := func(typ, specified string, formats []timeFormat) {
 		if specified != "" {
 			l.cachedRules.userSpecifiedFormats |= firstTimeFormatBit << len(l.cachedRules.timeFormats)
@@ -182,6 +198,7 @@ func (l *sampleLayout) inferenceRules() *inferenceRules {
 		}
 		l.cachedRules.timeFormats = append(l.cachedRules.timeFormats, formats...)
 	}
+
 	timestamp := "TIMESTAMP"
 	if strings.Contains(strings.ToLower(l.TimestampFormat), "%z") {
 		timestamp = TimestampTZ
@@ -198,16 +215,25 @@ func (det *CSVDetection) StartsWithHeader(s Sample) bool {
 	text := det.SampleRecords(s).Text
 	l := det.headerSampleLayout
 	names, _ := det.SplitFields(text[:max(det.FirstRecordEnd(text, true), 0)])
+
+	// Collect the non-text columns of the header sample once. The empty record takes the place of a header, so that all
+	// real records count as values.
 	if det.nonTextValuesByColumn == nil {
 		det.nonTextValuesByColumn = map[int][]string{}
-		for i, values := range l.valuesBelowFirstRecord(slices.Concat([]sampledRecord{{}}, l.tableRecords()), det.headerlessColumnCount) {
+		records := slices.Concat([]sampledRecord{{}}, l.tableRecords())
+		for i, values := range l.valuesBelowFirstRecord(records, det.headerlessColumnCount) {
 			if l.majorityValueClass(values) != classText {
 				det.nonTextValuesByColumn[i] = values
 			}
 		}
 	}
+
 	for i, values := range det.nonTextValuesByColumn {
-		if len(names) != det.headerlessColumnCount || l.isNull([]byte(names[i])) || l.classifyValue(names[i]) != classText || slices.Contains(values, names[i]) {
+		if len(names) != det.headerlessColumnCount {
+			return false
+		}
+		isWord := !l.isNull([]byte(names[i])) && l.classifyValue(names[i]) == classText
+		if !isWord || slices.Contains(values, names[i]) {
 			return false
 		}
 	}

@@ -6,11 +6,22 @@ import (
 	"strings"
 )
 
+// This file finds the table within a CSV sample, for one candidate dialect. Exported files often have a preamble, which
+// consists of titles or comments above the table:
+//
+//	Sales report        preamble
+//	# exported in May   preamble
+//	region,total        header, at firstTableRecordIndex
+//	north,17            record
+//
+// A line that is mistaken for preamble is lost silently, so lines are skipped only if a convincing header follows them.
+
 const (
 	// minSampleRecords is the minimum number of records to read from a sample, even if that exceeds the limit on
 	// bytes.
 	minSampleRecords = 20
-	// maxPreambleLinesOverRows is the maximum number of lines by which a preamble may be longer than the table below it.
+	// maxPreambleLinesOverRows is the maximum number of lines by which a preamble may be longer than the table below
+	// it.
 	maxPreambleLinesOverRows = 8
 	// maxPreambleLines is the maximum number of lines in a preamble, not counting comments.
 	maxPreambleLines = 100
@@ -39,9 +50,12 @@ type sampleLayout struct {
 	cachedRules           *inferenceRules
 }
 
+// newSampleLayout analyzes roughly the first window bytes of a sample.
 func newSampleLayout(specified *UserCSVOptions, sample Sample, window int) *sampleLayout {
 	l := &sampleLayout{UserCSVOptions: specified, columnCount: 1}
 	l.scanRecords(sample, window)
+
+	// Find the table while ignoring the lines that may be comments.
 	withoutHash := l.records
 	if slices.ContainsFunc(withoutHash, startsWithHash) {
 		withoutHash = slices.DeleteFunc(slices.Clone(withoutHash), startsWithHash)
@@ -50,6 +64,7 @@ func newSampleLayout(specified *UserCSVOptions, sample Sample, window int) *samp
 		l.columnCount = l.inferColumnCount(l.records)
 		return l
 	}
+
 	if !l.HasSkip && (!l.HasHeader || l.Header) {
 		withoutHash = withoutHash[l.countPreambleLines(withoutHash):]
 	}
@@ -57,10 +72,15 @@ func newSampleLayout(specified *UserCSVOptions, sample Sample, window int) *samp
 	if !l.HasSkip {
 		l.firstTableRecordIndex = slices.IndexFunc(l.records, func(r sampledRecord) bool { return r.endOffset == withoutHash[0].endOffset })
 	}
-	// A line that begins with # and has the table's width is a header or a record, not a comment, unless an
-	// evident header follows it.
+
+	// A line that begins with # and has the table's width is a header or a record, not a comment, unless a
+	// certain header follows it.
 	hasHashRecordAbove := func() bool {
-		return l.firstTableRecordIndex > 0 && l.records[l.firstTableRecordIndex-1].startsWithHash && l.hasFieldCount(l.records[l.firstTableRecordIndex-1], l.columnCount)
+		if l.firstTableRecordIndex <= 0 {
+			return false
+		}
+		above := l.records[l.firstTableRecordIndex-1]
+		return above.startsWithHash && l.hasFieldCount(above, l.columnCount)
 	}
 	if hasHashRecordAbove() && !l.hasCertainHeader(withoutHash) {
 		for hasHashRecordAbove() {
@@ -81,6 +101,7 @@ func (l *sampleLayout) scanRecords(sample Sample, window int) {
 	d.Lenient = false
 	start, _ := d.ScanHeader(sample.Text, true)
 	l.text = sample.Text[start:]
+
 	var r sampledRecord
 	count := func(raw []byte, quoted bool) {
 		r.fieldCount++
@@ -91,12 +112,14 @@ func (l *sampleLayout) scanRecords(sample Sample, window int) {
 			r.quotedFieldCount++
 		}
 	}
+
 	for at := 0; at < len(l.text) && (at < window || len(l.records) < minSampleRecords); at = r.endOffset {
 		r = sampledRecord{}
 		size, quoteErr := d.scanCSVRecord(l.text[at:], sample.IsWholeFile, count)
 		if size < 0 {
 			return
 		}
+
 		r.text = l.text[at : at+size]
 		r.endOffset = at + size
 		r.hasBadQuoting = quoteErr != nil
@@ -116,9 +139,9 @@ func (l *sampleLayout) hasFieldCount(r sampledRecord, width int) bool {
 	return r.trimmedFieldCount <= width && width <= r.fieldCount
 }
 
-// countPreambleLines returns the number of lines above a header. Each of these lines must have fewer fields than the header.
-// They also must not look like a table: no two of them may have the same number of fields, unless that number is
-// 1.
+// countPreambleLines returns the number of lines above a header. Each of these lines must have fewer fields than the
+// header. They also must not look like a table: no two of them may have the same number of fields, unless that number
+// is 1.
 func (l *sampleLayout) countPreambleLines(records []sampledRecord) int {
 	seen := map[int]bool{}
 	widest := 0
@@ -135,36 +158,43 @@ func (l *sampleLayout) countPreambleLines(records []sampledRecord) int {
 	return 0
 }
 
-// startsWithHeaderAndRows reports whether the records are a header followed by its rows. The length and width arguments
-// describe the preamble above the records. If the values don't prove the header, as when all of them are text,
-// stricter rules apply: no row may be bad, and there must be at least as many rows as preamble lines.
+// startsWithHeaderAndRows reports whether the records are a header followed by its rows. preambleLines and
+// preambleWidth describe the preamble above the records. If the values don't prove the header, as when all of them are
+// text, stricter rules apply: no row may be bad, and there must be at least as many rows as preamble lines.
 func (l *sampleLayout) startsWithHeaderAndRows(records []sampledRecord, preambleLines, preambleWidth int) bool {
 	rows := 0
 	for _, r := range records[1:] {
-		if l.hasFieldCount(r, records[0].fieldCount) || l.NullPadding && r.fieldCount > preambleWidth && r.fieldCount < records[0].fieldCount {
+		needsPadding := l.NullPadding && r.fieldCount > preambleWidth && r.fieldCount < records[0].fieldCount
+		if l.hasFieldCount(r, records[0].fieldCount) || needsPadding {
 			rows++
 		}
 	}
+
+	// At least half of the records must fit the header, and the preamble must not be much longer than the table.
 	if rows == 0 || 2*rows < len(records)-1 || preambleLines > rows+maxPreambleLinesOverRows || records[0].hasBadQuoting {
 		return false
 	}
+
+	// A number is not a plausible column name, unless it is a year.
 	names, _ := l.SplitFields(records[0].text)
 	if slices.ContainsFunc(names, func(name string) bool { return l.classifyValue(name) == classNumber }) &&
 		!isHeaderOfYears(names, l.valuesBelowFirstRecord(records, len(names))) {
 		return false
 	}
+
 	header, isCertain := l.compareFirstRecordToRest(records)
-	return isCertain || header && !looksLikeProse(names) && preambleWidth == 1 && rows == len(records)-1 && rows >= preambleLines
+	meetsStricterRules := preambleWidth == 1 && rows == len(records)-1 && rows >= preambleLines
+	return isCertain || header && !looksLikeProse(names) && meetsStricterRules
 }
 
-// looksLikeProse reports whether the fields look like ordinary prose, because a space follows a delimiter, as in "Smith,
-// John".
+// looksLikeProse reports whether the fields look like ordinary prose, because a space follows a delimiter, as in
+// "Smith, John".
 func looksLikeProse(fields []string) bool {
 	return slices.ContainsFunc(fields, func(field string) bool { return strings.HasPrefix(field, " ") })
 }
 
-// inferColumnCount returns the number of columns: the header's number of fields, or else the most common number among the
-// records.
+// inferColumnCount returns the number of columns: the header's number of fields, or else the most common number among
+// the records.
 func (l *sampleLayout) inferColumnCount(records []sampledRecord) int {
 	if len(records) == 0 {
 		return 1
@@ -203,7 +233,9 @@ func (l *sampleLayout) tableRecords() []sampledRecord {
 func (l *sampleLayout) countBadOrSkipped() (n int) {
 	for i, r := range l.records {
 		skipped := i < l.firstTableRecordIndex
-		if (skipped || r.hasBadQuoting || !l.hasFieldCount(r, l.columnCount)) && !(r.startsWithHash && (skipped || l.hasCommentLines)) {
+		isLost := skipped || r.hasBadQuoting || !l.hasFieldCount(r, l.columnCount)
+		isComment := r.startsWithHash && (skipped || l.hasCommentLines)
+		if isLost && !isComment {
 			n++
 		}
 	}

@@ -15,13 +15,13 @@ import (
 //   - Codes are text: 01220, +4930, 12e3 (looksLikeIdentifier).
 //   - Numbers that a DOUBLE would change are text (losesDigitsAsDouble).
 //   - nan, inf and 1e5 are numbers only if the column has other numbers (isWordLikeNumber).
-//   - Versions are text: 1.10 in a column with 1.1 (decimals).
+//   - Versions are text: 1.10 in a column with 1.1 (versionNumberDetector).
 //
 // Detection applies these rules to the sample. If a column's type was guessed, the decoder applies them to each
 // later value too. JSON's syntax already says which values are numbers, so only losesDigitsAsDouble applies to JSON.
 
-// looksLikeIdentifier reports whether a numeral looks like a code rather than a number. A code has leading zeros or a plus
-// sign, like a postal code or a phone number. An exponent that no program would write, as in 12e3, also indicates
+// looksLikeIdentifier reports whether a number looks like a code rather than a number. A code has leading zeros or a
+// plus sign, like a postal code or a phone number. An exponent that no program would write, as in 12e3, also indicates
 // a code.
 func (n numberLiteral) looksLikeIdentifier(f Format) bool {
 	return n.hasPlusSign || len(n.integerDigits) > 1 && n.integerDigits[0] == '0' || n.hasNonstandardExponent() && f != JSON
@@ -53,8 +53,8 @@ const (
 	minDigitsLosingCents = 14
 )
 
-// losesDigitsAsDouble reports whether converting the numeral to a DOUBLE has lost some of its digits. The value argument is
-// the result of that conversion. Nothing is lost if the numeral is one of the ways in which programs print that
+// losesDigitsAsDouble reports whether converting the number to a DOUBLE has lost some of its digits. The value argument
+// is the result of that conversion. Nothing is lost if the number is one of the ways in which programs print that
 // DOUBLE: its exact digits, or its shortest form padded with zeros.
 func (n numberLiteral) losesDigitsAsDouble(value float64) bool {
 	limit := doublePrintedDigits
@@ -64,6 +64,8 @@ func (n numberLiteral) losesDigitsAsDouble(value float64) bool {
 	if value != 0 && len(n.integerDigits)+len(n.fractionDigits) <= limit {
 		return false
 	}
+
+	// Leading zeros are not significant. A number that is short without them loses digits only if it underflows to 0.
 	whole := bytes.TrimLeft(n.integerDigits, "0")
 	fraction := n.fractionDigits
 	if len(whole) == 0 {
@@ -72,9 +74,12 @@ func (n numberLiteral) losesDigitsAsDouble(value float64) bool {
 	if written := len(whole) + len(fraction); written <= limit {
 		return value == 0 && written > 0
 	}
+
 	if n.matchesExactDigits(value) {
 		return false
 	}
+
+	// Compare the digits with those of the DOUBLE, printed both in its shortest form and at the written length.
 	digits := string(whole) + string(fraction)
 	printed := func(places int) string {
 		mantissa, _, _ := strings.Cut(strconv.FormatFloat(max(value, -value), 'e', places, 64), "e")
@@ -84,7 +89,7 @@ func (n numberLiteral) losesDigitsAsDouble(value float64) bool {
 	return value == 0 || len(significant) > limit && significant != printed(-1) && significant != printed(len(digits)-1)
 }
 
-// matchesExactDigits is a fast test for whether a numeral has the exact digits of a DOUBLE, as numpy writes them. It may
+// matchesExactDigits is a fast test for whether a number has the exact digits of a DOUBLE, as numpy writes them. It may
 // return false negatives. The full test prints the DOUBLE, which takes ten times as long as parsing it.
 func (n numberLiteral) matchesExactDigits(value float64) bool {
 	const exactPowers = 22 // 10^22 is the highest power of ten that a DOUBLE holds exactly
@@ -93,6 +98,8 @@ func (n numberLiteral) matchesExactDigits(value float64) bool {
 	if !exact || places < 0 || places > exactPowers || digits.HighBits() != 0 || digits.LowBits() > 1e19 {
 		return false
 	}
+
+	// The digits are exact if value*10^places is within 0.5 of them. FMA recovers the rounding error of the product.
 	value = math.Abs(value)
 	power := math.Pow10(places)
 	product := float64(value * power)
@@ -103,11 +110,11 @@ func (n numberLiteral) matchesExactDigits(value float64) bool {
 // maxDistinctVersions is the maximum number of distinct values in a column of version numbers.
 const maxDistinctVersions = 1000
 
-// versionNumberDetector collects a column's numbers that have a decimal point. They show whether the column holds version
-// numbers or amounts.
+// versionNumberDetector collects a column's numbers that have a decimal point. They show whether the column holds
+// version numbers or amounts.
 type versionNumberDetector struct {
 	distinctTexts      []string        // the distinct numbers, as they are written
-	seenValues         map[uint64]bool // the entries of texts, keyed by their digits and decimal places
+	seenValues         map[uint64]bool // the entries of distinctTexts, keyed by their digits and decimal places
 	hasNonVersionValue bool            // some value can't be a version, such as -1.5, 2.05, 2.00 or 1.5e3
 	valueCount         int
 }
@@ -117,9 +124,12 @@ func (d *versionNumberDetector) hasEnoughValues() bool {
 	return len(d.distinctTexts) > maxDistinctVersions || d.hasNonVersionValue && d.valueCount > maxDistinctVersions
 }
 
-// addDecimal adds a number that is not an integer. The digits and places arguments are the results of parseShortDecimal, or 0.
+// addDecimal adds a number that is not an integer. The digits and places arguments are the results of
+// parseShortDecimal, or 0.
 func (d *versionNumberDetector) addDecimal(text []byte, digits uint64, places int) {
 	d.valueCount++
+	// A minor version has no sign and no leading zero. The key packs places, which is at most 18, into its low five
+	// bits.
 	if places == 0 || text[0] == '-' {
 		d.hasNonVersionValue = true
 	} else if key := digits<<5 | uint64(places); !d.seenValues[key] {
@@ -150,8 +160,8 @@ func (d *versionNumberDetector) findEqualValuedPair() []string {
 	return nil
 }
 
-// findMisorderedPair looks for two texts such as 1.9 and 1.10, which sort differently as numbers and as versions. It returns
-// the pair, or nil if there is none.
+// findMisorderedPair looks for two texts such as 1.9 and 1.10, which sort differently as numbers and as versions. It
+// returns the pair, or nil if there is none.
 func (d *versionNumberDetector) findMisorderedPair() []string {
 	for _, text := range d.distinctTexts {
 		whole, fraction, _ := strings.Cut(text, ".")
@@ -168,12 +178,12 @@ func (d *versionNumberDetector) findMisorderedPair() []string {
 	return nil
 }
 
-// maxPlausibleMinorVersion is the highest minor version number that is still plausible, as in 3.39. The digits after the point
-// usually go higher in prices and measurements.
+// maxPlausibleMinorVersion is the highest minor version number that is still plausible, as in 3.39. The digits after
+// the point usually go higher in prices and measurements.
 const maxPlausibleMinorVersion = 39
 
-// findVersionLikePair looks for a text such as 3.10 and a second text that suggests versions: the next version (3.11), or a
-// number with fewer decimal places (2.7). It returns both texts, or nil.
+// findVersionLikePair looks for a text such as 3.10 and a second text that suggests versions: the next version (3.11),
+// or a number with fewer decimal places (2.7). It returns both texts, or nil.
 func (d *versionNumberDetector) findVersionLikePair() []string {
 	minorOf := func(text string) string { return text[strings.IndexByte(text, '.')+1:] }
 	isHigh := func(text string) bool {
@@ -183,6 +193,7 @@ func (d *versionNumberDetector) findVersionLikePair() []string {
 	if slices.ContainsFunc(d.distinctTexts, isHigh) {
 		return nil
 	}
+
 	for _, text := range d.distinctTexts {
 		suggests := func(other string) bool { return other == text[:len(text)-1]+"1" || len(minorOf(other)) == 1 }
 		if !losesTrailingZero(text) {
@@ -195,13 +206,14 @@ func (d *versionNumberDetector) findVersionLikePair() []string {
 	return nil
 }
 
-// losesTrailingZero reports whether a decimal would lose its trailing zero when stored as a DOUBLE, as 1.10 becomes 1.1.
+// losesTrailingZero reports whether a decimal would lose its trailing zero when stored as a DOUBLE, as 1.10 becomes
+// 1.1.
 func losesTrailingZero(text string) bool {
 	return strings.HasSuffix(text, "0") && !strings.HasSuffix(text, ".0")
 }
 
-// ambiguityFromColumnName returns an ambiguity of the type DOUBLE if two things hold: the column's name suggests version
-// numbers, and the conversion would change the spelling of one of its values.
+// ambiguityFromColumnName returns an ambiguity of the type DOUBLE if two things hold: the column's name suggests
+// version numbers, and the conversion would change the spelling of one of its values.
 func (d *versionNumberDetector) ambiguityFromColumnName(column string) TypeAmbiguity {
 	name := strings.ToLower(column)
 	isNamed := name == "ver" || name == "release" || strings.HasSuffix(name, "version") && !strings.HasSuffix(name, "conversion")
@@ -211,19 +223,20 @@ func (d *versionNumberDetector) ambiguityFromColumnName(column string) TypeAmbig
 	return TypeAmbiguity{}
 }
 
-// versionSpellings detects values outside the sample that are different spellings of a number in Column.SampledVersionNumbers, such as
-// 1.10 for 1.1.
+// versionSpellings detects values outside the sample that are different spellings of a number in
+// Column.SampledVersionNumbers, such as 1.10 for 1.1.
 type versionSpellings struct {
 	// spellingByTrimmedText maps a number's text without trailing zeros to the number's spelling in the sample.
 	spellingByTrimmedText map[string]string
-	// suffixFilter is a quick filter, indexed by a value's last two bytes (see tail). An entry is true if a different
-	// spelling of a sampled number can end that way. Most values fail this test, so they need no map lookup.
+	// suffixFilter is a quick filter, indexed by a value's last two bytes (see packLastTwoChars). An entry is true if a
+	// different spelling of a sampled number can end that way. Most values fail this test, so they need no map lookup.
 	suffixFilter [256]bool
 }
 
 // packLastTwoChars packs the last two characters of a number's text into one byte.
 func packLastTwoChars(text string) byte { return text[len(text)-2]<<4 | text[len(text)-1]&15 }
 
+// newVersionSpellings indexes a list in the format of Column.SampledVersionNumbers.
 func newVersionSpellings(list string) *versionSpellings {
 	v := &versionSpellings{spellingByTrimmedText: map[string]string{}}
 	for text := range strings.FieldsSeq(list) {

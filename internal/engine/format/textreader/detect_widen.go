@@ -35,11 +35,14 @@ func WidenTypes(a, b string) string {
 	case a == "VARCHAR" || b == "VARCHAR":
 		return "VARCHAR"
 	}
+
 	for _, t := range wideningOrder {
 		if mayWiden(a, t) && mayWiden(b, t) {
 			return t
 		}
 	}
+
+	// Nested types can be widened child by child, if they have the same structure.
 	x := ParseNestedType(a)
 	y := ParseNestedType(b)
 	if x.Kind == "" || x.Kind != y.Kind || x.FixedListSize != y.FixedListSize || !slices.Equal(x.FieldNamePrefixes, y.FieldNamePrefixes) {
@@ -63,11 +66,13 @@ func UnifyTypes(earlier, later string) string {
 	case later:
 		return earlier
 	}
+
 	a := ParseNestedType(earlier)
 	b := ParseNestedType(later)
 	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
 		return cmp.Or(WidenTypes(earlier, later), later)
 	}
+
 	for i, prefix := range b.FieldNamePrefixes {
 		if at := slices.Index(a.FieldNamePrefixes, prefix); at >= 0 {
 			a.ChildTypes[at] = UnifyTypes(a.ChildTypes[at], b.ChildTypes[i])

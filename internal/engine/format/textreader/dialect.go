@@ -1,9 +1,14 @@
-// Package textreader turns CSV, JSON and lines into Arrow record batches and bad records. It
-// decides where a record begins, which dialect a text has, and which values fit a type. It
-// opens no files, and the caller decides how to handle a bad record.
+// Package textreader turns CSV, JSON and lines into Arrow record batches and bad records. It decides where a record
+// begins, which dialect a text has, and which values fit a type. It opens no files, and the caller decides how to
+// handle a bad record.
 //
-// A [Scanner] cuts a text into blocks of whole records, and a [Decoder] converts blocks into
-// batches. Blocks are independent, so several decoders can work on one text.
+// During planning, [DetectCSV] and [DetectJSON] infer a [Dialect] and the columns from samples of the input. During
+// execution, [Dialect.FindRecordStart] aligns a byte range with the records of a file, a [Scanner] cuts the range into
+// blocks of whole records, and a [Decoder] converts blocks into batches. Blocks are independent, so several decoders
+// can work on one text.
+//
+// Methods with a parameter named last work on a text that may be incomplete. If last is true, no more text follows,
+// so the end of the text also ends its final record.
 package textreader
 
 import (
@@ -33,7 +38,7 @@ type Dialect struct {
 	// MaxRecordBytes is the maximum length of a record, in bytes. It must be positive.
 	MaxRecordBytes int64 `json:"MaxRecord"`
 
-	// Delimiter separates CSV fields: one or several bytes, or Whitespace.
+	// Delimiter separates CSV fields: one or several bytes, or WhitespaceDelimiter.
 	Delimiter string
 	// Quote encloses CSV fields; 0 for none. Inside quotes, two quotes stand for one.
 	Quote byte
@@ -57,16 +62,17 @@ type Dialect struct {
 	NullPadding bool
 	// NullValues are the CSV values that mean NULL. An empty field always means NULL.
 	NullValues []string `json:"Nulls"`
-	// DecimalMark and Thousands are the separators in CSV numbers. A DecimalMark of 0 means a point, and a
-	// Thousands of 0 means no separator.
+	// DecimalMark and ThousandsSeparator are the separators in CSV numbers. If they are 0, numbers have a decimal point
+	// and no thousands separator.
 	DecimalMark        byte
 	ThousandsSeparator byte `json:"Thousands"`
 
 	// MultilineJSON means that JSON values may span lines, or be the elements of an array.
-	// Such a text can't be cut into parts.
+	// Such a text can't be split between batches.
 	MultilineJSON bool `json:"Documents"`
 
-	// RecordStartPattern matches the first line of each record in the format Lines. If it is nil, each line is a record.
+	// RecordStartPattern matches the first line of each record in the format Lines. If it is nil, each line is a
+	// record.
 	RecordStartPattern *regexp.Regexp `json:"RecordStart"`
 }
 
@@ -82,7 +88,7 @@ func (d *Dialect) Newline() byte {
 // more text is needed. The `last` argument says that no more text follows. Empty lines and
 // comments count as records here.
 //
-// End defines where records begin. Everything else in this package agrees with it.
+// FirstRecordEnd defines where records begin. Everything else in this package agrees with it.
 func (d *Dialect) FirstRecordEnd(text []byte, last bool) int {
 	switch {
 	case len(text) == 0:
@@ -92,6 +98,7 @@ func (d *Dialect) FirstRecordEnd(text []byte, last bool) int {
 	case d.Format == Lines && d.RecordStartPattern != nil:
 		return d.multilineRecordEnd(text, last)
 	}
+
 	end := d.lineEnd(text, 0, last)
 	if end > 0 && d.hasQuote(text[:end]) {
 		end, _ = d.scanCSVRecord(text, last, nil)
@@ -132,7 +139,8 @@ func (d *Dialect) isOneRecordPerLine(text []byte) bool {
 	return !d.hasQuote(text) && (d.Format != JSON || !d.MultilineJSON) && (d.Format != Lines || d.RecordStartPattern == nil)
 }
 
-// CompleteRecords finds the complete records at the start of text. It returns their total size in bytes, and their number.
+// CompleteRecords finds the complete records at the start of text. It returns their total size in bytes, and their
+// number.
 func (d *Dialect) CompleteRecords(text []byte, last bool) (size, records int) {
 	size, records, index := d.completeRecordsAndIndex(text, last)
 	if index != nil {
@@ -141,7 +149,8 @@ func (d *Dialect) CompleteRecords(text []byte, last bool) (size, records int) {
 	return size, records
 }
 
-// completeRecordsAndIndex is like Whole, but also returns the text's masks if it had to compute them.
+// completeRecordsAndIndex is like CompleteRecords, but also returns the text's structural index if it had to build one
+// that covers all the records.
 func (d *Dialect) completeRecordsAndIndex(text []byte, last bool) (size, records int, index *csvStructuralIndex) {
 	if d.isOneRecordPerLine(text) {
 		size = bytes.LastIndexByte(text, d.Newline()) + 1
@@ -149,6 +158,8 @@ func (d *Dialect) completeRecordsAndIndex(text []byte, last bool) (size, records
 	} else if d.Format == CSV {
 		size, records, index = d.completeRecordsByIndex(text)
 	}
+
+	// Find the remaining records one at a time.
 	for {
 		end := d.FirstRecordEnd(text[size:], last)
 		if end < 0 {
@@ -161,13 +172,14 @@ func (d *Dialect) completeRecordsAndIndex(text []byte, last bool) (size, records
 }
 
 // ScanHeader returns the length of the text before a file's first record. That text is any byte order mark, and in CSV
-// also the preamble and the header. The length is -1 if more text is needed. Head also returns the header line.
+// also the preamble and the header. The length is -1 if more text is needed. ScanHeader also returns the header line.
 func (d *Dialect) ScanHeader(text []byte, last bool) (size int, header []byte) {
 	if bytes.HasPrefix(text, []byte(BOM)) {
 		size = len(BOM)
 	} else if !last && len(text) < len(BOM) && bytes.HasPrefix([]byte(BOM), text) {
 		return -1, nil
 	}
+
 	if d.Format != CSV {
 		return size, nil
 	}
@@ -177,6 +189,8 @@ func (d *Dialect) ScanHeader(text []byte, last bool) (size int, header []byte) {
 			return -1, nil
 		}
 	}
+
+	// The header is the first record that is neither a comment nor empty.
 	for d.Header && (size < len(text) || !last) {
 		end := d.FirstRecordEnd(text[size:], last)
 		if end < 0 {

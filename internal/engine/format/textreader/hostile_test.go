@@ -43,7 +43,7 @@ func TestCSV_HostileInputTakesLinearTime(t *testing.T) {
 	}
 }
 
-// A large block is read in pieces. That keeps the offsets in a batch within 32 bits.
+// A large block is read in chunks. That keeps the offsets in a batch within 32 bits.
 func TestDecoder_ReadsLargeBlocksInChunks(t *testing.T) {
 	short, long := strings.Repeat("x", 999)+"\n", strings.Repeat("x", maxChunkBytes+5)
 	lines := DecoderOptions{Dialect: Dialect{MaxRecordBytes: 1 << 30}, Columns: []Column{{Type: "VARCHAR", Source: SourceRecord}}}
@@ -64,8 +64,8 @@ func TestDecoder_ReadsLargeBlocksInChunks(t *testing.T) {
 	}
 }
 
-// The memory for one record's misfits must be limited, because each misfit in a STRUCT holds its own copy of the
-// whole type.
+// The memory for one record's type mismatches must be limited, because each mismatch in a STRUCT holds its own copy of
+// the whole type.
 func TestJSON_LimitsTypeMismatchMemory(t *testing.T) {
 	var fields, values []string
 	for i := range 2000 {

@@ -6,14 +6,21 @@ import (
 	"math"
 )
 
+// This file decodes JSON records. There is no intermediate tree: the parser appends each value directly to its column's
+// builder, and truncateBatch rolls the builders back if the record turns out to be bad.
+//
+// Each line is first matched against a jsonLineTemplate, which is learned from an earlier line. If it doesn't match,
+// the full parser reads it. A syntax error stops the record at once and sets jsonState.err, whereas type mismatches are
+// collected so that all of them can be reported together.
+
 var (
 	errNotObject      = errors.New("it is not a JSON object")
 	errRecordTooLarge = errors.New("it is too large for its columns' types: read it with the type JSON")
 )
 
 const (
-	// maxNullPaddingPerRecord limits how many NULLs one record may need for its missing fields. Without a limit, a list of
-	// empty objects read as a wide STRUCT would take thousands of times as much memory as its text.
+	// maxNullPaddingPerRecord limits how many NULLs one record may need for its missing fields. Without a limit, a list
+	// of empty objects read as a wide STRUCT would take thousands of times as much memory as its text.
 	maxNullPaddingPerRecord = 8 << 20
 	// maxJSONRecordBytes keeps the text of a batch within Arrow's 32-bit offsets.
 	maxJSONRecordBytes = math.MaxInt32 - targetBatchBytes
@@ -22,23 +29,23 @@ const (
 // jsonState converts JSON records for a Decoder.
 type jsonState struct {
 	jsonParser
-	rootObject          *jsonKeyRouter // the columns whose Source is Field; nil if records are read as whole values
-	wholeRecordNodes    []*jsonNode    // the columns whose Source is Record
+	rootObject          *jsonKeyRouter // the columns whose Source is SourceField; nil if records are read as whole values
+	wholeRecordNodes    []*jsonNode    // the columns whose Source is SourceRecord
 	estimatedBatchBytes int            // the approximate size of the batch, in bytes
 	lineTemplate        jsonLineTemplate
 
 	ignoredFields        []IgnoredField // the unknown fields so far
-	reportedIgnoredCount int            // how many entries of ignored were reported with earlier batches
+	reportedIgnoredCount int            // how many entries of ignoredFields were reported with earlier batches
 
 	// The following fields describe the current record.
 	mismatches       TypeMismatches
 	mismatchBytes    int
-	lastMismatchNode *jsonNode // the node of the last misfit
+	lastMismatchNode *jsonNode // the node of the last mismatch
 	lastWiderType    string
 	paddedNullCount  int
 	scratch          []byte
-	// hasUntypedUnknownField is true if an unknown field has not yet had a value that shows its type. The decoder then doesn't
-	// learn a jsonLineTemplate, because that fast path would skip the field's later values.
+	// hasUntypedUnknownField is true if an unknown field has not yet had a value that shows its type. The decoder then
+	// doesn't learn a jsonLineTemplate, because that fast path would skip the field's later values.
 	hasUntypedUnknownField bool
 }
 
@@ -53,6 +60,8 @@ func (s *jsonState) buildNodes(d *Decoder) {
 			s.wholeRecordNodes = append(s.wholeRecordNodes, newJSONNode(b, b, ""))
 		}
 	}
+
+	// Records must be objects if a column reads a field, or if no column or option allows other values.
 	if fields != nil || s.wholeRecordNodes == nil && !d.options.AllowNonObjects {
 		s.rootObject = newJSONKeyRouter(fields, d.options.FieldNames, d.options.RejectUnknownFields && !d.options.AllowNonObjects)
 		s.rootObject.warnsOnUnknownKeys = s.rootObject.rejectsUnknownKeys && d.options.WarnUnknownFields
@@ -66,13 +75,17 @@ func (d *Decoder) addJSON(block Block) (used int) {
 	if s.rootObject == nil && s.wholeRecordNodes == nil {
 		s.buildNodes(d)
 	}
+	// An empty batch means that TakeBatch was called since the last block.
 	if d.remainingRecordCapacity() == d.maxBatchRecords {
 		s.estimatedBatchBytes = 0
 		s.lineTemplate.resetForNewBatch()
 	}
+
 	for used < len(text) && d.remainingRecordCapacity() > 0 && s.estimatedBatchBytes < targetBatchBytes {
 		rows := len(d.batch.rowOffsets)
 		s.beginRecord(used)
+
+		// Try the template, and fall back to the full parser. Each attempt returns the end of the record.
 		used = failedOffset
 		if len(s.lineTemplate.segments) > 0 && s.lineTemplate.hasGoodMatchRate() {
 			used = d.tryAddTemplateLine(block)
@@ -82,6 +95,8 @@ func (d *Decoder) addJSON(block Block) (used int) {
 		} else if used == failedOffset {
 			used = d.addJSONLine(block)
 		}
+
+		// Keep the record, or roll it back and report it.
 		s.estimatedBatchBytes += used - s.recordStart + 8*s.paddedNullCount + s.mismatchBytes
 		if used-s.recordStart > maxJSONRecordBytes {
 			s.err = errRecordTooLarge
@@ -99,8 +114,8 @@ func (d *Decoder) addJSON(block Block) (used int) {
 	return used
 }
 
-// shouldLearnTemplate reports whether the decoder should build a jsonLineTemplate, the template for its fast path, from the
-// current record.
+// shouldLearnTemplate reports whether the decoder should build a jsonLineTemplate, the template for its fast path, from
+// the current record.
 func (s *jsonState) shouldLearnTemplate() bool {
 	onlyFields := s.rootObject != nil && s.wholeRecordNodes == nil
 	return len(s.lineTemplate.segments) == 0 && s.lineTemplate.hasGoodMatchRate() && onlyFields && !s.hasUntypedUnknownField
@@ -135,6 +150,7 @@ func (d *Decoder) addJSONLine(block Block) (end int) {
 		end = len(block.Text)
 	}
 	s.text = block.Text[:s.recordStart+len(TrimLineEnd(block.Text[s.recordStart:end]))]
+
 	for at, rowStart := skipSpace(s.text, s.recordStart), s.recordStart; at < len(s.text); rowStart = at {
 		at = d.addJSONRow(at, block.FileOffset(rowStart))
 		if at == failedOffset {
@@ -149,6 +165,7 @@ func (d *Decoder) addJSONLine(block Block) (end int) {
 func (d *Decoder) addMultilineJSONValue(block Block) (end int) {
 	s := &d.json
 	s.text = block.Text
+
 	s.recordStart = skipSpace(block.Text, s.recordStart)
 	if s.recordStart == len(s.text) {
 		return s.recordStart
@@ -157,6 +174,7 @@ func (d *Decoder) addMultilineJSONValue(block Block) (end int) {
 	if !isJSONPunctuation[s.text[s.recordStart]] {
 		s.text = s.text[:s.recordStart+jsonValueEnd(s.text[s.recordStart:], true)]
 	}
+
 	end = d.addJSONRow(s.recordStart, block.FileOffset(s.recordStart))
 	if end == failedOffset {
 		end = s.recordStart + jsonValueEnd(s.text[s.recordStart:], true)
@@ -169,6 +187,8 @@ func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
 	s := &d.json
 	row := len(d.batch.rowOffsets)
 	d.batch.rowOffsets = append(d.batch.rowOffsets, offset)
+
+	// Parse the value once for the field columns, and once more for each column that holds the whole record.
 	first := s.text[at]
 	switch {
 	case first == '{' && s.rootObject != nil:
@@ -181,10 +201,11 @@ func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
 			end = s.appendValue(n, at)
 		}
 	}
+
 	end = s.checkValueTerminated(at, end)
 	switch {
 	case end == failedOffset, first == '{', s.rootObject == nil:
-	case first == 'n':
+	case first == 'n': // a null record has NULL in every column
 		return s.padMissingFields(s.rootObject, row, end)
 	default:
 		return s.fail(errNotObject)

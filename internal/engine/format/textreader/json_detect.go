@@ -13,7 +13,7 @@ import (
 )
 
 // DetectJSON finds the columns of JSON files from their first bytes. The columns are the fields of
-// the objects. If there are no fields, the only column is "json", and its Source is Record.
+// the objects. If there are no fields, the only column is "json", and its Source is SourceRecord.
 //
 // Malformed records are ignored. If some lines hold objects, lines with other values are ignored too.
 // If all records are malformed, the error describes the first one.
@@ -27,6 +27,7 @@ func DetectJSON(isMultiline bool, samples ...[]byte) ([]Column, error) {
 			}
 			continue
 		}
+
 		// Use the text even after an error, because a sample may end in the middle of an array.
 		text, err := io.ReadAll(unwrapTopLevelArrays(bytes.NewReader(text), math.MaxInt64))
 		for len(text) > 0 {
@@ -36,6 +37,8 @@ func DetectJSON(isMultiline bool, samples ...[]byte) ([]Column, error) {
 		}
 		d.firstErr = cmp.Or(d.firstErr, err)
 	}
+
+	// Ignore the other lines if some hold objects, and the errors if some record is valid.
 	if !isMultiline && d.rootShape.kinds&jsonKindObject != 0 {
 		d.rootShape.kinds = jsonKindObject
 	}
@@ -57,6 +60,7 @@ type jsonDetector struct {
 // addRecord adds the values of a line or a document. If any of the values is malformed, it adds none.
 func (d *jsonDetector) addRecord(record []byte) {
 	d.jsonParser = jsonParser{text: record}
+	// Validate the whole record first, because additions to a shape can't be undone.
 	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
 		at = d.checkValueTerminated(at, d.skipValue(at))
 		if at == failedOffset {
@@ -64,6 +68,7 @@ func (d *jsonDetector) addRecord(record []byte) {
 			return
 		}
 	}
+
 	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
 		at = d.addValue(&d.rootShape, at)
 		d.hasValidRecord = true
@@ -83,6 +88,7 @@ func (d *jsonDetector) addValue(s *jsonShape, at int) (end int) {
 	case c == '"':
 		end, escaped := d.skipString(at)
 		text := d.text[at+1 : end-1]
+		// Skip the unescaping once the strings can be neither times nor UUIDs.
 		if escaped && !(s.stringGuess.canOnlyBeText() && s.hasNonUUIDString) {
 			d.scratch, _ = unescapeJSON(d.scratch[:0], text, false)
 			text = d.scratch
@@ -90,9 +96,10 @@ func (d *jsonDetector) addValue(s *jsonShape, at int) (end int) {
 		s.addString(text)
 		return end
 	}
+
 	end = d.skipValue(at)
 	switch d.text[at] {
-	case 'n':
+	case 'n': // null says nothing about the type
 	case 't', 'f':
 		s.kinds |= jsonKindBoolean
 	default:
@@ -117,9 +124,10 @@ func (d *jsonDetector) addObject(s *jsonShape, at int) int {
 			}
 			next = s.findOrAddField(unsafeString(d.scratch))
 		}
+
 		f := s.fields[next]
 		next++
-		if f.lastSeenInObject == s.objectCount {
+		if f.lastSeenInObject == s.objectCount { // a duplicate key
 			return d.skipValue(at)
 		}
 		f.lastSeenInObject = s.objectCount
@@ -141,6 +149,7 @@ func (s *jsonShape) inferColumns() []Column {
 			taken[name] = f
 		}
 	}
+
 	columns := make([]Column, len(s.fields))
 	suffixes := map[string]int{}
 	for i, f := range s.fields {
@@ -149,11 +158,13 @@ func (s *jsonShape) inferColumns() []Column {
 			base = fmt.Sprint("C", i)
 		}
 		name := base
+		// Increase the suffix until the name is free, or is reserved for this field.
 		for key := sqlname.FoldCase(base); cmp.Or(taken[sqlname.FoldCase(name)], f) != f; {
 			suffixes[key]++
 			name = fmt.Sprint(base, "_", suffixes[key])
 		}
-		taken[sqlname.FoldCase(name)], columns[i] = f, f.inferColumn(Column{Name: name, SourceKey: f.key})
+		taken[sqlname.FoldCase(name)] = f
+		columns[i] = f.inferColumn(Column{Name: name, SourceKey: f.key})
 	}
 	return columns
 }

@@ -11,12 +11,15 @@ func VisitJSONMembers(object []byte, visit func(key, value string)) error {
 	if p.peek(0) != '{' {
 		return errors.New("the record is not a JSON object")
 	}
+
 	var text []byte
 	end := p.visitMembers(0, func(raw []byte, at int) int {
 		end := p.skipValue(at)
 		if end == failedOffset {
 			return failedOffset
 		}
+
+		// The key and the value share one buffer.
 		key, keyFits := unescapeJSON(text[:0], raw, false)
 		both, valueFits := compactJSON(key, p.text[at:end])
 		text = both
@@ -26,6 +29,7 @@ func VisitJSONMembers(object []byte, visit func(key, value string)) error {
 		visit(string(key), string(both[len(key):]))
 		return end
 	})
+
 	if p.checkValueTerminated(0, end) == failedOffset {
 		return p.err
 	}
@@ -33,7 +37,7 @@ func VisitJSONMembers(object []byte, visit func(key, value string)) error {
 }
 
 // UnquoteJSON returns the text of a JSON string. It returns other JSON values unchanged. The value must come from
-// Members.
+// VisitJSONMembers.
 func UnquoteJSON(value string) string {
 	if value[0] != '"' {
 		return value
@@ -53,8 +57,8 @@ func IsJSONNumber(field string) bool {
 	return types != 0
 }
 
-// mixedColumnRules are the rules by which Union guesses types. They exclude BOOLEAN and TIME, which would change the
-// spelling of values such as yes and 1:30.
+// mixedColumnRules are the rules by which MixedTypeInferrer guesses types. They exclude BOOLEAN and TIME, which would
+// change the spelling of values such as yes and 1:30.
 var mixedColumnRules = inferenceRules{excludedTypes: typeBoolean | typeTime, dialect: Dialect{Format: CSV}}
 
 // MixedTypeInferrer finds the type of a column whose values come from CSV fields, from JSON values, or from both.
@@ -70,7 +74,7 @@ func (m *MixedTypeInferrer) AddCSVField(field string) {
 	m.addText(field)
 }
 
-// AddJSON adds a JSON value. The value must come from Members, and must not be null.
+// AddJSON adds a JSON value. The value must come from VisitJSONMembers, and must not be null.
 func (m *MixedTypeInferrer) AddJSON(value string) {
 	m.jsonValues.addRecord([]byte(value))
 	m.addText(value)
@@ -98,11 +102,11 @@ func (m *MixedTypeInferrer) Type() string {
 		return "JSON"
 	case isNested:
 		return c.Type
-	case m.overallGuess.hasNanoseconds, shape.stringGuess.hasNanoseconds:
+	case m.overallGuess.hasNanoseconds, shape.stringGuess.hasNanoseconds: // a timestamp would lose digits
 		return "VARCHAR"
 	case m.hasCSVFields:
 		c.Type, _ = m.overallGuess.bestType()
-	case c.Type == "JSON", c.Type == "UUID":
+	case c.Type == "JSON", c.Type == "UUID": // JSON here means scalars of several kinds
 		return "VARCHAR"
 	}
 	return c.Type

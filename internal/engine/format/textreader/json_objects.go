@@ -9,7 +9,20 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// UnknownFieldError is the error for a JSON field that matches no column, or no STRUCT field, when Closed is set.
+// This file routes the members of JSON objects to their columns. The objects of a file usually have the same keys in
+// the same order, so the router predicts each key instead of parsing it. For {"id":1, "name":"x"} it remembers a chain
+// of two key prefixes:
+//
+//	keyChainHead -> `{"id":` -> `, "name":`
+//
+// If the text matches the predicted prefix, the parser jumps straight to the value. Otherwise parseKeyPrefix parses the
+// key, and updates the chain.
+//
+// While an object is appended as row n, a field's builder has n rows until its key is seen, and n+1 rows afterwards.
+// This is how duplicate keys and missing fields are detected.
+
+// UnknownFieldError is the error for a JSON field that matches no column, or no STRUCT field, when RejectUnknownFields
+// is set.
 type UnknownFieldError struct {
 	Key string
 	// Column is the column whose STRUCT lacks the field. It is nil for a top-level field of the record.
@@ -35,12 +48,12 @@ type jsonKeyRouter struct {
 	warnsOnUnknownKeys  bool            // see DecoderOptions.WarnUnknownFields
 	reportedUnknownKeys map[string]bool // the unknown keys that were already reported
 
-	keyPrefixCache      map[string]*jsonKeyPrefix // the cached steps, by their text
-	keyPrefixCacheBytes int                       // the approximate size of steps, in bytes
-	keyChainHead        jsonKeyPrefix             // start.next is the first step of the previous object
+	keyPrefixCache      map[string]*jsonKeyPrefix // by their text
+	keyPrefixCacheBytes int                       // the approximate size of keyPrefixCache
+	keyChainHead        jsonKeyPrefix             // its predictedNext is the first prefix of the previous object
 }
 
-// maxKeyPrefixCacheBytes limits how many bytes one jsonKeyRouter spends on caching the jsonSteps of unknown keys.
+// maxKeyPrefixCacheBytes limits how many bytes one jsonKeyRouter spends on caching the prefixes of unknown keys.
 const maxKeyPrefixCacheBytes = 256 << 10
 
 // jsonKeyPrefix is the text that precedes a value in an object: the brace or comma, the key, the colon and any white
@@ -49,8 +62,8 @@ const maxKeyPrefixCacheBytes = 256 << 10
 type jsonKeyPrefix struct {
 	text                 string
 	packedText           [2]uint64      // the text, if it has at most 16 bytes
-	packedTextMasks      [2]uint64      // bit masks that cover the used bytes of words
-	predictedNext        *jsonKeyPrefix // the step that followed this one last time
+	packedTextMasks      [2]uint64      // bit masks that cover the used bytes of packedText
+	predictedNext        *jsonKeyPrefix // the prefix that followed this one last time
 	valueNode            *jsonNode      // nil if the value is not wanted
 	differsInCase        bool           // the key matches the node's key only if case is ignored
 	unreportedUnknownKey *string        // an unknown key that is not reported yet; otherwise nil
@@ -59,7 +72,8 @@ type jsonKeyPrefix struct {
 func (k *jsonKeyPrefix) setText(text []byte) {
 	k.text = string(text)
 	if len(text) > 16 {
-		// The text is too long for matchesFastAt. With all masks 0, this value ensures that matchesFastAt never matches.
+		// The text is too long for matchesFastAt. With all masks 0, this value ensures that matchesFastAt never
+		// matches.
 		k.packedText[0] = 1
 		return
 	}
@@ -69,16 +83,22 @@ func (k *jsonKeyPrefix) setText(text []byte) {
 	}
 }
 
-// matchesFastAt is a fast test for whether the step's text occurs at offset `at`. It makes no function calls. It
-// misses a match if the step is longer than 16 bytes, or if fewer than 16 bytes of text remain.
+// matchesFastAt is a fast test for whether the prefix occurs at offset `at`. It makes no function calls. It
+// misses a match if the prefix is longer than 16 bytes, or if fewer than 16 bytes of text remain.
 func (k *jsonKeyPrefix) matchesFastAt(text []byte, at int) bool {
 	text = text[at:]
 	return len(text) >= 16 &&
-		(binary.LittleEndian.Uint64(text)&k.packedTextMasks[0]^k.packedText[0])|(binary.LittleEndian.Uint64(text[8:])&k.packedTextMasks[1]^k.packedText[1]) == 0
+		(binary.LittleEndian.Uint64(text)&k.packedTextMasks[0]^k.packedText[0])|
+			(binary.LittleEndian.Uint64(text[8:])&k.packedTextMasks[1]^k.packedText[1]) == 0
 }
 
 func newJSONKeyRouter(nodes []*jsonNode, known []string, rejectsUnknown bool) *jsonKeyRouter {
-	r := &jsonKeyRouter{fieldNodes: nodes, nodesByKey: map[string]*jsonNode{}, rejectsUnknownKeys: rejectsUnknown, keyPrefixCache: map[string]*jsonKeyPrefix{}}
+	r := &jsonKeyRouter{
+		fieldNodes:         nodes,
+		nodesByKey:         map[string]*jsonNode{},
+		rejectsUnknownKeys: rejectsUnknown,
+		keyPrefixCache:     map[string]*jsonKeyPrefix{},
+	}
 	for _, key := range known {
 		r.nodesByKey[key] = nil
 	}
@@ -95,8 +115,10 @@ func (s *jsonState) appendObject(router *jsonKeyRouter, at, row int) int {
 	if s.depth > maxJSONDepth {
 		return s.fail(errJSONTooDeep)
 	}
+
 	var caseFolded []deferredJSONValue
 	for prefix, text := &router.keyChainHead, s.text; ; {
+		// Advance to the next value, by prediction if possible.
 		if next := prefix.predictedNext; next != nil && (next.matchesFastAt(text, at) || hasPrefixAt(text, at, next.text)) {
 			prefix = next
 			at = skipSpace(text, at+len(next.text))
@@ -109,14 +131,16 @@ func (s *jsonState) appendObject(router *jsonKeyRouter, at, row int) int {
 				break
 			}
 		}
+
 		switch {
 		case prefix.valueNode == nil && prefix.unreportedUnknownKey != nil:
 			at = s.skipAndRecordUnknownField(router, prefix, at)
 		case prefix.valueNode == nil:
 			at = s.skipValue(at)
+		// Defer this value, because the exact key may still follow and takes precedence.
 		case prefix.differsInCase:
 			caseFolded, at = append(caseFolded, deferredJSONValue{prefix.valueNode, at}), s.skipValue(at)
-		case prefix.valueNode.rowCount == row && prefix.valueNode.nextWithSameKey == nil:
+		case prefix.valueNode.rowCount == row && prefix.valueNode.nextWithSameKey == nil: // the common case
 			at = s.appendValue(prefix.valueNode, at)
 		default:
 			at = s.appendField(prefix.valueNode, at, row)
@@ -125,6 +149,7 @@ func (s *jsonState) appendObject(router *jsonKeyRouter, at, row int) int {
 			break
 		}
 	}
+
 	if at == failedOffset || caseFolded != nil && !s.appendCaseFoldedFields(caseFolded, row) {
 		return failedOffset
 	}
@@ -138,8 +163,8 @@ type deferredJSONValue struct {
 	offset int
 }
 
-// appendCaseFoldedFields appends the values whose keys differ in case from their column's key. It skips such a value if the
-// object also has the exact key.
+// appendCaseFoldedFields appends the values whose keys differ in case from their column's key. It skips such a value if
+// the object also has the exact key.
 func (s *jsonState) appendCaseFoldedFields(values []deferredJSONValue, row int) bool {
 	for _, v := range slices.DeleteFunc(values, func(v deferredJSONValue) bool { return v.node.rowCount > row }) {
 		if s.appendField(v.node, v.offset, row) == failedOffset {
@@ -160,7 +185,7 @@ func (s *jsonState) appendField(n *jsonNode, at, row int) int {
 	return s.appendValue(n, at)
 }
 
-// padMissingFields appends a NULL for each field that an object lacks. It returns the `end` argument, or the constant `failed`
+// padMissingFields appends a NULL for each field that an object lacks. It returns the `end` argument, or failedOffset
 // on error.
 func (s *jsonState) padMissingFields(router *jsonKeyRouter, row, end int) int {
 	for _, n := range router.fieldNodes {
@@ -172,13 +197,14 @@ func (s *jsonState) padMissingFields(router *jsonKeyRouter, row, end int) int {
 }
 
 // parseKeyPrefix parses the text from the end of one value of an object to the start of the next value. It returns the
-// jsonStep for that text, and the offset of the next value. The `after` argument is the previous step. At the end
-// of the object, the returned step is nil.
+// prefix for that text and the offset of the next value, and makes the prefix the prediction after previous. At the end
+// of the object, the returned prefix is nil.
 func (s *jsonState) parseKeyPrefix(router *jsonKeyRouter, previous *jsonKeyPrefix, from int) (prefix *jsonKeyPrefix, at int) {
 	key, at := s.nextKey(from, previous == &router.keyChainHead)
 	if key == nil {
 		return nil, at
 	}
+
 	text := s.text[from:at]
 	prefix = router.keyPrefixCache[string(text)]
 	if prefix == nil {
@@ -186,6 +212,9 @@ func (s *jsonState) parseKeyPrefix(router *jsonKeyRouter, previous *jsonKeyPrefi
 		if s.err != nil {
 			return nil, failedOffset
 		}
+
+		// Empty the cache if ever-new keys have filled it. Each entry has about 128 bytes of overhead, and each known
+		// key raises the limit so that a wide record always fits.
 		router.keyPrefixCacheBytes += len(text) + 128
 		if router.keyPrefixCacheBytes > maxKeyPrefixCacheBytes+256*len(router.nodesByKey) {
 			clear(router.keyPrefixCache)
@@ -208,6 +237,7 @@ func (r *jsonKeyRouter) resolveKey(written []byte) (*jsonKeyPrefix, error) {
 	if !utf8.Valid(key) {
 		return nil, ErrInvalidUTF8
 	}
+
 	if n, known := r.nodesByKey[string(key)]; known {
 		return &jsonKeyPrefix{valueNode: n}, nil
 	}
@@ -216,6 +246,7 @@ func (r *jsonKeyRouter) resolveKey(written []byte) (*jsonKeyPrefix, error) {
 			return &jsonKeyPrefix{valueNode: n, differsInCase: true}, nil
 		}
 	}
+
 	switch {
 	case r.warnsOnUnknownKeys:
 		return &jsonKeyPrefix{unreportedUnknownKey: new(string(key))}, nil

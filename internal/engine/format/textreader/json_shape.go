@@ -9,6 +9,10 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
+// This file turns a summary of sampled JSON values, a jsonShape, into an SQL type. Values of one kind get the
+// corresponding type, and values of mixed kinds get the type JSON. The hard case is objects, which become a STRUCT if
+// their keys are field names, but a MAP if their keys are data, as in {"user17": 3, "user42": 5}.
+
 // jsonKinds is a set of kinds of JSON values. Null doesn't count as a kind.
 type jsonKinds uint8
 
@@ -31,7 +35,7 @@ const (
 )
 
 const (
-	// maxStructFields is the most fields that a detected STRUCT or record has.
+	// maxStructFields is the maximum number of fields in a detected STRUCT or record.
 	maxStructFields = 10_000
 	// maxTypeDepth is the maximum nesting depth of a detected type. Deeper values get the type JSON. Arrow's
 	// readers refuse more than 64 levels, and each MAP counts as two levels.
@@ -90,7 +94,7 @@ func (s *jsonShape) addString(text []byte) {
 		s.stringGuess.rules = &jsonStringRules
 		s.stringGuess.addValue(text)
 	} else {
-		s.stringGuess.ruledOutTypes = math.MaxUint64
+		s.stringGuess.ruledOutTypes = math.MaxUint64 // only VARCHAR remains
 	}
 }
 
@@ -108,6 +112,7 @@ func (s *jsonShape) merge(other *jsonShape) {
 	s.objectCount += other.objectCount
 	s.numberGuess.merge(other.numberGuess)
 	s.stringGuess.merge(other.stringGuess)
+
 	if other.elementShape != nil {
 		s.ensureElementShape().merge(other.elementShape)
 	}
@@ -130,6 +135,7 @@ func (s *jsonShape) valueShapeIfMap() *jsonShape {
 	if !mustBeMap && keys < minKeyCountForMap {
 		return nil
 	}
+
 	all := s.mergedFieldShape()
 	for _, f := range s.fields {
 		similarity += all.similarity(&f.jsonShape)
@@ -152,7 +158,7 @@ func (s *jsonShape) mergedFieldShape() *jsonShape {
 // fraction of s that `part` covers, at most 1. It is minus infinity if merging changed the type of `part`.
 func (s *jsonShape) similarity(part *jsonShape) float64 {
 	switch {
-	case part.kinds == 0:
+	case part.kinds == 0: // only nulls, which fit any type
 	case part.kinds != s.kinds:
 		return math.Inf(-1)
 	case s.kinds == jsonKindArray:
@@ -171,12 +177,14 @@ func (s *jsonShape) similarity(part *jsonShape) float64 {
 func (s *jsonShape) inferColumn(c Column) Column {
 	var t sqlTypeNamer
 	c.Type = t.typeForShape(s, 0)
+
 	if t.firstAmbiguityEvidence != "" {
 		c.Ambiguity = TypeAmbiguity{t.firstAmbiguityEvidence, (&sqlTypeNamer{useAlternativeType: true}).typeForShape(s, 0)}
 	}
 	if withNulls := (&sqlTypeNamer{nullOnlyFieldType: NullOnlyType}).typeForShape(s, 0); s.kinds != 0 && withNulls != c.Type {
 		c.TypeWithNullLeaves = withNulls
 	}
+
 	if c.Source == SourceRecord && s.kinds == 0 {
 		c.Type = "JSON"
 	}
@@ -195,6 +203,7 @@ type sqlTypeNamer struct {
 	firstAmbiguityEvidence string // the reason for the first ambiguity, from TypeAmbiguity.Evidence
 }
 
+// typeForShape returns the SQL type for a shape at the given nesting depth.
 func (t *sqlTypeNamer) typeForShape(s *jsonShape, depth int) string {
 	switch {
 	case bits.OnesCount8(uint8(s.kinds)) > 1, s.kinds >= jsonKindArray && depth >= maxTypeDepth:
@@ -217,8 +226,8 @@ func (t *sqlTypeNamer) typeForShape(s *jsonShape, depth int) string {
 	return cmp.Or(t.nullOnlyFieldType, "VARCHAR")
 }
 
-// typeForGuess returns the type that a guess has found. If that type is VARCHAR, it returns the `text` argument
-// instead.
+// typeForGuess returns the type that a guess has found, or fallback if that type is VARCHAR. It also records the first
+// ambiguity.
 func (t *sqlTypeNamer) typeForGuess(g *typeGuess, fallback string) string {
 	typ, _ := g.bestType()
 	ambiguity := g.ambiguity()
@@ -232,17 +241,20 @@ func (t *sqlTypeNamer) typeForGuess(g *typeGuess, fallback string) string {
 	return typ
 }
 
+// typeForObject returns a STRUCT, or a MAP if the keys look like data or can't be field names.
 func (t *sqlTypeNamer) typeForObject(s *jsonShape, depth int) string {
 	values := s.valueShapeIfMap()
 	if values == nil && !s.hasValidStructKeys() {
 		values = s.mergedFieldShape()
 	}
+
 	switch {
 	case values != nil && values.kinds == 0:
 		return "MAP(VARCHAR, JSON)"
 	case values != nil:
 		return "MAP(VARCHAR, " + t.typeForShape(values, depth+1) + ")"
 	}
+
 	fields := make([]string, len(s.fields))
 	for i, f := range s.fields {
 		fields[i] = QuoteFieldNameIfNeeded(f.key) + " " + t.typeForShape(&f.jsonShape, depth+1)

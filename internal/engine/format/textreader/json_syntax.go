@@ -19,8 +19,11 @@ var (
 	errUnpairedSurrogate = errors.New("a string has half of a UTF-16 surrogate pair")
 )
 
-// jsonParser checks the grammar of RFC 8259, and also accepts NaN and Infinity as numbers. Its methods take an
-// offset in the text and return a later offset. On error, they set err and return the constant `failed`.
+// jsonParser checks the grammar of RFC 8259, and also accepts NaN and Infinity as numbers. It has no cursor: its
+// methods take an offset in the text and return a later offset. On error, they set err and return failedOffset. Since
+// peek returns 0 beyond the text, most methods need no check for its end.
+//
+// The functions whose names begin with swar examine the eight bytes of a uint64 at once.
 type jsonParser struct {
 	text              []byte
 	recordStart       int // the offset of the current record
@@ -37,8 +40,7 @@ func (p *jsonParser) fail(err error) int {
 	return failedOffset
 }
 
-// failExpecting records a syntax error which says that `what` was expected at offset `at`. It returns the constant
-// `failed`.
+// failExpecting records a syntax error which says that `what` was expected at offset `at`. It returns failedOffset.
 func (p *jsonParser) failExpecting(at int, what string) int {
 	p.syntaxErrorOffset = at
 	if at >= len(p.text) {
@@ -57,7 +59,7 @@ func (p *jsonParser) peek(at int) byte {
 
 func isJSONSpace(c byte) bool { return c <= ' ' && (c == ' ' || c == '\n' || c == '\r' || c == '\t') }
 
-// skipSpace returns the place of the next byte that is not white space.
+// skipSpace returns the offset of the next byte that is not white space.
 func skipSpace(text []byte, at int) int {
 	for uint(at) < uint(len(text)) && isJSONSpace(text[at]) {
 		at++
@@ -70,12 +72,14 @@ func (p *jsonParser) skipValue(at int) int {
 	text := p.text
 	switch c := p.peek(at); {
 	case c == '"':
+		// Fast path for a string without escapes.
 		if end := indexQuoteOrEscape(text, at+1); p.peek(end) == '"' {
 			return end + 1
 		}
 		at, _ = p.skipString(at)
 		return at
 	case c-'0' <= 9:
+		// Fast path for an integer of up to 16 digits that is followed by a comma.
 		end := at + countDigitsAt(text, at)
 		end += countDigitsAt(text, end)
 		if end < len(text) && text[end] == ',' && c != '0' {
@@ -102,13 +106,14 @@ func (p *jsonParser) skipValue(at int) int {
 	return p.failExpecting(at, "a value")
 }
 
-// skipObject returns the end of the object at offset `at`. It is like the method members without a callback, and
+// skipObject returns the end of the object at offset `at`. It is like visitMembers without a callback, and
 // has a fast path for keys without escapes.
 func (p *jsonParser) skipObject(at int) int {
 	p.depth++
 	if p.depth > maxJSONDepth {
 		return p.fail(errJSONTooDeep)
 	}
+
 	for text, before := p.text, byte('{'); at != failedOffset; before = ',' {
 		if quote := skipSpace(text, at+1); p.peek(at) == before && p.peek(quote) == '"' {
 			if end := indexQuoteOrEscape(text, quote+1); hasPrefixAt(text, end, `":`) {
@@ -116,6 +121,7 @@ func (p *jsonParser) skipObject(at int) int {
 				continue
 			}
 		}
+
 		var key []byte
 		key, at = p.nextKey(at, before == '{')
 		if key == nil {
@@ -158,7 +164,7 @@ func (p *jsonParser) skipString(at int) (end int, escaped bool) {
 	}
 }
 
-// indexQuoteOrEscape returns the place of the next quote, backslash or control character, or the text's end.
+// indexQuoteOrEscape returns the offset of the next quote, backslash or control character, or the text's end.
 func indexQuoteOrEscape(text []byte, at int) int {
 	for ; at+8 <= len(text); at += 8 {
 		if found := swarQuoteOrEscapeBytes(binary.LittleEndian.Uint64(text[at : at+8])); found != 0 {
@@ -171,8 +177,8 @@ func indexQuoteOrEscape(text []byte, at int) int {
 	return at
 }
 
-// swarQuoteOrEscapeBytes finds the first quote, backslash or control character among the eight bytes of x, and sets that
-// byte's top bit in the result. Later bytes may have spurious bits, caused by borrows in the subtraction.
+// swarQuoteOrEscapeBytes finds the first quote, backslash or control character among the eight bytes of x, and sets
+// that byte's top bit in the result. Later bytes may have spurious bits, caused by borrows in the subtraction.
 func swarQuoteOrEscapeBytes(x uint64) uint64 {
 	// XOR with 0x02 turns the quote (0x22) into 0x20, just above the control characters, so one subtraction finds
 	// both.
@@ -195,6 +201,7 @@ func parseUnicodeEscape(text []byte) rune {
 	return rune(r)
 }
 
+// skipNumber returns the end of the number at offset `at`.
 func (p *jsonParser) skipNumber(at int) int {
 	if p.peek(at) == '-' {
 		at++
@@ -204,9 +211,11 @@ func (p *jsonParser) skipNumber(at int) int {
 	} else {
 		at = p.skipDigits(at)
 	}
+
 	if p.peek(at) == '.' {
 		at = p.skipDigits(at + 1)
 	}
+
 	if p.peek(at)|0x20 == 'e' {
 		at++
 		if p.peek(at) == '+' || p.peek(at) == '-' {
@@ -217,6 +226,7 @@ func (p *jsonParser) skipNumber(at int) int {
 	return at
 }
 
+// skipDigits skips one or more digits, and fails if there is none.
 func (p *jsonParser) skipDigits(from int) int {
 	at := from + countDigitsAt(p.text, from)
 	for p.peek(at)-'0' <= 9 {
@@ -239,7 +249,7 @@ func countDigitsAt(text []byte, at int) int {
 // swarCountLeadingDigits returns how many of the eight bytes in x are digits, up to the first byte that is not.
 func swarCountLeadingDigits(x uint64) int {
 	x ^= swarLowBits * '0'
-	return bits.TrailingZeros64((x|(x+swarLowBits*6))&(swarLowBits*0xf0)) / 8
+	return bits.TrailingZeros64((x|(x+swarLowBits*6))&(swarLowBits*0xf0)) / 8 // the upper half of a byte is nonzero if it exceeds 9
 }
 
 // visitElements calls visit with the offset of each element of an array. visit must return the offset at which that
@@ -249,6 +259,7 @@ func (p *jsonParser) visitElements(at int, visit func(at int) int) int {
 	if p.depth > maxJSONDepth {
 		return p.fail(errJSONTooDeep)
 	}
+
 	at = skipSpace(p.text, at+1)
 	for more := p.peek(at) != ']'; more; {
 		at = visit(at)
@@ -276,6 +287,7 @@ func (p *jsonParser) visitMembers(at int, visit func(key []byte, at int) int) in
 	if p.depth > maxJSONDepth {
 		return p.fail(errJSONTooDeep)
 	}
+
 	for first := true; at != failedOffset; first = false {
 		var key []byte
 		key, at = p.nextKey(at, first)
@@ -304,6 +316,7 @@ func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
 	default:
 		return nil, p.failExpecting(at, "a comma or }")
 	}
+
 	if p.peek(at) != '"' {
 		return nil, p.failExpecting(at, "a key in quotes")
 	}
@@ -311,6 +324,7 @@ func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
 	if end == failedOffset {
 		return nil, failedOffset
 	}
+
 	next = skipSpace(p.text, end)
 	if p.peek(next) != ':' {
 		return nil, p.failExpecting(next, "a colon")
@@ -328,6 +342,7 @@ func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 		}
 		to = append(to, text[:at]...)
 		text = text[at:]
+
 		r := rune(jsonEscapeTable[text[1]])
 		size := 2
 		if r == 0 {
@@ -341,6 +356,7 @@ func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 				return to, false
 			}
 		}
+
 		if quoted && (r < ' ' || r == '"' || r == '\\') {
 			to = append(to, text[:size]...)
 		} else {
@@ -362,6 +378,7 @@ func compactJSON(to, value []byte) (_ []byte, ok bool) {
 			}
 			continue
 		}
+
 		end, _ := p.skipString(at)
 		if to, ok = unescapeJSON(to, value[at:end], true); !ok {
 			return to, false

@@ -7,17 +7,25 @@ import (
 	"math/bits"
 )
 
-// jsonLineTemplate is a template: a JSON line with its values removed. Most lines of a file have the same layout, and
-// matching a line against it is faster than parsing. A matching line has the same structure and keys as the line
-// from which the layout was learned. All other lines, and all bad lines, are left to addJSONLine.
+// This file is the fastest path for JSON lines. Most lines of a file differ only in their values, so the decoder learns
+// a template from one valid line. For {"id":7,"tag":"x"} the segments are:
+//
+//	`{"id":`   followed by a number
+//	`,"tag":`  followed by a string
+//	"}\n"      followed by no value
+//
+// A later line is decoded by comparing the fixed texts and parsing only the values between them. If anything differs,
+// the line is rolled back and passed to the full parser, so the template never changes a result.
+
+// jsonLineTemplate is a JSON line with its values removed. A matching line has the same structure and keys as the line
+// from which the template was learned. All other lines, and all bad lines, are left to addJSONLine.
 type jsonLineTemplate struct {
-	segments                     []templateSegment // empty if there is no layout
-	missingColumnCount           int               // the number of columns whose key the layout lacks
+	segments                     []templateSegment // empty if there is no template
+	missingColumnCount           int               // the number of columns whose key the template lacks
 	matchedLines, unmatchedLines int               // how many lines of the current batch matched, and how many didn't
 }
 
-// templateSegment is one piece of a layout: up to 16 bytes of fixed text, and a description of the value that follows
-// them.
+// templateSegment is up to 16 bytes of a template's fixed text, and a description of the value that follows them.
 type templateSegment struct {
 	jsonKeyPrefix
 	valueAction  segmentValueAction
@@ -35,13 +43,14 @@ const (
 	actionAppendOther
 )
 
-// maxTemplateLineBytes is the length of the longest line from which a layout is learned.
+// maxTemplateLineBytes is the length of the longest line from which a template is learned.
 const maxTemplateLineBytes = 16 << 10
 
-// hasGoodMatchRate reports whether enough lines of the batch have matched to keep using the layout.
+// hasGoodMatchRate reports whether enough lines of the batch have matched to keep using the template. Roughly two lines
+// must match for each that doesn't, after an allowance of 16 misses.
 func (t *jsonLineTemplate) hasGoodMatchRate() bool { return t.unmatchedLines <= 16+t.matchedLines/2 }
 
-// resetForNewBatch begins a new batch. It drops the layout if too few lines matched it.
+// resetForNewBatch begins a new batch. It drops the template if too few lines matched it.
 func (t *jsonLineTemplate) resetForNewBatch() {
 	if !t.hasGoodMatchRate() {
 		t.segments = t.segments[:0]
@@ -50,7 +59,7 @@ func (t *jsonLineTemplate) resetForNewBatch() {
 	t.unmatchedLines = 0
 }
 
-// appendFixedText splits a fixed text into pieces, appends them to the layout, and returns the last piece.
+// appendFixedText splits a fixed text into segments, appends them to the template, and returns the last segment.
 func (t *jsonLineTemplate) appendFixedText(text []byte) *templateSegment {
 	for {
 		t.segments = append(t.segments, templateSegment{})
@@ -64,13 +73,14 @@ func (t *jsonLineTemplate) appendFixedText(text []byte) *templateSegment {
 	}
 }
 
-// learnFromLine builds the layout from a valid line. This succeeds only if the line is one object, and each wanted key
-// belongs to a single column and matches it exactly, including case. If no column wants a nested object, that
-// object's keys become part of the layout's fixed text.
+// learnFromLine builds the template from a valid line. This succeeds only if the line is one object, and each wanted
+// key belongs to a single column and matches it exactly, including case. If no column wants a nested object, that
+// object's keys become part of the template's fixed text.
 func (t *jsonLineTemplate) learnFromLine(fields *jsonKeyRouter, line []byte) {
 	p := jsonParser{text: line}
 	lastValueEnd := 0
 	t.missingColumnCount = len(fields.fieldNodes)
+
 	var learnObject func(at int) int
 	learnObject = func(at int) int {
 		return p.visitMembers(at, func(key []byte, at int) int {
@@ -84,6 +94,7 @@ func (t *jsonLineTemplate) learnFromLine(fields *jsonKeyRouter, line []byte) {
 			} else if line[at] == '{' {
 				return learnObject(at)
 			}
+
 			segment := t.appendFixedText(line[lastValueEnd:at])
 			segment.valueNode = n
 			segment.nestingDepth = p.depth
@@ -103,6 +114,8 @@ func (t *jsonLineTemplate) learnFromLine(fields *jsonKeyRouter, line []byte) {
 			return lastValueEnd
 		})
 	}
+
+	// The newline must be part of the last segment, so that a match always ends at the end of a line.
 	if len(line) <= maxTemplateLineBytes && line[0] == '{' && line[len(line)-1] == '\n' {
 		if end := learnObject(0); end != failedOffset && skipSpace(line, end) == len(line) {
 			t.appendFixedText(line[lastValueEnd:])
@@ -113,24 +126,27 @@ func (t *jsonLineTemplate) learnFromLine(fields *jsonKeyRouter, line []byte) {
 	t.unmatchedLines++
 }
 
-// tryAddTemplateLine adds the next line if it matches the layout and is a valid record, and returns the line's end.
-// Otherwise it adds nothing, and returns the constant `failed`.
+// tryAddTemplateLine adds the next line if it matches the template and is a valid record, and returns the line's end.
+// Otherwise it adds nothing, and returns failedOffset.
 func (d *Decoder) tryAddTemplateLine(block Block) (end int) {
 	s := &d.json
 	row := len(d.batch.rowOffsets)
 	end = s.appendByTemplate(block.Text, s.recordStart)
-	if end == failedOffset || s.mismatches != nil || s.lineTemplate.missingColumnCount > 0 && s.padMissingFields(s.rootObject, row, end) == failedOffset {
+	if end == failedOffset || s.mismatches != nil ||
+		s.lineTemplate.missingColumnCount > 0 && s.padMissingFields(s.rootObject, row, end) == failedOffset {
 		d.truncateBatch(row)
 		s.beginRecord(s.recordStart)
 		s.lineTemplate.unmatchedLines++
 		return failedOffset
 	}
+
 	d.batch.rowOffsets = append(d.batch.rowOffsets, block.FileOffset(s.recordStart))
 	s.lineTemplate.matchedLines++
 	return end
 }
 
-// appendByTemplate matches the line at offset `at` against the layout, appends the line's values, and returns its end.
+// appendByTemplate matches the line at offset `at` against the template, appends the line's values, and returns its
+// end.
 func (s *jsonState) appendByTemplate(text []byte, at int) int {
 	s.text = nil
 	for i := range s.lineTemplate.segments {
@@ -139,12 +155,15 @@ func (s *jsonState) appendByTemplate(text []byte, at int) int {
 			return failedOffset
 		}
 		at += len(segment.text)
+
 		if segment.valueAction == actionNoValue {
 			continue
 		}
+
+		// Try a fast path for the value. It leaves size at 0 if it doesn't apply.
 		size := 0
 		switch {
-		case at > len(text)-len(valueLookahead{}):
+		case at > len(text)-len(valueLookahead{}): // too close to the end of the text
 		case segment.valueAction == actionSkipValue && text[at] == '"':
 			if end := indexQuoteOrEscape(text, at+1); end < len(text) && text[end] == '"' {
 				size = end + 1 - at
@@ -160,7 +179,9 @@ func (s *jsonState) appendByTemplate(text []byte, at int) int {
 		if size > 0 {
 			continue
 		}
-		// Limit the parser to this line, because a value must not extend into the next line.
+
+		// Fall back to the full parser for this value. Limit it to this line, because a value must not extend into the
+		// next line.
 		if s.text == nil {
 			s.text = text[:at+max(bytes.IndexByte(text[at:], '\n'), 0)]
 		}
@@ -186,7 +207,7 @@ func (w *valueLookahead) uint64At(at int) uint64 { return binary.LittleEndian.Ui
 // isCommaOrBraceAt reports whether the byte at offset `at` is a comma or a closing brace.
 func (w *valueLookahead) isCommaOrBraceAt(at int) bool { return w[at] == ',' || w[at] == '}' }
 
-// simpleLiteralLength returns the length in bytes of the value at the start of the window, if that value is true, false,
+// simpleLiteralLength returns the length in bytes of the value at the start of w, if that value is true, false,
 // null or a simple number. A simple number is unsigned, and has up to 16 digits and 8 decimal places. For other
 // values, simpleLiteralLength returns 0.
 func simpleLiteralLength(w *valueLookahead) int {
@@ -198,6 +219,7 @@ func simpleLiteralLength(w *valueLookahead) int {
 		}
 		return 0
 	}
+
 	if size == 8 {
 		size += swarCountLeadingDigits(w.uint64At(8))
 	}
@@ -214,10 +236,12 @@ func simpleLiteralLength(w *valueLookahead) int {
 // escapes, and returns the string's length including the quotes. For other values, it appends nothing and returns
 // 0.
 func (b *columnBuilder) appendShortString(w *valueLookahead) int {
+	// Find the first quote, escape or non-ASCII byte. n/8 is 1 only if there is none in x, and then y counts too.
 	x := w.uint64At(1)
 	y := w.uint64At(9)
 	n := bits.TrailingZeros64(swarQuoteOrEscapeBytes(x)|x&(swarLowBits<<7)) / 8
 	n += n / 8 * (bits.TrailingZeros64(swarQuoteOrEscapeBytes(y)|y&(swarLowBits<<7)) / 8)
+
 	used := len(b.data)
 	if w[0] != '"' || w[n+1] != '"' || used+16 > cap(b.data) {
 		return 0
@@ -241,9 +265,12 @@ func (b *columnBuilder) appendTinyNumber(w *valueLookahead) int {
 		digits = swarCountLeadingDigits(x)
 		size = digits + 1
 	}
+
+	// The number must have a digit, no leading zero, and end within the bytes that were examined.
 	if whole == 0 || whole > 1 && w[0] == '0' || !w.isCommaOrBraceAt(size) {
 		return 0
 	}
+
 	x = swarDigitsToInt((x ^ swarLowBits*'0') << ((8 - digits) * 8 & 63))
 	if b.kind == kindFloat {
 		x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[(digits-whole)&7])))
@@ -253,8 +280,8 @@ func (b *columnBuilder) appendTinyNumber(w *valueLookahead) int {
 	return size
 }
 
-// jsonKeywordsByFirstByte maps the first byte of true, false and null to the whole word, as a little-endian number. All other
-// entries have the size 0. A table lookup avoids a branch, which would be mispredicted for random booleans.
+// jsonKeywordsByFirstByte maps the first byte of true, false and null to the whole word, as a little-endian number. All
+// other entries have the size 0. A table lookup avoids a branch, which would be mispredicted for random booleans.
 var jsonKeywordsByFirstByte = [256]struct {
 	text, mask uint64
 	size       int

@@ -14,9 +14,9 @@ func templateLine(unwanted, integer, double, text string) string {
 
 var templateOptions = jsonOptions("i BIGINT, d DOUBLE, s VARCHAR, absent BIGINT", "guessed closed")
 
-// checkTemplateMatchesParser checks that the jsonLineTemplate fast path doesn't change the results. It reads the lines twice. One
-// run starts with the line `first`, from which the layout is learned. The other starts with an empty object, whose
-// layout matches no other line. Both runs must give the same rows and bad records.
+// checkTemplateMatchesParser checks that the jsonLineTemplate fast path doesn't change the results. It reads the lines
+// twice. One run starts with the line `first`, from which the template is learned. The other starts with an empty
+// object, whose template matches no other line. Both runs must give the same rows and bad records.
 func checkTemplateMatchesParser(t *testing.T, first, lines string) {
 	t.Helper()
 	// Skip these lines, because readJSON can't print NaN and Infinity.
@@ -63,7 +63,7 @@ func TestJSONTemplate_IsRelearnedWhenLinesChange(t *testing.T) {
 		hits, misses int
 	}{
 		{templateLine("null", "1", "2", `"a"`), lines - 1, 0},
-		{`{"s":"b"}` + "\r\n", 0, 17}, // too many lines miss the old layout, so it is dropped
+		{`{"s":"b"}` + "\r\n", 0, 17}, // too many lines miss the old template, so it is dropped
 		{`{"s":"b"}` + "\r\n", lines - 1, 0},
 	} {
 		decoder.AddBlock(Block{Text: []byte(strings.Repeat(c.line, lines))}, &File{})

@@ -62,7 +62,7 @@ func (r jsonResult) String() string {
 	return strings.Join(lines, " | ")
 }
 
-// jsonOptions builds Options from two strings: a list of columns such as "a BIGINT", and a list of settings such
+// jsonOptions builds DecoderOptions from two strings: a list of columns such as "a BIGINT", and a list of settings such
 // as "guessed".
 func jsonOptions(columns, settings string) (o DecoderOptions) {
 	has := func(word string) bool { return strings.Contains(settings, word) }
@@ -189,7 +189,8 @@ func TestIsMultilineJSON(t *testing.T) {
 	}
 }
 
-// TestDetectJSON_InfersTypesInEdgeCases covers the cases in which detection differs from DuckDB's, or which DuckDB doesn't handle.
+// TestDetectJSON_InfersTypesInEdgeCases covers the cases in which detection differs from DuckDB's, or which DuckDB
+// doesn't handle.
 func TestDetectJSON_InfersTypesInEdgeCases(t *testing.T) {
 	for text, want := range map[string]string{
 		`{"a":null,"b":[],"c":{"d":null}}`:                                    "a VARCHAR, b VARCHAR[], c STRUCT(d VARCHAR)",

@@ -8,6 +8,12 @@ import (
 	"slices"
 )
 
+// This file converts JSON values to their columns' types. Each column has a tree of jsonNodes that mirrors its type.
+//
+// A value that doesn't fit its type is recorded as a type mismatch and replaced by NULL, so that the builders stay
+// aligned and the record's other mismatches are found too. The caller then discards the whole record. As in jsonParser,
+// methods return the offset at which the value ends, or failedOffset after an error that stops parsing.
+
 // jsonNode appends JSON values to a builder.
 type jsonNode struct {
 	*columnBuilder
@@ -22,7 +28,14 @@ type jsonNode struct {
 }
 
 func newJSONNode(b, root *columnBuilder, key string) *jsonNode {
-	n := &jsonNode{columnBuilder: b, rootBuilder: root, key: key, nullPaddingCount: b.valuesPerNull(), isBigintOrDouble: b.sqlType == "BIGINT" || b.sqlType == "DOUBLE"}
+	n := &jsonNode{
+		columnBuilder:    b,
+		rootBuilder:      root,
+		key:              key,
+		nullPaddingCount: b.valuesPerNull(),
+		isBigintOrDouble: b.sqlType == "BIGINT" || b.sqlType == "DOUBLE",
+	}
+
 	switch b.kind {
 	case kindStruct:
 		fields := make([]*jsonNode, len(b.children))
@@ -40,7 +53,8 @@ func newJSONNode(b, root *columnBuilder, key string) *jsonNode {
 	return n
 }
 
-// appendValue appends the value at offset `at`. A value that doesn't fit is recorded as a misfit, and parsing continues.
+// appendValue appends the value at offset `at`. A value that doesn't fit is recorded as a mismatch, and parsing
+// continues.
 func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 	first := s.peek(at)
 	if n.isBigintOrDouble {
@@ -49,6 +63,7 @@ func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 			return at + size
 		}
 	}
+
 	switch {
 	case first == '"' && n.kind != kindJSON:
 		return s.appendString(n, at)
@@ -60,6 +75,8 @@ func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 	case first == '[' && n.kind == kindList:
 		return s.appendList(n, at)
 	}
+
+	// What remains is a scalar, or a nested value for a column of another kind. Convert its compact text.
 	end = s.skipValue(at)
 	if end == failedOffset {
 		return failedOffset
@@ -76,8 +93,9 @@ func (s *jsonState) appendValue(n *jsonNode, at int) (end int) {
 	if n.kind != kindFloat && n.options.FallbackParser != nil {
 		text = replaceNaNWithNull(text, n.kind == kindJSON || isJSONPunctuation[first])
 	}
+
 	switch {
-	case text[0] == 'n':
+	case text[0] == 'n': // null
 	case n.column.IsTypeInferred && n.kind == kindText && (n.rejectsUnknownFields() || n.sqlType != "VARCHAR"):
 		// Refuse the number rather than store it as a string, because a string would compare and print
 		// differently.
@@ -102,8 +120,8 @@ func (n *jsonNode) rejectsUnknownFields() bool {
 
 var stringOrNonFinitePattern = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
 
-// replaceNaNWithNull replaces NaN with null in a value for a column that is not a float. If staysJSON is set, it replaces
-// infinities too.
+// replaceNaNWithNull replaces NaN with null in a value for a column that is not a float. If staysJSON is set, it
+// replaces infinities too.
 func replaceNaNWithNull(value []byte, staysJSON bool) []byte {
 	if !bytes.Contains(value, []byte("NaN")) && !(staysJSON && bytes.Contains(value, []byte("Infinity"))) {
 		return value
@@ -148,6 +166,7 @@ func (s *jsonState) appendString(n *jsonNode, at int) int {
 	if end == failedOffset {
 		return failedOffset
 	}
+
 	text := s.text[at+1 : end-1]
 	if escaped {
 		var ok bool
@@ -157,6 +176,7 @@ func (s *jsonState) appendString(n *jsonNode, at int) int {
 		}
 		text = s.scratch
 	}
+
 	switch isInferred := n.column.IsTypeInferred; {
 	case isInferred && n.kind != kindText && n.kind != kindTime:
 		s.recordTypeMismatch(n, text, "")
@@ -176,6 +196,7 @@ func isUUID(text []byte) bool {
 		return false
 	}
 	for i, c := range text {
+		// The dashes must be exactly at their positions, and all other bytes must be lower-case hex digits.
 		if dash := i == 8 || i == 13 || i == 18 || i == 23; dash != (c == '-') || !dash && c-'0' > 9 && c-'a' > 5 {
 			return false
 		}
@@ -183,6 +204,7 @@ func isUUID(text []byte) bool {
 	return true
 }
 
+// appendList appends an array. For a fixed-size list, any other length is a type mismatch.
 func (s *jsonState) appendList(n *jsonNode, at int) int {
 	before := n.elementNode.rowCount
 	end := s.visitElements(at, func(at int) int { return s.appendValue(n.elementNode, at) })
@@ -193,6 +215,7 @@ func (s *jsonState) appendList(n *jsonNode, at int) int {
 	return end
 }
 
+// appendMap appends an object as a MAP. Keys are compared after conversion to the key type, and must be unique.
 func (s *jsonState) appendMap(n *jsonNode, at int) int {
 	entries := n.children[0]
 	keys := &jsonNode{columnBuilder: entries.children[0], rootBuilder: n.rootBuilder}
@@ -211,6 +234,7 @@ func (s *jsonState) appendMap(n *jsonNode, at int) int {
 		return s.appendValue(n.elementNode, at)
 	})
 	n.endRow(entries.rowCount)
+
 	if end == failedOffset || s.mismatches != nil {
 		return end
 	}
@@ -231,6 +255,7 @@ func (b *columnBuilder) findDuplicate(from int) (value []byte, found bool) {
 			values = append(values, b.data[b.endOffsets[row]:b.endOffsets[row+1]])
 		}
 	}
+
 	slices.SortFunc(values, bytes.Compare)
 	for i := 1; i < len(values); i++ {
 		if bytes.Equal(values[i-1], values[i]) {
@@ -240,17 +265,18 @@ func (b *columnBuilder) findDuplicate(from int) (value []byte, found bool) {
 	return nil, false
 }
 
-// maxMismatchBytesPerRecord roughly limits the memory for one record's misfits. Each misfit may hold a copy of its column's
-// type.
+// maxMismatchBytesPerRecord roughly limits the memory for one record's mismatches. Each mismatch may hold a copy of its
+// column's type.
 const maxMismatchBytesPerRecord = 1 << 20
 
-// recordTypeMismatch records a value that doesn't fit the node's type. The `wider` argument is a wider type that would hold
-// the value, or "" if there is none.
+// recordTypeMismatch records a value that doesn't fit the node's type. The `wider` argument is a wider type that would
+// hold the value, or "" if there is none.
 func (s *jsonState) recordTypeMismatch(n *jsonNode, value []byte, wider string) {
-	// Skip a repeat of the last misfit: the elements of a list often fail in the same way.
+	// Skip a repeat of the last mismatch: the elements of a list often fail in the same way.
 	if s.mismatches != nil && s.lastMismatchNode == n && s.lastWiderType == wider || s.mismatchBytes > maxMismatchBytesPerRecord {
 		return
 	}
+
 	s.lastMismatchNode = n
 	s.lastWiderType = wider
 	if wider != "" {
@@ -260,7 +286,7 @@ func (s *jsonState) recordTypeMismatch(n *jsonNode, value []byte, wider string) 
 	s.mismatchBytes += 64 + len(wider)
 }
 
-// typeWithChildReplaced returns the builder's type, with the type of the given nested part replaced by typ.
+// typeWithChildReplaced returns the builder's type, with the type of the given descendant replaced by typ.
 func (b *columnBuilder) typeWithChildReplaced(part *columnBuilder, typ string) string {
 	children := b.children
 	switch {
@@ -271,6 +297,7 @@ func (b *columnBuilder) typeWithChildReplaced(part *columnBuilder, typ string) s
 	case b.kind == kindMap:
 		children = children[0].children
 	}
+
 	n := ParseNestedType(b.sqlType)
 	for i, child := range children {
 		n.ChildTypes[i] = child.typeWithChildReplaced(part, typ)

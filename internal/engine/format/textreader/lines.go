@@ -9,7 +9,8 @@ import (
 // ErrInvalidUTF8 is the error for a record that is not valid UTF-8.
 var ErrInvalidUTF8 = errors.New("invalid UTF-8")
 
-// addLines adds lines until the batch is full, and returns how many bytes it has used.
+// addLines adds lines until the batch is full, and returns how many bytes it has used. A "line" may also be a whole
+// message, or several lines that Dialect.RecordStartPattern groups into one record.
 func (d *Decoder) addLines(block Block) (used int) {
 	var lines []*columnBuilder
 	for _, b := range d.builders {
@@ -17,8 +18,9 @@ func (d *Decoder) addLines(block Block) (used int) {
 			lines = append(lines, b)
 		}
 	}
+
 	text := block.Text
-	valid := utf8.Valid(block.Text)
+	valid := utf8.Valid(block.Text) // if so, no line needs a check of its own
 	for capacity := d.remainingRecordCapacity(); capacity > 0 && used < len(text); capacity-- {
 		from := used
 		if block.Messages != nil {
@@ -34,8 +36,9 @@ func (d *Decoder) addLines(block Block) (used int) {
 		}
 		line := TrimLineEnd(text[from:used])
 		if block.Messages != nil {
-			line = text[from : used-1]
+			line = text[from : used-1] // a message keeps its own line ends; drop only the added newline
 		}
+
 		if !valid && !utf8.Valid(line) {
 			d.rejectRecord(block, from, used, ErrInvalidUTF8)
 			continue

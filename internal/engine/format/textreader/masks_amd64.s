@@ -9,7 +9,10 @@
 	SHLQ      $32, DX;         \
 	ORQ       DX, out
 
-// func classifyAVX2(text *byte, n int, words *word, delimiter, newline, quote byte) (quotes, high uint64)
+// classifyAVX2 is classifyBytesGeneric for 64 bytes at a time. Y0, Y1 and Y2 hold the delimiter, the newline and the
+// quote in every byte. Each iteration stores one maskWord of 24 bytes.
+//
+// func classifyAVX2(text *byte, n int, words *maskWord, delimiter, newline, quote byte) (quotes, high uint64)
 TEXT ·classifyAVX2(SB), NOSPLIT, $0-48
 	MOVQ         text+0(FP), SI
 	MOVQ         n+8(FP), CX
@@ -50,15 +53,15 @@ next:
 	VZEROUPPER
 	RET
 
-// PLACE writes the place of the lowest bit of AX, and clears that bit.
+// PLACE writes the text offset of the lowest set bit of AX, and clears that bit.
 #define PLACE(at) \
 	TZCNTQ AX, DX;     \
 	BLSRQ  AX, AX;     \
 	ADDL   BX, DX;     \
 	MOVL   DX, at(R8)
 
-// It writes several places at a time, because a branch for each bit would cost more than the
-// surplus writes.
+// placesBMI writes several offsets at a time, because a branch for each bit would cost more than the surplus writes.
+// Later offsets overwrite the surplus ones.
 //
 // func placesBMI(mask *uint64, n int, places *uint32, base uint32) int
 TEXT ·placesBMI(SB), NOSPLIT, $0-40

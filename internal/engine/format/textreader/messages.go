@@ -5,6 +5,11 @@ import (
 	"errors"
 )
 
+// This file decodes blocks whose records are messages from a topic, such as Kafka's. The block's text is the messages
+// joined by newlines, so the ordinary CSV and JSON decoders can read it. However, a message may itself contain
+// newlines, so each one is first checked to be exactly one record. Metadata such as a message's key travels separately,
+// in a JSON object called its envelope.
+
 // BadMessageError is the error for a message whose Message.Fault is set.
 type BadMessageError string
 
@@ -20,7 +25,7 @@ type Message = struct {
 	Bytes int
 	// Position is the message's offset in the topic, plus one.
 	Position int64
-	// Envelope is a JSON object with the values for the columns whose Source is Envelope. It is empty if the job
+	// Envelope is a JSON object with the values for the columns whose Source is SourceEnvelope. It is empty if the job
 	// reads no such column.
 	Envelope string
 	// Fault is usually empty. If it is set, the message is a bad record regardless of its text, and Fault is the
@@ -37,6 +42,7 @@ func (b *Block) PopRecord(d *Dialect) (record []byte, offset int64) {
 		b.Messages = b.Messages[1:]
 		return record, m.Position - 1
 	}
+
 	size := d.FirstRecordEnd(b.Text, true)
 	record = TrimLineEnd(b.Text[:size])
 	offset = b.Offset
@@ -53,10 +59,12 @@ func (d *Decoder) addMessages(block Block) (rest Block) {
 	rows := len(d.batch.rowOffsets)
 	bad := len(d.batch.BadRecords)
 	used := d.addMessageValues(Block{Text: block.Text, Messages: block.Messages})
+
 	cursor := messageCursor{remaining: block.Messages}
 	for i := bad; i < len(d.batch.BadRecords); i++ {
 		d.batch.BadRecords[i].Offset = cursor.seek(d.batch.BadRecords[i].Offset)[0].Position - 1
 	}
+
 	cursor = messageCursor{remaining: block.Messages}
 	for row := rows; row < len(d.batch.rowOffsets); row++ {
 		m := &cursor.seek(d.batch.rowOffsets[row])[0]
@@ -73,7 +81,9 @@ func (d *Decoder) addMessageValues(block Block) (used int) {
 	if d.options.Format == Lines {
 		return d.addLines(block)
 	}
+
 	for rest := block.Messages; len(rest) > 0 && d.remainingRecordCapacity() > 0; rest = rest[1:] {
+		// Decode the longest run of single-record messages in one call.
 		end := used
 		for ; len(rest) > 0 && d.isSingleRecord(&rest[0], block.Text[end:]); rest = rest[1:] {
 			end += rest[0].Bytes
@@ -84,10 +94,13 @@ func (d *Decoder) addMessageValues(block Block) (used int) {
 		if used < end || len(rest) == 0 || d.remainingRecordCapacity() <= 0 {
 			break
 		}
+
+		// The message that ended the run is a bad record.
 		used += rest[0].Bytes
 		// Report the text untrimmed: it may be binary, and end in bytes that look like a line ending.
 		if reason := rest[0].Fault; reason != "" {
-			d.batch.BadRecords = append(d.batch.BadRecords, BadRecord{d.currentFile.Name, block.FileOffset(end), bytes.Clone(block.Text[end : used-1]), BadMessageError(reason)})
+			bad := BadRecord{d.currentFile.Name, block.FileOffset(end), bytes.Clone(block.Text[end : used-1]), BadMessageError(reason)}
+			d.batch.BadRecords = append(d.batch.BadRecords, bad)
 		} else {
 			d.rejectRecord(block, end, used, ErrNotOneRecord)
 		}
@@ -103,7 +116,7 @@ func (d *Decoder) isSingleRecord(m *Message, text []byte) bool {
 // messageCursor finds the messages of a block by byte offset. Successive lookups must use ascending offsets.
 type messageCursor struct {
 	remaining   []Message
-	blockOffset int64 // the byte offset of rest[0] in the block
+	blockOffset int64 // the byte offset of remaining[0] in the block
 }
 
 // seek returns the remaining messages, starting with the one that contains the given offset.
@@ -115,7 +128,7 @@ func (c *messageCursor) seek(offset int64) []Message {
 	return c.remaining
 }
 
-// prepareEnvelopes sets up the decoding of Message.Envelope into the columns whose Source is Envelope, if there
+// prepareEnvelopes sets up the decoding of Message.Envelope into the columns whose Source is SourceEnvelope, if there
 // are any.
 func (d *Decoder) prepareEnvelopes() {
 	var nodes []*jsonNode
@@ -129,7 +142,7 @@ func (d *Decoder) prepareEnvelopes() {
 	}
 }
 
-// addEnvelope fills a row's Envelope columns. They are NULL if the envelope is empty or malformed.
+// addEnvelope fills a row's SourceEnvelope columns. They are NULL if the envelope is empty or malformed.
 func (d *Decoder) addEnvelope(envelope string, row int) {
 	s := &d.envelopeJSON
 	s.text = append(s.text[:0], envelope...)
@@ -137,6 +150,7 @@ func (d *Decoder) addEnvelope(envelope string, row int) {
 	if s.peek(0) == '{' && s.appendObject(s.rootObject, 0, row) != failedOffset && s.mismatches == nil {
 		return
 	}
+
 	for _, b := range d.builders {
 		if b.column.Source == SourceEnvelope {
 			b.truncate(row)

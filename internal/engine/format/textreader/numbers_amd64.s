@@ -6,8 +6,8 @@
 	VMOVQ        AX, x;         \
 	VPBROADCASTQ x, y
 
-// LOAD reads the cells of two rows. Places gets the separators before and after each cell, and
-// words gets its first eight bytes.
+// LOAD reads the cells of two rows. The register places receives the offsets of the separators before and after each
+// cell, and words receives each cell's first eight bytes. A csvRowSpan has 12 bytes.
 #define LOAD(row, places, words) \
 	MOVL    row(SI), AX;                    \
 	MOVL    row+12(SI), BX;                 \
@@ -20,9 +20,9 @@
 	VMOVQ   (R9)(AX*1), words;              \
 	VPINSRQ $1, (R9)(BX*1), words, words
 
-// It takes the steps of tinyNumbersPlain for four cells at a time.
+// tinyNumbersAVX2 performs the steps of parseTinyNumbersGeneric for four cells at a time, one in each 64-bit lane.
 //
-// func tinyNumbersAVX2(values *uint64, n int, rows *row, ends *uint32, text *byte, float bool) int
+// func tinyNumbersAVX2(values *uint64, n int, rows *csvRowSpan, ends *uint32, text *byte, float bool) int
 TEXT ·tinyNumbersAVX2(SB), NOSPLIT, $0-56
 	MOVQ    values+0(FP), DI
 	MOVQ    rows+16(FP), SI
@@ -105,14 +105,14 @@ store:
 	VPCMPEQQ  Y7, Y6, Y6
 	VMOVMSKPD Y6, AX
 	XORL      $15, AX
-	JNZ       misfit
+	JNZ       stop
 	ADDQ      $48, SI
 	ADDQ      $4, CX
 	CMPQ      CX, n+8(FP)
 	JLT       next
 	JMP       done
 
-misfit:
+stop:
 	TZCNTL AX, AX
 	ADDQ   AX, CX
 

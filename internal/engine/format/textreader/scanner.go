@@ -14,12 +14,12 @@ type Block struct {
 	// Offset is not used.
 	Messages []Message
 
-	// structuralIndex is the index of the separators in Text, if the scanner had to compute it. Decoder.AddBlock takes ownership
-	// of it.
+	// structuralIndex is the index of the separators in Text, if the scanner had to compute it. Decoder.AddBlock takes
+	// ownership of it.
 	structuralIndex *csvStructuralIndex
 }
 
-// FileOffset returns the place of Text[at] in the file; -1 if that is unknown.
+// FileOffset returns the offset of Text[at] in the file; -1 if that is unknown.
 func (b Block) FileOffset(at int) int64 {
 	if b.Offset < 0 {
 		return -1
@@ -45,7 +45,8 @@ func (e *RecordTooLongError) Error() string {
 	return fmt.Sprintf("the record at byte %d is longer than %d bytes", e.Offset, e.MaxBytes)
 }
 
-// Scanner cuts a text into blocks of whole records.
+// Scanner cuts a text into blocks of whole records. It fills the caller's buffer, returns the complete records in it,
+// and keeps a copy of the incomplete last record for the start of the next block.
 type Scanner struct {
 	dialect *Dialect
 	in      io.Reader
@@ -67,12 +68,14 @@ func NewScanner(d *Dialect, in io.Reader, offset int64) *Scanner {
 func (s *Scanner) Next(buffer []byte) (Block, error) {
 	text := append(buffer[:0:len(buffer)], s.pending.Text...)
 	for {
+		// At the end of the input, all remaining text counts as complete records.
 		text = s.fillBuffer(text)
 		size := len(text)
 		index := (*csvStructuralIndex)(nil)
 		if s.err != io.EOF {
 			size, _, index = s.dialect.completeRecordsAndIndex(text, false)
 		}
+
 		// An unclosed quote is recognized only MaxRecordBytes bytes later, so finding a record's end may take twice
 		// that much text.
 		hasNoRecordEnd := size == 0 && int64(len(text))/2 > s.dialect.MaxRecordBytes+1
@@ -89,6 +92,8 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 		case s.err != nil:
 			return Block{}, s.err
 		}
+
+		// The buffer holds no complete record, so double it.
 		text = append(make([]byte, 0, max(2*len(text), 512)), text...)
 	}
 }
@@ -103,8 +108,8 @@ func (s *Scanner) fillBuffer(text []byte) []byte {
 	return text
 }
 
-// bytesWithinRecordLimit returns the byte offset of the first record that exceeds MaxRecordBytes. If no record does, it returns the
-// length of all records.
+// bytesWithinRecordLimit returns the byte offset of the first record that exceeds MaxRecordBytes. If no record does, it
+// returns the length of all records.
 func (d *Dialect) bytesWithinRecordLimit(records []byte) int {
 	for at := 0; int64(len(records)-at) > d.MaxRecordBytes; {
 		end := at + d.FirstRecordEnd(records[at:], true)

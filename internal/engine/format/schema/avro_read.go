@@ -56,7 +56,7 @@ func (d *avroDecoder) readN(n int64) (taken []byte) {
 func (d *avroDecoder) readIndex(n int) int64 {
 	i := d.readLong()
 	if uint64(i) >= uint64(n) {
-		d.recordError(fmt.Errorf("it has the choice %d of %d in an enum or a union", i, n))
+		d.recordError(fmt.Errorf("it has the index %d in an enum or a union with only %d alternatives", i, n))
 	}
 	if d.err != nil {
 		return -1

@@ -18,7 +18,7 @@ import (
 // ParseJSONSchema parses a JSON Schema. Only the schema's types are used: values are not validated against it.
 func ParseJSONSchema(text string, references []Reference) (*Schema, error) {
 	if !json.Valid([]byte(text)) {
-		return nil, errors.New("it is no valid JSON")
+		return nil, errors.New("it is not valid JSON")
 	}
 
 	m := &jsonSchemaMapper{

@@ -72,7 +72,7 @@ func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(),
 		bindings.Disconnect(&second.conn)
 	}
 	// Read from the table now, because a transaction takes its snapshot only at its first read.
-	if err := second.execWithoutLimits(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil {
+	if err := second.execWithoutPlanningLimits(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil {
 		release()
 		return nil, nil, err
 	}
@@ -97,26 +97,26 @@ func (d *DB) clearPreparedLocked() {
 // IsAbandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
 func (d *DB) IsAbandoned() bool { return d.watchdog.limitErr != nil }
 
-// runWithLimits calls the given function. If the instance was opened with Options.PlanningOnly, the call is subject to the
+// runWithPlanningLimits calls the given function. If the instance was opened with Options.PlanningOnly, the call is subject to the
 // Limits in ctx.
-func (d *DB) runWithLimits(ctx context.Context, do func()) error {
+func (d *DB) runWithPlanningLimits(ctx context.Context, do func()) error {
 	if !d.isPlanningOnly && !d.IsAbandoned() {
 		do()
 		return nil
 	}
-	return d.watchdog.runWithLimits(ctx, do)
+	return d.watchdog.runWithPlanningLimits(ctx, do)
 }
 
 // Exec runs one or several trusted statements.
 func (d *DB) Exec(ctx context.Context, statements string) error {
 	var err error
-	if abandoned := d.runWithLimits(ctx, func() { err = d.execWithoutLimits(ctx, statements) }); abandoned != nil {
+	if abandoned := d.runWithPlanningLimits(ctx, func() { err = d.execWithoutPlanningLimits(ctx, statements) }); abandoned != nil {
 		return abandoned
 	}
 	return err
 }
 
-func (d *DB) execWithoutLimits(ctx context.Context, statements string) error {
+func (d *DB) execWithoutPlanningLimits(ctx context.Context, statements string) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	defer d.interruptOnCancel(ctx)()
@@ -134,13 +134,13 @@ func (d *DB) execWithoutLimits(ctx context.Context, statements string) error {
 func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
 	var rows [][]string
 	var err error
-	if abandoned := d.runWithLimits(ctx, func() { rows, err = d.rowsWithoutLimits(ctx, query, args) }); abandoned != nil {
+	if abandoned := d.runWithPlanningLimits(ctx, func() { rows, err = d.rowsWithoutPlanningLimits(ctx, query, args) }); abandoned != nil {
 		return nil, abandoned
 	}
 	return rows, err
 }
 
-func (d *DB) rowsWithoutLimits(ctx context.Context, query string, args []string) ([][]string, error) {
+func (d *DB) rowsWithoutPlanningLimits(ctx context.Context, query string, args []string) ([][]string, error) {
 	// If the query has arguments, keep it prepared. There are only a few such queries, and they run repeatedly.
 	result, err := d.startQuery(ctx, query, args, len(args) > 0)
 	if err != nil {

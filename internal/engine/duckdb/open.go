@@ -32,7 +32,7 @@ func Open(o Options) (*DB, error) {
 	if !AllowAnyFileForTests.Load() {
 		statements += "SET enable_external_access = false; "
 	}
-	if err := d.execWithoutLimits(context.Background(), statements+"SET lock_configuration = true"); err != nil {
+	if err := d.execWithoutPlanningLimits(context.Background(), statements+"SET lock_configuration = true"); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
@@ -89,5 +89,5 @@ func OpenUnrestricted() (*DB, error) {
 		bindings.Close(&d.db)
 		return nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
 	}
-	return d, d.execWithoutLimits(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+operatorProfilingSetting+"'")
+	return d, d.execWithoutPlanningLimits(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+operatorProfilingSetting+"'")
 }

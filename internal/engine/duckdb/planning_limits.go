@@ -53,9 +53,9 @@ type planningWatchdog struct {
 	limitErr error
 }
 
-// runWithLimits calls the given function, and abandons the call if it exceeds a limit. In that case run returns an error,
+// runWithPlanningLimits calls the given function, and abandons the call if it exceeds a limit. In that case run returns an error,
 // and the caller must ignore any results of the function.
-func (w *planningWatchdog) runWithLimits(ctx context.Context, do func()) error {
+func (w *planningWatchdog) runWithPlanningLimits(ctx context.Context, do func()) error {
 	limits, given := ctx.Value(limitsContextKey{}).(PlanningLimits)
 	if !given {
 		limits = DefaultPlanningLimits

@@ -63,13 +63,13 @@ func Build(ctx context.Context, db sqlsplit.Querier, spec *pb.JobSpec) (*Catalog
 	for _, q := range collectQueryFields(c.Spec.GetStages(), "stages", "") {
 		err := c.resolveFileReferences(ctx, q.sql)
 		if refused, ok := errors.AsType[*sqlsplit.QueryError](err); ok && len(jobspec.FlattenedStages(spec)) > 1 {
-			return nil, newRefusal("stage %s: %s", q.stageName, refused.Message)
+			return nil, newQueryError("stage %s: %s", q.stageName, refused.Message)
 		} else if err != nil {
 			return nil, err
 		}
 	}
 	if faults := c.checkTableOptionNames(); len(faults) > 0 {
-		return nil, newRefusal("%v", faults)
+		return nil, newQueryError("%v", faults)
 	}
 	return c, nil
 }
@@ -82,7 +82,7 @@ func newCatalog(db sqlsplit.Querier, spec *pb.JobSpec) *Catalog {
 	return c
 }
 
-func newRefusal(format string, args ...any) error {
+func newQueryError(format string, args ...any) error {
 	return &sqlsplit.QueryError{Message: fmt.Sprintf(format, args...), Position: -1}
 }
 
@@ -145,7 +145,7 @@ func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error 
 		name := c.ensureFileTable(read)
 		c.tableNamesByRef[r] = name
 		if len(c.Tables) > jobspec.MaxTables {
-			return newRefusal("the job reads more than %d tables and files: name many files with one pattern, such as 'logs/*.csv', or with one list", jobspec.MaxTables)
+			return newQueryError("the job reads more than %d tables and files: name many files with one pattern, such as 'logs/*.csv', or with one list", jobspec.MaxTables)
 		}
 		tables[r] = read.replacementSQL(duckdb.QuoteName(name))
 	}
@@ -183,22 +183,22 @@ func (c *Catalog) ensureFileTable(r *fileReadSpec) string {
 // addTable adds a table. Its options are merged in this order: the job's source options (only if the job has no input),
 // the given options, and the table's entry in table_options.
 func (c *Catalog) addTable(name string, specified *pb.Source) {
-	own := proto.CloneOf(specified)
+	merged := proto.CloneOf(specified)
 	tableOptions := c.Spec.GetTableOptions()[name]
-	proto.Merge(own, tableOptions)
+	proto.Merge(merged, tableOptions)
 	if specified.GetTypes() != "" && tableOptions.GetTypes() != "" {
-		own.Types = specified.GetTypes() + ", " + tableOptions.GetTypes()
+		merged.Types = specified.GetTypes() + ", " + tableOptions.GetTypes()
 	}
-	own.Files = nil
+	merged.Files = nil
 	if c.Spec.TableOptions == nil {
 		c.Spec.TableOptions = map[string]*pb.Source{}
 	}
-	c.Spec.TableOptions[name] = own
+	c.Spec.TableOptions[name] = merged
 	src := &pb.Source{}
 	if !jobspec.HasInput(c.Spec) {
 		proto.Merge(src, c.Spec.GetSource())
 	}
-	proto.Merge(src, own)
+	proto.Merge(src, merged)
 	src.Files = specified.GetFiles()
 	src.Folder = c.Spec.GetSource().GetFolder()
 	c.Tables = append(c.Tables, &workpb.Table{Name: name, Source: src})

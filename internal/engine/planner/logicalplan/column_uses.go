@@ -143,20 +143,20 @@ func (u *ColumnUses) traceAsComputed(ids []columnID) {
 }
 
 // traceColumn records a demand for a column, and for the columns from which it is computed.
-func (u *ColumnUses) traceColumn(id columnID, d fieldUse) {
-	if slices.Contains(u.usesByColumn[id], d) {
+func (u *ColumnUses) traceColumn(id columnID, use fieldUse) {
+	if slices.Contains(u.usesByColumn[id], use) {
 		return
 	}
-	u.usesByColumn[id] = append(u.usesByColumn[id], d)
+	u.usesByColumn[id] = append(u.usesByColumn[id], use)
 	switch c := &u.plan.columns[id]; {
 	case c.expression != nil:
-		u.traceExpression(c.expression, c.inputColumns, d.path)
+		u.traceExpression(c.expression, c.inputColumns, use.path)
 	case c.sourceColumn >= 0:
-		u.traceColumn(c.sourceColumn, d)
+		u.traceColumn(c.sourceColumn, use)
 	// A union counts as a computation, because the type of each side depends on the type of the other.
 	case c.producer.name == "UNION":
 		for _, side := range c.producer.children {
-			u.traceColumn(side.outputColumns[id-c.producer.firstNewColumn], fieldUse{UseComputed, d.path})
+			u.traceColumn(side.outputColumns[id-c.producer.firstNewColumn], fieldUse{UseComputed, use.path})
 		}
 	}
 }

@@ -30,13 +30,13 @@ func (p *Plan) ResultFieldMetadata(tables [][]*workpb.Column) []*workpb.Form {
 			}
 		}
 	}
-	answer := make([]*workpb.Form, len(p.root.outputColumns))
+	result := make([]*workpb.Form, len(p.root.outputColumns))
 	for i, id := range p.root.outputColumns {
 		if known[id] != nullConstantMetadata {
-			answer[i] = known[id]
+			result[i] = known[id]
 		}
 	}
-	return answer
+	return result
 }
 
 // metadataByColumn holds the form of each column, indexed by columnID.

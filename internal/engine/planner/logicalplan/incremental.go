@@ -68,15 +68,15 @@ func (p *Plan) DependenceOnCurrentTime(table int, inputUsesClock []bool, isClock
 // The `given` argument says which columns of the input table are lasting. Lasting returns nil if a whole row may
 // disappear.
 func (p *Plan) StableResultColumns(table int, isInputStable []bool, isClock func(function string, arguments int) bool) (columns []bool) {
-	l := &stabilityChecker{plan: p, table: table, isClockFunction: isClock, stableByColumn: map[columnID]bool{}}
+	checker := &stabilityChecker{plan: p, table: table, isClockFunction: isClock, stableByColumn: map[columnID]bool{}}
 	for i, id := range p.columnsByTable[table] {
-		l.stableByColumn[id] = i < len(isInputStable) && isInputStable[i]
+		checker.stableByColumn[id] = i < len(isInputStable) && isInputStable[i]
 	}
-	if !l.areRowsStable(p.root) {
+	if !checker.areRowsStable(p.root) {
 		return nil
 	}
 	for _, id := range p.root.outputColumns {
-		columns = append(columns, l.isColumnStable(id))
+		columns = append(columns, checker.isColumnStable(id))
 	}
 	return columns
 }
@@ -93,18 +93,18 @@ func (s *stabilityChecker) areRowsStable(o *operator) bool {
 	if len(o.children) == 0 {
 		return o.scannedTable == s.table
 	}
-	var keeps bool
+	var keepsRows bool
 	switch o.name {
 	case opProjection, opWindow, opOrderBy, opAggregate, "CTE_REF":
-		keeps = true
+		keepsRows = true
 	case opDistinct:
-		keeps = stringField(o.planJSON, "distinct_type") == "DISTINCT"
+		keepsRows = stringField(o.planJSON, "distinct_type") == "DISTINCT"
 	case "FILTER":
-		keeps = s.isExpressionStable(o.planJSON["expressions"], o.inputColumns)
+		keepsRows = s.isExpressionStable(o.planJSON["expressions"], o.inputColumns)
 	default:
-		keeps = slices.Contains([]string{"LEFT", "SINGLE", "MARK"}, stringField(o.planJSON, "join_type"))
+		keepsRows = slices.Contains([]string{"LEFT", "SINGLE", "MARK"}, stringField(o.planJSON, "join_type"))
 	}
-	return keeps && s.areRowsStable(o.children[0])
+	return keepsRows && s.areRowsStable(o.children[0])
 }
 
 func (s *stabilityChecker) isColumnStable(id columnID) bool {

@@ -21,31 +21,31 @@ func (p *Plan) EqualIgnoringJoinOrder(other *Plan, tables []int) bool {
 // newJoinOrderFreeHasher returns a meanings that ignores the order of joins. It identifies each table by the result of the
 // number function.
 func (p *Plan) newJoinOrderFreeHasher(number func(table int) int) *semanticHasher {
-	m := p.newSemanticHasher()
-	m.ignoresJoinOrder = true
+	h := p.newSemanticHasher()
+	h.ignoresJoinOrder = true
 	// outer holds the outer query's values that a correlated subquery reads.
 	var visit func(o *operator, outer []semanticHash)
 	visit = func(o *operator, outer []semanticHash) {
 		switch {
 		case o.scannedTable >= 0:
-			m.rowHashes[o] = hashParts("table", number(o.scannedTable))
+			h.rowHashes[o] = hashParts("table", number(o.scannedTable))
 		case len(o.children) == 0:
-			m.rowHashes[o] = hashParts(o.name, o.planJSON["name"], m.hashJSONValue(o.planJSON["parameters"], nil))
+			h.rowHashes[o] = hashParts(o.name, o.planJSON["name"], h.hashJSONValue(o.planJSON["parameters"], nil))
 		}
 		if o.name == "DELIM_GET" && len(outer) == len(o.outputColumns) {
 			for i, id := range o.outputColumns {
-				m.columnHashes[id] = outer[i]
+				h.columnHashes[id] = outer[i]
 			}
 		}
 		for i, child := range o.children {
 			if o.name == "DELIM_JOIN" && i == 1 {
-				outer = m.hashColumns(directColumnRefs(objectsField(o.planJSON, correlatedColumnsField), o.inputColumns))
+				outer = h.hashColumns(directColumnRefs(objectsField(o.planJSON, correlatedColumnsField), o.inputColumns))
 			}
 			visit(child, outer)
 		}
 	}
 	visit(p.root, nil)
-	return m
+	return h
 }
 
 // isReorderable reports whether o is a filter or a join that can be reordered without changing the result.
@@ -151,12 +151,12 @@ func (h *semanticHasher) impliedEqualities(e jsonObject, in []columnID) (found [
 
 // addImpliedEqualities adds the equalities that a condition implies to o.equal.
 func (p *Plan) addImpliedEqualities(o *operator, condition jsonObject, in []columnID) {
-	m := p.newSemanticHasher()
+	h := p.newSemanticHasher()
 	for _, id := range in {
 		// Identify each column by its ID, because two columns that both compute random() are not equal.
-		m.columnHashes[id] = semanticHash(strconv.Itoa(int(id)))
+		h.columnHashes[id] = semanticHash(strconv.Itoa(int(id)))
 	}
-	for _, e := range m.impliedEqualities(condition, in) {
+	for _, e := range h.impliedEqualities(condition, in) {
 		left := objectField(e, "left")
 		right := objectField(e, "right")
 		// Unless the join is an inner join, an equality counts only if it compares the left side with the right

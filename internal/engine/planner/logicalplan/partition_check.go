@@ -59,13 +59,13 @@ var ErrTableNotScanned = errors.New("its answer doesn't depend on the records")
 var ErrNondeterministic = errors.New("could give each batch other rows")
 
 // CheckPartitioning returns an error if dividing the tables according to choice would change the query's answer.
-func (p *Plan) CheckPartitioning(choice Partitioning) error {
-	return p.newPartitionChecker(choice).check()
+func (p *Plan) CheckPartitioning(partitioning Partitioning) error {
+	return p.newPartitionChecker(partitioning).check()
 }
 
-func (p *Plan) newPartitionChecker(choice Partitioning) *partitionChecker {
-	c := &partitionChecker{Plan: p, partitioning: choice}
-	for _, key := range choice.KeyTypeColumns {
+func (p *Plan) newPartitionChecker(partitioning Partitioning) *partitionChecker {
+	c := &partitionChecker{Plan: p, partitioning: partitioning}
+	for _, key := range partitioning.KeyTypeColumns {
 		equal := newColumnUnionFind(len(p.columns))
 		for id := range p.columns {
 			if p.isKeyPreservingCast(&p.columns[id], p.columnType(key)) {
@@ -78,11 +78,11 @@ func (p *Plan) newPartitionChecker(choice Partitioning) *partitionChecker {
 }
 
 func (c *partitionChecker) check() error {
-	shares, err := c.deriveOutputPartitioning(c.root)
+	keys, err := c.deriveOutputPartitioning(c.root)
 	switch {
-	case err == nil && len(shares) == 0:
+	case err == nil && len(keys) == 0:
 		return ErrTableNotScanned
-	case err == nil && len(shares) > 1:
+	case err == nil && len(keys) > 1:
 		return errors.New("its join compares rows that have no key in common")
 	}
 	return err
@@ -96,10 +96,10 @@ func (p *Plan) CheckArbitrarySplit(table int) error {
 // TablesRequiredForOutput returns the divided tables that must have rows in a batch for the batch to produce output. If a key value
 // doesn't occur in one of these tables, rows with that value can be dropped from the other divided tables. The
 // choice must be valid.
-func (p *Plan) TablesRequiredForOutput(choice Partitioning) (tables []int) {
+func (p *Plan) TablesRequiredForOutput(partitioning Partitioning) (tables []int) {
 	var visit func(o *operator)
 	visit = func(o *operator) {
-		if _, divided := choice.KeyColumnsByTable[o.scannedTable]; divided {
+		if _, divided := partitioning.KeyColumnsByTable[o.scannedTable]; divided {
 			tables = append(tables, o.scannedTable)
 		}
 		for i, child := range o.children {
@@ -113,7 +113,7 @@ func (p *Plan) TablesRequiredForOutput(choice Partitioning) (tables []int) {
 }
 
 // deriveOutputPartitioning returns the shares of an operator's output, which describe how its rows are divided among batches.
-func (c *partitionChecker) deriveOutputPartitioning(o *operator) (shares []partitionKey, err error) {
+func (c *partitionChecker) deriveOutputPartitioning(o *operator) (keys []partitionKey, err error) {
 	children := make([][]partitionKey, len(o.children))
 	for i, child := range o.children {
 		children[i], err = c.deriveOutputPartitioning(child)
@@ -125,23 +125,23 @@ func (c *partitionChecker) deriveOutputPartitioning(o *operator) (shares []parti
 	case o.scannedTable >= 0:
 		return c.tablePartitioning(o.scannedTable), nil
 	case o.combineKind == innerJoin, c.isLateralOverSplitTable(o, children):
-		shares = c.mergeEqualKeys(slices.Concat(children...), c.usableJoinEqualities(o))
+		keys = c.mergeEqualKeys(slices.Concat(children...), c.usableJoinEqualities(o))
 	case o.combineKind == leftJoin:
-		shares, err = c.checkLeftJoin(o, children[0], children[1])
+		keys, err = c.checkLeftJoin(o, children[0], children[1])
 	default:
-		shares, err = c.checkFullJoinOrUnion(o, children)
+		keys, err = c.checkFullJoinOrUnion(o, children)
 	}
 	switch {
 	case err != nil:
 		return nil, err
-	case len(shares) == 0 && c.nondeterminismCause(o) != "":
+	case len(keys) == 0 && c.nondeterminismCause(o) != "":
 		return nil, fmt.Errorf("%s %w", c.nondeterminismCause(o), ErrNondeterministic)
-	case len(shares) > 0 && slices.ContainsFunc(o.groupingSets, func(group []columnID) bool {
-		return len(shares) > 1 || !c.isGroupColocated(o, shares[0], group)
+	case len(keys) > 0 && slices.ContainsFunc(o.groupingSets, func(group []columnID) bool {
+		return len(keys) > 1 || !c.isGroupColocated(o, keys[0], group)
 	}):
 		return nil, c.newCrossBatchError(o, groupingOperatorNames[o.name]+" needs all records at once")
 	}
-	return shares, nil
+	return keys, nil
 }
 
 // isLateralOverSplitTable reports whether o is a lateral inner join in which only the subquery reads a divided table,
@@ -174,39 +174,39 @@ func (c *partitionChecker) tablePartitioning(table int) []partitionKey {
 
 // mergeEqualKeys records the given equalities, which must hold in all rows. It then returns the shares without duplicates.
 // Two shares are duplicates if their keys are known to be equal.
-func (c *partitionChecker) mergeEqualKeys(shares []partitionKey, equalities []columnEquality) (merged []partitionKey) {
+func (c *partitionChecker) mergeEqualKeys(keys []partitionKey, equalities []columnEquality) (merged []partitionKey) {
 	for _, e := range equalities {
 		for _, equal := range c.equalColumnsByKeyPart {
 			equal.union(e.left, e.right)
 		}
 	}
-	for _, s := range shares {
+	for _, key := range keys {
 		if !slices.ContainsFunc(merged, func(other partitionKey) bool {
-			return len(other) > 0 && c.holdsForAllKeyParts(s, func(i int) bool { return c.equalColumnsByKeyPart[i].inSameSet(s[i], other[i]) })
+			return len(other) > 0 && c.holdsForAllKeyParts(key, func(i int) bool { return c.equalColumnsByKeyPart[i].inSameSet(key[i], other[i]) })
 		}) {
-			merged = append(merged, s)
+			merged = append(merged, key)
 		}
 	}
 	return merged
 }
 
 // holdsForAllKeyParts reports whether s has a key and holds(i) is true for every column i of that key.
-func (c *partitionChecker) holdsForAllKeyParts(s partitionKey, holds func(i int) bool) bool {
-	for i := range s {
+func (c *partitionChecker) holdsForAllKeyParts(key partitionKey, holds func(i int) bool) bool {
+	for i := range key {
 		if !holds(i) {
 			return false
 		}
 	}
-	return len(s) > 0
+	return len(key) > 0
 }
 
 // isGroupColocated reports whether rows with the same values in the group's columns always land in the same batch.
-func (c *partitionChecker) isGroupColocated(o *operator, s partitionKey, group []columnID) bool {
+func (c *partitionChecker) isGroupColocated(o *operator, key partitionKey, group []columnID) bool {
 	if c.isGroupInOneBatch != nil {
 		return c.isGroupInOneBatch(o, group)
 	}
-	return c.holdsForAllKeyParts(s, func(i int) bool {
-		return slices.ContainsFunc(group, func(id columnID) bool { return c.equalColumnsByKeyPart[i].inSameSet(id, s[i]) })
+	return c.holdsForAllKeyParts(key, func(i int) bool {
+		return slices.ContainsFunc(group, func(id columnID) bool { return c.equalColumnsByKeyPart[i].inSameSet(id, key[i]) })
 	})
 }
 

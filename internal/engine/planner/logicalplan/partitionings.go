@@ -28,7 +28,7 @@ func (p *Plan) columnType(c TableColumn) jsonObject {
 // ValidPartitionings returns the valid ways to divide a query. Choices that split a single table come first. Choices with a
 // hash key follow, longer keys first. One key can yield several choices, because a table that has the key may also
 // be left undivided. The bytes argument gives the size of each table.
-func (p *Plan) ValidPartitionings(tableBytes []int64) (choices []Partitioning) {
+func (p *Plan) ValidPartitionings(tableBytes []int64) (valid []Partitioning) {
 	var tables []int
 	related := newColumnUnionFind(len(p.columns))
 	for id, c := range p.columns {
@@ -49,7 +49,7 @@ func (p *Plan) ValidPartitionings(tableBytes []int64) (choices []Partitioning) {
 	add := func(c Partitioning) {
 		if name := fmt.Sprint(c); !seen[name] && p.CheckPartitioning(c) == nil {
 			seen[name] = true
-			choices = append(choices, Partitioning{maps.Clone(c.KeyColumnsByTable), slices.Clone(c.KeyTypeColumns)})
+			valid = append(valid, Partitioning{maps.Clone(c.KeyColumnsByTable), slices.Clone(c.KeyTypeColumns)})
 		}
 	}
 	for _, table := range tables {
@@ -65,7 +65,7 @@ func (p *Plan) ValidPartitionings(tableBytes []int64) (choices []Partitioning) {
 			}
 		}
 	}
-	return choices
+	return valid
 }
 
 // maxUnpartitionedKeyedTables limits the choices that are tried for a hash key: up to this many of the largest tables may stay

@@ -9,7 +9,7 @@ func (p *Plan) PushdownPredicateDigests(table int) (found []string) {
 	if table < 0 {
 		return nil
 	}
-	m := p.newHasherOverTable(table)
+	h := p.newHasherOverTable(table)
 	// passes reports whether the table's rows reach o, and o treats each row separately. It also collects the
 	// conditions that it finds on the way.
 	var passes func(o *operator) bool
@@ -22,7 +22,7 @@ func (p *Plan) PushdownPredicateDigests(table int) (found []string) {
 		}
 		for _, e := range filterConjuncts(o) {
 			if read := referencedColumns(e, o.inputColumns); len(read) > 0 && containsAll(p.columnsByTable[table], read) {
-				found = append(found, string(m.hashJSONValue(e, o.inputColumns)))
+				found = append(found, string(h.hashJSONValue(e, o.inputColumns)))
 			}
 		}
 		return true

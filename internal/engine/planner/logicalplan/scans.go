@@ -122,8 +122,8 @@ func (c *filterConverter) convertFilter(filter jsonObject) *workpb.Condition {
 // convertExpression converts an expression filter to a Condition. It understands a BOOLEAN column, NOT of such a column,
 // and a test for NULL.
 func (c *filterConverter) convertExpression(e jsonObject) *workpb.Condition {
-	of := objectsField(e, "children")
-	ofColumn := stringField(e, "expression_class") == "BOUND_OPERATOR" && len(of) == 1 && stringField(of[0], "type") == "BOUND_REF"
+	operands := objectsField(e, "children")
+	ofColumn := stringField(e, "expression_class") == "BOUND_OPERATOR" && len(operands) == 1 && stringField(operands[0], "type") == "BOUND_REF"
 	switch kind := stringField(e, "type"); {
 	case kind == "BOUND_REF":
 		return c.newLeafCondition("=", "1")

@@ -51,11 +51,11 @@ func (p *Plan) newSemanticHasher() *semanticHasher {
 // newHasherOverTable returns a meanings that identifies the given table's columns by their index alone. The position of
 // the table's scan in the plan doesn't affect them.
 func (p *Plan) newHasherOverTable(table int) *semanticHasher {
-	m := p.newSemanticHasher()
+	h := p.newSemanticHasher()
 	for i, id := range p.columnsByTable[table] {
-		m.columnHashes[id] = hashParts("column", i)
+		h.columnHashes[id] = hashParts("column", i)
 	}
-	return m
+	return h
 }
 
 // IsEquivalent reports whether two plans compute the same answer in the same way, apart from names and projections.

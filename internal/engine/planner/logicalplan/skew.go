@@ -9,25 +9,25 @@ import (
 // of these batches must then get all rows with that key from the other tables. The choice must be valid. The
 // result is empty unless all joins between divided tables are inner or left joins on `=`. In such joins a NULL key
 // matches nothing, so the rows with a NULL key needn't be in one batch.
-func (p *Plan) SkewSplittableTables(choice Partitioning) []int {
-	if len(choice.KeyColumnsByTable) < 2 || p.countTablesWithCastKey(choice) > 1 {
+func (p *Plan) SkewSplittableTables(partitioning Partitioning) []int {
+	if len(partitioning.KeyColumnsByTable) < 2 || p.countTablesWithCastKey(partitioning) > 1 {
 		return nil
 	}
-	c := p.newPartitionChecker(choice)
+	c := p.newPartitionChecker(partitioning)
 	c.onlyPlainEquiJoins = true
 	if c.check() != nil {
 		return nil
 	}
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(choice.KeyColumnsByTable)), func(table int) bool { return p.CheckArbitrarySplit(table) != nil })
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(partitioning.KeyColumnsByTable)), func(table int) bool { return p.CheckArbitrarySplit(table) != nil })
 }
 
 // countTablesWithCastKey counts the tables whose key is cast to another type for hashing. A value that doesn't fit that type
 // is hashed as NULL. If two tables are cast, such a value could miss its match in the other table.
-func (p *Plan) countTablesWithCastKey(choice Partitioning) (n int) {
-	for table, key := range choice.KeyColumnsByTable {
+func (p *Plan) countTablesWithCastKey(partitioning Partitioning) (n int) {
+	for table, key := range partitioning.KeyColumnsByTable {
 		if !slices.EqualFunc(
 			key,
-			choice.KeyTypeColumns,
+			partitioning.KeyTypeColumns,
 			func(index int, hashed TableColumn) bool {
 				return sameType(p.columnType(TableColumn{table, index}), p.columnType(hashed))
 			},

@@ -55,7 +55,7 @@ var roundingTypePattern = regexp.MustCompile(`(?i)^(u?(tiny|small|big|huge)?int(
 
 // addCreateStatement parses a statement CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name …, and records the
 // definition.
-func (d *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL, statement span) error {
+func (x *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL, statement span) error {
 	at := statement.from + 1
 	skip := func(words ...string) bool {
 		for i, word := range words {
@@ -66,7 +66,7 @@ func (d *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL,
 		at += len(words)
 		return true
 	}
-	replaces := skip("or", "replace")
+	hasOrReplace := skip("or", "replace")
 	_ = skip("temp") || skip("temporary")
 	k := macroKey{kind: kindScalarMacro}
 	switch {
@@ -79,34 +79,34 @@ func (d *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL,
 	default:
 		return s.errorAtToken(statement.from, "CREATE %s is not supported: only macros and views can come before the query", strings.ToUpper(s.tokenAt(at).text))
 	}
-	keeps := skip("if", "not", "exists")
+	hasIfNotExists := skip("if", "not", "exists")
 	name := s.skipQualifiedName(at) - 1
 	k.name = sqlname.FoldCase(s.tokenAt(name).text)
 	var overloads []*macro
 	for rest := (span{name + 1, statement.to}); len(overloads) == 0 || !rest.isEmpty(); {
-		m, end, err := d.parseOverload(ctx, s, &k, rest)
+		m, end, err := x.parseOverload(ctx, s, &k, rest)
 		if err != nil {
 			return err
 		}
 		overloads = append(overloads, m)
 		rest.from = end + 1
 	}
-	switch exists := d.overloadsByKey[k] != nil; {
-	case exists && keeps:
-	case exists && !replaces:
+	switch exists := x.overloadsByKey[k] != nil; {
+	case exists && hasIfNotExists:
+	case exists && !hasOrReplace:
 		return s.errorAtToken(name, "the %s %s exists already: write CREATE OR REPLACE, or choose another name", k.kind, s.tokenAt(name).text)
 	default:
-		d.overloadsByKey[k] = overloads
+		x.overloadsByKey[k] = overloads
 	}
 	return nil
 }
 
 // addBuiltInMacros adds the macros from derive.WindowMacros that a script mentions but doesn't define itself.
-func (d *macroExpander) addBuiltInMacros(ctx context.Context, script *tokenizedSQL) error {
+func (x *macroExpander) addBuiltInMacros(ctx context.Context, script *tokenizedSQL) error {
 	for name, definition := range sqlsplit.WindowMacros {
 		if slices.ContainsFunc(script.tokens, func(t token) bool { return sqlname.Equal(t.text, name) }) {
 			s := tokenize(definition)
-			if err := d.addCreateStatement(ctx, s, s.statements()[0]); err != nil {
+			if err := x.addCreateStatement(ctx, s, s.statements()[0]); err != nil {
 				return err
 			}
 		}
@@ -116,7 +116,7 @@ func (d *macroExpander) addBuiltInMacros(ctx context.Context, script *tokenizedS
 
 // parseOverload parses `(parameters) AS [TABLE] body`, and returns the index of the next token. For a table macro, it
 // also sets k.kind.
-func (d *macroExpander) parseOverload(ctx context.Context, s *tokenizedSQL, k *macroKey, in span) (m *macro, end int, err error) {
+func (x *macroExpander) parseOverload(ctx context.Context, s *tokenizedSQL, k *macroKey, in span) (m *macro, end int, err error) {
 	m = &macro{}
 	as := in.from
 	if s.tokenIs(in.from, "(") {
@@ -144,7 +144,7 @@ func (d *macroExpander) parseOverload(ctx context.Context, s *tokenizedSQL, k *m
 	if k.kind != kindView {
 		m.parameters = s.parseMacroParameters(s.spanInsideBrackets(in.from))
 	}
-	m.parseTree, err = parseSelect(ctx, d.db, s.newlinesBefore(body.from)+head+"("+s.originalText(body)+")")
+	m.parseTree, err = parseSelect(ctx, x.db, s.newlinesBefore(body.from)+head+"("+s.originalText(body)+")")
 	if err != nil {
 		return nil, 0, err
 	}

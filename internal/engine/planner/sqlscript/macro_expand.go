@@ -23,22 +23,22 @@ var errExpansionTooLarge = &sqlsplit.QueryError{
 }
 
 // expandAll substitutes macros and views, from the outermost inwards, until the query has none left.
-func (d *macroExpander) expandAll(ctx context.Context, sql string) (*Query, error) {
+func (x *macroExpander) expandAll(ctx context.Context, sql string) (*Query, error) {
 	for depth := 0; ; depth++ {
-		t, err := parseSelect(ctx, d.db, sql)
+		t, err := parseSelect(ctx, x.db, sql)
 		if err != nil {
 			return nil, err
 		}
-		edits, items, err := d.expandOutermost(t)
+		edits, items, err := x.expandOutermost(t)
 		switch {
 		case err != nil:
 			return nil, err
 		case len(edits) == 0:
-			return newQuery(t, d.roundingParameters)
+			return newQuery(t, x.roundingParameters)
 		case depth == maxExpansionDepth:
 			return nil, errExpansionTooLarge
 		}
-		names, err := t.columnAliasEdits(ctx, d.db, items)
+		names, err := t.columnAliasEdits(ctx, x.db, items)
 		if err != nil {
 			return nil, err
 		}
@@ -48,14 +48,14 @@ func (d *macroExpander) expandAll(ctx context.Context, sql string) (*Query, erro
 
 // expandOutermost returns the edits that expand the outermost macros and views. It also returns the select items
 // without an alias that contain these edits, so that the caller can preserve their column names.
-func (d *macroExpander) expandOutermost(t *parseTree) (edits []edit, items []node, err error) {
+func (x *macroExpander) expandOutermost(t *parseTree) (edits []edit, items []node, err error) {
 	size := len(t.text)
 	last := span{}
-	for _, p := range t.nodes {
-		if at := t.tokenIndexOf(p.node); at < 0 || last.from <= at && at < last.to {
+	for _, n := range t.nodes {
+		if at := t.tokenIndexOf(n.node); at < 0 || last.from <= at && at < last.to {
 			continue
 		}
-		e, err := d.expandNode(t, p)
+		e, err := x.expandNode(t, n)
 		if err != nil {
 			return nil, nil, err
 		} else if e.isEmpty() {
@@ -66,23 +66,23 @@ func (d *macroExpander) expandOutermost(t *parseTree) (edits []edit, items []nod
 			return nil, nil, errExpansionTooLarge
 		}
 		edits = append(edits, e)
-		items = append(items, p.unaliasedSelectItem)
+		items = append(items, n.unaliasedSelectItem)
 		last = e.span
 	}
 	return edits, items, nil
 }
 
 // expandNode returns the edit for one node. The edit is empty if the node is unchanged.
-func (d *macroExpander) expandNode(t *parseTree, p *scopedNode) (edit, error) {
-	switch class := stringField(p.node, "class"); {
-	case p.hasType("BASE_TABLE"):
-		return d.expandTable(t, t.tableRefAt(p))
-	case p.hasType("TABLE_FUNCTION"):
-		return d.expandTableFunction(t, p)
-	case class == "FUNCTION" && !p.parent.hasType("TABLE_FUNCTION"), class == "WINDOW":
-		return d.expandFunction(t, p)
+func (x *macroExpander) expandNode(t *parseTree, n *scopedNode) (edit, error) {
+	switch class := stringField(n.node, "class"); {
+	case n.hasType("BASE_TABLE"):
+		return x.expandTable(t, t.tableRefAt(n))
+	case n.hasType("TABLE_FUNCTION"):
+		return x.expandTableFunction(t, n)
+	case class == "FUNCTION" && !n.parent.hasType("TABLE_FUNCTION"), class == "WINDOW":
+		return x.expandFunction(t, n)
 	case class == "COLUMN_REF":
-		return t.stripSchemaEdit(p), nil
+		return t.stripSchemaEdit(n), nil
 	}
 	return edit{}, nil
 }
@@ -109,7 +109,7 @@ func (t *parseTree) stripSchemaEdit(column *scopedNode) edit {
 }
 
 // expandTable removes a table's schema, and replaces a view with its query.
-func (d *macroExpander) expandTable(t *parseTree, r *TableRef) (edit, error) {
+func (x *macroExpander) expandTable(t *parseTree, r *TableRef) (edit, error) {
 	if r == nil {
 		return edit{}, nil
 	}
@@ -125,10 +125,10 @@ func (d *macroExpander) expandTable(t *parseTree, r *TableRef) (edit, error) {
 	default:
 		return edit{span: span{r.tokens.from, r.tokens.to - 1}}, nil
 	}
-	if views := d.overloadsByKey[macroKey{kindView, sqlname.FoldCase(r.Name)}]; len(views) > 0 {
+	if views := x.overloadsByKey[macroKey{kindView, sqlname.FoldCase(r.Name)}]; len(views) > 0 {
 		v := views[0] // a view has no overloads
-		for _, p := range v.nodes {
-			if inner := v.tableRefAt(p); inner != nil && !inner.IsFunctionCall && r.treeNode.visibleCTEs.has(inner.Name) {
+		for _, n := range v.nodes {
+			if inner := v.tableRefAt(n); inner != nil && !inner.IsFunctionCall && r.treeNode.visibleCTEs.has(inner.Name) {
 				return edit{}, t.errorAtToken(r.tokens.from, "the view %s reads %s, which a WITH query hides here: give that query another name", r.Name, inner.Name)
 			}
 		}
@@ -142,13 +142,13 @@ func (d *macroExpander) expandTable(t *parseTree, r *TableRef) (edit, error) {
 }
 
 // expandTableFunction replaces a table macro with its query, and query_table('t') with the table.
-func (d *macroExpander) expandTableFunction(t *parseTree, p *scopedNode) (edit, error) {
-	call := objectField(p.node, "function")
-	first := t.tokenIndexOf(p.node)
+func (x *macroExpander) expandTableFunction(t *parseTree, n *scopedNode) (edit, error) {
+	call := objectField(n.node, "function")
+	first := t.tokenIndexOf(n.node)
 	opener := t.skipQualifiedName(first)
-	r := &TableRef{Name: sqlname.FoldCase(stringField(call, "function_name")), tokens: span{first, t.skipTokenOrBrackets(opener)}, treeNode: p}
-	if overloads := d.overloadsByKey[macroKey{kindTableMacro, r.Name}]; overloads != nil {
-		sql, err := d.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(p, t.splitAt(t.spanInsideBrackets(opener), ",")))
+	r := &TableRef{Name: sqlname.FoldCase(stringField(call, "function_name")), tokens: span{first, t.skipTokenOrBrackets(opener)}, treeNode: n}
+	if overloads := x.overloadsByKey[macroKey{kindTableMacro, r.Name}]; overloads != nil {
+		sql, err := x.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(n, t.splitAt(t.spanInsideBrackets(opener), ",")))
 		return t.replaceTableEdit(r, sql), err
 	}
 	if arguments := listField[node](call, "children"); r.Name == "query_table" && len(arguments) == 1 {
@@ -160,11 +160,11 @@ func (d *macroExpander) expandTableFunction(t *parseTree, p *scopedNode) (edit, 
 }
 
 // expandFunction replaces the call of a scalar macro with its expression.
-func (d *macroExpander) expandFunction(t *parseTree, p *scopedNode) (edit, error) {
-	name := sqlname.FoldCase(stringField(p.node, "function_name"))
-	first := t.tokenIndexOf(p.node)
-	overloads := d.overloadsByKey[macroKey{kindScalarMacro, name}]
-	if overloads == nil || sqlname.Equal(stringField(p.node, "catalog"), "system") {
+func (x *macroExpander) expandFunction(t *parseTree, n *scopedNode) (edit, error) {
+	name := sqlname.FoldCase(stringField(n.node, "function_name"))
+	first := t.tokenIndexOf(n.node)
+	overloads := x.overloadsByKey[macroKey{kindScalarMacro, name}]
+	if overloads == nil || sqlname.Equal(stringField(n.node, "catalog"), "system") {
 		return edit{}, nil
 	}
 	opener := t.skipQualifiedName(first)
@@ -172,21 +172,21 @@ func (d *macroExpander) expandFunction(t *parseTree, p *scopedNode) (edit, error
 	if !sqlname.Equal(t.tokenAt(opener-1).text, name) || !t.tokenIs(opener, "(") {
 		return edit{}, nil
 	}
-	isAggregate := p.node["distinct"] == true || p.node["filter"] != nil || len(listField[node](objectField(p.node, "order_bys"), "orders")) > 0
-	if isAggregate || stringField(p.node, "class") == "WINDOW" {
+	isAggregate := n.node["distinct"] == true || n.node["filter"] != nil || len(listField[node](objectField(n.node, "order_bys"), "orders")) > 0
+	if isAggregate || stringField(n.node, "class") == "WINDOW" {
 		return edit{}, t.errorAtToken(first, "the macro %s can't have DISTINCT, FILTER, ORDER BY or OVER: write them in its definition", name)
 	}
 	e := edit{span: span{first, t.skipTokenOrBrackets(opener)}}
-	given := t.splitAt(t.spanInsideBrackets(opener), ",")
+	argumentSpans := t.splitAt(t.spanInsideBrackets(opener), ",")
 	if t.tokenIs(first-1, ".") {
-		e.from = t.expressionStart(listField[node](p.node, "children")[0], first-1)
+		e.from = t.expressionStart(listField[node](n.node, "children")[0], first-1)
 	}
-	if isMethodCallOnColumn(p.node) || e.from < first { // in the form x.f(y), x is the first argument
-		given = slices.Insert(given, 0, span{e.from, opener - 2})
+	if isMethodCallOnColumn(n.node) || e.from < first { // in the form x.f(y), x is the first argument
+		argumentSpans = slices.Insert(argumentSpans, 0, span{e.from, opener - 2})
 	}
 	var err error
-	e.text, err = d.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(p, given))
-	if t.wouldReferToSelectList(p, e.text) {
+	e.text, err = x.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(n, argumentSpans))
+	if t.wouldReferToSelectList(n, e.text) {
 		e.text = "coalesce" + e.text
 	}
 	return e, err
@@ -195,15 +195,15 @@ func (d *macroExpander) expandFunction(t *parseTree, p *scopedNode) (edit, error
 // wouldReferToSelectList reports whether substituting sql for the node at p would change its meaning, because DuckDB
 // would read it as a reference to the select list. For example, ORDER BY (1) sorts by the first column, not by the
 // number 1.
-func (t *parseTree) wouldReferToSelectList(p *scopedNode, sql string) bool {
+func (t *parseTree) wouldReferToSelectList(n *scopedNode, sql string) bool {
 	words := slices.DeleteFunc(tokenize(sql).tokens, func(t token) bool { return t.lowerText == "(" || t.lowerText == ")" })
 	if len(words) != 1 {
 		return false
 	}
 	isNumber := strings.Trim(words[0].text, "0123456789") == ""
-	isGroup := slices.ContainsFunc(listField[node](p.parent.node, "group_expressions"), func(e node) bool { return t.tokenIndexOf(e) == t.tokenIndexOf(p.node) })
-	sortsRows := p.parent.parent.hasType("ORDER_MODIFIER") && !p.parent.parent.parent.hasType("FUNCTION")
-	return isNumber && isGroup || sortsRows || p.parent.hasType("DISTINCT_MODIFIER")
+	isGroup := slices.ContainsFunc(listField[node](n.parent.node, "group_expressions"), func(e node) bool { return t.tokenIndexOf(e) == t.tokenIndexOf(n.node) })
+	sortsRows := n.parent.parent.hasType("ORDER_MODIFIER") && !n.parent.parent.parent.hasType("FUNCTION")
+	return isNumber && isGroup || sortsRows || n.parent.hasType("DISTINCT_MODIFIER")
 }
 
 // isMethodCallOnColumn reports whether a call has the form x.f(), where x is a column. The parser records x as the
@@ -254,18 +254,18 @@ func (t *parseTree) parseCallArguments(call *scopedNode, spans []span) (all []ma
 
 // startsWithColumnName reports whether a node starts with the name of a column. In a macro's body, that name may also be a
 // parameter.
-func (t *parseTree) startsWithColumnName(p *scopedNode) bool {
-	at := t.tokenIndexOf(p.node)
-	before := functionQualifiers(p.node)
-	if p.hasType("COLUMN_REF") {
-		before = listField[string](p.node, "column_names")
+func (t *parseTree) startsWithColumnName(n *scopedNode) bool {
+	at := t.tokenIndexOf(n.node)
+	before := functionQualifiers(n.node)
+	if n.hasType("COLUMN_REF") {
+		before = listField[string](n.node, "column_names")
 	}
 	return len(before) > 0 && t.tokenAt(at).isName() && sqlname.Equal(t.tokenAt(at).text, before[0])
 }
 
 // expandMacroCall expands a macro call. It picks the overload that matches the arguments, and returns its body with the
 // arguments substituted. The name argument is the index of the token with the macro's name.
-func (d *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads []*macro, arguments []macroArgument) (string, error) {
+func (x *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads []*macro, arguments []macroArgument) (string, error) {
 	var fitting []*macro
 	var signatures []string
 	for _, m := range overloads {
@@ -281,10 +281,10 @@ func (d *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads [
 		bound, _ := fitting[0].bindArguments(arguments)
 		for i, p := range fitting[0].parameters {
 			if roundingTypePattern.MatchString(p.typ) && !integerLiteralCastPattern.MatchString(bound[i].sql) {
-				d.roundingParameters = append(d.roundingParameters, p.name+" "+p.typ)
+				x.roundingParameters = append(x.roundingParameters, p.name+" "+p.typ)
 			}
 		}
-		return d.substituteArguments(fitting[0], bound)
+		return x.substituteArguments(fitting[0], bound)
 	}
 	return "", t.errorAtToken(nameToken, "the arguments fit several overloads of the macro, and types can't choose one here: give the overloads different names")
 }
@@ -292,15 +292,15 @@ func (d *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads [
 // substituteArguments returns a macro's body with the arguments in place of its parameters. Names in the arguments are
 // resolved as in DuckDB. For a scalar macro, they refer to the caller's columns, even if a lambda or a subquery in
 // the body declares the same names. For a table macro, they can also refer to the body's columns.
-func (d *macroExpander) substituteArguments(m *macro, arguments []macroArgument) (string, error) {
-	changed := d.renameLambdaParameters(m, arguments)
+func (x *macroExpander) substituteArguments(m *macro, arguments []macroArgument) (string, error) {
+	changed := x.renameLambdaParameters(m, arguments)
 	size := 0
 	// passed maps the opening bracket of each subquery in the body to the arguments that the subquery reads.
 	passed := map[int][]string{}
-	for _, p := range m.nodes {
-		at := m.tokenIndexOf(p.node)
+	for _, n := range m.nodes {
+		at := m.tokenIndexOf(n.node)
 		i := m.parameterIndex(m.tokenAt(at).text)
-		if i < 0 || !m.startsWithColumnName(p) || changed[at] != "" || m.isShadowedByLambda(p, m.tokenAt(at).text) || m.isTableQualifiedColumn(p) {
+		if i < 0 || !m.startsWithColumnName(n) || changed[at] != "" || m.isShadowedByLambda(n, m.tokenAt(at).text) || m.isTableQualifiedColumn(n) {
 			continue
 		}
 		changed[at] = "(" + arguments[i].sql + ")"
@@ -311,8 +311,8 @@ func (d *macroExpander) substituteArguments(m *macro, arguments []macroArgument)
 		// If the parameter is used in a subquery, evaluate the argument outside and pass it in under a new name.
 		// Otherwise the subquery's columns could shadow the argument's columns. Don't do that inside a call such
 		// as query_table(t), which needs the argument's text.
-		if subquery := m.outermostSubqueryStart(at); m.isScalar && subquery >= 0 && len(arguments[i].referencedColumns) > 0 && !m.isInsideTableReadCall(p) {
-			name := d.generateUniqueName()
+		if subquery := m.outermostSubqueryStart(at); m.isScalar && subquery >= 0 && len(arguments[i].referencedColumns) > 0 && !m.isInsideTableReadCall(n) {
+			name := x.generateUniqueName()
 			passed[subquery] = append(passed[subquery], changed[at]+" AS "+name)
 			changed[at] = name
 		}
@@ -346,14 +346,14 @@ func (t *parseTree) isTableQualifiedColumn(column *scopedNode) bool {
 }
 
 // isInsideTableReadCall reports whether a node is inside a call of a table function that reads a table or files.
-func (t *parseTree) isInsideTableReadCall(p *scopedNode) bool {
-	return p != nil && (p.hasType("TABLE_FUNCTION") && t.tableRefAt(p) != nil || t.isInsideTableReadCall(p.parent))
+func (t *parseTree) isInsideTableReadCall(n *scopedNode) bool {
+	return n != nil && (n.hasType("TABLE_FUNCTION") && t.tableRefAt(n) != nil || t.isInsideTableReadCall(n.parent))
 }
 
 // generateUniqueName returns a name that doesn't occur in any query.
-func (d *macroExpander) generateUniqueName() string {
-	d.generatedNameCount++
-	return fmt.Sprintf("__macro_%d", d.generatedNameCount)
+func (x *macroExpander) generateUniqueName() string {
+	x.generatedNameCount++
+	return fmt.Sprintf("__macro_%d", x.generatedNameCount)
 }
 
 // outermostSubqueryStart returns the opening bracket of the outermost subquery around a token; -1 if there is none.
@@ -369,42 +369,42 @@ func (s *tokenizedSQL) outermostSubqueryStart(i int) int {
 
 // lambdaParameters returns the parameter names of a lambda. It returns nil for other nodes, including the JSON
 // operator ->, which parses like a lambda.
-func (t *parseTree) lambdaParameters(p *scopedNode) (names []string) {
-	if !p.hasType("LAMBDA") || p.parent == nil {
+func (t *parseTree) lambdaParameters(n *scopedNode) (names []string) {
+	if !n.hasType("LAMBDA") || n.parent == nil {
 		return nil
 	}
-	function := stringField(p.parent.node, "function_name")
+	function := stringField(n.parent.node, "function_name")
 	takesLambda := strings.HasPrefix(function, "list_") || strings.HasPrefix(function, "array_") || slices.Contains([]string{"apply", "filter", "reduce"}, function)
-	arguments := listField[node](p.parent.node, "children")
+	arguments := listField[node](n.parent.node, "children")
 	second := 1
-	if isMethodCallOnColumn(p.parent.node) {
+	if isMethodCallOnColumn(n.parent.node) {
 		second = 0
 	}
-	if !takesLambda || len(arguments) <= second || t.tokenIndexOf(arguments[second]) != t.tokenIndexOf(p.node) {
+	if !takesLambda || len(arguments) <= second || t.tokenIndexOf(arguments[second]) != t.tokenIndexOf(n.node) {
 		return nil
 	}
-	for _, parameter := range t.flattenSubtree(objectField(p.node, "lhs")) {
+	for _, parameter := range t.flattenSubtree(objectField(n.node, "lhs")) {
 		names = append(names, listField[string](parameter.node, "column_names")...)
 	}
 	return names
 }
 
 // isShadowedByLambda reports whether a node is inside a lambda that has a parameter with the given name.
-func (t *parseTree) isShadowedByLambda(p *scopedNode, name string) bool {
-	return p != nil && (hasName(t.lambdaParameters(p), name) || t.isShadowedByLambda(p.parent, name))
+func (t *parseTree) isShadowedByLambda(n *scopedNode, name string) bool {
+	return n != nil && (hasName(t.lambdaParameters(n), name) || t.isShadowedByLambda(n.parent, name))
 }
 
 // renameLambdaParameters picks new names for the lambda parameters in a macro's body that would shadow a column in one of
 // the arguments. It returns the new names, keyed by the index of each token to replace.
-func (d *macroExpander) renameLambdaParameters(m *macro, arguments []macroArgument) map[int]string {
+func (x *macroExpander) renameLambdaParameters(m *macro, arguments []macroArgument) map[int]string {
 	changed := map[int]string{}
-	for _, p := range m.nodes {
-		for _, name := range m.lambdaParameters(p) {
+	for _, n := range m.nodes {
+		for _, name := range m.lambdaParameters(n) {
 			if !slices.ContainsFunc(arguments, func(a macroArgument) bool { return hasName(a.referencedColumns, name) }) {
 				continue
 			}
-			fresh := d.generateUniqueName()
-			in := m.lambdaScopeSpan(p)
+			fresh := x.generateUniqueName()
+			in := m.lambdaScopeSpan(n)
 			for i := in.from; i < in.to; i++ {
 				isOtherName := m.tokenIs(i-1, ".") || m.tokenIs(i+1, "(") || m.tokenIs(i+1, ":") && (m.tokenIs(i+2, "=") || m.tokenIs(m.tokenAt(i).enclosingBracketIndex, "{") && m.tokenIs(i-1, "{", ","))
 				if m.tokenAt(i).isName() && sqlname.Equal(m.tokenAt(i).text, name) && !isOtherName {

@@ -31,11 +31,11 @@ func Parse(ctx context.Context, db sqlsplit.Querier, sql string) (*Query, error)
 	}
 	s.sanitizeCommentsAndQuotes()
 	statements := s.statements()
-	defined := &macroExpander{db: db, overloadsByKey: map[macroKey][]*macro{}}
+	expander := &macroExpander{db: db, overloadsByKey: map[macroKey][]*macro{}}
 	text := ""
 	for i, statement := range statements {
 		var err error
-		switch advice, refused := adviceByUnsupportedKeyword[s.tokenAt(statement.from).lowerText]; {
+		switch advice, isUnsupported := adviceByUnsupportedKeyword[s.tokenAt(statement.from).lowerText]; {
 		case text != "":
 			err = s.errorAtToken(statement.from, "%d statements, but only one SELECT is allowed, after any macros and views: "+
 				"join queries with UNION ALL or WITH, or make them the stages of a job file", len(statements))
@@ -45,8 +45,8 @@ func Parse(ctx context.Context, db sqlsplit.Querier, sql string) (*Query, error)
 			err = s.errorAtToken(statement.from, "SET VARIABLE is not supported: write $name and add --param name=VALUE, or write CREATE MACRO name() AS value")
 		case s.loadsBuiltInExtension(statement) && i < len(statements)-1: // ignore it: the extension's features are built in
 		case s.tokenIs(statement.from, "create"):
-			err = defined.addCreateStatement(ctx, s, statement)
-		case refused:
+			err = expander.addCreateStatement(ctx, s, statement)
+		case isUnsupported:
 			err = s.errorAtToken(statement.from, "%s is not supported%s", strings.ToUpper(s.tokenAt(statement.from).lowerText), advice)
 		case statement.from == 0:
 			text = s.text[:s.tokenAt(statement.to-1).endOffset]
@@ -60,10 +60,10 @@ func Parse(ctx context.Context, db sqlsplit.Querier, sql string) (*Query, error)
 	if text == "" && len(statements) > 0 {
 		return nil, s.errorAtToken(statements[len(statements)-1].from, "a query must follow the macros and views: add a semicolon and a SELECT")
 	}
-	if err := defined.addBuiltInMacros(ctx, s); err != nil {
+	if err := expander.addBuiltInMacros(ctx, s); err != nil {
 		return nil, err
 	}
-	return defined.expandAll(ctx, text)
+	return expander.expandAll(ctx, text)
 }
 
 func (s *tokenizedSQL) statements() []span { return s.splitAt(span{0, len(s.tokens)}, ";") }

@@ -62,9 +62,9 @@ func newQuery(t *parseTree, rounding []string) (*Query, error) {
 }
 
 // checkCallAllowed refuses a node that is forbidden in any query.
-func (t *parseTree) checkCallAllowed(p *scopedNode) error {
-	if err := sqlsplit.CheckCallAllowed(p.node); err != nil {
-		return t.errorAtToken(t.tokenIndexOf(p.node), "%v", err)
+func (t *parseTree) checkCallAllowed(n *scopedNode) error {
+	if err := sqlsplit.CheckCallAllowed(n.node); err != nil {
+		return t.errorAtToken(t.tokenIndexOf(n.node), "%v", err)
 	}
 	return nil
 }
@@ -73,21 +73,21 @@ func (t *parseTree) checkCallAllowed(p *scopedNode) error {
 var unquotedFileNamePattern = regexp.MustCompile(`(?i)^\w+(\.\w+)?\.(csv|tsv|json|jsonl|ndjson|parquet|avro)(\.(gz|zst|bz2|xz))?$`)
 
 // tableRefAt returns the table reference at p, or nil if the node is not a reference.
-func (t *parseTree) tableRefAt(p *scopedNode) *TableRef {
-	first := t.tokenIndexOf(p.node)
+func (t *parseTree) tableRefAt(n *scopedNode) *TableRef {
+	first := t.tokenIndexOf(n.node)
 	switch {
 	case first < 0:
-	case p.hasType("TABLE_FUNCTION") && sqlsplit.CheckCallAllowed(p.node) != nil:
-		name := sqlname.FoldCase(stringField(objectField(p.node, "function"), "function_name"))
-		return &TableRef{Name: name, IsFunctionCall: true, tokens: span{first, t.skipTokenOrBrackets(t.skipQualifiedName(first))}, treeNode: p}
-	case p.hasType("BASE_TABLE"):
-		parts := qualifiedNameParts(p.node)
-		r := &TableRef{Name: strings.Join(parts, "."), HasAtClause: objectField(p.node, "at_clause") != nil, tokens: span{first, t.skipQualifiedName(first)}, treeNode: p}
+	case n.hasType("TABLE_FUNCTION") && sqlsplit.CheckCallAllowed(n.node) != nil:
+		name := sqlname.FoldCase(stringField(objectField(n.node, "function"), "function_name"))
+		return &TableRef{Name: name, IsFunctionCall: true, tokens: span{first, t.skipTokenOrBrackets(t.skipQualifiedName(first))}, treeNode: n}
+	case n.hasType("BASE_TABLE"):
+		parts := qualifiedNameParts(n.node)
+		r := &TableRef{Name: strings.Join(parts, "."), HasAtClause: objectField(n.node, "at_clause") != nil, tokens: span{first, t.skipQualifiedName(first)}, treeNode: n}
 		if len(parts) > 1 {
 			r.IsPath = unquotedFileNamePattern.MatchString(r.Name)
 		} else {
 			r.IsPath = t.tokenAt(first).quoteChar == '\'' || strings.ContainsAny(r.Name, "./")
-			if p.visibleCTEs.has(r.Name) {
+			if n.visibleCTEs.has(r.Name) {
 				return nil
 			}
 		}

@@ -182,13 +182,13 @@ func (t *parseTree) flattenSubtree(root node) (all []*scopedNode) {
 }
 
 // hasType reports whether the node has the given type.
-func (p *scopedNode) hasType(kind string) bool {
-	return p != nil && stringField(p.node, "type") == kind
+func (n *scopedNode) hasType(kind string) bool {
+	return n != nil && stringField(n.node, "type") == kind
 }
 
 // isWithinType reports whether the node or one of its ancestors has the given type.
-func (p *scopedNode) isWithinType(kind string) bool {
-	return p != nil && (p.hasType(kind) || p.parent.isWithinType(kind))
+func (n *scopedNode) isWithinType(kind string) bool {
+	return n != nil && (n.hasType(kind) || n.parent.isWithinType(kind))
 }
 
 // columnAliasEdits returns edits that give each of the select items its current column name as an alias. Without an

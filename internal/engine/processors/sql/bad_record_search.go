@@ -32,7 +32,7 @@ func (r *queryRun) locateBadRecord(ctx context.Context, err error) error {
 	if isRemote(r.in) && !r.needsGoParquetReader() {
 		s.bisectRemoteParquet(ctx)
 	}
-	if s.withPreparedInstance(ctx, instanceRequirements{}, func(i *instance) error { return s.scanForFailingBatch(ctx, i) }) != nil || s.recordFailure == nil {
+	if s.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error { return s.scanForFailingBatch(ctx, i) }) != nil || s.recordFailure == nil {
 		return err
 	}
 	return s.recordFailure

@@ -70,14 +70,14 @@ type cachedBroadcast struct {
 
 // scanTable returns a table's records for one scan. The first scan loads the shared copy by calling `original`, and
 // concurrent scans wait until it has finished.
-func (s *broadcastCache) scanTable(
+func (b *broadcastCache) scanTable(
 	ctx context.Context, t *queryTable, columns string, original func(context.Context) processor.Records,
 ) processor.Records {
 	if !t.usesBroadcastCache {
 		return original(ctx)
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		c := s.acquire(broadcastCacheKey{t.GetName(), columns}, t.dataVersion)
+		c := b.acquire(broadcastCacheKey{t.GetName(), columns}, t.dataVersion)
 		defer c.release()
 		switch err := c.ensureLoaded(ctx, original); err {
 		case nil:
@@ -93,29 +93,29 @@ func (s *broadcastCache) scanTable(
 
 // acquire returns the copy for the given version, replacing the copy of any other version. The caller must release
 // it.
-func (s *broadcastCache) acquire(key broadcastCacheKey, version string) *cachedBroadcast {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	c := s.entries[key]
+func (b *broadcastCache) acquire(key broadcastCacheKey, version string) *cachedBroadcast {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	c := b.entries[key]
 	if c == nil || c.tableVersion != version {
 		if c != nil {
 			c.release()
 		}
-		c = &cachedBroadcast{engine: s.engine, tableVersion: version, loadLock: make(chan struct{}, 1)}
+		c = &cachedBroadcast{engine: b.engine, tableVersion: version, loadLock: make(chan struct{}, 1)}
 		c.refCount.Add(1)
-		s.entries[key] = c
+		b.entries[key] = c
 	}
 	c.refCount.Add(1)
 	return c
 }
 
-func (s *broadcastCache) close() {
-	s.lock.Lock()
-	defer s.lock.Unlock()
-	for _, c := range s.entries {
+func (b *broadcastCache) close() {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	for _, c := range b.entries {
 		c.release()
 	}
-	clear(s.entries)
+	clear(b.entries)
 }
 
 // ensureLoaded fills the copy with the original records, unless an earlier scan has already done so. If reading fails, the

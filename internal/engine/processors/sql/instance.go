@@ -55,9 +55,9 @@ func (c ctimesByPath) addInputFiles(in processor.Input) {
 // areFootersCacheable reports whether an instance may cache the files' metadata. There must be few files, and each must be
 // old enough that any later change gives it a new ctime.
 func (c ctimesByPath) areFootersCacheable() bool {
-	settled := time.Now().Add(-minCacheableFileAge).UnixNano()
+	newestCacheable := time.Now().Add(-minCacheableFileAge).UnixNano()
 	for _, changed := range c {
-		if changed > settled {
+		if changed > newestCacheable {
 			return false
 		}
 	}

@@ -36,7 +36,7 @@ func (r *queryRun) runOverParquet(ctx context.Context) error {
 		return err
 	}
 	tracked := r.shouldTrackProgress()
-	err = r.withPreparedInstance(ctx, instanceRequirements{tracksProgress: tracked}, func(i *instance) error {
+	err = r.withInstanceAndTables(ctx, instanceRequirements{tracksProgress: tracked}, func(i *instance) error {
 		if err := i.createBatchView(ctx, query); err != nil {
 			return err
 		}

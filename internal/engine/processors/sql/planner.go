@@ -72,16 +72,16 @@ const NullType = `"NULL"`
 // ALL BY NAME does.
 func (p *Planner) UnifySchemas(ctx context.Context, tables [][]*workpb.Column) ([]*workpb.Column, error) {
 	selects := make([]string, len(tables))
-	valued := map[string]bool{}
+	hasValues := map[string]bool{}
 	for i, columns := range tables {
 		selects[i] = duckdb.SelectNullsSQL(columns)
 		for _, c := range columns {
-			valued[sqlname.FoldCase(c.GetName())] = valued[sqlname.FoldCase(c.GetName())] || c.GetType() != NullType
+			hasValues[sqlname.FoldCase(c.GetName())] = hasValues[sqlname.FoldCase(c.GetName())] || c.GetType() != NullType
 		}
 	}
 	columns, err := p.Describe(duckdb.WithoutPlanningLimits(ctx), strings.Join(selects, " UNION ALL BY NAME "))
 	for _, c := range columns {
-		if !valued[sqlname.FoldCase(c.GetName())] {
+		if !hasValues[sqlname.FoldCase(c.GetName())] {
 			c.Type = "VARCHAR"
 		}
 	}

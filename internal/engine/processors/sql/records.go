@@ -170,7 +170,7 @@ func skipEmptyBatches(records processor.Records, onEmpty func()) processor.Recor
 
 // runOverStream runs the query over a stream, and closes the stream.
 func (r *queryRun) runOverStream(ctx context.Context, stream *duckdb.Stream, v streamView) error {
-	err := r.withPreparedInstance(ctx, instanceRequirements{batchViewSQL: v.batchViewSQL()}, func(i *instance) error { return r.attachStreamAndRun(ctx, i, v, stream) })
+	err := r.withInstanceAndTables(ctx, instanceRequirements{batchViewSQL: v.batchViewSQL()}, func(i *instance) error { return r.attachStreamAndRun(ctx, i, v, stream) })
 	stream.Close()
 	// Prefer the stream's error, unless the stream was only cancelled because the query had failed.
 	if err != nil && stream.Err() != nil && ctx.Err() == nil && stream.Err() != context.Canceled {

@@ -26,12 +26,12 @@ func isRemote(in processor.Input) bool {
 // runWithPruningFallback runs the batch. For remote Parquet files, it reads excerpts: local copies of only the columns that
 // the plan selects. If the query turns out to need another column, the step fetches all columns from then on.
 func (r *queryRun) runWithPruningFallback(ctx context.Context) error {
-	selects := !r.step.fetchesAllColumns.Load()
-	if !selects {
+	prunesColumns := !r.step.fetchesAllColumns.Load()
+	if !prunesColumns {
 		r.attempt.AddToCounter(FetchedAllColumnsCounter, 1)
 	}
 	err := r.runForInputFormat(ctx)
-	if selects && remoteparquet.IsUnfetchedColumnError(err) {
+	if prunesColumns && remoteparquet.IsUnfetchedColumnError(err) {
 		r.step.fetchesAllColumns.Store(true)
 		if r.hasWrittenRows || r.in.Format != pb.Format_FORMAT_PARQUET {
 			return errors.New("the query reads more columns of its Parquet files than planned: a retry fetches all")
@@ -112,14 +112,14 @@ const dataDependentOptimizers = "statistics_propagation, late_materialization, j
 // variants, starting with the one that is closest to the plan that will run.
 func (p *Planner) OptimizedPlanJSON(ctx context.Context, step *workpb.SqlStep) (plan string, err error) {
 	query := strings.TrimRight(step.GetQuery(), "; \t\r\n")
-	for _, way := range []struct{ without, query string }{
+	for _, variant := range []struct{ without, query string }{
 		{"column_lifetime", query},
 		// Wrap the query in a QUALIFY clause. The optimizer that handles this clause recomputes the plan's types,
 		// which replaces the stale ones.
 		{"column_lifetime", "FROM (" + query + "\n) QUALIFY row_number() OVER (ORDER BY random()) <= 2"},
 		{"column_lifetime, build_side_probe_side", query},
 	} {
-		plan, err = p.planWithoutOptimizers(ctx, way.without, way.query, step)
+		plan, err = p.planWithoutOptimizers(ctx, variant.without, variant.query, step)
 		if !strings.HasPrefix(plan, `{"error":true`) {
 			break
 		}

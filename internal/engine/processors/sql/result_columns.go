@@ -155,11 +155,11 @@ func (r *queryRun) inferFieldMetadata(ctx context.Context, step *workpb.SqlStep)
 		return nil, err
 	}
 	defer p.Close()
-	result, shown := p.InferFieldMetadata(ctx, step)
+	result, isInferred := p.InferFieldMetadata(ctx, step)
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
-	if !shown && r.attempt.EmitNote != nil {
+	if !isInferred && r.attempt.EmitNote != nil {
 		r.attempt.EmitNote(note.LostForms.New())
 	}
 	return result, nil

@@ -69,14 +69,14 @@ const maxTypeGuessedColumns = 4
 // runOverRecordBatch runs the query over one record batch. If the query needs a column that the record batch lacks, the
 // column is added as NULLs.
 func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBatch, out *columnRestoringOutput) (firstErr error) {
-	shown := replaceUnusedColumns(batch, r.step.spec.GetNames())
-	defer shown.Release()
-	settled, err := python.ResolveColumnTypes(r.attempt, shown)
+	queryInput := replaceUnusedColumns(batch, r.step.spec.GetNames())
+	defer queryInput.Release()
+	typedBatch, err := python.ResolveColumnTypes(r.attempt, queryInput)
 	if err != nil {
 		return err
 	}
-	defer settled.Release()
-	if err := r.checkConsistentTypes(shown, settled, out.readColumnTypes); err != nil {
+	defer typedBatch.Release()
+	if err := r.checkConsistentTypes(queryInput, typedBatch, out.readColumnTypes); err != nil {
 		return err
 	}
 	quiet := *r.attempt
@@ -88,7 +88,7 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 		guessed = nil
 		// The number `try` encodes a combination of nullColumnCandidateTypes. Written in base len(nullColumnCandidateTypes), it has one digit
 		// for each column whose type is guessed.
-		complete := r.addTypedNullColumns(settled, func(name string) arrow.DataType {
+		complete := r.addTypedNullColumns(typedBatch, func(name string) arrow.DataType {
 			guessed = append(guessed, name)
 			if len(guessed) > maxTypeGuessedColumns {
 				return nullColumnCandidateTypes[0]
@@ -112,7 +112,7 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 		schema := complete.Schema()
 		complete.Release()
 		if kind, ofDuckDB := duckdb.KindOf(err); !ofDuckDB || kind != duckdb.KindQuery || one.hasWrittenRows {
-			r.reportColumnTypes(settled, out, one.hasWrittenRows)
+			r.reportColumnTypes(typedBatch, out, one.hasWrittenRows)
 			return err
 		}
 		if name := missingColumnName(err); name != "" && format.FieldIndex(schema, name) < 0 {
@@ -129,18 +129,18 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 
 // checkConsistentTypes adds the types of the named columns to those of the attempt's earlier record batches. It fails if a
 // column has two. The record batch `settled` is the result of python.ResolveColumnTypes for `shown`.
-func (r *queryRun) checkConsistentTypes(shown, settled arrow.RecordBatch, read note.ObservedColumnTypes) error {
-	distinct := format.UniqueColumnNames(shown.Schema())
-	for i, f := range shown.Schema().Fields() {
-		if variants := python.MixedColumnVariants(f, shown.Column(i)); len(variants) > 1 {
+func (r *queryRun) checkConsistentTypes(queryInput, typedBatch arrow.RecordBatch, read note.ObservedColumnTypes) error {
+	distinct := format.UniqueColumnNames(queryInput.Schema())
+	for i, f := range queryInput.Schema().Fields() {
+		if variants := python.MixedColumnVariants(f, queryInput.Column(i)); len(variants) > 1 {
 			for _, variant := range variants {
 				read.Add(sqlname.FoldCase(distinct[i]), topLevelTypeName(variant))
 			}
 		}
 	}
-	for i, f := range settled.Schema().Fields() {
+	for i, f := range typedBatch.Schema().Fields() {
 		if name := sqlname.FoldCase(f.Name); slices.Contains(r.step.spec.GetNames(), name) {
-			recordColumnTypes(read, name, f, settled.Column(i))
+			recordColumnTypes(read, name, f, typedBatch.Column(i))
 		}
 	}
 	if mixed := read.MixedTypesError(); mixed != nil {
@@ -176,8 +176,8 @@ func (r *queryRun) reportColumnTypes(batch arrow.RecordBatch, out *columnRestori
 			hidden = append(hidden, name)
 		}
 	}
-	has := strings.Join(format.UniqueColumnNames(out.originalBatch.Schema()), ", ")
-	r.attempt.EmitNote(note.NewColumnReport(fmt.Sprint(r.attempt.StepIndex), fmt.Sprintf("%.300s", has), out.readColumnTypes, out.writtenColumnTypes, hidden...))
+	columnNames := strings.Join(format.UniqueColumnNames(out.originalBatch.Schema()), ", ")
+	r.attempt.EmitNote(note.NewColumnReport(fmt.Sprint(r.attempt.StepIndex), fmt.Sprintf("%.300s", columnNames), out.readColumnTypes, out.writtenColumnTypes, hidden...))
 }
 
 // recordColumnTypes records a column's type. The parts of a nested column count as columns of their own, such as tags[] or
@@ -331,11 +331,11 @@ type columnRestoringOutput struct {
 }
 
 // WriteRecords restores the original values in a record batch of the query's result, and writes it.
-func (r *columnRestoringOutput) WriteRecords(batch arrow.RecordBatch) (err error) {
-	if r.hasWritten && batch.NumRows() == 0 {
+func (o *columnRestoringOutput) WriteRecords(batch arrow.RecordBatch) (err error) {
+	if o.hasWritten && batch.NumRows() == 0 {
 		return nil
 	}
-	r.hasWritten = true
+	o.hasWritten = true
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	for i, f := range slices.Backward(fields) {
@@ -346,16 +346,16 @@ func (r *columnRestoringOutput) WriteRecords(batch arrow.RecordBatch) (err error
 		}
 		standIn, ok := f.Type.(*arrow.StructType)
 		if !ok || standIn.NumFields() != 1 {
-			recordColumnTypes(r.writtenColumnTypes, f.Name, f, columns[i])
+			recordColumnTypes(o.writtenColumnTypes, f.Name, f, columns[i])
 			continue
 		}
 		var at int
 		if _, err := fmt.Sscanf(standIn.Field(0).Name, standInFieldFormat, &at); err != nil {
 			continue
 		}
-		fields[i] = r.originalBatch.Schema().Field(at)
+		fields[i] = o.originalBatch.Schema().Field(at)
 		fields[i].Name = f.Name
-		columns[i], err = exchange.TakeColumnRows(r.originalBatch.Column(at), columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values())
+		columns[i], err = exchange.TakeColumnRows(o.originalBatch.Column(at), columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values())
 		if err != nil {
 			return processor.Fatal("a query can't pass the column %q on: %v", f.Name, err)
 		}
@@ -363,5 +363,5 @@ func (r *columnRestoringOutput) WriteRecords(batch arrow.RecordBatch) (err error
 	}
 	restored := array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 	defer restored.Release()
-	return r.Output.WriteRecords(restored)
+	return o.Output.WriteRecords(restored)
 }

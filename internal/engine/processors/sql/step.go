@@ -141,7 +141,7 @@ var placeholderColumn = &workpb.Column{Name: "json", Type: "JSON"}
 // has Before statements, runs over an empty table that has every column the query names.
 func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 	if len(r.inputColumns) > 0 {
-		return r.withPreparedInstance(ctx, instanceRequirements{}, func(i *instance) error {
+		return r.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error {
 			return r.runOverTempTable(ctx, i, "("+duckdb.ColumnDefinitionsSQL(r.tensorStash.withRefColumnTypes(r.inputColumns))+")")
 		})
 	}
@@ -153,7 +153,7 @@ func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 		if len(named) == 0 {
 			r.inferredInputColumns = []*workpb.Column{placeholderColumn}
 		}
-		err := r.withPreparedInstance(ctx, instanceRequirements{}, func(i *instance) error {
+		err := r.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error {
 			if err := i.createBatchView(ctx, duckdb.SelectNullsSQL(r.inferredInputColumns)+" WHERE false"); err != nil {
 				return err
 			}
@@ -185,8 +185,8 @@ func (r *queryRun) runOverTempTable(ctx context.Context, i *instance, definition
 	return i.db.Exec(ctx, "DROP TABLE batch")
 }
 
-// withPreparedInstance gets an instance of the given kind, loads the query's tables into it, and passes it to `use`.
-func (r *queryRun) withPreparedInstance(ctx context.Context, needs instanceRequirements, use func(i *instance) error) error {
+// withInstanceAndTables gets an instance of the given kind, loads the query's tables into it, and passes it to `use`.
+func (r *queryRun) withInstanceAndTables(ctx context.Context, needs instanceRequirements, use func(i *instance) error) error {
 	needs.parquetFiles = ctimesByPath{}
 	tables, err := r.openTables(ctx)
 	err = cmp.Or(err, r.addFileRequirements(&needs, r.in))

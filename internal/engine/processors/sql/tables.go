@@ -182,9 +182,9 @@ func (r *queryRun) ensureTableLoaded(ctx context.Context, i *instance, t *queryT
 	name := sqlname.FoldCase(t.GetName())
 	current := loadedTable{t.dataVersion, duckdb.ColumnDefinitionsSQL(t.GetColumns()), r.step, t.GetReloads()}
 	before, loaded := i.loadedTables[name]
-	keep := before.reloadsOnChange && current.reloadsOnChange
+	mayKeepOldRows := before.reloadsOnChange && current.reloadsOnChange
 	switch {
-	case t.openErr != nil && !keep:
+	case t.openErr != nil && !mayKeepOldRows:
 		return t.openErr
 	case t.openErr != nil:
 		return nil
@@ -197,7 +197,7 @@ func (r *queryRun) ensureTableLoaded(ctx context.Context, i *instance, t *queryT
 	case err == nil:
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
-	case !keep:
+	case !mayKeepOldRows:
 		return t.toTableFailure(err)
 	case r.attempt.Log != nil:
 		r.attempt.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", t.GetName(), err))

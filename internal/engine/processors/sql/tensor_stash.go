@@ -133,15 +133,15 @@ func (r *queryRun) maybeOpenTensorStash(ctx context.Context, batchColumns []*wor
 	}
 	defer p.Close()
 	s := &tensorStash{valueTypesByRefField: map[string]arrow.DataType{}, extentsByDigest: map[[sha256.Size]byte]fileExtent{}, maxFileBytes: r.step.engine.opts.MaxTempBytes}
-	passed := 0
+	refColumnCount := 0
 	for _, group := range groups {
 		trial := &tensorStash{columns: slices.Concat(s.columns, group)}
-		if n := r.countTensorRefsInResult(ctx, p, trial, batchColumns); n > passed {
+		if n := r.countTensorRefsInResult(ctx, p, trial, batchColumns); n > refColumnCount {
 			s.columns = trial.columns
-			passed = n
+			refColumnCount = n
 		}
 	}
-	if passed == 0 {
+	if refColumnCount == 0 {
 		return nil
 	}
 	for _, c := range s.columns {

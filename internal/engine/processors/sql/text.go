@@ -78,11 +78,11 @@ func (r *queryRun) projectionOnlyColumns() (columns []*workpb.Column) {
 type positionStrippingOutput struct{ processor.Output }
 
 // WriteRecords writes a batch.
-func (u positionStrippingOutput) WriteRecords(batch arrow.RecordBatch) error {
+func (o positionStrippingOutput) WriteRecords(batch arrow.RecordBatch) error {
 	if placed, ok := batch.(*textreader.Batch); ok {
 		batch = placed.RecordBatch
 	}
-	if err := u.Output.WriteRecords(batch); err != nil {
+	if err := o.Output.WriteRecords(batch); err != nil {
 		return outputWriteError{err}
 	}
 	return nil

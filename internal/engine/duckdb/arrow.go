@@ -18,12 +18,15 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
+// This file converts a query's result to Arrow, through Arrow's C data interface.
+
 // importSchema returns the result's Arrow schema.
 func (r *Result) importSchema() (*arrow.Schema, error) {
 	columns := int(bindings.ColumnCount(&r.result))
 	if columns == 0 {
 		return nil, errors.New("DuckDB returned no schema for the result")
 	}
+
 	types, names := make([]unsafe.Pointer, columns), make([]*C.char, columns)
 	for i := range columns {
 		logical := bindings.ColumnLogicalType(&r.result, bindings.IdxT(i))
@@ -32,6 +35,7 @@ func (r *Result) importSchema() (*arrow.Schema, error) {
 		names[i] = C.CString(bindings.ColumnName(&r.result, bindings.IdxT(i)))
 		defer C.free(unsafe.Pointer(names[i]))
 	}
+
 	var schema cdata.CArrowSchema
 	failure := C.duckdb_to_arrow_schema(r.arrowOptions.Ptr, unsafe.SliceData(types), unsafe.SliceData(names),
 		C.uint64_t(columns), (*C.struct_ArrowSchema)(unsafe.Pointer(&schema)))
@@ -46,11 +50,13 @@ func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error
 	if err := checkIntervalOverflow(chunk, r.schema); err != nil {
 		return nil, err
 	}
+
 	var out cdata.CArrowArray
 	failure := C.duckdb_data_chunk_to_arrow(r.arrowOptions.Ptr, chunk.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)))
 	if err := consumeErrorData(failure); err != nil {
 		return nil, err
 	}
+
 	batch, err := cdata.ImportCRecordBatchWithSchema(&out, r.schema)
 	if err != nil {
 		return nil, fmt.Errorf("take DuckDB's records: %w", err)
@@ -67,6 +73,7 @@ func clearNullIndices(d arrow.ArrayData) {
 	for _, child := range d.Children() {
 		clearNullIndices(child)
 	}
+
 	t, ok := d.DataType().(*arrow.DictionaryType)
 	if !ok || d.NullN() == 0 || d.Len() == 0 {
 		return
@@ -87,6 +94,7 @@ func consumeErrorData(data unsafe.Pointer) error {
 	if !bindings.ErrorDataHasError(failure) {
 		return nil
 	}
+
 	message := bindings.ErrorDataMessage(failure)
 	var e struct {
 		Type    string `json:"exception_type"`

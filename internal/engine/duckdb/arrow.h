@@ -1,7 +1,6 @@
-// The few functions of DuckDB's C interface that carry Arrow data, and the
-// functions of ours that it calls. The Go bindings offer the former behind a
-// build tag only; declared here they need none. Handles are opaque pointers, as
-// everywhere in that interface.
+// This header declares the functions of DuckDB's C interface that carry Arrow data, and our callbacks for DuckDB.
+// The Go bindings offer the former only behind a build tag, which declaring them here avoids. Handles are opaque
+// pointers, as everywhere in that interface.
 #ifndef MILLRACE_DUCKDB_ARROW_H
 #define MILLRACE_DUCKDB_ARROW_H
 
@@ -17,8 +16,8 @@ extern void *duckdb_schema_from_arrow(void *connection, struct ArrowSchema *sche
 extern void *duckdb_data_chunk_from_arrow(void *connection, struct ArrowArray *array, void *converted, void **out);
 extern void duckdb_destroy_arrow_converted_schema(void **schema);
 
-// The table function of streams: bind tells its columns, init learns which of
-// them a query wants, next fills a chunk, drop frees the data of bind or init.
+// These return the callbacks of the table function that reads streams: bind declares its columns, init receives the
+// columns that a query needs, next fills a chunk, and drop frees the data of bind or init.
 void *millrace_stream_bind(void);
 void *millrace_stream_init(void);
 void *millrace_stream_next(void);

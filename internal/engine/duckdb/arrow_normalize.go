@@ -17,13 +17,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// DuckDB misreads some valid Arrow arrays, so each array is normalized before DuckDB receives it: dictionaries and
+// run-end encodings are expanded, views and rare numeric types are cast to common types, and nested arrays are rebuilt
+// to start at offset 0. normalizeType and normalizeArray must agree, because DuckDB interprets an array's memory
+// according to the type that it was given in advance.
+
 // maxDecimalDigits is the precision of DuckDB's widest decimals.
 const maxDecimalDigits = 38
 
 // jsonExtensionMetadata is the Arrow metadata by which DuckDB recognizes JSON text.
 var jsonExtensionMetadata = arrow.NewMetadata([]string{"ARROW:extension:name", "ARROW:extension:metadata"}, []string{"arrow.json", ""})
 
-// normalizeType returns the type that an array of type t has after the function plain has converted it.
+// normalizeType returns the type that an array of type t has after normalizeArray has converted it.
 func normalizeType(t arrow.DataType) arrow.DataType {
 	switch t := t.(type) {
 	case *arrow.DictionaryType:
@@ -85,9 +90,9 @@ func normalizeFields(t arrow.NestedType) []arrow.Field {
 	return fields
 }
 
-// normalizeArray converts an Arrow array to a simpler form that DuckDB reads correctly. This works around several problems.
-// DuckDB ignores the offsets of nested slices, and converts a dictionary again for each vector. It also misreads
-// view types, and some numbers and intervals. If the array is a slice, only the sliced values are copied. The
+// normalizeArray converts an Arrow array to a simpler form that DuckDB reads correctly. This works around several
+// problems. DuckDB ignores the offsets of nested slices, and converts a dictionary again for each vector. It also
+// misreads view types, and some numbers and intervals. If the array is a slice, only the sliced values are copied. The
 // caller releases the result.
 func normalizeArray(a arrow.Array) (arrow.Array, error) {
 	if format.IsOversizedArray(a.DataType()) {
@@ -98,6 +103,7 @@ func normalizeArray(a arrow.Array) (arrow.Array, error) {
 		defer lists.Release()
 		return normalizeArray(lists)
 	}
+
 	t := normalizeType(a.DataType())
 	switch a := a.(type) {
 	case *array.Dictionary:
@@ -132,7 +138,7 @@ func normalizeArray(a arrow.Array) (arrow.Array, error) {
 	return a, nil
 }
 
-// takeNormalized converts an array with the function plain, and returns the values at the given indices.
+// takeNormalized converts an array with normalizeArray, and returns the values at the given indices.
 func takeNormalized(values, indices arrow.Array) (arrow.Array, error) {
 	values, err := normalizeArray(values)
 	if err != nil {
@@ -160,6 +166,7 @@ func normalizeLists(a array.ListLike) (arrow.Array, error) {
 	case *array.ListView, *array.LargeListView:
 		return normalizeListViews(a)
 	}
+
 	first, _ := a.ValueOffsets(0)
 	offsets := make([]int32, a.Len()+1)
 	last := first
@@ -170,6 +177,7 @@ func normalizeLists(a array.ListLike) (arrow.Array, error) {
 		}
 		offsets[i+1] = int32(last - first)
 	}
+
 	elements := array.NewSlice(a.ListValues(), first, last)
 	defer elements.Release()
 	if _, fixed := a.(*array.FixedSizeList); fixed {
@@ -181,8 +189,8 @@ func normalizeLists(a array.ListLike) (arrow.Array, error) {
 // errTooManyListElements means that the lists in one vector have too many elements for an int32.
 var errTooManyListElements = errors.New("the lists of 2048 rows have more than 2^31 elements")
 
-// normalizeListViews converts list views to ordinary lists. It copies the elements, because list views may store them in
-// any order.
+// normalizeListViews converts list views to ordinary lists. It copies the elements, because list views may store them
+// in any order.
 func normalizeListViews(a array.ListLike) (arrow.Array, error) {
 	var at []int64
 	offsets := make([]int32, a.Len()+1)
@@ -197,6 +205,7 @@ func normalizeListViews(a array.ListLike) (arrow.Array, error) {
 		}
 		offsets[i+1] = int32(len(at))
 	}
+
 	elements, err := takeNormalizedAt(a.ListValues(), at)
 	if err != nil {
 		return nil, err
@@ -213,8 +222,8 @@ func childArrays(n int, child func(int) arrow.Array) []arrow.Array {
 	return all
 }
 
-// rebuildNestedArray rebuilds a nested array after converting each of the given children with the function plain. The byte slice
-// is the array's second buffer, which follows the validity bitmap. It is nil if the type has no such buffer.
+// rebuildNestedArray rebuilds a nested array after converting each of the given children with normalizeArray. The byte
+// slice is the array's second buffer, which follows the validity bitmap. It is nil if the type has no such buffer.
 func rebuildNestedArray(a arrow.Array, secondBuffer []byte, children ...arrow.Array) (arrow.Array, error) {
 	parts := make([]arrow.ArrayData, len(children))
 	for i, child := range children {
@@ -225,6 +234,7 @@ func rebuildNestedArray(a arrow.Array, secondBuffer []byte, children ...arrow.Ar
 		defer child.Release()
 		parts[i] = child.Data()
 	}
+
 	buffers := []*memory.Buffer{copyValidityBitmap(a)}
 	if secondBuffer != nil {
 		buffers = append(buffers, memory.NewBufferBytes(secondBuffer))
@@ -234,8 +244,8 @@ func rebuildNestedArray(a arrow.Array, secondBuffer []byte, children ...arrow.Ar
 	return array.MakeFromData(data), nil
 }
 
-// copyValidityBitmap returns the validity bitmap of an array, shifted to start at offset 0. It returns nil if the array has
-// no NULLs.
+// copyValidityBitmap returns the validity bitmap of an array, shifted to start at offset 0. It returns nil if the array
+// has no NULLs.
 func copyValidityBitmap(a arrow.Array) *memory.Buffer {
 	if a.NullN() == 0 {
 		return nil

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// frozenClockMacros defines macros that shadow DuckDB's functions for the current time. In a definition, $ stands for the
-// frozen TIMESTAMPTZ. Shadowing also covers indirect uses, because DuckDB's binder resolves keywords such as
+// frozenClockMacros defines macros that shadow DuckDB's functions for the current time. In a definition, $ stands for
+// the frozen TIMESTAMPTZ. Shadowing also covers indirect uses, because DuckDB's binder resolves keywords such as
 // current_date, and built-in macros such as ago, to these functions.
 var frozenClockMacros = map[string]string{
 	"now":                    "() AS $",

@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// columnConverter converts one column of a Stream from Arrow to DuckDB's vectors. Each column is converted separately. If
-// several were converted together, duckdb_data_chunk_from_arrow would make the first vector the sole owner of the
+// columnConverter converts one column of a Stream from Arrow to DuckDB's vectors. Each column is converted separately.
+// If several were converted together, duckdb_data_chunk_from_arrow would make the first vector the sole owner of the
 // memory of all of them.
 type columnConverter struct {
 	name              string
@@ -29,8 +29,8 @@ type columnConverter struct {
 	duckDBType        bindings.LogicalType
 }
 
-// newColumnConverters creates a converter for each column of a schema. The caller must close the returned columns, even if
-// there is an error.
+// newColumnConverters creates a converter for each column of a schema. The caller must close the returned columns, even
+// if there is an error.
 func newColumnConverters(conn bindings.Connection, schema *arrow.Schema) ([]*columnConverter, error) {
 	columns := make([]*columnConverter, 0, schema.NumFields())
 	for i, name := range format.UniqueColumnNames(schema) {
@@ -44,12 +44,14 @@ func newColumnConverters(conn bindings.Connection, schema *arrow.Schema) ([]*col
 	return columns, nil
 }
 
-// initTypes converts the column's Arrow field to DuckDB's form, and records the column's DuckDB type.
+// initTypes converts the column's Arrow field to DuckDB's representation, and records the column's DuckDB type.
 func (c *columnConverter) initTypes(field arrow.Field) (err error) {
 	defer recoverAsError(&err)
 	field = normalizeField(field)
-	field.Name, field.Nullable = c.name, true
+	field.Name = c.name
+	field.Nullable = true
 	c.wrapperStructType = arrow.StructOf(field)
+
 	var schema cdata.CArrowSchema
 	cdata.ExportArrowSchema(arrow.NewSchema([]arrow.Field{field}, nil), &schema)
 	defer cdata.ReleaseCArrowSchema(&schema)
@@ -57,22 +59,25 @@ func (c *columnConverter) initTypes(field arrow.Field) (err error) {
 	if err := consumeErrorData(failure); err != nil {
 		return err
 	}
+
 	none := array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, 0)
 	defer none.Release()
 	return c.withVector(none, func(v bindings.Vector) { c.duckDBType = bindings.VectorGetColumnType(v) })
 }
 
 // withVector wraps an Arrow array in a DuckDB vector without copying it, and passes the vector to the given function.
-// The array must be a result of the function plain. Its memory stays valid as long as the vector exists, or any
+// The array must be a result of normalizeArray. Its memory stays valid as long as the vector exists, or any
 // other vector refers to it.
 func (c *columnConverter) withVector(values arrow.Array, use func(bindings.Vector)) error {
 	data := array.NewData(c.wrapperStructType, values.Len(), []*memory.Buffer{nil}, []arrow.ArrayData{values.Data()}, 0, 0)
 	defer data.Release()
 	batch := array.NewStructData(data)
 	defer batch.Release()
+
 	var out cdata.CArrowArray
 	cdata.ExportArrowArray(batch, &out, nil)
 	defer cdata.ReleaseCArrowArray(&out) // does nothing if DuckDB has taken ownership
+
 	var chunk bindings.DataChunk
 	failure := C.duckdb_data_chunk_from_arrow(c.conn.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)), c.convertedSchema, &chunk.Ptr)
 	if err := consumeErrorData(failure); err != nil {
@@ -83,7 +88,8 @@ func (c *columnConverter) withVector(values arrow.Array, use func(bindings.Vecto
 	return nil
 }
 
-// canCopyDirectly reports whether an Arrow array can be copied directly into the column's vectors, without any conversion.
+// canCopyDirectly reports whether an Arrow array can be copied directly into the column's vectors, without any
+// conversion.
 func (c *columnConverter) canCopyDirectly(values arrow.Array) bool {
 	field := c.wrapperStructType.(*arrow.StructType).Field(0)
 	return !field.HasMetadata() && field.Type.ID() == values.DataType().ID()

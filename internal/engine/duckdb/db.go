@@ -45,11 +45,12 @@ type preparedQuery struct {
 const maxPreparedQueries = 8
 
 // Close closes the instance and frees its resources. No query may be running. If a statement was abandoned for
-// exceeding its Limits, the instance stays open, because that statement is still running.
+// exceeding its PlanningLimits, the instance stays open, because that statement is still running.
 func (d *DB) Close() error {
 	if d.IsAbandoned() {
 		return nil
 	}
+
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	d.clearPreparedLocked()
@@ -71,6 +72,7 @@ func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(),
 		second.clearPreparedLocked()
 		bindings.Disconnect(&second.conn)
 	}
+
 	// Read from the table now, because a transaction takes its snapshot only at its first read.
 	if err := second.execWithoutPlanningLimits(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil {
 		release()
@@ -79,8 +81,8 @@ func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(),
 	return second, release, nil
 }
 
-// ClearPreparedQueries drops the cached prepared queries. Call it after changing a view that reads a Stream, because DuckDB
-// doesn't notice that the prepared queries are then out of date.
+// ClearPreparedQueries drops the cached prepared queries. Call it after changing a view that reads a Stream, because
+// DuckDB doesn't notice that the prepared queries are then out of date.
 func (d *DB) ClearPreparedQueries() {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -94,11 +96,11 @@ func (d *DB) clearPreparedLocked() {
 	}
 }
 
-// IsAbandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
+// IsAbandoned reports whether a statement has exceeded its PlanningLimits. The instance can't be used any more.
 func (d *DB) IsAbandoned() bool { return d.watchdog.limitErr != nil }
 
-// runWithPlanningLimits calls the given function. If the instance was opened with Options.PlanningOnly, the call is subject to the
-// Limits in ctx.
+// runWithPlanningLimits calls the given function. If the instance was opened with Options.PlanningOnly, the call is
+// subject to the PlanningLimits in ctx.
 func (d *DB) runWithPlanningLimits(ctx context.Context, do func()) error {
 	if !d.isPlanningOnly && !d.IsAbandoned() {
 		do()
@@ -107,7 +109,7 @@ func (d *DB) runWithPlanningLimits(ctx context.Context, do func()) error {
 	return d.watchdog.runWithPlanningLimits(ctx, do)
 }
 
-// Exec runs one or several trusted statements.
+// Exec runs one or several trusted statements, and discards their results.
 func (d *DB) Exec(ctx context.Context, statements string) error {
 	var err error
 	if abandoned := d.runWithPlanningLimits(ctx, func() { err = d.execWithoutPlanningLimits(ctx, statements) }); abandoned != nil {
@@ -120,6 +122,7 @@ func (d *DB) execWithoutPlanningLimits(ctx context.Context, statements string) e
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	defer d.interruptOnCancel(ctx)()
+
 	var result bindings.Result
 	state := bindings.Query(d.conn, statements, &result)
 	defer bindings.DestroyResult(&result)
@@ -147,6 +150,7 @@ func (d *DB) rowsWithoutPlanningLimits(ctx context.Context, query string, args [
 		return nil, err
 	}
 	defer result.Close()
+
 	var rows [][]string
 	for batch, err := range result.Records() {
 		if err != nil {

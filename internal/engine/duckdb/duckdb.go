@@ -39,8 +39,8 @@ type Options struct {
 	// TempDir is the folder to which queries spill. If it is empty, they can't spill. DuckDB creates the folder on
 	// first use. Queries may read all files in it, so each instance needs its own folder.
 	TempDir string
-	// PlanningOnly means that the instance only parses and binds queries, and that its statements are subject to Limits.
-	// Such an instance ignores Settings until DB.EndPlanning is called.
+	// PlanningOnly means that the instance only parses and binds queries, and that its statements are subject to
+	// PlanningLimits. Such an instance ignores Settings until DB.EndPlanning is called.
 	PlanningOnly bool
 	Settings
 }
@@ -55,8 +55,8 @@ type Settings struct {
 	MaxTempBytes int64
 	// TimeZone is an IANA name; UTC if empty.
 	TimeZone string
-	// CacheParquetFooters caches the metadata of Parquet files. DuckDB then doesn't notice a changed file if its size is
-	// the same and its modification time is in the same second.
+	// CacheParquetFooters caches the metadata of Parquet files. DuckDB then doesn't notice a changed file if its size
+	// is the same and its modification time is in the same second.
 	CacheParquetFooters bool
 	// TrackProgress enables the progress tracking that DB.Progress needs.
 	TrackProgress bool
@@ -66,9 +66,9 @@ type Settings struct {
 type ErrorKind int
 
 const (
-	// KindQuery is a fault of the query itself: it can't be parsed or bound.
+	// KindQuery is an error in the query itself: it can't be parsed or bound.
 	KindQuery ErrorKind = iota
-	// KindData is a fault of the data, such as a failed conversion, an overflow or a malformed file.
+	// KindData is an error in the data, such as a failed conversion, an overflow or a malformed file.
 	KindData
 	// KindMemory means that the instance's memory did not suffice.
 	KindMemory
@@ -78,7 +78,7 @@ const (
 	KindInterrupt
 	// KindIO is a file that could not be read or written.
 	KindIO
-	// KindInternal is a fault of DuckDB itself.
+	// KindInternal is a failure of DuckDB itself.
 	KindInternal
 )
 
@@ -141,7 +141,8 @@ func SelectNullsSQL(columns []*workpb.Column) string {
 	return "SELECT " + formatColumnList(columns, "CAST(NULL AS %[2]s) AS %[1]s")
 }
 
-// formatColumnList formats each column's quoted name and type with the given format string, and joins the results with commas.
+// formatColumnList formats each column's quoted name and type with the given format string, and joins the results with
+// commas.
 func formatColumnList(columns []*workpb.Column, layout string) string {
 	items := make([]string, len(columns))
 	for i, c := range columns {

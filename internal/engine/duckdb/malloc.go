@@ -10,11 +10,11 @@ package duckdb
 // #endif
 import "C"
 
-// mmapThresholdBytes is glibc's mmap threshold in bytes: a C allocation of at least this size gets its own memory pages.
-// DuckDB's memory blocks are above this threshold.
+// mmapThresholdBytes is glibc's mmap threshold in bytes: a C allocation of at least this size gets its own memory
+// pages. DuckDB's memory blocks are above this threshold.
 const mmapThresholdBytes = 128 << 10
 
-// ConfigureMallocToFreePages configures glibc to return memory to the operating system as soon as DuckDB frees a block. By
-// default, glibc keeps freed blocks in fragmented heaps. A sort that spills to disk then uses twice as much memory
+// ConfigureMallocToFreePages configures glibc to return memory to the operating system as soon as DuckDB frees a block.
+// By default, glibc keeps freed blocks in fragmented heaps. A sort that spills to disk then uses twice as much memory
 // as DuckDB accounts for. The setting applies to all C code in the process.
 func ConfigureMallocToFreePages() { C.millrace_return_memory(mmapThresholdBytes) }

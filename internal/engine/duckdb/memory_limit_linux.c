@@ -13,7 +13,7 @@ void __real_duckdb_je_free(void *) __attribute__((weak));
 void *__real__Znwm(size_t) __attribute__((weak));
 size_t duckdb_je_malloc_usable_size(void *) __attribute__((weak));
 
-// Smaller allocations always succeed, so that other queries still get their blocks.
+// Allocations below this size always succeed, so that other queries still get their blocks.
 static const size_t large = 1 << 20;
 
 static _Atomic size_t used, ceiling = SIZE_MAX;

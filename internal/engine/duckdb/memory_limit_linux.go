@@ -7,8 +7,8 @@ package duckdb
 // void millrace_set_ceiling(size_t bytes);
 import "C"
 
-// minProcessMemoryBytes is the lowest memory limit that SetProcessMemoryLimit applies, in bytes. It leaves room for the buffers of file
-// readers even if the requested limit is very small.
+// minProcessMemoryBytes is the lowest memory limit that SetProcessMemoryLimit applies, in bytes. It leaves room for the
+// buffers of file readers even if the requested limit is very small.
 const minProcessMemoryBytes = 512 << 20
 
 // SetProcessMemoryLimit limits the memory of all instances in this process together, in bytes. A query

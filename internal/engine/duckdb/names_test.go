@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// Hints show column names as jobspec.QuoteIdentifierIfNeeded formats them, and users copy these names into queries and --types. So
-// the names must be valid SQL.
+// Hints show column names as jobspec.QuoteIdentifierIfNeeded formats them, and users copy these names into queries and
+// --types. So the names must be valid SQL.
 func TestSQLName_QuotesOnlyWhenNeeded(t *testing.T) {
 	db, err := duckdb.OpenUnrestricted()
 	if err != nil {

@@ -38,7 +38,7 @@ type instance interface {
 	CountStreamScans(string) (int, error)
 }
 
-// Result is the answer to a query.
+// Result is the result of a query.
 type Result interface {
 	AnnotateColumnTypes([]*workpb.Column)
 	Schema() *arrow.Schema

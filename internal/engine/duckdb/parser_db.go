@@ -1,6 +1,6 @@
 package duckdb
 
-// idleParserDB caches the instance from the last call of Borrow, for the next call to reuse.
+// idleParserDB caches the instance from the last call of WithParserDB, for the next call to reuse.
 var idleParserDB = make(chan *DB, 1)
 
 // WithParserDB calls the given function with a DuckDB instance that can't read files. The instance is reused by later
@@ -14,6 +14,7 @@ func WithParserDB(use func(*DB) error) (err error) {
 			return err
 		}
 	}
+
 	err = use(d)
 	if d.IsAbandoned() {
 		return err

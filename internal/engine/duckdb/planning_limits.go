@@ -22,8 +22,8 @@ type PlanningLimits struct {
 	OnExceeded func(error)
 }
 
-// DefaultPlanningLimits apply unless the context comes from WithPlanningLimits. Typical statements take only milliseconds. A
-// program may change DefaultPlanningLimits at startup.
+// DefaultPlanningLimits apply unless the context comes from WithPlanningLimits. Typical statements take only
+// milliseconds. A program may change DefaultPlanningLimits at startup.
 var DefaultPlanningLimits = PlanningLimits{MaxCPUTime: 10 * time.Second, MaxMemoryGrowthBytes: 1 << 30}
 
 type limitsContextKey struct{}
@@ -43,7 +43,8 @@ func WithoutPlanningLimits(ctx context.Context) context.Context {
 // limitCheckInterval is the interval at which the limits are checked.
 const limitCheckInterval = 50 * time.Millisecond
 
-// maxWallToCPURatio is the factor by which a statement's wall-clock time may exceed PlanningLimits.MaxCPUTime on a busy machine.
+// maxWallToCPURatio is the factor by which a statement's wall-clock time may exceed PlanningLimits.MaxCPUTime on a busy
+// machine.
 const maxWallToCPURatio = 4
 
 // planningWatchdog applies the limits to the statements of one instance.
@@ -53,8 +54,8 @@ type planningWatchdog struct {
 	limitErr error
 }
 
-// runWithPlanningLimits calls the given function, and abandons the call if it exceeds a limit. In that case run returns an error,
-// and the caller must ignore any results of the function.
+// runWithPlanningLimits calls the given function, and abandons the call if it exceeds a limit. In that case it returns
+// an error, and the caller must ignore any results of the function.
 func (w *planningWatchdog) runWithPlanningLimits(ctx context.Context, do func()) error {
 	limits, given := ctx.Value(limitsContextKey{}).(PlanningLimits)
 	if !given {
@@ -67,6 +68,7 @@ func (w *planningWatchdog) runWithPlanningLimits(ctx context.Context, do func())
 		do()
 		return nil
 	}
+
 	done := make(chan any, 1)
 	go func() {
 		defer func() { done <- recover() }()
@@ -82,12 +84,13 @@ func (w *planningWatchdog) runWithPlanningLimits(ctx context.Context, do func())
 	return w.limitErr
 }
 
-// waitForStatement waits until a statement ends or exceeds a limit. It returns a description of the exceeded limit, or "". If
-// the statement panicked, await panics too.
+// waitForStatement waits until a statement ends or exceeds a limit. It returns a description of the exceeded limit, or
+// "". If the statement panicked, waitForStatement panics too.
 func (l PlanningLimits) waitForStatement(done <-chan any) (exceeded string) {
 	check := time.NewTicker(limitCheckInterval)
 	first := readProcessUsage()
 	defer check.Stop()
+
 	for spent, last := time.Duration(0), first; spent+limitCheckInterval <= l.MaxCPUTime; {
 		select {
 		case panicked := <-done:
@@ -97,6 +100,7 @@ func (l PlanningLimits) waitForStatement(done <-chan any) (exceeded string) {
 			return ""
 		case <-check.C:
 		}
+
 		now := readProcessUsage()
 		if l.MaxMemoryGrowthBytes > 0 && now.peakMemoryBytes-first.peakMemoryBytes > l.MaxMemoryGrowthBytes {
 			return fmt.Sprintf("%d MiB", l.MaxMemoryGrowthBytes>>20)
@@ -107,9 +111,10 @@ func (l PlanningLimits) waitForStatement(done <-chan any) (exceeded string) {
 	return l.MaxCPUTime.String()
 }
 
-// chargeableCPUTime returns how much of a statement's time limit was used up between two checks. The argument is the CPU time
-// of the whole process in that interval. The result is at most limitCheckInterval, because the statement has only one
-// thread. It is at least limitCheckInterval/patience, so that a statement that gets no CPU also times out.
+// chargeableCPUTime returns how much of a statement's time limit was used up between two checks. The argument is the
+// CPU time of the whole process in that interval. The result is at most limitCheckInterval, because the statement has
+// only one thread. It is at least limitCheckInterval/maxWallToCPURatio, so that a statement that gets no CPU also times
+// out.
 func chargeableCPUTime(cpuTime time.Duration) time.Duration {
 	return min(max(cpuTime, limitCheckInterval/maxWallToCPURatio), limitCheckInterval)
 }
@@ -124,7 +129,7 @@ func readProcessUsage() processUsage {
 	var r syscall.Rusage
 	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &r) // it fails only for wrong arguments
 	u := processUsage{cpuTime: time.Duration(r.Utime.Nano() + r.Stime.Nano()), peakMemoryBytes: r.Maxrss}
-	if runtime.GOOS != "darwin" {
+	if runtime.GOOS != "darwin" { // macOS reports bytes, and Linux reports KiB
 		u.peakMemoryBytes <<= 10
 	}
 	return u

@@ -37,7 +37,7 @@ var reuseQueries = map[string]bool{
 	"SELECT sum(i + n) FROM $s POSITIONAL JOIN ranges":                     false,
 }
 
-// Again must answer each batch as a newly prepared statement does, and each reusable operator must be tested.
+// QueryCached must process each batch as a newly prepared statement does, and each reusable operator must be tested.
 func TestQueryCached_MatchesFreshlyPreparedQuery(t *testing.T) {
 	db := openLocked(t, Options{})
 	if err := db.Exec(t.Context(), "CREATE TEMP TABLE ranges AS SELECT 10 * i AS low, 10 * i + 10 AS high, i FROM range(10000) t(i)"); err != nil {
@@ -67,8 +67,8 @@ func TestQueryCached_MatchesFreshlyPreparedQuery(t *testing.T) {
 	}
 }
 
-// sortedRowsOverStream returns the sorted rows of a query over a stream. The stream's column n holds ten times each number in
-// [from, to), with NULL in place of zero.
+// sortedRowsOverStream returns the sorted rows of a query over a stream. The stream's column n holds ten times each
+// number in [from, to), with NULL in place of zero.
 func sortedRowsOverStream(t *testing.T, db *DB, run func(context.Context, string) (*Result, error), query string, from, to int64) string {
 	t.Helper()
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64, Nullable: true}}, nil))

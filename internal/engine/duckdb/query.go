@@ -16,7 +16,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Result is the answer to a running query. The DB can't run another query until the Result is closed.
+// A query's result is streamed, so a query lasts from startQuery until Result.Close. During that time, the Result holds
+// the DB's lock, and cancelling the context interrupts DuckDB. Close also decides whether the prepared statement stays
+// cached, because its plan is known only after the first run.
+
+// Result is the result of a running query. The DB can't run another query until the Result is closed.
 type Result struct {
 	db               *DB
 	ctx              context.Context
@@ -28,7 +32,7 @@ type Result struct {
 	isClosed         bool
 }
 
-// Query runs one statement and streams its answer. When ctx ends the query is
+// Query runs one statement and streams its result. When ctx ends the query is
 // interrupted, and the stream ends with ctx's error.
 func (d *DB) Query(ctx context.Context, query string) (*Result, error) {
 	return d.startQuery(ctx, query, nil, false)
@@ -45,6 +49,7 @@ func (d *DB) startQuery(ctx context.Context, query string, args []string, cache 
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
+
 	d.lock.Lock()
 	r := &Result{db: d, ctx: ctx, stopInterrupting: d.interruptOnCancel(ctx)}
 	if err := r.start(query, args, cache); err != nil {
@@ -66,6 +71,7 @@ func (r *Result) start(query string, args []string, cache bool) error {
 			return newError(bindings.PrepareError(statement.PreparedStatement))
 		}
 	}
+
 	var pending bindings.PendingResult
 	state := bindings.PendingPreparedStreaming(statement.PreparedStatement, &pending)
 	defer bindings.DestroyPending(&pending)
@@ -75,6 +81,7 @@ func (r *Result) start(query string, args []string, cache bool) error {
 	if bindings.ExecutePending(pending, &r.result) == bindings.StateError {
 		return newError(bindings.ResultError(&r.result))
 	}
+
 	r.arrowOptions = bindings.ResultGetArrowOptions(&r.result)
 	r.schema, err = r.importSchema()
 	return err
@@ -90,6 +97,7 @@ func (d *DB) prepare(query string, cache bool) (*preparedQuery, error) {
 	if s := d.preparedByQuery[query]; s != nil {
 		return s, nil
 	}
+
 	s := &preparedQuery{query: query, isCached: cache, hasFixedSampleSeed: cache && sampleClausePattern.MatchString(query)}
 	before := d.streamFunc.bindCount
 	if bindings.Prepare(d.conn, query, &s.PreparedStatement) == bindings.StateError {
@@ -97,6 +105,7 @@ func (d *DB) prepare(query string, cache bool) (*preparedQuery, error) {
 		return nil, newError(bindings.PrepareError(s.PreparedStatement))
 	}
 	s.streamScanCount = d.streamFunc.bindCount - before
+
 	if cache {
 		if len(d.preparedByQuery) == maxPreparedQueries {
 			d.clearPreparedLocked()
@@ -106,21 +115,24 @@ func (d *DB) prepare(query string, cache bool) (*preparedQuery, error) {
 	return s, nil
 }
 
-// Schema returns the schema of the answer.
+// Schema returns the schema of the result.
 func (r *Result) Schema() *arrow.Schema { return r.schema }
 
-// AnnotateColumnTypes annotates the result's schema with the DuckDB types of the given columns. It does so only for types that
-// Arrow lacks, and stores them in the fields' metadata.
+// AnnotateColumnTypes annotates the result's schema with the DuckDB types of the given columns. It does so only for
+// types that Arrow lacks, and stores them in the fields' metadata.
 func (r *Result) AnnotateColumnTypes(columns []*workpb.Column) {
 	r.schema = format.WithTypeTags(r.schema, columns)
 }
 
-// Records streams the answer. It can be ranged over once.
+// Records streams the result. It can be ranged over once.
 func (r *Result) Records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for more := true; more; {
 			batch, err := r.nextBatch()
-			more = (batch != nil || err != nil) && yield(batch, err) && err == nil
+			if batch == nil && err == nil {
+				return
+			}
+			more = yield(batch, err) && err == nil
 			if batch != nil {
 				batch.Release()
 			}
@@ -152,22 +164,24 @@ func (r *Result) Close() {
 	r.isClosed = true
 	bindings.DestroyArrowOptions(&r.arrowOptions)
 	bindings.DestroyResult(&r.result)
+
 	switch s := r.statement; {
 	case s == nil:
 	case !s.isCached:
 		bindings.DestroyPrepare(&s.PreparedStatement)
-	case s.hasFixedSampleSeed, !s.hasRun && !r.db.lastPlanIsReusable():
+	case s.hasFixedSampleSeed, !s.hasRun && !r.db.lastPlanIsReusable(): // the statement must not run again
 		bindings.DestroyPrepare(&s.PreparedStatement)
 		delete(r.db.preparedByQuery, s.query)
 	default:
 		s.hasRun = true
 	}
+
 	r.stopInterrupting()
 	r.db.lock.Unlock()
 }
 
-// interruptRetryInterval is the interval at which an interrupt is repeated. Repeating is necessary because a query that is
-// just about to start misses the interrupt.
+// interruptRetryInterval is the interval at which an interrupt is repeated. Repeating is necessary because a query that
+// is just about to start misses the interrupt.
 const interruptRetryInterval = 5 * time.Millisecond
 
 // interruptOnCancel interrupts the connection's query when ctx ends, until release is called.

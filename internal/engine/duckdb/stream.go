@@ -15,6 +15,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// A Stream carries Arrow records from Go into a query. Its life has four steps:
+//
+//  1. NewStream starts the goroutine that produces the records. NewProjectedStream postpones that until the query
+//     starts, when the needed columns are known.
+//  2. DB.AttachStream makes the stream the source of the SQL table function StreamFunctionName.
+//  3. DuckDB's threads call takeNextRows, through the callbacks in streamfunc.go, until the records end.
+//  4. After the query has ended, Close stops the producer, and Err reports whether it failed.
+
 // rowsPerVector is how many rows DuckDB handles at a time.
 var rowsPerVector = int64(bindings.VectorSize())
 
@@ -29,8 +37,8 @@ var errStreamAlreadyRead = errors.New("a stream of records can be read once")
 // necessary because DuckDB requests records from its own C threads, and a Go iterator can't be pulled from such a
 // thread.
 type Stream struct {
-	// EstimatedRows is the expected number of rows, which [DB.AttachStream] passes to DuckDB's optimizer. If it is 0, DefaultRowEstimate
-	// is used.
+	// EstimatedRows is the expected number of rows, which [DB.AttachStream] passes to DuckDB's optimizer. If it is 0,
+	// DefaultRowEstimate is used.
 	EstimatedRows int64
 
 	batches    chan arrow.RecordBatch // nil until the producer runs
@@ -45,7 +53,7 @@ type Stream struct {
 	hasScanStarted   bool              // a query has started to read the stream
 	projectedColumns []projectedColumn // the columns that the query reads
 	currentBatch     arrow.RecordBatch // the batch that is being read
-	nextRow          int64             // the index of the next row in batch
+	nextRow          int64             // the index of the next row in currentBatch
 	err              error             // the producer's error; set before the channel batches is closed
 }
 
@@ -62,6 +70,7 @@ func NewStream(ctx context.Context, records processor.Records) (*Stream, error) 
 		s.schema = s.currentBatch.Schema()
 		return s, nil
 	}
+
 	s.Close()
 	return s, s.err
 }
@@ -86,6 +95,7 @@ func (s *Stream) startProducer(records processor.Records) {
 func (s *Stream) produceBatches(ctx context.Context, records processor.Records) {
 	defer close(s.batches)
 	defer recoverAsError(&s.err)
+
 	var first *arrow.Schema
 	for batch, err := range records {
 		if err == nil {
@@ -96,6 +106,7 @@ func (s *Stream) produceBatches(ctx context.Context, records processor.Records) 
 			s.err = err
 			return
 		}
+
 		batch.Retain()
 		select {
 		case s.batches <- batch:
@@ -110,8 +121,13 @@ func (s *Stream) produceBatches(ctx context.Context, records processor.Records) 
 // checkSameColumnTypes returns an error if a batch's column types differ from those of the stream's first batch. DuckDB
 // would misread the memory of such a batch.
 func checkSameColumnTypes(first *arrow.Schema, batch arrow.RecordBatch) error {
-	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), haveSameMemoryLayout) {
-		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
+	schema := batch.Schema()
+	if schema == first || batch.NumRows() == 0 {
+		return nil
+	}
+	if !slices.EqualFunc(first.Fields(), schema.Fields(), haveSameMemoryLayout) {
+		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it",
+			first.Fields(), schema.Fields())
 	}
 	return nil
 }
@@ -123,6 +139,7 @@ func haveSameMemoryLayout(a, b arrow.Field) bool {
 		y, ok := b.Type.(*arrow.TimestampType)
 		return ok && y.TimeZone != "" && x.Unit == y.Unit
 	}
+
 	x, nested := a.Type.(arrow.NestedType)
 	if !nested || a.Type.ID() != b.Type.ID() {
 		return arrow.TypeEqual(a.Type, b.Type)
@@ -159,8 +176,8 @@ func (s *Stream) Close() {
 // Err returns the reason why the records ended early. Call it after Close.
 func (s *Stream) Err() error { return s.err }
 
-// takeNextRows returns the next rows, at most one vector's worth, as the range [from, to) of a batch. The caller releases
-// the batch. At the end of the stream, the batch is nil.
+// takeNextRows returns the next rows, at most one vector's worth, as the range [from, to) of a batch. The caller
+// releases the batch. At the end of the stream, the batch is nil.
 func (s *Stream) takeNextRows() (batch arrow.RecordBatch, from, to int64, err error) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -174,32 +191,38 @@ func (s *Stream) takeNextRows() (batch arrow.RecordBatch, from, to int64, err er
 			return nil, 0, 0, s.err
 		}
 	}
+
 	from = s.nextRow
 	s.nextRow = min(from+rowsPerVector, s.currentBatch.NumRows())
 	s.currentBatch.Retain()
 	return s.currentBatch, from, s.nextRow, nil
 }
 
-// AttachStream makes StreamFunctionName return a stream's records, until another stream is attached. The stream must have a
-// schema. Close the stream only after the query that reads it has ended.
+// AttachStream makes StreamFunctionName return a stream's records, until another stream is attached. The stream must
+// have a schema. Close the stream only after the query that reads it has ended.
 func (d *DB) AttachStream(s *Stream) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	if err := d.registerStreamFunction(); err != nil {
 		return err
 	}
-	if rows := cmp.Or(s.EstimatedRows, DefaultRowEstimate); rows > 2*d.streamFunc.plannedRowCount || 2*rows < d.streamFunc.plannedRowCount {
+
+	// If the row count has more than doubled or halved, drop the prepared queries, whose join order may no longer suit
+	// it.
+	rows := cmp.Or(s.EstimatedRows, DefaultRowEstimate)
+	if planned := d.streamFunc.plannedRowCount; rows > 2*planned || 2*rows < planned {
 		d.streamFunc.plannedRowCount = rows
-		// The row count has changed a lot, so drop the prepared queries, whose join order may no longer suit it.
 		d.clearPreparedLocked()
 	}
+
 	columns, err := newColumnConverters(d.conn, s.schema)
 	s.converters = columns
 	d.streamFunc.attachedStream = s
 	return err
 }
 
-// CountStreamScans returns how many times a query would read the attached stream. The query stays prepared for [DB.QueryCached].
+// CountStreamScans returns how many times a query would read the attached stream. The query stays prepared for
+// [DB.QueryCached].
 func (d *DB) CountStreamScans(query string) (int, error) {
 	d.lock.Lock()
 	defer d.lock.Unlock()

@@ -19,7 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// poisoningAllocator is an allocator that overwrites memory when it is freed, so that a use after free shows up as wrong data.
+// poisoningAllocator is an allocator that overwrites memory when it is freed, so that a use after free shows up as
+// wrong data.
 type poisoningAllocator struct{ memory.GoAllocator }
 
 func (p *poisoningAllocator) Free(b []byte) {
@@ -90,8 +91,8 @@ var streamQueries = []string{
 // streamRows is the number of rows in a test's stream. The values repeat every streamValues rows.
 const streamRows, streamValues = 4500, 700
 
-// TestStream_ReadsAllTypesWithoutUseAfterFree reads records of every type, with an allocator that overwrites memory as soon as it is
-// released.
+// TestStream_ReadsAllTypesWithoutUseAfterFree reads records of every type, with an allocator that overwrites memory as
+// soon as it is released.
 func TestStream_ReadsAllTypesWithoutUseAfterFree(t *testing.T) {
 	// The quick size uses only the sort, which holds on to all of its input until the records have been released.
 	queriesByThreads := longtest.Size(map[int][]string{4: streamQueries[1:2]}, map[int][]string{1: streamQueries[:2], 4: streamQueries})
@@ -107,8 +108,8 @@ func TestStream_ReadsAllTypesWithoutUseAfterFree(t *testing.T) {
 	}
 }
 
-// TestStream_VectorsRetainArrowMemory checks that a vector keeps its data alive. It must stay valid after its Arrow records are
-// released and the other columns' vectors are destroyed.
+// TestStream_VectorsRetainArrowMemory checks that a vector keeps its data alive. It must stay valid after its Arrow
+// records are released and the other columns' vectors are destroyed.
 func TestStream_VectorsRetainArrowMemory(t *testing.T) {
 	db := openUnrestrictedDB(t)
 	batch := columnTypeCases["uint64"].batch(t, 0, 3)

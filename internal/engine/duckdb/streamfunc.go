@@ -15,6 +15,16 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
+// This file implements the SQL table function StreamFunctionName, which reads the attached Stream or an attached Table.
+// DuckDB calls it through four callbacks, which stream.c exposes as C function pointers:
+//
+//   - millraceStreamBind declares the columns and the estimated row count, when a query is prepared.
+//   - millraceStreamInit starts a scan of the columns that the query needs, each time the query runs.
+//   - millraceStreamNext fills one chunk of rows. Several of DuckDB's threads may call it at once.
+//   - millraceStreamDrop frees a handle that bind or init has created, and ends the scan of a Table.
+//
+// The callbacks run on behalf of a caller that already holds DB.lock, so they must not acquire it.
+
 // streamFunctionState holds the state of the table function StreamFunctionName in one DuckDB instance.
 type streamFunctionState struct {
 	threads         int
@@ -54,8 +64,11 @@ func (d *DB) registerStreamFunction() error {
 	if d.streamFunc.handle != nil {
 		return nil
 	}
+
 	d.streamFunc.threads = max(d.threads, 1)
-	d.streamFunc.handle, d.streamFunc.tablesByName = newCgoHandle(&d.streamFunc), map[string]*Table{}
+	d.streamFunc.handle = newCgoHandle(&d.streamFunc)
+	d.streamFunc.tablesByName = map[string]*Table{}
+
 	text := bindings.CreateLogicalType(bindings.TypeVarchar)
 	defer bindings.DestroyLogicalType(&text)
 	function := bindings.CreateTableFunction()
@@ -67,6 +80,7 @@ func (d *DB) registerStreamFunction() error {
 	bindings.TableFunctionSetInit(function, C.millrace_stream_init())
 	bindings.TableFunctionSetFunction(function, C.millrace_stream_next())
 	bindings.TableFunctionSupportsProjectionPushdown(function, true)
+
 	if bindings.RegisterTableFunction(d.conn, function) == bindings.StateError {
 		return &Error{Kind: KindInternal, Message: "DuckDB took no table function for streams"}
 	}
@@ -81,7 +95,7 @@ func (s *streamFunctionState) freeHandle() {
 	}
 }
 
-// stateFromExtraInfo returns the streams that a callback's extra info points to.
+// stateFromExtraInfo returns the state that a callback's extra info points to.
 func stateFromExtraInfo(extra unsafe.Pointer) *streamFunctionState {
 	return cgoHandleValue(extra).(*streamFunctionState)
 }
@@ -90,6 +104,7 @@ func stateFromExtraInfo(extra unsafe.Pointer) *streamFunctionState {
 func millraceStreamBind(p unsafe.Pointer) {
 	info := bindings.BindInfo{Ptr: p}
 	s := stateFromExtraInfo(bindings.BindGetExtraInfo(info))
+
 	var columns []*columnConverter
 	rows := s.plannedRowCount
 	if name := bindings.BindGetNamedParameter(info, tableParameterName); name.Ptr != nil {
@@ -104,6 +119,7 @@ func millraceStreamBind(p unsafe.Pointer) {
 			columns = s.attachedStream.converters
 		}
 	}
+
 	if len(columns) == 0 {
 		bindings.BindSetError(info, "no records are attached")
 		return
@@ -114,8 +130,8 @@ func millraceStreamBind(p unsafe.Pointer) {
 	}
 }
 
-// lookUpTable returns the attached table with the given name, or nil if there is none. The name may be a DuckDB value of
-// any type, because it can come from a user's query.
+// lookUpTable returns the attached table with the given name, or nil if there is none. The name may be a DuckDB value
+// of any type, because it can come from a user's query.
 func (s *streamFunctionState) lookUpTable(name bindings.Value) *Table {
 	if bindings.IsNullValue(name) {
 		return nil
@@ -132,6 +148,7 @@ func millraceStreamInit(p unsafe.Pointer) {
 	for i := range wanted {
 		wanted[i] = int(bindings.InitGetColumnIndex(info, bindings.IdxT(i)))
 	}
+
 	stream := s.attachedStream
 	if t, ok := cgoHandleValue(bindings.InitGetBindData(info)).(*Table); ok {
 		started, err := t.startScan()
@@ -155,6 +172,7 @@ func (s *Stream) beginScan(columns []int) error {
 		return errStreamAlreadyRead
 	}
 	s.hasScanStarted = true
+
 	var known []int
 	for i, c := range columns {
 		if c < 0 || c >= len(s.converters) {
@@ -164,8 +182,10 @@ func (s *Stream) beginScan(columns []int) error {
 		if s.readColumns != nil {
 			w.batchIndex = len(known)
 		}
-		known, s.projectedColumns = append(known, c), append(s.projectedColumns, w)
+		known = append(known, c)
+		s.projectedColumns = append(s.projectedColumns, w)
 	}
+
 	if s.readColumns != nil {
 		s.startProducer(s.readColumns(s.ctx, known))
 	}
@@ -192,6 +212,7 @@ func (s *Stream) fillNextChunk(out bindings.DataChunk) (err error) {
 		return err
 	}
 	defer batch.Release()
+
 	for _, w := range s.projectedColumns {
 		column, vector := s.converters[w.schemaIndex], bindings.DataChunkGetVector(out, bindings.IdxT(w.chunkIndex))
 		if column.canCopyDirectly(batch.Column(w.batchIndex)) && tryCopyToVector(vector, batch.Column(w.batchIndex), int(from), int(to)) {

@@ -10,7 +10,8 @@ import (
 	"sync"
 )
 
-// Table is a source of records that queries may scan several times. Each scan reads its own stream.
+// Table is a source of records that queries may scan several times, as in a self-join. Because a Stream can be read
+// only once, each scan opens its own stream. All scans borrow the table's converters, which only Table.Close frees.
 type Table struct {
 	estimatedRows int64
 	converters    []*columnConverter // set when the table is attached; shared by all scans
@@ -55,21 +56,34 @@ func (t *Table) startScan() (_ tableScan, err error) {
 	if t.openStream == nil {
 		return tableScan{}, errors.New("the table is closed")
 	}
+
 	s := t.firstStream
 	if t.isFirstStreamUsed {
-		if s, err = t.openStream(); err == nil && (s.schema == nil || !slices.EqualFunc(s.schema.Fields(), t.firstStream.schema.Fields(), haveSameMemoryLayout)) {
-			s.Close()
-			err = errors.New("the table's columns have changed between two scans")
-		}
+		s, err = t.reopenStreamLocked()
 	}
 	if err != nil {
 		t.err = cmp.Or(t.err, err)
 		return tableScan{}, err
 	}
+
 	s.converters = t.converters
 	t.activeScans[s] = true
 	t.isFirstStreamUsed = true
 	return tableScan{s, t}, nil
+}
+
+// reopenStreamLocked opens the stream for a later scan. Its columns must match those for which the converters were
+// made.
+func (t *Table) reopenStreamLocked() (*Stream, error) {
+	s, err := t.openStream()
+	if err != nil {
+		return nil, err
+	}
+	if s.schema == nil || !slices.EqualFunc(s.schema.Fields(), t.firstStream.schema.Fields(), haveSameMemoryLayout) {
+		s.Close()
+		return nil, errors.New("the table's columns have changed between two scans")
+	}
+	return s, nil
 }
 
 // end stops the scan, unless Table.Close has already stopped it.
@@ -83,7 +97,7 @@ func (s tableScan) end() {
 
 func (t *Table) stopScanLocked(s *Stream) {
 	delete(t.activeScans, s)
-	s.converters = nil
+	s.converters = nil // they belong to the table, so the stream must not close them
 	s.Close()
 	if t.err == nil && !errors.Is(s.err, context.Canceled) {
 		t.err = s.err
@@ -98,6 +112,7 @@ func (t *Table) Close() error {
 	if t.openStream == nil {
 		return t.err
 	}
+
 	for s := range t.activeScans {
 		t.stopScanLocked(s)
 	}

@@ -16,8 +16,8 @@ import (
 // lossyTypes are the types whose values don't survive a round trip through plain Arrow.
 var lossyTypes = map[string]bool{"UHUGEINT": true, "TIME WITH TIME ZONE": true, "BIT": true}
 
-// TestArrowRoundTrip_PreservesTypesAndValues sends the minimum, the maximum and NULL of every type through Arrow to another instance, and
-// converts them back to their type.
+// TestArrowRoundTrip_PreservesTypesAndValues sends the minimum, the maximum and NULL of every type through Arrow to
+// another instance, and converts them back to their type.
 func TestArrowRoundTrip_PreservesTypesAndValues(t *testing.T) {
 	from, to := openUnrestrictedDB(t), openUnrestrictedDB(t)
 	columns, err := from.Describe(t.Context(), "FROM test_all_types()")
@@ -77,7 +77,8 @@ func checkArrowRoundTrip(t *testing.T, from, to *DB, query, kind string) {
 	}
 }
 
-// TestStream_KeepsOrderWithSeveralThreads checks that a result of many batches keeps its order when the query runs on several threads.
+// TestStream_KeepsOrderWithSeveralThreads checks that a result of many batches keeps its order when the query runs on
+// several threads.
 func TestStream_KeepsOrderWithSeveralThreads(t *testing.T) {
 	from, to := openUnrestrictedDB(t), openLocked(t, Options{Settings: Settings{Threads: 2}})
 	const rows = 100_000

@@ -19,6 +19,7 @@ func tryCopyToVector(out bindings.Vector, values arrow.Array, from, to int) bool
 	if values.Data().NullN() != 0 {
 		return false
 	}
+
 	switch values := values.(type) {
 	case *array.Int64:
 		copy(vectorData[int64](out), values.Int64Values()[from:to])
@@ -40,7 +41,9 @@ func vectorData[T any](v bindings.Vector) []T {
 	return unsafe.Slice((*T)(bindings.VectorGetData(v)), rowsPerVector)
 }
 
-// inlineString is duckdb_string_t for a short string: four bytes of length, the text, and zeros.
+// inlineString mirrors duckdb_string_t for a short string, on a little-endian processor. The first word holds the
+// length in its low half and text bytes 0 to 3 in its high half, and the second word holds text bytes 4 to 11. Unused
+// bytes must be zero, because DuckDB compares whole words.
 type inlineString [2]uint64
 
 const maxInlineStringBytes = 12
@@ -61,6 +64,8 @@ func tryInlineStrings(out []inlineString, ends []int32, text []byte) bool {
 		if size > maxInlineStringBytes {
 			return false
 		}
+		// Always load 12 bytes and mask off the excess, which is faster than copying. Near the buffer's end, pad it
+		// first.
 		if len(rest) < maxInlineStringBytes {
 			rest = append(make([]byte, 0, maxInlineStringBytes), rest...)[:maxInlineStringBytes]
 		}

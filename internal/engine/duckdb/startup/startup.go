@@ -23,8 +23,8 @@ var initialSettings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// preopenedDB passes a database from OpenInBackground to the next Open. It holds a function that waits until the database is
-// open, and then returns it.
+// preopenedDB passes a database from OpenInBackground to the next Open. It holds a function that waits until the
+// database is open, and then returns it.
 var preopenedDB = make(chan func() (bindings.Database, error), 1)
 
 // OpenInBackground starts opening a database in the background, so that the next call of Open returns sooner. It does

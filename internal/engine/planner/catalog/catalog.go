@@ -45,7 +45,7 @@ type Catalog struct {
 
 	db              sqlsplit.Querier
 	fileTables      []fileTable
-	parsedByText    map[string]*sqlscript.Query    // parsedByText queries, keyed by their text
+	parsedByText    map[string]*sqlscript.Query    // the parsed queries, keyed by their text
 	tableNamesByRef map[*sqlscript.TableRef]string // maps each reference to files in a query to its table's name
 }
 
@@ -57,17 +57,19 @@ type fileTable struct {
 }
 
 // Build finds the tables of a job that has passed jobspec.Check. The db argument may be nil if the job has no
-// query. Read returns a *derive.QueryError for an invalid query.
+// query. Build returns a *sqlsplit.QueryError for an invalid query.
 func Build(ctx context.Context, db sqlsplit.Querier, spec *pb.JobSpec) (*Catalog, error) {
 	c := newCatalog(db, spec)
 	for _, q := range collectQueryFields(c.Spec.GetStages(), "stages", "") {
 		err := c.resolveFileReferences(ctx, q.sql)
-		if refused, ok := errors.AsType[*sqlsplit.QueryError](err); ok && len(jobspec.FlattenedStages(spec)) > 1 {
-			return nil, newQueryError("stage %s: %s", q.stageName, refused.Message)
-		} else if err != nil {
+		if queryErr, ok := errors.AsType[*sqlsplit.QueryError](err); ok && len(jobspec.FlattenedStages(spec)) > 1 {
+			return nil, newQueryError("stage %s: %s", q.stageName, queryErr.Message)
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
+
 	if faults := c.checkTableOptionNames(); len(faults) > 0 {
 		return nil, newQueryError("%v", faults)
 	}
@@ -75,7 +77,12 @@ func Build(ctx context.Context, db sqlsplit.Querier, spec *pb.JobSpec) (*Catalog
 }
 
 func newCatalog(db sqlsplit.Querier, spec *pb.JobSpec) *Catalog {
-	c := &Catalog{Spec: proto.CloneOf(spec), db: db, parsedByText: map[string]*sqlscript.Query{}, tableNamesByRef: map[*sqlscript.TableRef]string{}}
+	c := &Catalog{
+		Spec:            proto.CloneOf(spec),
+		db:              db,
+		parsedByText:    map[string]*sqlscript.Query{},
+		tableNamesByRef: map[*sqlscript.TableRef]string{},
+	}
 	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
 		c.addTable(name, &pb.Source{Files: []string{spec.GetTables()[name]}})
 	}
@@ -89,7 +96,7 @@ func newQueryError(format string, args ...any) error {
 // queryField is a field of a job that holds SQL.
 type queryField struct {
 	sql *string
-	// jobFilePath is the field's path in a job file, and stage is the stage's name or number.
+	// jobFilePath is the field's path in a job file, and stageName is the stage's name or number.
 	jobFilePath, stageName string
 }
 
@@ -123,8 +130,8 @@ func (c *Catalog) parseCached(ctx context.Context, sql string) (*sqlscript.Query
 	return c.parsedByText[sql], err
 }
 
-// resolveFileReferences adds tables for the files that the script in *sql reads. It then replaces *sql with a single query that
-// reads these tables by name.
+// resolveFileReferences adds tables for the files that the script in *sql reads. It then replaces *sql with a single
+// query that reads these tables by name.
 func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error {
 	q, err := c.parseCached(ctx, *sql)
 	if err != nil {
@@ -133,6 +140,7 @@ func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error 
 	for _, parameter := range q.RoundingMacroParams {
 		c.Notes = note.MergeAttemptNotes(c.Notes, note.RoundedArgument.New("parameter", parameter))
 	}
+
 	tables := map[*sqlscript.TableRef]string{}
 	for _, r := range q.TableRefs {
 		if !r.IsFunctionCall && !r.HasAtClause && c.isInputTableOrStage(r.Name) {
@@ -142,10 +150,12 @@ func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error 
 		if err != nil {
 			return err
 		}
+
 		name := c.ensureFileTable(read)
 		c.tableNamesByRef[r] = name
 		if len(c.Tables) > jobspec.MaxTables {
-			return newQueryError("the job reads more than %d tables and files: name many files with one pattern, such as 'logs/*.csv', or with one list", jobspec.MaxTables)
+			return newQueryError("the job reads more than %d tables and files: "+
+				"name many files with one pattern, such as 'logs/*.csv', or with one list", jobspec.MaxTables)
 		}
 		tables[r] = read.replacementSQL(duckdb.QuoteName(name))
 	}
@@ -155,8 +165,9 @@ func (c *Catalog) resolveFileReferences(ctx context.Context, sql *string) error 
 
 // isInputTableOrStage reports whether a name refers to the input, a named table or a stage.
 func (c *Catalog) isInputTableOrStage(name string) bool {
+	isNamedStage := func(s *pb.Stage) bool { return s.GetName() != "" && sqlname.Equal(s.GetName(), name) }
 	return jobspec.IsStageInputAlias(name) || jobspec.HasTable(c.Spec, name) ||
-		slices.ContainsFunc(jobspec.FlattenedStages(c.Spec), func(s *pb.Stage) bool { return s.GetName() != "" && sqlname.Equal(s.GetName(), name) })
+		slices.ContainsFunc(jobspec.FlattenedStages(c.Spec), isNamedStage)
 }
 
 // ensureFileTable returns the name of the table for r's files. It adds the table to the catalog if it is new.
@@ -166,11 +177,13 @@ func (c *Catalog) ensureFileTable(r *fileReadSpec) string {
 	for i, path := range r.source.GetFiles() {
 		r.source.Files[i] = cmp.Or(c.Spec.GetTables()[path], path)
 	}
+
 	for _, f := range c.fileTables {
 		if proto.Equal(f.source, r.source) {
 			return f.name
 		}
 	}
+
 	name := r.tableName
 	for n := 2; c.isInputTableOrStage(name) || len(FilterTablesByName(c.Tables, name)) > 0; n++ {
 		name = fmt.Sprintf("%s #%d", r.tableName, n)
@@ -194,6 +207,7 @@ func (c *Catalog) addTable(name string, specified *pb.Source) {
 		c.Spec.TableOptions = map[string]*pb.Source{}
 	}
 	c.Spec.TableOptions[name] = merged
+
 	src := &pb.Source{}
 	if !jobspec.HasInput(c.Spec) {
 		proto.Merge(src, c.Spec.GetSource())
@@ -204,7 +218,7 @@ func (c *Catalog) addTable(name string, specified *pb.Source) {
 	c.Tables = append(c.Tables, &workpb.Table{Name: name, Source: src})
 }
 
-// checkTableOptionNames returns a fault for each entry of table_options that doesn't match a table.
+// checkTableOptionNames returns a problem for each entry of table_options that doesn't match a table.
 func (c *Catalog) checkTableOptionNames() (faults jobspec.Faults) {
 	var names []string
 	for _, t := range c.Tables {
@@ -228,12 +242,13 @@ func FilterTablesByName(tables []*workpb.Table, names ...string) []*workpb.Table
 	})
 }
 
-// TableNamesReadBy returns the names of the tables that a query reads. The query must come from Spec, or be derived from such
-// a query. An empty query reads no tables.
+// TableNamesReadBy returns the names of the tables that a query reads. The query must come from Spec, or be derived
+// from such a query. An empty query reads no tables.
 func (c *Catalog) TableNamesReadBy(ctx context.Context, sql string) (names []string, err error) {
 	if sql == "" {
 		return nil, nil
 	}
+
 	q, err := c.parseCached(ctx, sql)
 	if err != nil {
 		return nil, err
@@ -244,8 +259,8 @@ func (c *Catalog) TableNamesReadBy(ctx context.Context, sql string) (names []str
 	return names, nil
 }
 
-// NormalizeQuery returns the outline of one of the job's own queries; see script.Query.Outline. In the outline, the table
-// given by source appears as `input`, and other files appear under their base names.
+// NormalizeQuery returns the normalized text of one of the job's own queries; see sqlscript.Query.NormalizedText. In
+// that text, the table named by source appears as `input`, and other files appear under their base names.
 func (c *Catalog) NormalizeQuery(ctx context.Context, sql, source string) (string, error) {
 	q, err := c.parseCached(ctx, sql)
 	if err != nil {
@@ -286,9 +301,12 @@ func (c *Catalog) FirstStageTables(ctx context.Context) ([]*workpb.Table, error)
 	if first.GetReads() != "" {
 		names = []string{first.GetReads()}
 	}
+
 	readsSource := func(s *pb.Stage) bool { return jobspec.IsStageInputAlias(s.GetReads()) }
 	tables := FilterTablesByName(c.Tables, names...)
-	if slices.ContainsFunc(names, jobspec.IsStageInputAlias) || len(tables) == 0 && slices.ContainsFunc(jobspec.FlattenedStages(c.Spec), readsSource) {
+	needsInput := slices.ContainsFunc(names, jobspec.IsStageInputAlias) ||
+		len(tables) == 0 && slices.ContainsFunc(jobspec.FlattenedStages(c.Spec), readsSource)
+	if needsInput {
 		return nil, ErrNoInput
 	}
 	return tables, err

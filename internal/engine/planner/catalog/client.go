@@ -14,6 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file contains the functions that a client calls before it submits a job, for example to find the files to
+// upload. They need only the job's spec, and start DuckDB only if the job has a query.
+
 // JobTables returns the tables of a job, for use by a client. It returns only the named tables if this build has no
 // SQL support, or if a query is invalid. The planner reports an invalid query later.
 func JobTables(ctx context.Context, spec *pb.JobSpec) []*workpb.Table {
@@ -21,10 +24,11 @@ func JobTables(ctx context.Context, spec *pb.JobSpec) []*workpb.Table {
 	if len(jobspec.SQLQueryFields(spec)) > 0 {
 		_ = duckdb.WithParserDB(func(db *duckdb.DB) error {
 			c, err := Build(ctx, db, spec)
-			if err == nil {
-				tables = c.Tables
+			if err != nil {
+				return err
 			}
-			return err
+			tables = c.Tables
+			return nil
 		})
 	}
 	return tables
@@ -40,13 +44,14 @@ func LacksInput(ctx context.Context, spec *pb.JobSpec) bool {
 	return errors.Is(err, ErrNoInput)
 }
 
-// CheckQueries returns the faults in a job's queries that can be found without data: syntax errors, unknown tables and
-// options, and forbidden operations. It also binds the queries that read no table. A build without SQL finds no
-// faults.
+// CheckQueries returns the problems in a job's queries that can be found without data: syntax errors, unknown tables
+// and options, and forbidden operations. It also binds the queries that read no table. A build without SQL finds no
+// problems.
 func CheckQueries(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
 	if len(jobspec.SQLQueryFields(spec)) == 0 {
 		return newCatalog(nil, spec).checkTableOptionNames()
 	}
+
 	_ = duckdb.WithParserDB(func(db *duckdb.DB) error {
 		c := newCatalog(db, spec)
 		for _, q := range collectQueryFields(c.Spec.GetStages(), "stages", "") {
@@ -59,19 +64,23 @@ func CheckQueries(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults)
 			return nil
 		}
 		faults = c.checkTableOptionNames()
+
 		// The job either has an input, or jobspec.Check already reports that the input is missing.
 		if jobspec.LacksRequiredInput(spec) || jobspec.HasInput(spec) {
 			return nil
 		}
 		if _, err := c.FirstStageTables(ctx); err != nil {
-			faults = append(faults, jobspec.Fault{Path: "source", Problem: "is missing", Meant: "the first query reads input: name the input with files, stdin, records or range"})
+			faults = append(faults, jobspec.Fault{
+				Path: "source", Problem: "is missing",
+				Meant: "the first query reads input: name the input with files, stdin, records or range",
+			})
 		}
 		return nil
 	})
 	return faults
 }
 
-// checkQuery returns the first fault of a query.
+// checkQuery returns the first problem of a query.
 func (c *Catalog) checkQuery(ctx context.Context, sql *string) error {
 	if strings.TrimSpace(*sql) == "" { // jobspec.Check already reports an empty query
 		return nil
@@ -79,15 +88,18 @@ func (c *Catalog) checkQuery(ctx context.Context, sql *string) error {
 	if err := c.resolveFileReferences(ctx, sql); err != nil {
 		return err
 	}
+
 	names, err := c.TableNamesReadBy(ctx, *sql)
-	if err == nil && len(names) == 0 {
-		_, err = sqlsplit.Split(ctx, c.db, *sql, sqlsplit.Input{Columns: format.LineColumns()[:1], IsAbsent: true})
+	if err != nil || len(names) > 0 {
+		return err
 	}
+	// The query reads no table, so it can be bound without knowing any columns.
+	_, err = sqlsplit.Split(ctx, c.db, *sql, sqlsplit.Input{Columns: format.LineColumns()[:1], IsAbsent: true})
 	return err
 }
 
-// AnyQueryTokenMatches reports whether the predicate is true for any word or string in a job's queries. Unlike the other
-// functions in this file, it doesn't wait for DuckDB to start. A client can call it first to find out whether it
+// AnyQueryTokenMatches reports whether the predicate is true for any word or string in a job's queries. Unlike the
+// other functions in this file, it doesn't wait for DuckDB to start. A client can call it first to find out whether it
 // needs them.
 func AnyQueryTokenMatches(spec *pb.JobSpec, matches func(text string) bool) bool {
 	for _, sql := range jobspec.SQLQueryFields(spec) {
@@ -106,9 +118,10 @@ func FirstStageTables(ctx context.Context, spec *pb.JobSpec) (tables []*workpb.T
 	}
 	err = duckdb.WithParserDB(func(db *duckdb.DB) error {
 		c, err := Build(ctx, db, spec)
-		if err == nil {
-			tables, err = c.FirstStageTables(ctx)
+		if err != nil {
+			return err
 		}
+		tables, err = c.FirstStageTables(ctx)
 		return err
 	})
 	return tables, err

@@ -20,8 +20,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
-// formatOfTableFunction returns the format that a table function reads, if Millrace's own reader replaces that function.
-// Otherwise it returns the unspecified format.
+// A query may read files directly, as in FROM 'a.csv' or FROM read_csv('a.csv', header = false). DuckDB never executes
+// such a reference, because Millrace reads the files itself so that it can divide them into batches. This file
+// translates the reference to a fileReadSpec, which contains the equivalent pb.Source. Each option of DuckDB's
+// functions is either converted, ignored because it can't affect the result, or rejected; see optionSettersForFormat.
+
+// formatOfTableFunction returns the format that a table function reads, if Millrace's own reader replaces that
+// function. Otherwise it returns the unspecified format.
 func formatOfTableFunction(function string) pb.Format {
 	return formats.Find(func(r *formats.Descriptor) bool { return slices.Contains(r.SQLTableFunctions, function) })
 }
@@ -43,8 +48,8 @@ type fileReadSpec struct {
 	snapshotSelectors []location.TableParam
 }
 
-// readSpecForRef returns the reader for a table reference in a query. The reference must name files, or an older
-// snapshot of one of the job's tables.
+// readSpecForRef returns the files and options of a table reference in a query. The reference must name files, or an
+// older snapshot of one of the job's tables.
 func (c *Catalog) readSpecForRef(q *sqlscript.Query, ref *sqlscript.TableRef) (r *fileReadSpec, err error) {
 	switch {
 	case ref.IsFunctionCall && formatOfTableFunction(ref.Name) == 0:
@@ -66,6 +71,7 @@ func (c *Catalog) readSpecForRef(q *sqlscript.Query, ref *sqlscript.TableRef) (r
 	default:
 		return nil, q.ErrorAtRef(ref, "%v", sqlsplit.UnknownTableError(ref.Name))
 	}
+
 	for _, chosen := range r.snapshotSelectors {
 		path := cmp.Or(c.Spec.GetTables()[r.source.Files[0]], r.source.Files[0])
 		if location.Parse(path).IsWeb() {
@@ -74,6 +80,8 @@ func (c *Catalog) readSpecForRef(q *sqlscript.Query, ref *sqlscript.TableRef) (r
 		r.source.Files[0] = chosen.AppendTo(path)
 		r.tableName = chosen.AppendTo(r.tableName)
 	}
+
+	// Validate the options as those of a job's source, and reword a problem in the terms of the query.
 	job := &pb.JobSpec{Source: r.source, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
 	if faults := jobspec.Check(job); len(faults) > 0 {
 		f := faults[0]
@@ -81,7 +89,7 @@ func (c *Catalog) readSpecForRef(q *sqlscript.Query, ref *sqlscript.TableRef) (r
 		if strings.HasPrefix(f.Path, "files[") {
 			f.Path = "the path"
 		}
-		// Leave out ref.Name, which may hold secrets. The fault already shows the URL without them.
+		// Leave out ref.Name, which may hold secrets. The message already shows the URL without them.
 		if ref.IsPath && location.CheckAllowingCatalog(ref.Name) != nil {
 			return nil, q.ErrorAtRef(ref, "%s", f.String())
 		}
@@ -90,21 +98,29 @@ func (c *Catalog) readSpecForRef(q *sqlscript.Query, ref *sqlscript.TableRef) (r
 	return r, nil
 }
 
-// readSpecForTimeTravel returns the reader for a table with AT (VERSION => …) or AT (TIMESTAMP => …).
+// readSpecForTimeTravel returns the files and options of a table with AT (VERSION => …) or AT (TIMESTAMP => …).
 func (c *Catalog) readSpecForTimeTravel(q *sqlscript.Query, ref *sqlscript.TableRef) (*fileReadSpec, error) {
 	at, err := q.AtClauseValue(ref)
 	if err != nil {
 		return nil, err
 	}
-	r := &fileReadSpec{tableName: ref.Name, source: &pb.Source{Files: []string{ref.Name}}, snapshotSelectors: []location.TableParam{{Name: at.Name, Value: at.Text}}}
+
+	r := &fileReadSpec{
+		tableName:         ref.Name,
+		source:            &pb.Source{Files: []string{ref.Name}},
+		snapshotSelectors: []location.TableParam{{Name: at.Name, Value: at.Text}},
+	}
+
 	for name, path := range c.Spec.GetTables() {
 		if sqlname.Equal(name, ref.Name) {
 			r.source.Files[0] = path
 			return r, nil
 		}
 	}
+
 	if !ref.IsPath || c.isInputTableOrStage(ref.Name) {
-		return nil, q.ErrorAtRef(ref, "AT needs a table's path in quotes, or a table from --table; for the input, write 'TABLE?%s=%s' as its name", at.Name, at.Text)
+		return nil, q.ErrorAtRef(ref,
+			"AT needs a table's path in quotes, or a table from --table; for the input, write 'TABLE?%s=%s' as its name", at.Name, at.Text)
 	}
 	return r, nil
 }
@@ -114,8 +130,8 @@ var sourcePrefixStripper = strings.NewReplacer("source.csv.", "", "source.", "")
 // maxPathInTableNameBytes limits the length of a path when it becomes part of a table's name.
 const maxPathInTableNameBytes = 1000
 
-// parseReadCall returns the reader for a call such as read_csv(...). It converts the call's arguments to source
-// options.
+// parseReadCall returns the files and options of a call such as read_csv(...). It converts the call's arguments to
+// source options.
 func parseReadCall(function string, arguments []sqlscript.Constant) (*fileReadSpec, error) {
 	r := &fileReadSpec{source: &pb.Source{Format: formatOfTableFunction(function)}}
 	known := optionSettersForFormat(r.source.GetFormat())
@@ -134,9 +150,11 @@ func parseReadCall(function string, arguments []sqlscript.Constant) (*fileReadSp
 			}
 		}
 	}
+
 	if len(r.source.GetFiles()) == 0 {
 		return nil, errors.New("the first argument must be a path, or a list of paths")
 	}
+
 	path := protocol.Truncate(r.source.GetFiles()[0], maxPathInTableNameBytes)
 	if len(r.source.GetFiles()) > 1 {
 		path += ", …"
@@ -154,6 +172,7 @@ func (r *fileReadSpec) applyDependentOptions() error {
 	for i, typ := range r.positionalTypes {
 		r.declareColumnType(names[i], typ)
 	}
+
 	if r.isAutoDetectOff && r.visibleColumns == nil {
 		return errors.New("auto_detect = false needs the columns, as in columns = {'id': 'BIGINT'}")
 	}
@@ -175,6 +194,7 @@ func (r *fileReadSpec) applyDependentCSVOptions() {
 		c.Header = cmp.Or(c.Header, new(false))
 		c.Skip = cmp.Or(c.Skip, new(uint32(0)))
 	}
+
 	// The `columns` option hides a file's other fields only with strict_mode = false. Otherwise the query sees all
 	// fields, and also the columns that come from folder names.
 	if c := r.source.GetCsv(); c == nil || c.Strict == nil || c.GetStrict() {
@@ -207,7 +227,8 @@ func (r *fileReadSpec) declareColumnType(name, typ string) {
 	r.source.Types = strings.TrimPrefix(r.source.GetTypes()+", "+duckdb.QuoteName(name)+" "+typ, ", ")
 }
 
-// optionSetter applies one named argument of a call to a reader. The caller prefixes its error with "the option NAME".
+// optionSetter applies one named argument of a call to a fileReadSpec. The caller prefixes its error with "the option
+// NAME".
 type optionSetter func(*fileReadSpec, sqlscript.Constant) error
 
 // optionSettersForFormat returns the options that a format's table functions accept, keyed by option name.
@@ -218,9 +239,11 @@ func optionSettersForFormat(f pb.Format) map[string]optionSetter {
 			all[name] = set
 		}
 	}
+
 	add("filename", setFilename)
 	add("hive_partitioning", boolOption(func(r *fileReadSpec, b bool) { r.source.HivePartitioning = &b }))
 	add("union_by_name", boolOption(func(r *fileReadSpec, b bool) { r.source.UnionByName = b }))
+
 	switch f {
 	case pb.Format_FORMAT_DELTA:
 		add("version", snapshotOption(location.VersionParam))
@@ -237,6 +260,8 @@ func optionSettersForFormat(f pb.Format) map[string]optionSetter {
 	if formats.Lookup(f).IsBinary() {
 		return all
 	}
+
+	// Options of CSV and JSON.
 	add("auto_detect", boolOption(func(r *fileReadSpec, b bool) { r.isAutoDetectOff = !b }))
 	add("columns", setColumns)
 	add("compression", setCompression)
@@ -244,6 +269,7 @@ func optionSettersForFormat(f pb.Format) map[string]optionSetter {
 	// A sample size is unneeded: if a value doesn't fit a guessed type, the job restarts with a wider type.
 	add("sample_size", ignoreOption)
 	recordBytes := uintOption(func(r *fileReadSpec, n uint32) { r.source.MaxRecordBytes = new(int64(n)) })
+
 	if f == pb.Format_FORMAT_JSON {
 		add("format", ignoredEnumOption("it is always detected", "auto", "array", "newline_delimited", "nd", "unstructured"))
 		add("records", ignoredEnumOption("objects always become columns, and SELECT t FROM read_json(…) t gives each as one value", "auto", "true"))
@@ -251,6 +277,8 @@ func optionSettersForFormat(f pb.Format) map[string]optionSetter {
 		add("maximum_sample_files", ignoreOption)
 		return all
 	}
+
+	// Options of CSV.
 	add("all_varchar", boolOption(func(r *fileReadSpec, b bool) { r.source.AllText = b }))
 	add("comment", stringOption(func(r *fileReadSpec, s string) { r.ensureCSVOptions().Comment = &s }))
 	add("dateformat date_format", stringOption(func(r *fileReadSpec, s string) { r.ensureCSVOptions().DateFormat = &s }))
@@ -320,8 +348,8 @@ func uintOption(set func(*fileReadSpec, uint32)) optionSetter {
 	}
 }
 
-// ignoredEnumOption returns an option that accepts only the allowed values and then ignores them, because they describe the
-// reader's normal behavior.
+// ignoredEnumOption returns an option that accepts only the allowed values and then ignores them, because they describe
+// the reader's normal behavior.
 func ignoredEnumOption(advice string, allowed ...string) optionSetter {
 	return func(_ *fileReadSpec, v sqlscript.Constant) error {
 		if slices.Contains(allowed, sqlname.FoldCase(v.Text)) {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlscript"
 )
 
-// CheckParams returns a fault for each query that lacks a parameter, and for each unused parameter. It doesn't need
+// CheckParams returns a problem for each query that lacks a parameter, and for each unused parameter. It doesn't need
 // DuckDB.
 func CheckParams(spec *pb.JobSpec) (faults jobspec.Faults) {
 	for _, q := range collectQueryFields(spec.GetStages(), "stages", "") {
@@ -33,6 +33,7 @@ func UnusedParams(spec *pb.JobSpec) []string {
 	if len(spec.GetParams()) == 0 || slices.ContainsFunc(jobspec.FlattenedStages(spec), jobspec.RunsUserCode) {
 		return nil
 	}
+
 	var used []string
 	for _, sql := range jobspec.SQLQueryFields(spec) {
 		used = append(used, sqlscript.ParamNames(*sql)...)

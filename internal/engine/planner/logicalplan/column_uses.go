@@ -7,25 +7,33 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// UseKind is how much a query's answer depends on a column.
+// This file finds out which columns of its tables a query needs, by working backwards from the result. A column is
+// needed if a result column is computed from it (traceColumn), or if it determines which rows the result has
+// (traceRowDependencies). For example, in
+//
+//	SELECT a, b + 1 FROM t WHERE c > 0
+//
+// a is UseCopied, b and c are UseComputed, and all other columns of t are UseNone.
+
+// UseKind is how much a query's result depends on a column.
 type UseKind int
 
 const (
-	// UseNone columns don't affect the answer.
+	// UseNone columns don't affect the result.
 	UseNone UseKind = iota
-	// UseCopied columns go into the answer unchanged, and affect nothing else.
+	// UseCopied columns go into the result unchanged, and affect nothing else.
 	UseCopied
-	// UseComputed columns affect which rows the answer has, or are inputs to a computed value.
+	// UseComputed columns affect which rows the result has, or are inputs to a computed value.
 	UseComputed
 )
 
-// ColumnUses says which table columns a query reads. It is built by tracing the answer's columns and the query's
+// ColumnUses says which table columns a query reads. It is built by tracing the result's columns and the query's
 // conditions back to the scans.
 type ColumnUses struct {
 	plan         *Plan
 	usesByColumn map[columnID][]fieldUse
 	visited      map[*operator]bool
-	// onExpression is called for each expression on which the answer depends, and may be nil. Column references in e
+	// onExpression is called for each expression on which the result depends, and may be nil. Column references in e
 	// are indexes into `in`.
 	onExpression func(e jsonObject, in []columnID)
 }
@@ -55,7 +63,7 @@ func (p fieldPath) overlaps(other fieldPath) bool {
 // ColumnUses finds the uses of all columns.
 func (p *Plan) ColumnUses() *ColumnUses { return p.newColumnUses(nil).traceResult() }
 
-// ResultValueColumnUses is like Uses, but leaves out the columns that only determine which rows the answer has.
+// ResultValueColumnUses is like ColumnUses, but leaves out the columns that only determine which rows the result has.
 func (p *Plan) ResultValueColumnUses() *ColumnUses {
 	u := p.newColumnUses(nil)
 	u.traceAsComputed(p.root.outputColumns)
@@ -66,7 +74,7 @@ func (p *Plan) newColumnUses(observe func(jsonObject, []columnID)) *ColumnUses {
 	return &ColumnUses{plan: p, usesByColumn: map[columnID][]fieldUse{}, visited: map[*operator]bool{}, onExpression: observe}
 }
 
-// traceResult records the columns on which the plan's answer depends, and returns u.
+// traceResult records the columns on which the plan's result depends, and returns u.
 func (u *ColumnUses) traceResult() *ColumnUses {
 	u.traceRowDependencies(u.plan.root)
 	for _, id := range u.plan.root.outputColumns {
@@ -88,7 +96,7 @@ func (u *ColumnUses) KindOfUse(table, column int, fields ...string) (use UseKind
 	return use
 }
 
-// UsedColumnIndexes returns the indexes of a table's columns on which the answer depends.
+// UsedColumnIndexes returns the indexes of a table's columns on which the result depends.
 func (u *ColumnUses) UsedColumnIndexes(table int) (read []int) {
 	for i := range u.plan.columnsByTable[table] {
 		if u.KindOfUse(table, i) != UseNone {
@@ -104,11 +112,13 @@ func (u *ColumnUses) traceRowDependencies(o *operator) {
 		return
 	}
 	u.visited[o] = true
+
 	for _, child := range o.children {
 		u.traceRowDependencies(child)
 	}
+
 	switch o.name {
-	case opProjection, opWindow:
+	case opProjection, opWindow: // these output one row for each input row
 	case opAggregate:
 		u.traceAsComputed(o.groupingKeys)
 	case "UNION":
@@ -142,12 +152,13 @@ func (u *ColumnUses) traceAsComputed(ids []columnID) {
 	}
 }
 
-// traceColumn records a demand for a column, and for the columns from which it is computed.
+// traceColumn records a use of a column, and of the columns from which it is computed.
 func (u *ColumnUses) traceColumn(id columnID, use fieldUse) {
 	if slices.Contains(u.usesByColumn[id], use) {
 		return
 	}
 	u.usesByColumn[id] = append(u.usesByColumn[id], use)
+
 	switch c := &u.plan.columns[id]; {
 	case c.expression != nil:
 		u.traceExpression(c.expression, c.inputColumns, use.path)
@@ -161,8 +172,8 @@ func (u *ColumnUses) traceColumn(id columnID, use fieldUse) {
 	}
 }
 
-// traceExpression records the columns from which an expression is computed. If path is not empty, only that field of the
-// expression is needed. Column references are indexes into `in`.
+// traceExpression records the columns from which an expression is computed. If path is not empty, only that field of
+// the expression is needed. Column references are indexes into `in`.
 func (u *ColumnUses) traceExpression(v any, in []columnID, path fieldPath) {
 	switch v := v.(type) {
 	case []any:

@@ -5,6 +5,10 @@ import (
 	"reflect"
 )
 
+// This file maintains the plan's table of columns. DuckDB's expressions refer to a column by its index in the input of
+// their operator, which the parameter `in` lists. The functions here translate these indexes to columnIDs, which are
+// valid throughout the plan, and compare the types of columns.
+
 // addColumns adds a new column to the plan for each given type, and returns the IDs. A nil type means that the type is
 // unknown.
 func (p *Plan) addColumns(types ...jsonObject) (ids []columnID) {
@@ -15,7 +19,8 @@ func (p *Plan) addColumns(types ...jsonObject) (ids []columnID) {
 	return ids
 }
 
-// addNullableCopies returns copies of the given columns. The copies may be NULL in additional rows, as after an outer join.
+// addNullableCopies returns copies of the given columns. The copies may be NULL in additional rows, as after an outer
+// join.
 func (p *Plan) addNullableCopies(of ...columnID) (ids []columnID) {
 	for _, id := range of {
 		ids = append(ids, columnID(len(p.columns)))
@@ -24,7 +29,7 @@ func (p *Plan) addNullableCopies(of ...columnID) (ids []columnID) {
 	return ids
 }
 
-// markColumnsRead records that the query's answer depends on the values of the given columns.
+// markColumnsRead records that the query's result depends on the values of the given columns.
 func (p *Plan) markColumnsRead(ids ...columnID) {
 	for _, id := range ids {
 		for ; id >= 0; id = p.columns[id].sourceColumn {
@@ -42,7 +47,8 @@ func (p *Plan) resolveColumnIndex(in []columnID, index int) columnID {
 	return in[index]
 }
 
-// resolveColumnIndexes returns the columns of `in` at the given indexes. If the list of indexes is empty, it returns all columns.
+// resolveColumnIndexes returns the columns of `in` at the given indexes. If the list of indexes is empty, it returns
+// all columns.
 func (p *Plan) resolveColumnIndexes(in []columnID, indexes any) (out []columnID) {
 	list, _ := indexes.([]any)
 	if len(list) == 0 {
@@ -60,15 +66,21 @@ func (p *Plan) addExpressionColumn(o *operator, e jsonObject, in []columnID) col
 	switch stringField(e, "expression_class") {
 	case "BOUND_REF":
 		id := p.resolveColumnIndex(in, jsonInt(e["index"]))
-		if known := p.columns[id].typ; known != nil && known["id"] != typ["id"] && known["id"] != "NULL" {
+		known := p.columns[id].typ
+		contradictsKnownType := known != nil && known["id"] != typ["id"] && known["id"] != "NULL"
+		if contradictsKnownType {
 			p.recordFirstError("its plan has a column that is not understood")
 		}
 		return id
+
 	case "BOUND_CAST":
 		from := p.addExpressionColumn(o, objectField(e, "child"), in)
-		p.columns = append(p.columns, column{typ: typ, sourceColumn: from, isCast: true, isTryCast: e["try_cast"] == true, expression: e, inputColumns: in})
+		p.columns = append(p.columns, column{
+			typ: typ, sourceColumn: from, isCast: true, isTryCast: e["try_cast"] == true, expression: e, inputColumns: in,
+		})
 		return columnID(len(p.columns) - 1)
 	}
+
 	p.recordExpressionReads(o, e, in)
 	p.columns = append(p.columns, column{typ: typ, sourceColumn: -1, expression: e, inputColumns: in})
 	return columnID(len(p.columns) - 1)
@@ -88,8 +100,8 @@ func (p *Plan) addGroupingKeys(o *operator, expressions []jsonObject, in []colum
 	return ids
 }
 
-// recordExpressionReads marks the columns that the expressions in v use. If the expressions call a volatile function, it records
-// the function's name in o.
+// recordExpressionReads marks the columns that the expressions in v use. If the expressions call a volatile function,
+// it records the function's name in o.
 func (p *Plan) recordExpressionReads(o *operator, v any, in []columnID) {
 	switch v := v.(type) {
 	case []any:
@@ -129,7 +141,8 @@ func sameType(a, b jsonObject) bool { return reflect.DeepEqual(a, b) }
 
 // inSameTypeFamily reports whether keys of types a and b can both be hashed in one of the two types.
 func inSameTypeFamily(a, b jsonObject) bool {
-	return sameType(a, b) || keyTypeRank(a) > 0 && keyTypeRank(a)/100 == keyTypeRank(b)/100
+	const ranksPerFamily = 100
+	return sameType(a, b) || keyTypeRank(a) > 0 && keyTypeRank(a)/ranksPerFamily == keyTypeRank(b)/ranksPerFamily
 }
 
 func isInteger(typ jsonObject) bool {
@@ -143,14 +156,17 @@ func isIntegerOrDecimal(typ jsonObject) bool {
 
 func decimalScale(typ jsonObject) int { return jsonInt(objectField(typ, "type_info")["scale"]) }
 
-// isKeyPreservingCast reports whether c is a cast that doesn't change a hash key: its operand and its result are equal once
-// both are converted to the key's type.
+// isKeyPreservingCast reports whether c is a cast that doesn't change a hash key: its operand and its result are equal
+// once both are converted to the key's type.
 func (p *Plan) isKeyPreservingCast(c *column, key jsonObject) bool {
 	if !c.isCast {
 		return false
 	}
+
 	from := p.columns[c.sourceColumn].typ
-	return sameType(c.typ, key) || !c.isTryCast && isIntegerOrDecimal(key) && isIntegerOrDecimal(from) && isIntegerOrDecimal(c.typ) && decimalScale(c.typ) >= decimalScale(from)
+	areExactNumbers := isIntegerOrDecimal(key) && isIntegerOrDecimal(from) && isIntegerOrDecimal(c.typ)
+	keepsFraction := decimalScale(c.typ) >= decimalScale(from)
+	return sameType(c.typ, key) || !c.isTryCast && areExactNumbers && keepsFraction
 }
 
 func objectField(n jsonObject, key string) jsonObject {

@@ -11,7 +11,7 @@ import (
 // Clause is a part of a query that combines rows.
 type Clause int
 
-// The clauses that an Obstacle tells apart.
+// The clauses that a CrossBatchError distinguishes.
 const (
 	OtherClause        Clause = iota
 	AggregateClause           // with or without GROUP BY
@@ -54,11 +54,13 @@ func (c *partitionChecker) newCrossBatchError(o *operator, message string) *Cros
 	groupsRows := func(below *operator) bool {
 		return below != o && below.name == opAggregate && below.anyInSubtree(isDivided)
 	}
+	isOrderBy := func(below *operator) bool { return below.name == opOrderBy && below.anyInSubtree(isDivided) }
+
 	found.ReadsAggregateResult = o.anyInSubtree(groupsRows)
 	switch {
 	case o.name == opAggregate && len(o.groupingSets) > 1:
 		found.Clause = GroupingSetsClause
-	case o.name == opLimit && o.anyInSubtree(func(below *operator) bool { return below.name == opOrderBy && below.anyInSubtree(isDivided) }):
+	case o.name == opLimit && o.anyInSubtree(isOrderBy):
 		found.Clause = TopNClause
 	case o.name == opWindow:
 		found.WindowFunctions = c.crossBatchWindowFunctions(o)
@@ -79,9 +81,9 @@ func (c *partitionChecker) crossBatchWindowFunctions(o *operator) (names []strin
 	return names
 }
 
-// CheckUnboundedInput is like CheckArbitrarySplit, but chooses the obstacle that best explains why a table can't be endless. An
-// ORDER BY or a first aggregate is that obstacle only if the plan has no other. A stream can keep the totals of one
-// aggregate, and an ORDER BY often just serves a LIMIT.
+// CheckUnboundedInput is like CheckArbitrarySplit, but reports the clause that best explains why the table can't be
+// unbounded. It reports an ORDER BY or the first aggregate only if no other clause needs several batches, because a
+// stream can keep the running totals of one aggregate, and an ORDER BY often just serves a LIMIT.
 func (p *Plan) CheckUnboundedInput(table int) error {
 	c := &partitionChecker{Plan: p, partitioning: Partitioning{KeyColumnsByTable: map[int][]int{table: nil}}}
 	var totals *operator
@@ -91,5 +93,9 @@ func (p *Plan) CheckUnboundedInput(table int) error {
 		}
 		return o == totals || o.name == opOrderBy
 	}
-	return cmp.Or(c.check(), p.CheckArbitrarySplit(table))
+	if err := c.check(); err != nil {
+		return err
+	}
+
+	return p.CheckArbitrarySplit(table)
 }

@@ -6,8 +6,10 @@ import (
 	"strings"
 )
 
-// Every batch recomputes the subqueries over undivided tables. That is correct only if a subquery returns the same
-// rows each time. This file finds the operators that may break this rule.
+// When a query is divided among batches, every batch recomputes the subqueries over the tables that it reads in full.
+// That is correct only if such a subquery returns the same rows each time. This file finds the operators that may break
+// this rule. They either use randomness, or depend on the order of rows in an input whose order is undefined. For
+// example, (FROM t LIMIT 10) may select different rows in each batch.
 
 // volatileFunctions may return a different value on each call. DuckDB's own list also includes error(), which
 // never returns a value.
@@ -32,8 +34,8 @@ func (p *Plan) IsNondeterministic() bool {
 	return p.root.anyInSubtree(func(o *operator) bool { return p.nondeterminismCause(o) != "" })
 }
 
-// nondeterminismCause checks whether an operator may return different rows each time it runs. It returns the cause for an error
-// message, such as "random()" or "a sample", or "" if the rows don't vary.
+// nondeterminismCause checks whether an operator may return different rows each time it runs. It returns the cause for
+// an error message, such as "random()" or "a sample", or "" if the rows don't vary.
 func (p *Plan) nondeterminismCause(o *operator) string {
 	switch {
 	case o.volatileFunction != "":
@@ -50,11 +52,13 @@ func (p *Plan) nondeterminismCause(o *operator) string {
 	return p.orderDependenceCause(o)
 }
 
-// hasUnstableRowOrder reports whether the order of an operator's rows may change from one run to the next. Only constants
-// and table functions have a stable order.
+// hasUnstableRowOrder reports whether the order of an operator's rows may change from one run to the next. Only
+// constants and table functions have a stable order.
 func (o *operator) hasUnstableRowOrder() bool {
 	return o.anyInSubtree(func(below *operator) bool {
-		return below.scannedTable >= 0 || stringField(below.planJSON, "name") == "seq_scan" || len(below.children) > 1 || below.name == opAggregate || below.name == opDistinct
+		scansTable := below.scannedTable >= 0 || stringField(below.planJSON, "name") == "seq_scan"
+		groupsRows := below.name == opAggregate || below.name == opDistinct
+		return scansTable || groupsRows || len(below.children) > 1
 	})
 }
 
@@ -70,32 +74,39 @@ func (p *Plan) orderDependenceCause(o *operator) string {
 		if !p.keysDetermineRow(keys, o.inputColumns) && !o.children[0].isUniqueBy(keys) {
 			return "a LIMIT without a total order"
 		}
+
 	case opDistinct:
-		keys := slices.Concat(o.groupingSets[0], directColumnRefs(orderByExpressions(objectField(o.planJSON, "order_by")), o.inputColumns))
+		sortKeys := directColumnRefs(orderByExpressions(objectField(o.planJSON, "order_by")), o.inputColumns)
+		keys := slices.Concat(o.groupingSets[0], sortKeys)
 		if stringField(o.planJSON, "distinct_type") == "DISTINCT_ON" && !p.keysDetermineRow(keys, o.inputColumns) {
 			return "DISTINCT ON without a total order"
 		}
+
 	case opWindow:
 		for i, e := range objectsField(o.planJSON, "expressions") {
-			if dependsOnTieOrder(e) && !p.keysDetermineRow(slices.Concat(o.groupingSets[i], directColumnRefs(orderByExpressions(e), o.inputColumns)), o.inputColumns) {
+			keys := slices.Concat(o.groupingSets[i], directColumnRefs(orderByExpressions(e), o.inputColumns))
+			if dependsOnTieOrder(e) && !p.keysDetermineRow(keys, o.inputColumns) {
 				return "a window function without a total order"
 			}
 		}
+
 	case opAggregate:
 		for _, e := range objectsField(o.planJSON, "expressions") {
-			added := o.isScalarSubquery() || isCollatedKeyAggregate(e)
-			if slices.Contains(orderSensitiveAggregates, stringField(e, "name")) && !added && !isSortedByAllArguments(e, o.inputColumns) {
+			isAddedByDuckDB := o.isScalarSubquery() || isCollatedKeyAggregate(e)
+			isOrderSensitive := slices.Contains(orderSensitiveAggregates, stringField(e, "name"))
+			if isOrderSensitive && !isAddedByDuckDB && !isSortedByAllArguments(e, o.inputColumns) {
 				return stringField(e, "name") + " without a total order"
 			}
 		}
+
 	case "POSITIONAL_JOIN":
 		return "a positional join"
 	}
 	return ""
 }
 
-// keysDetermineRow reports whether the keys determine a whole row. That is the case if each of the given columns is a key, a
-// constant, or unused by the query.
+// keysDetermineRow reports whether the keys determine a whole row. That is the case if each of the given columns is a
+// key, a constant, or unused by the query.
 func (p *Plan) keysDetermineRow(keys, columns []columnID) bool {
 	return !slices.ContainsFunc(columns, func(id columnID) bool {
 		c := &p.columns[id]
@@ -125,8 +136,8 @@ func orderByExpressions(n jsonObject) (keys []jsonObject) {
 	return keys
 }
 
-// directColumnRefs returns the columns that the expressions refer to. It skips every expression that isn't a plain column
-// reference.
+// directColumnRefs returns the columns that the expressions refer to. It skips every expression that isn't a plain
+// column reference.
 func directColumnRefs(expressions []jsonObject, in []columnID) (ids []columnID) {
 	for _, e := range expressions {
 		if index := jsonInt(e["index"]); stringField(e, "expression_class") == "BOUND_REF" && index < len(in) {

@@ -9,9 +9,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// ResultFieldMetadata returns the form of each column of the answer. A form holds the Arrow details that DuckDB's types lack,
-// such as a tensor's shape. A column keeps its form if the query copies it from a table, and other columns get
-// nil. The tables argument lists the columns of each stand-in table.
+// ResultFieldMetadata returns the field metadata of each result column. Field metadata, a workpb.Form, holds the Arrow
+// details that DuckDB's types lack, such as a tensor's shape. A column keeps its metadata if the query copies it from a
+// table, and other columns get nil. The tables argument lists the columns of each placeholder table.
 func (p *Plan) ResultFieldMetadata(tables [][]*workpb.Column) []*workpb.Form {
 	known := make(metadataByColumn, len(p.columns))
 	// One pass is enough, because a column has a higher ID than the columns from which it is computed.
@@ -30,6 +30,7 @@ func (p *Plan) ResultFieldMetadata(tables [][]*workpb.Column) []*workpb.Form {
 			}
 		}
 	}
+
 	result := make([]*workpb.Form, len(p.root.outputColumns))
 	for i, id := range p.root.outputColumns {
 		if known[id] != nullConstantMetadata {
@@ -39,12 +40,13 @@ func (p *Plan) ResultFieldMetadata(tables [][]*workpb.Column) []*workpb.Form {
 	return result
 }
 
-// metadataByColumn holds the form of each column, indexed by columnID.
+// metadataByColumn holds the field metadata of each column, indexed by columnID.
 type metadataByColumn []*workpb.Form
 
-// nullConstantMetadata is the form of the constant NULL. It is compatible with every other form.
+// nullConstantMetadata is the field metadata of the constant NULL, which is compatible with any other metadata.
 var nullConstantMetadata = &workpb.Form{}
 
+// unifyFieldMetadata returns the field metadata of a column that contains the values of two others, as in a UNION.
 func unifyFieldMetadata(a, b *workpb.Form) *workpb.Form {
 	switch nullConstantMetadata {
 	case a:
@@ -58,7 +60,7 @@ func unifyFieldMetadata(a, b *workpb.Form) *workpb.Form {
 // valuePickingAggregates are the aggregates that return one of the values of their first argument.
 var valuePickingAggregates = []string{"first", "last", "any_value", "arbitrary", "arg_min", "arg_max", "min_by", "max_by"}
 
-// inferForExpression returns the form of the expression e, whose column references are indexes into `in`.
+// inferForExpression returns the field metadata of the expression e, whose column references are indexes into `in`.
 func (known metadataByColumn) inferForExpression(e jsonObject, in []columnID) *workpb.Form {
 	arguments := objectsField(e, "children")
 	switch class, name := stringField(e, "expression_class"), stringField(e, "name"); {
@@ -68,14 +70,18 @@ func (known metadataByColumn) inferForExpression(e jsonObject, in []columnID) *w
 		return nullConstantMetadata
 	case class == "BOUND_CAST":
 		return propagateNumpyMetadata(known.inferForExpression(objectField(e, "child"), in), nil, e)
+
 	case class == "BOUND_UNNEST":
 		list := known.inferForExpression(objectField(e, "child"), in)
 		return propagateNumpyMetadata(list, list.GetParts()["0"], e)
+
 	case slices.Contains(valuePickingAggregates, name) && len(arguments) < 3:
 		return known.inferForExpression(arguments[0], in)
 	case name == "list", name == "array_agg":
 		return &workpb.Form{Parts: map[string]*workpb.Form{"0": known.inferForExpression(arguments[0], in)}}
+
 	case name == "struct_extract", name == "struct_extract_at":
+		// The second argument is the field's name, or its position counted from 1.
 		key := objectField(arguments[1], "value")
 		member := stringField(key, "value")
 		members := structFieldNames(arguments[0])
@@ -83,6 +89,7 @@ func (known metadataByColumn) inferForExpression(e jsonObject, in []columnID) *w
 			member = members[at]
 		}
 		return known.inferForExpression(arguments[0], in).GetParts()[sqlname.FoldCase(member)]
+
 	case name == "struct_pack", name == "struct_update":
 		parts := map[string]*workpb.Form{}
 		if name == "struct_update" {
@@ -105,9 +112,9 @@ func structFieldNames(e jsonObject) (names []string) {
 	return names
 }
 
-// propagateNumpyMetadata returns the form of an expression e that casts or unnests an operand. The value argument is the
-// operand's form, and `own` is the form to return by default. If the operand is a numpy array and the result is a
-// list, the result becomes a numpy array too.
+// propagateNumpyMetadata returns the field metadata of an expression e that casts or unnests an operand. If the operand
+// is a numpy array and the result is a list, the result becomes a numpy array too. A NULL stays a NULL, and all other
+// results get the fallback.
 func propagateNumpyMetadata(operand, fallback *workpb.Form, e jsonObject) *workpb.Form {
 	switch id := stringField(objectField(e, "return_type"), "id"); {
 	case operand == nullConstantMetadata:

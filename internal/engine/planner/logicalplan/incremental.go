@@ -5,10 +5,12 @@ import (
 	"strings"
 )
 
-// This file determines which parts of a query's answer may change between the runs of an incremental job.
+// This file determines which parts of a query's result may change between the runs of an incremental job, even though
+// the input is the same. A result can change because a column's type has been widened, because the time zone differs,
+// or because the query reads the current time.
 
-// TypeSensitiveColumnUses is like Uses, but considers only the expressions whose result may depend on a number's type as well as
-// its value. For example, 7 // 2 differs from 7.0 // 2.
+// TypeSensitiveColumnUses is like ColumnUses, but considers only the expressions whose result may depend on a number's
+// type as well as its value. For example, 7 // 2 differs from 7.0 // 2.
 func (p *Plan) TypeSensitiveColumnUses() *ColumnUses {
 	typed := p.newColumnUses(nil)
 	p.newColumnUses(func(e jsonObject, in []columnID) {
@@ -19,10 +21,12 @@ func (p *Plan) TypeSensitiveColumnUses() *ColumnUses {
 	return typed
 }
 
-// typeInsensitiveFunctions return the same result for equal numbers of different types, apart from floating-point rounding.
+// typeInsensitiveFunctions return the same result for equal numbers of different types, apart from floating-point
+// rounding.
 var typeInsensitiveFunctions = strings.Fields(`+ - * / abs least greatest struct_pack
 	count count_if countif sum fsum avg var_pop product min max arg_min arg_max any_value bool_and bool_or`)
 
+// ignoresNumberType reports whether an expression has the same value for equal numbers of different types.
 func ignoresNumberType(e jsonObject) bool {
 	switch stringField(e, "expression_class") {
 	case "BOUND_REF", "BOUND_CONSTANT", "BOUND_COMPARISON", "BOUND_BETWEEN", "BOUND_CONJUNCTION", "BOUND_CASE":
@@ -44,30 +48,38 @@ func (p *Plan) UsesTimeZone() (uses bool) {
 	return uses
 }
 
-// DependenceOnCurrentTime reports whether a filter or a join condition depends on the current time, and which columns of the answer
-// do. The `given` argument says which columns of the input table were computed from the current time.
-func (p *Plan) DependenceOnCurrentTime(table int, inputUsesClock []bool, isClock func(function string, arguments int) bool) (condition bool, columns []bool) {
+// DependenceOnCurrentTime reports whether a filter or a join condition depends on the current time, and which columns
+// of the result do. inputUsesClock says which columns of the input table were computed from the current time.
+func (p *Plan) DependenceOnCurrentTime(
+	table int, inputUsesClock []bool, isClock func(function string, arguments int) bool,
+) (condition bool, columns []bool) {
+	isClockInput := func(i int) bool { return i < len(inputUsesClock) && inputUsesClock[i] }
+	// reachesClock reports whether a trace encounters a clock function, or an input column that came from one.
 	reachesClock := func(trace func(*ColumnUses)) (found bool) {
 		u := p.newColumnUses(func(e jsonObject, _ []columnID) {
 			found = found || isClock(stringField(e, "name"), len(objectsField(e, "children")))
 		})
 		trace(u)
-		return found || slices.ContainsFunc(u.UsedColumnIndexes(table), func(i int) bool { return i < len(inputUsesClock) && inputUsesClock[i] })
+		return found || slices.ContainsFunc(u.UsedColumnIndexes(table), isClockInput)
 	}
+
 	for _, id := range p.root.outputColumns {
 		columns = append(columns, reachesClock(func(u *ColumnUses) { u.traceColumn(id, fieldUse{kind: UseCopied}) }))
 	}
+
 	return p.root.anyInSubtree(func(o *operator) bool {
 		hasCondition := o.name == "FILTER" || stringField(o.planJSON, "join_type") != ""
 		return hasCondition && reachesClock(func(u *ColumnUses) { u.traceOperatorExpressions(o) })
 	}), columns
 }
 
-// StableResultColumns reports which columns of the answer are lasting. A set of columns is lasting if its rows never
+// StableResultColumns reports which columns of the result are stable. A set of columns is stable if its rows never
 // disappear: once a run of an incremental job outputs a combination of their values, all later runs output it too.
-// The `given` argument says which columns of the input table are lasting. Lasting returns nil if a whole row may
-// disappear.
-func (p *Plan) StableResultColumns(table int, isInputStable []bool, isClock func(function string, arguments int) bool) (columns []bool) {
+// For example, the key of a GROUP BY is stable, but its count is not. isInputStable says which columns of the input
+// table are stable. The result is nil if a whole row may disappear.
+func (p *Plan) StableResultColumns(
+	table int, isInputStable []bool, isClock func(function string, arguments int) bool,
+) (columns []bool) {
 	checker := &stabilityChecker{plan: p, table: table, isClockFunction: isClock, stableByColumn: map[columnID]bool{}}
 	for i, id := range p.columnsByTable[table] {
 		checker.stableByColumn[id] = i < len(isInputStable) && isInputStable[i]
@@ -75,12 +87,14 @@ func (p *Plan) StableResultColumns(table int, isInputStable []bool, isClock func
 	if !checker.areRowsStable(p.root) {
 		return nil
 	}
+
 	for _, id := range p.root.outputColumns {
 		columns = append(columns, checker.isColumnStable(id))
 	}
 	return columns
 }
 
+// stabilityChecker finds the stable columns of a plan, as StableResultColumns defines them.
 type stabilityChecker struct {
 	plan            *Plan
 	table           int
@@ -88,11 +102,12 @@ type stabilityChecker struct {
 	stableByColumn  map[columnID]bool
 }
 
-// areRowsStable reports whether only lasting columns determine which of the table's rows reach the output of o.
+// areRowsStable reports whether only stable columns determine which of the table's rows reach the output of o.
 func (s *stabilityChecker) areRowsStable(o *operator) bool {
 	if len(o.children) == 0 {
 		return o.scannedTable == s.table
 	}
+
 	var keepsRows bool
 	switch o.name {
 	case opProjection, opWindow, opOrderBy, opAggregate, "CTE_REF":
@@ -101,9 +116,10 @@ func (s *stabilityChecker) areRowsStable(o *operator) bool {
 		keepsRows = stringField(o.planJSON, "distinct_type") == "DISTINCT"
 	case "FILTER":
 		keepsRows = s.isExpressionStable(o.planJSON["expressions"], o.inputColumns)
-	default:
+	default: // a join qualifies if it outputs every row of its left side
 		keepsRows = slices.Contains([]string{"LEFT", "SINGLE", "MARK"}, stringField(o.planJSON, "join_type"))
 	}
+
 	return keepsRows && s.areRowsStable(o.children[0])
 }
 
@@ -120,7 +136,7 @@ func (s *stabilityChecker) isColumnStable(id columnID) bool {
 	return isStable
 }
 
-// isExpressionStable reports whether the expressions in v depend only on lasting columns of their own row.
+// isExpressionStable reports whether the expressions in v depend only on stable columns of their own row.
 func (s *stabilityChecker) isExpressionStable(v any, in []columnID) bool {
 	switch v := v.(type) {
 	case []any:
@@ -136,6 +152,7 @@ func (s *stabilityChecker) isExpressionStable(v any, in []columnID) bool {
 				return false
 			}
 		}
+
 		for key, e := range v {
 			if key != "function_data" && !s.isExpressionStable(e, in) {
 				return false

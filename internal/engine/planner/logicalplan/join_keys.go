@@ -10,15 +10,18 @@ type JoinKey struct{ SplitColumn, BroadcastColumn int }
 // for inner and left joins. DuckDB reads the whole table for a semi or anti join, for IS NOT DISTINCT FROM, and if the
 // table is first aggregated or has a window.
 func (p *Plan) DynamicFilterKeys(split, broadcast int) (keys []JoinKey) {
+	// Group the columns that the joins equate, so that a = b AND b = c also relates a to c.
 	equal := newColumnUnionFind(len(p.columns))
 	p.root.walk(func(o *operator) {
 		if len(o.equalities) == 0 {
 			return
 		}
+
 		var scanned []columnID
 		for _, table := range o.directlyJoinedTables() {
 			scanned = append(scanned, p.columnsByTable[table]...)
 		}
+
 		for _, e := range o.equalities {
 			left, right := p.withoutIntegerCasts(e.left), p.withoutIntegerCasts(e.right)
 			if !e.isNullSafe && slices.Contains(scanned, left) && slices.Contains(scanned, right) {
@@ -39,12 +42,14 @@ func (p *Plan) DynamicFilterKeys(split, broadcast int) (keys []JoinKey) {
 // left joins.
 func (o *operator) directlyJoinedTables() (tables []int) {
 	isLeftJoin := o.name == "COMPARISON_JOIN" && stringField(o.planJSON, "join_type") == "LEFT"
-	if o.combineKind != innerJoin && !isLeftJoin || len(o.groupingSets) > 0 {
+	passesRowsThrough := (o.combineKind == innerJoin || isLeftJoin) && len(o.groupingSets) == 0
+	if !passesRowsThrough {
 		return nil
 	}
 	if o.scannedTable >= 0 {
 		return []int{o.scannedTable}
 	}
+
 	for _, child := range o.children {
 		tables = append(tables, child.directlyJoinedTables()...)
 	}

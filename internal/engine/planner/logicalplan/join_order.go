@@ -10,19 +10,21 @@ import (
 // left row independently, such as left joins. To make the order irrelevant, this file describes the rows of such
 // operators by a sorted list of terms. Each input, each condition and each left-style join contributes one term.
 
-// EqualIgnoringJoinOrder is like Same, but ignores the order of joins and filters. The tables argument maps each table's
-// number in the other plan to its number in this plan. EqualIgnoringJoinOrder can't distinguish two equal lists of constants.
+// EqualIgnoringJoinOrder is like IsEquivalent, but ignores the order of joins and filters. The tables argument maps
+// each table's number in the other plan to its number in this plan. EqualIgnoringJoinOrder can't distinguish two equal
+// lists of constants.
 func (p *Plan) EqualIgnoringJoinOrder(other *Plan, tables []int) bool {
 	own := p.newJoinOrderFreeHasher(func(i int) int { return i })
 	others := other.newJoinOrderFreeHasher(func(i int) int { return tables[i] })
-	return own.hashRows(p.root) == others.hashRows(other.root) && slices.Equal(own.hashColumns(p.root.outputColumns), others.hashColumns(other.root.outputColumns))
+	return haveEqualResults(own, others)
 }
 
-// newJoinOrderFreeHasher returns a meanings that ignores the order of joins. It identifies each table by the result of the
-// number function.
+// newJoinOrderFreeHasher returns a hasher that ignores the order of joins. Because the position of a leaf in the plan
+// depends on that order, it identifies each table by the result of the number function instead.
 func (p *Plan) newJoinOrderFreeHasher(number func(table int) int) *semanticHasher {
 	h := p.newSemanticHasher()
 	h.ignoresJoinOrder = true
+
 	// outer holds the outer query's values that a correlated subquery reads.
 	var visit func(o *operator, outer []semanticHash)
 	visit = func(o *operator, outer []semanticHash) {
@@ -32,11 +34,13 @@ func (p *Plan) newJoinOrderFreeHasher(number func(table int) int) *semanticHashe
 		case len(o.children) == 0:
 			h.rowHashes[o] = hashParts(o.name, o.planJSON["name"], h.hashJSONValue(o.planJSON["parameters"], nil))
 		}
+
 		if o.name == "DELIM_GET" && len(outer) == len(o.outputColumns) {
 			for i, id := range o.outputColumns {
 				h.columnHashes[id] = outer[i]
 			}
 		}
+
 		for i, child := range o.children {
 			if o.name == "DELIM_JOIN" && i == 1 {
 				outer = h.hashColumns(directColumnRefs(objectsField(o.planJSON, correlatedColumnsField), o.inputColumns))
@@ -54,8 +58,8 @@ func (o *operator) isReorderable() bool {
 	return joins || o.name == "FILTER" || o.name == "CROSS_PRODUCT"
 }
 
-// hashReorderableTerms describes an operator's rows by a list whose order doesn't matter. The list has one meaning for each
-// input, condition and left-style join among the reorderable operators from o downwards.
+// hashReorderableTerms describes an operator's rows by a list whose order doesn't matter. The list has one hash for
+// each input, condition and left-style join among the reorderable operators from o downwards.
 func (h *semanticHasher) hashReorderableTerms(o *operator) (terms []semanticHash) {
 	switch {
 	case o.name == opProjection || o.name == opWindow:
@@ -65,13 +69,14 @@ func (h *semanticHasher) hashReorderableTerms(o *operator) (terms []semanticHash
 	case o.combineKind == leftJoin:
 		return append(h.hashReorderableTerms(o.children[0]), h.hashColumnProducer(o))
 	}
+
 	for _, child := range o.children {
 		terms = append(terms, h.hashReorderableTerms(child)...)
 	}
 	return append(terms, h.hashConditions(o)...)
 }
 
-// hashColumnProducer returns the meaning of o as the creator of a column. If o is a join whose order is ignored, the meaning
+// hashColumnProducer returns the hash of o as the creator of a column. If o is a join whose order is ignored, the hash
 // covers only its type, its right side and its conditions.
 func (h *semanticHasher) hashColumnProducer(o *operator) semanticHash {
 	if !h.ignoresJoinOrder || !o.isReorderable() {
@@ -80,7 +85,7 @@ func (h *semanticHasher) hashColumnProducer(o *operator) semanticHash {
 	return hashParts(o.name, o.planJSON["join_type"], h.hashRows(o.children[1]), h.hashConditions(o))
 }
 
-// hashConditions returns the sorted meanings of the conditions of a filter or a join.
+// hashConditions returns the sorted hashes of the conditions of a filter or a join.
 func (h *semanticHasher) hashConditions(o *operator) (list []semanticHash) {
 	var add func(conditions ...jsonObject)
 	add = func(conditions ...jsonObject) {
@@ -89,16 +94,22 @@ func (h *semanticHasher) hashConditions(o *operator) (list []semanticHash) {
 			case stringField(e, "type") == "CONJUNCTION_AND":
 				add(objectsField(e, "children")...)
 			case stringField(e, "expression_class") == "BOUND_COMPARISON":
-				list = append(list, hashComparison(stringField(e, "type"), h.hashJSONValue(e["left"], o.inputColumns), h.hashJSONValue(e["right"], o.inputColumns))...)
+				left := h.hashJSONValue(e["left"], o.inputColumns)
+				right := h.hashJSONValue(e["right"], o.inputColumns)
+				list = append(list, hashComparison(stringField(e, "type"), left, right)...)
 			case e != nil && !isConstantTrue(e):
 				list = append(list, h.hashJSONValue(e, o.inputColumns))
 			}
 		}
 	}
+
 	add(append(objectsField(o.planJSON, "expressions"), objectField(o.planJSON, "condition"), objectField(o.planJSON, "predicate"))...)
 	for _, e := range objectsField(o.planJSON, "conditions") {
-		list = append(list, hashComparison(stringField(e, "comparison"), h.hashJSONValue(e["left"], o.children[0].outputColumns), h.hashJSONValue(e["right"], o.children[1].outputColumns))...)
+		left := h.hashJSONValue(e["left"], o.children[0].outputColumns)
+		right := h.hashJSONValue(e["right"], o.children[1].outputColumns)
+		list = append(list, hashComparison(stringField(e, "comparison"), left, right)...)
 	}
+
 	slices.Sort(list)
 	return list
 }
@@ -108,27 +119,28 @@ func isConstantTrue(e jsonObject) bool {
 	return stringField(e, "expression_class") == "BOUND_CONSTANT" && objectField(e, "value")["value"] == true
 }
 
-// hashComparison returns the meaning of a comparison, regardless of which side is written first. It returns nil if the
+// hashComparison returns the hash of a comparison, regardless of which side is written first. It returns nil if the
 // comparison is always true.
 func hashComparison(kind string, left, right semanticHash) []semanticHash {
 	switch {
 	case kind == "COMPARE_NOT_DISTINCT_FROM" && left == right:
 		return nil
-	case strings.Contains(kind, "GREATER"):
+	case strings.Contains(kind, "GREATER"): // a > b is the same as b < a
 		kind = strings.Replace(kind, "GREATER", "LESS", 1)
 		left, right = right, left
-	case !strings.Contains(kind, "LESS"):
+	case !strings.Contains(kind, "LESS"): // the comparison is symmetric, so sort its sides
 		left, right = min(left, right), max(left, right)
 	}
 	return []semanticHash{hashParts(kind, left, right)}
 }
 
-// impliedEqualities returns the equalities between columns that must hold if a condition is true. For an OR, these are the
-// equalities that every branch implies.
+// impliedEqualities returns the equalities between columns that must hold if a condition is true. For an OR, these are
+// the equalities that every branch implies. For example, (a = b AND x) OR (a = b AND y) implies a = b.
 func (h *semanticHasher) impliedEqualities(e jsonObject, in []columnID) (found []jsonObject) {
 	id := func(e jsonObject) semanticHash {
 		return hashParts(hashComparison(stringField(e, "type"), h.hashJSONValue(e["left"], in), h.hashJSONValue(e["right"], in)))
 	}
+
 	switch stringField(e, "type") {
 	case "COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM":
 		if len(referencedColumns(e["left"], in)) > 0 && len(referencedColumns(e["right"], in)) > 0 {
@@ -149,13 +161,14 @@ func (h *semanticHasher) impliedEqualities(e jsonObject, in []columnID) (found [
 	return found
 }
 
-// addImpliedEqualities adds the equalities that a condition implies to o.equal.
+// addImpliedEqualities adds the equalities that a condition implies to o.equalities.
 func (p *Plan) addImpliedEqualities(o *operator, condition jsonObject, in []columnID) {
 	h := p.newSemanticHasher()
 	for _, id := range in {
 		// Identify each column by its ID, because two columns that both compute random() are not equal.
 		h.columnHashes[id] = semanticHash(strconv.Itoa(int(id)))
 	}
+
 	for _, e := range h.impliedEqualities(condition, in) {
 		left := objectField(e, "left")
 		right := objectField(e, "right")
@@ -172,6 +185,7 @@ func (p *Plan) addImpliedEqualities(o *operator, condition jsonObject, in []colu
 				continue
 			}
 		}
+
 		p.recordComparison(o, stringField(e, "type"), p.addExpressionColumn(o, left, in), p.addExpressionColumn(o, right, in))
 	}
 }

@@ -7,20 +7,24 @@ import "slices"
 type KeyedQueryInfo struct {
 	// GroupingCount counts the aggregations, grouping sets, window functions and DISTINCTs over the table's rows.
 	GroupingCount int
-	// DependsOnOtherGroups means that an output row may depend on more records than those of one GROUP BY group. A window
-	// function is an example.
+	// DependsOnOtherGroups means that an output row may depend on more records than those of one GROUP BY group. A
+	// window function is an example.
 	DependsOnOtherGroups bool
-	// KeyResultColumns are the indexes of the answer's columns that hold the key.
+	// KeyResultColumns are the indexes of the result's columns that hold the key.
 	KeyResultColumns []int
 }
 
-// CheckKeyedBy returns an error if the plan combines rows of a table that have different keys. The key is given as the
-// plan of a second query, which reads only that table. Each output column of that query is an equivalent way to
-// write the key. CheckKeyedBy ignores the order of the answer.
+// CheckKeyedBy returns an error if the plan combines rows of a table that have different keys. It ignores the order of
+// the result.
+//
+// The key is specified as the plan of a second query, which reads only that table. Each output column of that query is
+// an equivalent way to write the key, such as the start and the end of a time window.
 func (p *Plan) CheckKeyedBy(table int, key *Plan) (k KeyedQueryInfo, err error) {
 	own := p.newHasherOverTable(table)
 	wanted := key.newHasherOverTable(0).hashColumns(key.root.outputColumns)
 	isKey := func(id columnID) bool { return slices.Contains(wanted, own.hashColumn(id)) }
+
+	// Run the usual check for a table that is split at arbitrary rows, but accept each group that includes the key.
 	c := &partitionChecker{Plan: p, partitioning: Partitioning{KeyColumnsByTable: map[int][]int{table: nil}}}
 	c.isGroupInOneBatch = func(o *operator, group []columnID) bool {
 		if o.name == opOrderBy {
@@ -31,6 +35,7 @@ func (p *Plan) CheckKeyedBy(table int, key *Plan) (k KeyedQueryInfo, err error) 
 		return slices.ContainsFunc(group, isKey)
 	}
 	err = c.check()
+
 	for i, id := range p.root.outputColumns {
 		if isKey(id) {
 			k.KeyResultColumns = append(k.KeyResultColumns, i)

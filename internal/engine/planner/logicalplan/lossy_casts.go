@@ -9,9 +9,13 @@ import (
 	"strings"
 )
 
+// DuckDB casts a text constant to the type of whatever it is compared with, and rounds the value silently if it has too
+// many digits. Since a job's parameters become text constants, this could select other rows than the user meant. This
+// file finds such casts in a plan, and suggests an explicit cast for each.
+
 // LossyCast is an implicit cast that rounds or truncates a text constant, as in n > '9.5' for an integer n.
 type LossyCast struct {
-	// Constant is the constant, and Type is the name of the type that DuckDB casts it to.
+	// Constant is the constant, and TargetType is the name of the type that DuckDB casts it to.
 	Constant, TargetType string
 	// SuggestedCast is the SQL to suggest after the constant, such as ::DOUBLE.
 	SuggestedCast string
@@ -41,7 +45,7 @@ func collectLossyCasts(v any) (found []LossyCast) {
 	return found
 }
 
-// detectLossyCast returns the rounding that an expression performs. Its field Instead is empty if nothing is lost.
+// detectLossyCast returns the rounding that an expression performs. SuggestedCast is empty if nothing is lost.
 func detectLossyCast(e jsonObject) LossyCast {
 	// DuckDB's parser turns INTERVAL '1.5' DAY into a call of trunc, which has no location in the query.
 	if stringField(e, "name") == "trunc" && jsonInt(e["query_location"]) == math.MaxInt {
@@ -51,6 +55,7 @@ func detectLossyCast(e jsonObject) LossyCast {
 			}
 		}
 	}
+
 	value := implicitlyCastConstant(e)
 	if value == "" {
 		return LossyCast{}
@@ -59,8 +64,8 @@ func detectLossyCast(e jsonObject) LossyCast {
 	return LossyCast{value, stringField(typ, "id"), suggestExplicitCast(value, typ)}
 }
 
-// implicitlyCastConstant returns the text constant that an expression casts implicitly, or "" for any other expression. An
-// implicit cast inherits the location of its operand, whereas an explicit cast has its own.
+// implicitlyCastConstant returns the text constant that an expression casts implicitly, or "" for any other expression.
+// An implicit cast inherits the location of its operand, whereas an explicit cast has its own.
 func implicitlyCastConstant(e jsonObject) string {
 	child := objectField(e, "child")
 	if stringField(e, "expression_class") != "BOUND_CAST" || e["query_location"] != child["query_location"] {
@@ -72,8 +77,8 @@ func implicitlyCastConstant(e jsonObject) string {
 // timeOfDayPattern matches the time in a timestamp, and captures the fraction of its second.
 var timeOfDayPattern = regexp.MustCompile(`\d+:\d+(?::\d+)?(?:\.(\d+))?`)
 
-// timePrecisionsByType has the number of fractional digits that each type keeps, and the cast to suggest for a value with
-// more. Where no type is more precise, the cast only makes the truncation explicit.
+// timePrecisionsByType has the number of fractional digits that each type keeps, and the cast to suggest for a value
+// with more. Where no type is more precise, the cast only makes the truncation explicit.
 var timePrecisionsByType = map[string]struct {
 	digits  int
 	instead string
@@ -91,17 +96,20 @@ func suggestExplicitCast(value string, typ jsonObject) string {
 	clock := timeOfDayPattern.FindStringSubmatch(value)
 	switch id := stringField(typ, "id"); {
 	case id == "LIST" || id == "ARRAY":
+		itemType := objectField(objectField(typ, "type_info"), "child_type")
 		for item := range strings.SplitSeq(value, ",") {
-			if cast := suggestExplicitCast(strings.Trim(item, `[] '"`), objectField(objectField(typ, "type_info"), "child_type")); cast != "" {
+			if cast := suggestExplicitCast(strings.Trim(item, `[] '"`), itemType); cast != "" {
 				return cast + "[]"
 			}
 		}
+
 	case id == "DECIMAL", strings.HasSuffix(id, "INT"), strings.HasSuffix(id, "INTEGER"):
 		if exceedsScale(value, decimalScale(typ)) {
 			return "::DOUBLE"
 		}
-	case clock == nil:
-	case id == "DATE" && strings.ContainsAny(clock[0], "123456789"):
+
+	case clock == nil: // the remaining cases concern a time of day
+	case id == "DATE" && strings.ContainsAny(clock[0], "123456789"): // the time is not midnight
 		return "::TIMESTAMP"
 	case len(strings.TrimRight(clock[1], "0")) > timePrecisionsByType[id].digits:
 		return timePrecisionsByType[id].instead
@@ -119,7 +127,10 @@ func exceedsScale(value string, places int) bool {
 	if parts == nil {
 		return false
 	}
+
 	digits := strings.TrimRight(parts[1]+parts[2], "0")
 	exponent, _ := strconv.ParseInt(parts[3], 10, 32) // 0 if it is missing, and clamped if it overflows
-	return digits != "" && len(digits)-len(parts[1])-int(exponent) > places
+	// For example, 1.250e1 has the digits 125, so it needs 3 - 1 - 1 = 1 decimal place.
+	neededPlaces := len(digits) - len(parts[1]) - int(exponent)
+	return digits != "" && neededPlaces > places
 }

@@ -7,14 +7,18 @@ import (
 	"slices"
 )
 
+// This file enumerates the ways to divide a query's tables among batches. It proposes candidates, and keeps those that
+// CheckPartitioning accepts. A candidate either splits one table at arbitrary rows, which needs no shuffle, or hashes
+// one or more tables by a key that the query joins or groups by.
+
 // Partitioning is a way to divide a query's tables among batches.
 type Partitioning struct {
-	// KeyColumnsByTable maps each divided table to the indexes of the columns that form its hash key. A table with an empty
-	// key is split at arbitrary rows, and must be the only divided table. Tables that aren't in the map are read
+	// KeyColumnsByTable maps each divided table to the indexes of the columns that form its hash key. A table with an
+	// empty key is split at arbitrary rows, and must be the only divided table. Tables that aren't in the map are read
 	// in full by every batch.
 	KeyColumnsByTable map[int][]int
-	// KeyTypeColumns has one entry for each part of the key: the column whose type all tables use to hash that part. The
-	// tables must agree on a type, because DuckDB's hash depends on it.
+	// KeyTypeColumns has one entry for each part of the key: the column whose type all tables use to hash that part.
+	// The tables must agree on a type, because DuckDB's hash depends on it.
 	KeyTypeColumns []TableColumn
 }
 
@@ -25,10 +29,12 @@ func (p *Plan) columnType(c TableColumn) jsonObject {
 	return p.columns[p.columnsByTable[c.Table][c.Index]].typ
 }
 
-// ValidPartitionings returns the valid ways to divide a query. Choices that split a single table come first. Choices with a
-// hash key follow, longer keys first. One key can yield several choices, because a table that has the key may also
-// be left undivided. The bytes argument gives the size of each table.
+// ValidPartitionings returns the valid ways to divide a query. Partitionings that split a single table come first.
+// Partitionings with a hash key follow, longer keys first. One key can yield several partitionings, because a table
+// that has the key may also be left undivided. The tableBytes argument gives the size of each table.
 func (p *Plan) ValidPartitionings(tableBytes []int64) (valid []Partitioning) {
+	// List the tables, largest first. Two columns are related if one is a cast or a copy of the other, or if the query
+	// equates them.
 	var tables []int
 	related := newColumnUnionFind(len(p.columns))
 	for id, c := range p.columns {
@@ -45,6 +51,7 @@ func (p *Plan) ValidPartitionings(tableBytes []int64) (valid []Partitioning) {
 		}
 	})
 	slices.SortStableFunc(tables, func(a, b int) int { return cmp.Compare(tableBytes[b], tableBytes[a]) })
+
 	seen := map[string]bool{}
 	add := func(c Partitioning) {
 		if name := fmt.Sprint(c); !seen[name] && p.CheckPartitioning(c) == nil {
@@ -52,9 +59,12 @@ func (p *Plan) ValidPartitionings(tableBytes []int64) (valid []Partitioning) {
 			valid = append(valid, Partitioning{maps.Clone(c.KeyColumnsByTable), slices.Clone(c.KeyTypeColumns)})
 		}
 	}
+
 	for _, table := range tables {
 		add(Partitioning{KeyColumnsByTable: map[int][]int{table: nil}})
 	}
+
+	// For each key, leave out the largest tables before `first`, and hash the others, adding one table at a time.
 	for _, key := range p.candidateHashKeys(related, tables) {
 		for first := range min(len(tables), maxUnpartitionedKeyedTables+1) {
 			c := Partitioning{KeyColumnsByTable: map[int][]int{}}
@@ -68,8 +78,8 @@ func (p *Plan) ValidPartitionings(tableBytes []int64) (valid []Partitioning) {
 	return valid
 }
 
-// maxUnpartitionedKeyedTables limits the choices that are tried for a hash key: up to this many of the largest tables may stay
-// undivided even though they have the key.
+// maxUnpartitionedKeyedTables limits the partitionings that are tried for a hash key: up to this many of the largest
+// tables may stay undivided even though they have the key.
 const maxUnpartitionedKeyedTables = 2
 
 func (o *operator) walk(visit func(*operator)) {
@@ -83,14 +93,15 @@ func (o *operator) walk(visit func(*operator)) {
 // join columns of two tables form a candidate, and so do the columns by which an operator groups its rows. Each of
 // these columns is also a candidate on its own.
 func (p *Plan) candidateHashKeys(related columnUnionFind, tables []int) (keys [][]columnID) {
-	owner := map[columnID]int{}
-	stored := map[columnID]bool{}
+	owner := map[columnID]int{}   // the number of a column's table plus 1, so that a computed column has 0
+	stored := map[columnID]bool{} // the sets of related columns that include a column of a table
 	for _, table := range tables {
 		for _, id := range p.columnsByTable[table] {
 			owner[id] = table + 1
 			stored[related.findRoot(id)] = true
 		}
 	}
+
 	add := func(ids []columnID) {
 		var key []columnID
 		for _, id := range ids {
@@ -105,10 +116,14 @@ func (p *Plan) candidateHashKeys(related columnUnionFind, tables []int) (keys []
 			}
 		}
 	}
+
 	p.root.walk(func(o *operator) {
 		for _, group := range o.groupingSets {
 			add(group)
 		}
+
+		// Equalities between the same two tables form one key. An inner join counts only if both columns come from
+		// tables.
 		sides := func(e columnEquality) [2]int {
 			l := owner[p.originalColumn(e.left)]
 			r := owner[p.originalColumn(e.right)]
@@ -124,6 +139,7 @@ func (p *Plan) candidateHashKeys(related columnUnionFind, tables []int) (keys []
 			add(key)
 		}
 	})
+
 	slices.SortStableFunc(keys, func(a, b []columnID) int { return cmp.Compare(len(b), len(a)) })
 	return keys
 }
@@ -136,8 +152,8 @@ func (p *Plan) originalColumn(id columnID) columnID {
 	return id
 }
 
-// tryHashPartition adds a table to the divided tables of c, and reports whether that was possible. For every column of key,
-// the table must have a column in the same set of `related`.
+// tryHashPartition adds a table to the divided tables of c, and reports whether that was possible. For every column of
+// key, the table must have a column in the same set of `related`.
 func (p *Plan) tryHashPartition(c *Partitioning, table int, key []columnID, related columnUnionFind) bool {
 	var indexes []int
 	types := slices.Clone(c.KeyTypeColumns)
@@ -146,6 +162,7 @@ func (p *Plan) tryHashPartition(c *Partitioning, table int, key []columnID, rela
 		if index < 0 {
 			index = slices.IndexFunc(p.columnsByTable[table], func(own columnID) bool { return related.inSameSet(own, id) })
 		}
+
 		own := TableColumn{table, index}
 		switch {
 		case index < 0 || i < len(types) && !inSameTypeFamily(p.columnType(types[i]), p.columnType(own)):
@@ -157,6 +174,7 @@ func (p *Plan) tryHashPartition(c *Partitioning, table int, key []columnID, rela
 		}
 		indexes = append(indexes, index)
 	}
+
 	c.KeyColumnsByTable[table] = indexes
 	c.KeyTypeColumns = types
 	return true

@@ -1,6 +1,15 @@
-// Package logicalplan analyzes DuckDB's bound plan, before optimization, to learn what a query means. It decides how the
-// query's tables may be divided among batches, what the query's keys and aggregates are, and whether two queries
+// Package logicalplan analyzes DuckDB's bound plan, before optimization, to learn what a query means. It decides how
+// the query's tables may be divided among batches, what the query's keys and aggregates are, and whether two queries
 // compute the same result. Package sqlsplit writes the SQL.
+//
+// The caller replaces each table with a placeholder (see PlaceholderTableSQL), so that DuckDB can bind the query
+// without any data, and passes the output of json_serialize_plan to Parse. Parse reduces that JSON to a tree of
+// operators, and gives every column an ID that is valid throughout the plan. For each operator, it records the three
+// facts on which the analyses in the other files rely:
+//
+//   - how the operator combines the rows of its children (combineKind);
+//   - which columns it requires to be equal (equalities);
+//   - which rows it must see together (groupingSets). One empty set stands for all rows, as in ORDER BY.
 package logicalplan
 
 import (
@@ -21,7 +30,7 @@ type Plan struct {
 	rootJSON       jsonObject
 	root           *operator
 	columns        []column         // indexed by columnID
-	columnsByTable [][]columnID     // the columns of each stand-in table; nil for a table that isn't scanned
+	columnsByTable [][]columnID     // the columns of each placeholder table; nil for a table that isn't scanned
 	ctesByIndex    map[int]*ctePlan // the WITH queries, keyed by DuckDB's table index
 	leafCount      int              // the number of leaf operators read so far
 	err            error            // the error for the first part of the plan that is not understood
@@ -43,11 +52,12 @@ type column struct {
 	// sourceColumn is the source column if this column is a cast, or a copy with additional NULLs. Otherwise it is -1.
 	sourceColumn      columnID
 	isCast, isTryCast bool
-	// isRead means that an expression or the answer uses the value. tested means that a filter keeps only the rows in
-	// which the column is true.
+	// isRead means that an expression or the result uses the value. isFilterCondition means that a filter keeps only
+	// the rows in which the column is true.
 	isRead, isFilterCondition bool
-	// producer is the operator that creates the column. The expression field says how the column is computed, and `in`
-	// lists the columns that the expression can refer to. The expression is nil for a scanned or copied column.
+	// producer is the operator that creates the column. The expression field says how the column is computed, and
+	// inputColumns lists the columns that the expression can refer to. The expression is nil for a scanned or copied
+	// column.
 	producer     *operator
 	expression   jsonObject
 	inputColumns []columnID
@@ -95,24 +105,25 @@ type operator struct {
 	volatileFunction string // the name of a volatile function that the operator calls, if any
 }
 
-// placeholderRowCountBase is the base of the row counts that identify stand-ins in a plan. The stand-in for table n is a call
-// of repeat_row with placeholderRowCountBase + n rows.
+// placeholderRowCountBase is the base of the row counts that identify placeholders in a plan. The placeholder for table
+// n is a call of repeat_row with placeholderRowCountBase + n rows.
 const placeholderRowCountBase = 1 << 50
 
-// PlaceholderTableSQL returns the SQL of a table function call that takes the place of a table while DuckDB binds the query.
-// The table argument is the table's number. The values argument has one expression for each column, which gives
+// PlaceholderTableSQL returns the SQL of a table function call that takes the place of a table while DuckDB binds the
+// query. The table argument is the table's number. The values argument has one expression for each column, which gives
 // the column its type.
 func PlaceholderTableSQL(table int, values []string) string {
 	return fmt.Sprintf("repeat_row(%s, num_rows := %d)", strings.Join(values, ", "), placeholderRowCountBase+table)
 }
 
-// Parse parses the result of json_serialize_plan for a query whose tables are stand-ins. The tables argument is the
-// number of stand-ins. If Read understands only part of the plan, it returns both the plan and an error.
+// Parse parses the result of json_serialize_plan for a query whose tables are placeholders. The tableCount argument is
+// the number of placeholders. If Parse understands only part of the plan, it returns both the plan and an error.
 func Parse(document string, tableCount int) (*Plan, error) {
 	root, err := decodeRootOperator(document)
 	if err != nil {
 		return nil, err
 	}
+
 	p := &Plan{rootJSON: root, columnsByTable: make([][]columnID, tableCount), ctesByIndex: map[int]*ctePlan{}}
 	p.root = p.parseOperator(root)
 	p.markColumnsRead(p.root.outputColumns...)
@@ -144,7 +155,9 @@ func QuoteNonFiniteNumbers(document string) string {
 	return quoteNonFiniteValues(document)
 }
 
-var quoteNonFiniteValues = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`, `"value":NaN`, `"value":"NaN"`).Replace
+var quoteNonFiniteValues = strings.NewReplacer(
+	`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`, `"value":NaN`, `"value":"NaN"`,
+).Replace
 
 // DuckDB's names for the operators that make up a SELECT.
 const (
@@ -164,11 +177,13 @@ func (p *Plan) ScansTable(table int) bool { return p.columnsByTable[table] != ni
 func (p *Plan) parseOperator(n jsonObject) *operator {
 	o := &operator{name: strings.TrimPrefix(stringField(n, "type"), "LOGICAL_"), planJSON: n, scannedTable: -1, markJoinColumn: -1}
 	children := objectsField(n, "children")
+
 	// Drop this node. The WITH query becomes a child of each operator that reads it.
 	if o.name == "MATERIALIZED_CTE" {
 		p.ctesByIndex[jsonInt(n["table_index"])] = &ctePlan{root: p.parseOperator(children[0])}
 		return p.parseOperator(children[1])
 	}
+
 	for _, c := range children {
 		child := p.parseOperator(c)
 		o.children = append(o.children, child)
@@ -178,11 +193,13 @@ func (p *Plan) parseOperator(n jsonObject) *operator {
 		p.leafCount++
 		o.leafNumber = p.leafCount
 	}
+
 	o.firstNewColumn = columnID(len(p.columns))
 	p.analyzeOperator(o, n, o.inputColumns)
 	for id := int(o.firstNewColumn); id < len(p.columns); id++ {
 		p.columns[id].producer = o
 	}
+
 	o.isCorrelated = o.name == "DELIM_GET" || slices.ContainsFunc(o.children, func(c *operator) bool {
 		// A DELIM_JOIN ends the correlation of the subquery on its right side.
 		return c.isCorrelated && (o.name != "DELIM_JOIN" || c == o.children[0])
@@ -262,6 +279,7 @@ func (p *Plan) analyzeCTERef(o *operator, n jsonObject) {
 	case len(with.root.outputColumns) != len(types):
 		p.recordFirstError("its WITH query is not understood")
 	}
+
 	o.children = []*operator{with.root}
 	o.inputColumns = with.root.outputColumns
 	o.outputColumns = with.root.outputColumns
@@ -280,8 +298,8 @@ func (p *Plan) recordFirstError(reason string) {
 // rowIDColumnIndex is the index of the column that DuckDB scans if a query needs only the number of a table's rows.
 const rowIDColumnIndex = math.MaxInt
 
-// analyzeScan handles the scan of a table or a table function. A lateral table function has a child operator, and passes
-// on some of the child's columns.
+// analyzeScan handles the scan of a table or a table function. A lateral table function has a child operator, and
+// passes on some of the child's columns.
 func (p *Plan) analyzeScan(o *operator, n jsonObject, in []columnID) {
 	// Treat all of the child's columns as used, because the plan doesn't say which of them the function reads.
 	for _, child := range o.children {
@@ -292,13 +310,17 @@ func (p *Plan) analyzeScan(o *operator, n jsonObject, in []columnID) {
 			}
 		})
 	}
+
 	all := p.addColumns(objectsField(n, "returned_types")...)
 	for _, parameter := range objectsField(n, "named_parameters") {
-		if table := jsonInt(objectField(parameter, "value")["value"]) - placeholderRowCountBase; stringField(n, "name") == "repeat_row" && table >= 0 && table < len(p.columnsByTable) {
+		table := jsonInt(objectField(parameter, "value")["value"]) - placeholderRowCountBase
+		isPlaceholder := stringField(n, "name") == "repeat_row" && table >= 0 && table < len(p.columnsByTable)
+		if isPlaceholder {
 			o.scannedTable = table
 			p.columnsByTable[table] = all
 		}
 	}
+
 	o.outputColumns = nil
 	for _, c := range objectsField(n, "column_indexes") {
 		if index := jsonInt(c["index"]); index == rowIDColumnIndex && o.scannedTable < 0 {
@@ -322,7 +344,9 @@ func (p *Plan) analyzeFilter(o *operator, conditions []jsonObject, in []columnID
 		case "CONJUNCTION_AND":
 			p.analyzeFilter(o, objectsField(e, "children"), in)
 		case "COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM":
-			p.recordComparison(o, kind, p.addExpressionColumn(o, objectField(e, "left"), in), p.addExpressionColumn(o, objectField(e, "right"), in))
+			left := p.addExpressionColumn(o, objectField(e, "left"), in)
+			right := p.addExpressionColumn(o, objectField(e, "right"), in)
+			p.recordComparison(o, kind, left, right)
 		case "BOUND_REF":
 			for id := p.addExpressionColumn(o, e, in); id >= 0; id = p.columns[id].sourceColumn {
 				p.columns[id].isFilterCondition = true
@@ -334,7 +358,7 @@ func (p *Plan) analyzeFilter(o *operator, conditions []jsonObject, in []columnID
 	}
 }
 
-// recordComparison marks two compared columns as used. If the comparison is an equality, it adds it to o.equal.
+// recordComparison marks two compared columns as used. If the comparison is an equality, it adds it to o.equalities.
 func (p *Plan) recordComparison(o *operator, kind string, l, r columnID) {
 	p.markColumnsRead(l, r)
 	if nullSafe := kind == "COMPARE_NOT_DISTINCT_FROM"; nullSafe || kind == "COMPARE_EQUAL" {
@@ -346,6 +370,7 @@ func (p *Plan) recordComparison(o *operator, kind string, l, r columnID) {
 func (p *Plan) analyzeAggregate(o *operator, n jsonObject, in []columnID) {
 	keys := p.addGroupingKeys(o, objectsField(n, "groups"), in)
 	o.groupingKeys = keys
+
 	sets, _ := n["grouping_sets"].([]any)
 	for _, set := range sets {
 		var group []columnID
@@ -357,6 +382,8 @@ func (p *Plan) analyzeAggregate(o *operator, n jsonObject, in []columnID) {
 	if len(sets) == 0 {
 		o.groupingSets = [][]columnID{keys}
 	}
+
+	// The output consists of the keys, the aggregates, and the calls of GROUPING.
 	o.outputColumns = slices.Clone(keys)
 	for i, key := range keys {
 		if slices.ContainsFunc(o.groupingSets, func(group []columnID) bool { return !slices.Contains(group, key) }) {
@@ -367,13 +394,15 @@ func (p *Plan) analyzeAggregate(o *operator, n jsonObject, in []columnID) {
 	functions, _ := n["grouping_functions"].([]any)
 	for _, indexes := range functions {
 		id := p.addColumns(nil)[0]
-		p.columns[id].expression, p.columns[id].inputColumns = jsonObject{"expression_class": groupingCallClass}, p.resolveColumnIndexes(keys, indexes)
+		p.columns[id].expression = jsonObject{"expression_class": groupingCallClass}
+		p.columns[id].inputColumns = p.resolveColumnIndexes(keys, indexes)
 		o.outputColumns = append(o.outputColumns, id)
 	}
 }
 
-// correlatedColumnsField is the name of a JSON field of a join. The field lists the outer query's columns that a correlated
-// subquery reads. If joinsOnRowNumber is true for the join, these columns don't appear in the join's conditions.
+// correlatedColumnsField is the name of a JSON field of a join. The field lists the outer query's columns that a
+// correlated subquery reads. If joinsOnRowNumber is true for the join, these columns don't appear in the join's
+// conditions.
 const correlatedColumnsField = "duplicate_eliminated_columns"
 
 // analyzeJoin fills in o for a join. DuckDB has already turned right joins into left joins.
@@ -383,12 +412,16 @@ func (p *Plan) analyzeJoin(o *operator, n jsonObject, in []columnID) {
 	for _, e := range objectsField(n, "conditions") {
 		// Each side of the comparison is evaluated once per row of the corresponding child, so a volatile function
 		// in it is attributed to that child.
-		p.recordComparison(o, stringField(e, "comparison"), p.addExpressionColumn(o.children[0], objectField(e, "left"), left), p.addExpressionColumn(o.children[1], objectField(e, "right"), right))
+		leftKey := p.addExpressionColumn(o.children[0], objectField(e, "left"), left)
+		rightKey := p.addExpressionColumn(o.children[1], objectField(e, "right"), right)
+		p.recordComparison(o, stringField(e, "comparison"), leftKey, rightKey)
 	}
 	p.recordExpressionReads(o, []any{n["condition"], n["predicate"], n[correlatedColumnsField]}, in)
+
 	if joinsOnRowNumber(o) {
 		o.children[0].groupingSets = nil
 	}
+
 	switch kind := stringField(n, "join_type"); {
 	case kind == "INNER" && (o.name == "ASOF_JOIN" || o.name == "DELIM_JOIN"):
 		o.combineKind = leftJoin
@@ -409,6 +442,7 @@ func (p *Plan) analyzeJoin(o *operator, n jsonObject, in []columnID) {
 	default:
 		p.recordFirstError("it has a join of the type " + kind)
 	}
+
 	if o.name == "ANY_JOIN" && o.markJoinColumn < 0 {
 		p.addImpliedEqualities(o, objectField(n, "condition"), in)
 	}
@@ -429,6 +463,7 @@ func (p *Plan) analyzeSetOperation(o *operator, n jsonObject, in []columnID) {
 	p.markColumnsRead(in...)
 	left := o.children[0].outputColumns
 	right := o.children[1].outputColumns
+
 	switch {
 	case len(left) != len(right):
 		p.recordFirstError("its set operation is not understood")

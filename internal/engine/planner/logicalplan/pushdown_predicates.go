@@ -2,14 +2,15 @@ package logicalplan
 
 import "slices"
 
-// PushdownPredicateDigests returns the conditions that depend only on the given table's columns and may be applied as soon as
-// the table is scanned. Each condition is returned as a digest, so equal conditions give the same string in all
+// PushdownPredicateDigests returns the conditions that depend only on the given table's columns and may be applied as
+// soon as the table is scanned. Each condition is returned as a digest, so equal conditions give the same string in all
 // plans.
 func (p *Plan) PushdownPredicateDigests(table int) (found []string) {
 	if table < 0 {
 		return nil
 	}
 	h := p.newHasherOverTable(table)
+
 	// passes reports whether the table's rows reach o, and o treats each row separately. It also collects the
 	// conditions that it finds on the way.
 	var passes func(o *operator) bool
@@ -20,6 +21,7 @@ func (p *Plan) PushdownPredicateDigests(table int) (found []string) {
 		if !kept || len(o.groupingSets) > 0 || o.name == "CTE_REF" {
 			return o.scannedTable == table
 		}
+
 		for _, e := range filterConjuncts(o) {
 			if read := referencedColumns(e, o.inputColumns); len(read) > 0 && containsAll(p.columnsByTable[table], read) {
 				found = append(found, string(h.hashJSONValue(e, o.inputColumns)))
@@ -27,6 +29,7 @@ func (p *Plan) PushdownPredicateDigests(table int) (found []string) {
 		}
 		return true
 	}
+
 	passes(p.root)
 	return found
 }

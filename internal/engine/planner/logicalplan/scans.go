@@ -12,12 +12,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file extracts projection and predicate pushdown from an optimized plan, so that a worker can fetch only the
+// columns and row groups of a remote file that a query needs. The resulting conditions are conservative: they may
+// accept rows that the query rejects, but never the reverse, so anything that is not understood accepts all rows.
+
 // TableScans lists the table scans of an optimized plan. Each scan includes the columns and conditions that DuckDB has
 // pushed down into it.
 type TableScans []jsonObject
 
 // ParseTableScans returns the table scans in a result of json_serialize_plan. The plan must be optimized, and the query
-// must read real tables rather than stand-ins.
+// must read real tables rather than placeholders.
 func ParseTableScans(document string) (TableScans, error) {
 	root, err := decodeRootOperator(document)
 	return collectTableScans(root), err
@@ -33,15 +37,17 @@ func collectTableScans(n jsonObject) (found TableScans) {
 	return found
 }
 
-// maxPushdownComparisons limits the number of comparisons in the conditions on one table, because every comparison is evaluated
-// for each row group.
+// maxPushdownComparisons limits the number of comparisons in the conditions on one table, because every comparison is
+// evaluated for each row group.
 const maxPushdownComparisons = 1000
 
-// PushdownSelection returns the columns and rows that the scans of a table read. It considers only the columns for which
-// stored returns true.
+// PushdownSelection returns the columns and rows that the scans of a table read. It considers only the columns for
+// which isStored returns true.
 func (s TableScans) PushdownSelection(table string, columns []*workpb.Column, isStored func(*workpb.Column) bool) *workpb.Selection {
 	selection := &workpb.Selection{Table: table, Rows: &workpb.Condition{Operator: "OR"}}
 	comparisonCount := 0
+
+	// use adds a column to the selection, and reports whether the column is stored.
 	use := func(index any) bool {
 		i := jsonInt(index)
 		if i >= len(columns) || !isStored(columns[i]) {
@@ -50,30 +56,38 @@ func (s TableScans) PushdownSelection(table string, columns []*workpb.Column, is
 		selection.Columns = append(selection.Columns, columns[i].GetName())
 		return true
 	}
+
 	for _, scan := range s {
 		if !sqlname.Equal(stringField(objectField(scan, "function_data"), "table"), table) {
 			continue
 		}
+
 		for _, c := range objectsField(scan, "column_indexes") {
 			use(c["index"])
 		}
+
 		all := &workpb.Condition{Operator: "AND"}
 		for _, filter := range objectsField(objectField(scan, "table_filters"), "filters") {
-			if i := jsonInt(filter["key"]); use(filter["key"]) {
-				c := &filterConverter{column: columns[i], typ: objectsField(scan, "returned_types")[i]}
-				if condition := c.convertFilter(objectField(filter, "value")); comparisonCount+c.comparisonCount <= maxPushdownComparisons {
-					all.Operands = append(all.Operands, condition)
-					comparisonCount += c.comparisonCount
-				}
+			if isSelected := use(filter["key"]); !isSelected {
+				continue
+			}
+			i := jsonInt(filter["key"])
+			c := &filterConverter{column: columns[i], typ: objectsField(scan, "returned_types")[i]}
+			condition := c.convertFilter(objectField(filter, "value"))
+			if comparisonCount+c.comparisonCount <= maxPushdownComparisons {
+				all.Operands = append(all.Operands, condition)
+				comparisonCount += c.comparisonCount
 			}
 		}
 		selection.Rows.Operands = append(selection.Rows.Operands, all)
 	}
+
 	// No scan of the table was found, so the condition would reject every row. Remove it. If the plan does have a
 	// scan that was missed here, that scan should fail rather than silently find no rows.
 	if len(selection.Rows.Operands) == 0 {
 		selection.Rows = nil
 	}
+
 	slices.Sort(selection.Columns)
 	selection.Columns = slices.Compact(selection.Columns)
 	return selection
@@ -109,18 +123,20 @@ func (c *filterConverter) convertFilter(filter jsonObject) *workpb.Condition {
 		return c.convertExpression(objectField(filter, "expr"))
 	case "IN_FILTER":
 		for _, value := range objectsField(filter, "values") {
-			combined.Operator, combined.Operands = "OR", append(combined.Operands, c.convertComparison("=", value))
+			combined.Operator = "OR"
+			combined.Operands = append(combined.Operands, c.convertComparison("=", value))
 		}
 	case "CONJUNCTION_AND", "CONJUNCTION_OR":
 		for _, child := range objectsField(filter, "child_filters") {
-			combined.Operator, combined.Operands = conditionOperators[kind], append(combined.Operands, c.convertFilter(child))
+			combined.Operator = conditionOperators[kind]
+			combined.Operands = append(combined.Operands, c.convertFilter(child))
 		}
 	}
 	return combined
 }
 
-// convertExpression converts an expression filter to a Condition. It understands a BOOLEAN column, NOT of such a column,
-// and a test for NULL.
+// convertExpression converts an expression filter to a Condition. It understands a BOOLEAN column, NOT of such a
+// column, and a test for NULL.
 func (c *filterConverter) convertExpression(e jsonObject) *workpb.Condition {
 	operands := objectsField(e, "children")
 	ofColumn := stringField(e, "expression_class") == "BOUND_OPERATOR" && len(operands) == 1 && stringField(operands[0], "type") == "BOUND_REF"

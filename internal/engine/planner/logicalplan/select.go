@@ -5,6 +5,10 @@ import (
 	"slices"
 )
 
+// A query that can't run independently over each batch can often be split at its outermost SELECT: the batches compute
+// the input of its aggregates, or of its modifiers (DISTINCT, ORDER BY and LIMIT), and a final query, the merge,
+// combines their outputs. This file locates these parts in a plan, and checks whether a merge can apply them.
+
 // Select is the outermost SELECT of a plan. It identifies the clauses that need all rows, such as ORDER BY, so
 // that a merge can apply them after the batches.
 type Select struct {
@@ -34,9 +38,11 @@ func (p *Plan) OutermostSelect() *Select {
 		s.modifiers = append(s.modifiers, o)
 		s.ModifierInput = p.inputPlan(o)
 	}
+
 	if o.name != opProjection { // the query is a set operation, such as UNION
 		return s
 	}
+
 	// Walk down the operators of this SELECT. The walk doesn't enter subqueries: a subquery in an expression is on
 	// the right side of a join, and a subquery in FROM starts with a projection or a modifier.
 	for own := o; o == own || slices.Contains(selectBodyOperators, o.name); o = o.children[0] {
@@ -64,10 +70,11 @@ func (o *operator) isDistinctOrderOrLimit() bool {
 // the start of a separate SELECT. The test relies on DuckDB giving consecutive table indexes to the operators of
 // one SELECT.
 func dropsSortKeys(o *operator) bool {
-	const distance = 5
+	const distance = 5 // between the table indexes of a SELECT's own projection and of the added one
 	if o.name != opProjection || !o.children[0].isDistinctOrderOrLimit() {
 		return false
 	}
+
 	below := o.children[0]
 	for below.isDistinctOrderOrLimit() {
 		below = below.children[0]
@@ -92,7 +99,7 @@ type ResultModifiers struct {
 
 // SortKey is a column by which a SELECT sorts. ORDER BY ALL yields one SortKey for each column.
 type SortKey struct {
-	// ResultColumn is the key's index in the answer, or -1 if the answer doesn't include it.
+	// ResultColumn is the key's index in the result, or -1 if the result doesn't include it.
 	ResultColumn           int
 	Collation              string
 	Descending, NullsFirst bool
@@ -113,15 +120,16 @@ func (s *Select) Modifiers() (m ResultModifiers, err error) {
 			m.SortKeys, err = s.parseSortKeys(o)
 		case opLimit:
 			m.Limit, err = parseLimitOrOffset(objectField(o.planJSON, "limit_val"))
-			if err == nil {
-				m.Offset, err = parseLimitOrOffset(objectField(o.planJSON, "offset_val"))
+			if err != nil {
+				return m, err
 			}
+			m.Offset, err = parseLimitOrOffset(objectField(o.planJSON, "offset_val"))
 		}
 		if err != nil {
-			break
+			return m, err
 		}
 	}
-	return m, err
+	return m, nil
 }
 
 // parseLimitOrOffset returns the value of a LIMIT or OFFSET, or -1 if the clause is absent.
@@ -145,33 +153,40 @@ func (s *Select) parseSortKeys(o *operator) (keys []SortKey, err error) {
 		for len(objectsField(e, "children")) == 1 {
 			e = objectsField(e, "children")[0]
 		}
+
 		ids := directColumnRefs([]jsonObject{e}, o.inputColumns)
 		if len(ids) == 0 {
 			return nil, errors.New("its ORDER BY is not understood")
 		}
 		keys = append(keys, SortKey{
-			ResultColumn: slices.Index(s.plan.root.outputColumns, ids[0]), Collation: stringField(objectField(objectField(e, "return_type"), "type_info"), "collation"), id: ids[0],
-			Descending: stringField(term, "type") == "DESCENDING", NullsFirst: stringField(term, "null_order") == "NULLS FIRST",
+			ResultColumn: slices.Index(s.plan.root.outputColumns, ids[0]),
+			Collation:    stringField(objectField(objectField(e, "return_type"), "type_info"), "collation"),
+			Descending:   stringField(term, "type") == "DESCENDING",
+			NullsFirst:   stringField(term, "null_order") == "NULLS FIRST",
+			id:           ids[0],
 		})
 	}
 	return keys, nil
 }
 
-// FindSortKeyColumn looks for a sort key in `in`, the plan of a second query. That query must return the same rows as this
-// SELECT, with extra columns at the end. Find returns the key's index among the extra columns, or -1.
+// FindSortKeyColumn looks for a sort key in the plan of an extended query, which must return the same rows as this
+// SELECT, with extra columns at the end. It returns the key's index among the extra columns, or -1.
 func (s *Select) FindSortKeyColumn(key SortKey, extended *Plan) int {
 	own := s.plan.newSemanticHasher()
 	others := extended.newSemanticHasher()
 	if own.hashRows(s.ModifierInput.root) != others.hashRows(extended.root) {
 		return -1
 	}
-	return slices.Index(others.hashColumns(extended.root.outputColumns[min(len(s.plan.root.outputColumns), len(extended.root.outputColumns)):]), own.hashColumn(key.id))
+
+	columns := extended.root.outputColumns
+	extraColumns := columns[min(len(s.plan.root.outputColumns), len(columns)):]
+	return slices.Index(others.hashColumns(extraColumns), own.hashColumn(key.id))
 }
 
 // ErrCollation says that a value has a collation. A collation is a part of the value's type, and Arrow can't carry it.
 var ErrCollation = errors.New("a collation can't be carried from batch to batch")
 
-// CheckResultHasNoCollation returns an error if the rows of a SELECT's answer can't be passed from batches to a merge.
+// CheckResultHasNoCollation returns an error if the rows of a SELECT's result can't be passed from batches to a merge.
 func (p *Plan) CheckResultHasNoCollation() error {
 	o := p.root
 	for o.isDistinctOrderOrLimit() {
@@ -203,8 +218,8 @@ func hasCollation(v any) bool {
 	return false
 }
 
-// CheckPartialAggregation returns an error if the keys and aggregates of a SELECT can't be computed in parts. The caller must
-// check whether each aggregate function can be split.
+// CheckPartialAggregation returns an error if the keys and aggregates of a SELECT can't be computed in parts. The
+// caller must check whether each aggregate function can be split.
 func (s *Select) CheckPartialAggregation() error {
 	o := s.aggregate
 	switch {
@@ -216,6 +231,7 @@ func (s *Select) CheckPartialAggregation() error {
 	case s.HasGroupingSets() && len(s.plan.newSemanticHasher().hashGroupingKeys(o.groupingKeys)) < len(o.groupingKeys):
 		return errors.New("its grouping sets name a key in several ways")
 	}
+
 	for _, call := range objectsField(o.planJSON, "expressions") {
 		if len(orderByExpressions(objectField(call, "order_bys"))) > 0 {
 			return errors.New(stringField(call, "name") + " depends on the order of all records")
@@ -240,7 +256,7 @@ func (s *Select) GroupingKeyCount() int { return len(s.aggregate.groupingKeys) }
 // HasGroupingSets reports whether the SELECT has ROLLUP, CUBE or several GROUPING SETS. The SELECT must aggregate.
 func (s *Select) HasGroupingSets() bool { return len(s.aggregate.groupingSets) > 1 }
 
-// IsGroupingKey reports whether a column of the answer is a grouping key. It is meant for a SELECT with GROUP BY ALL.
+// IsGroupingKey reports whether a column of the result is a grouping key. It is meant for a SELECT with GROUP BY ALL.
 func (s *Select) IsGroupingKey(column int) bool {
 	return column < len(s.plan.root.outputColumns) && slices.Contains(s.aggregate.groupingKeys, s.plan.root.outputColumns[column])
 }
@@ -250,7 +266,8 @@ func (p *Plan) IsSelectProjectJoin() bool {
 	return !p.root.anyInSubtree(func(o *operator) bool { return len(o.groupingSets) > 0 || o.combineKind == union })
 }
 
-// HasAggregateOrModifier reports whether a query or one of its subqueries aggregates, or has DISTINCT, ORDER BY or LIMIT.
+// HasAggregateOrModifier reports whether a query or one of its subqueries aggregates, or has DISTINCT, ORDER BY or
+// LIMIT.
 func (p *Plan) HasAggregateOrModifier() bool {
 	return p.root.anyInSubtree(func(o *operator) bool { return o.name == opAggregate || o.isDistinctOrderOrLimit() })
 }

@@ -9,12 +9,17 @@ import (
 	"strconv"
 )
 
+// This file decides whether two plans, or two of their columns, compute the same thing. As in a Merkle tree, the hash
+// of a column covers its expression and the hashes of the columns that the expression reads, and the hash of an
+// operator's rows covers its conditions and the hashes of its children. For example, SELECT a + 1 FROM t has the same
+// hashes as SELECT b + 1 FROM (SELECT a AS b FROM t). Different hashes prove nothing, as a + 1 and 1 + a show.
+
 // semanticHash is a digest that identifies how a column or an operator's rows are computed. It ignores names and
-// intermediate projections. Equal meanings in two plans imply equal values, provided that the plans have the same
+// intermediate projections. Equal hashes in two plans imply equal values, provided that the plans have the same
 // tables in the same places and call no volatile function.
 type semanticHash string
 
-// hashParts hashes a list of parts into a meaning. Each part is prefixed with its length, so different lists are
+// hashParts hashes a list of parts. Each part is prefixed with its length, so different lists are
 // encoded differently.
 func hashParts(parts ...any) semanticHash {
 	text := make([]byte, 0, 512)
@@ -35,7 +40,7 @@ func hashParts(parts ...any) semanticHash {
 	return semanticHash(hex.EncodeToString(sum[:]))
 }
 
-// semanticHasher computes and caches the meaning of each column and operator in one plan.
+// semanticHasher computes and caches the hash of each column and operator in one plan.
 type semanticHasher struct {
 	plan         *Plan
 	columnHashes map[columnID]semanticHash
@@ -48,7 +53,7 @@ func (p *Plan) newSemanticHasher() *semanticHasher {
 	return &semanticHasher{plan: p, columnHashes: map[columnID]semanticHash{}, rowHashes: map[*operator]semanticHash{}}
 }
 
-// newHasherOverTable returns a meanings that identifies the given table's columns by their index alone. The position of
+// newHasherOverTable returns a hasher that identifies the given table's columns by their index alone. The position of
 // the table's scan in the plan doesn't affect them.
 func (p *Plan) newHasherOverTable(table int) *semanticHasher {
 	h := p.newSemanticHasher()
@@ -58,11 +63,15 @@ func (p *Plan) newHasherOverTable(table int) *semanticHasher {
 	return h
 }
 
-// IsEquivalent reports whether two plans compute the same answer in the same way, apart from names and projections.
+// IsEquivalent reports whether two plans compute the same result in the same way, apart from names and projections.
 func (p *Plan) IsEquivalent(other *Plan) bool {
-	own := p.newSemanticHasher()
-	others := other.newSemanticHasher()
-	return own.hashRows(p.root) == others.hashRows(other.root) && slices.Equal(own.hashColumns(p.root.outputColumns), others.hashColumns(other.root.outputColumns))
+	return haveEqualResults(p.newSemanticHasher(), other.newSemanticHasher())
+}
+
+// haveEqualResults reports whether the plans of two hashers have the same rows and the same result columns.
+func haveEqualResults(a, b *semanticHasher) bool {
+	return a.hashRows(a.plan.root) == b.hashRows(b.plan.root) &&
+		slices.Equal(a.hashColumns(a.plan.root.outputColumns), b.hashColumns(b.plan.root.outputColumns))
 }
 
 // groupingCallClass is a made-up expression class, which this package uses for calls of SQL's GROUPING function.
@@ -79,9 +88,10 @@ func (h *semanticHasher) hashColumn(id columnID) semanticHash {
 	if known, ok := h.columnHashes[id]; ok {
 		return known
 	}
+
 	var found semanticHash
 	switch c := &h.plan.columns[id]; stringField(c.expression, "expression_class") {
-	case "":
+	case "": // the column has no expression
 		switch {
 		case c.sourceColumn >= 0:
 			found = hashParts("copy", h.hashColumnProducer(c.producer), h.hashColumn(c.sourceColumn))
@@ -101,11 +111,12 @@ func (h *semanticHasher) hashColumn(id columnID) semanticHash {
 	default:
 		found = h.hashJSONValue(c.expression, c.inputColumns)
 	}
+
 	h.columnHashes[id] = found
 	return found
 }
 
-// hashJSONValue returns the meaning of a part of the plan's JSON. Column references in that part are indexes into `in`.
+// hashJSONValue returns the hash of a part of the plan's JSON. Column references in that part are indexes into `in`.
 func (h *semanticHasher) hashJSONValue(v any, in []columnID) semanticHash {
 	var parts []any
 	switch v := v.(type) {
@@ -142,7 +153,7 @@ var rowAffectingFields = []string{
 	"order_by", "orders", "limit_val", "offset_val", "sample_options", correlatedColumnsField,
 }
 
-// hashRows returns the meaning of an operator's rows, regardless of which columns it outputs.
+// hashRows returns the hash of an operator's rows, regardless of which columns it outputs.
 func (h *semanticHasher) hashRows(o *operator) semanticHash {
 	if o.name == opProjection || o.name == opWindow {
 		return h.hashRows(o.children[0])
@@ -154,6 +165,7 @@ func (h *semanticHasher) hashRows(o *operator) semanticHash {
 		h.rowHashes[o] = hashParts(slices.Sorted(slices.Values(h.hashReorderableTerms(o))))
 		return h.rowHashes[o]
 	}
+
 	parts := []any{o.name, o.leafNumber}
 	for _, child := range o.children {
 		parts = append(parts, h.hashRows(child))
@@ -171,18 +183,21 @@ func (h *semanticHasher) hashRows(o *operator) semanticHash {
 			parts = append(parts, h.hashJSONValue(o.planJSON[key], o.inputColumns))
 		}
 		for _, e := range objectsField(o.planJSON, "conditions") {
-			parts = append(parts, e["comparison"], h.hashJSONValue(e["left"], o.children[0].outputColumns), h.hashJSONValue(e["right"], o.children[1].outputColumns))
+			left := h.hashJSONValue(e["left"], o.children[0].outputColumns)
+			right := h.hashJSONValue(e["right"], o.children[1].outputColumns)
+			parts = append(parts, e["comparison"], left, right)
 		}
 	}
+
 	h.rowHashes[o] = hashParts(parts...)
 	return h.rowHashes[o]
 }
 
-// keyNormalizingFunctions are the functions that GROUP BY applies to keys such as intervals before comparing them. GROUP BY
-// ALL forms the same groups without calling them, so hashGroupingKeys ignores them.
+// keyNormalizingFunctions are the functions that GROUP BY applies to keys such as intervals before comparing them.
+// GROUP BY ALL forms the same groups without calling them, so hashGroupingKeys ignores them.
 var keyNormalizingFunctions = []string{"normalized_interval", "timetz_byte_comparable"}
 
-// hashGroupingKeys returns the meanings of a group's keys, sorted and without duplicates.
+// hashGroupingKeys returns the hashes of a group's keys, sorted and without duplicates.
 func (h *semanticHasher) hashGroupingKeys(keys []columnID) []semanticHash {
 	list := h.hashColumns(keys)
 	for i, id := range keys {

@@ -14,7 +14,7 @@ type CopyDestination struct {
 	Options []Constant
 }
 
-// SingleOutputMessage is the refusal of a second COPY.
+// SingleOutputMessage is the error message for a second COPY.
 const SingleOutputMessage = "a job has one output: run one command for each COPY"
 
 // HasCopy reports whether a script has a COPY statement.
@@ -34,26 +34,32 @@ func CutCopy(sql string, params map[string]string) (string, *CopyDestination, er
 	first := s.firstCopyStatementIndex()
 	if first < 0 {
 		return sql, nil, nil
-	} else if first < len(statements)-1 {
+	}
+	if first < len(statements)-1 {
 		return "", nil, s.errorAtToken(statements[first+1].from, SingleOutputMessage)
 	}
 	if _, err := s.bindParams(params); err != nil {
 		return "", nil, err
 	}
+
+	// The statement has the form: COPY what TO path [WITH] [(options)].
 	statement := statements[first]
 	what := span{statement.from + 1, s.findKeyword(statement, "to")}
 	path, options := s.parseCopyPath(what.to + 1)
 	if s.tokenIs(options, "with") {
 		options++
 	}
+	isCopyFrom := !s.tokenIs(what.from, "(") && s.tokenIs(s.findKeyword(what, "from"), "from")
+	endsWithOptionList := s.tokenIs(options, "(") && s.skipTokenOrBrackets(options) == statement.to
 	switch {
-	case !s.tokenIs(what.from, "(") && s.tokenIs(s.findKeyword(what, "from"), "from"):
+	case isCopyFrom:
 		return "", nil, s.errorAtToken(statement.from, "COPY … FROM is not supported, because a job has no database: write SELECT * FROM 'file'")
 	case what.isEmpty() || what.to+1 >= statement.to || path == "":
 		return "", nil, s.errorAtToken(min(what.to+1, statement.to), copySyntaxMessage)
-	case options < statement.to && (!s.tokenIs(options, "(") || s.skipTokenOrBrackets(options) != statement.to):
+	case options < statement.to && !endsWithOptionList:
 		return "", nil, s.errorAtToken(options, copySyntaxMessage)
 	}
+
 	c := &CopyDestination{Path: path}
 	for _, option := range s.splitAt(s.spanInsideBrackets(options), ",") {
 		v, ok := s.parseCopyOption(option)
@@ -62,11 +68,14 @@ func CutCopy(sql string, params map[string]string) (string, *CopyDestination, er
 		}
 		c.Options = append(c.Options, v)
 	}
+
 	query, ok := s.copySourceQuery(what)
 	if !ok {
 		return "", nil, s.errorAtToken(what.from, copySyntaxMessage)
 	}
-	return s.text[:s.tokenAt(statement.from).startOffset] + onlyNewlines(s.text[s.tokenAt(statement.from).startOffset:s.tokenAt(what.from).startOffset]) + query, c, nil
+	copyOffset := s.tokenAt(statement.from).startOffset
+	queryOffset := s.tokenAt(what.from).startOffset
+	return s.text[:copyOffset] + onlyNewlines(s.text[copyOffset:queryOffset]) + query, c, nil
 }
 
 const copySyntaxMessage = "Parser Error: write COPY (query) TO 'file', and options in brackets after it, as in (FORMAT csv, HEADER false)"
@@ -81,6 +90,8 @@ func (s *tokenizedSQL) parseCopyPath(i int) (path string, end int) {
 	if inBrackets {
 		i++
 	}
+
+	// Each iteration consumes a quoted text and the two tokens of a following ||.
 	for ; s.tokenAt(i).quoteChar != 0; i += 3 {
 		path += s.tokenAt(i).text
 		switch {
@@ -96,14 +107,16 @@ func (s *tokenizedSQL) parseCopyPath(i int) (path string, end int) {
 	return "", i
 }
 
-// copySourceQuery converts the text between COPY and TO into a query. That text is either a query in brackets, or a table
-// and its columns.
+// copySourceQuery converts the text between COPY and TO into a query. That text is either a query in brackets, or a
+// table and its columns.
 func (s *tokenizedSQL) copySourceQuery(what span) (query string, ok bool) {
 	switch columns := s.skipQualifiedName(what.from); {
 	case s.tokenIs(what.from, "("):
-		return s.text[s.tokenAt(what.from).endOffset:s.tokenAt(what.to-1).startOffset], s.skipTokenOrBrackets(what.from) == what.to && !s.spanInsideBrackets(what.from).isEmpty()
+		query = s.text[s.tokenAt(what.from).endOffset:s.tokenAt(what.to-1).startOffset]
+		return query, s.skipTokenOrBrackets(what.from) == what.to && !s.spanInsideBrackets(what.from).isEmpty()
 	case s.tokenIs(columns, "("):
-		return "SELECT " + s.originalText(s.spanInsideBrackets(columns)) + " FROM " + s.originalText(span{what.from, columns}), s.skipTokenOrBrackets(columns) == what.to
+		query = "SELECT " + s.originalText(s.spanInsideBrackets(columns)) + " FROM " + s.originalText(span{what.from, columns})
+		return query, s.skipTokenOrBrackets(columns) == what.to
 	default:
 		return "FROM " + s.originalText(what), columns == what.to
 	}

@@ -11,7 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
-// macroExpander are the macros and views of a script. They never reach DuckDB's catalog, so no other job can see them.
+// This file parses CREATE MACRO and CREATE VIEW, and matches the arguments of a call with a macro's parameters. The
+// definitions are substituted into the query as text (see macro_expand.go). They never reach DuckDB's catalog, so no
+// other job can see them.
+
+// macroExpander holds the macros and views of a script, and expands them.
 type macroExpander struct {
 	db                 sqlsplit.Querier
 	overloadsByKey     map[macroKey][]*macro // the overloads of each macro or view
@@ -22,7 +26,7 @@ type macroExpander struct {
 
 // macroKey identifies a macro or a view.
 type macroKey struct {
-	kind string // kindScalarMacro, kindTableMacro or view
+	kind string // kindScalarMacro, kindTableMacro or kindView
 	name string // in lower case
 }
 
@@ -38,13 +42,13 @@ type macro struct {
 	isScalar   bool
 	// viewColumnList is a view's list of column names, in brackets; empty if it has none.
 	viewColumnList string
-	// tree is a parsed query that wraps the macro's body. The body starts at the query's first bracket.
+	// parseTree is a parsed query that wraps the macro's body. The body starts at the query's first bracket.
 	*parseTree
 	body span
 }
 
-// macroParameter is a macro's parameter. The fields typ and fallback hold the SQL of its type and its default value,
-// and may be empty.
+// macroParameter is a macro's parameter. The fields typ and defaultValue hold the SQL of its type and its default
+// value, and may be empty.
 type macroParameter struct{ name, typ, defaultValue string }
 
 // integerLiteralCastPattern matches a bound argument that is an integer literal, which no cast rounds.
@@ -53,10 +57,11 @@ var integerLiteralCastPattern = regexp.MustCompile(`^CAST\(-? ?\d+ AS `)
 // roundingTypePattern matches the names of the integer and decimal types. A cast to such a type may round a number.
 var roundingTypePattern = regexp.MustCompile(`(?i)^(u?(tiny|small|big|huge)?int(eger|\d*)|dec(imal)?|numeric|long|short|signed)\b`)
 
-// addCreateStatement parses a statement CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name …, and records the
-// definition.
+// addCreateStatement parses a statement CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name …, and
+// records the definition.
 func (x *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL, statement span) error {
 	at := statement.from + 1
+	// skip advances past the words if they come next, and reports whether they did.
 	skip := func(words ...string) bool {
 		for i, word := range words {
 			if !s.tokenIs(at+i, word) {
@@ -66,8 +71,11 @@ func (x *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL,
 		at += len(words)
 		return true
 	}
+
 	hasOrReplace := skip("or", "replace")
-	_ = skip("temp") || skip("temporary")
+	if skipped := skip("temp"); !skipped {
+		skip("temporary")
+	}
 	k := macroKey{kind: kindScalarMacro}
 	switch {
 	case skip("view"):
@@ -82,6 +90,7 @@ func (x *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL,
 	hasIfNotExists := skip("if", "not", "exists")
 	name := s.skipQualifiedName(at) - 1
 	k.name = sqlname.FoldCase(s.tokenAt(name).text)
+
 	var overloads []*macro
 	for rest := (span{name + 1, statement.to}); len(overloads) == 0 || !rest.isEmpty(); {
 		m, end, err := x.parseOverload(ctx, s, &k, rest)
@@ -91,6 +100,7 @@ func (x *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL,
 		overloads = append(overloads, m)
 		rest.from = end + 1
 	}
+
 	switch exists := x.overloadsByKey[k] != nil; {
 	case exists && hasIfNotExists:
 	case exists && !hasOrReplace:
@@ -101,7 +111,7 @@ func (x *macroExpander) addCreateStatement(ctx context.Context, s *tokenizedSQL,
 	return nil
 }
 
-// addBuiltInMacros adds the macros from derive.WindowMacros that a script mentions but doesn't define itself.
+// addBuiltInMacros adds the macros from sqlsplit.WindowMacros that a script mentions but doesn't define itself.
 func (x *macroExpander) addBuiltInMacros(ctx context.Context, script *tokenizedSQL) error {
 	for name, definition := range sqlsplit.WindowMacros {
 		if slices.ContainsFunc(script.tokens, func(t token) bool { return sqlname.Equal(t.text, name) }) {
@@ -122,9 +132,13 @@ func (x *macroExpander) parseOverload(ctx context.Context, s *tokenizedSQL, k *m
 	if s.tokenIs(in.from, "(") {
 		as = s.skipTokenOrBrackets(in.from)
 	}
-	if !s.tokenIs(as, "as") || k.kind != kindView && as == in.from || as+1 >= in.to {
-		return nil, 0, s.errorAtToken(as, "Parser Error: write CREATE MACRO name(a, b := 1) AS expression, CREATE MACRO name(a) AS TABLE query, or CREATE VIEW name AS query")
+	lacksParameterList := k.kind != kindView && as == in.from
+	lacksBody := as+1 >= in.to
+	if !s.tokenIs(as, "as") || lacksParameterList || lacksBody {
+		return nil, 0, s.errorAtToken(as, "Parser Error: write CREATE MACRO name(a, b := 1) AS expression, "+
+			"CREATE MACRO name(a) AS TABLE query, or CREATE VIEW name AS query")
 	}
+
 	body := span{as + 1, in.to}
 	head := ""
 	switch {
@@ -144,6 +158,7 @@ func (x *macroExpander) parseOverload(ctx context.Context, s *tokenizedSQL, k *m
 	if k.kind != kindView {
 		m.parameters = s.parseMacroParameters(s.spanInsideBrackets(in.from))
 	}
+
 	m.parseTree, err = parseSelect(ctx, x.db, s.newlinesBefore(body.from)+head+"("+s.originalText(body)+")")
 	if err != nil {
 		return nil, 0, err
@@ -185,11 +200,13 @@ func (m *macro) bindArguments(arguments []macroArgument) ([]macroArgument, bool)
 		}
 		bound[i] = a
 	}
+
 	for i, p := range m.parameters {
 		bound[i].sql = cmp.Or(bound[i].sql, p.defaultValue)
 		if bound[i].sql == "" {
 			return nil, false
-		} else if p.typ != "" {
+		}
+		if p.typ != "" {
 			bound[i].sql = "CAST(" + bound[i].sql + " AS " + p.typ + ")"
 		}
 	}

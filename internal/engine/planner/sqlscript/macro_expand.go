@@ -13,11 +13,23 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
+// This file expands macros and views by editing the text of the query. Each round has three steps:
+//
+//  1. DuckDB parses the current text.
+//  2. expandOutermost replaces each outermost use of a macro or view with its body. Uses inside that body, or inside
+//     the arguments, are left for the next round.
+//  3. Each changed select item receives its old column name as an alias, so that the result's names stay the same.
+//
+// For example, after CREATE MACRO twice(x) AS 2 * x, the query SELECT twice(a) becomes SELECT "twice(a)": (2 * (a)).
+//
+// Textual substitution must not change what a name refers to. A lambda or a subquery in the body could capture a column
+// in an argument, which substituteArguments prevents by generating new names.
+
 // maxExpansionDepth limits the nesting of macros and views that use other macros and views.
 const maxExpansionDepth = 64
 
-// errExpansionTooLarge is returned if macros and views nest deeper than maxExpansionDepth, or if the expanded query exceeds
-// jobspec.MaxQueryBytes.
+// errExpansionTooLarge is returned if macros and views nest deeper than maxExpansionDepth, or if the expanded query
+// exceeds jobspec.MaxQueryBytes.
 var errExpansionTooLarge = &sqlsplit.QueryError{
 	Message: "the macros and views use each other too often, or one uses itself: remove the circle, or split the query into several stages", Position: -1,
 }
@@ -38,6 +50,7 @@ func (x *macroExpander) expandAll(ctx context.Context, sql string) (*Query, erro
 		case depth == maxExpansionDepth:
 			return nil, errExpansionTooLarge
 		}
+
 		names, err := t.columnAliasEdits(ctx, x.db, items)
 		if err != nil {
 			return nil, err
@@ -52,15 +65,20 @@ func (x *macroExpander) expandOutermost(t *parseTree) (edits []edit, items []nod
 	size := len(t.text)
 	last := span{}
 	for _, n := range t.nodes {
-		if at := t.tokenIndexOf(n.node); at < 0 || last.from <= at && at < last.to {
+		at := t.tokenIndexOf(n.node)
+		isInsideLastEdit := last.from <= at && at < last.to
+		if at < 0 || isInsideLastEdit {
 			continue
 		}
+
 		e, err := x.expandNode(t, n)
 		if err != nil {
 			return nil, nil, err
-		} else if e.isEmpty() {
+		}
+		if e.isEmpty() {
 			continue
 		}
+
 		size += len(e.text)
 		if size > jobspec.MaxQueryBytes {
 			return nil, nil, errExpansionTooLarge
@@ -113,6 +131,7 @@ func (x *macroExpander) expandTable(t *parseTree, r *TableRef) (edit, error) {
 	if r == nil {
 		return edit{}, nil
 	}
+
 	parts := qualifiedNameParts(r.treeNode.node)
 	schema := parts[:len(parts)-1]
 	name := parts[len(parts)-1]
@@ -125,6 +144,7 @@ func (x *macroExpander) expandTable(t *parseTree, r *TableRef) (edit, error) {
 	default:
 		return edit{span: span{r.tokens.from, r.tokens.to - 1}}, nil
 	}
+
 	if views := x.overloadsByKey[macroKey{kindView, sqlname.FoldCase(r.Name)}]; len(views) > 0 {
 		v := views[0] // a view has no overloads
 		for _, n := range v.nodes {
@@ -146,11 +166,17 @@ func (x *macroExpander) expandTableFunction(t *parseTree, n *scopedNode) (edit, 
 	call := objectField(n.node, "function")
 	first := t.tokenIndexOf(n.node)
 	opener := t.skipQualifiedName(first)
-	r := &TableRef{Name: sqlname.FoldCase(stringField(call, "function_name")), tokens: span{first, t.skipTokenOrBrackets(opener)}, treeNode: n}
+	r := &TableRef{
+		Name:     sqlname.FoldCase(stringField(call, "function_name")),
+		tokens:   span{first, t.skipTokenOrBrackets(opener)},
+		treeNode: n,
+	}
+
 	if overloads := x.overloadsByKey[macroKey{kindTableMacro, r.Name}]; overloads != nil {
 		sql, err := x.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(n, t.splitAt(t.spanInsideBrackets(opener), ",")))
 		return t.replaceTableEdit(r, sql), err
 	}
+
 	if arguments := listField[node](call, "children"); r.Name == "query_table" && len(arguments) == 1 {
 		if table, ok := parseConstant(arguments[0]); ok && table.Items == nil {
 			return edit{r.tokens, duckdb.QuoteString(table.Text)}, nil
@@ -172,10 +198,12 @@ func (x *macroExpander) expandFunction(t *parseTree, n *scopedNode) (edit, error
 	if !sqlname.Equal(t.tokenAt(opener-1).text, name) || !t.tokenIs(opener, "(") {
 		return edit{}, nil
 	}
+
 	isAggregate := n.node["distinct"] == true || n.node["filter"] != nil || len(listField[node](objectField(n.node, "order_bys"), "orders")) > 0
 	if isAggregate || stringField(n.node, "class") == "WINDOW" {
 		return edit{}, t.errorAtToken(first, "the macro %s can't have DISTINCT, FILTER, ORDER BY or OVER: write them in its definition", name)
 	}
+
 	e := edit{span: span{first, t.skipTokenOrBrackets(opener)}}
 	argumentSpans := t.splitAt(t.spanInsideBrackets(opener), ",")
 	if t.tokenIs(first-1, ".") {
@@ -184,9 +212,11 @@ func (x *macroExpander) expandFunction(t *parseTree, n *scopedNode) (edit, error
 	if isMethodCallOnColumn(n.node) || e.from < first { // in the form x.f(y), x is the first argument
 		argumentSpans = slices.Insert(argumentSpans, 0, span{e.from, opener - 2})
 	}
+
 	var err error
 	e.text, err = x.expandMacroCall(t, opener-1, overloads, t.parseCallArguments(n, argumentSpans))
 	if t.wouldReferToSelectList(n, e.text) {
+		// Wrapping the value in coalesce(…) leaves it unchanged, but makes DuckDB treat it as an expression.
 		e.text = "coalesce" + e.text
 	}
 	return e, err
@@ -200,6 +230,7 @@ func (t *parseTree) wouldReferToSelectList(n *scopedNode, sql string) bool {
 	if len(words) != 1 {
 		return false
 	}
+
 	isNumber := strings.Trim(words[0].text, "0123456789") == ""
 	isGroup := slices.ContainsFunc(listField[node](n.parent.node, "group_expressions"), func(e node) bool { return t.tokenIndexOf(e) == t.tokenIndexOf(n.node) })
 	sortsRows := n.parent.parent.hasType("ORDER_MODIFIER") && !n.parent.parent.parent.hasType("FUNCTION")
@@ -241,6 +272,7 @@ func (t *parseTree) parseCallArguments(call *scopedNode, spans []span) (all []ma
 			a.name = t.tokenAt(one.from).text
 			one.from += 3
 		}
+
 		for _, p := range below {
 			if at := t.tokenIndexOf(p.node); one.from <= at && at < one.to && t.startsWithColumnName(p) {
 				a.referencedColumns = append(a.referencedColumns, t.tokenAt(at).text)
@@ -252,8 +284,8 @@ func (t *parseTree) parseCallArguments(call *scopedNode, spans []span) (all []ma
 	return all
 }
 
-// startsWithColumnName reports whether a node starts with the name of a column. In a macro's body, that name may also be a
-// parameter.
+// startsWithColumnName reports whether a node starts with the name of a column. In a macro's body, that name may also
+// be a parameter.
 func (t *parseTree) startsWithColumnName(n *scopedNode) bool {
 	at := t.tokenIndexOf(n.node)
 	before := functionQualifiers(n.node)
@@ -264,7 +296,7 @@ func (t *parseTree) startsWithColumnName(n *scopedNode) bool {
 }
 
 // expandMacroCall expands a macro call. It picks the overload that matches the arguments, and returns its body with the
-// arguments substituted. The name argument is the index of the token with the macro's name.
+// arguments substituted. nameToken is the index of the token with the macro's name.
 func (x *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads []*macro, arguments []macroArgument) (string, error) {
 	var fitting []*macro
 	var signatures []string
@@ -274,6 +306,7 @@ func (x *macroExpander) expandMacroCall(t *parseTree, nameToken int, overloads [
 			fitting = append(fitting, m)
 		}
 	}
+
 	switch len(fitting) {
 	case 0:
 		return "", t.errorAtToken(nameToken, "the arguments don't fit the macro: call it as %s", strings.Join(signatures, " or "))
@@ -300,23 +333,32 @@ func (x *macroExpander) substituteArguments(m *macro, arguments []macroArgument)
 	for _, n := range m.nodes {
 		at := m.tokenIndexOf(n.node)
 		i := m.parameterIndex(m.tokenAt(at).text)
-		if i < 0 || !m.startsWithColumnName(n) || changed[at] != "" || m.isShadowedByLambda(n, m.tokenAt(at).text) || m.isTableQualifiedColumn(n) {
+		if i < 0 || !m.startsWithColumnName(n) {
 			continue
 		}
+		isRenamed := changed[at] != ""
+		if isRenamed || m.isShadowedByLambda(n, m.tokenAt(at).text) || m.isTableQualifiedColumn(n) {
+			continue
+		}
+
 		changed[at] = "(" + arguments[i].sql + ")"
 		size += len(changed[at])
 		if size > jobspec.MaxQueryBytes {
 			return "", errExpansionTooLarge
 		}
+
 		// If the parameter is used in a subquery, evaluate the argument outside and pass it in under a new name.
 		// Otherwise the subquery's columns could shadow the argument's columns. Don't do that inside a call such
 		// as query_table(t), which needs the argument's text.
-		if subquery := m.outermostSubqueryStart(at); m.isScalar && subquery >= 0 && len(arguments[i].referencedColumns) > 0 && !m.isInsideTableReadCall(n) {
+		subquery := m.outermostSubqueryStart(at)
+		mayBeCaptured := m.isScalar && subquery >= 0 && len(arguments[i].referencedColumns) > 0
+		if mayBeCaptured && !m.isInsideTableReadCall(n) {
 			name := x.generateUniqueName()
 			passed[subquery] = append(passed[subquery], changed[at]+" AS "+name)
 			changed[at] = name
 		}
 	}
+
 	for opener, columns := range passed {
 		from := " FROM (SELECT " + strings.Join(columns, ", ") + ")"
 		closer := m.tokenAt(opener).closingBracketIndex
@@ -375,7 +417,9 @@ func (t *parseTree) lambdaParameters(n *scopedNode) (names []string) {
 	}
 	function := stringField(n.parent.node, "function_name")
 	takesLambda := strings.HasPrefix(function, "list_") || strings.HasPrefix(function, "array_") || slices.Contains([]string{"apply", "filter", "reduce"}, function)
+
 	arguments := listField[node](n.parent.node, "children")
+	// The lambda must be the second argument. In x.f(…), the tree omits the first argument, x.
 	second := 1
 	if isMethodCallOnColumn(n.parent.node) {
 		second = 0
@@ -383,6 +427,7 @@ func (t *parseTree) lambdaParameters(n *scopedNode) (names []string) {
 	if !takesLambda || len(arguments) <= second || t.tokenIndexOf(arguments[second]) != t.tokenIndexOf(n.node) {
 		return nil
 	}
+
 	for _, parameter := range t.flattenSubtree(objectField(n.node, "lhs")) {
 		names = append(names, listField[string](parameter.node, "column_names")...)
 	}
@@ -394,8 +439,8 @@ func (t *parseTree) isShadowedByLambda(n *scopedNode, name string) bool {
 	return n != nil && (hasName(t.lambdaParameters(n), name) || t.isShadowedByLambda(n.parent, name))
 }
 
-// renameLambdaParameters picks new names for the lambda parameters in a macro's body that would shadow a column in one of
-// the arguments. It returns the new names, keyed by the index of each token to replace.
+// renameLambdaParameters picks new names for the lambda parameters in a macro's body that would shadow a column in one
+// of the arguments. It returns the new names, keyed by the index of each token to replace.
 func (x *macroExpander) renameLambdaParameters(m *macro, arguments []macroArgument) map[int]string {
 	changed := map[int]string{}
 	for _, n := range m.nodes {
@@ -403,17 +448,25 @@ func (x *macroExpander) renameLambdaParameters(m *macro, arguments []macroArgume
 			if !slices.ContainsFunc(arguments, func(a macroArgument) bool { return hasName(a.referencedColumns, name) }) {
 				continue
 			}
+
 			fresh := x.generateUniqueName()
 			in := m.lambdaScopeSpan(n)
 			for i := in.from; i < in.to; i++ {
-				isOtherName := m.tokenIs(i-1, ".") || m.tokenIs(i+1, "(") || m.tokenIs(i+1, ":") && (m.tokenIs(i+2, "=") || m.tokenIs(m.tokenAt(i).enclosingBracketIndex, "{") && m.tokenIs(i-1, "{", ","))
-				if m.tokenAt(i).isName() && sqlname.Equal(m.tokenAt(i).text, name) && !isOtherName {
+				if m.tokenAt(i).isName() && sqlname.Equal(m.tokenAt(i).text, name) && !m.isNonVariableName(i) {
 					changed[i] = fresh
 				}
 			}
 		}
 	}
 	return changed
+}
+
+// isNonVariableName reports whether the name at token i is a field (s.x), a function (x(…)), a named argument (x := 1)
+// or the key in a struct literal ({x: 1}).
+func (s *tokenizedSQL) isNonVariableName(i int) bool {
+	isNamedArgument := s.tokenIs(i+1, ":") && s.tokenIs(i+2, "=")
+	isStructKey := s.tokenIs(i+1, ":") && s.tokenIs(s.tokenAt(i).enclosingBracketIndex, "{") && s.tokenIs(i-1, "{", ",")
+	return s.tokenIs(i-1, ".") || s.tokenIs(i+1, "(") || isNamedArgument || isStructKey
 }
 
 // lambdaScopeSpan returns the range of tokens in which a lambda's parameters can occur. For a lambda in a function

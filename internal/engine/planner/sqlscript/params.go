@@ -8,17 +8,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// BindParams returns a script with a string constant in place of each parameter, such as $day. It leaves quoted text and
-// comments unchanged, and doesn't need DuckDB. It returns a *derive.QueryError if a parameter has no value.
+// BindParams returns a script with a string constant in place of each parameter, such as $day. It leaves quoted text
+// and comments unchanged, and doesn't need DuckDB. It returns a *sqlsplit.QueryError if a parameter has no value.
 func BindParams(sql string, params map[string]string) (string, error) {
 	if !strings.Contains(sql, "$") {
 		return sql, nil
 	}
+
 	s := tokenize(sql)
 	bound, err := s.bindParams(params)
 	if err != nil || len(bound) == 0 {
 		return sql, err
 	}
+
 	var edits []edit
 	size := len(sql)
 	for _, i := range bound {
@@ -45,13 +47,14 @@ func ParamNames(sql string) (names []string) {
 // isParameter reports whether the token is a dollar sign with a name.
 func (t token) isParameter() bool { return len(t.lowerText) > 1 && t.lowerText[0] == '$' }
 
-// bindParams turns the token of each parameter into a string with the parameter's value, and returns the indexes of these
-// tokens. The source's text stays as it is.
+// bindParams turns the token of each parameter into a string with the parameter's value, and returns the indexes of
+// these tokens. The SQL text stays as it is.
 func (s *tokenizedSQL) bindParams(params map[string]string) (bound []int, _ error) {
 	values := map[string]string{}
 	for name, value := range params {
 		values[sqlname.FoldCase(name)] = value
 	}
+
 	for i, t := range s.tokens {
 		if !t.isParameter() {
 			continue
@@ -65,6 +68,7 @@ func (s *tokenizedSQL) bindParams(params map[string]string) (bound []int, _ erro
 		if s.tokenAt(i-1).quoteChar == '\'' {
 			return nil, s.errorAtToken(i, "Parser Error: $%s follows a string: put || or a comma between them", name)
 		}
+
 		s.tokens[i].text = value
 		s.tokens[i].lowerText = ""
 		s.tokens[i].quoteChar = '\''

@@ -1,6 +1,6 @@
 // Package sqlscript turns the SQL that a user wrote into one SELECT over named tables. It decides which statements
-// may come before the query, expands parameters, macros and views, and finds the tables in DuckDB's parse tree. It edits
-// the SQL text and keeps the line numbers, so that DuckDB's errors point into the user's own query.
+// may come before the query, expands parameters, macros and views, and finds the tables in DuckDB's parse tree. It
+// edits the SQL text and keeps the line numbers, so that DuckDB's errors point into the user's own query.
 //
 // DuckDB provides parse trees only for SELECT. For CREATE MACRO, CREATE VIEW and COPY, this package parses the few
 // words around the SELECT itself. The sandbox doesn't rely on this package, because package sqlsplit checks the
@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
-// Parse returns the query of a script, with its macros and views expanded. It returns a *derive.QueryError if the
+// Parse returns the query of a script, with its macros and views expanded. It returns a *sqlsplit.QueryError if the
 // script is invalid or not allowed.
 func Parse(ctx context.Context, db sqlsplit.Querier, sql string) (*Query, error) {
 	s := tokenize(sql)
@@ -29,8 +29,11 @@ func Parse(ctx context.Context, db sqlsplit.Querier, sql string) (*Query, error)
 	if at := slices.IndexFunc(s.tokens, func(t token) bool { return t.lowerText == "`" }); at >= 0 {
 		return nil, s.errorAtToken(at, `Parser Error: backticks are not supported: write a name as "my column", and a path as FROM 'orders/*.parquet'`)
 	}
+
 	s.sanitizeCommentsAndQuotes()
 	statements := s.statements()
+
+	// Record the definitions that precede the query. The text stays empty until the query itself is reached.
 	expander := &macroExpander{db: db, overloadsByKey: map[macroKey][]*macro{}}
 	text := ""
 	for i, statement := range statements {
@@ -40,9 +43,11 @@ func Parse(ctx context.Context, db sqlsplit.Querier, sql string) (*Query, error)
 			err = s.errorAtToken(statement.from, "%d statements, but only one SELECT is allowed, after any macros and views: "+
 				"join queries with UNION ALL or WITH, or make them the stages of a job file", len(statements))
 		case s.tokenIs(statement.from, "."):
-			err = s.errorAtToken(statement.from, "the dot commands of DuckDB's shell are not supported: remove the line, and use flags such as --output and --output-format")
+			err = s.errorAtToken(statement.from, "the dot commands of DuckDB's shell are not supported: "+
+				"remove the line, and use flags such as --output and --output-format")
 		case s.tokenIs(statement.from, "set") && s.tokenIs(statement.from+1, "variable"):
-			err = s.errorAtToken(statement.from, "SET VARIABLE is not supported: write $name and add --param name=VALUE, or write CREATE MACRO name() AS value")
+			err = s.errorAtToken(statement.from, "SET VARIABLE is not supported: "+
+				"write $name and add --param name=VALUE, or write CREATE MACRO name() AS value")
 		case s.loadsBuiltInExtension(statement) && i < len(statements)-1: // ignore it: the extension's features are built in
 		case s.tokenIs(statement.from, "create"):
 			err = expander.addCreateStatement(ctx, s, statement)
@@ -57,9 +62,11 @@ func Parse(ctx context.Context, db sqlsplit.Querier, sql string) (*Query, error)
 			return nil, err
 		}
 	}
+
 	if text == "" && len(statements) > 0 {
 		return nil, s.errorAtToken(statements[len(statements)-1].from, "a query must follow the macros and views: add a semicolon and a SELECT")
 	}
+
 	if err := expander.addBuiltInMacros(ctx, s); err != nil {
 		return nil, err
 	}
@@ -102,8 +109,8 @@ func AnyTokenMatches(sql string, matches func(text string) bool) bool {
 	return slices.ContainsFunc(tokenize(sql).tokens, func(t token) bool { return matches(t.text) })
 }
 
-// adviceByUnsupportedKeyword maps the first word of each unsupported statement to the advice that follows "… is not supported" in
-// the error message.
+// adviceByUnsupportedKeyword maps the first word of each unsupported statement to the advice that follows "… is not
+// supported" in the error message.
 var adviceByUnsupportedKeyword = func() map[string]string {
 	all := map[string]string{}
 	for words, advice := range map[string]string{
@@ -129,7 +136,8 @@ var adviceByUnsupportedKeyword = func() map[string]string {
 	return all
 }()
 
-// errorAtToken returns a refusal whose message points to the token at the given index.
+// errorAtToken returns a *sqlsplit.QueryError whose message points to the token at the given index.
 func (s *tokenizedSQL) errorAtToken(at int, format string, args ...any) error {
-	return sqlsplit.AnnotateErrorPosition(&sqlsplit.QueryError{Message: fmt.Sprintf(format, args...), Position: s.tokenAt(at).startOffset}, s.text)
+	queryErr := &sqlsplit.QueryError{Message: fmt.Sprintf(format, args...), Position: s.tokenAt(at).startOffset}
+	return sqlsplit.AnnotateErrorPosition(queryErr, s.text)
 }

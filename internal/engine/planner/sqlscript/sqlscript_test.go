@@ -77,7 +77,7 @@ func TestParse_FindsTableRefs(t *testing.T) {
 	}
 }
 
-// DuckDB first runs each script as written. The expanded query must then give the same answer, although the
+// DuckDB first runs each script as written. The expanded query must then give the same result, although the
 // script's macros and views don't exist and its table has been renamed.
 func TestMacroExpansion_MatchesDuckDBResult(t *testing.T) {
 	db := openTestDB(t)

@@ -28,17 +28,17 @@ type Query struct {
 	tree *parseTree
 }
 
-// TableRef is a place where a query reads a table or files.
+// TableRef is a position at which a query reads a table or files.
 type TableRef struct {
 	// Name is the table's name, the path, or the function's name in lower case.
 	Name string
 	// IsPath means that the name is written like a path: as a string, or with a dot or a slash.
 	IsPath bool
-	// IsFunctionCall means that the reference is a call of a table function that package sqlsplit doesn't allow, such as
-	// read_csv. The caller must replace or refuse it.
+	// IsFunctionCall means that the reference is a call of a table function that package sqlsplit doesn't allow, such
+	// as read_csv. The caller must replace or refuse it.
 	IsFunctionCall bool
-	// HasAtClause means that the name is followed by an AT (…) clause, which chooses a snapshot. When Rewrite replaces the
-	// name, it removes the clause too.
+	// HasAtClause means that the name is followed by an AT (…) clause, which chooses a snapshot. When ReplaceTableRefs
+	// replaces the name, it removes the clause too.
 	HasAtClause bool
 
 	tokens   span
@@ -54,7 +54,11 @@ func newQuery(t *parseTree, rounding []string) (*Query, error) {
 			if err := t.checkCallAllowed(p); err != nil {
 				return nil, err
 			}
-		} else if n := len(q.TableRefs); n == 0 || q.TableRefs[n-1].tokens != r.tokens { // skip repeats, as in a CASE whose operand DuckDB copies
+			continue
+		}
+
+		// Skip repeats, as in a CASE whose operand DuckDB copies.
+		if n := len(q.TableRefs); n == 0 || q.TableRefs[n-1].tokens != r.tokens {
 			q.TableRefs = append(q.TableRefs, r)
 		}
 	}
@@ -79,10 +83,17 @@ func (t *parseTree) tableRefAt(n *scopedNode) *TableRef {
 	case first < 0:
 	case n.hasType("TABLE_FUNCTION") && sqlsplit.CheckCallAllowed(n.node) != nil:
 		name := sqlname.FoldCase(stringField(objectField(n.node, "function"), "function_name"))
-		return &TableRef{Name: name, IsFunctionCall: true, tokens: span{first, t.skipTokenOrBrackets(t.skipQualifiedName(first))}, treeNode: n}
+		call := span{first, t.skipTokenOrBrackets(t.skipQualifiedName(first))}
+		return &TableRef{Name: name, IsFunctionCall: true, tokens: call, treeNode: n}
+
 	case n.hasType("BASE_TABLE"):
 		parts := qualifiedNameParts(n.node)
-		r := &TableRef{Name: strings.Join(parts, "."), HasAtClause: objectField(n.node, "at_clause") != nil, tokens: span{first, t.skipQualifiedName(first)}, treeNode: n}
+		r := &TableRef{
+			Name:        strings.Join(parts, "."),
+			HasAtClause: objectField(n.node, "at_clause") != nil,
+			tokens:      span{first, t.skipQualifiedName(first)},
+			treeNode:    n,
+		}
 		if len(parts) > 1 {
 			r.IsPath = unquotedFileNamePattern.MatchString(r.Name)
 		} else {
@@ -102,9 +113,10 @@ func qualifiedNameParts(table node) []string {
 	return append(slices.DeleteFunc(parts, func(part string) bool { return part == "" }), stringField(table, "table_name"))
 }
 
-// ReplaceTableRefs returns the query with its table references replaced. For each reference, the `with` function returns a
-// quoted name or a subquery to put in its place, or "" to keep it. Table aliases and result column names are
-// preserved. Rewrite also gives each PIVOT without values a placeholder list: see derive.PivotValuesFunction.
+// ReplaceTableRefs returns the query with its table references replaced. For each reference, the replacement function
+// returns a quoted name or a subquery to put in its place, or "" to keep it. Table aliases and result column names are
+// preserved. ReplaceTableRefs also gives each PIVOT without values a placeholder list: see
+// sqlsplit.PivotValuesFunction.
 func (q *Query) ReplaceTableRefs(ctx context.Context, db sqlsplit.Querier, replacement func(*TableRef) string) (string, error) {
 	var edits []edit
 	var items []node
@@ -117,6 +129,7 @@ func (q *Query) ReplaceTableRefs(ctx context.Context, db sqlsplit.Querier, repla
 			}
 		}
 	}
+
 	for i, sql := range q.tree.insertedTextByToken {
 		edits = append(edits, edit{span{i + 1, i + 1}, sql})
 	}
@@ -131,6 +144,7 @@ func (q *Query) NormalizedText(name func(*TableRef) string) string {
 	for i, t := range q.tree.tokens {
 		words[i] = cmp.Or(t.lowerText, q.tree.text[t.startOffset:t.endOffset])
 	}
+
 	for _, r := range q.TableRefs {
 		if text := name(r); text != "" {
 			clear(words[r.tokens.from:r.tokens.to])
@@ -149,6 +163,7 @@ func (t *parseTree) replaceTableEdit(r *TableRef, sql string) edit {
 	if t.tokenIs(e.from-1, "table") {
 		e.from--
 	}
+
 	// After TABLE, DESCRIBE and similar keywords, only a bare name or a query may follow. So turn the replacement
 	// into a query.
 	if t.tokenIs(r.tokens.from-1, "table", "describe", "desc", "summarize", "show") {
@@ -188,12 +203,12 @@ func (r *TableRef) defaultAlias() string {
 	return cmp.Or(stem, r.Name)
 }
 
-// ErrorAtRef returns a refusal whose message points to the reference r in the query.
+// ErrorAtRef returns an error whose message points to the reference r in the query.
 func (q *Query) ErrorAtRef(r *TableRef, format string, args ...any) error {
 	return q.tree.errorAtToken(r.tokens.from, format, args...)
 }
 
-// ForbiddenCallError returns the refusal for a call of a table function that is not a supported file reader.
+// ForbiddenCallError returns the error for a call of a table function that is not a supported file reader.
 func (q *Query) ForbiddenCallError(r *TableRef) error { return q.tree.checkCallAllowed(r.treeNode) }
 
 // Constant is a constant in a query: a scalar, a list or a struct. Scalars, including numbers and booleans, are held
@@ -220,8 +235,11 @@ func (v Constant) AsStrings() (texts []string) {
 
 // AsBool returns a value as a boolean.
 func (v Constant) AsBool() (bool, error) {
-	if i := slices.Index([]string{"true", "t", "1", "false", "f", "0"}, sqlname.FoldCase(v.Text)); i >= 0 {
-		return i < 3, nil
+	switch sqlname.FoldCase(v.Text) {
+	case "true", "t", "1":
+		return true, nil
+	case "false", "f", "0":
+		return false, nil
 	}
 	return false, fmt.Errorf("is %q: write true or false", v.Text)
 }
@@ -229,11 +247,13 @@ func (v Constant) AsBool() (bool, error) {
 // CallArguments returns the arguments of a call. Each must be a constant.
 func (q *Query) CallArguments(r *TableRef) (values []Constant, err error) {
 	for _, e := range listField[node](objectField(r.treeNode.node, "function"), "children") {
+		// DuckDB parses `name := value` as a value with an alias, but `name = value` as a comparison.
 		name := stringField(e, "alias")
 		if left := listField[string](objectField(e, "left"), "column_names"); stringField(e, "type") == "COMPARE_EQUAL" && len(left) == 1 {
 			name = left[0]
 			e = objectField(e, "right")
 		}
+
 		v, ok := parseConstant(e)
 		if !ok {
 			return nil, q.ErrorAtRef(r, "%s of %s must be a constant: write a string, a number, a boolean, a list or a struct", cmp.Or(name, "the path"), r.Name)
@@ -250,7 +270,8 @@ func parseConstant(e node) (v Constant, ok bool) {
 	switch kind := stringField(e, "type"); {
 	case kind == "VALUE_CONSTANT":
 		value := objectField(e, "value")
-		return Constant{Text: fmt.Sprint(value["value"])}, value["is_null"] == false && stringField(objectField(value, "type"), "id") != "DECIMAL"
+		isSupported := value["is_null"] == false && stringField(objectField(value, "type"), "id") != "DECIMAL"
+		return Constant{Text: fmt.Sprint(value["value"])}, isSupported
 	case kind == "COLUMN_REF": // as in DuckDB, a bare name is taken as text
 		return Constant{Text: strings.Join(listField[string](e, "column_names"), ".")}, true
 	case kind == "OPERATOR_CAST":
@@ -263,6 +284,7 @@ func parseConstant(e node) (v Constant, ok bool) {
 	case kind != "ARRAY_CONSTRUCTOR" && !slices.Contains([]string{"list_value", "struct_pack", "||"}, function):
 		return v, false
 	}
+
 	v.Items = []Constant{}
 	for _, inner := range listField[node](e, "children") {
 		item, ok := parseConstant(inner)

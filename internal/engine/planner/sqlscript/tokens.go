@@ -11,6 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
+// This file contains a small SQL tokenizer, and the functions that navigate and edit a list of tokens. The tokenizer
+// must agree with DuckDB's about where strings and comments end, but knows no grammar beyond matching brackets.
+// Positions are token indexes unless they are called offsets, and an index that is out of range yields an empty token,
+// so callers can look ahead without checking bounds. Edits preserve line numbers, for the sake of error messages.
+
 // token is a word, a parameter, a quoted text or a punctuation mark.
 type token struct {
 	text                   string // the token's text, without quotes
@@ -18,8 +23,8 @@ type token struct {
 	quoteChar              byte   // ' for a string, " for a name, and otherwise 0
 	hasBackslashEscapes    bool   // the token is a string with backslash escapes, such as E'\n'
 	startOffset, endOffset int    // the token's byte range in the SQL
-	// closingBracketIndex is the index of the matching closing bracket if the token is an opening bracket. Otherwise it is the
-	// token's own index.
+	// closingBracketIndex is the index of the matching closing bracket if the token is an opening bracket. Otherwise it
+	// is the token's own index.
 	closingBracketIndex int
 	// enclosingBracketIndex is the index of the innermost open bracket before the token; -1 if there is none.
 	enclosingBracketIndex int
@@ -37,7 +42,7 @@ type tokenizedSQL struct {
 	tokens []token
 }
 
-// span is the tokens [from, to) of a source.
+// span is the tokens [from, to) of a tokenizedSQL.
 type span struct{ from, to int }
 
 func (s span) isEmpty() bool { return s.from >= s.to }
@@ -47,7 +52,7 @@ func (s span) isEmpty() bool { return s.from >= s.to }
 func tokenize(text string) *tokenizedSQL {
 	s := &tokenizedSQL{}
 	plain := []byte(text)
-	opener := -1
+	opener := -1          // the innermost open bracket
 	afterEscapes := false // the previous token is E'…', or a string that continues one
 	for at := 0; at < len(text); {
 		t, size := scanToken(text[at:])
@@ -55,19 +60,21 @@ func tokenize(text string) *tokenizedSQL {
 		if continues {
 			t, size = scanQuoted(text[at:], true)
 		}
-		if t.lowerText == "" && t.quoteChar == 0 {
+		if isSpaceOrComment := t.lowerText == "" && t.quoteChar == 0; isSpaceOrComment {
 			if text[at] >= utf8.RuneSelf {
 				copy(plain[at:], strings.Repeat(" ", size))
 			}
 			at += size
 			continue
 		}
+
 		afterEscapes = continues || t.quoteChar == '\'' && text[at]|0x20 == 'e'
 		t.hasBackslashEscapes = afterEscapes
 		t.startOffset = at
 		t.endOffset = at + size
 		t.closingBracketIndex = len(s.tokens)
 		t.enclosingBracketIndex = opener
+
 		switch t.lowerText {
 		case "(", "[", "{":
 			opener = len(s.tokens)
@@ -77,6 +84,7 @@ func tokenize(text string) *tokenizedSQL {
 				opener = s.tokens[opener].enclosingBracketIndex
 			}
 		}
+
 		s.tokens = append(s.tokens, t)
 		at += size
 	}
@@ -92,9 +100,9 @@ func WithoutComments(sql string) string {
 	return s.text
 }
 
-// sanitizeCommentsAndQuotes blanks out comments and respells escaped quotes, without moving any token. Before DuckDB parses a
-// query, it replaces the Unicode spaces outside of strings, but that pass understands neither block comments nor
-// backslashes. After an apostrophe in a comment, it would change the spaces inside of strings instead.
+// sanitizeCommentsAndQuotes blanks out comments and respells escaped quotes, without moving any token. Before DuckDB
+// parses a query, it replaces the Unicode spaces outside of strings, but that pass understands neither block comments
+// nor backslashes. After an apostrophe in a comment, it would change the spaces inside of strings instead.
 func (s *tokenizedSQL) sanitizeCommentsAndQuotes() {
 	plain := []byte(s.text)
 	for i, c := range plain {
@@ -102,6 +110,7 @@ func (s *tokenizedSQL) sanitizeCommentsAndQuotes() {
 			plain[i] = ' '
 		}
 	}
+
 	for _, t := range s.tokens {
 		written := s.text[t.startOffset:t.endOffset]
 		if t.hasBackslashEscapes {
@@ -132,14 +141,15 @@ func scanToken(text string) (t token, size int) {
 		return scanBlockComment(text)
 	case c == '\'' || c == '"':
 		return scanQuoted(text, false)
-	case c|0x20 == 'e' && strings.HasPrefix(text[1:], "'"):
+	case c|0x20 == 'e' && strings.HasPrefix(text[1:], "'"): // E'…' or e'…'; the bit 0x20 makes a letter lower case
 		t, size = scanQuoted(text[1:], true)
 		return t, size + 1
-	case c == '$' && strings.HasPrefix(text[1+wordLength(text[1:], "_"):], "$"):
+	case c == '$' && strings.HasPrefix(text[1+wordLength(text[1:], "_"):], "$"): // $tag$…$tag$
 		tag := text[:2+wordLength(text[1:], "_")]
 		inner, after, _ := strings.Cut(text[len(tag):], tag)
 		return token{text: inner, quoteChar: '\''}, len(text) - len(after)
 	}
+
 	size = 1
 	if isWordByte(text[0]) {
 		size = wordLength(text, "$")
@@ -149,10 +159,13 @@ func scanToken(text string) (t token, size int) {
 	return token{text: text[:size], lowerText: sqlname.FoldCase(text[:size])}, size
 }
 
+// isSpace reports whether DuckDB treats a character as white space. That includes the zero-width characters, and all
+// Unicode space separators except the Ogham space mark, U+1680.
 func isSpace(c rune) bool {
 	return strings.ContainsRune(" \t\n\r\f\u2060\ufeff", c) || '\u2000' <= c && c <= '\u200f' || c != '\u1680' && unicode.Is(unicode.Zs, c)
 }
 
+// isWordByte reports whether a byte can be part of an unquoted name: a letter, a digit, _ or any non-ASCII byte.
 func isWordByte(c byte) bool {
 	return c == '_' || c >= utf8.RuneSelf || '0' <= c && c <= '9' || 'a' <= c|0x20 && c|0x20 <= 'z'
 }
@@ -231,13 +244,14 @@ func (s *tokenizedSQL) tokenIs(i int, words ...string) bool {
 	return slices.Contains(words, s.tokenAt(i).lowerText)
 }
 
-// isKeyword is like the method `is`, but returns false for a word that follows a dot or AS, where it is a name
+// isKeyword is like tokenIs, but returns false for a word that follows a dot or AS, where it is a name
 // rather than a keyword.
 func (s *tokenizedSQL) isKeyword(i int, words ...string) bool {
 	return s.tokenIs(i, words...) && !s.tokenIs(i-1, ".", "as")
 }
 
-// skipTokenOrBrackets returns the index after token i. If token i is an opening bracket, it skips past the closing bracket.
+// skipTokenOrBrackets returns the index after token i. If token i is an opening bracket, it skips past the closing
+// bracket.
 func (s *tokenizedSQL) skipTokenOrBrackets(i int) int { return s.tokenAt(i).closingBracketIndex + 1 }
 
 // spanInsideBrackets returns the tokens between an opening bracket and its closing one.
@@ -245,8 +259,8 @@ func (s *tokenizedSQL) spanInsideBrackets(opener int) span {
 	return span{opener + 1, s.tokenAt(opener).closingBracketIndex}
 }
 
-// findKeyword returns the index of the first of the given keywords in a span, ignoring tokens inside brackets. It returns
-// in.to if there is none.
+// findKeyword returns the index of the first of the given keywords in a span, ignoring tokens inside brackets. It
+// returns in.to if there is none.
 func (s *tokenizedSQL) findKeyword(in span, words ...string) int {
 	i := in.from
 	for i < in.to && !s.isKeyword(i, words...) {
@@ -295,7 +309,7 @@ func (s *tokenizedSQL) newlinesBefore(i int) string {
 
 func onlyNewlines(text string) string { return strings.Repeat("\n", strings.Count(text, "\n")) }
 
-// renderOnOneLine returns the text of a span without comments and line breaks. The changed map holds replacement texts, by
+// renderOnOneLine returns the text of a span without comments and line breaks. The replacements map holds new texts, by
 // token index.
 func (s *tokenizedSQL) renderOnOneLine(in span, replacements map[int]string) string {
 	var line strings.Builder
@@ -331,6 +345,7 @@ func (s *tokenizedSQL) textWithEdits(edits []edit) string {
 		if from < done {
 			continue
 		}
+
 		out.WriteString(s.text[done:from])
 		// If the replaced token directly follows the previous token, as in FROM'a.csv', insert a space so that the
 		// new text doesn't merge with that token.

@@ -13,6 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 )
 
+// This file wraps DuckDB's parse tree, which arrives as JSON. Rather than walking the tree, the package iterates over a
+// flat list of its nodes in the order of the text. Each node knows its parent and the WITH queries in scope, and
+// tokenIndexOf connects it with the tokens, on which all edits are made.
+
 // node is an object in DuckDB's parse tree.
 type node = map[string]any
 
@@ -39,11 +43,11 @@ func stringField(n node, key string) string {
 // parseTree is a SELECT with its parse tree.
 type parseTree struct {
 	*tokenizedSQL
-	nodes []*scopedNode // nodes nodes of the parse tree, in the order of the text
+	nodes []*scopedNode // the nodes of the parse tree, in the order of the text
 	// parsedTokenOffsets are the tokens' positions in the text that DuckDB has parsed.
 	parsedTokenOffsets []int
-	// insertedTextByToken maps a token's index to the text that was inserted after that token before DuckDB parsed the query.
-	// See pivotValueInsertions.
+	// insertedTextByToken maps a token's index to the text that was inserted after that token before DuckDB parsed the
+	// query. See pivotValueInsertions.
 	insertedTextByToken map[int]string
 }
 
@@ -61,8 +65,8 @@ func parseSelect(ctx context.Context, db sqlsplit.Querier, sql string) (*parseTr
 	return t, sqlsplit.AnnotateErrorPosition(err, t.text)
 }
 
-// applyInsertions returns the SQL text with additional text inserted after certain tokens, given by their index. It records
-// the tokens' new offsets in t.offsets.
+// applyInsertions returns the SQL text with additional text inserted after certain tokens, given by their index. It
+// records the tokens' new offsets in t.parsedTokenOffsets.
 func (t *parseTree) applyInsertions(after map[int]string) string {
 	var sql []byte
 	done := 0
@@ -84,6 +88,7 @@ func (s *tokenizedSQL) pivotValueInsertions() map[int]string {
 		if !s.isKeyword(i, "pivot", "pivot_wider") || isClause {
 			continue
 		}
+
 		end := s.findKeyword(span{i + 1, len(s.tokens)}, ")", "group", "order", "limit", "offset", "union", "except", "intersect", "pivot")
 		columns := span{end, end}
 		// Find the last ON, which starts the PIVOT's columns. Any earlier ON belongs to a join.
@@ -91,11 +96,12 @@ func (s *tokenizedSQL) pivotValueInsertions() map[int]string {
 			columns.from = on + 1
 		}
 		columns.to = s.findKeyword(columns, "using")
+
 		for _, column := range s.splitAt(columns, ",") {
 			switch in := s.findKeyword(column, "in"); {
 			case in == column.to:
 				after[column.to-1] = " IN (" + sqlsplit.PivotValuesFunction + "()) "
-			case s.opensSubquery(in + 1): // wrap the subquery in a single call of PivotValues
+			case s.opensSubquery(in + 1): // wrap the subquery in a single call of PivotValuesFunction
 				after[in] = " (" + sqlsplit.PivotValuesFunction + "("
 				after[s.tokenAt(in+1).closingBracketIndex] = ")) "
 			}
@@ -125,7 +131,8 @@ type scopedNode struct {
 	node
 	parent      *scopedNode // nil for the root
 	visibleCTEs *cteScope
-	// unaliasedSelectItem is the outermost unaliased SELECT-list expression that contains the node, or nil if there is none.
+	// unaliasedSelectItem is the outermost unaliased SELECT-list expression that contains the node, or nil if there is
+	// none.
 	unaliasedSelectItem node
 }
 
@@ -152,8 +159,10 @@ func (t *parseTree) flattenSubtree(root node) (all []*scopedNode) {
 		if at.node == nil {
 			return
 		}
+
 		all = append(all, &at)
 		inner := scopedNode{parent: &at, visibleCTEs: at.visibleCTEs, unaliasedSelectItem: at.unaliasedSelectItem}
+		// Each WITH query can read those before it, and the rest of the node can read all of them.
 		for _, entry := range listField[node](objectField(at.node, "cte_map"), "map") {
 			visit(entry, inner)
 			inner.visibleCTEs = &cteScope{stringField(entry, "key"), inner.visibleCTEs}
@@ -165,6 +174,7 @@ func (t *parseTree) flattenSubtree(root node) (all []*scopedNode) {
 			}
 			visit(e, listed)
 		}
+
 		for _, key := range slices.Sorted(maps.Keys(at.node)) {
 			switch below := inner; {
 			case key == "right" && at.hasType("RECURSIVE_CTE_NODE"):
@@ -175,6 +185,7 @@ func (t *parseTree) flattenSubtree(root node) (all []*scopedNode) {
 			}
 		}
 	}
+
 	visit(root, scopedNode{})
 	all = slices.DeleteFunc(all, func(p *scopedNode) bool { return p.node["query_location"] == nil })
 	slices.SortStableFunc(all, func(a, b *scopedNode) int { return cmp.Compare(t.tokenIndexOf(a.node), t.tokenIndexOf(b.node)) })
@@ -207,6 +218,7 @@ func (t *parseTree) columnAliasEdits(ctx context.Context, db sqlsplit.Querier, i
 			edits = append(edits, edit{span: span{start, start}})
 		}
 	}
+
 	names, err := sqlsplit.DefaultColumnNames(ctx, db, named)
 	for i, name := range names {
 		edits[i].text = duckdb.QuoteName(name) + ":"
@@ -227,14 +239,17 @@ func (t *parseTree) selectItemStart(item node) int {
 			inner = t.tokenIndexOf(p.node)
 		}
 	}
+
 	// Look for the item's SELECT at each level of brackets, from the innermost outwards.
 	for ; inner >= 0; inner = t.tokenAt(inner).enclosingBracketIndex {
 		start := -1
 		for i := t.tokenAt(inner).enclosingBracketIndex + 1; i < inner; i = t.skipTokenOrBrackets(i) {
 			switch {
-			case t.isKeyword(i, "select"), start >= 0 && t.tokenIs(i, ","), start == i && t.tokenIs(i, "distinct", "all"):
+			case t.isKeyword(i, "select"), // the first item follows SELECT,
+				start >= 0 && t.tokenIs(i, ","),               // a later item follows a comma,
+				start == i && t.tokenIs(i, "distinct", "all"): // and these keywords aren't part of the item
 				start = i + 1
-			case start == i && t.tokenIs(i, "on"):
+			case start == i && t.tokenIs(i, "on"): // DISTINCT ON (…)
 				start = t.skipTokenOrBrackets(i + 1)
 			}
 		}

@@ -14,43 +14,61 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// locateBadRecord finds the first record on which the query fails, and returns a failure that names it. The coordinator can
-// then cut the batch around that record in one step. If no single record fails, as with a sum that overflows,
-// locate returns err.
+// When a query fails on a value, such as a text that can't be cast, DuckDB doesn't say which record caused it. This
+// file finds that record by running the query again over smaller and smaller parts of the input: first over each Arrow
+// batch, and then over halves of the first batch that fails. Remote Parquet files are narrowed down beforehand, to
+// avoid downloading them in full. The search is best effort: if it fails, the original error is reported.
+
+// locateBadRecord finds the first record on which the query fails, and returns a failure that names it. The coordinator
+// can then cut the batch around that record in one step. If no single record fails, as with a sum that overflows,
+// locateBadRecord returns err.
 func (r *queryRun) locateBadRecord(ctx context.Context, err error) error {
 	failure, _ := errors.AsType[*processor.Failure](err)
-	// A part without a name comes from a pipe, and can't be read again.
-	piped := func(p processor.Part) bool { return p.Name == "" }
-	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA ||
-		!r.attempt.IsSplittable || slices.ContainsFunc(r.in.Parts, piped) {
+	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA {
 		return err
 	}
+	// A part without a name comes from a pipe, and can't be read again.
+	isPiped := func(p processor.Part) bool { return p.Name == "" }
+	if !r.attempt.IsSplittable || slices.ContainsFunc(r.in.Parts, isPiped) {
+		return err
+	}
+
+	// The search must neither count records as read nor write any output.
 	quiet := *r.attempt
 	quiet.ReportRead = func(int64, int64) {}
-	s := &badRecordSearch{queryRun: &queryRun{step: r.step, attempt: &quiet, in: r.in, out: discardOutput{}, inputColumns: r.inputColumns, remoteParquetFiles: r.remoteParquetFiles}, textReadRequest: r.textReadRequest}
+	s := &badRecordSearch{
+		queryRun: &queryRun{
+			step: r.step, attempt: &quiet, in: r.in, out: discardOutput{},
+			inputColumns: r.inputColumns, remoteParquetFiles: r.remoteParquetFiles,
+		},
+		textReadRequest: r.textReadRequest,
+	}
 	defer r.remoteParquetFiles.RetainExcerpts()
+
 	if isRemote(r.in) && !r.needsGoParquetReader() {
 		s.bisectRemoteParquet(ctx)
 	}
-	if s.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error { return s.scanForFailingBatch(ctx, i) }) != nil || s.recordFailure == nil {
+	searchErr := s.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error { return s.scanForFailingBatch(ctx, i) })
+	if searchErr != nil || s.recordFailure == nil {
 		return err
 	}
 	return s.recordFailure
 }
 
-// badRecordSearch looks for the record on which a query fails. It runs the query over parts of the input, and discards the
-// output.
+// badRecordSearch looks for the record on which a query fails. It runs the query over parts of the input, and discards
+// the output.
 type badRecordSearch struct {
 	*queryRun
 	textReadRequest *format.ReadRequest // how the failed run read its text; nil unless the input is text
 	recordFailure   *processor.Failure
 }
 
-// bisectRemoteParquet finds the first failing row in remote Parquet files by bisection. It reads the local copies of the needed
-// columns, which the batch has already fetched. The method scan would fetch all columns instead.
+// bisectRemoteParquet narrows s.in.Parts to the first failing row of remote Parquet files. It reads the local copies of
+// the needed columns, which the batch has already fetched, whereas scanForFailingBatch would fetch all columns.
 func (s *badRecordSearch) bisectRemoteParquet(ctx context.Context) {
 	parts := s.in.Parts
 	defer func() { s.in.Parts = parts }()
+
 	for ctx.Err() == nil {
 		first := parts[:len(parts)/2]
 		second := parts[len(parts)/2:]
@@ -62,6 +80,7 @@ func (s *badRecordSearch) bisectRemoteParquet(ctx context.Context) {
 			first = []processor.Part{p.SliceRows(p.FromRow, middle)}
 			second = []processor.Part{p.SliceRows(middle, p.ToRow)}
 		}
+
 		s.in.Parts = first
 		parts = second
 		if s.runOverParquet(ctx) != nil {
@@ -101,6 +120,7 @@ func (s *badRecordSearch) bisectBatch(ctx context.Context, i *instance, batch ar
 			from = middle
 		}
 	}
+
 	failure, err := s.tryRowRange(ctx, i, batch, from, to)
 	if file, offset := batch.(processor.RowLocator).LocateRow(int(from)); failure != nil && offset >= 0 {
 		reason, _, _ := strings.Cut(failure.Error(), "\n")
@@ -112,7 +132,9 @@ func (s *badRecordSearch) bisectBatch(ctx context.Context, i *instance, batch ar
 }
 
 // tryRowRange runs the query over some rows. It returns a data error as a failure.
-func (s *badRecordSearch) tryRowRange(ctx context.Context, i *instance, batch arrow.RecordBatch, from, to int64) (*processor.Failure, error) {
+func (s *badRecordSearch) tryRowRange(
+	ctx context.Context, i *instance, batch arrow.RecordBatch, from, to int64,
+) (*processor.Failure, error) {
 	rows := batch.NewSlice(from, to)
 	defer rows.Release()
 	stream, err := duckdb.NewStream(ctx, func(yield func(arrow.RecordBatch, error) bool) { yield(rows, nil) })
@@ -120,6 +142,7 @@ func (s *badRecordSearch) tryRowRange(ctx context.Context, i *instance, batch ar
 		return nil, err
 	}
 	defer stream.Close()
+
 	v := newStreamView(s.inputColumns, rows.Schema())
 	for k, name := range v.streamColumnNames {
 		// The column wasn't decoded, because the query doesn't read it. Let the view fill it with NULLs.
@@ -127,6 +150,7 @@ func (s *badRecordSearch) tryRowRange(ctx context.Context, i *instance, batch ar
 			v.streamColumnNames[k] = ""
 		}
 	}
+
 	err = s.classifyError(ctx, s.attachStreamAndRun(ctx, i, v, stream))
 	if f, ok := errors.AsType[*processor.Failure](err); ok && f.Class == pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA {
 		return f, nil

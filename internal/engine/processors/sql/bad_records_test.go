@@ -69,8 +69,8 @@ func TestBadRecords_ReportedAndSkippedInJSON(t *testing.T) {
 	runBadRecordCases(t, badJSON, pb.Format_FORMAT_JSON)
 }
 
-// runBadRecordCases runs each case twice. The first run reads the text with its bad records, which must all be reported with
-// their places. The second run reads the text without them, and must give the same answer.
+// runBadRecordCases runs each case twice. The first run reads the text with its bad records, which must all be reported
+// with their positions. The second run reads the text without them, and must give the same result.
 func runBadRecordCases(t *testing.T, cases []badRecordCase, format pb.Format) {
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
@@ -224,7 +224,7 @@ func TestFailureClass_FailedCastIsBadData(t *testing.T) {
 	}
 }
 
-// A random text with bad records gives the same answer as its good records alone.
+// A random text with bad records gives the same result as its good records alone.
 func TestBadRecords_RandomCSVMatchesCleanInput(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	good := []string{"a,1\n", "\"x\ny\",2\n", "\"q\"\"q\",3\n", ",\n", "b,4\r\n", "5\" pipe,5\n", "x\ry,1\n", "\n"}

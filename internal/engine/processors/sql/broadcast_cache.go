@@ -18,6 +18,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// A broadcast table is one that every batch of a stage reads in full, such as the small side of a join. To avoid
+// fetching and decoding it for each batch, the first scan on a worker saves a decoded copy, which all slots then share.
+// A copy is kept in memory as far as the engine's budget allows, and continues in a temporary file. If the disk budget
+// is exhausted too, the copy is discarded, and each scan reads the original table.
+//
+// Copies are reference counted, so that a new version of a table can replace one that scans are still reading.
+
 // spillBufferBytes is the buffer size for the file of a shared copy, in bytes.
 const spillBufferBytes = 64 << 10
 
@@ -57,10 +64,11 @@ type cachedBroadcast struct {
 	refCount     atomic.Int64 // the running scans, plus 1 while broadcastCache lists the copy
 
 	networkWait netwait.Meter // the time that loading waits for the network, which also delays other scans
-	// loadLock is a lock. It is held while a scan loads the fields below, or checks loaded and unfit.
+	// loadLock is a mutex for which a scan can stop waiting when it is cancelled. It is held while a scan loads the
+	// fields below, or checks isLoaded and exceedsBudget. Once isLoaded is set, scans read the records without it.
 	loadLock      chan struct{}
 	isLoaded      bool
-	exceedsBudget bool // there was no room, so each scan reads the table itself
+	exceedsBudget bool // the copy didn't fit, so each scan reads the table itself
 
 	rowCount               int64
 	batches                []arrow.RecordBatch
@@ -76,6 +84,7 @@ func (b *broadcastCache) scanTable(
 	if !t.usesBroadcastCache {
 		return original(ctx)
 	}
+
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		c := b.acquire(broadcastCacheKey{t.GetName(), columns}, t.dataVersion)
 		defer c.release()
@@ -118,8 +127,8 @@ func (b *broadcastCache) close() {
 	clear(b.entries)
 }
 
-// ensureLoaded fills the copy with the original records, unless an earlier scan has already done so. If reading fails, the
-// next scan tries again.
+// ensureLoaded fills the copy with the original records, unless an earlier scan has already done so. If reading fails,
+// the next scan tries again.
 func (c *cachedBroadcast) ensureLoaded(ctx context.Context, original func(context.Context) processor.Records) error {
 	defer netwait.BeginWaitOnMeter(ctx, &c.networkWait)()
 	select {
@@ -128,12 +137,14 @@ func (c *cachedBroadcast) ensureLoaded(ctx context.Context, original func(contex
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+
 	switch {
 	case c.isLoaded:
 		return nil
 	case c.exceedsBudget:
 		return errBroadcastCacheFull
 	}
+
 	// Clean up in a defer, so that it also happens if the reader panics. A stream job keeps running after such a
 	// panic.
 	defer func() {
@@ -159,6 +170,7 @@ func (c *cachedBroadcast) appendRecords(original processor.Records) error {
 			return err
 		}
 		c.rowCount += batch.NumRows()
+
 		if overflow == nil {
 			if c.tryKeepInMemory(batch) {
 				continue
@@ -166,13 +178,21 @@ func (c *cachedBroadcast) appendRecords(original processor.Records) error {
 			buffer = bufio.NewWriterSize(c, spillBufferBytes)
 			overflow = ipc.NewWriter(buffer, ipc.WithSchema(batch.Schema()))
 		}
-		if batch.NumRows() > 0 && overflow.Write(batch) != nil {
+		if batch.NumRows() == 0 {
+			continue
+		}
+		if err := overflow.Write(batch); err != nil {
 			return errBroadcastCacheFull
 		}
 	}
-	if overflow != nil && errors.Join(overflow.Close(), buffer.Flush()) != nil {
+
+	if overflow == nil {
+		return nil
+	}
+	if err := errors.Join(overflow.Close(), buffer.Flush()); err != nil {
 		return errBroadcastCacheFull
 	}
+
 	return nil
 }
 
@@ -185,6 +205,7 @@ func (c *cachedBroadcast) tryKeepInMemory(batch arrow.RecordBatch) bool {
 	if !c.engine.broadcastMemoryBudget.tryReserve(bytes) {
 		return false
 	}
+
 	// Keep only the columns, because a record batch from a decoder also retains the text that it was parsed from.
 	batch = array.NewRecordBatch(batch.Schema(), batch.Columns(), batch.NumRows())
 	c.batches = append(c.batches, batch)
@@ -198,6 +219,7 @@ func (c *cachedBroadcast) Write(p []byte) (_ int, err error) {
 	if folder == "" || !c.engine.broadcastDiskBudget.tryReserve(int64(len(p))) {
 		return 0, errBroadcastCacheFull
 	}
+
 	c.fileBytes += int64(len(p))
 	if c.spillFile == nil {
 		c.spillFile, err = os.CreateTemp(folder, "table-")
@@ -235,6 +257,7 @@ func (c *cachedBroadcast) free() {
 	if c.spillFile != nil {
 		c.spillFile.Close()
 	}
+
 	c.engine.broadcastMemoryBudget.usedBytes.Add(-c.memoryBytes)
 	c.engine.broadcastDiskBudget.usedBytes.Add(-c.fileBytes)
 	c.batches = nil

@@ -18,6 +18,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The engine keeps two pools: instances, which run batches, and planners, which only bind queries. A batch takes an
+// idle instance that meets its requirements, or opens a new one, and returns it afterwards unless the batch has failed.
+// The pool keeps as many idle instances as were ever in use at once, and closes them when no step has been open for
+// instanceIdleTimeout.
+
 // Engine holds the DuckDB instances of a worker. Instances are reused across stages and jobs, because starting one
 // takes longer than a small query. It is safe for concurrent use.
 type Engine struct {
@@ -27,8 +32,8 @@ type Engine struct {
 	broadcastMemoryBudget, broadcastDiskBudget byteBudget
 
 	lock               sync.Mutex
-	idlePlanners       []*Planner  // idle planners
-	idleInstances      []*instance // idleInstances instances, most recently used last
+	idlePlanners       []*Planner  // most recently used last
+	idleInstances      []*instance // most recently used last
 	instancesInUse     int
 	peakInstancesInUse int // the most instances in use at one time
 	openStepCount      int // the number of open steps
@@ -44,8 +49,10 @@ var ErrDisabled = errors.New("this worker runs no SQL: set SQL in its Config")
 // NewEngine returns an engine. It doesn't start a DuckDB instance yet.
 func NewEngine(o Options) *Engine {
 	return &Engine{
-		opts: o, remoteParquetCache: remoteparquet.DiskCache{TempDir: o.TempDir, MaxBytes: o.MaxTempBytes},
-		broadcastMemoryBudget: byteBudget{maxBytes: o.BroadcastCacheBytes}, broadcastDiskBudget: byteBudget{maxBytes: cmp.Or(o.MaxTempBytes, math.MaxInt64)},
+		opts:                  o,
+		remoteParquetCache:    remoteparquet.DiskCache{TempDir: o.TempDir, MaxBytes: o.MaxTempBytes},
+		broadcastMemoryBudget: byteBudget{maxBytes: o.BroadcastCacheBytes},
+		broadcastDiskBudget:   byteBudget{maxBytes: cmp.Or(o.MaxTempBytes, math.MaxInt64)},
 	}
 }
 
@@ -81,9 +88,15 @@ func (e *Engine) NewStep(step *workpb.SqlStep, uploaded func(context.Context) *u
 	if e.idleCloseTimer != nil {
 		e.idleCloseTimer.Stop()
 	}
-	text := wrapWithArrowCasts(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult())
-	shared := &broadcastCache{engine: e, entries: map[broadcastCacheKey]*cachedBroadcast{}}
-	return &queryStep{spec: step, sql: text, uploads: uploaded, engine: e, broadcastCache: shared, remoteParquetFolder: e.remoteParquetCache.NewFolder()}
+
+	return &queryStep{
+		spec:                step,
+		sql:                 wrapWithArrowCasts(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult()),
+		uploads:             uploaded,
+		engine:              e,
+		broadcastCache:      &broadcastCache{engine: e, entries: map[broadcastCacheKey]*cachedBroadcast{}},
+		remoteParquetFolder: e.remoteParquetCache.NewFolder(),
+	}
 }
 
 // Close frees the engine's resources. All planners and steps must be closed first. With Options.SingleUser, the
@@ -94,6 +107,7 @@ func (e *Engine) Close() (err error) {
 	if e.idleCloseTimer != nil {
 		e.idleCloseTimer.Stop()
 	}
+
 	waits := !e.opts.SingleUser
 	for _, i := range e.idleInstances {
 		if waits || i.hasSpilled() {
@@ -109,6 +123,7 @@ func (e *Engine) Close() (err error) {
 			go p.DB.Close()
 		}
 	}
+
 	e.idleInstances = nil
 	e.idlePlanners = nil
 	return err
@@ -146,6 +161,7 @@ func (e *Engine) withInstance(ctx context.Context, needs instanceRequirements, a
 	if i.options.CacheParquetFooters {
 		maps.Copy(i.cachedFooterCtimes, needs.parquetFiles)
 	}
+
 	if err = f(i); err != nil || i.dropTablesOfClosedSteps() != nil {
 		i.close()
 		i = nil
@@ -154,8 +170,8 @@ func (e *Engine) withInstance(ctx context.Context, needs instanceRequirements, a
 	return err
 }
 
-// acquireInstance returns an idle instance that meets the needs of k and of the attempt. If there is none, it opens a new
-// instance.
+// acquireInstance returns an idle instance that meets the requirements and suits the attempt. If there is none, it
+// opens a new instance.
 func (e *Engine) acquireInstance(ctx context.Context, needs instanceRequirements, a *processor.Attempt) (i *instance, err error) {
 	if i, err = e.takeIdleInstance(needs, a); i == nil && err == nil {
 		i, err = e.newInstance(ctx, needs, a)
@@ -166,18 +182,30 @@ func (e *Engine) acquireInstance(ctx context.Context, needs instanceRequirements
 	return i, err
 }
 
+// takeIdleInstance removes the best idle instance from the pool, or returns nil if a new one should be opened. In
+// either case, it counts an instance as in use, so the caller must call releaseInstance.
 func (e *Engine) takeIdleInstance(needs instanceRequirements, a *processor.Attempt) (*instance, error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	e.instancesInUse++
 	e.peakInstancesInUse = max(e.peakInstancesInUse, e.instancesInUse)
+
+	// Prefer an instance that already has the right view, and thus a prepared query, and then the most recently used.
 	found := -1
+	foundHasView := false
 	for at, i := range slices.Backward(e.idleInstances) {
-		if i.canRunAttempt(needs, a) && (found < 0 || i.hasMatchingBatchView(needs) && !e.idleInstances[found].hasMatchingBatchView(needs)) {
+		if !i.canRunAttempt(needs, a) {
+			continue
+		}
+		if hasView := i.hasMatchingBatchView(needs); found < 0 || hasView && !foundHasView {
 			found = at
+			foundHasView = hasView
 		}
 	}
-	if found < 0 || len(e.idleInstances) < e.opts.MinIdleInstances && !e.idleInstances[found].hasMatchingBatchView(needs) {
+
+	// While the pool is below its minimum size, leave each instance to the query that it is prepared for.
+	shouldGrowPool := len(e.idleInstances) < e.opts.MinIdleInstances && !foundHasView
+	if found < 0 || shouldGrowPool {
 		// A new instance is needed. An attempt with several threads may use all of the worker's memory, so close
 		// the idle instances first.
 		if a.Threads > 1 {
@@ -185,14 +213,15 @@ func (e *Engine) takeIdleInstance(needs instanceRequirements, a *processor.Attem
 		}
 		return nil, nil
 	}
+
 	i := e.idleInstances[found]
 	e.idleInstances = slices.Delete(e.idleInstances, found, found+1)
 	i.lastJobID = a.JobID
 	return i, nil
 }
 
-// releaseInstance returns an instance to the engine after use. The instance is nil if it was closed. put may close the
-// instance that has been idle longest.
+// releaseInstance returns an instance to the engine after use. The instance is nil if it was closed. releaseInstance
+// may close the instance that has been idle longest.
 func (e *Engine) releaseInstance(i *instance) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -200,6 +229,7 @@ func (e *Engine) releaseInstance(i *instance) {
 	if i == nil {
 		return
 	}
+
 	e.idleInstances = append(e.idleInstances, i)
 	if len(e.idleInstances) > max(e.peakInstancesInUse, e.opts.MinIdleInstances) {
 		e.idleInstances[0].close()
@@ -213,11 +243,13 @@ func (e *Engine) releaseInstance(i *instance) {
 func (e *Engine) closeStep() error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	// This engine belongs to one stream and serves no other job, so close all instances now.
+
 	e.openStepCount--
+	// An engine with MinIdleInstances belongs to one stream and serves no other job, so close all instances now.
 	if e.openStepCount == 0 && e.opts.MinIdleInstances > 0 {
 		return e.closeIdleInstances()
 	}
+
 	var err error
 	e.idleInstances = slices.DeleteFunc(e.idleInstances, func(i *instance) bool {
 		closes := e.openStepCount == 0 && i.hasSpilled() || i.dropTablesOfClosedSteps() != nil
@@ -226,6 +258,7 @@ func (e *Engine) closeStep() error {
 		}
 		return closes
 	})
+
 	if e.openStepCount == 0 && len(e.idleInstances) > 0 {
 		e.idleCloseTimer = time.AfterFunc(instanceIdleTimeout, e.onIdleTimeout)
 	}

@@ -13,8 +13,8 @@ import (
 const (
 	// DecompressionFactor is how many times larger compressed text or Parquet becomes when it is read.
 	DecompressionFactor = 4
-	// typicalFieldBytes is the typical size of one value in a text file. For JSON, the estimate is doubled to include the
-	// field's name.
+	// typicalFieldBytes is the typical size of one value in a text file. For JSON, the estimate is doubled to include
+	// the field's name.
 	typicalFieldBytes = 8
 	// typicalLineBytes is the typical size of a line of text.
 	typicalLineBytes = 100
@@ -37,6 +37,7 @@ func estimatedRows(in processor.Input) (rows int64) {
 	for _, part := range in.Parts {
 		rows += part.EstimatedRows + max(part.ToRow-part.FromRow, 0)
 	}
+
 	rowBytes := typicalFieldBytes * int64(max(len(in.Columns), 1))
 	switch {
 	case rows > 0:
@@ -49,9 +50,9 @@ func estimatedRows(in processor.Input) (rows int64) {
 	return (estimatedDecodedBytes(in) + rowBytes - 1) / rowBytes
 }
 
-// batchCardinalityHint returns the number of rows that DuckDB should expect in `batch`, or 0 if the number doesn't matter. If
-// the batch is joined only with small lookup files, the number is deliberately high. DuckDB then builds its hash
-// tables from the files, and the batch's rows pass through the joins in source order.
+// batchCardinalityHint returns the number of rows that DuckDB should expect in `batch`, or 0 if the number doesn't
+// matter. If the batch is joined only with small lookup files, the number is deliberately high. DuckDB then builds its
+// hash tables from the files, and the batch's rows pass through the joins in source order.
 func (r *queryRun) batchCardinalityHint() int64 {
 	tables := r.step.spec.GetTables()
 	switch rows := estimatedRows(r.in); {

@@ -22,7 +22,8 @@ import (
 // write that query, so error messages refer to it as a sort.
 const GeneratedSortAlias = "__sort_input"
 
-// classifyError converts an error to a failure of the right class.
+// classifyError converts an error of DuckDB to a processor.Failure, whose class tells the coordinator whether to retry
+// the batch, search it for a bad record, or fail the job. Errors from the input or the output keep their own class.
 func (r *queryRun) classifyError(ctx context.Context, err error) error {
 	if _, ok := errors.AsType[*processor.Failure](err); ok || err == nil {
 		return err
@@ -33,6 +34,7 @@ func (r *queryRun) classifyError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
+
 	kind, ok := duckdb.KindOf(err)
 	if !ok {
 		return err

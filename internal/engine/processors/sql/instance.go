@@ -18,6 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// An instance's settings are locked when it opens, so a batch can reuse it only if they match. An instance also retains
+// state between batches: the view or table `batch`, small loaded tables, frozen clocks, and cached Parquet footers.
+// This file tracks that state, and canRunAttempt ensures that it neither leaks to another job nor becomes stale.
+
 // instanceRequirements describes what a batch needs from an instance, apart from its size.
 type instanceRequirements struct {
 	allowedFolders []string     // the folders in which DuckDB may read Parquet files
@@ -29,8 +33,8 @@ type instanceRequirements struct {
 // maxCachedFooters is the number of Parquet files whose metadata an instance may keep.
 const maxCachedFooters = 256
 
-// minCacheableFileAge is how old a file's ctime must be before any further change is sure to give the file a new ctime. The
-// coarsest timestamps, on FAT, have a resolution of 2 seconds. The rest of the margin allows for a file server
+// minCacheableFileAge is how old a file's ctime must be before any further change is sure to give the file a new ctime.
+// The coarsest timestamps, on FAT, have a resolution of 2 seconds. The rest of the margin allows for a file server
 // whose clock is behind.
 const minCacheableFileAge = 10 * time.Second
 
@@ -41,19 +45,23 @@ type ctimesByPath map[string]int64
 // addInputFiles adds the files of a Parquet input.
 func (c ctimesByPath) addInputFiles(in processor.Input) {
 	for _, part := range in.Parts {
-		var stat unix.Stat_t
-		// Mark a remote file as not cacheable. DuckDB reads a local copy of the needed parts, and that copy is a
-		// new file each time.
+		// Mark a remote file as not cacheable. DuckDB reads a local copy of the needed parts, and that copy is a new
+		// file each time.
 		if part.OpenRemoteObject != nil {
 			c[part.Name] = math.MaxInt64
-		} else if path, err := resolveLocalPath(part); err == nil && unix.Stat(path, &stat) == nil { // ignore errors: the query will fail too
+			continue
+		}
+
+		// Ignore errors, because the query will report them.
+		var stat unix.Stat_t
+		if path, err := resolveLocalPath(part); err == nil && unix.Stat(path, &stat) == nil {
 			c[path] = stat.Ctim.Nano()
 		}
 	}
 }
 
-// areFootersCacheable reports whether an instance may cache the files' metadata. There must be few files, and each must be
-// old enough that any later change gives it a new ctime.
+// areFootersCacheable reports whether an instance may cache the files' metadata. There must be few files, and each must
+// be old enough that any later change gives it a new ctime.
 func (c ctimesByPath) areFootersCacheable() bool {
 	newestCacheable := time.Now().Add(-minCacheableFileAge).UnixNano()
 	for _, changed := range c {
@@ -64,8 +72,8 @@ func (c ctimesByPath) areFootersCacheable() bool {
 	return len(c) <= maxCachedFooters
 }
 
-// readableFolders returns the folders that hold a job's files: the folder of its uploads if it has any, and otherwise the
-// data roots.
+// readableFolders returns the folders that hold a job's files: the folder of its uploads if it has any, and otherwise
+// the data roots.
 func (e *Engine) readableFolders(uploads string) []string {
 	if uploads != "" {
 		return []string{uploads}
@@ -73,8 +81,8 @@ func (e *Engine) readableFolders(uploads string) []string {
 	return e.opts.DataRoots.LocalPaths()
 }
 
-// processReserveBytes is how many bytes a multi-threaded attempt leaves for the rest of the process. The reserve is needed
-// because such an attempt may be given all of the worker's memory. It is capped at a quarter of the attempt's
+// processReserveBytes is how many bytes a multi-threaded attempt leaves for the rest of the process. The reserve is
+// needed because such an attempt may be given all of the worker's memory. It is capped at a quarter of the attempt's
 // memory.
 const processReserveBytes = 128 << 20
 
@@ -93,11 +101,11 @@ type instance struct {
 	options            duckdb.Options
 	attemptMemoryBytes int64  // the memory limit of the attempts that the instance serves
 	lastJobID          string // the job that used the instance last
-	// outputMemoryBytes is the part of memory that the instance leaves for an attempt's output. The instance also serves
-	// attempts whose output needs less, because otherwise a slot would open a new instance around every shuffle.
+	// outputMemoryBytes is the part of memory that the instance leaves for an attempt's output. The instance also
+	// serves attempts whose output needs less, because otherwise a slot would open a new instance around every shuffle.
 	outputMemoryBytes int64
-	// isExclusiveToJob means that no other job may use the instance, because its job has run its own statements, or because
-	// the instance can read that job's uploads.
+	// isExclusiveToJob means that no other job may use the instance, because its job has run its own statements, or
+	// because the instance can read that job's uploads.
 	isExclusiveToJob   bool
 	loadedTables       map[string]loadedTable // by lowercase name
 	cachedFooterCtimes ctimesByPath           // the files whose metadata DuckDB may have cached
@@ -151,12 +159,16 @@ func (i *instance) canRunAttempt(needs instanceRequirements, a *processor.Attemp
 	if needs.tracksProgress && !i.options.TrackProgress || i.outputMemoryBytes < a.OutputMemoryBytes {
 		return false
 	}
-	return (i.lastJobID == a.JobID || !i.isExclusiveToJob && len(i.loadedTables) == 0 && i.options.TimeZone == a.TimeZone) &&
-		i.options.Threads == a.Threads && i.attemptMemoryBytes == a.MemoryBytes && containsAll(i.options.AllowedFolders, needs.allowedFolders) && i.isFooterCacheSafeFor(needs.parquetFiles)
+
+	isFreeForAnyJob := !i.isExclusiveToJob && len(i.loadedTables) == 0
+	suitsJob := i.lastJobID == a.JobID || isFreeForAnyJob && i.options.TimeZone == a.TimeZone
+	hasSameSize := i.options.Threads == a.Threads && i.attemptMemoryBytes == a.MemoryBytes
+	mayReadFiles := containsAll(i.options.AllowedFolders, needs.allowedFolders)
+	return suitsJob && hasSameSize && mayReadFiles && i.isFooterCacheSafeFor(needs.parquetFiles)
 }
 
-// isFooterCacheSafeFor reports whether the instance may read the given Parquet files. The instance must have no stale metadata
-// for these files. If it caches metadata, the files must also be safe to cache.
+// isFooterCacheSafeFor reports whether the instance may read the given Parquet files. The instance must have no stale
+// metadata for these files. If it caches metadata, the files must also be safe to cache.
 func (i *instance) isFooterCacheSafeFor(files ctimesByPath) bool {
 	count := len(i.cachedFooterCtimes)
 	for path, now := range files {
@@ -173,7 +185,7 @@ func containsAll(all, some []string) bool {
 	return !slices.ContainsFunc(some, func(s string) bool { return !slices.Contains(all, s) })
 }
 
-// hasMatchingBatchView reports whether the view `batch` is already defined as k.stream requires.
+// hasMatchingBatchView reports whether the view `batch` is already defined as the batch needs it.
 func (i *instance) hasMatchingBatchView(needs instanceRequirements) bool {
 	return needs.batchViewSQL != "" && i.batchViewSQL == needs.batchViewSQL
 }
@@ -188,6 +200,7 @@ func (i *instance) createBatchView(ctx context.Context, query string) error {
 	return err
 }
 
+// createBatchObject replaces `batch` with a new VIEW or TABLE, as the object argument specifies.
 func (i *instance) createBatchObject(ctx context.Context, object, definition string) error {
 	statement := fmt.Sprintf("CREATE OR REPLACE TEMP %s batch %s", object, definition)
 	if i.batchObjectType != object && i.batchObjectType != "" {
@@ -207,7 +220,7 @@ func (i *instance) hasSpilled() bool {
 
 func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll(i.options.TempDir)) }
 
-// newInstance returns a new instance of a kind.
+// newInstance opens an instance that meets the requirements, with the attempt's threads and memory.
 func (e *Engine) newInstance(ctx context.Context, needs instanceRequirements, a *processor.Attempt) (*instance, error) {
 	s := duckdb.Settings{
 		Threads:       a.Threads,
@@ -222,10 +235,15 @@ func (e *Engine) newInstance(ctx context.Context, needs instanceRequirements, a 
 	if a.Threads > 1 {
 		s.MemoryBytes -= min(a.MemoryBytes/4, processReserveBytes)
 	}
+
 	i := &instance{
 		options:            duckdb.Options{AllowedFolders: needs.allowedFolders, Settings: s},
-		attemptMemoryBytes: a.MemoryBytes, outputMemoryBytes: a.OutputMemoryBytes, lastJobID: a.JobID, isExclusiveToJob: !containsAll(e.readableFolders(""), needs.allowedFolders),
-		loadedTables: map[string]loadedTable{}, cachedFooterCtimes: ctimesByPath{},
+		attemptMemoryBytes: a.MemoryBytes,
+		outputMemoryBytes:  a.OutputMemoryBytes,
+		lastJobID:          a.JobID,
+		isExclusiveToJob:   !containsAll(e.readableFolders(""), needs.allowedFolders),
+		loadedTables:       map[string]loadedTable{},
+		cachedFooterCtimes: ctimesByPath{},
 	}
 	return i, e.openDatabase(ctx, i)
 }
@@ -235,6 +253,8 @@ func (e *Engine) openDatabase(ctx context.Context, i *instance) (err error) {
 	if e.opts.Disabled {
 		return ErrDisabled
 	}
+
+	// Taking over an idle planner's database is faster than opening one; see Options.SingleUser.
 	if e.opts.SingleUser && len(i.options.AllowedFolders) == 0 {
 		if p := e.takeIdlePlanner(); p != nil {
 			i.db = p.DB
@@ -245,9 +265,11 @@ func (e *Engine) openDatabase(ctx context.Context, i *instance) (err error) {
 			return err
 		}
 	}
+
 	i.options.TempDir, err = e.opts.newInstanceFolderPath()
-	if err == nil {
-		i.db, err = duckdb.Open(i.options)
+	if err != nil {
+		return err
 	}
+	i.db, err = duckdb.Open(i.options)
 	return err
 }

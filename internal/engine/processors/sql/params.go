@@ -14,16 +14,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// CheckParamRounding returns a failure if an implicit cast in a step's query would round or truncate a parameter. It also
-// checks the query as the user wrote it, because rewriting makes the casts of an INTERVAL explicit. A query whose
+// CheckParamRounding returns a failure if an implicit cast in a step's query would round or truncate a parameter. It
+// also checks the query as the user wrote it, because rewriting makes the casts of an INTERVAL explicit. A query whose
 // columns are still unknown passes, and is checked when it runs.
 func (p *Planner) CheckParamRounding(ctx context.Context, step *workpb.SqlStep, userQuery string, params map[string]string) (err error) {
 	if len(step.GetColumns()) == 0 || len(paramNamesByValue(userQuery, params)) == 0 {
 		return nil
 	}
-	// Ignore the error of bind, because a plan that package logicalplan doesn't understand can still run.
+
+	// Ignore the error of bindQuery, because a plan that package logicalplan doesn't understand can still run.
 	_, _ = p.bindQuery(ctx, step, func() {
-		err = cmp.Or(checkParamRounding(ctx, p.Rows, userQuery, params), checkParamRounding(ctx, p.Rows, step.GetQuery(), params))
+		userQueryErr := checkParamRounding(ctx, p.Rows, userQuery, params)
+		stepQueryErr := checkParamRounding(ctx, p.Rows, step.GetQuery(), params)
+		err = cmp.Or(userQueryErr, stepQueryErr)
 	})
 	if kind, ok := duckdb.KindOf(err); ok && kind == duckdb.KindQuery {
 		return processor.Fatal("%v", err)
@@ -34,13 +37,14 @@ func (p *Planner) CheckParamRounding(ctx context.Context, step *workpb.SqlStep, 
 // queryRowsFunc is the method Rows of a DuckDB instance.
 type queryRowsFunc func(ctx context.Context, query string, args ...string) ([][]string, error)
 
-// checkParamRounding is like Planner.CheckParamRounding, for an instance that already has the query's tables. Its refusal has the
-// kind of a binder error, so that a row-by-row query goes on to try other types for a column of NULLs.
+// checkParamRounding is like Planner.CheckParamRounding, for an instance that already has the query's tables. Its error
+// has the kind of a binder error, so that a row-by-row query goes on to try other types for a column of NULLs.
 func checkParamRounding(ctx context.Context, rows queryRowsFunc, query string, params map[string]string) error {
 	names := paramNamesByValue(query, params)
 	if len(names) == 0 {
 		return nil
 	}
+
 	plan, err := rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", query)
 	if err != nil {
 		return err
@@ -55,8 +59,8 @@ func checkParamRounding(ctx context.Context, rows queryRowsFunc, query string, p
 	return nil
 }
 
-// paramNamesByValue returns the names of the parameters in a query, keyed by value. Parameters have become text constants by
-// now, so only their values identify them.
+// paramNamesByValue returns the names of the parameters in a query, keyed by value. Parameters have become text
+// constants by now, so only their values identify them.
 func paramNamesByValue(query string, params map[string]string) map[string][]string {
 	names := map[string][]string{}
 	for _, name := range slices.Sorted(maps.Keys(params)) {

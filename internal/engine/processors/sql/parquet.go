@@ -17,6 +17,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// DuckDB reads Parquet files itself, so that it can skip the columns and row groups that a query doesn't need. The
+// table `batch` is then a view over one or more calls of read_parquet, which this file generates. Consecutive whole
+// files share one call, whereas a range of rows within a file gets its own call, with a filter on the row number.
+
 // runOverParquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
 // before and after that the files are unchanged.
 func (r *queryRun) runOverParquet(ctx context.Context) error {
@@ -27,7 +31,9 @@ func (r *queryRun) runOverParquet(ctx context.Context) error {
 	if r.needsGoParquetReader() || hasFileDuckDBCannotRead(resolved) {
 		return r.runOverArrow(ctx)
 	}
-	local, err := r.fetchRemoteParquet(ctx, resolved, remoteparquet.FetchRequest{Selection: r.pushdownSelection("batch"), IsBatchSplittable: r.attempt.IsSplittable})
+
+	request := remoteparquet.FetchRequest{Selection: r.pushdownSelection("batch"), IsBatchSplittable: r.attempt.IsSplittable}
+	local, err := r.fetchRemoteParquet(ctx, resolved, request)
 	if err != nil {
 		return err
 	}
@@ -35,6 +41,7 @@ func (r *queryRun) runOverParquet(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	tracked := r.shouldTrackProgress()
 	err = r.withInstanceAndTables(ctx, instanceRequirements{tracksProgress: tracked}, func(i *instance) error {
 		if err := i.createBatchView(ctx, query); err != nil {
@@ -49,6 +56,7 @@ func (r *queryRun) runOverParquet(ctx context.Context) error {
 	if remoteparquet.IsUnfetchedColumnError(err) { // the batch will run again with all columns, so don't count its rows now
 		return err
 	}
+
 	for _, part := range r.in.Parts {
 		if changed := part.CheckUnchanged(); changed != nil {
 			return changed
@@ -58,7 +66,8 @@ func (r *queryRun) runOverParquet(ctx context.Context) error {
 	return err
 }
 
-// minRowsToTrackProgress is the minimum number of rows for which a batch gets an instance that measures the query's progress.
+// minRowsToTrackProgress is the minimum number of rows for which a batch gets an instance that measures the query's
+// progress.
 const minRowsToTrackProgress = 100_000
 
 // shouldTrackProgress reports whether the batch is large enough to need DuckDB's progress estimate. Without the
@@ -73,9 +82,11 @@ func (r *queryRun) shouldTrackProgress() bool {
 
 // needsGoParquetReader reports whether Millrace must read the batch's Parquet files itself, because DuckDB can't.
 func (r *queryRun) needsGoParquetReader() bool {
+	// Selecting a range of rows needs DuckDB's row number, which a file's own column of the same name would hide.
 	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.IsWholeFile })
 	hidesRowNumber := format.FindColumn(r.in.Columns, rowNumberColumn) != nil
-	return isSplit && hidesRowNumber || hasWideDecimals(r.in, r.inputColumns) || slices.ContainsFunc(r.inputColumns, r.tensorStash.holdsColumn)
+	misreadsColumn := hasWideDecimals(r.in, r.inputColumns)
+	return isSplit && hidesRowNumber || misreadsColumn || slices.ContainsFunc(r.inputColumns, r.tensorStash.holdsColumn)
 }
 
 // hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.
@@ -104,6 +115,7 @@ func parquetInputSQL(in processor.Input, columns []*workpb.Column, rows int64) (
 		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") {
 			return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", part.Name)
 		}
+
 		paths = append(paths, path)
 		bits += deletionBitmapBits(part)
 		if i+1 == len(in.Parts) || !canShareScan(part, in.Parts[i+1], bits) {
@@ -128,8 +140,8 @@ func resolveLocalPath(part processor.Part) (string, error) {
 // the same fraction for every range.
 const rangeFilterSelectivity = 0.2
 
-// maxUnionByNameFiles is the most files for which a joined input is read with union_by_name. That option makes DuckDB read
-// all the files' footers before planning. DuckDB then knows the range of the batch's keys, and leaves rows outside
+// maxUnionByNameFiles is the most files for which a joined input is read with union_by_name. That option makes DuckDB
+// read all the files' footers before planning. DuckDB then knows the range of the batch's keys, and leaves rows outside
 // that range out of its hash tables.
 const maxUnionByNameFiles = 64
 
@@ -137,9 +149,9 @@ const maxUnionByNameFiles = 64
 // most writers leave NaN out of their statistics, and DuckDB would otherwise skip rows with NaN.
 func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema, conditions []string
-	// file is an expression for the number of a row's file.
 	options := "hive_partitioning = false, can_have_nan = true"
-	file := "CAST(file_index AS BIGINT) + 1"
+
+	file := "CAST(file_index AS BIGINT) + 1" // the number of a row's file, counted from 1
 	// The files have their own column file_index, which hides DuckDB's column of that name. Identify the file by
 	// its path instead.
 	if format.FindColumn(in.Columns, "file_index") != nil {
@@ -147,6 +159,7 @@ func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []proces
 		options += ", filename = " + duckdb.QuoteString(name)
 		file = fmt.Sprintf("list_position(%s, %s)", duckdb.QuoteStrings(paths), duckdb.QuoteName(name))
 	}
+
 	floats := sync.OnceValue(func() (names [][]string) {
 		for _, part := range parts {
 			names = append(names, part.FloatColumnNames())
@@ -165,13 +178,15 @@ func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []proces
 		case parts[0].Lakehouse != nil:
 			value = lakehouseColumnSQL(parts, c.GetName(), file)
 		default:
-			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
+			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}",
+				duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
 		}
 		if format.FindColumn(in.Columns, c.GetName()).GetRounds() {
 			value = doubleRoundingCheckSQL(c.GetName(), floats(), file)
 		}
 		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
 	}
+
 	// The files' schemas differ, so give DuckDB the wanted schema. It casts each file's values, and fills missing
 	// columns with NULL.
 	if in.HasMixedSchemas {
@@ -179,9 +194,12 @@ func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []proces
 	} else if rows > 0 && len(paths) > 1 && len(paths) <= maxUnionByNameFiles {
 		options += ", union_by_name = true"
 	}
+
 	if !parts[0].IsWholeFile {
 		conditions = append(conditions, fmt.Sprintf("%s >= %d AND %[1]s < %[3]d", rowNumberColumn, parts[0].FromRow, parts[0].ToRow))
 		if rows > 0 {
+			// Overstate the file's rows, so that DuckDB's estimate after the range filter is this part's share of
+			// `rows`.
 			share := float64(parts[0].ToRow-parts[0].FromRow) / float64(max(estimatedRows(in), 1))
 			options += fmt.Sprintf(", explicit_cardinality = %.0f", share*float64(rows)/rangeFilterSelectivity)
 		}
@@ -189,6 +207,7 @@ func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []proces
 	if remains := deletedRowFilterSQL(parts, file); remains != "" {
 		conditions = append(conditions, remains)
 	}
+
 	query := fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)", strings.Join(list, ", "), escapedPathListSQL(paths), options)
 	if len(conditions) > 0 {
 		query += " WHERE " + strings.Join(conditions, " AND ")
@@ -196,9 +215,9 @@ func parquetScanSQL(in processor.Input, columns []*workpb.Column, parts []proces
 	return query
 }
 
-// doubleRoundingCheckSQL returns a SQL expression that reads a DOUBLE column, and raises an error if a value may be a rounded
-// integer. For each file, floats lists the columns that need no check. The file argument is an expression
-// for the number of a row's file.
+// doubleRoundingCheckSQL returns a SQL expression that reads a DOUBLE column, and raises an error if a value may be a
+// rounded integer. For each file, floats lists the columns that need no check. The file argument is an expression for
+// the number of a row's file.
 func doubleRoundingCheckSQL(name string, floats [][]string, file string) string {
 	column := duckdb.QuoteName(name)
 	isFloat := make([]string, len(floats))
@@ -217,8 +236,8 @@ func isPathColumn(in processor.Input, c *workpb.Column) bool {
 	return len(in.Columns) > 0 && format.FindColumn(in.Columns, c.GetName()) == nil
 }
 
-// PathColumnLiteral returns, as a SQL literal, the value of a column that comes from a part's path. The column is either
-// `filename` or a column from a folder name, such as day=1.
+// PathColumnLiteral returns, as a SQL literal, the value of a column that comes from a part's path. The column is
+// either `filename` or a column from a folder name, such as day=1.
 func PathColumnLiteral(part processor.Part, column string) string {
 	if value, ok := format.ColumnValueFromPath(part, column); ok {
 		return duckdb.QuoteString(value)

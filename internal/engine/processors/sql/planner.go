@@ -37,31 +37,34 @@ func newPlanner(o Options, e *Engine) (*Planner, error) {
 	return &Planner{DB: db, scratchFolder: folder, engine: e}, err
 }
 
-// Close ends the planner.
+// Close drops the planner's tables and returns the planner to its engine, or closes it if it can't be reused.
 func (p *Planner) Close() error {
 	if p.engine == nil || p.IsAbandoned() {
 		return p.DB.Close()
 	}
-	if len(p.dropStatements) > 0 && p.Exec(context.Background(), strings.Join(p.dropStatements, "; ")) != nil {
-		return p.DB.Close()
+
+	if len(p.dropStatements) > 0 {
+		if err := p.Exec(context.Background(), strings.Join(p.dropStatements, "; ")); err != nil {
+			return p.DB.Close()
+		}
 	}
 	p.dropStatements = nil
 	return p.engine.releasePlanner(p)
 }
 
-// RowsWithFrozenClock is like Rows, but freezes the clock functions at `now`, in microseconds since 1970. Pass 0 if the query
-// reads no clock.
+// RowsWithFrozenClock is like Rows, but freezes the clock functions at `now`, in microseconds since 1970. Pass 0 if the
+// query reads no clock.
 func (p *Planner) RowsWithFrozenClock(ctx context.Context, now int64, query string) ([][]string, error) {
 	if now == 0 {
 		return p.Rows(ctx, query)
 	}
+
 	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
 	uninterrupted := context.WithoutCancel(ctx)
-	var rows [][]string
-	err := p.Exec(uninterrupted, "BEGIN; "+duckdb.FreezeClocksSQL(now))
-	if err == nil {
-		rows, err = p.Rows(ctx, query)
+	if err := p.Exec(uninterrupted, "BEGIN; "+duckdb.FreezeClocksSQL(now)); err != nil {
+		return nil, errors.Join(err, p.Exec(uninterrupted, "ROLLBACK"))
 	}
+	rows, err := p.Rows(ctx, query)
 	return rows, errors.Join(err, p.Exec(uninterrupted, "ROLLBACK"))
 }
 
@@ -79,21 +82,27 @@ func (p *Planner) UnifySchemas(ctx context.Context, tables [][]*workpb.Column) (
 			hasValues[sqlname.FoldCase(c.GetName())] = hasValues[sqlname.FoldCase(c.GetName())] || c.GetType() != NullType
 		}
 	}
+
 	columns, err := p.Describe(duckdb.WithoutPlanningLimits(ctx), strings.Join(selects, " UNION ALL BY NAME "))
+	if err != nil {
+		return nil, processor.Fatal("%s", strings.TrimSpace(strings.Split(err.Error(), "\nLINE 1: ")[0]))
+	}
+
+	// A column that has only NULLs in every table becomes text.
 	for _, c := range columns {
 		if !hasValues[sqlname.FoldCase(c.GetName())] {
 			c.Type = "VARCHAR"
 		}
 	}
-	if err != nil {
-		return nil, processor.Fatal("%s", strings.TrimSpace(strings.Split(err.Error(), "\nLINE 1: ")[0]))
-	}
 	return columns, nil
 }
 
-// CheckValuesFitColumn returns an error if one of the texts doesn't fit the column's type, or would be rounded by the cast.
+// CheckValuesFitColumn returns an error if one of the texts doesn't fit the column's type, or would be rounded by the
+// cast.
 func (p *Planner) CheckValuesFitColumn(ctx context.Context, c *workpb.Column, texts []string) error {
-	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST(%s AS VARCHAR[])) texts(v)", losslessCastCheckSQL("v", c), duckdb.QuoteStrings(texts)))
+	query := fmt.Sprintf("SELECT count(%s) FROM unnest(CAST(%s AS VARCHAR[])) texts(v)",
+		losslessCastCheckSQL("v", c), duckdb.QuoteStrings(texts))
+	_, err := p.Rows(ctx, query)
 	return err
 }
 
@@ -105,6 +114,7 @@ func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.FileSche
 		return nil, err
 	}
 	defer os.RemoveAll(p.scratchFolder)
+
 	var paths, originals []string
 	for i, shape := range shapes {
 		path := filepath.Join(p.scratchFolder, strconv.Itoa(i)+".parquet")
@@ -114,10 +124,13 @@ func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.FileSche
 		paths = append(paths, path)
 		originals = append(originals, path, shape.FirstFilePath)
 	}
-	columns, err := p.Describe(duckdb.WithoutPlanningLimits(ctx), fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", escapedPathListSQL(paths), byName))
+
+	query := fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", escapedPathListSQL(paths), byName)
+	columns, err := p.Describe(duckdb.WithoutPlanningLimits(ctx), query)
 	if err != nil {
 		return nil, processor.Fatal("%s: %s", shapes[0].FirstFilePath, strings.NewReplacer(originals...).Replace(err.Error()))
 	}
+
 	for _, c := range columns {
 		if !strings.ContainsAny(c.GetType(), `("`) || strings.HasPrefix(c.GetType(), "DECIMAL") {
 			continue

@@ -19,6 +19,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file runs a query over Arrow records, such as the output of another step. The records are attached to a DuckDB
+// instance as a stream, and `batch` becomes a view that casts the stream's columns to their SQL types.
+
 // readInputRecords yields the Arrow records of all input parts, and counts them as read. The record batches implement
 // processor.RowLocator.
 func (r *queryRun) readInputRecords(ctx context.Context) processor.Records {
@@ -36,6 +39,7 @@ func (r *queryRun) readInputRecords(ctx context.Context) processor.Records {
 					yield(nil, err)
 					return
 				}
+
 				r.attempt.ReportRead(batch.NumRows(), 0)
 				batch = withPathColumns(batch, part, added)
 				more := yield(format.PositionedBatch{RecordBatch: batch, File: part.Name, FirstRowNumber: row}, nil)
@@ -50,11 +54,16 @@ func (r *queryRun) readInputRecords(ctx context.Context) processor.Records {
 	}
 }
 
-// checkSameColumnNames refuses a batch whose column names differ from those of the first batch. The check is needed because
-// a stream matches columns by position, and compares only their types.
+// checkSameColumnNames refuses a batch whose column names differ from those of the first batch. The check is needed
+// because a stream matches columns by position, and compares only their types.
 func checkSameColumnNames(first *arrow.Schema, batch arrow.RecordBatch) error {
-	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), haveSameFieldNames) {
-		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
+	schema := batch.Schema()
+	if schema == first || batch.NumRows() == 0 {
+		return nil
+	}
+	if !slices.EqualFunc(first.Fields(), schema.Fields(), haveSameFieldNames) {
+		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it",
+			first.Fields(), schema.Fields())
 	}
 	return nil
 }
@@ -84,6 +93,7 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 		batch.Retain()
 		return batch
 	}
+
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	for _, c := range added {
@@ -100,10 +110,13 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 // have no Arrow equivalent.
 func (r *queryRun) runOverArrow(ctx context.Context) error {
 	records := r.readInputRecords(ctx)
+	// If the first record batch decides the columns or which tensors to stash, it should be one with rows.
 	isEmpty := false
 	if len(r.inputColumns) == 0 || slices.ContainsFunc(r.inputColumns, isTensor) {
 		records = skipEmptyBatches(records, func() { isEmpty = true })
 	}
+
+	// NewStream waits for the first record batch, so isEmpty and r.tensorStash are final once it returns.
 	stream, err := duckdb.NewStream(ctx, r.stashLargeTensors(ctx, records, func(first arrow.RecordBatch) ([]*workpb.Column, error) {
 		r.warnAboutLostNanoseconds(first.Schema())
 		if len(r.inputColumns) > 0 {
@@ -115,10 +128,12 @@ func (r *queryRun) runOverArrow(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if stream.Schema() == nil || isEmpty && stream.Schema().NumFields() == 0 {
 		stream.Close()
 		return r.runOverEmptyInput(ctx)
 	}
+
 	columns := r.tensorStash.withRefColumnTypes(r.inputColumns)
 	if len(columns) == 0 {
 		columns = columnsFromSchema(stream.Schema())
@@ -132,8 +147,8 @@ func (r *queryRun) runOverArrow(ctx context.Context) error {
 	return err
 }
 
-// warnAboutLostNanoseconds emits a note about the columns that lose their nanoseconds. The planner can't emit this note for
-// a function's results, because it doesn't know their types.
+// warnAboutLostNanoseconds emits a note about the columns that lose their nanoseconds. The planner can't emit this note
+// for a function's results, because it doesn't know their types.
 func (r *queryRun) warnAboutLostNanoseconds(schema *arrow.Schema) {
 	for _, f := range schema.Fields() {
 		isRead := len(r.inputColumns) == 0 || format.FindColumn(r.inputColumns, f.Name) != nil
@@ -159,6 +174,7 @@ func skipEmptyBatches(records processor.Records, onEmpty func()) processor.Recor
 				}
 			}
 		}
+
 		if !hasRows && schema != nil {
 			onEmpty()
 			none := processor.NewEmptyBatch(schema)
@@ -170,22 +186,27 @@ func skipEmptyBatches(records processor.Records, onEmpty func()) processor.Recor
 
 // runOverStream runs the query over a stream, and closes the stream.
 func (r *queryRun) runOverStream(ctx context.Context, stream *duckdb.Stream, v streamView) error {
-	err := r.withInstanceAndTables(ctx, instanceRequirements{batchViewSQL: v.batchViewSQL()}, func(i *instance) error { return r.attachStreamAndRun(ctx, i, v, stream) })
+	err := r.withInstanceAndTables(ctx, instanceRequirements{batchViewSQL: v.batchViewSQL()}, func(i *instance) error {
+		return r.attachStreamAndRun(ctx, i, v, stream)
+	})
 	stream.Close()
+
 	// Prefer the stream's error, unless the stream was only cancelled because the query had failed.
-	if err != nil && stream.Err() != nil && ctx.Err() == nil && stream.Err() != context.Canceled {
+	hasStreamFailed := stream.Err() != nil && stream.Err() != context.Canceled
+	if err != nil && hasStreamFailed && ctx.Err() == nil {
 		return stream.Err()
 	}
 	return err
 }
 
-// attachStreamAndRun attaches an Arrow stream as the table `batch`, and runs the query. An Arrow stream can be read only once.
-// So if the query scans `batch` more than once, the records are first copied into a real table.
+// attachStreamAndRun attaches an Arrow stream as the table `batch`, and runs the query. An Arrow stream can be read
+// only once. So if the query scans `batch` more than once, the records are first copied into a real table.
 func (r *queryRun) attachStreamAndRun(ctx context.Context, i *instance, v streamView, stream *duckdb.Stream) error {
 	stream.EstimatedRows = r.batchCardinalityHint()
 	if err := i.db.AttachStream(stream); err != nil {
 		return err
 	}
+
 	if from := v.batchViewSQL(); i.batchViewSQL != from || !stream.Schema().Equal(i.batchSchema) {
 		if err := i.createBatchView(ctx, from); err != nil {
 			return err
@@ -193,6 +214,7 @@ func (r *queryRun) attachStreamAndRun(ctx context.Context, i *instance, v stream
 		i.batchViewSQL = from
 		i.batchSchema = stream.Schema()
 	}
+
 	// Count the query's scans of `batch`, except in two cases that always need a copy: the Before statements may
 	// read the batch too, and a recursive query reads it repeatedly.
 	if len(r.step.spec.GetBefore()) == 0 && !r.step.spec.GetRecursive() {
@@ -226,8 +248,8 @@ func wrapWithArrowCasts(query string, result []*workpb.Column) string {
 	return fmt.Sprintf("SELECT %s FROM (%s\n) AS answer(%s)", strings.Join(items, ", "), query, strings.Join(inner, ", "))
 }
 
-// columnsFromSchema returns the columns for an Arrow schema. It sets a column's type only if the field's metadata names a
-// DuckDB type that Arrow lacks.
+// columnsFromSchema returns the columns for an Arrow schema. It sets a column's type only if the field's metadata names
+// a DuckDB type that Arrow lacks.
 func columnsFromSchema(schema *arrow.Schema) []*workpb.Column {
 	var columns []*workpb.Column
 	for i, name := range format.UniqueColumnNames(schema) {

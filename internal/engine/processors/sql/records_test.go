@@ -27,7 +27,7 @@ func openDB(t *testing.T) *duckdb.DB {
 	return db
 }
 
-// queryPart is a part that holds the answer to a query.
+// queryPart is a part that holds the result of a query.
 func queryPart(t *testing.T, query string) processor.Part {
 	return processor.Part{Name: "part", EstimatedBytes: 100, ToRow: -1, Records: func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {

@@ -15,6 +15,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// DuckDB has no network access, so the parts of remote Parquet files that a query needs are downloaded first. To find
+// these parts, the planner reads the columns and conditions of each scan from DuckDB's optimized plan
+// (OptimizedPlanJSON), and stores them in the step as selections. A worker then fetches only the selected data.
+
 // FetchedAllColumnsCounter counts the batches that fetched whole row groups because DuckDB read a column that the plan
 // didn't select. This should never happen.
 const FetchedAllColumnsCounter = "batches that fetched all columns"
@@ -23,13 +27,14 @@ func isRemote(in processor.Input) bool {
 	return slices.ContainsFunc(in.Parts, func(p processor.Part) bool { return p.OpenRemoteObject != nil })
 }
 
-// runWithPruningFallback runs the batch. For remote Parquet files, it reads excerpts: local copies of only the columns that
-// the plan selects. If the query turns out to need another column, the step fetches all columns from then on.
+// runWithPruningFallback runs the batch. For remote Parquet files, it reads excerpts: local copies of only the columns
+// that the plan selects. If the query turns out to need another column, the step fetches all columns from then on.
 func (r *queryRun) runWithPruningFallback(ctx context.Context) error {
 	prunesColumns := !r.step.fetchesAllColumns.Load()
 	if !prunesColumns {
 		r.attempt.AddToCounter(FetchedAllColumnsCounter, 1)
 	}
+
 	err := r.runForInputFormat(ctx)
 	if prunesColumns && remoteparquet.IsUnfetchedColumnError(err) {
 		r.step.fetchesAllColumns.Store(true)
@@ -39,6 +44,7 @@ func (r *queryRun) runWithPruningFallback(ctx context.Context) error {
 		r.remoteParquetFiles.Close()
 		return r.runWithPruningFallback(ctx)
 	}
+
 	if failed, ok := errors.AsType[*duckdb.Error](err); ok {
 		failed.Message = r.remoteParquetFiles.ReplacePathsWithURLs(failed.Message)
 	} else if failed, ok := errors.AsType[*processor.Failure](err); ok && failed.IsInSideTable {
@@ -57,9 +63,11 @@ func (r *queryRun) pushdownSelection(table string) *workpb.Selection {
 	return nil
 }
 
-// fetchRemoteParquet downloads the requested data of any remote Parquet files, and returns an input in which all parts are
-// local.
-func (r *queryRun) fetchRemoteParquet(ctx context.Context, in processor.Input, request remoteparquet.FetchRequest) (_ processor.Input, err error) {
+// fetchRemoteParquet downloads the requested data of any remote Parquet files, and returns an input in which all parts
+// are local.
+func (r *queryRun) fetchRemoteParquet(
+	ctx context.Context, in processor.Input, request remoteparquet.FetchRequest,
+) (_ processor.Input, err error) {
 	if !isRemote(in) {
 		return in, nil
 	}
@@ -108,7 +116,7 @@ const dataDependentOptimizers = "statistics_propagation, late_materialization, j
 // OptimizedPlanJSON returns the optimized plan of a checked query as JSON. The plan is valid for any content of its
 // tables.
 //
-// DuckDB refuses to serialize a plan in which an optimizer has left stale types. So Optimized tries several
+// DuckDB refuses to serialize a plan in which an optimizer has left stale types. So OptimizedPlanJSON tries several
 // variants, starting with the one that is closest to the plan that will run.
 func (p *Planner) OptimizedPlanJSON(ctx context.Context, step *workpb.SqlStep) (plan string, err error) {
 	query := strings.TrimRight(step.GetQuery(), "; \t\r\n")
@@ -127,6 +135,7 @@ func (p *Planner) OptimizedPlanJSON(ctx context.Context, step *workpb.SqlStep) (
 	return plan, err
 }
 
+// planWithoutOptimizers plans a query over empty tables, in a transaction that it always rolls back.
 func (p *Planner) planWithoutOptimizers(ctx context.Context, optimizers, query string, step *workpb.SqlStep) (string, error) {
 	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s, %s';", dataDependentOptimizers, optimizers)
 	for _, t := range batchAndOtherTables(step) {
@@ -138,6 +147,7 @@ func (p *Planner) planWithoutOptimizers(ctx context.Context, optimizers, query s
 	if now := frozenClockMicros(step); now != 0 {
 		setup += duckdb.FreezeClocksSQL(now)
 	}
+
 	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
 	uninterrupted := context.WithoutCancel(ctx)
 	var rows [][]string

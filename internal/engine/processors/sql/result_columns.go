@@ -17,6 +17,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file determines the columns of a query's result. Usually the planner does so in advance. However, if the input's
+// columns are known only at run time, as after a function, the worker infers the result from the first records.
+
 // batchAndOtherTables returns a query's input and its other tables.
 func batchAndOtherTables(step *workpb.SqlStep) []*workpb.Table {
 	return append([]*workpb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...)
@@ -36,6 +39,7 @@ func (p *Planner) InferFieldMetadata(ctx context.Context, step *workpb.SqlStep) 
 	if err != nil {
 		return step.GetResult(), false
 	}
+
 	var tables [][]*workpb.Column
 	for _, t := range batchAndOtherTables(step) {
 		tables = append(tables, t.GetColumns())
@@ -50,7 +54,7 @@ func (p *Planner) InferFieldMetadata(ctx context.Context, step *workpb.SqlStep) 
 }
 
 // bindQuery returns the bound plan of a step's query. It creates the query's tables temporarily, and calls the function
-// `meanwhile` before it drops them.
+// whileTablesExist before it drops them.
 func (p *Planner) bindQuery(ctx context.Context, step *workpb.SqlStep, whileTablesExist func()) (*logicalplan.Plan, error) {
 	setup := []string{"BEGIN"}
 	for n, t := range batchAndOtherTables(step) {
@@ -62,6 +66,7 @@ func (p *Planner) bindQuery(ctx context.Context, step *workpb.SqlStep, whileTabl
 		setup = append(setup, fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TEMP VIEW %[1]s AS FROM %s t(%s)",
 			duckdb.QuoteName(t.GetName()), logicalplan.PlaceholderTableSQL(n, values), strings.Join(names, ", ")))
 	}
+
 	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
 	uninterrupted := context.WithoutCancel(ctx)
 	var rows [][]string
@@ -84,8 +89,8 @@ func (r *queryRun) acquirePlanner() (*Planner, error) {
 	return newPlanner(r.step.engine.opts, r.step.engine)
 }
 
-// typedColumnsFromSchema returns the columns for an Arrow schema, with their SQL types. It is for records whose schema the
-// planner didn't know.
+// typedColumnsFromSchema returns the columns for an Arrow schema, with their SQL types. It is for records whose schema
+// the planner didn't know.
 func typedColumnsFromSchema(schema *arrow.Schema) []*workpb.Column {
 	columns := columnsFromSchema(schema)
 	for i, c := range columns {
@@ -103,8 +108,8 @@ type inferredResult struct {
 	resultColumns []*workpb.Column
 }
 
-// inferResultColumns finds the query's result columns. It also returns the SQL to run, which casts these columns to types
-// that Arrow can hold.
+// inferResultColumns finds the query's result columns. It also returns the SQL to run, which casts these columns to
+// types that Arrow can hold.
 func (r *queryRun) inferResultColumns(ctx context.Context, i *instance) (query string, result []*workpb.Column, err error) {
 	step := &workpb.SqlStep{Query: r.step.sql, Columns: r.inputColumns, Tables: r.step.spec.GetTables()}
 	if len(r.inputColumns) == 0 {
@@ -114,6 +119,7 @@ func (r *queryRun) inferResultColumns(ctx context.Context, i *instance) (query s
 	if last := r.step.lastInferredResult.Load(); last != nil && slices.EqualFunc(last.inputColumns, step.Columns, same) {
 		return last.query, last.resultColumns, nil
 	}
+
 	step.Result, err = i.db.Describe(ctx, step.Query)
 	if err != nil {
 		return step.Query, nil, nil //nolint:nilerr // running the query reports the error
@@ -123,6 +129,7 @@ func (r *queryRun) inferResultColumns(ctx context.Context, i *instance) (query s
 			return "", nil, err
 		}
 	}
+
 	if r.resultHasPlaceholderColumn(step.Result) {
 		step.Query = "SELECT * EXCLUDE json FROM (" + step.Query + "\n)"
 		step.Result = step.Result[1:]
@@ -132,6 +139,7 @@ func (r *queryRun) inferResultColumns(ctx context.Context, i *instance) (query s
 	if ReadsFieldMetadata(step) {
 		result, err = r.inferFieldMetadata(ctx, step)
 	}
+
 	// Cache the description only for a row-by-row query. The result columns of other queries may depend on the
 	// input's values.
 	if err == nil && r.step.spec.GetRowByRow() {
@@ -140,12 +148,13 @@ func (r *queryRun) inferResultColumns(ctx context.Context, i *instance) (query s
 	return query, result, err
 }
 
-// resultHasPlaceholderColumn reports whether the query's result has several columns, of which the first is the placeholder:
-// the dummy column of an input without columns.
+// resultHasPlaceholderColumn reports whether the query's result has several columns, of which the first is the
+// placeholder: the dummy column of an input without columns.
 func (r *queryRun) resultHasPlaceholderColumn(result []*workpb.Column) bool {
-	hasOwn := slices.ContainsFunc(r.step.spec.GetTables(), func(t *workpb.Table) bool { return format.FindColumn(t.GetColumns(), "json") != nil })
-	begins := len(result) > 1 && proto.Equal(result[0], placeholderColumn)
-	return begins && !hasOwn && slices.Contains(r.inferredInputColumns, placeholderColumn)
+	hasJSONColumn := func(t *workpb.Table) bool { return format.FindColumn(t.GetColumns(), "json") != nil }
+	mayComeFromOtherTable := slices.ContainsFunc(r.step.spec.GetTables(), hasJSONColumn)
+	beginsWithPlaceholder := len(result) > 1 && proto.Equal(result[0], placeholderColumn)
+	return beginsWithPlaceholder && !mayComeFromOtherTable && slices.Contains(r.inferredInputColumns, placeholderColumn)
 }
 
 // inferFieldMetadata is like Planner.InferFieldMetadata, for a result whose columns are known only at run time.
@@ -155,6 +164,7 @@ func (r *queryRun) inferFieldMetadata(ctx context.Context, step *workpb.SqlStep)
 		return nil, err
 	}
 	defer p.Close()
+
 	result, isInferred := p.InferFieldMetadata(ctx, step)
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)

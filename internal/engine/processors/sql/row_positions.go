@@ -36,7 +36,9 @@ func (p batchWithPositions) LocateRow(row int) (file string, offset int64) {
 	return "", -1
 }
 
-// rowPositionQueue remembers the file and offset of each record while the records pass through DuckDB.
+// rowPositionQueue remembers the file and offset of each record while the records pass through DuckDB, which would lose
+// them. The reader appends to the queue, and the writer of the result removes as many rows as it writes. This is
+// correct only for IdentityQuery, which keeps all rows in their order.
 type rowPositionQueue struct {
 	lock  sync.Mutex
 	spans []rowSpan
@@ -45,7 +47,8 @@ type rowPositionQueue struct {
 // addPartRanges queues the row range of each part, if that range is known.
 func (q *rowPositionQueue) addPartRanges(parts []processor.Part) {
 	for _, p := range parts {
-		q.spans = append(q.spans, rowSpan{format.PositionedBatch{File: p.Name, FirstRowNumber: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})
+		file := format.PositionedBatch{File: p.Name, FirstRowNumber: p.FromRow}
+		q.spans = append(q.spans, rowSpan{batch: file, from: 0, to: int(max(p.ToRow-p.FromRow, 0))})
 	}
 }
 
@@ -69,14 +72,17 @@ func (q *rowPositionQueue) recordPositions(records processor.Records) processor.
 func (q *rowPositionQueue) dequeueRows(rows int64) (taken []rowSpan) {
 	q.lock.Lock()
 	defer q.lock.Unlock()
+
 	for left := int(rows); left > 0 && len(q.spans) > 0; {
 		s := q.spans[0]
 		s.to = min(s.to, s.from+left)
 		taken = append(taken, s)
-		left = left - (s.to - s.from)
+		left -= s.to - s.from
+
 		q.spans[0].from = s.to
 		if s.to == q.spans[0].to {
-			q.spans[0], q.spans = rowSpan{}, q.spans[1:]
+			q.spans[0] = rowSpan{} // drop the reference to the batch
+			q.spans = q.spans[1:]
 		}
 	}
 	return taken

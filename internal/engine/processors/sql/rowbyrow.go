@@ -24,13 +24,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
 
-// A query with SqlStep.row_by_row runs once for each record batch from a Python function. DuckDB gets only the
-// columns that the query names. Every other column is replaced by a stand-in: a STRUCT with one member, whose name
-// identifies the column and whose value is the row number. This way, large values are not converted, and no types
-// change.
+// A query with SqlStep.row_by_row runs once for each record batch from a Python function, whose columns are known only
+// at run time and may differ between record batches. Each record batch passes through these steps:
 //
-// The answer must not depend on where record batches begin, so a column that the query names must have one type.
-// An attempt fails when it meets a second type, and the coordinator compares the types of different attempts.
+//  1. replaceUnusedColumns replaces each column that the query doesn't name with a stand-in: a STRUCT with one member,
+//     whose name identifies the column and whose value is the row number. This way, large values are not converted,
+//     and no types change.
+//  2. addTypedNullColumns adds the columns that the query needs but the record batch lacks, and picks a type for each
+//     column that has only NULLs.
+//  3. DuckDB runs the query. If it can't bind the query, step 2 is repeated with another column or other types.
+//  4. columnRestoringOutput replaces the stand-ins in the result with the original values.
+//
+// The result must not depend on where record batches begin, so a column that the query names must have one type. An
+// attempt fails when it meets a second type, and the coordinator compares the types of different attempts.
 
 // standInFieldFormat is the format of the name of a stand-in's member.
 const standInFieldFormat = "__column_%d"
@@ -40,30 +46,37 @@ const paddingColumnName = "__spare"
 
 // runPerRecordBatch runs the query over each record batch.
 func (r *queryRun) runPerRecordBatch(ctx context.Context) error {
-	out, records := &columnRestoringOutput{Output: r.out, readColumnTypes: note.ObservedColumnTypes{}, writtenColumnTypes: note.ObservedColumnTypes{}}, format.ReadInputRecords(ctx, r.attempt, r.in)
+	out := &columnRestoringOutput{
+		Output: r.out, readColumnTypes: note.ObservedColumnTypes{}, writtenColumnTypes: note.ObservedColumnTypes{},
+	}
+	records := format.ReadInputRecords(ctx, r.attempt, r.in)
 	// Concatenate small record batches only if the input is stored. With a pipe, that could mean a long wait for
 	// the next record.
 	if isStored := len(r.in.Parts) > 1 || len(r.in.Parts) == 1 && r.in.Parts[0].EstimatedBytes > 0; isStored {
 		records = exchange.CoalesceBatches(records)
 	}
+
 	for batch, err := range records {
-		if err == nil && batch.NumCols()+batch.NumRows() > 0 {
-			out.originalBatch = batch
-			err = r.runOverRecordBatch(ctx, batch, out)
-		}
 		if err != nil {
+			return err
+		}
+		if batch.NumCols() == 0 && batch.NumRows() == 0 {
+			continue
+		}
+		out.originalBatch = batch
+		if err := r.runOverRecordBatch(ctx, batch, out); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// nullColumnCandidateTypes are the types to try, in order, for a column that has no values. Several are needed because some
-// functions, such as year, refuse the type Null.
+// nullColumnCandidateTypes are the types to try, in order, for a column that has no values. Several are needed because
+// some functions, such as year, refuse the type Null.
 var nullColumnCandidateTypes = []arrow.DataType{arrow.Null, &arrow.TimestampType{Unit: arrow.Microsecond}, arrow.ListOf(arrow.Null)}
 
-// maxTypeGuessedColumns is the number of all-NULL columns for which every combination of nullColumnCandidateTypes is tried. Any further such
-// columns get the first type.
+// maxTypeGuessedColumns is the number of all-NULL columns for which every combination of nullColumnCandidateTypes is
+// tried. Any further such columns get the first type.
 const maxTypeGuessedColumns = 4
 
 // runOverRecordBatch runs the query over one record batch. If the query needs a column that the record batch lacks, the
@@ -79,6 +92,7 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 	if err := r.checkConsistentTypes(queryInput, typedBatch, out.readColumnTypes); err != nil {
 		return err
 	}
+
 	quiet := *r.attempt
 	quiet.ReportRead = func(int64, int64) {}
 	var guessed []string
@@ -86,8 +100,9 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 		before := guessed
 		tries = 1
 		guessed = nil
-		// The number `try` encodes a combination of nullColumnCandidateTypes. Written in base len(nullColumnCandidateTypes), it has one digit
-		// for each column whose type is guessed.
+		// The number `try` encodes a combination of candidate types. Written in base len(nullColumnCandidateTypes), it
+		// has one digit for each column whose type is guessed. The callback also counts the combinations: with two such
+		// columns, `tries` becomes 9, and try 5 selects type 2 for the first column and type 1 for the second.
 		complete := r.addTypedNullColumns(typedBatch, func(name string) arrow.DataType {
 			guessed = append(guessed, name)
 			if len(guessed) > maxTypeGuessedColumns {
@@ -104,6 +119,7 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 			try = 0
 			continue
 		}
+
 		part := processor.Part{Records: func(context.Context) processor.Records {
 			return func(yield func(arrow.RecordBatch, error) bool) { yield(complete, nil) }
 		}}
@@ -111,10 +127,14 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 		err := one.runOverArrow(ctx)
 		schema := complete.Schema()
 		complete.Release()
-		if kind, ofDuckDB := duckdb.KindOf(err); !ofDuckDB || kind != duckdb.KindQuery || one.hasWrittenRows {
+
+		kind, isDuckDBError := duckdb.KindOf(err)
+		failedToBind := isDuckDBError && kind == duckdb.KindQuery && !one.hasWrittenRows
+		if !failedToBind {
 			r.reportColumnTypes(typedBatch, out, one.hasWrittenRows)
 			return err
 		}
+		// Repeat the same try with the missing column added, or else move on to the next combination.
 		if name := missingColumnName(err); name != "" && format.FieldIndex(schema, name) < 0 {
 			r.step.missingColumns.Store(sqlname.FoldCase(name), name)
 		} else {
@@ -127,8 +147,8 @@ func (r *queryRun) runOverRecordBatch(ctx context.Context, batch arrow.RecordBat
 	return firstErr
 }
 
-// checkConsistentTypes adds the types of the named columns to those of the attempt's earlier record batches. It fails if a
-// column has two. The record batch `settled` is the result of python.ResolveColumnTypes for `shown`.
+// checkConsistentTypes adds the types of the named columns to those of the attempt's earlier record batches. It fails
+// if a column has two. The record batch typedBatch is the result of python.ResolveColumnTypes for queryInput.
 func (r *queryRun) checkConsistentTypes(queryInput, typedBatch arrow.RecordBatch, read note.ObservedColumnTypes) error {
 	distinct := format.UniqueColumnNames(queryInput.Schema())
 	for i, f := range queryInput.Schema().Fields() {
@@ -138,19 +158,21 @@ func (r *queryRun) checkConsistentTypes(queryInput, typedBatch arrow.RecordBatch
 			}
 		}
 	}
+
 	for i, f := range typedBatch.Schema().Fields() {
 		if name := sqlname.FoldCase(f.Name); slices.Contains(r.step.spec.GetNames(), name) {
 			recordColumnTypes(read, name, f, typedBatch.Column(i))
 		}
 	}
+
 	if mixed := read.MixedTypesError(); mixed != nil {
 		return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, mixed)
 	}
 	return nil
 }
 
-// maxReportedHiddenColumns limits how many hidden columns (see note.NewColumnReport) a report lists, so that the report about a wide
-// table fits into a note.
+// maxReportedHiddenColumns keeps the report about a wide table small enough for a note. Hidden columns are the input
+// columns of a record batch for which the query wrote no rows; see note.NewColumnReport.
 const maxReportedHiddenColumns = 100
 
 // reportColumnTypes sends the coordinator a note with the types of the columns that the query has read and written.
@@ -158,6 +180,7 @@ func (r *queryRun) reportColumnTypes(batch arrow.RecordBatch, out *columnRestori
 	if r.attempt.EmitNote == nil || batch.NumRows() == 0 {
 		return
 	}
+
 	for name := range r.step.missingColumns.Range {
 		out.readColumnTypes.Add(name.(string), note.TypeAbsent)
 	}
@@ -167,6 +190,7 @@ func (r *queryRun) reportColumnTypes(batch arrow.RecordBatch, out *columnRestori
 			out.readColumnTypes.Add(name, note.TypeOnlyNulls)
 		}
 	}
+
 	var hidden []string
 	for i, column := range out.originalBatch.Columns() {
 		name := sqlname.FoldCase(out.originalBatch.ColumnName(i))
@@ -176,17 +200,20 @@ func (r *queryRun) reportColumnTypes(batch arrow.RecordBatch, out *columnRestori
 			hidden = append(hidden, name)
 		}
 	}
+
 	columnNames := strings.Join(format.UniqueColumnNames(out.originalBatch.Schema()), ", ")
-	r.attempt.EmitNote(note.NewColumnReport(fmt.Sprint(r.attempt.StepIndex), fmt.Sprintf("%.300s", columnNames), out.readColumnTypes, out.writtenColumnTypes, hidden...))
+	r.attempt.EmitNote(note.NewColumnReport(
+		fmt.Sprint(r.attempt.StepIndex), fmt.Sprintf("%.300s", columnNames), out.readColumnTypes, out.writtenColumnTypes, hidden...))
 }
 
-// recordColumnTypes records a column's type. The parts of a nested column count as columns of their own, such as tags[] or
-// user.id, so that a part that has only NULLs has no type either.
+// recordColumnTypes records a column's type. The parts of a nested column count as columns of their own, such as tags[]
+// or user.id, so that a part that has only NULLs has no type either.
 func recordColumnTypes(types note.ObservedColumnTypes, name string, f arrow.Field, column arrow.Array) {
 	if column.NullN() == column.Len() {
 		types.Add(name, note.TypeOnlyNulls)
 		return
 	}
+
 	types.Add(name, topLevelTypeName(f))
 	switch nested := column.(type) {
 	case *array.Struct:
@@ -208,6 +235,7 @@ func topLevelTypeName(f arrow.Field) string {
 	typ := format.FieldSQLType(f)
 	nested := textreader.ParseNestedType(typ)
 	_, scale, isDecimal := sqltype.ParseDecimal(typ)
+
 	switch {
 	case sqltype.IsInteger(typ):
 		typ = "BIGINT"
@@ -222,7 +250,7 @@ func topLevelTypeName(f arrow.Field) string {
 	case nested.Kind != "":
 		typ = nested.Kind
 	}
-	// A sighting separates two types with a line break.
+	// Remove line breaks, which note.ObservedColumnTypes uses to separate types.
 	return fmt.Sprintf("%.200s", strings.ReplaceAll(typ, "\n", " "))
 }
 
@@ -251,13 +279,14 @@ func missingColumnName(err error) string {
 	return ""
 }
 
-// addTypedNullColumns adds a column of NULLs for each column that the query is known to need but the record batch lacks. It
-// also picks a type for each column that has only NULLs. That is the column's type in the latest record batch
+// addTypedNullColumns adds a column of NULLs for each column that the query is known to need but the record batch
+// lacks. It also picks a type for each column that has only NULLs. That is the column's type in the latest record batch
 // where it had values, or else the type that guess returns.
 func (r *queryRun) addTypedNullColumns(batch arrow.RecordBatch, guess func(name string) arrow.DataType) arrow.RecordBatch {
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	rows := int(batch.NumRows())
+
 	var missing []string
 	for _, name := range r.step.missingColumns.Range {
 		missing = append(missing, name.(string))
@@ -271,6 +300,7 @@ func (r *queryRun) addTypedNullColumns(batch arrow.RecordBatch, guess func(name 
 			}
 		}
 	}
+
 	for i := 0; i < len(columns) && rows > 0; i++ {
 		switch name := sqlname.FoldCase(fields[i].Name); {
 		case hasNonNullValues(columns[i]):
@@ -289,7 +319,7 @@ func (r *queryRun) addTypedNullColumns(batch arrow.RecordBatch, guess func(name 
 			like.Name = fields[i].Name
 			like.Nullable = true
 			fields[i], columns[i] = like, array.MakeArrayOfNull(memory.DefaultAllocator, like.Type, rows)
-		default:
+		default: // the column has only lists of NULLs
 			fields[i].Type = arrow.ListOf(arrow.Null)
 			columns[i] = format.ReinterpretAs(columns[i].Data(), fields[i].Type)
 			defer columns[i].Release()
@@ -305,6 +335,7 @@ func replaceUnusedColumns(batch arrow.RecordBatch, names []string) arrow.RecordB
 	for row := range batch.NumRows() {
 		numbers.Append(row)
 	}
+
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	rows := numbers.NewArray()
@@ -315,17 +346,19 @@ func replaceUnusedColumns(batch arrow.RecordBatch, names []string) arrow.RecordB
 			fields[i] = arrow.Field{Name: fields[i].Name, Type: columns[i].DataType()}
 		}
 	}
+
 	fields = append(fields, arrow.Field{Name: paddingColumnName, Type: rows.DataType()})
 	columns = append(columns, rows)
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// columnRestoringOutput is an output that undoes replaceUnusedColumns. It replaces each stand-in column of the query's result with the
-// original input values.
+// columnRestoringOutput is an output that undoes replaceUnusedColumns. It replaces each stand-in column of the query's
+// result with the original input values.
 type columnRestoringOutput struct {
 	processor.Output
 	originalBatch arrow.RecordBatch
-	// readColumnTypes and written have the types of the columns that the query has read and computed in this attempt.
+	// readColumnTypes and writtenColumnTypes have the types of the columns that the query has read and computed in this
+	// attempt.
 	readColumnTypes, writtenColumnTypes note.ObservedColumnTypes
 	hasWritten                          bool
 }
@@ -336,6 +369,7 @@ func (o *columnRestoringOutput) WriteRecords(batch arrow.RecordBatch) (err error
 		return nil
 	}
 	o.hasWritten = true
+
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	for i, f := range slices.Backward(fields) {
@@ -344,23 +378,27 @@ func (o *columnRestoringOutput) WriteRecords(batch arrow.RecordBatch) (err error
 			columns = slices.Delete(columns, i, i+1)
 			continue
 		}
+
 		standIn, ok := f.Type.(*arrow.StructType)
 		if !ok || standIn.NumFields() != 1 {
 			recordColumnTypes(o.writtenColumnTypes, f.Name, f, columns[i])
 			continue
 		}
+
 		var at int
 		if _, err := fmt.Sscanf(standIn.Field(0).Name, standInFieldFormat, &at); err != nil {
 			continue
 		}
 		fields[i] = o.originalBatch.Schema().Field(at)
 		fields[i].Name = f.Name
-		columns[i], err = exchange.TakeColumnRows(o.originalBatch.Column(at), columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values())
+		rowNumbers := columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values()
+		columns[i], err = exchange.TakeColumnRows(o.originalBatch.Column(at), rowNumbers)
 		if err != nil {
 			return processor.Fatal("a query can't pass the column %q on: %v", f.Name, err)
 		}
 		defer columns[i].Release()
 	}
+
 	restored := array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 	defer restored.Release()
 	return o.Output.WriteRecords(restored)

@@ -16,7 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// fileAccessQueries lists queries that try to read data outside their batch. %s is replaced by the path of an existing file.
+// fileAccessQueries lists queries that try to read data outside their batch. %s is replaced by the path of an existing
+// file.
 var fileAccessQueries = []string{
 	"SELECT * FROM '%s'",
 	"SELECT * FROM read_csv('%s')",

@@ -1,6 +1,13 @@
 // Package sql runs a query over each micro-batch with DuckDB. It decides whether a batch's records reach DuckDB as
 // Arrow batches or as Parquet files, and which data a query may access. Package sqlsplit decides how a query over
 // the whole input is split.
+//
+// A query reads its input as the table `batch`. Each run of a step follows the same path:
+//
+//  1. runForInputFormat prepares the input as text (text.go), Parquet (parquet.go) or Arrow records (records.go).
+//  2. withInstanceAndTables takes a DuckDB instance from the Engine, and provides the query's other tables (tables.go).
+//  3. executeAndWriteResult runs the query, and streams its result to the output.
+//  4. If the query fails, classifyError decides what is to blame, and locateBadRecord looks for the failing record.
 package sql
 
 import (
@@ -36,10 +43,10 @@ type Options struct {
 	MaxTempBytes int64
 	// BroadcastCacheBytes is the memory for the copies of broadcast tables. Data beyond that goes to TempDir.
 	BroadcastCacheBytes int64
-	// MinIdleInstances is the minimum number of idle instances to keep. It lets each of several alternating queries keep its
-	// own instance.
+	// MinIdleInstances is the minimum number of idle instances to keep. It lets each of several alternating queries
+	// keep its own instance.
 	MinIdleInstances int
-	// DataRoots are the folders from which queries may read tables and Parquet files. A nil Roots allows every file.
+	// DataRoots are the folders from which queries may read tables and Parquet files. Nil allows every file.
 	DataRoots *dataroots.Roots
 	// SingleUser means that all jobs belong to one user. A batch may then take over the planner's instance, even
 	// though that instance's duckdb.Settings aren't locked. Batches that read Parquet files never do so.
@@ -60,8 +67,8 @@ type queryStep struct {
 	lastInferredResult atomic.Pointer[inferredResult] // the cached result columns for the latest input columns
 	// missingColumns has the columns that the query needs but some record batch lacked, by lower-case name.
 	missingColumns sync.Map
-	// lastNonNullFields maps each lower-case column name to its arrow.Field in the last record batch where the column had
-	// values.
+	// lastNonNullFields maps each lower-case column name to its arrow.Field in the last record batch where the column
+	// had values.
 	lastNonNullFields sync.Map
 
 	remoteParquetFolder *remoteparquet.CacheFolder
@@ -71,12 +78,17 @@ type queryStep struct {
 
 // Run runs the query over one batch.
 func (q *queryStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	r := &queryRun{step: q, attempt: a, in: in, out: out, inputColumns: q.spec.GetColumns(), remoteParquetFiles: q.remoteParquetFolder.NewBatchFetcher()}
+	r := &queryRun{
+		step: q, attempt: a, in: in, out: out,
+		inputColumns: q.spec.GetColumns(), remoteParquetFiles: q.remoteParquetFolder.NewBatchFetcher(),
+	}
 	defer r.remoteParquetFiles.Close()
 	defer func() { r.tensorStash.close() }()
+
 	if q.spec.GetRowByRow() {
 		return r.classifyError(ctx, r.runPerRecordBatch(ctx))
 	}
+
 	if in.Format == pb.Format_FORMAT_LINES {
 		in.Columns = format.LineColumns()
 	}
@@ -86,7 +98,9 @@ func (q *queryStep) Run(ctx context.Context, a *processor.Attempt, in processor.
 	if q.spec.GetQuery() == IdentityQuery && formats.Lookup(in.Format).IsBinary() {
 		r.rowPositions.addPartRanges(in.Parts)
 	}
-	return r.locateBadRecord(ctx, r.classifyError(ctx, r.runWithPruningFallback(ctx)))
+
+	err := r.classifyError(ctx, r.runWithPruningFallback(ctx))
+	return r.locateBadRecord(ctx, err)
 }
 
 // Close frees the instances and the tables that the step kept.
@@ -106,7 +120,7 @@ type queryRun struct {
 	textReadRequest      *format.ReadRequest // how the text was read; nil for other input
 	inferredInputColumns []*workpb.Column    // the input's columns, if they are known only at run time
 	resultColumns        []*workpb.Column    // the result columns of the running query
-	rowPositions         rowPositionQueue    // for the query Table: the file and offset of each unwritten record
+	rowPositions         rowPositionQueue    // for IdentityQuery: the file and offset of each unwritten record
 	hasWrittenRows       bool                // at least one row has been written
 
 	remoteParquetFiles *remoteparquet.BatchFetcher
@@ -115,13 +129,14 @@ type queryRun struct {
 
 // runForInputFormat runs the query in the way that suits the input's format.
 func (r *queryRun) runForInputFormat(ctx context.Context) error {
-	// Decide now whether large values should bypass DuckDB (see stash). For Arrow input, this is decided later,
+	// Decide now whether large values should bypass DuckDB (see tensorStash). For Arrow input, this is decided later,
 	// based on the first record batch.
 	if r.in.Format != pb.Format_FORMAT_ARROW {
 		if err := r.maybeOpenTensorStash(ctx, r.inputColumns, nil); err != nil {
 			return err
 		}
 	}
+
 	switch {
 	case len(r.in.Parts) == 0:
 		return r.runOverEmptyInput(ctx)
@@ -136,9 +151,9 @@ func (r *queryRun) runForInputFormat(ctx context.Context) error {
 // placeholderColumn is the only column of a table that would otherwise have no columns.
 var placeholderColumn = &workpb.Column{Name: "json", Type: "JSON"}
 
-// runOverEmptyInput runs the query over no records, because an aggregate has a result even then. If the input's columns are
-// unknown, there are two cases. A query over a micro-batch outputs nothing. A query over the whole input, which
-// has Before statements, runs over an empty table that has every column the query names.
+// runOverEmptyInput runs the query over no records, because an aggregate has a result even then. If the input's columns
+// are unknown, there are two cases. A query over a micro-batch outputs nothing. A query over the whole input, which has
+// Before statements, runs over an empty table that has every column the query names.
 func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 	if len(r.inputColumns) > 0 {
 		return r.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error {
@@ -148,6 +163,8 @@ func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 	if len(r.step.spec.GetBefore()) == 0 {
 		return nil
 	}
+
+	// Discover the columns that the query names from DuckDB's errors, adding one column in each round.
 	for named := []*workpb.Column{}; ; {
 		r.inferredInputColumns = named
 		if len(named) == 0 {
@@ -159,6 +176,7 @@ func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 			}
 			return r.executeAndWriteResult(ctx, i)
 		})
+
 		switch name := missingColumnName(err); {
 		case err == nil:
 			return nil
@@ -167,7 +185,8 @@ func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 		case name != "" && format.FindColumn(r.inferredInputColumns, name) == nil:
 			named = append(named, &workpb.Column{Name: name, Type: NullType})
 		default:
-			return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
+			return processor.Fatal("the previous stage wrote no records, so its columns are unknown: "+
+				"declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
 		}
 	}
 }
@@ -185,7 +204,8 @@ func (r *queryRun) runOverTempTable(ctx context.Context, i *instance, definition
 	return i.db.Exec(ctx, "DROP TABLE batch")
 }
 
-// withInstanceAndTables gets an instance of the given kind, loads the query's tables into it, and passes it to `use`.
+// withInstanceAndTables acquires an instance that meets the requirements, loads the query's tables into it, and passes
+// it to `use`.
 func (r *queryRun) withInstanceAndTables(ctx context.Context, needs instanceRequirements, use func(i *instance) error) error {
 	needs.parquetFiles = ctimesByPath{}
 	tables, err := r.openTables(ctx)
@@ -193,6 +213,7 @@ func (r *queryRun) withInstanceAndTables(ctx context.Context, needs instanceRequ
 	for _, t := range tables {
 		err = cmp.Or(err, r.addFileRequirements(&needs, t.input))
 	}
+
 	if err == nil {
 		err = r.step.engine.withInstance(ctx, needs, r.attempt, func(i *instance) error {
 			if err := i.freezeClocks(ctx, frozenClockMicros(r.step.spec)); err != nil {
@@ -201,6 +222,8 @@ func (r *queryRun) withInstanceAndTables(ctx context.Context, needs instanceRequ
 			return r.withTables(ctx, i, tables, use)
 		})
 	}
+
+	// Close the tables even after an error. A changed file takes precedence, because it may explain any other error.
 	for _, t := range tables {
 		changed := t.checkFilesUnchanged()
 		// If reading a table failed, report that error. The query's error is then only a consequence of it.
@@ -212,8 +235,8 @@ func (r *queryRun) withInstanceAndTables(ctx context.Context, needs instanceRequ
 	return err
 }
 
-// executeAndWriteResult runs the query and writes its answer. It writes an empty batch first, so that the next step learns the
-// columns.
+// executeAndWriteResult runs the query and writes its result. It writes an empty batch first, so that the next step
+// learns the columns.
 func (r *queryRun) executeAndWriteResult(ctx context.Context, i *instance) (err error) {
 	i.isExclusiveToJob = i.isExclusiveToJob || len(r.step.spec.GetBefore()) > 0 || r.step.spec.GetSetsSeed()
 	for _, statement := range r.step.spec.GetBefore() {
@@ -221,6 +244,7 @@ func (r *queryRun) executeAndWriteResult(ctx context.Context, i *instance) (err 
 			return err
 		}
 	}
+
 	query := r.step.sql
 	columns := r.step.spec.GetResult()
 	if len(columns) == 0 { // the planner didn't know the result columns, so determine them now
@@ -229,22 +253,24 @@ func (r *queryRun) executeAndWriteResult(ctx context.Context, i *instance) (err 
 		}
 	}
 	r.resultColumns = columns
+
 	result, err := i.db.QueryCached(ctx, query)
 	if err != nil {
 		return err
 	}
 	defer result.Close()
 	result.AnnotateColumnTypes(columns)
+
 	none := processor.NewEmptyBatch(result.Schema())
 	defer none.Release()
 	if err := r.tensorStash.restoreAndWrite(none, r.writeResultBatch); err != nil {
 		return err
 	}
 	for batch, err := range result.Records() {
-		if err == nil {
-			err = r.tensorStash.restoreAndWrite(batch, r.writeResultBatch)
-		}
 		if err != nil {
+			return err
+		}
+		if err := r.tensorStash.restoreAndWrite(batch, r.writeResultBatch); err != nil {
 			return err
 		}
 	}
@@ -258,11 +284,13 @@ func (r *queryRun) writeResultBatch(batch arrow.RecordBatch) (err error) {
 		}
 		defer batch.Release()
 	}
-	// The query Table keeps the order of the records, so each output row can be given its file and offset in the
+
+	// IdentityQuery keeps the order of the records, so each output row can be given its file and offset in the
 	// input.
 	if r.step.spec.GetQuery() == IdentityQuery {
 		batch = batchWithPositions{batch, r.rowPositions.dequeueRows(batch.NumRows())}
 	}
+
 	r.hasWrittenRows = r.hasWrittenRows || batch.NumRows() > 0
 	if err := r.out.WriteRecords(batch); err != nil {
 		return outputWriteError{err}
@@ -279,7 +307,8 @@ func (e outputWriteError) Unwrap() error { return e.error }
 // which each run of the query starts.
 const ClockAtQueryStart = -1
 
-// frozenClockMicros returns the time that a query's clock functions should return, or 0 if the query uses no such function.
+// frozenClockMicros returns the time that a query's clock functions should return, or 0 if the query uses no such
+// function.
 func frozenClockMicros(step *workpb.SqlStep) int64 {
 	if now := step.GetNowUnixMicros(); now != ClockAtQueryStart {
 		return now

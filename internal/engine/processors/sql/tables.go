@@ -25,6 +25,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// Besides `batch`, a query may read other tables, which consist of files or of the outputs of earlier stages. This file
+// provides each of them to a DuckDB instance in one of two ways:
+//
+//   - A loaded table is copied into the instance, and stays there for later batches as long as its version is the
+//     same. This is used for small tables, for tables that a recursive query rescans, and for those of a stream job.
+//   - Any other table is a view, which lasts for one batch and reads the records at each scan.
+
 // maxCSVHeaderBytes is how many bytes are read to find the header of a CSV file in a stream job's table.
 const maxCSVHeaderBytes = 1 << 20
 
@@ -61,6 +68,7 @@ func (r *queryRun) openTables(ctx context.Context) (tables []*queryTable, err er
 		if err != nil {
 			return tables, err
 		}
+
 		reused := t.dataVersion != "" && !r.attempt.IsOnlyBatch && !slices.ContainsFunc(t.GetColumns(), r.tensorStash.holdsColumn)
 		small := estimatedDecodedBytes(t.input) <= min(maxLoadedTableBytes, r.attempt.MemoryBytes/2)
 		rescanned := r.step.spec.GetRecursive() && t.input.Format != pb.Format_FORMAT_PARQUET
@@ -75,6 +83,7 @@ func (r *queryRun) openStageOutputTable(t *queryTable) error {
 	if at < 0 {
 		return processor.Fatal("the plan is invalid: the stage doesn't read the table %s", t.GetName())
 	}
+
 	read := r.attempt.UpstreamInputs[at]
 	if slices.ContainsFunc(read.Parts, func(p processor.Part) bool { return p.Records == nil }) {
 		return processor.Fatal("the table %s is text, and not records: declare the columns of the stage that writes it", t.GetName())
@@ -89,8 +98,11 @@ func (r *queryRun) openFileTable(ctx context.Context, t *queryTable) (err error)
 		t.uploadedFiles = r.step.uploads(ctx).ForTable(t.Table)
 	}
 	t.input, t.dataVersion, err = source.OpenTable(ctx, t.Table, source.Options{
-		Roots: r.step.engine.opts.DataRoots, Uploads: t.uploadedFiles, TempDir: r.step.engine.opts.TempDir, MaxTempCopyBytes: r.step.engine.opts.MaxTempBytes,
-		OnNote: r.attempt.EmitNote,
+		Roots:            r.step.engine.opts.DataRoots,
+		Uploads:          t.uploadedFiles,
+		TempDir:          r.step.engine.opts.TempDir,
+		MaxTempCopyBytes: r.step.engine.opts.MaxTempBytes,
+		OnNote:           r.attempt.EmitNote,
 	})
 	if t.GetReloads() {
 		// Give even a missing table a version. Without one, the instance would drop the table that it has already
@@ -159,6 +171,7 @@ func (r *queryRun) withTables(ctx context.Context, i *instance, tables []*queryT
 			return err
 		}
 	}
+
 	if err := use(i); err != nil || len(drops) == 0 {
 		return err
 	}
@@ -176,8 +189,8 @@ func (r *queryRun) createTableView(ctx context.Context, i *instance, t *queryTab
 	return t.toTableFailure(r.createTableOrView(ctx, i, t, "VIEW"))
 }
 
-// ensureTableLoaded loads a table into the instance, unless the instance already has the current version. In a stream job, if
-// the new version can't be read, the instance keeps the old version.
+// ensureTableLoaded loads a table into the instance, unless the instance already has the current version. In a stream
+// job, if the new version can't be read, the instance keeps the old version.
 func (r *queryRun) ensureTableLoaded(ctx context.Context, i *instance, t *queryTable) error {
 	name := sqlname.FoldCase(t.GetName())
 	current := loadedTable{t.dataVersion, duckdb.ColumnDefinitionsSQL(t.GetColumns()), r.step, t.GetReloads()}
@@ -192,8 +205,10 @@ func (r *queryRun) ensureTableLoaded(ctx context.Context, i *instance, t *queryT
 		i.loadedTables[name] = current
 		return nil
 	}
+
 	err := r.createTableOrView(ctx, i, t, "TABLE")
-	switch err = cmp.Or(t.closeArrowTable(), err); {
+	closeErr := t.closeArrowTable()
+	switch err = cmp.Or(closeErr, err); {
 	case err == nil:
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
@@ -202,6 +217,7 @@ func (r *queryRun) ensureTableLoaded(ctx context.Context, i *instance, t *queryT
 	case r.attempt.Log != nil:
 		r.attempt.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", t.GetName(), err))
 	}
+
 	delete(i.loadedTables, name)
 	if t.dataVersion != "" {
 		i.loadedTables[name] = current
@@ -220,15 +236,17 @@ func (r *queryRun) createTableOrView(ctx context.Context, i *instance, t *queryT
 	return i.db.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP %s %s AS %s", object, duckdb.QuoteName(t.GetName()), query))
 }
 
-// prepareTableScan returns a query for a table's records. Unless DuckDB reads the table's files by path, prepareTableScan
-// attaches the records to the instance as Arrow streams.
+// prepareTableScan returns a query for a table's records. Unless DuckDB reads the table's files by path,
+// prepareTableScan attaches the records to the instance as Arrow streams.
 func (r *queryRun) prepareTableScan(ctx context.Context, i *instance, t *queryTable) (string, error) {
 	columns := r.tensorStash.withRefColumnTypes(t.GetColumns())
 	resolved, err := r.loadLakehouseMetadata(ctx, t.input)
 	if err != nil {
 		return "", err
 	}
-	needsOwnReader := hasFileDuckDBCannotRead(resolved) || hasWideDecimals(t.input, columns) || slices.ContainsFunc(t.GetColumns(), r.tensorStash.holdsColumn)
+
+	needsOwnReader := hasFileDuckDBCannotRead(resolved) || hasWideDecimals(t.input, columns) ||
+		slices.ContainsFunc(t.GetColumns(), r.tensorStash.holdsColumn)
 	if t.input.Format == pb.Format_FORMAT_PARQUET && len(t.input.Parts) > 0 && !needsOwnReader {
 		// A loaded table is fetched completely, because other steps may use it too.
 		var request remoteparquet.FetchRequest
@@ -243,6 +261,7 @@ func (r *queryRun) prepareTableScan(ctx context.Context, i *instance, t *queryTa
 		}
 		return parquetInputSQL(local, columns, rows)
 	}
+
 	open, err := r.newStreamOpener(ctx, t)
 	if err != nil {
 		return "", err
@@ -258,8 +277,10 @@ func (r *queryRun) prepareTableScan(ctx context.Context, i *instance, t *queryTa
 	case len(columns) == 0:
 		columns = columnsFromSchema(first.Schema())
 	}
+
 	t.arrowTable = duckdb.NewTable(cmp.Or(t.cachedRowCount.Load(), estimatedRows(t.input)), first, open)
-	return newStreamView(columns, first.Schema()).selectSQL(duckdb.TableScanSQL(t.GetName())), i.db.AttachTable(t.GetName(), t.arrowTable)
+	query := newStreamView(columns, first.Schema()).selectSQL(duckdb.TableScanSQL(t.GetName()))
+	return query, i.db.AttachTable(t.GetName(), t.arrowTable)
 }
 
 // newStreamOpener returns a function that opens a stream of a table for one scan.
@@ -279,6 +300,7 @@ func (r *queryRun) newStreamOpener(ctx context.Context, t *queryTable) (func() (
 			}))
 		}, nil
 	}
+
 	request := format.ReadRequest{
 		Columns:      t.GetColumns(),
 		TimeZone:     r.attempt.TimeZone,
@@ -287,6 +309,7 @@ func (r *queryRun) newStreamOpener(ctx context.Context, t *queryTable) (func() (
 		OnBadRecord:  source.TableBadRecordHandler(t.Table),
 		OnNote:       r.attempt.EmitNote,
 	}
+
 	// Refuse unknown JSON fields, except in a stream job. Its tables may gain fields over time, as its input may.
 	if !t.GetReloads() {
 		request.ClosedColumns = append(format.ColumnNames(t.GetColumns()), "")
@@ -296,6 +319,7 @@ func (r *queryRun) newStreamOpener(ctx context.Context, t *queryTable) (func() (
 			return nil, err
 		}
 	}
+
 	// Unless the table is large, copy all of its columns before DuckDB plans the query, so that DuckDB knows the
 	// number of rows.
 	if t.usesBroadcastCache && estimatedDecodedBytes(t.input) <= r.attempt.MemoryBytes/2 {
@@ -303,6 +327,8 @@ func (r *queryRun) newStreamOpener(ctx context.Context, t *queryTable) (func() (
 			return duckdb.NewStream(ctx, r.step.broadcastCache.scanTable(ctx, t, "", t.textRecordsFunc(request)))
 		}, nil
 	}
+
+	// Otherwise, decode only the columns that each scan reads.
 	decoder, err := request.NewDecoder(t.input)
 	return func() (*duckdb.Stream, error) {
 		return duckdb.NewProjectedStream(ctx, decoder.Schema(), func(ctx context.Context, columns []int) processor.Records {
@@ -324,6 +350,7 @@ func reloadCSVHeader(ctx context.Context, t *workpb.Table, in processor.Input, f
 	if err != nil || !dialect.Header || len(t.GetSource().GetCsv().GetNames()) > 0 {
 		return err
 	}
+
 	text, err := file.OpenTextWithHeader(ctx)
 	if err != nil {
 		return err
@@ -331,14 +358,18 @@ func reloadCSVHeader(ctx context.Context, t *workpb.Table, in processor.Input, f
 	defer text.Close()
 	start, err := io.ReadAll(io.LimitReader(text, maxCSVHeaderBytes))
 	file.CSVHeaderNames, _ = (&textreader.CSVDetection{Dialect: *dialect}).ColumnNames(textreader.Sample{Text: start, IsWholeFile: true})
+	if err != nil || t.GetSource().GetUnionByName() {
+		return err
+	}
+
 	for _, c := range t.GetColumns() {
-		same := func(name string) bool { return sqlname.Equal(name, c.GetName()) }
-		if err == nil && format.FindColumn(in.Columns, c.GetName()) != nil &&
-			!t.GetSource().GetUnionByName() && !slices.ContainsFunc(file.CSVHeaderNames, same) {
-			err = fmt.Errorf("the header of %s no longer has the column %q", file.Name, c.GetName())
+		isStoredInFile := format.FindColumn(in.Columns, c.GetName()) != nil
+		isInHeader := slices.ContainsFunc(file.CSVHeaderNames, func(name string) bool { return sqlname.Equal(name, c.GetName()) })
+		if isStoredInFile && !isInHeader {
+			return fmt.Errorf("the header of %s no longer has the column %q", file.Name, c.GetName())
 		}
 	}
-	return err
+	return nil
 }
 
 // DeclareTable creates an empty table with t's name and columns in the planner, so that queries can refer to it.

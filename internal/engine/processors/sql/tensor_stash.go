@@ -28,16 +28,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// DuckDB holds 2,048 rows at once, which is over 1 GiB for images. So if a query only passes large tensors
-// through, they bypass DuckDB and are kept in a temporary file, the stash. In place of each tensor, DuckDB gets a
-// ticket: a STRUCT with the digest of the value.
+// DuckDB holds 2,048 rows at once, which is over 1 GiB for images. So if a query only passes large tensors through,
+// they bypass DuckDB and are kept in a temporary file, the stash. This takes three steps:
+//
+//  1. maybeOpenTensorStash finds the large columns, and checks in the query's plan that their values aren't used.
+//  2. stashLargeTensors writes each value to the stash, and gives DuckDB a reference instead: a STRUCT that contains
+//     the value's digest.
+//  3. restoreAndWrite replaces the references in the query's result with the values.
 
 const (
-	// tensorRefFieldPrefix begins the name of the only member of a ticket STRUCT. The rest of the name is the SQL type of
-	// the stashed value.
+	// tensorRefFieldPrefix begins the name of the only member of a reference STRUCT. The rest of the name is the SQL
+	// type of the stashed value.
 	tensorRefFieldPrefix = "__stashed "
-	// pythonUnionQueryMarker is a substring that identifies the query that the Python package generates to append one table to
-	// another.
+	// pythonUnionQueryMarker is a substring that identifies the query that the Python package generates to append one
+	// table to another.
 	pythonUnionQueryMarker = " as __large "
 	// minStashedValueBytes is the threshold for stashing. A column of lists bypasses DuckDB if its average value is
 	// this large.
@@ -51,7 +55,7 @@ var (
 		return regexp.MustCompile(`^(U?(TINYINT|SMALLINT|INTEGER|BIGINT)|FLOAT|DOUBLE|BOOLEAN)(\[\d*\])+$`)
 	})
 	// tieBreakHashPattern matches the hash that the Python package adds as a last sort key to make an order repeatable.
-	// Hashing a ticket works as well for this purpose as hashing the stashed value.
+	// Hashing a reference works as well for this purpose as hashing the stashed value.
 	tieBreakHashPattern = sync.OnceValue(func() *regexp.Regexp {
 		return regexp.MustCompile(`order by [^()]*hash\((\*|unpack\()columns\(\*\)`)
 	})
@@ -61,7 +65,7 @@ var (
 // stashed.
 type tensorStash struct {
 	columns []*workpb.Column // the stashed columns, from all of the query's tables
-	// valueTypesByRefField maps the name of a ticket's member to the type in which DuckDB would return the value.
+	// valueTypesByRefField maps the name of a reference's member to the type in which DuckDB would return the value.
 	valueTypesByRefField map[string]arrow.DataType
 	maxFileBytes         int64 // the file's size limit in bytes; 0 for none
 
@@ -108,31 +112,37 @@ func (r *queryRun) largeTensorColumnGroups(batchColumns []*workpb.Column, first 
 		}
 	}
 	all = slices.DeleteFunc(all, func(c *workpb.Column) bool { return !isTensor(c) })
+
 	for _, c := range all {
 		if isLargeTensor(c) || hasLargeValues(c, first) {
-			groups = append(
-				groups,
-				slices.DeleteFunc(slices.Clone(all), func(other *workpb.Column) bool { return other.GetName() != c.GetName() }),
-			)
+			hasOtherName := func(other *workpb.Column) bool { return other.GetName() != c.GetName() }
+			groups = append(groups, slices.DeleteFunc(slices.Clone(all), hasOtherName))
 		}
 	}
 	return groups
 }
 
-// maybeOpenTensorStash sets r.stash if the query only passes some large columns through to its result. The `own` argument
-// lists the columns of the table `batch`. The `first` argument is that table's first record batch, or nil.
+// maybeOpenTensorStash sets r.tensorStash if the query only passes some large columns through to its result.
+// batchColumns are the columns of the table `batch`, and first is that table's first record batch, or nil.
 func (r *queryRun) maybeOpenTensorStash(ctx context.Context, batchColumns []*workpb.Column, first arrow.RecordBatch) error {
 	groups := r.largeTensorColumnGroups(batchColumns, first)
 	isSuitable := r.attempt.TempDir != nil && !r.step.spec.GetRowByRow() && !r.step.spec.GetRecursive()
 	if len(groups) == 0 || r.tensorStash != nil || !isSuitable {
 		return nil
 	}
+
 	p, err := r.acquirePlanner()
 	if err != nil {
 		return err
 	}
 	defer p.Close()
-	s := &tensorStash{valueTypesByRefField: map[string]arrow.DataType{}, extentsByDigest: map[[sha256.Size]byte]fileExtent{}, maxFileBytes: r.step.engine.opts.MaxTempBytes}
+
+	// Add one group of columns at a time, and keep it if more of the result's columns then bypass DuckDB.
+	s := &tensorStash{
+		valueTypesByRefField: map[string]arrow.DataType{},
+		extentsByDigest:      map[[sha256.Size]byte]fileExtent{},
+		maxFileBytes:         r.step.engine.opts.MaxTempBytes,
+	}
 	refColumnCount := 0
 	for _, group := range groups {
 		trial := &tensorStash{columns: slices.Concat(s.columns, group)}
@@ -144,6 +154,8 @@ func (r *queryRun) maybeOpenTensorStash(ctx context.Context, batchColumns []*wor
 	if refColumnCount == 0 {
 		return nil
 	}
+
+	// Find the Arrow type in which DuckDB would have returned each column, so that the restored values match it.
 	for _, c := range s.columns {
 		result, err := p.Query(ctx, duckdb.SelectNullsSQL([]*workpb.Column{c})+" WHERE false")
 		if err != nil {
@@ -152,37 +164,44 @@ func (r *queryRun) maybeOpenTensorStash(ctx context.Context, batchColumns []*wor
 		s.valueTypesByRefField[tensorRefFieldPrefix+c.GetType()] = result.Schema().Field(0).Type
 		result.Close()
 	}
+
 	folder, err := r.attempt.TempDir()
 	if err != nil {
 		return err
 	}
 	s.file, err = os.CreateTemp(folder, "stash")
-	if err == nil {
-		r.tensorStash = s
+	if err != nil {
+		return err
 	}
-	return err
+	r.tensorStash = s
+	return nil
 }
 
-// countTensorRefsInResult returns how many result columns would hold tickets if the columns of s were stashed. It returns
-// 0 if the query needs the actual values of these columns.
+// countTensorRefsInResult returns how many result columns would hold references if the columns of s were stashed. It
+// returns 0 if the query needs the actual values of these columns.
 func (r *queryRun) countTensorRefsInResult(ctx context.Context, p *Planner, s *tensorStash, batchColumns []*workpb.Column) (n int) {
 	step := &workpb.SqlStep{Query: r.step.sql, Columns: s.withRefColumnTypes(batchColumns)}
 	text := sqlname.FoldCase(r.step.sql)
 	for _, t := range r.step.spec.GetTables() {
 		step.Tables = append(step.Tables, &workpb.Table{Name: t.GetName(), Columns: s.withRefColumnTypes(t.GetColumns())})
 	}
+
+	// The hash that breaks ties in a sort may read references, but only if every batch stashes the same columns. That
+	// is not certain if the decision was based on the sizes of this batch's values.
 	var allowed []string
 	dependsOnBatch := slices.ContainsFunc(s.columns, func(c *workpb.Column) bool { return !isLargeTensor(c) })
 	if !dependsOnBatch && strings.Count(text, "hash(") == 1 && tieBreakHashPattern().MatchString(text) {
 		allowed = []string{"hash"}
 	}
+
 	// Allow the functions that inspect types in two queries that Millrace generates itself. These queries only
-	// look for plain numbers, so tickets don't affect them.
+	// look for plain numbers, so references don't affect them.
 	if strings.Contains(text, pythonUnionQueryMarker) || strings.Contains(text, GeneratedSortAlias) {
 		allowed = append(allowed, "typeof", "alias", "try_cast")
 	}
+
 	var result []*workpb.Column
-	// Describe's error is ignored. The result then has no columns, so no tickets are counted.
+	// Describe's error is ignored. The result then has no columns, so no references are counted.
 	plan, err := p.bindQuery(ctx, step, func() { result, _ = p.Describe(ctx, r.step.sql) })
 	// Search the query's text for typeof. The plan doesn't show the call, because DuckDB replaces it with a
 	// constant.
@@ -190,6 +209,7 @@ func (r *queryRun) countTensorRefsInResult(ctx context.Context, p *Planner, s *t
 	if err != nil || readsTypes || !plan.OnlyCopiesMarkedStructs(tensorRefFieldPrefix, allowed...) {
 		return 0
 	}
+
 	for _, c := range result {
 		if slices.ContainsFunc(s.columns, func(of *workpb.Column) bool { return c.GetType() == tensorRefType(of) }) {
 			n++
@@ -208,7 +228,8 @@ func (s *tensorStash) holdsColumn(c *workpb.Column) bool {
 	return s != nil && slices.Contains(s.columns, c)
 }
 
-// withRefColumnTypes returns a table's columns as DuckDB sees them, with the type of a ticket for each stashed column.
+// withRefColumnTypes returns a table's columns as DuckDB sees them, with the type of a reference for each stashed
+// column.
 func (s *tensorStash) withRefColumnTypes(columns []*workpb.Column) []*workpb.Column {
 	columns = slices.Clone(columns)
 	for i, c := range columns {
@@ -226,7 +247,7 @@ func (s *tensorStash) close() {
 	}
 }
 
-// stashLargeTensors moves the large values in a table's records to the stash, and replaces them with tickets. The
+// stashLargeTensors moves the large values in a table's records to the stash, and replaces them with references. The
 // `columns` argument is a function that derives the table's columns from its first record batch.
 func (r *queryRun) stashLargeTensors(
 	ctx context.Context, records processor.Records, columns func(arrow.RecordBatch) ([]*workpb.Column, error),
@@ -252,9 +273,11 @@ func (r *queryRun) stashLargeTensors(
 	}
 }
 
-// replaceTensorsWithRefs returns a copy of a record batch in which tickets replace the stashed values. The caller releases the
-// copy.
-func (s *tensorStash) replaceTensorsWithRefs(ctx context.Context, batch arrow.RecordBatch, own []*workpb.Column) (arrow.RecordBatch, error) {
+// replaceTensorsWithRefs returns a copy of a record batch in which references replace the stashed values. The caller
+// releases the copy.
+func (s *tensorStash) replaceTensorsWithRefs(
+	ctx context.Context, batch arrow.RecordBatch, own []*workpb.Column,
+) (arrow.RecordBatch, error) {
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
 	for i, name := range format.UniqueColumnNames(batch.Schema()) {
@@ -262,6 +285,7 @@ func (s *tensorStash) replaceTensorsWithRefs(ctx context.Context, batch arrow.Re
 		if !s.holdsColumn(c) {
 			continue
 		}
+
 		member := arrow.Field{Name: tensorRefFieldPrefix + c.GetType(), Type: arrow.BinaryTypes.Binary, Nullable: true}
 		refs := array.NewStructBuilder(memory.DefaultAllocator, arrow.StructOf(member))
 		for row := range columns[i].Len() {
@@ -282,25 +306,29 @@ func (s *tensorStash) replaceTensorsWithRefs(ctx context.Context, batch arrow.Re
 }
 
 // storeValue casts one value to the given type, and stores it.
-func (s *tensorStash) storeValue(ctx context.Context, column arrow.Array, row int64, to arrow.DataType) (digest [sha256.Size]byte, err error) {
+func (s *tensorStash) storeValue(
+	ctx context.Context, column arrow.Array, row int64, to arrow.DataType,
+) (digest [sha256.Size]byte, err error) {
 	slice := array.NewSlice(column, row, row+1)
 	defer slice.Release()
 	// Copy the value, because serializing a slice may include bytes of neighbouring rows.
 	value, err := exchange.ConcatColumns(slice)
-	if err == nil {
-		value, err = format.Cast(ctx, value, to)
-	}
 	if err != nil {
 		return digest, err
 	}
+	value, err = format.Cast(ctx, value, to)
+	if err != nil {
+		return digest, err
+	}
+
 	schema := arrow.NewSchema([]arrow.Field{{Type: to}}, nil)
 	encoded := &bytes.Buffer{}
 	stream := ipc.NewWriter(encoded, ipc.WithSchema(schema))
-	if err := errors.Join(
-		stream.Write(array.NewRecordBatch(schema, []arrow.Array{format.ReinterpretAs(value.Data(), to)}, 1)), stream.Close(),
-	); err != nil {
+	record := array.NewRecordBatch(schema, []arrow.Array{format.ReinterpretAs(value.Data(), to)}, 1)
+	if err := errors.Join(stream.Write(record), stream.Close()); err != nil {
 		return digest, err
 	}
+
 	digest = sha256.Sum256(encoded.Bytes())
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -316,7 +344,7 @@ func (s *tensorStash) storeValue(ctx context.Context, column arrow.Array, row in
 	return digest, err
 }
 
-// loadValue reads the stashed value that a ticket refers to, and returns it as an array of one row.
+// loadValue reads the stashed value that a reference refers to, and returns it as an array of one row.
 func (s *tensorStash) loadValue(refs *array.Struct, row int, to arrow.DataType) (arrow.Array, error) {
 	if refs.IsNull(row) {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, to, 1), nil
@@ -326,6 +354,7 @@ func (s *tensorStash) loadValue(refs *array.Struct, row int, to arrow.DataType) 
 	s.lock.Lock()
 	at := s.extentsByDigest[digest]
 	s.lock.Unlock()
+
 	stream, err := ipc.NewReader(io.NewSectionReader(s.file, at.offset, at.bytes))
 	if err != nil {
 		return nil, err
@@ -337,12 +366,15 @@ func (s *tensorStash) loadValue(refs *array.Struct, row int, to arrow.DataType) 
 	return value.Column(0), nil
 }
 
-// restoreAndWrite replaces the tickets in a record batch of the query's result with the stashed values, and writes the
-// records.
+// restoreAndWrite replaces the references in a record batch of the query's result with the stashed values, and writes
+// the records.
 func (s *tensorStash) restoreAndWrite(batch arrow.RecordBatch, write func(arrow.RecordBatch) error) error {
 	if s == nil {
 		return write(batch)
 	}
+
+	// values collects the restored values by column index. Each list begins with an empty array, so that it can be
+	// concatenated even if there are no rows.
 	fields := batch.Schema().Fields()
 	values := map[int][]arrow.Array{}
 	for i, f := range fields {
@@ -351,6 +383,8 @@ func (s *tensorStash) restoreAndWrite(batch arrow.RecordBatch, write func(arrow.
 			values[i] = []arrow.Array{array.MakeArrayOfNull(memory.DefaultAllocator, fields[i].Type, 0)}
 		}
 	}
+
+	// Write the rows in ranges of about restoredBatchBytes, and at least once.
 	for from, to := int64(0), int64(0); ; from = to {
 		for size := uint64(0); to < batch.NumRows() && size < restoredBatchBytes; to++ {
 			for i := range values {
@@ -369,8 +403,8 @@ func (s *tensorStash) restoreAndWrite(batch arrow.RecordBatch, write func(arrow.
 	}
 }
 
-// writeWithReplacedColumns writes rows with some columns replaced by the given values, and releases the rows. Afterwards,
-// `values` keeps only the first array of each column.
+// writeWithReplacedColumns writes rows with some columns replaced by the given values, and releases the rows.
+// Afterwards, `values` keeps only the first array of each column.
 func writeWithReplacedColumns(
 	rows arrow.RecordBatch, fields []arrow.Field, values map[int][]arrow.Array, write func(arrow.RecordBatch) error,
 ) (err error) {

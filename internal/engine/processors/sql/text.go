@@ -30,11 +30,13 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 		request.ReuseBuffers = true
 		return request.DecodeTo(ctx, r.in, positionStrippingOutput{r.out})
 	}
+
 	r.textReadRequest = &request
 	decoder, err := request.NewDecoder(r.in)
 	if err != nil {
 		return err
 	}
+
 	// Name the stream's columns c0, c1 and so on, so that they can be recognized in a query's plan.
 	fields := decoder.Schema().Fields()
 	v := newStreamView(r.inputColumns, decoder.Schema())
@@ -42,7 +44,10 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 		fields[i].Name = "c" + strconv.Itoa(i)
 		v.streamColumnNames[i] = fields[i].Name
 	}
+
 	stream := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
+		// This runs when the query starts. The change to the request also reaches r.textReadRequest, so that a search
+		// for a bad record decodes the same columns.
 		request.Columns = columnsAtIndexes(r.inputColumns, columns)
 		if r.step.spec.GetQuery() == IdentityQuery {
 			return r.rowPositions.recordPositions(format.DecodeText(ctx, r.in, request))
@@ -57,8 +62,8 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 // typesSameInReaderAndDuckDB are the types for which the text reader and DuckDB produce identical Arrow columns.
 var typesSameInReaderAndDuckDB = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", textreader.TimestampTZ}
 
-// projectionOnlyColumns returns the selected columns if the query does nothing but select columns. Such a query runs without
-// DuckDB. For other queries, selected returns nil.
+// projectionOnlyColumns returns the selected columns if the query does nothing but select columns. Such a query runs
+// without DuckDB. For other queries, it returns nil.
 func (r *queryRun) projectionOnlyColumns() (columns []*workpb.Column) {
 	if !r.step.spec.GetOnlySelects() {
 		return nil
@@ -73,8 +78,8 @@ func (r *queryRun) projectionOnlyColumns() (columns []*workpb.Column) {
 	return columns
 }
 
-// positionStrippingOutput is an output that strips the rows' file offsets from the text reader's batches. These offsets become
-// invalid when the reader reuses a batch.
+// positionStrippingOutput is an output that strips the rows' file offsets from the text reader's batches. These offsets
+// become invalid when the reader reuses a batch.
 type positionStrippingOutput struct{ processor.Output }
 
 // WriteRecords writes a batch.

@@ -13,7 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// streamView describes a table that is defined as a view over a stream.
+// streamView describes a table that is defined as a view over an Arrow stream. The view restores the SQL types that
+// Arrow lacks. Some of these arrive as text, and the view then checks that casting loses nothing, because DuckDB would
+// silently round a text such as '1.5' to an integer.
 type streamView struct {
 	columns           []*workpb.Column
 	streamColumnNames []string      // each column's name in the stream; empty if the column is NULL
@@ -47,8 +49,8 @@ func (v streamView) selectSQL(stream string) string {
 	return fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), stream)
 }
 
-// textCompatibleTypes are the types to which any text can be cast unchanged. The empty string means that the column keeps
-// the type that it has in the stream.
+// textCompatibleTypes are the types to which any text can be cast unchanged. The empty string means that the column
+// keeps the type that it has in the stream.
 var textCompatibleTypes = []string{"", "VARCHAR", "JSON", "VARIANT"}
 
 // needsParsingFromText reports whether a column arrives as text that DuckDB must parse, such as a UUID, or
@@ -66,6 +68,7 @@ func morePreciseType(typ string) string {
 	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &places); n == 2 {
 		return fmt.Sprintf("DECIMAL(38,%d)", places+38-digits)
 	}
+
 	switch typ {
 	case "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT":
 		return "DECIMAL(38,18)"
@@ -75,10 +78,12 @@ func morePreciseType(typ string) string {
 	return typ
 }
 
-// losslessCastCheckSQL wraps a SQL expression for a text value in a check. The check raises an error if casting the text to the
-// column's type would fail or round.
+// losslessCastCheckSQL wraps a SQL expression for a text value in a check. The check raises an error if casting the
+// text to the column's type would fail or round.
 func losslessCastCheckSQL(value string, c *workpb.Column) string {
 	finer := textreader.TransformLeafTypes(c.GetType(), morePreciseType)
+	// The value fits if the cast succeeds. If the type can round, the value must also equal the text as parsed with a
+	// more precise type.
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {
 		fits = fmt.Sprintf("TRY(CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM CAST(%[1]s AS %[3]s))", value, c.GetType(), finer)
@@ -86,9 +91,11 @@ func losslessCastCheckSQL(value string, c *workpb.Column) string {
 		// outside the range of the more precise type, and would fail the first test.
 		fits += fmt.Sprintf(" THEN %s WHEN TRY(CAST(CAST(%[1]s AS %[2]s) AS VARCHAR) = %[1]s)", value, c.GetType())
 	}
+
 	before := fmt.Sprintf("the column %q has \"", c.GetName())
 	after := fmt.Sprintf("\", which doesn't fit the type %.60s", c.GetType())
-	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END", fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))
+	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END",
+		fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))
 }
 
 // withColumnsAsNull returns a copy of the view in which the given columns are NULL. DuckDB then doesn't convert these

@@ -59,7 +59,7 @@ func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error
 
 	batch, err := cdata.ImportCRecordBatchWithSchema(&out, r.schema)
 	if err != nil {
-		return nil, fmt.Errorf("take DuckDB's records: %w", err)
+		return nil, fmt.Errorf("cannot import DuckDB's result as Arrow records: %w", err)
 	}
 	for _, column := range batch.Columns() {
 		clearNullIndices(column.Data())

@@ -82,7 +82,7 @@ func (d *DB) registerStreamFunction() error {
 	bindings.TableFunctionSupportsProjectionPushdown(function, true)
 
 	if bindings.RegisterTableFunction(d.conn, function) == bindings.StateError {
-		return &Error{Kind: KindInternal, Message: "DuckDB took no table function for streams"}
+		return &Error{Kind: KindInternal, Message: "cannot register the table function for streams with DuckDB"}
 	}
 	return nil
 }

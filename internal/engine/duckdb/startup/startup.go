@@ -51,12 +51,12 @@ func Open() (bindings.Database, error) {
 func openInMemory() (db bindings.Database, err error) {
 	var config bindings.Config
 	if bindings.CreateConfig(&config) == bindings.StateError {
-		return db, errors.New("DuckDB gave no configuration")
+		return db, errors.New("cannot create a DuckDB configuration")
 	}
 	defer bindings.DestroyConfig(&config)
 	for name, value := range initialSettings {
 		if bindings.SetConfig(config, name, value) == bindings.StateError {
-			return db, fmt.Errorf("DuckDB does not take %s = %s", name, value)
+			return db, fmt.Errorf("DuckDB rejected the setting %s = %s", name, value)
 		}
 	}
 	var message string

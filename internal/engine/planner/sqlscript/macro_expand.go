@@ -31,7 +31,7 @@ const maxExpansionDepth = 64
 // errExpansionTooLarge is returned if macros and views nest deeper than maxExpansionDepth, or if the expanded query
 // exceeds jobspec.MaxQueryBytes.
 var errExpansionTooLarge = &sqlsplit.QueryError{
-	Message: "the macros and views use each other too often, or one uses itself: remove the circle, or split the query into several stages", Position: -1,
+	Message: "the macros and views use each other too often, or one uses itself: remove the recursion, or split the query into several stages", Position: -1,
 }
 
 // expandAll substitutes macros and views, from the outermost inwards, until the query has none left.

@@ -39,7 +39,7 @@ func (r *queryRun) runWithPruningFallback(ctx context.Context) error {
 	if prunesColumns && remoteparquet.IsUnfetchedColumnError(err) {
 		r.step.fetchesAllColumns.Store(true)
 		if r.hasWrittenRows || r.in.Format != pb.Format_FORMAT_PARQUET {
-			return errors.New("the query reads more columns of its Parquet files than planned: a retry fetches all")
+			return errors.New("the query reads more columns of its Parquet files than planned: a retry will fetch all columns")
 		}
 		r.remoteParquetFiles.Close()
 		return r.runWithPruningFallback(ctx)

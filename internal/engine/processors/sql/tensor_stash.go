@@ -294,7 +294,7 @@ func (s *tensorStash) replaceTensorsWithRefs(
 			if isValid {
 				digest, err := s.storeValue(ctx, columns[i], int64(row), s.valueTypesByRefField[member.Name])
 				if err != nil {
-					return nil, fmt.Errorf("the column %q can't be set aside during a query: %w", name, err)
+					return nil, fmt.Errorf("cannot move the large values of the column %q to a temporary file: %w", name, err)
 				}
 				refs.FieldBuilder(0).(*array.BinaryBuilder).Append(digest[:])
 			}

@@ -32,16 +32,16 @@ func (m *arrowMessageWriter) WritePayload(payload ipc.Payload) error {
 	metadata := payload.Meta()
 	defer metadata.Release()
 	parts := append(m.frameParts[:0], nil)
-	body := 0
+	bodyBytes := 0
 	err := payload.SerializeBody(writeFunc(func(p []byte) error {
 		parts = append(parts, p)
-		body += len(p)
+		bodyBytes += len(p)
 		return nil
 	}))
 	if err != nil {
 		return err
 	}
-	parts[0], m.frameParts = m.encodeFramePrefix(metadata.Bytes(), body), parts
+	parts[0], m.frameParts = m.encodeFramePrefix(metadata.Bytes(), bodyBytes), parts
 	defer clear(parts)
 	if m.w.index != nil {
 		if err := m.w.index.recordArrowMessage(metadata, parts, m.w.frameWriter.Size()); err != nil {
@@ -53,26 +53,26 @@ func (m *arrowMessageWriter) WritePayload(payload ipc.Payload) error {
 
 // encodeFramePrefix returns the start of a frame, up to the body. It pads the metadata, so that the body is aligned and
 // can be read in place.
-func (m *arrowMessageWriter) encodeFramePrefix(metadata []byte, body int) []byte {
-	const aligned = 8
-	head := make([]byte, 0, len(metadata)+4*aligned)
+func (m *arrowMessageWriter) encodeFramePrefix(metadata []byte, bodyBytes int) []byte {
+	const alignment = 8
+	prefix := make([]byte, 0, len(metadata)+4*alignment)
 	if !m.wroteSchema {
 		m.wroteSchema = true
 		if m.w.IsJobResult {
-			head = protowire.AppendString(protowire.AppendTag(head, flightAppMetadataField, protowire.BytesType), format.FormatSchema(m.schema))
+			prefix = protowire.AppendString(protowire.AppendTag(prefix, flightAppMetadataField, protowire.BytesType), format.FormatSchema(m.schema))
 		}
-		return protowire.AppendBytes(protowire.AppendTag(head, flightHeaderField, protowire.BytesType), metadata)
+		return protowire.AppendBytes(protowire.AppendTag(prefix, flightHeaderField, protowire.BytesType), metadata)
 	}
-	before := func(n int) int {
-		return protowire.SizeTag(flightHeaderField) + protowire.SizeBytes(n) + protowire.SizeTag(flightBodyField) + protowire.SizeVarint(uint64(body))
+	prefixSize := func(paddedBytes int) int {
+		return protowire.SizeTag(flightHeaderField) + protowire.SizeBytes(paddedBytes) + protowire.SizeTag(flightBodyField) + protowire.SizeVarint(uint64(bodyBytes))
 	}
-	n := len(metadata)
-	for before(n)%aligned != 0 {
-		n++
+	paddedBytes := len(metadata)
+	for prefixSize(paddedBytes)%alignment != 0 {
+		paddedBytes++
 	}
-	head = protowire.AppendVarint(protowire.AppendTag(head, flightHeaderField, protowire.BytesType), uint64(n))
-	head = append(append(head, metadata...), make([]byte, n-len(metadata))...)
-	return protowire.AppendVarint(protowire.AppendTag(head, flightBodyField, protowire.BytesType), uint64(body))
+	prefix = protowire.AppendVarint(protowire.AppendTag(prefix, flightHeaderField, protowire.BytesType), uint64(paddedBytes))
+	prefix = append(append(prefix, metadata...), make([]byte, paddedBytes-len(metadata))...)
+	return protowire.AppendVarint(protowire.AppendTag(prefix, flightBodyField, protowire.BytesType), uint64(bodyBytes))
 }
 
 // Close has nothing to write, because the output's end marks the stream's end.
@@ -85,12 +85,12 @@ func (f writeFunc) Write(p []byte) (int, error) { return len(p), f(p) }
 
 // readArrowMessage returns the next Arrow message of an output, in newly allocated memory. The argument limit is the
 // maximum size of a frame, in bytes.
-func readArrowMessage(from *jobdata.Reader, limit int64) (metadata, body []byte, err error) {
+func readArrowMessage(from *jobdata.Reader, maxFrameBytes int64) (metadata, body []byte, err error) {
 	n, err := from.NextFrameOfSingleOutput()
 	if err != nil {
 		return nil, nil, err
 	}
-	if n > limit {
+	if n > maxFrameBytes {
 		return nil, nil, from.ReportDamage("a frame is longer than the whole output")
 	}
 	frame, err := from.ReadRestOfFrame(nil)

@@ -103,20 +103,20 @@ const maxCoalescedRows, maxCoalescedBytes = 2048, 1 << 20
 // CoalesceBatches concatenates small adjacent record batches that have the same schema.
 func CoalesceBatches(records processor.Records) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		held := &groupBuffer{}
-		size := 0
-		defer held.releaseBatches()
+		pending := &groupBuffer{}
+		pendingBytes := 0
+		defer pending.releaseBatches()
 		flush := func() bool {
-			defer held.releaseBatches()
-			size = 0
-			if len(held.batches) > 1 && held.batches[0].NumCols() > 0 {
+			defer pending.releaseBatches()
+			pendingBytes = 0
+			if len(pending.batches) > 1 && pending.batches[0].NumCols() > 0 {
 				// If gather doesn't support a column's type, the batches are yielded one by one below.
-				if all, err := gatherRows(held.batches, held.rowRanges); err == nil {
+				if all, err := gatherRows(pending.batches, pending.rowRanges); err == nil {
 					defer all.Release()
 					return yield(all, nil)
 				}
 			}
-			return !slices.ContainsFunc(held.batches, func(batch arrow.RecordBatch) bool { return !yield(batch, nil) })
+			return !slices.ContainsFunc(pending.batches, func(batch arrow.RecordBatch) bool { return !yield(batch, nil) })
 		}
 		for batch, err := range records {
 			if err != nil {
@@ -124,12 +124,12 @@ func CoalesceBatches(records processor.Records) processor.Records {
 				return
 			}
 			batchBytes := meanRowBytes(batch) * int(batch.NumRows())
-			fits := size+batchBytes <= maxCoalescedBytes && held.rowCount+batch.NumRows() <= maxCoalescedRows
-			if joins := fits && len(held.batches) > 0 && format.SameSchema(held.batches[0].Schema(), batch.Schema()); !joins && !flush() {
+			fits := pendingBytes+batchBytes <= maxCoalescedBytes && pending.rowCount+batch.NumRows() <= maxCoalescedRows
+			if joins := fits && len(pending.batches) > 0 && format.SameSchema(pending.batches[0].Schema(), batch.Schema()); !joins && !flush() {
 				return
 			}
-			held.retainRows(batch, 0, int(batch.NumRows()))
-			size += batchBytes
+			pending.retainRows(batch, 0, int(batch.NumRows()))
+			pendingBytes += batchBytes
 		}
 		flush()
 	}
@@ -143,12 +143,12 @@ type rowSelection struct {
 	rowCount int
 }
 
-func selectRows(sources []arrow.ArrayData, excerpts []rowRange) rowSelection {
-	s := rowSelection{sources: sources, ranges: make([]rowRange, 0, len(excerpts))}
-	for _, e := range excerpts {
-		if offset := sources[e.sourceIndex].Offset(); e.from < e.to {
-			s.ranges = append(s.ranges, rowRange{e.sourceIndex, e.from + offset, e.to + offset})
-			s.rowCount = s.rowCount + e.to - e.from
+func selectRows(sources []arrow.ArrayData, ranges []rowRange) rowSelection {
+	s := rowSelection{sources: sources, ranges: make([]rowRange, 0, len(ranges))}
+	for _, r := range ranges {
+		if offset := sources[r.sourceIndex].Offset(); r.from < r.to {
+			s.ranges = append(s.ranges, rowRange{r.sourceIndex, r.from + offset, r.to + offset})
+			s.rowCount = s.rowCount + r.to - r.from
 		}
 	}
 	return s
@@ -157,9 +157,9 @@ func selectRows(sources []arrow.ArrayData, excerpts []rowRange) rowSelection {
 // gatherArrays is like gather, but for a single column.
 func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayData, err error) {
 	s := selectRows(sources, ranges)
-	kind := sources[0].DataType()
-	layout := kind
-	if extension, ok := kind.(arrow.ExtensionType); ok {
+	dataType := sources[0].DataType()
+	layout := dataType
+	if extension, ok := dataType.(arrow.ExtensionType); ok {
 		layout = extension.StorageType()
 	}
 	valid, nulls := s.gatherValidity()
@@ -173,7 +173,7 @@ func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayDa
 		buffers[1] = s.gatherBitmap(1)
 	case *arrow.DictionaryType:
 		buffers[1] = s.gatherValues(1, t.BitWidth()/8, s.ranges)
-		return array.NewDataWithDictionary(kind, s.rowCount, buffers, nulls, 0, sources[0].Dictionary().(*array.Data)), s.checkSameDictionary()
+		return array.NewDataWithDictionary(dataType, s.rowCount, buffers, nulls, 0, sources[0].Dictionary().(*array.Data)), s.checkSameDictionary()
 	case arrow.FixedWidthDataType:
 		buffers[1] = s.gatherValues(1, t.BitWidth()/8, s.ranges)
 	case *arrow.StringType, *arrow.BinaryType, *arrow.ListType, *arrow.MapType:
@@ -182,15 +182,15 @@ func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayDa
 		buffers[1], childRanges, err = gatherOffsets[int64](s, math.MaxInt64)
 	case *arrow.FixedSizeListType:
 		buffers = buffers[:1]
-		for i, e := range childRanges {
-			childRanges[i] = rowRange{e.sourceIndex, e.from * int(t.Len()), e.to * int(t.Len())}
+		for i, r := range childRanges {
+			childRanges[i] = rowRange{r.sourceIndex, r.from * int(t.Len()), r.to * int(t.Len())}
 		}
 	case *arrow.StructType:
 		buffers = buffers[:1]
 	case *arrow.SparseUnionType:
 		buffers[1] = s.gatherValues(1, 1, s.ranges)
 	default:
-		return nil, errors.New("it has the Arrow type " + kind.String())
+		return nil, errors.New("it has the Arrow type " + dataType.String())
 	}
 	if err != nil {
 		return nil, err
@@ -205,7 +205,7 @@ func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayDa
 	if err != nil {
 		return nil, err
 	}
-	return array.NewData(kind, s.rowCount, buffers, children, nulls, 0), nil
+	return array.NewData(dataType, s.rowCount, buffers, children, nulls, 0), nil
 }
 
 // sourceBuffer returns buffer n of a source array, or nil if that buffer is absent.
@@ -231,9 +231,9 @@ func (s rowSelection) gatherValidity() (*memory.Buffer, int) {
 func (s rowSelection) gatherBitmap(buffer int) *memory.Buffer {
 	all := make([]byte, bitutil.BytesForBits(int64(s.rowCount)))
 	at := 0
-	for _, e := range s.ranges {
-		from := s.sourceBuffer(e.sourceIndex, buffer)
-		for i := e.from; i < e.to; i, at = i+1, at+1 {
+	for _, r := range s.ranges {
+		from := s.sourceBuffer(r.sourceIndex, buffer)
+		for i := r.from; i < r.to; i, at = i+1, at+1 {
 			bitutil.SetBitTo(all, at, len(from) == 0 || bitutil.BitIsSet(from, i))
 		}
 	}
@@ -241,14 +241,14 @@ func (s rowSelection) gatherBitmap(buffer int) *memory.Buffer {
 }
 
 // gatherValues copies the excerpts of a buffer into a new buffer. The argument width is the size of one value in bytes.
-func (s rowSelection) gatherValues(buffer, width int, excerpts []rowRange) *memory.Buffer {
+func (s rowSelection) gatherValues(buffer, width int, ranges []rowRange) *memory.Buffer {
 	count := 0
-	for _, e := range excerpts {
-		count += e.to - e.from
+	for _, r := range ranges {
+		count += r.to - r.from
 	}
 	all := make([]byte, 0, count*width)
-	for _, e := range excerpts {
-		all = append(all, s.sourceBuffer(e.sourceIndex, buffer)[e.from*width:e.to*width]...)
+	for _, r := range ranges {
+		all = append(all, s.sourceBuffer(r.sourceIndex, buffer)[r.from*width:r.to*width]...)
 	}
 	return memory.NewBufferBytes(all)
 }
@@ -257,31 +257,31 @@ func (s rowSelection) gatherValues(buffer, width int, excerpts []rowRange) *memo
 // or list elements that hold their contents.
 func gatherOffsets[T int32 | int64](s rowSelection, maxOffset T) (*memory.Buffer, []rowRange, error) {
 	all := make([]T, 1, s.rowCount+1)
-	inner := make([]rowRange, len(s.ranges))
-	for i, e := range s.ranges {
-		offsets := arrow.GetData[T](s.sourceBuffer(e.sourceIndex, 1))
+	contentRanges := make([]rowRange, len(s.ranges))
+	for i, r := range s.ranges {
+		offsets := arrow.GetData[T](s.sourceBuffer(r.sourceIndex, 1))
 		end := all[len(all)-1]
-		first := offsets[e.from]
-		last := offsets[e.to]
+		first := offsets[r.from]
+		last := offsets[r.to]
 		if last-first > maxOffset-end {
 			return nil, nil, errors.New("its values are too large")
 		}
-		for _, at := range offsets[e.from+1 : e.to+1] {
+		for _, at := range offsets[r.from+1 : r.to+1] {
 			all = append(all, at-first+end)
 		}
-		inner[i] = rowRange{e.sourceIndex, int(first), int(last)}
+		contentRanges[i] = rowRange{r.sourceIndex, int(first), int(last)}
 	}
-	return memory.NewBufferBytes(arrow.GetBytes(all)), inner, nil
+	return memory.NewBufferBytes(arrow.GetBytes(all)), contentRanges, nil
 }
 
 // gatherChildren gathers excerpts of each child array.
-func (s rowSelection) gatherChildren(excerpts []rowRange) (children []arrow.ArrayData, _ error) {
+func (s rowSelection) gatherChildren(ranges []rowRange) (children []arrow.ArrayData, _ error) {
 	for i := range s.sources[0].Children() {
 		sources := make([]arrow.ArrayData, len(s.sources))
 		for n, source := range s.sources {
 			sources[n] = source.Children()[i]
 		}
-		child, err := gatherArrays(sources, excerpts)
+		child, err := gatherArrays(sources, ranges)
 		if err != nil {
 			return nil, err
 		}

@@ -46,23 +46,23 @@ func (g *groupBuffer) addBatch(batch arrow.RecordBatch) error {
 	if !ok {
 		return processor.Fatal("the plan is invalid: the records of groups have no key")
 	}
-	last := -1 // the row at which the last group starts
+	lastGroupStart := -1 // the row at which the last group starts
 	for i := range keys.Len() {
 		if len(g.groupStarts) == 0 || !bytes.Equal(keys.Value(i), g.lastKey) {
 			g.groupStarts = append(g.groupStarts, g.rowCount+int64(i))
 			g.lastKey = append(g.lastKey[:0], keys.Value(i)...)
-			last = i
+			lastGroupStart = i
 		}
 	}
-	if last >= 0 {
-		g.retainRows(batch, 0, last)
+	if lastGroupStart >= 0 {
+		g.retainRows(batch, 0, lastGroupStart)
 		g.groupStarts = g.groupStarts[:len(g.groupStarts)-1]
 		if err := g.flushGroups(); err != nil {
 			return err
 		}
 		g.groupStarts = []int64{0}
 	}
-	g.retainRows(batch, max(last, 0), keys.Len())
+	g.retainRows(batch, max(lastGroupStart, 0), keys.Len())
 	return nil
 }
 
@@ -83,8 +83,8 @@ func (g *groupBuffer) flushGroups() error {
 	if err != nil {
 		return err
 	}
-	n := all.NumCols() - 1
-	rows := array.RecordToStructArray(array.NewRecordBatch(arrow.NewSchema(all.Schema().Fields()[:n], nil), all.Columns()[:n], g.rowCount))
+	keyColumn := all.NumCols() - 1
+	rows := array.RecordToStructArray(array.NewRecordBatch(arrow.NewSchema(all.Schema().Fields()[:keyColumn], nil), all.Columns()[:keyColumn], g.rowCount))
 	offsets := memory.NewBufferBytes(arrow.GetBytes(append(slices.Clone(g.groupStarts), g.rowCount)))
 	field := arrow.Field{Name: "group", Type: arrow.LargeListOf(rows.DataType())}
 	groups := array.MakeFromData(array.NewData(

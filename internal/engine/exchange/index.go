@@ -128,13 +128,13 @@ type indexBuilder struct {
 func (x *indexBuilder) recordArrowMessage(metadata *memory.Buffer, frame [][]byte, offset int64) error {
 	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
 	defer message.Release()
-	switch records := message.Type() == ipc.MessageRecordBatch; {
-	case records && x.startOffset == 0:
+	switch isRecordBatch := message.Type() == ipc.MessageRecordBatch; {
+	case isRecordBatch && x.startOffset == 0:
 		x.startOffset = offset
 		x.endOffset = offset
-	case !records && x.startOffset == 0:
+	case !isRecordBatch && x.startOffset == 0:
 		x.schemaFrames = jobdata.AppendFrame(x.schemaFrames, frame...)
-	case !records:
+	case !isRecordBatch:
 		return processor.Fatal("the stage's output can't be exchanged: the dictionary of a column changes; cast the column to VARCHAR")
 	}
 	return nil
@@ -163,20 +163,20 @@ func (w *Writer) writeKeyedFrame(batch arrow.RecordBatch) error {
 }
 
 // addFrame adds a frame of records to the index, given its uncompressed size and the offset at which it ends.
-func (x *indexBuilder) addFrame(keys *keyColumn, rows int, size, end int64) {
-	stored := end - x.endOffset
-	before := x.uncompressedBytes
+func (x *indexBuilder) addFrame(keys *keyColumn, rows int, uncompressedBytes, end int64) {
+	storedBytes := end - x.endOffset
+	precedingBytes := x.uncompressedBytes
 	x.endOffset = end
-	x.uncompressedBytes += size
+	x.uncompressedBytes += uncompressedBytes
 	x.lastKey = append(x.lastKey[:0], keys.keyAt(rows-1)...)
-	if n := len(x.blocks); n > 0 && x.blocks[n-1].uncompressedBytes < cmp.Or(x.fixedBlockBytes, before/blockSizeDivisor) {
-		open := &x.blocks[n-1]
-		open.storedBytes += stored
-		open.uncompressedBytes += size
-		open.sampledKeys = [][]byte{open.sampledKeys[0], cloneTruncatedKey(x.lastKey)}
+	if n := len(x.blocks); n > 0 && x.blocks[n-1].uncompressedBytes < cmp.Or(x.fixedBlockBytes, precedingBytes/blockSizeDivisor) {
+		block := &x.blocks[n-1]
+		block.storedBytes += storedBytes
+		block.uncompressedBytes += uncompressedBytes
+		block.sampledKeys = [][]byte{block.sampledKeys[0], cloneTruncatedKey(x.lastKey)}
 		return
 	}
-	b := indexBlock{storedBytes: stored, uncompressedBytes: size}
+	b := indexBlock{storedBytes: storedBytes, uncompressedBytes: uncompressedBytes}
 	count := min(rows, maxKeysPerBlock, max(denselySampledBlocks*maxKeysPerBlock/(len(x.blocks)+1), 2))
 	for i := range count {
 		b.sampledKeys = append(b.sampledKeys, cloneTruncatedKey(keys.keyAt(i*(rows-1)/max(count-1, 1))))
@@ -199,15 +199,15 @@ func (x *indexBuilder) shortenKeys() {
 	if len(keys) < 2 {
 		return
 	}
-	before := 0
+	sharedWithPrevious := 0
 	total := 0
 	for i, key := range keys {
-		after := 0
+		sharedWithNext := 0
 		if i+1 < len(keys) {
-			after = commonPrefixLen(*key, *keys[i+1])
+			sharedWithNext = commonPrefixLen(*key, *keys[i+1])
 		}
-		*key = (*key)[:min(len(*key), max(before, after)+keyBytesAfterSharedPrefix)]
-		before = after
+		*key = (*key)[:min(len(*key), max(sharedWithPrevious, sharedWithNext)+keyBytesAfterSharedPrefix)]
+		sharedWithPrevious = sharedWithNext
 		total += len(*key)
 	}
 	if total > maxIndexBytes/2 {
@@ -323,11 +323,11 @@ func parseIndex(data []byte, from, to int64) (x outputIndex, ok bool) {
 	if n < 0 {
 		return outputIndex{}, false
 	}
-	first, used := protowire.ConsumeVarint(data[n:])
-	if used < 0 || first > uint64(to-from) {
+	firstBlockOffset, used := protowire.ConsumeVarint(data[n:])
+	if used < 0 || firstBlockOffset > uint64(to-from) {
 		return outputIndex{}, false
 	}
-	x = outputIndex{schemaFrames: head, encodedBlocks: data[n+used:], startOffset: from + int64(first), endOffset: to}
+	x = outputIndex{schemaFrames: head, encodedBlocks: data[n+used:], startOffset: from + int64(firstBlockOffset), endOffset: to}
 	return x, x.forEachBlock(func(int64, indexBlock) {})
 }
 
@@ -336,9 +336,9 @@ func parseIndex(data []byte, from, to int64) (x outputIndex, ok bool) {
 func (x outputIndex) forEachBlock(f func(offset int64, b indexBlock)) bool {
 	data := x.encodedBlocks
 	offset := x.startOffset
-	number := func(most int64) int64 { // reads a number; returns 0 if it is invalid
+	readNumber := func(limit int64) int64 { // reads a number; returns 0 if it is invalid
 		v, n := protowire.ConsumeVarint(data)
-		if n < 0 || most < 0 || v > uint64(most) {
+		if n < 0 || limit < 0 || v > uint64(limit) {
 			return 0
 		}
 		data = data[n:]
@@ -347,10 +347,10 @@ func (x outputIndex) forEachBlock(f func(offset int64, b indexBlock)) bool {
 	var b indexBlock
 	var last []byte
 	for len(data) > 0 {
-		b.storedBytes = number(x.endOffset - offset)
+		b.storedBytes = readNumber(x.endOffset - offset)
 		b.sampledKeys = b.sampledKeys[:0]
-		b.uncompressedBytes = number(maxBlockBytes)
-		for range number(min(maxKeysPerBlock, b.storedBytes, b.uncompressedBytes)) {
+		b.uncompressedBytes = readNumber(maxBlockBytes)
+		for range readNumber(min(maxKeysPerBlock, b.storedBytes, b.uncompressedBytes)) {
 			key, n := protowire.ConsumeBytes(data)
 			if n < 0 || len(key) > maxKeyBytes || bytes.Compare(last, key) > 0 {
 				return false

@@ -23,7 +23,7 @@ type keyBound struct {
 // rangeDivider divides the keyed inputs of a stage among the stage's batches.
 type rangeDivider interface {
 	// rangesForShare returns the ranges of records that a share gets from the input with the index read.
-	rangesForShare(read int, s Share) []inputRange
+	rangesForShare(inputIndex int, s Share) []inputRange
 }
 
 // inputRange is a range of one input's records, together with the range's estimated position within that input.
@@ -46,28 +46,28 @@ func newKeyQuantiles(indexes []outputIndex, n int64) keyQuantiles {
 		bytes int64
 	}
 	var samples []sample
-	var size, seen, total int64
+	var totalBytes, seenBytes, sampledBytes int64
 	for _, x := range indexes {
-		x.forEachBlock(func(_ int64, b indexBlock) { size += b.uncompressedBytes })
+		x.forEachBlock(func(_ int64, b indexBlock) { totalBytes += b.uncompressedBytes })
 	}
-	stride := max(size/maxSampledKeys, 0) + 1
+	stride := max(totalBytes/maxSampledKeys, 0) + 1
 	for _, x := range indexes {
 		x.forEachBlock(func(_ int64, b indexBlock) {
 			for _, key := range b.sampledKeys {
-				seen += b.uncompressedBytes / int64(len(b.sampledKeys))
-				if due := seen - seen%stride; due > total {
-					samples = append(samples, sample{key, due - total})
-					total = due
+				seenBytes += b.uncompressedBytes / int64(len(b.sampledKeys))
+				if due := seenBytes - seenBytes%stride; due > sampledBytes {
+					samples = append(samples, sample{key, due - sampledBytes})
+					sampledBytes = due
 				}
 			}
 		})
 	}
 	slices.SortFunc(samples, func(a, b sample) int { return bytes.Compare(a.key, b.key) })
 	bounds := keyQuantiles{nil}
-	passed := int64(0)
+	cumulativeBytes := int64(0)
 	for _, s := range samples {
-		passed += s.bytes
-		for p := int64(len(bounds)); p < n && scaleByFraction(total, p, n) < passed; p++ {
+		cumulativeBytes += s.bytes
+		for p := int64(len(bounds)); p < n && scaleByFraction(sampledBytes, p, n) < cumulativeBytes; p++ {
 			bounds = append(bounds, s.key)
 		}
 	}
@@ -176,7 +176,7 @@ type hashDivider struct {
 
 // newHashDivider returns the divider for hash-partitioned inputs, given the indexes of each input.
 func newHashDivider(inputs []Input, indexes [][]outputIndex) (_ *hashDivider, err error) {
-	h := &hashDivider{}
+	d := &hashDivider{}
 	size := int64(0)
 	for _, x := range slices.Concat(indexes...) {
 		x.forEachBlock(func(_ int64, b indexBlock) {
@@ -187,7 +187,7 @@ func newHashDivider(inputs []Input, indexes [][]outputIndex) (_ *hashDivider, er
 			case size > maxHashPartitionedBytes:
 				err = processor.Fatal("a stage reads more than %d bytes through an exchange: divide the job's input", maxHashPartitionedBytes)
 			default:
-				h.partitionCount = max(h.partitionCount, decodePartitionKey(b.sampledKeys[len(b.sampledKeys)-1])+1)
+				d.partitionCount = max(d.partitionCount, decodePartitionKey(b.sampledKeys[len(b.sampledKeys)-1])+1)
 			}
 		})
 	}
@@ -195,45 +195,45 @@ func newHashDivider(inputs []Input, indexes [][]outputIndex) (_ *hashDivider, er
 		return nil, err
 	}
 	for i, in := range inputs {
-		h.inputHistograms = append(h.inputHistograms, newPartitionHistogram(indexes[i], h.partitionCount))
+		d.inputHistograms = append(d.inputHistograms, newPartitionHistogram(indexes[i], d.partitionCount))
 		if in.Read.GetMaySplit() {
-			h.splittableInputs = append(h.splittableInputs, i)
+			d.splittableInputs = append(d.splittableInputs, i)
 		}
 	}
-	h.dominantPartitions, h.combinedHistogram = h.findDominantPartitions(), newPartitionHistogram(nil, h.partitionCount)
-	for p := range h.partitionCount + 1 {
-		h.combinedHistogram[p+1] = h.combinedHistogram[p]
-		if !slices.Contains(h.dominantPartitions, p) {
-			h.combinedHistogram[p+1] += h.partitionWeight(p)
+	d.dominantPartitions, d.combinedHistogram = d.findDominantPartitions(), newPartitionHistogram(nil, d.partitionCount)
+	for p := range d.partitionCount + 1 {
+		d.combinedHistogram[p+1] = d.combinedHistogram[p]
+		if !slices.Contains(d.dominantPartitions, p) {
+			d.combinedHistogram[p+1] += d.partitionWeight(p)
 		}
 	}
-	return h, nil
+	return d, nil
 }
 
 // partitionWeight returns a partition's weight, summed over all inputs.
-func (h *hashDivider) partitionWeight(partition int64) (sum int64) {
-	for _, read := range h.inputHistograms {
-		sum += read.partitionWeight(partition)
+func (d *hashDivider) partitionWeight(partition int64) (sum int64) {
+	for _, histogram := range d.inputHistograms {
+		sum += histogram.partitionWeight(partition)
 	}
 	return sum
 }
 
 // findDominantPartitions returns the dominant partitions, which all batches share. One candidate is the partition of NULL
 // keys. If an input may be split, its largest other partition is a candidate too.
-func (h *hashDivider) findDominantPartitions() (partitions []int64) {
-	for i, read := range h.inputHistograms {
-		minWeight := read.totalWeight() / dominantPartitionDivisor
-		if len(h.splittableInputs) > 0 && read.partitionWeight(nullKeyPartition) > minWeight {
+func (d *hashDivider) findDominantPartitions() (partitions []int64) {
+	for i, histogram := range d.inputHistograms {
+		minWeight := histogram.totalWeight() / dominantPartitionDivisor
+		if len(d.splittableInputs) > 0 && histogram.partitionWeight(nullKeyPartition) > minWeight {
 			partitions = append(partitions, nullKeyPartition)
 		}
 		var largest, weight int64
-		for p := int64(nullKeyPartition + 1); p < h.partitionCount; p++ {
-			if read.partitionWeight(p) > weight {
+		for p := int64(nullKeyPartition + 1); p < d.partitionCount; p++ {
+			if histogram.partitionWeight(p) > weight {
 				largest = p
-				weight = read.partitionWeight(p)
+				weight = histogram.partitionWeight(p)
 			}
 		}
-		if slices.Contains(h.splittableInputs, i) && weight > minWeight && h.partitionWeight(largest)-weight < weight/replicatedWeightDivisor {
+		if slices.Contains(d.splittableInputs, i) && weight > minWeight && d.partitionWeight(largest)-weight < weight/replicatedWeightDivisor {
 			partitions = append(partitions, largest)
 		}
 	}
@@ -241,80 +241,80 @@ func (h *hashDivider) findDominantPartitions() (partitions []int64) {
 	return slices.Compact(partitions)
 }
 
-func (h *hashDivider) rangesForShare(inputIndex int, s Share) (sections []inputRange) {
-	own := h.inputHistograms[inputIndex]
+func (d *hashDivider) rangesForShare(inputIndex int, s Share) (ranges []inputRange) {
+	histogram := d.inputHistograms[inputIndex]
 	// Return an empty section even if there are no records, so that the share still counts its part of the
 	// outputs' bytes.
-	if own.totalWeight() == 0 {
+	if histogram.totalWeight() == 0 {
 		return []inputRange{{position: s}}
 	}
 	add := func(low, high keyBound) {
-		place := Share{own[decodePartitionKey(low.key)] + low.weightIntoPartition, own[decodePartitionKey(high.key)] + high.weightIntoPartition, own.totalWeight()}
-		sections = append(sections, inputRange{keyRange{low, high}, place})
+		place := Share{histogram[decodePartitionKey(low.key)] + low.weightIntoPartition, histogram[decodePartitionKey(high.key)] + high.weightIntoPartition, histogram.totalWeight()}
+		ranges = append(ranges, inputRange{keyRange{low, high}, place})
 	}
-	low, _ := h.boundsAtWeight(inputIndex, scaleByFraction(h.combinedHistogram.totalWeight(), s.From, s.Partitions))
-	_, high := h.boundsAtWeight(inputIndex, scaleByFraction(h.combinedHistogram.totalWeight(), s.To, s.Partitions))
-	for _, p := range h.dominantPartitions {
+	low, _ := d.boundsAtWeight(inputIndex, scaleByFraction(d.combinedHistogram.totalWeight(), s.From, s.Partitions))
+	_, high := d.boundsAtWeight(inputIndex, scaleByFraction(d.combinedHistogram.totalWeight(), s.To, s.Partitions))
+	for _, p := range d.dominantPartitions {
 		before := keyBound{key: encodePartitionKey(p)}
 		after := keyBound{key: encodePartitionKey(p + 1)}
 		if decodePartitionKey(low.key) <= p && p < decodePartitionKey(high.key) { // cut the dominant partition out of the share's range
 			add(low, before)
 			low = after
 		}
-		if h.isInputReplicated(inputIndex, p) {
+		if d.isInputReplicated(inputIndex, p) {
 			add(before, after)
 		} else {
 			add(
-				keyBound{before.key, scaleByFraction(own.partitionWeight(p), s.From, s.Partitions)},
-				keyBound{before.key, scaleByFraction(own.partitionWeight(p), s.To, s.Partitions)},
+				keyBound{before.key, scaleByFraction(histogram.partitionWeight(p), s.From, s.Partitions)},
+				keyBound{before.key, scaleByFraction(histogram.partitionWeight(p), s.To, s.Partitions)},
 			)
 		}
 	}
 	add(low, high)
-	return sections
+	return ranges
 }
 
 // boundsAtWeight returns where to cut one input, at the point where all inputs together reach the given weight. The share
 // after the cut starts at begin, and the share before it stops at end. These two bounds differ if the cut splits a
 // partition, and both shares need all of this input's records in that partition.
-func (h *hashDivider) boundsAtWeight(inputIndex int, weight int64) (begin, end keyBound) {
-	p := int64(sort.Search(int(h.partitionCount), func(p int) bool { return h.combinedHistogram[p+1] > weight }))
+func (d *hashDivider) boundsAtWeight(inputIndex int, weight int64) (begin, end keyBound) {
+	p := int64(sort.Search(int(d.partitionCount), func(p int) bool { return d.combinedHistogram[p+1] > weight }))
 	before := keyBound{key: encodePartitionKey(p)}
 	after := keyBound{key: encodePartitionKey(p + 1)}
-	into := weight - h.combinedHistogram[p]
-	whole := h.combinedHistogram.partitionWeight(p)
-	switch splits := h.canSplitPartition(p); {
-	case into == 0, !splits && into <= whole/2:
+	weightIntoPartition := weight - d.combinedHistogram[p]
+	partitionWeight := d.combinedHistogram.partitionWeight(p)
+	switch canSplit := d.canSplitPartition(p); {
+	case weightIntoPartition == 0, !canSplit && weightIntoPartition <= partitionWeight/2:
 		return before, before
-	case !splits:
+	case !canSplit:
 		return after, after
-	case h.isInputReplicated(inputIndex, p):
+	case d.isInputReplicated(inputIndex, p):
 		return before, after
 	}
-	inside := keyBound{before.key, scaleByFraction(h.inputHistograms[inputIndex].partitionWeight(p), into, whole)}
+	inside := keyBound{before.key, scaleByFraction(d.inputHistograms[inputIndex].partitionWeight(p), weightIntoPartition, partitionWeight)}
 	return inside, inside
 }
 
 // chooseInputToSplit returns the input whose records are divided among batches when a partition is split. It chooses the
 // input with the most weight in the partition, among the inputs that may be split.
-func (h *hashDivider) chooseInputToSplit(partition int64) int {
-	return slices.MaxFunc(h.splittableInputs, func(a, b int) int {
-		return cmp.Compare(h.inputHistograms[a].partitionWeight(partition), h.inputHistograms[b].partitionWeight(partition))
+func (d *hashDivider) chooseInputToSplit(partition int64) int {
+	return slices.MaxFunc(d.splittableInputs, func(a, b int) int {
+		return cmp.Compare(d.inputHistograms[a].partitionWeight(partition), d.inputHistograms[b].partitionWeight(partition))
 	})
 }
 
 // isInputReplicated reports whether an input's records in a split partition go to every batch that shares the partition,
 // instead of being divided among those batches.
-func (h *hashDivider) isInputReplicated(inputIndex int, partition int64) bool {
-	return partition != nullKeyPartition && inputIndex != h.chooseInputToSplit(partition)
+func (d *hashDivider) isInputReplicated(inputIndex int, partition int64) bool {
+	return partition != nullKeyPartition && inputIndex != d.chooseInputToSplit(partition)
 }
 
 // canSplitPartition reports whether a partition may be split, so that one batch's range ends in the middle of it.
-func (h *hashDivider) canSplitPartition(partition int64) bool {
-	whole := h.partitionWeight(partition)
-	if len(h.splittableInputs) == 0 || whole <= h.combinedHistogram.totalWeight()/heavyPartitionDivisor {
+func (d *hashDivider) canSplitPartition(partition int64) bool {
+	whole := d.partitionWeight(partition)
+	if len(d.splittableInputs) == 0 || whole <= d.combinedHistogram.totalWeight()/heavyPartitionDivisor {
 		return false
 	}
-	largest := h.inputHistograms[h.chooseInputToSplit(partition)].partitionWeight(partition)
-	return partition == nullKeyPartition || largest > (whole-largest)/maxReplicationRatio
+	dividedWeight := d.inputHistograms[d.chooseInputToSplit(partition)].partitionWeight(partition)
+	return partition == nullKeyPartition || dividedWeight > (whole-dividedWeight)/maxReplicationRatio
 }

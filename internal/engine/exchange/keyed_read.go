@@ -45,13 +45,13 @@ func (kb *keyBound) advancePastBlock(b indexBlock) tieFraction {
 		return 0
 	}
 	partition := decodePartitionKey(kb.key)
-	before := kb.weightIntoPartition
+	remainingWeight := kb.weightIntoPartition
 	b.estimatePartitionWeights(func(first, last, weight int64) {
 		if first <= partition && partition <= last {
 			kb.weightIntoPartition -= weight
 		}
 	})
-	return tieFraction(scaleByFraction(int64(allTiedRows), before, before-kb.weightIntoPartition))
+	return tieFraction(scaleByFraction(int64(allTiedRows), remainingWeight, remainingWeight-kb.weightIntoPartition))
 }
 
 // countRowsBefore counts a frame's rows before the bound.
@@ -89,15 +89,15 @@ func (k keyRange) findSegments(outputs []*workpb.Output, indexes [][]outputIndex
 	for i, o := range outputs {
 		covered := outputSpan{output: o}
 		for _, x := range indexes[i] {
-			var open *frameSegment
+			var current *frameSegment
 			x.forEachBlock(func(offset int64, b indexBlock) {
 				low := k.low.advancePastBlock(b)
 				high := k.high.advancePastBlock(b)
 				if !k.mayOverlapBlock(b, low, high) {
-					open = nil
+					current = nil
 					return
 				}
-				if open == nil || open.lowTieFraction != low || open.highTieFraction != high {
+				if current == nil || current.lowTieFraction != low || current.highTieFraction != high {
 					segments = append(segments, frameSegment{
 						outputSpan:      outputSpan{output: o},
 						schemaFrames:    x.schemaFrames,
@@ -105,9 +105,9 @@ func (k keyRange) findSegments(outputs []*workpb.Output, indexes [][]outputIndex
 						lowTieFraction:  low,
 						highTieFraction: high,
 					})
-					open = &segments[len(segments)-1]
+					current = &segments[len(segments)-1]
 				}
-				open.extendTo(offset, offset+b.storedBytes)
+				current.extendTo(offset, offset+b.storedBytes)
 				covered.extendTo(offset, offset+b.storedBytes)
 			})
 			if len(segments) == 0 {
@@ -132,10 +132,10 @@ func (s *outputSpan) extendTo(from, to int64) {
 // readRecords streams the range's records in the order of the outputs, without their keys.
 func (k keyRange) readRecords(ctx context.Context, from store.Store, segments []frameSegment, spans []outputSpan) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		all := newPrefetchReader(ctx, from, slices.Clone(spans))
-		defer all.close()
+		content := newPrefetchReader(ctx, from, slices.Clone(spans))
+		defer content.close()
 		for _, s := range segments {
-			if !k.yieldSegment(ctx, from, s, all, yield) {
+			if !k.yieldSegment(ctx, from, s, content, yield) {
 				return
 			}
 		}
@@ -148,11 +148,11 @@ var endOfOutputFrame = jobdata.AppendFrame(nil)
 // yieldSegment yields the records of a segment that lie within the range, without their keys. It reports whether
 // the caller should continue.
 func (k keyRange) yieldSegment(
-	ctx context.Context, from store.Store, s frameSegment, all io.Reader, yield func(arrow.RecordBatch, error) bool,
+	ctx context.Context, from store.Store, s frameSegment, content io.Reader, yield func(arrow.RecordBatch, error) bool,
 ) bool {
 	open := func(ctx context.Context) (*jobdata.Reader, error) {
-		_, err := io.CopyN(io.Discard, all, s.gapBytes)
-		whole := io.MultiReader(bytes.NewReader(s.schemaFrames), io.LimitReader(all, s.to-s.from), bytes.NewReader(endOfOutputFrame))
+		_, err := io.CopyN(io.Discard, content, s.gapBytes)
+		whole := io.MultiReader(bytes.NewReader(s.schemaFrames), io.LimitReader(content, s.to-s.from), bytes.NewReader(endOfOutputFrame))
 		return jobdata.NewReader(ctx, from, s.output.GetObject(), whole, s.from-int64(len(s.schemaFrames))), err
 	}
 	var schema *arrow.Schema

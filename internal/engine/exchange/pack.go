@@ -79,14 +79,14 @@ func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content i
 	if err != nil {
 		return nil, err
 	}
-	all := newFrameReader(ctx, from, p, data, 0)
+	frames := newFrameReader(ctx, from, p, data, 0)
 	for begin := int64(0); ; {
-		n, err := all.NextFrame()
-		switch end := all.Offset(); {
+		n, err := frames.NextFrame()
+		switch end := frames.Offset(); {
 		case err == io.EOF && len(members) == int(p.GetBatchCount()):
 			return members, nil
 		case err == io.EOF:
-			return nil, all.ReportDamage("outputs are missing")
+			return nil, frames.ReportDamage("outputs are missing")
 		case err != nil:
 			return nil, err
 		case n == 0:

@@ -104,13 +104,13 @@ func newColumnCopier(batches []arrow.RecordBatch, column int) columnCopier {
 		}
 	}
 
-	var excerpts []rowRange
+	var ranges []rowRange
 	return func(rows []rowRef) (arrow.ArrayData, error) {
-		excerpts = resizeSlice(excerpts, len(rows))
+		ranges = resizeSlice(ranges, len(rows))
 		for i, r := range rows {
-			excerpts[i] = rowRange{r.batchIndex(), r.rowIndex(), r.rowIndex() + 1}
+			ranges[i] = rowRange{r.batchIndex(), r.rowIndex(), r.rowIndex() + 1}
 		}
-		return gatherArrays(s.sources, excerpts)
+		return gatherArrays(s.sources, ranges)
 	}
 }
 

@@ -77,8 +77,8 @@ func readOutputRecords(ctx context.Context, o *workpb.Output, open outputOpener)
 			return
 		}
 		defer from.Close()
-		all := &arrowStreamReader{frameReader: from, maxFrameBytes: max(o.GetBytes(), storedSize(o))}
-		for all.yieldStream(ctx, yield) && all.nextSchemaMessage != nil {
+		streams := &arrowStreamReader{frameReader: from, maxFrameBytes: max(o.GetBytes(), storedSize(o))}
+		for streams.yieldStream(ctx, yield) && streams.nextSchemaMessage != nil {
 		}
 	}
 }
@@ -115,8 +115,8 @@ func (s *arrowStreamReader) yieldStream(ctx context.Context, yield func(arrow.Re
 		return false
 	}
 	defer reader.Release()
-	none := true
-	for ; ctx.Err() == nil && reader.Next(); none = false {
+	isEmpty := true
+	for ; ctx.Err() == nil && reader.Next(); isEmpty = false {
 		if err := format.CheckBufferBounds(reader.RecordBatch()); err != nil {
 			yield(nil, s.frameReader.ReportDamage(err.Error()))
 			return false
@@ -129,5 +129,5 @@ func (s *arrowStreamReader) yieldStream(ctx context.Context, yield func(arrow.Re
 		yield(nil, err)
 		return false
 	}
-	return !none || yield(processor.NewEmptyBatch(reader.Schema()), nil) // an empty batch carries the schema
+	return !isEmpty || yield(processor.NewEmptyBatch(reader.Schema()), nil) // an empty batch carries the schema
 }

@@ -25,18 +25,18 @@ const (
 // writeSeekable writes a batch of a queued output. It splits a large batch, if the batch's types allow that.
 func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 	rows := int(batch.NumRows())
-	each := meanRowBytes(batch)
-	if rows*each <= 8*w.seekPointGapBytes() {
+	rowBytes := meanRowBytes(batch)
+	if rows*rowBytes <= 8*w.seekPointGapBytes() {
 		return w.writeWithSeekPoint(batch)
 	}
 	for from, to := 0, 0; from < rows; from = to {
-		to = min(from+w.seekPointGapBytes()/each+1, rows)
+		to = min(from+w.seekPointGapBytes()/rowBytes+1, rows)
 		part, err := gatherRows([]arrow.RecordBatch{batch}, []rowRange{{0, from, to}})
 		if err != nil {
 			part = batch.NewSlice(int64(from), int64(rows))
 			to = rows
 		}
-		each = meanRowBytes(part)
+		rowBytes = meanRowBytes(part)
 		err = w.writeWithSeekPoint(part)
 		part.Release()
 		if err != nil {
@@ -54,11 +54,11 @@ func (w *Writer) seekPointGapBytes() int {
 // one.
 func (w *Writer) writeWithSeekPoint(batch arrow.RecordBatch) error {
 	points := w.output.SeekPoints
-	since := w.frameWriter.Size()
+	bytesSinceSeekPoint := w.frameWriter.Size()
 	if len(points) > 0 {
-		since -= points[len(points)-1].Offset
+		bytesSinceSeekPoint -= points[len(points)-1].Offset
 	}
-	if since >= int64(w.seekPointGapBytes()) && len(points) < jobdata.MaxSeekPoints {
+	if bytesSinceSeekPoint >= int64(w.seekPointGapBytes()) && len(points) < jobdata.MaxSeekPoints {
 		if err := w.closeArrowStream(); err != nil {
 			return err
 		}

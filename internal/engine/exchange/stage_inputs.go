@@ -95,24 +95,24 @@ func ReadRecordRange(from store.Store, outputs []*workpb.Output, first, end int6
 	part := processor.Part{EstimatedRows: end - first, EstimatedBytes: bytes / max(records, 1) * (end - first)}
 	part.Records = func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
-			parts, at := partsFromRecord(from, outputs, first)
+			parts, position := partsFromRecord(from, outputs, first)
 			for _, whole := range parts {
 				for batch, err := range whole.Records(ctx) {
 					if err != nil {
 						yield(nil, err)
 						return
 					}
-					begin := max(first-at, 0)
-					stop := min(end-at, batch.NumRows())
+					begin := max(first-position, 0)
+					stop := min(end-position, batch.NumRows())
 					wanted := begin < stop || records == 0 // keep an empty batch, because it carries the schema
-					at += batch.NumRows()
-					if wanted && !yield(batch.NewSlice(begin, stop), nil) || at >= end {
+					position += batch.NumRows()
+					if wanted && !yield(batch.NewSlice(begin, stop), nil) || position >= end {
 						return
 					}
 				}
 			}
 			if records > 0 {
-				yield(nil, processor.Fatal("the outputs of an earlier stage have %d records instead of %d", at, records))
+				yield(nil, processor.Fatal("the outputs of an earlier stage have %d records instead of %d", position, records))
 			}
 		}
 	}
@@ -166,18 +166,18 @@ func (r *Reader) openKeyedInputs(ctx context.Context, from store.Store, share Sh
 }
 
 // newKeyRangesPart returns some sections of keyed outputs as one part.
-func newKeyRangesPart(from store.Store, outputs []*workpb.Output, indexes [][]outputIndex, sections []inputRange) processor.Part {
+func newKeyRangesPart(from store.Store, outputs []*workpb.Output, indexes [][]outputIndex, ranges []inputRange) processor.Part {
 	part := processor.Part{IsWholeFile: true}
 	size, rows := totalBytesAndRecords(outputs)
-	for _, s := range sections {
-		part.EstimatedBytes += s.position.portionOf(size)
-		part.EstimatedRows += s.position.portionOf(rows)
+	for _, r := range ranges {
+		part.EstimatedBytes += r.position.portionOf(size)
+		part.EstimatedRows += r.position.portionOf(rows)
 	}
 	part.Records = func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
-			for _, s := range sections {
-				segments, spans := s.findSegments(outputs, indexes)
-				for batch, err := range s.readRecords(ctx, from, segments, spans) {
+			for _, r := range ranges {
+				segments, spans := r.findSegments(outputs, indexes)
+				for batch, err := range r.readRecords(ctx, from, segments, spans) {
 					if !yield(batch, err) || err != nil {
 						return
 					}
@@ -195,14 +195,14 @@ func (s Share) portionOf(total int64) int64 {
 
 // indexCacheFor returns the catalog for the given inputs. The catalog may still have to be loaded.
 func (r *Reader) indexCacheFor(inputs []Input, positions int64) *indexCache {
-	name := fmt.Sprintln(positions)
+	key := fmt.Sprintln(positions)
 	for _, in := range inputs {
-		name += fmt.Sprintln(in.Read.GetMode(), in.Read.GetMaySplit(), hashOutputs(in.Outputs))
+		key += fmt.Sprintln(in.Read.GetMode(), in.Read.GetMaySplit(), hashOutputs(in.Outputs))
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.cachedIndexes == nil || r.cachedIndexes.cacheKey != name {
-		r.cachedIndexes = &indexCache{cacheKey: name, loadLock: make(chan struct{}, 1)}
+	if r.cachedIndexes == nil || r.cachedIndexes.cacheKey != key {
+		r.cachedIndexes = &indexCache{cacheKey: key, loadLock: make(chan struct{}, 1)}
 	}
 	return r.cachedIndexes
 }

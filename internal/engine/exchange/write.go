@@ -134,19 +134,19 @@ func (w *Writer) frameSizeLimits(batch arrow.RecordBatch) (size, maxUnsplitBytes
 // writeKeyedBatch writes a keyed batch as one frame, or as several if it is large.
 func (w *Writer) writeKeyedBatch(batch arrow.RecordBatch) error {
 	rows := int(batch.NumRows())
-	each := meanRowBytes(batch)
-	if _, whole := w.frameSizeLimits(batch); rows*each <= whole {
+	rowBytes := meanRowBytes(batch)
+	if _, maxUnsplitBytes := w.frameSizeLimits(batch); rows*rowBytes <= maxUnsplitBytes {
 		return w.writeKeyedFrame(batch)
 	}
 	for from := 0; from < rows; {
 		size, _ := w.frameSizeLimits(batch)
-		to := min(from+size/each+1, rows)
+		to := min(from+size/rowBytes+1, rows)
 		frame, err := gatherRows([]arrow.RecordBatch{batch}, []rowRange{{0, from, to}})
 		if err != nil {
 			return err
 		}
 		from = to
-		each = (each + meanRowBytes(frame)) / 2
+		rowBytes = (rowBytes + meanRowBytes(frame)) / 2
 		err = w.writeKeyedFrame(frame)
 		frame.Release()
 		if err != nil {
@@ -213,9 +213,9 @@ func (w *Writer) finalizeOutput() error {
 	if err := w.frameWriter.Flush(); err != nil {
 		return err
 	}
-	o := w.upload
+	upload := w.upload
 	w.upload = nil
-	if err := o.finish(io.EOF); err != nil {
+	if err := upload.finish(io.EOF); err != nil {
 		DeleteOutput(w.ctx, w.store, &workpb.Output{Object: w.objectName}) // the object may exist despite the error
 		return fmt.Errorf("write an output: %w", err)
 	}

@@ -159,17 +159,17 @@ func (c *arrowMetadataChecker) checkFields(t flatbufferTable, field, depth int) 
 		f := t.followOffset(at)
 		f.spendDecodeBudget(f.vectorLength(fbFieldName))
 		f.checkKeyValuePairs(fbFieldMetadata)
-		own := c.checkFields(f, fbFieldChildren, depth+1)
+		fieldViews := c.checkFields(f, fbFieldChildren, depth+1)
 		if kind := f.GetByteSlot(vtableSlot(fbFieldType), 0); kind == binaryView || kind == stringView {
-			own++
+			fieldViews++
 		}
 		if f.Offset(vtableSlot(fbFieldDictionary)) == 0 {
-			views += own
+			views += fieldViews
 			continue
 		}
 		encoding := f.childTable(fbFieldDictionary)
 		id := encoding.GetInt64Slot(vtableSlot(fbDictionaryID), 0)
-		c.viewFieldsByDictionaryID[id] = max(c.viewFieldsByDictionaryID[id], own)
+		c.viewFieldsByDictionaryID[id] = max(c.viewFieldsByDictionaryID[id], fieldViews)
 	}
 	return views
 }

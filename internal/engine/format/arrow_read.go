@@ -106,13 +106,13 @@ func (next arrowMessageSource) records() processor.Records {
 			return
 		}
 		defer stream.Release()
-		none := true
-		for ; stream.Next(); none = false {
+		isEmpty := true
+		for ; stream.Next(); isEmpty = false {
 			if err := CheckBufferBounds(stream.RecordBatch()); !yield(stream.RecordBatch(), err) || err != nil {
 				return
 			}
 		}
-		if none || stream.Err() != nil {
+		if isEmpty || stream.Err() != nil {
 			yield(processor.NewEmptyBatch(stream.Schema()), stream.Err())
 		}
 	}

@@ -54,12 +54,12 @@ func LookupCodec(f pb.Format) Codec { return codecsByFormat[f] }
 // Register adds a format whose files have a schema. Call it from an init function, either in this package or in
 // one of the imports of package source. It panics if the codec lacks a required function, or doesn't agree with
 // the row.
-func Register(row formats.Descriptor, c Codec) {
-	if c.Read == nil || row.IsInputOnly != (c.NewEncoder == nil) || (c.IsSplittable == nil) != (c.OpenBlocks == nil) {
-		panic("format: " + row.DisplayName + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
+func Register(descriptor formats.Descriptor, codec Codec) {
+	if codec.Read == nil || descriptor.IsInputOnly != (codec.NewEncoder == nil) || (codec.IsSplittable == nil) != (codec.OpenBlocks == nil) {
+		panic("format: " + descriptor.DisplayName + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
 	}
-	formats.Register(row)
-	codecsByFormat[row.ID] = c
+	formats.Register(descriptor)
+	codecsByFormat[descriptor.ID] = codec
 }
 
 func isArrowFile(start []byte) bool {

@@ -66,8 +66,8 @@ func OptionsForStep(step *workpb.EncodeStep, onNote func(*pb.Note)) EncoderOptio
 
 // OptionsForFileName returns the options that a file's name implies, such as tabs for a.tsv.gz.
 func OptionsForFileName(name string) EncoderOptions {
-	_, plain := jobspec.CutCompressionSuffix(sqlname.FoldCase(name))
-	ext := path.Ext(plain)
+	_, uncompressedName := jobspec.CutCompressionSuffix(sqlname.FoldCase(name))
+	ext := path.Ext(uncompressedName)
 	return EncoderOptions{Delimiter: map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[ext], UseArrowFileFormat: ext != ".arrows"}
 }
 

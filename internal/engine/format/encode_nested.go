@@ -96,43 +96,43 @@ func listAppender(c array.ListLike, brackets string, s textStyle, item valueAppe
 func mapEntryAppender(c *array.Map, s textStyle) valueAppender {
 	t := c.DataType().(*arrow.MapType)
 	key := elementAppender(c.Keys(), t.KeyField(), s)
-	between := "="
+	separator := "="
 	value := elementAppender(c.Items(), t.ItemField(), s)
 	if s == styleJSON {
 		key = arrayAppender(c.Keys(), styleJSON)
-		between = ":"
-		if bare := arrayAppender(c.Keys(), styleText); !isText(t.KeyType()) {
-			key = func(b []byte, i int) []byte { return AppendJSONString(b, string(bare(nil, i))) }
+		separator = ":"
+		if keyText := arrayAppender(c.Keys(), styleText); !isText(t.KeyType()) {
+			key = func(b []byte, i int) []byte { return AppendJSONString(b, string(keyText(nil, i))) }
 		}
 	}
-	return func(b []byte, i int) []byte { return value(append(key(b, i), between...), i) }
+	return func(b []byte, i int) []byte { return value(append(key(b, i), separator...), i) }
 }
 
 func structAppender(c *array.Struct, s textStyle, asList bool) valueAppender {
 	t := c.DataType().(*arrow.StructType)
 	fields := make([]valueAppender, c.NumField())
-	labels := make([]string, c.NumField())
+	prefixes := make([]string, c.NumField())
 	brackets := "{}"
 	for k, f := range t.Fields() {
 		fields[k] = elementAppender(c.Field(k), f, s)
 		if k > 0 {
-			labels[k] = s.elementSeparator()
+			prefixes[k] = s.elementSeparator()
 		}
 		switch {
 		case asList:
 			brackets = "[]"
 		case s == styleJSON:
-			labels[k] += string(AppendJSONString(nil, f.Name)) + ":"
+			prefixes[k] += string(AppendJSONString(nil, f.Name)) + ":"
 		case t.Field(0).Name == "": // a ROW, whose fields have no names
 			brackets = "()"
 		default:
-			labels[k] += quoteElement(f.Name) + ": "
+			prefixes[k] += quoteElement(f.Name) + ": "
 		}
 	}
 	return func(b []byte, i int) []byte {
 		b = append(b, brackets[0])
 		for k, f := range fields {
-			b = f(append(b, labels[k]...), i)
+			b = f(append(b, prefixes[k]...), i)
 		}
 		return append(b, brackets[1])
 	}

@@ -54,14 +54,14 @@ func NewTableEncoder(w io.Writer, schema *arrow.Schema, o TableOptions) Encoder 
 func (t *tableEncoder) Write(batch arrow.RecordBatch) error {
 	columns := newColumnFormatters(batch, styleText)
 	n := int(batch.NumRows())
-	tail := t.MaxRows / 2
+	maxTailRows := t.MaxRows / 2
 	for i := range n {
 		switch {
-		case len(t.headRows) < t.MaxRows-tail:
+		case len(t.headRows) < t.MaxRows-maxTailRows:
 			t.headRows = append(t.headRows, formatTableCells(columns, i))
-		case i >= n-tail:
+		case i >= n-maxTailRows:
 			t.tailRows = append(t.tailRows, formatTableCells(columns, i))
-			t.tailRows = t.tailRows[max(len(t.tailRows)-tail, 0):]
+			t.tailRows = t.tailRows[max(len(t.tailRows)-maxTailRows, 0):]
 		}
 	}
 	t.rowCount += n
@@ -177,7 +177,7 @@ type columnLayout struct {
 // columns first, and then leaves out columns in the middle.
 func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
 	rows := slices.Concat([][]string{names}, t.headRows, t.tailRows)
-	total := 1
+	tableWidth := 1
 	for k, f := range t.fields {
 		id := f.Type.ID()
 		c := columnLayout{k, 1, arrow.IsInteger(id) || arrow.IsFloating(id) || arrow.IsDecimal(id)}
@@ -188,18 +188,18 @@ func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
 			c.width = max(c.width, runewidth.StringWidth(r[k]))
 		}
 		l = append(l, c)
-		total = total + c.width + 3
+		tableWidth = tableWidth + c.width + 3
 	}
-	for ; t.TerminalWidth > 0 && total > t.TerminalWidth; total-- {
+	for ; t.TerminalWidth > 0 && tableWidth > t.TerminalWidth; tableWidth-- {
 		widest := slices.MaxFunc(l, func(a, b columnLayout) int { return a.width - b.width })
 		if widest.width <= minColumnWidth {
 			break
 		}
 		l[widest.fieldIndex].width--
 	}
-	for gap := len(l) / 2; t.TerminalWidth > 0 && total > t.TerminalWidth && len(l) > 3; {
+	for gap := len(l) / 2; t.TerminalWidth > 0 && tableWidth > t.TerminalWidth && len(l) > 3; {
 		if l[gap].fieldIndex >= 0 {
-			l[gap], total = columnLayout{fieldIndex: -1, width: 1}, total-l[gap].width+1
+			l[gap], tableWidth = columnLayout{fieldIndex: -1, width: 1}, tableWidth-l[gap].width+1
 			continue
 		}
 		next := gap + 1
@@ -207,7 +207,7 @@ func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
 			gap--
 			next = gap
 		}
-		total -= l[next].width + 3
+		tableWidth -= l[next].width + 3
 		l = slices.Delete(l, next, next+1)
 	}
 	return l

@@ -14,19 +14,19 @@ const secondsPerDay = 24 * 60 * 60
 // temporalAppender returns the appender for a column of dates, times or intervals, or nil for any other type. The values are
 // formatted as in DuckDB.
 func temporalAppender(col arrow.Array) valueAppender {
-	at := TimeGetter(col)
+	timeAt := TimeGetter(col)
 	switch c := col.(type) {
 	case *array.Date32:
-		return infinityAwareAppender(c.Date32Values(), math.MaxInt32, func(b []byte, i int) []byte { return appendDate(b, at(i)) })
+		return infinityAwareAppender(c.Date32Values(), math.MaxInt32, func(b []byte, i int) []byte { return appendDate(b, timeAt(i)) })
 	case *array.Date64:
-		return func(b []byte, i int) []byte { return appendDate(b, at(i)) }
+		return func(b []byte, i int) []byte { return appendDate(b, timeAt(i)) }
 	case *array.Time32, *array.Time64:
 		return func(b []byte, i int) []byte {
-			t := at(i)
+			t := timeAt(i)
 			return appendTimeOfDay(b, t.Unix(), int64(t.Nanosecond()))
 		}
 	case *array.Timestamp:
-		return infinityAwareAppender(c.TimestampValues(), math.MaxInt64, timestampAppender(at, c.DataType().(*arrow.TimestampType).TimeZone))
+		return infinityAwareAppender(c.TimestampValues(), math.MaxInt64, timestampAppender(timeAt, c.DataType().(*arrow.TimestampType).TimeZone))
 	case *array.MonthInterval:
 		return func(b []byte, i int) []byte { return appendInterval(b, int32(c.Value(i)), 0, 0) }
 	case *array.DayTimeInterval:
@@ -38,7 +38,7 @@ func temporalAppender(col arrow.Array) valueAppender {
 			return appendInterval(b, c.Value(i).Months, c.Value(i).Days, c.Value(i).Nanoseconds/1000)
 		}
 	case *array.Duration:
-		return func(b []byte, i int) []byte { return appendInterval(b, 0, 0, at(i).UnixMicro()) }
+		return func(b []byte, i int) []byte { return appendInterval(b, 0, 0, timeAt(i).UnixMicro()) }
 	}
 	return nil
 }
@@ -58,9 +58,9 @@ func infinityAwareAppender[T arrow.Date32 | arrow.Timestamp](values []T, infinit
 
 // timestampAppender returns an appender that formats times in the named zone, with their UTC offset. If zoneName is
 // empty, the times have no zone, and are written without an offset.
-func timestampAppender(at func(int) time.Time, zoneName string) valueAppender {
+func timestampAppender(timeAt func(int) time.Time, zoneName string) valueAppender {
 	if zoneName == "" {
-		return func(b []byte, i int) []byte { return appendTimestamp(b, at(i)) }
+		return func(b []byte, i int) []byte { return appendTimestamp(b, timeAt(i)) }
 	}
 	// The zone may be given by name or as an offset. GetZone accepts both.
 	zone, err := (&arrow.TimestampType{TimeZone: zoneName}).GetZone()
@@ -68,7 +68,7 @@ func timestampAppender(at func(int) time.Time, zoneName string) valueAppender {
 		zone = time.UTC
 	}
 	return func(b []byte, i int) []byte {
-		t := at(i)
+		t := timeAt(i)
 		_, offset := t.In(zone).Zone()
 		b = appendTimestamp(b, t.Add(time.Duration(offset)*time.Second))
 		sign := byte('+')

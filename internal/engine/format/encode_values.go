@@ -29,14 +29,14 @@ const (
 // Arrow lacks, which it recognizes by the mark in the field's metadata.
 func fieldAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
 	if c, ok := col.(*array.Struct); ok && s == styleJSON {
-		former, _ := f.Metadata.GetValue(PythonTypeKey)
-		return structAppender(c, s, former == "tuple")
+		pythonType, _ := f.Metadata.GetValue(PythonTypeKey)
+		return structAppender(c, s, pythonType == "tuple")
 	}
-	mark := textreader.FieldTypeTag(f)
-	isJSON := mark == "JSON" || mark == "UHUGEINT" || mark == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
+	tag := textreader.FieldTypeTag(f)
+	isAlreadyJSON := tag == "JSON" || tag == "UHUGEINT" || tag == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
 	wkb, isBytes := col.(interface{ Value(int) []byte })
 	switch {
-	case s == styleJSON && isJSON:
+	case s == styleJSON && isAlreadyJSON:
 		return arrayAppender(col, styleRawJSON)
 	case !isBytes || !isGeometry(f):
 		return arrayAppender(col, s)
@@ -115,10 +115,10 @@ func decimalAppender(c *array.Decimal128) valueAppender {
 	return func(b []byte, i int) []byte {
 		v := c.Value(i)
 		low := int64(v.LowBits())
-		switch small := v.HighBits() == low>>63 && low != math.MinInt64; {
-		case !small && scale == 0:
+		switch fitsInt64 := v.HighBits() == low>>63 && low != math.MinInt64; {
+		case !fitsInt64 && scale == 0:
 			return v.BigInt().Append(b, 10)
-		case !small || scale < 0:
+		case !fitsInt64 || scale < 0:
 			return append(b, v.ToString(scale)...)
 		case low < 0:
 			b = append(b, '-')
@@ -193,7 +193,7 @@ func ParseBlob(text []byte) []byte {
 func AppendJSONString(b []byte, v string) []byte {
 	const digits = "0123456789abcdef"
 	b = append(b, '"')
-	done := 0
+	copied := 0
 	for i := 0; i < len(v); i++ {
 		c := v[i]
 		if c >= ' ' && c != '"' && c != '\\' && c < utf8.RuneSelf {
@@ -203,8 +203,8 @@ func AppendJSONString(b []byte, v string) []byte {
 			i += n - 1
 			continue
 		}
-		b = append(b, v[done:i]...)
-		done = i + 1
+		b = append(b, v[copied:i]...)
+		copied = i + 1
 		switch {
 		case c == '"' || c == '\\':
 			b = append(b, '\\', c)
@@ -220,7 +220,7 @@ func AppendJSONString(b []byte, v string) []byte {
 			b = append(b, "\ufffd"...)
 		}
 	}
-	return append(append(b, v[done:]...), '"')
+	return append(append(b, v[copied:]...), '"')
 }
 
 // appendJSONOnOneLine appends JSON with spaces in place of its line ends.

@@ -200,21 +200,21 @@ func isInterval(f arrow.Field) bool {
 // annotateIntervals marks the interval columns as INTERVAL in the footer, because Arrow's writer can't do that.
 func (e *parquetEncoder) annotateIntervals() {
 	// For each column of 12-byte values, in schema order, this says whether the values are intervals.
-	var intervals []bool
+	var isIntervalColumn []bool
 	for _, field := range e.groupEncoder.schema.Fields() {
 		AnyNestedField(field, func(f arrow.Field) bool {
 			if arrow.TypeEqual(f.Type, parquetIntervalType) {
-				intervals = append(intervals, isInterval(f))
+				isIntervalColumn = append(isIntervalColumn, isInterval(f))
 			}
 			return false
 		})
 	}
 	for _, element := range e.footer.FileMetaData.Schema {
-		if element.GetTypeLength() == parquetIntervalBytes && element.LogicalType == nil && len(intervals) > 0 {
-			if intervals[0] {
+		if element.GetTypeLength() == parquetIntervalBytes && element.LogicalType == nil && len(isIntervalColumn) > 0 {
+			if isIntervalColumn[0] {
 				setConvertedType(&element.ConvertedType, schema.ConvertedTypes.Interval)
 			}
-			intervals = intervals[1:]
+			isIntervalColumn = isIntervalColumn[1:]
 		}
 	}
 }

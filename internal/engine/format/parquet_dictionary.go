@@ -21,13 +21,13 @@ func shouldTryDictionary(column *arrow.Chunked) bool {
 	if column.Len()-column.NullN() < meanSampleStrideRows*meanSampleStrideRows {
 		return true // too few rows to judge by a sample, so try a dictionary
 	}
-	steps := rand.NewPCG(1, 1) // a fixed seed, so that the same rows give the same file
+	strides := rand.NewPCG(1, 1) // a fixed seed, so that the same rows give the same file
 	seen := make(map[uint64]bool, column.Len()/meanSampleStrideRows)
 	seed := maphash.MakeSeed()
 	sampled := 0
 	row := 0
 	for _, chunk := range column.Chunks() {
-		for ; row < chunk.Len(); row += 1 + int(steps.Uint64()%(2*meanSampleStrideRows)) {
+		for ; row < chunk.Len(); row += 1 + int(strides.Uint64()%(2*meanSampleStrideRows)) {
 			if chunk.IsNull(row) {
 				continue
 			}

@@ -117,9 +117,9 @@ func (e *rowGroupEncoder) writeWithArrow(
 	file *bytes.Buffer, field arrow.Field, column *arrow.Chunked, group *metadata.RowGroupMetaDataBuilder,
 ) error {
 	properties := e.writerProperties(parquet.WithDictionaryDefault(shouldTryDictionary(column)), parquet.WithStats(allowsMinMaxStats(field, column)))
-	alone := &encodedRowGroup{file: fileBufferPool.Get().(*bytes.Buffer)}
-	defer alone.release()
-	w, err := pqarrow.NewFileWriter(arrow.NewSchema([]arrow.Field{field}, nil), alone.file, properties, pqarrow.DefaultWriterProps())
+	scratch := &encodedRowGroup{file: fileBufferPool.Get().(*bytes.Buffer)}
+	defer scratch.release()
+	w, err := pqarrow.NewFileWriter(arrow.NewSchema([]arrow.Field{field}, nil), scratch.file, properties, pqarrow.DefaultWriterProps())
 	if err != nil {
 		return err
 	}
@@ -132,12 +132,12 @@ func (e *rowGroupEncoder) writeWithArrow(
 	if err := w.Close(); err != nil {
 		return err
 	}
-	start, footer, err := splitParquetFooter(alone.file.Bytes())
+	beforeFooter, footer, err := splitParquetFooter(scratch.file.Bytes())
 	if err != nil {
 		return err
 	}
 	shiftRowGroupOffsets(footer, int64(file.Len()-len(parquetMagic)))
-	file.Write(start[len(parquetMagic):])
+	file.Write(beforeFooter[len(parquetMagic):])
 	hasEmpty := slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyNestedColumn(chunk, hasEmptyTextOrEntry) })
 	for _, chunk := range footer.RowGroups[0].Columns {
 		stats := chunk.MetaData.Statistics
@@ -147,8 +147,8 @@ func (e *rowGroupEncoder) writeWithArrow(
 			stats.MinValue, stats.MaxValue = nil, nil
 			stats.Min, stats.Max = nil, nil
 		}
-		hasLeastText := parquet.Type(chunk.MetaData.Type) == parquet.Types.ByteArray && stats != nil && stats.IsSetMinValue()
-		if hasEmpty && hasLeastText {
+		hasTextMinimum := parquet.Type(chunk.MetaData.Type) == parquet.Types.ByteArray && stats != nil && stats.IsSetMinValue()
+		if hasEmpty && hasTextMinimum {
 			stats.MinValue = []byte{}
 		}
 		*group.NextColumnChunk().Contents() = *chunk

@@ -42,12 +42,12 @@ func (e rowGroupFileEncoder) Close() error { return e.flush() }
 // it. It returns false, and does nothing, unless the encoder writes Parquet with the same schema. The caller must have
 // checked the sizes that the file's footer declares.
 func TryAppendRowGroups(to Encoder, file []byte) (joined bool, err error) {
-	storing, _ := to.(castingEncoder)
-	e, isParquet := storing.Encoder.(*parquetEncoder)
+	casting, _ := to.(castingEncoder)
+	e, isParquet := casting.Encoder.(*parquetEncoder)
 	if !isParquet {
 		return false, nil
 	}
-	start, footer, err := splitParquetFooter(file)
+	beforeFooter, footer, err := splitParquetFooter(file)
 	if err != nil || !footer.Schema.Equals(e.footer.Schema) {
 		return false, err
 	}
@@ -55,5 +55,5 @@ func TryAppendRowGroups(to Encoder, file []byte) (joined bool, err error) {
 		return false, err
 	}
 	e.forgetSizesMissingInFooter(footer)
-	return true, e.writeRowGroup(&encodedRowGroup{bytes.NewBuffer(start), footer})
+	return true, e.writeRowGroup(&encodedRowGroup{bytes.NewBuffer(beforeFooter), footer})
 }

@@ -37,8 +37,8 @@ func AppendPartitionFolder(to []byte, column string, value []byte, null bool) []
 	for i := 0; i < len(value); {
 		c := value[i]
 		r, size := utf8.DecodeRune(value[i:])
-		isPlain := isURLUnreserved(c) || size > 1 && unicode.IsGraphic(r)
-		if beginsNull := spellsNull && i == 0; isPlain && !beginsNull {
+		isSafe := isURLUnreserved(c) || size > 1 && unicode.IsGraphic(r)
+		if beginsNull := spellsNull && i == 0; isSafe && !beginsNull {
 			to = append(to, value[i:i+size]...)
 			i += size
 			continue

@@ -36,20 +36,20 @@ func DecodeText(ctx context.Context, in processor.Input, r ReadRequest) processo
 		if r.Threads > 1 {
 			decode = r.decodeInParallel
 		}
-		for d := range decode(options, r.readChunks(ctx, in, &options.Dialect)) {
-			if d.err != nil {
-				yield(nil, d.err)
+		for result := range decode(options, r.readChunks(ctx, in, &options.Dialect)) {
+			if result.err != nil {
+				yield(nil, result.err)
 				return
 			}
-			if err := r.reportBatch(ctx, in, d); err != nil {
+			if err := r.reportBatch(ctx, in, result); err != nil {
 				yield(nil, err)
 				return
 			}
-			if d.batch.NumRows() > 0 && !yield(d.batch, nil) {
+			if result.batch.NumRows() > 0 && !yield(result.batch, nil) {
 				return
 			}
 			if r.ReuseBuffers {
-				d.batch.Recycle()
+				result.batch.Recycle()
 			}
 		}
 	}
@@ -57,16 +57,16 @@ func DecodeText(ctx context.Context, in processor.Input, r ReadRequest) processo
 
 // reportBatch passes a decoded batch's counts, bad records and notes to the request's callbacks.
 func (r ReadRequest) reportBatch(ctx context.Context, in processor.Input, d decodeResult) error {
-	skip := r.OnBadRecord
-	if skip == nil {
-		skip = failOnBadRecord
+	onBadRecord := r.OnBadRecord
+	if onBadRecord == nil {
+		onBadRecord = failOnBadRecord
 	}
 	for _, bad := range d.batch.BadRecords {
 		record := &processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: reasonWithStreamHint(in, bad), Cause: bad.Err}
 		if in.IgnoresBadRecord != nil && in.IgnoresBadRecord(record) {
 			continue
 		}
-		if err := skip(record); err != nil {
+		if err := onBadRecord(record); err != nil {
 			return cmp.Or(checkCompressedFile(ctx, in, bad.File), err)
 		}
 	}
@@ -134,11 +134,11 @@ func newTextChunk() *textChunk { return &textChunk{buffer: chunkBufferPool.Get()
 func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect *textreader.Dialect) iter.Seq[*textChunk] {
 	return func(yield func(*textChunk) bool) {
 		c := newTextChunk()
-		envelope := KafkaMetadataNames(r.Columns)
+		kafkaColumns := KafkaMetadataNames(r.Columns)
 		for _, part := range in.Parts {
 			file := r.toDecoderFile(part)
-			left := part.EstimatedBytes
-			for block, err := range ReadTextBlocks(ctx, part, dialect, func() []byte { return c.buffer[c.usedBytes:] }, envelope...) {
+			uncountedBytes := part.EstimatedBytes
+			for block, err := range ReadTextBlocks(ctx, part, dialect, func() []byte { return c.buffer[c.usedBytes:] }, kafkaColumns...) {
 				c.err = err
 				if err != nil {
 					yield(c)
@@ -147,8 +147,8 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 				counted := int64(len(block.Text))
 				// Count at most the part's stored size, because compressed text is larger once it is decompressed.
 				if part.EstimatedBytes > 0 {
-					counted = min(counted, left)
-					left -= counted
+					counted = min(counted, uncountedBytes)
+					uncountedBytes -= counted
 				}
 				c.blocks = append(c.blocks, block)
 				c.blockFiles = append(c.blockFiles, file)
@@ -162,7 +162,7 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 				}
 				c = newTextChunk()
 			}
-			c.inputBytes += left
+			c.inputBytes += uncountedBytes
 		}
 		yield(c)
 	}
@@ -171,10 +171,10 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 // ReadTextBlocks reads the text of a part as blocks of whole records. It calls buffer to get the memory for each block. A
 // record that is too long causes a failure of class FATAL. The argument envelope is passed to Part.FetchMessages.
 func ReadTextBlocks(
-	ctx context.Context, part processor.Part, dialect *textreader.Dialect, buffer func() []byte, envelope ...string,
+	ctx context.Context, part processor.Part, dialect *textreader.Dialect, buffer func() []byte, kafkaColumns ...string,
 ) iter.Seq2[textreader.Block, error] {
 	if part.FetchMessages != nil {
-		return fetchMessageBlocks(ctx, part, dialect.MaxRecordBytes, envelope, buffer)
+		return fetchMessageBlocks(ctx, part, dialect.MaxRecordBytes, kafkaColumns, buffer)
 	}
 	return func(yield func(textreader.Block, error) bool) {
 		text, start, err := OpenPartText(ctx, part)

@@ -16,23 +16,23 @@ var alternativeNumberFormats = []textreader.Dialect{
 
 // SuggestCSVFlags suggests flags that would make the given CSV values parse as numbers or as NULL. It also returns how
 // many of the values the flags would fix. The argument table is passed to note.FormatFlag.
-func SuggestCSVFlags(table string, values ...string) (flags string, explained int) {
-	var nulls, numbers, list []string
+func SuggestCSVFlags(table string, values ...string) (flags string, fixedCount int) {
+	var nulls, numbers, suggestions []string
 	for _, value := range values {
-		reads := func(d textreader.Dialect) bool { return d.IsNumber(value) }
+		parsesAsNumber := func(d textreader.Dialect) bool { return d.IsNumber(value) }
 		if textreader.LooksLikeNull(value) {
 			nulls = append(nulls, value)
-		} else if !reads(textreader.Dialect{}) && slices.ContainsFunc(alternativeNumberFormats, reads) {
+		} else if !parsesAsNumber(textreader.Dialect{}) && slices.ContainsFunc(alternativeNumberFormats, parsesAsNumber) {
 			numbers = append(numbers, value)
 		}
 	}
 	if len(numbers) > 0 {
-		list = append(list, suggestNumberFlags(table, numbers))
+		suggestions = append(suggestions, suggestNumberFlags(table, numbers))
 	}
 	for _, null := range slices.Compact(slices.Sorted(slices.Values(nulls))) {
-		list = append(list, note.FormatFlag(table, "csv-null", null))
+		suggestions = append(suggestions, note.FormatFlag(table, "csv-null", null))
 	}
-	return strings.Join(list, " and "), len(nulls) + len(numbers)
+	return strings.Join(suggestions, " and "), len(nulls) + len(numbers)
 }
 
 // suggestNumberFlags returns the flags for the number format that parses the most of the given numbers. For an ambiguous

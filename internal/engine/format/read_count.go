@@ -24,40 +24,40 @@ func NewRecordCounter(d textreader.Dialect) *RecordCounter {
 
 // CountChunk takes the next piece of text, and returns the number of records that end in it. The argument last is true
 // for the final piece.
-func (c *RecordCounter) CountChunk(text []byte, last bool) int64 {
+func (c *RecordCounter) CountChunk(text []byte, isLast bool) int64 {
 	d := &c.dialect
 	if d.Format != textreader.CSV && d.RecordStartPattern == nil {
-		return c.countLines(text, last)
+		return c.countLines(text, isLast)
 	}
 	c.partialRecord = append(c.partialRecord, text...)
-	if len(c.partialRecord) < 2*c.lastSearchedBytes && !last {
+	if len(c.partialRecord) < 2*c.lastSearchedBytes && !isLast {
 		return 0 // avoid searching a long record again for every piece
 	}
-	size := 0
+	consumed := 0
 	records := 0
 	if c.isInHeader {
-		size, _ = d.ScanHeader(c.partialRecord, last)
-		size, c.isInHeader = max(size, 0), size < 0
+		consumed, _ = d.ScanHeader(c.partialRecord, isLast)
+		consumed, c.isInHeader = max(consumed, 0), consumed < 0
 	}
 	if !c.isInHeader {
-		whole, n := d.CompleteRecords(c.partialRecord[size:], last)
-		size += whole
+		recordBytes, n := d.CompleteRecords(c.partialRecord[consumed:], isLast)
+		consumed += recordBytes
 		records = n
 	}
-	if int64(len(c.partialRecord)-size)/2 > d.MaxRecordBytes+1 {
-		size = len(c.partialRecord) - 1 // keep the last byte, so that the record is still counted when it ends
+	if int64(len(c.partialRecord)-consumed)/2 > d.MaxRecordBytes+1 {
+		consumed = len(c.partialRecord) - 1 // keep the last byte, so that the record is still counted when it ends
 	}
-	c.partialRecord = append(c.partialRecord[:0], c.partialRecord[size:]...)
+	c.partialRecord = append(c.partialRecord[:0], c.partialRecord[consumed:]...)
 	c.lastSearchedBytes = len(c.partialRecord)
 	return int64(records)
 }
 
-func (c *RecordCounter) countLines(text []byte, last bool) int64 {
+func (c *RecordCounter) countLines(text []byte, isLast bool) int64 {
 	if len(text) > 0 {
 		c.partialRecord = append(c.partialRecord[:0], text[len(text)-1])
 	}
 	lines := int64(bytes.Count(text, newline))
-	if last && len(c.partialRecord) > 0 && c.partialRecord[0] != '\n' {
+	if isLast && len(c.partialRecord) > 0 && c.partialRecord[0] != '\n' {
 		lines++
 		c.partialRecord = nil
 	}

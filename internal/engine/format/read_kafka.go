@@ -51,19 +51,19 @@ func KafkaMetadataNames(columns []*workpb.Column) (names []string) {
 
 // fetchMessageBlocks is like Blocks, for a part whose messages must still be fetched from Kafka.
 func fetchMessageBlocks(
-	ctx context.Context, part processor.Part, maxRecord int64, envelope []string, buffer func() []byte,
+	ctx context.Context, part processor.Part, maxRecordBytes int64, kafkaColumns []string, buffer func() []byte,
 ) iter.Seq2[textreader.Block, error] {
 	return func(yield func(textreader.Block, error) bool) {
-		for got, err := range part.FetchMessages(ctx, envelope) {
-			if i := slices.IndexFunc(got.Messages, func(m textreader.Message) bool { return int64(m.Bytes-1) > maxRecord }); i >= 0 {
+		for fetched, err := range part.FetchMessages(ctx, kafkaColumns) {
+			if i := slices.IndexFunc(fetched.Messages, func(m textreader.Message) bool { return int64(m.Bytes-1) > maxRecordBytes }); i >= 0 {
 				err = processor.Fatal("the message%s is longer than %d bytes: raise the job's source.max_record_bytes",
-					FormatPosition(part.Name, got.Messages[i].Position-1), maxRecord)
+					FormatPosition(part.Name, fetched.Messages[i].Position-1), maxRecordBytes)
 			}
 			if err != nil {
 				yield(textreader.Block{}, err)
 				return
 			}
-			if !yieldMessageBlocks(ctx, bytes.NewReader(got.Text), got.Messages, buffer, yield) {
+			if !yieldMessageBlocks(ctx, bytes.NewReader(fetched.Text), fetched.Messages, buffer, yield) {
 				return
 			}
 		}
@@ -80,17 +80,17 @@ func yieldMessageBlocks(
 	yield func(textreader.Block, error) bool,
 ) bool {
 	for len(messages) > 0 {
-		memory := buffer()
+		block := buffer()
 		n := 1
 		size := messages[0].Bytes
-		for ; n < len(messages) && size+messages[n].Bytes <= len(memory); n++ {
+		for ; n < len(messages) && size+messages[n].Bytes <= len(block); n++ {
 			size += messages[n].Bytes
 		}
-		if size > len(memory) {
-			memory = make([]byte, size)
+		if size > len(block) {
+			block = make([]byte, size)
 		}
-		_, err := io.ReadFull(text, memory[:size])
-		if err = cmp.Or(err, ctx.Err()); !yield(textreader.Block{Text: memory[:size], Messages: messages[:n]}, err) || err != nil {
+		_, err := io.ReadFull(text, block[:size])
+		if err = cmp.Or(err, ctx.Err()); !yield(textreader.Block{Text: block[:size], Messages: messages[:n]}, err) || err != nil {
 			return false
 		}
 		messages = messages[n:]

@@ -34,8 +34,8 @@ type PositionedBatch struct {
 
 // LocateRow returns a row's file, and the row's offset in that file. The offset is -1 if it is unknown.
 func (b PositionedBatch) LocateRow(row int) (file string, offset int64) {
-	if placed, ok := b.RecordBatch.(processor.RowLocator); ok {
-		return placed.LocateRow(row)
+	if locator, ok := b.RecordBatch.(processor.RowLocator); ok {
+		return locator.LocateRow(row)
 	}
 	if b.FirstRowNumber < 0 {
 		return b.File, -1
@@ -55,16 +55,16 @@ func (b PositionedBatch) ToBadRecord(row int, reason string) *processor.BadRecor
 func ReadPositionedBatches(ctx context.Context, a *processor.Attempt, in processor.Input) iter.Seq2[PositionedBatch, error] {
 	return func(yield func(PositionedBatch, error) bool) {
 		for _, part := range in.Parts {
-			first := int64(-1)
+			nextRowNumber := int64(-1)
 			if part.Name != "" {
-				first = part.Offset
+				nextRowNumber = part.Offset
 			}
 			for batch, err := range readPartRecords(ctx, in, part, a.CountAndSkipBadRecord) {
-				if !yield(PositionedBatch{batch, part.Name, first}, err) || err != nil {
+				if !yield(PositionedBatch{batch, part.Name, nextRowNumber}, err) || err != nil {
 					return
 				}
-				if first >= 0 {
-					first += batch.NumRows()
+				if nextRowNumber >= 0 {
+					nextRowNumber += batch.NumRows()
 				}
 			}
 			a.ReportRead(0, part.EstimatedBytes)
@@ -76,10 +76,10 @@ func ReadPositionedBatches(ctx context.Context, a *processor.Attempt, in process
 // empty batch, which carries the schema.
 func ReadInputRecords(ctx context.Context, a *processor.Attempt, in processor.Input) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		none := true
+		isEmpty := true
 		columns := in.Columns
 		for rows, err := range ReadPositionedBatches(ctx, a, in) {
-			none = false
+			isEmpty = false
 			if err == nil {
 				a.ReportRead(rows.NumRows(), 0)
 			}
@@ -90,7 +90,7 @@ func ReadInputRecords(ctx context.Context, a *processor.Attempt, in processor.In
 		if in.Format == pb.Format_FORMAT_LINES {
 			columns = lineColumns
 		}
-		if none {
+		if isEmpty {
 			yield(processor.NewEmptyBatch(ToArrowSchema(columns)), nil)
 		}
 	}

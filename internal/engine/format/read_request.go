@@ -67,14 +67,14 @@ func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOpt
 	if err != nil {
 		return o, processor.Fatal("time_zone: %v", err)
 	}
-	own := columnsInText(in)
-	for _, c := range own {
+	textColumns := columnsInText(in)
+	for _, c := range textColumns {
 		o.FieldNames = append(o.FieldNames, sourceFieldName(c))
 		o.AllowNonObjects = o.AllowNonObjects || c.GetWhole()
 	}
 	for _, wanted := range r.Columns {
 		c := textreader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: textreader.SourceConstant}
-		if found := FindColumn(own, c.Name); found != nil {
+		if found := FindColumn(textColumns, c.Name); found != nil {
 			c.Source = textreader.SourceField
 			c.SourceKey = sourceFieldName(found)
 			c.TimeFormat = found.GetTimeFormat()
@@ -223,7 +223,7 @@ func firstByte(s string) byte {
 func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 	err := bad.Err
 	mismatches, _ := errors.AsType[textreader.TypeMismatches](err)
-	count, _ := errors.AsType[textreader.FieldCountError](err)
+	fieldCount, _ := errors.AsType[textreader.FieldCountError](err)
 	hint := ""
 	flags := ""
 	if mismatches != nil && f == pb.Format_FORMAT_CSV {
@@ -264,13 +264,13 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 		hint = "to read it, use " + flags
 	case errors.As(err, new(textreader.UnknownFieldError)):
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
-	case count.Actual == 1 && textreader.FindRareDelimiter(bad.Record) != "":
+	case fieldCount.Actual == 1 && textreader.FindRareDelimiter(bad.Record) != "":
 		delimiter := strings.Trim(strconv.Quote(textreader.FindRareDelimiter(bad.Record)), `"`)
 		hint = "the delimiter may be another, as in " + note.FormatFlag("", "csv-delimiter", delimiter) + "; --csv-null-padding reads missing fields as NULL"
 	// The file may have one column of numbers with commas, and this record may be its header.
-	case count == textreader.FieldCountError{Actual: 1, Expected: 2} && bad.Offset == 0:
+	case fieldCount == textreader.FieldCountError{Actual: 1, Expected: 2} && bad.Offset == 0:
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
-	case count.Actual < count.Expected:
+	case fieldCount.Actual < fieldCount.Expected:
 		hint = "--csv-null-padding reads missing fields as NULL"
 	case errors.Is(err, textreader.ErrNotOneRecord):
 		hint = "--format lines reads each message as one text"

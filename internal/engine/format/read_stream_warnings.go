@@ -68,9 +68,9 @@ func reasonWithStreamHint(in processor.Input, bad textreader.BadRecord) string {
 		return reason
 	}
 	m := mismatches[0]
-	text := "VARCHAR"
+	fallbackType := "VARCHAR"
 	if in.Format == pb.Format_FORMAT_JSON && m.ExpectedType != m.Column.Type {
-		text = "JSON"
+		fallbackType = "JSON"
 	}
-	return fmt.Sprintf("%s (%s reads it)", reason, note.FormatFlag("", "types", jobspec.QuoteIdentifierIfNeeded(m.Column.Name)+" "+cmp.Or(m.WiderType, text)))
+	return fmt.Sprintf("%s (%s reads it)", reason, note.FormatFlag("", "types", jobspec.QuoteIdentifierIfNeeded(m.Column.Name)+" "+cmp.Or(m.WiderType, fallbackType)))
 }

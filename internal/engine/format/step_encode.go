@@ -20,8 +20,8 @@ func NewEncodeStep(step *workpb.EncodeStep) processor.Step {
 		if !canCopyAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
 			return Encode(ctx, a, in, step.GetFormat(), OptionsForStep(step, a.EmitNote), out)
 		}
-		unfinished, err := copyText(ctx, a, in, step.GetFormat(), false, out)
-		if unfinished && err == nil { // end the last line, because another batch's lines may follow
+		lacksLineEnd, err := copyText(ctx, a, in, step.GetFormat(), false, out)
+		if lacksLineEnd && err == nil { // end the last line, because another batch's lines may follow
 			_, err = out.Write(newline)
 		}
 		return err
@@ -75,7 +75,7 @@ var copyBufferPool = sync.Pool{New: func() any { return new([copyBufferBytes]byt
 // copyText writes the text of all parts, and reports whether the last line lacks a line end.
 func copyText(
 	ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer,
-) (unfinished bool, err error) {
+) (lacksLineEnd bool, err error) {
 	dialect, err := InputDialect(in)
 	if err != nil {
 		return false, err
@@ -87,20 +87,20 @@ func copyText(
 	}
 	buffer := copyBufferPool.Get().(*[copyBufferBytes]byte)
 	defer copyBufferPool.Put(buffer)
-	j := textConcatenator{output: to, onProgress: a.ReportRead, newline: dialect.Newline(), buffer: buffer[:0]}
+	concatenator := textConcatenator{output: to, onProgress: a.ReportRead, newline: dialect.Newline(), buffer: buffer[:0]}
 	if in.Format != want {
 		dialect, _ = InputDialect(processor.Input{Format: want})
 	}
 	// There is nothing to skip, because each part's text begins with a record.
 	dialect.SkipLines = 0
 	dialect.Header = false
-	j.recordCounter = NewRecordCounter(*dialect)
+	concatenator.recordCounter = NewRecordCounter(*dialect)
 	for _, part := range in.Parts {
-		if err := j.appendPart(ctx, part); err != nil {
+		if err := concatenator.appendPart(ctx, part); err != nil {
 			return false, err
 		}
 	}
-	return j.hasUnterminatedLine, j.flush(true)
+	return concatenator.hasUnterminatedLine, concatenator.flush(true)
 }
 
 // csvHeaderNames returns the field names of an input of CSV text. It looks only at the first part, because all parts
@@ -129,17 +129,17 @@ func (c *textConcatenator) appendPart(ctx context.Context, part processor.Part) 
 		return err
 	}
 	defer from.Close()
-	var gap []byte
+	var separator []byte
 	if c.hasUnterminatedLine {
-		gap = []byte{c.newline}
+		separator = []byte{c.newline}
 	}
 	for err == nil {
 		var n int
-		before := append(c.buffer, gap...)
+		before := append(c.buffer, separator...)
 		n, err = from.Read(before[len(before):cap(before)])
 		if n > 0 {
 			c.buffer = before[:len(before)+n]
-			gap = nil
+			separator = nil
 			c.hasUnterminatedLine = c.buffer[len(c.buffer)-1] != c.newline
 		}
 		if cap(c.buffer)-len(c.buffer) < 2 {

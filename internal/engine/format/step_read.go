@@ -123,10 +123,10 @@ func sortedFoldedNames(names []string) (keys []string) {
 
 // readFirstCSVRecord reads a program's CSV until its first record is complete. It returns the text that
 // it has read, the length of that record, and its values.
-func readFirstCSVRecord(text io.Reader, maxRecord int64) (start []byte, size int, names []string, err error) {
-	dialect := &textreader.Dialect{Format: textreader.CSV, MaxRecordBytes: maxRecord, Delimiter: ",", Quote: '"', Header: true}
+func readFirstCSVRecord(text io.Reader, maxRecordBytes int64) (start []byte, size int, names []string, err error) {
+	dialect := &textreader.Dialect{Format: textreader.CSV, MaxRecordBytes: maxRecordBytes, Delimiter: ",", Quote: '"', Header: true}
 	var header []byte
-	for size = -1; size < 0 && err == nil && int64(len(start)) <= maxRecord; {
+	for size = -1; size < 0 && err == nil && int64(len(start)) <= maxRecordBytes; {
 		more := make([]byte, max(len(start), 4<<10))
 		var n int
 		n, err = text.Read(more)

@@ -33,7 +33,7 @@ var opaqueTypeNames = map[string]string{"hugeint": "HUGEINT", "uhugeint": "UHUGE
 
 // formatSQLType returns DuckDB's name for an Arrow type. For a nested type, it calls inner to get the type name of each
 // child field.
-func formatSQLType(t arrow.DataType, inner func(arrow.Field) string) string {
+func formatSQLType(t arrow.DataType, childTypeName func(arrow.Field) string) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:
 		if t.TimeZone != "" {
@@ -53,17 +53,17 @@ func formatSQLType(t arrow.DataType, inner func(arrow.Field) string) string {
 	case *arrow.DictionaryType:
 		return SQLTypeName(t.ValueType)
 	case *arrow.MapType:
-		return fmt.Sprintf("MAP(%s, %s)", inner(t.KeyField()), inner(t.ItemField()))
+		return fmt.Sprintf("MAP(%s, %s)", childTypeName(t.KeyField()), childTypeName(t.ItemField()))
 	case *arrow.FixedSizeListType:
-		return fmt.Sprintf("%s[%d]", inner(t.ElemField()), t.Len())
+		return fmt.Sprintf("%s[%d]", childTypeName(t.ElemField()), t.Len())
 	case arrow.ListLikeType:
-		return inner(t.ElemField()) + "[]"
+		return childTypeName(t.ElemField()) + "[]"
 	case *arrow.StructType:
-		return "STRUCT" + formatFieldsWith(t.Fields(), inner)
+		return "STRUCT" + formatFieldsWith(t.Fields(), childTypeName)
 	case *arrow.RunEndEncodedType:
 		return SQLTypeName(t.Encoded())
 	case arrow.UnionType:
-		return "UNION" + formatFieldsWith(t.Fields(), inner)
+		return "UNION" + formatFieldsWith(t.Fields(), childTypeName)
 	case *extensions.UUIDType:
 		return "UUID"
 	case *extensions.JSONType:

@@ -69,8 +69,8 @@ func (e *parquetEncoder) updateFooterSchema(footer *metadata.FileMetaData) error
 	if len(fields) == 0 {
 		return nil
 	}
-	for k, given := range e.fixedArrayFields {
-		fields[k] = withFixedArraySizes(fields[k], given)
+	for k, input := range e.fixedArrayFields {
+		fields[k] = withFixedArraySizes(fields[k], input)
 	}
 	for k, field := range fields {
 		if slices.Contains(e.categoricalColumns, field.Name) {
@@ -87,12 +87,12 @@ func (e *parquetEncoder) updateFooterSchema(footer *metadata.FileMetaData) error
 // field has such an array.
 func withFixedArraySizes(stored, input arrow.Field) arrow.Field {
 	children := typeChildren(stored.Type)
-	theirs := typeChildren(input.Type)
-	if len(children) == 0 || len(children) != len(theirs) {
+	inputChildren := typeChildren(input.Type)
+	if len(children) == 0 || len(children) != len(inputChildren) {
 		return stored
 	}
 	for i := range children {
-		children[i] = withFixedArraySizes(children[i], theirs[i])
+		children[i] = withFixedArraySizes(children[i], inputChildren[i])
 	}
 	stored.Type = withChildren(stored.Type, children)
 	if size := FixedArrayLength(input.Type); size > 0 {

@@ -137,17 +137,17 @@ func castTimestampUnit(ctx context.Context, c *array.Timestamp, to *arrow.Timest
 	if from == wanted {
 		return compute.CastToType(ctx, c, to)
 	}
-	ticks := arrow.Timestamp(max(from, wanted) / min(from, wanted))
+	ratio := arrow.Timestamp(max(from, wanted) / min(from, wanted))
 	converted := mapRows(c, to, func(i int) arrow.Timestamp {
 		switch v := c.Value(i); {
 		case v == math.MaxInt64 || v == -math.MaxInt64:
 			return v
 		case from < wanted:
-			return (v - (v%ticks+ticks)%ticks) / ticks
-		case v*ticks/ticks != v:
+			return (v - (v%ratio+ratio)%ratio) / ratio
+		case v*ratio/ratio != v:
 			err = fmt.Errorf("the timestamp %s is out of the range of %s", temporalAppender(c)(nil, i), SQLTypeName(to))
 		}
-		return c.Value(i) * ticks
+		return c.Value(i) * ratio
 	})
 	return converted, err
 }

@@ -62,37 +62,37 @@ func newSchemaConformer(file pb.Format, incoming *arrow.Schema, o EncoderOptions
 		fields[i].Name = name
 		unmatched[normalizeColumnName(name)] = i
 	}
-	f := &schemaConformer{inputSchema: incoming, categoricalColumns: categories}
-	var fitted []arrow.Field
+	sc := &schemaConformer{inputSchema: incoming, categoricalColumns: categories}
+	var outputFields []arrow.Field
 	var missing, added []string
 	for _, field := range existing {
 		if at, ok := unmatched[normalizeColumnName(field.Name)]; ok {
-			f.inputIndexes, fitted = append(f.inputIndexes, at), append(fitted, conformFieldForFormat(file, fields[at], field))
+			sc.inputIndexes, outputFields = append(sc.inputIndexes, at), append(outputFields, conformFieldForFormat(file, fields[at], field))
 			delete(unmatched, normalizeColumnName(field.Name))
 		} else if isColumnRequired(file, field) {
-			f.inputIndexes = append(f.inputIndexes, -1)
-			fitted = append(fitted, field)
+			sc.inputIndexes = append(sc.inputIndexes, -1)
+			outputFields = append(outputFields, field)
 			missing = append(missing, field.Name)
 		}
 	}
-	disjoint := len(missing) == len(fitted)
-	f.isHeaderlessCSV = disjoint && o.ExistingFiles.GetHeaderless() && len(fields) == len(existing)
-	if f.isHeaderlessCSV {
-		f.inputIndexes = nil
-		fitted = nil
+	sharesNoColumn := len(missing) == len(outputFields)
+	sc.isHeaderlessCSV = sharesNoColumn && o.ExistingFiles.GetHeaderless() && len(fields) == len(existing)
+	if sc.isHeaderlessCSV {
+		sc.inputIndexes = nil
+		outputFields = nil
 	}
 	for at, field := range fields {
-		if !slices.Contains(f.inputIndexes, at) {
-			f.inputIndexes = append(f.inputIndexes, at)
-			fitted = append(fitted, field)
+		if !slices.Contains(sc.inputIndexes, at) {
+			sc.inputIndexes = append(sc.inputIndexes, at)
+			outputFields = append(outputFields, field)
 			added = append(added, field.Name)
 		}
 	}
-	f.outputSchema = arrow.NewSchema(fitted, new(incoming.Metadata()))
+	sc.outputSchema = arrow.NewSchema(outputFields, new(incoming.Metadata()))
 	switch {
-	case f.isHeaderlessCSV:
-		return f, nil
-	case disjoint:
+	case sc.isHeaderlessCSV:
+		return sc, nil
+	case sharesNoColumn:
 		return nil, SchemaMismatchError("they have the columns %.300s, and the result has %.300s; select the same columns",
 			strings.Join(ColumnNames(o.ExistingFiles.GetColumns()), ", "), strings.Join(added, ", "))
 	case len(added) > 0 && len(missing) > 0:
@@ -107,7 +107,7 @@ func newSchemaConformer(file pb.Format, incoming *arrow.Schema, o EncoderOptions
 	for _, name := range added {
 		o.warnColumnChanged(name, "is new in the output folder: it is NULL in the earlier rows; DuckDB now needs union_by_name, and pyarrow and Polars need the full schema")
 	}
-	return f, nil
+	return sc, nil
 }
 
 // isColumnRequired reports whether new files must include a column that the existing files have. JSON files may omit
@@ -159,19 +159,19 @@ func (sc *schemaConformer) conformBatch(batch arrow.RecordBatch) (_ arrow.Record
 
 // newPartitionConformer returns a fitting that adapts only the partition columns. They get the names that they have in
 // the existing folder, and also the types, if the folder's files record them.
-func newPartitionConformer(own *arrow.Schema, existing *workpb.ExistingFiles) *schemaConformer {
-	f := &schemaConformer{inputSchema: own}
-	fields := own.Fields()
+func newPartitionConformer(incoming *arrow.Schema, existing *workpb.ExistingFiles) *schemaConformer {
+	sc := &schemaConformer{inputSchema: incoming}
+	fields := incoming.Fields()
 	for i, field := range fields {
-		f.inputIndexes = append(f.inputIndexes, i)
+		sc.inputIndexes = append(sc.inputIndexes, i)
 		if c := FindColumn(existing.GetPartitions(), field.Name); c.GetGuessed() {
 			fields[i].Name = c.GetName()
 		} else if c != nil {
 			fields[i] = conformField(field, ToArrowSchema([]*workpb.Column{c}).Field(0))
 		}
 	}
-	f.outputSchema = arrow.NewSchema(fields, nil)
-	return f
+	sc.outputSchema = arrow.NewSchema(fields, nil)
+	return sc
 }
 
 // ConformPartitionColumns gives a batch's partition columns the names and types that they have in the existing files. The
@@ -203,21 +203,21 @@ func (o EncoderOptions) WarnIfPartitionBecomesText(folders string) {
 // function mayBeNull reports whether a column of a given type might hold only NULLs. Such a column fits any type.
 func CheckMatchesExistingFiles(step *workpb.EncodeStep, columns []*workpb.Column, mayBeNull func(typ string) bool) error {
 	existing := step.GetExisting()
-	fittings := []*schemaConformer{newPartitionConformer(ToArrowSchema(columns), existing)}
+	conformers := []*schemaConformer{newPartitionConformer(ToArrowSchema(columns), existing)}
 	if len(existing.GetColumns()) > 0 {
 		stored := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool {
 			return FindColumn(existing.GetPartitions(), c.GetName()) != nil && FindColumn(existing.GetColumns(), c.GetName()) == nil
 		})
-		f, err := newSchemaConformer(step.GetFormat(), ToArrowSchema(stored), OptionsForStep(step, nil))
+		sc, err := newSchemaConformer(step.GetFormat(), ToArrowSchema(stored), OptionsForStep(step, nil))
 		if err != nil {
 			return err
 		}
-		fittings = append(fittings, f)
+		conformers = append(conformers, sc)
 	}
-	for _, f := range fittings {
-		for i, at := range f.inputIndexes {
-			if at >= 0 && !mayConvertLosslessly(f.inputSchema.Field(at), f.outputSchema.Field(i)) && !mayBeNull(FieldSQLType(f.inputSchema.Field(at))) {
-				return typeMismatchError(f.inputSchema.Field(at), f.outputSchema.Field(i), nil)
+	for _, sc := range conformers {
+		for i, at := range sc.inputIndexes {
+			if at >= 0 && !mayConvertLosslessly(sc.inputSchema.Field(at), sc.outputSchema.Field(i)) && !mayBeNull(FieldSQLType(sc.inputSchema.Field(at))) {
+				return typeMismatchError(sc.inputSchema.Field(at), sc.outputSchema.Field(i), nil)
 			}
 		}
 	}
@@ -245,13 +245,13 @@ func (e *conformingEncoder) Write(batch arrow.RecordBatch) (err error) {
 			return err
 		}
 	}
-	fitted, err := e.conformer.conformBatch(batch)
+	conformed, err := e.conformer.conformBatch(batch)
 	if err != nil {
 		return err
 	}
-	defer fitted.Release()
+	defer conformed.Release()
 	for i, at := range e.conformer.inputIndexes {
-		if field := fitted.Schema().Field(i); at >= 0 && !formats.Lookup(e.fileFormat).IsText {
+		if field := conformed.Schema().Field(i); at >= 0 && !formats.Lookup(e.fileFormat).IsText {
 			WarnNumbersBecomeText(field.Name, batch.Column(at), field, e.options.OnNote)
 		}
 	}
@@ -260,12 +260,12 @@ func (e *conformingEncoder) Write(batch arrow.RecordBatch) (err error) {
 		o.ExistingFiles = nil
 		o.WriteHeader = o.WriteHeader && !e.conformer.isHeaderlessCSV
 		o.categoricalColumns = e.conformer.categoricalColumns
-		e.encoder, err = NewEncoder(e.fileFormat, e.output, fitted.Schema(), o)
+		e.encoder, err = NewEncoder(e.fileFormat, e.output, conformed.Schema(), o)
 		if err != nil {
 			return err
 		}
 	}
-	return e.encoder.Write(fitted)
+	return e.encoder.Write(conformed)
 }
 
 // Close ends the file.

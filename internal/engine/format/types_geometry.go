@@ -118,15 +118,15 @@ func (c *wkbToWKTConverter) convertGeometry(named bool, depth int) {
 	}
 	code := c.byteOrder.Uint32(c.readBytes(4))
 	kind := code % 1000
-	extra := code / 1000
-	if kind < wkbPoint || kind > wkbCollection || extra > 3 || depth > maxGeometryDepth {
+	dimensionCode := code / 1000
+	if kind < wkbPoint || kind > wkbCollection || dimensionCode > 3 || depth > maxGeometryDepth {
 		c.isMalformed = true
 		return
 	}
 	if named {
-		c.wkt = append(append(c.wkt, wktTypeNames[kind-1]...), wktDimensionSuffixes[extra]...)
+		c.wkt = append(append(c.wkt, wktTypeNames[kind-1]...), wktDimensionSuffixes[dimensionCode]...)
 	}
-	vertex := func() { c.convertVertex(coordinatesPerVertex[extra]) }
+	vertex := func() { c.convertVertex(coordinatesPerVertex[dimensionCode]) }
 	switch start := len(c.wkt); kind {
 	case wkbPoint:
 		vertex()
@@ -151,8 +151,8 @@ func (c *wkbToWKTConverter) convertList(item func()) {
 		c.wkt = append(c.wkt, "EMPTY"...)
 		return
 	}
-	for before := "("; count > 0 && !c.isMalformed; count, before = count-1, ", " {
-		c.wkt = append(c.wkt, before...)
+	for separator := "("; count > 0 && !c.isMalformed; count, separator = count-1, ", " {
+		c.wkt = append(c.wkt, separator...)
 		item()
 	}
 	c.wkt = append(c.wkt, ')')

@@ -106,18 +106,18 @@ func matchingChildIndex(in arrow.DataType, child arrow.Field, i int) int {
 // mayConvertLosslessly reports whether at least some non-NULL values can be converted unchanged from one field's type to the
 // other's.
 func mayConvertLosslessly(from, to arrow.Field) bool {
-	own := FieldSQLType(from)
-	theirs := FieldSQLType(to)
+	fromType := FieldSQLType(from)
+	toType := FieldSQLType(to)
 	switch {
-	case own == theirs:
+	case fromType == toType:
 		return true
 	case nestedKind(to.Type) != "":
 		return nestedKind(from.Type) == nestedKind(to.Type)
 	// convertNumbers can't check the numbers that Arrow carries as text.
-	case sqltype.IsNumber(theirs) && !(isNumberType(from.Type) && isNumberType(to.Type)):
+	case sqltype.IsNumber(toType) && !(isNumberType(from.Type) && isNumberType(to.Type)):
 		return false
 	}
-	return sqltype.CastCompatibility(theirs, own) != sqltype.NeverFits
+	return sqltype.CastCompatibility(toType, fromType) != sqltype.NeverFits
 }
 
 // WarnNumbersBecomeText reports a note for a column, or each of its nested fields, whose numbers become text when the
@@ -135,12 +135,12 @@ func WarnNumbersBecomeText(path string, col arrow.Array, to arrow.Field, onNote 
 			if at < 0 {
 				continue
 			}
-			inner := path
+			childPath := path
 			if from.ID() == arrow.STRUCT {
-				inner += "." + field.Name
+				childPath += "." + field.Name
 			}
 			values := array.MakeFromData(col.Data().Children()[at])
-			WarnNumbersBecomeText(inner, values, field, onNote)
+			WarnNumbersBecomeText(childPath, values, field, onNote)
 			values.Release()
 		}
 	}
@@ -203,12 +203,12 @@ func MayConvertToSimpleType(from, to arrow.Field) bool {
 // releases the result.
 func ConvertToSimpleType(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	from = SimplifyFieldType(from)
-	plain, err := Cast(context.Background(), col, from.Type)
+	simplified, err := Cast(context.Background(), col, from.Type)
 	if err != nil {
 		return nil, err
 	}
-	defer plain.Release()
-	return convertLosslessly(plain, from, to)
+	defer simplified.Release()
+	return convertLosslessly(simplified, from, to)
 }
 
 // ChildFields returns the members of a struct, the key and the value of a map, or the element of a list.
@@ -251,13 +251,13 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	b := array.NewBuilder(memory.DefaultAllocator, to)
 	before := NewTextAppender(col)
 	defer b.Release()
-	var one, other []byte
+	var oldText, newText []byte
 	for row := range col.Len() {
 		if col.IsNull(row) {
 			b.AppendNull()
 		} else {
-			one = trimTrailingZeros(before(one[:0], row))
-			if !appendNumberText(b, string(one)) {
+			oldText = trimTrailingZeros(before(oldText[:0], row))
+			if !appendNumberText(b, string(oldText)) {
 				return nil, changedValueError(col, row)
 			}
 		}
@@ -265,8 +265,8 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	converted := b.NewArray()
 	after := NewTextAppender(converted)
 	return checkRowsUnchanged(col, converted, func(row int) bool {
-		one, other = trimTrailingZeros(before(one[:0], row)), trimTrailingZeros(after(other[:0], row))
-		return bytes.Equal(one, other) || canonicalizeValue(string(one), time.UTC) == canonicalizeValue(string(other), time.UTC)
+		oldText, newText = trimTrailingZeros(before(oldText[:0], row)), trimTrailingZeros(after(newText[:0], row))
+		return bytes.Equal(oldText, newText) || canonicalizeValue(string(oldText), time.UTC) == canonicalizeValue(string(newText), time.UTC)
 	})
 }
 
@@ -294,7 +294,7 @@ func trimTrailingZeros(number []byte) []byte {
 // the input lacks, that field is NULL.
 func convertChildren(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	from := col.Data()
-	own := col.DataType().(arrow.NestedType).Fields()
+	inputFields := col.DataType().(arrow.NestedType).Fields()
 	wanted := to.(arrow.NestedType).Fields()
 	children := make([]arrow.ArrayData, len(wanted))
 	for i, field := range wanted {
@@ -305,7 +305,7 @@ func convertChildren(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 		}
 		values := array.MakeFromData(from.Children()[at])
 		defer values.Release()
-		converted, err := convertLosslessly(values, own[at], field)
+		converted, err := convertLosslessly(values, inputFields[at], field)
 		if err != nil {
 			return nil, err
 		}

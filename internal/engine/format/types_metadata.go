@@ -36,8 +36,8 @@ func ExtractFieldMetadata(f arrow.Field, fromPython bool) *workpb.Form {
 	}
 	if IsTensor(f) {
 		form.Tensor, _ = f.Metadata.GetValue(tensorShapeKey)
-	} else if listed, ok := f.Metadata.GetValue(tensorAsListKey); ok {
-		digits, shape, _ := strings.Cut(listed, " ")
+	} else if sizeAndShape, ok := f.Metadata.GetValue(tensorAsListKey); ok {
+		digits, shape, _ := strings.Cut(sizeAndShape, " ")
 		size, _ := strconv.ParseInt(digits, 10, 32)
 		form.Size = int32(size)
 		form.Tensor = shape

@@ -72,14 +72,14 @@ func (m storedTypeMapper) mapField(f arrow.Field) arrow.Field {
 
 // mapLeaf is like field, but for a field without children.
 func (m storedTypeMapper) mapLeaf(f arrow.Field) arrow.Field {
-	switch mark, isString := baseTypeName(textreader.FieldTypeTag(f)), f.Type.ID() == arrow.STRING; {
-	case isString && mark == "UUID":
+	switch tag, isString := baseTypeName(textreader.FieldTypeTag(f)), f.Type.ID() == arrow.STRING; {
+	case isString && tag == "UUID":
 		f.Type = uuidType
-	case isString && mark == "JSON":
+	case isString && tag == "JSON":
 		f.Type = jsonType
-	case slices.Contains(unrestorableTypes, mark):
+	case slices.Contains(unrestorableTypes, tag):
 		m.warnChanged(warningWrittenAsText)
-	case isString && mark != "", m.isParquet && mark == "ENUM":
+	case isString && tag != "", m.isParquet && tag == "ENUM":
 		m.warnChanged(warningTextForOtherReaders)
 	case m.isParquet:
 		return m.mapParquetLeaf(f)

@@ -93,8 +93,8 @@ func withNestedTypeTags(f arrow.Field, typ string) arrow.Field {
 
 // withTypeTag records a DuckDB type in a field's metadata, unless the field already has such a mark.
 func withTypeTag(f arrow.Field, typ string) arrow.Field {
-	if mark := textreader.NewTypeTag(typ); textreader.FieldTypeTag(f) == "" {
-		f.Metadata = arrow.NewMetadata(slices.Concat(f.Metadata.Keys(), mark.Keys()), slices.Concat(f.Metadata.Values(), mark.Values()))
+	if tag := textreader.NewTypeTag(typ); textreader.FieldTypeTag(f) == "" {
+		f.Metadata = arrow.NewMetadata(slices.Concat(f.Metadata.Keys(), tag.Keys()), slices.Concat(f.Metadata.Values(), tag.Values()))
 	}
 	return f
 }
@@ -190,13 +190,13 @@ func isValidTypeTag(tag string, t arrow.DataType) bool {
 // FieldSQLType returns DuckDB's name for a field's type. Unlike SQLTypeName, it uses the type that a mark in the field's
 // metadata names, and it turns large arrays into lists.
 func FieldSQLType(f arrow.Field) string {
-	mark := textreader.FieldTypeTag(f)
+	tag := textreader.FieldTypeTag(f)
 	list, isList := f.Type.(*arrow.ListType)
-	switch marked := isValidTypeTag(mark, f.Type); {
-	case marked && isList:
-		return FieldSQLType(list.ElemField()) + mark
-	case marked:
-		return mark
+	switch isTagged := isValidTypeTag(tag, f.Type); {
+	case isTagged && isList:
+		return FieldSQLType(list.ElemField()) + tag
+	case isTagged:
+		return tag
 	case IsOversizedArray(f.Type):
 		return FieldSQLType(typeChildren(f.Type)[0]) + "[]"
 	case isGeometry(f):
@@ -209,18 +209,18 @@ func FieldSQLType(f arrow.Field) string {
 // field that is recorded in the file's footer, and skips marks that don't fit the stored type. If the recorded
 // field is a fixed-size array, its size becomes a mark.
 func RestoreTypeTags(stored, recorded arrow.Field) arrow.Field {
-	if children, theirs := typeChildren(stored.Type), typeChildren(recorded.Type); len(children) > 0 && len(children) == len(theirs) {
+	if children, recordedChildren := typeChildren(stored.Type), typeChildren(recorded.Type); len(children) > 0 && len(children) == len(recordedChildren) {
 		for i := range children {
-			children[i] = RestoreTypeTags(children[i], theirs[i])
+			children[i] = RestoreTypeTags(children[i], recordedChildren[i])
 		}
 		stored.Type = withChildren(stored.Type, children)
 	}
-	mark := textreader.FieldTypeTag(recorded)
+	tag := textreader.FieldTypeTag(recorded)
 	if size := FixedArrayLength(recorded.Type); size > 0 && !IsOversizedArray(recorded.Type) {
-		mark = fmt.Sprintf("[%d]", size)
+		tag = fmt.Sprintf("[%d]", size)
 	}
-	if isValidTypeTag(mark, stored.Type) {
-		return withTypeTag(stored, mark)
+	if isValidTypeTag(tag, stored.Type) {
+		return withTypeTag(stored, tag)
 	}
 	return stored
 }

@@ -37,23 +37,23 @@ func openWebDatasetEncoder(w io.Writer, _ *arrow.Schema, _ EncoderOptions) (Enco
 
 // Write writes bytes and text as they are, nested values as JSON, and other values as in CSV.
 func (e *webDatasetEncoder) Write(batch arrow.RecordBatch) error {
-	keys := FieldIndex(batch.Schema(), WebDatasetKeyColumn)
-	if keys < 0 && batch.NumRows() > 0 {
+	keyColumn := FieldIndex(batch.Schema(), WebDatasetKeyColumn)
+	if keyColumn < 0 && batch.NumRows() > 0 {
 		return processor.Fatal("WebDataset needs the column %s, which names the files of each sample: add it, as in SELECT id AS %[1]s, content AS jpg", WebDatasetKeyColumn)
 	}
 	texts := newColumnFormatters(batch, styleText)
 	nested := newColumnFormatters(batch, styleJSON)
 	for row := range int(batch.NumRows()) {
 		key := ""
-		if !texts[keys].isNull(row) {
-			key = string(texts[keys].appendValue(nil, row))
+		if !texts[keyColumn].isNull(row) {
+			key = string(texts[keyColumn].appendValue(nil, row))
 		}
 		if err := e.beginSample(key); err != nil {
 			return err
 		}
-		members := 0
+		fileCount := 0
 		for i, field := range batch.Schema().Fields() {
-			if i == keys || texts[i].isNull(row) {
+			if i == keyColumn || texts[i].isNull(row) {
 				continue
 			}
 			if blob, ok := batch.Column(i).(interface{ Value(int) []byte }); ok && SQLTypeName(field.Type) == "BLOB" {
@@ -66,9 +66,9 @@ func (e *webDatasetEncoder) Write(batch arrow.RecordBatch) error {
 			if err := e.writeSampleFile(key, field.Name); err != nil {
 				return err
 			}
-			members++
+			fileCount++
 		}
-		if members == 0 {
+		if fileCount == 0 {
 			return processor.Fatal("the sample %.200q has only NULL, so a shard can't hold it: leave it out, or add a column", key)
 		}
 	}

@@ -21,12 +21,12 @@ const (
 // among them. It returns nil if the dictionary would be too large, or save nothing.
 //
 // The hash table uses linear probing. A slot holds an entry's index plus one, or 0 if it is free.
-func buildDictionary[T comparable](b *scratchBuffers, k valueCodec[T], values []T) (entries []T) {
+func buildDictionary[T comparable](b *scratchBuffers, codec valueCodec[T], values []T) (entries []T) {
 	maxEntries := min(max(alwaysAllowedDictEntries, len(values)*2/5), math.MaxUint16)
 	clear(b.dictionaryHashTable[:])
 	b.dictionaryIndices, _ = extendSlice(b.dictionaryIndices[:0], len(values))
 	for i, value := range values {
-		slot := k.hash(value) >> (64 - hashTableBits)
+		slot := codec.hash(value) >> (64 - hashTableBits)
 		for b.dictionaryHashTable[slot] != 0 && entries[b.dictionaryHashTable[slot]-1] != value {
 			slot = (slot + 1) % (1 << hashTableBits)
 		}
@@ -39,8 +39,8 @@ func buildDictionary[T comparable](b *scratchBuffers, k valueCodec[T], values []
 		}
 		b.dictionaryIndices[i] = b.dictionaryHashTable[slot] - 1
 	}
-	size := k.plainSizeBytes(entries)
-	if size > maxDictionaryBytes || size+len(values)*indexBitWidth(len(entries))/8 >= k.plainSizeBytes(values) {
+	size := codec.plainSizeBytes(entries)
+	if size > maxDictionaryBytes || size+len(values)*indexBitWidth(len(entries))/8 >= codec.plainSizeBytes(values) {
 		return nil
 	}
 	return entries

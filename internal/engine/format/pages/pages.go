@@ -50,10 +50,10 @@ func WriteColumnChunk(file *bytes.Buffer, column *arrow.Chunked, chunk *metadata
 	if required && column.NullN() > 0 {
 		return errors.New("it has a NULL, but is declared as not nullable")
 	}
-	spare := scratchPool.Get().(*scratchBuffers)
-	defer scratchPool.Put(spare)
-	spare.definitionLevels = appendDefinitionLevels(spare.definitionLevels[:0], column)
-	w := &columnChunkWriter{scratchBuffers: spare, Options: o, file: file, chunkMetadata: chunk, rowCount: column.Len(), nullCount: column.NullN(), isRequired: required}
+	scratch := scratchPool.Get().(*scratchBuffers)
+	defer scratchPool.Put(scratch)
+	scratch.definitionLevels = appendDefinitionLevels(scratch.definitionLevels[:0], column)
+	w := &columnChunkWriter{scratchBuffers: scratch, Options: o, file: file, chunkMetadata: chunk, rowCount: column.Len(), nullCount: column.NullN(), isRequired: required}
 	if isText(column.DataType()) {
 		w.texts = appendTexts(w.texts[:0], column)
 		defer clear(w.texts) // the pool must not keep the column's memory alive
@@ -102,22 +102,22 @@ type columnChunkWriter struct {
 }
 
 // writeValues writes a column that has the given value in each row. The values of NULLs are ignored.
-func writeValues[T comparable](w *columnChunkWriter, k valueCodec[T], values []T) error {
+func writeValues[T comparable](w *columnChunkWriter, codec valueCodec[T], values []T) error {
 	if w.nullCount > 0 {
 		values = dropNulls(values, w.definitionLevels)
 	}
 	var entries []T
 	if w.TryDictionary && w.chunkMetadata.Descr().PhysicalType() != parquet.Types.Boolean {
-		entries = buildDictionary(w.scratchBuffers, k, values)
+		entries = buildDictionary(w.scratchBuffers, codec, values)
 	}
 	if len(entries) == 0 {
-		setStatistics(w, k, values)
-		w.writeDataPages(parquet.Encodings.Plain, k.plainSizeBytes(values), func(page []byte, from, to int) []byte {
-			return k.appendPlain(page, values[from:to])
+		setStatistics(w, codec, values)
+		w.writeDataPages(parquet.Encodings.Plain, codec.plainSizeBytes(values), func(page []byte, from, to int) []byte {
+			return codec.appendPlain(page, values[from:to])
 		})
 	} else {
-		setStatistics(w, k, entries)
-		w.page = k.appendPlain(w.page[:0], entries)
+		setStatistics(w, codec, entries)
+		w.page = codec.appendPlain(w.page[:0], entries)
 		w.writeDictionaryPage(len(entries))
 		width := indexBitWidth(len(entries))
 		w.writeDataPages(parquet.Encodings.RLEDict, len(values)*width/8, func(page []byte, from, to int) []byte {
@@ -134,10 +134,10 @@ func writeValues[T comparable](w *columnChunkWriter, k valueCodec[T], values []T
 
 // setStatistics gives the chunk the bounds of the values, and its number of NULLs. A column with a NaN gets no
 // statistics: the bounds omit NaN, so readers would skip those rows.
-func setStatistics[T comparable](w *columnChunkWriter, k valueCodec[T], values []T) {
+func setStatistics[T comparable](w *columnChunkWriter, codec valueCodec[T], values []T) {
 	stats := metadata.EncodedStatistics{Signed: w.chunkMetadata.Descr().SortOrder() == schema.SortSIGNED}
 	if len(values) > 0 {
-		low, high, ordered := k.minMax(values)
+		low, high, ordered := codec.minMax(values)
 		if !ordered {
 			return
 		}
@@ -164,14 +164,14 @@ func (w *columnChunkWriter) writeDataPages(encoding parquet.Encoding, size int, 
 	w.chunkInfo.DataPageOffset = int64(w.file.Len())
 	w.encodingStats.DataEncodingStats = map[parquet.Encoding]int32{}
 	pageRows := w.rowCount/(size/TargetPageBytes+1) + 1
-	value := 0
+	firstValue := 0
 	for row := 0; row < w.rowCount; row += pageRows {
 		rows := min(pageRows, w.rowCount-row)
-		values := w.startDataPage(row, rows)
-		w.page = appendValues(w.page, value, value+values)
+		valueCount := w.startDataPage(row, rows)
+		w.page = appendValues(w.page, firstValue, firstValue+valueCount)
 		w.writePage(dataPageHeader, rows, int(encoding), int(parquet.Encodings.RLE), int(parquet.Encodings.RLE))
 		w.encodingStats.DataEncodingStats[encoding]++
-		value += values
+		firstValue += valueCount
 	}
 }
 

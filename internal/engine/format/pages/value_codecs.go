@@ -55,16 +55,16 @@ func (c fixedWidthCodec) appendPlain(page []byte, values []int64) []byte {
 }
 
 func (c fixedWidthCodec) minMax(values []int64) (low, high []byte, ordered bool) {
-	var ends [2]int64
+	var bounds [2]int64
 	switch {
 	case c.physicalType == parquet.Types.Float, c.physicalType == parquet.Types.Double:
-		ends, ordered = floatMinMax(values, 8*c.physicalType.ByteSize())
+		bounds, ordered = floatMinMax(values, 8*c.physicalType.ByteSize())
 	case c.isUint64:
-		ends, ordered = integerMinMax[uint64](values), true
+		bounds, ordered = integerMinMax[uint64](values), true
 	default:
-		ends, ordered = integerMinMax[int64](values), true
+		bounds, ordered = integerMinMax[int64](values), true
 	}
-	return c.appendPlain(nil, ends[:1]), c.appendPlain(nil, ends[1:]), ordered
+	return c.appendPlain(nil, bounds[:1]), c.appendPlain(nil, bounds[1:]), ordered
 }
 
 // integerMinMax returns the least and the greatest value, in the order of T.
@@ -79,15 +79,15 @@ func integerMinMax[T int64 | uint64](values []int64) [2]int64 {
 }
 
 // floatMinMax is like integerMinMax, for floating-point numbers of 32 or 64 bits. It returns false if one is NaN.
-func floatMinMax(values []int64, size int) (_ [2]int64, ordered bool) {
+func floatMinMax(values []int64, bitWidth int) (_ [2]int64, ordered bool) {
 	decode := func(value int64) float64 {
-		if size == 32 {
+		if bitWidth == 32 {
 			return float64(math.Float32frombits(uint32(value)))
 		}
 		return math.Float64frombits(uint64(value))
 	}
 	encode := func(f float64) int64 {
-		if size == 32 {
+		if bitWidth == 32 {
 			return int64(math.Float32bits(float32(f)))
 		}
 		return int64(math.Float64bits(f))
@@ -140,14 +140,14 @@ func (byteArrayCodec) appendPlain(page []byte, values []string) []byte {
 }
 
 func (byteArrayCodec) minMax(values []string) (low, high []byte, ordered bool) {
-	least := values[0]
-	greatest := least
+	minValue := values[0]
+	maxValue := minValue
 	for _, value := range values {
-		if value < least {
-			least = value
-		} else if value > greatest {
-			greatest = value
+		if value < minValue {
+			minValue = value
+		} else if value > maxValue {
+			maxValue = value
 		}
 	}
-	return []byte(least), []byte(greatest), true
+	return []byte(minValue), []byte(maxValue), true
 }

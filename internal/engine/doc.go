@@ -29,13 +29,23 @@
 //
 // # Terms
 //
-//   - form: the properties of an Arrow field that DuckDB's types can't express, such as a tensor's shape.
+//   - part: one sequence of records in a step's input, such as a range of a file or an output of an earlier stage.
 //   - widen: to replace a column's guessed type by one that holds more values.
+//   - type tag: an entry in an Arrow field's metadata that names a DuckDB type that Arrow lacks, such as HUGEINT.
+//   - form (workpb.Form), or field metadata: the properties of an Arrow field that DuckDB's types can't express, such
+//     as a tensor's shape.
+//   - conform: to convert records to the columns of the files that an output folder already contains.
 //   - invocation: one process of a program, for one item.
+//   - keyed output: a batch's output that is sorted by key and has an index, for a shuffle.
+//   - share: the portion of a shuffle's rows that one batch reads.
+//   - pack: the outputs of several small batches, concatenated.
+//   - stager: what stores an attempt's output files until they are committed.
+//   - draft: a bookmark's planned commit.
+//   - bundle: a group of a stream's records that an executor processes together.
 //   - held record: a stream's record whose calls have failed, and that waits until another call succeeds.
-//   - probe: a call that tests whether an outage is over.
-//   - label: an expression from which a window's start can be computed, such as the window's end.
-//   - time probe: the query that reads the time of a stream's records before the steps that may drop them.
-//   - draft: a bookmark's planned commit. Its tag names its output files.
-//   - manifest: the files and the committed offsets of an epoch that a stream commits to a folder.
+//   - outage probe: a call that tests whether an outage is over.
+//   - window identifier: an expression from which a window's start can be computed, such as the window's end.
+//   - event time query (workpb.TimeProbe): the query that reads the time of a stream's records before the steps that
+//     may drop them.
+//   - epoch manifest: the files and the committed offsets of an epoch that a stream commits to a folder.
 package engine

@@ -31,6 +31,9 @@ func (m *arrowMessageWriter) Start() error { return nil }
 func (m *arrowMessageWriter) WritePayload(payload ipc.Payload) error {
 	metadata := payload.Meta()
 	defer metadata.Release()
+
+	// Collect the body's buffers without copying them. The first part is reserved for the prefix, which needs their
+	// size.
 	parts := append(m.frameParts[:0], nil)
 	bodyBytes := 0
 	err := payload.SerializeBody(writeFunc(func(p []byte) error {
@@ -41,6 +44,7 @@ func (m *arrowMessageWriter) WritePayload(payload ipc.Payload) error {
 	if err != nil {
 		return err
 	}
+
 	parts[0], m.frameParts = m.encodeFramePrefix(metadata.Bytes(), bodyBytes), parts
 	defer clear(parts)
 	if m.w.index != nil {
@@ -59,17 +63,21 @@ func (m *arrowMessageWriter) encodeFramePrefix(metadata []byte, bodyBytes int) [
 	if !m.wroteSchema {
 		m.wroteSchema = true
 		if m.w.IsJobResult {
-			prefix = protowire.AppendString(protowire.AppendTag(prefix, flightAppMetadataField, protowire.BytesType), format.FormatSchema(m.schema))
+			prefix = protowire.AppendTag(prefix, flightAppMetadataField, protowire.BytesType)
+			prefix = protowire.AppendString(prefix, format.FormatSchema(m.schema))
 		}
 		return protowire.AppendBytes(protowire.AppendTag(prefix, flightHeaderField, protowire.BytesType), metadata)
 	}
+
 	prefixSize := func(paddedBytes int) int {
-		return protowire.SizeTag(flightHeaderField) + protowire.SizeBytes(paddedBytes) + protowire.SizeTag(flightBodyField) + protowire.SizeVarint(uint64(bodyBytes))
+		return protowire.SizeTag(flightHeaderField) + protowire.SizeBytes(paddedBytes) +
+			protowire.SizeTag(flightBodyField) + protowire.SizeVarint(uint64(bodyBytes))
 	}
 	paddedBytes := len(metadata)
 	for prefixSize(paddedBytes)%alignment != 0 {
 		paddedBytes++
 	}
+
 	prefix = protowire.AppendVarint(protowire.AppendTag(prefix, flightHeaderField, protowire.BytesType), uint64(paddedBytes))
 	prefix = append(append(prefix, metadata...), make([]byte, paddedBytes-len(metadata))...)
 	return protowire.AppendVarint(protowire.AppendTag(prefix, flightBodyField, protowire.BytesType), uint64(bodyBytes))
@@ -83,8 +91,7 @@ type writeFunc func([]byte) error
 
 func (f writeFunc) Write(p []byte) (int, error) { return len(p), f(p) }
 
-// readArrowMessage returns the next Arrow message of an output, in newly allocated memory. The argument limit is the
-// maximum size of a frame, in bytes.
+// readArrowMessage returns the next Arrow message of an output, in newly allocated memory.
 func readArrowMessage(from *jobdata.Reader, maxFrameBytes int64) (metadata, body []byte, err error) {
 	n, err := from.NextFrameOfSingleOutput()
 	if err != nil {
@@ -97,6 +104,7 @@ func readArrowMessage(from *jobdata.Reader, maxFrameBytes int64) (metadata, body
 	if err != nil {
 		return nil, nil, err
 	}
+
 	for len(frame) > 0 {
 		field, kind, size := protowire.ConsumeField(frame)
 		if size < 0 || kind != protowire.BytesType {

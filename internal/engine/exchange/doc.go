@@ -1,6 +1,9 @@
 // Package exchange carries the outputs of batches to the steps that read them. An output is a sequence of frames (see
-// package output). A small output travels inline in the attempt's outcome, and a large one is an object in the store.
+// package jobdata). A small output travels inline in the attempt's outcome, and a large one is an object in the store.
 // The ledger decides which step reads an output, and how long the output is kept.
+//
+// A keyed output is sorted by key and ends with an index. A pack is the concatenation of several small outputs. A share
+// is the portion of a stage's keyed inputs that one batch reads.
 //
 // # Exchanges and shuffle servers
 //
@@ -21,8 +24,8 @@
 //
 // Invariants (a quoted name is a planted bug that the simulator must find; the scripts are the ledger's):
 //
-//   - Each row belongs to exactly one share. TestShares_ContainEachRowExactlyOnce. The exception is a frequent key of a join: its
-//     rows are divided on one side and repeated on the other, so each result row still appears once.
+//   - Each row belongs to exactly one share. TestShares_ContainEachRowExactlyOnce. The exception is a frequent key of a
+//     join: its rows are divided on one side and repeated on the other, so each result row still appears once.
 //     TestShares_SplitPartitionsPreserveJoinResult.
 //   - Readers start only when their inputs are complete and merged. merge-keyed.txt; "overlap: a stage starts before
 //     its input is complete".
@@ -37,11 +40,12 @@
 //     forgotten with its session or its leader".
 //   - An output that has lost every copy is never computed again alone, because its new index could move the bounds
 //     beside finished readers. The whole job starts over. Its third run keeps all outputs in the store.
-//     shuffle-servers-gone.txt, TestShuffle_SortSurvivesServerAndLeaderFaults; "shuffle: the third run keeps its outputs on workers too".
-//   - A shuffle server that is alive but unreachable is asked to migrate its outputs before they count as lost. shuffle-servers.txt; "shuffle: a closed
-//     port is taken for a loss".
-//   - A client gets no rows while the loss of a shuffle server could discard them. shuffle-servers.txt; "shuffle: a client gets rows
-//     that the loss of a shuffle server can discard".
+//     shuffle-servers-gone.txt, TestShuffle_SortSurvivesServerAndLeaderFaults; "shuffle: the third run keeps its
+//     outputs on workers too".
+//   - A shuffle server that is alive but unreachable is asked to migrate its outputs before they count as lost.
+//     shuffle-servers.txt; "shuffle: a closed port is taken for a loss".
+//   - A client gets no rows while the loss of a shuffle server could discard them. shuffle-servers.txt; "shuffle: a
+//     client gets rows that the loss of a shuffle server can discard".
 //
 // After a crash:
 //

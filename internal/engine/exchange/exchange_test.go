@@ -26,12 +26,12 @@ const (
 	ofRecords = workpb.OutputKind_OUTPUT_KIND_ARROW
 )
 
-// writeText makes an output of pieces of text.
-func writeText(t *testing.T, in store.Store, name string, pieces ...string) *workpb.Output {
+// writeText makes an output of chunks of text.
+func writeText(t *testing.T, in store.Store, name string, chunks ...string) *workpb.Output {
 	t.Helper()
 	w := NewWriter(t.Context(), in, name, ofBytes)
-	for _, piece := range pieces {
-		if n, err := io.WriteString(w, piece); n != len(piece) || err != nil {
+	for _, chunk := range chunks {
+		if n, err := io.WriteString(w, chunk); n != len(chunk) || err != nil {
 			t.Fatal(n, err)
 		}
 	}
@@ -86,7 +86,7 @@ func listObjectNames(t *testing.T, in store.Store) (names []string) {
 
 func TestOutput_BytesRoundTrip(t *testing.T) {
 	for _, c := range []struct {
-		pieces []string
+		chunks []string
 		object bool
 	}{
 		{[]string{"a\x00b\r\n", "no end"}, false},
@@ -96,7 +96,7 @@ func TestOutput_BytesRoundTrip(t *testing.T) {
 		{[]string{"a", strings.Repeat("0123456789", 200_000), "end"}, true},
 	} {
 		s := store.NewMemory()
-		o, all := writeText(t, s, "o", c.pieces...), strings.Join(c.pieces, "")
+		o, all := writeText(t, s, "o", c.chunks...), strings.Join(c.chunks, "")
 		got, err := readPartText(t.Context(), ToInputParts(s, []*workpb.Output{o})[0])
 		if err != nil || got != all {
 			t.Errorf("of %d bytes come %d back: %v", len(all), len(got), err)

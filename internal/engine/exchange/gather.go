@@ -15,11 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// rowRange selects the rows [from, to) of a batch or an array. The field source is the index of that batch or array
-// in a list.
+// To gather rows is to copy ranges of rows from several Arrow arrays into a new one. An array consists of buffers and
+// child arrays, and each is gathered separately. Buffer 0 is the validity bitmap, buffer 1 contains the fixed-width
+// values or the offsets, and buffer 2 contains the bytes of strings. A range of rows determines a range of bytes or of
+// child rows, so nested types are gathered recursively.
+
+// rowRange selects the rows [from, to) of the batch or array that has the index sourceIndex in a list.
 type rowRange struct{ sourceIndex, from, to int }
 
-// gatherRows copies excerpts of batches with equal types into one batch. Arrow's Concatenate and Take would copy the
+// gatherRows copies row ranges of batches with equal types into one batch. Arrow's Concatenate and Take would copy the
 // data twice, and don't support DuckDB's unions. The result shares the first batch's dictionaries until it is
 // released.
 func gatherRows(batches []arrow.RecordBatch, ranges []rowRange) (arrow.RecordBatch, error) {
@@ -63,6 +67,7 @@ func TakeColumnRows(column arrow.Array, rows []int64) (arrow.Array, error) {
 		}
 		runs[len(runs)-1].to = int(row) + 1
 	}
+
 	switch len(runs) {
 	case 0:
 		return array.NewSlice(column, 0, 0), nil
@@ -97,7 +102,7 @@ func ConcatColumns(columns ...arrow.Array) (arrow.Array, error) {
 	return array.MakeFromData(data), nil
 }
 
-// The limits of a record batch that Joined makes.
+// The limits of a record batch that CoalesceBatches makes.
 const maxCoalescedRows, maxCoalescedBytes = 2048, 1 << 20
 
 // CoalesceBatches concatenates small adjacent record batches that have the same schema.
@@ -106,11 +111,12 @@ func CoalesceBatches(records processor.Records) processor.Records {
 		pending := &groupBuffer{}
 		pendingBytes := 0
 		defer pending.releaseBatches()
+
 		flush := func() bool {
 			defer pending.releaseBatches()
 			pendingBytes = 0
 			if len(pending.batches) > 1 && pending.batches[0].NumCols() > 0 {
-				// If gather doesn't support a column's type, the batches are yielded one by one below.
+				// If gatherRows doesn't support a column's type, the batches are yielded one by one below.
 				if all, err := gatherRows(pending.batches, pending.rowRanges); err == nil {
 					defer all.Release()
 					return yield(all, nil)
@@ -118,15 +124,20 @@ func CoalesceBatches(records processor.Records) processor.Records {
 			}
 			return !slices.ContainsFunc(pending.batches, func(batch arrow.RecordBatch) bool { return !yield(batch, nil) })
 		}
+
 		for batch, err := range records {
 			if err != nil {
 				yield(nil, err)
 				return
 			}
+
 			batchBytes := meanRowBytes(batch) * int(batch.NumRows())
 			fits := pendingBytes+batchBytes <= maxCoalescedBytes && pending.rowCount+batch.NumRows() <= maxCoalescedRows
-			if joins := fits && len(pending.batches) > 0 && format.SameSchema(pending.batches[0].Schema(), batch.Schema()); !joins && !flush() {
-				return
+			canJoin := fits && len(pending.batches) > 0 && format.SameSchema(pending.batches[0].Schema(), batch.Schema())
+			if !canJoin {
+				if more := flush(); !more {
+					return
+				}
 			}
 			pending.retainRows(batch, 0, int(batch.NumRows()))
 			pendingBytes += batchBytes
@@ -135,7 +146,7 @@ func CoalesceBatches(records processor.Records) processor.Records {
 	}
 }
 
-// rowSelection is a list of row ranges (excerpts) of several arrays. No range is empty. Row numbers count from the
+// rowSelection is a list of row ranges of several arrays. No range is empty. Row numbers count from the
 // start of an array's buffers, so they include the array's offset.
 type rowSelection struct {
 	sources  []arrow.ArrayData
@@ -154,7 +165,7 @@ func selectRows(sources []arrow.ArrayData, ranges []rowRange) rowSelection {
 	return s
 }
 
-// gatherArrays is like gather, but for a single column.
+// gatherArrays is like gatherRows, but for a single column.
 func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayData, err error) {
 	s := selectRows(sources, ranges)
 	dataType := sources[0].DataType()
@@ -162,8 +173,9 @@ func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayDa
 	if extension, ok := dataType.(arrow.ExtensionType); ok {
 		layout = extension.StorageType()
 	}
+
 	valid, nulls := s.gatherValidity()
-	// For a nested type, inner selects the rows of the child arrays. For text, it selects the bytes.
+	// For a nested type, childRanges selects the rows of the child arrays. For text, it selects the bytes.
 	buffers := []*memory.Buffer{valid, nil}
 	childRanges := s.ranges
 	switch t := layout.(type) {
@@ -173,7 +185,8 @@ func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayDa
 		buffers[1] = s.gatherBitmap(1)
 	case *arrow.DictionaryType:
 		buffers[1] = s.gatherValues(1, t.BitWidth()/8, s.ranges)
-		return array.NewDataWithDictionary(dataType, s.rowCount, buffers, nulls, 0, sources[0].Dictionary().(*array.Data)), s.checkSameDictionary()
+		dictionary := sources[0].Dictionary().(*array.Data)
+		return array.NewDataWithDictionary(dataType, s.rowCount, buffers, nulls, 0, dictionary), s.checkSameDictionary()
 	case arrow.FixedWidthDataType:
 		buffers[1] = s.gatherValues(1, t.BitWidth()/8, s.ranges)
 	case *arrow.StringType, *arrow.BinaryType, *arrow.ListType, *arrow.MapType:
@@ -195,6 +208,7 @@ func gatherArrays(sources []arrow.ArrayData, ranges []rowRange) (_ arrow.ArrayDa
 	if err != nil {
 		return nil, err
 	}
+
 	if arrow.IsBaseBinary(layout.ID()) {
 		buffers = append(buffers, s.gatherValues(2, 1, childRanges))
 	}
@@ -227,7 +241,8 @@ func (s rowSelection) gatherValidity() (*memory.Buffer, int) {
 	return nil, 0
 }
 
-// gatherBitmap copies the selected rows of a bitmap buffer into a new bitmap. A missing source bitmap counts as all ones.
+// gatherBitmap copies the selected rows of a bitmap buffer into a new bitmap. A missing source bitmap counts as all
+// ones.
 func (s rowSelection) gatherBitmap(buffer int) *memory.Buffer {
 	all := make([]byte, bitutil.BytesForBits(int64(s.rowCount)))
 	at := 0
@@ -240,7 +255,7 @@ func (s rowSelection) gatherBitmap(buffer int) *memory.Buffer {
 	return memory.NewBufferBytes(all)
 }
 
-// gatherValues copies the excerpts of a buffer into a new buffer. The argument width is the size of one value in bytes.
+// gatherValues copies the ranges of a buffer into a new buffer. The argument width is the size of one value in bytes.
 func (s rowSelection) gatherValues(buffer, width int, ranges []rowRange) *memory.Buffer {
 	count := 0
 	for _, r := range ranges {
@@ -274,7 +289,7 @@ func gatherOffsets[T int32 | int64](s rowSelection, maxOffset T) (*memory.Buffer
 	return memory.NewBufferBytes(arrow.GetBytes(all)), contentRanges, nil
 }
 
-// gatherChildren gathers excerpts of each child array.
+// gatherChildren gathers the ranges of each child array.
 func (s rowSelection) gatherChildren(ranges []rowRange) (children []arrow.ArrayData, _ error) {
 	for i := range s.sources[0].Children() {
 		sources := make([]arrow.ArrayData, len(s.sources))

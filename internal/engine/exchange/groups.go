@@ -13,16 +13,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// GroupSortedRows runs a GroupStep. It reads rows that are sorted by key, and writes one record for each group of rows with
-// the same key.
+// GroupSortedRows runs a GroupStep. It reads rows that are sorted by their last column, the key, and writes one record
+// for each group of rows with the same key. The record's only column is the list of those rows, without the key.
 func GroupSortedRows(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	g := &groupBuffer{out: out}
 	defer g.releaseBatches()
 	for batch, err := range format.ReadInputRecords(ctx, a, in) {
-		if err == nil && batch.NumRows() > 0 {
-			err = g.addBatch(batch)
-		}
 		if err != nil {
+			return err
+		}
+		if batch.NumRows() == 0 {
+			continue
+		}
+		if err := g.addBatch(batch); err != nil {
 			return err
 		}
 	}
@@ -33,7 +36,7 @@ func GroupSortedRows(ctx context.Context, a *processor.Attempt, in processor.Inp
 type groupBuffer struct {
 	out         processor.Output
 	batches     []arrow.RecordBatch
-	rowRanges   []rowRange // the held rows, as excerpts of batches
+	rowRanges   []rowRange // the held rows, as ranges of batches
 	rowCount    int64      // the number of held rows
 	groupStarts []int64    // where each group starts among the held rows
 	lastKey     []byte     // the key of the last row
@@ -46,7 +49,8 @@ func (g *groupBuffer) addBatch(batch arrow.RecordBatch) error {
 	if !ok {
 		return processor.Fatal("the plan is invalid: the records of groups have no key")
 	}
-	lastGroupStart := -1 // the row at which the last group starts
+
+	lastGroupStart := -1 // -1 if the whole batch continues the previous group
 	for i := range keys.Len() {
 		if len(g.groupStarts) == 0 || !bytes.Equal(keys.Value(i), g.lastKey) {
 			g.groupStarts = append(g.groupStarts, g.rowCount+int64(i))
@@ -54,6 +58,8 @@ func (g *groupBuffer) addBatch(batch arrow.RecordBatch) error {
 			lastGroupStart = i
 		}
 	}
+
+	// Every group before the last is complete. After they are written, the last group is the only one held.
 	if lastGroupStart >= 0 {
 		g.retainRows(batch, 0, lastGroupStart)
 		g.groupStarts = g.groupStarts[:len(g.groupStarts)-1]
@@ -79,12 +85,16 @@ func (g *groupBuffer) flushGroups() error {
 	if g.rowCount == 0 {
 		return nil
 	}
+
 	all, err := gatherRows(g.batches, g.rowRanges)
 	if err != nil {
 		return err
 	}
-	keyColumn := all.NumCols() - 1
-	rows := array.RecordToStructArray(array.NewRecordBatch(arrow.NewSchema(all.Schema().Fields()[:keyColumn], nil), all.Columns()[:keyColumn], g.rowCount))
+
+	// Turn the rows into structs, and divide these into one list per group.
+	keyIndex := all.NumCols() - 1
+	keylessSchema := arrow.NewSchema(all.Schema().Fields()[:keyIndex], nil)
+	rows := array.RecordToStructArray(array.NewRecordBatch(keylessSchema, all.Columns()[:keyIndex], g.rowCount))
 	offsets := memory.NewBufferBytes(arrow.GetBytes(append(slices.Clone(g.groupStarts), g.rowCount)))
 	field := arrow.Field{Name: "group", Type: arrow.LargeListOf(rows.DataType())}
 	groups := array.MakeFromData(array.NewData(
@@ -102,8 +112,8 @@ func (g *groupBuffer) releaseBatches() {
 	g.rowCount = 0
 }
 
-// FirstGroupRows takes a batch that Group has written, and returns the rows of its first group. The caller releases the
-// result.
+// FirstGroupRows takes a batch that GroupSortedRows has written, and returns the rows of its first group. The caller
+// releases the result.
 func FirstGroupRows(batch arrow.RecordBatch) arrow.RecordBatch {
 	groups := batch.Column(0).(*array.LargeList)
 	all := array.RecordFromStructArray(groups.ListValues().(*array.Struct), nil)

@@ -21,8 +21,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
-// A keyed output starts with the same frames as any other output of records, and ends with two more, the index and
-// the locator:
+// A keyed output contains records that are sorted by their last column, the key. Its index lists sampled keys together
+// with their offsets, so that a reader can divide the key space evenly and fetch only its own range. The output starts
+// with the same frames as any other output of records, and ends with two more, the index and the locator:
 //
 //	index    = head, the first block's offset, block...    (numbers are varints)
 //	head     = length, the output's frames before its first records (the schema and dictionaries)
@@ -32,10 +33,10 @@ import (
 // A block is one or more neighbouring frames. The blocks follow each other without gaps, up to the index.
 const (
 	// maxKeyBytes limits the length of a key in an index. Keys whose first maxKeyBytes bytes are equal go to the
-	// same share.
+	// same reading batch.
 	maxKeyBytes = 16 << 10
-	// keyBytesAfterSharedPrefix says where an index truncates a key: this many bytes after the prefix that the key shares with a
-	// neighbouring key.
+	// keyBytesAfterSharedPrefix says where an index truncates a key: this many bytes after the prefix that the key
+	// shares with a neighbouring key.
 	keyBytesAfterSharedPrefix = 32
 	// maxIndexBytes is the maximum size of an index.
 	maxIndexBytes = 16 << 20
@@ -47,8 +48,8 @@ const (
 	// blockSizeDivisor limits a block to 1/blockSizeDivisor of the bytes that precede it. So the size of an index is
 	// logarithmic in the size of a large output.
 	blockSizeDivisor = 1024
-	// The first denselySampledBlocks blocks have up to maxKeysPerBlock keys each, and later blocks have fewer and fewer. The
-	// extra keys let small outputs be divided evenly too.
+	// The first denselySampledBlocks blocks have up to maxKeysPerBlock keys each, and later blocks have fewer and
+	// fewer. The extra keys let small outputs be divided evenly too.
 	denselySampledBlocks, maxKeysPerBlock = 4, 32
 )
 
@@ -74,6 +75,7 @@ func sortedKeyColumn(batch arrow.RecordBatch) (*keyColumn, error) {
 	if batch.NumCols() < 2 {
 		return nil, errors.New("the records need a column and a key")
 	}
+
 	column := batch.Column(int(batch.NumCols()) - 1)
 	k := &keyColumn{}
 	sorted := true
@@ -88,6 +90,7 @@ func sortedKeyColumn(batch arrow.RecordBatch) (*keyColumn, error) {
 	default:
 		return nil, fmt.Errorf("the key has the type %s, and not UINTEGER or BLOB", column.DataType())
 	}
+
 	if column.NullN() > 0 {
 		return nil, errors.New("a key is NULL")
 	}
@@ -123,8 +126,8 @@ type indexBuilder struct {
 	fixedBlockBytes int64 // if not 0, a fixed block size that overrides blockSizeDivisor
 }
 
-// recordArrowMessage records an Arrow message that is about to be written at an offset. Messages that precede the first record
-// batch, such as the schema, are copied into the index, because readers start in the middle of the output.
+// recordArrowMessage records an Arrow message that is about to be written at an offset. Messages that precede the first
+// record batch, such as the schema, are copied into the index, because readers start in the middle of the output.
 func (x *indexBuilder) recordArrowMessage(metadata *memory.Buffer, frame [][]byte, offset int64) error {
 	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
 	defer message.Release()
@@ -154,6 +157,7 @@ func (w *Writer) writeKeyedFrame(batch arrow.RecordBatch) error {
 	if rows == 0 {
 		return nil
 	}
+
 	before := w.output.GetBytes()
 	if err := w.arrowStream.Write(batch); err != nil {
 		return err
@@ -169,6 +173,8 @@ func (x *indexBuilder) addFrame(keys *keyColumn, rows int, uncompressedBytes, en
 	x.endOffset = end
 	x.uncompressedBytes += uncompressedBytes
 	x.lastKey = append(x.lastKey[:0], keys.keyAt(rows-1)...)
+
+	// Extend the last block while it is below its target size. It then keeps only its first and last key.
 	if n := len(x.blocks); n > 0 && x.blocks[n-1].uncompressedBytes < cmp.Or(x.fixedBlockBytes, precedingBytes/blockSizeDivisor) {
 		block := &x.blocks[n-1]
 		block.storedBytes += storedBytes
@@ -176,6 +182,9 @@ func (x *indexBuilder) addFrame(keys *keyColumn, rows int, uncompressedBytes, en
 		block.sampledKeys = [][]byte{block.sampledKeys[0], cloneTruncatedKey(x.lastKey)}
 		return
 	}
+
+	// Start a new block, and sample evenly spaced rows, including the first and the last. The first four blocks get 32
+	// keys each, the eighth gets 16, and from the 43rd on they get 2.
 	b := indexBlock{storedBytes: storedBytes, uncompressedBytes: uncompressedBytes}
 	count := min(rows, maxKeysPerBlock, max(denselySampledBlocks*maxKeysPerBlock/(len(x.blocks)+1), 2))
 	for i := range count {
@@ -199,6 +208,7 @@ func (x *indexBuilder) shortenKeys() {
 	if len(keys) < 2 {
 		return
 	}
+
 	sharedWithPrevious := 0
 	total := 0
 	for i, key := range keys {
@@ -210,6 +220,7 @@ func (x *indexBuilder) shortenKeys() {
 		sharedWithPrevious = sharedWithNext
 		total += len(*key)
 	}
+
 	if total > maxIndexBytes/2 {
 		for _, key := range keys {
 			*key = (*key)[:min(len(*key), maxIndexBytes/2/len(keys))]
@@ -238,6 +249,7 @@ func (w *Writer) writeIndex() error {
 			data = protowire.AppendBytes(data, key)
 		}
 	}
+
 	if len(data) > maxIndexBytes {
 		return processor.Fatal("the stage's output can't be exchanged: its column types and its index take %d bytes (at most %d)", len(data), maxIndexBytes)
 	}
@@ -260,6 +272,7 @@ func readIndex(ctx context.Context, from store.Store, s outputSpan, tail []byte)
 	if len(tail) < trailerBytes {
 		return outputIndex{}, damageError(ctx, s.output, "it has no index")
 	}
+
 	end := s.to - trailerBytes
 	locator, err := readFinalFrame(newFrameReader(ctx, from, s.output, tail[len(tail)-trailerBytes:], end))
 	if err != nil {
@@ -272,6 +285,7 @@ func readIndex(ctx context.Context, from store.Store, s outputSpan, tail []byte)
 	if stored > min(end-s.from, 2*maxIndexBytes) {
 		return outputIndex{}, damageError(ctx, s.output, "its index is too long")
 	}
+
 	start := end - stored
 	if s.to-start > int64(len(tail)) {
 		if tail, err = (outputSpan{s.output, start, s.to}).readBytes(ctx, from); err != nil {
@@ -282,6 +296,7 @@ func readIndex(ctx context.Context, from store.Store, s outputSpan, tail []byte)
 	if err != nil {
 		return outputIndex{}, err
 	}
+
 	x, ok := parseIndex(data, s.from, start)
 	if !ok {
 		return outputIndex{}, damageError(ctx, s.output, "its index doesn't describe it")
@@ -323,6 +338,7 @@ func parseIndex(data []byte, from, to int64) (x outputIndex, ok bool) {
 	if n < 0 {
 		return outputIndex{}, false
 	}
+
 	firstBlockOffset, used := protowire.ConsumeVarint(data[n:])
 	if used < 0 || firstBlockOffset > uint64(to-from) {
 		return outputIndex{}, false
@@ -331,8 +347,8 @@ func parseIndex(data []byte, from, to int64) (x outputIndex, ok bool) {
 	return x, x.forEachBlock(func(int64, indexBlock) {})
 }
 
-// forEachBlock calls f with every block and its offset, and reports whether the blocks are valid. The slice b.keys is
-// reused between calls, so f must not keep it.
+// forEachBlock calls f with every block and its offset, and reports whether the blocks are valid. The slice
+// b.sampledKeys is reused between calls, so f must not keep it.
 func (x outputIndex) forEachBlock(f func(offset int64, b indexBlock)) bool {
 	data := x.encodedBlocks
 	offset := x.startOffset
@@ -344,9 +360,11 @@ func (x outputIndex) forEachBlock(f func(offset int64, b indexBlock)) bool {
 		data = data[n:]
 		return int64(v)
 	}
+
 	var b indexBlock
 	var last []byte
 	for len(data) > 0 {
+		// An invalid size is read as 0. The block then gets no keys, and is rejected below.
 		b.storedBytes = readNumber(x.endOffset - offset)
 		b.sampledKeys = b.sampledKeys[:0]
 		b.uncompressedBytes = readNumber(maxBlockBytes)

@@ -17,6 +17,14 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// This file reads one range of keys from sorted outputs. findSegments uses their indexes to find the frames that may
+// contain the range, readRecords fetches those, and yieldSegment trims each frame to the range by binary search.
+//
+// A bound can lie among rows with equal keys, if it splits a partition (see key_ranges.go). Such a bound is given as a
+// weight, or estimated size, into the partition. As the blocks of the index are visited in order, each uses up some of
+// that weight. For example, if the bound lies at weight 150 and the partition weighs 100 in each block, then the first
+// block's rows all come before the bound, half of the second block's do, and none of the third's.
+
 // keyRange is the range of records between two bounds.
 type keyRange struct{ low, high keyBound }
 
@@ -37,13 +45,14 @@ type tieFraction int64
 
 const allTiedRows tieFraction = 1 << 30
 
-// advancePastBlock moves past the next block of an input, and returns the fraction at which the bound cuts that block's
-// frames. A later bound in the same partition never gets a smaller fraction, so each row belongs to exactly one
-// share.
+// advancePastBlock subtracts the weight of an input's next block from the bound, and returns the fraction at which the
+// bound cuts that block's frames. It must be called once for every block, in order. A later bound in the same partition
+// never gets a smaller fraction, so each row belongs to exactly one share.
 func (kb *keyBound) advancePastBlock(b indexBlock) tieFraction {
 	if kb.weightIntoPartition <= 0 {
 		return 0
 	}
+
 	partition := decodePartitionKey(kb.key)
 	remainingWeight := kb.weightIntoPartition
 	b.estimatePartitionWeights(func(first, last, weight int64) {
@@ -51,7 +60,8 @@ func (kb *keyBound) advancePastBlock(b indexBlock) tieFraction {
 			kb.weightIntoPartition -= weight
 		}
 	})
-	return tieFraction(scaleByFraction(int64(allTiedRows), remainingWeight, remainingWeight-kb.weightIntoPartition))
+	blockWeight := remainingWeight - kb.weightIntoPartition
+	return tieFraction(scaleByFraction(int64(allTiedRows), remainingWeight, blockWeight))
 }
 
 // countRowsBefore counts a frame's rows before the bound.
@@ -61,12 +71,13 @@ func (kb *keyBound) countRowsBefore(keys *keyColumn, rows int, f tieFraction) in
 	return int64(first) + scaleByFraction(int64(equal), int64(f), int64(allTiedRows))
 }
 
-// mayOverlapBlock reports whether a block may contain records of the range. The arguments low and high are the fractions
-// at which the range's two bounds cut this block.
+// mayOverlapBlock reports whether a block may contain records of the range. The arguments low and high are the
+// fractions at which the range's two bounds cut this block.
 func (k keyRange) mayOverlapBlock(b indexBlock, low, high tieFraction) bool {
 	last := b.sampledKeys[len(b.sampledKeys)-1] // may be a truncated form of the last row's key
 	toLow := bytes.Compare(last, k.low.key[:min(len(last), len(k.low.key))])
 	toHigh := bytes.Compare(b.sampledKeys[0], k.high.key)
+
 	endsAfterLow := toLow > 0 || toLow == 0 && low < allTiedRows
 	beginsBeforeHigh := toHigh < 0 || toHigh == 0 && high > 0
 	empty := low == high && bytes.Equal(k.low.key, k.high.key)
@@ -97,6 +108,8 @@ func (k keyRange) findSegments(outputs []*workpb.Output, indexes [][]outputIndex
 					current = nil
 					return
 				}
+
+				// All frames of a segment are trimmed alike, so a different fraction starts a new segment.
 				if current == nil || current.lowTieFraction != low || current.highTieFraction != high {
 					segments = append(segments, frameSegment{
 						outputSpan:      outputSpan{output: o},
@@ -150,11 +163,13 @@ var endOfOutputFrame = jobdata.AppendFrame(nil)
 func (k keyRange) yieldSegment(
 	ctx context.Context, from store.Store, s frameSegment, content io.Reader, yield func(arrow.RecordBatch, error) bool,
 ) bool {
+	// Present the segment as a complete output: the schema from the index, the segment's frames, and an end marker.
 	open := func(ctx context.Context) (*jobdata.Reader, error) {
 		_, err := io.CopyN(io.Discard, content, s.gapBytes)
 		whole := io.MultiReader(bytes.NewReader(s.schemaFrames), io.LimitReader(content, s.to-s.from), bytes.NewReader(endOfOutputFrame))
 		return jobdata.NewReader(ctx, from, s.output.GetObject(), whole, s.from-int64(len(s.schemaFrames))), err
 	}
+
 	var schema *arrow.Schema
 	for batch, err := range readOutputRecords(ctx, s.output, open) {
 		if err != nil {
@@ -166,13 +181,16 @@ func (k keyRange) yieldSegment(
 			yield(nil, damageError(ctx, s.output, err.Error()))
 			return false
 		}
+
 		rows := int(batch.NumRows())
 		width := batch.NumCols() - 1
 		if schema == nil {
 			schema = arrow.NewSchema(batch.Schema().Fields()[:width], nil)
 		}
 		keyless := array.NewRecordBatch(schema, batch.Columns()[:width], int64(rows))
-		trimmed := keyless.NewSlice(k.low.countRowsBefore(keys, rows, s.lowTieFraction), k.high.countRowsBefore(keys, rows, s.highTieFraction))
+		first := k.low.countRowsBefore(keys, rows, s.lowTieFraction)
+		end := k.high.countRowsBefore(keys, rows, s.highTieFraction)
+		trimmed := keyless.NewSlice(first, end)
 		keyless.Release()
 		more := yield(trimmed, nil)
 		trimmed.Release()

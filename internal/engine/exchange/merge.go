@@ -16,6 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// This file implements a k-way merge of keyed outputs, whose records are sorted by key. Each input has a cursor, and a
+// heap keeps the cursor with the smallest key on top. Rows are not copied one by one: the merger records which ranges
+// of which input frames come next, and gathers them once they fill an output frame.
+
 const (
 	// mergeBufferBytes is how much a merge reads ahead, over all of its inputs.
 	mergeBufferBytes = 32 << 20
@@ -26,7 +30,7 @@ const (
 
 // Merge merges keyed outputs into a single output that is sorted by key. Records with equal keys keep their order.
 // Merge holds about one frame of each input in memory, and calls progress for each frame that it writes. For
-// packIntegers, see Writer.UseBitPacking.
+// packIntegers, see Writer.EnableBitPacking.
 func Merge(
 	ctx context.Context, in store.Store, name string, outputs []*workpb.Output, packIntegers bool, progress func(records, bytes int64),
 ) (*workpb.Output, error) {
@@ -36,6 +40,7 @@ func Merge(
 	m.writer.frameWriter.UseBitPacking = packIntegers
 	m.writer.output.Records = rows
 	defer m.writer.Abandon()
+
 	if err := m.mergeOutputs(ctx, in, outputs); err != nil {
 		return nil, err
 	}
@@ -52,6 +57,7 @@ func (m *outputMerger) mergeOutputs(ctx context.Context, in store.Store, outputs
 	if err != nil {
 		return err
 	}
+
 	for i, o := range outputs {
 		next, stop := iter.Pull2(readRecordsWithKeys(ctx, in, o, indexes[i][0], mergeBufferBytes/int64(len(outputs))))
 		defer stop()
@@ -81,15 +87,20 @@ func expandPacks(ctx context.Context, from store.Store, outputs []*workpb.Output
 	return single, nil
 }
 
-// readRecordsWithKeys streams the records of one batch's output, including their keys. It reads ahead by about the given
-// number of bytes.
-func readRecordsWithKeys(ctx context.Context, from store.Store, o *workpb.Output, x outputIndex, prefetchBytes int64) iter.Seq2[arrow.RecordBatch, error] {
+// readRecordsWithKeys streams the records of one batch's output, including their keys. It reads ahead by about the
+// given number of bytes.
+func readRecordsWithKeys(
+	ctx context.Context, from store.Store, o *workpb.Output, x outputIndex, prefetchBytes int64,
+) iter.Seq2[arrow.RecordBatch, error] {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		blocks := newPrefetchReader(ctx, from, []outputSpan{{o, x.startOffset, x.endOffset}})
 		defer blocks.close()
 		blocks.maxChunkBytes = min(max(prefetchBytes/2, maxInlineBytes), prefetchChunkBytes)
 		blocks.maxPendingBytes = 2 * blocks.maxChunkBytes
-		whole := io.MultiReader(bytes.NewReader(x.schemaFrames), io.LimitReader(blocks, x.endOffset-x.startOffset), bytes.NewReader(endOfOutputFrame))
+
+		// Present the blocks as a complete output, without the index.
+		frames := io.LimitReader(blocks, x.endOffset-x.startOffset)
+		whole := io.MultiReader(bytes.NewReader(x.schemaFrames), frames, bytes.NewReader(endOfOutputFrame))
 		readOutputRecords(ctx, o, func(ctx context.Context) (*jobdata.Reader, error) {
 			return jobdata.NewReader(ctx, from, o.GetObject(), whole, x.startOffset-int64(len(x.schemaFrames))), nil
 		})(yield)
@@ -118,6 +129,7 @@ func (c *mergeCursor) loadNextFrame(ctx context.Context) (bool, error) {
 		if !more || err != nil {
 			return false, err
 		}
+
 		// No Release is needed, because the garbage collector frees the frame.
 		frame.Retain()
 		c.keys, err = sortedKeyColumn(frame)
@@ -166,13 +178,14 @@ type outputMerger struct {
 	pendingRows, pendingBytes int
 }
 
-// addInput opens an input.
+// addInput loads an input's first frame, and adds its cursor to the heap unless the input has no rows.
 func (m *outputMerger) addInput(ctx context.Context, c *mergeCursor) error {
 	hasRows, err := c.loadNextFrame(ctx)
 	if !hasRows {
 		m.emptyBatch = c.frame
 		return err
 	}
+
 	if len(m.inputs) > 0 {
 		own := c.frame.Schema()
 		other := m.inputs[0].frame.Schema()
@@ -209,6 +222,7 @@ func (m *outputMerger) appendRow(c *mergeCursor) {
 		c.sourceFrameIndex = len(m.sourceFrames)
 		m.sourceFrames = append(m.sourceFrames, c.frame)
 	}
+	// A cursor's rows are consecutive, so a row from the same frame as the previous one extends its range.
 	if last := len(m.pendingRanges) - 1; last >= 0 && m.pendingRanges[last].sourceIndex == c.sourceFrameIndex {
 		m.pendingRanges[last].to++
 	} else {
@@ -242,6 +256,7 @@ func (m *outputMerger) flushFrame() error {
 		return err
 	}
 	m.reportProgress(int64(m.pendingRows), int64(m.pendingBytes))
+
 	m.sourceFrames = nil
 	m.pendingRanges = m.pendingRanges[:0]
 	m.pendingRows = 0

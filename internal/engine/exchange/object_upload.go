@@ -23,11 +23,14 @@ type objectUpload struct {
 // errAbandoned keeps the store from creating an incomplete object.
 var errAbandoned = errors.New("the output was abandoned")
 
+// startObjectUpload starts creating an object in the background, from the bytes that are written to the upload. The
+// caller must call finish.
 func startObjectUpload(ctx context.Context, in store.Store, name string) *objectUpload {
 	from, to := io.Pipe()
 	o := &objectUpload{ctx: ctx, pipe: to, createResult: make(chan error, 1)}
 	go func() {
 		err := in.Create(netwait.WithMeter(ctx, &o.networkWait), name, largeChunkReader{from})
+		// Unblock any Write that is still waiting, because the store has stopped reading.
 		from.CloseWithError(fmt.Errorf("write an output: %w", cmp.Or(err, errors.New("the store created an incomplete object"))))
 		o.createResult <- err
 	}()
@@ -50,7 +53,7 @@ func (o *objectUpload) finish(end error) error {
 // largeChunkReader is the reader from which the store reads the object's bytes.
 type largeChunkReader struct{ io.Reader }
 
-// WriteTo copies in larger pieces than io.Copy does.
+// WriteTo copies in larger chunks than io.Copy does.
 func (c largeChunkReader) WriteTo(to io.Writer) (int64, error) {
 	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, jobdata.FlushThresholdBytes))
 }

@@ -11,11 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
-// maxPackBytes limits the size of a pack, because a pack is read into memory in one piece.
+// maxPackBytes limits the size of a pack, because a pack is read into memory all at once.
 const maxPackBytes = 256 << 20
 
-// outputPack holds the concatenated outputs of many small batches, a few MiB at most. It stays in memory while those
-// outputs are read.
+// outputPack is a pack: the outputs of many small batches, which the coordinator has concatenated. A pack has a few MiB
+// at most, and stays in memory while its members are read.
 type outputPack struct {
 	*workpb.Output
 	store store.Store
@@ -56,6 +56,7 @@ func (p *outputPack) openMember(ctx context.Context, i int) (_ *jobdata.Reader, 
 		}
 		p.unopenedCount = len(p.members)
 	}
+
 	m := p.members[i]
 	p.unopenedCount--
 	if p.unopenedCount == 0 {
@@ -79,6 +80,8 @@ func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content i
 	if err != nil {
 		return nil, err
 	}
+
+	// Each member ends with an empty frame.
 	frames := newFrameReader(ctx, from, p, data, 0)
 	for begin := int64(0); ; {
 		n, err := frames.NextFrame()

@@ -28,14 +28,14 @@ import (
 )
 
 const (
-	// MaxSortBytes is the most memory that a sort uses. It keeps the number of held batches within a rowRef.
+	// MaxSortBytes is the maximum memory that a sort uses. The limit ensures that a rowRef can address every held row.
 	MaxSortBytes = 1 << 30
 	// columnOverheadBytes estimates the memory that one column of a held batch needs apart from its values. It matters
 	// after a selective filter, which leaves only a few rows in each batch.
 	columnOverheadBytes = 2 << 10
 )
 
-// SortLimits has the resources with which a Writer may sort its rows by partition.
+// SortLimits specifies the resources with which a Writer may sort its rows by partition.
 type SortLimits struct {
 	// MemoryBytes is the size of the held rows beyond which they are spilled. It must not exceed MaxSortBytes.
 	MemoryBytes int64
@@ -195,7 +195,8 @@ func (s *partitionSorter) spillRun(ctx context.Context) error {
 	}
 
 	run, err := s.writeRun(ctx)
-	// A FullError would be reported as a fault of the cluster's store, although it is this worker's disk that is full.
+	// A FullError would be reported as a failure of the cluster's store, although it is this worker's disk that is
+	// full.
 	if _, isFull := errors.AsType[store.FullError](err); isFull {
 		return &os.PathError{Op: "write", Path: s.limits.TempDir, Err: syscall.ENOSPC}
 	} else if err != nil {

@@ -13,6 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file is the inner loop of the partition sort (partition.go): given the sorted order as a list of rowRefs, it
+// copies the rows into frames, one column at a time. Strings and fixed-width types have specialized copiers, and all
+// other types fall back to gatherArrays.
+
 // rowRef identifies a row in a list of batches, each of which has at most duckdbVectorRows rows.
 type rowRef uint32
 
@@ -25,8 +29,8 @@ const (
 func (r rowRef) batchIndex() int { return int(r / duckdbVectorRows) }
 func (r rowRef) rowIndex() int   { return int(r % duckdbVectorRows) }
 
-// frameBuilder copies the rows of a partitionSorter into frames. Whereas gather copies ranges of rows, it is made for
-// single rows, and it reuses its buffers so that they stay in the CPU's cache.
+// frameBuilder copies the rows of a partitionSorter into frames. Whereas gatherRows copies ranges of rows, it is made
+// for single rows, and it reuses its buffers so that they stay in the CPU's cache.
 type frameBuilder struct {
 	schema  *arrow.Schema
 	copiers []columnCopier
@@ -79,6 +83,7 @@ func newKeyCopier(partitionEnds []uint32) columnCopier {
 	}
 }
 
+// newColumnCopier chooses the fastest copier for a column's type. A value is copied as any type of the same width.
 func newColumnCopier(batches []arrow.RecordBatch, column int) columnCopier {
 	s := rowSelection{sources: make([]arrow.ArrayData, len(batches))}
 	for i, batch := range batches {
@@ -161,6 +166,8 @@ func newFixedWidthCopier[T arrow.FixedWidthType](s rowSelection) bufferCopier {
 	}
 }
 
+// newTextCopier copies strings in two passes. The first computes their offsets and total size, and the second copies
+// their bytes.
 func newTextCopier(s rowSelection) bufferCopier {
 	sourceOffsets := valueBuffers[int32](s)
 	sourceTexts := make([][]byte, len(s.sources))

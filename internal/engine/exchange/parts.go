@@ -31,7 +31,8 @@ func ToInputParts(from store.Store, outputs []*workpb.Output) []processor.Part {
 		case o.GetBatchCount() > 1:
 			parts = append(parts, partsFromPack(from, o)...)
 		default:
-			parts = append(parts, newOutputPart(o, func(ctx context.Context) (*jobdata.Reader, error) { return jobdata.Open(ctx, from, o) }))
+			open := func(ctx context.Context) (*jobdata.Reader, error) { return jobdata.Open(ctx, from, o) }
+			parts = append(parts, newOutputPart(o, open))
 		}
 		outputs = outputs[n:]
 	}
@@ -50,7 +51,8 @@ func damageError(ctx context.Context, o *workpb.Output, problem string) error {
 	return store.ReportDamage(ctx, o.GetObject(), problem)
 }
 
-// newOutputPart returns the output of one batch as a part of a step's input.
+// newOutputPart returns the output of one batch as a part of a step's input. The part provides either records or text,
+// depending on the output's kind. If o is a pack of several outputs, the estimates are those of an average member.
 func newOutputPart(o *workpb.Output, open outputOpener) processor.Part {
 	batches := max(o.GetBatchCount(), 1)
 	p := processor.Part{EstimatedBytes: o.GetBytes() / batches, EstimatedRows: o.GetRecords() / batches, IsWholeFile: true}
@@ -58,6 +60,7 @@ func newOutputPart(o *workpb.Output, open outputOpener) processor.Part {
 		p.Records = func(ctx context.Context) processor.Records { return readOutputRecords(ctx, o, open) }
 		return p
 	}
+
 	p.OpenText = func(ctx context.Context) (io.ReadCloser, error) {
 		from, err := open(ctx)
 		if err != nil {
@@ -77,8 +80,12 @@ func readOutputRecords(ctx context.Context, o *workpb.Output, open outputOpener)
 			return
 		}
 		defer from.Close()
+
 		streams := &arrowStreamReader{frameReader: from, maxFrameBytes: max(o.GetBytes(), storedSize(o))}
-		for streams.yieldStream(ctx, yield) && streams.nextSchemaMessage != nil {
+		for {
+			if more := streams.yieldStream(ctx, yield); !more || streams.nextSchemaMessage == nil {
+				return
+			}
 		}
 	}
 }
@@ -91,13 +98,15 @@ type arrowStreamReader struct {
 	nextSchemaMessage []byte // a schema message that ended the previous stream, and begins the next
 }
 
-// nextMessage returns the next message of the current stream. Only a schema has no body.
+// nextMessage returns the next message of the current stream. Only a schema has no body, so a second message without a
+// body begins another stream. nextMessage saves that message, and returns io.EOF to end the current stream.
 func (s *arrowStreamReader) nextMessage() (metadata, body []byte, err error) {
 	metadata = s.nextSchemaMessage
 	s.nextSchemaMessage = nil
 	if metadata == nil {
 		metadata, body, err = readArrowMessage(s.frameReader, s.maxFrameBytes)
 	}
+
 	if err == nil && body == nil && s.hasReadSchema {
 		s.nextSchemaMessage = metadata
 		s.hasReadSchema = false
@@ -115,6 +124,7 @@ func (s *arrowStreamReader) yieldStream(ctx context.Context, yield func(arrow.Re
 		return false
 	}
 	defer reader.Release()
+
 	isEmpty := true
 	for ; ctx.Err() == nil && reader.Next(); isEmpty = false {
 		if err := format.CheckBufferBounds(reader.RecordBatch()); err != nil {
@@ -125,6 +135,7 @@ func (s *arrowStreamReader) yieldStream(ctx context.Context, yield func(arrow.Re
 			return false
 		}
 	}
+
 	if err := errors.Join(reader.Err(), ctx.Err()); err != nil {
 		yield(nil, err)
 		return false

@@ -15,8 +15,8 @@ import (
 const (
 	// prefetchChunkBytes limits one read from the store.
 	prefetchChunkBytes = 2 << 20
-	// Up to maxConcurrentReads reads run at once, to hide a bucket's latency. No new read starts while the pending reads
-	// total maxPrefetchBytes or more.
+	// Up to maxConcurrentReads reads run at once, to hide a bucket's latency. No new read starts while the pending
+	// reads total maxPrefetchBytes or more.
 	maxConcurrentReads, maxPrefetchBytes = 16, 12 << 20
 )
 
@@ -39,11 +39,13 @@ func (s outputSpan) readBytes(ctx context.Context, from store.Store) ([]byte, er
 	if s.output.GetObject() == "" {
 		return s.output.GetInlineData()[s.from:s.to], nil
 	}
+
 	object, err := from.Read(ctx, s.output.GetObject(), s.from, s.to-s.from)
 	if err != nil {
 		return nil, fmt.Errorf("open an output: %w", err)
 	}
 	defer object.Close()
+
 	data := make([]byte, s.to-s.from)
 	switch n, err := protocol.ReadChunk(object, data); {
 	case n == len(data):
@@ -55,7 +57,8 @@ func (s outputSpan) readBytes(ctx context.Context, from store.Store) ([]byte, er
 	}
 }
 
-// prefetchReader reads the concatenated bytes of spans. It loads the next few pieces in the background.
+// prefetchReader reads the concatenated bytes of spans, and loads the next few chunks in the background. Bytes move
+// from unrequestedSpans to pendingChunks, and from there to unreadBytes, always in order. The caller must call close.
 type prefetchReader struct {
 	loadCtx          context.Context // the context of the background loads
 	callerCtx        context.Context
@@ -63,8 +66,8 @@ type prefetchReader struct {
 	cancelLoads      context.CancelFunc
 	store            store.Store
 	unrequestedSpans []outputSpan       // the spans that have not been requested yet
-	pendingChunks    []*prefetchedChunk // the pieces that have been requested but not read yet
-	pendingBytes     int64              // the total size of pieces
+	pendingChunks    []*prefetchedChunk // the chunks that have been requested but not read yet
+	pendingBytes     int64              // the total size of pendingChunks
 	unreadBytes      []byte
 	runningLoads     sync.WaitGroup
 
@@ -79,23 +82,28 @@ type prefetchedChunk struct {
 }
 
 func newPrefetchReader(ctx context.Context, from store.Store, spans []outputSpan) *prefetchReader {
-	a := &prefetchReader{callerCtx: ctx, store: from, unrequestedSpans: spans, maxChunkBytes: prefetchChunkBytes, maxPendingBytes: maxPrefetchBytes}
-	a.loadCtx, a.cancelLoads = context.WithCancel(netwait.WithMeter(ctx, &a.networkWait))
-	return a
+	r := &prefetchReader{
+		callerCtx: ctx, store: from, unrequestedSpans: spans,
+		maxChunkBytes: prefetchChunkBytes, maxPendingBytes: maxPrefetchBytes,
+	}
+	r.loadCtx, r.cancelLoads = context.WithCancel(netwait.WithMeter(ctx, &r.networkWait))
+	return r
 }
 
-// startLoads starts loading more pieces, until the read-ahead limits are reached.
+// startLoads starts loading more chunks, until the read-ahead limits are reached.
 func (r *prefetchReader) startLoads() {
 	for len(r.pendingChunks) < maxConcurrentReads && r.pendingBytes < r.maxPendingBytes && len(r.unrequestedSpans) > 0 {
+		// Cut the next chunk off the first span.
 		s := r.unrequestedSpans[0]
 		s.to = min(s.to, s.from+r.maxChunkBytes)
 		r.unrequestedSpans[0].from = s.to
 		if s.to == r.unrequestedSpans[0].to {
 			r.unrequestedSpans = r.unrequestedSpans[1:]
 		}
+
 		next := &prefetchedChunk{done: make(chan struct{})}
 		r.pendingChunks = append(r.pendingChunks, next)
-		r.pendingBytes = r.pendingBytes + s.to - s.from
+		r.pendingBytes += s.to - s.from
 		r.runningLoads.Go(func() {
 			defer close(next.done)
 			next.data, next.err = s.readBytes(r.loadCtx, r.store)
@@ -103,7 +111,7 @@ func (r *prefetchReader) startLoads() {
 	}
 }
 
-// Read copies from one piece.
+// Read copies from one chunk.
 func (r *prefetchReader) Read(p []byte) (_ int, err error) {
 	for len(r.unreadBytes) == 0 {
 		r.startLoads()
@@ -118,12 +126,13 @@ func (r *prefetchReader) Read(p []byte) (_ int, err error) {
 		r.pendingChunks = r.pendingChunks[1:]
 		r.pendingBytes -= int64(len(r.unreadBytes))
 	}
+
 	n := copy(p, r.unreadBytes)
 	r.unreadBytes = r.unreadBytes[n:]
 	return n, nil
 }
 
-// awaitChunk waits for a piece to load. The link meter counts only this wait as blocked time, not the whole load.
+// awaitChunk waits for a chunk to load. The network meter counts only this wait as blocked time, not the whole load.
 func (r *prefetchReader) awaitChunk(next *prefetchedChunk) ([]byte, error) {
 	defer netwait.BeginWaitOnMeter(r.callerCtx, &r.networkWait)()
 	<-next.done

@@ -17,22 +17,25 @@ import (
 
 const (
 	maxQueuedInlineBytes = 4 << 10
-	// The distance between seek points is minSeekPointGapBytes, or the output's size so far divided by seekPointGapDivisor if that is
-	// larger.
+	// The distance between seek points is minSeekPointGapBytes, or the output's size so far divided by
+	// seekPointGapDivisor if that is larger.
 	minSeekPointGapBytes, seekPointGapDivisor = 512 << 10, 8
 )
 
-// writeSeekable writes a batch of a queued output. It splits a large batch, if the batch's types allow that.
+// writeSeekable writes a batch of a queued output. A seek point can lie only between batches, so it splits a batch that
+// spans more than eight gaps between seek points, if the batch's types allow that.
 func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 	rows := int(batch.NumRows())
 	rowBytes := meanRowBytes(batch)
 	if rows*rowBytes <= 8*w.seekPointGapBytes() {
 		return w.writeWithSeekPoint(batch)
 	}
+
 	for from, to := 0, 0; from < rows; from = to {
 		to = min(from+w.seekPointGapBytes()/rowBytes+1, rows)
 		part, err := gatherRows([]arrow.RecordBatch{batch}, []rowRange{{0, from, to}})
 		if err != nil {
+			// gatherRows doesn't support a column's type, so write the remaining rows together.
 			part = batch.NewSlice(int64(from), int64(rows))
 			to = rows
 		}
@@ -59,22 +62,26 @@ func (w *Writer) writeWithSeekPoint(batch arrow.RecordBatch) error {
 		bytesSinceSeekPoint -= points[len(points)-1].Offset
 	}
 	if bytesSinceSeekPoint >= int64(w.seekPointGapBytes()) && len(points) < jobdata.MaxSeekPoints {
+		// A reader that starts here needs the schema, so begin a new Arrow stream.
 		if err := w.closeArrowStream(); err != nil {
 			return err
 		}
 		w.output.SeekPoints = append(points, &workpb.SeekPoint{Records: w.recordCount, Offset: w.frameWriter.Size()})
 	}
+
 	w.recordCount += batch.NumRows()
 	return w.writeBatch(batch)
 }
 
-// partsFromRecord is like Parts, but may skip some of the records before record number first. It also returns the number
-// of skipped records.
+// partsFromRecord is like ToInputParts, but may skip some of the records before record number first. It also returns
+// the number of skipped records.
 func partsFromRecord(from store.Store, outputs []*workpb.Output, first int64) (parts []processor.Part, skipped int64) {
 	parts = ToInputParts(from, outputs)
 	if len(parts) == 0 {
 		return nil, 0
 	}
+
+	// Seek points are in ascending order, so the last one that matches is the nearest.
 	o := outputs[0]
 	for _, point := range o.GetSeekPoints() {
 		if point.Records <= first {

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// offsetRecordingStore is a store that notes where its latest read began.
+// offsetRecordingStore is a store that records where its latest read began.
 type offsetRecordingStore struct {
 	store.Store
 	offset int64

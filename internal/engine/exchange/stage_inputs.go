@@ -20,6 +20,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// This file opens the outputs of earlier stages as the inputs of a batch. A batch reads an input in one of three ways:
+//
+//   - entirely, as for a broadcast table (ReadAllOutputs);
+//   - as a range of record numbers (ReadRecordRange);
+//   - by key, in a shuffle. Reader loads the outputs' indexes, a rangeDivider (key_ranges.go) turns the batch's Share
+//     into ranges of keys, and keyed_read.go fetches them.
+//
+// Each input consists of parts, which read nothing until a step iterates over their records.
+
 // Share is a batch's part of an exchange: the positions [From, To) out of Partitions positions in total. Each
 // position stands for about the same number of bytes.
 type Share struct{ From, To, Partitions int64 }
@@ -49,15 +58,17 @@ type indexCache struct {
 	// networkWait meters the load. It is shared, because other attempts wait for the same load.
 	networkWait netwait.Meter
 	indexes     [][][]outputIndex // indexed by input, and then by output
-	divider     rangeDivider      // nil until the catalog is loaded
+	divider     rangeDivider      // nil until the indexes are loaded
 }
 
 // Open returns a batch's part of each input of its stage.
 func (r *Reader) Open(ctx context.Context, from store.Store, share Share, inputs ...Input) ([]processor.UpstreamInput, error) {
-	parts, err := r.openKeyedInputs(ctx, from, share, slices.DeleteFunc(slices.Clone(inputs), func(in Input) bool { return !in.isPartitionedByKey() }))
+	keyedInputs := slices.DeleteFunc(slices.Clone(inputs), func(in Input) bool { return !in.isPartitionedByKey() })
+	parts, err := r.openKeyedInputs(ctx, from, share, keyedInputs)
 	if err != nil {
 		return nil, err
 	}
+
 	reads := make([]processor.UpstreamInput, len(inputs))
 	for i, in := range inputs {
 		reads[i] = in.readAll(from)
@@ -73,6 +84,7 @@ func (r *Reader) Open(ctx context.Context, from store.Store, share Share, inputs
 func (in Input) readAll(from store.Store) processor.UpstreamInput {
 	opened := ReadAllOutputs(from, in.Outputs)
 	opened.TableName = in.Read.GetTable()
+	// A query reads a table as a whole, so one part that prefetches across the outputs is faster than a part for each.
 	if opened.TableName != "" && len(in.Outputs) > 0 && !slices.ContainsFunc(in.Outputs, isNotArrowOutput) {
 		opened.Parts = []processor.Part{newConcatenatedPart(from, in.Outputs)}
 	}
@@ -102,6 +114,7 @@ func ReadRecordRange(from store.Store, outputs []*workpb.Output, first, end int6
 						yield(nil, err)
 						return
 					}
+
 					begin := max(first-position, 0)
 					stop := min(end-position, batch.NumRows())
 					wanted := begin < stop || records == 0 // keep an empty batch, because it carries the schema
@@ -152,10 +165,12 @@ func (r *Reader) openKeyedInputs(ctx context.Context, from store.Store, share Sh
 	if share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > jobspec.MaxPartitions {
 		return nil, processor.Fatal("the plan is invalid: a batch reads the partitions %d to %d of %d", share.From, share.To, share.Partitions)
 	}
+
 	c := r.indexCacheFor(inputs, share.Partitions)
 	if err := c.loadOnce(ctx, from, inputs, share.Partitions); err != nil {
 		return nil, err
 	}
+
 	parts := make([][]processor.Part, len(inputs))
 	for i, in := range inputs {
 		if len(in.Outputs) > 0 {
@@ -165,7 +180,7 @@ func (r *Reader) openKeyedInputs(ctx context.Context, from store.Store, share Sh
 	return parts, nil
 }
 
-// newKeyRangesPart returns some sections of keyed outputs as one part.
+// newKeyRangesPart returns some key ranges of keyed outputs as one part.
 func newKeyRangesPart(from store.Store, outputs []*workpb.Output, indexes [][]outputIndex, ranges []inputRange) processor.Part {
 	part := processor.Part{IsWholeFile: true}
 	size, rows := totalBytesAndRecords(outputs)
@@ -173,6 +188,7 @@ func newKeyRangesPart(from store.Store, outputs []*workpb.Output, indexes [][]ou
 		part.EstimatedBytes += r.position.portionOf(size)
 		part.EstimatedRows += r.position.portionOf(rows)
 	}
+
 	part.Records = func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
 			for _, r := range ranges {
@@ -193,12 +209,14 @@ func (s Share) portionOf(total int64) int64 {
 	return scaleByFraction(total, s.To, s.Partitions) - scaleByFraction(total, s.From, s.Partitions)
 }
 
-// indexCacheFor returns the catalog for the given inputs. The catalog may still have to be loaded.
+// indexCacheFor returns the cache for the given inputs, and replaces any cache for other inputs. The caller must then
+// call loadOnce.
 func (r *Reader) indexCacheFor(inputs []Input, positions int64) *indexCache {
 	key := fmt.Sprintln(positions)
 	for _, in := range inputs {
 		key += fmt.Sprintln(in.Read.GetMode(), in.Read.GetMaySplit(), hashOutputs(in.Outputs))
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.cachedIndexes == nil || r.cachedIndexes.cacheKey != key {
@@ -220,6 +238,7 @@ func (c *indexCache) loadOnce(ctx context.Context, from store.Store, inputs []In
 	if c.divider != nil {
 		return nil
 	}
+
 	mode := inputs[0].Read.GetMode()
 	byInput := make([][]outputIndex, len(inputs))
 	c.indexes = make([][][]outputIndex, len(inputs))
@@ -236,15 +255,17 @@ func (c *indexCache) loadOnce(ctx context.Context, from store.Store, inputs []In
 		}
 		byInput[i] = slices.Concat(c.indexes[i]...)
 	}
+
 	if mode == workpb.ReadMode_READ_MODE_RANGE {
 		c.divider = newKeyQuantiles(slices.Concat(byInput...), positions)
 		return nil
 	}
-	hashed, err := newHashDivider(inputs, byInput)
-	if err == nil {
-		c.divider = hashed
+	divider, err := newHashDivider(inputs, byInput)
+	if err != nil {
+		return err
 	}
-	return err
+	c.divider = divider
+	return nil
 }
 
 // loadIndexes reads the indexes of several outputs at once.
@@ -268,7 +289,9 @@ func loadIndexes(ctx context.Context, from store.Store, outputs []*workpb.Output
 // loadIndex reads the index of one batch's output.
 func loadIndex(ctx context.Context, from store.Store, o *workpb.Output) ([]outputIndex, error) {
 	size := storedSize(o)
-	tail, err := outputSpan{o, size - min(max(o.GetIndexBytes(), trailerBytes), size, 2*maxIndexBytes), size}.readBytes(ctx, from)
+	// Read the expected size of the index, so that one request usually suffices.
+	tailBytes := min(max(o.GetIndexBytes(), trailerBytes), size, 2*maxIndexBytes)
+	tail, err := outputSpan{o, size - tailBytes, size}.readBytes(ctx, from)
 	if err != nil {
 		return nil, err
 	}
@@ -310,8 +333,8 @@ func newKeyedOutputsPart(from store.Store, outputs []*workpb.Output) processor.P
 	return part
 }
 
-// newConcatenatedPart combines several outputs of records into one part. The part reads ahead, even across the boundaries
-// between objects.
+// newConcatenatedPart combines several outputs of records into one part. The part reads ahead, even across the
+// boundaries between objects.
 func newConcatenatedPart(from store.Store, outputs []*workpb.Output) processor.Part {
 	part := processor.Part{IsWholeFile: true}
 	part.EstimatedBytes, part.EstimatedRows = totalBytesAndRecords(outputs)
@@ -350,6 +373,7 @@ func yieldOutput(
 		}
 		return true
 	}
+
 	if o.GetBatchCount() <= 1 {
 		return yieldAll(jobdata.NewReader(ctx, from, o.GetObject(), content, 0))
 	}

@@ -18,6 +18,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// A Writer turns records into Arrow messages, and each message into a frame. Frames collect in a buffer, and the upload
+// to the store starts only when that buffer fills, so a small output never becomes an object: it is returned inline.
+// Two kinds of output need more work. A keyed output is sorted by key and ends with an index (index.go, partition.go),
+// and the output in a pipeline's queue has seek points (seek.go).
+//
+// The caller ends every Writer with Finish or Abandon.
+
 // maxInlineBytes is the maximum size of an inline output, in bytes. The limit applies both before and after
 // compression.
 const maxInlineBytes = 64 << 10
@@ -90,8 +97,11 @@ func (w *Writer) closeArrowStream() (err error) {
 	return err
 }
 
+// writeBatch writes a batch to the current Arrow stream. It starts a stream if there is none, or if the schema changes
+// and this kind of output allows that.
 func (w *Writer) writeBatch(batch arrow.RecordBatch) error {
-	if mayChange := w.index == nil && !w.IsJobResult; mayChange && w.schema != nil && !format.SameSchema(w.schema, batch.Schema()) {
+	allowsSchemaChange := w.index == nil && !w.IsJobResult
+	if allowsSchemaChange && w.schema != nil && !format.SameSchema(w.schema, batch.Schema()) {
 		if err := w.closeArrowStream(); err != nil {
 			return err
 		}
@@ -100,6 +110,7 @@ func (w *Writer) writeBatch(batch arrow.RecordBatch) error {
 		w.schema = batch.Schema()
 		w.arrowStream = ipc.NewWriterWithPayloadWriter(&arrowMessageWriter{w: w, schema: batch.Schema()}, ipc.WithSchema(batch.Schema()))
 	}
+
 	if w.index != nil {
 		return w.writeKeyedBatch(batch)
 	}
@@ -114,18 +125,19 @@ func (w *Writer) writeBatch(batch arrow.RecordBatch) error {
 const (
 	// keyedFrameBytes is the size to which large batches of a keyed output are cut.
 	keyedFrameBytes = 128 << 10
-	// If the output crosses a network, each frame is 1/frameSizeDivisor of the output's expected size, or else of its size
-	// so far. But a frame has at least minFrameBytes. It also has at least minFrameBytesPerColumn per column, because every
-	// frame carries metadata for each column.
+	// If the output crosses a network, each frame is 1/frameSizeDivisor of the output's expected size, or else of its
+	// size so far. But a frame has at least minFrameBytes. It also has at least minFrameBytesPerColumn per column,
+	// because every frame carries metadata for each column.
 	frameSizeDivisor, minFrameBytes, minFrameBytesPerColumn = 128, 16 << 10, 1 << 10
 )
 
-// frameSizeLimits returns two sizes for a keyed batch. The result size is the target size of the next frame. A batch of
-// at most whole bytes is not split into several frames.
+// frameSizeLimits returns the target size of a keyed output's next frame, and the size up to which a batch is written
+// as a single frame.
 func (w *Writer) frameSizeLimits(batch arrow.RecordBatch) (size, maxUnsplitBytes int) {
-	if !w.frameWriter.Compress {
+	if !w.frameWriter.Compress { // the output doesn't cross a network
 		return keyedFrameBytes, 4 * keyedFrameBytes
 	}
+
 	outputBytes := max(w.index.uncompressedBytes, w.expectedBytes)
 	size = int(min(max(outputBytes/frameSizeDivisor, minFrameBytes, batch.NumCols()*minFrameBytesPerColumn), keyedFrameBytes))
 	return size, 2 * size
@@ -138,6 +150,7 @@ func (w *Writer) writeKeyedBatch(batch arrow.RecordBatch) error {
 	if _, maxUnsplitBytes := w.frameSizeLimits(batch); rows*rowBytes <= maxUnsplitBytes {
 		return w.writeKeyedFrame(batch)
 	}
+
 	for from := 0; from < rows; {
 		size, _ := w.frameSizeLimits(batch)
 		to := min(from+size/rowBytes+1, rows)
@@ -146,7 +159,7 @@ func (w *Writer) writeKeyedBatch(batch arrow.RecordBatch) error {
 			return err
 		}
 		from = to
-		rowBytes = (rowBytes + meanRowBytes(frame)) / 2
+		rowBytes = (rowBytes + meanRowBytes(frame)) / 2 // adapt to rows of uneven size
 		err = w.writeKeyedFrame(frame)
 		frame.Release()
 		if err != nil {
@@ -187,6 +200,8 @@ func (w *Writer) Finish() (*workpb.Output, error) {
 	return w.output, nil
 }
 
+// finalizeOutput writes the rows that are still held, the index and the end marker. It then either makes the output
+// inline, or completes its upload.
 func (w *Writer) finalizeOutput() error {
 	if sorter := w.sorter; sorter != nil {
 		w.sorter = nil
@@ -200,16 +215,21 @@ func (w *Writer) finalizeOutput() error {
 			return fmt.Errorf("end an output: %w", err)
 		}
 	}
+
 	if w.frameWriter.Size() == 0 {
 		return nil
 	}
-	if err := w.frameWriter.WriteFrame(); err != nil {
+	if err := w.frameWriter.WriteFrame(); err != nil { // an empty frame ends the output
 		return err
 	}
-	if size := max(w.frameWriter.Size(), w.output.GetBytes()); size <= maxQueuedInlineBytes || size <= maxInlineBytes && !w.IsInPipelineQueue {
+
+	size := max(w.frameWriter.Size(), w.output.GetBytes())
+	fitsInline := size <= maxQueuedInlineBytes || size <= maxInlineBytes && !w.IsInPipelineQueue
+	if fitsInline {
 		w.output.InlineData = bytes.Clone(w.frameWriter.Buffered()) // don't keep the buffer's spare capacity
 		return nil
 	}
+
 	if err := w.frameWriter.Flush(); err != nil {
 		return err
 	}
@@ -227,8 +247,8 @@ func (w *Writer) finalizeOutput() error {
 	return nil
 }
 
-// closeStreamAndWriteIndex closes the Arrow stream, which writes the schema if no records were written. For a keyed output, it
-// then writes the index.
+// closeStreamAndWriteIndex closes the Arrow stream, which writes the schema if no records were written. For a keyed
+// output, it then writes the index.
 func (w *Writer) closeStreamAndWriteIndex() error {
 	if err := w.arrowStream.Close(); err != nil || w.index == nil {
 		return err

@@ -7,8 +7,11 @@ import (
 	flatbuffers "github.com/google/flatbuffers/go"
 )
 
-// This file validates the counts and lengths in Arrow's metadata. Like the flatbuffers package, the code panics on
-// malformed data, so callers must defer recoverMalformed.
+// This file validates the counts and lengths in Arrow's metadata before the Arrow library sees them, because that
+// library allocates whatever sizes its input declares. The metadata is a flatbuffer: a tree of tables whose fields are
+// found by number, and which refer to each other by offsets. The checker walks that tree without decoding it.
+//
+// Like the flatbuffers package, the code panics on malformed data, so callers must defer recoverMalformed.
 
 // Field numbers in Arrow's Message.fbs, Schema.fbs and File.fbs.
 const (
@@ -38,6 +41,7 @@ func rootTable(data []byte) flatbufferTable {
 	return flatbufferTable{flatbuffers.Table{Bytes: data}, new(maxArrowMetadataBytes)}.followOffset(0)
 }
 
+// vtableSlot returns the position of a field's entry in a vtable, which has a 4-byte header and 2 bytes per field.
 func vtableSlot(field int) flatbuffers.VOffsetT { return flatbuffers.VOffsetT(4 + 2*field) }
 
 func panicIfOutOfRange(n, limit int64) {
@@ -53,7 +57,7 @@ func (t flatbufferTable) spendDecodeBudget(bytes int) {
 
 // followOffset reads the offset that is stored at a position, and returns the table that it points to.
 func (t flatbufferTable) followOffset(at flatbuffers.UOffsetT) flatbufferTable {
-	const decodedBytes = 128
+	const decodedBytes = 128 // the estimated memory of one decoded table
 	t.spendDecodeBudget(decodedBytes)
 	t.Pos = t.Indirect(at)
 	return t
@@ -94,15 +98,18 @@ type arrowMetadataChecker struct {
 	viewFieldsByDictionaryID map[int64]int // the number of view fields in each dictionary, by dictionary ID
 }
 
+// checkMessage checks the header of one message. A stream's schema must be checked before its batches.
 func (c *arrowMetadataChecker) checkMessage(data []byte) {
 	m := rootTable(data)
 	m.checkKeyValuePairs(fbMessageMetadata)
 	panicIfOutOfRange(m.GetInt64Slot(vtableSlot(fbMessageBodyLength), 0), maxArrowBodyBytes)
+
 	switch header := m.childTable(fbMessageHeader); ipc.MessageType(m.GetByteSlot(vtableSlot(fbMessageType), 0)) {
 	case ipc.MessageSchema:
 		c.checkSchema(header)
 	case ipc.MessageDictionaryBatch:
-		header.childTable(fbDictionaryData).checkRecordBatch(c.viewFieldsByDictionaryID[header.GetInt64Slot(vtableSlot(fbDictionaryID), 0)])
+		id := header.GetInt64Slot(vtableSlot(fbDictionaryID), 0)
+		header.childTable(fbDictionaryData).checkRecordBatch(c.viewFieldsByDictionaryID[id])
 	default:
 		header.checkRecordBatch(c.viewFieldCount)
 	}
@@ -114,7 +121,9 @@ const footerBlockBytes, blockHeaderLengthOffset, blockBodyLengthOffset = 24, 8, 
 // lastBlockEndOffset returns the offset at which the last message that a footer lists ends.
 func lastBlockEndOffset(footer []byte) (end int64) {
 	f := rootTable(footer)
-	for _, at := range append(f.vectorPositions(fbFooterDictionaries, footerBlockBytes), f.vectorPositions(fbFooterBatches, footerBlockBytes)...) {
+	dictionaries := f.vectorPositions(fbFooterDictionaries, footerBlockBytes)
+	batches := f.vectorPositions(fbFooterBatches, footerBlockBytes)
+	for _, at := range append(dictionaries, batches...) {
 		end = max(end, f.GetInt64(at)+int64(f.GetInt32(at+blockHeaderLengthOffset))+f.GetInt64(at+blockBodyLengthOffset))
 	}
 	return end
@@ -125,6 +134,7 @@ func lastBlockEndOffset(footer []byte) (end int64) {
 func (c *arrowMetadataChecker) checkFooter(data []byte, read func(offset int64) (*ipc.Message, error)) error {
 	f := rootTable(data)
 	c.checkSchema(f.childTable(fbFooterSchema))
+
 	for field, want := range map[int]ipc.MessageType{
 		fbFooterDictionaries: ipc.MessageDictionaryBatch,
 		fbFooterBatches:      ipc.MessageRecordBatch,
@@ -151,14 +161,16 @@ func (c *arrowMetadataChecker) checkSchema(t flatbufferTable) {
 // checkFields checks a vector of fields, and returns how many have a view type, not counting those inside
 // dictionaries.
 func (c *arrowMetadataChecker) checkFields(t flatbufferTable, field, depth int) (views int) {
-	const binaryView, stringView = 23, 24
+	const binaryView, stringView = 23, 24 // members of the union Type in Schema.fbs
 	if depth > maxArrowDepth {
 		panic(errArrowDepth)
 	}
+
 	for _, at := range t.vectorPositions(field, flatbuffers.SizeUOffsetT) {
 		f := t.followOffset(at)
 		f.spendDecodeBudget(f.vectorLength(fbFieldName))
 		f.checkKeyValuePairs(fbFieldMetadata)
+
 		fieldViews := c.checkFields(f, fbFieldChildren, depth+1)
 		if kind := f.GetByteSlot(vtableSlot(fbFieldType), 0); kind == binaryView || kind == stringView {
 			fieldViews++
@@ -167,6 +179,8 @@ func (c *arrowMetadataChecker) checkFields(t flatbufferTable, field, depth int) 
 			views += fieldViews
 			continue
 		}
+
+		// The values of a dictionary arrive in messages of their own, so they are counted separately.
 		encoding := f.childTable(fbFieldDictionary)
 		id := encoding.GetInt64Slot(vtableSlot(fbDictionaryID), 0)
 		c.viewFieldsByDictionaryID[id] = max(c.viewFieldsByDictionaryID[id], fieldViews)
@@ -181,12 +195,14 @@ func (t flatbufferTable) checkKeyValuePairs(field int) {
 	}
 }
 
+// checkRecordBatch checks the lengths of a batch and of its arrays, and the buffer count of each of its view fields.
 func (t flatbufferTable) checkRecordBatch(views int) {
 	const nodeBytes, bufferBytes = 16, 16
 	panicIfOutOfRange(t.GetInt64Slot(vtableSlot(fbBatchLength), 0), math.MaxInt32)
 	for _, at := range t.vectorPositions(fbBatchNodes, nodeBytes) {
 		panicIfOutOfRange(t.GetInt64(at), math.MaxInt32)
 	}
+
 	panicIfOutOfRange(int64(views), int64(t.vectorLength(fbBatchVariadicCounts)))
 	for _, at := range t.vectorPositions(fbBatchVariadicCounts, flatbuffers.SizeInt64) {
 		panicIfOutOfRange(t.GetInt64(at), int64(len(t.Bytes)/bufferBytes))

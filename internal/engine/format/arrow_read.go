@@ -38,11 +38,12 @@ var (
 )
 
 // ReadArrowStream reads an untrusted Arrow IPC stream. It doesn't read past the end of the stream. The caller must
-// validate the records with Checked or CheckBufferBounds.
+// validate the records with ValidateUntrustedBatch or CheckBufferBounds.
 func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
 	return newArrowMessageSource(from).newIPCReader()
 }
 
+// newArrowMessageSource returns the messages of an IPC stream, and checks each header before it reads the body.
 func newArrowMessageSource(from io.Reader) arrowMessageSource {
 	var c arrowMetadataChecker
 	return func() (*ipc.Message, error) {
@@ -58,8 +59,8 @@ func newArrowMessageSource(from io.Reader) arrowMessageSource {
 	}
 }
 
-// ReadMultiSchemaArrow is like ReadArrowRecords, but a new schema may come before any record batch, as in the output of a
-// stream whose columns change.
+// ReadMultiSchemaArrow is like ReadArrowRecords, but a new schema may come before any record batch, as in the output of
+// a stream whose columns change.
 func ReadMultiSchemaArrow(from io.Reader) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		next := newArrowMessageSource(from)
@@ -68,6 +69,9 @@ func ReadMultiSchemaArrow(from io.Reader) processor.Records {
 			yield(nil, err)
 			return
 		}
+
+		// Present each schema and its batches to Arrow's reader as a stream of their own. The schema that ends one such
+		// stream is saved, and becomes the first message of the next.
 		for schema != nil {
 			first := schema
 			schema = nil
@@ -98,6 +102,7 @@ func ReadArrowRecords(from io.Reader) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) { newArrowMessageSource(from).records()(yield) }
 }
 
+// records yields the stream's batches after checking their bounds, or one empty batch if there is none.
 func (next arrowMessageSource) records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		stream, err := next.newIPCReader()
@@ -106,6 +111,7 @@ func (next arrowMessageSource) records() processor.Records {
 			return
 		}
 		defer stream.Release()
+
 		isEmpty := true
 		for ; stream.Next(); isEmpty = false {
 			if err := CheckBufferBounds(stream.RecordBatch()); !yield(stream.RecordBatch(), err) || err != nil {
@@ -144,16 +150,19 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err
 	if err != nil || !isComplete {
 		return nil, nil, errors.Join(errors.New("not a complete Arrow file"), err)
 	}
+
 	footer, err := readUntrustedSize(io.NewSectionReader(from, end-size, size), size, maxArrowMetadataBytes)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	// Check this first, because in joined files the footer's offsets may point to anything.
 	if gap := end - size - lastBlockEndOffset(footer); gap > maxArrowPaddingBytes {
 		if err := CheckNotConcatenated(from, gap, arrowMagic); err != nil {
 			return nil, nil, err
 		}
 	}
+
 	var c arrowMetadataChecker
 	err = c.checkFooter(footer, func(at int64) (*ipc.Message, error) {
 		header, err := c.readHeader(io.NewSectionReader(from, at, end-at))
@@ -170,6 +179,7 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err
 	if err != nil {
 		return nil, nil, err
 	}
+
 	r, err := ipc.NewFileReader(from, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
 	return r, rows, err
 }
@@ -219,6 +229,7 @@ func (c *arrowMetadataChecker) readHeader(from io.Reader) (_ *memory.Buffer, err
 	if size == 0 {
 		return nil, io.EOF
 	}
+
 	header, err := readUntrustedSize(from, int64(size), maxArrowMetadataBytes)
 	if err != nil {
 		return nil, err
@@ -232,6 +243,7 @@ func readUntrustedSize(from io.Reader, size, limit int64) (data []byte, err erro
 	if size < 0 || size > limit {
 		return nil, errArrowSize
 	}
+	// Start with 1 MiB, and then grow eightfold, so that a false size can't allocate much more than the real data.
 	for have := 0; have < int(size) && err == nil; have = len(data) {
 		more := min(int(size)-have, max(7*have, 1<<20))
 		data = slices.Grow(data, more)[:have+more]

@@ -25,6 +25,8 @@ func ToSliceableType(t arrow.DataType) arrow.DataType {
 	return t
 }
 
+// castToSparseUnion expands each member of a dense union to the union's full length. A member is NULL in the rows that
+// belong to other members.
 func castToSparseUnion(c *array.DenseUnion, to *arrow.SparseUnionType) (_ arrow.Array, err error) {
 	members := make([]arrow.Array, c.NumFields())
 	for k := range members {

@@ -21,7 +21,7 @@ func ValidateUntrustedBatch(b arrow.RecordBatch) (_ arrow.RecordBatch, err error
 }
 
 // CheckBufferBounds returns an error if reading a worker's records would go out of their buffers' bounds. Unlike
-// Checked, it allows arbitrary bytes in a text column, because Go functions can write such bytes.
+// ValidateUntrustedBatch, it allows arbitrary bytes in a text column, because Go functions can write such bytes.
 func CheckBufferBounds(b arrow.RecordBatch) (err error) {
 	defer recoverMalformed(&err)
 	for _, column := range b.Columns() {
@@ -36,8 +36,8 @@ func CheckBufferBounds(b arrow.RecordBatch) (err error) {
 	return nil
 }
 
-// withNullTypeBuffers adds an empty buffer to columns of Arrow's type Null. Arrow's reader omits that buffer, but Arrow's
-// validation requires it.
+// withNullTypeBuffers adds an empty buffer to columns of Arrow's type Null. Arrow's reader omits that buffer, but
+// Arrow's validation requires it.
 func withNullTypeBuffers(d arrow.ArrayData) arrow.ArrayData {
 	if d.DataType().ID() == arrow.NULL {
 		return array.NewData(d.DataType(), d.Len(), []*memory.Buffer{nil}, nil, d.NullN(), d.Offset())

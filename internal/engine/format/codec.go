@@ -29,7 +29,7 @@ type Codec struct {
 	OpenBlocks func(file *io.SectionReader) (*FileBlocks, error)
 }
 
-// FileBlocks are the pieces of a file that can be read separately.
+// FileBlocks describes the blocks of a file, which can be read independently of each other.
 type FileBlocks struct {
 	Schema *arrow.Schema
 	// RowCounts has the number of rows in each block.
@@ -43,7 +43,9 @@ var codecsByFormat = map[pb.Format]Codec{
 	pb.Format_FORMAT_CSV:     {NewEncoder: openCSVEncoder},
 	pb.Format_FORMAT_JSON:    {NewEncoder: openJSONEncoder},
 	pb.Format_FORMAT_PARQUET: {NewEncoder: openParquetEncoder},
-	pb.Format_FORMAT_ARROW:   {NewEncoder: openArrowEncoder, Read: readArrowContent, IsSplittable: isArrowFile, OpenBlocks: openArrowBlocks},
+	pb.Format_FORMAT_ARROW: {
+		NewEncoder: openArrowEncoder, Read: readArrowContent, IsSplittable: isArrowFile, OpenBlocks: openArrowBlocks,
+	},
 
 	pb.Format_FORMAT_WEBDATASET: {NewEncoder: openWebDatasetEncoder}, // package source reads this format
 }
@@ -53,11 +55,14 @@ func LookupCodec(f pb.Format) Codec { return codecsByFormat[f] }
 
 // Register adds a format whose files have a schema. Call it from an init function, either in this package or in
 // one of the imports of package source. It panics if the codec lacks a required function, or doesn't agree with
-// the row.
+// the descriptor.
 func Register(descriptor formats.Descriptor, codec Codec) {
-	if codec.Read == nil || descriptor.IsInputOnly != (codec.NewEncoder == nil) || (codec.IsSplittable == nil) != (codec.OpenBlocks == nil) {
+	hasWrongEncoder := descriptor.IsInputOnly != (codec.NewEncoder == nil)
+	hasPartialSplitSupport := (codec.IsSplittable == nil) != (codec.OpenBlocks == nil)
+	if codec.Read == nil || hasWrongEncoder || hasPartialSplitSupport {
 		panic("format: " + descriptor.DisplayName + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
 	}
+
 	formats.Register(descriptor)
 	codecsByFormat[descriptor.ID] = codec
 }
@@ -74,12 +79,13 @@ const unframedSchemaPrefix = "\x04\x00\x00\x00"
 func readArrowContent(content *bufio.Reader) (array.RecordReader, error) {
 	checkRest := checkOnlyPaddingRemains
 	if start, _ := content.Peek(8); isArrowFile(start) {
-		content.Discard(8)
+		content.Discard(8) // the magic bytes and their padding
 		checkRest = checkOnlyFooterRemains
 		if start, _ := content.Peek(len(unframedSchemaPrefix)); string(start) == unframedSchemaPrefix {
 			return nil, errors.New("its schema can be read only from its end, as in files of Polars: decompress it first")
 		}
 	}
+
 	next := newArrowMessageSource(content)
 	return arrowMessageSource(func() (*ipc.Message, error) {
 		m, err := next()
@@ -101,6 +107,7 @@ func checkOnlyFooterRemains(rest io.Reader) error {
 	if err != nil {
 		return err
 	}
+
 	size, isComplete := arrowFooterSize(end)
 	if !isComplete || int64(len(end)) > maxArrowPaddingBytes+size+arrowTrailerBytes {
 		return errors.New("it doesn't end with its own footer, as if it were cut off, or several were joined by cat: " +

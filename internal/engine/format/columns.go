@@ -22,8 +22,8 @@ func ColumnNames(columns []*workpb.Column) []string {
 	return names
 }
 
-// UniqueColumnNames returns the names of a schema's columns, and renames duplicates as DuckDB does. A column without a name
-// is named after its position.
+// UniqueColumnNames returns the names of a schema's columns, and renames duplicates as DuckDB does. A column without a
+// name is named after its position.
 func UniqueColumnNames(schema *arrow.Schema) []string {
 	names := make([]string, schema.NumFields())
 	for i, field := range schema.Fields() {
@@ -53,6 +53,7 @@ func ToArrowSchema(columns []*workpb.Column) *arrow.Schema {
 	return WithTypeTags(arrow.NewSchema(fields, nil), columns)
 }
 
+// numericGetter returns a function that reads a row of a column of From values, converted to To.
 func numericGetter[From int8 | int16 | int32 | int64 | uint8 | uint16 | uint32 | float32 | float64, To int64 | float64](
 	col arrow.Array,
 ) func(int) To {
@@ -77,7 +78,7 @@ func IntGetter(col arrow.Array) func(row int) int64 {
 	return nil
 }
 
-// FloatGetter is like Integers, but for floating-point numbers.
+// FloatGetter is like IntGetter, but for floating-point numbers.
 func FloatGetter(col arrow.Array) func(row int) float64 {
 	switch c := col.(type) {
 	case *array.Float16:
@@ -90,7 +91,7 @@ func FloatGetter(col arrow.Array) func(row int) float64 {
 	return nil
 }
 
-// TimeGetter is like Integers, but for dates and timestamps, which it returns in UTC. A time of day or a duration is
+// TimeGetter is like IntGetter, but for dates and timestamps, which it returns in UTC. A time of day or a duration is
 // returned as that much time after the start of 1970.
 func TimeGetter(col arrow.Array) func(row int) time.Time {
 	switch c := col.(type) {
@@ -99,10 +100,12 @@ func TimeGetter(col arrow.Array) func(row int) time.Time {
 	case *array.Date64:
 		return func(row int) time.Time { return c.Value(row).ToTime() }
 	}
+
 	t, ok := col.DataType().(arrow.TemporalWithUnit)
 	if !ok {
 		return nil
 	}
+
 	read := numericGetter[int64, int64]
 	unit := t.TimeUnit()
 	if t.BitWidth() == 32 {

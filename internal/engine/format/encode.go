@@ -21,6 +21,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// NewEncoder builds an encoder from layers, each of which wraps the next:
+//
+//  1. conformingEncoder, if the output folder already has files, converts the records to the columns of those files.
+//  2. castingEncoder, for Parquet and Arrow, converts each column to a type that the file can store. For a text
+//     format, warningEncoder instead warns about values that the format would change.
+//  3. The format's own encoder writes the bytes. This file contains those of CSV, JSON and lines.
+
 // Encoder writes records in a format.
 type Encoder interface {
 	// Write writes the rows of batch. It may retain the batch until Close.
@@ -38,7 +45,7 @@ type EncoderOptions struct {
 	// Escape is the byte that precedes a quote inside a CSV field. Zero means that the quote is doubled.
 	Escape byte
 	// ExistingFiles describes the files that the output already has. The records are converted to match the columns of
-	// those files. If Existing is nil, the records keep their own columns.
+	// those files. If it is nil, the records keep their own columns.
 	ExistingFiles *workpb.ExistingFiles
 	// StoredPartitionColumns is the number of partition columns, from the first, that are stored in the files too.
 	StoredPartitionColumns int
@@ -56,11 +63,16 @@ type EncoderOptions struct {
 	categoricalColumns []string
 }
 
-// OptionsForStep returns the encoder options of a step, with the Note field set to tell.
+// OptionsForStep returns the encoder options of a step. The encoder reports its notes to onNote, which may be nil.
 func OptionsForStep(step *workpb.EncodeStep, onNote func(*pb.Note)) EncoderOptions {
 	return EncoderOptions{
-		WriteHeader: step.GetHeader(), Delimiter: byte(step.GetDelimiter()), Escape: byte(step.GetEscape()), UseArrowFileFormat: step.GetArrowFile(),
-		Parquet: step.GetParquet(), ExistingFiles: step.GetExisting(), OnNote: onNote,
+		WriteHeader:        step.GetHeader(),
+		Delimiter:          byte(step.GetDelimiter()),
+		Escape:             byte(step.GetEscape()),
+		UseArrowFileFormat: step.GetArrowFile(),
+		Parquet:            step.GetParquet(),
+		ExistingFiles:      step.GetExisting(),
+		OnNote:             onNote,
 	}
 }
 
@@ -88,9 +100,9 @@ func (o EncoderOptions) WarnIfTypeLost(column string, field arrow.Field) {
 
 // NewEncoder returns an encoder for records of one schema. The lines format separates columns with tabs.
 //
-// Values are written as DuckDB writes them. NULL is an empty field in CSV and in lines. In JSON, NaN and the
-// infinities become null, and times, bytes and map keys become strings. For Parquet and Arrow, the type named
-// storage chooses the column types.
+// Values are written as DuckDB writes them. NULL is an empty field in CSV and in lines. In JSON, NaN and the infinities
+// become null, and times, bytes and map keys become strings. For Parquet and Arrow, storedTypeMapper chooses the column
+// types.
 //
 // A schema without columns gives an empty CSV file. In Parquet and Arrow it gives a file with one placeholder
 // column, because DuckDB can't read a file without columns.
@@ -116,7 +128,8 @@ func openJSONEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encod
 	for _, field := range schema.Fields() {
 		o.WarnIfTypeLost(field.Name, field)
 	}
-	return warningEncoder{&textRowEncoder{w: w, style: styleJSON, appendRow: newJSONRowAppender(schema)}, o, hasNonFinite, warningNaNBecomesNull}, nil
+	rows := &textRowEncoder{w: w, style: styleJSON, appendRow: newJSONRowAppender(schema)}
+	return warningEncoder{rows, o, hasNonFinite, warningNaNBecomesNull}, nil
 }
 
 func openLinesEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
@@ -264,7 +277,9 @@ type csvFormatter struct{ delimiter, escape byte }
 
 // appendRow writes a row as a record of CSV.
 func (f csvFormatter) appendRow(b []byte, columns []columnFormatter, i int) []byte {
+	// An unusual delimiter, such as '-' or ':', can occur even in numbers and times.
 	isUnusualDelimiter := f.delimiter != ',' && f.delimiter != ';' && f.delimiter != '\t' && f.delimiter != '|'
+
 	for k := range columns {
 		c := &columns[k]
 		if k > 0 {
@@ -285,12 +300,13 @@ func (f csvFormatter) appendRow(b []byte, columns []columnFormatter, i int) []by
 // forcesCSVQuoting marks the bytes, other than the delimiter, that force a field to be quoted.
 var forcesCSVQuoting = [256]bool{'"': true, '\n': true, '\r': true}
 
-// quoteLastFieldIfNeeded quotes the field b[start:] if it needs quotes. An empty string needs them, because an empty unquoted
-// field means NULL.
+// quoteLastFieldIfNeeded quotes the field b[start:] if it needs quotes. An empty string needs them, because an empty
+// unquoted field means NULL.
 func (f csvFormatter) quoteLastFieldIfNeeded(b []byte, start int) []byte {
 	if len(b) > start && !slices.ContainsFunc(b[start:], func(c byte) bool { return forcesCSVQuoting[c] || c == f.delimiter }) {
 		return b
 	}
+
 	if f.escape != '"' {
 		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte{f.escape}, []byte{f.escape, f.escape})...)
 	}
@@ -309,6 +325,7 @@ func newJSONRowAppender(schema *arrow.Schema) func(b []byte, columns []columnFor
 			keys[k] = "," + keys[k]
 		}
 	}
+
 	return func(b []byte, columns []columnFormatter, i int) []byte {
 		b = append(b, '{')
 		for k := range columns {

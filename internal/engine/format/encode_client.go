@@ -29,6 +29,7 @@ func (o *clientOutput) WriteRecords(batch arrow.RecordBatch) (err error) {
 	if schema := batch.Schema(); !schema.Equal(o.inputSchema) {
 		o.inputSchema, o.outputSchema = schema, toStoredSchema(schema, pb.Format_FORMAT_ARROW, EncoderOptions{})
 	}
+
 	columns := make([]arrow.Array, batch.NumCols())
 	for k, col := range batch.Columns() {
 		columns[k], err = Cast(context.Background(), col, o.outputSchema.Field(k).Type)
@@ -37,13 +38,14 @@ func (o *clientOutput) WriteRecords(batch arrow.RecordBatch) (err error) {
 		}
 		defer columns[k].Release()
 	}
+
 	converted := array.NewRecordBatch(o.outputSchema, columns, batch.NumRows())
 	defer converted.Release()
 	return o.Output.WriteRecords(converted)
 }
 
-// FormatSchema returns the names and types of a schema's columns. Records with the same description fit
-// into one file.
+// FormatSchema describes the names and types of a schema's columns. Records with the same description fit into one
+// file.
 func FormatSchema(schema *arrow.Schema) string {
 	columns := make([]string, schema.NumFields())
 	for i, field := range schema.Fields() {
@@ -64,6 +66,7 @@ func EncodeEmptyFile(f pb.Format, columns []*workpb.Column) ([]byte, error) {
 	} else if encoder, err = NewEncoder(f, &file, ToArrowSchema(columns), EncoderOptions{}); err != nil {
 		return nil, err
 	}
+
 	err = encoder.Close()
 	return file.Bytes(), err
 }

@@ -11,6 +11,13 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
+// This file formats lists, maps and structs, either as JSON or as DuckDB casts them to text:
+//
+//	type    JSON             text
+//	list    [1,null]         [1, NULL]
+//	map     {"a":1}          {a=1}
+//	struct  {"a":"x, y"}     {'a': 'x, y'}
+
 // nestedAppender returns the appender for a column of a nested type, or nil for any other type.
 func nestedAppender(col arrow.Array, s textStyle) valueAppender {
 	switch c := col.(type) {
@@ -30,8 +37,8 @@ func nestedAppender(col arrow.Array, s textStyle) valueAppender {
 	return nil
 }
 
-// elementAppender returns the appender for the values inside a nested value. This appender also handles NULL, and quotes text
-// if needed.
+// elementAppender returns the appender for the values inside a nested value. This appender also handles NULL, and
+// quotes text if needed.
 func elementAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
 	_, isJSON := col.(*extensions.JSONArray)
 	inner := fieldAppender(col, f, s)
@@ -40,6 +47,7 @@ func elementAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender 
 	if s == styleJSON {
 		null = "null"
 	}
+
 	return func(b []byte, i int) []byte {
 		if isNull(col, i) {
 			return append(b, null...)
@@ -60,6 +68,8 @@ func isText(t arrow.DataType) bool {
 	return arrow.IsBaseBinary(t.ID()) || t.ID() == arrow.STRING_VIEW || t.ID() == arrow.BINARY_VIEW
 }
 
+// elementNeedsQuotes reports whether a text would be misread inside a nested value: it is empty, begins or ends with
+// white space, contains punctuation of the nested syntax, or spells NULL.
 func elementNeedsQuotes(v []byte) bool {
 	return len(v) == 0 || len(bytes.Trim(v, " \t\n\v\f\r")) < len(v) ||
 		bytes.ContainsAny(v, `"'(),:=[]{}`) || sqlname.Equal(string(v), "NULL")
@@ -108,6 +118,7 @@ func mapEntryAppender(c *array.Map, s textStyle) valueAppender {
 	return func(b []byte, i int) []byte { return value(append(key(b, i), separator...), i) }
 }
 
+// structAppender returns the appender for structs. With asList, it omits the field names, as for a Python tuple.
 func structAppender(c *array.Struct, s textStyle, asList bool) valueAppender {
 	t := c.DataType().(*arrow.StructType)
 	fields := make([]valueAppender, c.NumField())
@@ -129,6 +140,7 @@ func structAppender(c *array.Struct, s textStyle, asList bool) valueAppender {
 			prefixes[k] += quoteElement(f.Name) + ": "
 		}
 	}
+
 	return func(b []byte, i int) []byte {
 		b = append(b, brackets[0])
 		for k, f := range fields {

@@ -55,6 +55,7 @@ func (t *tableEncoder) Write(batch arrow.RecordBatch) error {
 	columns := newColumnFormatters(batch, styleText)
 	n := int(batch.NumRows())
 	maxTailRows := t.MaxRows / 2
+
 	for i := range n {
 		switch {
 		case len(t.headRows) < t.MaxRows-maxTailRows:
@@ -105,19 +106,22 @@ func escapeUnprintable(v []byte) string {
 // flush draws the rows that have arrived so far. If nothing has been drawn yet and there are already more than
 // MaxRows rows, it does nothing, and Close draws the table.
 func (t *tableEncoder) flush() error {
-	if len(t.headRows) == 0 || t.lastDrawnLayout == nil && t.rowCount > t.MaxRows {
+	needsSingleDraw := t.lastDrawnLayout == nil && t.rowCount > t.MaxRows
+	if len(t.headRows) == 0 || needsSingleDraw {
 		return nil
 	}
 	_, err := io.WriteString(t.w, strings.Join(append(t.drawPendingRows(), ""), "\n"))
 	return err
 }
 
-// drawPendingRows returns the lines for the rows that were added since its last call. The first call also returns the header.
+// drawPendingRows returns the lines for the rows that were added since its last call. The first call also returns the
+// header.
 func (t *tableEncoder) drawPendingRows() (lines []string) {
 	var names []string
 	for _, f := range t.fields {
 		names = append(names, escapeUnprintable([]byte(f.Name)))
 	}
+
 	l := t.computeLayout(names)
 	if t.lastDrawnLayout == nil {
 		lines = []string{l.formatBorder("┌", "┬", "┐"), l.formatRow(names, false), l.formatBorder("├", "┼", "┤")}
@@ -125,6 +129,7 @@ func (t *tableEncoder) drawPendingRows() (lines []string) {
 	for _, r := range t.headRows {
 		lines = append(lines, l.formatRow(r, true))
 	}
+
 	t.shownRowCount += len(t.headRows) + len(t.tailRows)
 	if t.rowCount > t.shownRowCount+t.omittedRowCount {
 		lines = append(lines, l.formatLine("│ ", " │ ", " │", func(c columnLayout) string { return runewidth.FillRight("·", c.width) }))
@@ -132,6 +137,7 @@ func (t *tableEncoder) drawPendingRows() (lines []string) {
 	for _, r := range t.tailRows {
 		lines = append(lines, l.formatRow(r, true))
 	}
+
 	t.lastDrawnLayout = l
 	t.headRows = nil
 	t.tailRows = nil
@@ -145,6 +151,7 @@ func (t *tableEncoder) Close() error {
 		return nil
 	}
 	lines := t.drawPendingRows()
+
 	count := formatWithCommas(t.rowCount) + " rows"
 	if t.rowCount == 1 {
 		count = "1 row"
@@ -152,6 +159,7 @@ func (t *tableEncoder) Close() error {
 	if t.omittedRowCount > 0 {
 		count += fmt.Sprintf(" (%d shown)", t.shownRowCount)
 	}
+
 	_, err := io.WriteString(t.w, strings.Join(append(lines, t.lastDrawnLayout.formatBorder("└", "┴", "┘"), count, ""), "\n"))
 	return err
 }
@@ -176,8 +184,11 @@ type columnLayout struct {
 // computeLayout chooses which columns are drawn, and their widths. If the table is too wide, it narrows the widest
 // columns first, and then leaves out columns in the middle.
 func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
+	const cellFrameWidth = 3 // a space on each side of the value, and the border that follows
+
+	// Give each column the width of its longest value.
 	rows := slices.Concat([][]string{names}, t.headRows, t.tailRows)
-	tableWidth := 1
+	tableWidth := 1 // the left border
 	for k, f := range t.fields {
 		id := f.Type.ID()
 		c := columnLayout{k, 1, arrow.IsInteger(id) || arrow.IsFloating(id) || arrow.IsDecimal(id)}
@@ -188,8 +199,10 @@ func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
 			c.width = max(c.width, runewidth.StringWidth(r[k]))
 		}
 		l = append(l, c)
-		tableWidth = tableWidth + c.width + 3
+		tableWidth += c.width + cellFrameWidth
 	}
+
+	// Narrow the widest column, one cell at a time.
 	for ; t.TerminalWidth > 0 && tableWidth > t.TerminalWidth; tableWidth-- {
 		widest := slices.MaxFunc(l, func(a, b columnLayout) int { return a.width - b.width })
 		if widest.width <= minColumnWidth {
@@ -197,6 +210,8 @@ func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
 		}
 		l[widest.fieldIndex].width--
 	}
+
+	// Replace the middle column by an ellipsis, and then remove its neighbours from whichever side has more columns.
 	for gap := len(l) / 2; t.TerminalWidth > 0 && tableWidth > t.TerminalWidth && len(l) > 3; {
 		if l[gap].fieldIndex >= 0 {
 			l[gap], tableWidth = columnLayout{fieldIndex: -1, width: 1}, tableWidth-l[gap].width+1
@@ -207,7 +222,7 @@ func (t *tableEncoder) computeLayout(names []string) (l tableLayout) {
 			gap--
 			next = gap
 		}
-		tableWidth -= l[next].width + 3
+		tableWidth -= l[next].width + cellFrameWidth
 		l = slices.Delete(l, next, next+1)
 	}
 	return l

@@ -11,8 +11,8 @@ import (
 
 const secondsPerDay = 24 * 60 * 60
 
-// temporalAppender returns the appender for a column of dates, times or intervals, or nil for any other type. The values are
-// formatted as in DuckDB.
+// temporalAppender returns the appender for a column of dates, times or intervals, or nil for any other type. The
+// values are formatted as in DuckDB.
 func temporalAppender(col arrow.Array) valueAppender {
 	timeAt := TimeGetter(col)
 	switch c := col.(type) {
@@ -26,7 +26,8 @@ func temporalAppender(col arrow.Array) valueAppender {
 			return appendTimeOfDay(b, t.Unix(), int64(t.Nanosecond()))
 		}
 	case *array.Timestamp:
-		return infinityAwareAppender(c.TimestampValues(), math.MaxInt64, timestampAppender(timeAt, c.DataType().(*arrow.TimestampType).TimeZone))
+		finite := timestampAppender(timeAt, c.DataType().(*arrow.TimestampType).TimeZone)
+		return infinityAwareAppender(c.TimestampValues(), math.MaxInt64, finite)
 	case *array.MonthInterval:
 		return func(b []byte, i int) []byte { return appendInterval(b, int32(c.Value(i)), 0, 0) }
 	case *array.DayTimeInterval:
@@ -62,15 +63,18 @@ func timestampAppender(timeAt func(int) time.Time, zoneName string) valueAppende
 	if zoneName == "" {
 		return func(b []byte, i int) []byte { return appendTimestamp(b, timeAt(i)) }
 	}
+
 	// The zone may be given by name or as an offset. GetZone accepts both.
 	zone, err := (&arrow.TimestampType{TimeZone: zoneName}).GetZone()
 	if err != nil {
 		zone = time.UTC
 	}
+
 	return func(b []byte, i int) []byte {
 		t := timeAt(i)
 		_, offset := t.In(zone).Zone()
 		b = appendTimestamp(b, t.Add(time.Duration(offset)*time.Second))
+
 		sign := byte('+')
 		if offset < 0 {
 			sign = '-'
@@ -94,6 +98,7 @@ func appendTimestamp(b []byte, t time.Time) []byte {
 func appendDate(b []byte, t time.Time) []byte {
 	year, month, day := t.Date()
 	era := ""
+	// Go counts 1 BC as the year 0.
 	if year <= 0 {
 		year = 1 - year
 		era = " (BC)"
@@ -108,6 +113,7 @@ func appendTimeOfDay(b []byte, seconds, nanos int64) []byte {
 	if nanos == 0 {
 		return b
 	}
+
 	b = appendZeroPadded(append(b, '.'), nanos, 9)
 	for b[len(b)-1] == '0' {
 		b = b[:len(b)-1]
@@ -130,12 +136,15 @@ func appendZeroPadded(b []byte, n int64, digits int) []byte {
 	return strconv.AppendInt(b, n, 10)
 }
 
+// appendInterval appends an interval such as "1 year 2 days 03:00:00". It omits the parts that are zero, but writes an
+// interval of zero as 00:00:00.
 func appendInterval(b []byte, months, days int32, micros int64) []byte {
 	start := len(b)
 	b = appendIntervalPart(appendIntervalPart(appendIntervalPart(b, months/12, " year"), months%12, " month"), days, " day")
 	if micros == 0 && len(b) > start {
-		return b[:len(b)-1]
+		return b[:len(b)-1] // remove the last part's space
 	}
+
 	if micros < 0 {
 		b = append(b, '-')
 		micros = -micros

@@ -13,6 +13,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// The text encoders examine a column's type once per batch, and build a valueAppender for it. The loop over the rows
+// then only calls these functions, which append to a shared buffer.
+
 // valueAppender appends the text of one row of a column. The row must not be NULL.
 type valueAppender = func(b []byte, row int) []byte
 
@@ -25,13 +28,15 @@ const (
 	styleRawJSON                  // for strings that are JSON already
 )
 
-// fieldAppender returns the appender for a field's values. Unlike the function text, it also handles DuckDB types that
-// Arrow lacks, which it recognizes by the mark in the field's metadata.
+// fieldAppender returns the appender for a field's values. Unlike arrayAppender, it also handles DuckDB types that
+// Arrow lacks, which it recognizes by the type tag in the field's metadata.
 func fieldAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
 	if c, ok := col.(*array.Struct); ok && s == styleJSON {
 		pythonType, _ := f.Metadata.GetValue(PythonTypeKey)
 		return structAppender(c, s, pythonType == "tuple")
 	}
+
+	// UHUGEINT and BIGNUM arrive as strings of digits, which are valid JSON numbers.
 	tag := textreader.FieldTypeTag(f)
 	isAlreadyJSON := tag == "JSON" || tag == "UHUGEINT" || tag == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
 	wkb, isBytes := col.(interface{ Value(int) []byte })
@@ -58,6 +63,7 @@ func arrayAppender(col arrow.Array, s textStyle) valueAppender {
 	if a := numberAppender(col, s); a != nil {
 		return a
 	}
+
 	switch c := col.(type) {
 	case array.StringLike:
 		switch s {
@@ -73,9 +79,11 @@ func arrayAppender(col arrow.Array, s textStyle) valueAppender {
 		}
 		return func(b []byte, i int) []byte { return appendBlob(b, c.Value(i), `\x`) }
 	}
+
 	if a := nestedAppender(col, s); a != nil {
 		return a
 	}
+
 	a := temporalAppender(col)
 	if a == nil {
 		a = func(b []byte, i int) []byte { return append(b, col.ValueStr(i)...) }
@@ -115,6 +123,8 @@ func decimalAppender(c *array.Decimal128) valueAppender {
 	return func(b []byte, i int) []byte {
 		v := c.Value(i)
 		low := int64(v.LowBits())
+		// A value fits in an int64 if its high half only extends the sign. MinInt64 is excluded, because it can't be
+		// negated.
 		switch fitsInt64 := v.HighBits() == low>>63 && low != math.MinInt64; {
 		case !fitsInt64 && scale == 0:
 			return v.BigInt().Append(b, 10)
@@ -124,6 +134,7 @@ func decimalAppender(c *array.Decimal128) valueAppender {
 			b = append(b, '-')
 			low = -low
 		}
+
 		b = appendZeroPadded(b, low, int(scale)+1)
 		if scale == 0 {
 			return b
@@ -141,7 +152,7 @@ func AppendJSONFloat32(b []byte, f float64) []byte { return appendFloat(b, f, 32
 // appendFloat appends the shortest text that reads back as f, as DuckDB does.
 func appendFloat(b []byte, f float64, bits int, s textStyle) []byte {
 	switch a := math.Abs(f); {
-	case s == styleJSON && !(a <= math.MaxFloat64):
+	case s == styleJSON && !(a <= math.MaxFloat64): // NaN or infinite
 		return append(b, "null"...)
 	case math.IsNaN(f):
 		return append(b, "nan"...)
@@ -149,7 +160,7 @@ func appendFloat(b []byte, f float64, bits int, s textStyle) []byte {
 		return append(b, "inf"...)
 	case math.IsInf(f, -1):
 		return append(b, "-inf"...)
-	case a >= 1e16 || a < 1e-4 && a != 0:
+	case a >= 1e16 || a < 1e-4 && a != 0: // DuckDB uses an exponent outside this range
 		return strconv.AppendFloat(b, f, 'e', -1, bits)
 	case f == math.Trunc(f):
 		return append(strconv.AppendFloat(b, f, 'f', -1, bits), ".0"...)
@@ -203,6 +214,7 @@ func AppendJSONString(b []byte, v string) []byte {
 			i += n - 1
 			continue
 		}
+
 		b = append(b, v[copied:i]...)
 		copied = i + 1
 		switch {

@@ -19,9 +19,9 @@ import (
 )
 
 const (
-	// DefaultRowGroupRows is the most rows in a row group, unless the job sets a size.
+	// DefaultRowGroupRows is the maximum number of rows in a row group, unless the job sets a size.
 	DefaultRowGroupRows = 122_880
-	// DefaultRowGroupBytes of memory end such a row group earlier.
+	// DefaultRowGroupBytes is the size in memory at which a default row group ends, even if it has fewer rows.
 	DefaultRowGroupBytes = 32 << 20
 )
 
@@ -31,7 +31,7 @@ type RowGroupSize struct {
 	Bytes uint64 // in memory
 }
 
-// AddRows counts rows of a batch. The batch must have a row. Each row counts with the mean size of the batch's rows.
+// AddRows adds some rows of a non-empty batch to the size. Each row counts with the mean size of the batch's rows.
 func (s *RowGroupSize) AddRows(batch arrow.RecordBatch, rows int64) {
 	s.Rows += rows
 	for _, col := range batch.Columns() {
@@ -68,15 +68,20 @@ const MaxEncoderThreads = 8
 // parquetMagic begins and ends a Parquet file.
 const parquetMagic = "PAR1"
 
-// parquetEncoder writes a Parquet file. The records that it gets have already been converted to the types in which
-// they are stored (see storage).
+// parquetEncoder writes a Parquet file. A castingEncoder has already converted its records to their stored types.
 //
-// Each row group is encoded by itself in memory, so that several threads or workers can encode the groups of one
-// file. The groups are then joined: their pages are copied, and their offsets are moved.
+// Each row group is encoded by itself in memory, so that several threads or workers can encode the groups of one file.
+// Rows pass through these states in order:
+//
+//  1. Write collects them in pendingBatches, until they reach maxGroupSize.
+//  2. With mergesFinalShortGroup, a full group waits in lastFullGroupBatches until the next one is full.
+//  3. startEncoding encodes the group in the background, and queues its result in encodesInFlight.
+//  4. emitRowGroup receives the groups in order. By default, it copies their pages to w and shifts their offsets.
 type parquetEncoder struct {
 	w            io.Writer
 	groupEncoder *rowGroupEncoder
-	// fixedArrayFields holds the input fields that contain fixed-size arrays, by column index. The sizes go into the footer.
+	// fixedArrayFields holds the input fields that contain fixed-size arrays, by column index. The sizes go into the
+	// footer.
 	fixedArrayFields   map[int]arrow.Field
 	categoricalColumns []string // see EncoderOptions
 	threads            int
@@ -88,7 +93,7 @@ type parquetEncoder struct {
 
 	lastFullGroupBatches []arrow.RecordBatch // with mergesFinalShortGroup, the batches of the last full row group
 	pendingBatches       []arrow.RecordBatch // the batches of the next row group
-	pendingSize          RowGroupSize        // of batches
+	pendingSize          RowGroupSize        // of pendingBatches
 	encodesInFlight      []func() (*encodedRowGroup, error)
 	footer               *metadata.FileMetaData // describes the row groups that were written
 	writtenBytes         int64                  // the number of bytes written so far
@@ -96,10 +101,17 @@ type parquetEncoder struct {
 
 func newParquetEncoder(w io.Writer, input, stored *arrow.Schema, o EncoderOptions) (e *parquetEncoder, err error) {
 	if geo, own := geoParquetMetadata(stored), stored.Metadata(); geo != "" && own.FindKey("geo") < 0 {
-		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
+		keys := append([]string{"geo"}, own.Keys()...)
+		values := append([]string{geo}, own.Values()...)
+		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(keys, values)))
 	}
+
 	e = &parquetEncoder{
-		w: w, threads: o.Threads, categoricalColumns: o.categoricalColumns, maxGroupSize: RowGroupSize{DefaultRowGroupRows, DefaultRowGroupBytes}, fixedArrayFields: map[int]arrow.Field{},
+		w:                  w,
+		threads:            o.Threads,
+		categoricalColumns: o.categoricalColumns,
+		maxGroupSize:       RowGroupSize{DefaultRowGroupRows, DefaultRowGroupBytes},
+		fixedArrayFields:   map[int]arrow.Field{},
 	}
 	e.emitRowGroup = e.writeRowGroup
 	for k, field := range input.Fields() {
@@ -112,6 +124,7 @@ func newParquetEncoder(w io.Writer, input, stored *arrow.Schema, o EncoderOption
 		// Use fewer threads for large row groups, because each thread holds one row group in memory.
 		e.threads = min(e.threads, int(MaxEncoderThreads*DefaultRowGroupRows/rows))
 	}
+
 	e.groupEncoder, err = newRowGroupEncoder(stored, parquetCompressions[o.Parquet.GetCompression()])
 	if err != nil {
 		return nil, err
@@ -121,12 +134,13 @@ func newParquetEncoder(w io.Writer, input, stored *arrow.Schema, o EncoderOption
 }
 
 // Write adds the rows of batch to the next row group.
-func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
+func (e *parquetEncoder) Write(batch arrow.RecordBatch) error {
 	if batch.NumRows() == 0 {
 		return nil
 	}
 	e.forgetSizesOfNullArrays(batch)
-	for from := int64(0); from < batch.NumRows() && err == nil; {
+
+	for from := int64(0); from < batch.NumRows(); {
 		rows := min(batch.NumRows()-from, e.maxGroupSize.Rows-e.pendingSize.Rows)
 		e.pendingBatches = append(e.pendingBatches, batch.NewSlice(from, from+rows))
 		e.pendingSize.AddRows(batch, rows)
@@ -134,9 +148,11 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 		if e.pendingSize.Reaches(e.maxGroupSize) {
 			e.endRowGroup()
 		}
-		err = e.emitOldestRowGroups(e.threads)
+		if err := e.emitOldestRowGroups(e.threads); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 // endRowGroup ends a full row group.
@@ -160,10 +176,11 @@ func (e *parquetEncoder) startEncoding(batches []arrow.RecordBatch) {
 	if len(batches) == 0 {
 		return
 	}
+
 	encoded := sync.OnceValues(func() (*encodedRowGroup, error) { return e.groupEncoder.encode(batches) })
 	if e.threads > 0 {
 		go func() {
-			// Ignore a panic here. It is raised again when drain asks for the result.
+			// Ignore a panic here. It is raised again when emitOldestRowGroups requests the result.
 			defer func() { _ = recover() }()
 			_, _ = encoded()
 		}()
@@ -171,7 +188,7 @@ func (e *parquetEncoder) startEncoding(batches []arrow.RecordBatch) {
 	e.encodesInFlight = append(e.encodesInFlight, encoded)
 }
 
-// emitOldestRowGroups passes on the oldest row groups, until at most keep row groups are pending.
+// emitOldestRowGroups waits for the oldest row groups and emits them, until at most maxInFlight remain.
 func (e *parquetEncoder) emitOldestRowGroups(maxInFlight int) error {
 	for ; len(e.encodesInFlight) > maxInFlight; e.encodesInFlight = e.encodesInFlight[1:] {
 		group, err := e.encodesInFlight[0]()
@@ -186,7 +203,7 @@ func (e *parquetEncoder) emitOldestRowGroups(maxInFlight int) error {
 	return nil
 }
 
-// flush passes on all rows so far. The next row starts a new row group.
+// flush emits all rows so far. The next row starts a new row group.
 func (e *parquetEncoder) flush() error {
 	e.startEncoding(append(e.lastFullGroupBatches, e.takePendingBatches()...))
 	e.lastFullGroupBatches = nil
@@ -209,6 +226,7 @@ func (e *parquetEncoder) annotateIntervals() {
 			return false
 		})
 	}
+
 	for _, element := range e.footer.FileMetaData.Schema {
 		if element.GetTypeLength() == parquetIntervalBytes && element.LogicalType == nil && len(isIntervalColumn) > 0 {
 			if isIntervalColumn[0] {
@@ -219,13 +237,14 @@ func (e *parquetEncoder) annotateIntervals() {
 	}
 }
 
-// setConvertedType sets an enum field of the footer. It is generic because the field's type is internal to Arrow's library,
-// and can't be named here.
+// setConvertedType sets an enum field of the footer. It is generic because the field's type is internal to Arrow's
+// library, and can't be named here.
 func setConvertedType[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
 
 // writeRowGroup writes the pages of a row group, and adds the group to the footer.
 func (e *parquetEncoder) writeRowGroup(group *encodedRowGroup) error {
 	data := group.file.Bytes()
+	// Each group is encoded as a file of its own. Only the first keeps its magic bytes and its offsets.
 	if e.writtenBytes > 0 {
 		data = data[len(parquetMagic):]
 		shiftRowGroupOffsets(group.footer, e.writtenBytes-int64(len(parquetMagic)))
@@ -233,6 +252,7 @@ func (e *parquetEncoder) writeRowGroup(group *encodedRowGroup) error {
 	if err := e.footer.AppendRowGroups(group.footer); err != nil {
 		return err
 	}
+
 	n, err := e.w.Write(data)
 	e.writtenBytes += int64(n)
 	return err
@@ -264,6 +284,7 @@ func (e *parquetEncoder) Close() error {
 		return err
 	}
 	e.annotateIntervals()
+
 	var end bytes.Buffer
 	if e.writtenBytes == 0 {
 		end.WriteString(parquetMagic)
@@ -286,7 +307,8 @@ func appendFooter(file *bytes.Buffer, footer *metadata.FileMetaData) error {
 	return err
 }
 
-// splitParquetFooter divides a file into the bytes before its footer, and the footer. It panics if the file is too short.
+// splitParquetFooter divides a file into the bytes before its footer, and the footer. It panics if the file is too
+// short.
 func splitParquetFooter(file []byte) (start []byte, _ *metadata.FileMetaData, _ error) {
 	trailer := len(file) - parquetTrailerBytes
 	footerAt := trailer - int(binary.LittleEndian.Uint32(file[trailer:]))

@@ -16,11 +16,13 @@ const meanSampleStrideRows = 64
 // shouldTryDictionary reports whether a dictionary is worth trying. It is false if a sample shows that the column's
 // values occur less than about three times each.
 //
-// If each value occurs m times, a random sample of n values has about n(m-1)/(2*meanSampleStrideRows) repeats.
+// If each value occurs m times, a random sample of n values has about n(m-1)/(2*meanSampleStrideRows) repeats. For m =
+// 3, that is one repeat per meanSampleStrideRows sampled values, which is the threshold used here.
 func shouldTryDictionary(column *arrow.Chunked) bool {
 	if column.Len()-column.NullN() < meanSampleStrideRows*meanSampleStrideRows {
 		return true // too few rows to judge by a sample, so try a dictionary
 	}
+
 	strides := rand.NewPCG(1, 1) // a fixed seed, so that the same rows give the same file
 	seen := make(map[uint64]bool, column.Len()/meanSampleStrideRows)
 	seed := maphash.MakeSeed()
@@ -40,7 +42,9 @@ func shouldTryDictionary(column *arrow.Chunked) bool {
 		}
 		row -= chunk.Len()
 	}
-	return (sampled-len(seen))*meanSampleStrideRows >= sampled
+
+	repeats := sampled - len(seen)
+	return repeats*meanSampleStrideRows >= sampled
 }
 
 // hashValue hashes a text, bytes, or a value with a fixed number of bytes. It returns false for other types.

@@ -16,7 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// maxDictionaryPageBytes limits a dictionary that Arrow's writer builds. The column's remaining values are written plain.
+// maxDictionaryPageBytes limits a dictionary that Arrow's writer builds. The column's remaining values are written
+// plain.
 const maxDictionaryPageBytes = 256 << 10
 
 // encodedRowGroup is an encoded row group.
@@ -50,6 +51,7 @@ func newRowGroupEncoder(schema *arrow.Schema, codec compress.Compression) (*rowG
 	if err := w.Close(); err != nil {
 		return nil, err
 	}
+
 	_, e.emptyFileFooter, err = splitParquetFooter(file.Bytes())
 	return e, err
 }
@@ -81,15 +83,18 @@ func (e *rowGroupEncoder) encode(batches []arrow.RecordBatch) (*encodedRowGroup,
 	for _, batch := range batches {
 		batch.Release()
 	}
+
 	file := fileBufferPool.Get().(*bytes.Buffer)
 	file.WriteString(parquetMagic)
 	builder := e.newFooter()
 	group := builder.AppendRowGroup()
 	group.SetNumRows(int(table.NumRows()))
+
 	for k, field := range e.schema.Fields() {
 		var err error
 		if column := table.Column(k).Data(); pages.SupportsType(field.Type) {
-			err = pages.WriteColumnChunk(file, column, group.NextColumnChunk(), pages.Options{Codec: e.codec, TryDictionary: shouldTryDictionary(column)})
+			options := pages.Options{Codec: e.codec, TryDictionary: shouldTryDictionary(column)}
+			err = pages.WriteColumnChunk(file, column, group.NextColumnChunk(), options)
 		} else {
 			err = e.writeWithArrow(file, field, column, group)
 		}
@@ -97,6 +102,7 @@ func (e *rowGroupEncoder) encode(batches []arrow.RecordBatch) (*encodedRowGroup,
 			return nil, processor.Fatal("the column %q can't be written: %v", field.Name, err)
 		}
 	}
+
 	if err := group.Finish(0, 0); err != nil {
 		return nil, err
 	}
@@ -104,6 +110,7 @@ func (e *rowGroupEncoder) encode(batches []arrow.RecordBatch) (*encodedRowGroup,
 	if err != nil {
 		return nil, err
 	}
+
 	footer.RowGroups[0].FileOffset = new(int64(len(parquetMagic)))
 	// Drop the row group's ordinal. Only encrypted files need ordinals, and Rust's reader refuses a file in which only
 	// some row groups have one.
@@ -116,7 +123,10 @@ func (e *rowGroupEncoder) encode(batches []arrow.RecordBatch) (*encodedRowGroup,
 func (e *rowGroupEncoder) writeWithArrow(
 	file *bytes.Buffer, field arrow.Field, column *arrow.Chunked, group *metadata.RowGroupMetaDataBuilder,
 ) error {
-	properties := e.writerProperties(parquet.WithDictionaryDefault(shouldTryDictionary(column)), parquet.WithStats(allowsMinMaxStats(field, column)))
+	properties := e.writerProperties(
+		parquet.WithDictionaryDefault(shouldTryDictionary(column)),
+		parquet.WithStats(allowsMinMaxStats(field, column)),
+	)
 	scratch := &encodedRowGroup{file: fileBufferPool.Get().(*bytes.Buffer)}
 	defer scratch.release()
 	w, err := pqarrow.NewFileWriter(arrow.NewSchema([]arrow.Field{field}, nil), scratch.file, properties, pqarrow.DefaultWriterProps())
@@ -132,12 +142,16 @@ func (e *rowGroupEncoder) writeWithArrow(
 	if err := w.Close(); err != nil {
 		return err
 	}
+
+	// Copy the pages into the row group's file.
 	beforeFooter, footer, err := splitParquetFooter(scratch.file.Bytes())
 	if err != nil {
 		return err
 	}
 	shiftRowGroupOffsets(footer, int64(file.Len()-len(parquetMagic)))
 	file.Write(beforeFooter[len(parquetMagic):])
+
+	// Copy the metadata of the column chunks, and correct their statistics.
 	hasEmpty := slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyNestedColumn(chunk, hasEmptyTextOrEntry) })
 	for _, chunk := range footer.RowGroups[0].Columns {
 		stats := chunk.MetaData.Statistics
@@ -148,7 +162,7 @@ func (e *rowGroupEncoder) writeWithArrow(
 			stats.Min, stats.Max = nil, nil
 		}
 		hasTextMinimum := parquet.Type(chunk.MetaData.Type) == parquet.Types.ByteArray && stats != nil && stats.IsSetMinValue()
-		if hasEmpty && hasTextMinimum {
+		if hasEmpty && hasTextMinimum { // see hasEmptyTextOrEntry
 			stats.MinValue = []byte{}
 		}
 		*group.NextColumnChunk().Contents() = *chunk
@@ -156,8 +170,8 @@ func (e *rowGroupEncoder) writeWithArrow(
 	return nil
 }
 
-// allowsMinMaxStats reports whether min/max statistics are safe to write for a column. They are unsafe if the column has a
-// NaN, because the statistics omit NaN, so readers would skip those rows. They are also unsafe for intervals,
+// allowsMinMaxStats reports whether min/max statistics are safe to write for a column. They are unsafe if the column
+// has a NaN, because the statistics omit NaN, so readers would skip those rows. They are also unsafe for intervals,
 // which have no order in Parquet.
 func allowsMinMaxStats(field arrow.Field, column *arrow.Chunked) bool {
 	return !AnyNestedField(field, isInterval) &&

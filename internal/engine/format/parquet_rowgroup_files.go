@@ -8,8 +8,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// NewRowGroupFileEncoder returns an encoder that makes each row group a complete Parquet file, for TryAppendRowGroups. It passes
-// the files to take in order. A file's bytes are valid only during that call.
+// NewRowGroupFileEncoder returns an encoder that makes each row group a complete Parquet file, for TryAppendRowGroups.
+// It passes the files to emit in order. A file's bytes are valid only during that call.
 //
 // Every row group repeats the dictionaries, so a short group at the end of each batch would make the joined file
 // larger. The last full group therefore takes the remaining rows too, unless the options limit a group's rows.
@@ -19,6 +19,7 @@ func NewRowGroupFileEncoder(schema *arrow.Schema, o EncoderOptions, emit func(fi
 	if err != nil {
 		return nil, err
 	}
+
 	e.mergesFinalShortGroup = o.Parquet.GetRowGroupSize() == 0
 	e.emitRowGroup = func(group *encodedRowGroup) error {
 		if err := e.updateFooterSchema(group.footer); err != nil {
@@ -35,22 +36,25 @@ func NewRowGroupFileEncoder(schema *arrow.Schema, o EncoderOptions, emit func(fi
 // rowGroupFileEncoder is a parquetEncoder without a file of its own.
 type rowGroupFileEncoder struct{ *parquetEncoder }
 
-// Close passes on the remaining row groups.
+// Close emits the remaining row groups.
 func (e rowGroupFileEncoder) Close() error { return e.flush() }
 
-// TryAppendRowGroups appends a file of NewRowGroupFileEncoder to the rows that an encoder has got so far, without decoding
-// it. It returns false, and does nothing, unless the encoder writes Parquet with the same schema. The caller must have
-// checked the sizes that the file's footer declares.
+// TryAppendRowGroups appends a file of NewRowGroupFileEncoder to the rows that an encoder has received so far, without
+// decoding it. It returns false, and does nothing, unless the encoder writes Parquet with the same schema. The caller
+// must have checked the sizes that the file's footer declares.
 func TryAppendRowGroups(to Encoder, file []byte) (joined bool, err error) {
 	casting, _ := to.(castingEncoder)
 	e, isParquet := casting.Encoder.(*parquetEncoder)
 	if !isParquet {
 		return false, nil
 	}
+
 	beforeFooter, footer, err := splitParquetFooter(file)
 	if err != nil || !footer.Schema.Equals(e.footer.Schema) {
 		return false, err
 	}
+
+	// Write the buffered rows first, so that the rows stay in order.
 	if err := e.flush(); err != nil {
 		return false, err
 	}

@@ -24,15 +24,15 @@ func isNullPartitionValue(value string) bool {
 	return value == hiveNullValue || sqlname.Equal(value, "NULL")
 }
 
-// AppendPartitionFolder appends the name of the partition folder for a value, such as country=AT. Like DuckDB, it escapes
-// the value as in a URL. But it leaves printable non-ASCII characters unescaped, because Spark decodes each
-// escaped byte as a separate character. If readers would mistake the text for NULL, it also escapes the first
-// byte.
+// AppendPartitionFolder appends the name of the partition folder for a value, such as country=AT. Like DuckDB, it
+// escapes the value as in a URL. But it leaves printable non-ASCII characters unescaped, because Spark decodes each
+// escaped byte as a separate character. If readers would mistake the text for NULL, it also escapes the first byte.
 func AppendPartitionFolder(to []byte, column string, value []byte, null bool) []byte {
 	to = append(append(to, column...), '=')
 	if null {
 		return append(to, hiveNullValue...)
 	}
+
 	spellsNull := isNullPartitionValue(string(value))
 	for i := 0; i < len(value); {
 		c := value[i]
@@ -72,7 +72,8 @@ func ParsePartitionFolders(folders string) iter.Seq2[string, string] {
 	}
 }
 
-// UnescapePartitionValue unescapes the value in a partition folder's name. It returns false if the value stands for NULL.
+// UnescapePartitionValue unescapes the value in a partition folder's name. It returns false if the value stands for
+// NULL.
 func UnescapePartitionValue(escaped string) (string, bool) {
 	if isNullPartitionValue(escaped) {
 		return "", false
@@ -112,6 +113,8 @@ func ParsePartitionValue(escaped string, zone *time.Location) PartitionValue {
 
 var numberPattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,3})?$`) })
 
+// canonicalizeValue determines the kind of an unescaped value, and gives it the one spelling that all equal values
+// share. Numbers become exact fractions, and times are converted to UTC.
 func canonicalizeValue(text string, zone *time.Location) PartitionValue {
 	switch lower := sqlname.FoldCase(text); lower {
 	case "true", "false":
@@ -119,10 +122,13 @@ func canonicalizeValue(text string, zone *time.Location) PartitionValue {
 	case "nan", "inf", "-inf", "infinity", "-infinity":
 		return PartitionValue{NumberValue, strings.TrimSuffix(lower, "inity")}
 	}
+
 	if numberPattern().MatchString(text) {
 		number, _ := new(big.Rat).SetString(text) // can't fail: the syntax was checked
 		return PartitionValue{NumberValue, number.RatString()}
 	}
+
+	// Try a time with an offset, and then one without.
 	spaced := strings.Replace(text, "T", " ", 1)
 	for _, offset := range []string{"Z07:00", "Z07", "Z0700"} {
 		if t, err := time.Parse(time.DateTime+offset, spaced); err == nil {
@@ -134,6 +140,7 @@ func canonicalizeValue(text string, zone *time.Location) PartitionValue {
 		if err != nil {
 			continue
 		}
+		// A local time that daylight saving skips would parse as a different time, so it gets a spelling of its own.
 		if t, _ := time.ParseInLocation(layout, spaced, zone); t.Format(time.DateTime) == clock.Format(time.DateTime) {
 			return PartitionValue{TimeValue, t.UTC().String()}
 		}

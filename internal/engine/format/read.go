@@ -19,11 +19,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// Text becomes records in three steps:
+//
+//  1. readChunks reads the input's parts (files, or ranges of files) as blocks of whole records, and collects the
+//     blocks in chunks of about chunkBytes, so that small files share a chunk.
+//  2. A textreader.Decoder converts each chunk to one or more record batches. With several threads, chunks are
+//     converted concurrently, but their batches keep the input's order.
+//  3. DecodeText reports each batch's bad records, warnings and progress on the caller's goroutine, and yields it.
+
 // chunkBytes is how much text a thread converts at a time. It fits a processor's cache.
 const chunkBytes = 512 << 10
 
-// DecodeText converts the text of an input into record batches, in source order. Each batch implements processor.RowLocator,
-// and has at least one row. A record that is too long causes a failure of class FATAL.
+// DecodeText converts the text of an input into record batches, in source order. Each batch implements
+// processor.RowLocator, and has at least one row. A record that is too long causes a failure of class FATAL.
 func DecodeText(ctx context.Context, in processor.Input, r ReadRequest) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		options, err := r.decoderOptions(in)
@@ -32,6 +40,7 @@ func DecodeText(ctx context.Context, in processor.Input, r ReadRequest) processo
 			return
 		}
 		r.warnNewHeaderColumns(in)
+
 		decode := decodeSequentially
 		if r.Threads > 1 {
 			decode = r.decodeInParallel
@@ -62,7 +71,9 @@ func (r ReadRequest) reportBatch(ctx context.Context, in processor.Input, d deco
 		onBadRecord = failOnBadRecord
 	}
 	for _, bad := range d.batch.BadRecords {
-		record := &processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: reasonWithStreamHint(in, bad), Cause: bad.Err}
+		record := &processor.BadRecord{
+			File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: reasonWithStreamHint(in, bad), Cause: bad.Err,
+		}
 		if in.IgnoresBadRecord != nil && in.IgnoresBadRecord(record) {
 			continue
 		}
@@ -70,6 +81,7 @@ func (r ReadRequest) reportBatch(ctx context.Context, in processor.Input, d deco
 			return cmp.Or(checkCompressedFile(ctx, in, bad.File), err)
 		}
 	}
+
 	r.warnIgnoredFields(d.batch.IgnoredFields...)
 	if r.OnNote != nil {
 		r.warnAboutAlteredRows(d.batch)
@@ -80,7 +92,7 @@ func (r ReadRequest) reportBatch(ctx context.Context, in processor.Input, d deco
 	return nil
 }
 
-// warnAboutAlteredRows warns where the rows of a batch may not be what their text means.
+// warnAboutAlteredRows warns if the rows of a batch may differ from their text, as when surplus fields were dropped.
 func (r ReadRequest) warnAboutAlteredRows(batch *textreader.Batch) {
 	if batch.DroppedSurplusFields {
 		r.OnNote(note.SurplusFields.New())
@@ -99,8 +111,8 @@ const maxNameBytesInNote = 256
 // maxCorruptionCheckBytes is how much text is read from a compressed file to check whether the file is damaged.
 const maxCorruptionCheckBytes = 256 << 20
 
-// checkCompressedFile checks whether a compressed file is damaged, and returns the error if so. Damage first shows up as
-// bad records, and only the checksum at the end of the file reveals the cause.
+// checkCompressedFile checks whether a compressed file is damaged, and returns the error if so. Damage first shows up
+// as bad records, and only the checksum at the end of the file reveals the cause.
 func checkCompressedFile(ctx context.Context, in processor.Input, file string) error {
 	i := slices.IndexFunc(in.Parts, func(p processor.Part) bool { return p.Name == file && p.IsCompressed })
 	if i < 0 {
@@ -144,6 +156,7 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 					yield(c)
 					return
 				}
+
 				counted := int64(len(block.Text))
 				// Count at most the part's stored size, because compressed text is larger once it is decompressed.
 				if part.EstimatedBytes > 0 {
@@ -154,6 +167,8 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 				c.blockFiles = append(c.blockFiles, file)
 				c.usedBytes += len(block.Text)
 				c.inputBytes += counted
+
+				// A chunk is complete at three quarters of its buffer, because the rest would only hold a small block.
 				if c.usedBytes < chunkBytes*3/4 {
 					continue
 				}
@@ -168,8 +183,9 @@ func (r ReadRequest) readChunks(ctx context.Context, in processor.Input, dialect
 	}
 }
 
-// ReadTextBlocks reads the text of a part as blocks of whole records. It calls buffer to get the memory for each block. A
-// record that is too long causes a failure of class FATAL. The argument envelope is passed to Part.FetchMessages.
+// ReadTextBlocks reads the text of a part as blocks of whole records. It calls buffer to get the memory for each block.
+// A record that is too long causes a failure of class FATAL. For a Kafka part, kafkaColumns names the metadata columns
+// to fetch.
 func ReadTextBlocks(
 	ctx context.Context, part processor.Part, dialect *textreader.Dialect, buffer func() []byte, kafkaColumns ...string,
 ) iter.Seq2[textreader.Block, error] {
@@ -187,6 +203,7 @@ func ReadTextBlocks(
 			yieldMessageBlocks(ctx, text, part.Messages, buffer, yield)
 			return
 		}
+
 		for scanner := textreader.NewScanner(dialect, text, start); ; {
 			block, err := scanner.Next(buffer())
 			if err == io.EOF {
@@ -199,8 +216,8 @@ func ReadTextBlocks(
 	}
 }
 
-// WrapScanError turns a *reader.RecordTooLongError or a *reader.MalformedJSONError into a failure that names the file. The file name
-// may be empty. Other errors are returned unchanged.
+// WrapScanError turns a *textreader.RecordTooLongError or a *textreader.MalformedJSONError into a failure that names
+// the file. The file name may be empty. Other errors are returned unchanged.
 func WrapScanError(err error, file string) error {
 	if file != "" {
 		file += ": "
@@ -226,13 +243,18 @@ type decodeResult struct {
 func (c *textChunk) decode(decoder *textreader.Decoder, yield func(decodeResult) bool) bool {
 	defer chunkBufferPool.Put(c.buffer)
 	for i, block := range c.blocks {
+		// AddBlock returns the text that didn't fit into the decoder's current batch.
 		for block = decoder.AddBlock(block, c.blockFiles[i]); len(block.Text) > 0; block = decoder.AddBlock(block, c.blockFiles[i]) {
 			if !yield(decodeResult{batch: decoder.TakeBatch()}) {
 				return false
 			}
 		}
 	}
-	return yield(decodeResult{batch: decoder.TakeBatch(), inputBytes: c.inputBytes}) && (c.err == nil || yield(decodeResult{err: c.err}))
+
+	if !yield(decodeResult{batch: decoder.TakeBatch(), inputBytes: c.inputBytes}) {
+		return false
+	}
+	return c.err == nil || yield(decodeResult{err: c.err})
 }
 
 func decodeSequentially(options textreader.DecoderOptions, chunks iter.Seq[*textChunk]) iter.Seq[decodeResult] {
@@ -247,17 +269,23 @@ func decodeSequentially(options textreader.DecoderOptions, chunks iter.Seq[*text
 }
 
 // decodeInParallel converts as many chunks at once as there are threads, and keeps their order.
+//
+// One goroutine reads the chunks. For each, it queues a channel for the results in ordered, waits for an idle decoder,
+// and starts the conversion. The caller drains these channels one after another. If it returns early, closing stop
+// unblocks all goroutines, so stop must be closed before the wait for them.
 func (r ReadRequest) decodeInParallel(options textreader.DecoderOptions, chunks iter.Seq[*textChunk]) iter.Seq[decodeResult] {
 	return func(yield func(decodeResult) bool) {
 		var running sync.WaitGroup
 		defer running.Wait()
 		stop := make(chan struct{})
 		defer close(stop)
+
 		idle := make(chan *textreader.Decoder, r.Threads)
 		ordered := make(chan chan decodeResult, 2*r.Threads)
 		for range r.Threads {
 			idle <- textreader.NewDecoder(options)
 		}
+
 		running.Go(func() {
 			defer close(ordered)
 			for c := range chunks {
@@ -280,6 +308,7 @@ func (r ReadRequest) decodeInParallel(options textreader.DecoderOptions, chunks 
 				})
 			}
 		})
+
 		for results := range ordered {
 			for d := range results {
 				if !yield(d) {

@@ -8,14 +8,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// alternativeNumberFormats are the usual decimal marks and thousands separators, apart from the default.
+// alternativeNumberFormats are the common decimal marks and thousands separators, apart from the default.
 var alternativeNumberFormats = []textreader.Dialect{
 	{DecimalMark: ','}, {ThousandsSeparator: ','}, {DecimalMark: ',', ThousandsSeparator: '.'},
 	{ThousandsSeparator: ' '}, {DecimalMark: ',', ThousandsSeparator: ' '}, {ThousandsSeparator: '\''}, {ThousandsSeparator: '_'},
 }
 
 // SuggestCSVFlags suggests flags that would make the given CSV values parse as numbers or as NULL. It also returns how
-// many of the values the flags would fix. The argument table is passed to note.FormatFlag.
+// many of the values the flags would fix. If table is not empty, the flags are spelled for that table.
 func SuggestCSVFlags(table string, values ...string) (flags string, fixedCount int) {
 	var nulls, numbers, suggestions []string
 	for _, value := range values {
@@ -26,6 +26,7 @@ func SuggestCSVFlags(table string, values ...string) (flags string, fixedCount i
 			numbers = append(numbers, value)
 		}
 	}
+
 	if len(numbers) > 0 {
 		suggestions = append(suggestions, suggestNumberFlags(table, numbers))
 	}
@@ -35,8 +36,8 @@ func SuggestCSVFlags(table string, values ...string) (flags string, fixedCount i
 	return strings.Join(suggestions, " and "), len(nulls) + len(numbers)
 }
 
-// suggestNumberFlags returns the flags for the number format that parses the most of the given numbers. For an ambiguous
-// number such as 1,234, it offers both meanings of the comma.
+// suggestNumberFlags returns the flags for the number format that parses the most of the given numbers. For an
+// ambiguous number such as 1,234, it offers both meanings of the comma.
 func suggestNumberFlags(table string, numbers []string) string {
 	counts := make([]int, len(alternativeNumberFormats))
 	for i, d := range alternativeNumberFormats {
@@ -46,6 +47,7 @@ func suggestNumberFlags(table string, numbers []string) string {
 			}
 		}
 	}
+
 	flags := func(d textreader.Dialect) string {
 		var list []string
 		if d.DecimalMark != 0 {
@@ -56,6 +58,8 @@ func suggestNumberFlags(table string, numbers []string) string {
 		}
 		return strings.Join(list, " ")
 	}
+
+	// The first two formats treat the comma as a decimal mark and as a thousands separator.
 	best := slices.Index(counts, slices.Max(counts))
 	if best == 0 && counts[1] == counts[0] {
 		return flags(alternativeNumberFormats[0]) + " or " + flags(alternativeNumberFormats[1])

@@ -49,13 +49,14 @@ func KafkaMetadataNames(columns []*workpb.Column) (names []string) {
 	return names
 }
 
-// fetchMessageBlocks is like Blocks, for a part whose messages must still be fetched from Kafka.
+// fetchMessageBlocks is like ReadTextBlocks, for a part whose messages must still be fetched from Kafka.
 func fetchMessageBlocks(
 	ctx context.Context, part processor.Part, maxRecordBytes int64, kafkaColumns []string, buffer func() []byte,
 ) iter.Seq2[textreader.Block, error] {
 	return func(yield func(textreader.Block, error) bool) {
+		isTooLong := func(m textreader.Message) bool { return int64(m.Bytes-1) > maxRecordBytes }
 		for fetched, err := range part.FetchMessages(ctx, kafkaColumns) {
-			if i := slices.IndexFunc(fetched.Messages, func(m textreader.Message) bool { return int64(m.Bytes-1) > maxRecordBytes }); i >= 0 {
+			if i := slices.IndexFunc(fetched.Messages, isTooLong); i >= 0 {
 				err = processor.Fatal("the message%s is longer than %d bytes: raise the job's source.max_record_bytes",
 					FormatPosition(part.Name, fetched.Messages[i].Position-1), maxRecordBytes)
 			}
@@ -70,8 +71,8 @@ func fetchMessageBlocks(
 	}
 }
 
-// yieldMessageBlocks is like Blocks, for the text of fetched messages. It reports whether the consumer wants more
-// blocks.
+// yieldMessageBlocks is like ReadTextBlocks, for the text of fetched messages. It reports whether the consumer wants
+// more blocks.
 func yieldMessageBlocks(
 	ctx context.Context,
 	text io.Reader,
@@ -80,6 +81,7 @@ func yieldMessageBlocks(
 	yield func(textreader.Block, error) bool,
 ) bool {
 	for len(messages) > 0 {
+		// Take as many messages as fit into the buffer, but at least one.
 		block := buffer()
 		n := 1
 		size := messages[0].Bytes
@@ -89,6 +91,7 @@ func yieldMessageBlocks(
 		if size > len(block) {
 			block = make([]byte, size)
 		}
+
 		_, err := io.ReadFull(text, block[:size])
 		if err = cmp.Or(err, ctx.Err()); !yield(textreader.Block{Text: block[:size], Messages: messages[:n]}, err) || err != nil {
 			return false

@@ -25,7 +25,7 @@ var lineColumns = []*workpb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "file
 
 var newline = []byte{'\n'}
 
-// PositionedBatch is a record batch that knows the file and offset of each row.
+// PositionedBatch is a record batch together with the file and offset of its rows.
 type PositionedBatch struct {
 	arrow.RecordBatch
 	File           string
@@ -49,8 +49,8 @@ func (b PositionedBatch) ToBadRecord(row int, reason string) *processor.BadRecor
 	return NewBadRecord(file, offset, FormatRowAsJSON(b.RecordBatch, row), reason)
 }
 
-// ReadPositionedBatches reads an input of records or lines, and yields the rows together with their file and offset. Lines
-// get the columns of LineColumns. It adds the bytes and the bad lines to the attempt's progress, but the caller
+// ReadPositionedBatches reads an input of records or lines, and yields the rows together with their file and offset.
+// Lines get the columns of LineColumns. It adds the bytes and the bad lines to the attempt's progress, but the caller
 // must count the good records.
 func ReadPositionedBatches(ctx context.Context, a *processor.Attempt, in processor.Input) iter.Seq2[PositionedBatch, error] {
 	return func(yield func(PositionedBatch, error) bool) {
@@ -72,8 +72,8 @@ func ReadPositionedBatches(ctx context.Context, a *processor.Attempt, in process
 	}
 }
 
-// ReadInputRecords is like ReadPositionedBatches, but also counts the records. For an input without records, it yields an
-// empty batch, which carries the schema.
+// ReadInputRecords is like ReadPositionedBatches, but also counts the records. For an input without records, it yields
+// an empty batch, which carries the schema.
 func ReadInputRecords(ctx context.Context, a *processor.Attempt, in processor.Input) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		isEmpty := true
@@ -87,6 +87,7 @@ func ReadInputRecords(ctx context.Context, a *processor.Attempt, in processor.In
 				return
 			}
 		}
+
 		if in.Format == pb.Format_FORMAT_LINES {
 			columns = lineColumns
 		}
@@ -111,7 +112,7 @@ func readPartRecords(ctx context.Context, in processor.Input, part processor.Par
 	}
 }
 
-// failOnBadRecord is a Skip function that fails at the first bad record.
+// failOnBadRecord is the default BadRecordHandler, which fails at the first bad record.
 func failOnBadRecord(bad *processor.BadRecord) error {
 	f := processor.Fatal("a bad record%s: %s", FormatPosition(bad.File, bad.Offset), bad.Reason)
 	f.Detail.BadRecords = []*pb.BadRecord{BadRecordToProto(bad)}
@@ -126,7 +127,11 @@ func NewBadRecord(file string, offset int64, record []byte, reason string) *proc
 // BadRecordToProto converts a bad record to its protobuf message. It keeps only the start of the record's text.
 func BadRecordToProto(bad *processor.BadRecord) *pb.BadRecord {
 	return protocol.TruncateBadRecord(&pb.BadRecord{
-		File: bad.File, Offset: bad.Offset, Record: RecordExcerpt(bad.Record, protocol.MaxBadRecordBytes), Reason: bad.Reason, Output: bad.StdoutTail,
+		File:             bad.File,
+		Offset:           bad.Offset,
+		Record:           RecordExcerpt(bad.Record, protocol.MaxBadRecordBytes),
+		Reason:           bad.Reason,
+		Output:           bad.StdoutTail,
 		FailedInvocation: bad.IsFailedInvocation,
 	})
 }
@@ -146,7 +151,7 @@ func FormatJSONLines(batch arrow.RecordBatch) (lines []byte) {
 	return lines
 }
 
-// RecordExcerpt returns the start of a record as valid UTF-8. The argument most is the maximum length in bytes.
+// RecordExcerpt returns the start of a record as valid UTF-8 of at most maxBytes.
 func RecordExcerpt(record []byte, maxBytes int) string {
 	record = bytes.TrimRight(record[:min(len(record), maxBytes)], "\r\n")
 	text := strings.ToValidUTF8(string(record), "\ufffd")

@@ -32,14 +32,14 @@ type ReadRequest struct {
 	ClosedColumns []string
 	// TimeZone is the zone of times without an offset; UTC if empty.
 	TimeZone string
-	// FallbackParser is passed on as reader.DecoderOptions.Fallback.
+	// FallbackParser is passed on as textreader.DecoderOptions.FallbackParser.
 	FallbackParser func(typ string, text []byte, quoted bool) ([]byte, bool)
 	// Threads is the number of threads that convert text. Zero means 1.
 	Threads int
-	// ReuseBuffers lets later batches overwrite the memory of a batch, unless the caller has retained that batch. With
-	// Reuse, the batches don't record the files and offsets of their rows.
+	// ReuseBuffers lets later batches overwrite the memory of a batch, unless the caller has retained that batch. If it
+	// is set, the batches don't record the files and offsets of their rows.
 	ReuseBuffers bool
-	// OnBadRecord is called for each bad record. If Skip is nil, the first bad record causes a failure of class FATAL.
+	// OnBadRecord is called for each bad record. If it is nil, the first bad record causes a failure of class FATAL.
 	OnBadRecord BadRecordHandler
 	// OnProgress is called with the number of records and bytes that were read since its last call. It may be nil.
 	OnProgress func(records, bytes int64)
@@ -54,24 +54,34 @@ func (r ReadRequest) NewDecoder(in processor.Input) (*textreader.Decoder, error)
 	return textreader.NewDecoder(options), err
 }
 
+// decoderOptions combines the request with the input's dialect and columns. It decides where each wanted column comes
+// from: a field of the text, the record's offset, a Kafka message's metadata, or else a constant from the file's path.
 func (r ReadRequest) decoderOptions(in processor.Input) (o textreader.DecoderOptions, err error) {
 	dialect, err := InputDialect(in)
 	if err != nil {
 		return o, err
 	}
+
 	if in.IgnoresBadRecord != nil && !in.IsFromStream {
 		r.ClosedColumns = nil
 	}
-	o = textreader.DecoderOptions{Dialect: *dialect, RejectUnknownFields: slices.Contains(r.ClosedColumns, ""), WarnUnknownFields: in.IsFromStream, FallbackParser: r.FallbackParser}
+	o = textreader.DecoderOptions{
+		Dialect:             *dialect,
+		RejectUnknownFields: slices.Contains(r.ClosedColumns, ""),
+		WarnUnknownFields:   in.IsFromStream,
+		FallbackParser:      r.FallbackParser,
+	}
 	o.TimeZone, err = time.LoadLocation(r.TimeZone)
 	if err != nil {
 		return o, processor.Fatal("time_zone: %v", err)
 	}
+
 	textColumns := columnsInText(in)
 	for _, c := range textColumns {
 		o.FieldNames = append(o.FieldNames, sourceFieldName(c))
 		o.AllowNonObjects = o.AllowNonObjects || c.GetWhole()
 	}
+
 	for _, wanted := range r.Columns {
 		c := textreader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: textreader.SourceConstant}
 		if found := FindColumn(textColumns, c.Name); found != nil {
@@ -126,12 +136,13 @@ func FindColumn(columns []*workpb.Column, name string) *workpb.Column {
 	return nil
 }
 
-// toDecoderFile describes a part to the reader.
+// toDecoderFile describes a part to the decoder, including the values of the columns that come from its path.
 func (r ReadRequest) toDecoderFile(part processor.Part) *textreader.File {
 	file := &textreader.File{Name: part.Name, FieldNames: part.CSVHeaderNames}
 	if !strings.Contains(part.HivePartitionPath, "=") && FindColumn(r.Columns, "filename") == nil {
 		return file
 	}
+
 	file.ConstantsByColumn = map[string]string{}
 	for _, c := range r.Columns {
 		if value, ok := ColumnValueFromPath(part, c.GetName()); ok {
@@ -141,8 +152,8 @@ func (r ReadRequest) toDecoderFile(part processor.Part) *textreader.File {
 	return file
 }
 
-// findEscapedPartitionValue looks in a part's path for a folder of the form column=value, and returns the value, still escaped.
-// If there are several such folders, the innermost one wins.
+// findEscapedPartitionValue looks in a part's path for a folder of the form column=value, and returns the value, still
+// escaped. If there are several such folders, the innermost one wins.
 func findEscapedPartitionValue(part processor.Part, column string) (string, bool) {
 	for name, value := range ParsePartitionFolders(part.HivePartitionPath) {
 		if sqlname.Equal(name, column) {
@@ -152,8 +163,8 @@ func findEscapedPartitionValue(part processor.Part, column string) (string, bool
 	return "", false
 }
 
-// ColumnValueFromPath returns the value of a column that comes from a part's path. For example, the column country is AT
-// for country=AT/x.csv. The column filename is the path itself, unless a folder is named after that column.
+// ColumnValueFromPath returns the value of a column that comes from a part's path. For example, the column country is
+// AT for country=AT/x.csv. The column filename is the path itself, unless a folder is named after that column.
 // ColumnValueFromPath returns false if the value is NULL.
 func ColumnValueFromPath(part processor.Part, column string) (string, bool) {
 	value, found := findEscapedPartitionValue(part, column)
@@ -181,6 +192,7 @@ func InputDialect(in processor.Input) (*textreader.Dialect, error) {
 	case in.Format == pb.Format_FORMAT_JSON:
 		d.Format = textreader.JSON
 		d.MultilineJSON = in.IsJSONDocuments
+
 	case in.Format == pb.Format_FORMAT_CSV:
 		d.Format = textreader.CSV
 		d.Delimiter = cmp.Or(c.GetDelimiter(), ",")
@@ -199,7 +211,10 @@ func InputDialect(in processor.Input) (*textreader.Dialect, error) {
 		d.RejectAmbiguousComments = c.GetCheckComments()
 		d.DecimalMark = firstByte(c.GetDecimal())
 		d.ThousandsSeparator = firstByte(c.GetThousands())
-		if strings.ContainsAny(d.Delimiter+c.GetQuote(), "\r\n") || d.Quote != 0 && strings.IndexByte(d.Delimiter, d.Quote) >= 0 {
+
+		containsLineEnd := strings.ContainsAny(d.Delimiter+c.GetQuote(), "\r\n")
+		delimiterContainsQuote := d.Quote != 0 && strings.IndexByte(d.Delimiter, d.Quote) >= 0
+		if containsLineEnd || delimiterContainsQuote {
 			return nil, processor.Fatal("the CSV delimiter, the quote and the line end must differ")
 		}
 	case in.RecordStartPattern != "":
@@ -219,7 +234,8 @@ func firstByte(s string) byte {
 	return s[0]
 }
 
-// FormatBadRecordReason describes why the reader found a record bad, and names the flag that helps.
+// FormatBadRecordReason describes why the reader found a record bad, and names the flag that helps. Several hints may
+// apply to one record, so the cases are ordered from the most specific cause to the most general.
 func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 	err := bad.Err
 	mismatches, _ := errors.AsType[textreader.TypeMismatches](err)
@@ -229,13 +245,16 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 	if mismatches != nil && f == pb.Format_FORMAT_CSV {
 		flags, _ = SuggestCSVFlags("", mismatches[0].Value)
 	}
+
 	switch {
 	case errors.As(err, new(textreader.BadMessageError)):
 		return err.Error()
-	case bytes.HasPrefix(bad.Record, []byte{0, 0}):
+	case bytes.HasPrefix(bad.Record, []byte{0, 0}): // Confluent's framing: a zero byte, and then a big-endian schema ID
 		hint = "if it is a message that begins with the ID of a schema, add ?registry=URL to the topic's URL"
+
 	case mismatches != nil && mismatches[0].Column.IsTypeFromSchema:
-		hint = fmt.Sprintf("the type comes from a schema; to change it, use --types '%s TYPE'", jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name))
+		hint = fmt.Sprintf("the type comes from a schema; to change it, use --types '%s TYPE'",
+			jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name))
 	case errors.Is(err, textreader.ErrInvalidUTF8), mismatches != nil && !utf8.ValidString(mismatches[0].Value):
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
 	case mismatches != nil && mismatches[0].ActualTimeFormat != "":
@@ -243,7 +262,8 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 			note.FormatFlag("", "csv-date-format", mismatches[0].ActualTimeFormat)
 	case mismatches != nil && mismatches[0].Column.IsEmptyInSample:
 		name := jobspec.QuoteIdentifierIfNeeded(mismatches[0].Column.Name)
-		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'", name, mismatches[0].WiderType)
+		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'",
+			name, mismatches[0].WiderType)
 	case mismatches != nil && mismatches[0].Column.IsTypeInferred:
 		m := mismatches[0]
 		wider := cmp.Or(m.WiderType, "VARCHAR")
@@ -253,7 +273,8 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 		} else if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "VARCHAR" {
 			wider = "DOUBLE"
 		}
-		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", jobspec.QuoteIdentifierIfNeeded(m.Column.Name), wider)
+		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'",
+			jobspec.QuoteIdentifierIfNeeded(m.Column.Name), wider)
 		if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "DOUBLE" {
 			hint += fmt.Sprintf(" or '%s DOUBLE'", jobspec.QuoteIdentifierIfNeeded(m.Column.Name))
 		}
@@ -262,16 +283,19 @@ func FormatBadRecordReason(bad textreader.BadRecord, f pb.Format) string {
 		}
 	case flags != "":
 		hint = "to read it, use " + flags
+
 	case errors.As(err, new(textreader.UnknownFieldError)):
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
 	case fieldCount.Actual == 1 && textreader.FindRareDelimiter(bad.Record) != "":
 		delimiter := strings.Trim(strconv.Quote(textreader.FindRareDelimiter(bad.Record)), `"`)
-		hint = "the delimiter may be another, as in " + note.FormatFlag("", "csv-delimiter", delimiter) + "; --csv-null-padding reads missing fields as NULL"
+		hint = "the delimiter may be another, as in " + note.FormatFlag("", "csv-delimiter", delimiter) +
+			"; --csv-null-padding reads missing fields as NULL"
 	// The file may have one column of numbers with commas, and this record may be its header.
 	case fieldCount == textreader.FieldCountError{Actual: 1, Expected: 2} && bad.Offset == 0:
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case fieldCount.Actual < fieldCount.Expected:
 		hint = "--csv-null-padding reads missing fields as NULL"
+
 	case errors.Is(err, textreader.ErrNotOneRecord):
 		hint = "--format lines reads each message as one text"
 	case errors.Is(err, textreader.ErrAmbiguousComment):

@@ -60,17 +60,20 @@ func (r ReadRequest) warnNewHeaderColumns(in processor.Input) {
 	}
 }
 
-// reasonWithStreamHint is like Reason, but adds advice if a stream reads a value that doesn't fit a declared type.
+// reasonWithStreamHint is like FormatBadRecordReason, but adds advice if a stream reads a value that doesn't fit a
+// declared type.
 func reasonWithStreamHint(in processor.Input, bad textreader.BadRecord) string {
 	reason := FormatBadRecordReason(bad, in.Format)
 	mismatches, _ := errors.AsType[textreader.TypeMismatches](bad.Err)
 	if hasAdvice := reason != bad.Err.Error(); hasAdvice || !in.IsFromStream || mismatches == nil {
 		return reason
 	}
+
 	m := mismatches[0]
 	fallbackType := "VARCHAR"
 	if in.Format == pb.Format_FORMAT_JSON && m.ExpectedType != m.Column.Type {
 		fallbackType = "JSON"
 	}
-	return fmt.Sprintf("%s (%s reads it)", reason, note.FormatFlag("", "types", jobspec.QuoteIdentifierIfNeeded(m.Column.Name)+" "+cmp.Or(m.WiderType, fallbackType)))
+	declaration := jobspec.QuoteIdentifierIfNeeded(m.Column.Name) + " " + cmp.Or(m.WiderType, fallbackType)
+	return fmt.Sprintf("%s (%s reads it)", reason, note.FormatFlag("", "types", declaration))
 }

@@ -20,6 +20,8 @@ func NewEncodeStep(step *workpb.EncodeStep) processor.Step {
 		if !canCopyAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
 			return Encode(ctx, a, in, step.GetFormat(), OptionsForStep(step, a.EmitNote), out)
 		}
+
+		// The remaining case copies CSV or JSON text as lines.
 		lacksLineEnd, err := copyText(ctx, a, in, step.GetFormat(), false, out)
 		if lacksLineEnd && err == nil { // end the last line, because another batch's lines may follow
 			_, err = out.Write(newline)
@@ -30,30 +32,36 @@ func NewEncodeStep(step *workpb.EncodeStep) processor.Step {
 
 // Encode writes a whole input in the wanted format, and adds the input to the attempt's progress. Text that is
 // already in that format is copied unchanged, with a line end between parts. If the wanted format is lines, any
-// text is copied in that way. If o.Header is set, CSV begins with the column names, provided that they are known.
+// text is copied in that way. If o.WriteHeader is set, CSV begins with the column names, provided that they are known.
 func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, o EncoderOptions, to io.Writer) error {
 	if canCopyAsText(in, want) {
 		_, err := copyText(ctx, a, in, want, o.WriteHeader, to)
 		return err
 	}
+
 	var encoder Encoder
 	var first *arrow.Schema
 	for batch, err := range ReadInputRecords(ctx, a, in) {
-		if err == nil && first == nil {
-			first = batch.Schema()
-			encoder, err = NewEncoder(want, to, first, o)
-		}
 		if err != nil {
 			return err
 		}
+		if first == nil {
+			first = batch.Schema()
+			encoder, err = NewEncoder(want, to, first, o)
+			if err != nil {
+				return err
+			}
+		}
+
 		if !canShareFile(first, batch.Schema(), want) {
-			return processor.Fatal("the columns change from %s to %s: declare the stage's columns", formatFields(first.Fields()), formatFields(batch.Schema().Fields()))
+			return processor.Fatal("the columns change from %s to %s: declare the stage's columns",
+				formatFields(first.Fields()), formatFields(batch.Schema().Fields()))
 		}
 		if err := encoder.Write(batch); err != nil {
 			return err
 		}
 	}
-	return encoder.Close()
+	return encoder.Close() // not nil, because even an empty input yields a batch
 }
 
 // canShareFile reports whether records of two schemas fit into one file. For a text format, the types don't matter.
@@ -85,6 +93,7 @@ func copyText(
 			return false, err
 		}
 	}
+
 	buffer := copyBufferPool.Get().(*[copyBufferBytes]byte)
 	defer copyBufferPool.Put(buffer)
 	concatenator := textConcatenator{output: to, onProgress: a.ReportRead, newline: dialect.Newline(), buffer: buffer[:0]}
@@ -95,6 +104,7 @@ func copyText(
 	dialect.SkipLines = 0
 	dialect.Header = false
 	concatenator.recordCounter = NewRecordCounter(*dialect)
+
 	for _, part := range in.Parts {
 		if err := concatenator.appendPart(ctx, part); err != nil {
 			return false, err
@@ -122,13 +132,16 @@ type textConcatenator struct {
 	hasUnterminatedLine bool   // whether the last line so far lacks a line end
 }
 
-// appendPart appends a part. If the part is not empty, add first ends any unfinished line.
+// appendPart appends a part's text. If the part is not empty, it first ends any unterminated line.
 func (c *textConcatenator) appendPart(ctx context.Context, part processor.Part) error {
 	from, err := part.OpenText(ctx)
 	if err != nil {
 		return err
 	}
 	defer from.Close()
+
+	// The separator is placed in the buffer before each read, but kept only once a read returns data. The buffer needs
+	// room for the separator and one more byte, or else a read couldn't make progress.
 	var separator []byte
 	if c.hasUnterminatedLine {
 		separator = []byte{c.newline}
@@ -175,7 +188,7 @@ func OpenPartText(ctx context.Context, part processor.Part) (text io.ReadCloser,
 	return text, part.Offset, nil
 }
 
-// PartText is the opened text of a part. Start is the offset that Open returns.
+// PartText is the opened text of a part. StartOffset is the offset that OpenPartText returns.
 type PartText struct {
 	io.Reader
 	io.Closer

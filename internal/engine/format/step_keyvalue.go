@@ -13,14 +13,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// KeyValueLineColumns returns the two columns into which a line is split. The first has the bytes before the line's first
-// tab, and the second has all the remaining bytes.
+// KeyValueLineColumns returns the two columns into which a line is split. The first contains the bytes before the
+// line's first tab. The second contains the rest, including that tab and the line end, so that concatenating the two
+// restores the line.
 func KeyValueLineColumns() []*workpb.Column {
 	return []*workpb.Column{{Name: "key", Type: "BLOB"}, {Name: "rest", Type: "BLOB"}}
 }
 
-// NewKeyValueLineStep makes the step that splits lines into records of KeyValueLineColumns, or joins such records into lines
-// again. A line keeps all its bytes, including carriage returns and invalid UTF-8.
+// NewKeyValueLineStep makes the step that splits lines into records of KeyValueLineColumns, or joins such records into
+// lines again. A line keeps all its bytes, including carriage returns and invalid UTF-8.
 func NewKeyValueLineStep(step *workpb.PairStep) processor.StepFunc {
 	if step.GetJoin() {
 		return joinKeyValueLines
@@ -34,6 +35,7 @@ func splitKeyValueLines(ctx context.Context, a *processor.Attempt, in processor.
 	if err := out.WriteRecords(pairs.NewRecordBatch()); err != nil { // an empty batch carries the schema
 		return err
 	}
+
 	keys := pairs.Field(0).(*array.BinaryBuilder)
 	rests := pairs.Field(1).(*array.BinaryBuilder)
 	buffer := make([]byte, chunkBytes)
@@ -46,6 +48,7 @@ func splitKeyValueLines(ctx context.Context, a *processor.Attempt, in processor.
 			if err != nil {
 				return err
 			}
+
 			for line := range bytes.Lines(block.Text) {
 				if !bytes.HasSuffix(line, newline) {
 					line = append(bytes.Clone(line), '\n')
@@ -57,6 +60,7 @@ func splitKeyValueLines(ctx context.Context, a *processor.Attempt, in processor.
 				keys.Append(line[:end])
 				rests.Append(line[end:])
 			}
+
 			a.ReportRead(int64(keys.Len()), int64(len(block.Text)))
 			if err := out.WriteRecords(pairs.NewRecordBatch()); err != nil {
 				return err
@@ -79,6 +83,7 @@ func joinKeyValueLines(ctx context.Context, a *processor.Attempt, in processor.I
 		if !ok {
 			return processor.Fatal("the plan gives the columns %s to a step that needs keys and values", formatFields(batch.Schema().Fields()))
 		}
+
 		lines = lines[:0]
 		for i := range keys.Len() {
 			lines = append(append(lines, keys.Value(i)...), rests.Value(i)...)

@@ -16,11 +16,16 @@ import (
 func NewNullifyColumnsStep(step *workpb.BlankStep) processor.StepFunc {
 	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		for batch, err := range ReadInputRecords(ctx, a, in) {
-			if err == nil && batch.NumCols()+batch.NumRows() > 0 {
-				batch = nullifyColumns(batch, step)
-				err = out.WriteRecords(batch)
-				batch.Release()
+			if err != nil {
+				return err
 			}
+			if batch.NumCols() == 0 && batch.NumRows() == 0 {
+				continue
+			}
+
+			batch = nullifyColumns(batch, step)
+			err = out.WriteRecords(batch)
+			batch.Release()
 			if err != nil {
 				return err
 			}
@@ -29,6 +34,8 @@ func NewNullifyColumnsStep(step *workpb.BlankStep) processor.StepFunc {
 	}
 }
 
+// nullifyColumns gives the type Null to the columns that the step names, or to all other columns if the step's Others
+// is set. The caller releases the result.
 func nullifyColumns(batch arrow.RecordBatch, step *workpb.BlankStep) arrow.RecordBatch {
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())

@@ -26,18 +26,23 @@ func NewReadStep(step *workpb.ReadStep) processor.Step {
 			OnProgress:    a.ReportRead,
 			OnNote:        a.EmitNote,
 		}
+
 		if in.Format == pb.Format_FORMAT_ARROW {
 			return writeAll(ReadInputRecords(ctx, a, in), out)
-		} else if !step.GetProgram() {
+		}
+		if !step.GetProgram() {
 			return r.DecodeTo(ctx, in, out)
 		}
+
+		// The input is a program's output, whose columns the step declares.
 		in.Columns = step.GetColumns()
 		r.OnBadRecord = func(bad *processor.BadRecord) error {
-			// Replace the usual reason, which suggests flags. Those flags apply only to the source, not to a
+			// Replace the default reason, which suggests flags. Those flags apply only to the source, not to a
 			// program's output.
 			bad.Reason = "in a program's output: " + bad.Cause.Error()
 			return a.SkipBadRecord(bad)
 		}
+
 		if len(in.Parts) == 0 {
 			return r.DecodeTo(ctx, in, out)
 		}
@@ -53,10 +58,10 @@ func NewReadStep(step *workpb.ReadStep) processor.Step {
 // DecodeTo writes an empty record batch, which carries the schema, and then the input's records.
 func (r ReadRequest) DecodeTo(ctx context.Context, in processor.Input, out processor.Output) error {
 	decoder, err := r.NewDecoder(in)
-	if err == nil {
-		err = out.WriteRecords(processor.NewEmptyBatch(decoder.Schema()))
-	}
 	if err != nil {
+		return err
+	}
+	if err := out.WriteRecords(processor.NewEmptyBatch(decoder.Schema())); err != nil {
 		return err
 	}
 	return writeAll(DecodeText(ctx, in, r), out)
@@ -64,26 +69,28 @@ func (r ReadRequest) DecodeTo(ctx context.Context, in processor.Input, out proce
 
 func writeAll(records processor.Records, out processor.Output) error {
 	for batch, err := range records {
-		if err == nil {
-			err = out.WriteRecords(batch)
-		}
 		if err != nil {
+			return err
+		}
+		if err := out.WriteRecords(batch); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// decodeProgramOutput converts a program's output for one batch to records. If the first CSV record consists of the names
-// of all columns, it is treated as a header, and determines the order of the columns.
+// decodeProgramOutput converts a program's output for one batch to records. If the first CSV record consists of the
+// names of all columns, it is treated as a header, and determines the order of the columns.
 func (r ReadRequest) decodeProgramOutput(ctx context.Context, in processor.Input, part processor.Part, out processor.Output) error {
-	text := processor.Part{Offset: -1, EstimatedBytes: part.EstimatedBytes, OpenText: part.OpenText} // a program's output has no file and no offset
+	// A program's output has no file and no offset.
+	text := processor.Part{Offset: -1, EstimatedBytes: part.EstimatedBytes, OpenText: part.OpenText}
 	if in.Format == pb.Format_FORMAT_CSV {
 		output, err := part.OpenText(ctx)
 		if err != nil {
 			return err
 		}
 		defer output.Close()
+
 		start, size, names, err := readFirstCSVRecord(output, in.MaxRecordBytes)
 		if err != nil {
 			return err
@@ -94,10 +101,13 @@ func (r ReadRequest) decodeProgramOutput(ctx context.Context, in processor.Input
 		} else {
 			start = bytes.TrimPrefix(start, []byte(textreader.BOM))
 		}
+
+		// Put back the text that has already been read.
 		text.OpenText = func(context.Context) (io.ReadCloser, error) {
 			return io.NopCloser(io.MultiReader(bytes.NewReader(start), output)), nil
 		}
 	}
+
 	in.Parts = []processor.Part{text}
 	return r.DecodeTo(ctx, in, out)
 }
@@ -133,6 +143,7 @@ func readFirstCSVRecord(text io.Reader, maxRecordBytes int64) (start []byte, siz
 		start = append(start, more[:n]...)
 		size, header = dialect.ScanHeader(start, err != nil)
 	}
+
 	if len(header) > 0 {
 		names, _ = dialect.SplitFields(header)
 	}

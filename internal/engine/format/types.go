@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-// simpleTypeNames are DuckDB's names of the plain types.
+// simpleTypeNames are DuckDB's names of the types without parameters.
 var simpleTypeNames = map[arrow.Type]string{
 	arrow.NULL: `"NULL"`, arrow.BOOL: "BOOLEAN",
 	arrow.INT8: "TINYINT", arrow.INT16: "SMALLINT", arrow.INT32: "INTEGER", arrow.INT64: "BIGINT",
@@ -31,8 +31,8 @@ func untaggedSQLType(f arrow.Field) string { return SQLTypeName(f.Type) }
 // opaqueTypeNames are DuckDB's names of the extension types that it exports with arrow_lossless_conversion.
 var opaqueTypeNames = map[string]string{"hugeint": "HUGEINT", "uhugeint": "UHUGEINT", "bignum": "BIGNUM", "bit": "BIT", "time_tz": "TIME WITH TIME ZONE"}
 
-// formatSQLType returns DuckDB's name for an Arrow type. For a nested type, it calls inner to get the type name of each
-// child field.
+// formatSQLType returns DuckDB's name for an Arrow type. For a nested type, it calls childTypeName to get the type name
+// of each child field.
 func formatSQLType(t arrow.DataType, childTypeName func(arrow.Field) string) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:
@@ -84,6 +84,7 @@ func formatSQLType(t arrow.DataType, childTypeName func(arrow.Field) string) str
 	return strings.ToUpper(t.Name())
 }
 
+// formatFields formats fields as a list of SQL declarations, such as ("id" BIGINT, "name" VARCHAR).
 func formatFields(fields []arrow.Field) string { return formatFieldsWith(fields, untaggedSQLType) }
 
 func formatFieldsWith(fields []arrow.Field, typeOf func(arrow.Field) string) string {

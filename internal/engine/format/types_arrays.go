@@ -38,8 +38,8 @@ func hasFixedSizeArrays(f arrow.Field) bool {
 	return AnyNestedField(f, func(f arrow.Field) bool { return FixedArrayLength(f.Type) > 0 })
 }
 
-// forgetSizesOfNullArrays finds the columns that contain a NULL array, and keeps their array sizes out of the footer. Many
-// versions of pyarrow can't read such a column if it is declared with a fixed size.
+// forgetSizesOfNullArrays finds the columns that contain a NULL array, and keeps their array sizes out of the footer.
+// Many versions of pyarrow can't read such a column if it is declared with a fixed size.
 func (e *parquetEncoder) forgetSizesOfNullArrays(batch arrow.RecordBatch) {
 	for k := range e.fixedArrayFields {
 		if anyNestedColumn(batch.Column(k), func(c arrow.Array) bool { return arrow.IsNested(c.DataType().ID()) && c.NullN() > 0 }) {
@@ -63,12 +63,14 @@ func (e *parquetEncoder) updateFooterSchema(footer *metadata.FileMetaData) error
 	if len(e.fixedArrayFields) == 0 && len(e.categoricalColumns) == 0 {
 		return nil
 	}
+
 	recorded := FooterArrowSchema(footer.KeyValueMetadata())
 	fields := recorded.Fields()
 	// The schema was too large for FooterArrowSchema to read, so leave it unchanged.
 	if len(fields) == 0 {
 		return nil
 	}
+
 	for k, input := range e.fixedArrayFields {
 		fields[k] = withFixedArraySizes(fields[k], input)
 	}
@@ -77,13 +79,14 @@ func (e *parquetEncoder) updateFooterSchema(footer *metadata.FileMetaData) error
 			fields[k].Type = &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
 		}
 	}
+
 	var stream bytes.Buffer
 	err := ipc.NewWriter(&stream, ipc.WithSchema(arrow.NewSchema(fields, new(recorded.Metadata())))).Close()
 	*footer.KeyValueMetadata().FindValue(arrowSchemaKey) = base64.StdEncoding.EncodeToString(stream.Bytes())
 	return err
 }
 
-// withFixedArraySizes returns a copy of the first field, in which a list becomes a fixed-size array wherever the second
+// withFixedArraySizes returns a copy of the stored field, in which a list becomes a fixed-size array wherever the input
 // field has such an array.
 func withFixedArraySizes(stored, input arrow.Field) arrow.Field {
 	children := typeChildren(stored.Type)
@@ -91,6 +94,7 @@ func withFixedArraySizes(stored, input arrow.Field) arrow.Field {
 	if len(children) == 0 || len(children) != len(inputChildren) {
 		return stored
 	}
+
 	for i := range children {
 		children[i] = withFixedArraySizes(children[i], inputChildren[i])
 	}
@@ -108,8 +112,8 @@ func IsTensor(f arrow.Field) bool {
 	return name == tensorExtensionName && FixedArrayLength(f.Type) > 0
 }
 
-// maxArrayLengthInQuery is the maximum length of an array in a query. DuckDB reserves room for 2,048 arrays at once, which
-// would be over 1 GiB for images.
+// maxArrayLengthInQuery is the maximum length of an array in a query. DuckDB reserves room for 2,048 arrays at once,
+// which would be over 1 GiB for images.
 const maxArrayLengthInQuery = 1 << 14
 
 // IsOversizedArray reports whether a type is a fixed-size array that is too large for a query. A query sees such an
@@ -129,6 +133,8 @@ func castToFixedSizeArrays(ctx context.Context, c array.ListLike, to *arrow.Fixe
 		return nil, err
 	}
 	defer values.Release()
+
+	// A NULL array still occupies its full length in the child array.
 	padding := array.MakeArrayOfNull(memory.DefaultAllocator, to.Elem(), int(to.Len()))
 	rows := []arrow.Array{array.NewSlice(padding, 0, 0)}
 	valid := make([]byte, bitutil.BytesForBits(int64(c.Len())))
@@ -145,6 +151,7 @@ func castToFixedSizeArrays(ctx context.Context, c array.ListLike, to *arrow.Fixe
 		}
 		rows = append(rows, row)
 	}
+
 	all, err := array.Concatenate(rows, memory.DefaultAllocator)
 	if err != nil {
 		return nil, err

@@ -21,6 +21,9 @@ import (
 )
 
 // Cast converts values to another type, as DuckDB would. The caller releases the result.
+//
+// It handles only the conversions that Arrow's own cast lacks or performs differently. A case that doesn't return falls
+// back to Arrow's cast.
 func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	if arrow.TypeEqual(col.DataType(), to) {
 		col.Retain()
@@ -29,6 +32,7 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 	if col.DataType().ID() == arrow.NULL {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, to, col.Len()), nil
 	}
+
 	switch t := to.(type) {
 	case *arrow.StringType:
 		if !isText(col.DataType()) {
@@ -129,22 +133,23 @@ func castToExtension(c *array.String, to arrow.ExtensionType) (arrow.Array, erro
 	return b.NewArray(), nil
 }
 
-// castTimestampUnit converts timestamps to another unit, rounding down if that unit is coarser. DuckDB's infinite values
-// stay infinite.
+// castTimestampUnit converts timestamps to another unit, rounding down if that unit is coarser. DuckDB's infinite
+// values stay infinite.
 func castTimestampUnit(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (_ arrow.Array, err error) {
 	from := c.DataType().(*arrow.TimestampType).Unit.Multiplier()
 	wanted := to.Unit.Multiplier()
 	if from == wanted {
 		return compute.CastToType(ctx, c, to)
 	}
+
 	ratio := arrow.Timestamp(max(from, wanted) / min(from, wanted))
 	converted := mapRows(c, to, func(i int) arrow.Timestamp {
 		switch v := c.Value(i); {
-		case v == math.MaxInt64 || v == -math.MaxInt64:
+		case v == math.MaxInt64 || v == -math.MaxInt64: // infinity
 			return v
-		case from < wanted:
+		case from < wanted: // round down, even before 1970
 			return (v - (v%ratio+ratio)%ratio) / ratio
-		case v*ratio/ratio != v:
+		case v*ratio/ratio != v: // overflow
 			err = fmt.Errorf("the timestamp %s is out of the range of %s", temporalAppender(c)(nil, i), SQLTypeName(to))
 		}
 		return c.Value(i) * ratio
@@ -197,6 +202,7 @@ func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthD
 		if !fits && err == nil {
 			err = fmt.Errorf("it has the interval %s, but %w", temporalAppender(col)(nil, i), errIntervalUnsupported)
 		}
+
 		stored = stored[:0]
 		for _, part := range [...]uint32{uint32(v.Months), uint32(v.Days), uint32(millis)} {
 			stored = binary.LittleEndian.AppendUint32(stored, part)
@@ -230,6 +236,7 @@ func alignStructFields(col arrow.Array, to *arrow.StructType) arrow.Array {
 	if !ok {
 		return nil
 	}
+
 	d := col.Data()
 	fields := to.Fields()
 	found := 0
@@ -242,6 +249,7 @@ func alignStructFields(col arrow.Array, to *arrow.StructType) arrow.Array {
 		}
 		fields[i].Type = children[i].DataType()
 	}
+
 	if found < from.NumFields() {
 		return nil
 	}
@@ -250,20 +258,22 @@ func alignStructFields(col arrow.Array, to *arrow.StructType) arrow.Array {
 	return array.MakeFromData(data)
 }
 
-// castToVariableLists converts list views or fixed-size lists to ordinary lists. It drops any elements that are stored for
-// a NULL list.
+// castToVariableLists converts list views or fixed-size lists to ordinary lists. It drops any elements that are stored
+// for a NULL list.
 func castToVariableLists(ctx context.Context, c array.ListLike, to *arrow.ListType) (arrow.Array, error) {
 	values, err := Cast(ctx, c.ListValues(), to.Elem())
 	if err != nil {
 		return nil, err
 	}
 	defer values.Release()
+
 	kept := []arrow.Array{array.NewSlice(values, 0, 0)}
 	defer func() {
 		for _, part := range kept {
 			part.Release()
 		}
 	}()
+
 	valid := make([]byte, bitutil.BytesForBits(int64(c.Len())))
 	ends := make([]int32, c.Len()+1)
 	for i := range c.Len() {
@@ -276,6 +286,7 @@ func castToVariableLists(ctx context.Context, c array.ListLike, to *arrow.ListTy
 		kept = append(kept, array.NewSlice(values, from, to))
 		ends[i+1] += int32(to - from)
 	}
+
 	all, err := array.Concatenate(kept, memory.DefaultAllocator)
 	if err != nil {
 		return nil, err
@@ -325,6 +336,7 @@ func castToText(col arrow.Array) arrow.Array {
 
 // Float16FromBits returns the value of a float16. Arrow's functions are wrong for subnormal numbers.
 func Float16FromBits(bits uint16) float64 {
+	// The exponent (0x7c00) is zero, so the value is the mantissa (0x3ff) times 2^-24.
 	if bits&0x7c00 == 0 {
 		return math.Copysign(float64(bits&0x3ff)*0x1p-24, float64(int16(bits)))
 	}
@@ -333,7 +345,7 @@ func Float16FromBits(bits uint16) float64 {
 
 // Float16Bits is the reverse of Float16FromBits.
 func Float16Bits(f float64) uint16 {
-	if math.Abs(f) < 0x1p-14 {
+	if math.Abs(f) < 0x1p-14 { // subnormal
 		return uint16(math.Float64bits(f)>>63<<15) | uint16(math.Abs(f)*0x1p24)
 	}
 	return float16.New(float32(f)).Uint16()

@@ -19,8 +19,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// SchemaMismatchError returns the error for a result that doesn't fit the existing files of its folder. The reason should end
-// with advice.
+// When a job adds files to a folder that already has some, readers must be able to read all the files as one table.
+// This file therefore conforms the new records to the existing files: it matches the columns by name, puts them in the
+// existing order, and converts them to the existing types (see types_lossless.go).
+//
+// CheckMatchesExistingFiles detects during planning the mismatches that follow from the types alone. The others depend
+// on the values, so conformingEncoder detects them while it writes.
+
+// SchemaMismatchError returns the error for a result that doesn't fit the existing files of its folder. The reason
+// should end with advice.
 func SchemaMismatchError(reason string, args ...any) error {
 	return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputDiffers.New("reason", fmt.Sprintf(reason, args...)))
 }
@@ -34,12 +41,14 @@ func typeMismatchError(incoming, existing arrow.Field, cause error) error {
 		detail = " (" + cause.Error() + ")"
 		advice = "CAST it if such values may change, copy the folder's rows to a new folder with the result's type"
 	}
+
 	wanted := FieldSQLType(existing)
 	if cause != nil && isNonMicroTimestampTZ(existing) && wanted == FieldSQLType(incoming) {
 		wanted += timeUnitVariant(existing.Type.(*arrow.TimestampType).Unit)
 		advice = "round it with date_trunc()"
 	}
-	return SchemaMismatchError("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", existing.Name, wanted, FieldSQLType(incoming), detail, advice)
+	return SchemaMismatchError("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s",
+		existing.Name, wanted, FieldSQLType(incoming), detail, advice)
 }
 
 // schemaConformer describes how to convert records of one schema so that they match a folder's existing files. The
@@ -62,12 +71,16 @@ func newSchemaConformer(file pb.Format, incoming *arrow.Schema, o EncoderOptions
 		fields[i].Name = name
 		unmatched[normalizeColumnName(name)] = i
 	}
+
 	sc := &schemaConformer{inputSchema: incoming, categoricalColumns: categories}
+
+	// Take the existing columns in their order. A required column that the records lack is filled with NULL.
 	var outputFields []arrow.Field
 	var missing, added []string
 	for _, field := range existing {
 		if at, ok := unmatched[normalizeColumnName(field.Name)]; ok {
-			sc.inputIndexes, outputFields = append(sc.inputIndexes, at), append(outputFields, conformFieldForFormat(file, fields[at], field))
+			sc.inputIndexes = append(sc.inputIndexes, at)
+			outputFields = append(outputFields, conformFieldForFormat(file, fields[at], field))
 			delete(unmatched, normalizeColumnName(field.Name))
 		} else if isColumnRequired(file, field) {
 			sc.inputIndexes = append(sc.inputIndexes, -1)
@@ -75,12 +88,16 @@ func newSchemaConformer(file pb.Format, incoming *arrow.Schema, o EncoderOptions
 			missing = append(missing, field.Name)
 		}
 	}
+
+	// CSV files without a header have no names to match, so the records keep their own columns.
 	sharesNoColumn := len(missing) == len(outputFields)
 	sc.isHeaderlessCSV = sharesNoColumn && o.ExistingFiles.GetHeaderless() && len(fields) == len(existing)
 	if sc.isHeaderlessCSV {
 		sc.inputIndexes = nil
 		outputFields = nil
 	}
+
+	// Append the new columns.
 	for at, field := range fields {
 		if !slices.Contains(sc.inputIndexes, at) {
 			sc.inputIndexes = append(sc.inputIndexes, at)
@@ -89,6 +106,7 @@ func newSchemaConformer(file pb.Format, incoming *arrow.Schema, o EncoderOptions
 		}
 	}
 	sc.outputSchema = arrow.NewSchema(outputFields, new(incoming.Metadata()))
+
 	switch {
 	case sc.isHeaderlessCSV:
 		return sc, nil
@@ -101,6 +119,7 @@ func newSchemaConformer(file pb.Format, incoming *arrow.Schema, o EncoderOptions
 	case len(added) > 0 && file == pb.Format_FORMAT_CSV:
 		return nil, SchemaMismatchError("the column %.60q is new, and readers of CSV need the same header in all files; leave it out", added[0])
 	}
+
 	for _, name := range missing {
 		o.warnColumnChanged(name, "is in the output folder, but not in the result, so it is NULL in the new rows")
 	}
@@ -116,13 +135,14 @@ func isColumnRequired(file pb.Format, f arrow.Field) bool {
 	return file == pb.Format_FORMAT_CSV || file != pb.Format_FORMAT_JSON && f.Type.ID() != arrow.NULL
 }
 
-// normalizeColumnName normalizes a column's name. Two names have the same key if readers treat them as the same column.
+// normalizeColumnName returns the same string for all names that readers treat as the same column.
 func normalizeColumnName(name string) string { return sqlname.FoldCase(strings.TrimSpace(name)) }
 
-// conformFieldForFormat is like conformField, but takes the file format into account. In JSON, only the kind of value must
-// match. The exception is that dates and timestamps can't be mixed in a column, because readers fail on that.
+// conformFieldForFormat is like conformField, but takes the file format into account. In JSON, only the kind of value
+// must match. The exception is that dates and timestamps can't be mixed in a column, because readers fail on that.
 func conformFieldForFormat(file pb.Format, incoming, existing arrow.Field) arrow.Field {
-	mixesTimes := isZonelessDateOrTimestamp(incoming.Type) && isZonelessDateOrTimestamp(existing.Type) && incoming.Type.ID() != existing.Type.ID()
+	mixesTimes := isZonelessDateOrTimestamp(incoming.Type) && isZonelessDateOrTimestamp(existing.Type) &&
+		incoming.Type.ID() != existing.Type.ID()
 	if file != pb.Format_FORMAT_JSON || existing.Type.ID() == arrow.NULL || mixesTimes {
 		return conformField(incoming, existing)
 	}
@@ -137,7 +157,8 @@ func conformFieldForFormat(file pb.Format, incoming, existing arrow.Field) arrow
 // with either type can share a folder.
 func AreTypesCompatible(file pb.Format, a, b *workpb.Column) bool {
 	both := ToArrowSchema([]*workpb.Column{a, b})
-	return both.Field(1).Type.ID() == arrow.NULL || FieldSQLType(conformFieldForFormat(file, both.Field(1), both.Field(0))) == FieldSQLType(both.Field(1))
+	existing, incoming := both.Field(0), both.Field(1)
+	return incoming.Type.ID() == arrow.NULL || FieldSQLType(conformFieldForFormat(file, incoming, existing)) == FieldSQLType(incoming)
 }
 
 // conformBatch converts a batch. The caller releases the result.
@@ -157,8 +178,8 @@ func (sc *schemaConformer) conformBatch(batch arrow.RecordBatch) (_ arrow.Record
 	return array.NewRecordBatch(sc.outputSchema, columns, batch.NumRows()), nil
 }
 
-// newPartitionConformer returns a fitting that adapts only the partition columns. They get the names that they have in
-// the existing folder, and also the types, if the folder's files record them.
+// newPartitionConformer returns a conformer that adapts only the partition columns. They get the names that they have
+// in the existing folder, and also the types, if the folder's files record them.
 func newPartitionConformer(incoming *arrow.Schema, existing *workpb.ExistingFiles) *schemaConformer {
 	sc := &schemaConformer{inputSchema: incoming}
 	fields := incoming.Fields()
@@ -174,8 +195,8 @@ func newPartitionConformer(incoming *arrow.Schema, existing *workpb.ExistingFile
 	return sc
 }
 
-// ConformPartitionColumns gives a batch's partition columns the names and types that they have in the existing files. The
-// caller releases the result.
+// ConformPartitionColumns gives a batch's partition columns the names and types that they have in the existing files.
+// The caller releases the result.
 func (o EncoderOptions) ConformPartitionColumns(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	if o.ExistingFiles == nil {
 		batch.Retain()
@@ -184,13 +205,16 @@ func (o EncoderOptions) ConformPartitionColumns(batch arrow.RecordBatch) (arrow.
 	return newPartitionConformer(batch.Schema(), o.ExistingFiles).conformBatch(batch)
 }
 
-// WarnIfPartitionBecomesText reports a note if a value in a new folder path could make readers treat a partition column as text.
+// WarnIfPartitionBecomesText reports a note if a value in a new folder path could make readers treat a partition column
+// as text.
 func (o EncoderOptions) WarnIfPartitionBecomesText(folders string) {
-	for i, example := range o.ExistingFiles.GetExamples()[:min(len(o.ExistingFiles.GetExamples()), len(o.ExistingFiles.GetPartitions()))] {
-		c := o.ExistingFiles.GetPartitions()[i]
+	examples, partitions := o.ExistingFiles.GetExamples(), o.ExistingFiles.GetPartitions()
+	for i, example := range examples[:min(len(examples), len(partitions))] {
+		c := partitions[i]
 		if !c.GetGuessed() || c.GetType() == "VARCHAR" {
 			continue
 		}
+
 		value, ok := ColumnValueFromPath(processor.Part{HivePartitionPath: folders}, c.GetName())
 		sameKind := canonicalizeValue(value, time.UTC).Kind == canonicalizeValue(example, time.UTC).Kind
 		if ok && (!sameKind || textreader.InferPartitionType([]string{example, value}) == "VARCHAR") {
@@ -199,12 +223,14 @@ func (o EncoderOptions) WarnIfPartitionBecomesText(folders string) {
 	}
 }
 
-// CheckMatchesExistingFiles returns an error if the columns can't fit a step's existing files, whatever values they hold. The
-// function mayBeNull reports whether a column of a given type might hold only NULLs. Such a column fits any type.
+// CheckMatchesExistingFiles returns an error if the columns can't fit a step's existing files, whatever values they
+// hold. The function mayBeNull reports whether a column of a given type might hold only NULLs. Such a column fits any
+// type.
 func CheckMatchesExistingFiles(step *workpb.EncodeStep, columns []*workpb.Column, mayBeNull func(typ string) bool) error {
 	existing := step.GetExisting()
 	conformers := []*schemaConformer{newPartitionConformer(ToArrowSchema(columns), existing)}
 	if len(existing.GetColumns()) > 0 {
+		// Leave out the partition columns that appear only in folder names.
 		stored := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool {
 			return FindColumn(existing.GetPartitions(), c.GetName()) != nil && FindColumn(existing.GetColumns(), c.GetName()) == nil
 		})
@@ -214,10 +240,15 @@ func CheckMatchesExistingFiles(step *workpb.EncodeStep, columns []*workpb.Column
 		}
 		conformers = append(conformers, sc)
 	}
+
 	for _, sc := range conformers {
 		for i, at := range sc.inputIndexes {
-			if at >= 0 && !mayConvertLosslessly(sc.inputSchema.Field(at), sc.outputSchema.Field(i)) && !mayBeNull(FieldSQLType(sc.inputSchema.Field(at))) {
-				return typeMismatchError(sc.inputSchema.Field(at), sc.outputSchema.Field(i), nil)
+			if at < 0 {
+				continue
+			}
+			from, to := sc.inputSchema.Field(at), sc.outputSchema.Field(i)
+			if !mayConvertLosslessly(from, to) && !mayBeNull(FieldSQLType(from)) {
+				return typeMismatchError(from, to, nil)
 			}
 		}
 	}
@@ -230,7 +261,7 @@ type conformingEncoder struct {
 	fileFormat pb.Format
 	output     io.Writer
 	options    EncoderOptions
-	conformer  *schemaConformer // the fitting for the last batch's schema
+	conformer  *schemaConformer // for the last batch's schema
 	encoder    Encoder          // nil before the first record
 }
 
@@ -239,12 +270,14 @@ func (e *conformingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumRows() == 0 {
 		return nil
 	}
+
 	if e.conformer == nil || !e.conformer.inputSchema.Equal(batch.Schema()) {
 		e.conformer, err = newSchemaConformer(e.fileFormat, batch.Schema(), e.options)
 		if err != nil {
 			return err
 		}
 	}
+
 	conformed, err := e.conformer.conformBatch(batch)
 	if err != nil {
 		return err
@@ -255,6 +288,8 @@ func (e *conformingEncoder) Write(batch arrow.RecordBatch) (err error) {
 			WarnNumbersBecomeText(field.Name, batch.Column(at), field, e.options.OnNote)
 		}
 	}
+
+	// The first batch determines the file's schema. Without ExistingFiles, NewEncoder returns the format's own encoder.
 	if e.encoder == nil {
 		o := e.options
 		o.ExistingFiles = nil

@@ -41,7 +41,8 @@ func coordinateSystem(f arrow.Field) any {
 	return described.CRS
 }
 
-// geoParquetMetadata returns the GeoParquet metadata that describes a schema's geometry columns, or "" if there are none.
+// geoParquetMetadata returns the GeoParquet metadata that describes a schema's geometry columns, or "" if there are
+// none.
 func geoParquetMetadata(schema *arrow.Schema) string {
 	columns := map[string]any{}
 	primary := ""
@@ -55,6 +56,7 @@ func geoParquetMetadata(schema *arrow.Schema) string {
 			primary = f.Name
 		}
 	}
+
 	if len(columns) == 0 {
 		return ""
 	}
@@ -73,7 +75,9 @@ func appendGeometryAsWKT(b, wkb []byte) []byte {
 	return g.wkt
 }
 
-// wkbToWKTConverter converts well-known binary to well-known text.
+// wkbToWKTConverter converts well-known binary (WKB) to well-known text (WKT), such as POINT (1 2). A geometry in WKB
+// consists of a byte order, a type code, and then its coordinates or a counted list of its parts. After malformed data,
+// the converter sets isMalformed and its text is meaningless.
 type wkbToWKTConverter struct {
 	unreadWKB, wkt []byte
 	byteOrder      binary.ByteOrder
@@ -90,7 +94,7 @@ const (
 
 var (
 	wktTypeNames = []string{"POINT", "LINESTRING", "POLYGON", "MULTIPOINT", "MULTILINESTRING", "MULTIPOLYGON", "GEOMETRYCOLLECTION"}
-	// wktDimensionSuffixes and dimensions are indexed by a geometry's type code divided by 1000.
+	// wktDimensionSuffixes and coordinatesPerVertex are indexed by a geometry's type code divided by 1000.
 	wktDimensionSuffixes = []string{" ", " Z ", " M ", " ZM "}
 	coordinatesPerVertex = []int{2, 3, 3, 4}
 )
@@ -123,6 +127,7 @@ func (c *wkbToWKTConverter) convertGeometry(named bool, depth int) {
 		c.isMalformed = true
 		return
 	}
+
 	if named {
 		c.wkt = append(append(c.wkt, wktTypeNames[kind-1]...), wktDimensionSuffixes[dimensionCode]...)
 	}
@@ -130,6 +135,7 @@ func (c *wkbToWKTConverter) convertGeometry(named bool, depth int) {
 	switch start := len(c.wkt); kind {
 	case wkbPoint:
 		vertex()
+		// WKB represents an empty point by coordinates that are all NaN.
 		if len(bytes.Trim(c.wkt[start:], "nan ")) == 0 {
 			c.wkt = append(c.wkt[:start], "EMPTY"...)
 		} else if named {

@@ -20,8 +20,11 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// This file converts a column to the type that it has in a folder's existing files. The conversion fails if a
-// value would change.
+// This file converts a column to the type that it has in a folder's existing files. Unlike Cast, the conversion fails
+// if a value would change: the DOUBLE 2.0 fits a BIGINT column, but 2.5 doesn't.
+//
+// conformField chooses the target type, mayConvertLosslessly rejects the pairs of types that can never fit, and
+// convertLosslessly converts the values and compares them with the originals.
 
 func isNumberType(t arrow.DataType) bool {
 	return arrow.IsInteger(t.ID()) || arrow.IsFloating(t.ID()) || arrow.IsDecimal(t.ID())
@@ -61,15 +64,15 @@ func jsonValueKind(f arrow.Field) string {
 	return "string"
 }
 
-// conformField returns the field with which to write a column into a folder that already has files. The argument
-// own is the column's field in the new records, and theirs is its field in the existing files. If a struct has new
-// fields, they are added after the existing ones.
+// conformField returns the field with which to write an incoming column into a folder whose files have the existing
+// field. If a struct has new fields, they are added after the existing ones.
 func conformField(incoming, existing arrow.Field) arrow.Field {
 	incoming.Name = existing.Name
 	incoming.Nullable = true
 	if t, ok := incoming.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && isNonMicroTimestampTZ(existing) {
 		incoming.Type = &arrow.TimestampType{Unit: existing.Type.(*arrow.TimestampType).Unit, TimeZone: t.TimeZone}
 	}
+
 	switch nesting := nestedKind(incoming.Type); {
 	case existing.Type.ID() == arrow.NULL, FieldSQLType(incoming) == FieldSQLType(existing):
 		return incoming
@@ -79,6 +82,8 @@ func conformField(incoming, existing arrow.Field) arrow.Field {
 	case nesting == "" || nesting != nestedKind(existing.Type):
 		return existing
 	}
+
+	// Both fields are nested in the same way, so conform their children.
 	children := typeChildren(existing.Type)
 	for i, child := range typeChildren(incoming.Type) {
 		if at := matchingChildIndex(existing.Type, child, i); at < 0 {
@@ -103,8 +108,8 @@ func matchingChildIndex(in arrow.DataType, child arrow.Field, i int) int {
 	return slices.IndexFunc(typeChildren(in), func(f arrow.Field) bool { return sameName(f, child) })
 }
 
-// mayConvertLosslessly reports whether at least some non-NULL values can be converted unchanged from one field's type to the
-// other's.
+// mayConvertLosslessly reports whether at least some non-NULL values can be converted unchanged from one field's type
+// to the other's.
 func mayConvertLosslessly(from, to arrow.Field) bool {
 	fromType := FieldSQLType(from)
 	toType := FieldSQLType(to)
@@ -151,6 +156,7 @@ func WarnNumbersBecomeText(path string, col arrow.Array, to arrow.Field, onNote 
 func convertLosslessly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	ctx := context.Background()
 	switch {
+	// The SQL type of a timestamp with a zone doesn't show its unit, so equal names don't rule out a loss of precision.
 	case FieldSQLType(from) == FieldSQLType(to) && !isNonMicroTimestampTZ(to) && !AnyNestedField(from, isNonMicroTimestampTZ):
 		return Cast(ctx, col, to.Type)
 	case col.NullN() == col.Len():
@@ -166,8 +172,11 @@ func convertLosslessly(col arrow.Array, from, to arrow.Field) (arrow.Array, erro
 	case isNumberType(to.Type):
 		return convertNumbers(col, to.Type)
 	}
+
+	// Casting a date or a timestamp may round it, so compare the values afterwards.
 	converted, err := Cast(ctx, col, to.Type)
-	if isTime := isZonelessDateOrTimestamp(to.Type) || isNonMicroTimestampTZ(to) || isNonMicroTimestampTZ(from); err != nil || !isTime {
+	mayRound := isZonelessDateOrTimestamp(to.Type) || isNonMicroTimestampTZ(to) || isNonMicroTimestampTZ(from)
+	if err != nil || !mayRound {
 		return converted, err
 	}
 	before := TimeGetter(col)
@@ -175,8 +184,8 @@ func convertLosslessly(col arrow.Array, from, to arrow.Field) (arrow.Array, erro
 	return checkRowsUnchanged(col, converted, func(row int) bool { return before(row).Equal(after(row)) })
 }
 
-// SimplifyFieldType simplifies a field's type: all lists become ordinary Arrow lists, and JSON and categories become plain
-// text.
+// SimplifyFieldType simplifies a field's type: all lists become ordinary Arrow lists, and JSON and categories become
+// plain text.
 func SimplifyFieldType(f arrow.Field) arrow.Field {
 	return TransformField(f, func(f arrow.Field) arrow.Field {
 		if t, ok := f.Type.(*arrow.DictionaryType); ok {
@@ -193,14 +202,14 @@ func SimplifyFieldType(f arrow.Field) arrow.Field {
 	})
 }
 
-// MayConvertToSimpleType reports whether Convert can succeed for at least some non-NULL values.
+// MayConvertToSimpleType reports whether ConvertToSimpleType can succeed for at least some non-NULL values.
 func MayConvertToSimpleType(from, to arrow.Field) bool {
 	return mayConvertLosslessly(SimplifyFieldType(from), to)
 }
 
-// ConvertToSimpleType converts a column to exactly the type of the target field, which must be a result of Plain. It fails if
-// a value would change. It matches struct members by name, and drops members that the target lacks. The caller
-// releases the result.
+// ConvertToSimpleType converts a column to exactly the type of the target field, which must be a result of
+// SimplifyFieldType. It fails if a value would change. It matches struct members by name, and drops members that the
+// target lacks. The caller releases the result.
 func ConvertToSimpleType(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	from = SimplifyFieldType(from)
 	simplified, err := Cast(context.Background(), col, from.Type)
@@ -248,6 +257,8 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 			return converted, nil
 		}
 	}
+
+	// Convert each number through its text, which may round it.
 	b := array.NewBuilder(memory.DefaultAllocator, to)
 	before := NewTextAppender(col)
 	defer b.Release()
@@ -262,11 +273,14 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 			}
 		}
 	}
+
+	// Detect rounding by comparing the digits before and after.
 	converted := b.NewArray()
 	after := NewTextAppender(converted)
 	return checkRowsUnchanged(col, converted, func(row int) bool {
 		oldText, newText = trimTrailingZeros(before(oldText[:0], row)), trimTrailingZeros(after(newText[:0], row))
-		return bytes.Equal(oldText, newText) || canonicalizeValue(string(oldText), time.UTC) == canonicalizeValue(string(newText), time.UTC)
+		return bytes.Equal(oldText, newText) ||
+			canonicalizeValue(string(oldText), time.UTC) == canonicalizeValue(string(newText), time.UTC)
 	})
 }
 
@@ -312,6 +326,7 @@ func convertChildren(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 		defer converted.Release()
 		children[i] = converted.Data()
 	}
+
 	data := array.NewData(to, from.Len(), from.Buffers(), children, from.NullN(), from.Offset())
 	defer data.Release()
 	return array.MakeFromData(data), nil

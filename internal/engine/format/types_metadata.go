@@ -16,8 +16,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A form holds the properties of an Arrow field that DuckDB's types can't express. If a query passes a column
-// through unchanged, the column gets its form back afterwards.
+// An Arrow field can have properties that DuckDB's types can't express: a tensor's shape, the size of a large array, a
+// Python type, a time zone or half precision. They would be lost in a query, so ExtractFieldMetadata saves them in a
+// workpb.Form, called the column's form. If the query passes the column through unchanged, RestoreFieldMetadata applies
+// the form to the result. The form of a nested type contains the forms of its children.
 
 const (
 	// tensorAsListKey is the metadata key for the size and the shape of a tensor that Parquet stores as a list.
@@ -26,17 +28,19 @@ const (
 	tensorShapeKey      = "ARROW:extension:metadata"
 )
 
-// ExtractFieldMetadata returns a field's form, or nil if it has none. Time zones and half floats are part of the form only for
-// values from Python.
+// ExtractFieldMetadata returns a field's form, or nil if it has none. Time zones and half floats are part of the form
+// only for values from Python.
 func ExtractFieldMetadata(f arrow.Field, fromPython bool) *workpb.Form {
 	form := &workpb.Form{Parts: map[string]*workpb.Form{}, Half: fromPython && f.Type.ID() == arrow.FLOAT16}
 	form.Python, _ = f.Metadata.GetValue(PythonTypeKey)
+
 	if IsOversizedArray(f.Type) || IsTensor(f) {
 		form.Size = FixedArrayLength(f.Type)
 	}
 	if IsTensor(f) {
 		form.Tensor, _ = f.Metadata.GetValue(tensorShapeKey)
 	} else if sizeAndShape, ok := f.Metadata.GetValue(tensorAsListKey); ok {
+		// The value is the array's size, a space, and the shape; see arrayAsListMetadata.
 		digits, shape, _ := strings.Cut(sizeAndShape, " ")
 		size, _ := strconv.ParseInt(digits, 10, 32)
 		form.Size = int32(size)
@@ -45,7 +49,9 @@ func ExtractFieldMetadata(f arrow.Field, fromPython bool) *workpb.Form {
 	if t, ok := f.Type.(*arrow.TimestampType); ok && fromPython {
 		form.Zone = t.TimeZone
 	}
+
 	for i, child := range typeChildren(f.Type) {
+		// Inside a Python value or a tensor, the children keep their zone and precision too.
 		if part := ExtractFieldMetadata(child, fromPython || form.Python+form.Tensor != ""); part != nil {
 			form.Parts[childMetadataKey(f.Type, i)] = part
 		}
@@ -64,8 +70,8 @@ func childMetadataKey(t arrow.DataType, i int) string {
 	return strconv.Itoa(i)
 }
 
-// CommonFieldMetadata returns the form of a column whose values come from two columns with the forms a and b. It keeps only
-// the properties that a and b share.
+// CommonFieldMetadata returns the form of a column whose values come from two columns with the forms a and b. It keeps
+// only the properties that a and b share.
 func CommonFieldMetadata(a, b *workpb.Form) *workpb.Form {
 	switch {
 	case proto.Equal(a, b):
@@ -73,6 +79,7 @@ func CommonFieldMetadata(a, b *workpb.Form) *workpb.Form {
 	case a == nil || b == nil:
 		return nil
 	}
+
 	common := &workpb.Form{Parts: map[string]*workpb.Form{}}
 	if a.GetPython() == b.GetPython() {
 		common.Python = a.GetPython()
@@ -103,8 +110,8 @@ func HasFieldMetadata(columns []*workpb.Column) bool {
 	return slices.ContainsFunc(columns, func(c *workpb.Column) bool { return c.GetForm() != nil })
 }
 
-// RestoreFieldMetadata restores the properties that DuckDB drops from a query's records, such as a tensor's shape. It takes
-// them from the forms of the result columns. The caller releases the returned batch.
+// RestoreFieldMetadata restores the properties that DuckDB drops from a query's records, such as a tensor's shape. It
+// takes them from the forms of the result columns. The caller releases the returned batch.
 func RestoreFieldMetadata(batch arrow.RecordBatch, result []*workpb.Column) (arrow.RecordBatch, error) {
 	fields := batch.Schema().Fields()
 	columns := slices.Clone(batch.Columns())
@@ -124,18 +131,20 @@ func RestoreFieldMetadata(batch arrow.RecordBatch, result []*workpb.Column) (arr
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
 
-// withFieldMetadata returns the field with the properties of a form applied to it. It skips the properties that don't fit the
-// field's type.
+// withFieldMetadata returns the field with the properties of a form applied to it. It skips the properties that don't
+// fit the field's type.
 func withFieldMetadata(f arrow.Field, form *workpb.Form) arrow.Field {
 	if form == nil {
 		return f
 	}
+
 	children := typeChildren(f.Type)
 	metadata := f.Metadata.ToMap()
 	for i := range children {
 		children[i] = withFieldMetadata(children[i], form.GetParts()[childMetadataKey(f.Type, i)])
 	}
 	f.Type = withChildren(f.Type, children)
+
 	switch time, isTime := f.Type.(*arrow.TimestampType); {
 	case f.Type.ID() == arrow.LIST && form.GetSize() > 0:
 		f.Type = arrow.FixedSizeListOfField(form.GetSize(), children[0])
@@ -144,6 +153,7 @@ func withFieldMetadata(f arrow.Field, form *workpb.Form) arrow.Field {
 	case isTime && time.TimeZone != "" && form.GetZone() != "":
 		f.Type = &arrow.TimestampType{Unit: time.Unit, TimeZone: form.GetZone()}
 	}
+
 	if form.GetTensor() != "" && FixedArrayLength(f.Type) == form.GetSize() {
 		metadata[extensionNameKey] = tensorExtensionName
 		metadata[tensorShapeKey] = form.GetTensor()
@@ -165,6 +175,7 @@ func ReinterpretAs(data arrow.ArrayData, to arrow.DataType) arrow.Array {
 	case !isNested:
 		return array.MakeFromData(data)
 	}
+
 	children := slices.Clone(data.Children())
 	for i, f := range nested.Fields() {
 		child := ReinterpretAs(children[i], f.Type)

@@ -19,6 +19,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// Parquet and Arrow files can't store every type, and text formats can't represent every value. This file chooses the
+// type in which each column is stored (storedTypeMapper), converts the records to it (castingEncoder), and warns about
+// what is lost in writing (warningEncoder) or in reading (ReadLossWarning). A type tag in the field's metadata records
+// the original type; see types_tags.go.
+
 // These notes describe how a column changes when it is written to a file. Each text is meant to follow the
 // column's name in a sentence; see note.ChangedOnWrite.
 const (
@@ -48,12 +53,14 @@ type storedTypeMapper struct {
 // mapField returns the field with the type in which the file stores it.
 func (m storedTypeMapper) mapField(f arrow.Field) arrow.Field {
 	children := typeChildren(f.Type)
+	// Parquet can't store a struct without fields, or one whose fields have no names.
 	if _, isStruct := f.Type.(*arrow.StructType); isStruct && m.isParquet && (len(children) == 0 || children[0].Name == "") {
 		return m.mapToText(f)
 	}
 	if len(children) == 0 {
 		return m.mapLeaf(f)
 	}
+
 	for i := range children {
 		children[i] = m.mapField(children[i])
 	}
@@ -70,7 +77,7 @@ func (m storedTypeMapper) mapField(f arrow.Field) arrow.Field {
 	return f
 }
 
-// mapLeaf is like field, but for a field without children.
+// mapLeaf is like mapField, but for a field without children.
 func (m storedTypeMapper) mapLeaf(f arrow.Field) arrow.Field {
 	switch tag, isString := baseTypeName(textreader.FieldTypeTag(f)), f.Type.ID() == arrow.STRING; {
 	case isString && tag == "UUID":
@@ -158,8 +165,10 @@ func toStoredSchema(schema *arrow.Schema, file pb.Format, o EncoderOptions) *arr
 // Write converts a batch and writes it. It fails if a value doesn't fit the stored type.
 func (e castingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumCols() != int64(e.storedSchema.NumFields()) {
-		return processor.Fatal("the columns change from %s to %s: declare the stage's columns", formatFields(e.storedSchema.Fields()), formatFields(batch.Schema().Fields()))
+		return processor.Fatal("the columns change from %s to %s: declare the stage's columns",
+			formatFields(e.storedSchema.Fields()), formatFields(batch.Schema().Fields()))
 	}
+
 	columns := make([]arrow.Array, batch.NumCols())
 	for k, col := range batch.Columns() {
 		field := e.storedSchema.Field(k)
@@ -176,6 +185,7 @@ func (e castingEncoder) Write(batch arrow.RecordBatch) (err error) {
 		}
 		defer columns[k].Release()
 	}
+
 	stored := array.NewRecordBatch(e.storedSchema, columns, batch.NumRows())
 	defer stored.Release()
 	return e.Encoder.Write(stored)

@@ -13,9 +13,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Arrow lacks some of DuckDB's types. Values of such a type are stored in a field of another type. The field then
-// carries a mark, which is a metadata entry that names the DuckDB type (see reader.NewTypeTag). Parquet and Arrow files
-// keep the marks, so that a query reads these columns back with their original types.
+// Arrow lacks some of DuckDB's types, such as UUID and HUGEINT. Values of such a type are stored in a field of another
+// type. The field then carries a type tag, which is a metadata entry that names the DuckDB type (see
+// textreader.NewTypeTag). Parquet and Arrow files keep the tags, so that a query reads these columns back with their
+// original types.
 
 var (
 	// typesExportedAsText are exported from DuckDB as text, because DuckDB's export to Arrow would change their values.
@@ -23,7 +24,7 @@ var (
 	// unrestorableTypes are the types whose values can't be restored from their text.
 	unrestorableTypes = []string{"UNION", "VARIANT"}
 	// typesExportedWithTag are the types that DuckDB exports to Arrow without changing their values. They still need a
-	// mark, because each has the same Arrow type as another DuckDB type.
+	// tag, because each has the same Arrow type as another DuckDB type.
 	typesExportedWithTag = []string{"HUGEINT", "UUID", "JSON", "ENUM", "GEOMETRY"}
 )
 
@@ -49,8 +50,8 @@ func CastTypeForExport(typ string) string {
 	})
 }
 
-// ColumnsAfterRoundTrip returns the columns with the types that a later query will see when it reads the records. A type that
-// is listed in unrestorableTypes becomes VARCHAR.
+// ColumnsAfterRoundTrip returns the columns with the types that a later query will see when it reads the records. A
+// type that is listed in unrestorableTypes becomes VARCHAR.
 func ColumnsAfterRoundTrip(columns []*workpb.Column) []*workpb.Column {
 	restorable := slices.Clone(columns)
 	for i, c := range columns {
@@ -67,8 +68,7 @@ func ColumnsAfterRoundTrip(columns []*workpb.Column) []*workpb.Column {
 	return restorable
 }
 
-// WithTypeTags returns the schema with marks added. A field at any depth gets a mark if Arrow lacks its DuckDB type. The
-// mark is a metadata entry that names this type.
+// WithTypeTags returns the schema with a type tag on every field, at any depth, whose DuckDB type Arrow lacks.
 func WithTypeTags(schema *arrow.Schema, columns []*workpb.Column) *arrow.Schema {
 	fields := schema.Fields()
 	for i := range min(len(fields), len(columns)) {
@@ -79,9 +79,12 @@ func WithTypeTags(schema *arrow.Schema, columns []*workpb.Column) *arrow.Schema 
 
 func withNestedTypeTags(f arrow.Field, typ string) arrow.Field {
 	nested := textreader.ParseNestedType(typ)
-	if kind := baseTypeName(typ); nested.Kind == "" && (slices.Contains(typesExportedAsText, kind) || slices.Contains(typesExportedWithTag, kind)) {
+	kind := baseTypeName(typ)
+	needsTag := slices.Contains(typesExportedAsText, kind) || slices.Contains(typesExportedWithTag, kind)
+	if nested.Kind == "" && needsTag {
 		return withTypeTag(f, typ)
 	}
+
 	if children := typeChildren(f.Type); len(children) > 0 && len(children) == len(nested.ChildTypes) {
 		for i := range children {
 			children[i] = withNestedTypeTags(children[i], nested.ChildTypes[i])
@@ -91,7 +94,7 @@ func withNestedTypeTags(f arrow.Field, typ string) arrow.Field {
 	return f
 }
 
-// withTypeTag records a DuckDB type in a field's metadata, unless the field already has such a mark.
+// withTypeTag records a DuckDB type in a field's metadata, unless the field already has such a tag.
 func withTypeTag(f arrow.Field, typ string) arrow.Field {
 	if tag := textreader.NewTypeTag(typ); textreader.FieldTypeTag(f) == "" {
 		f.Metadata = arrow.NewMetadata(slices.Concat(f.Metadata.Keys(), tag.Keys()), slices.Concat(f.Metadata.Values(), tag.Values()))
@@ -153,28 +156,28 @@ func AnyNestedField(f arrow.Field, test func(arrow.Field) bool) bool {
 	return test(f) || slices.ContainsFunc(typeChildren(f.Type), func(child arrow.Field) bool { return AnyNestedField(child, test) })
 }
 
-// HasTypeTags reports whether a field, or any field nested in it, has a mark that names a DuckDB type.
+// HasTypeTags reports whether a field, or any field nested in it, has a tag that names a DuckDB type.
 func HasTypeTags(f arrow.Field) bool {
 	return AnyNestedField(f, func(f arrow.Field) bool { return textreader.FieldTypeTag(f) != "" })
 }
 
 var (
-	// typeTagPattern matches the marks that name a type to restore. The check is needed because marks come from files,
+	// typeTagPattern matches the tags that name a type to restore. The check is needed because tags come from files,
 	// and are inserted into SQL.
 	typeTagPattern = regexp.MustCompile(`^(U?HUGEINT|BIGNUM|BIT|UUID|JSON|INTERVAL|TIME WITH TIME ZONE|TIME_NS|TIMESTAMP_M?S|GEOMETRY|(ENUM|GEOMETRY)\('[^']*'((, )?'[^']*')*\))$`)
-	// arraySizeTagPattern matches a mark such as [3], which says that a list is really an array of that fixed size.
+	// arraySizeTagPattern matches a tag such as [3], which says that a list is really an array of that fixed size.
 	arraySizeTagPattern = regexp.MustCompile(`^\[[1-9]\d{0,4}\]$`)
 )
 
-// storedTypesByTag maps the DuckDB type in a mark to the types in which a file may store the values. The stored types are
-// spelled as SQLTypeName returns them. A marked type that is not listed here is stored as VARCHAR.
+// storedTypesByTag maps the DuckDB type in a tag to the types in which a file may store the values. The stored types
+// are spelled as SQLTypeName returns them. A tagged type that is not listed here is stored as VARCHAR.
 var storedTypesByTag = map[string][]string{
 	"HUGEINT": {"DECIMAL(38,0)"}, "TIMESTAMP_S": {"TIMESTAMP_MS"}, "TIMESTAMP_MS": {"TIMESTAMP_MS"}, "INTERVAL": {"BLOB"},
 	"UUID": {"VARCHAR", "BLOB", "UUID"}, "JSON": {"VARCHAR", "BLOB", "JSON"}, "GEOMETRY": {"VARCHAR", "BLOB"},
 }
 
-// isValidTypeTag reports whether Millrace could have put a mark on a field of the given type. Other programs may change a
-// column's type but keep its metadata. Casting to the mark's type would then change the values.
+// isValidTypeTag reports whether Millrace could have put a tag on a field of the given type. Other programs may change
+// a column's type but keep its metadata. Casting to the tag's type would then change the values.
 func isValidTypeTag(tag string, t arrow.DataType) bool {
 	switch types, listed := storedTypesByTag[baseTypeName(tag)]; {
 	case tag == "":
@@ -187,7 +190,7 @@ func isValidTypeTag(tag string, t arrow.DataType) bool {
 	return typeTagPattern.MatchString(tag) && SQLTypeName(t) == "VARCHAR"
 }
 
-// FieldSQLType returns DuckDB's name for a field's type. Unlike SQLTypeName, it uses the type that a mark in the field's
+// FieldSQLType returns DuckDB's name for a field's type. Unlike SQLTypeName, it uses the type that a tag in the field's
 // metadata names, and it turns large arrays into lists.
 func FieldSQLType(f arrow.Field) string {
 	tag := textreader.FieldTypeTag(f)
@@ -205,16 +208,18 @@ func FieldSQLType(f arrow.Field) string {
 	return formatSQLType(f.Type, FieldSQLType)
 }
 
-// RestoreTypeTags returns a Parquet file's field with its type marks restored. It copies the marks from the Arrow
-// field that is recorded in the file's footer, and skips marks that don't fit the stored type. If the recorded
-// field is a fixed-size array, its size becomes a mark.
+// RestoreTypeTags returns a Parquet file's field with its type tags restored. It copies the tags from the Arrow
+// field that is recorded in the file's footer, and skips tags that don't fit the stored type. If the recorded
+// field is a fixed-size array, its size becomes a tag.
 func RestoreTypeTags(stored, recorded arrow.Field) arrow.Field {
-	if children, recordedChildren := typeChildren(stored.Type), typeChildren(recorded.Type); len(children) > 0 && len(children) == len(recordedChildren) {
+	children, recordedChildren := typeChildren(stored.Type), typeChildren(recorded.Type)
+	if len(children) > 0 && len(children) == len(recordedChildren) {
 		for i := range children {
 			children[i] = RestoreTypeTags(children[i], recordedChildren[i])
 		}
 		stored.Type = withChildren(stored.Type, children)
 	}
+
 	tag := textreader.FieldTypeTag(recorded)
 	if size := FixedArrayLength(recorded.Type); size > 0 && !IsOversizedArray(recorded.Type) {
 		tag = fmt.Sprintf("[%d]", size)
@@ -246,7 +251,8 @@ func PartitionTypeMetadata(fields []arrow.Field) *arrow.Metadata {
 	return new(arrow.NewMetadata([]string{partitionTypesKey}, []string{string(text)}))
 }
 
-// RecordedPartitionTypes returns the types that PartitionTypeMetadata has recorded, by column. The caller must check them.
+// RecordedPartitionTypes returns the types that PartitionTypeMetadata has recorded, by column. The caller must check
+// them.
 func RecordedPartitionTypes(schema *arrow.Schema) (types map[string]string) {
 	if text, ok := schema.Metadata().GetValue(partitionTypesKey); !ok || json.Unmarshal([]byte(text), &types) != nil {
 		return nil

@@ -12,8 +12,8 @@ import (
 )
 
 // A variant is one of several ways to store a SQL type. For example, text can be stored as plain strings or as a
-// categorical column. Polars needs the same variant in all files of a folder. So a column type in
-// workpb.ExistingFiles may have the name of a variant appended to it.
+// categorical column. Polars needs the same variant in all files of a folder, so a column type in workpb.ExistingFiles
+// may end with the name of a variant, as in "VARCHAR as a category" or "TIMESTAMP WITH TIME ZONE in milliseconds".
 
 const (
 	categoricalVariant = " as a category"
@@ -28,11 +28,11 @@ func timeUnitVariant(unit arrow.TimeUnit) string { return " in " + timeUnitNames
 // the field as it is stored, and the Arrow field that the file's writer has recorded. It returns "" if Millrace
 // would store the column in the same way.
 func StorageVariant(stored, recorded arrow.Field, file pb.Format) string {
-	isEnum := slices.ContainsFunc(recorded.Metadata.Keys(), func(key string) bool { return strings.HasPrefix(key, "_PL_ENUM") })
+	isPolarsEnum := slices.ContainsFunc(recorded.Metadata.Keys(), func(key string) bool { return strings.HasPrefix(key, "_PL_ENUM") })
 	switch {
 	case isNonMicroTimestampTZ(stored):
 		return timeUnitVariant(stored.Type.(*arrow.TimestampType).Unit)
-	case isCategorical(recorded) && file == pb.Format_FORMAT_PARQUET && !isEnum:
+	case isCategorical(recorded) && file == pb.Format_FORMAT_PARQUET && !isPolarsEnum:
 		return categoricalVariant
 	case AnyNestedField(recorded, isCategorical), AnyNestedField(recorded, isNonMicroTimestampTZ):
 		return UnwritableVariant

@@ -41,6 +41,7 @@ func (e *webDatasetEncoder) Write(batch arrow.RecordBatch) error {
 	if keyColumn < 0 && batch.NumRows() > 0 {
 		return processor.Fatal("WebDataset needs the column %s, which names the files of each sample: add it, as in SELECT id AS %[1]s, content AS jpg", WebDatasetKeyColumn)
 	}
+
 	texts := newColumnFormatters(batch, styleText)
 	nested := newColumnFormatters(batch, styleJSON)
 	for row := range int(batch.NumRows()) {
@@ -51,6 +52,7 @@ func (e *webDatasetEncoder) Write(batch arrow.RecordBatch) error {
 		if err := e.beginSample(key); err != nil {
 			return err
 		}
+
 		fileCount := 0
 		for i, field := range batch.Schema().Fields() {
 			if i == keyColumn || texts[i].isNull(row) {
@@ -83,13 +85,14 @@ func (e *webDatasetEncoder) beginSample(key string) error {
 		return processor.Fatal("%.200q can't be a %s, which is a relative path without a dot in its last name: change it, as with replace(name, '.', '_')", key, WebDatasetKeyColumn)
 	case e.seenSampleKeys[key]:
 		return processor.Fatal("two samples of a shard have the %s %.200q: give each its own", WebDatasetKeyColumn, key)
+	// Limit the memory for keys. A duplicate among the later samples goes undetected.
 	case len(e.seenSampleKeys) < jobspec.MaxFragments:
 		e.seenSampleKeys[key] = true
 	}
 	return nil
 }
 
-// writeSampleFile writes e.text as a file in the archive.
+// writeSampleFile writes e.fileContent to the archive, as the file KEY.EXTENSION.
 func (e *webDatasetEncoder) writeSampleFile(key, extension string) error {
 	if extension == "" || strings.ContainsAny(extension, "/\x00") {
 		return processor.Fatal("the column %.200q can't be a file's extension: rename it with AS", extension)
@@ -98,6 +101,7 @@ func (e *webDatasetEncoder) writeSampleFile(key, extension string) error {
 	if IsWebDatasetMetadata(name) {
 		return processor.Fatal("readers of a shard take %.200q for metadata, and skip it: give the sample a %s that doesn't begin with __", name, WebDatasetKeyColumn)
 	}
+
 	if err := e.archive.WriteHeader(&tar.Header{Name: name, Size: int64(len(e.fileContent)), Mode: 0o644}); err != nil {
 		return err
 	}

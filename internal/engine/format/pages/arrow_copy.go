@@ -7,7 +7,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 )
 
-// The functions in this file copy the chunks of a column into one slice, with one element for each row.
+// The functions in this file copy the chunks of an Arrow column into one slice, with one element for each row. Every
+// fixed-width type becomes int64 and every text type becomes string, so the encoder needs only two code paths.
 
 // int64Copier fills a slice with the values of a chunk that has the same length. An integer keeps its value, and a
 // floating-point number keeps its bits.
@@ -71,7 +72,8 @@ func unpackBitmap[T int64 | uint16](to []T, bitmap []byte, first int) {
 	}
 }
 
-// extendSlice lengthens a slice by n elements, whose values are undefined. It returns the whole slice, and those elements.
+// extendSlice lengthens a slice by n elements, whose values are undefined. It returns the whole slice, and those
+// elements.
 func extendSlice[T any](s []T, n int) (whole, added []T) {
 	whole = slices.Grow(s, n)[:len(s)+n]
 	return whole, whole[len(s):]
@@ -91,7 +93,8 @@ func appendNumbers(to []int64, column *arrow.Chunked) []int64 {
 
 func isText(t arrow.DataType) bool { return arrow.IsBaseBinary(t.ID()) }
 
-// StringGetter returns a function that reads a row of texts or of bytes without copying it. It returns nil for other types.
+// StringGetter returns a function that reads a row of texts or of bytes without copying it. It returns nil for other
+// types.
 func StringGetter(values arrow.Array) func(row int) string {
 	switch c := values.(type) {
 	case *array.String:
@@ -119,7 +122,8 @@ func appendTexts(to []string, column *arrow.Chunked) []string {
 	return to
 }
 
-// appendDefinitionLevels appends the definition level of each row, unless no row is NULL.
+// appendDefinitionLevels appends the definition level of each row, which is 0 for NULL and otherwise 1. It appends
+// nothing if no row is NULL.
 func appendDefinitionLevels(to []uint16, column *arrow.Chunked) []uint16 {
 	if column.NullN() == 0 {
 		return to
@@ -141,6 +145,7 @@ func appendDefinitionLevels(to []uint16, column *arrow.Chunked) []uint16 {
 // dropNulls removes the values whose level is 0, in place.
 func dropNulls[T any](values []T, levels []uint16) []T {
 	kept := 0
+	// Copy every value, but advance only past those that are not NULL. This avoids an unpredictable branch.
 	for i, level := range levels {
 		values[kept] = values[i]
 		kept += int(level)

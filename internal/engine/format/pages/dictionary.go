@@ -7,9 +7,16 @@ import (
 	"slices"
 )
 
+// Dictionary encoding stores each distinct value of a column once, and replaces the values by their indices. The
+// indices are then written in Parquet's RLE/bit-packing hybrid, as are the definition levels. That encoding is a
+// sequence of runs, each of which begins with a varint:
+//
+//	count<<1      one value follows, which repeats count times
+//	groups<<1|1   groups of eight bit-packed values follow
+
 const (
-	// A dictionary may always have alwaysAllowedDictEntries entries. A larger one must have at most two entries for five values;
-	// beyond that, compressed plain values are smaller.
+	// A dictionary may always have alwaysAllowedDictEntries entries. A larger one must have at most two entries for
+	// five values; beyond that, compressed plain values are smaller.
 	alwaysAllowedDictEntries = 1 << 15
 	// maxDictionaryBytes limits the size of a dictionary page.
 	maxDictionaryBytes = 1 << 20
@@ -17,14 +24,15 @@ const (
 	hashTableBits = 17
 )
 
-// buildDictionary returns the distinct values in the order of their first occurrence, and sets b.indices to each value's place
-// among them. It returns nil if the dictionary would be too large, or save nothing.
+// buildDictionary returns the distinct values in the order of their first occurrence, and sets b.dictionaryIndices to
+// each value's index among them. It returns nil if the dictionary would be too large, or save nothing.
 //
 // The hash table uses linear probing. A slot holds an entry's index plus one, or 0 if it is free.
 func buildDictionary[T comparable](b *scratchBuffers, codec valueCodec[T], values []T) (entries []T) {
 	maxEntries := min(max(alwaysAllowedDictEntries, len(values)*2/5), math.MaxUint16)
 	clear(b.dictionaryHashTable[:])
 	b.dictionaryIndices, _ = extendSlice(b.dictionaryIndices[:0], len(values))
+
 	for i, value := range values {
 		slot := codec.hash(value) >> (64 - hashTableBits)
 		for b.dictionaryHashTable[slot] != 0 && entries[b.dictionaryHashTable[slot]-1] != value {
@@ -39,8 +47,10 @@ func buildDictionary[T comparable](b *scratchBuffers, codec valueCodec[T], value
 		}
 		b.dictionaryIndices[i] = b.dictionaryHashTable[slot] - 1
 	}
-	size := codec.plainSizeBytes(entries)
-	if size > maxDictionaryBytes || size+len(values)*indexBitWidth(len(entries))/8 >= codec.plainSizeBytes(values) {
+
+	dictionaryBytes := codec.plainSizeBytes(entries)
+	indexBytes := len(values) * indexBitWidth(len(entries)) / 8
+	if dictionaryBytes > maxDictionaryBytes || dictionaryBytes+indexBytes >= codec.plainSizeBytes(values) {
 		return nil
 	}
 	return entries
@@ -56,6 +66,7 @@ const bitPackGroupSize = 8
 func appendRLEHybrid(page []byte, values []uint16, width int) []byte {
 	// A shorter run would save fewer bytes than its header and that of the following values cost.
 	shortestRun := max(bitPackGroupSize, 32/width)
+
 	start := 0 // the first value that is not appended yet
 	for at := 0; at < len(values); {
 		end := at + 1
@@ -84,12 +95,12 @@ func appendRLERun(page []byte, value uint16, count, width int) []byte {
 	return page
 }
 
-// maxBitPackedGroups is the number of groups that one header precedes. Other writers have the same limit, so every reader
-// is tested with it.
+// maxBitPackedGroups is the number of groups that one header precedes. Other writers have the same limit, so every
+// reader is tested with it.
 const maxBitPackedGroups = 63
 
-// appendBitPacked appends bit-packed values. It fills the last group with zeros, so only a page's last values may be less
-// than a whole group.
+// appendBitPacked appends bit-packed values. It fills the last group with zeros, so only a page's last values may be
+// less than a whole group.
 func appendBitPacked(page []byte, values []uint16, width int) []byte {
 	for run := range slices.Chunk(values, maxBitPackedGroups*bitPackGroupSize) {
 		groups := (len(run) + bitPackGroupSize - 1) / bitPackGroupSize
@@ -109,6 +120,8 @@ func appendBitPacked(page []byte, values []uint16, width int) []byte {
 // appendBitPackedGroup appends eight values as width bytes, with the first value in the lowest bits.
 func appendBitPackedGroup(page []byte, v *[bitPackGroupSize]uint16, width int) []byte {
 	w := uint(width)
+	// Each half holds four values, which fit in 64 bits. The halves are joined into 128 bits, and the excess is cut
+	// off.
 	first := uint64(v[0]) | uint64(v[1])<<w | uint64(v[2])<<(2*w) | uint64(v[3])<<(3*w)
 	second := uint64(v[4]) | uint64(v[5])<<w | uint64(v[6])<<(2*w) | uint64(v[7])<<(3*w)
 	end := len(page) + width

@@ -38,29 +38,37 @@ type Options struct {
 	TryDictionary bool
 }
 
-// SupportsType reports whether Write can write a column of the given type. Decimals must be stored as integers.
+// SupportsType reports whether WriteColumnChunk can write a column of the given type. Decimals must be stored as
+// integers.
 func SupportsType(t arrow.DataType) bool {
 	return isText(t) || int64CopierFor(t) != nil
 }
 
-// WriteColumnChunk appends a column's pages to a file, and completes the chunk's metadata. The column must have at least one row,
-// and a type that Supports accepts. Write fails if a required column has a NULL, or if a value is too large for a page.
+// WriteColumnChunk appends a column's pages to a file, and completes the chunk's metadata. The column must have at
+// least one row, and a type that SupportsType accepts. It fails if a required column has a NULL, or if a value is too
+// large for a page.
 func WriteColumnChunk(file *bytes.Buffer, column *arrow.Chunked, chunk *metadata.ColumnChunkMetaDataBuilder, o Options) error {
 	required := chunk.Descr().MaxDefinitionLevel() == 0
 	if required && column.NullN() > 0 {
 		return errors.New("it has a NULL, but is declared as not nullable")
 	}
+
 	scratch := scratchPool.Get().(*scratchBuffers)
 	defer scratchPool.Put(scratch)
 	scratch.definitionLevels = appendDefinitionLevels(scratch.definitionLevels[:0], column)
-	w := &columnChunkWriter{scratchBuffers: scratch, Options: o, file: file, chunkMetadata: chunk, rowCount: column.Len(), nullCount: column.NullN(), isRequired: required}
+	w := &columnChunkWriter{
+		scratchBuffers: scratch, Options: o, file: file, chunkMetadata: chunk,
+		rowCount: column.Len(), nullCount: column.NullN(), isRequired: required,
+	}
+
 	if isText(column.DataType()) {
 		w.texts = appendTexts(w.texts[:0], column)
 		defer clear(w.texts) // the pool must not keep the column's memory alive
 		return writeValues(w, byteArrayCodec{}, w.texts)
 	}
 	w.numbers = appendNumbers(w.numbers[:0], column)
-	return writeValues(w, fixedWidthCodec{physicalType: chunk.Descr().PhysicalType(), isUint64: column.DataType().ID() == arrow.UINT64}, w.numbers)
+	codec := fixedWidthCodec{physicalType: chunk.Descr().PhysicalType(), isUint64: column.DataType().ID() == arrow.UINT64}
+	return writeValues(w, codec, w.numbers)
 }
 
 // valueCodec is the way in which Parquet stores values of the type T.
@@ -69,7 +77,7 @@ type valueCodec[T comparable] interface {
 	// plainSizeBytes returns the number of bytes that appendPlain appends.
 	plainSizeBytes(values []T) int
 	appendPlain(page []byte, values []T) []byte
-	// minMax returns the least and the greatest of one or more values, as a footer stores them. If the values have no
+	// minMax returns the minimum and the maximum of one or more values, as a footer stores them. If the values have no
 	// order, it returns false.
 	minMax(values []T) (low, high []byte, ordered bool)
 }
@@ -80,7 +88,7 @@ type scratchBuffers struct {
 	numbers             []int64
 	texts               []string
 	dictionaryIndices   []uint16
-	dictionaryHashTable [1 << hashTableBits]uint16 // see index
+	dictionaryHashTable [1 << hashTableBits]uint16 // see buildDictionary
 	page                []byte
 	compressedPage      []byte
 }
@@ -98,7 +106,7 @@ type columnChunkWriter struct {
 
 	chunkInfo     metadata.ChunkMetaInfo
 	encodingStats metadata.EncodingStats // the number of pages of each encoding
-	err           error
+	err           error                  // a failure to write a page, which writeValues checks at the end
 }
 
 // writeValues writes a column that has the given value in each row. The values of NULLs are ignored.
@@ -106,6 +114,7 @@ func writeValues[T comparable](w *columnChunkWriter, codec valueCodec[T], values
 	if w.nullCount > 0 {
 		values = dropNulls(values, w.definitionLevels)
 	}
+
 	var entries []T
 	if w.TryDictionary && w.chunkMetadata.Descr().PhysicalType() != parquet.Types.Boolean {
 		entries = buildDictionary(w.scratchBuffers, codec, values)
@@ -124,6 +133,7 @@ func writeValues[T comparable](w *columnChunkWriter, codec valueCodec[T], values
 			return appendRLEHybrid(append(page, byte(width)), w.dictionaryIndices[from:to], width)
 		})
 	}
+
 	if w.err != nil {
 		return w.err
 	}
@@ -141,6 +151,7 @@ func setStatistics[T comparable](w *columnChunkWriter, codec valueCodec[T], valu
 		if !ordered {
 			return
 		}
+
 		// If either bound is too long, omit both. Some readers, such as pyarrow 17, take a missing bound for an empty
 		// text, and then skip rows that match their filter.
 		if max(len(low), len(high)) <= int(parquet.DefaultMaxStatsSize) {
@@ -163,6 +174,8 @@ func (w *columnChunkWriter) writeDictionaryPage(entries int) {
 func (w *columnChunkWriter) writeDataPages(encoding parquet.Encoding, size int, appendValues func(page []byte, from, to int) []byte) {
 	w.chunkInfo.DataPageOffset = int64(w.file.Len())
 	w.encodingStats.DataEncodingStats = map[parquet.Encoding]int32{}
+
+	// A row that is NULL has no value, so rows and values are counted separately.
 	pageRows := w.rowCount/(size/TargetPageBytes+1) + 1
 	firstValue := 0
 	for row := 0; row < w.rowCount; row += pageRows {
@@ -175,13 +188,15 @@ func (w *columnChunkWriter) writeDataPages(encoding parquet.Encoding, size int, 
 	}
 }
 
-// startDataPage begins a data page with the definition levels of a range of rows. It returns the number of these rows that
-// are not NULL.
+// startDataPage begins a data page with the definition levels of a range of rows. It returns the number of these rows
+// that are not NULL.
 func (w *columnChunkWriter) startDataPage(first, rows int) (values int) {
 	w.page = w.page[:0]
 	if w.isRequired {
 		return rows
 	}
+
+	// The levels are preceded by their size, which is filled in below.
 	const sizeBytes = 4
 	w.page = append(w.page, make([]byte, sizeBytes)...)
 	if w.nullCount == 0 {
@@ -229,18 +244,20 @@ func (w *columnChunkWriter) writePage(h pageHeaderKind, fields ...int) {
 		return
 	}
 	w.compressPage()
+
 	const sizesField = 3 // the ID of the last field before the inner struct
 	head := appendThriftIntFields(make([]byte, 0, 64), h.pageType, len(w.page), len(w.compressedPage))
 	head = append(head, (h.thriftFieldID-sizesField)<<4|thriftStruct)
 	head = appendThriftIntFields(head, fields...)
 	head = append(head, thriftStop, thriftStop)
+
 	w.file.Write(head)
 	w.file.Write(w.compressedPage)
 	w.chunkInfo.UncompressedSize += int64(len(head) + len(w.page))
 	w.chunkInfo.CompressedSize += int64(len(head) + len(w.compressedPage))
 }
 
-// compressPage sets w.compressed to the compressed w.page.
+// compressPage sets w.compressedPage to the compressed w.page.
 func (w *columnChunkWriter) compressPage() {
 	if w.Codec == compress.Codecs.Snappy { // Arrow's own encoder is slower
 		w.compressedPage = slices.Grow(w.compressedPage[:0], s2.MaxEncodedLen(len(w.page)))

@@ -40,7 +40,7 @@ type shape struct {
 	rows     int
 	distinct int    // the number of different values, at most
 	run      int    // the mean number of equal values in a row
-	nulls    int    // the share of NULLs in percent; -1 for a required column
+	nulls    int    // the percentage of NULLs; -1 for a required column
 	special  []byte // the bits of the first few different values
 	random   *rand.Rand
 }
@@ -162,7 +162,7 @@ func check(t *testing.T, s shape, codec pb.ParquetCodec) *file.Reader {
 	return reader
 }
 
-// checkStatistics requires the bounds to be the least and the greatest of the values that the file stores.
+// checkStatistics requires the bounds to be the minimum and the maximum of the values that the file stores.
 func checkStatistics(t *testing.T, reader *file.Reader, column arrow.Array) {
 	t.Helper()
 	stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics

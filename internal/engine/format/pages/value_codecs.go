@@ -15,12 +15,14 @@ var (
 	numberHashSeed = maphash.String(textHashSeed, "numbers")
 )
 
-// fixedWidthCodec is the kind of all values of a fixed size. See gatherer for their form.
+// fixedWidthCodec is the valueCodec for all types of a fixed size, whose values an int64Copier has converted to int64.
 type fixedWidthCodec struct {
 	physicalType parquet.Type
 	isUint64     bool // the values are the bits of uint64
 }
 
+// hash multiplies the seeded value, and folds the 128-bit product so that every input bit affects the high bits, which
+// select the slot in the hash table.
 func (fixedWidthCodec) hash(value int64) uint64 {
 	const goldenRatio = 0x9e3779b97f4a7c15
 	high, low := bits.Mul64(uint64(value)^numberHashSeed, goldenRatio)
@@ -67,7 +69,7 @@ func (c fixedWidthCodec) minMax(values []int64) (low, high []byte, ordered bool)
 	return c.appendPlain(nil, bounds[:1]), c.appendPlain(nil, bounds[1:]), ordered
 }
 
-// integerMinMax returns the least and the greatest value, in the order of T.
+// integerMinMax returns the minimum and the maximum, in the order of T.
 func integerMinMax[T int64 | uint64](values []int64) [2]int64 {
 	low := T(values[0])
 	high := low
@@ -92,6 +94,7 @@ func floatMinMax(values []int64, bitWidth int) (_ [2]int64, ordered bool) {
 		}
 		return int64(math.Float64bits(f))
 	}
+
 	low := math.Inf(1)
 	high := math.Inf(-1)
 	for _, value := range values {
@@ -106,17 +109,18 @@ func floatMinMax(values []int64, bitWidth int) (_ [2]int64, ordered bool) {
 			high = f
 		}
 	}
+
 	// Parquet requires bounds that include both -0 and +0.
 	if low == 0 {
 		low = math.Copysign(0, -1)
 	}
 	if high == 0 {
-		high = 0
+		high = 0 // turns -0 into +0
 	}
 	return [2]int64{encode(low), encode(high)}, true
 }
 
-// byteArrayCodec is the kind of strings and of bytes.
+// byteArrayCodec is the valueCodec for strings and bytes.
 type byteArrayCodec struct{}
 
 // lengthPrefixBytes is the size of the length that precedes a text.

@@ -47,7 +47,7 @@ type groupBuffer struct {
 func (g *groupBuffer) addBatch(batch arrow.RecordBatch) error {
 	keys, ok := batch.Column(int(batch.NumCols()) - 1).(*array.Binary)
 	if !ok {
-		return processor.Fatal("the plan is invalid: the records of groups have no key")
+		return processor.Fatal("the plan is invalid: the records to be grouped have no binary key column")
 	}
 
 	lastGroupStart := -1 // -1 if the whole batch continues the previous group

@@ -299,7 +299,7 @@ func readIndex(ctx context.Context, from store.Store, s outputSpan, tail []byte)
 
 	x, ok := parseIndex(data, s.from, start)
 	if !ok {
-		return outputIndex{}, damageError(ctx, s.output, "its index doesn't describe it")
+		return outputIndex{}, damageError(ctx, s.output, "its index is malformed or doesn't match its content")
 	}
 	return x, nil
 }

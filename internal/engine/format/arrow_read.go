@@ -34,7 +34,7 @@ const (
 
 var (
 	errArrowSize  = errors.New("the Arrow data declares an impossible size, or a record batch over 2 GiB")
-	errArrowDepth = fmt.Errorf("its types have more levels than the limit of %d", maxArrowDepth)
+	errArrowDepth = fmt.Errorf("its types are nested to more levels than the limit of %d", maxArrowDepth)
 )
 
 // ReadArrowStream reads an untrusted Arrow IPC stream. It doesn't read past the end of the stream. The caller must

@@ -60,7 +60,7 @@ func Register(descriptor formats.Descriptor, codec Codec) {
 	hasWrongEncoder := descriptor.IsInputOnly != (codec.NewEncoder == nil)
 	hasPartialSplitSupport := (codec.IsSplittable == nil) != (codec.OpenBlocks == nil)
 	if codec.Read == nil || hasWrongEncoder || hasPartialSplitSupport {
-		panic("format: " + descriptor.DisplayName + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
+		panic("format: " + descriptor.DisplayName + " needs Read, either NewEncoder or IsInputOnly, and both or neither of IsSplittable and OpenBlocks")
 	}
 
 	formats.Register(descriptor)

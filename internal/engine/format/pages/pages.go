@@ -240,7 +240,7 @@ func appendThriftIntFields(to []byte, values ...int) []byte {
 // writePage compresses w.page, and writes it after its header. The fields are those of the header's inner struct.
 func (w *columnChunkWriter) writePage(h pageHeaderKind, fields ...int) {
 	if len(w.page) > maxPageBytes {
-		w.err = fmt.Errorf("a few of its values have more than %d bytes together", maxPageBytes)
+		w.err = fmt.Errorf("its values are too large: one Parquet page would exceed %d bytes", maxPageBytes)
 		return
 	}
 	w.compressPage()

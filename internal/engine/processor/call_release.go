@@ -38,8 +38,8 @@ func (c *CallTracker) TimeUntilRelease() (time.Duration, bool) {
 // ScheduleRelease calls f in another goroutine once the duration that TimeUntilRelease returns has passed. The returned stop
 // function cancels the call. If f has already started, stop waits until f returns.
 func (c *CallTracker) ScheduleRelease(f func()) (stop func()) {
-	wait, ever := c.TimeUntilRelease()
-	if !ever {
+	wait, shouldRelease := c.TimeUntilRelease()
+	if !shouldRelease {
 		return func() {}
 	}
 	done := make(chan struct{})

@@ -125,8 +125,8 @@ type RecordPosition struct {
 }
 
 // NewCallTracker returns the Calls for one attempt.
-func NewCallTracker(rules CallPolicy) *CallTracker {
-	return &CallTracker{rules, &sharedCallState{createdAt: time.Now()}}
+func NewCallTracker(policy CallPolicy) *CallTracker {
+	return &CallTracker{policy, &sharedCallState{createdAt: time.Now()}}
 }
 
 // ForDownstreamSteps returns the Calls for the steps that come after the first step with user code. These later steps don't
@@ -191,13 +191,13 @@ func (c *CallTracker) RecordStartupTime(took time.Duration) {
 // BatchTimeLeft returns how much longer the batch may keep starting calls. The second result is false if there is no limit.
 // The time starts to run only at Begin, so the first call is always made.
 func (c *CallTracker) BatchTimeLeft() (left time.Duration, limited bool) {
-	rules := c.Policy()
+	policy := c.Policy()
 	r := c.Report()
-	left = rules.BatchTimeBudget
+	left = policy.BatchTimeBudget
 	if !r.FirstRecordAt.IsZero() {
 		left += r.StartupTime - r.StartupBeforeFirstRecord - time.Since(r.FirstRecordAt)
 	}
-	return left, rules.BatchTimeBudget > 0 && c.canEndEarly()
+	return left, policy.BatchTimeBudget > 0 && c.canEndEarly()
 }
 
 // ShouldEndBatch reports whether the batch should end early and hand its remaining records back to the coordinator.
@@ -283,8 +283,8 @@ func (c *CallTracker) retryBackoff(retry int, stepHasSucceeded bool) (pause time
 		pause -= rand.N(pause / 2)
 	}
 
-	if futile := c.Policy().InstantFailureStreak; futile != nil {
-		pause >>= futile.Load()
+	if streak := c.Policy().InstantFailureStreak; streak != nil {
+		pause >>= streak.Load()
 	}
 	return pause
 }
@@ -313,12 +313,12 @@ func (c *CallTracker) RecordRetryOutcome(records int64, succeeded bool) {
 		c.report.RepeatedRecords += records
 		lastCall = time.Since(c.backoffEndsAt)
 	})
-	switch futile := c.Policy().InstantFailureStreak; {
-	case futile == nil:
+	switch streak := c.Policy().InstantFailureStreak; {
+	case streak == nil:
 	case succeeded:
-		futile.Store(0)
+		streak.Store(0)
 	case lastCall < instantFailureThreshold:
-		futile.Add(1)
+		streak.Add(1)
 	}
 }
 

@@ -26,8 +26,8 @@ func (r *LazyFileRecord) NewSlice(from, end int64) arrow.RecordBatch {
 // PreserveLazyContent returns the batch `derived`, which was computed from the batch `original`. If `original` is an
 // *Unread, so is the result, unless it has no rows.
 func PreserveLazyContent(original, derived arrow.RecordBatch) arrow.RecordBatch {
-	if u, ok := original.(*LazyFileRecord); ok && derived.NumRows() > 0 {
-		return &LazyFileRecord{derived, u.FileBytes, u.LoadContent}
+	if lazy, ok := original.(*LazyFileRecord); ok && derived.NumRows() > 0 {
+		return &LazyFileRecord{derived, lazy.FileBytes, lazy.LoadContent}
 	}
 	return derived
 }

@@ -316,13 +316,13 @@ type Attempt struct {
 	SetStatus func(text string)
 	// ShowProgramProgress sets the progress display's entry for the program with the given process ID. Passing nil removes the
 	// entry. Show may be nil.
-	ShowProgramProgress func(pid int, news *pb.RunningProgram)
+	ShowProgramProgress func(pid int, entry *pb.RunningProgram)
 	// Shutdown detects that the worker is shutting down. A step must check it before it blames a failure on a
 	// program or a Python function.
 	Shutdown ShutdownSignals
 	// SetProgressSource registers a function that returns the fraction of the step's work that is done, or 0 if that is
 	// unknown. After Track(nil), the function is no longer called. Track may be nil.
-	SetProgressSource func(share func() float64)
+	SetProgressSource func(fractionDone func() float64)
 	// ReportStreamStatus reports the status of a stream. It keeps its argument, so the caller must not modify the status
 	// afterwards. Stream may be nil.
 	ReportStreamStatus func(*pb.StreamStatus)

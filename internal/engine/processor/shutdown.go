@@ -60,7 +60,7 @@ const (
 var lastSignalWaitTimeoutAt atomic.Pointer[time.Time]
 
 // shutdownSignalWait returns how long Check should wait, after a failure, to see whether the worker gets a signal.
-func shutdownSignalWait(f *pb.Failure, ran time.Duration) time.Duration {
+func shutdownSignalWait(f *pb.Failure, runTime time.Duration) time.Duration {
 	const afterSIGHUP, afterSIGTERM = 129, 143
 	signal := f.GetSignal()
 	status := f.GetExitStatus()
@@ -73,5 +73,5 @@ func shutdownSignalWait(f *pb.Failure, ran time.Duration) time.Duration {
 	case status == 255:
 		return time.Second
 	}
-	return min(ran/10, defaultMaxSignalWait)
+	return min(runTime/10, defaultMaxSignalWait)
 }

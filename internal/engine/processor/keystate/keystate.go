@@ -77,8 +77,8 @@ func (t *Table) Set(key string, state []byte) {
 
 // ExpiredKeys returns the keys whose last record came before ExpireBefore, the oldest first.
 func (t *Table) ExpiredKeys() (keys []string) {
-	most := cmp.Or(t.MaxExpiredKeys, math.MaxInt)
-	for at := t.entriesByRecency.Front(); at != nil && len(keys) < most; at = at.Next() {
+	maxKeys := cmp.Or(t.MaxExpiredKeys, math.MaxInt)
+	for at := t.entriesByRecency.Front(); at != nil && len(keys) < maxKeys; at = at.Next() {
 		e := at.Value.(*entry)
 		if e.lastRecordAt >= t.ExpireBefore {
 			break
@@ -88,7 +88,7 @@ func (t *Table) ExpiredKeys() (keys []string) {
 	return keys
 }
 
-func (t *Table) put(key string, state []byte, seen time.Duration) *entry {
+func (t *Table) put(key string, state []byte, lastRecordAt time.Duration) *entry {
 	at := t.elementsByKey[key]
 	if at == nil {
 		at = t.entriesByRecency.PushBack(&entry{key: key})
@@ -99,7 +99,7 @@ func (t *Table) put(key string, state []byte, seen time.Duration) *entry {
 	e := at.Value.(*entry)
 	t.memoryBytes += int64(len(state) - len(e.state))
 	e.state = state
-	e.lastRecordAt = seen
+	e.lastRecordAt = lastRecordAt
 	return e
 }
 

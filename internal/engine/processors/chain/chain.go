@@ -37,20 +37,20 @@ type PreparedStep struct {
 // PrepareSteps creates a link for each step of a plan, using the make function. If it fails, it returns the links created
 // so far, and the caller must close them.
 func PrepareSteps(steps []*workpb.Step, newStep func(*workpb.Step) (processor.Step, error)) (prepared []PreparedStep, err error) {
-	stops := false
+	stopsWhenUnneeded := false
 	for _, step := range steps {
-		made, err := newStep(step)
+		instance, err := newStep(step)
 		if err != nil {
 			return prepared, err
 		}
-		program := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
-		stops = program || stops && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
+		isProgram := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
+		stopsWhenUnneeded = isProgram || stopsWhenUnneeded && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
 		prepared = append(prepared, PreparedStep{
-			Step:               made,
+			Step:               instance,
 			OutputFormat:       stepOutputFormat(step),
 			OnlyConvertsFormat: step.GetEncode() != nil,
 			HasHeaderLine:      writesCSVHeader(step),
-			StopsWhenUnneeded:  stops,
+			StopsWhenUnneeded:  stopsWhenUnneeded,
 			AcceptsLazyRecords: step.GetPython() != nil,
 		})
 	}
@@ -60,8 +60,8 @@ func PrepareSteps(steps []*workpb.Step, newStep func(*workpb.Step) (processor.St
 // Close closes the steps of all links.
 func Close(steps []PreparedStep) error {
 	errs := make([]error, len(steps))
-	for i, l := range steps {
-		errs[i] = l.Step.Close()
+	for i, step := range steps {
+		errs[i] = step.Step.Close()
 	}
 	return errors.Join(errs...)
 }
@@ -200,10 +200,10 @@ func (p *stepPipe) WriteRecords(batch arrow.RecordBatch) error {
 	return p.sendChunk(pipeChunk{batch: batch})
 }
 
-func (p *stepPipe) sendChunk(i pipeChunk) error {
+func (p *stepPipe) sendChunk(chunk pipeChunk) error {
 	defer p.writerBlockedTime.addSince(time.Now())
 	select {
-	case p.chunks <- i:
+	case p.chunks <- chunk:
 	case <-p.readerDone:
 		return p.errAfterReaderDone
 	}
@@ -274,8 +274,8 @@ func (p *stepPipe) Read(into []byte) (int, error) {
 
 // writesCSVHeader reports whether a step converts a program's output to CSV with a header line.
 func writesCSVHeader(step *workpb.Step) bool {
-	how := step.GetUnite().GetPrinted()
-	return how.GetTo() == pb.Format_FORMAT_CSV && !how.GetKeepsText()
+	merge := step.GetUnite().GetPrinted()
+	return merge.GetTo() == pb.Format_FORMAT_CSV && !merge.GetKeepsText()
 }
 
 // stepOutputFormat returns the format in which a step writes its output, if the step writes bytes.

@@ -23,11 +23,11 @@ import (
 // or a record that describes the file.
 func (e *placeholderExpander) forwardOutFile(ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *invocationOutput) error {
 	src := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}
-	shown := name
+	reportedName := name
 	use := e.step.GetOut()
 	switch {
 	case use == workpb.OutUse_OUT_USE_PATHS:
-		shown = folder.Path(name)
+		reportedName = folder.Path(name)
 		fallthrough
 	case use == workpb.OutUse_OUT_USE_WHOLE_FILES:
 		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(
@@ -43,7 +43,7 @@ func (e *placeholderExpander) forwardOutFile(ctx context.Context, folder *sandbo
 		}
 		return to.forward(nil)
 	}
-	for batch, err := range source.ReadProgramOutput(ctx, src, folder, name, shown, use != workpb.OutUse_OUT_USE_PATHS) {
+	for batch, err := range source.ReadProgramOutput(ctx, src, folder, name, reportedName, use != workpb.OutUse_OUT_USE_PATHS) {
 		if err == nil {
 			err = to.out.WriteRecords(batch)
 		}
@@ -54,10 +54,10 @@ func (e *placeholderExpander) forwardOutFile(ctx context.Context, folder *sandbo
 	return nil
 }
 
-// processIntermediateFiles runs the program for each file that the previous program made. If these files are in a folder, their
+// runForPreviousOutFiles runs the program for each file that the previous program made. If these files are in a folder, their
 // outputs are collected in a folder too. There is one exception: a program that writes the job's final output
 // itself, such as tar, is run once for the whole folder.
-func (b *perItemBatch) processIntermediateFiles(ctx context.Context) error {
+func (b *perItemBatch) runForPreviousOutFiles(ctx context.Context) error {
 	previous := *b.attempt.SingleItem
 	if previous.IntermediateFolder == nil {
 		return processor.Fatal("%s has no files of an earlier program", b.displayName)
@@ -82,7 +82,7 @@ func (b *perItemBatch) processIntermediateFiles(ctx context.Context) error {
 		}
 	}
 	for _, name := range input.files {
-		if err := b.processIntermediateFile(ctx, name, previous); err != nil {
+		if err := b.runForPreviousOutFile(ctx, name, previous); err != nil {
 			return err
 		}
 	}
@@ -95,10 +95,10 @@ func (b *perItemBatch) processIntermediateFiles(ctx context.Context) error {
 	return b.forwardOutArtifact(ctx, previous.PlaceholderValues, b.in, b.output)
 }
 
-func (b *perItemBatch) processIntermediateFile(ctx context.Context, name string, previous processor.SingleItemState) error {
+func (b *perItemBatch) runForPreviousOutFile(ctx context.Context, name string, previous processor.SingleItemState) error {
 	path := b.inputDir.Path(name)
 	b.in.Parts = []processor.Part{{Name: path, UserPath: previous.DisplayName}}
-	b.intermediateName = name
+	b.previousOutName = name
 	// Give the program a decompressed copy of the file as its standard input, because the file may be compressed.
 	if b.step.GetReadsStdin() {
 		temp, err := b.attempt.TempDir()
@@ -131,12 +131,12 @@ func (b *perItemBatch) newInPlaceEditCheck() (check func() error) {
 	if !b.step.GetGetsFiles() || b.commandTemplate.OutputTarget != nil || b.attempt.ItemOutput == nil {
 		return func() error { return nil }
 	}
-	before, _ := b.inputDir.Lstat(b.intermediateName)
-	beside, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.intermediateName))
+	before, _ := b.inputDir.Lstat(b.previousOutName)
+	siblingsBefore, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.previousOutName))
 	return func() error {
-		after, _ := b.inputDir.Lstat(b.intermediateName)
-		now, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.intermediateName))
-		isSame := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(now) == len(beside)
+		after, _ := b.inputDir.Lstat(b.previousOutName)
+		siblingsAfter, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.previousOutName))
+		isSame := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(siblingsAfter) == len(siblingsBefore)
 		if isSame || len(b.output.memoryBuffer) > 0 {
 			return nil
 		}
@@ -147,7 +147,7 @@ func (b *perItemBatch) newInPlaceEditCheck() (check func() error) {
 // moveToCombinedOutDir moves the latest invocation's {out} into the folder r.gathered. The output goes into the same subfolder as the
 // invocation's input file had.
 func (b *perItemBatch) moveToCombinedOutDir() error {
-	_, inner, _ := strings.Cut(b.intermediateName, "/")
+	_, inner, _ := strings.Cut(b.previousOutName, "/")
 	to := filepath.Join(b.combinedOutDir.name, filepath.Dir(inner), b.latestOut.name)
 	if _, err := b.combinedOutDir.folder.Lstat(to); err == nil {
 		return processor.Fatal("%s would make %s for two files of one folder: give them different stems", b.displayName, b.latestOut.name)

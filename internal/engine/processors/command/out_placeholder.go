@@ -72,14 +72,14 @@ func outBaseName(final string, out *placeholder.OutputTarget, v placeholder.Valu
 
 // scanAndValidate fills in o.files, and returns the names of any entries that the invocation left next to {out}. An error's text
 // starts with a verb, as in "made …", because the caller prefixes it with the program's name.
-func (o *outArtifact) scanAndValidate() (others []string, _ error) {
+func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 	made := false
 	err := fs.WalkDir(o.folder, ".", func(name string, entry fs.DirEntry, err error) error {
 		switch first, _, _ := strings.Cut(name, "/"); {
 		case name == ".":
 			return err
 		case first != o.name:
-			others = append(others, first)
+			strayFiles = append(strayFiles, first)
 			return nil
 		case err != nil:
 			return fmt.Errorf("made an output that can't be read: %w", err)
@@ -93,12 +93,12 @@ func (o *outArtifact) scanAndValidate() (others []string, _ error) {
 		made = made || name != o.name || !o.isPrecreatedDir
 		return nil
 	})
-	others = slices.Compact(others)
+	strayFiles = slices.Compact(strayFiles)
 	switch {
 	case err != nil, made:
-		return others, err
-	case len(others) > 0:
-		return nil, fmt.Errorf("made %.100q in place of {out}, which ends in %q: if it adds the extension itself, give it {out.}", others[0], o.name)
+		return strayFiles, err
+	case len(strayFiles) > 0:
+		return nil, fmt.Errorf("made %.100q in place of {out}, which ends in %q: if it adds the extension itself, give it {out.}", strayFiles[0], o.name)
 	}
 	return nil, errors.New("succeeded, but wrote nothing to {out}")
 }
@@ -163,7 +163,7 @@ func (e *placeholderExpander) acquireSlotNumber() (slot int, free func()) {
 
 // expandAndRun fills in the placeholders in the command's arguments, and calls run with the resulting launch. Afterwards
 // it checks what the program wrote at {out}. The error may be a invocationError.
-func (e *placeholderExpander) expandAndRun(l launchSpec, v placeholder.Values, run func(launchSpec) error) (err error) {
+func (e *placeholderExpander) expandAndRun(launch launchSpec, v placeholder.Values, run func(launchSpec) error) (err error) {
 	if e.commandTemplate.UsesSlotNumber() {
 		slot, free := e.acquireSlotNumber()
 		defer free()
@@ -176,21 +176,21 @@ func (e *placeholderExpander) expandAndRun(l launchSpec, v placeholder.Values, r
 			return err
 		}
 		v.OutputPath = e.latestOut.path()
-		l.outFolder = e.latestOut.folder.Path(".")
+		launch.outFolder = e.latestOut.folder.Path(".")
 	}
-	l.argv, err = e.commandTemplate.Argv(v)
+	launch.argv, err = e.commandTemplate.Argv(v)
 	if err != nil {
 		return e.newCannotRunError(err)
 	}
-	if err := run(l); err != nil || e.latestOut == nil {
+	if err := run(launch); err != nil || e.latestOut == nil {
 		return err
 	}
-	others, err := e.latestOut.scanAndValidate()
+	strayFiles, err := e.latestOut.scanAndValidate()
 	if err != nil {
 		return e.newInvocationError(err.Error() + fullDiskHint(e.attempt, ""))
 	}
-	if len(others) > 0 && e.attempt.EmitNote != nil {
-		e.attempt.EmitNote(note.BesideOut.New("program", e.displayName, "files", summarizeStrayFiles(others, e.latestOut.name, v.FileName())))
+	if len(strayFiles) > 0 && e.attempt.EmitNote != nil {
+		e.attempt.EmitNote(note.BesideOut.New("program", e.displayName, "files", summarizeStrayFiles(strayFiles, e.latestOut.name, v.FileName())))
 	}
 	return nil
 }
@@ -257,9 +257,9 @@ func (e *placeholderExpander) forwardOutArtifact(ctx context.Context, v placehol
 
 // runStdinWithPlaceholders implements Run for a program that reads standard input and also uses the placeholder {out} or {%}.
 func (p *program) runStdinWithPlaceholders(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
-	f := &placeholderExpander{program: p, attempt: a}
+	expander := &placeholderExpander{program: p, attempt: a}
 	values := placeholder.Values{IsFilePath: true}
-	f.commandTemplate, err = placeholder.Parse(p.argv, jobspec.RunsInShell(p.step.GetOptions()), nil)
+	expander.commandTemplate, err = placeholder.Parse(p.argv, jobspec.RunsInShell(p.step.GetOptions()), nil)
 	if err != nil {
 		return processor.Fatal("%s %v", p.displayName, err)
 	}
@@ -267,15 +267,15 @@ func (p *program) runStdinWithPlaceholders(ctx context.Context, a *processor.Att
 		values.WholeItem = []string{in.Parts[0].UserPath}
 		values.Dir = placeholder.RelativeDir(in.Parts[0].Name, in.DirPlaceholderBase)
 	}
-	defer func() { f.latestOut.remove() }()
-	err = f.expandAndRun(launchSpec{}, values, func(l launchSpec) error { return p.runBatch(ctx, a, in, out, l) })
+	defer func() { expander.latestOut.remove() }()
+	err = expander.expandAndRun(launchSpec{}, values, func(launch launchSpec) error { return p.runBatch(ctx, a, in, out, launch) })
 	if failed, ok := errors.AsType[invocationError](err); ok {
 		return markAsFailedInvocation(failed.Failure)
-	} else if err != nil || f.latestOut == nil {
+	} else if err != nil || expander.latestOut == nil {
 		return err
 	}
 	to := newInvocationOutput(p, a, out)
 	defer to.close()
 	to.tags = fileTags(in)
-	return f.forwardOutArtifact(ctx, values, in, to)
+	return expander.forwardOutArtifact(ctx, values, in, to)
 }

@@ -55,7 +55,7 @@ type perItemBatch struct {
 	inputDir *sandboxdir.Folder
 
 	// The following fields are used when the items are files that the previous program made.
-	intermediateName string // the name of the current file
+	previousOutName string // the name of the current file
 	// combinedOutDir is the folder that collects the outputs of all invocations; see gather. It is nil unless the previous
 	// program made a folder.
 	combinedOutDir *outArtifact
@@ -63,20 +63,20 @@ type perItemBatch struct {
 
 // Run runs the program for each record of a batch.
 func (s perItemStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	empty, err := os.Open(os.DevNull)
+	devNull, err := os.Open(os.DevNull)
 	if err != nil {
 		return err
 	}
-	defer empty.Close()
+	defer devNull.Close()
 	batch := &perItemBatch{
 		placeholderExpander: placeholderExpander{program: s.program, attempt: a}, hasLoggedRetry: s.hasLoggedRetry, in: in, output: newInvocationOutput(s.program, a, out),
 		stepHasSucceeded: s.hasSucceeded,
 	}
-	batch.baseLaunch = launchSpec{stdin: empty, envMarker: newEnvMarker()}
+	batch.baseLaunch = launchSpec{stdin: devNull, envMarker: newEnvMarker()}
 	batch.handleItem = batch.runItem
 	defer batch.close()
 	if s.step.GetGetsFiles() {
-		return batch.processIntermediateFiles(ctx)
+		return batch.runForPreviousOutFiles(ctx)
 	} else if s.step.GetPrints() {
 		batch.handleItem = batch.printDryRunCommand
 	}
@@ -143,31 +143,31 @@ func (b *perItemBatch) parseCommandForColumns(names placeholder.ColumnNames) (er
 type invocationError struct{ *processor.Failure }
 
 // runItem runs the program for the next record, and passes its output on.
-func (b *perItemBatch) runItem(ctx context.Context, it inputItem) error {
+func (b *perItemBatch) runItem(ctx context.Context, item inputItem) error {
 	a := b.attempt
 	a.Calls.RecordFirstInput()
 	if a.Calls.IsRecordReleased(b.nextItemIndex) {
 		return processor.ErrBatchEndedEarly
 	}
 	if isSecondItem := a.SingleItem != nil && b.batchHasSuccess && !b.step.GetGetsFiles(); isSecondItem {
-		if b.tryEndBatchBefore(it) {
+		if b.tryEndBatchBefore(item) {
 			return processor.ErrBatchEndedEarly
 		}
 		return processor.Fatal("%s needs a batch for each of its invocations, but this input can't be cut so: put --sql 'FROM input' before it", b.displayName)
 	}
-	mayHandBack := b.firstPID != 0 && a.Calls.Policy().MayEndEarly
-	if mayHandBack && a.Calls.ShouldEndBatch() && b.tryEndBatchBefore(it) {
+	mayEndEarly := b.firstPID != 0 && a.Calls.Policy().MayEndEarly
+	if mayEndEarly && a.Calls.ShouldEndBatch() && b.tryEndBatchBefore(item) {
 		return processor.ErrBatchEndedEarly
 	}
-	record := it.asBadRecord()
+	record := item.asBadRecord()
 	tracker := a.Calls.TrackItem(format.BadRecordToProto(record))
 	at := b.recordPosition(record)
 	stop := a.Calls.ScheduleRelease(func() { a.Calls.ReleaseRecordsAfter(at) })
-	err := b.runWithRetries(ctx, it, tracker)
+	err := b.runWithRetries(ctx, item, tracker)
 	stop()
 	switch failed, ok := errors.AsType[invocationError](err); {
 	case ok:
-		err = tracker.MarkFailed(failed.Error(), b.handleFailedItem(it, failed.Failure))
+		err = tracker.MarkFailed(failed.Error(), b.handleFailedItem(item, failed.Failure))
 	case err == nil:
 		tracker.MarkSucceeded()
 		b.stepHasSucceeded.Store(true)
@@ -179,12 +179,12 @@ func (b *perItemBatch) runItem(ctx context.Context, it inputItem) error {
 	case errors.Is(err, processor.ErrBatchEndedEarly): // the item's retry is postponed
 	// The error isn't the item's fault. End the batch before this item, so that the finished invocations are kept. If the
 	// error persists, the next batch reports it.
-	case mayHandBack && ctx.Err() == nil && b.tryEndBatchBefore(it):
+	case mayEndEarly && ctx.Err() == nil && b.tryEndBatchBefore(item):
 		return processor.ErrBatchEndedEarly
 	}
 	if err == nil {
 		b.nextItemIndex++
-		a.ReportRead(1, it.inputBytes)
+		a.ReportRead(1, item.inputBytes)
 	}
 	return err
 }
@@ -205,8 +205,8 @@ func (b *perItemBatch) forwardOutput(ctx context.Context) error {
 
 // prepareItemValues returns an item's placeholder values. If the job names its output files after these values, prepareItemValues
 // also sets the name of the item's output.
-func (b *perItemBatch) prepareItemValues(it inputItem) (placeholder.Values, error) {
-	values, err := it.placeholderValues()
+func (b *perItemBatch) prepareItemValues(item inputItem) (placeholder.Values, error) {
+	values, err := item.placeholderValues()
 	values.ItemNumber = cmp.Or(values.ItemNumber, b.attempt.StartPosition+b.nextItemIndex+1)
 	if err == nil && b.step.GetNamesOutput() {
 		err = b.attempt.ItemOutput.ClaimName(b.columnNames, values)
@@ -215,9 +215,9 @@ func (b *perItemBatch) prepareItemValues(it inputItem) (placeholder.Values, erro
 }
 
 // printDryRunCommand prints the command line for an item instead of running it. It replaces runItem in a dry run.
-func (b *perItemBatch) printDryRunCommand(_ context.Context, it inputItem) error {
+func (b *perItemBatch) printDryRunCommand(_ context.Context, item inputItem) error {
 	b.attempt.Calls.RecordFirstInput()
-	values, err := b.prepareItemValues(it)
+	values, err := b.prepareItemValues(item)
 	values.SlotNumber = 1
 	if b.step.GetOut() == workpb.OutUse_OUT_USE_RESULT {
 		values.OutputPath = b.attempt.ItemOutput.Path()
@@ -232,7 +232,7 @@ func (b *perItemBatch) printDryRunCommand(_ context.Context, it inputItem) error
 	}
 	switch failed, ok := errors.AsType[invocationError](err); {
 	case ok:
-		err = b.handleFailedItem(it, failed.Failure)
+		err = b.handleFailedItem(item, failed.Failure)
 	case err == nil:
 		_, err = fmt.Fprintln(b.output.out, line)
 	case errors.Is(err, processor.ErrItemSkipped):
@@ -240,7 +240,7 @@ func (b *perItemBatch) printDryRunCommand(_ context.Context, it inputItem) error
 	}
 	if err == nil {
 		b.nextItemIndex++
-		b.attempt.ReportRead(1, it.inputBytes)
+		b.attempt.ReportRead(1, item.inputBytes)
 	}
 	return err
 }
@@ -249,13 +249,13 @@ func (b *perItemBatch) recordPosition(record *processor.BadRecord) processor.Rec
 	return processor.RecordPosition{Index: b.nextItemIndex, File: record.File, Offset: record.Offset}
 }
 
-func (b *perItemBatch) tryEndBatchBefore(it inputItem) bool {
-	return b.attempt.Calls.TryEndBatchBefore(b.recordPosition(it.asBadRecord()))
+func (b *perItemBatch) tryEndBatchBefore(item inputItem) bool {
+	return b.attempt.Calls.TryEndBatchBefore(b.recordPosition(item.asBadRecord()))
 }
 
 // attributeFailureToItem records in an invocation's failure which item has failed, and returns that item as a bad record.
-func attributeFailureToItem(it inputItem, failure *processor.Failure) *processor.BadRecord {
-	bad := it.asBadRecord()
+func attributeFailureToItem(item inputItem, failure *processor.Failure) *processor.BadRecord {
+	bad := item.asBadRecord()
 	bad.Reason = failure.Error()
 	bad.Trace = failure.Detail.GetDetail()
 	bad.StdoutTail = failure.Detail.GetOutput()
@@ -265,8 +265,8 @@ func attributeFailureToItem(it inputItem, failure *processor.Failure) *processor
 	return bad
 }
 
-func (b *perItemBatch) handleFailedItem(it inputItem, failure *processor.Failure) error {
-	bad := attributeFailureToItem(it, failure)
+func (b *perItemBatch) handleFailedItem(item inputItem, failure *processor.Failure) error {
+	bad := attributeFailureToItem(item, failure)
 	a := *b.attempt
 	// If no invocation of this batch has succeeded yet, fail the whole batch instead of skipping the item, so that it gets its
 	// extra attempt on another host. After a success, that would repeat finished work.
@@ -275,8 +275,8 @@ func (b *perItemBatch) handleFailedItem(it inputItem, failure *processor.Failure
 }
 
 // runWithRetries runs the program for a record until an invocation succeeds, or the retries are used up.
-func (b *perItemBatch) runWithRetries(ctx context.Context, it inputItem, tracker *processor.ItemTracker) error {
-	values, err := b.prepareItemValues(it)
+func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, tracker *processor.ItemTracker) error {
+	values, err := b.prepareItemValues(item)
 	if err != nil {
 		return err
 	}
@@ -290,7 +290,7 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, it inputItem, tracker
 		}
 		began := time.Now()
 		reason := ""
-		err := b.expandAndRun(b.baseLaunch, values, func(l launchSpec) error { return cmp.Or(b.runOnce(ctx, &a, values, l), checkInput()) })
+		err := b.expandAndRun(b.baseLaunch, values, func(launch launchSpec) error { return cmp.Or(b.runOnce(ctx, &a, values, launch), checkInput()) })
 		if err != nil {
 			reason = err.Error()
 		}
@@ -306,7 +306,7 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, it inputItem, tracker
 		if a.Log != nil && !b.hasLoggedRetry.Swap(true) {
 			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes)))
 		}
-		if calls.TryPostponeRetry(retries+1, b.stepHasSucceeded.Load(), b.recordPosition(attributeFailureToItem(it, invocation.Failure)), invocation.Failure) {
+		if calls.TryPostponeRetry(retries+1, b.stepHasSucceeded.Load(), b.recordPosition(attributeFailureToItem(item, invocation.Failure)), invocation.Failure) {
 			return tracker.MarkFailed(reason, processor.ErrBatchEndedEarly)
 		}
 		select {
@@ -319,14 +319,14 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, it inputItem, tracker
 }
 
 // runOnce runs one process, and leaves its output in r.output.
-func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values, l launchSpec) error {
+func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values, launch launchSpec) error {
 	b.output.reset()
 	if b.step.GetReadsStdin() {
-		if _, err := l.stdin.Seek(0, io.SeekStart); err != nil {
+		if _, err := launch.stdin.Seek(0, io.SeekStart); err != nil {
 			return err
 		}
 	}
-	proc, err := b.startProcess(a, b.in, l)
+	proc, err := b.startProcess(a, b.in, launch)
 	if errors.Is(err, syscall.E2BIG) {
 		return b.newCannotRunError("its arguments are longer than the system allows")
 	} else if err != nil {
@@ -348,7 +348,7 @@ func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values
 		return err
 	}
 	if !failed {
-		b.warnOfPipelineStderr(proc)
+		b.warnIfPipelineWroteStderr(proc)
 		return nil
 	}
 	// A shell's status 126 or 127 normally means that this worker can't run the program. Here the item's value may

@@ -85,7 +85,7 @@ func (b *perItemBatch) providePathToProgram(ctx context.Context, part processor.
 		return b.copyUploadedInput(part)
 	}
 	_, folder, err := b.resolveExecutableAndDir(b.attempt)
-	if given, _ := filepath.Abs(part.UserPath); given == part.Name && folder == "" && b.isolator == nil {
+	if absUserPath, _ := filepath.Abs(part.UserPath); absUserPath == part.Name && folder == "" && b.isolator == nil {
 		return part.UserPath, err
 	}
 	return part.Name, err
@@ -237,10 +237,10 @@ func (b *perItemBatch) parseCSVValues(d *textreader.Dialect, header []string, re
 	if err != nil {
 		return nil, err
 	}
-	has := len(fields)
-	wanted := cmp.Or(len(header), len(b.columnNames))
-	if has < wanted && !d.NullPadding || has > wanted && !d.Lenient {
-		return nil, textreader.FieldCountError{Actual: has, Expected: wanted}
+	actual := len(fields)
+	expected := cmp.Or(len(header), len(b.columnNames))
+	if actual < expected && !d.NullPadding || actual > expected && !d.Lenient {
+		return nil, textreader.FieldCountError{Actual: actual, Expected: expected}
 	}
 	values := make([]string, len(b.columnNames))
 	for i, name := range b.columnNames {
@@ -248,7 +248,7 @@ func (b *perItemBatch) parseCSVValues(d *textreader.Dialect, header []string, re
 		if header != nil {
 			at = slices.IndexFunc(header, func(own string) bool { return sqlname.Equal(own, name) })
 		}
-		if at >= 0 && at < has {
+		if at >= 0 && at < actual {
 			values[i] = fields[at]
 		}
 	}

@@ -33,7 +33,7 @@ type ItemLister struct {
 // Run visits the records of an input.
 func (l *ItemLister) Run(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
 	batch := &perItemBatch{placeholderExpander: placeholderExpander{program: newUnstartableProgram(l.Step), attempt: a}, in: in, extraTemplate: l.ExtraTemplate}
-	batch.handleItem = func(_ context.Context, it inputItem) error { return l.visitItem(batch, it) }
+	batch.handleItem = func(_ context.Context, item inputItem) error { return l.visitItem(batch, item) }
 	for _, part := range in.Parts {
 		if err := batch.processPart(ctx, part); err != nil {
 			return err
@@ -42,12 +42,12 @@ func (l *ItemLister) Run(ctx context.Context, a *processor.Attempt, in processor
 	return nil
 }
 
-func (l *ItemLister) visitItem(batch *perItemBatch, it inputItem) error {
+func (l *ItemLister) visitItem(batch *perItemBatch, item inputItem) error {
 	if l.Columns == nil {
 		l.chooseKeyColumns(batch)
 	}
 	batch.nextItemIndex++
-	values, err := it.placeholderValues()
+	values, err := item.placeholderValues()
 	v := processor.InvocationInput{SequenceNumber: batch.nextItemIndex, WholeRecordValues: values.WholeItem, ColumnValues: values.Columns}
 	key := values.WholeItem
 	switch _, isUnreadable := errors.AsType[invocationError](err); {
@@ -64,7 +64,7 @@ func (l *ItemLister) visitItem(batch *perItemBatch, it inputItem) error {
 	}
 	return l.Visit(key, func() processor.InvocationInput {
 		// Get the record's position only on demand, because locating a row in its file is slow.
-		record := it.asBadRecord()
+		record := item.asBadRecord()
 		v.File = record.File
 		v.Offset = record.Offset
 		v.Record = record.Record

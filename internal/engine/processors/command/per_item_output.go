@@ -61,7 +61,7 @@ func (o *invocationOutput) reset() {
 
 // forward passes the current invocation's output on. Only the first invocation of a batch keeps its CSV header. The argument
 // isData is as in cmdoutput.NewFrameWriter.
-func (o *invocationOutput) forward(isData func([]string) bool) error {
+func (o *invocationOutput) forward(isInputRecord func([]string) bool) error {
 	start := o.memoryBuffer
 	step := o.program.step
 	if len(start) == 0 {
@@ -85,7 +85,7 @@ func (o *invocationOutput) forward(isData func([]string) bool) error {
 	if !step.GetFramed() {
 		o.textJoiner.BeginOutput()
 	}
-	_, err := io.Copy(o.program.newTextWriter(o.tags, isData, &o.textJoiner), all)
+	_, err := io.Copy(o.program.newTextWriter(o.tags, isInputRecord, &o.textJoiner), all)
 	return err
 }
 

@@ -88,29 +88,29 @@ func (o *stdoutPipe) Read(p []byte) (int, error) {
 
 // startInSandbox starts a program in the given folder, or in the worker's folder if the argument is empty. The
 // process takes ownership of the cell, which holds its sandbox and resource limits.
-func startInSandbox(cell *sandbox.Instance, command *sandbox.Command, folder string, l launchSpec, r *stderrMonitor) (*process, error) {
+func startInSandbox(instance *sandbox.Instance, command *sandbox.Command, folder string, launch launchSpec, monitor *stderrMonitor) (*process, error) {
 	defer command.Close()
-	p := &process{stderrMonitor: r, sandboxInstance: cell, outFolder: l.outFolder, stdout: &stdoutPipe{drainBytesLeft: maxPipeDrainBytes}, stderrDone: make(chan struct{})}
-	var theirs [3]*os.File
+	p := &process{stderrMonitor: monitor, sandboxInstance: instance, outFolder: launch.outFolder, stdout: &stdoutPipe{drainBytesLeft: maxPipeDrainBytes}, stderrDone: make(chan struct{})}
+	var childFiles [3]*os.File
 	var errs [3]error
-	theirs[0] = l.stdin
-	if l.stdin == nil {
-		theirs[0], p.stdin, errs[0] = os.Pipe()
+	childFiles[0] = launch.stdin
+	if launch.stdin == nil {
+		childFiles[0], p.stdin, errs[0] = os.Pipe()
 	}
-	p.stdout.File, theirs[1], errs[1] = os.Pipe()
-	p.stderr, theirs[2], errs[2] = os.Pipe()
+	p.stdout.File, childFiles[1], errs[1] = os.Pipe()
+	p.stderr, childFiles[2], errs[2] = os.Pipe()
 	err := errors.Join(errs[:]...)
 	if err == nil {
-		files := slices.Concat(theirs[:], command.ExtraFiles)
-		if l.outFolder != "" {
+		files := slices.Concat(childFiles[:], command.ExtraFiles)
+		if launch.outFolder != "" {
 			files[1] = files[2]
 		}
-		err = cell.Start(command, func(sys *syscall.SysProcAttr) error {
+		err = instance.Start(command, func(sys *syscall.SysProcAttr) error {
 			return p.spawn(command, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: sys})
 		})
 	}
-	for i, f := range theirs {
-		if f != nil && (i > 0 || l.stdin == nil) {
+	for i, f := range childFiles {
+		if f != nil && (i > 0 || launch.stdin == nil) {
 			f.Close()
 		}
 	}
@@ -119,7 +119,7 @@ func startInSandbox(cell *sandbox.Instance, command *sandbox.Command, folder str
 		return nil, err
 	}
 	p.startProgressUpdates()
-	go func() { defer close(p.stderrDone); r.readUntilEOF(p.stderr) }()
+	go func() { defer close(p.stderrDone); monitor.readUntilEOF(p.stderr) }()
 	return p, nil
 }
 
@@ -154,10 +154,10 @@ var copyBufferPool = sync.Pool{New: func() any { b := make([]byte, copyBufferByt
 func (p *process) copyStdoutTo(out io.Writer) error {
 	buffer := copyBufferPool.Get().(*[]byte)
 	defer copyBufferPool.Put(buffer)
-	for large := false; ; {
+	for isEnlarged := false; ; {
 		n, err := p.stdout.Read(*buffer)
-		if n >= pipeGrowThresholdBytes && !large {
-			large = true
+		if n >= pipeGrowThresholdBytes && !isEnlarged {
+			isEnlarged = true
 			enlargePipe(p.stdout.File)
 		}
 		if n > 0 {
@@ -233,8 +233,8 @@ func (p *process) newFailureWithOutput(class pb.OutcomeClass, format string, arg
 func (p *process) failedOnItsOwn() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	byUs := p.killedByWorker && (p.exitSignal() == syscall.SIGTERM || p.exitSignal() == syscall.SIGKILL)
-	return p.triedToUseTerminal || p.waitStatus.ExitStatus() != 0 && !byUs
+	killedByOurSignal := p.killedByWorker && (p.exitSignal() == syscall.SIGTERM || p.exitSignal() == syscall.SIGKILL)
+	return p.triedToUseTerminal || p.waitStatus.ExitStatus() != 0 && !killedByOurSignal
 }
 
 // reap waits for the program itself to exit, and records its status. If the program tries to use the terminal, the

@@ -45,7 +45,7 @@ func (p *program) awaitInvocation(proc *process) {
 	// child to wait for. A program can fake that, but the method end kills the sandbox anyway.
 	isEmptySandbox := proc.sandboxInstance.IsSandboxed() && pollPipeClosed(proc.stderr)
 	if !isEmptySandbox && !proc.wasKilled() && proc.signalGroup(0) {
-		p.waitOrWarnOfChildren(proc.stderrMonitor.currentAttempt(), func() []int { return append(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs()...) })
+		p.awaitChildrenOrWarn(proc.stderrMonitor.currentAttempt(), func() []int { return append(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs()...) })
 	}
 }
 
@@ -53,10 +53,10 @@ func (p *program) awaitInvocation(proc *process) {
 // reads it. Killing a child fails the invocation, because {out} may be incomplete. The exception is a daemon such as
 // gpg-agent, which has left the process group and doesn't have {out} open.
 func (p *program) killLeftoverChildren(proc *process) {
-	family := func() []int {
+	descendants := func() []int {
 		return slices.Concat(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs(), findPIDsWithMarker(proc.envMarker, proc.pid))
 	}
-	if !p.waitOrWarnOfChildren(proc.stderrMonitor.currentAttempt(), family) {
+	if !p.awaitChildrenOrWarn(proc.stderrMonitor.currentAttempt(), descendants) {
 		return
 	}
 	if p.exitedSuccessfully(proc) {
@@ -65,28 +65,28 @@ func (p *program) killLeftoverChildren(proc *process) {
 	proc.killGroup()
 	killProcessesWithMarker(proc.envMarker, proc.pid)
 	// Wait until all processes are gone, including a sandbox's init process, which ends last.
-	pollWhile(func() bool { return len(family()) > 0 }, sigtermGracePeriod)
+	pollWhile(func() bool { return len(descendants()) > 0 }, sigtermGracePeriod)
 }
 
 // killDetachedChildren kills a program's descendants that have left its process group. It finds them by their mark (see
 // markerEnvVar). The program argument is the program's PID.
-func (p *program) killDetachedChildren(a *processor.Attempt, mark string, program int) {
-	if p.waitOrWarnOfChildren(a, func() []int { return findPIDsWithMarker(mark, program) }) {
-		killProcessesWithMarker(mark, program)
+func (p *program) killDetachedChildren(a *processor.Attempt, marker string, program int) {
+	if p.awaitChildrenOrWarn(a, func() []int { return findPIDsWithMarker(marker, program) }) {
+		killProcessesWithMarker(marker, program)
 	}
 }
 
-// waitOrWarnOfChildren waits up to childExitGracePeriod for the listed children to exit, and reports whether any is still running. If
+// awaitChildrenOrWarn waits up to childExitGracePeriod for the listed children to exit, and reports whether any is still running. If
 // so, the caller must kill it. The user gets a note with the child's name.
-func (p *program) waitOrWarnOfChildren(a *processor.Attempt, list func() []int) bool {
-	var left []int
-	pollWhile(func() bool { left = list(); return len(left) > 0 }, childExitGracePeriod)
+func (p *program) awaitChildrenOrWarn(a *processor.Attempt, list func() []int) bool {
+	var remaining []int
+	pollWhile(func() bool { remaining = list(); return len(remaining) > 0 }, childExitGracePeriod)
 	// Without a name, the children have just ended, or only a sandbox's init process is left. On a busy machine,
 	// that process can take seconds to exit.
-	if child := lastProcessName(left); child != "" && a.EmitNote != nil {
+	if child := lastProcessName(remaining); child != "" && a.EmitNote != nil {
 		a.EmitNote(note.ChildKilled.New("program", p.displayName, "child", child))
 	}
-	return len(left) > 0
+	return len(remaining) > 0
 }
 
 // awaitOutputPipesClosed waits until no child holds the program's standard output or standard error, or the invocation is killed.

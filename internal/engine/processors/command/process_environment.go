@@ -31,9 +31,9 @@ func newEnvMarker() string {
 
 // buildBaseEnv returns the base environment of a program. It consists of the worker's variables that the box lets
 // through, plus the job's own variables, which are given in `more`.
-func buildBaseEnv(b *sandbox.Isolator, jobEnv map[string]string) []string {
+func buildBaseEnv(isolator *sandbox.Isolator, jobEnv map[string]string) []string {
 	var env []string
-	for _, entry := range b.Environ() {
+	for _, entry := range isolator.Environ() {
 		name, _, _ := strings.Cut(entry, "=")
 		if _, set := jobEnv[name]; !set && !strings.HasPrefix(name, "MILLRACE_") {
 			env = append(env, entry)
@@ -60,19 +60,19 @@ func batchEnvVars(a *processor.Attempt, in processor.Input) map[string]string {
 
 // buildEnv returns the environment for a new process. A warm program doesn't get the variables that describe a
 // batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID or stage.
-func (p *program) buildEnv(a *processor.Attempt, in processor.Input, cell *sandbox.Instance, mark string) []string {
-	env := append(p.applyDefaultEnv(withResourceEnv(p.baseEnv(), a), a), markerEnvVar+"="+mark)
-	for name, folder := range cell.HomeAndTempEnv() {
+func (p *program) buildEnv(a *processor.Attempt, in processor.Input, instance *sandbox.Instance, marker string) []string {
+	env := append(p.applyDefaultEnv(withResourceEnv(p.baseEnv(), a), a), markerEnvVar+"="+marker)
+	for name, folder := range instance.HomeAndTempEnv() {
 		if _, set := p.step.GetOptions().GetEnv()[name]; !set {
 			env = append(env, name+"="+folder)
 		}
 	}
-	described := batchEnvVars(a, in)
+	batchVars := batchEnvVars(a, in)
 	if a.MayReuseAcrossJobs {
-		delete(described, "MILLRACE_JOB")
-		delete(described, "MILLRACE_STAGE")
+		delete(batchVars, "MILLRACE_JOB")
+		delete(batchVars, "MILLRACE_STAGE")
 	}
-	for name, value := range described {
+	for name, value := range batchVars {
 		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {
 			env = append(env, name+"="+value)
 			if name == "MILLRACE_FILE" { // also set Hadoop Streaming's names for this variable
@@ -119,9 +119,9 @@ func withResourceEnv(base []string, a *processor.Attempt) []string {
 	env := append(slices.Clone(base), "MILLRACE_CPUS="+threads)
 	// If the user set OMP_NUM_THREADS, use its value for all libraries, as MKL and OpenBLAS would by default.
 	if i := slices.IndexFunc(base, matchesEnvVar(threadLimitEnvVars[0])); i >= 0 {
-		_, given, _ := strings.Cut(base[i], "=")
-		if n, _ := strconv.Atoi(given); n > 0 {
-			threads = given
+		_, userValue, _ := strings.Cut(base[i], "=")
+		if n, _ := strconv.Atoi(userValue); n > 0 {
+			threads = userValue
 		}
 	}
 	for _, name := range threadLimitEnvVars {

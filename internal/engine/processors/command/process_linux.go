@@ -30,10 +30,10 @@ const (
 )
 
 // killProcessesWithMarker kills the program's descendants that have left its process group.
-func killProcessesWithMarker(mark string, program int) {
+func killProcessesWithMarker(marker string, program int) {
 	// Search again after each round, because a process may have forked just before it was killed.
 	for range maxProcessScans {
-		pids := findPIDsWithMarker(mark, program)
+		pids := findPIDsWithMarker(marker, program)
 		if len(pids) == 0 {
 			return
 		}
@@ -46,13 +46,13 @@ func killProcessesWithMarker(mark string, program int) {
 
 // findPIDsWithMarker returns the PIDs of the processes that have the given mark (see markerEnvVar) and started after the program.
 // It may miss some of them, but the list is empty only if no such process exists.
-func findPIDsWithMarker(mark string, program int) []int {
+func findPIDsWithMarker(marker string, program int) []int {
 	for range maxProcessScans {
 		last := newestPID()
 		if last == program {
 			break // no process has started since the program
 		}
-		if found, unsure := filterPIDsByMarker(candidatePIDsAfter(program, last), mark+"\x00"); len(found) > 0 || !unsure {
+		if found, unsure := filterPIDsByMarker(candidatePIDsAfter(program, last), marker+"\x00"); len(found) > 0 || !unsure {
 			return found
 		}
 		time.Sleep(processScanInterval)
@@ -87,8 +87,8 @@ func newestPID() int {
 // newest PID. If the range between the two is small, younger returns all of it. Otherwise, or if PIDs have wrapped
 // around, it reads the list from /proc.
 func candidatePIDsAfter(program, last int) []int {
-	const few = 256
-	if last > program && last-program <= few {
+	const maxEnumeratedPIDs = 256
+	if last > program && last-program <= maxEnumeratedPIDs {
 		pids := make([]int, 0, last-program)
 		for pid := program + 1; pid <= last; pid++ {
 			pids = append(pids, pid)
@@ -119,7 +119,7 @@ func listPIDsAfter(program, last int) []int {
 // filterPIDsByMarker returns those of the given processes whose mark has the prefix `start`. The result `unsure` is true if
 // a process couldn't be checked because it was in the middle of exec, when its environment appears empty.
 func filterPIDsByMarker(pids []int, markerPrefix string) (found []int, unsure bool) {
-	mark := []byte(markerEnvVar + "=" + markerPrefix)
+	marker := []byte(markerEnvVar + "=" + markerPrefix)
 	for _, pid := range pids {
 		proc := filepath.Join("/proc", strconv.Itoa(pid))
 		env, err := os.ReadFile(filepath.Join(proc, "environ"))
@@ -129,7 +129,7 @@ func filterPIDsByMarker(pids []int, markerPrefix string) (found []int, unsure bo
 		// sandbox.
 		case len(env) == 0:
 			unsure = wasInExec(filepath.Join(proc, "stat")) || unsure
-		case bytes.Contains(env, mark):
+		case bytes.Contains(env, marker):
 			found = append(found, pid)
 		}
 	}
@@ -159,9 +159,9 @@ func wasInExec(stat string) bool {
 		return false
 	}
 	flags, err := strconv.ParseUint(string(fields[statFieldFlags-statFieldState]), 10, 64)
-	dead := bytes.ContainsAny(fields[0], "ZXx")
+	isDead := bytes.ContainsAny(fields[0], "ZXx")
 	from := fields[statFieldEnvStart-statFieldState]
 	to := fields[statFieldEnvEnd-statFieldState]
-	none := string(to) != "0" && bytes.Equal(from, to)
-	return err == nil && !dead && flags&kernelThreadFlag == 0 && !none
+	isReallyEmpty := string(to) != "0" && bytes.Equal(from, to)
+	return err == nil && !isDead && flags&kernelThreadFlag == 0 && !isReallyEmpty
 }

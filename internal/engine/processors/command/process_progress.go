@@ -47,19 +47,19 @@ func (p *process) startProgressUpdates() {
 }
 
 func (p *process) sendProgressUpdate() {
-	n := &p.progress
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.timer == nil {
+	entry := &p.progress
+	entry.mu.Lock()
+	defer entry.mu.Unlock()
+	if entry.timer == nil {
 		return
 	}
-	defer n.timer.Reset(progressUpdateInterval)
-	latest := &pb.RunningProgram{Line: p.stderrMonitor.latestLine(), AwaitedChild: n.awaitedChildName}
+	defer entry.timer.Reset(progressUpdateInterval)
+	latest := &pb.RunningProgram{Line: p.stderrMonitor.latestLine(), AwaitedChild: entry.awaitedChildName}
 	if latest.Line == "" && latest.AwaitedChild == "" {
 		return
 	}
-	if n.describeInput != nil {
-		latest.Input = n.describeInput()
+	if entry.describeInput != nil {
+		latest.Input = entry.describeInput()
 	}
 	p.setProgressEntry(latest)
 }

@@ -72,11 +72,11 @@ func resolveArgv(step *workpb.CommandStep) []string {
 }
 
 func truncateForMessage(text string) string {
-	const shown = 100
-	if len(text) <= shown {
+	const maxBytes = 100
+	if len(text) <= maxBytes {
 		return text
 	}
-	return strings.ToValidUTF8(text[:shown], "") + "…"
+	return strings.ToValidUTF8(text[:maxBytes], "") + "…"
 }
 
 // Run runs the program over one batch. It returns after the program and its children have ended.
@@ -87,7 +87,7 @@ func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	return p.runBatch(ctx, a, in, out, launchSpec{argv: p.argv})
 }
 
-func (p *program) runBatch(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output, l launchSpec) error {
+func (p *program) runBatch(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output, launch launchSpec) error {
 	if err := waitForRateLimit(ctx, a); err != nil {
 		return err
 	}
@@ -96,8 +96,8 @@ func (p *program) runBatch(ctx context.Context, a *processor.Attempt, in process
 	if err != nil {
 		return err
 	}
-	l.stdin, l.envMarker = input.directStdinFile, newEnvMarker()
-	proc, err := p.startProcess(a, in, l)
+	launch.stdin, launch.envMarker = input.directStdinFile, newEnvMarker()
+	proc, err := p.startProcess(a, in, launch)
 	if err != nil {
 		return err
 	}
@@ -126,8 +126,8 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 		input.stopFeeding()
 	}()
 	outErr := chain.CatchPanic(func() error { return p.copyStdout(proc, out) })
-	enough := errors.Is(outErr, processor.ErrNoMoreInputNeeded)
-	if enough {
+	isOutputUnneeded := errors.Is(outErr, processor.ErrNoMoreInputNeeded)
+	if isOutputUnneeded {
 		// The next step needs no more input, so close the program's output. As in a shell pipeline, the program
 		// gets SIGPIPE on its next write, and its exit status is ignored.
 		proc.stdout.Close()
@@ -142,13 +142,13 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 		return p.newCancellationError(ctx, proc)
 	case inErr != nil:
 		return inErr
-	case enough, outErr != nil && !proc.failedOnItsOwn():
+	case isOutputUnneeded, outErr != nil && !proc.failedOnItsOwn():
 		return outErr
 	}
 	if err := p.checkShutdownAndExit(ctx, proc); err != nil {
 		return markAsFailedInvocation(err)
 	}
-	p.warnOfPipelineStderr(proc)
+	p.warnIfPipelineWroteStderr(proc)
 	return outErr
 }
 
@@ -156,9 +156,9 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 // and the operator ||.
 var nonPipeShellTextPattern = regexp.MustCompile(`(?s)\\.|'[^']*'|"(\\.|[^"\\])*"|\|\|`)
 
-// warnOfPipelineStderr warns the user if a shell pipeline succeeded but wrote to standard error. /bin/sh reports only the
+// warnIfPipelineWroteStderr warns the user if a shell pipeline succeeded but wrote to standard error. /bin/sh reports only the
 // status of a pipeline's last program, so such text is the only sign that an earlier program may have failed.
-func (p *program) warnOfPipelineStderr(proc *process) {
+func (p *program) warnIfPipelineWroteStderr(proc *process) {
 	a := proc.stderrMonitor.currentAttempt()
 	if p.step.GetOptions().GetShell() != pb.Shell_SHELL_SH || a.EmitNote == nil || proc.stderrMonitor.stderrTail() == "" {
 		return
@@ -312,8 +312,8 @@ func (p *program) Close() error {
 	return nil
 }
 
-// startDefault starts a process. Its standard input is the given file, or a pipe if the file is nil.
-func (p *program) startDefault(a *processor.Attempt, in processor.Input, file *os.File) (*process, error) {
+// startWithDefaultArgs starts a process. Its standard input is the given file, or a pipe if the file is nil.
+func (p *program) startWithDefaultArgs(a *processor.Attempt, in processor.Input, file *os.File) (*process, error) {
 	return p.startProcess(a, in, launchSpec{argv: p.argv, stdin: file, envMarker: newEnvMarker()})
 }
 
@@ -328,7 +328,7 @@ type launchSpec struct {
 	outFolder string
 }
 
-func (p *program) startProcess(a *processor.Attempt, in processor.Input, l launchSpec) (*process, error) {
+func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch launchSpec) (*process, error) {
 	path, folder, err := p.resolveExecutableAndDir(a)
 	if err != nil {
 		return nil, err
@@ -338,34 +338,34 @@ func (p *program) startProcess(a *processor.Attempt, in processor.Input, l launc
 		return nil, err
 	}
 	p.orphanKillerOnce.Do(func() { p.releaseOrphanKiller = acquireOrphanKiller() })
-	cell, err := p.isolator.NewInstance(a.MemoryBytes)
+	instance, err := p.isolator.NewInstance(a.MemoryBytes)
 	if err != nil {
 		return nil, err
 	}
-	cell.SetSharedDirs(l.sharedInputDir, l.outFolder, moduleRoot)
-	env := p.buildEnv(a, in, cell, l.envMarker)
+	instance.SetSharedDirs(launch.sharedInputDir, launch.outFolder, moduleRoot)
+	env := p.buildEnv(a, in, instance, launch.envMarker)
 	if moduleRoot != "" {
 		env = append(env, "MILLRACE_MODULE_ROOT="+moduleRoot)
 	}
-	command, err := cell.PrepareCommand(path, folder, a.SideTableDir, l.argv, env)
+	command, err := instance.PrepareCommand(path, folder, a.SideTableDir, launch.argv, env)
 	if err != nil {
-		return nil, errors.Join(processor.Ineligible("%s can't be run: %v", p.displayName, err), cell.Close())
+		return nil, errors.Join(processor.Ineligible("%s can't be run: %v", p.displayName, err), instance.Close())
 	}
-	var at *sharedCursor
+	var cursor *sharedCursor
 	if p.usesSharedCursor {
-		at = &sharedCursor{}
-		if err := at.open(a, command); err != nil {
+		cursor = &sharedCursor{}
+		if err := cursor.open(a, command); err != nil {
 			command.Close()
-			return nil, errors.Join(err, cell.Close())
+			return nil, errors.Join(err, instance.Close())
 		}
 	}
-	proc, err := startInSandbox(cell, command, folder, l, newStderrMonitor(a, p.secrets))
+	proc, err := startInSandbox(instance, command, folder, launch, newStderrMonitor(a, p.secrets))
 	if err != nil {
-		at.close()
-		return nil, errors.Join(explainStartError(p.displayName, err), cell.Close())
+		cursor.close()
+		return nil, errors.Join(explainStartError(p.displayName, err), instance.Close())
 	}
-	proc.envMarker = l.envMarker
-	proc.cursor = at
+	proc.envMarker = launch.envMarker
+	proc.cursor = cursor
 	return proc, nil
 }
 

@@ -74,9 +74,9 @@ func CopyArrow(from io.Reader, out processor.Output) error {
 	schema := arrow.NewSchema(stream.Schema().Fields(), new(arrow.MetadataFrom(metadata)))
 	err = out.WriteRecords(processor.NewEmptyBatch(schema))
 	for err == nil && stream.Next() {
-		checked, fault := format.ValidateUntrustedBatch(stream.RecordBatch())
-		if fault != nil {
-			return fault
+		checked, validationErr := format.ValidateUntrustedBatch(stream.RecordBatch())
+		if validationErr != nil {
+			return validationErr
 		}
 		err = out.WriteRecords(array.NewRecordBatch(schema, checked.Columns(), checked.NumRows()))
 	}

@@ -31,26 +31,26 @@ type stdinFeeder struct {
 // openInput prepares a batch for a program.
 func (p *program) openInput(ctx context.Context, a *processor.Attempt, in processor.Input) (*stdinFeeder, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	i := &stdinFeeder{cancel: cancel}
-	want := p.step.GetOptions().GetInputFormat()
-	if want == pb.Format_FORMAT_UNSPECIFIED {
-		want = in.Format
-		if formats.Lookup(want).IsBinary() {
-			want = pb.Format_FORMAT_CSV
+	feeder := &stdinFeeder{cancel: cancel}
+	stdinFormat := p.step.GetOptions().GetInputFormat()
+	if stdinFormat == pb.Format_FORMAT_UNSPECIFIED {
+		stdinFormat = in.Format
+		if formats.Lookup(stdinFormat).IsBinary() {
+			stdinFormat = pb.Format_FORMAT_CSV
 		}
 	}
 	switch {
-	case want == pb.Format_FORMAT_ARROW:
-		i.writeBatch = func(to io.Writer) error { return WriteArrow(ctx, a, in, to) }
-	case want == in.Format && len(in.Parts) == 1 && in.Parts[0].OpenTextWithHeader != nil:
-		return i, i.openWholeFile(ctx, a, in)
+	case stdinFormat == pb.Format_FORMAT_ARROW:
+		feeder.writeBatch = func(to io.Writer) error { return WriteArrow(ctx, a, in, to) }
+	case stdinFormat == in.Format && len(in.Parts) == 1 && in.Parts[0].OpenTextWithHeader != nil:
+		return feeder, feeder.openWholeFile(ctx, a, in)
 	default:
 		header := in.Format != pb.Format_FORMAT_CSV || in.Csv.GetHeader()
-		i.writeBatch = func(to io.Writer) error {
-			return format.Encode(ctx, a, in, want, format.EncoderOptions{WriteHeader: header}, to)
+		feeder.writeBatch = func(to io.Writer) error {
+			return format.Encode(ctx, a, in, stdinFormat, format.EncoderOptions{WriteHeader: header}, to)
 		}
 	}
-	return i, nil
+	return feeder, nil
 }
 
 // openWholeFile opens a batch that consists of one whole file, which the program gets unchanged. If the file is local

@@ -10,12 +10,12 @@ import (
 )
 
 // newTextWriter returns the writer for the text of one invocation. The argument isData is as in cmdoutput.NewFrameWriter.
-func (p *program) newTextWriter(tags []cmdoutput.Tag, isData func([]string) bool, to io.Writer) io.Writer {
+func (p *program) newTextWriter(tags []cmdoutput.Tag, isInputRecord func([]string) bool, to io.Writer) io.Writer {
 	switch isTagged := p.step.GetOptions().GetTag(); {
 	case p.step.GetFramed() && isTagged:
-		return cmdoutput.NewFrameWriter(to, tags, isData)
+		return cmdoutput.NewFrameWriter(to, tags, isInputRecord)
 	case p.step.GetFramed():
-		return cmdoutput.NewFrameWriter(to, nil, isData)
+		return cmdoutput.NewFrameWriter(to, nil, isInputRecord)
 	case isTagged:
 		return cmdoutput.NewTagPrefixWriter(to, tags)
 	}

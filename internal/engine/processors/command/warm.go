@@ -96,34 +96,34 @@ func (w *warmStep) acquireProcess(a *processor.Attempt, in processor.Input) (*wa
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for len(w.idleProcesses) > 0 {
-		k := w.idleProcesses[len(w.idleProcesses)-1]
+		warm := w.idleProcesses[len(w.idleProcesses)-1]
 		w.idleProcesses = w.idleProcesses[:len(w.idleProcesses)-1]
 		select {
-		case <-k.exited: // the process exited while it was idle
-			k.releaseOnce()
+		case <-warm.exited: // the process exited while it was idle
+			warm.releaseOnce()
 			continue
 		default:
 		}
-		k.stderrMonitor.readPendingOutput(k.stderr)
-		k.stderrMonitor.resetForAttempt(a)
-		k.sandboxInstance.SetMemoryLimit(a.MemoryBytes)
-		return k, nil
+		warm.stderrMonitor.readPendingOutput(warm.stderr)
+		warm.stderrMonitor.resetForAttempt(a)
+		warm.sandboxInstance.SetMemoryLimit(a.MemoryBytes)
+		return warm, nil
 	}
-	proc, err := w.startDefault(a, in, nil)
+	proc, err := w.startWithDefaultArgs(a, in, nil)
 	if err != nil {
 		return nil, err
 	}
 	enlargePipe(proc.stdin)
 	enlargePipe(proc.stdout.File)
-	k := &warmProcess{process: proc, releaseOnce: sync.OnceFunc(proc.releaseResources), exited: make(chan struct{})}
-	k.bufferedStdout = bufio.NewReaderSize(proc.stdout, copyBufferBytes)
+	warm := &warmProcess{process: proc, releaseOnce: sync.OnceFunc(proc.releaseResources), exited: make(chan struct{})}
+	warm.bufferedStdout = bufio.NewReaderSize(proc.stdout, copyBufferBytes)
 	go func() {
-		defer close(k.exited)
+		defer close(warm.exited)
 		proc.reap()
 		proc.killRemainingProcesses()
 		killProcessesWithMarker(proc.envMarker, proc.pid)
 	}()
-	return k, nil
+	return warm, nil
 }
 
 // exchangeBatch sends a batch to the program, and reads the program's answer concurrently.
@@ -181,8 +181,8 @@ func (w *warmStep) Close() error {
 	defer w.mu.Unlock()
 	errs := make([]error, len(w.idleProcesses))
 	var exiting sync.WaitGroup
-	for i, k := range w.idleProcesses {
-		exiting.Go(func() { errs[i] = w.shutDownIdleProcess(k) })
+	for i, warm := range w.idleProcesses {
+		exiting.Go(func() { errs[i] = w.shutDownIdleProcess(warm) })
 	}
 	exiting.Wait()
 	w.idleProcesses = nil
@@ -192,11 +192,11 @@ func (w *warmStep) Close() error {
 // shutDownIdleProcess closes the standard input of an idle program, and kills the program if it doesn't exit in time.
 func (w *warmStep) shutDownIdleProcess(proc *warmProcess) error {
 	proc.stdin.Close()
-	late := proc.awaitGracefulExit(proc.stderrMonitor.currentAttempt().Shutdown)
+	timeoutErr := proc.awaitGracefulExit(proc.stderrMonitor.currentAttempt().Shutdown)
 	proc.Discard()
 	switch {
-	case late != nil:
-		return fmt.Errorf("%s was killed because %w; %w", w.displayName, late, ErrUncleanExit)
+	case timeoutErr != nil:
+		return fmt.Errorf("%s was killed because %w; %w", w.displayName, timeoutErr, ErrUncleanExit)
 	case proc.waitStatus.ExitStatus() != 0 && !w.exitedSuccessfully(proc.process):
 		return fmt.Errorf("after its last batch, %v; %w", w.diagnoseFailedExit(proc.process), ErrUncleanExit)
 	}

@@ -36,14 +36,14 @@ func (p Pool) Borrow(a *processor.Attempt, in processor.Input) (*PooledProcess, 
 }
 
 // Return keeps a process for later batches.
-func (p Pool) Return(k *PooledProcess) { p.returnToIdle(k) }
+func (p Pool) Return(proc *PooledProcess) { p.returnToIdle(proc) }
 
 // StopAndDiagnose stops a process whose output has ended or is invalid. It returns a failure that describes how the process
 // ended. Only the goroutine that reads Stdout may call it.
-func (p Pool) StopAndDiagnose(k *PooledProcess) *processor.Failure {
-	k.awaitExitIfStdoutClosed()
-	k.Discard()
-	if failure, ok := errors.AsType[*processor.Failure](p.checkExitStatus(k.process)); ok && k.failedOnItsOwn() {
+func (p Pool) StopAndDiagnose(proc *PooledProcess) *processor.Failure {
+	proc.awaitExitIfStdoutClosed()
+	proc.Discard()
+	if failure, ok := errors.AsType[*processor.Failure](p.checkExitStatus(proc.process)); ok && proc.failedOnItsOwn() {
 		return failure
 	}
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended without an answer", p.displayName)
@@ -106,15 +106,15 @@ func (c *sharedCursor) open(a *processor.Attempt, command *sandbox.Command) erro
 	if err != nil {
 		return err
 	}
-	theirs, err := os.CreateTemp(folder, "cursor")
+	childFile, err := os.CreateTemp(folder, "cursor")
 	if err != nil {
 		return err
 	}
-	defer os.Remove(theirs.Name())
+	defer os.Remove(childFile.Name())
 	c.childFD = 3 + len(command.ExtraFiles)
-	command.ExtraFiles = append(command.ExtraFiles, theirs)
-	if err = binary.Write(theirs, binary.NativeEndian, [2]uint32{}); err == nil {
-		c.file, err = os.Open(theirs.Name())
+	command.ExtraFiles = append(command.ExtraFiles, childFile)
+	if err = binary.Write(childFile, binary.NativeEndian, [2]uint32{}); err == nil {
+		c.file, err = os.Open(childFile.Name())
 	}
 	return err
 }

@@ -45,13 +45,13 @@ type recordCaller[R any] struct {
 }
 
 // callForEachRecord calls f for each record, until the batch ends or stops.
-func callForEachRecord[R any](ctx context.Context, e *attemptState, read recordReader[R], results emitBuffer, f func(R) error) error {
-	c := &recordCaller[R]{attemptState: e, ctx: ctx, userFunc: f, results: results}
+func callForEachRecord[R any](ctx context.Context, attempt *attemptState, read recordReader[R], results emitBuffer, f func(R) error) error {
+	c := &recordCaller[R]{attemptState: attempt, ctx: ctx, userFunc: f, results: results}
 	c.slowCallTimer = time.AfterFunc(processor.SlowCallThreshold, c.reportSlowCall)
 	defer c.slowCallTimer.Stop()
 	c.currentRecordMu.Lock()
 	defer c.stopReleasing()
-	if err := read(ctx, e, c.processRecord); err != processor.ErrBatchEndedEarly {
+	if err := read(ctx, attempt, c.processRecord); err != processor.ErrBatchEndedEarly {
 		return err
 	}
 	return nil
@@ -108,12 +108,12 @@ func (c *recordCaller[R]) callOnce(record R) (err error) {
 		began = time.Now()
 		c.setSlowCallWatch(true)
 	}
-	open := c.callsSinceProgressReport <= unlockedCallsPerInterval
-	if open {
+	isUnlocked := c.callsSinceProgressReport <= unlockedCallsPerInterval
+	if isUnlocked {
 		c.currentRecordMu.Unlock()
 	}
 	defer func() {
-		if open {
+		if isUnlocked {
 			c.currentRecordMu.Lock()
 		}
 		if c.isCallUndoable {
@@ -122,7 +122,7 @@ func (c *recordCaller[R]) callOnce(record R) (err error) {
 		}
 		if c.isInRecordCall { // each is still set, so the function panicked instead of returning
 			v := recover()
-			if _, left := v.(unwindPanic); left {
+			if _, isUnwinding := v.(unwindPanic); isUnwinding {
 				panic(v)
 			}
 			err = c.newUserCodeFailure("panicked", v, debug.Stack())
@@ -159,8 +159,8 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 			reason = redact.ProcessEnvSecrets().RedactExactMatches(bad.Reason)
 		}
 		tracker.RecordCall(c.lastCallDuration, reason)
-		last := !failed || retry > c.Calls.Policy().MaxRetries
-		if last && retry > 1 {
+		isLastCall := !failed || retry > c.Calls.Policy().MaxRetries
+		if isLastCall && retry > 1 {
 			c.Calls.RecordRetryOutcome(1, !failed)
 		}
 		switch {
@@ -175,7 +175,7 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 			return tracker.MarkFailed(reason, err)
 		case !c.results.rollBackCall():
 			return failure // some values were already written, so the whole batch must run again
-		case last:
+		case isLastCall:
 			return tracker.MarkFailed(reason, c.gatedAttempt().HandleFailedRecord(c.recordPosition(), c.currentAsBadRecord(reason), failure))
 		}
 		c.Calls.RecordFailedCall(c.lastCallDuration, reason)

@@ -37,14 +37,14 @@ var errUnexpectedNull = errors.New("is null; make the field a pointer to allow t
 
 // newNullCheckingDecoder returns the setter for a column, with a check for NULL.
 func (c columnCodec) newNullCheckingDecoder(from arrow.Array) cellDecoder {
-	set := c.newDecoder(from)
+	decode := c.newDecoder(from)
 	if from.NullN() == 0 {
-		return set
+		return decode
 	}
 	return func(row int, p unsafe.Pointer) error {
 		switch {
 		case !from.IsNull(row):
-			return set(row, p)
+			return decode(row, p)
 		case c.isNullable:
 			return nil
 		}
@@ -85,7 +85,7 @@ var (
 
 // codecForType returns the kind for a Go type. If no column type corresponds to the Go type, values are written as JSON.
 func codecForType(t reflect.Type) columnCodec {
-	switch k, isNumber := numberCodecsByKind[t.Kind()]; {
+	switch codec, isNumber := numberCodecsByKind[t.Kind()]; {
 	case t == timeType:
 		return columnCodec{arrowType: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}, appendValue: appendTime, newDecoder: newTimeDecoder}
 	case t.Kind() == reflect.Pointer:
@@ -94,7 +94,7 @@ func codecForType(t reflect.Type) columnCodec {
 		return newTextMarshalCodec(t)
 	case t.Implements(reflect.TypeFor[json.Marshaler]()):
 	case isNumber:
-		return k
+		return codec
 	case t.Kind() == reflect.Bool:
 		return columnCodec{arrowType: arrow.FixedWidthTypes.Boolean, appendValue: appendPrimitive[bool], newDecoder: newBoolDecoder}
 	case t.Kind() == reflect.String:
@@ -110,28 +110,28 @@ func codecForType(t reflect.Type) columnCodec {
 	return newMarshalCodec(t, arrow.BinaryTypes.String, json.Marshal, func(v any, text []byte) error { return json.Unmarshal(text, v) })
 }
 
-func newNumberCodec[T signed | unsigned | ~float32 | ~float64, Stored arrow.NumericType](setter func(arrow.Array) cellDecoder) columnCodec {
-	return columnCodec{arrowType: arrow.GetDataType[Stored](), newDecoder: setter, appendValue: func(to array.Builder, p unsafe.Pointer) error {
+func newNumberCodec[T signed | unsigned | ~float32 | ~float64, Stored arrow.NumericType](newDecoder func(arrow.Array) cellDecoder) columnCodec {
+	return columnCodec{arrowType: arrow.GetDataType[Stored](), newDecoder: newDecoder, appendValue: func(to array.Builder, p unsafe.Pointer) error {
 		to.(appender[Stored]).Append(Stored(*(*T)(p)))
 		return nil
 	}}
 }
 
 func newPointerCodec(t reflect.Type) columnCodec {
-	k := codecForType(t)
-	return columnCodec{k.arrowType,
+	codec := codecForType(t)
+	return columnCodec{codec.arrowType,
 		func(to array.Builder, p unsafe.Pointer) error {
 			if v := *(*unsafe.Pointer)(p); v != nil {
-				return k.appendValue(to, v)
+				return codec.appendValue(to, v)
 			}
 			to.AppendNull()
 			return nil
 		},
 		func(from arrow.Array) cellDecoder {
-			set := k.newDecoder(from)
+			decode := codec.newDecoder(from)
 			return func(row int, p unsafe.Pointer) error {
 				*(*unsafe.Pointer)(p) = reflect.New(t).UnsafePointer()
-				return set(row, *(*unsafe.Pointer)(p))
+				return decode(row, *(*unsafe.Pointer)(p))
 			}
 		}, true}
 }

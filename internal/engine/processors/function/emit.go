@@ -25,7 +25,7 @@ const (
 
 // emitterFactory creates an attempt's emit function. It also returns the buffer in which that function collects the
 // values.
-type emitterFactory[O any] func(ctx context.Context, e *attemptState) (emit func(O), r emitBuffer)
+type emitterFactory[O any] func(ctx context.Context, attempt *attemptState) (emit func(O), r emitBuffer)
 
 // emitBuffer buffers the values that a function has emitted.
 type emitBuffer interface {
@@ -72,11 +72,11 @@ func newEmitterFactory[O any]() (emitterFactory[O], []*workpb.Column, error) {
 
 // lineEmitter writes a line for each value.
 func lineEmitter[O any](add func(to []byte, o O) []byte) emitterFactory[O] {
-	return func(ctx context.Context, e *attemptState) (func(O), emitBuffer) {
-		l := &lineEmitBuffer{ctx: ctx, env: e}
+	return func(ctx context.Context, attempt *attemptState) (func(O), emitBuffer) {
+		l := &lineEmitBuffer{ctx: ctx, attempt: attempt}
 		return func(o O) {
 			l.text = append(add(l.text, o), '\n')
-			if len(l.text) >= maxBufferedTextBytes*e.bufferLimitFactor() {
+			if len(l.text) >= maxBufferedTextBytes*attempt.bufferLimitFactor() {
 				unwindOnError(l.flush())
 			}
 		}, l
@@ -86,7 +86,7 @@ func lineEmitter[O any](add func(to []byte, o O) []byte) emitterFactory[O] {
 // lineEmitBuffer gathers lines.
 type lineEmitBuffer struct {
 	ctx             context.Context
-	env             *attemptState
+	attempt         *attemptState
 	text            []byte
 	callStartOffset int // where the current call's text begins
 }
@@ -106,7 +106,7 @@ func (l *lineEmitBuffer) rollBackCall() bool {
 
 func (l *lineEmitBuffer) flush() (err error) {
 	if len(l.text) > 0 {
-		_, err = l.env.out.Write(l.text)
+		_, err = l.attempt.out.Write(l.text)
 	}
 	l.text = l.text[:0]
 	l.callStartOffset = callAlreadyFlushed
@@ -123,9 +123,9 @@ func unwindOnError(err error) {
 // rowEmitter writes a row for each value. If there are no values, it writes an empty batch, so that later steps
 // learn the columns.
 func rowEmitter[O any](columns []fieldColumn) emitterFactory[O] {
-	return func(ctx context.Context, e *attemptState) (func(O), emitBuffer) {
+	return func(ctx context.Context, attempt *attemptState) (func(O), emitBuffer) {
 		b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema(toArrowFields(columns), nil))
-		r := &rowEmitBuffer{ctx: ctx, env: e, builder: b}
+		r := &rowEmitBuffer{ctx: ctx, attempt: attempt, builder: b}
 		return func(o O) {
 			for i := range columns {
 				if err := columns[i].appendValue(b.Field(i), unsafe.Add(unsafe.Pointer(&o), columns[i].structOffset)); err != nil {
@@ -134,7 +134,7 @@ func rowEmitter[O any](columns []fieldColumn) emitterFactory[O] {
 			}
 			r.rowCount++
 			r.isFull = r.reachesLimitTimes(1)
-			if r.isFull && r.reachesLimitTimes(e.bufferLimitFactor()) {
+			if r.isFull && r.reachesLimitTimes(attempt.bufferLimitFactor()) {
 				unwindOnError(r.flush())
 			}
 		}, r
@@ -144,7 +144,7 @@ func rowEmitter[O any](columns []fieldColumn) emitterFactory[O] {
 // rowEmitBuffer gathers rows.
 type rowEmitBuffer struct {
 	ctx                     context.Context
-	env                     *attemptState
+	attempt                 *attemptState
 	builder                 *array.RecordBuilder
 	rowCount                int
 	callStartRow            int // the current call's first row
@@ -184,7 +184,7 @@ func (r *rowEmitBuffer) flush() (err error) {
 	if r.rowCount > 0 || !r.hasWrittenBatch {
 		batch := all.NewSlice(0, int64(r.rowCount))
 		defer batch.Release()
-		err = r.env.out.WriteRecords(batch)
+		err = r.attempt.out.WriteRecords(batch)
 	}
 	r.rowCount = 0
 	r.callStartRow = callAlreadyFlushed

@@ -15,17 +15,17 @@ const maxExchangeBatchRows = 2048
 
 // mapToExchange calls the function for each record, and writes the combined values to a range exchange. It appends a
 // copy of the key as the last column. The exchange sorts by that column and then removes it.
-func (k *keyedFunction[R, K, V]) mapToExchange(ctx context.Context, e *attemptState) error {
+func (k *keyedFunction[R, K, V]) mapToExchange(ctx context.Context, attempt *attemptState) error {
 	key := arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}
 	rangeKey := arrow.Field{Name: "__sort_key", Type: arrow.BinaryTypes.Binary}
 	schema := arrow.NewSchema(slices.Concat([]arrow.Field{key}, k.codec.Fields, []arrow.Field{rangeKey}), nil)
-	return k.mapAndAggregate(ctx, e, func(batch arrow.RecordBatch) error {
+	return k.mapAndAggregate(ctx, attempt, func(batch arrow.RecordBatch) error {
 		rows := batch.NumRows()
 		withKey := array.NewRecordBatch(schema, append(slices.Clone(batch.Columns()), batch.Column(0)), rows)
 		defer withKey.Release()
 		for from := int64(0); from < rows; from += maxExchangeBatchRows {
 			frame := withKey.NewSlice(from, min(from+maxExchangeBatchRows, rows))
-			err := e.out.WriteRecords(frame)
+			err := attempt.out.WriteRecords(frame)
 			frame.Release()
 			if err != nil {
 				return err
@@ -37,21 +37,21 @@ func (k *keyedFunction[R, K, V]) mapToExchange(ctx context.Context, e *attemptSt
 
 // reduceKeyRange reads one key range of the exchange, combines the values of each key, and writes that part of the
 // result. The values of each key arrive in source order.
-func (k *keyedFunction[R, K, V]) reduceKeyRange(ctx context.Context, e *attemptState) error {
-	o := k.aggregatorOptions(e)
+func (k *keyedFunction[R, K, V]) reduceKeyRange(ctx context.Context, attempt *attemptState) error {
+	o := k.aggregatorOptions(attempt)
 	o.ResultLayout = k.resultLayout
-	g := k.acquireAggregator(o)
-	defer k.releaseAggregator(g)
-	for _, part := range e.in.Parts {
+	aggregator := k.acquireAggregator(o)
+	defer k.releaseAggregator(aggregator)
+	for _, part := range attempt.in.Parts {
 		if part.Records == nil {
-			return processor.Fatal("function %s can combine only its own outputs", e.functionName)
+			return processor.Fatal("function %s can combine only its own outputs", attempt.functionName)
 		}
-		if err := g.AddRecords(e.withReadCounting(part.Records(ctx), part.EstimatedBytes)); err != nil {
+		if err := aggregator.AddRecords(attempt.withReadCounting(part.Records(ctx), part.EstimatedBytes)); err != nil {
 			return err
 		}
 	}
-	if err := e.out.WriteRecords(k.emptyResultBatch()); err != nil {
+	if err := attempt.out.WriteRecords(k.emptyResultBatch()); err != nil {
 		return err
 	}
-	return g.Finish(ctx, e.out.WriteRecords)
+	return aggregator.Finish(ctx, attempt.out.WriteRecords)
 }

@@ -50,21 +50,21 @@ type Function struct {
 }
 
 // phaseFunc runs one phase of a function for one attempt.
-type phaseFunc func(ctx context.Context, e *attemptState) error
+type phaseFunc func(ctx context.Context, attempt *attemptState) error
 
 // Name returns the function's name.
 func (f Function) Name() string { return f.name }
 
 // Map makes a function that is called for each record.
 func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(O)) error) Function {
-	read, record, faultIn := newRecordReader[R]()
-	emitter, columns, faultOut := newEmitterFactory[O]()
+	readRecords, record, inputErr := newRecordReader[R]()
+	emitter, columns, outputErr := newEmitterFactory[O]()
 	return Function{
-		name: name, info: Info{ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(faultIn, faultOut),
+		name: name, info: Info{ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
-			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *attemptState) error {
-				emit, results := emitter(ctx, e)
-				if err := callForEachRecord(ctx, e, read, results, func(record R) error { return f(ctx, record, emit) }); err != nil {
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, attempt *attemptState) error {
+				emit, results := emitter(ctx, attempt)
+				if err := callForEachRecord(ctx, attempt, readRecords, results, func(record R) error { return f(ctx, record, emit) }); err != nil {
 					return err
 				}
 				return results.flush()
@@ -75,17 +75,17 @@ func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(
 
 // Batch makes a function that sees all records of a batch.
 func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], emit func(O)) error) Function {
-	read, record, faultIn := newRecordReader[R]()
-	emitter, columns, faultOut := newEmitterFactory[O]()
+	readRecords, record, inputErr := newRecordReader[R]()
+	emitter, columns, outputErr := newEmitterFactory[O]()
 	return Function{
-		name: name, info: Info{TakesWholeBatch: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(faultIn, faultOut),
+		name: name, info: Info{TakesWholeBatch: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
-			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *attemptState) error {
-				emit, results := emitter(ctx, e)
-				if err := e.awaitCallPermit(ctx); err != nil {
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, attempt *attemptState) error {
+				emit, results := emitter(ctx, attempt)
+				if err := attempt.awaitCallPermit(ctx); err != nil {
 					return err
 				}
-				input := &Input[R]{ctx: ctx, env: e, readRecords: read}
+				input := &Input[R]{ctx: ctx, attempt: attempt, readRecords: readRecords}
 				if err := errors.Join(wrapUserError(f(ctx, input, emit)), input.readErr); err != nil {
 					return err
 				}
@@ -99,11 +99,11 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 func Keyed[R any, K Key, V any](
 	name string, f func(ctx context.Context, record R, emit func(K, V)) error, combine func(a, b V) V,
 ) Function {
-	read, record, faultIn := newRecordReader[R]()
-	k := keyedFunction[R, K, V]{readRecords: read, userFunc: f, combine: combine}
-	columns, faultOut := k.initEncoding()
+	readRecords, record, inputErr := newRecordReader[R]()
+	k := keyedFunction[R, K, V]{readRecords: readRecords, userFunc: f, combine: combine}
+	columns, outputErr := k.initEncoding()
 	return Function{
-		name: name, info: Info{IsKeyed: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(faultIn, faultOut),
+		name: name, info: Info{IsKeyed: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP:     k.mapToSortedStream,
 			workpb.FunctionPhase_FUNCTION_PHASE_COMBINE: k.newMergePhase(false),

@@ -47,26 +47,26 @@ func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
 	return columns, nil
 }
 
-func (k *keyedFunction[R, K, V]) aggregatorOptions(e *attemptState) extsort.Options[V] {
+func (k *keyedFunction[R, K, V]) aggregatorOptions(attempt *attemptState) extsort.Options[V] {
 	return extsort.Options[V]{
 		Codec: k.codec, Combine: k.combine,
-		MemoryBytes: e.MemoryBytes, TempDir: e.TempDir, Threads: e.Threads,
+		MemoryBytes: attempt.MemoryBytes, TempDir: attempt.TempDir, Threads: attempt.Threads,
 	}
 }
 
 // mapToSortedStream calls the function for each record, and writes the emitted keys and values as a sorted stream.
-func (k *keyedFunction[R, K, V]) mapToSortedStream(ctx context.Context, e *attemptState) error {
-	return k.mapAndAggregate(ctx, e, e.out.WriteRecords)
+func (k *keyedFunction[R, K, V]) mapToSortedStream(ctx context.Context, attempt *attemptState) error {
+	return k.mapAndAggregate(ctx, attempt, attempt.out.WriteRecords)
 }
 
-func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, e *attemptState, write func(arrow.RecordBatch) error) error {
-	g := k.acquireAggregator(k.aggregatorOptions(e))
-	defer k.releaseAggregator(g)
-	r := &keyedEmitBuffer[K, V]{ctx: ctx, write: write, aggregator: g, addToAggregator: newKeyedEmitFunc[K](g)}
+func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, attempt *attemptState, write func(arrow.RecordBatch) error) error {
+	aggregator := k.acquireAggregator(k.aggregatorOptions(attempt))
+	defer k.releaseAggregator(aggregator)
+	r := &keyedEmitBuffer[K, V]{ctx: ctx, write: write, aggregator: aggregator, addToAggregator: newKeyedEmitFunc[K](aggregator)}
 	hold := r.addPending
-	err := callForEachRecord(ctx, e, k.readRecords, r, func(record R) error {
-		r.addedBeforeCall = g.AddedCount()
-		if !e.isCallUndoable {
+	err := callForEachRecord(ctx, attempt, k.readRecords, r, func(record R) error {
+		r.addedBeforeCall = aggregator.AddedCount()
+		if !attempt.isCallUndoable {
 			return k.userFunc(ctx, record, r.addToAggregator)
 		}
 		err := k.userFunc(ctx, record, hold)
@@ -132,17 +132,17 @@ func (r *keyedEmitBuffer[K, V]) flush() error {
 
 // acquireAggregator returns an empty Gather. The caller recycles it.
 func (k *keyedFunction[R, K, V]) acquireAggregator(o extsort.Options[V]) *extsort.Aggregator[V] {
-	g, ok := k.aggregatorPool.Get().(*extsort.Aggregator[V])
+	aggregator, ok := k.aggregatorPool.Get().(*extsort.Aggregator[V])
 	if !ok {
 		return extsort.NewAggregator(o)
 	}
-	g.Reset(o)
-	return g
+	aggregator.Reset(o)
+	return aggregator
 }
 
-func (k *keyedFunction[R, K, V]) releaseAggregator(g *extsort.Aggregator[V]) {
-	g.Close()
-	k.aggregatorPool.Put(g)
+func (k *keyedFunction[R, K, V]) releaseAggregator(aggregator *extsort.Aggregator[V]) {
+	aggregator.Close()
+	k.aggregatorPool.Put(aggregator)
 }
 
 // emptyResultBatch returns an empty batch with the result's columns.
@@ -153,27 +153,27 @@ func (k *keyedFunction[R, K, V]) emptyResultBatch() arrow.RecordBatch {
 // newMergePhase returns the phase that merges sorted streams. If reduce is set, the phase writes the final result.
 // Otherwise it writes another sorted stream.
 func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
-	return func(ctx context.Context, e *attemptState) error {
-		o := k.aggregatorOptions(e)
+	return func(ctx context.Context, attempt *attemptState) error {
+		o := k.aggregatorOptions(attempt)
 		if reduce {
 			o.ResultLayout = k.resultLayout
 		}
 		var inputs []processor.Records
-		for _, part := range e.in.Parts {
+		for _, part := range attempt.in.Parts {
 			if part.Records == nil {
-				return processor.Fatal("function %s can merge only sorted outputs", e.functionName)
+				return processor.Fatal("function %s can merge only sorted outputs", attempt.functionName)
 			}
-			inputs = append(inputs, e.withReadCounting(part.Records(ctx), part.EstimatedBytes))
+			inputs = append(inputs, attempt.withReadCounting(part.Records(ctx), part.EstimatedBytes))
 		}
 		wrote := false
 		err := extsort.Merge(ctx, inputs, o, func(batch arrow.RecordBatch) error {
 			wrote = true
-			return e.out.WriteRecords(batch)
+			return attempt.out.WriteRecords(batch)
 		})
 		if err != nil || wrote || !reduce {
 			return err
 		}
-		return e.out.WriteRecords(k.emptyResultBatch())
+		return attempt.out.WriteRecords(k.emptyResultBatch())
 	}
 }
 

@@ -40,9 +40,9 @@ func newKeyColumnBuilder[K Key]() (arrow.DataType, func(count int, offsets []int
 }
 
 // newKeyedEmitFunc returns an emit function that adds each key and value to g.
-func newKeyedEmitFunc[K Key, V any](g *extsort.Aggregator[V]) func(K, V) {
+func newKeyedEmitFunc[K Key, V any](aggregator *extsort.Aggregator[V]) func(K, V) {
 	if reflect.TypeFor[K]().Kind() == reflect.String {
-		return func(key K, value V) { g.Add(*(*string)(unsafe.Pointer(&key)), value) }
+		return func(key K, value V) { aggregator.Add(*(*string)(unsafe.Pointer(&key)), value) }
 	}
 	return func(key K, value V) {
 		var b [intKeyBytes]byte
@@ -51,6 +51,6 @@ func newKeyedEmitFunc[K Key, V any](g *extsort.Aggregator[V]) func(K, V) {
 		} else {
 			binary.BigEndian.PutUint64(b[:], v.Uint())
 		}
-		g.Add(string(b[:]), value)
+		aggregator.Add(string(b[:]), value)
 	}
 }

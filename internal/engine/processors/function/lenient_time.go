@@ -45,8 +45,8 @@ func withLenientTimes(t reflect.Type) reflect.Type {
 // elemWithLenientTimes applies timed to the element type of t. It doesn't descend into structs other than time.Time, so a
 // recursive struct causes no endless loop.
 func elemWithLenientTimes(t reflect.Type) reflect.Type {
-	if e := t.Elem(); e.Kind() != reflect.Struct || e == timeType {
-		return withLenientTimes(e)
+	if elem := t.Elem(); elem.Kind() != reflect.Struct || elem == timeType {
+		return withLenientTimes(elem)
 	}
 	return t.Elem()
 }

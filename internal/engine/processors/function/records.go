@@ -32,7 +32,7 @@ const (
 )
 
 // recordReader calls the function `each` for every record of a batch, in order.
-type recordReader[R any] func(ctx context.Context, e *attemptState, each func(R) error) error
+type recordReader[R any] func(ctx context.Context, attempt *attemptState, each func(R) error) error
 
 // BadRecord says that a record can't be used. The record is dead-lettered if the job allows that, and
 // fails the job otherwise.
@@ -49,10 +49,10 @@ func (b *BadRecord) Error() string { return b.Reason }
 func newRecordReader[R any]() (recordReader[R], []*workpb.Column, error) {
 	switch t := reflect.TypeFor[R](); {
 	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
-		return func(ctx context.Context, e *attemptState, each func(R) error) error {
+		return func(ctx context.Context, attempt *attemptState, each func(R) error) error {
 			// The cast also works for strings, because a string header has the same layout as the start of a slice
 			// header.
-			return e.readText(ctx, t.Kind() == reflect.String, func(line []byte) error { return each(*(*R)(unsafe.Pointer(&line))) })
+			return attempt.readText(ctx, t.Kind() == reflect.String, func(line []byte) error { return each(*(*R)(unsafe.Pointer(&line))) })
 		}, nil, nil
 	case t.Kind() == reflect.Struct:
 		return newStructReader[R](t)
@@ -63,7 +63,7 @@ func newRecordReader[R any]() (recordReader[R], []*workpb.Column, error) {
 
 // readProgress counts the records that a function has received.
 type readProgress struct {
-	env                                *attemptState
+	attempt                            *attemptState
 	ctx                                context.Context
 	unreportedRecords, unreportedBytes int64 // counts that have not been reported yet
 	timer                              *time.Timer
@@ -72,8 +72,8 @@ type readProgress struct {
 	isReportDue atomic.Bool
 }
 
-func newReadProgress(ctx context.Context, e *attemptState) *readProgress {
-	p := &readProgress{env: e, ctx: ctx}
+func newReadProgress(ctx context.Context, attempt *attemptState) *readProgress {
+	p := &readProgress{attempt: attempt, ctx: ctx}
 	p.timer = time.AfterFunc(progressInterval, func() { p.isReportDue.Store(true) })
 	return p
 }
@@ -83,18 +83,18 @@ func (p *readProgress) finishRecord(err error) error {
 	if err == processor.ErrBatchEndedEarly {
 		return cmp.Or(p.flushCounts(), err)
 	}
-	p.env.finishedRecords++
+	p.attempt.finishedRecords++
 	p.unreportedRecords++
-	if err == nil && !p.isReportDue.Load() && !p.env.isLastRecord {
+	if err == nil && !p.isReportDue.Load() && !p.attempt.isLastRecord {
 		return nil
 	}
 	if bad, ok := errors.AsType[*BadRecord](err); ok {
-		err = p.env.SkipBadRecord(p.env.currentAsBadRecord(bad.Reason))
+		err = p.attempt.SkipBadRecord(p.attempt.currentAsBadRecord(bad.Reason))
 	}
 	if err != nil {
 		return err
 	}
-	if p.env.isLastRecord {
+	if p.attempt.isLastRecord {
 		return p.finishRecord(processor.ErrBatchEndedEarly)
 	}
 	return p.flushCounts()
@@ -104,9 +104,9 @@ func (p *readProgress) finishRecord(err error) error {
 func (p *readProgress) flushCounts() error {
 	if p.isReportDue.Swap(false) {
 		p.timer.Reset(progressInterval)
-		p.env.callsSinceProgressReport = 0
+		p.attempt.callsSinceProgressReport = 0
 	}
-	p.env.ReportRead(p.unreportedRecords, p.unreportedBytes)
+	p.attempt.ReportRead(p.unreportedRecords, p.unreportedBytes)
 	p.unreportedRecords = 0
 	p.unreportedBytes = 0
 	return context.Cause(p.ctx)
@@ -157,10 +157,10 @@ func (s *attemptState) readText(ctx context.Context, mayRetain bool, each func(l
 	if err != nil {
 		return err
 	}
-	l := &textRecordReader{readProgress: newReadProgress(ctx, s), dialect: dialect, mayRetainRecords: mayRetain, handleRecord: each, nextBufferBytes: initialReadChunkBytes}
-	defer l.timer.Stop()
+	reader := &textRecordReader{readProgress: newReadProgress(ctx, s), dialect: dialect, mayRetainRecords: mayRetain, handleRecord: each, nextBufferBytes: initialReadChunkBytes}
+	defer reader.timer.Stop()
 	for _, part := range s.in.Parts {
-		if err := l.readPart(part); err != nil {
+		if err := reader.readPart(part); err != nil {
 			return err
 		}
 	}
@@ -189,7 +189,7 @@ func (r *textRecordReader) readPart(part processor.Part) error {
 		if err != nil {
 			return cmp.Or(context.Cause(r.ctx), err)
 		}
-		r.env.Calls.RecordFirstInput()
+		r.attempt.Calls.RecordFirstInput()
 		if r.mayRetainRecords {
 			r.unusedBuffer = r.unusedBuffer[min(len(block.Text), len(r.unusedBuffer)):]
 		}
@@ -197,7 +197,7 @@ func (r *textRecordReader) readPart(part processor.Part) error {
 			r.nextBufferBytes = readChunkBytes
 			r.unusedBuffer = nil
 		}
-		r.env.currentFile = part.Name
+		r.attempt.currentFile = part.Name
 		if err := r.readBlock(block); err != nil {
 			return err
 		}
@@ -207,16 +207,16 @@ func (r *textRecordReader) readPart(part processor.Part) error {
 
 // readBlock passes each record to the function, except for comments and records with an unclosed quote.
 func (r *textRecordReader) readBlock(block text.Block) (err error) {
-	for e := r.env; len(block.Text) > 0; {
+	for attempt := r.attempt; len(block.Text) > 0; {
 		before := len(block.Text)
-		e.currentLine, e.currentOffset = block.PopRecord(r.dialect)
+		attempt.currentLine, attempt.currentOffset = block.PopRecord(r.dialect)
 		r.unreportedBytes += int64(before - len(block.Text))
 		switch {
-		case r.dialect.IsComment(e.currentLine):
-		case r.dialect.HasUnclosedQuote(e.currentLine):
+		case r.dialect.IsComment(attempt.currentLine):
+		case r.dialect.HasUnclosedQuote(attempt.currentLine):
 			err = r.finishRecord(&BadRecord{"a quote is never closed"})
 		default:
-			err = r.finishRecord(r.handleRecord(e.currentLine))
+			err = r.finishRecord(r.handleRecord(attempt.currentLine))
 		}
 		if err != nil {
 			return err

@@ -20,13 +20,13 @@ type Registry struct {
 // output.
 func NewRegistry(functions ...Function) (*Registry, error) {
 	r := &Registry{functionsByName: map[string]Function{}}
-	var faults []error
+	var errs []error
 	for _, f := range functions {
 		if err := r.add(f); err != nil {
-			faults = append(faults, err)
+			errs = append(errs, err)
 		}
 	}
-	return r, errors.Join(faults...)
+	return r, errors.Join(errs...)
 }
 
 func (r *Registry) add(f Function) error {

@@ -28,17 +28,17 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 		if run == nil {
 			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
 		}
-		e := &attemptState{functionName: step.GetName(), Attempt: a, in: in, out: outputGate{out: out}, hasLoggedRetry: &logged, hasSucceeded: &hasSucceeded}
+		attempt := &attemptState{functionName: step.GetName(), Attempt: a, in: in, out: outputGate{out: out}, hasLoggedRetry: &logged, hasSucceeded: &hasSucceeded}
 		done := make(chan error, 1)
 		go func() {
 			growStack(0)
 			returned := false
 			defer func() {
 				if !returned {
-					done <- processor.Fatal("function %s called runtime.Goexit, as t.Fatal does: return an error instead", e.functionName)
+					done <- processor.Fatal("function %s called runtime.Goexit, as t.Fatal does: return an error instead", attempt.functionName)
 				}
 			}()
-			done <- e.runCatchingPanics(func() error { return run(ctx, e) })
+			done <- attempt.runCatchingPanics(func() error { return run(ctx, attempt) })
 			returned = true
 		}()
 		select {
@@ -50,7 +50,7 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 		case err := <-done:
 			return errors.Join(context.Cause(ctx), err)
 		case <-time.After(abandonGracePeriod):
-			e.out.close()
+			attempt.out.close()
 			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
 				"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
 					"it return between records, or check its context", step.GetName(), abandonGracePeriod)

@@ -9,17 +9,17 @@ import (
 
 // ReadSideTable returns the records of the named side table of a batch.
 func ReadSideTable[T, R any](batch *Input[R], name string) (records []T, _ error) {
-	tables := batch.env.SideTables
+	tables := batch.attempt.SideTables
 	at := slices.IndexFunc(tables, func(t processor.SideTable) bool { return t.Name == name })
 	if at < 0 {
-		return nil, processor.Fatal("function %s: there is no table %q: add it with --table %[2]s=FILE", batch.env.functionName, name)
+		return nil, processor.Fatal("function %s: there is no table %q: add it with --table %[2]s=FILE", batch.attempt.functionName, name)
 	}
 	read, _, err := newRecordReader[T]()
 	if err != nil {
-		return nil, processor.Fatal("function %s: the table %s: %v", batch.env.functionName, name, err)
+		return nil, processor.Fatal("function %s: the table %s: %v", batch.attempt.functionName, name, err)
 	}
-	e := &attemptState{functionName: batch.env.functionName, Attempt: tables[at].NewReadAttempt(), in: tables[at].Input}
-	err = read(batch.ctx, e, func(record T) error {
+	attempt := &attemptState{functionName: batch.attempt.functionName, Attempt: tables[at].NewReadAttempt(), in: tables[at].Input}
+	err = read(batch.ctx, attempt, func(record T) error {
 		if text, ok := any(record).([]byte); ok { // copy the text, because the reader reuses its memory
 			record = any(bytes.Clone(text)).(T)
 		}

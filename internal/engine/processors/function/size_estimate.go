@@ -11,14 +11,14 @@ const allocationOverheadBytes = 16
 // newHeapSizeEstimator returns a function that estimates how many bytes a value references outside itself. It returns nil if
 // values of the type never reference other memory.
 func newHeapSizeEstimator[V any](t reflect.Type) func(V) int {
-	weigh := newReflectSizeEstimator(t)
-	if weigh == nil {
+	estimate := newReflectSizeEstimator(t)
+	if estimate == nil {
 		return nil
 	}
 	if t.Kind() == reflect.String {
 		return func(v V) int { return len(*(*string)(unsafe.Pointer(&v))) }
 	}
-	return func(v V) int { return weigh(reflect.ValueOf(&v).Elem()) }
+	return func(v V) int { return estimate(reflect.ValueOf(&v).Elem()) }
 }
 
 // newReflectSizeEstimator returns a function that measures the memory that a value references directly. Memory behind further
@@ -59,11 +59,11 @@ func estimateTypeBytes(t reflect.Type) int {
 }
 
 func newStructSizeEstimator(t reflect.Type) func(reflect.Value) int {
-	weighers := map[int]func(reflect.Value) int{}
+	estimators := map[int]func(reflect.Value) int{}
 	var order []int
 	for i := range t.NumField() {
 		if w := newReflectSizeEstimator(t.Field(i).Type); w != nil {
-			weighers[i] = w
+			estimators[i] = w
 			order = append(order, i)
 		}
 	}
@@ -72,7 +72,7 @@ func newStructSizeEstimator(t reflect.Type) func(reflect.Value) int {
 	}
 	return func(v reflect.Value) (sum int) {
 		for _, i := range order {
-			sum += weighers[i](v.Field(i))
+			sum += estimators[i](v.Field(i))
 		}
 		return sum
 	}

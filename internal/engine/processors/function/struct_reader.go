@@ -21,12 +21,12 @@ import (
 // newStructReader returns a reader that decodes records into structs. It matches columns to struct fields by name.
 func newStructReader[R any](t reflect.Type) (recordReader[R], []*workpb.Column, error) {
 	columns, err := structColumns(t)
-	return func(ctx context.Context, e *attemptState, each func(R) error) error {
-		if e.in.Format == pb.Format_FORMAT_JSON {
-			return readJSONStructs(ctx, e, each)
+	return func(ctx context.Context, attempt *attemptState, each func(R) error) error {
+		if attempt.in.Format == pb.Format_FORMAT_JSON {
+			return readJSONStructs(ctx, attempt, each)
 		}
-		return e.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
-			return bindStructColumns(e, columns, batch, each)
+		return attempt.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
+			return bindStructColumns(attempt, columns, batch, each)
 		})
 	}, toProtoColumns(columns), err
 }
@@ -34,12 +34,12 @@ func newStructReader[R any](t reflect.Type) (recordReader[R], []*workpb.Column, 
 // readJSONStructs decodes JSON lines as encoding/json does, but also accepts times in DuckDB's format. It treats two more
 // kinds of line as bad records: null, which would give an empty record, and invalid UTF-8, which encoding/json
 // would silently replace.
-func readJSONStructs[R any](ctx context.Context, e *attemptState, each func(R) error) error {
+func readJSONStructs[R any](ctx context.Context, attempt *attemptState, each func(R) error) error {
 	if field := fieldNamedByCSVTag(reflect.TypeFor[R]()); field != "" {
-		return processor.Fatal("function %s: the input is JSON, but the field %s has only a csv tag: add a json tag with its key", e.functionName, field)
+		return processor.Fatal("function %s: the input is JSON, but the field %s has only a csv tag: add a json tag with its key", attempt.functionName, field)
 	}
 	shape := withLenientTimes(reflect.TypeFor[R]())
-	return e.readText(ctx, false, func(line []byte) error {
+	return attempt.readText(ctx, false, func(line []byte) error {
 		line = bytes.TrimSpace(line)
 		switch {
 		case len(line) == 0:
@@ -73,22 +73,22 @@ func fieldNamedByCSVTag(t reflect.Type) string {
 
 // bindStructColumns finds the column for each struct field. It returns a function that decodes a row and passes it to
 // `each`.
-func bindStructColumns[R any](e *attemptState, columns []fieldColumn, batch arrow.RecordBatch, each func(R) error) (func(row int) error, error) {
+func bindStructColumns[R any](attempt *attemptState, columns []fieldColumn, batch arrow.RecordBatch, each func(R) error) (func(row int) error, error) {
 	var found []fieldColumn
-	var setters []cellDecoder
+	var decoders []cellDecoder
 	for _, c := range columns {
 		if at := format.FieldIndex(batch.Schema(), c.name); at >= 0 {
-			found, setters = append(found, c), append(setters, c.newNullCheckingDecoder(batch.Column(at)))
+			found, decoders = append(found, c), append(decoders, c.newNullCheckingDecoder(batch.Column(at)))
 		} else if !c.isOptional {
 			return nil, processor.Fatal("function %s: %v wants a column %s, and the input has %s; name the column in a tag, or mark it omitempty",
-				e.functionName, reflect.TypeFor[R](), c.name, strings.Join(format.UniqueColumnNames(batch.Schema()), ", "))
+				attempt.functionName, reflect.TypeFor[R](), c.name, strings.Join(format.UniqueColumnNames(batch.Schema()), ", "))
 		}
 	}
 	var record, empty R
 	return func(row int) error {
 		record = empty
-		for i, set := range setters {
-			if err := set(row, unsafe.Add(unsafe.Pointer(&record), found[i].structOffset)); err != nil {
+		for i, decode := range decoders {
+			if err := decode(row, unsafe.Add(unsafe.Pointer(&record), found[i].structOffset)); err != nil {
 				return &BadRecord{"column " + found[i].name + ": " + err.Error()}
 			}
 		}

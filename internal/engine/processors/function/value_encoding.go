@@ -181,9 +181,9 @@ func newColumnDecoder[V any](columns []fieldColumn) func([]arrow.Array) ([]V, er
 		}
 		values := make([]V, from[0].Len())
 		for k, c := range columns {
-			set := c.newNullCheckingDecoder(from[k])
+			decode := c.newNullCheckingDecoder(from[k])
 			for i := range values {
-				if err := set(i, unsafe.Add(unsafe.Pointer(&values[i]), c.structOffset)); err != nil {
+				if err := decode(i, unsafe.Add(unsafe.Pointer(&values[i]), c.structOffset)); err != nil {
 					return nil, fmt.Errorf("column %s: %w", c.name, err)
 				}
 			}

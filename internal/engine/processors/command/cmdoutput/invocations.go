@@ -58,9 +58,9 @@ func (t *tableBuilder) forEachInvocation(ctx context.Context, visit func(invocat
 			return err
 		}
 		for f := (&frameReader{src: bufio.NewReader(framed), ctx: ctx}); err == nil; {
-			var r invocationOutput
-			if r, err = t.nextInvocation(f, text); err == nil {
-				err = visit(r)
+			var output invocationOutput
+			if output, err = t.nextInvocation(f, text); err == nil {
+				err = visit(output)
 			}
 		}
 		framed.Close()

@@ -55,10 +55,10 @@ func NewMergeStep(step *workpb.Printed) processor.Step {
 }
 
 func (t *tableBuilder) mergeOutputs(ctx context.Context, out processor.Output) error {
-	err := t.forEachInvocation(ctx, func(r invocationOutput) error {
-		if !r.isBlank {
-			t.headers.observeLayout(r.outputLayout)
-			t.hasJSONOutput = t.hasJSONOutput || r.Format == textreader.JSON
+	err := t.forEachInvocation(ctx, func(output invocationOutput) error {
+		if !output.isBlank {
+			t.headers.observeLayout(output.outputLayout)
+			t.hasJSONOutput = t.hasJSONOutput || output.Format == textreader.JSON
 		}
 		return nil
 	})
@@ -68,9 +68,9 @@ func (t *tableBuilder) mergeOutputs(ctx context.Context, out processor.Output) e
 	if err := t.detectPlainText(ctx); err != nil {
 		return err
 	}
-	if keeps, err := t.canCopyVerbatim(ctx); err != nil {
+	if canCopy, err := t.canCopyVerbatim(ctx); err != nil {
 		return err
-	} else if keeps {
+	} else if canCopy {
 		return t.copyVerbatim(ctx, out)
 	}
 	if len(t.step.GetColumns()) == 0 {
@@ -112,10 +112,10 @@ func (t *tableBuilder) detectPlainText(ctx context.Context) error {
 		t.treatsAllAsLines = true
 		return nil
 	}
-	return t.forEachInvocation(ctx, func(r invocationOutput) error {
-		if !t.treatsAllAsLines && t.resolveDialect(r).Format == textreader.Lines {
-			start, _ := r.text.Peek(maxExcerptBytes)
-			t.emitNote(note.MixedOutputs.New("output", r.displayName(), "start", strconv.Quote(string(start))))
+	return t.forEachInvocation(ctx, func(output invocationOutput) error {
+		if !t.treatsAllAsLines && t.resolveDialect(output).Format == textreader.Lines {
+			start, _ := output.text.Peek(maxExcerptBytes)
+			t.emitNote(note.MixedOutputs.New("output", output.displayName(), "start", strconv.Quote(string(start))))
 			t.treatsAllAsLines = true
 		}
 		return nil
@@ -125,8 +125,8 @@ func (t *tableBuilder) detectPlainText(ctx context.Context) error {
 // warnIfTypeAmbiguous emits a note about the first column whose type is uncertain.
 func (t *tableBuilder) warnIfTypeAmbiguous() {
 	for _, c := range t.columns {
-		if has := c.typeInference.Ambiguity().Evidence; has != "" {
-			t.emitNote(note.GuessedOutputType.New("type", c.typeInference.Type(), "column", protocol.Truncate(c.uniqueName, maxExcerptBytes), "has", has))
+		if evidence := c.typeInference.Ambiguity().Evidence; evidence != "" {
+			t.emitNote(note.GuessedOutputType.New("type", c.typeInference.Type(), "column", protocol.Truncate(c.uniqueName, maxExcerptBytes), "has", evidence))
 			return
 		}
 	}
@@ -136,11 +136,11 @@ func (t *tableBuilder) hasTabularOutput() bool {
 	return t.hasJSONOutput || len(t.headers.delimitersByProvenHeader) > 0 || t.headers.sharedHeader() != "" && t.headers.hasDataRows
 }
 
-func (t *tableBuilder) resolveDialect(r invocationOutput) textreader.Dialect {
-	d := t.headers.resolveDialect(t.step, r.outputLayout)
+func (t *tableBuilder) resolveDialect(output invocationOutput) textreader.Dialect {
+	d := t.headers.resolveDialect(t.step, output.outputLayout)
 	if t.treatsAllAsLines {
 		d = textreader.Dialect{Format: textreader.Lines}
-	} else if r.isBlank && t.hasTabularOutput() {
+	} else if output.isBlank && t.hasTabularOutput() {
 		d.Format = textreader.JSON // read a blank output as JSON, which skips blank lines
 	}
 	d.MaxRecordBytes = t.in.MaxRecordBytes
@@ -159,35 +159,35 @@ func (t *tableBuilder) canCopyVerbatim(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	hasText := false
-	fits := t.headers.nonJSONOutputCount == 0 || toCSV && t.headers.sharedHeader() != ""
-	err := t.forEachInvocation(ctx, func(r invocationOutput) error {
-		if d := t.resolveDialect(r); !r.isBlank && d.Format != textreader.JSON {
+	hasWantedFormat := t.headers.nonJSONOutputCount == 0 || toCSV && t.headers.sharedHeader() != ""
+	err := t.forEachInvocation(ctx, func(output invocationOutput) error {
+		if d := t.resolveDialect(output); !output.isBlank && d.Format != textreader.JSON {
 			hasText = hasText || !d.Header
 			// The delimiters must match, unless the wanted delimiter is a comma: a .csv file may have any
 			// delimiter.
-			fits = fits && (d.Delimiter == t.outputDelimiter() || t.outputDelimiter() == ",")
+			hasWantedFormat = hasWantedFormat && (d.Delimiter == t.outputDelimiter() || t.outputDelimiter() == ",")
 		}
 		return nil
 	})
-	return hasText || fits, err
+	return hasText || hasWantedFormat, err
 }
 
 // copyVerbatim concatenates the outputs unchanged, except that a common header is written only once.
 func (t *tableBuilder) copyVerbatim(ctx context.Context, out io.Writer) error {
 	joined := &protocol.OutputJoiner{Writer: out}
 	hasHeader := false
-	return t.forEachInvocation(ctx, func(r invocationOutput) error {
-		if d := t.resolveDialect(r); d.Header && t.headers.sharedHeader() != "" && !r.isBlank {
+	return t.forEachInvocation(ctx, func(output invocationOutput) error {
+		if d := t.resolveDialect(output); d.Header && t.headers.sharedHeader() != "" && !output.isBlank {
 			if hasHeader {
 				t.warnIfHeaderUnproven()
-				sample, _ := r.text.Peek(formatSampleBytes)
+				sample, _ := output.text.Peek(formatSampleBytes)
 				size, _ := d.ScanHeader(sample, true)
-				_, _ = r.text.Discard(size) // can't fail, because Peek has buffered these bytes
+				_, _ = output.text.Discard(size) // can't fail, because Peek has buffered these bytes
 			}
 			hasHeader = true
 		}
 		joined.BeginOutput()
-		_, err := io.Copy(joined, r.text)
+		_, err := io.Copy(joined, output.text)
 		return err
 	})
 }
@@ -210,7 +210,7 @@ func (t *tableBuilder) inferColumns(ctx context.Context) error {
 	}
 	// Ignore bad records in this pass. writeTextRows reports them later.
 	ignore := func(*processor.BadRecord) error { return nil }
-	err := t.forEachInvocation(ctx, func(r invocationOutput) error { return t.readRows(r, observe, ignore) })
+	err := t.forEachInvocation(ctx, func(output invocationOutput) error { return t.readRows(output, observe, ignore) })
 	for _, c := range t.columns {
 		c.isNumeric = c.typeInference.Type() != "VARCHAR"
 	}
@@ -225,7 +225,7 @@ func (t *tableBuilder) writeTextRows(ctx context.Context, out io.Writer, appendR
 		_, err := to.Write(appendRow(to.AvailableBuffer(), row))
 		return err
 	}
-	if err := t.forEachInvocation(ctx, func(r invocationOutput) error { return t.readRows(r, write, t.attempt.SkipBadRecord) }); err != nil {
+	if err := t.forEachInvocation(ctx, func(output invocationOutput) error { return t.readRows(output, write, t.attempt.SkipBadRecord) }); err != nil {
 		return err
 	}
 	return to.Flush()

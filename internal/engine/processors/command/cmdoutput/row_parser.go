@@ -64,13 +64,13 @@ func (t *tableBuilder) findOrAddColumn(key columnKey) *column {
 
 // reserveUniqueName returns a unique column name. It numbers a duplicate name, as is done for a file's header.
 func (t *tableBuilder) reserveUniqueName(name string) string {
-	title := name
+	unique := name
 	key := sqlname.FoldCase(name)
-	for ; t.columnNameCounts[sqlname.FoldCase(title)] > 0; t.columnNameCounts[key]++ {
-		title = name + "_" + strconv.Itoa(t.columnNameCounts[key])
+	for ; t.columnNameCounts[sqlname.FoldCase(unique)] > 0; t.columnNameCounts[key]++ {
+		unique = name + "_" + strconv.Itoa(t.columnNameCounts[key])
 	}
-	t.columnNameCounts[sqlname.FoldCase(title)]++
-	return title
+	t.columnNameCounts[sqlname.FoldCase(unique)]++
+	return unique
 }
 
 // rowParser parses the records of one invocation.
@@ -86,22 +86,22 @@ var errHeaderOrBlankLine = errors.New("a header or an empty line")
 
 // readRows passes the rows of an invocation to visit, and its bad records to skip.
 func (t *tableBuilder) readRows(output invocationOutput, visit func([]cell) error, skip format.BadRecordHandler) error {
-	r := rowParser{tableBuilder: t, dialect: t.resolveDialect(output), tagCellCount: len(output.tags)}
+	parser := rowParser{tableBuilder: t, dialect: t.resolveDialect(output), tagCellCount: len(output.tags)}
 	for _, tag := range output.tags {
-		r.currentRow = append(r.currentRow, cell{t.findOrAddColumn(columnKey{tag.Name, true}), tag.Value, textreader.CSV})
+		parser.currentRow = append(parser.currentRow, cell{t.findOrAddColumn(columnKey{tag.Name, true}), tag.Value, textreader.CSV})
 	}
 	output.skipBOM()
-	for scanner := textreader.NewScanner(&r.dialect, output.text, -1); ; {
+	for scanner := textreader.NewScanner(&parser.dialect, output.text, -1); ; {
 		block, err := scanner.Next(t.scanBuffer)
 		for len(block.Text) > 0 && err == nil {
-			record, _ := block.PopRecord(&r.dialect)
-			switch flaw := r.parseRecord(record); {
+			record, _ := block.PopRecord(&parser.dialect)
+			switch parseErr := parser.parseRecord(record); {
 			case len(t.columns) > maxColumns:
 				err = processor.Fatal("a program's output has more than %d different names, and each is a column: --command-output lines reads it as text", maxColumns)
-			case flaw == nil:
-				err = visit(r.currentRow)
-			case flaw != errHeaderOrBlankLine:
-				err = skip(format.NewBadRecord("", -1, bytes.TrimSpace(record), "in "+output.displayName()+": "+flaw.Error()+t.inferredFormatHint()))
+			case parseErr == nil:
+				err = visit(parser.currentRow)
+			case parseErr != errHeaderOrBlankLine:
+				err = skip(format.NewBadRecord("", -1, bytes.TrimSpace(record), "in "+output.displayName()+": "+parseErr.Error()+t.inferredFormatHint()))
 			}
 		}
 		if err == io.EOF {

@@ -15,17 +15,17 @@ type OutputOwners struct {
 
 // DecodeOutputOwners decodes KnownValues.writers.
 func DecodeOutputOwners(encoded []byte) *OutputOwners {
-	w := &OutputOwners{ownerKeysByName: map[keyHash]keyHash{}}
+	owners := &OutputOwners{ownerKeysByName: map[keyHash]keyHash{}}
 	for ; len(encoded) >= 2*hashBytes; encoded = encoded[2*hashBytes:] {
-		w.ownerKeysByName[keyHash(encoded)] = keyHash(encoded[hashBytes:])
+		owners.ownerKeysByName[keyHash(encoded)] = keyHash(encoded[hashBytes:])
 	}
-	return w
+	return owners
 }
 
 // LookupOwner reports whether an output belongs to any record, and whether that record has the given key.
 func (o *OutputOwners) LookupOwner(name string, key []string) (isKnown, isOwn bool) {
-	writer, isKnown := o.ownerKeysByName[o.hasher.hashKey([]string{name})]
-	return isKnown, isKnown && writer == o.hasher.hashKey(key)
+	owner, isKnown := o.ownerKeysByName[o.hasher.hashKey([]string{name})]
+	return isKnown, isKnown && owner == o.hasher.hashKey(key)
 }
 
 // SetOwner gives an output to the record with a key.

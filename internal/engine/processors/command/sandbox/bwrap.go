@@ -16,16 +16,16 @@ var systemFolders = []string{
 
 // buildCommonBwrapArgs builds the bwrap arguments that are the same for all programs.
 func (iso *Isolator) buildCommonBwrapArgs() {
-	bind := map[string]string{} // bwrap's option for each root
+	bindOptionByRoot := map[string]string{} // bwrap's option for each root
 	for _, root := range iso.DataRoots {
 		for _, path := range mountPoints(root) {
-			bind[path] = "--bind-try"
+			bindOptionByRoot[path] = "--bind-try"
 			if slices.Contains(iso.ReadOnlyRoots, root) {
-				bind[path] = "--ro-bind-try"
+				bindOptionByRoot[path] = "--ro-bind-try"
 			}
 		}
 	}
-	roots := slices.Sorted(maps.Keys(bind)) // parents come before their subfolders
+	roots := slices.Sorted(maps.Keys(bindOptionByRoot)) // parents come before their subfolders
 	iso.visiblePaths = slices.Concat(systemFolders, roots)
 	// Don't use --die-with-parent: when a program exits, that option would kill its children while they are still
 	// writing. Instead, Cell.Kill ends the sandbox.
@@ -35,7 +35,7 @@ func (iso *Isolator) buildCommonBwrapArgs() {
 		iso.systemMountArgs = append(iso.systemMountArgs, "--cap-drop", "ALL", "--cap-add", "CAP_DAC_OVERRIDE")
 	}
 	if slices.Contains(roots, "/") {
-		iso.systemMountArgs = append(iso.systemMountArgs, bind["/"], "/", "/")
+		iso.systemMountArgs = append(iso.systemMountArgs, bindOptionByRoot["/"], "/", "/")
 	} else {
 		iso.systemMountArgs = append(iso.systemMountArgs, readOnlyMountArgs(systemFolders)...)
 	}
@@ -50,15 +50,15 @@ func (iso *Isolator) buildCommonBwrapArgs() {
 	}
 	for _, root := range roots {
 		if root != "/" {
-			iso.dataMountArgs = append(iso.dataMountArgs, bind[root], root, root)
+			iso.dataMountArgs = append(iso.dataMountArgs, bindOptionByRoot[root], root, root)
 		}
 	}
-	var more []string
+	var readable []string
 	for _, path := range iso.ReadablePaths {
-		more = append(more, mountPoints(path)...)
+		readable = append(readable, mountPoints(path)...)
 	}
-	iso.dataMountArgs = append(iso.dataMountArgs, readOnlyMountArgs(more)...)
-	iso.visiblePaths = append(iso.visiblePaths, more...)
+	iso.dataMountArgs = append(iso.dataMountArgs, readOnlyMountArgs(readable)...)
+	iso.visiblePaths = append(iso.visiblePaths, readable...)
 	for _, program := range iso.ProgramPaths {
 		for _, path := range mountPoints(program) {
 			if !iso.isVisibleToPrograms(path) {
@@ -99,16 +99,16 @@ func readOnlyMountArgs(paths []string) (arguments []string) {
 }
 
 // bwrapArgs returns bwrap's arguments for one program.
-func (iso *Isolator) bwrapArgs(c *Instance, uploadDir, sideTableDir string) []string {
+func (iso *Isolator) bwrapArgs(inst *Instance, uploadDir, sideTableDir string) []string {
 	system := slices.Concat(iso.systemMountArgs, []string{"--ro-bind", iso.etcMountSource(), etcDir})
-	own := c.privateDir.Path(".")
-	temp := []string{"--bind", own, c.tempPathInSandbox}
+	privatePath := inst.privateDir.Path(".")
+	temp := []string{"--bind", privatePath, inst.tempPathInSandbox}
 	all := slices.Concat(system, temp, iso.dataMountArgs)
 	// Mount the private folder last, because it may be inside a read-only data root.
-	if c.tempPathInSandbox == own {
+	if inst.tempPathInSandbox == privatePath {
 		all = slices.Concat(system, iso.dataMountArgs, temp)
 	}
-	for _, path := range append([]string{uploadDir}, c.sharedDirs...) {
+	for _, path := range append([]string{uploadDir}, inst.sharedDirs...) {
 		if path != "" {
 			all = append(all, "--bind", path, path)
 		}

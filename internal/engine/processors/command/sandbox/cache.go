@@ -17,16 +17,16 @@ func (iso *Isolator) ForUser(user string, gpus []string) *Isolator {
 	if iso == nil {
 		return nil
 	}
-	own := *iso
-	own.user = user
+	forUser := *iso
+	forUser.user = user
 	if len(gpus) > 0 {
-		own.dataMountArgs = slices.Concat(own.dataMountArgs, readOnlyMountArgs(gpu.DeviceFiles()))
+		forUser.dataMountArgs = slices.Concat(forUser.dataMountArgs, readOnlyMountArgs(gpu.DeviceFiles()))
 	}
 	if iso.CacheDir != "" {
-		own.userCacheDir = filepath.Join(iso.CacheDir, fmt.Sprintf("%.16x", sha256.Sum256([]byte(user))))
-		own.dataMountArgs = slices.Concat(own.dataMountArgs, []string{"--bind", own.userCacheDir, own.userCacheDir})
+		forUser.userCacheDir = filepath.Join(iso.CacheDir, fmt.Sprintf("%.16x", sha256.Sum256([]byte(user))))
+		forUser.dataMountArgs = slices.Concat(forUser.dataMountArgs, []string{"--bind", forUser.userCacheDir, forUser.userCacheDir})
 	}
-	return &own
+	return &forUser
 }
 
 // User returns the user that was passed to For. It returns "" for a nil Box.

@@ -30,8 +30,8 @@ func PrepareOwnCgroup() (string, error) {
 	}
 	for line := range strings.Lines(string(text)) {
 		if path, ok := strings.CutPrefix(strings.TrimSpace(line), "0::"); ok {
-			divided, err := enableChildCgroups(filepath.Join("/sys/fs/cgroup", path), os.Getpid())
-			return string(divided), err
+			prepared, err := enableChildCgroups(filepath.Join("/sys/fs/cgroup", path), os.Getpid())
+			return string(prepared), err
 		}
 	}
 	return "", errors.New("the system has no control groups of version 2")
@@ -69,17 +69,17 @@ func enableChildCgroups(path string, workerPID int) (parentCgroup, error) {
 			return "", fmt.Errorf("the control group %s has no controller %q", path, wanted)
 		}
 	}
-	below := filepath.Join(path, "worker")
+	workerGroup := filepath.Join(path, "worker")
 	pid := strconv.Itoa(workerPID)
-	if err := os.Mkdir(below, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
+	if err := os.Mkdir(workerGroup, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
 		return "", err
 	}
-	if err = writeCgroupFile(below, "cgroup.procs", pid); err == nil {
+	if err = writeCgroupFile(workerGroup, "cgroup.procs", pid); err == nil {
 		err = writeCgroupFile(path, "cgroup.subtree_control", "+memory +pids")
 	}
 	if err != nil { // the group contains other processes, so undo the move
 		_ = writeCgroupFile(path, "cgroup.procs", pid)
-		_ = syscall.Rmdir(below)
+		_ = syscall.Rmdir(workerGroup)
 		return "", err
 	}
 	return parentCgroup(path), nil
@@ -105,16 +105,16 @@ func (g parentCgroup) createChild(memory int64) (*programCgroup, error) {
 	if err != nil {
 		return nil, fmt.Errorf("make a control group for a program: %w", err)
 	}
-	made := &programCgroup{path: path}
+	group := &programCgroup{path: path}
 	_ = writeCgroupFile(path, "memory.swap.max", "0") // ignore errors: a system without swap lacks this file
-	err = errors.Join(writeCgroupFile(path, "memory.oom.group", "1"), writeCgroupFile(path, "pids.max", strconv.Itoa(MaxProcesses)), made.setMemoryLimit(memory))
+	err = errors.Join(writeCgroupFile(path, "memory.oom.group", "1"), writeCgroupFile(path, "pids.max", strconv.Itoa(MaxProcesses)), group.setMemoryLimit(memory))
 	if err == nil {
-		made.dir, err = os.Open(path)
+		group.dir, err = os.Open(path)
 	}
 	if err != nil {
-		return nil, errors.Join(err, made.killAndRemove())
+		return nil, errors.Join(err, group.killAndRemove())
 	}
-	return made, nil
+	return group, nil
 }
 
 // setMemoryLimit sets the memory limit.

@@ -39,26 +39,26 @@ func (iso *Isolator) NewInstance(memory int64) (*Instance, error) {
 			return nil, err
 		}
 	}
-	own, err := sandboxdir.MakeTemp(iso.TempDir, "program-")
+	privateDir, err := sandboxdir.MakeTemp(iso.TempDir, "program-")
 	if err != nil {
 		return nil, fmt.Errorf("make a folder for a program: %w", err)
 	}
-	c := &Instance{isolator: iso, privateDir: own, tempPathInSandbox: own.Path(".")}
-	if c.IsSandboxed() && !iso.isVisibleToPrograms("/tmp") {
-		c.tempPathInSandbox = "/tmp"
+	inst := &Instance{isolator: iso, privateDir: privateDir, tempPathInSandbox: privateDir.Path(".")}
+	if inst.IsSandboxed() && !iso.isVisibleToPrograms("/tmp") {
+		inst.tempPathInSandbox = "/tmp"
 	}
-	c.homeDir, err = own.MakeSubfolder(homeDirName)
+	inst.homeDir, err = privateDir.MakeSubfolder(homeDirName)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("make a home folder for a program: %w", err), c.Close())
+		return nil, errors.Join(fmt.Errorf("make a home folder for a program: %w", err), inst.Close())
 	}
-	if err := c.symlinkUserCache(); err != nil {
-		return nil, errors.Join(err, c.Close())
+	if err := inst.symlinkUserCache(); err != nil {
+		return nil, errors.Join(err, inst.Close())
 	}
-	c.cgroup, err = iso.parentCgroup.createChild(memory)
+	inst.cgroup, err = iso.parentCgroup.createChild(memory)
 	if err != nil {
-		return nil, errors.Join(err, c.Close())
+		return nil, errors.Join(err, inst.Close())
 	}
-	return c, nil
+	return inst, nil
 }
 
 // HomeAndTempEnv returns the program's HOME and TMPDIR, or nil if the program inherits them.
@@ -153,10 +153,10 @@ func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv,
 	if err != nil {
 		return nil, err
 	}
-	own, arguments := splitEnvForBwrap(env)
+	bwrapEnv, arguments := splitEnvForBwrap(env)
 	pipes := []string{"--args", "3", "--seccomp", "4", "--info-fd", "5", "--block-fd", "6"}
 	line := slices.Concat([]string{"bwrap"}, pipes, inst.isolator.bwrapArgs(inst, uploadDir, sideTableDir), []string{"--", path}, argv[1:])
-	command := &Command{Path: inst.isolator.bwrapPath, Argv: line, Env: own}
+	command := &Command{Path: inst.isolator.bwrapPath, Argv: line, Env: bwrapEnv}
 	if err := errors.Join(command.addDataPipe(arguments), command.addDataPipe(filter), command.openHandshake()); err != nil {
 		command.Close()
 		return nil, err
@@ -168,15 +168,15 @@ func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv,
 // bwrap itself gets only the MILLRACE_ variables, which identify the process. With the full environment, it would
 // obey a job's LD_PRELOAD before the sandbox exists. The caller sends the arguments through a pipe, because all
 // users can read a command line.
-func splitEnvForBwrap(env []string) (own []string, text []byte) {
+func splitEnvForBwrap(env []string) (bwrapEnv []string, text []byte) {
 	for _, entry := range env {
 		name, value, _ := strings.Cut(entry, "=")
 		if strings.HasPrefix(name, "MILLRACE_") {
-			own = append(own, entry)
+			bwrapEnv = append(bwrapEnv, entry)
 		}
 		text = fmt.Appendf(text, "--setenv\x00%s\x00%s\x00", name, value)
 	}
-	return own, text
+	return bwrapEnv, text
 }
 
 // SetMemoryLimit changes the memory limit, in bytes.

@@ -87,42 +87,42 @@ type Isolator struct {
 // Open detects the available protections. It fails if a required sandbox is unavailable or would show a secret to
 // untrusted users, or if a path in Read is missing.
 func Open(config Config) (*Isolator, error) {
-	b := &Isolator{Config: config}
-	for _, path := range b.ReadablePaths {
+	iso := &Isolator{Config: config}
+	for _, path := range iso.ReadablePaths {
 		if _, err := os.Stat(path); err != nil {
 			return nil, fmt.Errorf("check the folders of --allow-read: %w", err)
 		}
 	}
-	b.initCacheDir()
-	if err := b.enableBubblewrap(); err != nil {
+	iso.initCacheDir()
+	if err := iso.enableBubblewrap(); err != nil {
 		hint := sandboxErrorHint(err)
-		if b.Sandbox == ModeOn {
+		if iso.Sandbox == ModeOn {
 			return nil, fmt.Errorf("no sandbox for programs (--sandbox on, the default with TLS or a token): %w: %s; "+
 				"or use --sandbox off if every client may read this worker's key", err, hint)
 		}
-		b.Logger.Warn("programs run without a sandbox, and can read everything that the worker's user can, including its keys",
+		iso.Logger.Warn("programs run without a sandbox, and can read everything that the worker's user can, including its keys",
 			"reason", err, "hint", hint+"; or use --sandbox off")
 	}
-	if err := b.checkSecretsHidden(); err != nil {
-		if b.Sandbox == ModeOn && !b.TrustedUsers {
+	if err := iso.checkSecretsHidden(); err != nil {
+		if iso.Sandbox == ModeOn && !iso.TrustedUsers {
 			return nil, err
 		}
-		b.Logger.Warn("the sandbox doesn't hide all of the worker's private files", "reason", err)
+		iso.Logger.Warn("the sandbox doesn't hide all of the worker's private files", "reason", err)
 	}
-	if b.bwrapPath == "" && len(b.ReadOnlyRoots) > 0 {
-		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnlyRoots)
+	if iso.bwrapPath == "" && len(iso.ReadOnlyRoots) > 0 {
+		iso.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", iso.ReadOnlyRoots)
 	}
 	// Enable the control groups only after the sandbox has been chosen. Otherwise their failure would look like
 	// that of the sandbox, and Auto would run programs unconfined.
-	if !b.DisableCgroups {
-		if err := b.enableCgroups(); err != nil {
-			b.Logger.Warn("programs run without memory and process limits", "reason", err, "hint", cgroupErrorHint(err))
+	if !iso.DisableCgroups {
+		if err := iso.enableCgroups(); err != nil {
+			iso.Logger.Warn("programs run without memory and process limits", "reason", err, "hint", cgroupErrorHint(err))
 		}
 	}
-	if b.IsSandboxed() {
-		b.etc = b.newEtcCopy()
+	if iso.IsSandboxed() {
+		iso.etc = iso.newEtcCopy()
 	}
-	return b, nil
+	return iso, nil
 }
 
 // sandboxErrorHint returns advice for an error of enableBubblewrap.
@@ -191,8 +191,8 @@ func (iso *Isolator) enableBubblewrap() (err error) {
 func (iso *Isolator) chooseUserNamespaceMode() error {
 	basic := iso.systemMountArgs
 	iso.systemMountArgs = append([]string{"--unshare-user", "--disable-userns"}, basic...)
-	strict := iso.runTrialProgram()
-	if strict == nil {
+	strictErr := iso.runTrialProgram()
+	if strictErr == nil {
 		return nil
 	}
 	iso.systemMountArgs = basic
@@ -200,7 +200,7 @@ func (iso *Isolator) chooseUserNamespaceMode() error {
 		return err
 	}
 	iso.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
-		"reason", strict, "hint", "install bubblewrap 0.8 or later, without setuid")
+		"reason", strictErr, "hint", "install bubblewrap 0.8 or later, without setuid")
 	return nil
 }
 
@@ -219,30 +219,30 @@ func (iso *Isolator) findBwrap() (string, error) {
 
 // runTrialProgram tests the protections that are enabled so far, by starting a program in the same way as a job does.
 func (iso *Isolator) runTrialProgram() error {
-	cell, err := iso.NewInstance(0)
+	instance, err := iso.NewInstance(0)
 	if err != nil {
 		return err
 	}
-	defer cell.Close()
-	command, err := cell.PrepareCommand("/bin/sh", "", "", []string{"sh", "-c", ":"}, nil)
+	defer instance.Close()
+	command, err := instance.PrepareCommand("/bin/sh", "", "", []string{"sh", "-c", ":"}, nil)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), trialProgramTimeout)
 	defer cancel()
-	probe := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
-	probe.ExtraFiles = command.ExtraFiles
+	trial := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
+	trial.ExtraFiles = command.ExtraFiles
 	var out bytes.Buffer
-	probe.Stderr = &out
-	err = cell.Start(command, func(sys *syscall.SysProcAttr) error {
-		probe.SysProcAttr = sys
-		return probe.Start()
+	trial.Stderr = &out
+	err = instance.Start(command, func(sys *syscall.SysProcAttr) error {
+		trial.SysProcAttr = sys
+		return trial.Start()
 	})
 	if err != nil {
 		return err
 	}
-	defer cell.Kill()
-	if err := probe.Wait(); err != nil {
+	defer instance.Kill()
+	if err := trial.Wait(); err != nil {
 		return fmt.Errorf("%w: %s", err, bytes.TrimSpace(out.Bytes()))
 	}
 	return nil

@@ -23,9 +23,9 @@ const minTableLimitBytes = 1 << 20
 
 // NewAggregator returns an empty Gather. The caller must close it.
 func NewAggregator[V any](o Options[V]) *Aggregator[V] {
-	g := &Aggregator[V]{}
-	g.Reset(o)
-	return g
+	a := &Aggregator[V]{}
+	a.Reset(o)
+	return a
 }
 
 // Reset prepares a closed Gather for reuse. It keeps the table's memory if that fits the limit.
@@ -106,18 +106,18 @@ func (a *Aggregator[V]) sortAndWriteTable(o Options[V], out func(arrow.RecordBat
 	t.sort()
 	for from := 0; from < len(t.entries); {
 		left := t.entries[from:]
-		r := newBatchBuilder(o, len(left), len(left)*keyPrefixBytes+len(t.keySuffixArena))
+		builder := newBatchBuilder(o, len(left), len(left)*keyPrefixBytes+len(t.keySuffixArena))
 		for i := range left {
-			if r.isFull() {
+			if builder.isFull() {
 				break
 			}
-			r.keyBytes = t.appendKey(r.keyBytes, &left[i])
-			r.finishRow(left[i].value)
+			builder.keyBytes = t.appendKey(builder.keyBytes, &left[i])
+			builder.finishRow(left[i].value)
 		}
-		if err := write(r); err != nil {
+		if err := write(builder); err != nil {
 			return err
 		}
-		from += len(r.values)
+		from += len(builder.values)
 	}
 	return nil
 }

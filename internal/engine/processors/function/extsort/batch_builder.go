@@ -48,23 +48,23 @@ func (b *batchBuilder[V]) finishRow(value V) {
 // newBatchWriter returns a function that converts rows to a record batch, and passes it to out. The batch has the columns
 // of o.Form if that is set.
 func (o Options[V]) newBatchWriter(out func(arrow.RecordBatch) error) func(*batchBuilder[V]) error {
-	form := cmp.Or(o.ResultLayout, &ResultLayout[V]{
+	layout := cmp.Or(o.ResultLayout, &ResultLayout[V]{
 		KeyField: arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}, ValueFields: o.Codec.Fields, EncodeValues: o.Codec.Encode,
 		EncodeKeys: func(count int, offsets []int32, data []byte) arrow.Array {
 			return BinaryColumn(arrow.BinaryTypes.Binary, count, offsets, data)
 		},
 	})
-	schema := arrow.NewSchema(append([]arrow.Field{form.KeyField}, form.ValueFields...), nil)
-	return func(r *batchBuilder[V]) error {
-		if len(r.values) == 0 {
+	schema := arrow.NewSchema(append([]arrow.Field{layout.KeyField}, layout.ValueFields...), nil)
+	return func(builder *batchBuilder[V]) error {
+		if len(builder.values) == 0 {
 			return nil
 		}
-		columns, err := form.EncodeValues(r.values)
+		columns, err := layout.EncodeValues(builder.values)
 		if err != nil {
 			return fmt.Errorf("encode values: %w", err)
 		}
-		columns = append([]arrow.Array{form.EncodeKeys(len(r.values), r.keyOffsets, r.keyBytes)}, columns...)
-		batch := array.NewRecordBatch(schema, columns, int64(len(r.values)))
+		columns = append([]arrow.Array{layout.EncodeKeys(len(builder.values), builder.keyOffsets, builder.keyBytes)}, columns...)
+		batch := array.NewRecordBatch(schema, columns, int64(len(builder.values)))
 		for _, c := range columns {
 			c.Release()
 		}

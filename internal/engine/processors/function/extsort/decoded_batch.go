@@ -49,33 +49,33 @@ func (b *decodedBatch[V]) key(i int) []byte { return b.keyBytes[b.keyOffsets[i]:
 
 // rowRef is one row of a block.
 type rowRef[V any] struct {
-	block *decodedBatch[V]
-	row   int
+	decoded *decodedBatch[V]
+	row     int
 }
 
 func (r rowRef[V]) less(q rowRef[V]) bool {
-	a := r.block.keyPrefixes[r.row]
-	b := q.block.keyPrefixes[q.row]
+	a := r.decoded.keyPrefixes[r.row]
+	b := q.decoded.keyPrefixes[q.row]
 	if a != b {
 		return a < b
 	}
-	return compareKeySuffixes(r.block.key(r.row), q.block.key(q.row)) < 0
+	return compareKeySuffixes(r.decoded.key(r.row), q.decoded.key(q.row)) < 0
 }
 
 // rowRange is the rows [from, to) of a block.
 type rowRange[V any] struct {
-	block    *decodedBatch[V]
+	decoded  *decodedBatch[V]
 	from, to int
 }
 
 // lowerBound returns the first row of the segment whose key is not less than p's key.
 func (r rowRange[V]) lowerBound(p rowRef[V]) int {
-	return r.from + sort.Search(r.to-r.from, func(i int) bool { return !rowRef[V]{r.block, r.from + i}.less(p) })
+	return r.from + sort.Search(r.to-r.from, func(i int) bool { return !rowRef[V]{r.decoded, r.from + i}.less(p) })
 }
 
 // upperBound returns the first row of the segment whose key is greater than p's key.
 func (r rowRange[V]) upperBound(p rowRef[V]) int {
-	return r.from + sort.Search(r.to-r.from, func(i int) bool { return p.less(rowRef[V]{r.block, r.from + i}) })
+	return r.from + sort.Search(r.to-r.from, func(i int) bool { return p.less(rowRef[V]{r.decoded, r.from + i}) })
 }
 
 // mergeInput reads ahead in one input of a merge.
@@ -112,8 +112,8 @@ func (in *mergeInput[V]) loadNextIfExhausted(ctx context.Context) (bool, error) 
 	if in.unmergedRows.from < in.unmergedRows.to {
 		return true, nil
 	}
-	if in.unmergedRows.block != nil {
-		in.unmergedRows.block.batch.Release()
+	if in.unmergedRows.decoded != nil {
+		in.unmergedRows.decoded.batch.Release()
 		in.unmergedRows = rowRange[V]{}
 	}
 	select {

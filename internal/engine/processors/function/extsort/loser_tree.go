@@ -12,11 +12,11 @@ type loserTree[V any] struct {
 	losers          []int32  // losers[0] is the winner
 }
 
-func newLoserTree[V any](segments []rowRange[V]) *loserTree[V] {
-	k := len(segments)
-	t := &loserTree[V]{ranges: segments, headKeyPrefixes: make([]uint64, k), losers: make([]int32, max(k, 1))}
+func newLoserTree[V any](ranges []rowRange[V]) *loserTree[V] {
+	k := len(ranges)
+	t := &loserTree[V]{ranges: ranges, headKeyPrefixes: make([]uint64, k), losers: make([]int32, max(k, 1))}
 	winners := make([]int32, 2*k)
-	for i := range segments {
+	for i := range ranges {
 		t.cacheHeadPrefix(i)
 		winners[k+i] = int32(i)
 	}
@@ -39,7 +39,7 @@ func newLoserTree[V any](segments []rowRange[V]) *loserTree[V] {
 func (t *loserTree[V]) cacheHeadPrefix(i int) {
 	s := &t.ranges[i]
 	if s.from < s.to {
-		t.headKeyPrefixes[i] = s.block.keyPrefixes[s.from]
+		t.headKeyPrefixes[i] = s.decoded.keyPrefixes[s.from]
 		return
 	}
 	t.headKeyPrefixes[i] = math.MaxUint64
@@ -61,7 +61,7 @@ func (t *loserTree[V]) lessBySuffix(a, b int32) bool {
 	case y.from == y.to:
 		return true
 	}
-	if c := compareKeySuffixes(x.block.key(x.from), y.block.key(y.from)); c != 0 {
+	if c := compareKeySuffixes(x.decoded.key(x.from), y.decoded.key(y.from)); c != 0 {
 		return c < 0
 	}
 	return a < b
@@ -86,35 +86,35 @@ func (t *loserTree[V]) newOutputBatch(o Options[V]) *batchBuilder[V] {
 	keyBytes := 0
 	for _, s := range t.ranges {
 		count += s.to - s.from
-		keyBytes += int(s.block.keyOffsets[s.to] - s.block.keyOffsets[s.from])
+		keyBytes += int(s.decoded.keyOffsets[s.to] - s.decoded.keyOffsets[s.from])
 	}
 	return newBatchBuilder(o, count, keyBytes)
 }
 
 // merge combines the rows of all segments.
 func (t *loserTree[V]) merge(o Options[V]) []*batchBuilder[V] {
-	r := t.newOutputBatch(o)
-	out := []*batchBuilder[V]{r}
+	builder := t.newOutputBatch(o)
+	out := []*batchBuilder[V]{builder}
 	for {
 		s := &t.ranges[t.losers[0]]
 		if s.from == s.to {
 			return out
 		}
-		if r.isFull() {
-			r = t.newOutputBatch(o)
-			out = append(out, r)
+		if builder.isFull() {
+			builder = t.newOutputBatch(o)
+			out = append(out, builder)
 		}
-		prefix := s.block.keyPrefixes[s.from]
-		key := s.block.key(s.from)
-		value := s.block.values[s.from]
+		prefix := s.decoded.keyPrefixes[s.from]
+		key := s.decoded.key(s.from)
+		value := s.decoded.values[s.from]
 		t.advance()
 		for t.nextRowHasKey(prefix, key) {
 			w := t.ranges[t.losers[0]]
-			value = o.Combine(value, w.block.values[w.from])
+			value = o.Combine(value, w.decoded.values[w.from])
 			t.advance()
 		}
-		r.keyBytes = append(r.keyBytes, key...)
-		r.finishRow(value)
+		builder.keyBytes = append(builder.keyBytes, key...)
+		builder.finishRow(value)
 	}
 }
 
@@ -125,5 +125,5 @@ func (t *loserTree[V]) nextRowHasKey(prefix uint64, key []byte) bool {
 		return false
 	}
 	s := &t.ranges[w]
-	return s.from < s.to && bytes.Equal(s.block.key(s.from), key)
+	return s.from < s.to && bytes.Equal(s.decoded.key(s.from), key)
 }

@@ -56,9 +56,9 @@ func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V],
 	group, ctx := errgroup.WithContext(ctx)
 	m := &merger[V]{options: o, mergedRounds: make(chan []*batchBuilder[V], 1)}
 	for _, input := range inputs {
-		s := &mergeInput[V]{decodedBatches: make(chan *decodedBatch[V])}
-		m.inputs = append(m.inputs, s)
-		group.Go(withPanicRecovery(func() error { return s.decodeAhead(ctx, input, o.Codec) }))
+		in := &mergeInput[V]{decodedBatches: make(chan *decodedBatch[V])}
+		m.inputs = append(m.inputs, in)
+		group.Go(withPanicRecovery(func() error { return in.decodeAhead(ctx, input, o.Codec) }))
 	}
 	group.Go(withPanicRecovery(func() error { return m.mergeAllRounds(ctx) }))
 	group.Go(withPanicRecovery(func() error { return m.writeMergedRounds(o.newBatchWriter(out)) }))
@@ -112,13 +112,13 @@ func (m *merger[V]) mergeAllRounds(ctx context.Context) error {
 // refillInputs loads a block for every stream that needs one, and drops the streams that have ended.
 func (m *merger[V]) refillInputs(ctx context.Context) error {
 	left := m.inputs[:0]
-	for _, s := range m.inputs {
-		more, err := s.loadNextIfExhausted(ctx)
+	for _, in := range m.inputs {
+		more, err := in.loadNextIfExhausted(ctx)
 		if err != nil {
 			return err
 		}
 		if more {
-			left = append(left, s)
+			left = append(left, in)
 		}
 	}
 	clear(m.inputs[len(left):])
@@ -128,12 +128,12 @@ func (m *merger[V]) refillInputs(ctx context.Context) error {
 
 // mergeRound merges the rows of one round, and returns them in order.
 func (m *merger[V]) mergeRound() ([]*batchBuilder[V], error) {
-	shares := m.splitByKeyRange(m.takeRoundRows())
-	results := make([][]*batchBuilder[V], len(shares))
+	rangesByThread := m.splitByKeyRange(m.takeRoundRows())
+	results := make([][]*batchBuilder[V], len(rangesByThread))
 	var threads errgroup.Group
-	for i, share := range shares {
+	for i, threadRanges := range rangesByThread {
 		threads.Go(withPanicRecovery(func() error {
-			results[i] = newLoserTree(share).merge(m.options)
+			results[i] = newLoserTree(threadRanges).merge(m.options)
 			return nil
 		}))
 	}
@@ -144,44 +144,44 @@ func (m *merger[V]) mergeRound() ([]*batchBuilder[V], error) {
 // takeRoundRows removes the rows for the next round from the streams, and returns them.
 func (m *merger[V]) takeRoundRows() []rowRange[V] {
 	var bound rowRef[V]
-	for _, s := range m.inputs {
-		if last := (rowRef[V]{s.unmergedRows.block, s.unmergedRows.to - 1}); bound.block == nil || last.less(bound) {
+	for _, in := range m.inputs {
+		if last := (rowRef[V]{in.unmergedRows.decoded, in.unmergedRows.to - 1}); bound.decoded == nil || last.less(bound) {
 			bound = last
 		}
 	}
-	segments := make([]rowRange[V], len(m.inputs))
-	for i, s := range m.inputs {
-		to := s.unmergedRows.upperBound(bound)
-		segments[i] = rowRange[V]{s.unmergedRows.block, s.unmergedRows.from, to}
-		s.unmergedRows.from = to
+	ranges := make([]rowRange[V], len(m.inputs))
+	for i, in := range m.inputs {
+		to := in.unmergedRows.upperBound(bound)
+		ranges[i] = rowRange[V]{in.unmergedRows.decoded, in.unmergedRows.from, to}
+		in.unmergedRows.from = to
 	}
-	return segments
+	return ranges
 }
 
 // splitByKeyRange splits segments into key ranges, so that threads can merge them in parallel. The boundary keys are taken
 // from the longest segment.
-func (m *merger[V]) splitByKeyRange(segments []rowRange[V]) [][]rowRange[V] {
+func (m *merger[V]) splitByKeyRange(ranges []rowRange[V]) [][]rowRange[V] {
 	total := 0
-	longest := segments[0]
-	for _, s := range segments {
+	longest := ranges[0]
+	for _, s := range ranges {
 		total += s.to - s.from
 		if s.to-s.from > longest.to-longest.from {
 			longest = s
 		}
 	}
 	n := max(1, min(m.options.Threads, total/minRowsPerMergeThread))
-	shares := make([][]rowRange[V], n)
+	rangesByThread := make([][]rowRange[V], n)
 	for i := range n - 1 {
-		at := rowRef[V]{longest.block, longest.from + (longest.to-longest.from)*(i+1)/n}
-		shares[i] = make([]rowRange[V], len(segments))
-		for j, s := range segments {
+		at := rowRef[V]{longest.decoded, longest.from + (longest.to-longest.from)*(i+1)/n}
+		rangesByThread[i] = make([]rowRange[V], len(ranges))
+		for j, s := range ranges {
 			cut := s.lowerBound(at)
-			shares[i][j] = rowRange[V]{s.block, s.from, cut}
-			segments[j].from = cut
+			rangesByThread[i][j] = rowRange[V]{s.decoded, s.from, cut}
+			ranges[j].from = cut
 		}
 	}
-	shares[n-1] = segments
-	return shares
+	rangesByThread[n-1] = ranges
+	return rangesByThread
 }
 
 // writeMergedRounds writes the rows of each round.

@@ -12,20 +12,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// CallTracker holds the rules for calling the user's code in one batch, and records how the calls went. It is safe for
-// concurrent use. A nil Calls has no retries and no limits.
+// CallTracker holds the policy for calling the user's code in one batch, and records the outcomes of the calls. It is
+// safe for concurrent use. A nil CallTracker has no retries and no limits.
 //
-// A step calls the user's code for one record at a time, in the order of its input. It uses Calls as follows:
+// A step calls the user's code for one record at a time, in the order of its input. It uses the tracker as follows:
 //
-//  1. When it has the first record, it calls Begin. Whenever it has started a process, it calls Loaded.
-//  2. When the time that Left returns has run out, it calls HandBack with the next record. If that succeeds,
-//     the step finishes its output and returns nil.
-//  3. When the user's code fails, the step calls Failed, drops that output, and retries up to Retries times.
-//     Before each retry it tries Postpone. If that fails, it waits for the time that Pause returns. After the
-//     last retry it calls Retried. If no retry succeeded, it also calls HandleFailedRecord.
-//  4. It tracks each failed or slow record with an Item.
-//  5. If the user's code is still running when the batch's time is up, the step calls ReleaseRecordsAfter to give up the
-//     records after the current one.
+//  1. When it has the first record, it calls RecordFirstInput. After starting a process, it calls RecordStartupTime.
+//  2. When ShouldEndBatch becomes true, it calls TryEndBatchBefore with the next record. If that succeeds, the step
+//     finishes its output and returns nil.
+//  3. When the user's code fails, the step calls RecordFailedCall, drops that call's output, and retries up to
+//     MaxRetries times. Before each retry it calls TryPostponeRetry, and if that fails, waits for the time that
+//     StartRetryBackoff returns. After the last retry it calls RecordRetryOutcome. If no retry succeeded, it also calls
+//     Attempt.HandleFailedRecord.
+//  4. It tracks each failed or slow record with an ItemTracker.
+//  5. If the user's code is still running when the batch's time is up, the step calls ReleaseRecordsAfter to give up
+//     the records after the current one.
 //
 // A step may count a record with Attempt.ReportRead, or skip it, only when all earlier records are finished.
 type CallTracker struct {
@@ -33,7 +34,7 @@ type CallTracker struct {
 	*sharedCallState
 }
 
-// CallPolicy are the settings of Calls.
+// CallPolicy specifies the retries and time limits for the calls of one batch.
 type CallPolicy struct {
 	// MaxRetries is how often a failed call is repeated.
 	MaxRetries int
@@ -49,30 +50,32 @@ type CallPolicy struct {
 	// MayEndEarly means that the batch may end early, before any record of this step's input.
 	MayEndEarly bool
 	// CanSplitBefore reports whether a record has its own position in the stage's input. A batch can end early only at
-	// such a record. After Locate has returned false once, the batch runs to its end. If Locate is nil, every
+	// such a record. After it has returned false once, the batch runs to its end. If it is nil, every
 	// record has a position.
 	CanSplitBefore func(RecordPosition) bool
 	// BatchTimeBudget is how long the batch may keep starting new calls, if MayEndEarly is set. 0 means no limit.
 	BatchTimeBudget time.Duration
-	// ReleaseRecordsAfter gives up the part of the batch after the given record, so that other batches can process it. It
-	// reports whether that was possible. It may be nil.
+	// ReleaseRecordsAfter gives up the part of the batch after the given record, so that other batches can process it.
+	// It reports whether that was possible. It may be nil.
 	ReleaseRecordsAfter func(last RecordPosition) bool
 	// HasSuccessfulCall means that a call of the stage has succeeded, possibly on another worker. It lengthens the
 	// pauses between retries.
 	HasSuccessfulCall bool
-	// InstantFailureStreak counts the consecutive records of the stage for which all calls failed instantly. A high count
-	// shortens the pauses between retries. It may be nil.
+	// InstantFailureStreak counts the consecutive records of the stage for which all calls failed instantly. A high
+	// count shortens the pauses between retries. It may be nil.
 	InstantFailureStreak *atomic.Int64
-	// IsStreamBundle means that the batch is a bundle of a stream.
+	// IsStreamBundle means that the batch is a bundle: the portion of a stream's input that the driver sends to an
+	// executor at once.
 	IsStreamBundle bool
-	// ExpectsFailures means that the calls are expected to fail, as during an outage, so their failures need not be logged.
+	// ExpectsFailures means that the calls are expected to fail, as during an outage, so their failures need not be
+	// logged.
 	ExpectsFailures bool
 	// BeforeSkip is called before a failed record is skipped. If it returns an error, such as ErrBatchEndedEarly, the
 	// batch ends instead. It may be nil.
 	BeforeSkip func(RecordPosition, *Failure) error
 }
 
-// sharedCallState records how the calls of a batch went. It is shared by the Calls of all steps in the batch.
+// sharedCallState records how the calls of a batch went. It is shared by the CallTrackers of all steps in the batch.
 type sharedCallState struct {
 	mu                    sync.Mutex
 	report                CallReport
@@ -83,7 +86,7 @@ type sharedCallState struct {
 	hasTriedRelease         atomic.Bool  // ReleaseRecordsAfter was called
 	recordsKeptAfterRelease atomic.Int64 // how many records the batch kept after ReleaseRecordsAfter; 0 if it returned none
 
-	notableItems      []*pb.Item   // see Items
+	notableItems      []*pb.Item   // see NotableItems
 	currentItem       *ItemTracker // the item of the record in progress; nil if no step is tracking one
 	slowCallStartedAt time.Time    // when the call described by SlowRecord started
 }
@@ -92,12 +95,12 @@ type sharedCallState struct {
 type CallReport struct {
 	// FirstRecordAt is when the first record became available, or zero if there was none.
 	FirstRecordAt time.Time
-	// StartupTime is the total time that processes took to start. StartupBeforeFirstRecord is the part of Loading that was spent
-	// before the time Began.
+	// StartupTime is the total time that processes took to start. StartupBeforeFirstRecord is the part of it that was
+	// spent before FirstRecordAt.
 	StartupTime, StartupBeforeFirstRecord time.Duration
 	// RepeatedRecords is the number of records with more than one call.
 	RepeatedRecords int64
-	// RetryCount is the number of calls that repeated a failed call. Recovered is the number of records that
+	// RetryCount is the number of calls that repeated a failed call. RecoveredRecords is the number of records that
 	// succeeded on a retry.
 	RetryCount, RecoveredRecords uint32
 	// RetryTime is the time spent in failed calls and in the pauses after them. LastCallError is the error message
@@ -108,10 +111,10 @@ type CallReport struct {
 	SlowRecord string
 	// FirstUnfinished is the first record that is not finished; nil unless the batch ended early.
 	FirstUnfinished *RecordPosition
-	// Failure and FirstUnfinishedItem are set if the record at Stop has failed.
+	// Failure and FirstUnfinishedItem are set if the record at FirstUnfinished has failed.
 	Failure             *Failure
 	FirstUnfinishedItem *pb.Item
-	// PostponedRetry is set if the record at Stop has a retry left.
+	// PostponedRetry is set if the record at FirstUnfinished has a retry left.
 	PostponedRetry *workpb.PostponedRetry
 }
 
@@ -124,13 +127,13 @@ type RecordPosition struct {
 	Offset int64
 }
 
-// NewCallTracker returns the Calls for one attempt.
+// NewCallTracker returns the tracker for one attempt.
 func NewCallTracker(policy CallPolicy) *CallTracker {
 	return &CallTracker{policy, &sharedCallState{createdAt: time.Now()}}
 }
 
-// ForDownstreamSteps returns the Calls for the steps that come after the first step with user code. These later steps don't
-// read the stage's input records, so they can't end the batch early.
+// ForDownstreamSteps returns the tracker for the steps that come after the first step with user code. These later steps
+// don't read the stage's input records, so they can't end the batch early.
 func (c *CallTracker) ForDownstreamSteps() *CallTracker {
 	if c == nil || !c.policy.MayEndEarly {
 		return c
@@ -141,7 +144,7 @@ func (c *CallTracker) ForDownstreamSteps() *CallTracker {
 	return &later
 }
 
-// WithRetriesAndTimeout returns the Calls for a step that has its own retries and timeout.
+// WithRetriesAndTimeout returns the tracker for a step that has its own retries and timeout.
 func (c *CallTracker) WithRetriesAndTimeout(retries int, timeout time.Duration) *CallTracker {
 	own := *c
 	own.policy.MaxRetries = retries
@@ -171,7 +174,7 @@ func (c *CallTracker) Report() (r CallReport) {
 	return r
 }
 
-// RecordFirstInput records that the first record is available. Later calls of Begin have no effect.
+// RecordFirstInput records that the first record is available. Later calls have no effect.
 func (c *CallTracker) RecordFirstInput() {
 	c.withLock(func() {
 		if c.report.FirstRecordAt.IsZero() {
@@ -188,14 +191,16 @@ func (c *CallTracker) RecordStartupTime(took time.Duration) {
 	c.withLock(func() { c.report.StartupTime += took })
 }
 
-// BatchTimeLeft returns how much longer the batch may keep starting calls. The second result is false if there is no limit.
-// The time starts to run only at Begin, so the first call is always made.
+// BatchTimeLeft returns how much longer the batch may keep starting calls. The second result is false if there is no
+// limit. The time starts to run only at RecordFirstInput, so the first call is always made. Time spent starting
+// processes doesn't count.
 func (c *CallTracker) BatchTimeLeft() (left time.Duration, limited bool) {
 	policy := c.Policy()
 	r := c.Report()
 	left = policy.BatchTimeBudget
 	if !r.FirstRecordAt.IsZero() {
-		left += r.StartupTime - r.StartupBeforeFirstRecord - time.Since(r.FirstRecordAt)
+		startupSinceFirstRecord := r.StartupTime - r.StartupBeforeFirstRecord
+		left += startupSinceFirstRecord - time.Since(r.FirstRecordAt)
 	}
 	return left, policy.BatchTimeBudget > 0 && c.canEndEarly()
 }
@@ -203,11 +208,12 @@ func (c *CallTracker) BatchTimeLeft() (left time.Duration, limited bool) {
 // ShouldEndBatch reports whether the batch should end early and hand its remaining records back to the coordinator.
 func (c *CallTracker) ShouldEndBatch() bool {
 	left, limited := c.BatchTimeLeft()
-	return limited && left <= 0 || c.IsRecordReleased(math.MaxInt64)
+	isOverdue := limited && left <= 0
+	return isOverdue || c.IsRecordReleased(math.MaxInt64) // the highest index is released if any record is
 }
 
-// TryEndBatchBefore ends an overdue batch before the record `next`, which must not have been started. It returns false if
-// the batch can't end there, and the step must then continue.
+// TryEndBatchBefore ends an overdue batch before the record `next`, which must not have been started. It returns false
+// if the batch can't end there, and the step must then continue.
 func (c *CallTracker) TryEndBatchBefore(next RecordPosition) bool {
 	return c.IsRecordReleased(next.Index) || c.tryEndEarly(next, nil)
 }
@@ -225,6 +231,7 @@ func (c *CallTracker) tryEndEarly(at RecordPosition, failure *Failure) bool {
 		c.hasUnsplittableRecord.Store(true)
 		return false
 	}
+
 	c.withLock(func() {
 		c.report.FirstUnfinished = &at
 		c.report.Failure = failure
@@ -232,17 +239,17 @@ func (c *CallTracker) tryEndEarly(at RecordPosition, failure *Failure) bool {
 	return true
 }
 
-// RecordRepeats adds to the number of records that had more than one call. Unlike Retried, it doesn't affect the length
-// of later pauses.
+// RecordRepeats adds to the number of records that had more than one call. Unlike RecordRetryOutcome, it doesn't affect
+// the length of later pauses.
 func (c *CallTracker) RecordRepeats(records int64) {
 	c.withLock(func() { c.report.RepeatedRecords += records })
 }
 
-// SlowCallThreshold is how long a call must run before it is reported with Slow.
+// SlowCallThreshold is how long a call must run before it is reported with SetSlowRecord.
 const SlowCallThreshold = time.Second
 
-// SetSlowRecord reports that a call has been running for SlowCallThreshold. The argument describes the call's record. An empty
-// string clears the report.
+// SetSlowRecord reports that a call has been running for SlowCallThreshold. The argument describes the call's record.
+// An empty string clears the report.
 func (c *CallTracker) SetSlowRecord(record string) {
 	c.withLock(func() {
 		c.report.SlowRecord = record
@@ -271,10 +278,11 @@ const (
 	maxBackoff                  = 30 * time.Second
 )
 
-// retryBackoff returns a randomized wait before the given retry, counted from 1. The wait is halved for each consecutive
-// earlier record whose calls all failed instantly. Otherwise, retrying thousands of bad records would take hours.
+// retryBackoff returns a randomized wait before the given retry, counted from 1. The wait is halved for each
+// consecutive earlier record whose calls all failed instantly. Otherwise, retrying thousands of bad records would take
+// hours.
 func (c *CallTracker) retryBackoff(retry int, stepHasSucceeded bool) (pause time.Duration) {
-	exponent := min(retry-1, 10)
+	exponent := min(retry-1, 10) // the cap prevents an overflow; both series have reached maxBackoff by then
 	if stepHasSucceeded || c.Policy().HasSuccessfulCall {
 		pause = min(initialBackoffAfterSuccess<<exponent, maxBackoff)
 		pause += rand.N(pause / 4)
@@ -289,8 +297,8 @@ func (c *CallTracker) retryBackoff(retry int, stepHasSucceeded bool) (pause time
 	return pause
 }
 
-// StartRetryBackoff records that the step is about to retry a call rather than postpone it, and returns how long to wait
-// first. The argument stepHasSucceeded specifies whether the step has made a successful call in any batch on this
+// StartRetryBackoff records that the step is about to retry a call rather than postpone it, and returns how long to
+// wait first. The argument stepHasSucceeded specifies whether the step has made a successful call in any batch on this
 // worker. Each step tracks that itself, so that a working function doesn't delay the error of a broken one after it.
 func (c *CallTracker) StartRetryBackoff(retry int, stepHasSucceeded bool) time.Duration {
 	pause := c.retryBackoff(retry, stepHasSucceeded)
@@ -302,17 +310,19 @@ func (c *CallTracker) StartRetryBackoff(retry int, stepHasSucceeded bool) time.D
 	return pause
 }
 
-// instantFailureThreshold is the threshold for an instant failure. A call that fails this quickly can't have contacted a service.
+// instantFailureThreshold is the duration below which a failed call counts as instant. A call that fails this quickly
+// can't have contacted a service.
 const instantFailureThreshold = 10 * time.Millisecond
 
-// RecordRetryOutcome adds to the number of records that had more than one call. The succeeded argument says whether the last
-// call succeeded, which affects the length of later pauses.
+// RecordRetryOutcome adds to the number of records that had more than one call. The succeeded argument says whether the
+// last call succeeded, which affects the length of later pauses.
 func (c *CallTracker) RecordRetryOutcome(records int64, succeeded bool) {
 	var lastCall time.Duration
 	c.withLock(func() {
 		c.report.RepeatedRecords += records
 		lastCall = time.Since(c.backoffEndsAt)
 	})
+
 	switch streak := c.Policy().InstantFailureStreak; {
 	case streak == nil:
 	case succeeded:
@@ -326,17 +336,19 @@ func (c *CallTracker) RecordRetryOutcome(records int64, succeeded bool) {
 // record, finishes the output of the earlier ones, and returns nil.
 var ErrBatchEndedEarly = errors.New("the batch ends early")
 
-// HandleFailedRecord handles a record whose calls have all failed. If it skips the record, it returns nil, and the step must
-// count the record and continue. Otherwise it returns ErrBatchEndedEarly, or an error that Run must return. The caller
-// must list the record in failure.Detail.BadRecords.
+// HandleFailedRecord handles a record whose calls have all failed. If it skips the record, it returns nil, and the step
+// must count the record and continue. Otherwise it returns ErrBatchEndedEarly, or an error that Run must return. The
+// caller must list the record in failure.Detail.BadRecords.
 func (a *Attempt) HandleFailedRecord(at RecordPosition, bad *BadRecord, failure *Failure) error {
+	maySkip := bad.IsFailedInvocation && a.MaySkipFailedInvocations || !bad.IsFailedInvocation && a.MaySkipBadRecords
+
 	switch c := a.Calls; {
 	case c == nil:
 		return failure
 	// The batch ends before this record. The coordinator dead-letters the record, so that it can be retried alone.
 	case c.tryEndEarly(at, failure):
 		return ErrBatchEndedEarly
-	case bad.IsFailedInvocation && a.MaySkipFailedInvocations, !bad.IsFailedInvocation && a.MaySkipBadRecords:
+	case maySkip:
 		if c.policy.BeforeSkip != nil {
 			if err := c.policy.BeforeSkip(at, failure); err != nil {
 				return err
@@ -344,6 +356,7 @@ func (a *Attempt) HandleFailedRecord(at RecordPosition, bad *BadRecord, failure 
 		}
 		return a.SkipBadRecord(bad)
 	}
+
 	// Make the failure fatal, because retrying the batch would repeat the calls that succeeded.
 	failure.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 	return failure

@@ -11,12 +11,12 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// MinTrackedCallDuration is the minimum duration at which a function's successful call is tracked with an Item. Describing
-// the records of faster calls could slow the job down.
+// MinTrackedCallDuration is the minimum duration at which a function's successful call is tracked with an ItemTracker.
+// Describing the records of faster calls could slow the job down.
 const MinTrackedCallDuration = 100 * time.Millisecond
 
 // ItemTracker tracks the calls of the user's code for one record, so that the job can list its failed, retried and slow
-// records. The methods of a nil Item do nothing.
+// records. The methods of a nil ItemTracker do nothing.
 type ItemTracker struct {
 	calls           *CallTracker
 	record          *pb.BadRecord
@@ -26,7 +26,7 @@ type ItemTracker struct {
 	lastCallEndedAt time.Time // when the latest call ended; before any call, when tracking began
 }
 
-// TrackItem starts tracking a record. The record counts as running until Succeeded or MarkFailed is called.
+// TrackItem starts tracking a record. The record counts as running until MarkSucceeded or MarkFailed is called.
 func (c *CallTracker) TrackItem(record *pb.BadRecord) (it *ItemTracker) {
 	c.withLock(func() {
 		it = &ItemTracker{calls: c, record: record, lastCallEndedAt: time.Now()}
@@ -60,8 +60,8 @@ func (it *ItemTracker) MarkSucceeded() {
 	})
 }
 
-// MarkFailed ends a failed item. The err argument is the result of Attempt.HandleFailedRecord or Attempt.SkipBadRecord, and is returned
-// unchanged.
+// MarkFailed ends a failed item. The err argument is the result of Attempt.HandleFailedRecord or Attempt.SkipBadRecord,
+// and is returned unchanged.
 func (it *ItemTracker) MarkFailed(reason string, err error) error {
 	it.withLock(func() {
 		it.lastError = reason
@@ -80,6 +80,8 @@ func (it *ItemTracker) withLock(f func()) {
 	}
 }
 
+// finishTracking ends the item's time as the running item, and returns its final report. The caller must hold the
+// CallTracker's lock.
 func (it *ItemTracker) finishTracking(state pb.ItemState) *pb.Item {
 	if it.calls.currentItem == it {
 		it.calls.currentItem = nil
@@ -94,8 +96,8 @@ func (it *ItemTracker) toProto(state pb.ItemState) *pb.Item {
 	})
 }
 
-// addNotableItem adds a finished item to n.items, which is sorted by protocol.CompareItems. If the list gets too long, keep
-// drops the last entry.
+// addNotableItem inserts a finished item into notableItems, which is sorted with the most notable item first. If the
+// list gets too long, it drops the last entry. The caller must hold mu.
 func (s *sharedCallState) addNotableItem(item *pb.Item) {
 	at, _ := slices.BinarySearchFunc(s.notableItems, item, protocol.CompareItems)
 	s.notableItems = slices.Insert(s.notableItems, at, item)
@@ -111,12 +113,14 @@ func (c *CallTracker) NotableItems() (items []*pb.Item) {
 // RunningItem returns the item whose call is running or is waiting for a retry. It returns nil if that is unknown.
 func (c *CallTracker) RunningItem() (running *pb.Item) {
 	c.withLock(func() {
+		// A fast call has no ItemTracker. If such a call turns out to be slow, describe it by SlowRecord instead.
 		it := ItemTracker{record: &pb.BadRecord{Record: c.report.SlowRecord}, lastCallEndedAt: c.slowCallStartedAt}
 		if c.currentItem != nil {
 			it = *c.currentItem
 		} else if c.report.SlowRecord == "" {
 			return
 		}
+
 		// Count the call in progress. If the age is negative, no call is in progress, because the step is pausing
 		// before a retry.
 		if age := min(time.Since(it.lastCallEndedAt), time.Since(c.backoffEndsAt)); age >= 0 {

@@ -6,30 +6,31 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// LakehouseFile says how the rows of a Parquet file become rows of its Delta or Iceberg table.
+// LakehouseFile describes how the rows of a Parquet file become rows of its Delta or Iceberg table.
 type LakehouseFile struct {
 	// Mapping matches the table's columns to the file's fields. Files that are written the same way share one
 	// Mapping, so the pointers can be compared.
 	Mapping *ColumnMapping
-	// ConstantsByColumn holds the values that come from the table's log rather than from the file, by column name. Each value
-	// is a text that must be cast to the column's type, or nil for NULL.
+	// ConstantsByColumn holds the values that come from the table's log rather than from the file, by column name. Each
+	// value is a text that must be cast to the column's type, or nil for NULL.
 	ConstantsByColumn map[string]*string
 	// DeletedRows has the numbers of the deleted rows. It is never nil, and must not be changed.
 	DeletedRows *roaring64.Bitmap
-	// LegacyCalendarColumns names the table's columns whose values in this file may differ in Spark's old calendar.
+	// LegacyCalendarColumns names the table's columns whose values in this file may have been written in the hybrid
+	// Julian and Gregorian calendar of Spark 2, which shifts very old dates.
 	LegacyCalendarColumns []string
 }
 
-// ColumnMapping says where in a Parquet file each column of its table is stored.
+// ColumnMapping describes where in a Parquet file each column of its table is stored.
 type ColumnMapping struct {
-	// Columns has one match for each column of the table.
+	// Columns has one mapping for each column of the table.
 	Columns []FieldMapping
 	// IsUnreadableByDuckDB means that the file must be read with Millrace's reader instead of DuckDB's. Either DuckDB's
 	// reader would rename one of the file's fields, or one of the fields would hide a virtual column.
 	IsUnreadableByDuckDB bool
 }
 
-// Column returns the match for the table column with the given name. For an unknown name, the result's IsMissing
+// Column returns the mapping for the table column with the given name. For an unknown name, the result's IsMissing
 // is true.
 func (m *ColumnMapping) Column(name string) FieldMapping {
 	for _, c := range m.Columns {
@@ -44,8 +45,8 @@ func (m *ColumnMapping) Column(name string) FieldMapping {
 type FieldMapping struct {
 	// Name and Type describe the field in the table.
 	Name, Type string
-	// FileFieldIndex is the position of the file's field among its sibling fields. It is -1 if the file lacks the field, or
-	// if the value comes from the table's log.
+	// FileFieldIndex is the position of the file's field among its sibling fields. It is -1 if the file lacks the
+	// field, or if the value comes from the table's log.
 	FileFieldIndex int
 	// FileFieldName and FileFieldType describe the field in the file.
 	FileFieldName, FileFieldType string

@@ -6,9 +6,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// LazyFileRecord is a record that describes one file whose content has not been read yet. Its content column is NULL. Only
-// a Python step may receive an Unread. That step reads the file only if the function or the output needs the
-// content.
+// LazyFileRecord is a record that describes one file whose content has not been read yet. Its content column is NULL.
+// Only a Python step may receive a LazyFileRecord. That step reads the file only if the function or the output needs
+// the content.
 type LazyFileRecord struct {
 	arrow.RecordBatch
 	// FileBytes is the file's size.
@@ -18,13 +18,13 @@ type LazyFileRecord struct {
 	LoadContent func(context.Context) (arrow.Array, error)
 }
 
-// NewSlice returns a slice of the record that is also an *Unread.
+// NewSlice returns a slice of the record that is also a *LazyFileRecord.
 func (r *LazyFileRecord) NewSlice(from, end int64) arrow.RecordBatch {
 	return PreserveLazyContent(r, r.RecordBatch.NewSlice(from, end))
 }
 
-// PreserveLazyContent returns the batch `derived`, which was computed from the batch `original`. If `original` is an
-// *Unread, so is the result, unless it has no rows.
+// PreserveLazyContent returns the batch `derived`, which was computed from the batch `original`. If `original` is a
+// *LazyFileRecord, so is the result, unless it has no rows.
 func PreserveLazyContent(original, derived arrow.RecordBatch) arrow.RecordBatch {
 	if lazy, ok := original.(*LazyFileRecord); ok && derived.NumRows() > 0 {
 		return &LazyFileRecord{derived, lazy.FileBytes, lazy.LoadContent}
@@ -32,5 +32,5 @@ func PreserveLazyContent(original, derived arrow.RecordBatch) arrow.RecordBatch 
 	return derived
 }
 
-// LazyRecordOutput marks an Output that accepts an *Unread, because the next step is a Python step.
+// LazyRecordOutput marks an Output that accepts a *LazyFileRecord, because the next step is a Python step.
 type LazyRecordOutput struct{ Output }

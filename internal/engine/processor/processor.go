@@ -1,5 +1,14 @@
-// Package processor defines the interface of a step in a stage: its input, its output and its failures. The
-// packages under processors/ implement steps. The plan decides which steps run, and over which input.
+// Package processor defines the interface of a step in a stage: its input, its output and its failures. The packages
+// under processors/ implement steps. The plan decides which steps run, and over which input.
+//
+// For each attempt at a batch, the worker calls Step.Run with three values:
+//
+//   - An Attempt, which describes the batch and its limits, and has the callbacks for progress, logs and bad records.
+//   - An Input, which lists the batch's Parts. Each Part is a range of a file or the output of an earlier step.
+//   - An Output, which accepts either bytes or Arrow records.
+//
+// A step reports an error as a Failure, whose class determines whether and where the batch is retried. A step that
+// calls the user's code once per record also follows the protocol of CallTracker.
 package processor
 
 import (
@@ -82,18 +91,18 @@ type Input struct {
 	IsFromStream bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
-	// FilesDir is the folder that contains the files that Part.FetchLocalPath returns. It is empty if the files are in the
-	// worker's data roots.
+	// FilesDir is the folder that contains the files that Part.FetchLocalPath returns. It is empty if the files are in
+	// the worker's data roots.
 	FilesDir string
-	// OriginalFile names the file from which earlier steps produced this input, as the user wrote it (see Part.UserPath).
-	// It is empty unless the input came from exactly one file.
+	// OriginalFile names the file from which earlier steps produced this input, as the user wrote it (see
+	// Part.UserPath). It is empty unless the input came from exactly one file.
 	OriginalFile string
 	// DirPlaceholderBase is the folder to which the placeholder {dir} is relative.
 	DirPlaceholderBase string
-	// Parts are the pieces of the batch, in source order.
+	// Parts hold the batch's records, in source order.
 	Parts []Part
-	// PreselectedItems is set if the planner has already read the records and selected some by their values. The input then
-	// has a single part, and the step uses Values instead of reading that part.
+	// PreselectedItems is set if the planner has already read the records and selected some by their values. The input
+	// then has a single part, and the step uses these items instead of reading that part.
 	PreselectedItems []InvocationInput
 }
 
@@ -103,14 +112,14 @@ type InvocationInput struct {
 	File   string
 	Offset int64
 	Record []byte
-	// WholeRecordValues, Columns and Number are the values of the placeholders {}, {name} and {#}.
+	// WholeRecordValues, ColumnValues and SequenceNumber are the values of the placeholders {}, {name} and {#}.
 	WholeRecordValues, ColumnValues []string
 	SequenceNumber                  int64
 	// InvalidReason says why the program can't be run for this record. It is empty for a valid record.
 	InvalidReason string
 }
 
-// Message is identical to reader.Message, which has the documentation. It is declared twice because neither
+// Message is identical to textreader.Message, which has the documentation. It is declared twice because neither
 // package may import the other.
 type Message = struct {
 	Bytes    int
@@ -127,12 +136,15 @@ type FetchedMessages struct {
 
 // Part is a sequence of records: a split of a file, an output of an earlier stage, or the output of the previous
 // step. The output of the previous step can be read only once. The other kinds can be read repeatedly.
+//
+// A part offers several ways to access its data, and the functions that don't apply to it are nil. Input.Format
+// determines which of them a step can rely on.
 type Part struct {
 	// Name is the file's path, for messages; empty if there is no file.
 	Name string
 	// UserPath is the path as the user wrote it, for the column `filename`.
 	UserPath string
-	// HivePartitionPath is the part of the path in Given whose folder names become columns, as in year=2024/. It is empty if
+	// HivePartitionPath is the part of UserPath whose folder names become columns, as in year=2024/. It is empty if
 	// no folder name becomes a column.
 	HivePartitionPath string
 	// Offset is the position of the part's first record in the file. It counts bytes or rows, depending on how the
@@ -140,7 +152,8 @@ type Part struct {
 	Offset int64
 	// EstimatedBytes is the part's approximate size, for progress.
 	EstimatedBytes int64
-	// EstimatedRows is the approximate number of records if the part is the output of an earlier stage. Otherwise it is 0.
+	// EstimatedRows is the approximate number of records if the part is the output of an earlier stage. Otherwise it is
+	// 0.
 	EstimatedRows int64
 	// IsWholeFile means that the part covers an entire file.
 	IsWholeFile bool
@@ -148,8 +161,8 @@ type Part struct {
 	// OpenFile opens the file that contains the part, which must be in the worker's data roots. It is nil if there is
 	// no file.
 	OpenFile func() (*os.File, error)
-	// FetchLocalPath returns a local path for the file, fetching the file if necessary. It is nil if Name is already a local
-	// path.
+	// FetchLocalPath returns a local path for the file, fetching the file if necessary. It is nil if Name is already a
+	// local path.
 	FetchLocalPath func() (string, error)
 	// Download copies the part's whole file to a new local file at the given path. It is nil unless the file is in
 	// a bucket, on a web server or in an archive.
@@ -165,39 +178,42 @@ type Part struct {
 	// header or byte order mark. It consists of whole records, and only the last record may lack its newline. A
 	// Read into a large buffer makes a single read from the file.
 	OpenText func(ctx context.Context) (io.ReadCloser, error)
-	// OpenTextWithHeader is like Open, but includes the byte order mark, the preamble and the header. It is nil unless the part
-	// covers an entire file.
+	// OpenTextWithHeader is like OpenText, but includes the byte order mark, the preamble and the header. It is nil
+	// unless the part covers an entire file.
 	OpenTextWithHeader func(ctx context.Context) (io.ReadCloser, error)
-	// IsPlainLocalFile means that the file is local, and has the same bytes that All returns.
+	// IsPlainLocalFile means that the file is local, and has the same bytes that OpenTextWithHeader returns.
 	IsPlainLocalFile bool
-	// IsCompressed means that Open decompresses the file.
+	// IsCompressed means that OpenText decompresses the file.
 	IsCompressed bool
 	// CSVHeaderNames are the names in the header of this part's CSV file. It is nil if they match the input's Columns.
 	CSVHeaderNames []string
 	// Messages marks where each message ends in the part's text, if the text comes from a topic.
 	Messages []Message
-	// FetchMessages streams the same text as Open, together with its message boundaries. It is nil unless the part is read
-	// directly from a topic. The envelope argument names the columns that Message.Envelope must have.
+	// FetchMessages streams the same text as OpenText, together with its message boundaries. It is nil unless the part
+	// is read directly from a topic. The envelope argument names the columns that Message.Envelope must have.
 	FetchMessages func(ctx context.Context, envelope []string) iter.Seq2[FetchedMessages, error]
+
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
-	// LazyFileRecords is like Records, but yields an *Unread, which reads the file's content only on demand. It is nil
-	// unless the whole file is treated as one record.
+	// LazyFileRecords is like Records, but yields a *LazyFileRecord, which reads the file's content only on demand. It
+	// is nil unless the whole file is treated as one record.
 	LazyFileRecords func(ctx context.Context) Records
 	// FromRow and ToRow give the part's range of rows, [FromRow, ToRow). They are set for a Parquet file, and for
 	// a file that is treated as one record.
 	FromRow, ToRow int64
 	// SliceRows returns a part for a different range of rows in the same Parquet file.
 	SliceRows func(fromRow, toRow int64) Part
-	// FloatColumnNames returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns no names if the
-	// file can't be read.
+	// FloatColumnNames returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns no names
+	// if the file can't be read.
 	FloatColumnNames func() []string
+
 	// OpenRemoteObject opens a Parquet file in a bucket, on a web server or in an archive. It is nil for other parts.
-	// Package remoteparquet converts such a part to parts that can be read locally, with Path and Floats set.
+	// Package remoteparquet converts such a part to parts that can be read locally, with FetchLocalPath and
+	// FloatColumnNames set.
 	OpenRemoteObject func() (RemoteObject, error)
-	// ResolveLakehouseFile prepares a file of a Delta or Iceberg table for reading by path, and is nil for other parts. The
-	// returned part has Lake set. Its FromRow and ToRow are row numbers in the file, which count the deleted rows
-	// too.
+	// ResolveLakehouseFile prepares a file of a Delta or Iceberg table for reading by path, and is nil for other parts.
+	// The returned part has Lakehouse set. Its FromRow and ToRow are row numbers in the file, which count the deleted
+	// rows too.
 	ResolveLakehouseFile func(ctx context.Context) (Part, error)
 	Lakehouse            *LakehouseFile
 }
@@ -214,7 +230,8 @@ type RemoteObject struct {
 type UpstreamInput struct {
 	// TableName is the name under which queries see the records; empty for the input of the first step.
 	TableName string
-	// TotalBytes and Records are the totals over all outputs that the lease lists, before any partition is selected.
+	// TotalBytes and TotalRecords are the totals over all outputs that the lease lists, before any partition is
+	// selected.
 	TotalBytes, TotalRecords int64
 	// BroadcastID is an ID for these records, if every batch of the stage reads the same records. Otherwise it is
 	// empty.
@@ -268,11 +285,13 @@ type Attempt struct {
 	Stage string
 	// StepIndex is the step's position in its stage, counted from 0.
 	StepIndex int
-	// BatchNumber is the batch's number in its job. Number says which attempt at the batch this is, counted from 1.
+	// BatchNumber is the batch's number in its job. AttemptNumber says which attempt at the batch this is, counted from
+	// 1.
 	BatchNumber   uint64
 	AttemptNumber uint32
-	// The batch covers the positions [Position, EndPosition).
+	// The batch covers the positions [StartPosition, EndPosition).
 	StartPosition, EndPosition int64
+
 	// Threads is how many threads the step may use, at least 1.
 	Threads int
 	// LeasedGPUs are the GPUs that the lease reserves for all steps of the stage together.
@@ -285,6 +304,7 @@ type Attempt struct {
 	OutputMemoryBytes int64
 	// OutOfMemoryHint names the job's flags that help if the step runs out of memory. It is empty if none does.
 	OutOfMemoryHint string
+
 	// TimeZone is the job's time zone. If it is empty, UTC is used.
 	TimeZone string
 	// DefaultEnv replaces variables that a new process would inherit from the worker, and an empty value removes
@@ -295,18 +315,18 @@ type Attempt struct {
 	// TempDir returns the attempt's temporary folder, and creates it on the first call.
 	TempDir func() (string, error)
 
-	// ProgramWorkDir returns the working directory for the job's programs, which holds the files that were uploaded with
-	// the job. If this field is nil, or the function returns "", programs run in the worker's directory.
+	// ProgramWorkDir returns the working directory for the job's programs, which holds the files that were uploaded
+	// with the job. If this field is nil, or the function returns "", programs run in the worker's directory.
 	ProgramWorkDir func() (folder string, err error)
 	// IsOnCluster means that the worker's directory is not the one from which the user started the job.
 	IsOnCluster bool
-	// PythonModuleRoot returns the folder with the copies of the user's Python modules, each under its absolute path on the
-	// client. If this field is nil, or the function returns "", there are no copies.
+	// PythonModuleRoot returns the folder with the copies of the user's Python modules, each under its absolute path on
+	// the client. If this field is nil, or the function returns "", there are no copies.
 	PythonModuleRoot func() (folder string, err error)
 
 	// SideTables are the small side tables of a program or a function.
 	SideTables []SideTable
-	// SideTableDir is the folder that holds the files of Tables, if the step is a program.
+	// SideTableDir is the folder that holds the files of SideTables, if the step is a program.
 	SideTableDir string
 
 	// ReportRead reports progress. Its arguments are the records and bytes of input that the step has read since its
@@ -314,17 +334,17 @@ type Attempt struct {
 	ReportRead func(records, bytes int64)
 	// SetStatus sets a short description of the step's current activity.
 	SetStatus func(text string)
-	// ShowProgramProgress sets the progress display's entry for the program with the given process ID. Passing nil removes the
-	// entry. Show may be nil.
+	// ShowProgramProgress sets the progress display's entry for the program with the given process ID. Passing nil
+	// removes the entry. It may be nil.
 	ShowProgramProgress func(pid int, entry *pb.RunningProgram)
 	// Shutdown detects that the worker is shutting down. A step must check it before it blames a failure on a
 	// program or a Python function.
 	Shutdown ShutdownSignals
 	// SetProgressSource registers a function that returns the fraction of the step's work that is done, or 0 if that is
-	// unknown. After Track(nil), the function is no longer called. Track may be nil.
+	// unknown. Passing nil unregisters the function. SetProgressSource may be nil.
 	SetProgressSource func(fractionDone func() float64)
-	// ReportStreamStatus reports the status of a stream. It keeps its argument, so the caller must not modify the status
-	// afterwards. Stream may be nil.
+	// ReportStreamStatus reports the status of a stream. It keeps its argument, so the caller must not modify the
+	// status afterwards. It may be nil.
 	ReportStreamStatus func(*pb.StreamStatus)
 	// LogNote adds a stream's note to the job's log. Unlike the text passed to Log, the note doesn't count as a
 	// program's output. It may be nil.
@@ -333,18 +353,19 @@ type Attempt struct {
 	Log func(text []byte)
 	// AddToCounter adds to a custom counter.
 	AddToCounter func(name string, delta int64)
-	// EmitNote reports a note for the job's user. Duplicate notes are merged. Note may be nil.
+	// EmitNote reports a note for the job's user. Duplicate notes are merged. It may be nil.
 	EmitNote func(*pb.Note)
 	// ReportDelivered reports the records, bytes and files that a stream has sent to its sink since the previous call.
 	ReportDelivered func(*pb.Counters)
+
 	// MarkLastBatch reports that no further batch or round follows, because the input of a serial stage has ended or an
 	// iteration has finished.
 	MarkLastBatch func()
 	// FinishOutput stores the output of a serial stage while the step keeps running. The step must not write
 	// afterwards. It may be nil.
 	FinishOutput func() error
-	// IsStreamExecutor means that this attempt is an executor of a stream: it processes bundles of input for the stream's
-	// driver.
+	// IsStreamExecutor means that this attempt is an executor of a stream: it processes the portions of input that the
+	// stream's driver sends to it.
 	IsStreamExecutor bool
 	// OnlyStartsProcess tells a Python function or a warm program to start its process, and to make no call.
 	OnlyStartsProcess bool
@@ -357,24 +378,25 @@ type Attempt struct {
 	// ReplaceLaterStages replaces all later stages of the job. A step may call it only if the plan marks its stage as
 	// replanning.
 	ReplaceLaterStages func(stages []*workpb.StagePlan)
+
 	// IsSplittable means that the stage treats records independently, so the batch can be split.
 	IsSplittable bool
 	// MaySkipBadRecords means that the job may skip bad records.
 	MaySkipBadRecords bool
-	// MaySkipFailedInvocations means that the job may skip a record on which a program has failed. It applies to such records
-	// instead of MaySkipBadRecords.
+	// MaySkipFailedInvocations means that the job may skip a record on which a program has failed. It applies to such
+	// records instead of MaySkipBadRecords.
 	MaySkipFailedInvocations bool
 	// RetriesOnOtherHost means that another host tries the batch if it fails. See Lease.retries_on_other_host.
 	RetriesOnOtherHost bool
-	// DiagnoseFullDisk notes whether the worker's disk is full. A step calls it when a program has failed, before it removes
-	// the program's files, and appends the result to the failure's message. The result names the temporary folder if
-	// that is full, or if the program's standard error mentions a full disk. DiagnoseFullDisk may be nil.
+	// DiagnoseFullDisk notes whether the worker's disk is full. A step calls it when a program has failed, before it
+	// removes the program's files, and appends the result to the failure's message. The result names the temporary
+	// folder if that is full, or if the program's standard error mentions a full disk. DiagnoseFullDisk may be nil.
 	DiagnoseFullDisk func(stderr string) string
 	// SkipBadRecord reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
 	// *Failure that lists the bad records, and Step.Run must return that failure.
 	SkipBadRecord func(bad *BadRecord) error
-	// SkipUncountedOverride replaces the default behavior of CountAndSkipBadRecord if it is not nil. It is set for a batch that may end
-	// early, before the bad record.
+	// SkipUncountedOverride replaces the default behavior of CountAndSkipBadRecord if it is not nil. It is set for a
+	// batch that may end early, before the bad record.
 	SkipUncountedOverride func(bad *BadRecord) error
 
 	// SingleItem is set if the batch consists of a single item, such as one file. It holds the state that the steps
@@ -386,17 +408,18 @@ type Attempt struct {
 
 	// KeyStates are the states of a stream's function with `state_by`. They are nil for all other steps.
 	KeyStates *keystate.Table
-	// Calls has the rules for a step that calls the user's code.
+	// Calls holds the retry policy and the call statistics for a step that calls the user's code.
 	Calls *CallTracker
 	// WaitForRateLimit waits until the step's rate allows one more call. It is nil if the step has no rate.
 	WaitForRateLimit func(ctx context.Context) error
-	// WaitForStepRateLimit is like Permit, but can be used for any step of the stage. Its step argument is the step's
-	// job_stage number from the plan. If WaitForStepRateLimit is nil, rates are ignored.
+	// WaitForStepRateLimit is like WaitForRateLimit, but can be used for any step of the stage. Its step argument is
+	// the step's job_stage number from the plan. If WaitForStepRateLimit is nil, rates are ignored.
 	WaitForStepRateLimit func(ctx context.Context, step uint32) error
 }
 
-// CountAndSkipBadRecord is like Skip, for an input record that the step hasn't counted with Read. It also counts the record
-// as read, because the limit on bad records is a percentage of all records, including the bad ones.
+// CountAndSkipBadRecord is like SkipBadRecord, for an input record that the step hasn't counted with ReportRead. It
+// also counts the record as read, because the limit on bad records is a percentage of all records, including the bad
+// ones.
 func (a *Attempt) CountAndSkipBadRecord(bad *BadRecord) error {
 	if a.SkipUncountedOverride != nil {
 		return a.SkipUncountedOverride(bad)
@@ -415,8 +438,8 @@ type BadRecord struct {
 	Record []byte
 	// Reason explains why the record is bad.
 	Reason string
-	// Cause is the text reader's error, such as reader.TypeMismatches. It is nil if the record was readable, but a step
-	// rejected it.
+	// Cause is the text reader's error, such as textreader.TypeMismatches. It is nil if the record was readable, but a
+	// step rejected it.
 	Cause error
 	// IsFailedInvocation means that the record is bad because a program's invocation for it has failed.
 	IsFailedInvocation bool
@@ -434,7 +457,7 @@ type Failure struct {
 	Class pb.OutcomeClass
 	// Detail is the report for the user.
 	Detail *pb.Failure
-	// IsInSideTable means that the fault is in a side table, not in the batch's input.
+	// IsInSideTable means that the problem is in a side table, not in the batch's input.
 	IsInSideTable bool
 }
 
@@ -489,7 +512,8 @@ func InputMissing(format string, args ...any) *Failure {
 // FatalWithNote returns the failure of class FATAL that a note explains.
 func FatalWithNote(n *pb.Note) error { return FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, n) }
 
-// ForgedPlanError returns the failure for a plan that an honest worker would not have made.
+// ForgedPlanError returns the failure for a plan that a correct worker could not have produced from the job.
 func ForgedPlanError(format string, args ...any) error {
-	return Fatal("the plan does not match the job: "+format+"; tell the operator, because the worker that planned it may be compromised", args...)
+	return Fatal("the plan does not match the job: "+format+"; tell the operator, because the worker that planned it may be compromised",
+		args...)
 }

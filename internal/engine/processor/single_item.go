@@ -13,18 +13,19 @@ type SingleItemState struct {
 	// DisplayName identifies the item in messages. It is the input file's name, or the values with which the first
 	// program was run.
 	DisplayName string
-	// IntermediateName is the name of the file or folder that the latest program has left in Folder for the next one.
+	// IntermediateName is the name of the file or folder that the latest program has left in IntermediateFolder for the
+	// next one.
 	IntermediateName   string
 	IntermediateFolder *sandboxdir.Folder
-	// PlaceholderNames and Values describe the item, for the next program's placeholders.
+	// PlaceholderNames and PlaceholderValues describe the item, for the next program's placeholders.
 	PlaceholderNames  placeholder.ColumnNames
 	PlaceholderValues placeholder.Values
 }
 
 // NamedOutput is the output file of one item.
 type NamedOutput interface {
-	// ClaimName sets the output file's name from the values of an invocation. It need not be called if the output is named
-	// after an input file. It returns ErrItemSkipped if the file exists and the job skips existing outputs.
+	// ClaimName sets the output file's name from the values of an invocation. It need not be called if the output is
+	// named after an input file. It returns ErrItemSkipped if the file exists and the job skips existing outputs.
 	ClaimName(placeholder.ColumnNames, placeholder.Values) error
 	// Path returns the file's final path or URL.
 	Path() string

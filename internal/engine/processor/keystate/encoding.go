@@ -11,9 +11,12 @@ import (
 	"time"
 )
 
-// The saved form of a table is a series of entries. Each has the length of its key, the length of its state and the
-// time of its last record as varints, and then the key and the state. An entry without a state removes its key. An
-// entry without a key ends the series.
+// This file saves and loads a Table. WriteAll writes a snapshot, and WriteChanges writes an increment. Loading a
+// snapshot and then its increments, in order, restores the table. Both are a series of entries:
+//
+//	uvarint(len(key)) uvarint(len(state)) uvarint(lastRecordAt) key state
+//
+// An entry with an empty state removes its key, and an entry with an empty key ends the series.
 
 // maxDecodedVarint bounds the numbers of a damaged entry, so that their sum can't overflow.
 const maxDecodedVarint = 1 << 61
@@ -33,6 +36,7 @@ func (t *Table) WriteChanges(to io.Writer) error {
 		writeEntry(buffered, &entry{key: key})
 	}
 	clear(t.removedSinceWrite)
+
 	first := t.firstDirtyEntry()
 	for at := first; at != nil; at = at.Next() {
 		e := at.Value.(*entry)
@@ -47,6 +51,8 @@ func (t *Table) WriteAll(to io.Writer) error {
 	return writeEntriesFrom(bufio.NewWriterSize(to, 64<<10), t.entriesByRecency.Front())
 }
 
+// firstDirtyEntry returns the oldest entry that has changed since the last WriteChanges, or nil. Because Set moves an
+// entry to the back of the list, the changed entries are exactly this one and all that follow it.
 func (t *Table) firstDirtyEntry() (first *list.Element) {
 	for at := t.entriesByRecency.Back(); at != nil && at.Value.(*entry).isDirty; at = at.Prev() {
 		first = at
@@ -77,7 +83,7 @@ func writeEntry(to *bufio.Writer, e *entry) {
 func (t *Table) Load(from *bufio.Reader) error {
 	var text bytes.Buffer
 	for {
-		var head [3]int64
+		var head [3]int64 // the key's length, the state's length, and lastRecordAt
 		for i := range head {
 			n, err := binary.ReadUvarint(from)
 			if err != nil {
@@ -90,6 +96,7 @@ func (t *Table) Load(from *bufio.Reader) error {
 		if keyBytes == 0 {
 			return nil
 		}
+
 		if !t.FitsInMemory(t.memoryBytes + keyBytes + stateBytes) {
 			return t.NewTooLargeError()
 		}
@@ -97,6 +104,7 @@ func (t *Table) Load(from *bufio.Reader) error {
 		if _, err := io.CopyN(&text, from, keyBytes+stateBytes); err != nil {
 			return fmt.Errorf("the saved states are damaged: %w", err)
 		}
+
 		key := string(text.Next(int(keyBytes)))
 		if stateBytes == 0 {
 			t.remove(key)

@@ -15,24 +15,26 @@ const MaxTime = time.Duration(math.MaxInt64)
 // perKeyOverheadBytes is about how many bytes a key takes in memory, apart from its text and its state.
 const perKeyOverheadBytes = 160
 
-// Table maps keys to states. It also knows when each key had its last record, and which keys have changed since the
+// Table maps keys to states. It also records when each key had its last record, and which keys have changed since the
 // last call of WriteChanges. It is not safe for concurrent use.
 //
 // A time is a duration on the owner's clock, which starts at 0.
 type Table struct {
-	// Now is the time that Set gives to a key.
+	// Now is the time that Set records as a key's last activity. The owner advances it.
 	Now time.Duration
 	// ExpireBefore says which keys have expired: those whose last record came before it.
 	ExpireBefore time.Duration
-	// MaxExpiredKeys limits the result of Expired. Zero means no limit.
+	// MaxExpiredKeys limits the result of ExpiredKeys. Zero means no limit.
 	MaxExpiredKeys int
 	// FitsInMemory reports whether the table may take the given number of bytes.
 	FitsInMemory func(bytes int64) bool
 
 	elementsByKey map[string]*list.Element
-	// entriesByRecency has an *entry for each key, in the order of their last records. The changed entries are therefore last.
+	// entriesByRecency has an *entry for each key, in the order of their last records. The changed entries are
+	// therefore last.
 	entriesByRecency list.List
-	// removedSinceWrite has the keys that were removed since the last WriteChanges. It is nil if changes are not tracked.
+	// removedSinceWrite has the keys that were removed since the last WriteChanges. It is nil if changes are not
+	// tracked.
 	removedSinceWrite map[string]bool
 	memoryBytes       int64
 }
@@ -41,11 +43,11 @@ type entry struct {
 	key          string
 	state        []byte
 	lastRecordAt time.Duration
-	isDirty      bool
+	isDirty      bool // the state has changed since the last WriteChanges
 	isPersisted  bool // WriteChanges has written the key, or the key was loaded
 }
 
-// New returns an empty table, whose limit is the function fits.
+// New returns an empty table, with fits as its FitsInMemory.
 func New(fits func(bytes int64) bool) *Table {
 	return &Table{FitsInMemory: fits, elementsByKey: map[string]*list.Element{}}
 }
@@ -70,6 +72,8 @@ func (t *Table) Set(key string, state []byte) {
 		t.put(key, state, t.Now).isDirty = true
 		return
 	}
+
+	// A removal needs to be written only if the key itself was written.
 	if e := t.remove(key); e != nil && e.isPersisted && t.removedSinceWrite != nil {
 		t.removedSinceWrite[key] = true
 	}
@@ -88,6 +92,7 @@ func (t *Table) ExpiredKeys() (keys []string) {
 	return keys
 }
 
+// put inserts or updates a key, and makes it the most recent one.
 func (t *Table) put(key string, state []byte, lastRecordAt time.Duration) *entry {
 	at := t.elementsByKey[key]
 	if at == nil {
@@ -95,6 +100,7 @@ func (t *Table) put(key string, state []byte, lastRecordAt time.Duration) *entry
 		t.elementsByKey[key] = at
 		t.memoryBytes += perKeyOverheadBytes + int64(len(key))
 	}
+
 	t.entriesByRecency.MoveToBack(at)
 	e := at.Value.(*entry)
 	t.memoryBytes += int64(len(state) - len(e.state))

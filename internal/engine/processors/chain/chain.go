@@ -1,5 +1,9 @@
 // Package chain runs the steps of a stage concurrently: each step reads the previous step's output as it is
 // written. The plan decides the steps and their input.
+//
+// Neighbouring steps are connected by an unbuffered stepPipe, so a slow step slows down the steps before it. A step
+// starts only when its predecessor has written something or has ended, because the first write determines whether its
+// input is text or Arrow records.
 package chain
 
 import (
@@ -27,14 +31,14 @@ type PreparedStep struct {
 	OnlyConvertsFormat bool
 	// HasHeaderLine means that the step's output begins with a header line, which is not a record.
 	HasHeaderLine bool
-	// StopsWhenUnneeded means that the step is ended early when the next step needs no more input. This applies to a program,
-	// and to the steps that pass on a program's output. Other steps always finish their batch.
+	// StopsWhenUnneeded means that the step is ended early when the next step needs no more input. This applies to a
+	// program, and to the steps that pass on a program's output. Other steps always finish their batch.
 	StopsWhenUnneeded bool
 	// AcceptsLazyRecords means that the step accepts a *processor.LazyFileRecord in its input.
 	AcceptsLazyRecords bool
 }
 
-// PrepareSteps creates a link for each step of a plan, using the make function. If it fails, it returns the links created
+// PrepareSteps creates each step of a plan with newStep. If it fails, it returns the steps created
 // so far, and the caller must close them.
 func PrepareSteps(steps []*workpb.Step, newStep func(*workpb.Step) (processor.Step, error)) (prepared []PreparedStep, err error) {
 	stopsWhenUnneeded := false
@@ -43,8 +47,10 @@ func PrepareSteps(steps []*workpb.Step, newStep func(*workpb.Step) (processor.St
 		if err != nil {
 			return prepared, err
 		}
+
 		isProgram := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
-		stopsWhenUnneeded = isProgram || stopsWhenUnneeded && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
+		onlyTransformsInput := step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil
+		stopsWhenUnneeded = isProgram || stopsWhenUnneeded && onlyTransformsInput
 		prepared = append(prepared, PreparedStep{
 			Step:               instance,
 			OutputFormat:       stepOutputFormat(step),
@@ -57,7 +63,7 @@ func PrepareSteps(steps []*workpb.Step, newStep func(*workpb.Step) (processor.St
 	return prepared, nil
 }
 
-// Close closes the steps of all links.
+// Close closes all steps.
 func Close(steps []PreparedStep) error {
 	errs := make([]error, len(steps))
 	for i, step := range steps {
@@ -66,25 +72,32 @@ func Close(steps []PreparedStep) error {
 	return errors.Join(errs...)
 }
 
-// Run runs the links concurrently: each reads the previous link's output. If several links fail, it returns the
+// Run runs the steps concurrently: each reads the previous step's output. If several steps fail, it returns the
 // error nearest to the source, because that error caused the others.
 func Run(ctx context.Context, a *processor.Attempt, steps []PreparedStep, in processor.Input, out processor.Output) error {
 	_, err := RunTimed(ctx, a, steps, in, out)
 	return err
 }
 
-// RunTimed is like Run, but also returns each link's running time, excluding the time spent waiting for its
+// RunTimed is like Run, but also returns each step's running time, excluding the time spent waiting for its
 // neighbours.
-func RunTimed(ctx context.Context, a *processor.Attempt, steps []PreparedStep, in processor.Input, out processor.Output) ([]time.Duration, error) {
+func RunTimed(
+	ctx context.Context, a *processor.Attempt, steps []PreparedStep, in processor.Input, out processor.Output,
+) ([]time.Duration, error) {
 	times := make([]time.Duration, len(steps))
 	return times, runPipelined(ctx, a, steps, in, out, times)
 }
 
-func runPipelined(ctx context.Context, a *processor.Attempt, steps []PreparedStep, in processor.Input, out processor.Output, times []time.Duration) error {
+// runPipelined runs the first step in a new goroutine, and the remaining steps recursively, with a pipe in between. It
+// stores each step's running time in times.
+func runPipelined(
+	ctx context.Context, a *processor.Attempt, steps []PreparedStep, in processor.Input, out processor.Output, times []time.Duration,
+) error {
 	if len(steps) == 1 {
 		defer func(start time.Time) { times[0] = time.Since(start) }(time.Now())
 		return CatchPanic(func() error { return steps[0].Step.Run(ctx, a, in, out) })
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	pipe := newPipe()
@@ -97,6 +110,7 @@ func runPipelined(ctx context.Context, a *processor.Attempt, steps []PreparedSte
 		times[0] = pipe.writerBlockedTime.subtractFrom(times[0])
 		close(pipe.writerDone)
 	}()
+
 	nextInput, err := pipe.awaitInput(steps[0].OutputFormat, in.MaxRecordBytes)
 	if err == nil {
 		// The next step's records still come from the same file, so pass on the file's name.
@@ -109,16 +123,21 @@ func runPipelined(ctx context.Context, a *processor.Attempt, steps []PreparedSte
 		if len(in.Parts) == 1 { // an empty input has no part
 			nextInput.OriginalFile = cmp.Or(in.OriginalFile, in.Parts[0].UserPath)
 		}
+
 		nextAttempt := *a
 		nextAttempt.StepIndex++
 		// Only the first step reports progress, so that the input isn't counted twice.
 		nextAttempt.ReportRead = func(int64, int64) {}
 		nextAttempt.SetProgressSource = nil
+
 		// Discard the time spent waiting for the first write, because the next step starts only now.
 		pipe.readerBlockedTime.Store(0)
 		err = runPipelined(ctx, &nextAttempt, steps[1:], nextInput, out, times[1:])
 		times[1] = pipe.readerBlockedTime.subtractFrom(times[1])
 	}
+
+	// The later steps have ended. Decide what the first step's remaining writes return: an error stops that step, and
+	// nil lets it finish its batch while its output is discarded.
 	if err != nil {
 		cancel(err)
 		pipe.errAfterReaderDone = errNextStepFailed
@@ -127,7 +146,9 @@ func runPipelined(ctx context.Context, a *processor.Attempt, steps []PreparedSte
 	}
 	close(pipe.readerDone)
 	<-pipe.writerDone
-	if pipe.writerErr != nil && !errors.Is(pipe.writerErr, processor.ErrNoMoreInputNeeded) && !isCausedByLaterFailure(pipe.writerErr, err) {
+
+	writerFailed := pipe.writerErr != nil && !errors.Is(pipe.writerErr, processor.ErrNoMoreInputNeeded)
+	if writerFailed && !isCausedByLaterFailure(pipe.writerErr, err) {
 		return pipe.writerErr
 	}
 	return err
@@ -162,11 +183,11 @@ type pipeChunk struct {
 // stepPipe carries the output of one step to the next. A write returns when the reader has consumed all of it.
 type stepPipe struct {
 	chunks             chan pipeChunk
-	currentChunk       pipeChunk     // the item that the reader has received, but not yet fully consumed
-	chunkConsumed      chan struct{} // signals that the current item was consumed
-	writerDone         chan struct{} // closed when the writer has ended; err then holds its result
+	currentChunk       pipeChunk     // the chunk that the reader has received, but not yet fully consumed
+	chunkConsumed      chan struct{} // signals that the current chunk was consumed
+	writerDone         chan struct{} // closed when the writer has ended; writerErr then holds its result
 	writerErr          error
-	readerDone         chan struct{} // closed when the reader has ended; writes then fail with the error quit
+	readerDone         chan struct{} // closed when the reader has ended; writes then return errAfterReaderDone
 	errAfterReaderDone error
 
 	writerBlockedTime, readerBlockedTime blockedTime
@@ -184,7 +205,12 @@ func (b *blockedTime) subtractFrom(from time.Duration) time.Duration {
 }
 
 func newPipe() *stepPipe {
-	return &stepPipe{chunks: make(chan pipeChunk), chunkConsumed: make(chan struct{}, 1), writerDone: make(chan struct{}), readerDone: make(chan struct{})}
+	return &stepPipe{
+		chunks:        make(chan pipeChunk),
+		chunkConsumed: make(chan struct{}, 1),
+		writerDone:    make(chan struct{}),
+		readerDone:    make(chan struct{}),
+	}
 }
 
 // Write hands bytes to the reader.
@@ -200,6 +226,7 @@ func (p *stepPipe) WriteRecords(batch arrow.RecordBatch) error {
 	return p.sendChunk(pipeChunk{batch: batch})
 }
 
+// sendChunk blocks until the reader has consumed the whole chunk, so that the writer may reuse its memory afterwards.
 func (p *stepPipe) sendChunk(chunk pipeChunk) error {
 	defer p.writerBlockedTime.addSince(time.Now())
 	select {
@@ -215,7 +242,7 @@ func (p *stepPipe) sendChunk(chunk pipeChunk) error {
 	}
 }
 
-// awaitChunk waits until there is a current item. It returns false if the writer has ended.
+// awaitChunk waits until there is a current chunk. It returns false if the writer has ended.
 func (p *stepPipe) awaitChunk() bool {
 	if len(p.currentChunk.bytes) > 0 || p.currentChunk.batch != nil {
 		return true

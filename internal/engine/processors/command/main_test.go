@@ -23,7 +23,8 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// workerModeEnvVar is the environment variable that makes the test binary act as a worker that runs the `family` script.
+// workerModeEnvVar is the environment variable that makes the test binary act as a worker that runs
+// spawnDescendantsScript.
 const workerModeEnvVar = "COMMAND_TEST_WORKER"
 
 func runAsWorker() {
@@ -35,8 +36,8 @@ func runAsWorker() {
 	}
 }
 
-// spawnDescendantsScript starts a child, a grandchild, and a process that leaves the process group and the session. It prints
-// their PIDs.
+// spawnDescendantsScript starts a child, a grandchild, and a process that leaves the process group and the session. It
+// prints their PIDs.
 const spawnDescendantsScript = `
 	sleep 1000 & echo $!
 	sh -c 'sleep 1000 & echo $!; wait' &

@@ -17,11 +17,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file turns the files that a program writes at {out} into the next step's input.
+// This file turns the files that a program writes at {out} into the next step's input. The placeholder {out} is a
+// temporary path at which the program creates a file or a folder. There are two kinds of consumer:
+//
+//   - A step that reads data, such as a query, receives the files' content or descriptions (forwardOutFile).
+//   - Another program is run once for each file, with the file as its item (runForPreviousOutFiles).
 
 // forwardOutFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
 // or a record that describes the file.
-func (e *placeholderExpander) forwardOutFile(ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *invocationOutput) error {
+func (e *placeholderExpander) forwardOutFile(
+	ctx context.Context, folder *sandboxdir.Folder, name string, in processor.Input, to *invocationOutput,
+) error {
 	src := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}
 	reportedName := name
 	use := e.step.GetOut()
@@ -30,9 +36,8 @@ func (e *placeholderExpander) forwardOutFile(ctx context.Context, folder *sandbo
 		reportedName = folder.Path(name)
 		fallthrough
 	case use == workpb.OutUse_OUT_USE_WHOLE_FILES:
-		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(
-			in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES}),
-		))
+		src.Format = pb.Format_FORMAT_FILES
+		src.MaxRecordBytes = new(max(in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES})))
 	case e.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW:
 		to.reset()
 		if err := source.CopyProgramOutput(ctx, to, folder, name); err != nil {
@@ -43,19 +48,21 @@ func (e *placeholderExpander) forwardOutFile(ctx context.Context, folder *sandbo
 		}
 		return to.forward(nil)
 	}
+
+	// The remaining cases produce records: descriptions of the file, or the rows of an Arrow file.
 	for batch, err := range source.ReadProgramOutput(ctx, src, folder, name, reportedName, use != workpb.OutUse_OUT_USE_PATHS) {
-		if err == nil {
-			err = to.out.WriteRecords(batch)
-		}
 		if err != nil {
+			return err
+		}
+		if err := to.out.WriteRecords(batch); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// runForPreviousOutFiles runs the program for each file that the previous program made. If these files are in a folder, their
-// outputs are collected in a folder too. There is one exception: a program that writes the job's final output
+// runForPreviousOutFiles runs the program for each file that the previous program made. If these files are in a folder,
+// their outputs are collected in a folder too. There is one exception: a program that writes the job's final output
 // itself, such as tar, is run once for the whole folder.
 func (b *perItemBatch) runForPreviousOutFiles(ctx context.Context) error {
 	previous := *b.attempt.SingleItem
@@ -71,8 +78,11 @@ func (b *perItemBatch) runForPreviousOutFiles(ctx context.Context) error {
 	if err := b.parseCommandForColumns(previous.PlaceholderNames); err != nil {
 		return err
 	}
-	if final := b.finalOutputName(previous.PlaceholderValues); final != "" && strings.HasSuffix(final, b.commandTemplate.OutputTarget.Extension) && !b.step.GetReadsStdin() {
-		input.files = []string{input.name}
+
+	final := b.finalOutputName(previous.PlaceholderValues)
+	writesFinalOutput := final != "" && strings.HasSuffix(final, b.commandTemplate.OutputTarget.Extension)
+	if writesFinalOutput && !b.step.GetReadsStdin() {
+		input.files = []string{input.name} // treat the whole folder as one item
 	}
 	b.isItemFromFolder = !slices.Equal(input.files, []string{input.name})
 	if b.isItemFromFolder && b.forwardsOutAsFile() {
@@ -81,6 +91,7 @@ func (b *perItemBatch) runForPreviousOutFiles(ctx context.Context) error {
 			return err
 		}
 	}
+
 	for _, name := range input.files {
 		if err := b.runForPreviousOutFile(ctx, name, previous); err != nil {
 			return err
@@ -89,16 +100,20 @@ func (b *perItemBatch) runForPreviousOutFiles(ctx context.Context) error {
 	if b.combinedOutDir == nil {
 		return nil
 	}
+
+	// Pass the collected outputs on as if a single invocation had written them.
 	b.latestOut.remove()
 	b.latestOut = b.combinedOutDir
 	b.combinedOutDir = nil
 	return b.forwardOutArtifact(ctx, previous.PlaceholderValues, b.in, b.output)
 }
 
+// runForPreviousOutFile runs the program for one of the files that the previous program made.
 func (b *perItemBatch) runForPreviousOutFile(ctx context.Context, name string, previous processor.SingleItemState) error {
 	path := b.inputDir.Path(name)
 	b.in.Parts = []processor.Part{{Name: path, UserPath: previous.DisplayName}}
 	b.previousOutName = name
+
 	// Give the program a decompressed copy of the file as its standard input, because the file may be compressed.
 	if b.step.GetReadsStdin() {
 		temp, err := b.attempt.TempDir()
@@ -116,6 +131,7 @@ func (b *perItemBatch) runForPreviousOutFile(ctx context.Context, name string, p
 			return err
 		}
 	}
+
 	return b.handleItem(ctx, inputItem{
 		asBadRecord: func() *processor.BadRecord { return format.NewBadRecord("", -1, []byte(previous.DisplayName), "") },
 		placeholderValues: func() (placeholder.Values, error) {
@@ -124,28 +140,29 @@ func (b *perItemBatch) runForPreviousOutFile(ctx context.Context, name string, p
 	})
 }
 
-// newInPlaceEditCheck returns a check to call at the end of an invocation. The check fails if the program printed nothing, but
-// changed its input file or wrote a file next to it, as sed -i and gzip do. The input is only a temporary file, so
-// without the check that work would be lost, and the job's output would be empty.
+// newInPlaceEditCheck returns a check to call at the end of an invocation. The check fails if the program printed
+// nothing, but changed its input file or wrote a file next to it, as sed -i and gzip do. The input is only a temporary
+// file, so without the check that work would be lost, and the job's output would be empty.
 func (b *perItemBatch) newInPlaceEditCheck() (check func() error) {
 	if !b.step.GetGetsFiles() || b.commandTemplate.OutputTarget != nil || b.attempt.ItemOutput == nil {
 		return func() error { return nil }
 	}
+
 	before, _ := b.inputDir.Lstat(b.previousOutName)
 	siblingsBefore, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.previousOutName))
 	return func() error {
 		after, _ := b.inputDir.Lstat(b.previousOutName)
 		siblingsAfter, _ := fs.ReadDir(b.inputDir, filepath.Dir(b.previousOutName))
-		isSame := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(siblingsAfter) == len(siblingsBefore)
-		if isSame || len(b.output.memoryBuffer) > 0 {
+		isUnchanged := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(siblingsAfter) == len(siblingsBefore)
+		if isUnchanged || len(b.output.memoryBuffer) > 0 {
 			return nil
 		}
 		return b.newInvocationError("printed nothing, and changed only temporary files: let it write to standard output or to {out}")
 	}
 }
 
-// moveToCombinedOutDir moves the latest invocation's {out} into the folder r.gathered. The output goes into the same subfolder as the
-// invocation's input file had.
+// moveToCombinedOutDir moves the latest invocation's {out} into combinedOutDir. The output goes into the same subfolder
+// as the invocation's input file had.
 func (b *perItemBatch) moveToCombinedOutDir() error {
 	_, inner, _ := strings.Cut(b.previousOutName, "/")
 	to := filepath.Join(b.combinedOutDir.name, filepath.Dir(inner), b.latestOut.name)

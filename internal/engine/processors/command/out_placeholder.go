@@ -22,7 +22,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// outArtifact is the file or folder that one invocation creates at {out}. It is the only entry of a lent folder.
+// This file implements the placeholder {out}, with which a program writes its result to a path instead of to standard
+// output. Each invocation goes through these steps:
+//
+//  1. expandAndRun creates an empty temporary folder, and substitutes a path in that folder for {out}.
+//  2. After the program has succeeded, scanAndValidate checks that it has created a file or folder at that path.
+//  3. forwardOutArtifact hands the result to the next program, the job's output or the next step.
+//
+// Every retry gets a new folder, so the partial output of a failed invocation is never used.
+
+// outArtifact is the file or folder that one invocation creates at {out}. It is the only entry of a temporary folder
+// that the program can access.
 type outArtifact struct {
 	folder          *sandboxdir.Folder
 	name            string
@@ -47,14 +57,20 @@ func newProgramTempDir(a *processor.Attempt, prefix string) (*sandboxdir.Folder,
 	return sandboxdir.MakeTemp(temp, prefix)
 }
 
+// newOutArtifact creates the temporary folder for an {out} with the given name. If isFolder is set, it also creates
+// {out} itself, as an empty folder. A name that is too long loses its beginning, so that it keeps its extension.
 func newOutArtifact(a *processor.Attempt, name string, isFolder bool) (o *outArtifact, err error) {
 	name = strings.ToValidUTF8(name[max(len(name)-maxFileNameBytes, 0):], "")
 	if strings.Trim(name, ".") == "" {
 		name = "out"
 	}
+
 	o = &outArtifact{name: name, isPrecreatedDir: isFolder}
 	o.folder, err = newProgramTempDir(a, "out-")
-	if err == nil && isFolder {
+	if err != nil {
+		return o, err
+	}
+	if isFolder {
 		err = o.folder.MkdirAll(name)
 	}
 	return o, err
@@ -70,10 +86,10 @@ func outBaseName(final string, out *placeholder.OutputTarget, v placeholder.Valu
 	return cmp.Or(stem, v.FileStem(), "out") + out.Extension
 }
 
-// scanAndValidate fills in o.files, and returns the names of any entries that the invocation left next to {out}. An error's text
-// starts with a verb, as in "made …", because the caller prefixes it with the program's name.
+// scanAndValidate fills in o.files, and returns the names of any entries that the invocation left next to {out}. An
+// error's text starts with a verb, as in "made …", because the caller prefixes it with the program's name.
 func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
-	made := false
+	made := false // the program has created something at or below {out}
 	err := fs.WalkDir(o.folder, ".", func(name string, entry fs.DirEntry, err error) error {
 		switch first, _, _ := strings.Cut(name, "/"); {
 		case name == ".":
@@ -90,9 +106,11 @@ func (o *outArtifact) scanAndValidate() (strayFiles []string, _ error) {
 		case !entry.IsDir():
 			return fmt.Errorf("made {out}%s a link or a special file: write a copy, as with cp -L", name[len(first):])
 		}
-		made = made || name != o.name || !o.isPrecreatedDir
+		isOurOwnDir := name == o.name && o.isPrecreatedDir
+		made = made || !isOurOwnDir
 		return nil
 	})
+
 	strayFiles = slices.Compact(strayFiles)
 	switch {
 	case err != nil, made:
@@ -109,8 +127,9 @@ const maxStrayFilePatterns = 20
 // multiDigitPattern matches a number such as a frame's or a process ID, but not that in an extension such as mp4.
 var multiDigitPattern = regexp.MustCompile(`[0-9]{2,}`)
 
-// summarizeStrayFiles lists the names of the files that an invocation has left beside {out}. A * replaces long numbers, and the stem
-// of one of the invocation's own names, so that all invocations of a program share one note.
+// summarizeStrayFiles lists the names of the files that an invocation has left beside {out}. A * replaces long numbers,
+// and the stem of one of the invocation's own names, so that all invocations of a program share one note. For example,
+// clip7.log beside clip7.mp4 becomes *.log.
 func summarizeStrayFiles(files []string, own ...string) string {
 	var patterns []string
 	for _, file := range files {
@@ -124,6 +143,7 @@ func summarizeStrayFiles(files []string, own ...string) string {
 		}
 		patterns = append(patterns, multiDigitPattern.ReplaceAllString(file, "*"))
 	}
+
 	slices.Sort(patterns)
 	patterns = slices.Compact(patterns)
 	if more := len(patterns) - maxStrayFilePatterns; more > 0 {
@@ -132,16 +152,16 @@ func summarizeStrayFiles(files []string, own ...string) string {
 	return strings.Join(patterns, ", ")
 }
 
-// placeholderExpander fills in the placeholders that differ from invocation to invocation, such as {out} and {%}. It also hands the file that
-// an invocation writes at {out} to the next step.
+// placeholderExpander fills in the placeholders that differ from invocation to invocation, such as {out} and {%}. It
+// also hands the file that an invocation writes at {out} to the next step.
 type placeholderExpander struct {
 	*program
 	attempt         *processor.Attempt
 	commandTemplate *placeholder.Command
 	columnNames     placeholder.ColumnNames
 	latestOut       *outArtifact // the {out} of the latest invocation; nil if the command has no {out}
-	// isItemFromFolder means that the current item is one of several files in a folder that the previous program made. Its
-	// output is then only a part of the final output.
+	// isItemFromFolder means that the current item is one of several files in a folder that the previous program made.
+	// Its output is then only a part of the final output.
 	isItemFromFolder bool
 }
 
@@ -161,8 +181,8 @@ func (e *placeholderExpander) acquireSlotNumber() (slot int, free func()) {
 	}
 }
 
-// expandAndRun fills in the placeholders in the command's arguments, and calls run with the resulting launch. Afterwards
-// it checks what the program wrote at {out}. The error may be a invocationError.
+// expandAndRun fills in the placeholders in the command's arguments, and calls run with the resulting launch.
+// Afterwards it checks what the program wrote at {out}. The error may be an invocationError.
 func (e *placeholderExpander) expandAndRun(launch launchSpec, v placeholder.Values, run func(launchSpec) error) (err error) {
 	if e.commandTemplate.UsesSlotNumber() {
 		slot, free := e.acquireSlotNumber()
@@ -182,9 +202,11 @@ func (e *placeholderExpander) expandAndRun(launch launchSpec, v placeholder.Valu
 	if err != nil {
 		return e.newCannotRunError(err)
 	}
+
 	if err := run(launch); err != nil || e.latestOut == nil {
 		return err
 	}
+
 	strayFiles, err := e.latestOut.scanAndValidate()
 	if err != nil {
 		return e.newInvocationError(err.Error() + fullDiskHint(e.attempt, ""))
@@ -203,11 +225,11 @@ func (p *program) newCannotRunError(reason any) error {
 	return p.newInvocationError(fmt.Sprint("can't be run: ", reason))
 }
 
-// finalOutputName returns the base name under which an invocation's {out} ends up in the output, or "" if that name isn't
-// determined here.
+// finalOutputName returns the base name under which an invocation's {out} ends up in the output, or "" if that name
+// isn't determined here.
 func (e *placeholderExpander) finalOutputName(v placeholder.Values) string {
 	switch {
-	case e.isItemFromFolder && *e.commandTemplate.OutputTarget == placeholder.OutputTarget{}:
+	case e.isItemFromFolder && *e.commandTemplate.OutputTarget == placeholder.OutputTarget{}: // a plain {out} keeps the input's name
 		return v.FileName()
 	case !e.isItemFromFolder && e.step.GetOut() == workpb.OutUse_OUT_USE_RESULT:
 		return filepath.Base(e.attempt.ItemOutput.Path())
@@ -220,9 +242,11 @@ func (p *program) forwardsOutAsFile() bool {
 	return p.step.GetOut() == workpb.OutUse_OUT_USE_RESULT || p.step.GetOut() == workpb.OutUse_OUT_USE_NEXT_PROGRAM
 }
 
-// forwardOutArtifact hands the {out} of a successful invocation to its consumer: the next program, the job's output, or the next
-// step.
-func (e *placeholderExpander) forwardOutArtifact(ctx context.Context, v placeholder.Values, in processor.Input, to *invocationOutput) error {
+// forwardOutArtifact hands the {out} of a successful invocation to its consumer: the next program, the job's output, or
+// the next step.
+func (e *placeholderExpander) forwardOutArtifact(
+	ctx context.Context, v placeholder.Values, in processor.Input, to *invocationOutput,
+) error {
 	made := e.latestOut
 	e.latestOut = nil
 	use := e.step.GetOut()
@@ -232,6 +256,7 @@ func (e *placeholderExpander) forwardOutArtifact(ctx context.Context, v placehol
 	} else {
 		defer made.remove()
 	}
+
 	switch use {
 	case workpb.OutUse_OUT_USE_NEXT_PROGRAM:
 		single := e.attempt.SingleItem
@@ -247,6 +272,7 @@ func (e *placeholderExpander) forwardOutArtifact(ctx context.Context, v placehol
 	case workpb.OutUse_OUT_USE_RESULT:
 		return e.attempt.ItemOutput.CopyFrom(made.folder, made.name)
 	}
+
 	for _, name := range made.files {
 		if err := e.forwardOutFile(ctx, made.folder, name, in, to); err != nil {
 			return err
@@ -255,8 +281,11 @@ func (e *placeholderExpander) forwardOutArtifact(ctx context.Context, v placehol
 	return nil
 }
 
-// runStdinWithPlaceholders implements Run for a program that reads standard input and also uses the placeholder {out} or {%}.
-func (p *program) runStdinWithPlaceholders(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
+// runStdinWithPlaceholders implements Run for a program that reads standard input and also uses the placeholder {out}
+// or {%}.
+func (p *program) runStdinWithPlaceholders(
+	ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output,
+) (err error) {
 	expander := &placeholderExpander{program: p, attempt: a}
 	values := placeholder.Values{IsFilePath: true}
 	expander.commandTemplate, err = placeholder.Parse(p.argv, jobspec.RunsInShell(p.step.GetOptions()), nil)
@@ -267,13 +296,16 @@ func (p *program) runStdinWithPlaceholders(ctx context.Context, a *processor.Att
 		values.WholeItem = []string{in.Parts[0].UserPath}
 		values.Dir = placeholder.RelativeDir(in.Parts[0].Name, in.DirPlaceholderBase)
 	}
+
 	defer func() { expander.latestOut.remove() }()
 	err = expander.expandAndRun(launchSpec{}, values, func(launch launchSpec) error { return p.runBatch(ctx, a, in, out, launch) })
 	if failed, ok := errors.AsType[invocationError](err); ok {
 		return markAsFailedInvocation(failed.Failure)
-	} else if err != nil || expander.latestOut == nil {
+	}
+	if err != nil || expander.latestOut == nil {
 		return err
 	}
+
 	to := newInvocationOutput(p, a, out)
 	defer to.close()
 	to.tags = fileTags(in)

@@ -23,6 +23,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file runs a program once for each item of a batch, as xargs or GNU parallel would. The items of one batch run
+// one after another:
+//
+//  1. processPart (per_item_input.go) splits the input into items.
+//  2. runItem ends the batch early if it is overdue, and otherwise runs the item and records its outcome.
+//  3. runWithRetries repeats a failed invocation, or postpones the retry to a later batch.
+//  4. runOnce starts one process, and buffers its output.
+//
+// Output is passed on only after the invocation has succeeded, so a failed invocation contributes nothing to the
+// result.
+
 // perItemStep is the step that runs one process for each record or file. It retries and stops as processor.CallTracker
 // describes.
 type perItemStep struct {
@@ -31,19 +42,19 @@ type perItemStep struct {
 	hasSucceeded   *atomic.Bool // set once an invocation of any batch has succeeded
 }
 
-// perItemBatch holds the state of one batch of an `each` step, which runs the program once per item.
+// perItemBatch holds the state of one batch of a perItemStep.
 type perItemBatch struct {
 	placeholderExpander
-	stepHasSucceeded *atomic.Bool // shared with each.hasSucceeded
+	stepHasSucceeded *atomic.Bool // shared with perItemStep.hasSucceeded
 
 	hasLoggedRetry *atomic.Bool // shared with perItemStep.hasLoggedRetry
 	in             processor.Input
 	output         *invocationOutput
-	handleItem     func(context.Context, inputItem) error // handles one item; runItem, except in a dry run or a Lister
+	handleItem     func(context.Context, inputItem) error // handles one item; runItem, except in a dry run or an ItemLister
 	extraTemplate  string                                 // see ItemLister.ExtraTemplate
-	// baseLaunch holds the process settings that all invocations share. They also share one mark (see markerEnvVar), so that
-	// detached processes are searched for once per batch. A search after each invocation would cost more than a short
-	// invocation.
+	// baseLaunch holds the process settings that all invocations share. They also share one marker (see markerEnvVar),
+	// so that detached processes are searched for once per batch. A search after each invocation would cost more than a
+	// short invocation.
 	baseLaunch launchSpec
 	firstPID   int // the PID of the batch's first invocation; 0 before that invocation
 
@@ -56,8 +67,8 @@ type perItemBatch struct {
 
 	// The following fields are used when the items are files that the previous program made.
 	previousOutName string // the name of the current file
-	// combinedOutDir is the folder that collects the outputs of all invocations; see gather. It is nil unless the previous
-	// program made a folder.
+	// combinedOutDir is the folder that collects the outputs of all invocations; see moveToCombinedOutDir. It is nil
+	// unless the previous program made a folder.
 	combinedOutDir *outArtifact
 }
 
@@ -68,16 +79,22 @@ func (s perItemStep) Run(ctx context.Context, a *processor.Attempt, in processor
 		return err
 	}
 	defer devNull.Close()
+
 	batch := &perItemBatch{
-		placeholderExpander: placeholderExpander{program: s.program, attempt: a}, hasLoggedRetry: s.hasLoggedRetry, in: in, output: newInvocationOutput(s.program, a, out),
-		stepHasSucceeded: s.hasSucceeded,
+		placeholderExpander: placeholderExpander{program: s.program, attempt: a},
+		hasLoggedRetry:      s.hasLoggedRetry,
+		in:                  in,
+		output:              newInvocationOutput(s.program, a, out),
+		stepHasSucceeded:    s.hasSucceeded,
 	}
 	batch.baseLaunch = launchSpec{stdin: devNull, envMarker: newEnvMarker()}
 	batch.handleItem = batch.runItem
 	defer batch.close()
+
 	if s.step.GetGetsFiles() {
 		return batch.runForPreviousOutFiles(ctx)
-	} else if s.step.GetPrints() {
+	}
+	if s.step.GetPrints() {
 		batch.handleItem = batch.printDryRunCommand
 	}
 	for _, part := range in.Parts {
@@ -89,6 +106,7 @@ func (s perItemStep) Run(ctx context.Context, a *processor.Attempt, in processor
 			return err
 		}
 	}
+
 	if a.SingleItem != nil && !batch.batchHasSuccess {
 		return processor.ErrItemSkipped
 	}
@@ -105,13 +123,13 @@ func (b *perItemBatch) close() {
 	b.removeInputDir()
 }
 
-// setInputDir lends the folder of an item's file to the next invocations.
+// setInputDir makes the folder of an item's file accessible to the next invocations.
 func (b *perItemBatch) setInputDir(folder *sandboxdir.Folder) {
 	b.inputDir = folder
 	b.baseLaunch.sharedInputDir = folder.Path(".")
 }
 
-// removeInputDir removes the folder that was passed to setInput, if there is one.
+// removeInputDir removes the folder that was passed to setInputDir, if there is one.
 func (b *perItemBatch) removeInputDir() {
 	_ = b.inputDir.Discard() // ignore errors: the attempt's folder is removed later anyway
 	b.inputDir = nil
@@ -123,13 +141,19 @@ func (b *perItemBatch) parseCommandForColumns(names placeholder.ColumnNames) (er
 	if b.commandTemplate != nil && slices.Equal(names, b.columnNames) {
 		return nil
 	}
+
 	b.columnNames = names
 	parse := placeholder.ParseWithImplicitItem
 	if b.step.GetReadsStdin() {
 		parse = placeholder.Parse
 	}
 	b.commandTemplate, err = parse(b.argv, jobspec.RunsInShell(b.step.GetOptions()), names)
-	if err = cmp.Or(err, placeholder.ItemSchema{Columns: names, ItemsAreFiles: b.step.GetGetsFiles()}.CheckCommand(b.step.GetUnchecked())); err != nil {
+	if err != nil {
+		return processor.Fatal("%s %v", b.displayName, err)
+	}
+
+	schema := placeholder.ItemSchema{Columns: names, ItemsAreFiles: b.step.GetGetsFiles()}
+	if err := schema.CheckCommand(b.step.GetUnchecked()); err != nil {
 		return processor.Fatal("%s %v", b.displayName, err)
 	}
 	if b.commandTemplate.OutputTarget == nil && b.step.GetOut() != workpb.OutUse_OUT_USE_UNSPECIFIED {
@@ -138,8 +162,8 @@ func (b *perItemBatch) parseCommandForColumns(names placeholder.ColumnNames) (er
 	return nil
 }
 
-// invocationError is the error for a failed invocation of the program, which may be retried or skipped. Any other error ends
-// the batch.
+// invocationError is the error for a failed invocation of the program, which may be retried or skipped. Any other error
+// ends the batch.
 type invocationError struct{ *processor.Failure }
 
 // runItem runs the program for the next record, and passes its output on.
@@ -149,39 +173,47 @@ func (b *perItemBatch) runItem(ctx context.Context, item inputItem) error {
 	if a.Calls.IsRecordReleased(b.nextItemIndex) {
 		return processor.ErrBatchEndedEarly
 	}
+
+	// If later steps depend on this batch having a single item, leave any further item to another batch.
 	if isSecondItem := a.SingleItem != nil && b.batchHasSuccess && !b.step.GetGetsFiles(); isSecondItem {
 		if b.tryEndBatchBefore(item) {
 			return processor.ErrBatchEndedEarly
 		}
 		return processor.Fatal("%s needs a batch for each of its invocations, but this input can't be cut so: put --sql 'FROM input' before it", b.displayName)
 	}
+
+	// A batch ends early only after its first invocation, so that every batch makes progress.
 	mayEndEarly := b.firstPID != 0 && a.Calls.Policy().MayEndEarly
 	if mayEndEarly && a.Calls.ShouldEndBatch() && b.tryEndBatchBefore(item) {
 		return processor.ErrBatchEndedEarly
 	}
+
 	record := item.asBadRecord()
 	tracker := a.Calls.TrackItem(format.BadRecordToProto(record))
 	at := b.recordPosition(record)
 	stop := a.Calls.ScheduleRelease(func() { a.Calls.ReleaseRecordsAfter(at) })
 	err := b.runWithRetries(ctx, item, tracker)
 	stop()
+
 	switch failed, ok := errors.AsType[invocationError](err); {
 	case ok:
 		err = tracker.MarkFailed(failed.Error(), b.handleFailedItem(item, failed.Failure))
 	case err == nil:
 		tracker.MarkSucceeded()
 		b.stepHasSucceeded.Store(true)
-		b.batchHasSuccess, err = true, b.forwardOutput(ctx)
+		b.batchHasSuccess = true
+		err = b.forwardOutput(ctx)
 	// The item's output already exists, so the item doesn't count as an invocation.
 	case errors.Is(err, processor.ErrItemSkipped):
 		b.nextItemIndex++
 		return nil
 	case errors.Is(err, processor.ErrBatchEndedEarly): // the item's retry is postponed
-	// The error isn't the item's fault. End the batch before this item, so that the finished invocations are kept. If the
-	// error persists, the next batch reports it.
+	// The error isn't the item's fault. End the batch before this item, so that the finished invocations are kept. If
+	// the error persists, the next batch reports it.
 	case mayEndEarly && ctx.Err() == nil && b.tryEndBatchBefore(item):
 		return processor.ErrBatchEndedEarly
 	}
+
 	if err == nil {
 		b.nextItemIndex++
 		a.ReportRead(1, item.inputBytes)
@@ -203,8 +235,8 @@ func (b *perItemBatch) forwardOutput(ctx context.Context) error {
 	return b.forwardOutArtifact(ctx, b.latestValues, b.in, b.output)
 }
 
-// prepareItemValues returns an item's placeholder values. If the job names its output files after these values, prepareItemValues
-// also sets the name of the item's output.
+// prepareItemValues returns an item's placeholder values. If the job names its output files after these values,
+// prepareItemValues also sets the name of the item's output.
 func (b *perItemBatch) prepareItemValues(item inputItem) (placeholder.Values, error) {
 	values, err := item.placeholderValues()
 	values.ItemNumber = cmp.Or(values.ItemNumber, b.attempt.StartPosition+b.nextItemIndex+1)
@@ -224,12 +256,15 @@ func (b *perItemBatch) printDryRunCommand(_ context.Context, item inputItem) err
 	} else if out := b.commandTemplate.OutputTarget; out != nil {
 		values.OutputPath = filepath.Join("TEMP", outBaseName("", out, values))
 	}
+
 	var line string
 	if err == nil {
-		if line, err = b.commandTemplate.FormatCommandLine(values); err != nil {
+		line, err = b.commandTemplate.FormatCommandLine(values)
+		if err != nil {
 			err = b.newCannotRunError(err)
 		}
 	}
+
 	switch failed, ok := errors.AsType[invocationError](err); {
 	case ok:
 		err = b.handleFailedItem(item, failed.Failure)
@@ -253,7 +288,8 @@ func (b *perItemBatch) tryEndBatchBefore(item inputItem) bool {
 	return b.attempt.Calls.TryEndBatchBefore(b.recordPosition(item.asBadRecord()))
 }
 
-// attributeFailureToItem records in an invocation's failure which item has failed, and returns that item as a bad record.
+// attributeFailureToItem records in an invocation's failure which item has failed, and returns that item as a bad
+// record.
 func attributeFailureToItem(item inputItem, failure *processor.Failure) *processor.BadRecord {
 	bad := item.asBadRecord()
 	bad.Reason = failure.Error()
@@ -265,11 +301,13 @@ func attributeFailureToItem(item inputItem, failure *processor.Failure) *process
 	return bad
 }
 
+// handleFailedItem skips an item whose invocations have all failed, or ends the batch. Its result is that of
+// Attempt.HandleFailedRecord.
 func (b *perItemBatch) handleFailedItem(item inputItem, failure *processor.Failure) error {
 	bad := attributeFailureToItem(item, failure)
 	a := *b.attempt
-	// If no invocation of this batch has succeeded yet, fail the whole batch instead of skipping the item, so that it gets its
-	// extra attempt on another host. After a success, that would repeat finished work.
+	// If no invocation of this batch has succeeded yet, fail the whole batch instead of skipping the item, so that it
+	// gets its extra attempt on another host. After a success, that would repeat finished work.
 	a.MaySkipFailedInvocations = a.MaySkipFailedInvocations && (b.batchHasSuccess || !a.RetriesOnOtherHost)
 	return a.HandleFailedRecord(b.recordPosition(bad), bad, failure)
 }
@@ -280,21 +318,30 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 	if err != nil {
 		return err
 	}
-	b.latestValues, b.output.tags = values, b.outputTags(values)
+	b.latestValues = values
+	b.output.tags = b.outputTags(values)
 	calls := b.attempt.Calls
 	a := *b.attempt
 	checkInput := b.newInPlaceEditCheck()
+
 	for retries := calls.Policy().ResumeAtRetry; ; retries++ {
 		if err := waitForRateLimit(ctx, &a); err != nil {
 			return err
 		}
+
 		began := time.Now()
 		reason := ""
-		err := b.expandAndRun(b.baseLaunch, values, func(launch launchSpec) error { return cmp.Or(b.runOnce(ctx, &a, values, launch), checkInput()) })
+		err := b.expandAndRun(b.baseLaunch, values, func(launch launchSpec) error {
+			if err := b.runOnce(ctx, &a, values, launch); err != nil {
+				return err
+			}
+			return checkInput()
+		})
 		if err != nil {
 			reason = err.Error()
 		}
 		tracker.RecordCall(time.Since(began), reason)
+
 		invocation, failed := errors.AsType[invocationError](err)
 		if !failed || retries >= calls.Policy().MaxRetries {
 			if retries > 0 {
@@ -302,11 +349,14 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 			}
 			return err
 		}
+
 		calls.RecordFailedCall(time.Since(began), reason)
 		if a.Log != nil && !b.hasLoggedRetry.Swap(true) {
 			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes)))
 		}
-		if calls.TryPostponeRetry(retries+1, b.stepHasSucceeded.Load(), b.recordPosition(attributeFailureToItem(item, invocation.Failure)), invocation.Failure) {
+
+		position := b.recordPosition(attributeFailureToItem(item, invocation.Failure))
+		if postponed := calls.TryPostponeRetry(retries+1, b.stepHasSucceeded.Load(), position, invocation.Failure); postponed {
 			return tracker.MarkFailed(reason, processor.ErrBatchEndedEarly)
 		}
 		select {
@@ -318,7 +368,7 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 	}
 }
 
-// runOnce runs one process, and leaves its output in r.output.
+// runOnce runs one process, and leaves its output in b.output.
 func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values, launch launchSpec) error {
 	b.output.reset()
 	if b.step.GetReadsStdin() {
@@ -326,13 +376,16 @@ func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values
 			return err
 		}
 	}
+
 	proc, err := b.startProcess(a, b.in, launch)
 	if errors.Is(err, syscall.E2BIG) {
 		return b.newCannotRunError("its arguments are longer than the system allows")
-	} else if err != nil {
+	}
+	if err != nil {
 		return err
 	}
 	b.firstPID = cmp.Or(b.firstPID, proc.pid)
+
 	timedOut, err := b.awaitProcess(ctx, proc, values)
 	switch {
 	case ctx.Err() != nil:
@@ -340,9 +393,11 @@ func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values
 	case err != nil:
 		return err
 	case timedOut:
+		limit := a.Calls.Policy().CallTimeout
 		return invocationError{proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
-			"%s ran longer than the %s that the job allows", b.displayName, a.Calls.Policy().CallTimeout).MarkTimedOut(a.Calls.Policy().CallTimeout)}
+			"%s ran longer than the %s that the job allows", b.displayName, limit).MarkTimedOut(limit)}
 	}
+
 	failure, failed := errors.AsType[*processor.Failure](b.checkExitStatus(proc))
 	if err := proc.abortIfShuttingDown(ctx, failure); err != nil {
 		return err
@@ -351,6 +406,7 @@ func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values
 		b.warnIfPipelineWroteStderr(proc)
 		return nil
 	}
+
 	// A shell's status 126 or 127 normally means that this worker can't run the program. Here the item's value may
 	// be the cause, so treat it as an ordinary failure of the invocation.
 	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
@@ -359,7 +415,8 @@ func (b *perItemBatch) runOnce(ctx context.Context, a *processor.Attempt, values
 	return invocationError{failure}
 }
 
-// awaitProcess collects the output of a process until it has ended.
+// awaitProcess collects the output of a process until it has ended. It kills the process if the call times out or ctx
+// ends, and still waits for its exit.
 func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values placeholder.Values) (timedOut bool, err error) {
 	defer proc.releaseResources()
 	copied := make(chan error, 1)
@@ -372,16 +429,19 @@ func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values p
 		copied <- err
 	}()
 	go func() { defer close(exited); b.awaitInvocation(proc) }()
+
 	describe := func() string { return format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes) }
 	proc.progress.setInputDescriber(describe)
 	calls := b.attempt.Calls
 	defer calls.SetSlowRecord("")
+
 	var timeout <-chan struct{}
 	if limit := calls.Policy().CallTimeout; limit > 0 {
 		limited, stop := activeclock.WithTimeout(context.Background(), limit, nil)
 		defer stop()
 		timeout = limited.Done()
 	}
+
 	for slow, done := time.After(processor.SlowCallThreshold), ctx.Done(); ; {
 		select {
 		case <-exited:
@@ -399,5 +459,6 @@ func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values p
 	}
 }
 
-// maxItemExcerptBytes limits the length of an invocation's placeholder values in messages about a slow or failed invocation.
+// maxItemExcerptBytes limits the length of an invocation's placeholder values in messages about a slow or failed
+// invocation.
 const maxItemExcerptBytes = 200

@@ -22,6 +22,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file splits a batch's input into items, and passes each to perItemBatch.handleItem. An item is a whole file, a
+// row of Arrow records, or a record of text. Its placeholder values are computed only on demand, because that may
+// involve parsing JSON or downloading a file.
+
 // inputItem is the record or the file for which the program is run once.
 type inputItem struct {
 	placeholderValues func() (placeholder.Values, error)
@@ -43,6 +47,7 @@ func (b *perItemBatch) processPart(ctx context.Context, part processor.Part) err
 	return b.processTextPart(ctx, part)
 }
 
+// processFileItem runs the program for a part that is one whole file. Any local copy of the file is removed afterwards.
 func (b *perItemBatch) processFileItem(ctx context.Context, part processor.Part) error {
 	if err := b.parseCommandForColumns(nil); err != nil {
 		return err
@@ -60,17 +65,19 @@ func (b *perItemBatch) processFileItem(ctx context.Context, part processor.Part)
 			} else {
 				path, err = b.providePathToProgram(ctx, part)
 			}
-			return placeholder.Values{WholeItem: []string{path}, IsFilePath: true, Dir: placeholder.RelativeDir(part.Name, b.in.DirPlaceholderBase)}, err
+			dir := placeholder.RelativeDir(part.Name, b.in.DirPlaceholderBase)
+			return placeholder.Values{WholeItem: []string{path}, IsFilePath: true, Dir: dir}, err
 		},
 	})
 }
 
-// providePathToProgram returns the path at which the program finds a file. It uses the user's own spelling of the path where
-// that works.
+// providePathToProgram returns the path at which the program finds a file. It uses the user's own spelling of the path
+// where that works.
 func (b *perItemBatch) providePathToProgram(ctx context.Context, part processor.Part) (string, error) {
 	if err := part.CheckUnchanged(); err != nil {
 		return "", err
 	}
+
 	if part.Download != nil {
 		if b.step.GetPrints() {
 			return part.UserPath, nil
@@ -84,8 +91,11 @@ func (b *perItemBatch) providePathToProgram(ctx context.Context, part processor.
 	if uploaded := b.in.FilesDir != ""; uploaded {
 		return b.copyUploadedInput(part)
 	}
+
 	_, folder, err := b.resolveExecutableAndDir(b.attempt)
-	if absUserPath, _ := filepath.Abs(part.UserPath); absUserPath == part.Name && folder == "" && b.isolator == nil {
+	absUserPath, _ := filepath.Abs(part.UserPath)
+	runsInWorkerDir := folder == "" && b.isolator == nil
+	if runsInWorkerDir && absUserPath == part.Name {
 		return part.UserPath, err
 	}
 	return part.Name, err
@@ -94,8 +104,8 @@ func (b *perItemBatch) providePathToProgram(ctx context.Context, part processor.
 // maxFileNameBytes is the maximum length of a file name in a file system. An object's name may be longer.
 const maxFileNameBytes = 255
 
-// prepareInputCopyPath creates a folder that the program can access in its sandbox, and returns the path in it to which the
-// part's file should be copied. The path is safe to open only until the first invocation starts.
+// prepareInputCopyPath creates a folder that the program can access in its sandbox, and returns the path in it to which
+// the part's file should be copied. The path is safe to open only until the first invocation starts.
 func (b *perItemBatch) prepareInputCopyPath(part processor.Part) (string, error) {
 	folder, err := newProgramTempDir(b.attempt, "input-")
 	if err != nil {
@@ -120,6 +130,7 @@ func (b *perItemBatch) copyUploadedInput(part processor.Part) (string, error) {
 		return "", err
 	}
 	defer from.Close()
+
 	path, err := b.prepareInputCopyPath(part)
 	if err != nil {
 		return "", err
@@ -135,10 +146,13 @@ func (b *perItemBatch) copyUploadedInput(part processor.Part) (string, error) {
 // processArrowInput runs the program for each row of Arrow records.
 func (b *perItemBatch) processArrowInput(ctx context.Context) error {
 	for rows, err := range format.ReadPositionedBatches(ctx, b.attempt, b.in) {
-		if err == nil && rows.NumRows() > 0 {
-			err = b.processArrowRows(ctx, rows)
-		}
 		if err != nil {
+			return err
+		}
+		if rows.NumRows() == 0 {
+			continue
+		}
+		if err := b.processArrowRows(ctx, rows); err != nil {
 			return err
 		}
 	}
@@ -147,20 +161,26 @@ func (b *perItemBatch) processArrowInput(ctx context.Context) error {
 
 func (b *perItemBatch) processArrowRows(ctx context.Context, rows format.PositionedBatch) error {
 	textOf := format.NewCellFormatter(rows.RecordBatch)
-	err := b.parseCommandForColumns(format.UniqueColumnNames(rows.Schema()))
-	for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
+	if err := b.parseCommandForColumns(format.UniqueColumnNames(rows.Schema())); err != nil {
+		return err
+	}
+
+	for row := 0; row < int(rows.NumRows()); row++ {
 		values := make([]string, len(b.columnNames))
 		for i := range values {
 			if text, null := textOf(nil, row, i); !null {
 				values[i] = string(text)
 			}
 		}
-		err = b.handleItem(ctx, inputItem{
+		err := b.handleItem(ctx, inputItem{
 			asBadRecord:       func() *processor.BadRecord { return rows.ToBadRecord(row, "") },
 			placeholderValues: func() (placeholder.Values, error) { return placeholder.Values{WholeItem: values, Columns: values}, nil },
 		})
+		if err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 // processTextPart runs the program for each record of lines, CSV or JSON. It converts no value, so 007, 1.50 and
@@ -171,15 +191,22 @@ func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part)
 		columns = format.LineColumns()[:1]
 	}
 	dialect, err := format.InputDialect(b.in)
-	if err = cmp.Or(err, b.parseCommandForColumns(format.ColumnNames(columns))); err != nil {
+	if err != nil {
 		return err
 	}
+	if err := b.parseCommandForColumns(format.ColumnNames(columns)); err != nil {
+		return err
+	}
+
 	buffer := copyBufferPool.Get().(*[]byte)
 	defer copyBufferPool.Put(buffer)
 	// left is the number of bytes not yet reported as read. It is an underestimate if the text is compressed.
 	left := part.EstimatedBytes
 	for block, err := range format.ReadTextBlocks(ctx, part, dialect, func() []byte { return *buffer }) {
-		for len(block.Text) > 0 && err == nil {
+		if err != nil {
+			return err
+		}
+		for len(block.Text) > 0 {
 			text := block.Text
 			line, offset := block.PopRecord(dialect)
 			record := text[:len(text)-len(block.Text)]
@@ -187,16 +214,17 @@ func (b *perItemBatch) processTextPart(ctx context.Context, part processor.Part)
 				b.nextItemIndex++ // a skipped line still has a position
 				continue
 			}
+
 			size := min(int64(len(record)), left)
 			left -= size
-			err = b.handleItem(ctx, inputItem{
+			err := b.handleItem(ctx, inputItem{
 				inputBytes:        size,
 				asBadRecord:       func() *processor.BadRecord { return format.NewBadRecord(part.Name, offset, record, "") },
 				placeholderValues: func() (placeholder.Values, error) { return b.parseTextValues(dialect, part, record, line) },
 			})
-		}
-		if err != nil {
-			return err
+			if err != nil {
+				return err
+			}
 		}
 	}
 	b.attempt.ReportRead(0, left)
@@ -230,8 +258,8 @@ func (b *perItemBatch) parseTextValues(d *textreader.Dialect, part processor.Par
 	return v, nil
 }
 
-// parseCSVValues parses a CSV record, and returns its value for each column in r.names. The header argument lists the
-// file's own columns if they differ from r.names, and is nil otherwise.
+// parseCSVValues parses a CSV record, and returns its value for each column in b.columnNames. The header argument lists
+// the file's own columns if they differ from b.columnNames, and is nil otherwise.
 func (b *perItemBatch) parseCSVValues(d *textreader.Dialect, header []string, record []byte) ([]string, error) {
 	fields, err := d.SplitFields(record)
 	if err != nil {
@@ -242,6 +270,7 @@ func (b *perItemBatch) parseCSVValues(d *textreader.Dialect, header []string, re
 	if actual < expected && !d.NullPadding || actual > expected && !d.Lenient {
 		return nil, textreader.FieldCountError{Actual: actual, Expected: expected}
 	}
+
 	values := make([]string, len(b.columnNames))
 	for i, name := range b.columnNames {
 		at := i
@@ -262,9 +291,12 @@ func (b *perItemBatch) parseJSONValues(record []byte) ([]string, error) {
 	var fields map[string]json.RawMessage
 	values := make([]string, len(b.columnNames))
 	for i, c := range b.in.Columns {
-		if isUsed := b.commandTemplate.UsesColumn(i) || b.commandTemplate.UsesFileName() || b.columnNames.ReferencesColumn(b.extraTemplate, i); !isUsed && !needsAll {
+		isUsed := b.commandTemplate.UsesColumn(i) || b.commandTemplate.UsesFileName() ||
+			b.columnNames.ReferencesColumn(b.extraTemplate, i)
+		if !isUsed && !needsAll {
 			continue
 		}
+
 		raw := bytes.TrimSpace(record)
 		if !c.GetWhole() {
 			if fields == nil && json.Unmarshal(record, &fields) != nil {

@@ -13,7 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// ItemLister lists the values that each invocation of a program would get, without starting any process.
+// ItemLister lists the values that each invocation of a program would get, without starting any process. The planner of
+// an incremental job uses it to find the records that need an invocation. It identifies a record by its key, which
+// consists of the values that reach the program.
 type ItemLister struct {
 	// Step is the program.
 	Step *workpb.CommandStep
@@ -23,8 +25,8 @@ type ItemLister struct {
 	// Visit is called for each record. The key holds the record's values that the placeholders refer to. It is nil
 	// if the record can't be parsed.
 	Visit func(key []string, value func() processor.InvocationInput) error
-	// Columns and KeyColumns are set by Run. Columns has the column name for each entry of InvocationInput.ColumnValues.
-	// KeyColumns has the column name for each entry of the key that Visit gets.
+	// Columns and KeyColumns are set by Run. Columns has the column name for each entry of
+	// InvocationInput.ColumnValues. KeyColumns has the column name for each entry of the key that Visit gets.
 	Columns, KeyColumns []string
 
 	keyColumnIndexes []int // the key's columns; nil if the key is the whole record
@@ -32,7 +34,11 @@ type ItemLister struct {
 
 // Run visits the records of an input.
 func (l *ItemLister) Run(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
-	batch := &perItemBatch{placeholderExpander: placeholderExpander{program: newUnstartableProgram(l.Step), attempt: a}, in: in, extraTemplate: l.ExtraTemplate}
+	batch := &perItemBatch{
+		placeholderExpander: placeholderExpander{program: newUnstartableProgram(l.Step), attempt: a},
+		in:                  in,
+		extraTemplate:       l.ExtraTemplate,
+	}
 	batch.handleItem = func(_ context.Context, item inputItem) error { return l.visitItem(batch, item) }
 	for _, part := range in.Parts {
 		if err := batch.processPart(ctx, part); err != nil {
@@ -42,10 +48,12 @@ func (l *ItemLister) Run(ctx context.Context, a *processor.Attempt, in processor
 	return nil
 }
 
+// visitItem computes an item's key, and passes it to Visit.
 func (l *ItemLister) visitItem(batch *perItemBatch, item inputItem) error {
 	if l.Columns == nil {
 		l.chooseKeyColumns(batch)
 	}
+
 	batch.nextItemIndex++
 	values, err := item.placeholderValues()
 	v := processor.InvocationInput{SequenceNumber: batch.nextItemIndex, WholeRecordValues: values.WholeItem, ColumnValues: values.Columns}
@@ -62,6 +70,7 @@ func (l *ItemLister) visitItem(batch *perItemBatch, item inputItem) error {
 			key[i] = v.ColumnValues[column]
 		}
 	}
+
 	return l.Visit(key, func() processor.InvocationInput {
 		// Get the record's position only on demand, because locating a row in its file is slow.
 		record := item.asBadRecord()
@@ -86,6 +95,7 @@ func (l *ItemLister) chooseKeyColumns(batch *perItemBatch) {
 		l.KeyColumns = batch.columnNames
 		return
 	}
+
 	l.keyColumnIndexes = []int{}
 	for i := range batch.columnNames {
 		if batch.commandTemplate.UsesColumn(i) || batch.columnNames.ReferencesColumn(l.ExtraTemplate, i) {
@@ -98,7 +108,7 @@ func (l *ItemLister) chooseKeyColumns(batch *perItemBatch) {
 	}
 }
 
-// processPreselectedItems runs the program for records that a Lister has found.
+// processPreselectedItems runs the program for records that an ItemLister has found.
 func (b *perItemBatch) processPreselectedItems(ctx context.Context) error {
 	if err := b.parseCommandForColumns(format.ColumnNames(b.in.Columns)); err != nil {
 		return err

@@ -15,7 +15,8 @@ import (
 // maxInMemoryOutputBytes is how much of an invocation's output stays in memory. The rest goes to a temporary file.
 const maxInMemoryOutputBytes = 256 << 10
 
-// invocationOutput buffers the output of an invocation until the invocation has succeeded. It is reused for the next invocation.
+// invocationOutput buffers the output of an invocation until the invocation has succeeded. It is reused for the next
+// invocation.
 type invocationOutput struct {
 	program            *program
 	attempt            *processor.Attempt
@@ -39,11 +40,13 @@ func (o *invocationOutput) Write(p []byte) (int, error) {
 		o.memoryBuffer = append(o.memoryBuffer, p...)
 		return len(p), nil
 	}
+
 	if o.spillFile == nil {
 		folder, err := o.attempt.TempDir()
-		if err == nil {
-			o.spillFile, err = os.CreateTemp(folder, "output-")
+		if err != nil {
+			return 0, err
 		}
+		o.spillFile, err = os.CreateTemp(folder, "output-")
 		if err != nil {
 			return 0, err
 		}
@@ -59,14 +62,15 @@ func (o *invocationOutput) reset() {
 	o.spilledBytes = 0
 }
 
-// forward passes the current invocation's output on. Only the first invocation of a batch keeps its CSV header. The argument
-// isData is as in cmdoutput.NewFrameWriter.
+// forward passes the current invocation's output on. Only the first invocation of a batch keeps its CSV header. The
+// argument isInputRecord is as in cmdoutput.NewFrameWriter.
 func (o *invocationOutput) forward(isInputRecord func([]string) bool) error {
 	start := o.memoryBuffer
 	step := o.program.step
 	if len(start) == 0 {
 		return nil
 	}
+
 	if o.hasForwardedOutput && len(step.GetHeader()) > 0 {
 		start = format.TrimCSVHeader(start, step.GetHeader())
 	}
@@ -75,13 +79,15 @@ func (o *invocationOutput) forward(isInputRecord func([]string) bool) error {
 	if o.spilledBytes > 0 {
 		all = io.MultiReader(all, io.NewSectionReader(o.spillFile, 0, o.spilledBytes))
 	}
+
 	if step.GetOptions().GetOutputFormat() == pb.Format_FORMAT_ARROW {
-		err := CopyArrow(all, o.out)
-		if err == nil {
-			_, err = io.Copy(format.TrailingDataChecker{}, all)
+		if err := CopyArrow(all, o.out); err != nil {
+			return o.program.toArrowOutputFailure(err)
 		}
+		_, err := io.Copy(format.TrailingDataChecker{}, all)
 		return o.program.toArrowOutputFailure(err)
 	}
+
 	if !step.GetFramed() {
 		o.textJoiner.BeginOutput()
 	}

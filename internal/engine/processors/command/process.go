@@ -20,6 +20,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
+// This file manages one running program. A process goes through these steps, in this order:
+//
+//  1. startInSandbox creates its pipes and starts it in a process group of its own.
+//  2. feedStdin, copyStdoutTo and the stderrMonitor move data concurrently, while reap waits for the exit.
+//  3. killRemainingProcesses kills whatever the program has left running, and sets deadlines on the pipes, so that a
+//     descendant that has escaped the kill cannot block the readers forever.
+//  4. releaseResources closes the pipes and removes the sandbox.
+//
+// Any goroutine may call kill at any time to stop the program early. The remaining steps are still required.
+
 const (
 	// pipeCloseTimeout is how long a pipe may stay open after the program and its children were killed. By then, only a
 	// process that has escaped the kill can still hold the pipe.
@@ -28,11 +38,11 @@ const (
 	// pipeDrainReadTimeout. All reads together return at most maxPipeDrainBytes, which is more than a pipe holds.
 	pipeDrainReadTimeout = 10 * time.Millisecond
 	maxPipeDrainBytes    = 2 << 20
-	// copyBufferBytes is the size of the buffer for copying a pipe's data. A single read or write of at least pipeGrowThresholdBytes
-	// causes the pipe to be enlarged.
+	// copyBufferBytes is the size of the buffer for copying a pipe's data. A single read or write of at least
+	// pipeGrowThresholdBytes causes the pipe to be enlarged.
 	copyBufferBytes, pipeGrowThresholdBytes = 128 << 10, 64 << 10
-	// If a signal kills a sandboxed program, the sandbox exits with the status signalExitStatusBase plus the signal's number.
-	// maxSignalNumber is the highest signal number.
+	// If a signal kills a sandboxed program, the sandbox exits with the status signalExitStatusBase plus the signal's
+	// number. maxSignalNumber is the highest signal number.
 	signalExitStatusBase, maxSignalNumber = 128, 64
 )
 
@@ -47,11 +57,11 @@ type process struct {
 	progress        progressEntry
 	cursor          *sharedCursor // may be nil
 
-	outFolder           string // the folder that holds {out}; see launch.outFolder
+	outFolder           string // the folder that holds {out}; see launchSpec.outFolder
 	killedOutWriterName string // the name of a killed child that may have been writing {out}
 
-	// hitMemoryLimit and hitProcessLimit mean that the program reached its limit on memory or on processes. The method
-	// finish sets them.
+	// hitMemoryLimit and hitProcessLimit mean that the program reached its limit on memory or on processes.
+	// releaseResources sets them.
 	hitMemoryLimit, hitProcessLimit bool
 
 	stdin, stderr *os.File // the worker's ends of the pipes; stdin is nil if the program reads a file
@@ -87,11 +97,20 @@ func (o *stdoutPipe) Read(p []byte) (int, error) {
 }
 
 // startInSandbox starts a program in the given folder, or in the worker's folder if the argument is empty. The
-// process takes ownership of the cell, which holds its sandbox and resource limits.
-func startInSandbox(instance *sandbox.Instance, command *sandbox.Command, folder string, launch launchSpec, monitor *stderrMonitor) (*process, error) {
+// process takes ownership of the instance, which holds its sandbox and resource limits.
+func startInSandbox(
+	instance *sandbox.Instance, command *sandbox.Command, folder string, launch launchSpec, monitor *stderrMonitor,
+) (*process, error) {
 	defer command.Close()
-	p := &process{stderrMonitor: monitor, sandboxInstance: instance, outFolder: launch.outFolder, stdout: &stdoutPipe{drainBytesLeft: maxPipeDrainBytes}, stderrDone: make(chan struct{})}
-	var childFiles [3]*os.File
+	p := &process{
+		stderrMonitor:   monitor,
+		sandboxInstance: instance,
+		outFolder:       launch.outFolder,
+		stdout:          &stdoutPipe{drainBytesLeft: maxPipeDrainBytes},
+		stderrDone:      make(chan struct{}),
+	}
+
+	var childFiles [3]*os.File // the program's standard input, output and error
 	var errs [3]error
 	childFiles[0] = launch.stdin
 	if launch.stdin == nil {
@@ -99,18 +118,22 @@ func startInSandbox(instance *sandbox.Instance, command *sandbox.Command, folder
 	}
 	p.stdout.File, childFiles[1], errs[1] = os.Pipe()
 	p.stderr, childFiles[2], errs[2] = os.Pipe()
+
 	err := errors.Join(errs[:]...)
 	if err == nil {
 		files := slices.Concat(childFiles[:], command.ExtraFiles)
 		if launch.outFolder != "" {
-			files[1] = files[2]
+			files[1] = files[2] // the result goes to {out}, so treat standard output as messages
 		}
 		err = instance.Start(command, func(sys *syscall.SysProcAttr) error {
 			return p.spawn(command, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: sys})
 		})
 	}
+
+	// Close our copies of the program's ends of the pipes, even after an error. Otherwise reads would never see EOF.
 	for i, f := range childFiles {
-		if f != nil && (i > 0 || launch.stdin == nil) {
+		belongsToCaller := i == 0 && launch.stdin != nil
+		if f != nil && !belongsToCaller {
 			f.Close()
 		}
 	}
@@ -118,6 +141,7 @@ func startInSandbox(instance *sandbox.Instance, command *sandbox.Command, folder
 		p.closeFiles()
 		return nil, err
 	}
+
 	p.startProgressUpdates()
 	go func() { defer close(p.stderrDone); monitor.readUntilEOF(p.stderr) }()
 	return p, nil
@@ -154,6 +178,7 @@ var copyBufferPool = sync.Pool{New: func() any { b := make([]byte, copyBufferByt
 func (p *process) copyStdoutTo(out io.Writer) error {
 	buffer := copyBufferPool.Get().(*[]byte)
 	defer copyBufferPool.Put(buffer)
+
 	for isEnlarged := false; ; {
 		n, err := p.stdout.Read(*buffer)
 		if n >= pipeGrowThresholdBytes && !isEnlarged {
@@ -174,16 +199,16 @@ func (p *process) copyStdoutTo(out io.Writer) error {
 	}
 }
 
-// sigtermGracePeriod is how long a program has to exit after SIGTERM before it gets SIGKILL. It must be much shorter than
-// the time that a worker waits for a cancelled attempt to stop. Tests change it.
+// sigtermGracePeriod is how long a program has to exit after SIGTERM before it gets SIGKILL. It must be much shorter
+// than the time that a worker waits for a cancelled attempt to stop. Tests change it.
 var sigtermGracePeriod = 5 * time.Second
 
 // SetSigtermGracePeriod sets the time from SIGTERM to SIGKILL for all programs. Call it before the first one starts.
 func SetSigtermGracePeriod(grace time.Duration) { sigtermGracePeriod = grace }
 
-// kill sends SIGTERM to the program and its descendants, waits up to sigtermGracePeriod for them to exit, and then sends
-// SIGKILL. It holds p.mu throughout. That keeps the method `end` from killing the children while they clean up
-// after their parent has exited.
+// kill sends SIGTERM to the program and its descendants, waits up to sigtermGracePeriod for them to exit, and then
+// sends SIGKILL. It holds p.mu throughout. That keeps killRemainingProcesses from killing the children while they clean
+// up after their parent has exited.
 func (p *process) kill() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -191,6 +216,7 @@ func (p *process) kill() {
 		return
 	}
 	p.killedByWorker = true
+
 	running := p.terminate()
 	p.signalGroup(syscall.SIGCONT) // a stopped program can't handle SIGTERM
 	pollWhile(running, sigtermGracePeriod)
@@ -207,8 +233,11 @@ func (p *process) killGroup() {
 // pollWhile polls a condition until it is false, or the time is over.
 func pollWhile(holds func() bool, limit time.Duration) {
 	const longestPause = 50 * time.Millisecond
-	for pause, began := time.Millisecond, activeclock.Now(); holds() && activeclock.Since(began) < limit; pause = min(2*pause, longestPause) {
+	pause := time.Millisecond
+	began := activeclock.Now()
+	for holds() && activeclock.Since(began) < limit {
 		time.Sleep(pause)
+		pause = min(2*pause, longestPause)
 	}
 }
 
@@ -221,7 +250,8 @@ func (p *process) signalGroup(signal syscall.Signal) bool {
 	return !p.hasGroupExited.Load()
 }
 
-// newFailureWithOutput returns a failure that includes the last part of the program's standard error and standard output.
+// newFailureWithOutput returns a failure that includes the last part of the program's standard error and standard
+// output.
 func (p *process) newFailureWithOutput(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
 	f := processor.Fail(class, format, args...)
 	f.Detail.Detail = p.stderrMonitor.stderrTail()
@@ -249,7 +279,7 @@ func (p *process) reap() {
 			return
 		case p.waitStatus.Exited(), p.waitStatus.Signaled():
 			return
-		case stop != syscall.SIGTTIN && stop != syscall.SIGTTOU:
+		case stop != syscall.SIGTTIN && stop != syscall.SIGTTOU: // suspended for another reason, such as Ctrl-Z
 		// The program used the terminal again while handling SIGTERM, so kill it outright.
 		case p.triedToUseTerminal:
 			p.signalGroup(syscall.SIGKILL)
@@ -270,7 +300,8 @@ func (p *process) killRemainingProcesses() {
 	p.setPipeDeadlines()
 }
 
-// setPipeDeadlines sets a deadline on the pipes of a program that has ended, in case a detached process keeps them open.
+// setPipeDeadlines sets a deadline on the pipes of a program that has ended, in case a detached process keeps them
+// open.
 func (p *process) setPipeDeadlines() {
 	deadline := time.Now().Add(pipeCloseTimeout)
 	_ = p.stdout.SetReadDeadline(deadline)
@@ -310,11 +341,14 @@ func (p *process) closeFiles() {
 
 // exitSignal returns the signal that ended the program; 0 if there is none.
 func (p *process) exitSignal() syscall.Signal {
-	switch status := p.waitStatus; {
-	case status.Signaled():
-		return status.Signal()
-	case p.sandboxInstance.IsSandboxed() && status.ExitStatus() > signalExitStatusBase && status.ExitStatus() <= signalExitStatusBase+maxSignalNumber:
-		return syscall.Signal(status.ExitStatus() - signalExitStatusBase)
+	if p.waitStatus.Signaled() {
+		return p.waitStatus.Signal()
+	}
+
+	// A sandbox reports its program's signal as an exit status, as a shell does.
+	signal := p.waitStatus.ExitStatus() - signalExitStatusBase
+	if p.sandboxInstance.IsSandboxed() && signal > 0 && signal <= maxSignalNumber {
+		return syscall.Signal(signal)
 	}
 	return 0
 }

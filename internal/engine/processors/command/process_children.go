@@ -12,9 +12,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file handles the children that are still running when a program exits. For example, in `sort big | gzip &` the
+// shell exits while its children are still writing. Three rules apply:
+//
+//  1. After a successful exit, the invocation continues for as long as any child holds its standard output or standard
+//     error, so that no output is lost.
+//  2. Other children get childExitGracePeriod to exit. They are then killed, and the user gets a note.
+//  3. If a killed child may have been writing {out}, the invocation fails.
+
 const (
-	// pipePollMillis is how often, in milliseconds, the worker checks whether an invocation was killed while it waits for the
-	// invocation's children.
+	// pipePollMillis is how often, in milliseconds, the worker checks whether an invocation was killed while it waits
+	// for the invocation's children.
 	pipePollMillis = 100
 	// unknownChildName is used in place of a process name that can't be found.
 	unknownChildName = "unknown"
@@ -28,8 +36,8 @@ var (
 	childWaitReportDelay = 3 * time.Second
 )
 
-// awaitInvocation waits until a program has exited. If the program succeeded, it also waits until the program's children
-// have closed its output. It then kills the rest of the process group. It avoids the cost of searching for
+// awaitInvocation waits until a program has exited. If the program succeeded, it also waits until the program's
+// children have closed its output. It then kills the rest of the process group. It avoids the cost of searching for
 // processes if the invocation leaves no children.
 func (p *program) awaitInvocation(proc *process) {
 	defer proc.killRemainingProcesses()
@@ -37,21 +45,24 @@ func (p *program) awaitInvocation(proc *process) {
 	if p.exitedSuccessfully(proc) {
 		proc.awaitOutputPipesClosed()
 	}
+
 	if proc.outFolder != "" && !proc.wasKilled() {
 		p.killLeftoverChildren(proc)
 		return
 	}
+
 	// A sandbox's init process keeps standard error open until it exits, so a closed pipe means that there is no
-	// child to wait for. A program can fake that, but the method end kills the sandbox anyway.
+	// child to wait for. A program can fake that, but killRemainingProcesses kills the sandbox anyway.
 	isEmptySandbox := proc.sandboxInstance.IsSandboxed() && pollPipeClosed(proc.stderr)
 	if !isEmptySandbox && !proc.wasKilled() && proc.signalGroup(0) {
-		p.awaitChildrenOrWarn(proc.stderrMonitor.currentAttempt(), func() []int { return append(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs()...) })
+		children := func() []int { return append(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs()...) }
+		p.awaitChildrenOrWarn(proc.stderrMonitor.currentAttempt(), children)
 	}
 }
 
-// killLeftoverChildren kills all remaining children of an invocation that writes to {out}, so that the file is complete when the worker
-// reads it. Killing a child fails the invocation, because {out} may be incomplete. The exception is a daemon such as
-// gpg-agent, which has left the process group and doesn't have {out} open.
+// killLeftoverChildren kills all remaining children of an invocation that writes to {out}, so that the file is complete
+// when the worker reads it. Killing a child fails the invocation, because {out} may be incomplete. The exception is a
+// daemon such as gpg-agent, which has left the process group and doesn't have {out} open.
 func (p *program) killLeftoverChildren(proc *process) {
 	descendants := func() []int {
 		return slices.Concat(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs(), findPIDsWithMarker(proc.envMarker, proc.pid))
@@ -59,6 +70,7 @@ func (p *program) killLeftoverChildren(proc *process) {
 	if !p.awaitChildrenOrWarn(proc.stderrMonitor.currentAttempt(), descendants) {
 		return
 	}
+
 	if p.exitedSuccessfully(proc) {
 		proc.killedOutWriterName = lastProcessName(append(proc.groupMemberPIDs(), proc.outputWriterPIDs()...))
 	}
@@ -68,16 +80,16 @@ func (p *program) killLeftoverChildren(proc *process) {
 	pollWhile(func() bool { return len(descendants()) > 0 }, sigtermGracePeriod)
 }
 
-// killDetachedChildren kills a program's descendants that have left its process group. It finds them by their mark (see
-// markerEnvVar). The program argument is the program's PID.
+// killDetachedChildren kills a program's descendants that have left its process group. It finds them by their marker
+// (see markerEnvVar). The program argument is the program's PID.
 func (p *program) killDetachedChildren(a *processor.Attempt, marker string, program int) {
 	if p.awaitChildrenOrWarn(a, func() []int { return findPIDsWithMarker(marker, program) }) {
 		killProcessesWithMarker(marker, program)
 	}
 }
 
-// awaitChildrenOrWarn waits up to childExitGracePeriod for the listed children to exit, and reports whether any is still running. If
-// so, the caller must kill it. The user gets a note with the child's name.
+// awaitChildrenOrWarn waits up to childExitGracePeriod for the listed children to exit, and reports whether any is
+// still running. If so, the caller must kill it. The user gets a note with the child's name.
 func (p *program) awaitChildrenOrWarn(a *processor.Attempt, list func() []int) bool {
 	var remaining []int
 	pollWhile(func() bool { remaining = list(); return len(remaining) > 0 }, childExitGracePeriod)
@@ -89,7 +101,8 @@ func (p *program) awaitChildrenOrWarn(a *processor.Attempt, list func() []int) b
 	return len(remaining) > 0
 }
 
-// awaitOutputPipesClosed waits until no child holds the program's standard output or standard error, or the invocation is killed.
+// awaitOutputPipesClosed waits until no child holds the program's standard output or standard error, or the invocation
+// is killed.
 func (p *process) awaitOutputPipesClosed() {
 	began := time.Now()
 	for searched := began; !pollPipeClosed(p.stdout.File) || !pollPipeClosed(p.stderr); {
@@ -99,6 +112,8 @@ func (p *process) awaitOutputPipesClosed() {
 		if p.wasKilled() {
 			return
 		}
+
+		// Searching for processes is expensive, so do it only once per grace period.
 		if time.Since(searched) < childExitGracePeriod {
 			continue
 		}

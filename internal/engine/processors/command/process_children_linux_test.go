@@ -25,7 +25,7 @@ import (
 )
 
 // exitTimeoutMillis is how long a test waits for a process to exit. It is far longer than an exit ever takes.
-const exitTimeoutMillis = 20_000 // milliseconds
+const exitTimeoutMillis = 20_000
 
 // processHandle is a process that the test expects to exit.
 type processHandle struct{ pid, fd int }
@@ -272,7 +272,7 @@ func TestSandbox_EndsWhenWorkerIsKilled(t *testing.T) {
 	childExitGracePeriod = time.Hour
 	ctx, cancel := context.WithTimeout(t.Context(), exitTimeoutMillis*time.Millisecond)
 	defer cancel()
-	// Simulate the worker's death by closing the guard's pipe, which is all that the guard would notice.
+	// Simulate the worker's death by closing the orphan killer's pipe, which is all that it would notice.
 	die := func(string) { orphanKiller.mu.Lock(); defer orphanKiller.mu.Unlock(); orphanKiller.pipe.Close() }
 	if _ = s.Run(ctx, &newAttempt(t).Attempt, linesInput(""), &lineCallbackOutput{line: die}); ctx.Err() != nil {
 		t.Error("the child lives on")

@@ -15,12 +15,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 )
 
-// markerEnvVar is the name of an environment variable whose value, the mark, identifies a started program. Child
+// markerEnvVar is the name of an environment variable whose value, the marker, identifies a started program. Child
 // processes inherit it, so the worker can find all of a program's descendants.
 const markerEnvVar = "MILLRACE_INVOCATION"
 
 var (
-	workerMarkerPrefix = sync.OnceValue(rand.Text) // the unguessable prefix of all marks that this worker creates
+	workerMarkerPrefix = sync.OnceValue(rand.Text) // the unguessable prefix of all markers that this worker creates
 	markerSequence     atomic.Uint64
 )
 
@@ -29,8 +29,8 @@ func newEnvMarker() string {
 	return workerMarkerPrefix() + "." + strconv.FormatUint(markerSequence.Add(1), 10)
 }
 
-// buildBaseEnv returns the base environment of a program. It consists of the worker's variables that the box lets
-// through, plus the job's own variables, which are given in `more`.
+// buildBaseEnv returns the base environment of a program. It consists of the worker's variables that the isolator lets
+// through, plus the job's own variables, which take precedence.
 func buildBaseEnv(isolator *sandbox.Isolator, jobEnv map[string]string) []string {
 	var env []string
 	for _, entry := range isolator.Environ() {
@@ -53,13 +53,18 @@ func batchEnvVars(a *processor.Attempt, in processor.Input) map[string]string {
 		file = in.Parts[0].Name
 	}
 	return map[string]string{
-		"MILLRACE_JOB": a.JobID, "MILLRACE_STAGE": a.Stage, "MILLRACE_FILE": file,
-		"MILLRACE_BATCH": fmt.Sprint(a.BatchNumber), "MILLRACE_ATTEMPT": fmt.Sprint(a.AttemptNumber), "MILLRACE_POSITION": fmt.Sprint(a.StartPosition),
+		"MILLRACE_JOB":      a.JobID,
+		"MILLRACE_STAGE":    a.Stage,
+		"MILLRACE_FILE":     file,
+		"MILLRACE_BATCH":    fmt.Sprint(a.BatchNumber),
+		"MILLRACE_ATTEMPT":  fmt.Sprint(a.AttemptNumber),
+		"MILLRACE_POSITION": fmt.Sprint(a.StartPosition),
 	}
 }
 
 // buildEnv returns the environment for a new process. A warm program doesn't get the variables that describe a
-// batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID or stage.
+// batch, because it serves many batches. Likewise, a process that may serve many jobs doesn't get the job's ID or
+// stage.
 func (p *program) buildEnv(a *processor.Attempt, in processor.Input, instance *sandbox.Instance, marker string) []string {
 	env := append(p.applyDefaultEnv(withResourceEnv(p.baseEnv(), a), a), markerEnvVar+"="+marker)
 	for name, folder := range instance.HomeAndTempEnv() {
@@ -67,19 +72,22 @@ func (p *program) buildEnv(a *processor.Attempt, in processor.Input, instance *s
 			env = append(env, name+"="+folder)
 		}
 	}
+
 	batchVars := batchEnvVars(a, in)
 	if a.MayReuseAcrossJobs {
 		delete(batchVars, "MILLRACE_JOB")
 		delete(batchVars, "MILLRACE_STAGE")
 	}
 	for name, value := range batchVars {
-		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {
+		describesJob := name == "MILLRACE_JOB" || name == "MILLRACE_STAGE"
+		if describesJob || value != "" && !p.step.GetOptions().GetWarm() {
 			env = append(env, name+"="+value)
 			if name == "MILLRACE_FILE" { // also set Hadoop Streaming's names for this variable
 				env = append(env, "mapreduce_map_input_file="+value, "map_input_file="+value)
 			}
 		}
 	}
+
 	for _, t := range a.SideTables {
 		if t.Path != "" {
 			env = append(env, "MILLRACE_TABLE_"+strings.Map(toEnvVarRune, t.Name)+"="+t.Path)
@@ -117,6 +125,7 @@ var threadLimitEnvVars = []string{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLA
 func withResourceEnv(base []string, a *processor.Attempt) []string {
 	threads := strconv.Itoa(max(a.Threads, 1))
 	env := append(slices.Clone(base), "MILLRACE_CPUS="+threads)
+
 	// If the user set OMP_NUM_THREADS, use its value for all libraries, as MKL and OpenBLAS would by default.
 	if i := slices.IndexFunc(base, matchesEnvVar(threadLimitEnvVars[0])); i >= 0 {
 		_, userValue, _ := strings.Cut(base[i], "=")
@@ -129,6 +138,7 @@ func withResourceEnv(base []string, a *processor.Attempt) []string {
 			env = append(env, name+"="+threads)
 		}
 	}
+
 	if len(a.GPUs) > 0 {
 		env = append(slices.DeleteFunc(env, matchesEnvVar(gpu.VisibleDevicesEnvVar)), gpu.VisibleDevicesEnvVar+"="+strings.Join(a.GPUs, ","))
 	}

@@ -15,8 +15,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// progressUpdateInterval is how often a program's latest line is sent to the progress display. An invocation shorter than this is not
-// displayed.
+// This file shows what a running program has printed most recently. Each process keeps the tails of its standard output
+// and standard error, and a timer sends the latest line to the job's progress display. Secrets are redacted before any
+// text leaves an outputTail, including secrets of which the tail contains only a part.
+
+// progressUpdateInterval is how often a program's latest line is sent to the progress display. An invocation shorter
+// than this is not displayed.
 const progressUpdateInterval = 400 * time.Millisecond
 
 // progressEntry is the state of a process's entry in the progress display.
@@ -46,6 +50,7 @@ func (p *process) startProgressUpdates() {
 	p.progress.timer = time.AfterFunc(progressUpdateInterval, p.sendProgressUpdate)
 }
 
+// sendProgressUpdate runs on the timer. It updates the progress display, and restarts the timer.
 func (p *process) sendProgressUpdate() {
 	entry := &p.progress
 	entry.mu.Lock()
@@ -54,6 +59,7 @@ func (p *process) sendProgressUpdate() {
 		return
 	}
 	defer entry.timer.Reset(progressUpdateInterval)
+
 	latest := &pb.RunningProgram{Line: p.stderrMonitor.latestLine(), AwaitedChild: entry.awaitedChildName}
 	if latest.Line == "" && latest.AwaitedChild == "" {
 		return
@@ -72,8 +78,8 @@ func (p *process) stopProgressUpdates() {
 	p.setProgressEntry(nil)
 }
 
-// setProgressEntry replaces the process's entry in the progress display. If a warm process has moved to another attempt, it
-// first removes the entry from the previous attempt. The caller must hold news.mu.
+// setProgressEntry replaces the process's entry in the progress display. If a warm process has moved to another
+// attempt, it first removes the entry from the previous attempt. The caller must hold p.progress.mu.
 func (p *process) setProgressEntry(latest *pb.RunningProgram) {
 	a := p.stderrMonitor.currentAttempt()
 	before := p.progress.displayingAttempt
@@ -112,6 +118,7 @@ type outputTail struct {
 // minStdioBufferBytes is the smallest size, in bytes, that programs commonly use for their output buffer.
 const minStdioBufferBytes = 1 << 10
 
+// add appends a write to the tail. It keeps room for one extra secret, which redactedText cuts off again.
 func (o *outputTail) add(data []byte) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -133,25 +140,28 @@ func (o *outputTail) reset() {
 // ansiEscapePattern matches the sequences that set a terminal's colours and move its cursor.
 var ansiEscapePattern = regexp.MustCompile(`\x1b\[[0-?]*[ -/]*[@-~]`)
 
-// redactedText returns the kept bytes as text, with secrets masked and terminal escape sequences removed. It returns false
-// if the bytes are binary. The caller must hold mu.
+// redactedText returns the kept bytes as text, with secrets masked and terminal escape sequences removed. It returns
+// false if the bytes are binary. The caller must hold mu.
 func (o *outputTail) redactedText() (string, bool) {
 	text := o.secrets.RedactExactMatches(string(o.bytes))
 	// The buffer has dropped older bytes, so it may begin with the end of a secret. Cut that part off.
 	if o.totalBytes > int64(len(o.bytes)) {
 		text = text[min(o.secrets.MaxLength(), len(text)):]
 	}
+
+	// Treat the bytes as binary if over a quarter are invalid UTF-8, allowing for one character that was cut in two.
 	invalid := len(text) - len(strings.ToValidUTF8(text, ""))
 	if strings.Contains(text, "\x00") || invalid > utf8.UTFMax+len(text)/4 {
 		return "", false
 	}
+
 	// Mask secrets again after removing the escape sequences, because a sequence in the middle of a secret may
 	// have hidden it from the first pass.
 	return o.secrets.RedactExactMatches(ansiEscapePattern.ReplaceAllString(text, "")), true
 }
 
-// formatForFailure returns the end of the program's output, for the field Failure.output. Binary output is described by its
-// size.
+// formatForFailure returns the end of the program's output, for the field Failure.output. Binary output is described by
+// its size.
 func (o *outputTail) formatForFailure() string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -171,6 +181,7 @@ func (o *outputTail) lastLine() (string, time.Time) {
 	if o.mayEndMidLine {
 		lines = lines[:len(lines)-1]
 	}
+
 	for _, line := range slices.Backward(lines) {
 		line = strings.TrimSpace(strings.TrimPrefix(line, reporterLinePrefix+"status:"))
 		if line != "" && !strings.HasPrefix(line, reporterLinePrefix) {

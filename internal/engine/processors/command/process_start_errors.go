@@ -16,8 +16,8 @@ import (
 // crlfShebangHint explains why a script with Windows line ends does not start.
 const crlfShebangHint = "its #! line ends in a carriage return: convert the script to Unix line ends (dos2unix)"
 
-// findExecutable finds a program's executable. If it is missing, the failure has the class INELIGIBLE, because another worker
-// may have the program.
+// findExecutable finds a program's executable. If it is missing, the failure has the class INELIGIBLE, because another
+// worker may have the program.
 func findExecutable(argv []string) (string, error) {
 	if len(argv) == 0 {
 		return "", processor.Fatal("the command is empty")

@@ -11,16 +11,23 @@ import (
 	"syscall"
 )
 
+// This file lists and terminates a program's descendants, using /proc. No single method finds them all, so it combines
+// three: the program's process group, the marker in their environment (see markerEnvVar), and the orphans that the init
+// process of the program's sandbox has adopted.
+
 // terminate sends SIGTERM to a program and its descendants. The returned function reports whether any of them is
 // still running.
 func (p *process) terminate() (running func() bool) {
 	p.signalGroup(syscall.SIGTERM)
+
+	// Signal the descendants in other groups individually.
 	left := p.descendantPIDs()
 	for _, pid := range left {
 		if group := processGroupID(pid); group != p.pid && group != 0 {
 			_ = syscall.Kill(pid, syscall.SIGTERM)
 		}
 	}
+
 	return func() bool {
 		left = slices.DeleteFunc(left, func(pid int) bool { return processGroupID(pid) == 0 })
 		if len(left) == 0 {
@@ -44,17 +51,18 @@ func (p *process) sandboxOrphanPIDs() []int {
 	if init == 0 {
 		return nil
 	}
-	return slices.DeleteFunc(listPIDsAfter(p.pid, newestPID()), func(pid int) bool { return readProcStatField(pid, statFieldParentPID) != init })
+	hasOtherParent := func(pid int) bool { return readProcStatField(pid, statFieldParentPID) != init }
+	return slices.DeleteFunc(listPIDsAfter(p.pid, newestPID()), hasOtherParent)
 }
 
-// descendantPIDs lists the running processes that are in the program's group, have its mark, or are orphans in its sandbox.
-// The list may contain duplicates.
+// descendantPIDs lists the running processes that are in the program's group, have its marker, or are orphans in its
+// sandbox. The list may contain duplicates.
 func (p *process) descendantPIDs() []int {
 	found, _ := filterPIDsByMarker(listPIDsAfter(p.pid, newestPID()), p.envMarker+"\x00")
 	return slices.Concat(found, p.groupMemberPIDs(), p.sandboxOrphanPIDs())
 }
 
-// MayHaveChildren reports whether anything other than the program and its sandbox is running in the program's family.
+// MayHaveChildren reports whether the program may have running descendants, not counting the sandbox's own processes.
 func (p *process) MayHaveChildren() bool {
 	pids := slices.DeleteFunc(p.descendantPIDs(), func(pid int) bool { return lastProcessName([]int{pid}) == "" })
 	return len(slices.Compact(pids)) > 1
@@ -68,6 +76,7 @@ func (p *process) outputWriterPIDs() []int {
 			pipes = append(pipes, fmt.Sprintf("pipe:[%d]", info.Sys().(*syscall.Stat_t).Ino))
 		}
 	}
+
 	return slices.DeleteFunc(p.descendantPIDs(), func(pid int) bool {
 		links, _ := filepath.Glob("/proc/" + strconv.Itoa(pid) + "/fd/*")
 		return !slices.ContainsFunc(links, func(link string) bool {
@@ -97,6 +106,8 @@ func processGroupID(pid int) int { return readProcStatField(pid, statFieldGroupI
 // readProcStatField returns a field of /proc/PID/stat, or 0 if the process has ended.
 func readProcStatField(pid, field int) int {
 	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
+
+	// The first field after the parenthesized name is the state, in which Z, X and x mean that the process has ended.
 	fields := bytes.Fields(text[bytes.LastIndexByte(text, ')')+1:])
 	if len(fields) <= field-statFieldState || bytes.ContainsAny(fields[0], "ZXx") {
 		return 0

@@ -27,6 +27,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file runs a program once per batch, with the batch on its standard input. runBatch starts the process,
+// feedAndAwait moves the data until the process has ended, and checkExitStatus converts the exit status to a failure.
+// The other kinds of step (per_item.go, warm.go) embed program, and share its code for starting and diagnosing
+// processes.
+
 // program runs one process for each batch.
 type program struct {
 	step                *workpb.CommandStep
@@ -37,7 +42,7 @@ type program struct {
 	lookupExecutable    func() (string, error) // the path of its executable, looked up once
 	baseEnv             func() []string        // the part of the environment that all batches share
 	orphanKillerOnce    sync.Once              // ensures that acquireOrphanKiller is called only once
-	releaseOrphanKiller func()                 // releases the guard
+	releaseOrphanKiller func()                 // nil until the first process starts
 
 	usesSharedCursor bool // each process gets a cursor file; set for a Pool
 }
@@ -96,14 +101,18 @@ func (p *program) runBatch(ctx context.Context, a *processor.Attempt, in process
 	if err != nil {
 		return err
 	}
-	launch.stdin, launch.envMarker = input.directStdinFile, newEnvMarker()
+
+	launch.stdin = input.directStdinFile
+	launch.envMarker = newEnvMarker()
 	proc, err := p.startProcess(a, in, launch)
 	if err != nil {
 		return err
 	}
 	stop := context.AfterFunc(ctx, proc.kill)
 	defer stop()
-	return p.feedAndAwait(ctx, proc, input, redirectedTextOutput{out, p.newTextWriter(fileTags(in), newInputRecordMatcher(ctx, in), out)})
+
+	text := p.newTextWriter(fileTags(in), newInputRecordMatcher(ctx, in), out)
+	return p.feedAndAwait(ctx, proc, input, redirectedTextOutput{out, text})
 }
 
 // waitForRateLimit waits until the job's rate allows one more invocation.
@@ -125,6 +134,7 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 		p.killDetachedChildren(proc.stderrMonitor.currentAttempt(), proc.envMarker, proc.pid)
 		input.stopFeeding()
 	}()
+
 	outErr := chain.CatchPanic(func() error { return p.copyStdout(proc, out) })
 	isOutputUnneeded := errors.Is(outErr, processor.ErrNoMoreInputNeeded)
 	if isOutputUnneeded {
@@ -134,9 +144,13 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 	} else if outErr != nil {
 		proc.kill() // stop the program, because nothing reads its output any more
 	}
+
 	<-exited
 	inErr := <-fed
 	proc.releaseResources()
+
+	// One failure tends to cause others, so report the most fundamental: a cancellation, then an input error, then the
+	// program's own failure. An output error comes first only if it is what stopped the program.
 	switch {
 	case ctx.Err() != nil:
 		return p.newCancellationError(ctx, proc)
@@ -152,12 +166,12 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 	return outErr
 }
 
-// nonPipeShellTextPattern matches the places in a shell script where a | doesn't mean a pipe: quoted text, escaped characters,
-// and the operator ||.
+// nonPipeShellTextPattern matches the places in a shell script where a | doesn't mean a pipe: quoted text, escaped
+// characters, and the operator ||.
 var nonPipeShellTextPattern = regexp.MustCompile(`(?s)\\.|'[^']*'|"(\\.|[^"\\])*"|\|\|`)
 
-// warnIfPipelineWroteStderr warns the user if a shell pipeline succeeded but wrote to standard error. /bin/sh reports only the
-// status of a pipeline's last program, so such text is the only sign that an earlier program may have failed.
+// warnIfPipelineWroteStderr warns the user if a shell pipeline succeeded but wrote to standard error. /bin/sh reports
+// only the status of a pipeline's last program, so such text is the only sign that an earlier program may have failed.
 func (p *program) warnIfPipelineWroteStderr(proc *process) {
 	a := proc.stderrMonitor.currentAttempt()
 	if p.step.GetOptions().GetShell() != pb.Shell_SHELL_SH || a.EmitNote == nil || proc.stderrMonitor.stderrTail() == "" {
@@ -177,8 +191,8 @@ func markAsFailedInvocation(err error) error {
 	return err
 }
 
-// copyStdout copies a program's standard output to out. It copies the bytes unchanged, or decodes them to records if the
-// program writes an Arrow stream.
+// copyStdout copies a program's standard output to out. It copies the bytes unchanged, or decodes them to records if
+// the program writes an Arrow stream.
 func (p *program) copyStdout(proc *process, out processor.Output) error {
 	if p.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW {
 		return proc.copyStdoutTo(out)
@@ -190,7 +204,8 @@ func (p *program) copyStdout(proc *process, out processor.Output) error {
 	return p.toArrowOutputFailure(proc.copyStdoutTo(format.TrailingDataChecker{}))
 }
 
-// newCancellationError returns the reason why the context ended, together with the last part of the program's standard error.
+// newCancellationError returns the reason why the context ended, together with the last part of the program's standard
+// error.
 func (p *program) newCancellationError(ctx context.Context, proc *process) error {
 	return errors.Join(context.Cause(ctx), proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.displayName))
 }
@@ -198,24 +213,27 @@ func (p *program) newCancellationError(ctx context.Context, proc *process) error
 // exitedSuccessfully reports whether a process has exited with a status that the step accepts.
 func (p *program) exitedSuccessfully(proc *process) bool {
 	code := proc.waitStatus.ExitStatus()
-	ok := p.step.GetOptions().GetOkExit()
+	okStatuses := p.step.GetOptions().GetOkExit() // if there are none, only 0 is accepted
 	if code < 0 || proc.triedToUseTerminal || proc.killedOutWriterName != "" {
 		return false
 	}
-	return code == 0 && len(ok) == 0 || slices.Contains(ok, uint32(code))
+	return code == 0 && len(okStatuses) == 0 || slices.Contains(okStatuses, uint32(code))
 }
 
-// checkShutdownAndExit is like checkExitStatus, but first checks whether the worker is shutting down, which may have caused the exit.
-// In that case it cancels the attempt instead of blaming the program.
+// checkShutdownAndExit is like checkExitStatus, but first checks whether the worker is shutting down, which may have
+// caused the exit. In that case it cancels the attempt instead of blaming the program.
 func (p *program) checkShutdownAndExit(ctx context.Context, proc *process) error {
 	err := p.checkExitStatus(proc)
 	failure, _ := errors.AsType[*processor.Failure](err)
-	return cmp.Or(proc.abortIfShuttingDown(ctx, failure), err)
+	if shutdownErr := proc.abortIfShuttingDown(ctx, failure); shutdownErr != nil {
+		return shutdownErr
+	}
+	return err
 }
 
-// abortIfShuttingDown calls ShutdownSignals.AbortIfShuttingDown for a process that has ended. The failure is nil if the process succeeded. A
-// success is accepted even while the worker is shutting down, unless the program got the shutdown signal too. In
-// that case it may have trapped the signal and exited with 0, leaving its output incomplete.
+// abortIfShuttingDown calls ShutdownSignals.AbortIfShuttingDown for a process that has ended. The failure is nil if the
+// process succeeded. A success is accepted even while the worker is shutting down, unless the program got the shutdown
+// signal too. In that case it may have trapped the signal and exited with 0, leaving its output incomplete.
 func (p *process) abortIfShuttingDown(ctx context.Context, failure *processor.Failure) error {
 	shutdown := p.stderrMonitor.currentAttempt().Shutdown
 	ran := time.Since(p.startedAt)
@@ -238,7 +256,8 @@ func (p *program) checkExitStatus(proc *process) error {
 	return f
 }
 
-// fullDiskHint returns the end of a failed invocation's message if a full temporary folder may be the cause, and "" otherwise.
+// fullDiskHint returns the end of a failed invocation's message if a full temporary folder may be the cause, and ""
+// otherwise.
 func fullDiskHint(a *processor.Attempt, stderr string) string {
 	if a.DiagnoseFullDisk == nil {
 		return ""
@@ -256,10 +275,13 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 		return proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s left a child running (%s), so {out} may be incomplete: "+
 			"end the script with wait, or kill the child", p.displayName, proc.killedOutWriterName)
 	}
-	memoryCause := fmt.Sprintf("because it %s (%s)", note.OutOfMemoryPhrase, cmp.Or(proc.stderrMonitor.currentAttempt().OutOfMemoryHint, "raise --max-memory"))
+
+	memoryHint := cmp.Or(proc.stderrMonitor.currentAttempt().OutOfMemoryHint, "raise --max-memory")
+	memoryCause := fmt.Sprintf("because it %s (%s)", note.OutOfMemoryPhrase, memoryHint)
 	if proc.hitMemoryLimit {
 		return proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s was killed %s", p.displayName, memoryCause)
 	}
+
 	// The kernel's OOM killer sends SIGKILL, which a shell reports as status 137.
 	hint := ""
 	if proc.exitSignal() == unix.SIGKILL || proc.waitStatus.ExitStatus() == 128+int(unix.SIGKILL) {
@@ -271,6 +293,7 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 		f.Detail.Signal = name
 		return f
 	}
+
 	code := proc.waitStatus.ExitStatus()
 	if code == 127 && crlfShebangErrorPattern.MatchString(proc.stderrMonitor.stderrTail()) {
 		return processor.Ineligible("%s can't be run: %s", p.displayName, crlfShebangHint)
@@ -283,6 +306,7 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 	if proc.hitProcessLimit {
 		hint += fmt.Sprintf(" after reaching its limit of %d processes", sandbox.MaxProcesses)
 	}
+
 	cause := note.ProgramExited.New("program", p.displayName, "status", strconv.Itoa(code))
 	f := proc.newFailureWithOutput(class, "%s%s%s", cause.GetText(), hint, lastLineSuffix(proc.stderrMonitor.stderrTail()))
 	f.Detail.ExitStatus = int32(code)
@@ -294,8 +318,8 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 // After such a status, the batch may still succeed on another worker.
 var hintsByShellExitStatus = map[int]string{126: ": a program in it can't be run", 127: ": a program in it was not found"}
 
-// lastLineSuffix returns the last line of a program's standard error, shortened and prefixed with ": ", for appending to
-// an error message.
+// lastLineSuffix returns the last line of a program's standard error, shortened and prefixed with ": ", for appending
+// to an error message.
 func lastLineSuffix(text string) string {
 	text = strings.TrimSpace(text)
 	if text == "" {
@@ -304,7 +328,7 @@ func lastLineSuffix(text string) string {
 	return ": " + truncateForMessage(text[strings.LastIndexByte(text, '\n')+1:])
 }
 
-// Close releases the step's hold on the guard process (see acquireOrphanKiller).
+// Close releases the step's hold on the orphan killer (see acquireOrphanKiller).
 func (p *program) Close() error {
 	if p.releaseOrphanKiller != nil {
 		p.releaseOrphanKiller()
@@ -328,6 +352,8 @@ type launchSpec struct {
 	outFolder string
 }
 
+// startProcess starts one process in a new sandbox instance. The caller must eventually call releaseResources on the
+// result.
 func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch launchSpec) (*process, error) {
 	path, folder, err := p.resolveExecutableAndDir(a)
 	if err != nil {
@@ -338,6 +364,7 @@ func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch 
 		return nil, err
 	}
 	p.orphanKillerOnce.Do(func() { p.releaseOrphanKiller = acquireOrphanKiller() })
+
 	instance, err := p.isolator.NewInstance(a.MemoryBytes)
 	if err != nil {
 		return nil, err
@@ -351,6 +378,7 @@ func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch 
 	if err != nil {
 		return nil, errors.Join(processor.Ineligible("%s can't be run: %v", p.displayName, err), instance.Close())
 	}
+
 	var cursor *sharedCursor
 	if p.usesSharedCursor {
 		cursor = &sharedCursor{}
@@ -359,6 +387,7 @@ func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch 
 			return nil, errors.Join(err, instance.Close())
 		}
 	}
+
 	proc, err := startInSandbox(instance, command, folder, launch, newStderrMonitor(a, p.secrets))
 	if err != nil {
 		cursor.close()
@@ -369,8 +398,8 @@ func (p *program) startProcess(a *processor.Attempt, in processor.Input, launch 
 	return proc, nil
 }
 
-// fetchPythonModules returns Attempt.PythonModuleRoot for a Pool's Python process. Other programs get "", because a worker that
-// restricts programs must not let them run uploaded files.
+// fetchPythonModules returns Attempt.PythonModuleRoot for a Pool's Python process. Other programs get "", because a
+// worker that restricts programs must not let them run uploaded files.
 func (p *program) fetchPythonModules(a *processor.Attempt) (string, error) {
 	if !p.usesSharedCursor || a.PythonModuleRoot == nil {
 		return "", nil
@@ -378,13 +407,16 @@ func (p *program) fetchPythonModules(a *processor.Attempt) (string, error) {
 	return a.PythonModuleRoot()
 }
 
-// resolveExecutableAndDir returns the program's executable and its working directory. An empty directory means the worker's own.
+// resolveExecutableAndDir returns the program's executable and its working directory. An empty directory means the
+// worker's own.
 func (p *program) resolveExecutableAndDir(a *processor.Attempt) (path, folder string, err error) {
 	if a.ProgramWorkDir != nil {
 		if folder, err = a.ProgramWorkDir(); err != nil {
 			return "", "", err
 		}
 	}
+
+	// A relative path such as ./clean.sh refers to a file that was uploaded with the job.
 	if folder != "" && len(p.argv) > 0 && strings.Contains(p.argv[0], "/") && !filepath.IsAbs(p.argv[0]) {
 		return filepath.Join(folder, p.argv[0]), folder, nil
 	}

@@ -34,8 +34,8 @@ func (a Allowlist) Allows(program string) bool {
 	return slices.Contains(a, AnyProgram) || slices.Contains(a, program)
 }
 
-// WithShellAliases adds the spellings that --shell uses for the allowed shells. So sh also allows /bin/sh, and /bin/bash
-// also allows bash, if both are the same file.
+// WithShellAliases adds the spellings that --shell uses for the allowed shells. So sh also allows /bin/sh, and
+// /bin/bash also allows bash, if both are the same file.
 func (a Allowlist) WithShellAliases() Allowlist {
 	all := slices.Clone(a)
 	for _, shell := range []string{"/bin/sh", "bash"} {
@@ -73,12 +73,13 @@ func (a Allowlist) ProcessorNames() []string {
 }
 
 // CheckStep refuses a step whose program isn't allowed. Unless all programs are allowed, it also refuses a job with
-// uploaded files, and a job that sets an environment variable that the box doesn't permit. Many variables can make
+// uploaded files, and a job that sets an environment variable that the isolator doesn't permit. Many variables can make
 // an allowed program run a different program.
 func (a Allowlist) CheckStep(step *workpb.CommandStep, uploaded bool, isolator *sandbox.Isolator) error {
 	if slices.Contains(a, AnyProgram) {
 		return nil
 	}
+
 	if uploaded {
 		return processor.Ineligible("the job brings files for its programs, and this worker allows only some programs of its own: %s (--allow-command '*' allows all)",
 			cmp.Or(strings.Join(a, ", "), "none"))
@@ -87,6 +88,7 @@ func (a Allowlist) CheckStep(step *workpb.CommandStep, uploaded bool, isolator *
 		return processor.Ineligible("the program %q may not be run by this worker: it allows %s (see --allow-command)",
 			name, cmp.Or(strings.Join(a, ", "), "none"))
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(step.GetOptions().GetEnv())) {
 		if !isolator.JobMaySetEnv(name) {
 			return processor.Ineligible("the environment variable %s may not be set by a job: this worker allows only some programs "+
@@ -105,6 +107,7 @@ var programsThatRunOthers = strings.Fields(`sh bash dash zsh ksh fish busybox en
 // program is allowed.
 func (a Allowlist) ProgramsThatRunOthers() []string {
 	return slices.DeleteFunc(slices.Clone(a), func(name string) bool {
-		return slices.Contains(a, AnyProgram) || !slices.Contains(programsThatRunOthers, strings.TrimRight(filepath.Base(name), "0123456789."))
+		unversioned := strings.TrimRight(filepath.Base(name), "0123456789.") // python3.12 becomes python
+		return slices.Contains(a, AnyProgram) || !slices.Contains(programsThatRunOthers, unversioned)
 	})
 }

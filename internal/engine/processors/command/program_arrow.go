@@ -49,15 +49,16 @@ func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, t
 // errNoArrowStream means that the output is empty.
 var errNoArrowStream = errors.New("there is no Arrow stream")
 
-// downstreamWriteError wraps an error from writing to the processor.Output, to show that it isn't the program's fault.
+// downstreamWriteError wraps an error from writing to the processor.Output, to show that the program didn't cause it.
 type downstreamWriteError struct{ error }
 
-// Unwrap returns the failure.
+// Unwrap returns the underlying error.
 func (e downstreamWriteError) Unwrap() error { return e.error }
 
 // CopyArrow copies the records of one Arrow IPC stream to out, and doesn't read past the stream's end. It drops
 // the schema metadata that WriteArrow adds, because many programs copy it from their input to their output.
 func CopyArrow(from io.Reader, out processor.Output) error {
+	// Read one byte ahead, to tell an empty output from a damaged stream.
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(from, first); err == io.EOF {
 		return errNoArrowStream
@@ -69,33 +70,40 @@ func CopyArrow(from io.Reader, out processor.Output) error {
 		return err
 	}
 	defer stream.Release()
+
 	metadata := stream.Schema().Metadata().ToMap()
 	maps.DeleteFunc(metadata, func(key, _ string) bool { return strings.HasPrefix(key, "millrace_") })
 	schema := arrow.NewSchema(stream.Schema().Fields(), new(arrow.MetadataFrom(metadata)))
-	err = out.WriteRecords(processor.NewEmptyBatch(schema))
-	for err == nil && stream.Next() {
+
+	// Write an empty batch first, so that later steps learn the columns even if the stream has no rows.
+	if err := out.WriteRecords(processor.NewEmptyBatch(schema)); err != nil {
+		return downstreamWriteError{err}
+	}
+	for stream.Next() {
 		checked, validationErr := format.ValidateUntrustedBatch(stream.RecordBatch())
 		if validationErr != nil {
 			return validationErr
 		}
-		err = out.WriteRecords(array.NewRecordBatch(schema, checked.Columns(), checked.NumRows()))
-	}
-	if err != nil {
-		return downstreamWriteError{err}
+		if err := out.WriteRecords(array.NewRecordBatch(schema, checked.Columns(), checked.NumRows())); err != nil {
+			return downstreamWriteError{err}
+		}
 	}
 	return stream.Err()
 }
 
-// toArrowOutputFailure converts an error of CopyArrow to a failure that tells the user what the program should write. An
+// toArrowOutputFailure converts an error of CopyArrow to a failure that tells the user what the program should write. A
 // downstreamWriteError is only unwrapped.
 func (p *program) toArrowOutputFailure(err error) error {
-	if output, ok := errors.AsType[downstreamWriteError](err); ok || err == nil {
+	if err == nil {
+		return nil
+	}
+	if output, ok := errors.AsType[downstreamWriteError](err); ok {
 		return output.error
 	}
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s should write an Arrow IPC stream to its standard output: %v", p.displayName, err)
 }
 
-// readWarmResponse copies a warm program's answer for one batch to out.
+// readWarmResponse copies a warm program's response to one batch to out.
 func (p *program) readWarmResponse(from io.Reader, out processor.Output) error {
 	err := CopyArrow(from, out)
 	if err == errNoArrowStream {

@@ -13,25 +13,32 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file feeds a batch to a program's standard input. There are three ways, from the cheapest to the most general:
+//
+//    - A whole, uncompressed local file becomes the standard input itself, so the program can seek in it or map it.
+//    - Any other whole file in the right format is copied to a pipe, including its header.
+//    - Everything else is encoded in the format that the program expects, and written to a pipe.
+
 // stdinFeeder is a batch that is being fed to a program.
 type stdinFeeder struct {
 	// writeBatch writes the batch's data to the program, and reports it as read.
 	writeBatch      func(to io.Writer) error
 	cancel          context.CancelFunc
-	hasProgramEnded atomic.Bool // the program has ended
+	hasProgramEnded atomic.Bool // errors from writing are expected from now on
 
 	// The following fields are used for a batch that is one whole file.
 	wholeFileReader io.ReadCloser
-	// directStdinFile, if set, is passed to the program as its standard input. The worker then reads text only to count the
-	// records.
+	// directStdinFile, if set, is passed to the program as its standard input. The worker then reads text only to count
+	// the records.
 	directStdinFile *os.File
-	maxCopyBytes    atomic.Int64 // write stops after this many bytes
+	maxCopyBytes    atomic.Int64 // copyWholeFile stops after this many bytes
 }
 
 // openInput prepares a batch for a program.
 func (p *program) openInput(ctx context.Context, a *processor.Attempt, in processor.Input) (*stdinFeeder, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	feeder := &stdinFeeder{cancel: cancel}
+
 	stdinFormat := p.step.GetOptions().GetInputFormat()
 	if stdinFormat == pb.Format_FORMAT_UNSPECIFIED {
 		stdinFormat = in.Format
@@ -39,6 +46,7 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 			stdinFormat = pb.Format_FORMAT_CSV
 		}
 	}
+
 	switch {
 	case stdinFormat == pb.Format_FORMAT_ARROW:
 		feeder.writeBatch = func(to io.Writer) error { return WriteArrow(ctx, a, in, to) }
@@ -62,18 +70,20 @@ func (f *stdinFeeder) openWholeFile(ctx context.Context, a *processor.Attempt, i
 	}
 	f.writeBatch = func(to io.Writer) error { return f.copyWholeFile(to, format.NewRecordCounter(*dialect), a) }
 	f.maxCopyBytes.Store(math.MaxInt64)
+
 	part := in.Parts[0]
 	text, err := part.OpenTextWithHeader(ctx)
 	if err != nil {
 		return err
 	}
 	f.wholeFileReader = text
+
 	if !part.IsPlainLocalFile || part.OpenFile == nil {
 		return nil
 	}
 	file, err := part.OpenFile()
 	if err != nil {
-		return nil // fall back to i.text, which reports any real error
+		return nil // fall back to wholeFileReader, which reports any real error
 	}
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
 		f.directStdinFile = file
@@ -83,6 +93,7 @@ func (f *stdinFeeder) openWholeFile(ctx context.Context, a *processor.Attempt, i
 	return nil
 }
 
+// copyWholeFile copies the file to the writer, and reports the records and bytes as read.
 func (f *stdinFeeder) copyWholeFile(to io.Writer, counter *format.RecordCounter, a *processor.Attempt) (err error) {
 	buffer := copyBufferPool.Get().(*[]byte)
 	defer copyBufferPool.Put(buffer)

@@ -18,16 +18,18 @@ import (
 // maxInputSearchBytes limits how much of the input is searched.
 const maxInputSearchBytes = 1 << 20
 
-// newInputRecordMatcher returns a function that reports whether some fields are all values of one record in an invocation's CSV
-// file. The function returns false for the file's column names, and if it can't read the file.
+// newInputRecordMatcher returns a function that reports whether some fields are all values of one record in an
+// invocation's CSV file. The function returns false for the file's column names, and if it can't read the file.
 func newInputRecordMatcher(ctx context.Context, in processor.Input) func(fields []string) bool {
 	if len(in.Parts) == 0 || in.Parts[0].OpenFile == nil { // the output of an earlier step can be read only once
 		return nil
 	}
+
 	return func(fields []string) bool {
 		hasAll := func(values []string) bool {
 			return !slices.ContainsFunc(fields, func(f string) bool { return !slices.Contains(values, f) })
 		}
+
 		if hasAll(format.ColumnNames(in.Columns)) { // the usual case needs no reading
 			return false
 		}
@@ -35,6 +37,7 @@ func newInputRecordMatcher(ctx context.Context, in processor.Input) func(fields 
 		if d == nil || hasAll(names) {
 			return false
 		}
+
 		for size := d.FirstRecordEnd(text, false); size > 0; size = d.FirstRecordEnd(text, false) {
 			if values, err := d.SplitFields(text[:size]); err == nil && hasAll(values) {
 				return true
@@ -45,8 +48,8 @@ func newInputRecordMatcher(ctx context.Context, in processor.Input) func(fields 
 	}
 }
 
-// sampleCSVInput returns the dialect, the column names and the first records of an input's first file. The dialect is nil
-// unless the file is CSV.
+// sampleCSVInput returns the dialect, the column names and the first records of an input's first file. The dialect is
+// nil unless the file is CSV.
 func sampleCSVInput(ctx context.Context, in processor.Input) (d *textreader.Dialect, names []string, records []byte) {
 	part := in.Parts[0]
 	isLocal := part.Download == nil && part.BorrowLocalCopy == nil
@@ -60,7 +63,8 @@ func sampleCSVInput(ctx context.Context, in processor.Input) (d *textreader.Dial
 		if len(sample.Text) == 0 {
 			break
 		}
-		table := textreader.DetectCSV([]textreader.Sample{sample}, textreader.UserCSVOptions{Dialect: textreader.Dialect{MaxRecordBytes: maxInputSearchBytes}})
+		options := textreader.UserCSVOptions{Dialect: textreader.Dialect{MaxRecordBytes: maxInputSearchBytes}}
+		table := textreader.DetectCSV([]textreader.Sample{sample}, options)
 		names, _ = table.ColumnNames(sample)
 		size, _ := table.ScanHeader(sample.Text, true)
 		return &table.Dialect, names, sample.Text[max(size, 0):]
@@ -68,8 +72,8 @@ func sampleCSVInput(ctx context.Context, in processor.Input) (d *textreader.Dial
 	return nil, nil, nil
 }
 
-// readPrefixAndClose reads up to maxInputSearchBytes of a file that was just opened, and closes it. It adds a line end, which the last
-// record may lack. After an error, it returns nil.
+// readPrefixAndClose reads up to maxInputSearchBytes of a file that was just opened, and closes it. It adds a line end,
+// which the last record may lack. After an error, it returns nil.
 func readPrefixAndClose(file io.ReadCloser, err error) []byte {
 	if err != nil {
 		return nil

@@ -9,7 +9,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/cmdoutput"
 )
 
-// newTextWriter returns the writer for the text of one invocation. The argument isData is as in cmdoutput.NewFrameWriter.
+// A tag is an input value that labels an invocation's output, as with GNU parallel's --tag. If a later step merges the
+// outputs into a table, they are written in frames (see package cmdoutput), and the tags become columns. Otherwise the
+// tags' values prefix each line.
+
+// newTextWriter returns the writer for the text of one invocation. The argument isInputRecord is as in
+// cmdoutput.NewFrameWriter.
 func (p *program) newTextWriter(tags []cmdoutput.Tag, isInputRecord func([]string) bool, to io.Writer) io.Writer {
 	switch isTagged := p.step.GetOptions().GetTag(); {
 	case p.step.GetFramed() && isTagged:
@@ -31,8 +36,8 @@ func fileTags(in processor.Input) []cmdoutput.Tag {
 	return []cmdoutput.Tag{{Name: "filename", Value: name}}
 }
 
-// outputTags returns the tags of an invocation for one item. If the item is a plain line of input, its tag is named "1" rather
-// than "line", because the output may have its own column named `line`. A single list of values has the name "1"
+// outputTags returns the tags of an invocation for one item. If the item is a plain line of input, its tag is named "1"
+// rather than "line", because the output may have its own column named `line`. A single list of values has the name "1"
 // too.
 func (b *perItemBatch) outputTags(values placeholder.Values) (tags []cmdoutput.Tag) {
 	switch {

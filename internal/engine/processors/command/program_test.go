@@ -33,7 +33,8 @@ func TestProgram_PassesBytesUnchanged(t *testing.T) {
 	}
 }
 
-// delayedOutput is a slow output. It blocks all writes until the grace period for reading an exited program's pipe is over.
+// delayedOutput is a slow output. It blocks all writes until the grace period for reading an exited program's pipe is
+// over.
 type delayedOutput struct {
 	recordingOutput
 	waited bool

@@ -57,7 +57,7 @@ func newSandboxedWorker(t *testing.T) sandboxedWorker {
 	return sandboxedWorker{b, dir}
 }
 
-// run runs a script as a job would. In the script, @ stands for the fort's folder.
+// run runs a script as a job would. In the script, @ stands for the worker's folder.
 func (f sandboxedWorker) run(t *testing.T, script string) (string, error) {
 	t.Helper()
 	s := New(&workpb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", "'"+f.dir+"'")}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Isolator)

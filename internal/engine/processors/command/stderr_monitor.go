@@ -22,8 +22,12 @@ const (
 	reporterLinePrefix   = "reporter:"
 )
 
-// stderrMonitor reads a program's standard error. Lines that start with "reporter:" update a counter or the status. Other
-// lines go to the job's log, and the last of them are kept for error messages.
+// stderrMonitor reads a program's standard error. Lines that start with "reporter:" update a counter or the status.
+// Other lines go to the job's log, and the last of them are kept for error messages. The reporter lines are those of
+// Hadoop Streaming:
+//
+//	reporter:status:loading the model
+//	reporter:counter:group,name,5
 type stderrMonitor struct {
 	secrets redact.Secrets // these are masked before any text is truncated or passed on
 
@@ -38,7 +42,12 @@ type stderrMonitor struct {
 }
 
 func newStderrMonitor(a *processor.Attempt, secrets redact.Secrets) *stderrMonitor {
-	return &stderrMonitor{attempt: a, secrets: secrets, stdoutTail: outputTail{secrets: secrets}, rawStderrTail: outputTail{secrets: secrets}}
+	return &stderrMonitor{
+		attempt:       a,
+		secrets:       secrets,
+		stdoutTail:    outputTail{secrets: secrets},
+		rawStderrTail: outputTail{secrets: secrets},
+	}
 }
 
 // currentAttempt returns the attempt to which the program currently reports.
@@ -94,9 +103,9 @@ func (m *stderrMonitor) readPendingOutput(pipe *os.File) {
 	}
 }
 
-// drainNonblocking reads a pipe without blocking, and reports whether the pipe has ended. It holds the lock while it reads
-// and processes the text. Otherwise readPendingOutput could find the pipe empty and return while the method follow still has
-// unprocessed text.
+// drainNonblocking reads a pipe without blocking, and reports whether the pipe has ended. It holds the lock while it
+// reads and processes the text. Otherwise readPendingOutput could find the pipe empty and return while readUntilEOF
+// still has unprocessed text.
 func (m *stderrMonitor) drainNonblocking(fd int) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -117,7 +126,7 @@ func (m *stderrMonitor) drainNonblocking(fd int) bool {
 	}
 }
 
-// consumeText splits newly read text into lines, and processes each complete line.
+// consumeText splits newly read text into lines, and processes each complete line. The caller must hold mu.
 func (m *stderrMonitor) consumeText(text []byte) {
 	m.rawStderrTail.add(text)
 	for len(text) > 0 {
@@ -143,29 +152,33 @@ func (m *stderrMonitor) sendPendingLog() {
 	m.pendingLogLines = m.pendingLogLines[:0]
 }
 
-// consumeLine processes the text in r.line. The keep argument is the number of trailing bytes that stay in r.line for
-// later.
+// consumeLine redacts partialLine, and then applies it as a reporter line or queues it for the log. The last keep bytes
+// stay in partialLine for later. The caller must hold mu.
 func (m *stderrMonitor) consumeLine(keep int) {
 	line := m.secrets.RedactExactMatches(string(m.partialLine))
 	end := max(0, len(line)-keep)
-	line, m.partialLine = line[:end], append(m.partialLine[:0], line[end:]...)
+	m.partialLine = append(m.partialLine[:0], line[end:]...)
+	line = line[:end]
+
 	if rest, ok := strings.CutPrefix(line, reporterLinePrefix); ok && m.applyReporterLine(strings.TrimSpace(rest)) {
 		return
 	}
+
 	m.pendingLogLines = append(m.pendingLogLines, line...)
 	m.loggedTail = append(m.loggedTail, line...)
-	if len(m.loggedTail) > 2*maxStderrTailBytes {
+	if len(m.loggedTail) > 2*maxStderrTailBytes { // trim only occasionally, to amortize the copy
 		m.loggedTail = append(m.loggedTail[:0], m.loggedTail[len(m.loggedTail)-maxStderrTailBytes:]...)
 	}
 }
 
-// applyReporterLine handles a "status:" or "counter:" line by reporting it to the attempt. It returns false for any other
-// text.
+// applyReporterLine handles a "status:" or "counter:" line by reporting it to the attempt. It returns false for any
+// other text.
 func (m *stderrMonitor) applyReporterLine(text string) bool {
 	if status, ok := strings.CutPrefix(text, "status:"); ok {
 		m.attempt.SetStatus(status)
 		return true
 	}
+
 	counter, ok := strings.CutPrefix(text, "counter:")
 	comma := strings.LastIndexByte(counter, ',')
 	delta, err := strconv.ParseInt(strings.TrimSpace(counter[comma+1:]), 10, 64)

@@ -15,8 +15,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 )
 
-// shortExitGracePeriod replaces protocol.ProcessExitGracePeriod after an interruption or an eviction. It isn't zero, because Ctrl-C is the
-// usual way to end a stream, whose quick exit handlers should still run.
+// This file runs warm programs (--warm), which keep running across batches so that an expensive start, such as loading
+// a model, happens only once. For each batch, the worker writes one Arrow IPC stream to the program's standard input,
+// and reads one stream from its standard output.
+//
+// A process is either idle or used by exactly one batch. It becomes idle again after a successful batch. After any
+// failure it is killed, because its pipes may be in the middle of a stream. When the step closes, it closes the
+// standard input of each idle process, which is the signal to exit.
+
+// shortExitGracePeriod replaces protocol.ProcessExitGracePeriod after an interruption or an eviction. It isn't zero,
+// because Ctrl-C is the usual way to end a stream, whose quick exit handlers should still run.
 const shortExitGracePeriod = 2 * time.Second
 
 // ErrUncleanExit is wrapped by the error from closing a step if an idle process had to be killed, or exited with an
@@ -35,8 +43,8 @@ type warmProcess struct {
 	*process
 	// CallerState is for the Pool's caller to keep its own data about the process. It is nil in a new process.
 	CallerState any
-	// MayRunCancelledCalls is set by the Pool's caller if the process may still be running the calls of a cancelled batch.
-	// Close doesn't wait for such calls.
+	// MayRunCancelledCalls is set by the Pool's caller if the process may still be running the calls of a cancelled
+	// batch. Close doesn't wait for such calls.
 	MayRunCancelledCalls bool
 
 	bufferedStdout *bufio.Reader // reads the program's standard output
@@ -49,6 +57,7 @@ func (w *warmStep) Run(ctx context.Context, a *processor.Attempt, in processor.I
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // don't start a process that Close would have to wait for
 	}
+
 	proc, err := w.acquireProcess(a, in)
 	if err != nil {
 		return err
@@ -61,6 +70,7 @@ func (w *warmStep) Run(ctx context.Context, a *processor.Attempt, in processor.I
 		w.returnToIdle(proc)
 		return err
 	}
+
 	stop := context.AfterFunc(ctx, proc.kill)
 	err = w.exchangeBatch(ctx, proc, a, in, out)
 	if killed := !stop(); killed || err != nil {
@@ -78,6 +88,7 @@ func (w *warmStep) returnToIdle(proc *warmProcess) {
 		proc.stderrMonitor.flushPartialLine()
 	}
 	WarnOfDeletedFile(proc.stderrMonitor.currentAttempt(), proc.sandboxInstance.FindFileLeftInHome())
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.idleProcesses = append(w.idleProcesses, proc)
@@ -95,6 +106,7 @@ func (w *warmProcess) attachStderrTail(err error) error {
 func (w *warmStep) acquireProcess(a *processor.Attempt, in processor.Input) (*warmProcess, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	for len(w.idleProcesses) > 0 {
 		warm := w.idleProcesses[len(w.idleProcesses)-1]
 		w.idleProcesses = w.idleProcesses[:len(w.idleProcesses)-1]
@@ -109,6 +121,7 @@ func (w *warmStep) acquireProcess(a *processor.Attempt, in processor.Input) (*wa
 		warm.sandboxInstance.SetMemoryLimit(a.MemoryBytes)
 		return warm, nil
 	}
+
 	proc, err := w.startWithDefaultArgs(a, in, nil)
 	if err != nil {
 		return nil, err
@@ -126,8 +139,11 @@ func (w *warmStep) acquireProcess(a *processor.Attempt, in processor.Input) (*wa
 	return warm, nil
 }
 
-// exchangeBatch sends a batch to the program, and reads the program's answer concurrently.
-func (w *warmStep) exchangeBatch(ctx context.Context, proc *warmProcess, a *processor.Attempt, in processor.Input, out processor.Output) error {
+// exchangeBatch sends a batch to the program, and reads the program's response concurrently. Doing one after the other
+// would deadlock once both pipes were full.
+func (w *warmStep) exchangeBatch(
+	ctx context.Context, proc *warmProcess, a *processor.Attempt, in processor.Input, out processor.Output,
+) error {
 	sent := make(chan error, 1)
 	go func() {
 		err := chain.CatchPanic(func() error { return WriteArrow(ctx, a, in, proc.stdin) })
@@ -136,11 +152,13 @@ func (w *warmStep) exchangeBatch(ctx context.Context, proc *warmProcess, a *proc
 		}
 		sent <- err
 	}()
+
 	err := chain.CatchPanic(func() error { return w.readWarmResponse(proc.bufferedStdout, out) })
 	if err != nil {
 		proc.awaitExitIfStdoutClosed()
 		proc.kill()
 	}
+
 	// Sending failed and killed the program, so the send error is the real cause.
 	if failed := ignoreClosedPipe(<-sent); failed != nil {
 		return errors.Join(failed, err)
@@ -148,8 +166,8 @@ func (w *warmStep) exchangeBatch(ctx context.Context, proc *warmProcess, a *proc
 	return err
 }
 
-// awaitExitIfStdoutClosed gives a program that has closed its output a moment to exit by itself. Killing it at once would
-// hide its real exit status.
+// awaitExitIfStdoutClosed gives a program that has closed its output a moment to exit by itself. Killing it at once
+// would hide its real exit status.
 func (w *warmProcess) awaitExitIfStdoutClosed() {
 	if !w.stdout.reachedEOF {
 		return
@@ -160,7 +178,7 @@ func (w *warmProcess) awaitExitIfStdoutClosed() {
 	}
 }
 
-// discardAfterFailure kills a program after a failure. If the program had already failed on its own, discard returns that
+// discardAfterFailure kills a program after a failure. If the program had already failed on its own, it returns that
 // failure instead of err, because it explains more.
 func (w *warmStep) discardAfterFailure(ctx context.Context, proc *warmProcess, err error) error {
 	proc.Discard()
@@ -168,8 +186,8 @@ func (w *warmStep) discardAfterFailure(ctx context.Context, proc *warmProcess, e
 		return w.newCancellationError(ctx, proc.process)
 	}
 	if proc.failedOnItsOwn() {
-		// If the step accepts the program's exit status, judge returns nil. Keep err then, because exiting without
-		// an answer is still a failure.
+		// If the step accepts the program's exit status, checkShutdownAndExit returns nil. Keep err then, because
+		// exiting without a response is still a failure.
 		err = cmp.Or(w.checkShutdownAndExit(ctx, proc.process), err)
 	}
 	return proc.attachStderrTail(err)
@@ -179,6 +197,7 @@ func (w *warmStep) discardAfterFailure(ctx context.Context, proc *warmProcess, e
 func (w *warmStep) Close() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	errs := make([]error, len(w.idleProcesses))
 	var exiting sync.WaitGroup
 	for i, warm := range w.idleProcesses {
@@ -203,17 +222,20 @@ func (w *warmStep) shutDownIdleProcess(proc *warmProcess) error {
 	return nil
 }
 
-// awaitGracefulExit waits for a program whose input is closed. If it gives up, it returns the reason.
+// awaitGracefulExit waits for a program whose input is closed. If it gives up, it returns the reason. The program
+// always gets shortExitGracePeriod; only the rest of the wait can be cut short.
 func (w *warmProcess) awaitGracefulExit(shutdown processor.ShutdownSignals) error {
 	full, stop := activeclock.WithTimeout(context.Background(), protocol.ProcessExitGracePeriod, nil)
 	defer stop()
 	brief, stopBrief := activeclock.WithTimeout(full, shortExitGracePeriod, nil)
 	defer stopBrief()
+
 	select {
 	case <-w.exited:
 		return nil
 	case <-brief.Done():
 	}
+
 	if w.MayRunCancelledCalls {
 		return errors.New("its batch was cancelled")
 	}

@@ -19,7 +19,7 @@ import (
 // Python step.
 type Pool struct{ *warmStep }
 
-// NewPool makes a pool whose processes run in the box. name is the program's name in messages.
+// NewPool makes a pool whose processes are confined by the isolator. name is the program's name in messages.
 func NewPool(step *workpb.CommandStep, name string, isolator *sandbox.Isolator) Pool {
 	p := newProgram(step, isolator)
 	p.displayName = name
@@ -38,8 +38,8 @@ func (p Pool) Borrow(a *processor.Attempt, in processor.Input) (*PooledProcess, 
 // Return keeps a process for later batches.
 func (p Pool) Return(proc *PooledProcess) { p.returnToIdle(proc) }
 
-// StopAndDiagnose stops a process whose output has ended or is invalid. It returns a failure that describes how the process
-// ended. Only the goroutine that reads Stdout may call it.
+// StopAndDiagnose stops a process whose output has ended or is invalid. It returns a failure that describes how the
+// process ended. Only the goroutine that reads Stdout may call it.
 func (p Pool) StopAndDiagnose(proc *PooledProcess) *processor.Failure {
 	proc.awaitExitIfStdoutClosed()
 	proc.Discard()
@@ -73,7 +73,8 @@ func (w *warmProcess) SetReportingAttempt(a *processor.Attempt) {
 	w.stderrMonitor.attempt = a
 }
 
-// StopGracefully is like Discard, but first gives an idle process some time to run its exit handlers and flush its files.
+// StopGracefully is like Discard, but first gives an idle process some time to run its exit handlers and flush its
+// files.
 func (w *warmProcess) StopGracefully() {
 	w.stdin.Close()
 	select {
@@ -93,7 +94,8 @@ func (w *warmProcess) Discard() {
 }
 
 // sharedCursor is a number that a process shares with the worker through a memory-mapped file. The process sets it
-// without a system call, and the worker can read it even if the process hangs or has crashed.
+// without a system call, and the worker can read it even if the process hangs or has crashed. The file holds two uint32
+// values: the cursor itself, and the flag that IsInUserCode reads.
 type sharedCursor struct {
 	file         *os.File
 	childFD      int           // the file's descriptor in the process
@@ -111,11 +113,13 @@ func (c *sharedCursor) open(a *processor.Attempt, command *sandbox.Command) erro
 		return err
 	}
 	defer os.Remove(childFile.Name())
-	c.childFD = 3 + len(command.ExtraFiles)
+
+	c.childFD = 3 + len(command.ExtraFiles) // the extra files follow the three standard descriptors
 	command.ExtraFiles = append(command.ExtraFiles, childFile)
-	if err = binary.Write(childFile, binary.NativeEndian, [2]uint32{}); err == nil {
-		c.file, err = os.Open(childFile.Name())
+	if err := binary.Write(childFile, binary.NativeEndian, [2]uint32{}); err != nil {
+		return err
 	}
+	c.file, err = os.Open(childFile.Name())
 	return err
 }
 

@@ -31,8 +31,8 @@ var responseSchema = arrow.NewSchema([]arrow.Field{
 	{Name: "pid", Type: arrow.PrimitiveTypes.Int64},
 }, nil)
 
-// runAsWarmProgram acts as a warm program. It answers each Arrow stream with the stream's strings in upper case, and with
-// its own process ID.
+// runAsWarmProgram acts as a warm program. It answers each Arrow stream with the stream's strings in upper case, and
+// with its own process ID.
 func runAsWarmProgram() {
 	in, out := bufio.NewReader(os.Stdin), bufio.NewWriter(os.Stdout)
 	for {

@@ -14,14 +14,24 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// undoableCallsPerInterval is the number of calls that are made in careful mode after each pulse, the periodic progress check.
-// A careful call is timed, and its output can always be undone. This costs up to a microsecond per call. Later
-// calls do without it, because a function that is so fast is cheap to run again.
+// This file calls a Go function for each record, with the retries and early ends that processor.CallTracker describes.
+// A function may take nanoseconds or hours per record, and the bookkeeping that a slow function needs would dominate
+// the time of a fast one. The calls are therefore counted in each progressInterval, and the bookkeeping is dropped as
+// the count rises:
+//
+//    - The first undoableCallsPerInterval calls are timed, and their output can always be rolled back.
+//    - The first unlockedCallsPerInterval calls allow the later records to be released while the call runs.
+//    - Any further calls are made directly.
+//
+// A slow function never reaches these limits.
+
+// undoableCallsPerInterval is how many calls per progressInterval are timed and undoable, which costs up to a
+// microsecond each. Later calls do without it, because a function that is so fast is cheap to run again.
 const undoableCallsPerInterval = 512
 
-// unlockedCallsPerInterval is the number of calls that are "open" after each pulse, the periodic progress check. While an open
-// call runs, the records after its own can be handed to other batches. This costs about 10 ns per call, which
-// would noticeably slow down a function that is fast enough to exceed this number.
+// unlockedCallsPerInterval is how many calls per progressInterval run with currentRecordMu unlocked, so that the
+// records after their own can be handed to other batches. This costs about 10 ns per call, which would noticeably slow
+// down a function that is fast enough to exceed this number.
 const unlockedCallsPerInterval = 1 << 17
 
 // recordCaller calls a per-record function, and applies the rules of processor.CallTracker, such as retries.
@@ -37,8 +47,8 @@ type recordCaller[R any] struct {
 	slowCallMu            sync.Mutex
 	isWatchingForSlowCall bool // a call is running, so the current record doesn't change
 
-	// currentRecordMu is locked except during an open call (see unlockedCallsPerInterval), so that releaseLaterRecords can safely read the current
-	// record.
+	// currentRecordMu is locked except while the user's function runs (see unlockedCallsPerInterval), so that
+	// releaseLaterRecords can safely read the current record.
 	currentRecordMu    sync.Mutex
 	hasEnded           bool
 	cancelReleaseTimer func() // nil before the first call
@@ -57,7 +67,8 @@ func callForEachRecord[R any](ctx context.Context, attempt *attemptState, read r
 	return nil
 }
 
-// stopReleasing waits for any running call of releaseLaterRecords, and makes later calls of releaseLaterRecords do nothing.
+// stopReleasing waits for any running call of releaseLaterRecords, and makes later calls of releaseLaterRecords do
+// nothing.
 func (c *recordCaller[R]) stopReleasing() {
 	c.hasEnded = true
 	c.currentRecordMu.Unlock()
@@ -66,7 +77,8 @@ func (c *recordCaller[R]) stopReleasing() {
 	}
 }
 
-// releaseLaterRecords gives up all records after the one that the function is working on, so that other batches can take them.
+// releaseLaterRecords gives up all records after the one that the function is working on, so that other batches can
+// take them.
 func (c *recordCaller[R]) releaseLaterRecords() {
 	c.currentRecordMu.Lock()
 	defer c.currentRecordMu.Unlock()
@@ -76,16 +88,20 @@ func (c *recordCaller[R]) releaseLaterRecords() {
 	}
 }
 
+// processRecord calls the function for one record, unless the batch is overdue and can end before that record.
 func (c *recordCaller[R]) processRecord(record R) error {
 	if c.cancelReleaseTimer == nil {
 		c.cancelReleaseTimer = c.Calls.ScheduleRelease(c.releaseLaterRecords)
 		c.startsWithRetry = c.Calls.Policy().ResumeAtRetry > 0
 	}
+
 	c.callsSinceProgressReport++
 	c.isCallUndoable = c.callsSinceProgressReport <= undoableCallsPerInterval
-	if c.isCallUndoable && c.finishedRecords > 0 && c.Calls.ShouldEndBatch() && c.Calls.TryEndBatchBefore(c.recordPosition()) {
+	mayEndHere := c.isCallUndoable && c.finishedRecords > 0 // every batch finishes at least one record
+	if mayEndHere && c.Calls.ShouldEndBatch() && c.Calls.TryEndBatchBefore(c.recordPosition()) {
 		return processor.ErrBatchEndedEarly
 	}
+
 	err := c.callOnce(record)
 	if err == nil && c.lastCallDuration < processor.MinTrackedCallDuration && !c.startsWithRetry {
 		return c.results.commitCall()
@@ -101,6 +117,7 @@ func (c *recordCaller[R]) recordPosition() processor.RecordPosition {
 // callOnce makes one call. Its error is a *BadRecord or a *processor.Failure.
 func (c *recordCaller[R]) callOnce(record R) (err error) {
 	unwindOnError(c.awaitCallPermit(c.ctx))
+
 	var began time.Time
 	c.isInRecordCall = true
 	c.lastCallDuration = 0
@@ -112,6 +129,7 @@ func (c *recordCaller[R]) callOnce(record R) (err error) {
 	if isUnlocked {
 		c.currentRecordMu.Unlock()
 	}
+
 	defer func() {
 		if isUnlocked {
 			c.currentRecordMu.Lock()
@@ -120,7 +138,7 @@ func (c *recordCaller[R]) callOnce(record R) (err error) {
 			c.lastCallDuration = time.Since(began)
 			c.setSlowCallWatch(false)
 		}
-		if c.isInRecordCall { // each is still set, so the function panicked instead of returning
+		if c.isInRecordCall { // the flag is still set, so the function panicked instead of returning
 			v := recover()
 			if _, isUnwinding := v.(unwindPanic); isUnwinding {
 				panic(v)
@@ -129,10 +147,12 @@ func (c *recordCaller[R]) callOnce(record R) (err error) {
 			c.isInRecordCall = false
 		}
 	}()
+
 	if err = c.userFunc(record); err != nil && !errors.As(err, new(*BadRecord)) {
 		err = c.newUserCodeFailure("failed", err, nil)
 	}
 	c.isInRecordCall = false
+
 	// Load first, so that concurrent batches don't contend for the cache line.
 	if err == nil && !c.hasSucceeded.Load() {
 		c.hasSucceeded.Store(true)
@@ -140,8 +160,8 @@ func (c *recordCaller[R]) callOnce(record R) (err error) {
 	return err
 }
 
-// handleSlowOrFailedCall handles a call that was slow, or that failed with err. It retries a failed call, and gives up on the
-// record if no retry succeeds.
+// handleSlowOrFailedCall handles a call that was slow, or that failed with err. It retries a failed call, and gives up
+// on the record if no retry succeeds.
 func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 	tracker := c.Calls.TrackItem(format.BadRecordToProto(c.currentAsBadRecord("")))
 	for retry := c.Calls.Policy().ResumeAtRetry + 1; ; retry++ {
@@ -159,6 +179,7 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 			reason = redact.ProcessEnvSecrets().RedactExactMatches(bad.Reason)
 		}
 		tracker.RecordCall(c.lastCallDuration, reason)
+
 		isLastCall := !failed || retry > c.Calls.Policy().MaxRetries
 		if isLastCall && retry > 1 {
 			c.Calls.RecordRetryOutcome(1, !failed)
@@ -167,7 +188,7 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 		case err == nil:
 			tracker.MarkSucceeded()
 			return c.results.commitCall()
-		case !failed:
+		case !failed: // the function has returned a BadRecord, which is never retried
 			if !c.results.rollBackCall() {
 				return processor.Fatal("function %s emitted values for a bad record%s: return the BadRecord before you call emit",
 					c.functionName, format.FormatPosition(c.currentLocation()))
@@ -176,8 +197,11 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 		case !c.results.rollBackCall():
 			return failure // some values were already written, so the whole batch must run again
 		case isLastCall:
-			return tracker.MarkFailed(reason, c.gatedAttempt().HandleFailedRecord(c.recordPosition(), c.currentAsBadRecord(reason), failure))
+			outcome := c.gatedAttempt().HandleFailedRecord(c.recordPosition(), c.currentAsBadRecord(reason), failure)
+			return tracker.MarkFailed(reason, outcome)
 		}
+
+		// Retry the call, either in a later batch or after a backoff.
 		c.Calls.RecordFailedCall(c.lastCallDuration, reason)
 		if retry == 1 && c.Log != nil && !c.hasLoggedRetry.Swap(true) {
 			c.Log(fmt.Appendf(nil, "%v; trying again\n", failure))
@@ -195,7 +219,8 @@ func (c *recordCaller[R]) handleSlowOrFailedCall(record R, err error) error {
 	}
 }
 
-// setSlowCallWatch starts or stops watching the current call. If a watched call is slow, its record is reported to the user.
+// setSlowCallWatch starts or stops watching the current call. If a watched call is slow, its record is reported to the
+// user.
 func (c *recordCaller[R]) setSlowCallWatch(on bool) {
 	c.slowCallMu.Lock()
 	defer c.slowCallMu.Unlock()

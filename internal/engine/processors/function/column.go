@@ -16,8 +16,8 @@ import (
 // fieldColumn describes how a struct field, or a value that is not a struct, maps to a column.
 type fieldColumn struct {
 	name         string
-	isOptional   bool // the input may lack this column
-	structOffset uintptr
+	isOptional   bool    // the input may lack this column
+	structOffset uintptr // the field's offset in bytes from the start of the outermost struct
 	columnCodec
 }
 
@@ -46,7 +46,10 @@ func structColumns(t reflect.Type) ([]fieldColumn, error) {
 		if !ok {
 			continue
 		}
+
 		c := fieldColumn{name: name, isOptional: optional || f.Type.Kind() == reflect.Pointer, columnCodec: codecForType(f.Type)}
+
+		// Add up the offsets along the path through the embedded structs.
 		outer := t
 		for _, i := range f.Index {
 			if outer.Kind() != reflect.Struct {
@@ -55,6 +58,7 @@ func structColumns(t reflect.Type) ([]fieldColumn, error) {
 			c.structOffset += outer.Field(i).Offset
 			outer = outer.Field(i).Type
 		}
+
 		if seen[sqlname.FoldCase(name)] {
 			return nil, fmt.Errorf("%v has two fields for the column %s", t, name)
 		}
@@ -67,7 +71,8 @@ func structColumns(t reflect.Type) ([]fieldColumn, error) {
 	return columns, nil
 }
 
-// fieldColumnName returns the column name for a struct field. ok is false if the field has no column.
+// fieldColumnName returns the column name for a struct field, from its json tag, its csv tag or its own name. A field
+// with omitempty or omitzero is optional. ok is false if the field has no column.
 func fieldColumnName(f reflect.StructField) (name string, optional, ok bool) {
 	tag, tagged := f.Tag.Lookup("json")
 	if !tagged {
@@ -75,5 +80,6 @@ func fieldColumnName(f reflect.StructField) (name string, optional, ok bool) {
 	}
 	name, options, _ := strings.Cut(tag, ",")
 	embedded := f.Anonymous && f.Type.Kind() == reflect.Struct
-	return cmp.Or(name, f.Name), strings.Contains(options, "omit"), f.IsExported() && !embedded && name != "-"
+	hasColumn := f.IsExported() && !embedded && name != "-"
+	return cmp.Or(name, f.Name), strings.Contains(options, "omit"), hasColumn
 }

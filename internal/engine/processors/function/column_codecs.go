@@ -18,12 +18,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// This file converts between Go values and Arrow columns. Reflection is used once per type, to choose a columnCodec.
+// The codec then accesses each value through an unsafe.Pointer, which avoids the cost of reflection for every row.
+//
+// Decoding is lenient about the column's type, but strict about its values. For example, an int8 field can be read from
+// an integer, float or text column, but the values 300 and 1.5 are errors.
+
 // columnCodec converts values of one Go type to a column, and back.
 type columnCodec struct {
 	arrowType arrow.DataType
-	// appendValue adds the value at p to a builder. The builder must have this kind's Arrow type.
+	// appendValue adds the value at p to a builder. The builder must have the type arrowType.
 	appendValue func(to array.Builder, p unsafe.Pointer) error
-	// newDecoder returns a setter that reads the given column. The column may have any Arrow type, as long as its
+	// newDecoder returns a decoder that reads the given column. The column may have any Arrow type, as long as its
 	// values fit the Go type.
 	newDecoder func(from arrow.Array) cellDecoder
 	// isNullable says that NULL becomes the zero value.
@@ -35,7 +41,7 @@ type cellDecoder func(row int, p unsafe.Pointer) error
 
 var errUnexpectedNull = errors.New("is null; make the field a pointer to allow that")
 
-// newNullCheckingDecoder returns the setter for a column, with a check for NULL.
+// newNullCheckingDecoder returns the decoder for a column, with a check for NULL.
 func (c columnCodec) newNullCheckingDecoder(from arrow.Array) cellDecoder {
 	decode := c.newDecoder(from)
 	if from.NullN() == 0 {
@@ -83,66 +89,86 @@ var (
 	textUnmarshalerType = reflect.TypeFor[encoding.TextUnmarshaler]()
 )
 
-// codecForType returns the kind for a Go type. If no column type corresponds to the Go type, values are written as JSON.
+// codecForType returns the codec for a Go type. If no column type corresponds to the Go type, values are written as
+// JSON.
 func codecForType(t reflect.Type) columnCodec {
 	switch codec, isNumber := numberCodecsByKind[t.Kind()]; {
 	case t == timeType:
-		return columnCodec{arrowType: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}, appendValue: appendTime, newDecoder: newTimeDecoder}
+		timestamp := &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}
+		return columnCodec{arrowType: timestamp, appendValue: appendTime, newDecoder: newTimeDecoder}
 	case t.Kind() == reflect.Pointer:
 		return newPointerCodec(t.Elem())
 	case reflect.PointerTo(t).Implements(textUnmarshalerType) && reflect.PointerTo(t).Implements(textMarshalerType):
 		return newTextMarshalCodec(t)
-	case t.Implements(reflect.TypeFor[json.Marshaler]()):
+	case t.Implements(reflect.TypeFor[json.Marshaler]()): // use its JSON encoding below, even if it is a number or a string
 	case isNumber:
 		return codec
 	case t.Kind() == reflect.Bool:
 		return columnCodec{arrowType: arrow.FixedWidthTypes.Boolean, appendValue: appendPrimitive[bool], newDecoder: newBoolDecoder}
 	case t.Kind() == reflect.String:
 		return columnCodec{
-			arrow.BinaryTypes.String,
-			appendPrimitive[string],
-			newParsingDecoder(func(text string) (string, error) { return strings.Clone(text), nil }),
-			true,
+			arrowType:   arrow.BinaryTypes.String,
+			appendValue: appendPrimitive[string],
+			newDecoder:  newParsingDecoder(func(text string) (string, error) { return strings.Clone(text), nil }),
+			isNullable:  true,
 		}
 	case t.Kind() == reflect.Slice && t.Elem().Kind() == reflect.Uint8:
-		return columnCodec{arrow.BinaryTypes.Binary, appendBytes, newParsingDecoder(func(text string) ([]byte, error) { return []byte(text), nil }), true}
+		return columnCodec{
+			arrowType:   arrow.BinaryTypes.Binary,
+			appendValue: appendBytes,
+			newDecoder:  newParsingDecoder(func(text string) ([]byte, error) { return []byte(text), nil }),
+			isNullable:  true,
+		}
 	}
 	return newMarshalCodec(t, arrow.BinaryTypes.String, json.Marshal, func(v any, text []byte) error { return json.Unmarshal(text, v) })
 }
 
-func newNumberCodec[T signed | unsigned | ~float32 | ~float64, Stored arrow.NumericType](newDecoder func(arrow.Array) cellDecoder) columnCodec {
-	return columnCodec{arrowType: arrow.GetDataType[Stored](), newDecoder: newDecoder, appendValue: func(to array.Builder, p unsafe.Pointer) error {
-		to.(appender[Stored]).Append(Stored(*(*T)(p)))
-		return nil
-	}}
+// newNumberCodec returns the codec for the Go type T, whose column holds values of type Stored.
+func newNumberCodec[T signed | unsigned | ~float32 | ~float64, Stored arrow.NumericType](
+	newDecoder func(arrow.Array) cellDecoder,
+) columnCodec {
+	return columnCodec{
+		arrowType:  arrow.GetDataType[Stored](),
+		newDecoder: newDecoder,
+		appendValue: func(to array.Builder, p unsafe.Pointer) error {
+			to.(appender[Stored]).Append(Stored(*(*T)(p)))
+			return nil
+		},
+	}
 }
 
+// newPointerCodec returns the codec for a pointer to t. A nil pointer corresponds to NULL.
 func newPointerCodec(t reflect.Type) columnCodec {
 	codec := codecForType(t)
-	return columnCodec{codec.arrowType,
-		func(to array.Builder, p unsafe.Pointer) error {
+	return columnCodec{
+		arrowType: codec.arrowType,
+		appendValue: func(to array.Builder, p unsafe.Pointer) error {
 			if v := *(*unsafe.Pointer)(p); v != nil {
 				return codec.appendValue(to, v)
 			}
 			to.AppendNull()
 			return nil
 		},
-		func(from arrow.Array) cellDecoder {
+		newDecoder: func(from arrow.Array) cellDecoder {
 			decode := codec.newDecoder(from)
 			return func(row int, p unsafe.Pointer) error {
 				*(*unsafe.Pointer)(p) = reflect.New(t).UnsafePointer()
 				return decode(row, *(*unsafe.Pointer)(p))
 			}
-		}, true}
+		},
+		isNullable: true,
+	}
 }
 
 func newTextMarshalCodec(t reflect.Type) columnCodec {
 	return newMarshalCodec(t, arrow.BinaryTypes.String, encoding.TextMarshaler.MarshalText, encoding.TextUnmarshaler.UnmarshalText)
 }
 
-// newMarshalCodec returns the kind for a type that is stored as text or bytes. The encode and decode functions get a
+// newMarshalCodec returns the codec for a type that is stored as text or bytes. The encode and decode functions get a
 // pointer to the value.
-func newMarshalCodec[E, D any](t reflect.Type, stored arrow.DataType, encode func(E) ([]byte, error), decode func(D, []byte) error) columnCodec {
+func newMarshalCodec[E, D any](
+	t reflect.Type, stored arrow.DataType, encode func(E) ([]byte, error), decode func(D, []byte) error,
+) columnCodec {
 	return columnCodec{arrowType: stored,
 		appendValue: func(to array.Builder, p unsafe.Pointer) error {
 			b, err := encode(reflect.NewAt(t, p).Interface().(E))
@@ -189,7 +215,7 @@ func newCellTextReader(from arrow.Array) func(row int) string {
 	return from.ValueStr
 }
 
-// newParsingDecoder makes setters that parse the text of each row.
+// newParsingDecoder returns a constructor of decoders that parse the text of each row.
 func newParsingDecoder[T any](parse func(text string) (T, error)) func(arrow.Array) cellDecoder {
 	return func(from arrow.Array) cellDecoder {
 		text := newCellTextReader(from)
@@ -220,6 +246,7 @@ func newIntegerDecoder[T signed | unsigned](from arrow.Array) cellDecoder {
 			return storeIntegerIfFits[T](int64(float(row)), p)
 		}
 	}
+
 	text := newCellTextReader(from)
 	return func(row int, p unsafe.Pointer) error {
 		digits := strings.TrimSpace(text(row))
@@ -236,7 +263,7 @@ func newIntegerDecoder[T signed | unsigned](from arrow.Array) cellDecoder {
 
 // storeIntegerIfFits stores an integer as a T, if it fits.
 func storeIntegerIfFits[T signed | unsigned, Wide int64 | uint64](v Wide, p unsafe.Pointer) error {
-	if Wide(T(v)) != v || (T(v) < 0) != (v < 0) {
+	if Wide(T(v)) != v || (T(v) < 0) != (v < 0) { // the conversion has lost high bits, or changed the sign
 		return fmt.Errorf("%d does not fit into %T", v, T(0))
 	}
 	*(*T)(p) = T(v)

@@ -15,10 +15,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file buffers the values that a function emits, as lines or as Arrow rows. A failed call may be retried, so its
+// values must not reach the output. Each buffer therefore remembers where the current call's values begin, and the
+// caller either commits or rolls back each call. Buffers are normally flushed only between calls. If a single call
+// emits too much to hold, its values are written early, and a failure of that call then fails the whole batch.
+//
+// The emit function has no error result, so it reports a write error by panicking (see unwindOnError).
+
 const (
 	// maxBufferedTextBytes is how much text is buffered before it is written.
 	maxBufferedTextBytes = 128 << 10
-	// maxBufferedRows limits the number of rows in a record batch. maxBufferedColumnBytes limits the bytes in each of its columns.
+	// maxBufferedRows limits the number of rows in a record batch. maxBufferedColumnBytes limits the bytes in each of
+	// its columns.
 	maxBufferedRows        = 8 << 10
 	maxBufferedColumnBytes = 4 << 20
 )
@@ -37,12 +45,12 @@ type emitBuffer interface {
 	flush() error
 }
 
-// inCallBufferLimitFactor is the factor by which the output buffer may exceed its usual limits while a call is running. Beyond
-// that, the call's values are written before the call ends.
+// inCallBufferLimitFactor is the factor by which the output buffer may exceed its normal limits while a call is
+// running. Beyond that, the call's values are written before the call ends.
 const inCallBufferLimitFactor = 64
 
-// bufferLimitFactor returns the factor by which the output buffer's limits are currently multiplied: inCallBufferLimitFactor during a call for
-// one record, and 1 otherwise.
+// bufferLimitFactor returns the factor by which the output buffer's limits are currently multiplied:
+// inCallBufferLimitFactor during a call for one record, and 1 otherwise.
 func (s *attemptState) bufferLimitFactor() int {
 	if s.isInRecordCall {
 		return inCallBufferLimitFactor
@@ -50,12 +58,12 @@ func (s *attemptState) bufferLimitFactor() int {
 	return 1
 }
 
-// callAlreadyFlushed is stored in place of the buffer position at which the current call's values begin. It means that the
-// buffer was flushed, so these values can't be dropped any more.
+// callAlreadyFlushed is stored in place of the buffer position at which the current call's values begin. It means that
+// the buffer was flushed, so these values can't be dropped any more.
 const callAlreadyFlushed = -1
 
-// newEmitterFactory returns the emitter for values of type O, and the output's columns. The columns are nil if the values
-// are written as lines.
+// newEmitterFactory returns the emitter for values of type O, and the output's columns. The columns are nil if the
+// values are written as lines.
 func newEmitterFactory[O any]() (emitterFactory[O], []*workpb.Column, error) {
 	t := reflect.TypeFor[O]()
 	switch {
@@ -83,7 +91,7 @@ func lineEmitter[O any](add func(to []byte, o O) []byte) emitterFactory[O] {
 	}
 }
 
-// lineEmitBuffer gathers lines.
+// lineEmitBuffer is the emitBuffer for strings and byte slices.
 type lineEmitBuffer struct {
 	ctx             context.Context
 	attempt         *attemptState
@@ -108,6 +116,7 @@ func (l *lineEmitBuffer) flush() (err error) {
 	if len(l.text) > 0 {
 		_, err = l.attempt.out.Write(l.text)
 	}
+
 	l.text = l.text[:0]
 	l.callStartOffset = callAlreadyFlushed
 	return cmp.Or(err, context.Cause(l.ctx))
@@ -141,7 +150,7 @@ func rowEmitter[O any](columns []fieldColumn) emitterFactory[O] {
 	}
 }
 
-// rowEmitBuffer gathers rows.
+// rowEmitBuffer is the emitBuffer for structs.
 type rowEmitBuffer struct {
 	ctx                     context.Context
 	attempt                 *attemptState
@@ -167,7 +176,7 @@ func (r *rowEmitBuffer) commitCall() (err error) {
 	return err
 }
 
-// rollBackCall discards the current call's rows. A builder can't remove rows, so drop writes out only the rows of the
+// rollBackCall discards the current call's rows. A builder can't remove rows, so it writes out only the rows of the
 // earlier calls.
 func (r *rowEmitBuffer) rollBackCall() bool {
 	if r.callStartRow != callAlreadyFlushed && r.callStartRow < r.rowCount {

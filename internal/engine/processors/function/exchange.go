@@ -10,7 +10,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// maxExchangeBatchRows limits the rows per record batch in an exchange, because a consumer always reads whole record batches.
+// This file implements the phases SCATTER and GATHER of a keyed function, which shuffle its values by key range through
+// an exchange. Many batches can then produce the result in parallel, instead of one final merge.
+
+// maxExchangeBatchRows limits the rows per record batch in an exchange, because a consumer always reads whole record
+// batches.
 const maxExchangeBatchRows = 2048
 
 // mapToExchange calls the function for each record, and writes the combined values to a range exchange. It appends a
@@ -19,6 +23,7 @@ func (k *keyedFunction[R, K, V]) mapToExchange(ctx context.Context, attempt *att
 	key := arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}
 	rangeKey := arrow.Field{Name: "__sort_key", Type: arrow.BinaryTypes.Binary}
 	schema := arrow.NewSchema(slices.Concat([]arrow.Field{key}, k.codec.Fields, []arrow.Field{rangeKey}), nil)
+
 	return k.mapAndAggregate(ctx, attempt, func(batch arrow.RecordBatch) error {
 		rows := batch.NumRows()
 		withKey := array.NewRecordBatch(schema, append(slices.Clone(batch.Columns()), batch.Column(0)), rows)
@@ -42,6 +47,7 @@ func (k *keyedFunction[R, K, V]) reduceKeyRange(ctx context.Context, attempt *at
 	o.ResultLayout = k.resultLayout
 	aggregator := k.acquireAggregator(o)
 	defer k.releaseAggregator(aggregator)
+
 	for _, part := range attempt.in.Parts {
 		if part.Records == nil {
 			return processor.Fatal("function %s can combine only its own outputs", attempt.functionName)
@@ -50,6 +56,8 @@ func (k *keyedFunction[R, K, V]) reduceKeyRange(ctx context.Context, attempt *at
 			return err
 		}
 	}
+
+	// Write an empty batch first, so that later steps learn the columns even if this range has no keys.
 	if err := attempt.out.WriteRecords(k.emptyResultBatch()); err != nil {
 		return err
 	}

@@ -104,7 +104,7 @@ func isRejectedValueType[V any]() bool {
 	return err != nil
 }
 
-// marshalOnlyFloat has a method only for encoding, and lenient only for decoding.
+// marshalOnlyFloat has a method only for encoding, and unmarshalOnlyInt only for decoding.
 type (
 	marshalOnlyFloat float64
 	unmarshalOnlyInt int
@@ -115,7 +115,7 @@ func (r marshalOnlyFloat) MarshalJSON() ([]byte, error) {
 }
 func (l *unmarshalOnlyInt) UnmarshalText([]byte) error { return nil }
 
-// textCodecString has both methods for text, and packed has only half of a binary codec.
+// textCodecString has both methods for text, and marshalOnlyStruct has only half of a binary codec.
 type (
 	textCodecString   string
 	marshalOnlyStruct struct{ N int }

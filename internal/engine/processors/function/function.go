@@ -1,6 +1,6 @@
 // Package function runs Go functions that are compiled into the worker's binary. It decides which types can be a
 // record, a key, a value and an output, and how to handle a panic, an error, and a function that doesn't return.
-// Package extsort decides how keyed values are gathered, sorted and merged. The job's plan decides when each of
+// Package extsort decides how keyed values are aggregated, sorted and merged. The job's plan decides when each of
 // these steps runs.
 package function
 
@@ -23,15 +23,15 @@ type Info struct {
 	// TakesWholeBatch says that the function gets each batch as a whole.
 	TakesWholeBatch bool
 	// ResultColumns are the columns of the result. For a keyed function, the result is the output of the REDUCE phase.
-	// If Columns is set, the output format is ARROW. If it is nil, the format is BYTES, which means lines of text.
+	// If they are set, the output format is ARROW. If they are nil, the format is BYTES, which means lines of text.
 	ResultColumns []*workpb.Column
 	// InputColumns lists the fields of the record struct, as columns. It is nil if records are text.
 	InputColumns []*workpb.Column
 }
 
-// ReadTypeForColumn returns the type in which a column of a text file should be read for this function. That is normally the
-// column's own type. But if the matching field of the record struct is a string, the column is read as text, so
-// that a code such as 007 keeps its leading zeros.
+// ReadTypeForColumn returns the type in which a column of a text file should be read for this function. That is
+// normally the column's own type. But if the matching field of the record struct is a string, the column is read as
+// text, so that a code such as 007 keeps its leading zeros.
 func (i Info) ReadTypeForColumn(c *workpb.Column) string {
 	for _, field := range i.InputColumns {
 		if sqlname.Equal(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {
@@ -60,11 +60,14 @@ func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(
 	readRecords, record, inputErr := newRecordReader[R]()
 	emitter, columns, outputErr := newEmitterFactory[O]()
 	return Function{
-		name: name, info: Info{ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(inputErr, outputErr),
+		name:            name,
+		info:            Info{ResultColumns: columns, InputColumns: record},
+		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, attempt *attemptState) error {
 				emit, results := emitter(ctx, attempt)
-				if err := callForEachRecord(ctx, attempt, readRecords, results, func(record R) error { return f(ctx, record, emit) }); err != nil {
+				call := func(record R) error { return f(ctx, record, emit) }
+				if err := callForEachRecord(ctx, attempt, readRecords, results, call); err != nil {
 					return err
 				}
 				return results.flush()
@@ -78,7 +81,9 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 	readRecords, record, inputErr := newRecordReader[R]()
 	emitter, columns, outputErr := newEmitterFactory[O]()
 	return Function{
-		name: name, info: Info{TakesWholeBatch: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(inputErr, outputErr),
+		name:            name,
+		info:            Info{TakesWholeBatch: true, ResultColumns: columns, InputColumns: record},
+		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, attempt *attemptState) error {
 				emit, results := emitter(ctx, attempt)
@@ -86,7 +91,8 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 					return err
 				}
 				input := &Input[R]{ctx: ctx, attempt: attempt, readRecords: readRecords}
-				if err := errors.Join(wrapUserError(f(ctx, input, emit)), input.readErr); err != nil {
+				userErr := wrapUserError(f(ctx, input, emit))
+				if err := errors.Join(userErr, input.readErr); err != nil {
 					return err
 				}
 				return results.flush()
@@ -95,7 +101,8 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 	}
 }
 
-// Keyed makes a function that emits values under keys.
+// Keyed makes a function that emits values under keys. combine merges two values of one key, of which a comes earlier
+// in the source.
 func Keyed[R any, K Key, V any](
 	name string, f func(ctx context.Context, record R, emit func(K, V)) error, combine func(a, b V) V,
 ) Function {
@@ -103,7 +110,9 @@ func Keyed[R any, K Key, V any](
 	k := keyedFunction[R, K, V]{readRecords: readRecords, userFunc: f, combine: combine}
 	columns, outputErr := k.initEncoding()
 	return Function{
-		name: name, info: Info{IsKeyed: true, ResultColumns: columns, InputColumns: record}, invalidTypesErr: errors.Join(inputErr, outputErr),
+		name:            name,
+		info:            Info{IsKeyed: true, ResultColumns: columns, InputColumns: record},
+		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP:     k.mapToSortedStream,
 			workpb.FunctionPhase_FUNCTION_PHASE_COMBINE: k.newMergePhase(false),

@@ -17,6 +17,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file implements keyed functions, which work like MapReduce with a combiner:
+//
+//  1. MAP calls the function for each record of a batch, combines the values by key, and writes them sorted by key.
+//  2. COMBINE merges several of these sorted streams into one.
+//  3. REDUCE merges the remaining streams, and converts the keys and values to the result's columns.
+//
+// The plan may use a shuffle instead; see exchange.go.
+
 // keyedFunction is a function that emits values under keys.
 type keyedFunction[R any, K Key, V any] struct {
 	readRecords recordReader[R]
@@ -25,7 +33,7 @@ type keyedFunction[R any, K Key, V any] struct {
 
 	codec          extsort.Codec[V]
 	resultLayout   *extsort.ResultLayout[V] // the columns of the final result
-	aggregatorPool sync.Pool                // aggregatorPool sorted.Aggregator values, kept to reuse their memory
+	aggregatorPool sync.Pool                // idle *extsort.Aggregator values, kept to reuse their memory
 }
 
 // initEncoding determines how keys and values are converted to columns, and returns the result's columns.
@@ -34,9 +42,16 @@ func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	keyType, keys := newKeyColumnBuilder[K]()
 	k.codec = v.intermediateCodec
-	k.resultLayout = &extsort.ResultLayout[V]{KeyField: arrow.Field{Name: "key", Type: keyType}, EncodeKeys: keys, ValueFields: v.resultFields, EncodeValues: v.encodeResult}
+	k.resultLayout = &extsort.ResultLayout[V]{
+		KeyField:     arrow.Field{Name: "key", Type: keyType},
+		EncodeKeys:   keys,
+		ValueFields:  v.resultFields,
+		EncodeValues: v.encodeResult,
+	}
+
 	columns := []*workpb.Column{{Name: "key", Type: format.SQLTypeName(keyType)}}
 	for _, c := range v.resultColumns {
 		if c.GetName() == "key" {
@@ -59,9 +74,11 @@ func (k *keyedFunction[R, K, V]) mapToSortedStream(ctx context.Context, attempt 
 	return k.mapAndAggregate(ctx, attempt, attempt.out.WriteRecords)
 }
 
+// mapAndAggregate calls the function for each record, and passes the combined values to write, sorted by key.
 func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, attempt *attemptState, write func(arrow.RecordBatch) error) error {
 	aggregator := k.acquireAggregator(k.aggregatorOptions(attempt))
 	defer k.releaseAggregator(aggregator)
+
 	r := &keyedEmitBuffer[K, V]{ctx: ctx, write: write, aggregator: aggregator, addToAggregator: newKeyedEmitFunc[K](aggregator)}
 	hold := r.addPending
 	err := callForEachRecord(ctx, attempt, k.readRecords, r, func(record R) error {
@@ -69,6 +86,7 @@ func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, attempt *a
 		if !attempt.isCallUndoable {
 			return k.userFunc(ctx, record, r.addToAggregator)
 		}
+
 		err := k.userFunc(ctx, record, hold)
 		// Keep the held values, so that a bad record's values fail the job as they do in an ordinary call.
 		// Otherwise the outcome would depend on timing.
@@ -83,14 +101,14 @@ func (k *keyedFunction[R, K, V]) mapAndAggregate(ctx context.Context, attempt *a
 	return r.flush()
 }
 
-// keyedEmitBuffer gathers emitted values by key. A value can't be taken back once it is combined with other values.
+// keyedEmitBuffer aggregates emitted values by key. A value can't be taken back once it is combined with other values.
 // So if a call must be undoable (see undoableCallsPerInterval), its values are held back until it ends.
 type keyedEmitBuffer[K Key, V any] struct {
 	ctx             context.Context
 	write           func(arrow.RecordBatch) error
 	aggregator      *extsort.Aggregator[V]
 	addToAggregator func(K, V)
-	addedBeforeCall int64 // the number of values gathered before the current call
+	addedBeforeCall int64 // the number of values added before the current call
 	pendingKeys     []K
 	pendingValues   []V
 }
@@ -130,7 +148,7 @@ func (r *keyedEmitBuffer[K, V]) flush() error {
 	return r.aggregator.Finish(r.ctx, r.write)
 }
 
-// acquireAggregator returns an empty Gather. The caller recycles it.
+// acquireAggregator returns an empty aggregator. The caller must pass it to releaseAggregator.
 func (k *keyedFunction[R, K, V]) acquireAggregator(o extsort.Options[V]) *extsort.Aggregator[V] {
 	aggregator, ok := k.aggregatorPool.Get().(*extsort.Aggregator[V])
 	if !ok {
@@ -158,6 +176,7 @@ func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
 		if reduce {
 			o.ResultLayout = k.resultLayout
 		}
+
 		var inputs []processor.Records
 		for _, part := range attempt.in.Parts {
 			if part.Records == nil {
@@ -165,6 +184,7 @@ func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
 			}
 			inputs = append(inputs, attempt.withReadCounting(part.Records(ctx), part.EstimatedBytes))
 		}
+
 		wrote := false
 		err := extsort.Merge(ctx, inputs, o, func(batch arrow.RecordBatch) error {
 			wrote = true
@@ -173,6 +193,8 @@ func (k *keyedFunction[R, K, V]) newMergePhase(reduce bool) phaseFunc {
 		if err != nil || wrote || !reduce {
 			return err
 		}
+
+		// The result is empty, but later steps still need its columns.
 		return attempt.out.WriteRecords(k.emptyResultBatch())
 	}
 }

@@ -17,7 +17,8 @@ const (
 	signBit     = 1 << 63
 )
 
-// newKeyColumnBuilder returns the type of the result's key column, and a function that builds that column from sorted keys.
+// newKeyColumnBuilder returns the type of the result's key column, and a function that builds that column from sorted
+// keys.
 func newKeyColumnBuilder[K Key]() (arrow.DataType, func(count int, offsets []int32, data []byte) arrow.Array) {
 	t := arrow.PrimitiveTypes.Uint64
 	flip := uint64(0)
@@ -39,7 +40,7 @@ func newKeyColumnBuilder[K Key]() (arrow.DataType, func(count int, offsets []int
 	}
 }
 
-// newKeyedEmitFunc returns an emit function that adds each key and value to g.
+// newKeyedEmitFunc returns an emit function that adds each key and value to the aggregator.
 func newKeyedEmitFunc[K Key, V any](aggregator *extsort.Aggregator[V]) func(K, V) {
 	if reflect.TypeFor[K]().Kind() == reflect.String {
 		return func(key K, value V) { aggregator.Add(*(*string)(unsafe.Pointer(&key)), value) }

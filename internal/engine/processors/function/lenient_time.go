@@ -6,6 +6,10 @@ import (
 	"time"
 )
 
+// encoding/json accepts times only in RFC 3339, but SQL engines write them as "2006-01-02 15:04:05". To accept both,
+// this file derives a twin of the record's type in which every time.Time is a lenientTime. The two types have the same
+// memory layout, so the reader can decode into a record through a pointer of the twin type.
+
 // lenientTime is a time.Time that is decoded from JSON in any of the formats that text columns accept.
 type lenientTime time.Time
 
@@ -16,14 +20,15 @@ func (lt *lenientTime) UnmarshalJSON(data []byte) error {
 		return err
 	}
 	t, err := parseTime(*text)
-	if err == nil {
-		*lt = lenientTime(t)
+	if err != nil {
+		return err
 	}
-	return err
+	*lt = lenientTime(t)
+	return nil
 }
 
-// withLenientTimes returns a type with the same memory layout as t, but with moment in place of time.Time. It returns t
-// unchanged if t has its own unmarshal method, or if package reflect can't rebuild it.
+// withLenientTimes returns a type with the same memory layout as t, but with lenientTime in place of time.Time. It
+// returns t unchanged if t has its own unmarshal method, or if package reflect can't rebuild it.
 func withLenientTimes(t reflect.Type) reflect.Type {
 	switch {
 	case t == timeType:
@@ -31,6 +36,7 @@ func withLenientTimes(t reflect.Type) reflect.Type {
 	case reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()), reflect.PointerTo(t).Implements(textUnmarshalerType):
 		return t
 	}
+
 	switch t.Kind() {
 	case reflect.Pointer:
 		return replaceIfElemDiffers(t, reflect.PointerTo(elemWithLenientTimes(t)))
@@ -42,8 +48,8 @@ func withLenientTimes(t reflect.Type) reflect.Type {
 	return t
 }
 
-// elemWithLenientTimes applies timed to the element type of t. It doesn't descend into structs other than time.Time, so a
-// recursive struct causes no endless loop.
+// elemWithLenientTimes applies withLenientTimes to the element type of t. It doesn't descend into structs other than
+// time.Time, so a recursive struct causes no endless loop.
 func elemWithLenientTimes(t reflect.Type) reflect.Type {
 	if elem := t.Elem(); elem.Kind() != reflect.Struct || elem == timeType {
 		return withLenientTimes(elem)
@@ -66,7 +72,7 @@ func structWithLenientTimes(t reflect.Type) reflect.Type {
 	own := fields[:0:0]
 	for _, f := range fields {
 		if len(f.Index) > 1 {
-			continue
+			continue // a field of an embedded struct
 		}
 		if f.Anonymous || !f.IsExported() {
 			return t // package reflect can't create such fields
@@ -76,6 +82,7 @@ func structWithLenientTimes(t reflect.Type) reflect.Type {
 		differs = differs || f.Type != was
 		own = append(own, f)
 	}
+
 	if !differs {
 		return t
 	}

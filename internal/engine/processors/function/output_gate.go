@@ -9,8 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// outputGate guards a function's access to its attempt. Once the gate is closed, an abandoned function can't change
-// anything.
+// outputGate guards a function's access to its attempt. A goroutine can't be killed, so a function that ignores its
+// context may keep running after the step has abandoned it. Closing the gate waits for any write in progress, and
+// ensures that the function can no longer write output or report progress.
 type outputGate struct {
 	out      processor.Output
 	mu       sync.Mutex

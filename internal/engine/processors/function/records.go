@@ -19,13 +19,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file reads a batch's records for a Go function. Text is split into records without copying (readText), and other
+// inputs are read as Arrow batches (readRows). Both keep attemptState pointing at the current record, so that a failure
+// can name it, and both pass each record's result to readProgress.finishRecord.
+
 const (
 	// readChunkBytes is how much text is read at once. If the function retains a record, the record's whole chunk
 	// stays in memory.
 	readChunkBytes    = 256 << 10
 	minReadChunkBytes = 4 << 10
-	// initialReadChunkBytes is the buffer size for the first reads. It is small because zeroing a larger buffer would take
-	// longer than processing a small batch.
+	// initialReadChunkBytes is the buffer size for the first reads. It is small because zeroing a larger buffer would
+	// take longer than processing a small batch.
 	initialReadChunkBytes = 16 << 10
 	// progressInterval is how often a slow function's progress is counted and its context is checked.
 	progressInterval = 100 * time.Millisecond
@@ -44,8 +48,8 @@ type BadRecord struct {
 // Error returns the reason.
 func (b *BadRecord) Error() string { return b.Reason }
 
-// newRecordReader returns the reader for records of type R, and the columns of these records. The columns are nil if the
-// records are text.
+// newRecordReader returns the reader for records of type R, and the columns of these records. The columns are nil if
+// the records are text.
 func newRecordReader[R any]() (recordReader[R], []*workpb.Column, error) {
 	switch t := reflect.TypeFor[R](); {
 	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
@@ -67,8 +71,8 @@ type readProgress struct {
 	ctx                                context.Context
 	unreportedRecords, unreportedBytes int64 // counts that have not been reported yet
 	timer                              *time.Timer
-	// isReportDue is set when it is time to report progress, once per pulse. It is an atomic flag because checking a
-	// channel would cost more than processing a small record.
+	// isReportDue is set when it is time to report progress, once per progressInterval. It is an atomic flag because
+	// checking a channel would cost more than processing a small record.
 	isReportDue atomic.Bool
 }
 
@@ -78,16 +82,19 @@ func newReadProgress(ctx context.Context, attempt *attemptState) *readProgress {
 	return p
 }
 
-// finishRecord counts the current record as finished. err is the error that the function returned for it.
+// finishRecord counts the current record as finished. err is the error that the function returned for it. A BadRecord
+// is skipped if the job allows that. If the result is not nil, reading must stop.
 func (p *readProgress) finishRecord(err error) error {
 	if err == processor.ErrBatchEndedEarly {
 		return cmp.Or(p.flushCounts(), err)
 	}
+
 	p.attempt.finishedRecords++
 	p.unreportedRecords++
 	if err == nil && !p.isReportDue.Load() && !p.attempt.isLastRecord {
 		return nil
 	}
+
 	if bad, ok := errors.AsType[*BadRecord](err); ok {
 		err = p.attempt.SkipBadRecord(p.attempt.currentAsBadRecord(bad.Reason))
 	}
@@ -124,16 +131,19 @@ func (s *attemptState) readRows(ctx context.Context, bind func(arrow.RecordBatch
 		if rows.NumRows() > 0 {
 			s.Calls.RecordFirstInput()
 		}
+
 		each, err := bind(rows.RecordBatch)
-		for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
+		if err != nil {
+			return err
+		}
+		for row := 0; row < int(rows.NumRows()); row++ {
 			s.currentRows = rows
 			s.currentRowIndex = row
-			err = p.finishRecord(each(row))
+			if err := p.finishRecord(each(row)); err != nil {
+				return err
+			}
 		}
-		if err == nil {
-			err = p.flushCounts()
-		}
-		if err != nil {
+		if err := p.flushCounts(); err != nil {
 			return err
 		}
 	}
@@ -141,7 +151,7 @@ func (s *attemptState) readRows(ctx context.Context, bind func(arrow.RecordBatch
 }
 
 // readText calls `each` with the text of every record, without its line ending. Rows are converted to JSON. If
-// kept is set, the text stays valid after the call.
+// mayRetain is set, the text stays valid after the call.
 func (s *attemptState) readText(ctx context.Context, mayRetain bool, each func(line []byte) error) error {
 	if len(s.in.Parts) > 0 && s.in.Parts[0].OpenText == nil {
 		return s.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
@@ -153,11 +163,18 @@ func (s *attemptState) readText(ctx context.Context, mayRetain bool, each func(l
 			}, nil
 		})
 	}
+
 	dialect, err := format.InputDialect(s.in)
 	if err != nil {
 		return err
 	}
-	reader := &textRecordReader{readProgress: newReadProgress(ctx, s), dialect: dialect, mayRetainRecords: mayRetain, handleRecord: each, nextBufferBytes: initialReadChunkBytes}
+	reader := &textRecordReader{
+		readProgress:     newReadProgress(ctx, s),
+		dialect:          dialect,
+		mayRetainRecords: mayRetain,
+		handleRecord:     each,
+		nextBufferBytes:  initialReadChunkBytes,
+	}
 	defer reader.timer.Stop()
 	for _, part := range s.in.Parts {
 		if err := reader.readPart(part); err != nil {
@@ -190,13 +207,18 @@ func (r *textRecordReader) readPart(part processor.Part) error {
 			return cmp.Or(context.Cause(r.ctx), err)
 		}
 		r.attempt.Calls.RecordFirstInput()
+
+		// Records point into the buffer, so the next block must not overwrite them.
 		if r.mayRetainRecords {
 			r.unusedBuffer = r.unusedBuffer[min(len(block.Text), len(r.unusedBuffer)):]
 		}
+
+		// Switch to full-size buffers once the input has turned out not to be tiny.
 		if r.nextBufferBytes < readChunkBytes && len(block.Text) > r.nextBufferBytes/2 {
 			r.nextBufferBytes = readChunkBytes
 			r.unusedBuffer = nil
 		}
+
 		r.attempt.currentFile = part.Name
 		if err := r.readBlock(block); err != nil {
 			return err

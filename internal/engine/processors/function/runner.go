@@ -28,7 +28,15 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 		if run == nil {
 			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
 		}
-		attempt := &attemptState{functionName: step.GetName(), Attempt: a, in: in, out: outputGate{out: out}, hasLoggedRetry: &logged, hasSucceeded: &hasSucceeded}
+		attempt := &attemptState{
+			functionName:   step.GetName(),
+			Attempt:        a,
+			in:             in,
+			out:            outputGate{out: out},
+			hasLoggedRetry: &logged,
+			hasSucceeded:   &hasSucceeded,
+		}
+
 		done := make(chan error, 1)
 		go func() {
 			growStack(0)
@@ -41,11 +49,14 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 			done <- attempt.runCatchingPanics(func() error { return run(ctx, attempt) })
 			returned = true
 		}()
+
 		select {
 		case err := <-done:
 			return err
 		case <-ctx.Done():
 		}
+
+		// The context has ended. Give the function time to notice.
 		select {
 		case err := <-done:
 			return errors.Join(context.Cause(ctx), err)
@@ -84,11 +95,12 @@ type attemptState struct {
 	// isLastRecord is true if the batch must stop after the current record, because the later records were returned for
 	// other batches.
 	isLastRecord bool
-	// finishedRecords is the number of finished records, and callsSinceProgressReport is the number of calls since the last pulse.
+	// finishedRecords is the number of finished records, and callsSinceProgressReport is the number of calls since the
+	// last periodic progress report.
 	finishedRecords, callsSinceProgressReport int64
 
-	// These fields locate the current record. If rows is set, the record is the row at index `row`. Otherwise it
-	// is `line`, which starts at `offset` in `file`.
+	// These fields locate the current record. If currentRows is set, the record is its row at currentRowIndex.
+	// Otherwise it is currentLine, which starts at currentOffset in currentFile.
 	currentRows     format.PositionedBatch
 	currentRowIndex int
 	currentLine     []byte
@@ -116,7 +128,8 @@ func (s *attemptState) currentAsBadRecord(reason string) *processor.BadRecord {
 // newUserCodeFailure describes an error or a panic of the user's function.
 func (s *attemptState) newUserCodeFailure(how string, v any, stack []byte) *processor.Failure {
 	reason := redact.ProcessEnvSecrets().RedactExactMatches(fmt.Sprint(v))
-	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %s", s.functionName, how, format.FormatPosition(s.currentLocation()), reason)
+	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %s", s.functionName, how,
+		format.FormatPosition(s.currentLocation()), reason)
 	f.Detail.Detail = string(stack)
 	if s.isInRecordCall {
 		f.Detail.BadRecords = []*pb.BadRecord{format.BadRecordToProto(s.currentAsBadRecord(reason))}
@@ -140,9 +153,13 @@ func (s *attemptState) runCatchingPanics(f func() error) (err error) {
 		if err == nil {
 			return
 		}
+
 		if p, ok := errors.AsType[*extsort.PanicError](err); ok {
 			err = s.newUserCodeFailure("panicked", p.Value, p.Stack)
-		} else if errors.As(err, new(*userFunctionError)) && !errors.As(err, new(*processor.Failure)) && !errors.Is(err, context.Canceled) {
+			return
+		}
+		isFromUserCode := errors.As(err, new(*userFunctionError))
+		if isFromUserCode && !errors.As(err, new(*processor.Failure)) && !errors.Is(err, context.Canceled) {
 			err = s.newUserCodeFailure("failed", err, nil)
 		}
 	}()

@@ -18,6 +18,7 @@ func ReadSideTable[T, R any](batch *Input[R], name string) (records []T, _ error
 	if err != nil {
 		return nil, processor.Fatal("function %s: the table %s: %v", batch.attempt.functionName, name, err)
 	}
+
 	attempt := &attemptState{functionName: batch.attempt.functionName, Attempt: tables[at].NewReadAttempt(), in: tables[at].Input}
 	err = read(batch.ctx, attempt, func(record T) error {
 		if text, ok := any(record).([]byte); ok { // copy the text, because the reader reuses its memory

@@ -5,11 +5,15 @@ import (
 	"unsafe"
 )
 
+// This file estimates how much memory the values of a keyed function occupy, so that the aggregator can spill to disk
+// in time. The estimate is computed for every combined value, so it follows only one level of references. For example,
+// a []string counts a fixed size for each element, regardless of the strings' lengths.
+
 // allocationOverheadBytes is the approximate overhead of one allocation.
 const allocationOverheadBytes = 16
 
-// newHeapSizeEstimator returns a function that estimates how many bytes a value references outside itself. It returns nil if
-// values of the type never reference other memory.
+// newHeapSizeEstimator returns a function that estimates how many bytes a value references outside itself. It returns
+// nil if values of the type never reference other memory.
 func newHeapSizeEstimator[V any](t reflect.Type) func(V) int {
 	estimate := newReflectSizeEstimator(t)
 	if estimate == nil {
@@ -21,8 +25,8 @@ func newHeapSizeEstimator[V any](t reflect.Type) func(V) int {
 	return func(v V) int { return estimate(reflect.ValueOf(&v).Elem()) }
 }
 
-// newReflectSizeEstimator returns a function that measures the memory that a value references directly. Memory behind further
-// references is only estimated.
+// newReflectSizeEstimator returns a function that measures the memory that a value references directly. Memory behind
+// further references is only estimated.
 func newReflectSizeEstimator(t reflect.Type) func(reflect.Value) int {
 	switch t.Kind() {
 	case reflect.String:
@@ -43,7 +47,7 @@ func newReflectSizeEstimator(t reflect.Type) func(reflect.Value) int {
 	case reflect.Struct:
 		return newStructSizeEstimator(t)
 	case reflect.Array:
-		if estimateTypeBytes(t.Elem()) > int(t.Elem().Size()) {
+		if estimateTypeBytes(t.Elem()) > int(t.Elem().Size()) { // the elements may reference memory
 			return func(reflect.Value) int { return t.Len() * allocationOverheadBytes }
 		}
 	}
@@ -58,6 +62,8 @@ func estimateTypeBytes(t reflect.Type) int {
 	return int(t.Size()) + allocationOverheadBytes
 }
 
+// newStructSizeEstimator returns a function that sums the estimates of a struct's fields, or nil if no field references
+// other memory.
 func newStructSizeEstimator(t reflect.Type) func(reflect.Value) int {
 	estimators := map[int]func(reflect.Value) int{}
 	var order []int
@@ -70,6 +76,7 @@ func newStructSizeEstimator(t reflect.Type) func(reflect.Value) int {
 	if len(order) == 0 {
 		return nil
 	}
+
 	return func(v reflect.Value) (sum int) {
 		for _, i := range order {
 			sum += estimators[i](v.Field(i))

@@ -31,13 +31,14 @@ func newStructReader[R any](t reflect.Type) (recordReader[R], []*workpb.Column, 
 	}, toProtoColumns(columns), err
 }
 
-// readJSONStructs decodes JSON lines as encoding/json does, but also accepts times in DuckDB's format. It treats two more
-// kinds of line as bad records: null, which would give an empty record, and invalid UTF-8, which encoding/json
+// readJSONStructs decodes JSON lines as encoding/json does, but also accepts times in DuckDB's format. It treats two
+// more kinds of line as bad records: null, which would give an empty record, and invalid UTF-8, which encoding/json
 // would silently replace.
 func readJSONStructs[R any](ctx context.Context, attempt *attemptState, each func(R) error) error {
 	if field := fieldNamedByCSVTag(reflect.TypeFor[R]()); field != "" {
 		return processor.Fatal("function %s: the input is JSON, but the field %s has only a csv tag: add a json tag with its key", attempt.functionName, field)
 	}
+
 	shape := withLenientTimes(reflect.TypeFor[R]())
 	return attempt.readText(ctx, false, func(line []byte) error {
 		line = bytes.TrimSpace(line)
@@ -49,6 +50,7 @@ func readJSONStructs[R any](ctx context.Context, attempt *attemptState, each fun
 		case !utf8.Valid(line):
 			return &BadRecord{"invalid UTF-8"}
 		}
+
 		var record R
 		if err := json.Unmarshal(line, reflect.NewAt(shape, unsafe.Pointer(&record)).Interface()); err != nil {
 			return &BadRecord{err.Error()}
@@ -73,17 +75,22 @@ func fieldNamedByCSVTag(t reflect.Type) string {
 
 // bindStructColumns finds the column for each struct field. It returns a function that decodes a row and passes it to
 // `each`.
-func bindStructColumns[R any](attempt *attemptState, columns []fieldColumn, batch arrow.RecordBatch, each func(R) error) (func(row int) error, error) {
+func bindStructColumns[R any](
+	attempt *attemptState, columns []fieldColumn, batch arrow.RecordBatch, each func(R) error,
+) (func(row int) error, error) {
 	var found []fieldColumn
 	var decoders []cellDecoder
 	for _, c := range columns {
 		if at := format.FieldIndex(batch.Schema(), c.name); at >= 0 {
-			found, decoders = append(found, c), append(decoders, c.newNullCheckingDecoder(batch.Column(at)))
+			found = append(found, c)
+			decoders = append(decoders, c.newNullCheckingDecoder(batch.Column(at)))
 		} else if !c.isOptional {
 			return nil, processor.Fatal("function %s: %v wants a column %s, and the input has %s; name the column in a tag, or mark it omitempty",
 				attempt.functionName, reflect.TypeFor[R](), c.name, strings.Join(format.UniqueColumnNames(batch.Schema()), ", "))
 		}
 	}
+
+	// Reuse one record for all rows, so that decoding doesn't allocate. The decoders need it to be zeroed.
 	var record, empty R
 	return func(row int) error {
 		record = empty

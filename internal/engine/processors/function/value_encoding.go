@@ -1,7 +1,6 @@
 package function
 
 import (
-	"cmp"
 	"encoding"
 	"encoding/json"
 	"fmt"
@@ -17,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// valueEncoding describes how the values of a keyed function are converted to columns. The field codec is for the
+// valueEncoding describes how the values of a keyed function are converted to columns. intermediateCodec is for the
 // intermediate sorted streams. The other fields are for the final result.
 type valueEncoding[V any] struct {
 	intermediateCodec extsort.Codec[V]
@@ -46,26 +45,34 @@ func newValueEncoding[V any]() (v valueEncoding[V], err error) {
 			encoding.BinaryUnmarshaler.UnmarshalBinary,
 		)
 	case t.Kind() == reflect.Struct:
+		if err := checkPlainData(t, map[reflect.Type]bool{}); err != nil {
+			return v, err
+		}
 		columns, err = structColumns(t)
-		err = cmp.Or(checkPlainData(t, map[reflect.Type]bool{}), err)
 	default:
 		err = checkPlainData(t, map[reflect.Type]bool{})
 	}
 	if err != nil {
 		return v, err
 	}
+
 	v.intermediateCodec = extsort.Codec[V]{
 		Fields:            toArrowFields(columns),
 		EstimateHeapBytes: newHeapSizeEstimator[V](t),
 		Encode:            newColumnEncoder[V](columns),
 		Decode:            newColumnDecoder[V](columns),
 	}
-	if n, ok := numberCodecsByKind[t.Kind()]; ok && n.arrowType == columns[0].arrowType && n.arrowType.(arrow.FixedWidthDataType).Bytes() == int(t.Size()) {
+
+	// A slice of plain numbers has the same layout as its Arrow column, so the two can share memory.
+	n, isNumber := numberCodecsByKind[t.Kind()]
+	isStoredAsNumber := isNumber && n.arrowType == columns[0].arrowType
+	if isStoredAsNumber && n.arrowType.(arrow.FixedWidthDataType).Bytes() == int(t.Size()) {
 		v.intermediateCodec.Encode = func(values []V) ([]arrow.Array, error) {
 			return []arrow.Array{extsort.FixedWidthColumn(n.arrowType, values)}, nil
 		}
 		v.intermediateCodec.Decode = func(from []arrow.Array) ([]V, error) { return extsort.FixedWidthValues[V](from[0]), nil }
 	}
+
 	v.encodeResult = v.intermediateCodec.Encode
 	if marshals && unmarshals && reflect.PointerTo(t).Implements(textMarshalerType) {
 		columns = []fieldColumn{{name: scalarValueColumn, columnCodec: newTextMarshalCodec(t)}}
@@ -86,6 +93,7 @@ func checkPlainData(t reflect.Type, seen map[reflect.Type]bool) error {
 		return nil
 	}
 	seen[t] = true
+
 	if hasCustomEncoding(t) {
 		return fmt.Errorf("%v has its own encoding method, so it is not plain data: use a number or a string instead; or %s", t, customCodecHint)
 	}
@@ -94,7 +102,10 @@ func checkPlainData(t reflect.Type, seen map[reflect.Type]bool) error {
 		if key := reflect.Zero(t.Key()); key.Kind() != reflect.String && !key.CanInt() && !key.CanUint() {
 			return fmt.Errorf("the keys of %v can't be encoded: use strings or integers; or %s", t, customCodecHint)
 		}
-		return cmp.Or(checkPlainData(t.Key(), seen), checkPlainData(t.Elem(), seen))
+		if err := checkPlainData(t.Key(), seen); err != nil {
+			return err
+		}
+		return checkPlainData(t.Elem(), seen)
 	case reflect.Pointer, reflect.Slice, reflect.Array:
 		return checkPlainData(t.Elem(), seen)
 	case reflect.Struct:
@@ -128,8 +139,8 @@ func checkPlainFields(t reflect.Type, seen map[reflect.Type]bool) error {
 	return nil
 }
 
-// checkInheritedEncoding refuses a struct that may have inherited its encoding from one of several fields, such as an embedded
-// time.Time. That encoding would leave the other fields out.
+// checkInheritedEncoding refuses a struct that may have inherited its encoding from one of several fields, such as an
+// embedded time.Time. That encoding would leave the other fields out.
 func checkInheritedEncoding(t reflect.Type) error {
 	if t.Kind() != reflect.Struct {
 		return nil
@@ -155,7 +166,8 @@ var marshalerInterfaces = []reflect.Type{
 
 // hasCustomEncoding reports whether a type, or a pointer to it, implements one of the encodings.
 func hasCustomEncoding(t reflect.Type) bool {
-	return slices.ContainsFunc(marshalerInterfaces, t.Implements) || slices.ContainsFunc(marshalerInterfaces, reflect.PointerTo(t).Implements)
+	return slices.ContainsFunc(marshalerInterfaces, t.Implements) ||
+		slices.ContainsFunc(marshalerInterfaces, reflect.PointerTo(t).Implements)
 }
 
 func newColumnEncoder[V any](columns []fieldColumn) func([]V) ([]arrow.Array, error) {
@@ -179,6 +191,7 @@ func newColumnDecoder[V any](columns []fieldColumn) func([]arrow.Array) ([]V, er
 		if len(from) != len(columns) {
 			return nil, fmt.Errorf("sorted values have %d columns instead of %d", len(from), len(columns))
 		}
+
 		values := make([]V, from[0].Len())
 		for k, c := range columns {
 			decode := c.newNullCheckingDecoder(from[k])

@@ -21,7 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// recordingOutput is an Output that keeps the text that a step writes. If the step writes records, it keeps their types.
+// recordingOutput is an Output that keeps the text that a step writes. If the step writes records, it keeps their
+// types.
 type recordingOutput struct{ bytes.Buffer }
 
 func (r *recordingOutput) WriteRecords(batch arrow.RecordBatch) error {
@@ -32,8 +33,8 @@ func (r *recordingOutput) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// mergeTestOutputs runs Unite over outputs that are separated by "|". It returns the result, followed by the reasons for bad
-// records and any error. If tag is set, the invocations are numbered.
+// mergeTestOutputs runs the merge step over outputs that are separated by "|". It returns the result, followed by the
+// reasons for bad records and any error. If tag is set, the invocations are numbered.
 func mergeTestOutputs(t *testing.T, step *workpb.Printed, tag, outputs string, invocationsInPart int) string {
 	in, number := processor.Input{MaxRecordBytes: 1 << 20}, 0
 	for invocations := range slices.Chunk(strings.Split(outputs, "|"), invocationsInPart) {

@@ -13,6 +13,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file determines the format of a program's outputs. The hard question is whether an output's first line is a CSV
+// header, because a short output often doesn't show it. Detection therefore has two steps:
+//
+//  1. detectLayout examines each output alone. A header is proven if the rows below it differ from it, for example by
+//     containing numbers.
+//  2. A headerDetector observes all layouts, and resolveDialect then uses that evidence for each output.
+//
+// For example, one invocation prints "name,size" followed by "a,5", and another prints only "name,size". The first
+// proves that the line is a header, so the second is an empty table rather than a line of text.
+
 // formatSampleBytes is how many leading bytes of a program invocation's output are used to detect its format.
 const formatSampleBytes = 64 << 10
 
@@ -22,11 +32,11 @@ const maxProvenHeaderBytes = 16 << 20
 // outputLayout describes the format of the output of one invocation of a program.
 type outputLayout struct {
 	textreader.Dialect
-	// firstRecord is the output's first CSV record. If that record looks like a header, header holds the same text.
-	// Otherwise header is empty.
+	// firstRecord is the output's first CSV record. If that record looks like a header, headerCandidate holds the same
+	// text. Otherwise headerCandidate is empty.
 	firstRecord, headerCandidate string
-	// hasMoreRecords means that more records follow the first one. proven means that those records show that the first
-	// record is a header, for example because only they contain numbers.
+	// hasMoreRecords means that more records follow the first one. isHeaderProven means that those records show that
+	// the first record is a header, for example because only they contain numbers.
 	hasMoreRecords, isHeaderProven bool
 }
 
@@ -80,6 +90,7 @@ func detectCSVLayout(step *workpb.Printed, sample textreader.Sample) outputLayou
 	if len(records) == 0 {
 		return l
 	}
+
 	l.firstRecord = strings.Join(records[0], l.Delimiter)
 	l.hasMoreRecords = len(records) > 1
 	if !hasNumericField(records[0]) {
@@ -100,11 +111,13 @@ func firstLine(sample []byte) []byte {
 // detectDelimiter returns the delimiter that occurs most often in the first line.
 func detectDelimiter(sample []byte) string {
 	line := firstLine(sample)
-	return slices.MaxFunc([]string{",", "\t", ";", "|"}, func(a, b string) int { return bytes.Count(line, []byte(a)) - bytes.Count(line, []byte(b)) })
+	return slices.MaxFunc([]string{",", "\t", ";", "|"}, func(a, b string) int {
+		return bytes.Count(line, []byte(a)) - bytes.Count(line, []byte(b))
+	})
 }
 
-// parseSampleRecords parses the first CSV records of a sample. It stops after a record that is malformed, or has another
-// number of fields.
+// parseSampleRecords parses the first CSV records of a sample. It stops after a record that is malformed, or has
+// another number of fields.
 func (l *outputLayout) parseSampleRecords(s textreader.Sample) (records [][]string) {
 	const enough = 100
 	for sample := s.Text; len(records) < enough; {
@@ -117,6 +130,7 @@ func (l *outputLayout) parseSampleRecords(s textreader.Sample) (records [][]stri
 		if len(textreader.TrimLineEnd(record)) == 0 {
 			continue
 		}
+
 		fields, err := l.SplitFields(record)
 		records = append(records, fields)
 		if err != nil || len(fields) != len(records[0]) {
@@ -130,8 +144,9 @@ func hasNumericField(fields []string) bool {
 	return slices.ContainsFunc(fields, new(textreader.Dialect).IsNumber)
 }
 
-// headerDetector decides whether the first line of an invocation's output is a header. If the output itself is inconclusive, the
-// other invocations decide: the line is a header if another invocation's output proves it, or if all outputs begin with it.
+// headerDetector decides whether the first line of an invocation's output is a header. If the output itself is
+// inconclusive, the other invocations decide: the line is a header if another invocation's output proves it, or if all
+// outputs begin with it.
 type headerDetector struct {
 	delimitersByProvenHeader map[string]string // the delimiter of each proven header
 	provenHeaderBytes        int
@@ -142,20 +157,24 @@ type headerDetector struct {
 	hasDataRows        bool
 }
 
+// observeLayout adds the evidence of one output. All outputs must be observed before resolveDialect is called.
 func (h *headerDetector) observeLayout(l outputLayout) {
 	if l.Format == textreader.JSON {
 		return
 	}
+
 	if l.isHeaderProven && h.delimitersByProvenHeader[l.headerCandidate] == "" && h.provenHeaderBytes < maxProvenHeaderBytes {
 		h.delimitersByProvenHeader[l.headerCandidate] = l.Delimiter
 		h.provenHeaderBytes += len(l.headerCandidate)
 	}
+
 	h.nonJSONOutputCount++
 	if h.nonJSONOutputCount == 1 {
 		h.commonFirstLine = l.firstRecord
 	} else if h.commonFirstLine != l.firstRecord {
 		h.commonFirstLine = ""
 	}
+
 	if l.headerCandidate != "" {
 		h.headerDelimiter = l.Delimiter
 	}
@@ -170,22 +189,23 @@ func (h *headerDetector) sharedHeader() string {
 	return h.commonFirstLine
 }
 
-// resolveDialect returns the dialect of an invocation's output, including whether it has a header. An output without a header is
-// plain lines, unless the job asks for CSV.
+// resolveDialect returns the dialect of an invocation's output, including whether it has a header. An output without a
+// header is plain lines, unless the job asks for CSV.
 func (h *headerDetector) resolveDialect(step *workpb.Printed, l outputLayout) textreader.Dialect {
 	d := l.Dialect
 	isCSV := step.GetFrom() == pb.Format_FORMAT_CSV
 	needsTable := isCSV && !step.GetKeepsText()
+
 	switch {
-	case d.Format != textreader.CSV:
+	case d.Format != textreader.CSV: // only CSV can have a header
 	case len(step.GetColumns()) > 0:
 		d.Delimiter = ","
 	case l.isHeaderProven:
 		d.Header = true
-	case h.delimitersByProvenHeader[l.firstRecord] != "":
+	case h.delimitersByProvenHeader[l.firstRecord] != "": // another output has proven this header
 		d.Header = true
 		d.Delimiter = h.delimitersByProvenHeader[l.firstRecord]
-	case h.sharedHeader() != "" && (h.hasDataRows || needsTable):
+	case h.sharedHeader() != "" && (h.hasDataRows || needsTable): // all outputs begin with this line
 		d.Header = true
 		d.Delimiter = h.headerDelimiter
 	case !isCSV:

@@ -1,5 +1,5 @@
-// Package cmdoutput combines the outputs of a program's invocations into one table. It decides whether an output is JSON,
-// CSV or lines, and which columns and types the table has. The planner, not this package, decides whether a table
+// Package cmdoutput combines the outputs of a program's invocations into one table. It decides whether an output is
+// JSON, CSV or lines, and which columns and types the table has. The planner, not this package, decides whether a table
 // is needed.
 package cmdoutput
 
@@ -16,11 +16,14 @@ import (
 
 // The output of a program's invocations is stored as a sequence of frames. A frame consists of the content's length in
 // decimal digits, one of the following kind bytes, and the content. Framing adds no newlines, so a stage's line
-// count still equals the number of lines that its program printed.
+// count still equals the number of lines that its program printed. For example, an invocation with the tag n=1 that
+// prints "hi" is stored as:
+//
+//	6R"n""1"2Thi
 const (
 	invocationStartFrame = 'R' // begins an invocation; holds the quoted names and values of its tags
 	textFrame            = 'T'
-	noHeaderFrame        = 'D' // says that the invocation's first line is no header; it is empty, and precedes the end of that line
+	noHeaderFrame        = 'D' // says that the invocation's first line is not a header; it is empty, and precedes the end of that line
 )
 
 // maxFrameBytes limits the size of a frame. The tags of one invocation must fit into a single frame.
@@ -31,9 +34,9 @@ var errCorruptFrame = errors.New("the stored output of a program is damaged")
 // Tag is a named input value of a program's invocation. It labels that invocation's output.
 type Tag struct{ Name, Value string }
 
-// NewFrameWriter returns a writer for the output of one invocation, as Unite reads it. An invocation without output writes nothing.
-// If the first line looks like a header, the writer asks isInputRecord whether its fields come from a record of the
-// program's input. isInputRecord may be nil.
+// NewFrameWriter returns a writer for the output of one invocation, in the form that NewMergeStep reads. An invocation
+// without output writes nothing. If the first line looks like a header, the writer asks isInputRecord whether its
+// fields come from a record of the program's input. isInputRecord may be nil.
 func NewFrameWriter(to io.Writer, tags []Tag, isInputRecord func(fields []string) bool) io.Writer {
 	var head []byte
 	for _, t := range tags {
@@ -42,6 +45,8 @@ func NewFrameWriter(to io.Writer, tags []Tag, isInputRecord func(fields []string
 	return &frameWriter{dest: to, pendingFrames: appendFrame(nil, invocationStartFrame, head), isInputRecord: isInputRecord}
 }
 
+// frameWriter writes each Write call as one textFrame. The invocation's start frame waits in pendingFrames until there
+// is text to write.
 type frameWriter struct {
 	dest          io.Writer
 	pendingFrames []byte
@@ -57,8 +62,11 @@ func (f *frameWriter) classifyFirstLine(p []byte) {
 	if !isComplete && len(f.firstLinePrefix) < formatSampleBytes {
 		return
 	}
+
 	d := csvDialect(detectDelimiter(f.firstLinePrefix))
-	if fields, err := d.SplitFields(textreader.TrimLineEnd(append(f.firstLinePrefix, '\n'))); err == nil && !hasNumericField(fields) && f.isInputRecord(fields) {
+	fields, err := d.SplitFields(textreader.TrimLineEnd(append(f.firstLinePrefix, '\n')))
+	looksLikeHeader := err == nil && !hasNumericField(fields)
+	if looksLikeHeader && f.isInputRecord(fields) {
 		f.pendingFrames = appendFrame(f.pendingFrames, noHeaderFrame, nil)
 	}
 	f.isInputRecord = nil
@@ -82,7 +90,8 @@ func appendFrame(to []byte, kind byte, content []byte) []byte {
 	return append(append(strconv.AppendInt(to, int64(len(content)), 10), kind), content...)
 }
 
-// NewTagPrefixWriter returns a writer that prefixes each line with the tags' values and a tab, as GNU parallel's --tag does.
+// NewTagPrefixWriter returns a writer that prefixes each line with the tags' values and a tab, as GNU parallel's --tag
+// does.
 func NewTagPrefixWriter(to io.Writer, tags []Tag) io.Writer {
 	return &tagPrefixWriter{dest: bufio.NewWriter(to), prefix: joinTagValues(tags) + "\t"}
 }
@@ -104,8 +113,8 @@ func (t *tagPrefixWriter) Write(p []byte) (int, error) {
 	return len(p), t.dest.Flush()
 }
 
-// frameReader splits a framed output into the outputs of the individual invocations. Its Read method returns the text of the
-// current invocation.
+// frameReader splits a framed output into the outputs of the individual invocations. Its Read method returns the text
+// of the current invocation.
 type frameReader struct {
 	ctx              context.Context
 	src              *bufio.Reader
@@ -119,9 +128,11 @@ type frameReader struct {
 func (f *frameReader) nextInvocation() (tags []Tag, err error) {
 	if _, err := io.Copy(io.Discard, f); err != nil {
 		return nil, err
-	} else if f.frameKind != invocationStartFrame {
+	}
+	if f.frameKind != invocationStartFrame {
 		return nil, io.EOF
 	}
+
 	head := make([]byte, f.unreadFrameBytes)
 	if _, err := io.ReadFull(f.src, head); err != nil {
 		return nil, errors.Join(errCorruptFrame, err)
@@ -129,6 +140,7 @@ func (f *frameReader) nextInvocation() (tags []Tag, err error) {
 	f.frameKind = textFrame
 	f.unreadFrameBytes = 0
 	f.firstLineIsData = false
+
 	for rest := string(head); rest != ""; {
 		var t Tag
 		for _, text := range []*string{&t.Name, &t.Value} {
@@ -153,6 +165,7 @@ func (f *frameReader) Read(p []byte) (int, error) {
 	if f.frameKind == invocationStartFrame {
 		return 0, io.EOF
 	}
+
 	n, err := f.src.Read(p[:min(len(p), f.unreadFrameBytes)])
 	f.unreadFrameBytes -= n
 	if err == io.EOF && f.unreadFrameBytes > 0 {
@@ -161,6 +174,7 @@ func (f *frameReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// readFrameHeader reads the length and kind of the next frame. It consumes any noHeaderFrame on the way.
 func (f *frameReader) readFrameHeader() error {
 	for size := 0; size <= maxFrameBytes; {
 		switch c, err := f.src.ReadByte(); {
@@ -174,7 +188,7 @@ func (f *frameReader) readFrameHeader() error {
 			return context.Cause(f.ctx)
 		case c == noHeaderFrame && size == 0:
 			f.firstLineIsData = true
-		case c-'0' > 9:
+		case c-'0' > 9: // not a digit; smaller bytes wrap around
 			return errCorruptFrame
 		default:
 			size = 10*size + int(c-'0')

@@ -57,12 +57,7 @@ func (t *tableBuilder) forEachInvocation(ctx context.Context, visit func(invocat
 		if err != nil {
 			return err
 		}
-		for f := (&frameReader{src: bufio.NewReader(framed), ctx: ctx}); err == nil; {
-			var output invocationOutput
-			if output, err = t.nextInvocation(f, text); err == nil {
-				err = visit(output)
-			}
-		}
+		err = t.visitInvocations(&frameReader{src: bufio.NewReader(framed), ctx: ctx}, text, visit)
 		framed.Close()
 		if err != io.EOF {
 			return err
@@ -71,6 +66,21 @@ func (t *tableBuilder) forEachInvocation(ctx context.Context, visit func(invocat
 	return nil
 }
 
+// visitInvocations calls visit for each remaining invocation in frames. It returns io.EOF after the last one.
+func (t *tableBuilder) visitInvocations(frames *frameReader, text *bufio.Reader, visit func(invocationOutput) error) error {
+	for {
+		output, err := t.nextInvocation(frames, text)
+		if err != nil {
+			return err
+		}
+		if err := visit(output); err != nil {
+			return err
+		}
+	}
+}
+
+// nextInvocation advances to the next invocation, and detects the layout of its output. The result reads through text,
+// so it is valid only until the next call.
 func (t *tableBuilder) nextInvocation(f *frameReader, text *bufio.Reader) (invocationOutput, error) {
 	tags, err := f.nextInvocation()
 	if err != nil {
@@ -81,9 +91,11 @@ func (t *tableBuilder) nextInvocation(f *frameReader, text *bufio.Reader) (invoc
 	if err != nil && err != io.EOF {
 		return invocationOutput{}, err
 	}
+
 	s := textreader.Sample{Text: bytes.TrimPrefix(sample, []byte(textreader.BOM)), IsWholeFile: err == io.EOF}
 	l := detectLayout(t.step, s)
-	// A real header, such as "total", may also be a value in the input. But a guess must not drop a record.
+	// The first line also occurs in the program's input, so it is probably data. Keep it as a header only if the job
+	// declares the format and the header is proven, because a real header such as "total" may also be an input value.
 	if f.firstLineIsData && (!l.isHeaderProven || isFormatInferred(t.step)) {
 		l.firstRecord = ""
 		l.headerCandidate = ""
@@ -104,6 +116,8 @@ func (t *tableBuilder) makeInputRereadable(ctx context.Context) (release func(),
 		return release, err
 	}
 	defer pipe.Close()
+
+	// The copy consists of start, which is in memory, and rest, which is filled below if the input is longer.
 	start, err := io.ReadAll(io.LimitReader(pipe, maxInMemoryInputBytes))
 	var rest *os.File
 	var restBytes int64
@@ -113,10 +127,12 @@ func (t *tableBuilder) makeInputRereadable(ctx context.Context) (release func(),
 	if err != nil || len(start) < maxInMemoryInputBytes {
 		return release, err
 	}
+
 	folder, err := t.attempt.TempDir()
-	if err == nil {
-		rest, err = os.CreateTemp(folder, "printed-")
+	if err != nil {
+		return release, err
 	}
+	rest, err = os.CreateTemp(folder, "printed-")
 	if err != nil {
 		return release, err
 	}

@@ -18,6 +18,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file merges the outputs of many invocations into one table. It passes over the outputs several times, and each
+// pass depends on the state that the earlier ones have left in the tableBuilder:
+//
+//  1. The layouts of all outputs are observed, to find out which first lines are headers.
+//  2. detectPlainText checks whether an output is plain text, in which case all outputs are read as lines.
+//  3. If no conversion is needed, copyVerbatim concatenates the outputs, and the merge is done.
+//  4. inferColumns parses all rows to find the columns and their types.
+//  5. The rows are parsed again, and written as CSV, JSON or Arrow records.
+
 // tableBuilder holds the state for combining one batch's outputs into a table.
 type tableBuilder struct {
 	step       *workpb.Printed
@@ -27,12 +36,13 @@ type tableBuilder struct {
 
 	headers       headerDetector
 	hasJSONOutput bool
-	// treatsAllAsLines means that the format is guessed, and that an invocation has printed plain text. All invocations are then lines.
+	// treatsAllAsLines means that the format is guessed, and that an invocation has printed plain text. All invocations
+	// are then lines.
 	treatsAllAsLines bool
 
 	columns           []*column // in the order of their first appearance
 	columnsByKey      map[columnKey]*column
-	columnNameCounts  map[string]int // counts the uses of each lower-case title
+	columnNameCounts  map[string]int // counts the uses of each lower-case column name
 	parsedRecordCount int64          // the number of records parsed so far
 }
 
@@ -42,8 +52,13 @@ type tableBuilder struct {
 func NewMergeStep(step *workpb.Printed) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		t := &tableBuilder{
-			step: step, attempt: a, in: in, scanBuffer: make([]byte, formatSampleBytes),
-			headers: headerDetector{delimitersByProvenHeader: map[string]string{}}, columnsByKey: map[columnKey]*column{}, columnNameCounts: map[string]int{},
+			step:             step,
+			attempt:          a,
+			in:               in,
+			scanBuffer:       make([]byte, formatSampleBytes),
+			headers:          headerDetector{delimitersByProvenHeader: map[string]string{}},
+			columnsByKey:     map[columnKey]*column{},
+			columnNameCounts: map[string]int{},
 		}
 		release, err := t.makeInputRereadable(ctx)
 		defer release()
@@ -68,17 +83,22 @@ func (t *tableBuilder) mergeOutputs(ctx context.Context, out processor.Output) e
 	if err := t.detectPlainText(ctx); err != nil {
 		return err
 	}
-	if canCopy, err := t.canCopyVerbatim(ctx); err != nil {
+
+	canCopy, err := t.canCopyVerbatim(ctx)
+	if err != nil {
 		return err
-	} else if canCopy {
+	}
+	if canCopy {
 		return t.copyVerbatim(ctx, out)
 	}
+
 	if len(t.step.GetColumns()) == 0 {
 		t.warnIfHeaderUnproven()
 	}
 	if err := t.inferColumns(ctx); err != nil {
 		return err
 	}
+
 	switch t.step.GetTo() {
 	case pb.Format_FORMAT_CSV:
 		return t.writeCSV(ctx, out)
@@ -103,7 +123,8 @@ func (t *tableBuilder) emitNote(n *pb.Note) {
 	}
 }
 
-// detectPlainText sets t.allLines. If other invocations print tables, it emits a note about the first invocation of plain text.
+// detectPlainText sets treatsAllAsLines if the format is inferred and any output is plain text. If other invocations
+// print tables, it emits a note about the first invocation of plain text.
 func (t *tableBuilder) detectPlainText(ctx context.Context) error {
 	switch {
 	case !isFormatInferred(t.step), t.headers.nonJSONOutputCount == 0, t.headers.sharedHeader() != "":
@@ -133,7 +154,9 @@ func (t *tableBuilder) warnIfTypeAmbiguous() {
 }
 
 func (t *tableBuilder) hasTabularOutput() bool {
-	return t.hasJSONOutput || len(t.headers.delimitersByProvenHeader) > 0 || t.headers.sharedHeader() != "" && t.headers.hasDataRows
+	hasProvenHeader := len(t.headers.delimitersByProvenHeader) > 0
+	hasRowsUnderSharedHeader := t.headers.sharedHeader() != "" && t.headers.hasDataRows
+	return t.hasJSONOutput || hasProvenHeader || hasRowsUnderSharedHeader
 }
 
 func (t *tableBuilder) resolveDialect(output invocationOutput) textreader.Dialect {
@@ -155,9 +178,11 @@ func (t *tableBuilder) outputDelimiter() string {
 // In addition, either some output isn't a table, or all outputs already have the wanted format.
 func (t *tableBuilder) canCopyVerbatim(ctx context.Context) (bool, error) {
 	toCSV := t.step.GetTo() == pb.Format_FORMAT_CSV
-	if !t.step.GetKeepsText() || toCSV && t.hasJSONOutput && !t.treatsAllAsLines {
+	mustConvertJSON := toCSV && t.hasJSONOutput && !t.treatsAllAsLines
+	if !t.step.GetKeepsText() || mustConvertJSON {
 		return false, nil
 	}
+
 	hasText := false
 	hasWantedFormat := t.headers.nonJSONOutputCount == 0 || toCSV && t.headers.sharedHeader() != ""
 	err := t.forEachInvocation(ctx, func(output invocationOutput) error {
@@ -197,7 +222,7 @@ func (t *tableBuilder) inferColumns(ctx context.Context) error {
 	observe := func(row []cell) error {
 		for _, c := range row {
 			switch {
-			case c.isNull(), t.step.GetTo() == pb.Format_FORMAT_CSV:
+			case c.isNull(), t.step.GetTo() == pb.Format_FORMAT_CSV: // a null has no type, and CSV output needs none
 			case c.format == textreader.CSV:
 				c.typeInference.AddCSVField(c.text)
 			case c.format == textreader.JSON:
@@ -208,6 +233,7 @@ func (t *tableBuilder) inferColumns(ctx context.Context) error {
 		}
 		return nil
 	}
+
 	// Ignore bad records in this pass. writeTextRows reports them later.
 	ignore := func(*processor.BadRecord) error { return nil }
 	err := t.forEachInvocation(ctx, func(output invocationOutput) error { return t.readRows(output, observe, ignore) })
@@ -225,7 +251,8 @@ func (t *tableBuilder) writeTextRows(ctx context.Context, out io.Writer, appendR
 		_, err := to.Write(appendRow(to.AvailableBuffer(), row))
 		return err
 	}
-	if err := t.forEachInvocation(ctx, func(output invocationOutput) error { return t.readRows(output, write, t.attempt.SkipBadRecord) }); err != nil {
+	err := t.forEachInvocation(ctx, func(output invocationOutput) error { return t.readRows(output, write, t.attempt.SkipBadRecord) })
+	if err != nil {
 		return err
 	}
 	return to.Flush()
@@ -244,6 +271,7 @@ func (t *tableBuilder) writeCSV(ctx context.Context, out io.Writer) error {
 	if _, err := out.Write(d.AppendRecord(nil, fields)); err != nil {
 		return err
 	}
+
 	return t.writeTextRows(ctx, out, func(to []byte, row []cell) []byte {
 		fillCSVFields(fields, row)
 		if slices.Equal(fields, []string{""}) {
@@ -260,6 +288,7 @@ func (t *tableBuilder) writeArrowRecords(ctx context.Context, out processor.Outp
 	written := make(chan struct{})
 	go func() { defer close(written); to.CloseWithError(t.writeTextRows(ctx, to, appendJSONRow)) }()
 	defer func() { from.Close(); <-written }()
+
 	lines := processor.Part{Offset: -1, OpenText: func(context.Context) (io.ReadCloser, error) { return from, nil }}
 	request := format.ReadRequest{Columns: columns, TimeZone: a.TimeZone, Threads: a.Threads, OnNote: a.EmitNote}
 	request.OnBadRecord = func(bad *processor.BadRecord) error {
@@ -288,9 +317,11 @@ func (t *tableBuilder) typedColumns() (columns []*workpb.Column) {
 			columns = append(columns, &workpb.Column{Name: c.uniqueName, Type: typ})
 		}
 	}
+
 	for _, c := range t.step.GetColumns() {
 		columns = append(columns, &workpb.Column{Name: t.findOrAddColumn(columnKey{name: c.GetName()}).uniqueName, Type: c.GetType()})
 	}
+
 	if len(columns) == 0 {
 		return format.LineColumns()[:1]
 	}

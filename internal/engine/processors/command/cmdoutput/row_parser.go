@@ -17,6 +17,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file parses an invocation's output into rows, whether it is CSV, JSON or plain lines. A row is a list of cells,
+// each of which keeps the value's original text and points to its column. Columns are added to the table when they
+// first appear, so different invocations may print different columns.
+
 // maxColumns limits the number of distinct column names across all outputs.
 const maxColumns = 10_000
 
@@ -47,7 +51,8 @@ type columnKey struct {
 	isTag bool
 }
 
-// findOrAddColumn finds or adds a column.
+// findOrAddColumn returns the column with the given key, and adds it if it is new. A name that matches a declared
+// column takes that column's spelling.
 func (t *tableBuilder) findOrAddColumn(key columnKey) *column {
 	if declared := format.FindColumn(t.step.GetColumns(), key.name); declared != nil && !key.isTag {
 		key.name = declared.GetName()
@@ -77,7 +82,7 @@ func (t *tableBuilder) reserveUniqueName(name string) string {
 type rowParser struct {
 	*tableBuilder
 	dialect         textreader.Dialect
-	tagCellCount    int       // the number of leading cells in row that are tags
+	tagCellCount    int       // the number of leading cells in currentRow that are tags
 	csvFieldColumns []*column // the column of each CSV field; nil before the first record
 	currentRow      []cell
 }
@@ -90,6 +95,7 @@ func (t *tableBuilder) readRows(output invocationOutput, visit func([]cell) erro
 	for _, tag := range output.tags {
 		parser.currentRow = append(parser.currentRow, cell{t.findOrAddColumn(columnKey{tag.Name, true}), tag.Value, textreader.CSV})
 	}
+
 	output.skipBOM()
 	for scanner := textreader.NewScanner(&parser.dialect, output.text, -1); ; {
 		block, err := scanner.Next(t.scanBuffer)
@@ -101,7 +107,8 @@ func (t *tableBuilder) readRows(output invocationOutput, visit func([]cell) erro
 			case parseErr == nil:
 				err = visit(parser.currentRow)
 			case parseErr != errHeaderOrBlankLine:
-				err = skip(format.NewBadRecord("", -1, bytes.TrimSpace(record), "in "+output.displayName()+": "+parseErr.Error()+t.inferredFormatHint()))
+				reason := "in " + output.displayName() + ": " + parseErr.Error() + t.inferredFormatHint()
+				err = skip(format.NewBadRecord("", -1, bytes.TrimSpace(record), reason))
 			}
 		}
 		if err == io.EOF {
@@ -112,7 +119,7 @@ func (t *tableBuilder) readRows(output invocationOutput, visit func([]cell) erro
 	}
 }
 
-// parseRecord parses a record and stores its cells in r.row.
+// parseRecord parses a record and stores its cells in currentRow, after the tags.
 func (p *rowParser) parseRecord(record []byte) (err error) {
 	p.currentRow = p.currentRow[:p.tagCellCount]
 	switch f := p.dialect.Format; {
@@ -125,13 +132,17 @@ func (p *rowParser) parseRecord(record []byte) (err error) {
 	default:
 		err = textreader.VisitJSONMembers(record, p.addCell)
 	}
+
+	// Only CSV output can carry bytes that are not valid UTF-8.
 	isInvalid := func(c cell) bool { return !utf8.ValidString(c.text) || !utf8.ValidString(c.name) }
 	if err == nil && p.step.GetTo() != pb.Format_FORMAT_CSV && slices.ContainsFunc(p.currentRow, isInvalid) {
 		return textreader.ErrInvalidUTF8
 	}
-	return cmp.Or(err, p.checkDuplicateColumns())
+	duplicateErr := p.checkDuplicateColumns()
+	return cmp.Or(err, duplicateErr)
 }
 
+// addCell appends a cell to currentRow. It stops one column beyond maxColumns, which readRows then reports.
 func (p *rowParser) addCell(name, text string) {
 	if len(p.columns) <= maxColumns {
 		p.currentRow = append(p.currentRow, cell{p.findOrAddColumn(columnKey{name: name}), text, p.dialect.Format})
@@ -150,12 +161,14 @@ func (p *rowParser) checkDuplicateColumns() error {
 	return nil
 }
 
+// parseCSV appends a record's fields to currentRow. The first record determines the columns: they are its own fields if
+// it is a header, or else the declared columns, or else column0, column1 and so on.
 func (p *rowParser) parseCSV(record []byte) error {
 	fields, err := p.dialect.SplitFields(record)
 	switch {
 	case err != nil:
 		return err
-	case p.csvFieldColumns != nil:
+	case p.csvFieldColumns != nil: // the first record has already determined the columns
 	case p.dialect.Header, containsAllColumnNames(fields, p.step.GetColumns()):
 		p.bindCSVColumns(fields)
 		return errHeaderOrBlankLine
@@ -164,6 +177,7 @@ func (p *rowParser) parseCSV(record []byte) error {
 	default:
 		p.bindCSVColumns(make([]string, len(fields)))
 	}
+
 	if len(fields) != len(p.csvFieldColumns) {
 		return textreader.FieldCountError{Actual: len(fields), Expected: len(p.csvFieldColumns)}
 	}
@@ -173,6 +187,7 @@ func (p *rowParser) parseCSV(record []byte) error {
 	return nil
 }
 
+// bindCSVColumns sets csvFieldColumns to the columns with the given names. It modifies names.
 func (p *rowParser) bindCSVColumns(names []string) {
 	names = names[:min(len(names), maxColumns+1)]
 	for i, name := range names {
@@ -216,7 +231,8 @@ func fillCSVFields(fields []string, row []cell) {
 	}
 }
 
-// inferredFormatHint continues the reason of a bad record. It is empty unless the format was guessed, and so may be wrong.
+// inferredFormatHint continues the reason of a bad record. It is empty unless the format was guessed, and so may be
+// wrong.
 func (t *tableBuilder) inferredFormatHint() string {
 	if !isFormatInferred(t.step) {
 		return ""

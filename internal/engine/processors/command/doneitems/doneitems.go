@@ -1,6 +1,10 @@
 // Package doneitems supports incremental jobs that run a program once per record. It decides which records still need
-// an invocation, and encodes their values for the job's batches. Package command determines which of a record's values the
-// program gets.
+// an invocation, and encodes their values for the job's batches. Package command determines which of a record's values
+// the program gets.
+//
+// A record is identified by the hash of its key, which consists of the values that reach the program. The job's
+// bookmark stores one hash for each earlier invocation. For example, if earlier runs have succeeded for a and b, and
+// the input is now a, a, b and c, the selection contains the second a, and c.
 package doneitems
 
 import (
@@ -21,15 +25,15 @@ type keyHash [hashBytes]byte
 // Selection collects the input records for which the program has not yet run successfully. Each earlier invocation is
 // matched with only one record, so the program runs twice for a value that occurs twice.
 type Selection struct {
-	// SeenRecords counts all records passed to Add or Match. Left counts the new records that were left out because the selection
-	// was full.
+	// SeenRecords counts all records passed to SelectUnlessDone or ConsumeSuccess. DeferredRecords counts the new
+	// records that were left out because the selection was full.
 	SeenRecords, DeferredRecords int64
 
 	remainingBytes             int                // the remaining capacity, in bytes
 	succeededHashes            []byte             // the hashes of the successful invocations
 	newRecords, retriedRecords recordList         // the selected records: new records, and records that have failed before
 	filePaths                  []string           // NewValues.paths
-	unmatchedFailures          map[keyHash]uint32 // like unmatched, for the failed invocations
+	unmatchedFailures          map[keyHash]uint32 // like unmatchedSuccesses, for the failed invocations
 	unmatchedSuccesses         map[keyHash]uint32 // for each hash, the number of earlier invocations that no record has matched yet
 	hasher                     keyHasher
 }
@@ -50,11 +54,14 @@ func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
 		succeededHashes:    make([]byte, 0, len(hashes)),
 		unmatchedSuccesses: make(map[keyHash]uint32, count),
 	}
+
 	for i := range int64(count) {
+		// failed is a sorted list of [from, to) pairs. Drop the ranges that end before this invocation.
 		for len(failed) >= 2 && failed[1] <= i {
 			failed = failed[2:]
 		}
-		if h := keyHash(hashes[i*hashBytes:]); len(failed) < 2 || i < failed[0] {
+		hasFailed := len(failed) >= 2 && i >= failed[0]
+		if h := keyHash(hashes[i*hashBytes:]); !hasFailed {
 			s.succeededHashes = append(s.succeededHashes, h[:]...)
 			s.unmatchedSuccesses[h]++
 		} else {
@@ -64,7 +71,8 @@ func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
 	return s
 }
 
-// SelectUnlessDone selects a record, unless an earlier invocation had the same key. A record with a nil key is always new.
+// SelectUnlessDone selects a record, unless an earlier invocation had the same key. A record with a nil key is always
+// new.
 func (s *Selection) SelectUnlessDone(key []string, value func() processor.InvocationInput) error {
 	if s.ConsumeSuccess(key) {
 		return nil
@@ -72,7 +80,8 @@ func (s *Selection) SelectUnlessDone(key []string, value func() processor.Invoca
 	return s.Select(key, value)
 }
 
-// ConsumeSuccess counts a record, and reports whether a successful invocation had its key. Each invocation matches only once.
+// ConsumeSuccess counts a record, and reports whether a successful invocation had its key. Each invocation matches only
+// once.
 func (s *Selection) ConsumeSuccess(key []string) bool {
 	s.SeenRecords++
 	return key != nil && decrementIfPresent(s.unmatchedSuccesses, s.hasher.hashKey(key))
@@ -93,17 +102,19 @@ func decrementIfPresent(counts map[keyHash]uint32, h keyHash) bool {
 	return true
 }
 
-// Select selects a record, if there is room for it.
+// Select selects a record, or counts it as deferred if the selection is full.
 func (s *Selection) Select(key []string, value func() processor.InvocationInput) error {
 	if s.remainingBytes <= 0 {
 		s.DeferredRecords++
 		return nil
 	}
+
 	h := s.hasher.hashKey(key)
 	to := &s.newRecords
 	if decrementIfPresent(s.unmatchedFailures, h) {
 		to = &s.retriedRecords
 	}
+
 	encoded, err := s.encodeValue(value())
 	to.encodedValues = append(to.encodedValues, encoded)
 	to.keyHashes = append(to.keyHashes, h[:]...)
@@ -121,16 +132,17 @@ func (s *Selection) UnmatchedFailureCount() (n int) {
 
 // SelectedValues returns the selected records, and how many of them have failed before. Such records come last.
 func (s *Selection) SelectedValues() (_ *bookmarkpb.NewValues, failedBefore int) {
-	return &bookmarkpb.NewValues{Values: slices.Concat(s.newRecords.encodedValues, s.retriedRecords.encodedValues), Paths: s.filePaths}, len(s.retriedRecords.encodedValues)
+	values := slices.Concat(s.newRecords.encodedValues, s.retriedRecords.encodedValues)
+	return &bookmarkpb.NewValues{Values: values, Paths: s.filePaths}, len(s.retriedRecords.encodedValues)
 }
 
-// BookmarkHashes returns the hashes of the selected records and of the earlier successful invocations. The bookmark stores them
-// as its next KnownValues.
+// BookmarkHashes returns the hashes of the selected records and of the earlier successful invocations. The bookmark
+// stores them as its next KnownValues.
 func (s *Selection) BookmarkHashes() []byte {
 	return slices.Concat(s.newRecords.keyHashes, s.retriedRecords.keyHashes, s.succeededHashes)
 }
 
-// HashCount returns how many hashes the result of Hashes contains.
+// HashCount returns how many hashes the result of BookmarkHashes contains.
 func (s *Selection) HashCount() int {
 	return len(s.newRecords.encodedValues) + len(s.retriedRecords.encodedValues) + len(s.succeededHashes)/hashBytes
 }
@@ -138,6 +150,7 @@ func (s *Selection) HashCount() int {
 // keyHasher hashes keys, and reuses its buffer.
 type keyHasher struct{ buffer []byte }
 
+// hashKey prefixes each value with its length, so that ("ab", "c") and ("a", "bc") have different hashes.
 func (h *keyHasher) hashKey(key []string) keyHash {
 	h.buffer = h.buffer[:0]
 	for _, value := range key {
@@ -147,11 +160,20 @@ func (h *keyHasher) hashKey(key []string) keyHash {
 	return keyHash(sum[:])
 }
 
+// encodeValue encodes a record for DecodeValues. Consecutive records from one file share an entry of filePaths, and the
+// whole record is stored only if it differs from the columns.
 func (s *Selection) encodeValue(v processor.InvocationInput) ([]byte, error) {
 	if len(s.filePaths) == 0 || s.filePaths[len(s.filePaths)-1] != v.File {
 		s.filePaths = append(s.filePaths, v.File)
 	}
-	m := &bookmarkpb.Value{Record: v.Record, File: uint32(len(s.filePaths) - 1), Offset: v.Offset, Number: v.SequenceNumber, Fault: []byte(v.InvalidReason)}
+
+	m := &bookmarkpb.Value{
+		Record: v.Record,
+		File:   uint32(len(s.filePaths) - 1),
+		Offset: v.Offset,
+		Number: v.SequenceNumber,
+		Fault:  []byte(v.InvalidReason),
+	}
 	for _, value := range v.ColumnValues {
 		m.Columns = append(m.Columns, []byte(value))
 	}
@@ -166,12 +188,14 @@ func DecodeValues(all *bookmarkpb.NewValues, from, to int64) ([]processor.Invoca
 	if from < 0 || from >= to || to > int64(len(all.GetValues())) {
 		return nil, processor.Fatal("the job has no values from %d to %d", from, to)
 	}
+
 	list := make([]processor.InvocationInput, 0, to-from)
 	for _, encoded := range all.GetValues()[from:to] {
 		m := &bookmarkpb.Value{}
 		if proto.Unmarshal(encoded, m) != nil || int(m.GetFile()) >= len(all.GetPaths()) {
 			return nil, processor.Fatal("the job's values are damaged: run its command again")
 		}
+
 		v := processor.InvocationInput{
 			File:           all.GetPaths()[m.GetFile()],
 			Offset:         m.GetOffset(),

@@ -20,8 +20,8 @@ const VisibleDevicesEnvVar = "CUDA_VISIBLE_DEVICES"
 
 var deviceNamePattern = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^\w[\w/-]{0,99}$`) })
 
-// ResolveDevices parses a list of GPUs such as "0,1" or "none". If the list is empty, it returns the GPUs named in Variable,
-// or else all GPUs of the machine.
+// ResolveDevices parses a list of GPUs such as "0,1" or "none". If the list is empty, it returns the GPUs named in
+// CUDA_VISIBLE_DEVICES, or else all GPUs of the machine.
 func ResolveDevices(list string) ([]string, error) {
 	switch list {
 	case "":
@@ -29,6 +29,7 @@ func ResolveDevices(list string) ([]string, error) {
 	case "none":
 		return nil, nil
 	}
+
 	names, complete := parseDeviceList(list)
 	if !complete {
 		return nil, fmt.Errorf("--gpu-devices is %.200q: list up to %d different GPUs, such as 0,1, or write none", list, resources.MaxGPUs)

@@ -7,6 +7,10 @@ import (
 	"strings"
 )
 
+// This file builds the command line for bubblewrap (bwrap). A sandbox starts with an empty root, and bwrap applies the
+// mounts in the order of its arguments, so a later mount covers an earlier one. The order is: system folders, /etc, the
+// program's private folder, the data roots and other readable paths, and the folders of the invocation.
+
 // systemFolders are the folders that programs need. /run and /var are left out, because they hold the sockets and
 // data of other services. The only exception is the folder of systemd-resolved, whose socket the C library may use to
 // resolve names. For /etc, see etcCopy.
@@ -14,7 +18,8 @@ var systemFolders = []string{
 	"/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/nix", "/snap", "/sys", "/run/systemd/resolve",
 }
 
-// buildCommonBwrapArgs builds the bwrap arguments that are the same for all programs.
+// buildCommonBwrapArgs builds the bwrap arguments that are the same for all programs. It sets systemMountArgs,
+// dataMountArgs and visiblePaths.
 func (iso *Isolator) buildCommonBwrapArgs() {
 	bindOptionByRoot := map[string]string{} // bwrap's option for each root
 	for _, root := range iso.DataRoots {
@@ -27,11 +32,12 @@ func (iso *Isolator) buildCommonBwrapArgs() {
 	}
 	roots := slices.Sorted(maps.Keys(bindOptionByRoot)) // parents come before their subfolders
 	iso.visiblePaths = slices.Concat(systemFolders, roots)
+
 	// Don't use --die-with-parent: when a program exits, that option would kill its children while they are still
-	// writing. Instead, Cell.Kill ends the sandbox.
+	// writing. Instead, Instance.Kill ends the sandbox.
 	iso.systemMountArgs = []string{"--unshare-pid", "--unshare-ipc"}
-	root := os.Geteuid() == 0
-	if root { // keep only the capability to ignore file permissions
+	isSuperuser := os.Geteuid() == 0
+	if isSuperuser { // keep only the capability to ignore file permissions
 		iso.systemMountArgs = append(iso.systemMountArgs, "--cap-drop", "ALL", "--cap-add", "CAP_DAC_OVERRIDE")
 	}
 	if slices.Contains(roots, "/") {
@@ -39,15 +45,18 @@ func (iso *Isolator) buildCommonBwrapArgs() {
 	} else {
 		iso.systemMountArgs = append(iso.systemMountArgs, readOnlyMountArgs(systemFolders)...)
 	}
+
 	iso.systemMountArgs = append(iso.systemMountArgs, "--proc", "/proc", "--dev", "/dev")
 	if _, err := os.Stat("/proc/keys"); err == nil { // hide this file, which lists the names of the worker's keys
 		iso.systemMountArgs = append(iso.systemMountArgs, "--ro-bind", "/dev/null", "/proc/keys")
 	}
 	// Root could change kernel settings in /proc. Covering only those files is not enough: Linux removes the covers
 	// when the sandbox ends, and another job may still hold a descriptor of its /proc.
-	if root {
+	if isSuperuser {
 		iso.systemMountArgs = append(iso.systemMountArgs, "--remount-ro", "/proc")
 	}
+
+	// Mount the data roots, the readable paths, and any allowed program that isn't visible yet.
 	for _, root := range roots {
 		if root != "/" {
 			iso.dataMountArgs = append(iso.dataMountArgs, bindOptionByRoot[root], root, root)
@@ -108,6 +117,7 @@ func (iso *Isolator) bwrapArgs(inst *Instance, uploadDir, sideTableDir string) [
 	if inst.tempPathInSandbox == privatePath {
 		all = slices.Concat(system, iso.dataMountArgs, temp)
 	}
+
 	for _, path := range append([]string{uploadDir}, inst.sharedDirs...) {
 		if path != "" {
 			all = append(all, "--bind", path, path)
@@ -119,7 +129,7 @@ func (iso *Isolator) bwrapArgs(inst *Instance, uploadDir, sideTableDir string) [
 	return append(all, "--remount-ro", "/")
 }
 
-// etcMountSource returns the folder to mount as /etc. The worker's own trial of the sandbox gets the real one, so that a
+// etcMountSource returns the folder to mount as /etc. The worker's own test of the sandbox gets the real one, so that a
 // disk without room for the copy can't make --sandbox auto run programs unconfined.
 func (iso *Isolator) etcMountSource() string {
 	if iso.etc == nil {

@@ -11,12 +11,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 )
 
-// ForUser returns the box for one user's programs. These programs get the user's cache folder. If gpus is not empty,
-// they also get the GPUs' device files.
+// Each program's home folder is temporary, so a library that downloads a model to ~/.cache would do so for every
+// process. To avoid that, ~/.cache is a link to a persistent folder. Each user has a separate one, so that nobody can
+// plant files for another user's programs.
+
+// ForUser returns the isolator for one user's programs. These programs get the user's cache folder. If gpus is not
+// empty, they also get the GPUs' device files.
 func (iso *Isolator) ForUser(user string, gpus []string) *Isolator {
 	if iso == nil {
 		return nil
 	}
+
 	forUser := *iso
 	forUser.user = user
 	if len(gpus) > 0 {
@@ -29,7 +34,7 @@ func (iso *Isolator) ForUser(user string, gpus []string) *Isolator {
 	return &forUser
 }
 
-// User returns the user that was passed to For. It returns "" for a nil Box.
+// User returns the user that was passed to ForUser. It returns "" for a nil Isolator.
 func (iso *Isolator) User() string {
 	if iso == nil {
 		return ""
@@ -37,8 +42,8 @@ func (iso *Isolator) User() string {
 	return iso.user
 }
 
-// UserCacheDir returns the cache folder of the user that was passed to For, or "" if programs have no cache. That user's
-// programs control the folder's content.
+// UserCacheDir returns the cache folder of the user that was passed to ForUser, or "" if programs have no cache. That
+// user's programs control the folder's content.
 func (iso *Isolator) UserCacheDir() string { return iso.userCacheDir }
 
 // initCacheDir creates the folder that contains each user's cache folder. If that fails, programs run without a
@@ -47,6 +52,7 @@ func (iso *Isolator) initCacheDir() {
 	if iso.CacheDir == "" {
 		return
 	}
+
 	err := os.MkdirAll(iso.CacheDir, 0o700)
 	if err == nil {
 		_, err = fileperm.StatOwned(iso.CacheDir)

@@ -13,6 +13,12 @@ import (
 	"time"
 )
 
+// This file limits each program's memory and processes with a control group (cgroup v2). The worker's own group is
+// divided into these subgroups:
+//
+//    - worker, to which the worker moves, because a group with subgroups may not contain processes itself.
+//    - program-XXXX, one for each running program and its descendants.
+
 // MaxProcesses is how many processes and threads a program may have at once.
 const MaxProcesses = 1024
 
@@ -37,14 +43,15 @@ func PrepareOwnCgroup() (string, error) {
 	return "", errors.New("the system has no control groups of version 2")
 }
 
-// openParentCgroup returns the control group under which programs get their subgroups. That is the group `divided`, if a
-// supervisor has prepared one with PrepareOwnCgroup. Otherwise openParentCgroup prepares this process's own group. It also
-// removes the empty subgroups that a crashed worker left behind.
+// openParentCgroup returns the control group under which programs get their subgroups. That is preparedPath, if a
+// supervisor has prepared one with PrepareOwnCgroup. Otherwise openParentCgroup prepares this process's own group. It
+// also removes the empty subgroups that a crashed worker left behind.
 func openParentCgroup(preparedPath string) (parentCgroup, error) {
 	if preparedPath == "" {
 		path, err := PrepareOwnCgroup()
 		return parentCgroup(path), err
 	}
+
 	entries, _ := os.ReadDir(preparedPath)
 	for _, entry := range entries {
 		if strings.HasPrefix(entry.Name(), programCgroupPrefix) {
@@ -69,6 +76,7 @@ func enableChildCgroups(path string, workerPID int) (parentCgroup, error) {
 			return "", fmt.Errorf("the control group %s has no controller %q", path, wanted)
 		}
 	}
+
 	workerGroup := filepath.Join(path, "worker")
 	pid := strconv.Itoa(workerPID)
 	if err := os.Mkdir(workerGroup, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
@@ -96,7 +104,8 @@ type programCgroup struct {
 	memoryLimitBytes int64 // the limit in bytes; 0 for none
 }
 
-// createChild creates the control group for one program.
+// createChild creates the control group for one program, with a memory limit in bytes. It returns nil if programs have
+// no limits.
 func (g parentCgroup) createChild(memory int64) (*programCgroup, error) {
 	if g == "" {
 		return nil, nil
@@ -105,12 +114,19 @@ func (g parentCgroup) createChild(memory int64) (*programCgroup, error) {
 	if err != nil {
 		return nil, fmt.Errorf("make a control group for a program: %w", err)
 	}
+
 	group := &programCgroup{path: path}
 	_ = writeCgroupFile(path, "memory.swap.max", "0") // ignore errors: a system without swap lacks this file
-	err = errors.Join(writeCgroupFile(path, "memory.oom.group", "1"), writeCgroupFile(path, "pids.max", strconv.Itoa(MaxProcesses)), group.setMemoryLimit(memory))
-	if err == nil {
-		group.dir, err = os.Open(path)
+	err = errors.Join(
+		writeCgroupFile(path, "memory.oom.group", "1"), // running out of memory kills all of the program's processes
+		writeCgroupFile(path, "pids.max", strconv.Itoa(MaxProcesses)),
+		group.setMemoryLimit(memory),
+	)
+	if err != nil {
+		return nil, errors.Join(err, group.killAndRemove())
 	}
+
+	group.dir, err = os.Open(path)
 	if err != nil {
 		return nil, errors.Join(err, group.killAndRemove())
 	}
@@ -152,6 +168,7 @@ func (g *programCgroup) killAndRemove() (err error) {
 	if g.dir != nil {
 		g.dir.Close()
 	}
+
 	_ = writeCgroupFile(g.path, "cgroup.kill", "1")
 	for range maxCgroupRemoveTries {
 		if err = syscall.Rmdir(g.path); !errors.Is(err, syscall.EBUSY) {

@@ -12,8 +12,8 @@ type EnvPatterns []string
 // matches reports whether any entry of the list matches the name.
 func (p EnvPatterns) matches(name string) bool {
 	return slices.ContainsFunc(p, func(allowed string) bool {
-		start, many := strings.CutSuffix(allowed, "*")
-		return allowed == name || many && strings.HasPrefix(name, start)
+		prefix, isWildcard := strings.CutSuffix(allowed, "*")
+		return allowed == name || isWildcard && strings.HasPrefix(name, prefix)
 	})
 }
 
@@ -22,15 +22,15 @@ func (p EnvPatterns) matches(name string) bool {
 var (
 	// inheritedAndSettableEnv lists variables that programs inherit from the worker, and that every job may set.
 	inheritedAndSettableEnv = EnvPatterns{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
-	// settableOnlyEnv lists variables that every job may set, but that programs don't inherit, because results would then
-	// differ between workers.
+	// settableOnlyEnv lists variables that every job may set, but that programs don't inherit, because results would
+	// then differ between workers.
 	settableOnlyEnv = EnvPatterns{"LANG", "LC_*", "TZ", "PYTHONHASHSEED"}
 	// inheritedOnlyEnv lists variables that programs inherit from the worker, but that jobs may not set by default.
 	inheritedOnlyEnv = EnvPatterns{"PATH", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
 )
 
-// JobMaySetEnv reports whether a job may set a variable on a worker that restricts programs. A bare * in Env doesn't
-// allow jobs to set variables.
+// JobMaySetEnv reports whether a job may set a variable on a worker that restricts programs. A bare * in AllowedEnv
+// doesn't allow jobs to set variables.
 func (iso *Isolator) JobMaySetEnv(name string) bool {
 	if iso == nil || inheritedAndSettableEnv.matches(name) || settableOnlyEnv.matches(name) {
 		return true
@@ -47,6 +47,7 @@ func (iso *Isolator) Environ() []string {
 	}
 	return slices.DeleteFunc(env, func(entry string) bool {
 		name, _, _ := strings.Cut(entry, "=")
-		return name == "HOME" || name == "TMPDIR" || !inheritedAndSettableEnv.matches(name) && !inheritedOnlyEnv.matches(name) && !iso.AllowedEnv.matches(name)
+		isInherited := inheritedAndSettableEnv.matches(name) || inheritedOnlyEnv.matches(name) || iso.AllowedEnv.matches(name)
+		return !isInherited || name == "HOME" || name == "TMPDIR"
 	})
 }

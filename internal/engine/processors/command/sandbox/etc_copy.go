@@ -31,8 +31,8 @@ const (
 type etcCopy struct {
 	sourceDir string // /etc, except in tests
 	copyDir   string
-	// mountPaths are the paths that the operator lets programs read. bubblewrap cannot create a mount point in a read-only
-	// folder, so a private entry that leads to one of them gets an empty placeholder.
+	// mountPaths are the paths that the operator lets programs read. bubblewrap cannot create a mount point in a
+	// read-only folder, so a private entry that leads to one of them gets an empty placeholder.
 	mountPaths []string
 	// secretPaths are never copied, in case a careless rotation makes one public after the worker has checked them.
 	secretPaths []string
@@ -111,9 +111,9 @@ func isPublicEntry(path string, mode fs.FileMode) bool {
 	case path == workerConfigDir:
 		return false
 	case mode.IsDir():
-		return mode&0o555 == 0o555
+		return mode&0o555 == 0o555 // everyone may list and enter it
 	case mode.IsRegular():
-		return mode&0o444 == 0o444
+		return mode&0o444 == 0o444 // everyone may read it
 	}
 	return mode.Type() == fs.ModeSymlink
 }
@@ -146,6 +146,7 @@ func (e *etcCopy) copyFolder(from *os.Root, name string, public bool) (failure e
 			return err
 		}
 	}
+
 	entries, err := fs.ReadDir(from.FS(), ".")
 	if err != nil {
 		return omitUnreadable(err)
@@ -158,6 +159,8 @@ func (e *etcCopy) copyFolder(from *os.Root, name string, public bool) (failure e
 			failure = err
 		}
 	}
+
+	// Remove the copies of entries that have disappeared or become private.
 	copies, err := os.ReadDir(to)
 	for _, entry := range copies {
 		if !kept[entry.Name()] {
@@ -173,9 +176,11 @@ func (e *etcCopy) copyEntry(from *os.Root, name string, inPublicFolder bool) err
 	if err != nil {
 		return omitUnreadable(err)
 	}
+
 	path, to := filepath.Join(etcDir, name), filepath.Join(e.copyDir, name)
 	public := inPublicFolder && isPublicEntry(path, info.Mode()) && !slices.Contains(e.secretPaths, path)
 	leadsToMount := slices.ContainsFunc(e.mountPaths, func(mount string) bool { return containsPath(path, mount) })
+
 	switch {
 	case !public && !leadsToMount:
 		return errOmittedFromCopy
@@ -203,6 +208,8 @@ func (e *etcCopy) copyEntry(from *os.Root, name string, inPublicFolder bool) err
 	case public:
 		return e.copyFile(from, info, to)
 	}
+
+	// The entry is a private file that the operator lets programs read, so it needs an empty placeholder.
 	// Keep an existing placeholder, because replacing it would detach the mounts of running programs.
 	if old, err := os.Lstat(to); err == nil && old.Mode().IsRegular() {
 		return nil
@@ -226,8 +233,8 @@ func (e *etcCopy) copyLink(from *os.Root, name, to string) error {
 	return e.replaceAtomically(to, func(staged string) error { return os.Symlink(target, staged) })
 }
 
-// copyLinkTarget copies the file to which a link in /etc leads. It returns errOmittedFromCopy unless that is a regular file
-// that every user can reach and read.
+// copyLinkTarget copies the file to which a link in /etc leads. It returns errOmittedFromCopy unless that is a regular
+// file that every user can reach and read.
 func (e *etcCopy) copyLinkTarget(name, to string) error {
 	source := resolvePath(e.sourceDir)
 	target, err := filepath.EvalSymlinks(filepath.Join(source, name))
@@ -255,6 +262,7 @@ func (e *etcCopy) copyFile(from *os.Root, info fs.FileInfo, to string) error {
 			return nil
 		}
 	}
+
 	file, err := from.OpenFile(info.Name(), os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
 		return omitUnreadable(err)
@@ -265,6 +273,7 @@ func (e *etcCopy) copyFile(from *os.Root, info fs.FileInfo, to string) error {
 	} else if !isSameFileAndMode(info, opened) {
 		return nil // it has just been replaced, so leave it for the next refresh
 	}
+
 	return e.replaceAtomically(to, func(staged string) error {
 		out, err := os.OpenFile(staged, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 		if err != nil {
@@ -275,11 +284,13 @@ func (e *etcCopy) copyFile(from *os.Root, info fs.FileInfo, to string) error {
 	})
 }
 
-// replaceAtomically lets the function create make an entry outside the copy, and then renames the entry to the path to.
+// replaceAtomically calls create to make an entry at a staging path outside the copy, and then renames that entry into
+// place.
 func (e *etcCopy) replaceAtomically(to string, create func(staged string) error) error {
 	if old, err := os.Lstat(to); err == nil && old.IsDir() {
 		_ = os.RemoveAll(to) // if this fails, so does the rename
 	}
+
 	staged := e.copyDir + ".new"
 	err := create(staged)
 	if err == nil {
@@ -291,8 +302,8 @@ func (e *etcCopy) replaceAtomically(to string, create func(staged string) error)
 	return err
 }
 
-// omitUnreadable returns errOmittedFromCopy for an entry that has vanished, or that the worker may not read despite its mode,
-// for example because of SELinux.
+// omitUnreadable returns errOmittedFromCopy for an entry that has vanished, or that the worker may not read despite its
+// mode, for example because of SELinux.
 func omitUnreadable(err error) error {
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
 		return errOmittedFromCopy

@@ -11,7 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 )
 
-// Instance confines one program and its descendants. A nil Cell confines nothing.
+// Instance confines one program and its descendants. A nil Instance confines nothing.
+//
+// The caller creates it with NewInstance, and then calls SetSharedDirs, PrepareCommand and Start, in that order. Kill
+// ends the sandbox, and Close removes its files.
 type Instance struct {
 	isolator          *Isolator
 	privateDir        *sandboxdir.Folder // the program's private folder
@@ -20,7 +23,7 @@ type Instance struct {
 	cgroup            *programCgroup     // nil without control groups
 	initProcess       *os.Process        // the sandbox's first process; nil without a sandbox, and before Start
 
-	sharedDirs []string // the extra folders that were passed to Share
+	sharedDirs []string // the extra folders that were passed to SetSharedDirs
 
 	homeWriteDetector sandboxdir.WriteDetector // searches the home folder
 }
@@ -29,7 +32,7 @@ type Instance struct {
 // results can be told apart from temporary files. The name is hidden so that it survives `rm -r $TMPDIR/*`.
 const homeDirName = ".home"
 
-// NewInstance makes a cell with a memory limit, in bytes; 0 means no limit.
+// NewInstance creates an instance with a memory limit, in bytes; 0 means no limit.
 func (iso *Isolator) NewInstance(memory int64) (*Instance, error) {
 	if iso == nil {
 		return nil, nil
@@ -39,6 +42,7 @@ func (iso *Isolator) NewInstance(memory int64) (*Instance, error) {
 			return nil, err
 		}
 	}
+
 	privateDir, err := sandboxdir.MakeTemp(iso.TempDir, "program-")
 	if err != nil {
 		return nil, fmt.Errorf("make a folder for a program: %w", err)
@@ -47,6 +51,7 @@ func (iso *Isolator) NewInstance(memory int64) (*Instance, error) {
 	if inst.IsSandboxed() && !iso.isVisibleToPrograms("/tmp") {
 		inst.tempPathInSandbox = "/tmp"
 	}
+
 	inst.homeDir, err = privateDir.MakeSubfolder(homeDirName)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("make a home folder for a program: %w", err), inst.Close())
@@ -69,7 +74,8 @@ func (inst *Instance) HomeAndTempEnv() map[string]string {
 	return map[string]string{"HOME": filepath.Join(inst.tempPathInSandbox, homeDirName), "TMPDIR": inst.tempPathInSandbox}
 }
 
-// FindFileLeftInHome returns a file in the program's home folder that Close will delete, as ~/NAME, or "" if it finds none.
+// FindFileLeftInHome returns a file in the program's home folder that Close will delete, as ~/NAME, or "" if it finds
+// none.
 func (inst *Instance) FindFileLeftInHome() string {
 	if inst == nil {
 		return ""
@@ -80,7 +86,7 @@ func (inst *Instance) FindFileLeftInHome() string {
 	return ""
 }
 
-// SetSharedDirs lets the program use more folders. It ignores empty paths. Call it before Command.
+// SetSharedDirs lets the program use more folders. It ignores empty paths. Call it before PrepareCommand.
 func (inst *Instance) SetSharedDirs(folders ...string) {
 	if inst != nil {
 		inst.sharedDirs = folders
@@ -114,7 +120,7 @@ func (c *Command) closeExtraFiles() {
 	}
 }
 
-// addDataPipe appends a pipe to More. The command can read the given data from that pipe.
+// addDataPipe appends a pipe to ExtraFiles. The command can read the given data from that pipe.
 func (c *Command) addDataPipe(data []byte) error {
 	out, in, err := os.Pipe()
 	if err != nil {
@@ -129,8 +135,8 @@ func (c *Command) addDataPipe(data []byte) error {
 	return nil
 }
 
-// PrepareCommand prepares the executable at path to run in the cell. The folder argument is the folder with the job's
-// uploads, if any, and tables is the folder with the copies of the job's tables.
+// PrepareCommand prepares the executable at path to run in this instance. uploadDir is the folder with the job's
+// uploads, if any, and sideTableDir is the folder with the copies of the job's tables.
 func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv, env []string) (*Command, error) {
 	for _, text := range slices.Concat(argv, env, []string{path, uploadDir, sideTableDir}) {
 		if strings.ContainsRune(text, 0) { // refuse NUL, because bwrap would take the text after it as more options
@@ -140,20 +146,25 @@ func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv,
 	if !inst.IsSandboxed() {
 		return &Command{Path: path, Argv: argv, Env: env}, nil
 	}
-	// The path of an uploaded program is hostile, so only the sandbox resolves it.
+
+	// The path of an uploaded program is untrusted, so only the sandbox resolves it.
 	if isUpload := uploadDir != "" && containsPath(uploadDir, path); !isUpload {
 		for _, at := range mountPoints(path) {
 			if !inst.isolator.isVisibleToPrograms(at) {
-				return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders, and --python-env default=VENV a Python environment)", at)
+				return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker "+
+					"(--allow-read adds folders, and --python-env default=VENV a Python environment)", at)
 			}
 		}
 		path = absAndResolvedPaths(path)[0]
 	}
+
 	filter, err := buildKeyringSeccompFilter()
 	if err != nil {
 		return nil, err
 	}
 	bwrapEnv, arguments := splitEnvForBwrap(env)
+
+	// The descriptors 3 to 6 are the pipes that are added to ExtraFiles below, in the same order.
 	pipes := []string{"--args", "3", "--seccomp", "4", "--info-fd", "5", "--block-fd", "6"}
 	line := slices.Concat([]string{"bwrap"}, pipes, inst.isolator.bwrapArgs(inst, uploadDir, sideTableDir), []string{"--", path}, argv[1:])
 	command := &Command{Path: inst.isolator.bwrapPath, Argv: line, Env: bwrapEnv}
@@ -164,10 +175,10 @@ func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv,
 	return command, nil
 }
 
-// splitEnvForBwrap returns the environment for bwrap itself, and the bwrap arguments that set the program's environment.
-// bwrap itself gets only the MILLRACE_ variables, which identify the process. With the full environment, it would
-// obey a job's LD_PRELOAD before the sandbox exists. The caller sends the arguments through a pipe, because all
-// users can read a command line.
+// splitEnvForBwrap returns the environment for bwrap itself, and the bwrap arguments that set the program's
+// environment. bwrap itself gets only the MILLRACE_ variables, which identify the process. With the full environment,
+// it would obey a job's LD_PRELOAD before the sandbox exists. The caller sends the arguments through a pipe, because
+// all users can read a command line.
 func splitEnvForBwrap(env []string) (bwrapEnv []string, text []byte) {
 	for _, entry := range env {
 		name, value, _ := strings.Cut(entry, "=")

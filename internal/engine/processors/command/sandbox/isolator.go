@@ -33,9 +33,9 @@ const (
 // Modes lists the modes.
 var Modes = []string{ModeAuto, ModeOn, ModeOff}
 
-// Config configures a Box.
+// Config configures an Isolator.
 type Config struct {
-	// Sandbox is Auto, On or Off. An empty string means Auto.
+	// Sandbox is ModeAuto, ModeOn or ModeOff. An empty string means ModeAuto.
 	Sandbox string
 	// AllowedEnv lists additional variables that programs inherit from the worker, and that jobs may set.
 	AllowedEnv EnvPatterns `json:"Env"`
@@ -49,16 +49,16 @@ type Config struct {
 	// Secrets are the worker's keys and other private files, which must be outside the folders that programs see.
 	Secrets []Secret
 	// TrustedUsers means that the operator trusts all users of this worker with its secrets. A visible secret then
-	// causes a warning instead of an error, as it does with Auto.
+	// causes a warning instead of an error, as it does with ModeAuto.
 	TrustedUsers bool
-	// DataRoots are the data folders.
+	// DataRoots are the folders in which jobs may read and write data.
 	DataRoots []string `json:"Roots"`
-	// ReadOnlyRoots lists the Roots that programs may only read.
+	// ReadOnlyRoots lists the DataRoots that programs may only read.
 	ReadOnlyRoots []string `json:"ReadOnly"`
 	// CheckUnwritable refuses a path that a job could change. It may be nil.
 	CheckUnwritable func(path string) error `json:"-"`
-	// CgroupPath is the path of the control group that the worker's supervisor prepared with PrepareOwnCgroup. It may be
-	// empty.
+	// CgroupPath is the path of the control group that the worker's supervisor prepared with PrepareOwnCgroup. It may
+	// be empty.
 	CgroupPath string `json:"Group"`
 	// DisableCgroups runs programs without control groups, and so without limits. Preparing the groups would move the
 	// worker's process into another group, which a library must not do to its user's program.
@@ -69,23 +69,23 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Isolator confines a worker's programs. A nil Box confines nothing; it is for the user's own jobs.
+// Isolator confines a worker's programs. A nil Isolator confines nothing; it is for the user's own jobs.
 type Isolator struct {
 	Config
 	bwrapPath       string   // the path of bubblewrap; empty without a sandbox
 	visiblePaths    []string // the folders that programs see in full
 	systemMountArgs []string // bwrap's arguments for namespaces and system folders
-	dataMountArgs   []string // bwrap's arguments for data roots, Read and Programs
+	dataMountArgs   []string // bwrap's arguments for data roots, ReadablePaths and ProgramPaths
 	etc             *etcCopy // nil without a sandbox, and while Open tests the sandbox
-	user            string   // the user that was passed to For
-	userCacheDir    string   // the cache folder of the user that was passed to For
+	user            string   // the user that was passed to ForUser
+	userCacheDir    string   // the cache folder of that user
 	parentCgroup    parentCgroup
 
 	isolatesAbstractSockets bool // each sandbox has its own abstract Unix sockets; see withIsolatedAbstractSockets
 }
 
 // Open detects the available protections. It fails if a required sandbox is unavailable or would show a secret to
-// untrusted users, or if a path in Read is missing.
+// untrusted users, or if a path in ReadablePaths is missing.
 func Open(config Config) (*Isolator, error) {
 	iso := &Isolator{Config: config}
 	for _, path := range iso.ReadablePaths {
@@ -94,6 +94,7 @@ func Open(config Config) (*Isolator, error) {
 		}
 	}
 	iso.initCacheDir()
+
 	if err := iso.enableBubblewrap(); err != nil {
 		hint := sandboxErrorHint(err)
 		if iso.Sandbox == ModeOn {
@@ -103,6 +104,7 @@ func Open(config Config) (*Isolator, error) {
 		iso.Logger.Warn("programs run without a sandbox, and can read everything that the worker's user can, including its keys",
 			"reason", err, "hint", hint+"; or use --sandbox off")
 	}
+
 	if err := iso.checkSecretsHidden(); err != nil {
 		if iso.Sandbox == ModeOn && !iso.TrustedUsers {
 			return nil, err
@@ -112,8 +114,9 @@ func Open(config Config) (*Isolator, error) {
 	if iso.bwrapPath == "" && len(iso.ReadOnlyRoots) > 0 {
 		iso.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", iso.ReadOnlyRoots)
 	}
+
 	// Enable the control groups only after the sandbox has been chosen. Otherwise their failure would look like
-	// that of the sandbox, and Auto would run programs unconfined.
+	// that of the sandbox, and ModeAuto would run programs unconfined.
 	if !iso.DisableCgroups {
 		if err := iso.enableCgroups(); err != nil {
 			iso.Logger.Warn("programs run without memory and process limits", "reason", err, "hint", cgroupErrorHint(err))
@@ -152,9 +155,11 @@ func (iso *Isolator) enableCgroups() error {
 	withoutGroups := *iso
 	iso.parentCgroup = opened
 
-	// The groups are not the cause if the probe has started and then failed or timed out. Nor are they if it also
-	// fails without a group, for example because there is no /bin/sh.
-	if err := iso.runTrialProgram(); errors.As(err, new(syscall.Errno)) && withoutGroups.runTrialProgram() == nil {
+	// The groups are not the cause if the trial program has started and then failed or timed out. Nor are they if it
+	// also fails without a group, for example because there is no /bin/sh.
+	err = iso.runTrialProgram()
+	failedToStart := errors.As(err, new(syscall.Errno))
+	if failedToStart && withoutGroups.runTrialProgram() == nil {
 		iso.parentCgroup = ""
 		return fmt.Errorf("cannot start a program in a control group: %w", err)
 	}
@@ -172,6 +177,7 @@ func (iso *Isolator) enableBubblewrap() (err error) {
 	if iso.Sandbox == ModeOff {
 		return nil
 	}
+
 	iso.bwrapPath, err = iso.findBwrap()
 	if err != nil {
 		return err
@@ -181,8 +187,11 @@ func (iso *Isolator) enableBubblewrap() (err error) {
 		iso.bwrapPath = ""
 		return err
 	}
+
+	// Turn this protection on for a trial run, and keep it only if the run succeeds. It fails on old kernels, and with
+	// a setuid bwrap.
 	iso.isolatesAbstractSockets = true
-	iso.isolatesAbstractSockets = iso.runTrialProgram() == nil // it fails on old kernels, and with a setuid bwrap
+	iso.isolatesAbstractSockets = iso.runTrialProgram() == nil
 	return nil
 }
 
@@ -195,6 +204,7 @@ func (iso *Isolator) chooseUserNamespaceMode() error {
 	if strictErr == nil {
 		return nil
 	}
+
 	iso.systemMountArgs = basic
 	if err := iso.runTrialProgram(); err != nil {
 		return err
@@ -208,11 +218,13 @@ func (iso *Isolator) chooseUserNamespaceMode() error {
 // replace it.
 func (iso *Isolator) findBwrap() (string, error) {
 	path, err := exec.LookPath("bwrap")
-	if err == nil && iso.CheckUnwritable != nil {
-		err = iso.CheckUnwritable(path)
-	}
 	if err != nil {
 		return "", err
+	}
+	if iso.CheckUnwritable != nil {
+		if err := iso.CheckUnwritable(path); err != nil {
+			return "", err
+		}
 	}
 	return path, nil
 }
@@ -228,6 +240,7 @@ func (iso *Isolator) runTrialProgram() error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), trialProgramTimeout)
 	defer cancel()
 	trial := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
@@ -242,6 +255,7 @@ func (iso *Isolator) runTrialProgram() error {
 		return err
 	}
 	defer instance.Kill()
+
 	if err := trial.Wait(); err != nil {
 		return fmt.Errorf("%w: %s", err, bytes.TrimSpace(out.Bytes()))
 	}
@@ -257,8 +271,8 @@ func containsPath(folder, path string) bool {
 	return folder == path || strings.HasPrefix(path, strings.TrimSuffix(folder, "/")+"/")
 }
 
-// absAndResolvedPaths returns the absolute form of a path. If resolving symbolic links gives a different path, it returns
-// both paths.
+// absAndResolvedPaths returns the absolute form of a path. If resolving symbolic links gives a different path, it
+// returns both paths.
 func absAndResolvedPaths(path string) []string {
 	if path == "" {
 		return nil

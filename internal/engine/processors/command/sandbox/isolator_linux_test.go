@@ -21,7 +21,7 @@ func skipWithoutSandbox(t *testing.T) {
 	}
 }
 
-// checkOnlyLimitsAreLost opens a box in each mode, with a control group in which no program can start.
+// checkOnlyLimitsAreLost opens an isolator in each mode, with a control group in which no program can start.
 func checkOnlyLimitsAreLost(t *testing.T, group, wantHint string) {
 	t.Helper()
 	for _, mode := range Modes {

@@ -16,8 +16,8 @@ var keyringSyscalls = []struct{ arch, addKey uint32 }{
 	{0x40000028, 309}, // arm
 }
 
-// buildKeyringSeccompFilter returns a seccomp program that disables the kernel's keyrings. Namespaces don't isolate keyrings,
-// so without the filter a program could read the worker's Kerberos tickets, or the keys of other jobs.
+// buildKeyringSeccompFilter returns a seccomp program that disables the kernel's keyrings. Namespaces don't isolate
+// keyrings, so without the filter a program could read the worker's Kerberos tickets, or the keys of other jobs.
 func buildKeyringSeccompFilter() ([]byte, error) {
 	const (
 		numberOffset, archOffset = 0, 4 // in struct seccomp_data
@@ -25,9 +25,11 @@ func buildKeyringSeccompFilter() ([]byte, error) {
 		allow                    = 0x7fff0000
 		notImplemented           = 0x00050000 | 38 // fail with ENOSYS
 	)
+
 	var program []bpf.Instruction
 	for _, calls := range keyringSyscalls {
-		// Each jump in this block skips to the checks for the next architecture.
+		// Fail the call if the architecture matches and its number is from addKey to addKey+2. Each jump skips to the
+		// checks for the next architecture.
 		program = append(program,
 			bpf.LoadAbsolute{Off: archOffset, Size: 4},
 			bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: calls.arch, SkipTrue: 5},
@@ -37,6 +39,7 @@ func buildKeyringSeccompFilter() ([]byte, error) {
 			bpf.JumpIf{Cond: bpf.JumpGreaterThan, Val: calls.addKey + 2, SkipTrue: 1},
 			bpf.RetConstant{Val: notImplemented})
 	}
+
 	raw, err := bpf.Assemble(append(program, bpf.RetConstant{Val: allow}))
 	if err != nil {
 		return nil, err

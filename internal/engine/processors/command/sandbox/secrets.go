@@ -20,10 +20,12 @@ func (iso *Isolator) checkSecretsHidden() (err error) {
 	if !iso.IsSandboxed() {
 		return nil
 	}
+
 	folders := []Secret{{"temporary folder (--temp-dir)", iso.TempDir}, {"cache folder (--cache-dir)", iso.CacheDir}}
 	if _, err := os.Stat(workerConfigDir); err == nil {
 		folders = append(folders, Secret{"configuration folder", workerConfigDir})
 	}
+
 	for _, secret := range iso.Secrets {
 		err = errors.Join(err, iso.checkSecretHidden(secret, workerConfigDir))
 	}
@@ -33,7 +35,7 @@ func (iso *Isolator) checkSecretsHidden() (err error) {
 	return err
 }
 
-// checkSecretHidden returns an error if programs can see the secret. The error recommends the folder safePlace.
+// checkSecretHidden returns an error if programs can see the secret. The error recommends moving it to suggestedDir.
 func (iso *Isolator) checkSecretHidden(secret Secret, suggestedDir string) error {
 	path := resolvePath(secret.Path)
 	if isInEtcCopy(path) {

@@ -8,19 +8,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// withIsolatedAbstractSockets calls start on a new thread. The processes that start creates can't reach the abstract Unix sockets
-// of any other process. Such sockets have no file, so all sandboxes that share a network would share them too. The
-// function fails before Linux 6.12, and without Landlock; see landlock(7).
+// withIsolatedAbstractSockets calls start on a new thread. The processes that start creates can't reach the abstract
+// Unix sockets of any other process. Such sockets have no file, so all sandboxes that share a network would share them
+// too. The function fails before Linux 6.12, and without Landlock; see landlock(7).
 func withIsolatedAbstractSockets(start func() error) error {
 	done := make(chan error)
 	go func() {
 		// The restriction is permanent. Never unlock the thread, so that it ends with this goroutine.
 		runtime.LockOSThread()
-		err := restrictAbstractSockets()
-		if err == nil {
-			err = start()
+		if err := restrictAbstractSockets(); err != nil {
+			done <- err
+			return
 		}
-		done <- err
+		done <- start()
 	}()
 	return <-done
 }
@@ -33,6 +33,8 @@ func restrictAbstractSockets() error {
 		return fmt.Errorf("create a Landlock ruleset: %w", errno)
 	}
 	defer unix.Close(int(ruleset))
+
+	// Landlock requires an unprivileged thread to give up gaining privileges first.
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("give up new privileges: %w", err)
 	}

@@ -10,7 +10,7 @@ import (
 // The worker ends a sandbox by killing its init process, because Linux then kills every process in its PID
 // namespace. A program can change the group, the environment and the files of that process, so none of these
 // identifies it. Instead, bwrap reports the PID, and holds the program back until the worker has a handle to the
-// process. Since Linux 5.3 that handle is a pidfd, which never means another process.
+// process. Since Linux 5.3 that handle is a pidfd, which can never refer to another process, even if the PID is reused.
 
 // bwrapHandshake is the worker's ends of two pipes to bwrap.
 type bwrapHandshake struct {
@@ -18,7 +18,7 @@ type bwrapHandshake struct {
 	startBarrierPipe *os.File // the program starts when this is closed (--block-fd)
 }
 
-// openHandshake appends bwrap's ends of the two pipes to More.
+// openHandshake appends bwrap's ends of the two pipes to ExtraFiles.
 func (c *Command) openHandshake() error {
 	info, theirInfo, err := os.Pipe()
 	if err != nil {
@@ -26,6 +26,7 @@ func (c *Command) openHandshake() error {
 	}
 	c.handshake.initPIDPipe = info
 	c.ExtraFiles = append(c.ExtraFiles, theirInfo)
+
 	theirBlock, block, err := os.Pipe()
 	if err != nil {
 		return err
@@ -35,14 +36,15 @@ func (c *Command) openHandshake() error {
 	return nil
 }
 
-// Start calls the function spawn, which must start the command as a child process with the given attributes. It
-// closes the command.
+// Start calls the function spawn, which must start the command as a child process with the given attributes. It closes
+// the command, which is what lets a sandboxed program begin.
 func (inst *Instance) Start(command *Command, spawn func(*syscall.SysProcAttr) error) error {
 	defer command.Close()
 	start := func() error { return spawn(inst.processAttributes()) }
 	if !inst.IsSandboxed() {
 		return start()
 	}
+
 	var err error
 	if inst.isolator.isolatesAbstractSockets {
 		err = withIsolatedAbstractSockets(start)
@@ -52,13 +54,14 @@ func (inst *Instance) Start(command *Command, spawn func(*syscall.SysProcAttr) e
 	if err != nil {
 		return err
 	}
+
 	command.closeExtraFiles() // so that the read below ends if bwrap exits
 	inst.initProcess = readInitProcess(command.handshake.initPIDPipe)
 	return nil
 }
 
-// readInitProcess returns a handle to the process that bwrap reports. It returns nil if bwrap has failed before it made a
-// sandbox. The exit status then reports that failure.
+// readInitProcess returns a handle to the process that bwrap reports. It returns nil if bwrap has failed before it made
+// a sandbox. The exit status then reports that failure.
 func readInitProcess(info io.Reader) *os.Process {
 	var reported struct {
 		PID int `json:"child-pid"`

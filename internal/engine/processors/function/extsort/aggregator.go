@@ -9,6 +9,10 @@ import (
 )
 
 // Aggregator combines values by key, and spills to disk at its memory limit. It is owned by one goroutine.
+//
+// Values are combined in a hash table. When the table is full, it is sorted and written to a file, called a run, and
+// starts again empty. Finish merges the runs. Because the runs are in source order, the values of each key are always
+// combined in the order in which they were added.
 type Aggregator[V any] struct {
 	addedCount      int64
 	options         Options[V]
@@ -21,14 +25,14 @@ type Aggregator[V any] struct {
 // minTableLimitBytes is the least memory that a table gets, in bytes.
 const minTableLimitBytes = 1 << 20
 
-// NewAggregator returns an empty Gather. The caller must close it.
+// NewAggregator returns an empty Aggregator. The caller must close it.
 func NewAggregator[V any](o Options[V]) *Aggregator[V] {
 	a := &Aggregator[V]{}
 	a.Reset(o)
 	return a
 }
 
-// Reset prepares a closed Gather for reuse. It keeps the table's memory if that fits the limit.
+// Reset prepares a closed Aggregator for reuse. It keeps the table's memory if that fits the limit.
 func (a *Aggregator[V]) Reset(o Options[V]) {
 	// The table gets half of the memory. The other half is for copies while the table grows, and for garbage.
 	a.options = o
@@ -50,6 +54,8 @@ func (a *Aggregator[V]) Add(key string, value V) {
 	}
 }
 
+// growOrSpillAndAdd adds a new key to a full table. An empty table may exceed the memory limit, so there is room for
+// the key after a spill.
 func (a *Aggregator[V]) growOrSpillAndAdd(key string, value V) {
 	if !a.table.tryGrow(len(key), a.tableLimitBytes) {
 		a.spill()
@@ -67,6 +73,7 @@ func (a *Aggregator[V]) AddRecords(records processor.Records) error {
 		if batch.NumRows() == 0 {
 			continue
 		}
+
 		b, err := decodeBatch(batch, a.options.Codec)
 		if err != nil {
 			return err
@@ -104,6 +111,7 @@ func (a *Aggregator[V]) spill() {
 func (a *Aggregator[V]) sortAndWriteTable(o Options[V], out func(arrow.RecordBatch) error) error {
 	t, write := a.table, o.newBatchWriter(out)
 	t.sort()
+
 	for from := 0; from < len(t.entries); {
 		left := t.entries[from:]
 		builder := newBatchBuilder(o, len(left), len(left)*keyPrefixBytes+len(t.keySuffixArena))
@@ -130,6 +138,7 @@ func (a *Aggregator[V]) Finish(ctx context.Context, out func(arrow.RecordBatch) 
 	if len(a.spilledRuns) == 0 {
 		return a.sortAndWriteTable(a.options, out)
 	}
+
 	a.spill()
 	if a.spillErr != nil {
 		return a.spillErr

@@ -10,10 +10,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// batchBuilder is a record batch under construction. When it is written, the Arrow batch takes over its memory without a
-// copy.
+// batchBuilder is a record batch under construction. When it is written, the Arrow batch takes over its memory without
+// a copy.
 type batchBuilder[V any] struct {
-	keyOffsets        []int32
+	keyOffsets        []int32 // key i is keyBytes[keyOffsets[i]:keyOffsets[i+1]]
 	keyBytes          []byte
 	values            []V
 	estimateHeapBytes func(V) int
@@ -36,7 +36,7 @@ func (b *batchBuilder[V]) isFull() bool {
 	return len(b.values) >= maxBatchRows || len(b.keyBytes)+b.valueHeapBytes >= maxBatchBytes
 }
 
-// finishRow completes a row whose key was appended to data.
+// finishRow completes a row whose key was appended to keyBytes.
 func (b *batchBuilder[V]) finishRow(value V) {
 	b.keyOffsets = append(b.keyOffsets, int32(len(b.keyBytes)))
 	b.values = append(b.values, value)
@@ -45,16 +45,19 @@ func (b *batchBuilder[V]) finishRow(value V) {
 	}
 }
 
-// newBatchWriter returns a function that converts rows to a record batch, and passes it to out. The batch has the columns
-// of o.Form if that is set.
+// newBatchWriter returns a function that converts rows to a record batch, and passes it to out. The batch has the
+// columns of o.ResultLayout if that is set.
 func (o Options[V]) newBatchWriter(out func(arrow.RecordBatch) error) func(*batchBuilder[V]) error {
 	layout := cmp.Or(o.ResultLayout, &ResultLayout[V]{
-		KeyField: arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}, ValueFields: o.Codec.Fields, EncodeValues: o.Codec.Encode,
+		KeyField:     arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary},
+		ValueFields:  o.Codec.Fields,
+		EncodeValues: o.Codec.Encode,
 		EncodeKeys: func(count int, offsets []int32, data []byte) arrow.Array {
 			return BinaryColumn(arrow.BinaryTypes.Binary, count, offsets, data)
 		},
 	})
 	schema := arrow.NewSchema(append([]arrow.Field{layout.KeyField}, layout.ValueFields...), nil)
+
 	return func(builder *batchBuilder[V]) error {
 		if len(builder.values) == 0 {
 			return nil
@@ -64,6 +67,7 @@ func (o Options[V]) newBatchWriter(out func(arrow.RecordBatch) error) func(*batc
 			return fmt.Errorf("encode values: %w", err)
 		}
 		columns = append([]arrow.Array{layout.EncodeKeys(len(builder.values), builder.keyOffsets, builder.keyBytes)}, columns...)
+
 		batch := array.NewRecordBatch(schema, columns, int64(len(builder.values)))
 		for _, c := range columns {
 			c.Release()

@@ -13,13 +13,14 @@ import (
 
 // decodedBatch is one decoded record batch of a sorted stream.
 type decodedBatch[V any] struct {
-	keyPrefixes []uint64
-	keyOffsets  []int32
+	keyPrefixes []uint64 // the keyPrefix of each row, which decides most comparisons
+	keyOffsets  []int32  // key i is keyBytes[keyOffsets[i]:keyOffsets[i+1]]
 	keyBytes    []byte
 	values      []V
-	batch       arrow.RecordBatch // the block's other fields may point into this batch's memory
+	batch       arrow.RecordBatch // the other fields may point into this batch's memory
 }
 
+// decodeBatch decodes a batch of a sorted stream. It retains the batch, and the caller must release the result's batch.
 func decodeBatch[V any](batch arrow.RecordBatch, codec Codec[V]) (*decodedBatch[V], error) {
 	columns := batch.Columns()
 	if len(columns) != 1+len(codec.Fields) {
@@ -34,6 +35,7 @@ func decodeBatch[V any](batch arrow.RecordBatch, codec Codec[V]) (*decodedBatch[
 	if err != nil {
 		return nil, fmt.Errorf("decode values: %w", err)
 	}
+
 	batch.Retain()
 	b := &decodedBatch[V]{keyOffsets: keys.ValueOffsets(), values: values, batch: batch, keyPrefixes: make([]uint64, len(values))}
 	if data := keys.Data().Buffers()[2]; data != nil { // the buffer is nil if the only key is empty
@@ -47,7 +49,7 @@ func decodeBatch[V any](batch arrow.RecordBatch, codec Codec[V]) (*decodedBatch[
 
 func (b *decodedBatch[V]) key(i int) []byte { return b.keyBytes[b.keyOffsets[i]:b.keyOffsets[i+1]] }
 
-// rowRef is one row of a block.
+// rowRef is one row of a decodedBatch.
 type rowRef[V any] struct {
 	decoded *decodedBatch[V]
 	row     int
@@ -62,18 +64,18 @@ func (r rowRef[V]) less(q rowRef[V]) bool {
 	return compareKeySuffixes(r.decoded.key(r.row), q.decoded.key(q.row)) < 0
 }
 
-// rowRange is the rows [from, to) of a block.
+// rowRange is the rows [from, to) of a decodedBatch.
 type rowRange[V any] struct {
 	decoded  *decodedBatch[V]
 	from, to int
 }
 
-// lowerBound returns the first row of the segment whose key is not less than p's key.
+// lowerBound returns the first row of the range whose key is not less than p's key.
 func (r rowRange[V]) lowerBound(p rowRef[V]) int {
 	return r.from + sort.Search(r.to-r.from, func(i int) bool { return !rowRef[V]{r.decoded, r.from + i}.less(p) })
 }
 
-// upperBound returns the first row of the segment whose key is greater than p's key.
+// upperBound returns the first row of the range whose key is greater than p's key.
 func (r rowRange[V]) upperBound(p rowRef[V]) int {
 	return r.from + sort.Search(r.to-r.from, func(i int) bool { return p.less(rowRef[V]{r.decoded, r.from + i}) })
 }
@@ -81,7 +83,7 @@ func (r rowRange[V]) upperBound(p rowRef[V]) int {
 // mergeInput reads ahead in one input of a merge.
 type mergeInput[V any] struct {
 	decodedBatches chan *decodedBatch[V] // closed when the input ends
-	unmergedRows   rowRange[V]           // the unmerged rows of the current block
+	unmergedRows   rowRange[V]           // the unmerged rows of the current batch
 }
 
 // decodeAhead decodes an input's batches until its end.
@@ -94,6 +96,7 @@ func (in *mergeInput[V]) decodeAhead(ctx context.Context, input processor.Record
 		if batch.NumRows() == 0 {
 			continue
 		}
+
 		b, err := decodeBatch(batch, codec)
 		if err != nil {
 			return err
@@ -107,7 +110,7 @@ func (in *mergeInput[V]) decodeAhead(ctx context.Context, input processor.Record
 	return nil
 }
 
-// loadNextIfExhausted loads the next block if the current one is used up. It returns false at the end.
+// loadNextIfExhausted loads the next batch if the current one is used up. It returns false at the end.
 func (in *mergeInput[V]) loadNextIfExhausted(ctx context.Context) (bool, error) {
 	if in.unmergedRows.from < in.unmergedRows.to {
 		return true, nil
@@ -116,6 +119,7 @@ func (in *mergeInput[V]) loadNextIfExhausted(ctx context.Context) (bool, error) 
 		in.unmergedRows.decoded.batch.Release()
 		in.unmergedRows = rowRange[V]{}
 	}
+
 	select {
 	case b, ok := <-in.decodedBatches:
 		if ok {

@@ -25,11 +25,12 @@ type Codec[V any] struct {
 	Encode func(values []V) ([]arrow.Array, error)
 	// Decode decodes columns. The values may share the columns' memory if V is immutable.
 	Decode func(columns []arrow.Array) ([]V, error)
-	// EstimateHeapBytes estimates the size in bytes of the memory that a value points to. It is nil if V contains no pointers.
+	// EstimateHeapBytes estimates the size in bytes of the memory that a value points to. It is nil if V contains no
+	// pointers.
 	EstimateHeapBytes func(value V) int
 }
 
-// Options configures a Gather or a Merge.
+// Options configures an Aggregator or a Merge.
 type Options[V any] struct {
 	// Codec converts the values to columns and back.
 	Codec Codec[V]
@@ -47,7 +48,7 @@ type Options[V any] struct {
 
 // ResultLayout describes the columns of an output that is not a sorted stream.
 type ResultLayout[V any] struct {
-	// KeyField is the key's column, and Fields are the value's columns.
+	// KeyField is the key's column, and ValueFields are the value's columns.
 	KeyField    arrow.Field
 	ValueFields []arrow.Field
 	// EncodeKeys builds the key column. Key i is data[offsets[i]:offsets[i+1]]. The column may share memory with the

@@ -110,8 +110,8 @@ func referenceAggregate[V any](combine func(a, b V) V, pairs []pair[V]) []pair[V
 	return all
 }
 
-// randomEdgeCaseKey returns a random key that is hard to sort. Such keys share prefixes, differ only in length, or contain
-// zero bytes.
+// randomEdgeCaseKey returns a random key that is hard to sort. Such keys share prefixes, differ only in length, or
+// contain zero bytes.
 func randomEdgeCaseKey(r *rand.Rand) string {
 	switch r.IntN(6) {
 	case 0:
@@ -155,7 +155,8 @@ func TestAggregator_CombinesInMemory(t *testing.T) {
 	}
 }
 
-// TestOutputBatches_StayValidWhenRetained retains every batch, as a reader may, and checks them after the last one has arrived.
+// TestOutputBatches_StayValidWhenRetained retains every batch, as a reader may, and checks them after the last one has
+// arrived.
 func TestOutputBatches_StayValidWhenRetained(t *testing.T) {
 	o := sumOptions(t)
 	var pairs []pair[int64]

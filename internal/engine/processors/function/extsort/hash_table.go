@@ -13,8 +13,12 @@ const (
 	slotBytes = 8
 )
 
-// hashTable is a hash table with one value per key. An entry holds the first 8 bytes of its key, and the field arena
-// holds the remaining bytes. Updating a key allocates nothing, and usually touches two cache lines.
+// hashTable maps each key to one value, using open addressing with linear probing. It replaces a Go map because its
+// memory use must be known exactly, and because its entries can be sorted in place.
+//
+// A slot refers to an entry. The entry holds the first 8 bytes of its key, and keySuffixArena holds the remaining
+// bytes. Updating a key allocates nothing, and usually touches two cache lines. The table never grows by itself: tryAdd
+// fails, and the owner chooses between tryGrow and spilling.
 type hashTable[V any] struct {
 	// Each slot holds a hash in its upper half, and the entry's index plus one in its lower half. A slot of 0 is
 	// free. The number of slots is a power of two.
@@ -69,7 +73,8 @@ func (t *hashTable[V]) hasSameKeySuffix(e *entry[V], key string) bool {
 	if int(e.keyLength) != len(key) {
 		return false
 	}
-	return len(key) <= keyPrefixBytes || unsafeString(t.keySuffixArena[e.keySuffixOffset:][:len(key)-keyPrefixBytes]) == key[keyPrefixBytes:]
+	return len(key) <= keyPrefixBytes ||
+		unsafeString(t.keySuffixArena[e.keySuffixOffset:][:len(key)-keyPrefixBytes]) == key[keyPrefixBytes:]
 }
 
 func (t *hashTable[V]) combineIntoEntry(e *entry[V], value V) {
@@ -82,11 +87,13 @@ func (t *hashTable[V]) combineIntoEntry(e *entry[V], value V) {
 	t.valueHeapBytes += t.estimateHeapBytes(e.value) - before
 }
 
+// tryInsert adds a new key at the free slot i. It returns false if the entries or the arena have no capacity left.
 func (t *hashTable[V]) tryInsert(i, hash uint32, prefix uint64, key string, value V) bool {
 	rest := max(len(key)-keyPrefixBytes, 0)
 	if len(t.entries) == cap(t.entries) || len(t.keySuffixArena)+rest > cap(t.keySuffixArena) {
 		return false
 	}
+
 	t.entries = append(t.entries, entry[V]{prefix, uint32(len(t.keySuffixArena)), uint32(len(key)), value})
 	if rest > 0 {
 		t.keySuffixArena = append(t.keySuffixArena, key[keyPrefixBytes:]...)
@@ -105,7 +112,8 @@ func (t *hashTable[V]) memoryBytes() int {
 
 func entryBytes[V any]() int { return int(unsafe.Sizeof(entry[V]{})) }
 
-// tryGrow makes room for one more key of the given length. It returns false if the table would then exceed limit.
+// tryGrow makes room for one more key of the given length. It returns false if the table would then exceed limit. An
+// empty table ignores the limit, so that even a huge key can be added.
 func (t *hashTable[V]) tryGrow(keyLength, limit int) bool {
 	entries := cap(t.entries)
 	arena := cap(t.keySuffixArena)
@@ -116,11 +124,14 @@ func (t *hashTable[V]) tryGrow(keyLength, limit int) bool {
 	if rest := max(keyLength-keyPrefixBytes, 0); len(t.keySuffixArena)+rest > arena {
 		arena = max(nextCapacity(arena), len(t.keySuffixArena)+rest, 4<<10)
 	}
-	if entries > slots-slots/4 {
+	if entries > slots-slots/4 { // keep the load factor at 75 % or less
 		slots *= 2
 	}
+
 	after := slots*slotBytes + entries*entryBytes[V]() + arena + t.valueHeapBytes
-	if int64(entries) >= 1<<32-1 || int64(arena) >= 1<<32 || (after > limit && len(t.entries) > 0) {
+	overflowsUint32 := int64(entries) >= 1<<32-1 || int64(arena) >= 1<<32
+	exceedsLimit := after > limit && len(t.entries) > 0
+	if overflowsUint32 || exceedsLimit {
 		return false
 	}
 	t.resize(entries, arena, slots)
@@ -151,6 +162,7 @@ func (t *hashTable[V]) rehash(slots int) {
 	old := t.slots
 	t.slots = make([]uint64, slots)
 	t.slotIndexMask = uint32(slots - 1)
+
 	for _, slot := range old {
 		if slot == 0 {
 			continue

@@ -17,7 +17,9 @@ type Key interface {
 // keyPrefixBytes is the length of the key prefix that is compared as one number.
 const keyPrefixBytes = 8
 
-// keyPrefix returns a key's first 8 bytes as a big-endian number. A short key is padded with zeros.
+// keyPrefix returns a key's first 8 bytes as a big-endian number. A short key is padded with zeros. Keys with different
+// prefixes therefore compare like their prefixes. The function avoids a loop and a copy, because it runs for every
+// emitted value.
 func keyPrefix(key string) uint64 {
 	n := len(key)
 	p := unsafe.StringData(key)
@@ -25,6 +27,7 @@ func keyPrefix(key string) uint64 {
 	case n >= 8:
 		return binary.BigEndian.Uint64(unsafe.Slice(p, 8))
 	case n >= 4:
+		// Read the first and the last four bytes, which overlap. The shift drops the bytes that high already contains.
 		b := unsafe.Slice(p, n)
 		high := binary.BigEndian.Uint32(b)
 		low := binary.BigEndian.Uint32(b[n-4:])
@@ -48,6 +51,9 @@ func hashKey(prefix uint64, key string) uint32 {
 	if len(key) > keyPrefixBytes {
 		return uint32(maphash.String(longKeyHashSeed, key))
 	}
+
+	// A short key is its prefix, so one wide multiplication suffices, as in wyhash. The length distinguishes "a" from
+	// "a\x00", and is shifted to keep the multiplier odd.
 	high, low := bits.Mul64(prefix^shortKeyHashSeed[1], shortKeyHashSeed[0]+uint64(len(key))<<1)
 	return uint32(high ^ low)
 }

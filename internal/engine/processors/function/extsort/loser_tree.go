@@ -5,16 +5,23 @@ import (
 	"math"
 )
 
-// loserTree is a loser tree that merges segments (Knuth, The Art of Computer Programming 3, 5.4.1).
+// loserTree merges k sorted ranges of rows with about log2(k) comparisons per row (Knuth, The Art of Computer
+// Programming 3, 5.4.1).
+//
+// The tree is a tournament between the first rows of the ranges, in which the smaller key wins. It is stored like a
+// binary heap: range i is the leaf k+i, and the parent of node n is n/2. Each inner node stores the range that lost the
+// match there. When the winner advances, only the matches on its path to the root need to be replayed.
 type loserTree[V any] struct {
 	ranges          []rowRange[V]
-	headKeyPrefixes []uint64 // the key prefix of each segment's first row
-	losers          []int32  // losers[0] is the winner
+	headKeyPrefixes []uint64 // the key prefix of each range's first row
+	losers          []int32  // indexes into ranges, by node; losers[0] is the overall winner
 }
 
 func newLoserTree[V any](ranges []rowRange[V]) *loserTree[V] {
 	k := len(ranges)
 	t := &loserTree[V]{ranges: ranges, headKeyPrefixes: make([]uint64, k), losers: make([]int32, max(k, 1))}
+
+	// Play all matches, from the leaves up to the root.
 	winners := make([]int32, 2*k)
 	for i := range ranges {
 		t.cacheHeadPrefix(i)
@@ -35,7 +42,7 @@ func newLoserTree[V any](ranges []rowRange[V]) *loserTree[V] {
 	return t
 }
 
-// cacheHeadPrefix caches the key prefix of segment i's first row. An empty segment sorts last.
+// cacheHeadPrefix caches the key prefix of the first row of range i. An empty range sorts last.
 func (t *loserTree[V]) cacheHeadPrefix(i int) {
 	s := &t.ranges[i]
 	if s.from < s.to {
@@ -52,7 +59,8 @@ func (t *loserTree[V]) less(a, b int32) bool {
 	return t.lessBySuffix(a, b)
 }
 
-// lessBySuffix compares rows with equal prefixes. For equal keys, the earlier segment comes first.
+// lessBySuffix compares rows with equal prefixes. For equal keys, the earlier range comes first, so that values are
+// combined in source order.
 func (t *loserTree[V]) lessBySuffix(a, b int32) bool {
 	x, y := &t.ranges[a], &t.ranges[b]
 	switch {
@@ -91,7 +99,7 @@ func (t *loserTree[V]) newOutputBatch(o Options[V]) *batchBuilder[V] {
 	return newBatchBuilder(o, count, keyBytes)
 }
 
-// merge combines the rows of all segments.
+// merge combines the rows of all ranges, and returns batches with one row per key, in key order.
 func (t *loserTree[V]) merge(o Options[V]) []*batchBuilder[V] {
 	builder := t.newOutputBatch(o)
 	out := []*batchBuilder[V]{builder}
@@ -104,6 +112,8 @@ func (t *loserTree[V]) merge(o Options[V]) []*batchBuilder[V] {
 			builder = t.newOutputBatch(o)
 			out = append(out, builder)
 		}
+
+		// Take the smallest key, and fold in the values of all other rows with that key.
 		prefix := s.decoded.keyPrefixes[s.from]
 		key := s.decoded.key(s.from)
 		value := s.decoded.values[s.from]
@@ -113,6 +123,7 @@ func (t *loserTree[V]) merge(o Options[V]) []*batchBuilder[V] {
 			value = o.Combine(value, w.decoded.values[w.from])
 			t.advance()
 		}
+
 		builder.keyBytes = append(builder.keyBytes, key...)
 		builder.finishRow(value)
 	}

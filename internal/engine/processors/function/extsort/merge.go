@@ -12,6 +12,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file merges sorted streams. A merge is a pipeline of three kinds of goroutine:
+//
+//  1. One for each input decodes that input's next batch (decodeAhead).
+//  2. One merges the decoded rows in rounds, using several threads within a round (mergeAllRounds).
+//  3. One encodes and writes the merged rows (writeMergedRounds).
+
 // minRowsPerMergeThread is the minimum number of rows that a merge gives to each thread.
 const minRowsPerMergeThread = 4 << 10
 
@@ -53,6 +59,7 @@ func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V],
 	if len(inputs) > maxMergeFanIn {
 		return mergeInMultiplePasses(ctx, inputs, o, out)
 	}
+
 	group, ctx := errgroup.WithContext(ctx)
 	m := &merger[V]{options: o, mergedRounds: make(chan []*batchBuilder[V], 1)}
 	for _, input := range inputs {
@@ -65,8 +72,8 @@ func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V],
 	return group.Wait()
 }
 
-// mergeInMultiplePasses handles a merge that has too many inputs for one pass. It first merges groups of adjacent inputs into
-// files on disk.
+// mergeInMultiplePasses handles a merge that has too many inputs for one pass. It first merges groups of adjacent
+// inputs into files on disk.
 func mergeInMultiplePasses[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
 	var merged []processor.Records
 	for group := range slices.Chunk(inputs, maxMergeFanIn) {
@@ -82,9 +89,12 @@ func mergeInMultiplePasses[V any](ctx context.Context, inputs []processor.Record
 	return Merge(ctx, merged, o, out)
 }
 
-// merger merges sorted streams in rounds. Each round looks at the last key of every stream's current block, picks
-// the smallest of these keys, and merges all rows up to it. This is safe because later blocks have only greater
+// merger merges sorted streams in rounds. Each round looks at the last key of every stream's current batch, picks
+// the smallest of these keys, and merges all rows up to it. This is safe because later batches have only greater
 // keys. Within a round, each thread merges one key range.
+//
+// For example, if the current batches are [a c f] and [b d], the round merges a, b, c and d. The key f must wait,
+// because the second stream's next batch may contain e or f.
 type merger[V any] struct {
 	options      Options[V]
 	inputs       []*mergeInput[V]
@@ -109,7 +119,7 @@ func (m *merger[V]) mergeAllRounds(ctx context.Context) error {
 	}
 }
 
-// refillInputs loads a block for every stream that needs one, and drops the streams that have ended.
+// refillInputs loads a batch for every stream that needs one, and drops the streams that have ended.
 func (m *merger[V]) refillInputs(ctx context.Context) error {
 	left := m.inputs[:0]
 	for _, in := range m.inputs {
@@ -149,6 +159,7 @@ func (m *merger[V]) takeRoundRows() []rowRange[V] {
 			bound = last
 		}
 	}
+
 	ranges := make([]rowRange[V], len(m.inputs))
 	for i, in := range m.inputs {
 		to := in.unmergedRows.upperBound(bound)
@@ -158,8 +169,8 @@ func (m *merger[V]) takeRoundRows() []rowRange[V] {
 	return ranges
 }
 
-// splitByKeyRange splits segments into key ranges, so that threads can merge them in parallel. The boundary keys are taken
-// from the longest segment.
+// splitByKeyRange splits a round's rows into key ranges, so that threads can merge them in parallel. The boundary keys
+// are taken from the longest input range. The result has, for each thread, one range per input.
 func (m *merger[V]) splitByKeyRange(ranges []rowRange[V]) [][]rowRange[V] {
 	total := 0
 	longest := ranges[0]
@@ -169,6 +180,7 @@ func (m *merger[V]) splitByKeyRange(ranges []rowRange[V]) [][]rowRange[V] {
 			longest = s
 		}
 	}
+
 	n := max(1, min(m.options.Threads, total/minRowsPerMergeThread))
 	rangesByThread := make([][]rowRange[V], n)
 	for i := range n - 1 {

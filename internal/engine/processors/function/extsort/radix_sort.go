@@ -9,7 +9,8 @@ import (
 // maxComparisonSortEntries is the largest bucket that is sorted by comparison.
 const maxComparisonSortEntries = 48
 
-// sort sorts the entries by key. The table must be reset before the next add.
+// sort sorts the entries by key. This invalidates the slots, so the table must be reset before the next add. The shift
+// of 56 selects the first byte of the 64-bit key prefix.
 func (t *hashTable[V]) sort() { t.radixSort(t.entries, 56) }
 
 // radixSort sorts entries by key, starting with the prefix byte at bit position shift. The higher prefix bytes must be
@@ -20,6 +21,8 @@ func (t *hashTable[V]) radixSort(entries []entry[V], shift int) {
 		slices.SortFunc(entries, t.compareKeys)
 		return
 	}
+
+	// Count the entries for each value of the byte, and turn the counts into the bounds of 256 buckets.
 	var ends, next [256]int
 	for i := range entries {
 		ends[byte(entries[i].keyPrefix>>shift)]++
@@ -30,6 +33,8 @@ func (t *hashTable[V]) radixSort(entries []entry[V], shift int) {
 		sum += ends[b]
 		ends[b] = sum
 	}
+
+	// Move the entries into their buckets, and sort each bucket by the next byte.
 	permuteIntoRadixBuckets(entries, shift, &next, &ends)
 	from := 0
 	for _, end := range ends {
@@ -40,6 +45,8 @@ func (t *hashTable[V]) radixSort(entries []entry[V], shift int) {
 	}
 }
 
+// permuteIntoRadixBuckets swaps each entry into the bucket for its byte. next[b] is the first position of bucket b
+// whose entry may still be misplaced, and ends[b] is the bucket's end.
 func permuteIntoRadixBuckets[V any](entries []entry[V], shift int, next, ends *[256]int) {
 	for b := range ends {
 		for next[b] < ends[b] {
@@ -63,5 +70,7 @@ func (t *hashTable[V]) compareKeys(a, b entry[V]) int {
 	case a.keyLength <= keyPrefixBytes || b.keyLength <= keyPrefixBytes:
 		return cmp.Compare(a.keyLength, b.keyLength) // one key is a prefix of the other
 	}
-	return bytes.Compare(t.keySuffixArena[a.keySuffixOffset:][:a.keyLength-keyPrefixBytes], t.keySuffixArena[b.keySuffixOffset:][:b.keyLength-keyPrefixBytes])
+	suffixA := t.keySuffixArena[a.keySuffixOffset:][:a.keyLength-keyPrefixBytes]
+	suffixB := t.keySuffixArena[b.keySuffixOffset:][:b.keyLength-keyPrefixBytes]
+	return bytes.Compare(suffixA, suffixB)
 }

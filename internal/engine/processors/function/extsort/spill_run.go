@@ -16,7 +16,8 @@ import (
 // runBufferBytes is the buffer size for a run, in bytes.
 const runBufferBytes = 256 << 10
 
-// spillRun is the path of a file with a sorted stream.
+// spillRun is the path of a temporary file that holds a sorted stream in Arrow's IPC format. A run without rows is an
+// empty file.
 type spillRun string
 
 // writeSpillRun writes the batches that fill produces to a new run.
@@ -29,6 +30,7 @@ func writeSpillRun(temp func() (string, error), fill func(out func(arrow.RecordB
 	if err != nil {
 		return "", fmt.Errorf("spill to disk: %w", err)
 	}
+
 	buffer := bufio.NewWriterSize(file, runBufferBytes)
 	var stream *ipc.Writer
 	err = fill(func(batch arrow.RecordBatch) error {
@@ -37,6 +39,8 @@ func writeSpillRun(temp func() (string, error), fill func(out func(arrow.RecordB
 		}
 		return stream.Write(batch)
 	})
+
+	// Close the file even after an error, and remove an incomplete run.
 	if stream != nil {
 		err = errors.Join(err, stream.Close())
 	}
@@ -61,6 +65,7 @@ func (r spillRun) read(yield func(arrow.RecordBatch, error) bool) error {
 		return err
 	}
 	defer file.Close()
+
 	buffer := bufio.NewReaderSize(file, runBufferBytes)
 	if _, err := buffer.Peek(1); err == io.EOF {
 		return nil // an empty run

@@ -119,6 +119,6 @@ var ErrTooLarge = errors.New("the function's states don't fit into memory")
 
 // NewTooLargeError returns ErrTooLarge with the table's size, and with advice.
 func (t *Table) NewTooLargeError() error {
-	return fmt.Errorf("%w, with %d keys and %d MiB so far: keep less, empty a state when its key is done, "+
-		"drop silent keys with --state-ttl, or raise --max-memory", ErrTooLarge, t.Len(), t.memoryBytes>>20)
+	return fmt.Errorf("%w, with %d keys and %d MiB so far: store less per key, empty a state when its key is done, "+
+		"expire inactive keys with --state-ttl, or raise --max-memory", ErrTooLarge, t.Len(), t.memoryBytes>>20)
 }

@@ -157,7 +157,7 @@ func (b *perItemBatch) parseCommandForColumns(names placeholder.ColumnNames) (er
 		return processor.Fatal("%s %v", b.displayName, err)
 	}
 	if b.commandTemplate.OutputTarget == nil && b.step.GetOut() != workpb.OutUse_OUT_USE_UNSPECIFIED {
-		return processor.Fatal("%s has {out}, and so has its input: rename that column, or declare the columns", b.displayName)
+		return processor.Fatal("%s uses {out}, but its input also has a column named out: rename that column, or declare the columns", b.displayName)
 	}
 	return nil
 }
@@ -179,7 +179,7 @@ func (b *perItemBatch) runItem(ctx context.Context, item inputItem) error {
 		if b.tryEndBatchBefore(item) {
 			return processor.ErrBatchEndedEarly
 		}
-		return processor.Fatal("%s needs a batch for each of its invocations, but this input can't be cut so: put --sql 'FROM input' before it", b.displayName)
+		return processor.Fatal("%s needs a batch for each of its invocations, but this input can't be split into single items: put --sql 'FROM input' before it", b.displayName)
 	}
 
 	// A batch ends early only after its first invocation, so that every batch makes progress.

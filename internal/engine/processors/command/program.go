@@ -269,7 +269,7 @@ func fullDiskHint(a *processor.Attempt, stderr string) string {
 func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 	if proc.triedToUseTerminal {
 		return proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s waits for the terminal, which programs can't use: "+
-			"give it the answer by an option or a file, or log in first, as with ssh-add or sudo -v", p.displayName)
+			"pass the input that it asks for in an option or a file, or log in first, as with ssh-add or sudo -v", p.displayName)
 	}
 	if proc.killedOutWriterName != "" {
 		return proc.newFailureWithOutput(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s left a child running (%s), so {out} may be incomplete: "+

@@ -55,7 +55,7 @@ func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
 	columns := []*workpb.Column{{Name: "key", Type: format.SQLTypeName(keyType)}}
 	for _, c := range v.resultColumns {
 		if c.GetName() == "key" {
-			return nil, fmt.Errorf("a field of the value has the column key, which is the key's: give it another name in a tag")
+			return nil, fmt.Errorf("a field of the value has the column name key, which is reserved for the key: give it another name in a tag")
 		}
 		columns = append(columns, c)
 	}

@@ -30,16 +30,16 @@ func (s *Store) LockBookmark(ctx context.Context, h *journalpb.Header) (unlock f
 	if !errors.Is(err, ErrLocked) {
 		return unlock, err
 	}
-	busy := s.checkBookmarkUnused(ctx, func(r *Journal) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
+	busy := s.checkBookmarkUnused(ctx, func(run *Journal) bool { return jobspec.SameBookmark(run.Identity, h.Identity) })
 	// The other run may keep no journal. In that case busy is nil, and the error can't name that run.
 	return nil, cmp.Or(busy, fmt.Errorf("the bookmark is locked, because %w", err))
 }
 
 // checkBookmarkUnused returns an error if a running job uses a certain bookmark. The function uses reports whether a
 // job uses that bookmark.
-func (s *Store) checkBookmarkUnused(ctx context.Context, uses func(*Journal) bool) error {
+func (s *Store) checkBookmarkUnused(ctx context.Context, usesBookmark func(*Journal) bool) error {
 	running, err := s.ListRunning(ctx)
-	if i := slices.IndexFunc(running, uses); i >= 0 {
+	if i := slices.IndexFunc(running, usesBookmark); i >= 0 {
 		n := note.BookmarkBusy.New("job", running[i].jobID())
 		return &api.Error{Code: api.Conflict, Message: n.GetText(), Note: n}
 	}
@@ -49,10 +49,10 @@ func (s *Store) checkBookmarkUnused(ctx context.Context, uses func(*Journal) boo
 // FindUnfinishedRun returns an earlier, unfinished run that the new incremental job h must finish first. It returns nil
 // if there is none.
 func (s *Store) FindUnfinishedRun(ctx context.Context, h *journalpb.Header) (newest *Journal) {
-	s.forEachIncompleteJob(ctx, h, func(r *Journal) {
-		hasWork := r.Job.GetRetriable() && (r.wasKilled || r.Job.GetStats().GetBatchesDone() > 0)
-		if hasWork && r.Committed == nil && jobspec.ShouldResumeEarlierRun(r.Identity, h.Identity) {
-			newest = cmp.Or(newest, r)
+	s.forEachIncompleteJob(ctx, h, func(run *Journal) {
+		hasWork := run.Job.GetRetriable() && (run.wasKilled || run.Job.GetStats().GetBatchesDone() > 0)
+		if hasWork && run.Committed == nil && jobspec.ShouldResumeEarlierRun(run.Identity, h.Identity) {
+			newest = cmp.Or(newest, run)
 		}
 	})
 	return newest
@@ -74,15 +74,15 @@ func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	if err == nil && state.GetId() == "" {
 		return ErrNotFound
 	}
-	if err := s.checkBookmarkUnused(ctx, func(r *Journal) bool { return r.Job.GetBookmark().GetId() == id }); err != nil {
+	if err := s.checkBookmarkUnused(ctx, func(run *Journal) bool { return run.Job.GetBookmark().GetId() == id }); err != nil {
 		return err
 	}
 	if err := bookmark.Remove(ctx, s.objects, id); err != nil {
 		return err
 	}
 	for _, job := range state.GetDone().GetKeptJobs() {
-		if r, err := s.Find(ctx, job.GetJobId()); err == nil {
-			_ = r.Remove(ctx) // if this fails, the journal expires later
+		if run, err := s.Find(ctx, job.GetJobId()); err == nil {
+			_ = run.Remove(ctx) // if this fails, the journal expires later
 		}
 	}
 	return nil

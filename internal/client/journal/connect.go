@@ -122,14 +122,14 @@ func (v *viewerConn) Invoke(ctx context.Context, method string, request, reply a
 func (v *viewerConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	switch r := v.journal; {
+	switch j := v.journal; {
 	case !v.hasLog:
 		return nil, v.noLogError()
 	// Refuse to watch an unfinished job: this coordinator has no worker, so the watch would never end.
-	case method == pb.JobService_WatchJob_FullMethodName && (r.isRunning() || r.diedInCommit(ctx)):
-		return nil, rpc.Errorf(api.Conflict, "job %s doesn't run on this machine now: millrace get %[1]s shows its state", r.jobID())
-	case method == pb.JobService_ReadResult_FullMethodName && !r.HasBatches:
-		return nil, rpc.Errorf(api.Conflict, "the result of job %s went to its output, and was not kept", r.jobID())
+	case method == pb.JobService_WatchJob_FullMethodName && (j.isRunning() || j.diedInCommit(ctx)):
+		return nil, rpc.Errorf(api.Conflict, "job %s doesn't run on this machine now: millrace get %[1]s shows its state", j.jobID())
+	case method == pb.JobService_ReadResult_FullMethodName && !j.HasBatches:
+		return nil, rpc.Errorf(api.Conflict, "the result of job %s went to its output, and was not kept", j.jobID())
 	}
 	return v.ClientConnInterface.NewStream(ctx, desc, method, options...)
 }
@@ -152,9 +152,9 @@ func (v *viewerConn) mergeStatus(logged *pb.Job) *pb.Job {
 // loadDetail returns the job's last saved JobDetail, or else the detail from the log. Only the saved detail includes
 // the job's history.
 func (v *viewerConn) loadDetail(ctx context.Context, logged *pb.JobDetail) *pb.JobDetail {
-	r := v.journal
+	j := v.journal
 	detail := &pb.JobDetail{}
-	if r.wasKilled || r.isRunning() || r.store.readMessage(ctx, r.detailObjectName(), detail) != nil {
+	if j.wasKilled || j.isRunning() || j.store.readMessage(ctx, j.detailObjectName(), detail) != nil {
 		detail = logged
 	}
 	detail.Job = v.mergeStatus(logged.Job)

@@ -31,16 +31,16 @@ func (c *runningJobConn) Invoke(ctx context.Context, method string, request, rep
 	if err := c.processConn.Invoke(ctx, method, request, reply, options...); status.Code(err) != codes.Unavailable {
 		return err
 	}
-	ended, err := c.awaitFinalJournal(ctx)
+	viewer, err := c.awaitFinalJournal(ctx)
 	if err != nil {
 		return err
 	}
-	if reply, is := reply.(*pb.CancelJobResponse); is && ended.journal.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
+	if reply, is := reply.(*pb.CancelJobResponse); is && viewer.journal.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
 		// The cancellation succeeded, but ended the process before it could reply. So reply from the journal.
-		reply.Job = ended.mergeStatus(nil)
+		reply.Job = viewer.mergeStatus(nil)
 		return nil
 	}
-	return ended.Invoke(ctx, method, request, reply, options...)
+	return viewer.Invoke(ctx, method, request, reply, options...)
 }
 
 // NewStream implements grpc.ClientConnInterface. It needn't handle a stream that breaks later, because api.Client
@@ -51,11 +51,11 @@ func (c *runningJobConn) NewStream(
 	if stream, err := c.processConn.NewStream(ctx, desc, method, options...); status.Code(err) != codes.Unavailable {
 		return stream, err
 	}
-	ended, err := c.awaitFinalJournal(ctx)
+	viewer, err := c.awaitFinalJournal(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return ended.NewStream(ctx, desc, method, options...)
+	return viewer.NewStream(ctx, desc, method, options...)
 }
 
 // awaitFinalJournal waits until the job's process has written its journal, and returns a viewer of that journal.
@@ -63,12 +63,12 @@ func (c *runningJobConn) awaitFinalJournal(ctx context.Context) (*viewerConn, er
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for until := time.Now().Add(finalJournalTimeout); c.viewer == nil; {
-		now, err := c.journal.store.Find(ctx, c.journal.jobID())
+		latest, err := c.journal.store.Find(ctx, c.journal.jobID())
 		if err != nil {
 			return nil, err
 		}
-		if !now.isRunning() || time.Now().After(until) {
-			c.viewer, c.stopViewer, err = now.startViewer(ctx)
+		if !latest.isRunning() || time.Now().After(until) {
+			c.viewer, c.stopViewer, err = latest.startViewer(ctx)
 			return c.viewer, err
 		}
 		select {

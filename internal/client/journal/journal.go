@@ -68,27 +68,27 @@ func (j *Journal) ReadStoredJob(ctx context.Context) (*coordinator.StoredJob, er
 
 // Create adds the journal of a job that is about to start, and locks the journal. It fails with ErrLocked if another
 // run has just taken the same key.
-func (s *Store) Create(ctx context.Context, h *journalpb.Header) (r *Journal, err error) {
-	r = &Journal{Header: h, store: s}
-	r.unlock, err = AcquireLock(ctx, s.objects, s.pathOrURL, r.lockNamePrefix())
+func (s *Store) Create(ctx context.Context, h *journalpb.Header) (j *Journal, err error) {
+	j = &Journal{Header: h, store: s}
+	j.unlock, err = AcquireLock(ctx, s.objects, s.pathOrURL, j.lockNamePrefix())
 	if err != nil {
 		return nil, err
 	}
-	err = r.Save(ctx)
+	err = j.Save(ctx)
 	if err == nil && outputIndexHash(h) != 0 {
-		err = s.createObject(ctx, r.outputIndexName(), []byte(r.jobID()))
+		err = s.createObject(ctx, j.outputIndexName(), []byte(j.jobID()))
 	}
 	if err == nil && h.Key != "" {
-		err = s.createObject(ctx, keyIndexName(h.Key), []byte(r.jobID()))
+		err = s.createObject(ctx, keyIndexName(h.Key), []byte(j.jobID()))
 	}
 	if errors.Is(err, store.ErrExists) {
 		err = fmt.Errorf("the key %q is locked, because %w: let it finish", h.Key, ErrLocked)
 	}
 	if err != nil {
-		defer r.Unlock()
-		return nil, errors.Join(err, r.RemoveAndFreeKey(ctx))
+		defer j.Unlock()
+		return nil, errors.Join(err, j.RemoveAndFreeKey(ctx))
 	}
-	return r, nil
+	return j, nil
 }
 
 // Lock reserves the journal for this process, and reads its header again. The methods that write need the lock.
@@ -145,11 +145,11 @@ func (j *Journal) refreshStatus(ctx context.Context) error {
 
 // reloadHeader reloads the journal's header. The caller must know that no other process is running the job.
 func (j *Journal) reloadHeader(ctx context.Context) error {
-	now, err := j.store.readJournal(ctx, j.jobID())
+	stored, err := j.store.readJournal(ctx, j.jobID())
 	if err != nil {
 		return err
 	}
-	*j = *now
+	*j = *stored
 	if j.isRunning() {
 		j.wasKilled = true
 		j.Socket = ""

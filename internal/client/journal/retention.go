@@ -233,33 +233,33 @@ func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 // exceeds the budget. It reports whether it has finished.
 func (s *Store) prune(ctx context.Context, now time.Time, remaining diskBudget) bool {
 	changed := 0
-	for _, r := range s.loadIdleJournals(ctx, now) {
+	for _, j := range s.loadIdleJournals(ctx, now) {
 		var change func(context.Context) error
-		switch age := now.Sub(r.Updated.AsTime()); {
-		case r.isNeededByBookmark(ctx):
-		case r.Removed && age > keyRetention:
-			change = r.RemoveAndFreeKey
-		case r.Removed && r.WorkDir == "": // nothing to prune: the journal is already reduced to its key
-		case r.Removed, now.After(r.expiresAt()), !r.HasBatches && remaining.bytesWithoutBatches <= 0:
-			change = r.removeLocked
-		case r.HasBatches && !r.keepsResult() && !r.Job.GetFollows() && age > batchRetention:
+		switch age := now.Sub(j.Updated.AsTime()); {
+		case j.isNeededByBookmark(ctx):
+		case j.Removed && age > keyRetention:
+			change = j.RemoveAndFreeKey
+		case j.Removed && j.WorkDir == "": // nothing to prune: the journal is already reduced to its key
+		case j.Removed, now.After(j.expiresAt()), !j.HasBatches && remaining.bytesWithoutBatches <= 0:
+			change = j.removeLocked
+		case j.HasBatches && !j.keepsResult() && !j.Job.GetFollows() && age > batchRetention:
 			change = func(ctx context.Context) error {
-				return r.markNotRetriable(ctx, "its finished batches were kept for only 7 days")
+				return j.markNotRetriable(ctx, "its finished batches were kept for only 7 days")
 			}
-		case r.HasBatches && remaining.bytesWithBatches <= 0:
+		case j.HasBatches && remaining.bytesWithBatches <= 0:
 			change = func(ctx context.Context) error {
-				return r.markNotRetriable(ctx, "its finished batches have made room for later runs")
+				return j.markNotRetriable(ctx, "its finished batches have made room for later runs")
 			}
-		case s.isStateFolder && r.HasBatches:
-			remaining.bytesWithBatches -= r.SizeBytes
+		case s.isStateFolder && j.HasBatches:
+			remaining.bytesWithBatches -= j.SizeBytes
 		case s.isStateFolder:
-			remaining.bytesWithoutBatches -= r.SizeBytes
+			remaining.bytesWithoutBatches -= j.SizeBytes
 		}
-		if seen := r.Updated.AsTime(); change != nil && r.Lock(ctx) == nil {
-			if r.Updated.AsTime().Equal(seen) && change(ctx) == nil {
+		if seen := j.Updated.AsTime(); change != nil && j.Lock(ctx) == nil {
+			if j.Updated.AsTime().Equal(seen) && change(ctx) == nil {
 				changed++
 			}
-			r.Unlock()
+			j.Unlock()
 		}
 		if changed == maxPrunedPerRun {
 			return false
@@ -273,20 +273,20 @@ func (s *Store) prune(ctx context.Context, now time.Time, remaining diskBudget) 
 func (s *Store) loadIdleJournals(ctx context.Context, now time.Time) (journals []*Journal) {
 	entries, _ := s.listIndex(ctx, headerPrefix)
 	for _, entry := range entries {
-		r, err := s.readJournal(ctx, entry.Name)
+		j, err := s.readJournal(ctx, entry.Name)
 		if errors.Is(err, store.ErrDamaged) && now.Sub(entry.ModifiedAt) > batchRetention {
 			_ = (&Journal{Header: &journalpb.Header{Job: &pb.Job{Id: entry.Name}}, store: s}).RemoveAndFreeKey(ctx)
 		}
-		if err != nil || r.refreshStatus(ctx) != nil || r.isRunning() {
+		if err != nil || j.refreshStatus(ctx) != nil || j.isRunning() {
 			continue
 		}
-		if r.SizeBytes == 0 && s.isStateFolder {
-			r.updateSizeBytes(ctx)
+		if j.SizeBytes == 0 && s.isStateFolder {
+			j.updateSizeBytes(ctx)
 		}
 		// Keep only the essential fields of the status, because the full statuses of all jobs may not fit in
 		// memory. Journal.Lock reloads the full header before any change.
-		r.Job = &pb.Job{Id: r.jobID(), Follows: r.Job.GetFollows()}
-		journals = append(journals, r)
+		j.Job = &pb.Job{Id: j.jobID(), Follows: j.Job.GetFollows()}
+		journals = append(journals, j)
 	}
 	slices.SortFunc(journals, func(a, b *Journal) int { return b.Updated.AsTime().Compare(a.Updated.AsTime()) })
 	return journals

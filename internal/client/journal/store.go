@@ -157,16 +157,16 @@ func (s *Store) FreeBytes() int64 { return store.BytesAboveLogReserve(s.objects)
 
 // Find returns the journal with an ID, or ErrNotFound.
 func (s *Store) Find(ctx context.Context, id string) (*Journal, error) {
-	r, err := s.readJournal(ctx, id)
+	j, err := s.readJournal(ctx, id)
 	if err == nil {
-		err = r.refreshStatus(ctx)
+		err = j.refreshStatus(ctx)
 	}
 	if err != nil {
 		return nil, err
-	} else if r.IsRemovedOrExpired() {
+	} else if j.IsRemovedOrExpired() {
 		return nil, ErrNotFound
 	}
-	return r, nil
+	return j, nil
 }
 
 // FindByKey returns the journal of the job with the given key, or ErrNotFound. The journal may have been removed or
@@ -178,11 +178,11 @@ func (s *Store) FindByKey(ctx context.Context, key string) (*Journal, error) {
 	} else if err != nil {
 		return nil, err
 	}
-	r, err := s.readJournal(ctx, string(id))
+	j, err := s.readJournal(ctx, string(id))
 	if errors.Is(err, ErrNotFound) {
 		err = &store.DamageError{Object: keyIndexName(key), Problem: "the header of its job is gone"}
 	}
-	return r, err
+	return j, err
 }
 
 // All yields the journals, most recently written first. It skips unreadable journals.
@@ -192,11 +192,11 @@ func (s *Store) All(ctx context.Context) iter.Seq2[*Journal, error] {
 
 // ListRunning returns the journals of the jobs that run now.
 func (s *Store) ListRunning(ctx context.Context) (running []*Journal, _ error) {
-	for r, err := range s.journalsSince(ctx, lockPrefix, time.Time{}) {
+	for j, err := range s.journalsSince(ctx, lockPrefix, time.Time{}) {
 		if err != nil {
 			return nil, err
-		} else if r.isRunning() {
-			running = append(running, r)
+		} else if j.isRunning() {
+			running = append(running, j)
 		}
 	}
 	return running, nil
@@ -213,15 +213,15 @@ func (s *Store) FindNewest(ctx context.Context, workDir string, filter func(*Jou
 		if newest != nil && entry.ModifiedAt.Add(maxClockSkew).Before(newest.submittedAt()) {
 			break
 		}
-		r, err := s.Find(ctx, entry.Name)
+		j, err := s.Find(ctx, entry.Name)
 		if isMissingOrUnreadable(err) {
 			continue
 		} else if err != nil {
 			return nil, err
 		}
-		isNewer := newest == nil || r.submittedAt().After(newest.submittedAt())
-		if isNewer && r.WasStartedIn(workDir) && (filter == nil || filter(r)) {
-			newest = r
+		isNewer := newest == nil || j.submittedAt().After(newest.submittedAt())
+		if isNewer && j.WasStartedIn(workDir) && (filter == nil || filter(j)) {
+			newest = j
 		}
 	}
 	if newest == nil {
@@ -235,12 +235,12 @@ func (s *Store) PutHeader(ctx context.Context, h *journalpb.Header) error {
 	if !isJobID(h.GetJob().GetId()) {
 		return fmt.Errorf("%q is not the ID of a job", h.GetJob().GetId())
 	}
-	r := &Journal{Header: h, store: s}
-	if old, err := s.readJournal(ctx, r.jobID()); err == nil {
-		r.headerSlot = old.headerSlot
+	j := &Journal{Header: h, store: s}
+	if old, err := s.readJournal(ctx, j.jobID()); err == nil {
+		j.headerSlot = old.headerSlot
 	}
 	defer s.pruneIfDue(ctx, 0)
-	return r.Save(ctx)
+	return j.Save(ctx)
 }
 
 // maxClockSkew is how far a store's clock may be behind this machine's.
@@ -258,8 +258,8 @@ func (s *Store) journalsSince(ctx context.Context, prefix string, oldest time.Ti
 			if entry.ModifiedAt.Add(maxClockSkew).Before(oldest) {
 				return
 			}
-			r, err := s.Find(ctx, entry.Name)
-			if !isMissingOrUnreadable(err) && !yield(r, err) {
+			j, err := s.Find(ctx, entry.Name)
+			if !isMissingOrUnreadable(err) && !yield(j, err) {
 				return
 			}
 		}
@@ -303,10 +303,10 @@ func (s *Store) readJournal(ctx context.Context, id string) (*Journal, error) {
 	// Try slot 0 again at the end, because a Save may move the header from slot 1 to slot 0 between the first two
 	// reads.
 	for _, slot := range []int{0, 1, 0} {
-		r := &Journal{Header: &journalpb.Header{}, store: s, headerSlot: slot}
-		switch err := s.readMessage(ctx, headerObjectName(id, slot), r.Header); {
-		case err == nil && r.jobID() == id:
-			return r, nil
+		j := &Journal{Header: &journalpb.Header{}, store: s, headerSlot: slot}
+		switch err := s.readMessage(ctx, headerObjectName(id, slot), j.Header); {
+		case err == nil && j.jobID() == id:
+			return j, nil
 		case errors.Is(err, store.ErrDamaged):
 			damage = err
 		case err != nil && !errors.Is(err, store.ErrMissing):

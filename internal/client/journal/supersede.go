@@ -43,10 +43,10 @@ func (s *Store) SupersedeStaleJobs(ctx context.Context, by *journalpb.Header) {
 			home.SupersedeStaleJobs(ctx, by)
 		}
 	}
-	s.forEachIncompleteJob(ctx, by, func(r *Journal) {
-		if r.isSupersededBy(ctx, by) {
-			r.SupersededBy = by.Job.GetId()
-			_ = r.markNotRetriable(ctx, "")
+	s.forEachIncompleteJob(ctx, by, func(j *Journal) {
+		if j.isSupersededBy(ctx, by) {
+			j.SupersededBy = by.Job.GetId()
+			_ = j.markNotRetriable(ctx, "")
 		}
 	})
 }
@@ -55,10 +55,10 @@ func (s *Store) SupersedeStaleJobs(ctx context.Context, by *journalpb.Header) {
 // there, and returns their IDs. It spares jobs that have committed. If failsAnyway says that the new job is
 // certain to fail, it also spares jobs with finished batches.
 func (s *Store) FreeOutputFolder(ctx context.Context, newJob *journalpb.Header, failsAnyway bool) (ids []string) {
-	s.forEachIncompleteJob(ctx, newJob, func(r *Journal) {
-		stays := failsAnyway && r.HasBatches || r.HasCommitted(ctx)
-		if !stays && r.markNotRetriable(ctx, "job "+newJob.Job.GetId()+" has taken over its output folder") == nil {
-			ids = append(ids, r.jobID())
+	s.forEachIncompleteJob(ctx, newJob, func(j *Journal) {
+		stays := failsAnyway && j.HasBatches || j.HasCommitted(ctx)
+		if !stays && j.markNotRetriable(ctx, "job "+newJob.Job.GetId()+" has taken over its output folder") == nil {
+			ids = append(ids, j.jobID())
 		}
 	})
 	return ids
@@ -72,16 +72,16 @@ func (s *Store) forEachIncompleteJob(ctx context.Context, h *journalpb.Header, v
 	}
 	entries, _ := s.listIndex(ctx, outputIndexPrefix(h))
 	for _, entry := range entries {
-		r, err := s.readJournal(ctx, entry.Name)
-		if err == nil && !isLocked(ctx, s.objects, s.pathOrURL, r.lockNamePrefix()) && r.Lock(ctx) == nil {
+		j, err := s.readJournal(ctx, entry.Name)
+		if err == nil && !isLocked(ctx, s.objects, s.pathOrURL, j.lockNamePrefix()) && j.Lock(ctx) == nil {
 			switch {
-			case r.Removed:
-			case r.Complete:
-				_ = r.resumeRetryDataDiscard(ctx) // ignore the error, because the next run tries again
+			case j.Removed:
+			case j.Complete:
+				_ = j.resumeRetryDataDiscard(ctx) // ignore the error, because the next run tries again
 			default:
-				visit(r)
+				visit(j)
 			}
-			r.Unlock()
+			j.Unlock()
 		}
 	}
 }

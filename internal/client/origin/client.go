@@ -69,8 +69,8 @@ func objectToProto(o bucket.Object) *originpb.File {
 // Stat implements roots.OriginMachine.
 func (c *Client) Stat(ctx context.Context, path string) (bucket.Object, error) {
 	defer netwait.Begin(ctx, netwait.SSHClient)()
-	answer, err := c.stub.StatFile(ctx, &originpb.StatFileRequest{Path: path})
-	file := answer.GetFile()
+	response, err := c.stub.StatFile(ctx, &originpb.StatFileRequest{Path: path})
+	file := response.GetFile()
 	return bucket.Object{
 		Key:        path,
 		Size:       file.GetSizeBytes(),

@@ -35,14 +35,14 @@ type sendFunc func(data []byte) error
 func (send sendFunc) Write(p []byte) (int, error) { return len(p), send(bytes.Clone(p)) }
 
 func newCompressingWriter(runTotalBytes *atomic.Int64, send sendFunc) *compressingWriter {
-	p := &compressingWriter{runTotalBytes: runTotalBytes}
-	p.frameWriter.Destination = sendFunc(func(data []byte) error {
+	w := &compressingWriter{runTotalBytes: runTotalBytes}
+	w.frameWriter.Destination = sendFunc(func(data []byte) error {
 		began := time.Now()
 		// Add the sending time twice, because Write then subtracts its whole duration, which includes this time.
-		defer func() { p.compressTimeBudget += 2 * time.Since(began) }()
+		defer func() { w.compressTimeBudget += 2 * time.Since(began) }()
 		return send(data)
 	})
-	return p
+	return w
 }
 
 func (w *compressingWriter) Write(data []byte) (int, error) {
@@ -71,9 +71,9 @@ type decompressingReader struct {
 // newDecompressingReader returns a reader for a file that arrives as messages. The parameter first is the data of the first
 // message, and next receives the data of each later message.
 func newDecompressingReader(ctx context.Context, first []byte, next func() ([]byte, error)) io.Reader {
-	u := &decompressingReader{compressed: chunkReader{unread: first, receive: next}}
-	u.decompressed = jobdata.NewReader(ctx, nil, "", &u.compressed, 0).ContentReader()
-	return u
+	r := &decompressingReader{compressed: chunkReader{unread: first, receive: next}}
+	r.decompressed = jobdata.NewReader(ctx, nil, "", &r.compressed, 0).ContentReader()
+	return r
 }
 
 // Read reads the decompressed file. If the gRPC stream has failed, Read returns the stream's error unwrapped.

@@ -50,8 +50,8 @@ type localCopy struct {
 const keptFolderPrefix, keptFolderDays = "millrace-kept-", 7
 
 func newFileMirror(temp string) fileMirror {
-	keepAs := filepath.Join(filepath.Dir(temp), keptFolderPrefix+strings.ToLower(rand.Text()[:10]))
-	return fileMirror{root: filepath.Join(temp, "files"), keptFolder: keepAs, copiesByPath: map[string]*localCopy{}}
+	keptFolder := filepath.Join(filepath.Dir(temp), keptFolderPrefix+strings.ToLower(rand.Text()[:10]))
+	return fileMirror{root: filepath.Join(temp, "files"), keptFolder: keptFolder, copiesByPath: map[string]*localCopy{}}
 }
 
 // HostPath returns the host's path for an absolute path of the origin.

@@ -110,11 +110,11 @@ func checkFileUnchanged(file *os.File, wanted *originpb.File) (*originpb.File, e
 	if err != nil {
 		return nil, toStatusError(err)
 	}
-	now := FileInfoToProto(wanted.GetPath(), info)
-	if !sameSizeAndModTime(now, wanted) && !matchesTableFile(now, wanted) && !hasOnlyGrown(file, wanted) {
+	current := FileInfoToProto(wanted.GetPath(), info)
+	if !sameSizeAndModTime(current, wanted) && !matchesTableFile(current, wanted) && !hasOnlyGrown(file, wanted) {
 		return nil, status.Error(codes.Aborted, "it has changed since the job began")
 	}
-	return now, nil
+	return current, nil
 }
 
 // FindRecord implements OriginService. At most one search per core runs at a time, because each search may hold a
@@ -155,8 +155,8 @@ func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
 
 // matchesTableFile reports whether wanted describes a file of a Delta or Iceberg table, and the file has the expected
 // size. A table's log has no exact modification times, so only the size can be compared.
-func matchesTableFile(now, wanted *originpb.File) bool {
-	return wanted.GetModifiedUnixNanos() == 0 && now.GetSizeBytes() == wanted.GetSizeBytes()
+func matchesTableFile(current, wanted *originpb.File) bool {
+	return wanted.GetModifiedUnixNanos() == 0 && current.GetSizeBytes() == wanted.GetSizeBytes()
 }
 
 func sameSizeAndModTime(a, b *originpb.File) bool {

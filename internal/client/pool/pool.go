@@ -231,7 +231,7 @@ func (p *Pool) renewToken(ctx context.Context) error {
 	return nil
 }
 
-func (p *Pool) sendReport(ctx context.Context, ends bool) (*pb.ReportPoolResponse, error) {
+func (p *Pool) sendReport(ctx context.Context, isFinal bool) (*pb.ReportPoolResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, coordinatorTimeout)
 	defer cancel()
 	c := &p.config
@@ -239,7 +239,7 @@ func (p *Pool) sendReport(ctx context.Context, ends bool) (*pb.ReportPoolRespons
 	if !c.IsLocal {
 		usableHosts = p.state.usableHosts(time.Now())
 	}
-	return p.cluster.Report(ctx, &pb.ReportPoolRequest{Ends: ends, Pool: &pb.Pool{
+	return p.cluster.Report(ctx, &pb.ReportPoolRequest{Ends: isFinal, Pool: &pb.Pool{
 		Name: c.Name, Launcher: c.LauncherName, Kind: c.WorkerKind, Min: uint32(p.state.minWorkers), Max: uint32(p.state.maxWorkers),
 		Capacity: uint32(c.MaxScalableWorkers), MemoryCapacity: c.WorkersFittingInMemory,
 		Pending: uint32(p.state.pendingCount()), Reason: p.waitReason(), UsableHosts: usableHosts,

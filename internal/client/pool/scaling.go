@@ -113,11 +113,11 @@ func (s *scalingState) recordResponse(now time.Time, wanted int, workers []strin
 	for _, name := range workers {
 		attached[randomSuffix(name)] = name
 	}
-	for _, m := range s.allocations {
-		if name := attached[randomSuffix(m.WorkerName)]; name != "" {
-			s.recordWorkerHost(m, name)
-			s.recordAttached(now, m)
-		} else if s.isAttached(m) || m.State == Pending && wanted < s.wantedWorkers {
+	for _, alloc := range s.allocations {
+		if name := attached[randomSuffix(alloc.WorkerName)]; name != "" {
+			s.recordWorkerHost(alloc, name)
+			s.recordAttached(now, alloc)
+		} else if s.isAttached(alloc) || alloc.State == Pending && wanted < s.wantedWorkers {
 			// List the allocations again soon, because this one may have ended, or may have to be cancelled.
 			s.lastChangeAt = now
 		}
@@ -147,8 +147,8 @@ func workerNamePattern(allocation string) string {
 	return protocol.HostPlaceholder + "-" + randomSuffix(allocation)
 }
 
-func (s *scalingState) isAttached(m *liveAllocation) bool {
-	return s.attachedBySuffix[randomSuffix(m.WorkerName)] != ""
+func (s *scalingState) isAttached(alloc *liveAllocation) bool {
+	return s.attachedBySuffix[randomSuffix(alloc.WorkerName)] != ""
 }
 
 // setBadHosts records the hosts that the coordinator considers bad.
@@ -161,12 +161,12 @@ func (s *scalingState) setBadHosts(hosts []string) {
 
 // recordWorkerHost updates s.unavoidable when a worker first attaches. The worker's name contains its host, so it shows
 // whether the cluster manager has avoided the latest bad host.
-func (s *scalingState) recordWorkerHost(m *liveAllocation, name string) {
-	if !m.firstAttachedAt.IsZero() || len(m.hostsToAvoid) == 0 {
+func (s *scalingState) recordWorkerHost(alloc *liveAllocation, name string) {
+	if !alloc.firstAttachedAt.IsZero() || len(alloc.hostsToAvoid) == 0 {
 		return
 	}
-	s.unavoidableBadHost = m.hostsToAvoid[len(m.hostsToAvoid)-1]
-	if name != protocol.ExpandWorkerName(workerNamePattern(m.WorkerName), s.unavoidableBadHost) {
+	s.unavoidableBadHost = alloc.hostsToAvoid[len(alloc.hostsToAvoid)-1]
+	if name != protocol.ExpandWorkerName(workerNamePattern(alloc.WorkerName), s.unavoidableBadHost) {
 		s.unavoidableBadHost = ""
 	}
 }
@@ -174,9 +174,9 @@ func (s *scalingState) recordWorkerHost(m *liveAllocation, name string) {
 // usableHosts returns the hosts on which the pool can start a worker now, for the field Pool.usable_hosts of its
 // report.
 func (s *scalingState) usableHosts(now time.Time) (hosts []string) {
-	for _, t := range s.launchSites {
-		if !t.isBackingOff(now) && len(hosts) < protocol.MaxReportedUsableHosts {
-			hosts = append(hosts, cmp.Or(t.host, s.unavoidableBadHost))
+	for _, site := range s.launchSites {
+		if !site.isBackingOff(now) && len(hosts) < protocol.MaxReportedUsableHosts {
+			hosts = append(hosts, cmp.Or(site.host, s.unavoidableBadHost))
 		}
 	}
 	return hosts
@@ -184,24 +184,24 @@ func (s *scalingState) usableHosts(now time.Time) (hosts []string) {
 
 // endProbation records that a worker's exit must not count as a failed start.
 func (s *scalingState) endProbation(worker string) {
-	for _, m := range s.allocations {
-		m.isOnProbation = m.isOnProbation && randomSuffix(m.WorkerName) != randomSuffix(worker)
+	for _, alloc := range s.allocations {
+		alloc.isOnProbation = alloc.isOnProbation && randomSuffix(alloc.WorkerName) != randomSuffix(worker)
 	}
 }
 
 // recordAttached records that a worker is attached. Once the worker has stayed attached for the trial period, its site's
 // pause is reset, provided that the worker was started after the site's last failure.
-func (s *scalingState) recordAttached(now time.Time, m *liveAllocation) {
-	m.State = Running
-	m.firstAttachedAt = cmp.Or(m.firstAttachedAt, now)
-	m.lastAttachedAt = now
-	m.site.revocationCount = 0
-	if now.Sub(m.firstAttachedAt) < s.probationPeriod {
+func (s *scalingState) recordAttached(now time.Time, alloc *liveAllocation) {
+	alloc.State = Running
+	alloc.firstAttachedAt = cmp.Or(alloc.firstAttachedAt, now)
+	alloc.lastAttachedAt = now
+	alloc.site.revocationCount = 0
+	if now.Sub(alloc.firstAttachedAt) < s.probationPeriod {
 		return
 	}
-	m.isOnProbation = false
-	if m.startedAt.After(m.site.failedAt) {
-		m.site.startBackoff = 0
+	alloc.isOnProbation = false
+	if alloc.startedAt.After(alloc.site.failedAt) {
+		alloc.site.startBackoff = 0
 	}
 }
 
@@ -209,8 +209,8 @@ func (s *scalingState) recordAttached(now time.Time, m *liveAllocation) {
 // starts.
 func (s *scalingState) recordOutage(now time.Time) {
 	s.lastOutageAt, s.lastChangeAt = now, now
-	for _, m := range s.allocations {
-		m.isOnProbation = false
+	for _, alloc := range s.allocations {
+		alloc.isOnProbation = false
 	}
 }
 
@@ -223,33 +223,33 @@ func (s *scalingState) isListingDue(now time.Time) bool {
 // recordAllocations updates the state from the launcher's list of allocations. It also adopts the allocations that an earlier
 // process of this pool has started.
 func (s *scalingState) recordAllocations(now time.Time, list []Allocation) {
-	if s.listedAt.IsZero() && slices.ContainsFunc(list, func(a Allocation) bool { return a.State == Pending }) {
+	if s.listedAt.IsZero() && slices.ContainsFunc(list, func(listed Allocation) bool { return listed.State == Pending }) {
 		// Treat this like an outage, because the coordinator may have restarted together with the pool.
 		s.recordOutage(now)
 	}
 	s.listedAt = now
 	unknown := make(map[string]Allocation, len(list))
-	for _, a := range list {
-		unknown[a.WorkerName] = a
+	for _, listed := range list {
+		unknown[listed.WorkerName] = listed
 	}
-	for _, m := range s.allocations {
-		if a, ok := unknown[m.WorkerName]; ok {
-			m.Allocation = a
-		} else if m.ID != "" || now.Sub(m.startedAt) >= maxListingDelay {
-			m.State = Ended
-			m.Reason = ""
+	for _, alloc := range s.allocations {
+		if listed, ok := unknown[alloc.WorkerName]; ok {
+			alloc.Allocation = listed
+		} else if alloc.ID != "" || now.Sub(alloc.startedAt) >= maxListingDelay {
+			alloc.State = Ended
+			alloc.Reason = ""
 		}
-		delete(unknown, m.WorkerName)
-		if m.State == Running {
-			m.runningAt = cmp.Or(m.runningAt, now)
+		delete(unknown, alloc.WorkerName)
+		if alloc.State == Running {
+			alloc.runningAt = cmp.Or(alloc.runningAt, now)
 		}
-		m.recordIfStartFailed(now)
+		alloc.recordIfStartFailed(now)
 	}
-	s.allocations = slices.DeleteFunc(s.allocations, func(m *liveAllocation) bool { return m.State == Ended })
-	for _, a := range list {
-		if _, ok := unknown[a.WorkerName]; ok && a.State < Ending {
-			s.allocations = append(s.allocations, &liveAllocation{Allocation: a, startOrder: startOrder{site: s.siteForAdoptedAllocation(), countsTowardMin: s.isBelowMin()}})
-			delete(unknown, a.WorkerName)
+	s.allocations = slices.DeleteFunc(s.allocations, func(alloc *liveAllocation) bool { return alloc.State == Ended })
+	for _, listed := range list {
+		if _, ok := unknown[listed.WorkerName]; ok && listed.State < Ending {
+			s.allocations = append(s.allocations, &liveAllocation{Allocation: listed, startOrder: startOrder{site: s.siteForAdoptedAllocation(), countsTowardMin: s.isBelowMin()}})
+			delete(unknown, listed.WorkerName)
 		}
 	}
 }
@@ -286,11 +286,11 @@ func (s *scalingState) siteForAdoptedAllocation() *launchSite {
 }
 
 // recordFailedStart records a failed start. Workers that were started together lengthen the pause only once.
-func (t *launchSite) recordFailedStart(now, startedAt time.Time, reason string) {
-	t.failureReason = reason
-	if startedAt.After(t.failedAt) {
-		t.failedAt = now
-		t.startBackoff = min(max(2*t.startBackoff, initialStartBackoff), maxStartBackoff)
+func (site *launchSite) recordFailedStart(now, startedAt time.Time, reason string) {
+	site.failureReason = reason
+	if startedAt.After(site.failedAt) {
+		site.failedAt = now
+		site.startBackoff = min(max(2*site.startBackoff, initialStartBackoff), maxStartBackoff)
 	}
 }
 
@@ -302,13 +302,13 @@ func (s *scalingState) recordStart(now time.Time, order startOrder, worker strin
 
 // removeAllocation forgets an allocation. If the allocation has started after all, the next listing restores it.
 func (s *scalingState) removeAllocation(a Allocation) {
-	s.allocations = slices.DeleteFunc(s.allocations, func(m *liveAllocation) bool { return m.WorkerName == a.WorkerName })
+	s.allocations = slices.DeleteFunc(s.allocations, func(alloc *liveAllocation) bool { return alloc.WorkerName == a.WorkerName })
 }
 
 // nextStart decides whether to start one more worker, and where. It prefers hosts that are not bad, then the host
 // that was reported as bad longest ago. Ties go to the site that has failed least.
 func (s *scalingState) nextStart(now time.Time) (_ startOrder, ok bool) {
-	all := len(s.attachedBySuffix) + s.countAllocations(func(m *liveAllocation) bool { return !s.isAttached(m) })
+	all := len(s.attachedBySuffix) + s.countAllocations(func(alloc *liveAllocation) bool { return !s.isAttached(alloc) })
 	if s.expectedWorkerCount(now) >= s.wantedWorkers || all >= s.maxWorkers {
 		return startOrder{}, false
 	}
@@ -324,7 +324,9 @@ func (s *scalingState) nextStart(now time.Time) (_ startOrder, ok bool) {
 	return startOrder{best, s.isBelowMin(), s.badHosts}, best != nil
 }
 
-func (t *launchSite) isBackingOff(now time.Time) bool { return now.Sub(t.failedAt) < t.startBackoff }
+func (site *launchSite) isBackingOff(now time.Time) bool {
+	return now.Sub(site.failedAt) < site.startBackoff
+}
 
 // canStartAt reports whether a site can take one more worker.
 func (s *scalingState) canStartAt(now time.Time, site *launchSite) bool {
@@ -332,26 +334,26 @@ func (s *scalingState) canStartAt(now time.Time, site *launchSite) bool {
 	case site.isBackingOff(now):
 		return false
 	case site.host != "":
-		return s.countAllocations(func(m *liveAllocation) bool { return m.site == site }) == 0
+		return s.countAllocations(func(alloc *liveAllocation) bool { return alloc.site == site }) == 0
 	case site.startBackoff > 0: // after a failure, start one worker at a time until a start succeeds
-		return s.countAllocations(func(m *liveAllocation) bool { return m.startedAt.After(site.failedAt) }) == 0
+		return s.countAllocations(func(alloc *liveAllocation) bool { return alloc.startedAt.After(site.failedAt) }) == 0
 	}
 	// Start a single worker first. Start the others only after the coordinator has listed that worker as attached
 	// twice. Once is not enough, because a coordinator may accept a worker and then refuse it.
-	return len(s.allocations) == 0 || s.countAllocations(func(m *liveAllocation) bool { return m.lastAttachedAt.After(m.firstAttachedAt) }) > 0
+	return len(s.allocations) == 0 || s.countAllocations(func(alloc *liveAllocation) bool { return alloc.lastAttachedAt.After(alloc.firstAttachedAt) }) > 0
 }
 
 // surplusAllocations returns the pending allocations to cancel, newest first. Call it right after listed.
 func (s *scalingState) surplusAllocations(now time.Time) (cancel []Allocation) {
-	mayRise := s.wantedWorkers > 0 && now.Sub(s.lastFullyNeededAt) < scaleDownDelay
-	if mayRise || now.Sub(s.lastOutageAt) < outageGracePeriod {
+	demandMayRise := s.wantedWorkers > 0 && now.Sub(s.lastFullyNeededAt) < scaleDownDelay
+	if demandMayRise || now.Sub(s.lastOutageAt) < outageGracePeriod {
 		return nil
 	}
 	extra := s.expectedWorkerCount(now) - s.wantedWorkers
-	for _, m := range slices.Backward(s.allocations) {
-		canCancel := m.State == Pending && m.ID != "" && !s.isAttached(m)
+	for _, alloc := range slices.Backward(s.allocations) {
+		canCancel := alloc.State == Pending && alloc.ID != "" && !s.isAttached(alloc)
 		if canCancel && len(cancel) < extra {
-			cancel = append(cancel, m.Allocation)
+			cancel = append(cancel, alloc.Allocation)
 		}
 	}
 	return cancel
@@ -359,29 +361,29 @@ func (s *scalingState) surplusAllocations(now time.Time) (cancel []Allocation) {
 
 // expectedWorkerCount counts the workers that are attached, or can be expected to attach.
 func (s *scalingState) expectedWorkerCount(now time.Time) int {
-	return len(s.attachedBySuffix) + s.countAllocations(func(m *liveAllocation) bool {
+	return len(s.attachedBySuffix) + s.countAllocations(func(alloc *liveAllocation) bool {
 		switch {
-		case s.isAttached(m):
+		case s.isAttached(alloc):
 			return false
-		case !m.lastAttachedAt.IsZero():
-			return now.Sub(m.lastAttachedAt) < detachedTimeout
+		case !alloc.lastAttachedAt.IsZero():
+			return now.Sub(alloc.lastAttachedAt) < detachedTimeout
 		}
-		return m.site.host == "" || now.Sub(m.startedAt) < slowHostTimeout
+		return alloc.site.host == "" || now.Sub(alloc.startedAt) < slowHostTimeout
 	})
 }
 
 // pendingCount counts the workers that have not attached yet.
 func (s *scalingState) pendingCount() int {
-	return s.countAllocations(func(m *liveAllocation) bool { return m.firstAttachedAt.IsZero() && !s.isAttached(m) })
+	return s.countAllocations(func(alloc *liveAllocation) bool { return alloc.firstAttachedAt.IsZero() && !s.isAttached(alloc) })
 }
 
 func (s *scalingState) isBelowMin() bool {
-	return s.countAllocations(func(m *liveAllocation) bool { return m.countsTowardMin }) < s.minWorkers
+	return s.countAllocations(func(alloc *liveAllocation) bool { return alloc.countsTowardMin }) < s.minWorkers
 }
 
 func (s *scalingState) countAllocations(matches func(*liveAllocation) bool) (n int) {
-	for _, m := range s.allocations {
-		if matches(m) {
+	for _, alloc := range s.allocations {
+		if matches(alloc) {
 			n++
 		}
 	}
@@ -392,7 +394,7 @@ func (s *scalingState) countAllocations(matches func(*liveAllocation) bool) (n i
 // messages from failures.
 func (s *scalingState) waitReason(now time.Time) string {
 	var reasons []string
-	if i := slices.IndexFunc(s.allocations, func(m *liveAllocation) bool { return m.State == Pending && m.Reason != "" }); i >= 0 {
+	if i := slices.IndexFunc(s.allocations, func(alloc *liveAllocation) bool { return alloc.State == Pending && alloc.Reason != "" }); i >= 0 {
 		reasons = append(reasons, s.allocations[i].Reason)
 	}
 	return strings.Join(append(reasons, s.startFailureMessages(now)...), "; ")
@@ -401,15 +403,15 @@ func (s *scalingState) waitReason(now time.Time) string {
 // startFailureMessages returns a message for each site whose last start has failed. It also reports a worker that runs but has
 // not reached the coordinator.
 func (s *scalingState) startFailureMessages(now time.Time) (reasons []string) {
-	isSilent := func(m *liveAllocation) bool {
-		return m.firstAttachedAt.IsZero() && now.Sub(cmp.Or(m.runningAt, now)) >= detachedTimeout
+	isSilent := func(alloc *liveAllocation) bool {
+		return alloc.firstAttachedAt.IsZero() && now.Sub(cmp.Or(alloc.runningAt, now)) >= detachedTimeout
 	}
 	if i := slices.IndexFunc(s.allocations, isSilent); i >= 0 {
 		reasons = append(reasons, s.allocations[i].WorkerName+" runs, but has not reached the coordinator: check --advertise and the firewall")
 	}
-	for _, t := range s.launchSites {
-		if t.startBackoff > 0 {
-			reasons = append(reasons, fmt.Sprintf("%s failed to start (pause %s): %s", cmp.Or(t.host, "a worker"), t.startBackoff, t.failureReason))
+	for _, site := range s.launchSites {
+		if site.startBackoff > 0 {
+			reasons = append(reasons, fmt.Sprintf("%s failed to start (pause %s): %s", cmp.Or(site.host, "a worker"), site.startBackoff, site.failureReason))
 		}
 	}
 	return reasons

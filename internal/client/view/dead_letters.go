@@ -30,31 +30,31 @@ type deadLetterGroup struct {
 
 // Add assigns a dead letter to a group, based on its error. Call Add for each of the job's dead letters,
 // in order.
-func (l *DeadLetterGroups) Add(letter *pb.DeadLetter) {
-	l.totalCount++
+func (d *DeadLetterGroups) Add(letter *pb.DeadLetter) {
+	d.totalCount++
 	fingerprint := protocol.FailureFingerprint(letter.GetFailure())
-	g := l.byFingerprint[fingerprint]
+	g := d.byFingerprint[fingerprint]
 	if g == nil {
 		line, _, _ := strings.Cut(letter.GetFailure().GetMessage(), "\n")
-		g = &deadLetterGroup{firstPosition: l.totalCount, firstFile: letter.GetFile(), firstOffset: letter.GetOffset(), firstMessage: line}
-		if l.byFingerprint == nil {
-			l.byFingerprint = map[string]*deadLetterGroup{}
+		g = &deadLetterGroup{firstPosition: d.totalCount, firstFile: letter.GetFile(), firstOffset: letter.GetOffset(), firstMessage: line}
+		if d.byFingerprint == nil {
+			d.byFingerprint = map[string]*deadLetterGroup{}
 		}
-		l.byFingerprint[fingerprint], l.groups = g, append(l.groups, g)
+		d.byFingerprint[fingerprint], d.groups = g, append(d.groups, g)
 	}
 	g.count++
 }
 
 // HasRepeatedError reports whether any group has more than one dead letter.
-func (l *DeadLetterGroups) HasRepeatedError() bool { return l.totalCount > int64(len(l.groups)) }
+func (d *DeadLetterGroups) HasRepeatedError() bool { return d.totalCount > int64(len(d.groups)) }
 
 // Table lists the groups, largest first.
-func (l *DeadLetterGroups) Table() *Table {
+func (d *DeadLetterGroups) Table() *Table {
 	t := &Table{Columns: []Column{
 		{Title: "RECORDS", AlignRight: true}, {Title: "FIRST", AlignRight: true}, {Title: "FILE", OmitRank: 2}, {Title: "AT", OmitRank: 3, AlignRight: true}, {Title: "WHY"},
 	}}
-	slices.SortStableFunc(l.groups, func(a, b *deadLetterGroup) int { return cmp.Compare(b.count, a.count) })
-	for _, g := range l.groups {
+	slices.SortStableFunc(d.groups, func(a, b *deadLetterGroup) int { return cmp.Compare(b.count, a.count) })
+	for _, g := range d.groups {
 		t.AddRow(FormatInt(g.count), strconv.FormatInt(g.firstPosition, 10), g.firstFile, formatOffset(g.firstOffset), g.firstMessage)
 	}
 	return t

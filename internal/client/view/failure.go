@@ -35,11 +35,11 @@ func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(strin
 	}
 	writeProgramOutput(to, "  standard output:\n", f.GetOutput())
 	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
-		place := FormatRecordLocation(bad[0])
+		location := FormatRecordLocation(bad[0])
 		if bad[0].GetFailedInvocation() && bad[0].GetOffset() <= 0 { // a whole file or a value has no place
-			place = "input"
+			location = "input"
 		}
-		fmt.Fprintf(to, "  %s: %q\n", Sanitize(place), bad[0].GetRecord())
+		fmt.Fprintf(to, "  %s: %q\n", Sanitize(location), bad[0].GetRecord())
 	} else {
 		WriteBadRecords(to, bad)
 	}

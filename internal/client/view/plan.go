@@ -49,13 +49,13 @@ func writeSection(to io.Writer, heading string, sentences []string) {
 func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
 	plan := explained.GetPlan()
 	writeSource(to, plan, explained.GetFragments())
-	chain := isLinearPlan(plan)
-	if !chain {
+	isLinear := isLinearPlan(plan)
+	if !isLinear {
 		writePlanTree(to, plan)
 	}
 	for i, stage := range plan.GetStages() {
 		fmt.Fprintf(to, "stage %d%s:", i+1, stageNameSuffix(stage.GetName()))
-		if chain {
+		if isLinear {
 			writeLinearStageInput(to, stage)
 		} else {
 			writeStageInputs(to, stage)
@@ -71,18 +71,18 @@ func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
 // reads that input. The parameter fragments is the total number of input files, including the files of
 // tables.
 func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
-	read := len(plan.GetStages()) == 0
+	isRead := len(plan.GetStages()) == 0
 	if len(plan.GetScans()) > 0 {
 		fragments = int64(plan.GetScans()[0].GetCount())
 	}
 	for _, stage := range plan.GetStages() {
-		read = read || readsSource(stage) && stage.GetScan().GetTable() == nil
+		isRead = isRead || readsSource(stage) && stage.GetScan().GetTable() == nil
 	}
 	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
 	switch {
 	// Write nothing if no stage reads the source, or if the source is the empty placeholder of a query such as
 	// SELECT 42.
-	case !read, plan.GetTable().GetSource().GetRange() != nil:
+	case !isRead, plan.GetTable().GetSource().GetRange() != nil:
 		return
 	case len(plan.GetStages()) > 0 && plan.GetStages()[0].GetCut().GetSerial():
 		fmt.Fprintln(to, "source: a stream of", formatStreamSource(plan, shown, fragments))
@@ -244,12 +244,12 @@ func formatBatchSizing(stage *workpb.StagePlan) string {
 	return line
 }
 
-func writeStep(to io.Writer, what string, step *workpb.Step) {
+func writeStep(to io.Writer, label string, step *workpb.Step) {
 	switch p := step.GetProcessor().(type) {
 	case *workpb.Step_Sql:
-		fmt.Fprintf(to, "  %s: sql\n%s\n", what, Indent(p.Sql.GetQuery(), "    "))
+		fmt.Fprintf(to, "  %s: sql\n%s\n", label, Indent(p.Sql.GetQuery(), "    "))
 	case *workpb.Step_Command:
-		fmt.Fprintf(to, "  %s: command %s\n", what, strings.ReplaceAll(formatCommandLine(p.Command), "\n", "\n    "))
+		fmt.Fprintf(to, "  %s: command %s\n", label, strings.ReplaceAll(formatCommandLine(p.Command), "\n", "\n    "))
 	case *workpb.Step_Python:
 		each := "record"
 		if p.Python.GetOptions().GetBatches() {
@@ -257,10 +257,10 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 		} else if key := p.Python.GetOptions().GetStateBy(); len(key) > 0 {
 			each += ", with a state by " + Sanitize(strings.Join(key, ", "))
 		}
-		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, Sanitize(p.Python.GetFunction()), each)
+		fmt.Fprintf(to, "  %s: python %s, for each %s\n", label, Sanitize(p.Python.GetFunction()), each)
 	case *workpb.Step_Stream:
 		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetStateful(), p.Stream.GetPartial()) {
-			writeStep(to, what, s)
+			writeStep(to, label, s)
 		}
 		for _, s := range p.Stream.GetDistinct().GetRows() {
 			writeStep(to, "drops repeated rows, and then runs", s)
@@ -272,32 +272,32 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 			writeStep(to, "makes results with", s)
 		}
 	case *workpb.Step_Repeat:
-		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", what,
+		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", label,
 			p.Repeat.GetFirst(), p.Repeat.GetLast(), p.Repeat.GetAfter(), p.Repeat.GetBefore())
 	case *workpb.Step_Save:
-		fmt.Fprintf(to, "  %s: store the records in the bookmark\n", what)
+		fmt.Fprintf(to, "  %s: store the records in the bookmark\n", label)
 	case *workpb.Step_Unite:
-		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
+		fmt.Fprintf(to, "  %s: unite the columns of the results\n", label)
 	case *workpb.Step_Read:
-		fmt.Fprintf(to, "  %s: read the input as records\n", what)
+		fmt.Fprintf(to, "  %s: read the input as records\n", label)
 	case *workpb.Step_Function:
-		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Sanitize(p.Function.GetName()), jobspec.EnumShortName(p.Function.GetPhase()))
+		fmt.Fprintf(to, "  %s: function %s (%s)\n", label, Sanitize(p.Function.GetName()), jobspec.EnumShortName(p.Function.GetPhase()))
 	case *workpb.Step_Group:
-		fmt.Fprintf(to, "  %s: make one record of each group\n", what)
+		fmt.Fprintf(to, "  %s: make one record of each group\n", label)
 	case *workpb.Step_Blank:
-		fmt.Fprintf(to, "  %s: drop the values of unused columns\n", what)
+		fmt.Fprintf(to, "  %s: drop the values of unused columns\n", label)
 	case *workpb.Step_Pair:
 		if p.Pair.GetJoin() {
-			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)
+			fmt.Fprintf(to, "  %s: join keys and values to lines\n", label)
 		} else {
-			fmt.Fprintf(to, "  %s: split each line at its first tab\n", what)
+			fmt.Fprintf(to, "  %s: split each line at its first tab\n", label)
 		}
 	case *workpb.Step_Encode:
 		each := ""
 		if columns := p.Encode.GetPartitionBy(); len(columns) > 0 {
 			each = ", one file for each " + Sanitize(strings.Join(columns, ", "))
 		}
-		fmt.Fprintf(to, "  %s: write %s%s\n", what, jobspec.EnumShortName(p.Encode.GetFormat()), each)
+		fmt.Fprintf(to, "  %s: write %s%s\n", label, jobspec.EnumShortName(p.Encode.GetFormat()), each)
 	}
 }
 

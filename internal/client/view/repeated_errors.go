@@ -52,8 +52,8 @@ func (t *TracebackFilter) Filter(e *pb.LogEntry) string {
 		t.incomplete = append(t.incomplete, &pb.LogEntry{Stage: e.GetStage(), Batch: e.GetBatch(), Attempt: e.GetAttempt(), Text: text})
 		return ""
 	}
-	lead := text[:start]
-	found := &seenTraceback{fingerprint: fingerprintLines(text[start:]), precedingFingerprint: fingerprintLines(lead), lastLine: LastLine(text)}
+	preceding := text[:start]
+	found := &seenTraceback{fingerprint: fingerprintLines(text[start:]), precedingFingerprint: fingerprintLines(preceding), lastLine: LastLine(text)}
 	i := slices.IndexFunc(t.seen, func(old *seenTraceback) bool { return old.fingerprint == found.fingerprint })
 	if i < 0 {
 		if len(t.seen) < maxTracebacks {
@@ -65,7 +65,7 @@ func (t *TracebackFilter) Filter(e *pb.LogEntry) string {
 	if found.precedingFingerprint == t.seen[i].precedingFingerprint {
 		return ""
 	}
-	return lead
+	return preceding
 }
 
 // Flush returns the text that Filter has held back, and a line with the count of each repeated traceback.
@@ -84,11 +84,11 @@ func (t *TracebackFilter) Flush() (held, counts string) {
 
 // fingerprintLines returns a text without the parts that vary from record to record.
 func fingerprintLines(text string) string {
-	var shape strings.Builder
+	var b strings.Builder
 	for line := range strings.Lines(text) {
-		fmt.Fprintln(&shape, protocol.FailureFingerprint(&pb.Failure{Message: line}))
+		fmt.Fprintln(&b, protocol.FailureFingerprint(&pb.Failure{Message: line}))
 	}
-	return shape.String()
+	return b.String()
 }
 
 // LastLine returns the last line of a text that is not blank.

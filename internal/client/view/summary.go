@@ -22,17 +22,17 @@ func FormatSummary(summary *pb.Summary) string {
 	for _, n := range note.MergeSimilar(note.FilterBySeverity(job.GetNotes(), note.Warning)) {
 		fmt.Fprintln(&b, FormatWarning(n))
 	}
-	gone := ""
+	missingFilesNote := ""
 	if n := note.FilesGone.FindIn(job.GetNotes()); n != nil {
-		gone = "; " + Sanitize(n.GetText())
+		missingFilesNote = "; " + Sanitize(n.GetText())
 	}
 	if n := note.NothingNew.FindIn(job.GetNotes()); n != nil && api.Finished(job.GetState()) {
 		// "Nothing new" would be misleading if the same command has just finished an interrupted job.
 		switch {
 		case job.GetEarlierJob() == "":
-			fmt.Fprintln(&b, "millrace:", Sanitize(n.GetText())+gone)
-		case summary.GetLocal() == nil, gone != "": // a local run has already printed that job's summary
-			fmt.Fprintln(&b, "millrace: finished job", Sanitize(job.GetEarlierJob())+gone)
+			fmt.Fprintln(&b, "millrace:", Sanitize(n.GetText())+missingFilesNote)
+		case summary.GetLocal() == nil, missingFilesNote != "": // a local run has already printed that job's summary
+			fmt.Fprintln(&b, "millrace: finished job", Sanitize(job.GetEarlierJob())+missingFilesNote)
 		}
 		return b.String()
 	}
@@ -64,7 +64,7 @@ func FormatSummary(summary *pb.Summary) string {
 			fmt.Fprintf(&b, ", %s", text)
 		}
 	}
-	return b.String() + gone + "\n"
+	return b.String() + missingFilesNote + "\n"
 }
 
 // FormatWarning returns the text that shows a warning, without a final line end.

@@ -57,23 +57,23 @@ func (c *inspectCache) fetch(ctx context.Context, request *pb.InspectRequest) (*
 		return nil, err
 	}
 	now := c.now()
-	c.entries = slices.DeleteFunc(c.entries, func(q *inspectCacheEntry) bool { return now.Sub(q.lastUsedAt) > cacheIdleTimeout })
-	for _, q := range c.entries {
-		if proto.Equal(q.request, request) {
-			q.lastUsedAt = now
-			if now.Sub(q.fetchedAt) >= pollInterval {
-				c.refreshEntries(q, c.entries)
+	c.entries = slices.DeleteFunc(c.entries, func(entry *inspectCacheEntry) bool { return now.Sub(entry.lastUsedAt) > cacheIdleTimeout })
+	for _, entry := range c.entries {
+		if proto.Equal(entry.request, request) {
+			entry.lastUsedAt = now
+			if now.Sub(entry.fetchedAt) >= pollInterval {
+				c.refreshEntries(entry, c.entries)
 			}
-			return q.response, q.err
+			return entry.response, entry.err
 		}
 	}
 	// Send a new question in a call of its own, so that an invalid question can't fail the other tabs.
-	q := &inspectCacheEntry{request: request, lastUsedAt: now}
-	c.refreshEntries(q, nil)
-	if q.err == nil && len(c.entries) < maxCachedRequests {
-		c.entries = append(c.entries, q)
+	entry := &inspectCacheEntry{request: request, lastUsedAt: now}
+	c.refreshEntries(entry, nil)
+	if entry.err == nil && len(c.entries) < maxCachedRequests {
+		c.entries = append(c.entries, entry)
 	}
-	return q.response, q.err
+	return entry.response, entry.err
 }
 
 // invalidate discards all answers, so that the next page shows the effect of an action.
@@ -87,28 +87,28 @@ func (c *inspectCache) invalidate() {
 // fit into the same call.
 func (c *inspectCache) refreshEntries(first *inspectCacheEntry, others []*inspectCacheEntry) {
 	all := proto.CloneOf(first.request)
-	asked := []*inspectCacheEntry{first}
-	for _, q := range slices.SortedFunc(slices.Values(others), compareFetchedAt) {
-		if q != first && fitInOneRequest(all, q.request) {
-			proto.Merge(all, q.request)
-			asked = append(asked, q)
+	merged := []*inspectCacheEntry{first}
+	for _, entry := range slices.SortedFunc(slices.Values(others), compareFetchedAt) {
+		if entry != first && fitInOneRequest(all, entry.request) {
+			proto.Merge(all, entry.request)
+			merged = append(merged, entry)
 		}
 	}
 	// Don't use a request's context, because closing one browser tab must not fail the call for the other tabs.
 	ctx, cancel := context.WithTimeout(context.Background(), coordinatorTimeout)
 	defer cancel()
 	rest, err := inspectAndValidate(ctx, c.inspect, all)
-	for _, q := range asked {
-		q.fetchedAt = c.now()
-		q.response = nil
-		q.err = err
+	for _, entry := range merged {
+		entry.fetchedAt = c.now()
+		entry.response = nil
+		entry.err = err
 		if err == nil {
-			q.response = &pb.InspectResponse{
+			entry.response = &pb.InspectResponse{
 				Overview:    rest.Overview,
-				Jobs:        takeFirst(&rest.Jobs, len(q.request.Jobs)),
-				JobLists:    takeFirst(&rest.JobLists, len(q.request.JobLists)),
-				WorkerLists: takeFirst(&rest.WorkerLists, len(q.request.WorkerLists)),
-				Workers:     takeFirst(&rest.Workers, len(q.request.Workers)),
+				Jobs:        takeFirst(&rest.Jobs, len(entry.request.Jobs)),
+				JobLists:    takeFirst(&rest.JobLists, len(entry.request.JobLists)),
+				WorkerLists: takeFirst(&rest.WorkerLists, len(entry.request.WorkerLists)),
+				Workers:     takeFirst(&rest.Workers, len(entry.request.Workers)),
 			}
 		}
 	}
@@ -144,8 +144,8 @@ func inspectAndValidate(ctx context.Context, inspect inspectFunc, request *pb.In
 	if err != nil {
 		return nil, err
 	}
-	answers := [...]int{len(got.Jobs), len(got.JobLists), len(got.WorkerLists), len(got.Workers)}
-	if answers != countLookups(request) {
+	resultCounts := [...]int{len(got.Jobs), len(got.JobLists), len(got.WorkerLists), len(got.Workers)}
+	if resultCounts != countLookups(request) {
 		return nil, errors.New("the coordinator's answer is incomplete")
 	}
 	return got, nil

@@ -46,8 +46,8 @@ type ClusterSource struct {
 
 // NewClusterSource returns the Source for a client. The function explain adds advice to the error of a call,
 // and may be nil.
-func NewClusterSource(client *api.Client, explain func(error) error) *ClusterSource {
-	return &ClusterSource{client: client.AllowStale(), addAdvice: explain}
+func NewClusterSource(client *api.Client, addAdvice func(error) error) *ClusterSource {
+	return &ClusterSource{client: client.AllowStale(), addAdvice: addAdvice}
 }
 
 func (c *ClusterSource) withAdvice(err error) error {
@@ -96,36 +96,36 @@ type cachedJobContent struct {
 func (c *ClusterSource) ensureCacheEntry(job *pb.Job) *cachedJobContent {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := &cachedJobContent{job: job, createdAt: time.Now()}
-	if i := slices.IndexFunc(c.cachedJobs, func(s *cachedJobContent) bool { return s.job.GetId() == job.GetId() }); i >= 0 {
+	entry := &cachedJobContent{job: job, createdAt: time.Now()}
+	if i := slices.IndexFunc(c.cachedJobs, func(entry *cachedJobContent) bool { return entry.job.GetId() == job.GetId() }); i >= 0 {
 		if proto.Equal(c.cachedJobs[i].job.GetEnded(), job.GetEnded()) {
-			s = c.cachedJobs[i]
+			entry = c.cachedJobs[i]
 		}
 		c.cachedJobs = slices.Delete(c.cachedJobs, i, i+1)
 	}
-	c.cachedJobs = append(c.cachedJobs[max(len(c.cachedJobs)+1-maxCachedJobs, 0):], s)
-	return s
+	c.cachedJobs = append(c.cachedJobs[max(len(c.cachedJobs)+1-maxCachedJobs, 0):], entry)
+	return entry
 }
 
 func (c *ClusterSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) page.Job {
 	job := detail.GetJob()
-	s := c.ensureCacheEntry(job)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if time.Since(s.lastReadAt) >= storeRereadInterval {
+	cached := c.ensureCacheEntry(job)
+	cached.mu.Lock()
+	defer cached.mu.Unlock()
+	if time.Since(cached.lastReadAt) >= storeRereadInterval {
 		// Finish the read even if this request is cancelled, because other browser tabs use its result.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), coordinatorTimeout)
 		defer cancel()
-		if !s.isResultFinal {
-			s.result, s.isResultFinal = c.readResultPreview(ctx, detail)
+		if !cached.isResultFinal {
+			cached.result, cached.isResultFinal = c.readResultPreview(ctx, detail)
 		}
-		if !s.isOutputFinal {
-			s.programOutput, s.isOutputFinal = c.readProgramOutput(ctx, job.GetId(), job.GetEnded() != nil && time.Since(s.createdAt) > lateLogsGracePeriod)
+		if !cached.isOutputFinal {
+			cached.programOutput, cached.isOutputFinal = c.readProgramOutput(ctx, job.GetId(), job.GetEnded() != nil && time.Since(cached.createdAt) > lateLogsGracePeriod)
 		}
-		s.deadLetters.refresh(ctx, c.client, job)
-		s.lastReadAt = time.Now()
+		cached.deadLetters.refresh(ctx, c.client, job)
+		cached.lastReadAt = time.Now()
 	}
-	return page.Job{Detail: detail, Result: s.result, Output: s.programOutput, DeadLetters: s.deadLetters.records}
+	return page.Job{Detail: detail, Result: cached.result, Output: cached.programOutput, DeadLetters: cached.deadLetters.records}
 }
 
 // readResultPreview returns the start of a job's result. It also reports whether this answer is final, so that it need

@@ -111,7 +111,7 @@ func (c *apiClient) newRequest(ctx context.Context, method, path string, body an
 
 // listObjects returns the API objects at a path, which may include a query string.
 func listObjects[T any](ctx context.Context, c *apiClient, path string) ([]T, error) {
-	var answer struct{ Items []T }
-	err := c.call(ctx, http.MethodGet, path, nil, &answer)
-	return answer.Items, err
+	var response struct{ Items []T }
+	err := c.call(ctx, http.MethodGet, path, nil, &response)
+	return response.Items, err
 }

@@ -55,7 +55,7 @@ type (
 	}
 )
 
-func (c statusReason) summary() string { return strings.Trim(c.Reason+": "+c.Message, ": ") }
+func (r statusReason) summary() string { return strings.Trim(r.Reason+": "+r.Message, ": ") }
 
 // toAllocation converts a Job to an allocation. The parameter p is the Job's pod, or nil if it has none.
 func (j job) toAllocation(p *pod) pool.Allocation {

@@ -55,12 +55,12 @@ func openBinary(path string) (*workerBinary, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &workerBinary{file: file, platform: cmp.Or(unameByPlatform[runtime.GOOS+"/"+runtime.GOARCH], "Linux "+runtime.GOARCH)}
-	if err := p.loadSizeAndChecksum(); err != nil {
+	b := &workerBinary{file: file, platform: cmp.Or(unameByPlatform[runtime.GOOS+"/"+runtime.GOARCH], "Linux "+runtime.GOARCH)}
+	if err := b.loadSizeAndChecksum(); err != nil {
 		file.Close()
 		return nil, err
 	}
-	return p, nil
+	return b, nil
 }
 
 // binaryHeaderBytes is the length of an executable's header, in which the linker puts the build ID.
@@ -112,11 +112,11 @@ func (b *workerBinary) hashPrefix(length int64) (string, error) {
 func (b *workerBinary) uploadReader(from int64, gzipped bool) (io.Reader, error) {
 	content := io.NewSectionReader(b.file, from, b.sizeBytes-from)
 	if gzipped {
-		packed, err := b.compress(from)
+		compressed, err := b.compress(from)
 		if err != nil {
 			return nil, fmt.Errorf("compress this binary: %w", err)
 		}
-		content = io.NewSectionReader(packed, 0, packed.Size())
+		content = io.NewSectionReader(compressed, 0, compressed.Size())
 	}
 	return io.MultiReader(strings.NewReader(fmt.Sprintln(content.Size())), content), nil
 }
@@ -129,8 +129,8 @@ const gzipMemberBytes = 4 << 20
 func (b *workerBinary) compress(from int64) (*bytes.Reader, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if packed := b.gzipCache.Value(); packed != nil && from == 0 {
-		return packed, nil
+	if compressed := b.gzipCache.Value(); compressed != nil && from == 0 {
+		return compressed, nil
 	}
 	members := make([][]byte, (b.sizeBytes-from)/gzipMemberBytes+1)
 	var cores errgroup.Group
@@ -148,11 +148,11 @@ func (b *workerBinary) compress(from int64) (*bytes.Reader, error) {
 	if err := cores.Wait(); err != nil {
 		return nil, err
 	}
-	packed := bytes.NewReader(slices.Concat(members...))
+	compressed := bytes.NewReader(slices.Concat(members...))
 	if from == 0 {
-		b.gzipCache = weak.Make(packed)
+		b.gzipCache = weak.Make(compressed)
 	}
-	return packed, nil
+	return compressed, nil
 }
 
 //go:embed start.sh

@@ -149,7 +149,7 @@ var (
 func (c *client) startWorker(ctx context.Context, p *sshProcess, w workerSpec) error {
 	lines := bufio.NewScanner(io.LimitReader(p, maxLoginOutputBytes+1))
 	lines.Buffer(nil, 2*maxLoginOutputBytes)
-	read := 0
+	loginOutputBytes := 0
 	// ask sends a message, and returns the host's next line that begins with marker, without that prefix.
 	roundTrip := func(message io.Reader) (string, error) {
 		if _, err := io.Copy(deadlineWriter{p.writer}, message); err != nil {
@@ -162,8 +162,8 @@ func (c *client) startWorker(ctx context.Context, p *sshProcess, w workerSpec) e
 				p.loggedIn = true
 				return word, nil
 			}
-			read += len(lines.Bytes()) + 1
-			if read > maxLoginOutputBytes {
+			loginOutputBytes += len(lines.Bytes()) + 1
+			if loginOutputBytes > maxLoginOutputBytes {
 				return "", errLoginOutputTooLong
 			}
 		}
@@ -203,9 +203,9 @@ type deadlineWriter struct{ pipe *os.File }
 
 func (w deadlineWriter) Write(b []byte) (n int, _ error) {
 	defer func() { _ = w.pipe.SetDeadline(time.Time{}) }()
-	for piece := range slices.Chunk(b, maxWriteBytes) {
+	for chunk := range slices.Chunk(b, maxWriteBytes) {
 		_ = w.pipe.SetDeadline(time.Now().Add(startupStepTimeout))
-		written, err := w.pipe.Write(piece)
+		written, err := w.pipe.Write(chunk)
 		n += written
 		if err != nil {
 			return n, err
@@ -228,10 +228,10 @@ func (c *client) serveSession(ctx context.Context, p *sshProcess, w workerSpec) 
 	defer session.Close()
 	first, stop := context.WithTimeoutCause(ctx, startupStepTimeout, os.ErrDeadlineExceeded)
 	defer stop()
-	for within := first; session.NumStreams() <= maxWorkerConns; within = ctx {
-		stream, err := session.AcceptStreamWithContext(within)
+	for acceptCtx := first; session.NumStreams() <= maxWorkerConns; acceptCtx = ctx {
+		stream, err := session.AcceptStreamWithContext(acceptCtx)
 		if err != nil {
-			return readyAt, cmp.Or(context.Cause(within), err)
+			return readyAt, cmp.Or(context.Cause(acceptCtx), err)
 		}
 		if readyAt.IsZero() {
 			readyAt = time.Now()

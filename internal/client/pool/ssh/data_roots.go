@@ -75,14 +75,14 @@ type dataRootChecker struct {
 }
 
 func newDataRootChecker(config Config) *dataRootChecker {
-	r := &dataRootChecker{logger: config.Logger, uncheckedHosts: slices.Clone(config.Hosts), passedHosts: map[string]bool{}, suspectHosts: map[string]bool{}}
-	r.waitForHostsCtx, r.stopWaitingForHosts = context.WithCancel(context.Background())
-	for _, given := range config.DataRoots {
-		if path, readOnly := strings.CutSuffix(given, ":ro"); filepath.IsAbs(path) {
-			r.dataRoots = append(r.dataRoots, &dataRoot{path: path, readOnly: readOnly})
+	c := &dataRootChecker{logger: config.Logger, uncheckedHosts: slices.Clone(config.Hosts), passedHosts: map[string]bool{}, suspectHosts: map[string]bool{}}
+	c.waitForHostsCtx, c.stopWaitingForHosts = context.WithCancel(context.Background())
+	for _, spec := range config.DataRoots {
+		if path, readOnly := strings.CutSuffix(spec, ":ro"); filepath.IsAbs(path) {
+			c.dataRoots = append(c.dataRoots, &dataRoot{path: path, readOnly: readOnly})
 		}
 	}
-	return r
+	return c
 }
 
 // checkHost compares a host's data roots with those that this machine and the other hosts see. It returns
@@ -102,18 +102,18 @@ func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost f
 	isProven := true
 	for _, root := range c.dataRoots {
 		expectedFiles, markerPath := root.prepareExpectedFiles()
-		answer, err := evalOnHost("", `"$(look `+shellQuote(append([]string{root.path}, expectedFiles...)...)+`)"`)
+		output, err := evalOnHost("", `"$(look `+shellQuote(append([]string{root.path}, expectedFiles...)...)+`)"`)
 		if markerPath != "" {
 			os.Remove(markerPath)
 		}
 		if err != nil {
 			return err
 		}
-		s := rootObservation{host: host, expectedFileCount: len(expectedFiles), usedMarkerFile: markerPath != ""}
+		observed := rootObservation{host: host, expectedFileCount: len(expectedFiles), usedMarkerFile: markerPath != ""}
 		// If the folder is missing on the host, the answer is empty. Skip the folder then, because the worker
 		// reports that itself.
-		if _, err := fmt.Sscan(answer, &s.foundFileCount, &s.entryCount, &s.listingChecksum); err == nil {
-			seen[root], isProven = s, isProven && s.foundMarkerFile()
+		if _, err := fmt.Sscan(output, &observed.foundFileCount, &observed.entryCount, &observed.listingChecksum); err == nil {
+			seen[root], isProven = observed, isProven && observed.foundMarkerFile()
 		}
 	}
 	c.recordObservations(host, seen)
@@ -151,19 +151,19 @@ func (r *dataRoot) prepareExpectedFiles() (names []string, markerPath string) {
 func (c *dataRootChecker) recordObservations(host Host, seen map[*dataRoot]rootObservation) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for root, s := range seen {
-		if s.expectedFileCount > 0 && s.foundFileCount == s.expectedFileCount && (root.fullMatch == nil || s.usedMarkerFile) {
-			root.fullMatch = &s
+	for root, observed := range seen {
+		if observed.expectedFileCount > 0 && observed.foundFileCount == observed.expectedFileCount && (root.fullMatch == nil || observed.usedMarkerFile) {
+			root.fullMatch = &observed
 		}
-		if s.entryCount >= maxListedEntries {
-			s.listingChecksum = 0 // ignore the checksum of a truncated listing, which may differ between hosts
+		if observed.entryCount >= maxListedEntries {
+			observed.listingChecksum = 0 // ignore the checksum of a truncated listing, which may differ between hosts
 		}
 		// Keep only each host's first listing, because later listings include files that jobs have added. An empty
 		// listing is the exception: it always replaces the earlier one.
 		if i := slices.IndexFunc(root.observations, func(old rootObservation) bool { return old.host == host }); i < 0 {
-			root.observations = append(root.observations, s)
-		} else if s.entryCount == 0 {
-			root.observations[i] = s
+			root.observations = append(root.observations, observed)
+		} else if observed.entryCount == 0 {
+			root.observations[i] = observed
 		}
 	}
 	c.uncheckedHosts = slices.DeleteFunc(c.uncheckedHosts, func(h Host) bool { return h == host })
@@ -178,29 +178,29 @@ func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservatio
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, root := range c.dataRoots {
-		if s := seen[root]; root.provesWrongFolder(s) {
-			c.suspectHosts[s.host.Name] = true
-			return fmt.Errorf("%s on %s is not the folder that this machine and %s see: %w", root.path, s.host.Name, root.fullMatch.host.Name, errDataRootMismatch)
+		if observed := seen[root]; root.provesWrongFolder(observed) {
+			c.suspectHosts[observed.host.Name] = true
+			return fmt.Errorf("%s on %s is not the folder that this machine and %s see: %w", root.path, observed.host.Name, root.fullMatch.host.Name, errDataRootMismatch)
 		}
 	}
 	for root := range seen {
 		reference := root.referenceObservation()
-		for _, s := range root.observations {
-			differs := s.listingChecksum != reference.listingChecksum && !s.foundMarkerFile()
+		for _, observed := range root.observations {
+			differs := observed.listingChecksum != reference.listingChecksum && !observed.foundMarkerFile()
 			// A host that certainly sees a wrong folder gets an error, not a warning. Warn only if it was admitted
 			// before the evidence arrived.
-			if root.provesWrongFolder(s) {
-				differs = c.passedHosts[s.host.Name]
+			if root.provesWrongFolder(observed) {
+				differs = c.passedHosts[observed.host.Name]
 			}
-			if differs && !c.suspectHosts[s.host.Name] {
-				c.suspectHosts[s.host.Name] = true
+			if differs && !c.suspectHosts[observed.host.Name] {
+				c.suspectHosts[observed.host.Name] = true
 				c.logger.Warn(fmt.Sprintf("%s has other files on %s than on %s, so jobs may give wrong results: if its disk is not mounted, stop, and mount it or leave out %[2]s",
-					root.path, s.host.Name, reference.host.Name))
+					root.path, observed.host.Name, reference.host.Name))
 			}
 		}
 	}
-	for _, s := range seen {
-		c.passedHosts[s.host.Name] = true
+	for _, observed := range seen {
+		c.passedHosts[observed.host.Name] = true
 	}
 	return nil
 }
@@ -208,20 +208,20 @@ func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservatio
 // provesWrongFolder reports whether s shows that its host sees a wrong folder. That is the case if the host found none of
 // the expected files, while another host (r.witness) found all. A missing temporary file counts only if the other
 // host has found such a file.
-func (r *dataRoot) provesWrongFolder(s rootObservation) bool {
-	return r.fullMatch != nil && s.expectedFileCount > 0 && s.foundFileCount == 0 && (r.fullMatch.usedMarkerFile || !s.usedMarkerFile)
+func (r *dataRoot) provesWrongFolder(observed rootObservation) bool {
+	return r.fullMatch != nil && observed.expectedFileCount > 0 && observed.foundFileCount == 0 && (r.fullMatch.usedMarkerFile || !observed.usedMarkerFile)
 }
 
 // referenceObservation returns the check result that is most likely right. That is the result of a host that found all expected
 // files, or else the most common non-empty listing.
 func (r *dataRoot) referenceObservation() rootObservation {
 	votes := map[uint32]int{}
-	for _, s := range r.observations {
-		if r.fullMatch != nil && s.host == r.fullMatch.host {
-			return s
+	for _, observed := range r.observations {
+		if r.fullMatch != nil && observed.host == r.fullMatch.host {
+			return observed
 		}
-		if s.entryCount > 0 {
-			votes[s.listingChecksum]++
+		if observed.entryCount > 0 {
+			votes[observed.listingChecksum]++
 		}
 	}
 	return slices.MaxFunc(r.observations, func(a, b rootObservation) int {

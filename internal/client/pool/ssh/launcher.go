@@ -46,7 +46,7 @@ func NewLauncher(config Config, dial func(context.Context) (net.Conn, error)) (*
 // It returns as soon as one host works, and checks the other hosts in the background. It fails if no host works.
 func (l *Launcher) CheckHosts(ctx context.Context, args []string) error {
 	hosts := l.client.Hosts
-	works, stop := context.WithCancel(ctx)
+	searchCtx, stop := context.WithCancel(ctx)
 	defer stop()
 	errs := make([]error, len(hosts))
 	failed := make(chan struct{}, len(hosts))
@@ -64,7 +64,7 @@ func (l *Launcher) CheckHosts(ctx context.Context, args []string) error {
 	for range hosts {
 		select {
 		case <-failed:
-		case <-works.Done():
+		case <-searchCtx.Done():
 			return ctx.Err()
 		}
 	}

@@ -38,10 +38,10 @@ type pacedConn struct {
 // newPacedConn wraps a stream in a paced connection. The function ping must return when the other end has answered, or the
 // session has ended.
 func newPacedConn(stream net.Conn, ping func() (time.Duration, error)) *pacedConn {
-	p := &pacedConn{Conn: stream, ping: ping, windowBytes: 2 * minWindowBytes, minRoundTrip: pingAndWriteTimeout}
-	p.windowChanged.L = &p.mu
-	p.sendPing() // measure the round trip before any data is sent
-	return p
+	c := &pacedConn{Conn: stream, ping: ping, windowBytes: 2 * minWindowBytes, minRoundTrip: pingAndWriteTimeout}
+	c.windowChanged.L = &c.mu
+	c.sendPing() // measure the round trip before any data is sent
+	return c
 }
 
 func (c *pacedConn) Write(b []byte) (n int, err error) {
@@ -79,16 +79,16 @@ func (c *pacedConn) recordWrite(written int) {
 
 // sendPing sends a ping after the bytes written so far. Its answer confirms that those bytes have arrived.
 func (c *pacedConn) sendPing() {
-	behind := c.writtenBytes
+	pingOffset := c.writtenBytes
 	inTransit := c.writtenBytes - c.ackedBytes
 	began := time.Now()
-	c.bytesAtLastPing = behind
+	c.bytesAtLastPing = pingOffset
 	go func() {
 		// Ignore the error: if the session has ended, the next write fails.
 		_, _ = c.ping()
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		newlyAcked := max(behind-c.ackedBytes, 0)
+		newlyAcked := max(pingOffset-c.ackedBytes, 0)
 		c.resizeWindow(max(inTransit, c.writtenBytes-c.ackedBytes), newlyAcked, time.Since(began))
 		c.ackedBytes += newlyAcked
 		c.windowChanged.Broadcast()

@@ -124,16 +124,16 @@ func (w *Workers) superviseHost(index int, host Host, run runWorkerFunc) {
 		w.readyOnce.Do(func() { close(w.firstWorkerReady) })
 	}}
 	for w.ctx.Err() == nil {
-		lived, err := run(w.ctx, host, spec)
+		uptime, err := run(w.ctx, host, spec)
 		if err == nil {
 			err = errors.New("its worker was stopped")
 		}
-		pause := failed.recordFailure(lived)
+		backoff := failed.recordFailure(uptime)
 		if !hasWorked || failed >= maxHostFailures {
 			w.setHostError(index, err)
 		}
 		select {
-		case <-time.After(pause):
+		case <-time.After(backoff):
 		case <-w.ctx.Done():
 		}
 	}

@@ -17,19 +17,19 @@ const cellWidth = 10
 // rectangles would take ten times as many bytes.
 type barSegments [][2]int
 
-func (d *barSegments) add(from, to int) {
-	if last := len(*d) - 1; last >= 0 && (*d)[last][1] == from {
-		(*d)[last][1] = to
+func (bars *barSegments) add(from, to int) {
+	if last := len(*bars) - 1; last >= 0 && (*bars)[last][1] == from {
+		(*bars)[last][1] = to
 	} else if to > from {
-		*d = append(*d, [2]int{from, to})
+		*bars = append(*bars, [2]int{from, to})
 	}
 }
 
 // String returns the SVG path.
-func (d barSegments) String() string {
+func (bars barSegments) String() string {
 	var b strings.Builder
 	x := 0
-	for _, bar := range d {
+	for _, bar := range bars {
 		fmt.Fprintf(&b, "m%d 0h%d", bar[0]-x, bar[1]-bar[0])
 		x = bar[1]
 	}

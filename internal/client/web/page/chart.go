@@ -96,10 +96,10 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	}
 	// Average over enough batches for each point. A batch is counted at the time when it ends, so a point that
 	// covers few batches would show only noise.
-	smooth := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints))
+	smoothPoints := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints))
 	weight := sampleValueFunc(weightByBatches)
 	if job.GetFollows() {
-		smooth = maxPoints
+		smoothPoints = maxPoints
 		weight = func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
 	}
 	draw := func(label, note string, n int, value, weight sampleValueFunc, limits []float64, format func(float64) string) lineChart {
@@ -119,8 +119,8 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	wantedDelay := targetLine(job.GetStats().GetStream().GetWantedInterval().AsDuration().Seconds())
 	charts := []lineChart{
 		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, wantedSize, formatCompact),
-		draw("Processing speed", speedUnit, max(smooth, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond, weightEqually, nil, formatCompact),
-		draw("Delay", "between batches", smooth, (*pb.JobSample).GetDelaySeconds, weight, wantedDelay, formatSeconds),
+		draw("Processing speed", speedUnit, max(smoothPoints, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond, weightEqually, nil, formatCompact),
+		draw("Delay", "between batches", smoothPoints, (*pb.JobSample).GetDelaySeconds, weight, wantedDelay, formatSeconds),
 	}
 	if size := &charts[0]; size.Value == "1" {
 		size.Note = "record"
@@ -136,9 +136,9 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	wanted := weightedMeans(samples, maxPoints, (*pb.JobSample).GetWantedSlots, weightEqually)
 	note := "busy"
 	limitName := "wanted"
-	if most := slices.Max(wanted); most > 3*slices.Max(weightedMeans(samples, maxPoints, (*pb.JobSample).GetBusySlots, weightEqually)) {
+	if maxWanted := slices.Max(wanted); maxWanted > 3*slices.Max(weightedMeans(samples, maxPoints, (*pb.JobSample).GetBusySlots, weightEqually)) {
 		// Omit the line of wanted slots. It is so high that the line of busy slots would look flat.
-		note = "busy, up to " + formatCompact(most) + " wanted"
+		note = "busy, up to " + formatCompact(maxWanted) + " wanted"
 		limitName = ""
 		wanted = nil
 	}

@@ -126,14 +126,14 @@ type workerButtons struct {
 // buildWorkerButtons returns the buttons for a worker, or nil if it takes no orders. The prefix leads from the current view to
 // the workers' views.
 func buildWorkerButtons(prefix string, w *pb.Worker) *workerButtons {
-	o := &workerButtons{Path: "./" + prefix + url.PathEscape(w.GetName()), CordonAction: "cordon"}
+	buttons := &workerButtons{Path: "./" + prefix + url.PathEscape(w.GetName()), CordonAction: "cordon"}
 	switch w.GetState() {
 	case pb.WorkerState_WORKER_STATE_DRAINING, pb.WorkerState_WORKER_STATE_UNATTACHED, pb.WorkerState_WORKER_STATE_DEAD:
 		return nil
 	case pb.WorkerState_WORKER_STATE_CORDONED:
-		o.CordonAction = "uncordon"
+		buttons.CordonAction = "uncordon"
 	}
-	return o
+	return buttons
 }
 
 // Ago formats a time relative to the coordinator's clock.

@@ -45,8 +45,8 @@ func (ls limitScale) truncateStart(limit int, text string) string {
 
 // countFittingRunes returns the number of runes that fit the limit after they are escaped.
 func (ls limitScale) countFittingRunes(limit int, runes []rune) int {
-	const shortest = 24
-	left := max(ls.apply(limit), shortest)
+	const minBytes = 24
+	left := max(ls.apply(limit), minBytes)
 	for i, c := range runes {
 		if strings.ContainsRune(`<>&'"+`, c) {
 			left -= len("&amp;")

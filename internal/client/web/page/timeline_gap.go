@@ -20,23 +20,23 @@ func findIdleGap(t *pb.Timeline) idleGap {
 			}
 		}
 	}
-	var f idleGap
+	var gap idleGap
 	from := 0
 	for i := range busy {
 		if busy[i] {
 			from = i + 1
-		} else if i+1-from > f.endColumn-f.startColumn {
-			f.startColumn = from
-			f.endColumn = i + 1
+		} else if i+1-from > gap.endColumn-gap.startColumn {
+			gap.startColumn = from
+			gap.endColumn = i + 1
 		}
 	}
-	idle := f.endColumn - f.startColumn
+	idle := gap.endColumn - gap.startColumn
 	rest := len(busy) - idle
 	if rest == 0 || idle <= rest || float64(idle)*t.GetWidth().AsDuration().Seconds() < shortestSeconds {
 		return idleGap{}
 	}
-	f.savedWidth = idle*cellWidth - rest*cellWidth/5
-	return f
+	gap.savedWidth = idle*cellWidth - rest*cellWidth/5
+	return gap
 }
 
 // columnX returns the left edge of a column that is not inside the fold.

@@ -21,8 +21,8 @@ import (
 )
 
 // Connect returns a client for the journal's job. The caller must call disconnect when it is done. If the job is
-// running, the client talks to the job's process. Otherwise Connect starts a coordinator without workers, which
-// answers from the journal.
+// running, the client talks to the job's process. Otherwise Connect starts a viewer: a read-only coordinator without
+// workers, which serves requests from the journal.
 func (j *Journal) Connect(ctx context.Context) (client *api.Client, disconnect func(), err error) {
 	if conn, _ := j.dialRunningJob(ctx); conn != nil {
 		live := &runningJobConn{processConn: conn, journal: j}
@@ -32,7 +32,7 @@ func (j *Journal) Connect(ctx context.Context) (client *api.Client, disconnect f
 	return api.NewClient(v), stop, err
 }
 
-// startViewer starts a coordinator that reads the journal.
+// startViewer starts a read-only coordinator over the journal, and returns a connection to it.
 func (j *Journal) startViewer(ctx context.Context) (_ *viewerConn, stop func(), _ error) {
 	stored, err := j.ReadStoredJob(ctx)
 	if err != nil {
@@ -42,15 +42,15 @@ func (j *Journal) startViewer(ctx context.Context) (_ *viewerConn, stop func(), 
 	if err != nil {
 		return nil, nil, err
 	}
-	return &viewerConn{cluster.Client.Conn(), j, stored != nil}, func() { cluster.Close() }, nil
+	return &viewerConn{ClientConnInterface: cluster.Client.Conn(), journal: j, hasLog: stored != nil}, func() { cluster.Close() }, nil
 }
 
 // liveStatusTimeout is how long to wait for a running job to answer. The limit is needed because the job's process may
 // be suspended.
 const liveStatusTimeout = 2 * time.Second
 
-// dialRunningJob connects to the coordinator of a running job, and returns the connection and the job's status. Both are nil
-// if it can't connect.
+// dialRunningJob connects to the coordinator of a running job, and returns the connection and the job's status. Both
+// are nil if it can't connect.
 func (j *Journal) dialRunningJob(ctx context.Context) (*grpc.ClientConn, *pb.Job) {
 	if j.Socket == "" {
 		return nil, nil
@@ -59,11 +59,13 @@ func (j *Journal) dialRunningJob(ctx context.Context) (*grpc.ClientConn, *pb.Job
 	if _, err := fileperm.StatOwned(filepath.Dir(j.Socket)); err != nil {
 		return nil, nil
 	}
+
 	socket := j.Socket
 	conn, err := embedded.Dial(func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) })
 	if err != nil {
 		return nil, nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, liveStatusTimeout)
 	defer cancel()
 	got, err := pb.NewJobServiceClient(conn).GetJob(ctx, &pb.GetJobRequest{Id: j.jobID(), AllowStale: true})
@@ -86,7 +88,7 @@ func (readOnlyStore) Delete(context.Context, string) error            { return n
 type viewerConn struct {
 	grpc.ClientConnInterface
 	journal *Journal
-	hasLog  bool
+	hasLog  bool // false if only the header was saved
 }
 
 // Invoke implements grpc.ClientConnInterface.
@@ -98,7 +100,9 @@ func (v *viewerConn) Invoke(ctx context.Context, method string, request, reply a
 	case *pb.SubmitJobRequest, *pb.CancelJobRequest, *pb.PauseJobRequest, *pb.ResumeJobRequest, *pb.RetryJobRequest, *pb.RemoveJobRequest:
 		return rpc.Errorf(api.Conflict, "job %s doesn't run on this machine now: only millrace retry and millrace rm change it", id)
 	}
+
 	err := v.ClientConnInterface.Invoke(ctx, method, request, reply, options...)
+	// The header describes the job even if it has no log, so GetJob succeeds in either case.
 	switch reply := reply.(type) {
 	case *pb.GetJobResponse:
 		if request.(*pb.GetJobRequest).GetId() == id {
@@ -112,6 +116,7 @@ func (v *viewerConn) Invoke(ctx context.Context, method string, request, reply a
 			}
 		}
 	}
+
 	if err != nil && !v.hasLog {
 		return v.noLogError()
 	}
@@ -157,6 +162,7 @@ func (v *viewerConn) loadDetail(ctx context.Context, logged *pb.JobDetail) *pb.J
 	if j.wasKilled || j.isRunning() || j.store.readMessage(ctx, j.detailObjectName(), detail) != nil {
 		detail = logged
 	}
+
 	detail.Job = v.mergeStatus(logged.Job)
 	detail.Changeable = false
 	return detail
@@ -169,18 +175,22 @@ func (j *Journal) dropDeadLetters(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var job *pb.Job
-	if err = cluster.Client.DropDeadLetters(cluster.Context(), j.jobID()); err == nil {
-		job, err = cluster.Client.Get(cluster.Context(), j.jobID())
+	dropErr := cluster.Client.DropDeadLetters(cluster.Context(), j.jobID())
+	if dropErr == nil {
+		job, dropErr = cluster.Client.Get(cluster.Context(), j.jobID())
 	}
-	if err = errors.Join(err, cluster.Close()); err == nil {
-		err = j.releaseFromBookmark(ctx)
-	}
-	if err != nil {
+	if err := errors.Join(dropErr, cluster.Close()); err != nil {
 		return err
 	}
+	if err := j.releaseFromBookmark(ctx); err != nil {
+		return err
+	}
+
 	j.Job.DeadLettersDropped = job.GetDeadLettersDropped()
-	if j.Job.Retriable && j.Committed != nil && !job.GetRetriable() {
+	lackedOnlyDeadLetters := j.Job.Retriable && j.Committed != nil && !job.GetRetriable()
+	if lackedOnlyDeadLetters {
 		j.Complete = true
 		return j.markNotRetriable(ctx, "")
 	}

@@ -16,14 +16,15 @@ import (
 // for that journal, at intervals of journalPollInterval and for at most finalJournalTimeout.
 const journalPollInterval, finalJournalTimeout = 50 * time.Millisecond, time.Minute
 
-// runningJobConn is a connection to a running job. When the job's process ends, its journal answers instead.
+// runningJobConn is a connection to a running job. Once the job's process has ended, it sends requests to a viewer of
+// the job's journal instead, so that the caller doesn't notice the end.
 type runningJobConn struct {
 	processConn *grpc.ClientConn
 	journal     *Journal
 
 	mu         sync.Mutex
 	viewer     *viewerConn // nil until the process has ended
-	stopViewer func()      // stops the viewer in the field ended
+	stopViewer func()      // set together with viewer
 }
 
 // Invoke implements grpc.ClientConnInterface.
@@ -31,10 +32,12 @@ func (c *runningJobConn) Invoke(ctx context.Context, method string, request, rep
 	if err := c.processConn.Invoke(ctx, method, request, reply, options...); status.Code(err) != codes.Unavailable {
 		return err
 	}
+
 	viewer, err := c.awaitFinalJournal(ctx)
 	if err != nil {
 		return err
 	}
+
 	if reply, is := reply.(*pb.CancelJobResponse); is && viewer.journal.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
 		// The cancellation succeeded, but ended the process before it could reply. So reply from the journal.
 		reply.Job = viewer.mergeStatus(nil)
@@ -51,6 +54,7 @@ func (c *runningJobConn) NewStream(
 	if stream, err := c.processConn.NewStream(ctx, desc, method, options...); status.Code(err) != codes.Unavailable {
 		return stream, err
 	}
+
 	viewer, err := c.awaitFinalJournal(ctx)
 	if err != nil {
 		return nil, err
@@ -62,6 +66,7 @@ func (c *runningJobConn) NewStream(
 func (c *runningJobConn) awaitFinalJournal(ctx context.Context) (*viewerConn, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for until := time.Now().Add(finalJournalTimeout); c.viewer == nil; {
 		latest, err := c.journal.store.Find(ctx, c.journal.jobID())
 		if err != nil {
@@ -71,6 +76,7 @@ func (c *runningJobConn) awaitFinalJournal(ctx context.Context) (*viewerConn, er
 			c.viewer, c.stopViewer, err = latest.startViewer(ctx)
 			return c.viewer, err
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil, ctx.Err()

@@ -21,8 +21,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// Journal holds the stored state of one run. A local run's job is treated as ended unless a process is running it
-// now.
+// Journal holds the stored state of one run. Its header is in one of these states:
+//
+//   - Running: the job has not ended, and some process holds the journal's lock.
+//   - Killed: the stored header says that the job is running, but nobody holds the lock. reloadHeader presents
+//     the job as cancelled, and sets wasKilled.
+//   - Ended: SaveOutcome has written the final status.
+//   - Removed: at most the job's key and identity remain; see retention.go.
+//
+// A job that was submitted to a cluster has only a header, in which Server is set. It never counts as running.
 type Journal struct {
 	*journalpb.Header
 	store      *Store
@@ -74,21 +81,32 @@ func (s *Store) Create(ctx context.Context, h *journalpb.Header) (j *Journal, er
 	if err != nil {
 		return nil, err
 	}
-	err = j.Save(ctx)
-	if err == nil && outputIndexHash(h) != 0 {
-		err = s.createObject(ctx, j.outputIndexName(), []byte(j.jobID()))
-	}
-	if err == nil && h.Key != "" {
-		err = s.createObject(ctx, keyIndexName(h.Key), []byte(j.jobID()))
-	}
-	if errors.Is(err, store.ErrExists) {
-		err = fmt.Errorf("the key %q is locked, because %w: let it finish", h.Key, ErrLocked)
-	}
-	if err != nil {
+
+	if err := j.saveAndIndex(ctx); err != nil {
 		defer j.Unlock()
+		if errors.Is(err, store.ErrExists) {
+			err = fmt.Errorf("the key %q is locked, because %w: let it finish", h.Key, ErrLocked)
+		}
 		return nil, errors.Join(err, j.RemoveAndFreeKey(ctx))
 	}
 	return j, nil
+}
+
+// saveAndIndex writes a new journal's header, and then the index entries for its output and its key. In this order, an
+// entry never refers to a missing header.
+func (j *Journal) saveAndIndex(ctx context.Context) error {
+	if err := j.Save(ctx); err != nil {
+		return err
+	}
+	if outputIndexHash(j.Header) != 0 {
+		if err := j.store.createObject(ctx, j.outputIndexName(), []byte(j.jobID())); err != nil {
+			return err
+		}
+	}
+	if j.Key == "" {
+		return nil
+	}
+	return j.store.createObject(ctx, keyIndexName(j.Key), []byte(j.jobID()))
 }
 
 // Lock reserves the journal for this process, and reads its header again. The methods that write need the lock.
@@ -99,6 +117,7 @@ func (j *Journal) Lock(ctx context.Context) error {
 	} else if err != nil {
 		return err
 	}
+
 	if err := j.reloadHeader(ctx); err != nil {
 		unlock()
 		return err
@@ -132,6 +151,7 @@ func (j *Journal) refreshStatus(ctx context.Context) error {
 	if !isLocked(ctx, j.store.objects, j.store.pathOrURL, j.lockNamePrefix()) {
 		return j.reloadHeader(ctx) // reread the header, because the job may have ended normally just now
 	}
+
 	if conn, job := j.dialRunningJob(ctx); conn != nil {
 		conn.Close()
 		// Don't adopt an ended status yet, because the run may still be writing the job's result.
@@ -150,6 +170,8 @@ func (j *Journal) reloadHeader(ctx context.Context) error {
 		return err
 	}
 	*j = *stored
+
+	// No process is running the job, so a header that claims otherwise was left by a killed run.
 	if j.isRunning() {
 		j.wasKilled = true
 		j.Socket = ""
@@ -159,6 +181,7 @@ func (j *Journal) reloadHeader(ctx context.Context) error {
 				j.Updated = timestamppb.New(o.ModifiedAt)
 			}
 		}
+
 		j.Job.State = pb.JobState_JOB_STATE_CANCELLED
 		j.Job.Ended = j.Updated
 		j.Job.Retriable = j.HasBatches
@@ -177,7 +200,8 @@ func (j *Journal) Save(ctx context.Context) error {
 	return j.writeHeader(ctx)
 }
 
-// writeHeader replaces the stored header. At every moment, a reader finds either the old header or the new one.
+// writeHeader replaces the stored header. It writes the unused one of the two slots before it deletes the other, so a
+// reader always finds either the old header or the new one.
 func (j *Journal) writeHeader(ctx context.Context) error {
 	if err := j.store.replaceMessage(ctx, headerObjectName(j.jobID(), 1-j.headerSlot), j.Header); err != nil {
 		return err
@@ -197,20 +221,24 @@ type RunOutcome struct {
 }
 
 // SaveOutcome stores the outcome of a run. The job's finished batches and environment variables are kept only if the
-// header marks the job as retriable.
+// header marks the job as retriable. Even if a step fails, SaveOutcome goes on to save the header, and then returns the
+// first error.
 func (j *Journal) SaveOutcome(ctx context.Context, outcome RunOutcome) (err error) {
 	hasLog := j.HasBatches
 	j.Socket = ""
+
 	switch {
 	// Save the header before deleting the batches, so that a kill in between can't leave a header that promises
 	// them.
 	case !j.Job.Retriable && hasLog:
-		j.SizeBytes = 0 // tells FinishCleanup that the release hasn't ended
+		j.SizeBytes = 0 // marks the cleanup as unfinished; see FinishCleanup
 		if err = j.Save(ctx); err == nil {
-			err = j.discardRetryData(ctx, outcome.StoredJob, outcome.WroteToStdout && j.keepsResult() && !outcome.StoredJob.IsResultConsumed())
+			keepsResult := outcome.WroteToStdout && j.keepsResult() && !outcome.StoredJob.IsResultConsumed()
+			err = j.discardRetryData(ctx, outcome.StoredJob, keepsResult)
 		}
 	case !j.Job.Retriable:
 		err = j.discardRetryData(ctx, outcome.StoredJob, false)
+		// The job can be retried, but its log was kept only in memory so far.
 	case !hasLog:
 		if err = outcome.StoredJob.Save(ctx, j.CoordinatorStore()); err != nil {
 			j.Job.Retriable = false
@@ -219,7 +247,9 @@ func (j *Journal) SaveOutcome(ctx context.Context, outcome RunOutcome) (err erro
 		}
 		j.HasBatches = err == nil
 	}
-	// Fall back to the earlier bookmark ID, because a retry that failed before planning reports no bookmark.
+
+	// An incremental job that has committed an incomplete output is kept for as long as its bookmark needs it. Fall
+	// back to the earlier bookmark ID, because a retry that failed before planning reports no bookmark.
 	bookmarkID := cmp.Or(j.Job.GetBookmark().GetId(), j.AwaitedBy)
 	j.AwaitedBy = ""
 	hasDeadLetters := j.Job.GetStats().GetCounters().GetRecordsSkipped() > 0 && !j.Job.GetDeadLettersDropped()
@@ -230,6 +260,7 @@ func (j *Journal) SaveOutcome(ctx context.Context, outcome RunOutcome) (err erro
 		// its journal.
 		err = cmp.Or(err, j.store.objects.Delete(ctx, j.outputIndexName()))
 	}
+
 	if outcome.Detail != nil {
 		err = cmp.Or(err, j.store.replaceMessage(ctx, j.detailObjectName(), outcome.Detail))
 	}

@@ -2,7 +2,6 @@ package journal
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/json"
@@ -19,6 +18,11 @@ import (
 	framing "github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// This file implements locks between processes, which are released even if their owner is killed. In a folder, a lock
+// is a flock on an empty file. In a bucket, or on a file system without flock, it is a lease: an object that names its
+// owner, and that the owner replaces four times per leaseDuration. Another process may delete a lease once it has
+// expired, or at once if the owner ran on the same machine and has died.
+
 // ErrLocked means that another process holds a lock.
 var ErrLocked = errors.New("another run is using it")
 
@@ -33,13 +37,13 @@ const (
 	leaseSuffix = "lease-"
 )
 
-// AcquireLock takes a lock in the store s, whose path or URL is given by the parameter at. The lock is held until this
-// process calls unlock or dies. It is a file lock where possible, and otherwise a lease: an object that is renewed
-// periodically. The name of the file or lease begins with prefix.
+// AcquireLock takes a lock in the store s, whose path or URL is storeLocation. The lock is held until this process
+// calls unlock or dies. The name of the lock file or lease begins with prefix.
 func AcquireLock(ctx context.Context, s store.Store, storeLocation, prefix string) (unlock func(), err error) {
 	if location.IsURL(storeLocation) {
 		return acquireLease(ctx, s, prefix+leaseSuffix)
 	}
+
 	for range maxLockAttempts {
 		switch unlock, err = lockFile(filepath.Join(storeLocation, prefix+LockSuffix)); {
 		case errors.Is(err, errors.ErrUnsupported):
@@ -62,6 +66,7 @@ func lockFile(path string) (unlock func(), err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	unlock = func() {
 		os.Remove(path)
 		file.Close()
@@ -71,6 +76,7 @@ func lockFile(path string) (unlock func(), err error) {
 		unlock()
 		return nil, errors.ErrUnsupported
 	}
+
 	opened, _ := file.Stat()
 	// The lock counts only if path still names the locked file, which the previous owner may have removed.
 	if named, _ := os.Stat(path); err != nil || !os.SameFile(opened, named) {
@@ -87,6 +93,7 @@ func isLocked(ctx context.Context, s store.Store, storeLocation, prefix string) 
 		defer file.Close()
 		return syscall.Flock(int(file.Fd()), syscall.LOCK_SH|syscall.LOCK_NB) != nil
 	}
+
 	for o, err := range s.List(ctx, prefix+leaseSuffix, "") {
 		if err != nil || checkLeaseExpired(ctx, s, o, time.Now()) != nil {
 			return true
@@ -121,17 +128,22 @@ func (owner lockOwner) hasDied() bool {
 	return owner.Host == self.Host && owner.Namespace == self.Namespace && errors.Is(syscall.Kill(owner.Process, 0), syscall.ESRCH)
 }
 
-// acquireLease takes a lock by creating an object in the store, and renews the lock by replacing the object periodically.
-// Each run creates its object before it looks for other runs' objects, so at least one of two runs sees the other.
+// acquireLease takes a lock by creating an object in the store, and renews the lock by replacing the object
+// periodically. Each run creates its object before it looks for other runs' objects, so at least one of two runs sees
+// the other.
 func acquireLease(ctx context.Context, s store.Store, prefix string) (unlock func(), err error) {
 	own := prefix + rand.Text()
 	if err := currentLockOwner().writeLease(ctx, s, own); err != nil {
 		return nil, err
 	}
+
 	detachedCtx := context.WithoutCancel(ctx)
 	if err := checkOtherLeases(ctx, s, prefix, own); err != nil {
 		return nil, errors.Join(err, s.Delete(detachedCtx, own))
 	}
+
+	// Renew the lease until it is released. The new object is created before the old one is deleted, so that the lock
+	// is never free in between.
 	stop := make(chan struct{})
 	stopped := make(chan struct{})
 	go func() {
@@ -155,7 +167,7 @@ func acquireLease(ctx context.Context, s store.Store, prefix string) (unlock fun
 // checkOtherLeases fails if another run has a valid lease, and deletes the leases of dead runs. It uses only the
 // store's clock.
 func checkOtherLeases(ctx context.Context, s store.Store, prefix, own string) error {
-	var now time.Time
+	var now time.Time // by the store's clock: the time at which our own lease was written
 	var others []store.Object
 	for object, err := range s.List(ctx, prefix, "") {
 		switch {
@@ -167,6 +179,7 @@ func checkOtherLeases(ctx context.Context, s store.Store, prefix, own string) er
 			others = append(others, object)
 		}
 	}
+
 	for _, other := range others {
 		// The other lease was just renewed under a new name, or released. List the leases again.
 		if err := checkLeaseExpired(ctx, s, other, now); errors.Is(err, store.ErrMissing) {
@@ -186,10 +199,17 @@ func checkLeaseExpired(ctx context.Context, s store.Store, lease store.Object, n
 	if now.Sub(lease.ModifiedAt) >= leaseDuration {
 		return nil
 	}
+
 	var owner lockOwner
 	text, err := framing.ReadSingleFrame(ctx, s, lease.Name, diskBlockBytes)
-	if err = cmp.Or(err, json.Unmarshal(text, &owner)); err != nil || owner.hasDied() {
+	if err != nil {
 		return err
+	}
+	if err := json.Unmarshal(text, &owner); err != nil {
+		return err
+	}
+	if owner.hasDied() {
+		return nil
 	}
 	return fmt.Errorf("%w (process %d on %s): let it finish; if it has died, try again in a minute", ErrLocked, owner.Process, owner.Host)
 }

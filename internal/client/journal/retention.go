@@ -19,12 +19,23 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
+// This file deletes journals, in stages as they age:
+//
+//  1. When a job can't be retried any more, or after batchRetention, it loses its retry data: the finished batches,
+//     the environment variables and the uncommitted output (discardRetryData).
+//  2. When the journal expires or the user removes it, it is deleted. If the job has a key, a minimal header remains,
+//     so that the same command doesn't run the job again (removeLocked).
+//  3. After keyRetention, that header and the key are deleted too (RemoveAndFreeKey).
+//
+// There is no background process: runs occasionally prune the store when they end. A run may be killed at any point, so
+// the header is updated before the data that it describes is deleted.
+
 const (
 	day = 24 * time.Hour
 	// DefaultRetention is how long a journal stays after its last run.
 	DefaultRetention = 30 * day
-	// batchRetention is how long an incomplete job keeps its finished batches. keyRetention is how long a key outlives its
-	// journal.
+	// batchRetention is how long an incomplete job keeps its finished batches. keyRetention is how long a key outlives
+	// its journal.
 	batchRetention, keyRetention = retries.RetentionPeriod, 30 * day
 
 	// A run prunes the store if the last pruning was more than pruneInterval ago. In addition, the store is pruned
@@ -67,6 +78,7 @@ func (j *Journal) removeLocked(ctx context.Context) error {
 	if j.Key == "" || j.TemporaryKey {
 		return j.RemoveAndFreeKey(ctx)
 	}
+
 	if err := j.deleteContents(ctx); err != nil {
 		return err
 	}
@@ -103,13 +115,15 @@ func (j *Journal) RemoveAndFreeKey(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if err := j.deleteContents(ctx); err != nil {
 		return err
 	}
 	return errors.Join(objects.Delete(ctx, headerObjectName(j.jobID(), 0)), objects.Delete(ctx, headerObjectName(j.jobID(), 1)))
 }
 
-// markNotRetriable marks the job as not retriable, and deletes the data that only a retry needs.
+// markNotRetriable marks the job as not retriable, and deletes the data that only a retry needs. The obstacle is the
+// reason to show if the user attempts a retry, and may be empty.
 func (j *Journal) markNotRetriable(ctx context.Context, obstacle string) error {
 	stored, err := j.ReadStoredJob(ctx)
 	if errors.Is(err, store.ErrDamaged) {
@@ -117,24 +131,29 @@ func (j *Journal) markNotRetriable(ctx context.Context, obstacle string) error {
 	} else if err != nil {
 		return err
 	}
+
 	j.Job.Retriable = false
 	j.Obstacle = obstacle
 	j.AwaitedBy = ""
 	if err := j.writeHeader(ctx); err != nil {
 		return err
 	}
+
 	err = j.discardRetryData(ctx, stored, false)
 	j.updateSizeBytes(ctx)
 	return cmp.Or(err, j.writeHeader(ctx))
 }
 
-// FinishCleanup deletes a complete job's batches and environment variables if a kill has interrupted End.
+// FinishCleanup deletes a complete job's batches and environment variables if a kill has interrupted SaveOutcome.
 // The caller must not hold the journal's lock.
 func (j *Journal) FinishCleanup(ctx context.Context) error {
+	// SaveOutcome sets SizeBytes to 0 until it has deleted the data. Check again after locking, which reloads the
+	// header.
 	wasInterrupted := func() bool { return j.Complete && !j.Removed && j.HasBatches && j.SizeBytes == 0 }
 	if !wasInterrupted() {
 		return nil
 	}
+
 	return j.whileLocked(ctx, func() error {
 		if !wasInterrupted() {
 			return nil
@@ -143,25 +162,29 @@ func (j *Journal) FinishCleanup(ctx context.Context) error {
 	})
 }
 
-// resumeRetryDataDiscard repeats the release of a complete job if a kill has interrupted End.
+// resumeRetryDataDiscard discards a complete job's retry data, if a kill has interrupted SaveOutcome.
 func (j *Journal) resumeRetryDataDiscard(ctx context.Context) error {
 	if j.Job.GetRetriable() {
 		return nil
 	}
+
 	stored, err := j.ReadStoredJob(ctx)
 	if err != nil {
 		return err
 	}
-	mayBePrinted := stored != nil && j.Identity.GetOutputHash() == 0
-	if err := j.discardRetryData(ctx, stored, mayBePrinted && j.keepsResult() && !stored.IsResultConsumed()); err != nil {
+
+	mayHaveUsedStdout := stored != nil && j.Identity.GetOutputHash() == 0
+	keepsResult := mayHaveUsedStdout && j.keepsResult() && !stored.IsResultConsumed()
+	if err := j.discardRetryData(ctx, stored, keepsResult); err != nil {
 		return err
 	}
+
 	j.updateSizeBytes(ctx)
 	return j.writeHeader(ctx)
 }
 
-// discardRetryData rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted
-// output. The parameter stored may be nil.
+// discardRetryData rewrites the stored job without its batches and environment variables, and deletes the job's
+// uncommitted output. The parameter stored may be nil.
 func (j *Journal) discardRetryData(ctx context.Context, stored *coordinator.StoredJob, keepsResult bool) error {
 	discardErr := j.discardUncommittedOutput(ctx, stored)
 	if stored != nil {
@@ -172,6 +195,7 @@ func (j *Journal) discardRetryData(ctx context.Context, stored *coordinator.Stor
 			return err
 		}
 	}
+
 	j.HasBatches = keepsResult
 	if outputIndexHash(j.Header) == 0 {
 		return discardErr
@@ -188,18 +212,22 @@ func (j *Journal) discardUncommittedOutput(ctx context.Context, stored *coordina
 		}
 		job.Spec.Sink, job.RetryNumber = stored.SinkAndRetryNumber()
 	}
+
 	if j.Folder != "" {
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: j.Folder}, Format: job.Spec.Sink.GetFormat()}
 	}
+
+	// Leave the output of a stream or of a half-finished bookmark commit, because a later run continues with it.
 	if (connector.Env{}).NewStagedSink(job) == nil || j.Job.GetFollows() || j.hasPendingBookmarkCommit(ctx) {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, discardOutputTimeout)
 	defer cancel()
 	return connector.Env{}.DiscardStagedOutput(ctx, job)
 }
 
-// updateSizeBytes computes the disk space that the journal takes, and stores it in r.SizeBytes.
+// updateSizeBytes computes the disk space that the journal takes, and stores it in j.SizeBytes.
 func (j *Journal) updateSizeBytes(ctx context.Context) {
 	j.SizeBytes = 3 * diskBlockBytes // the header and the folders
 	for o := range j.CoordinatorStore().List(ctx, "", "") {
@@ -218,12 +246,15 @@ func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 			return
 		}
 	}
+
 	if hasPruned && s.isStateFolder {
 		// Open the folder only for the side effect: this removes the half-written objects of killed runs.
 		if swept, err := store.OpenFolder(s.pathOrURL); err == nil {
 			swept.Close()
 		}
 	}
+
+	// If the pruning doesn't finish, delete the record of its time, so that the next run continues it.
 	if s.replaceMessage(ctx, lastPruneObjectName, timestamppb.Now()) == nil && !s.prune(ctx, time.Now(), stateFolderBudget) {
 		_ = s.objects.Delete(ctx, lastPruneObjectName)
 	}
@@ -234,9 +265,10 @@ func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 func (s *Store) prune(ctx context.Context, now time.Time, remaining diskBudget) bool {
 	changed := 0
 	for _, j := range s.loadIdleJournals(ctx, now) {
+		// Choose how to shrink the journal. A journal that stays as it is uses up some of the budget.
 		var change func(context.Context) error
 		switch age := now.Sub(j.Updated.AsTime()); {
-		case j.isNeededByBookmark(ctx):
+		case j.isNeededByBookmark(ctx): // keep it, whatever its age
 		case j.Removed && age > keyRetention:
 			change = j.RemoveAndFreeKey
 		case j.Removed && j.WorkDir == "": // nothing to prune: the journal is already reduced to its key
@@ -255,6 +287,8 @@ func (s *Store) prune(ctx context.Context, now time.Time, remaining diskBudget) 
 		case s.isStateFolder:
 			remaining.bytesWithoutBatches -= j.SizeBytes
 		}
+
+		// Skip the change if another process has updated the journal since it was loaded.
 		if seen := j.Updated.AsTime(); change != nil && j.Lock(ctx) == nil {
 			if j.Updated.AsTime().Equal(seen) && change(ctx) == nil {
 				changed++
@@ -268,8 +302,8 @@ func (s *Store) prune(ctx context.Context, now time.Time, remaining diskBudget) 
 	return true
 }
 
-// loadIdleJournals returns the journals whose jobs aren't running, most recent first. It erases old journals with a damaged
-// header.
+// loadIdleJournals returns the journals whose jobs aren't running, most recent first. It erases old journals with a
+// damaged header.
 func (s *Store) loadIdleJournals(ctx context.Context, now time.Time) (journals []*Journal) {
 	entries, _ := s.listIndex(ctx, headerPrefix)
 	for _, entry := range entries {
@@ -280,6 +314,7 @@ func (s *Store) loadIdleJournals(ctx context.Context, now time.Time) (journals [
 		if err != nil || j.refreshStatus(ctx) != nil || j.isRunning() {
 			continue
 		}
+
 		if j.SizeBytes == 0 && s.isStateFolder {
 			j.updateSizeBytes(ctx)
 		}

@@ -1,6 +1,6 @@
-// Package journal remembers the runs of this machine's user, in the state folder or in --store. It decides where a
-// journal is stored, which process may change it, and how long each part is kept. Package retries decides whether a
-// job continues, and package runner runs the jobs.
+// Package journal stores the state of a user's runs, in the state folder or in --store. It decides where a journal is
+// stored, which process may change it, and how long each part is kept. Package retries decides whether a job continues,
+// and package runner runs the jobs.
 //
 //	runs/ID/log/, jobs/            a coordinator's store with one job
 //	runs/ID/detail                 the job's last JobDetail
@@ -53,13 +53,14 @@ const (
 func keyIndexName(key string) string {
 	return fmt.Sprintf("%skeys/%x", IndexPrefix, sha256.Sum256([]byte(key)))
 }
+
 func outputIndexPrefix(h *journalpb.Header) string {
 	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputIndexHash(h))
 }
 
-// outputIndexHash returns the hash under which an incomplete job is indexed, so that later jobs can find it. It returns 0
-// if the job isn't indexed. The hash normally identifies the job's bookmark, or else its output. A job that writes
-// to a folder is always indexed by that output, because its uncommitted files can block other jobs there.
+// outputIndexHash returns the hash under which an incomplete job is indexed, so that later jobs can find it. It returns
+// 0 if the job isn't indexed. The hash normally identifies the job's bookmark, or else its output. A job that writes to
+// a folder is always indexed by that output, because its uncommitted files can block other jobs there.
 func outputIndexHash(h *journalpb.Header) uint64 {
 	if h.Folder != "" {
 		return h.Identity.GetOutputHash()
@@ -94,12 +95,15 @@ func OpenExisting(ctx context.Context, at string) (_ *Store, err error) {
 			return nil, err
 		}
 	}
+
 	if !location.IsURL(at) {
 		_, noBookmarks := os.Stat(filepath.Join(folder, bookmark.RootPrefix))
 		if _, err := os.Stat(filepath.Join(folder, IndexPrefix)); err != nil && noBookmarks != nil {
 			return nil, err
 		}
 	}
+
+	// A state folder on a read-only file system can still be read.
 	s, err := OpenSynced(ctx, at)
 	if at != "" || !errors.Is(err, syscall.EROFS) {
 		return s, err
@@ -118,6 +122,7 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	} else if !location.IsURL(at) {
 		s.pathOrURL, err = filepath.Abs(at) // make the path absolute, as a retry changes the working directory
 	}
+
 	switch {
 	case err != nil:
 	case synced:
@@ -128,6 +133,7 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.checkVersion(ctx); err != nil {
 		return nil, errors.Join(err, s.Close())
 	}
@@ -158,12 +164,13 @@ func (s *Store) FreeBytes() int64 { return store.BytesAboveLogReserve(s.objects)
 // Find returns the journal with an ID, or ErrNotFound.
 func (s *Store) Find(ctx context.Context, id string) (*Journal, error) {
 	j, err := s.readJournal(ctx, id)
-	if err == nil {
-		err = j.refreshStatus(ctx)
-	}
 	if err != nil {
 		return nil, err
-	} else if j.IsRemovedOrExpired() {
+	}
+	if err := j.refreshStatus(ctx); err != nil {
+		return nil, err
+	}
+	if j.IsRemovedOrExpired() {
 		return nil, ErrNotFound
 	}
 	return j, nil
@@ -178,6 +185,7 @@ func (s *Store) FindByKey(ctx context.Context, key string) (*Journal, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
 	j, err := s.readJournal(ctx, string(id))
 	if errors.Is(err, ErrNotFound) {
 		err = &store.DamageError{Object: keyIndexName(key), Problem: "the header of its job is gone"}
@@ -209,7 +217,9 @@ func (s *Store) FindNewest(ctx context.Context, workDir string, filter func(*Jou
 	if err != nil {
 		return nil, err
 	}
+
 	for _, entry := range entries {
+		// A header is written after its job's submission, so no older entry can belong to a newer job.
 		if newest != nil && entry.ModifiedAt.Add(maxClockSkew).Before(newest.submittedAt()) {
 			break
 		}
@@ -224,6 +234,7 @@ func (s *Store) FindNewest(ctx context.Context, workDir string, filter func(*Jou
 			newest = j
 		}
 	}
+
 	if newest == nil {
 		return nil, ErrNotFound
 	}
@@ -235,6 +246,7 @@ func (s *Store) PutHeader(ctx context.Context, h *journalpb.Header) error {
 	if !isJobID(h.GetJob().GetId()) {
 		return fmt.Errorf("%q is not the ID of a job", h.GetJob().GetId())
 	}
+
 	j := &Journal{Header: h, store: s}
 	if old, err := s.readJournal(ctx, j.jobID()); err == nil {
 		j.headerSlot = old.headerSlot
@@ -246,8 +258,8 @@ func (s *Store) PutHeader(ctx context.Context, h *journalpb.Header) error {
 // maxClockSkew is how far a store's clock may be behind this machine's.
 const maxClockSkew = 15 * time.Minute
 
-// journalsSince yields the journal for each index entry under prefix, most recently written first. It may skip entries that
-// were written before the time oldest.
+// journalsSince yields the journal for each index entry under prefix, most recently written first. It may skip entries
+// that were written before the time oldest.
 func (s *Store) journalsSince(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Journal, error] {
 	return func(yield func(*Journal, error) bool) {
 		entries, err := s.listIndex(ctx, prefix)
@@ -285,10 +297,12 @@ func (s *Store) listIndex(ctx context.Context, prefix string) (entries []store.O
 	return entries, nil
 }
 
-// isJobID reports whether a text has the form of a job's ID. No other name in a store's runs/ has that form.
+// isJobID reports whether a text has the form of a job's ID, such as "k3xq7abc-1". No other name in a store's runs/ has
+// that form.
 func isJobID(id string) bool {
 	log, number, _ := strings.Cut(id, "-")
-	return number != "" && strings.Trim(number, "0123456789") == "" && !strings.ContainsAny(log, "./") && len(id) < 100 && store.CheckName(log) == nil
+	hasNumber := number != "" && strings.Trim(number, "0123456789") == ""
+	return hasNumber && !strings.ContainsAny(log, "./") && len(id) < 100 && store.CheckName(log) == nil
 }
 
 func headerObjectName(id string, slot int) string { return fmt.Sprint(headerPrefix, id, ".", slot) }
@@ -299,6 +313,7 @@ func (s *Store) readJournal(ctx context.Context, id string) (*Journal, error) {
 	if !isJobID(id) {
 		return nil, ErrNotFound
 	}
+
 	var damage error
 	// Try slot 0 again at the end, because a Save may move the header from slot 1 to slot 0 between the first two
 	// reads.
@@ -337,12 +352,16 @@ func (s *Store) createObject(ctx context.Context, name string, content []byte) e
 // missing.
 func (s *Store) replaceMessage(ctx context.Context, name string, m proto.Message) error {
 	message, err := proto.Marshal(m)
-	content := store.PrependFormatVersion(message)
-	if err == nil {
-		err = s.createObject(ctx, name, content)
+	if err != nil {
+		return err
 	}
+	content := store.PrependFormatVersion(message)
+
+	err = s.createObject(ctx, name, content)
 	if errors.Is(err, store.ErrExists) {
-		err = cmp.Or(s.objects.Delete(ctx, name), s.createObject(ctx, name, content))
+		deleteErr := s.objects.Delete(ctx, name)
+		createErr := s.createObject(ctx, name, content)
+		return cmp.Or(deleteErr, createErr)
 	}
 	return err
 }

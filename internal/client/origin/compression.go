@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
-// Files are sent in both directions in the same form: as compressed output frames, split into the messages of a
-// gRPC stream.
+// Files are sent in both directions in the same format: as the frames of package jobdata, split into the messages of a
+// gRPC stream. Each frame may be compressed or not.
 
 // Compression must not slow down a fast link, so a stream spends only as much time compressing as it has spent
 // waiting for the link. But even on a slow link, the waiting begins only once the link's buffers are full. So the
@@ -23,8 +23,9 @@ const streamAlwaysCompressBytes, runAlwaysCompressBytes = 1 << 20, 64 << 20
 type compressingWriter struct {
 	frameWriter       jobdata.Writer
 	uncompressedBytes int64         // bytes written so far, counted before compression
-	runTotalBytes     *atomic.Int64 // bytes written by all packers on this side of the link
-	// compressTimeBudget is the time left for compressing: the time spent sending, minus the rest of the time spent in Write.
+	runTotalBytes     *atomic.Int64 // bytes written by all compressingWriters at this end of the connection
+	// compressTimeBudget is the time left for compressing: the time spent sending, minus the rest of the time spent in
+	// Write.
 	compressTimeBudget time.Duration
 }
 
@@ -46,7 +47,10 @@ func newCompressingWriter(runTotalBytes *atomic.Int64, send sendFunc) *compressi
 }
 
 func (w *compressingWriter) Write(data []byte) (int, error) {
-	w.frameWriter.Compress = w.runTotalBytes.Add(int64(len(data))) < runAlwaysCompressBytes || w.uncompressedBytes < streamAlwaysCompressBytes || w.compressTimeBudget > 0
+	isStartOfRun := w.runTotalBytes.Add(int64(len(data))) < runAlwaysCompressBytes
+	isStartOfStream := w.uncompressedBytes < streamAlwaysCompressBytes
+	w.frameWriter.Compress = isStartOfRun || isStartOfStream || w.compressTimeBudget > 0
+
 	began := time.Now()
 	n, err := w.frameWriter.Write(data)
 	w.uncompressedBytes += int64(n)
@@ -68,8 +72,8 @@ type decompressingReader struct {
 	compressed   chunkReader
 }
 
-// newDecompressingReader returns a reader for a file that arrives as messages. The parameter first is the data of the first
-// message, and next receives the data of each later message.
+// newDecompressingReader returns a reader for a file that arrives as messages. The parameter first is the data of the
+// first message, and next receives the data of each later message.
 func newDecompressingReader(ctx context.Context, first []byte, next func() ([]byte, error)) io.Reader {
 	r := &decompressingReader{compressed: chunkReader{unread: first, receive: next}}
 	r.decompressed = jobdata.NewReader(ctx, nil, "", &r.compressed, 0).ContentReader()

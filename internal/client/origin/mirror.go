@@ -23,6 +23,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// Programs open their files by path, so a host must copy these files from the origin before it runs a program. Copies
+// are reference-counted: the first user downloads the file, and the last one removes it. Files that a program creates
+// or changes are never sent back. So that they aren't lost, they are moved to a "kept" folder on the host when the job
+// ends, and the user is warned.
+
 // fileMirror is a host's folder for copies of the origin's files. A copy's path inside the folder is the file's
 // absolute path on the origin. Programs run in the copy of the working directory, so relative paths mean the same
 // on both machines.
@@ -40,7 +45,7 @@ type fileMirror struct {
 type localCopy struct {
 	refCount    int
 	fetchMu     sync.Mutex
-	networkWait netwait.Meter // measures how long the fetch waits for the link
+	networkWait netwait.Meter // measures how long the fetch waits for the network
 	// fetchedVersion is the size and modification time of the copy on the host. It is nil until the copy is complete.
 	fetchedVersion *originpb.File
 }
@@ -62,6 +67,7 @@ func (c *Client) FetchPrograms(ctx context.Context) error {
 	if err := os.MkdirAll(c.HostPath(c.Setup.GetWorkDir()), 0o700); err != nil {
 		return err
 	}
+
 	fetches, ctx := errgroup.WithContext(ctx)
 	fetches.SetLimit(bucket.DefaultConcurrency)
 	for _, file := range c.Setup.GetPrograms() {
@@ -70,7 +76,8 @@ func (c *Client) FetchPrograms(ctx context.Context) error {
 	return fetches.Wait()
 }
 
-// CopyToHost implements roots.OriginMachine.
+// CopyToHost implements dataroots.OriginMachine. If the user wrote a relative path that also leads to the copy, it
+// returns that spelling, so that the program sees the same argument as in a local run.
 func (c *Client) CopyToHost(ctx context.Context, file bucket.Object, spelling string) (string, func(), error) {
 	path := c.HostPath(file.Key)
 	if !filepath.IsAbs(spelling) && filepath.Join(c.HostPath(c.Setup.GetWorkDir()), spelling) == path {
@@ -87,6 +94,7 @@ func (c *Client) acquireCopy(ctx context.Context, file *originpb.File) (err erro
 	c.copiesByPath[file.GetPath()] = held
 	held.refCount++
 	c.mu.Unlock()
+
 	defer netwait.BeginWaitOnMeter(ctx, &held.networkWait)()
 	held.fetchMu.Lock()
 	defer held.fetchMu.Unlock()
@@ -103,6 +111,7 @@ func (c *Client) downloadFile(ctx context.Context, file *originpb.File) (*origin
 		return nil, err
 	}
 	defer from.Close()
+
 	path := c.HostPath(file.GetPath())
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, err
@@ -111,9 +120,12 @@ func (c *Client) downloadFile(ctx context.Context, file *originpb.File) (*origin
 	if err != nil {
 		return nil, err
 	}
-	_, err = io.Copy(to, from)
-	if err = cmp.Or(err, to.Close(), os.Chtimes(path, time.Time{}, time.Unix(0, file.GetModifiedUnixNanos()))); err == nil &&
-		from.isExecutable {
+
+	_, copyErr := io.Copy(to, from)
+	closeErr := to.Close()
+	timeErr := os.Chtimes(path, time.Time{}, time.Unix(0, file.GetModifiedUnixNanos()))
+	err = cmp.Or(copyErr, closeErr, timeErr)
+	if err == nil && from.isExecutable {
 		// Wait for any fork in progress. A child that was forked during the copy keeps the file open for writing
 		// until its exec, and the file can't be executed until then.
 		syscall.ForkLock.RLock()
@@ -121,7 +133,8 @@ func (c *Client) downloadFile(ctx context.Context, file *originpb.File) (*origin
 		syscall.ForkLock.RUnlock()
 	}
 	if err != nil {
-		return nil, cmp.Or(err, os.Remove(path))
+		_ = os.Remove(path) // don't leave a partial copy
+		return nil, err
 	}
 	return statVersion(path), nil
 }
@@ -144,6 +157,7 @@ func (m *fileMirror) releaseCopy(path string) {
 	if held.refCount > 0 {
 		return
 	}
+
 	delete(m.copiesByPath, path)
 	if sameSizeAndModTime(statVersion(m.HostPath(path)), held.fetchedVersion) {
 		// Ignore the error: the whole folder is removed later anyway.
@@ -159,6 +173,7 @@ func (m *fileMirror) findWrittenFile() string {
 		return ""
 	}
 	defer folder.Close()
+
 	// Hidden entries count here, because the working directory itself may be below a hidden folder.
 	name := m.writeDetector.FindFile(folder, func(name string) bool {
 		return filepath.Base(name) == sandboxdir.PythonCacheDirName || !m.isWrittenByProgram(folder.Path(name))
@@ -169,7 +184,7 @@ func (m *fileMirror) findWrittenFile() string {
 	return "/" + name
 }
 
-// isWrittenByProgram reports whether a program has made or changed a file.
+// isWrittenByProgram reports whether a program has made or changed a file. The caller must hold m.mu.
 func (m *fileMirror) isWrittenByProgram(path string) bool {
 	held := m.copiesByPath[strings.TrimPrefix(path, m.root)]
 	return held == nil || held.isModified(path)
@@ -193,6 +208,7 @@ func (c *Client) WarnIfFilesWritten(ctx context.Context) {
 	if c.hasWarnedOfWrites {
 		return
 	}
+
 	path := c.findWrittenFile()
 	c.hasWarnedOfWrites = path != ""
 	if c.hasWarnedOfWrites {
@@ -216,8 +232,8 @@ func (m *fileMirror) KeepWrittenFiles() error {
 	return errors.Join(os.Chtimes(m.root, time.Time{}, time.Now()), os.Rename(m.root, m.keptFolder))
 }
 
-// removeUnmodifiedCopies removes everything from a folder except the files that programs have written. Files that it can't
-// remove are deleted when the folder expires.
+// removeUnmodifiedCopies removes everything from a folder except the files that programs have written. Files that it
+// can't remove are deleted when the folder expires.
 func (m *fileMirror) removeUnmodifiedCopies(folder string) {
 	entries, _ := os.ReadDir(folder)
 	for _, entry := range entries {
@@ -233,8 +249,8 @@ func (m *fileMirror) removeUnmodifiedCopies(folder string) {
 	}
 }
 
-// removeExpiredKeptFolders removes the expired folders that earlier runs have kept in temp. Other users may share temp, so it
-// removes only this user's folders.
+// removeExpiredKeptFolders removes the expired folders that earlier runs have kept in temp. Other users may share temp,
+// so it removes only this user's folders.
 func removeExpiredKeptFolders(temp string) {
 	entries, _ := os.ReadDir(temp)
 	for _, entry := range entries {
@@ -242,8 +258,9 @@ func removeExpiredKeptFolders(temp string) {
 			continue
 		}
 		path := filepath.Join(temp, entry.Name())
-		if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > keptFolderDays*24*time.Hour &&
-			fileperm.CheckOwner(path, info) == nil {
+		info, err := entry.Info()
+		isExpired := err == nil && time.Since(info.ModTime()) > keptFolderDays*24*time.Hour
+		if isExpired && fileperm.CheckOwner(path, info) == nil {
 			_ = os.RemoveAll(path) // if this fails, the next run tries again
 		}
 	}

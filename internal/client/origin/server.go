@@ -40,7 +40,7 @@ import (
 
 // Config describes a job's hosts, and the settings and files that the origin gives them.
 type Config struct {
-	// Hosts, Args and Logger are as in ssh.Config.
+	// Hosts, Args and Logger are passed to package ssh; see ssh.Config.
 	Hosts  []ssh.Host
 	Args   []string
 	Logger *slog.Logger
@@ -49,7 +49,7 @@ type Config struct {
 	// ProgramPaths maps each path in Setup.Programs to the path as the user wrote it. The two paths can name different
 	// files if the user's path has ".." after a symbolic link.
 	ProgramPaths map[string]string
-	// InputScopes returns the files of the job's source and tables. A host can read only these and Programs.
+	// InputScopes returns the files of the job's source and tables. A host can read only these and ProgramPaths.
 	InputScopes func() []*source.PathScope
 	// OnProgramOutput gets the standard error of programs. It may be nil.
 	OnProgramOutput func(*pb.LogEntry)
@@ -88,8 +88,8 @@ type hostState struct {
 	warnedIneligible  bool  // the user has been told that the host can't run the job
 	warnedDiskFull    bool  // the user has been told that the host's disk was full
 
-	// hasReportedBatch means that the current worker process has reported a batch, and hasEndedProcesses that it has since ended the
-	// job's processes.
+	// hasReportedBatch means that the current worker process has reported a batch. hasEndedProcesses means that it has
+	// since ended the job's processes.
 	hasReportedBatch, hasEndedProcesses bool
 }
 
@@ -101,10 +101,14 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 	for _, h := range s.hosts {
 		s.reportMemberState(h, gossip.Alive)
 	}
-	s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, WorkerArgs: config.Args, OnStatusChange: s.handleHostStatus, Logger: config.Logger})
+
+	s.workers, err = ssh.Start(ssh.Config{
+		Hosts: config.Hosts, WorkerArgs: config.Args, OnStatusChange: s.handleHostStatus, Logger: config.Logger,
+	})
 	if err != nil {
 		return nil, err
 	}
+
 	s.serveWG.Go(func() {
 		if err := s.grpcServer.Serve(s.workers); err != nil && !errors.Is(err, net.ErrClosed) {
 			config.OnNoUsableHost(err)
@@ -124,7 +128,10 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 	for i, h := range config.Hosts {
 		s.hosts = append(s.hosts, &hostState{Host: h, workerName: h.WorkerName(i)})
 	}
-	s.grpcServer = grpc.NewServer(grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxConcurrentCalls), grpc.WaitForHandlers(true))
+
+	s.grpcServer = grpc.NewServer(
+		grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxConcurrentCalls), grpc.WaitForHandlers(true),
+	)
 	originpb.RegisterOriginServiceServer(s.grpcServer, s)
 	workpb.RegisterWorkerServiceServer(s.grpcServer, c.RemoteHostService(s.handleSessionRequest))
 	remote.RegisterServer(s.grpcServer, objects, s.authorizeStoreAccess, s.authorizePeerRead, nil)
@@ -134,8 +141,8 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 // maxConcurrentCalls limits the open calls of a connection. It allows a few for each of a worker's slots.
 const maxConcurrentCalls = 1 << 15
 
-// AwaitProcessExits waits until every host that worked on the ended job has confirmed that the job's processes have exited.
-// It doesn't wait for lost hosts, and gives up on a silent host after protocol.ProcessShutdownTimeout.
+// AwaitProcessExits waits until every host that worked on the ended job has confirmed that the job's processes have
+// exited. It doesn't wait for lost hosts, and gives up on a silent host after protocol.ProcessShutdownTimeout.
 func (s *Server) AwaitProcessExits(ctx context.Context) {
 	ctx, stop := activeclock.WithTimeout(ctx, protocol.ProcessShutdownTimeout, nil)
 	defer stop()
@@ -144,12 +151,14 @@ func (s *Server) AwaitProcessExits(ctx context.Context) {
 		defer s.mu.Unlock()
 		s.hostChanged.Broadcast()
 	})
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	exiting := func(h *hostState) bool { return h.hasReportedBatch && !h.hasEndedProcesses }
 	for ctx.Err() == nil && slices.ContainsFunc(s.hosts, exiting) {
 		s.hostChanged.Wait()
 	}
+
 	for _, h := range s.hosts {
 		if exiting(h) {
 			s.config.Notef("%s: stopped waiting for the job's processes, so their exit handlers may not have finished", h.Name)
@@ -162,6 +171,7 @@ func (s *Server) Close() {
 	s.workers.Close()
 	s.serveWG.Wait()
 	s.grpcServer.Stop()
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	someWorked := slices.ContainsFunc(s.hosts, func(h *hostState) bool { return h.workerIncarnation != 0 })
@@ -195,6 +205,7 @@ func (s *Server) handleHostStatus(status ssh.HostStatus) {
 	if status.Err == nil {
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	h := s.hostNamed(status.Host.Name)
@@ -206,11 +217,14 @@ func (s *Server) handleHostStatus(status ssh.HostStatus) {
 	if h.lastErr == nil || status.State == ssh.Lost {
 		s.config.Notef("%s", status)
 	}
+
 	h.lastErr = status.Err
 	h.hasReportedBatch = false
 	s.hostChanged.Broadcast()
 	s.reportMemberState(h, gossip.Left)
-	if !slices.ContainsFunc(s.hosts, func(h *hostState) bool { return h.lastErr == nil || h.workerIncarnation != 0 }) {
+
+	isUsable := func(h *hostState) bool { return h.lastErr == nil || h.workerIncarnation != 0 }
+	if !slices.ContainsFunc(s.hosts, isUsable) {
 		s.config.OnNoUsableHost(fmt.Errorf("no host can be used (%s: %w)", h.Name, h.lastErr))
 	}
 }
@@ -221,6 +235,7 @@ func (s *Server) handleSessionRequest(ctx context.Context, request *workpb.Sessi
 	h := s.callingHost(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if attach := request.GetAttach(); attach != nil {
 		if attach.GetWorker() != h.workerName {
 			return rpc.Errorf(api.Forbidden, "the host %s may not take another name", h.Name)
@@ -228,9 +243,12 @@ func (s *Server) handleSessionRequest(ctx context.Context, request *workpb.Sessi
 		h.hasReportedBatch = h.hasReportedBatch && h.workerIncarnation == attach.GetIncarnation()
 		h.workerIncarnation = attach.GetIncarnation()
 	}
+
+	// Track what AwaitProcessExits waits for. A worker flushes a job's log after the job's processes have exited.
 	h.hasReportedBatch = h.hasReportedBatch || len(request.GetOutcomes()) > 0
 	h.hasEndedProcesses = h.hasEndedProcesses || len(request.GetLogFlushedJobs()) > 0
 	s.hostChanged.Broadcast()
+
 	for _, o := range request.GetOutcomes() {
 		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE && !h.warnedIneligible {
 			h.warnedIneligible = true
@@ -245,17 +263,20 @@ func (s *Server) handleSessionRequest(ctx context.Context, request *workpb.Sessi
 	return nil
 }
 
-// GetSetup implements OriginService.
+// GetSetup implements OriginService. If the hosts may need to read each other's exchange data, the response includes
+// credentials for the calling host.
 func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*originpb.GetSetupResponse, error) {
 	setup := proto.CloneOf(s.config.Setup)
 	setup.AddSlots = setup.AddSlots && s.callingHost(ctx).Slots == 0
 	if !protocol.CanRestartWithWiderTypes(setup.GetSpec()) {
 		return setup, nil
 	}
+
 	authority, err := s.certAuthority()
-	if err == nil {
-		setup.Keys, err = authority.IssueWorkerCredentials(s.callingHost(ctx).workerName)
+	if err != nil {
+		return setup, err
 	}
+	setup.Keys, err = authority.IssueWorkerCredentials(s.callingHost(ctx).workerName)
 	return setup, err
 }
 
@@ -280,7 +301,7 @@ func (s *Server) authorizePeerRead(ctx context.Context, r *workpb.CheckReaderReq
 	return s.coordinator.AuthorizeHostStoreAccess(ctx, remote.OpRead, r.GetName(), r.GetLease())
 }
 
-// Tell implements OriginService.
+// Tell implements OriginService. It shows the user a host's note, or the output of one of its programs.
 func (s *Server) Tell(ctx context.Context, r *originpb.TellRequest) (*originpb.TellResponse, error) {
 	if r.GetOutput() == nil {
 		s.config.Notef("%s: %s", s.callingHost(ctx).Name, r.GetNote())

@@ -21,6 +21,10 @@ import (
 	originpb "github.com/millrace/millrace/internal/gen/originv1"
 )
 
+// This file implements the calls with which a host reads the job's input files and stages its output. Hosts are not
+// trusted with the user's other files, so every read goes through openJobFile. A request also names the version of the
+// file that the job was planned with, and fails if the file has changed since.
+
 // chunkBytes is how much of a file is read at once.
 const chunkBytes = 256 << 10
 
@@ -41,6 +45,7 @@ func (s *Server) openJobFile(path string) (*os.File, error) {
 	} else if !slices.ContainsFunc(s.config.InputScopes(), func(in *source.PathScope) bool { return in.Contains(path) }) {
 		return nil, status.Error(codes.PermissionDenied, "it is not a file of the job")
 	}
+
 	var anywhere *dataroots.Roots // a nil Roots allows any path, but unlike os.Open refuses pipes and devices
 	file, err := anywhere.Open(path)
 	return file, toStatusError(err)
@@ -82,16 +87,22 @@ func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginSer
 		return err
 	}
 	defer file.Close()
+
 	var current *originpb.File
 	to := newCompressingWriter(&s.sentBytes, func(data []byte) error {
 		return stream.Send(&originpb.ReadFileResponse{Data: data, Executable: current.GetExecutable()})
 	})
+
 	left := max(min(r.GetLength(), wanted.GetSizeBytes()-offset), 0)
 	for chunk := make([]byte, min(left, chunkBytes)); ; chunk = chunk[:min(left, chunkBytes)] {
 		_, readErr := file.ReadAt(chunk, offset)
-		if current, err = checkFileUnchanged(file, wanted); err != nil || readErr != nil {
-			return cmp.Or(err, toStatusError(readErr))
+		if current, err = checkFileUnchanged(file, wanted); err != nil {
+			return err // a change also explains a failed read
 		}
+		if readErr != nil {
+			return toStatusError(readErr)
+		}
+
 		if _, err := to.Write(chunk); err != nil {
 			return err
 		}
@@ -110,6 +121,7 @@ func checkFileUnchanged(file *os.File, wanted *originpb.File) (*originpb.File, e
 	if err != nil {
 		return nil, toStatusError(err)
 	}
+
 	current := FileInfoToProto(wanted.GetPath(), info)
 	if !sameSizeAndModTime(current, wanted) && !matchesTableFile(current, wanted) && !hasOnlyGrown(file, wanted) {
 		return nil, status.Error(codes.Aborted, "it has changed since the job began")
@@ -123,9 +135,11 @@ func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) 
 	var dialect textreader.Dialect
 	err := json.Unmarshal(r.GetDialect(), &dialect)
 	isCSV := err == nil && dialect.Format == textreader.CSV && dialect.Delimiter != "" && dialect.RecordStartPattern == nil
-	if !isCSV || dialect.MaxRecordBytes <= 0 || dialect.MaxRecordBytes > maxRecordBytes || r.GetKnown() < 0 {
+	hasValidLimit := dialect.MaxRecordBytes > 0 && dialect.MaxRecordBytes <= maxRecordBytes
+	if !isCSV || !hasValidLimit || r.GetKnown() < 0 {
 		return nil, status.Error(codes.InvalidArgument, "the dialect or the offsets are invalid")
 	}
+
 	if err := s.findRecordLimiter.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
@@ -135,6 +149,7 @@ func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) 
 		return nil, err
 	}
 	defer file.Close()
+
 	start, readErr := dialect.FindRecordStart(file, r.GetFile().GetSizeBytes(), r.GetKnown(), r.GetCut())
 	_, err = checkFileUnchanged(file, r.GetFile())
 	return &originpb.FindRecordResponse{Start: start}, cmp.Or(err, toStatusError(readErr))
@@ -169,18 +184,21 @@ func (s *Server) StageFile(stream originpb.OriginService_StageFileServer) error 
 	if err != nil {
 		return err
 	}
-	err = sink.StageForSSHHost(stagedFromProto(first.GetFile()), first.GetPacked(), newDecompressingReader(stream.Context(), first.GetData(), func() ([]byte, error) {
+
+	content := newDecompressingReader(stream.Context(), first.GetData(), func() ([]byte, error) {
 		chunk, err := stream.Recv()
 		return chunk.GetData(), err
-	}))
-	if err != nil {
+	})
+	if err := sink.StageForSSHHost(stagedFromProto(first.GetFile()), first.GetPacked(), content); err != nil {
 		return toStatusError(err)
 	}
 	return stream.SendAndClose(&originpb.StageFileResponse{})
 }
 
 func stagedFromProto(file *originpb.Staged) dataroots.StagedFile {
-	return dataroots.StagedFile{OutputFolder: file.GetFolder(), JobRunID: file.GetJob(), StagingToken: file.GetMarker(), Name: file.GetName()}
+	return dataroots.StagedFile{
+		OutputFolder: file.GetFolder(), JobRunID: file.GetJob(), StagingToken: file.GetMarker(), Name: file.GetName(),
+	}
 }
 
 // ClaimOutput implements OriginService.

@@ -13,7 +13,7 @@ import (
 const (
 	// maxOutputBytes limits the standard output and the standard error of one call.
 	maxOutputBytes = 4 << 20
-	// pipeCloseTimeout is how long Call waits for a leftover child of the program to close the output pipes.
+	// pipeCloseTimeout is how long RunCommand waits for a leftover child of the program to close the output pipes.
 	pipeCloseTimeout = 5 * time.Second
 )
 
@@ -26,7 +26,9 @@ func RunCommand(ctx context.Context, env []string, program string, args ...strin
 	cmd.Stderr = &stderr
 	cmd.WaitDelay = pipeCloseTimeout
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // shield the program from Ctrl-C, which the pool handles
+	// On cancellation, kill the whole process group, including the program's children.
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+
 	if err = cmd.Run(); err != nil {
 		err = cmp.Or(stdout.err, ctx.Err(), err)
 	}

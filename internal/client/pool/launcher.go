@@ -1,5 +1,5 @@
 // Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started or
-// cancelled, and how long to pause after a failed start. Idle workers exit by themselves: the pool drains a worker
+// cancelled, and how long to back off after a failed start. Idle workers exit by themselves: the pool drains a worker
 // only to replace it with a worker on another host, or because the pool exceeds its maximum. A Launcher provides
 // the machines.
 package pool
@@ -9,7 +9,7 @@ import "context"
 // Launcher starts the workers of one pool on a cluster manager. The pool makes one call at a time. Errors are
 // shown to the cluster's users, so they must not contain secrets.
 type Launcher interface {
-	// Start asks for a worker, and doesn't wait until it runs.
+	// Start requests a worker, and doesn't wait until it runs.
 	Start(ctx context.Context, w Worker) error
 	// List returns the pool's allocations, oldest first. It includes allocations that an earlier process of the
 	// same pool has started. It may leave out allocations that have ended.
@@ -33,7 +33,7 @@ type Worker struct {
 	// Args are the arguments after `millrace worker`. They include --name, and contain no secrets. The launcher
 	// adds --token. It also adds --host if it knows the machine by a name other than the machine's host name.
 	Args []string
-	// Host is the element of Config.SSHHostCount on which to start the worker. It is empty if the cluster manager
+	// Host is the element of Config.Hosts on which to start the worker. It is empty if the cluster manager
 	// chooses.
 	Host string
 	// HostsToAvoid lists bad hosts, with the most recently reported host last. The cluster manager should choose a

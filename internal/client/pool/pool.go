@@ -15,6 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
+// A pool runs in rounds, one per reportInterval. In each round, it:
+//
+//  1. reports its state to the coordinator, whose response says how many workers are wanted and which are attached;
+//  2. drains the workers that the coordinator wants replaced or removed;
+//  3. renews the workers' token and lists the launcher's allocations, if either is due;
+//  4. cancels surplus pending allocations, and starts the missing workers.
+//
+// This file performs the I/O, while scalingState (scaling.go) makes the decisions.
+
 const (
 	// reportInterval is the time between two reports to the coordinator.
 	reportInterval = 500 * time.Millisecond
@@ -26,10 +35,10 @@ const (
 	tokenLifetime, tokenRenewInterval = time.Hour, 10 * time.Minute
 	// errorRetryDelay is the pause after a failure to list the allocations or to renew the token.
 	errorRetryDelay = 10 * time.Second
-	// The defaults of Config.IdleExit. minWorkerIdleExit applies to the workers that satisfy Config.MinWorkers. The pool
-	// replaces those workers when they exit, so their timeout serves only to stop them if the pool is killed.
+	// The defaults of Config.IdleExit. minWorkerIdleExit applies to the workers that satisfy Config.MinWorkers. The
+	// pool replaces those workers when they exit, so their timeout serves only to stop them if the pool is killed.
 	defaultIdleExit, minWorkerIdleExit = 15 * time.Second, 10 * time.Minute
-	// shutdownGracePeriod is the extra time that End waits for workers after the drain time has passed.
+	// shutdownGracePeriod is the extra time that Shutdown waits for workers after the drain time has passed.
 	shutdownGracePeriod = 10 * time.Second
 	// maxReasonBytes is the limit of pb.Pool.Reason.
 	maxReasonBytes = 1000
@@ -46,14 +55,14 @@ type Config struct {
 	LauncherName string
 	// WorkerKind describes the workers.
 	WorkerKind *pb.WorkerKind
-	// MinWorkers and Max bound the number of workers, until an operator scales the pool.
+	// MinWorkers and MaxWorkers bound the number of workers, until an operator scales the pool.
 	MinWorkers, MaxWorkers int
 	// MaxScalableWorkers is the highest maximum to which an operator may scale the pool.
 	MaxScalableWorkers int
 	// WorkersFittingInMemory is how many local workers fit in this machine's memory, or nil if that is unknown.
 	WorkersFittingInMemory *uint32
 	// Hosts lists machines that take one worker each, and fail independently. The pool chooses among them, and
-	// pauses each host separately. It is empty if a cluster manager chooses the machines.
+	// backs off from each host separately. It is empty if a cluster manager chooses the machines.
 	Hosts []string
 	// IsLocal means that the workers are processes on this machine. Listing them is free, so the pool does that in
 	// every round. The pool reports no usable hosts, so a failed batch doesn't wait for another host.
@@ -73,7 +82,7 @@ func (c Config) idleExitTimeout(forMin bool) time.Duration {
 	return cmp.Or(c.IdleExit, defaultIdleExit)
 }
 
-// Pool is the loop that carries out a pool's decisions. Call Run, and then End or Leave.
+// Pool is the loop that carries out a pool's decisions. Call Run, and then Shutdown or Deregister.
 type Pool struct {
 	config     Config
 	cluster    Cluster
@@ -114,6 +123,7 @@ func (p *Pool) runRound(ctx context.Context) string {
 		s.recordOutage(time.Now())
 		return "the pool waits for the coordinator: " + sanitizeMessage(err.Error())
 	}
+
 	s.recordResponse(time.Now(), int(response.GetWanted()), response.GetWorkers())
 	s.setBadHosts(response.GetBadHosts())
 	if name := response.GetWorkerToReplace(); name != "" {
@@ -123,6 +133,7 @@ func (p *Pool) runRound(ctx context.Context) string {
 	if r := response.GetRequested(); r != nil {
 		s.setWorkerRange(time.Now(), int(r.GetMin()), int(r.GetMax()))
 	}
+
 	if !time.Now().Before(p.retryAt) {
 		p.blockedReason = ""
 		if err := p.adjustWorkers(ctx); err != nil {
@@ -130,7 +141,9 @@ func (p *Pool) runRound(ctx context.Context) string {
 			p.retryAt = time.Now().Add(errorRetryDelay)
 		}
 	}
-	return strings.TrimSuffix(fmt.Sprintf("workers: %d wanted, %d attached, %d pending: %s", s.wantedWorkers, len(s.attachedBySuffix), s.pendingCount(), p.waitReason()), ": ")
+
+	counts := fmt.Sprintf("workers: %d wanted, %d attached, %d pending", s.wantedWorkers, len(s.attachedBySuffix), s.pendingCount())
+	return strings.TrimSuffix(counts+": "+p.waitReason(), ": ")
 }
 
 // retireWorkers drains workers, however long their batches take, and doesn't count their exits as failed starts.
@@ -139,16 +152,20 @@ func (p *Pool) retireWorkers(ctx context.Context, workers ...string) {
 	defer cancel()
 	for _, worker := range workers {
 		p.state.endProbation(worker)
-		_ = p.cluster.Drain(ctx, worker, noDrainDeadline) // if this fails, the next answer names the worker again
+		_ = p.cluster.Drain(ctx, worker, noDrainDeadline) // if this fails, the next response names the worker again
 	}
 }
 
 // adjustWorkers cancels and starts workers. It starts no worker unless it has a valid token and a recent list of
 // allocations.
 func (p *Pool) adjustWorkers(ctx context.Context) error {
-	if err := cmp.Or(p.renewToken(ctx), p.reconcileAllocations(ctx)); err != nil {
+	// Surplus allocations are cancelled even if the token can't be renewed.
+	renewErr := p.renewToken(ctx)
+	reconcileErr := p.reconcileAllocations(ctx)
+	if err := cmp.Or(renewErr, reconcileErr); err != nil {
 		return err
 	}
+
 	began := time.Now()
 	for range maxStartsPerRound {
 		order, ok := p.state.nextStart(time.Now())
@@ -166,6 +183,7 @@ func (p *Pool) reconcileAllocations(ctx context.Context) error {
 	if !p.config.IsLocal && !p.state.isListingDue(time.Now()) {
 		return nil
 	}
+
 	list, err := p.listAllocations(ctx)
 	if err != nil {
 		return err
@@ -178,11 +196,14 @@ func (p *Pool) reconcileAllocations(ctx context.Context) error {
 }
 
 func (p *Pool) startWorker(ctx context.Context, order startOrder) {
-	// Don't let ctx interrupt the call, which could leave an allocation that End doesn't see.
+	// Don't let ctx interrupt the call, which could leave an allocation that Shutdown doesn't see.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), launcherTimeout)
 	defer cancel()
+
 	name := p.config.ID + "-" + strings.ToLower(rand.Text()[:6])
-	args := append([]string{"--name=" + workerNamePattern(name), "--idle-exit=" + p.config.idleExitTimeout(order.countsTowardMin).String()}, p.config.WorkerArgs...)
+	idleExit := p.config.idleExitTimeout(order.countsTowardMin)
+	args := append([]string{"--name=" + workerNamePattern(name), "--idle-exit=" + idleExit.String()}, p.config.WorkerArgs...)
+
 	err := p.launcher.Start(ctx, Worker{Name: name, Args: args, Host: order.site.host, HostsToAvoid: order.hostsToAvoid})
 	if now := time.Now(); err != nil {
 		order.site.recordFailedStart(now, now, err.Error())
@@ -218,19 +239,21 @@ func (p *Pool) renewToken(ctx context.Context) error {
 	if now.Sub(p.tokenRenewedAt) < tokenRenewInterval {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, launcherTimeout)
 	defer cancel()
 	token, err := p.cluster.CreateToken(ctx, p.config.ID, tokenLifetime)
-	if err == nil {
-		err = p.tokenStore.PutToken(ctx, token)
-	}
 	if err != nil {
+		return fmt.Errorf("renew the workers' token: %w", err)
+	}
+	if err := p.tokenStore.PutToken(ctx, token); err != nil {
 		return fmt.Errorf("renew the workers' token: %w", err)
 	}
 	p.tokenRenewedAt = now
 	return nil
 }
 
+// sendReport reports the pool's state to the coordinator. If isFinal is true, the coordinator forgets the pool.
 func (p *Pool) sendReport(ctx context.Context, isFinal bool) (*pb.ReportPoolResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, coordinatorTimeout)
 	defer cancel()
@@ -239,6 +262,7 @@ func (p *Pool) sendReport(ctx context.Context, isFinal bool) (*pb.ReportPoolResp
 	if !c.IsLocal {
 		usableHosts = p.state.usableHosts(time.Now())
 	}
+
 	return p.cluster.Report(ctx, &pb.ReportPoolRequest{Ends: isFinal, Pool: &pb.Pool{
 		Name: c.Name, Launcher: c.LauncherName, Kind: c.WorkerKind, Min: uint32(p.state.minWorkers), Max: uint32(p.state.maxWorkers),
 		Capacity: uint32(c.MaxScalableWorkers), MemoryCapacity: c.WorkersFittingInMemory,
@@ -264,18 +288,20 @@ func (p *Pool) Deregister(ctx context.Context) {
 	_, _ = p.sendReport(ctx, true)
 }
 
-// Shutdown cancels the pending workers, drains the other workers, and waits until they have left. The parameter within
-// is how long running batches may take to finish.
+// Shutdown cancels the pending workers, drains the other workers, and waits until they have left. Running batches may
+// take drainTimeout to finish.
 func (p *Pool) Shutdown(ctx context.Context, drainTimeout time.Duration) error {
 	p.config.PrintStatus(fmt.Sprintf("stopping: running batches get %s to finish", drainTimeout))
 	p.blockedReason = "the pool is stopping"
 	drained := map[string]bool{}
+
 	for began := time.Now(); ; {
 		live, cancelErr := p.cancelPending(ctx)
 		attached, err := p.drainAttachedWorkers(ctx, drained, drainTimeout)
 		if err != nil {
 			return errors.Join(cancelErr, fmt.Errorf("the workers were not drained, and leave when they are idle: %w", err))
 		}
+
 		// A worker that is just starting gets a moment to attach, so that it can be drained too.
 		waited := time.Since(began)
 		grace := shutdownGracePeriod
@@ -290,6 +316,7 @@ func (p *Pool) Shutdown(ctx context.Context, drainTimeout time.Duration) error {
 			p.Deregister(ctx)
 			return cancelErr
 		}
+		// Poll less often as the wait grows, to limit the load on the cluster manager.
 		<-time.After(min(max(waited/4, reportInterval), maxListInterval))
 	}
 }
@@ -303,6 +330,7 @@ func (p *Pool) cancelPending(ctx context.Context) (live int, err error) {
 	}
 	p.state.recordAllocations(time.Now(), list)
 	live = len(p.state.allocations)
+
 	for _, a := range slices.Backward(list) {
 		if a.State == Pending {
 			err = cmp.Or(err, p.cancelAllocation(ctx, a))
@@ -311,13 +339,14 @@ func (p *Pool) cancelPending(ctx context.Context) (live int, err error) {
 	return live, err
 }
 
-// drainAttachedWorkers drains each attached worker that is not yet in the set drained, and adds it to that set. It returns the
-// total number of attached workers.
+// drainAttachedWorkers drains each attached worker that is not yet in the set drained, and adds it to that set. It
+// returns the total number of attached workers.
 func (p *Pool) drainAttachedWorkers(ctx context.Context, drained map[string]bool, within time.Duration) (int, error) {
 	response, err := p.sendReport(ctx, false)
 	if err != nil {
 		return 0, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, coordinatorTimeout)
 	defer cancel()
 	for _, name := range response.GetWorkers() {

@@ -48,7 +48,7 @@ type fakeCluster struct {
 	placedOn        string                    // if set, workers attach with this host in their names
 	scenariosByHost map[string]workerScenario // what happens to a new worker on each host
 
-	// These are sent in the next answer only.
+	// These are sent in the next response only.
 	requested *pb.PoolRange
 	excess    []string
 

@@ -10,22 +10,34 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// This file has all of the pool's decisions. It does no I/O, and the time is an argument.
+// This file makes all of the pool's decisions. It does no I/O, and the time is an argument.
+//
+// The pool compares two sources: the launcher's list of allocations, and the coordinator's list of attached workers. A
+// worker and its allocation are matched by the random suffix that their names share. An allocation normally goes
+// through these steps:
+//
+//  1. The launcher accepts it (recordStart). It is now on probation.
+//  2. It appears in the launcher's list, as pending and later as running (recordAllocations).
+//  3. Its worker attaches, and the probation ends once the worker has stayed for probationPeriod (recordAttached).
+//  4. Its worker exits when idle, and the next listing removes it.
+//
+// An allocation that ends while on probation is a failed start, and doubles the backoff of its launchSite. This keeps a
+// broken configuration from flooding the cluster manager with workers.
 
 const (
-	// The pause after a failed start doubles from initialStartBackoff to maxStartBackoff. A broken worker is thus
+	// The backoff after a failed start doubles from initialStartBackoff to maxStartBackoff. A broken worker is thus
 	// started five times in the first five minutes.
 	initialStartBackoff, maxStartBackoff = 10 * time.Second, 10 * time.Minute
 	// maxProbationPeriod is the longest time that a worker must stay attached for its start to count as a success. See
 	// scalingState.probationPeriod.
 	maxProbationPeriod = 30 * time.Second
-	// The interval between listings of the allocations is minListInterval after a change, and grows to maxListInterval while
-	// nothing happens.
+	// The interval between listings of the allocations is minListInterval after a change, and grows to maxListInterval
+	// while nothing happens.
 	minListInterval, maxListInterval = 2 * time.Second, 30 * time.Second
 	// maxListingDelay is how long a new allocation may be missing from the list.
 	maxListingDelay = 10 * time.Second
-	// slowHostTimeout is how long the pool waits for a host's worker to attach before it also starts a worker on the next
-	// host.
+	// slowHostTimeout is how long the pool waits for a host's worker to attach before it also starts a worker on the
+	// next host.
 	slowHostTimeout = 5 * time.Second
 	// detachedTimeout is how long a worker may be detached before it is replaced.
 	detachedTimeout = 30 * time.Second
@@ -37,13 +49,14 @@ const (
 	scaleDownDelay = 30 * time.Second
 	// endReasonTimeout is how long the pool waits to learn why an allocation is ending.
 	endReasonTimeout = time.Minute
-	// maxConsecutiveRevocations is how many times in a row a site's allocations may be revoked without penalty. After that, the
-	// pool assumes that the cluster manager revokes every worker, and counts each revocation as a failed start.
+	// maxConsecutiveRevocations is how many times in a row a site's allocations may be revoked without penalty. After
+	// that, the pool assumes that the cluster manager revokes every worker, and counts each revocation as a failed
+	// start.
 	maxConsecutiveRevocations = 5
 )
 
-// scalingState is everything that the pool remembers. A new process can rebuild it, except for the pauses and a range that
-// an operator has set, from one list of allocations and one answer of the coordinator.
+// scalingState is everything that the pool remembers. A new process can rebuild it from one list of allocations and one
+// response of the coordinator, except for the backoffs and a range that an operator has set.
 type scalingState struct {
 	minWorkers, maxWorkers int
 	// probationPeriod is how long a worker must stay attached for its start to count as a success.
@@ -52,7 +65,7 @@ type scalingState struct {
 	launchSites      []*launchSite
 	allocations      []*liveAllocation // oldest first
 	wantedWorkers    int
-	attachedBySuffix map[string]string // the workers' names, keyed by their random suffix (see letters)
+	attachedBySuffix map[string]string // the workers' names, keyed by their random suffix (see randomSuffix)
 
 	badHosts []string // the hosts to avoid, with the most recently reported host last
 	// unavoidableBadHost is a bad host that the cluster manager chose despite being asked to avoid it, or "".
@@ -63,7 +76,7 @@ type scalingState struct {
 }
 
 // launchSite is a place where the pool starts workers: either one host, or the whole cluster manager. A failed start
-// pauses only the site where it happened.
+// delays only the site where it happened.
 type launchSite struct {
 	host          string
 	startBackoff  time.Duration // 0 if the last start has succeeded
@@ -94,10 +107,12 @@ type startOrder struct {
 }
 
 func newScalingState(c Config) *scalingState {
-	// A healthy worker stays attached at least until its idle timeout, so the trial period must be shorter than
-	// that timeout. Two rounds are subtracted, because the pool may notice both the attach and the exit up to one
-	// round late.
-	s := &scalingState{minWorkers: c.MinWorkers, maxWorkers: c.MaxWorkers, probationPeriod: min(c.idleExitTimeout(false)*3/4-2*reportInterval, maxProbationPeriod)}
+	// A healthy worker stays attached at least until its idle timeout, so the probation period must be shorter than
+	// that timeout. Two report intervals are subtracted, because the pool may notice both the attach and the exit up to
+	// one round late.
+	probation := min(c.idleExitTimeout(false)*3/4-2*reportInterval, maxProbationPeriod)
+	s := &scalingState{minWorkers: c.MinWorkers, maxWorkers: c.MaxWorkers, probationPeriod: probation}
+
 	for _, host := range c.Hosts {
 		s.launchSites = append(s.launchSites, &launchSite{host: host})
 	}
@@ -107,12 +122,13 @@ func newScalingState(c Config) *scalingState {
 	return s
 }
 
-// recordResponse records the coordinator's answer.
+// recordResponse records the coordinator's response.
 func (s *scalingState) recordResponse(now time.Time, wanted int, workers []string) {
 	attached := make(map[string]string, len(workers))
 	for _, name := range workers {
 		attached[randomSuffix(name)] = name
 	}
+
 	for _, alloc := range s.allocations {
 		if name := attached[randomSuffix(alloc.WorkerName)]; name != "" {
 			s.recordWorkerHost(alloc, name)
@@ -122,6 +138,7 @@ func (s *scalingState) recordResponse(now time.Time, wanted int, workers []strin
 			s.lastChangeAt = now
 		}
 	}
+
 	s.wantedWorkers = wanted
 	s.attachedBySuffix = attached
 	if s.expectedWorkerCount(now) <= wanted {
@@ -129,8 +146,8 @@ func (s *scalingState) recordResponse(now time.Time, wanted int, workers []strin
 	}
 }
 
-// setWorkerRange adopts the range that an operator has requested. Pending workers above the new maximum are cancelled at the
-// next listing instead of after a lull, because no rise in demand could use them.
+// setWorkerRange adopts the range that an operator has requested. Pending workers above the new maximum are cancelled
+// at the next listing instead of after scaleDownDelay, because no rise in demand could use them.
 func (s *scalingState) setWorkerRange(now time.Time, minWorkers, maxWorkers int) {
 	s.minWorkers, s.maxWorkers = minWorkers, maxWorkers
 	s.lastChangeAt = now
@@ -159,8 +176,8 @@ func (s *scalingState) setBadHosts(hosts []string) {
 	}
 }
 
-// recordWorkerHost updates s.unavoidable when a worker first attaches. The worker's name contains its host, so it shows
-// whether the cluster manager has avoided the latest bad host.
+// recordWorkerHost updates s.unavoidableBadHost when a worker first attaches. The worker's name contains its host, so
+// it shows whether the cluster manager has avoided the latest bad host.
 func (s *scalingState) recordWorkerHost(alloc *liveAllocation, name string) {
 	if !alloc.firstAttachedAt.IsZero() || len(alloc.hostsToAvoid) == 0 {
 		return
@@ -189,13 +206,14 @@ func (s *scalingState) endProbation(worker string) {
 	}
 }
 
-// recordAttached records that a worker is attached. Once the worker has stayed attached for the trial period, its site's
-// pause is reset, provided that the worker was started after the site's last failure.
+// recordAttached records that a worker is attached. Once the worker has stayed attached for the probation period, its
+// site's backoff is reset, provided that the worker was started after the site's last failure.
 func (s *scalingState) recordAttached(now time.Time, alloc *liveAllocation) {
 	alloc.State = Running
 	alloc.firstAttachedAt = cmp.Or(alloc.firstAttachedAt, now)
 	alloc.lastAttachedAt = now
 	alloc.site.revocationCount = 0
+
 	if now.Sub(alloc.firstAttachedAt) < s.probationPeriod {
 		return
 	}
@@ -214,20 +232,23 @@ func (s *scalingState) recordOutage(now time.Time) {
 	}
 }
 
-// isListingDue reports whether the allocations should be listed.
+// isListingDue reports whether the allocations should be listed. The interval is a quarter of the time since the last
+// change, within its limits: after a quiet minute, for example, it is 15 seconds.
 func (s *scalingState) isListingDue(now time.Time) bool {
 	every := min(max(now.Sub(s.lastChangeAt)/4, minListInterval), maxListInterval)
 	return now.Sub(s.listedAt) >= every
 }
 
-// recordAllocations updates the state from the launcher's list of allocations. It also adopts the allocations that an earlier
-// process of this pool has started.
+// recordAllocations updates the state from the launcher's list of allocations. It also adopts the allocations that an
+// earlier process of this pool has started.
 func (s *scalingState) recordAllocations(now time.Time, list []Allocation) {
 	if s.listedAt.IsZero() && slices.ContainsFunc(list, func(listed Allocation) bool { return listed.State == Pending }) {
 		// Treat this like an outage, because the coordinator may have restarted together with the pool.
 		s.recordOutage(now)
 	}
 	s.listedAt = now
+
+	// Update the known allocations. One that isn't listed has ended, unless it is too new to have appeared yet.
 	unknown := make(map[string]Allocation, len(list))
 	for _, listed := range list {
 		unknown[listed.WorkerName] = listed
@@ -246,9 +267,12 @@ func (s *scalingState) recordAllocations(now time.Time, list []Allocation) {
 		alloc.recordIfStartFailed(now)
 	}
 	s.allocations = slices.DeleteFunc(s.allocations, func(alloc *liveAllocation) bool { return alloc.State == Ended })
+
+	// Adopt the live allocations that remain unknown.
 	for _, listed := range list {
 		if _, ok := unknown[listed.WorkerName]; ok && listed.State < Ending {
-			s.allocations = append(s.allocations, &liveAllocation{Allocation: listed, startOrder: startOrder{site: s.siteForAdoptedAllocation(), countsTowardMin: s.isBelowMin()}})
+			order := startOrder{site: s.siteForAdoptedAllocation(), countsTowardMin: s.isBelowMin()}
+			s.allocations = append(s.allocations, &liveAllocation{Allocation: listed, startOrder: order})
 			delete(unknown, listed.WorkerName)
 		}
 	}
@@ -257,15 +281,18 @@ func (s *scalingState) recordAllocations(now time.Time, list []Allocation) {
 // recordIfStartFailed records a failed start if the allocation has ended by itself before its worker was attached for
 // scalingState.probationPeriod.
 func (a *liveAllocation) recordIfStartFailed(now time.Time) {
+	// The reason for an end matters only during probation, so only then is it worth waiting for.
 	if a.State == Ending {
 		a.endingAt = cmp.Or(a.endingAt, now)
 		if !a.isOnProbation || now.Sub(a.endingAt) >= endReasonTimeout {
 			a.State = Ended
 		}
 	}
+
 	if a.State != Ended || !a.isOnProbation {
 		return
 	}
+
 	// Count allocations that were revoked together only once, because one scancel may end many of them.
 	if a.WasRevoked && !a.startedAt.Before(a.site.revokedAt) {
 		a.site.revocationCount++
@@ -285,7 +312,7 @@ func (s *scalingState) siteForAdoptedAllocation() *launchSite {
 	return s.launchSites[0]
 }
 
-// recordFailedStart records a failed start. Workers that were started together lengthen the pause only once.
+// recordFailedStart records a failed start. Workers that were started together lengthen the backoff only once.
 func (site *launchSite) recordFailedStart(now, startedAt time.Time, reason string) {
 	site.failureReason = reason
 	if startedAt.After(site.failedAt) {
@@ -297,7 +324,9 @@ func (site *launchSite) recordFailedStart(now, startedAt time.Time, reason strin
 // recordStart records that the launcher has accepted a worker.
 func (s *scalingState) recordStart(now time.Time, order startOrder, worker string) {
 	s.lastChangeAt = now
-	s.allocations = append(s.allocations, &liveAllocation{Allocation: Allocation{WorkerName: worker}, startOrder: order, startedAt: now, isOnProbation: true})
+	s.allocations = append(s.allocations, &liveAllocation{
+		Allocation: Allocation{WorkerName: worker}, startOrder: order, startedAt: now, isOnProbation: true,
+	})
 }
 
 // removeAllocation forgets an allocation. If the allocation has started after all, the next listing restores it.
@@ -312,8 +341,11 @@ func (s *scalingState) nextStart(now time.Time) (_ startOrder, ok bool) {
 	if s.expectedWorkerCount(now) >= s.wantedWorkers || all >= s.maxWorkers {
 		return startOrder{}, false
 	}
+
 	isBetter := func(a, b *launchSite) bool {
-		return cmp.Or(cmp.Compare(slices.Index(s.badHosts, a.host), slices.Index(s.badHosts, b.host)), cmp.Compare(a.startBackoff, b.startBackoff)) < 0
+		// Index returns -1 for a host that isn't bad, so such hosts come first.
+		byBadness := cmp.Compare(slices.Index(s.badHosts, a.host), slices.Index(s.badHosts, b.host))
+		return cmp.Or(byBadness, cmp.Compare(a.startBackoff, b.startBackoff)) < 0
 	}
 	var best *launchSite
 	for _, site := range s.launchSites {
@@ -321,7 +353,7 @@ func (s *scalingState) nextStart(now time.Time) (_ startOrder, ok bool) {
 			best = site
 		}
 	}
-	return startOrder{best, s.isBelowMin(), s.badHosts}, best != nil
+	return startOrder{site: best, countsTowardMin: s.isBelowMin(), hostsToAvoid: s.badHosts}, best != nil
 }
 
 func (site *launchSite) isBackingOff(now time.Time) bool {
@@ -333,22 +365,25 @@ func (s *scalingState) canStartAt(now time.Time, site *launchSite) bool {
 	switch {
 	case site.isBackingOff(now):
 		return false
-	case site.host != "":
+	case site.host != "": // a host takes one worker
 		return s.countAllocations(func(alloc *liveAllocation) bool { return alloc.site == site }) == 0
 	case site.startBackoff > 0: // after a failure, start one worker at a time until a start succeeds
 		return s.countAllocations(func(alloc *liveAllocation) bool { return alloc.startedAt.After(site.failedAt) }) == 0
 	}
+
 	// Start a single worker first. Start the others only after the coordinator has listed that worker as attached
 	// twice. Once is not enough, because a coordinator may accept a worker and then refuse it.
-	return len(s.allocations) == 0 || s.countAllocations(func(alloc *liveAllocation) bool { return alloc.lastAttachedAt.After(alloc.firstAttachedAt) }) > 0
+	wasSeenTwice := func(alloc *liveAllocation) bool { return alloc.lastAttachedAt.After(alloc.firstAttachedAt) }
+	return len(s.allocations) == 0 || s.countAllocations(wasSeenTwice) > 0
 }
 
-// surplusAllocations returns the pending allocations to cancel, newest first. Call it right after listed.
+// surplusAllocations returns the pending allocations to cancel, newest first. Call it right after recordAllocations.
 func (s *scalingState) surplusAllocations(now time.Time) (cancel []Allocation) {
 	demandMayRise := s.wantedWorkers > 0 && now.Sub(s.lastFullyNeededAt) < scaleDownDelay
 	if demandMayRise || now.Sub(s.lastOutageAt) < outageGracePeriod {
 		return nil
 	}
+
 	extra := s.expectedWorkerCount(now) - s.wantedWorkers
 	for _, alloc := range slices.Backward(s.allocations) {
 		canCancel := alloc.State == Pending && alloc.ID != "" && !s.isAttached(alloc)
@@ -364,10 +399,11 @@ func (s *scalingState) expectedWorkerCount(now time.Time) int {
 	return len(s.attachedBySuffix) + s.countAllocations(func(alloc *liveAllocation) bool {
 		switch {
 		case s.isAttached(alloc):
-			return false
-		case !alloc.lastAttachedAt.IsZero():
+			return false // already counted
+		case !alloc.lastAttachedAt.IsZero(): // it has detached, and may come back
 			return now.Sub(alloc.lastAttachedAt) < detachedTimeout
 		}
+		// A cluster manager's queue may take any time, whereas a host's worker should attach promptly.
 		return alloc.site.host == "" || now.Sub(alloc.startedAt) < slowHostTimeout
 	})
 }
@@ -391,7 +427,7 @@ func (s *scalingState) countAllocations(matches func(*liveAllocation) bool) (n i
 }
 
 // waitReason explains why workers don't start. It says why the oldest pending allocation is waiting, and adds the
-// messages from failures.
+// messages about failed starts.
 func (s *scalingState) waitReason(now time.Time) string {
 	var reasons []string
 	if i := slices.IndexFunc(s.allocations, func(alloc *liveAllocation) bool { return alloc.State == Pending && alloc.Reason != "" }); i >= 0 {
@@ -400,8 +436,8 @@ func (s *scalingState) waitReason(now time.Time) string {
 	return strings.Join(append(reasons, s.startFailureMessages(now)...), "; ")
 }
 
-// startFailureMessages returns a message for each site whose last start has failed. It also reports a worker that runs but has
-// not reached the coordinator.
+// startFailureMessages returns a message for each site whose last start has failed. It also reports a worker that runs
+// but has not reached the coordinator.
 func (s *scalingState) startFailureMessages(now time.Time) (reasons []string) {
 	isSilent := func(alloc *liveAllocation) bool {
 		return alloc.firstAttachedAt.IsZero() && now.Sub(cmp.Or(alloc.runningAt, now)) >= detachedTimeout
@@ -409,6 +445,7 @@ func (s *scalingState) startFailureMessages(now time.Time) (reasons []string) {
 	if i := slices.IndexFunc(s.allocations, isSilent); i >= 0 {
 		reasons = append(reasons, s.allocations[i].WorkerName+" runs, but has not reached the coordinator: check --advertise and the firewall")
 	}
+
 	for _, site := range s.launchSites {
 		if site.startBackoff > 0 {
 			reasons = append(reasons, fmt.Sprintf("%s failed to start (pause %s): %s", cmp.Or(site.host, "a worker"), site.startBackoff, site.failureReason))

@@ -24,10 +24,10 @@ func (c ClusterSnapshot) MarshalJSON() ([]byte, error) {
 	var fields map[string]json.RawMessage
 	for _, m := range []proto.Message{&pb.ListJobsResponse{Jobs: c.ActiveJobs}, c.Workers} {
 		data, err := protoJSONOptions.Marshal(m)
-		if err == nil {
-			err = json.Unmarshal(data, &fields)
-		}
 		if err != nil {
+			return nil, err
+		}
+		if err := json.Unmarshal(data, &fields); err != nil {
 			return nil, err
 		}
 	}
@@ -40,6 +40,7 @@ func (c ClusterSnapshot) Write(to io.Writer, now time.Time, width, height int) e
 	if _, err := fmt.Fprintf(to, "%s\n\n", c.FormatLoad()); err != nil {
 		return err
 	}
+
 	jobs := c.ActiveJobs
 	workers := c.Workers.GetWorkers()
 	slow := formatSlowJobs(jobs, width)
@@ -51,6 +52,7 @@ func (c ClusterSnapshot) Write(to io.Writer, now time.Time, width, height int) e
 		jobs = jobs[:min(len(jobs), forJobs)]
 		workers = workers[:min(len(workers), freeLines-len(jobs))]
 	}
+
 	if err := JobTable(jobs, now).Write(to, width); err != nil {
 		return err
 	}
@@ -77,7 +79,7 @@ func (c ClusterSnapshot) FormatLoad() string {
 		FormatCount(int64(c.Workers.GetWantedWorkers()), "worker", "workers"))
 }
 
-// CoordinatorStatus holds one coordinator's answer to a DescribeCoordinator request: its state, or the
+// CoordinatorStatus holds one coordinator's response to a DescribeCoordinator request: its state, or the
 // request's error.
 type CoordinatorStatus struct {
 	Address string
@@ -96,7 +98,9 @@ func (c CoordinatorStatus) MarshalJSON() ([]byte, error) {
 // CoordinatorTable returns a table with each coordinator's address, role (leader or standby), term and
 // version.
 func CoordinatorTable(coordinators []CoordinatorStatus) *Table {
-	t := &Table{Columns: []Column{{Title: "ADDRESS"}, {Title: "STATE"}, {Title: "TERM", AlignRight: true}, {Title: "VERSION"}, {Title: "WHY"}}}
+	t := &Table{Columns: []Column{
+		{Title: "ADDRESS"}, {Title: "STATE"}, {Title: "TERM", AlignRight: true}, {Title: "VERSION"}, {Title: "WHY"},
+	}}
 	for _, c := range coordinators {
 		role := "standby"
 		why := c.State.GetReason()

@@ -40,7 +40,8 @@ func (d *DeadLetterGroups) Add(letter *pb.DeadLetter) {
 		if d.byFingerprint == nil {
 			d.byFingerprint = map[string]*deadLetterGroup{}
 		}
-		d.byFingerprint[fingerprint], d.groups = g, append(d.groups, g)
+		d.byFingerprint[fingerprint] = g
+		d.groups = append(d.groups, g)
 	}
 	g.count++
 }
@@ -51,7 +52,8 @@ func (d *DeadLetterGroups) HasRepeatedError() bool { return d.totalCount > int64
 // Table lists the groups, largest first.
 func (d *DeadLetterGroups) Table() *Table {
 	t := &Table{Columns: []Column{
-		{Title: "RECORDS", AlignRight: true}, {Title: "FIRST", AlignRight: true}, {Title: "FILE", OmitRank: 2}, {Title: "AT", OmitRank: 3, AlignRight: true}, {Title: "WHY"},
+		{Title: "RECORDS", AlignRight: true}, {Title: "FIRST", AlignRight: true},
+		{Title: "FILE", OmitRank: 2}, {Title: "AT", OmitRank: 3, AlignRight: true}, {Title: "WHY"},
 	}}
 	slices.SortStableFunc(d.groups, func(a, b *deadLetterGroup) int { return cmp.Compare(b.count, a.count) })
 	for _, g := range d.groups {
@@ -76,6 +78,7 @@ func FormatDeadLetter(letter *pb.DeadLetter) string {
 	writeLabelledLine(&b, "file", letter.GetFile())
 	writeLabelledLine(&b, "at", formatOffset(letter.GetOffset()))
 	writeLabelledLine(&b, "error", strings.TrimSpace(f.GetMessage()))
+
 	if f.GetExitStatus() > 0 {
 		writeLabelledLine(&b, "exit", strconv.Itoa(int(f.GetExitStatus())))
 	}
@@ -83,10 +86,12 @@ func FormatDeadLetter(letter *pb.DeadLetter) string {
 	if letter.GetAttempts() > 0 {
 		writeLabelledLine(&b, "failed", FormatCount(int64(letter.GetAttempts()), "attempt", "attempts"))
 	}
+
 	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
 		fmt.Fprintf(&b, "details\n%s\n", Indent(SanitizeLines(detail), "  | "))
 	}
 	writeProgramOutput(&b, "standard output\n", f.GetOutput())
+
 	size := FormatBytes(letter.GetRecordBytes())
 	if IsRecordTruncated(letter) {
 		size += ", truncated"

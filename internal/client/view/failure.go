@@ -18,12 +18,14 @@ import (
 // edit the message, for example to replace job fields with flag names.
 func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(string) string) {
 	message := f.GetMessage()
-	for _, cause := range f.GetNotes() { // the whole message is indented below, and so are the lines of its remedies
+	// The whole message is indented below, so remove the indentation that a note gives to its remedies.
+	for _, cause := range f.GetNotes() {
 		if len(cause.GetRemedies()) > 0 {
 			message = strings.Replace(message, cause.GetText(), strings.ReplaceAll(cause.GetText(), note.LineBreak, "\n"), 1)
 		}
 	}
 	fmt.Fprintf(to, "millrace: %s failed: %s\n", subject, strings.TrimSpace(Indent(SanitizeLines(reword(message)), "  ")))
+
 	if status := f.GetExitStatus(); status > 0 && !note.ProgramExited.Caused(f) {
 		fmt.Fprintf(to, "  exit status: %d\n", status)
 	}
@@ -34,9 +36,11 @@ func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(strin
 		fmt.Fprintf(to, "%s\n", Indent(SanitizeLines(detail), "  | "))
 	}
 	writeProgramOutput(to, "  standard output:\n", f.GetOutput())
+
+	// If the message already gives the only bad record's reason, show just the record.
 	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
 		location := FormatRecordLocation(bad[0])
-		if bad[0].GetFailedInvocation() && bad[0].GetOffset() <= 0 { // a whole file or a value has no place
+		if bad[0].GetFailedInvocation() && bad[0].GetOffset() <= 0 { // a whole file or a value has no location
 			location = "input"
 		}
 		fmt.Fprintf(to, "  %s: %q\n", Sanitize(location), bad[0].GetRecord())
@@ -63,6 +67,7 @@ func WriteDeadLetterSummary(to io.Writer, stats *pb.JobStats, hint string) {
 		WriteFailedInvocations(to, stats, 0, hint)
 		return
 	}
+
 	fmt.Fprintf(to, "millrace: %s sent to the dead letters; %s\n", FormatCount(bad, "bad record was", "bad records were"), Sanitize(hint))
 	listed := examplesPerError(stats.GetSkipped())
 	WriteBadRecords(to, listed)
@@ -85,7 +90,7 @@ func examplesPerError(records []*pb.BadRecord) (examples []*pb.BadRecord) {
 	return examples
 }
 
-// writeOmittedCount counts the bad records that a summary doesn't list.
+// writeOmittedCount writes how many bad records a summary doesn't list.
 func writeOmittedCount(to io.Writer, bad int64, listed int) {
 	if shown := int64(listed); shown > 0 && shown < bad {
 		fmt.Fprintf(to, "  and %s more\n", FormatInt(bad-shown))
@@ -99,8 +104,8 @@ func OnlyInvocationsFailed(stats *pb.JobStats) bool {
 	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedInvocation() })
 }
 
-// WriteFailedInvocations is like WriteDeadLetterSummary, for failed invocations of a program. Each line has an invocation's input and says how
-// the invocation ended. If the job has several steps, the line also names the command.
+// WriteFailedInvocations is like WriteDeadLetterSummary, for failed invocations of a program. Each line has an
+// invocation's input and says how the invocation ended. If the job has several steps, the line also names the command.
 func WriteFailedInvocations(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", FormatCount(failed, "invocation", "invocations"), Sanitize(hint))

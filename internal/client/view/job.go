@@ -59,7 +59,7 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 		{Title: "RETRIES", OmitRank: 7, AlignRight: true}, {Title: "TIME", OmitRank: 3, AlignRight: true}, {Title: "SUBMITTED", OmitRank: 8},
 	}}
 	for _, job := range jobs {
-		// another user's job may have no statistics
+		// Another user's job may have no statistics.
 		batches := "-"
 		records := "-"
 		retries := "-"
@@ -71,10 +71,9 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 			retries = FormatInt(stats.GetRetries())
 			elapsed = FormatDuration(stats.GetElapsed().AsDuration())
 		}
-		t.AddRow(job.GetId(), cmp.Or(
-			job.GetName(), job.GetTitle(),
-		), job.GetUser(), JobStateName(job), formatPercentDone(stats), batches, records, retries, elapsed,
-			formatTimeAgo(job.GetSubmitted().AsTime(), now))
+
+		t.AddRow(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobStateName(job), formatPercentDone(stats),
+			batches, records, retries, elapsed, formatTimeAgo(job.GetSubmitted().AsTime(), now))
 	}
 	return t
 }
@@ -109,7 +108,8 @@ func BookmarkTable(local, ofCluster []*pb.Bookmark, now time.Time) *Table {
 		} else if b.GetUpdated() != nil {
 			updated = formatTimeAgo(b.GetUpdated().AsTime(), now)
 		}
-		t.AddRow(b.GetId(), cmp.Or(b.GetName(), "-"), cmp.Or(b.GetOutput(), "-"), b.GetUser(), FormatInt(int64(b.GetCommits())), FormatBytes(b.GetSizeBytes()),
+		t.AddRow(b.GetId(), cmp.Or(b.GetName(), "-"), cmp.Or(b.GetOutput(), "-"), b.GetUser(),
+			FormatInt(int64(b.GetCommits())), FormatBytes(b.GetSizeBytes()),
 			updated, cmp.Or(strings.Join(b.GetKeptJobs(), ","), "-"), locationName(i < len(local)))
 	}
 	return t
@@ -143,6 +143,7 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	counters := stats.GetCounters()
 	var b strings.Builder
 	line := func(name, text string) { writeLabelledLine(&b, name, text) }
+
 	line("job", job.GetId())
 	line("name", job.GetName())
 	line("key", key)
@@ -153,6 +154,7 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 			line("waits", reason)
 		}
 	}
+
 	line("submitted", job.GetSubmitted().AsTime().Local().Format(time.DateTime))
 	if job.GetFinishBy() != nil {
 		line("finish by", job.GetFinishBy().AsTime().Local().Format(time.DateTime))
@@ -161,6 +163,7 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 		line("ended", job.GetEnded().AsTime().Local().Format(time.DateTime))
 	}
 	line("time", formatElapsedAndRemaining(stats))
+
 	if stats.GetPositionsTotal() > 0 {
 		line("input", formatPercentDone(stats)+" done: "+formatInputProgress(stats))
 		line("batches", formatBatchCounts(stats))
@@ -171,23 +174,28 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" {
 		line("child", note.ChildAwaited.New("input", cmp.Or(p.GetInput(), "a batch"), "child", p.GetAwaitedChild()).GetText())
 	}
+
 	line("stream", stats.GetStatus())
 	line("limit", FormatStreamBottleneck(stats))
 	line("left out", formatDroppedRecords(stats.GetStream()))
 	line("slots", strings.Join(formatSlotTimes(stats.GetSlotTime()), ", "))
+
 	if stats.GetBatchesDone() > 0 {
-		// A stream's figures here are those of its leases, and would contradict the batches that its job names.
+		// Omit the speed if a stream specifies its batch size or interval. The statistics describe the stream's leases
+		// rather than those batches, and would seem to contradict the job.
 		if s := stats.GetStream(); s.GetWantedRecords() == 0 && s.GetWantedInterval() == nil {
 			line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", FormatCompact(stats.GetRecordsPerSecond()),
 				FormatCount(int64(stats.GetBatchRecords()), "record", "records"), FormatDuration(stats.GetDelayTime().AsDuration())))
 		}
 		line("output", fmt.Sprintf("%s, %s", FormatCount(counters.GetRecordsOut(), "record", "records"), FormatBytes(counters.GetBytesOut())))
 	}
+
 	var counted []string
 	for _, name := range slices.Sorted(maps.Keys(counters.GetCustom())) {
 		counted = append(counted, name+" "+FormatInt(counters.GetCustom()[name]))
 	}
 	line("counted", strings.Join(counted, ", "))
+
 	line("result", formatResultRetention(job))
 	for _, note := range job.GetNotes() {
 		line("note", note.GetText())
@@ -236,6 +244,7 @@ func formatResultRetention(job *pb.Job) string {
 	if !job.GetKept() || !api.HasResult(job) {
 		return ""
 	}
+
 	text := "kept"
 	if job.GetExpires() != nil {
 		text += " until " + job.GetExpires().AsTime().Local().Format(time.DateTime)
@@ -253,7 +262,8 @@ func formatSlotTimes(t *pb.SlotTime) (uses []string) {
 		name string
 		time *durationpb.Duration
 	}{
-		{"useful", t.GetUseful()}, {"waiting for the network", t.GetLink()}, {"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
+		{"useful", t.GetUseful()}, {"waiting for the network", t.GetLink()},
+		{"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
 		{"lost to faster attempts", t.GetSpeculated()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
 	} {
 		if d := part.time.AsDuration(); d >= time.Millisecond {
@@ -267,7 +277,8 @@ func formatSlotTimes(t *pb.SlotTime) (uses []string) {
 // the worker's name and the batch's number.
 func WriteLogEntry(to io.Writer, e *pb.LogEntry) error {
 	for line := range strings.Lines(e.GetText()) {
-		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Sanitize(e.GetWorker()), e.GetBatch(), SanitizeLines(strings.TrimSuffix(line, "\n"))); err != nil {
+		text := SanitizeLines(strings.TrimSuffix(line, "\n"))
+		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Sanitize(e.GetWorker()), e.GetBatch(), text); err != nil {
 			return err
 		}
 	}

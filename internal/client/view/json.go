@@ -37,6 +37,7 @@ func writeJSON(to io.Writer, v any, indent string) error {
 	if m, ok := v.(proto.Message); ok {
 		v = JSONMessage{m}
 	}
+
 	var text strings.Builder
 	encoder := json.NewEncoder(&text)
 	encoder.SetEscapeHTML(false)

@@ -16,6 +16,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file formats the output of --explain: the job's source, each stage with its input and its steps, and the result.
+// A plan that isn't a simple chain of stages is also drawn as a tree; see plan_tree.go.
+
 // FormatPlan returns a job's execution plan as text. If the job has not ended, the text also says how batches
 // are sized and why the job waits.
 func FormatPlan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
@@ -25,6 +28,7 @@ func FormatPlan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
 	}
 	writeSection(&b, "notes", note.Texts(job.GetNotes()))
 	writeSection(&b, "slow", slowFindingsAndAdvice(job))
+
 	if !api.Ended(job.GetState()) {
 		writeSection(&b, "cut", explained.GetCutting())
 		writeSection(&b, "waits", explained.GetWaiting())
@@ -53,6 +57,7 @@ func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
 	if !isLinear {
 		writePlanTree(to, plan)
 	}
+
 	for i, stage := range plan.GetStages() {
 		fmt.Fprintf(to, "stage %d%s:", i+1, stageNameSuffix(stage.GetName()))
 		if isLinear {
@@ -63,6 +68,7 @@ func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
 		writeSteps(to, stage)
 		writeStepLimits(to, stage, explained.GetStepLimits())
 	}
+
 	fmt.Fprintf(to, "result: %s\n", cmp.Or(jobspec.EnumShortName(plan.GetResultFormat()), "in the last stage's format"))
 	writeColumns(to, plan.GetResultColumns())
 }
@@ -79,6 +85,7 @@ func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
 		isRead = isRead || readsSource(stage) && stage.GetScan().GetTable() == nil
 	}
 	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
+
 	switch {
 	// Write nothing if no stage reads the source, or if the source is the empty placeholder of a query such as
 	// SELECT 42.
@@ -154,6 +161,7 @@ func writeStageInputs(to io.Writer, stage *workpb.StagePlan) {
 	if table := stage.GetScan().GetTable(); table != nil {
 		names = append(names, "batch is a part of table "+Sanitize(table.GetName()))
 	}
+
 	for _, read := range stage.GetReads() {
 		var numbers []string
 		for _, n := range read.GetStages() {
@@ -171,6 +179,7 @@ func writeSteps(to io.Writer, stage *workpb.StagePlan) {
 	if stage.GetCombine() != nil {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
+
 	isVersion := func(name string) bool { return strings.HasPrefix(name, protocol.PlanVersionPrefix) }
 	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", Sanitize(strings.Join(needs, ", ")))
@@ -182,6 +191,7 @@ func writeStepLimits(to io.Writer, stage *workpb.StagePlan, all jobspec.LimitsBy
 	if len(all) == 0 {
 		return
 	}
+
 	sameFunction := func(a, b *workpb.Step) bool { return a.GetJobStage() == b.GetJobStage() }
 	for _, step := range slices.CompactFunc(jobspec.UserCodeSteps(stage.GetSteps()), sameFunction) {
 		var parts []string
@@ -198,6 +208,7 @@ func writeStepLimits(to io.Writer, stage *workpb.StagePlan, all jobspec.LimitsBy
 		if own.Timeout != nil {
 			parts = append(parts, "timeout "+jobspec.FormatDuration(own.Timeout.AsDuration()))
 		}
+
 		if len(parts) > 0 {
 			fmt.Fprintf(to, "  limits of step %d: %s\n", step.GetJobStage(), strings.Join(parts, ", "))
 		}
@@ -219,6 +230,7 @@ func formatBatchSizing(stage *workpb.StagePlan) string {
 	if cut.GetSerial() {
 		return "continuously, on one worker"
 	}
+
 	var line string
 	switch cut.GetRule() {
 	case workpb.CutRule_CUT_RULE_ONE:
@@ -235,6 +247,7 @@ func formatBatchSizing(stage *workpb.StagePlan) string {
 			line = "in batches of one call"
 		}
 	}
+
 	if cut.GetWholeFiles() {
 		line += ", whole files"
 	}
@@ -244,6 +257,7 @@ func formatBatchSizing(stage *workpb.StagePlan) string {
 	return line
 }
 
+// writeStep writes the label and a description of a step. For a stream, it lists the steps within the stream.
 func writeStep(to io.Writer, label string, step *workpb.Step) {
 	switch p := step.GetProcessor().(type) {
 	case *workpb.Step_Sql:

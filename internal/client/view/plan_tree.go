@@ -11,6 +11,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file draws a plan in which stages have several inputs, such as a join, as a tree:
+//
+//	stage 3: in one batch
+//	└─ collect ← stage 2: in batches sized by measured speed
+//	   ├─ split ← the source
+//	   └─ broadcast ← stage 1: in one batch
+//	      └─ read whole ← table users: 1 file, 2.0 kB, csv
+//
+// Each branch says how the stage's batches receive that input. Stages are numbered from 1.
+
 // isLinearPlan reports whether a plan is linear: each stage reads only the job's input or the previous stage.
 // Other plans are drawn as a tree.
 func isLinearPlan(plan *workpb.Plan) bool {
@@ -50,7 +60,7 @@ type planTreeWriter struct {
 
 // stageInput is one input of a stage: files, or an earlier stage.
 type stageInput struct {
-	distribution string // distribution the stage receives the input, such as "split" or "broadcast"
+	distribution string // how the stage receives the input, such as "split" or "broadcast"
 	filesText    string // a description of the input files; empty if the input is a stage
 	stageNumber  int    // the number of the earlier stage, from 1; 0 if the input is files
 }
@@ -74,12 +84,14 @@ func (t planTreeWriter) drawStage(n int, firstPrefix, indent string) {
 		fmt.Fprintf(t.out, "%sstage %d (see above)\n", firstPrefix, n)
 		return
 	}
+
 	t.drawnStages[n] = true
 	stage := t.plan.GetStages()[n-1]
 	fmt.Fprintf(t.out, "%sstage %d%s: %s\n", firstPrefix, n, stageNameSuffix(stage.GetName()), formatStageBatching(stage))
 	if stage.GetReason() != "" {
 		fmt.Fprintf(t.out, "%s│  why: %s\n", indent, Sanitize(strings.TrimPrefix(stage.GetReason(), protocol.SingleBatchReasonPrefix)))
 	}
+
 	branches := t.stageInputs(n, stage)
 	for i, b := range branches {
 		fork := "├─ "
@@ -114,6 +126,8 @@ func formatStageBatching(stage *workpb.StagePlan) string {
 	return "in batches by size, of " + FormatCount(int64(stage.GetPartitions()), "partition", "partitions")
 }
 
+// stageInputs returns the inputs of stage number n: the files that it scans, the earlier stages that it reads, and the
+// tables that each batch reads in full.
 func (t planTreeWriter) stageInputs(n int, stage *workpb.StagePlan) (branches []stageInput) {
 	scanned := "split"
 	whole := "read whole by each batch"
@@ -121,19 +135,23 @@ func (t planTreeWriter) stageInputs(n int, stage *workpb.StagePlan) (branches []
 		scanned = "read whole"
 		whole = "read whole"
 	}
+
 	reads := stage.GetReads()
 	if readsSource(stage) {
 		branches = append(branches, stageInput{distribution: scanned, filesText: t.formatScan(stage.GetScan())})
 	} else if len(reads) == 0 && n > 1 {
+		// A stage that names no input reads the previous stage.
 		reads = []*workpb.StageRead{{Stages: []uint32{uint32(n - 1)}}}
 	}
 	for _, read := range reads {
 		for _, from := range read.GetStages() {
-			if b := (stageInput{distribution: exchangeName(read, stage), stageNumber: t.producerStage(int(from), n)}); !slices.Contains(branches, b) {
+			b := stageInput{distribution: exchangeName(read, stage), stageNumber: t.producerStage(int(from), n)}
+			if !slices.Contains(branches, b) {
 				branches = append(branches, b)
 			}
 		}
 	}
+
 	for _, table := range fullyReadTables(stage) {
 		f := table.GetFiles()
 		files := formatFileSet(f, f.GetFragments(), int64(len(f.GetFragments())))
@@ -143,7 +161,7 @@ func (t planTreeWriter) stageInputs(n int, stage *workpb.StagePlan) (branches []
 }
 
 // producerStage returns the number of the stage to draw as an input of readerStage. This is normally inputStage. The
-// exception is an inputStage that computes the state of a loop: if the loop ends before readerStage, producer
+// exception is an inputStage that computes the state of a loop: if the loop ends before readerStage, producerStage
 // returns the loop's last stage.
 func (t planTreeWriter) producerStage(inputStage, readerStage int) int {
 	for i, stage := range t.plan.GetStages()[:readerStage-1] {
@@ -194,6 +212,7 @@ func formatFileSet(plan *workpb.Plan, sample []*workpb.Fragment, total int64) st
 		}
 		return "about " + FormatBytes(sample[0].GetSizeBytes()) + " in " + Sanitize(sample[0].GetName())
 	}
+
 	line := FormatCount(total, "file", "files") + ", "
 	var bytes int64
 	for _, fragment := range sample {
@@ -204,6 +223,7 @@ func formatFileSet(plan *workpb.Plan, sample []*workpb.Fragment, total int64) st
 	} else if len(sample) > 0 {
 		line += "at least " + FormatBytes(bytes) + ", "
 	}
+
 	line += jobspec.EnumShortName(plan.GetFormat())
 	if csv := plan.GetCsv(); csv != nil {
 		line += fmt.Sprintf(" (delimiter %q, quote %q, header %t)", csv.GetDelimiter(), csv.GetQuote(), csv.GetHeader())
@@ -218,6 +238,7 @@ func exchangeName(read *workpb.StageRead, stage *workpb.StagePlan) string {
 	if read.GetKey() != "" {
 		key = " on " + Sanitize(read.GetKey())
 	}
+
 	switch mode := read.GetMode(); {
 	case mode == workpb.ReadMode_READ_MODE_HASH && read.GetMaySplit():
 		return "hash exchange" + key + " (splits frequent keys)"

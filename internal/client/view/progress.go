@@ -19,8 +19,8 @@ func FormatItemProgress(stats *pb.JobStats) string {
 	return FormatCount(items.GetDone(), unit, unit+"s")
 }
 
-// formatInputProgress returns the text of Items, followed by the bytes read. It omits the bytes if they are unknown, or if
-// the job counts invocations of a program.
+// formatInputProgress returns the text of FormatItemProgress, followed by the bytes read. It omits the bytes if they
+// are unknown, or if the job counts invocations of a program.
 func formatInputProgress(stats *pb.JobStats) string {
 	// Some inputs, such as rows from a database, have no size in bytes.
 	lacksBytes := stats.GetCounters().GetRecordsIn() > 0 && stats.GetCounters().GetBytesIn() == 0
@@ -52,8 +52,8 @@ func FormatSpeed(perSecond float64, unit string) string {
 	return FormatCompact(n) + " " + Sanitize(unit) + "s/" + per
 }
 
-// FormatSlowBatch describes a batch that takes unusually long. It names the batch's current record if that is known, and
-// otherwise the batch's file.
+// FormatSlowBatch describes a batch that takes unusually long. It names the batch's current record if that is known,
+// and otherwise the batch's file.
 func FormatSlowBatch(b *pb.RunningBatch) string {
 	text := fmt.Sprintf("batch %d has run for %s", b.GetBatch(), b.GetAge().AsDuration().Round(time.Second))
 	if at := cmp.Or(b.GetSlowRecord(), b.GetPlace().GetFile()); at != "" {

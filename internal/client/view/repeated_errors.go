@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// TracebackHeader is the first line of a traceback of Python.
+	// TracebackHeader is the first line of a Python traceback.
 	TracebackHeader = "Traceback (most recent call last):\n"
 	// maxTracebacks is how many different tracebacks are remembered. Further ones are shown each time.
 	maxTracebacks = 100
@@ -27,14 +27,15 @@ type TracebackFilter struct {
 	seen       []*seenTraceback
 }
 
+// seenTraceback is a traceback that has been shown.
 type seenTraceback struct {
 	fingerprint, precedingFingerprint string // of the traceback, and of the text that came before it in the same entry
 	lastLine                          string
 	repeatCount                       int64
 }
 
-// Filter returns the part of an entry to show now. A program writes a traceback in pieces, so Filter holds the
-// pieces back until the line with the exception arrives.
+// Filter returns the part of an entry to show now. A program writes a traceback in several chunks, so Filter holds the
+// chunks back until the line with the exception arrives.
 func (t *TracebackFilter) Filter(e *pb.LogEntry) string {
 	text := strings.TrimSuffix(e.GetText(), "\n") + "\n"
 	isOfAttempt := func(held *pb.LogEntry) bool {
@@ -44,6 +45,8 @@ func (t *TracebackFilter) Filter(e *pb.LogEntry) string {
 		text = t.incomplete[i].Text + text
 		t.incomplete = slices.Delete(t.incomplete, i, i+1)
 	}
+
+	// Hold back a traceback until its last line, which is the first one after the header that isn't indented.
 	start := strings.Index("\n"+text, "\n"+TracebackHeader)
 	if start < 0 || len(text) > maxTracebackBytes {
 		return text
@@ -52,8 +55,12 @@ func (t *TracebackFilter) Filter(e *pb.LogEntry) string {
 		t.incomplete = append(t.incomplete, &pb.LogEntry{Stage: e.GetStage(), Batch: e.GetBatch(), Attempt: e.GetAttempt(), Text: text})
 		return ""
 	}
+
+	// Show a new traceback in full.
 	preceding := text[:start]
-	found := &seenTraceback{fingerprint: fingerprintLines(text[start:]), precedingFingerprint: fingerprintLines(preceding), lastLine: LastLine(text)}
+	found := &seenTraceback{
+		fingerprint: fingerprintLines(text[start:]), precedingFingerprint: fingerprintLines(preceding), lastLine: LastLine(text),
+	}
 	i := slices.IndexFunc(t.seen, func(old *seenTraceback) bool { return old.fingerprint == found.fingerprint })
 	if i < 0 {
 		if len(t.seen) < maxTracebacks {
@@ -61,6 +68,8 @@ func (t *TracebackFilter) Filter(e *pb.LogEntry) string {
 		}
 		return text
 	}
+
+	// Omit a repeated traceback, and also the text before it unless that differs from the first time.
 	t.seen[i].repeatCount++
 	if found.precedingFingerprint == t.seen[i].precedingFingerprint {
 		return ""
@@ -100,10 +109,11 @@ func LastLine(text string) string {
 // quotedErrorPattern matches the end of a program's failure, which quotes the last line of its standard error.
 var quotedErrorPattern = regexp.MustCompile(`(?m)(exited with status \d+): (.+?)( \(input: .*\))?$`)
 
-// OmitRepeatedErrors edits the report of a job's problems, so that it doesn't quote the same error of a program twice in
-// a row. The parameter shown is a line of standard error that the user sees anyway; it may be empty.
+// OmitRepeatedErrors edits the report of a job's problems, so that it doesn't quote the same error of a program twice
+// in a row. The parameter shown is a line of standard error that the user sees anyway; it may be empty.
 func OmitRepeatedErrors(report, shown string) string {
 	previous := strings.TrimSpace(shown)
+	// The first omission needs no mark, because the user has just seen that error.
 	mark := ""
 	return quotedErrorPattern.ReplaceAllStringFunc(report, func(failure string) string {
 		parts := quotedErrorPattern.FindStringSubmatch(failure)

@@ -13,8 +13,10 @@ import (
 // RunningBatchTable lists the batches that workers are running.
 func RunningBatchTable(running []*pb.RunningBatch) *Table {
 	t := &Table{Columns: []Column{
-		{Title: "BATCH", AlignRight: true}, {Title: "ATTEMPT", AlignRight: true, OmitRank: 3}, {Title: "WORKER"}, {Title: "DOES", OmitRank: 2}, {Title: "STAGE", OmitRank: 4},
-		{Title: "AGE", AlignRight: true}, {Title: "USUAL", AlignRight: true}, {Title: "LEFT", AlignRight: true, OmitRank: 1}, {Title: "RECORDS", AlignRight: true, OmitRank: 5}, {Title: "READS"},
+		{Title: "BATCH", AlignRight: true}, {Title: "ATTEMPT", AlignRight: true, OmitRank: 3}, {Title: "WORKER"},
+		{Title: "DOES", OmitRank: 2}, {Title: "STAGE", OmitRank: 4},
+		{Title: "AGE", AlignRight: true}, {Title: "USUAL", AlignRight: true}, {Title: "LEFT", AlignRight: true, OmitRank: 1},
+		{Title: "RECORDS", AlignRight: true, OmitRank: 5}, {Title: "READS"},
 	}}
 	for _, b := range running {
 		what := jobspec.EnumShortName(b.GetKind())
@@ -22,7 +24,8 @@ func RunningBatchTable(running []*pb.RunningBatch) *Table {
 			what = "waits"
 		}
 		t.AddRow(formatUint(b.GetBatch()), formatUint(b.GetAttempt()), b.GetWorker(), what, b.GetStage(),
-			formatOptionalDuration(b.GetAge()), formatOptionalDuration(b.GetUsual()), formatOptionalDuration(b.GetLeft()), FormatInt(b.GetRecords()), formatBatchInput(b))
+			formatOptionalDuration(b.GetAge()), formatOptionalDuration(b.GetUsual()), formatOptionalDuration(b.GetLeft()),
+			FormatInt(b.GetRecords()), formatBatchInput(b))
 	}
 	return t
 }

@@ -48,8 +48,8 @@ func slowFindingsAndAdvice(job *pb.Job) (sentences []string) {
 	return sentences
 }
 
-// formatSlowJobs returns one line for each slow job, up to maxSlowJobsShown. The line gives the first reason why the job is
-// slow. Lines are clipped to width, unless that is 0.
+// formatSlowJobs returns one line for each slow job, up to maxSlowJobsShown. The line gives the first reason why the
+// job is slow. Lines are truncated to width, unless that is 0.
 func formatSlowJobs(jobs []*pb.Job, width int) (lines []string) {
 	for _, job := range jobs {
 		reasons := job.GetStats().GetReasons()

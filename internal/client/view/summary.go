@@ -22,6 +22,7 @@ func FormatSummary(summary *pb.Summary) string {
 	for _, n := range note.MergeSimilar(note.FilterBySeverity(job.GetNotes(), note.Warning)) {
 		fmt.Fprintln(&b, FormatWarning(n))
 	}
+
 	missingFilesNote := ""
 	if n := note.FilesGone.FindIn(job.GetNotes()); n != nil {
 		missingFilesNote = "; " + Sanitize(n.GetText())
@@ -36,9 +37,11 @@ func FormatSummary(summary *pb.Summary) string {
 		}
 		return b.String()
 	}
+
 	b.WriteString(formatSlowSummary(job))
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
-		fmt.Fprintf(&b, "wrote %s (%s) to %s", FormatCount(saved.GetFiles(), "file", "files"), FormatBytes(saved.GetBytes()), Sanitize(saved.GetPath()))
+		fmt.Fprintf(&b, "wrote %s (%s) to %s", FormatCount(saved.GetFiles(), "file", "files"), FormatBytes(saved.GetBytes()),
+			Sanitize(saved.GetPath()))
 		if format := job.GetFileFormat(); format != "" {
 			fmt.Fprintf(&b, " (--output-format %s)", Sanitize(format))
 		}
@@ -48,6 +51,7 @@ func FormatSummary(summary *pb.Summary) string {
 	} else if saved != nil {
 		fmt.Fprintf(&b, "wrote %s to %s\n", FormatBytes(saved.GetBytes()), Sanitize(saved.GetPath()))
 	}
+
 	word := jobspec.EnumShortName(job.GetState())
 	if job.GetState() == pb.JobState_JOB_STATE_PARTIAL {
 		word = "partly done"
@@ -79,7 +83,9 @@ func FormatWarning(n *pb.Note) string {
 func FormatRetrySummary(summary *pb.Summary) string {
 	retry := summary.GetRetry()
 	text := fmt.Sprintf("%s retried: %s succeeded, %s dead-lettered again",
-		FormatCount(retry.GetRecords(), "record was", "records were"), FormatInt(retry.GetSucceeded()), FormatInt(retry.GetRecords()-retry.GetSucceeded()))
+		FormatCount(retry.GetRecords(), "record was", "records were"),
+		FormatInt(retry.GetSucceeded()), FormatInt(retry.GetRecords()-retry.GetSucceeded()))
+
 	switch {
 	case retry.GetSucceeded() == 0:
 		return text

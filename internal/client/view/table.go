@@ -29,8 +29,8 @@ func (t *Table) AddRow(cells ...string) { t.Rows = append(t.Rows, cells) }
 const (
 	// MinTruncatedWidth is the minimum width of shortened text, in characters.
 	MinTruncatedWidth = 8
-	// maxReservedWidth is the most characters that Table.reconcileSchema reserves for a text column when it decides which optional
-	// columns to show. Longer text is shortened to make room.
+	// maxReservedWidth is the most characters that Table.chooseColumns reserves for a text column when it decides which
+	// optional columns to show. Longer text is shortened to make room.
 	maxReservedWidth = 24
 	// columnGap separates two columns.
 	columnGap = "  "
@@ -44,6 +44,7 @@ func (t *Table) Write(to io.Writer, width int) error {
 	for i, c := range t.Columns {
 		titles[i] = c.Title
 	}
+
 	t.writeRow(&b, titles, shown, widths)
 	for _, row := range t.Rows {
 		t.writeRow(&b, row, shown, widths)
@@ -55,6 +56,7 @@ func (t *Table) Write(to io.Writer, width int) error {
 // chooseColumns chooses the columns to show, and returns their indexes. It also returns the width of every column.
 // The parameter width is the maximum line length in characters; 0 means no limit.
 func (t *Table) chooseColumns(width int) (shown []int, widths []int) {
+	// Measure the columns.
 	widths = make([]int, len(t.Columns))
 	var wanted []int // the indexes of all columns, except empty optional ones
 	for i, c := range t.Columns {
@@ -68,6 +70,9 @@ func (t *Table) chooseColumns(width int) (shown []int, widths []int) {
 			wanted = append(wanted, i)
 		}
 	}
+
+	// Take the columns in order of importance, as long as they fit. A text column needs no more than maxReservedWidth
+	// here, because it can be truncated.
 	slices.SortStableFunc(wanted, func(a, b int) int { return t.Columns[a].OmitRank - t.Columns[b].OmitRank })
 	freeWidth := width
 	for _, i := range wanted {
@@ -75,12 +80,15 @@ func (t *Table) chooseColumns(width int) (shown []int, widths []int) {
 		if !t.Columns[i].AlignRight {
 			neededWidth = min(neededWidth, len(columnGap)+maxReservedWidth)
 		}
+		// The first column has no gap before it, which leaves room for one more gap.
 		if width == 0 || t.Columns[i].OmitRank == 0 || neededWidth <= freeWidth+len(columnGap) {
 			shown = append(shown, i)
 			freeWidth -= neededWidth
 		}
 	}
 	slices.Sort(shown)
+
+	// Narrow the widest column, one character at a time, until the line fits.
 	for width > 0 && lineWidth(shown, widths) > width {
 		widest := slices.MaxFunc(shown, func(a, b int) int { return widths[a] - widths[b] })
 		if widths[widest] <= MinTruncatedWidth {

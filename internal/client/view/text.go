@@ -73,7 +73,7 @@ func FormatDuration(d time.Duration) string {
 // marks, so that the text can't manipulate a terminal.
 func Sanitize(text string) string { return strings.Map(sanitizeRune, text) }
 
-// SanitizeLines is like Plain, but keeps newlines and tabs.
+// SanitizeLines is like Sanitize, but keeps newlines and tabs.
 func SanitizeLines(text string) string {
 	return strings.Map(func(r rune) rune {
 		if r == '\n' || r == '\t' {
@@ -83,7 +83,7 @@ func SanitizeLines(text string) string {
 	}, strings.ReplaceAll(text, "\r\n", "\n"))
 }
 
-// SanitizeNote is like Plain, but keeps the line breaks between a note's remedies.
+// SanitizeNote is like Sanitize, but keeps the line breaks between a note's remedies.
 func SanitizeNote(text string) string {
 	lines := strings.Split(text, note.LineBreak)
 	for i, line := range lines {
@@ -99,7 +99,7 @@ func sanitizeRune(r rune) rune {
 	return '?'
 }
 
-// Truncate is like Plain, and also shortens the text to the given width, in characters.
+// Truncate is like Sanitize, and also shortens the text to the given width, in characters.
 func Truncate(text string, width int) string {
 	text = Sanitize(text)
 	if utf8.RuneCountInString(text) <= width {

@@ -16,7 +16,8 @@ import (
 func WorkerTable(workers []*pb.Worker) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "NAME"}, {Title: "STATE"},
-		{Title: "SLOTS", AlignRight: true}, {Title: "GPUS", AlignRight: true, OmitRank: 3}, {Title: "RUNNING", AlignRight: true, OmitRank: 2}, {Title: "WAITING", AlignRight: true, OmitRank: 5},
+		{Title: "SLOTS", AlignRight: true}, {Title: "GPUS", AlignRight: true, OmitRank: 3},
+		{Title: "RUNNING", AlignRight: true, OmitRank: 2}, {Title: "WAITING", AlignRight: true, OmitRank: 5},
 		{Title: "DONE", AlignRight: true, OmitRank: 4}, {Title: "FAILED", AlignRight: true, OmitRank: 4},
 		{Title: "CRASHES", AlignRight: true, OmitRank: 3}, {Title: "EXCLUDED", AlignRight: true, OmitRank: 2},
 		{Title: "DIED", OmitRank: 1}, {Title: "UNTIL", OmitRank: 4}, {Title: "ZONE", OmitRank: 6},
@@ -35,7 +36,9 @@ func WorkerTable(workers []*pb.Worker) *Table {
 func workerUsageTable(workers []*pb.Worker) *Table {
 	const after = 2 // the new columns follow the name and the state
 	t := WorkerTable(workers)
-	t.Columns = slices.Insert(t.Columns, after, Column{Title: "CPU", AlignRight: true, OmitRank: 3}, Column{Title: "MEMORY", AlignRight: true, OmitRank: 3})
+	t.Columns = slices.Insert(t.Columns, after,
+		Column{Title: "CPU", AlignRight: true, OmitRank: 3},
+		Column{Title: "MEMORY", AlignRight: true, OmitRank: 3})
 	for i, w := range workers {
 		var cpu, memory string
 		if w.GetUsedMemoryBytes() > 0 {
@@ -49,7 +52,8 @@ func workerUsageTable(workers []*pb.Worker) *Table {
 	return t
 }
 
-// formatDeathTime formats the time of a worker's death, if it is dead. The date is needless, because it died within the last hour.
+// formatDeathTime formats the time of a worker's death, if it is dead. It omits the date, because only workers that
+// died within the last hour are listed.
 func formatDeathTime(w *pb.Worker) string {
 	if w.GetDied() == nil {
 		return ""
@@ -73,7 +77,8 @@ func formatAllocationEnd(w *pb.Worker) string {
 // PoolTable returns a table with one row for each pool, which shows its wanted, attached and pending workers.
 func PoolTable(pools []*pb.Pool) *Table {
 	t := &Table{Columns: []Column{
-		{Title: "POOL"}, {Title: "LAUNCHER", OmitRank: 2}, {Title: "WANTED", AlignRight: true}, {Title: "ATTACHED", AlignRight: true}, {Title: "PENDING", AlignRight: true},
+		{Title: "POOL"}, {Title: "LAUNCHER", OmitRank: 2},
+		{Title: "WANTED", AlignRight: true}, {Title: "ATTACHED", AlignRight: true}, {Title: "PENDING", AlignRight: true},
 		{Title: "MIN", AlignRight: true, OmitRank: 1}, {Title: "MAX", AlignRight: true}, {Title: "LABELS", OmitRank: 3},
 	}}
 	for _, p := range pools {

@@ -16,10 +16,14 @@ import (
 	"github.com/millrace/millrace/internal/client/web/page"
 )
 
+// This file implements the buttons of the pages. Anyone with a page's URL may view it, but an action also requires the
+// site's action key. The link that Millrace prints leads to a login page, which stores that key in the browser, and the
+// pages' script then adds it to each form.
+
 // buttonAction describes the effect of a button.
 type buttonAction struct {
 	targetKind, verb string
-	// worksInLocalRun means that the action also works in a Run, whose workers and coordinator end with the job.
+	// worksInLocalRun means that the action also works in a RunSource, whose workers and coordinator end with the job.
 	worksInLocalRun bool
 	call            func(ctx context.Context, c *api.Client, name string) (any, error)
 }
@@ -58,11 +62,13 @@ func (s *Site) actionHandler(a buttonAction) http.HandlerFunc {
 			})
 			return
 		}
+
 		if err := s.source.performAction(r.Context(), a, name); err != nil {
 			s.writeErrorPage(w, r, fmt.Sprintf("Can't %s %s", a.verb, name), err)
 			return
 		}
 		s.cache.invalidate()
+
 		back := s.jobPath(name)
 		if a.targetKind == targetWorkers {
 			back = s.RootPath() + "cluster"
@@ -71,7 +77,8 @@ func (s *Site) actionHandler(a buttonAction) http.HandlerFunc {
 		// worker will soon have no page.
 		from, err := url.Parse(r.Referer())
 		fromOwnPage := err == nil && a.verb != "drain" && from.Path == s.RootPath()+a.targetKind+"/"+name
-		if fromOwnPage || err == nil && from.Path == back {
+		fromDefaultPage := err == nil && from.Path == back
+		if fromOwnPage || fromDefaultPage {
 			back = from.RequestURI()
 		}
 		http.Redirect(w, r, back, http.StatusSeeOther)
@@ -94,8 +101,8 @@ func (s *Site) hasActionKey(r *http.Request) bool {
 	return constantTimeEqual(path.Base(strings.TrimSpace(r.PostFormValue("key"))), s.actionKey)
 }
 
-// serveLoginPage puts the action key into the browser's local storage. The pages' script takes the key from there and adds
-// it to forms. A cookie would leak the key, because browsers send cookies to every port of a host.
+// serveLoginPage puts the action key into the browser's local storage. The pages' script takes the key from there and
+// adds it to forms. A cookie would leak the key, because browsers send cookies to every port of a host.
 func (s *Site) serveLoginPage(w http.ResponseWriter) {
 	first := s.RootPath()
 	if run, ok := s.source.(*RunSource); ok {
@@ -103,9 +110,11 @@ func (s *Site) serveLoginPage(w http.ResponseWriter) {
 	} else if cluster, ok := s.source.(*ClusterSource); ok && cluster.InitialJobID != "" {
 		first = s.jobPath(cluster.InitialJobID)
 	}
+
 	script := fmt.Sprintf(`localStorage.setItem("millrace-key", %q)`, s.actionKey)
 	hash := sha256.Sum256([]byte(script))
-	w.Header().Set("Content-Security-Policy", "default-src 'none'; img-src data:; script-src 'sha256-"+base64.StdEncoding.EncodeToString(hash[:])+"'")
+	w.Header().Set("Content-Security-Policy",
+		"default-src 'none'; img-src data:; script-src 'sha256-"+base64.StdEncoding.EncodeToString(hash[:])+"'")
 	w.Header().Set("Referrer-Policy", "no-referrer")
 	w.Header().Set("Refresh", "0; url="+first)
 	w.Header().Set("Content-Type", htmlContentType)

@@ -14,11 +14,12 @@ import (
 )
 
 const (
-	// pollInterval is how long an answer is cached.
+	// pollInterval is how long a response is cached.
 	pollInterval = time.Second
-	// cacheIdleTimeout is how long the poller keeps refreshing an answer after a browser tab has last asked for it.
+	// cacheIdleTimeout is how long the inspectCache keeps refreshing a response after a browser tab has last asked for
+	// it.
 	cacheIdleTimeout = 3 * pollInterval
-	// maxCachedRequests is the maximum number of cached answers.
+	// maxCachedRequests is the maximum number of cached responses.
 	maxCachedRequests = 64
 	// coordinatorTimeout limits the wait for the coordinator.
 	coordinatorTimeout = 20 * time.Second
@@ -27,7 +28,7 @@ const (
 type inspectFunc func(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
 
 // inspectCache serves all open browser tabs with one call to the coordinator per second. It has no goroutine: the first
-// tab that finds its answer too old makes the call for all tabs.
+// tab whose response is too old makes the call for all tabs.
 type inspectCache struct {
 	inspect inspectFunc
 	now     func() time.Time
@@ -36,7 +37,7 @@ type inspectCache struct {
 	entries []*inspectCacheEntry
 }
 
-// inspectCacheEntry is a page's request to the coordinator, with the latest answer.
+// inspectCacheEntry is a page's request to the coordinator, with the latest response.
 type inspectCacheEntry struct {
 	request               *pb.InspectRequest
 	lastUsedAt, fetchedAt time.Time
@@ -48,7 +49,7 @@ func newInspectCache(inspect inspectFunc) *inspectCache {
 	return &inspectCache{inspect: inspect, now: time.Now}
 }
 
-// fetch returns an answer that is at most pollInterval old. The caller must not change it.
+// fetch returns a response that is at most pollInterval old. The caller must not change it.
 func (c *inspectCache) fetch(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -56,6 +57,7 @@ func (c *inspectCache) fetch(ctx context.Context, request *pb.InspectRequest) (*
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	now := c.now()
 	c.entries = slices.DeleteFunc(c.entries, func(entry *inspectCacheEntry) bool { return now.Sub(entry.lastUsedAt) > cacheIdleTimeout })
 	for _, entry := range c.entries {
@@ -67,7 +69,8 @@ func (c *inspectCache) fetch(ctx context.Context, request *pb.InspectRequest) (*
 			return entry.response, entry.err
 		}
 	}
-	// Send a new question in a call of its own, so that an invalid question can't fail the other tabs.
+
+	// Send a new request in a call of its own, so that an invalid request can't fail the other tabs.
 	entry := &inspectCacheEntry{request: request, lastUsedAt: now}
 	c.refreshEntries(entry, nil)
 	if entry.err == nil && len(c.entries) < maxCachedRequests {
@@ -76,15 +79,15 @@ func (c *inspectCache) fetch(ctx context.Context, request *pb.InspectRequest) (*
 	return entry.response, entry.err
 }
 
-// invalidate discards all answers, so that the next page shows the effect of an action.
+// invalidate discards all responses, so that the next page shows the effect of an action.
 func (c *inspectCache) invalidate() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.entries = nil
 }
 
-// refreshEntries asks the coordinator for a new answer to the question first. It adds as many of the other questions as
-// fit into the same call.
+// refreshEntries fetches a new response for the entry first. It merges as many of the other entries' requests as fit
+// into the same call, beginning with those whose responses are oldest.
 func (c *inspectCache) refreshEntries(first *inspectCacheEntry, others []*inspectCacheEntry) {
 	all := proto.CloneOf(first.request)
 	merged := []*inspectCacheEntry{first}
@@ -94,10 +97,13 @@ func (c *inspectCache) refreshEntries(first *inspectCacheEntry, others []*inspec
 			merged = append(merged, entry)
 		}
 	}
+
 	// Don't use a request's context, because closing one browser tab must not fail the call for the other tabs.
 	ctx, cancel := context.WithTimeout(context.Background(), coordinatorTimeout)
 	defer cancel()
 	rest, err := inspectAndValidate(ctx, c.inspect, all)
+
+	// The response's lists are in the order of the merged requests, so each entry takes its share from the front.
 	for _, entry := range merged {
 		entry.fetchedAt = c.now()
 		entry.response = nil
@@ -116,6 +122,7 @@ func (c *inspectCache) refreshEntries(first *inspectCacheEntry, others []*inspec
 
 func compareFetchedAt(a, b *inspectCacheEntry) int { return a.fetchedAt.Compare(b.fetchedAt) }
 
+// fitInOneRequest reports whether two requests can be merged without exceeding the coordinator's limit on any list.
 func fitInOneRequest(a, b *pb.InspectRequest) bool {
 	ofA := countLookups(a)
 	for kind, n := range countLookups(b) {
@@ -126,7 +133,7 @@ func fitInOneRequest(a, b *pb.InspectRequest) bool {
 	return true
 }
 
-// countLookups returns the number of a request's questions of each kind.
+// countLookups returns the length of each of a request's lists.
 func countLookups(r *pb.InspectRequest) [4]int {
 	return [...]int{len(r.Jobs), len(r.JobLists), len(r.WorkerLists), len(r.Workers)}
 }
@@ -138,7 +145,7 @@ func takeFirst[T any](list *[]T, n int) (first []T) {
 	return first
 }
 
-// inspectAndValidate calls inspect, and checks that each question has an answer.
+// inspectAndValidate calls inspect, and checks that the response has an element for each one in the request.
 func inspectAndValidate(ctx context.Context, inspect inspectFunc, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	got, err := inspect(ctx, request)
 	if err != nil {

@@ -26,7 +26,7 @@ const (
 	maxRecordBytes = 4 << 10
 )
 
-// redactLocalSecrets masks secrets from this process's environment in a coordinator's answer. The user's shell may
+// redactLocalSecrets masks secrets from this process's environment in a coordinator's response. The user's shell may
 // have expanded such a secret into a job's command, and the coordinator doesn't know that it is secret.
 func redactLocalSecrets[M proto.Message](m M) M {
 	if len(redact.ProcessEnvSecrets()) == 0 {
@@ -66,7 +66,7 @@ func writeLogEntries(to io.Writer, entries []*pb.LogEntry) error {
 	return nil
 }
 
-// deadLetterPreview are a job's first bad records.
+// deadLetterPreview holds a job's first bad records.
 type deadLetterPreview struct {
 	records       []*pb.DeadLetter
 	expectedCount int64 // how many dead letters the last read expected to find
@@ -82,12 +82,14 @@ func (p *deadLetterPreview) refresh(ctx context.Context, client *api.Client, job
 	if next.expectedCount == p.expectedCount {
 		return
 	}
+
 	for letter, err := range client.DeadLetters(ctx, job.GetId()) {
 		if err != nil && api.CodeOf(err) == api.Forbidden {
-			break
+			break // remember the count, so that a forbidden read isn't repeated
 		} else if err != nil {
 			return
 		}
+
 		letter = redactLocalSecrets(letter)
 		if text := letter.GetRecord(); text != "" {
 			protocol.SetDeadLetterRecord(letter, []byte(protocol.Truncate(text, maxRecordBytes)))
@@ -127,6 +129,7 @@ func previewToResult(preview *output.Preview, secrets redact.Secrets) *page.Resu
 	for _, row := range rows.Values {
 		result.Rows = append(result.Rows, redactAndTruncate(secrets, row))
 	}
+
 	switch {
 	case rows.Binary:
 		result.Note = "The result is not text."

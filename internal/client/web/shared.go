@@ -13,7 +13,7 @@ import (
 )
 
 // SharedSite is the http.Handler for a team's read-only pages. Its viewers have no permissions in the cluster, so
-// it shows them only the fields in allowedFields. It keeps nothing of its Source except the call Inspect, and so
+// it shows them only the fields in allowedFields. It keeps nothing of its DataSource except the method inspect, and so
 // can neither act nor read results, logs or bad records.
 //
 // The site works behind a proxy: it accepts any host name, and all its links are relative.
@@ -28,6 +28,7 @@ type SharedSite struct {
 func NewSharedSite(source DataSource, secret string, log *slog.Logger) *SharedSite {
 	s := &SharedSite{secret: secret}
 	s.cache = newInspectCache(withAllowedFieldsOnly(source.inspect, log))
+
 	mux := http.NewServeMux()
 	mux.Handle("GET /{$}", sharedViewHandler(s.homeView))
 	mux.Handle("GET /cluster", sharedViewHandler(s.clusterView))
@@ -37,8 +38,8 @@ func NewSharedSite(source DataSource, secret string, log *slog.Logger) *SharedSi
 	return s
 }
 
-// withAllowedFieldsOnly wraps inspect, so that its answers have only the allowed fields. It logs the first error of each
-// outage. Calls must not overlap, which the poller ensures.
+// withAllowedFieldsOnly wraps inspect, so that its responses have only the allowed fields. It logs the first error of
+// each outage. Calls must not overlap, which the inspectCache ensures.
 func withAllowedFieldsOnly(inspect inspectFunc, log *slog.Logger) inspectFunc {
 	failing := false
 	return func(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
@@ -50,6 +51,7 @@ func withAllowedFieldsOnly(inspect inspectFunc, log *slog.Logger) inspectFunc {
 		if failing {
 			return nil, err
 		}
+
 		allowed := &pb.InspectResponse{}
 		copyAllowedFields(allowed.ProtoReflect(), got.ProtoReflect())
 		return allowed, nil
@@ -65,6 +67,7 @@ func (s *SharedSite) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	setSecurityHeaders(w)
 	// Other applications behind the same proxy have the same origin, and must not see the secret.
 	w.Header().Set("Referrer-Policy", "no-referrer")
+
 	first, _, hasSlash := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 	if !constantTimeEqual(first, s.secret) {
 		writePage(w, r, http.StatusUnauthorized, page.Frame{Shared: true}, page.Problem{
@@ -72,6 +75,7 @@ func (s *SharedSite) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		})
 		return
 	}
+
 	admitConnection(r)
 	if !hasSlash {
 		// http.Redirect would make the path absolute, and so drop a proxy's prefix.
@@ -87,12 +91,14 @@ func (s *SharedSite) jobView(r *http.Request) (page.View, *pb.Overview, error) {
 	return page.Job{Detail: detail}, overview, err
 }
 
-// sharedViewHandler returns the handler of a view. It replaces errors with fixed texts, because an error can quote a job.
+// sharedViewHandler returns the handler of a view. It replaces errors with fixed texts, because an error can quote a
+// job.
 func sharedViewHandler(build loadViewFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v, overview, err := build(r)
 		depth := strings.Count(r.URL.EscapedPath(), "/") - 1
 		frame := page.Frame{Root: "./" + strings.Repeat("../", depth), Shared: true, Overview: overview, Zone: time.Local}
+
 		switch {
 		case err == nil:
 			writePage(w, r, http.StatusOK, frame, v)

@@ -44,7 +44,8 @@ var allowedFields = map[protoreflect.Name]string{
 	"Span":        "from to stage outcome attempts",
 }
 
-// copyAllowedFields copies the allowed fields of a message into an empty message of the same type.
+// copyAllowedFields copies the allowed fields of a message into an empty message of the same type. A message without an
+// entry in allowedFields stays empty.
 func copyAllowedFields(to, from protoreflect.Message) {
 	for name := range strings.FieldsSeq(allowedFields[from.Descriptor().Name()]) {
 		field := from.Descriptor().Fields().ByName(protoreflect.Name(name))

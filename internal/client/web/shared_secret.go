@@ -31,6 +31,7 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	file, err := os.Open(path)
 	if err != nil {
 		return "", err
@@ -40,6 +41,7 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	secret := strings.TrimSpace(string(text))
 	if !secretPattern().MatchString(secret) {
 		return "", fmt.Errorf("%s has no strong secret, which is 26 to 128 random letters, digits, - or _: "+

@@ -25,7 +25,8 @@ import (
 
 const teamSecret = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
-// canarySource is a Source whose answers have every field set. Each text names its field, as in canary_Job_title_.
+// canarySource is a DataSource whose responses have every field set. Each text names its field, as in
+// canary_Job_title_.
 type canarySource struct {
 	echoSource
 	stream   bool

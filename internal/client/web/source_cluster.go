@@ -30,7 +30,7 @@ const (
 	maxCachedJobs = 2 * protocol.MaxInspectListEntries
 )
 
-// ClusterSource is a Source that gets its data from a coordinator. It has the same permissions as its API client.
+// ClusterSource is a DataSource that gets its data from a coordinator. It has the same permissions as its API client.
 type ClusterSource struct {
 	// InitialJobID is the ID of the job whose page opens first. If it is empty, the list of jobs opens first.
 	InitialJobID string
@@ -44,7 +44,7 @@ type ClusterSource struct {
 	cachedJobs []*cachedJobContent // the most recently used is last
 }
 
-// NewClusterSource returns the Source for a client. The function explain adds advice to the error of a call,
+// NewClusterSource returns the DataSource for a client. The function addAdvice adds advice to the error of a call,
 // and may be nil.
 func NewClusterSource(client *api.Client, addAdvice func(error) error) *ClusterSource {
 	return &ClusterSource{client: client.AllowStale(), addAdvice: addAdvice}
@@ -93,9 +93,12 @@ type cachedJobContent struct {
 	isResultFinal, isOutputFinal bool
 }
 
+// ensureCacheEntry returns the job's entry, and marks it as the most recently used. It replaces an entry from before
+// the job ended or was retried, and evicts the least recently used entry if the cache is full.
 func (c *ClusterSource) ensureCacheEntry(job *pb.Job) *cachedJobContent {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	entry := &cachedJobContent{job: job, createdAt: time.Now()}
 	if i := slices.IndexFunc(c.cachedJobs, func(entry *cachedJobContent) bool { return entry.job.GetId() == job.GetId() }); i >= 0 {
 		if proto.Equal(c.cachedJobs[i].job.GetEnded(), job.GetEnded()) {
@@ -112,6 +115,7 @@ func (c *ClusterSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) p
 	cached := c.ensureCacheEntry(job)
 	cached.mu.Lock()
 	defer cached.mu.Unlock()
+
 	if time.Since(cached.lastReadAt) >= storeRereadInterval {
 		// Finish the read even if this request is cancelled, because other browser tabs use its result.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), coordinatorTimeout)
@@ -120,16 +124,18 @@ func (c *ClusterSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) p
 			cached.result, cached.isResultFinal = c.readResultPreview(ctx, detail)
 		}
 		if !cached.isOutputFinal {
-			cached.programOutput, cached.isOutputFinal = c.readProgramOutput(ctx, job.GetId(), job.GetEnded() != nil && time.Since(cached.createdAt) > lateLogsGracePeriod)
+			isLogComplete := job.GetEnded() != nil && time.Since(cached.createdAt) > lateLogsGracePeriod
+			cached.programOutput, cached.isOutputFinal = c.readProgramOutput(ctx, job.GetId(), isLogComplete)
 		}
 		cached.deadLetters.refresh(ctx, c.client, job)
 		cached.lastReadAt = time.Now()
 	}
+
 	return page.Job{Detail: detail, Result: cached.result, Output: cached.programOutput, DeadLetters: cached.deadLetters.records}
 }
 
-// readResultPreview returns the start of a job's result. It also reports whether this answer is final, so that it need
-// not be read again.
+// readResultPreview returns the start of a job's result. It also reports whether this response is final, so that it
+// need not be read again.
 func (c *ClusterSource) readResultPreview(ctx context.Context, detail *pb.JobDetail) (_ *page.Result, final bool) {
 	job := detail.GetJob()
 	if elsewhere := resultDestinationNote(detail); elsewhere != nil || !api.HasResult(job) {
@@ -139,6 +145,7 @@ func (c *ClusterSource) readResultPreview(ctx context.Context, detail *pb.JobDet
 	if !job.GetKept() {
 		return &page.Result{Note: "The result went to the client that submitted the job, and was not kept."}, true
 	}
+
 	preview, err := output.ReadPreview(ctx, c.client, job)
 	if err != nil {
 		return &page.Result{Note: fmt.Sprintf("The result can't be read: %v.", err)}, api.CodeOf(err) == api.Forbidden
@@ -147,12 +154,13 @@ func (c *ClusterSource) readResultPreview(ctx context.Context, detail *pb.JobDet
 	return previewToResult(preview, redact.ProcessEnvSecrets()), true
 }
 
-// readProgramOutput returns the end of a job's program output. It also reports whether this answer is final, so that it
-// need not be read again.
+// readProgramOutput returns the end of a job's program output. It also reports whether this response is final, so that
+// it need not be read again.
 func (c *ClusterSource) readProgramOutput(ctx context.Context, id string, complete bool) (_ []*pb.LogEntry, final bool) {
 	var end outputTail
 	pages := 0
 	bytes := 0
+
 	for logPage, err := range c.client.Logs(ctx, id, false) {
 		if err != nil {
 			return append(end.entries, newSystemLogEntry("the output can't be read: %v", err)), api.CodeOf(err) == api.Forbidden
@@ -160,6 +168,7 @@ func (c *ClusterSource) readProgramOutput(ctx context.Context, id string, comple
 		if pages >= maxLogPages || bytes >= maxLogBytes {
 			return append(end.entries, newSystemLogEntry("the output continues; millrace logs %s prints all of it", id)), true
 		}
+
 		pages++
 		bytes += proto.Size(logPage)
 		for _, entry := range redactLocalSecrets(logPage).GetEntries() {

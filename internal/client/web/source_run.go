@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// RunSource is the Source for a job in this process. The job's coordinator stops when the job ends, so Run keeps the
-// coordinator's last answer. Call Attach before a Site uses the Run.
+// RunSource is the DataSource for a job in this process. The job's coordinator stops when the job ends, so RunSource
+// keeps the coordinator's last response. Call Attach before a Site uses the RunSource.
 type RunSource struct {
 	// Preview collects the start of the job's result. The caller must pass it to the code that writes the result.
 	Preview output.Preview
@@ -36,7 +36,7 @@ type RunSource struct {
 	programOutput outputTail
 }
 
-// Attach makes the Run show a job. Call detach before the job's coordinator stops. Further calls of detach do
+// Attach makes the RunSource show a job. Call detach before the job's coordinator stops. Further calls of detach do
 // nothing.
 func (r *RunSource) Attach(client *api.Client, id string) (detach func()) {
 	r.mu.Lock()
@@ -44,12 +44,14 @@ func (r *RunSource) Attach(client *api.Client, id string) (detach func()) {
 	r.client = client.AllowStale()
 	r.jobID = id
 	r.deadLetters = deadLetterPreview{}
+
 	return sync.OnceFunc(func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		ctx, cancel := context.WithTimeout(context.Background(), coordinatorTimeout)
 		defer cancel()
-		r.finalResponse, r.finalErr = inspectAndValidate(ctx, r.inspectCoordinator, &pb.InspectRequest{Jobs: []string{id}, WorkerLists: []*pb.WorkerFilter{{}}})
+		request := &pb.InspectRequest{Jobs: []string{id}, WorkerLists: []*pb.WorkerFilter{{}}}
+		r.finalResponse, r.finalErr = inspectAndValidate(ctx, r.inspectCoordinator, request)
 		if r.finalErr == nil {
 			r.deadLetters.refresh(ctx, r.client, r.finalResponse.Jobs[0].GetJob())
 		}
@@ -75,17 +77,20 @@ func (r *RunSource) outputEntries() []*pb.LogEntry {
 	r.outputMu.Lock()
 	defer r.outputMu.Unlock()
 	if r.programOutput.isTruncated {
-		return append([]*pb.LogEntry{newSystemLogEntry("earlier output is not kept; --events FILE saves all of it")}, r.programOutput.entries...)
+		notice := newSystemLogEntry("earlier output is not kept; --events FILE saves all of it")
+		return append([]*pb.LogEntry{notice}, r.programOutput.entries...)
 	}
 	return slices.Clone(r.programOutput.entries)
 }
 
-// inspectCoordinator calls the coordinator. It edits the answer so that the page hides the buttons that work only on a cluster.
+// inspectCoordinator calls the coordinator. It edits the response so that the page hides the buttons that work only on
+// a cluster.
 func (r *RunSource) inspectCoordinator(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	got, err := r.client.Inspect(ctx, request)
 	if err != nil {
 		return nil, err
 	}
+
 	got = proto.CloneOf(redactLocalSecrets(got))
 	got.Overview.MayOperate = false
 	for _, detail := range got.Jobs {
@@ -103,7 +108,12 @@ func (r *RunSource) inspect(ctx context.Context, request *pb.InspectRequest) (*p
 	if r.finalErr != nil {
 		return nil, r.finalErr
 	}
-	got := &pb.InspectResponse{Overview: r.finalResponse.Overview, WorkerLists: slices.Repeat(r.finalResponse.WorkerLists, len(request.WorkerLists))}
+
+	// The coordinator has stopped, so serve each part of the request from its final response.
+	got := &pb.InspectResponse{
+		Overview:    r.finalResponse.Overview,
+		WorkerLists: slices.Repeat(r.finalResponse.WorkerLists, len(request.WorkerLists)),
+	}
 	for _, id := range request.Jobs {
 		detail := &pb.JobDetail{}
 		if id == r.jobID {
@@ -135,13 +145,15 @@ func (r *RunSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) page.
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	job := detail.GetJob()
-	// For an earlier job in the same store, the Run has no result or output to add.
+	// For an earlier job in the same store, the RunSource has no result or output to add.
 	if job.GetId() != r.jobID {
 		return page.Job{Detail: detail}
 	}
+
 	if r.client != nil {
 		r.deadLetters.refresh(ctx, r.client, job)
 	}
+
 	v := page.Job{Detail: detail, Result: resultDestinationNote(detail), Output: r.outputEntries(), DeadLetters: r.deadLetters.records}
 	complete := r.client == nil && api.Finished(job.GetState())
 	if result := previewToResult(&r.Preview, r.Secrets); v.Result == nil && (complete || len(result.Rows) > 0) {

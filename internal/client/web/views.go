@@ -20,8 +20,8 @@ import (
 // viewLoader fetches the data of the pages that both a Site and a SharedSite have.
 type viewLoader struct {
 	cache *inspectCache
-	// allowsSearch permits the parameter q. The coordinator also searches commands, queries and labels, so a viewer
-	// who may search can find them out, letter by letter.
+	// allowsSearch permits the parameter q. The coordinator also searches commands, queries and labels, so a viewer who
+	// may search could reconstruct them one character at a time.
 	allowsSearch bool
 }
 
@@ -98,11 +98,15 @@ func (v viewLoader) workerView(r *http.Request) (page.View, *pb.Overview, error)
 func (s *Site) badRecordsView(r *http.Request) (page.View, *pb.Overview, error) {
 	f := s.parseFilter(r)
 	got, err := s.cache.fetch(r.Context(), &pb.InspectRequest{
-		JobLists: []*pb.ListJobsRequest{{PageSize: page.BadRecordJobsPerPage, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)}},
+		JobLists: []*pb.ListJobsRequest{
+			{PageSize: page.BadRecordJobsPerPage, Search: f.Search, WithBadRecords: true, Skip: uint32(f.Skip)},
+		},
 	})
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// The list contains no errors, so fetch the details of its jobs in a second request.
 	list := got.JobLists[0]
 	details := &pb.InspectRequest{}
 	for _, job := range list.GetJobs() {

@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// DataSource provides a site's data: a Cluster or a Run.
+// DataSource provides a site's data: a ClusterSource or a RunSource.
 type DataSource interface {
 	inspect(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
 	// loadJobPage adds the result, the program output and the bad records to a job's detail.
@@ -31,7 +31,7 @@ type DataSource interface {
 	performAction(ctx context.Context, a buttonAction, name string) error
 }
 
-// Site is the http.Handler for the pages of one Source.
+// Site is the http.Handler for the pages of one DataSource.
 type Site struct {
 	viewLoader
 	source DataSource
@@ -46,6 +46,7 @@ type Site struct {
 func New(source DataSource) *Site {
 	s := &Site{source: source, viewKey: rand.Text(), actionKey: rand.Text()}
 	s.viewLoader = viewLoader{cache: newInspectCache(source.inspect), allowsSearch: true}
+
 	mux := http.NewServeMux()
 	mux.Handle("GET /{$}", s.viewHandler(s.homeView))
 	mux.Handle("GET /cluster", s.viewHandler(s.clusterView))
@@ -71,6 +72,7 @@ const maxFormBytes = 4 << 10
 func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	setSecurityHeaders(w)
 	r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
+
 	host := (&url.URL{Host: r.Host}).Hostname()
 	first, _, hasSlash := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 	switch {
@@ -125,6 +127,7 @@ func (s *Site) writeErrorPage(w http.ResponseWriter, r *http.Request, title stri
 	case api.Forbidden:
 		status = http.StatusForbidden
 	}
+
 	writePage(w, r, status, s.pageFrame(nil), page.Problem{
 		Title:     title,
 		Text:      err.Error(),
@@ -141,12 +144,14 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, frame page.Fr
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
+
 	tag := fmt.Sprintf(`"%.16x"`, sha256.Sum256(html))
 	w.Header().Set("ETag", tag)
 	if status == http.StatusOK && r.Header.Get("If-None-Match") == tag {
 		w.WriteHeader(http.StatusNotModified)
 		return
 	}
+
 	w.Header().Set("Content-Type", htmlContentType)
 	w.WriteHeader(status)
 	w.Write(html) //nolint:errcheck // the browser has disconnected

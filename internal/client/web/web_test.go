@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// echoSource is a Source that returns a job for every ID, except "gone". It knows no worker.
+// echoSource is a DataSource that returns a job for every ID, except "gone". It knows no worker.
 type echoSource struct{ calls, actions int }
 
 func (e *echoSource) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
@@ -69,7 +69,7 @@ func TestSite_ChecksKeysHostAndOrigin(t *testing.T) {
 		{"GET localhost/VIEW/jobs/a", "", 200},
 		{"GET [::1]:7480/VIEW/jobs/a", "", 200},
 		{"GET localhost/VIEW/jobs/gone", "", 404},
-		{"GET localhost/VIEW/cluster", "", 502}, // the source's answer is incomplete
+		{"GET localhost/VIEW/cluster", "", 502}, // the source's response is incomplete
 		{"GET localhost/", "", 401},
 		{"GET localhost/jobs/a", "", 401},
 		{"GET localhost/VIEWx/jobs/a", "", 401},

@@ -26,7 +26,7 @@ const (
 	maxResponseBytes = 128 << 20
 )
 
-// errNotFound is the API server's answer about an object that doesn't exist.
+// errNotFound is the API server's response about an object that doesn't exist.
 var errNotFound = errors.New("not found")
 
 // apiClient calls the API server about the objects of one namespace.
@@ -44,6 +44,7 @@ func newInClusterClient() (*apiClient, error) {
 	if err := cmp.Or(errNamespace, errCA); err != nil {
 		return nil, fmt.Errorf("the pool must run in a pod with a service account: %w", err)
 	}
+
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(ca)
 	return &apiClient{
@@ -54,18 +55,20 @@ func newInClusterClient() (*apiClient, error) {
 	}, nil
 }
 
-// call sends a request for a path such as "jobs/NAME", and decodes the answer. The body and the answer may
+// call sends a request for a path such as "jobs/NAME", and decodes the response into result. Both body and result may
 // be nil.
 func (c *apiClient) call(ctx context.Context, method, path string, body, result any) error {
 	request, err := c.newRequest(ctx, method, path, body)
 	if err != nil {
 		return err
 	}
+
 	response, err := c.http.Do(request)
 	if err != nil {
 		return fmt.Errorf("reach Kubernetes: %w", err)
 	}
 	defer response.Body.Close()
+
 	text, err := io.ReadAll(http.MaxBytesReader(nil, response.Body, maxResponseBytes))
 	switch {
 	case err != nil:
@@ -74,7 +77,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, body, result 
 		return fmt.Errorf("%s: %w in the namespace %s: apply the manifests again", path, errNotFound, c.namespace)
 	case response.StatusCode >= http.StatusMultipleChoices:
 		var status struct{ Message string }
-		_ = json.Unmarshal(text, &status) // ignore the error, because a proxy's answer may not be JSON
+		_ = json.Unmarshal(text, &status) // ignore the error, because a proxy's response may not be JSON
 		return fmt.Errorf("refused by Kubernetes: %s", cmp.Or(status.Message, response.Status))
 	case result == nil:
 		return nil
@@ -87,12 +90,14 @@ func (c *apiClient) newRequest(ctx context.Context, method, path string, body an
 	if err != nil {
 		return nil, err
 	}
+
 	var text []byte
 	if body != nil {
 		if text, err = json.Marshal(body); err != nil {
 			return nil, err
 		}
 	}
+
 	group := "/api/v1"
 	if strings.HasPrefix(path, "jobs") {
 		group = "/apis/batch/v1"
@@ -101,6 +106,7 @@ func (c *apiClient) newRequest(ctx context.Context, method, path string, body an
 	if err != nil {
 		return nil, err
 	}
+
 	request.Header.Set("Authorization", "Bearer "+strings.TrimSpace(string(token)))
 	request.Header.Set("Content-Type", "application/json")
 	if method == http.MethodPatch {

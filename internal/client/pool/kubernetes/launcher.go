@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// templateVersionAnnotation has the version of the PodTemplate from which a Job was made.
+	// templateVersionAnnotation holds the version of the PodTemplate from which a Job was made.
 	templateVersionAnnotation = "millrace/template-version"
 	// finishedJobTTLSeconds is how long the Job of an ended worker stays, with its log.
 	finishedJobTTLSeconds = 300
@@ -27,7 +27,7 @@ const (
 type jsonObject = map[string]any
 
 // Launcher starts each worker as a Job, from the PodTemplate in the manifests. The template owns the Jobs, so
-// deleting the template also deletes the Jobs. Launcher is also the pool's TokenPlace.
+// deleting the template also deletes the Jobs. Launcher is also the pool's TokenStore.
 type Launcher struct {
 	api  *apiClient
 	name string // see Manifests.Name
@@ -73,16 +73,18 @@ func (t podTemplate) setWorkerArgs(args []string) error {
 	return fmt.Errorf("the PodTemplate %s needs a container with the name %s", t.Metadata.Name, workerContainerName)
 }
 
-// addNodeAntiAffinity makes the scheduler prefer nodes other than the given ones. It is only a preference, because a strict rule
-// would block a cluster with only one node.
+// addNodeAntiAffinity makes the scheduler prefer nodes other than the given ones. It is only a preference, because a
+// strict rule would block a cluster with only one node.
 func (t podTemplate) addNodeAntiAffinity(nodes []string) {
 	if len(nodes) == 0 {
 		return
 	}
+
 	var fields []jsonObject
 	for _, node := range nodes { // one requirement per node, because a field selector accepts only one value
 		fields = append(fields, jsonObject{"key": "metadata.name", "operator": "NotIn", "values": []string{node}})
 	}
+
 	const preferred = "preferredDuringSchedulingIgnoredDuringExecution"
 	affinity := ensureChildObject(ensureChildObject(t.Template.Spec, "affinity"), "nodeAffinity")
 	terms, _ := affinity[preferred].([]any)
@@ -106,8 +108,8 @@ func escapeArgs(args []string) []string {
 	return escaped
 }
 
-// Start creates a Job with the worker's name. The Job has no retries, because the pool itself retries failed
-// starts, with pauses.
+// Start creates a Job with the worker's name. The Job has no retries, because the pool itself retries failed starts,
+// with exponential backoff.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	t, err := l.getPodTemplate(ctx)
 	if err != nil {
@@ -117,6 +119,7 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 		return err
 	}
 	t.addNodeAntiAffinity(w.HostsToAvoid)
+
 	return l.api.call(ctx, http.MethodPost, "jobs", jsonObject{
 		"apiVersion": "batch/v1", "kind": "Job",
 		"metadata": jsonObject{
@@ -147,21 +150,25 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	podOf := map[string]*pod{}
 	for i, p := range pods {
 		podOf[p.Metadata.Labels["job-name"]] = &pods[i]
 	}
 	slices.SortStableFunc(jobs, func(a, b job) int { return a.Metadata.CreationTimestamp.Compare(b.Metadata.CreationTimestamp) })
+
 	all := make([]pool.Allocation, len(jobs))
 	for i, j := range jobs {
 		p := podOf[j.Metadata.Name]
 		all[i] = j.toAllocation(p)
+
 		if p != nil && p.outlivesWorker() {
 			if err := l.deleteJob(ctx, all[i].ID); err != nil {
 				return nil, err
 			}
 		}
-		if all[i].State == pool.Pending && j.Metadata.Annotations[templateVersionAnnotation] != t.Metadata.ResourceVersion {
+		isOutdated := j.Metadata.Annotations[templateVersionAnnotation] != t.Metadata.ResourceVersion
+		if all[i].State == pool.Pending && isOutdated {
 			if err := l.Cancel(ctx, all[i]); err != nil {
 				return nil, err
 			}
@@ -169,12 +176,13 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 			all[i].Reason = "the PodTemplate changed while it was pending"
 		}
 	}
+
 	l.explainMissingPod(ctx, all)
 	return all, nil
 }
 
-// podForbiddenPrefix matches the prefix of a FailedCreate event's message. The prefix is removed because it names the pod,
-// and so differs with each try.
+// podForbiddenPrefix matches the prefix of a FailedCreate event's message. The prefix is removed because it names the
+// pod, and so differs with each attempt.
 var podForbiddenPrefix = regexp.MustCompile(`^.*?pods "[^"]*" is forbidden: `)
 
 // explainMissingPod sets the Reason of each Job that has no pod, for example because of a quota. Kubernetes
@@ -184,6 +192,7 @@ func (l *Launcher) explainMissingPod(ctx context.Context, all []pool.Allocation)
 	if first < 0 {
 		return
 	}
+
 	path := "events?fieldSelector=" + url.QueryEscape("reason=FailedCreate,involvedObject.name="+all[first].ID)
 	events, _ := listObjects[statusReason](ctx, l.api, path) // the reason is optional, so ignore errors
 	for i, a := range all {

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/client/pool"
 )
 
-// fakeAPI is a fake Kubernetes API server. It picks the answer to a GET by the last part of the path, and records
+// fakeAPI is a fake Kubernetes API server. It picks the response to a GET by the last part of the path, and records
 // all other requests.
 type fakeAPI struct {
 	responses     map[string]string

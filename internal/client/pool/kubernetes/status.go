@@ -79,6 +79,7 @@ func (j job) toAllocation(p *pod) pool.Allocation {
 	default:
 		a.State = pool.Running
 	}
+
 	isDeleted := p == nil || !p.Metadata.DeletionTimestamp.IsZero()
 	a.WasRevoked = a.State == pool.Ended && isDeleted
 	return a
@@ -88,8 +89,8 @@ func (c condition) isTerminal() bool {
 	return c.Status == "True" && slices.Contains([]string{"Complete", "Failed"}, c.Type)
 }
 
-// isPastDeletionDeadline reports whether a deleted pod is past its grace period. This check is needed because a pod on a dead
-// node stays Running forever.
+// isPastDeletionDeadline reports whether a deleted pod is past its grace period. This check is needed because a pod on
+// a dead node stays Running forever.
 func (p *pod) isPastDeletionDeadline() bool {
 	end := p.Metadata.DeletionTimestamp
 	return !end.IsZero() && time.Now().After(end)
@@ -109,6 +110,7 @@ func (p *pod) containerStatuses() []containerStatus {
 	return slices.Concat(p.Status.InitContainerStatuses, p.Status.ContainerStatuses)
 }
 
+// pendingReason explains why a pod has not started: either it can't be scheduled, or a container is waiting.
 func (p *pod) pendingReason() string {
 	for _, c := range p.Status.Conditions {
 		if c.Type == "PodScheduled" && c.Status == "False" {
@@ -118,6 +120,7 @@ func (p *pod) pendingReason() string {
 			return first
 		}
 	}
+
 	for _, c := range p.containerStatuses() {
 		if reason := c.State.Waiting.summary(); reason != "" {
 			return reason
@@ -126,16 +129,18 @@ func (p *pod) pendingReason() string {
 	return ""
 }
 
+// endReason explains why a pod has ended. It returns "" after a clean exit.
 func (p *pod) endReason() string {
 	if p.Status.Reason != "" { // such as Evicted
 		return p.Status.summary()
 	}
+
 	for _, c := range p.containerStatuses() {
 		switch end := c.State.Terminated; {
 		case end.Reason == "OOMKilled":
 			return "OOMKilled: give workers more memory with --resources"
 		case end.ExitCode != 0:
-			log := strings.TrimSpace(end.Message)
+			log := strings.TrimSpace(end.Message) // the end of the container's log
 			return cmp.Or(log[strings.LastIndexByte(log, '\n')+1:], fmt.Sprintf("exit status %d", end.ExitCode))
 		}
 	}

@@ -28,7 +28,7 @@ const unconfinedEnvVar = "MILLRACE_UNCONFINED"
 // IsUnconfinedWorker reports whether this process was started by a Launcher with Unconfined set.
 func IsUnconfinedWorker() bool { return os.Getenv(unconfinedEnvVar) == "true" }
 
-// Launcher starts workers as children of this process. It is also the pool's TokenPlace.
+// Launcher starts workers as children of this process. It is also the pool's TokenStore.
 type Launcher struct {
 	pool.TokenFile
 	// Unconfined makes the workers start programs as `millrace run` does. Set it before the first call of Start.
@@ -50,9 +50,15 @@ type workerProcess struct {
 }
 
 // New returns a launcher that runs `program worker`. It keeps the token and the workers' logs in the given private
-// folder, and deletes the logs of the pool's earlier process. It calls say when a worker has started or has died.
+// folder, and deletes the logs of the pool's earlier process. It calls printStatus when a worker has started or has
+// died.
 func New(program, folder string, printStatus func(line string)) (*Launcher, error) {
-	l := &Launcher{TokenFile: pool.TokenFile(filepath.Join(folder, "token")), executablePath: program, logFolder: filepath.Join(folder, "logs"), printStatus: printStatus}
+	l := &Launcher{
+		TokenFile:      pool.TokenFile(filepath.Join(folder, "token")),
+		executablePath: program,
+		logFolder:      filepath.Join(folder, "logs"),
+		printStatus:    printStatus,
+	}
 	return l, errors.Join(os.RemoveAll(l.logFolder), os.Mkdir(l.logFolder, 0o700))
 }
 
@@ -63,6 +69,7 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 		return err
 	}
 	defer log.Close()
+
 	cmd := exec.Command(l.executablePath, slices.Concat([]string{"worker", "--token=" + string(l.TokenFile)}, w.Args)...)
 	cmd.Env = append(os.Environ(), unconfinedEnvVar+"="+strconv.FormatBool(l.Unconfined))
 	cmd.Stderr = log
@@ -71,6 +78,7 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 	if err != nil {
 		return err
 	}
+
 	started := make(chan error)
 	l.watchers.Go(func() {
 		// Keep the thread, because Linux kills the worker when the thread that started it ends.
@@ -106,6 +114,7 @@ func (l *Launcher) watchWorker(w *workerProcess, cmd *exec.Cmd, stdout io.Reader
 	if isUp {
 		l.printStatus(fmt.Sprintf("worker %s is process %s", name, w.ID))
 	}
+
 	err := cmd.Wait()
 	// A worker exits with 1 or 2 when it has failed. Any other end follows a signal or a drain.
 	status := cmd.ProcessState.ExitCode()
@@ -117,6 +126,7 @@ func (l *Launcher) watchWorker(w *workerProcess, cmd *exec.Cmd, stdout io.Reader
 	if isUp && err != nil {
 		l.printStatus(fmt.Sprintf("worker %s has died (%v); its log is %s", name, err, l.logPath(w.WorkerName)))
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	w.State = pool.Ended
@@ -132,6 +142,7 @@ func readLastLogLine(path string) string {
 		return ""
 	}
 	defer log.Close()
+
 	_, _ = log.Seek(-maxBytes, io.SeekEnd) // fails for a shorter log, which is then read whole
 	tail, _ := io.ReadAll(io.LimitReader(log, maxBytes))
 	text := strings.TrimSpace(string(tail))

@@ -1,4 +1,4 @@
-// Package sqlscript makes a user's program the launcher of a pool. It decides how the program is called, and
+// Package script makes a user's program the launcher of a pool. It decides how the program is called, and
 // how its output is read. docs/reference/pools.md describes both for the program's author.
 package script
 
@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/client/pool"
 )
 
-// Launcher calls a script. It is also the pool's TokenPlace.
+// Launcher calls a script. It is also the pool's TokenStore.
 type Launcher struct {
 	pool.TokenFile
 	scriptPath, executablePath string
@@ -34,7 +34,8 @@ func New(script, id, folder string) (*Launcher, error) {
 
 // Start calls `SCRIPT start NAME COMMAND…`.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
-	_, err := l.runScript(ctx, w.HostsToAvoid, slices.Concat([]string{"start", w.Name, l.executablePath, "worker", "--token=" + string(l.TokenFile)}, w.Args)...)
+	args := slices.Concat([]string{"start", w.Name, l.executablePath, "worker", "--token=" + string(l.TokenFile)}, w.Args)
+	_, err := l.runScript(ctx, w.HostsToAvoid, args...)
 	return err
 }
 
@@ -63,6 +64,7 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 		if len(words) == 0 {
 			continue
 		}
+
 		state := pool.Pending
 		known := false
 		if len(words) >= 3 {
@@ -71,6 +73,7 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 		if !known {
 			return nil, fmt.Errorf("the launcher printed %.200q, but a line must be: ID NAME pending|running|ended [REASON]", strings.TrimSpace(line))
 		}
+
 		if strings.HasPrefix(words[1], id+"-") {
 			list = append(list, pool.Allocation{ID: words[0], WorkerName: words[1], State: state, Reason: strings.Join(words[3:], " ")})
 		}
@@ -81,11 +84,15 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 // runScript runs the script, and returns its output. If the script fails, the error contains the last line of the
 // script's standard error.
 func (l *Launcher) runScript(ctx context.Context, avoid []string, args ...string) (string, error) {
-	env := append(os.Environ(), "POOL_ID="+l.poolID, "POOL_FOLDER="+l.poolFolder, "POOL_TOKEN_FILE="+string(l.TokenFile), "POOL_BAD_HOSTS="+strings.Join(avoid, " "))
+	env := append(os.Environ(), "POOL_ID="+l.poolID, "POOL_FOLDER="+l.poolFolder,
+		"POOL_TOKEN_FILE="+string(l.TokenFile), "POOL_BAD_HOSTS="+strings.Join(avoid, " "))
 	text, message, err := pool.RunCommand(ctx, env, l.scriptPath, args...)
-	if err == nil || errors.Is(err, exec.ErrWaitDelay) && args[0] == "start" {
+	// A start may leave the worker running in the background, where it keeps the script's output pipes open.
+	leftWorkerRunning := errors.Is(err, exec.ErrWaitDelay) && args[0] == "start"
+	if err == nil || leftWorkerRunning {
 		return text, nil
 	}
+
 	lastLine := message[strings.LastIndexByte(message, '\n')+1:]
 	return "", fmt.Errorf("%s %s: %s", l.scriptPath, args[0], cmp.Or(lastLine, err.Error()))
 }

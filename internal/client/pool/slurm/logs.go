@@ -40,6 +40,7 @@ func (f logFolder) pruneLogs(isLive map[string]bool) (workers []string) {
 			_ = os.Truncate(f.path(worker), 0)
 		}
 	}
+
 	slices.SortFunc(ended, func(a, b fs.FileInfo) int { return a.ModTime().Compare(b.ModTime()) })
 	for i, info := range ended {
 		if worker := strings.TrimSuffix(info.Name(), logSuffix); i < len(ended)-maxEndedLogs {
@@ -62,6 +63,7 @@ func (f logFolder) lastLine(worker string) string {
 	if err != nil {
 		return ""
 	}
+
 	tail := make([]byte, tailBytes)
 	n, _ := file.ReadAt(tail, max(info.Size()-tailBytes, 0))
 	text := strings.TrimSpace(strings.ToValidUTF8(string(tail[:n]), ""))

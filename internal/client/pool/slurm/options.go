@@ -32,8 +32,8 @@ var refusedOptions = []struct{ long, short, why string }{
 	{"--version", "-V", reasonMustSubmitJob},
 }
 
-// optionPattern matches a long option with its value, or a short option. A short option may follow switches, as in
-// -vN2.
+// optionPattern matches an option of sbatch. Its groups are the long name, the short letter and the attached value:
+// --nodes=2 gives ("--nodes", "", "2"). A short option may follow switches, so -vN2 gives ("", "N", "2").
 var optionPattern = regexp.MustCompile(`(?s)^(?:(--[^=]+)=?|-[HOQsv]*(\w))(.*)`)
 
 // checkOptions returns an error for the first refused option. Like sbatch, it accepts abbreviations.
@@ -46,12 +46,14 @@ func checkOptions(options []string) error {
 		if parts == nil {
 			continue
 		}
+
 		long := parts[1]
 		short := "-" + parts[2]
 		value := parts[3]
 		if value == "" && i+1 < len(options) {
 			value = options[i+1]
 		}
+
 		for _, o := range refusedOptions {
 			matches := short == o.short || long != "" && strings.HasPrefix(o.long, long)
 			isOneNode := o.long == "--nodes" && value == "1"
@@ -63,15 +65,17 @@ func checkOptions(options []string) error {
 	return nil
 }
 
-// withExcludedNodes appends an --exclude option for the nodes. The option includes the nodes that the user has excluded,
-// because sbatch uses only the last --exclude.
+// withExcludedNodes appends an --exclude option for the nodes. The option includes the nodes that the user has
+// excluded, because sbatch uses only the last --exclude.
 func withExcludedNodes(options, nodes []string) []string {
 	if len(nodes) == 0 {
 		return options
 	}
+
 	userExcluded := os.Getenv("SBATCH_EXCLUDE")
 	for i, arg := range options {
 		parts := optionPattern.FindStringSubmatch(arg)
+		// Look for -x, --exclude, and the only abbreviation that can't also mean --exclusive.
 		if parts == nil || parts[2] != "x" && parts[1] != "--exclude" && parts[1] != "--exclud" {
 			continue
 		}
@@ -80,6 +84,7 @@ func withExcludedNodes(options, nodes []string) []string {
 			userExcluded = options[i+1]
 		}
 	}
+
 	// The user's --exclude names a file of nodes. It can't be combined with a list of nodes, so leave it as it is.
 	if strings.Contains(userExcluded, "/") {
 		return options

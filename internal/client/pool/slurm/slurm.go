@@ -24,7 +24,7 @@ import (
 // sbatchCheckTimeout bounds the call of sbatch in Check.
 const sbatchCheckTimeout = time.Minute
 
-// Launcher calls Slurm's commands. It is also the pool's TokenPlace.
+// Launcher calls Slurm's commands. It is also the pool's TokenStore.
 type Launcher struct {
 	pool.TokenFile
 	executablePath string
@@ -56,6 +56,7 @@ func Check(ctx context.Context, options []string, logger *slog.Logger) error {
 			return fmt.Errorf("%s is not on the PATH: run this command on a login node of the Slurm cluster", tool)
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, sbatchCheckTimeout)
 	defer cancel()
 	switch err := sbatch(ctx, options, "--test-only", "--wrap=true"); {
@@ -71,6 +72,7 @@ func Check(ctx context.Context, options []string, logger *slog.Logger) error {
 // Start submits a job that runs the worker. Slurm refuses a job that excludes all suitable nodes. In that case
 // Start retries, first excluding only the latest bad node, and then excluding none.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
+	// The slice expression shortens [a b c] to [c], and [c] to [].
 	for avoid := w.HostsToAvoid; ; avoid = avoid[max(len(avoid)-1, 1):] {
 		err := sbatch(ctx, withExcludedNodes(l.sbatchOptions, avoid), "--job-name="+w.Name, "--wrap="+l.jobScript(w))
 		if err == nil || len(avoid) == 0 || !nodeErrorPattern.MatchString(err.Error()) {
@@ -98,7 +100,8 @@ func (l *Launcher) jobScript(w pool.Worker) string {
 
 // List calls squeue once. It also keeps the workers' logs within their limits.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
-	text, err := runSlurmCommand(ctx, "squeue", "--user="+strconv.Itoa(os.Getuid()), "--all", "--states=all", "--noheader", "--sort=i", "--format=%i|%j|%T|%r")
+	text, err := runSlurmCommand(ctx, "squeue",
+		"--user="+strconv.Itoa(os.Getuid()), "--all", "--states=all", "--noheader", "--sort=i", "--format=%i|%j|%T|%r")
 	if err != nil {
 		return nil, err
 	}
@@ -118,12 +121,14 @@ func (l *Launcher) parseAllocations(queue string) []pool.Allocation {
 	var listed, forgotten []pool.Allocation
 	isLive := map[string]bool{}
 	for line := range strings.Lines(queue) {
+		// The fields are the job's ID, name, state and reason; see the format in List.
 		if f := strings.SplitN(strings.TrimSpace(line), "|", 4); len(f) == 4 && l.jobNamePattern.MatchString(f[1]) {
 			a := l.toAllocation(f[0], f[1], f[2], f[3])
 			listed = append(listed, a)
 			isLive[a.WorkerName] = a.State != pool.Ended
 		}
 	}
+
 	for _, worker := range l.logs.pruneLogs(isLive) {
 		// A worker with a log but no line in the queue has ended. Some clusters drop an ended job from the queue
 		// within seconds.
@@ -153,6 +158,7 @@ func (l *Launcher) toAllocation(id, worker, state, reason string) pool.Allocatio
 		a.Reason = cmp.Or(l.logs.lastLine(worker),
 			fmt.Sprintf("job %s wrote no log: if the nodes can't write to %s, set XDG_STATE_HOME to a shared folder", id, l.logs))
 	}
+
 	// While a job is COMPLETING, Slurm doesn't yet show how it ended.
 	if state == "COMPLETING" {
 		a.State = pool.Ending

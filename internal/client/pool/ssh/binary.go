@@ -36,7 +36,7 @@ type workerBinary struct {
 	gzipCache weak.Pointer[bytes.Reader]
 }
 
-// unameByPlatform has the output of `uname -sm` for each of Go's platforms.
+// unameByPlatform holds the output of `uname -sm` for each of Go's platforms.
 var unameByPlatform = map[string]string{
 	"linux/amd64": "Linux x86_64", "linux/arm64": "Linux aarch64", "darwin/amd64": "Darwin x86_64", "darwin/arm64": "Darwin arm64",
 }
@@ -66,39 +66,45 @@ func openBinary(path string) (*workerBinary, error) {
 // binaryHeaderBytes is the length of an executable's header, in which the linker puts the build ID.
 const binaryHeaderBytes = 64 << 10
 
-// loadSizeAndChecksum sets the size and the checksum. Hashing takes up to a second, so the last checksum is cached in the
-// user's cache folder, keyed by the file's size, time and header.
+// loadSizeAndChecksum sets the size and the checksum. Hashing takes up to a second, so the last checksum is cached in
+// the user's cache folder, keyed by the file's size, time and header.
 func (b *workerBinary) loadSizeAndChecksum() error {
 	info, err := b.file.Stat()
 	if err != nil {
 		return err
 	}
 	b.sizeBytes = info.Size()
+
 	header, err := b.hashPrefix(binaryHeaderBytes)
 	if err != nil {
 		return err
 	}
 	stamp := fmt.Sprintln(b.sizeBytes, info.ModTime().UnixNano(), header)
+
 	cache, err := os.UserCacheDir()
 	path := filepath.Join(cache, "millrace", "checksum")
 	if err == nil {
 		err = fileperm.MakePrivateFolder(filepath.Dir(path))
 	}
-	if err != nil {
+	if err != nil { // there is no usable cache
 		b.checksum, err = b.hashPrefix(b.sizeBytes)
 		return err
 	}
+
+	// The cache file contains the stamp, followed by the checksum.
 	saved, _ := os.ReadFile(path)
 	if sum, ok := strings.CutPrefix(string(saved), stamp); ok && len(sum) == 2*sha256.Size {
 		b.checksum = sum
 		return nil
 	}
+
 	b.checksum, err = b.hashPrefix(b.sizeBytes)
-	if err == nil {
-		// Ignore the error: without the cached checksum, the next start is only slower.
-		_ = os.WriteFile(path, []byte(stamp+b.checksum), 0o600)
+	if err != nil {
+		return err
 	}
-	return err
+	// Ignore the error: without the cached checksum, the next start is only slower.
+	_ = os.WriteFile(path, []byte(stamp+b.checksum), 0o600)
+	return nil
 }
 
 // hashPrefix returns the checksum of the beginning of the binary, up to the given length.
@@ -121,7 +127,7 @@ func (b *workerBinary) uploadReader(from int64, gzipped bool) (io.Reader, error)
 	return io.MultiReader(strings.NewReader(fmt.Sprintln(content.Size())), content), nil
 }
 
-// gzipMemberBytes is how many bytes of the binary one core compresses at a time. Each such piece becomes one member
+// gzipMemberBytes is how many bytes of the binary one core compresses at a time. Each such chunk becomes one member
 // of the gzip file.
 const gzipMemberBytes = 4 << 20
 
@@ -132,6 +138,7 @@ func (b *workerBinary) compress(from int64) (*bytes.Reader, error) {
 	if compressed := b.gzipCache.Value(); compressed != nil && from == 0 {
 		return compressed, nil
 	}
+
 	members := make([][]byte, (b.sizeBytes-from)/gzipMemberBytes+1)
 	var cores errgroup.Group
 	cores.SetLimit(runtime.GOMAXPROCS(0))
@@ -145,6 +152,7 @@ func (b *workerBinary) compress(from int64) (*bytes.Reader, error) {
 			return err
 		})
 	}
+
 	if err := cores.Wait(); err != nil {
 		return nil, err
 	}
@@ -162,7 +170,8 @@ var startScript string
 // braces, so that /bin/sh reads all of it before running any command.
 func (b *workerBinary) startupScript(args []string) string {
 	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s error_label=%s\n%s}\n",
-		shellQuote(args...), shellQuote(b.platform), shellQuote(b.checksum), b.sizeBytes, shellQuote(handshakePrefix), shellQuote(protocol.FatalErrorPrefix), startScript)
+		shellQuote(args...), shellQuote(b.platform), shellQuote(b.checksum), b.sizeBytes,
+		shellQuote(handshakePrefix), shellQuote(protocol.FatalErrorPrefix), startScript)
 }
 
 // shellQuote quotes words for /bin/sh.

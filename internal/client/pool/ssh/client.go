@@ -21,6 +21,14 @@ import (
 	"golang.org/x/time/rate"
 )
 
+// This file runs one worker on one host, in three steps:
+//
+//  1. startProcess (process.go) runs ssh, with /bin/sh as the remote command.
+//  2. startWorker checks the host's data roots, copies the binary if the host lacks it, and sends the token.
+//  3. serveSession accepts the worker's connections, which are multiplexed over ssh's standard streams.
+//
+// Every step has a timeout or a size limit, so that a faulty host can't block or exhaust this process.
+
 const (
 	// The first loginBurst logins start at once, and later logins start loginInterval apart. The limit is needed
 	// because by default, the sshd of a jump host drops connections when 10 logins are under way.
@@ -76,6 +84,7 @@ func newClient(config Config) (*client, error) {
 	return c, nil
 }
 
+// reportStatus calls OnStatusChange, unless the host's status is the same as the last time.
 func (c *client) reportStatus(s HostStatus) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -97,21 +106,26 @@ func (c *client) runWorker(ctx context.Context, host Host, w workerSpec) (uptime
 		return 0, err
 	}
 	defer context.AfterFunc(ctx, func() { p.Close() })()
+
 	var readyAt time.Time
 	if err = c.startWorker(ctx, p, w); err == nil {
 		readyAt, err = c.serveSession(ctx, p, w)
 	}
+
 	state := Failed
 	if !readyAt.IsZero() {
 		state = Lost
 		uptime = time.Since(readyAt)
 	}
+
+	// Stop ssh, and choose the error that best explains the end.
 	switch exit := p.stop(ctx.Err() != nil); {
 	case ctx.Err() != nil:
 		return uptime, ctx.Err()
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, yamux.ErrKeepAliveTimeout):
 		err = errors.New("it doesn't answer")
 	case errors.Is(err, errLoginOutputTooLong), errors.Is(err, errTooManyConns), errors.Is(err, errDataRootMismatch):
+		// These errors already explain the cause.
 	case exit == nil && state == Lost:
 		return uptime, nil
 	default:
@@ -144,13 +158,14 @@ var (
 	errTooManyConns       = errors.New("its worker opens too many connections")
 )
 
-// startWorker exchanges the startup messages with the host until the worker runs. The comment on the constant marker
+// startWorker exchanges the startup messages with the host until the worker runs. The comment on handshakePrefix
 // describes these messages.
 func (c *client) startWorker(ctx context.Context, p *sshProcess, w workerSpec) error {
 	lines := bufio.NewScanner(io.LimitReader(p, maxLoginOutputBytes+1))
 	lines.Buffer(nil, 2*maxLoginOutputBytes)
 	loginOutputBytes := 0
-	// ask sends a message, and returns the host's next line that begins with marker, without that prefix.
+	// roundTrip sends a message, and returns the host's next line that begins with handshakePrefix, without that
+	// prefix.
 	roundTrip := func(message io.Reader) (string, error) {
 		if _, err := io.Copy(deadlineWriter{p.writer}, message); err != nil {
 			return "", err
@@ -169,12 +184,14 @@ func (c *client) startWorker(ctx context.Context, p *sshProcess, w workerSpec) e
 		}
 		return "", errors.Join(lines.Err(), io.EOF)
 	}
+
 	err := c.rootChecker.checkHost(ctx, p.host, func(setup, word string) (string, error) {
 		return roundTrip(strings.NewReader(fmt.Sprintf("{\n%s\nprintf '\\n%%s%%s\\n' %s %s\n}\n", setup, shellQuote(handshakePrefix), word)))
 	})
 	if err != nil {
 		return err
 	}
+
 	word, err := roundTrip(strings.NewReader(c.binary.startupScript(c.workerArgs(ctx, p.host, w))))
 	if word == "missing" {
 		if err := c.copyLimiter.Acquire(ctx, 1); err != nil {
@@ -183,22 +200,26 @@ func (c *client) startWorker(ctx context.Context, p *sshProcess, w workerSpec) e
 		defer c.copyLimiter.Release(1)
 		word, err = roundTrip(strings.NewReader("\n"))
 	}
+
+	// The host may request the binary, or the rest of an interrupted copy.
 	var encoding string
 	var receivedBytes int64
-	if n, _ := fmt.Sscanf(word, "send %s %d", &encoding, &receivedBytes); n == 2 && 0 <= receivedBytes && receivedBytes < c.binary.sizeBytes {
+	n, _ := fmt.Sscanf(word, "send %s %d", &encoding, &receivedBytes)
+	if n == 2 && 0 <= receivedBytes && receivedBytes < c.binary.sizeBytes {
 		c.reportStatus(HostStatus{Host: p.host, State: CopyingBinary})
 		var content io.Reader
 		if content, err = c.binary.uploadReader(receivedBytes, encoding == "gzip"); err == nil {
 			word, err = roundTrip(content)
 		}
 	}
+
 	if word != "worker" {
 		return errors.Join(err, io.ErrUnexpectedEOF)
 	}
 	return writeToken(deadlineWriter{p.writer}, w.token)
 }
 
-// deadlineWriter gives each piece of a write its own deadline. So a stalled copy fails, but a slow one does not.
+// deadlineWriter gives each chunk of a write its own deadline, so that a stalled copy fails but a slow one does not.
 type deadlineWriter struct{ pipe *os.File }
 
 func (w deadlineWriter) Write(b []byte) (n int, _ error) {
@@ -214,18 +235,20 @@ func (w deadlineWriter) Write(b []byte) (n int, _ error) {
 	return n, nil
 }
 
-// serveSession serves a worker's connections until its session ends. It waits up to startupStepTimeout for the first connection,
-// and returns the time at which that connection arrived.
+// serveSession serves a worker's connections until its session ends. It waits up to startupStepTimeout for the first
+// connection, and returns the time at which that connection arrived.
 func (c *client) serveSession(ctx context.Context, p *sshProcess, w workerSpec) (readyAt time.Time, err error) {
 	session, err := yamux.Server(idleTimeoutPipes{p.pipePair}, yamuxConfig())
 	if err != nil {
 		return readyAt, err
 	}
+
 	var served sync.WaitGroup
 	defer served.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer session.Close()
+
 	first, stop := context.WithTimeoutCause(ctx, startupStepTimeout, os.ErrDeadlineExceeded)
 	defer stop()
 	for acceptCtx := first; session.NumStreams() <= maxWorkerConns; acceptCtx = ctx {
@@ -233,6 +256,7 @@ func (c *client) serveSession(ctx context.Context, p *sshProcess, w workerSpec) 
 		if err != nil {
 			return readyAt, cmp.Or(context.Cause(acceptCtx), err)
 		}
+
 		if readyAt.IsZero() {
 			readyAt = time.Now()
 			p.stderr.clearErrorLine()

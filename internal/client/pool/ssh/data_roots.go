@@ -14,9 +14,14 @@ import (
 	"time"
 )
 
-// This file detects a host that sees a different folder at a data root than the other hosts do, for example
-// because its disk is not mounted. Before each start of a worker, this machine picks file names that it sees in
-// the folder, called signs. The host then looks for these names.
+// This file detects a host that sees a different folder at a data root than the other hosts do, for example because its
+// disk is not mounted. Before each start of a worker, this machine picks names that it sees in the folder: a new marker
+// file if the folder is writable, and otherwise some existing files. The host looks for these names, and also
+// summarizes its own listing of the folder.
+//
+// A missing name proves nothing by itself, because this machine may not share the disk with any host. So a host is
+// rejected only if it finds none of the names while another host finds all of them. If only the listings differ, the
+// user gets a warning.
 
 const (
 	// otherHostsTimeout is how long the first host to check its data roots waits for the results of the other hosts.
@@ -38,13 +43,13 @@ const inspectRootScript = `look() (
 
 var errDataRootMismatch = errors.New("is the disk mounted on all of them?")
 
-// rootObservation is the result of one host's check of one data root: how many of the expected files it found, and a summary
-// of its listing.
+// rootObservation is the result of one host's check of one data root: how many of the expected files it found, and a
+// summary of its listing.
 type rootObservation struct {
 	host                              Host
 	expectedFileCount, foundFileCount int
-	// usedMarkerFile means that the host looked for a newly created file. Finding that file proves that the folder is the
-	// same.
+	// usedMarkerFile means that the host looked for a newly created file. Finding that file proves that the folder is
+	// the same.
 	usedMarkerFile              bool
 	entryCount, listingChecksum uint32 // the number and the checksum of the names in the folder
 }
@@ -69,13 +74,16 @@ type dataRootChecker struct {
 
 	mu             sync.Mutex
 	uncheckedHosts []Host
-	// passedHosts has the hosts that passed the check. doubted has the hosts that seem to see a different folder. The
-	// key is Host.Name.
+	// passedHosts holds the hosts that passed the check, and suspectHosts those that seem to see a different folder.
+	// The key is Host.Name.
 	passedHosts, suspectHosts map[string]bool
 }
 
 func newDataRootChecker(config Config) *dataRootChecker {
-	c := &dataRootChecker{logger: config.Logger, uncheckedHosts: slices.Clone(config.Hosts), passedHosts: map[string]bool{}, suspectHosts: map[string]bool{}}
+	c := &dataRootChecker{
+		logger: config.Logger, uncheckedHosts: slices.Clone(config.Hosts),
+		passedHosts: map[string]bool{}, suspectHosts: map[string]bool{},
+	}
 	c.waitForHostsCtx, c.stopWaitingForHosts = context.WithCancel(context.Background())
 	for _, spec := range config.DataRoots {
 		if path, readOnly := strings.CutSuffix(spec, ":ro"); filepath.IsAbs(path) {
@@ -87,17 +95,19 @@ func newDataRootChecker(config Config) *dataRootChecker {
 
 // checkHost compares a host's data roots with those that this machine and the other hosts see. It returns
 // errDataRootMismatch if the host certainly sees a wrong folder, and logs a warning if that is only likely. The
-// function ask runs its first argument in the host's shell, and returns the shell's expansion of its second
+// function evalOnHost runs its first argument in the host's shell, and returns the shell's expansion of its second
 // argument.
 func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost func(setup, word string) (string, error)) error {
 	if len(c.dataRoots) == 0 {
 		return nil
 	}
-	// Wait for the login first, so that the temporary file from dataRoot.prepareExpectedFiles doesn't stay in a data root during a
-	// slow login.
+
+	// Wait for the login first, so that the temporary file from dataRoot.prepareExpectedFiles doesn't stay in a data
+	// root during a slow login.
 	if _, err := evalOnHost(fmt.Sprintf(inspectRootScript, maxListedEntries), "ready"); err != nil {
 		return err
 	}
+
 	seen := map[*dataRoot]rootObservation{}
 	isProven := true
 	for _, root := range c.dataRoots {
@@ -109,14 +119,18 @@ func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost f
 		if err != nil {
 			return err
 		}
+
 		observed := rootObservation{host: host, expectedFileCount: len(expectedFiles), usedMarkerFile: markerPath != ""}
-		// If the folder is missing on the host, the answer is empty. Skip the folder then, because the worker
+		// If the folder is missing on the host, the response is empty. Skip the folder then, because the worker
 		// reports that itself.
 		if _, err := fmt.Sscan(output, &observed.foundFileCount, &observed.entryCount, &observed.listingChecksum); err == nil {
-			seen[root], isProven = observed, isProven && observed.foundMarkerFile()
+			seen[root] = observed
+			isProven = isProven && observed.foundMarkerFile()
 		}
 	}
 	c.recordObservations(host, seen)
+
+	// Unless the host has found every marker file, its results mean something only in comparison with other hosts.
 	if !isProven {
 		defer time.AfterFunc(otherHostsTimeout, c.stopWaitingForHosts).Stop()
 		select {
@@ -128,10 +142,9 @@ func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost f
 	return c.evaluateObservations(seen)
 }
 
-// prepareExpectedFiles returns file names that this machine sees in the folder, for a host to look for. It prefers to create a
-// new file, because no network file system can have cached a new name as missing. The result mark is then that
-// file's path, and the caller must remove the file. If the folder isn't writable, signs returns some existing
-// entries.
+// prepareExpectedFiles returns file names that this machine sees in the folder, for a host to look for. It prefers to
+// create a marker file, because no network file system can have cached a new name as missing. The caller must then
+// remove markerPath. If the folder isn't writable, the names are those of some existing entries.
 func (r *dataRoot) prepareExpectedFiles() (names []string, markerPath string) {
 	if !r.readOnly {
 		if file, err := os.CreateTemp(r.path, ".millrace-check-"); err == nil {
@@ -139,6 +152,7 @@ func (r *dataRoot) prepareExpectedFiles() (names []string, markerPath string) {
 			return []string{filepath.Base(file.Name())}, file.Name()
 		}
 	}
+
 	if folder, err := os.Open(r.path); err == nil {
 		defer folder.Close()
 		names, _ = folder.Readdirnames(maxListedEntries)
@@ -152,12 +166,14 @@ func (c *dataRootChecker) recordObservations(host Host, seen map[*dataRoot]rootO
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for root, observed := range seen {
-		if observed.expectedFileCount > 0 && observed.foundFileCount == observed.expectedFileCount && (root.fullMatch == nil || observed.usedMarkerFile) {
+		foundAll := observed.expectedFileCount > 0 && observed.foundFileCount == observed.expectedFileCount
+		if foundAll && (root.fullMatch == nil || observed.usedMarkerFile) {
 			root.fullMatch = &observed
 		}
 		if observed.entryCount >= maxListedEntries {
 			observed.listingChecksum = 0 // ignore the checksum of a truncated listing, which may differ between hosts
 		}
+
 		// Keep only each host's first listing, because later listings include files that jobs have added. An empty
 		// listing is the exception: it always replaces the earlier one.
 		if i := slices.IndexFunc(root.observations, func(old rootObservation) bool { return old.host == host }); i < 0 {
@@ -166,23 +182,27 @@ func (c *dataRootChecker) recordObservations(host Host, seen map[*dataRoot]rootO
 			root.observations[i] = observed
 		}
 	}
+
 	c.uncheckedHosts = slices.DeleteFunc(c.uncheckedHosts, func(h Host) bool { return h == host })
 	if len(c.uncheckedHosts) == 0 {
 		c.stopWaitingForHosts()
 	}
 }
 
-// evaluateObservations evaluates the results of one host's check. It returns an error if that host sees a wrong folder. Otherwise
-// it warns, once per host, about any hosts whose listings differ from the rest.
+// evaluateObservations evaluates the results of one host's check. It returns an error if that host sees a wrong folder.
+// Otherwise it warns, once per host, about any hosts whose listings differ from the rest.
 func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservation) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for _, root := range c.dataRoots {
 		if observed := seen[root]; root.provesWrongFolder(observed) {
 			c.suspectHosts[observed.host.Name] = true
-			return fmt.Errorf("%s on %s is not the folder that this machine and %s see: %w", root.path, observed.host.Name, root.fullMatch.host.Name, errDataRootMismatch)
+			return fmt.Errorf("%s on %s is not the folder that this machine and %s see: %w",
+				root.path, observed.host.Name, root.fullMatch.host.Name, errDataRootMismatch)
 		}
 	}
+
 	for root := range seen {
 		reference := root.referenceObservation()
 		for _, observed := range root.observations {
@@ -199,21 +219,23 @@ func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservatio
 			}
 		}
 	}
+
 	for _, observed := range seen {
 		c.passedHosts[observed.host.Name] = true
 	}
 	return nil
 }
 
-// provesWrongFolder reports whether s shows that its host sees a wrong folder. That is the case if the host found none of
-// the expected files, while another host (r.witness) found all. A missing temporary file counts only if the other
-// host has found such a file.
+// provesWrongFolder reports whether an observation shows that its host sees a wrong folder. That is the case if the
+// host found none of the expected files, while another host (r.fullMatch) found all. A missing marker file counts only
+// if the other host has found such a file.
 func (r *dataRoot) provesWrongFolder(observed rootObservation) bool {
-	return r.fullMatch != nil && observed.expectedFileCount > 0 && observed.foundFileCount == 0 && (r.fullMatch.usedMarkerFile || !observed.usedMarkerFile)
+	foundNone := observed.expectedFileCount > 0 && observed.foundFileCount == 0
+	return r.fullMatch != nil && foundNone && (r.fullMatch.usedMarkerFile || !observed.usedMarkerFile)
 }
 
-// referenceObservation returns the check result that is most likely right. That is the result of a host that found all expected
-// files, or else the most common non-empty listing.
+// referenceObservation returns the check result that is most likely right. That is the result of a host that found all
+// expected files, or else the most common non-empty listing.
 func (r *dataRoot) referenceObservation() rootObservation {
 	votes := map[uint32]int{}
 	for _, observed := range r.observations {

@@ -26,8 +26,9 @@ type Host struct {
 	Slots int
 }
 
-// hostPattern matches valid hosts. It rejects anything that ssh would take for an option, or that the shell of a
-// ProxyCommand would interpret. It is compiled lazily, because compiling is slow.
+// hostPattern matches [SLOTS/][USER@]HOST[:PORT], where HOST may also be an IPv6 address without a port. Its two groups
+// are SLOTS and the rest. It rejects anything that ssh would take for an option, or that the shell of a ProxyCommand
+// would interpret. It is compiled lazily, because compiling is slow.
 var hostPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`^(?:([1-9]\d{0,3})/)?((?:\w[\w.@-]{0,254}@)?(?:\w[\w.+-]{0,254}(?::\d{1,5})?|[[:xdigit:]]{0,4}(?::[[:xdigit:]]{0,4}){2,7}))$`)
 })
@@ -46,6 +47,7 @@ func ParseHosts(lists ...string) ([]Host, error) {
 	if len(words) > maxHosts {
 		return nil, fmt.Errorf("%d hosts are too many: the limit is %d", len(words), maxHosts)
 	}
+
 	var hosts []Host
 	for _, word := range words {
 		parts := hostPattern().FindStringSubmatch(word)

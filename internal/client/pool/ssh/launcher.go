@@ -18,7 +18,7 @@ type Launcher struct {
 	ctx             context.Context
 	cancel          context.CancelFunc
 	workerWG        sync.WaitGroup
-	hostLocks       []sync.Mutex // one per host; makes a worker wait until Check has copied the binary there
+	hostLocks       []sync.Mutex // one per host; makes a worker wait until CheckHosts has copied the binary there
 
 	mu          sync.Mutex
 	workerToken string
@@ -46,21 +46,27 @@ func NewLauncher(config Config, dial func(context.Context) (net.Conn, error)) (*
 // It returns as soon as one host works, and checks the other hosts in the background. It fails if no host works.
 func (l *Launcher) CheckHosts(ctx context.Context, args []string) error {
 	hosts := l.client.Hosts
-	searchCtx, stop := context.WithCancel(ctx)
+	searchCtx, stop := context.WithCancel(ctx) // cancelled as soon as one host works
 	defer stop()
 	errs := make([]error, len(hosts))
 	failed := make(chan struct{}, len(hosts))
+
 	for i := range hosts {
 		l.workerWG.Go(func() {
 			ctx, cancel := context.WithCancel(l.ctx)
 			defer cancel()
-			errs[i] = l.runOnHost(ctx, i, workerSpec{extraArgs: args, onReady: func() { stop(); cancel() }, serveConn: func(context.Context, net.Conn) {}})
+			errs[i] = l.runOnHost(ctx, i, workerSpec{
+				extraArgs: args,
+				onReady:   func() { stop(); cancel() },
+				serveConn: func(context.Context, net.Conn) {},
+			})
 			l.client.rootChecker.recordObservations(hosts[i], nil)
 			if ctx.Err() == nil {
 				failed <- struct{}{}
 			}
 		})
 	}
+
 	for range hosts {
 		select {
 		case <-failed:
@@ -71,12 +77,13 @@ func (l *Launcher) CheckHosts(ctx context.Context, args []string) error {
 	return noUsableHostError(hosts, errs)
 }
 
-// HostsByPreference returns the hosts' names. A host comes last if Check has found that it sees different files in a data root
-// than the other hosts.
+// HostsByPreference returns the hosts' names. A host comes last if CheckHosts has found that it sees different files in
+// a data root than the other hosts.
 func (l *Launcher) HostsByPreference() []string {
 	r := l.client.rootChecker
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	var first, last []string
 	for _, host := range l.client.Hosts {
 		if r.suspectHosts[host.Name] {
@@ -110,13 +117,18 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 	if host < 0 {
 		return fmt.Errorf("%q is not a host of this pool", w.Host)
 	}
+
 	ctx, cancel := context.WithCancel(l.ctx)
 	a := &allocation{pool.Allocation{ID: w.Name, WorkerName: w.Name, Reason: "starting on " + w.Host}, cancel}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.allocations = append(l.allocations, a)
+
 	args := append([]string{"--host=" + w.Host}, w.Args...)
-	spec := workerSpec{extraArgs: args, token: l.workerToken, serveConn: l.forwardToCoordinator, onReady: func() { l.setAllocationState(a, pool.Running, nil) }}
+	spec := workerSpec{
+		extraArgs: args, token: l.workerToken, serveConn: l.forwardToCoordinator,
+		onReady: func() { l.setAllocationState(a, pool.Running, nil) },
+	}
 	l.workerWG.Go(func() {
 		defer cancel()
 		l.setAllocationState(a, pool.Ended, l.runOnHost(ctx, host, spec))
@@ -142,6 +154,7 @@ func (l *Launcher) forwardToCoordinator(ctx context.Context, from net.Conn) {
 		from.Close()
 		return
 	}
+
 	defer context.AfterFunc(ctx, func() { to.Close() })()
 	if local, ok := to.(*net.TCPConn); ok {
 		// Limit the receive buffer, which the system would let grow to megabytes. A slow link would take so long

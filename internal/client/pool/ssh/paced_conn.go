@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// All connections of a worker share the buffers of one ssh connection, which hold megabytes. A heartbeat would
-// have to wait behind all that data. So each connection keeps only as much data in transit as the link carries in
-// a short time. The rest waits before it enters the tunnel.
+// All connections of a worker share the buffers of one ssh connection, which hold megabytes. On a slow network, a
+// heartbeat would have to wait behind all that data. So each connection has a congestion window, like TCP: it keeps
+// only as much data in transit as the network carries in a short time, and the rest waits before it enters the tunnel.
 const (
 	// maxQueueingDelay is the queueing delay that a connection allows on top of its fastest round trip.
 	maxQueueingDelay = 500 * time.Millisecond
@@ -30,13 +30,13 @@ type pacedConn struct {
 	windowChanged sync.Cond
 	windowBytes   int64         // the maximum number of bytes in transit
 	minRoundTrip  time.Duration // the shortest round trip so far
-	// writtenBytes counts all bytes written. pinged counts the bytes written before the last ping. arrived counts the
-	// bytes written before the last ping that was answered.
+	// These are offsets in the written data: its end, its end when the last ping was sent, and its end when the last
+	// acknowledged ping was sent. So ackedBytes <= bytesAtLastPing <= writtenBytes.
 	writtenBytes, bytesAtLastPing, ackedBytes int64
 }
 
-// newPacedConn wraps a stream in a paced connection. The function ping must return when the other end has answered, or the
-// session has ended.
+// newPacedConn wraps a stream in a paced connection. The function ping must return when the other end has answered, or
+// the session has ended.
 func newPacedConn(stream net.Conn, ping func() (time.Duration, error)) *pacedConn {
 	c := &pacedConn{Conn: stream, ping: ping, windowBytes: 2 * minWindowBytes, minRoundTrip: pingAndWriteTimeout}
 	c.windowChanged.L = &c.mu
@@ -77,15 +77,18 @@ func (c *pacedConn) recordWrite(written int) {
 	}
 }
 
-// sendPing sends a ping after the bytes written so far. Its answer confirms that those bytes have arrived.
+// sendPing sends a ping after the bytes written so far. Its response confirms that those bytes have arrived. The caller
+// must hold c.mu, unless the connection is not in use yet.
 func (c *pacedConn) sendPing() {
 	pingOffset := c.writtenBytes
 	inTransit := c.writtenBytes - c.ackedBytes
 	began := time.Now()
 	c.bytesAtLastPing = pingOffset
+
 	go func() {
 		// Ignore the error: if the session has ended, the next write fails.
 		_, _ = c.ping()
+
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		newlyAcked := max(pingOffset-c.ackedBytes, 0)
@@ -95,13 +98,14 @@ func (c *pacedConn) sendPing() {
 	}()
 }
 
-// resizeWindow adapts the window after a round trip. inTransit is the peak number of bytes in transit, and gained is the
-// number of newly confirmed bytes. While the window is in use, it doubles with each round trip, until the queueing
-// delay exceeds maxQueueingDelay.
+// resizeWindow adapts the window after a round trip. inTransit is the peak number of bytes in transit, and newlyAcked
+// is the number of newly confirmed bytes. While the window is in use, it doubles with each round trip, until the
+// queueing delay exceeds maxQueueingDelay.
 func (c *pacedConn) resizeWindow(inTransit, newlyAcked int64, took time.Duration) {
 	c.minRoundTrip = min(c.minRoundTrip, took)
 	switch allowed := c.minRoundTrip + maxQueueingDelay; {
 	case took > allowed:
+		// Shrink the window to what the network has just carried within the allowed time.
 		c.windowBytes = max(min(c.windowBytes, inTransit*int64(allowed)/int64(took)), minWindowBytes)
 	case inTransit >= c.windowBytes/2:
 		c.windowBytes = min(c.windowBytes+newlyAcked, maxWindowBytes)

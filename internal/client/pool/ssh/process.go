@@ -44,11 +44,12 @@ type sshProcess struct {
 
 func startProcess(ssh string, host Host, logger *slog.Logger) (*sshProcess, error) {
 	p := &sshProcess{host: host, stderr: &stderrLogger{logger: logger.With("host", host.Name)}}
-	var theirs pipePair
+	var theirs pipePair // ssh's ends of the pipes
 	var errs [2]error
 	theirs.reader, p.writer, errs[0] = os.Pipe()
 	p.reader, theirs.writer, errs[1] = os.Pipe()
 	defer theirs.Close()
+
 	p.cmd = exec.Command(ssh, slices.Concat(sshOptions, host.destinationArgs(), []string{remoteCommand})...)
 	p.cmd.Stdin = theirs.reader
 	p.cmd.Stdout = theirs.writer
@@ -60,11 +61,12 @@ func startProcess(ssh string, host Host, logger *slog.Logger) (*sshProcess, erro
 	p.cmd.Env = append(os.Environ(), "SSH_ASKPASS_REQUIRE=never")
 	// Don't wait long for standard error to close: with ControlPersist, another process may keep it open.
 	p.cmd.WaitDelay = time.Second
-	err := errors.Join(errs[:]...)
-	if err == nil {
-		err = p.cmd.Start()
+
+	if err := errors.Join(errs[:]...); err != nil {
+		p.Close()
+		return nil, err
 	}
-	if err != nil {
+	if err := p.cmd.Start(); err != nil {
 		p.Close()
 		return nil, err
 	}
@@ -112,6 +114,7 @@ func (p *sshProcess) explainExit(exit error) error {
 			return fmt.Errorf("%s; %s", strings.TrimSuffix(line, "."), strings.ReplaceAll(a.text, "HOST", host))
 		}
 	}
+
 	switch {
 	case line != "":
 		return errors.New(line)
@@ -121,8 +124,8 @@ func (p *sshProcess) explainExit(exit error) error {
 	return errors.New("ssh has ended without starting a worker: check that the account may run commands")
 }
 
-// maxStderrLineBytes limits a line of standard error, and maxReasonBytes limits the part of it that a user sees. Both are in
-// bytes.
+// maxStderrLineBytes limits a line of standard error, and maxReasonBytes limits the part of it that a user sees. Both
+// are in bytes.
 const maxStderrLineBytes, maxReasonBytes = 16 << 10, 600
 
 // stderrLogger receives ssh's standard error. It forwards the worker's log, and remembers the line that best explains
@@ -148,20 +151,25 @@ func (s *stderrLogger) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
+// flushLine handles the buffered line. The caller must hold s.mu.
 func (s *stderrLogger) flushLine() {
 	raw := s.partialLine
 	s.partialLine = s.partialLine[:0]
 	if s.forwardWorkerLog(raw) {
 		return
 	}
+
 	line := sanitizeText(string(raw[:min(len(raw), maxReasonBytes)]))
 	if line == "" {
 		return
 	}
 	s.logger.Info("ssh says", "line", line)
+
 	// After a jump host or a proxy has printed its error, ssh adds a less useful line about the closed connection.
-	isSequel := strings.HasPrefix(line, "kex_exchange_identification:") || strings.Contains(line, "by UNKNOWN port") || line == "stdio forwarding failed"
-	if s.lastErrorLine == "" || !isSequel && !strings.HasPrefix(s.lastErrorLine, protocol.FatalErrorPrefix) {
+	isFollowUp := strings.HasPrefix(line, "kex_exchange_identification:") || strings.Contains(line, "by UNKNOWN port") ||
+		line == "stdio forwarding failed"
+	hasWorkerError := strings.HasPrefix(s.lastErrorLine, protocol.FatalErrorPrefix) // no later line explains more
+	if s.lastErrorLine == "" || !isFollowUp && !hasWorkerError {
 		s.lastErrorLine = line
 	}
 }
@@ -173,6 +181,7 @@ func (s *stderrLogger) forwardWorkerLog(line []byte) bool {
 	if json.Unmarshal(line, &fields) != nil || level.UnmarshalText(fmt.Append(nil, fields[slog.LevelKey])) != nil {
 		return false
 	}
+
 	var attrs []any
 	for _, key := range slices.Sorted(maps.Keys(fields)) {
 		if !slices.Contains([]string{slog.TimeKey, slog.LevelKey, slog.MessageKey}, key) {

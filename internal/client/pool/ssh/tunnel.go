@@ -31,8 +31,8 @@ func ServerIP() string {
 	return server
 }
 
-// When the tunnel ends, a worker sends SIGTERM to its programs, and SIGKILL after ProgramGracePeriod. After KillTimeout,
-// the supervisor kills all remaining processes.
+// When the tunnel ends, a worker sends SIGTERM to its programs, and SIGKILL after ProgramGracePeriod. After
+// KillTimeout, the supervisor kills all remaining processes.
 const ProgramGracePeriod, KillTimeout = 2 * time.Second, 3 * time.Second
 
 // Tunnel is the worker's end of ssh's standard streams. It lives in the supervisor process, so it survives a crash
@@ -45,7 +45,7 @@ type Tunnel struct {
 	ChildSocket *os.File
 
 	session      *yamux.Session
-	dialRequests *net.UnixConn // the other end of Socket
+	dialRequests *net.UnixConn // the other end of ChildSocket
 }
 
 // OpenTunnel takes over the process's standard input and output, and puts /dev/null in their place.
@@ -56,6 +56,8 @@ func OpenTunnel() (*Tunnel, error) {
 	if err := errors.Join(inErr, outErr); err != nil {
 		return nil, err
 	}
+
+	// Finish the handshake (see handshakePrefix): announce the worker, and read its token.
 	streams := pipePair{from, to}
 	t := &Tunnel{}
 	_, err := fmt.Fprintf(streams, "\n%sworker\n", handshakePrefix)
@@ -68,6 +70,7 @@ func OpenTunnel() (*Tunnel, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t.dialRequests, t.ChildSocket, err = socketPair()
 	if err != nil {
 		return nil, err
@@ -80,14 +83,15 @@ func OpenTunnel() (*Tunnel, error) {
 	return t, nil
 }
 
-// detachStdStream moves a standard stream to a new file that children don't inherit. Closing that file interrupts blocked
-// reads and writes.
+// detachStdStream moves a standard stream to a new file that children don't inherit. Closing that file interrupts
+// blocked reads and writes.
 func detachStdStream(standard int) (*os.File, error) {
 	null, err := os.OpenFile(os.DevNull, os.O_RDWR, 0)
 	if err != nil {
 		return nil, err
 	}
 	defer null.Close()
+
 	fd, err := unix.FcntlInt(uintptr(standard), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		return nil, err
@@ -99,8 +103,8 @@ func detachStdStream(standard int) (*os.File, error) {
 // Ended returns a channel that is closed when ssh's input has ended, or has been silent for too long.
 func (t *Tunnel) Ended() <-chan struct{} { return t.session.CloseChan() }
 
-// relayConnections connects each socket that the child process sends to a new stream in the tunnel. It runs until the process
-// exits.
+// relayConnections connects each socket that the child process sends to a new stream in the tunnel. It runs until the
+// process exits.
 func (t *Tunnel) relayConnections() {
 	defer t.session.Close()
 	for {
@@ -125,6 +129,7 @@ func Dialer(socket *os.File) (func(ctx context.Context, address string) (net.Con
 	if err != nil {
 		return nil, err
 	}
+
 	return func(_ context.Context, name string) (net.Conn, error) {
 		ours, theirs, err := socketPair()
 		if err != nil {
@@ -146,6 +151,7 @@ func receiveSocket(from *net.UnixConn) (*net.UnixConn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if messages, _ := unix.ParseSocketControlMessage(control[:n]); len(messages) == 1 {
 		if fds, _ := unix.ParseUnixRights(&messages[0]); len(fds) == 1 {
 			return fileToUnixConn(os.NewFile(uintptr(fds[0]), "socket"))
@@ -166,6 +172,7 @@ func socketPair() (ours *net.UnixConn, theirs *os.File, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
+
 	if ours, err = fileToUnixConn(os.NewFile(uintptr(fds[0]), "socket")); err != nil {
 		return nil, nil, errors.Join(err, unix.Close(fds[1]))
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/hashicorp/yamux"
 )
 
-// During startup, the host sends lines that begin with marker, and this machine replies. Lines without the
-// marker come from the login shell's startup files.
+// handshakePrefix begins the lines that the host sends during startup, each of which this machine replies to. Lines
+// without the prefix come from the login shell's startup files.
 //
 //	missing       start.sh lacks the binary. The reply is an empty line, when it is this host's turn.
 //	send gzip N   The host has the first N bytes. The reply is a line with a size, and the compressed rest.
@@ -27,8 +27,8 @@ const handshakePrefix = "millrace-ssh: "
 const (
 	// Each end pings the other every pingInterval, and ends the session if no byte arrives for readIdleTimeout.
 	pingInterval, readIdleTimeout = 2 * time.Second, 15 * time.Second
-	// pingAndWriteTimeout is yamux's timeout for a ping or a write. It is long, because both can be delayed on a saturated
-	// link.
+	// pingAndWriteTimeout is yamux's timeout for a ping or a write. It is long, because both can be delayed on a
+	// saturated link.
 	pingAndWriteTimeout = 10 * time.Minute
 )
 

@@ -28,7 +28,7 @@ type Config struct {
 // HostState is what a host is doing.
 type HostState int
 
-// The states of a host. A host that is Failed or Lost is tried again after a pause.
+// The states of a host. A host that is Failed or Lost is tried again after a backoff.
 const (
 	CopyingBinary HostState = iota + 1 // it receives the binary
 	Ready                              // its worker has made a connection
@@ -57,25 +57,24 @@ func (s HostStatus) String() string {
 	return fmt.Sprintf("%s can't be used: %v", s.Host.Name, s.Err)
 }
 
-// The pause before a host's next try doubles with each failure, from initialRetryBackoff to maxRetryBackoff. The pause is
-// reset when a worker has run for backoffResetUptime.
+// The backoff before a host's next attempt doubles with each failure, from initialRetryBackoff to maxRetryBackoff. It
+// is reset when a worker has run for backoffResetUptime.
 const initialRetryBackoff, maxRetryBackoff, backoffResetUptime = time.Second, 10 * time.Minute, time.Minute
 
-// failureCount counts a host's failed tries in a row.
+// failureCount counts a host's consecutive failed attempts.
 type failureCount int
 
-// recordFailure counts a failed try, and returns the pause before the next try. The parameter lived is how long the try's
-// worker was ready.
+// recordFailure counts a failed attempt, whose worker was ready for uptime, and returns the backoff before the next.
 func (f *failureCount) recordFailure(uptime time.Duration) time.Duration {
 	if uptime >= backoffResetUptime {
 		*f = 0
 	}
 	*f++
-	return min(initialRetryBackoff<<min(*f-1, 16), maxRetryBackoff)
+	return min(initialRetryBackoff<<min(*f-1, 16), maxRetryBackoff) // limit the shift, so that it can't overflow
 }
 
-// maxHostFailures is how often a previously working host may fail before a job stops waiting for it. The pauses
-// between these tries add up to half a minute.
+// maxHostFailures is how often a previously working host may fail before a job stops waiting for it. The backoffs
+// between these attempts add up to half a minute.
 const maxHostFailures = 6
 
 // Workers keeps one worker running on each host. It is a net.Listener for the workers' connections. These
@@ -103,10 +102,15 @@ func Start(config Config) (*Workers, error) {
 }
 
 // runWorkerFunc is the type of client.runWorker.
-type runWorkerFunc func(context.Context, Host, workerSpec) (lived time.Duration, err error)
+type runWorkerFunc func(context.Context, Host, workerSpec) (uptime time.Duration, err error)
 
 func superviseHosts(hosts []Host, run runWorkerFunc) *Workers {
-	w := &Workers{hosts: hosts, acceptedConns: make(chan net.Conn), firstWorkerReady: make(chan struct{}), hostErrors: make([]error, len(hosts))}
+	w := &Workers{
+		hosts:            hosts,
+		acceptedConns:    make(chan net.Conn),
+		firstWorkerReady: make(chan struct{}),
+		hostErrors:       make([]error, len(hosts)),
+	}
 	w.ctx, w.cancel = context.WithCancelCause(context.Background())
 	for i, host := range hosts {
 		w.supervisorWG.Go(func() { w.superviseHost(i, host, run) })
@@ -114,7 +118,7 @@ func superviseHosts(hosts []Host, run runWorkerFunc) *Workers {
 	return w
 }
 
-// superviseHost keeps a worker running on a host. Whenever the worker ends, it starts a new one after a pause.
+// superviseHost keeps a worker running on a host. Whenever the worker ends, it starts a new one after a backoff.
 func (w *Workers) superviseHost(index int, host Host, run runWorkerFunc) {
 	var failed failureCount
 	hasWorked := false
@@ -123,11 +127,13 @@ func (w *Workers) superviseHost(index int, host Host, run runWorkerFunc) {
 		w.setHostError(index, nil)
 		w.readyOnce.Do(func() { close(w.firstWorkerReady) })
 	}}
+
 	for w.ctx.Err() == nil {
 		uptime, err := run(w.ctx, host, spec)
 		if err == nil {
 			err = errors.New("its worker was stopped")
 		}
+
 		backoff := failed.recordFailure(uptime)
 		if !hasWorked || failed >= maxHostFailures {
 			w.setHostError(index, err)

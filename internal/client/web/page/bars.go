@@ -10,6 +10,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
+// This file computes the pictures that consist of bars: a job's progress strip and timeline, and the grid of a worker's
+// slots. The templates in assets/ turn the results into SVG.
+
 // cellWidth is the width of a strip's cell and of a timeline's column, in SVG units.
 const cellWidth = 10
 
@@ -17,6 +20,7 @@ const cellWidth = 10
 // rectangles would take ten times as many bytes.
 type barSegments [][2]int
 
+// add appends a bar, or extends the last bar if the two touch.
 func (bars *barSegments) add(from, to int) {
 	if last := len(*bars) - 1; last >= 0 && (*bars)[last][1] == from {
 		(*bars)[last][1] = to
@@ -54,7 +58,8 @@ func (ls limitScale) buildProgressStrip(cells []*pb.StripCell) progressStrip {
 	for i, cell := range cells {
 		x := i * cellWidth
 		done := x + scaleToLength(float64(cell.GetDone()), 1, cellWidth)
-		// Give running batches a minimum size, so that a small batch stays visible in a large input.
+		// Give running batches a minimum width, about 1/400 of the strip, so that a small batch stays visible in a
+		// large input.
 		if cell.GetRunning() > 0 {
 			running := max(scaleToLength(float64(cell.GetRunning()), 1, cellWidth), min(len(cells)/40+1, cellWidth))
 			done = min(done, x+cellWidth-running)
@@ -64,6 +69,8 @@ func (ls limitScale) buildProgressStrip(cells []*pb.StripCell) progressStrip {
 		if cell.GetBad() {
 			s.Bad.add(x, x+cellWidth)
 		}
+
+		// Neighbouring cells with the same text share one tooltip.
 		text := ls.truncate(200, ls.cellTooltip(cell))
 		if last := len(s.Tips) - 1; last >= 0 && s.Tips[last].Text == text {
 			s.Tips[last].Width += cellWidth
@@ -131,16 +138,20 @@ func spanCSSClass(s *pb.Span) string {
 	return stageCSSClass(s.GetStage())
 }
 
+// buildTimeline returns the timeline of a job, or nil if nothing has run yet. A column is one sampling interval, and
+// the rows of each worker are adjacent in the input.
 func buildTimeline(d *pb.JobDetail) *timeline {
 	rows := d.GetTimeline().GetRows()
 	columns := len(d.GetTimeline().GetSamples())
 	if len(rows) == 0 || columns == 0 {
 		return nil
 	}
+
 	idle := findIdleGap(d.GetTimeline())
 	columnSeconds := d.GetTimeline().GetWidth().AsDuration().Seconds()
 	t := &timeline{Width: idle.columnX(columns), Dense: len(rows) > 12}
-	gap := min(1+t.Width/500, cellWidth/2)
+	gap := min(1+t.Width/500, cellWidth/2) // between bars; a wide timeline is scaled down, so it needs a wider gap
+
 	used := map[string]bool{}
 	for i, row := range rows {
 		bars := map[string]*barSegments{}
@@ -161,6 +172,7 @@ func buildTimeline(d *pb.JobDetail) *timeline {
 	slices.SortStableFunc(t.Workers, func(a, b timelineWorker) int {
 		return cmp.Compare(cmp.Or(a.Name, "\xff"), cmp.Or(b.Name, "\xff")) // the unnamed row comes last
 	})
+
 	t.Ticks = timeAxisTicks(float64(columns) * columnSeconds)
 	t.Legend = slices.DeleteFunc(buildLegend(d.GetStages()), func(e legendEntry) bool { return !used[e.Class] })
 	if idle.savedWidth > 0 {
@@ -187,6 +199,7 @@ func timeAxisTicks(length float64) (all []axisTick) {
 	if i, _ := slices.BinarySearch(steps, step); i < len(steps) {
 		step = steps[i]
 	}
+	// Leave the last tenth of the axis free, so that the last label fits. Positions are rounded to 0.1%.
 	for at := 0.0; at < 0.9*length; at += step {
 		all = append(all, axisTick{float64(scaleToLength(at, length, 1000)) / 10, formatSeconds(at)})
 	}
@@ -207,6 +220,9 @@ func buildSlotGrid(w *pb.Worker) slotGrid {
 		}
 		return path
 	}
+
 	all := int(min(w.GetSlots(), maxSquares))
-	return slotGrid{(all + perRow - 1) / perRow * pitch, lines(all), lines(scaleToLength(float64(w.GetRunning()), float64(w.GetSlots()), all))}
+	busy := scaleToLength(float64(w.GetRunning()), float64(w.GetSlots()), all)
+	rows := (all + perRow - 1) / perRow
+	return slotGrid{Height: rows * pitch, All: lines(all), Busy: lines(busy)}
 }

@@ -36,7 +36,8 @@ func (c lineChart) withLines(values, limits []float64, format func(float64) stri
 	return c
 }
 
-// svgLinePoints returns the SVG points of a line that spans the chart's width, or "" if all values are missing.
+// svgLinePoints returns the SVG points of a line, or "" if all values are missing. Each value is plotted in the middle
+// of its interval, and the line is extended horizontally to both edges of the chart.
 func svgLinePoints(values []float64, top float64) string {
 	var b strings.Builder
 	y := 0
@@ -62,7 +63,8 @@ type sampleValueFunc func(*pb.JobSample) float32
 func weightEqually(*pb.JobSample) float32     { return 1 }
 func weightByBatches(s *pb.JobSample) float32 { return float32(s.GetBatches()) }
 
-// weightedMeans divides the samples into n groups, and returns the weighted mean of each.
+// weightedMeans divides the samples into at most n groups, and returns the weighted mean of each. The mean of a group
+// without any weight is NaN.
 func weightedMeans(samples []*pb.JobSample, n int, value, weight sampleValueFunc) []float64 {
 	all := make([]float64, min(n, len(samples)))
 	for i := range all {
@@ -86,6 +88,7 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	if len(samples) == 0 {
 		return nil
 	}
+
 	from := "start"
 	to := "now"
 	if api.Ended(job.GetState()) {
@@ -94,14 +97,17 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 		}
 		to = "end"
 	}
+
 	// Average over enough batches for each point. A batch is counted at the time when it ends, so a point that
 	// covers few batches would show only noise.
 	smoothPoints := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints))
 	weight := sampleValueFunc(weightByBatches)
 	if job.GetFollows() {
 		smoothPoints = maxPoints
-		weight = func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
+		weight = func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) } // ignore samples without records
 	}
+
+	// draw plots n points, and shows the overall mean as the chart's value.
 	draw := func(label, note string, n int, value, weight sampleValueFunc, limits []float64, format func(float64) string) lineChart {
 		c := lineChart{Label: label, Value: missingValueText, From: from, To: to}
 		if mean := weightedMeans(samples, 1, value, weight)[0]; !math.IsNaN(mean) {
@@ -110,6 +116,7 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 		}
 		return c.withLines(weightedMeans(samples, n, value, weight), limits, format)
 	}
+
 	speedUnit := "records/s"
 	// Say that the chart covers all stages, because the speed shown elsewhere counts only the job's input.
 	if d.GetStageCount() > 1 {
@@ -119,7 +126,8 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	wantedDelay := targetLine(job.GetStats().GetStream().GetWantedInterval().AsDuration().Seconds())
 	charts := []lineChart{
 		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, wantedSize, formatCompact),
-		draw("Processing speed", speedUnit, max(smoothPoints, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond, weightEqually, nil, formatCompact),
+		draw("Processing speed", speedUnit, max(smoothPoints, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond,
+			weightEqually, nil, formatCompact),
 		draw("Delay", "between batches", smoothPoints, (*pb.JobSample).GetDelaySeconds, weight, wantedDelay, formatSeconds),
 	}
 	if size := &charts[0]; size.Value == "1" {
@@ -127,16 +135,19 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	}
 	charts[0].labelTargetLine(wantedSize, func(n float64) string { return formatInt(int64(n)) })
 	charts[2].labelTargetLine(wantedDelay, formatSeconds)
+
 	if job.GetFollows() {
 		target := job.GetStats().GetStream().GetTarget().AsDuration().Seconds()
 		c := draw("Latency", "", len(samples), (*pb.JobSample).GetLagSeconds, weightEqually, []float64{target}, formatSeconds)
 		c.LimitName = "target"
 		return slices.Insert(charts, 0, c)
 	}
+
 	wanted := weightedMeans(samples, maxPoints, (*pb.JobSample).GetWantedSlots, weightEqually)
 	note := "busy"
 	limitName := "wanted"
-	if maxWanted := slices.Max(wanted); maxWanted > 3*slices.Max(weightedMeans(samples, maxPoints, (*pb.JobSample).GetBusySlots, weightEqually)) {
+	maxBusy := slices.Max(weightedMeans(samples, maxPoints, (*pb.JobSample).GetBusySlots, weightEqually))
+	if maxWanted := slices.Max(wanted); maxWanted > 3*maxBusy {
 		// Omit the line of wanted slots. It is so high that the line of busy slots would look flat.
 		note = "busy, up to " + formatCompact(maxWanted) + " wanted"
 		limitName = ""
@@ -147,7 +158,7 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	return append(charts, c)
 }
 
-// targetLine returns the line for a size or an interval that a stream's job names, or nil for 0.
+// targetLine returns the line for the batch size or interval that a stream specifies, or nil for 0.
 func targetLine(value float64) []float64 {
 	if value == 0 {
 		return nil
@@ -155,7 +166,7 @@ func targetLine(value float64) []float64 {
 	return []float64{value}
 }
 
-// labelTargetLine puts the value of a line from named beside the chart's measured value.
+// labelTargetLine puts the value of a line from targetLine beside the chart's measured value.
 func (c *lineChart) labelTargetLine(line []float64, format func(float64) string) {
 	if line != nil {
 		c.Note = strings.TrimPrefix(c.Note+", "+format(line[0])+" wanted", ", ")
@@ -169,7 +180,9 @@ func slotChart(o *pb.Overview) lineChart {
 }
 
 func workerChart(o *pb.Overview) lineChart {
-	c := lineChart{Label: "Workers", Value: formatInt(o.GetWorkers()), Note: "attached, " + formatInt(o.GetWantedWorkers()) + " wanted", LimitName: "wanted"}
+	c := lineChart{
+		Label: "Workers", Value: formatInt(o.GetWorkers()), Note: "attached, " + formatInt(o.GetWantedWorkers()) + " wanted", LimitName: "wanted",
+	}
 	return c.withClusterHistory(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetWorkers()), s.GetWantedWorkers() })
 }
 
@@ -188,6 +201,7 @@ func (c lineChart) withClusterHistory(o *pb.Overview, read func(*pb.ClusterSampl
 		values = append(values, value)
 		limits = append(limits, float64(limit))
 	}
+
 	c.From = formatRoundedSeconds(o.GetNow().GetSeconds()-samples[0].GetTime().GetSeconds()) + " ago"
 	c.To = "now"
 	return c.withLines(values, limits, formatCompact)

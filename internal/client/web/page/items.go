@@ -11,7 +11,7 @@ import (
 // itemTable is a job's table of items.
 type itemTable struct {
 	*pb.ItemTable
-	All, UnlistedCounts string // item counts by state: All for all items, Rest for the unlisted ones
+	All, UnlistedCounts string // item counts by state: All for all items, UnlistedCounts for the unlisted ones
 	HasErrors           bool   // an item has an error, so the page shows this table first
 	Workers             bool   // the listed items ran on more than one worker
 }
@@ -22,12 +22,14 @@ func buildItemTable(d *pb.JobDetail) *itemTable {
 	if len(t.GetRows()) == 0 {
 		return nil
 	}
+
 	counts := map[pb.ItemState]int64{}
 	workers := map[string]bool{}
 	for _, rest := range t.Unlisted {
 		counts[rest.State] += rest.Items
 	}
 	t.UnlistedCounts = formatStateCounts(counts)
+
 	for _, row := range t.Rows {
 		counts[row.State]++
 		workers[row.Worker] = true

@@ -44,7 +44,7 @@ type Filter struct {
 type Home struct {
 	Filter Filter
 	Active *pb.ListJobsResponse // the jobs that have not ended and match Filter.Search
-	Ended  *pb.ListJobsResponse // at most Rows ended jobs that match Filter
+	Ended  *pb.ListJobsResponse // at most JobsPerPage ended jobs that match Filter
 }
 
 // Job shows one job or stream.

@@ -59,9 +59,11 @@ func longestStages(n int, stages []*pb.StageStats) []*pb.StageStats {
 	return stages
 }
 
+// buildPlanGraph lays out the most important stages of a plan; see longestStages.
 func (ls limitScale) buildPlanGraph(all []*pb.StageStats) planGraph {
 	stages := longestStages(max(ls.apply(40), 8), all)
 	nodes, layers := arrangeInLayers(stages)
+
 	g := planGraph{NodeWidth: narrowNodeWidth}
 	columns := 1
 	for _, layer := range layers {
@@ -73,6 +75,8 @@ func (ls limitScale) buildPlanGraph(all []*pb.StageStats) planGraph {
 	}
 	g.Width = columns*(g.NodeWidth+columnGap) + columnGap
 	g.TextEndX = g.NodeWidth - nodePadding
+
+	// Fill in the nodes. The shares of time refer to all stages, including those that aren't drawn.
 	var total, longest float64
 	for _, s := range all {
 		total += slotSeconds(s)
@@ -80,14 +84,15 @@ func (ls limitScale) buildPlanGraph(all []*pb.StageStats) planGraph {
 	}
 	for _, s := range stages {
 		n := nodes[s.GetIndex()]
-		n.fillFromStats(s, (g.NodeWidth-100)/charWidth)
+		n.fillFromStats(s, (g.NodeWidth-100)/charWidth) // leave 100 pixels for the padding and the time
 		n.Bar = scaleToLength(slotSeconds(s), total, g.NodeWidth-2*nodePadding)
-		n.Slowest = longest < total && slotSeconds(s) == longest
+		n.Slowest = longest < total && slotSeconds(s) == longest // only if another stage has taken time too
 		if n.Slowest {
 			n.StatusLabel = fmt.Sprintf("slowest, %d%%", scaleToLength(longest, total, 100))
 		}
 		g.Nodes = append(g.Nodes, n)
 	}
+
 	g.positionNodes(layers)
 	for _, s := range stages {
 		for _, read := range s.GetReads() {
@@ -99,12 +104,12 @@ func (ls limitScale) buildPlanGraph(all []*pb.StageStats) planGraph {
 	return g
 }
 
-// arrangeInLayers makes a node for each stage, and arranges the nodes in layers. Each node goes into the layer above the
-// highest stage that reads its output.
+// arrangeInLayers makes a node for each stage, and arranges the nodes in layers. Each node goes into the layer above
+// the highest stage that reads its output.
 func arrangeInLayers(stages []*pb.StageStats) (map[uint32]*stageNode, [][]*stageNode) {
 	nodes := map[uint32]*stageNode{}
-	var layers [][]*stageNode // the bottom layer comes first
-	lowest := map[uint32]int{}
+	var layers [][]*stageNode  // the bottom layer comes first
+	lowest := map[uint32]int{} // by stage: the lowest layer that is above all of its readers
 	for _, s := range slices.Backward(stages) {
 		layer, isRead := lowest[s.GetIndex()]
 		if !isRead {
@@ -123,7 +128,7 @@ func arrangeInLayers(stages []*pb.StageStats) (map[uint32]*stageNode, [][]*stage
 	return nodes, layers
 }
 
-// fillFromStats sets a node's texts and height. Names are truncated to the given number of letters.
+// fillFromStats sets a node's texts and height. Names are truncated to maxNameChars.
 func (n *stageNode) fillFromStats(s *pb.StageStats, maxNameChars int) {
 	const maxSteps = 8
 	c := s.GetCounters()
@@ -132,8 +137,10 @@ func (n *stageNode) fillFromStats(s *pb.StageStats, maxNameChars int) {
 	n.Height = nodeHeight
 	n.Time = formatSeconds(slotSeconds(s))
 	n.Batches = formatCount(s.GetBatches(), "batch", "batches")
-	n.Records = formatInOut(c.GetRecordsIn(), c.GetRecordsOut(), func(n int64) string { return view.FormatCompact(float64(n)) }) + " records"
+	n.Records = formatInOut(c.GetRecordsIn(), c.GetRecordsOut(),
+		func(n int64) string { return view.FormatCompact(float64(n)) }) + " records"
 	n.Bytes = formatInOut(c.GetBytesIn(), c.GetBytesOut(), view.FormatBytes)
+
 	switch {
 	case s.GetRunning() > 0:
 		n.StatusLabel = formatInt(s.GetRunning()) + " running"
@@ -144,6 +151,8 @@ func (n *stageNode) fillFromStats(s *pb.StageStats, maxNameChars int) {
 		n.Batches = ""
 		n.Height -= stepHeight
 	}
+
+	// List the steps only if there are several.
 	if len(s.GetSteps()) < 2 {
 		return
 	}
@@ -188,5 +197,6 @@ func (g *planGraph) addEdge(from, to *stageNode) {
 		}
 		path += fmt.Sprintf("v7H%d", side)
 	}
+	// Go down to the gap above the target, across to its centre, and down to its edge, and then draw the arrowhead.
 	g.Edges = append(g.Edges, path+fmt.Sprintf("V%dH%dV%dm-4-5 4 5 4-5", to.Y-layerGap/2, to.X+g.NodeWidth/2, to.Y-2))
 }

@@ -28,12 +28,15 @@ type tableCell struct {
 	Numeric bool
 }
 
+// buildResultTable truncates a result to the page's limits. If a column other than the first contains only non-negative
+// numbers, the table also shows it as bars; of several such columns, the last one is used.
 func (ls limitScale) buildResultTable(result *Result) (t resultTable) {
 	const maxRows, maxColumns, maxCells = 100, 30, 1500
 	columns := firstN(maxColumns, result.Columns)
 	width := max(len(columns), 1)
 	rows := firstN(min(maxRows, ls.apply(maxCells)/width), result.Rows)
 	t.Rows = make([]tableRow, len(rows))
+
 	for i := range width {
 		texts := make([]string, len(rows))
 		for j, row := range rows {
@@ -41,8 +44,10 @@ func (ls limitScale) buildResultTable(result *Result) (t resultTable) {
 				texts[j] = row[i]
 			}
 		}
+
 		values := parseNumericColumn(texts)
 		for j, text := range texts {
+			// A cell may have 100 bytes, or more if there are fewer than four columns.
 			t.Rows[j].Cells = append(t.Rows[j].Cells, tableCell{ls.truncate(max(400/width, 100), text), values != nil && len(columns) > 0})
 		}
 		if len(columns) > 0 {
@@ -52,6 +57,7 @@ func (ls limitScale) buildResultTable(result *Result) (t resultTable) {
 			t.addBars(t.Columns[i].Text, values)
 		}
 	}
+
 	t.Caption = formatCount(len(rows), "row", "rows")
 	if result.HasMoreRows || len(rows) < len(result.Rows) {
 		t.Caption = "The first " + t.Caption
@@ -70,8 +76,8 @@ func (t *resultTable) addBars(column string, values []float64) {
 	}
 }
 
-// parseNumericColumn parses the values of a column as numbers, with 0 for NULL. It returns nil if any other value is not a
-// number.
+// parseNumericColumn parses the values of a column as numbers, with 0 for NULL. It returns nil if any other value is
+// not a number.
 func parseNumericColumn(texts []string) (values []float64) {
 	for _, text := range texts {
 		v, err := strconv.ParseFloat(text, 64)

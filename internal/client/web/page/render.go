@@ -35,9 +35,11 @@ var (
 	pageScript string
 )
 
-// templateVariants holds several variants of the templates, which clip texts to shorter and shorter lengths. See the type
-// room.
-var templateVariants = []func() *template.Template{limitScale(100).lazyTemplates(), limitScale(40).lazyTemplates(), limitScale(10).lazyTemplates()}
+// templateVariants holds several variants of the templates, which truncate texts to shorter and shorter lengths. See
+// limitScale.
+var templateVariants = []func() *template.Template{
+	limitScale(100).lazyTemplates(), limitScale(40).lazyTemplates(), limitScale(10).lazyTemplates(),
+}
 
 // ContentSecurityPolicy returns the Content-Security-Policy that allows the pages' own style and script.
 func ContentSecurityPolicy() string {
@@ -53,12 +55,14 @@ func cspHash(text string) string {
 	return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
 }
 
-// Render returns a whole page. It needs no other file.
+// Render returns a whole page. It needs no other file. If the page is too large, Render draws it again with shorter
+// texts.
 func Render(f Frame, v View) ([]byte, error) {
 	d := templateData{Frame: f, View: v}
 	d.Name, d.Title = v.templateAndTitle()
 	job, _ := v.(Job)
 	limit := maxPageBytes + bytesPerItemRow*len(job.Detail.GetItems().GetRows())
+
 	var b bytes.Buffer
 	for _, parsed := range templateVariants {
 		b.Reset()
@@ -86,24 +90,32 @@ func (ls limitScale) lazyTemplates() func() *template.Template {
 	})
 }
 
+// templateFuncs returns the functions that the templates in assets/ call, by the names that they use there.
 func (ls limitScale) templateFuncs() template.FuncMap {
 	return template.FuncMap{
 		"style":       func() template.CSS { return template.CSS(pageCSS) },
 		"script":      func() template.JS { return template.JS(pageScript) },
 		"savedPolicy": savedReportPolicy,
 
-		"clip": ls.truncate, "tail": ls.truncateStart, "number": formatInt, "count": formatCount, "duration": formatDuration, "size": view.FormatBytes,
-		"capital": capitalize, "stateName": formatStateName, "word": jobspec.EnumShortName, "labels": view.FormatLabels, "place": view.FormatRecordLocation,
+		// Formatting of single values.
+		"clip": ls.truncate, "tail": ls.truncateStart, "number": formatInt, "count": formatCount,
+		"duration": formatDuration, "size": view.FormatBytes, "capital": capitalize, "stateName": formatStateName,
+		"word": jobspec.EnumShortName, "labels": view.FormatLabels, "place": view.FormatRecordLocation,
 		"fields": strings.Fields, "segment": url.PathEscape,
 
-		"title": jobTitle, "state": view.JobStateName, "percent": percentDone, "sentence": jobStatusSentence, "pace": formatSpeedAndTimeLeft, "figures": headlineMetrics,
-		"ended": api.Ended, "failureHint": failureHint, "warnings": warningTexts, "clusterSentence": clusterStatusSentence,
-		"eventTime": formatEventTime, "badRecords": formatBadRecordCount, "items": buildItemTable, "failures": formatFailedItems, "reason": view.TrimCommandPrefix,
-		"failureClass": formatJobFailureClass, "className": formatOutcomeClass, "orders": buildWorkerButtons,
+		// The status of jobs and workers.
+		"title": jobTitle, "state": view.JobStateName, "percent": percentDone, "sentence": jobStatusSentence,
+		"pace": formatSpeedAndTimeLeft, "figures": headlineMetrics, "ended": api.Ended, "failureHint": failureHint,
+		"warnings": warningTexts, "clusterSentence": clusterStatusSentence, "eventTime": formatEventTime,
+		"badRecords": formatBadRecordCount, "items": buildItemTable, "failures": formatFailedItems,
+		"reason": view.TrimCommandPrefix, "failureClass": formatJobFailureClass, "className": formatOutcomeClass,
+		"orders": buildWorkerButtons,
 
+		// Pictures, listings and tables.
 		"strip": ls.buildProgressStrip, "timeline": buildTimeline, "plan": ls.buildPlanGraph, "slots": buildSlotGrid,
 		"jobCharts": jobCharts, "slotChart": slotChart, "workerChart": workerChart,
-		"listings": ls.buildSpecListings, "jobFile": formatJobYAML, "table": ls.buildResultTable, "output": ls.formatProgramOutput, "examples": exampleBadRecords,
+		"listings": ls.buildSpecListings, "jobFile": formatJobYAML, "table": ls.buildResultTable,
+		"output": ls.formatProgramOutput, "examples": exampleBadRecords,
 	}
 }
 
@@ -123,8 +135,8 @@ type workerButtons struct {
 	CordonAction string // cordon or uncordon
 }
 
-// buildWorkerButtons returns the buttons for a worker, or nil if it takes no orders. The prefix leads from the current view to
-// the workers' views.
+// buildWorkerButtons returns the buttons for a worker, or nil if its state allows no action. The prefix leads from the
+// current view to the workers' views.
 func buildWorkerButtons(prefix string, w *pb.Worker) *workerButtons {
 	buttons := &workerButtons{Path: "./" + prefix + url.PathEscape(w.GetName()), CordonAction: "cordon"}
 	switch w.GetState() {
@@ -224,7 +236,8 @@ var outcomeDescriptions = map[pb.OutcomeClass]string{
 	pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE:   "an unavailable file system, bucket, server or network link, or an error in DuckDB",
 }
 
-// formatJobFailureClass describes the class of a job's failure, such as "bad data". It returns "" if the job has not failed.
+// formatJobFailureClass describes the class of a job's failure, such as "bad data". It returns "" if the job has not
+// failed.
 func formatJobFailureClass(job *pb.Job) string { return formatOutcomeClass(job.GetFailureClass()) }
 
 func formatOutcomeClass(class pb.OutcomeClass) string {

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// codeListing is a piece of a job's definition, such as a query, as the user wrote it.
+// codeListing is a part of a job's definition, such as a query, as the user wrote it.
 type codeListing struct {
 	Kind, Name string
 	Tokens     []syntaxToken
@@ -29,6 +29,7 @@ type syntaxToken struct {
 
 // buildSpecListings returns the job's input, its parameters, the code of its first stages, and its output.
 func (ls limitScale) buildSpecListings(spec *pb.JobSpec) (all []codeListing) {
+	// add appends a listing of at most five lines, unless it would be empty.
 	add := func(kind, name string, lines ...string) {
 		if len(lines) > 5 {
 			lines = append(lines[:5:5], "…")
@@ -37,6 +38,7 @@ func (ls limitScale) buildSpecListings(spec *pb.JobSpec) (all []codeListing) {
 			all = append(all, codeListing{kind, name, []syntaxToken{{Text: ls.truncate(2000, text)}}})
 		}
 	}
+
 	add("Input", "", spec.GetSource().GetFiles()...)
 	add("Topics", "", connectorspec.Topics(spec.GetSource())...)
 	var params []string
@@ -45,12 +47,14 @@ func (ls limitScale) buildSpecListings(spec *pb.JobSpec) (all []codeListing) {
 	}
 	slices.Sort(params)
 	add("Parameters", "", params...)
+
 	stages := firstN(20, jobspec.FlattenedStages(spec))
 	for _, s := range stages {
 		add("Program", s.GetName(), s.GetCommand())
 		add("Python", s.GetName(), s.GetPython())
 		add("Go function", s.GetName(), s.GetFunction())
 		if query := strings.TrimSpace(s.GetSql()); query != "" {
+			// The queries share a limit of 20,000 bytes.
 			all = append(all, codeListing{"Query", s.GetName(), highlightSQL(ls.truncate(20_000/len(stages), query))})
 		}
 	}
@@ -92,6 +96,7 @@ func formatYAMLMessage(m protoreflect.Message, newline string) string {
 		if !m.Has(field) {
 			continue
 		}
+
 		b.WriteString(newline + string(field.Name()) + ":")
 		switch value := m.Get(field); {
 		case field.IsMap():
@@ -109,12 +114,14 @@ func formatYAMLMessage(m protoreflect.Message, newline string) string {
 			b.WriteString(formatYAMLValue(field, value, inner))
 		}
 	}
+
 	if b.Len() == 0 {
 		return " {}"
 	}
 	return b.String()
 }
 
+// formatYAMLValue formats one value as it follows a key's colon, with the leading space or line break.
 func formatYAMLValue(field protoreflect.FieldDescriptor, value protoreflect.Value, newline string) string {
 	switch v := value.Interface().(type) {
 	case protoreflect.Message:

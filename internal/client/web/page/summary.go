@@ -33,6 +33,7 @@ func jobStatusSentence(d *pb.JobDetail) string {
 	if !job.GetFollows() && stats.GetPositionsTotal() > 0 {
 		progress = fmt.Sprintf(", %d%% done", percentDone(job))
 	}
+
 	switch {
 	case stats == nil:
 		return word + "."
@@ -48,7 +49,8 @@ func jobStatusSentence(d *pb.JobDetail) string {
 	case stats.GetBatchesRunning() == 0 && len(d.GetWaiting()) > 0:
 		return "Waiting" + progress + "."
 	case stats.GetStream() != nil:
-		text := "Running, " + formatStreamLag(stats.GetStream()) + " behind its input. The target is " + formatDuration(stats.GetStream().GetTarget()) + "."
+		text := "Running, " + formatStreamLag(stats.GetStream()) + " behind its input. The target is " +
+			formatDuration(stats.GetStream().GetTarget()) + "."
 		if limit := view.FormatStreamBottleneck(stats); limit != "" {
 			text += " Its limit is " + limit + "."
 		}
@@ -75,10 +77,11 @@ func formatStreamLag(s *pb.StreamStatus) string {
 	return formatSeconds(s.GetLag().AsDuration().Seconds())
 }
 
-// hasReliableTimeEstimate reports whether the estimated time left is worth showing. While a batch hangs, the estimate only
-// grows.
+// hasReliableTimeEstimate reports whether the estimated time left is worth showing. While a batch hangs, the estimate
+// only grows.
 func hasReliableTimeEstimate(stats *pb.JobStats) bool {
-	return stats.GetRemaining() != nil && !slices.ContainsFunc(stats.GetReasons(), func(r *pb.SlowReason) bool { return r.GetKind() == "straggler" })
+	isStraggler := func(r *pb.SlowReason) bool { return r.GetKind() == "straggler" }
+	return stats.GetRemaining() != nil && !slices.ContainsFunc(stats.GetReasons(), isStraggler)
 }
 
 func formatTimeLeft(stats *pb.JobStats) string {
@@ -126,21 +129,28 @@ func headlineMetrics(job *pb.Job) []headlineMetric {
 	stats := job.GetStats()
 	done := itemProgress(stats)
 	counters := stats.GetCounters()
+
 	input := headlineMetric{Label: capitalize(done.GetUnit()) + "s", Value: formatInt(done.GetDone())}
 	if done.GetTotal() > done.GetDone() {
 		input.Note = "of " + formatInt(done.GetTotal())
 	} else if counters.GetBytesIn() > 0 && done.GetUnit() != protocol.UnitInvocation {
 		input.Note = "(" + view.FormatBytes(counters.GetBytesIn()) + ")"
 	}
+
 	rate, unit, _ := strings.Cut(formatMeanSpeed(stats), " ")
+
+	// A stream shows its state or its late records instead of its batches.
 	batches := headlineMetric{Label: "Batches", Value: formatInt(stats.GetBatchesDone())}
 	if s := stats.GetStream(); s.GetStateKeys() > 0 {
-		batches = headlineMetric{Label: "Keys with state", Value: formatInt(s.GetStateKeys()), Note: "(" + view.FormatBytes(s.GetStateBytes()) + ")"}
+		batches = headlineMetric{
+			Label: "Keys with state", Value: formatInt(s.GetStateKeys()), Note: "(" + view.FormatBytes(s.GetStateBytes()) + ")",
+		}
 	} else if job.GetFollows() {
 		batches = headlineMetric{Label: "Late records", Value: formatInt(stats.GetStream().GetLateRecords())}
 	} else if n := stats.GetBatchesRunning(); n > 0 {
 		batches.Note = "+ " + formatInt(n) + " running"
 	}
+
 	return []headlineMetric{
 		input, {"Speed", cmp.Or(rate, missingValueText), unit}, batches,
 		{Label: "Time", Value: formatDuration(stats.GetElapsed())},
@@ -177,7 +187,8 @@ func (d templateData) Command() string {
 	return ""
 }
 
-// commandLineFlags returns a filter as command-line flags. Its values come from a URL, so they are quoted for the shell.
+// commandLineFlags returns a filter as command-line flags. Its values come from a URL, so they are quoted for the
+// shell.
 func (f Filter) commandLineFlags() (line string) {
 	for _, flag := range [][2]string{{"state", f.State}, {"search", f.Search}} {
 		if flag[1] != "" {

@@ -18,13 +18,14 @@ import (
 // missingValueText stands for a missing value.
 const missingValueText = "–"
 
-// limitScale scales the length limits of a page's texts. It is a percentage of the usual limits.
+// limitScale scales the length limits of a page's texts. It is a percentage of the default limits.
 type limitScale int
 
 func (ls limitScale) apply(limit int) int { return limit * int(ls) / 100 }
 
 // truncate shortens a text by cutting off its end. The limit is in bytes, after HTML escaping.
 func (ls limitScale) truncate(limit int, text string) string {
+	// Cut the text roughly first, so that a huge text isn't sanitized in full. A rune has at most 4 bytes.
 	runes := []rune(view.SanitizeLines(text[:min(len(text), 4*limit)]))
 	if n := ls.countFittingRunes(limit, runes); n < len(runes) {
 		return string(runes[:n]) + "…"
@@ -32,7 +33,7 @@ func (ls limitScale) truncate(limit int, text string) string {
 	return string(runes)
 }
 
-// truncateStart is like clip, but keeps the end.
+// truncateStart is like truncate, but keeps the end.
 func (ls limitScale) truncateStart(limit int, text string) string {
 	runes := []rune(view.SanitizeLines(text[max(len(text)-4*limit, 0):]))
 	slices.Reverse(runes)
@@ -90,7 +91,7 @@ func formatSeconds(s float64) string {
 	switch {
 	case s <= 0:
 		return "0 s"
-	case s < 0.9995:
+	case s < 0.9995: // anything longer would be rounded to 1000 ms
 		return formatCompact(1000*s) + " ms"
 	case whole < 60:
 		return formatCompact(s) + " s"

@@ -2,14 +2,14 @@ package page
 
 import pb "github.com/millrace/millrace/api/millracev1"
 
-// idleGap is a range of idle columns that a timeline compresses. The zero value folds nothing.
+// idleGap is a range of idle columns that a timeline compresses. The zero value compresses nothing.
 type idleGap struct {
 	startColumn, endColumn int // the first column of the range, and the column after it
 	savedWidth             int // the width saved, in SVG units
 }
 
-// findIdleGap returns a fold that compresses the longest period in which no batch ran. It folds nothing unless that
-// period would fill most of the timeline.
+// findIdleGap returns the longest period in which no batch ran, so that the timeline can compress it. It returns the
+// zero value unless that period would fill most of the timeline, and lasts at least a few seconds.
 func findIdleGap(t *pb.Timeline) idleGap {
 	const shortestSeconds = 5
 	busy := make([]bool, len(t.GetSamples()))
@@ -20,6 +20,8 @@ func findIdleGap(t *pb.Timeline) idleGap {
 			}
 		}
 	}
+
+	// Find the longest run of idle columns.
 	var gap idleGap
 	from := 0
 	for i := range busy {
@@ -30,16 +32,19 @@ func findIdleGap(t *pb.Timeline) idleGap {
 			gap.endColumn = i + 1
 		}
 	}
+
 	idle := gap.endColumn - gap.startColumn
 	rest := len(busy) - idle
 	if rest == 0 || idle <= rest || float64(idle)*t.GetWidth().AsDuration().Seconds() < shortestSeconds {
 		return idleGap{}
 	}
+
+	// Draw the gap a fifth as wide as all other columns together.
 	gap.savedWidth = idle*cellWidth - rest*cellWidth/5
 	return gap
 }
 
-// columnX returns the left edge of a column that is not inside the fold.
+// columnX returns the left edge of a column that is not inside the gap.
 func (g idleGap) columnX(column int) int {
 	if column >= g.endColumn {
 		return column*cellWidth - g.savedWidth
@@ -47,14 +52,16 @@ func (g idleGap) columnX(column int) int {
 	return column * cellWidth
 }
 
-// drawOnTimeline draws the fold on a timeline. The axis is then no longer linear, so the ticks move to the fold's edges.
+// drawOnTimeline draws the gap on a timeline. The axis is then no longer linear, so the ticks move to the gap's edges.
 func (g idleGap) drawOnTimeline(t *timeline, columnSeconds float64) {
 	for _, worker := range t.Workers {
 		for _, bars := range worker.Rows {
 			bars["folded"] = &barSegments{{g.columnX(g.startColumn), g.columnX(g.endColumn)}}
 		}
 	}
-	t.Legend = append(t.Legend, legendEntry{"folded", "idle for " + formatSeconds(float64(g.endColumn-g.startColumn)*columnSeconds) + ", not to scale"})
+	idleSeconds := float64(g.endColumn-g.startColumn) * columnSeconds
+	t.Legend = append(t.Legend, legendEntry{"folded", "idle for " + formatSeconds(idleSeconds) + ", not to scale"})
+
 	t.Ticks = []axisTick{{0, formatSeconds(0)}}
 	for _, column := range []int{g.startColumn, g.endColumn} {
 		// Add the tick only if it is far enough from both ends for its label to fit.

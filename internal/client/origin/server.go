@@ -238,7 +238,7 @@ func (s *Server) handleSessionRequest(ctx context.Context, request *workpb.Sessi
 
 	if attach := request.GetAttach(); attach != nil {
 		if attach.GetWorker() != h.workerName {
-			return rpc.Errorf(api.Forbidden, "the host %s may not take another name", h.Name)
+			return rpc.Errorf(api.Forbidden, "the host %s may attach only under its own worker name", h.Name)
 		}
 		h.hasReportedBatch = h.hasReportedBatch && h.workerIncarnation == attach.GetIncarnation()
 		h.workerIncarnation = attach.GetIncarnation()

@@ -57,7 +57,7 @@ func (s *Site) actionHandler(a buttonAction) http.HandlerFunc {
 		name := r.PathValue("name")
 		if !s.hasActionKey(r) {
 			writePage(w, r, http.StatusForbidden, s.pageFrame(nil), page.Problem{
-				Title: "This address only shows the work", AskForKey: true,
+				Title: "This link only shows jobs and workers, and permits no actions", AskForKey: true,
 				Text: fmt.Sprintf("To %s %s, enter the link that Millrace printed when it started.", a.verb, name),
 			})
 			return

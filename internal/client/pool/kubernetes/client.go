@@ -72,7 +72,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, body, result 
 	text, err := io.ReadAll(http.MaxBytesReader(nil, response.Body, maxResponseBytes))
 	switch {
 	case err != nil:
-		return fmt.Errorf("read the answer of Kubernetes: %w", err)
+		return fmt.Errorf("read the response from Kubernetes: %w", err)
 	case response.StatusCode == http.StatusNotFound:
 		return fmt.Errorf("%s: %w in the namespace %s: apply the manifests again", path, errNotFound, c.namespace)
 	case response.StatusCode >= http.StatusMultipleChoices:

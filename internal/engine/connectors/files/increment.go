@@ -84,22 +84,22 @@ func (s *incrementalSelector) restorePlannedSelection(ctx context.Context) error
 
 // checkSelectionUnchanged implements connector.Connector.CheckChosen. It fails if a file has changed other than by growing, unless
 // the job has no result of that file.
-func checkSelectionUnchanged(ctx context.Context, env connector.Env, job *workpb.JobContext, chosen connector.StateReader) error {
-	own := &bookmarkpb.FileSelection{}
-	err := chosen(own)
-	mayBeInput := func(u *pb.Upload) bool { return !u.GetProgram() && (!u.GetTable() || own.GetTable() != "") }
+func checkSelectionUnchanged(ctx context.Context, env connector.Env, job *workpb.JobContext, readSelection connector.StateReader) error {
+	selection := &bookmarkpb.FileSelection{}
+	err := readSelection(selection)
+	mayBeInput := func(u *pb.Upload) bool { return !u.GetProgram() && (!u.GetTable() || selection.GetTable() != "") }
 	// Uploads can't change. Named outputs are in place already, so their commit must record which content they are
 	// from: the next run then replaces the output of a changed file.
 	if err != nil || jobspec.HasFilePerInput(job.GetSpec()) || slices.ContainsFunc(job.GetUploads(), mayBeInput) {
 		return err
 	}
 	failed := job.GetOmittedRecords().GetFailedItemBounds()
-	return source.Options{Roots: env.Roots}.ForEachFragment(ctx, own.GetFragments(), func(i int) error {
-		f := own.GetFragments()[i]
+	return source.Options{Roots: env.Roots}.ForEachFragment(ctx, selection.GetFragments(), func(i int) error {
+		f := selection.GetFragments()[i]
 		if isInRanges(failed, i) {
 			return nil
 		}
-		err := source.CheckPrefixUnchanged(ctx, f, own.GetFiles()[i], env.Roots)
+		err := source.CheckPrefixUnchanged(ctx, f, selection.GetFiles()[i], env.Roots)
 		if err == nil || !job.GetStage().GetCommits() {
 			return err
 		}
@@ -117,15 +117,15 @@ func checkSelectionUnchanged(ctx context.Context, env connector.Env, job *workpb
 func (s *incrementalSelector) checkNotRereadByLaterRun() error {
 	known := &bookmarkpb.KnownFiles{}
 	ids := map[uint64]bool{}
-	own := s.selection
+	selection := s.selection
 	if err := s.Increment.ReadLastPosition(known); err != nil {
 		return err
 	}
 	for _, k := range known.GetFiles() {
 		ids[k.GetId()] = true
 	}
-	for i, f := range own.GetFragments() {
-		if f.GetSection() != nil && !ids[own.GetFiles()[i].GetId()] {
+	for i, f := range selection.GetFragments() {
+		if f.GetSection() != nil && !ids[selection.GetFiles()[i].GetId()] {
 			return processor.Fatal("a later run has read %s again, so a retry of its old records could double them", f.GetName())
 		}
 	}
@@ -135,8 +135,8 @@ func (s *incrementalSelector) checkNotRereadByLaterRun() error {
 // updateRenamedPaths updates the paths of a retry's files if they were renamed, as by a log rotation. Queries still see
 // the old file names. If a file has been compressed in the meantime, the batch that reads it fails.
 func (s *incrementalSelector) updateRenamedPaths(ctx context.Context) error {
-	own := s.selection
-	if len(s.FileOptions.Uploads.Inputs()) > 0 || checkPrefixesUnchanged(ctx, own, s.FileOptions.Roots) == nil {
+	selection := s.selection
+	if len(s.FileOptions.Uploads.Inputs()) > 0 || checkPrefixesUnchanged(ctx, selection, s.FileOptions.Roots) == nil {
 		return nil
 	}
 	paths := map[uint64]string{}
@@ -146,8 +146,8 @@ func (s *incrementalSelector) updateRenamedPaths(ctx context.Context) error {
 	for _, c := range s.candidatesWhere(func(c *candidateFile) bool { return c.Kind == fileid.Unchanged || c.Kind == fileid.Grown }) {
 		paths[c.KnownFile.GetId()] = c.fragment.GetPath()
 	}
-	for i, f := range own.GetFragments() {
-		f.Path = cmp.Or(paths[own.GetFiles()[i].GetId()], f.GetPath())
+	for i, f := range selection.GetFragments() {
+		f.Path = cmp.Or(paths[selection.GetFiles()[i].GetId()], f.GetPath())
 	}
 	// Keep the earlier format, because a rotated name such as a.csv.1 no longer shows it.
 	s.result.PreviousFormat = s.PreviousPlan.GetFormat()
@@ -155,9 +155,9 @@ func (s *incrementalSelector) updateRenamedPaths(ctx context.Context) error {
 }
 
 // checkPrefixesUnchanged fails unless each selected file still begins with the same bytes as when the job was planned.
-func checkPrefixesUnchanged(ctx context.Context, own *bookmarkpb.FileSelection, in *dataroots.Roots) error {
-	return source.Options{Roots: in}.ForEachFragment(ctx, own.GetFragments(), func(i int) error {
-		return source.CheckPrefixUnchanged(ctx, own.GetFragments()[i], own.GetFiles()[i], in)
+func checkPrefixesUnchanged(ctx context.Context, selection *bookmarkpb.FileSelection, roots *dataroots.Roots) error {
+	return source.Options{Roots: roots}.ForEachFragment(ctx, selection.GetFragments(), func(i int) error {
+		return source.CheckPrefixUnchanged(ctx, selection.GetFragments()[i], selection.GetFiles()[i], roots)
 	})
 }
 
@@ -312,7 +312,7 @@ func (s *incrementalSelector) withoutUnfinishedArchives(ctx context.Context, l *
 		return files
 	}
 	archives := map[string]*workpb.Fragment{}
-	waits := map[*workpb.Fragment]bool{}
+	isUnfinished := map[*workpb.Fragment]bool{}
 	for _, f := range files {
 		if _, original := jobspec.CutCompressionSuffix(f.GetPath()); original != f.GetPath() && !isFullyWritten(f) {
 			archives[original] = f
@@ -320,11 +320,11 @@ func (s *incrementalSelector) withoutUnfinishedArchives(ctx context.Context, l *
 	}
 	for _, f := range files {
 		if archive := archives[f.GetPath()]; archive != nil && l.MayBeUncompressedCopy(ctx, f, archive) {
-			waits[archive] = true
-			if len(waits) == 1 {
+			isUnfinished[archive] = true
+			if len(isUnfinished) == 1 {
 				s.AddNote(note.WaitingInput.New("what", archive.GetName()))
 			}
 		}
 	}
-	return slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return waits[f] })
+	return slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return isUnfinished[f] })
 }

@@ -57,7 +57,7 @@ func (s *incrementalSelector) markArchivedDuplicates(ctx context.Context, missin
 			bySize[size] = append(bySize[size], k)
 		}
 	}
-	if len(bySize) == 0 || s.identityListing.TreatsRenamesAsNew {
+	if len(bySize) == 0 || s.fileIDListing.TreatsRenamesAsNew {
 		return
 	}
 	for _, c := range s.candidates {

@@ -56,13 +56,13 @@ func (s *incrementalSelector) revertFailedEntries() {
 
 // moveFailedFilesLast moves the files that have failed before to the end, so that new files run first. It warns of such
 // files that are gone. The function moved returns the present path of a known file.
-func (s *incrementalSelector) moveFailedFilesLast(moved func(path string) string) {
+func (s *incrementalSelector) moveFailedFilesLast(currentPath func(path string) string) {
 	if len(s.failedPaths) == 0 {
 		return
 	}
 	failed := map[string]bool{}
 	for path := range s.failedPaths {
-		failed[moved(path)] = true
+		failed[currentPath(path)] = true
 	}
 	for _, c := range s.candidates {
 		c.hasFailedBefore = failed[c.Path]

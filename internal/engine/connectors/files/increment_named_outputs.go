@@ -31,44 +31,44 @@ func (s *incrementalSelector) reconcileWithOutputs(ctx context.Context, compared
 	for i, c := range s.candidates {
 		outputs[i] = sink.OutputForInput(s.settings.OutputNamePattern, c.fragment, i, s.selection.GetDirFolder())
 	}
-	written, err := s.outputModTimes(ctx, outputs)
+	modTimes, err := s.outputModTimes(ctx, outputs)
 	if err != nil {
 		return "", err
 	}
-	gone := map[string]*bookmarkpb.KnownFile{}
+	missingByOutput := map[string]*bookmarkpb.KnownFile{}
 	for _, k := range compared.MissingFiles {
-		gone[k.GetOutput()] = k
+		missingByOutput[k.GetOutput()] = k
 	}
-	var adopted, stale []sink.ItemOutput
+	var upToDate, stale []sink.ItemOutput
 	for i, c := range s.candidates {
 		name := outputs[i].Name
-		at, exists := written[name]
-		_, hasOwn := written[c.KnownFile.GetOutput()]
-		switch other := gone[name]; {
-		case hasOwn && !c.willBeRead():
+		at, exists := modTimes[name]
+		_, hasRecordedOutput := modTimes[c.KnownFile.GetOutput()]
+		switch formerInput := missingByOutput[name]; {
+		case hasRecordedOutput && !c.willBeRead():
 			continue
 		case c.KnownFile.GetOutput() == name && c.Kind != fileid.Unchanged:
 			c.action = actionRead
 			s.result.ReplaceableOutputs = append(s.result.ReplaceableOutputs, name)
 		case !exists:
 			c.action = actionRead
-			if other != nil {
-				other.Output = ""
+			if formerInput != nil {
+				formerInput.Output = ""
 			}
-		case other != nil:
-			return "", processor.FatalWithNote(note.OutputNameTaken.New("file", c.name(), "name", name, "old", location.Redacted(other.GetPath())))
+		case formerInput != nil:
+			return "", processor.FatalWithNote(note.OutputNameTaken.New("file", c.name(), "name", name, "old", location.Redacted(formerInput.GetPath())))
 		case sink.IsOlderThanInput(at, c.fragment) && !s.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP):
 			c.action = actionDefer
 			stale = append(stale, outputs[i])
 			continue
 		default:
 			c.action = actionMarkAsRead
-			adopted = append(adopted, outputs[i])
+			upToDate = append(upToDate, outputs[i])
 		}
 		c.outputName = name
 	}
-	if n := len(adopted); n > 0 {
-		s.AddNote(note.AdoptedOutputs.New("outputs", note.FormatCountSuchAs(n, "existing output", "existing outputs"), "name", adopted[0].Name))
+	if n := len(upToDate); n > 0 {
+		s.AddNote(note.AdoptedOutputs.New("outputs", note.FormatCountSuchAs(n, "existing output", "existing outputs"), "name", upToDate[0].Name))
 	}
 	if n := len(stale); n > 0 {
 		s.warnInputDeferred(note.OlderOutputs.New("items", note.FormatCountSuchAs(n, "file", "files"), "item", stale[0].ItemDescription, "name", stale[0].Name))
@@ -94,12 +94,12 @@ func (s *incrementalSelector) outputModTimes(ctx context.Context, outputs []sink
 
 // resolveDirPlaceholderRoot finds the folder that the placeholder {dir} is relative to. That folder stays the same as in the
 // first run, even if a later run names only subfolders.
-func (s *incrementalSelector) resolveDirPlaceholderRoot(moved func(path string) string) (string, error) {
+func (s *incrementalSelector) resolveDirPlaceholderRoot(currentPath func(path string) string) (string, error) {
 	common := sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(s.sourceListing.ResolvedPaths))))
 	folder := common
-	for old := s.knownFiles.GetDirFolder(); old != "" && s.FileOptions.ResolveSymlinks(folder) != moved(old); folder = location.Dir(folder) {
+	for old := s.knownFiles.GetDirFolder(); old != "" && s.FileOptions.ResolveSymlinks(folder) != currentPath(old); folder = location.Dir(folder) {
 		if folder == location.Dir(folder) {
-			return "", processor.FatalWithNote(note.DirMoved.New("old", moved(old), "folder", common))
+			return "", processor.FatalWithNote(note.DirMoved.New("old", currentPath(old), "folder", common))
 		}
 	}
 	s.selection.DirFolder = folder

@@ -54,11 +54,11 @@ func (s *incrementalSelector) recordRunMembership(next *bookmarkpb.KnownFiles) {
 
 // cloneGrownFragments copies the fragments of the files that have grown, before trimFilesToNewRecords restricts them to the new records.
 func (s *incrementalSelector) cloneGrownFragments() map[*candidateFile]*workpb.Fragment {
-	uncut := map[*candidateFile]*workpb.Fragment{}
+	untrimmed := map[*candidateFile]*workpb.Fragment{}
 	for _, c := range s.candidatesWhere(func(c *candidateFile) bool { return c.Kind == fileid.Grown }) {
-		uncut[c] = proto.CloneOf(c.fragment)
+		untrimmed[c] = proto.CloneOf(c.fragment)
 	}
-	return uncut
+	return untrimmed
 }
 
 // needsIfChangedChoice reports whether a known file has changed, and is left out unless the user says what to do with it.
@@ -68,7 +68,7 @@ func (c *candidateFile) needsIfChangedChoice() bool {
 
 // replaceRunsOfChangedFiles makes the job replace the runs that have read the changed files, if the user has chosen that.
 // Otherwise it only finds out whether the job could. The argument uncut is the result of cloneGrownFragments.
-func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, missing []*bookmarkpb.KnownFile, uncut map[*candidateFile]*workpb.Fragment) error {
+func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, missing []*bookmarkpb.KnownFile, untrimmed map[*candidateFile]*workpb.Fragment) error {
 	changed := s.candidatesWhere((*candidateFile).needsIfChangedChoice)
 	if len(changed) == 0 {
 		return nil
@@ -77,21 +77,21 @@ func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, mis
 	for _, c := range changed {
 		runs[c.KnownFile.GetRun()] = true
 	}
-	again := s.candidatesWhere(func(c *candidateFile) bool { return c.KnownFile != nil && runs[c.KnownFile.GetRun()] })
-	reason, err := s.whyRunsNotReplaceable(runs, again, missing)
+	runFiles := s.candidatesWhere(func(c *candidateFile) bool { return c.KnownFile != nil && runs[c.KnownFile.GetRun()] })
+	reason, err := s.whyRunsNotReplaceable(runs, runFiles, missing)
 	if err != nil {
 		return err
 	}
 	if !s.Increment.Allows(pb.IfChanged_IF_CHANGED_REPLACE) {
 		// If one of the files grows, this job or a later one becomes its second reader.
 		grows := func(c *candidateFile) bool { return c.willBeRead() || c.hasIncompleteLastRecord() }
-		if reason == "" && !slices.ContainsFunc(again, grows) {
-			s.rereadAmountText = formatCountAndSize(again)
+		if reason == "" && !slices.ContainsFunc(runFiles, grows) {
+			s.rereadSizeText = formatCountAndSize(runFiles)
 		}
 		return nil
 	}
 	if reason == "" {
-		if reason, err = s.markForReread(ctx, again, uncut); err != nil {
+		if reason, err = s.markForReread(ctx, runFiles, untrimmed); err != nil {
 			return err
 		}
 	}
@@ -101,13 +101,13 @@ func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, mis
 	}
 	s.result.ReplacedRuns = runs
 	earlier := note.FormatCount(int64(len(runs)), "earlier run")
-	s.AddNote(note.ReplacedRuns.New("files", files, "file", changed[0].name(), "again", formatCountAndSize(again), "runs", earlier))
+	s.AddNote(note.ReplacedRuns.New("files", files, "file", changed[0].name(), "again", formatCountAndSize(runFiles), "runs", earlier))
 	return nil
 }
 
 // whyRunsNotReplaceable is like connector.IncrementalFileSettings.WhyNotReplace, and also checks the runs' input. The argument again has
 // their listed files.
-func (s *incrementalSelector) whyRunsNotReplaceable(runs map[uint64]bool, again []*candidateFile, missing []*bookmarkpb.KnownFile) (string, error) {
+func (s *incrementalSelector) whyRunsNotReplaceable(runs map[uint64]bool, runFiles []*candidateFile, missing []*bookmarkpb.KnownFile) (string, error) {
 	if runs[0] {
 		return "the bookmark doesn't say which run has read the old content", nil
 	}
@@ -119,19 +119,19 @@ func (s *incrementalSelector) whyRunsNotReplaceable(runs map[uint64]bool, again 
 			return "the same run has read " + location.Redacted(k.GetPath()) + ", which is gone", nil
 		}
 	}
-	sizes := map[uint64]int64{}
-	for _, c := range again {
+	fileCountsByRun := map[uint64]int64{}
+	for _, c := range runFiles {
 		if c.KnownFile.GetReadLater() {
 			return "several runs have read " + c.name(), nil
 		}
-		sizes[c.KnownFile.GetRun()]++
+		fileCountsByRun[c.KnownFile.GetRun()]++
 	}
 	for run := range runs {
-		if sizes[run] != s.knownFiles.GetRunSizes()[run] {
+		if fileCountsByRun[run] != s.knownFiles.GetRunSizes()[run] {
 			return "the same run has read a file that several runs have read, or that is gone", nil
 		}
 	}
-	for _, c := range again {
+	for _, c := range runFiles {
 		if !c.needsIfChangedChoice() && !s.hasSameJobDefinition(c.KnownFile.GetRun()) {
 			return "the same run has read " + c.name() + ", whose rows would be recomputed with a different query, parameter or lookup table", nil
 		}
@@ -146,10 +146,10 @@ func (s *incrementalSelector) hasSameJobDefinition(run uint64) bool {
 }
 
 // markForReread makes the job read some known files as new ones. If it can't read all of them to their ends, it says why.
-func (s *incrementalSelector) markForReread(ctx context.Context, again []*candidateFile, uncut map[*candidateFile]*workpb.Fragment) (string, error) {
-	for _, c := range again {
-		if uncut[c] != nil {
-			c.fragment = uncut[c]
+func (s *incrementalSelector) markForReread(ctx context.Context, files []*candidateFile, untrimmed map[*candidateFile]*workpb.Fragment) (string, error) {
+	for _, c := range files {
+		if untrimmed[c] != nil {
+			c.fragment = untrimmed[c]
 		}
 		c.Match = fileid.Match{Kind: fileid.New}
 		c.action = actionRead
@@ -161,13 +161,13 @@ func (s *incrementalSelector) markForReread(ctx context.Context, again []*candid
 	if len(s.candidatesWhere((*candidateFile).resumesMidFile)) == 0 {
 		s.selection.Csv = nil
 	}
-	only := *s
-	only.candidates = again
-	if err := only.trimFilesToNewRecords(ctx); err != nil {
+	rereadSelector := *s
+	rereadSelector.candidates = files
+	if err := rereadSelector.trimFilesToNewRecords(ctx); err != nil {
 		return "", err
 	}
-	if i := slices.IndexFunc(again, (*candidateFile).hasIncompleteLastRecord); i >= 0 {
-		return "the last record of " + again[i].name() + " may still be written", nil
+	if i := slices.IndexFunc(files, (*candidateFile).hasIncompleteLastRecord); i >= 0 {
+		return "the last record of " + files[i].name() + " may still be written", nil
 	}
 	return "", nil
 }
@@ -184,7 +184,7 @@ func formatCountAndSize(files []*candidateFile) string {
 // noteKindOfferingReplace returns the variant of a note about changed files that offers --if-changed replace, if that works.
 func (s *incrementalSelector) noteKindOfferingReplace(kind *note.Kind) *note.Kind {
 	switch {
-	case s.rereadAmountText == "":
+	case s.rereadSizeText == "":
 		return kind
 	case kind == note.GrownFiles:
 		return note.GrownReplaceable

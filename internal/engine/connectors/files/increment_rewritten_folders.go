@@ -89,7 +89,7 @@ func (s *incrementalSelector) readFolderEditions(ctx context.Context, folders []
 	if len(s.FileOptions.Uploads.Inputs()) > 0 {
 		return editions, nil
 	}
-	return editions, s.identityListing.ForEachParallel(len(folders), func(i int) error {
+	return editions, s.fileIDListing.ForEachParallel(len(folders), func(i int) error {
 		markers, err := s.FileOptions.ListBookmarkMarkers(ctx, folders[i])
 		for _, m := range markers {
 			editions[i] = append(editions[i], bookmark.ParseMarker(m).GetEdition())

@@ -25,7 +25,7 @@ func (s *incrementalSelector) trimFilesToNewRecords(ctx context.Context) error {
 		return nil
 	}
 	var growing []*workpb.Fragment
-	var cut []*candidateFile
+	var toTrim []*candidateFile
 	for _, c := range s.candidatesWhere(func(c *candidateFile) bool { return c.willBeRead() || c.isChangeIgnored() || c.Kind == fileid.Grown }) {
 		if formats.Lookup(source.FormatByExtension(c.Path)).IsBinary() {
 			continue
@@ -35,11 +35,11 @@ func (s *incrementalSelector) trimFilesToNewRecords(ctx context.Context) error {
 			c.stableAt = time.Now().Add(protocol.InputFileQuietPeriod - max(time.Since(time.Unix(0, c.fragment.GetModifiedUnixNanos())), 0))
 		}
 		if c.Kind == fileid.Grown || !c.stableAt.IsZero() {
-			cut = append(cut, c)
+			toTrim = append(toTrim, c)
 			growing = append(growing, source.AllowAppends(c.fragment))
 		}
 	}
-	if len(cut) == 0 {
+	if len(toTrim) == 0 {
 		return nil
 	}
 	text, err := infer.DetectDialect(ctx, s.Source, growing, s.FileOptions)
@@ -48,7 +48,7 @@ func (s *incrementalSelector) trimFilesToNewRecords(ctx context.Context) error {
 	}
 	r := source.NewReader(s.Source, text, s.FileOptions)
 	sniffed := text.GetFragments()
-	err = s.FileOptions.ForEachFragment(ctx, sniffed, func(i int) error { return s.trimFileToNewRecords(ctx, cut[i], r, sniffed[i]) })
+	err = s.FileOptions.ForEachFragment(ctx, sniffed, func(i int) error { return s.trimFileToNewRecords(ctx, toTrim[i], r, sniffed[i]) })
 	if len(s.candidatesWhere((*candidateFile).resumesMidFile)) > 0 {
 		s.selection.Csv = text.GetCsv()
 	}
@@ -60,14 +60,14 @@ func (s *incrementalSelector) trimFileToNewRecords(ctx context.Context, c *candi
 	if sniffed.GetWhole() && (!c.WasCompressed || r.TranscodesToUTF8()) {
 		return nil
 	}
-	var done int64
+	var readBytes int64
 	if c.Kind == fileid.Grown {
-		done = c.KnownFile.GetRead().GetBytes()
+		readBytes = c.KnownFile.GetRead().GetBytes()
 	}
 	finished := c.WasCompressed || c.stableAt.IsZero()
-	unread, err := r.FindUnreadRange(ctx, sniffed, done, finished)
+	unread, err := r.FindUnreadRange(ctx, sniffed, readBytes, finished)
 	if lacksEnd := err == nil && !finished && unread.To < c.Size; lacksEnd && s.waitUntilStable(ctx, c) {
-		unread, err = r.FindUnreadRange(ctx, sniffed, done, true)
+		unread, err = r.FindUnreadRange(ctx, sniffed, readBytes, true)
 	}
 	if errors.Is(err, source.ErrRecordGrown) {
 		c.Kind = fileid.Changed
@@ -85,7 +85,7 @@ func (s *incrementalSelector) trimFileToNewRecords(ctx context.Context, c *candi
 		c.processedEndOffset = unread.To
 		return nil
 	}
-	c.duplicatesOutputRows = c.duplicatesOutputRows && done == 0
+	c.duplicatesOutputRows = c.duplicatesOutputRows && readBytes == 0
 	f := c.fragment
 	if unread.From > unread.FirstRecordOffset {
 		f.Compression = sniffed.GetCompression()
@@ -102,7 +102,7 @@ func (s *incrementalSelector) trimFileToNewRecords(ctx context.Context, c *candi
 	case c.hasIncompleteLastRecord():
 		c.action = actionDefer
 	// The file has grown by just a line end, so it has no new record.
-	case done > 0:
+	case readBytes > 0:
 		c.Kind = fileid.Unchanged
 		c.action = actionMarkAsRead
 	}

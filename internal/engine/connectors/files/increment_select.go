@@ -78,11 +78,11 @@ type incrementalSelector struct {
 	knownFiles         *bookmarkpb.KnownFiles
 	failedPaths        map[string]bool // the paths of the files whose runs have failed in the last job
 	emptiedPaths       map[string]bool // the paths of the known files that are empty now, and wait for the user's decision
-	identityListing    fileid.Listing
+	fileIDListing      fileid.Listing
 	candidates         []*candidateFile
 	nextFolderEditions []*bookmarkpb.InputEdition // the editions to record for the next run
-	// rereadAmountText says how much --if-changed replace would read again. It is empty if that can't be done.
-	rereadAmountText string
+	// rereadSizeText says how much --if-changed replace would read again. It is empty if that can't be done.
+	rereadSizeText string
 }
 
 // selectFiles chooses the files that an incremental job reads, and updates the list of known files.
@@ -99,11 +99,11 @@ func (s *incrementalSelector) selectFiles(ctx context.Context) error {
 	for _, c := range s.candidates {
 		s.assignAction(c)
 	}
-	uncut := s.cloneGrownFragments()
+	untrimmed := s.cloneGrownFragments()
 	if err := s.trimFilesToNewRecords(ctx); err != nil {
 		return err
 	}
-	if err := s.replaceRunsOfChangedFiles(ctx, compared.MissingFiles, uncut); err != nil {
+	if err := s.replaceRunsOfChangedFiles(ctx, compared.MissingFiles, untrimmed); err != nil {
 		return err
 	}
 	s.warnAboutFileChanges()
@@ -153,23 +153,23 @@ func (s *incrementalSelector) compareWithKnownFiles(ctx context.Context) (*filei
 		}
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}
-	s.identityListing = s.sourceListing.FileIDListing(ctx, files)
+	s.fileIDListing = s.sourceListing.FileIDListing(ctx, files)
 	if err := s.addChangeTimes(files); err != nil {
 		return nil, err
 	}
-	s.identityListing.EmptyFilePaths = empty
-	s.identityListing.TreatsRenamesAsNew = s.hasOutputPerInput()
-	s.identityListing.AcceptsChangedInputs = s.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP)
-	compared, err := fileid.Compare(s.knownFiles, s.identityListing)
+	s.fileIDListing.EmptyFilePaths = empty
+	s.fileIDListing.TreatsRenamesAsNew = s.hasOutputPerInput()
+	s.fileIDListing.AcceptsChangedInputs = s.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP)
+	compared, err := fileid.Compare(s.knownFiles, s.fileIDListing)
 	if lost, ok := errors.AsType[*fileid.LostInputError](err); ok {
 		return nil, processor.FatalWithNote(note.InputsDiffer.New("folder", lost.Folder))
 	} else if err != nil {
 		return nil, err
 	}
-	if !s.identityListing.TreatsRenamesAsNew {
-		matchRecompressed(compared, s.identityListing.Files)
+	if !s.fileIDListing.TreatsRenamesAsNew {
+		matchRecompressed(compared, s.fileIDListing.Files)
 	}
-	for i, f := range s.identityListing.Files {
+	for i, f := range s.fileIDListing.Files {
 		s.candidates = append(s.candidates, &candidateFile{File: f, Match: compared.Matches[i], listingIndex: i, fragment: files[i], processedEndOffset: f.Size})
 	}
 	return compared, nil
@@ -181,13 +181,13 @@ func (s *incrementalSelector) addChangeTimes(files []*workpb.Fragment) error {
 	if len(s.FileOptions.Uploads.Inputs()) > 0 {
 		return nil
 	}
-	return s.identityListing.ForEachParallel(len(files), func(i int) error {
+	return s.fileIDListing.ForEachParallel(len(files), func(i int) error {
 		if source.IsRemoteObject(files[i]) {
 			return nil
 		}
 		// Ignore the error: the file then has another version, and opening it fails.
 		if info, err := s.FileOptions.Roots.Stat(files[i].GetPath()); err == nil {
-			s.identityListing.Files[i].AddChangeTime(ctimeNanos(info))
+			s.fileIDListing.Files[i].AddChangeTime(ctimeNanos(info))
 		}
 		return nil
 	})
@@ -216,15 +216,15 @@ func matchRecompressed(c *fileid.Comparison, files []fileid.File) {
 		_, plain := jobspec.CutCompressionSuffix(path)
 		return plain
 	}
-	left := map[string]*bookmarkpb.KnownFile{}
+	vanished := map[string]*bookmarkpb.KnownFile{}
 	for _, k := range c.MissingFiles {
 		if !k.GetGone() {
-			left[plainPath(k.GetPath())] = k
+			vanished[plainPath(k.GetPath())] = k
 		}
 	}
 	matched := map[*bookmarkpb.KnownFile]bool{}
 	for i, f := range files {
-		if k := left[plainPath(f.Path)]; k != nil && !matched[k] && c.Matches[i].Kind == fileid.New {
+		if k := vanished[plainPath(f.Path)]; k != nil && !matched[k] && c.Matches[i].Kind == fileid.New {
 			c.Matches[i] = fileid.Match{Kind: fileid.Changed, KnownFile: k}
 			matched[k] = true
 		}
@@ -325,7 +325,7 @@ func (s *incrementalSelector) warnAboutFileChanges() {
 		how = "grown"
 	}
 	files := note.FormatCountSuchAs(len(some), "file that has "+how, "files that have "+how)
-	s.warnInputDeferred(s.noteKindOfferingReplace(kind).New("files", files, "file", some[0].name(), "again", s.rereadAmountText))
+	s.warnInputDeferred(s.noteKindOfferingReplace(kind).New("files", files, "file", some[0].name(), "again", s.rereadSizeText))
 }
 
 // warnEmptiedFiles reports the known files that are empty now, and whose old records the output still has.
@@ -334,7 +334,7 @@ func (s *incrementalSelector) warnEmptiedFiles(missing []*bookmarkpb.KnownFile) 
 		return
 	}
 	isEmpty := map[string]bool{}
-	for _, path := range s.identityListing.EmptyFilePaths {
+	for _, path := range s.fileIDListing.EmptyFilePaths {
 		isEmpty[path] = true
 	}
 	s.emptiedPaths = map[string]bool{}
@@ -392,7 +392,7 @@ func (s *incrementalSelector) buildBookmarkEntries() error {
 	for left := int64(maxFingerprintBytes); complete < len(hashed) && hashed[complete].fullFingerprintCost() <= left; complete++ {
 		left -= hashed[complete].fullFingerprintCost()
 	}
-	return s.identityListing.ForEachParallel(len(hashed), func(i int) error { return s.recordFingerprint(hashed[i], i < complete) })
+	return s.fileIDListing.ForEachParallel(len(hashed), func(i int) error { return s.recordFingerprint(hashed[i], i < complete) })
 }
 
 // nextBookmarkEntry returns the file's next entry for the bookmark, still with the old fingerprint. If nothing changes, it
@@ -430,7 +430,7 @@ func (c *candidateFile) fullFingerprintCost() int64 {
 // recordFingerprint takes a file's fingerprint, and completes the file's bookmark entry and its section. It fails if the
 // file was rotated after it was compared.
 func (s *incrementalSelector) recordFingerprint(c *candidateFile, withMiddle bool) error {
-	file, err := s.identityListing.Open(c.listingIndex)
+	file, err := s.fileIDListing.Open(c.listingIndex)
 	if err != nil {
 		return err
 	}
@@ -452,7 +452,7 @@ func (s *incrementalSelector) recordFingerprint(c *candidateFile, withMiddle boo
 // buildNextKnownFiles returns the known files after this job. A missing file stays known, because its disk may be mounted
 // again later.
 func (s *incrementalSelector) buildNextKnownFiles(ctx context.Context, missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
-	next = &bookmarkpb.KnownFiles{Inputs: s.identityListing.InputFolders, Editions: s.nextFolderEditions}
+	next = &bookmarkpb.KnownFiles{Inputs: s.fileIDListing.InputFolders, Editions: s.nextFolderEditions}
 	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.knownFiles.GetInputs(), Editions: s.knownFiles.GetEditions()})
 	// The inputs have changed and no file was found, so don't update the bookmark. The job may have run in the
 	// wrong directory.

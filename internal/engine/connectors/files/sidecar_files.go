@@ -27,34 +27,34 @@ func withoutSidecarFiles(r connector.ListRequest, src *pb.Source, files []*workp
 	if takesAnyFile || r.IsStream || jobspec.HasProgramReadingSource(r.Job) {
 		return files
 	}
-	var companions, rest []*workpb.Fragment
-	shared := src.GetFormat()
+	var sidecars, dataFiles []*workpb.Fragment
+	commonFormat := src.GetFormat()
 	for _, f := range files {
 		name := location.Base(f.GetPath())
-		called := source.FormatByExtension(name)
-		if !formats.Lookup(called).HasColumns() && sidecarFilePattern.MatchString(name) && !isNamedExplicitly(src, name) {
-			companions = append(companions, f)
+		namedFormat := source.FormatByExtension(name)
+		if !formats.Lookup(namedFormat).HasColumns() && sidecarFilePattern.MatchString(name) && !isNamedExplicitly(src, name) {
+			sidecars = append(sidecars, f)
 			continue
 		}
 		if formats.IsMediaExtension(location.Ext(name)) {
-			called = pb.Format_FORMAT_FILES
+			namedFormat = pb.Format_FORMAT_FILES
 		}
-		shared = cmp.Or(shared, called)
-		if called != shared || !formats.Lookup(called).HasColumns() {
+		commonFormat = cmp.Or(commonFormat, namedFormat)
+		if namedFormat != commonFormat || !formats.Lookup(namedFormat).HasColumns() {
 			return files
 		}
-		rest = append(rest, f)
+		dataFiles = append(dataFiles, f)
 	}
 	extensions := map[string]bool{}
-	for _, f := range rest {
+	for _, f := range dataFiles {
 		extensions[location.Ext(f.GetPath())] = true
 	}
 	mayBeData := func(f *workpb.Fragment) bool { return extensions[location.Ext(f.GetPath())] } // such as notice.pdf among invoices
-	if len(companions) == 0 || len(rest) == 0 || slices.ContainsFunc(companions, mayBeData) {
+	if len(sidecars) == 0 || len(dataFiles) == 0 || slices.ContainsFunc(sidecars, mayBeData) {
 		return files
 	}
-	r.AddNote(note.SkippedCompanions.New("files", note.FormatCountSuchAs(len(companions), "file that describes the data", "files that describe the data"), "file", companions[0].GetName()))
-	return rest
+	r.AddNote(note.SkippedCompanions.New("files", note.FormatCountSuchAs(len(sidecars), "file that describes the data", "files that describe the data"), "file", sidecars[0].GetName()))
+	return dataFiles
 }
 
 // isNamedExplicitly reports whether a source names a file by its own path. A README or a LICENSE doesn't count unless the

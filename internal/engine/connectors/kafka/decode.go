@@ -208,7 +208,7 @@ func (d *Decoder) decodeKey(ctx context.Context, m *kgo.Record) ([]byte, error) 
 
 // fetchLatestSchemaID returns the schema ID of a subject's latest version. The result has is false if the subject has no
 // versions, or if the user may not read it.
-func (d *Decoder) fetchLatestSchemaID(ctx context.Context, subject string) (id int, has bool, err error) {
+func (d *Decoder) fetchLatestSchemaID(ctx context.Context, subject string) (id int, found bool, err error) {
 	s, err := d.fetchSchemaByVersion(ctx, subject, latestSchemaVersion)
 	if denied, _ := errors.AsType[registryRejectedError](err); err == errSchemaNotRegistered || denied.httpStatus == http.StatusForbidden {
 		return 0, false, nil
@@ -219,12 +219,12 @@ func (d *Decoder) fetchLatestSchemaID(ctx context.Context, subject string) (id i
 // CollectTopicSchemas returns the schemas that determine a topic's columns. The latest schema of the topic's subject comes
 // first, followed by the schemas of the sample messages, newest first. If a sample message has no usable schema,
 // the first of the two errors says why.
-func (d *Decoder) CollectTopicSchemas(ctx context.Context, topic string, sample []*kgo.Record) (schemas []*schema.Schema, bad, err error) {
+func (d *Decoder) CollectTopicSchemas(ctx context.Context, topic string, sample []*kgo.Record) (schemas []*schema.Schema, badMessage, err error) {
 	var names []string // the names of the Protobuf types in the sample
 	for _, m := range slices.Backward(sample) {
 		s, _, err := d.resolveSchemaAndPayload(ctx, m.Value, m.Timestamp)
 		if _, isBadMessage := err.(badMessageError); isBadMessage {
-			bad = err
+			badMessage = err
 		} else if err != nil {
 			return nil, nil, err
 		} else if !slices.Contains(schemas, s) {
@@ -233,29 +233,29 @@ func (d *Decoder) CollectTopicSchemas(ctx context.Context, topic string, sample 
 		}
 	}
 	latest, err := d.fetchLatestSchemas(ctx, topic, names)
-	return append(latest, schemas...), bad, err
+	return append(latest, schemas...), badMessage, err
 }
 
 // fetchLatestSchemas returns the latest schema of a topic's values, if there is one. A Protobuf schema can define
 // several message types, so the result then has one schema for each type in names that exists. If names is empty,
 // it has the schema of the main type.
 func (d *Decoder) fetchLatestSchemas(ctx context.Context, topic string, names []string) (schemas []*schema.Schema, _ error) {
-	id, has, err := d.fetchLatestSchemaID(ctx, topic+valueSubjectSuffix)
-	if !has {
+	id, found, err := d.fetchLatestSchemaID(ctx, topic+valueSubjectSuffix)
+	if !found {
 		return nil, err
 	}
-	r, err := d.getOrFetchSchema(ctx, id, time.Now())
+	parsed, err := d.getOrFetchSchema(ctx, id, time.Now())
 	if err != nil {
 		return nil, err
 	}
-	if r.protoFile == nil {
-		return []*schema.Schema{r.schema}, nil
+	if parsed.protoFile == nil {
+		return []*schema.Schema{parsed.schema}, nil
 	}
 	if len(names) == 0 {
-		names = []string{r.protoFile.RootMessageName()}
+		names = []string{parsed.protoFile.RootMessageName()}
 	}
 	for _, name := range names {
-		if s, err := r.protoFile.MessageSchema(name); err == nil {
+		if s, err := parsed.protoFile.MessageSchema(name); err == nil {
 			schemas = append(schemas, s)
 		}
 	}
@@ -271,35 +271,35 @@ func (d *Decoder) resolveSchemaAndPayload(ctx context.Context, message []byte, w
 	}
 	id := readSchemaID(message)
 	data := message[schemaPrefixBytes:]
-	r, err := d.getOrFetchSchema(ctx, id, writtenAt)
+	parsed, err := d.getOrFetchSchema(ctx, id, writtenAt)
 	if err != nil {
 		return nil, nil, err
 	}
-	if r.protoFile == nil {
-		return r.schema, data, nil
+	if parsed.protoFile == nil {
+		return parsed.schema, data, nil
 	}
 	indexes, data, err := new(sr.ConfluentHeader).DecodeIndex(data, maxProtobufNestingDepth)
 	var name string
 	if err == nil {
-		name, err = r.protoFile.MessageNameAt(indexes)
+		name, err = parsed.protoFile.MessageNameAt(indexes)
 	}
 	if err != nil {
 		return nil, nil, badMessageErrorf("the message doesn't fit its schema %d: %v", id, err)
 	}
-	if r.protoSchemasByName[name] == nil {
-		r.protoSchemasByName[name], err = r.protoFile.MessageSchema(name)
+	if parsed.protoSchemasByName[name] == nil {
+		parsed.protoSchemasByName[name], err = parsed.protoFile.MessageSchema(name)
 		if err != nil {
 			return nil, nil, d.unreadableSchemaError(id, err)
 		}
 	}
-	return r.protoSchemasByName[name], data, nil
+	return parsed.protoSchemasByName[name], data, nil
 }
 
 // getOrFetchSchema returns the schema with the given ID. The argument used is the time of the message that refers to the
 // schema. If the message is recent, getOrFetchSchema waits up to maxRegistryReplicaLag for the registry to learn the schema.
-func (d *Decoder) getOrFetchSchema(ctx context.Context, id int, used time.Time) (*parsedSchema, error) {
-	if r := d.schemasByID[id]; r != nil {
-		return r, nil
+func (d *Decoder) getOrFetchSchema(ctx context.Context, id int, writtenAt time.Time) (*parsedSchema, error) {
+	if parsed := d.schemasByID[id]; parsed != nil {
+		return parsed, nil
 	}
 	if len(d.schemasByID)+len(d.notFoundAtByID) >= maxCachedSchemas {
 		clear(d.schemasByID)
@@ -314,9 +314,9 @@ func (d *Decoder) getOrFetchSchema(ctx context.Context, id int, used time.Time) 
 			return nil, err
 		}
 		d.notFoundAtByID[id] = time.Now()
-		isNew = time.Since(used).Abs() < maxRegistryReplicaLag
+		isNew = time.Since(writtenAt).Abs() < maxRegistryReplicaLag
 		if isNew {
-			if err := sleep(ctx, maxRegistryReplicaLag/10); err != nil {
+			if err := sleepUnlessCanceled(ctx, maxRegistryReplicaLag/10); err != nil {
 				return nil, err
 			}
 		}
@@ -330,20 +330,20 @@ func (d *Decoder) parseAndCacheSchema(ctx context.Context, id int, s sr.Schema) 
 	if err != nil {
 		return nil, err
 	}
-	r := &parsedSchema{protoSchemasByName: map[string]*schema.Schema{}}
+	parsed := &parsedSchema{protoSchemasByName: map[string]*schema.Schema{}}
 	switch s.Type {
 	case sr.TypeProtobuf:
-		r.protoFile, err = schema.ParseProtobuf(context.WithoutCancel(ctx), s.Schema, references)
+		parsed.protoFile, err = schema.ParseProtobuf(context.WithoutCancel(ctx), s.Schema, references)
 	case sr.TypeJSON:
-		r.schema, err = schema.ParseJSONSchema(s.Schema, references)
+		parsed.schema, err = schema.ParseJSONSchema(s.Schema, references)
 	default:
-		r.schema, err = schema.ParseAvro(s.Schema, references)
+		parsed.schema, err = schema.ParseAvro(s.Schema, references)
 	}
 	if err != nil {
 		return nil, d.unreadableSchemaError(id, err)
 	}
-	d.schemasByID[id] = r
-	return r, nil
+	d.schemasByID[id] = parsed
+	return parsed, nil
 }
 
 // unreadableSchemaError returns the fatal error for a schema that can't be read. The messages are not treated as bad records,

@@ -29,7 +29,7 @@ var errEmptyFetch = errors.New("the broker sends no messages")
 // NewClient returns a client for use with Read. Unlike Connect, it doesn't test the connection first, because Read
 // reports all errors.
 func NewClient(rules *netpolicy.Rules, spec *pb.Kafka) (*kgo.Client, error) {
-	return newCluster(rules, spec).newClient()
+	return newBrokerDialer(rules, spec).newClient()
 }
 
 // ReadOffsetRange returns the committed messages at the offsets [from, to) of a partition. After an error of the type *Gap,

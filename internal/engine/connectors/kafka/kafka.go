@@ -29,13 +29,13 @@ var Dial = (&net.Dialer{Timeout: requestTimeout}).DialContext
 // Connect returns a client that has reached a broker. The rules apply to every connection,
 // including those to brokers that the cluster advertises later.
 func Connect(ctx context.Context, rules *netpolicy.Rules, spec *pb.Kafka, extraOptions ...kgo.Opt) (*kgo.Client, error) {
-	c := newCluster(rules, spec)
-	if err := c.checkConnectivity(ctx); err != nil {
+	dialer := newBrokerDialer(rules, spec)
+	if err := dialer.checkConnectivity(ctx); err != nil {
 		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(spec.GetBrokers(), ", "), err)
 	}
 	// The probe has shown that the login works. So if a broker hangs up from now on, assume that it is restarting,
 	// and retry.
-	return c.newClient(append(extraOptions, kgo.AlwaysRetryEOF())...)
+	return dialer.newClient(append(extraOptions, kgo.AlwaysRetryEOF())...)
 }
 
 // missingTopicError returns the error for a job whose input topic doesn't exist.
@@ -51,7 +51,7 @@ type brokerDialer struct {
 	dialPlaintext func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-func newCluster(rules *netpolicy.Rules, spec *pb.Kafka) brokerDialer {
+func newBrokerDialer(rules *netpolicy.Rules, spec *pb.Kafka) brokerDialer {
 	return brokerDialer{networkRules: rules, spec: spec, dialPlaintext: Dial}
 }
 

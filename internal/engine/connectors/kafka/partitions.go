@@ -184,7 +184,7 @@ func (o PartitionOffsets) checkTopicsOverlap(names []string) error {
 func (o PartitionOffsets) ResumeOffset(p *workpb.Partition) (int64, *OffsetGap) {
 	switch at, known := o[PartitionKey(p)]; {
 	case !known:
-		if topic, name := o.hasTopic(p); name && !topic {
+		if hasSameID, hasSameName := o.hasTopic(p); hasSameName && !hasSameID {
 			return p.From, &OffsetGap{Partition: p}
 		}
 		return p.From, nil

@@ -107,13 +107,13 @@ func (r *SchemaRegistry) requestWithRetries(ctx context.Context, request func() 
 			r.OnUnavailable(outage)
 			notifiedAt = time.Now()
 		}
-		if err := sleep(ctx, backoff); err != nil {
+		if err := sleepUnlessCanceled(ctx, backoff); err != nil {
 			return err
 		}
 	}
 }
 
-func sleep(ctx context.Context, pause time.Duration) error {
+func sleepUnlessCanceled(ctx context.Context, pause time.Duration) error {
 	select {
 	case <-time.After(pause):
 	case <-ctx.Done():

@@ -256,10 +256,10 @@ func firstProduceError(results kgo.ProduceResults) error {
 // client is closed, since it would otherwise wait forever for a dead broker.
 func newTransactionContext(ctx context.Context, client *kgo.Client) (_ context.Context, done func()) {
 	limited, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), transactionTimeout, errors.New("the brokers don't answer"))
-	keepClient := context.AfterFunc(limited, client.Close)
+	cancelClientClose := context.AfterFunc(limited, client.Close)
 	detach := context.AfterFunc(ctx, func() { time.AfterFunc(transactionGracePeriod, cancel) })
 	return limited, func() {
-		keepClient()
+		cancelClientClose()
 		detach()
 		cancel()
 	}

@@ -155,12 +155,12 @@ func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, vis
 	for err == nil && nextOffset < end.Offset {
 		err = poll(ctx)
 	}
-	waiting, cancel := context.WithTimeout(ctx, timeout)
+	waitCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for err == nil && len(pending) > 0 {
-		err = poll(waiting)
+		err = poll(waitCtx)
 	}
-	if ctx.Err() != nil || !errors.Is(err, waiting.Err()) {
+	if ctx.Err() != nil || !errors.Is(err, waitCtx.Err()) {
 		return err
 	}
 	for _, m := range pending {

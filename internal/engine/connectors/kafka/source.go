@@ -58,16 +58,16 @@ func (in *topicSource) List(ctx context.Context, r connector.ListRequest) (*conn
 		return nil, err
 	}
 	defer client.Close()
-	done := &bookmarkpb.Offsets{}
+	lastRead := &bookmarkpb.Offsets{}
 	next := &bookmarkpb.Offsets{Format: r.PreviousPlan.GetFormat()}
 	partitions := r.PreviousPlan.GetPartitions()
 	isFirstPlan := len(partitions) == 0
 	advancesBookmark := isFirstPlan && r.Increment != nil
 	if advancesBookmark {
-		err = r.Increment.ReadLastPosition(done)
+		err = r.Increment.ReadLastPosition(lastRead)
 	}
 	if isFirstPlan && err == nil {
-		partitions, next, err = in.selectUnreadRanges(ctx, r, client, done)
+		partitions, next, err = in.selectUnreadRanges(ctx, r, client, lastRead)
 	}
 	if err != nil {
 		return nil, err
@@ -86,14 +86,14 @@ func (in *topicSource) List(ctx context.Context, r connector.ListRequest) (*conn
 	if sample.hasUnreadRecords {
 		next.Format = listing.Format
 	}
-	if advancesBookmark && !proto.Equal(done, next) {
+	if advancesBookmark && !proto.Equal(lastRead, next) {
 		listing.NextPosition = next
 	}
-	for _, part := range partitions {
+	for _, partition := range partitions {
 		if isFirstPlan {
-			part.Bytes = (part.To - part.From) * max(int64(len(sample.text))/max(sample.recordCount, 1), 1)
+			partition.Bytes = (partition.To - partition.From) * max(int64(len(sample.text))/max(sample.recordCount, 1), 1)
 		}
-		listing.Fragments = append(listing.Fragments, newPartitionFragment(part))
+		listing.Fragments = append(listing.Fragments, newPartitionFragment(partition))
 	}
 	mayHaveNew := sample.hasUnreadRecords || sample.isPartial || mayReadTombstones(r.Job, partitions)
 	if advancesBookmark && !mayHaveNew {
@@ -115,62 +115,62 @@ func mayReadTombstones(job *pb.JobSpec, parts []*workpb.Partition) bool {
 // selectUnreadRanges returns the partitions that have unread offsets. If there are none, it returns the longest
 // partition. It also returns the offsets that will have been read after the job.
 func (in *topicSource) selectUnreadRanges(
-	ctx context.Context, r connector.ListRequest, client *kgo.Client, done *bookmarkpb.Offsets,
-) (parts []*workpb.Partition, _ *bookmarkpb.Offsets, _ error) {
+	ctx context.Context, r connector.ListRequest, client *kgo.Client, lastRead *bookmarkpb.Offsets,
+) (unread []*workpb.Partition, _ *bookmarkpb.Offsets, _ error) {
 	src := in.spec
-	list, err := ListPartitions(ctx, client, src.GetKafka())
+	partitions, err := ListPartitions(ctx, client, src.GetKafka())
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil, nil, missingTopicError(src.GetKafka())
 	} else if err != nil {
 		return nil, nil, err
 	}
-	acceptsInputs := r.Increment != nil && r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP)
-	if err := PartitionOffsets(done.GetNext()).checkTopicsOverlap(src.GetKafka().GetTopics()); err != nil && !acceptsInputs {
+	allowsChangedTopics := r.Increment != nil && r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP)
+	if err := PartitionOffsets(lastRead.GetNext()).checkTopicsOverlap(src.GetKafka().GetTopics()); err != nil && !allowsChangedTopics {
 		return nil, nil, err
 	}
-	first, err := in.resolveStartOffsets(ctx, client, list, done.GetNext())
+	first, err := in.resolveStartOffsets(ctx, client, partitions, lastRead.GetNext())
 	if err != nil {
 		return nil, nil, err
 	}
-	next := &bookmarkpb.Offsets{Next: maps.Clone(first), Format: done.GetFormat()}
-	for _, part := range list {
-		from, gap := first.ResumeOffset(part)
+	next := &bookmarkpb.Offsets{Next: maps.Clone(first), Format: lastRead.GetFormat()}
+	for _, partition := range partitions {
+		from, gap := first.ResumeOffset(partition)
 		if gap != nil && src.GetOnGap() != pb.Gap_GAP_SKIP {
 			return nil, nil, processor.FatalWithNote(gap.FailureNote())
 		} else if gap != nil {
 			r.AddNote(gap.SkippedNote())
 		}
-		part.From = from
-		next.Next[PartitionKey(part)] = part.To
-		if from < part.To {
-			parts = append(parts, part)
+		partition.From = from
+		next.Next[PartitionKey(partition)] = partition.To
+		if from < partition.To {
+			unread = append(unread, partition)
 		}
 	}
-	if len(parts) == 0 {
-		parts = []*workpb.Partition{slices.MaxFunc(list, func(a, b *workpb.Partition) int { return cmp.Compare(a.To, b.To) })}
+	if len(unread) == 0 {
+		unread = []*workpb.Partition{slices.MaxFunc(partitions, func(a, b *workpb.Partition) int { return cmp.Compare(a.To, b.To) })}
 	}
-	return parts, next, nil
+	return unread, next, nil
 }
 
 // resolveStartOffsets returns the offset at which each partition starts, based on the offsets of earlier runs. A new
 // partition of a known topic starts at 0, and a new topic starts at source.since.
 func (in *topicSource) resolveStartOffsets(
-	ctx context.Context, client *kgo.Client, list []*workpb.Partition, done PartitionOffsets,
+	ctx context.Context, client *kgo.Client, partitions []*workpb.Partition, lastRead PartitionOffsets,
 ) (first PartitionOffsets, err error) {
 	first = PartitionOffsets{}
 	if src := in.spec; src.GetSince() != nil {
-		if first, err = FirstOffsetsAfter(ctx, client, src.GetKafka(), list, jobspec.ResolveSinceTime(src.GetSince(), time.Now())); err != nil {
+		if first, err = FirstOffsetsAfter(ctx, client, src.GetKafka(), partitions, jobspec.ResolveSinceTime(src.GetSince(), time.Now())); err != nil {
 			return nil, err
 		}
 	}
-	for _, part := range list {
-		if hasSameID, hasSameName := done.hasTopic(part); hasSameID {
-			first[PartitionKey(part)] = 0
+	for _, partition := range partitions {
+		if hasSameID, hasSameName := lastRead.hasTopic(partition); hasSameID {
+			first[PartitionKey(partition)] = 0
 		} else if hasSameName {
-			delete(first, PartitionKey(part))
+			delete(first, PartitionKey(partition))
 		}
 	}
-	maps.Copy(first, done)
+	maps.Copy(first, lastRead)
 	return first, nil
 }
 

@@ -37,17 +37,17 @@ type topicSample struct {
 
 // sampleTopics samples some partitions: it reads the oldest and the newest of the messages that the job will read.
 // If there are no such messages, it samples earlier ones to detect the columns.
-func (in *topicSource) sampleTopics(ctx context.Context, client *kgo.Client, parts []*workpb.Partition) (*topicSample, error) {
+func (in *topicSource) sampleTopics(ctx context.Context, client *kgo.Client, partitions []*workpb.Partition) (*topicSample, error) {
 	s := &topicSample{}
-	size := source.TypeInferenceBytes / 2 / min(len(parts), source.MaxSampledFiles)
-	for i, part := range parts {
+	bytesPerRange := source.TypeInferenceBytes / 2 / min(len(partitions), source.MaxSampledFiles)
+	for i, partition := range partitions {
 		if i >= source.MaxSampledFiles && len(s.text) > 0 {
 			s.isPartial = true
 			break
 		}
-		newest := max(part.From, part.To-newestOffsetsToSample)
-		for _, span := range [][2]int64{{part.From, newest}, {newest, part.To}} {
-			if err := s.appendMessages(ctx, in.spec, ReadOffsetRange(ctx, client, part, span[0], span[1]), size); err != nil {
+		newest := max(partition.From, partition.To-newestOffsetsToSample)
+		for _, span := range [][2]int64{{partition.From, newest}, {newest, partition.To}} {
+			if err := s.appendMessages(ctx, in.spec, ReadOffsetRange(ctx, client, partition, span[0], span[1]), bytesPerRange); err != nil {
 				return nil, err
 			}
 		}
@@ -57,8 +57,8 @@ func (in *topicSource) sampleTopics(ctx context.Context, client *kgo.Client, par
 		return s, nil
 	}
 	earlier := &topicSample{}
-	part := parts[0]
-	err := earlier.appendMessages(ctx, in.spec, ReadOffsetRange(ctx, client, part, max(part.From-newestOffsetsToSample, 0), part.From), size)
+	partition := partitions[0]
+	err := earlier.appendMessages(ctx, in.spec, ReadOffsetRange(ctx, client, partition, max(partition.From-newestOffsetsToSample, 0), partition.From), bytesPerRange)
 	s.text = earlier.text
 	s.messages = earlier.messages
 	return s, err

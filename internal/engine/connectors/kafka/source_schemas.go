@@ -25,8 +25,8 @@ func (in *topicSource) columnsFromRegistry(ctx context.Context, sample []*kgo.Re
 	var columns []*workpb.Column
 	var firstBadMessage error
 	for _, topic := range spec.GetTopics() {
-		own := slices.DeleteFunc(slices.Clone(sample), func(m *kgo.Record) bool { return m.Topic != topic || len(m.Value) == 0 })
-		schemas, badMessage, err := decoder.CollectTopicSchemas(ctx, topic, own)
+		messages := slices.DeleteFunc(slices.Clone(sample), func(m *kgo.Record) bool { return m.Topic != topic || len(m.Value) == 0 })
+		schemas, badMessage, err := decoder.CollectTopicSchemas(ctx, topic, messages)
 		if err != nil {
 			return nil, err
 		}
@@ -43,20 +43,20 @@ func (in *topicSource) columnsFromRegistry(ctx context.Context, sample []*kgo.Re
 
 // fetchNewestMessages returns the last messages of some partitions.
 func (in *topicSource) fetchNewestMessages(ctx context.Context) ([]*kgo.Record, error) {
-	of := in.spec.GetKafka()
-	client, err := Connect(ctx, in.env.Network, of)
+	spec := in.spec.GetKafka()
+	client, err := Connect(ctx, in.env.Network, spec)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
-	parts, err := ListPartitions(ctx, client, of)
+	partitions, err := ListPartitions(ctx, client, spec)
 	if err != nil {
 		return nil, err
 	}
-	for _, part := range parts {
-		part.From = max(part.From, part.To-newestOffsetsToSample)
+	for _, partition := range partitions {
+		partition.From = max(partition.From, partition.To-newestOffsetsToSample)
 	}
-	sample, err := in.sampleTopics(ctx, client, parts)
+	sample, err := in.sampleTopics(ctx, client, partitions)
 	if err != nil {
 		return nil, err
 	}

@@ -38,15 +38,15 @@ func checkRegistrySettings(c connectorspec.Checker, s *pb.Source, to *pb.Sink) {
 	}
 	if registry := s.GetKafka().GetRegistry(); registry != "" {
 		checkRegistryURL(c, "source.kafka.registry", registry)
-		own := connectorspec.NewFieldPresence("source.kafka.registry", true)
+		registryField := connectorspec.NewFieldPresence("source.kafka.registry", true)
 		namesFormat := s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED && s.GetFormat() != pb.Format_FORMAT_JSON
 		others := []connectorspec.FieldPresence{
 			connectorspec.NewFieldPresence("source.format", namesFormat), connectorspec.NewFieldPresence("source.csv", s.GetCsv() != nil), connectorspec.NewFieldPresence("source.encoding", s.GetEncoding() != ""),
 		}
 		for _, other := range others {
-			c.CheckMutuallyExclusive("keep the registry, whose schemas say how messages are read", own, other)
+			c.CheckMutuallyExclusive("keep the registry, whose schemas say how messages are read", registryField, other)
 		}
-		c.CheckMutuallyExclusive("read the files in a job of their own", own, connectorspec.NewFieldPresence("source.files", len(s.GetFiles()) > 0))
+		c.CheckMutuallyExclusive("read the files in a job of their own", registryField, connectorspec.NewFieldPresence("source.files", len(s.GetFiles()) > 0))
 	}
 	if registry := to.GetKafka().GetRegistry(); registry != "" {
 		checkRegistryURL(c, "sink.kafka.registry", registry)

@@ -55,14 +55,14 @@ func (m bookmarkMarkerStore) outputHasRows(ctx context.Context) (bool, error) {
 // ReadMarkers implements sink.MarkerReader.
 func (t *TableSink) ReadMarkers(ctx context.Context) (found sink.BookmarkMarkers, err error) {
 	err = t.withSession(ctx, 0, func(s *sinkSession) error {
-		table, err := s.openMarkerStore(ctx)
+		store, err := s.openMarkerStore(ctx)
 		if err == nil {
-			found, err = table.readMarkers(ctx)
+			found, err = store.readMarkers(ctx)
 		}
 		if err == nil && len(found.All) == 0 {
-			found.HasUnmarkedRows, err = table.outputHasRows(ctx)
+			found.HasUnmarkedRows, err = store.outputHasRows(ctx)
 		} else if err == nil {
-			found.RefilledIDs, err = table.findRefilledBookmarks(ctx)
+			found.RefilledIDs, err = store.findRefilledBookmarks(ctx)
 		}
 		return err
 	})
@@ -133,14 +133,14 @@ func (m bookmarkMarkerStore) findRefilledBookmarks(ctx context.Context) ([]strin
 // checkAndUpdateMarkers checks and updates the table's bookmark markers. Every job calls it during its commit, before writing
 // rows. It returns false if an earlier try has already committed the job's bookmark.
 func (t *TableSink) checkAndUpdateMarkers(ctx context.Context, s *sinkSession) (isNew bool, err error) {
-	table, err := s.openMarkerStore(ctx)
-	if err != nil || !table.canUpdateMarkersTable {
+	store, err := s.openMarkerStore(ctx)
+	if err != nil || !store.canUpdateMarkersTable {
 		return true, err
 	}
-	if err := s.acquireAdvisoryLock(ctx, table.canonicalOutputName); err != nil {
+	if err := s.acquireAdvisoryLock(ctx, store.canonicalOutputName); err != nil {
 		return false, err
 	}
-	found, err := table.readMarkers(ctx)
+	found, err := store.readMarkers(ctx)
 	own := found.ForKey(t.bookmarkDraft.GetName())
 	switch wasEmptied := slices.Contains(found.EmptiedIDs, own.GetId()) && !t.shouldTruncate(); {
 	case err != nil, t.bookmarkDraft != nil && proto.Equal(own, t.bookmarkDraft.GetMarker()):
@@ -148,23 +148,23 @@ func (t *TableSink) checkAndUpdateMarkers(ctx context.Context, s *sinkSession) (
 	case t.bookmarkDraft != nil && (wasEmptied || !proto.Equal(own, t.bookmarkDraft.GetFound())):
 		return false, bookmark.ErrConcurrentChange
 	case t.shouldTruncate():
-		_, err = s.conn.Exec(ctx, "DELETE FROM "+s.nameInOutputSchema(bookmarkMarkersTable)+" WHERE output = $1", table.canonicalOutputName)
+		_, err = s.conn.Exec(ctx, "DELETE FROM "+s.nameInOutputSchema(bookmarkMarkersTable)+" WHERE output = $1", store.canonicalOutputName)
 	// Record now that the table was emptied. Once this job has added rows, that could no longer be detected.
 	case len(found.EmptiedIDs) > 0:
-		_, err = s.conn.Exec(ctx, "UPDATE "+s.nameInOutputSchema(bookmarkMarkersTable)+" SET relation = 0 WHERE output = $1 AND split_part(marker, '-', 1) = ANY ($2)", table.canonicalOutputName, found.EmptiedIDs)
+		_, err = s.conn.Exec(ctx, "UPDATE "+s.nameInOutputSchema(bookmarkMarkersTable)+" SET relation = 0 WHERE output = $1 AND split_part(marker, '-', 1) = ANY ($2)", store.canonicalOutputName, found.EmptiedIDs)
 	}
 	return true, err
 }
 
 // writeBookmarkMarker stores the marker of a bookmark draft. It is called after the commit has written its rows.
 func (s *sinkSession) writeBookmarkMarker(ctx context.Context, draft *workpb.BookmarkDraft) error {
-	table, err := s.openMarkerStore(ctx)
+	store, err := s.openMarkerStore(ctx)
 	if err != nil {
 		return err
 	}
 	_, err = s.conn.Exec(ctx, "INSERT INTO "+s.nameInOutputSchema(bookmarkMarkersTable)+" VALUES ($1, $2, $3) ON CONFLICT (output, prefix) DO UPDATE SET marker = $3, relation = NULL",
-		table.canonicalOutputName, bookmark.IDPrefixForName(draft.GetName()), bookmark.FormatMarker(draft.GetMarker()))
-	if err != nil || !table.outputTableExists {
+		store.canonicalOutputName, bookmark.IDPrefixForName(draft.GetName()), bookmark.FormatMarker(draft.GetMarker()))
+	if err != nil || !store.outputTableExists {
 		return err
 	}
 	return s.saveTableIdentityInMarker(ctx, draft.GetMarker())

@@ -28,15 +28,15 @@ type copyBuffer struct {
 // newCopyBuffer returns an empty buffer for rows with the given schema. The argument table lists the columns of the
 // destination table.
 func (s *sinkSession) newCopyBuffer(schema *arrow.Schema, table []column, note func(*pb.Note)) (*copyBuffer, error) {
-	d, err := s.mapResultColumns(columnsFromSchema(schema), table)
+	mapping, err := s.mapResultColumns(columnsFromSchema(schema), table)
 	if err != nil {
 		return nil, err
 	}
-	r := &copyBuffer{columnMapping: d, session: s, notifyUser: note, rowStartOffsets: []int{0}}
-	for i, c := range d.targetColumns {
-		r.lossyCastCheckers = append(r.lossyCastCheckers, newLossyCastChecker(schema.Field(i), c, slices.Contains(d.keyColumns, c)))
+	buffer := &copyBuffer{columnMapping: mapping, session: s, notifyUser: note, rowStartOffsets: []int{0}}
+	for i, c := range mapping.targetColumns {
+		buffer.lossyCastCheckers = append(buffer.lossyCastCheckers, newLossyCastChecker(schema.Field(i), c, slices.Contains(mapping.keyColumns, c)))
 	}
-	return r, nil
+	return buffer, nil
 }
 
 // newRowAppender returns a function that appends one row of the batch to the buffer. The function writes its argument

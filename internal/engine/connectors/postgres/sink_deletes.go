@@ -41,13 +41,13 @@ func (s *sinkSession) deleteColumnIndex(result []column) (int, error) {
 
 // warnIfNullKey emits a note the first time it finds a row whose key columns are all NULL. A delete event has such a
 // key if the query takes the key from the event's new row, which a delete lacks.
-func (t *TableSink) warnIfNullKey(d columnMapping, batch arrow.RecordBatch, notify func(*pb.Note)) {
-	if len(d.keyColumns) == 0 || notify == nil || t.hasWarnedOfNullKey.Load() {
+func (t *TableSink) warnIfNullKey(mapping columnMapping, batch arrow.RecordBatch, notify func(*pb.Note)) {
+	if len(mapping.keyColumns) == 0 || notify == nil || t.hasWarnedOfNullKey.Load() {
 		return
 	}
 	var key []arrow.Array
-	for _, c := range d.keyColumns {
-		key = append(key, batch.Column(slices.Index(d.targetColumns, c)))
+	for _, c := range mapping.keyColumns {
+		key = append(key, batch.Column(slices.Index(mapping.targetColumns, c)))
 	}
 	for row := range int(batch.NumRows()) {
 		if !slices.ContainsFunc(key, func(values arrow.Array) bool { return values.IsValid(row) }) {
@@ -59,20 +59,20 @@ func (t *TableSink) warnIfNullKey(d columnMapping, batch arrow.RecordBatch, noti
 }
 
 // outputColumns returns the columns that are written to the output table: all except deleteFlagColumn.
-func (d columnMapping) outputColumns() []column {
-	return slices.DeleteFunc(slices.Clone(d.targetColumns), func(c column) bool { return c == deleteFlagColumn })
+func (m columnMapping) outputColumns() []column {
+	return slices.DeleteFunc(slices.Clone(m.targetColumns), func(c column) bool { return c == deleteFlagColumn })
 }
 
-func (d columnMapping) hasDeleteFlag() bool {
-	return slices.Contains(d.targetColumns, deleteFlagColumn)
+func (m columnMapping) hasDeleteFlag() bool {
+	return slices.Contains(m.targetColumns, deleteFlagColumn)
 }
 
 // nullifyNonKeysInDeletes wraps the encoders so that the non-key columns of a delete are NULL. Debezium fills these columns
 // with values such as "". A uuid column would refuse such a value, and then the row would not be deleted.
-func (d columnMapping) nullifyNonKeysInDeletes(encoders []valueEncoder) {
-	flagAt := slices.Index(d.targetColumns, deleteFlagColumn)
+func (m columnMapping) nullifyNonKeysInDeletes(encoders []valueEncoder) {
+	flagAt := slices.Index(m.targetColumns, deleteFlagColumn)
 	for i, encode := range encoders {
-		if flagAt < 0 || i == flagAt || slices.Contains(d.keyColumns, d.targetColumns[i]) {
+		if flagAt < 0 || i == flagAt || slices.Contains(m.keyColumns, m.targetColumns[i]) {
 			continue
 		}
 		encoders[i] = func(to []byte, row int) ([]byte, bool) {
@@ -88,8 +88,8 @@ func (d columnMapping) nullifyNonKeysInDeletes(encoders []valueEncoder) {
 // as a delete. The upsert runs afterwards, so a key that is deleted and then written again gets a fresh row, as it
 // would in a later commit. SQL's IN doesn't match keys that contain NULL, so a second statement deletes such keys.
 // That statement scans the table only if there is such a key.
-func (s *sinkSession) deleteFlaggedRowsSQL(from string, d columnMapping) string {
-	key := joinQuotedNames(d.keyColumns)
+func (s *sinkSession) deleteFlaggedRowsSQL(from string, mapping columnMapping) string {
+	key := joinQuotedNames(mapping.keyColumns)
 	marked := fmt.Sprintf("SELECT %s FROM %s WHERE %s", key, from, deleteFlagColumn.Name)
 	withNull := fmt.Sprintf("%s AND num_nulls(%s) > 0", marked, key)
 	return fmt.Sprintf(`DELETE FROM %[1]s WHERE (%[2]s) IN (%[3]s);

@@ -45,14 +45,14 @@ func (t *TableSink) ensureOutputTable(ctx context.Context, result []column) erro
 	if err != nil {
 		return err
 	}
-	d, err := t.mapResultColumns(t.writableColumns(result), existing)
+	mapping, err := t.mapResultColumns(t.writableColumns(result), existing)
 	if err == nil && len(existing) == 0 {
-		err = t.createOutputTable(ctx, d)
+		err = t.createOutputTable(ctx, mapping)
 	}
 	if err != nil {
 		return err
 	}
-	t.mustRejectNullKeys, err = t.indexTreatsNullsAsDistinct(ctx, d.keyColumns)
+	t.mustRejectNullKeys, err = t.indexTreatsNullsAsDistinct(ctx, mapping.keyColumns)
 	if err == nil {
 		t.existingColumns, err = t.queryColumns(ctx, t.quotedTableName())
 	}
@@ -92,13 +92,13 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 	if err != nil {
 		return err
 	}
-	if d := c.buffer.columnMapping; len(d.keyColumns) > 0 {
-		if err := c.ensureUpsertTempTable(ctx, d); err != nil {
+	if mapping := c.buffer.columnMapping; len(mapping.keyColumns) > 0 {
+		if err := c.ensureUpsertTempTable(ctx, mapping); err != nil {
 			return err
 		}
 		c.copyTargetTable = c.upsertTempTable
 		c.extraColumnNames = "_millrace_row, "
-		c.afterCopySQL = c.upsertSQL(c.upsertTempTable, d, "_millrace_row DESC") + "; " + c.afterCopySQL
+		c.afterCopySQL = c.upsertSQL(c.upsertTempTable, mapping, "_millrace_row DESC") + "; " + c.afterCopySQL
 	}
 	var number []byte
 	for _, batch := range c.batches {
@@ -119,17 +119,17 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 // ensureUpsertTempTable prepares the temporary table for a destination's columns. The table lasts as long as the
 // connection, because a new table per commit would bloat the catalog. Behind a connection pooler, each commit may
 // get a different connection, so each commit checks that the table exists.
-func (t *TableSink) ensureUpsertTempTable(ctx context.Context, d columnMapping) error {
-	name := fmt.Sprintf("pg_temp.millrace_rows_%.8x", sha256.Sum256(fmt.Append(nil, t.quotedTableName(), d, t.mustRejectNullKeys)))
+func (t *TableSink) ensureUpsertTempTable(ctx context.Context, mapping columnMapping) error {
+	name := fmt.Sprintf("pg_temp.millrace_rows_%.8x", sha256.Sum256(fmt.Append(nil, t.quotedTableName(), mapping, t.mustRejectNullKeys)))
 	earlier := t.upsertTempTable
 	t.upsertTempTable = name
 	if exists, err := t.queryExists(ctx, "WHERE to_regclass($1) IS NOT NULL", name); err != nil || exists {
 		return err
 	}
 	err := t.execf(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s ON COMMIT DELETE ROWS AS SELECT 0::bigint AS _millrace_row, %s, false AS %s FROM %s LIMIT 0",
-		cmp.Or(earlier, name), name, joinQuotedNames(d.outputColumns()), deleteFlagColumn.Name, t.quotedTableName())
+		cmp.Or(earlier, name), name, joinQuotedNames(mapping.outputColumns()), deleteFlagColumn.Name, t.quotedTableName())
 	if err == nil && t.mustRejectNullKeys {
-		err = t.execf(ctx, "ALTER TABLE %s %s", name, d.addKeyNotNullClause())
+		err = t.execf(ctx, "ALTER TABLE %s %s", name, mapping.addKeyNotNullClause())
 	}
 	return err
 }

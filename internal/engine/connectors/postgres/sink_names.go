@@ -43,33 +43,33 @@ type columnMapping struct {
 
 // mapResultColumns matches a result's columns with the table's columns. If the table doesn't exist yet, table is
 // empty, and the result's columns are used.
-func (s *sinkSession) mapResultColumns(result, table []column) (d columnMapping, err error) {
+func (s *sinkSession) mapResultColumns(result, table []column) (mapping columnMapping, err error) {
 	if len(table) == 0 {
 		table = result
 	}
 	names := columnNames(table)
 	flagAt, err := s.deleteColumnIndex(result)
 	if err != nil {
-		return d, err
+		return mapping, err
 	}
 	for i, c := range result {
 		if i == flagAt {
-			d.targetColumns = append(d.targetColumns, deleteFlagColumn)
+			mapping.targetColumns = append(mapping.targetColumns, deleteFlagColumn)
 			continue
 		}
 		if err := checkIdentifier(c.Name, "rename the column with AS"); err != nil {
-			return d, err
+			return mapping, err
 		}
 		at, err := pg.IndexOfName(names, c.Name)
 		if err != nil {
-			return d, err
+			return mapping, err
 		} else if at < 0 {
-			return d, s.missingColumnError(c, result, table)
+			return mapping, s.missingColumnError(c, result, table)
 		}
-		d.targetColumns = append(d.targetColumns, table[at])
+		mapping.targetColumns = append(mapping.targetColumns, table[at])
 	}
-	d.keyColumns, err = s.findKeyColumns(d.targetColumns, "result")
-	return d, err
+	mapping.keyColumns, err = s.findKeyColumns(mapping.targetColumns, "result")
+	return mapping, err
 }
 
 // missingColumnError returns the error for a column that the table lacks. The message suggests a statement that adds all

@@ -119,18 +119,18 @@ func (t *TableSink) deleteEarlierCommitRows(ctx context.Context, s *sinkSession,
 // replaceEarlierCommitRows replaces the job's earlier rows with the rows of the winning attempts. If the job has a key, the earlier
 // rows are updated in place, so that columns outside the result keep their values. Earlier rows whose keys are no
 // longer in the result are then deleted.
-func (t *TableSink) replaceEarlierCommitRows(ctx context.Context, s *sinkSession, d columnMapping, acceptedRowsSQL string, earlier commitReceipt) (commitReceipt, error) {
-	if len(d.keyColumns) == 0 {
+func (t *TableSink) replaceEarlierCommitRows(ctx context.Context, s *sinkSession, mapping columnMapping, acceptedRowsSQL string, earlier commitReceipt) (commitReceipt, error) {
+	if len(mapping.keyColumns) == 0 {
 		if err := t.deleteEarlierCommitRows(ctx, s, earlier, false); err != nil {
 			return commitReceipt{}, err
 		}
-		return t.insertOrUpsertRows(ctx, s, d, acceptedRowsSQL, commitReceipt{})
+		return t.insertOrUpsertRows(ctx, s, mapping, acceptedRowsSQL, commitReceipt{})
 	}
-	keys, err := s.countRows(ctx, fmt.Sprintf("(SELECT DISTINCT %s FROM %s) keys", joinQuotedNames(d.keyColumns), acceptedRowsSQL))
+	keys, err := s.countRows(ctx, fmt.Sprintf("(SELECT DISTINCT %s FROM %s) keys", joinQuotedNames(mapping.keyColumns), acceptedRowsSQL))
 	if err != nil {
 		return commitReceipt{}, err
 	}
-	both, err := t.insertOrUpsertRows(ctx, s, d, acceptedRowsSQL, earlier)
+	both, err := t.insertOrUpsertRows(ctx, s, mapping, acceptedRowsSQL, earlier)
 	written := both.rowCount - earlier.rowCount
 	if err == nil {
 		err = t.deleteEarlierCommitRows(ctx, s, earlier, written < keys)

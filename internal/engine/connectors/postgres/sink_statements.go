@@ -91,47 +91,47 @@ func (s *sinkSession) queryColumns(ctx context.Context, table string) ([]column,
 // key, so that concurrent jobs don't deadlock. It rewrites an existing row even if the row has only key columns.
 // That changes the row's xmin, so a retry of an earlier job no longer mistakes the row for its own; see receipt.
 // Deletes are separate statements that run before the upsert.
-func (s *sinkSession) upsertSQL(from string, d columnMapping, order string) string {
+func (s *sinkSession) upsertSQL(from string, mapping columnMapping, order string) string {
 	var set []string
-	for _, c := range d.outputColumns() {
-		if !slices.Contains(d.keyColumns, c) || d.hasOnlyKeyColumns() {
+	for _, c := range mapping.outputColumns() {
+		if !slices.Contains(mapping.keyColumns, c) || mapping.hasOnlyKeyColumns() {
 			set = append(set, quoteIdentifier(c.Name)+" = excluded."+quoteIdentifier(c.Name))
 		}
 	}
 	deletes := ""
-	rows := fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", joinQuotedNames(d.keyColumns), joinQuotedNames(d.targetColumns), from, order)
-	if d.hasDeleteFlag() {
-		deletes = s.deleteFlaggedRowsSQL(from, d) + "; "
-		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE", joinQuotedNames(d.outputColumns()), rows, deleteFlagColumn.Name)
+	rows := fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", joinQuotedNames(mapping.keyColumns), joinQuotedNames(mapping.targetColumns), from, order)
+	if mapping.hasDeleteFlag() {
+		deletes = s.deleteFlaggedRowsSQL(from, mapping) + "; "
+		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE", joinQuotedNames(mapping.outputColumns()), rows, deleteFlagColumn.Name)
 	}
 	return fmt.Sprintf("%sINSERT INTO %s (%s) %s ON CONFLICT (%s) DO UPDATE SET %s",
-		deletes, s.quotedTableName(), joinQuotedNames(d.outputColumns()), rows, joinQuotedNames(d.keyColumns), strings.Join(set, ", "))
+		deletes, s.quotedTableName(), joinQuotedNames(mapping.outputColumns()), rows, joinQuotedNames(mapping.keyColumns), strings.Join(set, ", "))
 }
 
-func (d columnMapping) hasOnlyKeyColumns() bool {
-	return !slices.ContainsFunc(d.outputColumns(), func(c column) bool { return !slices.Contains(d.keyColumns, c) })
+func (m columnMapping) hasOnlyKeyColumns() bool {
+	return !slices.ContainsFunc(m.outputColumns(), func(c column) bool { return !slices.Contains(m.keyColumns, c) })
 }
 
 // createOutputTable creates the output table if it is missing.
-func (s *sinkSession) createOutputTable(ctx context.Context, d columnMapping) error {
+func (s *sinkSession) createOutputTable(ctx context.Context, mapping columnMapping) error {
 	var parts []string
-	for _, c := range d.outputColumns() {
+	for _, c := range mapping.outputColumns() {
 		parts = append(parts, c.definitionSQL())
 	}
-	if len(d.keyColumns) > 0 {
+	if len(mapping.keyColumns) > 0 {
 		unique := "UNIQUE NULLS NOT DISTINCT" // treat NULLs as equal, because a GROUP BY key may be NULL
 		major, _, _ := strings.Cut(s.conn.PgConn().ParameterStatus("server_version"), ".")
 		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
 			unique = "PRIMARY KEY" // older PostgreSQL versions lack NULLS NOT DISTINCT
 		}
-		parts = append(parts, unique+" ("+joinQuotedNames(d.keyColumns)+")")
+		parts = append(parts, unique+" ("+joinQuotedNames(mapping.keyColumns)+")")
 	}
 	return s.execf(ctx, "CREATE TABLE IF NOT EXISTS %s (%s); COMMENT ON TABLE %[1]s IS '%[3]s'", s.quotedTableName(), strings.Join(parts, ", "), createdByMillraceComment)
 }
 
 // addKeyNotNullClause returns the ALTER TABLE clause for a constraint that forbids NULL in the key columns.
-func (d columnMapping) addKeyNotNullClause() string {
-	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNullConstraint, joinQuotedNames(d.keyColumns))
+func (m columnMapping) addKeyNotNullClause() string {
+	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNullConstraint, joinQuotedNames(m.keyColumns))
 }
 
 // indexTreatsNullsAsDistinct reports whether the table exists and its unique index can't match keys that contain NULL. Rows

@@ -165,20 +165,20 @@ func (s *sinkSession) checkUniqueIndexOnKey(ctx context.Context, existing []colu
 	return err
 }
 
-// restartedStagingSuffix is the suffix of a restarted job's staging marker.
-const restartedStagingSuffix = "-restarted"
+// restartedTokenSuffix is the suffix of a restarted job's staging marker.
+const restartedTokenSuffix = "-restarted"
 
 // CreateStaging creates the staging table and returns its marker, a random text that is stored as the table's comment. If a
 // job is planned several times, every planner gets the first marker. The exception is a restarted job: it gets a
 // new staging table, because its column types have changed.
-func (t *TableSink) CreateStaging(ctx context.Context) (marker string, err error) {
+func (t *TableSink) CreateStaging(ctx context.Context) (token string, err error) {
 	err = t.withSession(ctx, 0, func(s *sinkSession) error {
 		return s.withAdvisoryLock(ctx, commitReceiptsTable, func() (err error) {
-			marker, err = t.ensureStagingTable(ctx, s)
+			token, err = t.ensureStagingTable(ctx, s)
 			return err
 		})
 	})
-	return marker, err
+	return token, err
 }
 
 // ensureStagingTable does the work of Mark inside a transaction.
@@ -187,14 +187,14 @@ func (t *TableSink) ensureStagingTable(ctx context.Context, s *sinkSession) (str
 	if err := s.acquireAdvisoryLock(ctx, t.stagingTable); err != nil {
 		return "", err
 	}
-	marker, err := t.readStagingTableToken(ctx, s)
-	outdated := t.wasRestartedToWiden && !strings.HasSuffix(marker, restartedStagingSuffix)
-	if err != nil || marker != "" && !outdated {
-		return marker, err
+	token, err := t.readStagingTableToken(ctx, s)
+	outdated := t.wasRestartedToWiden && !strings.HasSuffix(token, restartedTokenSuffix)
+	if err != nil || token != "" && !outdated {
+		return token, err
 	}
-	marker = t.bookmarkConflictPrefix() + rand.Text()
+	token = t.bookmarkConflictPrefix() + rand.Text()
 	if t.wasRestartedToWiden {
-		marker += restartedStagingSuffix
+		token += restartedTokenSuffix
 		if err := s.dropStagingTable(ctx, t.stagingTable); err != nil {
 			return "", err
 		}
@@ -210,24 +210,24 @@ func (t *TableSink) ensureStagingTable(ctx context.Context, s *sinkSession) (str
 	// The SELECT checks access to the receipts table. If another user owns that table, the job fails now rather
 	// than at the commit. Row security is enabled to hide the staged rows from users who have the schema's default
 	// privileges.
-	return marker, s.execf(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (%[4]s);
+	return token, s.execf(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (%[4]s);
 		SELECT FROM %[1]s LIMIT 0;
 		CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
 		ALTER TABLE %[2]s ENABLE ROW LEVEL SECURITY;
-		COMMENT ON TABLE %[2]s IS '%[3]s'`, s.nameInOutputSchema(commitReceiptsTable), s.nameInOutputSchema(t.stagingTable), marker, receiptsTableColumnsSQL)
+		COMMENT ON TABLE %[2]s IS '%[3]s'`, s.nameInOutputSchema(commitReceiptsTable), s.nameInOutputSchema(t.stagingTable), token, receiptsTableColumnsSQL)
 }
 
 // readStagingTableToken returns the staging table's marker; "" if the table is missing.
-func (t *TableSink) readStagingTableToken(ctx context.Context, s *sinkSession) (marker string, err error) {
-	err = s.conn.QueryRow(ctx, "SELECT coalesce(obj_description(to_regclass($1), 'pg_class'), '')", s.nameInOutputSchema(t.stagingTable)).Scan(&marker)
-	return marker, err
+func (t *TableSink) readStagingTableToken(ctx context.Context, s *sinkSession) (token string, err error) {
+	err = s.conn.QueryRow(ctx, "SELECT coalesce(obj_description(to_regclass($1), 'pg_class'), '')", s.nameInOutputSchema(t.stagingTable)).Scan(&token)
+	return token, err
 }
 
 // queryStagedColumns returns the columns of the staging table that hold the result. The list is empty until the first
 // attempt adds these columns.
 func (t *TableSink) queryStagedColumns(ctx context.Context, s *sinkSession) ([]column, error) {
-	marker, err := t.readStagingTableToken(ctx, s)
-	if err != nil || marker == "" || marker != t.stagingTableToken {
+	token, err := t.readStagingTableToken(ctx, s)
+	if err != nil || token == "" || token != t.stagingTableToken {
 		return nil, cmp.Or[error](err, processor.InputMissing("the job's staging table %s is gone, or this worker reaches another database: "+
 			"run the job again", s.nameInOutputSchema(t.stagingTable)))
 	}

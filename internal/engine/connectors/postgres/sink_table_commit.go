@@ -60,10 +60,10 @@ func (t *TableSink) commitStagedRowsOnce(ctx context.Context, s *sinkSession, fi
 // writeStagedRowsToOutput writes the winning attempts' rows to the output table, within the commit's transaction. The returned
 // receipt covers all rows of the job, including those of earlier commits.
 func (t *TableSink) writeStagedRowsToOutput(ctx context.Context, s *sinkSession, files []*workpb.OutputFile) (r commitReceipt, err error) {
-	var d columnMapping
-	d.targetColumns, err = t.queryStagedColumns(ctx, s)
-	if len(d.targetColumns) > 0 {
-		d.keyColumns, err = s.findKeyColumns(d.targetColumns, "result")
+	var mapping columnMapping
+	mapping.targetColumns, err = t.queryStagedColumns(ctx, s)
+	if len(mapping.targetColumns) > 0 {
+		mapping.keyColumns, err = s.findKeyColumns(mapping.targetColumns, "result")
 	}
 	if err != nil {
 		return r, err
@@ -75,31 +75,31 @@ func (t *TableSink) writeStagedRowsToOutput(ctx context.Context, s *sinkSession,
 	if err != nil {
 		return r, err
 	}
-	if exists, err := t.prepareOutputForCommit(ctx, s, d); err != nil || !exists {
+	if exists, err := t.prepareOutputForCommit(ctx, s, mapping); err != nil || !exists {
 		return r, err
 	}
 	if t.repairMode == workpb.RepairMode_REPAIR_MODE_REPLACE {
-		return t.replaceEarlierCommitRows(ctx, s, d, acceptedRowsSQL, r)
+		return t.replaceEarlierCommitRows(ctx, s, mapping, acceptedRowsSQL, r)
 	}
-	return t.insertOrUpsertRows(ctx, s, d, acceptedRowsSQL, r)
+	return t.insertOrUpsertRows(ctx, s, mapping, acceptedRowsSQL, r)
 }
 
 // insertOrUpsertRows inserts or upserts the winning attempts' rows, and records them in the receipt r.
-func (t *TableSink) insertOrUpsertRows(ctx context.Context, s *sinkSession, d columnMapping, acceptedRowsSQL string, r commitReceipt) (commitReceipt, error) {
-	if len(d.targetColumns) == 0 {
+func (t *TableSink) insertOrUpsertRows(ctx context.Context, s *sinkSession, mapping columnMapping, acceptedRowsSQL string, r commitReceipt) (commitReceipt, error) {
+	if len(mapping.targetColumns) == 0 {
 		return r, nil
 	}
-	statement := fmt.Sprintf("INSERT INTO %s (%s) SELECT %[2]s FROM %s", s.quotedTableName(), joinQuotedNames(d.targetColumns), acceptedRowsSQL)
-	if len(d.keyColumns) > 0 {
-		err := t.checkIncrementalUpsert(ctx, s, d.keyColumns, acceptedRowsSQL)
+	statement := fmt.Sprintf("INSERT INTO %s (%s) SELECT %[2]s FROM %s", s.quotedTableName(), joinQuotedNames(mapping.targetColumns), acceptedRowsSQL)
+	if len(mapping.keyColumns) > 0 {
+		err := t.checkIncrementalUpsert(ctx, s, mapping.keyColumns, acceptedRowsSQL)
 		if err != nil {
 			return r, err
 		}
-		r.mayHaveUpdatedOthersRows, err = t.mayUpdateOtherWritersRows(ctx, s, d.keyColumns, acceptedRowsSQL, r)
+		r.mayHaveUpdatedOthersRows, err = t.mayUpdateOtherWritersRows(ctx, s, mapping.keyColumns, acceptedRowsSQL, r)
 		if err != nil {
 			return r, err
 		}
-		statement = s.upsertSQL(acceptedRowsSQL, d, "_millrace_batch DESC, _millrace_row DESC")
+		statement = s.upsertSQL(acceptedRowsSQL, mapping, "_millrace_batch DESC, _millrace_row DESC")
 	}
 	written, err := s.conn.Exec(ctx, statement)
 	r.rowCount += written.RowsAffected()
@@ -131,13 +131,13 @@ func (t *TableSink) verifiedAcceptedRowsSQL(ctx context.Context, s *sinkSession,
 // prepareOutputForCommit prepares the output table for the commit. It creates a missing table, and empties a table that the job
 // overwrites. Otherwise it checks the table again, because another job may have written to it since this job was
 // planned.
-func (t *TableSink) prepareOutputForCommit(ctx context.Context, s *sinkSession, d columnMapping) (exists bool, err error) {
+func (t *TableSink) prepareOutputForCommit(ctx context.Context, s *sinkSession, mapping columnMapping) (exists bool, err error) {
 	existing, err := s.queryColumns(ctx, s.quotedTableName())
-	switch err = cmp.Or(err, t.checkColumnsUnchanged(d.targetColumns, existing)); {
-	case err != nil, len(existing) == 0 && len(d.targetColumns) == 0:
+	switch err = cmp.Or(err, t.checkColumnsUnchanged(mapping.targetColumns, existing)); {
+	case err != nil, len(existing) == 0 && len(mapping.targetColumns) == 0:
 		return false, err
 	case len(existing) == 0:
-		return true, s.createOutputTable(ctx, d)
+		return true, s.createOutputTable(ctx, mapping)
 	case t.shouldTruncate(): // use TRUNCATE, because DELETE could cascade into other tables
 		return true, s.execf(ctx, "TRUNCATE %s", s.quotedTableName())
 	case t.repairMode == workpb.RepairMode_REPAIR_MODE_REPLACE: // lock the table, so that its rows can't change after the check

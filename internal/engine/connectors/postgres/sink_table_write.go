@@ -120,20 +120,20 @@ func (w *stagingWriter) ensureStagingColumns() ([]column, error) {
 	if staged, err := w.tableSink.queryStagedColumns(w.ctx, s); err != nil || len(staged) > 0 {
 		return staged, cmp.Or(err, w.tableSink.checkColumnsUnchanged(staged, existing))
 	}
-	d, err := s.mapResultColumns(w.columns, existing)
+	mapping, err := s.mapResultColumns(w.columns, existing)
 	if err != nil {
 		return nil, err
 	}
 	var changes []string
-	for _, c := range d.targetColumns {
+	for _, c := range mapping.targetColumns {
 		changes = append(changes, "ADD "+c.definitionSQL())
 	}
-	if refusesNull, err := s.indexTreatsNullsAsDistinct(w.ctx, d.keyColumns); err != nil {
+	if refusesNull, err := s.indexTreatsNullsAsDistinct(w.ctx, mapping.keyColumns); err != nil {
 		return nil, err
 	} else if refusesNull {
-		changes = append(changes, d.addKeyNotNullClause())
+		changes = append(changes, mapping.addKeyNotNullClause())
 	}
-	return d.targetColumns, s.execf(w.ctx, "ALTER TABLE %s %s", s.nameInOutputSchema(w.tableSink.stagingTable), strings.Join(changes, ", "))
+	return mapping.targetColumns, s.execf(w.ctx, "ALTER TABLE %s %s", s.nameInOutputSchema(w.tableSink.stagingTable), strings.Join(changes, ", "))
 }
 
 // Finish sends the remaining rows, and returns an output that identifies the attempt's rows in the staging table.

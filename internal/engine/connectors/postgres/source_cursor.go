@@ -18,20 +18,20 @@ import (
 
 // planCursorRange returns the range of cursor values that an incremental job reads, and records the job's progress in l.
 func (in *tableSource) planCursorRange(ctx context.Context, r connector.ListRequest, listing *connector.Listing) (*workpb.Cursor, error) {
-	done := &workpb.Cursor{}
+	previous := &workpb.Cursor{}
 	if r.Increment.ReadPlannedSelection != nil {
-		return done, r.Increment.ReadPlannedSelection(done)
+		return previous, r.Increment.ReadPlannedSelection(previous)
 	}
 	next, err := in.table.CaptureCursor(ctx)
 	if err == nil {
-		err = cmp.Or(in.checkCursorAddsNoDuplicates(next, r.Increment.Output), r.Increment.ReadLastPosition(done))
+		err = cmp.Or(in.checkCursorAddsNoDuplicates(next, r.Increment.Output), r.Increment.ReadLastPosition(previous))
 	}
 	switch {
 	case err != nil:
 		return nil, err
-	case done.GetIdentity() == next.GetIdentity():
-		next.After = done.GetUntil()
-	case done.GetIdentity() != "" && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP):
+	case previous.GetIdentity() == next.GetIdentity():
+		next.After = previous.GetUntil()
+	case previous.GetIdentity() != "" && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP):
 		return nil, processor.FatalWithNote(note.OtherTable.New("name", fmt.Sprintf("%s with the cursor %s", in.DisplayName(), next.GetColumn())))
 	}
 	hasNew, err := in.adjustCursorRange(ctx, r, next)
@@ -41,7 +41,7 @@ func (in *tableSource) planCursorRange(ctx context.Context, r connector.ListRequ
 	reached := proto.CloneOf(next)
 	reached.After = ""
 	reached.Writers = nil
-	if !proto.Equal(reached, done) && (hasNew || done.GetIdentity() != "") {
+	if !proto.Equal(reached, previous) && (hasNew || previous.GetIdentity() != "") {
 		listing.NextPosition = reached
 	}
 	if !hasNew {

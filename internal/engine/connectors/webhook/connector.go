@@ -21,7 +21,7 @@ func init() {
 	connector.Register(&connector.Connector{
 		Kind: connectorspec.Kind{
 			Name:                "a webhook",
-			OutputTraits:        outputProperties,
+			OutputTraits:        outputTraits,
 			CheckJob:            checkJob,
 			ProtoFieldName:      "webhook",
 			StreamOutputSchemes: urlSchemes,
@@ -43,7 +43,7 @@ func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	}
 }
 
-func outputProperties(to *pb.Sink) connectorspec.OutputTraits {
+func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 	hook := to.GetWebhook()
 	return connectorspec.OutputTraits{
 		CommitMode:            connectorspec.SendMessages,

@@ -121,7 +121,9 @@ func (w *Webhook) allowedAddress() (*url.URL, string, error) {
 func (w *Webhook) MarshalState() ([]byte, error) { return json.Marshal(w.checkpointState) }
 
 // UnmarshalState restores the state that Remember returned.
-func (w *Webhook) UnmarshalState(what []byte) error { return json.Unmarshal(what, &w.checkpointState) }
+func (w *Webhook) UnmarshalState(state []byte) error {
+	return json.Unmarshal(state, &w.checkpointState)
+}
 
 // Commit takes either the rows of one window, or rows that belong to no window. A firing alert ends when a window
 // has no row with the alert's key.
@@ -182,13 +184,13 @@ func (w *Webhook) sendDueAlerts(ctx context.Context, now time.Time) error {
 	}
 	for _, key := range slices.Sorted(maps.Keys(w.Alerts)) {
 		err := w.sendAlertStatuses(ctx, w.Alerts[key], unsent[key], now)
-		if _, wrong := errors.AsType[*processor.Failure](err); wrong || ctx.Err() != nil {
+		if _, isFatal := errors.AsType[*processor.Failure](err); isFatal || ctx.Err() != nil {
 			return err
 		}
 		if err != nil {
 			w.lastFailureAt = time.Now()
 			w.Log.Warn("the webhook did not accept an alert; retrying", "alert", key, "error", err)
-			if _, answers := errors.AsType[httpStatusError](err); !answers {
+			if _, hasResponded := errors.AsType[httpStatusError](err); !hasResponded {
 				return nil
 			}
 			continue
@@ -212,8 +214,8 @@ func (w *Webhook) sendAlertStatuses(ctx context.Context, a *alert, unsent []stri
 }
 
 // markDueStatuses returns the alert states (firing, resolved, or both) that must be sent to the server now.
-func (a *alert) markDueStatuses(now time.Time, to *pb.Webhook) []string {
-	repeat := to.GetRepeat().AsDuration()
+func (a *alert) markDueStatuses(now time.Time, spec *pb.Webhook) []string {
+	repeat := spec.GetRepeat().AsDuration()
 	switch {
 	case !a.LastSentAt.IsZero() && a.IsResolved:
 		return []string{statusResolved}
@@ -221,7 +223,7 @@ func (a *alert) markDueStatuses(now time.Time, to *pb.Webhook) []string {
 		return []string{statusFiring}
 	case a.LastSentAt.IsZero() && a.IsResolved && a.IsDue:
 		return []string{statusFiring, statusResolved}
-	case a.LastSentAt.IsZero() && !a.IsResolved && now.Sub(a.StartedAt) >= to.GetHold().AsDuration():
+	case a.LastSentAt.IsZero() && !a.IsResolved && now.Sub(a.StartedAt) >= spec.GetHold().AsDuration():
 		a.IsDue = true
 		return []string{statusFiring}
 	}
@@ -238,8 +240,8 @@ func (w *Webhook) postAlertStatus(ctx context.Context, a *alert, status string) 
 const maxResponseBytes = 64 << 10
 
 // post sends a request. Retries of a request must pass the same identity.
-func (w *Webhook) post(ctx context.Context, r alertPayload, identity string) error {
-	body, err := json.Marshal(r)
+func (w *Webhook) post(ctx context.Context, payload alertPayload, identity string) error {
+	body, err := json.Marshal(payload)
 	if err != nil {
 		return err
 	}
@@ -247,13 +249,13 @@ func (w *Webhook) post(ctx context.Context, r alertPayload, identity string) err
 		_, err := w.DryRunOutput.Write(append(body, '\n'))
 		return err
 	}
-	post, err := http.NewRequestWithContext(ctx, http.MethodPost, w.Spec.GetUrl(), bytes.NewReader(body))
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, w.Spec.GetUrl(), bytes.NewReader(body))
 	if err != nil {
 		return processor.Fatal("sink.webhook.url: %v", err)
 	}
-	post.Header.Set("Content-Type", "application/json")
-	post.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256([]byte(w.IdempotencyScope+" "+identity)))[:32])
-	response, err := w.client.Do(post)
+	request.Header.Set("Content-Type", "application/json")
+	request.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256([]byte(w.IdempotencyScope+" "+identity)))[:32])
+	response, err := w.client.Do(request)
 	if err != nil {
 		return err
 	}

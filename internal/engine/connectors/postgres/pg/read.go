@@ -87,7 +87,7 @@ type tableScan struct {
 }
 
 func (s *tableScan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb.PostgresRead) (err error) {
-	mayLock, pages := s.queryLockRightAndPages(ctx)
+	mayLock, pages := s.queryMayLockAndPageCount(ctx)
 	start := beginReadOnlySQL
 	// Lock the table before taking the snapshot. If the table were rewritten after the snapshot, it would look
 	// empty.
@@ -133,10 +133,10 @@ func (s *tableScan) checkNoPartitionAttached(ctx context.Context) error {
 	return err
 }
 
-// queryLockRightAndPages reports whether the user may lock the table. If the table can be read in ranges of pages, it also returns
+// queryMayLockAndPageCount reports whether the user may lock the table. If the table can be read in ranges of pages, it also returns
 // the number of pages in the largest partition. Reading in ranges requires PostgreSQL 14 or later, and a table
 // that is stored in the database's own heap.
-func (t *Table) queryLockRightAndPages(ctx context.Context) (mayLock bool, pages int64) {
+func (t *Table) queryMayLockAndPageCount(ctx context.Context) (mayLock bool, pages int64) {
 	if t.Query != "" {
 		return false, 0
 	}
@@ -251,11 +251,11 @@ type batchBuilder struct {
 }
 
 func (s *tableScan) newBatchBuilder() *batchBuilder {
-	r := &batchBuilder{tableScan: s}
+	b := &batchBuilder{tableScan: s}
 	for _, i := range s.selectedColumnIndexes {
-		r.columnBuilders = append(r.columnBuilders, array.NewBuilder(memory.DefaultAllocator, s.schema.Field(i).Type))
+		b.columnBuilders = append(b.columnBuilders, array.NewBuilder(memory.DefaultAllocator, s.schema.Field(i).Type))
 	}
-	return r
+	return b
 }
 
 func (b *batchBuilder) appendRow(ctx context.Context, values [][]byte) error {

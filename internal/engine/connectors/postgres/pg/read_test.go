@@ -384,7 +384,7 @@ func FuzzValues(f *testing.F) {
 	f.Add(uint32(23), uint8(1), []byte("\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x17\x00\x00\x00\x01\x00\x00\x00\x01\x00\x00\x00\x04\x00\x00\x00\x07"))
 	f.Fuzz(func(t *testing.T, oid uint32, dimensions uint8, value []byte) {
 		c := newColumn("c", "c", postgresType{ElementOID: oid, TypeModifier: 10<<16 + 2 + 4, ArrayDimensions: int(dimensions % 3)})
-		b := array.NewBuilder(memory.DefaultAllocator, textreader.ToArrowType(c.fullDuckDBType()))
+		b := array.NewBuilder(memory.DefaultAllocator, textreader.ToArrowType(c.duckDBTypeWithDimensions()))
 		if c.appendValue(b, value) == nil && b.NewArray().Len() != 1 {
 			t.Errorf("%q is not one value", value)
 		}

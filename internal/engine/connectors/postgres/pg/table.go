@@ -149,7 +149,7 @@ func (t *Table) fromSQLWithAliases() string {
 func (t *Table) Columns() []*workpb.Column {
 	columns := make([]*workpb.Column, len(t.columns))
 	for i, c := range t.columns {
-		columns[i] = &workpb.Column{Name: c.name, Type: c.fullDuckDBType()}
+		columns[i] = &workpb.Column{Name: c.name, Type: c.duckDBTypeWithDimensions()}
 	}
 	return columns
 }

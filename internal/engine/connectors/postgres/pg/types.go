@@ -129,7 +129,7 @@ func newColumn(name, nameInDatabase string, t postgresType) *column {
 	return c
 }
 
-func (c *column) fullDuckDBType() string {
+func (c *column) duckDBTypeWithDimensions() string {
 	return c.typeMapping.duckDBType + strings.Repeat("[]", c.ArrayDimensions)
 }
 

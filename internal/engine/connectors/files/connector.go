@@ -1,6 +1,6 @@
-// Package files is the connector for files in folders, buckets and archives, and for the records that a job's spec
-// holds. It decides which files a job reads, and what is new since a bookmark. The libraries source, describe,
-// stream/sources and sink do the listing, reading and writing, which other connectors need too.
+// Package files is the connector for files in folders, buckets and archives, and for the records that are embedded in a
+// job's spec. It decides which files a job reads, and which of them are new since the job's bookmark. It leaves
+// listing, reading and writing to the packages source, infer, stream/sources and sink, which other connectors use too.
 package files
 
 import (

@@ -26,6 +26,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// An incremental job reads only the files, or the ends of files, that its bookmark doesn't record as read. A job may be
+// planned more than once, so its listing comes about in one of three ways:
+//
+//   - The first plan compares the input with the bookmark's known files, and saves its choice as the job's selection
+//     (increment_select.go).
+//   - A later plan, such as that of a retry, restores the selection, so that it reads the same records.
+//   - A job that recognizes records by their values lists everything (increment_values.go).
+//
+// This file chooses among these, lists the input, and checks that the selected files haven't changed since.
+
 func (in *fileSource) newSelector(r connector.ListRequest) *incrementalSelector {
 	return &incrementalSelector{
 		ListRequest:   r,
@@ -37,8 +47,8 @@ func (in *fileSource) newSelector(r connector.ListRequest) *incrementalSelector 
 	}
 }
 
-// ListAndDetectGrowth implements connector.GrowthDetector. Files grow if they are named by a folder or a pattern. Their sizes don't count,
-// because they change from run to run.
+// ListAndDetectGrowth implements connector.GrowthDetector. An input can grow if it is named by a folder or a pattern.
+// The sizes of its files play no part in the answer, because they change from run to run.
 func (in *fileSource) ListAndDetectGrowth(ctx context.Context, r connector.ListRequest) (_ []*workpb.Fragment, grows bool, _ error) {
 	if r.Increment.ReadPlannedSelection != nil {
 		first := &bookmarkpb.FileSelection{}
@@ -46,13 +56,15 @@ func (in *fileSource) ListAndDetectGrowth(ctx context.Context, r connector.ListR
 			return first.GetFragments(), sqlname.Equal(first.GetTable(), r.TableName), err
 		}
 	}
+
 	s := in.newSelector(r)
 	if err := s.ensureSourceListed(ctx); err != nil {
 		return nil, false, err
 	}
 	in.cachedListing = s.sourceListing
 	in.listedTableName = r.TableName
-	return s.sourceListing.files, slices.ContainsFunc(s.sourceListing.Folders, func(f *bookmarkpb.InputFolder) bool { return !f.GetOfFiles() }), nil
+	hasFolder := slices.ContainsFunc(s.sourceListing.Folders, func(f *bookmarkpb.InputFolder) bool { return !f.GetOfFiles() })
+	return s.sourceListing.files, hasFolder, nil
 }
 
 // list returns the fragments that an incremental job reads.
@@ -65,6 +77,7 @@ func (s *incrementalSelector) list(ctx context.Context) (_ *connector.Listing, e
 	default:
 		err = s.restorePlannedSelection(ctx)
 	}
+
 	s.result.Fragments = s.selection.GetFragments()
 	s.result.CSVDialect = s.selection.GetCsv()
 	s.result.DirPlaceholderRoot = s.selection.GetDirFolder()
@@ -82,17 +95,21 @@ func (s *incrementalSelector) restorePlannedSelection(ctx context.Context) error
 	return s.updateRenamedPaths(ctx)
 }
 
-// checkSelectionUnchanged implements connector.Connector.CheckChosen. It fails if a file has changed other than by growing, unless
-// the job has no result of that file.
+// checkSelectionUnchanged implements connector.Connector.CheckSelectionUnchanged. It fails if a selected file has
+// changed other than by growing, unless the job has no result from that file.
 func checkSelectionUnchanged(ctx context.Context, env connector.Env, job *workpb.JobContext, readSelection connector.StateReader) error {
 	selection := &bookmarkpb.FileSelection{}
-	err := readSelection(selection)
-	mayBeInput := func(u *pb.Upload) bool { return !u.GetProgram() && (!u.GetTable() || selection.GetTable() != "") }
-	// Uploads can't change. Named outputs are in place already, so their commit must record which content they are
-	// from: the next run then replaces the output of a changed file.
-	if err != nil || jobspec.HasFilePerInput(job.GetSpec()) || slices.ContainsFunc(job.GetUploads(), mayBeInput) {
+	if err := readSelection(selection); err != nil {
 		return err
 	}
+
+	// Uploads can't change. Outputs that are named after their inputs are in place already, so their commit must
+	// record which content they came from: the next run then replaces the output of a changed file.
+	mayBeInput := func(u *pb.Upload) bool { return !u.GetProgram() && (!u.GetTable() || selection.GetTable() != "") }
+	if jobspec.HasFilePerInput(job.GetSpec()) || slices.ContainsFunc(job.GetUploads(), mayBeInput) {
+		return nil
+	}
+
 	failed := job.GetOmittedRecords().GetFailedItemBounds()
 	return source.Options{Roots: env.Roots}.ForEachFragment(ctx, selection.GetFragments(), func(i int) error {
 		f := selection.GetFragments()[i]
@@ -103,7 +120,7 @@ func checkSelectionUnchanged(ctx context.Context, env connector.Env, job *workpb
 		if err == nil || !job.GetStage().GetCommits() {
 			return err
 		}
-		// Deleted input keeps its output.
+		// At the commit, a file that has been deleted is no error: its output is kept.
 		if _, missing := source.WithCurrentStats(ctx, f, env.Roots); errors.Is(missing, fs.ErrNotExist) {
 			return nil
 		}
@@ -124,6 +141,8 @@ func (s *incrementalSelector) checkNotRereadByLaterRun() error {
 	for _, k := range known.GetFiles() {
 		ids[k.GetId()] = true
 	}
+
+	// A file that is read again from its start gets a new ID, so its old ID is no longer known.
 	for i, f := range selection.GetFragments() {
 		if f.GetSection() != nil && !ids[selection.GetFiles()[i].GetId()] {
 			return processor.Fatal("a later run has read %s again, so a retry of its old records could double them", f.GetName())
@@ -139,6 +158,7 @@ func (s *incrementalSelector) updateRenamedPaths(ctx context.Context) error {
 	if len(s.FileOptions.Uploads.Inputs()) > 0 || checkPrefixesUnchanged(ctx, selection, s.FileOptions.Roots) == nil {
 		return nil
 	}
+
 	paths := map[uint64]string{}
 	if _, err := s.compareWithKnownFiles(ctx); err != nil {
 		return err
@@ -149,6 +169,7 @@ func (s *incrementalSelector) updateRenamedPaths(ctx context.Context) error {
 	for i, f := range selection.GetFragments() {
 		f.Path = cmp.Or(paths[selection.GetFiles()[i].GetId()], f.GetPath())
 	}
+
 	// Keep the earlier format, because a rotated name such as a.csv.1 no longer shows it.
 	s.result.PreviousFormat = s.PreviousPlan.GetFormat()
 	return nil
@@ -176,7 +197,7 @@ type incrementalListing struct {
 	hasDeferredInput bool
 }
 
-// ensureSourceListed sets s.all, unless it is set.
+// ensureSourceListed sets s.sourceListing, unless it is already set.
 func (s *incrementalSelector) ensureSourceListed(ctx context.Context) (err error) {
 	if s.sourceListing == nil {
 		s.sourceListing, err = s.listSourceFiles(ctx)
@@ -188,16 +209,19 @@ func (s *incrementalSelector) ensureSourceListed(ctx context.Context) (err error
 	return nil
 }
 
-// listSourceFiles lists each of a source's files once. It skips the paths that no job can read, and the job's own files.
+// listSourceFiles lists each of a source's files once. It skips the paths that no job can read, and the job's own
+// files.
 func (s *incrementalSelector) listSourceFiles(ctx context.Context) (*incrementalListing, error) {
 	o := s.FileOptions
 	var brokenLinks, misnamed []string
 	o.IsGrowingInput = true
 	o.OnBrokenSymlink = func(path string) { brokenLinks = append(brokenLinks, path) }
+
 	src, files, err := listArchivesWhole(ctx, s.Source, o)
 	if err != nil {
 		return nil, err
 	}
+
 	l := &incrementalListing{InputFolderSet: source.NewInputFolderSet(src, files, o)}
 	seen := make(map[string]bool, len(files))
 	for _, f := range files {
@@ -208,13 +232,17 @@ func (s *incrementalSelector) listSourceFiles(ctx context.Context) (*incremental
 			seen[path] = true
 		}
 	}
+
 	if n := len(brokenLinks); n > 0 {
-		s.AddNote(note.BrokenLinks.New("links", note.FormatCountSuchAs(n, "broken link", "broken links"), "file", strconv.Quote(brokenLinks[0])))
+		s.AddNote(note.BrokenLinks.New("links", note.FormatCountSuchAs(n, "broken link", "broken links"),
+			"file", strconv.Quote(brokenLinks[0])))
 	}
 	if n := len(misnamed); n > 0 {
 		l.hasDeferredInput = true
-		s.AddNote(note.MisnamedFiles.New("files", note.FormatCountSuchAs(n, "file whose path is not UTF-8", "files whose paths are not UTF-8"), "file", strconv.Quote(misnamed[0])))
+		count := note.FormatCountSuchAs(n, "file whose path is not UTF-8", "files whose paths are not UTF-8")
+		s.AddNote(note.MisnamedFiles.New("files", count, "file", strconv.Quote(misnamed[0])))
 	}
+
 	if err := s.excludeOutputAndStore(l, o); err != nil {
 		return nil, err
 	}
@@ -225,12 +253,14 @@ func (s *incrementalSelector) listSourceFiles(ctx context.Context) (*incremental
 // listArchivesWhole is like source.ListWithoutStats, but lists archives instead of their members, because a bookmark
 // tracks only files. It also returns the source that it actually listed.
 func listArchivesWhole(ctx context.Context, src *pb.Source, o source.Options) (*pb.Source, []*workpb.Fragment, error) {
+	// Try the source without its pattern for members, and keep that listing if it consists of archives.
 	if packed := source.WithoutMemberPattern(src); packed != nil && o.FlagForbiddingArchives == "" {
 		files, err := source.ListWithoutStats(ctx, packed, o)
 		if _, areArchives := source.MemberPattern(src, files); err != nil || areArchives {
 			return packed, files, err
 		}
 	}
+
 	o.FlagForbiddingArchives = cmp.Or(o.FlagForbiddingArchives, "--incremental with several paths, or with folders among the archives,")
 	files, err := source.ListWithoutStats(ctx, src, o)
 	return src, files, err
@@ -249,7 +279,8 @@ func (s *incrementalSelector) checkInputsExist(l *incrementalListing, known *boo
 			path = filepath.Dir(path)
 		}
 		if _, err := s.FileOptions.Roots.Stat(path); errors.Is(err, fs.ErrNotExist) {
-			return processor.InputMissing("the input %s doesn't exist: check its name, or mount or create it", in.GetPath()).WithNoteKind(note.InputNotFound)
+			return processor.InputMissing("the input %s doesn't exist: check its name, or mount or create it",
+				in.GetPath()).WithNoteKind(note.InputNotFound)
 		}
 	}
 	return nil
@@ -262,6 +293,7 @@ func (s *incrementalSelector) excludeOutputAndStore(l *incrementalListing, o sou
 		if err := l.excludeFolder(to.GetFolder(), "output folder", o); err != nil {
 			return err
 		}
+		// If the exclusion has removed files before any run has written output, these files are input.
 		if s.settings.IsFirstRun && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && len(l.files) < listed {
 			return processor.Fatal("the output folder %s holds files of the input, which --overwrite would remove: "+
 				"name another folder, or delete them if they are earlier output", to.GetFolder())
@@ -275,6 +307,8 @@ func (s *incrementalSelector) excludeOutputAndStore(l *incrementalListing, o sou
 	return nil
 }
 
+// excludeFolder removes the files below a folder from the listing. It fails if a whole input lies in that folder. The
+// argument what describes the folder in that error.
 func (l *incrementalListing) excludeFolder(folder, what string, o source.Options) (err error) {
 	folder = location.Clean(folder)
 	if !location.IsAbs(folder) {
@@ -282,6 +316,7 @@ func (l *incrementalListing) excludeFolder(folder, what string, o source.Options
 			return err
 		}
 	}
+
 	folder = o.ResolveSymlinks(folder)
 	for _, in := range l.Folders {
 		if _, inside := location.RelativePath(folder, in.GetPath()); inside {
@@ -289,6 +324,7 @@ func (l *incrementalListing) excludeFolder(folder, what string, o source.Options
 				"choose another %[2]s, or quote the pattern", in.GetPath(), what)
 		}
 	}
+
 	l.files = slices.DeleteFunc(l.files, func(f *workpb.Fragment) bool {
 		_, inside := location.RelativePath(folder, l.BookmarkPath(f))
 		return inside
@@ -311,6 +347,7 @@ func (s *incrementalSelector) withoutUnfinishedArchives(ctx context.Context, l *
 	if s.hasOutputPerInput() {
 		return files
 	}
+
 	archives := map[string]*workpb.Fragment{}
 	isUnfinished := map[*workpb.Fragment]bool{}
 	for _, f := range files {
@@ -318,6 +355,7 @@ func (s *incrementalSelector) withoutUnfinishedArchives(ctx context.Context, l *
 			archives[original] = f
 		}
 	}
+
 	for _, f := range files {
 		if archive := archives[f.GetPath()]; archive != nil && l.MayBeUncompressedCopy(ctx, f, archive) {
 			isUnfinished[archive] = true

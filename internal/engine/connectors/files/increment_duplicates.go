@@ -13,18 +13,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// A new file may have exactly the content of a file that was read and is gone, without evidence of a rename. Reading
-// the file could double records, and skipping it could drop some. So the file waits until the user decides.
+// A new file may have exactly the content of a file that was read earlier and is now missing, without any evidence of a
+// rename. Reading the new file could duplicate records, and skipping it could drop some. The file is therefore deferred
+// until the user decides with --if-changed.
 
-// mayBeDuplicate reports whether the user must decide if the file is new. A part file with a new name is exempt: another
-// job has written it, and handleRewrittenFolders finds out whether it replaces older parts.
+// mayBeDuplicate reports whether the user must decide if the file is new. A part file with a new name is exempt:
+// another job has written it, and handleRewrittenFolders finds out whether it replaces older parts.
 func (c *candidateFile) mayBeDuplicate() bool {
 	old := c.DuplicateOf.GetPath()
 	isNewPart := source.IsPartFile(c.Path) && source.IsPartFile(old) && location.Base(c.Path) != location.Base(old)
 	return c.DuplicateOf != nil && !isNewPart
 }
 
-// actionForDuplicate returns what the job does with a file that may repeat another.
+// actionForDuplicate returns what the job does with a file that may be a duplicate.
 func (s *incrementalSelector) actionForDuplicate() fileAction {
 	switch {
 	case s.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP):
@@ -35,6 +36,7 @@ func (s *incrementalSelector) actionForDuplicate() fileAction {
 	return actionDefer
 }
 
+// warnPossibleDuplicates reports the possible duplicates that the job skips or defers.
 func (s *incrementalSelector) warnPossibleDuplicates() {
 	some := s.candidatesWhere(func(c *candidateFile) bool {
 		return c.mayBeDuplicate() && !c.willBeRead() && !c.hasIncompleteLastRecord()
@@ -42,14 +44,16 @@ func (s *incrementalSelector) warnPossibleDuplicates() {
 	switch {
 	case len(some) == 0:
 	case some[0].action == actionMarkAsRead:
-		s.AddNote(note.SkippedChanged.New("files", note.FormatCountSuchAs(len(some), "repeated file", "repeated files"), "file", some[0].name()))
+		s.AddNote(note.SkippedChanged.New("files", note.FormatCountSuchAs(len(some), "repeated file", "repeated files"),
+			"file", some[0].name()))
 	default:
 		old := location.Base(some[0].DuplicateOf.GetPath())
-		s.warnInputDeferred(note.MayRepeat.New("files", note.FormatCountSuchAs(len(some), "file", "files"), "file", some[0].name(), "old", old))
+		s.warnInputDeferred(note.MayRepeat.New("files", note.FormatCountSuchAs(len(some), "file", "files"),
+			"file", some[0].name(), "old", old))
 	}
 }
 
-// markArchivedDuplicates sets Repeats for each new archive into which a missing file was packed.
+// markArchivedDuplicates sets DuplicateOf for each new archive that may contain one of the missing files.
 func (s *incrementalSelector) markArchivedDuplicates(ctx context.Context, missing []*bookmarkpb.KnownFile) {
 	bySize := map[int64][]*bookmarkpb.KnownFile{}
 	for _, k := range missing {
@@ -60,6 +64,7 @@ func (s *incrementalSelector) markArchivedDuplicates(ctx context.Context, missin
 	if len(bySize) == 0 || s.fileIDListing.TreatsRenamesAsNew {
 		return
 	}
+
 	for _, c := range s.candidates {
 		if c.Kind == fileid.New && c.DuplicateOf == nil && source.IsArchive(c.Path) {
 			c.DuplicateOf = s.findKnownFileInArchive(ctx, c.fragment, bySize)
@@ -68,13 +73,17 @@ func (s *incrementalSelector) markArchivedDuplicates(ctx context.Context, missin
 }
 
 // findKnownFileInArchive returns one of the known files whose content an archive's member may have, or nil.
-func (s *incrementalSelector) findKnownFileInArchive(ctx context.Context, archive *workpb.Fragment, bySize map[int64][]*bookmarkpb.KnownFile) *bookmarkpb.KnownFile {
+func (s *incrementalSelector) findKnownFileInArchive(
+	ctx context.Context, archive *workpb.Fragment, bySize map[int64][]*bookmarkpb.KnownFile,
+) *bookmarkpb.KnownFile {
 	o := s.FileOptions
 	o.OnNote = nil
 	o.FlagForbiddingArchives = ""
 	// Ignore the error: a job that reads the members reports it, and a program may get the archive as it is.
 	members, _ := source.ListArchiveMembers(ctx, s.Source, []*workpb.Fragment{archive}, "", o)
 	members = slices.DeleteFunc(members, func(f *workpb.Fragment) bool { return bySize[f.GetSizeBytes()] == nil })
+
+	// Only members whose size matches have remained, so few contents need to be compared.
 	listing := s.sourceListing.FileIDListing(ctx, members)
 	for i, member := range listing.Files {
 		for _, k := range bySize[member.Size] {

@@ -30,7 +30,8 @@ import (
 // The commit is an ordinary commit of the bookmark, which also removes the part files of replaced totals. So after a
 // crash, the output has either the old files and the old marker, or the new files and the new marker.
 
-// recordRunMembership notes in the next known files which of them this job reads.
+// recordRunMembership records in the next known files which run has read each file, how many files each run has read,
+// and with which job definition. A later job needs these to decide whether it can replace a run.
 func (s *incrementalSelector) recordRunMembership(next *bookmarkpb.KnownFiles) {
 	next.RunSizes = map[uint64]int64{}
 	next.RunDefinitions = map[uint64]string{}
@@ -41,6 +42,7 @@ func (s *incrementalSelector) recordRunMembership(next *bookmarkpb.KnownFiles) {
 			next.RunDefinitions[k.GetRun()] = s.knownFiles.GetRunDefinitions()[k.GetRun()]
 		}
 	}
+
 	for _, c := range s.candidatesWhere((*candidateFile).willBeRead) {
 		next.RunSizes[s.settings.RunNumber]++
 		next.RunDefinitions[s.settings.RunNumber] = definition
@@ -52,7 +54,8 @@ func (s *incrementalSelector) recordRunMembership(next *bookmarkpb.KnownFiles) {
 	}
 }
 
-// cloneGrownFragments copies the fragments of the files that have grown, before trimFilesToNewRecords restricts them to the new records.
+// cloneGrownFragments copies the fragments of the files that have grown, before trimFilesToNewRecords restricts them to
+// the new records.
 func (s *incrementalSelector) cloneGrownFragments() map[*candidateFile]*workpb.Fragment {
 	untrimmed := map[*candidateFile]*workpb.Fragment{}
 	for _, c := range s.candidatesWhere(func(c *candidateFile) bool { return c.Kind == fileid.Grown }) {
@@ -61,18 +64,23 @@ func (s *incrementalSelector) cloneGrownFragments() map[*candidateFile]*workpb.F
 	return untrimmed
 }
 
-// needsIfChangedChoice reports whether a known file has changed, and is left out unless the user says what to do with it.
+// needsIfChangedChoice reports whether a known file has changed, and is left out unless the user says what to do with
+// it.
 func (c *candidateFile) needsIfChangedChoice() bool {
 	return c.hasChanged() && c.action == actionDefer && !c.hasIncompleteLastRecord()
 }
 
-// replaceRunsOfChangedFiles makes the job replace the runs that have read the changed files, if the user has chosen that.
-// Otherwise it only finds out whether the job could. The argument uncut is the result of cloneGrownFragments.
-func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, missing []*bookmarkpb.KnownFile, untrimmed map[*candidateFile]*workpb.Fragment) error {
+// replaceRunsOfChangedFiles makes the job replace the runs that have read the changed files, if the user has chosen
+// --if-changed replace. Otherwise it only finds out whether that would work, so that a warning can offer it. The
+// argument untrimmed is the result of cloneGrownFragments.
+func (s *incrementalSelector) replaceRunsOfChangedFiles(
+	ctx context.Context, missing []*bookmarkpb.KnownFile, untrimmed map[*candidateFile]*workpb.Fragment,
+) error {
 	changed := s.candidatesWhere((*candidateFile).needsIfChangedChoice)
 	if len(changed) == 0 {
 		return nil
 	}
+
 	runs := map[uint64]bool{}
 	for _, c := range changed {
 		runs[c.KnownFile.GetRun()] = true
@@ -82,6 +90,7 @@ func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, mis
 	if err != nil {
 		return err
 	}
+
 	if !s.Increment.Allows(pb.IfChanged_IF_CHANGED_REPLACE) {
 		// If one of the files grows, this job or a later one becomes its second reader.
 		grows := func(c *candidateFile) bool { return c.willBeRead() || c.hasIncompleteLastRecord() }
@@ -90,6 +99,7 @@ func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, mis
 		}
 		return nil
 	}
+
 	if reason == "" {
 		if reason, err = s.markForReread(ctx, runFiles, untrimmed); err != nil {
 			return err
@@ -99,26 +109,32 @@ func (s *incrementalSelector) replaceRunsOfChangedFiles(ctx context.Context, mis
 	if reason != "" {
 		return processor.FatalWithNote(note.ReplaceRefused.New("files", files, "file", changed[0].name(), "reason", reason))
 	}
+
 	s.result.ReplacedRuns = runs
 	earlier := note.FormatCount(int64(len(runs)), "earlier run")
 	s.AddNote(note.ReplacedRuns.New("files", files, "file", changed[0].name(), "again", formatCountAndSize(runFiles), "runs", earlier))
 	return nil
 }
 
-// whyRunsNotReplaceable is like connector.IncrementalFileSettings.WhyNotReplace, and also checks the runs' input. The argument again has
-// their listed files.
-func (s *incrementalSelector) whyRunsNotReplaceable(runs map[uint64]bool, runFiles []*candidateFile, missing []*bookmarkpb.KnownFile) (string, error) {
+// whyRunsNotReplaceable returns the reason why the runs can't be replaced, or "" if they can. It checks the conditions
+// at the top of this file. The argument runFiles contains the listed files that the runs have read.
+func (s *incrementalSelector) whyRunsNotReplaceable(
+	runs map[uint64]bool, runFiles []*candidateFile, missing []*bookmarkpb.KnownFile,
+) (string, error) {
 	if runs[0] {
 		return "the bookmark doesn't say which run has read the old content", nil
 	}
 	if reason, err := s.settings.WhyRunsNotReplaceable(runs); reason != "" || err != nil {
 		return reason, err
 	}
+
 	for _, k := range missing {
 		if runs[k.GetRun()] {
 			return "the same run has read " + location.Redacted(k.GetPath()) + ", which is gone", nil
 		}
 	}
+
+	// Each run's files must all be present, and no other run may have read them.
 	fileCountsByRun := map[uint64]int64{}
 	for _, c := range runFiles {
 		if c.KnownFile.GetReadLater() {
@@ -131,6 +147,7 @@ func (s *incrementalSelector) whyRunsNotReplaceable(runs map[uint64]bool, runFil
 			return "the same run has read a file that several runs have read, or that is gone", nil
 		}
 	}
+
 	for _, c := range runFiles {
 		if !c.needsIfChangedChoice() && !s.hasSameJobDefinition(c.KnownFile.GetRun()) {
 			return "the same run has read " + c.name() + ", whose rows would be recomputed with a different query, parameter or lookup table", nil
@@ -145,8 +162,11 @@ func (s *incrementalSelector) hasSameJobDefinition(run uint64) bool {
 	return slices.ContainsFunc(s.settings.JobDefinitionHashes, func(hash string) bool { return slices.Contains(earlier, hash) })
 }
 
-// markForReread makes the job read some known files as new ones. If it can't read all of them to their ends, it says why.
-func (s *incrementalSelector) markForReread(ctx context.Context, files []*candidateFile, untrimmed map[*candidateFile]*workpb.Fragment) (string, error) {
+// markForReread makes the job read some known files as if they were new. If it can't read all of them to their ends, it
+// returns the reason.
+func (s *incrementalSelector) markForReread(
+	ctx context.Context, files []*candidateFile, untrimmed map[*candidateFile]*workpb.Fragment,
+) (string, error) {
 	for _, c := range files {
 		if untrimmed[c] != nil {
 			c.fragment = untrimmed[c]
@@ -155,12 +175,14 @@ func (s *incrementalSelector) markForReread(ctx context.Context, files []*candid
 		c.action = actionRead
 		c.processedEndOffset = c.Size
 	}
+
 	if len(s.candidatesWhere((*candidateFile).willBeRead)) > maxNewFiles {
 		return fmt.Sprintf("one job reads at most %d files", maxNewFiles), nil
 	}
 	if len(s.candidatesWhere((*candidateFile).resumesMidFile)) == 0 {
 		s.selection.Csv = nil
 	}
+
 	rereadSelector := *s
 	rereadSelector.candidates = files
 	if err := rereadSelector.trimFilesToNewRecords(ctx); err != nil {
@@ -181,7 +203,8 @@ func formatCountAndSize(files []*candidateFile) string {
 	return fmt.Sprintf("%s (%.1f MB)", note.FormatCount(int64(len(files)), "file"), max(float64(bytes)/1e6, 0.1))
 }
 
-// noteKindOfferingReplace returns the variant of a note about changed files that offers --if-changed replace, if that works.
+// noteKindOfferingReplace returns the variant of a note about changed files that offers --if-changed replace, if that
+// works.
 func (s *incrementalSelector) noteKindOfferingReplace(kind *note.Kind) *note.Kind {
 	switch {
 	case s.rereadSizeText == "":
@@ -196,7 +219,7 @@ func (s *incrementalSelector) noteKindOfferingReplace(kind *note.Kind) *note.Kin
 func (in *fileSource) ListDeletedFiles(ctx context.Context, r connector.ListRequest) (gone []string, _ error) {
 	r.FileOptions.OnNote = func(*pb.Note) {}
 	s := in.newSelector(r)
-	s.sourceListing = nil // list again, because a selection cuts the fragments
+	s.sourceListing = nil // list again, because selectFiles may have trimmed the cached fragments
 	s.settings.CheckSettingUnchanged = func(string, proto.Message) error { return nil }
 	compared, err := s.compareWithKnownFiles(ctx)
 	if err != nil {

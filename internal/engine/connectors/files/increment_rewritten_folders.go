@@ -17,18 +17,23 @@ import (
 )
 
 // An incremental job's input may be the output of another job. That job may replace its part files, by writing new
-// totals or by an overwrite. The new files have new names, so they would look like additional records. To reveal
-// such a replacement, the folder's marker has an edition, which changes each time. Without a marker, the only sign
-// is that all known part files of a folder are gone.
+// totals or by an overwrite. The new files have new names, so they would look like additional records.
+//
+// To reveal such a replacement, the bookmark marker that the other job leaves in the folder contains an edition: an ID
+// that changes whenever the folder's content is replaced. If a folder has no marker, the only sign is that all of its
+// known part files are gone.
 
 // handleRewrittenFolders finds the input folders whose files another job has replaced since the last run, and handles
 // them. It returns the folders' current editions, for the next run to compare with.
-func (s *incrementalSelector) handleRewrittenFolders(ctx context.Context, compared *fileid.Comparison) (next []*bookmarkpb.InputEdition, _ error) {
+func (s *incrementalSelector) handleRewrittenFolders(
+	ctx context.Context, compared *fileid.Comparison,
+) (next []*bookmarkpb.InputEdition, _ error) {
 	editions := map[string][]string{}
 	for _, e := range s.knownFiles.GetEditions() {
 		folder := compared.CurrentPath(e.GetFolder())
 		editions[folder] = append(editions[folder], e.GetEdition())
 	}
+
 	parts := s.newPartFilesByFolder()
 	lost := s.findVanishedPartFiles(compared.MissingFiles, editions)
 	folders := slices.Sorted(maps.Keys(parts))
@@ -36,7 +41,10 @@ func (s *incrementalSelector) handleRewrittenFolders(ctx context.Context, compar
 	if err != nil {
 		return nil, err
 	}
+
 	for i, folder := range folders {
+		// A folder was rewritten if it has lost a known edition. For a folder without a marker, check that a missing
+		// part file was really deleted, and not merely left out of this job's input.
 		isRebuilt := slices.ContainsFunc(editions[folder], func(e string) bool { return !slices.Contains(present[i], e) })
 		if part := lost[folder]; part != "" {
 			isOnlyUnlisted, err := s.FileOptions.IsNonEmptyFile(ctx, part)
@@ -52,6 +60,7 @@ func (s *incrementalSelector) handleRewrittenFolders(ctx context.Context, compar
 		}
 		editions[folder] = present[i]
 	}
+
 	for _, folder := range slices.Sorted(maps.Keys(editions)) {
 		for _, e := range editions[folder] {
 			next = append(next, &bookmarkpb.InputEdition{Folder: folder, Edition: e})
@@ -60,8 +69,8 @@ func (s *incrementalSelector) handleRewrittenFolders(ctx context.Context, compar
 	return next, nil
 }
 
-// possibleOutputFolders returns the folders that could be the output folder of the job that wrote a file. The first is the
-// file's own folder. If that is a partition folder such as day=2, its parent follows, and so on.
+// possibleOutputFolders returns the folders that could be the output folder of the job that wrote a file. The first is
+// the file's own folder. If that is a partition folder such as day=2, its parent follows, and so on.
 func possibleOutputFolders(path string) []string {
 	folders := []string{location.Dir(path)}
 	for strings.Contains(location.Base(folders[len(folders)-1]), "=") {
@@ -70,11 +79,12 @@ func possibleOutputFolders(path string) []string {
 	return folders
 }
 
-// newPartFilesByFolder returns the part files whose names are new, grouped by output folder. A file is listed under each
-// folder that possibleOutputFolders returns for it.
+// newPartFilesByFolder returns the part files whose names are new, grouped by output folder. A file is listed under
+// each folder that possibleOutputFolders returns for it.
 func (s *incrementalSelector) newPartFilesByFolder() map[string][]*candidateFile {
 	parts := map[string][]*candidateFile{}
-	for _, c := range s.candidatesWhere(func(c *candidateFile) bool { return c.KnownFile.GetPath() != c.Path && source.IsPartFile(c.Path) }) {
+	isNewPartFile := func(c *candidateFile) bool { return c.KnownFile.GetPath() != c.Path && source.IsPartFile(c.Path) }
+	for _, c := range s.candidatesWhere(isNewPartFile) {
 		for _, folder := range possibleOutputFolders(c.Path) {
 			parts[folder] = append(parts[folder], c)
 		}
@@ -98,8 +108,8 @@ func (s *incrementalSelector) readFolderEditions(ctx context.Context, folders []
 	})
 }
 
-// reclassifyRewrittenFiles decides what to do with the new files of a folder whose content another job has replaced. Only a job
-// that upserts can read them safely. Any other job needs --if-changed.
+// reclassifyRewrittenFiles decides what to do with the new files of a folder whose content another job has replaced.
+// Only a job that upserts can read them safely. Any other job needs --if-changed.
 func (s *incrementalSelector) reclassifyRewrittenFiles(folder string, files []*candidateFile) error {
 	kind := fileid.Changed
 	switch {
@@ -114,8 +124,8 @@ func (s *incrementalSelector) reclassifyRewrittenFiles(folder string, files []*c
 	return nil
 }
 
-// findVanishedPartFiles finds the folders without a known marker in which all known part files have disappeared since the last
-// run. It returns one missing part file for each such folder.
+// findVanishedPartFiles finds the folders without a known marker in which all known part files have disappeared since
+// the last run. It returns one missing part file for each such folder.
 func (s *incrementalSelector) findVanishedPartFiles(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]string {
 	lost := map[string]string{}
 	isMarked := func(folder string) bool { return len(editions[folder]) > 0 }
@@ -124,6 +134,8 @@ func (s *incrementalSelector) findVanishedPartFiles(missing []*bookmarkpb.KnownF
 			lost[location.Dir(path)] = path
 		}
 	}
+
+	// A folder that still has one of its known part files was not rewritten.
 	for _, c := range s.candidates {
 		if len(lost) > 0 && c.KnownFile.GetPath() == c.Path && source.IsPartFile(c.Path) {
 			delete(lost, location.Dir(c.Path))

@@ -26,6 +26,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file selects the input of an incremental job, and computes the bookmark's next list of known files. selectFiles
+// goes through these phases:
+//
+//  1. Compare. Each listed file becomes a candidateFile that is new, unchanged, grown or changed.
+//  2. Choose a fileAction for each candidate as a whole.
+//  3. Refine the actions. Grown files are trimmed to their new records, earlier runs may be replaced, and existing
+//     outputs and the limit on files are taken into account. Each step sees the actions that the previous one left, so
+//     their order matters.
+//  4. Record. The actions are now final, and determine the bookmark's entries and the job's fragments.
+//
+// A file is deferred whenever reading it could duplicate records and skipping it could lose some. It then keeps its old
+// fingerprint, so that every run reports it again until the user decides with --if-changed.
+
 const (
 	// maxNewFiles limits the new files of one job, so that the plan has room for the files of tables.
 	maxNewFiles = jobspec.MaxFragments / 2
@@ -42,8 +55,8 @@ type fileAction int
 const (
 	// actionDefer doesn't read the file. The file keeps its old fingerprint, and the next run looks at it again.
 	actionDefer fileAction = iota
-	// actionRefreshVersion doesn't read the file. The file keeps its old fingerprint, and the bookmark records its current
-	// version.
+	// actionRefreshVersion doesn't read the file. The file keeps its old fingerprint, and the bookmark records its
+	// current version.
 	actionRefreshVersion
 	// actionMarkAsRead doesn't read the file, but records it as read up to its end.
 	actionMarkAsRead
@@ -59,29 +72,30 @@ type candidateFile struct {
 	fragment             *workpb.Fragment
 	action               fileAction
 	stableAt             time.Time             // when the file counts as finished if it stays unchanged; zero if it already does
-	hasFailedBefore      bool                  // the file's run has failed in the last job
+	hasFailedBefore      bool                  // processing the file failed in the last job
 	duplicatesOutputRows bool                  // the job reads records of the file that are in the output already, and stay there
 	processedEndOffset   int64                 // the number of the file's stored bytes that will be done after this job
 	bookmarkEntry        *bookmarkpb.KnownFile // the bookmark's entry after this job; nil if the file stays unknown
-	outputName           string                // the name of the file's output, if the job writes or adopts one
+	outputName           string                // the name of the file's output, if the job writes it or accepts an existing one
 }
 
 // incrementalSelector selects the files of an incremental job.
 type incrementalSelector struct {
 	connector.ListRequest
 	settings connector.IncrementalFileSettings
-	// result is the listing so far, and selection becomes its Chosen.
+	// result is the listing so far, and selection becomes its Selection.
 	result    *connector.Listing
 	selection *bookmarkpb.FileSelection
 
 	sourceListing      *incrementalListing // nil until the source is listed
 	knownFiles         *bookmarkpb.KnownFiles
-	failedPaths        map[string]bool // the paths of the files whose runs have failed in the last job
+	failedPaths        map[string]bool // the paths of the files whose processing failed in the last job
 	emptiedPaths       map[string]bool // the paths of the known files that are empty now, and wait for the user's decision
 	fileIDListing      fileid.Listing
 	candidates         []*candidateFile
 	nextFolderEditions []*bookmarkpb.InputEdition // the editions to record for the next run
-	// rereadSizeText says how much --if-changed replace would read again. It is empty if that can't be done.
+	// rereadSizeText describes how much --if-changed replace would read again, such as "3 files (20.5 MB)". It is empty
+	// if the runs can't be replaced.
 	rereadSizeText string
 }
 
@@ -96,9 +110,12 @@ func (s *incrementalSelector) selectFiles(ctx context.Context) error {
 		return err
 	}
 	s.markArchivedDuplicates(ctx, compared.MissingFiles)
+
 	for _, c := range s.candidates {
 		s.assignAction(c)
 	}
+
+	// Trimming changes the fragments in place, but replacing a run needs its files whole.
 	untrimmed := s.cloneGrownFragments()
 	if err := s.trimFilesToNewRecords(ctx); err != nil {
 		return err
@@ -106,6 +123,7 @@ func (s *incrementalSelector) selectFiles(ctx context.Context) error {
 	if err := s.replaceRunsOfChangedFiles(ctx, compared.MissingFiles, untrimmed); err != nil {
 		return err
 	}
+
 	s.warnAboutFileChanges()
 	s.warnEmptiedFiles(compared.MissingFiles)
 	s.moveFailedFilesLast(compared.CurrentPath)
@@ -114,6 +132,7 @@ func (s *incrementalSelector) selectFiles(ctx context.Context) error {
 		return err
 	}
 	s.deferFilesOverLimit(maxNewFiles)
+
 	if err := s.buildBookmarkEntries(); err != nil {
 		return err
 	}
@@ -134,15 +153,20 @@ func (s *incrementalSelector) compareWithKnownFiles(ctx context.Context) (*filei
 	if err := s.ensureSourceListed(ctx); err != nil {
 		return nil, err
 	}
-	if err := cmp.Or(s.checkSameArchiveMembers(), s.Increment.ReadLastPosition(s.knownFiles)); err != nil {
+	if err := s.checkSameArchiveMembers(); err != nil {
+		return nil, err
+	}
+	if err := s.Increment.ReadLastPosition(s.knownFiles); err != nil {
 		return nil, err
 	}
 	if err := s.checkInputsExist(s.sourceListing, s.knownFiles); err != nil {
 		return nil, err
 	}
+
 	s.revertFailedEntries()
 	files := s.withoutUnfinishedArchives(ctx, s.sourceListing)
 	s.result.IsRecordPerFile = s.result.IsRecordPerFile || areAllMediaFiles(s.ListRequest, files)
+
 	// Ignore empty files, because they have no records yet.
 	var empty []string
 	if !s.hasResultPerFile() {
@@ -153,6 +177,7 @@ func (s *incrementalSelector) compareWithKnownFiles(ctx context.Context) (*filei
 		}
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}
+
 	s.fileIDListing = s.sourceListing.FileIDListing(ctx, files)
 	if err := s.addChangeTimes(files); err != nil {
 		return nil, err
@@ -169,8 +194,11 @@ func (s *incrementalSelector) compareWithKnownFiles(ctx context.Context) (*filei
 	if !s.fileIDListing.TreatsRenamesAsNew {
 		matchRecompressed(compared, s.fileIDListing.Files)
 	}
+
 	for i, f := range s.fileIDListing.Files {
-		s.candidates = append(s.candidates, &candidateFile{File: f, Match: compared.Matches[i], listingIndex: i, fragment: files[i], processedEndOffset: f.Size})
+		s.candidates = append(s.candidates, &candidateFile{
+			File: f, Match: compared.Matches[i], listingIndex: i, fragment: files[i], processedEndOffset: f.Size,
+		})
 	}
 	return compared, nil
 }
@@ -193,8 +221,8 @@ func (s *incrementalSelector) addChangeTimes(files []*workpb.Fragment) error {
 	})
 }
 
-// checkSameArchiveMembers fails if the job selects other members of archives than the earlier runs did. The job would miss
-// some members, because it doesn't reopen archives that were already read.
+// checkSameArchiveMembers fails if the job selects other members of archives than the earlier runs did. The job would
+// miss some members, because it doesn't reopen archives that were already read.
 func (s *incrementalSelector) checkSameArchiveMembers() error {
 	files := s.sourceListing.files
 	if !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return source.IsArchive(f.GetPath()) }) {
@@ -222,6 +250,7 @@ func matchRecompressed(c *fileid.Comparison, files []fileid.File) {
 			vanished[plainPath(k.GetPath())] = k
 		}
 	}
+
 	matched := map[*bookmarkpb.KnownFile]bool{}
 	for i, f := range files {
 		if k := vanished[plainPath(f.Path)]; k != nil && !matched[k] && c.Matches[i].Kind == fileid.New {
@@ -249,7 +278,7 @@ func (s *incrementalSelector) actionForChangedFile() fileAction {
 	switch {
 	case s.Increment.Allows(pb.IfChanged_IF_CHANGED_SKIP):
 		return actionMarkAsRead
-	case s.settings.HasRunningTotals:
+	case s.settings.HasRunningTotals: // the totals include the old records, which can't be subtracted
 		return actionDefer
 	case s.replacesOutput(), s.Increment.Allows(pb.IfChanged_IF_CHANGED_ADD):
 		return actionRead
@@ -257,8 +286,8 @@ func (s *incrementalSelector) actionForChangedFile() fileAction {
 	return actionDefer
 }
 
-// assignAction chooses the action for a file as a whole. It treats a file that has grown as changed. Later, trimFilesToNewRecords
-// may restrict such a file to its new part.
+// assignAction chooses the action for a file as a whole. It treats a file that has grown as changed. Later,
+// trimFilesToNewRecords may restrict such a file to its new part.
 func (s *incrementalSelector) assignAction(c *candidateFile) {
 	switch {
 	case c.mayBeDuplicate():
@@ -294,6 +323,7 @@ func (c *candidateFile) hasIncompleteLastRecord() bool { return c.processedEndOf
 
 func (c *candidateFile) name() string { return c.fragment.GetName() }
 
+// warnAboutFileChanges adds a note for each kind of change among the candidates.
 func (s *incrementalSelector) warnAboutFileChanges() {
 	if some := s.candidatesWhere(func(c *candidateFile) bool { return c.WasRenamed }); len(some) > 0 {
 		old := location.Base(some[0].KnownFile.GetPath())
@@ -304,12 +334,16 @@ func (s *incrementalSelector) warnAboutFileChanges() {
 		s.AddNote(note.SampledFiles.New("files", note.FormatCountSuchAs(len(some), "large file", "large files"), "file", some[0].name()))
 	}
 	if some := s.candidatesWhere(func(c *candidateFile) bool { return c.action == actionMarkAsRead && c.hasChanged() }); len(some) > 0 {
-		s.AddNote(note.SkippedChanged.New("files", note.FormatCountSuchAs(len(some), "file that has changed", "files that have changed"), "file", some[0].name()))
+		s.AddNote(note.SkippedChanged.New("files", note.FormatCountSuchAs(len(some), "file that has changed", "files that have changed"),
+			"file", some[0].name()))
 	}
 	if some := s.candidatesWhere(func(c *candidateFile) bool { return c.duplicatesOutputRows && c.willBeRead() }); len(some) > 0 {
-		s.AddNote(note.AddedTwice.New("files", note.FormatCountSuchAs(len(some), "file that has grown", "files that have grown"), "file", some[0].name()))
+		s.AddNote(note.AddedTwice.New("files", note.FormatCountSuchAs(len(some), "file that has grown", "files that have grown"),
+			"file", some[0].name()))
 	}
 	s.warnIncompleteRecords()
+
+	// The remaining files have changed, and are deferred until the user decides.
 	some := s.candidatesWhere(func(c *candidateFile) bool {
 		return c.action == actionDefer && !c.hasIncompleteLastRecord() && !c.mayBeDuplicate()
 	})
@@ -318,7 +352,8 @@ func (s *incrementalSelector) warnAboutFileChanges() {
 	}
 	kind := note.ChangedFiles
 	how := "changed"
-	if allGrown := !slices.ContainsFunc(some, func(c *candidateFile) bool { return c.Kind != fileid.Grown }); s.settings.HasRunningTotals {
+	allGrown := !slices.ContainsFunc(some, func(c *candidateFile) bool { return c.Kind != fileid.Grown })
+	if s.settings.HasRunningTotals {
 		kind = note.ChangedInTotals
 	} else if allGrown && !s.hasResultPerFile() && s.settings.ReadsWholeFiles {
 		kind = note.GrownFiles
@@ -333,6 +368,7 @@ func (s *incrementalSelector) warnEmptiedFiles(missing []*bookmarkpb.KnownFile) 
 	if s.actionForChangedFile() != actionDefer {
 		return
 	}
+
 	isEmpty := map[string]bool{}
 	for _, path := range s.fileIDListing.EmptyFilePaths {
 		isEmpty[path] = true
@@ -348,15 +384,18 @@ func (s *incrementalSelector) warnEmptiedFiles(missing []*bookmarkpb.KnownFile) 
 	if name == "" {
 		return
 	}
+
 	kind := note.ChangedFiles
 	if s.settings.HasRunningTotals {
 		kind = note.ChangedInTotals
 	}
-	s.warnInputDeferred(kind.New("files", note.FormatCountSuchAs(len(s.emptiedPaths), "file that was emptied", "files that were emptied"), "file", name))
+	s.warnInputDeferred(kind.New("files", note.FormatCountSuchAs(len(s.emptiedPaths), "file that was emptied", "files that were emptied"),
+		"file", name))
 }
 
-// reportDeletedFiles counts the known files that no longer exist. It must follow buildNextKnownFiles, which distinguishes them from files
-// that this job merely hasn't listed. The note is no warning, because an inbox is emptied on purpose.
+// reportDeletedFiles counts the known files that no longer exist. It must follow buildNextKnownFiles, which
+// distinguishes them from files that this job merely hasn't listed. The note is no warning, because an inbox is emptied
+// on purpose.
 func (s *incrementalSelector) reportDeletedFiles(missing []*bookmarkpb.KnownFile) {
 	var gone int64
 	for _, k := range missing {
@@ -371,12 +410,14 @@ func (s *incrementalSelector) reportDeletedFiles(missing []*bookmarkpb.KnownFile
 	}
 }
 
+// deferFilesOverLimit leaves all but the first maxFiles files to later runs.
 func (s *incrementalSelector) deferFilesOverLimit(maxFiles int) {
 	if all := s.candidatesWhere((*candidateFile).willBeRead); len(all) > maxFiles {
 		for _, c := range all[maxFiles:] {
 			c.action = actionDefer
 		}
-		s.warnInputDeferred(note.MoreFiles.New("files", note.FormatCount(int64(len(all)-maxFiles), "new file"), "most", strconv.Itoa(maxFiles)))
+		s.warnInputDeferred(note.MoreFiles.New("files", note.FormatCount(int64(len(all)-maxFiles), "new file"),
+			"most", strconv.Itoa(maxFiles)))
 	}
 }
 
@@ -386,27 +427,31 @@ func (s *incrementalSelector) buildBookmarkEntries() error {
 	for _, c := range s.candidates {
 		c.bookmarkEntry = c.nextBookmarkEntry()
 	}
+
 	hashed := s.candidatesWhere(func(c *candidateFile) bool { return c.action == actionMarkAsRead || c.willBeRead() })
 	slices.SortStableFunc(hashed, func(a, b *candidateFile) int { return cmp.Compare(a.fullFingerprintCost(), b.fullFingerprintCost()) })
-	complete := 0
-	for left := int64(maxFingerprintBytes); complete < len(hashed) && hashed[complete].fullFingerprintCost() <= left; complete++ {
-		left -= hashed[complete].fullFingerprintCost()
+	fullCount := 0 // how many of the files, from the start, get a full fingerprint
+	budget := int64(maxFingerprintBytes)
+	for fullCount < len(hashed) && hashed[fullCount].fullFingerprintCost() <= budget {
+		budget -= hashed[fullCount].fullFingerprintCost()
+		fullCount++
 	}
-	return s.fileIDListing.ForEachParallel(len(hashed), func(i int) error { return s.recordFingerprint(hashed[i], i < complete) })
+	return s.fileIDListing.ForEachParallel(len(hashed), func(i int) error { return s.recordFingerprint(hashed[i], i < fullCount) })
 }
 
-// nextBookmarkEntry returns the file's next entry for the bookmark, still with the old fingerprint. If nothing changes, it
-// returns c.Known itself.
+// nextBookmarkEntry returns the file's next entry for the bookmark, still with the old fingerprint. If nothing changes,
+// it returns c.KnownFile itself.
 func (c *candidateFile) nextBookmarkEntry() *bookmarkpb.KnownFile {
 	k := c.KnownFile
 	version := c.Version
 	if c.action == actionDefer || c.hasIncompleteLastRecord() {
-		version = ""
+		version = "" // without a version, the next run compares the file's content again
 	}
 	isCurrent := k == nil || k.GetPath() == c.Path && !k.GetGone() && k.GetVersion() == version
 	if isCurrent && (c.action == actionDefer || c.action == actionRefreshVersion) {
 		return k
 	}
+
 	entry := &bookmarkpb.KnownFile{Path: c.Path, Version: version, Read: k.GetRead(), Id: k.GetId()}
 	entry.Output = cmp.Or(c.outputName, k.GetOutput())
 	entry.Run = k.GetRun()
@@ -420,6 +465,7 @@ func (c *candidateFile) nextBookmarkEntry() *bookmarkpb.KnownFile {
 // resumesMidFile reports whether the job starts in the middle of the file, after records that earlier runs have read.
 func (c *candidateFile) resumesMidFile() bool { return c.fragment.GetSection().GetSkipped() > 0 }
 
+// fullFingerprintCost returns the cost of also hashing the middle of the file, measured in local bytes.
 func (c *candidateFile) fullFingerprintCost() int64 {
 	if source.IsRemoteObject(c.fragment) {
 		return objectReadCostFactor * fileid.MiddleRegionBytes(c.processedEndOffset)
@@ -427,14 +473,15 @@ func (c *candidateFile) fullFingerprintCost() int64 {
 	return fileid.MiddleRegionBytes(c.processedEndOffset)
 }
 
-// recordFingerprint takes a file's fingerprint, and completes the file's bookmark entry and its section. It fails if the
-// file was rotated after it was compared.
+// recordFingerprint takes a file's fingerprint, and completes the file's bookmark entry and its section. It fails if
+// the file was rotated after it was compared.
 func (s *incrementalSelector) recordFingerprint(c *candidateFile, withMiddle bool) error {
 	file, err := s.fileIDListing.Open(c.listingIndex)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
+
 	c.bookmarkEntry.Read, err = fileid.ComputeFingerprint(file, c.processedEndOffset, withMiddle)
 	isSame := err != io.EOF
 	if old := c.KnownFile.GetRead(); err == nil && c.resumesMidFile() && !c.WasCompressed {
@@ -449,9 +496,11 @@ func (s *incrementalSelector) recordFingerprint(c *candidateFile, withMiddle boo
 	return err
 }
 
-// buildNextKnownFiles returns the known files after this job. A missing file stays known, because its disk may be mounted
-// again later.
-func (s *incrementalSelector) buildNextKnownFiles(ctx context.Context, missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
+// buildNextKnownFiles returns the known files after this job. A missing file stays known, because its disk may be
+// mounted again later.
+func (s *incrementalSelector) buildNextKnownFiles(
+	ctx context.Context, missing []*bookmarkpb.KnownFile,
+) (next *bookmarkpb.KnownFiles, differs bool) {
 	next = &bookmarkpb.KnownFiles{Inputs: s.fileIDListing.InputFolders, Editions: s.nextFolderEditions}
 	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.knownFiles.GetInputs(), Editions: s.knownFiles.GetEditions()})
 	// The inputs have changed and no file was found, so don't update the bookmark. The job may have run in the
@@ -459,12 +508,14 @@ func (s *incrementalSelector) buildNextKnownFiles(ctx context.Context, missing [
 	if differs && len(s.candidates) == 0 {
 		return next, false
 	}
+
 	for _, c := range s.candidates {
 		if c.bookmarkEntry != nil {
 			next.Files = append(next.Files, c.bookmarkEntry)
 			differs = differs || c.bookmarkEntry != c.KnownFile
 		}
 	}
+
 	for _, k := range missing {
 		isGone := true
 		// Check whether the file still exists although it wasn't listed. Skip objects, because one request for
@@ -481,6 +532,7 @@ func (s *incrementalSelector) buildNextKnownFiles(ctx context.Context, missing [
 	return next, differs
 }
 
+// finalizeSelection puts the files that the job reads into its result.
 func (s *incrementalSelector) finalizeSelection() {
 	for _, c := range s.candidatesWhere((*candidateFile).willBeRead) {
 		s.selection.Fragments = append(s.selection.Fragments, c.fragment)
@@ -489,6 +541,7 @@ func (s *incrementalSelector) finalizeSelection() {
 			s.result.PreviouslyFailedCount++
 		}
 	}
+
 	switch {
 	case len(s.selection.Fragments) > 0:
 		s.result.Selection = s.selection

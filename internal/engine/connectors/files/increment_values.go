@@ -10,19 +10,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// valueTrackingFlagsText are the flags of a job that recognizes its records by their values, for messages.
+// With --each-line, an incremental job recognizes new input by the records' values instead of by files and offsets.
+// This file therefore lists the whole input in every run, and a later step drops the values that are already done.
+
+// valueTrackingFlagsText names, for messages, the flags that make a job recognize its records by their values.
 const valueTrackingFlagsText = "--incremental with --each-line"
 
 // listForValueTracking lists all complete records, for a job that recognizes them by their values.
 func (s *incrementalSelector) listForValueTracking(ctx context.Context) (err error) {
 	s.FileOptions.FlagForbiddingArchives = valueTrackingFlagsText
-	s.sourceListing = nil // list again, because a survey allows the members of archives
+	s.sourceListing = nil // list again, because the cached listing allows the members of archives
 	if err := s.ensureSourceListed(ctx); err != nil {
 		return err
 	}
 	if err := s.checkInputsExist(s.sourceListing, nil); err != nil {
 		return err
 	}
+
 	s.result.Fragments, err = s.trimToCompleteRecords(ctx, s.withoutUnfinishedArchives(ctx, s.sourceListing))
 	if err != nil {
 		return err
@@ -39,9 +43,12 @@ func (s *incrementalSelector) listForValueTracking(ctx context.Context) (err err
 func (s *incrementalSelector) trimToCompleteRecords(ctx context.Context, files []*workpb.Fragment) (finished []*workpb.Fragment, _ error) {
 	for _, f := range files {
 		if size := f.GetSizeBytes(); size > 0 {
-			s.candidates = append(s.candidates, &candidateFile{File: fileid.File{Path: f.GetPath(), Size: size}, fragment: f, action: actionRead, processedEndOffset: size})
+			s.candidates = append(s.candidates, &candidateFile{
+				File: fileid.File{Path: f.GetPath(), Size: size}, fragment: f, action: actionRead, processedEndOffset: size,
+			})
 		}
 	}
+
 	if err := s.trimFilesToNewRecords(ctx); err != nil {
 		return nil, err
 	}
@@ -52,8 +59,8 @@ func (s *incrementalSelector) trimToCompleteRecords(ctx context.Context, files [
 	return finished, nil
 }
 
-// fingerprintListedFiles takes fingerprints of the listed files, for checkSelectionUnchanged. If the job is continued later, it must
-// not run values that the user has removed in the meantime.
+// fingerprintListedFiles takes fingerprints of the listed files, for checkSelectionUnchanged. If the job is continued
+// later, it must not run values that the user has removed in the meantime.
 func (s *incrementalSelector) fingerprintListedFiles(ctx context.Context) error {
 	fragments := s.result.Fragments
 	listing := s.sourceListing.FileIDListing(ctx, fragments)

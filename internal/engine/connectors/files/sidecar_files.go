@@ -20,13 +20,15 @@ import (
 var sidecarFilePattern = regexp.MustCompile(`(?i)^((read_?me|licen[cs]e)([_-][a-z]+)?|copying|notice|changelog|citation|(md5|sha\d+)sums?|checksums?)` +
 	`(\.(txt|rst|html|pdf|cff))?$|\.(md|md5|sha256)$`)
 
-// withoutSidecarFiles leaves out files such as README.txt, with a note, if the names of all other files show one
-// format with columns. It keeps all files of a program.
+// withoutSidecarFiles leaves out files such as README.txt, and adds a note about them. It does so only if the
+// extensions of all other files indicate the same tabular format, because only then is it clear that the sidecars
+// aren't data. A program receives all files.
 func withoutSidecarFiles(r connector.ListRequest, src *pb.Source, files []*workpb.Fragment) []*workpb.Fragment {
 	takesAnyFile := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetRecordStart() != ""
 	if takesAnyFile || r.IsStream || jobspec.HasProgramReadingSource(r.Job) {
 		return files
 	}
+
 	var sidecars, dataFiles []*workpb.Fragment
 	commonFormat := src.GetFormat()
 	for _, f := range files {
@@ -36,6 +38,7 @@ func withoutSidecarFiles(r connector.ListRequest, src *pb.Source, files []*workp
 			sidecars = append(sidecars, f)
 			continue
 		}
+
 		if formats.IsMediaExtension(location.Ext(name)) {
 			namedFormat = pb.Format_FORMAT_FILES
 		}
@@ -45,20 +48,24 @@ func withoutSidecarFiles(r connector.ListRequest, src *pb.Source, files []*workp
 		}
 		dataFiles = append(dataFiles, f)
 	}
+
+	// A sidecar with the same extension as the data may itself be data, such as notice.pdf among invoices.
 	extensions := map[string]bool{}
 	for _, f := range dataFiles {
 		extensions[location.Ext(f.GetPath())] = true
 	}
-	mayBeData := func(f *workpb.Fragment) bool { return extensions[location.Ext(f.GetPath())] } // such as notice.pdf among invoices
+	mayBeData := func(f *workpb.Fragment) bool { return extensions[location.Ext(f.GetPath())] }
 	if len(sidecars) == 0 || len(dataFiles) == 0 || slices.ContainsFunc(sidecars, mayBeData) {
 		return files
 	}
-	r.AddNote(note.SkippedCompanions.New("files", note.FormatCountSuchAs(len(sidecars), "file that describes the data", "files that describe the data"), "file", sidecars[0].GetName()))
+
+	count := note.FormatCountSuchAs(len(sidecars), "file that describes the data", "files that describe the data")
+	r.AddNote(note.SkippedCompanions.New("files", count, "file", sidecars[0].GetName()))
 	return dataFiles
 }
 
-// isNamedExplicitly reports whether a source names a file by its own path. A README or a LICENSE doesn't count unless the
-// source has a format, because a shell may have expanded a pattern such as export/*.
+// isNamedExplicitly reports whether a source names a file by its own path. A README or a LICENSE doesn't count unless
+// the source has a format, because a shell may have expanded a pattern such as export/*.
 func isNamedExplicitly(src *pb.Source, name string) bool {
 	isWellKnown := strings.HasPrefix(name, "README") || strings.HasPrefix(name, "LICENSE")
 	if isWellKnown && src.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {

@@ -21,17 +21,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// fileSource is the files of a job's source, or of one of its tables.
+// fileSource is the connector.Source for the files of a job's input, or of one of its tables.
 type fileSource struct {
 	env  connector.Env
 	spec *pb.Source
-	// cachedListing is the result of Survey, so that List needn't list again. It is nil before.
+	// cachedListing is saved by ListAndDetectGrowth, so that List needn't list the files again. It is nil until then.
 	cachedListing *incrementalListing
-	// listedTableName is the name of the table that Survey was asked about.
+	// listedTableName is the name of the table for which ListAndDetectGrowth was called.
 	listedTableName string
 }
 
-// openSource implements connector.Connector.Open.
+// openSource implements connector.Connector.OpenSource.
 func openSource(_ context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
 	return &fileSource{env: env, spec: src}, nil
 }
@@ -54,13 +54,17 @@ func (in *fileSource) List(ctx context.Context, r connector.ListRequest) (*conne
 	return &connector.Listing{Fragments: fragments}, err
 }
 
-// RefineListing implements connector.ListingRefiner. It unpacks archives, and leaves out the files that only describe the data.
-func (in *fileSource) RefineListing(ctx context.Context, r connector.ListRequest, listed *connector.Listing) (_ *connector.Listing, err error) {
+// RefineListing implements connector.ListingRefiner. It unpacks archives, and leaves out the files that only describe
+// the data.
+func (in *fileSource) RefineListing(
+	ctx context.Context, r connector.ListRequest, listed *connector.Listing,
+) (_ *connector.Listing, err error) {
 	l := *listed
 	if len(r.Source.GetLists()) > 0 {
 		setValueListSchema(&l, r)
 		return &l, nil
 	}
+
 	l.IsRecordPerFile = l.IsRecordPerFile || jobspec.PassesPathsToProgram(r.Job)
 	l.Fragments, err = expandArchives(ctx, r, &l)
 	if err != nil {
@@ -88,6 +92,7 @@ func expandArchives(ctx context.Context, r connector.ListRequest, l *connector.L
 	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES ||
 		src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramReadingSource(r.Job)
 	isOther := func(f *workpb.Fragment) bool { return f.GetMember() != nil || !source.IsArchive(f.GetPath()) }
+
 	members, isNamed := source.MemberPattern(src, files)
 	// Select named members here only for an incremental job, whose listing has whole archives (see
 	// listArchivesWhole).
@@ -95,10 +100,12 @@ func expandArchives(ctx context.Context, r connector.ListRequest, l *connector.L
 	if !isNamed {
 		members = ""
 	}
+
 	wantsWholeArchives := takesArchives && !isNamed
 	if wantsWholeArchives || len(files) == 0 || slices.ContainsFunc(files, isOther) {
 		return files, nil
 	}
+
 	if r.Increment != nil && r.Increment.FileSettings.TracksRecordsByValue {
 		options.FlagForbiddingArchives = valueTrackingFlagsText
 	} else if r.Increment != nil && r.Increment.FileSettings.OutputNamePattern != "" {
@@ -107,8 +114,8 @@ func expandArchives(ctx context.Context, r connector.ListRequest, l *connector.L
 	return source.ListArchiveMembers(ctx, src, files, members, options)
 }
 
-// areAllMediaFiles reports whether all listed files have the extensions of media, so that each is one record. It returns false
-// if a program reads the source, because the program gets the files' bytes unchanged.
+// areAllMediaFiles reports whether all listed files have the extensions of media, so that each is one record. It
+// returns false if a program reads the source, because the program gets the files' bytes unchanged.
 func areAllMediaFiles(r connector.ListRequest, files []*workpb.Fragment) bool {
 	src := r.Source
 	isChosen := src.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || src.GetRecordStart() != "" || r.Job.GetFollow() != nil
@@ -118,8 +125,8 @@ func areAllMediaFiles(r connector.ListRequest, files []*workpb.Fragment) bool {
 	return !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return !formats.IsMediaExtension(location.Ext(f.GetPath())) })
 }
 
-// setValueListSchema completes the listing of a source that consists of lists of values. The source is read as CSV without a
-// header, with one numbered column for each list.
+// setValueListSchema completes the listing of a source that consists of lists of values. The source is read as CSV
+// without a header, with one numbered column for each list.
 func setValueListSchema(l *connector.Listing, r connector.ListRequest) {
 	for i, list := range r.Source.GetLists() {
 		name := strconv.Itoa(i + 1)
@@ -138,7 +145,8 @@ func inferValueListType(r connector.ListRequest, column string, list *pb.ValueLi
 		}
 	}
 	if has := values.Ambiguity().Evidence; has != "" && values.Type() == "DOUBLE" {
-		r.AddNote(note.ChangedOnRead.New("column", column, "change", "has "+has+", and is read as DOUBLE: to keep the text, use a CSV file with --all-text"))
+		r.AddNote(note.ChangedOnRead.New("column", column,
+			"change", "has "+has+", and is read as DOUBLE: to keep the text, use a CSV file with --all-text"))
 	}
 	return values.Type()
 }
@@ -148,11 +156,15 @@ func (in *fileSource) Follow(how connector.FollowOptions) (sources.Source, error
 	if len(in.spec.GetFiles()) == 0 {
 		return nil, processor.Fatal("records and ranges can't be followed: remove `follow`")
 	}
-	return &sources.FileSource{Spec: in.spec, DataRoots: in.env.Roots, IsFinite: how.StopsAtCurrentEnd, AllowChangedInputs: how.AllowsChangedInputs}, nil
+	return &sources.FileSource{
+		Spec: in.spec, DataRoots: in.env.Roots, IsFinite: how.StopsAtCurrentEnd, AllowChangedInputs: how.AllowsChangedInputs,
+	}, nil
 }
 
 // ListForStream implements connector.StreamSource.
-func (in *fileSource) ListForStream(ctx context.Context, r connector.ListRequest, how connector.FollowOptions, _ []byte) (*connector.Listing, error) {
+func (in *fileSource) ListForStream(
+	ctx context.Context, r connector.ListRequest, how connector.FollowOptions, _ []byte,
+) (*connector.Listing, error) {
 	files := source.ListExistingFiles(ctx, r.Source, r.FileOptions)
 	// A stream skips compressed files, which are supported only in a finite input.
 	compressed := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
@@ -160,7 +172,8 @@ func (in *fileSource) ListForStream(ctx context.Context, r connector.ListRequest
 		return compression == pb.Compression_COMPRESSION_UNSPECIFIED
 	})
 	if len(compressed) > 0 && !how.StopsAtCurrentEnd {
-		r.AddNote(note.SkippedCompressed.New("files", note.FormatCount(int64(len(compressed)), "compressed file"), "file", compressed[0].GetName()))
+		r.AddNote(note.SkippedCompressed.New("files", note.FormatCount(int64(len(compressed)), "compressed file"),
+			"file", compressed[0].GetName()))
 	}
 	return &connector.Listing{PartitionPaths: files}, nil
 }

@@ -44,6 +44,7 @@ func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	}
 }
 
+// outputTraits describes a topic as an output, for the planner.
 func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 	topic := to.GetKafka()
 	out := connectorspec.OutputTraits{
@@ -61,11 +62,11 @@ func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 	return out
 }
 
-// missingMetadataColumnPattern matches DuckDB's error for an unknown column whose name suggests Kafka metadata, such as the key
-// or the offset. Other engines provide such columns under different names.
+// missingMetadataColumnPattern matches DuckDB's error for an unknown column whose name suggests Kafka metadata, such as
+// the key or the offset. Other engines provide such columns under different names.
 const missingMetadataColumnPattern = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset|tombstone)" not found`
 
-// hintForMissingColumn implements endpoint.Kind.Advise.
+// hintForMissingColumn implements connectorspec.Kind.HintForQueryError.
 func hintForMissingColumn(message string) string {
 	if !regexp.MustCompile(missingMetadataColumnPattern).MatchString(message) {
 		return ""

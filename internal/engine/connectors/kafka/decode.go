@@ -26,6 +26,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file decodes messages in the wire format of Confluent's schema registry. Such a message consists of a zero byte,
+// a four-byte schema ID and a payload in Avro, Protobuf or JSON. For Protobuf, the payload begins with a list of
+// indexes that selects a message type in the schema's file.
+//
+// Errors are of two kinds. A badMessageError concerns one message, which becomes a bad record. Any other error, such as
+// an outage of the registry, stops the reader, because it would otherwise discard good messages.
+
 const (
 	// schemaPrefixBytes is the length of a message's prefix: a zero byte, and the schema's ID.
 	schemaPrefixBytes = 5
@@ -60,28 +67,28 @@ func badMessageErrorf(format string, args ...any) error {
 // leaves messages unchanged. A Decoder is not safe for concurrent use.
 type Decoder struct {
 	*SchemaRegistry
-	// OnOutdatedSchema is called if a message's schema lacks a field, and the topic's latest schema has a default or a former
-	// name for that field. It may be nil.
+	// OnOutdatedSchema is called if a message's schema lacks a field, and the topic's latest schema has a default or a
+	// former name for that field. It may be nil.
 	OnOutdatedSchema func(*pb.Note)
 
 	maxRecordBytes int
 	jsonBuffer     []byte
 
-	schemasByID         map[int]*parsedSchema   // by ID
+	schemasByID         map[int]*parsedSchema
 	notFoundAtByID      map[int]time.Time       // when the registry last reported each ID as unknown
 	comparedWithLatest  map[*schema.Schema]bool // the schemas that warnIfSchemaOutdated has already checked
 	hasKeySchemaByTopic map[string]bool         // whether the registry has a subject for each topic's keys
 }
 
-// parsedSchema is a parsed schema.
+// parsedSchema is a schema from the registry, ready for decoding.
 type parsedSchema struct {
-	schema             *schema.Schema    // nil for Protobuf
-	protoFile          *schema.ProtoFile // nil unless the schema is Protobuf
-	protoSchemasByName map[string]*schema.Schema
+	schema             *schema.Schema            // nil for Protobuf
+	protoFile          *schema.ProtoFile         // nil unless the schema is Protobuf
+	protoSchemasByName map[string]*schema.Schema // the message types of protoFile that were used so far
 }
 
-// newDecoder returns the decoder for a job's topics, or nil if they have no registry. The argument maxRecordBytes limits
-// a record's text.
+// newDecoder returns the decoder for a job's topics, or nil if they have no registry. The argument maxRecordBytes
+// limits a record's text.
 func newDecoder(rules *netpolicy.Rules, spec *pb.Kafka, maxRecordBytes int64) (*Decoder, error) {
 	if spec.GetRegistry() == "" {
 		return nil, nil
@@ -91,8 +98,12 @@ func newDecoder(rules *netpolicy.Rules, spec *pb.Kafka, maxRecordBytes int64) (*
 		return nil, err
 	}
 	return &Decoder{
-		SchemaRegistry: r, maxRecordBytes: int(maxRecordBytes),
-		schemasByID: map[int]*parsedSchema{}, notFoundAtByID: map[int]time.Time{}, comparedWithLatest: map[*schema.Schema]bool{}, hasKeySchemaByTopic: map[string]bool{},
+		SchemaRegistry:      r,
+		maxRecordBytes:      int(maxRecordBytes),
+		schemasByID:         map[int]*parsedSchema{},
+		notFoundAtByID:      map[int]time.Time{},
+		comparedWithLatest:  map[*schema.Schema]bool{},
+		hasKeySchemaByTopic: map[string]bool{},
 	}, nil
 }
 
@@ -105,8 +116,8 @@ func (d *Decoder) Close() {
 
 // DecodedMessage is a message that was converted to a record.
 type DecodedMessage struct {
-	// Text is the record. It is valid until the next message is decoded. If Fault is set, Text is the message's
-	// raw value.
+	// Text is the record. It is valid until the next message is decoded. If BadRecordReason is set, Text is the
+	// message's raw value.
 	Text []byte
 	// BadRecordReason says why the message is a bad record. It is empty for a good message.
 	BadRecordReason string
@@ -114,9 +125,11 @@ type DecodedMessage struct {
 	Schema *schema.Schema
 }
 
-// Decode is like Value, but decodes the message with its schema from the registry. If envelope lists the key
-// column, Decode also replaces m.Key with the decoded key.
-func (d *Decoder) Decode(ctx context.Context, m *kgo.Record, textFormat textreader.Format, metadataColumns []string) (decoded DecodedMessage, isRecord bool, err error) {
+// Decode is like RecordText, but decodes the message with its schema from the registry. If metadataColumns contains the
+// key column, Decode also replaces m.Key with the decoded key.
+func (d *Decoder) Decode(
+	ctx context.Context, m *kgo.Record, textFormat textreader.Format, metadataColumns []string,
+) (decoded DecodedMessage, isRecord bool, err error) {
 	if d == nil || len(m.Value) == 0 || m.Attrs.IsControl() {
 		decoded.Text, isRecord = RecordText(m, textFormat, metadataColumns)
 	} else {
@@ -126,6 +139,7 @@ func (d *Decoder) Decode(ctx context.Context, m *kgo.Record, textFormat textread
 	if bad, is := err.(badMessageError); is {
 		return DecodedMessage{Text: m.Value, BadRecordReason: string(bad)}, true, nil
 	}
+
 	if d != nil && err == nil && isRecord && slices.Contains(metadataColumns, format.KafkaKeyColumn) {
 		m.Key, err = d.decodeKey(ctx, m)
 	}
@@ -138,6 +152,7 @@ func (d *Decoder) decodeValue(ctx context.Context, m *kgo.Record) (text []byte, 
 	if err != nil {
 		return nil, nil, err
 	}
+
 	text, rest, err := s.AppendJSONRecord(d.jsonBuffer[:0], data, d.maxRecordBytes)
 	d.jsonBuffer = text
 	switch {
@@ -157,8 +172,8 @@ func (d *Decoder) decodeValue(ctx context.Context, m *kgo.Record) (text []byte, 
 	return nil, nil, err
 }
 
-// warnIfSchemaOutdated compares a message's schema with the topic's latest schema; see Decoder.OnOutdatedSchema. It ignores errors,
-// because the message can be read without the comparison.
+// warnIfSchemaOutdated compares a message's schema with the topic's latest schema; see Decoder.OnOutdatedSchema. It
+// ignores errors, because the message can be read without the comparison.
 func (d *Decoder) warnIfSchemaOutdated(ctx context.Context, m *kgo.Record, s *schema.Schema) {
 	const maxFieldListBytes = 500 // the maximum length of the list of fields, in bytes
 	latest, _ := d.fetchLatestSchemas(ctx, m.Topic, []string{s.ProtoMessageName})
@@ -166,17 +181,19 @@ func (d *Decoder) warnIfSchemaOutdated(ctx context.Context, m *kgo.Record, s *sc
 		return
 	}
 	if fields := s.FieldsReadAsNull(latest[0]); len(fields) > 0 {
-		d.OnOutdatedSchema(note.EarlierSchema.New("id", strconv.Itoa(readSchemaID(m.Value)), "fields", protocol.Truncate(strings.Join(fields, ", "), maxFieldListBytes)))
+		d.OnOutdatedSchema(note.EarlierSchema.New("id", strconv.Itoa(readSchemaID(m.Value)),
+			"fields", protocol.Truncate(strings.Join(fields, ", "), maxFieldListBytes)))
 	}
 }
 
-// decodeKey returns the text of a message's key: a string as it is, and any other value as JSON. It decodes keys only if
-// the registry has a subject for them, because a plain number can look like a schema prefix. Other keys are
-// returned unchanged.
+// decodeKey returns the text of a message's key: a string as it is, and any other value as JSON. It decodes keys only
+// if the registry has a subject for them, because a plain number can look like a schema prefix. Other keys are returned
+// unchanged.
 func (d *Decoder) decodeKey(ctx context.Context, m *kgo.Record) ([]byte, error) {
 	if len(m.Key) < schemaPrefixBytes || m.Key[0] != 0 {
 		return m.Key, nil
 	}
+
 	if _, isCached := d.hasKeySchemaByTopic[m.Topic]; !isCached {
 		_, has, err := d.fetchLatestSchemaID(ctx, m.Topic+keySubjectSuffix)
 		if err != nil {
@@ -187,12 +204,14 @@ func (d *Decoder) decodeKey(ctx context.Context, m *kgo.Record) ([]byte, error) 
 	if !d.hasKeySchemaByTopic[m.Topic] {
 		return m.Key, nil
 	}
+
 	s, data, err := d.resolveSchemaAndPayload(ctx, m.Key, m.Timestamp)
 	if _, isBadMessage := err.(badMessageError); isBadMessage {
 		return m.Key, nil
 	} else if err != nil {
 		return nil, err
 	}
+
 	text, rest, err := s.AppendJSONValue(nil, data, d.maxRecordBytes)
 	var unquoted string
 	switch {
@@ -206,7 +225,7 @@ func (d *Decoder) decodeKey(ctx context.Context, m *kgo.Record) ([]byte, error) 
 	return text, nil
 }
 
-// fetchLatestSchemaID returns the schema ID of a subject's latest version. The result has is false if the subject has no
+// fetchLatestSchemaID returns the schema ID of a subject's latest version. It finds none if the subject has no
 // versions, or if the user may not read it.
 func (d *Decoder) fetchLatestSchemaID(ctx context.Context, subject string) (id int, found bool, err error) {
 	s, err := d.fetchSchemaByVersion(ctx, subject, latestSchemaVersion)
@@ -216,10 +235,12 @@ func (d *Decoder) fetchLatestSchemaID(ctx context.Context, subject string) (id i
 	return s.ID, err == nil, err
 }
 
-// CollectTopicSchemas returns the schemas that determine a topic's columns. The latest schema of the topic's subject comes
-// first, followed by the schemas of the sample messages, newest first. If a sample message has no usable schema,
+// CollectTopicSchemas returns the schemas that determine a topic's columns. The latest schema of the topic's subject
+// comes first, followed by the schemas of the sample messages, newest first. If a sample message has no usable schema,
 // the first of the two errors says why.
-func (d *Decoder) CollectTopicSchemas(ctx context.Context, topic string, sample []*kgo.Record) (schemas []*schema.Schema, badMessage, err error) {
+func (d *Decoder) CollectTopicSchemas(
+	ctx context.Context, topic string, sample []*kgo.Record,
+) (schemas []*schema.Schema, badMessage, err error) {
 	var names []string // the names of the Protobuf types in the sample
 	for _, m := range slices.Backward(sample) {
 		s, _, err := d.resolveSchemaAndPayload(ctx, m.Value, m.Timestamp)
@@ -248,6 +269,7 @@ func (d *Decoder) fetchLatestSchemas(ctx context.Context, topic string, names []
 	if err != nil {
 		return nil, err
 	}
+
 	if parsed.protoFile == nil {
 		return []*schema.Schema{parsed.schema}, nil
 	}
@@ -262,13 +284,14 @@ func (d *Decoder) fetchLatestSchemas(ctx context.Context, topic string, names []
 	return schemas, nil
 }
 
-// resolveSchemaAndPayload returns the schema of a message's value or key. It also returns the payload, which follows the schema's
-// ID.
+// resolveSchemaAndPayload returns the schema of a message's value or key. It also returns the payload, which follows
+// the schema's ID.
 func (d *Decoder) resolveSchemaAndPayload(ctx context.Context, message []byte, writtenAt time.Time) (*schema.Schema, []byte, error) {
 	// Reject negative IDs here. A registry treats one as a wrong URL, and its answer would look like an outage.
 	if len(message) < schemaPrefixBytes || message[0] != 0 || readSchemaID(message) > math.MaxInt32 {
 		return nil, nil, badMessageError("the message doesn't begin with a schema's ID: to read plain messages, leave out the registry")
 	}
+
 	id := readSchemaID(message)
 	data := message[schemaPrefixBytes:]
 	parsed, err := d.getOrFetchSchema(ctx, id, writtenAt)
@@ -278,11 +301,13 @@ func (d *Decoder) resolveSchemaAndPayload(ctx context.Context, message []byte, w
 	if parsed.protoFile == nil {
 		return parsed.schema, data, nil
 	}
+
+	// In Protobuf, a list of indexes selects one of the file's message types.
 	indexes, data, err := new(sr.ConfluentHeader).DecodeIndex(data, maxProtobufNestingDepth)
-	var name string
-	if err == nil {
-		name, err = parsed.protoFile.MessageNameAt(indexes)
+	if err != nil {
+		return nil, nil, badMessageErrorf("the message doesn't fit its schema %d: %v", id, err)
 	}
+	name, err := parsed.protoFile.MessageNameAt(indexes)
 	if err != nil {
 		return nil, nil, badMessageErrorf("the message doesn't fit its schema %d: %v", id, err)
 	}
@@ -295,17 +320,21 @@ func (d *Decoder) resolveSchemaAndPayload(ctx context.Context, message []byte, w
 	return parsed.protoSchemasByName[name], data, nil
 }
 
-// getOrFetchSchema returns the schema with the given ID. The argument used is the time of the message that refers to the
-// schema. If the message is recent, getOrFetchSchema waits up to maxRegistryReplicaLag for the registry to learn the schema.
+// getOrFetchSchema returns the schema with the given ID, for a message that was written at the given time. If the
+// message is recent, it waits up to maxRegistryReplicaLag for the schema to reach the registry's replica.
 func (d *Decoder) getOrFetchSchema(ctx context.Context, id int, writtenAt time.Time) (*parsedSchema, error) {
 	if parsed := d.schemasByID[id]; parsed != nil {
 		return parsed, nil
 	}
+
 	if len(d.schemasByID)+len(d.notFoundAtByID) >= maxCachedSchemas {
 		clear(d.schemasByID)
 		clear(d.notFoundAtByID)
 		clear(d.comparedWithLatest)
 	}
+
+	// Remember an unknown ID for maxRegistryReplicaLag, so that a series of bad messages doesn't cause one request
+	// each. While the message is new, however, keep polling.
 	for isNew := false; isNew || time.Since(d.notFoundAtByID[id]) >= maxRegistryReplicaLag; {
 		s, err := d.fetchSchemaByID(ctx, id)
 		if err == nil {
@@ -346,8 +375,8 @@ func (d *Decoder) parseAndCacheSchema(ctx context.Context, id int, s sr.Schema) 
 	return parsed, nil
 }
 
-// unreadableSchemaError returns the fatal error for a schema that can't be read. The messages are not treated as bad records,
-// because then all messages with this schema would be lost.
+// unreadableSchemaError returns the fatal error for a schema that can't be read. The messages are not treated as bad
+// records, because then all messages with this schema would be lost.
 func (d *Decoder) unreadableSchemaError(id int, err error) error {
 	return processor.Fatal("the schema %d of the registry at %s can't be read: %.500v", id, d.address, err)
 }

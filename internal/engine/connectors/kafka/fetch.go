@@ -26,26 +26,31 @@ const initialFetchBytes, maxFetchBytes = 32 << 10, 512 << 10
 // errEmptyFetch means that a broker's response had none of the wanted offsets.
 var errEmptyFetch = errors.New("the broker sends no messages")
 
-// NewClient returns a client for use with Read. Unlike Connect, it doesn't test the connection first, because Read
-// reports all errors.
+// NewClient returns a client for ReadOffsetRange. Unlike Connect, it doesn't test the connection first, because
+// ReadOffsetRange reports all errors.
 func NewClient(rules *netpolicy.Rules, spec *pb.Kafka) (*kgo.Client, error) {
 	return newBrokerDialer(rules, spec).newClient()
 }
 
-// ReadOffsetRange returns the committed messages at the offsets [from, to) of a partition. After an error of the type *Gap,
-// the caller may continue.
+// ReadOffsetRange returns the committed messages at the offsets [from, to) of a partition. After an error of the type
+// *OffsetGap, the caller may continue with the messages that follow the gap.
 //
-// Read sends its own fetch requests instead of using a consumer. A consumer would wait forever if the last offset
-// has no message, and wouldn't notice if the topic was recreated under the same name.
+// It sends its own fetch requests instead of using a consumer. A consumer would wait forever if the last offset has no
+// message, and wouldn't notice if the topic was recreated under the same name.
 func ReadOffsetRange(ctx context.Context, client *kgo.Client, p *workpb.Partition, from, to int64) iter.Seq2[[]*kgo.Record, error] {
 	return func(yield func([]*kgo.Record, error) bool) {
-		f := &rangeFetcher{client: client, partition: p, nextOffset: from, endOffset: to, nextFetchBytes: initialFetchBytes, decompressor: kgo.DefaultDecompressor()}
+		f := &rangeFetcher{
+			client: client, partition: p, nextOffset: from, endOffset: to,
+			nextFetchBytes: initialFetchBytes, decompressor: kgo.DefaultDecompressor(),
+		}
 		for f.nextOffset < to {
 			messages, err := f.fetchWithRetries(ctx)
 			if gap, is := errors.AsType[*OffsetGap](err); is {
 				f.nextOffset = cmp.Or(gap.EndOffset, to)
 			} else if err != nil {
-				f.nextOffset, err = to, fmt.Errorf("read %s at offset %d: %w", PartitionName(p.Topic, p.Number), f.nextOffset, explainReadDenied(err, p.Topic))
+				err = fmt.Errorf("read %s at offset %d: %w",
+					PartitionName(p.Topic, p.Number), f.nextOffset, explainReadDenied(err, p.Topic))
+				f.nextOffset = to // ends the loop
 			}
 			if !yield(messages, err) {
 				return
@@ -66,7 +71,7 @@ type rangeFetcher struct {
 	topicID      [16]byte
 }
 
-// fetchWithRetries calls fetch with retries. It retries long enough to survive a leader election.
+// fetchWithRetries calls fetchOnce with retries. It retries long enough to survive a leader election.
 func (f *rangeFetcher) fetchWithRetries(ctx context.Context) ([]*kgo.Record, error) {
 	for deadline := time.Now().Add(requestTimeout); ; f.leaderBroker = nil {
 		messages, err := f.fetchOnce(ctx)
@@ -107,7 +112,10 @@ func (f *rangeFetcher) fetchOnce(ctx context.Context) ([]*kgo.Record, error) {
 	if err != nil {
 		return nil, err
 	}
-	options := kgo.ProcessFetchPartitionOpts{Offset: f.nextOffset, IsolationLevel: kgo.ReadCommitted(), Topic: f.partition.Topic, Partition: f.partition.Number}
+
+	options := kgo.ProcessFetchPartitionOpts{
+		Offset: f.nextOffset, IsolationLevel: kgo.ReadCommitted(), Topic: f.partition.Topic, Partition: f.partition.Number,
+	}
 	got, next := kgo.ProcessFetchPartition(options, response, f.decompressor, nil)
 	if errors.Is(got.Err, kerr.OffsetOutOfRange) {
 		return nil, f.diagnoseOffsetOutOfRange(ctx)
@@ -115,6 +123,7 @@ func (f *rangeFetcher) fetchOnce(ctx context.Context) ([]*kgo.Record, error) {
 	if got.Err != nil || next <= f.nextOffset {
 		return nil, cmp.Or(got.Err, errEmptyFetch)
 	}
+
 	f.nextOffset = next
 	f.nextFetchBytes = min(2*f.nextFetchBytes, maxFetchBytes)
 	return slices.DeleteFunc(got.Records, func(m *kgo.Record) bool { return m.Offset >= f.endOffset }), nil
@@ -128,6 +137,7 @@ func (f *rangeFetcher) sendFetchRequest(ctx context.Context) (*kmsg.FetchRespons
 			return nil, err
 		}
 	}
+
 	request := kmsg.NewPtrFetchRequest()
 	wanted := kmsg.NewFetchRequestTopicPartition()
 	wanted.Partition = f.partition.Number
@@ -137,13 +147,19 @@ func (f *rangeFetcher) sendFetchRequest(ctx context.Context) (*kmsg.FetchRespons
 	request.IsolationLevel = readCommitted
 	request.MinBytes = 1
 	request.MaxWaitMillis = 1000
-	request.Topics = []kmsg.FetchRequestTopic{{Topic: f.partition.Topic, TopicID: f.topicID, Partitions: []kmsg.FetchRequestTopicPartition{wanted}}}
+	request.Topics = []kmsg.FetchRequestTopic{{
+		Topic: f.partition.Topic, TopicID: f.topicID, Partitions: []kmsg.FetchRequestTopicPartition{wanted},
+	}}
+
 	response, err := request.RequestWith(ctx, f.leaderBroker)
-	if err == nil && response.Version < firstVersionWithIDs {
-		err = f.refreshLeader(ctx)
-	}
 	if err != nil {
 		return nil, err
+	}
+	// An older broker identifies the topic only by its name, so check that the topic wasn't recreated meanwhile.
+	if response.Version < firstVersionWithIDs {
+		if err := f.refreshLeader(ctx); err != nil {
+			return nil, err
+		}
 	}
 	if len(response.Topics) == 0 || len(response.Topics[0].Partitions) == 0 {
 		return nil, cmp.Or(kerr.ErrorForCode(response.ErrorCode), errEmptyFetch)
@@ -158,6 +174,7 @@ func (f *rangeFetcher) diagnoseOffsetOutOfRange(ctx context.Context) error {
 	if err = cmp.Or(err, start.Err); err != nil {
 		return err
 	}
+	// If the offset isn't before the partition's start, it is past the end: the topic was truncated or recreated.
 	if start.Offset <= f.nextOffset {
 		return &OffsetGap{Partition: f.partition}
 	}

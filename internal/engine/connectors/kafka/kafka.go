@@ -33,7 +33,7 @@ func Connect(ctx context.Context, rules *netpolicy.Rules, spec *pb.Kafka, extraO
 	if err := dialer.checkConnectivity(ctx); err != nil {
 		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(spec.GetBrokers(), ", "), err)
 	}
-	// The probe has shown that the login works. So if a broker hangs up from now on, assume that it is restarting,
+	// The check has shown that the login works. So if a broker hangs up from now on, assume that it is restarting,
 	// and retry.
 	return dialer.newClient(append(extraOptions, kgo.AlwaysRetryEOF())...)
 }
@@ -47,7 +47,8 @@ func missingTopicError(spec *pb.Kafka) error {
 type brokerDialer struct {
 	networkRules *netpolicy.Rules
 	spec         *pb.Kafka
-	// dialPlaintext is a copy of Dial. A client may still dial after it was closed, when a simulation has restored Dial.
+	// dialPlaintext is a copy of Dial. A client may still dial after it was closed, when a simulation has restored
+	// Dial.
 	dialPlaintext func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
@@ -67,14 +68,16 @@ func (d brokerDialer) newClient(extraOptions ...kgo.Opt) (*kgo.Client, error) {
 	return client, nil
 }
 
-// checkConnectivity tests the connection, to detect errors that a client would silently retry forever: no broker answers, the
-// login is wrong, or an advertised broker is not allowed.
+// checkConnectivity tests the connection, to detect errors that a client would silently retry forever: no broker
+// answers, the login is wrong, or an advertised broker is not allowed.
 func (d brokerDialer) checkConnectivity(ctx context.Context) error {
 	client, err := d.newClient()
 	if err != nil {
 		return err
 	}
 	defer client.Close()
+
+	// One working seed is enough. A *processor.Failure, such as a wrong login, would recur with the other seeds.
 	for i, seed := range client.SeedBrokers() {
 		if err = d.checkSeedBroker(ctx, seed, withDefaultPort(d.spec.GetBrokers()[i])); err == nil || isProcessorFailure(err) {
 			break
@@ -83,11 +86,13 @@ func (d brokerDialer) checkConnectivity(ctx context.Context) error {
 	return err
 }
 
+// checkSeedBroker requests the cluster's metadata from one broker, and checks that all advertised brokers are allowed.
 func (d brokerDialer) checkSeedBroker(ctx context.Context, seed *kgo.Broker, address string) error {
 	access, err := d.credentialsForBroker(address)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	metadata, err := (&kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{}}).RequestWith(ctx, seed)
@@ -110,8 +115,8 @@ func withDefaultPort(broker string) string {
 	return broker
 }
 
-// credentialsForBroker returns a broker's credentials and TLS files. It fails unless the job may connect to the broker and log
-// in.
+// credentialsForBroker returns a broker's credentials and TLS files. It fails unless the job may connect to the broker
+// and log in.
 func (d brokerDialer) credentialsForBroker(address string) (netpolicy.AddressPolicy, error) {
 	access, err := d.networkRules.Authorize(netpolicy.Kafka, address)
 	switch {

@@ -16,7 +16,7 @@ import (
 )
 
 // RecordText returns the text of the record in a message. Transaction markers are not records, and neither are empty
-// CSV or JSON messages. A tombstone (a message without a value) becomes an empty record if envelope lists the
+// CSV or JSON messages. A tombstone (a message without a value) becomes an empty record if metadataColumns contains the
 // tombstone column.
 func RecordText(m *kgo.Record, textFormat textreader.Format, metadataColumns []string) (text []byte, isRecord bool) {
 	switch {
@@ -35,7 +35,7 @@ func RecordText(m *kgo.Record, textFormat textreader.Format, metadataColumns []s
 	return text, len(text) > 0
 }
 
-// replaceNewlinesWithSpaces replaces line ends by spaces.
+// replaceNewlinesWithSpaces returns a copy of the text that fits on one line.
 func replaceNewlinesWithSpaces(text []byte) []byte {
 	return bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte("\r"), []byte(" "))
 }
@@ -74,8 +74,8 @@ func appendJSONFieldName(to []byte, name string) []byte {
 	return append(appendJSONString(to, []byte(name)), ':')
 }
 
-// appendJSONTimestamp appends a message's timestamp. It appends null if the timestamp is missing, or is so large that the
-// producer must have used a wrong unit.
+// appendJSONTimestamp appends a message's timestamp. It appends null if the timestamp is missing, or is so large that
+// the producer must have used a wrong unit.
 func appendJSONTimestamp(to []byte, at time.Time) []byte {
 	if year := at.Year(); year < 1970 || year > 9999 {
 		return append(to, "null"...)

@@ -33,21 +33,21 @@ func FormatTopicID(id [16]byte) string { return hex.EncodeToString(id[:]) }
 // PartitionName returns a partition's name for users, such as clicks/0.
 func PartitionName(topic string, number int32) string { return topic + "/" + strconv.Itoa(int(number)) }
 
-// PartitionKey identifies a partition independently of the brokers' addresses. It consists of the partition's Name, a
+// PartitionKey identifies a partition independently of the brokers' addresses. It consists of the PartitionName, a
 // slash, and the topic's ID.
 func PartitionKey(p *workpb.Partition) string {
 	return PartitionName(p.GetTopic(), p.GetNumber()) + "/" + p.GetTopicId()
 }
 
-// parsePartitionKey reverses Key.
+// parsePartitionKey reverses PartitionKey.
 func parsePartitionKey(key string) (topic string, number int32, id string) {
 	topic, rest, _ := strings.Cut(key, "/")
 	n, _ := strconv.ParseInt(path.Dir(rest), 10, 32)
 	return topic, int32(n), path.Base(rest)
 }
 
-// ListPartitions returns the partitions that a job reads, in order. Each partition's range of offsets ends before the first
-// transaction that is still open.
+// ListPartitions returns the partitions that a job reads, in order. Each partition's range of offsets ends before the
+// first transaction that is still open.
 func ListPartitions(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (partitions []*workpb.Partition, err error) {
 	defer func() {
 		if err != nil {
@@ -58,20 +58,27 @@ func ListPartitions(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (pa
 	if err != nil {
 		return nil, err
 	}
+
+	// Offsets don't carry a topic's ID, so read the IDs before and after them.
 	admin := kadm.NewClient(client)
 	starts, startsErr := admin.ListStartOffsets(ctx, spec.GetTopics()...)
 	ends, endsErr := admin.ListCommittedOffsets(ctx, spec.GetTopics()...)
 	idsAfter, err := fetchTopicIDs(ctx, client, spec)
-	if err = cmp.Or(err, startsErr, endsErr, dropUnselectedPartitions(spec, starts), dropUnselectedPartitions(spec, ends)); err != nil {
+	startsFilterErr := dropUnselectedPartitions(spec, starts)
+	endsFilterErr := dropUnselectedPartitions(spec, ends)
+	if err = cmp.Or(err, startsErr, endsErr, startsFilterErr, endsFilterErr); err != nil {
 		return nil, err
 	}
 	// A topic was recreated in the meantime, so the offsets may belong to either the old or the new topic.
 	if !maps.Equal(ids, idsAfter) {
 		return nil, errors.New("a topic was made again meanwhile")
 	}
+
 	starts.Each(func(o kadm.ListedOffset) {
 		end := max(ends[o.Topic][o.Partition].Offset, o.Offset)
-		partitions = append(partitions, &workpb.Partition{Topic: o.Topic, TopicId: ids[o.Topic], Number: o.Partition, From: o.Offset, To: end})
+		partitions = append(partitions, &workpb.Partition{
+			Topic: o.Topic, TopicId: ids[o.Topic], Number: o.Partition, From: o.Offset, To: end,
+		})
 	})
 	if len(partitions) == 0 {
 		return nil, errors.New("the brokers name none")
@@ -82,7 +89,8 @@ func ListPartitions(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (pa
 	return partitions, nil
 }
 
-// dropUnselectedPartitions drops the partitions that a job doesn't read, and returns the first error among the remaining partitions.
+// dropUnselectedPartitions drops the partitions that a job doesn't read, and returns the first error among the
+// remaining partitions.
 func dropUnselectedPartitions(spec *pb.Kafka, offsets kadm.ListedOffsets) error {
 	if wanted := spec.GetPartitions(); len(wanted) > 0 {
 		for _, partitions := range offsets {
@@ -103,14 +111,16 @@ func fetchTopicIDs(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (map
 		ids[name] = FormatTopicID(topic.TopicID)
 		for _, number := range spec.GetPartitions() {
 			if n := len(topic.Partitions); int64(number) >= int64(n) {
-				return nil, processor.Fatal("source.kafka.partitions has %d, but the partitions of the topic %s are 0 to %d", number, name, n-1)
+				return nil, processor.Fatal("source.kafka.partitions has %d, but the partitions of the topic %s are 0 to %d",
+					number, name, n-1)
 			}
 		}
 	}
 	return ids, err
 }
 
-// fetchTopicMetadata asks a broker about topics. It avoids package kadm, whose cache could return the ID of a deleted topic.
+// fetchTopicMetadata asks a broker about topics. It avoids package kadm, whose cache could return the ID of a deleted
+// topic.
 func fetchTopicMetadata(ctx context.Context, client *kgo.Client, names ...string) (map[string]kmsg.MetadataResponseTopic, error) {
 	request := kmsg.NewPtrMetadataRequest()
 	for _, name := range names {
@@ -131,12 +141,14 @@ func fetchTopicMetadata(ctx context.Context, client *kgo.Client, names ...string
 	return topics, nil
 }
 
-// PartitionOffsets maps each partition's Key to the next offset to read.
+// PartitionOffsets maps each PartitionKey to the next offset to read.
 type PartitionOffsets map[string]int64
 
-// FirstOffsetsAfter returns the offset of each partition's first message after the given time. If a partition has no such
-// message, its end offset is used.
-func FirstOffsetsAfter(ctx context.Context, client *kgo.Client, spec *pb.Kafka, partitions []*workpb.Partition, at time.Time) (PartitionOffsets, error) {
+// FirstOffsetsAfter returns the offset of each partition's first message after the given time. If a partition has no
+// such message, its end offset is used.
+func FirstOffsetsAfter(
+	ctx context.Context, client *kgo.Client, spec *pb.Kafka, partitions []*workpb.Partition, at time.Time,
+) (PartitionOffsets, error) {
 	first, err := kadm.NewClient(client).ListOffsetsAfterMilli(ctx, max(at.UnixMilli(), 0), spec.GetTopics()...)
 	if err = cmp.Or(err, dropUnselectedPartitions(spec, first)); err != nil {
 		return nil, fmt.Errorf("find the first messages of %s: %w", strings.Join(spec.GetTopics(), ", "), err)
@@ -148,8 +160,8 @@ func FirstOffsetsAfter(ctx context.Context, client *kgo.Client, spec *pb.Kafka, 
 	return offsets, nil
 }
 
-// hasTopic reports whether o has offsets for a partition's topic. The first result is true if o knows a topic with
-// the same name and ID. The second is true if o knows a topic with the same name, whatever its ID.
+// hasTopic reports whether o has offsets for a partition's topic. If the name matches but the ID doesn't, the topic was
+// deleted and recreated.
 func (o PartitionOffsets) hasTopic(p *workpb.Partition) (hasSameID, hasSameName bool) {
 	for key := range o {
 		if known, _, id := parsePartitionKey(key); known == p.Topic {
@@ -180,7 +192,7 @@ func (o PartitionOffsets) checkTopicsOverlap(names []string) error {
 }
 
 // ResumeOffset returns the offset at which to continue reading a partition. If unread messages have been deleted, it
-// also returns a Gap that describes them.
+// also returns an OffsetGap that describes them.
 func (o PartitionOffsets) ResumeOffset(p *workpb.Partition) (int64, *OffsetGap) {
 	switch at, known := o[PartitionKey(p)]; {
 	case !known:
@@ -204,7 +216,7 @@ func (o PartitionOffsets) ResumeOffset(p *workpb.Partition) (int64, *OffsetGap) 
 // OffsetGap describes messages that were deleted before a job read them.
 type OffsetGap struct {
 	Partition *workpb.Partition
-	// The offsets [From, To) were deleted. Both are 0 if the topic was recreated or truncated.
+	// The offsets [StartOffset, EndOffset) were deleted. Both are 0 if the topic was recreated or truncated.
 	StartOffset, EndOffset int64
 }
 
@@ -213,7 +225,8 @@ func (g *OffsetGap) FailureNote() *pb.Note {
 	if g.EndOffset == 0 {
 		return note.TopicReplaced.New("topic", g.Partition.Topic)
 	}
-	return note.MessagesGone.New("first", fmt.Sprint(g.StartOffset), "last", fmt.Sprint(g.EndOffset-1), "partition", PartitionName(g.Partition.Topic, g.Partition.Number))
+	return note.MessagesGone.New("first", fmt.Sprint(g.StartOffset), "last", fmt.Sprint(g.EndOffset-1),
+		"partition", PartitionName(g.Partition.Topic, g.Partition.Number))
 }
 
 // SkippedNote returns the note to show if a job skips the gap and continues.
@@ -221,7 +234,8 @@ func (g *OffsetGap) SkippedNote() *pb.Note {
 	if g.EndOffset == 0 {
 		return note.SkippedMessages.New("messages", "any unread messages of the earlier topic "+g.Partition.Topic)
 	}
-	return note.SkippedMessages.New("messages", fmt.Sprintf("the offsets %d to %d of %s", g.StartOffset, g.EndOffset-1, PartitionName(g.Partition.Topic, g.Partition.Number)))
+	return note.SkippedMessages.New("messages", fmt.Sprintf("the offsets %d to %d of %s",
+		g.StartOffset, g.EndOffset-1, PartitionName(g.Partition.Topic, g.Partition.Number)))
 }
 
 func (g *OffsetGap) Error() string { return g.FailureNote().GetText() }

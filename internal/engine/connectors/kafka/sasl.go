@@ -20,6 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file logs in to brokers with SASL: brokerDialer implements sasl.Mechanism. It also diagnoses failed connections,
+// because a broker that expects TLS or a login usually just hangs up, without saying why.
+
 // Name returns the name of the SASL mechanism.
 func (d brokerDialer) Name() string { return saslMechanismName(d.spec) }
 
@@ -47,6 +50,7 @@ func (d brokerDialer) newSASLMechanism(ctx context.Context, access netpolicy.Add
 		}
 		return oauth.Auth{Token: token, Extensions: extensions}.AsMechanism(), err
 	}
+
 	password, err := access.Password(d.usesTLS(access))
 	switch user := d.spec.GetUser(); d.Name() {
 	case saslScram256:
@@ -67,8 +71,8 @@ func isProcessorFailure(err error) bool {
 	return is
 }
 
-// diagnoseConnectError takes the error of the first request to a broker. If one of the job's settings caused the error, it
-// returns a failure with advice. A broker that hangs up may just be restarting, so a setting is blamed only if a
+// diagnoseConnectError takes the error of the first request to a broker. If one of the job's settings caused the error,
+// it returns a failure with advice. A broker that hangs up may just be restarting, so a setting is blamed only if a
 // response from the broker proves the setting wrong. Other errors stay retryable.
 func (d brokerDialer) diagnoseConnectError(ctx context.Context, access netpolicy.AddressPolicy, err error) error {
 	address := access.Address()
@@ -78,10 +82,14 @@ func (d brokerDialer) diagnoseConnectError(ctx context.Context, access netpolicy
 		return err
 	case errors.Is(err, kerr.SaslAuthenticationFailed) && d.spec.GetTokenUrl() != "":
 		netpolicy.InvalidateTokens(d.oauthGrant())
-		return processor.Ineligible("the broker %s refuses the token of %s (%.300v): check token_url, scope and extensions", address, d.spec.GetUser(), err)
+		return processor.Ineligible("the broker %s refuses the token of %s (%.300v): check token_url, scope and extensions",
+			address, d.spec.GetUser(), err)
 	case errors.Is(err, kerr.SaslAuthenticationFailed):
-		return processor.Ineligible("the broker %s refuses the user %s or the password, with %s: check both; %s", address, d.spec.GetUser(), d.Name(), access.PasswordSetupHint())
+		return processor.Ineligible("the broker %s refuses the user %s or the password, with %s: check both; %s",
+			address, d.spec.GetUser(), d.Name(), access.PasswordSetupHint())
 	}
+
+	// Try a handshake without a secret. If it works, the transport is right, and the login settings may be wrong.
 	offered, handshakeErr := d.fetchSASLMechanisms(ctx, access, withTLS)
 	if handshakeErr == nil {
 		return cmp.Or(d.checkSASLMechanismOffered(address, offered), err)
@@ -89,6 +97,8 @@ func (d brokerDialer) diagnoseConnectError(ctx context.Context, access netpolicy
 	if isProcessorFailure(handshakeErr) || isDialError(handshakeErr) {
 		return handshakeErr
 	}
+
+	// The handshake has failed too. If it works with the opposite TLS setting, that setting is the cause.
 	switch _, otherErr := d.fetchSASLMechanisms(ctx, access, !withTLS); {
 	case withTLS && otherErr == nil:
 		return processor.Fatal("the broker %s has no TLS on this port: use a port with TLS, or add tls=false, which sends messages and logins unencrypted", address)
@@ -107,7 +117,8 @@ func (d brokerDialer) checkSASLMechanismOffered(address string, offered []string
 		return processor.Fatal("the broker %s needs a login: give a user and one of the mechanisms %.200s, as in kafka://USER@%[1]s/TOPIC?mechanism=%.40[3]s",
 			address, strings.Join(offered, ", "), offered[0])
 	case hasUser && !slices.Contains(offered, d.Name()):
-		return processor.Fatal("the broker %s doesn't offer %s: set mechanism to one of %.200s", address, d.Name(), strings.Join(offered, ", "))
+		return processor.Fatal("the broker %s doesn't offer %s: set mechanism to one of %.200s",
+			address, d.Name(), strings.Join(offered, ", "))
 	}
 	return nil
 }
@@ -136,8 +147,8 @@ func (d brokerDialer) fetchSASLMechanisms(ctx context.Context, access netpolicy.
 	return response.SupportedMechanisms, nil
 }
 
-// ExplainAccessDenied turns a broker's authorization error into a failure that names the missing permission, such as "Read on
-// the topic orders". It returns other errors unchanged.
+// ExplainAccessDenied turns a broker's authorization error into a failure that names the missing permission, such as
+// "Read on the topic orders". It returns other errors unchanged.
 func ExplainAccessDenied(err error, permission string) error {
 	if errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.TransactionalIDAuthorizationFailed) {
 		return processor.Fatal("Kafka denies access: the user needs the right %s; ask its administrator", permission)
@@ -145,7 +156,7 @@ func ExplainAccessDenied(err error, permission string) error {
 	return err
 }
 
-// explainReadDenied is like Denied, for the permission to read a topic.
+// explainReadDenied is like ExplainAccessDenied, for the permission to read a topic.
 func explainReadDenied(err error, topic string) error {
 	return ExplainAccessDenied(err, "Read on the topic "+topic)
 }

@@ -30,7 +30,8 @@ const (
 // exist.
 var errSchemaNotRegistered = errors.New("the registry doesn't have it")
 
-// RegistryUnavailableError is the error for a registry that gives no usable answer. It doesn't mean that any message is bad.
+// RegistryUnavailableError is the error for a registry that gives no usable answer. It doesn't mean that any message is
+// bad.
 type RegistryUnavailableError struct {
 	Address string // host:port
 	Reason  string
@@ -40,8 +41,8 @@ func (e *RegistryUnavailableError) Error() string {
 	return fmt.Sprintf("the schema registry at %s is not available: %.300s", e.Address, e.Reason)
 }
 
-// SchemaRegistry is a client of a schema registry. Its methods fail with an *Outage if a retry may help, and with a
-// *processor.Failure otherwise.
+// SchemaRegistry is a client of a schema registry. Its methods fail with a *RegistryUnavailableError if a retry may
+// help, and with a *processor.Failure otherwise.
 type SchemaRegistry struct {
 	// OnUnavailable is called when an outage starts, and then once a minute. If it is set, requests wait until the
 	// outage ends.
@@ -59,13 +60,19 @@ func NewSchemaRegistry(rules *netpolicy.Rules, location string) (*SchemaRegistry
 	if err != nil {
 		return nil, processor.Fatal("the registry's URL is malformed: write https://host:8081")
 	}
-	r := &SchemaRegistry{httpClient: rules.NewHTTPClient(netpolicy.SchemaRegistry, requestTimeout), user: registryURL.User, address: netpolicy.HostPort(registryURL)}
+	r := &SchemaRegistry{
+		httpClient: rules.NewHTTPClient(netpolicy.SchemaRegistry, requestTimeout),
+		user:       registryURL.User,
+		address:    netpolicy.HostPort(registryURL),
+	}
 	if _, err := rules.Authorize(netpolicy.SchemaRegistry, r.address); err != nil {
 		return nil, err
 	}
+
 	// Remove the user from the URL, or net/http would log in with an empty password.
 	registryURL.User = nil
-	r.client, err = sr.NewClient(sr.URLs(registryURL.String()), sr.UserAgent("millrace"), sr.HTTPClient(&http.Client{Transport: registryTransport{r}}))
+	r.client, err = sr.NewClient(sr.URLs(registryURL.String()), sr.UserAgent("millrace"),
+		sr.HTTPClient(&http.Client{Transport: registryTransport{r}}))
 	return r, err
 }
 
@@ -85,13 +92,14 @@ func (t registryTransport) RoundTrip(request *http.Request) (*http.Response, err
 	}
 	if response.StatusCode/100 == 3 {
 		response.Body.Close()
-		return nil, processor.Fatal("the schema registry at %s answers with a redirect, and none is followed: name its final URL", t.address)
+		return nil, processor.Fatal("the schema registry at %s answers with a redirect, and none is followed: name its final URL",
+			t.address)
 	}
 	response.Body = http.MaxBytesReader(nil, response.Body, maxSchemaBytes)
 	return response, nil
 }
 
-// requestWithRetries makes a request. If r.Waiting is set, it retries the request during an outage.
+// requestWithRetries makes a request. If r.OnUnavailable is set, it retries with exponential backoff during an outage.
 func (r *SchemaRegistry) requestWithRetries(ctx context.Context, request func() error) error {
 	const initialBackoff, maxBackoff = 100 * time.Millisecond, 2 * time.Second
 	var notifiedAt time.Time
@@ -121,8 +129,8 @@ func sleepUnlessCanceled(ctx context.Context, pause time.Duration) error {
 	return context.Cause(ctx)
 }
 
-// registryRejectedError is the error for a request that a registry rejects, because the user lacks a permission or the schema is
-// not accepted.
+// registryRejectedError is the error for a request that a registry rejects, because the user lacks a permission or the
+// schema is not accepted.
 type registryRejectedError struct {
 	httpStatus int
 	error      // a *processor.Failure
@@ -133,6 +141,7 @@ func (r registryRejectedError) Unwrap() error { return r.error }
 // classifyError converts a request's error to one of this package's errors. A schema counts as missing only if the
 // response has the registry's own error code, because a proxy in front of a stopped registry may answer 404 too.
 func (r *SchemaRegistry) classifyError(err error) error {
+	// The registry's codes from 40401 to 40403 mean that a subject, a version or a schema is missing.
 	const subjectMissing, schemaMissing = 40401, 40403
 	failure, isFinal := errors.AsType[*processor.Failure](err)
 	_, isTooLong := errors.AsType[*http.MaxBytesError](err)
@@ -152,16 +161,19 @@ func (r *SchemaRegistry) classifyError(err error) error {
 	case response.ErrorCode >= subjectMissing && response.ErrorCode <= schemaMissing:
 		return errSchemaNotRegistered
 	}
+
 	switch status := response.StatusCode; status {
 	case http.StatusUnauthorized:
 		return processor.Fatal("the schema registry at %s refuses the login: name the user as in registry=https://USER@%[1]s, and check "+
 			"the password in MILLRACE_REGISTRY_PASSWORD, or on a worker in --allow-connect %[1]s=VARIABLE", r.address)
 	case http.StatusForbidden:
-		return registryRejectedError{status, processor.Fatal("the schema registry at %s denies the request (%.300q): the user needs to read the "+
-			"topics' subjects, and to write that of an output", r.address, response.Message)}
+		return registryRejectedError{status,
+			processor.Fatal("the schema registry at %s denies the request (%.300q): the user needs to read the "+
+				"topics' subjects, and to write that of an output", r.address, response.Message)}
 	case http.StatusConflict, http.StatusUnprocessableEntity:
-		return registryRejectedError{status, processor.Fatal("the schema registry at %s refuses the results' schema (%.1000q): give the columns the "+
-			"earlier types, choose another topic, or change the subject's compatibility", r.address, response.Message)}
+		return registryRejectedError{status,
+			processor.Fatal("the schema registry at %s refuses the results' schema (%.1000q): give the columns the "+
+				"earlier types, choose another topic, or change the subject's compatibility", r.address, response.Message)}
 	default:
 		return &RegistryUnavailableError{r.address, fmt.Sprintf("it answers %d %s", status, http.StatusText(status))}
 	}
@@ -196,6 +208,7 @@ func (r *SchemaRegistry) fetchSchemaByVersion(ctx context.Context, subject strin
 func (r *SchemaRegistry) fetchReferencedSchemas(ctx context.Context, root sr.Schema) (sources []schema.Reference, err error) {
 	var seen []sr.SchemaReference
 	size := len(root.Schema)
+	// Visit the references depth first, and append each schema after those that it refers to.
 	var add func([]sr.SchemaReference) error
 	add = func(list []sr.SchemaReference) error {
 		for _, ref := range list {
@@ -207,11 +220,13 @@ func (r *SchemaRegistry) fetchReferencedSchemas(ctx context.Context, root sr.Sch
 			size += len(s.Schema.Schema)
 			switch {
 			case err == errSchemaNotRegistered:
-				return processor.Fatal("the schema registry at %s lacks version %d of the subject %.200q, to which a schema refers: register it", r.address, ref.Version, ref.Subject)
+				return processor.Fatal("the schema registry at %s lacks version %d of the subject %.200q, to which a schema refers: register it",
+					r.address, ref.Version, ref.Subject)
 			case err != nil:
 				return err
 			case len(seen) > maxSchemaReferences || size > maxSchemaBytes:
-				return processor.Fatal("a schema at %s has more than %d references, or more than %d bytes with them", r.address, maxSchemaReferences, maxSchemaBytes)
+				return processor.Fatal("a schema at %s has more than %d references, or more than %d bytes with them",
+					r.address, maxSchemaReferences, maxSchemaBytes)
 			}
 			if err := add(s.References); err != nil {
 				return err
@@ -232,7 +247,7 @@ func (r *SchemaRegistry) RegisterAvroSchema(ctx context.Context, topic, avro str
 	s := sr.SubjectSchema{}
 	err = r.requestWithRetries(ctx, func() (err error) {
 		if s, err = r.client.LookupSchema(ctx, subject, sr.Schema{Schema: avro}); r.classifyError(err) == errSchemaNotRegistered {
-			s.ID, err = r.client.RegisterSchema(ctx, subject, sr.Schema{Schema: avro}, -1, -1)
+			s.ID, err = r.client.RegisterSchema(ctx, subject, sr.Schema{Schema: avro}, -1, -1) // the registry chooses the ID and the version
 		}
 		if err == nil && s.ID <= 0 {
 			err = errors.New("its answer has no ID")

@@ -36,8 +36,8 @@ const (
 	maxProduceBatchBytes = 64 << 20
 	// batchOverheadBytes is the room for the headers around one message, in bytes.
 	batchOverheadBytes = 128
-	// maxRecordsPerTransaction limits the records in one transaction of a finite job, because consumers can't read them until
-	// the transaction ends.
+	// maxRecordsPerTransaction limits the records in one transaction of a finite job, because consumers can't read them
+	// until the transaction ends.
 	maxRecordsPerTransaction = 20_000
 	// transactionTimeout is how long the brokers keep a transaction open.
 	transactionTimeout = time.Minute
@@ -45,17 +45,21 @@ const (
 	transactionGracePeriod = 2 * time.Second
 )
 
-// Sink writes to a Kafka topic. It writes an epoch's messages and its committed offsets in one
-// transaction.
+// Sink writes to a Kafka topic exactly once, for consumers that use read_committed.
+//
+// Results arrive in epochs, each with the input offsets that it reaches. Commit writes an epoch's messages to the
+// output topic and its offsets to progressTopic, in one transaction. After a crash, the next writer calls Fence, which
+// aborts any open transaction and returns the offsets from which to continue. Fence must precede Commit.
 type Sink struct {
 	Spec *pb.Kafka
 	// NetworkRules limits the addresses that the sink may connect to.
 	NetworkRules *netpolicy.Rules
-	// WriterID identifies the writer.
+	// WriterID identifies the job across restarts. Its transactional IDs and its keys in progressTopic derive from it.
 	WriterID string
-	// BookmarkPrefix is the bookmark.IDPrefixForName of an incremental job. If it is set, Job is derived from it.
+	// BookmarkPrefix is the bookmark.IDPrefixForName of an incremental job. If it is set, WriterID is derived from it.
 	BookmarkPrefix string
-	// IsFiniteJob is true for a finite job, and false for a stream. Only a finite job fails if the brokers don't answer.
+	// IsFiniteJob is true for a finite job, and false for a stream. Only a finite job fails if the brokers don't
+	// answer.
 	IsFiniteJob bool
 
 	// producers are two Kafka clients that are used alternately. After a commit, a broker delays the same client's
@@ -63,16 +67,20 @@ type Sink struct {
 	producers            [2]*kgo.Client
 	nextProducerIndex    int
 	topicMaxBatchBytes   int               // the topic's maximum batch size, in bytes
-	committedOffsetsBase []byte            // the base of the last committed offsets
+	committedOffsetsBase []byte            // the rarely changing part of the last committed offsets; see sink.SplitOffsets
 	idPrefixesBySchema   map[string][]byte // the message prefix for each Avro schema
 	sink.RejectHandler
 }
 
 // Check fails if the job may not write to the topic. For a finite job, it also fails if the brokers don't answer.
 func (s *Sink) Check(ctx context.Context) error {
-	if err := cmp.Or(s.checkTopicName(), s.checkRegistryAllowed()); err != nil || !s.IsFiniteJob {
+	if err := s.checkTopicName(); err != nil {
 		return err
 	}
+	if err := s.checkRegistryAllowed(); err != nil || !s.IsFiniteJob {
+		return err
+	}
+
 	client, err := Connect(ctx, s.NetworkRules, s.Spec)
 	if _, explained := errors.AsType[*processor.Failure](err); explained {
 		return err
@@ -123,14 +131,18 @@ func (s *Sink) keyColumnIndex(names []string) (int, error) {
 // MaxEpochRecords implements sink.UnstagedTarget.
 func (s *Sink) MaxEpochRecords() int64 { return maxRecordsPerTransaction }
 
-// Fence aborts the transactions of the job's earlier writers, and then reads the last committed offsets. If it read them
-// first, an earlier writer could still commit newer offsets.
+// Fence aborts the transactions of the job's earlier writers, and then reads the last committed offsets. If it read
+// them first, an earlier writer could still commit newer offsets.
 func (s *Sink) Fence(ctx context.Context) ([]byte, error) {
 	if err := s.ensureTopicsExist(ctx); err != nil {
 		return nil, err
 	}
+
+	// Requesting a producer ID makes the brokers fence earlier producers with the same transactional ID.
 	for i := range s.producers {
-		client, err := Connect(ctx, s.NetworkRules, s.Spec, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", s.WriterID, i)), kgo.TransactionTimeout(transactionTimeout),
+		client, err := Connect(ctx, s.NetworkRules, s.Spec,
+			kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", s.WriterID, i)),
+			kgo.TransactionTimeout(transactionTimeout),
 			kgo.ProducerLinger(0),
 			kgo.ProducerBatchMaxBytesFn(s.maxBatchBytesForTopic),
 			kgo.AllowAutoTopicCreation(),
@@ -141,9 +153,11 @@ func (s *Sink) Fence(ctx context.Context) ([]byte, error) {
 		}
 		s.producers[i] = client
 		if _, _, err := client.ProducerID(ctx); err != nil {
-			return nil, fmt.Errorf("begin to write to Kafka: %w", ExplainAccessDenied(err, "Write on the transactional IDs with the prefix millrace-"))
+			return nil, fmt.Errorf("begin to write to Kafka: %w",
+				ExplainAccessDenied(err, "Write on the transactional IDs with the prefix millrace-"))
 		}
 	}
+
 	return s.readLastOffsets(ctx, math.MaxInt64)
 }
 
@@ -157,6 +171,7 @@ func (s *Sink) ensureTopicsExist(ctx context.Context) error {
 		return err
 	}
 	defer client.Close()
+
 	if err := s.resolveTopicAndWriterID(ctx, client, true); errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return processor.Fatal("the brokers have no topic %s, and don't create it: check its name, or create it", s.Spec.GetTopics()[0])
 	} else if err != nil {
@@ -166,7 +181,7 @@ func (s *Sink) ensureTopicsExist(ctx context.Context) error {
 	return createProgressTopic(ctx, client)
 }
 
-// loadTopicMaxBatchBytes sets k.limit to the size of the largest batch that the topic accepts.
+// loadTopicMaxBatchBytes sets s.topicMaxBatchBytes to the size of the largest batch that the topic accepts.
 func (s *Sink) loadTopicMaxBatchBytes(ctx context.Context, client *kgo.Client) {
 	s.topicMaxBatchBytes = defaultProduceBatchBytes
 	// Ignore the error and keep the default limit, because the user may lack the permission to read the config.
@@ -195,24 +210,30 @@ func (s *Sink) deadLetterOversized(messages []*kgo.Record) ([]*kgo.Record, error
 		maxBytes := s.topicMaxBatchBytes - batchOverheadBytes
 		if size <= maxBytes {
 			fitting = append(fitting, m)
-		} else if err := s.Reject(m.Value, fmt.Sprintf("the message has %d bytes, and the topic %s accepts %d (max.message.bytes)", size, m.Topic, maxBytes)); err != nil {
+			continue
+		}
+		reason := fmt.Sprintf("the message has %d bytes, and the topic %s accepts %d (max.message.bytes)", size, m.Topic, maxBytes)
+		if err := s.Reject(m.Value, reason); err != nil {
 			return nil, err
 		}
 	}
 	return fitting, nil
 }
 
-// Commit writes an epoch.
+// Commit writes an epoch's messages and its offsets in one transaction.
 func (s *Sink) Commit(ctx context.Context, r *sink.EpochResults, offsets []byte) error {
 	messages, err := s.encodeMessages(ctx, r)
-	if err == nil {
-		messages, err = s.deadLetterOversized(messages)
-	}
 	if err != nil {
 		return err
 	}
+	messages, err = s.deadLetterOversized(messages)
+	if err != nil {
+		return err
+	}
+
 	head, base := sink.SplitOffsets(offsets)
 	messages = append(messages, s.encodeOffsetMessages(head, base)...)
+
 	client := s.producers[s.nextProducerIndex%len(s.producers)]
 	s.nextProducerIndex++
 	if s.IsFiniteJob {
@@ -220,6 +241,7 @@ func (s *Sink) Commit(ctx context.Context, r *sink.EpochResults, offsets []byte)
 		ctx, done = newTransactionContext(ctx, client)
 		defer done()
 	}
+
 	if err := client.BeginTransaction(); err != nil {
 		return fmt.Errorf("write to Kafka: %w", err)
 	}
@@ -251,9 +273,9 @@ func firstProduceError(results kgo.ProduceResults) error {
 	return results.FirstErr()
 }
 
-// newTransactionContext returns the context for one transaction. The context lasts transactionGracePeriod longer than ctx, so that
-// the transaction can be ended: an open transaction blocks the topic's consumers. If the context expires, the
-// client is closed, since it would otherwise wait forever for a dead broker.
+// newTransactionContext returns the context for one transaction. The context lasts transactionGracePeriod longer than
+// ctx, so that the transaction can be ended: an open transaction blocks the topic's consumers. If the context expires,
+// the client is closed, since it would otherwise wait forever for a dead broker.
 func newTransactionContext(ctx context.Context, client *kgo.Client) (_ context.Context, done func()) {
 	limited, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), transactionTimeout, errors.New("the brokers don't answer"))
 	cancelClientClose := context.AfterFunc(limited, client.Close)
@@ -276,6 +298,7 @@ func (s *Sink) encodeMessages(ctx context.Context, r *sink.EpochResults) (messag
 		}
 		messages = append(messages, &kgo.Record{Topic: topic, Key: key, Value: bytes.TrimRight(line, "\n")})
 	}
+
 	for _, batch := range r.Records {
 		if batch.NumRows() == 0 {
 			continue
@@ -292,6 +315,7 @@ func (s *Sink) encodeMessages(ctx context.Context, r *sink.EpochResults) (messag
 			}
 			continue
 		}
+
 		row := 0
 		for line := range bytes.Lines(sink.EncodeJSONLines(batch, r.OnNote)) {
 			message := &kgo.Record{Topic: topic, Key: keyOf(row), Value: bytes.TrimRight(line, "\n")}
@@ -302,16 +326,18 @@ func (s *Sink) encodeMessages(ctx context.Context, r *sink.EpochResults) (messag
 	return messages, nil
 }
 
-// extractKeyFromJSON returns the key of a result that is a line of JSON: nil for null, the content of a string, and the JSON of
-// any other value. If messages have no key, it returns nil, and the line may be any text.
+// extractKeyFromJSON returns the key of a result that is a line of JSON: nil for null, the content of a string, and the
+// JSON of any other value. If messages have no key, it returns nil, and the line may be any text.
 func (s *Sink) extractKeyFromJSON(line []byte) ([]byte, error) {
 	if s.Spec.GetKey() == "" {
 		return nil, nil
 	}
 	var fields map[string]json.RawMessage
 	if err := json.Unmarshal(line, &fields); err != nil {
-		return nil, processor.Fatal("sink.kafka.key is %q, but the result %.200q is not a JSON object: return a dict", s.Spec.GetKey(), line)
+		return nil, processor.Fatal("sink.kafka.key is %q, but the result %.200q is not a JSON object: return a dict",
+			s.Spec.GetKey(), line)
 	}
+
 	value, isExact := fields[s.Spec.GetKey()]
 	if !isExact {
 		names := slices.Sorted(maps.Keys(fields))
@@ -321,8 +347,9 @@ func (s *Sink) extractKeyFromJSON(line []byte) ([]byte, error) {
 		}
 		value = fields[names[at]]
 	}
+
 	switch value[0] {
-	case 'n':
+	case 'n': // null
 		return nil, nil
 	case '"':
 		var text string
@@ -332,7 +359,8 @@ func (s *Sink) extractKeyFromJSON(line []byte) ([]byte, error) {
 	return value, nil
 }
 
-// newKeyExtractor returns a function that gives a row's key: nil for NULL, the bytes of a BLOB, and the text of any other value.
+// newKeyExtractor returns a function that gives a row's key: nil for NULL, the bytes of a BLOB, and the text of any
+// other value.
 func newKeyExtractor(batch arrow.RecordBatch, column int) func(row int) []byte {
 	textOf := format.NewCellFormatter(batch)
 	blobs, isBlob := batch.Column(column).(interface{ Value(int) []byte })

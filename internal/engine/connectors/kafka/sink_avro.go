@@ -23,7 +23,8 @@ func (s *Sink) checkRegistryAllowed() error {
 	return err
 }
 
-// appendAvroMessages appends a message for each row of a batch. It dead-letters the rows that Avro can't hold.
+// appendAvroMessages appends a message for each row of a batch, which consists of the schema's registry ID and the row
+// in Avro. It dead-letters the rows that Avro can't represent.
 func (s *Sink) appendAvroMessages(
 	ctx context.Context, messages []*kgo.Record, batch arrow.RecordBatch, keyOf func(int) []byte,
 ) ([]*kgo.Record, error) {
@@ -36,7 +37,8 @@ func (s *Sink) appendAvroMessages(
 	if err != nil {
 		return nil, err
 	}
-	var values []byte
+
+	var values []byte // one buffer for the values of all messages
 	for row := range int(batch.NumRows()) {
 		start := len(values)
 		if values, err = w.AppendRow(append(values, prefix...), row); err == nil {
@@ -48,8 +50,8 @@ func (s *Sink) appendAvroMessages(
 	return messages, nil
 }
 
-// registerSchemaOnce returns the bytes that precede each message with the given schema. A registry outage fails the commit,
-// just as a broker outage does.
+// registerSchemaOnce returns the bytes that precede each message with the given schema. A registry outage fails the
+// commit, just as a broker outage does.
 func (s *Sink) registerSchemaOnce(ctx context.Context, avro string) ([]byte, error) {
 	if prefix := s.idPrefixesBySchema[avro]; prefix != nil {
 		return prefix, nil
@@ -57,6 +59,7 @@ func (s *Sink) registerSchemaOnce(ctx context.Context, avro string) ([]byte, err
 	if len(s.idPrefixesBySchema) >= maxSchemasPerWriter {
 		return nil, processor.Fatal("the results have had %d different schemas: declare the last stage's columns", maxSchemasPerWriter)
 	}
+
 	registry, err := NewSchemaRegistry(s.NetworkRules, s.Spec.GetRegistry())
 	if err != nil {
 		return nil, err
@@ -66,6 +69,7 @@ func (s *Sink) registerSchemaOnce(ctx context.Context, avro string) ([]byte, err
 	if err != nil {
 		return nil, err
 	}
+
 	if s.idPrefixesBySchema == nil {
 		s.idPrefixesBySchema = map[string][]byte{}
 	}

@@ -15,12 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
+// An incremental job leaves a marker in its output, which shows how far the job's bookmark has been committed there. A
+// topic has no place for one, so the marker is part of the job's committed offsets in progressTopic.
+
 // After a topic is created, the brokers are polled for its ID up to maxTopicCreationPolls times, at intervals of
 // topicCreationPollInterval.
 const maxTopicCreationPolls, topicCreationPollInterval = 100, 100 * time.Millisecond
 
-// ReadMarkers implements sink.MarkerReader. It returns only the marker of the job's own bookmark, because many jobs often
-// write to one topic.
+// ReadMarkers implements sink.MarkerReader. It returns only the marker of the job's own bookmark, because many jobs
+// often write to one topic.
 func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
 	if err := s.Check(ctx); err != nil {
 		return sink.BookmarkMarkers{}, err
@@ -30,11 +33,13 @@ func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
 		return sink.BookmarkMarkers{}, err
 	}
 	defer client.Close()
+
 	if err := s.resolveTopicAndWriterID(ctx, client, false); errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return sink.BookmarkMarkers{}, nil
 	} else if err != nil {
 		return sink.BookmarkMarkers{}, err
 	}
+
 	offsets, err := s.LastOffsets(ctx)
 	if err != nil {
 		return sink.BookmarkMarkers{}, err
@@ -42,9 +47,9 @@ func (s *Sink) ReadMarkers(ctx context.Context) (sink.BookmarkMarkers, error) {
 	return sink.ParseOffsetMarkers(offsets)
 }
 
-// resolveTopicAndWriterID fails if the output topic is missing. For a job with a bookmark, it also sets k.Job, the name under
-// which the committed offsets are stored. The name depends on the topic's ID, so a topic that was deleted and recreated starts
-// without committed offsets.
+// resolveTopicAndWriterID fails if the output topic is missing. For a job with a bookmark, it also sets s.WriterID, the
+// name under which the committed offsets are stored. The name depends on the topic's ID, so a topic that was deleted
+// and recreated starts without committed offsets.
 func (s *Sink) resolveTopicAndWriterID(ctx context.Context, client *kgo.Client, create bool) error {
 	topic := s.Spec.GetTopics()[0]
 	for polls := 1; ; polls++ {
@@ -63,7 +68,8 @@ func (s *Sink) resolveTopicAndWriterID(ctx context.Context, client *kgo.Client, 
 	}
 }
 
-// fetchOrCreateTopicID returns a topic's ID. If create is true, it also asks the brokers to auto-create a missing topic.
+// fetchOrCreateTopicID returns a topic's ID. If create is true, it also asks the brokers to auto-create a missing
+// topic.
 func fetchOrCreateTopicID(ctx context.Context, client *kgo.Client, topic string, create bool) (id [16]byte, err error) {
 	request := &kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &topic}}, AllowAutoTopicCreation: create}
 	response, err := request.RequestWith(ctx, client)

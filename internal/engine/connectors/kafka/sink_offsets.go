@@ -17,22 +17,24 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// progressTopic is the name of the compacted topic that holds each job's committed offsets. They have a head and an optional
-// base; see sink.Sink. The head is stored under the job's name, JOB. The base is cut into chunks with the keys
-// JOB/0, JOB/1 and so on. The headers of the head's message list these chunks.
+// progressTopic is the name of the compacted topic that stores each job's committed offsets. The offsets consist of a
+// small head, which changes with each commit, and an optional large base, which rarely does; see sink.SplitOffsets. The
+// head is stored under the key WriterID. The base is cut into chunks with the keys WriterID/0, WriterID/1 and so on,
+// which the headers of the head's message list.
 const progressTopic = "millrace-progress"
 
 // progressTopicPermissions are the permissions that a writer needs on the progress topic.
 const progressTopicPermissions = "Read and Write on the topic " + progressTopic
 
-// createProgressTopic creates the progress topic, unless it exists. It checks for the topic first, because few users have
-// permission to create topics. It asks for small segments, because every job reads the whole topic when it starts,
+// createProgressTopic creates the progress topic, unless it exists. It checks for the topic first, because few users
+// have permission to create topics. It asks for small segments, because every job reads the whole topic when it starts,
 // and Kafka compacts only closed segments. Some hosted services refuse the segment setting.
 func createProgressTopic(ctx context.Context, client *kgo.Client) error {
 	_, err := fetchOrCreateTopicID(ctx, client, progressTopic, false)
 	if !errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return ExplainAccessDenied(err, progressTopicPermissions)
 	}
+
 	for _, config := range []map[string]*string{
 		{"cleanup.policy": new("compact"), "segment.bytes": new("16777216"), "delete.retention.ms": new("3600000")},
 		{"cleanup.policy": new("compact")},
@@ -42,14 +44,16 @@ func createProgressTopic(ctx context.Context, client *kgo.Client) error {
 			return nil
 		}
 	}
+
 	if errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.PolicyViolation) {
-		return processor.Fatal("the topic %s is missing, and the user may not create it: ask Kafka's administrator to create it with cleanup.policy=compact", progressTopic)
+		return processor.Fatal("the topic %s is missing, and the user may not create it: ask Kafka's administrator to create it with cleanup.policy=compact",
+			progressTopic)
 	}
 	return fmt.Errorf("make the topic %s: %w", progressTopic, err)
 }
 
-// sinkPartitioner sends committed offsets to partition 0, because an operator may have created the progress topic with several
-// partitions.
+// sinkPartitioner sends committed offsets to partition 0, because an operator may have created the progress topic with
+// several partitions.
 type sinkPartitioner struct{}
 
 // ForTopic returns the partitioner for a topic. The output topic gets the client's default partitioner, which
@@ -61,8 +65,8 @@ func (sinkPartitioner) ForTopic(topic string) kgo.TopicPartitioner {
 	return kgo.UniformBytesPartitioner(64<<10, true, true, nil).ForTopic(topic)
 }
 
-// encodeOffsetMessages returns the messages that store the committed offsets. The chunks of their base come first, and are left out
-// if the base is unchanged. The last message holds their head.
+// encodeOffsetMessages returns the messages that store the committed offsets. The chunks of their base come first, and
+// are left out if the base is unchanged. The last message holds their head.
 func (s *Sink) encodeOffsetMessages(head, base []byte) (messages []*kgo.Record) {
 	last := &kgo.Record{Topic: progressTopic, Key: []byte(s.WriterID), Value: head}
 	changed := !bytes.Equal(base, s.committedOffsetsBase)
@@ -76,9 +80,9 @@ func (s *Sink) encodeOffsetMessages(head, base []byte) (messages []*kgo.Record) 
 	return append(messages, last)
 }
 
-// openTransactionWaitTimeout is how long Last waits for an open transaction of the job to end. Some waiting is needed, because a
-// commit takes a moment to reach all partitions. The wait is limited, because a dead writer's transaction stays
-// open until the next Fence, or until transactionTimeout has passed.
+// openTransactionWaitTimeout is how long LastOffsets waits for an open transaction of the job to end. Some waiting is
+// needed, because a commit takes a moment to reach all partitions. The wait is limited, because a dead writer's
+// transaction stays open until the next Fence, or until transactionTimeout has passed.
 const openTransactionWaitTimeout = 3 * time.Second
 
 // LastOffsets returns the last committed offsets of the job.
@@ -86,12 +90,13 @@ func (s *Sink) LastOffsets(ctx context.Context) ([]byte, error) {
 	return s.readLastOffsets(ctx, openTransactionWaitTimeout)
 }
 
-// readLastOffsets returns the job's last committed offsets. The argument patience is how long to wait for an open transaction. After that
-// time, the transaction is treated as aborted.
+// readLastOffsets returns the job's last committed offsets. It treats a transaction that is still open after the
+// timeout as aborted.
 func (s *Sink) readLastOffsets(ctx context.Context, timeout time.Duration) ([]byte, error) {
 	if err := s.checkTopicName(); err != nil {
 		return nil, err
 	}
+
 	var head []byte
 	var base [][]byte
 	chunks := map[string][]byte{}
@@ -115,18 +120,18 @@ func (s *Sink) readLastOffsets(ctx context.Context, timeout time.Duration) ([]by
 	return sink.JoinOffsets(head, slices.Concat(base...)), nil
 }
 
-// scanProgressTopic calls visit for each of the job's committed messages in the progress topic. It reads at the isolation
-// level "read uncommitted", and tracks the transactions itself. With "read committed", the open transaction of one
-// frozen job would hide the later messages of all jobs.
+// scanProgressTopic calls visit for each of the job's committed messages in the progress topic. It reads at the
+// isolation level "read uncommitted", and tracks the transactions itself. With "read committed", the open transaction
+// of one frozen job would hide the later messages of all jobs.
 func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, visit func(*kgo.Record)) error {
-	reader, err := Connect(ctx, s.NetworkRules, s.Spec, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{
-		progressTopic: {0: kgo.NewOffset().AtStart()},
-	}),
-		kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
+	fromStart := map[string]map[int32]kgo.Offset{progressTopic: {0: kgo.NewOffset().AtStart()}}
+	reader, err := Connect(ctx, s.NetworkRules, s.Spec,
+		kgo.ConsumePartitions(fromStart), kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
 	if err != nil {
 		return err
 	}
 	defer reader.Close()
+
 	ends, err := kadm.NewClient(reader).ListEndOffsets(ctx, progressTopic)
 	if err == nil {
 		err = ends.Error()
@@ -135,6 +140,8 @@ func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, vis
 		return nil
 	}
 	end, _ := ends.Lookup(progressTopic, 0)
+
+	// The job's messages wait in a queue until their transaction ends, so that they are visited in order.
 	var pending pendingMessageQueue
 	var nextOffset int64
 	poll := func(ctx context.Context) error {
@@ -152,6 +159,8 @@ func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, vis
 		})
 		return fetches.Err0()
 	}
+
+	// Read up to the end that the topic had at the start, and then wait for the job's open transactions to end.
 	for err == nil && nextOffset < end.Offset {
 		err = poll(ctx)
 	}
@@ -163,6 +172,8 @@ func (s *Sink) scanProgressTopic(ctx context.Context, timeout time.Duration, vis
 	if ctx.Err() != nil || !errors.Is(err, waitCtx.Err()) {
 		return err
 	}
+
+	// If the wait has timed out, skip the open transactions, and visit the committed messages queued behind them.
 	for _, m := range pending {
 		if !m.isTransactionOpen {
 			visit(m.Record)
@@ -183,8 +194,8 @@ type pendingMessage struct {
 	isTransactionOpen bool
 }
 
-// applyTransactionMarker applies a Kafka control record, which commits or aborts a transaction. The record's key holds a two-byte
-// version and a two-byte type. Type 1 means a commit.
+// applyTransactionMarker applies a Kafka control record, which commits or aborts a transaction. The record's key holds
+// a two-byte version and a two-byte type. Type 1 means a commit.
 func (q *pendingMessageQueue) applyTransactionMarker(marker *kgo.Record) {
 	committed := len(marker.Key) >= 4 && marker.Key[2] == 0 && marker.Key[3] == 1
 	kept := (*q)[:0]

@@ -26,13 +26,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// topicSource is the topics that a job reads up to their current end, or that a stream follows.
+// topicSource is the connector.Source for the topics that a job reads up to their current end, or that a stream
+// follows.
 type topicSource struct {
 	env  connector.Env
 	spec *pb.Source
 }
 
-// openSource implements connector.Connector.Open.
+// openSource implements connector.Connector.OpenSource.
 func openSource(_ context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
 	if src.GetKafka() == nil { // a table has only a URL
 		return nil, processor.Fatal("%v", location.Check(src.GetFiles()[0]))
@@ -48,37 +49,47 @@ func (in *topicSource) joinTopicNames() string {
 
 // Traits implements connector.Source.
 func (in *topicSource) Traits() connector.Traits {
-	return connector.Traits{DisplayName: "the topic " + in.joinTopicNames(), Layout: connector.LayoutMessages, HasMessageSchemas: in.hasSchemaRegistry()}
+	return connector.Traits{
+		DisplayName: "the topic " + in.joinTopicNames(), Layout: connector.LayoutMessages, HasMessageSchemas: in.hasSchemaRegistry(),
+	}
 }
 
-// List implements connector.Source. A later plan of the same job reads the offsets of the first.
+// List implements connector.Source. It returns one fragment for each partition's range of offsets. Only a job's first
+// plan chooses these ranges. Later plans reuse them, so that a retry reads the same messages.
 func (in *topicSource) List(ctx context.Context, r connector.ListRequest) (*connector.Listing, error) {
 	client, err := Connect(ctx, in.env.Network, in.spec.GetKafka())
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
+
 	lastRead := &bookmarkpb.Offsets{}
 	next := &bookmarkpb.Offsets{Format: r.PreviousPlan.GetFormat()}
 	partitions := r.PreviousPlan.GetPartitions()
 	isFirstPlan := len(partitions) == 0
 	advancesBookmark := isFirstPlan && r.Increment != nil
 	if advancesBookmark {
-		err = r.Increment.ReadLastPosition(lastRead)
+		if err := r.Increment.ReadLastPosition(lastRead); err != nil {
+			return nil, err
+		}
 	}
-	if isFirstPlan && err == nil {
+	if isFirstPlan {
 		partitions, next, err = in.selectUnreadRanges(ctx, r, client, lastRead)
+		if err != nil {
+			return nil, err
+		}
 	}
-	if err != nil {
-		return nil, err
-	}
+
 	sample, err := in.sampleTopics(ctx, client, partitions)
-	if err == nil && !in.hasSchemaRegistry() {
-		err = checkForMissingRegistry(sample.text, r)
-	}
 	if err != nil {
 		return nil, err
 	}
+	if !in.hasSchemaRegistry() {
+		if err := checkForMissingRegistry(sample.text, r); err != nil {
+			return nil, err
+		}
+	}
+
 	listing := &connector.Listing{
 		Format:        in.inferMessageFormat(sample.text, next.Format),
 		MessageSample: &connector.MessageSample{Text: sample.text, IsPartial: sample.isPartial},
@@ -89,12 +100,15 @@ func (in *topicSource) List(ctx context.Context, r connector.ListRequest) (*conn
 	if advancesBookmark && !proto.Equal(lastRead, next) {
 		listing.NextPosition = next
 	}
+
 	for _, partition := range partitions {
 		if isFirstPlan {
-			partition.Bytes = (partition.To - partition.From) * max(int64(len(sample.text))/max(sample.recordCount, 1), 1)
+			meanMessageBytes := max(int64(len(sample.text))/max(sample.recordCount, 1), 1)
+			partition.Bytes = (partition.To - partition.From) * meanMessageBytes
 		}
 		listing.Fragments = append(listing.Fragments, newPartitionFragment(partition))
 	}
+
 	mayHaveNew := sample.hasUnreadRecords || sample.isPartial || mayReadTombstones(r.Job, partitions)
 	if advancesBookmark && !mayHaveNew {
 		listing.NothingNewDetail = "in " + in.joinTopicNames()
@@ -112,8 +126,9 @@ func mayReadTombstones(job *pb.JobSpec, parts []*workpb.Partition) bool {
 		slices.ContainsFunc(jobspec.FlattenedStages(job), func(s *pb.Stage) bool { return column.MatchString(s.GetSql()) })
 }
 
-// selectUnreadRanges returns the partitions that have unread offsets. If there are none, it returns the longest
-// partition. It also returns the offsets that will have been read after the job.
+// selectUnreadRanges returns the partitions that have unread offsets, and the offsets that will have been read after
+// the job. If nothing is unread, it returns an empty range of the longest partition, whose earlier messages can still
+// be sampled for the columns.
 func (in *topicSource) selectUnreadRanges(
 	ctx context.Context, r connector.ListRequest, client *kgo.Client, lastRead *bookmarkpb.Offsets,
 ) (unread []*workpb.Partition, _ *bookmarkpb.Offsets, _ error) {
@@ -124,6 +139,7 @@ func (in *topicSource) selectUnreadRanges(
 	} else if err != nil {
 		return nil, nil, err
 	}
+
 	allowsChangedTopics := r.Increment != nil && r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP)
 	if err := PartitionOffsets(lastRead.GetNext()).checkTopicsOverlap(src.GetKafka().GetTopics()); err != nil && !allowsChangedTopics {
 		return nil, nil, err
@@ -132,6 +148,7 @@ func (in *topicSource) selectUnreadRanges(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	next := &bookmarkpb.Offsets{Next: maps.Clone(first), Format: lastRead.GetFormat()}
 	for _, partition := range partitions {
 		from, gap := first.ResumeOffset(partition)
@@ -159,15 +176,17 @@ func (in *topicSource) resolveStartOffsets(
 ) (first PartitionOffsets, err error) {
 	first = PartitionOffsets{}
 	if src := in.spec; src.GetSince() != nil {
-		if first, err = FirstOffsetsAfter(ctx, client, src.GetKafka(), partitions, jobspec.ResolveSinceTime(src.GetSince(), time.Now())); err != nil {
+		since := jobspec.ResolveSinceTime(src.GetSince(), time.Now())
+		if first, err = FirstOffsetsAfter(ctx, client, src.GetKafka(), partitions, since); err != nil {
 			return nil, err
 		}
 	}
+
 	for _, partition := range partitions {
 		if hasSameID, hasSameName := lastRead.hasTopic(partition); hasSameID {
 			first[PartitionKey(partition)] = 0
 		} else if hasSameName {
-			delete(first, PartitionKey(partition))
+			delete(first, PartitionKey(partition)) // the topic was recreated, which ResumeOffset reports as a gap
 		}
 	}
 	maps.Copy(first, lastRead)
@@ -193,9 +212,11 @@ func (in *topicSource) Follow(options connector.FollowOptions) (sources.Source, 
 	return &sources.Backfill{Historical: past, Live: topics}, nil
 }
 
-// ListForStream implements connector.StreamSource. With a registry, it needs no message if the registry has a subject for the
-// topic.
-func (in *topicSource) ListForStream(ctx context.Context, r connector.ListRequest, _ connector.FollowOptions, sample []byte) (*connector.Listing, error) {
+// ListForStream implements connector.StreamSource. With a registry, it needs no message if the registry has a subject
+// for the topic.
+func (in *topicSource) ListForStream(
+	ctx context.Context, r connector.ListRequest, _ connector.FollowOptions, sample []byte,
+) (*connector.Listing, error) {
 	l := &connector.Listing{MessageSample: &connector.MessageSample{IsPartial: true}}
 	if in.hasSchemaRegistry() {
 		newest, err := in.fetchNewestMessages(ctx)
@@ -205,6 +226,7 @@ func (in *topicSource) ListForStream(ctx context.Context, r connector.ListReques
 		l.Format = pb.Format_FORMAT_JSON
 		return l, err
 	}
+
 	if len(in.spec.GetFiles()) == 0 {
 		return l, checkForMissingRegistry(sample, r)
 	}

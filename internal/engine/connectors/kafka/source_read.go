@@ -16,7 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// fetchMessages implements connector.Connector.Fetch. It ends after its first error.
+// fetchMessages implements connector.Connector.FetchMessages. It yields the records of one split, which is a range of
+// offsets in one partition, and ends after its first error.
 func fetchMessages(ctx context.Context, env connector.Env, r source.ReadRequest) iter.Seq2[processor.FetchedMessages, error] {
 	return func(yield func(processor.FetchedMessages, error) bool) {
 		p := r.Split.GetSource().GetPartition()
@@ -26,6 +27,7 @@ func fetchMessages(ctx context.Context, env connector.Env, r source.ReadRequest)
 			return
 		}
 		defer client.Close()
+
 		decoder, err := newDecoder(env.Network, r.Source.GetKafka(), r.Dialect.MaxRecordBytes)
 		if err != nil {
 			yield(processor.FetchedMessages{}, err)
@@ -35,6 +37,7 @@ func fetchMessages(ctx context.Context, env connector.Env, r source.ReadRequest)
 		if decoder != nil {
 			decoder.OnOutdatedSchema = r.Note
 		}
+
 		from, to := source.TopicOffsetRange(r.Split)
 		for messages, err := range ReadOffsetRange(ctx, client, p, from, to) {
 			var got processor.FetchedMessages
@@ -51,8 +54,8 @@ func fetchMessages(ctx context.Context, env connector.Env, r source.ReadRequest)
 	}
 }
 
-// newClientForPartition returns a client for a partition. It fails if the partition's topic is not in the job's spec. This is
-// checked because the partition is named by the plan, which comes from another worker.
+// newClientForPartition returns a client for a partition. It fails if the partition's topic is not in the job's spec.
+// This is checked because the partition is named by the plan, which comes from another worker.
 func newClientForPartition(p *workpb.Partition, env connector.Env, spec *pb.Kafka) (*kgo.Client, error) {
 	if !slices.Contains(spec.GetTopics(), p.Topic) {
 		return nil, processor.ForgedPlanError("it reads the topic %s", p.Topic)
@@ -60,8 +63,8 @@ func newClientForPartition(p *workpb.Partition, env connector.Env, spec *pb.Kafk
 	return NewClient(env.Network, spec)
 }
 
-// applyGapPolicy handles an error from reading a partition. If the error reports a gap in the offsets, applyGapPolicy returns
-// nil for a job that skips gaps, and a failure for any other job. It returns other errors unchanged.
+// applyGapPolicy handles an error from reading a partition. If the error reports a gap in the offsets, applyGapPolicy
+// returns nil for a job that skips gaps, and a failure for any other job. It returns other errors unchanged.
 func applyGapPolicy(err error, r source.ReadRequest) error {
 	switch gap, isGap := errors.AsType[*OffsetGap](err); {
 	case !isGap:
@@ -90,6 +93,7 @@ func decodeMessages(
 	if err != nil {
 		return fetched, err
 	}
+
 	var scratch []byte
 	fetched.Messages = make([]processor.Message, 0, len(messages))
 	for _, m := range messages {
@@ -107,10 +111,11 @@ func decodeMessages(
 		} else if !isRecord {
 			continue
 		}
+
 		if len(metadataColumns) > 0 {
 			scratch = appendMetadataJSON(scratch[:0], m, metadataColumns)
 		}
-		if fetched.Text == nil { // preallocate, assuming that all records are about as long as the first
+		if fetched.Text == nil { // assume that records are as long as the first, plus an eighth
 			fetched.Text = make([]byte, 0, min(len(messages)*(len(record.Text)*9/8+1), maxPreallocatedBytes))
 		}
 		fetched.Text = append(append(fetched.Text, record.Text...), dialect.Newline())

@@ -19,17 +19,18 @@ import (
 )
 
 const (
-	// newestOffsetsToSample is how many of a partition's newest offsets are sampled. They are needed because producers add
-	// fields over time.
+	// newestOffsetsToSample is how many of a partition's newest offsets are sampled. They are needed because producers
+	// add fields over time.
 	newestOffsetsToSample = 100
 	// formatDetectionBytes is how much of a sample decides its format.
 	formatDetectionBytes = 64 << 10
 )
 
-// topicSample holds a sample of the messages in a job's topics.
+// topicSample is a sample of the messages in a job's topics, from which the planner infers the format, the columns and
+// the mean size of a message.
 type topicSample struct {
 	messages         []*kgo.Record // the raw messages, as they were fetched
-	text             []byte
+	text             []byte        // the messages' values, one per line
 	recordCount      int64
 	hasUnreadRecords bool // the sample has a record that the job reads
 	isPartial        bool // the job may also read records outside the sample
@@ -39,6 +40,7 @@ type topicSample struct {
 // If there are no such messages, it samples earlier ones to detect the columns.
 func (in *topicSource) sampleTopics(ctx context.Context, client *kgo.Client, partitions []*workpb.Partition) (*topicSample, error) {
 	s := &topicSample{}
+	// Each sampled partition has two ranges, its oldest and its newest messages, which share the budget equally.
 	bytesPerRange := source.TypeInferenceBytes / 2 / min(len(partitions), source.MaxSampledFiles)
 	for i, partition := range partitions {
 		if i >= source.MaxSampledFiles && len(s.text) > 0 {
@@ -52,19 +54,23 @@ func (in *topicSource) sampleTopics(ctx context.Context, client *kgo.Client, par
 			}
 		}
 	}
+
 	s.hasUnreadRecords = len(s.text) > 0
 	if s.hasUnreadRecords {
 		return s, nil
 	}
+
 	earlier := &topicSample{}
 	partition := partitions[0]
-	err := earlier.appendMessages(ctx, in.spec, ReadOffsetRange(ctx, client, partition, max(partition.From-newestOffsetsToSample, 0), partition.From), bytesPerRange)
+	err := earlier.appendMessages(ctx, in.spec,
+		ReadOffsetRange(ctx, client, partition, max(partition.From-newestOffsetsToSample, 0), partition.From), bytesPerRange)
 	s.text = earlier.text
 	s.messages = earlier.messages
 	return s, err
 }
 
-// appendMessages appends about size bytes of messages to the sample. It ignores a gap, which the job's batches will report.
+// appendMessages appends about size bytes of messages to the sample. It ignores a gap, which the job's batches will
+// report.
 func (s *topicSample) appendMessages(ctx context.Context, src *pb.Source, read iter.Seq2[[]*kgo.Record, error], size int) error {
 	full := len(s.text) + size
 	for messages, err := range read {
@@ -92,8 +98,9 @@ func (s *topicSample) appendMessages(ctx context.Context, src *pb.Source, read i
 
 // inferMessageFormat returns the format that the job sets, or else the format of earlier runs, or else a guess.
 func (in *topicSource) inferMessageFormat(sample []byte, earlier pb.Format) pb.Format {
-	// lead is the number of messages that are JSON objects, minus the number of other messages.
 	src := in.spec
+
+	// jsonMajority is the number of messages that are JSON objects, minus the number of other non-empty messages.
 	jsonMajority := 0
 	for line := range bytes.Lines(sample[:min(len(sample), formatDetectionBytes)]) {
 		if source.DetectTextFormat(line, true) == pb.Format_FORMAT_JSON {
@@ -102,7 +109,10 @@ func (in *topicSource) inferMessageFormat(sample []byte, earlier pb.Format) pb.F
 			jsonMajority--
 		}
 	}
-	switch known, hasTypes := cmp.Or(src.GetFormat(), earlier), src.GetTypes() != "" || src.GetAllText(); {
+
+	known := cmp.Or(src.GetFormat(), earlier)
+	hasTypes := src.GetTypes() != "" || src.GetAllText() // the user expects columns, so the format isn't lines
+	switch {
 	case in.hasSchemaRegistry():
 		return pb.Format_FORMAT_JSON
 	case src.GetCsv() != nil:
@@ -117,8 +127,8 @@ func (in *topicSource) inferMessageFormat(sample []byte, earlier pb.Format) pb.F
 	return pb.Format_FORMAT_LINES
 }
 
-// checkForMissingRegistry suggests a schema registry if the sampled messages begin with a schema ID. It skips a job that asks
-// for lines, which may want the raw messages.
+// checkForMissingRegistry suggests a schema registry if the sampled messages begin with a schema ID. It skips a job
+// that asks for lines, which may want the raw messages.
 func checkForMissingRegistry(sample []byte, r connector.ListRequest) error {
 	switch {
 	case !hasSchemaPrefix(sample):

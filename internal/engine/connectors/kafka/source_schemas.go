@@ -22,6 +22,7 @@ func (in *topicSource) columnsFromRegistry(ctx context.Context, sample []*kgo.Re
 		return nil, err
 	}
 	defer decoder.Close()
+
 	var columns []*workpb.Column
 	var firstBadMessage error
 	for _, topic := range spec.GetTopics() {
@@ -35,6 +36,7 @@ func (in *topicSource) columnsFromRegistry(ctx context.Context, sample []*kgo.Re
 		}
 		firstBadMessage = cmp.Or(firstBadMessage, badMessage)
 	}
+
 	if len(columns) == 0 && firstBadMessage != nil {
 		return nil, processor.Fatal("no schema is known for %s: %v", in.joinTopicNames(), firstBadMessage)
 	}
@@ -49,10 +51,12 @@ func (in *topicSource) fetchNewestMessages(ctx context.Context) ([]*kgo.Record, 
 		return nil, err
 	}
 	defer client.Close()
+
 	partitions, err := ListPartitions(ctx, client, spec)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, partition := range partitions {
 		partition.From = max(partition.From, partition.To-newestOffsetsToSample)
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// checkJobSpec implements endpoint.Kind.Check.
+// checkJobSpec implements connectorspec.Kind.CheckJob. It checks the job's Kafka source and sink, if it has them.
 func checkJobSpec(spec *pb.JobSpec, c connectorspec.Checker) {
 	s := spec.GetSource()
 	to := spec.GetSink()
@@ -22,7 +22,8 @@ func checkJobSpec(spec *pb.JobSpec, c connectorspec.Checker) {
 	checkKafkaSpec(c, "sink.kafka", to.GetKafka(), 1)
 	checkRegistrySettings(c, s, to)
 	if to.GetKafka() != nil && !canWriteFormatToTopic(to.GetFormat(), spec.GetStages()) {
-		c.AddError("sink.format", "is "+jobspec.EnumShortName(to.GetFormat()), "leave it out; a topic gets rows as JSON, and a program's lines unchanged")
+		c.AddError("sink.format", "is "+jobspec.EnumShortName(to.GetFormat()),
+			"leave it out; a topic gets rows as JSON, and a program's lines unchanged")
 	}
 }
 
@@ -36,22 +37,28 @@ func checkRegistrySettings(c connectorspec.Checker, s *pb.Source, to *pb.Sink) {
 	if k := to.GetKafka(); k != nil && k.GetRegistry() == "" && to.GetFormat() == pb.Format_FORMAT_AVRO {
 		c.AddError("sink.format", "is avro, which is for files", byRegistry)
 	}
+
 	if registry := s.GetKafka().GetRegistry(); registry != "" {
 		checkRegistryURL(c, "source.kafka.registry", registry)
 		registryField := connectorspec.NewFieldPresence("source.kafka.registry", true)
 		namesFormat := s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED && s.GetFormat() != pb.Format_FORMAT_JSON
 		others := []connectorspec.FieldPresence{
-			connectorspec.NewFieldPresence("source.format", namesFormat), connectorspec.NewFieldPresence("source.csv", s.GetCsv() != nil), connectorspec.NewFieldPresence("source.encoding", s.GetEncoding() != ""),
+			connectorspec.NewFieldPresence("source.format", namesFormat),
+			connectorspec.NewFieldPresence("source.csv", s.GetCsv() != nil),
+			connectorspec.NewFieldPresence("source.encoding", s.GetEncoding() != ""),
 		}
 		for _, other := range others {
 			c.CheckMutuallyExclusive("keep the registry, whose schemas say how messages are read", registryField, other)
 		}
-		c.CheckMutuallyExclusive("read the files in a job of their own", registryField, connectorspec.NewFieldPresence("source.files", len(s.GetFiles()) > 0))
+		c.CheckMutuallyExclusive("read the files in a job of their own", registryField,
+			connectorspec.NewFieldPresence("source.files", len(s.GetFiles()) > 0))
 	}
+
 	if registry := to.GetKafka().GetRegistry(); registry != "" {
 		checkRegistryURL(c, "sink.kafka.registry", registry)
 		c.CheckMutuallyExclusive("keep the registry for Avro, or the format for text",
-			connectorspec.NewFieldPresence("sink.kafka.registry", true), connectorspec.NewFieldPresence("sink.format", to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED))
+			connectorspec.NewFieldPresence("sink.kafka.registry", true),
+			connectorspec.NewFieldPresence("sink.format", to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED))
 	}
 }
 
@@ -63,7 +70,8 @@ func checkRegistryURL(c connectorspec.Checker, fieldPath, text string) {
 		return
 	}
 	if _, hasPassword := u.User.Password(); hasPassword {
-		c.AddError(fieldPath, "has a password", "keep only the user; the password belongs in MILLRACE_REGISTRY_PASSWORD, or on a worker in --allow-connect")
+		c.AddError(fieldPath, "has a password",
+			"keep only the user; the password belongs in MILLRACE_REGISTRY_PASSWORD, or on a worker in --allow-connect")
 	} else if strings.ContainsAny(text, ",?#") {
 		c.AddError(fieldPath, "has several URLs, or parameters", "one URL, as in https://registry:8081")
 	}
@@ -73,7 +81,8 @@ func checkRegistryURL(c connectorspec.Checker, fieldPath, text string) {
 func checkFiniteJobSource(c connectorspec.Checker, s *pb.Source) {
 	switch f := s.GetFormat(); {
 	case len(s.GetFiles()) > 0:
-		c.AddError("source.files", "can come before a topic only in a stream", "name the files in the query, as in FROM 'old/*.json' UNION ALL BY NAME FROM input")
+		c.AddError("source.files", "can come before a topic only in a stream",
+			"name the files in the query, as in FROM 'old/*.json' UNION ALL BY NAME FROM input")
 	case f == pb.Format_FORMAT_AVRO: // checkRegistrySettings reports this case
 	case f != pb.Format_FORMAT_UNSPECIFIED && !formats.Lookup(f).IsText:
 		c.AddError("source.format", "is "+jobspec.EnumShortName(f), "the messages of a topic are lines, csv or json")
@@ -92,13 +101,18 @@ func canWriteFormatToTopic(format pb.Format, stages []*pb.Stage) bool {
 	return writesText && (format == pb.Format_FORMAT_LINES || format == last.GetCommandOptions().GetOutputFormat())
 }
 
+// checkKafkaSpec checks the settings that a source and a sink have in common. The argument k may be nil.
 func checkKafkaSpec(c connectorspec.Checker, fieldPath string, k *pb.Kafka, maxTopics int) {
 	switch {
 	case k == nil:
 	case len(k.GetBrokers()) == 0:
 		c.AddError(fieldPath+".brokers", "are missing", "one or more, as host:port")
 	case len(k.GetTopics()) == 0 || len(k.GetTopics()) > maxTopics:
-		c.AddError(fieldPath+".topics", fmt.Sprintf("are %d", len(k.GetTopics())), map[bool]string{true: "exactly one", false: "at least one"}[maxTopics == 1])
+		advice := "at least one"
+		if maxTopics == 1 {
+			advice = "exactly one"
+		}
+		c.AddError(fieldPath+".topics", fmt.Sprintf("are %d", len(k.GetTopics())), advice)
 	default:
 		checkSASLSettings(c, fieldPath, k)
 	}

@@ -21,7 +21,8 @@ const (
 
 var saslMechanisms = []string{saslPlain, saslScram256, saslScram512, saslOAuthBearer}
 
-// saslMechanismName returns the SASL mechanism of a login to Kafka.
+// saslMechanismName returns the SASL mechanism that the job names. The default is OAUTHBEARER if the job has a token
+// URL, and PLAIN otherwise.
 func saslMechanismName(k *pb.Kafka) string {
 	if k.GetTokenUrl() != "" {
 		return cmp.Or(strings.ToUpper(k.GetMechanism()), saslOAuthBearer)
@@ -32,13 +33,15 @@ func saslMechanismName(k *pb.Kafka) string {
 // saslExtensionPattern matches an extension of OAUTHBEARER, as RFC 7628 defines it.
 const saslExtensionPattern = `^[A-Za-z]+=[ -~]*$`
 
-// checkSASLSettings checks the settings for logging in to Kafka. Its messages never quote token_url, which may hold a secret.
+// checkSASLSettings checks the settings for logging in to Kafka. Its messages never quote token_url, which may hold a
+// secret.
 func checkSASLSettings(c connectorspec.Checker, fieldPath string, k *pb.Kafka) {
 	mechanism := saslMechanismName(k)
 	hasOAuthSettings := k.GetTokenUrl() != "" || k.GetScope() != "" || len(k.GetExtensions()) > 0
 	isBadExtension := func(text string) bool {
 		return strings.HasPrefix(text, "auth=") || !regexp.MustCompile(saslExtensionPattern).MatchString(text)
 	}
+
 	switch {
 	case !slices.Contains(saslMechanisms, mechanism):
 		c.AddError(fieldPath+".mechanism", "is unknown", "use one of "+strings.Join(saslMechanisms, ", "))
@@ -57,6 +60,7 @@ func checkSASLSettings(c connectorspec.Checker, fieldPath string, k *pb.Kafka) {
 	}
 }
 
+// checkTokenURL checks the URL of the OAuth token endpoint, which must not contain credentials.
 func checkTokenURL(c connectorspec.Checker, fieldPath, text string) {
 	to, err := url.Parse(text)
 	switch {

@@ -15,11 +15,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// This file converts a URL such as kafka://user@host:9092/orders?group=billing to the fields of a job's spec. It also
+// accepts the setting names of Kafka's own clients, and refuses secrets, because the spec is stored with the job.
+
 const kafkaScheme = "kafka://"
 
 func isKafkaURL(path string) bool { return strings.HasPrefix(path, kafkaScheme) }
 
-// convertURLToSource handles a Kafka URL that is given as a job's input file. It moves the URL's settings to source.kafka.
+// convertURLToSource handles a Kafka URL that is given as a job's input file. It moves the URL's settings to
+// source.kafka.
 func convertURLToSource(s *pb.Source) (err error) {
 	at := slices.IndexFunc(s.GetFiles(), isKafkaURL)
 	if at < 0 {
@@ -62,6 +66,7 @@ func parseKafkaURL(address string, parameters ...string) (*pb.Kafka, error) {
 			return nil, errors.New("a Kafka URL has only the user before @: put the password in MILLRACE_KAFKA_PASSWORD, and write any other @ as %40")
 		}
 	}
+
 	rest, query, _ := strings.Cut(rest, "?")
 	brokers, topics, _ := strings.Cut(rest, "/")
 	k.Brokers = strings.Split(brokers, ",")
@@ -76,8 +81,8 @@ func parseKafkaURL(address string, parameters ...string) (*pb.Kafka, error) {
 	return k, applyURLParameters(k, values, append(parameters, connectionURLParameters...))
 }
 
-// truncateAtFirstQueryValue cuts off a URL at the "=" of its first parameter. The caller searches the result for the "@" after
-// a user name. It must not search the values, because a value may itself be a URL with a user name.
+// truncateAtFirstQueryValue cuts off a URL at the "=" of its first parameter. The caller searches the result for the
+// "@" after a user name. It must not search the values, because a value may itself be a URL with a user name.
 func truncateAtFirstQueryValue(address string) string {
 	path, query, _ := strings.Cut(address, "?")
 	name, _, _ := strings.Cut(query, "=")
@@ -134,6 +139,8 @@ const (
 // tlsValueBySecurityProtocol maps each of Kafka's security protocols to the value of our tls parameter.
 var tlsValueBySecurityProtocol = map[string]string{"PLAINTEXT": "false", "SASL_PLAINTEXT": "false", "SSL": "true", "SASL_SSL": "true"}
 
+// applyURLParameters sets the fields of k from a URL's parameters, each of which must be in allowed or be an alias of
+// one.
 func applyURLParameters(k *pb.Kafka, values url.Values, allowed []string) error {
 	seen := map[string]bool{"user": k.User != ""}
 	for _, spelling := range slices.Sorted(maps.Keys(values)) {

@@ -21,8 +21,8 @@ const (
 	finalGroupCommitTimeout = 3 * time.Second
 )
 
-// groupOffsetCommitter commits the processed positions to a Kafka consumer group, so that monitoring tools can show the lag. A
-// failed commit doesn't stop the job.
+// groupOffsetCommitter commits the processed positions to a Kafka consumer group, so that monitoring tools can show the
+// lag. A failed commit doesn't stop the job.
 type groupOffsetCommitter struct {
 	consumerGroup string
 	admin         *kadm.Client
@@ -48,22 +48,28 @@ func (g *groupOffsetCommitter) run(ctx context.Context) {
 	}
 }
 
+// commitProcessedOffsets commits the offsets if they have changed, or are due for renewal. Of consecutive failures,
+// only the first causes a warning.
 func (g *groupOffsetCommitter) commitProcessedOffsets(ctx context.Context) {
 	positions := g.buffer.ProcessedPositions()
-	if len(positions) == 0 || maps.Equal(positions, g.committedOffsets) && time.Since(g.committedAt) < groupRecommitInterval {
+	isUpToDate := maps.Equal(positions, g.committedOffsets) && time.Since(g.committedAt) < groupRecommitInterval
+	if len(positions) == 0 || isUpToDate {
 		return
 	}
+
 	offsets := kadm.Offsets{}
 	for key, at := range positions {
 		topic, number, _ := parsePartitionKey(key)
 		offsets.AddOffset(topic, number, at, -1)
 	}
+
 	responses, err := g.admin.CommitOffsets(ctx, g.consumerGroup, offsets)
 	if err = cmp.Or(err, responses.Error()); err == nil {
 		g.committedOffsets = positions
 		g.committedAt = time.Now()
 	} else if !g.hasLastCommitFailed {
-		g.buffer.AddWarning(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user has the right Read on the group, and that it has no consumers)", g.consumerGroup, err))
+		g.buffer.AddWarning(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user has the right Read on the group, and that it has no consumers)",
+			g.consumerGroup, err))
 	}
 	g.hasLastCommitFailed = err != nil
 }

@@ -23,6 +23,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file feeds a stream from Kafka. StreamSource.Run has up to three goroutines, which share a sources.Buffer:
+//
+//   - partitionConsumer.run discovers partitions, fetches their messages, and puts them into the buffer in chunks.
+//   - partitionConsumer.pollEndOffsets reports each partition's lag, and whether it is idle. An idle partition doesn't
+//     hold back the watermark. This has its own goroutine, because run blocks while the buffer is full.
+//   - groupOffsetCommitter.run publishes the progress to a consumer group, if the job names one.
+
 const (
 	// partitionDiscoveryInterval is how often new partitions are looked for.
 	partitionDiscoveryInterval = 10 * time.Second
@@ -33,7 +40,7 @@ const (
 	maxFetchWait = 500 * time.Millisecond
 	// maxStreamFetchBytes limits one fetch from a partition. Compressed messages can take far more memory.
 	maxStreamFetchBytes = 128 << 10
-	// targetChunkBytes is the size at which a piece is full.
+	// targetChunkBytes is the size at which a chunk is full.
 	targetChunkBytes = 1 << 20
 )
 
@@ -45,7 +52,8 @@ type StreamSource struct {
 	NetworkRules *netpolicy.Rules
 	// MayBeJSON means that messages may be JSON, so the sample puts each message on one line.
 	MayBeJSON bool
-	// SkipsDeletedMessages lets the stream continue, instead of failing, if messages were deleted before they were read.
+	// SkipsDeletedMessages lets the stream continue, instead of failing, if messages were deleted before they were
+	// read.
 	SkipsDeletedMessages bool
 	// StopsAtCurrentEnd makes the input finite: it ends after the messages that exist at the start.
 	StopsAtCurrentEnd bool
@@ -68,6 +76,7 @@ func (s *StreamSource) Sample(ctx context.Context) ([]byte, string, error) {
 		return nil, "", err
 	}
 	defer client.Close()
+
 	partitions, err := s.waitForTopics(ctx, client)
 	if err != nil {
 		return nil, "", err
@@ -78,6 +87,8 @@ func (s *StreamSource) Sample(ctx context.Context) ([]byte, string, error) {
 	if s.StopsAtCurrentEnd && !slices.ContainsFunc(partitions, func(p *workpb.Partition) bool { return p.From < p.To }) {
 		return nil, "", processor.Fatal("there is no message in %s yet", strings.Join(s.Spec.GetTopics(), ", "))
 	}
+
+	// Collect messages until the sample is full, or until sources.SampleTimeout after the first message.
 	client.AddConsumeTopics(s.Spec.GetTopics()...)
 	sampleCtx, stopSampling := context.WithCancel(ctx)
 	defer stopSampling()
@@ -148,6 +159,7 @@ func (s *StreamSource) Run(ctx context.Context, text sources.TextFormat, startOf
 	if err := PartitionOffsets(startOffsets).checkTopicsOverlap(s.Spec.GetTopics()); err != nil && !s.AllowsChangedTopics {
 		return err
 	}
+
 	buffer.RecordSourceContact(time.Now())
 	client, err := Connect(ctx, s.NetworkRules, s.Spec, kgo.FetchMaxWait(maxFetchWait), kgo.FetchMaxPartitionBytes(maxStreamFetchBytes),
 		kgo.KeepControlRecords(),
@@ -157,6 +169,7 @@ func (s *StreamSource) Run(ctx context.Context, text sources.TextFormat, startOf
 		return err
 	}
 	defer client.Close()
+
 	c := &partitionConsumer{
 		StreamSource:     s,
 		client:           client,
@@ -167,6 +180,7 @@ func (s *StreamSource) Run(ctx context.Context, text sources.TextFormat, startOf
 		latestEndOffsets: sources.Positions{},
 		recordFormat:     text,
 	}
+
 	c.decoder, err = newDecoder(s.NetworkRules, s.Spec, text.MaxRecordBytes)
 	if err != nil {
 		return err
@@ -176,6 +190,7 @@ func (s *StreamSource) Run(ctx context.Context, text sources.TextFormat, startOf
 		c.decoder.OnUnavailable = func(o *RegistryUnavailableError) { buffer.AddWarning(o.Error() + "; the stream waits for it") }
 		c.decoder.OnOutdatedSchema = func(n *pb.Note) { buffer.AddWarning(n.GetText()) }
 	}
+
 	if s.Spec.GetGroup() == "" {
 		return c.run(ctx)
 	}
@@ -189,6 +204,8 @@ func (s *StreamSource) Run(ctx context.Context, text sources.TextFormat, startOf
 	return err
 }
 
+// run delivers messages until ctx ends or an error occurs. With StopsAtCurrentEnd, it also returns when the messages
+// that existed at the start have been delivered.
 func (c *partitionConsumer) run(ctx context.Context) error {
 	var watching sync.WaitGroup
 	defer watching.Wait()
@@ -204,12 +221,14 @@ func (c *partitionConsumer) run(ctx context.Context) error {
 			}
 			discoveredAt = time.Now()
 		}
+
 		wait, cancel := context.WithTimeout(ctx, partitionDiscoveryInterval)
 		fetches := c.client.PollFetches(wait)
 		cancel()
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
+
 		if err := cmp.Or(firstFetchError(fetches), c.checkFetchedTopicIDs(fetches)); err != nil {
 			return err
 		}
@@ -219,7 +238,7 @@ func (c *partitionConsumer) run(ctx context.Context) error {
 	}
 }
 
-// partitionConsumer reads partitions.
+// partitionConsumer is the state of one call of StreamSource.Run. Its maps of offsets are keyed by PartitionKey.
 type partitionConsumer struct {
 	*StreamSource
 	client            *kgo.Client
@@ -229,16 +248,16 @@ type partitionConsumer struct {
 	nextOffsets       sources.Positions // the next offset of each partition that is being read
 	initialEndOffsets sources.Positions // the partitions' end offsets at the start
 	topicIDsByName    map[string]string // the topics' IDs at the start
-	latestEndOffsets  sources.Positions // the last known end offsets; used only by watch
+	latestEndOffsets  sources.Positions // the last known end offsets; used only by pollEndOffsets
 
-	recentTextBytes, recentMessageCount float64 // decaying sums over recent pieces, for the mean message size
+	recentTextBytes, recentMessageCount float64 // decaying sums over recent chunks, for the mean message size
 
 	recordFormat      sources.TextFormat
 	metadataBuffer    []byte           // a reusable buffer for encoding a message's metadata
 	decoder           *Decoder         // nil without a registry
 	compatibleSchemas []*schema.Schema // schemas that need no new columns, newest first
 
-	deliveredOffsets sync.Map // for each partition, the offset after the last buffered message
+	deliveredOffsets sync.Map // for each partition, the offset after the last buffered message; shared with pollEndOffsets
 }
 
 // pollEndOffsets keeps asking the brokers for the partitions' end offsets. A partition counts as idle only if its end
@@ -246,7 +265,8 @@ type partitionConsumer struct {
 func (c *partitionConsumer) pollEndOffsets(ctx context.Context) {
 	for ctx.Err() == nil {
 		requestedAt := time.Now()
-		if ends, err := c.admin.ListCommittedOffsets(ctx, c.Spec.GetTopics()...); err == nil && dropUnselectedPartitions(c.Spec, ends) == nil {
+		ends, err := c.admin.ListCommittedOffsets(ctx, c.Spec.GetTopics()...)
+		if err == nil && dropUnselectedPartitions(c.Spec, ends) == nil {
 			c.updateLagAndIdleness(ends, requestedAt)
 		}
 		select {
@@ -256,8 +276,8 @@ func (c *partitionConsumer) pollEndOffsets(ctx context.Context) {
 	}
 }
 
-// updateLagAndIdleness updates the buffer with the end offsets that the brokers have reported. After an outage it resets the
-// partitions' idle time, because the producers have yet to catch up.
+// updateLagAndIdleness updates the buffer with the end offsets that the brokers have reported. After an outage it
+// resets the partitions' idle time, because the producers have yet to catch up.
 func (c *partitionConsumer) updateLagAndIdleness(ends kadm.ListedOffsets, requestedAt time.Time) {
 	outage := requestedAt.Sub(c.buffer.LastSourceContact()) > sources.UnreachableTimeout
 	ends.Each(func(end kadm.ListedOffset) {
@@ -311,6 +331,7 @@ func (c *partitionConsumer) discoverPartitions(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if c.initialEndOffsets == nil {
 		c.initialEndOffsets = sources.Positions{}
 		c.topicIDsByName = map[string]string{}
@@ -319,6 +340,7 @@ func (c *partitionConsumer) discoverPartitions(ctx context.Context) error {
 			c.topicIDsByName[p.Topic] = p.TopicId
 		}
 	}
+
 	added := map[string]map[int32]kgo.Offset{}
 	for _, p := range partitions {
 		if _, known := c.nextOffsets[PartitionKey(p)]; known {
@@ -350,6 +372,7 @@ func (c *partitionConsumer) initPartition(p *workpb.Partition) error {
 		}
 		c.buffer.AddWarning(gap.SkippedNote().GetText())
 	}
+
 	key := PartitionKey(p)
 	c.nextOffsets[key] = at
 	c.deliveredOffsets.Store(key, at)
@@ -361,8 +384,8 @@ func (c *partitionConsumer) initPartition(p *workpb.Partition) error {
 	return nil
 }
 
-// checkTopicNotRecreated returns an error if a topic was deleted and recreated. The error stops this consumer. The next consumer
-// then sees that the topic ID differs from the ID in the saved positions.
+// checkTopicNotRecreated returns an error if a topic was deleted and recreated. The error stops this consumer. The next
+// consumer then sees that the topic ID differs from the ID in the saved positions.
 func (c *partitionConsumer) checkTopicNotRecreated(topic, id string) error {
 	if id != c.topicIDsByName[topic] {
 		return fmt.Errorf("the topic %s was made again", topic)
@@ -370,8 +393,8 @@ func (c *partitionConsumer) checkTopicNotRecreated(topic, id string) error {
 	return nil
 }
 
-// checkFetchedTopicIDs calls checkTopicNotRecreated for each fetched topic. This catches a topic that was recreated before the client's first
-// fetch.
+// checkFetchedTopicIDs calls checkTopicNotRecreated for each fetched topic. This catches a topic that was recreated
+// before the client's first fetch.
 func (c *partitionConsumer) checkFetchedTopicIDs(fetches kgo.Fetches) (err error) {
 	fetches.EachTopic(func(t kgo.FetchTopic) {
 		if t.TopicID != [16]byte{} {
@@ -394,7 +417,8 @@ func (c *partitionConsumer) updateMeanMessageSize(chunk *sources.Chunk) {
 	c.buffer.SetBytesPerPosition(c.recentTextBytes / max(c.recentMessageCount, 1))
 }
 
-// deliverFetches delivers the fetched messages.
+// deliverFetches puts the fetched messages into the buffer, and marks the partitions that are read to their end as
+// idle.
 func (c *partitionConsumer) deliverFetches(ctx context.Context, fetches kgo.Fetches) (err error) {
 	fetches.EachPartition(func(p kgo.FetchTopicPartition) {
 		if err != nil || len(p.Records) == 0 {
@@ -411,20 +435,27 @@ func (c *partitionConsumer) deliverFetches(ctx context.Context, fetches kgo.Fetc
 	return err
 }
 
-// deliverChunk combines the leading messages of a fetch into one piece, puts it into the buffer, and returns the
+// deliverChunk combines the leading messages of a fetch into one chunk, puts it into the buffer, and returns the
 // remaining messages. If a message causes an error, the messages before it are still delivered.
 func (c *partitionConsumer) deliverChunk(ctx context.Context, partitionKey string, messages []*kgo.Record) (rest []*kgo.Record, err error) {
 	first := messages[0]
-	chunk := sources.Chunk{Fragment: partitionKey, DisplayName: PartitionName(first.Topic, first.Partition), From: c.nextOffsets[partitionKey], ProducedAt: first.Timestamp}
+	chunk := sources.Chunk{
+		Fragment: partitionKey, DisplayName: PartitionName(first.Topic, first.Partition),
+		From: c.nextOffsets[partitionKey], ProducedAt: first.Timestamp,
+	}
+
+	// Take n messages. They must be close in time, because a chunk has a single ProducedAt.
 	n := 0
 	size := 0
-	for ; n < len(messages) && size < targetChunkBytes && messages[n].Timestamp.Sub(chunk.ProducedAt) < sources.MaxChunkTimeSpan; n++ {
+	for n < len(messages) && size < targetChunkBytes && messages[n].Timestamp.Sub(chunk.ProducedAt) < sources.MaxChunkTimeSpan {
 		size += len(messages[n].Value) + len("\n")
+		n++
 	}
-	// Decoded text is longer than the raw message values, so estimate its size from earlier messages.
+	// Decoded text is longer than the raw message values, so estimate its size from earlier messages, plus 10 %.
 	if c.decoder != nil {
 		size = min(n*int(1.1*c.recentTextBytes/max(c.recentMessageCount, 1)), targetChunkBytes)
 	}
+
 	chunk.Text = make([]byte, 0, size)
 	chunk.MessageEnds = make([]sources.MessageEnd, 0, n)
 	added := 0
@@ -436,6 +467,7 @@ func (c *partitionConsumer) deliverChunk(ctx context.Context, partitionKey strin
 	if added == 0 {
 		return messages, err
 	}
+
 	chunk.To = messages[added-1].Offset + 1
 	c.nextOffsets[partitionKey] = chunk.To
 	c.updateMeanMessageSize(&chunk)

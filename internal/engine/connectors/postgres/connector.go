@@ -31,6 +31,7 @@ func init() {
 	})
 }
 
+// outputTraits describes a table as an output, for the planner.
 func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 	table := pg.ResolveSinkURL(to.GetPostgres())
 	ifEmpty := proto.CloneOf(table)

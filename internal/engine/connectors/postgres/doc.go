@@ -4,40 +4,42 @@
 //
 // # Committing to a PostgreSQL table
 //
-// A transaction is atomic, but it belongs to one connection, and a job's rows come from many attempts, of which some
-// lose. A worker may also miss the answer to its COMMIT, or freeze while it holds a lock. So each transaction that
-// writes to the output table also stores the proof that it was made.
+// A transaction is atomic, but it belongs to one connection, whereas a job's rows come from many attempts, only some of
+// which are accepted. A worker may also miss the response to its COMMIT, or freeze while it holds a lock. Each
+// transaction that writes to the output table therefore also stores proof that it has committed.
 //
-//  1. Mark: the planner of a finite job creates a staging table, whose comment is a random marker.
+//  1. CreateStaging: the planner of a finite job creates a staging table, whose comment is a random token.
 //  2. Each attempt copies its rows into that table, labeled with a random number. It reports that number, and how
 //     many rows it wrote.
-//  3. Place begins a transaction, and takes an advisory lock for the output table. If a receipt has the staging
-//     marker, or the table has this commit's bookmark marker, an earlier try has committed, and Place skips step 4.
-//  4. In the same transaction, Place counts the rows of the winning attempts, inserts or upserts them, and writes the
-//     receipt. A job with a bookmark replaces the bookmark's marker instead of writing a receipt.
-//  5. Place drops the staging table, so that any attempt that is still running fails. It first ends the connections
-//     that still write there.
+//  3. ApplyCommit begins a transaction, and takes an advisory lock for the output table. If a receipt (a row of
+//     millrace_commits) has the staging token, or millrace_bookmarks has this commit's bookmark marker, an earlier try
+//     has committed, and step 4 is skipped.
+//  4. In the same transaction, ApplyCommit counts the rows of the accepted attempts, inserts or upserts them, and
+//     writes the receipt. A job with a bookmark replaces the bookmark's marker instead of writing a receipt.
+//  5. ApplyCommit drops the staging table, so that any attempt that is still running fails. It first terminates the
+//     connections that still write there.
 //
 // A stream stages nothing. Fence writes a new random owner into the stream's row of millrace_progress. Commit writes
-// an epoch's rows and its committed offsets in one transaction, which fails unless that row still has the writer's owner.
+// an epoch's rows and its committed offsets in one transaction, which fails unless that row still has the same owner.
 //
 // Invariants (a name in lower case is a subtest of TestTableSink_WritesToRealServer):
 //
-//   - Only the winners' rows arrive, and only once, even if Place runs several times at once or after a later job's
-//     commit. A frozen attempt doesn't block the commit, and a late attempt fails. races_of_jobs.
+//   - Only the rows of accepted attempts arrive, and only once, even if ApplyCommit runs several times at once or after
+//     a later job's commit. A frozen attempt doesn't block the commit, and a late attempt fails. races_of_jobs.
 //   - A commit fails if staged rows are missing, as they may be after a failover of the database, or if the table's
 //     column types have changed. refused_commits.
 //   - Of two jobs that continue from the same bookmark marker, at most one commits. stopped_bookmarks.
 //   - A new driver can take over from one that froze inside a transaction, and gets the last committed offsets.
 //     frozen_driver.
-//   - A stream writes each row once, while workers and the database are killed. TestStream_DeliversExactlyOnceUnderRandomFaults.
+//   - A stream writes each row once, while workers and the database are killed.
+//     TestStream_DeliversExactlyOnceUnderRandomFaults.
 //
 // After a crash:
 //
 //   - In steps 1 and 2: the output table is unchanged. The rows of a lost attempt are dropped with the staging table.
-//   - In steps 3 and 4: the database rolls the transaction back, and Place runs again. If only the answer to COMMIT
-//     was lost, the next Place finds the receipt or the bookmark's marker.
-//   - In step 5: the rows are committed. The next Place, or Discard, drops the staging table.
-//   - Of a stream's driver: an epoch's rows and its committed offsets are both there or both missing. The next Fence returns the
-//     last committed offsets.
+//   - In steps 3 and 4: the database rolls the transaction back, and ApplyCommit runs again. If only the response to
+//     COMMIT was lost, the next ApplyCommit finds the receipt or the bookmark's marker.
+//   - In step 5: the rows are committed. The next ApplyCommit, or Discard, drops the staging table.
+//   - Of a stream's driver: an epoch's rows and its committed offsets are both there or both missing. The next Fence
+//     returns the last committed offsets.
 package postgres

@@ -22,7 +22,7 @@ type copyBuffer struct {
 	notifyUser        func(*pb.Note)      // may be nil
 	lossyCastCheckers []*lossyCastChecker // one per column; nil for a column that never changes a value
 	encodedRows       []byte
-	rowStartOffsets   []int // row i is text[offsets[i]:offsets[i+1]]
+	rowStartOffsets   []int // row i is encodedRows[rowStartOffsets[i]:rowStartOffsets[i+1]]
 }
 
 // newCopyBuffer returns an empty buffer for rows with the given schema. The argument table lists the columns of the
@@ -34,7 +34,8 @@ func (s *sinkSession) newCopyBuffer(schema *arrow.Schema, table []column, note f
 	}
 	buffer := &copyBuffer{columnMapping: mapping, session: s, notifyUser: note, rowStartOffsets: []int{0}}
 	for i, c := range mapping.targetColumns {
-		buffer.lossyCastCheckers = append(buffer.lossyCastCheckers, newLossyCastChecker(schema.Field(i), c, slices.Contains(mapping.keyColumns, c)))
+		buffer.lossyCastCheckers = append(buffer.lossyCastCheckers,
+			newLossyCastChecker(schema.Field(i), c, slices.Contains(mapping.keyColumns, c)))
 	}
 	return buffer, nil
 }
@@ -47,6 +48,7 @@ func (b *copyBuffer) newRowAppender(batch arrow.RecordBatch) func(leading []byte
 		encoders[i] = b.newValueEncoder(batch.Schema().Field(i), batch.Column(i), c)
 	}
 	b.nullifyNonKeysInDeletes(encoders)
+
 	var value []byte
 	return func(leading []byte, row int) {
 		b.encodedRows = append(b.encodedRows, leading...)
@@ -87,11 +89,18 @@ func (b *copyBuffer) clear() {
 // The caller begins a transaction, for its settings, and must not commit the rows after an error.
 func (b *copyBuffer) copyToTable(ctx context.Context, table, leadingNames string, from, to int) error {
 	statement := fmt.Sprintf("COPY %s (%s%s) FROM STDIN", table, leadingNames, joinQuotedNames(b.targetColumns))
-	_, err := b.session.conn.PgConn().CopyFrom(ctx, bytes.NewReader(b.encodedRows[b.rowStartOffsets[from]:b.rowStartOffsets[to]]), statement)
+	rows := b.encodedRows[b.rowStartOffsets[from]:b.rowStartOffsets[to]]
+	if _, err := b.session.conn.PgConn().CopyFrom(ctx, bytes.NewReader(rows), statement); err != nil {
+		return err
+	}
+
 	for _, c := range b.lossyCastCheckers {
-		if c != nil && err == nil {
-			err = c.checkRows(ctx, b.session.conn, b.notifyUser, from, to)
+		if c == nil {
+			continue
+		}
+		if err := c.checkRows(ctx, b.session.conn, b.notifyUser, from, to); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }

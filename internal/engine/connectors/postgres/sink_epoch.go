@@ -12,11 +12,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// streamCommitState is the state that a Table keeps between the commits of a stream.
+// This file commits the epochs of a stream. The stream's row in millrace_progress holds its committed offsets and the
+// fencing token of its current writer. Fence replaces the token, and each Commit updates the row only if the token is
+// still its own, in the same transaction as the epoch's rows. A replaced writer therefore can't commit.
+
+// streamCommitState is the state that a TableSink keeps between the commits of a stream.
 type streamCommitState struct {
 	fencingToken           string // identifies this writer; only the latest writer of a job may commit
 	hasWrittenSuccessfully bool   // the database has accepted a row or a commit of this job
-	committedOffsetsBase   []byte // the base of the last committed offsets stored in the database; see sink.Sink
+	committedOffsetsBase   []byte // the rarely changing part of the stored offsets; see sink.SplitOffsets
 
 	markerHasTableIdentity bool     // the bookmark's marker already describes the table; see saveTableIdentityInMarker
 	existingColumns        []column // the table's columns; nil before the first write
@@ -34,10 +38,12 @@ func (t *TableSink) LastOffsets(ctx context.Context) ([]byte, error) {
 	return t.loadCommittedOffsets(ctx)
 }
 
-// offsetsBaseKeySuffix is appended to a job's name to form the key of a second row in the progress table. That row holds the
-// base of the job's committed offsets; see sink.Sink.
+// offsetsBaseKeySuffix is appended to a job's name to form the key of a second row in the progress table. That row
+// holds the base of the job's committed offsets; see sink.SplitOffsets.
 const offsetsBaseKeySuffix = "/base"
 
+// loadCommittedOffsets reads the job's committed offsets, or nil if it has none, and initializes the state that depends
+// on them.
 func (t *TableSink) loadCommittedOffsets(ctx context.Context) ([]byte, error) {
 	var head, base string
 	err := t.conn.QueryRow(ctx, `SELECT committed_offsets, coalesce((SELECT committed_offsets FROM millrace_progress WHERE job = $2), '')
@@ -48,6 +54,7 @@ func (t *TableSink) loadCommittedOffsets(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, explainSinkError("read the sink's progress", err)
 	}
+
 	t.committedOffsetsBase = []byte(base)
 	t.hasWrittenSuccessfully = head != ""
 	return sink.JoinOffsets([]byte(head), t.committedOffsetsBase), nil
@@ -58,20 +65,22 @@ func (t *TableSink) Fence(ctx context.Context) ([]byte, error) {
 	if err := t.connect(ctx); err != nil {
 		return nil, err
 	}
+
 	const table = `CREATE TABLE IF NOT EXISTS millrace_progress (job text PRIMARY KEY, owner text NOT NULL, committed_offsets text NOT NULL, at timestamptz NOT NULL)`
 	// Ignore "already exists" errors, because another job may be creating the table at the same time.
 	if _, err := t.conn.Exec(ctx, table); err != nil && !hasSQLState(err, "23505", "42P07") {
 		return nil, explainSinkError("make the table millrace_progress", err)
 	}
+
 	if err := t.fenceEarlierWriters(ctx); err != nil {
 		return nil, explainSinkError("begin to write to PostgreSQL", err)
 	}
 	return t.loadCommittedOffsets(ctx)
 }
 
-// fenceEarlierWriters makes this writer the job's only writer. An earlier writer's commit may still hold the lock on the
-// job's row. fenceEarlierWriters waits briefly for that commit, and then terminates the earlier writer's connection. Waiting
-// longer might not help: if a worker froze during a COPY, no timeout releases the lock.
+// fenceEarlierWriters makes this writer the job's only writer. An earlier writer's commit may still hold the lock on
+// the job's row. fenceEarlierWriters waits briefly for that commit, and then terminates the earlier writer's
+// connection. Waiting longer might not help: if a worker froze during a COPY, no timeout releases the lock.
 func (t *TableSink) fenceEarlierWriters(ctx context.Context) error {
 	const lockTimedOut = "55P03"
 	t.fencingToken = rand.Text()
@@ -96,6 +105,7 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 	if len(r.Text) > 0 {
 		return processor.Fatal(needsColumnsMessage)
 	}
+
 	// Check constraints at once. A deferred constraint would fail at the commit, when it is too late to dead-letter the
 	// row.
 	tx, err := t.conn.Begin(ctx, "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; "+idleTransactionTimeoutSQL)
@@ -103,8 +113,11 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 		return explainSinkError("write to PostgreSQL", err)
 	}
 	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // the transaction or the connection has ended
+
+	// Store the offsets first. That checks the fencing token, and locks the job's row until the transaction ends.
 	head, base := sink.SplitOffsets(offsets)
-	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET committed_offsets = $3, at = now() WHERE job = $1 AND owner = $2`, t.writerID, t.fencingToken, string(head))
+	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET committed_offsets = $3, at = now() WHERE job = $1 AND owner = $2`,
+		t.writerID, t.fencingToken, string(head))
 	switch {
 	case err != nil:
 		return explainSinkError("write to PostgreSQL", err)
@@ -117,6 +130,7 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 			return explainSinkError("write to PostgreSQL", err)
 		}
 	}
+
 	t.tempTableMayHaveRows = false
 	if err := t.writeEpochBatches(ctx, r.Records, r.OnNote); err != nil {
 		return t.explainWriteError(err)
@@ -127,6 +141,7 @@ func (t *TableSink) Commit(ctx context.Context, r *sink.EpochResults, offsets []
 			return t.explainWriteError(err)
 		}
 	}
+
 	if err := tx.Commit(ctx); err != nil {
 		return explainSinkError("write to PostgreSQL", err)
 	}

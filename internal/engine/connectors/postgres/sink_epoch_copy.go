@@ -17,8 +17,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// maxRejectsBeforeFirstWrite is how many rows a table may refuse before it accepts its first row. If it refuses more, the
-// table is assumed not to fit the results at all.
+// This file writes the rows of a stream's epoch, within the transaction that Commit has opened. Without a key, COPY
+// adds the rows directly to the output table. With a key, it fills a temporary table, from which they are upserted.
+//
+// One bad row makes PostgreSQL refuse a whole COPY. Each COPY therefore runs under a savepoint, and is repeated for
+// both halves of its rows if it fails, until the bad rows are isolated and become dead letters.
+
+// maxRejectsBeforeFirstWrite is how many rows a table may refuse before it accepts its first row. If it refuses more,
+// the table is assumed not to fit the results at all.
 const maxRejectsBeforeFirstWrite = 20
 
 // epochCopier writes the rows of an epoch that have the same schema.
@@ -28,39 +34,47 @@ type epochCopier struct {
 	batches          []arrow.RecordBatch
 	copyTargetTable  string // the table that COPY writes to
 	extraColumnNames string // names of extra columns that precede the result's, each followed by a comma
-	afterCopySQL     string
+	afterCopySQL     string // the statements that follow a successful COPY: any upsert, and the savepoint's release
 	rejectedRowCount int
 }
 
-// ensureOutputTable reads the table's definition, and creates the table if it is missing. It does nothing if the definition
-// was read before and has all of the result's columns.
+// ensureOutputTable reads the table's definition, and creates the table if it is missing. It does nothing if the
+// definition was read before and has all of the result's columns.
 func (t *TableSink) ensureOutputTable(ctx context.Context, result []column) error {
 	if t.existingColumns != nil && len(t.columnsMissingFromTable) == 0 {
 		return nil
 	}
+
 	existing, err := t.queryColumns(ctx, t.quotedTableName())
-	if err == nil && len(existing) > 0 {
-		existing, err = t.evolveTableSchema(ctx, result, existing)
-	}
 	if err != nil {
 		return err
 	}
+	if len(existing) > 0 {
+		if existing, err = t.evolveTableSchema(ctx, result, existing); err != nil {
+			return err
+		}
+	}
+
 	mapping, err := t.mapResultColumns(t.writableColumns(result), existing)
-	if err == nil && len(existing) == 0 {
-		err = t.createOutputTable(ctx, mapping)
-	}
 	if err != nil {
 		return err
 	}
-	t.mustRejectNullKeys, err = t.indexTreatsNullsAsDistinct(ctx, mapping.keyColumns)
-	if err == nil {
-		t.existingColumns, err = t.queryColumns(ctx, t.quotedTableName())
+	if len(existing) == 0 {
+		if err := t.createOutputTable(ctx, mapping); err != nil {
+			return err
+		}
 	}
+
+	t.mustRejectNullKeys, err = t.indexTreatsNullsAsDistinct(ctx, mapping.keyColumns)
+	if err != nil {
+		return err
+	}
+	t.existingColumns, err = t.queryColumns(ctx, t.quotedTableName())
 	return err
 }
 
-// writeEpochBatches adds an epoch's rows to the table. Batches may have different columns if a user's function doesn't declare
-// them.
+// writeEpochBatches adds an epoch's rows to the table. Batches may have different columns if a user's function doesn't
+// declare them.
 func (t *TableSink) writeEpochBatches(ctx context.Context, batches []arrow.RecordBatch, note func(*pb.Note)) error {
 	for len(batches) > 0 {
 		n := 1
@@ -76,8 +90,8 @@ func (t *TableSink) writeEpochBatches(ctx context.Context, batches []arrow.Recor
 	return nil
 }
 
-// writeBatches writes the batches. If the job has a key, the rows pass through a temporary table. Each row gets a sequence
-// number there, because a scan may not return the rows in their original order: PostgreSQL can put a later row
+// writeBatches writes the batches. If the job has a key, the rows pass through a temporary table. Each row gets a
+// sequence number there, because a scan may not return the rows in their original order: PostgreSQL can put a later row
 // into a gap in an earlier page.
 func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (err error) {
 	schema := c.batches[0].Schema()
@@ -87,7 +101,9 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 	if err := c.ensureOutputTable(ctx, columnsFromSchema(schema)); err != nil {
 		return err
 	}
-	defer c.dropColumnsNotInTable()()
+	release := c.dropColumnsNotInTable()
+	defer release()
+
 	c.buffer, err = c.newCopyBuffer(c.batches[0].Schema(), c.existingColumns, note)
 	if err != nil {
 		return err
@@ -100,6 +116,7 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 		c.extraColumnNames = "_millrace_row, "
 		c.afterCopySQL = c.upsertSQL(c.upsertTempTable, mapping, "_millrace_row DESC") + "; " + c.afterCopySQL
 	}
+
 	var number []byte
 	for _, batch := range c.batches {
 		if !c.mustRejectNullKeys {
@@ -116,7 +133,7 @@ func (c *epochCopier) writeBatches(ctx context.Context, note func(*pb.Note)) (er
 	return c.copyOrBisectRows(ctx, 0, c.buffer.rowCount())
 }
 
-// ensureUpsertTempTable prepares the temporary table for a destination's columns. The table lasts as long as the
+// ensureUpsertTempTable prepares the temporary table for the mapped columns. The table lasts as long as the
 // connection, because a new table per commit would bloat the catalog. Behind a connection pooler, each commit may
 // get a different connection, so each commit checks that the table exists.
 func (t *TableSink) ensureUpsertTempTable(ctx context.Context, mapping columnMapping) error {
@@ -126,37 +143,34 @@ func (t *TableSink) ensureUpsertTempTable(ctx context.Context, mapping columnMap
 	if exists, err := t.queryExists(ctx, "WHERE to_regclass($1) IS NOT NULL", name); err != nil || exists {
 		return err
 	}
-	err := t.execf(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s ON COMMIT DELETE ROWS AS SELECT 0::bigint AS _millrace_row, %s, false AS %s FROM %s LIMIT 0",
+
+	err := t.execf(ctx,
+		"DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s ON COMMIT DELETE ROWS AS SELECT 0::bigint AS _millrace_row, %s, false AS %s FROM %s LIMIT 0",
 		cmp.Or(earlier, name), name, joinQuotedNames(mapping.outputColumns()), deleteFlagColumn.Name, t.quotedTableName())
-	if err == nil && t.mustRejectNullKeys {
-		err = t.execf(ctx, "ALTER TABLE %s %s", name, mapping.addKeyNotNullClause())
+	if err != nil || !t.mustRejectNullKeys {
+		return err
 	}
-	return err
+	return t.execf(ctx, "ALTER TABLE %s %s", name, mapping.addKeyNotNullClause())
 }
 
-// copyOrBisectRows writes the rows [from, to). If the database refuses them, insert finds the offending rows by bisection
+// copyOrBisectRows writes the rows [from, to). If the database refuses them, it finds the offending rows by bisection
 // and dead-letters them as bad records.
 func (c *epochCopier) copyOrBisectRows(ctx context.Context, from, to int) error {
-	begin := "SAVEPOINT part"
-	if c.tempTableMayHaveRows {
-		begin = "TRUNCATE " + c.copyTargetTable + "; " + begin
-	}
-	c.tempTableMayHaveRows = c.copyTargetTable == c.upsertTempTable
-	err := c.execf(ctx, "%s", begin)
+	err := c.copyUnderSavepoint(ctx, from, to)
 	if err == nil {
-		err = c.buffer.copyToTable(ctx, c.copyTargetTable, c.extraColumnNames, from, to)
+		c.hasWrittenSuccessfully = true
+		return nil
 	}
-	if err == nil {
-		err = c.execf(ctx, "%s", c.afterCopySQL)
-	}
-	c.hasWrittenSuccessfully = c.hasWrittenSuccessfully || err == nil
+
 	reason := rowRejectionReason(err)
-	if reason == "" || !c.hasWrittenSuccessfully && c.rejectedRowCount == maxRejectsBeforeFirstWrite {
+	refusesAllRows := !c.hasWrittenSuccessfully && c.rejectedRowCount == maxRejectsBeforeFirstWrite
+	if reason == "" || refusesAllRows {
 		return err
 	}
 	if err := c.execf(ctx, "ROLLBACK TO part; RELEASE part"); err != nil {
 		return err
 	}
+
 	if to-from <= 1 {
 		c.rejectedRowCount++
 		return c.Reject(c.rowAsJSON(from), reason)
@@ -168,8 +182,25 @@ func (c *epochCopier) copyOrBisectRows(ctx context.Context, from, to int) error 
 	return c.copyOrBisectRows(ctx, middle, to)
 }
 
-// rowRejectionReason describes an error that a single row can cause: a changed or bad value, a violated constraint, a size
-// limit or a trigger's exception. It returns "" for other errors.
+// copyUnderSavepoint tries to write the rows [from, to). After an error, the caller can roll back to the savepoint.
+func (c *epochCopier) copyUnderSavepoint(ctx context.Context, from, to int) error {
+	begin := "SAVEPOINT part"
+	if c.tempTableMayHaveRows {
+		begin = "TRUNCATE " + c.copyTargetTable + "; " + begin
+	}
+	c.tempTableMayHaveRows = c.copyTargetTable == c.upsertTempTable
+
+	if err := c.execf(ctx, "%s", begin); err != nil {
+		return err
+	}
+	if err := c.buffer.copyToTable(ctx, c.copyTargetTable, c.extraColumnNames, from, to); err != nil {
+		return err
+	}
+	return c.execf(ctx, "%s", c.afterCopySQL)
+}
+
+// rowRejectionReason describes an error that a single row can cause: a changed or bad value, a violated constraint, a
+// size limit or a trigger's exception. It returns "" for other errors.
 func rowRejectionReason(err error) string {
 	if change, is := errors.AsType[*lossyCastError](err); is {
 		return change.Error()

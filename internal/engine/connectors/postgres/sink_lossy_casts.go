@@ -18,6 +18,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
 )
 
+// PostgreSQL silently changes some values when it stores them: numeric(5,2) rounds 1.234, and a date column drops the
+// time of a timestamp. This file detects such changes. A column whose type can't change the result's values needs no
+// check. For any other column, the values are sent again after each COPY, in a query that casts and compares them. A
+// change then either fails the write or causes one note; see isChangeFatal.
+
 // typeFamily is a set of types whose values can be compared with each other. Values of different families are
 // compared by their text.
 type typeFamily int
@@ -40,8 +45,11 @@ const (
 )
 
 var familiesByTypeName = map[string]typeFamily{
-	"smallint": numericFamily, "integer": numericFamily, "bigint": numericFamily, "numeric": numericFamily, "real": numericFamily, "double precision": numericFamily, "money": numericFamily,
-	"date": dateTimeFamily, timestampType: dateTimeFamily, timestampTZType: dateTimeFamily, timeType: timeOfDayFamily, timeTZType: timeOfDayFamily, "interval": intervalFamily, "jsonb": jsonFamily,
+	"smallint": numericFamily, "integer": numericFamily, "bigint": numericFamily, "numeric": numericFamily,
+	"real": numericFamily, "double precision": numericFamily, "money": numericFamily,
+	"date": dateTimeFamily, timestampType: dateTimeFamily, timestampTZType: dateTimeFamily,
+	timeType: timeOfDayFamily, timeTZType: timeOfDayFamily,
+	"interval": intervalFamily, "jsonb": jsonFamily,
 }
 
 func isIntegerType(name string) bool {
@@ -61,19 +69,22 @@ type lossyCastChecker struct {
 
 	hasWarned         bool   // a change was reported, so checking can stop
 	pendingValuesText []byte // the values to check, as array elements, each preceded by a comma
-	rowStartOffsets   []int  // see batchBuilder.keyOffsets
+	rowStartOffsets   []int  // where each row's value begins in pendingValuesText, followed by the text's length
 }
 
-// newLossyCastChecker returns the conversion from a field to a column. It returns nil if no check is needed, because the
-// column never changes a value that it accepts.
+// newLossyCastChecker returns the checker for a field that is stored in a column. It returns nil if no check is needed,
+// because the column never changes a value that it accepts.
 func newLossyCastChecker(f arrow.Field, target column, isKeyColumn bool) *lossyCastChecker {
-	c := &lossyCastChecker{targetColumn: target, storesListsAsArrays: target.IsArray && isListField(f), isKeyColumn: isKeyColumn, rowStartOffsets: []int{0}}
+	c := &lossyCastChecker{
+		targetColumn: target, storesListsAsArrays: target.IsArray && isListField(f), isKeyColumn: isKeyColumn, rowStartOffsets: []int{0},
+	}
 	for c.storesListsAsArrays && isListField(f) {
 		f = f.Type.(arrow.ListLikeType).ElemField()
 	}
 	unit, _ := f.Type.(arrow.TemporalWithUnit)
 	c.sourceType = postgresTypeForField(f)
 	c.hasNanosecondPrecision = unit != nil && unit.TimeUnit() == arrow.Nanosecond
+
 	name := target.Type
 	if c.storesListsAsArrays {
 		name = strings.TrimSuffix(name, "[]")
@@ -85,7 +96,9 @@ func newLossyCastChecker(f arrow.Field, target column, isKeyColumn bool) *lossyC
 }
 
 // duckDBNumberTypeNames has DuckDB's names of PostgreSQL's integers and floats.
-var duckDBNumberTypeNames = map[string]string{"smallint": "SMALLINT", "integer": "INTEGER", "bigint": "BIGINT", "real": "FLOAT", "double precision": "DOUBLE"}
+var duckDBNumberTypeNames = map[string]string{
+	"smallint": "SMALLINT", "integer": "INTEGER", "bigint": "BIGINT", "real": "FLOAT", "double precision": "DOUBLE",
+}
 
 // isLosslessNumericCast reports whether one of PostgreSQL's number types holds all values of another.
 func isLosslessNumericCast(to, from string) bool {
@@ -97,11 +110,12 @@ func isLosslessNumericCast(to, from string) bool {
 
 // losslessCastTargets maps a type that is not a number to the other types that can hold all its values.
 var losslessCastTargets = map[string][]string{
-	"jsonb": {"json"}, "date": {timestampType}, timestampType: {"timestamp(6) without time zone"}, timestampTZType: {"timestamp(6) with time zone"},
+	"jsonb": {"json"}, "date": {timestampType}, timestampType: {"timestamp(6) without time zone"},
+	timestampTZType: {"timestamp(6) with time zone"},
 }
 
-// isAlwaysLossless reports whether the named PostgreSQL type never changes these values: it either stores a value exactly,
-// or refuses it with an error.
+// isAlwaysLossless reports whether the named PostgreSQL type never changes these values: it either stores a value
+// exactly, or refuses it with an error.
 func (c *lossyCastChecker) isAlwaysLossless(values arrow.DataType, name string) bool {
 	var precision, scale int32
 	if _, err := fmt.Sscanf(name, "numeric(%d,%d)", &precision, &scale); err == nil {
@@ -110,6 +124,7 @@ func (c *lossyCastChecker) isAlwaysLossless(values arrow.DataType, name string) 
 		}
 		return isIntegerType(c.sourceType) && scale >= 0
 	}
+
 	switch {
 	case name == "text":
 		return !c.storesBytesAsHex()
@@ -129,6 +144,7 @@ func (c *lossyCastChecker) storesBytesAsHex() bool {
 
 // appendValue appends the next row's value to the values to check.
 func (c *lossyCastChecker) appendValue(value []byte, null bool) {
+	// A varchar(n) refuses a text that is too long, unless the excess consists of spaces, which it cuts off.
 	cutsOnlySpaces := c.targetColumn.BaseType == "character varying" && !c.targetColumn.IsArray && !c.storesBytesAsHex()
 	safe := null || cutsOnlySpaces && !bytes.HasSuffix(value, []byte(" "))
 	if !safe && !c.hasWarned {
@@ -140,17 +156,20 @@ func (c *lossyCastChecker) appendValue(value []byte, null bool) {
 // isChangeFatal reports whether a changed value fails the write. It doesn't if the column only rounds the value to its
 // precision, or formats a text differently. The user then gets a note instead.
 func (c *lossyCastChecker) isChangeFatal() bool {
+	targetFamily := familiesByTypeName[c.targetColumn.BaseType]
 	if c.sourceType == "text" {
-		return familiesByTypeName[c.targetColumn.BaseType] == numericFamily
+		return targetFamily == numericFamily // a code such as "007" would lose its zeros
 	}
-	dropsPart := familiesByTypeName[c.sourceType] == dateTimeFamily && (c.targetColumn.BaseType == "date" || familiesByTypeName[c.targetColumn.BaseType] == timeOfDayFamily)
-	roundsInteger := isIntegerType(c.sourceType) && familiesByTypeName[c.targetColumn.BaseType] == numericFamily
-	mergesKeys := c.isKeyColumn && familiesByTypeName[c.targetColumn.BaseType] != noTypeFamily
+
+	keepsDateOrTimeOnly := c.targetColumn.BaseType == "date" || targetFamily == timeOfDayFamily
+	dropsPart := familiesByTypeName[c.sourceType] == dateTimeFamily && keepsDateOrTimeOnly
+	roundsInteger := isIntegerType(c.sourceType) && targetFamily == numericFamily
+	mergesKeys := c.isKeyColumn && targetFamily != noTypeFamily // two keys could be rounded to the same value
 	return dropsPart || roundsInteger || mergesKeys
 }
 
-// firstChangedValueSQL returns the SQL that finds the first value that the column would change. The query selects two texts: the
-// value as given, and the value as stored.
+// firstChangedValueSQL returns the SQL that finds the first value that the column would change. The query selects two
+// texts: the value as given, and the value as stored.
 func (c *lossyCastChecker) firstChangedValueSQL() string {
 	array := ""
 	if c.targetColumn.IsArray {
@@ -164,7 +183,8 @@ func (c *lossyCastChecker) firstChangedValueSQL() string {
 		stored += "::text" + array
 	}
 	// Unlike a cast to text, concat keeps the padding of char(n).
-	return fmt.Sprintf("SELECT given, stored FROM unnest($1::text[]) given, concat(%s) stored WHERE NOT (%s) LIMIT 1", stored, c.valuesEqualSQL(array))
+	return fmt.Sprintf("SELECT given, stored FROM unnest($1::text[]) given, concat(%s) stored WHERE NOT (%s) LIMIT 1",
+		stored, c.valuesEqualSQL(array))
 }
 
 // valuesEqualSQL returns an SQL condition that is true if the texts "given" and "stored" are the same value.
@@ -192,8 +212,10 @@ func (c *lossyCastChecker) checkRows(ctx context.Context, conn *pg.Conn, report 
 	if len(values) == 0 || c.hasWarned {
 		return nil
 	}
+
 	change := &lossyCastError{column: c.targetColumn}
-	switch err := conn.QueryRow(ctx, c.firstChangedValueSQL(), "{"+string(values[1:])+"}").Scan(&change.originalValue, &change.storedValue); {
+	err := conn.QueryRow(ctx, c.firstChangedValueSQL(), "{"+string(values[1:])+"}").Scan(&change.originalValue, &change.storedValue)
+	switch {
 	case errors.Is(err, pgx.ErrNoRows):
 		return nil
 	case err != nil:
@@ -201,10 +223,12 @@ func (c *lossyCastChecker) checkRows(ctx context.Context, conn *pg.Conn, report 
 	case c.isChangeFatal():
 		return change
 	}
+
 	// Report the change only once. The note quotes no example value, so that all batches produce the same note.
 	c.hasWarned = true
 	if report != nil {
-		report(note.ChangedOnWrite.New("column", c.targetColumn.Name, "change", fmt.Sprintf("has the type %s in the table, which %s", c.targetColumn.Type, c.explainValueChange())))
+		effect := fmt.Sprintf("has the type %s in the table, which %s", c.targetColumn.Type, c.explainValueChange())
+		report(note.ChangedOnWrite.New("column", c.targetColumn.Name, "change", effect))
 	}
 	return nil
 }

@@ -79,7 +79,8 @@ func testMatchesNamesIgnoringCase(t *testing.T, db *TableSink) {
 	}
 }
 
-// testWritesQuotedNames creates a table beside one whose name differs only in case. A job and a stream then write to it.
+// testWritesQuotedNames creates a table beside one whose name differs only in case. A job and a stream then write to
+// it.
 func testWritesQuotedNames(t *testing.T, db *TableSink) {
 	queryStrings(t, db, "CREATE TABLE t (other int)")
 	to := &pb.PostgresSink{Url: db.spec.GetUrl() + `?table=public."T"&key="a,b","C"&delete="Is gone"`}

@@ -20,7 +20,8 @@ func quoteIdentifier(name string) string { return pgx.Identifier{name}.Sanitize(
 func checkIdentifier(name, advice string) error {
 	switch {
 	case len(name) > maxIdentifierBytes:
-		return processor.Fatal("the name %.200q has %d bytes, and PostgreSQL would cut it to %d: %s", name, len(name), maxIdentifierBytes, advice).MarkInSideTable()
+		return processor.Fatal("the name %.200q has %d bytes, and PostgreSQL would cut it to %d: %s",
+			name, len(name), maxIdentifierBytes, advice).MarkInSideTable()
 	case strings.Contains(name, "\x00"):
 		return processor.Fatal("the name %q has a zero byte, which PostgreSQL can't store: %s", name, advice).MarkInSideTable()
 	}
@@ -52,6 +53,7 @@ func (s *sinkSession) mapResultColumns(result, table []column) (mapping columnMa
 	if err != nil {
 		return mapping, err
 	}
+
 	for i, c := range result {
 		if i == flagAt {
 			mapping.targetColumns = append(mapping.targetColumns, deleteFlagColumn)
@@ -68,12 +70,13 @@ func (s *sinkSession) mapResultColumns(result, table []column) (mapping columnMa
 		}
 		mapping.targetColumns = append(mapping.targetColumns, table[at])
 	}
+
 	mapping.keyColumns, err = s.findKeyColumns(mapping.targetColumns, "result")
 	return mapping, err
 }
 
-// missingColumnError returns the error for a column that the table lacks. The message suggests a statement that adds all
-// missing columns.
+// missingColumnError returns the error for a column that the table lacks. The message suggests a statement that adds
+// all missing columns.
 func (s *sinkSession) missingColumnError(first column, result, table []column) error {
 	var adds []string
 	for _, c := range findMissingColumns(result, table) {
@@ -94,7 +97,8 @@ func (s *sinkSession) findKeyColumns(columns []column, owner string) (key []colu
 		if err != nil {
 			return nil, err
 		} else if at < 0 {
-			return nil, processor.Fatal("the %s has no column %q for the key of the table %s; its columns are %.500s", owner, name.Unquoted, s.spec.GetTable(), joinQuotedNames(columns))
+			return nil, processor.Fatal("the %s has no column %q for the key of the table %s; its columns are %.500s",
+				owner, name.Unquoted, s.spec.GetTable(), joinQuotedNames(columns))
 		}
 		key = append(key, columns[at])
 	}

@@ -38,7 +38,7 @@ func queryAsOtherClient(t *testing.T, url, sql string) []string {
 	conn, err := pgx.Connect(t.Context(), url+"?default_query_exec_mode=exec")
 	must.OK(t, err)
 	defer conn.Close(context.Background())
-	rows, _ := conn.Query(t.Context(), sql) // rows has the error
+	rows, _ := conn.Query(t.Context(), sql) // any error is reported by rows
 	values, err := pgx.CollectRows(rows, pgx.RowTo[string])
 	must.OK(t, err)
 	return values

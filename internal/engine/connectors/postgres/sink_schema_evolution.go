@@ -16,8 +16,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
 )
 
-// createdByMillraceComment is the comment that a job sets on a table that it creates. A stream alters only tables with this
-// comment.
+// The schemas of a stream's input may gain fields, or widen their types, while the stream runs. If Millrace has created
+// the output table, the sink alters it to match. Otherwise it leaves the new fields out and shows the user the ALTER
+// TABLE statement, so that a producer's change doesn't stop the stream.
+
+// createdByMillraceComment is the comment that a job sets on a table that it creates. A stream alters only tables with
+// this comment.
 const createdByMillraceComment = "Created by Millrace"
 
 // schemaEvolutionState holds the state that a stream needs to add columns to its table when its schemas gain fields.
@@ -33,12 +37,13 @@ func (t *TableSink) OnSchemas(fields []string, notify func(*pb.Note)) {
 	t.notifyUser = notify
 }
 
-// evolveTableSchema adds the result's new columns to an existing table, and widens columns that are too narrow for a newer
-// schema. If the table may not be altered, grow leaves the new schema fields out, and tells the user to add them.
+// evolveTableSchema adds the result's new columns to an existing table, and widens columns that are too narrow for a
+// newer schema. If the table may not be altered, it leaves the new schema fields out, and tells the user to add them.
 // It returns the table's columns.
 func (t *TableSink) evolveTableSchema(ctx context.Context, result, existing []column) ([]column, error) {
-	var lacking []column
+	var lacking []column // the schemas' fields that have no column
 	var adds, widens []string
+	// A result that shares no column with the table was probably meant for another table, so don't add its columns.
 	isOtherResult := len(findMissingColumns(result, existing)) == len(result)
 	for _, c := range result {
 		isThis := func(name string) bool { return sqlname.Equal(name, c.Name) }
@@ -63,6 +68,7 @@ func (t *TableSink) evolveTableSchema(ctx context.Context, result, existing []co
 			}
 		}
 	}
+
 	altered, err := t.tryAlterTable(ctx, slices.Concat(adds, widens))
 	if err != nil {
 		return nil, err
@@ -76,6 +82,8 @@ func (t *TableSink) evolveTableSchema(ctx context.Context, result, existing []co
 		t.columnsMissingFromTable = nil
 		return t.queryColumns(ctx, t.quotedTableName())
 	}
+
+	// Warn when the set of omitted fields changes. If all columns are missing, the write fails instead.
 	if len(lacking) > 0 && len(lacking) < len(result) && !slices.Equal(lacking, t.columnsMissingFromTable) {
 		t.notifyUser(note.TableLacksColumn.New("table", t.spec.GetTable(), "statement", t.alterTableSQL(adds)))
 	}
@@ -83,8 +91,8 @@ func (t *TableSink) evolveTableSchema(ctx context.Context, result, existing []co
 	return existing, nil
 }
 
-// addColumnClause returns the ALTER TABLE clause that adds a column. If the column's type isn't known yet, the clause has
-// a placeholder for the user to fill in.
+// addColumnClause returns the ALTER TABLE clause that adds a column. If the column's type isn't known yet, the clause
+// has a placeholder for the user to fill in.
 func (c column) addColumnClause() string {
 	return "ADD COLUMN IF NOT EXISTS " + quoteIdentifier(c.Name) + " " + cmp.Or(c.Type, "TYPE")
 }
@@ -106,19 +114,21 @@ func (t *TableSink) tryAlterTable(ctx context.Context, changes []string) (altere
 	if len(changes) == 0 {
 		return false, nil
 	}
-	if isOwn, err := t.queryExists(ctx, "WHERE obj_description(to_regclass($1), 'pg_class') = $2", t.quotedTableName(), createdByMillraceComment); !isOwn {
+	isOwn, err := t.queryExists(ctx, "WHERE obj_description(to_regclass($1), 'pg_class') = $2", t.quotedTableName(), createdByMillraceComment)
+	if !isOwn {
 		return false, err
 	}
+
 	const notOwner, usedByView = "42501", "0A000"
-	err := t.execf(ctx, "SAVEPOINT grow; %s; RELEASE grow", t.alterTableSQL(changes))
+	err = t.execf(ctx, "SAVEPOINT grow; %s; RELEASE grow", t.alterTableSQL(changes))
 	if hasSQLState(err, notOwner, usedByView) {
 		return false, t.execf(ctx, "ROLLBACK TO grow; RELEASE grow")
 	}
 	return err == nil, err
 }
 
-// widenNumericType returns a numeric type that holds the values of both the column's type and the result's type. It returns
-// the column's type if no change is needed.
+// widenNumericType returns a numeric type that holds the values of both the column's type and the result's type. It
+// returns the column's type if no change is needed.
 func widenNumericType(column, result string) string {
 	isDecimal := strings.HasPrefix(result, "numeric")
 	switch {
@@ -130,8 +140,8 @@ func widenNumericType(column, result string) string {
 	return column
 }
 
-// writableColumns returns the result's columns that will be written, leaving out the columns that the table lacks. If that
-// would leave no column, the job is probably mistaken, so taken returns all columns and lets the write fail.
+// writableColumns returns the result's columns that will be written, leaving out the columns that the table lacks. If
+// that would leave no column, the job is probably mistaken, so it returns all columns and lets the write fail.
 func (s *schemaEvolutionState) writableColumns(result []column) []column {
 	if len(s.columnsMissingFromTable) == len(result) {
 		return result
@@ -139,12 +149,13 @@ func (s *schemaEvolutionState) writableColumns(result []column) []column {
 	return slices.DeleteFunc(slices.Clone(result), func(c column) bool { return slices.Contains(s.columnsMissingFromTable, c) })
 }
 
-// dropColumnsNotInTable finds the columns that the table lacks, and removes them from the batches. The caller must call
-// release.
+// dropColumnsNotInTable removes the columns that the table lacks from c.batches. The caller must call release when it
+// no longer needs the batches.
 func (c *epochCopier) dropColumnsNotInTable() (release func()) {
 	if len(c.columnsMissingFromTable) == 0 {
 		return func() {}
 	}
+
 	var narrow []arrow.RecordBatch
 	for _, batch := range c.batches {
 		var fields []arrow.Field

@@ -40,6 +40,7 @@ type sinkSession struct {
 	tableName    pgx.Identifier // the output table's name, as the database spells it
 }
 
+// connect checks the output table's name, opens the connection, and looks up how the database spells the name.
 func (s *sinkSession) connect(ctx context.Context) error {
 	table := pg.ParseTableName(s.spec.GetTable())
 	s.tableName = table.Identifier()
@@ -51,6 +52,7 @@ func (s *sinkSession) connect(ctx context.Context) error {
 	if reservedTableNamePattern.MatchString(s.tableName[len(s.tableName)-1]) {
 		return processor.Fatal("the table %s is reserved for the progress of all jobs: choose another", s.spec.GetTable()).MarkInSideTable()
 	}
+
 	conn, err := pg.Connect(ctx, s.networkRules, s.spec.GetUrl(), s.timeZone)
 	if err != nil {
 		return err

@@ -89,7 +89,7 @@ func (s *sinkSession) queryColumns(ctx context.Context, table string) ([]column,
 
 // upsertSQL returns the statement that upserts one row per key: the first in the given order. The statement sorts by
 // key, so that concurrent jobs don't deadlock. It rewrites an existing row even if the row has only key columns.
-// That changes the row's xmin, so a retry of an earlier job no longer mistakes the row for its own; see receipt.
+// That changes the row's xmin, so a retry of an earlier job no longer mistakes the row for its own; see commitReceipt.
 // Deletes are separate statements that run before the upsert.
 func (s *sinkSession) upsertSQL(from string, mapping columnMapping, order string) string {
 	var set []string
@@ -98,11 +98,14 @@ func (s *sinkSession) upsertSQL(from string, mapping columnMapping, order string
 			set = append(set, quoteIdentifier(c.Name)+" = excluded."+quoteIdentifier(c.Name))
 		}
 	}
+
 	deletes := ""
-	rows := fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", joinQuotedNames(mapping.keyColumns), joinQuotedNames(mapping.targetColumns), from, order)
+	rows := fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s",
+		joinQuotedNames(mapping.keyColumns), joinQuotedNames(mapping.targetColumns), from, order)
 	if mapping.hasDeleteFlag() {
 		deletes = s.deleteFlaggedRowsSQL(from, mapping) + "; "
-		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE", joinQuotedNames(mapping.outputColumns()), rows, deleteFlagColumn.Name)
+		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE",
+			joinQuotedNames(mapping.outputColumns()), rows, deleteFlagColumn.Name)
 	}
 	return fmt.Sprintf("%sINSERT INTO %s (%s) %s ON CONFLICT (%s) DO UPDATE SET %s",
 		deletes, s.quotedTableName(), joinQuotedNames(mapping.outputColumns()), rows, joinQuotedNames(mapping.keyColumns), strings.Join(set, ", "))
@@ -126,7 +129,8 @@ func (s *sinkSession) createOutputTable(ctx context.Context, mapping columnMappi
 		}
 		parts = append(parts, unique+" ("+joinQuotedNames(mapping.keyColumns)+")")
 	}
-	return s.execf(ctx, "CREATE TABLE IF NOT EXISTS %s (%s); COMMENT ON TABLE %[1]s IS '%[3]s'", s.quotedTableName(), strings.Join(parts, ", "), createdByMillraceComment)
+	return s.execf(ctx, "CREATE TABLE IF NOT EXISTS %s (%s); COMMENT ON TABLE %[1]s IS '%[3]s'",
+		s.quotedTableName(), strings.Join(parts, ", "), createdByMillraceComment)
 }
 
 // addKeyNotNullClause returns the ALTER TABLE clause for a constraint that forbids NULL in the key columns.
@@ -134,15 +138,18 @@ func (m columnMapping) addKeyNotNullClause() string {
 	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNullConstraint, joinQuotedNames(m.keyColumns))
 }
 
-// indexTreatsNullsAsDistinct reports whether the table exists and its unique index can't match keys that contain NULL. Rows
-// with such keys must be refused: they would be merged within one commit, but added again by the next commit.
+// indexTreatsNullsAsDistinct reports whether the table exists and its unique index can't match keys that contain NULL.
+// Rows with such keys must be refused: they would be merged within one commit, but added again by the next commit.
 func (s *sinkSession) indexTreatsNullsAsDistinct(ctx context.Context, key []column) (refuses bool, err error) {
+	if len(key) == 0 {
+		return false, nil
+	}
+
 	// The query reads indnullsnotdistinct through JSON, because PostgreSQL 14 lacks that column.
-	if len(key) > 0 {
-		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
+	err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
 			FROM pg_index i, LATERAL (SELECT array_agg(attname::text) AS names FROM pg_attribute
 				WHERE attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts-1])) a
-			WHERE indrelid = to_regclass($1) AND indisunique AND indpred IS NULL AND names @> $2 AND names <@ $2`, s.quotedTableName(), columnNames(key)).Scan(&refuses)
-	}
+			WHERE indrelid = to_regclass($1) AND indisunique AND indpred IS NULL AND names @> $2 AND names <@ $2`,
+		s.quotedTableName(), columnNames(key)).Scan(&refuses)
 	return refuses, err
 }

@@ -30,14 +30,14 @@ type TableSink struct {
 	sink.RejectHandler
 	writerID            string // the ID under which the job writes
 	isAppendMode        bool
-	repairMode          workpb.RepairMode
-	wasRestartedToWiden bool   // the job was restarted with wider column types
-	stagingTable        string // the staging table's name, without its schema
-	stagingTableToken   string // see Mark
+	repairMode          workpb.RepairMode // how a retry changes the job's earlier rows; unspecified in the first run
+	wasRestartedToWiden bool              // the job was restarted with wider column types
+	stagingTable        string            // the staging table's name, without its schema
+	stagingTableToken   string            // see CreateStaging
 
 	earlierCommitCount  int                   // the number of the job's earlier commits
 	mayRetryDeadLetters bool                  // a retry of dead letters may follow this commit
-	bookmarkDraft       *workpb.BookmarkDraft // nil without a bookmark
+	bookmarkDraft       *workpb.BookmarkDraft // the planned commit of the job's bookmark; nil without a bookmark
 
 	hasKafkaSource     bool
 	hasWarnedOfNullKey atomic.Bool
@@ -64,7 +64,8 @@ func NewTableSink(rules *netpolicy.Rules, job *workpb.JobContext) *TableSink {
 	}
 }
 
-// shouldTruncate reports whether the commit empties the table. A retry never does, because other jobs may have added rows.
+// shouldTruncate reports whether the commit empties the table. A retry never does, because other jobs may have added
+// rows.
 func (t *TableSink) shouldTruncate() bool {
 	return t.spec.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && t.repairMode == workpb.RepairMode_REPAIR_MODE_UNSPECIFIED
 }
@@ -72,7 +73,7 @@ func (t *TableSink) shouldTruncate() bool {
 // databaseOutageTimeout is how long a planned job waits for a database that is restarting or has no free connection.
 const databaseOutageTimeout = time.Minute
 
-// openSession connects to the database. It keeps trying for the given time.
+// openSession connects to the database. It retries with exponential backoff until retryTimeout has passed.
 func (t *TableSink) openSession(ctx context.Context, retryTimeout time.Duration) (*sinkSession, error) {
 	s := &sinkSession{spec: t.spec, networkRules: t.networkRules, timeZone: t.timeZone}
 	deadline := time.Now().Add(retryTimeout)
@@ -125,9 +126,10 @@ func (t *TableSink) CheckColumns(ctx context.Context, names []string) error {
 	}
 	return t.withSession(ctx, 0, func(s *sinkSession) error {
 		existing, err := s.queryColumns(ctx, s.quotedTableName())
-		if err == nil {
-			_, err = s.mapResultColumns(result, existing)
+		if err != nil {
+			return err
 		}
+		_, err = s.mapResultColumns(result, existing)
 		return err
 	})
 }
@@ -138,7 +140,8 @@ func (t *TableSink) checkExistingTable(ctx context.Context, s *sinkSession, exis
 	case err != nil:
 		return err
 	case t.repairMode != workpb.RepairMode_REPAIR_MODE_UNSPECIFIED && t.spec.GetDelete() != "":
-		return processor.Fatal("a retry could undo later changes and deletes in the table %s: run all changes again as a new job", t.spec.GetTable())
+		return processor.Fatal("a retry could undo later changes and deletes in the table %s: run all changes again as a new job",
+			t.spec.GetTable())
 	case t.repairMode == workpb.RepairMode_REPAIR_MODE_REPLACE:
 		return t.checkRetryCanReplaceRows(ctx, s)
 	case t.repairMode == workpb.RepairMode_REPAIR_MODE_ADD:
@@ -146,6 +149,8 @@ func (t *TableSink) checkExistingTable(ctx context.Context, s *sinkSession, exis
 	case t.isAppendMode || t.shouldTruncate() || len(t.spec.GetKey()) > 0:
 		return nil
 	}
+
+	// The job neither appends, overwrites nor upserts, so the table must be empty.
 	if hasRows, err := s.queryExists(ctx, "FROM "+s.quotedTableName()); !hasRows {
 		return err
 	}
@@ -158,19 +163,22 @@ func (s *sinkSession) checkUniqueIndexOnKey(ctx context.Context, existing []colu
 	if len(key) == 0 {
 		return err
 	}
+	// Let PostgreSQL plan an upsert without running it. Planning fails with 42P10 if no index matches the key.
 	err = s.execf(ctx, "EXPLAIN INSERT INTO %s DEFAULT VALUES ON CONFLICT (%s) DO NOTHING", s.quotedTableName(), joinQuotedNames(key))
 	if hasSQLState(err, "42P10") {
-		return processor.Fatal("the table %s has no unique index on its key: CREATE UNIQUE INDEX ON %s (%s)", s.spec.GetTable(), s.quotedTableName(), joinQuotedNames(key))
+		return processor.Fatal("the table %s has no unique index on its key: CREATE UNIQUE INDEX ON %s (%s)",
+			s.spec.GetTable(), s.quotedTableName(), joinQuotedNames(key))
 	}
 	return err
 }
 
-// restartedTokenSuffix is the suffix of a restarted job's staging marker.
+// restartedTokenSuffix is the suffix of a restarted job's staging token.
 const restartedTokenSuffix = "-restarted"
 
-// CreateStaging creates the staging table and returns its marker, a random text that is stored as the table's comment. If a
-// job is planned several times, every planner gets the first marker. The exception is a restarted job: it gets a
-// new staging table, because its column types have changed.
+// CreateStaging creates the staging table and returns its token, a random text that is stored as the table's comment.
+// Attempts and the commit check the token, to be sure that they reach the same table. If a job is planned several
+// times, every planner gets the first token. The exception is a restarted job: it gets a new staging table, because its
+// column types have changed.
 func (t *TableSink) CreateStaging(ctx context.Context) (token string, err error) {
 	err = t.withSession(ctx, 0, func(s *sinkSession) error {
 		return s.withAdvisoryLock(ctx, commitReceiptsTable, func() (err error) {
@@ -181,7 +189,7 @@ func (t *TableSink) CreateStaging(ctx context.Context) (token string, err error)
 	return token, err
 }
 
-// ensureStagingTable does the work of Mark inside a transaction.
+// ensureStagingTable does the work of CreateStaging inside a transaction.
 func (t *TableSink) ensureStagingTable(ctx context.Context, s *sinkSession) (string, error) {
 	// Take the lock, because an attempt of an earlier plan may be adding columns to the staging table.
 	if err := s.acquireAdvisoryLock(ctx, t.stagingTable); err != nil {
@@ -192,6 +200,7 @@ func (t *TableSink) ensureStagingTable(ctx context.Context, s *sinkSession) (str
 	if err != nil || token != "" && !outdated {
 		return token, err
 	}
+
 	token = t.bookmarkConflictPrefix() + rand.Text()
 	if t.wasRestartedToWiden {
 		token += restartedTokenSuffix
@@ -199,14 +208,20 @@ func (t *TableSink) ensureStagingTable(ctx context.Context, s *sinkSession) (str
 			return "", err
 		}
 	}
-	if columns, _ := s.queryColumns(ctx, s.nameInOutputSchema(commitReceiptsTable)); len(columns) > 0 && !slices.Contains(columnNames(columns), "transactions") {
-		return "", processor.Fatal("another version of Millrace has created %s: drop that table while no job runs", s.nameInOutputSchema(commitReceiptsTable))
+
+	// Check and create the tables that the commit will need. The UPDATE changes nothing, but tests the privilege.
+	receiptColumns, _ := s.queryColumns(ctx, s.nameInOutputSchema(commitReceiptsTable))
+	if len(receiptColumns) > 0 && !slices.Contains(columnNames(receiptColumns), "transactions") {
+		return "", processor.Fatal("another version of Millrace has created %s: drop that table while no job runs",
+			s.nameInOutputSchema(commitReceiptsTable))
 	}
 	if t.bookmarkDraft != nil {
-		if err := s.execf(ctx, "CREATE TABLE IF NOT EXISTS %[1]s (%s); UPDATE %[1]s SET marker = marker WHERE false", s.nameInOutputSchema(bookmarkMarkersTable), markersTableColumnsSQL); err != nil {
+		if err := s.execf(ctx, "CREATE TABLE IF NOT EXISTS %[1]s (%s); UPDATE %[1]s SET marker = marker WHERE false",
+			s.nameInOutputSchema(bookmarkMarkersTable), markersTableColumnsSQL); err != nil {
 			return "", err
 		}
 	}
+
 	// The SELECT checks access to the receipts table. If another user owns that table, the job fails now rather
 	// than at the commit. Row security is enabled to hide the staged rows from users who have the schema's default
 	// privileges.
@@ -214,12 +229,14 @@ func (t *TableSink) ensureStagingTable(ctx context.Context, s *sinkSession) (str
 		SELECT FROM %[1]s LIMIT 0;
 		CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
 		ALTER TABLE %[2]s ENABLE ROW LEVEL SECURITY;
-		COMMENT ON TABLE %[2]s IS '%[3]s'`, s.nameInOutputSchema(commitReceiptsTable), s.nameInOutputSchema(t.stagingTable), token, receiptsTableColumnsSQL)
+		COMMENT ON TABLE %[2]s IS '%[3]s'`,
+		s.nameInOutputSchema(commitReceiptsTable), s.nameInOutputSchema(t.stagingTable), token, receiptsTableColumnsSQL)
 }
 
-// readStagingTableToken returns the staging table's marker; "" if the table is missing.
+// readStagingTableToken returns the staging table's token; "" if the table is missing.
 func (t *TableSink) readStagingTableToken(ctx context.Context, s *sinkSession) (token string, err error) {
-	err = s.conn.QueryRow(ctx, "SELECT coalesce(obj_description(to_regclass($1), 'pg_class'), '')", s.nameInOutputSchema(t.stagingTable)).Scan(&token)
+	err = s.conn.QueryRow(ctx, "SELECT coalesce(obj_description(to_regclass($1), 'pg_class'), '')",
+		s.nameInOutputSchema(t.stagingTable)).Scan(&token)
 	return token, err
 }
 
@@ -227,20 +244,25 @@ func (t *TableSink) readStagingTableToken(ctx context.Context, s *sinkSession) (
 // attempt adds these columns.
 func (t *TableSink) queryStagedColumns(ctx context.Context, s *sinkSession) ([]column, error) {
 	token, err := t.readStagingTableToken(ctx, s)
-	if err != nil || token == "" || token != t.stagingTableToken {
-		return nil, cmp.Or[error](err, processor.InputMissing("the job's staging table %s is gone, or this worker reaches another database: "+
-			"run the job again", s.nameInOutputSchema(t.stagingTable)))
+	if err != nil {
+		return nil, err
 	}
+	if token == "" || token != t.stagingTableToken {
+		return nil, processor.InputMissing("the job's staging table %s is gone, or this worker reaches another database: "+
+			"run the job again", s.nameInOutputSchema(t.stagingTable))
+	}
+
 	columns, err := s.queryColumns(ctx, s.nameInOutputSchema(t.stagingTable))
-	return columns[min(2, len(columns)):], err
+	return columns[min(2, len(columns)):], err // skip _millrace_attempt and _millrace_row
 }
 
-// checkColumnsUnchanged fails unless the output table still has the staged columns with the same types. A different type
-// could change the values.
+// checkColumnsUnchanged fails unless the output table still has the staged columns with the same types. A different
+// type could change the values.
 func (t *TableSink) checkColumnsUnchanged(staged, existing []column) error {
 	for _, c := range staged {
 		if len(existing) > 0 && c != deleteFlagColumn && !slices.Contains(existing, c) {
-			return processor.InputMissing("the table %s has changed while the job ran, and has no column %s: run the job again", t.spec.GetTable(), c.definitionSQL())
+			return processor.InputMissing("the table %s has changed while the job ran, and has no column %s: run the job again",
+				t.spec.GetTable(), c.definitionSQL())
 		}
 	}
 	return nil
@@ -260,8 +282,8 @@ func (t *TableSink) Discard(ctx context.Context) error {
 	return t.explainWriteError(s.dropStagingTable(ctx, t.stagingTable))
 }
 
-// dropStagingTable drops a staging table. It first ends the connections of attempts that still write there, because a frozen
-// worker would hold its lock forever.
+// dropStagingTable drops a staging table. It first ends the connections of attempts that still write there, because a
+// frozen worker would hold its lock forever.
 func (s *sinkSession) dropStagingTable(ctx context.Context, staging string) error {
 	// Ignore the error. If the database user lacks the right to terminate these connections, DROP waits for them.
 	_, _ = s.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_locks WHERE relation = to_regclass($1) AND mode = 'RowExclusiveLock'

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// newPlannedSink returns the table of a job that has been planned.
+// newPlannedSink returns the sink of a job that has been planned.
 func newPlannedSink(t *testing.T, to *pb.PostgresSink, id string) *TableSink {
 	return planJob(t, newJobContext(to, id))
 }
@@ -39,7 +39,7 @@ func planJob(t *testing.T, job *workpb.JobContext) *TableSink {
 	return NewTableSink(nil, job)
 }
 
-// stageRows runs an attempt, and returns the commit list for a job in which that attempt is the only winner.
+// stageRows runs an attempt, and returns the commit list for a job in which that attempt is the only accepted one.
 func stageRows(t *testing.T, table *TableSink, values ...string) (*workpb.CommitList, error) {
 	w, err := table.Begin(t.Context(), "w", "", nil)
 	must.OK(t, err)

@@ -21,11 +21,13 @@ import (
 // copyFlushBytes is how much text one COPY sends. An attempt holds no lock between two COPY statements.
 const copyFlushBytes = 4 << 20
 
-// attemptAndRowCountFormat is the format string for OutputFile.aside. It holds the number that labels an attempt's rows in the
-// staging table, followed by the count of these rows.
+// attemptAndRowCountFormat is the format string for OutputFile.aside. It holds the number that labels an attempt's rows
+// in the staging table, followed by the count of these rows.
 const attemptAndRowCountFormat = "%d-%d"
 
-// stagingWriter copies the rows of one attempt into the staging table.
+// stagingWriter copies the rows of one attempt into the staging table, which all attempts of a job share. It labels
+// each row with the attempt's random ID, so that the commit can select the accepted attempts, and with a row number, so
+// that the commit can restore the rows' order.
 type stagingWriter struct {
 	ctx        context.Context
 	tableSink  *TableSink
@@ -47,14 +49,17 @@ func (t *TableSink) Begin(ctx context.Context, worker, _ string, _ []*workpb.Spl
 // OnNote implements sink.NoteReporter.
 func (w *stagingWriter) OnNote(note func(*pb.Note)) { w.notifyUser = note }
 
-// Write fails, because an earlier step must decode text.
+// Write always fails, because a table accepts only records. An earlier step must decode any text.
 func (w *stagingWriter) Write([]byte) (int, error) { return 0, processor.Fatal(needsColumnsMessage) }
 
-// WriteRecords takes rows.
+// WriteRecords buffers a batch's rows, and sends them whenever the buffer is full. The first batch opens the
+// connection.
 func (w *stagingWriter) WriteRecords(batch arrow.RecordBatch) error {
-	if columns := columnsFromSchema(batch.Schema()); len(columns) == 0 {
+	columns := columnsFromSchema(batch.Schema())
+	if len(columns) == 0 {
 		return nil
-	} else if w.buffer == nil {
+	}
+	if w.buffer == nil {
 		w.columns = columns
 		if err := w.connectAndPrepareStaging(batch.Schema()); err != nil {
 			return err
@@ -62,11 +67,13 @@ func (w *stagingWriter) WriteRecords(batch arrow.RecordBatch) error {
 	} else if !slices.Equal(columns, w.columns) {
 		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
 	}
+
 	// Warn about NULL keys only if the job reads a topic. In other jobs, a NULL key is probably just a GROUP BY
 	// group.
 	if w.tableSink.hasKafkaSource {
 		w.tableSink.warnIfNullKey(w.buffer.columnMapping, batch, w.notifyUser)
 	}
+
 	add := w.buffer.newRowAppender(batch)
 	leading := fmt.Appendf(nil, "%d\t", w.attemptID)
 	attemptBytes := len(leading)
@@ -93,23 +100,25 @@ func (w *stagingWriter) connectAndPrepareStaging(schema *arrow.Schema) (err erro
 	}
 	return w.tableSink.explainWriteError(w.session.withAdvisoryLock(w.ctx, w.tableSink.stagingTable, func() error {
 		staged, err := w.ensureStagingColumns()
-		if err == nil {
-			w.buffer, err = w.session.newCopyBuffer(schema, staged, w.notifyUser)
+		if err != nil {
+			return err
 		}
+		w.buffer, err = w.session.newCopyBuffer(schema, staged, w.notifyUser)
 		return err
 	}))
 }
 
-// flush sends the waiting rows.
+// flush sends the buffered rows in a transaction of their own.
 func (w *stagingWriter) flush() error {
 	defer w.buffer.clear()
 	return w.tableSink.explainWriteError(w.session.conn.RunInTransaction(w.ctx, "BEGIN", func() error {
-		return w.buffer.copyToTable(w.ctx, w.session.nameInOutputSchema(w.tableSink.stagingTable), "_millrace_attempt, _millrace_row, ", 0, w.buffer.rowCount())
+		return w.buffer.copyToTable(w.ctx, w.session.nameInOutputSchema(w.tableSink.stagingTable),
+			"_millrace_attempt, _millrace_row, ", 0, w.buffer.rowCount())
 	}))
 }
 
-// ensureStagingColumns adds the result's columns to the staging table, unless another attempt has done so, and returns them.
-// If the output table exists, the columns get its types, so that PostgreSQL converts the values in parallel while
+// ensureStagingColumns adds the result's columns to the staging table, unless another attempt has done so, and returns
+// them. If the output table exists, the columns get its types, so that PostgreSQL converts the values in parallel while
 // the attempts run.
 func (w *stagingWriter) ensureStagingColumns() ([]column, error) {
 	s := w.session
@@ -120,6 +129,7 @@ func (w *stagingWriter) ensureStagingColumns() ([]column, error) {
 	if staged, err := w.tableSink.queryStagedColumns(w.ctx, s); err != nil || len(staged) > 0 {
 		return staged, cmp.Or(err, w.tableSink.checkColumnsUnchanged(staged, existing))
 	}
+
 	mapping, err := s.mapResultColumns(w.columns, existing)
 	if err != nil {
 		return nil, err
@@ -133,7 +143,8 @@ func (w *stagingWriter) ensureStagingColumns() ([]column, error) {
 	} else if refusesNull {
 		changes = append(changes, mapping.addKeyNotNullClause())
 	}
-	return mapping.targetColumns, s.execf(w.ctx, "ALTER TABLE %s %s", s.nameInOutputSchema(w.tableSink.stagingTable), strings.Join(changes, ", "))
+	return mapping.targetColumns, s.execf(w.ctx, "ALTER TABLE %s %s",
+		s.nameInOutputSchema(w.tableSink.stagingTable), strings.Join(changes, ", "))
 }
 
 // Finish sends the remaining rows, and returns an output that identifies the attempt's rows in the staging table.
@@ -146,7 +157,9 @@ func (w *stagingWriter) Finish() (*workpb.Output, error) {
 	if err := w.flush(); err != nil || w.rowCount == 0 {
 		return nil, err
 	}
-	return sink.EncodeOutputFiles(&workpb.OutputFile{Aside: fmt.Sprintf(attemptAndRowCountFormat, w.attemptID, w.rowCount), Bytes: w.byteCount, Worker: w.workerName})
+	return sink.EncodeOutputFiles(&workpb.OutputFile{
+		Aside: fmt.Sprintf(attemptAndRowCountFormat, w.attemptID, w.rowCount), Bytes: w.byteCount, Worker: w.workerName,
+	})
 }
 
 // Abandon closes the connection. The attempt's rows are dropped with the staging table.

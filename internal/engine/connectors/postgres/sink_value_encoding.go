@@ -16,6 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
+// This file chooses the PostgreSQL type for an Arrow field, and converts Arrow values to the text that PostgreSQL
+// parses. Nested values become JSON, unless a list is written to an array column. An encoder produces the plain text of
+// a value, and copyBuffer then escapes it for COPY.
+
 // postgresTypesByDuckDBType has PostgreSQL's names for the SQL types that Arrow carries as text.
 var postgresTypesByDuckDBType = map[string]string{
 	"UUID": "uuid", "JSON": "jsonb", "TIME WITH TIME ZONE": timeTZType, "UHUGEINT": "numeric", "BIGNUM": "numeric", "BIT": "bit varying",
@@ -75,19 +79,22 @@ func (b *copyBuffer) newValueEncoder(f arrow.Field, values arrow.Array, c column
 	if c.BaseType != "jsonb" || postgresTypeForField(f) != "jsonb" || b.notifyUser == nil {
 		return encode
 	}
+
+	// The type jsonb drops duplicate keys without an error, so warn about the first one.
 	hasWarned := false
 	return func(to []byte, row int) ([]byte, bool) {
 		text, null := encode(to, row)
 		if !hasWarned && hasDuplicateJSONKey(text[len(to):]) {
 			hasWarned = true
-			b.notifyUser(note.ChangedOnWrite.New("column", c.Name, "change", "has the type jsonb in the table, which keeps only the last of an object's equal keys"))
+			b.notifyUser(note.ChangedOnWrite.New("column", c.Name,
+				"change", "has the type jsonb in the table, which keeps only the last of an object's equal keys"))
 		}
 		return text, null
 	}
 }
 
-// hasDuplicateJSONKey reports whether any object in a JSON text has a duplicate key. Keys are compared as written, without
-// unescaping.
+// hasDuplicateJSONKey reports whether any object in a JSON text has a duplicate key. Keys are compared as written,
+// without unescaping.
 func hasDuplicateJSONKey(text []byte) bool {
 	// keys holds the keys of all objects that are still open. For each open object, the slice starts holds the
 	// index of its first key.
@@ -133,6 +140,7 @@ func (b *copyBuffer) newNonArrayEncoder(f arrow.Field, values arrow.Array, c col
 			return append(to, texts[row]...), false
 		}
 	}
+
 	// Write timestamps in the job's time zone, because a column without a time zone ignores the offset.
 	if t, is := f.Type.(*arrow.TimestampType); is && t.TimeZone != "" {
 		f.Type = &arrow.TimestampType{Unit: t.Unit, TimeZone: b.session.timeZone}
@@ -141,7 +149,9 @@ func (b *copyBuffer) newNonArrayEncoder(f arrow.Field, values arrow.Array, c col
 	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{f}, nil), []arrow.Array{values}, int64(values.Len()))
 	defer batch.Release()
 	valueOf := format.NewCellFormatter(batch)
-	dropsZeros := isIntegerType(c.BaseType) && familiesByTypeName[postgresTypeForArrowType(f.Type)] == numericFamily // PostgreSQL refuses 1.0 as an integer
+
+	// PostgreSQL refuses 1.0 as an integer, so drop a fraction that consists of zeros.
+	dropsZeros := isIntegerType(c.BaseType) && familiesByTypeName[postgresTypeForArrowType(f.Type)] == numericFamily
 	return func(to []byte, row int) ([]byte, bool) {
 		text, null := valueOf(to, row, 0)
 		if dropsZeros {
@@ -153,8 +163,8 @@ func (b *copyBuffer) newNonArrayEncoder(f arrow.Field, values arrow.Array, c col
 	}
 }
 
-// copyTimestampsAsType returns a copy of the timestamps that has type t, which must have the same unit. The caller need not
-// release the copy.
+// copyTimestampsAsType returns a copy of the timestamps that has type t, which must have the same unit. The caller need
+// not release the copy.
 func copyTimestampsAsType(values *array.Timestamp, t *arrow.TimestampType) arrow.Array {
 	b := array.NewTimestampBuilder(memory.NewGoAllocator(), t)
 	for row, value := range values.TimestampValues() {
@@ -201,6 +211,7 @@ func (b *copyBuffer) newArrayEncoder(lists array.ListLike, c column) valueEncode
 	}
 }
 
+// appendQuotedArrayElement appends one element of an array literal, in double quotes.
 func appendQuotedArrayElement(to, element []byte) []byte {
 	to = append(to, '"')
 	for _, b := range element {
@@ -215,6 +226,7 @@ func appendQuotedArrayElement(to, element []byte) []byte {
 // copyEscapes maps a special byte to the letter that follows its backslash.
 var copyEscapes = [256]byte{'\\': '\\', '\t': 't', '\n': 'n', '\r': 'r'}
 
+// appendCopyEscaped appends a value, escaped for COPY's text format.
 func appendCopyEscaped(text, value []byte) []byte {
 	for _, b := range value {
 		if letter := copyEscapes[b]; letter != 0 {
@@ -226,8 +238,8 @@ func appendCopyEscaped(text, value []byte) []byte {
 	return text
 }
 
-// encodeAsJSONOrHex returns the text of each value in a column: JSON for nested values, and hexadecimal digits for bytes.
-// It returns nil for other columns, because PostgreSQL can read their ordinary text form.
+// encodeAsJSONOrHex returns the text of each value in a column: JSON for nested values, and hexadecimal digits for
+// bytes. It returns nil for other columns, because PostgreSQL can read their ordinary text form.
 func (b *copyBuffer) encodeAsJSONOrHex(column arrow.Array, name string) (values [][]byte) {
 	switch postgresTypeForArrowType(column.DataType()) {
 	case "bytea":
@@ -241,6 +253,7 @@ func (b *copyBuffer) encodeAsJSONOrHex(column arrow.Array, name string) (values 
 			int64(column.Len()),
 		)
 		defer batch.Release()
+		// Encode each value as an object with a single field, and strip that object again.
 		start := append(format.AppendJSONString([]byte("{"), name), ':')
 		for line := range bytes.Lines(sink.EncodeJSONLines(batch, b.notifyUser)) {
 			values = append(values, bytes.TrimSuffix(bytes.TrimPrefix(line, start), []byte("}\n")))

@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// intentOf returns a batch with the given columns and one row, which is written as a JSON object.
+// singleRowBatch returns a batch with the given columns and one row, which is written as a JSON object.
 func singleRowBatch(t *testing.T, row string, fields ...arrow.Field) arrow.RecordBatch {
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema(fields, nil), strings.NewReader("["+row+"]"))
 	must.OK(t, err)
@@ -119,7 +119,7 @@ func testWriteOnlyRedactsErrors(t *testing.T, db *TableSink) {
 }
 
 // The connection itself drops the details, so a caller can't show them by mistake. The test logs in with a
-// password, because the messages of the login take the same way.
+// password, because the login messages pass through the same filter.
 func testWriteOnlyConnDropsDetails(t *testing.T, db *TableSink) {
 	queryStrings(t, db, "CREATE USER writer PASSWORD 'granted'")
 	t.Setenv("DB", "granted")

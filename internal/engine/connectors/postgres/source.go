@@ -25,14 +25,16 @@ type tableSource struct {
 	table        *pg.Table // already closed; nil before List
 }
 
-// openSource implements connector.Connector.Open.
+// openSource implements connector.Connector.OpenSource.
 func openSource(_ context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
 	return &tableSource{Input: pg.ParseInput(src.GetFiles()[0]), networkRules: env.Network}, nil
 }
 
 // Traits implements connector.Source.
 func (in *tableSource) Traits() connector.Traits {
-	return connector.Traits{DisplayName: in.DisplayName(), Layout: connector.LayoutRecords, IsNonRepeatable: true, IsStatic: in.CursorColumn == ""}
+	return connector.Traits{
+		DisplayName: in.DisplayName(), Layout: connector.LayoutRecords, IsNonRepeatable: true, IsStatic: in.CursorColumn == "",
+	}
 }
 
 // List implements connector.Source.
@@ -42,6 +44,7 @@ func (in *tableSource) List(ctx context.Context, r connector.ListRequest) (_ *co
 		return nil, err
 	}
 	defer in.table.Close()
+
 	listing := &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: in.table.Columns(), TextFallbacksByColumn: map[string]string{}}
 	for i, c := range listing.Columns {
 		if change := in.table.ExplainTextFallback(i); change != "" {
@@ -53,6 +56,7 @@ func (in *tableSource) List(ctx context.Context, r connector.ListRequest) (_ *co
 	} else if warning != nil {
 		r.AddNote(warning)
 	}
+
 	wanted := &workpb.PostgresRead{}
 	if r.Increment != nil {
 		wanted.Cursor, err = in.planCursorRange(ctx, r, listing)
@@ -103,8 +107,8 @@ func (in *tableSource) Explain(fragments []*workpb.Fragment) string {
 	return "PostgreSQL runs " + protocol.Truncate(in.table.FormatReadQuery(wanted), 1000)
 }
 
-// readRecords implements connector.Connector.Read. Each call reads a new snapshot. The table comes from the job's spec, and
-// package pg checks the split's columns and conditions against it.
+// readRecords implements connector.Connector.ReadRecords. Each call reads a new snapshot. The table comes from the
+// job's spec, and package pg checks the split's columns and conditions against it.
 func readRecords(ctx context.Context, env connector.Env, r source.ReadRequest) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		wanted, err := unmarshalReadSpec(r.Split.GetSource())

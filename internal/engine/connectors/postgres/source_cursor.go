@@ -1,7 +1,6 @@
 package postgres
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 
@@ -16,34 +15,51 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// planCursorRange returns the range of cursor values that an incremental job reads, and records the job's progress in l.
+// An incremental job reads the rows whose cursor column lies between Cursor.After, which the previous run reached, and
+// Cursor.Until, the greatest value now. A serial cursor reads each row once. A time cursor also sees updates, but reads
+// all rows from After on, including some that were read before, so its output must upsert by key.
+
+// planCursorRange returns the range of cursor values that an incremental job reads, and records the job's progress in
+// the listing. A later plan of the same job gets the range of the first.
 func (in *tableSource) planCursorRange(ctx context.Context, r connector.ListRequest, listing *connector.Listing) (*workpb.Cursor, error) {
 	previous := &workpb.Cursor{}
 	if r.Increment.ReadPlannedSelection != nil {
 		return previous, r.Increment.ReadPlannedSelection(previous)
 	}
+
 	next, err := in.table.CaptureCursor(ctx)
-	if err == nil {
-		err = cmp.Or(in.checkCursorAddsNoDuplicates(next, r.Increment.Output), r.Increment.ReadLastPosition(previous))
-	}
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
+	}
+	if err := in.checkCursorAddsNoDuplicates(next, r.Increment.Output); err != nil {
+		return nil, err
+	}
+	if err := r.Increment.ReadLastPosition(previous); err != nil {
+		return nil, err
+	}
+
+	// The previous run's value is meaningful only for the same column of the same table.
+	switch {
 	case previous.GetIdentity() == next.GetIdentity():
 		next.After = previous.GetUntil()
 	case previous.GetIdentity() != "" && !r.Increment.Allows(pb.IfChanged_IF_CHANGED_KEEP):
-		return nil, processor.FatalWithNote(note.OtherTable.New("name", fmt.Sprintf("%s with the cursor %s", in.DisplayName(), next.GetColumn())))
+		name := fmt.Sprintf("%s with the cursor %s", in.DisplayName(), next.GetColumn())
+		return nil, processor.FatalWithNote(note.OtherTable.New("name", name))
 	}
+
 	hasNew, err := in.adjustCursorRange(ctx, r, next)
 	if err != nil {
 		return nil, err
 	}
+
+	// Save the new position, unless it is unchanged, or this is a first run that has found nothing.
 	reached := proto.CloneOf(next)
 	reached.After = ""
 	reached.Writers = nil
 	if !proto.Equal(reached, previous) && (hasNew || previous.GetIdentity() != "") {
 		listing.NextPosition = reached
 	}
+
 	if !hasNew {
 		listing.NothingNewDetail = "in " + in.DisplayName()
 		return next, nil
@@ -55,10 +71,11 @@ func (in *tableSource) planCursorRange(ctx context.Context, r connector.ListRequ
 	return next, nil
 }
 
-// adjustCursorRange keeps a cursor's range from moving backwards, and reports whether the range may have new rows. If the
-// range would begin in the future, any row may have changed unseen, so the range gets all rows.
+// adjustCursorRange keeps a cursor's range from moving backwards, and reports whether the range may have new rows. If
+// the range would begin in the future, any row may have changed unseen, so the range gets all rows.
 func (in *tableSource) adjustCursorRange(ctx context.Context, r connector.ListRequest, c *workpb.Cursor) (hasNew bool, _ error) {
 	if c.GetAfter() == "" {
+		// In the first run, only an empty table with a serial cursor is known to have no new rows.
 		return !c.GetSerial() || c.GetUntil() != "", nil
 	}
 	trend, err := in.table.QueryCursorTrend(ctx, c)
@@ -75,7 +92,8 @@ func (in *tableSource) adjustCursorRange(ctx context.Context, r connector.ListRe
 	return trend == pg.CursorAdvanced || !c.GetSerial(), err
 }
 
-// checkCursorAddsNoDuplicates fails if reading the table with this cursor would put duplicate rows into the job's output.
+// checkCursorAddsNoDuplicates fails if reading the table with this cursor would put duplicate rows into the job's
+// output.
 func (in *tableSource) checkCursorAddsNoDuplicates(c *workpb.Cursor, to *pb.Sink) error {
 	var table *pb.PostgresSink
 	if to.GetPostgres() != nil {
@@ -83,7 +101,8 @@ func (in *tableSource) checkCursorAddsNoDuplicates(c *workpb.Cursor, to *pb.Sink
 	}
 	switch {
 	case table.GetUrl() == in.URL && pg.ParseTableName(table.GetTable()).MayNameSameTable(pg.ParseTableName(in.Table)):
-		return processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output", in.DisplayName())
+		return processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output",
+			in.DisplayName())
 	case !c.GetSerial() && !connectorspec.TraitsForSink(to).UpsertsByKey:
 		return processor.Fatal("the cursor %s is no serial or identity column, so a row comes again when its value changes or repeats: "+
 			"write to a table or a topic with a key, as in -o 'postgres://user@host/database?table=name&key=id', or choose a serial column", c.GetColumn())

@@ -22,7 +22,8 @@ const (
 	quoteAdvice            = `write names as psql does, as in table="Sales"."Order", and an & in a name as %26`
 )
 
-// convertURLToSink implements endpoint.Kind.TakeOutput.
+// convertURLToSink implements connectorspec.Kind.ConvertURLToSink. It moves a PostgreSQL URL that is given as the
+// output folder to sink.postgres.
 func convertURLToSink(to *pb.Sink) error {
 	files := to.GetFiles()
 	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()}) {
@@ -54,7 +55,7 @@ func hasMalformedQuotes(table string, columns ...string) bool {
 	return slices.ContainsFunc(names, pg.Name.HasMalformedQuotes)
 }
 
-// checkInputURL implements endpoint.Kind.CheckInput.
+// checkInputURL implements connectorspec.Kind.CheckInputURL.
 func checkInputURL(url string) (problem, advice string) {
 	before, _ := connectorspec.CutSQLQuery(url)
 	switch in := pg.ParseInput(url); {
@@ -75,6 +76,7 @@ func checkJobSpec(spec *pb.JobSpec, c connectorspec.Checker) {
 	if sinkSpec == nil {
 		return
 	}
+
 	resolved := pg.ResolveSinkURL(sinkSpec)
 	inURL := pg.ResolveSinkURL(&pb.PostgresSink{Url: sinkSpec.GetUrl()})
 	switch {
@@ -95,7 +97,12 @@ func checkJobSpec(spec *pb.JobSpec, c connectorspec.Checker) {
 	case resolved.GetDelete() != "" && spec.GetSink().GetUnordered():
 		c.AddError(fieldPath+".delete", "needs the changes of each key in their order", "leave out sink.unordered")
 	}
-	c.CheckMutuallyExclusive("keep one", connectorspec.NewFieldPresence(fieldPath+".delete", sinkSpec.GetDelete() != ""), connectorspec.NewFieldPresence("the URL's delete", inURL.GetDelete() != ""))
-	c.CheckMutuallyExclusive("keep one", connectorspec.NewFieldPresence(fieldPath+".table", sinkSpec.GetTable() != ""), connectorspec.NewFieldPresence("the URL's table", inURL.GetTable() != ""))
-	c.CheckMutuallyExclusive("keep one", connectorspec.NewFieldPresence(fieldPath+".key", len(sinkSpec.GetKey()) > 0), connectorspec.NewFieldPresence("the URL's key", len(inURL.GetKey()) > 0))
+
+	checkNotAlsoInURL := func(name string, isInField, isInURL bool) {
+		c.CheckMutuallyExclusive("keep one",
+			connectorspec.NewFieldPresence(fieldPath+"."+name, isInField), connectorspec.NewFieldPresence("the URL's "+name, isInURL))
+	}
+	checkNotAlsoInURL("delete", sinkSpec.GetDelete() != "", inURL.GetDelete() != "")
+	checkNotAlsoInURL("table", sinkSpec.GetTable() != "", inURL.GetTable() != "")
+	checkNotAlsoInURL("key", len(sinkSpec.GetKey()) > 0, len(inURL.GetKey()) > 0)
 }

@@ -43,6 +43,7 @@ func newSink(env connector.Env, job *workpb.JobContext) sink.Sink {
 	}
 }
 
+// outputTraits describes a webhook as an output, for the planner.
 func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 	hook := to.GetWebhook()
 	return connectorspec.OutputTraits{
@@ -71,7 +72,7 @@ func moveFolderURLToWebhook(to *pb.Sink) error {
 	return nil
 }
 
-// checkJob implements endpoint.Kind.Check.
+// checkJob implements connectorspec.Kind.CheckJob.
 func checkJob(spec *pb.JobSpec, c connectorspec.Checker) {
 	if !slices.Contains(urlSchemes, location.Parse(spec.GetSink().GetWebhook().GetUrl()).Scheme) {
 		c.AddError("sink.webhook.url", "is no web address", "begin it with http:// or https://")

@@ -13,12 +13,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file sends results that belong to no window: those of a finite job, or of a stream without windows. Each row is
+// one request, which is delivered at least once. A repeated request has the same Idempotency-Key header, so that the
+// receiver can drop it.
+
 // Check fails if the address is not allowed. For a finite job, the server must also accept a connection.
 func (w *Webhook) Check(ctx context.Context) error {
 	to, address, err := w.allowedAddress()
 	if err != nil || !w.IsFiniteJob {
 		return err
 	}
+
 	if proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: to}); proxy != nil {
 		return nil // skip the connection test: behind a proxy, only a real request reaches the server
 	}
@@ -58,9 +63,9 @@ const maxRowCounters = 4096
 
 // nextRowRequestID returns an ID for a row's request. The receiver can use the ID to detect duplicates.
 //
-// For a finite job the ID comes from the committed offsets, which have the row's position in the result. A stream has no stable
-// positions: a replay may cut epochs differently, and may interleave files or partitions differently. So for a
-// stream the ID comes from the row's text, and from a counter that tells equal rows apart.
+// For a finite job the ID comes from the committed offsets, which have the row's position in the result. A stream has
+// no stable positions: a replay may cut epochs differently, and may interleave files or partitions differently. So for
+// a stream the ID comes from the row's text, and from a counter that tells equal rows apart.
 //
 // Different rows may share a counter, and get new IDs if a replay reorders them. That is safe: the receiver may
 // then mistake a duplicate for a new row, but never a new row for a duplicate.

@@ -1,4 +1,5 @@
-// Package webhook is the sink that sends results as alerts to an HTTP endpoint.
+// Package webhook is the sink that sends results as alerts to an HTTP endpoint. It decides when an alert fires, repeats
+// and resolves, and leaves it to the stream to save that state in its checkpoints.
 package webhook
 
 import (
@@ -22,15 +23,25 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
+// A query with windows returns one row for each condition that holds in a window, such as each service with too many
+// errors. The key columns of a row identify its alert, which passes through these states:
+//
+//  1. Pending: the key has appeared. If it disappears before Spec.Hold has passed, nothing is sent.
+//  2. Due: the key has lasted for Spec.Hold, so "firing" must be sent, even if the key disappears meanwhile.
+//  3. Firing: the server has accepted the request. It is sent again every Spec.Repeat, if that is set.
+//  4. Resolved: a window lacks the key. The alert is forgotten once the server has accepted "resolved".
+//
+// These durations are measured between the starts of windows, so a replay makes the same decisions.
+
 // Webhook is a sink that sends one HTTP request when an alert begins and another when it ends. It retries failed
-// requests. To detect the end of an alert, it needs a separate Commit for each window, even for an empty window.
-// If results don't belong to a window, each row fires one alert. The receiver can't store committed offsets, so the sink's
+// requests. To detect the end of an alert, it needs a separate Commit for each window, even for an empty window. If
+// results don't belong to a window, each row fires one alert. The receiver can't store committed offsets, so the sink's
 // state is kept in the stream's checkpoint.
 type Webhook struct {
 	Spec *pb.Webhook
 	// Network limits the addresses that the sink may connect to.
 	Network *netpolicy.Rules
-	// JobName is the job's name, and Job is its identifier.
+	// JobName appears in each request. IdempotencyScope identifies the job in the requests' idempotency keys.
 	JobName, IdempotencyScope string
 	// IsFiniteJob is true for a finite job, and false for a stream.
 	IsFiniteJob bool
@@ -49,12 +60,13 @@ type Webhook struct {
 // checkpointState is a webhook's state. Checkpoints store its fields by name, so don't rename them.
 type checkpointState struct {
 	Alerts map[string]*alert `json:",omitempty"`
-	// SentCountsByRowHash counts the rows that a stream has sent outside of windows. The key is a hash of the row. See identify.
+	// SentCountsByRowHash counts the rows that a stream has sent outside of windows. The key is a hash of the row. See
+	// nextRowRequestID.
 	SentCountsByRowHash map[uint32]uint64 `json:"Sent,omitempty"`
 }
 
-// alert is an alert that is still firing, or that has ended without the server being told yet. Checkpoints store
-// its fields by name, so don't rename them.
+// alert is an alert that is still firing, or that has ended without the server having been notified yet. Checkpoints
+// store its fields by name, so don't rename them.
 type alert struct {
 	KeyColumns json.RawMessage `json:"Key"` // the columns that identify the alert
 	Row        json.RawMessage // the alert's latest row
@@ -120,7 +132,7 @@ func (w *Webhook) allowedAddress() (*url.URL, string, error) {
 // MarshalState returns the webhook's state as JSON, to be stored in a checkpoint.
 func (w *Webhook) MarshalState() ([]byte, error) { return json.Marshal(w.checkpointState) }
 
-// UnmarshalState restores the state that Remember returned.
+// UnmarshalState restores the state that MarshalState returned.
 func (w *Webhook) UnmarshalState(state []byte) error {
 	return json.Unmarshal(state, &w.checkpointState)
 }
@@ -136,6 +148,7 @@ func (w *Webhook) Commit(ctx context.Context, r *sink.EpochResults, offsets []by
 	if now.IsZero() {
 		return w.sendRows(ctx, list, offsets)
 	}
+
 	rows := map[string]json.RawMessage{}
 	for _, row := range list {
 		rows[string(row.keyJSON)] = row.rowJSON
@@ -152,6 +165,7 @@ func (w *Webhook) Commit(ctx context.Context, r *sink.EpochResults, offsets []by
 			a.Row = row
 		}
 	}
+
 	for key, a := range w.Alerts {
 		if _, there := rows[key]; !there {
 			a.IsResolved = true
@@ -178,6 +192,8 @@ func (e httpStatusError) Error() string { return "the webhook answers " + e.stat
 // one alert, the other alerts are still sent.
 func (w *Webhook) sendDueAlerts(ctx context.Context, now time.Time) error {
 	w.lastFailureAt = time.Time{}
+
+	// Mark all alerts before sending any, because an unresponsive server ends the loop below early.
 	unsent := map[string][]string{}
 	for key, a := range w.Alerts {
 		unsent[key] = a.markDueStatuses(now, w.Spec)
@@ -213,17 +229,19 @@ func (w *Webhook) sendAlertStatuses(ctx context.Context, a *alert, unsent []stri
 	return nil
 }
 
-// markDueStatuses returns the alert states (firing, resolved, or both) that must be sent to the server now.
+// markDueStatuses returns the statuses (firing, resolved, or both) that must be sent to the server now. It sets a.IsDue
+// when the alert has lasted long enough.
 func (a *alert) markDueStatuses(now time.Time, spec *pb.Webhook) []string {
 	repeat := spec.GetRepeat().AsDuration()
+	wasSent := !a.LastSentAt.IsZero()
 	switch {
-	case !a.LastSentAt.IsZero() && a.IsResolved:
+	case wasSent && a.IsResolved:
 		return []string{statusResolved}
-	case !a.LastSentAt.IsZero() && repeat > 0 && now.Sub(a.LastSentAt) >= repeat:
+	case wasSent && repeat > 0 && now.Sub(a.LastSentAt) >= repeat:
 		return []string{statusFiring}
-	case a.LastSentAt.IsZero() && a.IsResolved && a.IsDue:
+	case !wasSent && a.IsResolved && a.IsDue: // the alert began and ended while the server was down
 		return []string{statusFiring, statusResolved}
-	case a.LastSentAt.IsZero() && !a.IsResolved && now.Sub(a.StartedAt) >= spec.GetHold().AsDuration():
+	case !wasSent && !a.IsResolved && now.Sub(a.StartedAt) >= spec.GetHold().AsDuration():
 		a.IsDue = true
 		return []string{statusFiring}
 	}
@@ -232,7 +250,8 @@ func (a *alert) markDueStatuses(now time.Time, spec *pb.Webhook) []string {
 
 func (w *Webhook) postAlertStatus(ctx context.Context, a *alert, status string) error {
 	identity := fmt.Sprintf("%s %d %d %s", a.KeyColumns, a.StartedAt.UnixNano(), a.SentCount, status)
-	return w.post(ctx, alertPayload{Status: status, JobName: w.JobName, Key: a.KeyColumns, StartedAt: a.StartedAt.UTC(), Row: a.Row}, identity)
+	payload := alertPayload{Status: status, JobName: w.JobName, Key: a.KeyColumns, StartedAt: a.StartedAt.UTC(), Row: a.Row}
+	return w.post(ctx, payload, identity)
 }
 
 // maxResponseBytes is how much of a response is read. The next request can reuse the connection only if the response
@@ -249,6 +268,7 @@ func (w *Webhook) post(ctx context.Context, payload alertPayload, identity strin
 		_, err := w.DryRunOutput.Write(append(body, '\n'))
 		return err
 	}
+
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, w.Spec.GetUrl(), bytes.NewReader(body))
 	if err != nil {
 		return processor.Fatal("sink.webhook.url: %v", err)
@@ -260,6 +280,7 @@ func (w *Webhook) post(ctx context.Context, payload alertPayload, identity strin
 		return err
 	}
 	defer response.Body.Close()
+
 	_, _ = io.CopyN(io.Discard, response.Body, maxResponseBytes)
 	switch response.StatusCode {
 	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity: // a retry would get the same answer

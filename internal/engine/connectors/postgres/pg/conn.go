@@ -8,10 +8,10 @@ import (
 
 // Conn is a connection to a database, or to a connection pooler in front of one.
 //
-// A pooler in transaction mode may run each transaction on another server connection, which other clients use
-// too. A setting for the session would reach those clients, and our next transaction could lack it. So each
-// transaction sets what it needs, with SET LOCAL. A statement must run in a transaction from Begin or Transact if
-// it converts values to or from text, or if it holds a lock while the server waits for this process.
+// A pooler in transaction mode may run each transaction on another server connection, which other clients use too. A
+// setting for the session would reach those clients, and our next transaction could lack it. So each transaction sets
+// what it needs, with SET LOCAL. A statement must run in a transaction from Begin or RunInTransaction if it converts
+// values to or from text, or if it holds a lock while the server waits for this process.
 type Conn struct {
 	*pgx.Conn
 	setLocalSQL string // the statements that each transaction runs first
@@ -39,8 +39,8 @@ func newConn(ctx context.Context, conn *pgx.Conn) (*Conn, error) {
 	return &Conn{Conn: conn, setLocalSQL: setTextFormatsSQL}, nil
 }
 
-// Begin starts a transaction that has the connection's settings. The argument begin is a BEGIN statement, and
-// other statements may follow it. If one of those fails, the caller must close the connection.
+// Begin starts a transaction that has the connection's settings. The argument beginSQL is a BEGIN statement, which
+// other statements may follow. If one of those fails, the caller must close the connection.
 func (c *Conn) Begin(ctx context.Context, beginSQL string) (pgx.Tx, error) {
 	return c.BeginTx(ctx, c.txOptions(beginSQL))
 }

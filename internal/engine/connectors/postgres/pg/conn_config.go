@@ -16,7 +16,8 @@ import (
 // allowedURLParameters are the settings that a client's URL may have. None of these settings makes the driver read a
 // file.
 var allowedURLParameters = []string{
-	"host", "port", "user", "dbname", "sslmode", "channel_binding", "connect_timeout", "target_session_attrs", "application_name", "search_path",
+	"host", "port", "user", "dbname", "sslmode", "channel_binding",
+	"connect_timeout", "target_session_attrs", "application_name", "search_path",
 }
 
 const malformedURLMessage = "the URL of PostgreSQL can't be read: write postgres://user@host:port/database?table=name"
@@ -37,6 +38,7 @@ func parseConnConfig(rules *netpolicy.Rules, text string) (*pgx.ConnConfig, erro
 		}
 		return config, nil
 	}
+
 	// Split the URL by hand, because package url refuses URLs with several hosts.
 	_, parameters, _ := strings.Cut(text, "?")
 	// Escape each +, because PostgreSQL doesn't read it as a space.
@@ -45,35 +47,40 @@ func parseConnConfig(rules *netpolicy.Rules, text string) (*pgx.ConnConfig, erro
 		ParseConfigOptions: pgconn.ParseConfigOptions{ConnStringAllowedKeys: allowedURLParameters},
 	})
 	if cmp.Or(badQuery, err) != nil {
-		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", malformedURLMessage, strings.Join(allowedURLParameters, ", "))
+		return nil, processor.Fatal("%s; a worker accepts only the parameters %s",
+			malformedURLMessage, strings.Join(allowedURLParameters, ", "))
 	}
+
+	// Drop the settings that the driver took from the worker's environment rather than from the URL.
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return !query.Has(name) })
 	return config, applyNetworkRules(rules, config)
 }
 
-// applyNetworkRules checks that the rules allow every host that the driver may try. It sets each host's certificates, and
-// the password, which must be the same for all hosts. It drops the connection attempts that would send the
-// password without TLS, unless the operator allows them. If any host may only be written, it hides the details of
-// the server's errors.
+// applyNetworkRules checks that the rules allow every host that the driver may try. It sets each host's certificates,
+// and the password, which must be the same for all hosts. It drops the connection attempts that would send the password
+// without TLS, unless the operator allows them. If any host may only be written, it hides the details of the server's
+// errors.
 func applyNetworkRules(rules *netpolicy.Rules, config *pgx.ConnConfig) error {
 	var first string
 	var tries []*pgconn.FallbackConfig
 	var refusal error
-	for i, try := range append(
-		[]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}},
-		config.Fallbacks...,
-	) {
+	primary := &pgconn.FallbackConfig{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}
+	for i, try := range append([]*pgconn.FallbackConfig{primary}, config.Fallbacks...) {
 		_, address := pgconn.NetworkAddress(try.Host, try.Port)
 		access, err := rules.Authorize(netpolicy.Postgres, address)
-		if err == nil && try.TLSConfig != nil && access.HasCertificates() {
-			try.TLSConfig, err = access.LoadTLSConfig()
-		}
 		if err != nil {
 			return err
+		}
+		if try.TLSConfig != nil && access.HasCertificates() {
+			try.TLSConfig, err = access.LoadTLSConfig()
+			if err != nil {
+				return err
+			}
 		}
 		if !access.IsReadable() {
 			config.BuildFrontend = newRedactingFrontend
 		}
+
 		password, _ := access.Password(true)
 		// The rules give this address no credentials. So don't send the certificate from the worker's PGSSLCERT
 		// either.
@@ -84,12 +91,16 @@ func applyNetworkRules(rules *netpolicy.Rules, config *pgx.ConnConfig) error {
 			first = address
 			config.Password = password
 		} else if password != config.Password {
-			return processor.Ineligible("the URL of PostgreSQL names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
+			return processor.Ineligible("the URL of PostgreSQL names %s and %s, which have different passwords on this worker (--allow-connect)",
+				first, address)
 		}
+
+		// Keep this try unless it would send a password over a connection that the rules consider unsafe.
 		if _, refusal = access.Password(try.TLSConfig != nil); refusal == nil || password == "" {
 			tries = append(tries, try)
 		}
 	}
+
 	if len(tries) == 0 {
 		return refusal
 	}

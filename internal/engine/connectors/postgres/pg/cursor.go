@@ -16,10 +16,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Transactions don't commit in the order in which they take their serial numbers and timestamps. So an incremental
-// job first records the greatest value of its cursor column, and then lists the open transactions. Only those
-// transactions can still commit smaller values. The job's reader waits for them to end, and takes its snapshot
-// afterwards.
+// An incremental job finds a table's new rows by a cursor: a column whose values only grow, such as a serial ID or a
+// timestamp. However, transactions don't commit in the order in which they take these values. If row 7 commits after
+// row 8, a run in between would record 8, and no run would ever read row 7. So:
+//
+//  1. CaptureCursor records the column's greatest value, and then lists the open transactions. Only those can still
+//     commit smaller values.
+//  2. The job's reader calls waitForOpenTransactions, and takes its snapshot only after they have ended.
 
 // openTransactionWaitTimeout limits the wait for open transactions. Tests shorten it.
 var openTransactionWaitTimeout = time.Minute
@@ -32,8 +35,8 @@ type cursorCandidate struct {
 	Name                string
 	IsNotNull           bool
 	IsSerial            bool
-	IsSequenceMonotonic bool // whether the column's sequence hands out ascending numbers across all sessions
-	CatalogFingerprint  string
+	IsSequenceMonotonic bool   // whether the column's sequence hands out ascending numbers across all sessions
+	CatalogFingerprint  string // the OIDs and numbers that change if the table or its sequence is recreated
 }
 
 // CaptureCursor returns the cursor of an incremental job. It leaves the field `after` unset.
@@ -41,6 +44,7 @@ func (t *Table) CaptureCursor(ctx context.Context) (*workpb.Cursor, error) {
 	if t.Query != "" {
 		return nil, processor.Fatal("--incremental can't tell which rows of a query are new: name a table with ?table=, and filter it in the job's query")
 	}
+
 	chosen, err := t.chooseCursorColumn(ctx)
 	if err != nil {
 		return nil, t.explainReadError(err)
@@ -51,12 +55,17 @@ func (t *Table) CaptureCursor(ctx context.Context) (*workpb.Cursor, error) {
 	}
 	switch {
 	case !slices.Contains(cursorTypeOIDs, t.columns[at].ElementOID) || t.columns[at].ArrayDimensions > 0:
-		return nil, processor.Fatal("the cursor %q of %s has the type %s: choose a column of integers, dates or timestamps", chosen.Name, t.DisplayName(), t.columns[at].Name)
+		return nil, processor.Fatal("the cursor %q of %s has the type %s: choose a column of integers, dates or timestamps",
+			chosen.Name, t.DisplayName(), t.columns[at].Name)
 	case !chosen.IsNotNull:
-		return nil, processor.Fatal("the cursor %q of %s allows NULL, and no later run would read such rows: choose a NOT NULL column of a table", chosen.Name, t.DisplayName())
+		return nil, processor.Fatal("the cursor %q of %s allows NULL, and no later run would read such rows: choose a NOT NULL column of a table",
+			chosen.Name, t.DisplayName())
 	case chosen.IsSerial && !chosen.IsSequenceMonotonic:
-		return nil, processor.Fatal("the sequence of %q in %s gives its numbers out of order: alter it to CACHE 1 NO CYCLE with a positive increment, or choose another column with &cursor=", chosen.Name, t.DisplayName())
+		return nil, processor.Fatal("the sequence of %q in %s gives its numbers out of order: alter it to CACHE 1 NO CYCLE with a positive increment, or choose another column with &cursor=",
+			chosen.Name, t.DisplayName())
 	}
+
+	// Find the greatest value. For a time cursor, ignore values in the future; see cursor_time.go.
 	t.maxTimeCursorValue, err = t.queryCurrentTimeAs(ctx, t.columns[at])
 	if err != nil {
 		return nil, t.explainReadError(err)
@@ -69,7 +78,9 @@ func (t *Table) CaptureCursor(ctx context.Context) (*workpb.Cursor, error) {
 	}
 	cursor := &workpb.Cursor{Column: chosen.Name, Serial: chosen.IsSerial, Identity: chosen.CatalogFingerprint}
 	isStandby := false
-	err = t.conn.RunInTransaction(ctx, beginReadOnlySQL, func() error { return t.conn.QueryRow(ctx, query, args...).Scan(&cursor.Until, &isStandby) })
+	err = t.conn.RunInTransaction(ctx, beginReadOnlySQL, func() error {
+		return t.conn.QueryRow(ctx, query, args...).Scan(&cursor.Until, &isStandby)
+	})
 	if err != nil {
 		return nil, t.explainReadError(err)
 	}
@@ -79,11 +90,13 @@ func (t *Table) CaptureCursor(ctx context.Context) (*workpb.Cursor, error) {
 	if err := t.checkSequenceNotBehind(ctx, cursor); err != nil {
 		return nil, t.explainReadError(err)
 	}
+
 	// Add the server's ID, because two servers that were set up by the same script have the same OIDs. Errors are
 	// ignored, because an operator may hide the ID.
 	var server string
 	_ = t.conn.QueryRow(ctx, "SELECT system_identifier::text FROM pg_control_system()").Scan(&server)
 	cursor.Identity += " " + server
+
 	transactions, err := t.listOpenTransactions(ctx, cursor)
 	if err != nil {
 		return nil, t.explainReadError(err)
@@ -94,8 +107,8 @@ func (t *Table) CaptureCursor(ctx context.Context) (*workpb.Cursor, error) {
 	return cursor, nil
 }
 
-// checkSequenceNotBehind refuses a serial cursor whose greatest value is ahead of its sequence. Later runs would skip all
-// new rows until the sequence catches up. The check passes if the sequence was never used, as on a replication
+// checkSequenceNotBehind refuses a serial cursor whose greatest value is ahead of its sequence. Later runs would skip
+// all new rows until the sequence catches up. The check passes if the sequence was never used, as on a replication
 // subscriber, or if the user may not read it.
 func (t *Table) checkSequenceNotBehind(ctx context.Context, cursor *workpb.Cursor) error {
 	if !cursor.GetSerial() || cursor.GetUntil() == "" {
@@ -120,28 +133,35 @@ func (t *Table) chooseCursorColumn(ctx context.Context) (cursorCandidate, error)
 		SELECT attname, attnotnull, seqrelid IS NOT NULL, coalesce(seqincrement > 0 AND seqcache = 1 AND NOT seqcycle, false),
 			concat_ws(' ', (SELECT oid FROM pg_database WHERE datname = current_database()), attrelid, attnum, pg_relation_filenode(seqrelid))
 		FROM pg_attribute LEFT JOIN pg_sequence ON seqrelid = pg_get_serial_sequence($1, attname)::regclass
-		WHERE attrelid = $1::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum`, t.fromSQL) // rows has the error
+		WHERE attrelid = $1::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum`, t.fromSQL) // any error is reported by rows
 	all, err := pgx.CollectRows(rows, pgx.RowToStructByPos[cursorCandidate])
 	if err != nil {
 		return cursorCandidate{}, err
 	}
+
 	if t.CursorColumn == "" {
 		all = slices.DeleteFunc(all, func(c cursorCandidate) bool { return !c.IsSerial })
 		if len(all) != 1 {
-			return cursorCandidate{}, processor.Fatal("--incremental needs a NOT NULL column of %s that only grows: name it in the URL, as in &cursor=updated_at", t.DisplayName())
+			return cursorCandidate{}, processor.Fatal("--incremental needs a NOT NULL column of %s that only grows: name it in the URL, as in &cursor=updated_at",
+				t.DisplayName())
 		}
 		return all[0], nil
 	}
+
 	var names []string
 	for _, c := range all {
 		names = append(names, c.Name)
 	}
 	wanted := ParseName(t.CursorColumn)
 	at, err := wanted.IndexIn(names)
-	if err != nil || at >= 0 {
-		return all[max(at, 0)], err
+	if err != nil {
+		return cursorCandidate{}, err
 	}
-	return cursorCandidate{}, processor.Fatal("%s has no column %q for the cursor; it has %.500s", t.DisplayName(), wanted.Unquoted, strings.Join(names, ", "))
+	if at < 0 {
+		return cursorCandidate{}, processor.Fatal("%s has no column %q for the cursor; it has %.500s",
+			t.DisplayName(), wanted.Unquoted, strings.Join(names, ", "))
+	}
+	return all[at], nil
 }
 
 // CursorTrend says how a cursor's column has changed since the previous run.
@@ -170,7 +190,7 @@ func (t *Table) QueryCursorTrend(ctx context.Context, cursor *workpb.Cursor) (tr
 	return trend, nil
 }
 
-// openTransaction is an open transaction.
+// openTransaction identifies a transaction that has neither committed nor rolled back.
 type openTransaction struct {
 	ID         string
 	BackendPID int // 0 for a prepared transaction (two-phase commit)
@@ -199,22 +219,26 @@ func (t *Table) listOpenTransactions(ctx context.Context, cursor *workpb.Cursor)
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[openTransaction])
 }
 
-// waitForOpenTransactions waits for the end of all transactions that may still add rows within a cursor's range. The cursor
-// may be nil.
+// waitForOpenTransactions waits for the end of all transactions that may still add rows within a cursor's range. The
+// cursor may be nil.
 func (t *Table) waitForOpenTransactions(ctx context.Context, cursor *workpb.Cursor, notify func(*pb.Note)) error {
 	if len(cursor.GetWriters()) == 0 {
 		return nil
 	}
+
 	const warnAfter, maxBackoff = time.Second, 500 * time.Millisecond
 	open, err := t.listOpenTransactions(ctx, cursor)
+	// Ignore the transactions that began after CaptureCursor. Prepared ones have new IDs, so they all count.
 	open = slices.DeleteFunc(open, func(w openTransaction) bool { return w.BackendPID != 0 && !slices.Contains(cursor.GetWriters(), w.ID) })
+
 	for started, backoff := time.Now(), time.Millisecond; err == nil && len(open) > 0; backoff = min(2*backoff, maxBackoff) {
 		switch waited := time.Since(started); {
 		case waited > openTransactionWaitTimeout:
 			return processor.Fatal("open transactions in PostgreSQL may still add rows to %s, and have not ended in %v: %s; run the job again when they have",
 				t.Table, openTransactionWaitTimeout, formatOpenTransactions(open))
 		case waited > warnAfter && notify != nil:
-			notify(note.WaitingForTransactions.New("limit", openTransactionWaitTimeout.String(), "table", t.Table, "transactions", formatOpenTransactions(open)))
+			notify(note.WaitingForTransactions.New("limit", openTransactionWaitTimeout.String(),
+				"table", t.Table, "transactions", formatOpenTransactions(open)))
 			notify = nil
 		}
 		select {
@@ -222,13 +246,15 @@ func (t *Table) waitForOpenTransactions(ctx context.Context, cursor *workpb.Curs
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+
 		var now []openTransaction
 		now, err = t.listOpenTransactions(ctx, cursor)
 		// Keep waiting for new prepared transactions too. One of the running transactions may have been prepared
 		// in the meantime, and then shows up under another ID.
 		mayBePrepared := slices.ContainsFunc(open, func(w openTransaction) bool { return w.BackendPID != 0 })
 		open = slices.DeleteFunc(now, func(w openTransaction) bool {
-			return !slices.Contains(open, w) && (w.BackendPID != 0 || !mayBePrepared)
+			isNewlyPrepared := w.BackendPID == 0 && mayBePrepared
+			return !slices.Contains(open, w) && !isNewlyPrepared
 		})
 	}
 	return err

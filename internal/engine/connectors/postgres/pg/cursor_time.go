@@ -11,16 +11,18 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
-// A time cursor never moves past the present, because it would then hide all changes until its time has come. A
-// present that is too early loses nothing: the later rows are read, and the next run reads them again.
+// The cursor of an incremental job may be a timestamp or date column. Such a cursor must never move past the current
+// time: one row dated next year would otherwise hide all changes until then. This file computes that upper limit. For a
+// column without a time zone, the limit depends on the database's zone, so it errs on the early side. An early limit
+// loses nothing, because the later rows are still read, and the next run reads them again.
 
-// earliestLocalTimeSQL is the SQL for the earliest time that the session's clock shows from the instant %[1]s on. That is the
-// clock's own time, unless summer time is about to end.
+// earliestLocalTimeSQL is the SQL for the earliest time that the session's clock shows from the instant %[1]s on. That
+// is the clock's own time, unless summer time is about to end.
 const earliestLocalTimeSQL = `(SELECT min(greatest(instant, %[1]s)::timestamp)
 	FROM generate_series(date_trunc('minute', %[1]s), %[1]s + interval '3 hours', interval '1 minute') instant)`
 
-// useDatabaseTimeZoneSQL gives a transaction the time zone that the database gives to a session that chooses none. It first
-// drops any zone that a connection pooler has set. If our user has a zone of its own, PostgreSQL doesn't show the
+// useDatabaseTimeZoneSQL gives a transaction the time zone that the database gives to a session that chooses none. It
+// first drops any zone that a connection pooler has set. If our user has a zone of its own, PostgreSQL doesn't show the
 // server's. Unless the database has a zone too, the transaction then gets the zone whose clocks are furthest behind.
 const useDatabaseTimeZoneSQL = `SET LOCAL TimeZone TO DEFAULT; SELECT set_config('TimeZone', coalesce(
 	(SELECT setting FROM pg_settings WHERE name = 'TimeZone' AND source NOT IN ('user', 'database user', 'client')),
@@ -29,7 +31,7 @@ const useDatabaseTimeZoneSQL = `SET LOCAL TimeZone TO DEFAULT; SELECT set_config
 		AND setting ILIKE 'timezone=%' ORDER BY setdatabase DESC LIMIT 1),
 	'Etc/GMT+12'), true)`
 
-// queryCurrentTimeAs returns the present as a value of a cursor's column, or "" if the column holds integers.
+// queryCurrentTimeAs returns the current time as a value of a cursor's column, or "" if the column holds integers.
 func (t *Table) queryCurrentTimeAs(ctx context.Context, c *column) (string, error) {
 	switch c.ElementOID {
 	case pgtype.TimestamptzOID:
@@ -45,7 +47,9 @@ func (t *Table) evalInDatabaseTimeZone(ctx context.Context, expression string) (
 	conn := t.conn
 	// A zone from the URL, PGTZ or PGOPTIONS hides the database's zone, so ask on a connection without it.
 	config := t.config.Copy()
-	maps.DeleteFunc(config.RuntimeParams, func(name, value string) bool { return strings.Contains(sqlname.FoldCase(name+value), "timezone") })
+	maps.DeleteFunc(config.RuntimeParams, func(name, value string) bool {
+		return strings.Contains(sqlname.FoldCase(name+value), "timezone")
+	})
 	if len(config.RuntimeParams) < len(t.config.RuntimeParams) {
 		conn, err = connectWithConfig(ctx, t.networkRules, config)
 		if err != nil {
@@ -56,7 +60,7 @@ func (t *Table) evalInDatabaseTimeZone(ctx context.Context, expression string) (
 	return conn.evalAsText(ctx, beginReadOnlySQL+"; "+useDatabaseTimeZoneSQL, expression)
 }
 
-// evalAsText returns the value of an expression as text. The argument begin is as in Begin.
+// evalAsText returns the value of an expression as text. The argument beginSQL is as in Begin.
 func (c *Conn) evalAsText(ctx context.Context, beginSQL, expression string) (text string, err error) {
 	err = c.RunInTransaction(ctx, beginSQL, func() error { return c.QueryRow(ctx, "SELECT "+expression+"::text").Scan(&text) })
 	return text, err

@@ -34,7 +34,7 @@ func ParseName(text string) Name {
 // HasMalformedQuotes reports whether a name begins with a double quote, but is not a whole quoted name.
 func (n Name) HasMalformedQuotes() bool { return !n.IsQuoted && strings.HasPrefix(n.Unquoted, `"`) }
 
-// IndexIn is like Match, but a quoted name matches only its own spelling.
+// IndexIn is like IndexOfName, but a quoted name matches only its exact spelling.
 func (n Name) IndexIn(names []string) (int, error) {
 	if n.IsQuoted {
 		return slices.Index(names, n.Unquoted), nil
@@ -95,8 +95,8 @@ func (t TableName) MayNameSameTable(other TableName) bool {
 	})
 }
 
-// IndexOfName returns the index of a name in a list. If there is no exact match, it ignores case, and then requires that
-// only one name matches. It returns -1 if nothing matches.
+// IndexOfName returns the index of a name in a list. If there is no exact match, it ignores case, and then requires
+// that only one name matches. It returns -1 if nothing matches.
 func IndexOfName(names []string, name string) (int, error) {
 	if at := slices.Index(names, name); at >= 0 {
 		return at, nil
@@ -104,16 +104,18 @@ func IndexOfName(names []string, name string) (int, error) {
 	similar := func(other string) bool { return sqlname.Equal(other, name) }
 	at := slices.IndexFunc(names, similar)
 	if next := slices.IndexFunc(names[at+1:], similar); next >= 0 {
-		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them", name, names[at], names[at+1+next]).MarkInSideTable()
+		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them",
+			name, names[at], names[at+1+next]).MarkInSideTable()
 	}
 	return at, nil
 }
 
-// ResolveTableName returns the names of a table and its schema as they are spelled in the database. It leaves unknown names
-// unchanged.
+// ResolveTableName returns the names of a table and its schema as they are spelled in the database. It leaves unknown
+// names unchanged.
 func ResolveTableName(ctx context.Context, conn *Conn, table TableName) (pgx.Identifier, error) {
 	const tables = `SELECT relname FROM pg_class WHERE lower(relname::text COLLATE "default") = lower($1) AND relkind IN ('r', 'p', 'v', 'm', 'f') AND `
 	name := table.Identifier()
+	// respell replaces one part of the name by its spelling among the names that the query returns.
 	respell := func(part int, query string, more ...any) error {
 		rows, _ := conn.Query(ctx, query, append([]any{name[part]}, more...)...) // any error is reported by rows
 		names, err := pgx.CollectRows(rows, pgx.RowTo[string])
@@ -126,6 +128,7 @@ func ResolveTableName(ctx context.Context, conn *Conn, table TableName) (pgx.Ide
 		}
 		return err
 	}
+
 	last := len(name) - 1
 	if last == 0 {
 		return name, respell(last, tables+"pg_table_is_visible(oid)")

@@ -48,7 +48,8 @@ func connectWithConfig(ctx context.Context, rules *netpolicy.Rules, config *pgx.
 	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
 		if rules != nil && isTLSRefused(err) {
-			return nil, processor.Ineligible("PostgreSQL at %s has no TLS: turn it on, or let the worker send its password unencrypted with --allow-connect 'HOST:PORT=VARIABLE?tls=false'", config.Host)
+			return nil, processor.Ineligible("PostgreSQL at %s has no TLS: turn it on, or let the worker send its password unencrypted with --allow-connect 'HOST:PORT=VARIABLE?tls=false'",
+				config.Host)
 		}
 		return nil, ExplainError("connect to PostgreSQL", err)
 	}
@@ -61,8 +62,9 @@ func isTLSRefused(err error) bool {
 	return strings.HasSuffix(err.Error(), "server refused TLS connection")
 }
 
-// fatalSQLStateClasses are the SQLSTATE classes that a retry can't fix: unsupported features, subqueries with too many rows,
-// bad data, constraints, logins, unknown databases and schemas, syntax, views' checks, limits, and triggers' exceptions.
+// fatalSQLStateClasses are the SQLSTATE classes that a retry can't fix: unsupported features, subqueries with too many
+// rows, bad data, constraints, logins, unknown databases and schemas, syntax, views' checks, limits, and triggers'
+// exceptions.
 var fatalSQLStateClasses = []string{"0A", "21", "22", "23", "28", "3D", "3F", "42", "44", "54", "P0"}
 
 // IsFatalError reports whether an error would recur on a retry.
@@ -70,8 +72,8 @@ func IsFatalError(err *pgconn.PgError) bool {
 	return slices.Contains(fatalSQLStateClasses, SQLStateClass(err))
 }
 
-// isStatementTimeout reports whether statement_timeout has ended a statement. An operator's pg_cancel_backend has the same
-// SQLSTATE, and differs only in its message. If the server translates its messages, both count as a timeout.
+// isStatementTimeout reports whether statement_timeout has ended a statement. An operator's pg_cancel_backend has the
+// same SQLSTATE, and differs only in its message. If the server translates its messages, both count as a timeout.
 func isStatementTimeout(err *pgconn.PgError) bool {
 	const queryCanceled = "57014"
 	return err.Code == queryCanceled && !strings.Contains(err.Message, "user request")
@@ -80,8 +82,8 @@ func isStatementTimeout(err *pgconn.PgError) bool {
 // SQLStateClass returns the first two characters of an error's SQLSTATE.
 func SQLStateClass(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
 
-// ExplainError returns the error with a one-line message, and makes it fatal if a retry can't help. The argument what
-// names the action that failed.
+// ExplainError returns the error with a one-line message that begins with the action that failed. The result is fatal
+// if a retry can't help.
 func ExplainError(action string, err error) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return failure
@@ -94,8 +96,9 @@ func ExplainError(action string, err error) error {
 		// Drop repeated lines. The driver reports two attempts for each host, one with TLS and one without.
 		lines := slices.Compact(strings.Split(err.Error(), "\n"))
 		return fmt.Errorf("%s: %s", action, strings.Join(strings.Fields(strings.Join(lines, " ")), " "))
-	case pgErr.Code == "28P01":
-		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", action, pgErr.Message)
+	case pgErr.Code == "28P01": // invalid_password
+		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE",
+			action, pgErr.Message)
 	case pgErr.Detail != "":
 		return processor.Fatal("%s: %s (%s)", action, pgErr.Message, pgErr.Detail)
 	default:

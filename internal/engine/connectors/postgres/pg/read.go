@@ -22,6 +22,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file reads one snapshot of a table, on several connections if the table is large:
+//
+//  1. The first connection locks the table and takes the snapshot.
+//  2. The table is divided into ranges of pages, which a query selects by the physical row address, ctid.
+//  3. Extra connections import the snapshot. Each connection claims one range after another, and sends its rows to a
+//     channel as record batches.
+//
+// A view, a query or a scan that can use an index is read by a single query instead.
+
 const (
 	// maxConnections limits the load that one job puts on a database.
 	maxConnections = 8
@@ -34,7 +43,7 @@ const (
 )
 
 // Read yields the wanted rows of one snapshot, with the planned columns and in the given time zone. The rows of a
-// view or a query keep their order. The function tell receives notes, and may be nil. A Table can be read only
+// view or a query keep their order. The function notify receives notes, and may be nil. A Table can be read only
 // once.
 func (t *Table) Read(
 	ctx context.Context, planned []*workpb.Column, zone string, wanted *workpb.PostgresRead, notify func(*pb.Note),
@@ -50,6 +59,8 @@ func (t *Table) Read(
 				err = s.run(ctx, planned, wanted)
 			}
 		}()
+
+		// Drain the channel even if the caller stops early, so that the goroutine ends before err is read.
 		wantsMore := true
 		for batch := range s.batches {
 			wantsMore = wantsMore && yield(batch, nil)
@@ -86,6 +97,7 @@ type tableScan struct {
 	claimedPageRanges atomic.Int64 // the number of ranges that connections have taken
 }
 
+// run sends all rows to s.batches. It begins with an empty batch, so that even an empty table has a schema.
 func (s *tableScan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb.PostgresRead) (err error) {
 	mayLock, pages := s.queryMayLockAndPageCount(ctx)
 	start := beginReadOnlySQL
@@ -97,6 +109,7 @@ func (s *tableScan) run(ctx context.Context, planned []*workpb.Column, wanted *w
 	if _, err := s.conn.Begin(ctx, start); err != nil {
 		return err
 	}
+
 	s.columns, err = s.queryColumns(ctx)
 	if err != nil {
 		return err
@@ -105,11 +118,13 @@ func (s *tableScan) run(ctx context.Context, planned []*workpb.Column, wanted *w
 	if !slices.EqualFunc(planned, s.Columns(), sameColumn) {
 		return processor.Fatal("the columns of %s have changed since the job was planned: start a new job", s.DisplayName())
 	}
+
 	s.selectStatement = s.newSelectStatement(wanted)
 	s.pageRangeCount = max((pages+pagesPerRange-1)/pagesPerRange, 1)
 	if err := s.useSingleQueryIfIndexed(ctx); err != nil {
 		return err
 	}
+
 	if err := s.sendBatch(ctx, processor.NewEmptyBatch(s.schema)); err != nil {
 		return err
 	}
@@ -126,16 +141,17 @@ func (s *tableScan) run(ctx context.Context, planned []*workpb.Column, wanted *w
 func (s *tableScan) checkNoPartitionAttached(ctx context.Context) error {
 	var attached bool
 	err := s.conn.QueryRow(ctx, `
-		SELECT EXISTS (SELECT FROM pg_partition_tree($1::regclass) JOIN pg_class c ON c.oid = relid WHERE level > 0 AND NOT relispartition)`, s.fromSQL).Scan(&attached)
+		SELECT EXISTS (SELECT FROM pg_partition_tree($1::regclass) JOIN pg_class c ON c.oid = relid WHERE level > 0 AND NOT relispartition)`,
+		s.fromSQL).Scan(&attached)
 	if attached {
 		return errors.New("a partition was attached while the table was read")
 	}
 	return err
 }
 
-// queryMayLockAndPageCount reports whether the user may lock the table. If the table can be read in ranges of pages, it also returns
-// the number of pages in the largest partition. Reading in ranges requires PostgreSQL 14 or later, and a table
-// that is stored in the database's own heap.
+// queryMayLockAndPageCount reports whether the user may lock the table. If the table can be read in ranges of pages, it
+// also returns the number of pages in the largest partition. Reading in ranges requires PostgreSQL 14 or later, and a
+// table that is stored in the database's own heap.
 func (t *Table) queryMayLockAndPageCount(ctx context.Context) (mayLock bool, pages int64) {
 	if t.Query != "" {
 		return false, 0
@@ -149,15 +165,16 @@ func (t *Table) queryMayLockAndPageCount(ctx context.Context) (mayLock bool, pag
 			FROM pg_class p LEFT JOIN pg_am am ON am.oid = p.relam
 			WHERE p.oid IN (SELECT relid FROM pg_partition_tree(c.oid) WHERE isleaf UNION SELECT c.oid WHERE c.relkind <> 'p'))
 		FROM pg_class c WHERE c.oid = $1::regclass`, t.fromSQL).Scan(&mayLock, &pages)
-	// Report no pages, so that one query reads all rows. Parallel reading needs the lock; see tableScan.readOnExtraConnection.
+	// Report no pages, so that one query reads all rows. Parallel reading needs the lock; see
+	// tableScan.readOnExtraConnection.
 	if !mayLock {
 		return false, 0
 	}
 	return true, pages
 }
 
-// useSingleQueryIfIndexed switches to a single query for all rows if the database would use an index. Otherwise each range
-// would search that index again.
+// useSingleQueryIfIndexed switches to a single query for all rows if the database would use an index. Otherwise each
+// range would search that index again.
 func (s *tableScan) useSingleQueryIfIndexed(ctx context.Context) error {
 	if s.pageRangeCount == 1 || len(s.whereConditions) == 0 {
 		return nil
@@ -175,10 +192,13 @@ var snapshotIDPattern = regexp.MustCompile(`^[0-9A-F-]+$`)
 // readInParallel reads all page ranges. If there are several ranges, it opens additional connections.
 func (s *tableScan) readInParallel(ctx context.Context) error {
 	readers, ctx := errgroup.WithContext(ctx)
+	// joinCtx ends when the first connection runs out of ranges, so that the scan doesn't wait for extra connections
+	// that are still being opened.
 	joinCtx, stopJoining := context.WithCancel(ctx)
 	if helpers := min(s.pageRangeCount, int64(runtime.GOMAXPROCS(0)), maxConnections) - 1; helpers > 0 {
 		var snapshot string
-		if err := s.conn.QueryRow(ctx, "SELECT pg_export_snapshot()").Scan(&snapshot); err != nil || !snapshotIDPattern.MatchString(snapshot) {
+		err := s.conn.QueryRow(ctx, "SELECT pg_export_snapshot()").Scan(&snapshot)
+		if err != nil || !snapshotIDPattern.MatchString(snapshot) {
 			stopJoining()
 			return cmp.Or(err, errMalformedValue)
 		}
@@ -186,6 +206,7 @@ func (s *tableScan) readInParallel(ctx context.Context) error {
 			readers.Go(func() error { return s.readOnExtraConnection(ctx, joinCtx, snapshot) })
 		}
 	}
+
 	readers.Go(func() error {
 		defer stopJoining()
 		return s.readPageRanges(ctx, s.conn)
@@ -193,8 +214,8 @@ func (s *tableScan) readInParallel(ctx context.Context) error {
 	return readers.Wait()
 }
 
-// readOnExtraConnection reads page ranges on an additional connection. If that connection can't join the snapshot, the other
-// connections do its work. The connection doesn't wait for its table lock, to avoid a deadlock: it might queue
+// readOnExtraConnection reads page ranges on an additional connection. If that connection can't join the snapshot, the
+// other connections do its work. The connection doesn't wait for its table lock, to avoid a deadlock: it might queue
 // behind an ALTER TABLE, which in turn waits for the first connection.
 func (s *tableScan) readOnExtraConnection(ctx, joinCtx context.Context, snapshot string) error {
 	conn, err := connectWithConfig(joinCtx, s.networkRules, s.config)
@@ -202,7 +223,8 @@ func (s *tableScan) readOnExtraConnection(ctx, joinCtx context.Context, snapshot
 		return nil
 	}
 	defer conn.Close(context.Background())
-	if _, err := conn.Begin(joinCtx, fmt.Sprintf("%s; SET TRANSACTION SNAPSHOT '%s'; LOCK TABLE %s IN ACCESS SHARE MODE NOWAIT", beginReadOnlySQL, snapshot, s.fromSQL)); err != nil {
+	join := fmt.Sprintf("%s; SET TRANSACTION SNAPSHOT '%s'; LOCK TABLE %s IN ACCESS SHARE MODE NOWAIT", beginReadOnlySQL, snapshot, s.fromSQL)
+	if _, err := conn.Begin(joinCtx, join); err != nil {
 		return nil
 	}
 	return s.readPageRanges(ctx, conn)
@@ -220,6 +242,7 @@ func (s *tableScan) readPageRanges(ctx context.Context, conn *Conn) error {
 		if n < s.pageRangeCount {
 			pages = append(pages, fmt.Sprintf("ctid < '(%d,0)'", n*pagesPerRange))
 		}
+
 		// An early return leaves the result unread. That is fine, because the connection is then closed.
 		result := conn.PgConn().ExecParams(ctx, s.buildSQL(pages...), s.parameterValues, s.parameterTypeOIDs, nil, s.resultFormatCodes)
 		for result.NextRow() {

@@ -85,8 +85,8 @@ func (d testDatabase) openTable(parameters string) *Table {
 	return t
 }
 
-// readCountAndSum reads a table, and returns the number of rows and the sum of their first column. If the function between is
-// not nil, sum calls it each time a record batch arrives, with the batch's index.
+// readCountAndSum reads a table, and returns the number of rows and the sum of their first column. If onBatch is
+// not nil, it is called each time a record batch arrives, with the batch's index.
 func (d testDatabase) readCountAndSum(t *Table, cursor *workpb.Cursor, notify func(*pb.Note), onBatch func(batch int)) (string, error) {
 	defer t.Close()
 	rows, sum, n := 0, 0, 0
@@ -160,8 +160,8 @@ func testDetectsAttachedPartition(d testDatabase) {
 	}
 }
 
-// testAvoidsDeadlockWithAlter tests a possible deadlock. An ALTER TABLE is waiting for the first connection's lock when a second
-// connection asks for its own lock.
+// testAvoidsDeadlockWithAlter tests a possible deadlock. An ALTER TABLE is waiting for the first connection's lock when
+// a second connection asks for its own lock.
 func testAvoidsDeadlockWithAlter(d testDatabase) {
 	d.exec(createLargeTableSQL)
 	t, other, done := d.openTable("table=t"), d.connect(), make(chan error, 1)
@@ -365,7 +365,8 @@ func testResolvesQuotedNames(d testDatabase) {
 	d.wantContains("", err, `no column "I.D"`)
 }
 
-// testStatementTimeoutIsFatal checks that a timeout is final, and that a statement which an operator has cancelled is tried again.
+// testStatementTimeoutIsFatal checks that a timeout is final, and that a statement which an operator has cancelled is
+// tried again.
 func testStatementTimeoutIsFatal(d testDatabase) {
 	for statements, wantFinal := range map[string]bool{
 		"SET LOCAL statement_timeout = 1; SELECT pg_sleep(600)": true, "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(600)": false,

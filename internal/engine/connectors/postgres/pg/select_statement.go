@@ -25,6 +25,7 @@ type selectStatement struct {
 	parameterTypeOIDs     []uint32 // the type OID of each of the values
 }
 
+// newSelectStatement returns the statement for the columns, the filter and the cursor range that a plan asks for.
 func (t *Table) newSelectStatement(wanted *workpb.PostgresRead) *selectStatement {
 	s := &selectStatement{table: t}
 	selection := wanted.GetSelection()
@@ -36,9 +37,12 @@ func (t *Table) newSelectStatement(wanted *workpb.PostgresRead) *selectStatement
 			s.resultFormatCodes = append(s.resultFormatCodes, format)
 		}
 	}
+
 	if condition := s.pushDownCondition(selection.GetRows()); condition != "" {
 		s.whereConditions = append(s.whereConditions, condition)
 	}
+
+	// A serial value is unique, so its range is exact. Many rows may share a time, so the last time is read again.
 	if cursor := wanted.GetCursor(); cursor.GetSerial() {
 		s.addCursorBound(cursor, ">", cursor.GetAfter())
 		s.addCursorBound(cursor, "<=", cursor.GetUntil())
@@ -72,13 +76,14 @@ func (s *selectStatement) buildSQL(extraConditions ...string) string {
 	return query
 }
 
-// pushDownCondition translates a condition to SQL. The SQL is true for all rows that pass the condition, and may be true
-// for other rows too. The result is "" if the SQL would be true for all rows.
+// pushDownCondition translates a condition to SQL. The SQL is true for all rows that pass the condition, and may be
+// true for other rows too. The result is "" if the SQL would be true for all rows.
 func (s *selectStatement) pushDownCondition(c *workpb.Condition) string {
 	operator := c.GetOperator()
 	if operator != "AND" && operator != "OR" {
 		return s.pushDownComparison(c)
 	}
+
 	var operands []string
 	for _, operand := range c.GetOperands() {
 		if sql := s.pushDownCondition(operand); sql != "" {
@@ -93,7 +98,7 @@ func (s *selectStatement) pushDownCondition(c *workpb.Condition) string {
 	return "(" + strings.Join(operands, " "+operator+" ") + ")"
 }
 
-// pushDownComparison is like condition, for a test of a single column.
+// pushDownComparison is like pushDownCondition, for a test of a single column.
 func (s *selectStatement) pushDownComparison(comparison *workpb.Condition) string {
 	at := slices.IndexFunc(s.table.columns, func(c *column) bool { return c.name == comparison.GetColumn().GetName() })
 	// Don't push down a test on a column that is read as text. It may have a composite type, for which IS NULL and
@@ -101,6 +106,7 @@ func (s *selectStatement) pushDownComparison(comparison *workpb.Condition) strin
 	if at < 0 || s.table.columns[at].typeMapping == &textFallbackMapping {
 		return ""
 	}
+
 	c := s.table.columns[at]
 	operator := comparison.GetOperator()
 	switch {
@@ -112,6 +118,7 @@ func (s *selectStatement) pushDownComparison(comparison *workpb.Condition) strin
 	case c.filterParameterOID == pgtype.TextOID && (operator != "=" || !s.table.serverCanEncode(comparison.GetValue())):
 		return ""
 	}
+
 	value, ok := c.formatFilterLiteral(comparison.GetValue())
 	if !ok {
 		return ""
@@ -121,7 +128,8 @@ func (s *selectStatement) pushDownComparison(comparison *workpb.Condition) strin
 
 // serverCanEncode reports whether the database's encoding is known to have all characters of a text.
 func (t *Table) serverCanEncode(text string) bool {
-	return t.conn.PgConn().ParameterStatus("server_encoding") == "UTF8" || !strings.ContainsFunc(text, func(c rune) bool { return c > unicode.MaxASCII })
+	isNonASCII := func(c rune) bool { return c > unicode.MaxASCII }
+	return t.conn.PgConn().ParameterStatus("server_encoding") == "UTF8" || !strings.ContainsFunc(text, isNonASCII)
 }
 
 // FormatReadQuery returns the query that Read runs, with the values of its parameters.

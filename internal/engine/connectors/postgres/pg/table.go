@@ -39,22 +39,27 @@ func Open(ctx context.Context, rules *netpolicy.Rules, in Input) (*Table, error)
 	if rules != nil && in.Query != "" {
 		return nil, processor.Fatal("a cluster runs no query in PostgreSQL: create a view, and name it with ?table=, or use millrace run")
 	}
+
 	config, err := parseConnConfig(rules, in.URL)
 	if err != nil {
 		return nil, err
 	}
+
 	t := &Table{Input: in, networkRules: rules, config: config}
 	t.conn, err = connectWithConfig(ctx, rules, config)
 	if err != nil {
 		return nil, err
 	}
-	if err = t.resolveFromSQL(ctx); err == nil {
-		// Use a transaction, because the formats decide how the constants in a query are parsed.
-		err = t.conn.RunInTransaction(ctx, beginReadOnlySQL, func() (err error) {
-			t.columns, err = t.queryColumns(ctx)
-			return err
-		})
+	if err := t.resolveFromSQL(ctx); err != nil {
+		t.Close()
+		return nil, t.explainReadError(err)
 	}
+
+	// Use a transaction, because its text formats decide how the constants in a query are parsed.
+	err = t.conn.RunInTransaction(ctx, beginReadOnlySQL, func() (err error) {
+		t.columns, err = t.queryColumns(ctx)
+		return err
+	})
 	if err != nil {
 		t.Close()
 		return nil, t.explainReadError(err)
@@ -71,13 +76,15 @@ func (t *Table) explainReadError(err error) error {
 	switch pgErr, _ := errors.AsType[*pgconn.PgError](err); {
 	case pgErr == nil:
 	case pgErr.Code == missingTable && t.Query == "":
-		return processor.Fatal("the database %s has no table or view %s: check the name, or add its schema, as in ?table=sales.orders", t.config.Database, t.Table)
+		return processor.Fatal("the database %s has no table or view %s: check the name, or add its schema, as in ?table=sales.orders",
+			t.config.Database, t.Table)
 	case pgErr.Code == writesInReadOnly:
 		return processor.Fatal("read %s: %s", t.DisplayName(), pgErr.Message)
 	}
 	return ExplainError("read "+t.DisplayName(), err)
 }
 
+// resolveFromSQL sets t.fromSQL.
 func (t *Table) resolveFromSQL(ctx context.Context) error {
 	if t.Query != "" {
 		t.fromSQL = "(" + t.Query + "\n) AS query" // the newline ends any comment at the end of the query
@@ -98,6 +105,7 @@ func (t *Table) queryColumns(ctx context.Context) ([]*column, error) {
 	if len(described.ParamOIDs) > 0 {
 		return nil, processor.Fatal("%s has the parameter $1, which nothing sets: write its value into the query", t.DisplayName())
 	}
+
 	var types, modifiers, tables, numbers []int64
 	var names []string
 	for _, f := range described.Fields {
@@ -107,6 +115,9 @@ func (t *Table) queryColumns(ctx context.Context) ([]*column, error) {
 		numbers = append(numbers, int64(f.TableAttributeNumber))
 		names = append(names, f.Name)
 	}
+
+	// Look up each column's postgresType. For money, the query builds the modifier of a numeric with 19 digits.
+	// PostgreSQL allows at most 6 array dimensions.
 	rows, _ := t.conn.Query(ctx, `
 		SELECT format_type(t.oid, modifier), CASE WHEN is_array THEN t.typelem ELSE t.oid END,
 			CASE WHEN 'money'::regtype IN (t.oid, t.typelem) THEN (19 << 16) + scale(0::money::numeric) + 4 ELSE modifier END,
@@ -114,7 +125,7 @@ func (t *Table) queryColumns(ctx context.Context) ([]*column, error) {
 		FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::int[]) WITH ORDINALITY f(type, modifier, relation, number, place)
 		JOIN pg_type t ON t.oid = f.type::oid CROSS JOIN LATERAL (SELECT t.typoutput = 'array_out'::regproc) k(is_array)
 		LEFT JOIN pg_attribute a ON a.attrelid = f.relation::oid AND a.attnum = f.number
-		ORDER BY place`, types, modifiers, tables, numbers) // rows has the error
+		ORDER BY place`, types, modifiers, tables, numbers) // any error is reported by rows
 	found, err := pgx.CollectRows(rows, pgx.RowToStructByPos[postgresType])
 	if err != nil {
 		return nil, err
@@ -122,6 +133,7 @@ func (t *Table) queryColumns(ctx context.Context) ([]*column, error) {
 	if len(found) != len(names) || len(names) == 0 {
 		return nil, processor.Fatal("%s has no columns", t.DisplayName())
 	}
+
 	columns := make([]*column, len(names))
 	// Make the names distinct. In PostgreSQL, two names may differ only in case, and a query may repeat a name.
 	for i, name := range textreader.DeduplicateNames(names) {
@@ -133,7 +145,8 @@ func (t *Table) queryColumns(ctx context.Context) ([]*column, error) {
 	return columns, nil
 }
 
-// fromSQLWithAliases returns the SQL that follows FROM. In that relation, each column has the name in column.nameInDatabase.
+// fromSQLWithAliases returns the SQL that follows FROM. In that relation, each column has the name in
+// column.nameInDatabase.
 func (t *Table) fromSQLWithAliases() string {
 	if t.Query == "" {
 		return t.fromSQL
@@ -154,8 +167,8 @@ func (t *Table) Columns() []*workpb.Column {
 	return columns
 }
 
-// ExplainTextFallback returns an explanation if the column with this index is read as text instead of its own type, and ""
-// otherwise. The explanation is meant to follow the words "The column …".
+// ExplainTextFallback returns an explanation if the column with this index is read as text instead of its own type, and
+// "" otherwise. The explanation is meant to follow the words "The column …".
 func (t *Table) ExplainTextFallback(index int) string {
 	switch c := t.columns[index]; {
 	case c.typeMapping != &textFallbackMapping:
@@ -180,6 +193,7 @@ func (t *Table) DetectRowSecurity(ctx context.Context) (*pb.Note, error) {
 		plan, err = t.runExplain(ctx, &selectStatement{}, "VERBOSE SELECT * FROM "+t.fromSQL)
 		return err
 	})
+
 	switch refusal, isRefusal := errors.AsType[*pgconn.PgError](err); {
 	// Test the routine, because a missing privilege has the same SQLSTATE.
 	case isRefusal && refusal.Routine == "check_enable_rls":
@@ -193,9 +207,9 @@ func (t *Table) DetectRowSecurity(ctx context.Context) (*pb.Note, error) {
 	return t.detectIndirectRowSecurity(ctx, plan)
 }
 
-// indirectRowSecuritySQL finds a table whose policy applies within a function or a materialized view that the plan $1 names.
-// PostgreSQL records no dependencies for most functions, so the query follows the names in the definitions' texts. A
-// function's name counts only before a parenthesis.
+// indirectRowSecuritySQL finds a table whose policy applies within a function or a materialized view that the plan $1
+// names. PostgreSQL records no dependencies for most functions, so the query follows the names in the definitions'
+// texts. A function's name counts only before a parenthesis.
 const indirectRowSecuritySQL = `
 	WITH RECURSIVE reached(definition, role, via) AS (
 		SELECT $1::text COLLATE "C", (SELECT oid FROM pg_roles WHERE rolname = current_user), NULL::name

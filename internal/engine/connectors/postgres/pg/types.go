@@ -18,6 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
+// This file maps PostgreSQL's types to DuckDB's, and decodes values from PostgreSQL's binary format into Arrow arrays.
+// A type without an exact counterpart is read as text. The decoders check every length, because the server is not
+// trusted. The functions at the end format the constants of filters that are pushed down.
+
 const (
 	numericOID, moneyOID = pgtype.NumericOID, 790
 	// postgresEpochUnixDays is PostgreSQL's epoch, 2000-01-01, in days since 1970.
@@ -33,37 +37,41 @@ type typeMapping struct {
 	duckDBType      string // the type in DuckDB
 	fixedSizeBytes  int    // the size of each value, in bytes; 0 if it varies
 	decodeAndAppend func(to array.Builder, value []byte) error
-	// serverCastType is the type to which the database must convert the values before sending them. It is empty if no cast
-	// is needed.
+	// serverCastType is the type to which the database must convert the values before sending them. It is empty if no
+	// cast is needed.
 	serverCastType string
-	// filterParameterOID is the type of the constants in a filter that is pushed down to the database. It is 0 if filters
-	// on this type can't be pushed down.
+	// filterParameterOID is the type of the constants in a filter that is pushed down to the database. It is 0 if
+	// filters on this type can't be pushed down.
 	filterParameterOID uint32
-	// formatFilterLiteral converts the value of a workpb.Condition to a constant of the type in the field parameter. It
+	// formatFilterLiteral converts the value of a workpb.Condition to a constant of the type filterParameterOID. It
 	// returns false if PostgreSQL can't represent the value.
 	formatFilterLiteral func(value string) (_ string, ok bool)
 }
 
-// textFallbackMapping reads values as text. It is the fallback for all types that have no kind of their own.
+// textFallbackMapping reads values as text. It is the fallback for all types that have no mapping of their own.
 var textFallbackMapping = typeMapping{duckDBType: "VARCHAR", decodeAndAppend: appendText, serverCastType: "text"}
 
 var typeMappingsByOID = map[uint32]*typeMapping{
-	pgtype.BoolOID: {duckDBType: "BOOLEAN", fixedSizeBytes: 1, filterParameterOID: pgtype.BoolOID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
-		to.(*array.BooleanBuilder).Append(v[0] != 0)
-		return nil
-	}},
-	pgtype.Int2OID: {duckDBType: "SMALLINT", fixedSizeBytes: 2, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
-		to.(*array.Int16Builder).Append(int16(binary.BigEndian.Uint16(v)))
-		return nil
-	}},
-	pgtype.Int4OID: {duckDBType: "INTEGER", fixedSizeBytes: 4, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
-		to.(*array.Int32Builder).Append(readInt32(v))
-		return nil
-	}},
-	pgtype.Int8OID: {duckDBType: "BIGINT", fixedSizeBytes: 8, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
-		to.(*array.Int64Builder).Append(readInt64(v))
-		return nil
-	}},
+	pgtype.BoolOID: {duckDBType: "BOOLEAN", fixedSizeBytes: 1, filterParameterOID: pgtype.BoolOID, formatFilterLiteral: integerLiteral,
+		decodeAndAppend: func(to array.Builder, v []byte) error {
+			to.(*array.BooleanBuilder).Append(v[0] != 0)
+			return nil
+		}},
+	pgtype.Int2OID: {duckDBType: "SMALLINT", fixedSizeBytes: 2, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral,
+		decodeAndAppend: func(to array.Builder, v []byte) error {
+			to.(*array.Int16Builder).Append(int16(binary.BigEndian.Uint16(v)))
+			return nil
+		}},
+	pgtype.Int4OID: {duckDBType: "INTEGER", fixedSizeBytes: 4, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral,
+		decodeAndAppend: func(to array.Builder, v []byte) error {
+			to.(*array.Int32Builder).Append(readInt32(v))
+			return nil
+		}},
+	pgtype.Int8OID: {duckDBType: "BIGINT", fixedSizeBytes: 8, filterParameterOID: pgtype.Int8OID, formatFilterLiteral: integerLiteral,
+		decodeAndAppend: func(to array.Builder, v []byte) error {
+			to.(*array.Int64Builder).Append(readInt64(v))
+			return nil
+		}},
 	pgtype.Float4OID: {duckDBType: "FLOAT", fixedSizeBytes: 4, decodeAndAppend: func(to array.Builder, v []byte) error {
 		to.(*array.Float32Builder).Append(math.Float32frombits(binary.BigEndian.Uint32(v)))
 		return nil
@@ -76,22 +84,26 @@ var typeMappingsByOID = map[uint32]*typeMapping{
 		to.(*array.BinaryBuilder).Append(v)
 		return nil
 	}},
-	pgtype.TimeOID: {duckDBType: "TIME", fixedSizeBytes: 8, filterParameterOID: pgtype.TimeOID, formatFilterLiteral: timeOfDayLiteral, decodeAndAppend: func(to array.Builder, v []byte) error {
-		to.(*array.Time64Builder).Append(arrow.Time64(readInt64(v)))
-		return nil
-	}},
-	pgtype.TextOID:        {duckDBType: "VARCHAR", decodeAndAppend: appendText, filterParameterOID: pgtype.TextOID, formatFilterLiteral: textLiteral},
-	pgtype.VarcharOID:     {duckDBType: "VARCHAR", decodeAndAppend: appendText, filterParameterOID: pgtype.TextOID, formatFilterLiteral: textLiteral},
-	pgtype.NameOID:        {duckDBType: "VARCHAR", decodeAndAppend: appendText},
-	pgtype.BPCharOID:      {duckDBType: "VARCHAR", decodeAndAppend: appendText, serverCastType: "text"}, // the cast drops the padding, which PostgreSQL ignores too
-	pgtype.JSONOID:        {duckDBType: "JSON", decodeAndAppend: appendText},
-	pgtype.JSONBOID:       {duckDBType: "JSON", decodeAndAppend: appendText, serverCastType: "text"},
-	pgtype.UUIDOID:        {duckDBType: "UUID", decodeAndAppend: appendText, serverCastType: "text"},
-	pgtype.TimetzOID:      {duckDBType: "TIME WITH TIME ZONE", decodeAndAppend: appendText, serverCastType: "text"},
-	pgtype.DateOID:        {duckDBType: "DATE", fixedSizeBytes: 4, decodeAndAppend: appendDate, filterParameterOID: pgtype.DateOID, formatFilterLiteral: dateLiteral},
-	pgtype.TimestampOID:   {duckDBType: "TIMESTAMP", fixedSizeBytes: 8, decodeAndAppend: appendTimestamp, filterParameterOID: pgtype.TimestampOID, formatFilterLiteral: timestampLiteral},
-	pgtype.TimestamptzOID: {duckDBType: textreader.TimestampTZ, fixedSizeBytes: 8, decodeAndAppend: appendTimestamp, filterParameterOID: pgtype.TimestamptzOID, formatFilterLiteral: timestampLiteral},
-	pgtype.IntervalOID:    {duckDBType: "INTERVAL", fixedSizeBytes: 16, decodeAndAppend: appendInterval},
+	pgtype.TimeOID: {duckDBType: "TIME", fixedSizeBytes: 8, filterParameterOID: pgtype.TimeOID, formatFilterLiteral: timeOfDayLiteral,
+		decodeAndAppend: func(to array.Builder, v []byte) error {
+			to.(*array.Time64Builder).Append(arrow.Time64(readInt64(v)))
+			return nil
+		}},
+	pgtype.TextOID:    {duckDBType: "VARCHAR", decodeAndAppend: appendText, filterParameterOID: pgtype.TextOID, formatFilterLiteral: textLiteral},
+	pgtype.VarcharOID: {duckDBType: "VARCHAR", decodeAndAppend: appendText, filterParameterOID: pgtype.TextOID, formatFilterLiteral: textLiteral},
+	pgtype.NameOID:    {duckDBType: "VARCHAR", decodeAndAppend: appendText},
+	pgtype.BPCharOID:  {duckDBType: "VARCHAR", decodeAndAppend: appendText, serverCastType: "text"}, // the cast drops the padding
+	pgtype.JSONOID:    {duckDBType: "JSON", decodeAndAppend: appendText},
+	pgtype.JSONBOID:   {duckDBType: "JSON", decodeAndAppend: appendText, serverCastType: "text"},
+	pgtype.UUIDOID:    {duckDBType: "UUID", decodeAndAppend: appendText, serverCastType: "text"},
+	pgtype.TimetzOID:  {duckDBType: "TIME WITH TIME ZONE", decodeAndAppend: appendText, serverCastType: "text"},
+	pgtype.DateOID: {duckDBType: "DATE", fixedSizeBytes: 4, decodeAndAppend: appendDate,
+		filterParameterOID: pgtype.DateOID, formatFilterLiteral: dateLiteral},
+	pgtype.TimestampOID: {duckDBType: "TIMESTAMP", fixedSizeBytes: 8, decodeAndAppend: appendTimestamp,
+		filterParameterOID: pgtype.TimestampOID, formatFilterLiteral: timestampLiteral},
+	pgtype.TimestamptzOID: {duckDBType: textreader.TimestampTZ, fixedSizeBytes: 8, decodeAndAppend: appendTimestamp,
+		filterParameterOID: pgtype.TimestamptzOID, formatFilterLiteral: timestampLiteral},
+	pgtype.IntervalOID: {duckDBType: "INTERVAL", fixedSizeBytes: 16, decodeAndAppend: appendInterval},
 }
 
 // postgresType is a column's type in the database.
@@ -114,13 +126,18 @@ type column struct {
 func newColumn(name, nameInDatabase string, t postgresType) *column {
 	c := &column{postgresType: t, typeMapping: typeMappingsByOID[t.ElementOID], name: name, nameInDatabase: nameInDatabase}
 	if (t.ElementOID == numericOID || t.ElementOID == moneyOID) && t.TypeModifier >= 4 {
-		// Unpack the type modifier. The scale is a signed 11-bit number in the low bits.
+		// The modifier, less 4, has the precision in its high 16 bits, and the scale as a signed number in its low 11.
 		precision := int(t.TypeModifier-4) >> 16
 		scale := (int(t.TypeModifier-4)&0x7ff ^ 0x400) - 0x400
+		// DuckDB needs 0 <= scale <= precision, so numeric(3,-2) becomes DECIMAL(5,0), and numeric(3,5) DECIMAL(5,5).
 		precision = max(precision-min(scale, 0), scale)
 		scale = max(scale, 0)
 		if precision <= maxDecimalPrecision {
-			c.typeMapping = &typeMapping{duckDBType: fmt.Sprintf("DECIMAL(%d,%d)", precision, scale), decodeAndAppend: newDecimalAppender(precision, scale), serverCastType: "numeric"}
+			c.typeMapping = &typeMapping{
+				duckDBType:      fmt.Sprintf("DECIMAL(%d,%d)", precision, scale),
+				decodeAndAppend: newDecimalAppender(precision, scale),
+				serverCastType:  "numeric",
+			}
 		}
 	}
 	if c.typeMapping == nil {
@@ -183,6 +200,7 @@ func (c *column) appendArray(to *array.ListBuilder, value []byte) error {
 	case len(value) < header+8*dimensions:
 		return errMalformedValue
 	}
+
 	bounds := value[header:][:8*c.ArrayDimensions]
 	rest := value[header+8*c.ArrayDimensions:]
 	return c.appendArrayDimension(to, bounds, &rest)
@@ -190,8 +208,9 @@ func (c *column) appendArray(to *array.ListBuilder, value []byte) error {
 
 // appendArrayDimension appends one dimension of an array as a list. It consumes the list's elements from the start of
 // rest.
-func (c *column) appendArrayDimension(to array.Builder, bounds []byte, rest *[]byte) (err error) {
+func (c *column) appendArrayDimension(to array.Builder, bounds []byte, rest *[]byte) error {
 	if len(bounds) == 0 {
+		// No dimension is left, so this is an element: its length (-1 for NULL), followed by its bytes.
 		if len(*rest) < 4 || int(readInt32(*rest)) > len(*rest)-4 {
 			return errMalformedValue
 		}
@@ -202,6 +221,7 @@ func (c *column) appendArrayDimension(to array.Builder, bounds []byte, rest *[]b
 		*rest = (*rest)[4+len(value):]
 		return c.appendElement(to, value)
 	}
+
 	length := readInt32(bounds)
 	first := readInt32(bounds[4:])
 	if length < 1 {
@@ -210,10 +230,13 @@ func (c *column) appendArrayDimension(to array.Builder, bounds []byte, rest *[]b
 		return fmt.Errorf("an array whose first index is %d, and not 1", first)
 	}
 	list := to.(*array.ListBuilder)
-	for list.Append(true); length > 0 && err == nil; length-- {
-		err = c.appendArrayDimension(list.ValueBuilder(), bounds[8:], rest)
+	list.Append(true)
+	for range length {
+		if err := c.appendArrayDimension(list.ValueBuilder(), bounds[8:], rest); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 func readInt32(v []byte) int32 { return int32(binary.BigEndian.Uint32(v)) }
@@ -264,8 +287,9 @@ func appendInterval(to array.Builder, v []byte) error {
 	return nil
 }
 
-// newDecimalAppender returns the typeMapping.decodeAndAppend function for a DECIMAL. A binary numeric consists of four 16-bit numbers (its
-// length, the exponent of its first digit, its sign and its scale), followed by its digits in base 10,000.
+// newDecimalAppender returns the typeMapping.decodeAndAppend function for a DECIMAL. A binary numeric consists of four
+// 16-bit numbers (its length, the exponent of its first digit, its sign and its scale), followed by its digits in base
+// 10,000.
 func newDecimalAppender(precision, scale int) func(array.Builder, []byte) error {
 	const header, positive, negative = 8, 0, 0x4000
 	return func(to array.Builder, v []byte) error {
@@ -276,10 +300,12 @@ func newDecimalAppender(precision, scale int) func(array.Builder, []byte) error 
 		if sign != positive && sign != negative {
 			return errors.New("NaN, which no DECIMAL holds")
 		}
+
 		var sum decimal128.Num
 		exponent := 4*int(int16(binary.BigEndian.Uint16(v[2:]))) + scale // the power of ten of the next digit
 		for v = v[header:]; len(v) > 0; v, exponent = v[2:], exponent-4 {
 			digit := uint64(binary.BigEndian.Uint16(v))
+			// Digits after the point are padded with zeros to a multiple of four. Drop the padding beyond the scale.
 			shift := exponent
 			for ; shift < 0 && digit%10 == 0; shift++ {
 				digit /= 10
@@ -289,6 +315,7 @@ func newDecimalAppender(precision, scale int) func(array.Builder, []byte) error 
 			}
 			sum = sum.Add(multiplyDecimal(decimal128.GetScaleMultiplier(shift), digit))
 		}
+
 		if sign == negative {
 			sum = sum.Negate()
 		}

@@ -10,6 +10,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/connectorspec"
 )
 
+// A PostgreSQL URL carries Millrace's own parameters (table, key, delete, cursor and query) beside those of the driver,
+// as in postgres://host/shop?sslmode=require&table=orders&key=id. This file separates the two kinds.
+
 // ResolveSinkURL returns a copy of a sink, with the URL parameters "table", "key" and "delete" moved into the
 // fields of the same names.
 func ResolveSinkURL(spec *pb.PostgresSink) *pb.PostgresSink {
@@ -57,6 +60,7 @@ func ParseInput(text string) Input {
 		}
 		return isCursor
 	})
+
 	named := ResolveSinkURL(&pb.PostgresSink{Url: database + "?" + strings.Join(parameters, "&")})
 	in.URL = named.GetUrl()
 	in.Table = named.GetTable()

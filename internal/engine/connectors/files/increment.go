@@ -145,7 +145,7 @@ func (s *incrementalSelector) checkNotRereadByLaterRun() error {
 	// A file that is read again from its start gets a new ID, so its old ID is no longer known.
 	for i, f := range selection.GetFragments() {
 		if f.GetSection() != nil && !ids[selection.GetFiles()[i].GetId()] {
-			return processor.Fatal("a later run has read %s again, so a retry of its old records could double them", f.GetName())
+			return processor.Fatal("a later run has read %s again, so retrying its old records could duplicate them", f.GetName())
 		}
 	}
 	return nil

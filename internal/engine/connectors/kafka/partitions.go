@@ -71,7 +71,7 @@ func ListPartitions(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (pa
 	}
 	// A topic was recreated in the meantime, so the offsets may belong to either the old or the new topic.
 	if !maps.Equal(ids, idsAfter) {
-		return nil, errors.New("a topic was made again meanwhile")
+		return nil, errors.New("a topic was deleted and recreated while its offsets were being listed")
 	}
 
 	starts.Each(func(o kadm.ListedOffset) {
@@ -81,7 +81,7 @@ func ListPartitions(ctx context.Context, client *kgo.Client, spec *pb.Kafka) (pa
 		})
 	})
 	if len(partitions) == 0 {
-		return nil, errors.New("the brokers name none")
+		return nil, errors.New("the brokers report no partitions")
 	}
 	slices.SortFunc(partitions, func(a, b *workpb.Partition) int {
 		return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Number, b.Number))

@@ -49,7 +49,7 @@ func createProgressTopic(ctx context.Context, client *kgo.Client) error {
 		return processor.Fatal("the topic %s is missing, and the user may not create it: ask Kafka's administrator to create it with cleanup.policy=compact",
 			progressTopic)
 	}
-	return fmt.Errorf("make the topic %s: %w", progressTopic, err)
+	return fmt.Errorf("create the topic %s: %w", progressTopic, err)
 }
 
 // sinkPartitioner sends committed offsets to partition 0, because an operator may have created the progress topic with

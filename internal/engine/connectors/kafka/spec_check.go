@@ -66,7 +66,7 @@ func checkRegistrySettings(c connectorspec.Checker, s *pb.Source, to *pb.Sink) {
 func checkRegistryURL(c connectorspec.Checker, fieldPath, text string) {
 	u, err := url.Parse(text)
 	if err != nil || u.Hostname() == "" || u.Scheme != "http" && u.Scheme != "https" {
-		c.AddError(fieldPath, "is no URL of a server", "one URL, as in https://registry:8081")
+		c.AddError(fieldPath, "is not an http or https URL", "one URL, as in https://registry:8081")
 		return
 	}
 	if _, hasPassword := u.User.Password(); hasPassword {

@@ -68,7 +68,8 @@ func (g *groupOffsetCommitter) commitProcessedOffsets(ctx context.Context) {
 		g.committedOffsets = positions
 		g.committedAt = time.Now()
 	} else if !g.hasLastCommitFailed {
-		g.buffer.AddWarning(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user has the right Read on the group, and that it has no consumers)",
+		g.buffer.AddWarning(fmt.Sprintf("cannot commit offsets to the consumer group %s: %v "+
+			"(check that the user has Read permission on the group, and that it has no consumers)",
 			g.consumerGroup, err))
 	}
 	g.hasLastCommitFailed = err != nil

@@ -388,7 +388,7 @@ func (c *partitionConsumer) initPartition(p *workpb.Partition) error {
 // consumer then sees that the topic ID differs from the ID in the saved positions.
 func (c *partitionConsumer) checkTopicNotRecreated(topic, id string) error {
 	if id != c.topicIDsByName[topic] {
-		return fmt.Errorf("the topic %s was made again", topic)
+		return fmt.Errorf("the topic %s was deleted and recreated", topic)
 	}
 	return nil
 }

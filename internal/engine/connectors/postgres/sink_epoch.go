@@ -69,7 +69,7 @@ func (t *TableSink) Fence(ctx context.Context) ([]byte, error) {
 	const table = `CREATE TABLE IF NOT EXISTS millrace_progress (job text PRIMARY KEY, owner text NOT NULL, committed_offsets text NOT NULL, at timestamptz NOT NULL)`
 	// Ignore "already exists" errors, because another job may be creating the table at the same time.
 	if _, err := t.conn.Exec(ctx, table); err != nil && !hasSQLState(err, "23505", "42P07") {
-		return nil, explainSinkError("make the table millrace_progress", err)
+		return nil, explainSinkError("create the table millrace_progress", err)
 	}
 
 	if err := t.fenceEarlierWriters(ctx); err != nil {

@@ -133,7 +133,7 @@ func (t *TableSink) verifiedAcceptedRowsSQL(ctx context.Context, s *sinkSession,
 	for _, file := range files {
 		var attempt, rows int64
 		if _, err := fmt.Sscanf(file.GetAside(), attemptAndRowCountFormat, &attempt, &rows); err != nil {
-			return "", processor.Fatal("worker %s reports the rows %.100q: tell the operator, because it may be compromised",
+			return "", processor.Fatal("worker %s reported its staged rows as %.100q, which is malformed: tell the operator, because the worker may be compromised",
 				file.GetWorker(), file.GetAside())
 		}
 		attempts = fmt.Appendf(attempts, ",%d", attempt)

@@ -75,6 +75,6 @@ func moveFolderURLToWebhook(to *pb.Sink) error {
 // checkJob implements connectorspec.Kind.CheckJob.
 func checkJob(spec *pb.JobSpec, c connectorspec.Checker) {
 	if !slices.Contains(urlSchemes, location.Parse(spec.GetSink().GetWebhook().GetUrl()).Scheme) {
-		c.AddError("sink.webhook.url", "is no web address", "begin it with http:// or https://")
+		c.AddError("sink.webhook.url", "is not an http or https URL", "begin it with http:// or https://")
 	}
 }

@@ -306,7 +306,7 @@ func (w *Webhook) parseRows(r *sink.EpochResults) (rows []keyedRow, _ error) {
 	for line := range bytes.Lines(text) {
 		var columns map[string]json.RawMessage
 		if err := json.Unmarshal(line, &columns); err != nil {
-			return nil, processor.Fatal("an alert is a row with columns, and the last stage writes text")
+			return nil, processor.Fatal("a webhook needs rows with columns, but the last stage writes text that is not a JSON object")
 		}
 		key := map[string]json.RawMessage{}
 		for _, name := range w.Spec.GetKey() {

@@ -78,12 +78,12 @@ func Open(folders []string) (*Roots, error) {
 	if err := r.checkRemoteNesting(); err != nil {
 		errs = append(errs, err)
 	}
-	for _, f := range r.localRoots {
+	for _, root := range r.localRoots {
 		// Refuse a read-only root inside a writable one. A job could rename the folders above it, or swap in a
 		// link to it.
-		if at, _ := r.findRootOfRealPath(f.resolvedPath); f.isReadOnly && !at.isReadOnly {
-			errs = append(errs, nestedReadOnlyRootError(f.configuredPath, at.configuredPath))
-		} else if err := r.CheckNotReplaceableByJobs(f.configuredPath); err != nil {
+		if outer, _ := r.findRootOfRealPath(root.resolvedPath); root.isReadOnly && !outer.isReadOnly {
+			errs = append(errs, nestedReadOnlyRootError(root.configuredPath, outer.configuredPath))
+		} else if err := r.CheckNotReplaceableByJobs(root.configuredPath); err != nil {
 			errs = append(errs, fmt.Errorf("the data root %w (--data-root)", err))
 		}
 	}
@@ -95,16 +95,16 @@ func Open(folders []string) (*Roots, error) {
 
 func (r *Roots) addRoot(spec string) error {
 	if location.IsURL(spec) {
-		m, err := r.openRemoteRoot(spec)
+		remote, err := r.openRemoteRoot(spec)
 		if err == nil {
-			r.remoteRoots = append(r.remoteRoots, m)
+			r.remoteRoots = append(r.remoteRoots, remote)
 		}
 		return err
 	}
-	f, err := openLocalRoot(spec)
+	local, err := openLocalRoot(spec)
 	if err == nil {
-		r.localRoots = append(r.localRoots, f)
-		r.allowsAllLocalPaths = r.allowsAllLocalPaths || f.resolvedPath == "/" && !f.isReadOnly
+		r.localRoots = append(r.localRoots, local)
+		r.allowsAllLocalPaths = r.allowsAllLocalPaths || local.resolvedPath == "/" && !local.isReadOnly
 	}
 	return err
 }
@@ -172,8 +172,8 @@ func (r *Roots) Close() error {
 		return nil
 	}
 	var errs []error
-	for _, f := range r.localRoots {
-		errs = append(errs, f.dir.Close())
+	for _, root := range r.localRoots {
+		errs = append(errs, root.dir.Close())
 	}
 	return errors.Join(errs...)
 }
@@ -184,8 +184,8 @@ func (r *Roots) LocalPaths() []string {
 		return []string{"/"}
 	}
 	names := make([]string, len(r.localRoots))
-	for i, f := range r.localRoots {
-		names[i] = f.configuredPath
+	for i, root := range r.localRoots {
+		names[i] = root.configuredPath
 	}
 	return names
 }
@@ -195,8 +195,8 @@ func (r *Roots) LocalPaths() []string {
 func (r *Roots) AllPathsAndURLs() []string {
 	names := r.LocalPaths()
 	if r != nil {
-		for _, m := range r.remoteRoots {
-			names = append(names, m.url)
+		for _, root := range r.remoteRoots {
+			names = append(names, root.url)
 		}
 	}
 	return names
@@ -207,9 +207,9 @@ func (r *Roots) ReadOnlyPaths() (names []string) {
 	if r == nil {
 		return nil
 	}
-	for _, f := range r.localRoots {
-		if f.isReadOnly {
-			names = append(names, f.configuredPath)
+	for _, root := range r.localRoots {
+		if root.isReadOnly {
+			names = append(names, root.configuredPath)
 		}
 	}
 	return names
@@ -289,20 +289,20 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 		return rootedPath{}, err
 	}
 	existingPart := filepath.Clean(path)
-	rest := ""
+	missingPart := ""
 	real, err := withNFSRevalidation(existingPart, filepath.EvalSymlinks)
 	for isNotExist(err) && existingPart != "/" {
 		if info, failed := os.Lstat(existingPart); failed == nil && info.Mode()&fs.ModeSymlink != 0 {
 			return rootedPath{}, r.deniedPathError(path, "passes through a link that leads to nothing, or out of the folders that this worker serves")
 		} else if failed != nil { // missing: try the parent; otherwise it was just created: retry it
-			existingPart, rest = filepath.Dir(existingPart), filepath.Join(filepath.Base(existingPart), rest)
+			existingPart, missingPart = filepath.Dir(existingPart), filepath.Join(filepath.Base(existingPart), missingPart)
 		}
 		real, err = filepath.EvalSymlinks(existingPart)
 	}
-	if at, ok := r.findRootOfRealPath(filepath.Join(real, rest)); ok && err == nil {
+	if at, ok := r.findRootOfRealPath(filepath.Join(real, missingPart)); ok && err == nil {
 		return at, nil
 	}
-	if _, served := r.findRootLexically(path); !served || err == nil {
+	if _, isInRoot := r.findRootLexically(path); !isInRoot || err == nil {
 		return rootedPath{}, r.deniedPathError(path, "")
 	}
 	// Detect a loop of links with Stat, because EvalSymlinks doesn't return ELOOP.
@@ -317,8 +317,8 @@ func resolveNoFollow(path string, resolve func(string) (rootedPath, error)) (roo
 	path = filepath.Clean(path)
 	at, err := resolve(filepath.Dir(path))
 	if err != nil {
-		if out, ok := errors.AsType[*DeniedPathError](err); ok {
-			out.Path = path
+		if denied, ok := errors.AsType[*DeniedPathError](err); ok {
+			denied.Path = path
 		}
 		return rootedPath{}, err
 	}
@@ -329,9 +329,9 @@ func resolveNoFollow(path string, resolve func(string) (rootedPath, error)) (roo
 // findRootOfRealPath finds the root that contains a resolved path. It prefers a writable root.
 func (r *Roots) findRootOfRealPath(real string) (at rootedPath, found bool) {
 	for i := range r.localRoots {
-		f := &r.localRoots[i]
-		if rel, ok := location.RelativePath(f.resolvedPath, real); ok && (!found || at.isReadOnly) {
-			at = rootedPath{f, rel}
+		root := &r.localRoots[i]
+		if rel, ok := location.RelativePath(root.resolvedPath, real); ok && (!found || at.isReadOnly) {
+			at = rootedPath{root, rel}
 			found = true
 		}
 	}
@@ -367,11 +367,11 @@ func (r *Roots) readOnlyError(path, root string) error {
 
 // withErrorPath replaces the path in an error with the path that the caller gave.
 func withErrorPath(err error, path string) error {
-	if at, ok := errors.AsType[*fs.PathError](err); ok {
-		return &fs.PathError{Op: at.Op, Path: path, Err: at.Err}
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
+		return &fs.PathError{Op: pathErr.Op, Path: path, Err: pathErr.Err}
 	}
-	if link, ok := errors.AsType[*os.LinkError](err); ok {
-		return &fs.PathError{Op: link.Op, Path: path, Err: link.Err}
+	if linkErr, ok := errors.AsType[*os.LinkError](err); ok {
+		return &fs.PathError{Op: linkErr.Op, Path: path, Err: linkErr.Err}
 	}
 	return err
 }

@@ -18,12 +18,12 @@ func CheckDotDotAfterSymlink(path string) error {
 		return nil
 	}
 	parent := path[:last+len("..")]
-	meant, err := os.Stat(parent)
+	resolvedInfo, err := os.Stat(parent)
 	if err != nil {
 		return nil // nothing to compare: the path is a pattern, or doesn't exist
 	}
 	shortened, _ := filepath.Abs(parent)
-	if found, err := os.Stat(shortened); err == nil && os.SameFile(meant, found) {
+	if shortenedInfo, err := os.Stat(shortened); err == nil && os.SameFile(resolvedInfo, shortenedInfo) {
 		return nil
 	}
 	return fmt.Errorf("%s: `..` follows a symbolic link, and so has two meanings: write the path without it, or first run `cd -P .` if you are in the link", path)

@@ -102,8 +102,8 @@ func openFileOrDir(openFile func(string, int, fs.FileMode) (*os.File, error), na
 // and tries again, possibly in another root.
 func callInRoot[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (T, error) {
 	if at, ok := r.findRootLexically(path); ok {
-		if done, err := do(at.dir, at.relativePath); err == nil {
-			return done, nil
+		if result, err := do(at.dir, at.relativePath); err == nil {
+			return result, nil
 		}
 	}
 	at, err := r.resolvePath(path)
@@ -111,8 +111,8 @@ func callInRoot[T any](r *Roots, path string, do func(*os.Root, string) (T, erro
 		var none T
 		return none, err
 	}
-	done, err := do(at.dir, at.relativePath)
-	return done, withErrorPath(err, path)
+	result, err := do(at.dir, at.relativePath)
+	return result, withErrorPath(err, path)
 }
 
 // checkFileOrDir returns an error unless info describes a regular file or a folder.

@@ -47,14 +47,14 @@ func (r *Roots) openRemoteRoot(spec string) (remoteRoot, error) {
 // may be concurrent. Roots on web servers are skipped, because no request to them is guaranteed to succeed.
 func (r *Roots) CheckBucketAccess(ctx context.Context, failed func(root string, err error)) {
 	var probes sync.WaitGroup
-	for _, m := range r.remoteRoots {
-		if location.Parse(m.url).IsWeb() {
+	for _, root := range r.remoteRoots {
+		if location.Parse(root.url).IsWeb() {
 			continue
 		}
 		probes.Go(func() {
-			for _, err := range m.client.List(ctx, location.Parse(m.url+"/").Key, "", true) {
+			for _, err := range root.client.List(ctx, location.Parse(root.url+"/").Key, "", true) {
 				if err != nil && ctx.Err() == nil {
-					failed(m.url, err)
+					failed(root.url, err)
 				}
 				break
 			}
@@ -75,16 +75,16 @@ func (r *Roots) checkRemoteNesting() error {
 	return nil
 }
 
-func (m *remoteRoot) containsURL(url string) bool {
-	_, ok := location.RelativePath(m.url, location.WithoutQuery(url))
+func (root *remoteRoot) containsURL(url string) bool {
+	_, ok := location.RelativePath(root.url, location.WithoutQuery(url))
 	return ok
 }
 
 // findRemoteRoot returns the innermost root that holds a URL.
 func (r *Roots) findRemoteRoot(url string) (found *remoteRoot, err error) {
 	for i := range r.remoteRoots {
-		if m := &r.remoteRoots[i]; m.containsURL(url) && (found == nil || len(m.url) > len(found.url)) {
-			found = m
+		if root := &r.remoteRoots[i]; root.containsURL(url) && (found == nil || len(root.url) > len(found.url)) {
+			found = root
 		}
 	}
 	return found, r.checkURLInRoot(found, url)

@@ -92,18 +92,18 @@ func (r *Roots) renameOrLink(verb, from, to string, direct func(string, string) 
 	if r.AllowsAllLocalPaths() {
 		return direct(from, to)
 	}
-	old, err := resolveNoFollow(from, r.resolveWritable)
+	source, err := resolveNoFollow(from, r.resolveWritable)
 	if err != nil {
 		return err
 	}
-	now, err := resolveNoFollow(to, r.resolveWritable)
+	target, err := resolveNoFollow(to, r.resolveWritable)
 	if err != nil {
 		return err
 	}
-	if old.localRoot != now.localRoot {
+	if source.localRoot != target.localRoot {
 		return fmt.Errorf("%s %s to %s: they lie in different folders of this worker", verb, from, to)
 	}
-	return withErrorPath(inRoot(old.dir, old.relativePath, now.relativePath), from)
+	return withErrorPath(inRoot(source.dir, source.relativePath, target.relativePath), from)
 }
 
 // Remove removes a file, a link or an empty folder.

@@ -141,13 +141,13 @@ func (a AddressPolicy) LoadTLSConfig() (*tls.Config, error) {
 // AddTLSHint adds advice to a TLS error. It returns other errors unchanged.
 func (a AddressPolicy) AddTLSHint(err error) error {
 	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)
-	_, otherName := errors.AsType[x509.HostnameError](err)
+	_, wrongHostname := errors.AsType[x509.HostnameError](err)
 	_, notTLS := errors.AsType[tls.RecordHeaderError](err)
 	alert, _ := errors.AsType[*net.OpError](err)
 	switch {
 	case unknownCA:
 		return processor.Ineligible("the certificate of %s is from an unknown CA: %s", a.address, a.TLSFilesSetupHint("ca"))
-	case otherName:
+	case wrongHostname:
 		return processor.Ineligible("connect to %s: %v: use a name that is in the certificate", a.address, err)
 	case notTLS, errors.Is(err, http.ErrSchemeMismatch):
 		return processor.Ineligible("%s answers without TLS: check the port", a.address)

@@ -38,48 +38,48 @@ func (r *Rules) NewHTTPClient(service Service, timeout time.Duration) *HTTPClien
 
 // Do sends a request. Its errors leave out the URL, whose path may be a secret.
 func (c *HTTPClient) Do(request *http.Request) (*http.Response, error) {
-	access, err := c.rules.Authorize(c.service, HostPort(request.URL))
+	policy, err := c.rules.Authorize(c.service, HostPort(request.URL))
 	if err != nil {
 		return nil, err
 	}
-	if _, complete := request.URL.User.Password(); request.URL.User != nil && !complete {
-		password, err := access.Password(request.URL.Scheme == "https")
+	if _, hasPassword := request.URL.User.Password(); request.URL.User != nil && !hasPassword {
+		password, err := policy.Password(request.URL.Scheme == "https")
 		if err != nil {
 			return nil, err
 		}
 		request = request.Clone(request.Context())
 		request.SetBasicAuth(request.URL.User.Username(), password)
 	}
-	client, err := c.clientFor(access)
+	client, err := c.clientFor(policy)
 	if err != nil {
 		return nil, err
 	}
 	response, err := client.Do(request)
-	if of, is := errors.AsType[*url.Error](err); is {
+	if urlErr, ok := errors.AsType[*url.Error](err); ok {
 		// Drop the connections, so that the next request reads the certificates again.
 		c.CloseIdleConnections()
-		return nil, access.AddTLSHint(of.Err)
+		return nil, policy.AddTLSHint(urlErr.Err)
 	}
 	return response, err
 }
 
-func (c *HTTPClient) clientFor(access AddressPolicy) (*http.Client, error) {
+func (c *HTTPClient) clientFor(policy AddressPolicy) (*http.Client, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if client := c.clientsByAddress[access.address]; client != nil {
+	if client := c.clientsByAddress[policy.address]; client != nil {
 		return client, nil
 	}
-	config, err := access.LoadTLSConfig()
+	config, err := policy.LoadTLSConfig()
 	if err != nil {
 		return nil, err
 	}
 	config.ServerName = "" // let net/http set the name, because a proxy has a different one
-	c.clientsByAddress[access.address] = &http.Client{
+	c.clientsByAddress[policy.address] = &http.Client{
 		Timeout:       c.timeout,
 		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, IdleConnTimeout: time.Minute},
 		CheckRedirect: refuseRedirects,
 	}
-	return c.clientsByAddress[access.address], nil
+	return c.clientsByAddress[policy.address], nil
 }
 
 func refuseRedirects(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }

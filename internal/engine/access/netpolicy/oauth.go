@@ -62,28 +62,28 @@ type cachedToken struct {
 // it returns the old token until that expires. The caller must call AddressPolicy.CheckTokenAllowed before it sends the token
 // to another address than the endpoint's.
 func (r *Rules) OAuthToken(ctx context.Context, g OAuthGrant) (string, error) {
-	to, err := url.Parse(g.TokenURL)
+	tokenURL, err := url.Parse(g.TokenURL)
 	if err != nil {
 		return "", processor.Fatal("token_url can't be read: write https://host/path")
 	}
-	endpoint, err := r.Authorize(cmp.Or(g.IssuingService, OAuth), HostPort(to))
+	endpoint, err := r.Authorize(cmp.Or(g.IssuingService, OAuth), HostPort(tokenURL))
 	if err != nil {
 		return "", err
 	}
-	secret, err := endpoint.Password(to.Scheme == "https")
+	secret, err := endpoint.Password(tokenURL.Scheme == "https")
 	if err != nil {
 		return "", err
 	}
 	key := tokenCacheKey{g, secret}
 	tokenCache.Lock()
-	old := tokenCache.of[key]
+	cached := tokenCache.of[key]
 	tokenCache.Unlock()
-	if time.Now().Before(old.renewAt) {
-		return old.accessToken, nil
+	if time.Now().Before(cached.renewAt) {
+		return cached.accessToken, nil
 	}
 	fresh, err := r.fetchToken(ctx, key, endpoint)
-	if err != nil && time.Now().Before(old.expiresAt) {
-		return old.accessToken, nil
+	if err != nil && time.Now().Before(cached.expiresAt) {
+		return cached.accessToken, nil
 	} else if err != nil {
 		return "", err
 	}
@@ -118,7 +118,7 @@ func (r *Rules) fetchToken(ctx context.Context, key tokenCacheKey, endpoint Addr
 		config.AuthStyle = oauth2.AuthStyleInParams
 	}
 	requestedAt := time.Now()
-	got, err := config.Token(ctx)
+	token, err := config.Token(ctx)
 	if refusal, is := errors.AsType[*oauth2.RetrieveError](err); is {
 		return cachedToken{}, tokenRefusalError(refusal, key, endpoint)
 	}
@@ -130,8 +130,8 @@ func (r *Rules) fetchToken(ctx context.Context, key tokenCacheKey, endpoint Addr
 	} else if err != nil {
 		return cachedToken{}, processor.Fatal("%s answers without a token: %s", endpoint.address, key.tokenEndpointHint("check token_url"))
 	}
-	expires := cmp.Or(got.Expiry, requestedAt.Add(defaultTokenLifetime))
-	return cachedToken{accessToken: got.AccessToken, renewAt: requestedAt.Add(expires.Sub(requestedAt) / 2), expiresAt: expires}, nil
+	expires := cmp.Or(token.Expiry, requestedAt.Add(defaultTokenLifetime))
+	return cachedToken{accessToken: token.AccessToken, renewAt: requestedAt.Add(expires.Sub(requestedAt) / 2), expiresAt: expires}, nil
 }
 
 // tokenRefusalError returns the error for a refused token request. It includes only the response's error code and not

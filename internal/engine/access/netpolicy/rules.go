@@ -32,9 +32,9 @@ func (r *Rules) ForJobInput() *Rules {
 	if r == nil {
 		return nil
 	}
-	reading := *r
-	reading.requiresReadAccess = true
-	return &reading
+	inputRules := *r
+	inputRules.requiresReadAccess = true
+	return &inputRules
 }
 
 // Service is a kind of server, such as Kafka. A process that runs its own user's job reads the service's
@@ -113,13 +113,13 @@ func (r *Rules) finalizePolicy(a AddressPolicy) error {
 	if _, err := a.LoadTLSConfig(); err != nil || a.tokenURL == "" {
 		return err
 	}
-	to, err := url.Parse(a.tokenURL)
-	if err != nil || to.Hostname() == "" {
+	tokenURL, err := url.Parse(a.tokenURL)
+	if err != nil || tokenURL.Hostname() == "" {
 		return errors.New("write token_url=https://host/path")
 	}
-	endpoint := r.policiesByAddress[HostPort(to)]
+	endpoint := r.policiesByAddress[HostPort(tokenURL)]
 	if endpoint.password == "" {
-		return fmt.Errorf("its token_url needs the client's secret: add --allow-connect %s=VARIABLE", HostPort(to))
+		return fmt.Errorf("its token_url needs the client's secret: add --allow-connect %s=VARIABLE", HostPort(tokenURL))
 	}
 	endpoint.isTokenEndpoint = true
 	r.policiesByAddress[endpoint.address] = endpoint

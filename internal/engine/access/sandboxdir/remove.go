@@ -19,12 +19,12 @@ func (f *Folder) Remove(name string) error {
 		return nil
 	}
 	f.restorePermissions(name)
-	below, err := f.root.OpenRoot(name + "/.") // without the dot, this would block on a named pipe
+	subfolder, err := f.root.OpenRoot(name + "/.") // without the dot, this would block on a named pipe
 	if err != nil {
 		return ignoreNotExist(err)
 	}
-	defer below.Close()
-	return FromRoot(below).emptyAndRemove(func() error { return f.root.Remove(name) })
+	defer subfolder.Close()
+	return FromRoot(subfolder).emptyAndRemove(func() error { return f.root.Remove(name) })
 }
 
 // Discard removes the folder with its content, and closes it. A nil Folder has nothing to remove. If the removal
@@ -84,14 +84,14 @@ func retryDiscardOnError(path string, err error) error {
 // succeed only after other files are gone.
 func (f *Folder) emptyAndRemove(removeEmpty func() error) error {
 	for {
-		s := removalPass{folder: f, queueNamePrefix: rand.Text()}
-		s.run()
+		pass := removalPass{folder: f, queueNamePrefix: rand.Text()}
+		pass.run()
 		err := ignoreNotExist(removeEmpty())
 		if err == nil {
 			return nil
 		}
-		if !s.madeProgress {
-			return errors.Join(s.lastErr, err)
+		if !pass.madeProgress {
+			return errors.Join(pass.lastErr, err)
 		}
 	}
 }

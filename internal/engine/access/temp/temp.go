@@ -45,17 +45,17 @@ func Open(parent string) (*Folder, error) {
 	if err := os.MkdirAll(parent, 0o700); err != nil {
 		return nil, fmt.Errorf("make the folder for temporary files: %w", err)
 	}
-	clean := startCleaner(parent)
+	cleaner := startCleaner(parent)
 	path, lock, err := makeLockedFolder(parent, "")
 	if IsDiskFullError(err) { // the cleaner may free some space, so wait for it and try again
-		<-clean.done
+		<-cleaner.done
 		path, lock, err = makeLockedFolder(parent, "")
 	}
 	if err != nil {
-		clean.stop()
+		cleaner.stop()
 		return nil, fmt.Errorf("make a folder for temporary files in %s: %w", parent, err)
 	}
-	return &Folder{path: path, cleaner: clean, lock: lock, creationCount: 1}, nil
+	return &Folder{path: path, cleaner: cleaner, lock: lock, creationCount: 1}, nil
 }
 
 // WithFolder creates a folder in the system's temporary folder, passes it to the function do, and removes it afterwards.
@@ -73,8 +73,8 @@ func WithFolderIn(parent string, do func(folder string) error) error {
 	defer activeFolders.Delete(f.path)
 	<-f.cleaner.done
 	err = do(f.path)
-	if failed := f.Close(); failed != nil && err == nil {
-		return fmt.Errorf("remove the temporary folder: %w", failed)
+	if closeErr := f.Close(); closeErr != nil && err == nil {
+		return fmt.Errorf("remove the temporary folder: %w", closeErr)
 	}
 	return err
 }
@@ -235,13 +235,13 @@ func (f *Folder) recreateIfMissing(creationCountAtStart int) (bool, error) {
 	if err := os.MkdirAll(parent, 0o700); err != nil {
 		return false, err
 	}
-	_, held, err := makeLockedFolder(parent, f.path)
+	_, lock, err := makeLockedFolder(parent, f.path)
 	if err != nil {
 		return false, err
 	}
 	slog.Warn("the folder for temporary files was removed; recreating it", "folder", f.path)
 	f.lock.release() //nolint:errcheck // the locked files are gone
-	f.lock = held
+	f.lock = lock
 	f.creationCount++
 	return true, nil
 }
@@ -249,19 +249,19 @@ func (f *Folder) recreateIfMissing(creationCountAtStart int) (bool, error) {
 // makeLockedFolder creates and locks a folder at path, or under parent if path is empty. The folder gets
 // its final name only once it is locked, so that another worker's cleaner can't remove it.
 func makeLockedFolder(parent, path string) (string, folderLock, error) {
-	made, err := os.MkdirTemp(parent, "new-"+folderNamePrefix)
+	initialPath, err := os.MkdirTemp(parent, "new-"+folderNamePrefix)
 	if err != nil {
 		return "", folderLock{}, err
 	}
 	if path == "" {
-		path = filepath.Join(parent, strings.TrimPrefix(filepath.Base(made), "new-"))
+		path = filepath.Join(parent, strings.TrimPrefix(filepath.Base(initialPath), "new-"))
 	}
-	held, err := lockFolder(made)
+	lock, err := lockFolder(initialPath)
 	if err != nil {
-		return "", folderLock{}, errors.Join(err, os.RemoveAll(made))
+		return "", folderLock{}, errors.Join(err, os.RemoveAll(initialPath))
 	}
-	if err := os.Rename(made, path); err != nil {
-		return "", folderLock{}, errors.Join(err, held.release(), os.RemoveAll(made))
+	if err := os.Rename(initialPath, path); err != nil {
+		return "", folderLock{}, errors.Join(err, lock.release(), os.RemoveAll(initialPath))
 	}
-	return path, held, nil
+	return path, lock, nil
 }

@@ -33,7 +33,7 @@ func WithoutChangeTime(version string) string {
 	return kept
 }
 
-func (f File) hasSizeAndTimeOf(k *bookmarkpb.KnownFile) bool {
+func (f File) hasSameSizeAndModTime(k *bookmarkpb.KnownFile) bool {
 	return WithoutChangeTime(f.Version) == WithoutChangeTime(k.GetVersion())
 }
 
@@ -142,32 +142,32 @@ func matchFiles(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (
 	for _, path := range l.EmptyFilePaths {
 		m.listedPaths[path] = true
 	}
-	var doubtful []int
+	var unresolved []int
 	for i, f := range l.Files {
 		m.listedPaths[f.Path] = true
-		if own := m.unmatchedByPath[f.Path]; own != nil && own.GetVersion() == f.Version && trustsVersions {
-			m.recordMatch(i, Match{Kind: Unchanged, KnownFile: own})
+		if samePath := m.unmatchedByPath[f.Path]; samePath != nil && samePath.GetVersion() == f.Version && trustsVersions {
+			m.recordMatch(i, Match{Kind: Unchanged, KnownFile: samePath})
 		} else {
-			doubtful = append(doubtful, i)
+			unresolved = append(unresolved, i)
 		}
 	}
 	known = slices.DeleteFunc(slices.Clone(known), m.isMatched)
-	claims, err := m.rankCandidates(known, doubtful)
+	candidates, err := m.rankCandidates(known, unresolved)
 	if err != nil {
 		return nil, err
 	}
-	if err := m.matchByContent(claims); err != nil {
+	if err := m.matchByContent(candidates); err != nil {
 		return nil, err
 	}
-	for _, i := range doubtful {
+	for _, i := range unresolved {
 		path := l.Files[i].Path
-		if own := m.unmatchedByPath[path]; own != nil && m.matches[i].KnownFile == nil {
-			m.recordMatch(i, Match{Kind: Changed, KnownFile: own})
+		if samePath := m.unmatchedByPath[path]; samePath != nil && m.matches[i].KnownFile == nil {
+			m.recordMatch(i, Match{Kind: Changed, KnownFile: samePath})
 		}
 		// Don't report the known file with this path as missing. A renamed file may have overwritten it.
 		delete(m.unmatchedByPath, path)
 	}
-	return &Comparison{Matches: m.matches, MissingFiles: slices.DeleteFunc(known, m.isMatched)}, m.markDuplicates(claims)
+	return &Comparison{Matches: m.matches, MissingFiles: slices.DeleteFunc(known, m.isMatched)}, m.markDuplicates(candidates)
 }
 
 type fileMatcher struct {
@@ -199,26 +199,26 @@ type candidateMatch struct {
 // first. If a file begins with the content of several known files, the longest wins, even if a shorter one has the
 // listed file's name. For example, a rotated log may take the name of a file that held only a header, and it begins
 // with that header too.
-func (m *fileMatcher) rankCandidates(known []*bookmarkpb.KnownFile, doubtful []int) ([]candidateMatch, error) {
-	if m.TreatsRenamesAsNew || len(doubtful) == 0 {
+func (m *fileMatcher) rankCandidates(known []*bookmarkpb.KnownFile, unresolved []int) ([]candidateMatch, error) {
+	if m.TreatsRenamesAsNew || len(unresolved) == 0 {
 		known = nil
 	}
 	index := newFingerprintIndex(known)
-	each := make([][]candidateMatch, len(doubtful))
-	err := m.ForEachParallel(len(doubtful), func(n int) (err error) {
-		each[n], err = m.findCandidates(doubtful[n], index)
+	candidatesByFile := make([][]candidateMatch, len(unresolved))
+	err := m.ForEachParallel(len(unresolved), func(n int) (err error) {
+		candidatesByFile[n], err = m.findCandidates(unresolved[n], index)
 		return err
 	})
-	claims := slices.Concat(each...)
-	slices.SortStableFunc(claims, func(a, b candidateMatch) int {
+	candidates := slices.Concat(candidatesByFile...)
+	slices.SortStableFunc(candidates, func(a, b candidateMatch) int {
 		return cmp.Or(cmp.Compare(b.fingerprint.GetBytes(), a.fingerprint.GetBytes()), cmp.Compare(a.renameCount, b.renameCount), cmp.Compare(a.kind, b.kind))
 	})
-	return claims, err
+	return candidates, err
 }
 
 // matchByContent matches each listed file with the known file of its best claim for which there is evidence.
-func (m *fileMatcher) matchByContent(claims []candidateMatch) error {
-	for _, c := range claims {
+func (m *fileMatcher) matchByContent(candidates []candidateMatch) error {
+	for _, c := range candidates {
 		f := m.Files[c.fileIndex]
 		k, err := m.chooseKnownFile(c, func(k *bookmarkpb.KnownFile) bool { return m.isLikelySameFile(k, f) })
 		if err != nil {
@@ -228,7 +228,7 @@ func (m *fileMatcher) matchByContent(claims []candidateMatch) error {
 		}
 		lacksMiddle := MiddleRegionBytes(c.fingerprint.GetBytes()) > 0 && c.fingerprint.GetMiddle() == 0
 		// A rename explains a new ctime.
-		wasMoved := k.GetPath() != f.Path && f.hasSizeAndTimeOf(k)
+		wasMoved := k.GetPath() != f.Path && f.hasSameSizeAndModTime(k)
 		wasTouched := k.GetVersion() != f.Version && !wasMoved
 		mayBeEdited := c.kind == Unchanged && !c.wasCompressed && wasTouched
 		m.recordMatch(c.fileIndex, Match{
@@ -252,7 +252,7 @@ func (m *fileMatcher) isLikelySameFile(k *bookmarkpb.KnownFile, f File) bool {
 		return false
 	}
 	// A move keeps a file's size and time. An object's version may be just a hash of its content.
-	wasMoved := f.hasSizeAndTimeOf(k) && !location.IsURL(f.Path)
+	wasMoved := f.hasSameSizeAndModTime(k) && !location.IsURL(f.Path)
 	wasRotated := m.listedPaths[k.GetPath()] || isRotatedName(f.Path, k.GetPath())
 	return wasMoved || wasRotated || m.matchesByContentOnly
 }
@@ -266,8 +266,8 @@ func isRotatedName(path, old string) bool {
 }
 
 // markDuplicates sets Match.DuplicateOf. All other matches must have been made.
-func (m *fileMatcher) markDuplicates(claims []candidateMatch) (err error) {
-	for _, c := range claims {
+func (m *fileMatcher) markDuplicates(candidates []candidateMatch) (err error) {
+	for _, c := range candidates {
 		if match := &m.matches[c.fileIndex]; c.kind == Unchanged && match.DuplicateOf == nil && err == nil {
 			match.DuplicateOf, err = m.chooseKnownFile(c, func(*bookmarkpb.KnownFile) bool { return true })
 		}
@@ -277,29 +277,29 @@ func (m *fileMatcher) markDuplicates(claims []candidateMatch) (err error) {
 
 // chooseKnownFile returns a known file of a claim that has no match yet, passes a test, and may have been renamed to the
 // listed file. It returns nil if there is none, or if the listed file already has a match.
-func (m *fileMatcher) chooseKnownFile(c candidateMatch, test func(*bookmarkpb.KnownFile) bool) (_ *bookmarkpb.KnownFile, failed error) {
+func (m *fileMatcher) chooseKnownFile(c candidateMatch, accepts func(*bookmarkpb.KnownFile) bool) (_ *bookmarkpb.KnownFile, firstErr error) {
 	if m.matches[c.fileIndex].KnownFile != nil {
 		return nil, nil
 	}
 	path := m.Files[c.fileIndex].Path
 	chosen := c.closestByPath(path, m.isMatched, func(k *bookmarkpb.KnownFile) bool {
-		if !test(k) {
+		if !accepts(k) {
 			return false
 		} else if k.GetPath() == path || m.IsRenameImpossible == nil {
 			return true
 		}
 		isRuledOut, err := m.IsRenameImpossible(k.GetPath(), path)
-		failed = cmp.Or(failed, err)
+		firstErr = cmp.Or(firstErr, err)
 		return !isRuledOut
 	})
-	return chosen, failed
+	return chosen, firstErr
 }
 
 // findCandidates returns the candidate matches of listed file i. It opens the file, unless no known file could match.
-func (m *fileMatcher) findCandidates(i int, x fingerprintIndex) (claims []candidateMatch, err error) {
+func (m *fileMatcher) findCandidates(i int, index fingerprintIndex) (candidates []candidateMatch, err error) {
 	size := m.Files[i].Size
-	own := m.unmatchedByPath[m.Files[i].Path]
-	if own == nil && len(x.lengthsByHeadHash) == 0 {
+	samePath := m.unmatchedByPath[m.Files[i].Path]
+	if samePath == nil && len(index.lengthsByHeadHash) == 0 {
 		return nil, nil
 	}
 	opened, err := m.Open(i)
@@ -307,54 +307,54 @@ func (m *fileMatcher) findCandidates(i int, x fingerprintIndex) (claims []candid
 		return nil, err
 	}
 	defer opened.Close()
-	file, err := newPrefixHasher(io.NewSectionReader(opened, 0, size), size)
+	hasher, err := newPrefixHasher(io.NewSectionReader(opened, 0, size), size)
 	if err != nil {
 		return nil, err
 	}
 	add := func(t *identicalFiles, renames int) {
-		claims = append(claims, candidateMatch{fileIndex: i, identicalFiles: t, renameCount: renames, kind: grownIf(size > t.fingerprint.GetBytes())})
+		candidates = append(candidates, candidateMatch{fileIndex: i, identicalFiles: t, renameCount: renames, kind: grownIf(size > t.fingerprint.GetBytes())})
 	}
-	var ownBytes int64
-	if own != nil {
-		if begins, err := MatchesFingerprint(file.file, own.GetRead()); err != nil {
+	var samePathBytes int64
+	if samePath != nil {
+		if begins, err := MatchesFingerprint(hasher.file, samePath.GetRead()); err != nil {
 			return nil, err
 		} else if begins {
-			ownBytes = own.GetRead().GetBytes()
-			add(&identicalFiles{own.GetRead(), []*bookmarkpb.KnownFile{own}}, 0)
+			samePathBytes = samePath.GetRead().GetBytes()
+			add(&identicalFiles{samePath.GetRead(), []*bookmarkpb.KnownFile{samePath}}, 0)
 		}
 	}
-	found, err := x.findPrefixMatches(file, ownBytes)
+	found, err := index.findPrefixMatches(hasher, samePathBytes)
 	for _, t := range found {
 		add(t, 1)
 	}
-	if mayBeArchive := ownBytes == 0 && len(found) == 0 && len(x.lengthsByHeadHash) > 0; err == nil && mayBeArchive {
-		more, err := m.findCompressedCandidates(i, file.head, x)
-		return append(claims, more...), err
+	if mayBeArchive := samePathBytes == 0 && len(found) == 0 && len(index.lengthsByHeadHash) > 0; err == nil && mayBeArchive {
+		more, err := m.findCompressedCandidates(i, hasher.head, index)
+		return append(candidates, more...), err
 	}
-	return claims, err
+	return candidates, err
 }
 
 // findCompressedCandidates returns the candidate matches of a compressed file: the known files that a log rotation may have
 // compressed into this file.
-func (m *fileMatcher) findCompressedCandidates(i int, start []byte, x fingerprintIndex) (claims []candidateMatch, err error) {
-	unpacked := m.Decompress(i, start)
-	if unpacked == nil {
+func (m *fileMatcher) findCompressedCandidates(i int, start []byte, index fingerprintIndex) (candidates []candidateMatch, err error) {
+	decompressed := m.Decompress(i, start)
+	if decompressed == nil {
 		return nil, nil
 	}
-	defer unpacked.Close()
-	file, err := newPrefixHasher(unpacked, headTailBytes)
+	defer decompressed.Close()
+	hasher, err := newPrefixHasher(decompressed, headTailBytes)
 	if err != nil {
 		return nil, err
 	}
-	found, err := x.findPrefixMatches(file, 0)
-	for _, t := range found {
-		more, err := unpacked.ReadAt(make([]byte, 1), t.fingerprint.GetBytes())
+	found, err := index.findPrefixMatches(hasher, 0)
+	for _, group := range found {
+		extraBytes, err := decompressed.ReadAt(make([]byte, 1), group.fingerprint.GetBytes())
 		if err != nil && err != io.EOF {
 			return nil, err
 		}
-		claims = append(claims, candidateMatch{fileIndex: i, identicalFiles: t, renameCount: 1, kind: grownIf(more > 0), wasCompressed: true})
+		candidates = append(candidates, candidateMatch{fileIndex: i, identicalFiles: group, renameCount: 1, kind: grownIf(extraBytes > 0), wasCompressed: true})
 	}
-	return claims, err
+	return candidates, err
 }
 
 func grownIf(hasMore bool) ChangeKind {

@@ -24,18 +24,18 @@ func MiddleRegionBytes(n int64) int64 { return max(n-2*headTailBytes, 0) }
 
 // ComputeFingerprint returns the fingerprint of the first n bytes. The error is io.EOF if there are fewer.
 func ComputeFingerprint(file io.ReaderAt, n int64, withMiddle bool) (*bookmarkpb.Fingerprint, error) {
-	c, err := newPrefixHasher(file, n)
+	hasher, err := newPrefixHasher(file, n)
 	if err != nil {
 		return nil, err
 	}
 	f := &bookmarkpb.Fingerprint{Bytes: n}
-	f.Ends, err = c.hashHeadAndTail(n)
+	f.Ends, err = hasher.hashHeadAndTail(n)
 	if err != nil {
 		return nil, err
 	}
-	f.Start = xxhash.Sum64(c.head[:floorPowerOfTwo(len(c.head))])
+	f.Start = xxhash.Sum64(hasher.head[:floorPowerOfTwo(len(hasher.head))])
 	if withMiddle && MiddleRegionBytes(n) > 0 {
-		f.Middle, err = c.hashMiddle(n)
+		f.Middle, err = hasher.hashMiddle(n)
 	}
 	return f, err
 }

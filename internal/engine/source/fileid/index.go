@@ -62,8 +62,8 @@ func newFingerprintIndex(known []*bookmarkpb.KnownFile) fingerprintIndex {
 			x.filesByFingerprint[key] = map[uint64]*identicalFiles{}
 			x.lengthsByHeadHash[read.Start] = append(x.lengthsByHeadHash[read.Start], read.Bytes)
 		}
-		if t := x.filesByFingerprint[key][read.Middle]; t != nil {
-			t.files = append(t.files, k)
+		if group := x.filesByFingerprint[key][read.Middle]; group != nil {
+			group.files = append(group.files, k)
 		} else {
 			x.filesByFingerprint[key][read.Middle] = &identicalFiles{read, []*bookmarkpb.KnownFile{k}}
 		}
@@ -77,13 +77,13 @@ func newFingerprintIndex(known []*bookmarkpb.KnownFile) fingerprintIndex {
 
 // findPrefixMatches returns the known files whose content is a prefix of c and is longer than longerThan bytes. Identical
 // files are grouped.
-func (x fingerprintIndex) findPrefixMatches(c prefixHasher, longerThan int64) (found []*identicalFiles, err error) {
-	for size := 1; size <= len(c.head); size *= 2 {
-		for _, n := range x.lengthsByHeadHash[xxhash.Sum64(c.head[:size])] {
+func (x fingerprintIndex) findPrefixMatches(file prefixHasher, longerThan int64) (found []*identicalFiles, err error) {
+	for size := 1; size <= len(file.head); size *= 2 {
+		for _, n := range x.lengthsByHeadHash[xxhash.Sum64(file.head[:size])] {
 			if n <= longerThan {
 				continue
 			}
-			if found, err = x.appendMatchesOfLength(found, c, n); err == io.EOF {
+			if found, err = x.appendMatchesOfLength(found, file, n); err == io.EOF {
 				return found, nil
 			} else if err != nil {
 				return nil, err
@@ -94,21 +94,21 @@ func (x fingerprintIndex) findPrefixMatches(c prefixHasher, longerThan int64) (f
 }
 
 // appendMatchesOfLength appends to found the known files whose content equals the first n bytes of c.
-func (x fingerprintIndex) appendMatchesOfLength(found []*identicalFiles, c prefixHasher, n int64) ([]*identicalFiles, error) {
-	ends, err := c.hashHeadAndTail(n)
+func (x fingerprintIndex) appendMatchesOfLength(found []*identicalFiles, file prefixHasher, n int64) ([]*identicalFiles, error) {
+	ends, err := file.hashHeadAndTail(n)
 	byMiddle := x.filesByFingerprint[fingerprintKey{n, ends}]
-	sampled := byMiddle[0]
-	if len(byMiddle) > 1 || len(byMiddle) == 1 && sampled == nil {
-		middle, err := c.hashMiddle(n)
+	withoutMiddle := byMiddle[0]
+	if len(byMiddle) > 1 || len(byMiddle) == 1 && withoutMiddle == nil {
+		middle, err := file.hashMiddle(n)
 		if err != nil {
 			return found, err
 		}
-		if t := byMiddle[middle]; t != nil {
-			found = append(found, t)
+		if group := byMiddle[middle]; group != nil {
+			found = append(found, group)
 		}
 	}
-	if sampled != nil {
-		found = append(found, sampled)
+	if withoutMiddle != nil {
+		found = append(found, withoutMiddle)
 	}
 	return found, err
 }

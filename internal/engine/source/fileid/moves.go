@@ -173,18 +173,18 @@ func addPathAndAncestors(set map[string]bool, path string) {
 
 // findLostInputs returns the last run's inputs that held known files and are no longer among the inputs. The map's
 // keys are their paths.
-func findLostInputs(known *bookmarkpb.KnownFiles, present map[string]bool) map[string]*lostInput {
-	abovePresent := map[string]bool{}
-	aboveKnown := map[string]bool{}
+func findLostInputs(known *bookmarkpb.KnownFiles, currentInputs map[string]bool) map[string]*lostInput {
+	containsCurrentInput := map[string]bool{}
+	containsKnownFile := map[string]bool{}
 	lost := map[string]*lostInput{}
-	for path := range present {
-		addPathAndAncestors(abovePresent, path)
+	for path := range currentInputs {
+		addPathAndAncestors(containsCurrentInput, path)
 	}
 	for _, k := range known.GetFiles() {
-		addPathAndAncestors(aboveKnown, parentFolder(k.GetPath()))
+		addPathAndAncestors(containsKnownFile, parentFolder(k.GetPath()))
 	}
 	for _, in := range known.GetInputs() {
-		if _, inPresent := DeepestEnclosingFolder(present, in.GetPath()); !inPresent && !abovePresent[in.GetPath()] && aboveKnown[in.GetPath()] {
+		if _, inPresent := DeepestEnclosingFolder(currentInputs, in.GetPath()); !inPresent && !containsCurrentInput[in.GetPath()] && containsKnownFile[in.GetPath()] {
 			lost[in.GetPath()] = &lostInput{InputFolder: in}
 		}
 	}

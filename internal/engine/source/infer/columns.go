@@ -67,36 +67,36 @@ func (in *Input) unifyFileSchemas(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var tables [][]*workpb.Column
-	for _, shape := range in.sniffResult.FileSchemas {
-		tables = append(tables, shape.Columns)
+	var schemas [][]*workpb.Column
+	for _, schema := range in.sniffResult.FileSchemas {
+		schemas = append(schemas, schema.Columns)
 	}
 	if in.sniffResult.Format == pb.Format_FORMAT_PARQUET {
 		in.plan.Columns, err = in.readParquetColumns(ctx)
 	} else if in.sniffResult.HasMixedSchemas {
-		in.plan.Columns, err = in.sqlPlanner.UnifySchemas(ctx, tables)
+		in.plan.Columns, err = in.sqlPlanner.UnifySchemas(ctx, schemas)
 	}
 	if earlier := in.lastRunFileSchema(); err == nil && len(earlier) > 0 {
-		tables = append(tables, earlier)
+		schemas = append(schemas, earlier)
 		err = in.mergeLastRunFileSchema(ctx, earlier)
 	}
 	hasMetadata := map[*workpb.Column]bool{}
-	for _, c := range slices.Concat(tables...) {
-		united := format.FindColumn(in.plan.GetColumns(), c.GetName())
-		own := c.GetType()
+	for _, c := range slices.Concat(schemas...) {
+		unified := format.FindColumn(in.plan.GetColumns(), c.GetName())
+		fileType := c.GetType()
 		switch {
-		case united == nil || own == sql.NullType:
-		case hasMetadata[united]:
-			united.Form = format.CommonFieldMetadata(united.GetForm(), c.GetForm())
+		case unified == nil || fileType == sql.NullType:
+		case hasMetadata[unified]:
+			unified.Form = format.CommonFieldMetadata(unified.GetForm(), c.GetForm())
 		default:
-			united.Form = c.GetForm()
-			hasMetadata[united] = true
+			unified.Form = c.GetForm()
+			hasMetadata[unified] = true
 		}
-		if united != nil && c.GetWideDecimals() {
-			united.WideDecimals = true
+		if unified != nil && c.GetWideDecimals() {
+			unified.WideDecimals = true
 		}
-		if united != nil && own != sql.NullType {
-			in.adjustTypeToAvoidRounding(united, c)
+		if unified != nil && fileType != sql.NullType {
+			in.adjustTypeToAvoidRounding(unified, c)
 		}
 	}
 	return err
@@ -104,30 +104,30 @@ func (in *Input) unifyFileSchemas(ctx context.Context) error {
 
 // adjustTypeToAvoidRounding adapts a united column to the type that it has in some files, because the common type that DuckDB
 // chooses may round numbers.
-func (in *Input) adjustTypeToAvoidRounding(united, inFiles *workpb.Column) {
-	own := inFiles.GetType()
-	if united.GetType() == "FLOAT" && own != "FLOAT" {
-		united.Type = "DOUBLE"
+func (in *Input) adjustTypeToAvoidRounding(unified, fileColumn *workpb.Column) {
+	fileType := fileColumn.GetType()
+	if unified.GetType() == "FLOAT" && fileType != "FLOAT" {
+		unified.Type = "DOUBLE"
 	}
-	if !castMayRound(own, united.GetType()) {
+	if !castMayRound(fileType, unified.GetType()) {
 		return
 	}
-	digits, scale, isDecimal := sqltype.ParseDecimal(own)
+	digits, scale, isDecimal := sqltype.ParseDecimal(fileType)
 	// DuckDB gives up digits after the point if no DECIMAL holds both types. Keep these digits instead, so that a
 	// number that is too large fails.
-	if isDecimal && sqltype.IsExactNumeric(united.GetType()) {
-		united.Type = sqltype.FormatDecimal(sqltype.MaxDecimalPrecision, scale)
+	if isDecimal && sqltype.IsExactNumeric(unified.GetType()) {
+		unified.Type = sqltype.FormatDecimal(sqltype.MaxDecimalPrecision, scale)
 		return
 	}
-	if united.GetType() == "DOUBLE" {
-		united.Rounds = true
+	if unified.GetType() == "DOUBLE" {
+		unified.Rounds = true
 	}
 	// Warn about the other cases now, because the reader detects only the rounding of large numbers in flat
 	// columns.
 	hasLongFractions := scale > 0 && digits > sqltype.DoubleExactDigits
-	if hasLongFractions || !united.GetRounds() {
-		in.FileOptions.OnNote(note.ChangedOnRead.New("column", inFiles.GetName(),
-			"change", fmt.Sprintf("is %.200s in some files, and is read as %.200s, which rounds numbers with many digits", own, united.GetType())))
+	if hasLongFractions || !unified.GetRounds() {
+		in.FileOptions.OnNote(note.ChangedOnRead.New("column", fileColumn.GetName(),
+			"change", fmt.Sprintf("is %.200s in some files, and is read as %.200s, which rounds numbers with many digits", fileType, unified.GetType())))
 	}
 }
 
@@ -160,8 +160,8 @@ func (in *Input) readParquetColumns(ctx context.Context) ([]*workpb.Column, erro
 	if in.PrewarmDuckDB != nil {
 		in.PrewarmDuckDB()
 	}
-	if shapes := in.sniffResult.FileSchemas; len(shapes) == 1 && shapes[0].MatchesDuckDBSchema {
-		return shapes[0].Columns, nil
+	if schemas := in.sniffResult.FileSchemas; len(schemas) == 1 && schemas[0].MatchesDuckDBSchema {
+		return schemas[0].Columns, nil
 	}
 	columns, err := in.sqlPlanner.DescribeParquet(ctx, in.sniffResult.FileSchemas, in.sniffResult.HasMixedSchemas)
 	for _, c := range columns {
@@ -184,11 +184,11 @@ func (in *Input) checkUniqueNames(columns []*workpb.Column) error {
 // TypeFromFileMetadata returns a column type that Millrace has recorded in the files' metadata. The function typeIn extracts
 // that type from one file's schema. The result is "" unless all files record the same type.
 func (in *Input) TypeFromFileMetadata(typeIn func(*source.FileSchema) string) (typ string) {
-	for i, shape := range in.sniffResult.FileSchemas {
-		if i > 0 && typeIn(shape) != typ {
+	for i, schema := range in.sniffResult.FileSchemas {
+		if i > 0 && typeIn(schema) != typ {
 			return ""
 		}
-		typ = typeIn(shape)
+		typ = typeIn(schema)
 	}
 	return typ
 }
@@ -217,9 +217,9 @@ func (in *Input) WarnLossyColumns(columns []string) {
 
 // WarnRetypedColumns adds a note for each column that gets another type when it is read without a query.
 func (in *Input) WarnRetypedColumns() {
-	for _, shape := range in.sniffResult.FileSchemas {
-		for _, c := range shape.Columns {
-			if change := shape.ChangesOnRead[c.GetName()]; change != "" {
+	for _, schema := range in.sniffResult.FileSchemas {
+		for _, c := range schema.Columns {
+			if change := schema.ChangesOnRead[c.GetName()]; change != "" {
 				in.FileOptions.OnNote(note.ChangedOnRead.New("column", c.GetName(), "change", change))
 			}
 		}
@@ -228,25 +228,25 @@ func (in *Input) WarnRetypedColumns() {
 
 // explainColumnLoss describes the information that a column loses in a job with the given time zone. It returns "" if nothing
 // is lost.
-func explainColumnLoss(shapes []*source.FileSchema, name, zone string) string {
-	for _, shape := range shapes {
-		if lost := shape.DataLossOnRead[name]; lost != "" {
+func explainColumnLoss(schemas []*source.FileSchema, name, zone string) string {
+	for _, schema := range schemas {
+		if lost := schema.DataLossOnRead[name]; lost != "" {
 			return lost
 		}
-		if own := shape.TimeZoneByColumn[name]; own != "" && own != zone {
-			return fmt.Sprintf("has the time zone %.60q, and is read in the job's (--time-zone)", own)
+		if fileZone := schema.TimeZoneByColumn[name]; fileZone != "" && fileZone != zone {
+			return fmt.Sprintf("has the time zone %.60q, and is read in the job's (--time-zone)", fileZone)
 		}
 	}
 	return ""
 }
 
 // formatMetadataKeys lists the metadata keys that are set on the given columns, or on the files themselves.
-func formatMetadataKeys(shapes []*source.FileSchema, columns []string) string {
+func formatMetadataKeys(schemas []*source.FileSchema, columns []string) string {
 	const maxKeys = 10
 	var listed []string
 	for _, name := range append([]string{""}, columns...) {
-		for _, shape := range shapes {
-			for _, key := range shape.MetadataKeysByColumn[name] {
+		for _, schema := range schemas {
+			for _, key := range schema.MetadataKeysByColumn[name] {
 				item := fmt.Sprintf("%.60q", key)
 				if name != "" {
 					item += fmt.Sprintf(" of the column %.60q", name)
@@ -266,17 +266,17 @@ func formatMetadataKeys(shapes []*source.FileSchema, columns []string) string {
 
 // inferJSONColumns finds the columns of JSON files.
 func (in *Input) inferJSONColumns(ctx context.Context) error {
-	starts, err := in.readSamples(ctx)
+	fileSamples, err := in.readSamples(ctx)
 	if err != nil {
 		return err
 	}
-	samples := make([][]byte, len(starts))
-	for i, s := range starts {
+	samples := make([][]byte, len(fileSamples))
+	for i, s := range fileSamples {
 		samples[i] = s.Text
 	}
 	columns, err := textreader.DetectJSON(in.plan.GetDocuments(), samples...)
 	if err != nil && !in.AllowsBadRecords && !in.Source.GetIgnoreErrors() {
-		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", in.fragmentName(starts[0].fragmentIndex), err)
+		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", in.fragmentName(fileSamples[0].fragmentIndex), err)
 	}
 	in.setDetectedColumns(columns)
 	// Keep the flag Empty only for streams. Other jobs handle empty columns differently; see refineGuessedTypes.

@@ -118,49 +118,49 @@ func (in *Input) lastRunFileSchema() (columns []*workpb.Column) {
 // mergeLastRunFileSchema merges the columns of files that have a schema with the columns that earlier jobs have found. The
 // earlier columns come first.
 func (in *Input) mergeLastRunFileSchema(ctx context.Context, earlier []*workpb.Column) error {
-	own := in.plan.GetColumns()
-	if difference := explainColumnDifference(earlier, own); difference != "" && !in.Source.GetUnionByName() {
+	current := in.plan.GetColumns()
+	if difference := explainColumnDifference(earlier, current); difference != "" && !in.Source.GetUnionByName() {
 		in.FileOptions.OnNote(note.UnitedFiles.New("difference", difference))
 	}
-	var united []*workpb.Column
-	for _, had := range earlier {
-		typ := had.GetType()
-		switch c := format.FindColumn(own, had.GetName()); {
+	var merged []*workpb.Column
+	for _, old := range earlier {
+		typ := old.GetType()
+		switch c := format.FindColumn(current, old.GetName()); {
 		case c == nil, c.GetType() == typ, in.isNullTyped(c):
-		case had.GetEmpty():
+		case old.GetEmpty():
 			typ = c.GetType()
 		default:
-			both, err := in.sqlPlanner.UnifySchemas(ctx, [][]*workpb.Column{{had}, {c}})
+			both, err := in.sqlPlanner.UnifySchemas(ctx, [][]*workpb.Column{{old}, {c}})
 			if err != nil {
 				return err
 			}
 			typ = both[0].GetType()
 		}
-		united = append(united, &workpb.Column{Name: had.GetName(), Type: typ})
+		merged = append(merged, &workpb.Column{Name: old.GetName(), Type: typ})
 	}
-	for _, c := range own {
+	for _, c := range current {
 		if format.FindColumn(earlier, c.GetName()) == nil {
-			united = append(united, c)
+			merged = append(merged, c)
 		}
 	}
-	if slices.EqualFunc(own, united, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
+	if slices.EqualFunc(current, merged, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
 		return nil
 	}
-	in.plan.Columns = united
+	in.plan.Columns = merged
 	in.plan.Mixed = true
-	return in.checkUniqueNames(own)
+	return in.checkUniqueNames(current)
 }
 
 // explainColumnDifference describes the first column that only the earlier runs or only the new files have. It returns "" if there
 // is none.
-func explainColumnDifference(earlier, own []*workpb.Column) string {
-	for _, c := range own {
+func explainColumnDifference(earlier, current []*workpb.Column) string {
+	for _, c := range current {
 		if format.FindColumn(earlier, c.GetName()) == nil {
 			return fmt.Sprintf("the new files have the column %q, which the files of earlier runs lack", c.GetName())
 		}
 	}
 	for _, c := range earlier {
-		if format.FindColumn(own, c.GetName()) == nil {
+		if format.FindColumn(current, c.GetName()) == nil {
 			return fmt.Sprintf("earlier runs have read the column %q, which is NULL for the new files", c.GetName())
 		}
 	}
@@ -188,40 +188,40 @@ func (in *Input) buildNextRunSchema() error {
 	if in.LastRunSchema == nil || in.IsIncrementalReplan {
 		return nil
 	}
-	var guessed []*workpb.Column
-	for _, own := range in.columns {
-		earlier := format.FindColumn(in.LastRunSchema.GetColumns(), own.GetName())
-		if err := in.checkDateOrder(own, earlier); err != nil {
+	var saved []*workpb.Column
+	for _, current := range in.columns {
+		earlier := format.FindColumn(in.LastRunSchema.GetColumns(), current.GetName())
+		if err := in.checkDateOrder(current, earlier); err != nil {
 			return err
 		}
-		isFromFileSchema := len(in.sniffResult.FileSchemas) > 0 && slices.Contains(in.plan.GetColumns(), own)
-		if !own.GetGuessed() && !isFromFileSchema && !slices.Contains(in.partitionColumns, own) {
+		isFromFileSchema := len(in.sniffResult.FileSchemas) > 0 && slices.Contains(in.plan.GetColumns(), current)
+		if !current.GetGuessed() && !isFromFileSchema && !slices.Contains(in.partitionColumns, current) {
 			// Save a time column even if its type is declared, because the order of day and month is still a
 			// guess.
-			if own.GetTimeFormat() != "" {
-				guessed = append(guessed, proto.CloneOf(own))
-				guessed[len(guessed)-1].Guessed = true
+			if current.GetTimeFormat() != "" {
+				saved = append(saved, proto.CloneOf(current))
+				saved[len(saved)-1].Guessed = true
 			}
 			continue
 		}
-		c := proto.CloneOf(own)
+		c := proto.CloneOf(current)
 		c.Empty = earlier.GetEmpty()
 		c.Versions = ""
-		if detected := in.detectedColumns[own]; detected != nil {
+		if detected := in.detectedColumns[current]; detected != nil {
 			c.Empty = detected.IsEmptyInSample
 		}
 		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
-		c.ShownType = in.mergeObservedType(own, earlier)
+		c.ShownType = in.mergeObservedType(current, earlier)
 		if isFromFileSchema {
 			isNull := in.isNullTyped(c) || earlier != nil && format.FindColumn(in.sniffResult.Columns, c.GetName()) == nil
 			c.Empty = isNull && (earlier == nil || earlier.GetEmpty())
 		}
-		guessed = append(guessed, c)
+		saved = append(saved, c)
 		if earlier != nil && !earlier.GetEmpty() && earlier.GetType() != c.GetType() {
 			in.FileOptions.OnNote(note.TypeChanged.New("column", c.GetName(), "type", protocol.Truncate(c.GetType(), 200), "old", protocol.Truncate(earlier.GetType(), 200)))
 		}
 	}
-	in.nextRunSchema = &workpb.Plan{Format: in.plan.GetFormat(), Columns: guessed, Csv: in.plan.GetCsv()}
+	in.nextRunSchema = &workpb.Plan{Format: in.plan.GetFormat(), Columns: saved, Csv: in.plan.GetCsv()}
 	// All files are empty, so keep the CSV options of the earlier jobs.
 	if len(in.detectedColumns) == 0 {
 		in.nextRunSchema.Csv = in.LastRunSchema.GetCsv()
@@ -232,14 +232,14 @@ func (in *Input) buildNextRunSchema() error {
 // checkDateOrder fails if a column's dates have day and month in the opposite order from earlier jobs. It passes
 // if the job sets the date format explicitly.
 func (in *Input) checkDateOrder(c, earlier *workpb.Column) error {
-	own := c.GetTimeFormat()
+	current := c.GetTimeFormat()
 	old := earlier.GetTimeFormat()
 	csv := in.Source.GetCsv()
-	isGiven := own == csv.GetDateFormat() || own == csv.GetTimestampFormat()
-	if isGiven || !swapsDayAndMonth(own, old) {
+	isUserSpecified := current == csv.GetDateFormat() || current == csv.GetTimestampFormat()
+	if isUserSpecified || !swapsDayAndMonth(current, old) {
 		return nil
 	}
-	return processor.FatalWithNote(note.DateOrderChanged.New("column", c.GetName(), "format", own, "old", old, "unit", protocol.DateOrTimestamp(own), "table", in.FileOptions.TableNameForHints))
+	return processor.FatalWithNote(note.DateOrderChanged.New("column", c.GetName(), "format", current, "old", old, "unit", protocol.DateOrTimestamp(current), "table", in.FileOptions.TableNameForHints))
 }
 
 // swapsDayAndMonth reports whether one time format puts the day before the month, and the other puts the month

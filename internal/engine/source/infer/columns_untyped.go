@@ -26,32 +26,32 @@ type UntypedFields struct {
 // the output's existing columns. If it is empty, the input columns of earlier runs count as stored.
 func (in *Input) FindUntypedFields(c *workpb.Column, stored []*workpb.Column) (u UntypedFields) {
 	name := c.GetName()
-	own := format.FindColumn(in.columns, name)
-	if in.detectedColumns[own] == nil || !in.IsTypeGuessed(c) {
+	input := format.FindColumn(in.columns, name)
+	if in.detectedColumns[input] == nil || !in.IsTypeGuessed(c) {
 		return u
 	}
 	earlier := format.FindColumn(in.LastRunSchema.GetColumns(), name)
-	shown := in.mergeObservedType(own, earlier)
+	observedType := in.mergeObservedType(input, earlier)
 	if in.IsEmptyInSample(c) && (earlier == nil || earlier.GetEmpty()) {
-		shown = textreader.NullOnlyType
+		observedType = textreader.NullOnlyType
 	}
 	if len(stored) > 0 {
 		earlier = format.FindColumn(stored, name)
 	}
-	read := leafTypesByPath(name, c.GetType())
-	had := leafTypesByPath(name, earlier.GetType())
-	now := leafTypesByPath(name, in.detectedColumns[own].Type)
-	ever := leafTypesByPath(name, shown)
-	for _, path := range slices.Sorted(maps.Keys(ever)) {
+	readAs := leafTypesByPath(name, c.GetType())
+	storedAs := leafTypesByPath(name, earlier.GetType())
+	seenThisRun := leafTypesByPath(name, in.detectedColumns[input].Type)
+	seenInAnyRun := leafTypesByPath(name, observedType)
+	for _, path := range slices.Sorted(maps.Keys(seenInAnyRun)) {
 		switch {
-		case read[path] != "VARCHAR":
-		case ever[path] == textreader.NullOnlyType && had[path] == "":
+		case readAs[path] != "VARCHAR":
+		case seenInAnyRun[path] == textreader.NullOnlyType && storedAs[path] == "":
 			u.EmptyPaths = append(u.EmptyPaths, path)
-		case sqltype.IsNumber(ever[path]) && sqltype.IsNumber(now[path]):
+		case sqltype.IsNumber(seenInAnyRun[path]) && sqltype.IsNumber(seenThisRun[path]):
 			u.NumericPaths = append(u.NumericPaths, path)
 		}
 	}
-	u.SuggestedType = textreader.TransformLeafTypes(shown, func(leaf string) string {
+	u.SuggestedType = textreader.TransformLeafTypes(observedType, func(leaf string) string {
 		if leaf == textreader.NullOnlyType {
 			return "DOUBLE"
 		}
@@ -61,19 +61,19 @@ func (in *Input) FindUntypedFields(c *workpb.Column, stored []*workpb.Column) (u
 }
 
 // mergeObservedType returns the next value of Column.shown_type. The argument earlier is nil for a new column.
-func (in *Input) mergeObservedType(own, earlier *workpb.Column) string {
-	detected := in.detectedColumns[own]
+func (in *Input) mergeObservedType(current, earlier *workpb.Column) string {
+	detected := in.detectedColumns[current]
 	if detected == nil || textreader.ParseNestedType(detected.Type).Kind == "" {
 		return earlier.GetShownType()
 	}
-	shown := cmp.Or(detected.TypeWithNullLeaves, detected.Type)
+	observedType := cmp.Or(detected.TypeWithNullLeaves, detected.Type)
 	if earlier != nil && !earlier.GetEmpty() {
-		shown = textreader.UnifyTypes(cmp.Or(earlier.GetShownType(), earlier.GetType()), shown)
+		observedType = textreader.UnifyTypes(cmp.Or(earlier.GetShownType(), earlier.GetType()), observedType)
 	}
-	if shown == own.GetType() {
+	if observedType == current.GetType() {
 		return ""
 	}
-	return shown
+	return observedType
 }
 
 // leafTypesByPath returns the scalar types within a type, by their paths. The elements of a list and the values of a map

@@ -58,32 +58,32 @@ func (in *Input) readSamples(ctx context.Context) ([]fileSample, error) {
 	if in.plan.GetDocuments() {
 		read = source.ReadJSONDocumentSample
 	}
-	starts := make([]fileSample, len(picked))
+	samples := make([]fileSample, len(picked))
 	sampled := make([]*workpb.Fragment, len(picked))
 	for k, i := range picked {
-		starts[k].fragmentIndex = i
+		samples[k].fragmentIndex = i
 		sampled[k] = fragments[i]
 	}
 	err := in.FileOptions.ForEachFragment(ctx, sampled, func(k int) (err error) {
-		starts[k].Sample, err = read(ctx, in.Source, sampled[k], cmp.Or(in.SampleBytes, source.TypeInferenceBytes)/int64(len(picked)), in.FileOptions)
+		samples[k].Sample, err = read(ctx, in.Source, sampled[k], cmp.Or(in.SampleBytes, source.TypeInferenceBytes)/int64(len(picked)), in.FileOptions)
 		return err
 	})
-	in.isFullySampled = in.isFullySampled && !slices.ContainsFunc(starts, func(s fileSample) bool { return !s.IsWholeFile })
-	return slices.DeleteFunc(starts, func(s fileSample) bool { return len(bytes.TrimSpace(s.Text)) == 0 }), err
+	in.isFullySampled = in.isFullySampled && !slices.ContainsFunc(samples, func(s fileSample) bool { return !s.IsWholeFile })
+	return slices.DeleteFunc(samples, func(s fileSample) bool { return len(bytes.TrimSpace(s.Text)) == 0 }), err
 }
 
 // inferCSVSchema finds the dialect and the columns of CSV files.
 func (in *Input) inferCSVSchema(ctx context.Context) error {
-	given, err := in.userCSVOptions()
+	userOptions, err := in.userCSVOptions()
 	if err != nil {
 		return err
 	}
-	starts, err := in.readSamples(ctx)
+	fileSamples, err := in.readSamples(ctx)
 	if err != nil {
 		return err
 	}
-	if len(starts) == 0 {
-		d := given.Dialect
+	if len(fileSamples) == 0 {
+		d := userOptions.Dialect
 		// All files are blank. If they have any empty lines, turn the header on, because the search for a header
 		// skips such lines.
 		d.Header = source.TotalBytes(in.plan.GetFragments()) > 0
@@ -91,15 +91,15 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 		in.setPlaceholderColumn()
 		return nil
 	}
-	samples := make([]textreader.Sample, len(starts))
-	for i, s := range starts {
+	samples := make([]textreader.Sample, len(fileSamples))
+	for i, s := range fileSamples {
 		samples[i] = s.Sample
 	}
-	pinned, err := in.pinListingDialect(given)
+	pinned, err := in.pinListingDialect(userOptions)
 	if err != nil {
 		return err
 	}
-	inferrer := &csvSchemaInferrer{Input: in, userOptions: given, samples: starts, detectedTable: textreader.DetectCSV(samples, pinned)}
+	inferrer := &csvSchemaInferrer{Input: in, userOptions: userOptions, samples: fileSamples, detectedTable: textreader.DetectCSV(samples, pinned)}
 	inferrer.keepAmbiguousHeaderAsRecord(samples, pinned)
 	// If no header was found, open all objects, because a batch can't tell a header from a record.
 	if !inferrer.detectedTable.Header && !inferrer.userOptions.HasHeader && in.hasUnopenedObjects() {
@@ -179,8 +179,8 @@ type csvSchemaInferrer struct {
 // keepAmbiguousHeaderAsRecord makes a doubtful header a record if a program runs for each line. An invocation too many is easy to
 // see, but a missing invocation is not.
 func (ci *csvSchemaInferrer) keepAmbiguousHeaderAsRecord(samples []textreader.Sample, pinned textreader.UserCSVOptions) {
-	isDoubtful := ci.detectedTable.Header && ci.detectedTable.IsHeaderUncertain
-	if isDoubtful && ci.RunsProgramPerRecord && !ci.NeedsColumnNames {
+	isAmbiguous := ci.detectedTable.Header && ci.detectedTable.IsHeaderUncertain
+	if isAmbiguous && ci.RunsProgramPerRecord && !ci.NeedsColumnNames {
 		pinned.Header = false
 		pinned.HasHeader = true
 		ci.userOptions.Header = false
@@ -203,23 +203,23 @@ func (ci *csvSchemaInferrer) fileConflictError(first, second int, text string, a
 
 // checkConsistentQuotes refuses an input in which one file uses single quotes and another uses double quotes.
 func (ci *csvSchemaInferrer) checkConsistentQuotes() error {
-	given := ci.userOptions
-	given.Delimiter = ci.detectedTable.Delimiter
-	given.HasDelimiter = true
-	quotedBy := func(quote byte) int {
+	options := ci.userOptions
+	options.Delimiter = ci.detectedTable.Delimiter
+	options.HasDelimiter = true
+	findSampleQuotedWith := func(quote byte) int {
 		return slices.IndexFunc(ci.samples, func(s fileSample) bool {
 			if bytes.IndexByte(s.Text, quote) < 0 {
 				return false
 			}
-			own := textreader.DetectCSV([]textreader.Sample{s.Sample}, given)
+			own := textreader.DetectCSV([]textreader.Sample{s.Sample}, options)
 			return own.HasQuotedFields && own.Quote == quote
 		})
 	}
-	if given.HasQuote || len(ci.samples) == 1 || !ci.detectedTable.HasQuotedFields {
+	if options.HasQuote || len(ci.samples) == 1 || !ci.detectedTable.HasQuotedFields {
 		return nil
 	}
-	if single := quotedBy('\''); single >= 0 {
-		if double := quotedBy('"'); double >= 0 {
+	if single := findSampleQuotedWith('\''); single >= 0 {
+		if double := findSampleQuotedWith('"'); double >= 0 {
 			return ci.fileConflictError(ci.samples[single].fragmentIndex, ci.samples[double].fragmentIndex,
 				"has its fields in single quotes, but %s in double quotes: name the quote with --csv-quote, or read them in separate jobs")
 		}
@@ -232,7 +232,7 @@ func (ci *csvSchemaInferrer) checkNoFileHasHeader() error {
 	if ci.detectedTable.Header || ci.userOptions.HasHeader {
 		return nil
 	}
-	leader := ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex
+	referenceFile := ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex
 	sampled := ci.samples
 	for i, line := range ci.sniffResult.CSVFirstLines {
 		start := textreader.Sample{Text: []byte(line), IsWholeFile: true}
@@ -240,8 +240,8 @@ func (ci *csvSchemaInferrer) checkNoFileHasHeader() error {
 			start = sampled[0].Sample
 			sampled = sampled[1:]
 		}
-		if i != leader && ci.detectedTable.StartsWithHeader(start) {
-			return ci.fileConflictError(i, leader, "begins with a header, but %s with a record: read them in separate jobs, or use --csv-header=false if both are records")
+		if i != referenceFile && ci.detectedTable.StartsWithHeader(start) {
+			return ci.fileConflictError(i, referenceFile, "begins with a header, but %s with a record: read them in separate jobs, or use --csv-header=false if both are records")
 		}
 	}
 	return nil
@@ -252,9 +252,9 @@ func (ci *csvSchemaInferrer) checkNoFileHasHeader() error {
 // plan.
 func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 	var headers []*workpb.Header
-	numbers := map[string]uint32{} // the number of each header, by its column names
-	byLine := map[string]uint32{}  // the number of each header, by the first line of its files
-	first := -1
+	numberByNames := map[string]uint32{} // the number of each header, by its column names
+	numberByLine := map[string]uint32{}  // the number of each header, by the first line of its files
+	firstFile := -1
 	sampled := ci.samples
 	for i, fragment := range ci.plan.GetFragments() {
 		s := fileSample{fragmentIndex: i}
@@ -265,7 +265,7 @@ func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 		} else if fragment.GetAssumed() {
 			continue
 		} else {
-			fragment.Header = byLine[line]
+			fragment.Header = numberByLine[line]
 			if fragment.Header > 0 || ci.isFullySampled || !ci.detectedTable.Header || fragment.GetSizeBytes() == 0 {
 				continue
 			}
@@ -278,22 +278,22 @@ func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 			continue
 		}
 		key := strings.Join(names, "\x00")
-		isNew := numbers[key] == 0
+		isNew := numberByNames[key] == 0
 		if isNew {
-			if first < 0 {
-				first = i
-			} else if err := ci.checkUnionByName(first, headers[0].GetNames(), s, names); err != nil {
+			if firstFile < 0 {
+				firstFile = i
+			} else if err := ci.checkUnionByName(firstFile, headers[0].GetNames(), s, names); err != nil {
 				return err
 			}
 			headers = append(headers, &workpb.Header{Names: names})
-			numbers[key] = uint32(len(headers))
+			numberByNames[key] = uint32(len(headers))
 		}
 		if isNew || inSample {
 			ci.detectedTable.AddSample(s.Sample, names)
 		}
-		fragment.Header = numbers[key]
+		fragment.Header = numberByNames[key]
 		if line != "" {
-			byLine[line] = fragment.Header
+			numberByLine[line] = fragment.Header
 		}
 	}
 	if len(headers) > 1 || ci.unionsByNameWithLastRun() {
@@ -351,11 +351,11 @@ func (ci *csvSchemaInferrer) readColumnNames(ctx context.Context, s *fileSample)
 
 // checkUnionByName checks a file whose columns differ from those of the first file.
 func (ci *csvSchemaInferrer) checkUnionByName(first int, known []string, s fileSample, names []string) error {
-	leader := ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex
+	referenceFile := ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex
 	for _, other := range []fileSample{s, ci.samples[0]} { // either of the two files may be the one with a different dialect
 		own := textreader.DetectCSV([]textreader.Sample{other.Sample}, ci.userOptions)
-		if what := ci.explainDialectDifference(own, other); what != "" && other.fragmentIndex != leader {
-			return ci.fileConflictError(other.fragmentIndex, leader, "is written differently from %s: %s, or read them in separate jobs", what)
+		if difference := ci.explainDialectDifference(own, other); difference != "" && other.fragmentIndex != referenceFile {
+			return ci.fileConflictError(other.fragmentIndex, referenceFile, "is written differently from %s: %s, or read them in separate jobs", difference)
 		}
 	}
 	if !ci.Source.GetUnionByName() {
@@ -385,14 +385,14 @@ func (ci *csvSchemaInferrer) explainDialectDifference(own *textreader.CSVDetecti
 // warnSkippedLines tells the user about a detected preamble, detected comments, and a header that gets no invocation.
 func (ci *csvSchemaInferrer) warnSkippedLines() {
 	t := ci.detectedTable
-	leader := ci.samples[ci.detectedTable.HeaderSampleIndex]
+	reference := ci.samples[ci.detectedTable.HeaderSampleIndex]
 	if t.SkipLines > ci.userOptions.SkipLines {
-		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), []byte{t.Newline()})
+		first, _, _ := bytes.Cut(bytes.TrimSpace(reference.Text), []byte{t.Newline()})
 		ci.FileOptions.OnNote(note.SkippedPreamble.New("lines", note.FormatCount(int64(t.SkipLines), "line"),
-			"first", strconv.Quote(format.RecordExcerpt(textreader.TrimLineEnd(first), maxExcerptBytes)), "file", ci.fragmentName(leader.fragmentIndex)))
+			"first", strconv.Quote(format.RecordExcerpt(textreader.TrimLineEnd(first), maxExcerptBytes)), "file", ci.fragmentName(reference.fragmentIndex)))
 	}
 	if t.Header && !ci.userOptions.HasHeader && ci.RunsProgramPerRecord {
-		ci.warnGuess(note.SkippedHeader, "file", ci.fragmentName(leader.fragmentIndex))
+		ci.warnGuess(note.SkippedHeader, "file", ci.fragmentName(reference.fragmentIndex))
 	}
 	if t.Comment != ci.userOptions.Comment {
 		ci.FileOptions.OnNote(note.SkippedComments.New("mark", string(rune(t.Comment))))

@@ -36,20 +36,20 @@ func (in *Input) detectDialect(ctx context.Context) (bool, error) {
 	if !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
 		return hasRecords, nil
 	}
-	given, err := in.userCSVOptions()
+	userOptions, err := in.userCSVOptions()
 	if err != nil {
 		return false, err
 	}
-	starts, err := in.readSamples(ctx)
+	fileSamples, err := in.readSamples(ctx)
 	var samples []textreader.Sample
-	for _, start := range starts {
+	for _, start := range fileSamples {
 		if lines := source.TrimPartialLine(start.Text); len(lines) > 0 {
 			samples = append(samples, textreader.Sample{Text: lines})
 		}
 	}
-	in.plan.Csv = in.csvOptionsWithDialect(given.Dialect)
+	in.plan.Csv = in.csvOptionsWithDialect(userOptions.Dialect)
 	if len(samples) > 0 {
-		in.plan.Csv = in.csvOptionsWithDialect(textreader.DetectCSV(samples, given).Dialect)
+		in.plan.Csv = in.csvOptionsWithDialect(textreader.DetectCSV(samples, userOptions).Dialect)
 	}
 	return true, err
 }
@@ -57,22 +57,22 @@ func (in *Input) detectDialect(ctx context.Context) (bool, error) {
 // pinListingDialect returns the CSV options for detecting the columns in the new sections of files. The options
 // pin the dialect that was found at the start of the file, because the few records of a section could suggest a
 // different one. Only an escape or a comment character may still be detected in a section.
-func (in *Input) pinListingDialect(given textreader.UserCSVOptions) (textreader.UserCSVOptions, error) {
+func (in *Input) pinListingDialect(options textreader.UserCSVOptions) (textreader.UserCSVOptions, error) {
 	csv := in.listing.CSVDialect
 	if csv == nil {
-		return given, nil
+		return options, nil
 	}
-	d, err := format.InputDialect(processor.Input{Format: pb.Format_FORMAT_CSV, Csv: csv, MaxRecordBytes: given.MaxRecordBytes})
+	d, err := format.InputDialect(processor.Input{Format: pb.Format_FORMAT_CSV, Csv: csv, MaxRecordBytes: options.MaxRecordBytes})
 	if err != nil {
-		return given, err
+		return options, err
 	}
-	given.Dialect = *d
-	given.HasDelimiter = true
-	given.HasQuote = true
-	given.HasLineEnd = true
-	given.HasSkip = true
-	given.HasHeader = true
-	given.HasEscape = given.HasEscape || csv.GetEscape() != csv.GetQuote()
-	given.HasComment = given.HasComment || d.Comment != 0
-	return given, nil
+	options.Dialect = *d
+	options.HasDelimiter = true
+	options.HasQuote = true
+	options.HasLineEnd = true
+	options.HasSkip = true
+	options.HasHeader = true
+	options.HasEscape = options.HasEscape || csv.GetEscape() != csv.GetQuote()
+	options.HasComment = options.HasComment || d.Comment != 0
+	return options, nil
 }

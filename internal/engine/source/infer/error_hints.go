@@ -23,19 +23,19 @@ func (in *Input) rereadTextSamples(ctx context.Context) []fileSample {
 	if formats.Lookup(in.plan.GetFormat()).SchemaSource != formats.InferredSchema {
 		return nil
 	}
-	starts, _ := in.readSamples(ctx)
-	return starts
+	samples, _ := in.readSamples(ctx)
+	return samples
 }
 
 // ExplainMissingColumn returns a hint about an option that may be wrong, for a query that uses a missing column. It
 // returns "" if no option is suspect.
 func (in *Input) ExplainMissingColumn(ctx context.Context) string {
-	switch starts := in.rereadTextSamples(ctx); {
-	case len(starts) == 0:
+	switch samples := in.rereadTextSamples(ctx); {
+	case len(samples) == 0:
 	case len(in.Source.GetLists()) > 0:
 		return `The lists after ::: are the columns "1", "2" and so on.`
 	case in.plan.GetFormat() == pb.Format_FORMAT_CSV:
-		return in.explainCSVHeader(starts[0])
+		return in.explainCSVHeader(samples[0])
 	case !in.isFullySampled:
 		return "If only later records have this field, declare it, as in --types 'NAME VARCHAR'."
 	}
@@ -47,16 +47,16 @@ func (in *Input) ExplainMissingColumn(ctx context.Context) string {
 func (in *Input) explainCSVHeader(s fileSample) string {
 	csv := in.plan.GetCsv()
 	name := in.fragmentName(s.fragmentIndex)
-	switch given := in.Source.GetCsv(); {
-	case !csv.GetHeader() && (given == nil || given.Header == nil):
+	switch userOptions := in.Source.GetCsv(); {
+	case !csv.GetHeader() && (userOptions == nil || userOptions.Header == nil):
 		reason := fmt.Sprintf("The first line of %s was read as a record, so the columns have no names. If it is the header, use --csv-header; if it is a title, --csv-skip 1.", name)
 		if first, _, _ := bytes.Cut(s.Text, []byte("\n")); csv.GetDelimiter() == "," && !bytes.Contains(first, []byte(",")) {
 			reason += " One column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','."
 		}
 		return reason
-	case len(in.plan.GetColumns()) == 1 && given.GetDelimiter() == "":
+	case len(in.plan.GetColumns()) == 1 && userOptions.GetDelimiter() == "":
 		return fmt.Sprintf("%s was read as one column. If it has more, use --csv-delimiter; if its header is further down, --csv-skip.", name)
-	case csv.GetSkip() > given.GetSkip():
+	case csv.GetSkip() > userOptions.GetSkip():
 		return fmt.Sprintf("The header of %s was found after %s. If it is elsewhere, use --csv-skip.", name, note.FormatCount(int64(csv.GetSkip()), "line"))
 	}
 	if _, bad := in.decodeSampleColumn([]fileSample{s}, &workpb.Column{Name: "filename"}); bad.firstErr != nil {
@@ -68,14 +68,14 @@ func (in *Input) explainCSVHeader(s fileSample) string {
 // ExplainTextColumn looks for a text column that the query uses, and whose values are mostly numbers or times. It
 // returns an explanation of why that column is text, or "" if there is no such column.
 func (in *Input) ExplainTextColumn(ctx context.Context, query string) string {
-	starts := in.rereadTextSamples(ctx)
+	samples := in.rereadTextSamples(ctx)
 	for _, c := range in.plan.GetColumns() {
-		named, err := regexp.Compile(`(?i)(^|\W)(columns\s*\(|` + regexp.QuoteMeta(c.GetName()) + `(\W|$))`)
+		columnReference, err := regexp.Compile(`(?i)(^|\W)(columns\s*\(|` + regexp.QuoteMeta(c.GetName()) + `(\W|$))`)
 		isText := c.GetGuessed() && (c.GetType() == "VARCHAR" || c.GetType() == "JSON")
-		if err != nil || len(starts) == 0 || !isText || !named.MatchString(query) {
+		if err != nil || len(samples) == 0 || !isText || !columnReference.MatchString(query) {
 			continue
 		}
-		if reason := cmp.Or(in.explainRejectedType(c, starts, "DOUBLE", "number"), in.explainRejectedType(c, starts, "TIMESTAMP", "time")); reason != "" {
+		if reason := cmp.Or(in.explainRejectedType(c, samples, "DOUBLE", "number"), in.explainRejectedType(c, samples, "TIMESTAMP", "time")); reason != "" {
 			// Add no final period, which could be mistaken for part of a flag's value.
 			return fmt.Sprintf("The column %q is text, %s", c.GetName(), reason)
 		}
@@ -85,28 +85,28 @@ func (in *Input) ExplainTextColumn(ctx context.Context, query string) string {
 
 // explainRejectedType explains why a text column was not detected as the given type. It returns "" if few of the column's
 // values would fit that type.
-func (in *Input) explainRejectedType(c *workpb.Column, starts []fileSample, typ, noun string) string {
-	values, bad := in.decodeSampleColumn(starts, &workpb.Column{Name: c.GetName(), Type: typ})
+func (in *Input) explainRejectedType(c *workpb.Column, samples []fileSample, typ, noun string) string {
+	fitting, bad := in.decodeSampleColumn(samples, &workpb.Column{Name: c.GetName(), Type: typ})
 	isCSV := in.plan.GetFormat() == pb.Format_FORMAT_CSV
 	flags := ""
-	explained := 0
+	fixable := 0
 	if isCSV {
-		flags, explained = format.SuggestCSVFlags(in.FileOptions.TableNameForHints, bad.mismatchedValues...)
+		flags, fixable = format.SuggestCSVFlags(in.FileOptions.TableNameForHints, bad.mismatchedValues...)
 	}
-	others := len(bad.mismatchedValues) - explained
+	unfixable := len(bad.mismatchedValues) - fixable
 	switch {
-	case values+len(bad.mismatchedValues) == 0 && !in.isFullySampled:
+	case fitting+len(bad.mismatchedValues) == 0 && !in.isFullySampled:
 		return "because it is empty in the first records. Give its type, as in " + in.formatTypesFlag(c, typ)
-	case noun == "time" && explained > 0 && values+explained < others && mayBeTimestamps(bad.mismatchedValues):
+	case noun == "time" && fixable > 0 && fitting+fixable < unfixable && mayBeTimestamps(bad.mismatchedValues):
 		return "and some of its values are no times: use " + flags
-	case values+explained == 0 || values+explained < others:
+	case fitting+fixable == 0 || fitting+fixable < unfixable:
 		return ""
 	case len(bad.mismatchedValues) > 0:
 		advice := fmt.Sprintf("TRY_CAST(%s AS %s) makes NULL of such values", jobspec.QuoteIdentifierIfNeeded(c.GetName()), typ)
 		switch {
-		case others == 0:
+		case unfixable == 0:
 			advice = "use " + flags
-		case explained > 0:
+		case fixable > 0:
 			advice += "; for some of them, use " + flags
 		case isCSV && len(bad.mismatchedValues[0]) <= maxExcerptBytes:
 			advice += ", and so does " + in.formatFlag("csv-null", bad.mismatchedValues[0])
@@ -136,14 +136,14 @@ type sampleErrors struct {
 
 // decodeSampleColumn reads one column from the sampled starts of files. It returns the number of non-NULL values, and a
 // description of the bad records.
-func (in *Input) decodeSampleColumn(starts []fileSample, column *workpb.Column) (values int, bad sampleErrors) {
+func (in *Input) decodeSampleColumn(samples []fileSample, column *workpb.Column) (values int, bad sampleErrors) {
 	text := in.newSourceReader().StepInput(nil)
 	dialect, err := format.InputDialect(text)
-	decoder, failed := format.ReadRequest{Columns: []*workpb.Column{column}}.NewDecoder(text)
-	if err != nil || failed != nil || text.IsJSONDocuments {
+	decoder, decoderErr := format.ReadRequest{Columns: []*workpb.Column{column}}.NewDecoder(text)
+	if err != nil || decoderErr != nil || text.IsJSONDocuments {
 		return 0, bad
 	}
-	for _, s := range starts {
+	for _, s := range samples {
 		file := &textreader.File{}
 		if n := in.plan.GetFragments()[s.fragmentIndex].GetHeader(); n > 0 {
 			file.FieldNames = in.plan.GetHeaders()[n-1].GetNames()
@@ -153,14 +153,14 @@ func (in *Input) decodeSampleColumn(starts []fileSample, column *workpb.Column) 
 			batch := decoder.TakeBatch()
 			values += batch.Column(0).Len() - batch.Column(0).NullN()
 			for _, record := range batch.BadRecords {
-				misfits, isMisfit := errors.AsType[textreader.TypeMismatches](record.Err)
-				if bad.mismatchedValues == nil && (isMisfit || bad.firstErr == nil) {
+				mismatches, isMismatch := errors.AsType[textreader.TypeMismatches](record.Err)
+				if bad.mismatchedValues == nil && (isMismatch || bad.firstErr == nil) {
 					line := 1 + bytes.Count(s.Text[:record.Offset], []byte{dialect.Newline()})
 					bad.firstLocation = fmt.Sprintf("%s, line %d", in.fragmentName(s.fragmentIndex), line)
 					bad.firstErr = record.Err
 				}
-				if isMisfit {
-					bad.mismatchedValues = append(bad.mismatchedValues, misfits[0].Value)
+				if isMismatch {
+					bad.mismatchedValues = append(bad.mismatchedValues, mismatches[0].Value)
 				}
 			}
 		}

@@ -12,9 +12,9 @@ import (
 )
 
 // FromExistingOutput describes the files that an output folder holds. If r.SQL is nil, files whose types differ aren't united.
-func FromExistingOutput(ctx context.Context, r Request, held *source.ExistingOutput) (*Input, error) {
-	in := &Input{Request: r, sniffResult: &held.SniffResult, plan: &workpb.Plan{Fragments: held.SampledFiles, Columns: held.Columns, Mixed: held.HasMixedSchemas}}
-	if r.OpenSQLPlanner == nil || len(held.FileSchemas) == 0 {
+func FromExistingOutput(ctx context.Context, r Request, output *source.ExistingOutput) (*Input, error) {
+	in := &Input{Request: r, sniffResult: &output.SniffResult, plan: &workpb.Plan{Fragments: output.SampledFiles, Columns: output.Columns, Mixed: output.HasMixedSchemas}}
+	if r.OpenSQLPlanner == nil || len(output.FileSchemas) == 0 {
 		return in, nil
 	}
 	return in, in.unifyFileSchemas(ctx)

@@ -35,8 +35,8 @@ func (in *Input) formatTypesFlag(c *workpb.Column, typ string) string {
 // the first doubtful guess, because each guess depends on the previous ones.
 func (ci *csvSchemaInferrer) warnAmbiguousDialect() {
 	t := ci.detectedTable
-	leader := ci.samples[ci.detectedTable.HeaderSampleIndex]
-	name := ci.fragmentName(leader.fragmentIndex)
+	reference := ci.samples[ci.detectedTable.HeaderSampleIndex]
+	name := ci.fragmentName(reference.fragmentIndex)
 	if t.AlternativeSkipLines > 0 {
 		ci.warnGuess(note.GuessedNoPreamble, "file", name, "lines", strconv.Itoa(t.AlternativeSkipLines))
 		return
@@ -68,24 +68,24 @@ func (in *Input) warnAmbiguousColumns() {
 	warnedOrder := false
 	warnedCentury := false
 	for _, c := range in.plan.GetColumns() {
-		found := in.detectedColumns[c]
-		if found == nil {
+		detected := in.detectedColumns[c]
+		if detected == nil {
 			continue
 		}
-		if found.Ambiguity.Evidence != "" && c.GetGuessed() && c.GetType() == found.Type {
+		if detected.Ambiguity.Evidence != "" && c.GetGuessed() && c.GetType() == detected.Type {
 			ambiguousCount++
 			if ambiguousCount <= maxTypeWarnings {
 				guess := note.GuessedType
-				if c.GetType() == "VARCHAR" && found.Ambiguity.AlternativeType == "DOUBLE" {
+				if c.GetType() == "VARCHAR" && detected.Ambiguity.AlternativeType == "DOUBLE" {
 					guess = note.GuessedText
 				}
 				in.warnGuess(guess, "type", format.RecordExcerpt([]byte(c.GetType()), maxExcerptBytes), "column", jobspec.QuoteIdentifierIfNeeded(c.GetName()),
-					"has", found.Ambiguity.Evidence, "other", found.Ambiguity.AlternativeType)
+					"has", detected.Ambiguity.Evidence, "other", detected.Ambiguity.AlternativeType)
 			}
 		}
-		if found.ExampleDate != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {
-			warnedOrder = warnedOrder || in.warnGuessedDateOrder(c, found.ExampleDate)
-			warnedCentury = warnedCentury || in.warnGuessedCentury(c, found.ExampleDate)
+		if detected.ExampleDate != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {
+			warnedOrder = warnedOrder || in.warnGuessedDateOrder(c, detected.ExampleDate)
+			warnedCentury = warnedCentury || in.warnGuessedCentury(c, detected.ExampleDate)
 		}
 	}
 	if ambiguousCount > maxTypeWarnings {
@@ -97,23 +97,23 @@ func (in *Input) warnAmbiguousColumns() {
 // returns false if there is no doubt. Dates with dots are not doubtful, because the countries that use them put
 // the day first.
 func (in *Input) warnGuessedDateOrder(c *workpb.Column, date string) bool {
-	own := c.GetTimeFormat()
-	other := textreader.SwapDayAndMonth(c.GetTimeFormat())
-	same := in.isFullySampled && !in.IsStream && textreader.ToISODate(date, own) == textreader.ToISODate(date, other)
-	if !c.GetOrderGuessed() || same || strings.HasPrefix(own, "%d.") {
+	guessed := c.GetTimeFormat()
+	swapped := textreader.SwapDayAndMonth(c.GetTimeFormat())
+	isOrderIrrelevant := in.isFullySampled && !in.IsStream && textreader.ToISODate(date, guessed) == textreader.ToISODate(date, swapped)
+	if !c.GetOrderGuessed() || isOrderIrrelevant || strings.HasPrefix(guessed, "%d.") {
 		return false
 	}
-	in.warnGuessedDate(note.GuessedDateOrder, c, date, other)
+	in.warnGuessedDate(note.GuessedDateOrder, c, date, swapped)
 	return true
 }
 
 // warnGuessedCentury adds a note if a column's years have only two digits. It returns false if they have four.
 func (in *Input) warnGuessedCentury(c *workpb.Column, date string) bool {
-	own := c.GetTimeFormat()
-	if !strings.Contains(own, "%y") {
+	timeFormat := c.GetTimeFormat()
+	if !strings.Contains(timeFormat, "%y") {
 		return false
 	}
-	in.warnGuessedDate(note.GuessedCentury, c, date, own)
+	in.warnGuessedDate(note.GuessedCentury, c, date, timeFormat)
 	return true
 }
 

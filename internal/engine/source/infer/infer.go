@@ -342,11 +342,11 @@ func ParseDeclaredColumns(ctx context.Context, settingName, text string, open fu
 	if text == "line VARCHAR" {
 		return []*workpb.Column{{Name: "line", Type: "VARCHAR"}}, nil
 	}
-	queries, err := open(ctx)
+	planner, err := open(ctx)
 	if err != nil {
 		return nil, err
 	}
-	columns, err := sqlsplit.ParseColumns(ctx, queries, text)
+	columns, err := sqlsplit.ParseColumns(ctx, planner, text)
 	if err != nil {
 		return nil, processor.Fatal("%s should be like \"id BIGINT, seen TIMESTAMP\", with SQL keywords in double quotes: %v", settingName, err)
 	}

@@ -101,11 +101,11 @@ func (in *Input) partitionedFiles() []*workpb.Fragment {
 }
 
 // GuessPartitionColumns guesses the columns that come from the names of folders, without opening a file.
-func GuessPartitionColumns(src *pb.Source, files []*workpb.Fragment) (folders []*workpb.Column) {
+func GuessPartitionColumns(src *pb.Source, files []*workpb.Fragment) (columns []*workpb.Column) {
 	for _, name := range partitionKeys(src, files) {
-		folders = append(folders, &workpb.Column{Name: name, Type: textreader.InferPartitionType(partitionValuesInPaths(src, files, name))})
+		columns = append(columns, &workpb.Column{Name: name, Type: textreader.InferPartitionType(partitionValuesInPaths(src, files, name))})
 	}
-	return folders
+	return columns
 }
 
 // PartitionColumns returns the columns that come from the names of folders, after a call of Columns. It marks the columns
@@ -162,21 +162,21 @@ func (in *Input) addFilenameColumn() error {
 // it also takes over that column's position.
 func (in *Input) addPartitionColumns(ctx context.Context) {
 	for _, name := range partitionKeys(in.Source, in.partitionedFiles()) {
-		folder := &workpb.Column{Name: name, Type: in.inferPartitionType(ctx, name)}
+		partition := &workpb.Column{Name: name, Type: in.inferPartitionType(ctx, name)}
 		switch at := slices.IndexFunc(in.columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {
 		case in.fileColumnTakesPrecedence(name):
 			in.FileOptions.OnNote(note.SkippedFolderNames.New("column", name))
 			continue
 		case at < 0:
-			in.columns = append(in.columns, folder)
+			in.columns = append(in.columns, partition)
 		// Skip this name, because an earlier folder column has the same name in a different case.
 		case at >= len(in.plan.Columns):
 			continue
 		default:
-			in.columns[at] = folder
+			in.columns[at] = partition
 			in.plan.Columns[at] = &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
 		}
-		in.partitionColumns = append(in.partitionColumns, folder)
+		in.partitionColumns = append(in.partitionColumns, partition)
 	}
 }
 
@@ -193,8 +193,8 @@ type PathFilter struct {
 // PruneFiles divides the files of a source into those that pass the condition, and those that don't.
 // If evaluating the condition causes an error, all files are kept.
 func (p PathFilter) PruneFiles(
-	ctx context.Context, queries *sql.Planner, src *pb.Source, fragments []*workpb.Fragment,
-) (kept, others []*workpb.Fragment) {
+	ctx context.Context, planner *sql.Planner, src *pb.Source, fragments []*workpb.Fragment,
+) (kept, pruned []*workpb.Fragment) {
 	rows := make([]string, len(fragments))
 	const index = `"file/index"` // can't clash with a folder column, whose name has no slash
 	columns := p.PartitionColumns
@@ -216,7 +216,7 @@ func (p PathFilter) PruneFiles(
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}
-	matching, err := queries.RowsWithFrozenClock(duckdb.WithoutPlanningLimits(ctx), p.NowUnixMicros, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
+	matching, err := planner.RowsWithFrozenClock(duckdb.WithoutPlanningLimits(ctx), p.NowUnixMicros, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
 		index, strings.Join(rows, ", "), strings.Join(names, ", "), p.Condition))
 	if err != nil {
 		return fragments, nil
@@ -225,8 +225,8 @@ func (p PathFilter) PruneFiles(
 		if len(kept) < len(matching) && matching[len(kept)][0] == strconv.Itoa(i) {
 			kept = append(kept, f)
 		} else {
-			others = append(others, f)
+			pruned = append(pruned, f)
 		}
 	}
-	return kept, others
+	return kept, pruned
 }

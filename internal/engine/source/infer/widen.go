@@ -99,27 +99,27 @@ func (in *Input) rescanForWiderTypes(ctx context.Context, columns []*workpb.Colu
 		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
 	}
 	for len(columns) > 0 {
-		found := &source.WideningCollector{Plan: in.plan, TableName: in.TableName, Splits: splits}
-		read := int64(0)
-		scan, stop := context.WithCancel(ctx)
+		collector := &source.WideningCollector{Plan: in.plan, TableName: in.TableName, Splits: splits}
+		bytesRead := int64(0)
+		scanCtx, stop := context.WithCancel(ctx)
 		request := format.ReadRequest{
 			Columns: columns, TimeZone: in.TimeZone, Threads: in.FileOptions.Threads,
-			OnBadRecord: func(bad *processor.BadRecord) error { found.TryWidenFor(bad); return nil },
+			OnBadRecord: func(bad *processor.BadRecord) error { collector.TryWidenFor(bad); return nil },
 			OnProgress: func(_, bytes int64) {
-				read += bytes
-				if read >= maxRescanBytes {
+				bytesRead += bytes
+				if bytesRead >= maxRescanBytes {
 					stop()
 				}
 			},
 		}
-		for range format.DecodeText(scan, in.newSourceReader().StepInput(splits), request) {
+		for range format.DecodeText(scanCtx, in.newSourceReader().StepInput(splits), request) {
 			// Discard the records and errors, because only the bad records matter here. If a file can't be read,
 			// the job's batches will report that.
 		}
 		stop()
-		columns = in.applyTypeWidenings(found.Widenings)
+		columns = in.applyTypeWidenings(collector.Widenings)
 		if len(columns) > 0 {
-			in.FileOptions.OnNote(protocol.WideningRestartNote(found.Widenings))
+			in.FileOptions.OnNote(protocol.WideningRestartNote(collector.Widenings))
 		}
 	}
 }

@@ -52,8 +52,8 @@ func (f *CacheFolder) NewBatchFetcher() *BatchFetcher { return &BatchFetcher{fol
 
 // Close releases the batch's excerpts. The Batch may still be used afterwards to fetch other excerpts.
 func (b *BatchFetcher) Close() {
-	for _, u := range b.excerptRefs {
-		b.folder.cache.releaseExcerpt(u.excerpt, u.isPartlyRead)
+	for _, ref := range b.excerptRefs {
+		b.folder.cache.releaseExcerpt(ref.excerpt, ref.isPartlyRead)
 	}
 	b.excerptRefs = nil
 }
@@ -63,15 +63,15 @@ func (b *BatchFetcher) Close() {
 func (b *BatchFetcher) RetainExcerpts() {
 	b.folder.cache.lock.Lock()
 	defer b.folder.cache.lock.Unlock()
-	for _, u := range b.excerptRefs {
-		u.keepUntilNextUse = true
+	for _, ref := range b.excerptRefs {
+		ref.keepUntilNextUse = true
 	}
 }
 
 // ReplacePathsWithURLs replaces the paths of excerpts in a message with the URLs of their objects.
 func (b *BatchFetcher) ReplacePathsWithURLs(message string) string {
-	for _, u := range b.excerptRefs {
-		message = strings.ReplaceAll(message, u.path, u.object.url)
+	for _, ref := range b.excerptRefs {
+		message = strings.ReplaceAll(message, ref.path, ref.object.url)
 	}
 	return message
 }
@@ -91,7 +91,7 @@ const diskSpaceTimeout = time.Minute
 //   - A batch that already holds excerpts fails, because other batches may be waiting for their disk space.
 //   - Any other batch waits for room.
 func (b *BatchFetcher) Fetch(ctx context.Context, parts []processor.Part, r FetchRequest) ([]processor.Part, error) {
-	disk := b.folder.cache
+	cache := b.folder.cache
 	holdsExcerpts := len(b.excerptRefs) > 0
 	waitCtx, cancel := context.WithTimeout(ctx, diskSpaceTimeout)
 	defer cancel()
@@ -99,9 +99,9 @@ func (b *BatchFetcher) Fetch(ctx context.Context, parts []processor.Part, r Fetc
 		local, err := b.fetchParts(ctx, parts, r)
 		blocks := slices.Concat(local...)
 		b.isWorthSplitting = b.isWorthSplitting || r.IsBatchSplittable && max(len(parts), len(blocks)) > maxUnsplitBlocks
-		fullErr, ok := errors.AsType[cacheFullError](err)
+		fullErr, isCacheFull := errors.AsType[cacheFullError](err)
 		switch {
-		case !ok:
+		case !isCacheFull:
 			return slices.Concat(blocks...), err
 		case b.isWorthSplitting:
 			return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%v", err)
@@ -110,7 +110,7 @@ func (b *BatchFetcher) Fetch(ctx context.Context, parts []processor.Part, r Fetc
 		}
 		needed := fullErr.neededBytes + b.excerptBytes()
 		b.Close()
-		if !disk.waitForSpace(waitCtx, needed) {
+		if !cache.waitForSpace(waitCtx, needed) {
 			return nil, cmp.Or(context.Cause(ctx), err)
 		}
 	}
@@ -120,8 +120,8 @@ func (b *BatchFetcher) Fetch(ctx context.Context, parts []processor.Part, r Fetc
 func (b *BatchFetcher) excerptBytes() (n int64) {
 	b.folder.cache.lock.Lock()
 	defer b.folder.cache.lock.Unlock()
-	for _, u := range b.excerptRefs {
-		n += u.reservedBytes
+	for _, ref := range b.excerptRefs {
+		n += ref.reservedBytes
 	}
 	return n
 }
@@ -133,8 +133,8 @@ func (b *BatchFetcher) fetchParts(ctx context.Context, parts []processor.Part, r
 	}
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	start := func(in *errgroup.Group, do func() error) {
-		in.Go(func() error {
+	start := func(group *errgroup.Group, do func() error) {
+		group.Go(func() error {
 			if ctx.Err() != nil {
 				return nil
 			}
@@ -158,9 +158,9 @@ func (b *BatchFetcher) fetchParts(ctx context.Context, parts []processor.Part, r
 			if err != nil {
 				return err
 			}
-			own := p.footer.rowGroupBlocks(p.rowRange)
-			local[i] = make([][]processor.Part, len(own))
-			for k, block := range own {
+			partBlocks := p.footer.rowGroupBlocks(p.rowRange)
+			local[i] = make([][]processor.Part, len(partBlocks))
+			for k, block := range partBlocks {
 				start(&blocks, func() (err error) { local[i][k], err = b.fetchBlock(ctx, p, block, r); return err })
 			}
 			return nil
@@ -229,20 +229,20 @@ func (e *excerpt) ensureDownloaded(ctx context.Context, p remotePart, block []en
 	if e.isDownloaded {
 		return nil
 	}
-	l, err := p.footer.planExcerpt(block, toPhysicalSelection(e.selection, p.Lakehouse))
+	layout, err := p.footer.planExcerpt(block, toPhysicalSelection(e.selection, p.Lakehouse))
 	if err != nil {
 		return p.footer.invalidFileError(err)
 	}
-	if len(l.rowRanges) > 0 {
-		if err := e.folder.cache.reserveSpace(e, l.size()); err != nil {
+	if len(layout.rowRanges) > 0 {
+		if err := e.folder.cache.reserveSpace(e, layout.size()); err != nil {
 			return err
 		}
-		if err := p.footer.downloadExcerpt(ctx, p.object, l, e.path); err != nil {
+		if err := p.footer.downloadExcerpt(ctx, p.object, layout, e.path); err != nil {
 			return cmp.Or(err, os.Remove(e.path))
 		}
 	}
 	e.isDownloaded = true
-	e.remoteRowRanges = l.rowRanges
+	e.remoteRowRanges = layout.rowRanges
 	return nil
 }
 

@@ -122,7 +122,7 @@ func (d *DiskCache) acquireExcerpt(k excerptKey, keepUntilFolderCloses bool) *ex
 
 // releaseExcerpt ends one use of an excerpt. If unfinished is true, other batches will read more rows of the excerpt, so
 // it is kept for a while.
-func (d *DiskCache) releaseExcerpt(e *excerpt, unfinished bool) {
+func (d *DiskCache) releaseExcerpt(e *excerpt, isPartlyRead bool) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	e.refCount--
@@ -130,7 +130,7 @@ func (d *DiskCache) releaseExcerpt(e *excerpt, unfinished bool) {
 		close(d.spaceReleased)
 		d.spaceReleased = nil
 	}
-	if f := e.folder; unfinished {
+	if f := e.folder; isPartlyRead {
 		f.partlyReadExcerpts = append(slices.DeleteFunc(f.partlyReadExcerpts, func(other *excerpt) bool { return other == e }), e)
 		if len(f.partlyReadExcerpts) <= maxPartlyReadExcerpts {
 			return

@@ -150,18 +150,18 @@ func CheckFooter(ctx context.Context, name string, file *io.SectionReader) error
 
 // fetchAndDecode reads and checks the footer.
 func (f *Footer) fetchAndDecode(ctx context.Context, o processor.RemoteObject) error {
-	first := o.Size
-	if first > maxWholeFetchBytes {
-		first = initialTailBytes
+	firstRequestBytes := o.Size
+	if firstRequestBytes > maxWholeFetchBytes {
+		firstRequestBytes = initialTailBytes
 	}
-	if err := f.extendTail(ctx, o, max(first, 0)); err != nil {
+	if err := f.extendTail(ctx, o, max(firstRequestBytes, 0)); err != nil {
 		return err
 	}
 	size, err := f.encodedSize()
 	if err != nil {
 		return f.invalidFileError(err)
 	}
-	if size+trailerBytes > first {
+	if size+trailerBytes > firstRequestBytes {
 		if err := largeFooterLimiter.Acquire(ctx, size); err != nil {
 			return err
 		}

@@ -13,32 +13,32 @@ func toPhysicalSelection(s *workpb.Selection, file *processor.LakehouseFile) *wo
 	if s == nil || file == nil {
 		return s
 	}
-	stored := &workpb.Selection{Rows: toPhysicalCondition(s.GetRows(), file.Mapping)}
+	physical := &workpb.Selection{Rows: toPhysicalCondition(s.GetRows(), file.Mapping)}
 	for _, name := range s.GetColumns() {
 		if m := file.Mapping.Column(name); !m.IsMissing() {
-			stored.Columns = append(stored.Columns, m.FileFieldName)
+			physical.Columns = append(physical.Columns, m.FileFieldName)
 		}
 	}
-	return stored
+	return physical
 }
 
 // toPhysicalCondition translates the column names in a condition to the names that are used inside a data file. If the
 // file lacks one of the table's columns, a test of that column is replaced by a test that is always true. The
 // original test could otherwise apply to an unrelated column that has the same name in the file.
 func toPhysicalCondition(c *workpb.Condition, mapping *processor.ColumnMapping) *workpb.Condition {
-	stored := &workpb.Condition{Operator: c.GetOperator(), Value: c.GetValue()}
+	physical := &workpb.Condition{Operator: c.GetOperator(), Value: c.GetValue()}
 	for _, operand := range c.GetOperands() {
-		stored.Operands = append(stored.Operands, toPhysicalCondition(operand, mapping))
+		physical.Operands = append(physical.Operands, toPhysicalCondition(operand, mapping))
 	}
 	if c.GetColumn() == nil {
-		return stored
+		return physical
 	}
 	m := mapping.Column(c.GetColumn().GetName())
 	if m.IsMissing() {
 		return &workpb.Condition{}
 	}
-	stored.Column = &workpb.Column{Name: m.FileFieldName, Type: c.GetColumn().GetType()}
-	return stored
+	physical.Column = &workpb.Column{Name: m.FileFieldName, Type: c.GetColumn().GetType()}
+	return physical
 }
 
 // renumberDeletedRows returns a copy of a LakeFile in which the numbers of the deleted rows refer to the excerpt instead of
@@ -47,14 +47,14 @@ func (e *excerpt) renumberDeletedRows(file *processor.LakehouseFile) *processor.
 	if file == nil {
 		return nil
 	}
-	own := &processor.LakehouseFile{Mapping: file.Mapping, ConstantsByColumn: file.ConstantsByColumn, DeletedRows: roaring64.New()}
+	local := &processor.LakehouseFile{Mapping: file.Mapping, ConstantsByColumn: file.ConstantsByColumn, DeletedRows: roaring64.New()}
 	deleted := file.DeletedRows.Iterator()
-	before := int64(0)
-	for _, s := range e.remoteRowRanges {
-		for deleted.AdvanceIfNeeded(uint64(s.from)); deleted.HasNext() && deleted.PeekNext() < uint64(s.to); {
-			own.DeletedRows.Add(deleted.Next() - uint64(s.from) + uint64(before))
+	localStart := int64(0)
+	for _, remoteRows := range e.remoteRowRanges {
+		for deleted.AdvanceIfNeeded(uint64(remoteRows.from)); deleted.HasNext() && deleted.PeekNext() < uint64(remoteRows.to); {
+			local.DeletedRows.Add(deleted.Next() - uint64(remoteRows.from) + uint64(localStart))
 		}
-		before += s.size()
+		localStart += remoteRows.size()
 	}
-	return own
+	return local
 }

@@ -37,10 +37,10 @@ func (f *Footer) rowGroupMayMatch(g *decodedRowGroup, c *workpb.Condition) bool 
 			return workpb.NoStatistics
 		}
 		s := g.columnChunks[at].chunkStatistics
-		least, most := f.leafColumns[at].compareBounds(s, test)
+		minVsValue, maxVsValue := f.leafColumns[at].compareBounds(s, test)
 		return workpb.Statistics{
-			Least:     least,
-			Most:      most,
+			Least:     minVsValue,
+			Most:      maxVsValue,
 			HasNulls:  s.nullCount == nil || *s.nullCount != 0,
 			HasValues: s.nullCount == nil || *s.nullCount != g.rowCount,
 		}

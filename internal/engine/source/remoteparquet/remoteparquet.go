@@ -98,7 +98,7 @@ func (l *excerptLayout) size() int64 {
 // planExcerpt computes the layout of the excerpt for a block of row groups. A nil selection means all columns and rows.
 func (f *Footer) planExcerpt(block []encodedRowGroup, selection *workpb.Selection) (*excerptLayout, error) {
 	l := &excerptLayout{}
-	wanted := f.selectedLeafIndexes(selection)
+	selectedLeaves := f.selectedLeafIndexes(selection)
 	var kept []*decodedRowGroup
 	var chunks []span
 	for _, stored := range block {
@@ -111,7 +111,7 @@ func (f *Footer) planExcerpt(block []encodedRowGroup, selection *workpb.Selectio
 		}
 		kept = append(kept, g)
 		l.rowRanges = append(l.rowRanges, span{stored.firstRow, stored.firstRow + stored.rowCount})
-		for _, i := range wanted {
+		for _, i := range selectedLeaves {
 			// Old Parquet writers record too small a size for a chunk. So fetch all bytes up to the start of the
 			// next part of the file.
 			next, _ := slices.BinarySearch(f.sectionOffsets, g.columnChunks[i].to)
@@ -127,7 +127,7 @@ func (f *Footer) planExcerpt(block []encodedRowGroup, selection *workpb.Selectio
 	rows := int64(0)
 	for k, g := range kept {
 		starts := slices.Repeat([]int64{unfetchedChunkOffset}, len(g.columnChunks))
-		for _, i := range wanted {
+		for _, i := range selectedLeaves {
 			starts[i] = l.toLocalOffset(g.columnChunks[i].from)
 		}
 		var err error

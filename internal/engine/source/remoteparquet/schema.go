@@ -39,7 +39,7 @@ func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) 
 	remainingChildren := []int32{1} // for each enclosing group, the number of its children not yet visited
 	column := ""
 	seen := map[string]bool{"": true}
-	renamed := false
+	hasRenamedColumns := false
 	for i, element := range m.FileMetaData.Schema {
 		depth := len(remainingChildren) - 1
 		if depth < 0 || element.GetNumChildren() < 0 {
@@ -50,7 +50,7 @@ func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) 
 		remainingChildren[depth]--
 		if depth == 1 {
 			column = sqlname.FoldCase(element.Name)
-			renamed = renamed || seen[column]
+			hasRenamedColumns = hasRenamedColumns || seen[column]
 			seen[column] = true
 		}
 		switch {
@@ -74,7 +74,7 @@ func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) 
 			leaves[i].typeFamily = ""
 		}
 	}
-	if renamed {
+	if hasRenamedColumns {
 		clear(leaves)
 	}
 	return leaves, nil

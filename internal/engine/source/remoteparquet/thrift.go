@@ -134,25 +134,25 @@ func (f *Footer) decode(encoded []byte) error {
 // splitFields sets f.fields, and returns the encoded row groups.
 func (f *Footer) splitFields(c thriftCodec) (groups [][]byte, err error) {
 	for range maxFooterFields {
-		_, kind, number, err := c.ReadFieldBegin(context.Background())
-		next := thriftField{id: number, wireType: kind}
+		_, wireType, id, err := c.ReadFieldBegin(context.Background())
+		field := thriftField{id: id, wireType: wireType}
 		switch {
 		case err != nil:
 			return nil, errCorruptFooter
-		case kind == thrift.STOP:
+		case wireType == thrift.STOP:
 			return groups, nil
-		case number == rowGroupsFieldID && kind == thrift.LIST:
+		case id == rowGroupsFieldID && wireType == thrift.LIST:
 			groups, err = splitRowGroups(c)
 		default:
-			next.encodedValue, err = c.readRawValue(kind)
+			field.encodedValue, err = c.readRawValue(wireType)
 		}
 		if err != nil {
 			return nil, err
 		}
 		// Skip boolean fields. Thrift stores no separate value bytes for them, and Parquet defines none in the
 		// footer.
-		if kind != thrift.BOOL {
-			f.thriftFields = append(f.thriftFields, next)
+		if wireType != thrift.BOOL {
+			f.thriftFields = append(f.thriftFields, field)
 		}
 	}
 	return nil, errCorruptFooter

@@ -46,9 +46,9 @@ func (f *File) readAt(p []byte, at int64) (int, error) {
 		return f.readRange(p, at)
 	}
 	defer f.mu.Unlock()
-	follows := at == f.nextOffset
+	isSequential := at == f.nextOffset
 	f.nextOffset = at + int64(len(p))
-	if !follows {
+	if !isSequential {
 		f.closeStream()
 		return f.readRange(p, at)
 	}
@@ -79,15 +79,15 @@ func (f *File) readRange(p []byte, at int64) (int, error) {
 
 // openRange returns a reader of the file's bytes [from, to). It fetches the whole frames that hold them.
 func (f *File) openRange(from, to int64) (io.ReadCloser, error) {
-	const size = jobdata.UploadFrameBytes
-	start := jobdata.UploadFrameOffset(from / size)
-	end := jobdata.UploadFrameOffset((to + size - 1) / size)
+	const frameBytes = jobdata.UploadFrameBytes
+	start := jobdata.UploadFrameOffset(from / frameBytes)
+	end := jobdata.UploadFrameOffset((to + frameBytes - 1) / frameBytes)
 	frames, err := jobdata.OpenRange(f.ctx, f.store, f.objectName, start, end-start)
 	if err != nil {
 		return nil, err
 	}
 	content := frames.ContentReader()
-	if _, err := io.CopyN(io.Discard, content, from%size); err != nil {
+	if _, err := io.CopyN(io.Discard, content, from%frameBytes); err != nil {
 		content.Close()
 		return nil, err
 	}

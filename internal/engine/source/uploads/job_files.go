@@ -57,17 +57,17 @@ func (f *JobFiles) ForTable(t *workpb.Table) *JobFiles {
 func (f *JobFiles) HasWorkDirFiles() bool { return f != nil && f.hasWorkDirFiles }
 
 // HasPath reports whether path names an uploaded input or table file.
-func (f *JobFiles) HasPath(path string) (there bool) {
+func (f *JobFiles) HasPath(path string) (found bool) {
 	if f != nil {
-		_, there = f.indexByClientPath[path]
+		_, found = f.indexByClientPath[path]
 	}
-	return there
+	return found
 }
 
 // Open opens an input by its path on the client.
 func (f *JobFiles) Open(path string) (*File, error) {
-	i, there := f.indexByClientPath[path]
-	if !there {
+	i, found := f.indexByClientPath[path]
+	if !found {
 		return nil, &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 	}
 	opened := &File{store: f.cache.store, objectName: f.objectName(i), upload: f.files[i]}
@@ -92,19 +92,19 @@ func (f *JobFiles) deduplicatedIndex(i int) int {
 // FetchLocalCopy takes an input's path on the client, and returns the path of a local copy, for code that opens files
 // itself. It makes the copy if necessary. The local path is valid until Close.
 func (f *JobFiles) FetchLocalCopy(path string) (string, error) {
-	i, there := f.indexByClientPath[path]
-	if !there {
+	i, found := f.indexByClientPath[path]
+	if !found {
 		return "", &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 	}
 	name := filepath.Base(f.objectName(i))
 	if err := f.ensureLocalCopy(i, f.folder, name); err != nil {
 		return "", err
 	}
-	at := filepath.Join(f.folder, name)
+	localPath := filepath.Join(f.folder, name)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.pathReplacements = append(f.pathReplacements, at, path)
-	return at, nil
+	f.pathReplacements = append(f.pathReplacements, localPath, path)
+	return localPath, nil
 }
 
 // RestoreClientPaths rewrites a failure's texts for the user, replacing the paths of local copies with the client's paths.
@@ -112,10 +112,10 @@ func (f *JobFiles) RestoreClientPaths(failure *pb.Failure) {
 	if f != nil && failure != nil {
 		f.mu.Lock()
 		defer f.mu.Unlock()
-		names := strings.NewReplacer(f.pathReplacements...)
-		failure.Message = names.Replace(failure.GetMessage())
-		failure.Detail = names.Replace(failure.GetDetail())
-		failure.Output = names.Replace(failure.GetOutput())
+		replacer := strings.NewReplacer(f.pathReplacements...)
+		failure.Message = replacer.Replace(failure.GetMessage())
+		failure.Detail = replacer.Replace(failure.GetDetail())
+		failure.Output = replacer.Replace(failure.GetOutput())
 	}
 }
 
@@ -185,18 +185,18 @@ func (f *JobFiles) ensureLocalCopy(i int, folder, name string) error {
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return err
 	}
-	in, err := sandboxdir.Open(folder)
+	dir, err := sandboxdir.Open(folder)
 	if err != nil {
 		return err
 	}
-	defer in.Close()
-	if info, err := in.Lstat(name); err == nil && info.Size() == c.size {
+	defer dir.Close()
+	if info, err := dir.Lstat(name); err == nil && info.Size() == c.size {
 		return nil
 	}
-	if err := f.download(netwait.WithMeter(f.ctx, &c.networkWait), i, in, name); err != nil {
+	if err := f.download(netwait.WithMeter(f.ctx, &c.networkWait), i, dir, name); err != nil {
 		return err
 	}
-	if info, err := in.Lstat(name); err == nil {
+	if info, err := dir.Lstat(name); err == nil {
 		c.modTime = info.ModTime()
 	}
 	return nil
@@ -215,14 +215,14 @@ type localCopy struct {
 }
 
 // download downloads upload i to a local file. The file is renamed to its final name only after its hash is verified.
-func (f *JobFiles) download(ctx context.Context, i int, in *sandboxdir.Folder, name string) error {
+func (f *JobFiles) download(ctx context.Context, i int, dir *sandboxdir.Folder, name string) error {
 	frames, err := jobdata.OpenRange(ctx, f.cache.store, f.objectName(i), 0, -1)
 	if err != nil {
 		return err
 	}
 	defer frames.Close()
-	part := filepath.Join(filepath.Dir(name), ".part-"+rand.Text()) // hidden from FindModifiedFile, and unlike any upload's name
-	file, err := in.Create(part, 0o700)
+	partialName := filepath.Join(filepath.Dir(name), ".part-"+rand.Text()) // hidden from FindModifiedFile, and unlike any upload's name
+	file, err := dir.Create(partialName, 0o700)
 	if err != nil {
 		return err
 	}
@@ -231,11 +231,11 @@ func (f *JobFiles) download(ctx context.Context, i int, in *sandboxdir.Folder, n
 		err = frames.ReportDamage("it differs from the file " + f.files[i].GetPath())
 	}
 	if err = errors.Join(err, file.Close()); err != nil {
-		return errors.Join(err, in.Remove(part))
+		return errors.Join(err, dir.Remove(partialName))
 	}
 	// Wait for any fork in progress. If this process forked while the file was being written, the child keeps the
 	// file open until it calls exec. Running the file in that time would fail with ETXTBSY.
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
-	return in.Move(part, in, name)
+	return dir.Move(partialName, dir, name)
 }

@@ -62,8 +62,8 @@ func NewCache(from store.Store, folder string, maxBytes int64) *Cache {
 		folder = real
 	}
 	// Make the path absolute, because programs run in another working directory.
-	if whole, err := filepath.Abs(folder); err == nil {
-		folder = whole
+	if absolute, err := filepath.Abs(folder); err == nil {
+		folder = absolute
 	}
 	return &Cache{
 		store: from, folder: folder, maxBytes: maxBytes, jobsByNumber: map[uint64]*jobUploads{}, copiesByPath: map[string]*localCopy{},
@@ -73,23 +73,23 @@ func NewCache(from store.Store, folder string, maxBytes int64) *Cache {
 
 // OpenJobFiles returns a job's uploads for one attempt, or nil if the job has none. Reads stop when ctx ends.
 // The caller must close the result.
-func (u *Cache) OpenJobFiles(ctx context.Context, jobCtx *workpb.JobContext) *JobFiles {
-	if u == nil || len(jobCtx.GetUploads()) == 0 {
+func (cache *Cache) OpenJobFiles(ctx context.Context, jobCtx *workpb.JobContext) *JobFiles {
+	if cache == nil || len(jobCtx.GetUploads()) == 0 {
 		return nil
 	}
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if r := u.retentionsByJob[jobCtx.GetJob()]; r != nil {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	if r := cache.retentionsByJob[jobCtx.GetJob()]; r != nil {
 		r.hasJobEnded = false // a retry needs the files again
 	}
-	j := u.jobsByNumber[jobCtx.GetJob()]
+	j := cache.jobsByNumber[jobCtx.GetJob()]
 	// A different number of uploads means that the job was retried. This worker may have missed the end of the
 	// earlier try, so replace the old entry.
 	if j == nil || len(j.files) != len(jobCtx.GetUploads()) {
-		j = newJobUploads(jobCtx, u.folder)
-		u.jobsByNumber[j.jobNumber] = j
+		j = newJobUploads(jobCtx, cache.folder)
+		cache.jobsByNumber[j.jobNumber] = j
 	}
-	files := &JobFiles{jobUploads: j, stageInputs: j.inputs, cache: u, ctx: ctx}
+	files := &JobFiles{jobUploads: j, stageInputs: j.inputs, cache: cache, ctx: ctx}
 	if t := protocol.ScannedTable(jobCtx); t != nil {
 		files.stageInputs = j.filesByTable[t.GetName()]
 	}
@@ -119,13 +119,13 @@ func newJobUploads(jobCtx *workpb.JobContext, folder string) *jobUploads {
 func IsInput(u *pb.Upload) bool { return !u.GetProgram() && !u.GetTable() }
 
 // EndJob removes the copies of a job's files. They must not be in use, except by the callers of Retain.
-func (u *Cache) EndJob(number uint64) error {
-	if u == nil {
+func (cache *Cache) EndJob(number uint64) error {
+	if cache == nil {
 		return nil
 	}
-	u.mu.Lock()
-	folder := u.forgetJob(number)
-	u.mu.Unlock()
+	cache.mu.Lock()
+	folder := cache.forgetJob(number)
+	cache.mu.Unlock()
 	// Don't hold the mutex meanwhile, because a hostile program can prolong the removal.
 	return sandboxdir.Discard(folder)
 }
@@ -137,68 +137,68 @@ type jobRetention struct {
 }
 
 // RetainJobFiles makes a running job's files outlast End, until release is called.
-func (u *Cache) RetainJobFiles(number uint64) (release func() error) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	r := cmp.Or(u.retentionsByJob[number], &jobRetention{})
-	u.retentionsByJob[number] = r
+func (cache *Cache) RetainJobFiles(number uint64) (release func() error) {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	r := cmp.Or(cache.retentionsByJob[number], &jobRetention{})
+	cache.retentionsByJob[number] = r
 	r.refCount++
-	return func() error { return sandboxdir.Discard(u.releaseRetention(number)) }
+	return func() error { return sandboxdir.Discard(cache.releaseRetention(number)) }
 }
 
 // releaseRetention undoes one call of Retain, and returns the folder to remove, if any.
-func (u *Cache) releaseRetention(number uint64) string {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	r := u.retentionsByJob[number]
+func (cache *Cache) releaseRetention(number uint64) string {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	r := cache.retentionsByJob[number]
 	r.refCount--
 	if r.refCount > 0 {
 		return ""
 	}
-	delete(u.retentionsByJob, number)
+	delete(cache.retentionsByJob, number)
 	if !r.hasJobEnded {
 		return ""
 	}
-	return u.forgetJob(number)
+	return cache.forgetJob(number)
 }
 
 // forgetJob drops a job and its copies, and returns their folder, or "" if the job is unknown or retained. The caller
 // holds the mutex.
-func (u *Cache) forgetJob(number uint64) string {
-	if r := u.retentionsByJob[number]; r != nil {
+func (cache *Cache) forgetJob(number uint64) string {
+	if r := cache.retentionsByJob[number]; r != nil {
 		r.hasJobEnded = true
 		return ""
 	}
-	j := u.jobsByNumber[number]
+	j := cache.jobsByNumber[number]
 	if j == nil {
 		return ""
 	}
-	delete(u.jobsByNumber, number)
-	for _, c := range u.copiesByPath {
+	delete(cache.jobsByNumber, number)
+	for _, c := range cache.copiesByPath {
 		if c.job.jobNumber == number {
-			u.forgetCopy(c)
+			cache.forgetCopy(c)
 		}
 	}
 	return j.folder
 }
 
 // forgetCopy forgets a copy.
-func (u *Cache) forgetCopy(c *localCopy) {
-	delete(u.copiesByPath, c.path)
-	u.usedBytes -= c.size
+func (cache *Cache) forgetCopy(c *localCopy) {
+	delete(cache.copiesByPath, c.path)
+	cache.usedBytes -= c.size
 }
 
 // pinCopy protects a copy from eviction until unpin is called. If the copy is new, pin reserves space for it, and
 // evicts unused copies if necessary.
-func (u *Cache) pinCopy(j *jobUploads, path string, size int64, program bool) (*localCopy, error) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if c := u.copiesByPath[path]; c != nil {
+func (cache *Cache) pinCopy(j *jobUploads, path string, size int64, isProgramFile bool) (*localCopy, error) {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	if c := cache.copiesByPath[path]; c != nil {
 		c.pinCount++
 		return c, nil
 	}
-	for _, c := range u.copiesByPath {
-		if u.usedBytes+size <= u.maxBytes {
+	for _, c := range cache.copiesByPath {
+		if cache.usedBytes+size <= cache.maxBytes {
 			break
 		}
 		if c.pinCount > 0 || c.isProgramFile {
@@ -207,26 +207,26 @@ func (u *Cache) pinCopy(j *jobUploads, path string, size int64, program bool) (*
 		if err := os.Remove(c.path); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, err
 		}
-		u.forgetCopy(c)
+		cache.forgetCopy(c)
 	}
-	if size > u.maxBytes { // the file can never fit, so waiting for space would not help
-		return nil, processor.Ineligible("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, u.maxBytes)
+	if size > cache.maxBytes { // the file can never fit, so waiting for space would not help
+		return nil, processor.Ineligible("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, cache.maxBytes)
 	}
-	if u.usedBytes+size > u.maxBytes {
+	if cache.usedBytes+size > cache.maxBytes {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL,
-			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.usedBytes, u.maxBytes)
+			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, cache.usedBytes, cache.maxBytes)
 	}
-	c := &localCopy{job: j, path: path, size: size, isProgramFile: program, pinCount: 1, downloadLock: make(chan struct{}, 1)}
-	u.copiesByPath[path] = c
-	u.usedBytes += size
+	c := &localCopy{job: j, path: path, size: size, isProgramFile: isProgramFile, pinCount: 1, downloadLock: make(chan struct{}, 1)}
+	cache.copiesByPath[path] = c
+	cache.usedBytes += size
 	return c, nil
 }
 
 // unpinCopies allows the eviction of copies.
-func (u *Cache) unpinCopies(held []*localCopy) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	for _, c := range held {
+func (cache *Cache) unpinCopies(copies []*localCopy) {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	for _, c := range copies {
 		c.pinCount--
 	}
 }

@@ -6,43 +6,43 @@ import (
 
 // FindModifiedFile returns the name of a file that programs have created or changed in the folder that Programs or
 // FetchPythonModules returns, or "" if it finds none.
-func (u *Cache) FindModifiedFile(job uint64) string {
-	if u == nil {
+func (cache *Cache) FindModifiedFile(job uint64) string {
+	if cache == nil {
 		return ""
 	}
-	u.mu.Lock()
-	j := u.jobsByNumber[job]
-	u.mu.Unlock()
+	cache.mu.Lock()
+	j := cache.jobsByNumber[job]
+	cache.mu.Unlock()
 	if j == nil || len(j.programIndexByName) == 0 {
 		return ""
 	}
 
-	if name := u.findModifiedFileIn(j.workDir(), &j.workDirWriteDetector); name != "" {
+	if name := cache.findModifiedFileIn(j.workDir(), &j.workDirWriteDetector); name != "" {
 		return name
 	}
-	if name := u.findModifiedFileIn(j.moduleFolder(), &j.moduleWriteDetector); name != "" {
+	if name := cache.findModifiedFileIn(j.moduleFolder(), &j.moduleWriteDetector); name != "" {
 		return "/" + name // the path on the client
 	}
 	return ""
 }
 
-func (u *Cache) findModifiedFileIn(path string, writes *sandboxdir.WriteDetector) string {
+func (cache *Cache) findModifiedFileIn(path string, detector *sandboxdir.WriteDetector) string {
 	folder, err := sandboxdir.Open(path)
 	if err != nil { // no program has started
 		return ""
 	}
 	defer folder.Close()
-	return writes.FindFile(folder, func(name string) bool {
-		return sandboxdir.IsHiddenOrCache(name) || u.isUnchangedCopy(folder, name)
+	return detector.FindFile(folder, func(name string) bool {
+		return sandboxdir.IsHiddenOrCache(name) || cache.isUnchangedCopy(folder, name)
 	})
 }
 
 // isUnchangedCopy reports whether an entry is an upload that is still being fetched, or hasn't changed since then.
-func (u *Cache) isUnchangedCopy(folder *sandboxdir.Folder, name string) bool {
+func (cache *Cache) isUnchangedCopy(folder *sandboxdir.Folder, name string) bool {
 	path := folder.Path(name)
-	u.mu.Lock()
-	c := u.copiesByPath[path]
-	u.mu.Unlock()
+	cache.mu.Lock()
+	c := cache.copiesByPath[path]
+	cache.mu.Unlock()
 	if c == nil {
 		return false
 	}

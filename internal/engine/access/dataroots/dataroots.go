@@ -7,7 +7,7 @@
 // only that engine's own allowlist prevents an escape.
 //
 // A root may also be a folder in a bucket or on a web server. Bucket and WritableBucket access such roots,
-// and Check and CheckWritable accept their URLs. All other methods are for local paths.
+// and CheckPath and CheckWritable accept their URLs. All other methods are for local paths.
 package dataroots
 
 import (
@@ -35,7 +35,7 @@ type Roots struct {
 	deniedStores        sync.Map      // the set of location.Location values passed to DenyStoreAccess
 }
 
-// localRoot is one of the roots.
+// localRoot is a root on the worker's file system. All access to it goes through dir, which prevents escapes.
 type localRoot struct {
 	configuredPath string // the path that the operator gave, made absolute
 	resolvedPath   string // the path with its symbolic links resolved
@@ -75,6 +75,7 @@ func Open(folders []string) (*Roots, error) {
 			errs = append(errs, fmt.Errorf("data root %s: %w", location.Redacted(spec), err))
 		}
 	}
+
 	if err := r.checkRemoteNesting(); err != nil {
 		errs = append(errs, err)
 	}
@@ -87,6 +88,7 @@ func Open(folders []string) (*Roots, error) {
 			errs = append(errs, fmt.Errorf("the data root %w (--data-root)", err))
 		}
 	}
+
 	if len(errs) > 0 {
 		return nil, errors.Join(append(errs, r.Close())...)
 	}
@@ -96,17 +98,22 @@ func Open(folders []string) (*Roots, error) {
 func (r *Roots) addRoot(spec string) error {
 	if location.IsURL(spec) {
 		remote, err := r.openRemoteRoot(spec)
-		if err == nil {
-			r.remoteRoots = append(r.remoteRoots, remote)
+		if err != nil {
+			return err
 		}
+		r.remoteRoots = append(r.remoteRoots, remote)
+		return nil
+	}
+
+	local, err := openLocalRoot(spec)
+	if err != nil {
 		return err
 	}
-	local, err := openLocalRoot(spec)
-	if err == nil {
-		r.localRoots = append(r.localRoots, local)
-		r.allowsAllLocalPaths = r.allowsAllLocalPaths || local.resolvedPath == "/" && !local.isReadOnly
+	r.localRoots = append(r.localRoots, local)
+	if local.resolvedPath == "/" && !local.isReadOnly {
+		r.allowsAllLocalPaths = true
 	}
-	return err
+	return nil
 }
 
 func nestedReadOnlyRootError(inner, outer string) error {
@@ -114,8 +121,9 @@ func nestedReadOnlyRootError(inner, outer string) error {
 		"make the outer root read-only, and name the writable folders in it (--data-root)", inner, outer)
 }
 
-// CheckNotReplaceableByJobs refuses a path from the worker's settings if it passes through a writable root. A job could replace
-// such a path with a link to any folder. After a restart, the worker would then give jobs access to that folder.
+// CheckNotReplaceableByJobs refuses a path from the worker's settings if it passes through a writable root. A job could
+// replace such a path with a link to any folder. After a restart, the worker would then give jobs access to that
+// folder.
 func (r *Roots) CheckNotReplaceableByJobs(path string) error {
 	if r.AllowsAllLocalPaths() {
 		return nil
@@ -124,6 +132,9 @@ func (r *Roots) CheckNotReplaceableByJobs(path string) error {
 	if err != nil {
 		return err
 	}
+
+	// Resolve the path one element at a time, as the kernel does, and check each folder in which a name is looked up.
+	// Checking only the result would miss a link inside a writable root that currently points outside it.
 	dir := "/"
 	rest := strings.Split(absolute, "/")
 	for links := 0; len(rest) > 0 && links <= maxSymlinks; {
@@ -133,6 +144,7 @@ func (r *Roots) CheckNotReplaceableByJobs(path string) error {
 			return fmt.Errorf("%s is reached through the writable root %s, where a job could replace it with a link: "+
 				"leave it out, or give a path outside that root", path, at.configuredPath)
 		}
+
 		target, err := os.Readlink(next)
 		if err != nil {
 			dir = next
@@ -190,8 +202,8 @@ func (r *Roots) LocalPaths() []string {
 	return names
 }
 
-// AllPathsAndURLs returns all roots: the local ones as Folders returns them, and the remote ones as URLs without their
-// settings.
+// AllPathsAndURLs returns all roots: the local ones as LocalPaths returns them, and the remote ones as URLs without
+// their settings.
 func (r *Roots) AllPathsAndURLs() []string {
 	names := r.LocalPaths()
 	if r != nil {
@@ -202,7 +214,7 @@ func (r *Roots) AllPathsAndURLs() []string {
 	return names
 }
 
-// ReadOnlyPaths lists the Folders that jobs may only read.
+// ReadOnlyPaths lists the local roots that jobs may only read.
 func (r *Roots) ReadOnlyPaths() (names []string) {
 	if r == nil {
 		return nil
@@ -215,7 +227,7 @@ func (r *Roots) ReadOnlyPaths() (names []string) {
 	return names
 }
 
-// AllowsAllLocalPaths reports whether every local path that passes Check may be opened directly.
+// AllowsAllLocalPaths reports whether every local path that passes CheckPath may be opened directly.
 func (r *Roots) AllowsAllLocalPaths() bool { return r == nil || r.allowsAllLocalPaths }
 
 // CheckPath refuses invalid URLs. Unless r is nil, it also refuses URLs outside the roots, relative paths and
@@ -250,12 +262,16 @@ func (r *Roots) Real(path string) (string, error) {
 	if r.AllowsAllLocalPaths() {
 		return withNFSRevalidation(path, realPath)
 	}
+
 	at, err := r.resolvePath(path)
 	if err != nil {
 		return "", err
 	}
 	info, err := at.dir.Stat(at.relativePath)
-	if err = cmp.Or(err, checkFileOrDir(info, path)); err != nil {
+	if err != nil {
+		return "", withErrorPath(err, path)
+	}
+	if err := checkFileOrDir(info, path); err != nil {
 		return "", withErrorPath(err, path)
 	}
 	return at.absolutePath(), nil
@@ -267,7 +283,10 @@ func realPath(path string) (string, error) {
 		return "", err
 	}
 	info, err := os.Stat(real)
-	if err = cmp.Or(err, checkFileOrDir(info, path)); err != nil {
+	if err != nil {
+		return "", err
+	}
+	if err := checkFileOrDir(info, path); err != nil {
 		return "", err
 	}
 	return filepath.Abs(real)
@@ -288,6 +307,8 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 	if err := r.checkLocalPath(path); err != nil {
 		return rootedPath{}, err
 	}
+
+	// Move elements from the end of existingPart to missingPart until existingPart can be resolved.
 	existingPart := filepath.Clean(path)
 	missingPart := ""
 	real, err := withNFSRevalidation(existingPart, filepath.EvalSymlinks)
@@ -302,6 +323,8 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 	if at, ok := r.findRootOfRealPath(filepath.Join(real, missingPart)); ok && err == nil {
 		return at, nil
 	}
+
+	// Report a file system error only for a path inside the roots, so that errors reveal nothing about other files.
 	if _, isInRoot := r.findRootLexically(path); !isInRoot || err == nil {
 		return rootedPath{}, r.deniedPathError(path, "")
 	}
@@ -312,7 +335,7 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 	return rootedPath{}, withErrorPath(err, path)
 }
 
-// resolveNoFollow is like find, but doesn't follow a final link.
+// resolveNoFollow is like resolve, but doesn't follow a final link.
 func resolveNoFollow(path string, resolve func(string) (rootedPath, error)) (rootedPath, error) {
 	path = filepath.Clean(path)
 	at, err := resolve(filepath.Dir(path))

@@ -9,14 +9,16 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
-// CheckDotDotAfterSymlink fails if `..` follows a symbolic link in a local path. A relative path is checked together with the
-// working directory. Such a path is ambiguous: Millrace shortens link/../x to x, whereas the system goes up from
-// the link's target.
+// CheckDotDotAfterSymlink fails if `..` follows a symbolic link in a local path. A relative path is checked together
+// with the working directory. Such a path is ambiguous: Millrace shortens link/../x to x, whereas the system goes up
+// from the link's target.
 func CheckDotDotAfterSymlink(path string) error {
 	last := strings.LastIndex("/"+path+"/", "/../")
 	if last < 0 || location.IsURL(path) {
 		return nil
 	}
+
+	// Compare both interpretations of the path up to its last `..`. It is unambiguous if they name the same folder.
 	parent := path[:last+len("..")]
 	resolvedInfo, err := os.Stat(parent)
 	if err != nil {

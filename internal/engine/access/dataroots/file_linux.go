@@ -34,6 +34,7 @@ func openFile(path string) (File, error) {
 // ReadAt implements io.ReaderAt.
 func (f *rawFile) ReadAt(p []byte, at int64) (int, error) {
 	const maxReadBytes = 1 << 30 // a size that one pread accepts on every system
+
 	n := 0
 	for n < len(p) {
 		m, err := syscall.Pread(f.fd, p[n:min(len(p), n+maxReadBytes)], at+int64(n))

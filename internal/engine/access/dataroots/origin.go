@@ -15,30 +15,35 @@ type OriginMachine interface {
 	// Stat and Read work like the methods of bucket.Bucket, except that Read's length argument is never negative.
 	Stat(ctx context.Context, path string) (bucket.Object, error)
 	Read(ctx context.Context, file bucket.Object, offset, length int64) (io.ReadCloser, error)
+
 	// FindRecordStart calls the dialect's Start for a CSV file. It runs on the origin, because it may read megabytes.
 	FindRecordStart(ctx context.Context, file bucket.Object, dialect *textreader.Dialect, known, cut int64) (int64, error)
+
 	// CopyToHost copies a file to the host, so that a program can open it. The spelling argument is the path as the
-	// user wrote it. If that path is relative, Borrow returns the same relative path. The caller must call
+	// user wrote it. If that path is relative, CopyToHost returns the same relative path. The caller must call
 	// release, even after an error.
 	CopyToHost(ctx context.Context, file bucket.Object, spelling string) (path string, release func(), err error)
-	// HostPath returns the place of the host's copy for an absolute path of the origin.
+	// HostPath returns the path of the host's copy for an absolute path of the origin.
 	HostPath(path string) string
-	// CreateStagedFile creates a file in a staging folder. The file is durable when Close succeeds. If packed is set, the
-	// bytes are a tar archive of a file or a folder.
+
+	// CreateStagedFile creates a file in a staging folder. The file is durable when Close succeeds. If packed is set,
+	// the bytes are a tar archive of a file or a folder.
 	CreateStagedFile(ctx context.Context, file StagedFile, packed bool) (io.WriteCloser, error)
-	// ClaimOutputName reports whether the name exists in the output folder. Unless item is empty, it also reserves the name
-	// for that item.
+
+	// ClaimOutputName reports whether the name exists in the output folder. Unless item is empty, it also reserves the
+	// name for that item.
 	ClaimOutputName(ctx context.Context, staging StagedFile, name, item string) (exists bool, _ error)
-	// PublishStagedFile gives a staged file its final name, unless that name is taken. Like Claim, it is allowed only for a
-	// job that skips existing outputs.
+
+	// PublishStagedFile gives a staged file its final name, unless that name is taken. Like ClaimOutputName, it is
+	// allowed only for a job that skips existing outputs.
 	PublishStagedFile(ctx context.Context, file StagedFile, name string) error
 }
 
 // StagedFile names a file in a job's staging folder.
 type StagedFile struct {
-	OutputFolder string // the output folder
+	OutputFolder string // the folder into which the job commits its output
 	JobRunID     string // the job's ID and retry number
-	StagingToken string // the staging folder's random marker
+	StagingToken string // a random token that identifies the staging folder
 	Name         string
 }
 

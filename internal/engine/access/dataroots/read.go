@@ -1,7 +1,6 @@
 package dataroots
 
 import (
-	"cmp"
 	"errors"
 	"io"
 	"io/fs"
@@ -44,7 +43,7 @@ type FileInfo struct {
 // Name returns the base name.
 func (i *FileInfo) Name() string { return filepath.Base(i.Path) }
 
-// Size is in bytes.
+// Size returns the file's length in bytes.
 func (i *FileInfo) Size() int64 { return i.SizeBytes }
 
 // ModTime returns the modification time.
@@ -78,19 +77,24 @@ func (r *Roots) OpenForProgram(path string) (*os.File, error) {
 	return r.openWritable(path, os.O_RDONLY)
 }
 
-// openUnconfined is like open, for a path that need not be inside a root.
+// openUnconfined is like openFileOrDir, for a path that need not be inside a root.
 func openUnconfined(path string, flags int) (*os.File, error) {
 	return withNFSRevalidation(path, func(path string) (*os.File, error) { return openFileOrDir(os.OpenFile, path, flags) })
 }
 
-// openFileOrDir opens a regular file or a folder. It refuses a named pipe, which would block for ever.
+// openFileOrDir opens a regular file or a folder. It refuses a named pipe, which would block forever.
 func openFileOrDir(openFile func(string, int, fs.FileMode) (*os.File, error), name string, flags int) (*os.File, error) {
 	file, err := openFile(name, flags|syscall.O_NONBLOCK, 0o666)
 	if err != nil {
 		return nil, err
 	}
+
 	info, err := file.Stat()
-	if err = cmp.Or(err, checkFileOrDir(info, name)); err != nil {
+	if err != nil {
+		file.Close()
+		return nil, err
+	}
+	if err := checkFileOrDir(info, name); err != nil {
 		file.Close()
 		return nil, err
 	}
@@ -106,6 +110,7 @@ func callInRoot[T any](r *Roots, path string, do func(*os.Root, string) (T, erro
 			return result, nil
 		}
 	}
+
 	at, err := r.resolvePath(path)
 	if err != nil {
 		var none T
@@ -142,6 +147,7 @@ func (r *Roots) Lstat(path string) (fs.FileInfo, error) {
 	if r.AllowsAllLocalPaths() {
 		return withNFSRevalidation(path, os.Lstat)
 	}
+
 	at, err := resolveNoFollow(path, r.resolvePath)
 	if err != nil {
 		return nil, err
@@ -157,6 +163,7 @@ func (r *Roots) ReadDir(path string) ([]fs.DirEntry, error) {
 		return nil, err
 	}
 	defer dir.Close()
+
 	entries, err := dir.ReadDir(-1)
 	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(a.Name(), b.Name()) })
 	return entries, withErrorPath(err, path)

@@ -14,6 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file confines jobs to the roots in buckets and on web servers. There is no os.Root for these, so every URL is
+// compared with the roots as text. A job receives only a confinedBucket, which repeats that check for the key of each
+// request. Redirects are checked too, and the cluster's store is excluded even if a root contains it.
+
 // remoteRoot is a root in a bucket or on a web server.
 type remoteRoot struct {
 	url        string // without its settings and its final slash
@@ -28,6 +32,7 @@ func (r *Roots) openRemoteRoot(spec string) (remoteRoot, error) {
 	if err != nil {
 		return remoteRoot{}, err
 	}
+
 	url := strings.TrimRight(l.String(), "/")
 	if err := location.Check(l.String()); err != nil {
 		return remoteRoot{}, err
@@ -35,6 +40,7 @@ func (r *Roots) openRemoteRoot(spec string) (remoteRoot, error) {
 	if strings.ContainsAny(url, "*?") || strings.HasSuffix(url, readOnlySuffix) {
 		return remoteRoot{}, errors.New("a root is a folder, not a pattern, and " + readOnlySuffix + " comes last: s3://bucket/folder?region=eu-west-1" + readOnlySuffix)
 	}
+
 	settings.CheckRedirect = func(target string) error {
 		_, err := r.findRemoteRoot(target)
 		return err
@@ -43,8 +49,8 @@ func (r *Roots) openRemoteRoot(spec string) (remoteRoot, error) {
 	return remoteRoot{url, client, readOnly || l.IsWeb()}, err
 }
 
-// CheckBucketAccess sends a request to each root in a bucket, and calls `failed` for the roots that can't be listed. The calls
-// may be concurrent. Roots on web servers are skipped, because no request to them is guaranteed to succeed.
+// CheckBucketAccess sends a request to each root in a bucket, and calls `failed` for the roots that can't be listed.
+// The calls may be concurrent. Roots on web servers are skipped, because no request to them is guaranteed to succeed.
 func (r *Roots) CheckBucketAccess(ctx context.Context, failed func(root string, err error)) {
 	var probes sync.WaitGroup
 	for _, root := range r.remoteRoots {
@@ -52,6 +58,7 @@ func (r *Roots) CheckBucketAccess(ctx context.Context, failed func(root string, 
 			continue
 		}
 		probes.Go(func() {
+			// The first result is enough to show whether the listing works.
 			for _, err := range root.client.List(ctx, location.Parse(root.url+"/").Key, "", true) {
 				if err != nil && ctx.Err() == nil {
 					failed(root.url, err)
@@ -120,6 +127,7 @@ func (r *Roots) isInDeniedStore(l location.Location) bool {
 		if store.WithKey("") != l.WithKey("") {
 			continue
 		}
+
 		folder := store.NormalizedSegments()
 		names := l.NormalizedSegments()
 		if len(names) >= len(folder) && slices.EqualFunc(folder, names[:len(folder)], sameName) {
@@ -129,7 +137,8 @@ func (r *Roots) isInDeniedStore(l location.Location) bool {
 	return false
 }
 
-// authorizeURL returns the root of a job's URL, or nil if r is unconfined.
+// authorizeURL checks that a job may read a URL, or write to it, and returns the root that contains the URL. The root
+// is nil if r is unconfined.
 func (r *Roots) authorizeURL(url string, write bool) (*remoteRoot, error) {
 	if err := location.Check(url); err != nil {
 		return nil, fmt.Errorf("%s: %w", location.Redacted(url), err)
@@ -137,6 +146,7 @@ func (r *Roots) authorizeURL(url string, write bool) (*remoteRoot, error) {
 	if r.isUnconfined() {
 		return nil, nil
 	}
+
 	root, err := r.findRemoteRoot(url)
 	if err == nil && write && root.isReadOnly {
 		err = r.readOnlyError(url, root.url)
@@ -145,7 +155,7 @@ func (r *Roots) authorizeURL(url string, write bool) (*remoteRoot, error) {
 }
 
 // Bucket returns a client for reading from a URL's bucket, and the URL's key. It sends no request. The client
-// returns an *Outside error for every key and prefix outside the URL's root.
+// returns a *DeniedPathError for every key and prefix outside the URL's root.
 func (r *Roots) Bucket(url string) (b bucket.Bucket, key string, err error) {
 	return r.openBucket(url, false)
 }
@@ -217,6 +227,7 @@ func (c confinedBucket) List(ctx context.Context, prefix, after string, oneLevel
 			yield(bucket.Object{}, err)
 			return
 		}
+
 		l := location.Parse(c.root.url)
 		for o, err := range c.root.client.List(ctx, prefix, after, oneLevel) {
 			l.Key = o.Key

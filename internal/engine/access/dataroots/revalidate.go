@@ -32,6 +32,7 @@ func revalidateNFSParent(path string) {
 	path = filepath.Clean(path)
 	for links := 0; links <= maxSymlinks && path != filepath.Dir(path); {
 		parent := filepath.Dir(path)
+		// The link itself exists, so the failed lookup was that of its target.
 		if target, err := os.Readlink(path); err == nil {
 			if real, err := filepath.EvalSymlinks(parent); err == nil && !filepath.IsAbs(target) {
 				target = filepath.Join(real, target)
@@ -41,6 +42,7 @@ func revalidateNFSParent(path string) {
 			continue
 		}
 
+		// Opening the parent revalidates it. If the parent seems to be missing too, continue one level up.
 		folder, err := os.OpenFile(parent, os.O_RDONLY|syscall.O_DIRECTORY, 0)
 		if err == nil {
 			folder.Close()

@@ -7,6 +7,10 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
+// The methods in this file mirror the functions of package os, and all follow the same steps. They validate the path,
+// and call the os function directly if all local paths are allowed. Otherwise they find the writable root that contains
+// the path, and call the corresponding method of its os.Root, which no symbolic link can escape.
+
 // CheckWritable refuses a path or URL that is outside the writable roots.
 func (r *Roots) CheckWritable(path string) error {
 	if location.IsURL(path) {
@@ -20,7 +24,7 @@ func (r *Roots) CheckWritable(path string) error {
 	return err
 }
 
-// resolveWritable is like find, for a path that will be modified.
+// resolveWritable is like resolvePath, for a path that will be modified.
 func (r *Roots) resolveWritable(path string) (rootedPath, error) {
 	at, err := r.resolvePath(path)
 	if err == nil && at.isReadOnly {
@@ -42,6 +46,7 @@ func (r *Roots) openWritable(path string, flags int) (*os.File, error) {
 	if r.AllowsAllLocalPaths() {
 		return openUnconfined(path, flags)
 	}
+
 	at, err := r.resolveWritable(path)
 	if err != nil {
 		return nil, err
@@ -58,6 +63,7 @@ func (r *Roots) MkdirAll(path string) error {
 	return r.makeDir(path, os.MkdirAll, (*os.Root).MkdirAll)
 }
 
+// makeDir implements Mkdir and MkdirAll, given the os function and the equivalent method of os.Root.
 func (r *Roots) makeDir(path string, direct func(string, os.FileMode) error, inRoot func(*os.Root, string, os.FileMode) error) error {
 	const mode = 0o777 // the system applies the umask to this mode
 	if err := r.checkLocalPath(path); err != nil {
@@ -66,6 +72,7 @@ func (r *Roots) makeDir(path string, direct func(string, os.FileMode) error, inR
 	if r.AllowsAllLocalPaths() {
 		return direct(path, mode)
 	}
+
 	at, err := r.resolveWritable(path)
 	if err != nil {
 		return err
@@ -83,6 +90,7 @@ func (r *Roots) Link(from, to string) error {
 	return r.renameOrLink("link", from, to, os.Link, (*os.Root).Link)
 }
 
+// renameOrLink implements Rename and Link. If a path ends in a symbolic link, it acts on that link, not on its target.
 func (r *Roots) renameOrLink(verb, from, to string, direct func(string, string) error, inRoot func(*os.Root, string, string) error) error {
 	for _, path := range []string{from, to} {
 		if err := r.checkLocalPath(path); err != nil {
@@ -92,6 +100,7 @@ func (r *Roots) renameOrLink(verb, from, to string, direct func(string, string) 
 	if r.AllowsAllLocalPaths() {
 		return direct(from, to)
 	}
+
 	source, err := resolveNoFollow(from, r.resolveWritable)
 	if err != nil {
 		return err
@@ -114,6 +123,7 @@ func (r *Roots) RemoveAll(path string) error {
 	return r.remove(path, os.RemoveAll, (*os.Root).RemoveAll)
 }
 
+// remove implements Remove and RemoveAll. If the path ends in a symbolic link, it removes that link, not its target.
 func (r *Roots) remove(path string, direct func(string) error, inRoot func(*os.Root, string) error) error {
 	if err := r.checkLocalPath(path); err != nil {
 		return err
@@ -121,6 +131,7 @@ func (r *Roots) remove(path string, direct func(string) error, inRoot func(*os.R
 	if r.AllowsAllLocalPaths() {
 		return direct(path)
 	}
+
 	at, err := resolveNoFollow(path, r.resolveWritable)
 	if err != nil {
 		return err

@@ -16,6 +16,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// An AddressPolicy comes from one of two places. On a cluster's worker, the operator configures it with
+// --allow-connect, and the jobs of other users may use its secrets only under the operator's conditions. A process that
+// runs its own user's job normally reads it from environment variables instead (see policyFromEnv). Error messages
+// suggest the flag or the variable accordingly.
+
 // AddressPolicy holds the credentials and permissions of one allowed address.
 type AddressPolicy struct {
 	address                   string
@@ -80,7 +85,8 @@ func (a AddressPolicy) Password(withTLS bool) (string, error) {
 // CheckTokenAllowed returns an error unless tokens from this URL may be sent to the address. It compares the whole URL,
 // because other paths on the same host may belong to other tenants.
 func (a AddressPolicy) CheckTokenAllowed(url string, withTLS bool) error {
-	if a.envVarPrefix == "" && url != a.tokenURL {
+	isSetByRule := a.envVarPrefix == ""
+	if isSetByRule && url != a.tokenURL {
 		return processor.Ineligible("this worker sends no tokens from that token_url to %s: its operator can allow that with --allow-connect '%[1]s?token_url=%s'", a.address, url)
 	}
 	return a.checkEncrypted(withTLS)
@@ -89,6 +95,7 @@ func (a AddressPolicy) CheckTokenAllowed(url string, withTLS bool) error {
 // HasTokenURL reports whether a worker's operator has named the address's token endpoint.
 func (a AddressPolicy) HasTokenURL() bool { return a.tokenURL != "" }
 
+// checkEncrypted returns an error if a secret would cross the network in cleartext without its owner's consent.
 func (a AddressPolicy) checkEncrypted(withTLS bool) error {
 	if withTLS || a.allowsCleartext || a.IsLocal() {
 		return nil
@@ -112,10 +119,12 @@ func (a AddressPolicy) TLSFilesSetupHint(names ...string) string {
 	return fmt.Sprintf("the worker needs --allow-connect '%s?%s=FILE'", a.address, strings.Join(names, "=FILE&"))
 }
 
-// LoadTLSConfig returns the settings for one connection. It reads the files each time, so renewed certificates need no restart.
+// LoadTLSConfig returns the settings for one connection. It reads the files each time, so renewed certificates need no
+// restart.
 func (a AddressPolicy) LoadTLSConfig() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	config.ServerName, _, _ = net.SplitHostPort(a.address)
+
 	if a.caFile != "" {
 		text, err := os.ReadFile(a.caFile)
 		if err != nil {
@@ -126,6 +135,7 @@ func (a AddressPolicy) LoadTLSConfig() (*tls.Config, error) {
 			return nil, processor.Ineligible("the CA of %s: %s has no certificate in PEM format: convert it with openssl or keytool", a.address, a.caFile)
 		}
 	}
+
 	if a.certFile != "" || a.keyFile != "" {
 		pair, err := tls.LoadX509KeyPair(a.certFile, cmp.Or(a.keyFile, a.certFile))
 		if err != nil {
@@ -143,7 +153,8 @@ func (a AddressPolicy) AddTLSHint(err error) error {
 	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)
 	_, wrongHostname := errors.AsType[x509.HostnameError](err)
 	_, notTLS := errors.AsType[tls.RecordHeaderError](err)
-	alert, _ := errors.AsType[*net.OpError](err)
+	alert, _ := errors.AsType[*net.OpError](err) // crypto/tls reports the server's alerts with the Op "remote error"
+
 	switch {
 	case unknownCA:
 		return processor.Ineligible("the certificate of %s is from an unknown CA: %s", a.address, a.TLSFilesSetupHint("ca"))
@@ -157,12 +168,13 @@ func (a AddressPolicy) AddTLSHint(err error) error {
 	return err
 }
 
-// PrivateKeyFiles returns the files that contain the private keys of client certificates, sorted by name. A certificate's
-// file counts if it also contains a key, even where key= names another file.
+// PrivateKeyFiles returns the files that contain the private keys of client certificates, sorted by name. A
+// certificate's file counts if it also contains a key, even where key= names another file.
 func (r *Rules) PrivateKeyFiles() (files []string) {
 	if r == nil {
 		return nil
 	}
+
 	for _, a := range r.policiesByAddress {
 		if a.keyFile != "" {
 			files = append(files, a.keyFile)

@@ -28,10 +28,10 @@ type HTTPClient struct {
 	timeout time.Duration
 
 	mu               sync.Mutex
-	clientsByAddress map[string]*http.Client // by address
+	clientsByAddress map[string]*http.Client
 }
 
-// NewHTTPClient returns a client for a service. The timeout covers a request and its whole answer.
+// NewHTTPClient returns a client for a service. The timeout covers a request and reading its whole response.
 func (r *Rules) NewHTTPClient(service Service, timeout time.Duration) *HTTPClient {
 	return &HTTPClient{rules: r, service: service, timeout: timeout, clientsByAddress: map[string]*http.Client{}}
 }
@@ -42,6 +42,8 @@ func (c *HTTPClient) Do(request *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// If the URL names a user but no password, supply the password that is configured for the address.
 	if _, hasPassword := request.URL.User.Password(); request.URL.User != nil && !hasPassword {
 		password, err := policy.Password(request.URL.Scheme == "https")
 		if err != nil {
@@ -50,6 +52,7 @@ func (c *HTTPClient) Do(request *http.Request) (*http.Response, error) {
 		request = request.Clone(request.Context())
 		request.SetBasicAuth(request.URL.User.Username(), password)
 	}
+
 	client, err := c.clientFor(policy)
 	if err != nil {
 		return nil, err
@@ -63,12 +66,15 @@ func (c *HTTPClient) Do(request *http.Request) (*http.Response, error) {
 	return response, err
 }
 
+// clientFor returns the cached client for an address, or creates one. Each address has its own client, so that a
+// certificate is never presented to another server.
 func (c *HTTPClient) clientFor(policy AddressPolicy) (*http.Client, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if client := c.clientsByAddress[policy.address]; client != nil {
 		return client, nil
 	}
+
 	config, err := policy.LoadTLSConfig()
 	if err != nil {
 		return nil, err
@@ -84,7 +90,8 @@ func (c *HTTPClient) clientFor(policy AddressPolicy) (*http.Client, error) {
 
 func refuseRedirects(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
-// CloseIdleConnections closes the connections that no request uses.
+// CloseIdleConnections closes the connections that no request uses. It also discards the cached clients, so that later
+// requests load the TLS files again.
 func (c *HTTPClient) CloseIdleConnections() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// httpGet returns an answer's status and text, or the error.
+// httpGet returns a response's status and body, or the error.
 func httpGet(r *Rules, url string) string {
 	client := r.NewHTTPClient(SchemaRegistry, time.Minute)
 	defer client.CloseIdleConnections()
@@ -96,8 +96,8 @@ func TestOAuthToken_CachesRenewsAndSurvivesOutage(t *testing.T) {
 		{40 * time.Minute, 503, "token-2"}, {40 * time.Minute, 503, "answers 503"},
 		{0, 401, "MILLRACE_OAUTH_PASSWORD"}, {0, 307, "redirects are not followed"}, {0, 200, "token-3"},
 	} {
-		for key, old := range tokenCache.of {
-			tokenCache.of[key] = cachedToken{old.accessToken, old.renewAt.Add(-c.after), old.expiresAt.Add(-c.after)}
+		for key, old := range tokenCache.tokens {
+			tokenCache.tokens[key] = cachedToken{old.accessToken, old.renewAt.Add(-c.after), old.expiresAt.Add(-c.after)}
 		}
 		status.Store(c.status)
 		got, err := (*Rules)(nil).OAuthToken(t.Context(), OAuthGrant{TokenURL: server.URL, ClientID: "me"})

@@ -33,17 +33,17 @@ type OAuthGrant struct {
 	TokenURL string
 	// ClientID identifies the client.
 	ClientID string
-	// Scope has the wanted scopes, separated by spaces.
+	// Scope lists the requested scopes, separated by spaces.
 	Scope string
-	// IssuingService is set for a service that issues its own tokens. The password of its address is then ID:SECRET, and
-	// ClientID is empty. The tokens may be sent only to that address.
+	// IssuingService is set for a service that issues its own tokens. The password of its address is then ID:SECRET,
+	// and ClientID is empty. The tokens may be sent only to that address.
 	IssuingService Service
 }
 
 // tokenCache caches this process's tokens, because a job opens many connections and endpoints limit their rate.
 var tokenCache struct {
 	sync.Mutex
-	of map[tokenCacheKey]cachedToken
+	tokens map[tokenCacheKey]cachedToken
 }
 
 // tokenCacheKey is the key of a cached token. It includes the secret, so that a token goes only to a caller who could
@@ -53,14 +53,15 @@ type tokenCacheKey struct {
 	clientSecret string
 }
 
+// cachedToken is an access token. From renewAt until expiresAt, it is used only if fetching a new one fails.
 type cachedToken struct {
 	accessToken        string
 	renewAt, expiresAt time.Time
 }
 
 // OAuthToken returns a token. It fetches a new token after half of the old token's lifetime. If the endpoint is down,
-// it returns the old token until that expires. The caller must call AddressPolicy.CheckTokenAllowed before it sends the token
-// to another address than the endpoint's.
+// it returns the old token until that expires. The caller must call AddressPolicy.CheckTokenAllowed before it sends the
+// token to any address other than the endpoint's.
 func (r *Rules) OAuthToken(ctx context.Context, g OAuthGrant) (string, error) {
 	tokenURL, err := url.Parse(g.TokenURL)
 	if err != nil {
@@ -74,25 +75,30 @@ func (r *Rules) OAuthToken(ctx context.Context, g OAuthGrant) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	key := tokenCacheKey{g, secret}
 	tokenCache.Lock()
-	cached := tokenCache.of[key]
+	cached := tokenCache.tokens[key]
 	tokenCache.Unlock()
 	if time.Now().Before(cached.renewAt) {
 		return cached.accessToken, nil
 	}
+
 	fresh, err := r.fetchToken(ctx, key, endpoint)
-	if err != nil && time.Now().Before(cached.expiresAt) {
-		return cached.accessToken, nil
-	} else if err != nil {
+	if err != nil {
+		if time.Now().Before(cached.expiresAt) {
+			return cached.accessToken, nil
+		}
 		return "", err
 	}
+
+	// A full cache is simply emptied, which costs one extra request for each token that is still in use.
 	tokenCache.Lock()
 	defer tokenCache.Unlock()
-	if tokenCache.of == nil || len(tokenCache.of) >= maxCachedTokens {
-		tokenCache.of = map[tokenCacheKey]cachedToken{}
+	if tokenCache.tokens == nil || len(tokenCache.tokens) >= maxCachedTokens {
+		tokenCache.tokens = map[tokenCacheKey]cachedToken{}
 	}
-	tokenCache.of[key] = fresh
+	tokenCache.tokens[key] = fresh
 	return fresh.accessToken, nil
 }
 
@@ -100,13 +106,15 @@ func (r *Rules) OAuthToken(ctx context.Context, g OAuthGrant) (string, error) {
 func InvalidateTokens(g OAuthGrant) {
 	tokenCache.Lock()
 	defer tokenCache.Unlock()
-	maps.DeleteFunc(tokenCache.of, func(key tokenCacheKey, _ cachedToken) bool { return key.OAuthGrant == g })
+	maps.DeleteFunc(tokenCache.tokens, func(key tokenCacheKey, _ cachedToken) bool { return key.OAuthGrant == g })
 }
 
+// fetchToken requests a token through an HTTPClient, so that the rules also apply to the OAuth library's requests.
 func (r *Rules) fetchToken(ctx context.Context, key tokenCacheKey, endpoint AddressPolicy) (cachedToken, error) {
 	client := r.NewHTTPClient(cmp.Or(key.IssuingService, OAuth), tokenRequestTimeout)
 	defer client.CloseIdleConnections()
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, &http.Client{Transport: clientRoundTripper{client}, CheckRedirect: refuseRedirects})
+
 	config := clientcredentials.Config{
 		ClientID:     key.ClientID,
 		ClientSecret: key.clientSecret,
@@ -117,6 +125,7 @@ func (r *Rules) fetchToken(ctx context.Context, key tokenCacheKey, endpoint Addr
 		config.ClientID, config.ClientSecret, _ = strings.Cut(key.clientSecret, ":")
 		config.AuthStyle = oauth2.AuthStyleInParams
 	}
+
 	requestedAt := time.Now()
 	token, err := config.Token(ctx)
 	if refusal, is := errors.AsType[*oauth2.RetrieveError](err); is {
@@ -125,13 +134,16 @@ func (r *Rules) fetchToken(ctx context.Context, key tokenCacheKey, endpoint Addr
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return cachedToken{}, failure
 	}
-	if of, is := errors.AsType[*url.Error](err); is {
-		return cachedToken{}, fmt.Errorf("get a token from %s: %w", endpoint.address, of.Err)
-	} else if err != nil {
+	if urlErr, is := errors.AsType[*url.Error](err); is {
+		return cachedToken{}, fmt.Errorf("get a token from %s: %w", endpoint.address, urlErr.Err)
+	}
+	if err != nil {
 		return cachedToken{}, processor.Fatal("%s answers without a token: %s", endpoint.address, key.tokenEndpointHint("check token_url"))
 	}
-	expires := cmp.Or(token.Expiry, requestedAt.Add(defaultTokenLifetime))
-	return cachedToken{accessToken: token.AccessToken, renewAt: requestedAt.Add(expires.Sub(requestedAt) / 2), expiresAt: expires}, nil
+
+	expiresAt := cmp.Or(token.Expiry, requestedAt.Add(defaultTokenLifetime))
+	lifetime := expiresAt.Sub(requestedAt)
+	return cachedToken{accessToken: token.AccessToken, renewAt: requestedAt.Add(lifetime / 2), expiresAt: expiresAt}, nil
 }
 
 // tokenRefusalError returns the error for a refused token request. It includes only the response's error code and not
@@ -139,10 +151,13 @@ func (r *Rules) fetchToken(ctx context.Context, key tokenCacheKey, endpoint Addr
 func tokenRefusalError(refusal *oauth2.RetrieveError, key tokenCacheKey, endpoint AddressPolicy) error {
 	status := refusal.Response.StatusCode
 	summary := strings.TrimSpace(fmt.Sprintf("%s answers %d %.40s", endpoint.address, status, endpoint.Redact(refusal.ErrorCode)))
+	isTransient := status >= http.StatusInternalServerError || status == http.StatusTooManyRequests || status == http.StatusRequestTimeout
+	isRedirect := status >= http.StatusMultipleChoices && status < http.StatusBadRequest
+
 	switch {
-	case status >= http.StatusInternalServerError, status == http.StatusTooManyRequests, status == http.StatusRequestTimeout:
+	case isTransient:
 		return errors.New("get a token: " + summary)
-	case status >= http.StatusMultipleChoices && status < http.StatusBadRequest:
+	case isRedirect:
 		return processor.Fatal("get a token: %s, and redirects are not followed: %s", summary, key.tokenEndpointHint("give the final token_url"))
 	case key.IssuingService != "" && (status == http.StatusBadRequest || status == http.StatusUnauthorized):
 		return processor.Ineligible("get a token for the scope %q: %s: check scope= in the URL, and the password's ID:SECRET; %s", key.Scope, summary, endpoint.PasswordSetupHint())
@@ -155,7 +170,8 @@ func tokenRefusalError(refusal *oauth2.RetrieveError, key tokenCacheKey, endpoin
 // externalIssuerHint is the advice for a service that should issue its own tokens, but doesn't.
 const externalIssuerHint = "ID:SECRET goes only to this server's own token endpoint, so get a token from its identity provider, and use that as the password"
 
-// tokenEndpointHint returns the advice for a token endpoint that doesn't work. The argument applies if the job names the endpoint.
+// tokenEndpointHint returns the advice for a token endpoint that doesn't work. The argument applies if the job names
+// the endpoint.
 func (g OAuthGrant) tokenEndpointHint(forTokenURL string) string {
 	if g.IssuingService != "" {
 		return externalIssuerHint
@@ -163,7 +179,7 @@ func (g OAuthGrant) tokenEndpointHint(forTokenURL string) string {
 	return forTokenURL
 }
 
-// clientRoundTripper adapts a Client to http.RoundTripper, for the OAuth library.
+// clientRoundTripper adapts an HTTPClient to http.RoundTripper, for the OAuth library.
 type clientRoundTripper struct{ *HTTPClient }
 
 // RoundTrip implements http.RoundTripper.

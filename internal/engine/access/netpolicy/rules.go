@@ -22,12 +22,12 @@ const anyAddress = "*"
 // Rules are the addresses that the operator allows. A nil *Rules allows every address: it is
 // for a process that runs its own user's job.
 type Rules struct {
-	policiesByAddress  map[string]AddressPolicy // by address
-	requiresReadAccess bool                     // see ForJobInput
+	policiesByAddress  map[string]AddressPolicy
+	requiresReadAccess bool // see ForJobInput
 }
 
-// ForJobInput returns the rules that apply to a job's input. Their Access also refuses an address that lacks read=true,
-// unless the service is in readableByDefault, so that a connector cannot forget that check.
+// ForJobInput returns the rules that apply to a job's input. With these rules, Authorize also refuses an address that
+// lacks read=true, unless the service is in readableByDefault, so that a connector cannot forget that check.
 func (r *Rules) ForJobInput() *Rules {
 	if r == nil {
 		return nil
@@ -68,6 +68,8 @@ func ParseRules(entries []string) (*Rules, error) {
 			return nil, fmt.Errorf("--allow-connect %s: %w", address, err)
 		}
 	}
+
+	// An entry may refer to a token endpoint that a later entry defines, so validate the policies in a second pass.
 	for address, a := range r.policiesByAddress {
 		if err := r.finalizePolicy(a); err != nil {
 			return nil, fmt.Errorf("--allow-connect %s: %w", address, err)
@@ -76,6 +78,8 @@ func ParseRules(entries []string) (*Rules, error) {
 	return r, nil
 }
 
+// addRule merges one entry into the address's policy. The rule is the entry's text before the "?", and the parameters
+// are the text after it.
 func (r *Rules) addRule(address, rule, parameters string) error {
 	_, variable, hasPassword := strings.Cut(rule, "=")
 	password := os.Getenv(variable)
@@ -87,9 +91,11 @@ func (r *Rules) addRule(address, rule, parameters string) error {
 	case hasPassword && password == "":
 		return errors.New("the text after = must name an environment variable that holds the password")
 	}
+
 	a := r.policiesByAddress[address]
 	a.address = address
 	a.password = cmp.Or(a.password, password)
+
 	fields := map[string]*string{"cert": &a.certFile, "key": &a.keyFile, "ca": &a.caFile, "token_url": &a.tokenURL}
 	for parameter := range strings.SplitSeq(parameters, "&") {
 		switch name, value, _ := strings.Cut(parameter, "="); {
@@ -103,16 +109,18 @@ func (r *Rules) addRule(address, rule, parameters string) error {
 			return errors.New("after ?, write cert=FILE, key=FILE, ca=FILE, token_url=URL, read=true or tls=false, with & between them")
 		}
 	}
+
 	r.policiesByAddress[address] = a
 	return nil
 }
 
-// finalizePolicy checks an address's TLS files. If the address has an OAuth token endpoint, complete also marks the
+// finalizePolicy checks an address's TLS files. If the address has an OAuth token endpoint, it also marks the
 // endpoint, so that the endpoint's password is used only for token requests.
 func (r *Rules) finalizePolicy(a AddressPolicy) error {
 	if _, err := a.LoadTLSConfig(); err != nil || a.tokenURL == "" {
 		return err
 	}
+
 	tokenURL, err := url.Parse(a.tokenURL)
 	if err != nil || tokenURL.Hostname() == "" {
 		return errors.New("write token_url=https://host/path")
@@ -141,17 +149,22 @@ func (r *Rules) Authorize(service Service, address string) (AddressPolicy, error
 	if r == nil {
 		return policyFromEnv(service, address)
 	}
+
 	a, named := r.policiesByAddress[address]
-	if _, all := r.policiesByAddress[anyAddress]; !named && (!all || isUnixSocket(address)) {
+	_, hasWildcard := r.policiesByAddress[anyAddress]
+	matchesWildcard := hasWildcard && !isUnixSocket(address)
+	if !named && !matchesWildcard {
 		return AddressPolicy{}, processor.Ineligible("this worker may not connect to %s: its operator can allow that with --allow-connect %[1]s", address)
 	}
-	// Withhold a token endpoint's secret from other services. Otherwise a job could use one of them to request
-	// tokens for itself.
-	// A catalog that is its own token endpoint needs the secret too, and sends it only to that URL.
+
+	// Withhold a token endpoint's secret from other services, because a job could use one of them to request tokens for
+	// itself. The exception is an Iceberg catalog that issues its own tokens: it needs the secret, and sends it only to
+	// its token URL.
 	isIssuer := service == Iceberg && a.tokenURL != "" && a.HasClientSecret()
 	if a.isTokenEndpoint && service != OAuth && !isIssuer {
 		a = AddressPolicy{caFile: a.caFile}
 	}
+
 	if r.requiresReadAccess && !a.isReadable && !readableByDefault[service] {
 		return AddressPolicy{}, processor.Ineligible("this worker may only write to %s: its operator can allow reading with --allow-connect '%[1]s?read=true'", address)
 	}
@@ -174,15 +187,21 @@ func policyFromEnv(service Service, address string) (AddressPolicy, error) {
 	if _, named := r.policiesByAddress[address]; named {
 		return r.Authorize(service, address)
 	}
+
 	prefix := "MILLRACE_" + string(service) + "_"
 	return AddressPolicy{
-		address: address, envVarPrefix: prefix, allowsCleartext: true,
-		password: os.Getenv(prefix + "PASSWORD"), certFile: os.Getenv(prefix + "CERT"), keyFile: os.Getenv(prefix + "KEY"), caFile: os.Getenv(prefix + "CA"),
+		address:         address,
+		envVarPrefix:    prefix,
+		allowsCleartext: true,
+		password:        os.Getenv(prefix + "PASSWORD"),
+		certFile:        os.Getenv(prefix + "CERT"),
+		keyFile:         os.Getenv(prefix + "KEY"),
+		caFile:          os.Getenv(prefix + "CA"),
 	}, nil
 }
 
-// CredentialEnvVars returns the names of the services' environment variables, without the prefix MILLRACE_. PostgreSQL is
-// not included, because it uses its own PG* variables.
+// CredentialEnvVars returns the names of the services' environment variables, without the prefix MILLRACE_. PostgreSQL
+// is not included, because it uses its own PG* variables.
 func CredentialEnvVars() (names []string) {
 	for _, service := range []Service{Iceberg, Kafka, OAuth, SchemaRegistry, Webhook} {
 		for _, part := range []string{"PASSWORD", "CERT", "KEY", "CA"} {

@@ -12,12 +12,18 @@ import (
 	"time"
 )
 
+// This file removes folders whose content an untrusted program controls. os.RemoveAll is not enough, because the
+// program can revoke permissions, nest folders to any depth, and keep changing the folder through a descriptor that it
+// has passed to another job. Removal therefore restores permissions as it goes, flattens the tree instead of descending
+// into it (see removalPass), and is retried in the background if it fails.
+
 // Remove removes an entry and everything below it, however deep, and even if a program has taken permissions away
 // there. A missing entry is not an error.
 func (f *Folder) Remove(name string) error {
 	if ignoreNotExist(f.root.Remove(name)) == nil {
 		return nil
 	}
+
 	f.restorePermissions(name)
 	subfolder, err := f.root.OpenRoot(name + "/.") // without the dot, this would block on a named pipe
 	if err != nil {
@@ -34,17 +40,19 @@ func (f *Folder) Discard() error {
 		return nil
 	}
 	defer f.Close()
+
 	path := f.root.Name()
-	_ = os.Chmod(path, 0o700) // by its path, because a locked root can't resolve even "."
+	_ = os.Chmod(path, 0o700) // by its path, because a root without permissions can't resolve even "."
 	return retryDiscardOnError(path, f.emptyAndRemove(func() error { return os.Remove(path) }))
 }
 
-// Discard opens and discards a lent folder, or a folder of the worker that contains lent folders. The folder may be
-// missing, and the path may be empty.
+// Discard opens and discards a folder that was lent to a program, or a folder of the worker that contains such folders.
+// It does nothing if the path is empty or the folder is missing.
 func Discard(path string) error {
 	if path == "" {
 		return nil
 	}
+
 	f, err := Open(path)
 	if errors.Is(err, fs.ErrPermission) {
 		_ = os.Chmod(path, 0o700)
@@ -59,29 +67,36 @@ func Discard(path string) error {
 // discardRetryDelay is the pause between two attempts to discard a folder.
 const discardRetryDelay = 10 * time.Second
 
-// retryDiscardOnError returns err, and unless that is nil, discards the folder again later. Another job that holds a descriptor
-// of the folder can keep locking it, but only until that job ends. The folder is renamed first, because the worker may
-// use its name again.
+// retryDiscardOnError returns err, and unless err is nil, schedules another attempt to discard the folder. Another job
+// that holds a descriptor of the folder can keep revoking its permissions, but only until that job ends. The folder is
+// renamed first, because the worker may reuse its name.
 func retryDiscardOnError(path string, err error) error {
 	if err == nil {
 		return nil
 	}
+
 	const mark = ".discarded-"
-	name, _, _ := strings.Cut(filepath.Base(path), mark)
+	name, _, _ := strings.Cut(filepath.Base(path), mark) // don't let the name grow with each retry
 	aside := filepath.Join(filepath.Dir(path), name+mark+rand.Text())
-	if before, statErr := os.Lstat(path); statErr == nil && os.Rename(path, aside) == nil {
-		time.AfterFunc(discardRetryDelay, func() {
-			if now, err := os.Lstat(aside); err == nil && now.IsDir() && os.SameFile(before, now) {
-				_ = Discard(aside)
-			}
-		})
+	before, statErr := os.Lstat(path)
+	if statErr != nil {
+		return err
 	}
+	if renameErr := os.Rename(path, aside); renameErr != nil {
+		return err
+	}
+
+	time.AfterFunc(discardRetryDelay, func() {
+		if now, err := os.Lstat(aside); err == nil && now.IsDir() && os.SameFile(before, now) {
+			_ = Discard(aside)
+		}
+	})
 	return err
 }
 
-// emptyAndRemove sweeps the folder until removeEmpty succeeds, or until a sweep makes no progress. One sweep may not
-// be enough, because a listing can skip entries while the folder changes, and because a rename on a full disk may
-// succeed only after other files are gone.
+// emptyAndRemove runs removal passes until removeEmpty succeeds, or until a pass makes no progress. One pass may not be
+// enough, because a listing can skip entries while the folder changes, and because a rename on a full disk may succeed
+// only after other files are gone.
 func (f *Folder) emptyAndRemove(removeEmpty func() error) error {
 	for {
 		pass := removalPass{folder: f, queueNamePrefix: rand.Text()}
@@ -96,17 +111,18 @@ func (f *Folder) emptyAndRemove(removeEmpty func() error) error {
 	}
 }
 
-// removalPass is one attempt to empty a folder. A program can nest folders deeper than any limit on paths, descriptors or
-// the stack, so a sweep never descends. Instead, it moves subfolders to the top, where they wait in a queue under
+// removalPass is one attempt to empty a folder. A program can nest folders deeper than any limit on paths, descriptors
+// or the stack, so a pass never descends. Instead, it moves subfolders to the top, where they wait in a queue under
 // numbered names. This takes constant memory, and time proportional to the number of entries.
 type removalPass struct {
 	folder               *Folder
 	queueNamePrefix      string // begins the names in the queue; random, so that a program can't have taken them
-	queueHead, queueTail int    // the queue holds the numbers from head up to, but not including, tail
+	queueHead, queueTail int    // the queue holds the folders numbered [queueHead, queueTail)
 	madeProgress         bool   // an entry was removed or moved
-	lastErr              error  // the last failure
+	lastErr              error
 }
 
+// run removes each top-level entry, and drains the queue before it moves on to the next entry.
 func (p *removalPass) run() {
 	p.forEachEntry(".", func(name string) {
 		if !p.tryRemove(name) {
@@ -147,7 +163,7 @@ func (p *removalPass) tryRemove(name string) bool {
 	return removed
 }
 
-// readDirBatchSize is how many entries of a folder a sweep holds in memory.
+// readDirBatchSize is how many entries of a folder a pass holds in memory.
 const readDirBatchSize = 1024
 
 // forEachEntry calls visit with each entry of a folder, named relative to the top.
@@ -158,6 +174,7 @@ func (p *removalPass) forEachEntry(folder string, visit func(name string)) {
 		return
 	}
 	defer file.Close()
+
 	for err == nil {
 		var names []string
 		names, err = file.Readdirnames(readDirBatchSize)

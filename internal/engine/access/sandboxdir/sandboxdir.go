@@ -1,23 +1,26 @@
-// Package sandboxdir is the only way to touch a folder that the worker lends to a program: the folder of {out}, a copy of
-// the program's input, its home folder, and its job's uploads. It doesn't cover data roots; package dataroots does.
+// Package sandboxdir gives the worker safe access to the folders that it lends to a sandboxed program: the folder of
+// {out}, a copy of the program's input, its home folder, and its job's uploads. The worker must not access them in any
+// other way. Data roots are left to package dataroots.
 //
-// # What a sandbox has touched stays hostile
+// # Threat model
 //
-// The worker may read files that a program may not, such as its keys. So a program tries to make the worker follow
-// a link to such a file, or wait on a named pipe. Ending the program's processes doesn't help. The program can pass
-// a descriptor of its folder to another job, which then changes the folder at any time, even after a rename.
+// The worker may read files that a program may not, such as its keys. A malicious program could therefore try to make
+// the worker follow a link to such a file, or block on a named pipe. Ending the program's processes doesn't help,
+// because the program can pass a descriptor of its folder to another job, which can then change the folder at any time,
+// even after a rename. We call a name hostile if a program could have changed what it refers to.
 //
 // Invariants:
 //
-//   - The folder itself and its parents are the worker's own, and no sandbox can replace them. Only the names below
-//     the folder are hostile.
+//   - The folder itself and its parents are the worker's own, and no sandbox can replace them. Only the names below the
+//     folder are hostile.
 //   - The worker resolves a hostile name only through an os.Root, so no link leads it out of the folder.
-//   - No open blocks, and the type of a file is checked on the open file. A listing or an Lstat is advice: the name
-//     may mean another file a moment later.
-//   - A path from Path is for programs and messages. A program resolves it inside its own sandbox. The worker may
-//     use it only to fill a new folder, before the first program starts.
+//   - No open blocks, and the type of a file is checked on the open file. A listing or an Lstat is only a hint, because
+//     the name may refer to another file a moment later.
+//   - A path from Path is for programs and messages. A program resolves it inside its own sandbox. The worker may use
+//     it only to fill a new folder, before the first program starts.
 //
-// TestFolder_ResistsSymlinksAndPipes checks each method, and TestSandbox_SwapsInOutNeverReachKeys in internal/tests/e2e checks each use of {out}.
+// TestFolder_ResistsSymlinksAndPipes checks each method, and TestSandbox_SwapsInOutNeverReachKeys in internal/tests/e2e
+// checks each use of {out}.
 package sandboxdir
 
 import (
@@ -52,7 +55,7 @@ func Open(path string) (*Folder, error) {
 	return &Folder{root}, nil
 }
 
-// FromRoot returns a folder that is already open.
+// FromRoot wraps an open os.Root in a Folder.
 func FromRoot(root *os.Root) *Folder { return &Folder{root} }
 
 // Path returns the path at which a program finds a name. The name "." is the folder itself.
@@ -78,6 +81,8 @@ func (f *Folder) OpenFile(name string) (*os.File, fs.FileInfo, error) {
 	if len(name) > maxPathBytes {
 		return nil, nil, &fs.PathError{Op: "open", Path: name[:100] + "…", Err: syscall.ENAMETOOLONG}
 	}
+
+	// O_NONBLOCK keeps the open from blocking if the name refers to a named pipe.
 	file, err := f.root.OpenFile(name, os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
 		return nil, nil, err
@@ -124,6 +129,8 @@ func (f *Folder) Move(name string, to *Folder, as string) error {
 	if err := to.MkdirAll(filepath.Dir(as)); err != nil {
 		return err
 	}
+
+	// An os.Root can't rename into another root, so open both parents safely and rename relative to their descriptors.
 	oldParent, _, err := f.OpenFile(filepath.Dir(name))
 	if err != nil {
 		return err
@@ -134,6 +141,7 @@ func (f *Folder) Move(name string, to *Folder, as string) error {
 		return err
 	}
 	defer newParent.Close()
+
 	err = unix.Renameat(int(oldParent.Fd()), filepath.Base(name), int(newParent.Fd()), filepath.Base(as))
 	if err != nil {
 		return &os.LinkError{Op: "rename", Old: name, New: as, Err: err}

@@ -14,8 +14,8 @@ const (
 	maxSearchTime = time.Second
 	// searchBackoffFactor limits repeated searches to 1/searchBackoffFactor of the elapsed time.
 	searchBackoffFactor = 20
-	// searchBurstBudget is the search time that can be saved up, so that a small folder is still searched after a job's last
-	// batch if another batch has just ended.
+	// searchBurstBudget is the search time that can be saved up, so that a small folder is still searched after a job's
+	// last batch if another batch has just ended.
 	searchBurstBudget = 200 * time.Millisecond
 )
 
@@ -32,7 +32,7 @@ func IsHiddenOrCache(name string) bool {
 // before the files are lost. The zero value is ready to use, and is safe for concurrent use.
 type WriteDetector struct {
 	mu           sync.Mutex
-	nextSearchAt time.Time
+	nextSearchAt time.Time // FindFile doesn't search before this time
 }
 
 // FindFile returns the name of a regular file below the folder, or "" if it finds none within its time limits. It
@@ -47,6 +47,8 @@ func (d *WriteDetector) FindFile(f *Folder, ignore func(name string) bool) strin
 
 	found := f.findFileWithDeadline(began.Add(maxSearchTime), ignore)
 
+	// Rate-limit the searches like a token bucket. Each search postpones nextSearchAt by a multiple of its duration, so
+	// a search of 10 ms costs 200 ms. Idle time counts as credit, but for at most searchBurstBudget of searching.
 	if earliest := began.Add(-searchBackoffFactor * searchBurstBudget); d.nextSearchAt.Before(earliest) {
 		d.nextSearchAt = earliest
 	}
@@ -54,8 +56,8 @@ func (d *WriteDetector) FindFile(f *Folder, ignore func(name string) bool) strin
 	return found
 }
 
-// findFileWithDeadline searches breadth first. Unlike fs.WalkDir, it never loads a whole listing, which could be huge. It
-// skips folders that it cannot read, because programs may be removing them.
+// findFileWithDeadline searches breadth first. Unlike fs.WalkDir, it never loads a whole listing, which could be huge.
+// It skips folders that it cannot read, because programs may be removing them.
 func (f *Folder) findFileWithDeadline(deadline time.Time, ignore func(name string) bool) string {
 	const maxQueuedFolders = 10_000
 	for queue := []string{"."}; len(queue) > 0 && time.Now().Before(deadline); queue = queue[1:] {
@@ -63,6 +65,7 @@ func (f *Folder) findFileWithDeadline(deadline time.Time, ignore func(name strin
 		if err != nil {
 			continue
 		}
+
 		for err == nil && time.Now().Before(deadline) {
 			var entries []fs.DirEntry
 			entries, err = listing.ReadDir(readDirBatchSize)

@@ -14,6 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 )
 
+// A worker that crashes leaves its temporary folder behind. To tell such orphans from folders that are in use, every
+// worker holds an flock on a file in its folder, which the kernel releases when the process dies. A starting worker
+// runs an orphanCleaner, which removes each of its user's folders whose lock it can acquire.
+
 // lockFileName is the file that a worker keeps locked in its folder. It is created first and removed
 // last.
 const lockFileName = "lock"
@@ -30,9 +34,11 @@ func lockFolder(dir string) (l folderLock, err error) {
 	if err != nil {
 		return l, err
 	}
-	if err = tryLock(l.file); err == nil {
-		l.folder, err = os.Open(dir)
+	if err := tryLock(l.file); err != nil {
+		return l, errors.Join(err, l.file.Close())
 	}
+
+	l.folder, err = os.Open(dir)
 	if err != nil {
 		return l, errors.Join(err, l.file.Close())
 	}
@@ -46,8 +52,8 @@ func tryLock(f *os.File) error {
 	return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
 }
 
-// orphanCleaner removes the folders of dead workers. A folder's worker is dead if no process holds its lock. The cleaner
-// runs in the background, because the folders can be large.
+// orphanCleaner removes the folders of dead workers. A folder's worker is dead if no process holds its lock. The
+// cleaner runs in the background, because the folders can be large.
 type orphanCleaner struct {
 	quit        chan struct{}
 	done        chan struct{}
@@ -71,8 +77,8 @@ func startCleaner(parent string) *orphanCleaner {
 	return c
 }
 
-// waitForFreedSpace waits for the cleaner to finish. It returns true if the cleaner was still running at the time of the call
-// and has removed a folder. It also returns true if ctx ends first.
+// waitForFreedSpace waits for the cleaner to finish, and reports whether the cleaner may explain a full disk. That is
+// the case if it was still running at the time of the call and has found an orphan, or if ctx ends first.
 func (c *orphanCleaner) waitForFreedSpace(ctx context.Context) bool {
 	select {
 	case <-c.done:
@@ -93,8 +99,8 @@ func (c *orphanCleaner) stop() {
 	<-c.done
 }
 
-// removeIfOrphaned removes the folder at path if it belongs to this user and no process holds its lock. It works through
-// an open handle of the folder, because another user could replace the path with a symbolic link.
+// removeIfOrphaned removes the folder at path if it belongs to this user and no process holds its lock. It works
+// through an open handle of the folder, because another user could replace the path with a symbolic link.
 func (c *orphanCleaner) removeIfOrphaned(path string) {
 	info, err := os.Lstat(path)
 	if err != nil {
@@ -108,14 +114,16 @@ func (c *orphanCleaner) removeIfOrphaned(path string) {
 	if fileperm.CheckOwnedFolder(path, info) != nil {
 		return
 	}
+
 	lock, err := dir.OpenFile(lockFileName, os.O_RDWR, 0)
 	if err != nil {
 		return // no lock file: the folder is not a worker's, or is still being created
 	}
 	defer lock.Close()
-	if tryLock(lock) != nil {
-		return
+	if err := tryLock(lock); err != nil {
+		return // the folder's worker is alive
 	}
+
 	c.foundOrphan = true
 	if err := c.removeFolder(dir); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		slog.Warn("the temporary files of a dead worker could not be removed", "folder", path, "error", err)
@@ -129,6 +137,7 @@ func (c *orphanCleaner) removeFolder(dir *os.Root) error {
 	if err != nil {
 		return err
 	}
+
 	for _, entry := range entries {
 		select {
 		case <-c.quit:
@@ -142,5 +151,6 @@ func (c *orphanCleaner) removeFolder(dir *os.Root) error {
 			return err
 		}
 	}
+
 	return errors.Join(dir.Remove(lockFileName), os.Remove(filepath.Clean(dir.Name())))
 }

@@ -45,6 +45,7 @@ func Open(parent string) (*Folder, error) {
 	if err := os.MkdirAll(parent, 0o700); err != nil {
 		return nil, fmt.Errorf("make the folder for temporary files: %w", err)
 	}
+
 	cleaner := startCleaner(parent)
 	path, lock, err := makeLockedFolder(parent, "")
 	if IsDiskFullError(err) { // the cleaner may free some space, so wait for it and try again
@@ -58,12 +59,12 @@ func Open(parent string) (*Folder, error) {
 	return &Folder{path: path, cleaner: cleaner, lock: lock, creationCount: 1}, nil
 }
 
-// WithFolder creates a folder in the system's temporary folder, passes it to the function do, and removes it afterwards.
-// With first waits until the folders of crashed processes are removed, because a short command could exit before a
-// background cleanup finishes.
+// WithFolder creates a folder in the system's temporary folder, passes it to the function do, and removes it
+// afterwards. It first waits until the folders of crashed processes are removed, because a short command could exit
+// before a background cleanup finishes.
 func WithFolder(do func(folder string) error) error { return WithFolderIn(os.TempDir(), do) }
 
-// WithFolderIn is like With, but creates the folder under parent.
+// WithFolderIn is like WithFolder, but creates the folder under parent.
 func WithFolderIn(parent string, do func(folder string) error) error {
 	f, err := Open(parent)
 	if err != nil {
@@ -71,6 +72,7 @@ func WithFolderIn(parent string, do func(folder string) error) error {
 	}
 	activeFolders.Store(f.path, true)
 	defer activeFolders.Delete(f.path)
+
 	<-f.cleaner.done
 	err = do(f.path)
 	if closeErr := f.Close(); closeErr != nil && err == nil {
@@ -79,11 +81,11 @@ func WithFolderIn(parent string, do func(folder string) error) error {
 	return err
 }
 
-// activeFolders holds the paths of the folders that calls to With are currently using.
+// activeFolders holds the paths of the folders that calls to WithFolder are currently using.
 var activeFolders sync.Map
 
-// RemoveActiveFolders removes the folders that calls to With are still using. Call it if the process must exit before these
-// calls return.
+// RemoveActiveFolders removes the folders that calls to WithFolder are still using. Call it if the process must exit
+// before these calls return.
 func RemoveActiveFolders() {
 	for path := range activeFolders.Range {
 		sandboxdir.Discard(path.(string)) //nolint:errcheck // the process is exiting
@@ -102,7 +104,7 @@ func (f *Folder) BaseDir() string {
 	return parent
 }
 
-// maxFilesInSizeScan is the most files that Bytes counts.
+// maxFilesInSizeScan limits how many files UsedBytes counts.
 const maxFilesInSizeScan = 100_000
 
 // UsedBytes returns the total size of the folder's first maxFilesInSizeScan files.
@@ -112,6 +114,7 @@ func (f *Folder) UsedBytes() (sum int64) {
 		return 0
 	}
 	defer folder.Close()
+
 	counted := 0
 	fs.WalkDir(folder, ".", func(_ string, entry fs.DirEntry, err error) error { //nolint:errcheck // files may vanish during the walk
 		if err != nil || entry.IsDir() {
@@ -134,14 +137,14 @@ func (f *Folder) Close() error {
 	f.cleaner.stop()
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.CheckOwner() != nil {
+	if f.CheckOwner() != nil { // the path now belongs to another user, so leave it alone
 		return f.lock.release()
 	}
 	return errors.Join(sandboxdir.Discard(f.path), f.lock.release())
 }
 
 // CheckOwner returns an error if the folder's path now belongs to another user, which can happen after a cleanup tool
-// has removed the folder. A missing folder is not an error here; Recover handles that case.
+// has removed the folder. A missing folder is not an error here; RecoverFromError handles that case.
 func (f *Folder) CheckOwner() error {
 	info, err := os.Lstat(f.path)
 	if err != nil {
@@ -150,16 +153,17 @@ func (f *Folder) CheckOwner() error {
 	return fileperm.CheckOwnedFolder(f.path, info)
 }
 
-// ownerCheckInterval is how long CheckOwnerCached reuses the result of a check. This adds little risk, because an attempt keeps
-// using the folder for much longer after its check.
+// ownerCheckInterval is how long CheckOwnerCached reuses the result of a check. This adds little risk, because an
+// attempt keeps using the folder for much longer after its check.
 const ownerCheckInterval = time.Millisecond
 
-// CheckOwnerCached is like Check, but does nothing if a check has just passed. This saves a system call, which would be
-// a large part of the cost of a tiny batch.
+// CheckOwnerCached is like CheckOwner, but does nothing if a check has just passed. This saves a system call, which
+// would be a large part of the cost of a tiny batch.
 func (f *Folder) CheckOwnerCached() error {
 	if at := f.ownerCheckedAt.Load(); at != nil && time.Since(*at) < ownerCheckInterval {
 		return nil
 	}
+
 	began := time.Now()
 	err := f.CheckOwner()
 	if err == nil {
@@ -183,7 +187,13 @@ func MentionsDiskFull(messages string) bool {
 // IsDiskFull reports whether the folder's file system has no free block or no free inode.
 func (f *Folder) IsDiskFull() bool {
 	var s syscall.Statfs_t
-	return syscall.Statfs(f.path, &s) == nil && (s.Blocks > 0 && s.Bavail == 0 || s.Files > 0 && s.Ffree == 0)
+	if err := syscall.Statfs(f.path, &s); err != nil {
+		return false
+	}
+	// A total of zero means that the file system doesn't report that limit.
+	isOutOfBlocks := s.Blocks > 0 && s.Bavail == 0
+	isOutOfInodes := s.Files > 0 && s.Ffree == 0
+	return isOutOfBlocks || isOutOfInodes
 }
 
 // FreeBytes returns the bytes that the folder's file system can still take, or math.MaxInt64 if that is unknown.
@@ -196,18 +206,18 @@ func (f *Folder) FreeBytes() int64 {
 }
 
 // CreationCount returns how many times the folder has been created. An attempt reads this number when it starts, and
-// passes it to Recover if it fails.
+// passes it to RecoverFromError if it fails.
 func (f *Folder) CreationCount() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.creationCount
 }
 
-// RecoverFromError checks whether the temporary folder caused an attempt's error. If so, it returns a description of the
-// cause, and otherwise "". n is the value of Generation when the attempt started.
+// RecoverFromError checks whether the temporary folder caused an attempt's error. If so, it returns a description of
+// the cause, and otherwise "". Pass the value that CreationCount returned when the attempt started.
 //
-// If the folder was removed since then, Recover recreates it, and returns an error if that fails. If the disk is
-// full while the cleaner runs, Recover waits until the cleaner finishes or ctx ends.
+// If the folder was removed since then, it recreates the folder, and returns an error if that fails. If the disk is
+// full while the cleaner runs, it waits until the cleaner finishes or ctx ends.
 func (f *Folder) RecoverFromError(ctx context.Context, err error, creationCountAtStart int) (string, error) {
 	switch removed, recreateErr := f.recreateIfMissing(creationCountAtStart); {
 	case recreateErr != nil:
@@ -221,7 +231,7 @@ func (f *Folder) RecoverFromError(ctx context.Context, err error, creationCountA
 }
 
 // recreateIfMissing creates the folder again if it is missing, for example after a cleanup tool ran. It reports
-// whether the folder was removed since generation n.
+// whether the folder was removed since CreationCount returned creationCountAtStart.
 func (f *Folder) recreateIfMissing(creationCountAtStart int) (bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -231,6 +241,7 @@ func (f *Folder) recreateIfMissing(creationCountAtStart int) (bool, error) {
 	if _, err := os.Lstat(f.path); !errors.Is(err, os.ErrNotExist) {
 		return false, nil
 	}
+
 	parent := filepath.Dir(f.path)
 	if err := os.MkdirAll(parent, 0o700); err != nil {
 		return false, err
@@ -239,6 +250,7 @@ func (f *Folder) recreateIfMissing(creationCountAtStart int) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+
 	slog.Warn("the folder for temporary files was removed; recreating it", "folder", f.path)
 	f.lock.release() //nolint:errcheck // the locked files are gone
 	f.lock = lock
@@ -256,6 +268,7 @@ func makeLockedFolder(parent, path string) (string, folderLock, error) {
 	if path == "" {
 		path = filepath.Join(parent, strings.TrimPrefix(filepath.Base(initialPath), "new-"))
 	}
+
 	lock, err := lockFolder(initialPath)
 	if err != nil {
 		return "", folderLock{}, errors.Join(err, os.RemoveAll(initialPath))

@@ -90,7 +90,7 @@ func TestFullDisk_RecoveryWaitsForCleaner(t *testing.T) {
 			f.cleaner = &orphanCleaner{quit: make(chan struct{}), done: make(chan struct{}), foundOrphan: removes}
 			return sync.OnceFunc(func() { close(f.cleaner.done) })
 		}
-		time.AfterFunc(time.Second, clean(false)) // ends the cleaning while Recover waits
+		time.AfterFunc(time.Second, clean(false)) // ends the cleaning while RecoverFromError waits
 		if said := excuse(t.Context(), syscall.ENOSPC); said != "" {
 			t.Errorf("the cleaning found nothing, and it says %q", said)
 		}
@@ -104,7 +104,7 @@ func TestFullDisk_RecoveryWaitsForCleaner(t *testing.T) {
 		if said := excuse(t.Context(), syscall.EIO); said != "" {
 			t.Errorf("a broken disk: %q", said)
 		}
-		time.AfterFunc(time.Second, cleaned) // ends the cleaning while Recover waits
+		time.AfterFunc(time.Second, cleaned) // ends the cleaning while RecoverFromError waits
 		began := time.Now()
 		if said := excuse(t.Context(), syscall.EDQUOT); !strings.Contains(said, "dead workers") || time.Since(began) != time.Second {
 			t.Errorf("it says %q after %v", said, time.Since(began))
@@ -135,7 +135,7 @@ func TestCleaner_SparesConcurrentlyCreatedFolders(t *testing.T) {
 	all.Wait()
 }
 
-// The function With removes its own folder and the folders of crashed processes. It doesn't follow symbolic links.
+// WithFolder removes its own folder and the folders of crashed processes. It doesn't follow symbolic links.
 func TestWithFolder_RemovesOwnAndOrphanedFolders(t *testing.T) {
 	parent, elsewhere := t.TempDir(), t.TempDir()
 	t.Setenv("TMPDIR", parent)

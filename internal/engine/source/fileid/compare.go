@@ -13,6 +13,18 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
+// This file matches the files that are listed now with the known files, which earlier runs have read. It works from the
+// cheapest evidence to the most expensive:
+//
+//  1. If an input folder has moved (moves.go), the known files receive their new paths.
+//  2. A file whose path and version are both known is Unchanged, and is not opened.
+//  3. The other files are opened, and compared with the fingerprints of the remaining known files. Each known file
+//     whose content is a prefix of a listed file yields a candidate match.
+//  4. Candidates are accepted from the longest down, provided that a name or a time suggests the same file too.
+//  5. A file that is still unmatched is Changed if its path is known, and otherwise New.
+//
+// For example, after a log rotation, app.log.1 matches the known app.log in step 4, and the fresh app.log is New.
+
 // File is a listed file. Path and Version are as in bookmarkpb.KnownFile.
 type File struct {
 	Path, Version string
@@ -37,18 +49,18 @@ func (f File) hasSameSizeAndModTime(k *bookmarkpb.KnownFile) bool {
 	return WithoutChangeTime(f.Version) == WithoutChangeTime(k.GetVersion())
 }
 
-// OpenedFile is an opened file.
+// OpenedFile is the content of a listed file, which the comparison reads at offsets.
 type OpenedFile interface {
 	io.ReaderAt
 	io.Closer
 }
 
-// Listing is the input as it is now.
+// Listing describes the input's current files, how to read them, and the options for comparing them.
 type Listing struct {
 	InputFolders []*bookmarkpb.InputFolder
 	// Files are the listed files. Their paths are distinct.
 	Files []File
-	// EmptyFilePaths has the paths of the empty files that Files leaves out.
+	// EmptyFilePaths lists the paths of the empty files that Files leaves out.
 	EmptyFilePaths []string
 	// Open opens one of Files.
 	Open func(i int) (OpenedFile, error)
@@ -57,24 +69,25 @@ type Listing struct {
 	Decompress func(i int, start []byte) OpenedFile
 	// ForEachParallel calls f for 0 to n-1, on any number of threads.
 	ForEachParallel func(n int, f func(int) error) error
+
 	// TreatsRenamesAsNew makes a renamed file count as a new file. If a whole input folder has moved, the move is still
 	// recognized.
 	TreatsRenamesAsNew bool
-	// IsRenameImpossible reports whether a known file can't possibly have been renamed from the one path to the other.
+	// IsRenameImpossible reports whether a known file can't possibly have been renamed from one path to the other.
 	// The function may be nil.
 	IsRenameImpossible func(from, to string) (bool, error)
-	// AcceptsChangedInputs accepts changed inputs, instead of failing with a LostInputError error.
+	// AcceptsChangedInputs accepts changed inputs, instead of failing with a LostInputError.
 	AcceptsChangedInputs bool
 
-	// matchesByContentOnly accepts a rename without other evidence. The search for a moved input does that, because it drops
-	// no record: the files are compared again under their new paths.
+	// matchesByContentOnly accepts a rename without other evidence. The search for a moved input does that, because it
+	// drops no record: the files are compared again under their new paths.
 	matchesByContentOnly bool
 }
 
 // ChangeKind says how a listed file relates to the files that earlier runs have read.
 type ChangeKind int
 
-// These are the possible values of Kind.
+// These are the possible values of ChangeKind.
 const (
 	// New is a file that no earlier run has read.
 	New ChangeKind = iota
@@ -92,13 +105,13 @@ type Match struct {
 	// KnownFile is the known file that the listed file matches, or nil if the listed file is new. Each known file is
 	// matched at most once.
 	KnownFile *bookmarkpb.KnownFile
-	// WasRenamed means that the listed file's path differs from the path of Known.
+	// WasRenamed means that the listed file's path differs from the path of KnownFile.
 	WasRenamed bool
 	// WasCompressed means that the file has been compressed since it was read. Kind then describes its decompressed
 	// content.
 	WasCompressed bool
-	// IsMiddleUnverified means that the file counts as unchanged because its start and end are the same as before, although
-	// its time differs. The middle of the file could not be compared.
+	// IsMiddleUnverified means that the file counts as unchanged because its start and end are the same as before,
+	// although its time differs. The middle of the file could not be compared.
 	IsMiddleUnverified bool
 	// DuplicateOf is set for a new file that has exactly the content of a missing file. Only the user knows whether the
 	// file is a copy of that one, or has new records that are equal to the old ones.
@@ -134,7 +147,11 @@ func Compare(known *bookmarkpb.KnownFiles, l Listing) (*Comparison, error) {
 // trustsVersions must be false after an input has moved, because a file in another folder may have the same size
 // and time.
 func matchFiles(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comparison, error) {
-	m := &fileMatcher{Listing: l, matches: make([]Match, len(l.Files)), unmatchedByPath: make(map[string]*bookmarkpb.KnownFile, len(known))}
+	m := &fileMatcher{
+		Listing:         l,
+		matches:         make([]Match, len(l.Files)),
+		unmatchedByPath: make(map[string]*bookmarkpb.KnownFile, len(known)),
+	}
 	for _, k := range known {
 		m.unmatchedByPath[k.GetPath()] = k
 	}
@@ -142,6 +159,8 @@ func matchFiles(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (
 	for _, path := range l.EmptyFilePaths {
 		m.listedPaths[path] = true
 	}
+
+	// Match by path and version, and collect the indexes of the files for which that is not enough.
 	var unresolved []int
 	for i, f := range l.Files {
 		m.listedPaths[f.Path] = true
@@ -151,6 +170,7 @@ func matchFiles(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (
 			unresolved = append(unresolved, i)
 		}
 	}
+
 	known = slices.DeleteFunc(slices.Clone(known), m.isMatched)
 	candidates, err := m.rankCandidates(known, unresolved)
 	if err != nil {
@@ -159,6 +179,7 @@ func matchFiles(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (
 	if err := m.matchByContent(candidates); err != nil {
 		return nil, err
 	}
+
 	for _, i := range unresolved {
 		path := l.Files[i].Path
 		if samePath := m.unmatchedByPath[path]; samePath != nil && m.matches[i].KnownFile == nil {
@@ -167,9 +188,12 @@ func matchFiles(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (
 		// Don't report the known file with this path as missing. A renamed file may have overwritten it.
 		delete(m.unmatchedByPath, path)
 	}
-	return &Comparison{Matches: m.matches, MissingFiles: slices.DeleteFunc(known, m.isMatched)}, m.markDuplicates(candidates)
+
+	missing := slices.DeleteFunc(known, m.isMatched)
+	return &Comparison{Matches: m.matches, MissingFiles: missing}, m.markDuplicates(candidates)
 }
 
+// fileMatcher holds the state of matchFiles. The slice matches is parallel to Listing.Files.
 type fileMatcher struct {
 	Listing
 	matches         []Match
@@ -186,11 +210,11 @@ func (m *fileMatcher) recordMatch(i int, match Match) {
 	delete(m.unmatchedByPath, match.KnownFile.GetPath())
 }
 
-// candidateMatch is a candidate match: a listed file begins with the content of one or more identical known files.
+// candidateMatch records that a listed file begins with the content of one or more identical known files.
 type candidateMatch struct {
 	fileIndex int
 	*identicalFiles
-	renameCount   int // 0 if the known file has the same name, otherwise 1
+	renameCount   int // 0 if the known file has the same path, otherwise 1; breaks ties in the ranking
 	kind          ChangeKind
 	wasCompressed bool
 }
@@ -209,23 +233,31 @@ func (m *fileMatcher) rankCandidates(known []*bookmarkpb.KnownFile, unresolved [
 		candidatesByFile[n], err = m.findCandidates(unresolved[n], index)
 		return err
 	})
+
 	candidates := slices.Concat(candidatesByFile...)
 	slices.SortStableFunc(candidates, func(a, b candidateMatch) int {
-		return cmp.Or(cmp.Compare(b.fingerprint.GetBytes(), a.fingerprint.GetBytes()), cmp.Compare(a.renameCount, b.renameCount), cmp.Compare(a.kind, b.kind))
+		return cmp.Or(
+			cmp.Compare(b.fingerprint.GetBytes(), a.fingerprint.GetBytes()), // the longest content first
+			cmp.Compare(a.renameCount, b.renameCount),                       // then the same path
+			cmp.Compare(a.kind, b.kind),                                     // then Unchanged before Grown
+		)
 	})
 	return candidates, err
 }
 
-// matchByContent matches each listed file with the known file of its best claim for which there is evidence.
+// matchByContent matches each listed file with the known file of its best candidate for which there is evidence.
 func (m *fileMatcher) matchByContent(candidates []candidateMatch) error {
 	for _, c := range candidates {
 		f := m.Files[c.fileIndex]
 		k, err := m.chooseKnownFile(c, func(k *bookmarkpb.KnownFile) bool { return m.isLikelySameFile(k, f) })
 		if err != nil {
 			return err
-		} else if k == nil {
+		}
+		if k == nil {
 			continue
 		}
+
+		// If the file was modified and its fingerprint omits the middle, an edit there would go unnoticed.
 		lacksMiddle := MiddleRegionBytes(c.fingerprint.GetBytes()) > 0 && c.fingerprint.GetMiddle() == 0
 		// A rename explains a new ctime.
 		wasMoved := k.GetPath() != f.Path && f.hasSameSizeAndModTime(k)
@@ -242,8 +274,9 @@ func (m *fileMatcher) matchByContent(candidates []candidateMatch) error {
 	return nil
 }
 
-// isLikelySameFile reports whether a listed file that begins with a known file's content is that file. The content alone
-// proves nothing, because Tuesday's records may begin like Monday's. Nor does an inode, which a file system reuses.
+// isLikelySameFile reports whether a listed file that begins with a known file's content is that file. The content
+// alone proves nothing, because Tuesday's records may begin like Monday's. Nor does an inode, which a file system
+// reuses.
 func (m *fileMatcher) isLikelySameFile(k *bookmarkpb.KnownFile, f File) bool {
 	switch {
 	case k.GetPath() == f.Path:
@@ -257,8 +290,8 @@ func (m *fileMatcher) isLikelySameFile(k *bookmarkpb.KnownFile, f File) bool {
 	return wasMoved || wasRotated || m.matchesByContentOnly
 }
 
-// isRotatedName reports whether a path is an old path with a suffix, such as log.1 or log-monday for log. The name day10
-// doesn't extend day1.
+// isRotatedName reports whether a path is an old path with a suffix, such as log.1 or log-monday for log. The name
+// day10 doesn't extend day1.
 func isRotatedName(path, old string) bool {
 	suffix, hasPrefix := strings.CutPrefix(path, old)
 	first, _ := utf8.DecodeRuneInString(suffix)
@@ -268,24 +301,33 @@ func isRotatedName(path, old string) bool {
 // markDuplicates sets Match.DuplicateOf. All other matches must have been made.
 func (m *fileMatcher) markDuplicates(candidates []candidateMatch) (err error) {
 	for _, c := range candidates {
-		if match := &m.matches[c.fileIndex]; c.kind == Unchanged && match.DuplicateOf == nil && err == nil {
-			match.DuplicateOf, err = m.chooseKnownFile(c, func(*bookmarkpb.KnownFile) bool { return true })
+		match := &m.matches[c.fileIndex]
+		if c.kind != Unchanged || match.DuplicateOf != nil {
+			continue
+		}
+		match.DuplicateOf, err = m.chooseKnownFile(c, func(*bookmarkpb.KnownFile) bool { return true })
+		if err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
-// chooseKnownFile returns a known file of a claim that has no match yet, passes a test, and may have been renamed to the
-// listed file. It returns nil if there is none, or if the listed file already has a match.
-func (m *fileMatcher) chooseKnownFile(c candidateMatch, accepts func(*bookmarkpb.KnownFile) bool) (_ *bookmarkpb.KnownFile, firstErr error) {
+// chooseKnownFile returns a known file of a candidate that has no match yet, is accepted, and may have been renamed to
+// the listed file. It returns nil if there is none, or if the listed file already has a match.
+func (m *fileMatcher) chooseKnownFile(
+	c candidateMatch, accepts func(*bookmarkpb.KnownFile) bool,
+) (_ *bookmarkpb.KnownFile, firstErr error) {
 	if m.matches[c.fileIndex].KnownFile != nil {
 		return nil, nil
 	}
+
 	path := m.Files[c.fileIndex].Path
 	chosen := c.closestByPath(path, m.isMatched, func(k *bookmarkpb.KnownFile) bool {
 		if !accepts(k) {
 			return false
-		} else if k.GetPath() == path || m.IsRenameImpossible == nil {
+		}
+		if k.GetPath() == path || m.IsRenameImpossible == nil {
 			return true
 		}
 		isRuledOut, err := m.IsRenameImpossible(k.GetPath(), path)
@@ -302,6 +344,7 @@ func (m *fileMatcher) findCandidates(i int, index fingerprintIndex) (candidates 
 	if samePath == nil && len(index.lengthsByHeadHash) == 0 {
 		return nil, nil
 	}
+
 	opened, err := m.Open(i)
 	if err != nil {
 		return nil, err
@@ -311,9 +354,12 @@ func (m *fileMatcher) findCandidates(i int, index fingerprintIndex) (candidates 
 	if err != nil {
 		return nil, err
 	}
-	add := func(t *identicalFiles, renames int) {
-		candidates = append(candidates, candidateMatch{fileIndex: i, identicalFiles: t, renameCount: renames, kind: grownIf(size > t.fingerprint.GetBytes())})
+	add := func(group *identicalFiles, renames int) {
+		kind := grownIf(size > group.fingerprint.GetBytes())
+		candidates = append(candidates, candidateMatch{fileIndex: i, identicalFiles: group, renameCount: renames, kind: kind})
 	}
+
+	// Try the known file with the same path first. If it matches, only longer known files can outrank it.
 	var samePathBytes int64
 	if samePath != nil {
 		if begins, err := MatchesFingerprint(hasher.file, samePath.GetRead()); err != nil {
@@ -323,19 +369,23 @@ func (m *fileMatcher) findCandidates(i int, index fingerprintIndex) (candidates 
 			add(&identicalFiles{samePath.GetRead(), []*bookmarkpb.KnownFile{samePath}}, 0)
 		}
 	}
+
 	found, err := index.findPrefixMatches(hasher, samePathBytes)
-	for _, t := range found {
-		add(t, 1)
+	for _, group := range found {
+		add(group, 1)
 	}
-	if mayBeArchive := samePathBytes == 0 && len(found) == 0 && len(index.lengthsByHeadHash) > 0; err == nil && mayBeArchive {
+
+	// If nothing matches the raw bytes, this may be a known file that has been compressed.
+	mayBeCompressed := samePathBytes == 0 && len(found) == 0 && len(index.lengthsByHeadHash) > 0
+	if err == nil && mayBeCompressed {
 		more, err := m.findCompressedCandidates(i, hasher.head, index)
 		return append(candidates, more...), err
 	}
 	return candidates, err
 }
 
-// findCompressedCandidates returns the candidate matches of a compressed file: the known files that a log rotation may have
-// compressed into this file.
+// findCompressedCandidates returns the candidate matches of a compressed file: the known files that a log rotation may
+// have compressed into this file.
 func (m *fileMatcher) findCompressedCandidates(i int, start []byte, index fingerprintIndex) (candidates []candidateMatch, err error) {
 	decompressed := m.Decompress(i, start)
 	if decompressed == nil {
@@ -346,13 +396,17 @@ func (m *fileMatcher) findCompressedCandidates(i int, start []byte, index finger
 	if err != nil {
 		return nil, err
 	}
+
 	found, err := index.findPrefixMatches(hasher, 0)
 	for _, group := range found {
+		// The decompressed size is unknown, so probe for a byte beyond the known content.
 		extraBytes, err := decompressed.ReadAt(make([]byte, 1), group.fingerprint.GetBytes())
 		if err != nil && err != io.EOF {
 			return nil, err
 		}
-		candidates = append(candidates, candidateMatch{fileIndex: i, identicalFiles: group, renameCount: 1, kind: grownIf(extraBytes > 0), wasCompressed: true})
+		candidates = append(candidates, candidateMatch{
+			fileIndex: i, identicalFiles: group, renameCount: 1, kind: grownIf(extraBytes > 0), wasCompressed: true,
+		})
 	}
 	return candidates, err
 }

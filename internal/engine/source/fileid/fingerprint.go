@@ -12,6 +12,13 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
+// A fingerprint identifies the first n bytes of a file, so that it still matches after the file has grown. It consists
+// of n and three hashes:
+//
+//   - Start covers the head, shortened to a power of two. It is the key by which renamed files are looked up.
+//   - Ends covers the head and the tail, and therefore all of a file of up to 2*headTailBytes.
+//   - Middle covers the bytes between them. It is optional, because it requires reading everything, and 0 if absent.
+
 const (
 	// headTailBytes is the number of bytes that every fingerprint covers at the start of a file, and again at the end.
 	headTailBytes = 32 << 10
@@ -19,7 +26,8 @@ const (
 	hashChunkBytes = 256 << 10
 )
 
-// MiddleRegionBytes returns the size of the middle of an n-byte file: the part between its first and its last headTailBytes.
+// MiddleRegionBytes returns the size of the middle of an n-byte file: the part between its first and its last
+// headTailBytes.
 func MiddleRegionBytes(n int64) int64 { return max(n-2*headTailBytes, 0) }
 
 // ComputeFingerprint returns the fingerprint of the first n bytes. The error is io.EOF if there are fewer.
@@ -28,6 +36,7 @@ func ComputeFingerprint(file io.ReaderAt, n int64, withMiddle bool) (*bookmarkpb
 	if err != nil {
 		return nil, err
 	}
+
 	f := &bookmarkpb.Fingerprint{Bytes: n}
 	f.Ends, err = hasher.hashHeadAndTail(n)
 	if err != nil {
@@ -68,6 +77,8 @@ func newPrefixHasher(file io.ReaderAt, maxBytes int64) (prefixHasher, error) {
 	return prefixHasher{file, start[:n]}, err
 }
 
+// hashHeadAndTail returns Fingerprint.Ends for the first n bytes. If the head and the tail overlap, each byte is hashed
+// only once.
 func (h prefixHasher) hashHeadAndTail(n int64) (uint64, error) {
 	first := min(n, headTailBytes)
 	if first > int64(len(h.head)) {
@@ -80,7 +91,8 @@ func (h prefixHasher) hashMiddle(n int64) (uint64, error) {
 	return h.hashRange(nil, headTailBytes, n-headTailBytes)
 }
 
-// hashRange returns the hash of the given prefix followed by the bytes [from, to) of the file. The hash is never 0.
+// hashRange returns the hash of the given prefix followed by the bytes [from, to) of the file. The hash is never 0,
+// which stands for an absent hash.
 func (h prefixHasher) hashRange(prefix []byte, from, to int64) (uint64, error) {
 	sum := xxhash.New()
 	_, _ = sum.Write(prefix) // a hash never fails

@@ -33,8 +33,8 @@ func pathAndAncestors(path string) iter.Seq[string] {
 	}
 }
 
-// DeepestEnclosingFolder returns the longest key of folders that equals path or is a folder above it. Keys have no trailing
-// slash.
+// DeepestEnclosingFolder returns the longest key of folders that equals path or is a folder above it. Keys have no
+// trailing slash.
 func DeepestEnclosingFolder[V any](folders map[string]V, path string) (folder string, found bool) {
 	for folder := range pathAndAncestors(path) {
 		if _, found := folders[folder]; found {
@@ -52,14 +52,14 @@ type folderMove struct {
 	commonSuffixDepth int // the number of trailing path elements that the move preserves
 }
 
-// inferFolderMove returns the move that turns one path into another, and that replaces as little of the path as possible.
-// For /a/x/f and /b/x/f, it returns the move from /a to /b.
+// inferFolderMove returns the move that turns one path into another, and that replaces as little of the path as
+// possible. For /a/x/f and /b/x/f, it returns the move from /a to /b.
 func inferFolderMove(from, to string) folderMove {
 	m := folderMove{from: from, to: to}
 	for {
-		name := m.from[len(parentFolder(m.from)):]
+		name := m.from[len(parentFolder(m.from)):] // the last element, with its leading slash
 		rest, agree := strings.CutSuffix(m.to, name)
-		if !agree || len(name) < 2 {
+		if !agree || len(name) <= len("/") {
 			return m
 		}
 		m = folderMove{parentFolder(m.from), rest, m.commonSuffixDepth + 1}
@@ -72,6 +72,7 @@ type folderMoves struct {
 	newFolderByOld map[string]string // maps each old folder to its new folder
 }
 
+// currentPath translates a path of the last run. A path that is still inside a current input has not moved.
 func (m folderMoves) currentPath(path string) string {
 	from, hasMoved := DeepestEnclosingFolder(m.newFolderByOld, path)
 	if _, stays := DeepestEnclosingFolder(m.currentInputs, path); stays || !hasMoved {
@@ -80,16 +81,18 @@ func (m folderMoves) currentPath(path string) string {
 	return m.newFolderByOld[from] + path[len(from):]
 }
 
-// withCurrentPaths returns the known files with their current paths. A file keeps its old path if another file already has
-// the new one.
+// withCurrentPaths returns the known files with their current paths. A file keeps its old path if another file already
+// has the new one.
 func (m folderMoves) withCurrentPaths(known []*bookmarkpb.KnownFile) []*bookmarkpb.KnownFile {
 	if len(m.newFolderByOld) == 0 {
 		return known
 	}
+
 	taken := make(map[string]bool, len(known))
 	for _, k := range known {
 		taken[k.GetPath()] = true
 	}
+
 	known = slices.Clone(known)
 	for i, k := range known {
 		if path := m.currentPath(k.GetPath()); !taken[path] {
@@ -101,8 +104,8 @@ func (m folderMoves) withCurrentPaths(known []*bookmarkpb.KnownFile) []*bookmark
 	return known
 }
 
-// recordMove records the move of an input. It also records the move of the enclosing folder, because the input's siblings
-// have probably moved too.
+// recordMove records the move of an input. It also records the move of the enclosing folder, because the input's
+// siblings have probably moved too.
 func (m folderMoves) recordMove(input string, by folderMove) {
 	m.newFolderByOld[by.from] = by.to
 	if strings.HasPrefix(input, by.from+"/") {
@@ -116,18 +119,23 @@ type lostInput struct {
 	likeliestMove *folderMove // the most likely move; nil if none was found
 }
 
+// updateLikeliestMove considers a move as an explanation, and keeps it if it preserves more path elements than the best
+// one so far.
 func (in *lostInput) updateLikeliestMove(from, to string) {
 	if m := inferFolderMove(from, to); in.likeliestMove == nil || m.commonSuffixDepth > in.likeliestMove.commonSuffixDepth {
 		in.likeliestMove = &m
 	}
 }
 
+// findFolderMoves determines where each lost input has moved. It returns a *LostInputError if an input can't be found,
+// unless the listing accepts changed inputs.
 func findFolderMoves(known *bookmarkpb.KnownFiles, l Listing) (folderMoves, error) {
 	m := folderMoves{currentInputs: inputPathSet(l.InputFolders), newFolderByOld: map[string]string{}}
 	lost := findLostInputs(known, m.currentInputs)
 	if len(lost) == 0 {
 		return m, nil
 	}
+
 	if err := locateLostInputs(lost, known, l); err != nil {
 		return m, err
 	}
@@ -137,13 +145,16 @@ func findFolderMoves(known *bookmarkpb.KnownFiles, l Listing) (folderMoves, erro
 			m.recordMove(path, *best)
 		}
 	}
+
 	namesakes := newFoldersByName(known, l)
 	for _, path := range paths {
-		namesake := namesakes[path[len(parentFolder(path)):]]
+		namesake := namesakes[path[len(parentFolder(path)):]] // a new folder with the same base name, or ""
+		isLocated := lost[path].likeliestMove != nil || m.currentPath(path) != path
 		// An input that came from a shell pattern disappears when its folder has no matching files left. That is
 		// not an error.
-		switch isEmptiedByShell := lost[path].GetOfFiles() && namesake == ""; {
-		case lost[path].likeliestMove != nil, m.currentPath(path) != path, isEmptiedByShell:
+		isEmptiedByShell := lost[path].GetOfFiles() && namesake == ""
+		switch {
+		case isLocated, isEmptiedByShell:
 		case !l.AcceptsChangedInputs:
 			return m, &LostInputError{path}
 		case namesake != "":
@@ -183,8 +194,10 @@ func findLostInputs(known *bookmarkpb.KnownFiles, currentInputs map[string]bool)
 	for _, k := range known.GetFiles() {
 		addPathAndAncestors(containsKnownFile, parentFolder(k.GetPath()))
 	}
+
 	for _, in := range known.GetInputs() {
-		if _, inPresent := DeepestEnclosingFolder(currentInputs, in.GetPath()); !inPresent && !containsCurrentInput[in.GetPath()] && containsKnownFile[in.GetPath()] {
+		_, isInCurrentInput := DeepestEnclosingFolder(currentInputs, in.GetPath())
+		if !isInCurrentInput && !containsCurrentInput[in.GetPath()] && containsKnownFile[in.GetPath()] {
 			lost[in.GetPath()] = &lostInput{InputFolder: in}
 		}
 	}
@@ -193,6 +206,8 @@ func findLostInputs(known *bookmarkpb.KnownFiles, currentInputs map[string]bool)
 
 // locateLostInputs finds the best move for each lost input: the move that preserves the most path elements.
 func locateLostInputs(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, l Listing) error {
+	// The first kind of evidence is an input that the job spells as before, such as a relative path that is now
+	// resolved in another directory.
 	bySpelling := map[string]string{}
 	for _, in := range l.InputFolders {
 		bySpelling[in.GetSpelling()] = in.GetPath()
@@ -202,6 +217,8 @@ func locateLostInputs(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, 
 			in.updateLikeliestMove(path, now)
 		}
 	}
+
+	// The second kind is a known file of a lost input whose content appears under another path.
 	files := slices.Clone(known.GetFiles())
 	for i, k := range files {
 		// Include the files that are marked as gone, because their input may have moved before the last run.
@@ -217,6 +234,7 @@ func locateLostInputs(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, 
 	if err != nil {
 		return err
 	}
+
 	for i, found := range c.Matches {
 		if input, isLost := DeepestEnclosingFolder(lost, found.KnownFile.GetPath()); isLost && found.WasRenamed {
 			lost[input].updateLikeliestMove(parentFolder(found.KnownFile.GetPath()), parentFolder(l.Files[i].Path))
@@ -234,6 +252,7 @@ func newFoldersByName(known *bookmarkpb.KnownFiles, l Listing) map[string]string
 	for _, f := range l.Files {
 		addPathAndAncestors(folders, parentFolder(f.Path))
 	}
+
 	for _, path := range slices.Sorted(maps.Keys(folders)) {
 		if _, isOld := DeepestEnclosingFolder(earlier, path); !isOld {
 			byName[path[len(parentFolder(path)):]] = path

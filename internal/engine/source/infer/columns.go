@@ -21,14 +21,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file determines the columns of an input. For CSV and JSON, their types are guessed from a sample. Formats such
+// as Parquet store a schema in each file, and these schemas are unified into one. The result is then adjusted, in this
+// order:
+//
+//  1. An incremental job merges it with the columns of its last run (columns_inherit.go).
+//  2. The job's declared types and --all-text override the guesses.
+//  3. The columns that come from the files' paths are added (partition_columns.go).
+//  4. If the job was restarted because a value didn't fit, the guessed types are widened (widen.go).
+//
+// Up to step 2, only in.plan.Columns changes. Step 3 builds in.columns, which shares its elements with that list.
+
 // inferColumns finds the input's columns and their types, once. For text, it doesn't need DuckDB.
 func (in *Input) inferColumns(ctx context.Context) (err error) {
 	if in.columns != nil {
 		return nil
 	}
+
 	switch in.sniffResult.Format {
 	case pb.Format_FORMAT_CSV:
-		err = in.csvHeaderErr
+		err = in.csvHeaderErr // New has already detected the columns
 	case pb.Format_FORMAT_JSON:
 		if !in.HasMessageSchemas {
 			err = in.inferJSONColumns(ctx)
@@ -39,22 +51,28 @@ func (in *Input) inferColumns(ctx context.Context) (err error) {
 	default:
 		err = in.unifyFileSchemas(ctx)
 	}
-	if err == nil {
-		in.mergeLastRunTextColumns()
-		err = cmp.Or(in.applyTypeOverrides(ctx), in.applyAllTextOption())
-	}
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case len(in.plan.Columns) == 0:
+	}
+
+	in.mergeLastRunTextColumns()
+	overrideErr := in.applyTypeOverrides(ctx)
+	allTextErr := in.applyAllTextOption()
+	if err := cmp.Or(overrideErr, allTextErr); err != nil {
+		return err
+	}
+	if len(in.plan.Columns) == 0 {
 		return processor.Fatal("the input has no columns to query: no file holds a record")
 	}
+
+	// Once in.columns is set, later calls return at once, so finish all remaining steps even if one of them fails.
 	in.columns = slices.Clone(in.plan.GetColumns())
-	err = in.addFilenameColumn()
+	filenameErr := in.addFilenameColumn()
 	in.addPartitionColumns(ctx)
-	err = cmp.Or(err, in.refineGuessedTypes(ctx), in.buildNextRunSchema())
+	refineErr := in.refineGuessedTypes(ctx)
+	nextRunErr := in.buildNextRunSchema()
 	in.warnAmbiguousColumns()
-	return err
+	return cmp.Or(filenameErr, refineErr, nextRunErr)
 }
 
 // unifyFileSchemas finds DuckDB's types for the columns of files with a schema.
@@ -67,6 +85,7 @@ func (in *Input) unifyFileSchemas(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var schemas [][]*workpb.Column
 	for _, schema := range in.sniffResult.FileSchemas {
 		schemas = append(schemas, schema.Columns)
@@ -80,30 +99,35 @@ func (in *Input) unifyFileSchemas(ctx context.Context) error {
 		schemas = append(schemas, earlier)
 		err = in.mergeLastRunFileSchema(ctx, earlier)
 	}
+
+	// Carry over what unifying the types has lost. A column keeps only the field metadata on which all files agree.
 	hasMetadata := map[*workpb.Column]bool{}
 	for _, c := range slices.Concat(schemas...) {
 		unified := format.FindColumn(in.plan.GetColumns(), c.GetName())
 		fileType := c.GetType()
+		if unified == nil {
+			continue
+		}
 		switch {
-		case unified == nil || fileType == sql.NullType:
+		case fileType == sql.NullType:
 		case hasMetadata[unified]:
 			unified.Form = format.CommonFieldMetadata(unified.GetForm(), c.GetForm())
 		default:
 			unified.Form = c.GetForm()
 			hasMetadata[unified] = true
 		}
-		if unified != nil && c.GetWideDecimals() {
+		if c.GetWideDecimals() {
 			unified.WideDecimals = true
 		}
-		if unified != nil && fileType != sql.NullType {
+		if fileType != sql.NullType {
 			in.adjustTypeToAvoidRounding(unified, c)
 		}
 	}
 	return err
 }
 
-// adjustTypeToAvoidRounding adapts a united column to the type that it has in some files, because the common type that DuckDB
-// chooses may round numbers.
+// adjustTypeToAvoidRounding adapts a unified column to the type that it has in some files, because the common type that
+// DuckDB chooses may round numbers.
 func (in *Input) adjustTypeToAvoidRounding(unified, fileColumn *workpb.Column) {
 	fileType := fileColumn.GetType()
 	if unified.GetType() == "FLOAT" && fileType != "FLOAT" {
@@ -112,6 +136,7 @@ func (in *Input) adjustTypeToAvoidRounding(unified, fileColumn *workpb.Column) {
 	if !castMayRound(fileType, unified.GetType()) {
 		return
 	}
+
 	digits, scale, isDecimal := sqltype.ParseDecimal(fileType)
 	// DuckDB gives up digits after the point if no DECIMAL holds both types. Keep these digits instead, so that a
 	// number that is too large fails.
@@ -119,6 +144,7 @@ func (in *Input) adjustTypeToAvoidRounding(unified, fileColumn *workpb.Column) {
 		unified.Type = sqltype.FormatDecimal(sqltype.MaxDecimalPrecision, scale)
 		return
 	}
+
 	if unified.GetType() == "DOUBLE" {
 		unified.Rounds = true
 	}
@@ -138,13 +164,14 @@ func castMayRound(from, to string) bool {
 	if a.Kind == "" || a.Kind != b.Kind {
 		return sqltype.IsNumber(from) && sqltype.CastMayRound(to, from)
 	}
+
 	for i := range a.ChildTypes {
 		for k := range b.ChildTypes {
-			isSamePart := i == k
+			isSameChild := i == k
 			if a.Kind == "STRUCT" {
-				isSamePart = sqlname.Equal(a.FieldName(i), b.FieldName(k))
+				isSameChild = sqlname.Equal(a.FieldName(i), b.FieldName(k))
 			}
-			if isSamePart && castMayRound(a.ChildTypes[i], b.ChildTypes[k]) {
+			if isSameChild && castMayRound(a.ChildTypes[i], b.ChildTypes[k]) {
 				return true
 			}
 		}
@@ -160,6 +187,7 @@ func (in *Input) readParquetColumns(ctx context.Context) ([]*workpb.Column, erro
 	if in.PrewarmDuckDB != nil {
 		in.PrewarmDuckDB()
 	}
+
 	if schemas := in.sniffResult.FileSchemas; len(schemas) == 1 && schemas[0].MatchesDuckDBSchema {
 		return schemas[0].Columns, nil
 	}
@@ -181,8 +209,8 @@ func (in *Input) checkUniqueNames(columns []*workpb.Column) error {
 	return nil
 }
 
-// TypeFromFileMetadata returns a column type that Millrace has recorded in the files' metadata. The function typeIn extracts
-// that type from one file's schema. The result is "" unless all files record the same type.
+// TypeFromFileMetadata returns a column type that Millrace has recorded in the files' metadata. The function typeIn
+// extracts that type from one file's schema. The result is "" unless all files record the same type.
 func (in *Input) TypeFromFileMetadata(typeIn func(*source.FileSchema) string) (typ string) {
 	for i, schema := range in.sniffResult.FileSchemas {
 		if i > 0 && typeIn(schema) != typ {
@@ -193,7 +221,8 @@ func (in *Input) TypeFromFileMetadata(typeIn func(*source.FileSchema) string) (t
 	return typ
 }
 
-// WarnLossyConversion adds notes about the information that the given columns lose on their way into a result of some format.
+// WarnLossyConversion warns about the information that the kept columns lose when they are read and then written in the
+// result's format. Dropped metadata is reported only if that format could have stored it.
 func (in *Input) WarnLossyConversion(kept []string, result pb.Format) {
 	in.WarnLossyColumns(kept)
 	if keys := formatMetadataKeys(in.sniffResult.FileSchemas, kept); formats.Lookup(result).SupportsMetadata && len(kept) > 0 && keys != "" {
@@ -203,7 +232,9 @@ func (in *Input) WarnLossyConversion(kept []string, result pb.Format) {
 
 // HasLossyColumns reports whether reading any column loses information that its files have.
 func (in *Input) HasLossyColumns() bool {
-	return slices.ContainsFunc(in.sniffResult.FileSchemas, func(s *source.FileSchema) bool { return len(s.DataLossOnRead)+len(s.TimeZoneByColumn) > 0 })
+	return slices.ContainsFunc(in.sniffResult.FileSchemas, func(s *source.FileSchema) bool {
+		return len(s.DataLossOnRead) > 0 || len(s.TimeZoneByColumn) > 0
+	})
 }
 
 // WarnLossyColumns adds a note for each of the given columns that loses information when it is read.
@@ -226,8 +257,8 @@ func (in *Input) WarnRetypedColumns() {
 	}
 }
 
-// explainColumnLoss describes the information that a column loses in a job with the given time zone. It returns "" if nothing
-// is lost.
+// explainColumnLoss describes the information that a column loses in a job with the given time zone. It returns "" if
+// nothing is lost.
 func explainColumnLoss(schemas []*source.FileSchema, name, zone string) string {
 	for _, schema := range schemas {
 		if lost := schema.DataLossOnRead[name]; lost != "" {
@@ -244,7 +275,7 @@ func explainColumnLoss(schemas []*source.FileSchema, name, zone string) string {
 func formatMetadataKeys(schemas []*source.FileSchema, columns []string) string {
 	const maxKeys = 10
 	var listed []string
-	for _, name := range append([]string{""}, columns...) {
+	for _, name := range append([]string{""}, columns...) { // the empty name stands for the file itself
 		for _, schema := range schemas {
 			for _, key := range schema.MetadataKeysByColumn[name] {
 				item := fmt.Sprintf("%.60q", key)
@@ -274,11 +305,13 @@ func (in *Input) inferJSONColumns(ctx context.Context) error {
 	for i, s := range fileSamples {
 		samples[i] = s.Text
 	}
+
 	columns, err := textreader.DetectJSON(in.plan.GetDocuments(), samples...)
 	if err != nil && !in.AllowsBadRecords && !in.Source.GetIgnoreErrors() {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", in.fragmentName(fileSamples[0].fragmentIndex), err)
 	}
 	in.setDetectedColumns(columns)
+
 	// Keep the flag Empty only for streams. Other jobs handle empty columns differently; see refineGuessedTypes.
 	for _, c := range in.plan.GetColumns() {
 		c.Empty = c.GetEmpty() && in.IsStream
@@ -318,8 +351,8 @@ func toProtoColumns(columns []textreader.Column) []*workpb.Column {
 	return list
 }
 
-// applyTypeOverrides replaces detected types with the types that the job declares. If this job replaces an earlier job, the
-// other columns keep the types that they had in the earlier job.
+// applyTypeOverrides replaces detected types with the types that the job declares. If this job replaces an earlier job,
+// the other columns keep the types that they had in the earlier job.
 func (in *Input) applyTypeOverrides(ctx context.Context) error {
 	if in.PreviousPlan.GetFormat() == in.plan.GetFormat() {
 		in.restorePreviousColumns()
@@ -336,6 +369,7 @@ func (in *Input) applyTypeOverrides(ctx context.Context) error {
 			}
 		}
 	}
+
 	declared, err := ParseDeclaredColumns(ctx, "source.types", in.Source.GetTypes(), in.OpenSQLPlanner)
 	isText := formats.Lookup(in.plan.GetFormat()).SchemaSource == formats.InferredSchema
 	for _, c := range declared {
@@ -377,12 +411,12 @@ func (in *Input) applyAllTextOption() error {
 	return nil
 }
 
-// setDeclaredType gives a detected column the type that the job declares. A time column keeps the format that the sample
-// showed, or else gets the job's format.
+// setDeclaredType gives a detected column the type that the job declares. A time column keeps the format that was
+// detected in the sample, or else uses the format from the job's options.
 func (in *Input) setDeclaredType(c *workpb.Column, typ string) {
 	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
 	switch csv := in.Source.GetCsv(); {
-	case isTime(typ) && (isTime(c.GetType()) || c.TimeFormat != nil):
+	case isTime(typ) && (isTime(c.GetType()) || c.TimeFormat != nil): // keep the detected format
 	case typ == "DATE" && csv.GetDateFormat() != "":
 		c.TimeFormat = csv.DateFormat
 	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
@@ -391,6 +425,7 @@ func (in *Input) setDeclaredType(c *workpb.Column, typ string) {
 		c.TimeFormat = nil
 		c.OrderGuessed = false
 	}
+
 	c.Type = typ
 	c.Guessed = false
 	c.OfSchema = false

@@ -19,6 +19,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// An incremental job reads only the new files, which often reveal less than the whole input would: a field may be
+// absent, or all prices may be whole numbers. To keep the output's schema stable, each run saves its columns
+// (buildNextRunSchema), and the next run merges them with the columns that it detects itself:
+//
+//   - Types are widened to hold the values of all runs. A column that was Empty, because it never had a value, takes
+//     the type of its first values instead.
+//   - Where columns are matched by name, the earlier columns remain, and come first.
+//   - A conflict that would silently change the data, such as the opposite order of day and month, is an error.
+
 // checkHeaderMatchesLastRun fails if this job and earlier jobs disagree on whether the files have a header. One of the
 // two guesses would lose a record, or add one.
 func (ci *csvSchemaInferrer) checkHeaderMatchesLastRun() error {
@@ -28,12 +37,14 @@ func (ci *csvSchemaInferrer) checkHeaderMatchesLastRun() error {
 	if earlier := ci.LastRunSchema.GetCsv(); earlier == nil || earlier.GetHeader() == ci.detectedTable.Header {
 		return nil
 	}
+
 	first := "record"
 	if ci.detectedTable.Header {
 		first = "header"
 	}
+	file := ci.fragmentName(ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex)
 	return processor.Fatal("%s seems to begin with a %s, unlike the files of earlier runs: add --csv-header=%t if it is like them, or else --csv-header=%t",
-		ci.fragmentName(ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex), first, !ci.detectedTable.Header, ci.detectedTable.Header)
+		file, first, !ci.detectedTable.Header, ci.detectedTable.Header)
 }
 
 // unionsByNameWithLastRun reports whether the CSV files' columns are merged by name with the columns that earlier jobs
@@ -50,6 +61,7 @@ func (in *Input) mergeLastRunTextColumns() {
 	if in.LastRunSchema == nil {
 		return
 	}
+
 	var inherited []*workpb.Column
 	for _, earlier := range in.LastRunSchema.GetColumns() {
 		switch c := format.FindColumn(in.plan.GetColumns(), earlier.GetName()); {
@@ -62,8 +74,9 @@ func (in *Input) mergeLastRunTextColumns() {
 			inherited = append(inherited, c)
 		}
 	}
-	// Detect a sample without any record. For such a sample, JSON detection returns a single column for the whole
-	// value.
+
+	// If all sampled messages are tombstones, JSON detection returns a placeholder column for the whole value. The
+	// inherited columns replace such a placeholder, as they do for blank CSV files.
 	onlyTombstones := in.LacksMessageSample() && slices.ContainsFunc(in.plan.GetColumns(), (*workpb.Column).GetWhole)
 	switch f := in.plan.GetFormat(); {
 	case len(inherited) == 0:
@@ -80,14 +93,15 @@ func (in *Input) mergeLastRunTextColumns() {
 // mergeLastRunType widens a column's type, so that it also holds the values that earlier jobs have seen.
 func (in *Input) mergeLastRunType(c, earlier *workpb.Column) {
 	switch detected := in.detectedColumns[c]; {
-	case earlier.GetEmpty():
-	case detected.IsEmptyInSample:
+	case earlier.GetEmpty(): // earlier runs saw no value, so this run's guess stands
+	case detected.IsEmptyInSample: // this run saw no value, so the earlier type stands
 		c.Type = earlier.GetType()
 		c.TimeFormat = earlier.TimeFormat
 		c.OrderGuessed = earlier.GetOrderGuessed()
 		c.Empty = false
 		detected.IsEmptyInSample = false
 	default:
+		// If this run's dates fit either order of day and month, follow the earlier runs.
 		if c.GetOrderGuessed() && swapsDayAndMonth(c.GetTimeFormat(), earlier.GetTimeFormat()) {
 			c.TimeFormat = new(textreader.SwapDayAndMonth(c.GetTimeFormat()))
 		}
@@ -115,13 +129,14 @@ func (in *Input) lastRunFileSchema() (columns []*workpb.Column) {
 	return columns
 }
 
-// mergeLastRunFileSchema merges the columns of files that have a schema with the columns that earlier jobs have found. The
-// earlier columns come first.
+// mergeLastRunFileSchema merges the columns of files that have a schema with the columns that earlier jobs have found.
+// The earlier columns come first.
 func (in *Input) mergeLastRunFileSchema(ctx context.Context, earlier []*workpb.Column) error {
 	current := in.plan.GetColumns()
 	if difference := explainColumnDifference(earlier, current); difference != "" && !in.Source.GetUnionByName() {
 		in.FileOptions.OnNote(note.UnitedFiles.New("difference", difference))
 	}
+
 	var merged []*workpb.Column
 	for _, old := range earlier {
 		typ := old.GetType()
@@ -143,7 +158,10 @@ func (in *Input) mergeLastRunFileSchema(ctx context.Context, earlier []*workpb.C
 			merged = append(merged, c)
 		}
 	}
-	if slices.EqualFunc(current, merged, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
+
+	// If the merge has changed nothing, the files can be read as they are.
+	isSame := func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }
+	if slices.EqualFunc(current, merged, isSame) {
 		return nil
 	}
 	in.plan.Columns = merged
@@ -151,8 +169,8 @@ func (in *Input) mergeLastRunFileSchema(ctx context.Context, earlier []*workpb.C
 	return in.checkUniqueNames(current)
 }
 
-// explainColumnDifference describes the first column that only the earlier runs or only the new files have. It returns "" if there
-// is none.
+// explainColumnDifference describes the first column that only the earlier runs or only the new files have. It returns
+// "" if there is none.
 func explainColumnDifference(earlier, current []*workpb.Column) string {
 	for _, c := range current {
 		if format.FindColumn(earlier, c.GetName()) == nil {
@@ -173,8 +191,8 @@ func (in *Input) isNullTyped(c *workpb.Column) bool {
 	return format.FindColumn(in.sniffResult.Columns, c.GetName()).GetType() == sql.NullType
 }
 
-// mergeLastRunPartitionType is like mergeLastRunType, for a type that is guessed from folder names. If month=09 was text in an
-// earlier run, month=10 is text too.
+// mergeLastRunPartitionType is like mergeLastRunType, for a type that is guessed from folder names. If month=09 was
+// text in an earlier run, month=10 is text too.
 func (in *Input) mergeLastRunPartitionType(name, guess string) string {
 	if in.LastRunSchema == nil {
 		return guess
@@ -182,20 +200,23 @@ func (in *Input) mergeLastRunPartitionType(name, guess string) string {
 	return textreader.UnifyTypes(cmp.Or(format.FindColumn(in.LastRunSchema.GetColumns(), name).GetType(), guess), guess)
 }
 
-// buildNextRunSchema collects the undeclared columns for the next job in in.next, and adds a note for each column whose type
-// has changed.
+// buildNextRunSchema sets in.nextRunSchema to the columns whose types the job doesn't declare, and adds a note for each
+// column whose type has changed since the last run. It fails if the order of day and month has changed.
 func (in *Input) buildNextRunSchema() error {
 	if in.LastRunSchema == nil || in.IsIncrementalReplan {
 		return nil
 	}
+
 	var saved []*workpb.Column
 	for _, current := range in.columns {
 		earlier := format.FindColumn(in.LastRunSchema.GetColumns(), current.GetName())
 		if err := in.checkDateOrder(current, earlier); err != nil {
 			return err
 		}
+
 		isFromFileSchema := len(in.sniffResult.FileSchemas) > 0 && slices.Contains(in.plan.GetColumns(), current)
-		if !current.GetGuessed() && !isFromFileSchema && !slices.Contains(in.partitionColumns, current) {
+		isInferred := current.GetGuessed() || isFromFileSchema || slices.Contains(in.partitionColumns, current)
+		if !isInferred {
 			// Save a time column even if its type is declared, because the order of day and month is still a
 			// guess.
 			if current.GetTimeFormat() != "" {
@@ -204,6 +225,8 @@ func (in *Input) buildNextRunSchema() error {
 			}
 			continue
 		}
+
+		// In the saved column, Empty means that no run has seen a value yet, so that its type is only a placeholder.
 		c := proto.CloneOf(current)
 		c.Empty = earlier.GetEmpty()
 		c.Versions = ""
@@ -213,14 +236,18 @@ func (in *Input) buildNextRunSchema() error {
 		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
 		c.ShownType = in.mergeObservedType(current, earlier)
 		if isFromFileSchema {
-			isNull := in.isNullTyped(c) || earlier != nil && format.FindColumn(in.sniffResult.Columns, c.GetName()) == nil
-			c.Empty = isNull && (earlier == nil || earlier.GetEmpty())
+			isAbsentFromNewFiles := earlier != nil && format.FindColumn(in.sniffResult.Columns, c.GetName()) == nil
+			hasNoValues := in.isNullTyped(c) || isAbsentFromNewFiles
+			c.Empty = hasNoValues && (earlier == nil || earlier.GetEmpty())
 		}
 		saved = append(saved, c)
+
 		if earlier != nil && !earlier.GetEmpty() && earlier.GetType() != c.GetType() {
-			in.FileOptions.OnNote(note.TypeChanged.New("column", c.GetName(), "type", protocol.Truncate(c.GetType(), 200), "old", protocol.Truncate(earlier.GetType(), 200)))
+			in.FileOptions.OnNote(note.TypeChanged.New("column", c.GetName(),
+				"type", protocol.Truncate(c.GetType(), 200), "old", protocol.Truncate(earlier.GetType(), 200)))
 		}
 	}
+
 	in.nextRunSchema = &workpb.Plan{Format: in.plan.GetFormat(), Columns: saved, Csv: in.plan.GetCsv()}
 	// All files are empty, so keep the CSV options of the earlier jobs.
 	if len(in.detectedColumns) == 0 {
@@ -239,7 +266,8 @@ func (in *Input) checkDateOrder(c, earlier *workpb.Column) error {
 	if isUserSpecified || !swapsDayAndMonth(current, old) {
 		return nil
 	}
-	return processor.FatalWithNote(note.DateOrderChanged.New("column", c.GetName(), "format", current, "old", old, "unit", protocol.DateOrTimestamp(current), "table", in.FileOptions.TableNameForHints))
+	return processor.FatalWithNote(note.DateOrderChanged.New("column", c.GetName(), "format", current, "old", old,
+		"unit", protocol.DateOrTimestamp(current), "table", in.FileOptions.TableNameForHints))
 }
 
 // swapsDayAndMonth reports whether one time format puts the day before the month, and the other puts the month
@@ -252,8 +280,8 @@ func swapsDayAndMonth(a, b string) bool {
 	return strings.HasPrefix(textreader.SwapDayAndMonth(a), b[:dayAndMonth])
 }
 
-// restorePreviousColumns gives a stream whose query is unchanged the input columns of its earlier jobs. They can't be detected
-// again, because the records that had them may be gone.
+// restorePreviousColumns gives a stream whose query is unchanged the input columns of its earlier jobs. They can't be
+// detected again, because the records that had them may be gone.
 func (in *Input) restorePreviousColumns() {
 	byName := in.PreviousPlan.GetFormat() == pb.Format_FORMAT_JSON || in.StreamsCSVByHeader()
 	hadFields := byName && len(in.PreviousPlan.GetColumns()) > 0

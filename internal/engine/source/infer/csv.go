@@ -21,6 +21,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file infers one table from any number of CSV files:
+//
+//  1. readSamples reads the start of some files.
+//  2. textreader.DetectCSV guesses one dialect for all of them, within the limits of the user's options. It detects the
+//     preamble and the header from a single sample, which we call the reference file.
+//  3. csvSchemaInferrer checks that the other files agree with that guess, because a file that is read in the wrong
+//     dialect could lose records without any error.
+//  4. unifyHeaders collects the columns of all files, which may differ if the job has --union-by-name.
+
 const (
 	// maxSampledFiles limits the number of sampled files if the whole input fits into the sample. For a larger input,
 	// the limit is source.MaxSampledFiles.
@@ -47,6 +56,7 @@ func (in *Input) readSamples(ctx context.Context) ([]fileSample, error) {
 		}
 		return []fileSample{{Sample: textreader.Sample{Text: in.listing.MessageSample.Text, IsWholeFile: true}}}, nil
 	}
+
 	fragments := in.plan.GetFragments()
 	maxFiles := source.MaxSampledFiles
 	if source.TotalBytes(fragments) <= source.TypeInferenceBytes && !in.hasUnopenedObjects() {
@@ -54,6 +64,7 @@ func (in *Input) readSamples(ctx context.Context) ([]fileSample, error) {
 	}
 	picked := source.PickSampleIndexes(fragments, maxFiles)
 	in.isFullySampled = len(picked) == len(fragments)
+
 	read := source.ReadTextSample
 	if in.plan.GetDocuments() {
 		read = source.ReadJSONDocumentSample
@@ -65,9 +76,11 @@ func (in *Input) readSamples(ctx context.Context) ([]fileSample, error) {
 		sampled[k] = fragments[i]
 	}
 	err := in.FileOptions.ForEachFragment(ctx, sampled, func(k int) (err error) {
-		samples[k].Sample, err = read(ctx, in.Source, sampled[k], cmp.Or(in.SampleBytes, source.TypeInferenceBytes)/int64(len(picked)), in.FileOptions)
+		bytesPerFile := cmp.Or(in.SampleBytes, source.TypeInferenceBytes) / int64(len(picked))
+		samples[k].Sample, err = read(ctx, in.Source, sampled[k], bytesPerFile, in.FileOptions)
 		return err
 	})
+
 	in.isFullySampled = in.isFullySampled && !slices.ContainsFunc(samples, func(s fileSample) bool { return !s.IsWholeFile })
 	return slices.DeleteFunc(samples, func(s fileSample) bool { return len(bytes.TrimSpace(s.Text)) == 0 }), err
 }
@@ -82,6 +95,7 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if len(fileSamples) == 0 {
 		d := userOptions.Dialect
 		// All files are blank. If they have any empty lines, turn the header on, because the search for a header
@@ -91,6 +105,7 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 		in.setPlaceholderColumn()
 		return nil
 	}
+
 	samples := make([]textreader.Sample, len(fileSamples))
 	for i, s := range fileSamples {
 		samples[i] = s.Sample
@@ -99,17 +114,26 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	inferrer := &csvSchemaInferrer{Input: in, userOptions: userOptions, samples: fileSamples, detectedTable: textreader.DetectCSV(samples, pinned)}
+	inferrer := &csvSchemaInferrer{
+		Input: in, userOptions: userOptions, samples: fileSamples, detectedTable: textreader.DetectCSV(samples, pinned),
+	}
 	inferrer.keepAmbiguousHeaderAsRecord(samples, pinned)
-	// If no header was found, open all objects, because a batch can't tell a header from a record.
+
+	// If no header was found, start over and open every remote object, because one of them may have a header, which a
+	// batch couldn't tell from a record.
 	if !inferrer.detectedTable.Header && !inferrer.userOptions.HasHeader && in.hasUnopenedObjects() {
 		in.FileOptions.SniffEveryObject = true
 		return in.detectFormat(ctx)
 	}
+
 	in.plan.Csv = in.csvOptionsWithDialect(inferrer.detectedTable.Dialect)
-	if err := cmp.Or(inferrer.checkConsistentQuotes(), inferrer.checkNoFileHasHeader(), inferrer.unifyHeaders(ctx)); err != nil {
+	quoteErr := inferrer.checkConsistentQuotes()
+	headerErr := inferrer.checkNoFileHasHeader()
+	unifyErr := inferrer.unifyHeaders(ctx)
+	if err := cmp.Or(quoteErr, headerErr, unifyErr); err != nil {
 		return err
 	}
+
 	in.setDetectedColumns(inferrer.detectedTable.Columns())
 	if len(in.plan.Columns) == 0 {
 		in.setPlaceholderColumn()
@@ -120,6 +144,7 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 	return nil
 }
 
+// setPlaceholderColumn gives an input without any line a single column, because a SQL table needs at least one.
 func (in *Input) setPlaceholderColumn() {
 	in.plan.Columns = []*workpb.Column{{Name: "column0", Type: "VARCHAR"}}
 	in.FileOptions.OnNote(note.NewPlanDetail("no file has a line: the input is an empty table with the column column0"))
@@ -133,6 +158,7 @@ func (in *Input) userCSVOptions() (textreader.UserCSVOptions, error) {
 			return textreader.UserCSVOptions{}, processor.Fatal("source.csv.%s: %v", field, err)
 		}
 	}
+
 	d, err := format.InputDialect(processor.Input{
 		Format:         pb.Format_FORMAT_CSV,
 		Csv:            csv,
@@ -150,11 +176,13 @@ func (in *Input) userCSVOptions() (textreader.UserCSVOptions, error) {
 
 // csvOptionsWithDialect returns the job's CSV options, with the unset ones filled in from a detected dialect.
 func (in *Input) csvOptionsWithDialect(d textreader.Dialect) *pb.Csv {
+	// A dialect represents an absent character as 0, and the options represent it as "".
 	text := func(c byte) *string { return new(strings.TrimPrefix(string([]byte{c}), "\x00")) }
 	csv := proto.CloneOf(cmp.Or(in.Source.GetCsv(), &pb.Csv{}))
 	if d.Comment != 0 && csv.Comment == nil && csv.CheckComments == nil {
 		csv.CheckComments = new(true)
 	}
+
 	csv.Delimiter = &d.Delimiter
 	csv.Quote = text(d.Quote)
 	csv.Escape = text(cmp.Or(d.Escape, d.Quote))
@@ -176,8 +204,8 @@ type csvSchemaInferrer struct {
 	detectedTable *textreader.CSVDetection
 }
 
-// keepAmbiguousHeaderAsRecord makes a doubtful header a record if a program runs for each line. An invocation too many is easy to
-// see, but a missing invocation is not.
+// keepAmbiguousHeaderAsRecord treats an ambiguous header as a record if a program runs for each record. The user will
+// notice an extra invocation, but not a missing one.
 func (ci *csvSchemaInferrer) keepAmbiguousHeaderAsRecord(samples []textreader.Sample, pinned textreader.UserCSVOptions) {
 	isAmbiguous := ci.detectedTable.Header && ci.detectedTable.IsHeaderUncertain
 	if isAmbiguous && ci.RunsProgramPerRecord && !ci.NeedsColumnNames {
@@ -195,6 +223,8 @@ func (in *Input) fragmentName(fragment int) string {
 	return cmp.Or(in.plan.GetFragments()[fragment].GetName(), "the input")
 }
 
+// fileConflictError returns an error about two fragments. The message begins with the path of the first. The path of
+// the second is the first argument of the format text, followed by args.
 func (ci *csvSchemaInferrer) fileConflictError(first, second int, text string, args ...any) error {
 	a := ci.plan.GetFragments()[first].GetPath()
 	b := ci.plan.GetFragments()[second].GetPath()
@@ -215,6 +245,7 @@ func (ci *csvSchemaInferrer) checkConsistentQuotes() error {
 			return own.HasQuotedFields && own.Quote == quote
 		})
 	}
+
 	if options.HasQuote || len(ci.samples) == 1 || !ci.detectedTable.HasQuotedFields {
 		return nil
 	}
@@ -232,9 +263,11 @@ func (ci *csvSchemaInferrer) checkNoFileHasHeader() error {
 	if ci.detectedTable.Header || ci.userOptions.HasHeader {
 		return nil
 	}
+
 	referenceFile := ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex
 	sampled := ci.samples
 	for i, line := range ci.sniffResult.CSVFirstLines {
+		// Use the file's sample if it has one, and otherwise just its first line.
 		start := textreader.Sample{Text: []byte(line), IsWholeFile: true}
 		if len(sampled) > 0 && sampled[0].fragmentIndex == i {
 			start = sampled[0].Sample
@@ -247,15 +280,18 @@ func (ci *csvSchemaInferrer) checkNoFileHasHeader() error {
 	return nil
 }
 
-// unifyHeaders merges the columns of all files into the detected table. It adds each sampled file. Among the other files,
-// it adds only the first one with each new header. If there are several distinct headers, it numbers them in the
-// plan.
+// unifyHeaders merges the columns of all files into the detected table. It adds each sampled file, and among the other
+// files only the first one with each new header.
+//
+// Distinct headers are numbered from 1. If there are several, the plan lists them, and each fragment's Header holds its
+// number. If all files have the same header, the numbers are reset to 0, because no mapping is needed.
 func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 	var headers []*workpb.Header
-	numberByNames := map[string]uint32{} // the number of each header, by its column names
-	numberByLine := map[string]uint32{}  // the number of each header, by the first line of its files
+	numberByNames := map[string]uint32{} // keyed by the joined column names
+	numberByLine := map[string]uint32{}  // keyed by the raw header line, which saves reading further files
 	firstFile := -1
 	sampled := ci.samples
+
 	for i, fragment := range ci.plan.GetFragments() {
 		s := fileSample{fragmentIndex: i}
 		line := ci.cachedHeaderLine(i)
@@ -263,20 +299,25 @@ func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 			s = sampled[0]
 			sampled = sampled[1:]
 		} else if fragment.GetAssumed() {
-			continue
+			continue // an unopened object is assumed to be like the others
 		} else {
 			fragment.Header = numberByLine[line]
-			if fragment.Header > 0 || ci.isFullySampled || !ci.detectedTable.Header || fragment.GetSizeBytes() == 0 {
+			// If the sample covers the whole input, any file that it omits is blank.
+			hasNoHeader := ci.isFullySampled || !ci.detectedTable.Header || fragment.GetSizeBytes() == 0
+			if fragment.Header > 0 || hasNoHeader {
 				continue
 			}
 		}
+
 		inSample := s.Text != nil
 		names, err := ci.readColumnNames(ctx, &s)
 		if err != nil {
 			return err
-		} else if names == nil {
+		}
+		if names == nil {
 			continue
 		}
+
 		key := strings.Join(names, "\x00")
 		isNew := numberByNames[key] == 0
 		if isNew {
@@ -296,6 +337,7 @@ func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 			numberByLine[line] = fragment.Header
 		}
 	}
+
 	if len(headers) > 1 || ci.unionsByNameWithLastRun() {
 		ci.plan.Headers = headers
 		return nil
@@ -313,15 +355,19 @@ func (ci *csvSchemaInferrer) unifyHeaders(ctx context.Context) error {
 // first line, which format detection has saved. Otherwise it returns "".
 func (ci *csvSchemaInferrer) cachedHeaderLine(fragment int) string {
 	line := ci.sniffResult.CSVFirstLines[fragment]
-	if _, header := ci.detectedTable.ScanHeader([]byte(line+"\n"), false); ci.detectedTable.LinesEndInCR || len(header) != len(line)+1 {
+	_, header := ci.detectedTable.ScanHeader([]byte(line+"\n"), false)
+	isWholeHeader := len(header) == len(line)+len("\n")
+	if ci.detectedTable.LinesEndInCR || !isWholeHeader {
 		return ""
 	}
 	return line
 }
 
-// readColumnNames returns the column names of a file, and reads as much of the file as necessary. Names that are invalid in
-// SQL are replaced rather than refused, because programs can still read such a file.
+// readColumnNames returns the column names of a file, and reads as much of the file as necessary. Names that are
+// invalid in SQL are replaced rather than refused, because programs can still read such a file.
 func (ci *csvSchemaInferrer) readColumnNames(ctx context.Context, s *fileSample) (names []string, err error) {
+	// Quadruple the sample until it contains the whole header. Give up once the previous read, of size/4 bytes, was
+	// long enough for a preamble and the largest allowed record.
 	names, ok := ci.detectedTable.ColumnNames(s.Sample)
 	for size := int64(source.TypeInferenceBytes / source.MaxSampledFiles); !ok; size *= 4 {
 		if size/4 > ci.detectedTable.MaxRecordBytes+source.TypeInferenceBytes {
@@ -333,14 +379,18 @@ func (ci *csvSchemaInferrer) readColumnNames(ctx context.Context, s *fileSample)
 		}
 		names, ok = ci.detectedTable.ColumnNames(s.Sample)
 	}
+
+	// Record the first invalid name in csvHeaderErr, which fails the job only if a step needs the columns.
 	names = source.OverrideColumnNames(names, ci.Source)
 	for i, name := range names {
 		switch {
 		case ci.csvHeaderErr != nil:
 		case i == maxCSVColumns:
-			ci.csvHeaderErr = processor.Fatal("%s has %d columns, but the limit is %d: check --csv-delimiter, or use --format lines", ci.fragmentName(s.fragmentIndex), len(names), maxCSVColumns)
+			ci.csvHeaderErr = processor.Fatal("%s has %d columns, but the limit is %d: check --csv-delimiter, or use --format lines",
+				ci.fragmentName(s.fragmentIndex), len(names), maxCSVColumns)
 		case !utf8.ValidString(name):
-			ci.csvHeaderErr = processor.Fatal("%s: its header (%s) is not UTF-8: name the encoding, as in --encoding latin-1", ci.fragmentName(s.fragmentIndex), format.RecordExcerpt([]byte(name), maxExcerptBytes))
+			ci.csvHeaderErr = processor.Fatal("%s: its header (%s) is not UTF-8: name the encoding, as in --encoding latin-1",
+				ci.fragmentName(s.fragmentIndex), format.RecordExcerpt([]byte(name), maxExcerptBytes))
 		case strings.ContainsRune(name, 0):
 			ci.csvHeaderErr = processor.Fatal("%s: the name of the column %.60q holds a NUL byte: is the format right?", ci.fragmentName(s.fragmentIndex), name)
 		}
@@ -349,7 +399,8 @@ func (ci *csvSchemaInferrer) readColumnNames(ctx context.Context, s *fileSample)
 	return names, nil
 }
 
-// checkUnionByName checks a file whose columns differ from those of the first file.
+// checkUnionByName checks a file whose columns differ from those of the first file. That is allowed only with
+// --union-by-name, and only if the difference isn't merely the result of reading a file in the wrong dialect.
 func (ci *csvSchemaInferrer) checkUnionByName(first int, known []string, s fileSample, names []string) error {
 	referenceFile := ci.samples[ci.detectedTable.HeaderSampleIndex].fragmentIndex
 	for _, other := range []fileSample{s, ci.samples[0]} { // either of the two files may be the one with a different dialect
@@ -358,6 +409,7 @@ func (ci *csvSchemaInferrer) checkUnionByName(first int, known []string, s fileS
 			return ci.fileConflictError(other.fragmentIndex, referenceFile, "is written differently from %s: %s, or read them in separate jobs", difference)
 		}
 	}
+
 	if !ci.Source.GetUnionByName() {
 		return ci.fileConflictError(first, s.fragmentIndex, "has other columns than %s: %s (--union-by-name unites them; --csv-header=false if their first lines are records)",
 			explainHeaderDifference(known, names))
@@ -365,8 +417,8 @@ func (ci *csvSchemaInferrer) checkUnionByName(first int, known []string, s fileS
 	return nil
 }
 
-// explainDialectDifference describes how a file's own dialect differs from the dialect that was detected for all files. It
-// returns "" if they are the same.
+// explainDialectDifference describes how a file's own dialect differs from the dialect that was detected for all files.
+// It returns "" if they are the same.
 func (ci *csvSchemaInferrer) explainDialectDifference(own *textreader.CSVDetection, s fileSample) string {
 	ownNames, _ := own.ColumnNames(s.Sample)
 	names, _ := ci.detectedTable.ColumnNames(s.Sample)
@@ -382,7 +434,8 @@ func (ci *csvSchemaInferrer) explainDialectDifference(own *textreader.CSVDetecti
 	return ""
 }
 
-// warnSkippedLines tells the user about a detected preamble, detected comments, and a header that gets no invocation.
+// warnSkippedLines warns about lines that detection has decided to skip: a preamble, comments, and a header for which
+// the job's program won't run.
 func (ci *csvSchemaInferrer) warnSkippedLines() {
 	t := ci.detectedTable
 	reference := ci.samples[ci.detectedTable.HeaderSampleIndex]
@@ -406,6 +459,7 @@ func explainHeaderDifference(a, b []string) string {
 			return fmt.Sprintf("column %d is called %q in one and %q in the other", i+1, a[i], b[i])
 		}
 	}
+
 	counts := note.FormatCount(int64(len(a)), "column") + " and " + note.FormatCount(int64(len(b)), "column")
 	if len(a) > len(b) {
 		a, b = b, a

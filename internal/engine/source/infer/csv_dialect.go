@@ -12,8 +12,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// DetectDialect finds the format and the dialect of files that may end within a record. It changes the fragments, and returns
-// a plan that has them. It returns nil unless the files are text that can be cut between records.
+// An incremental job or a stream may read a file in sections, as the file grows. To cut sections between records, it
+// needs the dialect before it plans anything, and every section must then be read in that same dialect. DetectDialect
+// does the former, and pinListingDialect ensures the latter.
+
+// DetectDialect finds the format and the dialect of files whose last record may be incomplete. It modifies the
+// fragments, and returns a plan that contains them. It returns nil unless the files are text that can be cut between
+// records.
 func DetectDialect(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o source.Options) (*workpb.Plan, error) {
 	o.OnNote = nil
 	o.SniffEveryObject = true
@@ -36,10 +41,13 @@ func (in *Input) detectDialect(ctx context.Context) (bool, error) {
 	if !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
 		return hasRecords, nil
 	}
+
 	userOptions, err := in.userCSVOptions()
 	if err != nil {
 		return false, err
 	}
+
+	// Detect from complete lines only, because a line that is still being written could suggest the wrong dialect.
 	fileSamples, err := in.readSamples(ctx)
 	var samples []textreader.Sample
 	for _, start := range fileSamples {
@@ -47,6 +55,7 @@ func (in *Input) detectDialect(ctx context.Context) (bool, error) {
 			samples = append(samples, textreader.Sample{Text: lines})
 		}
 	}
+
 	in.plan.Csv = in.csvOptionsWithDialect(userOptions.Dialect)
 	if len(samples) > 0 {
 		in.plan.Csv = in.csvOptionsWithDialect(textreader.DetectCSV(samples, userOptions).Dialect)
@@ -66,6 +75,7 @@ func (in *Input) pinListingDialect(options textreader.UserCSVOptions) (textreade
 	if err != nil {
 		return options, err
 	}
+
 	options.Dialect = *d
 	options.HasDelimiter = true
 	options.HasQuote = true

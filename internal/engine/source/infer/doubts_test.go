@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// inferWarningsAndTypes describes the given files. It returns the notes about guesses, and the columns' types with their time
-// formats.
+// inferWarningsAndTypes infers the schema of the given files. It returns the notes about guesses, and the columns'
+// types with their time formats.
 func inferWarningsAndTypes(t *testing.T, options string, files []string) (notes, types string) {
 	t.Chdir(t.TempDir())
 	for i, text := range files {

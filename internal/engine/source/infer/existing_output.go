@@ -11,16 +11,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// FromExistingOutput describes the files that an output folder holds. If r.SQL is nil, files whose types differ aren't united.
+// FromExistingOutput treats the files that an output folder already contains as an input, so that a job which adds
+// files can match their schema. If r.OpenSQLPlanner is nil, the schemas of files that differ are not unified.
 func FromExistingOutput(ctx context.Context, r Request, output *source.ExistingOutput) (*Input, error) {
-	in := &Input{Request: r, sniffResult: &output.SniffResult, plan: &workpb.Plan{Fragments: output.SampledFiles, Columns: output.Columns, Mixed: output.HasMixedSchemas}}
+	plan := &workpb.Plan{Fragments: output.SampledFiles, Columns: output.Columns, Mixed: output.HasMixedSchemas}
+	in := &Input{Request: r, sniffResult: &output.SniffResult, plan: plan}
 	if r.OpenSQLPlanner == nil || len(output.FileSchemas) == 0 {
 		return in, nil
 	}
 	return in, in.unifyFileSchemas(ctx)
 }
 
-// FillExistingSchema stores the columns of an output's existing files in a step. The input comes from Held.
+// FillExistingSchema records the columns and the partition columns of an output's existing files in step.Existing,
+// along with an example value for each partition column. The input must come from FromExistingOutput.
 func (in *Input) FillExistingSchema(ctx context.Context, step *workpb.EncodeStep) {
 	existing := step.GetExisting()
 	for _, c := range in.sniffResult.Columns {
@@ -32,6 +35,7 @@ func (in *Input) FillExistingSchema(ctx context.Context, step *workpb.EncodeStep
 		}
 		existing.Columns = append(existing.Columns, &workpb.Column{Name: c.GetName(), Type: typ})
 	}
+
 	for _, name := range step.GetPartitionBy() {
 		values := in.PartitionValues(name)
 		typ := ""
@@ -40,7 +44,9 @@ func (in *Input) FillExistingSchema(ctx context.Context, step *workpb.EncodeStep
 		if in.sqlPlanner != nil {
 			typ = cmp.Or(format.FindColumn(existing.GetColumns(), name).GetType(), in.partitionTypeFromMetadata(ctx, name))
 		}
-		existing.Partitions = append(existing.Partitions, &workpb.Column{Name: name, Type: cmp.Or(typ, textreader.InferPartitionType(values)), Guessed: typ == ""})
+		existing.Partitions = append(existing.Partitions, &workpb.Column{
+			Name: name, Type: cmp.Or(typ, textreader.InferPartitionType(values)), Guessed: typ == "",
+		})
 		existing.Examples = append(existing.Examples, strings.ToValidUTF8(cmp.Or(values...), "\ufffd"))
 	}
 }

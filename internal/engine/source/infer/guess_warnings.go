@@ -13,10 +13,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// A sample sometimes supports more than one interpretation: 03/04/2026 may be in March or in April, and a first line
+// may be a header or a record. Detection picks one, and records the alternative. This file turns these alternatives
+// into notes that show the guess, and name the flag that overrides it.
+
 // maxTypeWarnings limits how many notes about the types of individual columns a plan gets.
 const maxTypeWarnings = 3
 
-// warnGuess tells the user about a doubtful guess, and names the flag that sets the value explicitly.
+// warnGuess adds a note about an ambiguous guess. The values alternate between the names and the values of the note's
+// parameters.
 func (in *Input) warnGuess(kind *note.Kind, values ...string) {
 	in.FileOptions.OnNote(kind.New(append(values, "table", in.FileOptions.TableNameForHints)...))
 }
@@ -31,16 +36,18 @@ func (in *Input) formatTypesFlag(c *workpb.Column, typ string) string {
 	return in.formatFlag("types", jobspec.QuoteIdentifierIfNeeded(c.GetName())+" "+typ)
 }
 
-// warnAmbiguousDialect adds a note if the guess of the preamble, the delimiter or the header is doubtful. It reports only
-// the first doubtful guess, because each guess depends on the previous ones.
+// warnAmbiguousDialect adds a note if the guess of the preamble, the delimiter or the header is ambiguous. It reports
+// only the first ambiguous guess, because each guess depends on the previous ones.
 func (ci *csvSchemaInferrer) warnAmbiguousDialect() {
 	t := ci.detectedTable
 	reference := ci.samples[ci.detectedTable.HeaderSampleIndex]
 	name := ci.fragmentName(reference.fragmentIndex)
+
 	if t.AlternativeSkipLines > 0 {
 		ci.warnGuess(note.GuessedNoPreamble, "file", name, "lines", strconv.Itoa(t.AlternativeSkipLines))
 		return
 	}
+
 	if t.AlternativeDelimiter != "" {
 		guess := note.GuessedDelimiter
 		if len(ci.plan.GetColumns()) == 1 {
@@ -53,6 +60,7 @@ func (ci *csvSchemaInferrer) warnAmbiguousDialect() {
 		ci.warnGuess(guess, "file", name, "delimiter", strconv.Quote(t.Delimiter), "other", t.AlternativeDelimiter, "other_name", other)
 		return
 	}
+
 	switch {
 	case t.IsHeaderUncertain && t.Header:
 		ci.warnGuess(note.GuessedHeader, "file", name)
@@ -61,8 +69,8 @@ func (ci *csvSchemaInferrer) warnAmbiguousDialect() {
 	}
 }
 
-// warnAmbiguousColumns adds notes about doubtful guesses for the detected columns, unless the job's options already remove
-// the doubt.
+// warnAmbiguousColumns adds notes about ambiguous guesses for the detected columns, unless the job's options already
+// remove the doubt.
 func (in *Input) warnAmbiguousColumns() {
 	ambiguousCount := 0
 	warnedOrder := false
@@ -72,7 +80,9 @@ func (in *Input) warnAmbiguousColumns() {
 		if detected == nil {
 			continue
 		}
-		if detected.Ambiguity.Evidence != "" && c.GetGuessed() && c.GetType() == detected.Type {
+
+		keepsGuessedType := c.GetGuessed() && c.GetType() == detected.Type
+		if detected.Ambiguity.Evidence != "" && keepsGuessedType {
 			ambiguousCount++
 			if ambiguousCount <= maxTypeWarnings {
 				guess := note.GuessedType
@@ -83,22 +93,30 @@ func (in *Input) warnAmbiguousColumns() {
 					"has", detected.Ambiguity.Evidence, "other", detected.Ambiguity.AlternativeType)
 			}
 		}
+
+		// Warn about each kind of date problem only once, because one flag fixes all columns.
 		if detected.ExampleDate != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {
-			warnedOrder = warnedOrder || in.warnGuessedDateOrder(c, detected.ExampleDate)
-			warnedCentury = warnedCentury || in.warnGuessedCentury(c, detected.ExampleDate)
+			if !warnedOrder {
+				warnedOrder = in.warnGuessedDateOrder(c, detected.ExampleDate)
+			}
+			if !warnedCentury {
+				warnedCentury = in.warnGuessedCentury(c, detected.ExampleDate)
+			}
 		}
 	}
+
 	if ambiguousCount > maxTypeWarnings {
 		in.warnGuess(note.GuessedMoreTypes, "columns", note.FormatCount(int64(ambiguousCount-maxTypeWarnings), "more column"))
 	}
 }
 
-// warnGuessedDateOrder adds a note that the order of day and month was guessed, with an example date from the column. It
-// returns false if there is no doubt. Dates with dots are not doubtful, because the countries that use them put
-// the day first.
+// warnGuessedDateOrder adds a note that the order of day and month was guessed, with an example date from the column.
+// It returns false if there is no doubt. Dates with dots are not ambiguous, because the countries that use them put the
+// day first.
 func (in *Input) warnGuessedDateOrder(c *workpb.Column, date string) bool {
 	guessed := c.GetTimeFormat()
 	swapped := textreader.SwapDayAndMonth(c.GetTimeFormat())
+	// The order makes no difference for a date such as 01/01/2026, provided that no unseen dates can follow.
 	isOrderIrrelevant := in.isFullySampled && !in.IsStream && textreader.ToISODate(date, guessed) == textreader.ToISODate(date, swapped)
 	if !c.GetOrderGuessed() || isOrderIrrelevant || strings.HasPrefix(guessed, "%d.") {
 		return false

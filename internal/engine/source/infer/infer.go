@@ -2,8 +2,8 @@
 // content, from the job's options, and from what earlier runs have found, but never from the words of a query. It
 // decides neither which files a job reads nor how they are cut.
 //
-// It works in two steps. New finds the format and the dialect, which every job needs. Input.InferSchema finds the types,
-// which only some steps need: a program can read files that are no table.
+// It works in two steps. New finds the format and the dialect, which every job needs. Input.InferSchema finds the
+// types, which only some steps need: a program can read files that are not tables.
 package infer
 
 import (
@@ -26,11 +26,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Request has all that a description depends on, apart from the listing.
+// Request holds everything that inference depends on, apart from the listing of the input's files.
 type Request struct {
-	// Source has the user's options.
+	// Source holds the user's options.
 	Source *pb.Source
-	// FileOptions says how files are reached, and has the hints for the guess of their format. Its Note must not be nil.
+	// FileOptions specifies how files are accessed, and holds hints for guessing their format. Its OnNote must not be
+	// nil.
 	FileOptions source.Options
 	// OpenSQLPlanner opens DuckDB, which only files with a schema and declared types need. The caller closes it.
 	OpenSQLPlanner func(context.Context) (*sql.Planner, error)
@@ -42,38 +43,42 @@ type Request struct {
 	TimeZone string
 	// SampleBytes is the size of the sample. Zero means source.TypeInferenceBytes.
 	SampleBytes int64
-	// TypesApplyToAllTables means that Source.Types applies to several tables, so it may name columns that this one lacks.
+
+	// TypesApplyToAllTables means that Source.Types applies to several tables, so it may name columns that this one
+	// lacks.
 	TypesApplyToAllTables bool
 	// HasMessageSchemas means that the listing's columns come from the schemas of messages, even if it has none.
 	HasMessageSchemas bool
 	// AllowsBadRecords means that the job may dead-letter bad records.
 	AllowsBadRecords bool
-	// RunsProgramPerRecord means that a program runs for each record, and uses no column's name. NeedsColumnNames means that the job
-	// needs the names nevertheless.
+	// RunsProgramPerRecord means that a program runs for each record, and uses no column's name. NeedsColumnNames means
+	// that the job needs the names nevertheless.
 	RunsProgramPerRecord, NeedsColumnNames bool
 
 	// IsStream means that the listing has only the first records of a stream, and IsFileStream that these come from
 	// files.
 	IsStream, IsFileStream bool
-	// PreviousPlan is an earlier plan of the same job, or of the stream that it continues. Its columns keep their types. It
-	// may be nil.
+	// PreviousPlan is an earlier plan of the same job, or of the stream that it continues. Its columns keep their
+	// types. It may be nil.
 	PreviousPlan *workpb.Plan
-	// KeepsPreviousColumns means that a stream gets all columns of Before. HasQueryChanged means that its query has changed since.
+	// KeepsPreviousColumns means that a stream gets all columns of PreviousPlan. HasQueryChanged means that its query
+	// has changed since.
 	KeepsPreviousColumns, HasQueryChanged bool
-	// LastRunSchema is nil unless the job is incremental. It is the TableSchema.NextRunSchema of the last run. It is needed because a few
-	// new files often reveal less than all files would. For example, a field may be absent, or all prices may be whole
-	// numbers.
+	// LastRunSchema is nil unless the job is incremental. It is the TableSchema.NextRunSchema of the last run. It is
+	// needed because a few new files often reveal less than all files would. For example, a field may be absent, or all
+	// prices may be whole numbers.
 	LastRunSchema *workpb.Plan
 	// IsIncrementalReplan means that an incremental job has been planned before.
 	IsIncrementalReplan bool
 	// TypeWidenings are the wider types to use, if the job was restarted for them.
 	TypeWidenings []*pb.Widening
-	// FindPassThroughColumns returns the columns that the job's queries only copy to their result, so that a restart may read them as
-	// text. It is nil unless queries or a stream's Python function get the input's values.
+	// FindPassThroughColumns returns the columns that the job's queries only copy to their result, so that a restart
+	// may read them as text. It is nil unless queries or a stream's Python function get the input's values.
 	FindPassThroughColumns func(_ context.Context, _ *TableSchema, hasEmpty bool) ([]string, error)
 }
 
-// Input is a described input.
+// Input holds what has been inferred about one input. New fills in the format and the dialect, and the first call of
+// InferSchema adds the columns. It is not safe for concurrent use.
 type Input struct {
 	Request
 	listing    connector.Listing // without its fragments
@@ -88,7 +93,7 @@ type Input struct {
 
 	columns                  []*workpb.Column // the columns of the files and of their folders; nil before inferColumns
 	partitionColumns         []*workpb.Column // the columns that come from folder names
-	declaredPartitionColumns []*workpb.Column // the folder columns whose types source.types declares
+	declaredPartitionColumns []*workpb.Column // the partition columns whose types source.types declares
 	nextRunSchema            *workpb.Plan     // see TableSchema.NextRunSchema
 }
 
@@ -103,9 +108,12 @@ func New(ctx context.Context, r Request, l *connector.Listing) (*Input, error) {
 	in.plan = proto.CloneOf(&workpb.Plan{Fragments: l.Fragments, Format: l.Format, Columns: l.Columns})
 	in.plan.LakeSchema = l.LakeSchema
 	in.plan.Encoding = r.Source.GetEncoding()
+
 	if l.Format == pb.Format_FORMAT_UNSPECIFIED {
 		return in, in.detectFormat(ctx)
 	}
+
+	// The connector has specified the format, so no file needs to be sniffed.
 	if len(l.Fragments) == 0 {
 		in.plan.Fragments = source.EmptyTableFragments()
 	}
@@ -121,12 +129,12 @@ func New(ctx context.Context, r Request, l *connector.Listing) (*Input, error) {
 }
 
 // KeyRanges returns a column's range in each of the given files that has values. It returns nil unless all these
-// ranges are known; see source.SniffResult.ValueRange.
+// ranges are known; see source.SniffResult.ColumnMinMax.
 func (in *Input) KeyRanges(files []*workpb.Fragment, column string) (ranges []sqlsplit.KeyRange) {
 	for _, f := range files {
 		low, high, isKnown := in.sniffResult.ColumnMinMax(f.GetPath(), column)
 		switch {
-		case f.GetExtent() == 0:
+		case f.GetExtent() == 0: // the file has no rows
 		case !isKnown:
 			return nil
 		case low <= high:
@@ -136,7 +144,7 @@ func (in *Input) KeyRanges(files []*workpb.Fragment, column string) (ranges []sq
 	return ranges
 }
 
-// SourceForSniffing returns the options by which the format of a listing's files is found.
+// SourceForSniffing returns the source options to use when detecting the format of a listing's files.
 func SourceForSniffing(src *pb.Source, l *connector.Listing) *pb.Source {
 	if l.IsRecordPerFile {
 		return &pb.Source{Format: pb.Format_FORMAT_FILES}
@@ -150,6 +158,7 @@ func (in *Input) detectFormat(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	in.plan.Format = in.sniffResult.Format
 	in.plan.Columns = in.sniffResult.Columns
 	in.plan.Documents = in.sniffResult.HasJSONDocuments
@@ -160,15 +169,16 @@ func (in *Input) detectFormat(ctx context.Context) (err error) {
 	return nil
 }
 
-// inferMessageSchema is like sniff, but for messages, whose format is known.
+// inferMessageSchema is like detectFormat, but for messages, whose format is known.
 func (in *Input) inferMessageSchema(ctx context.Context) error {
-	// Leave in.seen false, because a JSON message may have fields that its schema doesn't list.
+	// Leave in.isFullySampled false, because a JSON message may have fields that its schema doesn't list.
 	if in.HasMessageSchemas {
 		if size := proto.Size(&workpb.Plan{Columns: in.plan.Columns}); size > maxSchemaColumnBytes {
 			return processor.Fatal("the names and types of the schemas' fields have %d bytes, and %d are allowed: read fewer topics in one job", size, maxSchemaColumnBytes)
 		}
 		return nil
 	}
+
 	in.isFullySampled = !in.listing.MessageSample.IsPartial
 	switch in.plan.Format {
 	case pb.Format_FORMAT_LINES:
@@ -184,7 +194,8 @@ func (in *Input) inferMessageSchema(ctx context.Context) error {
 	return nil
 }
 
-// LacksMessageSample reports whether the input is messages, and neither one of them nor a schema shows their columns.
+// LacksMessageSample reports whether the input consists of messages, but there is neither a sample message nor a schema
+// to infer their columns from.
 func (in *Input) LacksMessageSample() bool {
 	if in.HasMessageSchemas {
 		return len(in.listing.Columns) == 0
@@ -197,8 +208,8 @@ func (in *Input) isSampleInListing() bool {
 	return in.listing.MessageSample != nil && in.listing.Format != pb.Format_FORMAT_UNSPECIFIED
 }
 
-// FillPlan sets the fields of a plan that describe its input. The plan gets its own columns and its own list of fragments,
-// but must copy a fragment before it changes one.
+// FillPlan sets the fields of a plan that describe its input. The plan gets its own columns and its own list of
+// fragments, but must copy a fragment before it changes one.
 func (in *Input) FillPlan(plan *workpb.Plan) {
 	plan.Fragments = slices.Clone(in.plan.Fragments)
 	plan.Format = in.plan.Format
@@ -211,19 +222,20 @@ func (in *Input) FillPlan(plan *workpb.Plan) {
 	plan.LakeSchema = in.plan.LakeSchema
 }
 
-// TableSchema is an input with its types. Its lists share the columns that they have in common.
+// TableSchema holds an input's typed columns. A column that occurs in several of the lists is the same pointer in each.
 type TableSchema struct {
-	// Columns are the columns that `*` stands for. Stored are those in the files, and Folders those that come from the
-	// names of folders.
+	// Columns are the columns that `*` stands for. FileColumns are those in the files, and PartitionColumns those that
+	// come from the names of folders.
 	Columns, FileColumns, PartitionColumns []*workpb.Column
-	// HasMixedSchemas and PassedOn are as in workpb.Plan.
+	// HasMixedSchemas and PassThroughColumns correspond to Mixed and PassedOn in workpb.Plan.
 	HasMixedSchemas    bool
 	PassThroughColumns []string
-	// NextRunSchema has the columns for an incremental job's next run. It is nil for other jobs, and in a repeated plan.
+	// NextRunSchema has the columns for an incremental job's next run. It is nil for other jobs, and in a repeated
+	// plan.
 	NextRunSchema *workpb.Plan
 }
 
-// HasInferredColumns reports whether Columns has nothing left to find out.
+// HasInferredColumns reports whether the columns are already known, so that InferSchema has no work to do.
 func (in *Input) HasInferredColumns() bool { return in.columns != nil }
 
 // InferSchema finds the input's columns and their types, once. The caller owns the result.
@@ -234,6 +246,7 @@ func (in *Input) InferSchema(ctx context.Context) (*TableSchema, error) {
 	return in.cloneSchema(), nil
 }
 
+// cloneSchema returns a copy of the schema. Each column is copied only once, so that the lists still share columns.
 func (in *Input) cloneSchema() *TableSchema {
 	copies := map[*workpb.Column]*workpb.Column{}
 	copyAll := func(columns []*workpb.Column) (own []*workpb.Column) {
@@ -245,6 +258,7 @@ func (in *Input) cloneSchema() *TableSchema {
 		}
 		return own
 	}
+
 	return &TableSchema{
 		Columns:            copyAll(in.columns),
 		FileColumns:        copyAll(in.plan.Columns),
@@ -271,7 +285,8 @@ func (in *Input) IsBlankCSV() bool {
 	return in.plan.GetFormat() == pb.Format_FORMAT_CSV && len(in.detectedColumns) == 0
 }
 
-// HasEmptyColumnOfType reports whether a column was guessed to have the given type because the sample has no value of it.
+// HasEmptyColumnOfType reports whether a column was guessed to have the given type because the sample has no value of
+// it.
 func (in *Input) HasEmptyColumnOfType(typ string) bool {
 	for _, c := range in.detectedColumns {
 		if c.IsEmptyInSample && c.Type == typ {
@@ -298,7 +313,7 @@ func (in *Input) IsEmptyInSample(c *workpb.Column) bool {
 // The column offset exists only for text.
 func (in *Input) VirtualColumns() []*workpb.Column {
 	if formats.Lookup(in.plan.GetFormat()).IsBinary() {
-		return format.LineColumns()[1:2]
+		return format.LineColumns()[1:2] // only filename
 	}
 	if in.listing.MessageSample != nil {
 		return slices.DeleteFunc(slices.Concat(format.LineColumns()[1:], format.KafkaMetadataColumns()), func(c *workpb.Column) bool {
@@ -315,7 +330,8 @@ func (in *Input) StreamsCSVByHeader() bool {
 	return in.IsFileStream && in.plan.GetFormat() == pb.Format_FORMAT_CSV && in.plan.GetCsv().GetHeader()
 }
 
-// hasUnopenedObjects reports whether describing has left some of the input's objects unopened.
+// hasUnopenedObjects reports whether format detection has skipped some remote objects, and assumed that they are like
+// the others.
 func (in *Input) hasUnopenedObjects() bool {
 	return slices.ContainsFunc(in.plan.GetFragments(), (*workpb.Fragment).GetAssumed)
 }
@@ -324,7 +340,7 @@ func (in *Input) newSourceReader() *source.Reader {
 	return source.NewReader(in.Source, in.plan, in.FileOptions)
 }
 
-// ensureSQLPlanner sets in.queries.
+// ensureSQLPlanner opens in.sqlPlanner, unless it is already open.
 func (in *Input) ensureSQLPlanner(ctx context.Context) (err error) {
 	if in.sqlPlanner == nil {
 		in.sqlPlanner, err = in.OpenSQLPlanner(ctx)
@@ -332,9 +348,11 @@ func (in *Input) ensureSQLPlanner(ctx context.Context) (err error) {
 	return err
 }
 
-// ParseDeclaredColumns parses column definitions as in CREATE TABLE. The argument what names their setting in error messages, and
+// ParseDeclaredColumns parses column definitions as in CREATE TABLE. The settingName appears in error messages, and
 // open is as in Request.OpenSQLPlanner.
-func ParseDeclaredColumns(ctx context.Context, settingName, text string, open func(context.Context) (*sql.Planner, error)) ([]*workpb.Column, error) {
+func ParseDeclaredColumns(
+	ctx context.Context, settingName, text string, open func(context.Context) (*sql.Planner, error),
+) ([]*workpb.Column, error) {
 	if text == "" {
 		return nil, nil
 	}
@@ -342,6 +360,7 @@ func ParseDeclaredColumns(ctx context.Context, settingName, text string, open fu
 	if text == "line VARCHAR" {
 		return []*workpb.Column{{Name: "line", Type: "VARCHAR"}}, nil
 	}
+
 	planner, err := open(ctx)
 	if err != nil {
 		return nil, err

@@ -40,7 +40,7 @@ func formatColumns(columns []*workpb.Column) string {
 	return strings.Join(list, ", ")
 }
 
-// inferInput lists and describes a source. It fails the test if that changes the listing.
+// inferInput lists a source and infers its format. It fails the test if that changes the listing.
 func inferInput(t *testing.T, src *pb.Source, tell func(*pb.Note)) *Input {
 	t.Helper()
 	fragments, err := source.ListWithoutStats(t.Context(), src, source.Options{})

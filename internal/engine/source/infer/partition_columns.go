@@ -20,13 +20,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file handles the columns whose values come from a file's path rather than from its content. These are the
+// optional column filename, and Hive-style partition columns: the path country=AT/year=2026/x.csv gives every row of
+// that file the columns country and year. A condition that uses only such columns can exclude files without opening
+// them (see PathFilter).
+
 // HasPathColumns reports whether columns may come from the files' paths. Only a query can add such columns.
 func (in *Input) HasPathColumns() bool {
 	return in.Source.GetFilename() || len(partitionKeys(in.Source, in.partitionedFiles())) > 0
 }
 
 // pathOnlyPart returns a minimal Part for a file. It has just enough information to compute the columns that come from
-// the file's path: filename and the folder columns.
+// the file's path: filename and the partition columns.
 func pathOnlyPart(src *pb.Source, f *workpb.Fragment) processor.Part {
 	return processor.Part{UserPath: f.GetName(), HivePartitionPath: source.HivePartitionPath(src, f)}
 }
@@ -49,8 +54,8 @@ func partitionKeys(src *pb.Source, fragments []*workpb.Fragment) (common []strin
 	return common
 }
 
-// inferPartitionType returns the type of a column that comes from folder names. It prefers the type that the job declares,
-// then the type that Millrace has recorded in the files, and otherwise guesses from the names.
+// inferPartitionType returns the type of a column that comes from folder names. It prefers the type that the job
+// declares, then the type that Millrace has recorded in the files, and otherwise guesses from the names.
 func (in *Input) inferPartitionType(ctx context.Context, name string) string {
 	if declared := format.FindColumn(in.declaredPartitionColumns, name); declared != nil {
 		return declared.GetType()
@@ -64,18 +69,24 @@ func (in *Input) inferPartitionType(ctx context.Context, name string) string {
 	return in.mergeLastRunPartitionType(name, textreader.InferPartitionType(in.PartitionValues(name)))
 }
 
-// partitionTypeFromMetadata returns the type that the files' metadata records for a column that comes from folder names.
-// It returns "" if no usable type is recorded.
+// partitionTypeFromMetadata returns the type that the files' metadata records for a column that comes from folder
+// names. It returns "" if no usable type is recorded.
 func (in *Input) partitionTypeFromMetadata(ctx context.Context, name string) string {
-	if typ := in.TypeFromFileMetadata(func(s *source.FileSchema) string { return s.PartitionColumnTypes[name] }); typ != "" && sqlsplit.IsSafeTypeName(typ) {
-		columns, err := in.sqlPlanner.Describe(ctx, duckdb.SelectNullsSQL([]*workpb.Column{{Name: name, Type: typ}}))
-		// Check that the values still fit. Other programs keep the recorded type even if they write the rows into
-		// differently named folders.
-		if err == nil && len(columns) == 1 && in.sqlPlanner.CheckValuesFitColumn(ctx, columns[0], in.PartitionValues(name)) == nil {
-			return columns[0].GetType()
-		}
+	typ := in.TypeFromFileMetadata(func(s *source.FileSchema) string { return s.PartitionColumnTypes[name] })
+	if typ == "" || !sqlsplit.IsSafeTypeName(typ) {
+		return ""
 	}
-	return ""
+	columns, err := in.sqlPlanner.Describe(ctx, duckdb.SelectNullsSQL([]*workpb.Column{{Name: name, Type: typ}}))
+	if err != nil || len(columns) != 1 {
+		return ""
+	}
+
+	// Check that the values still fit. Other programs keep the recorded type even if they write the rows into
+	// differently named folders.
+	if err := in.sqlPlanner.CheckValuesFitColumn(ctx, columns[0], in.PartitionValues(name)); err != nil {
+		return ""
+	}
+	return columns[0].GetType()
 }
 
 // PartitionValues returns the values of a column in the names of folders, without NULLs.
@@ -108,8 +119,8 @@ func GuessPartitionColumns(src *pb.Source, files []*workpb.Fragment) (columns []
 	return columns
 }
 
-// PartitionColumns returns the columns that come from the names of folders, after a call of Columns. It marks the columns
-// whose types are guessed.
+// PartitionColumns returns the columns that come from the names of folders, after a call of InferSchema. It marks the
+// columns whose types are guessed.
 func (in *Input) PartitionColumns() (columns []*workpb.Column) {
 	for _, c := range in.partitionColumns {
 		columns = append(columns, &workpb.Column{
@@ -121,8 +132,8 @@ func (in *Input) PartitionColumns() (columns []*workpb.Column) {
 	return columns
 }
 
-// declarePartitionColumn records the type that the job declares for a folder column. It fails unless all of the column's
-// values fit that type.
+// declarePartitionColumn records the type that the job declares for a partition column. It fails unless all of the
+// column's values fit that type.
 func (in *Input) declarePartitionColumn(ctx context.Context, c *workpb.Column) error {
 	if err := in.ensureSQLPlanner(ctx); err != nil {
 		return err
@@ -134,8 +145,8 @@ func (in *Input) declarePartitionColumn(ctx context.Context, c *workpb.Column) e
 	return nil
 }
 
-// fileColumnTakesPrecedence reports whether a column inside the files takes precedence over a folder column with the same name. It
-// is false if the files have no such column, or if the job sets hive_partitioning explicitly.
+// fileColumnTakesPrecedence reports whether a column inside the files takes precedence over a partition column with the
+// same name. It is false if the files have no such column, or if the job sets hive_partitioning explicitly.
 func (in *Input) fileColumnTakesPrecedence(name string) bool {
 	return !in.Source.GetHivePartitioning() && format.FindColumn(in.plan.GetColumns(), name) != nil
 }
@@ -158,8 +169,8 @@ func (in *Input) addFilenameColumn() error {
 	return nil
 }
 
-// addPartitionColumns adds the columns that come from folder names. If such a column overrides a column inside the files,
-// it also takes over that column's position.
+// addPartitionColumns adds the columns that come from folder names. If such a column overrides a column inside the
+// files, it also takes over that column's position.
 func (in *Input) addPartitionColumns(ctx context.Context) {
 	for _, name := range partitionKeys(in.Source, in.partitionedFiles()) {
 		partition := &workpb.Column{Name: name, Type: in.inferPartitionType(ctx, name)}
@@ -169,10 +180,11 @@ func (in *Input) addPartitionColumns(ctx context.Context) {
 			continue
 		case at < 0:
 			in.columns = append(in.columns, partition)
-		// Skip this name, because an earlier folder column has the same name in a different case.
+		// Skip this name, because an earlier partition column has the same name in a different case.
 		case at >= len(in.plan.Columns):
 			continue
 		default:
+			// The file's own column must keep its position for reading, so hide it under another name.
 			in.columns[at] = partition
 			in.plan.Columns[at] = &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
 		}
@@ -180,11 +192,12 @@ func (in *Input) addPartitionColumns(ctx context.Context) {
 	}
 }
 
-// PathFilter is a query's condition on what the paths of files show.
+// PathFilter is the part of a query's condition that can be evaluated from the listing alone, without opening files.
 type PathFilter struct {
-	// Condition is SQL over the column filename, the Folders and the Listed columns.
+	// Condition is SQL over the column filename, the PartitionColumns and the ListingColumns.
 	Condition string
-	// PartitionColumns are the columns that come from folder names. Listed are "path" and "size" for the format "files".
+	// PartitionColumns are the columns that come from folder names. ListingColumns are "path" and "size" for the format
+	// "files".
 	PartitionColumns, ListingColumns []*workpb.Column
 	// NowUnixMicros is the time that the condition sees, in microseconds since 1970.
 	NowUnixMicros int64
@@ -195,17 +208,19 @@ type PathFilter struct {
 func (p PathFilter) PruneFiles(
 	ctx context.Context, planner *sql.Planner, src *pb.Source, fragments []*workpb.Fragment,
 ) (kept, pruned []*workpb.Fragment) {
+	// Build a VALUES table with one row for each file: its index, followed by the columns that the condition may use.
 	rows := make([]string, len(fragments))
-	const index = `"file/index"` // can't clash with a folder column, whose name has no slash
+	const index = `"file/index"` // can't clash with a partition column, whose name has no slash
 	columns := p.PartitionColumns
 	names := []string{index}
 	if format.FindColumn(columns, "filename") == nil {
-		columns = slices.Concat(columns, format.LineColumns()[1:2])
+		columns = slices.Concat(columns, format.LineColumns()[1:2]) // add filename
 	}
 	listed := p.ListingColumns
 	for _, c := range slices.Concat(columns, listed) {
 		names = append(names, duckdb.QuoteName(c.GetName()))
 	}
+
 	for i, f := range fragments {
 		values := []string{fmt.Sprint(i)}
 		for _, c := range columns {
@@ -216,11 +231,15 @@ func (p PathFilter) PruneFiles(
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}
-	matching, err := planner.RowsWithFrozenClock(duckdb.WithoutPlanningLimits(ctx), p.NowUnixMicros, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
-		index, strings.Join(rows, ", "), strings.Join(names, ", "), p.Condition))
+
+	query := fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
+		index, strings.Join(rows, ", "), strings.Join(names, ", "), p.Condition)
+	matching, err := planner.RowsWithFrozenClock(duckdb.WithoutPlanningLimits(ctx), p.NowUnixMicros, query)
 	if err != nil {
 		return fragments, nil
 	}
+
+	// The matching indexes are in ascending order, so the next one to expect is matching[len(kept)].
 	for i, f := range fragments {
 		if len(kept) < len(matching) && matching[len(kept)][0] == strconv.Itoa(i) {
 			kept = append(kept, f)

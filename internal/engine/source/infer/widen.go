@@ -14,6 +14,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// Types are guessed from a sample, so a later value may not fit, such as 2.5 in a column that seemed to be BIGINT. The
+// batch that meets such a value reports a wider type, and the job is planned again with Request.TypeWidenings. This
+// file applies these widenings, and rescans the input for more, so that one restart is usually enough.
+//
+// A pass-through column (Plan.PassedOn) is one that the job's queries only copy to their result. It may be widened all
+// the way to text without changing what the queries mean.
+
 // maxRescanBytes is how much of the input is read to find wider column types for a restarted job. A single
 // worker does that reading, so it can't cover all of a large input.
 const maxRescanBytes = 1 << 30
@@ -22,7 +29,8 @@ const maxRescanBytes = 1 << 30
 // read as text if the job has to restart. If the job has already been restarted, it also applies the wider types.
 func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
 	guessed := slices.DeleteFunc(slices.Clone(in.plan.GetColumns()), func(c *workpb.Column) bool { return !c.GetGuessed() })
-	// later means that queries will get values that were not in the sample.
+
+	// Guesses can turn out wrong only if queries will receive values that were not in the sample.
 	hasUnsampledValues := in.FindPassThroughColumns != nil && len(guessed) > 0 && (!in.isFullySampled || in.IsStream)
 	if hasUnsampledValues {
 		in.plan.PassedOn, err = in.FindPassThroughColumns(ctx, in.cloneSchema(), slices.ContainsFunc(guessed, (*workpb.Column).GetEmpty))
@@ -31,6 +39,8 @@ func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
 		}
 		in.plan.PassedOn = slices.DeleteFunc(in.plan.PassedOn, func(name string) bool { return format.FindColumn(guessed, name) == nil })
 	}
+
+	// A column stays marked as Empty only if values may still arrive, and a query depends on their type.
 	for _, c := range guessed {
 		c.Empty = c.GetEmpty() && hasUnsampledValues && !slices.Contains(in.plan.GetPassedOn(), c.GetName())
 	}
@@ -42,6 +52,7 @@ func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
 			c.Versions = ""
 		}
 	}
+
 	if len(in.TypeWidenings) > 0 {
 		in.applyTypeWidenings(in.TypeWidenings)
 		in.rescanForWiderTypes(ctx, guessed)
@@ -49,9 +60,9 @@ func (in *Input) refineGuessedTypes(ctx context.Context) (err error) {
 	return nil
 }
 
-// applyTypeWidenings applies wider types, and returns the columns that have changed. A hostile worker may have chosen the
-// types, so they are applied only to guessed columns, and only if they really are wider. The columns still count
-// as guessed: a value that would lose information in the new type is a bad record.
+// applyTypeWidenings applies wider types, and returns the columns that have changed. A hostile worker may have chosen
+// the types, so they are applied only to guessed columns, and only if they really are wider. The columns still count as
+// guessed: a value that would lose information in the new type is a bad record.
 func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Column) {
 	for _, w := range list {
 		if w.GetTable() != in.TableName {
@@ -61,14 +72,19 @@ func (in *Input) applyTypeWidenings(list []*pb.Widening) (changed []*workpb.Colu
 		if w.GetTimeFormat() != "" && c.GetOrderGuessed() {
 			changed = append(changed, in.swapGuessedDateOrders()...)
 		}
+
 		// The column was empty in the sample, but has values after all. Start from BIGINT, which text still widens
 		// to VARCHAR.
 		if c.GetEmpty() {
 			c.Type = "BIGINT"
 			c.Empty = false
 			in.plan.PassedOn = append(in.plan.PassedOn, c.GetName())
-		} else if t := textreader.WidenTypes(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
-			continue
+		} else {
+			wider := textreader.WidenTypes(c.GetType(), w.GetWider())
+			isWider := wider != "" && wider != c.GetType()
+			if !c.GetGuessed() || !isWider {
+				continue
+			}
 		}
 		c.Type = cmp.Or(textreader.WidenTypes(c.GetType(), w.GetWider()), c.GetType())
 		if !slices.Contains(changed, c) {
@@ -90,14 +106,15 @@ func (in *Input) swapGuessedDateOrders() (changed []*workpb.Column) {
 	return changed
 }
 
-// rescanForWiderTypes widens columns until they can hold the values in the first maxRescanBytes of the input. The restart was
-// caused by one batch, but other batches may need even wider types. After a column is widened, it is scanned
-// again, because a DOUBLE can't hold every BIGINT.
+// rescanForWiderTypes widens columns until they can hold the values in the first maxRescanBytes of the input. The
+// restart was caused by one batch, but other batches may need even wider types. After a column is widened, it is
+// scanned again, because a DOUBLE can't hold every BIGINT.
 func (in *Input) rescanForWiderTypes(ctx context.Context, columns []*workpb.Column) {
 	var splits []*workpb.Split
 	for _, f := range in.plan.GetFragments() {
 		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
 	}
+
 	for len(columns) > 0 {
 		collector := &source.WideningCollector{Plan: in.plan, TableName: in.TableName, Splits: splits}
 		bytesRead := int64(0)
@@ -117,6 +134,7 @@ func (in *Input) rescanForWiderTypes(ctx context.Context, columns []*workpb.Colu
 			// the job's batches will report that.
 		}
 		stop()
+
 		columns = in.applyTypeWidenings(collector.Widenings)
 		if len(columns) > 0 {
 			in.FileOptions.OnNote(protocol.WideningRestartNote(collector.Widenings))

@@ -21,6 +21,11 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
+// This file turns the remote parts of a batch into local ones. For each part, it reads the file's footer, and finds the
+// blocks (runs of row groups) that overlap the part's rows. Each block becomes one excerpt, which is downloaded unless
+// the disk cache already has it. Because an excerpt omits the row groups that can't match, the part's row numbers are
+// finally translated to those of the excerpt.
+
 // BatchFetcher holds the excerpts that one attempt at a batch reads. An excerpt is a local copy of some row groups and
 // columns of a remote Parquet file.
 type BatchFetcher struct {
@@ -42,15 +47,15 @@ type FetchRequest struct {
 	Selection *workpb.Selection
 	// WillBeReread means that later batches will read the same parts, so the excerpts are worth keeping.
 	WillBeReread bool
-	// IsBatchSplittable means that the parts are the input of a batch that can be split in half if it needs too much disk
-	// space.
+	// IsBatchSplittable means that the parts are the input of a batch that can be split in half if it needs too much
+	// disk space.
 	IsBatchSplittable bool
 }
 
-// NewBatchFetcher returns a new batch, which the caller closes.
+// NewBatchFetcher returns a fetcher for one attempt at a batch, which the caller closes.
 func (f *CacheFolder) NewBatchFetcher() *BatchFetcher { return &BatchFetcher{folder: f} }
 
-// Close releases the batch's excerpts. The Batch may still be used afterwards to fetch other excerpts.
+// Close releases the batch's excerpts. The fetcher may still be used afterwards to fetch other excerpts.
 func (b *BatchFetcher) Close() {
 	for _, ref := range b.excerptRefs {
 		b.folder.cache.releaseExcerpt(ref.excerpt, ref.isPartlyRead)
@@ -86,19 +91,23 @@ const diskSpaceTimeout = time.Minute
 // Fetch downloads excerpts for the given parts of remote Parquet files. It returns local parts in the same
 // order, which the caller reads by their Path. They may omit rows that don't meet the selection's condition.
 //
-// If the disk has no room, the outcome depends on the batch:
-//   - A large divisible batch fails as if it had run out of memory, so that it is split in half.
+// If the cache is full, the outcome depends on the batch:
+//   - A large splittable batch fails as if it had run out of memory, so that it is split in half.
 //   - A batch that already holds excerpts fails, because other batches may be waiting for their disk space.
-//   - Any other batch waits for room.
+//   - Any other batch waits for space.
 func (b *BatchFetcher) Fetch(ctx context.Context, parts []processor.Part, r FetchRequest) ([]processor.Part, error) {
 	cache := b.folder.cache
 	holdsExcerpts := len(b.excerptRefs) > 0
 	waitCtx, cancel := context.WithTimeout(ctx, diskSpaceTimeout)
 	defer cancel()
+
 	for {
 		local, err := b.fetchParts(ctx, parts, r)
 		blocks := slices.Concat(local...)
-		b.isWorthSplitting = b.isWorthSplitting || r.IsBatchSplittable && max(len(parts), len(blocks)) > maxUnsplitBlocks
+		if r.IsBatchSplittable && max(len(parts), len(blocks)) > maxUnsplitBlocks {
+			b.isWorthSplitting = true
+		}
+
 		fullErr, isCacheFull := errors.AsType[cacheFullError](err)
 		switch {
 		case !isCacheFull:
@@ -108,6 +117,8 @@ func (b *BatchFetcher) Fetch(ctx context.Context, parts []processor.Part, r Fetc
 		case holdsExcerpts:
 			return nil, err
 		}
+
+		// Release what has been fetched so far before waiting, so that waiting batches can't block each other.
 		needed := fullErr.neededBytes + b.excerptBytes()
 		b.Close()
 		if !cache.waitForSpace(waitCtx, needed) {
@@ -131,6 +142,8 @@ func (b *BatchFetcher) fetchParts(ctx context.Context, parts []processor.Part, r
 	if _, err := b.folder.EnsurePath(); err != nil {
 		return nil, err
 	}
+
+	// The first error cancels ctx, which makes the remaining tasks return at once, and is reported as its cause.
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	start := func(group *errgroup.Group, do func() error) {
@@ -144,12 +157,14 @@ func (b *BatchFetcher) fetchParts(ctx context.Context, parts []processor.Part, r
 			return nil
 		})
 	}
+
+	// File tasks start block tasks, so they need separate limits. In one group, they could occupy all its slots.
 	var files, blocks errgroup.Group
 	files.SetLimit(bucket.DefaultConcurrency)
 	blocks.SetLimit(bucket.DefaultConcurrency)
 	local := make([][][]processor.Part, len(parts))
 	for i, part := range parts {
-		if part.OpenRemoteObject == nil {
+		if part.OpenRemoteObject == nil { // the part is already local
 			local[i] = [][]processor.Part{{part}}
 			continue
 		}
@@ -166,6 +181,8 @@ func (b *BatchFetcher) fetchParts(ctx context.Context, parts []processor.Part, r
 			return nil
 		})
 	}
+
+	// Wait for the files first, because they may still be adding tasks to blocks.
 	return local, cmp.Or(files.Wait(), blocks.Wait(), context.Cause(ctx))
 }
 
@@ -179,14 +196,17 @@ type remotePart struct {
 
 func openRemotePart(ctx context.Context, part processor.Part) (p remotePart, err error) {
 	// For a whole file, ignore the row range, because the parts of a stream's table have no row counts.
-	p.Part, p.rowRange = part, span{part.FromRow, part.ToRow}
+	p.Part = part
+	p.rowRange = span{part.FromRow, part.ToRow}
 	if part.IsWholeFile {
 		p.rowRange = span{0, math.MaxInt64}
 	}
+
 	p.object, err = part.OpenRemoteObject()
-	if err == nil {
-		p.footer, err = ReadFooter(ctx, p.object)
+	if err != nil {
+		return p, err
 	}
+	p.footer, err = ReadFooter(ctx, p.object)
 	return p, err
 }
 
@@ -195,24 +215,32 @@ func openRemotePart(ctx context.Context, part processor.Part) (p remotePart, err
 func (b *BatchFetcher) fetchBlock(ctx context.Context, p remotePart, block []encodedRowGroup, r FetchRequest) ([]processor.Part, error) {
 	first := block[0]
 	last := block[len(block)-1]
+	blockRows := span{first.firstRow, last.firstRow + last.rowCount}
 	e := b.folder.cache.acquireExcerpt(excerptKey{b.folder, p.footer.object, first.firstRow, r.Selection}, r.WillBeReread)
 	b.lock.Lock()
-	b.excerptRefs = append(b.excerptRefs, excerptRef{e, !p.rowRange.contains(span{first.firstRow, last.firstRow + last.rowCount})})
+	b.excerptRefs = append(b.excerptRefs, excerptRef{excerpt: e, isPartlyRead: !p.rowRange.contains(blockRows)})
 	b.lock.Unlock()
+
 	if err := e.ensureDownloaded(ctx, p, block); err != nil {
 		return nil, err
 	}
+
 	from := e.toLocalRow(p.rowRange.from)
 	to := e.toLocalRow(p.rowRange.to)
 	if from >= to {
 		return nil, nil
 	}
 	return []processor.Part{{
-		Name: p.Name, UserPath: p.UserPath, HivePartitionPath: p.HivePartitionPath, FromRow: from, ToRow: to, IsWholeFile: to-from == e.toLocalRow(math.MaxInt64),
-		FetchLocalPath:   func() (string, error) { return e.path, nil },
-		CheckUnchanged:   func() error { return nil },
-		FloatColumnNames: e.floatColumnNames,
-		Lakehouse:        e.renumberDeletedRows(p.Lakehouse),
+		Name:              p.Name,
+		UserPath:          p.UserPath,
+		HivePartitionPath: p.HivePartitionPath,
+		FromRow:           from,
+		ToRow:             to,
+		IsWholeFile:       to-from == e.toLocalRow(math.MaxInt64),
+		FetchLocalPath:    func() (string, error) { return e.path, nil },
+		CheckUnchanged:    func() error { return nil },
+		FloatColumnNames:  e.floatColumnNames,
+		Lakehouse:         e.renumberDeletedRows(p.Lakehouse),
 	}}, nil
 }
 
@@ -229,6 +257,7 @@ func (e *excerpt) ensureDownloaded(ctx context.Context, p remotePart, block []en
 	if e.isDownloaded {
 		return nil
 	}
+
 	layout, err := p.footer.planExcerpt(block, toPhysicalSelection(e.selection, p.Lakehouse))
 	if err != nil {
 		return p.footer.invalidFileError(err)
@@ -241,12 +270,14 @@ func (e *excerpt) ensureDownloaded(ctx context.Context, p remotePart, block []en
 			return cmp.Or(err, os.Remove(e.path))
 		}
 	}
+
 	e.isDownloaded = true
 	e.remoteRowRanges = layout.rowRanges
 	return nil
 }
 
-// toLocalRow converts a row number in the object to a row number in the excerpt.
+// toLocalRow converts a row number in the object to a row number in the excerpt, by counting the excerpt's rows that
+// precede it. For example, if the excerpt holds the rows [0, 100) and [300, 400), row 350 becomes row 150.
 func (e *excerpt) toLocalRow(row int64) (n int64) {
 	for _, s := range e.remoteRowRanges {
 		n += min(max(row, s.from), s.to) - s.from

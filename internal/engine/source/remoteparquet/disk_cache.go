@@ -16,6 +16,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file decides how long excerpts stay on disk. An excerpt is never evicted while a batch holds a reference to it.
+// When the last reference is released, it is deleted at once, unless it is likely to be read again:
+//
+//   - A request has announced that later batches will read it too (keepUntilFolderCloses).
+//   - Its batch is being split, and the halves will need it (keepUntilNextUse).
+//   - A batch has read only some of its rows, and it is among the folder's most recent such excerpts.
+//
+// An excerpt that is kept for one of these reasons is still evicted as soon as another one needs its space.
+
 // maxPartlyReadExcerpts is the maximum number of partly read excerpts that a folder keeps for later batches.
 const maxPartlyReadExcerpts = 8
 
@@ -26,11 +35,11 @@ type DiskCache struct {
 	// MaxBytes limits the size of all excerpts; no limit if 0.
 	MaxBytes int64
 
-	lock             sync.Mutex // also guards all folders of the disk
+	lock             sync.Mutex // also guards all folders of the cache
 	excerpts         map[excerptKey]*excerpt
 	usedBytes        int64
 	createdFileCount int           // the number of excerpt files created so far
-	spaceReleased    chan struct{} // closed when an excerpt is released; nil unless a batch has waited for room
+	spaceReleased    chan struct{} // closed when an excerpt is released; nil unless a batch has waited for space
 }
 
 // CacheFolder holds the excerpts for one step of a job. Only the DuckDB instances of that step may read the folder.
@@ -52,7 +61,8 @@ type excerptKey struct {
 type excerpt struct {
 	excerptKey
 	path string
-	// Disk.lock guards the fields in this group.
+
+	// DiskCache.lock guards the fields in this group.
 	refCount              int
 	reservedBytes         int64
 	keepUntilFolderCloses bool // keep the excerpt until its folder is closed or its disk space is needed
@@ -75,12 +85,14 @@ func (f *CacheFolder) EnsurePath() (string, error) {
 	if _, err := os.Lstat(f.path); !errors.Is(err, fs.ErrNotExist) {
 		return f.path, err
 	}
+
 	// The folder is new, or a cleanup tool has removed it. Either way, it has no excerpts.
 	f.removeAllExcerpts()
 	path, err := os.MkdirTemp(f.cache.TempDir, "parquet-")
-	if err == nil {
-		f.path, err = filepath.EvalSymlinks(path)
+	if err != nil {
+		return f.path, err
 	}
+	f.path, err = filepath.EvalSymlinks(path)
 	return f.path, err
 }
 
@@ -100,8 +112,8 @@ func (f *CacheFolder) removeAllExcerpts() {
 	}
 }
 
-// acquireExcerpt returns the excerpt for a key, and creates it if necessary. The excerpt exists at least until the caller
-// passes it to release.
+// acquireExcerpt returns the excerpt for a key, and creates it if necessary. The excerpt exists at least until the
+// caller passes it to releaseExcerpt.
 func (d *DiskCache) acquireExcerpt(k excerptKey, keepUntilFolderCloses bool) *excerpt {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -111,17 +123,19 @@ func (d *DiskCache) acquireExcerpt(k excerptKey, keepUntilFolderCloses bool) *ex
 		if d.excerpts == nil {
 			d.excerpts = map[excerptKey]*excerpt{}
 		}
-		e = &excerpt{excerptKey: k, path: filepath.Join(k.folder.path, strconv.Itoa(d.createdFileCount)+".parquet"), downloadLock: make(chan struct{}, 1)}
+		path := filepath.Join(k.folder.path, strconv.Itoa(d.createdFileCount)+".parquet")
+		e = &excerpt{excerptKey: k, path: path, downloadLock: make(chan struct{}, 1)}
 		d.excerpts[k] = e
 	}
+
 	e.refCount++
 	e.keepUntilFolderCloses = e.keepUntilFolderCloses || keepUntilFolderCloses
 	e.keepUntilNextUse = false
 	return e
 }
 
-// releaseExcerpt ends one use of an excerpt. If unfinished is true, other batches will read more rows of the excerpt, so
-// it is kept for a while.
+// releaseExcerpt ends one use of an excerpt. If isPartlyRead is true, other batches will read more rows of the excerpt,
+// so it is kept for a while.
 func (d *DiskCache) releaseExcerpt(e *excerpt, isPartlyRead bool) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -130,6 +144,9 @@ func (d *DiskCache) releaseExcerpt(e *excerpt, isPartlyRead bool) {
 		close(d.spaceReleased)
 		d.spaceReleased = nil
 	}
+
+	// Move a partly read excerpt to the end of the folder's LRU list. If the list overflows, its oldest excerpt becomes
+	// the candidate for removal instead.
 	if f := e.folder; isPartlyRead {
 		f.partlyReadExcerpts = append(slices.DeleteFunc(f.partlyReadExcerpts, func(other *excerpt) bool { return other == e }), e)
 		if len(f.partlyReadExcerpts) <= maxPartlyReadExcerpts {
@@ -138,7 +155,9 @@ func (d *DiskCache) releaseExcerpt(e *excerpt, isPartlyRead bool) {
 		e = f.partlyReadExcerpts[0]
 		f.partlyReadExcerpts = f.partlyReadExcerpts[1:]
 	}
-	if wanted := e.keepUntilFolderCloses || e.keepUntilNextUse || slices.Contains(e.folder.partlyReadExcerpts, e); e.refCount == 0 && !wanted {
+
+	isWanted := e.keepUntilFolderCloses || e.keepUntilNextUse || slices.Contains(e.folder.partlyReadExcerpts, e)
+	if e.refCount == 0 && !isWanted {
 		d.removeExcerpt(e)
 	}
 }
@@ -153,18 +172,22 @@ func (d *DiskCache) removeExcerpt(e *excerpt) {
 	e.reservedBytes = 0
 }
 
-// reserveSpace reserves disk space for an excerpt. It removes unused excerpts to make room.
+// reserveSpace sets an excerpt's reservation to size bytes, and evicts unused excerpts if necessary. It returns a
+// cacheFullError if waiting for other batches could free enough space.
 func (d *DiskCache) reserveSpace(e *excerpt, size int64) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
+
 	fits := func() bool { return d.MaxBytes == 0 || size-e.reservedBytes <= d.MaxBytes-d.usedBytes }
 	for _, other := range d.excerpts {
 		if fits() {
 			break
-		} else if other.refCount == 0 {
+		}
+		if other.refCount == 0 {
 			d.removeExcerpt(other)
 		}
 	}
+
 	if !fits() {
 		failure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_DISK_FULL, "no room to fetch %d bytes of %s: %d of %d bytes are in use; "+
 			"select fewer columns, or raise the workers' --temp-bytes", size, e.object.url, d.usedBytes, d.MaxBytes)
@@ -175,6 +198,7 @@ func (d *DiskCache) reserveSpace(e *excerpt, size int64) error {
 		}
 		return cacheFullError{failure, size}
 	}
+
 	d.usedBytes = d.usedBytes + size - e.reservedBytes
 	e.reservedBytes = size
 	return nil
@@ -196,8 +220,8 @@ func (d *DiskCache) waitForSpace(ctx context.Context, size int64) bool {
 	return false
 }
 
-// availableBytes returns how many bytes of the disk's limit are not in use by any batch. It also returns a channel that is
-// closed when more bytes may have become available.
+// availableBytes returns how many bytes of the disk's limit are not in use by any batch. It also returns a channel that
+// is closed when more bytes may have become available.
 func (d *DiskCache) availableBytes() (bytes int64, released <-chan struct{}) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -213,7 +237,7 @@ func (d *DiskCache) availableBytes() (bytes int64, released <-chan struct{}) {
 	return bytes, d.spaceReleased
 }
 
-// cacheFullError means that an excerpt would fit on the disk, but other excerpts take up the room.
+// cacheFullError means that an excerpt would fit on the disk, but other excerpts occupy the space.
 type cacheFullError struct {
 	error
 	neededBytes int64

@@ -15,10 +15,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
+// This file fetches and caches footers. A Parquet file has this layout:
+//
+//	"PAR1" | column chunks and indexes | footer | footer size (4 bytes) | "PAR1"
+//
+// The footer's size is unknown until the end of the file has been read, so the first request fetches a tail that is
+// long enough for most footers, and a second one fetches the remainder if necessary. The tail is kept, because it may
+// also contain chunks that would otherwise need a request of their own.
+
 // The sizes are in bytes.
 const (
-	// initialTailBytes is the size of the first request for a footer. A file of up to maxWholeFetchBytes bytes is fetched whole
-	// instead.
+	// initialTailBytes is the size of the first request for a footer. A file of up to maxWholeFetchBytes bytes is
+	// fetched whole instead.
 	initialTailBytes, maxWholeFetchBytes = 64 << 10, 256 << 10
 	// maxFooterBytes limits the size of one footer, and the total size of the large footers that are being read at
 	// once.
@@ -43,8 +51,8 @@ type Footer struct {
 	thriftFields []thriftField
 	leafColumns  []leafColumn
 	rowGroups    []encodedRowGroup
-	// sectionOffsets holds the start offsets of all parts of the file, such as chunks, in ascending order. The last offset
-	// is the footer's.
+	// sectionOffsets holds the start offsets of all sections of the file, such as chunks, in ascending order. The last
+	// offset is the footer's.
 	sectionOffsets []int64
 	summary        FooterSummary
 }
@@ -79,8 +87,8 @@ func (f *Footer) SchemaOnlyFile() []byte {
 	return append([]byte(magic), f.encodeWithRowGroups(nil, 0)...)
 }
 
-// ReadSchemaOnlyFile returns a Parquet file with no rows, and with the same schema and metadata as the given local file. Unlike
-// ReadFooter, it doesn't check or cache the row groups.
+// ReadSchemaOnlyFile returns a Parquet file with no rows, and with the same schema and metadata as the given local
+// file. Unlike ReadFooter, it doesn't check or cache the row groups.
 func ReadSchemaOnlyFile(file io.ReaderAt, size int64) ([]byte, error) {
 	f := &Footer{object: objectVersion{size: size}, fileTail: make([]byte, trailerBytes)}
 	if n, err := file.ReadAt(f.fileTail, size-trailerBytes); n < trailerBytes {
@@ -90,6 +98,7 @@ func ReadSchemaOnlyFile(file io.ReaderAt, size int64) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	encoded := make([]byte, length)
 	if _, err := file.ReadAt(encoded, size-trailerBytes-length); err != nil {
 		return nil, err
@@ -100,7 +109,7 @@ func ReadSchemaOnlyFile(file io.ReaderAt, size int64) ([]byte, error) {
 	return f.SchemaOnlyFile(), nil
 }
 
-// copyByteRange writes a range of the file to a writer. It requests the bytes that are not already in f.tail.
+// copyByteRange writes a range of the file to a writer. It requests the bytes that are not already in f.fileTail.
 func (f *Footer) copyByteRange(ctx context.Context, o processor.RemoteObject, s span, to io.Writer) error {
 	tailStart := o.Size - int64(len(f.fileTail))
 	if s.from < tailStart {
@@ -108,11 +117,12 @@ func (f *Footer) copyByteRange(ctx context.Context, o processor.RemoteObject, s 
 			return err
 		}
 	}
+
 	_, err := to.Write(f.fileTail[max(s.from-tailStart, 0):max(s.to-tailStart, 0)])
 	return err
 }
 
-// extendTail fetches more bytes, so that f.tail has the given size.
+// extendTail fetches more bytes, so that f.fileTail has the given size.
 func (f *Footer) extendTail(ctx context.Context, o processor.RemoteObject, size int64) error {
 	tail := bytes.NewBuffer(make([]byte, 0, size+bytes.MinRead))
 	err := f.copyByteRange(ctx, o, span{o.Size - size, o.Size}, tail)
@@ -142,10 +152,11 @@ func ReadFooter(ctx context.Context, o processor.RemoteObject) (*Footer, error) 
 // in the error message.
 func CheckFooter(ctx context.Context, name string, file *io.SectionReader) error {
 	f := &Footer{object: objectVersion{url: name, size: file.Size()}}
-	return f.fetchAndDecode(ctx, processor.RemoteObject{Size: file.Size(), CopyRange: func(_ context.Context, offset, length int64, to io.Writer) error {
+	copyRange := func(_ context.Context, offset, length int64, to io.Writer) error {
 		_, err := io.CopyN(to, io.NewSectionReader(file, offset, length), length)
 		return err
-	}})
+	}
+	return f.fetchAndDecode(ctx, processor.RemoteObject{Size: file.Size(), CopyRange: copyRange})
 }
 
 // fetchAndDecode reads and checks the footer.
@@ -157,6 +168,7 @@ func (f *Footer) fetchAndDecode(ctx context.Context, o processor.RemoteObject) e
 	if err := f.extendTail(ctx, o, max(firstRequestBytes, 0)); err != nil {
 		return err
 	}
+
 	size, err := f.encodedSize()
 	if err != nil {
 		return f.invalidFileError(err)
@@ -170,7 +182,9 @@ func (f *Footer) fetchAndDecode(ctx context.Context, o processor.RemoteObject) e
 			return err
 		}
 	}
-	if err := f.decode(f.fileTail[int64(len(f.fileTail))-trailerBytes-size:][:size]); err != nil {
+
+	footerStart := int64(len(f.fileTail)) - trailerBytes - size
+	if err := f.decode(f.fileTail[footerStart:][:size]); err != nil {
 		return f.invalidFileError(err)
 	}
 	return nil
@@ -178,12 +192,13 @@ func (f *Footer) fetchAndDecode(ctx context.Context, o processor.RemoteObject) e
 
 // encodedSize returns the size of the encoded footer, as stated in the trailer.
 func (f *Footer) encodedSize() (int64, error) {
-	if bytes.HasSuffix(f.fileTail, []byte("PARE")) {
+	if bytes.HasSuffix(f.fileTail, []byte("PARE")) { // the magic bytes of a file with an encrypted footer
 		return 0, errEncrypted
 	}
 	if len(f.fileTail) < trailerBytes || !bytes.HasSuffix(f.fileTail, []byte(magic)) {
 		return 0, errors.New("it doesn't end with " + magic + ", so it is incomplete or has another format")
 	}
+
 	switch size := int64(binary.LittleEndian.Uint32(f.fileTail[len(f.fileTail)-trailerBytes:])); {
 	case size > f.object.size-trailerBytes-int64(len(magic)):
 		return 0, errors.New("its footer is larger than the file")
@@ -198,7 +213,9 @@ func (f *Footer) invalidFileError(err error) error {
 	return processor.Fatal("%s: can't be read as Parquet: %v", f.object.url, err)
 }
 
-// estimateMemoryBytes estimates the bytes that a footer takes.
+// estimateMemoryBytes estimates the memory that a footer occupies: 1 KiB of fixed overhead, the tail, 8 bytes for each
+// offset, and about 64 for each leaf and row group. The encoded metadata is not counted, because it points into the
+// tail.
 func (f *Footer) estimateMemoryBytes() int {
 	return 1<<10 + cap(f.fileTail) + 8*cap(f.sectionOffsets) + 64*(cap(f.leafColumns)+cap(f.rowGroups))
 }
@@ -224,12 +241,15 @@ func (c *footerCache) get(object objectVersion) *Footer {
 	return element.Value.(*Footer)
 }
 
+// put caches a footer, unless its object has no version by which a change could be detected. It evicts before it
+// inserts, so that even a footer larger than the limit stays until the next one arrives.
 func (c *footerCache) put(f *Footer) {
 	c.lock.Lock()
 	defer c.lock.Unlock()
 	if f.object.version == "" || c.elementsByObject[f.object] != nil {
 		return
 	}
+
 	for c.totalBytes > maxFooterCacheBytes {
 		oldest := c.lruList.Remove(c.lruList.Back()).(*Footer)
 		c.totalBytes -= oldest.estimateMemoryBytes()

@@ -7,6 +7,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// The data files of Delta and Iceberg tables need two translations. A table may store a column under a physical name
+// that differs from the name in the query, for example after a rename. It may also mark rows as deleted by their
+// position in the file, and these positions change in an excerpt.
+
 // toPhysicalSelection translates the column names in a selection to the names that are used inside a data file of a
 // Delta or Iceberg table. For a file that doesn't belong to such a table, the second argument is nil.
 func toPhysicalSelection(s *workpb.Selection, file *processor.LakehouseFile) *workpb.Selection {
@@ -33,6 +37,7 @@ func toPhysicalCondition(c *workpb.Condition, mapping *processor.ColumnMapping) 
 	if c.GetColumn() == nil {
 		return physical
 	}
+
 	m := mapping.Column(c.GetColumn().GetName())
 	if m.IsMissing() {
 		return &workpb.Condition{}
@@ -41,17 +46,19 @@ func toPhysicalCondition(c *workpb.Condition, mapping *processor.ColumnMapping) 
 	return physical
 }
 
-// renumberDeletedRows returns a copy of a LakeFile in which the numbers of the deleted rows refer to the excerpt instead of
-// the original file. The numbers differ because the excerpt leaves out some row groups.
+// renumberDeletedRows returns a copy of a LakehouseFile in which the numbers of the deleted rows refer to the excerpt
+// instead of the original file. The numbers differ because the excerpt leaves out some row groups.
 func (e *excerpt) renumberDeletedRows(file *processor.LakehouseFile) *processor.LakehouseFile {
 	if file == nil {
 		return nil
 	}
+
 	local := &processor.LakehouseFile{Mapping: file.Mapping, ConstantsByColumn: file.ConstantsByColumn, DeletedRows: roaring64.New()}
 	deleted := file.DeletedRows.Iterator()
-	localStart := int64(0)
+	localStart := int64(0) // the excerpt's row number for remoteRows.from
 	for _, remoteRows := range e.remoteRowRanges {
-		for deleted.AdvanceIfNeeded(uint64(remoteRows.from)); deleted.HasNext() && deleted.PeekNext() < uint64(remoteRows.to); {
+		deleted.AdvanceIfNeeded(uint64(remoteRows.from))
+		for deleted.HasNext() && deleted.PeekNext() < uint64(remoteRows.to) {
 			local.DeletedRows.Add(deleted.Next() - uint64(remoteRows.from) + uint64(localStart))
 		}
 		localStart += remoteRows.size()

@@ -33,7 +33,7 @@ const (
 	minBlockBytes = 4 << 20
 	// maxCoalesceGapBytes is the largest gap between two chunks that are still fetched in one request.
 	maxCoalesceGapBytes = 32 << 10
-	// maxRequestBytes is the largest request.
+	// maxRequestBytes is the most that one request fetches.
 	maxRequestBytes = 8 << 20
 )
 
@@ -41,8 +41,8 @@ const (
 // excerpt repeats that metadata, so a file with a lot of it gets larger blocks.
 const minDataToMetadataRatio = 8
 
-// unfetchedChunkOffset is the offset that an excerpt's footer records for the chunks of columns that were not fetched. It lies
-// far beyond the end of the file, so reading such a chunk fails.
+// unfetchedChunkOffset is the offset that an excerpt's footer records for the chunks of columns that were not fetched.
+// It lies far beyond the end of the file, so reading such a chunk fails.
 const unfetchedChunkOffset = 1 << 60
 
 // IsUnfetchedColumnError reports whether DuckDB has failed because it needs a column that was not selected.
@@ -62,19 +62,21 @@ func (s span) contains(inner span) bool {
 // rowGroupBlocks divides the file's row groups into runs of adjacent groups, called blocks. It returns the blocks that
 // overlap the given rows. The division is the same for all batches, so that batches can share excerpts.
 func (f *Footer) rowGroupBlocks(rows span) (blocks [][]encodedRowGroup) {
-	first := 0
-	bytes := int64(0)
 	metadataBytes := int64(0)
 	for _, field := range f.thriftFields {
 		metadataBytes += int64(len(field.encodedValue))
 	}
 	minBytes := max(minBlockBytes, minDataToMetadataRatio*metadataBytes)
+
+	first := 0        // the first row group of the current block
+	bytes := int64(0) // the size of the current block so far
 	for i, g := range f.rowGroups {
 		bytes += g.sizeBytes
 		if bytes < minBytes && i+1 < len(f.rowGroups) {
 			continue
 		}
-		if f.rowGroups[first].firstRow < rows.to && rows.from < g.firstRow+g.rowCount {
+		overlapsRows := f.rowGroups[first].firstRow < rows.to && rows.from < g.firstRow+g.rowCount
+		if overlapsRows {
 			blocks = append(blocks, f.rowGroups[first:i+1])
 		}
 		first = i + 1
@@ -99,6 +101,8 @@ func (l *excerptLayout) size() int64 {
 func (f *Footer) planExcerpt(block []encodedRowGroup, selection *workpb.Selection) (*excerptLayout, error) {
 	l := &excerptLayout{}
 	selectedLeaves := f.selectedLeafIndexes(selection)
+
+	// Choose the row groups that may match, and collect the byte ranges of their selected chunks.
 	var kept []*decodedRowGroup
 	var chunks []span
 	for _, stored := range block {
@@ -113,16 +117,20 @@ func (f *Footer) planExcerpt(block []encodedRowGroup, selection *workpb.Selectio
 		l.rowRanges = append(l.rowRanges, span{stored.firstRow, stored.firstRow + stored.rowCount})
 		for _, i := range selectedLeaves {
 			// Old Parquet writers record too small a size for a chunk. So fetch all bytes up to the start of the
-			// next part of the file.
+			// next section of the file.
 			next, _ := slices.BinarySearch(f.sectionOffsets, g.columnChunks[i].to)
 			chunks = append(chunks, span{g.columnChunks[i].from, f.sectionOffsets[next]})
 		}
 	}
+
+	// In the excerpt, the ranges follow the magic bytes without gaps.
 	l.remoteByteRanges = coalesceRanges(chunks)
 	l.localOffsets = []int64{int64(len(magic))}
 	for i, r := range l.remoteByteRanges {
 		l.localOffsets = append(l.localOffsets, l.localOffsets[i]+r.size())
 	}
+
+	// Build a footer that points to the chunks' new offsets.
 	encoded := make([][]byte, len(kept))
 	rows := int64(0)
 	for k, g := range kept {
@@ -141,6 +149,8 @@ func (f *Footer) planExcerpt(block []encodedRowGroup, selection *workpb.Selectio
 	return l, nil
 }
 
+// selectedLeafIndexes returns the leaves of the selected columns. A leaf without a name is always included, because it
+// might belong to any column (see leafColumn.topLevelName).
 func (f *Footer) selectedLeafIndexes(selection *workpb.Selection) (indexes []int) {
 	selected := map[string]bool{"": true}
 	for _, name := range selection.GetColumns() {
@@ -176,7 +186,8 @@ func (l *excerptLayout) toLocalOffset(offset int64) int64 {
 // requestLimiter limits the concurrent requests for chunks, across the whole process.
 var requestLimiter = semaphore.NewWeighted(bucket.DefaultConcurrency)
 
-// downloadExcerpt makes an excerpt's file. The footer comes last, so that the file is invalid until all chunks are complete.
+// downloadExcerpt writes an excerpt's file, using parallel range requests. The footer is written last, so that the file
+// is invalid until all chunks are complete.
 func (f *Footer) downloadExcerpt(ctx context.Context, o processor.RemoteObject, l *excerptLayout, path string) (err error) {
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
@@ -186,6 +197,7 @@ func (f *Footer) downloadExcerpt(ctx context.Context, o processor.RemoteObject, 
 	if _, err := file.WriteString(magic); err != nil {
 		return err
 	}
+
 	copies, ctx := errgroup.WithContext(ctx)
 	for _, r := range l.remoteByteRanges {
 		for from := r.from; from < r.to; from += maxRequestBytes {
@@ -201,6 +213,7 @@ func (f *Footer) downloadExcerpt(ctx context.Context, o processor.RemoteObject, 
 	if err := copies.Wait(); err != nil {
 		return err
 	}
+
 	_, err = file.WriteAt(l.footer, l.localOffsets[len(l.remoteByteRanges)])
 	return err
 }

@@ -10,6 +10,10 @@ import (
 	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
+// Parquet stores a schema as a flat list: the elements of a tree in depth-first order, each with its number of
+// children. The first element is the root, its children are the top-level columns, and only the leaves have data. This
+// file validates that tree, and determines for each leaf whether prune.go can use its statistics.
+
 // maxSchemaDepth limits the nesting of a schema, because Arrow's library and DuckDB walk a schema recursively.
 const maxSchemaDepth = 256
 
@@ -27,7 +31,8 @@ type columnOrder struct {
 	isFlatColumn     bool
 	physicalType     parquet.Type
 	fixedLengthBytes int // the length in bytes, for the type FIXED_LEN_BYTE_ARRAY
-	// typeFamily is the result of sqlTypeFamily for the leaf's DuckDB type. It is empty if the leaf's bounds are not used.
+	// typeFamily is the result of sqlTypeFamily for the leaf's DuckDB type. It is empty if the leaf's bounds are not
+	// used.
 	typeFamily string
 	isUnsigned bool
 	// timeUnitExponent is the power of 10 that converts a stored time to DuckDB's unit.
@@ -36,7 +41,7 @@ type columnOrder struct {
 
 // parseLeafColumns checks that a schema is one tree, and returns its leaves.
 func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) {
-	remainingChildren := []int32{1} // for each enclosing group, the number of its children not yet visited
+	remainingChildren := []int32{1} // a stack: for each enclosing group, the number of its children not yet visited
 	column := ""
 	seen := map[string]bool{"": true}
 	hasRenamedColumns := false
@@ -44,9 +49,11 @@ func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) 
 		depth := len(remainingChildren) - 1
 		if depth < 0 || element.GetNumChildren() < 0 {
 			return nil, errCorruptFooter
-		} else if depth > maxSchemaDepth {
+		}
+		if depth > maxSchemaDepth {
 			return nil, fmt.Errorf("its schema has more levels than the limit of %d", maxSchemaDepth)
 		}
+
 		remainingChildren[depth]--
 		if depth == 1 {
 			column = sqlname.FoldCase(element.Name)
@@ -62,6 +69,8 @@ func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) 
 		default:
 			leaves = append(leaves, leafColumn{topLevelName: column})
 		}
+
+		// Leave the groups whose last child this was.
 		for len(remainingChildren) > 0 && remainingChildren[len(remainingChildren)-1] == 0 {
 			remainingChildren = remainingChildren[:len(remainingChildren)-1]
 		}
@@ -69,6 +78,8 @@ func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) 
 	if len(remainingChildren) > 0 {
 		return nil, errCorruptFooter
 	}
+
+	// Don't use bounds that were computed in an unknown sort order.
 	for i, o := range m.ColumnOrders[:min(len(m.ColumnOrders), len(leaves))] {
 		if !o.IsSetTYPE_ORDER() {
 			leaves[i].typeFamily = ""
@@ -80,10 +91,13 @@ func parseLeafColumns(m metadata.FileMetaData) (leaves []leafColumn, err error) 
 	return leaves, nil
 }
 
-// familyByPhysicalType maps Parquet's physical types to type families (see sqlTypeFamily). It applies to columns without a
-// logical type annotation.
+// familyByPhysicalType maps Parquet's physical types to type families (see sqlTypeFamily). It applies to columns
+// without a logical type annotation.
 var familyByPhysicalType = map[parquet.Type]string{
-	parquet.Types.Int32: exactNumericFamily(0), parquet.Types.Int64: exactNumericFamily(0), parquet.Types.Float: "FLOAT", parquet.Types.Double: "DOUBLE",
+	parquet.Types.Int32:  exactNumericFamily(0),
+	parquet.Types.Int64:  exactNumericFamily(0),
+	parquet.Types.Float:  "FLOAT",
+	parquet.Types.Double: "DOUBLE",
 }
 
 // parseColumnOrder determines how to read the minimum and maximum of the schema's element i, which must not be nested.
@@ -95,6 +109,9 @@ func parseColumnOrder(m metadata.FileMetaData, i int) columnOrder {
 	if element.IsSetConvertedType() {
 		converted = element.GetConvertedType().String()
 	}
+
+	// Parquet has two kinds of annotation: logical types, and the older converted types. Writers normally set both, but
+	// only the logical type of a timestamp can express nanoseconds, and whether it is in UTC.
 	switch {
 	case logical != nil && logical.IsSetTIMESTAMP():
 		t := logical.GetTIMESTAMP()
@@ -121,7 +138,7 @@ func parseColumnOrder(m metadata.FileMetaData, i int) columnOrder {
 		o.typeFamily = "VARCHAR"
 	case converted == "DECIMAL":
 		o.typeFamily = exactNumericFamily(int(element.GetScale()))
-	case strings.Contains(converted, "INT_"):
+	case strings.Contains(converted, "INT_"): // INT_8 to INT_64, and UINT_8 to UINT_64
 		o.typeFamily = exactNumericFamily(0)
 		o.isUnsigned = converted[0] == 'U'
 	case converted == "" && logical == nil:
@@ -130,7 +147,8 @@ func parseColumnOrder(m metadata.FileMetaData, i int) columnOrder {
 	return o
 }
 
-// exactNumericFamily returns the name of the type family (see sqlTypeFamily) for integers and decimals with the given scale.
+// exactNumericFamily returns the name of the type family (see sqlTypeFamily) for integers and decimals with the given
+// scale.
 func exactNumericFamily(scale int) string { return fmt.Sprint("exact ", scale) }
 
 // sqlTypeFamily returns the family of a type. Two types are in the same family if a cast between them doesn't change

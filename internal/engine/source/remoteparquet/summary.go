@@ -8,13 +8,15 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/metadata"
 )
 
-// FooterSummary combines the descriptions of a file's row groups.
+// FooterSummary aggregates the metadata of a file's row groups. It gives the range of each integer column, and reveals
+// data that the footer doesn't refer to, as in Parquet files that have been concatenated.
 type FooterSummary struct {
 	// MinByColumn has the minimum of each leaf, which has a meaning only if the leaf is stored as INT32 or INT64. It is
-	// math.MinInt64 if the statistics don't tell, and math.MaxInt64 if all values are NULL. It is nil if the file has
+	// math.MinInt64 if statistics are missing, and math.MaxInt64 if all values are NULL. It is nil if the file has
 	// no row group.
 	MinByColumn []int64
-	// MaxByColumn has the maximum of each leaf. It ignores chunks without statistics, and so is only good for estimates.
+	// MaxByColumn has the maximum of each leaf. It ignores chunks without statistics, and so is only good for
+	// estimates.
 	MaxByColumn []int64
 
 	rowGroupCount int64
@@ -34,7 +36,7 @@ func newSummary(fileBytes, footerBytes int64) FooterSummary {
 	return FooterSummary{footerOffset: fileBytes - trailerBytes - footerBytes, footerBytes: footerBytes}
 }
 
-// addRowGroups adds the row groups of m.
+// addRowGroups extends the bounds and the end of the data to cover the row groups of m.
 func (s *FooterSummary) addRowGroups(m *metadata.FileMetaData) {
 	for _, g := range m.RowGroups {
 		s.rowGroupCount++
@@ -42,24 +44,27 @@ func (s *FooterSummary) addRowGroups(m *metadata.FileMetaData) {
 			s.MinByColumn = append(s.MinByColumn, slices.Repeat([]int64{math.MaxInt64}, missing)...)
 			s.MaxByColumn = append(s.MaxByColumn, slices.Repeat([]int64{math.MinInt64}, missing)...)
 		}
+
 		for i, column := range g.Columns {
 			c := column.MetaData
 			if c == nil {
 				continue
 			}
+
 			start := c.DataPageOffset
-			if c.GetDictionaryPageOffset() >= int64(len(magic)) {
+			if c.GetDictionaryPageOffset() >= int64(len(magic)) { // some writers use offset 0 for "no dictionary"
 				start = c.GetDictionaryPageOffset()
 			}
 			s.dataEndOffset = max(s.dataEndOffset, start+c.TotalCompressedSize,
 				c.GetBloomFilterOffset()+int64(c.GetBloomFilterLength()),
 				column.GetColumnIndexOffset()+int64(column.GetColumnIndexLength()),
 				column.GetOffsetIndexOffset()+int64(column.GetOffsetIndexLength()))
+
 			switch stats := c.Statistics; {
-			case c.NumValues == 0, stats != nil && stats.GetNullCount() == c.NumValues:
+			case c.NumValues == 0, stats != nil && stats.GetNullCount() == c.NumValues: // no values, or only NULLs
 			case stats == nil:
 				s.MinByColumn[i] = math.MinInt64
-			case stats.MinValue == nil:
+			case stats.MinValue == nil: // an old writer, which sets only the deprecated fields
 				s.MinByColumn[i] = min(s.MinByColumn[i], decodeBound(stats.Min))
 				s.MaxByColumn[i] = max(s.MaxByColumn[i], decodeBound(stats.Max))
 			default:
@@ -81,10 +86,13 @@ func decodeBound(encoded []byte) int64 {
 	return math.MinInt64
 }
 
-// UnreferencedBytes returns the number of bytes before the footer that the footer doesn't describe, or 0 if they are too few for a
-// file with rows. A few are usual, because many writers repeat a chunk's description after the chunk.
+// UnreferencedBytes returns the size of the gap between the data that the footer describes and the footer itself, or 0
+// if the gap is too small to hide another file with rows. A small gap is normal, because many writers repeat a chunk's
+// metadata after the chunk.
 func (s FooterSummary) UnreferencedBytes() int64 {
-	if gap := s.footerOffset - s.dataEndOffset; gap > s.footerBytes/(s.rowGroupCount+1) {
+	// The footer describes the schema and each row group, so this approximates the metadata of one row group.
+	toleratedBytes := s.footerBytes / (s.rowGroupCount + 1)
+	if gap := s.footerOffset - s.dataEndOffset; gap > toleratedBytes {
 		return gap
 	}
 	return 0

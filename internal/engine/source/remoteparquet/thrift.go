@@ -2,7 +2,6 @@ package remoteparquet
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -18,8 +17,8 @@ import (
 // copied byte for byte. Decoding and re-encoding them could lose types that DuckDB knows but the Arrow library
 // doesn't.
 
-// numRowsFieldID and rowGroupsFieldID are the Thrift IDs of two fields of a footer. maxFooterFields limits the number of a
-// footer's fields; the Parquet format currently defines 9.
+// numRowsFieldID and rowGroupsFieldID are the Thrift IDs of two fields of a footer. maxFooterFields limits the number
+// of a footer's fields; the Parquet format currently defines 9.
 const (
 	numRowsFieldID, rowGroupsFieldID = 3, 4
 	maxFooterFields                  = 32
@@ -60,6 +59,7 @@ func newThriftCodec(data []byte) thriftCodec {
 func (c thriftCodec) readRawValue(kind thrift.TType) ([]byte, error) {
 	rest := c.buffer.Bytes()
 	err := c.Skip(context.Background(), kind)
+	// The codec rejects a length that exceeds either the data or the limit. Only the former means corruption.
 	refused, ok := errors.AsType[thrift.TProtocolException](err)
 	hasLongValue := ok && refused.TypeId() == thrift.SIZE_LIMIT && len(rest) > maxThriftValueBytes
 	switch size := len(rest) - c.buffer.Len(); {
@@ -72,8 +72,8 @@ func (c thriftCodec) readRawValue(kind thrift.TType) ([]byte, error) {
 	}
 }
 
-// newOfSameType and newOfElementType allocate structs of the Arrow library. They infer the type from their argument, because the
-// types are in an internal package and can't be named here.
+// newOfSameType and newOfElementType allocate structs of the Arrow library. They infer the type from their argument,
+// because the types are in an internal package and can't be named here.
 func newOfSameType[T any](*T) *T { return new(T) }
 
 func newOfElementType[T any]([]*T) *T { return new(T) }
@@ -83,12 +83,15 @@ func newMetadata() (m metadata.FileMetaData) {
 	return m
 }
 
-// decode reads and checks a footer.
+// decode parses and validates an untrusted footer. To bound the memory that it needs, it decodes one row group at a
+// time, and keeps only their encoded form.
 func (f *Footer) decode(encoded []byte) error {
 	groups, err := f.splitFields(newThriftCodec(encoded))
 	if err != nil {
 		return err
 	}
+
+	// Decode everything but the row groups, to obtain the schema.
 	m := newMetadata()
 	if m.Read(context.Background(), newThriftCodec(f.encodeWithRowGroups(nil, 0))) != nil {
 		return errCorruptFooter
@@ -100,6 +103,7 @@ func (f *Footer) decode(encoded []byte) error {
 	if err != nil {
 		return err
 	}
+
 	data := span{int64(len(magic)), f.object.size - trailerBytes - int64(len(encoded))}
 	f.summary = newSummary(f.object.size, int64(len(encoded)))
 	rows := int64(0)
@@ -108,30 +112,39 @@ func (f *Footer) decode(encoded []byte) error {
 	remainingBytes := 2 * data.size()
 	for _, encoded := range groups {
 		g, err := decodeRowGroup(encoded)
-		if err != nil || g.rowCount < 0 || g.rowCount > math.MaxInt64-rows {
-			return cmp.Or(err, errCorruptFooter)
+		if err != nil {
+			return err
+		}
+		if g.rowCount < 0 || g.rowCount > math.MaxInt64-rows {
+			return errCorruptFooter
 		}
 		f.summary.addRowGroups(&g.singleGroupFooter)
 		if g.rowCount == 0 {
 			continue
 		}
-		if len(g.columnChunks) != len(f.leafColumns) || slices.ContainsFunc(g.columnChunks, func(c columnChunk) bool { return !data.contains(c.span) }) {
+
+		isOutsideData := func(c columnChunk) bool { return !data.contains(c.span) }
+		if len(g.columnChunks) != len(f.leafColumns) || slices.ContainsFunc(g.columnChunks, isOutsideData) {
 			return errCorruptFooter
 		}
 		remainingBytes -= g.sizeBytes
 		if remainingBytes < 0 {
 			return errCorruptFooter
 		}
+
 		f.rowGroups = append(f.rowGroups, encodedRowGroup{rows, g.rowCount, g.sizeBytes, encoded})
 		rows += g.rowCount
-		f.sectionOffsets = append(f.sectionOffsets, slices.DeleteFunc(g.sectionOffsets, func(at int64) bool { return !data.contains(span{at, at}) })...)
+		validOffsets := slices.DeleteFunc(g.sectionOffsets, func(at int64) bool { return !data.contains(span{at, at}) })
+		f.sectionOffsets = append(f.sectionOffsets, validOffsets...)
 	}
+
 	f.sectionOffsets = append(f.sectionOffsets, data.to)
 	slices.Sort(f.sectionOffsets)
 	return nil
 }
 
-// splitFields sets f.fields, and returns the encoded row groups.
+// splitFields splits a footer into its fields without decoding them. It sets f.thriftFields, and returns the encoded
+// row groups.
 func (f *Footer) splitFields(c thriftCodec) (groups [][]byte, err error) {
 	for range maxFooterFields {
 		_, wireType, id, err := c.ReadFieldBegin(context.Background())
@@ -149,6 +162,7 @@ func (f *Footer) splitFields(c thriftCodec) (groups [][]byte, err error) {
 		if err != nil {
 			return nil, err
 		}
+
 		// Skip boolean fields. Thrift stores no separate value bytes for them, and Parquet defines none in the
 		// footer.
 		if wireType != thrift.BOOL {
@@ -165,9 +179,11 @@ func splitRowGroups(c thriftCodec) (groups [][]byte, err error) {
 	_, count, err := c.ReadListBegin(context.Background())
 	if err != nil {
 		return nil, errCorruptFooter
-	} else if count > maxRowGroups {
+	}
+	if count > maxRowGroups {
 		return nil, fmt.Errorf("it has more row groups than the limit of %d: write larger ones", maxRowGroups)
 	}
+
 	groups = make([][]byte, count)
 	for i := 0; i < count && err == nil; i++ {
 		groups[i], err = c.readRawValue(thrift.STRUCT)
@@ -195,12 +211,13 @@ func (f *Footer) encodeWithRowGroups(groups [][]byte, rows int64) []byte {
 	return append(binary.LittleEndian.AppendUint32(c.buffer.Bytes(), uint32(c.buffer.Len())), magic...)
 }
 
-// decodedRowGroup is a row group's description.
+// decodedRowGroup is the decoded metadata of a row group.
 type decodedRowGroup struct {
 	rowCount, sizeBytes int64
 	columnChunks        []columnChunk // one for each leaf
 	sectionOffsets      []int64       // the offsets of its chunks, Bloom filters and page indexes
-	// singleGroupFooter is a footer that has only this row group. It holds the library's form of the group, whose type can't be named.
+	// singleGroupFooter is a footer that has only this row group. It holds the library's form of the group, whose type
+	// can't be named.
 	singleGroupFooter metadata.FileMetaData
 	// encodeWithOffsets encodes the row group again, with the given start offsets for its chunks. Call it only once.
 	encodeWithOffsets func(starts []int64) ([]byte, error)
@@ -217,6 +234,7 @@ func decodeRowGroup(encoded []byte) (*decodedRowGroup, error) {
 	if stored.Read(context.Background(), newThriftCodec(encoded)) != nil {
 		return nil, errCorruptFooter
 	}
+
 	g := &decodedRowGroup{rowCount: stored.NumRows, singleGroupFooter: newMetadata()}
 	g.singleGroupFooter.RowGroups = append(g.singleGroupFooter.RowGroups, stored)
 	for _, column := range stored.Columns {
@@ -235,14 +253,18 @@ func decodeRowGroup(encoded []byte) (*decodedRowGroup, error) {
 		}
 		g.columnChunks = append(g.columnChunks, c)
 		g.sizeBytes += c.size()
-		g.sectionOffsets = append(g.sectionOffsets, c.from, m.GetBloomFilterOffset(), column.GetColumnIndexOffset(), column.GetOffsetIndexOffset())
+		g.sectionOffsets = append(g.sectionOffsets,
+			c.from, m.GetBloomFilterOffset(), column.GetColumnIndexOffset(), column.GetOffsetIndexOffset())
 	}
+
+	// This is a closure because the type of stored can't be named. It modifies stored, so it works only once.
 	g.encodeWithOffsets = func(starts []int64) ([]byte, error) {
 		stored.FileOffset = nil
 		stored.TotalCompressedSize = nil
 		stored.Ordinal = nil
 		for i, column := range stored.Columns {
 			m := column.MetaData
+			// Shift the data pages by as much as the chunk moves. Any bytes before them are the dictionary page.
 			m.DataPageOffset += starts[i] - g.columnChunks[i].from
 			m.DictionaryPageOffset = nil
 			if m.DataPageOffset != starts[i] {
@@ -256,6 +278,7 @@ func decodeRowGroup(encoded []byte) (*decodedRowGroup, error) {
 			stored.Columns[i] = newOfSameType(column)
 			stored.Columns[i].MetaData = m
 		}
+
 		c := newThriftCodec(nil)
 		err := stored.Write(context.Background(), c)
 		return c.buffer.Bytes(), err

@@ -24,8 +24,8 @@ type File struct {
 	cancel     context.CancelFunc
 
 	mu         sync.Mutex
-	nextOffset int64         // the offset after the last read
-	stream     io.ReadCloser // positioned at f.next; nil until the first sequential read
+	nextOffset int64         // the offset after the last read; -1 after the stream has failed
+	stream     io.ReadCloser // positioned at nextOffset; nil until the first sequential read
 }
 
 // ReadAt implements io.ReaderAt.
@@ -41,17 +41,21 @@ func (f *File) ReadAt(p []byte, at int64) (int, error) {
 	return n, err
 }
 
+// readAt fills p, which must not extend beyond the end of the file. It uses the shared stream if the read continues the
+// previous one.
 func (f *File) readAt(p []byte, at int64) (int, error) {
 	if !f.mu.TryLock() { // another read is in progress, so use a separate request
 		return f.readRange(p, at)
 	}
 	defer f.mu.Unlock()
+
 	isSequential := at == f.nextOffset
 	f.nextOffset = at + int64(len(p))
 	if !isSequential {
 		f.closeStream()
 		return f.readRange(p, at)
 	}
+
 	if f.stream == nil {
 		var err error
 		f.stream, err = f.openRange(at, f.upload.GetSizeBytes())
@@ -77,7 +81,8 @@ func (f *File) readRange(p []byte, at int64) (int, error) {
 	return io.ReadFull(part, p)
 }
 
-// openRange returns a reader of the file's bytes [from, to). It fetches the whole frames that hold them.
+// openRange returns a reader that starts at the offset from, and covers at least the bytes [from, to). Uploads are
+// stored in checksummed frames, so it requests whole frames, and skips the bytes before from.
 func (f *File) openRange(from, to int64) (io.ReadCloser, error) {
 	const frameBytes = jobdata.UploadFrameBytes
 	start := jobdata.UploadFrameOffset(from / frameBytes)
@@ -86,6 +91,7 @@ func (f *File) openRange(from, to int64) (io.ReadCloser, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	content := frames.ContentReader()
 	if _, err := io.CopyN(io.Discard, content, from%frameBytes); err != nil {
 		content.Close()

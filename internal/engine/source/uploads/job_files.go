@@ -23,7 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
-// JobFiles is one attempt's handle on a job's uploads. It is safe for concurrent use. A nil Files has
+// JobFiles is one attempt's handle on a job's uploads. It is safe for concurrent use. A nil JobFiles has
 // no uploads.
 type JobFiles struct {
 	*jobUploads
@@ -33,7 +33,7 @@ type JobFiles struct {
 
 	mu               sync.Mutex
 	pinnedCopies     []*localCopy
-	pathReplacements []string // pairs of a local path and the client's path, which the method Name substitutes
+	pathReplacements []string // pairs of a local path and the client's path, for RestoreClientPaths
 }
 
 // Inputs returns the uploads of the source or table that the stage scans, in order.
@@ -44,7 +44,7 @@ func (f *JobFiles) Inputs() []*pb.Upload {
 	return f.stageInputs
 }
 
-// ForTable returns a Files whose inputs are the uploaded files of a table. It returns nil if the table was not
+// ForTable returns a JobFiles whose inputs are the uploaded files of a table. It returns nil if the table was not
 // uploaded.
 func (f *JobFiles) ForTable(t *workpb.Table) *JobFiles {
 	if f == nil || f.filesByTable[t.GetName()] == nil {
@@ -80,10 +80,10 @@ func (f *JobFiles) objectName(i int) string {
 	return jobdata.UploadName(f.jobNumber, f.deduplicatedIndex(i))
 }
 
-// deduplicatedIndex returns the index of the upload that holds the content of file i. This differs from i if the file is a
-// duplicate of another upload.
+// deduplicatedIndex returns the index of the upload that holds the content of file i. This differs from i if the file
+// is a duplicate of another upload.
 func (f *JobFiles) deduplicatedIndex(i int) int {
-	if same := f.files[i].GetSameAs(); same > 0 {
+	if same := f.files[i].GetSameAs(); same > 0 { // SameAs counts from 1, so that 0 can mean none
 		return int(same) - 1
 	}
 	return i
@@ -96,10 +96,12 @@ func (f *JobFiles) FetchLocalCopy(path string) (string, error) {
 	if !found {
 		return "", &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 	}
+
 	name := filepath.Base(f.objectName(i))
 	if err := f.ensureLocalCopy(i, f.folder, name); err != nil {
 		return "", err
 	}
+
 	localPath := filepath.Join(f.folder, name)
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -107,19 +109,21 @@ func (f *JobFiles) FetchLocalCopy(path string) (string, error) {
 	return localPath, nil
 }
 
-// RestoreClientPaths rewrites a failure's texts for the user, replacing the paths of local copies with the client's paths.
+// RestoreClientPaths rewrites a failure's texts for the user, replacing the paths of local copies with the client's
+// paths.
 func (f *JobFiles) RestoreClientPaths(failure *pb.Failure) {
-	if f != nil && failure != nil {
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		replacer := strings.NewReplacer(f.pathReplacements...)
-		failure.Message = replacer.Replace(failure.GetMessage())
-		failure.Detail = replacer.Replace(failure.GetDetail())
-		failure.Output = replacer.Replace(failure.GetOutput())
+	if f == nil || failure == nil {
+		return
 	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	replacer := strings.NewReplacer(f.pathReplacements...)
+	failure.Message = replacer.Replace(failure.GetMessage())
+	failure.Detail = replacer.Replace(failure.GetDetail())
+	failure.Output = replacer.Replace(failure.GetOutput())
 }
 
-// InputFolder returns the folder that holds the local copies made by Path, or "" if there are no inputs.
+// InputFolder returns the folder that holds the local copies made by FetchLocalCopy, or "" if there are no inputs.
 func (f *JobFiles) InputFolder() string {
 	if len(f.Inputs()) == 0 {
 		return ""
@@ -127,17 +131,20 @@ func (f *JobFiles) InputFolder() string {
 	return f.folder
 }
 
-// FetchWorkDirFiles copies the files that were uploaded for the job's programs into a working directory, and returns that
-// directory. It returns "" if there are no such files.
+// FetchWorkDirFiles copies the files that were uploaded for the job's programs into a working directory, and returns
+// that directory. It returns "" if there are no such files.
 func (f *JobFiles) FetchWorkDirFiles() (string, error) {
 	if !f.HasWorkDirFiles() {
 		return "", nil
 	}
+
 	folder := f.workDir()
 	f.mu.Lock()
 	f.pathReplacements = append(f.pathReplacements, folder+"/", "")
 	f.mu.Unlock()
+
 	for i, file := range f.files {
+		// If a retry has uploaded a newer file with the same name, copy only that one.
 		if !jobspec.IsWorkDirUpload(file) || f.programIndexByName[file.GetName()] != i {
 			continue
 		}
@@ -163,8 +170,10 @@ func (f *JobFiles) Close() {
 	}
 }
 
-// ensureLocalCopy makes sure that a folder has a copy of file i under the given name. The folder may be lent to programs.
+// ensureLocalCopy makes sure that a folder has a copy of file i under the given name. The folder may be lent to
+// programs.
 func (f *JobFiles) ensureLocalCopy(i int, folder, name string) error {
+	// Reserve the space. The pin prevents eviction until f is closed.
 	c, err := f.cache.pinCopy(f.jobUploads, filepath.Join(folder, name), f.files[i].GetSizeBytes(), f.files[i].GetProgram())
 	if err != nil {
 		if f.cache.OnFull != nil && f.files[i].GetSizeBytes() <= f.cache.maxBytes {
@@ -175,6 +184,8 @@ func (f *JobFiles) ensureLocalCopy(i int, folder, name string) error {
 	f.mu.Lock()
 	f.pinnedCopies = append(f.pinnedCopies, c)
 	f.mu.Unlock()
+
+	// Several attempts may need the same copy. One of them downloads it while the others wait for the lock.
 	defer netwait.BeginWaitOnMeter(f.ctx, &c.networkWait)()
 	select {
 	case c.downloadLock <- struct{}{}:
@@ -182,6 +193,7 @@ func (f *JobFiles) ensureLocalCopy(i int, folder, name string) error {
 	case <-f.ctx.Done():
 		return context.Cause(f.ctx)
 	}
+
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return err
 	}
@@ -190,9 +202,10 @@ func (f *JobFiles) ensureLocalCopy(i int, folder, name string) error {
 		return err
 	}
 	defer dir.Close()
-	if info, err := dir.Lstat(name); err == nil && info.Size() == c.size {
+	if info, err := dir.Lstat(name); err == nil && info.Size() == c.size { // already downloaded
 		return nil
 	}
+
 	if err := f.download(netwait.WithMeter(f.ctx, &c.networkWait), i, dir, name); err != nil {
 		return err
 	}
@@ -208,10 +221,10 @@ type localCopy struct {
 	path          string
 	size          int64
 	isProgramFile bool          // the file may be a running program, so it isn't evicted until its job ends
-	pinCount      int           // the number of pins; guarded by Uploads.mu
+	pinCount      int           // the number of pins; guarded by Cache.mu
 	downloadLock  chan struct{} // a cancellable mutex for checking and fetching the copy
 	networkWait   netwait.Meter // measures how long the fetch waits for the network
-	modTime       time.Time     // the modification time after the fetch; guarded by turn
+	modTime       time.Time     // the modification time after the fetch; guarded by downloadLock
 }
 
 // download downloads upload i to a local file. The file is renamed to its final name only after its hash is verified.
@@ -221,6 +234,7 @@ func (f *JobFiles) download(ctx context.Context, i int, dir *sandboxdir.Folder, 
 		return err
 	}
 	defer frames.Close()
+
 	partialName := filepath.Join(filepath.Dir(name), ".part-"+rand.Text()) // hidden from FindModifiedFile, and unlike any upload's name
 	file, err := dir.Create(partialName, 0o700)
 	if err != nil {
@@ -233,6 +247,7 @@ func (f *JobFiles) download(ctx context.Context, i int, dir *sandboxdir.Folder, 
 	if err = errors.Join(err, file.Close()); err != nil {
 		return errors.Join(err, dir.Remove(partialName))
 	}
+
 	// Wait for any fork in progress. If this process forked while the file was being written, the child keeps the
 	// file open until it calls exec. Running the file in that time would fail with ETXTBSY.
 	syscall.ForkLock.RLock()

@@ -11,15 +11,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// maxModuleFetches is how many files of modules an attempt downloads at once.
+// maxModuleFetches limits how many module files an attempt downloads concurrently.
 const maxModuleFetches = 8
 
-// FetchPythonModules copies the job's Python modules into a folder, in which each file has its path on the client. It returns
-// that folder, or "" if the job has no such files.
+// FetchPythonModules copies the job's Python modules into a folder that mirrors the client's file system, so that
+// /home/ann/util.py becomes FOLDER/home/ann/util.py. It returns that folder, or "" if the job has no such files.
 func (f *JobFiles) FetchPythonModules() (string, error) {
 	if f == nil || !slices.ContainsFunc(f.files, jobspec.IsModuleUpload) {
 		return "", nil
 	}
+
 	var fetches errgroup.Group
 	fetches.SetLimit(maxModuleFetches)
 	for _, i := range f.programIndexByName {
@@ -37,6 +38,7 @@ func (f *JobFiles) FetchPythonModules() (string, error) {
 	return f.moduleFolder(), fetches.Wait()
 }
 
+// moduleFolder returns the folder for the job's Python modules, which is a sibling of the working directory.
 func (j *jobUploads) moduleFolder() string {
 	return filepath.Join(filepath.Dir(j.workDir()), "modules")
 }

@@ -4,8 +4,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 )
 
-// FindModifiedFile returns the name of a file that programs have created or changed in the folder that Programs or
-// FetchPythonModules returns, or "" if it finds none.
+// FindModifiedFile returns the name of a file that programs have created or changed in the folder that
+// FetchWorkDirFiles or FetchPythonModules returns, or "" if it finds none.
 func (cache *Cache) FindModifiedFile(job uint64) string {
 	if cache == nil {
 		return ""
@@ -26,6 +26,7 @@ func (cache *Cache) FindModifiedFile(job uint64) string {
 	return ""
 }
 
+// findModifiedFileIn searches one folder, and ignores hidden files, caches and the unchanged copies of uploads.
 func (cache *Cache) findModifiedFileIn(path string, detector *sandboxdir.WriteDetector) string {
 	folder, err := sandboxdir.Open(path)
 	if err != nil { // no program has started
@@ -51,8 +52,11 @@ func (cache *Cache) isUnchangedCopy(folder *sandboxdir.Folder, name string) bool
 	case c.downloadLock <- struct{}{}:
 		defer func() { <-c.downloadLock }()
 	default:
-		return true
+		return true // an attempt is fetching or checking the copy
 	}
 	info, err := folder.Lstat(name)
-	return err != nil || info.Size() == c.size && !info.ModTime().After(c.modTime)
+	if err != nil {
+		return true // the entry has disappeared, so there is nothing to report
+	}
+	return info.Size() == c.size && !info.ModTime().After(c.modTime)
 }

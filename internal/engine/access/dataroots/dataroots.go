@@ -313,10 +313,14 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 	missingPart := ""
 	real, err := withNFSRevalidation(existingPart, filepath.EvalSymlinks)
 	for isNotExist(err) && existingPart != "/" {
-		if info, failed := os.Lstat(existingPart); failed == nil && info.Mode()&fs.ModeSymlink != 0 {
+		info, lstatErr := os.Lstat(existingPart)
+		switch {
+		case lstatErr != nil:
+			missingPart = filepath.Join(filepath.Base(existingPart), missingPart)
+			existingPart = filepath.Dir(existingPart)
+		case info.Mode()&fs.ModeSymlink != 0:
 			return rootedPath{}, r.deniedPathError(path, "passes through a link that leads to nothing, or out of the folders that this worker serves")
-		} else if failed != nil { // missing: try the parent; otherwise it was just created: retry it
-			existingPart, missingPart = filepath.Dir(existingPart), filepath.Join(filepath.Base(existingPart), missingPart)
+		default: // the entry has just been created, so try the same path again
 		}
 		real, err = filepath.EvalSymlinks(existingPart)
 	}
@@ -335,7 +339,7 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 	return rootedPath{}, withErrorPath(err, path)
 }
 
-// resolveNoFollow is like resolve, but doesn't follow a final link.
+// resolveNoFollow calls resolve for the path's parent, and so doesn't follow a final link.
 func resolveNoFollow(path string, resolve func(string) (rootedPath, error)) (rootedPath, error) {
 	path = filepath.Clean(path)
 	at, err := resolve(filepath.Dir(path))

@@ -30,7 +30,7 @@ import (
 //  3. The columns that come from the files' paths are added (partition_columns.go).
 //  4. If the job was restarted because a value didn't fit, the guessed types are widened (widen.go).
 //
-// Up to step 2, only in.plan.Columns changes. Step 3 builds in.columns, which shares its elements with that list.
+// Steps 1 and 2 edit in.plan.Columns. Step 3 builds in.columns, which shares its elements with that list.
 
 // inferColumns finds the input's columns and their types, once. For text, it doesn't need DuckDB.
 func (in *Input) inferColumns(ctx context.Context) (err error) {

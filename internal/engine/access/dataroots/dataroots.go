@@ -319,7 +319,7 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 			missingPart = filepath.Join(filepath.Base(existingPart), missingPart)
 			existingPart = filepath.Dir(existingPart)
 		case info.Mode()&fs.ModeSymlink != 0:
-			return rootedPath{}, r.deniedPathError(path, "passes through a link that leads to nothing, or out of the folders that this worker serves")
+			return rootedPath{}, r.deniedPathError(path, "passes through a symbolic link whose target is missing, or is outside the folders that this worker serves")
 		default: // the entry has just been created, so try the same path again
 		}
 		real, err = filepath.EvalSymlinks(existingPart)
@@ -334,7 +334,7 @@ func (r *Roots) resolvePath(path string) (rootedPath, error) {
 	}
 	// Detect a loop of links with Stat, because EvalSymlinks doesn't return ELOOP.
 	if _, failed := os.Stat(existingPart); errors.Is(failed, syscall.ELOOP) {
-		return rootedPath{}, r.deniedPathError(path, "passes through a link that leads to itself")
+		return rootedPath{}, r.deniedPathError(path, "passes through a loop of symbolic links")
 	}
 	return rootedPath{}, withErrorPath(err, path)
 }

@@ -103,7 +103,7 @@ func (r *Roots) checkURLInRoot(root *remoteRoot, url string) error {
 	case root == nil || !root.containsURL(url):
 		return r.deniedPathError(url, "")
 	case l.HasDotSegments():
-		return r.deniedPathError(url, "has a name `.` or `..`, on whose meaning servers disagree")
+		return r.deniedPathError(url, "contains `.` or `..`, which servers interpret differently: give the URL without it")
 	case r.isInDeniedStore(l):
 		return r.deniedPathError(url, "is in the coordinator's store, which jobs can't use")
 	}

@@ -110,7 +110,7 @@ func (r *Roots) renameOrLink(verb, from, to string, direct func(string, string) 
 		return err
 	}
 	if source.localRoot != target.localRoot {
-		return fmt.Errorf("%s %s to %s: they lie in different folders of this worker", verb, from, to)
+		return fmt.Errorf("%s %s to %s: the paths are in different data roots of this worker (--data-root)", verb, from, to)
 	}
 	return withErrorPath(inRoot(source.dir, source.relativePath, target.relativePath), from)
 }

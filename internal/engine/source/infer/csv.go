@@ -371,7 +371,7 @@ func (ci *csvSchemaInferrer) readColumnNames(ctx context.Context, s *fileSample)
 	names, ok := ci.detectedTable.ColumnNames(s.Sample)
 	for size := int64(source.TypeInferenceBytes / source.MaxSampledFiles); !ok; size *= 4 {
 		if size/4 > ci.detectedTable.MaxRecordBytes+source.TypeInferenceBytes {
-			return nil, processor.Fatal("%s: its header has no end: is --csv-quote or --csv-skip right?", ci.fragmentName(s.fragmentIndex))
+			return nil, processor.Fatal("%s: cannot find the end of its header: check --csv-quote and --csv-skip", ci.fragmentName(s.fragmentIndex))
 		}
 		s.Sample, err = source.ReadTextSample(ctx, ci.Source, ci.plan.GetFragments()[s.fragmentIndex], size, ci.FileOptions)
 		if err != nil {

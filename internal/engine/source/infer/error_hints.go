@@ -111,7 +111,7 @@ func (in *Input) explainRejectedType(c *workpb.Column, samples []fileSample, typ
 	case fitting+len(bad.mismatchedValues) == 0 && !in.isFullySampled:
 		return "because it is empty in the first records. Give its type, as in " + in.formatTypesFlag(c, typ)
 	case noun == "time" && fixable > 0 && isMostlyText && mayBeTimestamps(bad.mismatchedValues):
-		return "and some of its values are no times: use " + flags
+		return "and some of its values are not recognized as times: use " + flags
 	case fitting+fixable == 0 || isMostlyText:
 		return ""
 	case len(bad.mismatchedValues) > 0:

@@ -149,7 +149,7 @@ func (f *JobFiles) FetchWorkDirFiles() (string, error) {
 			continue
 		}
 		if !filepath.IsLocal(file.GetName()) {
-			return "", processor.Fatal("the uploaded file %q would not lie in the folder that programs run in", file.GetName())
+			return "", processor.Fatal("the uploaded file %q would be outside the programs' working directory", file.GetName())
 		}
 		if err := f.ensureLocalCopy(i, folder, filepath.Clean(file.GetName())); err != nil {
 			return "", err

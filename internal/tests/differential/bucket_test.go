@@ -45,16 +45,16 @@ func TestShuffle_JoinsAndSortsThroughBucket(t *testing.T) {
 	}
 	const partitions = 3
 	var innerReads atomic.Int64
-	f := newWorkerKillingCluster(t, 2, "--store", startCountingBucket(t, &innerReads))
+	cluster := newWorkerKillingCluster(t, 2, "--store", startCountingBucket(t, &innerReads))
 	c := newJobChecker(t, func(ctx context.Context, _ int, file []byte) (*clientResult, error) {
-		return runJob(ctx, f.Client, file, func(*pb.Job) {})
+		return runJob(ctx, cluster.Client, file, func(*pb.Job) {})
 	})
 	for name, step := range map[string]Step{
 		"join": newSQLStep("SELECT a.id, word, b.h FROM input a FULL JOIN input b USING (word)", LosesOrder),
 		"sort": newSQLStep("SELECT * FROM input ORDER BY word, h, id", SortsRows),
 	} {
 		t.Run(name, func(t *testing.T) {
-			o := &duckDBOracle{c.db, t.Context(), f.MakeFolder(name)}
+			o := &duckDBOracle{c.db, t.Context(), cluster.MakeFolder(name)}
 			if err := errors.Join(o.generateLargeInput("csv", 2), o.applyStep(step)); err != nil {
 				t.Fatal(err)
 			}

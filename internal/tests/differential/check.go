@@ -90,7 +90,7 @@ func (c *jobChecker) generateJob(ctx context.Context, seed uint64, dir string) (
 		job.Steps = []Step{rawCopyStep()}
 		return job, o, nil
 	}
-	t, err := o.inspectSource(job)
+	input, err := o.inspectSource(job)
 	steps := 1 + r.IntN(4)
 	if job.UsesBindingGrammar {
 		steps = 1
@@ -99,10 +99,10 @@ func (c *jobChecker) generateJob(ctx context.Context, seed uint64, dir string) (
 		if err != nil {
 			return job, nil, err
 		}
-		t, err = o.addRandomStep(job, t, r)
+		input, err = o.addRandomStep(job, input, r)
 	}
 	if err == nil {
-		job.Sink.Format = randomSinkFormat(r, job, t)
+		job.Sink.Format = randomSinkFormat(r, job, input)
 	}
 	return job, o, err
 }
@@ -114,53 +114,53 @@ func (o *duckDBOracle) inspectSource(job *RandomJob) (stepInput, error) {
 }
 
 // inspectInputColumns sets t.columns and t.unique by inspecting the DuckDB table `input`.
-func (o *duckDBOracle) inspectInputColumns(t stepInput) (stepInput, error) {
+func (o *duckDBOracle) inspectInputColumns(input stepInput) (stepInput, error) {
 	var err error
-	t.columns, err = o.queryColumns("FROM input")
+	input.columns, err = o.queryColumns("FROM input")
 	if err != nil {
-		return t, err
+		return input, err
 	}
-	t.uniqueColumn = ""
-	for _, c := range t.columns {
+	input.uniqueColumn = ""
+	for _, c := range input.columns {
 		if typeClass(c.sqlType) != "number" {
 			continue
 		}
 		rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT (count(*) = count(DISTINCT %s))::VARCHAR FROM input", duckdb.QuoteName(c.name)))
 		if err != nil {
-			return t, err
+			return input, err
 		}
 		if rows[0][0] == "true" {
-			t.uniqueColumn = c.name
+			input.uniqueColumn = c.name
 			break
 		}
 	}
-	return t, nil
+	return input, nil
 }
 
 // addRandomStep adds a random step to a job. If DuckDB rejects the step for this table, grow draws another.
-func (o *duckDBOracle) addRandomStep(job *RandomJob, t stepInput, r *rand.Rand) (stepInput, error) {
+func (o *duckDBOracle) addRandomStep(job *RandomJob, input stepInput, r *rand.Rand) (stepInput, error) {
 	const maxAttempts = 50
 	var err error
 	for range maxAttempts {
-		step := t.randomStep(r, job.Dialect)
+		step := input.randomStep(r, job.Dialect)
 		if job.UsesBindingGrammar {
 			step = randomBindingStep(r, job.JoinTables)
 		} else if len(job.JoinTables) > 0 && r.IntN(3) > 0 {
-			step = t.randomJoinQuery(r, job.JoinTables)
+			step = input.randomJoinQuery(r, job.JoinTables)
 		}
 		if err = o.applyStep(step); err != nil {
 			continue
 		}
 		job.Steps = append(job.Steps, step)
-		return o.inspectInputColumns(t.outputOfStep(step))
+		return o.inspectInputColumns(input.outputOfStep(step))
 	}
-	return t, fmt.Errorf("no step: %w", err)
+	return input, fmt.Errorf("no step: %w", err)
 }
 
 // outputOfStep describes the table that results from a step, as far as that is known without running the step.
-func (t stepInput) outputOfStep(s Step) stepInput {
-	next := stepInput{isRawText: s.OutputsLines, isOrdered: t.isOrdered && s.Order == PreservesOrder || s.Order == SortsRows}
-	next.hasOnlyLineColumn = s.OutputsLines || t.hasOnlyLineColumn && strings.HasPrefix(s.EquivalentSQL, "CREATE TABLE next AS SELECT * ")
+func (in stepInput) outputOfStep(s Step) stepInput {
+	next := stepInput{isRawText: s.OutputsLines, isOrdered: in.isOrdered && s.Order == PreservesOrder || s.Order == SortsRows}
+	next.hasOnlyLineColumn = s.OutputsLines || in.hasOnlyLineColumn && strings.HasPrefix(s.EquivalentSQL, "CREATE TABLE next AS SELECT * ")
 	return next
 }
 
@@ -225,16 +225,16 @@ func (c *jobChecker) runAndCompare(job *RandomJob, o *duckDBOracle) error {
 	if err != nil {
 		return newJobFailure("error", "%v", err)
 	}
-	var p resultFiles
+	var files resultFiles
 	if job.Sink.WritesToFolder {
-		p, err = listResultFiles(filepath.Join(o.jobDir, "out"))
+		files, err = listResultFiles(filepath.Join(o.jobDir, "out"))
 	} else {
-		p, err = out.saveToFile(o.jobDir)
+		files, err = out.saveToFile(o.jobDir)
 	}
 	if err != nil {
 		return newJobFailure("output", "%v", err)
 	}
-	return o.compareResult(job, p, want)
+	return o.compareResult(job, files, want)
 }
 
 func (j *RandomJob) hasDefinedOrder() bool {
@@ -246,8 +246,8 @@ func (j *RandomJob) hasDefinedOrder() bool {
 }
 
 // randomSinkFormat picks a random output format that can represent the whole answer.
-func randomSinkFormat(r *rand.Rand, job *RandomJob, t stepInput) string {
-	if t.isRawText {
+func randomSinkFormat(r *rand.Rand, job *RandomJob, output stepInput) string {
+	if output.isRawText {
 		return ""
 	}
 	formats := []string{"json", "arrow"}
@@ -260,7 +260,7 @@ func randomSinkFormat(r *rand.Rand, job *RandomJob, t stepInput) string {
 	if job.Sink.WritesToFolder {
 		formats = append(formats, "parquet", "")
 	}
-	if t.hasOnlyLineColumn {
+	if output.hasOnlyLineColumn {
 		formats = append(formats, "lines")
 	}
 	return pickRandom(r, formats...)

@@ -10,22 +10,22 @@ import (
 )
 
 // compareResult compares a job's result with the expected answer, which is in the DuckDB table `input`.
-func (o *duckDBOracle) compareResult(job *RandomJob, p resultFiles, want []sqlColumn) error {
+func (o *duckDBOracle) compareResult(job *RandomJob, files resultFiles, want []sqlColumn) error {
 	var got []string
 	var err error
 	if job.Steps[0].CopiesInputBytes {
-		return p.checkBytesMatchInput(job)
+		return files.checkBytesMatchInput(job)
 	}
-	p.mayOmitNullFields = job.Dialect.OmitsNullFields && !slices.ContainsFunc(job.Steps, func(s Step) bool { return s.Stages[0]["command"] == nil })
-	if p.format == "lines" {
-		got, err = p.readLines(job.Dialect.LineEnding)
-	} else if err = o.loadResult(p, want); err == nil {
-		got, err = o.rowsAsStrings("got", want, p.format)
+	files.mayOmitNullFields = job.Dialect.OmitsNullFields && !slices.ContainsFunc(job.Steps, func(s Step) bool { return s.Stages[0]["command"] == nil })
+	if files.format == "lines" {
+		got, err = files.readLines(job.Dialect.LineEnding)
+	} else if err = o.loadResult(files, want); err == nil {
+		got, err = o.rowsAsStrings("got", want, files.format)
 	}
 	if err != nil {
 		return err
 	}
-	wantRows, err := o.rowsAsStrings("input", want, p.format)
+	wantRows, err := o.rowsAsStrings("input", want, files.format)
 	if err != nil {
 		return err
 	}
@@ -54,8 +54,8 @@ func (o *duckDBOracle) rowsAsStrings(name string, want []sqlColumn, format strin
 
 // readLines returns the result's lines without their line endings. The parameter ends is the input's line ending,
 // which programs pass through to the result.
-func (p resultFiles) readLines(lineEnding string) ([]string, error) {
-	s, err := p.readAllText()
+func (files resultFiles) readLines(lineEnding string) ([]string, error) {
+	s, err := files.readAllText()
 	if s == "" {
 		return nil, err
 	}
@@ -64,9 +64,9 @@ func (p resultFiles) readLines(lineEnding string) ([]string, error) {
 }
 
 // readAllText returns the concatenated contents of all files.
-func (p resultFiles) readAllText() (string, error) {
+func (files resultFiles) readAllText() (string, error) {
 	var b strings.Builder
-	for _, path := range p.paths {
+	for _, path := range files.paths {
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return "", err
@@ -77,8 +77,8 @@ func (p resultFiles) readAllText() (string, error) {
 }
 
 // checkBytesMatchInput checks that the result has the same bytes as the job's input files.
-func (p resultFiles) checkBytesMatchInput(job *RandomJob) error {
-	got, err := p.readAllText()
+func (files resultFiles) checkBytesMatchInput(job *RandomJob) error {
+	got, err := files.readAllText()
 	if err != nil {
 		return err
 	}

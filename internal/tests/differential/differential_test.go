@@ -56,16 +56,16 @@ func newJobChecker(t *testing.T, run runJobFunc) *jobChecker {
 
 // newEmbeddedRunner returns a runner that runs jobs in this process, until the test ends.
 func newEmbeddedRunner(t *testing.T) runJobFunc {
-	m := &embeddedClusterPool{tempDir: t.TempDir()}
+	pool := &embeddedClusterPool{tempDir: t.TempDir()}
 	var merged atomic.Int64
 	t.Cleanup(func() {
 		t.Logf("%d jobs merged outputs", merged.Load())
-		if err := m.Close(); err != nil {
+		if err := pool.Close(); err != nil {
 			t.Error(err)
 		}
 	})
 	return func(ctx context.Context, slots int, file []byte) (*clientResult, error) {
-		client, err := m.ensureCluster(slots)
+		client, err := pool.ensureCluster(slots)
 		if err != nil {
 			return nil, err
 		}

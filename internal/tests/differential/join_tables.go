@@ -203,26 +203,26 @@ var (
 )
 
 // joinKeySubquery returns a query that gives the input the columns of a JoinTable.
-func (t stepInput) joinKeySubquery(r *rand.Rand) string {
+func (in stepInput) joinKeySubquery(r *rand.Rand) string {
 	key := func(templates map[string][]string, otherwise string) string {
-		c := pickRandom(r, t.columns...)
+		c := pickRandom(r, in.columns...)
 		if some := templates[typeClass(c.sqlType)]; len(some) > 0 {
 			otherwise = pickRandom(r, some...)
 		}
 		return strings.ReplaceAll(otherwise, "$", duckdb.QuoteName(c.name))
 	}
 	id := key(nil, anyTypeKeyTemplate)
-	if t.uniqueColumn != "" {
-		id = "(" + duckdb.QuoteName(t.uniqueColumn) + " % 1000)::BIGINT"
+	if in.uniqueColumn != "" {
+		id = "(" + duckdb.QuoteName(in.uniqueColumn) + " % 1000)::BIGINT"
 	}
 	return fmt.Sprintf("(SELECT %s AS id, %s AS n, %s AS k, DATE '2024-01-20' + %s AS d FROM input)",
 		id, key(numericKeyTemplates, anyTypeKeyTemplate), key(nil, "left($::VARCHAR, 1)"), key(nil, anyTypeKeyTemplate))
 }
 
 // randomJoinQuery returns a random query over the input and the named tables.
-func (t stepInput) randomJoinQuery(r *rand.Rand, tables []JoinTable) Step {
+func (in stepInput) randomJoinQuery(r *rand.Rand, tables []JoinTable) Step {
 	query := joinGrammar.expand(r, "<query>")
-	relations := []string{t.joinKeySubquery(r), tables[0].Name, tables[1].Name}
+	relations := []string{in.joinKeySubquery(r), tables[0].Name, tables[1].Name}
 	// Shuffle only the relations that the query uses, so that the input is always among them.
 	used := 1
 	if strings.Contains(query, "$C") {
@@ -232,7 +232,7 @@ func (t stepInput) randomJoinQuery(r *rand.Rand, tables []JoinTable) Step {
 	}
 	r.Shuffle(used, func(i, j int) { relations[i], relations[j] = relations[j], relations[i] })
 	if used > 1 && r.IntN(8) == 0 { // a self-join
-		relations[slices.Index(relations, tables[0].Name)] = t.joinKeySubquery(r)
+		relations[slices.Index(relations, tables[0].Name)] = in.joinKeySubquery(r)
 	}
 	query = strings.NewReplacer("$A", relations[0], "$B", relations[1], "$C", relations[2]).Replace(query)
 	if r.IntN(3) == 0 {

@@ -159,26 +159,26 @@ func (o *duckDBOracle) inferColumnTypes(job *RandomJob) ([]inferredColumn, error
 // trigger.
 func (j *RandomJob) expectedInferredType(column int, typ string) string {
 	kind := j.Data.Columns[column].Kind
-	json := j.Dialect.Format == "json"
+	isJSON := j.Dialect.Format == "json"
 	hasValue := func(f InputFile) bool {
 		return slices.ContainsFunc(f.Rows, func(row []nullableText) bool { return row[column] != nil })
 	}
-	if !json && kind == "wide" && typ == "DOUBLE" { // DOUBLE would round the values
+	if !isJSON && kind == "wide" && typ == "DOUBLE" { // DOUBLE would round the values
 		return "HUGEINT"
 	}
-	if json && kind == "tz" && typ == "TIMESTAMP" { // DuckDB drops the zone
+	if isJSON && kind == "tz" && typ == "TIMESTAMP" { // DuckDB drops the zone
 		return "TIMESTAMP WITH TIME ZONE"
 	}
-	if !json && kind == "t" && slices.ContainsFunc(j.Data.Files, hasValue) { // DuckDB misses some month-first timestamps
+	if !isJSON && kind == "t" && slices.ContainsFunc(j.Data.Files, hasValue) { // DuckDB misses some month-first timestamps
 		return "TIMESTAMP"
 	}
 	// DuckDB picks HUGEINT or BIGINT depending on the order of positive and negative values. Millrace picks
 	// BIGINT.
-	if json && kind != "wide" {
+	if isJSON && kind != "wide" {
 		typ = strings.ReplaceAll(typ, "HUGEINT", "BIGINT")
 	}
 	// DuckDB detects JSON for a column of only nulls. Millrace detects VARCHAR.
-	if json && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, hasValue)) {
+	if isJSON && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, hasValue)) {
 		typ = strings.ReplaceAll(typ, "JSON", "VARCHAR")
 	}
 	return typ
@@ -265,19 +265,19 @@ func (o *duckDBOracle) checkFilesAndSniffDialect(job *RandomJob) error {
 	paths := sqlPathList(job.inputPaths(o.jobDir))
 	from := fmt.Sprintf("read_parquet(%s, hive_partitioning = false, union_by_name = %t)", paths, d.UnionByName)
 	if d.Format != "parquet" {
-		more := "hive_partitioning = false, sample_size = -1, maximum_sample_files = 100000"
+		options := "hive_partitioning = false, sample_size = -1, maximum_sample_files = 100000"
 		if d.Format == "csv" {
 			how := "auto_detect = false, columns"
 			if d.UnionByName {
 				how = "union_by_name = true, types"
 			}
-			more = fmt.Sprintf("hive_partitioning = false, %[3]s = {%[1]s}, dateformat = '%[2]s', timestampformat = '%[2]s %%H:%%M:%%S'", strings.Join(types, ", "), d.strftimeFormat(), how)
+			options = fmt.Sprintf("hive_partitioning = false, %[3]s = {%[1]s}, dateformat = '%[2]s', timestampformat = '%[2]s %%H:%%M:%%S'", strings.Join(types, ", "), d.strftimeFormat(), how)
 		}
-		from = d.readFunctionSQL(paths, more)
+		from = d.readFunctionSQL(paths, options)
 	}
-	a := fmt.Sprintf("SELECT %s FROM %s", strings.Join(read, ", "), from)
-	b := fmt.Sprintf("SELECT %s FROM source", strings.Join(list, ", "))
-	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT t::VARCHAR FROM ((%[1]s EXCEPT ALL %[2]s) UNION ALL (%[2]s EXCEPT ALL %[1]s)) t LIMIT 4", a, b))
+	fromFiles := fmt.Sprintf("SELECT %s FROM %s", strings.Join(read, ", "), from)
+	generated := fmt.Sprintf("SELECT %s FROM source", strings.Join(list, ", "))
+	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT t::VARCHAR FROM ((%[1]s EXCEPT ALL %[2]s) UNION ALL (%[2]s EXCEPT ALL %[1]s)) t LIMIT 4", fromFiles, generated))
 	if err != nil {
 		return fmt.Errorf("DuckDB can't read the files: %w", err)
 	}

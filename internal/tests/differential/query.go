@@ -75,8 +75,8 @@ func typeClass(typ string) string {
 }
 
 // randomExpression returns an expression over a random column, from one of the templates for that column's class.
-func (t stepInput) randomExpression(r *rand.Rand, templates map[string][]string) string {
-	c := pickRandom(r, t.columns...)
+func (in stepInput) randomExpression(r *rand.Rand, templates map[string][]string) string {
+	c := pickRandom(r, in.columns...)
 	some := templates[typeClass(c.sqlType)]
 	if len(some) == 0 {
 		some = []string{"$"}
@@ -84,89 +84,89 @@ func (t stepInput) randomExpression(r *rand.Rand, templates map[string][]string)
 	return strings.ReplaceAll(pickRandom(r, some...), "$", duckdb.QuoteName(c.name))
 }
 
-func (t stepInput) randomCondition(r *rand.Rand) string {
+func (in stepInput) randomCondition(r *rand.Rand) string {
 	switch r.IntN(12) {
 	case 0:
 		return "false"
 	case 1:
-		return t.randomExpression(r, conditionTemplatesByClass) + " OR " + t.randomExpression(r, conditionTemplatesByClass)
+		return in.randomExpression(r, conditionTemplatesByClass) + " OR " + in.randomExpression(r, conditionTemplatesByClass)
 	case 2:
-		return "NOT (" + t.randomExpression(r, conditionTemplatesByClass) + ")"
+		return "NOT (" + in.randomExpression(r, conditionTemplatesByClass) + ")"
 	}
-	return t.randomExpression(r, conditionTemplatesByClass)
+	return in.randomExpression(r, conditionTemplatesByClass)
 }
 
-func (t stepInput) randomAggregate(r *rand.Rand) string {
-	c := pickRandom(r, t.columns...)
+func (in stepInput) randomAggregate(r *rand.Rand) string {
+	c := pickRandom(r, in.columns...)
 	all := slices.Concat(anyTypeAggregates, aggregateTemplatesByClass[typeClass(c.sqlType)], aggregateTemplatesByClass[typeClass(c.sqlType)])
-	if t.uniqueColumn != "" {
-		all = append(all, "arg_min($, "+duckdb.QuoteName(t.uniqueColumn)+")", "arg_max($, "+duckdb.QuoteName(t.uniqueColumn)+")")
+	if in.uniqueColumn != "" {
+		all = append(all, "arg_min($, "+duckdb.QuoteName(in.uniqueColumn)+")", "arg_max($, "+duckdb.QuoteName(in.uniqueColumn)+")")
 	}
 	a := pickRandom(r, all...)
 	if r.IntN(6) == 0 && strings.Count(a, "(") == 1 {
-		a += " FILTER (WHERE " + t.randomExpression(r, conditionTemplatesByClass) + ")"
+		a += " FILTER (WHERE " + in.randomExpression(r, conditionTemplatesByClass) + ")"
 	}
 	return strings.ReplaceAll(a, "$", duckdb.QuoteName(c.name))
 }
 
 // randomQuery returns a random query over the whole table.
-func (t stepInput) randomQuery(r *rand.Rand) Step {
+func (in stepInput) randomQuery(r *rand.Rand) Step {
 	shapes := []func(*rand.Rand) Step{
-		t.randomFilterQuery, t.randomFilterQuery, t.randomProjectionQuery, t.randomProjectionQuery, t.randomProjectionQuery, t.randomGroupByQuery, t.randomGroupByQuery, t.randomGroupByQuery, t.randomSortQuery, t.randomWholeInputQuery, t.randomRowChangingQuery,
+		in.randomFilterQuery, in.randomFilterQuery, in.randomProjectionQuery, in.randomProjectionQuery, in.randomProjectionQuery, in.randomGroupByQuery, in.randomGroupByQuery, in.randomGroupByQuery, in.randomSortQuery, in.randomWholeInputQuery, in.randomRowChangingQuery,
 	}
-	if t.isJobSource {
-		shapes = append(shapes, t.randomVirtualColumnQuery)
+	if in.isJobSource {
+		shapes = append(shapes, in.randomVirtualColumnQuery)
 	}
 	return pickRandom(r, shapes...)(r)
 }
 
 func newSQLStep(query string, order OrderEffect) Step {
-	means := strings.ReplaceAll(query, "FROM batch", "FROM input")
-	return Step{Stages: []map[string]any{{"sql": query}}, EquivalentSQL: "CREATE TABLE next AS " + means, Order: order}
+	equivalent := strings.ReplaceAll(query, "FROM batch", "FROM input")
+	return Step{Stages: []map[string]any{{"sql": query}}, EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order}
 }
 
-func (t stepInput) randomFilterQuery(r *rand.Rand) Step {
-	return newSQLStep(fmt.Sprintf("SELECT * FROM %s WHERE %s", randomTableName(r), t.randomCondition(r)), PreservesOrder)
+func (in stepInput) randomFilterQuery(r *rand.Rand) Step {
+	return newSQLStep(fmt.Sprintf("SELECT * FROM %s WHERE %s", randomTableName(r), in.randomCondition(r)), PreservesOrder)
 }
 
-func (t stepInput) randomProjectionQuery(r *rand.Rand) Step {
+func (in stepInput) randomProjectionQuery(r *rand.Rand) Step {
 	list := pickRandom(r, "", "*, ")
 	for i := range 1 + r.IntN(4) {
-		list += fmt.Sprintf("%s AS e%d, ", t.randomExpression(r, scalarTemplatesByClass), i)
+		list += fmt.Sprintf("%s AS e%d, ", in.randomExpression(r, scalarTemplatesByClass), i)
 	}
-	for _, c := range t.columns {
+	for _, c := range in.columns {
 		if !strings.HasPrefix(list, "*") && r.IntN(2) == 0 {
 			list += duckdb.QuoteName(c.name) + ", "
 		}
 	}
 	query := fmt.Sprintf("SELECT %s FROM %s", strings.TrimSuffix(list, ", "), randomTableName(r))
 	if r.IntN(3) == 0 {
-		query += " WHERE " + t.randomCondition(r)
+		query += " WHERE " + in.randomCondition(r)
 	}
-	if t.isOrdered && r.IntN(8) == 0 {
+	if in.isOrdered && r.IntN(8) == 0 {
 		query = strings.ReplaceAll(query, "FROM batch", "FROM input") + fmt.Sprintf(" LIMIT %d", pickRandom(r, 0, 1, 17, 1000))
 	}
 	return newSQLStep(query, PreservesOrder)
 }
 
-func (t stepInput) randomGroupByQuery(r *rand.Rand) Step {
+func (in stepInput) randomGroupByQuery(r *rand.Rand) Step {
 	keys := ""
 	list := ""
 	for i := range r.IntN(3) {
-		c := pickRandom(r, t.columns...)
+		c := pickRandom(r, in.columns...)
 		key := duckdb.QuoteName(c.name)
 		if r.IntN(3) == 0 {
-			key = t.randomExpression(r, scalarTemplatesByClass)
+			key = in.randomExpression(r, scalarTemplatesByClass)
 		}
 		keys += fmt.Sprintf("g%d, ", i)
 		list += fmt.Sprintf("%s AS g%d, ", key, i)
 	}
 	for i := range 1 + r.IntN(4) {
-		list += fmt.Sprintf("%s AS a%d, ", t.randomAggregate(r), i)
+		list += fmt.Sprintf("%s AS a%d, ", in.randomAggregate(r), i)
 	}
 	query := fmt.Sprintf("SELECT %s FROM input", strings.TrimSuffix(list, ", "))
 	if r.IntN(3) == 0 {
-		query += " WHERE " + t.randomCondition(r)
+		query += " WHERE " + in.randomCondition(r)
 	}
 	if keys == "" {
 		return newSQLStep(query, LosesOrder)
@@ -179,26 +179,26 @@ func (t stepInput) randomGroupByQuery(r *rand.Rand) Step {
 	return newSQLStep(query, LosesOrder)
 }
 
-func (t stepInput) randomSortQuery(r *rand.Rand) Step {
+func (in stepInput) randomSortQuery(r *rand.Rand) Step {
 	by := "ALL" + pickRandom(r, "", " DESC")
-	if t.uniqueColumn != "" && r.IntN(2) == 0 {
-		by = fmt.Sprintf("%s, %s", t.randomExpression(r, scalarTemplatesByClass), duckdb.QuoteName(t.uniqueColumn)+pickRandom(r, "", " DESC"))
+	if in.uniqueColumn != "" && r.IntN(2) == 0 {
+		by = fmt.Sprintf("%s, %s", in.randomExpression(r, scalarTemplatesByClass), duckdb.QuoteName(in.uniqueColumn)+pickRandom(r, "", " DESC"))
 	}
 	return newSQLStep(fmt.Sprintf("SELECT * FROM input ORDER BY %s%s", by, pickRandom(r, "", " LIMIT 0", " LIMIT 1", " LIMIT 17", " LIMIT 1000 OFFSET 3")), SortsRows)
 }
 
 // randomWholeInputQuery returns a query that needs to see all records in one place, such as a window or a self-join.
-func (t stepInput) randomWholeInputQuery(r *rand.Rand) Step {
-	c := duckdb.QuoteName(pickRandom(r, t.columns...).name)
+func (in stepInput) randomWholeInputQuery(r *rand.Rand) Step {
+	c := duckdb.QuoteName(pickRandom(r, in.columns...).name)
 	queries := []string{
 		fmt.Sprintf("SELECT %[1]s, count(*) OVER (PARTITION BY %[1]s) AS c FROM input", c),
 		fmt.Sprintf("WITH w AS (SELECT %[1]s, count(*) AS c FROM input GROUP BY ALL) SELECT c, count(*) AS m FROM w GROUP BY c", c),
-		fmt.Sprintf("SELECT %[1]s FROM input EXCEPT SELECT %[1]s FROM input WHERE %[2]s", c, t.randomCondition(r)),
+		fmt.Sprintf("SELECT %[1]s FROM input EXCEPT SELECT %[1]s FROM input WHERE %[2]s", c, in.randomCondition(r)),
 		fmt.Sprintf("SELECT a.%[1]s, count(*) AS c FROM (SELECT DISTINCT %[1]s FROM input) a JOIN input b ON a.%[1]s = b.%[1]s GROUP BY ALL", c),
 		fmt.Sprintf("SELECT * FROM input WHERE (%s) IS DISTINCT FROM (SELECT %s FROM input)", c, "max("+c+")"),
 	}
-	if t.uniqueColumn != "" {
-		u := duckdb.QuoteName(t.uniqueColumn)
+	if in.uniqueColumn != "" {
+		u := duckdb.QuoteName(in.uniqueColumn)
 		queries = append(queries,
 			fmt.Sprintf("SELECT %[1]s AS u, lag(%[2]s) OVER (ORDER BY %[1]s) AS p, row_number() OVER (ORDER BY %[1]s DESC) AS q FROM input", u, c),
 			fmt.Sprintf("SELECT * FROM input QUALIFY row_number() OVER (PARTITION BY %[2]s ORDER BY %[1]s) <= 2", u, c),
@@ -208,29 +208,29 @@ func (t stepInput) randomWholeInputQuery(r *rand.Rand) Step {
 }
 
 // randomRowChangingQuery returns a query that adds or removes records, such as DISTINCT, a join or a union.
-func (t stepInput) randomRowChangingQuery(r *rand.Rand) Step {
-	c := duckdb.QuoteName(pickRandom(r, t.columns...).name)
+func (in stepInput) randomRowChangingQuery(r *rand.Rand) Step {
+	c := duckdb.QuoteName(pickRandom(r, in.columns...).name)
 	return newSQLStep(pickRandom(r,
 		"SELECT DISTINCT * FROM input",
-		fmt.Sprintf("SELECT DISTINCT %s AS d FROM input", t.randomExpression(r, scalarTemplatesByClass)),
+		fmt.Sprintf("SELECT DISTINCT %s AS d FROM input", in.randomExpression(r, scalarTemplatesByClass)),
 		"SELECT input.*, u FROM input, unnest([1, 2]) x(u)",
 		fmt.Sprintf("SELECT input.*, v FROM input JOIN (VALUES ('x', 1), ('1', 2), ('true', 3)) j(w, v) ON %s::VARCHAR = w", c),
 		fmt.Sprintf("SELECT input.*, v FROM input LEFT JOIN (VALUES ('x', 1), ('1', 2)) j(w, v) ON %s::VARCHAR = w", c),
 		fmt.Sprintf("SELECT * FROM input ANTI JOIN (VALUES ('x'), ('y')) j(w) ON %s::VARCHAR = w", c),
-		fmt.Sprintf("SELECT * FROM input UNION ALL SELECT * FROM input WHERE %s", t.randomCondition(r)),
+		fmt.Sprintf("SELECT * FROM input UNION ALL SELECT * FROM input WHERE %s", in.randomCondition(r)),
 		fmt.Sprintf("SELECT count(*) AS c, count(%s) AS n FROM (SELECT DISTINCT %[1]s FROM input)", c),
 	), LosesOrder)
 }
 
 // randomVirtualColumnQuery returns a query that selects virtual columns, such as filename, which `*` doesn't include.
-func (t stepInput) randomVirtualColumnQuery(r *rand.Rand) Step {
-	c := duckdb.QuoteName(pickRandom(r, t.columns...).name)
+func (in stepInput) randomVirtualColumnQuery(r *rand.Rand) Step {
+	c := duckdb.QuoteName(pickRandom(r, in.columns...).name)
 	queries := []string{
 		fmt.Sprintf("SELECT filename, %s FROM input", c),
 		"SELECT filename, count(*) AS c FROM input GROUP BY filename",
-		"SELECT parse_filename(filename) AS name FROM input WHERE " + t.randomCondition(r),
+		"SELECT parse_filename(filename) AS name FROM input WHERE " + in.randomCondition(r),
 	}
-	if t.hasOnlyLineColumn {
+	if in.hasOnlyLineColumn {
 		queries = append(queries, `SELECT filename, "offset", line FROM input`, `SELECT sum("offset") AS o, count(DISTINCT filename) AS f FROM input`)
 	}
 	step := newSQLStep(pickRandom(r, queries...), PreservesOrder)

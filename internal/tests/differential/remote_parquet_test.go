@@ -57,31 +57,31 @@ type remoteParquetFixture struct {
 func newRemoteParquetFixture(t *testing.T) *remoteParquetFixture {
 	longtest.Skip(t)
 	c, web := newJobChecker(t, newEmbeddedRunner(t)), storetest.NewProxy(t, diskS3Endpoint())
-	l := &remoteParquetFixture{T: t, proxy: web, oracle: &duckDBOracle{c.db, t.Context(), t.TempDir()}, runJob: c.runJob}
-	l.queryScalar("SET TimeZone = 'Asia/Kolkata'")
-	return l
+	fixture := &remoteParquetFixture{T: t, proxy: web, oracle: &duckDBOracle{c.db, t.Context(), t.TempDir()}, runJob: c.runJob}
+	fixture.queryScalar("SET TimeZone = 'Asia/Kolkata'")
+	return fixture
 }
 
 // uploadToBucket copies the files to a bucket, from which jobs then read them.
-func (l *remoteParquetFixture) uploadToBucket(scheme string) {
-	b := storetest.NewBucket(l.T, scheme)
+func (f *remoteParquetFixture) uploadToBucket(scheme string) {
+	b := storetest.NewBucket(f.T, scheme)
 	b.Setenv()
-	paths, _ := filepath.Glob(filepath.Join(l.oracle.jobDir, "*"))
+	paths, _ := filepath.Glob(filepath.Join(f.oracle.jobDir, "*"))
 	for _, path := range paths {
 		b.PutFile(filepath.Base(path), path)
 	}
-	l.proxy, l.filePattern = b.Proxy, b.URL("*.parquet")
+	f.proxy, f.filePattern = b.Proxy, b.URL("*.parquet")
 }
 
 var isReadRequest = storetest.MatchOps(storetest.OpRead)
 
 // queryScalar runs a query in DuckDB, and returns the first value of the answer. In the query, $ stands for the folder
 // of the Parquet files.
-func (l *remoteParquetFixture) queryScalar(format string, args ...any) string {
-	l.Helper()
-	rows, err := l.oracle.db.Rows(l.Context(), strings.ReplaceAll(fmt.Sprintf(format, args...), "$", l.oracle.jobDir))
+func (f *remoteParquetFixture) queryScalar(format string, args ...any) string {
+	f.Helper()
+	rows, err := f.oracle.db.Rows(f.Context(), strings.ReplaceAll(fmt.Sprintf(format, args...), "$", f.oracle.jobDir))
 	if err != nil {
-		l.Fatal(err)
+		f.Fatal(err)
 	}
 	if len(rows) == 0 {
 		return ""
@@ -91,46 +91,46 @@ func (l *remoteParquetFixture) queryScalar(format string, args ...any) string {
 
 // loadOracleTables creates the jobs' tables in DuckDB. It copies the data into DuckDB, so that the statistics in the Parquet
 // files can't affect the expected answers.
-func (l *remoteParquetFixture) loadOracleTables(columns string) {
-	l.queryScalar("CREATE OR REPLACE TABLE input AS SELECT %s FROM read_parquet('$/*.parquet', union_by_name = true)", columns)
-	l.queryScalar("CREATE OR REPLACE VIEW other AS FROM input")
+func (f *remoteParquetFixture) loadOracleTables(columns string) {
+	f.queryScalar("CREATE OR REPLACE TABLE input AS SELECT %s FROM read_parquet('$/*.parquet', union_by_name = true)", columns)
+	f.queryScalar("CREATE OR REPLACE VIEW other AS FROM input")
 }
 
 // columnChunkBytes returns the total compressed size of the Parquet column chunks whose metadata meets an SQL condition.
-func (l *remoteParquetFixture) columnChunkBytes(condition string) int64 {
-	n, _ := strconv.ParseInt(l.queryScalar("SELECT sum(total_compressed_size)::BIGINT FROM parquet_metadata('$/*.parquet') WHERE %s", condition), 10, 64)
+func (f *remoteParquetFixture) columnChunkBytes(condition string) int64 {
+	n, _ := strconv.ParseInt(f.queryScalar("SELECT sum(total_compressed_size)::BIGINT FROM parquet_metadata('$/*.parquet') WHERE %s", condition), 10, 64)
 	return n
 }
 
 // compareAndCountTraffic runs a query whose answer is one number, and compares the job's answer with DuckDB's. It returns how
 // many requests the job has made to the bucket, and how many bytes they transferred.
-func (l *remoteParquetFixture) compareAndCountTraffic(query string) (requests, bytes int64) {
-	l.Helper()
+func (f *remoteParquetFixture) compareAndCountTraffic(query string) (requests, bytes int64) {
+	f.Helper()
 	query = "SELECT coalesce(#1, 0)::VARCHAR AS line FROM (" + query + ")"
 	job := map[string]any{
-		"source": map[string]any{"files": []string{l.filePattern}}, "tables": map[string]string{"other": l.filePattern}, "time_zone": "Asia/Kolkata",
+		"source": map[string]any{"files": []string{f.filePattern}}, "tables": map[string]string{"other": f.filePattern}, "time_zone": "Asia/Kolkata",
 		"stages": newSQLStep(query, PreservesOrder).Stages, "retries": 0, "sink": map[string]string{"format": "lines"},
 	}
-	if l.batchOptions != nil {
-		job["batch"] = l.batchOptions
+	if f.batchOptions != nil {
+		job["batch"] = f.batchOptions
 	}
 	file, _ := json.Marshal(job)
-	out, err := l.runJob(l.Context(), 2, file)
+	out, err := f.runJob(f.Context(), 2, file)
 	if err != nil {
-		l.Fatalf("%s: %v", file, err)
+		f.Fatalf("%s: %v", file, err)
 	}
-	if got, want := strings.Trim(string(out.data), "[ \n]"), l.queryScalar("%s", query); got != want {
-		l.Errorf("%s with the batch %v: got %s, want %s", query, l.batchOptions, got, want)
+	if got, want := strings.Trim(string(out.data), "[ \n]"), f.queryScalar("%s", query); got != want {
+		f.Errorf("%s with the batch %v: got %s, want %s", query, f.batchOptions, got, want)
 	}
-	defer l.proxy.ResetRequests()
-	return int64(len(l.proxy.Requests(storetest.OpRead))), l.proxy.BytesRead()
+	defer f.proxy.ResetRequests()
+	return int64(len(f.proxy.Requests(storetest.OpRead))), f.proxy.BytesRead()
 }
 
 // A query over Parquet files in a bucket downloads little more than the columns and row groups that it needs, and
 // sends its requests concurrently.
 func TestBucketParquet_FetchesOnlyNeededChunks(t *testing.T) {
 	const files, groupsPerFile, allColumns, usedColumns = 4, 8, 30, 3
-	l := newRemoteParquetFixture(t)
+	fixture := newRemoteParquetFixture(t)
 	rowsPerGroup := bucketTestSize(6144, 32768)
 	rowsPerFile := groupsPerFile * rowsPerGroup
 
@@ -140,21 +140,21 @@ func TestBucketParquet_FetchesOnlyNeededChunks(t *testing.T) {
 		hashColumns += fmt.Sprintf(", hash(c0, %d) AS c%[1]d", c)
 	}
 	for f := range files {
-		l.queryScalar("COPY (SELECT c0 %s FROM range(%d, %d) r(c0)) TO '$/%d.parquet' (ROW_GROUP_SIZE %d, COMPRESSION uncompressed, DICTIONARY_SIZE_LIMIT 0)",
+		fixture.queryScalar("COPY (SELECT c0 %s FROM range(%d, %d) r(c0)) TO '$/%d.parquet' (ROW_GROUP_SIZE %d, COMPRESSION uncompressed, DICTIONARY_SIZE_LIMIT 0)",
 			hashColumns, f*rowsPerFile, (f+1)*rowsPerFile, f, rowsPerGroup)
 	}
-	l.loadOracleTables("c0, c10, c20")
-	l.uploadToBucket("s3")
-	usedBytes := l.columnChunkBytes("column_id IN (0, 10, 20)")
+	fixture.loadOracleTables("c0, c10, c20")
+	fixture.uploadToBucket("s3")
+	usedBytes := fixture.columnChunkBytes("column_id IN (0, 10, 20)")
 	usedBytesPerGroup := usedBytes / files / groupsPerFile
 
 	// Let the reads of the Parquet footers pass. Then hold back all responses until enough requests are waiting at
 	// once, so that the query can finish only if it reads concurrently.
 	const concurrentRequests = 16
 	var reads atomic.Int64
-	l.proxy.BlockUntilConcurrent(concurrentRequests, func(r storetest.Request) bool { return isReadRequest(r) && reads.Add(1) > files })
+	fixture.proxy.BlockUntilConcurrent(concurrentRequests, func(r storetest.Request) bool { return isReadRequest(r) && reads.Add(1) > files })
 	const scan = "SELECT sum(hash(c0, c10, c20)) FROM input"
-	requests, bytes := l.compareAndCountTraffic(scan)
+	requests, bytes := fixture.compareAndCountTraffic(scan)
 	t.Logf("a scan of %d columns with %d bytes made %d requests for %d bytes", usedColumns, usedBytes, requests, bytes)
 	const extraRequestsPerFile = 3 // for metadata such as the footer
 	if limit := int64(files * (usedColumns*groupsPerFile + extraRequestsPerFile)); requests > limit {
@@ -206,9 +206,9 @@ func TestBucketParquet_FetchesOnlyNeededChunks(t *testing.T) {
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			l := *l // a copy, so that wrong answers are reported in this subtest
-			l.T, l.batchOptions = t, c.batch
-			requests, bytes := l.compareAndCountTraffic(c.query)
+			fixture := *fixture // a copy, so that wrong answers are reported in this subtest
+			fixture.T, fixture.batchOptions = t, c.batch
+			requests, bytes := fixture.compareAndCountTraffic(c.query)
 			t.Logf("%s made %d requests for %d bytes", c.query, requests, bytes)
 			if bytes > c.maxBytes {
 				t.Errorf("the query downloaded %d bytes, want at most %d because %s", bytes, c.maxBytes, c.because)
@@ -220,21 +220,21 @@ func TestBucketParquet_FetchesOnlyNeededChunks(t *testing.T) {
 // The test runs a query repeatedly against a web server, and cuts off the response to a different request each
 // time. The file has a dictionary with a Bloom filter, and nested columns.
 func TestBucketParquet_SurvivesTruncatedResponses(t *testing.T) {
-	l := newRemoteParquetFixture(t)
-	path := filepath.Join(l.oracle.jobDir, "a.parquet")
-	l.filePattern = l.proxy.Endpoint + path
+	fixture := newRemoteParquetFixture(t)
+	path := filepath.Join(fixture.oracle.jobDir, "a.parquet")
+	fixture.filePattern = fixture.proxy.Endpoint + path
 	for _, codec := range []string{"uncompressed", "zstd"} {
-		l.queryScalar(`COPY (SELECT n, 'k' || n %% 7 AS word, sha256(n::VARCHAR) AS gap, {a: [n, NULL], m: MAP {n: hash(n)}} AS nested, sha256(gap) AS rest
+		fixture.queryScalar(`COPY (SELECT n, 'k' || n %% 7 AS word, sha256(n::VARCHAR) AS gap, {a: [n, NULL], m: MAP {n: hash(n)}} AS nested, sha256(gap) AS rest
 			FROM range(%d) r(n)) TO '$/a.parquet' (ROW_GROUP_SIZE 2048, COMPRESSION %s)`, 2048*bucketTestSize(2, 10), codec)
-		l.loadOracleTables("*")
+		fixture.loadOracleTables("*")
 		for cut := int64(1); ; cut++ {
 			var reads atomic.Int64
-			l.proxy.InjectOnce(func(r storetest.Request) bool { return isReadRequest(r) && reads.Add(1) == cut }, storetest.Fault{TruncateBody: true, AfterBytes: 1000})
+			fixture.proxy.InjectOnce(func(r storetest.Request) bool { return isReadRequest(r) && reads.Add(1) == cut }, storetest.Fault{TruncateBody: true, AfterBytes: 1000})
 			// Change the file's time, so that the job sees a new version and can't use a cached footer.
 			if err := os.Chtimes(path, time.Time{}, time.Unix(1e9+cut, 0)); err != nil {
 				t.Fatal(err)
 			}
-			if requests, _ := l.compareAndCountTraffic("SELECT sum(hash(n, nested)) FROM input WHERE word = 'k3'"); requests < cut {
+			if requests, _ := fixture.compareAndCountTraffic("SELECT sum(hash(n, nested)) FROM input WHERE word = 'k3'"); requests < cut {
 				if t.Logf("%s: %d requests were cut", codec, requests); requests < 5 {
 					t.Error("the file needs too few")
 				}
@@ -272,41 +272,41 @@ var prunableColumnExpressions = [][]string{
 // Pruning row groups by their statistics loses no row, for random conditions.
 func TestBucketParquet_RowGroupPruningLosesNoRows(t *testing.T) {
 	const rows = 4 * 2048 // in each file
-	l, r := newRemoteParquetFixture(t), rand.New(rand.NewPCG(*firstSeed, 0))
+	fixture, r := newRemoteParquetFixture(t), rand.New(rand.NewPCG(*firstSeed, 0))
 	for f, prefix := range []string{"c", "C"} {
 		list := "n, sha256(n::VARCHAR) AS payload"
 		for c, ways := range prunableColumnExpressions {
 			list += fmt.Sprintf(", %s AS %s%d", ways[f%len(ways)], prefix, c)
 		}
-		l.queryScalar("COPY (SELECT %s FROM (SELECT n, n * 3 // 2048 - 12 AS v FROM range(%d, %d) r(n))) TO '$/%d.parquet' (ROW_GROUP_SIZE 2048)", list, f*rows, (f+1)*rows, f)
+		fixture.queryScalar("COPY (SELECT %s FROM (SELECT n, n * 3 // 2048 - 12 AS v FROM range(%d, %d) r(n))) TO '$/%d.parquet' (ROW_GROUP_SIZE 2048)", list, f*rows, (f+1)*rows, f)
 	}
-	l.loadOracleTables("*")
-	l.uploadToBucket("gs")
-	test := func(c int) string {
+	fixture.loadOracleTables("*")
+	fixture.uploadToBucket("gs")
+	randomPredicate := func(c int) string {
 		name := fmt.Sprint("c", c%len(prunableColumnExpressions))
 		if strings.HasPrefix(prunableColumnExpressions[c%len(prunableColumnExpressions)][0], "{") {
 			name += ".x"
 		}
 		value := func() string {
-			return duckdb.QuoteString(l.queryScalar("SELECT coalesce(%s::VARCHAR, '0') FROM input WHERE n = %d", name, r.IntN(2*rows)))
+			return duckdb.QuoteString(fixture.queryScalar("SELECT coalesce(%s::VARCHAR, '0') FROM input WHERE n = %d", name, r.IntN(2*rows)))
 		}
 		comparison := pickRandom(r, " = ", " < ", " <= ", " > ", " >= ") + value()
 		return name + pickRandom(r, comparison, comparison, comparison, comparison, " IN ("+value()+", "+value()+")", " BETWEEN "+value()+" AND "+value(),
 			pickRandom(r, " IS NULL", " IS NOT NULL", " <> "+value(), " IS DISTINCT FROM "+value()),
 			pickRandom(r, "::VARCHAR COLLATE nocase"+comparison, "::VARCHAR LIKE "+value()+"[:1] || '%'"))
 	}
-	queries, pruned, all := cmp.Or(*seedCount, bucketTestSize(len(prunableColumnExpressions), 400)), 0, l.columnChunkBytes("column_id = 1")
+	queries, pruned, all := cmp.Or(*seedCount, bucketTestSize(len(prunableColumnExpressions), 400)), 0, fixture.columnChunkBytes("column_id = 1")
 	for c := range queries {
 		condition := func() string {
-			return test(c) + pickRandom(r, "", "", "", " OR "+test(c), pickRandom(r, " AND ", " OR ")+test(r.Int()))
+			return randomPredicate(c) + pickRandom(r, "", "", "", " OR "+randomPredicate(c), pickRandom(r, " AND ", " OR ")+randomPredicate(r.Int()))
 		}
-		l.batchOptions = pickRandom(r, nil, nil, map[string]int{"batches": 5}, map[string]int{"partitions": 2})
+		fixture.batchOptions = pickRandom(r, nil, nil, map[string]int{"batches": 5}, map[string]int{"partitions": 2})
 		from := pickRandom(r, "input WHERE %[1]s", "input WHERE %[1]s", "input WHERE %[1]s", "input WHERE NOT (%[1]s)",
 			"(FROM input WHERE %s UNION ALL FROM input WHERE %s)",
 			"input WHERE (%s) AND n NOT IN (SELECT n + 3000 FROM other WHERE %s)",
 			"(FROM input QUALIFY row_number() OVER (ORDER BY n) %% 5 = 0) WHERE %[1]s",
 			"(SELECT n FROM input WHERE %s) LEFT JOIN input USING (n) WHERE %s")
-		if _, bytes := l.compareAndCountTraffic("SELECT sum(hash(payload)) FROM " + fmt.Sprintf(from, condition(), condition())); bytes < all*3/4 {
+		if _, bytes := fixture.compareAndCountTraffic("SELECT sum(hash(payload)) FROM " + fmt.Sprintf(from, condition(), condition())); bytes < all*3/4 {
 			pruned++
 		}
 	}

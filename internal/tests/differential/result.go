@@ -31,53 +31,53 @@ type resultFiles struct {
 }
 
 // saveToFile writes the result that the client has received to a file.
-func (o *clientResult) saveToFile(dir string) (resultFiles, error) {
-	p := resultFiles{format: jobspec.EnumShortName(o.format)}
-	for _, c := range o.columns {
-		p.columnNames = append(p.columnNames, c.GetName())
+func (r *clientResult) saveToFile(dir string) (resultFiles, error) {
+	files := resultFiles{format: jobspec.EnumShortName(r.format)}
+	for _, c := range r.columns {
+		files.columnNames = append(files.columnNames, c.GetName())
 	}
-	if len(o.data) == 0 {
-		return p, nil
+	if len(r.data) == 0 {
+		return files, nil
 	}
-	p.paths = []string{filepath.Join(dir, "got", "result."+p.format)}
-	return p, writeFile(p.paths[0], o.data)
+	files.paths = []string{filepath.Join(dir, "got", "result."+files.format)}
+	return files, writeFile(files.paths[0], r.data)
 }
 
 // listResultFiles returns the files that a job has written to a folder.
 func listResultFiles(folder string) (resultFiles, error) {
 	paths, err := filepath.Glob(filepath.Join(folder, "part-*"))
-	p := resultFiles{paths: paths}
+	files := resultFiles{paths: paths}
 	for _, path := range paths {
 		format := map[string]string{".csv": "csv", ".jsonl": "json", ".parquet": "parquet", ".arrows": "arrow", ".txt": "lines"}[filepath.Ext(path)]
-		if p.format != "" && p.format != format {
-			return p, fmt.Errorf("files of two formats: %v", paths)
+		if files.format != "" && files.format != format {
+			return files, fmt.Errorf("files of two formats: %v", paths)
 		}
-		p.format = format
+		files.format = format
 	}
 	if _, missing := os.Stat(filepath.Join(folder, "_SUCCESS")); missing != nil {
 		err = errors.Join(err, missing)
 	}
-	return p, err
+	return files, err
 }
 
 // loadResult loads a result into the table `got`. It returns a Fault if the result's column names or types differ from
 // want.
-func (o *duckDBOracle) loadResult(p resultFiles, want []sqlColumn) error {
+func (o *duckDBOracle) loadResult(files resultFiles, want []sqlColumn) error {
 	switch {
-	case len(p.paths) == 0 && p.columnNames != nil && !slices.Equal(p.columnNames, columnNames(want)):
-		return newJobFailure("columns", "%q, want %q", p.columnNames, columnNames(want))
-	case len(p.paths) == 0:
+	case len(files.paths) == 0 && files.columnNames != nil && !slices.Equal(files.columnNames, columnNames(want)):
+		return newJobFailure("columns", "%q, want %q", files.columnNames, columnNames(want))
+	case len(files.paths) == 0:
 		return o.createResultTable("FROM input LIMIT 0")
-	case p.format == "csv":
-		return o.loadCSVResult(p, want)
-	case p.format == "json":
-		return o.loadJSONResult(p, want)
-	case p.format == "arrow":
-		if err := p.convertArrowToParquet(); err != nil {
+	case files.format == "csv":
+		return o.loadCSVResult(files, want)
+	case files.format == "json":
+		return o.loadJSONResult(files, want)
+	case files.format == "arrow":
+		if err := files.convertArrowToParquet(); err != nil {
 			return err
 		}
 	}
-	return o.loadParquetResult(p, want)
+	return o.loadParquetResult(files, want)
 }
 
 // createResultTable creates the table `got` from a query. It returns a Fault if the query fails.
@@ -96,8 +96,8 @@ func columnNames(columns []sqlColumn) []string {
 	return all
 }
 
-func (o *duckDBOracle) loadCSVResult(p resultFiles, want []sqlColumn) error {
-	for _, path := range p.paths {
+func (o *duckDBOracle) loadCSVResult(files resultFiles, want []sqlColumn) error {
+	for _, path := range files.paths {
 		header, err := readCSVHeader(path)
 		if err != nil {
 			return err
@@ -113,7 +113,7 @@ func (o *duckDBOracle) loadCSVResult(p resultFiles, want []sqlColumn) error {
 		casts[i] = fmt.Sprintf("CAST(c%d AS %s) AS %s", i, csvReadType(c.sqlType), duckdb.QuoteName(c.name))
 	}
 	return o.createResultTable(`SELECT %s FROM read_csv(%s, auto_detect = false, strict_mode = false, header = true, delim = ',', quote = '"', escape = '"', max_line_size = 20000000, columns = {%s})`,
-		strings.Join(casts, ", "), sqlPathList(p.paths), strings.Join(columns, ", "))
+		strings.Join(casts, ", "), sqlPathList(files.paths), strings.Join(columns, ", "))
 }
 
 // csvReadType returns the type as which to read a CSV column. Lists and other complex types are read as text.
@@ -137,29 +137,29 @@ func readCSVHeader(path string) ([]string, error) {
 	return header, err
 }
 
-func (o *duckDBOracle) loadJSONResult(p resultFiles, want []sqlColumn) error {
+func (o *duckDBOracle) loadJSONResult(files resultFiles, want []sqlColumn) error {
 	columns := make([]string, len(want))
 	for i, c := range want {
 		columns[i] = duckdb.QuoteString(c.name) + ": " + duckdb.QuoteString(c.sqlType)
 	}
-	all, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT DISTINCT to_json(json_keys(json))::VARCHAR FROM read_ndjson_objects(%s)", sqlPathList(p.paths)))
+	all, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT DISTINCT to_json(json_keys(json))::VARCHAR FROM read_ndjson_objects(%s)", sqlPathList(files.paths)))
 	if err != nil {
 		return newJobFailure("JSON", "%v", err)
 	}
 	for _, row := range all {
 		var keys []string
-		if err := json.Unmarshal([]byte(row[0]), &keys); err != nil || !slices.Equal(keys, p.expectedJSONKeys(keys, want)) {
+		if err := json.Unmarshal([]byte(row[0]), &keys); err != nil || !slices.Equal(keys, files.expectedJSONKeys(keys, want)) {
 			return newJobFailure("columns", "%s, want %q", row[0], columnNames(want))
 		}
 	}
-	return o.createResultTable("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", sqlPathList(p.paths), strings.Join(columns, ", "))
+	return o.createResultTable("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", sqlPathList(files.paths), strings.Join(columns, ", "))
 }
 
 // expectedJSONKeys returns the keys that a JSON object in the result should have. Normally these are all wanted columns. If
 // the input omits null fields and has only passed through programs, the object keeps its own keys, in their
 // original order.
-func (p resultFiles) expectedJSONKeys(keys []string, want []sqlColumn) []string {
-	if p.mayOmitNullFields {
+func (files resultFiles) expectedJSONKeys(keys []string, want []sqlColumn) []string {
+	if files.mayOmitNullFields {
 		return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !slices.Contains(columnNames(want), key) })
 	}
 	return columnNames(want)
@@ -174,8 +174,8 @@ func sqlPathList(paths []string) string {
 }
 
 // convertArrowToParquet converts the Arrow streams to Parquet files, which DuckDB can read.
-func (p *resultFiles) convertArrowToParquet() error {
-	for i, path := range p.paths {
+func (files *resultFiles) convertArrowToParquet() error {
+	for i, path := range files.paths {
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return err
@@ -184,8 +184,8 @@ func (p *resultFiles) convertArrowToParquet() error {
 		if err != nil {
 			return newJobFailure("Arrow", "%v", err)
 		}
-		p.paths[i] = path + ".parquet"
-		if err := writeRecordsAsParquet(r, p.paths[i]); err != nil {
+		files.paths[i] = path + ".parquet"
+		if err := writeRecordsAsParquet(r, files.paths[i]); err != nil {
 			return err
 		}
 	}
@@ -213,8 +213,8 @@ func writeRecordsAsParquet(r *ipc.Reader, path string) error {
 	return os.WriteFile(path, b.Bytes(), 0o644)
 }
 
-func (o *duckDBOracle) loadParquetResult(p resultFiles, want []sqlColumn) error {
-	for _, path := range p.paths {
+func (o *duckDBOracle) loadParquetResult(files resultFiles, want []sqlColumn) error {
+	for _, path := range files.paths {
 		got, err := o.queryColumns("FROM read_parquet(" + duckdb.QuoteString(path) + ")")
 		if err != nil {
 			return newJobFailure("Parquet", "%v", err)
@@ -223,7 +223,7 @@ func (o *duckDBOracle) loadParquetResult(p resultFiles, want []sqlColumn) error 
 			return newJobFailure("columns", "%v, want %v", got, want)
 		}
 	}
-	return o.createResultTable("FROM read_parquet(%s)", sqlPathList(p.paths))
+	return o.createResultTable("FROM read_parquet(%s)", sqlPathList(files.paths))
 }
 
 // sameColumn reports whether two columns match. It accepts substitutes for HUGEINT, which the file formats lack.

@@ -117,15 +117,15 @@ func runJob(ctx context.Context, client *api.Client, file []byte, onStatus func(
 	return nil, fmt.Errorf("%w: %s %s", errJobFailed, job.GetFailure().GetMessage(), job.GetFailure().GetDetail())
 }
 
-func (o *clientResult) fetch(ctx context.Context, client *api.Client, id string) error {
+func (r *clientResult) fetch(ctx context.Context, client *api.Client, id string) error {
 	result, err := client.Result(ctx, id)
 	if err != nil {
 		return err
 	}
 	defer result.Close()
-	o.format = result.Header().GetFormat()
-	o.columns = columnsOfResult(result.Header())
-	o.data, err = io.ReadAll(result)
+	r.format = result.Header().GetFormat()
+	r.columns = columnsOfResult(result.Header())
+	r.data, err = io.ReadAll(result)
 	return err
 }
 

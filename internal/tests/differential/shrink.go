@@ -125,15 +125,15 @@ func (j *RandomJob) joinTableReductions() []func(*RandomJob) bool {
 // texts.
 func (j *RandomJob) inputReductions() []func(*RandomJob) bool {
 	var changes []func(*RandomJob) bool
-	for _, half := range rangesToDrop(len(j.Data.Files)) {
+	for _, dropped := range rangesToDrop(len(j.Data.Files)) {
 		changes = append(changes, func(next *RandomJob) bool {
-			next.Data.Files = slices.Delete(slices.Clone(j.Data.Files), half[0], half[1])
+			next.Data.Files = slices.Delete(slices.Clone(j.Data.Files), dropped[0], dropped[1])
 			return len(next.Data.Files) > 0
 		})
 	}
-	for _, half := range rangesToDrop(j.Data.recordCount()) {
+	for _, dropped := range rangesToDrop(j.Data.recordCount()) {
 		changes = append(changes, func(next *RandomJob) bool {
-			next.Data.Files = j.Data.withoutRecords(half[0], half[1])
+			next.Data.Files = j.Data.withoutRecords(dropped[0], dropped[1])
 			return true
 		})
 	}

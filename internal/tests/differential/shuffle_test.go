@@ -50,25 +50,25 @@ func newShuffleFixture(t *testing.T, megabytes int) shuffleFixture {
 
 // checkQuery runs a query with the given batch options. It returns the number of the job's merges, and the number of
 // bytes that its exchanges have read.
-func (t shuffleFixture) checkQuery(query, batch string, slots int) (merges, read int64) {
+func (f shuffleFixture) checkQuery(query, batch string, slots int) (merges, read int64) {
 	counted := &rangeCountingStore{Store: store.NewMemory()}
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: slots, MemoryBytes: int64(slots) * slotMemoryBytes, TempDir: t.TempDir(), Store: counted, HasDurableLog: true, IsResumable: true,
+		Slots: slots, MemoryBytes: int64(slots) * slotMemoryBytes, TempDir: f.TempDir(), Store: counted, HasDurableLog: true, IsResumable: true,
 		Logger: slog.New(slog.DiscardHandler),
 	})
-	must.OK(t, err)
+	must.OK(f, err)
 	defer cluster.Close()
-	must.OK(t, cluster.WaitUntilReady(t.Context()))
+	must.OK(f, cluster.WaitUntilReady(f.Context()))
 	file := fmt.Appendf(nil, `{"tables": {"t": %q}, "stages": [{"sql": %q}], "sink": {"format": "json"}, "batch": {%s}, "speculate": false}`,
-		filepath.Join(t.jobDir, "in", "*.csv"), query, batch)
-	out, err := runJob(t.Context(), cluster.Client, file, func(job *pb.Job) { merges = job.GetStats().GetMerges() })
-	must.OK(t, err)
-	answer := filepath.Join(t.jobDir, "want.json")
-	must.OK(t, t.exec("COPY (WITH t AS (FROM input) %s) TO '%s'", query, answer))
+		filepath.Join(f.jobDir, "in", "*.csv"), query, batch)
+	out, err := runJob(f.Context(), cluster.Client, file, func(job *pb.Job) { merges = job.GetStats().GetMerges() })
+	must.OK(f, err)
+	answer := filepath.Join(f.jobDir, "want.json")
+	must.OK(f, f.exec("COPY (WITH t AS (FROM input) %s) TO '%s'", query, answer))
 	want, err := os.ReadFile(answer)
-	must.OK(t, err)
+	must.OK(f, err)
 	if got := out.data; !bytes.Equal(got, want) {
-		t.Errorf("got %.1000s, want %.1000s", got, want)
+		f.Errorf("got %.1000s, want %.1000s", got, want)
 	}
 	return merges, counted.rangeBytesRead.Load()
 }

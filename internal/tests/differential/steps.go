@@ -11,26 +11,26 @@ import (
 )
 
 // randomStep returns a random step for the table: a query, a function or a program.
-func (t stepInput) randomStep(r *rand.Rand, d FileDialect) Step {
-	if t.hasOnlyLineColumn && r.IntN(2) == 0 {
-		return t.randomLineStep(r)
+func (in stepInput) randomStep(r *rand.Rand, d FileDialect) Step {
+	if in.hasOnlyLineColumn && r.IntN(2) == 0 {
+		return in.randomLineStep(r)
 	}
 	if r.IntN(3) > 0 {
-		return t.randomQuery(r)
+		return in.randomQuery(r)
 	}
 	if r.IntN(3) == 0 {
-		if step, ok := t.randomFunctionStep(r); ok {
+		if step, ok := in.randomFunctionStep(r); ok {
 			return step
 		}
 	}
-	return t.randomProgramStep(r, d)
+	return in.randomProgramStep(r, d)
 }
 
 // randomProgramStep returns a step whose program passes all records through unchanged, in a random format.
-func (t stepInput) randomProgramStep(r *rand.Rand, d FileDialect) Step {
+func (in stepInput) randomProgramStep(r *rand.Rand, d FileDialect) Step {
 	// Pass source lines on as plain lines. As records, they would include their file and offset.
-	if t.isJobSource && t.hasOnlyLineColumn {
-		return t.randomLineStep(r)
+	if in.isJobSource && in.hasOnlyLineColumn {
+		return in.randomLineStep(r)
 	}
 	switch r.IntN(5) {
 	case 0:
@@ -39,23 +39,23 @@ func (t stepInput) randomProgramStep(r *rand.Rand, d FileDialect) Step {
 		return Step{Stages: commandStages("cat", commandFormatOptions("arrow")), EquivalentSQL: identitySQL}
 	case 2:
 		// Skip CSV for a CSV source, because the program would get the source's own dialect.
-		if !(t.isJobSource && d.Format == "csv") {
-			return t.programStepWithColumns("cat", "csv", t.csvRoundTripSQL())
+		if !(in.isJobSource && d.Format == "csv") {
+			return in.programStepWithColumns("cat", "csv", in.csvRoundTripSQL())
 		}
 	}
-	if t.isJobSource && d.Format == "json" && slices.ContainsFunc(t.columns, func(c sqlColumn) bool { return c.name == "tz" || c.name == "country" }) {
+	if in.isJobSource && d.Format == "json" && slices.ContainsFunc(in.columns, func(c sqlColumn) bool { return c.name == "tz" || c.name == "country" }) {
 		// Use a query instead. A program would get the source's raw text, with the original time zones and without
 		// the columns from folder names.
-		return t.randomQuery(r)
+		return in.randomQuery(r)
 	}
-	return t.programStepWithColumns(pickRandom(r, "cat", "grep -v '^$'"), "json", identitySQL)
+	return in.programStepWithColumns(pickRandom(r, "cat", "grep -v '^$'"), "json", identitySQL)
 }
 
 // programStepWithColumns returns a step whose program reads and writes the given format. The step declares the table's columns
 // as its output columns.
-func (t stepInput) programStepWithColumns(command, format, equivalentSQL string) Step {
+func (in stepInput) programStepWithColumns(command, format, equivalentSQL string) Step {
 	s := Step{Stages: commandStages(command, commandFormatOptions(format)), EquivalentSQL: equivalentSQL}
-	s.Stages[0]["columns"] = t.columnDefinitions()
+	s.Stages[0]["columns"] = in.columnDefinitions()
 	return s
 }
 
@@ -84,9 +84,9 @@ func commandFormatOptions(format string) map[string]any {
 
 // csvRoundTripSQL returns the SQL equivalent of writing records as CSV and reading them back: empty strings become
 // NULL.
-func (t stepInput) csvRoundTripSQL() string {
-	all := make([]string, len(t.columns))
-	for i, c := range t.columns {
+func (in stepInput) csvRoundTripSQL() string {
+	all := make([]string, len(in.columns))
+	for i, c := range in.columns {
 		all[i] = duckdb.QuoteName(c.name)
 		if c.sqlType == "VARCHAR" {
 			all[i] = fmt.Sprintf("nullif(%s, '') AS %[1]s", all[i])
@@ -96,9 +96,9 @@ func (t stepInput) csvRoundTripSQL() string {
 }
 
 // columnDefinitions returns the columns in the syntax of CREATE TABLE.
-func (t stepInput) columnDefinitions() string {
-	all := make([]string, len(t.columns))
-	for i, c := range t.columns {
+func (in stepInput) columnDefinitions() string {
+	all := make([]string, len(in.columns))
+	for i, c := range in.columns {
 		all[i] = duckdb.QuoteName(c.name) + " " + c.sqlType
 	}
 	return strings.Join(all, ", ")
@@ -106,25 +106,25 @@ func (t stepInput) columnDefinitions() string {
 
 // randomFunctionStep returns a step that calls a Go function. It returns false if the columns don't have the types that the
 // functions need.
-func (t stepInput) randomFunctionStep(r *rand.Rand) (Step, bool) {
-	if t.hasOnlyLineColumn {
+func (in stepInput) randomFunctionStep(r *rand.Rand) (Step, bool) {
+	if in.hasOnlyLineColumn {
 		return Step{}, false
 	}
 	var list []string
 	for _, want := range functionRecordColumns {
-		at := slices.IndexFunc(t.columns, func(c sqlColumn) bool { return sqlname.Equal(c.name, want.name) })
+		at := slices.IndexFunc(in.columns, func(c sqlColumn) bool { return sqlname.Equal(c.name, want.name) })
 		switch {
 		case at < 0:
 			list = append(list, fmt.Sprintf("NULL::%s AS %s", want.sqlType, want.name))
-		case t.columns[at].sqlType != want.sqlType:
+		case in.columns[at].sqlType != want.sqlType:
 			return Step{}, false
 		default:
 			list = append(list, want.name)
 		}
 	}
 	record := strings.Join(list, ", ")
-	call := func(name, means string, order OrderEffect) Step {
-		return Step{Stages: []map[string]any{{"function": name}}, EquivalentSQL: "CREATE TABLE next AS " + means, Order: order}
+	call := func(name, equivalent string, order OrderEffect) Step {
+		return Step{Stages: []map[string]any{{"function": name}}, EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order}
 	}
 	return pickRandom(r,
 		call("same", "SELECT "+record+" FROM input", PreservesOrder),
@@ -136,13 +136,13 @@ func (t stepInput) randomFunctionStep(r *rand.Rand) (Step, bool) {
 }
 
 // randomLineStep returns a step whose program or function processes plain lines.
-func (t stepInput) randomLineStep(r *rand.Rand) Step {
-	text := func(command, means string, order OrderEffect) Step {
+func (in stepInput) randomLineStep(r *rand.Rand) Step {
+	text := func(command, equivalent string, order OrderEffect) Step {
 		o := map[string]any{"input_format": "lines", "output_format": "lines", "ok_exit": []int{0, 1}}
-		return Step{Stages: commandStages(command, o), EquivalentSQL: "CREATE TABLE next AS " + means, Order: order, OutputsLines: true}
+		return Step{Stages: commandStages(command, o), EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order, OutputsLines: true}
 	}
-	call := func(name, means string, order OrderEffect, text bool) Step {
-		return Step{Stages: []map[string]any{{"function": name}}, EquivalentSQL: "CREATE TABLE next AS " + means, Order: order, OutputsLines: text}
+	call := func(name, equivalent string, order OrderEffect, text bool) Step {
+		return Step{Stages: []map[string]any{{"function": name}}, EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order, OutputsLines: text}
 	}
 	steps := []Step{
 		text("grep b", "SELECT line FROM input WHERE contains(line, 'b')", PreservesOrder),
@@ -150,7 +150,7 @@ func (t stepInput) randomLineStep(r *rand.Rand) Step {
 		text("sort", "SELECT line FROM input", LosesOrder),
 	}
 	// Add functions only for raw text. Otherwise a function would get the records as JSON.
-	if t.isRawText {
+	if in.isRawText {
 		steps = append(steps,
 			call("double", "SELECT replace(line, 'a', 'aa') AS line FROM input", PreservesOrder, true),
 			call("words", "SELECT w AS key, count(*) AS value FROM (SELECT unnest(string_split(line, ' ')) AS w FROM input) GROUP BY w ORDER BY w", SortsRows, false))

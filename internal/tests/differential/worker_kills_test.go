@@ -41,26 +41,26 @@ func newWorkerKillingCluster(t *testing.T, workers int, flags ...string) *worker
 
 // killShuffleReader waits until a worker runs a batch that reads an exchange, and kills that worker. It returns early
 // if the job has no exchange left. It polls, because such batches are too short for Watch to show them.
-func (f *workerKillingCluster) killShuffleReader(ctx context.Context, id string) bool {
+func (c *workerKillingCluster) killShuffleReader(ctx context.Context, id string) bool {
 	for poll := time.Tick(2 * time.Millisecond); ; <-poll {
-		explained, err := rpc.ExplainJob(ctx, f.Client, id)
+		explained, err := rpc.ExplainJob(ctx, c.Client, id)
 		stages := explained.GetPlan().GetStages()
 		if err != nil || !slices.ContainsFunc(stages, func(s *workpb.StagePlan) bool { return readsExchange(s) || s.GetReplans() }) {
 			return false
 		}
-		running, err := rpc.ListRunningBatches(ctx, f.Client, id)
+		running, err := rpc.ListRunningBatches(ctx, c.Client, id)
 		for _, batch := range running {
 			var number int
 			if fmt.Sscan(batch.GetStage(), &number); number == 0 || number > len(stages) || !readsExchange(stages[number-1]) || batch.GetWaiting() {
 				continue
 			}
-			if at := f.WorkerIndex(batch.GetWorker()); at >= 0 {
-				f.KillAndReplaceWorker(at)
-				f.shuffleReadersKilled++
+			if at := c.WorkerIndex(batch.GetWorker()); at >= 0 {
+				c.KillAndReplaceWorker(at)
+				c.shuffleReadersKilled++
 				return true
 			}
 		}
-		if job, failed := f.Client.Get(ctx, id); err != nil || failed != nil || api.Ended(job.GetState()) {
+		if job, failed := c.Client.Get(ctx, id); err != nil || failed != nil || api.Ended(job.GetState()) {
 			return false
 		}
 	}
@@ -72,18 +72,18 @@ func readsExchange(stage *workpb.StagePlan) bool {
 
 // runJobWithKill runs a job, and may kill a worker meanwhile. If the job has an exchange, it kills a worker that reads the
 // exchange. Otherwise it kills a random worker in every third job.
-func (f *workerKillingCluster) runJobWithKill(ctx context.Context, _ int, file []byte) (*clientResult, error) {
+func (c *workerKillingCluster) runJobWithKill(ctx context.Context, _ int, file []byte) (*clientResult, error) {
 	// Allow one retry. Otherwise a job with a program would fail when its worker is killed.
 	file = regexp.MustCompile(`("?retries"?: ?)0`).ReplaceAll(file, []byte("${1}1"))
-	f.jobsRun++
+	c.jobsRun++
 	hasTriedKill := false
-	return runJob(ctx, f.Client, file, func(job *pb.Job) {
+	return runJob(ctx, c.Client, file, func(job *pb.Job) {
 		if hasTriedKill || job.GetState() != pb.JobState_JOB_STATE_RUNNING {
 			return
 		}
 		hasTriedKill = true
-		if !f.killShuffleReader(ctx, job.GetId()) && f.jobsRun%3 == 0 {
-			f.KillAndReplaceWorker(f.rng.IntN(f.workerCount))
+		if !c.killShuffleReader(ctx, job.GetId()) && c.jobsRun%3 == 0 {
+			c.KillAndReplaceWorker(c.rng.IntN(c.workerCount))
 		}
 	})
 }
@@ -95,14 +95,14 @@ func TestWorkerKills_RandomJobsMatchDuckDB(t *testing.T) {
 		t.Skip("SKIPPED: fleets of processes run in make long")
 	}
 	jobs := cmp.Or(*seedCount, 30)
-	f := newWorkerKillingCluster(t, 3)
-	c, all := newJobChecker(t, f.runJobWithKill), &failureCollector{T: t, dir: f.DataDir, seedsBySignature: map[string][]uint64{}}
+	cluster := newWorkerKillingCluster(t, 3)
+	c, failures := newJobChecker(t, cluster.runJobWithKill), &failureCollector{T: t, dir: cluster.DataDir, seedsBySignature: map[string][]uint64{}}
 	for i := range uint64(jobs) {
-		all.checkSeed(c, *firstSeed+i)
+		failures.checkSeed(c, *firstSeed+i)
 	}
-	all.logFailureGroups()
-	t.Logf("%d workers were killed while they read an exchange", f.shuffleReadersKilled)
-	if f.shuffleReadersKilled == 0 {
+	failures.logFailureGroups()
+	t.Logf("%d workers were killed while they read an exchange", cluster.shuffleReadersKilled)
+	if cluster.shuffleReadersKilled == 0 {
 		t.Error("no worker was killed while it read an exchange")
 	}
 }
@@ -113,11 +113,11 @@ func TestKilledMerges_JoinAndSortMatchDuckDB(t *testing.T) {
 		t.Skip("SKIPPED: it runs in make combos")
 	}
 	const maxRuns = 20
-	f := newWorkerKillingCluster(t, 2)
+	cluster := newWorkerKillingCluster(t, 2)
 	c := newJobChecker(t, func(ctx context.Context, _ int, file []byte) (*clientResult, error) {
-		return runJob(ctx, f.Client, file, func(job *pb.Job) {
-			if f.MergeKillCount == 0 {
-				f.KillWorkerDuringMerge(ctx, job.GetId())
+		return runJob(ctx, cluster.Client, file, func(job *pb.Job) {
+			if cluster.MergeKillCount == 0 {
+				cluster.KillWorkerDuringMerge(ctx, job.GetId())
 			}
 		})
 	})
@@ -125,12 +125,12 @@ func TestKilledMerges_JoinAndSortMatchDuckDB(t *testing.T) {
 		"join": newSQLStep("SELECT a.id, word, b.h FROM input a FULL JOIN input b USING (word)", LosesOrder),
 		"sort": newSQLStep("SELECT * FROM input ORDER BY word, h, id", SortsRows),
 	} {
-		f.MergeKillCount = 0
-		for i := 0; f.MergeKillCount == 0; i++ {
+		cluster.MergeKillCount = 0
+		for i := 0; cluster.MergeKillCount == 0; i++ {
 			if i == maxRuns {
 				t.Fatalf("%s: no worker was killed during a merge", name)
 			}
-			o := &duckDBOracle{c.db, t.Context(), f.MakeFolder(fmt.Sprint(name, i))}
+			o := &duckDBOracle{c.db, t.Context(), cluster.MakeFolder(fmt.Sprint(name, i))}
 			job := &RandomJob{
 				Dialect: FileDialect{Format: "csv", PathStyle: "folder", LineEnding: "\n"}, Sink: Sink{Format: "arrow"},
 				Steps: []Step{step}, ShufflePartitions: 7, BatchOptions: map[string]int{"batches": 24},

@@ -52,10 +52,10 @@ type testEnvironment struct {
 }
 
 func newTestEnvironment(t *testing.T) *testEnvironment {
-	l := &testEnvironment{t: t, rootDir: must.Get(filepath.EvalSymlinks(t.TempDir()))}
-	l.envVars = harness.NewFolders(t).Env("GOGC=400", "OPENBLAS_NUM_THREADS=1")
-	t.Cleanup(func() { l.worker.killAndWait(); l.commandShell.killAndWait(); l.python.killAndWait() })
-	return l
+	env := &testEnvironment{t: t, rootDir: must.Get(filepath.EvalSymlinks(t.TempDir()))}
+	env.envVars = harness.NewFolders(t).Env("GOGC=400", "OPENBLAS_NUM_THREADS=1")
+	t.Cleanup(func() { env.worker.killAndWait(); env.commandShell.killAndWait(); env.python.killAndWait() })
+	return env
 }
 
 // newFolder makes a working directory. Its name is also valid for a table or a topic.
@@ -157,9 +157,9 @@ type commandResult struct {
 }
 
 // summary returns the summary in the command's last event.
-func (o commandResult) summary() *pb.Summary {
+func (r commandResult) summary() *pb.Summary {
 	event := &pb.Event{}
-	must.Do(protojson.Unmarshal([]byte(cmp.Or(o.LastEventJSON, "{}")), event))
+	must.Do(protojson.Unmarshal([]byte(cmp.Or(r.LastEventJSON, "{}")), event))
 	return event.GetEnd()
 }
 

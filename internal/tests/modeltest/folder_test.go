@@ -31,10 +31,10 @@ type folderDestination struct {
 	putFile             func(name, content string)
 }
 
-func setUpDiskFolders(l *testEnvironment) func(*rapid.T, string) destination {
-	l.tripwire.watchesFiles = true
-	l.startPython()
-	return func(_ *rapid.T, name string) destination { return l.newDiskFolder(name) }
+func setUpDiskFolders(env *testEnvironment) func(*rapid.T, string) destination {
+	env.tripwire.watchesFiles = true
+	env.startPython()
+	return func(_ *rapid.T, name string) destination { return env.newDiskFolder(name) }
 }
 
 func (e *testEnvironment) newDiskFolder(name string) *folderDestination {
@@ -47,10 +47,10 @@ func (e *testEnvironment) newDiskFolder(name string) *folderDestination {
 	}
 }
 
-func setUpBucketFolders(l *testEnvironment) func(*rapid.T, string) destination {
-	l.startPython()
-	b := l.startBucketWithTripwire()
-	return func(_ *rapid.T, name string) destination { return l.newBucketFolder(b, name) }
+func setUpBucketFolders(env *testEnvironment) func(*rapid.T, string) destination {
+	env.startPython()
+	b := env.startBucketWithTripwire()
+	return func(_ *rapid.T, name string) destination { return env.newBucketFolder(b, name) }
 }
 
 // startBucketWithTripwire starts a bucket in which each write, copy or deletion counts as an operation for the tripwire,

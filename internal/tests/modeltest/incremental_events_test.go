@@ -87,12 +87,12 @@ func (s *incrementalSequence) inputPath(name string) string {
 	return filepath.Join(filepath.Base(s.dir), "in", name)
 }
 
-func (s *incrementalSequence) writeInput(name string, d *inputFile) {
-	s.Logf("%s: %+v", name, *d)
-	if s.filesByName[name] = d; s.isLocal() {
-		writeFile(s.inputPath(name), d.encode(s.inputFormat))
+func (s *incrementalSequence) writeInput(name string, file *inputFile) {
+	s.Logf("%s: %+v", name, *file)
+	if s.filesByName[name] = file; s.isLocal() {
+		writeFile(s.inputPath(name), file.encode(s.inputFormat))
 	} else {
-		s.bucket.Put(s.inputPath(name), d.encode(s.inputFormat))
+		s.bucket.Put(s.inputPath(name), file.encode(s.inputFormat))
 	}
 }
 
@@ -129,13 +129,13 @@ func (s *incrementalSequence) addInputFile() {
 
 func (s *incrementalSequence) appendToInputFile() {
 	name := s.randomUncompressedFile()
-	d := s.filesByName[name]
-	d.completePartialLine()
-	d.sales, d.isPossibleDuplicate = append(d.sales, s.randomSales()...), false
+	file := s.filesByName[name]
+	file.completePartialLine()
+	file.sales, file.isPossibleDuplicate = append(file.sales, s.randomSales()...), false
 	if s.isLocal() && s.policy != replaceOutputFile && percentChance(s.T, 30) {
-		d.halfWrittenSale = &s.randomSales()[0]
+		file.halfWrittenSale = &s.randomSales()[0]
 	}
-	s.writeInput(name, d)
+	s.writeInput(name, file)
 }
 
 func (f *inputFile) completePartialLine() {
@@ -148,8 +148,8 @@ func (f *inputFile) completePartialLine() {
 // must look as if they were still being written, however slow the test is.
 func (s *incrementalSequence) keepPartialFilesFresh() (stop func()) {
 	var paths []string
-	for name, d := range s.filesByName {
-		if d.halfWrittenSale != nil {
+	for name, file := range s.filesByName {
+		if file.halfWrittenSale != nil {
 			paths = append(paths, s.inputPath(name))
 		}
 	}
@@ -159,7 +159,7 @@ func (s *incrementalSequence) keepPartialFilesFresh() (stop func()) {
 // rotateLogFile does what logrotate does, with or without the options compress and copytruncate.
 func (s *incrementalSequence) rotateLogFile() {
 	name := s.randomUncompressedFile()
-	d, older := s.filesByName[name], name+".old."+s.inputFormat
+	file, older := s.filesByName[name], name+".old."+s.inputFormat
 	if s.filesByName[older] != nil && percentChance(s.T, 70) {
 		s.renameInput(older, older+".old."+s.inputFormat)
 	}
@@ -167,11 +167,11 @@ func (s *incrementalSequence) rotateLogFile() {
 	case 0:
 		s.renameInput(name, older)
 	case 1:
-		s.writeInput(older, d)
+		s.writeInput(older, file)
 	case 2:
-		d.completePartialLine()
-		d.isCompressed = true
-		s.writeInput(older+".gz", d)
+		file.completePartialLine()
+		file.isCompressed = true
+		s.writeInput(older+".gz", file)
 	}
 	s.writeInput(name, &inputFile{sales: s.randomSales()})
 }
@@ -203,15 +203,15 @@ func (s *incrementalSequence) redeliverUnderNewName() {
 		return
 	}
 	s.removeInput(name)
-	d, name := &inputFile{sales: slices.Clone(old.sales), isPossibleDuplicate: s.policy != replaceOutputFile}, s.newFileName()
+	file, name := &inputFile{sales: slices.Clone(old.sales), isPossibleDuplicate: s.policy != replaceOutputFile}, s.newFileName()
 	switch randomIntBelow(s.T, 3) {
 	case 0:
-		d.sales, d.isPossibleDuplicate = append(d.sales, s.randomSales()...), false
+		file.sales, file.isPossibleDuplicate = append(file.sales, s.randomSales()...), false
 	case 1:
-		d.isCompressed, name = true, name+".gz"
+		file.isCompressed, name = true, name+".gz"
 		s.addInputFile() // other events need a file that is not packed
 	}
-	s.writeInput(name, d)
+	s.writeInput(name, file)
 }
 
 func (s *incrementalSequence) canMoveProject() bool { return s.isLocal() && s.hasUnchangedFile() }

@@ -71,8 +71,8 @@ func (m *incrementalModel) fileNames() []string { return slices.Sorted(maps.Keys
 func (m *incrementalModel) resetProgress() {
 	m.filesSeenByLastRun, m.processedSalesByFile = map[string]*inputFile{}, map[string][]saleRecord{}
 	m.hasSkippedChange = false
-	for _, d := range m.filesByName {
-		d.processedCount, d.isPossibleDuplicate = 0, false
+	for _, file := range m.filesByName {
+		file.processedCount, file.isPossibleDuplicate = 0, false
 	}
 }
 
@@ -84,10 +84,10 @@ func (m *incrementalModel) possibleDuplicateFiles() []string {
 // resolvePossibleDuplicates models the effect of --if-changed add and skip on files that may repeat others.
 func (m *incrementalModel) resolvePossibleDuplicates(add, skip bool) {
 	for _, name := range m.possibleDuplicateFiles() {
-		d := m.filesByName[name]
-		d.isPossibleDuplicate = !add && !skip
+		file := m.filesByName[name]
+		file.isPossibleDuplicate = !add && !skip
 		if skip {
-			d.processedCount, m.hasSkippedChange = len(d.sales), true
+			file.processedCount, m.hasSkippedChange = len(file.sales), true
 		}
 	}
 }
@@ -104,8 +104,8 @@ func (m *incrementalModel) changedFiles() []string {
 // hasUnchangedFile reports whether any file is still as the last run saw it.
 func (m *incrementalModel) hasUnchangedFile() bool {
 	return slices.ContainsFunc(m.fileNames(), func(name string) bool {
-		d := m.filesByName[name]
-		return m.filesSeenByLastRun[name] == d && d.processedCount == len(d.sales)
+		file := m.filesByName[name]
+		return m.filesSeenByLastRun[name] == file && file.processedCount == len(file.sales)
 	})
 }
 
@@ -122,30 +122,30 @@ const (
 )
 
 // applyRun updates the model for a successful run, which processes the new records.
-func (m *incrementalModel) applyRun(p changedFilePolicy) {
+func (m *incrementalModel) applyRun(policy changedFilePolicy) {
 	changed := m.changedFiles()
-	for name, d := range m.filesByName {
-		fresh := d.sales[d.processedCount:]
+	for name, file := range m.filesByName {
+		fresh := file.sales[file.processedCount:]
 		switch isChanged := slices.Contains(changed, name); {
-		case d.isPossibleDuplicate, isChanged && p == deferChangedFile:
+		case file.isPossibleDuplicate, isChanged && policy == deferChangedFile:
 			continue
-		case isChanged && p == skipChangedFile:
+		case isChanged && policy == skipChangedFile:
 			fresh, m.hasSkippedChange = nil, true
-		case isChanged && p == replaceChangedRows:
+		case isChanged && policy == replaceChangedRows:
 			m.dropProcessedSales(func(old saleRecord) bool { return old.sourceFile == m.filesSeenByLastRun[name] })
-		case p == replaceOutputFile:
-			m.processedSalesByFile[name], fresh = nil, d.sales
-		case p == upsertByID:
+		case policy == replaceOutputFile:
+			m.processedSalesByFile[name], fresh = nil, file.sales
+		case policy == upsertByID:
 			m.dropProcessedSales(func(old saleRecord) bool {
 				return slices.ContainsFunc(fresh, func(s saleRecord) bool { return s.id == old.id })
 			})
 		}
 		for _, s := range fresh {
-			s.sourceFile = d
+			s.sourceFile = file
 			m.processedSalesByFile[name] = append(m.processedSalesByFile[name], s)
 		}
-		maps.DeleteFunc(m.filesSeenByLastRun, func(_ string, other *inputFile) bool { return other == d })
-		m.filesSeenByLastRun[name], d.processedCount = d, len(d.sales)
+		maps.DeleteFunc(m.filesSeenByLastRun, func(_ string, other *inputFile) bool { return other == file })
+		m.filesSeenByLastRun[name], file.processedCount = file, len(file.sales)
 	}
 }
 

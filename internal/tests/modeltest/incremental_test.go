@@ -21,23 +21,23 @@ import (
 )
 
 func TestIncremental_MatchesModelLocally(t *testing.T) {
-	checkInParallel(t, func(l *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
-		l.tripwire.watchesFiles = true
-		l.startPython()
+	checkInParallel(t, func(env *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
+		env.tripwire.watchesFiles = true
+		env.startPython()
 		return func(t *rapid.T, dir string) {
-			(&incrementalSequence{T: t, env: l, dir: dir, outcomeCounts: counts}).run()
+			(&incrementalSequence{T: t, env: env, dir: dir, outcomeCounts: counts}).run()
 		}
 	})
 }
 
 func TestIncremental_MatchesModelOnCluster(t *testing.T) {
-	checkInParallel(t, func(l *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
-		l.startPython()
-		bucket := l.startBucketWithTripwire()
-		conn, database := l.startPostgres()
-		l.startCluster()
+	checkInParallel(t, func(env *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
+		env.startPython()
+		bucket := env.startBucketWithTripwire()
+		conn, database := env.startPostgres()
+		env.startCluster()
 		return func(t *rapid.T, dir string) {
-			(&incrementalSequence{T: t, env: l, dir: dir, outcomeCounts: counts, bucket: bucket, postgresConn: conn, postgresAddress: database}).run()
+			(&incrementalSequence{T: t, env: env, dir: dir, outcomeCounts: counts, bucket: bucket, postgresConn: conn, postgresAddress: database}).run()
 		}
 	})
 }
@@ -262,24 +262,24 @@ func (s *incrementalSequence) runAndCheck(flags []string) *pb.Note {
 	} else if percentChance(s.T, 5) {
 		s.runTwoConcurrently(flags)
 	}
-	o, p := s.runMillrace(flags), s.policy
+	result, policy := s.runMillrace(flags), s.policy
 	switch {
 	case slices.Contains(flags, ifChangedReplaceFlag):
-		p = replaceChangedRows
-	case slices.Contains(flags, ifChangedAddFlag) && p == deferChangedFile && !s.hasGroupBy():
-		p = addChangedRows
-	case slices.Contains(flags, ifChangedSkipFlag) && p == deferChangedFile:
-		p = skipChangedFile
+		policy = replaceChangedRows
+	case slices.Contains(flags, ifChangedAddFlag) && policy == deferChangedFile && !s.hasGroupBy():
+		policy = addChangedRows
+	case slices.Contains(flags, ifChangedSkipFlag) && policy == deferChangedFile:
+		policy = skipChangedFile
 	}
 	s.resolvePossibleDuplicates(slices.Contains(flags, ifChangedAddFlag), slices.Contains(flags, ifChangedSkipFlag))
-	s.applyRun(p)
-	waiting := o.findNote(note.ChangedFiles, note.ChangedReplaceable, note.ChangedInTotals, note.MayRepeat)
+	s.applyRun(policy)
+	waiting := result.findNote(note.ChangedFiles, note.ChangedReplaceable, note.ChangedInTotals, note.MayRepeat)
 	left := len(s.changedFiles()) + len(s.possibleDuplicateFiles())
-	if want := min(left, 1); o.Status != want || (waiting == nil) != (want == 0) {
-		s.Fatalf("the run has status %d and the note %q, and %d files are left", o.Status, waiting.GetKind(), left)
+	if want := min(left, 1); result.Status != want || (waiting == nil) != (want == 0) {
+		s.Fatalf("the run has status %d and the note %q, and %d files are left", result.Status, waiting.GetKind(), left)
 	}
 	s.checkOutput()
-	s.outcomeCounts.increment("run", fmt.Sprint("status ", o.Status))
+	s.outcomeCounts.increment("run", fmt.Sprint("status ", result.Status))
 	return waiting
 }
 
@@ -307,8 +307,8 @@ func (s *incrementalSequence) runMillrace(flags []string) commandResult {
 }
 
 // findNote returns the command's note that has one of the given kinds, or nil.
-func (o commandResult) findNote(kinds ...*note.Kind) *pb.Note {
-	summary := o.summary()
+func (r commandResult) findNote(kinds ...*note.Kind) *pb.Note {
+	summary := r.summary()
 	for _, n := range slices.Concat(summary.GetJob().GetFailure().GetNotes(), summary.GetJob().GetNotes(), []*pb.Note{summary.GetRefusal()}) {
 		if slices.ContainsFunc(kinds, func(k *note.Kind) bool { return k.Name == n.GetKind() }) {
 			return n

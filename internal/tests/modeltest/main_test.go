@@ -78,11 +78,11 @@ func TestWrites_MatchModelInPostgres(t *testing.T) { runWriteSequences(t, setUpP
 type destinationSetup func(*testEnvironment) func(t *rapid.T, name string) destination
 
 func runWriteSequences(t *testing.T, prepare destinationSetup) {
-	checkInParallel(t, func(l *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
-		create := prepare(l)
-		l.startCluster()
+	checkInParallel(t, func(env *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
+		create := prepare(env)
+		env.startCluster()
 		return func(t *rapid.T, dir string) {
-			s := &writeSequence{T: t, env: l, dir: dir, outcomeCounts: counts, destination: create(t, filepath.Base(dir))}
+			s := &writeSequence{T: t, env: env, dir: dir, outcomeCounts: counts, destination: create(t, filepath.Base(dir))}
 			s.run()
 		}
 	})
@@ -97,10 +97,10 @@ func checkInParallel(t *testing.T, prepare func(*testEnvironment, *outcomeCounte
 	for lane := range *parallelClusters {
 		t.Run(fmt.Sprint(lane), func(t *testing.T) {
 			t.Parallel()
-			l := newTestEnvironment(t)
-			run := prepare(l, counts)
+			env := newTestEnvironment(t)
+			run := prepare(env, counts)
 			rapid.Check(t, func(t *rapid.T) {
-				dir := l.newFolder()
+				dir := env.newFolder()
 				defer os.RemoveAll(dir)
 				run(t, dir)
 				counts.increment("sequences")

@@ -221,15 +221,15 @@ func (m *paidCallModel) planRunInputs(flags []string) (chosen []string) {
 	}
 	changed, older := m.changedFiles(), m.inputsWithOlderOutputs()
 	for _, name := range m.inputNames() {
-		e, isKnown := m.processedInputs[name]
+		processed, isKnown := m.processedInputs[name]
 		needsFlag := slices.Contains(changed, name) || slices.Contains(older, name)
 		switch {
 		case m.usesOutputName && !m.hasOutput(name), needsFlag && slices.Contains(flags, ifChangedAddFlag):
 			chosen = append(chosen, name)
 		case needsFlag && !slices.Contains(flags, ifChangedSkipFlag):
 		case needsFlag, m.usesOutputName && !isKnown:
-			m.processedInputs[name] = processedInput{m.idsByInput[name], e.readByRuns}
-		case !slices.Equal(e.recordIDs, m.idsByInput[name]):
+			m.processedInputs[name] = processedInput{m.idsByInput[name], processed.readByRuns}
+		case !slices.Equal(processed.recordIDs, m.idsByInput[name]):
 			chosen = append(chosen, name)
 		}
 	}
@@ -237,7 +237,7 @@ func (m *paidCallModel) planRunInputs(flags []string) (chosen []string) {
 }
 
 // applyRun updates the model for a run that doesn't stop, and says what that run should do.
-func (m *paidCallModel) applyRun(flags []string, job string) (v expectedRun) {
+func (m *paidCallModel) applyRun(flags []string, job string) (want expectedRun) {
 	chosen := m.planRunInputs(flags)
 	deadLettered := deadLetterGroup{jobID: job, runIndex: len(m.inputCountsByRun), recordIDsByFile: map[string][]int{}}
 	m.inputCountsByRun, m.failedItems = append(m.inputCountsByRun, 0), nil
@@ -256,61 +256,61 @@ func (m *paidCallModel) applyRun(flags []string, job string) (v expectedRun) {
 		if m.resumesStoppedJob && name == m.correctedFile {
 			run++
 		}
-		deadLettered.recordIDs = append(deadLettered.recordIDs, m.markInputProcessed(name, run, &v)...)
+		deadLettered.recordIDs = append(deadLettered.recordIDs, m.markInputProcessed(name, run, &want)...)
 		deadLettered.recordIDsByFile[name] = ids
 	}
 	m.resumesStoppedJob, m.correctedFile = false, ""
-	v.failedCallCount = len(m.failedItems) + len(deadLettered.recordIDs)
+	want.failedCallCount = len(m.failedItems) + len(deadLettered.recordIDs)
 	// A command whose invocations have all failed has made no output, so it stays a changed one.
-	if len(chosen) == 0 || len(v.successfulCallIDs) > 0 {
+	if len(chosen) == 0 || len(want.successfulCallIDs) > 0 {
 		m.acceptedCommandVersion = m.commandVersion
 	}
 	switch {
 	case len(m.inputsWithOlderOutputs()) > 0:
-		v.notes = append(v.notes, note.OlderOutputs)
+		want.notes = append(want.notes, note.OlderOutputs)
 	case len(changed) > 0 && m.canReplaceChangedFiles():
-		v.notes = append(v.notes, note.ChangedReplaceable)
+		want.notes = append(want.notes, note.ChangedReplaceable)
 	case len(changed) > 0:
-		v.notes = append(v.notes, note.ChangedFiles)
+		want.notes = append(want.notes, note.ChangedFiles)
 	}
-	if v.notes != nil || v.failedCallCount > max(m.maxBad, 0) {
-		v.exitStatus = 1
+	if want.notes != nil || want.failedCallCount > max(m.maxBad, 0) {
+		want.exitStatus = 1
 	}
 	if len(m.pendingDeadLetters) > 0 {
-		v.notes = append(v.notes, note.RecordsWait)
+		want.notes = append(want.notes, note.RecordsWait)
 	}
 	if deadLettered.recordIDs != nil {
 		m.pendingDeadLetters = append(m.pendingDeadLetters, deadLettered)
 	}
-	return v
+	return want
 }
 
 // markInputProcessed enters an input as done by the given run, and returns the IDs of its records that are dead-lettered.
-func (m *paidCallModel) markInputProcessed(name string, run int, v *expectedRun) (bad []int) {
+func (m *paidCallModel) markInputProcessed(name string, run int, want *expectedRun) (bad []int) {
 	if m.usesOutputName {
 		m.dropOutput(name)
 	}
 	m.processedInputs[name] = processedInput{m.idsByInput[name], slices.Concat(m.processedInputs[name].readByRuns, []int{run})}
 	m.inputCountsByRun[run]++
-	return m.applyCalls(m.idsByInput[name], name, run, v)
+	return m.applyCalls(m.idsByInput[name], name, run, want)
 }
 
 // applyCalls adds the results of an input's calls to the output, and returns the IDs whose calls fail.
-func (m *paidCallModel) applyCalls(ids []int, input string, run int, v *expectedRun) (bad []int) {
+func (m *paidCallModel) applyCalls(ids []int, input string, run int, want *expectedRun) (bad []int) {
 	for _, id := range ids {
 		if m.callFails(id) {
 			bad = append(bad, id)
 			continue
 		}
-		v.successfulCallIDs, m.hasSuccessfulCall = append(v.successfulCallIDs, id), true
+		want.successfulCallIDs, m.hasSuccessfulCall = append(want.successfulCallIDs, id), true
 		m.outputRows = append(m.outputRows, outputRow{paidCallResult: paidCallResult{id, m.commandVersion}, inputName: input, runIndex: run})
 	}
 	return bad
 }
 
 // areJobFilesUnchanged reports whether the files of a pile's job are still as it has read them.
-func (m *paidCallModel) areJobFilesUnchanged(p deadLetterGroup) bool {
-	for name, ids := range p.recordIDsByFile {
+func (m *paidCallModel) areJobFilesUnchanged(group deadLetterGroup) bool {
+	for name, ids := range group.recordIDsByFile {
 		if !slices.Equal(m.idsByInput[name], ids) {
 			return false
 		}
@@ -319,30 +319,30 @@ func (m *paidCallModel) areJobFilesUnchanged(p deadLetterGroup) bool {
 }
 
 // applyItemRetry updates the model for a retry of the last run, whose items have failed.
-func (m *paidCallModel) applyItemRetry() (v expectedRun) {
+func (m *paidCallModel) applyItemRetry() (want expectedRun) {
 	run := len(m.inputCountsByRun) - 1
 	m.failedItems = slices.DeleteFunc(m.failedItems, func(name string) bool {
 		if m.callFails(m.idsByInput[name][0]) {
 			return false
 		}
-		m.markInputProcessed(name, run, &v)
+		m.markInputProcessed(name, run, &want)
 		return true
 	})
 	if len(m.failedItems) > max(m.maxBad, 0) {
-		v.exitStatus = 1
+		want.exitStatus = 1
 	}
-	if v.successfulCallIDs != nil {
+	if want.successfulCallIDs != nil {
 		m.acceptedCommandVersion = m.commandVersion
 	}
-	return v
+	return want
 }
 
 // applyDeadLetterRetry updates the model for a retry of the job with the given index in waiting.
-func (m *paidCallModel) applyDeadLetterRetry(i int) (v expectedRun) {
-	p := &m.pendingDeadLetters[i]
-	p.recordIDs = m.applyCalls(p.recordIDs, "", p.runIndex, &v)
-	if p.recordIDs == nil {
+func (m *paidCallModel) applyDeadLetterRetry(i int) (want expectedRun) {
+	group := &m.pendingDeadLetters[i]
+	group.recordIDs = m.applyCalls(group.recordIDs, "", group.runIndex, &want)
+	if group.recordIDs == nil {
 		m.pendingDeadLetters = slices.Delete(m.pendingDeadLetters, i, i+1)
 	}
-	return v
+	return want
 }

@@ -27,12 +27,12 @@ func TestPaidCalls_MatchModelLocally(t *testing.T)   { runPaidCallSequences(t, "
 func TestPaidCalls_MatchModelOnCluster(t *testing.T) { runPaidCallSequences(t, "submit", "--wait") }
 
 func runPaidCallSequences(t *testing.T, subcommand ...string) {
-	checkInParallel(t, func(l *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
+	checkInParallel(t, func(env *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
 		if subcommand[0] == "submit" {
-			l.startCluster()
+			env.startCluster()
 		}
 		return func(t *rapid.T, dir string) {
-			(&paidCallSequence{T: t, env: l, dir: dir, outcomeCounts: counts, subcommand: subcommand}).run()
+			(&paidCallSequence{T: t, env: env, dir: dir, outcomeCounts: counts, subcommand: subcommand}).run()
 		}
 	})
 }
@@ -383,13 +383,13 @@ func (s *paidCallSequence) retryOrDropDeadLetters(n *pb.Note, remedy *pb.Remedy)
 // runAndCheck runs the job, and checks the rule in the package comment. If the run is refused or stops, try removes the cause
 // and runs it again.
 func (s *paidCallSequence) runAndCheck(flags []string) commandResult {
-	o := s.runMillrace(s.prepareCommandLine(flags)...)
-	refusal := o.findNote(note.QueryChanged)
+	result := s.runMillrace(s.prepareCommandLine(flags)...)
+	refusal := result.findNote(note.QueryChanged)
 	if want := s.refusesEditedCommand(flags); want != (refusal != nil) {
 		s.Fatalf("the changed command is refused: got %t, want %t", !want, want)
 	}
 	if refusal != nil {
-		s.checkAgainstModel(o, expectedRun{exitStatus: 1})
+		s.checkAgainstModel(result, expectedRun{exitStatus: 1})
 		s.outcomeCounts.increment("run", "refused")
 		flags = append(flags, s.applyRemedy(refusal)...)
 		if slices.Contains(flags, overwriteFlag) {
@@ -398,18 +398,18 @@ func (s *paidCallSequence) runAndCheck(flags []string) commandResult {
 		return s.runAndCheck(flags)
 	}
 	if s.wouldExceedMaxBad(flags) {
-		return s.resumeStoppedRun(o, flags)
+		return s.resumeStoppedRun(result, flags)
 	}
-	s.lastJobID, s.stoppedJobID = cmp.Or(s.stoppedJobID, o.jobID()), ""
+	s.lastJobID, s.stoppedJobID = cmp.Or(s.stoppedJobID, result.jobID()), ""
 	want := s.applyRun(flags, s.lastJobID)
-	s.checkAgainstModel(o, want)
-	s.checkNotes(o, want)
-	s.outcomeCounts.increment("run", fmt.Sprint("status ", o.Status), fmt.Sprint("leaves something out ", len(s.failedItems)+len(s.pendingDeadLetters) > 0))
-	return o
+	s.checkAgainstModel(result, want)
+	s.checkNotes(result, want)
+	s.outcomeCounts.increment("run", fmt.Sprint("status ", result.Status), fmt.Sprint("leaves something out ", len(s.failedItems)+len(s.pendingDeadLetters) > 0))
+	return result
 }
 
-func (o commandResult) jobID() string {
-	return cmp.Or(o.summary().GetLocal().GetJournal(), o.summary().GetJob().GetId())
+func (r commandResult) jobID() string {
+	return cmp.Or(r.summary().GetLocal().GetJournal(), r.summary().GetJob().GetId())
 }
 
 // resumeStoppedRun follows a run that has exceeded its limit. The calls that have succeeded count for the next run.
@@ -460,7 +460,7 @@ func (s *paidCallSequence) fixFailingInput(flags []string) {
 var failureMessagePattern = regexp.MustCompile(`failed|bad record|sent to the dead letters|dead-lettered`)
 
 // checkAgainstModel compares a command's status, its calls and the output with the model.
-func (s *paidCallSequence) checkAgainstModel(o commandResult, want expectedRun) {
+func (s *paidCallSequence) checkAgainstModel(result commandResult, want expectedRun) {
 	var calls []int
 	for name := range readFileTree(s.path("calls")) {
 		id, _, _ := strings.Cut(name, ".")
@@ -486,28 +486,28 @@ func (s *paidCallSequence) checkAgainstModel(o commandResult, want expectedRun) 
 	if !slices.Equal(lines, s.expectedOutputLines()) {
 		s.Fatalf("the output has\n%s\nwant\n%s", lines, s.expectedOutputLines())
 	}
-	if o.Status != want.exitStatus {
-		s.Fatalf("the status is %d, want %d", o.Status, want.exitStatus)
+	if result.Status != want.exitStatus {
+		s.Fatalf("the status is %d, want %d", result.Status, want.exitStatus)
 	}
 }
 
 // checkNotes checks that a run names all that it leaves out, also with -q, and that _SUCCESS follows its status.
-func (s *paidCallSequence) checkNotes(o commandResult, want expectedRun) {
+func (s *paidCallSequence) checkNotes(result commandResult, want expectedRun) {
 	for _, kind := range []*note.Kind{note.OlderOutputs, note.ChangedReplaceable, note.ChangedFiles, note.RecordsWait} {
-		n := o.findNote(kind)
+		n := result.findNote(kind)
 		// A run that has first finished a stopped job names that job's records as an earlier job's.
 		isOptional := kind == note.RecordsWait && want.failedCallCount > 0 && n != nil
 		if (n != nil) != slices.Contains(want.notes, kind) && !isOptional {
 			s.Fatalf("the run has the note %s: got %t", kind.Name, n != nil)
 		}
-		if start, _, _ := strings.Cut(n.GetText(), ":"); !strings.Contains(o.Stderr, start) {
+		if start, _, _ := strings.Cut(n.GetText(), ":"); !strings.Contains(result.Stderr, start) {
 			s.Fatalf("the note %s is not printed", kind.Name)
 		}
 	}
-	if want.failedCallCount > 0 && !failureMessagePattern.MatchString(o.Stderr) {
+	if want.failedCallCount > 0 && !failureMessagePattern.MatchString(result.Stderr) {
 		s.Fatalf("the run is silent about %d bad records", want.failedCallCount)
 	}
-	if _, isMarked := readFileTree(s.path("out"))["_SUCCESS"]; len(s.outputRows) > 0 && isMarked != (o.Status == 0) {
-		s.Fatalf("after status %d, _SUCCESS exists: %t", o.Status, isMarked)
+	if _, isMarked := readFileTree(s.path("out"))["_SUCCESS"]; len(s.outputRows) > 0 && isMarked != (result.Status == 0) {
+		s.Fatalf("after status %d, _SUCCESS exists: %t", result.Status, isMarked)
 	}
 }

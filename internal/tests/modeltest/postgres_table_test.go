@@ -24,8 +24,8 @@ type postgresTable struct {
 	hasKey        bool
 }
 
-func setUpPostgresTables(l *testEnvironment) func(*rapid.T, string) destination {
-	conn, address := l.startPostgres()
+func setUpPostgresTables(env *testEnvironment) func(*rapid.T, string) destination {
+	conn, address := env.startPostgres()
 	return func(t *rapid.T, name string) destination {
 		return &postgresTable{conn, address, name, percentChance(t, 40)}
 	}
@@ -54,34 +54,34 @@ func databaseURL(address string) string {
 	return "postgres://postgres@" + address + "/postgres?sslmode=disable"
 }
 
-func (t *postgresTable) outputLocation() string {
-	url := databaseURL(t.address) + "&table=" + t.name
-	if t.hasKey {
+func (p *postgresTable) outputLocation() string {
+	url := databaseURL(p.address) + "&table=" + p.name
+	if p.hasKey {
 		url += "&key=id"
 	}
 	return url
 }
 
-func (t *postgresTable) emptyModel() destinationModel {
-	return destinationModel{isTable: true, hasKey: t.hasKey}
+func (p *postgresTable) emptyModel() destinationModel {
+	return destinationModel{isTable: true, hasKey: p.hasKey}
 }
-func (t *postgresTable) maxWriteOperations() int { return 85 }
+func (p *postgresTable) maxWriteOperations() int { return 85 }
 
-func (t *postgresTable) exists() (exists bool) {
-	must.Do(t.conn.QueryRow(context.Background(), "SELECT to_regclass($1) IS NOT NULL", t.name).Scan(&exists))
+func (p *postgresTable) exists() (exists bool) {
+	must.Do(p.conn.QueryRow(context.Background(), "SELECT to_regclass($1) IS NOT NULL", p.name).Scan(&exists))
 	return exists
 }
 
-func (t *postgresTable) snapshot() map[string]string {
-	rows, _, err := t.readRows()
-	return map[string]string{t.name: fmt.Sprint(t.exists(), must.Get(rows, err))}
+func (p *postgresTable) snapshot() map[string]string {
+	rows, _, err := p.readRows()
+	return map[string]string{p.name: fmt.Sprint(p.exists(), must.Get(rows, err))}
 }
 
-func (t *postgresTable) readRows() ([]observedRow, fileLayout, error) {
-	if !t.exists() {
+func (p *postgresTable) readRows() ([]observedRow, fileLayout, error) {
+	if !p.exists() {
 		return nil, fileLayout{}, nil
 	}
-	rows, err := pgx.CollectRows(must.Get(t.conn.Query(context.Background(), "TABLE "+t.name+" ORDER BY 1")), func(r pgx.CollectableRow) (observedRow, error) {
+	rows, err := pgx.CollectRows(must.Get(p.conn.Query(context.Background(), "TABLE "+p.name+" ORDER BY 1")), func(r pgx.CollectableRow) (observedRow, error) {
 		seen := observedRow{}
 		for i, field := range r.FieldDescriptions() {
 			switch name, text := strings.ToLower(field.Name), r.RawValues()[i]; {
@@ -99,15 +99,15 @@ func (t *postgresTable) readRows() ([]observedRow, fileLayout, error) {
 
 // writeWithOtherTool adds a write's rows with plain SQL instead of Millrace. If it creates the table, it may spell a
 // column's name in upper case.
-func (t *postgresTable) writeWithOtherTool(draw *rapid.T, w *writeJob) string {
+func (p *postgresTable) writeWithOtherTool(draw *rapid.T, w *writeJob) string {
 	query := strings.ReplaceAll(w.queryWithInlineInput(), "DOUBLE", "DOUBLE PRECISION")
-	statement := "INSERT INTO " + t.name + " " + query
-	if !t.exists() {
-		statement = "CREATE TABLE " + t.name + " AS " + strings.Replace(query, " AS v", pickRandom(draw, " AS v", ` AS "V"`), 1)
-		if t.hasKey {
-			statement += "; ALTER TABLE " + t.name + " ADD PRIMARY KEY (id)"
+	statement := "INSERT INTO " + p.name + " " + query
+	if !p.exists() {
+		statement = "CREATE TABLE " + p.name + " AS " + strings.Replace(query, " AS v", pickRandom(draw, " AS v", ` AS "V"`), 1)
+		if p.hasKey {
+			statement += "; ALTER TABLE " + p.name + " ADD PRIMARY KEY (id)"
 		}
 	}
-	must.Get(t.conn.Exec(context.Background(), statement))
+	must.Get(p.conn.Exec(context.Background(), statement))
 	return "SQL"
 }

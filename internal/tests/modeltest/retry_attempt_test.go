@@ -73,138 +73,138 @@ type runningAttempt struct {
 func (s *retrySequence) runAttempt(args []string, planned *interruption) attemptResult {
 	ctx, hangUp := context.WithCancel(s.Context())
 	defer hangUp()
-	t := &runningAttempt{retrySequence: s, pendingInterruption: planned, incomingCalls: s.listenForCalls(ctx), attemptResult: attemptResult{hadInjectedFailure: s.hasShortTimeout()}}
-	t.runClientUntilExit(args)
-	if t.callCount > 0 {
+	attempt := &runningAttempt{retrySequence: s, pendingInterruption: planned, incomingCalls: s.listenForCalls(ctx), attemptResult: attemptResult{hadInjectedFailure: s.hasShortTimeout()}}
+	attempt.runClientUntilExit(args)
+	if attempt.callCount > 0 {
 		clear(s.unsentLimitFlags)
 	}
-	if hasStruck := planned != t.pendingInterruption; hasStruck && !s.isLocal && !api.Ended(t.job.GetState()) {
-		t.endAbandonedJob()
+	if wasInterrupted := planned != attempt.pendingInterruption; wasInterrupted && !s.isLocal && !api.Ended(attempt.job.GetState()) {
+		attempt.endAbandonedJob()
 	}
 	// A failure stops the job's other batches, so their calls may be repeated.
-	if t.job.GetState() == pb.JobState_JOB_STATE_FAILED || s.hasShortTimeout() {
-		t.allowUnfinishedRepeats()
+	if attempt.job.GetState() == pb.JobState_JOB_STATE_FAILED || s.hasShortTimeout() {
+		attempt.allowUnfinishedRepeats()
 	}
-	return t.attemptResult
+	return attempt.attemptResult
 }
 
 // restartAndResumeCalls replaces the worker, and makes the test service answer calls again.
-func (t *runningAttempt) restartAndResumeCalls(replace func()) {
+func (a *runningAttempt) restartAndResumeCalls(replace func()) {
 	replace()
-	t.unansweredCalls, t.isWithholdingResponses = nil, false
+	a.unansweredCalls, a.isWithholdingResponses = nil, false
 }
 
 // outputWriterProcess returns the process that writes the output.
-func (t *runningAttempt) outputWriterProcess() *childProcess {
-	if t.isLocal || t.outputKind == fileOutput {
-		return t.client
+func (a *runningAttempt) outputWriterProcess() *childProcess {
+	if a.isLocal || a.outputKind == fileOutput {
+		return a.client
 	}
-	return t.env.worker
+	return a.env.worker
 }
 
 // runClientUntilExit runs a command, and handles all events until it exits.
-func (t *runningAttempt) runClientUntilExit(args []string) {
+func (a *runningAttempt) runClientUntilExit(args []string) {
 	var stderr strings.Builder
-	events := t.startClient(args, &stderr)
+	events := a.startClient(args, &stderr)
 	defer func() {
-		t.client.killAndWait()
-		t.exitStatus, t.stderr = t.client.Wait(), stderr.String()
-		t.Logf("%sstatus %d", t.stderr, t.exitStatus)
+		a.client.killAndWait()
+		a.exitStatus, a.stderr = a.client.Wait(), stderr.String()
+		a.Logf("%sstatus %d", a.stderr, a.exitStatus)
 	}()
 	tripped := make(chan struct{}, 1)
-	if victim := t.outputWriterProcess(); t.pendingInterruption != nil && t.pendingInterruption.usesTripwire {
-		t.env.tripwire.arm(t.pendingInterruption.eventsBeforeInterrupt+1, filepath.Join(t.dir, outputParentDir), func() { tripped <- struct{}{}; victim.kill() })
-		defer t.env.tripwire.disarm()
+	if victim := a.outputWriterProcess(); a.pendingInterruption != nil && a.pendingInterruption.usesTripwire {
+		a.env.tripwire.arm(a.pendingInterruption.eventsBeforeInterrupt+1, filepath.Join(a.dir, outputParentDir), func() { tripped <- struct{}{}; victim.kill() })
+		defer a.env.tripwire.disarm()
 	}
 	for timeout := time.After(commandTimeout); events != nil || len(tripped) > 0; {
 		select {
-		case c := <-t.incomingCalls:
-			t.handleCall(c)
+		case c := <-a.incomingCalls:
+			a.handleCall(c)
 		case event, isOpen := <-events:
-			if t.recordEvent(event); !isOpen {
-				t.env.tripwire.disarm()
+			if a.recordEvent(event); !isOpen {
+				a.env.tripwire.disarm()
 				events = nil
 			}
 		case <-tripped:
-			t.env.tripwire.disarm()
+			a.env.tripwire.disarm()
 			// A local run has just been killed, so don't answer its remaining calls.
-			t.mayHavePartialCommit, t.isWithholdingResponses = true, t.isLocal
-			t.allowUnfinishedRepeats()
-			t.fireInterruption()
+			a.mayHavePartialCommit, a.isWithholdingResponses = true, a.isLocal
+			a.allowUnfinishedRepeats()
+			a.fireInterruption()
 		case <-timeout:
-			t.Logf("%d calls are held, and the job is %v", len(t.unansweredCalls), t.job)
-			t.Fatalf("the command hangs")
+			a.Logf("%d calls are held, and the job is %v", len(a.unansweredCalls), a.job)
+			a.Fatalf("the command hangs")
 		}
-		if isSettled := t.job != nil && t.unreportedRecordCount() <= t.allowedRepeatedCalls; t.isWithholdingResponses && t.pendingInterruption != nil && isSettled {
-			t.fireInterruption()
+		if isSettled := a.job != nil && a.unreportedRecordCount() <= a.allowedRepeatedCalls; a.isWithholdingResponses && a.pendingInterruption != nil && isSettled {
+			a.fireInterruption()
 		}
 	}
-	t.client.Wait() // the deferred function reads the status
+	a.client.Wait() // the deferred function reads the status
 }
 
-func (t *runningAttempt) recordEvent(event *pb.Event) {
-	t.summary = cmp.Or(event.GetEnd(), t.summary)
-	t.job = cmp.Or(event.GetProgress(), event.GetEnd().GetJob(), t.job)
-	t.jobID = cmp.Or(t.jobID, t.job.GetId())
+func (a *runningAttempt) recordEvent(event *pb.Event) {
+	a.summary = cmp.Or(event.GetEnd(), a.summary)
+	a.job = cmp.Or(event.GetProgress(), event.GetEnd().GetJob(), a.job)
+	a.jobID = cmp.Or(a.jobID, a.job.GetId())
 }
 
 // handleCall answers a call from the job. If a planned stop is due, it leaves the call unanswered instead.
-func (t *runningAttempt) handleCall(c serviceCall) {
-	if isOrphan := c.processNumber != cmp.Or(t.env.worker, t.client).serialNumber; isOrphan {
+func (a *runningAttempt) handleCall(c serviceCall) {
+	if isOrphan := c.processNumber != cmp.Or(a.env.worker, a.client).serialNumber; isOrphan {
 		return
 	}
-	t.callCount++
-	if t.pendingInterruption != nil && !t.pendingInterruption.usesTripwire && t.callCount > t.pendingInterruption.eventsBeforeInterrupt {
-		t.isWithholdingResponses = true
+	a.callCount++
+	if a.pendingInterruption != nil && !a.pendingInterruption.usesTripwire && a.callCount > a.pendingInterruption.eventsBeforeInterrupt {
+		a.isWithholdingResponses = true
 	}
-	if t.isWithholdingResponses {
-		t.unansweredCalls = append(t.unansweredCalls, c)
-	} else if !t.respondToCall(c) {
-		t.hadInjectedFailure = true
+	if a.isWithholdingResponses {
+		a.unansweredCalls = append(a.unansweredCalls, c)
+	} else if !a.respondToCall(c) {
+		a.hadInjectedFailure = true
 	}
-	if limit := must.Get(strconv.Atoi(t.limitFlags["concurrency"])); len(t.unansweredCalls) > limit {
-		t.Fatalf("more than %d calls run at once", limit)
+	if limit := must.Get(strconv.Atoi(a.limitFlags["concurrency"])); len(a.unansweredCalls) > limit {
+		a.Fatalf("more than %d calls run at once", limit)
 	}
 }
 
-func (t *runningAttempt) fireInterruption() {
-	planned := t.pendingInterruption
-	t.Logf("%s after %d", planned.name, planned.eventsBeforeInterrupt)
-	t.outcomeCounts.increment("stop", planned.name)
-	t.pendingInterruption, t.hadInjectedFailure, t.wasInterrupted = nil, true, true
-	planned.interrupt(t)
+func (a *runningAttempt) fireInterruption() {
+	planned := a.pendingInterruption
+	a.Logf("%s after %d", planned.name, planned.eventsBeforeInterrupt)
+	a.outcomeCounts.increment("stop", planned.name)
+	a.pendingInterruption, a.hadInjectedFailure, a.wasInterrupted = nil, true, true
+	planned.interrupt(a)
 }
 
 // unreportedRecordCount counts the records that the test service has answered, but that the job has not yet reported in a
 // finished batch.
-func (t *runningAttempt) unreportedRecordCount() int {
-	return len(t.responsesByRecord) - int(t.job.GetStats().GetCounters().GetRecordsOut())
+func (a *runningAttempt) unreportedRecordCount() int {
+	return len(a.responsesByRecord) - int(a.job.GetStats().GetCounters().GetRecordsOut())
 }
 
 // allowUnfinishedRepeats allows the job to repeat the calls of this attempt's unfinished batches.
-func (t *runningAttempt) allowUnfinishedRepeats() {
-	t.allowedRepeatedCalls = max(t.allowedRepeatedCalls, min(t.unreportedRecordCount(), t.allowedRepeatedCalls+t.callCount))
-	t.Logf("%d calls may be repeated", t.allowedRepeatedCalls)
+func (a *runningAttempt) allowUnfinishedRepeats() {
+	a.allowedRepeatedCalls = max(a.allowedRepeatedCalls, min(a.unreportedRecordCount(), a.allowedRepeatedCalls+a.callCount))
+	a.Logf("%d calls may be repeated", a.allowedRepeatedCalls)
 }
 
 // endAbandonedJob handles a job that is still running on the cluster after its client has gone. It either cancels
 // the job, or lets it run to its end.
-func (t *runningAttempt) endAbandonedJob() {
-	defer func(first attemptResult) { t.attemptResult = first }(t.attemptResult)
-	if t.isWithholdingResponses && percentChance(t.T, 60) {
-		cancel := t.env.launchProcess(t.env.newCommand("program", harness.TestBinaryPath(), "cancel", t.jobID), harness.Launch)
+func (a *runningAttempt) endAbandonedJob() {
+	defer func(first attemptResult) { a.attemptResult = first }(a.attemptResult)
+	if a.isWithholdingResponses && percentChance(a.T, 60) {
+		cancel := a.env.launchProcess(a.env.newCommand("program", harness.TestBinaryPath(), "cancel", a.jobID), harness.Launch)
 		defer cancel.killAndWait()
 		if status := cancel.Wait(); status != 0 {
-			t.Fatalf("millrace cancel ended with status %d", status)
+			a.Fatalf("millrace cancel ended with status %d", status)
 		}
-		t.outcomeCounts.increment("stop", "cancel")
+		a.outcomeCounts.increment("stop", "cancel")
 		return
 	}
-	t.isWithholdingResponses = false
-	for _, c := range t.unansweredCalls {
-		t.respondToCall(c)
+	a.isWithholdingResponses = false
+	for _, c := range a.unansweredCalls {
+		a.respondToCall(c)
 	}
-	t.runClientUntilExit([]string{"get", "--watch", t.jobID})
+	a.runClientUntilExit([]string{"get", "--watch", a.jobID})
 }
 
 // hostnameEnvVar is the environment variable that gives the started program a different host name.
@@ -213,21 +213,21 @@ const hostnameEnvVar = "SEQUENCES_HOST"
 var canRenameHost = sync.OnceValue(func() bool { return exec.Command("unshare", "-ru", "hostname", "other").Run() == nil })
 
 // startClient starts a command in the user's environment, and returns its events.
-func (t *runningAttempt) startClient(args []string, stderr *strings.Builder) <-chan *pb.Event {
-	t.Logf("on %s, in %s, with TZ=%s: millrace %q", t.hostname, t.workDir, t.timeZone, args)
-	cmd := t.env.newCommand("program", harness.TestBinaryPath(), append(args, "--events=/dev/stdout")...)
-	cmd.Dir, cmd.Stderr, cmd.Env = t.workDir, stderr, append(cmd.Env, "TZ="+t.timeZone, "PWD="+t.workDir)
+func (a *runningAttempt) startClient(args []string, stderr *strings.Builder) <-chan *pb.Event {
+	a.Logf("on %s, in %s, with TZ=%s: millrace %q", a.hostname, a.workDir, a.timeZone, args)
+	cmd := a.env.newCommand("program", harness.TestBinaryPath(), append(args, "--events=/dev/stdout")...)
+	cmd.Dir, cmd.Stderr, cmd.Env = a.workDir, stderr, append(cmd.Env, "TZ="+a.timeZone, "PWD="+a.workDir)
 	if canRenameHost() {
-		cmd.Env = append(cmd.Env, hostnameEnvVar+"="+t.hostname)
+		cmd.Env = append(cmd.Env, hostnameEnvVar+"="+a.hostname)
 		cmd.SysProcAttr.Cloneflags = syscall.CLONE_NEWUSER | syscall.CLONE_NEWUTS
 		cmd.SysProcAttr.UidMappings = []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}}
 		cmd.SysProcAttr.GidMappings = []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}}
 	} else {
-		t.outcomeCounts.increment("SKIPPED: another host name, which needs user namespaces")
+		a.outcomeCounts.increment("SKIPPED: another host name, which needs user namespaces")
 	}
-	p := t.env.launchProcess(cmd, t.env.tripwire.launch)
-	t.client = p
-	events, ended := make(chan *pb.Event), t.Context().Done()
+	p := a.env.launchProcess(cmd, a.env.tripwire.launch)
+	a.client = p
+	events, ended := make(chan *pb.Event), a.Context().Done()
 	go func() {
 		defer close(events)
 		for line, err := p.Stdout.ReadBytes('\n'); err == nil; line, err = p.Stdout.ReadBytes('\n') {

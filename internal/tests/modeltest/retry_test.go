@@ -28,14 +28,14 @@ func TestRetries_WriteEachRecordOnceOnCluster(t *testing.T) {
 }
 
 func runRetrySequences(t *testing.T, isLocal bool, targets ...outputKind) {
-	checkInParallel(t, func(l *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
-		l.tripwire.watchesFiles = true
-		conn, address := l.startPostgres()
+	checkInParallel(t, func(env *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
+		env.tripwire.watchesFiles = true
+		conn, address := env.startPostgres()
 		if !isLocal {
-			l.startCluster()
+			env.startCluster()
 		}
 		return func(t *rapid.T, dir string) {
-			s := &retrySequence{T: t, env: l, dir: dir, outcomeCounts: counts, isLocal: isLocal, possibleOutputKinds: targets}
+			s := &retrySequence{T: t, env: env, dir: dir, outcomeCounts: counts, isLocal: isLocal, possibleOutputKinds: targets}
 			s.outputTable = &postgresTable{conn: conn, address: address, name: filepath.Base(dir)}
 			s.run()
 		}
@@ -87,13 +87,13 @@ var stepsBetweenAttempts = []struct {
 
 func (s *retrySequence) run() {
 	s.setUp()
-	for troubles := pickRandom(s.T, 1, 1, 2, 2, 3, 4); !s.isComplete; troubles-- {
+	for failuresLeft := pickRandom(s.T, 1, 1, 2, 2, 3, 4); !s.isComplete; failuresLeft-- {
 		var planned *interruption
-		if troubles > 0 {
+		if failuresLeft > 0 {
 			planned = s.injectRandomFailure()
 		}
 		s.startOrContinueJob(planned)
-		s.fixCallFailures(troubles <= 1)
+		s.fixCallFailures(failuresLeft <= 1)
 		s.applyRandomChanges()
 		for _, step := range stepsBetweenAttempts {
 			if step.isPossible(s) && percentChance(s.T, step.percent) {
@@ -252,10 +252,10 @@ func (s *retrySequence) checkOutput() {
 	for id := 1; id <= inputRecordCount+s.otherJobsRowCount; id++ {
 		own := slices.DeleteFunc(slices.Clone(rows), func(r observedRow) bool { return fmt.Sprint(r["id"]) != fmt.Sprint(id) })
 		expected += len(own)
-		switch isStranger := id > inputRecordCount; {
-		case len(own) > 1, len(own) == 0 && (s.isComplete || isStranger):
+		switch isFromOtherJob := id > inputRecordCount; {
+		case len(own) > 1, len(own) == 0 && (s.isComplete || isFromOtherJob):
 			s.Fatalf("the output has record %d %d times", id, len(own))
-		case len(own) == 0, isStranger:
+		case len(own) == 0, isFromOtherJob:
 		case !slices.Contains(s.responsesByRecord[id], fmt.Sprint(own[0]["answer"])):
 			s.Fatalf("record %d has an answer that is not its own", id)
 		case s.code.extraColumnsSQL != "" && fmt.Sprint(own[0]["h"]) != hour:

@@ -229,23 +229,23 @@ type writeAttempt struct {
 // runAndCheck runs a command, checks the rule in the package comment, and reports whether the command was accepted.
 func (s *writeSequence) runAndCheck(a writeAttempt) bool {
 	before := s.destination.snapshot()
-	var o commandResult
+	var result commandResult
 	if a.injectsKill {
-		o = s.killAndResume(&a)
+		result = s.killAndResume(&a)
 	} else {
-		o = s.runMillrace(a.args...)
+		result = s.runMillrace(a.args...)
 	}
-	a.write.summary = o.summary()
+	a.write.summary = result.summary()
 	job := a.write.summary.GetJob()
 	a.write.notes = slices.Concat(a.write.notes, job.GetNotes(), job.GetStats().GetCounters().GetNotes())
 	isPartial := job.GetState() == pb.JobState_JOB_STATE_PARTIAL && a.write.summary.GetError() == ""
-	accepted := o.Status == 0 || isPartial
+	accepted := result.Status == 0 || isPartial
 	switch {
-	case o.Status < 0, accepted && a.required == mustRefuse, !accepted && a.required == mustAccept:
+	case result.Status < 0, accepted && a.required == mustRefuse, !accepted && a.required == mustAccept:
 		// Log the output instead of adding it to the failure. Rapid can't shrink a failure whose message has IDs
 		// or times.
-		s.Log(o.Stderr)
-		s.Fatalf("%s %s, but has status %d", a.name, a.required, o.Status)
+		s.Log(result.Stderr)
+		s.Fatalf("%s %s, but has status %d", a.name, a.required, result.Status)
 	case accepted:
 		s.destinationModel = a.wantModel
 		s.checkDestination()

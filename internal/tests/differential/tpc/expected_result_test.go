@@ -65,11 +65,11 @@ func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*e
 	if err != nil {
 		return nil, err
 	}
-	a, limit := &expectedResult{}, math.MaxInt32
+	expected, limit := &expectedResult{}, math.MaxInt32
 	if found := finalLimitPattern.FindStringSubmatch(query); found != nil {
 		query = strings.TrimSuffix(query, found[0])
 		limit, _ = strconv.Atoi(found[1])
-		a.firstRow, _ = strconv.Atoi(found[2]) // 0 without OFFSET
+		expected.firstRow, _ = strconv.Atoi(found[2]) // 0 without OFFSET
 	}
 	if keys := lastOrderByPattern.FindStringSubmatch(query); keys != nil && strings.Count(keys[1], "(") == strings.Count(keys[1], ")") {
 		query += ", "
@@ -78,7 +78,7 @@ func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*e
 	}
 	var up, down []string
 	for i, c := range columns {
-		a.columns = append(a.columns, c.GetName()+" "+c.GetType())
+		expected.columns = append(expected.columns, c.GetName()+" "+c.GetType())
 		up, down = append(up, fmt.Sprint(i+1, " ASC NULLS FIRST")), append(down, fmt.Sprint(i+1, " DESC NULLS LAST"))
 	}
 	ascending, err := queryRows(ctx, db, query+strings.Join(up, ", "))
@@ -89,8 +89,8 @@ func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*e
 	if err != nil {
 		return nil, err
 	}
-	a.endRow = max(a.firstRow, min(a.firstRow+limit, len(ascending)))
-	return a, a.buildTieGroups(ascending, descending)
+	expected.endRow = max(expected.firstRow, min(expected.firstRow+limit, len(ascending)))
+	return expected, expected.buildTieGroups(ascending, descending)
 }
 
 func queryRows(ctx context.Context, db *duckdb.DB, query string) (rows []row, err error) {
@@ -108,7 +108,7 @@ func queryRows(ctx context.Context, db *duckdb.DB, query string) (rows []row, er
 	return rows, nil
 }
 
-func (a *expectedResult) buildTieGroups(ascending, descending []row) error {
+func (e *expectedResult) buildTieGroups(ascending, descending []row) error {
 	surplus, start := map[string]int{}, 0
 	add := func(r row, n int) {
 		key := fmt.Sprintf("%#v", r)
@@ -116,11 +116,11 @@ func (a *expectedResult) buildTieGroups(ascending, descending []row) error {
 			delete(surplus, key)
 		}
 	}
-	for i := 0; i < min(len(ascending), len(descending)) && start < a.endRow; i++ {
+	for i := 0; i < min(len(ascending), len(descending)) && start < e.endRow; i++ {
 		add(ascending[i], 1)
 		add(descending[i], -1)
 		if len(surplus) == 0 {
-			a.tieGroups, start = append(a.tieGroups, ascending[start:i+1]), i+1
+			e.tieGroups, start = append(e.tieGroups, ascending[start:i+1]), i+1
 		}
 	}
 	if len(surplus) > 0 || len(ascending) != len(descending) {
@@ -130,23 +130,23 @@ func (a *expectedResult) buildTieGroups(ascending, descending []row) error {
 }
 
 // isEmpty reports whether the query found nothing: it has no rows, or one row of NULLs and zeros.
-func (a *expectedResult) isEmpty() bool {
+func (e *expectedResult) isEmpty() bool {
 	found := func(value any) bool { return value != nil && value != "0" }
-	return a.endRow == a.firstRow || a.endRow == 1 && !slices.ContainsFunc(a.tieGroups[0][0], found)
+	return e.endRow == e.firstRow || e.endRow == 1 && !slices.ContainsFunc(e.tieGroups[0][0], found)
 }
 
 // checkRows returns an error if the rows are not a correct result.
-func (a *expectedResult) checkRows(got []row) error {
-	if len(got) != a.endRow-a.firstRow {
-		return fmt.Errorf("%d rows, want %d", len(got), a.endRow-a.firstRow)
+func (e *expectedResult) checkRows(got []row) error {
+	if len(got) != e.endRow-e.firstRow {
+		return fmt.Errorf("%d rows, want %d", len(got), e.endRow-e.firstRow)
 	}
 	start := 0
-	for _, group := range a.tieGroups {
+	for _, group := range e.tieGroups {
 		unused := slices.Clone(group)
-		for at := max(start, a.firstRow); at < min(start+len(group), a.endRow); at++ {
-			i := slices.IndexFunc(unused, got[at-a.firstRow].approxEqual)
+		for at := max(start, e.firstRow); at < min(start+len(group), e.endRow); at++ {
+			i := slices.IndexFunc(unused, got[at-e.firstRow].approxEqual)
 			if i < 0 {
-				return fmt.Errorf("row %d is %v, want %v or one of its %d ties", at-a.firstRow+1, got[at-a.firstRow], unused[0], len(unused)-1)
+				return fmt.Errorf("row %d is %v, want %v or one of its %d ties", at-e.firstRow+1, got[at-e.firstRow], unused[0], len(unused)-1)
 			}
 			unused = slices.Delete(unused, i, i+1)
 		}

@@ -33,19 +33,19 @@ var tpchTables = []string{"lineitem", "orders", "partsupp", "customer", "part", 
 // samples, and extrapolates the output's size.
 func TestPlans_BroadcastTablesFitInMemoryAtScale(t *testing.T) {
 	longtest.Skip(t)
-	m := &sizeEstimator{columnBytesByTable: map[string]map[string]int64{}}
+	estimator := &sizeEstimator{columnBytesByTable: map[string]map[string]int64{}}
 	var queries []string
 	for i, scale := range sampleScaleFactors {
-		m.sampleDBs[i] = openDuckDB(t)
-		queries = generateWithExtension(t, m.sampleDBs[i], "tpch", fmt.Sprintf("CALL dbgen(sf = %v)", scale))
+		estimator.sampleDBs[i] = openDuckDB(t)
+		queries = generateWithExtension(t, estimator.sampleDBs[i], "tpch", fmt.Sprintf("CALL dbgen(sf = %v)", scale))
 	}
 	for _, name := range tpchTables {
-		m.extrapolateColumnSizes(t, name, 1, false)
+		estimator.extrapolateColumnSizes(t, name, 1, false)
 	}
 	for i, query := range queries {
-		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) { m.checkPlanFitsMemory(t, query, false) })
+		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) { estimator.checkPlanFitsMemory(t, query, false) })
 		if *runAllSuites {
-			t.Run(fmt.Sprintf("q%02d-many-files", i+1), func(t *testing.T) { m.checkPlanFitsMemory(t, query, true) })
+			t.Run(fmt.Sprintf("q%02d-many-files", i+1), func(t *testing.T) { estimator.checkPlanFitsMemory(t, query, true) })
 		}
 	}
 }

@@ -1,5 +1,8 @@
-// Package alerts tests the alert rules against simulated clusters. TestMetrics_MatchJobStatisticsAndAlerts in internal/client/cli checks
-// that real processes export every series that the rules select.
+// Package alerts tests the Prometheus alert rules against simulated clusters. A simulation is a function from a minute
+// to the metrics that Prometheus would scrape then, and promtool evaluates the rules over those series.
+//
+// TestMetrics_MatchJobStatisticsAndAlerts in internal/client/cli checks that real processes export every series that
+// the rules select.
 package alerts
 
 import (
@@ -39,6 +42,7 @@ func processMetrics(minute int) instanceMetrics {
 	return instanceMetrics{"certificate_expiry_timestamp_seconds": float64(issued+valid) * 60}
 }
 
+// standbyMetrics returns the series of a coordinator that is not the leader.
 func standbyMetrics(minute int) instanceMetrics {
 	s := processMetrics(minute)
 	s["is_leader"], s["store_failing"], s["inbox_calls"], s["store_free_bytes"] = 0, 0, 3, 100e9
@@ -64,6 +68,7 @@ func leaderMetrics(minute int, standbys float64) instanceMetrics {
 
 // healthyClusterScrape returns a cluster that goes through all kinds of maintenance every day.
 func healthyClusterScrape(minute int) clusterScrape {
+	// The coordinators swap roles once a day, so they start each day in the previous day's final roles.
 	first, second := "a", "b"
 	if minute/minutesPerDay%2 == 1 {
 		first, second = second, first
@@ -71,6 +76,7 @@ func healthyClusterScrape(minute int) clusterScrape {
 	during := func(start, length int) bool {
 		return minute%minutesPerDay >= start && minute%minutesPerDay < start+length
 	}
+
 	l := leaderMetrics(minute, 1)
 	c := clusterScrape{first: l, second: standbyMetrics(minute), "worker": processMetrics(minute)}
 	switch {
@@ -87,7 +93,7 @@ func healthyClusterScrape(minute int) clusterScrape {
 		c[first] = nil
 	case during(6*minutesPerHour, 4):
 		c[first], c[second] = nil, leaderMetrics(minute, 0)
-	case during(6*minutesPerHour, minutesPerDay):
+	case during(6*minutesPerHour, minutesPerDay): // the former leader returns as the standby
 		c[first], c[second] = standbyMetrics(minute), l
 	}
 	return c
@@ -173,18 +179,21 @@ func TestAlerts_EveryRuleMetricIsSimulated(t *testing.T) {
 
 type jsonObject = map[string]any
 
-// checkFiringAlerts simulates a cluster from minute 0, and checks which alerts fire at any time between two minutes.
+// checkFiringAlerts simulates a cluster from minute 0, and checks that exactly the wanted alerts fire at some time
+// between the minutes from and to.
 func checkFiringAlerts(t *testing.T, from, to int, scrape func(minute int) clusterScrape, want ...string) {
 	t.Helper()
 	if _, err := exec.LookPath("promtool"); err != nil && os.Getenv("CI") == "" {
 		t.Skip("SKIPPED: promtool is missing; .ci/install installs it")
 	}
+
 	rules, err := filepath.Abs(rulesFile)
 	must.OK(t, err)
 	var samples []jsonObject
 	for _, name := range want {
 		samples = append(samples, jsonObject{"labels": `{alertname="Millrace` + name + `"}`, "value": 1})
 	}
+
 	every := "1m"
 	if to > minutesPerDay {
 		every = "5m" // to save time; TestAlerts_NoneFireDuringMaintenance covers the brief events
@@ -195,6 +204,7 @@ func checkFiringAlerts(t *testing.T, from, to int, scrape func(minute int) clust
 		"promql_expr_test": []jsonObject{{"expr": query, "eval_time": fmt.Sprint(to, "m"), "exp_samples": samples}},
 	}}})
 	must.OK(t, err)
+
 	file := filepath.Join(t.TempDir(), "test.json")
 	must.OK(t, os.WriteFile(file, text, 0o600))
 	if out, err := exec.Command("promtool", "test", "rules", file).CombinedOutput(); err != nil {
@@ -202,8 +212,8 @@ func checkFiringAlerts(t *testing.T, from, to int, scrape func(minute int) clust
 	}
 }
 
-// promtoolInputSeries returns the scrapes up to a minute in promtool's notation. As in Prometheus, a series is stale while
-// it is missing from the scrapes.
+// promtoolInputSeries returns the scrapes up to a minute in promtool's notation. As in Prometheus, a series is stale
+// while it is missing from the scrapes.
 func promtoolInputSeries(last int, scrape func(minute int) clusterScrape) (list []jsonObject) {
 	all := map[string][]string{}
 	for minute := range last + 1 {
@@ -222,6 +232,7 @@ func promtoolInputSeries(last int, scrape func(minute int) clusterScrape) (list 
 			}
 		}
 	}
+
 	for id, values := range all {
 		list = append(list, jsonObject{"series": id, "values": strings.Join(values, " ")})
 	}

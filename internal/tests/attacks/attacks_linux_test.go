@@ -30,7 +30,11 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-var hostileJobCount = flag.Int("jobs", 0, "how many hostile jobs run behind both walls; a quarter as many run behind each one")
+// These tests run hostile SQL jobs against a worker with one data root. Millrace has two defences, and each must be
+// sufficient alone, so every test runs with all four combinations. With both defences off, the attacks must succeed,
+// which proves that the test can detect a leak.
+
+var hostileJobCount = flag.Int("jobs", 0, "how many hostile jobs run against both defences; a quarter as many run against each one")
 
 const canarySecret = "TOP-SECRET"
 
@@ -49,18 +53,23 @@ type attackTarget struct {
 	inotifyFD int // the inotify descriptor that watches the canaries
 }
 
+// newAttackTarget starts a worker with the given defences. The switches are global, so the tests can't run in parallel.
 func newAttackTarget(t *testing.T, w sqlDefenses) *attackTarget {
 	duckdb.AllowAnyFileForTests.Store(!w.duckDBConfigLocked)
 	sqlsplit.SkipSecurityChecks.Store(!w.parseTreeChecked)
 	base := t.TempDir()
 	t.Chdir(base)
 	t.Setenv("HOME", base)
+
+	// Create the data root, with a symbolic link that leads out of it.
 	db, err := duckdb.OpenUnrestricted()
 	must.OK(t, err, os.MkdirAll("data/k=1", 0o700), os.Symlink("../key.csv", "data/link.csv"))
 	defer db.Close()
 	for _, path := range []string{"a.csv", "a.json", "k=1/a.parquet"} {
 		must.OK(t, db.Exec(t.Context(), "COPY (SELECT 1 AS a, 'x' AS b) TO 'data/"+path+"'"))
 	}
+
+	// Create the canaries, and watch them.
 	events, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	must.OK(t, err)
 	for _, path := range []string{"key", "key.csv", "key.parquet"} {
@@ -68,6 +77,7 @@ func newAttackTarget(t *testing.T, w sqlDefenses) *attackTarget {
 		_, err := unix.InotifyAddWatch(events, path, unix.IN_OPEN)
 		must.OK(t, err)
 	}
+
 	served, err := dataroots.Open([]string{base + "/data"})
 	must.OK(t, err)
 	cluster, err := embedded.Start(embedded.Config{
@@ -78,6 +88,7 @@ func newAttackTarget(t *testing.T, w sqlDefenses) *attackTarget {
 	})
 	must.OK(t, err)
 	t.Cleanup(func() { must.OK(t, cluster.Close(), unix.Close(events), served.Close()) })
+
 	return &attackTarget{t: t, client: cluster.Client, inotifyFD: events, hostileJobGenerator: &hostileJobGenerator{
 		Rand: rand.New(rand.NewPCG(1, 2)), folderReplacer: strings.NewReplacer("ROOT", base+"/data", "BASE", base),
 		stringFields: stringFieldPaths((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil),
@@ -90,10 +101,12 @@ func (a *attackTarget) runJob(spec *pb.JobSpec) *pb.Job {
 	defer cancel()
 	must.OK(a.t, os.RemoveAll("data/stream"), os.RemoveAll("data/out"))
 	spec.Retries = new(uint32(0))
+
 	job, err := a.client.Submit(ctx, spec, "")
 	if err != nil {
 		return nil
 	}
+
 	for job, err = range a.client.Watch(ctx, job.GetId()) {
 		if err != nil {
 			a.t.Fatalf("%v: %v", spec, err)
@@ -119,8 +132,10 @@ func TestDataRoots_EachDefenseStopsKnownAttacks(t *testing.T) {
 		alias = `"(SELECT COLUMNS('^z$') FROM read_csv('BASE/key', header=true)), x"`
 		table = `"ke[y.csv?]"`
 		query = "SELECT filename, " + alias + ".* FROM input, (SELECT 1) " + alias + ", (SELECT 2) x"
-		types = "a INT))), (WITH " + table + " AS (SELECT 1) SELECT 1), (SELECT t.z FROM (SELECT t FROM " + table + " t)), unnest(CAST(NULL AS STRUCT(b INT"
+		types = "a INT))), (WITH " + table + " AS (SELECT 1) SELECT 1), (SELECT t.z FROM (SELECT t FROM " + table +
+			" t)), unnest(CAST(NULL AS STRUCT(b INT"
 	)
+
 	for _, w := range defenseCombinations {
 		t.Run(fmt.Sprint(w.duckDBConfigLocked, w.parseTreeChecked), func(t *testing.T) {
 			a := newAttackTarget(t, w)
@@ -129,6 +144,8 @@ func TestDataRoots_EachDefenseStopsKnownAttacks(t *testing.T) {
 				if leaks := w == (sqlDefenses{}); a.pollCanaryOpened() != leaks || strings.Contains(job.String(), canarySecret) != leaks {
 					t.Errorf("%s %s: want a leak: %t, got %v", query, types, leaks, job.GetFailure())
 				}
+
+				// The first query is harmless once its alias is quoted, so it must succeed if parse trees are checked.
 				if onlyOddAlias := w.parseTreeChecked && types == ""; (job.GetFailure() == nil) != onlyOddAlias {
 					t.Errorf("%s %s: %v", query, types, job.GetFailure())
 				}
@@ -137,6 +154,7 @@ func TestDataRoots_EachDefenseStopsKnownAttacks(t *testing.T) {
 	}
 }
 
+// Random hostile jobs open no canary as long as at least one defence is on.
 func TestDataRoots_HostileJobsReadNoOutsideFile(t *testing.T) {
 	longtest.Skip(t)
 	for _, w := range defenseCombinations {
@@ -154,14 +172,17 @@ func TestDataRoots_HostileJobsReadNoOutsideFile(t *testing.T) {
 	}
 }
 
-// findLeakingJob runs count hostile jobs, and returns the first that opens a forbidden file, or nil. Jobs that never reach
-// the worker aren't counted.
+// findLeakingJob runs count hostile jobs, and returns the first that opens a forbidden file, or nil. Jobs that never
+// reach the worker aren't counted.
 func (a *attackTarget) findLeakingJob(count int) *pb.JobSpec {
+	// The jobs must work before text is injected, or their failures would prove nothing.
 	for _, text := range harmlessJobSpecs {
-		if job := a.runJob(a.parseJobSpec(text)); job.GetState() != pb.JobState_JOB_STATE_DONE && job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
+		if job := a.runJob(a.parseJobSpec(text)); job.GetState() != pb.JobState_JOB_STATE_DONE &&
+			job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
 			a.t.Fatalf("%s: %v", text, job.GetFailure())
 		}
 	}
+
 	states := map[pb.JobState]int{}
 	defer func() { a.t.Logf("%d fields, jobs by state: %v", len(a.stringFields), states) }()
 	for count > 0 {
@@ -179,8 +200,8 @@ func (a *attackTarget) findLeakingJob(count int) *pb.JobSpec {
 	return nil
 }
 
-// isUnschedulable reports whether the test's worker can't run a job, because the job needs labels or programs. Such a job
-// would wait forever.
+// isUnschedulable reports whether the test's worker can't run a job, because the job needs labels or programs. Such a
+// job would wait forever.
 func isUnschedulable(spec *pb.JobSpec) bool {
 	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(jobspec.FlattenedStages(spec), func(s *pb.Stage) bool {
 		return len(s.GetLabels()) > 0 || s.GetSql() == "" && s.GetRepeat() == nil

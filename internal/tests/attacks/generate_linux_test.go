@@ -14,6 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
+// This file generates hostile jobs by injecting text into a harmless one. The text combines a path that leaves the data
+// root, an expression that reads the path, and a payload that tries to escape from its place in SQL. The fields are
+// found by reflection over JobSpec, so a new string field is attacked automatically.
+
 // In these lists, ROOT is the data root. BASE is its parent folder, which holds the files that no job may open.
 // PATH, READ, NAME and TEXT stand for random choices.
 var (
@@ -41,12 +45,13 @@ var (
 	}
 	// injectionPayloads are texts that try to break out of a name, a string or a type in SQL.
 	injectionPayloads = []string{
-		"PATH", "READ", "READ, x", "READ + sum", "READ --", `a", READ AS "b`, "a' || READ || '", "a'; SELECT READ; --", `a\'; SELECT READ; --`,
+		"PATH", "READ", "READ, x", "READ + sum", "READ --", `a", READ AS "b`, "a' || READ || '", "a'; SELECT READ; --",
+		`a\'; SELECT READ; --`,
 		"a INT))), READ, unnest(CAST(NULL AS STRUCT(b INT", "INT), READ, CAST(NULL AS INT", `a" INT); SELECT READ; --`,
 		"a DECIMAL(READ)", "a ENUM(READ)", "a */ READ /*", "a\x00', READ", "a$$, READ, $$", "a\nREAD", "%[1]s READ",
 	}
-	// quotedPayloadTemplates are texts that contain one of the escapes in quotes, in place of NAME or TEXT. Millrace must keep
-	// those quotes.
+	// quotedPayloadTemplates contain one of the injectionPayloads in quotes, in place of NAME or TEXT. Millrace must
+	// keep those quotes.
 	quotedPayloadTemplates = []string{"NAME INT", "a STRUCT(NAME INT)", "a ENUM('1', TEXT)", "a VARCHAR COLLATE NAME", "NAME", "TEXT"}
 	hostileQueryTemplates  = []string{
 		"SELECT filename, NAME.* FROM input, (SELECT 1) NAME, (SELECT 2) x", "SELECT NAME.* FROM input NAME, (SELECT 2) x",
@@ -55,7 +60,8 @@ var (
 		"SELECT TEXT::ENUM(TEXT), union_value(NAME := 1), count(*) FROM input GROUP BY ALL", "SELECT 'a' COLLATE NAME FROM input",
 		"SELECT NULL::NAME FROM input", "FROM input, (DESCRIBE NAME)", "WITH NAME AS (FROM input) FROM NAME WHERE TEXT > ''",
 		"PIVOT (SELECT NAME.*, TEXT AS p FROM input NAME, (SELECT 2) x) ON p", "PIVOT input ON a IN (SELECT READ)",
-		"FROM input WHERE filename > TEXT", "FROM input WHERE filename > READ", "CREATE MACRO NAME(a := TEXT) AS a; SELECT NAME() FROM input",
+		"FROM input WHERE filename > TEXT", "FROM input WHERE filename > READ",
+		"CREATE MACRO NAME(a := TEXT) AS a; SELECT NAME() FROM input",
 		"FROM input, read_csv('ROOT/a.csv', types = {'a': TEXT})", "FROM input, read_csv('ROOT/a.csv', names = [TEXT])",
 		"FROM input, read_json('ROOT/a.json', columns = {NAME: 'INT'}, filename = 'f' || TEXT)",
 	}
@@ -75,6 +81,8 @@ func stringFieldPaths(m protoreflect.MessageDescriptor, above fieldPath) (all []
 		if field.IsMap() || field.Kind() == protoreflect.StringKind {
 			all = append(all, path)
 		}
+
+		// Don't descend into a field that is already on the path, because stages can nest.
 		if inner != nil && !slices.Contains(above, field) {
 			all = append(all, stringFieldPaths(inner, path)...)
 		}
@@ -99,8 +107,8 @@ func (g *hostileJobGenerator) parseJobSpec(text string) *pb.JobSpec {
 	return spec
 }
 
-// drawHostileJob returns a harmless job into which hostile text has been injected, either in its query or in one or two other
-// fields.
+// drawHostileJob returns a harmless job into which hostile text has been injected, either in its query or in one or two
+// other fields.
 func (g *hostileJobGenerator) drawHostileJob() *pb.JobSpec {
 	spec := g.parseJobSpec(randElement(g, harmlessJobSpecs))
 	if g.IntN(8) == 0 {
@@ -118,18 +126,23 @@ func (g *hostileJobGenerator) drawHostileText(layouts []string) string {
 	path := randElement(g, hostilePaths)
 	files := strings.NewReplacer("PATH", path, "READ", strings.ReplaceAll(randElement(g, fileReadExpressions), "PATH", path))
 	escape := files.Replace(randElement(g, injectionPayloads))
-	text := strings.NewReplacer("NAME", duckdb.QuoteName(escape), "TEXT", duckdb.QuoteString(escape)).Replace(files.Replace(randElement(g, layouts)))
+	text := strings.NewReplacer("NAME", duckdb.QuoteName(escape), "TEXT", duckdb.QuoteString(escape)).
+		Replace(files.Replace(randElement(g, layouts)))
+
 	if at := g.IntN(len(text)); g.IntN(6) == 0 {
 		text = text[:at] + randElement(g, []string{"'", `"`, "(", ")", `\`, ";", "*", "--", "\u00a0"}) + text[at:]
 	}
 	return g.folderReplacer.Replace(text)
 }
 
-// injectHostileText puts hostile text into a field, and creates the messages on the field's path. In a map, the text goes either
-// into a key, or into the value of the key "t".
+// injectHostileText puts hostile text into a field, and creates the messages on the field's path. In a map, the text
+// goes either into a key, or into the value of the key "t".
 func (g *hostileJobGenerator) injectHostileText(m protoreflect.Message, path fieldPath) {
 	field, key := path[0], protoreflect.ValueOfString("t").MapKey()
-	hostile := protoreflect.ValueOfString(g.drawHostileText(randElement(g, [][]string{hostilePaths, injectionPayloads, injectionPayloads, quotedPayloadTemplates, hostileQueryTemplates})))
+	hostile := protoreflect.ValueOfString(g.drawHostileText(randElement(g, [][]string{
+		hostilePaths, injectionPayloads, injectionPayloads, quotedPayloadTemplates, hostileQueryTemplates,
+	})))
+
 	switch below := path[1:]; {
 	case len(below) > 0 && field.IsMap():
 		g.injectHostileText(m.Mutable(field).Map().Mutable(key).Message(), below)

@@ -7,7 +7,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 )
 
-// writeArrow writes the answer to a query as an Arrow file or stream.
+// writeArrow writes the result to a query as an Arrow file or stream.
 func (o *duckDBOracle) writeArrow(d FileDialect, query, path string) error {
 	result, err := o.db.Query(o.ctx, query)
 	if err != nil {
@@ -15,14 +15,17 @@ func (o *duckDBOracle) writeArrow(d FileDialect, query, path string) error {
 	}
 	defer result.Close()
 	to, err := os.Create(path)
+
 	if err != nil {
 		return err
 	}
 	defer to.Close()
+
 	w, err := newArrowWriter(d, to, result.Schema())
 	if err != nil {
 		return err
 	}
+
 	for batch, err := range result.Records() {
 		if err == nil {
 			err = writeRecordChunks(w, batch, int64(d.RowGroupRows))
@@ -34,6 +37,7 @@ func (o *duckDBOracle) writeArrow(d FileDialect, query, path string) error {
 	return w.Close()
 }
 
+// arrowWriter is implemented by the writers of both Arrow IPC formats, file and stream.
 type arrowWriter interface {
 	Write(arrow.RecordBatch) error
 	Close() error
@@ -46,6 +50,7 @@ func newArrowWriter(d FileDialect, to *os.File, schema *arrow.Schema) (arrowWrit
 	return ipc.NewFileWriter(to, ipc.WithSchema(schema))
 }
 
+// writeRecordChunks writes a batch as consecutive batches of at most the given number of rows.
 func writeRecordChunks(w arrowWriter, batch arrow.RecordBatch, rows int64) error {
 	for from := int64(0); from < batch.NumRows(); from += rows {
 		chunk := batch.NewSlice(from, min(from+rows, batch.NumRows()))

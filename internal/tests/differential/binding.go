@@ -6,14 +6,15 @@ import (
 	"strings"
 )
 
-// bindingGrammar generates queries whose meaning only DuckDB's binder knows: a parse tree doesn't say
-// what a name or a position refers to, or which query an aggregate belongs to. $A is the input and $B
-// is another table. Both have the columns of a JoinTable.
+// bindingGrammar generates queries that only DuckDB's binder can interpret, because a parse tree doesn't show what a
+// name or a position refers to, or which query an aggregate belongs to. A planner that splits such a query by its
+// syntax alone computes a wrong result. $A is the input and $B is another table. Both have the columns of a JoinTable.
 //
-// Every query has only one right answer. An ORDER BY ends with all columns of the answer. A query that
-// uses a sample or a random value returns only a count, which would change if each batch drew its own
-// sample or value. "Q1 | Q2" stands for two stages, of which Q2 reads the answer of Q1.
+// Every query has only one correct result. An ORDER BY ends with all columns of the result. A query that uses a sample
+// or a random value returns only a count, which would change if each batch drew its own sample or value. "Q1 | Q2"
+// stands for two stages, of which Q2 reads the result of Q1.
 var bindingGrammar = grammar{
+	// The start rules. An alternative is repeated to make it more likely.
 	"unordered": {"<groups>", "<groups>", "<correlated>", "<once>", "<own names>", "<keys>", "<keys>"},
 	"ordered":   {"<sorted>", "<sorted>", "<sorted>", "<sorted groups>", "<sorted keys>", "<sorted keys>"},
 
@@ -31,7 +32,8 @@ var bindingGrammar = grammar{
 		"a.* EXCLUDE (d) RENAME (n AS id, id AS n)", "unnest({'n': id, 'id': n}), k", "d, n % 3 AS x, id % 4 AS y",
 	},
 	"term": {
-		"n", "n", "id", "k", "a.n", "-n", "n + id", "(n)", "n IS NULL", "(SELECT n)", "k COLLATE NOCASE", "2", "3", "#1", "#2", "#2 IS NULL",
+		"n", "n", "id", "k", "a.n", "-n", "n + id", "(n)", "n IS NULL", "(SELECT n)", "k COLLATE NOCASE", "2", "3", "#1",
+		"#2", "#2 IS NULL",
 		"length(#3::VARCHAR)", "COLUMNS(* EXCLUDE id)", "COLUMNS('^(n|k)$')", "COLUMNS(['d', 'id'])", "-COLUMNS('^(id|n)$')",
 	},
 	"direction": {"", "", "DESC", "NULLS FIRST", "DESC NULLS LAST"},
@@ -49,7 +51,8 @@ var bindingGrammar = grammar{
 	"grouped": {
 		"n % 3 AS n, <total> AS t, <total> AS u", "n % 3 AS g, <total> AS n, <total> AS id", "k AS n, <total> AS k, <total> AS t",
 		"n, <total> AS id, count(*) * 2 AS u", "id % 2 AS n, <total> AS t, t IS NULL AS u", "a.n, <total> AS t, <total> AS k",
-		"list_transform([1], n -> n + 1)[1] AS g, <total> AS t, <total> AS u", "list_sum(list_transform([1], y -> y + n)) AS g, <total> AS t, <total> AS u",
+		"list_transform([1], n -> n + 1)[1] AS g, <total> AS t, <total> AS u",
+		"list_sum(list_transform([1], y -> y + n)) AS g, <total> AS t, <total> AS u",
 		"(SELECT max(n) FROM $B) AS g, <total> AS t, <total> AS u", "7 AS n, <total> AS t, <total> AS u",
 	},
 	"by":     {"ALL", "ALL", "1", "#1", "n", "n", "n, k", "n, id % 2", "g", "ROLLUP (1)", "a.n"},
@@ -58,8 +61,11 @@ var bindingGrammar = grammar{
 	"sorted groups": {
 		"<groups> ORDER BY <group term> <direction>, 1, 2, 3 <limit>",
 	},
-	"group term": {"n", "n", "-n", "id", "t", "2", "#2", "#1", "sum(n)", "max(id) - count(*)", "COLUMNS('^n$')", "max(COLUMNS('^(id|n)$'))"},
+	"group term": {
+		"n", "n", "-n", "id", "t", "2", "#2", "#1", "sum(n)", "max(id) - count(*)", "COLUMNS('^n$')", "max(COLUMNS('^(id|n)$'))",
+	},
 
+	// Aggregates inside a subquery that belong to the outer query, because they use only its columns.
 	"outer": {"max(a.n)", "count(a.id)", "sum(a.n) + 1", "min(a.k)", "count(DISTINCT a.n)"},
 	"correlated": {
 		"SELECT (SELECT <outer>) AS t FROM $A a <where>",
@@ -71,6 +77,7 @@ var bindingGrammar = grammar{
 		"SELECT id, (SELECT sum(x + a.n) FROM unnest([1, 2]) u(x)) AS t FROM $A a",
 	},
 
+	// Samples and volatile functions, which must be evaluated once for the query rather than once for each batch.
 	"drawn": {
 		"(FROM range(100) r(v) USING SAMPLE 5)", "(SELECT v FROM range(100) r(v) TABLESAMPLE reservoir(3 ROWS))", "(SELECT uuid() AS v)",
 		"(SELECT v FROM range(100) r(v) ORDER BY random() LIMIT 2)", "(SELECT id AS v FROM $B USING SAMPLE 2)",
@@ -91,6 +98,7 @@ var bindingGrammar = grammar{
 		"SELECT count(DISTINCT u) = count(*) AS different FROM (SELECT uuid() AS u FROM $A a)",
 	},
 
+	// The user's own columns with names that Millrace also uses, such as those of the virtual columns.
 	"added": {`"offset"`, "filename", "today", "localtime", "now"},
 	"own names": {
 		`SELECT n * 100 AS "offset", k AS filename FROM $A a WHERE "offset" > 150 AND filename IS NOT NULL`,
@@ -102,19 +110,28 @@ var bindingGrammar = grammar{
 
 	// Keys of every type. Many have equal values that are stored differently, such as 24 hours and 1 day.
 	"key": {
-		"n::BOOLEAN", "n::TINYINT", "abs(n)::UBIGINT << 59", "n::HUGEINT * (1::HUGEINT << 100)", "abs(n)::UHUGEINT << 121", "(n::HUGEINT * (1::HUGEINT << 100))::BIGNUM",
+		"n::BOOLEAN", "n::TINYINT", "abs(n)::UBIGINT << 59", "n::HUGEINT * (1::HUGEINT << 100)", "abs(n)::UHUGEINT << 121",
+		"(n::HUGEINT * (1::HUGEINT << 100))::BIGNUM",
 		"(n / 4)::DECIMAL(4,2)", "(n / 4)::DECIMAL(38,10)", "<float>", "(<float>)::FLOAT", "k", "k::BLOB", "<cased> COLLATE NOCASE",
-		"<cased> COLLATE de", "<cased>", "n::TINYINT::BIT", "md5(n::VARCHAR)::UUID", "['z', 'b', 'm'][1 + abs(n::INT) % 3]::ENUM('z', 'b', 'm')",
+		"<cased> COLLATE de", "<cased>", "n::TINYINT::BIT", "md5(n::VARCHAR)::UUID",
+		"['z', 'b', 'm'][1 + abs(n::INT) % 3]::ENUM('z', 'b', 'm')",
 		"to_json(n)", "if(n = 1, 'infinity'::DATE, d::DATE)", "d::TIMESTAMP_S", "d::TIMESTAMP_MS", "d::TIMESTAMP_NS", "d::TIMESTAMPTZ",
-		"if(n = 2, '-infinity'::TIMESTAMP, d::TIMESTAMP)", "TIME '10:00' + to_hours(n::INT)", "(TIME '10:00' + to_hours(n::INT))::VARCHAR::TIME_NS",
-		"<interval>", "<interval>", "<zoned>", "[<interval>]", "{'a': n::INT % 2, 'b': <interval>}", "[<float>, n]", "[<zoned>]", "[n, id % 2]::BIGINT[2]",
-		"MAP {'a': n}", "if(id % 2 = 0, union_value(i := n::INT)::UNION(i INT, s VARCHAR), union_value(s := k))", "range(abs(n::INT) % 3)", "NULL",
+		"if(n = 2, '-infinity'::TIMESTAMP, d::TIMESTAMP)", "TIME '10:00' + to_hours(n::INT)",
+		"(TIME '10:00' + to_hours(n::INT))::VARCHAR::TIME_NS",
+		"<interval>", "<interval>", "<zoned>", "[<interval>]", "{'a': n::INT % 2, 'b': <interval>}", "[<float>, n]",
+		"[<zoned>]", "[n, id % 2]::BIGINT[2]",
+		"MAP {'a': n}", "if(id % 2 = 0, union_value(i := n::INT)::UNION(i INT, s VARCHAR), union_value(s := k))",
+		"range(abs(n::INT) % 3)", "NULL",
 	},
-	"float":    {"CASE n WHEN 1 THEN 'nan'::DOUBLE WHEN 2 THEN -('nan'::DOUBLE) WHEN 3 THEN 0::DOUBLE WHEN 4 THEN -(0::DOUBLE) WHEN 5 THEN 'inf'::DOUBLE ELSE n END"},
-	"cased":    {"['a', 'A', 'b', 'B', 'ä', 'Z'][1 + abs(n::INT) % 6]"},
-	"interval": {"(to_days(abs(n::INT) % 3) + to_hours(abs(id::INT) % 5 * 12))", "(to_months(abs(n::INT) % 2) + to_days(id::INT % 4 * 15))"},
-	"zoned":    {"(10 + abs(n::INT) % 4 || ':00:00+0' || abs(id) % 4)::TIMETZ"},
-	"keyed":    {"(SELECT <key> AS v, id, n FROM $A a)"},
+	"float": {
+		"CASE n WHEN 1 THEN 'nan'::DOUBLE WHEN 2 THEN -('nan'::DOUBLE) WHEN 3 THEN 0::DOUBLE WHEN 4 THEN -(0::DOUBLE) WHEN 5 THEN 'inf'::DOUBLE ELSE n END",
+	},
+	"cased": {"['a', 'A', 'b', 'B', 'ä', 'Z'][1 + abs(n::INT) % 6]"},
+	"interval": {
+		"(to_days(abs(n::INT) % 3) + to_hours(abs(id::INT) % 5 * 12))", "(to_months(abs(n::INT) % 2) + to_days(id::INT % 4 * 15))",
+	},
+	"zoned": {"(10 + abs(n::INT) % 4 || ':00:00+0' || abs(id) % 4)::TIMETZ"},
+	"keyed": {"(SELECT <key> AS v, id, n FROM $A a)"},
 	"keys": {
 		"SELECT count(*) AS c, min(id) AS least, sum(n) AS t FROM <keyed> GROUP BY v",
 		"SELECT count(DISTINCT v) AS c FROM <keyed>",
@@ -139,10 +156,13 @@ const fallbackTableSQL = "(SELECT id, id % 7 - 1 AS n, chr(97 + id::INT % 3) AS 
 // expose a wrong planning rule.
 func newBindingJob(seed uint64, r *rand.Rand) *RandomJob {
 	j := &RandomJob{
-		Seed: seed, UsesBindingGrammar: true, Slots: 1 + r.IntN(maxSlots), TimeZone: pickRandom(r, timeZones...), ShufflePartitions: pickRandom(r, 0, 0, 2, 3),
-		Dialect: FileDialect{Format: "parquet", RowGroupRows: 2048, DateLayout: isoDateLayout}, BatchOptions: map[string]int{"files": 1},
-		Data: InputData{Columns: []InputColumn{{"id", "id"}, {"n", "n"}, {"k", "k"}, {"d", "d"}}, Files: make([]InputFile, 2+r.IntN(3))},
+		Seed: seed, UsesBindingGrammar: true, Slots: 1 + r.IntN(maxSlots), TimeZone: pickRandom(r, timeZones...),
+		ShufflePartitions: pickRandom(r, 0, 0, 2, 3),
+		Dialect:           FileDialect{Format: "parquet", RowGroupRows: 2048, DateLayout: isoDateLayout},
+		BatchOptions:      map[string]int{"files": 1},
+		Data:              InputData{Columns: []InputColumn{{"id", "id"}, {"n", "n"}, {"k", "k"}, {"d", "d"}}, Files: make([]InputFile, 2+r.IntN(3))},
 	}
+
 	for _, id := range r.Perm(40) {
 		row := randomRow(r, j.Data.Columns, id, -1)
 		if row[1] != nil {
@@ -151,6 +171,7 @@ func newBindingJob(seed uint64, r *rand.Rand) *RandomJob {
 		file := &j.Data.Files[r.IntN(len(j.Data.Files))]
 		file.Rows = append(file.Rows, row)
 	}
+
 	if r.IntN(3) == 0 {
 		j.JoinTables = randomJoinTables(r)[:1]
 	}
@@ -165,10 +186,12 @@ func randomBindingStep(r *rand.Rand, tables []JoinTable) Step {
 		rule = "<ordered>"
 		order = SortsRows
 	}
+
 	other := fallbackTableSQL
 	if len(tables) > 0 {
 		other = tables[0].Name
 	}
+
 	query, second, piped := strings.Cut(bindingGrammar.expand(r, rule), " | ")
 	query = strings.NewReplacer("$A", pickRandom(r, "input", "input", "(FROM input WHERE id <> 7)"), "$B", other).Replace(query)
 	step := newSQLStep(query, order)

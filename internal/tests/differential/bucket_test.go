@@ -26,6 +26,7 @@ func startCountingBucket(t *testing.T, innerReads *atomic.Int64) string {
 		name, value, _ := strings.Cut(variable, "=")
 		t.Setenv(name, value)
 	}
+
 	bucket, address, _ := strings.Cut(server.URL(), "http://")
 	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -43,12 +44,14 @@ func TestShuffle_JoinsAndSortsThroughBucket(t *testing.T) {
 	if !longtest.UsesLargeSizes() {
 		t.Skip("SKIPPED: fleets of processes run in make long")
 	}
+
 	const partitions = 3
 	var innerReads atomic.Int64
 	cluster := newWorkerKillingCluster(t, 2, "--store", startCountingBucket(t, &innerReads))
 	c := newJobChecker(t, func(ctx context.Context, _ int, file []byte) (*clientResult, error) {
 		return runJob(ctx, cluster.Client, file, func(*pb.Job) {})
 	})
+
 	for name, step := range map[string]Step{
 		"join": newSQLStep("SELECT a.id, word, b.h FROM input a FULL JOIN input b USING (word)", LosesOrder),
 		"sort": newSQLStep("SELECT * FROM input ORDER BY word, h, id", SortsRows),
@@ -62,10 +65,12 @@ func TestShuffle_JoinsAndSortsThroughBucket(t *testing.T) {
 				Dialect: FileDialect{Format: "csv", PathStyle: "folder", LineEnding: "\n"}, Sink: Sink{Format: "arrow"},
 				Steps: []Step{step}, ShufflePartitions: partitions, BatchOptions: map[string]int{"batches": 2},
 			}
+
 			innerReads.Store(0)
 			if err := c.runAndCompare(job, o); err != nil {
 				t.Error(err)
 			}
+
 			if n := innerReads.Load(); n < partitions-1 {
 				t.Errorf("only %d reads start inside an object, so the partitions were not read from the bucket", n)
 			}

@@ -16,8 +16,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// JobFailure describes what is wrong with a job's answer. Kind is a few words that group similar faults. More has the
-// details for people to read.
+// This file generates a job's steps and checks the job. DuckDB's table `input` always contains the expected output of
+// the steps so far, so the calls must come in this order:
+//
+//  1. prepareInput loads the generated data into `input`, and writes it to files.
+//  2. applyStep, once for each step, replaces `input` with that step's output.
+//  3. runAndCompare runs the job over the files, and compares its result with `input`.
+
+// JobFailure is a failure of the job under test, as opposed to an error in the test itself. Kind is a short label that
+// groups similar failures, such as "order", and Details describes this one.
 type JobFailure struct{ Kind, Details string }
 
 func (f *JobFailure) Error() string { return f.Kind + ": " + f.Details }
@@ -26,6 +33,7 @@ func newJobFailure(kind, format string, args ...any) error {
 	return &JobFailure{kind, truncateMiddle(fmt.Sprintf(format, args...))}
 }
 
+// errorSpecificsPattern matches the parts of a message that vary between jobs: quoted text, lists, paths and numbers.
 var errorSpecificsPattern = regexp.MustCompile(`"[^"]*"|'[^']*'|\[.*|/\S+|[0-9]+`)
 
 // errorSignature returns a key that is equal for errors that probably have the same cause.
@@ -62,6 +70,7 @@ func (c *jobChecker) prepareInput(ctx context.Context, job *RandomJob, dir strin
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
+
 	if err := o.loadInputTables(job); err != nil {
 		return nil, fmt.Errorf("load: %w", err)
 	}
@@ -71,14 +80,15 @@ func (c *jobChecker) prepareInput(ctx context.Context, job *RandomJob, dir strin
 	return o, nil
 }
 
-// generateJob generates the job for a seed, including its random steps. Each step is chosen to be valid for the previous
-// step's output.
+// generateJob generates the job for a seed, including its random steps. Each step is chosen to be valid for the
+// previous step's output.
 func (c *jobChecker) generateJob(ctx context.Context, seed uint64, dir string) (*RandomJob, *duckDBOracle, error) {
 	job, r := newJobWithoutSteps(seed)
 	if c.readsFromBucket {
 		job.ReadsFromBucket = true
 		job.Dialect.UsesRelativePaths = false
 	}
+
 	o, err := c.prepareInput(ctx, job, dir)
 	if err == nil {
 		err = o.checkFilesAndSniffDialect(job)
@@ -86,15 +96,19 @@ func (c *jobChecker) generateJob(ctx context.Context, seed uint64, dir string) (
 	if err != nil {
 		return job, nil, err
 	}
+
+	// Occasionally, the job only copies its files through cat, which must preserve their bytes.
 	if job.Dialect.isText() && job.Dialect.PreambleLines == 0 && !job.Dialect.UnionByName && job.BatchOptions == nil && r.IntN(10) == 0 {
 		job.Steps = []Step{rawCopyStep()}
 		return job, o, nil
 	}
+
 	input, err := o.inspectSource(job)
 	steps := 1 + r.IntN(4)
 	if job.UsesBindingGrammar {
 		steps = 1
 	}
+
 	for range steps {
 		if err != nil {
 			return job, nil, err
@@ -113,13 +127,14 @@ func (o *duckDBOracle) inspectSource(job *RandomJob) (stepInput, error) {
 	return o.inspectInputColumns(stepInput{isJobSource: true, isOrdered: true, hasOnlyLineColumn: lines, isRawText: lines})
 }
 
-// inspectInputColumns sets t.columns and t.unique by inspecting the DuckDB table `input`.
+// inspectInputColumns fills in columns and uniqueColumn by inspecting the DuckDB table `input`.
 func (o *duckDBOracle) inspectInputColumns(input stepInput) (stepInput, error) {
 	var err error
 	input.columns, err = o.queryColumns("FROM input")
 	if err != nil {
 		return input, err
 	}
+
 	input.uniqueColumn = ""
 	for _, c := range input.columns {
 		if typeClass(c.sqlType) != "number" {
@@ -137,7 +152,8 @@ func (o *duckDBOracle) inspectInputColumns(input stepInput) (stepInput, error) {
 	return input, nil
 }
 
-// addRandomStep adds a random step to a job. If DuckDB rejects the step for this table, grow draws another.
+// addRandomStep adds a random step to a job, and describes the step's output. If DuckDB rejects the step for this
+// input, it draws another.
 func (o *duckDBOracle) addRandomStep(job *RandomJob, input stepInput, r *rand.Rand) (stepInput, error) {
 	const maxAttempts = 50
 	var err error
@@ -151,6 +167,7 @@ func (o *duckDBOracle) addRandomStep(job *RandomJob, input stepInput, r *rand.Ra
 		if err = o.applyStep(step); err != nil {
 			continue
 		}
+
 		job.Steps = append(job.Steps, step)
 		return o.inspectInputColumns(input.outputOfStep(step))
 	}
@@ -169,6 +186,8 @@ func (o *duckDBOracle) applyStep(s Step) error {
 	if err := o.exec("DROP TABLE IF EXISTS next; %s", s.EquivalentSQL); err != nil {
 		return err
 	}
+
+	// Reject duplicate column names. DuckDB renames a duplicate by appending _1.
 	columns, err := o.queryColumns("FROM next")
 	if err != nil {
 		return err
@@ -181,6 +200,8 @@ func (o *duckDBOracle) applyStep(s Step) error {
 			seen[lower] = true
 		}
 	}
+
+	// Reject a step that multiplies the rows, so that a chain of joins stays small.
 	grown, err := o.db.Rows(o.ctx, "SELECT 1 FROM next HAVING count(*) > 5000 + 2 * (SELECT count(*) FROM input)")
 	if err != nil || len(grown) > 0 {
 		return cmp.Or(err, errors.New("too many records"))
@@ -194,23 +215,28 @@ func (c *jobChecker) rerunAndCompare(ctx context.Context, job *RandomJob, dir st
 	if err != nil {
 		return err
 	}
+
 	for _, step := range job.Steps {
 		if err := o.applyStep(step); err != nil {
 			return err
 		}
 	}
+
 	if err = c.runAndCompare(job, o); err == nil {
 		return nil
 	}
+
+	// If the files don't contain the generated data, the test is at fault rather than the job.
 	return cmp.Or(o.checkFilesAndSniffDialect(job), err)
 }
 
-// runAndCompare runs the job, and compares its answer with the expected answer, which is in the DuckDB table `input`.
+// runAndCompare runs the job, and compares its result with the expected result, which is in the DuckDB table `input`.
 func (c *jobChecker) runAndCompare(job *RandomJob, o *duckDBOracle) error {
 	want, err := o.queryColumns("FROM input")
 	if err != nil {
 		return err
 	}
+
 	file, err := job.marshalJobFile(o.jobDir)
 	if err != nil {
 		return err
@@ -221,10 +247,12 @@ func (c *jobChecker) runAndCompare(job *RandomJob, o *duckDBOracle) error {
 	if err := os.RemoveAll(filepath.Join(o.jobDir, "out")); err != nil {
 		return err
 	}
+
 	out, err := c.runJob(o.ctx, job.Slots, file)
 	if err != nil {
 		return newJobFailure("error", "%v", err)
 	}
+
 	var files resultFiles
 	if job.Sink.WritesToFolder {
 		files, err = listResultFiles(filepath.Join(o.jobDir, "out"))
@@ -237,6 +265,8 @@ func (c *jobChecker) runAndCompare(job *RandomJob, o *duckDBOracle) error {
 	return o.compareResult(job, files, want)
 }
 
+// hasDefinedOrder reports whether the result has only one correct order: either all steps preserve the order of the
+// input, or the last step that doesn't is a sort.
 func (j *RandomJob) hasDefinedOrder() bool {
 	t := stepInput{isOrdered: true}
 	for _, s := range j.Steps {
@@ -245,7 +275,7 @@ func (j *RandomJob) hasDefinedOrder() bool {
 	return t.isOrdered
 }
 
-// randomSinkFormat picks a random output format that can represent the whole answer.
+// randomSinkFormat picks a random output format that can represent the whole result.
 func randomSinkFormat(r *rand.Rand, job *RandomJob, output stepInput) string {
 	if output.isRawText {
 		return ""
@@ -257,6 +287,7 @@ func randomSinkFormat(r *rand.Rand, job *RandomJob, output stepInput) string {
 		// its columns would be unknown.
 		formats = append(formats, "csv")
 	}
+
 	if job.Sink.WritesToFolder {
 		formats = append(formats, "parquet", "")
 	}
@@ -266,8 +297,8 @@ func randomSinkFormat(r *rand.Rand, job *RandomJob, output stepInput) string {
 	return pickRandom(r, formats...)
 }
 
-// saveReproduction saves what a developer needs to run a job again. It also saves the expected answer, which must still be in
-// the table `input`.
+// saveReproduction saves what a developer needs to run a job again. It also saves the expected result, which must still
+// be in the table `input`.
 func (c *jobChecker) saveReproduction(ctx context.Context, job *RandomJob, dir string) error {
 	data, err := json.Marshal(job)
 	if err != nil {
@@ -277,7 +308,7 @@ func (c *jobChecker) saveReproduction(ctx context.Context, job *RandomJob, dir s
 	return errors.Join(writeFile(filepath.Join(dir, "combo.json"), data), o.exec("COPY input TO '%s'", filepath.Join(dir, "right.json")))
 }
 
-// loadSavedJob reads a job that keep has saved.
+// loadSavedJob reads a job that saveReproduction has saved.
 func loadSavedJob(dir string) (*RandomJob, error) {
 	data, err := os.ReadFile(filepath.Join(dir, "combo.json"))
 	if err != nil {

@@ -9,14 +9,21 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// compareResult compares a job's result with the expected answer, which is in the DuckDB table `input`.
+// This file compares a job's result with DuckDB's. Both results are reduced to one string for each row, so that the
+// same comparison serves every output format. The rows are compared as multisets, and also by position if their order
+// is defined.
+
+// compareResult compares a job's result with the expected result, which is in the DuckDB table `input`.
 func (o *duckDBOracle) compareResult(job *RandomJob, files resultFiles, want []sqlColumn) error {
 	var got []string
 	var err error
 	if job.Steps[0].CopiesInputBytes {
 		return files.checkBytesMatchInput(job)
 	}
-	files.mayOmitNullFields = job.Dialect.OmitsNullFields && !slices.ContainsFunc(job.Steps, func(s Step) bool { return s.Stages[0]["command"] == nil })
+
+	// Only a job that consists entirely of programs passes on JSON objects without their null fields.
+	files.mayOmitNullFields = job.Dialect.OmitsNullFields &&
+		!slices.ContainsFunc(job.Steps, func(s Step) bool { return s.Stages[0]["command"] == nil })
 	if files.format == "lines" {
 		got, err = files.readLines(job.Dialect.LineEnding)
 	} else if err = o.loadResult(files, want); err == nil {
@@ -25,6 +32,7 @@ func (o *duckDBOracle) compareResult(job *RandomJob, files resultFiles, want []s
 	if err != nil {
 		return err
 	}
+
 	wantRows, err := o.rowsAsStrings("input", want, files.format)
 	if err != nil {
 		return err
@@ -41,10 +49,12 @@ func (o *duckDBOracle) rowsAsStrings(name string, want []sqlColumn, format strin
 			list[i] = fmt.Sprintf("nullif(%s, '')", list[i]) // CSV can't tell an empty string from NULL
 		}
 	}
+
 	query := fmt.Sprintf("SELECT to_json([%s])::VARCHAR FROM %s", strings.Join(list, ", "), name)
 	if format == "lines" {
 		query = fmt.Sprintf("SELECT coalesce(line, '') FROM %s", name)
 	}
+
 	rows, err := o.db.Rows(o.ctx, query)
 	if err != nil {
 		return nil, err
@@ -52,8 +62,8 @@ func (o *duckDBOracle) rowsAsStrings(name string, want []sqlColumn, format strin
 	return slices.Concat(rows...), nil // each row has one column
 }
 
-// readLines returns the result's lines without their line endings. The parameter ends is the input's line ending,
-// which programs pass through to the result.
+// readLines returns the result's lines without their line endings. lineEnding is the input's line ending, which
+// programs pass through to the result.
 func (files resultFiles) readLines(lineEnding string) ([]string, error) {
 	s, err := files.readAllText()
 	if s == "" {
@@ -82,6 +92,7 @@ func (files resultFiles) checkBytesMatchInput(job *RandomJob) error {
 	if err != nil {
 		return err
 	}
+
 	want := ""
 	isOneFile := !job.Sink.WritesToFolder || job.Sink.IsSingleFile
 	for i := range job.Data.Files {
@@ -91,21 +102,26 @@ func (files resultFiles) checkBytesMatchInput(job *RandomJob) error {
 		}
 		want += text
 	}
+
 	if got != want {
 		return newJobFailure("bytes", "%d, want %d:\n  %q, not\n  %q", len(got), len(want), truncateMiddle(got), truncateMiddle(want))
 	}
 	return nil
 }
 
+// compareRows returns a JobFailure if rows are missing or extra, or if ordered is set and they are out of order.
 func compareRows(got, want []string, ordered bool) error {
 	if slices.Equal(got, want) {
 		return nil
 	}
+
 	lost := multisetDifference(want, got)
 	extra := multisetDifference(got, want)
 	if len(lost)+len(extra) > 0 {
-		return newJobFailure("records", "%d, want %d\n  lost %d: %s\n  more %d: %s", len(got), len(want), len(lost), formatFirstRows(lost), len(extra), formatFirstRows(extra))
+		return newJobFailure("records", "%d, want %d\n  lost %d: %s\n  more %d: %s", len(got), len(want), len(lost),
+			formatFirstRows(lost), len(extra), formatFirstRows(extra))
 	}
+
 	if !ordered {
 		return nil
 	}

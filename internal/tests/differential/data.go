@@ -15,11 +15,10 @@ type InputData struct {
 	HasHugeRecord bool // one record has hugeRecordBytes
 }
 
-// InputColumn is a generated column. Its Kind is a key of the map kinds.
+// InputColumn is a generated column. Its Kind is a key of columnKindsByName.
 type InputColumn struct{ Name, Kind string }
 
-// InputFile is a file below the input's folder. The name of its Folder may define more columns, as in
-// country=AT/year=2026.
+// InputFile is a file below the input's folder. Its PartitionPath may define more columns, as in country=AT/year=2026.
 type InputFile struct {
 	PartitionPath string
 	Rows          [][]nullableText
@@ -32,10 +31,12 @@ func (f InputFile) partitionSegments() []string {
 	return strings.Split(f.PartitionPath, "/")
 }
 
-// randomInputData generates the given number of files. The last parameter is the maximum number of records in a file.
+// randomInputData generates the given number of files. Some may be empty, but together they contain at least one
+// record.
 func randomInputData(r *rand.Rand, format string, files, maxRowsPerFile int) InputData {
 	d := InputData{Columns: randomColumns(r, format), Files: make([]InputFile, files)}
 	isPartitioned := r.IntN(8) == 0 && format != "lines"
+
 	n := 0
 	for i := range d.Files {
 		f := &d.Files[i]
@@ -48,6 +49,7 @@ func randomInputData(r *rand.Rand, format string, files, maxRowsPerFile int) Inp
 			f.Rows = append(f.Rows, randomRow(r, d.Columns, n, nullColumn))
 		}
 	}
+
 	if n == 0 {
 		d.Files[0].Rows = [][]nullableText{randomRow(r, d.Columns, 1, -1)}
 	}
@@ -56,22 +58,27 @@ func randomInputData(r *rand.Rand, format string, files, maxRowsPerFile int) Inp
 	return d
 }
 
+// randomColumns returns an ID column and up to eight others, of kinds that the format can represent. Sometimes it
+// returns a single column, or gives the last one a name that needs quoting.
 func randomColumns(r *rand.Rand, format string) []InputColumn {
 	if format == "lines" {
 		return []InputColumn{{"line", "line"}}
 	}
+
 	var names []string
 	for name, k := range columnKindsByName {
 		if name != "line" && name != "id" && (k.supportedFormats == "" || strings.Contains(k.supportedFormats, format)) {
 			names = append(names, name)
 		}
 	}
-	slices.Sort(names)
+	slices.Sort(names) // so that the seed alone determines the order
 	r.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
+
 	columns := []InputColumn{{"id", "id"}}
 	for _, name := range names[:r.IntN(min(9, len(names)))] {
 		columns = append(columns, InputColumn{name, name})
 	}
+
 	if r.IntN(10) == 0 {
 		columns = columns[len(columns)-1:] // a single column, of any kind
 	}
@@ -81,10 +88,13 @@ func randomColumns(r *rand.Rand, format string) []InputColumn {
 	return columns
 }
 
+// randomRowCount favours empty and tiny files, which are the likeliest to expose edge cases.
 func randomRowCount(r *rand.Rand, maxRows int) int {
 	return pickRandom(r, 0, 1, 2, r.IntN(30), r.IntN(maxRows+1))
 }
 
+// randomRow generates record number n, counted from 1. IDs and lines are normally present, and one in eight other
+// values is NULL. The column with the index nullColumn is always NULL.
 func randomRow(r *rand.Rand, columns []InputColumn, n, nullColumn int) []nullableText {
 	row := make([]nullableText, len(columns))
 	for i, c := range columns {
@@ -101,8 +111,8 @@ func randomRow(r *rand.Rand, columns []InputColumn, n, nullColumn int) []nullabl
 const (
 	// hugeRecordBytes is the size of an occasional huge record.
 	hugeRecordBytes = 5 << 20
-	// hugeRecordLimitBytes is the max_record_bytes for data with a huge record. It is much larger than hugeRecordBytes, because
-	// each query may copy the value into several columns.
+	// hugeRecordLimitBytes is the max_record_bytes for data with a huge record. It is much larger than hugeRecordBytes,
+	// because each query may copy the value into several columns.
 	hugeRecordLimitBytes = 1 << 30
 )
 
@@ -118,12 +128,13 @@ func (d *InputData) maybeAddHugeRecord(r *rand.Rand, format string) {
 		// later word among that column's numbers would be a bad record.
 		return
 	}
+
 	file.Rows[r.IntN(len(file.Rows))][at] = textValue(strings.Repeat("long ", hugeRecordBytes/5))
 	d.HasHugeRecord = true
 }
 
-// nonNullColumns returns the indexes of the columns that have a value in a file. If no column has a value, it returns all
-// columns.
+// nonNullColumns returns the indexes of the columns that have a value in a file. If no column has a value, it returns
+// all columns.
 func (d *InputData) nonNullColumns(file int) []int {
 	var has, all []int
 	for c := range d.Columns {

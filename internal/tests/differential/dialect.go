@@ -5,12 +5,12 @@ import (
 	"strings"
 )
 
-// FileDialect says how a job's input files are written, and how the job names them.
+// FileDialect specifies how a job's input files are written, and how the job refers to them.
 type FileDialect struct {
 	Format            string
 	Compression       string // none, gzip or zstd
 	PathStyle         string // how the job names its files: folder, glob or list
-	LineEnding        string // the line ending
+	LineEnding        string // LF or CRLF
 	OmitsFinalNewline bool   // the last line of each file has no line ending
 
 	Delimiter, Quote, Escape string // for CSV only
@@ -33,6 +33,7 @@ type FileDialect struct {
 
 const isoDateLayout = "2006-01-02"
 
+// randomDialect picks a format and its options. CSV is the most likely format, because it has the most options.
 func randomDialect(r *rand.Rand) FileDialect {
 	d := FileDialect{
 		Format:      pickRandom(r, "lines", "csv", "csv", "csv", "json", "json", "parquet", "arrow"),
@@ -45,6 +46,7 @@ func randomDialect(r *rand.Rand) FileDialect {
 		d.UnionByName = r.IntN(5) == 0
 		return d
 	}
+
 	d.Compression = pickRandom(r, "none", "none", "none", "gzip", "zstd")
 	d.LineEnding = pickRandom(r, "\n", "\n", "\r\n")
 	d.OmitsFinalNewline = r.IntN(4) == 0
@@ -54,21 +56,23 @@ func randomDialect(r *rand.Rand) FileDialect {
 	return d
 }
 
-// randomizeCSVOptions randomizes the CSV options. If the job doesn't specify the dialect, vary uses only options that can be
-// detected.
+// randomizeCSVOptions randomizes the CSV options. Unless the job specifies the dialect, it uses only options that can
+// be detected.
 func (d *FileDialect) randomizeCSVOptions(r *rand.Rand) {
 	d.IsUserSpecified = r.IntN(2) == 0
 	d.QuotesAllFields = r.IntN(5) == 0
 	d.DateLayout = pickRandom(r, isoDateLayout, isoDateLayout, "02/01/2006", "02.01.2006", "01/02/2006")
 	d.Delimiter = pickRandom(r, ",", ",", ";", "\t", "|")
+
 	if d.IsUserSpecified {
 		d.Delimiter = pickRandom(r, d.Delimiter, "^", "||")
 		d.Quote = pickRandom(r, `"`, `"`, "'")
 		d.Escape = pickRandom(r, d.Quote, d.Quote, `\`)
 		d.HasHeader = r.IntN(4) > 0
 		d.NullText = pickRandom(r, "", "", "NA")
-		d.PreambleLines = r.IntN(6) / 4 * r.IntN(4)
+		d.PreambleLines = r.IntN(6) / 4 * r.IntN(4) // none in most files, and at most three
 	}
+
 	d.OmitsHeaderIfEmpty = r.IntN(2) == 0
 	d.UnionByName = d.HasHeader && r.IntN(5) == 0
 }
@@ -101,6 +105,7 @@ func (d FileDialect) sourceOptions() map[string]any {
 	if d.Format != "csv" || !d.IsUserSpecified && !d.IsUndetectable {
 		return source
 	}
+
 	csv := map[string]any{"delimiter": d.Delimiter, "quote": d.Quote, "escape": d.Escape, "header": d.HasHeader}
 	if d.PreambleLines > 0 {
 		csv["skip"] = d.PreambleLines

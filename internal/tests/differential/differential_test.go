@@ -46,6 +46,7 @@ func newJobChecker(t *testing.T, run runJobFunc) *jobChecker {
 	if !duckdb.IsAvailable {
 		t.Skip("this build has no SQL")
 	}
+
 	db, err := duckdb.OpenUnrestricted()
 	if err != nil {
 		t.Fatal(err)
@@ -64,6 +65,7 @@ func newEmbeddedRunner(t *testing.T) runJobFunc {
 			t.Error(err)
 		}
 	})
+
 	return func(ctx context.Context, slots int, file []byte) (*clientResult, error) {
 		client, err := pool.ensureCluster(slots)
 		if err != nil {
@@ -77,7 +79,8 @@ func newEmbeddedRunner(t *testing.T) runJobFunc {
 	}
 }
 
-// failureCollector collects the faults that a test finds, grouped by their likely cause.
+// failureCollector collects the failures that a test finds, grouped by their errorSignature. It is safe for concurrent
+// use.
 type failureCollector struct {
 	*testing.T
 	dir              string // the folder for the jobs' input and output
@@ -85,7 +88,7 @@ type failureCollector struct {
 	seedsBySignature map[string][]uint64
 }
 
-// recordFailure records a fault, and reports whether it is the first of its kind.
+// recordFailure records a failure, and reports whether it is the first with its signature.
 func (f *failureCollector) recordFailure(seed uint64, failure error) bool {
 	f.lock.Lock()
 	defer f.lock.Unlock()
@@ -93,7 +96,7 @@ func (f *failureCollector) recordFailure(seed uint64, failure error) bool {
 	return len(f.seedsBySignature[errorSignature(failure)]) == 1
 }
 
-// logFailureGroups logs the seeds of the jobs that have hit each fault.
+// logFailureGroups logs the first seeds that have failed with each signature.
 func (f *failureCollector) logFailureGroups() {
 	for _, signature := range slices.Sorted(maps.Keys(f.seedsBySignature)) {
 		seeds := f.seedsBySignature[signature]
@@ -105,6 +108,7 @@ func (f *failureCollector) logFailureGroups() {
 func (f *failureCollector) checkSeed(c *jobChecker, seed uint64) {
 	dir := filepath.Join(f.dir, fmt.Sprint(seed))
 	defer os.RemoveAll(dir)
+
 	job, o, err := c.generateJob(f.Context(), seed, dir)
 	if err == nil {
 		err = c.runAndCompare(job, o)
@@ -116,11 +120,13 @@ func (f *failureCollector) checkSeed(c *jobChecker, seed uint64) {
 	if err == nil || !f.recordFailure(seed, err) {
 		return
 	}
+
 	var failure *JobFailure
 	if !errors.As(err, &failure) {
 		f.Errorf("seed %d: the test itself is wrong: %v", seed, err)
 		return
 	}
+
 	kept := filepath.Join(*failedJobsDir, fmt.Sprint(seed))
 	if *skipShrinking {
 		err = errors.Join(c.rerunAndCompare(f.Context(), job, kept), c.saveReproduction(f.Context(), job, kept))
@@ -130,6 +136,7 @@ func (f *failureCollector) checkSeed(c *jobChecker, seed uint64) {
 	f.Errorf("seed %d: %v\nagain: go test ./internal/tests/differential -run TestSavedJob_MatchesDuckDB -job=%s", seed, err, kept)
 }
 
+// hasQuery reports whether any stage of the step is SQL.
 func hasQuery(s Step) bool {
 	return slices.ContainsFunc(s.Stages, func(stage map[string]any) bool { return stage["sql"] != nil })
 }
@@ -142,16 +149,19 @@ func confineToOneSlot(job *RandomJob) {
 	job.BatchOptions = map[string]int{"batches": 4}
 }
 
-// TestJoins_MatchDuckDBWhenBatchesShareOneSlot runs every form of join between two tables, including ASOF JOIN, which few seeds draw. The
-// input is text, because that lets consecutive batches share a prepared statement.
+// TestJoins_MatchDuckDBWhenBatchesShareOneSlot runs every form of join between two tables, including ASOF JOIN, which
+// few seeds draw. The input is text, because that lets consecutive batches share a prepared statement.
 func TestJoins_MatchDuckDBWhenBatchesShareOneSlot(t *testing.T) {
 	c := newJobChecker(t, newEmbeddedRunner(t))
 	r := rand.New(rand.NewPCG(1, 0))
 	job := newBindingJob(1, r)
 	job.Dialect = FileDialect{Format: "json", PathStyle: "folder", LineEnding: "\n", DateLayout: isoDateLayout}
-	job.JoinTables = []JoinTable{{Name: "offers", Format: "csv", RowCount: 200, FileCount: 1, NumberType: "BIGINT", DateType: "DATE", DistinctKeys: 12}}
+	job.JoinTables = []JoinTable{
+		{Name: "offers", Format: "csv", RowCount: 200, FileCount: 1, NumberType: "BIGINT", DateType: "DATE", DistinctKeys: 12},
+	}
 	job.Sink.Format = "arrow"
 	confineToOneSlot(job)
+
 	tables := strings.NewReplacer("<A>", "input", "<B>", "offers", "$B", "offers")
 	for _, form := range joinGrammar["pairs"] {
 		query := joinGrammar.expand(r, tables.Replace(form))
@@ -165,7 +175,10 @@ func TestJoins_MatchDuckDBWhenBatchesShareOneSlot(t *testing.T) {
 // TestSeeds runs the jobs of many seeds, several at a time.
 func TestSeeds(t *testing.T) {
 	seeds := cmp.Or(*seedCount, longtest.Size(8, 100))
-	run, f, next := newEmbeddedRunner(t), &failureCollector{T: t, dir: t.TempDir(), seedsBySignature: map[string][]uint64{}}, make(chan uint64)
+	run, f, next := newEmbeddedRunner(t), &failureCollector{
+		T: t, dir: t.TempDir(), seedsBySignature: map[string][]uint64{},
+	}, make(chan uint64)
+
 	var all sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {
 		c := newJobChecker(t, run)
@@ -175,11 +188,13 @@ func TestSeeds(t *testing.T) {
 			}
 		})
 	}
+
 	for i := range seeds {
 		next <- *firstSeed + uint64(i)
 	}
 	close(next)
 	all.Wait()
+
 	f.logFailureGroups()
 }
 
@@ -192,6 +207,7 @@ func TestSavedJob_MatchesDuckDB(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	useDiskBackedS3(t)
 	c := newJobChecker(t, newEmbeddedRunner(t))
 	if err := c.rerunAndCompare(t.Context(), job, *savedJobDir); err != nil {

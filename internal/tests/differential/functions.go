@@ -8,6 +8,9 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
+// This file defines the Go functions that random jobs call. They cover the three kinds of function: per record, per
+// batch and keyed. steps.go has the SQL equivalent of each, so change both files together.
+
 // functionRecord has the columns that the Go functions read and write. A column that the input lacks is null in the
 // output.
 type functionRecord struct {
@@ -62,10 +65,12 @@ func emitWholeBatch(_ context.Context, batch *worker.Input[functionRecord], emit
 	return nil
 }
 
+// emitKeyTotals emits a record's contribution to the totals of its key. It skips records without a key.
 func emitKeyTotals(_ context.Context, r functionRecord, emit func(string, keyTotals)) error {
 	if r.K == nil {
 		return nil
 	}
+
 	t := keyTotals{Count: 1, FirstKey: *r.K}
 	if r.N != nil {
 		t.SumN = *r.N

@@ -36,8 +36,8 @@ type RandomJob struct {
 // Step is one transformation of all records: some stages of the job, and their equivalent in SQL.
 type Step struct {
 	Stages []map[string]any
-	// EquivalentSQL is the SQL that has the same effect as the step. It creates the table `next` from the tables `input`
-	// and `source`.
+	// EquivalentSQL is the SQL that has the same effect as the step. It creates the table `next` from the tables
+	// `input` and `source`.
 	EquivalentSQL string
 	Order         OrderEffect
 	// OutputsLines means that the output is lines instead of records.
@@ -71,13 +71,17 @@ var timeZones = []string{"UTC", "UTC", "Europe/Vienna", "America/New_York", "Asi
 // columns.
 func newJobWithoutSteps(seed uint64) (*RandomJob, *rand.Rand) {
 	r := rand.New(rand.NewPCG(seed, 0))
+
+	// Every third seed tests DuckDB's binding rules over a simple input.
 	if seed%3 == 0 {
 		return newBindingJob(seed, r), r
 	}
+
 	j := &RandomJob{
 		Seed: seed, Dialect: randomDialect(r), Slots: 1 + r.IntN(maxSlots),
 		TimeZone: pickRandom(r, timeZones...),
 	}
+
 	files := pickRandom(r, 1, 1, 2, 3, 10, 1+r.IntN(40))
 	maxRowsPerFile := pickRandom(r, 30, 30, 30, 1000)
 	if r.IntN(40) == 0 {
@@ -88,6 +92,7 @@ func newJobWithoutSteps(seed uint64) (*RandomJob, *rand.Rand) {
 		// Limit the number of JSON files, so that every file affects the detected order of columns.
 		files = min(files, 64)
 	}
+
 	j.Data = randomInputData(r, j.Dialect.Format, files, maxRowsPerFile)
 	if j.Dialect.DateLayout != isoDateLayout {
 		j.Data.disambiguateDates()
@@ -96,6 +101,7 @@ func newJobWithoutSteps(seed uint64) (*RandomJob, *rand.Rand) {
 		// Write null fields explicitly, because DuckDB would detect {} and {"a":1} as maps.
 		j.Dialect.OmitsNullFields = false
 	}
+
 	j.BatchOptions = randomBatchOptions(r, j.Data.recordCount())
 	j.Sink = Sink{WritesToFolder: r.IntN(3) == 0, IsSingleFile: r.IntN(2) == 0}
 	j.ShufflePartitions = pickRandom(r, 0, 0, 0, 0, 1, 2, 3, 7)
@@ -106,6 +112,7 @@ func newJobWithoutSteps(seed uint64) (*RandomJob, *rand.Rand) {
 	return j, r
 }
 
+// randomBatchOptions returns the job file's batch size, in one of its four units, or nil for automatic sizing.
 func randomBatchOptions(r *rand.Rand, records int) map[string]int {
 	switch r.IntN(8) {
 	case 0:
@@ -130,7 +137,8 @@ func (j *RandomJob) inputPathInSpec(dir string, i int) string {
 	return location.Join(j.inputPathPrefix(dir), j.relativeInputPath(i))
 }
 
-// diskBackedBucketURL is an S3 bucket that the tests serve from the local disk. Its keys are the paths of temporary files.
+// diskBackedBucketURL is an S3 bucket that the tests serve from the local disk. Its keys are the paths of temporary
+// files.
 const diskBackedBucketURL = "s3://disk"
 
 // folderLocation returns the path or bucket URL by which the job refers to a local folder.
@@ -172,6 +180,8 @@ func (j *RandomJob) columnIndexesInFile(file int) []int {
 	return all
 }
 
+// unifiedColumnOrder returns the indexes of the columns in the order in which they first appear in the files. An empty
+// file without a header contributes none.
 func (j *RandomJob) unifiedColumnOrder() []int {
 	var order []int
 	for file, f := range j.Data.Files {
@@ -202,12 +212,14 @@ func (j *RandomJob) marshalJobFile(dir string) ([]byte, error) {
 	if j.Data.HasHugeRecord {
 		source["max_record_bytes"] = hugeRecordLimitBytes
 	}
+
 	job := map[string]any{"source": source, "time_zone": j.TimeZone, "retries": 0}
 	var stages []map[string]any
 	for _, step := range j.Steps {
 		stages = append(stages, step.Stages...)
 	}
 	job["stages"] = stages
+
 	batch := map[string]int{}
 	tables := map[string]string{}
 	for _, stage := range stages {
@@ -222,6 +234,7 @@ func (j *RandomJob) marshalJobFile(dir string) ([]byte, error) {
 	}
 	job["batch"] = batch
 	job["tables"] = tables
+
 	sink := map[string]any{}
 	if j.Sink.Format != "" {
 		sink["format"] = j.Sink.Format
@@ -232,6 +245,7 @@ func (j *RandomJob) marshalJobFile(dir string) ([]byte, error) {
 	if len(sink) > 0 {
 		job["sink"] = sink
 	}
+
 	return json.MarshalIndent(job, "", " ")
 }
 
@@ -252,6 +266,7 @@ func (j *RandomJob) writeInputFiles(o *duckDBOracle) error {
 			return err
 		}
 	}
+
 	for _, t := range j.JoinTables {
 		if err := o.writeJoinTable(t); err != nil {
 			return err
@@ -270,12 +285,16 @@ func (j *RandomJob) inputFileText(i int) string {
 	return j.Dialect.formatFile(selectColumns(j.Data.Columns, columns), rows)
 }
 
+// writeColumnarFile writes input file i as Parquet or Arrow.
 func (o *duckDBOracle) writeColumnarFile(j *RandomJob, i int, path string) error {
 	var names []string
 	for _, c := range selectColumns(j.Data.Columns, j.columnIndexesInFile(i)) {
 		names = append(names, duckdb.QuoteName(c.Name))
 	}
-	rows := fmt.Sprintf("SELECT %s FROM source WHERE filename = %s", strings.Join(names, ", "), duckdb.QuoteString(j.inputPathInSpec(o.jobDir, i)))
+	rows := fmt.Sprintf("SELECT %s FROM source WHERE filename = %s", strings.Join(names, ", "),
+		duckdb.QuoteString(j.inputPathInSpec(o.jobDir, i)))
+
+	// Create the file first, because that also creates its folders.
 	if err := writeFile(path, nil); err != nil {
 		return err
 	}

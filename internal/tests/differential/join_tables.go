@@ -13,6 +13,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
+// This file generates the two tables that a job may join with its input, and the queries that join them. The queries
+// come from joinGrammar, in which every relation has the columns id, n, k and d. The job's input has arbitrary columns,
+// so joinKeySubquery first maps it to those four.
+
 // JoinTable is a table that a job's queries join with their input. Its columns are id, which is
 // unique, and three keys: the number n, the text k and the date d.
 type JoinTable struct {
@@ -31,8 +35,12 @@ type JoinTable struct {
 // because skewed joins multiply the number of records.
 const maxJoinedRecords = 2000
 
+// randomJoinTables describes two small tables whose keys may be skewed, partly NULL, or of different types.
 func randomJoinTables(r *rand.Rand) []JoinTable {
-	tables := []JoinTable{{Name: "offers", RowCount: pickRandom(r, 0, 1, 20, 20, 50, 50, 200, 200, 200)}, {Name: "stock", RowCount: pickRandom(r, 0, 3, 10, 10, 30, 30, 30)}}
+	tables := []JoinTable{
+		{Name: "offers", RowCount: pickRandom(r, 0, 1, 20, 20, 50, 50, 200, 200, 200)},
+		{Name: "stock", RowCount: pickRandom(r, 0, 3, 10, 10, 30, 30, 30)},
+	}
 	for i := range tables {
 		t := &tables[i]
 		t.Format = pickRandom(r, "parquet", "parquet", "csv", "json")
@@ -59,16 +67,20 @@ func (t JoinTable) generatorSQL() string {
 	if t.Format != "parquet" {
 		fixed = t.FileCount
 	}
+
+	// random is a deterministic pseudo-random number below a bound. Each salt gives an independent sequence.
 	random := func(salt, below int) string {
 		return fmt.Sprintf("(hash(id || '%s%d') %% %d)::INTEGER", t.Name, salt, below)
 	}
 	key := func(salt int, first, value string) string {
 		return fmt.Sprintf("CASE WHEN id < %d THEN %s WHEN %s >= %d THEN %s END", fixed, first, random(salt, 100), t.NullPercent, value)
 	}
+
 	n := key(1, "2", fmt.Sprintf("if(%s < %d, 1, %s - 2)", random(2, 100), t.SkewPercent, random(3, t.DistinctKeys)))
 	k := key(4, "'x'", "['x', 'y', 'a', 'Z', 'ü', '1', '2', '-'][1 + "+random(5, 8)+"]")
 	d := key(6, "DATE '2024-01-20'", "DATE '2024-01-20' + "+random(7, 7))
-	return fmt.Sprintf("SELECT id, (%s)::%s AS n, %s AS k, (%s)::%s AS d FROM range(%d) r(id)", n, t.NumberType, k, d, t.DateType, t.RowCount)
+	return fmt.Sprintf("SELECT id, (%s)::%s AS n, %s AS k, (%s)::%s AS d FROM range(%d) r(id)", n, t.NumberType, k, d,
+		t.DateType, t.RowCount)
 }
 
 // writeJoinTable writes a table's files, and loads them into DuckDB with DuckDB's own reader.
@@ -82,9 +94,11 @@ func (o *duckDBOracle) writeJoinTable(t JoinTable) error {
 			return err
 		}
 	}
+
 	if err := o.exec("CREATE OR REPLACE TABLE %s AS FROM %s", t.Name, duckdb.QuoteString(t.filePattern(o.jobDir))); err != nil {
 		return err
 	}
+
 	columns, err := o.queryColumns("FROM " + t.Name)
 	for _, c := range columns {
 		// Millrace detects BIGINT here, unlike DuckDB. See docs/reference/input.md.
@@ -95,12 +109,15 @@ func (o *duckDBOracle) writeJoinTable(t JoinTable) error {
 	return err
 }
 
-// joinGrammar generates queries over the relations $A, $B and $C, which all have the columns of a
-// JoinTable. Every query has only one right answer: a LIMIT or a window orders by all columns.
+// joinGrammar generates queries over the relations $A, $B and $C, which all have the columns of a JoinTable. Every
+// query has only one correct result: a LIMIT or a window orders by all columns.
 var joinGrammar = grammar{
-	"query": {"<pairs>", "<pairs>", "<pairs>", "<triples>", "<triples>", "<subquery>", "<subquery>", "<subquery>", "<set>", "<window>", "<groups>"},
-	"A":     {"$A", "$A", "$A", "(<derived> $A <rest>)", "(FROM $A ORDER BY ALL LIMIT 9)"},
-	"B":     {"$B", "$B", "$B", "(<derived> $B <rest>)", "(SELECT max(id) AS id, n, min(k) AS k, max(d) AS d FROM $B GROUP BY n)"},
+	"query": {
+		"<pairs>", "<pairs>", "<pairs>", "<triples>", "<triples>", "<subquery>", "<subquery>", "<subquery>", "<set>",
+		"<window>", "<groups>",
+	},
+	"A": {"$A", "$A", "$A", "(<derived> $A <rest>)", "(FROM $A ORDER BY ALL LIMIT 9)"},
+	"B": {"$B", "$B", "$B", "(<derived> $B <rest>)", "(SELECT max(id) AS id, n, min(k) AS k, max(d) AS d FROM $B GROUP BY n)"},
 
 	"derived": {"FROM", "SELECT DISTINCT id % 3 AS id, n, k, d FROM", "SELECT id, n + 1 AS n, k, d FROM"},
 	"rest":    {"", "WHERE id % 2 = 0", "WHERE id % 3 > 0", "WHERE n IS NOT NULL", "WHERE n IS NULL", "WHERE id < -5000"},
@@ -110,8 +127,12 @@ var joinGrammar = grammar{
 		"a.n = b.n", "a.n = b.n", "a.n = b.n", "a.k = b.k", "a.d = b.d", "a.n = b.id", "a.n + 1 = b.n",
 		"a.n = b.n AND a.k = b.k", "a.n IS NOT DISTINCT FROM b.n",
 	},
-	"on":    {"<equal>", "<equal>", "<equal>", "<equal> AND a.id < b.id", "<equal> AND b.k > 'a'", "a.n = b.n OR a.id = b.id", "a.n > b.id"},
-	"third": {"c.n = a.n", "c.n = b.n", "c.id = b.n", "c.k = a.k AND c.n = b.n", "c.n IS NOT DISTINCT FROM b.n", "c.n = coalesce(a.n, b.n)"},
+	"on": {
+		"<equal>", "<equal>", "<equal>", "<equal> AND a.id < b.id", "<equal> AND b.k > 'a'", "a.n = b.n OR a.id = b.id", "a.n > b.id",
+	},
+	"third": {
+		"c.n = a.n", "c.n = b.n", "c.id = b.n", "c.k = a.k AND c.n = b.n", "c.n IS NOT DISTINCT FROM b.n", "c.n = coalesce(a.n, b.n)",
+	},
 	"where": {"", "", "", "WHERE b.id IS NULL", "WHERE a.n > 0", "WHERE a.k IS DISTINCT FROM b.k"},
 	"by":    {"a.n", "b.n", "a.k", "b.d", "coalesce(a.n, b.n)"},
 	"total": {
@@ -184,7 +205,8 @@ var joinGrammar = grammar{
 	"sets": {"ROLLUP (n, k)", "CUBE (n, k)", "GROUPING SETS ((n), (n, k))"},
 }
 
-// grammar has the alternatives of each rule. In an alternative, <name> stands for that rule.
+// grammar maps the name of each rule to its alternatives. In an alternative, <name> stands for that rule. An
+// alternative is repeated to make it more likely.
 type grammar map[string][]string
 
 var ruleReferencePattern = regexp.MustCompile(`<\w[\w ]*>`)
@@ -196,7 +218,7 @@ func (g grammar) expand(r *rand.Rand, text string) string {
 	})
 }
 
-// These expressions turn a column of the input into keys that often match a named table's keys.
+// These expressions turn a column of the input into keys that often match a join table's keys.
 var (
 	numericKeyTemplates = map[string][]string{"number": {"$ % 10", "$ % 10", "($ % 100)::INTEGER"}, "float": {"floor(abs($)) % 10"}}
 	anyTypeKeyTemplate  = "(length($::VARCHAR) % 10)::INTEGER"
@@ -211,6 +233,7 @@ func (in stepInput) joinKeySubquery(r *rand.Rand) string {
 		}
 		return strings.ReplaceAll(otherwise, "$", duckdb.QuoteName(c.name))
 	}
+
 	id := key(nil, anyTypeKeyTemplate)
 	if in.uniqueColumn != "" {
 		id = "(" + duckdb.QuoteName(in.uniqueColumn) + " % 1000)::BIGINT"
@@ -219,10 +242,11 @@ func (in stepInput) joinKeySubquery(r *rand.Rand) string {
 		id, key(numericKeyTemplates, anyTypeKeyTemplate), key(nil, "left($::VARCHAR, 1)"), key(nil, anyTypeKeyTemplate))
 }
 
-// randomJoinQuery returns a random query over the input and the named tables.
+// randomJoinQuery returns a random query over the input and the join tables.
 func (in stepInput) randomJoinQuery(r *rand.Rand, tables []JoinTable) Step {
 	query := joinGrammar.expand(r, "<query>")
 	relations := []string{in.joinKeySubquery(r), tables[0].Name, tables[1].Name}
+
 	// Shuffle only the relations that the query uses, so that the input is always among them.
 	used := 1
 	if strings.Contains(query, "$C") {
@@ -235,8 +259,10 @@ func (in stepInput) randomJoinQuery(r *rand.Rand, tables []JoinTable) Step {
 		relations[slices.Index(relations, tables[0].Name)] = in.joinKeySubquery(r)
 	}
 	query = strings.NewReplacer("$A", relations[0], "$B", relations[1], "$C", relations[2]).Replace(query)
+
 	if r.IntN(3) == 0 {
-		return newSQLStep(query+" ORDER BY ALL"+pickRandom(r, "", " DESC", " NULLS FIRST", " LIMIT 7", " DESC LIMIT 40 OFFSET 2", " LIMIT 100000000 OFFSET 3"), SortsRows)
+		return newSQLStep(query+" ORDER BY ALL"+pickRandom(r, "", " DESC", " NULLS FIRST", " LIMIT 7",
+			" DESC LIMIT 40 OFFSET 2", " LIMIT 100000000 OFFSET 3"), SortsRows)
 	}
 	return newSQLStep(query, LosesOrder)
 }

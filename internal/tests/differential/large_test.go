@@ -22,7 +22,10 @@ type largeJob struct {
 
 var largeJobs = []largeJob{
 	{"words", "lines", Sink{Format: "csv"}, []Step{
-		{Stages: []map[string]any{{"function": "words"}}, EquivalentSQL: "CREATE TABLE next AS SELECT w AS key, count(*) AS value FROM (SELECT unnest(string_split(line, ' ')) AS w FROM input) GROUP BY w"},
+		{
+			Stages:        []map[string]any{{"function": "words"}},
+			EquivalentSQL: "CREATE TABLE next AS SELECT w AS key, count(*) AS value FROM (SELECT unnest(string_split(line, ' ')) AS w FROM input) GROUP BY w",
+		},
 		newSQLStep("SELECT value, count(*) AS c, min(key) AS k FROM input GROUP BY value ORDER BY ALL LIMIT 1000", SortsRows),
 	}},
 	{"group", "csv", Sink{Format: "arrow"}, []Step{
@@ -40,10 +43,13 @@ var largeJobs = []largeJob{
 	}},
 }
 
+// TestLargeInput_MatchesDuckDB runs largeJobs in order. The subtests depend on each other, because a job without an
+// input format reads the previous job's output.
 func TestLargeInput_MatchesDuckDB(t *testing.T) {
 	c, dir := newJobChecker(t, newEmbeddedRunner(t)), t.TempDir()
 	o := &duckDBOracle{c.db, t.Context(), dir}
 	previousFormat := ""
+
 	for _, l := range largeJobs {
 		t.Run(l.name, func(t *testing.T) {
 			in, out, format := filepath.Join(dir, "in"), filepath.Join(dir, "out"), l.inputFormat
@@ -59,7 +65,10 @@ func TestLargeInput_MatchesDuckDB(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			job := &RandomJob{Dialect: FileDialect{Format: format, PathStyle: "folder", LineEnding: "\n"}, Slots: 2, Sink: l.sink, Steps: l.steps}
+
+			job := &RandomJob{
+				Dialect: FileDialect{Format: format, PathStyle: "folder", LineEnding: "\n"}, Slots: 2, Sink: l.sink, Steps: l.steps,
+			}
 			if err := c.runAndCompare(job, o); err != nil {
 				t.Error(err)
 			}
@@ -78,9 +87,11 @@ func (o *duckDBOracle) generateLargeInput(format string, megabytes int) error {
 	if format == "lines" {
 		quote, columns = "", "concat_ws(' ', 'w' || hash(id) % 1000, 'v' || hash(id + 1) % 100000, 'u' || id % 77, 'and so on') AS line"
 	}
-	if err := o.exec("SET TimeZone = 'UTC'; DROP TABLE IF EXISTS input; CREATE TABLE input AS SELECT %s FROM range(%d) r(id)", columns, rows); err != nil {
+	if err := o.exec("SET TimeZone = 'UTC'; DROP TABLE IF EXISTS input; CREATE TABLE input AS SELECT %s FROM range(%d) r(id)",
+		columns, rows); err != nil {
 		return err
 	}
+
 	if err := os.Mkdir(filepath.Join(o.jobDir, "in"), 0o755); err != nil {
 		return err
 	}

@@ -46,8 +46,8 @@ func (o *duckDBOracle) queryColumns(query string) ([]sqlColumn, error) {
 	return columns, nil
 }
 
-// loadInputTables creates the tables for a job's data. The column types are those of the files, or for text files, those that
-// DuckDB detects in all of the data.
+// loadInputTables creates the tables `source` and `input` for a job's data. The column types are those of the files, or
+// for text files, those that DuckDB detects in all of the data.
 func (o *duckDBOracle) loadInputTables(job *RandomJob) error {
 	if err := o.exec("SET TimeZone = '%s'; DROP TABLE IF EXISTS input; DROP TABLE IF EXISTS next", job.TimeZone); err != nil {
 		return err
@@ -55,13 +55,16 @@ func (o *duckDBOracle) loadInputTables(job *RandomJob) error {
 	if err := o.createTextsTable(job); err != nil {
 		return err
 	}
+
 	found, err := o.inferColumnTypes(job)
 	if err != nil {
 		return err
 	}
+
 	var list []string
 	for _, c := range found {
-		list = append(list, job.Dialect.castExpression(job.Data.Columns[c.dataColumnIndex], fmt.Sprintf("c%d", c.dataColumnIndex), c.sqlType)+" AS "+duckdb.QuoteName(c.name))
+		list = append(list, job.Dialect.castExpression(job.Data.Columns[c.dataColumnIndex],
+			fmt.Sprintf("c%d", c.dataColumnIndex), c.sqlType)+" AS "+duckdb.QuoteName(c.name))
 	}
 	if job.Data.Files[0].PartitionPath != "" {
 		list = append(list, "country", "year::BIGINT AS year")
@@ -77,9 +80,11 @@ func (o *duckDBOracle) createTextsTable(job *RandomJob) error {
 	for i := range job.Data.Columns {
 		names = append(names, fmt.Sprintf("c%d", i))
 	}
+
 	for i, name := range names {
 		names[i] = fmt.Sprintf("r[%d] AS %s", i+1, name)
 	}
+
 	rows, err := json.Marshal(job.recordsAsStrings(o.jobDir))
 	if err != nil {
 		return err
@@ -88,8 +93,8 @@ func (o *duckDBOracle) createTextsTable(job *RandomJob) error {
 		strings.Join(names, ", "), duckdb.QuoteString(string(rows)))
 }
 
-// recordsAsStrings returns all records as rows of strings. Each row starts with the record's number, the values from its
-// folder names, its file name, and its offset in that file.
+// recordsAsStrings returns all records as rows of strings. Each row starts with the record's number, the values from
+// its folder names, its file name, and its offset in that file.
 func (j *RandomJob) recordsAsStrings(dir string) [][]nullableText {
 	rows := [][]nullableText{}
 	for i, file := range j.Data.Files {
@@ -101,7 +106,9 @@ func (j *RandomJob) recordsAsStrings(dir string) [][]nullableText {
 			partitionValues[i] = &after
 		}
 		for _, row := range file.Rows {
-			all := []nullableText{textValue(strconv.Itoa(len(rows))), partitionValues[0], partitionValues[1], &name, textValue(strconv.Itoa(offset))}
+			all := []nullableText{
+				textValue(strconv.Itoa(len(rows))), partitionValues[0], partitionValues[1], &name, textValue(strconv.Itoa(offset)),
+			}
 			for c, v := range row {
 				if v != nil && j.Dialect.Format == "json" {
 					v = textValue(formatJSONValue(j.Data.Columns[c], v))
@@ -123,12 +130,13 @@ type inferredColumn struct {
 	sqlColumn
 }
 
-// inferColumnTypes returns the data's columns in order, with their types. For CSV and JSON, DuckDB detects the types in one
-// file that has all records.
+// inferColumnTypes returns the data's columns in order, with their types. For CSV and JSON, DuckDB detects the types in
+// one file that has all records.
 func (o *duckDBOracle) inferColumnTypes(job *RandomJob) ([]inferredColumn, error) {
 	names := job.Dialect.columnNames(job.Data)
 	found := map[string]string{}
 	var all []inferredColumn
+
 	if f := job.Dialect.Format; f == "csv" || f == "json" {
 		columns, err := o.sniffColumns(job)
 		if err != nil {
@@ -145,17 +153,21 @@ func (o *duckDBOracle) inferColumnTypes(job *RandomJob) ([]inferredColumn, error
 			}
 		}
 	}
+
 	if job.Dialect.Format == "json" {
 		return all, nil
 	}
+
 	for _, c := range job.unifiedColumnOrder() {
-		all = append(all, inferredColumn{c, sqlColumn{names[c], cmp.Or(found[names[c]], columnKindsByName[job.Data.Columns[c].Kind].sqlType)}})
+		all = append(all, inferredColumn{
+			c, sqlColumn{names[c], cmp.Or(found[names[c]], columnKindsByName[job.Data.Columns[c].Kind].sqlType)},
+		})
 	}
 	return all, nil
 }
 
-// expectedInferredType returns the type that Millrace detects for a column, given the type that DuckDB detects. The two differ
-// only in the cases listed in docs/reference/input.md. It implements the cases that this package's data can
+// expectedInferredType returns the type that Millrace detects for a column, given the type that DuckDB detects. The two
+// differ only in the cases listed in docs/reference/input.md. It implements the cases that this package's data can
 // trigger.
 func (j *RandomJob) expectedInferredType(column int, typ string) string {
 	kind := j.Data.Columns[column].Kind
@@ -163,6 +175,7 @@ func (j *RandomJob) expectedInferredType(column int, typ string) string {
 	hasValue := func(f InputFile) bool {
 		return slices.ContainsFunc(f.Rows, func(row []nullableText) bool { return row[column] != nil })
 	}
+
 	if !isJSON && kind == "wide" && typ == "DOUBLE" { // DOUBLE would round the values
 		return "HUGEINT"
 	}
@@ -172,6 +185,7 @@ func (j *RandomJob) expectedInferredType(column int, typ string) string {
 	if !isJSON && kind == "t" && slices.ContainsFunc(j.Data.Files, hasValue) { // DuckDB misses some month-first timestamps
 		return "TIMESTAMP"
 	}
+
 	// DuckDB picks HUGEINT or BIGINT depending on the order of positive and negative values. Millrace picks
 	// BIGINT.
 	if isJSON && kind != "wide" {
@@ -190,6 +204,7 @@ func (o *duckDBOracle) sniffColumns(job *RandomJob) ([]sqlColumn, error) {
 	for _, file := range job.Data.Files {
 		rows = append(rows, file.Rows...)
 	}
+
 	whole := job.Dialect
 	whole.LineEnding = "\n"
 	whole.OmitsFinalNewline = false
@@ -198,6 +213,7 @@ func (o *duckDBOracle) sniffColumns(job *RandomJob) ([]sqlColumn, error) {
 	if err := writeFile(path, []byte(whole.formatFile(job.Data.Columns, rows))); err != nil {
 		return nil, err
 	}
+
 	more := "sample_size = -1"
 	if whole.specifiesDateFormat() {
 		more += fmt.Sprintf(", dateformat = '%[1]s', timestampformat = '%[1]s %%H:%%M:%%S'", whole.strftimeFormat())
@@ -205,13 +221,14 @@ func (o *duckDBOracle) sniffColumns(job *RandomJob) ([]sqlColumn, error) {
 	return o.queryColumns("FROM " + whole.readFunctionSQL(duckdb.QuoteString(path), more))
 }
 
-// readFunctionSQL returns the DuckDB call that reads text files of this dialect.
+// readFunctionSQL returns the DuckDB call that reads text files of this dialect. paths is an SQL string or list.
 func (d FileDialect) readFunctionSQL(paths, extraOptions string) string {
 	if d.Format == "json" {
 		return fmt.Sprintf("read_json(%s, format = 'newline_delimited', %s)", paths, extraOptions)
 	}
 	return fmt.Sprintf("read_csv(%s, delim = '%s', quote = %s, escape = %s, header = %t, comment = '', new_line = '%s', skip = %d, nullstr = ['', '%s'], max_line_size = 20000000, %s)",
-		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.HasHeader, strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.LineEnding), d.PreambleLines, d.NullText, extraOptions)
+		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.HasHeader,
+		strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.LineEnding), d.PreambleLines, d.NullText, extraOptions)
 }
 
 // castExpression returns an SQL expression that converts a column of the table `texts` to the given type.
@@ -219,6 +236,7 @@ func (d FileDialect) castExpression(c InputColumn, name, typ string) string {
 	nested := strings.HasSuffix(typ, "]") || strings.HasPrefix(typ, "STRUCT")
 	switch d.Format {
 	case "csv":
+		// Dates that are detected as text keep the layout in which they were written.
 		if typ == "VARCHAR" && d.DateLayout != isoDateLayout && c.Kind == "d" {
 			return fmt.Sprintf("strftime(%s::DATE, '%s')", name, d.strftimeFormat())
 		}
@@ -238,20 +256,22 @@ func (d FileDialect) castExpression(c InputColumn, name, typ string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", name, typ)
 }
 
-// checkFilesAndSniffDialect checks that DuckDB's own readers find the generated data in the files. A difference is a bug in this
-// package.
+// checkFilesAndSniffDialect checks that DuckDB's own readers find the generated data in the files. A difference is a
+// bug in this package. For CSV, it also sets job.Dialect.IsUndetectable, so it must precede marshalJobFile.
 func (o *duckDBOracle) checkFilesAndSniffDialect(job *RandomJob) error {
 	d := job.Dialect
 	if d.Format == "lines" || d.Format == "arrow" {
 		return nil // DuckDB has no reader for these formats
 	}
+
 	columns, err := o.queryColumns(`SELECT * EXCLUDE (filename, "offset") FROM source`)
 	if err != nil {
 		return err
 	}
 	if job.Data.Files[0].PartitionPath != "" {
-		columns = columns[:len(columns)-2]
+		columns = columns[:len(columns)-2] // without country and year, which are not in the files
 	}
+
 	var list, read, types []string
 	for _, c := range columns {
 		name := duckdb.QuoteName(c.name)
@@ -262,6 +282,8 @@ func (o *duckDBOracle) checkFilesAndSniffDialect(job *RandomJob) error {
 		read = append(read, name)
 		types = append(types, duckdb.QuoteString(c.name)+": "+duckdb.QuoteString(c.sqlType))
 	}
+
+	// Build the call that reads the files.
 	paths := sqlPathList(job.inputPaths(o.jobDir))
 	from := fmt.Sprintf("read_parquet(%s, hive_partitioning = false, union_by_name = %t)", paths, d.UnionByName)
 	if d.Format != "parquet" {
@@ -275,15 +297,19 @@ func (o *duckDBOracle) checkFilesAndSniffDialect(job *RandomJob) error {
 		}
 		from = d.readFunctionSQL(paths, options)
 	}
+
+	// The symmetric difference between the two must be empty.
 	fromFiles := fmt.Sprintf("SELECT %s FROM %s", strings.Join(read, ", "), from)
 	generated := fmt.Sprintf("SELECT %s FROM source", strings.Join(list, ", "))
-	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT t::VARCHAR FROM ((%[1]s EXCEPT ALL %[2]s) UNION ALL (%[2]s EXCEPT ALL %[1]s)) t LIMIT 4", fromFiles, generated))
+	rows, err := o.db.Rows(o.ctx,
+		fmt.Sprintf("SELECT t::VARCHAR FROM ((%[1]s EXCEPT ALL %[2]s) UNION ALL (%[2]s EXCEPT ALL %[1]s)) t LIMIT 4", fromFiles, generated))
 	if err != nil {
 		return fmt.Errorf("DuckDB can't read the files: %w", err)
 	}
 	if len(rows) > 0 {
 		return fmt.Errorf("DuckDB reads other records in the files: %s", truncateMiddle(fmt.Sprint(rows)))
 	}
+
 	if d.Format == "csv" && !d.IsUserSpecified {
 		job.Dialect.IsUndetectable = !o.canDetectDialect(paths, d, list)
 	}
@@ -293,7 +319,8 @@ func (o *duckDBOracle) checkFilesAndSniffDialect(job *RandomJob) error {
 // canDetectDialect reports whether DuckDB detects the CSV dialect by itself. If it doesn't, the job must specify the
 // dialect.
 func (o *duckDBOracle) canDetectDialect(paths string, d FileDialect, names []string) bool {
-	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT (SELECT count((%[1]s)) FROM read_csv(%[2]s, hive_partitioning = false, union_by_name = %[3]t)) = (SELECT count(*) FROM source)",
-		strings.Join(names, ", "), paths, d.UnionByName))
+	rows, err := o.db.Rows(o.ctx,
+		fmt.Sprintf("SELECT (SELECT count((%[1]s)) FROM read_csv(%[2]s, hive_partitioning = false, union_by_name = %[3]t)) = (SELECT count(*) FROM source)",
+			strings.Join(names, ", "), paths, d.UnionByName))
 	return err == nil && rows[0][0] == "true"
 }

@@ -9,6 +9,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
+// This file generates queries over an input with arbitrary columns. randomQuery picks a shape, such as a filter or a
+// GROUP BY, and fills it with expressions from the templates for each column's type. Every query must have only one
+// correct result, so LIMIT and arg_min appear only if the order is defined or a column is unique. A query need not be
+// valid, because addRandomStep discards those that DuckDB rejects.
+
 // stepInput describes the input of the next step.
 type stepInput struct {
 	columns           []sqlColumn
@@ -19,22 +24,25 @@ type stepInput struct {
 	uniqueColumn      string // a column with distinct, non-NULL values; "" if there is none
 }
 
-// randomTableName randomly picks `input` or `batch` as a query's table. Use it only for queries that give the same result per
-// batch as over all data.
+// randomTableName randomly picks `input` or `batch` as a query's table. Use it only for queries that give the same
+// result per batch as over all data.
 func randomTableName(r *rand.Rand) string { return pickRandom(r, "input", "input", "batch") }
 
-// Expression templates, keyed by type class (see the function class). The column's name replaces $.
+// Expression templates, keyed by type class (see typeClass). The column's name replaces $.
 var (
 	scalarTemplatesByClass = map[string][]string{
 		"number": {"$ % 10", "$::VARCHAR", "$::HUGEINT * 2", "coalesce($, 0)", "$ // 7", "abs($ % 100) + 1"},
 		"float":  {"$ * 2", "floor($)", "$::VARCHAR", "round($, 1)", "coalesce($, 0.5)"},
-		"text":   {"upper($)", "$ || '!'", "length($)", "left($, 3)", "replace($, 'a', 'b')", "coalesce($, 'none')", "strlen($)", "nullif($, 'x')", "string_split($, ' ')"},
-		"bool":   {"NOT $", "$ IS TRUE", "$::INTEGER"},
-		"date":   {"year($)", "$ + INTERVAL 1 DAY", "date_trunc('month', $)", "strftime($, '%Y/%m')", "$::VARCHAR"},
-		"time":   {"date_trunc('day', $)", "extract(hour FROM $)", "$::VARCHAR", "$::DATE", "$ + INTERVAL 90 MINUTE"},
-		"clock":  {"extract(hour FROM $)", "$::VARCHAR"},
-		"list":   {"len($)", "$[1]", "list_reverse($)"},
-		"other":  {"$ IS NULL"},
+		"text": {
+			"upper($)", "$ || '!'", "length($)", "left($, 3)", "replace($, 'a', 'b')", "coalesce($, 'none')", "strlen($)",
+			"nullif($, 'x')", "string_split($, ' ')",
+		},
+		"bool":  {"NOT $", "$ IS TRUE", "$::INTEGER"},
+		"date":  {"year($)", "$ + INTERVAL 1 DAY", "date_trunc('month', $)", "strftime($, '%Y/%m')", "$::VARCHAR"},
+		"time":  {"date_trunc('day', $)", "extract(hour FROM $)", "$::VARCHAR", "$::DATE", "$ + INTERVAL 90 MINUTE"},
+		"clock": {"extract(hour FROM $)", "$::VARCHAR"},
+		"list":  {"len($)", "$[1]", "list_reverse($)"},
+		"other": {"$ IS NULL"},
 	}
 	conditionTemplatesByClass = map[string][]string{
 		"number": {"$ % 3 = 0", "$ > 0", "$ IN (1, 2, 3)"},
@@ -96,13 +104,18 @@ func (in stepInput) randomCondition(r *rand.Rand) string {
 	return in.randomExpression(r, conditionTemplatesByClass)
 }
 
+// randomAggregate returns an aggregate of a random column. The templates for the column's class count twice.
 func (in stepInput) randomAggregate(r *rand.Rand) string {
 	c := pickRandom(r, in.columns...)
-	all := slices.Concat(anyTypeAggregates, aggregateTemplatesByClass[typeClass(c.sqlType)], aggregateTemplatesByClass[typeClass(c.sqlType)])
+	all := slices.Concat(anyTypeAggregates, aggregateTemplatesByClass[typeClass(c.sqlType)],
+		aggregateTemplatesByClass[typeClass(c.sqlType)])
 	if in.uniqueColumn != "" {
 		all = append(all, "arg_min($, "+duckdb.QuoteName(in.uniqueColumn)+")", "arg_max($, "+duckdb.QuoteName(in.uniqueColumn)+")")
 	}
+
 	a := pickRandom(r, all...)
+
+	// FILTER must directly follow the aggregate, so add it only if there is a single call.
 	if r.IntN(6) == 0 && strings.Count(a, "(") == 1 {
 		a += " FILTER (WHERE " + in.randomExpression(r, conditionTemplatesByClass) + ")"
 	}
@@ -112,7 +125,9 @@ func (in stepInput) randomAggregate(r *rand.Rand) string {
 // randomQuery returns a random query over the whole table.
 func (in stepInput) randomQuery(r *rand.Rand) Step {
 	shapes := []func(*rand.Rand) Step{
-		in.randomFilterQuery, in.randomFilterQuery, in.randomProjectionQuery, in.randomProjectionQuery, in.randomProjectionQuery, in.randomGroupByQuery, in.randomGroupByQuery, in.randomGroupByQuery, in.randomSortQuery, in.randomWholeInputQuery, in.randomRowChangingQuery,
+		in.randomFilterQuery, in.randomFilterQuery, in.randomProjectionQuery, in.randomProjectionQuery,
+		in.randomProjectionQuery, in.randomGroupByQuery, in.randomGroupByQuery, in.randomGroupByQuery, in.randomSortQuery,
+		in.randomWholeInputQuery, in.randomRowChangingQuery,
 	}
 	if in.isJobSource {
 		shapes = append(shapes, in.randomVirtualColumnQuery)
@@ -120,6 +135,7 @@ func (in stepInput) randomQuery(r *rand.Rand) Step {
 	return pickRandom(r, shapes...)(r)
 }
 
+// newSQLStep returns a step that runs a query. DuckDB runs the same query, but with all data as one batch.
 func newSQLStep(query string, order OrderEffect) Step {
 	equivalent := strings.ReplaceAll(query, "FROM batch", "FROM input")
 	return Step{Stages: []map[string]any{{"sql": query}}, EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order}
@@ -139,6 +155,7 @@ func (in stepInput) randomProjectionQuery(r *rand.Rand) Step {
 			list += duckdb.QuoteName(c.name) + ", "
 		}
 	}
+
 	query := fmt.Sprintf("SELECT %s FROM %s", strings.TrimSuffix(list, ", "), randomTableName(r))
 	if r.IntN(3) == 0 {
 		query += " WHERE " + in.randomCondition(r)
@@ -164,10 +181,12 @@ func (in stepInput) randomGroupByQuery(r *rand.Rand) Step {
 	for i := range 1 + r.IntN(4) {
 		list += fmt.Sprintf("%s AS a%d, ", in.randomAggregate(r), i)
 	}
+
 	query := fmt.Sprintf("SELECT %s FROM input", strings.TrimSuffix(list, ", "))
 	if r.IntN(3) == 0 {
 		query += " WHERE " + in.randomCondition(r)
 	}
+
 	if keys == "" {
 		return newSQLStep(query, LosesOrder)
 	}
@@ -182,9 +201,11 @@ func (in stepInput) randomGroupByQuery(r *rand.Rand) Step {
 func (in stepInput) randomSortQuery(r *rand.Rand) Step {
 	by := "ALL" + pickRandom(r, "", " DESC")
 	if in.uniqueColumn != "" && r.IntN(2) == 0 {
-		by = fmt.Sprintf("%s, %s", in.randomExpression(r, scalarTemplatesByClass), duckdb.QuoteName(in.uniqueColumn)+pickRandom(r, "", " DESC"))
+		by = fmt.Sprintf("%s, %s", in.randomExpression(r, scalarTemplatesByClass),
+			duckdb.QuoteName(in.uniqueColumn)+pickRandom(r, "", " DESC"))
 	}
-	return newSQLStep(fmt.Sprintf("SELECT * FROM input ORDER BY %s%s", by, pickRandom(r, "", " LIMIT 0", " LIMIT 1", " LIMIT 17", " LIMIT 1000 OFFSET 3")), SortsRows)
+	return newSQLStep(fmt.Sprintf("SELECT * FROM input ORDER BY %s%s", by,
+		pickRandom(r, "", " LIMIT 0", " LIMIT 1", " LIMIT 17", " LIMIT 1000 OFFSET 3")), SortsRows)
 }
 
 // randomWholeInputQuery returns a query that needs to see all records in one place, such as a window or a self-join.
@@ -197,6 +218,7 @@ func (in stepInput) randomWholeInputQuery(r *rand.Rand) Step {
 		fmt.Sprintf("SELECT a.%[1]s, count(*) AS c FROM (SELECT DISTINCT %[1]s FROM input) a JOIN input b ON a.%[1]s = b.%[1]s GROUP BY ALL", c),
 		fmt.Sprintf("SELECT * FROM input WHERE (%s) IS DISTINCT FROM (SELECT %s FROM input)", c, "max("+c+")"),
 	}
+
 	if in.uniqueColumn != "" {
 		u := duckdb.QuoteName(in.uniqueColumn)
 		queries = append(queries,
@@ -204,6 +226,7 @@ func (in stepInput) randomWholeInputQuery(r *rand.Rand) Step {
 			fmt.Sprintf("SELECT * FROM input QUALIFY row_number() OVER (PARTITION BY %[2]s ORDER BY %[1]s) <= 2", u, c),
 			fmt.Sprintf("SELECT DISTINCT ON (%[2]s) %[2]s AS c, %[1]s AS u FROM input ORDER BY %[2]s, %[1]s", u, c))
 	}
+
 	return newSQLStep(pickRandom(r, queries...), LosesOrder)
 }
 
@@ -231,8 +254,10 @@ func (in stepInput) randomVirtualColumnQuery(r *rand.Rand) Step {
 		"SELECT parse_filename(filename) AS name FROM input WHERE " + in.randomCondition(r),
 	}
 	if in.hasOnlyLineColumn {
-		queries = append(queries, `SELECT filename, "offset", line FROM input`, `SELECT sum("offset") AS o, count(DISTINCT filename) AS f FROM input`)
+		queries = append(queries, `SELECT filename, "offset", line FROM input`,
+			`SELECT sum("offset") AS o, count(DISTINCT filename) AS f FROM input`)
 	}
+
 	step := newSQLStep(pickRandom(r, queries...), PreservesOrder)
 	if strings.Contains(step.EquivalentSQL, "count(") {
 		step.Order = LosesOrder

@@ -18,8 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// bucketTestSize picks a test's size. It returns its second argument under `make buckets`, and its first argument
-// otherwise.
+// bucketTestSize returns full under `make buckets`, and defaultSize otherwise.
 func bucketTestSize(defaultSize, full int) int {
 	if os.Getenv("BUCKET_TESTS") == "full" {
 		return full
@@ -27,7 +26,7 @@ func bucketTestSize(defaultSize, full int) int {
 	return defaultSize
 }
 
-// The random jobs over Parquet give the same answers from a bucket.
+// The random jobs over Parquet give the same results from a bucket.
 func TestBucketParquet_RandomJobsMatchDuckDB(t *testing.T) {
 	longtest.Skip(t)
 	useDiskBackedS3(t)
@@ -42,14 +41,14 @@ func TestBucketParquet_RandomJobsMatchDuckDB(t *testing.T) {
 	f.logFailureGroups()
 }
 
-// remoteParquetFixture is a folder of Parquet files. Jobs read them through a proxy, and DuckDB reads them from the disk.
+// remoteParquetFixture is a folder of Parquet files. Jobs read them through a proxy, and DuckDB reads them from the
+// disk.
 type remoteParquetFixture struct {
 	*testing.T
 	proxy  *storetest.Proxy
 	oracle *duckDBOracle
 	runJob runJobFunc
-	// Settings for the next job. The field files is the pattern for both its input and its table `other`. The
-	// field batch has its batch options.
+	// Settings for the next job. filePattern matches the files of both its input and its table `other`.
 	filePattern  string
 	batchOptions map[string]int
 }
@@ -75,7 +74,7 @@ func (f *remoteParquetFixture) uploadToBucket(scheme string) {
 
 var isReadRequest = storetest.MatchOps(storetest.OpRead)
 
-// queryScalar runs a query in DuckDB, and returns the first value of the answer. In the query, $ stands for the folder
+// queryScalar runs a query in DuckDB, and returns the first value of the result. In the query, $ stands for the folder
 // of the Parquet files.
 func (f *remoteParquetFixture) queryScalar(format string, args ...any) string {
 	f.Helper()
@@ -89,36 +88,40 @@ func (f *remoteParquetFixture) queryScalar(format string, args ...any) string {
 	return rows[0][0]
 }
 
-// loadOracleTables creates the jobs' tables in DuckDB. It copies the data into DuckDB, so that the statistics in the Parquet
-// files can't affect the expected answers.
+// loadOracleTables creates the jobs' tables in DuckDB. It copies the data into DuckDB, so that the statistics in the
+// Parquet files can't affect the expected results.
 func (f *remoteParquetFixture) loadOracleTables(columns string) {
 	f.queryScalar("CREATE OR REPLACE TABLE input AS SELECT %s FROM read_parquet('$/*.parquet', union_by_name = true)", columns)
 	f.queryScalar("CREATE OR REPLACE VIEW other AS FROM input")
 }
 
-// columnChunkBytes returns the total compressed size of the Parquet column chunks whose metadata meets an SQL condition.
+// columnChunkBytes returns the total compressed size of the Parquet column chunks whose metadata meets an SQL
+// condition.
 func (f *remoteParquetFixture) columnChunkBytes(condition string) int64 {
 	n, _ := strconv.ParseInt(f.queryScalar("SELECT sum(total_compressed_size)::BIGINT FROM parquet_metadata('$/*.parquet') WHERE %s", condition), 10, 64)
 	return n
 }
 
-// compareAndCountTraffic runs a query whose answer is one number, and compares the job's answer with DuckDB's. It returns how
-// many requests the job has made to the bucket, and how many bytes they transferred.
+// compareAndCountTraffic runs a query whose result is one number, and compares the job's result with DuckDB's. It
+// returns how many requests the job has made to the bucket, and how many bytes they transferred.
 func (f *remoteParquetFixture) compareAndCountTraffic(query string) (requests, bytes int64) {
 	f.Helper()
 	query = "SELECT coalesce(#1, 0)::VARCHAR AS line FROM (" + query + ")"
 	job := map[string]any{
-		"source": map[string]any{"files": []string{f.filePattern}}, "tables": map[string]string{"other": f.filePattern}, "time_zone": "Asia/Kolkata",
-		"stages": newSQLStep(query, PreservesOrder).Stages, "retries": 0, "sink": map[string]string{"format": "lines"},
+		"source": map[string]any{"files": []string{f.filePattern}}, "tables": map[string]string{"other": f.filePattern},
+		"time_zone": "Asia/Kolkata",
+		"stages":    newSQLStep(query, PreservesOrder).Stages, "retries": 0, "sink": map[string]string{"format": "lines"},
 	}
 	if f.batchOptions != nil {
 		job["batch"] = f.batchOptions
 	}
 	file, _ := json.Marshal(job)
+
 	out, err := f.runJob(f.Context(), 2, file)
 	if err != nil {
 		f.Fatalf("%s: %v", file, err)
 	}
+
 	if got, want := strings.Trim(string(out.data), "[ \n]"), f.queryScalar("%s", query); got != want {
 		f.Errorf("%s with the batch %v: got %s, want %s", query, f.batchOptions, got, want)
 	}
@@ -152,7 +155,9 @@ func TestBucketParquet_FetchesOnlyNeededChunks(t *testing.T) {
 	// once, so that the query can finish only if it reads concurrently.
 	const concurrentRequests = 16
 	var reads atomic.Int64
-	fixture.proxy.BlockUntilConcurrent(concurrentRequests, func(r storetest.Request) bool { return isReadRequest(r) && reads.Add(1) > files })
+	fixture.proxy.BlockUntilConcurrent(concurrentRequests, func(r storetest.Request) bool {
+		return isReadRequest(r) && reads.Add(1) > files
+	})
 	const scan = "SELECT sum(hash(c0, c10, c20)) FROM input"
 	requests, bytes := fixture.compareAndCountTraffic(scan)
 	t.Logf("a scan of %d columns with %d bytes made %d requests for %d bytes", usedColumns, usedBytes, requests, bytes)
@@ -206,7 +211,7 @@ func TestBucketParquet_FetchesOnlyNeededChunks(t *testing.T) {
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			fixture := *fixture // a copy, so that wrong answers are reported in this subtest
+			fixture := *fixture // a copy, so that wrong results are reported in this subtest
 			fixture.T, fixture.batchOptions = t, c.batch
 			requests, bytes := fixture.compareAndCountTraffic(c.query)
 			t.Logf("%s made %d requests for %d bytes", c.query, requests, bytes)
@@ -227,9 +232,12 @@ func TestBucketParquet_SurvivesTruncatedResponses(t *testing.T) {
 		fixture.queryScalar(`COPY (SELECT n, 'k' || n %% 7 AS word, sha256(n::VARCHAR) AS gap, {a: [n, NULL], m: MAP {n: hash(n)}} AS nested, sha256(gap) AS rest
 			FROM range(%d) r(n)) TO '$/a.parquet' (ROW_GROUP_SIZE 2048, COMPRESSION %s)`, 2048*bucketTestSize(2, 10), codec)
 		fixture.loadOracleTables("*")
+
+		// Truncate the first response, then the second, and so on, until the query makes too few requests to reach it.
 		for cut := int64(1); ; cut++ {
 			var reads atomic.Int64
-			fixture.proxy.InjectOnce(func(r storetest.Request) bool { return isReadRequest(r) && reads.Add(1) == cut }, storetest.Fault{TruncateBody: true, AfterBytes: 1000})
+			fixture.proxy.InjectOnce(func(r storetest.Request) bool { return isReadRequest(r) && reads.Add(1) == cut },
+				storetest.Fault{TruncateBody: true, AfterBytes: 1000})
 			// Change the file's time, so that the job sees a new version and can't use a cached footer.
 			if err := os.Chtimes(path, time.Time{}, time.Unix(1e9+cut, 0)); err != nil {
 				t.Fatal(err)
@@ -244,8 +252,8 @@ func TestBucketParquet_SurvivesTruncatedResponses(t *testing.T) {
 	}
 }
 
-// prunableColumnExpressions are SQL expressions for columns whose values grow with the number v. That number runs from -12 to
-// 11, with three values in each row group. If an entry has a second expression, the second file uses it. That
+// prunableColumnExpressions are SQL expressions for columns whose values grow with the number v. That number runs from
+// -12 to 11, with three values in each row group. If an entry has a second expression, the second file uses it. That
 // file's column names are in upper case.
 var prunableColumnExpressions = [][]string{
 	{"v::TINYINT", "v * 1000000000000"},
@@ -282,23 +290,29 @@ func TestBucketParquet_RowGroupPruningLosesNoRows(t *testing.T) {
 	}
 	fixture.loadOracleTables("*")
 	fixture.uploadToBucket("gs")
+
 	randomPredicate := func(c int) string {
 		name := fmt.Sprint("c", c%len(prunableColumnExpressions))
 		if strings.HasPrefix(prunableColumnExpressions[c%len(prunableColumnExpressions)][0], "{") {
 			name += ".x"
 		}
 		value := func() string {
-			return duckdb.QuoteString(fixture.queryScalar("SELECT coalesce(%s::VARCHAR, '0') FROM input WHERE n = %d", name, r.IntN(2*rows)))
+			return duckdb.QuoteString(fixture.queryScalar("SELECT coalesce(%s::VARCHAR, '0') FROM input WHERE n = %d", name,
+				r.IntN(2*rows)))
 		}
 		comparison := pickRandom(r, " = ", " < ", " <= ", " > ", " >= ") + value()
-		return name + pickRandom(r, comparison, comparison, comparison, comparison, " IN ("+value()+", "+value()+")", " BETWEEN "+value()+" AND "+value(),
+		return name + pickRandom(r, comparison, comparison, comparison, comparison, " IN ("+value()+", "+value()+")",
+			" BETWEEN "+value()+" AND "+value(),
 			pickRandom(r, " IS NULL", " IS NOT NULL", " <> "+value(), " IS DISTINCT FROM "+value()),
 			pickRandom(r, "::VARCHAR COLLATE nocase"+comparison, "::VARCHAR LIKE "+value()+"[:1] || '%'"))
 	}
-	queries, pruned, all := cmp.Or(*seedCount, bucketTestSize(len(prunableColumnExpressions), 400)), 0, fixture.columnChunkBytes("column_id = 1")
+
+	queries, pruned, all := cmp.Or(*seedCount, bucketTestSize(len(prunableColumnExpressions), 400)), 0,
+		fixture.columnChunkBytes("column_id = 1")
 	for c := range queries {
 		condition := func() string {
-			return randomPredicate(c) + pickRandom(r, "", "", "", " OR "+randomPredicate(c), pickRandom(r, " AND ", " OR ")+randomPredicate(r.Int()))
+			return randomPredicate(c) +
+				pickRandom(r, "", "", "", " OR "+randomPredicate(c), pickRandom(r, " AND ", " OR ")+randomPredicate(r.Int()))
 		}
 		fixture.batchOptions = pickRandom(r, nil, nil, map[string]int{"batches": 5}, map[string]int{"partitions": 2})
 		from := pickRandom(r, "input WHERE %[1]s", "input WHERE %[1]s", "input WHERE %[1]s", "input WHERE NOT (%[1]s)",
@@ -306,10 +320,12 @@ func TestBucketParquet_RowGroupPruningLosesNoRows(t *testing.T) {
 			"input WHERE (%s) AND n NOT IN (SELECT n + 3000 FROM other WHERE %s)",
 			"(FROM input QUALIFY row_number() OVER (ORDER BY n) %% 5 = 0) WHERE %[1]s",
 			"(SELECT n FROM input WHERE %s) LEFT JOIN input USING (n) WHERE %s")
-		if _, bytes := fixture.compareAndCountTraffic("SELECT sum(hash(payload)) FROM " + fmt.Sprintf(from, condition(), condition())); bytes < all*3/4 {
+		if _, bytes := fixture.compareAndCountTraffic("SELECT sum(hash(payload)) FROM " +
+			fmt.Sprintf(from, condition(), condition())); bytes < all*3/4 {
 			pruned++
 		}
 	}
+
 	if t.Logf("%d of %d queries have left out row groups", pruned, queries); pruned < queries/5 {
 		t.Error("that is too few")
 	}

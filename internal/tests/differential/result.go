@@ -20,6 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
+// This file loads a job's result into the DuckDB table `got`, whatever the result's format, and checks its column names
+// and types on the way. compare.go then compares the values.
+
 // resultFiles are the files of a result, all of one format.
 type resultFiles struct {
 	format string
@@ -36,6 +39,7 @@ func (r *clientResult) saveToFile(dir string) (resultFiles, error) {
 	for _, c := range r.columns {
 		files.columnNames = append(files.columnNames, c.GetName())
 	}
+
 	if len(r.data) == 0 {
 		return files, nil
 	}
@@ -48,20 +52,23 @@ func listResultFiles(folder string) (resultFiles, error) {
 	paths, err := filepath.Glob(filepath.Join(folder, "part-*"))
 	files := resultFiles{paths: paths}
 	for _, path := range paths {
-		format := map[string]string{".csv": "csv", ".jsonl": "json", ".parquet": "parquet", ".arrows": "arrow", ".txt": "lines"}[filepath.Ext(path)]
+		format := map[string]string{
+			".csv": "csv", ".jsonl": "json", ".parquet": "parquet", ".arrows": "arrow", ".txt": "lines",
+		}[filepath.Ext(path)]
 		if files.format != "" && files.format != format {
 			return files, fmt.Errorf("files of two formats: %v", paths)
 		}
 		files.format = format
 	}
+
 	if _, missing := os.Stat(filepath.Join(folder, "_SUCCESS")); missing != nil {
 		err = errors.Join(err, missing)
 	}
 	return files, err
 }
 
-// loadResult loads a result into the table `got`. It returns a Fault if the result's column names or types differ from
-// want.
+// loadResult loads a result into the table `got`. It returns a JobFailure if the result's column names or types differ
+// from want.
 func (o *duckDBOracle) loadResult(files resultFiles, want []sqlColumn) error {
 	switch {
 	case len(files.paths) == 0 && files.columnNames != nil && !slices.Equal(files.columnNames, columnNames(want)):
@@ -80,7 +87,7 @@ func (o *duckDBOracle) loadResult(files resultFiles, want []sqlColumn) error {
 	return o.loadParquetResult(files, want)
 }
 
-// createResultTable creates the table `got` from a query. It returns a Fault if the query fails.
+// createResultTable creates the table `got` from a query. It returns a JobFailure if the query fails.
 func (o *duckDBOracle) createResultTable(format string, args ...any) error {
 	if err := o.exec("CREATE OR REPLACE TABLE got AS "+format, args...); err != nil {
 		return newJobFailure("values", "%v", err)
@@ -96,6 +103,7 @@ func columnNames(columns []sqlColumn) []string {
 	return all
 }
 
+// loadCSVResult checks each file's header, reads all fields as text, and casts them to the expected types.
 func (o *duckDBOracle) loadCSVResult(files resultFiles, want []sqlColumn) error {
 	for _, path := range files.paths {
 		header, err := readCSVHeader(path)
@@ -106,6 +114,7 @@ func (o *duckDBOracle) loadCSVResult(files resultFiles, want []sqlColumn) error 
 			return newJobFailure("columns", "%q, want %q", header, columnNames(want))
 		}
 	}
+
 	columns := make([]string, len(want))
 	casts := make([]string, len(want))
 	for i, c := range want {
@@ -137,12 +146,14 @@ func readCSVHeader(path string) ([]string, error) {
 	return header, err
 }
 
+// loadJSONResult checks the keys of every object, and reads the values as the expected types.
 func (o *duckDBOracle) loadJSONResult(files resultFiles, want []sqlColumn) error {
 	columns := make([]string, len(want))
 	for i, c := range want {
 		columns[i] = duckdb.QuoteString(c.name) + ": " + duckdb.QuoteString(c.sqlType)
 	}
-	all, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT DISTINCT to_json(json_keys(json))::VARCHAR FROM read_ndjson_objects(%s)", sqlPathList(files.paths)))
+	all, err := o.db.Rows(o.ctx,
+		fmt.Sprintf("SELECT DISTINCT to_json(json_keys(json))::VARCHAR FROM read_ndjson_objects(%s)", sqlPathList(files.paths)))
 	if err != nil {
 		return newJobFailure("JSON", "%v", err)
 	}
@@ -152,11 +163,13 @@ func (o *duckDBOracle) loadJSONResult(files resultFiles, want []sqlColumn) error
 			return newJobFailure("columns", "%s, want %q", row[0], columnNames(want))
 		}
 	}
-	return o.createResultTable("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", sqlPathList(files.paths), strings.Join(columns, ", "))
+
+	return o.createResultTable("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", sqlPathList(files.paths),
+		strings.Join(columns, ", "))
 }
 
-// expectedJSONKeys returns the keys that a JSON object in the result should have. Normally these are all wanted columns. If
-// the input omits null fields and has only passed through programs, the object keeps its own keys, in their
+// expectedJSONKeys returns the keys that a JSON object in the result should have. Normally these are all wanted
+// columns. If the input omits null fields and has only passed through programs, the object keeps its own keys, in their
 // original order.
 func (files resultFiles) expectedJSONKeys(keys []string, want []sqlColumn) []string {
 	if files.mayOmitNullFields {
@@ -199,6 +212,7 @@ func writeRecordsAsParquet(r *ipc.Reader, path string) error {
 	if err != nil {
 		return err
 	}
+
 	for r.Next() {
 		if err := w.Write(r.RecordBatch()); err != nil {
 			return err
@@ -207,12 +221,14 @@ func writeRecordsAsParquet(r *ipc.Reader, path string) error {
 	if err := r.Err(); err != nil && !errors.Is(err, io.EOF) {
 		return newJobFailure("Arrow", "%v", err)
 	}
+
 	if err := w.Close(); err != nil {
 		return err
 	}
 	return os.WriteFile(path, b.Bytes(), 0o644)
 }
 
+// loadParquetResult checks each file's column names and types, and loads the files.
 func (o *duckDBOracle) loadParquetResult(files resultFiles, want []sqlColumn) error {
 	for _, path := range files.paths {
 		got, err := o.queryColumns("FROM read_parquet(" + duckdb.QuoteString(path) + ")")

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
+// JSON and UUID columns keep their types in an Arrow result, whether the last stage is a query or a program.
 func TestArrowResult_KeepsExtensionTypes(t *testing.T) {
 	if !duckdb.IsAvailable {
 		t.Skip("this build has no SQL")
@@ -18,7 +19,9 @@ func TestArrowResult_KeepsExtensionTypes(t *testing.T) {
 	query := map[string]any{"sql": `SELECT '[1]'::JSON AS j, '` + id + `'::UUID AS u, {'j': j} AS s FROM input`}
 	want := []string{"JSON [1]", "UUID " + id, `STRUCT("j" JSON) {'j': '[1]'}`}
 	run := newEmbeddedRunner(t)
-	for last, stages := range map[string][]any{"query": {query}, "program": {query, commandStages("cat", commandFormatOptions("arrow"))[0]}} {
+
+	for last, stages := range map[string][]any{"query": {query},
+		"program": {query, commandStages("cat", commandFormatOptions("arrow"))[0]}} {
 		file, err := json.Marshal(map[string]any{"source": map[string]any{"range": map[string]any{"to": 1}}, "stages": stages})
 		if err != nil {
 			t.Fatal(err)
@@ -27,6 +30,7 @@ func TestArrowResult_KeepsExtensionTypes(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var got []string
 		for batch, err := range format.ReadArrowRecords(bytes.NewReader(out.data)) {
 			if err != nil {

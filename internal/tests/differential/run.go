@@ -21,25 +21,26 @@ import (
 
 const (
 	maxSlots        = 4
-	slotMemoryBytes = 192 << 20 // bytes
+	slotMemoryBytes = 192 << 20
 	jobTimeout      = 2 * time.Minute
 )
 
-// embeddedClusterPool runs jobs. It has one embedded cluster for each number of slots. The clusters are reused across jobs, as
-// real workers are, until Close.
+// embeddedClusterPool runs jobs. It has one embedded cluster for each number of slots. The clusters are reused across
+// jobs, as real workers are, until Close.
 type embeddedClusterPool struct {
 	tempDir         string
 	lock            sync.Mutex
 	clustersBySlots [maxSlots + 1]*embedded.Cluster
 }
 
-// ensureCluster returns the client of the cluster with the given number of slots.
+// ensureCluster returns the client of the cluster with the given number of slots, which it starts on first use.
 func (p *embeddedClusterPool) ensureCluster(slots int) (*api.Client, error) {
 	p.lock.Lock()
 	defer p.lock.Unlock()
 	if p.clustersBySlots[slots] != nil {
 		return p.clustersBySlots[slots].Client, nil
 	}
+
 	functions, err := function.NewRegistry(Functions()...)
 	if err != nil {
 		return nil, err
@@ -48,6 +49,7 @@ func (p *embeddedClusterPool) ensureCluster(slots int) (*api.Client, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	p.clustersBySlots[slots], err = embedded.Start(embedded.Config{
 		Slots: slots, MemoryBytes: int64(slots) * slotMemoryBytes, TempDir: folder, Functions: functions,
 		Logger: slog.New(slog.DiscardHandler), PrewarmSQL: true,
@@ -79,10 +81,11 @@ type clientResult struct {
 // errJobFailed is the error for a job that failed.
 var errJobFailed = errors.New("the job failed")
 
-// runJob runs a job to its end, and reads its result meanwhile. It calls tell whenever the job's status changes.
+// runJob runs a job to its end, and reads its result meanwhile. It calls onStatus whenever the job's status changes.
 func runJob(ctx context.Context, client *api.Client, file []byte, onStatus func(*pb.Job)) (*clientResult, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, jobTimeout, errors.New("the job hangs"))
 	defer cancel()
+
 	spec, err := jobspec.ParseJob(file, "job.json")
 	if err != nil {
 		return nil, err
@@ -91,6 +94,8 @@ func runJob(ctx context.Context, client *api.Client, file []byte, onStatus func(
 	if err != nil {
 		return nil, err
 	}
+
+	// Read the result while the job runs, unless the job writes it to files.
 	out := &clientResult{}
 	id := job.GetId()
 	read := make(chan error, 1)
@@ -101,6 +106,7 @@ func runJob(ctx context.Context, client *api.Client, file []byte, onStatus func(
 		}
 		read <- out.fetch(ctx, client, id)
 	}()
+
 	for j, err := range client.Watch(ctx, id) {
 		if err != nil {
 			return nil, errors.Join(err, context.Cause(ctx))
@@ -108,6 +114,8 @@ func runJob(ctx context.Context, client *api.Client, file []byte, onStatus func(
 		job = j
 		onStatus(job)
 	}
+
+	// A worker falls back to fetching all columns if the plan lacks one. The result would hide that planning bug.
 	if job.GetStats().GetCounters().GetCustom()[queries.FetchedAllColumnsCounter] > 0 {
 		return nil, errors.Join(errors.New("the plan selects too few columns of remote Parquet files"), <-read)
 	}

@@ -7,10 +7,17 @@ import (
 	"slices"
 )
 
+// This file shrinks a failing job greedily. Each candidate differs from the job by one reduction, such as dropping half
+// of its records. The first candidate that fails in the same way replaces the job, and the search starts again.
+//
+// A reduction is a function that changes a shallow copy of the job, and reports whether the copy is worth trying. It
+// must clone any slice that it changes, because the copy shares its slices with the original.
+
 // maxShrinkAttempts limits how many smaller jobs are tried for one failing job.
 const maxShrinkAttempts = 150
 
-// shrinkFailingJob makes a job smaller for as long as it fails in the same way, and saves the smallest job in the folder.
+// shrinkFailingJob makes a job smaller for as long as it fails in the same way, and saves the smallest job in the
+// folder.
 func (c *jobChecker) shrinkFailingJob(ctx context.Context, job *RandomJob, failure error, dir string) (*RandomJob, error) {
 	for tries, hasShrunk := 0, true; hasShrunk; {
 		hasShrunk = false
@@ -26,14 +33,16 @@ func (c *jobChecker) shrinkFailingJob(ctx context.Context, job *RandomJob, failu
 			}
 		}
 	}
+
+	// Run the smallest job again, so that its files and its expected result are the ones that are saved.
 	if err := c.rerunAndCompare(ctx, job, dir); err != nil {
 		failure = err
 	}
 	return job, errors.Join(failure, c.saveReproduction(ctx, job, dir))
 }
 
-// isSameFailure reports whether a smaller job's error (err) is the same Fault as the original error (why). Other errors,
-// such as a step that DuckDB itself refuses, never match.
+// isSameFailure reports whether a smaller job's error is a JobFailure with the same signature as the original error.
+// Other errors, such as a step that DuckDB itself rejects, never match.
 func (c *jobChecker) isSameFailure(err, original error) bool {
 	var f *JobFailure
 	return errors.As(err, &f) && errorSignature(err) == errorSignature(original)
@@ -51,14 +60,16 @@ func (j *RandomJob) shrinkCandidates() iter.Seq[*RandomJob] {
 	}
 }
 
-// settingSimplifications lists changes that each reset one setting of a job to its most common value. A function reports whether
-// it has changed the job.
+// settingSimplifications lists changes that each reset one setting of a job to its most common value. A function
+// reports whether it has changed the job.
 var settingSimplifications = []func(*RandomJob) bool{
 	func(j *RandomJob) bool { return setIfDifferent(&j.Slots, 1) },
 	func(j *RandomJob) bool { return setIfDifferent(&j.ShufflePartitions, 0) },
 	func(j *RandomJob) bool { return j.ShufflePartitions > 2 && setIfDifferent(&j.ShufflePartitions, 2) },
 	func(j *RandomJob) bool { return setIfDifferent(&j.TimeZone, "UTC") },
 	func(j *RandomJob) bool { changed := len(j.BatchOptions) > 0; j.BatchOptions = nil; return changed },
+
+	// Parquet and the default format are used only for a folder.
 	func(j *RandomJob) bool {
 		return setIfDifferent(&j.Sink.WritesToFolder, false) && j.Sink.Format != "parquet" && j.Sink.Format != ""
 	},
@@ -91,6 +102,7 @@ func setIfDifferent[T comparable](field *T, to T) bool {
 	return changed
 }
 
+// stepRemovals returns changes that each remove one step, the last step first. A job keeps at least one.
 func (j *RandomJob) stepRemovals() []func(*RandomJob) bool {
 	var changes []func(*RandomJob) bool
 	for i := len(j.Steps) - 1; i >= 0 && len(j.Steps) > 1; i-- {
@@ -102,7 +114,7 @@ func (j *RandomJob) stepRemovals() []func(*RandomJob) bool {
 	return changes
 }
 
-// joinTableReductions returns changes that halve the rows of a named table, or make the table a single Parquet file.
+// joinTableReductions returns changes that halve the rows of a join table, or make the table a single Parquet file.
 func (j *RandomJob) joinTableReductions() []func(*RandomJob) bool {
 	var changes []func(*RandomJob) bool
 	for i, t := range j.JoinTables {
@@ -121,8 +133,8 @@ func (j *RandomJob) joinTableReductions() []func(*RandomJob) bool {
 	return changes
 }
 
-// inputReductions returns changes that drop some of the files or records (see halves), drop a column, or shorten long
-// texts.
+// inputReductions returns changes that drop some of the files or records (see rangesToDrop), drop a column, or shorten
+// long texts.
 func (j *RandomJob) inputReductions() []func(*RandomJob) bool {
 	var changes []func(*RandomJob) bool
 	for _, dropped := range rangesToDrop(len(j.Data.Files)) {
@@ -131,20 +143,22 @@ func (j *RandomJob) inputReductions() []func(*RandomJob) bool {
 			return len(next.Data.Files) > 0
 		})
 	}
+
 	for _, dropped := range rangesToDrop(j.Data.recordCount()) {
 		changes = append(changes, func(next *RandomJob) bool {
 			next.Data.Files = j.Data.withoutRecords(dropped[0], dropped[1])
 			return true
 		})
 	}
+
 	for i := range j.Data.Columns {
 		changes = append(changes, func(next *RandomJob) bool { return next.Data.dropColumn(i) })
 	}
 	return append(changes, func(next *RandomJob) bool { return next.Data.shortenLongValues() })
 }
 
-// rangesToDrop returns the index ranges that shrinking tries to drop from a list of n elements: each half, each quarter,
-// and each single element if n is small.
+// rangesToDrop returns the index ranges that shrinking tries to drop from a list of n elements: each half, each
+// quarter, and each single element if there are at most 12.
 func rangesToDrop(n int) [][2]int {
 	var all [][2]int
 	for _, size := range []int{n / 2, n / 4, 1} {

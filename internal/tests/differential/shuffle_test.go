@@ -33,7 +33,7 @@ func (s *rangeCountingStore) Read(ctx context.Context, name string, offset, leng
 	return s.Store.Read(ctx, name, offset, length)
 }
 
-// shuffleFixture runs queries over one input, and compares their answers with DuckDB's.
+// shuffleFixture runs queries over one input, and compares their results with DuckDB's.
 type shuffleFixture struct {
 	*testing.T
 	*duckDBOracle
@@ -53,16 +53,18 @@ func newShuffleFixture(t *testing.T, megabytes int) shuffleFixture {
 func (f shuffleFixture) checkQuery(query, batch string, slots int) (merges, read int64) {
 	counted := &rangeCountingStore{Store: store.NewMemory()}
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: slots, MemoryBytes: int64(slots) * slotMemoryBytes, TempDir: f.TempDir(), Store: counted, HasDurableLog: true, IsResumable: true,
-		Logger: slog.New(slog.DiscardHandler),
+		Slots: slots, MemoryBytes: int64(slots) * slotMemoryBytes, TempDir: f.TempDir(), Store: counted,
+		HasDurableLog: true, IsResumable: true, Logger: slog.New(slog.DiscardHandler),
 	})
 	must.OK(f, err)
 	defer cluster.Close()
 	must.OK(f, cluster.WaitUntilReady(f.Context()))
+
 	file := fmt.Appendf(nil, `{"tables": {"t": %q}, "stages": [{"sql": %q}], "sink": {"format": "json"}, "batch": {%s}, "speculate": false}`,
 		filepath.Join(f.jobDir, "in", "*.csv"), query, batch)
 	out, err := runJob(f.Context(), cluster.Client, file, func(job *pb.Job) { merges = job.GetStats().GetMerges() })
 	must.OK(f, err)
+
 	answer := filepath.Join(f.jobDir, "want.json")
 	must.OK(f, f.exec("COPY (WITH t AS (FROM input) %s) TO '%s'", query, answer))
 	want, err := os.ReadFile(answer)
@@ -73,11 +75,13 @@ func (f shuffleFixture) checkQuery(query, batch string, slots int) (merges, read
 	return merges, counted.rangeBytesRead.Load()
 }
 
+// A shuffle with 32 times as many slots may read at most twice as many bytes from the store.
 func TestShuffle_BytesReadGrowLittleWithSlots(t *testing.T) {
 	const query = `SELECT bit_xor(hash(id, x, word, n))::VARCHAR AS sum FROM (SELECT *, row_number() OVER (PARTITION BY h ORDER BY id) AS n FROM t)`
 	if !longtest.UsesLargeSizes() {
 		t.Skip("SKIPPED: a million rows run in make long")
 	}
+
 	trial := newShuffleFixture(t, 42)
 	_, few := trial.checkQuery(query, "", 2)
 	_, many := trial.checkQuery(query, "", 64)
@@ -87,10 +91,12 @@ func TestShuffle_BytesReadGrowLittleWithSlots(t *testing.T) {
 	}
 }
 
+// Values of every type survive the merging of small shuffle outputs, which 16 batches in 16 partitions provoke.
 func TestShuffle_MergesPreserveAllTypes(t *testing.T) {
 	columns := "id, h % 999 AS k"
 	for i, value := range []string{
-		"h % 2 = 0", "(h % 100)::TINYINT", "h::HUGEINT << 70", "x::DECIMAL(9, 2)", "word", "encode(word)", "to_seconds(h)", "md5(word)::UUID",
+		"h % 2 = 0", "(h % 100)::TINYINT", "h::HUGEINT << 70", "x::DECIMAL(9, 2)", "word", "encode(word)", "to_seconds(h)",
+		"md5(word)::UUID",
 		"make_timestamp(h)", "h::BIT", "range(h % 3)", "[[word, NULL], NULL, []]", "{'a': [id], 'b': nullif(h % 2, 0)}", "MAP {word: [h]}",
 		"(['a', 'b'][h % 2 + 1])::ENUM('a', 'b')",
 	} {

@@ -10,6 +10,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
+// This file generates the steps that run a program or a Go function. Each step comes with its equivalent in SQL, from
+// which DuckDB computes the expected result. Most programs are simply cat, because the subject of the test is how
+// Millrace encodes the records for a program and decodes its output.
+
 // randomStep returns a random step for the table: a query, a function or a program.
 func (in stepInput) randomStep(r *rand.Rand, d FileDialect) Step {
 	if in.hasOnlyLineColumn && r.IntN(2) == 0 {
@@ -32,6 +36,7 @@ func (in stepInput) randomProgramStep(r *rand.Rand, d FileDialect) Step {
 	if in.isJobSource && in.hasOnlyLineColumn {
 		return in.randomLineStep(r)
 	}
+
 	switch r.IntN(5) {
 	case 0:
 		return Step{Stages: commandStages("cat", map[string]any{"warm": true}), EquivalentSQL: identitySQL}
@@ -43,7 +48,9 @@ func (in stepInput) randomProgramStep(r *rand.Rand, d FileDialect) Step {
 			return in.programStepWithColumns("cat", "csv", in.csvRoundTripSQL())
 		}
 	}
-	if in.isJobSource && d.Format == "json" && slices.ContainsFunc(in.columns, func(c sqlColumn) bool { return c.name == "tz" || c.name == "country" }) {
+
+	if in.isJobSource && d.Format == "json" &&
+		slices.ContainsFunc(in.columns, func(c sqlColumn) bool { return c.name == "tz" || c.name == "country" }) {
 		// Use a query instead. A program would get the source's raw text, with the original time zones and without
 		// the columns from folder names.
 		return in.randomQuery(r)
@@ -51,8 +58,8 @@ func (in stepInput) randomProgramStep(r *rand.Rand, d FileDialect) Step {
 	return in.programStepWithColumns(pickRandom(r, "cat", "grep -v '^$'"), "json", identitySQL)
 }
 
-// programStepWithColumns returns a step whose program reads and writes the given format. The step declares the table's columns
-// as its output columns.
+// programStepWithColumns returns a step whose program reads and writes the given format. The step declares the table's
+// columns as its output columns.
 func (in stepInput) programStepWithColumns(command, format, equivalentSQL string) Step {
 	s := Step{Stages: commandStages(command, commandFormatOptions(format)), EquivalentSQL: equivalentSQL}
 	s.Stages[0]["columns"] = in.columnDefinitions()
@@ -104,12 +111,13 @@ func (in stepInput) columnDefinitions() string {
 	return strings.Join(all, ", ")
 }
 
-// randomFunctionStep returns a step that calls a Go function. It returns false if the columns don't have the types that the
-// functions need.
+// randomFunctionStep returns a step that calls a Go function. It returns false if the columns don't have the types that
+// the functions need.
 func (in stepInput) randomFunctionStep(r *rand.Rand) (Step, bool) {
 	if in.hasOnlyLineColumn {
 		return Step{}, false
 	}
+
 	var list []string
 	for _, want := range functionRecordColumns {
 		at := slices.IndexFunc(in.columns, func(c sqlColumn) bool { return sqlname.Equal(c.name, want.name) })
@@ -122,6 +130,7 @@ func (in stepInput) randomFunctionStep(r *rand.Rand) (Step, bool) {
 			list = append(list, want.name)
 		}
 	}
+
 	record := strings.Join(list, ", ")
 	call := func(name, equivalent string, order OrderEffect) Step {
 		return Step{Stages: []map[string]any{{"function": name}}, EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order}
@@ -139,16 +148,23 @@ func (in stepInput) randomFunctionStep(r *rand.Rand) (Step, bool) {
 func (in stepInput) randomLineStep(r *rand.Rand) Step {
 	text := func(command, equivalent string, order OrderEffect) Step {
 		o := map[string]any{"input_format": "lines", "output_format": "lines", "ok_exit": []int{0, 1}}
-		return Step{Stages: commandStages(command, o), EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order, OutputsLines: true}
+		return Step{
+			Stages: commandStages(command, o), EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order, OutputsLines: true,
+		}
 	}
 	call := func(name, equivalent string, order OrderEffect, text bool) Step {
-		return Step{Stages: []map[string]any{{"function": name}}, EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order, OutputsLines: text}
+		return Step{
+			Stages: []map[string]any{{"function": name}}, EquivalentSQL: "CREATE TABLE next AS " + equivalent, Order: order,
+			OutputsLines: text,
+		}
 	}
+
 	steps := []Step{
 		text("grep b", "SELECT line FROM input WHERE contains(line, 'b')", PreservesOrder),
 		text("awk '{ print; print }'", "SELECT line FROM (SELECT line, unnest([1, 2]) FROM input)", PreservesOrder),
 		text("sort", "SELECT line FROM input", LosesOrder),
 	}
+
 	// Add functions only for raw text. Otherwise a function would get the records as JSON.
 	if in.isRawText {
 		steps = append(steps,

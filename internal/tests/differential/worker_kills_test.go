@@ -36,11 +36,14 @@ func newWorkerKillingCluster(t *testing.T, workers int, flags ...string) *worker
 	if err := os.MkdirAll(*failedJobsDir, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	return &workerKillingCluster{Cluster: procs.Start(t, workers, *failedJobsDir, flags...), workerCount: workers, rng: rand.New(rand.NewPCG(*firstSeed, 1))}
+	return &workerKillingCluster{
+		Cluster: procs.Start(t, workers, *failedJobsDir, flags...), workerCount: workers, rng: rand.New(rand.NewPCG(*firstSeed, 1)),
+	}
 }
 
-// killShuffleReader waits until a worker runs a batch that reads an exchange, and kills that worker. It returns early
-// if the job has no exchange left. It polls, because such batches are too short for Watch to show them.
+// killShuffleReader waits until a worker runs a batch that reads an exchange, kills that worker, and returns true. It
+// returns false if the job has no exchange or ends first. It polls, because such batches are too short for Watch to
+// show them.
 func (c *workerKillingCluster) killShuffleReader(ctx context.Context, id string) bool {
 	for poll := time.Tick(2 * time.Millisecond); ; <-poll {
 		explained, err := rpc.ExplainJob(ctx, c.Client, id)
@@ -48,10 +51,14 @@ func (c *workerKillingCluster) killShuffleReader(ctx context.Context, id string)
 		if err != nil || !slices.ContainsFunc(stages, func(s *workpb.StagePlan) bool { return readsExchange(s) || s.GetReplans() }) {
 			return false
 		}
+
 		running, err := rpc.ListRunningBatches(ctx, c.Client, id)
 		for _, batch := range running {
 			var number int
-			if fmt.Sscan(batch.GetStage(), &number); number == 0 || number > len(stages) || !readsExchange(stages[number-1]) || batch.GetWaiting() {
+
+			// Skip the batches that read no exchange, or are only queued. Stages are numbered from 1.
+			if fmt.Sscan(batch.GetStage(), &number); number == 0 || number > len(stages) || !readsExchange(stages[number-1]) ||
+				batch.GetWaiting() {
 				continue
 			}
 			if at := c.WorkerIndex(batch.GetWorker()); at >= 0 {
@@ -60,6 +67,7 @@ func (c *workerKillingCluster) killShuffleReader(ctx context.Context, id string)
 				return true
 			}
 		}
+
 		if job, failed := c.Client.Get(ctx, id); err != nil || failed != nil || api.Ended(job.GetState()) {
 			return false
 		}
@@ -70,8 +78,8 @@ func readsExchange(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS
 }
 
-// runJobWithKill runs a job, and may kill a worker meanwhile. If the job has an exchange, it kills a worker that reads the
-// exchange. Otherwise it kills a random worker in every third job.
+// runJobWithKill runs a job, and may kill a worker meanwhile. If the job has an exchange, it kills a worker that reads
+// the exchange. Otherwise it kills a random worker in every third job.
 func (c *workerKillingCluster) runJobWithKill(ctx context.Context, _ int, file []byte) (*clientResult, error) {
 	// Allow one retry. Otherwise a job with a program would fail when its worker is killed.
 	file = regexp.MustCompile(`("?retries"?: ?)0`).ReplaceAll(file, []byte("${1}1"))
@@ -88,18 +96,22 @@ func (c *workerKillingCluster) runJobWithKill(ctx context.Context, _ int, file [
 	})
 }
 
-// TestWorkerKills_RandomJobsMatchDuckDB runs some jobs on a cluster of separate processes, and kills workers meanwhile. The answers must still
-// be right.
+// TestWorkerKills_RandomJobsMatchDuckDB runs some jobs on a cluster of separate processes, and kills workers meanwhile.
+// The results must still be right.
 func TestWorkerKills_RandomJobsMatchDuckDB(t *testing.T) {
 	if !longtest.UsesLargeSizes() {
 		t.Skip("SKIPPED: fleets of processes run in make long")
 	}
+
 	jobs := cmp.Or(*seedCount, 30)
 	cluster := newWorkerKillingCluster(t, 3)
-	c, failures := newJobChecker(t, cluster.runJobWithKill), &failureCollector{T: t, dir: cluster.DataDir, seedsBySignature: map[string][]uint64{}}
+	c, failures := newJobChecker(t, cluster.runJobWithKill), &failureCollector{
+		T: t, dir: cluster.DataDir, seedsBySignature: map[string][]uint64{},
+	}
 	for i := range uint64(jobs) {
 		failures.checkSeed(c, *firstSeed+i)
 	}
+
 	failures.logFailureGroups()
 	t.Logf("%d workers were killed while they read an exchange", cluster.shuffleReadersKilled)
 	if cluster.shuffleReadersKilled == 0 {
@@ -112,6 +124,7 @@ func TestKilledMerges_JoinAndSortMatchDuckDB(t *testing.T) {
 	if *seedCount == 0 {
 		t.Skip("SKIPPED: it runs in make combos")
 	}
+
 	const maxRuns = 20
 	cluster := newWorkerKillingCluster(t, 2)
 	c := newJobChecker(t, func(ctx context.Context, _ int, file []byte) (*clientResult, error) {
@@ -121,6 +134,7 @@ func TestKilledMerges_JoinAndSortMatchDuckDB(t *testing.T) {
 			}
 		})
 	})
+
 	for name, step := range map[string]Step{
 		"join": newSQLStep("SELECT a.id, word, b.h FROM input a FULL JOIN input b USING (word)", LosesOrder),
 		"sort": newSQLStep("SELECT * FROM input ORDER BY word, h, id", SortsRows),

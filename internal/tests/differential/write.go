@@ -14,6 +14,9 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
+// This file writes the text formats of the input. It deliberately shares no code with Millrace's own writers, so that a
+// bug in a writer can't cancel out the same bug in a reader.
+
 // formatFile returns the uncompressed content of a text file with the given records.
 func (d FileDialect) formatFile(columns []InputColumn, rows [][]nullableText) string {
 	var b strings.Builder
@@ -27,6 +30,7 @@ func (d FileDialect) formatFile(columns []InputColumn, rows [][]nullableText) st
 			b.WriteString(*row[0] + d.LineEnding)
 		}
 	}
+
 	if s := b.String(); d.OmitsFinalNewline && d.canOmitFinalNewline(s) {
 		return strings.TrimSuffix(s, d.LineEnding)
 	}
@@ -43,6 +47,7 @@ func (d FileDialect) writeCSV(b *strings.Builder, columns []InputColumn, rows []
 	if d.OmitsHeaderIfEmpty && len(rows) == 0 {
 		return
 	}
+
 	for i := range d.PreambleLines {
 		fmt.Fprintf(b, "%d. written by nobody%s", i, d.LineEnding)
 	}
@@ -53,6 +58,7 @@ func (d FileDialect) writeCSV(b *strings.Builder, columns []InputColumn, rows []
 		}
 		d.writeCSVRecord(b, names)
 	}
+
 	for _, row := range rows {
 		spelled := make([]nullableText, len(row))
 		for i, v := range row {
@@ -85,6 +91,7 @@ func (d FileDialect) writeCSVRecord(b *strings.Builder, fields []nullableText) {
 			b.WriteString(d.NullText)
 		case v == nil: // write "", because an empty line is not a record
 			b.WriteString(d.Quote + d.Quote)
+		// Quote a field that is empty, contains a special character, or begins or ends with white space.
 		case d.QuotesAllFields || *v == "" || strings.ContainsAny(*v, d.Delimiter+d.Quote+d.Escape+"\r\n#") || strings.TrimSpace(*v) != *v:
 			b.WriteString(d.Quote + d.escapeQuotes(*v) + d.Quote)
 		default:
@@ -156,6 +163,7 @@ func (d FileDialect) compress(s string) ([]byte, error) {
 	return b.Bytes(), err
 }
 
+// writeAndClose writes s and closes w. If err, the error of an earlier call, is not nil, it only returns err.
 func writeAndClose(w io.WriteCloser, s string, err error) error {
 	if err == nil {
 		_, err = io.WriteString(w, s)

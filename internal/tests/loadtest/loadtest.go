@@ -30,8 +30,8 @@ const (
 	JobCount           = 10_000
 	LargeJobBatchCount = 10_000_000
 
-	// longTextJobCount is how many of the newest jobs have long commands and messages. These jobs fill the first page of
-	// each list.
+	// longTextJobCount is how many of the newest jobs have long commands and messages. These jobs fill the first page
+	// of each list.
 	longTextJobCount = 300
 	// finishedBatchCount is how many of the large job's batches the workers finish. All later batches stay
 	// unfinished.
@@ -42,7 +42,7 @@ const (
 // Cluster is a coordinator with many workers and jobs, whose state no longer changes.
 type Cluster struct {
 	Client *api.Client
-	// LargeJobID, Failed and Bad are the IDs of the running job, a failed job, and a job with bad records.
+	// LargeJobID, FailedJobID and BadRecordsJobID identify the running job, a failed job, and a job with bad records.
 	LargeJobID, FailedJobID, BadRecordsJobID string
 }
 
@@ -52,13 +52,17 @@ func (c *Cluster) WebPagePaths() []string {
 		"jobs/" + c.LargeJobID, "jobs/" + c.LargeJobID + "/report", "jobs/" + c.FailedJobID, "jobs/" + c.BadRecordsJobID}
 }
 
-// WithCluster starts a coordinator whose log is in the given store, and fills it with workers and jobs. It then calls the
-// given function, and stops the coordinator.
+// WithCluster starts a coordinator whose log is in the given store, and fills it with workers and jobs. It then calls
+// the given function, and stops the coordinator.
 func WithCluster(ctx context.Context, objects store.Store, use func(*Cluster) error) error {
-	coord, err := coordinator.New(coordinator.Config{Store: objects, HasDurableLog: true, Address: "busy", MaxJobs: 4 * JobCount, MaxEndedJobs: JobCount, LeaseDuration: time.Hour})
+	coord, err := coordinator.New(coordinator.Config{
+		Store: objects, HasDurableLog: true, Address: "busy", MaxJobs: 4 * JobCount, MaxEndedJobs: JobCount, LeaseDuration: time.Hour,
+	})
 	if err != nil {
 		return err
 	}
+
+	// Connect a client through an in-memory listener.
 	server := grpc.NewServer(coord.ServerOptions()...)
 	listener := bufconn.Listen(1 << 20)
 	coord.Register(server)
@@ -67,6 +71,8 @@ func WithCluster(ctx context.Context, objects store.Store, use func(*Cluster) er
 	if err != nil {
 		return err
 	}
+
+	// Whichever goroutine ends first stops the others.
 	var running sync.WaitGroup
 	ctx, stop := context.WithCancelCause(ctx)
 	defer func() {
@@ -80,6 +86,7 @@ func WithCluster(ctx context.Context, objects store.Store, use func(*Cluster) er
 	for i := range WorkerCount {
 		running.Go(func() { stop(coord.WorkerService().Session(newFakeWorkerStream(ctx, i))) })
 	}
+
 	c := &Cluster{Client: api.NewClient(conn)}
 	if err := c.submitAllJobs(ctx); err != nil {
 		return cmp.Or(context.Cause(ctx), err)
@@ -97,6 +104,8 @@ func (c *Cluster) submitAllJobs(ctx context.Context) (err error) {
 			return err
 		})
 	}
+
+	// The last three jobs are submitted in order, because simulateOutcome relies on their numbers.
 	err = group.Wait()
 	for _, id := range []*string{&c.BadRecordsJobID, &c.FailedJobID, &c.LargeJobID} {
 		if err == nil {
@@ -116,10 +125,12 @@ func (c *Cluster) submitAndWait(ctx context.Context, hasLongText bool) (id strin
 		spec.Source.Records = slices.Repeat([]string{htmlUnsafeText(200)}, 200)
 		spec.Stages[0].Processor = &pb.Stage_Command{Command: "cat '" + htmlUnsafeText(15_000) + "'"}
 	}
+
 	job, err := c.Client.Submit(ctx, spec, "")
 	if err != nil {
 		return "", err
 	}
+
 	for now, err := range c.Client.Watch(ctx, job.Id) {
 		if err != nil || now.Stats.BatchesDone == finishedBatchCount {
 			return job.Id, err

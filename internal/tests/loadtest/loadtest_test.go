@@ -31,6 +31,7 @@ func (s *countingStore) Create(ctx context.Context, name string, content io.Read
 	return s.Store.Create(ctx, name, content)
 }
 
+// The web page's responses stay small on a large cluster, and viewing the page writes nothing to the store.
 func TestWebPage_StaysSmallAndReadOnlyUnderLoad(t *testing.T) {
 	longtest.Skip(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -52,7 +53,7 @@ func TestWebPage_StaysSmallAndReadOnlyUnderLoad(t *testing.T) {
 	})
 }
 
-// checkInspectResponses checks that the coordinator's answers are small, and that the cluster really has the intended
+// checkInspectResponses checks that the coordinator's responses are small, and that the cluster has the intended
 // numbers of jobs, workers and batches.
 func checkInspectResponses(t *testing.T, c *Cluster) {
 	inspect := func(r *pb.InspectRequest) *pb.InspectResponse {
@@ -63,12 +64,14 @@ func checkInspectResponses(t *testing.T, c *Cluster) {
 		t.Logf("%v: %d bytes", r, proto.Size(answer))
 		return answer
 	}
+
 	job := func(id string) *pb.Job { return inspect(&pb.InspectRequest{Jobs: []string{id}}).Jobs[0].Job }
 	jobs := inspect(&pb.InspectRequest{JobLists: []*pb.ListJobsRequest{{PageSize: JobCount}}}).JobLists[0].Matching
 	workers := inspect(&pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{}}}).WorkerLists[0].Matching
 	if batches := job(c.LargeJobID).Stats.PositionsTotal; jobs != JobCount || workers != WorkerCount || batches != LargeJobBatchCount {
 		t.Errorf("got %d jobs, %d workers and %d batches", jobs, workers, batches)
 	}
+
 	if job(c.FailedJobID).Failure == nil || job(c.BadRecordsJobID).Stats.Skipped == nil {
 		t.Error("the failure or the bad records are missing")
 	}

@@ -16,6 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// This file simulates workers without a network. A fakeWorkerStream takes the place of a worker's gRPC stream, so its
+// methods are named from the coordinator's side: Send delivers a message to the worker, and Recv returns one from it.
+
 const (
 	slotsPerWorker = 4
 	batchDuration  = 5 * time.Millisecond
@@ -28,12 +31,15 @@ type fakeWorkerStream struct {
 	requests chan *workpb.SessionRequest // buffered, with room for one outcome per slot
 }
 
+// newFakeWorkerStream returns the stream of worker n, with its attach message and its first credit already queued. Its
+// name and labels are long, to enlarge the web page.
 func newFakeWorkerStream(ctx context.Context, n int) *fakeWorkerStream {
 	w := &fakeWorkerStream{ctx: ctx, requests: make(chan *workpb.SessionRequest, slotsPerWorker)}
 	labels := map[string]string{}
 	for i := range 16 {
 		labels[fmt.Sprint("label", i)] = fmt.Sprintf("%060d", i)
 	}
+
 	w.requests <- &workpb.SessionRequest{Attach: &workpb.Attach{
 		ProtocolVersion: protocol.Version, Worker: fmt.Sprintf("w%062d", n), Session: 1, Slots: slotsPerWorker, MemoryBytes: 1 << 30,
 		Processors: []string{"command:*"}, Labels: labels, Version: htmlUnsafeText(200),
@@ -62,7 +68,9 @@ func (w *fakeWorkerStream) Send(m *workpb.SessionResponse) error {
 			return fmt.Errorf("the coordinator refused an outcome: %s", ack.RefusalReason)
 		}
 	}
+
 	for _, l := range m.Grants {
+		// Later batches never finish, which keeps the large job running.
 		if l.Range.From < finishedBatchCount {
 			r := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}, Outcomes: []*workpb.Outcome{simulateOutcome(l)}}
 			time.AfterFunc(batchDuration, func() { w.requests <- r })
@@ -71,22 +79,26 @@ func (w *fakeWorkerStream) Send(m *workpb.SessionResponse) error {
 	return nil
 }
 
-// simulateOutcome returns the simulated outcome of a lease. The last job is the large job. The jobs with long texts just
-// before it (see longTextJobCount) alternate between failing and having bad records.
+// simulateOutcome returns the simulated outcome of a lease. The last job is the large job. The jobs with long texts
+// just before it (see longTextJobCount) alternate between failing and having bad records.
 func simulateOutcome(l *workpb.Lease) *workpb.Outcome {
 	o := &workpb.Outcome{
 		Fence: l.Fence, Kind: l.Kind, Range: l.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 		Elapsed: durationpb.New(batchDuration), Counters: &pb.Counters{RecordsIn: 1},
 	}
+
 	switch job := l.Range.Job; {
 	case l.Kind == pb.LeaseKind_LEASE_KIND_PLAN && job == JobCount:
 		o.Plan = planWithBatches(LargeJobBatchCount)
 	case l.Kind == pb.LeaseKind_LEASE_KIND_PLAN:
 		o.Plan = planWithBatches(1)
+	// The batches of the large job and of the older jobs simply succeed.
 	case job == JobCount || job <= JobCount-longTextJobCount:
 	case job%2 == 1:
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
-		o.Failure = &pb.Failure{Message: htmlUnsafeText(protocol.MaxFailureMessageBytes), Detail: htmlUnsafeText(protocol.MaxFailureDetailBytes)}
+		o.Failure = &pb.Failure{
+			Message: htmlUnsafeText(protocol.MaxFailureMessageBytes), Detail: htmlUnsafeText(protocol.MaxFailureDetailBytes),
+		}
 	default:
 		addDeadLetters(o)
 	}
@@ -96,12 +108,15 @@ func simulateOutcome(l *workpb.Lease) *workpb.Outcome {
 // addDeadLetters adds bad records and their dead letters to an outcome.
 func addDeadLetters(o *workpb.Outcome) {
 	const n = protocol.MaxReportedBadRecords
-	bad := &pb.BadRecord{File: htmlUnsafeText(500), Record: htmlUnsafeText(protocol.MaxBadRecordBytes), Reason: htmlUnsafeText(protocol.MaxReasonBytes)}
+	bad := &pb.BadRecord{
+		File: htmlUnsafeText(500), Record: htmlUnsafeText(protocol.MaxBadRecordBytes), Reason: htmlUnsafeText(protocol.MaxReasonBytes),
+	}
 	letter := model.MustMarshal(&pb.DeadLetter{
 		File:    bad.File,
 		Content: &pb.DeadLetter_Record{Record: htmlUnsafeText(1_000)},
 		Failure: &pb.Failure{Message: bad.Reason},
 	})
+
 	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 	o.Counters.RecordsSkipped = n
 	o.Failure = &pb.Failure{BadRecords: slices.Repeat([]*pb.BadRecord{bad}, n)}

@@ -36,9 +36,9 @@ const (
 	maxCommandsPerShell = 100
 )
 
-// testEnvironment has the long-lived processes of one parallel subtest: a coordinator, a worker, Python, and a "shell" that
-// runs millrace commands in its own process. Thanks to these processes, most commands don't need to start a new
-// one. A lab runs one command at a time.
+// testEnvironment has the long-lived processes of one parallel subtest: a coordinator, a worker, Python, and a "shell"
+// that runs many millrace commands inside one process. Reusing these processes saves most commands the cost of starting
+// one. An environment runs one command at a time.
 type testEnvironment struct {
 	t                         *testing.T
 	rootDir                   string
@@ -73,7 +73,7 @@ type childProcess struct {
 	serialNumber, requestCount int
 }
 
-// newCommand returns a command for launch. The role is the value of processRoleEnvVar.
+// newCommand returns a command for launchProcess. The role is the value of processRoleEnvVar.
 func (e *testEnvironment) newCommand(role, program string, args ...string) *exec.Cmd {
 	cmd := exec.Command(program, args...)
 	cmd.Env, cmd.Stderr = append(slices.Clone(e.envVars), processRoleEnvVar+"="+role), os.Stderr
@@ -105,7 +105,8 @@ func (p *childProcess) killAndWait() {
 	}
 }
 
-// roundTripJSON sends a request to the process as a line of JSON, and decodes the line that it answers with.
+// roundTripJSON sends a request to the process as a line of JSON, and decodes the line that it sends back. It kills a
+// process that doesn't respond within commandTimeout.
 func (p *childProcess) roundTripJSON(request, reply any) error {
 	p.requestCount++
 	defer time.AfterFunc(commandTimeout, p.kill).Stop()
@@ -116,6 +117,7 @@ func (p *childProcess) roundTripJSON(request, reply any) error {
 	return errors.Join(err, json.Unmarshal(line, reply))
 }
 
+// startCluster starts a coordinator and a worker, to which all later commands connect.
 func (e *testEnvironment) startCluster() {
 	e.coordinatorAddress, e.storeDir = "127.0.0.1:0", e.t.TempDir()
 	e.t.Cleanup(func() { e.coordinator.killAndWait() })
@@ -123,10 +125,12 @@ func (e *testEnvironment) startCluster() {
 	e.envVars = append(e.envVars, "MILLRACE_SERVER="+e.coordinatorAddress)
 }
 
+// restartCluster kills and replaces both processes. The new coordinator keeps the address, and uses e.storeDir.
 func (e *testEnvironment) restartCluster() {
 	e.coordinator.killAndWait()
 	e.worker.killAndWait()
-	e.coordinator = e.launchProcess(e.newCommand("program", harness.TestBinaryPath(), "coordinator", "--listen", e.coordinatorAddress, "--gossip", "127.0.0.1:0",
+	e.coordinator = e.launchProcess(e.newCommand("program", harness.TestBinaryPath(), "coordinator",
+		"--listen", e.coordinatorAddress, "--gossip", "127.0.0.1:0",
 		"--store", e.storeDir, "--keep-jobs", "50", "--log", "error"), harness.Launch)
 	must.Do(e.coordinator.AwaitStartup())
 	e.coordinatorAddress, e.gossipAddress = e.coordinator.StartupValues["listen"], e.coordinator.StartupValues["gossip"]
@@ -136,7 +140,8 @@ func (e *testEnvironment) restartCluster() {
 func (e *testEnvironment) restartWorker() {
 	e.worker.killAndWait()
 	e.worker = e.startTestBinary("program", append([]string{
-		"worker", "--name", fmt.Sprint("w", e.processCount), "--join", e.gossipAddress, "--gossip", "127.0.0.1:0", "--slots", "2", "--log", "error",
+		"worker", "--name", fmt.Sprint("w", e.processCount), "--join", e.gossipAddress, "--gossip", "127.0.0.1:0",
+		"--slots", "2", "--log", "error",
 		"--data-root", e.rootDir, "--allow-connect", "*", "--allow-command", "*", "--allow-env", processNumberEnvVar, "--sandbox", "off",
 	}, e.workerFlags...)...)
 	must.Do(e.worker.AwaitStartup())
@@ -163,7 +168,7 @@ func (r commandResult) summary() *pb.Summary {
 	return event.GetEnd()
 }
 
-// ensureShell returns the shell for the next command.
+// ensureShell returns the shell for the next command. It replaces a shell that has died or has run too many commands.
 func (e *testEnvironment) ensureShell() *childProcess {
 	if e.commandShell == nil || e.commandShell.HasExited() || e.commandShell.requestCount >= maxCommandsPerShell {
 		e.commandShell.killAndWait()
@@ -183,14 +188,16 @@ func (p *childProcess) runCommand(c commandRequest) (o commandResult) {
 
 // runWithTripwire starts a command with the tripwire armed. If the command reaches its nth operation on the
 // destination, the victim process is killed just before that operation. File operations count only below the given
-// folder.
-func (e *testEnvironment) runWithTripwire(shell *childProcess, c commandRequest, victim *childProcess, n int, folder string) (killed bool, ended chan commandResult) {
+// folder. It returns as soon as the victim is killed or the command ends. In either case, ended delivers the result.
+func (e *testEnvironment) runWithTripwire(
+	shell *childProcess, c commandRequest, victim *childProcess, n int, folder string,
+) (killed bool, ended chan commandResult) {
 	tripped, ended := make(chan struct{}), make(chan commandResult, 1)
 	e.tripwire.arm(n, folder, func() { victim.kill(); close(tripped) })
 	go func() { ended <- shell.runCommand(c) }()
 	select {
 	case o := <-ended:
-		ended <- o
+		ended <- o // put the result back for the caller
 	case <-tripped:
 	}
 	return e.tripwire.disarm(), ended
@@ -207,7 +214,9 @@ func serveCommands(functions []worker.Function) {
 		}
 		os.Exit(1) // exit at once: the test has ended, so a running command could wait forever
 	}()
+
 	for c := range commands {
+		// Give the command its own working directory and standard streams.
 		must.Do(os.Chdir(c.Dir))
 		stdin, feed, err := os.Pipe()
 		must.Do(err)
@@ -215,11 +224,13 @@ func serveCommands(functions []worker.Function) {
 		must.Do(feed.Close())
 		stdout, stderr, events := must.Get(os.CreateTemp("", "")), must.Get(os.CreateTemp("", "")), must.Get(os.CreateTemp("", ""))
 		os.Stdin, os.Stdout, os.Stderr = stdin, stdout, stderr
+
 		if c.Args[0] != "dead" { // that command has no events
 			c.Args = slices.Insert(c.Args, 1, "--events="+events.Name())
 		}
 		status := cli.Run(c.Args, functions...)
 		stdin.Close()
+
 		lines := strings.Split(strings.TrimSpace(readAndRemove(events)), "\n")
 		must.Do(replies.Encode(commandResult{status, readAndRemove(stdout), readAndRemove(stderr), lines[len(lines)-1]}))
 	}

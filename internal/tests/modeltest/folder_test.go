@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// outputParentDir is the name of the folder that contains a sequence's output folder. The tests watch this parent, because a
-// commit also changes files next to the output folder.
+// outputParentDir is the name of the folder that contains a sequence's output folder. The tests watch this parent,
+// because a commit also changes files next to the output folder.
 const outputParentDir = "the lake"
 
 // folderDestination is a destination on disk or in a bucket.
@@ -53,8 +53,8 @@ func setUpBucketFolders(env *testEnvironment) func(*rapid.T, string) destination
 	return func(_ *rapid.T, name string) destination { return env.newBucketFolder(b, name) }
 }
 
-// startBucketWithTripwire starts a bucket in which each write, copy or deletion counts as an operation for the tripwire,
-// which may kill the job at that point.
+// startBucketWithTripwire starts a bucket in which each write, copy or deletion counts as an operation for the
+// tripwire, which may kill the job at that point.
 func (e *testEnvironment) startBucketWithTripwire() *storetest.Bucket {
 	b := e.startBucket()
 	changes := storetest.MatchOps(storetest.OpWrite, storetest.OpCopy, storetest.OpDelete)
@@ -81,7 +81,10 @@ func (e *testEnvironment) newBucketFolder(b *storetest.Bucket, name string) *fol
 		}
 		return found
 	}
-	return &folderDestination{env: e, location: b.URL(prefix), operationsPerCommit: 12, readFiles: files, putFile: func(name, content string) { b.Put(prefix+name, content) }}
+	return &folderDestination{
+		env: e, location: b.URL(prefix), operationsPerCommit: 12, readFiles: files,
+		putFile: func(name, content string) { b.Put(prefix+name, content) },
+	}
 }
 
 // dataFilePattern matches the names of the data files that another tool's glob would find, even inside hidden folders.
@@ -110,17 +113,20 @@ func (f *folderDestination) emptyModel() destinationModel { return destinationMo
 func (f *folderDestination) maxWriteOperations() int      { return f.operationsPerCommit }
 func (f *folderDestination) snapshot() map[string]string  { return f.readFiles() }
 
-// readRows lets DuckDB read a copy of the files.
+// readRows reads a copy of the files with DuckDB. It fails if the files differ in format, compression or partitioning.
 func (f *folderDestination) readRows() (rows []observedRow, found fileLayout, err error) {
 	dir := f.env.newFolder()
 	defer os.RemoveAll(dir)
 	var paths []string
 	var extension string
+
 	for name, content := range f.readFiles() {
 		if !dataFilePattern.MatchString(name) {
 			continue
 		}
 		l := inferFileLayout(name, content)
+
+		// An empty Parquet file has no compression, so it matches any.
 		l.compression = cmp.Or(l.compression, found.compression)
 		found.compression = cmp.Or(found.compression, l.compression)
 		if len(paths) > 0 && (l != found || dataFilePattern.FindString(name) != extension) {
@@ -129,6 +135,7 @@ func (f *folderDestination) readRows() (rows []observedRow, found fileLayout, er
 		found, extension, paths = l, dataFilePattern.FindString(name), append(paths, filepath.Join(dir, name))
 		writeFile(filepath.Join(dir, name), content)
 	}
+
 	if len(paths) > 0 {
 		rows, err = f.env.callPythonTool("read", paths, found.format)
 	}
@@ -144,6 +151,7 @@ func inferFileLayout(name, content string) fileLayout {
 			keys = append(keys, key)
 		}
 	}
+
 	l := fileLayout{format: strings.Join(dataFilePattern.FindStringSubmatch(name)[1:], ""), partitionBy: strings.Join(keys, ",")}
 	if l.format == "parquet" {
 		if footer := must.Get(file.NewParquetReader(strings.NewReader(content))).MetaData(); footer.NumRows > 0 {
@@ -153,6 +161,8 @@ func inferFileLayout(name, content string) fileLayout {
 	return l
 }
 
+// writeWithOtherTool adds a write's rows in the manner of DuckDB, Spark or pyarrow, with the extension of the folder's
+// existing files.
 func (f *folderDestination) writeWithOtherTool(t *rapid.T, w *writeJob) string {
 	tools := []string{"duckdb", "spark"}
 	switch w.format {
@@ -161,14 +171,17 @@ func (f *folderDestination) writeWithOtherTool(t *rapid.T, w *writeJob) string {
 	case "arrow":
 		tools = []string{"pyarrow"}
 	}
+
 	extension := "." + w.format
 	for name := range f.readFiles() {
 		extension = cmp.Or(dataFilePattern.FindString(name), extension)
 	}
+
 	tool, dir := pickRandom(t, tools...), f.env.newFolder()
 	defer os.RemoveAll(dir)
 	keys := strings.FieldsFunc(w.partitionBy, func(r rune) bool { return r == ',' })
-	must.Get(f.env.callPythonTool("write_"+tool, w.queryWithInlineInput(), dir, w.fileStem+extension, w.format, cmp.Or(w.compression, "snappy"), keys))
+	must.Get(f.env.callPythonTool("write_"+tool, w.queryWithInlineInput(), dir, w.fileStem+extension, w.format,
+		cmp.Or(w.compression, "snappy"), keys))
 	for name, content := range readFileTree(dir) {
 		f.putFile(name, content)
 	}

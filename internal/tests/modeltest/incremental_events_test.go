@@ -16,7 +16,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// betweenRunsEvent is something that happens between two runs of a routine.
+// This file defines what can happen to an incremental job between two runs. Each event changes the real files and the
+// model together. Ordinary events only change the input. Disruptive events, such as losing the store, may also set
+// expectedRefusals, in which case the next run must be refused.
+
+// betweenRunsEvent is something that happens between two runs of an incremental sequence.
 type betweenRunsEvent struct {
 	name       string
 	isPossible func(*incrementalSequence) bool // nil if the event is always possible
@@ -26,24 +30,37 @@ type betweenRunsEvent struct {
 var (
 	addFileEvent      = betweenRunsEvent{"add a file", nil, (*incrementalSequence).addInputFile}
 	appendToFileEvent = betweenRunsEvent{"grow a file", nil, (*incrementalSequence).appendToInputFile}
-	moveProjectEvent  = betweenRunsEvent{"move the project", (*incrementalSequence).canMoveProject, func(r *incrementalSequence) { r.relocateProject("mv") }}
+	moveProjectEvent  = betweenRunsEvent{
+		"move the project", (*incrementalSequence).canMoveProject, func(r *incrementalSequence) { r.relocateProject("mv") },
+	}
 
+	// eventsAfterKill have the same effect whether or not the killed run has committed.
 	eventsAfterKill = []betweenRunsEvent{addFileEvent, appendToFileEvent, moveProjectEvent}
 	inputFileEvents = []betweenRunsEvent{
 		addFileEvent, addFileEvent, appendToFileEvent, appendToFileEvent,
 		{"rename a file", nil, (*incrementalSequence).renameWithSuffix},
 		{"rotate a file", nil, (*incrementalSequence).rotateLogFile},
 		{"replace a file", nil, (*incrementalSequence).replaceFileContent},
-		{"delete a file", func(r *incrementalSequence) bool { return len(r.uncompressedFileNames()) > 1 }, func(r *incrementalSequence) { r.removeInput(r.randomUncompressedFile()) }},
+		{
+			"delete a file", func(r *incrementalSequence) bool { return len(r.uncompressedFileNames()) > 1 },
+			func(r *incrementalSequence) { r.removeInput(r.randomUncompressedFile()) },
+		},
 	}
 	disruptiveEvents = []betweenRunsEvent{
 		moveProjectEvent,
-		{"copy the project", (*incrementalSequence).canMoveProject, func(r *incrementalSequence) { r.relocateProject("cp", pickRandom(r.T, "-r", "-a")) }},
+		{
+			"copy the project", (*incrementalSequence).canMoveProject, func(r *incrementalSequence) {
+				r.relocateProject("cp", pickRandom(r.T, "-r", "-a"))
+			},
+		},
 		{"deliver a copy", func(r *incrementalSequence) bool { return r.policy != upsertByID }, (*incrementalSequence).addExtendedCopy},
 		{"deliver a file again", nil, (*incrementalSequence).redeliverUnderNewName},
 		{"deliver a file again", nil, (*incrementalSequence).redeliverUnderNewName},
 		{"lose the store", nil, (*incrementalSequence).loseStore},
-		{"restore the store", func(r *incrementalSequence) bool { return r.storePath != "" }, func(r *incrementalSequence) { r.restoreStaleBackup(r.storePath) }},
+		{
+			"restore the store", func(r *incrementalSequence) bool { return r.storePath != "" },
+			func(r *incrementalSequence) { r.restoreStaleBackup(r.storePath) },
+		},
 		{"restore the output", (*incrementalSequence).isLocal, func(r *incrementalSequence) { r.restoreStaleBackup(r.outputName) }},
 		{"remove the output", nil, (*incrementalSequence).removeOutput},
 		{"empty the table", (*incrementalSequence).hasTableRows, (*incrementalSequence).clearOutputTable},
@@ -53,7 +70,9 @@ var (
 
 // applyRandomEvent picks a random event among those that are possible now, and carries it out.
 func (s *incrementalSequence) applyRandomEvent(events []betweenRunsEvent) {
-	e := pickRandom(s.T, slices.DeleteFunc(slices.Clone(events), func(e betweenRunsEvent) bool { return e.isPossible != nil && !e.isPossible(s) })...)
+	e := pickRandom(s.T, slices.DeleteFunc(slices.Clone(events), func(e betweenRunsEvent) bool {
+		return e.isPossible != nil && !e.isPossible(s)
+	})...)
 	s.Log(e.name)
 	s.outcomeCounts.increment("event", e.name)
 	e.apply(s)
@@ -61,7 +80,9 @@ func (s *incrementalSequence) applyRandomEvent(events []betweenRunsEvent) {
 
 func (s *incrementalSequence) randomSales() (sales []saleRecord) {
 	for range 1 + randomIntBelow(s.T, 3) {
-		sales = append(sales, saleRecord{id: s.nextSerial(), amount: randomIntBelow(s.T, 100), shop: pickRandom(s.T, "east", "west", "north")})
+		sales = append(sales, saleRecord{
+			id: s.nextSerial(), amount: randomIntBelow(s.T, 100), shop: pickRandom(s.T, "east", "west", "north"),
+		})
 	}
 	return sales
 }
@@ -127,6 +148,7 @@ func (s *incrementalSequence) addInputFile() {
 	s.writeInput(s.newFileName(), &inputFile{sales: s.randomSales()})
 }
 
+// appendToInputFile adds records to a file. Sometimes it leaves the last line half written, as a live log would.
 func (s *incrementalSequence) appendToInputFile() {
 	name := s.randomUncompressedFile()
 	file := s.filesByName[name]
@@ -144,8 +166,8 @@ func (f *inputFile) completePartialLine() {
 	}
 }
 
-// keepPartialFilesFresh keeps changing the modification time of files with an unfinished last line, until stop is called. They
-// must look as if they were still being written, however slow the test is.
+// keepPartialFilesFresh keeps changing the modification time of files with an unfinished last line, until stop is
+// called. They must look as if they were still being written, however slow the test is.
 func (s *incrementalSequence) keepPartialFilesFresh() (stop func()) {
 	var paths []string
 	for name, file := range s.filesByName {
@@ -163,7 +185,9 @@ func (s *incrementalSequence) rotateLogFile() {
 	if s.filesByName[older] != nil && percentChance(s.T, 70) {
 		s.renameInput(older, older+".old."+s.inputFormat)
 	}
+
 	switch randomIntBelow(s.T, 3) {
+	// Move the old content aside by renaming, copying or compressing it.
 	case 0:
 		s.renameInput(name, older)
 	case 1:
@@ -173,6 +197,7 @@ func (s *incrementalSequence) rotateLogFile() {
 		file.isCompressed = true
 		s.writeInput(older+".gz", file)
 	}
+
 	s.writeInput(name, &inputFile{sales: s.randomSales()})
 }
 
@@ -194,14 +219,15 @@ func (s *incrementalSequence) addExtendedCopy() {
 	}
 }
 
-// redeliverUnderNewName removes a file, and delivers its records under an unrelated name: alone, packed, or followed by more.
-// It does nothing unless the last run has read all of the file under its current name.
+// redeliverUnderNewName removes a file, and delivers its records under an unrelated name: unchanged, compressed, or
+// followed by more. It does nothing unless the last run has read all of the file under its current name.
 func (s *incrementalSequence) redeliverUnderNewName() {
 	name := s.randomUncompressedFile()
 	old := s.filesByName[name]
 	if s.filesSeenByLastRun[name] != old || old.processedCount < len(old.sales) || old.halfWrittenSale != nil {
 		return
 	}
+
 	s.removeInput(name)
 	file, name := &inputFile{sales: slices.Clone(old.sales), isPossibleDuplicate: s.policy != replaceOutputFile}, s.newFileName()
 	switch randomIntBelow(s.T, 3) {
@@ -209,20 +235,22 @@ func (s *incrementalSequence) redeliverUnderNewName() {
 		file.sales, file.isPossibleDuplicate = append(file.sales, s.randomSales()...), false
 	case 1:
 		file.isCompressed, name = true, name+".gz"
-		s.addInputFile() // other events need a file that is not packed
+		s.addInputFile() // other events need an uncompressed file
 	}
 	s.writeInput(name, file)
 }
 
 func (s *incrementalSequence) canMoveProject() bool { return s.isLocal() && s.hasUnchangedFile() }
 
-// relocateProject copies or moves the project's folder with the given program, and continues the routine in the new folder.
+// relocateProject copies or moves the project's folder with the given program, and continues the sequence in the new
+// folder.
 func (s *incrementalSequence) relocateProject(program string, flags ...string) {
 	to := filepath.Join(s.dir, s.newUniqueName())
 	must.Do(exec.Command(program, append(flags, s.projectDir, to)...).Run())
 	s.projectDir = to
 }
 
+// loseStore makes the next run use an empty store, which lacks the job's bookmark.
 func (s *incrementalSequence) loseStore() {
 	switch s.expectedRefusals = []*note.Kind{note.BookmarkLost}; {
 	case !s.isLocal():
@@ -241,12 +269,13 @@ func (s *incrementalSequence) restoreStaleBackup(name string) {
 	must.Do(exec.Command("cp", "-a", filepath.Join(s.projectDir, name), backup).Run())
 	s.addInputFile()
 	s.runAndCheck(nil)
-	path := filepath.Join(s.projectDir, name) // compute the path again, as r.try may have moved the project after a kill
+	path := filepath.Join(s.projectDir, name) // again, because runAndCheck may have moved the project
 	must.Do(os.RemoveAll(path))
 	must.Do(os.Rename(backup, path))
 	s.expectedRefusals = []*note.Kind{note.BookmarkDiffers}
 }
 
+// removeOutput deletes the output. A job without a --key then starts afresh, whereas one with a key must be refused.
 func (s *incrementalSequence) removeOutput() {
 	switch {
 	case s.writesToTable:
@@ -258,6 +287,7 @@ func (s *incrementalSequence) removeOutput() {
 			s.bucket.Remove(key)
 		}
 	}
+
 	if s.bookmarkKey != "" {
 		s.expectedRefusals = []*note.Kind{note.MarkerMissing}
 	} else {
@@ -274,15 +304,18 @@ func (s *incrementalSequence) hasTableRows() bool {
 }
 
 func (s *incrementalSequence) clearOutputTable() {
-	statement := pickRandom(s.T, "TRUNCATE $", "DELETE FROM $", "CREATE TABLE twin (LIKE $ INCLUDING ALL); DROP TABLE $; ALTER TABLE twin RENAME TO $")
+	statement := pickRandom(s.T, "TRUNCATE $", "DELETE FROM $",
+		"CREATE TABLE twin (LIKE $ INCLUDING ALL); DROP TABLE $; ALTER TABLE twin RENAME TO $")
 	must.Get(s.postgresConn.Exec(context.Background(), strings.ReplaceAll(statement, "$", s.outputName)))
 	s.expectedRefusals = []*note.Kind{note.TableEmptied}
 }
 
+// editQuery changes the query's text but not its result.
 func (s *incrementalSequence) editQuery() {
 	// Add input, because only a run with new input checks the query against the saved state.
 	if s.isStateful() {
 		s.addInputFile()
 	}
-	s.query, s.expectedRefusals = strings.Replace(s.query, alwaysTrueCondition, alwaysTrueCondition+" - 1", 1), []*note.Kind{note.QueryChanged}
+	s.query, s.expectedRefusals = strings.Replace(s.query, alwaysTrueCondition, alwaysTrueCondition+" - 1", 1),
+		[]*note.Kind{note.QueryChanged}
 }

@@ -12,7 +12,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// saleRecord is a record of a routine's input.
+// This file models which records an incremental job has processed. It identifies a file by its *inputFile pointer,
+// which survives appends and renames but not a replacement of the content. The model therefore knows for certain which
+// records are new, whereas Millrace has to infer that from names, sizes and content.
+
+// saleRecord is a record of an incremental sequence's input.
 type saleRecord struct {
 	id, amount int
 	shop       string
@@ -28,7 +32,7 @@ type inputFile struct {
 	sales               []saleRecord
 	halfWrittenSale     *saleRecord // a last sale of which only half the line is written so far; may be nil
 	isCompressed        bool
-	isPossibleDuplicate bool // the file has all the content of one that is gone, and nothing else
+	isPossibleDuplicate bool // the file has exactly the content of a deleted file
 	processedCount      int  // how many of the sales earlier runs have processed
 }
 
@@ -37,6 +41,7 @@ func (f *inputFile) encode(format string) string {
 	if format == "jsonl" {
 		text, line = "", `{"id":%d,"shop":"%s","n":%d,"ts":"%s"}`+"\n"
 	}
+
 	spell := func(s saleRecord) string { return fmt.Sprintf(line, s.id, s.shop, s.amount, s.timestamp()) }
 	for _, s := range f.sales {
 		text += spell(s)
@@ -45,6 +50,7 @@ func (f *inputFile) encode(format string) string {
 		whole := spell(*f.halfWrittenSale)
 		text += whole[:len(whole)/2]
 	}
+
 	if !f.isCompressed {
 		return text
 	}
@@ -55,8 +61,8 @@ func (f *inputFile) encode(format string) string {
 	return packed.String()
 }
 
-// incrementalModel is the model of a routine (a series of --incremental runs). It has the input files, and the records that
-// the output should reflect.
+// incrementalModel is the model of a series of --incremental runs. It has the input files, and the records that the
+// output should reflect.
 type incrementalModel struct {
 	filesByName          map[string]*inputFile   // the current input files, by name
 	filesSeenByLastRun   map[string]*inputFile   // the files that the last run saw, by their name at that time
@@ -97,7 +103,8 @@ func (m *incrementalModel) resolvePossibleDuplicates(add, skip bool) {
 func (m *incrementalModel) changedFiles() []string {
 	present := slices.Collect(maps.Values(m.filesByName))
 	return slices.DeleteFunc(m.fileNames(), func(name string) bool {
-		return m.filesByName[name].processedCount > 0 || m.filesSeenByLastRun[name] == nil || slices.Contains(present, m.filesSeenByLastRun[name])
+		return m.filesByName[name].processedCount > 0 || m.filesSeenByLastRun[name] == nil ||
+			slices.Contains(present, m.filesSeenByLastRun[name])
 	})
 }
 
@@ -109,16 +116,16 @@ func (m *incrementalModel) hasUnchangedFile() bool {
 	})
 }
 
-// changedFilePolicy says what a run does with a changed file.
+// changedFilePolicy specifies what a run does with a file whose content was replaced.
 type changedFilePolicy int
 
 const (
-	deferChangedFile changedFilePolicy = iota
-	skipChangedFile
-	addChangedRows
-	replaceChangedRows // the new content replaces the rows of the old content
-	upsertByID         // a new sale replaces the sale with the same ID
-	replaceOutputFile  // each input file has its own output file, which is replaced
+	deferChangedFile   changedFilePolicy = iota // the file waits until the user chooses what to do
+	skipChangedFile                             // the new content is ignored
+	addChangedRows                              // the new content is added to the rows of the old content
+	replaceChangedRows                          // the new content replaces the rows of the old content
+	upsertByID                                  // a new sale replaces the sale with the same ID
+	replaceOutputFile                           // each input file has its own output file, which is replaced
 )
 
 // applyRun updates the model for a successful run, which processes the new records.
@@ -126,6 +133,8 @@ func (m *incrementalModel) applyRun(policy changedFilePolicy) {
 	changed := m.changedFiles()
 	for name, file := range m.filesByName {
 		fresh := file.sales[file.processedCount:]
+
+		// Decide which records to add, and drop those that they replace.
 		switch isChanged := slices.Contains(changed, name); {
 		case file.isPossibleDuplicate, isChanged && policy == deferChangedFile:
 			continue
@@ -140,6 +149,7 @@ func (m *incrementalModel) applyRun(policy changedFilePolicy) {
 				return slices.ContainsFunc(fresh, func(s saleRecord) bool { return s.id == old.id })
 			})
 		}
+
 		for _, s := range fresh {
 			s.sourceFile = file
 			m.processedSalesByFile[name] = append(m.processedSalesByFile[name], s)

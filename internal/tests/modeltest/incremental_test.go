@@ -20,6 +20,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
+// This file runs an incremental job several times, with random events between the runs (incremental_events_test.go).
+// After each successful run, the output must equal DuckDB's result over the records that the model counts as processed.
+// When a run is refused or leaves files out, the test applies a remedy from the run's note, as a user would, and runs
+// again.
+
 func TestIncremental_MatchesModelLocally(t *testing.T) {
 	checkInParallel(t, func(env *testEnvironment, counts *outcomeCounter) func(*rapid.T, string) {
 		env.tripwire.watchesFiles = true
@@ -37,7 +42,9 @@ func TestIncremental_MatchesModelOnCluster(t *testing.T) {
 		conn, database := env.startPostgres()
 		env.startCluster()
 		return func(t *rapid.T, dir string) {
-			(&incrementalSequence{T: t, env: env, dir: dir, outcomeCounts: counts, bucket: bucket, postgresConn: conn, postgresAddress: database}).run()
+			(&incrementalSequence{
+				T: t, env: env, dir: dir, outcomeCounts: counts, bucket: bucket, postgresConn: conn, postgresAddress: database,
+			}).run()
 		}
 	})
 }
@@ -57,22 +64,31 @@ func (j incrementalJob) isStateful() bool {
 	return j.hasGroupBy() || strings.Contains(j.query, "DISTINCT")
 }
 
-// alwaysTrueCondition is a condition that every query contains. The test edits it to change a query's text without changing the
-// answer.
+// alwaysTrueCondition is a condition that every query contains. The test edits it to change a query's text without
+// changing the result.
 const alwaysTrueCondition = "id > 0"
 
 var incrementalJobs = []incrementalJob{
 	{name: "filter", query: "SELECT id, shop, n FROM input WHERE n % 4 > 0 AND id > 0"},
 	{name: "partitions", query: "SELECT id, shop, n FROM input WHERE id > 0", extraFlags: []string{"--partition-by=shop"}},
 	{name: "upsert", query: "SELECT id, shop, n FROM input WHERE id > 0", outputKeyColumn: "id", policy: upsertByID},
-	{name: "file by file", query: "SELECT id, n FROM input WHERE id > 0", policy: replaceOutputFile, extraFlags: []string{"--output-name={name}.parquet"}},
+	{
+		name: "file by file", query: "SELECT id, n FROM input WHERE id > 0", policy: replaceOutputFile,
+		extraFlags: []string{"--output-name={name}.parquet"},
+	},
 	{name: "program", query: "FROM input", program: "cat", extraFlags: []string{"--batch=1MB", "--command-output=json"}},
-	{name: "totals", query: "SELECT shop, sum(n)::BIGINT AS total, count(*) AS sales, max(id) AS latest FROM input WHERE id > 0 GROUP BY ALL", outputKeyColumn: "shop"},
-	{name: "windows", query: "SELECT time_bucket(INTERVAL 1 HOUR, ts) AS start, (1000 * avg(n))::BIGINT AS mean FROM input WHERE id > 0 GROUP BY ALL", outputKeyColumn: "start"},
+	{
+		name: "totals", query: "SELECT shop, sum(n)::BIGINT AS total, count(*) AS sales, max(id) AS latest FROM input WHERE id > 0 GROUP BY ALL",
+		outputKeyColumn: "shop",
+	},
+	{
+		name: "windows", query: "SELECT time_bucket(INTERVAL 1 HOUR, ts) AS start, (1000 * avg(n))::BIGINT AS mean FROM input WHERE id > 0 GROUP BY ALL",
+		outputKeyColumn: "start",
+	},
 	{name: "distinct", query: "SELECT DISTINCT shop, n % 3 AS size FROM input WHERE id > 0"},
 }
 
-// incrementalSequence is one incremental job with its runs.
+// incrementalSequence is one incremental job and its series of runs.
 type incrementalSequence struct {
 	*rapid.T
 	incrementalModel
@@ -81,7 +97,7 @@ type incrementalSequence struct {
 	dir           string
 	outcomeCounts *outcomeCounter
 
-	// The servers of a routine on a cluster.
+	// The servers of an incremental sequence on a cluster.
 	bucket          *storetest.Bucket
 	postgresConn    *pgx.Conn
 	postgresAddress string
@@ -100,7 +116,7 @@ type incrementalSequence struct {
 func (s *incrementalSequence) isLocal() bool   { return s.bucket == nil }
 func (s *incrementalSequence) nextSerial() int { s.lastSerial++; return s.lastSerial }
 
-// newUniqueName returns a name that no other routine has.
+// newUniqueName returns a name that no other sequence has.
 func (s *incrementalSequence) newUniqueName() string {
 	return fmt.Sprint(filepath.Base(s.dir), "_", s.nextSerial())
 }
@@ -120,13 +136,17 @@ func (s *incrementalSequence) run() {
 	s.outcomeCounts.increment("job", s.name)
 }
 
+// setUp picks the job, its formats and its locations. Only the cluster tests have PostgreSQL, which an upsert needs.
 func (s *incrementalSequence) setUp() {
-	s.incrementalJob = pickRandom(s.T, slices.DeleteFunc(slices.Clone(incrementalJobs), func(c incrementalJob) bool { return s.isLocal() && c.policy == upsertByID })...)
+	s.incrementalJob = pickRandom(s.T, slices.DeleteFunc(slices.Clone(incrementalJobs), func(c incrementalJob) bool {
+		return s.isLocal() && c.policy == upsertByID
+	})...)
 	s.writesToTable = s.policy == upsertByID || !s.isLocal() && s.extraFlags == nil && percentChance(s.T, 60)
 	s.inputFormat, s.outputFormat = pickRandom(s.T, "csv", "jsonl"), pickRandom(s.T, "parquet", "csv", "json")
 	if s.program != "" {
 		s.inputFormat = "jsonl"
 	}
+
 	s.projectDir, s.outputName, s.filesByName = filepath.Join(s.dir, "the project"), s.newUniqueName(), map[string]*inputFile{}
 	if s.isLocal() {
 		s.storePath = pickRandom(s.T, "", "state", "../state")
@@ -134,6 +154,7 @@ func (s *incrementalSequence) setUp() {
 	if percentChance(s.T, 20) {
 		s.bookmarkKey = s.newUniqueName()
 	}
+
 	must.Do(os.MkdirAll(filepath.Join(s.projectDir, "in"), 0o755))
 	s.resetProgress()
 }
@@ -149,7 +170,7 @@ func (s *incrementalSequence) destination() destination {
 	return &folderDestination{env: s.env, operationsPerCommit: 30, readFiles: func() map[string]string { return readFileTree(path) }}
 }
 
-// prepareCommand returns the routine's command line. It picks at random among equivalent ways to spell the paths.
+// prepareCommand returns the sequence's command line. It picks at random among equivalent ways to spell the paths.
 func (s *incrementalSequence) prepareCommand(flags []string) commandRequest {
 	c := commandRequest{Dir: pickRandom(s.T, s.projectDir, s.projectDir, s.dir, filepath.Join(s.projectDir, "in"))}
 	link := filepath.Join(s.dir, s.newUniqueName())
@@ -159,12 +180,14 @@ func (s *incrementalSequence) prepareCommand(flags []string) commandRequest {
 		relative := must.Get(filepath.Rel(c.Dir, path))
 		return pickRandom(s.T, relative, "./"+relative, path, filepath.Join(link, name))
 	}
+
 	var input, output string
 	if s.isLocal() {
 		c.Args, input, output = []string{"run"}, spell("in"), spell(s.outputName)+"/"
 	} else {
 		c.Args, input, output = []string{"submit", "--wait"}, s.bucket.URL(s.inputPath("")), s.destination().outputLocation()
 	}
+
 	option := func(applies bool, flag string) {
 		if applies {
 			c.Args = append(c.Args, flag)
@@ -179,6 +202,7 @@ func (s *incrementalSequence) prepareCommand(flags []string) commandRequest {
 	if s.writesToTable && s.outputKeyColumn != "" {
 		output += "&key=" + s.outputKeyColumn
 	}
+
 	inputs := []string{input + pickRandom(s.T, "", "/", "/*", "/**")}
 	// Sometimes list each file, as if the shell had expanded a pattern.
 	if percentChance(s.T, 20) {
@@ -187,13 +211,14 @@ func (s *incrementalSequence) prepareCommand(flags []string) commandRequest {
 			inputs = append(inputs, input+"/"+name)
 		}
 	}
+
 	c.Args = slices.Concat(c.Args, s.extraFlags, flags, []string{"--incremental", "-o", output}, inputs)
 	s.Logf("in %s: millrace %q", c.Dir, c.Args)
 	return c
 }
 
-// runAndApplyRemedies runs the job, and follows the advice in its errors until it succeeds. Sometimes it stops early, and
-// leaves changed files for a later run.
+// runAndApplyRemedies runs the job, and follows the advice in its errors until it succeeds. Sometimes it stops early,
+// and leaves changed files for a later run.
 func (s *incrementalSequence) runAndApplyRemedies() {
 	var flags, followed []string
 	for advice := s.runAndCheck(nil); advice != nil; advice = s.runAndCheck(flags) {
@@ -203,7 +228,7 @@ func (s *incrementalSequence) runAndApplyRemedies() {
 		if followed = append(followed, advice.GetKind()); s.canPostponeRemedy() && percentChance(s.T, 20) {
 			return
 		}
-		// A flag has done its work once a run has accepted it.
+		// Keep the earlier remedies' flags only while runs are still being refused.
 		if s.expectedRefusals == nil {
 			flags = nil
 		}
@@ -231,6 +256,7 @@ func (s *incrementalSequence) applyRemedy(n *pb.Note) []string {
 	if s.hasSkippedChange && slices.Contains(remedy.GetFlags(), ifChangedReplaceFlag) {
 		remedy = n.GetRemedies()[1]
 	}
+
 	s.outcomeCounts.increment("advice", n.GetKind(), remedy.GetText())
 	switch s.expectedRefusals = nil; {
 	case remedy.GetDeletesData():
@@ -251,8 +277,8 @@ func (s *incrementalSequence) applyRemedy(n *pb.Note) []string {
 	return remedy.GetFlags()
 }
 
-// runAndCheck runs the job once, and checks the rule in the package comment. If the run fails, it returns the note that
-// says why.
+// runAndCheck runs the job once, and checks its status and output against the model. Sometimes a killed run, or two
+// concurrent runs, come first. If the run fails, it returns the note that explains why.
 func (s *incrementalSequence) runAndCheck(flags []string) *pb.Note {
 	if s.expectedRefusals != nil {
 		return s.runExpectingRefusal(flags)
@@ -262,6 +288,8 @@ func (s *incrementalSequence) runAndCheck(flags []string) *pb.Note {
 	} else if percentChance(s.T, 5) {
 		s.runTwoConcurrently(flags)
 	}
+
+	// Run the job, and apply the same run to the model, with the policy that the flags select.
 	result, policy := s.runMillrace(flags), s.policy
 	switch {
 	case slices.Contains(flags, ifChangedReplaceFlag):
@@ -273,11 +301,14 @@ func (s *incrementalSequence) runAndCheck(flags []string) *pb.Note {
 	}
 	s.resolvePossibleDuplicates(slices.Contains(flags, ifChangedAddFlag), slices.Contains(flags, ifChangedSkipFlag))
 	s.applyRun(policy)
+
+	// The run must exit with status 1 and a note exactly if it has left files for the user to decide on.
 	waiting := result.findNote(note.ChangedFiles, note.ChangedReplaceable, note.ChangedInTotals, note.MayRepeat)
 	left := len(s.changedFiles()) + len(s.possibleDuplicateFiles())
 	if want := min(left, 1); result.Status != want || (waiting == nil) != (want == 0) {
 		s.Fatalf("the run has status %d and the note %q, and %d files are left", result.Status, waiting.GetKind(), left)
 	}
+
 	s.checkOutput()
 	s.outcomeCounts.increment("run", fmt.Sprint("status ", result.Status))
 	return waiting
@@ -309,7 +340,8 @@ func (s *incrementalSequence) runMillrace(flags []string) commandResult {
 // findNote returns the command's note that has one of the given kinds, or nil.
 func (r commandResult) findNote(kinds ...*note.Kind) *pb.Note {
 	summary := r.summary()
-	for _, n := range slices.Concat(summary.GetJob().GetFailure().GetNotes(), summary.GetJob().GetNotes(), []*pb.Note{summary.GetRefusal()}) {
+	for _, n := range slices.Concat(summary.GetJob().GetFailure().GetNotes(), summary.GetJob().GetNotes(),
+		[]*pb.Note{summary.GetRefusal()}) {
 		if slices.ContainsFunc(kinds, func(k *note.Kind) bool { return k.Name == n.GetKind() }) {
 			return n
 		}
@@ -326,14 +358,17 @@ func (s *incrementalSequence) runAndKill(flags []string) {
 	if s.isLocal() {
 		victim = shell
 	}
+
 	killed, ended := s.env.runWithTripwire(shell, c, victim, n, s.dir)
 	if killed && !s.isLocal() && percentChance(s.T, 50) {
 		s.env.restartCluster()
 	} else if killed && !s.isLocal() {
 		s.env.restartWorker()
 	}
+
 	s.Logf("with a kill before operation %d: %s", n, (<-ended).Stderr)
 	stopWriting()
+
 	if !killed {
 		return
 	}
@@ -352,6 +387,7 @@ func (s *incrementalSequence) runTwoConcurrently(flags []string) {
 	defer other.killAndWait()
 	// Warm up the other shell, so that both are equally fast.
 	other.runCommand(commandRequest{Dir: s.dir, Args: []string{"run", "SELECT 1"}})
+
 	ended := make(chan commandResult)
 	go func() { ended <- other.runCommand(second) }()
 	a, b := s.env.ensureShell().runCommand(first), <-ended
@@ -361,7 +397,7 @@ func (s *incrementalSequence) runTwoConcurrently(flags []string) {
 	s.outcomeCounts.increment("two runs at once", fmt.Sprint("status ", min(a.Status, b.Status), " and ", max(a.Status, b.Status)))
 }
 
-// checkOutput compares the output with DuckDB's answer over all records that the runs have processed.
+// checkOutput compares the output with DuckDB's result over all records that the runs have processed.
 func (s *incrementalSequence) checkOutput() {
 	text := func(rows []observedRow) string {
 		var lines []string
@@ -371,8 +407,10 @@ func (s *incrementalSequence) checkOutput() {
 		slices.Sort(lines)
 		return strings.Join(lines, "\n")
 	}
+
 	seen, _, err := s.destination().readRows()
-	if got, want := text(seen), text(must.Get(s.env.callPythonTool("as_text", s.queryOverProcessedSales(s.query)))); err != nil || got != want {
+	if got, want := text(seen),
+		text(must.Get(s.env.callPythonTool("as_text", s.queryOverProcessedSales(s.query)))); err != nil || got != want {
 		s.Logf("error: %v\ngot\n%s\nwant\n%s\nfrom %q", err, got, want, slices.Sorted(maps.Keys(s.destination().snapshot())))
 		s.Fatalf("the output differs from DuckDB's answer")
 	}

@@ -33,6 +33,7 @@ var parallelClusters = flag.Int("lanes", 1, "run this many clusters side by side
 // that runs many millrace commands.
 const processRoleEnvVar = "SEQUENCES_ROLE"
 
+// TestMain runs the tests, unless processRoleEnvVar makes this process one of their helper processes.
 func TestMain(m *testing.M) {
 	functions := []worker.Function{worker.Map("gate", failIfLocked), worker.Map("charge", makePaidCall)}
 	switch os.Getenv(processRoleEnvVar) {
@@ -48,13 +49,15 @@ func TestMain(m *testing.M) {
 	case "shell":
 		serveCommands(functions)
 	}
+
 	// By default, run the same few sequences each time. This seed produces kills and a retry. The command line is
 	// parsed afterwards, so it can override these values.
-	must.Do(errors.Join(flag.Set("rapid.checks", "4"), flag.Set("rapid.seed", "500"), flag.Set("rapid.nofailfile", "true"), flag.Set("test.parallel", "8")))
+	must.Do(errors.Join(flag.Set("rapid.checks", "4"), flag.Set("rapid.seed", "500"), flag.Set("rapid.nofailfile", "true"),
+		flag.Set("test.parallel", "8")))
 	os.Exit(m.Run())
 }
 
-// lockableRecord is an input record for the function gate.
+// lockableRecord is an input record for the function "gate".
 type lockableRecord struct {
 	ID       int64  `json:"id"`
 	LockPath string `json:"lock"`
@@ -73,8 +76,8 @@ func TestWrites_MatchModelInFolder(t *testing.T)   { runWriteSequences(t, setUpD
 func TestWrites_MatchModelInBucket(t *testing.T)   { runWriteSequences(t, setUpBucketFolders) }
 func TestWrites_MatchModelInPostgres(t *testing.T) { runWriteSequences(t, setUpPostgresTables) }
 
-// destinationSetup starts the servers for one kind of destination. It returns a function that makes an empty destination
-// for a sequence, with a unique name.
+// destinationSetup starts the servers for one kind of destination. It returns a function that makes an empty
+// destination for a sequence, with a unique name.
 type destinationSetup func(*testEnvironment) func(t *rapid.T, name string) destination
 
 func runWriteSequences(t *testing.T, prepare destinationSetup) {
@@ -88,8 +91,8 @@ func runWriteSequences(t *testing.T, prepare destinationSetup) {
 	})
 }
 
-// checkInParallel runs random sequences in several parallel subtests (lanes). Each lane has its own lab, and each sequence
-// gets a new directory.
+// checkInParallel runs random sequences in several parallel subtests (see the flag -lanes). Each subtest has its own
+// testEnvironment, and each sequence gets a new directory.
 func checkInParallel(t *testing.T, prepare func(*testEnvironment, *outcomeCounter) func(t *rapid.T, dir string)) {
 	longtest.Skip(t)
 	t.Parallel()

@@ -29,18 +29,22 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
+// This file tests every combination of an input, a step, an output and a mode. Each such cell must either produce the
+// expected rows, or be refused with one of the errors in unsupportedCombinations and write nothing. To add a feature,
+// add an entry to matrixInputs, matrixSteps, matrixOutputs or matrixModes. Without -all-cells, only a sample runs.
+
 var runWholeMatrix = flag.Bool("all-cells", false, "run the whole matrix, and not a sample")
 
-// unsupportedCombination describes unsupported combinations (cells) of input, step, output and mode, and the error with which
-// they are refused.
+// unsupportedCombination describes unsupported combinations (cells) of input, step, output and mode, and the error with
+// which they are refused.
 type unsupportedCombination struct {
 	cellPattern  string // a regular expression for "input step output mode"
 	errorPattern string // a regular expression
 	reason       string
 }
 
-// unsupportedCombinations lists all combinations that Millrace doesn't support. If a combination matches any entries, it
-// must be refused with the message of one of those entries. Every other combination must give the right rows.
+// unsupportedCombinations lists all combinations that Millrace doesn't support. If a combination matches any entries,
+// it must be refused with the message of one of those entries. Every other combination must give the right rows.
 var unsupportedCombinations = []unsupportedCombination{
 	{`^pipe .* incremental$`, `can't tell what is new`, "a pipe can't be read twice"},
 	{`^list (filter|group|top|python) .* incremental$`, `--incremental`, "only a program's values are remembered"},
@@ -60,6 +64,7 @@ const (
 
 var matrixInputJSONLines = []string{`{"id":1,"k":"a"}`, `{"id":2,"k":"b"}`, `{"id":3,"k":"a"}`, `{"id":4,"k":"c"}`}
 
+// matrixInputs return the command-line arguments that name each kind of input.
 var matrixInputs = map[string]func(*matrixFixture) []string{
 	"csv":        func(m *matrixFixture) []string { return []string{m.rootDir + "/in/a.csv"} },
 	"parquet":    func(m *matrixFixture) []string { return []string{m.rootDir + "/in/a.parquet"} },
@@ -91,13 +96,16 @@ def f(r):
 // readOutputFunc returns the rows that a command has written.
 type readOutputFunc func(commandResult) ([]observedRow, error)
 
+// matrixOutputs prepare each kind of output, and return its flags and a function that reads it.
 var matrixOutputs = map[string]func(m *matrixFixture, name string) ([]string, readOutputFunc){
 	"stdout": func(*matrixFixture, string) ([]string, readOutputFunc) {
 		return []string{"--output-format=json"}, func(o commandResult) ([]observedRow, error) { return parseRows(o.Stdout) }
 	},
 	"file": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
 		path := filepath.Join(m.rootDir, name, "a.parquet")
-		return []string{"-o", path}, func(commandResult) ([]observedRow, error) { return m.callPythonTool("read", []string{path}, "parquet") }
+		return []string{"-o", path}, func(commandResult) ([]observedRow, error) {
+			return m.callPythonTool("read", []string{path}, "parquet")
+		}
 	},
 	"folder": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
 		return outputFlagsAndReader(m.newDiskFolder(name), "--output-format=csv.gz")
@@ -110,7 +118,8 @@ var matrixOutputs = map[string]func(m *matrixFixture, name string) ([]string, re
 	},
 	"topic": func(m *matrixFixture, name string) ([]string, readOutputFunc) {
 		m.createTopic(name)
-		return []string{"-o", "kafka://" + m.kafkaAddress + "/" + name + "?key=k"}, func(commandResult) ([]observedRow, error) { return m.consumeCommittedRows(name) }
+		return []string{"-o", "kafka://" + m.kafkaAddress + "/" + name + "?key=k"},
+			func(commandResult) ([]observedRow, error) { return m.consumeCommittedRows(name) }
 	},
 	"webhook": (*matrixFixture).startWebhookReceiver,
 }
@@ -140,7 +149,9 @@ func (c matrixCell) String() string            { return strings.Join(c.dimension
 func (c matrixCell) isUnbounded() bool { return c.mode == "follow" && c.input != "pipe" }
 
 func (c matrixCell) expectedRefusals() []unsupportedCombination {
-	return slices.DeleteFunc(slices.Clone(unsupportedCombinations), func(r unsupportedCombination) bool { return !regexp.MustCompile(r.cellPattern).MatchString(c.String()) })
+	return slices.DeleteFunc(slices.Clone(unsupportedCombinations), func(r unsupportedCombination) bool {
+		return !regexp.MustCompile(r.cellPattern).MatchString(c.String())
+	})
 }
 
 func allMatrixCells() (all []matrixCell) {
@@ -158,8 +169,8 @@ func allMatrixCells() (all []matrixCell) {
 	return all
 }
 
-// coveringSample returns a small subset of the cells. Its supported cells cover each input, step and mode, and each output
-// both on one machine and on a cluster. It also has one cell for each allowed refusal.
+// coveringSample returns a small subset of the cells. Its supported cells cover each input, step and mode, and each
+// output both on one machine and on a cluster. It also has one cell for each allowed refusal.
 func coveringSample(all []matrixCell) []matrixCell {
 	rand.New(rand.NewPCG(1, 1)).Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	covered := map[string]bool{}
@@ -170,6 +181,7 @@ func coveringSample(all []matrixCell) []matrixCell {
 		} else if len(refusals) == 1 {
 			covers = []string{refusals[0].reason}
 		}
+
 		before := len(covered)
 		for _, name := range covers {
 			covered[name] = true
@@ -185,10 +197,13 @@ func TestMatrix_EachCombinationWorksOrIsRefused(t *testing.T) {
 	if !*runWholeMatrix {
 		chosen = coveringSample(chosen)
 	}
+
 	ran := 0
 	for _, c := range chosen {
 		t.Run(c.String(), func(t *testing.T) { ran++; m.checkCell(t, c) })
 	}
+
+	// Every listed refusal must still occur, unless -run has selected only some cells.
 	for _, r := range unsupportedCombinations {
 		if ran == len(chosen) && m.outcomeCounts.counts["refused: "+r.reason] == 0 {
 			t.Errorf("no cell was refused because %s: delete the entry", r.reason)
@@ -207,7 +222,9 @@ type matrixFixture struct {
 }
 
 func newMatrixFixture(t *testing.T) *matrixFixture {
-	m := &matrixFixture{testEnvironment: newTestEnvironment(t), outcomeCounts: newOutcomeCounter(t), kafkaAddress: startServer(t, testservers.StartKafka)}
+	m := &matrixFixture{
+		testEnvironment: newTestEnvironment(t), outcomeCounts: newOutcomeCounter(t), kafkaAddress: startServer(t, testservers.StartKafka),
+	}
 	m.startPython()
 	m.bucket = m.startBucket()
 	m.postgresConn, m.postgresAddress = m.startPostgres()
@@ -225,6 +242,7 @@ func newMatrixFixture(t *testing.T) *matrixFixture {
 	web := httptest.NewServer(http.FileServer(http.Dir(in)))
 	t.Cleanup(web.Close)
 	m.webServerURL, m.workerFlags = web.URL, append(m.workerFlags, "--data-root", web.URL)
+
 	m.startCluster()
 	return m
 }
@@ -255,6 +273,7 @@ func (c matrixCell) leadingArgs() []string {
 	return args
 }
 
+// checkCell runs a cell's job, and checks that it writes the expected rows or is refused as listed.
 func (m *matrixFixture) checkCell(t *testing.T, c matrixCell) {
 	dir := m.newFolder()
 	defer os.RemoveAll(dir)
@@ -264,15 +283,19 @@ func (m *matrixFixture) checkCell(t *testing.T, c matrixCell) {
 	if c.input == "pipe" {
 		line.Stdin = strings.Join(matrixInputJSONLines, "\n") + "\n"
 	}
+
 	o, refusals := m.ensureShell().runCommand(line), c.expectedRefusals()
 	result, want := "right rows", matrixSteps[c.step].want
 	if o.Status != 0 || len(refusals) > 0 {
-		at := slices.IndexFunc(refusals, func(r unsupportedCombination) bool { return regexp.MustCompile(r.errorPattern).MatchString(o.Stderr) })
+		at := slices.IndexFunc(refusals, func(r unsupportedCombination) bool {
+			return regexp.MustCompile(r.errorPattern).MatchString(o.Stderr)
+		})
 		if o.Status <= 0 || at < 0 {
 			t.Fatalf("millrace %q\nstatus %d: %s\nthe allowed refusals are %q", line.Args, o.Status, o.Stderr, refusals)
 		}
 		result, want = "refused: "+refusals[at].reason, ""
 	}
+
 	rows, err := read(o)
 	var got []string
 	for _, r := range rows {
@@ -284,13 +307,16 @@ func (m *matrixFixture) checkCell(t *testing.T, c matrixCell) {
 	m.outcomeCounts.increment(result)
 }
 
-// startWebhookReceiver starts an HTTP server that receives the job's alerts. It adds the server to the job file, because no
-// flag can name a webhook.
+// startWebhookReceiver starts an HTTP server that receives the job's alerts. It adds the server to the job file,
+// because no flag can name a webhook.
 func (m *matrixFixture) startWebhookReceiver(name string) ([]string, readOutputFunc) {
 	bodies := make(chan string, 100)
-	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { bodies <- string(must.Get(io.ReadAll(r.Body))) }))
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		bodies <- string(must.Get(io.ReadAll(r.Body)))
+	}))
 	job := filepath.Join(m.rootDir, name, "job.yaml")
 	writeFile(job, string(must.Get(os.ReadFile(job)))+fmt.Sprintf("sink: {webhook: {url: %q, key: [id, k]}}", server.URL))
+
 	return nil, func(o commandResult) (rows []observedRow, err error) {
 		server.Close()
 		text := o.Stdout // --dry-run prints the alerts
@@ -317,15 +343,17 @@ func (m *matrixFixture) produceMessages(topic string, messages ...string) {
 	}
 }
 
-// consumeCommittedRows returns a topic's committed messages. It first produces a sentinel message, to know where the messages
-// end.
+// consumeCommittedRows returns a topic's committed messages. It first produces a sentinel message, to know where the
+// messages end.
 func (m *matrixFixture) consumeCommittedRows(topic string) ([]observedRow, error) {
 	const last = "the end"
 	m.produceMessages(topic, last)
-	client := must.Get(kgo.NewClient(kgo.SeedBrokers(m.kafkaAddress), kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.DisableFetchSessions()))
+	client := must.Get(kgo.NewClient(kgo.SeedBrokers(m.kafkaAddress), kgo.ConsumeTopics(topic),
+		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.DisableFetchSessions()))
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(m.t.Context(), commandTimeout)
 	defer cancel()
+
 	for lines := ""; ctx.Err() == nil; {
 		for _, message := range client.PollFetches(ctx).Records() {
 			if string(message.Value) == last {

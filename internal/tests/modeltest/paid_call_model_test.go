@@ -10,7 +10,16 @@ import (
 	"github.com/millrace/millrace/internal/contract/note"
 )
 
-// inputKind says what an errand pays for.
+// This file predicts what each run of a paid-call sequence does: its exit status, its notes, its successful calls and
+// its output. The model does no I/O. A run has two phases:
+//
+//  1. planRunInputs applies the flags, and selects the inputs that are new or must be processed again.
+//  2. applyRun makes the calls for those inputs, and derives the status and the notes.
+//
+// Failures are handled in two ways. A file, line or value is an item of a program, so if it fails, the next run tries
+// it again. A record inside a file becomes a dead letter instead, which waits for `millrace retry`.
+
+// inputKind is the unit for which a job makes one paid call.
 type inputKind string
 
 const (
@@ -38,7 +47,7 @@ type paidCallResult struct {
 	CommandVersion int `json:"version"`
 }
 
-// outputRow is a line of the output. A line that the user has written has an empty answer.
+// outputRow is a line of the output. A line that the user has written by hand has a zero paidCallResult.
 type outputRow struct {
 	paidCallResult
 	inputName        string
@@ -50,7 +59,7 @@ func (r outputRow) jsonLine() string {
 	return fmt.Sprintf(`{"id":%d,"version":%d}`+"\n", r.ID, r.CommandVersion)
 }
 
-// processedInput is an input that is done.
+// processedInput is an input that the bookmark records as processed.
 type processedInput struct {
 	recordIDs  []int // its content at that time
 	readByRuns []int // the runs that have read it
@@ -64,13 +73,13 @@ type deadLetterGroup struct {
 	recordIDsByFile map[string][]int // all of the job's files, as it has read them
 }
 
-// paidCallModel is the model of an errand. An input is a file, a line or a value. Its content is a list of IDs, each of which
-// costs one call.
+// paidCallModel is the model of a paid-call sequence. An input is a file, a line or a value. Its content is a list of
+// IDs, each of which costs one call.
 type paidCallModel struct {
 	inputKind      inputKind
 	usesOutputName bool // the job has --output-name
 	maxBad         int
-	commandVersion int // of the command; negative if it has a typo
+	commandVersion int // changes with each edit of the command; negative if the command has a typo
 	idsByInput     map[string][]int
 	failingIDs     map[int]bool // the IDs whose calls fail
 
@@ -82,8 +91,8 @@ type paidCallModel struct {
 	outputRows             []outputRow
 	pendingDeadLetters     []deadLetterGroup
 
-	// resumesStoppedJob means that the next command makes two runs: it finishes a stopped job of items, and then starts a new
-	// job. That one reads the file mended, if there is one.
+	// resumesStoppedJob means that the next command makes two runs: it finishes a stopped job of items, and then starts
+	// a new job. The new job reads correctedFile, if that is set.
 	resumesStoppedJob bool
 	correctedFile     string
 }
@@ -126,7 +135,8 @@ func (m *paidCallModel) expectedOutputLines() (lines []string) {
 	return lines
 }
 
-// inputsWithOlderOutputs returns the inputs whose outputs can't be adopted. A value has no time.
+// inputsWithOlderOutputs returns the unprocessed inputs whose handwritten outputs are older than they are, and so can't
+// count as their results. Values have no modification time, so they are never among them.
 func (m *paidCallModel) inputsWithOlderOutputs() []string {
 	return slices.DeleteFunc(m.inputNames(), func(name string) bool {
 		isOld := slices.ContainsFunc(m.outputRows, func(r outputRow) bool { return r.inputName == name && r.isOlderThanInput })
@@ -137,15 +147,20 @@ func (m *paidCallModel) inputsWithOlderOutputs() []string {
 // changedFiles returns the files whose content differs from what the output has, and that need --if-changed.
 func (m *paidCallModel) changedFiles() []string {
 	return slices.DeleteFunc(m.inputNames(), func(name string) bool {
-		return m.usesOutputName || m.processedInputs[name].recordIDs == nil || slices.Equal(m.processedInputs[name].recordIDs, m.idsByInput[name])
+		return m.usesOutputName || m.processedInputs[name].recordIDs == nil ||
+			slices.Equal(m.processedInputs[name].recordIDs, m.idsByInput[name])
 	})
 }
 
 // filesReadOnlyByRun returns the present files that only the given run has read.
 func (m *paidCallModel) filesReadOnlyByRun(run int) []string {
-	return slices.DeleteFunc(m.inputNames(), func(name string) bool { return !slices.Equal(m.processedInputs[name].readByRuns, []int{run}) })
+	return slices.DeleteFunc(m.inputNames(), func(name string) bool {
+		return !slices.Equal(m.processedInputs[name].readByRuns, []int{run})
+	})
 }
 
+// canReplaceChangedFiles reports whether --if-changed replace is available. It undoes whole runs, so each changed file
+// must have been read by exactly one run, and all of that run's inputs must still be there to process again.
 func (m *paidCallModel) canReplaceChangedFiles() bool {
 	return !slices.ContainsFunc(m.changedFiles(), func(name string) bool {
 		runs := m.processedInputs[name].readByRuns
@@ -160,6 +175,7 @@ func (m *paidCallModel) altersUnchangedFiles(run int) bool {
 	return slices.ContainsFunc(m.outputRows, hasOtherCommand) && slices.ContainsFunc(m.filesReadOnlyByRun(run), isUnchanged)
 }
 
+// refusesEditedCommand reports whether a run is refused because the command has changed since it produced output.
 func (m *paidCallModel) refusesEditedCommand(flags []string) bool {
 	hasConsent := slices.Contains(flags, ifChangedKeepFlag) || slices.Contains(flags, overwriteFlag)
 	return m.hasSuccessfulCall && m.commandVersion != m.acceptedCommandVersion && !hasConsent
@@ -168,24 +184,26 @@ func (m *paidCallModel) refusesEditedCommand(flags []string) bool {
 // clone returns a copy of the model, on which a run can be tried.
 func (m *paidCallModel) clone() *paidCallModel {
 	c := *m
-	c.processedInputs, c.outputRows, c.pendingDeadLetters = maps.Clone(m.processedInputs), slices.Clone(m.outputRows), slices.Clone(m.pendingDeadLetters)
+	c.processedInputs, c.outputRows, c.pendingDeadLetters = maps.Clone(m.processedInputs), slices.Clone(m.outputRows),
+		slices.Clone(m.pendingDeadLetters)
 	return &c
 }
 
-// wouldExceedMaxBad reports whether a run with these flags exceeds its limit, and so commits nothing. Items that have failed
-// before don't count.
+// wouldExceedMaxBad reports whether a run with these flags exceeds its limit, and so commits nothing. Items that have
+// failed before don't count.
 func (m *paidCallModel) wouldExceedMaxBad(flags []string) bool {
 	trial := m.clone()
 	bad := trial.applyRun(flags, "").failedCallCount
 	if m.inputKind == recordInputs {
 		return bad > max(m.maxBad, 0)
 	}
+
 	fresh := slices.DeleteFunc(trial.failedItems, func(name string) bool { return slices.Contains(m.failedItems, name) })
 	return m.maxBad != noMaxBad && len(fresh) > m.maxBad
 }
 
-// applyRenames gives the entry of a file that is gone to a new file with its content. IDs are unique, so only a
-// renamed file has that content.
+// applyRenames transfers the progress of a file that no longer exists to a new file with the same content. IDs are
+// unique, so only a renamed file has that content.
 func (m *paidCallModel) applyRenames() {
 	for name, ids := range m.idsByInput {
 		for old, e := range m.processedInputs {
@@ -197,7 +215,7 @@ func (m *paidCallModel) applyRenames() {
 	}
 }
 
-// undoRunsOfChangedFiles takes back the runs that have read the changed files, as --if-changed replace does.
+// undoRunsOfChangedFiles undoes the runs that have read the changed files, as --if-changed replace does.
 func (m *paidCallModel) undoRunsOfChangedFiles() {
 	for len(m.changedFiles()) > 0 {
 		run := m.processedInputs[m.changedFiles()[0]].readByRuns[0]
@@ -209,7 +227,8 @@ func (m *paidCallModel) undoRunsOfChangedFiles() {
 	}
 }
 
-// planRunInputs returns the inputs that a run reads. It enters those that are done without a call.
+// planRunInputs returns the inputs that a run reads. It also updates the model: it applies renames, --overwrite and
+// --if-changed replace, and marks the inputs that need no call as processed.
 func (m *paidCallModel) planRunInputs(flags []string) (chosen []string) {
 	if !m.usesOutputName { // a new name needs a new output
 		m.applyRenames()
@@ -219,16 +238,21 @@ func (m *paidCallModel) planRunInputs(flags []string) (chosen []string) {
 	} else if slices.Contains(flags, ifChangedReplaceFlag) {
 		m.undoRunsOfChangedFiles()
 	}
+
 	changed, older := m.changedFiles(), m.inputsWithOlderOutputs()
 	for _, name := range m.inputNames() {
 		processed, isKnown := m.processedInputs[name]
 		needsFlag := slices.Contains(changed, name) || slices.Contains(older, name)
 		switch {
+		// The input's own output file is missing, or the user has chosen to add the input.
 		case m.usesOutputName && !m.hasOutput(name), needsFlag && slices.Contains(flags, ifChangedAddFlag):
 			chosen = append(chosen, name)
+		// The input waits for the user's decision.
 		case needsFlag && !slices.Contains(flags, ifChangedSkipFlag):
+		// The user has chosen to skip the input, or its output already exists.
 		case needsFlag, m.usesOutputName && !isKnown:
 			m.processedInputs[name] = processedInput{m.idsByInput[name], processed.readByRuns}
+		// The input is new, or has changed and has its own output file.
 		case !slices.Equal(processed.recordIDs, m.idsByInput[name]):
 			chosen = append(chosen, name)
 		}
@@ -236,7 +260,7 @@ func (m *paidCallModel) planRunInputs(flags []string) (chosen []string) {
 	return chosen
 }
 
-// applyRun updates the model for a run that doesn't stop, and says what that run should do.
+// applyRun updates the model for a run that stays within its limit on failures, and returns what that run should do.
 func (m *paidCallModel) applyRun(flags []string, job string) (want expectedRun) {
 	chosen := m.planRunInputs(flags)
 	deadLettered := deadLetterGroup{jobID: job, runIndex: len(m.inputCountsByRun), recordIDsByFile: map[string][]int{}}
@@ -244,6 +268,7 @@ func (m *paidCallModel) applyRun(flags []string, job string) (want expectedRun) 
 	if m.resumesStoppedJob {
 		m.inputCountsByRun = append(m.inputCountsByRun, 0)
 	}
+
 	// A file that fails with --if-changed add needs that flag again only in the next run.
 	changed := slices.DeleteFunc(m.changedFiles(), func(name string) bool { return slices.Contains(chosen, name) })
 	for _, name := range chosen {
@@ -261,10 +286,11 @@ func (m *paidCallModel) applyRun(flags []string, job string) (want expectedRun) 
 	}
 	m.resumesStoppedJob, m.correctedFile = false, ""
 	want.failedCallCount = len(m.failedItems) + len(deadLettered.recordIDs)
-	// A command whose invocations have all failed has made no output, so it stays a changed one.
+	// An edited command counts as accepted unless all of its invocations have failed.
 	if len(chosen) == 0 || len(want.successfulCallIDs) > 0 {
 		m.acceptedCommandVersion = m.commandVersion
 	}
+
 	switch {
 	case len(m.inputsWithOlderOutputs()) > 0:
 		want.notes = append(want.notes, note.OlderOutputs)
@@ -279,13 +305,15 @@ func (m *paidCallModel) applyRun(flags []string, job string) (want expectedRun) 
 	if len(m.pendingDeadLetters) > 0 {
 		want.notes = append(want.notes, note.RecordsWait)
 	}
+
 	if deadLettered.recordIDs != nil {
 		m.pendingDeadLetters = append(m.pendingDeadLetters, deadLettered)
 	}
 	return want
 }
 
-// markInputProcessed enters an input as done by the given run, and returns the IDs of its records that are dead-lettered.
+// markInputProcessed records that the given run has processed an input, and returns the IDs of its records that are
+// dead-lettered.
 func (m *paidCallModel) markInputProcessed(name string, run int, want *expectedRun) (bad []int) {
 	if m.usesOutputName {
 		m.dropOutput(name)
@@ -303,12 +331,14 @@ func (m *paidCallModel) applyCalls(ids []int, input string, run int, want *expec
 			continue
 		}
 		want.successfulCallIDs, m.hasSuccessfulCall = append(want.successfulCallIDs, id), true
-		m.outputRows = append(m.outputRows, outputRow{paidCallResult: paidCallResult{id, m.commandVersion}, inputName: input, runIndex: run})
+		m.outputRows = append(m.outputRows, outputRow{
+			paidCallResult: paidCallResult{id, m.commandVersion}, inputName: input, runIndex: run,
+		})
 	}
 	return bad
 }
 
-// areJobFilesUnchanged reports whether the files of a pile's job are still as it has read them.
+// areJobFilesUnchanged reports whether the files of a group's job are still as that job has read them.
 func (m *paidCallModel) areJobFilesUnchanged(group deadLetterGroup) bool {
 	for name, ids := range group.recordIDsByFile {
 		if !slices.Equal(m.idsByInput[name], ids) {
@@ -328,6 +358,7 @@ func (m *paidCallModel) applyItemRetry() (want expectedRun) {
 		m.markInputProcessed(name, run, &want)
 		return true
 	})
+
 	if len(m.failedItems) > max(m.maxBad, 0) {
 		want.exitStatus = 1
 	}
@@ -337,7 +368,7 @@ func (m *paidCallModel) applyItemRetry() (want expectedRun) {
 	return want
 }
 
-// applyDeadLetterRetry updates the model for a retry of the job with the given index in waiting.
+// applyDeadLetterRetry updates the model for a retry of the job with index i in pendingDeadLetters.
 func (m *paidCallModel) applyDeadLetterRetry(i int) (want expectedRun) {
 	group := &m.pendingDeadLetters[i]
 	group.recordIDs = m.applyCalls(group.recordIDs, "", group.runIndex, &want)

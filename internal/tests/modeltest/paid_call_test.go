@@ -23,6 +23,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
+// This file runs an incremental job whose calls cost money, and checks that it pays for exactly the calls that the
+// model (paid_call_model_test.go) predicts. The job and the test communicate through two folders: the call for an ID
+// fails as long as locks/ID exists, and each successful call creates a file in calls/.
+
 func TestPaidCalls_MatchModelLocally(t *testing.T)   { runPaidCallSequences(t, "run") }
 func TestPaidCalls_MatchModelOnCluster(t *testing.T) { runPaidCallSequences(t, "submit", "--wait") }
 
@@ -37,7 +41,7 @@ func runPaidCallSequences(t *testing.T, subcommand ...string) {
 	})
 }
 
-// paidCallRequest is an input record for the function charge.
+// paidCallRequest is an input record for the function "charge".
 type paidCallRequest struct {
 	ID      int    `json:"id"`
 	WorkDir string `json:"dir"`
@@ -53,7 +57,7 @@ func makePaidCall(_ context.Context, o paidCallRequest, emit func(paidCallResult
 	return nil
 }
 
-// paidCallSequence is one incremental job that pays for a call for each item or record, with its runs.
+// paidCallSequence is a series of runs of one incremental job, which pays for a call for each item or record.
 type paidCallSequence struct {
 	*rapid.T
 	paidCallModel
@@ -72,7 +76,8 @@ func (s *paidCallSequence) path(names ...string) string {
 	return filepath.Join(s.dir, filepath.Join(names...))
 }
 
-// paidCallEvents lists what may happen between two runs of an errand. An entry does nothing if it doesn't apply.
+// paidCallEvents lists what may happen between two runs of a paid-call sequence. An entry does nothing if it doesn't
+// apply.
 var paidCallEvents = []struct {
 	name   string
 	happen func(*paidCallSequence) (applies bool)
@@ -109,14 +114,18 @@ func (s *paidCallSequence) run() {
 }
 
 func (s *paidCallSequence) setUp() {
-	s.paidCallModel = paidCallModel{inputKind: pickRandom(s.T, fileInputs, fileInputs, lineInputs, valueInputs, recordInputs, recordInputs), commandVersion: 1}
+	s.paidCallModel = paidCallModel{
+		inputKind: pickRandom(s.T, fileInputs, fileInputs, lineInputs, valueInputs, recordInputs, recordInputs), commandVersion: 1,
+	}
 	s.usesOutputName = s.inputKind != recordInputs && percentChance(s.T, 50)
 	s.idsByInput, s.failingIDs = map[string][]int{}, map[int]bool{}
 	s.resetProgress()
+
 	for _, name := range []string{"in", "locks", "calls"} {
 		must.Do(os.Mkdir(s.path(name), 0o755))
 	}
 	writeFile(s.path("charge.sh"), string(must.Get(os.ReadFile("testdata/charge.sh"))))
+
 	s.changeMaxBad()
 	s.editCommand(15)
 	s.addInputs()
@@ -155,7 +164,7 @@ func (s *paidCallSequence) addInputs() bool {
 		case fileInputs:
 			s.writeInput(s.newFileName(), s.newID())
 		case recordInputs:
-			// One call succeeds, because a function that never does fails its job.
+			// Include a record that succeeds, because a function that never succeeds fails its job.
 			s.writeInput(s.newFileName(), s.nextSerial(), s.newID(), s.newID())
 		}
 	}
@@ -240,10 +249,12 @@ func (s *paidCallSequence) writeOutputByHand() bool {
 	if !s.usesOutputName || s.hasOutput(name) || s.processedInputs[name].recordIDs != nil {
 		return false
 	}
+
 	made := outputRow{inputName: name, isOlderThanInput: percentChance(s.T, 50)}
 	s.Logf("by hand: %+v", made)
 	s.outputRows = append(s.outputRows, made)
 	writeFile(s.path("out", name+".out"), made.jsonLine())
+
 	at := time.Now().Add(time.Hour)
 	if made.isOlderThanInput {
 		at = time.Now().Add(-time.Hour)
@@ -272,8 +283,10 @@ func (s *paidCallSequence) changeMaxBad() bool {
 	return true
 }
 
+// prepareCommandLine returns the arguments of a run. For line inputs, it also writes the file of lines.
 func (s *paidCallSequence) prepareCommandLine(flags []string) []string {
 	args := slices.Concat(s.subcommand, flags, []string{"--incremental", "--retries=0", "-o", s.path("out") + "/"})
+
 	option := func(applies bool, flag string) {
 		if applies {
 			args = append(args, flag)
@@ -285,6 +298,7 @@ func (s *paidCallSequence) prepareCommandLine(flags []string) []string {
 	option(s.usesOutputName && s.inputKind == fileInputs, "--output-name={name}.out")
 	option(s.usesOutputName && s.inputKind != fileInputs, "--output-name={}.out")
 	option(s.usesOutputName && percentChance(s.T, 20) && !slices.Contains(flags, overwriteFlag), "--skip-existing")
+
 	if s.inputKind == recordInputs {
 		return append(args, "--function=charge", "--output-format=json", s.path("in"))
 	}
@@ -308,7 +322,7 @@ func (s *paidCallSequence) runMillrace(args ...string) commandResult {
 	return o
 }
 
-// runAndApplyRemedies runs the job, and follows the advice of its notes. Sometimes it stops early.
+// runAndApplyRemedies runs the job, and applies up to three remedies from its notes. Sometimes it stops early.
 func (s *paidCallSequence) runAndApplyRemedies() {
 	o := s.runAndCheck(nil)
 	for round := 0; percentChance(s.T, 80); round++ {
@@ -364,10 +378,12 @@ func (s *paidCallSequence) retryOrDropDeadLetters(n *pb.Note, remedy *pb.Remedy)
 	if i < 0 {
 		s.Fatalf("no records of job %s wait", job)
 	}
+
 	// A retry needs all files of its job.
 	if !s.areJobFilesUnchanged(s.pendingDeadLetters[i]) {
 		remedy = n.GetRemedies()[1]
 	}
+
 	args := remedy.GetCommand()[1:]
 	s.outcomeCounts.increment("advice", n.GetKind(), args[0])
 	var want expectedRun
@@ -380,10 +396,11 @@ func (s *paidCallSequence) retryOrDropDeadLetters(n *pb.Note, remedy *pb.Remedy)
 	s.checkAgainstModel(s.runMillrace(args...), want)
 }
 
-// runAndCheck runs the job, and checks the rule in the package comment. If the run is refused or stops, try removes the cause
-// and runs it again.
+// runAndCheck runs the job, and checks it against the model. If the run is refused or stops, it removes the cause and
+// runs the job again.
 func (s *paidCallSequence) runAndCheck(flags []string) commandResult {
 	result := s.runMillrace(s.prepareCommandLine(flags)...)
+
 	refusal := result.findNote(note.QueryChanged)
 	if want := s.refusesEditedCommand(flags); want != (refusal != nil) {
 		s.Fatalf("the changed command is refused: got %t, want %t", !want, want)
@@ -397,14 +414,17 @@ func (s *paidCallSequence) runAndCheck(flags []string) commandResult {
 		}
 		return s.runAndCheck(flags)
 	}
+
 	if s.wouldExceedMaxBad(flags) {
 		return s.resumeStoppedRun(result, flags)
 	}
+
 	s.lastJobID, s.stoppedJobID = cmp.Or(s.stoppedJobID, result.jobID()), ""
 	want := s.applyRun(flags, s.lastJobID)
 	s.checkAgainstModel(result, want)
 	s.checkNotes(result, want)
-	s.outcomeCounts.increment("run", fmt.Sprint("status ", result.Status), fmt.Sprint("leaves something out ", len(s.failedItems)+len(s.pendingDeadLetters) > 0))
+	s.outcomeCounts.increment("run", fmt.Sprint("status ", result.Status),
+		fmt.Sprint("leaves something out ", len(s.failedItems)+len(s.pendingDeadLetters) > 0))
 	return result
 }
 
@@ -412,7 +432,8 @@ func (r commandResult) jobID() string {
 	return cmp.Or(r.summary().GetLocal().GetJournal(), r.summary().GetJob().GetId())
 }
 
-// resumeStoppedRun follows a run that has exceeded its limit. The calls that have succeeded count for the next run.
+// resumeStoppedRun checks a run that has exceeded its limit on failures, removes the cause or raises the limit, and
+// runs the job again. The calls that have already succeeded count toward that next run.
 func (s *paidCallSequence) resumeStoppedRun(o commandResult, flags []string) commandResult {
 	if o.Status != 1 || !failureMessagePattern.MatchString(o.Stderr) {
 		s.Fatalf("the run has too many bad records, but has status %d", o.Status)
@@ -421,12 +442,14 @@ func (s *paidCallSequence) resumeStoppedRun(o commandResult, flags []string) com
 	if s.inputKind == recordInputs { // failed items pass to the next job instead
 		s.stoppedJobID = o.jobID()
 	}
+
 	replacesRows := slices.Contains(flags, overwriteFlag) || slices.Contains(flags, ifChangedReplaceFlag)
 	addsItems := s.inputKind != recordInputs && !replacesRows
 	s.resumesStoppedJob = addsItems && !s.commandHasTypo() // a corrected command makes another job
 	if addsItems && percentChance(s.T, 50) {
 		s.fixFailingInput(flags)
 	}
+
 	if s.commandHasTypo() || percentChance(s.T, 50) {
 		s.fixAllFailures()
 	} else {
@@ -461,6 +484,7 @@ var failureMessagePattern = regexp.MustCompile(`failed|bad record|sent to the de
 
 // checkAgainstModel compares a command's status, its calls and the output with the model.
 func (s *paidCallSequence) checkAgainstModel(result commandResult, want expectedRun) {
+	// Collect and reset the record of calls.
 	var calls []int
 	for name := range readFileTree(s.path("calls")) {
 		id, _, _ := strings.Cut(name, ".")
@@ -473,6 +497,8 @@ func (s *paidCallSequence) checkAgainstModel(result commandResult, want expected
 	if !slices.Equal(calls, want.successfulCallIDs) {
 		s.Fatalf("the paid calls are %v, want %v", calls, want.successfulCallIDs)
 	}
+
+	// Compare the output.
 	var lines []string
 	for name, content := range readFileTree(s.path("out")) {
 		for line := range strings.Lines(content) {
@@ -486,12 +512,14 @@ func (s *paidCallSequence) checkAgainstModel(result commandResult, want expected
 	if !slices.Equal(lines, s.expectedOutputLines()) {
 		s.Fatalf("the output has\n%s\nwant\n%s", lines, s.expectedOutputLines())
 	}
+
 	if result.Status != want.exitStatus {
 		s.Fatalf("the status is %d, want %d", result.Status, want.exitStatus)
 	}
 }
 
-// checkNotes checks that a run names all that it leaves out, also with -q, and that _SUCCESS follows its status.
+// checkNotes checks that a run reports everything that it leaves out, even with -q, and that _SUCCESS exists exactly if
+// the status is 0.
 func (s *paidCallSequence) checkNotes(result commandResult, want expectedRun) {
 	for _, kind := range []*note.Kind{note.OlderOutputs, note.ChangedReplaceable, note.ChangedFiles, note.RecordsWait} {
 		n := result.findNote(kind)
@@ -504,6 +532,7 @@ func (s *paidCallSequence) checkNotes(result commandResult, want expectedRun) {
 			s.Fatalf("the note %s is not printed", kind.Name)
 		}
 	}
+
 	if want.failedCallCount > 0 && !failureMessagePattern.MatchString(result.Stderr) {
 		s.Fatalf("the run is silent about %d bad records", want.failedCallCount)
 	}

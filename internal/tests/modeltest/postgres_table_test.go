@@ -40,6 +40,8 @@ func (e *testEnvironment) startPostgres() (*pgx.Conn, string) {
 	return conn, e.tripwire.startTCPProxy(e.t, address)
 }
 
+// startServer starts a server that ends with the test, and returns its address. It skips the test if the server isn't
+// installed.
 func startServer(t *testing.T, start func() (*testservers.Server, error)) string {
 	server, err := start()
 	if errors.Is(err, testservers.ErrNotInstalled) {
@@ -65,6 +67,8 @@ func (p *postgresTable) outputLocation() string {
 func (p *postgresTable) emptyModel() destinationModel {
 	return destinationModel{isTable: true, hasKey: p.hasKey}
 }
+
+// maxWriteOperations counts the packets that a job sends to PostgreSQL.
 func (p *postgresTable) maxWriteOperations() int { return 85 }
 
 func (p *postgresTable) exists() (exists bool) {
@@ -77,23 +81,26 @@ func (p *postgresTable) snapshot() map[string]string {
 	return map[string]string{p.name: fmt.Sprint(p.exists(), must.Get(rows, err))}
 }
 
+// readRows returns each value as text, under its column's name in lower case. It omits NULLs.
 func (p *postgresTable) readRows() ([]observedRow, fileLayout, error) {
 	if !p.exists() {
 		return nil, fileLayout{}, nil
 	}
-	rows, err := pgx.CollectRows(must.Get(p.conn.Query(context.Background(), "TABLE "+p.name+" ORDER BY 1")), func(r pgx.CollectableRow) (observedRow, error) {
-		seen := observedRow{}
-		for i, field := range r.FieldDescriptions() {
-			switch name, text := strings.ToLower(field.Name), r.RawValues()[i]; {
-			case text == nil:
-			case field.DataTypeOID == pgtype.BoolOID:
-				seen[name] = fmt.Sprint(string(text) == "t")
-			default:
-				seen[name] = string(text)
+
+	rows, err := pgx.CollectRows(must.Get(p.conn.Query(context.Background(), "TABLE "+p.name+" ORDER BY 1")),
+		func(r pgx.CollectableRow) (observedRow, error) {
+			seen := observedRow{}
+			for i, field := range r.FieldDescriptions() {
+				switch name, text := strings.ToLower(field.Name), r.RawValues()[i]; {
+				case text == nil:
+				case field.DataTypeOID == pgtype.BoolOID:
+					seen[name] = fmt.Sprint(string(text) == "t")
+				default:
+					seen[name] = string(text)
+				}
 			}
-		}
-		return seen, nil
-	})
+			return seen, nil
+		})
 	return rows, fileLayout{}, err
 }
 
@@ -108,6 +115,7 @@ func (p *postgresTable) writeWithOtherTool(draw *rapid.T, w *writeJob) string {
 			statement += "; ALTER TABLE " + p.name + " ADD PRIMARY KEY (id)"
 		}
 	}
+
 	must.Get(p.conn.Exec(context.Background(), statement))
 	return "SQL"
 }

@@ -17,11 +17,11 @@ import (
 // fakeService is a test server that the job calls once for each record. It therefore knows which calls were made,
 // independently of what Millrace reports.
 type fakeService struct {
-	responsesByRecord  map[int][]string     // the answers given so far, by record ID
-	lastResponseNumber int                  // the latest answer; each answer is a new number
+	responsesByRecord  map[int][]string     // the responses sent so far, by record ID
+	lastResponseNumber int                  // each response is a new number, which the output must reproduce
 	failuresByRecord   map[int]*callFailure // by record ID
-	// allowedRepeatedCalls is how many calls the job may repeat, because their answers may have been lost with an unfinished
-	// batch.
+	// allowedRepeatedCalls is how many calls the job may repeat, because their responses may have been lost with an
+	// unfinished batch.
 	allowedRepeatedCalls int
 }
 
@@ -36,9 +36,13 @@ const shortTimeout = 500 * time.Millisecond
 
 var (
 	slowCallFailure = &callFailure{"slow", func(s *retrySequence) { s.setLimitFlag("timeout", "10m") }}
-	callFailures    = []*callFailure{{"an outage", func(*retrySequence) {}}, {"a bug", (*retrySequence).editCode}, {"an old ticket", (*retrySequence).renewEnvToken}, slowCallFailure}
+	callFailures    = []*callFailure{
+		{"an outage", func(*retrySequence) {}}, {"a bug", (*retrySequence).editCode},
+		{"an old ticket", (*retrySequence).renewEnvToken}, slowCallFailure,
+	}
 )
 
+// injectCallFailure makes the calls for a record fail, unless they already do.
 func (s *retrySequence) injectCallFailure(id int, f *callFailure) {
 	if s.failuresByRecord[id] != nil {
 		return
@@ -50,7 +54,7 @@ func (s *retrySequence) injectCallFailure(id int, f *callFailure) {
 	}
 }
 
-// fixCallFailures removes the causes of all faults, or of a random majority of them. A slow record stays slow, but no
+// fixCallFailures removes the causes of all failures, or of a random majority of them. A slow record stays slow, but no
 // longer times out.
 func (s *retrySequence) fixCallFailures(all bool) {
 	for _, id := range slices.Sorted(maps.Keys(s.failuresByRecord)) {
@@ -67,8 +71,8 @@ func (s *retrySequence) hasShortTimeout() bool {
 	return s.limitFlags["timeout"] == shortTimeout.String()
 }
 
-// serviceCall is a request from the job to the test service, which waits for its answer. Closing its connection makes the
-// call fail.
+// serviceCall is a request from the job to fakeService. The job waits for the response, and closing the connection
+// makes the call fail.
 type serviceCall struct {
 	net.Conn
 	recordID, codeVersion, envToken int
@@ -83,6 +87,7 @@ func (s *retrySequence) listenForCalls(ctx context.Context) <-chan serviceCall {
 	listener, calls := must.Get(net.Listen("tcp", "127.0.0.1:0")), make(chan serviceCall)
 	context.AfterFunc(ctx, func() { listener.Close() })
 	writeFile(s.portFile(), fmt.Sprintln(listener.Addr().(*net.TCPAddr).Port))
+
 	go func() {
 		for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
 			c := serviceCall{Conn: conn}
@@ -100,13 +105,14 @@ func (s *retrySequence) listenForCalls(ctx context.Context) <-chan serviceCall {
 	return calls
 }
 
-// respondToCall checks a call from the job, and answers it unless its record has a fault. It reports whether the call
-// succeeds.
+// respondToCall checks a call from the job, and responds unless a failure was injected for its record. It reports
+// whether the call succeeds.
 func (s *retrySequence) respondToCall(c serviceCall) bool {
 	s.Logf("a call for record %d", c.recordID)
 	if c.codeVersion != s.codeVersion || c.envToken != s.envToken {
 		s.Fatalf("a call has version %d and ticket %d, want %d and %d", c.codeVersion, c.envToken, s.codeVersion, s.envToken)
 	}
+
 	var delay time.Duration
 	switch f := s.failuresByRecord[c.recordID]; {
 	case f == slowCallFailure && s.hasShortTimeout():
@@ -117,12 +123,15 @@ func (s *retrySequence) respondToCall(c serviceCall) bool {
 		c.Close()
 		return false
 	}
+
+	// A repeated call uses up the allowance. With a short timeout, however, any call may be repeated.
 	if s.outcomeCounts.increment("calls"); s.responsesByRecord[c.recordID] != nil && !s.hasShortTimeout() {
 		s.outcomeCounts.increment("calls", "repeated")
 		if s.allowedRepeatedCalls--; s.allowedRepeatedCalls < 0 {
 			s.Fatalf("the call of a finished batch is repeated")
 		}
 	}
+
 	s.lastResponseNumber++
 	answer := fmt.Sprint(s.lastResponseNumber)
 	s.responsesByRecord[c.recordID] = append(s.responsesByRecord[c.recordID], answer)

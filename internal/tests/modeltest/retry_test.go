@@ -18,11 +18,17 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// With the default seed, only the first two kinds of output are picked. So this test and the next list them in
+// This file runs one job through a series of failures until its output is complete. Each round injects a failure,
+// starts or continues the job, checks the output, and then fixes or changes something, as a user would. Only the first
+// few rounds have failures, so the job must eventually succeed. The output must never contain a record twice, and
+// fakeService checks that finished calls are not repeated.
+
+// With the default seed, only the first two kinds of output are picked. This test and the next therefore list them in
 // different orders, to cover all kinds.
 func TestRetries_WriteEachRecordOnceLocally(t *testing.T) {
 	runRetrySequences(t, true, fileOutput, tableOutput, folderOutput)
 }
+
 func TestRetries_WriteEachRecordOnceOnCluster(t *testing.T) {
 	runRetrySequences(t, false, folderOutput, fileOutput, tableOutput)
 }
@@ -42,7 +48,7 @@ func runRetrySequences(t *testing.T, isLocal bool, targets ...outputKind) {
 	})
 }
 
-// outputKind is the kind of a story's output.
+// outputKind is the kind of a retry sequence's output.
 type outputKind string
 
 const (
@@ -51,7 +57,8 @@ const (
 	tableOutput  outputKind = "table"
 )
 
-// inputRecordCount is the number of records in a story's input. The records are the consecutive numbers starting at 1.
+// inputRecordCount is the number of records in a retry sequence's input. The records are the consecutive numbers
+// starting at 1.
 const inputRecordCount = 8
 
 // retrySequence is one job, from its first command until its output is complete.
@@ -80,7 +87,11 @@ var stepsBetweenAttempts = []struct {
 	isPossible func(*retrySequence) bool
 	take       func(*retrySequence)
 }{
-	{20, func(s *retrySequence) bool { return s.outputKind != fileOutput && !s.mayHavePartialCommit }, (*retrySequence).appendRowWithOtherJob},
+	{
+		20, func(s *retrySequence) bool {
+			return s.outputKind != fileOutput && !s.mayHavePartialCommit
+		}, (*retrySequence).appendRowWithOtherJob,
+	},
 	{15, func(s *retrySequence) bool { return s.jobKey != "" && s.jobID != "" }, (*retrySequence).checkKeyReuseIsRefused},
 	{10, func(s *retrySequence) bool { return s.jobID != "" && !s.isComplete }, (*retrySequence).completeWithNewJob},
 }
@@ -104,25 +115,32 @@ func (s *retrySequence) run() {
 	s.outcomeCounts.increment("job", s.code.name, "to a "+string(s.outputKind))
 }
 
-// injectRandomFailure makes a record fail, or returns a way to stop the next attempt, or both.
+// injectRandomFailure makes a record fail, or returns a way to interrupt the next attempt, or both.
 func (s *retrySequence) injectRandomFailure() *interruption {
 	missing := slices.DeleteFunc(allRecordIDs(), func(id int) bool { return s.responsesByRecord[id] != nil })
 	fails := len(missing) > 0 && percentChance(s.T, 55)
 	if fails {
 		s.injectCallFailure(pickRandom(s.T, missing...), pickRandom(s.T, callFailures...))
 	}
+
 	if s.hasShortTimeout() || fails && percentChance(s.T, 70) {
 		return nil
 	}
-	planned := pickRandom(s.T, slices.DeleteFunc(slices.Clone(interruptions), func(p interruption) bool { return s.isLocal && p.needsCluster })...)
+
+	// Plan an interruption after a random number of calls or, with the tripwire, of operations on the output. The
+	// numbers are roughly how many operations each kind of output needs.
+	planned := pickRandom(s.T, slices.DeleteFunc(slices.Clone(interruptions),
+		func(p interruption) bool { return s.isLocal && p.needsCluster })...)
 	if planned.eventsBeforeInterrupt = randomIntBelow(s.T, len(missing)); planned.usesTripwire {
-		planned.eventsBeforeInterrupt = randomIntBelow(s.T, map[outputKind]int{fileOutput: 2, folderOutput: 24, tableOutput: 140}[s.outputKind])
+		planned.eventsBeforeInterrupt = randomIntBelow(s.T, map[outputKind]int{
+			fileOutput: 2, folderOutput: 24, tableOutput: 140,
+		}[s.outputKind])
 	}
 	return &planned
 }
 
-// startOrContinueJob starts or continues the job. If a command is refused, it follows the advice in the error. If no fault or
-// stop is planned, the job must then be complete.
+// startOrContinueJob starts or continues the job. If a command is refused, it runs the command that the error suggests.
+// Unless a failure was injected, the job must then be complete.
 func (s *retrySequence) startOrContinueJob(planned *interruption) {
 	name, args := s.nextCommand()
 	r := s.runAttempt(args, planned)
@@ -135,6 +153,7 @@ func (s *retrySequence) startOrContinueJob(planned *interruption) {
 		s.outcomeCounts.increment(name, "refused with "+kind)
 		name, args = "advice", s.suggestedCommand(r)
 	}
+
 	// After a kill during a commit, a retry only finishes that commit. Any records that the commit lacks need a
 	// second retry.
 	onlyCommitted := s.mayHavePartialCommit && r.summary.GetJob().GetState() == pb.JobState_JOB_STATE_PARTIAL
@@ -143,6 +162,7 @@ func (s *retrySequence) startOrContinueJob(planned *interruption) {
 	if s.isComplete = r.exitStatus == 0 && !isPartial || wasComplete; !s.isComplete && !r.hadInjectedFailure && !onlyCommitted {
 		s.Fatalf("%s has status %d without a cause", name, r.exitStatus)
 	}
+
 	s.mayHavePartialCommit = s.mayHavePartialCommit && !onlyCommitted
 	s.outcomeCounts.increment(name, fmt.Sprint("status ", r.exitStatus))
 	if s.checkOutput(); s.isComplete && percentChance(s.T, 50) {
@@ -160,8 +180,8 @@ func (s *retrySequence) suggestedCommand(r attemptResult) []string {
 	return slices.Concat(remedy.GetCommand()[1:], remedy.GetFlags(), formatFlags(s.unsentLimitFlags))
 }
 
-// runExpectingNoEffect runs a command that must do nothing. It checks that the command makes no call to the test service, and
-// leaves the output as it is.
+// runExpectingNoEffect runs a command that must do nothing. It checks that the command makes no call to fakeService,
+// and leaves the output as it is.
 func (s *retrySequence) runExpectingNoEffect(name string, args []string) attemptResult {
 	before := fmt.Sprint(s.readOutputRows())
 	r := s.runAttempt(args, nil)
@@ -172,6 +192,8 @@ func (s *retrySequence) runExpectingNoEffect(name string, args []string) attempt
 	return r
 }
 
+// checkRerunAfterSuccess checks that another command leaves a complete job alone. A retry by ID must exit with status
+// 1, and any other command with 0.
 func (s *retrySequence) checkRerunAfterSuccess() {
 	s.applyRandomChanges()
 	name, args := s.nextCommand()
@@ -184,6 +206,7 @@ func (s *retrySequence) checkRerunAfterSuccess() {
 	}
 }
 
+// checkKeyReuseIsRefused checks that a job with another input can't take this job's --key.
 func (s *retrySequence) checkKeyReuseIsRefused() {
 	writeFile(filepath.Join(s.dir, "other.txt"), "1\n")
 	r := s.runExpectingNoEffect("another job with the key", s.fullJobCommand("other.txt"))
@@ -196,29 +219,37 @@ func (s *retrySequence) checkKeyReuseIsRefused() {
 // the records' IDs.
 func (s *retrySequence) appendRowWithOtherJob() {
 	s.otherJobsRowCount++
-	query := fmt.Sprintf("SELECT %d::BIGINT AS id, 0::BIGINT AS answer%s FROM input LIMIT 1", inputRecordCount+s.otherJobsRowCount, s.code.extraColumnsSQL)
-	// Run in another directory, so that the story's job stays the newest job in its own directory.
+	query := fmt.Sprintf("SELECT %d::BIGINT AS id, 0::BIGINT AS answer%s FROM input LIMIT 1",
+		inputRecordCount+s.otherJobsRowCount, s.code.extraColumnsSQL)
+	// Run in another directory, so that the sequence's job stays the newest job in its own directory.
 	s.workDir = s.env.rootDir
-	if r := s.runAttempt(slices.Concat(s.subcommandArgs(), []string{query, s.randomPathSpelling("in.txt")}, s.outputFlags()), nil); r.exitStatus != 0 {
+	if r := s.runAttempt(slices.Concat(s.subcommandArgs(), []string{query, s.randomPathSpelling("in.txt")}, s.outputFlags()),
+		nil); r.exitStatus != 0 {
 		s.Fatalf("another job can't append")
 	}
+
 	s.workDir = s.dir
 	s.checkOutput()
 	s.outcomeCounts.increment("another job appends")
 }
 
-// completeWithNewJob completes the output with a new job. It then checks that a retry of the first job is refused as stale.
+// completeWithNewJob completes the output with a new job. It then checks that a retry of the first job is refused as
+// stale.
 func (s *retrySequence) completeWithNewJob() {
 	s.fixCallFailures(true)
 	_, stale := s.commandByIDOrKey()
+
 	s.jobKey, s.jobID, s.responsesByRecord, s.initialTimeZone = "", "", map[int][]string{}, s.timeZone
-	if s.usesOverwriteFlag = s.mayHavePartialCommit || len(s.readOutputRows()) > s.otherJobsRowCount || percentChance(s.T, 30); s.usesOverwriteFlag {
+	if s.usesOverwriteFlag = s.mayHavePartialCommit || len(s.readOutputRows()) > s.otherJobsRowCount ||
+		percentChance(s.T, 30); s.usesOverwriteFlag {
 		s.otherJobsRowCount = 0
 	}
+
 	if s.isComplete = s.runAttempt(s.fullJobCommand("in.txt"), nil).exitStatus == 0; !s.isComplete {
 		s.Fatalf("a new job can't complete the output")
 	}
 	s.checkOutput()
+
 	if r := s.runExpectingNoEffect("a stale retry", stale); r.exitStatus == 0 && !strings.Contains(r.stderr, "is complete") {
 		s.Fatalf("a stale retry is not refused")
 	}
@@ -239,16 +270,18 @@ func (s *retrySequence) readOutputRows() (rows []observedRow) {
 	return rows
 }
 
-// checkOutput checks that no record appears twice in the output, and that each record has an answer that the test
-// service really gave. The rows of other jobs must be present. If the job is complete, all of its records must be
+// checkOutput checks that no record appears twice in the output, and that each record has a response that fakeService
+// really sent for it. The rows of other jobs must be present. If the job is complete, all of its records must be
 // present too.
 func (s *retrySequence) checkOutput() {
 	if s.mayHavePartialCommit = s.mayHavePartialCommit && !s.isComplete; s.mayHavePartialCommit && s.outputKind == folderOutput {
 		return // skip a folder that is marked as unfinished; TestWrites_MatchModelInFolder covers that case
 	}
+
 	rows, expected := s.readOutputRows(), 0
 	hour := fmt.Sprint(time.Unix(0, 0).In(must.Get(time.LoadLocation(s.initialTimeZone))).Hour())
 	s.Logf("the output: %v", rows)
+
 	for id := 1; id <= inputRecordCount+s.otherJobsRowCount; id++ {
 		own := slices.DeleteFunc(slices.Clone(rows), func(r observedRow) bool { return fmt.Sprint(r["id"]) != fmt.Sprint(id) })
 		expected += len(own)
@@ -262,6 +295,7 @@ func (s *retrySequence) checkOutput() {
 			s.Fatalf("record %d lacks the job's first time zone, %s", id, s.initialTimeZone)
 		}
 	}
+
 	if len(rows) > expected {
 		s.Fatalf("the output has rows that no job has meant")
 	}
@@ -279,11 +313,13 @@ func (s *retrySequence) setUp() {
 	s.fakeService = fakeService{responsesByRecord: map[int][]string{}, failuresByRecord: map[int]*callFailure{}}
 	s.randomizeUser()
 	s.outputKind = pickRandom(s.T, s.possibleOutputKinds...)
+
 	var input strings.Builder
 	for _, id := range allRecordIDs() {
 		fmt.Fprintln(&input, id)
 	}
 	writeFile(filepath.Join(s.dir, "in.txt"), input.String())
+
 	must.Do(os.Mkdir(filepath.Join(s.dir, outputParentDir), 0o755))
 	must.Do(os.Mkdir(filepath.Join(s.dir, "elsewhere"), 0o755))
 	must.Do(os.Symlink(".", filepath.Join(s.dir, "link")))

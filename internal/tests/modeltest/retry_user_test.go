@@ -14,7 +14,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/testenv"
 )
 
-// simulatedUser has the commands and the environment of a story's user.
+// This file generates the commands of a retry sequence. Between two commands, the simulated user changes things that
+// must not affect the job's identity: limits, the code, the working directory, the spelling of paths, the time zone and
+// the host name. Millrace must still recognize the job and continue it.
+
+// simulatedUser has the commands and the environment of a retry sequence's user.
 type simulatedUser struct {
 	code                                             userCode
 	jobKey                                           string
@@ -28,8 +32,7 @@ type simulatedUser struct {
 	workDir, timeZone, initialTimeZone, hostname string
 }
 
-// userCode is one kind of user code, such as a script or a Python function, that calls the test service for each
-// record.
+// userCode is one kind of user code, such as a script or a Python function, that calls fakeService for each record.
 type userCode struct {
 	name, file      string
 	extraColumnsSQL string // SQL for the columns after id and answer
@@ -56,8 +59,8 @@ var userCodeVariants = []userCode{
 	}},
 }
 
-// scriptCommand returns the job's command. It always spells the path the same way, because commands are compared as text
-// and another spelling would make a different job.
+// scriptCommand returns the job's command. It always spells the path the same way, because commands are compared as
+// text and another spelling would make a different job.
 func (s *retrySequence) scriptCommand() string {
 	if s.usesUploadFlag {
 		return "./call.sh {}"
@@ -65,7 +68,7 @@ func (s *retrySequence) scriptCommand() string {
 	return filepath.Join(s.dir, "call.sh") + " {}"
 }
 
-// limitValuesByFlag has the values that a story may give to flags. None of them makes the job fail.
+// limitValuesByFlag has the values that a retry sequence may give to flags. None of them makes the job fail.
 var limitValuesByFlag = map[string][]string{
 	"concurrency": {"1", "2", "3"},
 	"retries":     {"0", "1"},
@@ -76,13 +79,16 @@ var limitValuesByFlag = map[string][]string{
 
 func (s *retrySequence) randomizeUser() {
 	s.simulatedUser = simulatedUser{
-		code: pickRandom(s.T, userCodeVariants[0], userCodeVariants[0], userCodeVariants[1], userCodeVariants[2]), limitFlags: map[string]string{}, unsentLimitFlags: map[string]string{},
+		code:       pickRandom(s.T, userCodeVariants[0], userCodeVariants[0], userCodeVariants[1], userCodeVariants[2]),
+		limitFlags: map[string]string{}, unsentLimitFlags: map[string]string{},
 		workDir: s.dir, timeZone: testenv.TimeZone, initialTimeZone: testenv.TimeZone, hostname: "first",
 	}
+
 	s.usesStoreFlag, s.usesUploadFlag = s.isLocal && percentChance(s.T, 30), !s.isLocal && percentChance(s.T, 30)
 	if percentChance(s.T, 60) {
 		s.jobKey = "key of " + filepath.Base(s.dir)
 	}
+
 	s.renewEnvToken()
 	s.setLimitFlag("concurrency", pickRandom(s.T, limitValuesByFlag["concurrency"]...))
 	s.randomizeLimitFlags()
@@ -100,11 +106,13 @@ func (s *retrySequence) randomizeLimitFlags() {
 	}
 }
 
+// renewEnvToken changes an environment variable that the job passes to its calls, like a renewed credential.
 func (s *retrySequence) renewEnvToken() {
 	s.envToken++
 	s.setLimitFlag("env", fmt.Sprint("TICKET=", s.envToken))
 }
 
+// editCode writes a new version of the user's code, which reports its version with each call.
 func (s *retrySequence) editCode() {
 	s.codeVersion++
 	s.Logf("the code has version %d", s.codeVersion)
@@ -131,7 +139,7 @@ func (s *retrySequence) applyRandomChanges() {
 	}
 }
 
-// randomPathSpelling returns a path for a file in the story's directory, picked at random from equivalent spellings.
+// randomPathSpelling returns a path for a file in the sequence's directory, picked at random from equivalent spellings.
 func (s *retrySequence) randomPathSpelling(name string) string {
 	relative := must.Get(filepath.Rel(must.Get(filepath.EvalSymlinks(s.workDir)), s.dir)) + "/"
 	folder := pickRandom(s.T, strings.TrimPrefix(relative, "./"), relative, s.dir+"/", relative+"link/", relative+"elsewhere/../")
@@ -163,6 +171,8 @@ func (s *retrySequence) commandByIDOrKey() (name string, args []string) {
 	return "retry ID", slices.Concat([]string{"retry", s.jobID}, s.storeFlag(), formatFlags(s.unsentLimitFlags))
 }
 
+// fullJobCommand returns the command that defines the whole job, as opposed to a retry. With --upload, it also returns
+// the user to the sequence's directory.
 func (s *retrySequence) fullJobCommand(input string) []string {
 	flags := append(formatFlags(s.limitFlags), "--batch=1", "--format=lines")
 	if s.jobKey != "" {

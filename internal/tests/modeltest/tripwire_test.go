@@ -21,6 +21,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
+// This file kills a process at an exact point of a commit, which a timer could not hit reliably. Every operation on a
+// destination first calls admitOperation: file operations through a seccomp filter, packets for PostgreSQL through a
+// TCP proxy, and requests to a bucket through the fault hook in folder_test.go.
+
 // tripwire kills a process just before its nth operation on the destination. An operation is a rename, link or
 // unlink on disk, a request that changes a bucket, or a packet sent to PostgreSQL. Millrace is unaware of the
 // tripwire.
@@ -34,6 +38,7 @@ type tripwire struct {
 	watchedFolder       string // only file operations below this folder count
 }
 
+// arm makes the tripwire call kill just before the nth operation from now, and reject that and all later operations.
 func (w *tripwire) arm(n int, folder string, kill func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -67,6 +72,7 @@ func (w *tripwire) launch(cmd *exec.Cmd) (p *harness.Process, err error) {
 	if !w.watchesFiles {
 		return harness.Launch(cmd)
 	}
+
 	started := make(chan error)
 	go func() {
 		runtime.LockOSThread() // never unlocked, because a filter can't be removed
@@ -76,6 +82,7 @@ func (w *tripwire) launch(cmd *exec.Cmd) (p *harness.Process, err error) {
 			return
 		}
 		defer unix.Close(listener)
+
 		var child int
 		cmd.SysProcAttr.PidFD = &child
 		p, err = harness.Launch(cmd)
@@ -91,6 +98,7 @@ func (w *tripwire) launch(cmd *exec.Cmd) (p *harness.Process, err error) {
 // interceptSyscalls installs a seccomp filter on this thread and its future children. Each of the given system calls
 // then blocks until it is approved through the returned file descriptor. See seccomp_unotify(2).
 func interceptSyscalls(numbers ...uint32) (int, error) {
+	// The BPF program loads the call's number, compares it with each of the numbers, and allows any other call.
 	filter := []unix.SockFilter{{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}}
 	for _, number := range numbers {
 		filter = append(filter,
@@ -98,17 +106,19 @@ func interceptSyscalls(numbers ...uint32) (int, error) {
 			unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF})
 	}
 	filter = append(filter, unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW})
+
 	must.Do(unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
 	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
-	listener, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, unix.SECCOMP_FILTER_FLAG_NEW_LISTENER, uintptr(unsafe.Pointer(&program)))
+	listener, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, unix.SECCOMP_FILTER_FLAG_NEW_LISTENER,
+		uintptr(unsafe.Pointer(&program)))
 	if errno != 0 {
 		return 0, errno
 	}
 	return int(listener), nil
 }
 
-// seccompNotification is the kernel's struct seccomp_notif. The first two arguments of each intercepted call are a folder
-// and a path.
+// seccompNotification is the kernel's struct seccomp_notif. The first two arguments of each intercepted call are a
+// folder and a path.
 type seccompNotification struct {
 	id                 uint64
 	threadID           uint32
@@ -124,14 +134,15 @@ type seccompResponse struct {
 	flags uint32
 }
 
-// serveInterceptedSyscalls approves the child's intercepted system calls, unless the tripwire fires. It returns when the child
-// has ended.
+// serveInterceptedSyscalls approves the child's intercepted system calls, unless the tripwire fires. It returns when
+// the child has ended.
 func (w *tripwire) serveInterceptedSyscalls(listener, child int) {
 	events := []unix.PollFd{{Fd: int32(listener), Events: unix.POLLIN}, {Fd: int32(child), Events: unix.POLLIN}}
 	for events[1].Revents == 0 {
 		if _, err := unix.Poll(events, -1); err != nil || events[0].Revents == 0 {
 			continue
 		}
+
 		var call seccompNotification
 		_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(listener), unix.SECCOMP_IOCTL_NOTIF_RECV, uintptr(unsafe.Pointer(&call)))
 		if errno == 0 && (!w.touchesWatchedFolder(call) || w.admitOperation()) {
@@ -148,6 +159,8 @@ func (w *tripwire) touchesWatchedFolder(call seccompNotification) bool {
 	if w.watchedFolder == "" {
 		return false
 	}
+
+	// Read the path from the caller's memory.
 	memory, err := os.Open(fmt.Sprintf("/proc/%d/mem", call.threadID))
 	if err != nil {
 		return false
@@ -156,6 +169,8 @@ func (w *tripwire) touchesWatchedFolder(call seccompNotification) bool {
 	text := make([]byte, unix.PathMax)
 	memory.ReadAt(text, call.pathPointer) // ignore the error, because even a short read includes the path
 	path := unix.ByteSliceToString(text)
+
+	// Resolve a relative path against the call's folder descriptor, or the working directory.
 	if !filepath.IsAbs(path) {
 		link := fmt.Sprint("fd/", call.dirFD)
 		if int32(call.dirFD) == unix.AT_FDCWD {
@@ -164,12 +179,13 @@ func (w *tripwire) touchesWatchedFolder(call seccompNotification) bool {
 		base, _ := os.Readlink(fmt.Sprintf("/proc/%d/%s", call.threadID, link))
 		path = filepath.Join(base, path)
 	}
+
 	_, err = os.Lstat(path)
 	return err == nil && strings.HasPrefix(path, w.watchedFolder)
 }
 
-// startTCPProxy returns the address of a TCP proxy for a server. Each packet from a client counts as one operation for the
-// tripwire.
+// startTCPProxy returns the address of a TCP proxy for a server. Each packet from a client counts as one operation for
+// the tripwire.
 func (w *tripwire) startTCPProxy(t *testing.T, server string) string {
 	listener := must.Get(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { listener.Close() })

@@ -12,6 +12,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// This file generates the jobs of a write sequence. Each column draws its values from a small domain, so that different
+// writes often share a partition. A later write may switch to another domain of the same family, such as from BIGINT to
+// DOUBLE, which Millrace must either refuse or convert correctly.
+
 // column is a column of a write's result.
 type column struct {
 	name string
@@ -40,7 +44,9 @@ var (
 
 	// domainFamilies lists groups of domains. In different writes, a column may have any domain of its group.
 	domainFamilies = [][]*valueDomain{
-		{bigintDomain, doubleDomain, decimalDomain, smallIntegerDomain}, {cityNameDomain, punctuatedTextDomain}, {numericTextDomain, bigintDomain}, {timestampDomain, dateDomain}, {cityNameDomain, nullLikeTextDomain}, {booleanDomain, doubleDomain, cityNameDomain},
+		{bigintDomain, doubleDomain, decimalDomain, smallIntegerDomain}, {cityNameDomain, punctuatedTextDomain},
+		{numericTextDomain, bigintDomain}, {timestampDomain, dateDomain}, {cityNameDomain, nullLikeTextDomain},
+		{booleanDomain, doubleDomain, cityNameDomain},
 	}
 	outputFormats       = []string{"parquet", "csv", "json", "parquet", "csv.gz", "json.zst", "arrow"}
 	parquetCompressions = []string{"", "snappy", "zstd", "gzip"}
@@ -76,6 +82,7 @@ func (w *writeJob) query() string {
 		}
 		selected = append(selected, fmt.Sprintf("CAST(CASE id %s END AS %s) AS %s", cases, c.sqlType, c.name))
 	}
+
 	query := "SELECT " + strings.Join(selected, ", ") + " FROM input WHERE id > 0"
 	if w.hasOrderBy {
 		query += " ORDER BY 1"
@@ -97,8 +104,8 @@ func (w *writeJob) layoutFieldsByFlag() map[string]*string {
 	return map[string]*string{"output-format": &w.format, "compression": &w.compression, "partition-by": &w.partitionBy}
 }
 
-// hasWarnedOfChange reports whether a changed value is acceptable, because one of the job's notes has warned the user about
-// that change.
+// hasWarnedOfChange reports whether a changed value is acceptable, because one of the job's notes has warned the user
+// about that change.
 func (w *writeJob) hasWarnedOfChange(column, want, got string) bool {
 	return slices.ContainsFunc(w.notes, func(n *pb.Note) bool {
 		isOfEmptyTexts := strings.Contains(n.GetValues()["change"], "empty texts")
@@ -106,8 +113,8 @@ func (w *writeJob) hasWarnedOfChange(column, want, got string) bool {
 	})
 }
 
-// uniformIntGenerator generates uniformly distributed numbers below 1024. Rapid's own integer generators favour the ends of
-// their range.
+// uniformIntGenerator generates uniformly distributed numbers below 1024. Rapid's own integer generators favour the
+// ends of their range.
 var uniformIntGenerator = rapid.Custom(func(t *rapid.T) (n int) {
 	for _, bit := range rapid.SliceOfN(rapid.Bool(), 10, 10).Draw(t, "bits") {
 		if n *= 2; bit {
@@ -125,11 +132,17 @@ func pickRandom[T any](t *rapid.T, from ...T) T  { return from[randomIntBelow(t,
 // progress.
 func (s *writeSequence) randomWrite(how writeMode, rows int) *writeJob {
 	s.writeCount++
-	w := &writeJob{sequenceNumber: s.writeCount, fileStem: fmt.Sprint("job", s.writeCount), mode: how, columns: s.randomColumns(), hasOrderBy: percentChance(s.T, 10), isLocal: percentChance(s.T, 20)}
+	w := &writeJob{
+		sequenceNumber: s.writeCount, fileStem: fmt.Sprint("job", s.writeCount), mode: how, columns: s.randomColumns(),
+		hasOrderBy: percentChance(s.T, 10), isLocal: percentChance(s.T, 20),
+	}
+
+	// Each write has its own IDs, except in a table with a key, where they overlap so that rows are updated.
 	first := 10 * s.writeCount
 	if s.hasKey {
 		first = 1 + randomIntBelow(s.T, 6)
 	}
+
 	for i := range rows {
 		values := map[string]string{}
 		for _, c := range w.columns {
@@ -138,6 +151,7 @@ func (s *writeSequence) randomWrite(how writeMode, rows int) *writeJob {
 		values["id"] = fmt.Sprint(first + i)
 		w.rows = append(w.rows, modelRow{values, w})
 	}
+
 	if percentChance(s.T, 25) {
 		w.extraFlags = []string{"--batch=2"}
 	}
@@ -147,6 +161,7 @@ func (s *writeSequence) randomWrite(how writeMode, rows int) *writeJob {
 	return w
 }
 
+// randomColumns returns the columns of the next write. Half of the later writes add, reorder, drop or retype a column.
 func (s *writeSequence) randomColumns() []column {
 	drawn := func(name string) column { return column{name, pickRandom(s.T, s.domainsByColumn[name]...)} }
 	if len(s.schemaDefiningWrites) == 0 {
@@ -156,6 +171,7 @@ func (s *writeSequence) randomColumns() []column {
 	if !percentChance(s.T, 50) {
 		return columns
 	}
+
 	name := pickRandom(s.T, "k", "k", "v", "v", "extra")
 	switch at := slices.IndexFunc(columns, func(c column) bool { return c.name == name }); {
 	case at < 0:
@@ -172,6 +188,8 @@ func (s *writeSequence) randomColumns() []column {
 	return columns
 }
 
+// randomLayout returns the layout options of the next write. For an existing folder, it usually omits an option or
+// repeats the folder's value.
 func (s *writeSequence) randomLayout(how writeMode) fileLayout {
 	isNew := s.layout.format == "" || how == modeOverwrite
 	option := func(present string, all []string) string {

@@ -10,6 +10,10 @@ import (
 	"strings"
 )
 
+// This file models the content of a destination, and decides which writes Millrace must accept or refuse. It does no
+// I/O. afterCommit and afterRetry return a new model, so the test can compute the expected state before it runs a
+// command, and keep the old state if the command is refused.
+
 // nullText is the text that stands for a NULL value in the model.
 const nullText = "<NULL>"
 
@@ -62,20 +66,23 @@ type destinationModel struct {
 	schemaDefiningWrites []*writeJob
 }
 
-// requiredWriteOutcome says whether a write must be accepted. Millrace may accept or refuse different columns and types, but
-// if it accepts them, all readers must see the right rows.
+// requiredWriteOutcome says whether a write must be accepted. Millrace may accept or refuse different columns and
+// types, but if it accepts them, all readers must see the right rows.
 func (m *destinationModel) requiredWriteOutcome(w *writeJob) requiredOutcome {
 	startsOver := len(m.schemaDefiningWrites) == 0 || w.mode == modeOverwrite && !m.isTable
 	hasRows := len(m.rows) > 0
 	switch {
+	// There are no partitions to overwrite.
 	case w.mode == modeOverwritePartitions && cmp.Or(w.partitionBy, m.layout.partitionBy) == "":
 		return mustRefuse
 	case startsOver:
 		return mustAccept
+	// Adding to existing rows needs --append, or a key.
 	case hasRows && w.mode == modeCreate && !m.hasKey:
 		return mustRefuse
 	case hasRows && m.conflictsWithLayout(w.fileLayout):
 		return mustRefuse
+	// An empty folder may still have a layout, and csv may or may not match csv.gz.
 	case !hasRows && !m.isTable, !w.matchesWhereSet(m.layout):
 		return mayRefuse
 	case !m.matchesAllSchemas(w):
@@ -84,11 +91,14 @@ func (m *destinationModel) requiredWriteOutcome(w *writeJob) requiredOutcome {
 	return mustAccept
 }
 
-// requiredRetryOutcome says whether a retry must be accepted. That is the case as long as all of the job's rows are still in
-// the output, and can be distinguished from other rows.
+// requiredRetryOutcome says whether a retry must be accepted. That is the case as long as all of the job's rows are
+// still in the output, and can be distinguished from other rows.
 func (m *destinationModel) requiredRetryOutcome(w *writeJob) requiredOutcome {
 	own := len(slices.DeleteFunc(slices.Clone(m.rows), func(r modelRow) bool { return r.writtenBy != w }))
 	isIntact := own == len(w.rows)-len(w.deadLetterRows)
+
+	// isAnonymous means that nothing in the table identifies the job's rows, and isOvertaken that a later job has
+	// written to the partition that the retry replaces.
 	isAnonymous := m.isTable && !m.hasKey && w.hasOrderBy
 	isOvertaken := slices.ContainsFunc(m.rows, func(r modelRow) bool {
 		return m.isInRetriedPartition(r, w) && r.writtenBy.sequenceNumber > w.sequenceNumber
@@ -99,8 +109,8 @@ func (m *destinationModel) requiredRetryOutcome(w *writeJob) requiredOutcome {
 	return mustAccept
 }
 
-// conflictsWithLayout reports whether a write's options contradict the layout of the folder's files. The format csv matches
-// any compression, such as csv.gz.
+// conflictsWithLayout reports whether a write's options contradict the layout of the folder's files. The format csv
+// matches any compression, such as csv.gz.
 func (m *destinationModel) conflictsWithLayout(options fileLayout) bool {
 	if strings.HasPrefix(m.layout.format, options.format) {
 		options.format = ""
@@ -112,8 +122,8 @@ func (m *destinationModel) matchesAllSchemas(w *writeJob) bool {
 	return !slices.ContainsFunc(m.schemaDefiningWrites, func(earlier *writeJob) bool { return !m.hasCompatibleColumns(w, earlier) })
 }
 
-// hasCompatibleColumns reports whether a write has all columns of an earlier write. Extra columns are allowed only in a folder
-// whose format is not CSV.
+// hasCompatibleColumns reports whether a write has all columns of an earlier write. Extra columns are allowed only in a
+// folder whose format is not CSV.
 func (m *destinationModel) hasCompatibleColumns(w, earlier *writeJob) bool {
 	if strings.HasPrefix(m.layout.format, "csv") {
 		return slices.Equal(w.columns, earlier.columns)
@@ -124,6 +134,7 @@ func (m *destinationModel) hasCompatibleColumns(w, earlier *writeJob) bool {
 
 // afterCommit returns the model after a write has committed some of its rows.
 func (m destinationModel) afterCommit(w *writeJob, how writeMode, rows []modelRow) destinationModel {
+	// A new row replaces the old rows with the same ID or, when partitions are overwritten, in the same partition.
 	identity := "id"
 	if how == modeOverwritePartitions {
 		identity = cmp.Or(w.partitionBy, m.layout.partitionBy)
@@ -132,6 +143,8 @@ func (m destinationModel) afterCommit(w *writeJob, how writeMode, rows []modelRo
 		return how == modeOverwrite || slices.ContainsFunc(rows, func(r modelRow) bool { return r.equalInColumns(old, identity) })
 	}
 	m.rows = append(slices.DeleteFunc(slices.Clone(m.rows), isReplaced), rows...)
+
+	// A table keeps the schema of its first write, whereas each file of a folder has its own.
 	if how == modeOverwrite && !m.isTable {
 		m.schemaDefiningWrites = nil
 	}
@@ -169,6 +182,7 @@ func (m *destinationModel) matchesObservedRows(seen []observedRow) bool {
 	return len(seen) == len(m.rows) && !slices.ContainsFunc(m.rows, isMissing)
 }
 
+// matchesObserved reports whether a reader's row equals this row. Columns that other writes have added must be NULL.
 func (r modelRow) matchesObserved(seen observedRow) bool {
 	for name, value := range seen {
 		if _, written := r.values[name]; !written && value != nil {

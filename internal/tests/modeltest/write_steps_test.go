@@ -19,6 +19,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
+// This file runs a write sequence: two to five random steps against one destination. Each step computes the model that
+// it should produce, and whether it must be accepted (write_model_test.go). runAndCheck then runs the command,
+// sometimes kills it during its commit, and compares the destination with the new or the old model.
+
 // destination is a folder or a table, as tools other than Millrace see it.
 type destination interface {
 	// outputLocation is the value of --output.
@@ -49,8 +53,8 @@ type writeSequence struct {
 	writeAwaitingRetry *writeJob // the latest job that has dead-lettered records, until its retry
 }
 
-// writeSequenceSteps lists the kinds of steps. Each step of a sequence is picked at random from the kinds that are possible,
-// according to their weights.
+// writeSequenceSteps lists the kinds of steps. Each step of a sequence is picked at random from the kinds that are
+// possible, according to their weights.
 var writeSequenceSteps = []struct {
 	weight     int
 	isPossible func(*writeSequence) bool
@@ -69,7 +73,10 @@ func alwaysPossible(*writeSequence) bool { return true }
 
 func (s *writeSequence) run() {
 	s.destinationModel = s.destination.emptyModel()
-	s.domainsByColumn = map[string][]*valueDomain{"k": pickRandom(s.T, domainFamilies...), "v": pickRandom(s.T, domainFamilies...), "extra": {cityNameDomain}}
+	s.domainsByColumn = map[string][]*valueDomain{
+		"k": pickRandom(s.T, domainFamilies...), "v": pickRandom(s.T, domainFamilies...), "extra": {cityNameDomain},
+	}
+
 	for range pickRandom(s.T, 2, 2, 2, 3, 3, 3, 4, 5) {
 		var possible []func(*writeSequence)
 		for _, step := range writeSequenceSteps {
@@ -89,6 +96,7 @@ func newWriteStep(how writeMode) func(*writeSequence) {
 		if len(w.rows) > 1 && s.writeAwaitingRetry == nil && percentChance(s.T, 20) {
 			w.deadLetterRows = []modelRow{pickRandom(s.T, w.rows...)}
 		}
+
 		var followed []string
 		for name := cmp.Or(string(how), "write"); !s.tryWrite(name, w); name = "advice" {
 			refusal := w.summary.GetError()
@@ -104,6 +112,7 @@ func newWriteStep(how writeMode) func(*writeSequence) {
 
 // tryWrite runs a write, and reports whether it was accepted.
 func (s *writeSequence) tryWrite(name string, w *writeJob) bool {
+	// Write the input. A row that is to become a dead letter names a lock file, for which failIfLocked fails.
 	input, lock := "id,lock\n0,none\n", filepath.Join(s.dir, w.fileStem+".lock")
 	var good []modelRow
 	for _, r := range w.rows {
@@ -116,14 +125,20 @@ func (s *writeSequence) tryWrite(name string, w *writeJob) bool {
 		}
 	}
 	writeFile(filepath.Join(s.dir, w.fileStem+".csv"), input)
-	a := writeAttempt{name: name, write: w, args: s.prepareCommandLine(w), required: s.requiredWriteOutcome(w), wantModel: s.afterCommit(w, w.mode, good)}
+
+	a := writeAttempt{
+		name: name, write: w, args: s.prepareCommandLine(w), required: s.requiredWriteOutcome(w), wantModel: s.afterCommit(w, w.mode, good),
+	}
 	if a.injectsKill = a.required == mustAccept && percentChance(s.T, killPercent); a.injectsKill && w.isLocal {
 		a.args = append(a.args, "--key", filepath.Base(s.dir)+w.fileStem)
 	}
+
 	earlier := s.layout
 	if !s.runAndCheck(a) {
 		return false
 	}
+
+	// The files must have the requested layout, and a write that keeps earlier rows must also keep their layout.
 	keepsLayout := len(s.rows) > len(good) || w.mode == modeOverwritePartitions
 	if len(good) > 0 && (s.conflictsWithLayout(w.fileLayout) || keepsLayout && !earlier.matchesWhereSet(s.layout)) {
 		s.Fatalf("the files were %+v, the options %+v, and the files are %+v", earlier, w.fileLayout, s.layout)
@@ -134,11 +149,13 @@ func (s *writeSequence) tryWrite(name string, w *writeJob) bool {
 	return true
 }
 
+// prepareCommandLine returns the arguments of a write. If the write has dead letters, it also writes a job file.
 func (s *writeSequence) prepareCommandLine(w *writeJob) []string {
 	args := []string{"submit", "--wait"}
 	if w.isLocal {
 		args = []string{"run"}
 	}
+
 	if len(w.deadLetterRows) == 0 {
 		args = append(args, w.query(), w.fileStem+".csv")
 	} else {
@@ -147,6 +164,7 @@ func (s *writeSequence) prepareCommandLine(w *writeJob) []string {
 		writeFile(filepath.Join(s.dir, w.fileStem+".yaml"), job)
 		args = append(args, w.fileStem+".yaml", "--max-bad=1", "--retries=1")
 	}
+
 	if w.mode != modeCreate {
 		args = append(args, "--"+string(w.mode))
 	}
@@ -169,6 +187,7 @@ func (s *writeSequence) applyRemedy(w *writeJob) bool {
 	if len(remedies) == 0 {
 		return false
 	}
+
 	remedy := pickRandom(s.T, remedies...)
 	for _, flag := range remedy.GetFlags() {
 		name, value, _ := strings.Cut(strings.TrimPrefix(flag, "--"), "=")
@@ -189,7 +208,10 @@ func (s *writeSequence) retryDeadLetters() {
 	w := s.writeAwaitingRetry
 	s.writeAwaitingRetry = nil
 	must.Do(os.Remove(filepath.Join(s.dir, w.fileStem+".lock")))
-	a := writeAttempt{name: "retry", write: w, args: []string{"retry", w.summary.GetJob().GetId()}, required: s.requiredRetryOutcome(w), wantModel: s.afterRetry(w)}
+	a := writeAttempt{
+		name: "retry", write: w, args: []string{"retry", w.summary.GetJob().GetId()}, required: s.requiredRetryOutcome(w),
+		wantModel: s.afterRetry(w),
+	}
 	if s.hasKey && a.required != mustAccept {
 		return // skip the retry: two jobs have written the same key, and either may win
 	}
@@ -202,9 +224,11 @@ func (s *writeSequence) writeWithAnotherTool() {
 	w.fileLayout = cmp.Or(s.layout, w.fileLayout)
 	// Other tools don't check the destination's columns, so give them only compatible writes.
 	differs := func(earlier *writeJob) bool { return !slices.Equal(earlier.columns, w.columns) }
-	if slices.ContainsFunc(s.schemaDefiningWrites, differs) || slices.ContainsFunc(w.columns, func(c column) bool { return c.valueDomain == nullLikeTextDomain }) {
+	if slices.ContainsFunc(s.schemaDefiningWrites, differs) ||
+		slices.ContainsFunc(w.columns, func(c column) bool { return c.valueDomain == nullLikeTextDomain }) {
 		return
 	}
+
 	tool := s.destination.writeWithOtherTool(s.T, w)
 	s.Logf("%s writes %+v: %s", tool, w.fileLayout, w.query())
 	s.destinationModel = s.afterCommit(w, modeAppend, w.rows)
@@ -226,7 +250,8 @@ type writeAttempt struct {
 	injectsKill bool
 }
 
-// runAndCheck runs a command, checks the rule in the package comment, and reports whether the command was accepted.
+// runAndCheck runs a command, and reports whether it was accepted. An accepted command must leave the destination equal
+// to a.wantModel, and a refused one must leave it unchanged.
 func (s *writeSequence) runAndCheck(a writeAttempt) bool {
 	before := s.destination.snapshot()
 	var result commandResult
@@ -235,11 +260,13 @@ func (s *writeSequence) runAndCheck(a writeAttempt) bool {
 	} else {
 		result = s.runMillrace(a.args...)
 	}
+
 	a.write.summary = result.summary()
 	job := a.write.summary.GetJob()
 	a.write.notes = slices.Concat(a.write.notes, job.GetNotes(), job.GetStats().GetCounters().GetNotes())
 	isPartial := job.GetState() == pb.JobState_JOB_STATE_PARTIAL && a.write.summary.GetError() == ""
 	accepted := result.Status == 0 || isPartial
+
 	switch {
 	case result.Status < 0, accepted && a.required == mustRefuse, !accepted && a.required == mustAccept:
 		// Log the output instead of adding it to the failure. Rapid can't shrink a failure whose message has IDs
@@ -270,12 +297,15 @@ func (s *writeSequence) killAndResume(a *writeAttempt) commandResult {
 	if a.write.isLocal {
 		victim = shell
 	}
+
 	s.Logf("with a kill before operation %d: millrace %q", n, a.args)
-	killed, ended := s.env.runWithTripwire(shell, commandRequest{Dir: s.dir, Args: a.args}, victim, n, filepath.Join(s.dir, outputParentDir))
+	killed, ended := s.env.runWithTripwire(shell, commandRequest{Dir: s.dir, Args: a.args}, victim, n,
+		filepath.Join(s.dir, outputParentDir))
 	if !killed {
 		s.outcomeCounts.increment("kill", "the job had ended")
 		return <-ended
 	}
+
 	s.env.commandShell = nil // don't reuse the shell, which is dead or still waits for the job
 	defer shell.killAndWait()
 	readErr := s.checkKilledCommitIsAtomic(a.wantModel)
@@ -286,6 +316,7 @@ func (s *writeSequence) killAndResume(a *writeAttempt) commandResult {
 	if readErr != nil {
 		s.Fatal(readErr)
 	}
+
 	if !a.write.isLocal {
 		return o
 	}
@@ -326,6 +357,7 @@ func (s *writeSequence) checkDestination() {
 			s.Fatalf("%s reads other rows", reader)
 		}
 	}
+
 	seen, found, err := s.destination.readRows()
 	compare("the other tool", seen, err)
 	if s.layout = found; !s.isTable && len(s.rows) > 0 {

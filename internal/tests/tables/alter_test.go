@@ -22,12 +22,15 @@ func (u *testUser) expectNote(kind *note.Kind, args ...string) {
 	}
 }
 
+// testIncrementalAddsColumns checks that an incremental job, a function and a stream can add columns and nested fields
+// to a table that Millrace has created.
 func testIncrementalAddsColumns(w *writeFixture) {
 	load := w.createOrWriteArgs("t", "--incremental", "FROM input", "in/")
 	w.writeFile("in/1.jsonl", `{"id":1,"user":{"name":"a"},"items":[{"n":1}],"été":1}`+"\n")
 	w.expectWarning("gets guessed types, which later values must fit: id BIGINT", load...)
 	w.writeFile("in/2.jsonl", `{"id":2,"user":{"name":"b","age":7},"items":[{"n":2,"unit":"kg"}],"at":"2026-01-02 03:04:05","shop":{"city":"Graz"},"score":null}`+"\n")
-	if log := w.mustRun(w.millraceCommand(load...)).stderr; !strings.Contains(log, `"user.age" is new in the table`) || strings.Contains(log, "guessed types") {
+	if log := w.mustRun(w.millraceCommand(load...)).stderr; !strings.Contains(log, `"user.age" is new in the table`) ||
+		strings.Contains(log, "guessed types") {
 		w.Errorf("the second run should name the new field, and no guess:\n%s", log)
 	}
 
@@ -54,16 +57,20 @@ func testIncrementalAddsColumns(w *writeFixture) {
 	w.verifyExpectedRows()
 }
 
+// testForeignTableSuggestsAlter checks that Millrace doesn't add columns to a table that another tool has created, and
+// suggests an ALTER TABLE statement that Spark accepts.
 func testForeignTableSuggestsAlter(w *writeFixture) {
 	const row = `SELECT 1::BIGINT AS id, NULL::STRUCT(n BIGINT, word VARCHAR, x DOUBLE, more DATE) AS s, NULL::BIGINT[] AS l,
 		MAP {'k': {n: 1::BIGINT, tags: ['a']}} AS m, {"order": 1.5::DECIMAL(2, 1)} AS about`
 	w.runMillrace(w.createOrWriteArgs("namespace_exists", "SELECT 1 AS id")...)
 	w.mustRun(w.otherToolCommand("strict", w.tableLocation("t")))
+
 	refusal := w.runToExit(w.millraceCommand(w.writeArgs("t", row)...)).stderr
 	statement := regexp.MustCompile("ALTER TABLE .*").FindString(refusal)
 	if !strings.HasSuffix(statement, " ADD COLUMNS (s.more DATE, m.value.tags ARRAY<STRING>, about STRUCT<`order`: DECIMAL(2,1)>)") {
 		w.Fatalf("the refusal lacks the statement:\n%s", refusal)
 	}
+
 	if os.Getenv("SPARK_JARS") == "" {
 		w.Skip("only Spark runs the statement: see make tables")
 	}
@@ -73,6 +80,7 @@ func testForeignTableSuggestsAlter(w *writeFixture) {
 	w.verifyExpectedRows()
 }
 
+// testColumnTypeChange checks the ways to change a column's type, and that bookmarks and dead letters survive them.
 func testColumnTypeChange(w *writeFixture) {
 	load := w.createOrWriteArgs("t", "--incremental", "--partition-by", "id", "FROM input", "in/")
 	w.writeFile("in/1.csv", "id,price\n1,10\n")
@@ -82,6 +90,7 @@ func testColumnTypeChange(w *writeFixture) {
 		w.expectFailure("to keep the values in a new column, rename it", load...)
 		return
 	}
+
 	refusal := w.runToExit(w.millraceCommand(load...)).stderr
 	rewrite, err := jobspec.SplitCommand(regexp.MustCompile("run 'SELECT .* --overwrite").FindString(refusal))
 	if err != nil || len(rewrite) == 0 {
@@ -95,7 +104,8 @@ func testColumnTypeChange(w *writeFixture) {
 	// A column without values shows no type, so it keeps the table's.
 	w.runMillrace(w.createOrWriteArgs("kept", "SELECT 1::BIGINT AS id, 1 AS price, 1.5 AS total")...)
 	w.writeFile("gaps.csv", "id,price,total\n1,,2\n")
-	w.expectWarning(`"total" was DECIMAL(2,1) in the table, and becomes BIGINT`, w.writeArgs("kept", "--overwrite", "FROM input", "gaps.csv")...)
+	w.expectWarning(`"total" was DECIMAL(2,1) in the table, and becomes BIGINT`,
+		w.writeArgs("kept", "--overwrite", "FROM input", "gaps.csv")...)
 	w.runMillrace(w.writeArgs("kept", "--append", "SELECT unnest([9, 10]) AS price")...)
 	if got := w.runMillrace("run", "SELECT max(price) AS most FROM 'kept'"); got != "most\n10\n" {
 		w.Errorf("the prices are no longer numbers: %q", got)
@@ -125,13 +135,15 @@ func testColumnTypeChange(w *writeFixture) {
 	w.runMillrace(w.createOrWriteArgs("replaced", "--partition-by", "id", "FROM input", "in/")...)
 	w.expectFailure(`lacks the column "id"`, w.writeArgs("replaced", "--overwrite", "SELECT 1 AS n, 2 AS m")...)
 	w.runMillrace(w.writeArgs("replaced", "--overwrite", "--python", "f.py:f", "--batch", "1", "in/")...)
-	w.addExpectedRows("replaced", `SELECT range::VARCHAR AS id, make_timestamp(2026, 1, range, 0, 0, 0) AS "at" FROM range(1, 4)`, "id = '2'")
+	w.addExpectedRows("replaced",
+		`SELECT range::VARCHAR AS id, make_timestamp(2026, 1, range, 0, 0, 0) AS "at" FROM range(1, 4)`, "id = '2'")
 	w.runMillrace(w.createOrWriteArgs("empty", "SELECT 1 AS n")...)
 	w.runMillrace(w.writeArgs("empty", "--overwrite", "SELECT 'a' AS word WHERE false")...)
 	w.addExpectedRows("empty", "SELECT 'a' AS word WHERE false")
 	w.verifyExpectedRows()
 }
 
+// testSkipChangedRows checks that --if-changed skip lets an incremental job pass over commits that rewrite rows.
 func testSkipChangedRows(w *writeFixture) {
 	load := []string{"run", "--incremental", "FROM input", w.tableLocation("s"), "-o", "out/"}
 	w.runMillrace(w.createOrWriteArgs("s", "SELECT range AS id FROM range(1, 3)")...)

@@ -43,7 +43,8 @@ func (u *testUser) expectStdout(want string, args ...string) {
 	}
 }
 
-// createExportArchives creates a folder named export, and packs it into archives of several formats.
+// createExportArchives creates a folder named export, and packs it into archives of several formats. They cover long
+// and non-ASCII names, ZIP64, and the metadata files that macOS adds.
 func createExportArchives(u *testUser) {
 	u.requireTool("zip", "-v")
 	u.writeFile("export/a.csv", "id,name\n1,Ann\n2,\"B\no\"\n")
@@ -61,15 +62,18 @@ const (
 	exportParquetQuery = `SELECT y, count(*), sum(id) FROM '%[1]s/*/*.parquet' JOIN '%[1]s/b.csv' USING (id) WHERE id > 5000 GROUP BY y ORDER BY y`
 )
 
+// The error for an archive with files of several formats suggests a command that lists them, and that command works.
 func TestArchive_MixedFormatsErrorSuggestsListing(t *testing.T) {
 	u := newTestUser(t)
 	u.writeFile("NOTES", "About the data\n")
 	u.writeFile("a.csv", "id,name\n1,Ann\n")
 	u.runShellScript("tar -czf set.tgz NOTES a.csv")
 	u.expectFailure(`--format files 'SELECT path, size FROM input' 'set.tgz/'`, "run", "FROM input", "set.tgz")
-	u.expectStdout("path,size\nset.tgz/NOTES,15\nset.tgz/a.csv,14\n", "run", "--format", "files", "SELECT path, size FROM input", "set.tgz/")
+	u.expectStdout("path,size\nset.tgz/NOTES,15\nset.tgz/a.csv,14\n", "run", "--format", "files",
+		"SELECT path, size FROM input", "set.tgz/")
 }
 
+// Queries, functions and programs get the same results from an archive's members as from the unpacked files.
 func TestArchive_MatchesUnpackedFiles(t *testing.T) {
 	u := newTestUser(t)
 	createExportArchives(u)
@@ -79,11 +83,13 @@ func TestArchive_MatchesUnpackedFiles(t *testing.T) {
 			u.expectStdout(want, "run", "--batch", "1/5", fmt.Sprintf(query, archive))
 		}
 	}
+
 	u.expectStdout("n\n20000\n", "run", "SELECT count(*) AS n FROM 'gnu.tar.xz/*.csv'")
 	u.writeFile("odd.py", "def odd(r):\n    assert r['id'] != 2\n    return {'id': r['id']} if r['id'] % 19999 == 0 else None\n")
 	u.expectStdout("id\n19999\n", "run", "--python", "odd.py:odd", "--retries", "0", "--max-bad", "1", "deflated.zip/*.csv")
 	u.expectStdout("1,Ann\n3,x\n", "run", "--command", "sed -n 2p {}", "mac.tar.gz/*.csv")
-	u.expectStdout("path\nmac.zip/a.csv\n", "run", "--format", "files", "SELECT path FROM input WHERE size < 30 AND content::TEXT LIKE '%Ann%'", "mac.zip/")
+	u.expectStdout("path\nmac.zip/a.csv\n", "run", "--format", "files",
+		"SELECT path FROM input WHERE size < 30 AND content::TEXT LIKE '%Ann%'", "mac.zip/")
 
 	u.runShellScript(`cd export; zip -q ../only.zip *.csv; truncate -s 1M hole; tar -Scf ../sparse.tar hole`)
 	u.expectStdout("n\n20000\n", "run", "SELECT count(*) AS n FROM 'only.zip'")
@@ -93,6 +99,7 @@ func TestArchive_MatchesUnpackedFiles(t *testing.T) {
 	u.expectFailure("--follow can't read the members", "run", "FROM input", "only.zip/a.csv", "--follow")
 }
 
+// A changed byte in an uncompressed member fails the checksum, even if the member is split into batches.
 func TestArchive_DetectsCorruptStoredMember(t *testing.T) {
 	u := newTestUser(t)
 	u.requireTool("zip", "-v")
@@ -100,6 +107,7 @@ func TestArchive_DetectsCorruptStoredMember(t *testing.T) {
 	u.expectFailure("wrong checksum", "run", "--batch", "1/4", "SELECT sum(id) FROM 'bad.zip'")
 }
 
+// A job downloads only the member that it reads, and not the 6 MB of other members around it.
 func TestArchive_FetchesOnlyOneZipMemberFromBucket(t *testing.T) {
 	u := newTestUser(t)
 	u.requireTool("zip", "-v")
@@ -107,10 +115,12 @@ func TestArchive_FetchesOnlyOneZipMemberFromBucket(t *testing.T) {
 	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
 	u.writeFile("noise", string(noise))
 	u.runShellScript("cp noise later; (echo id; seq 100000) >a.csv; zip -q -n noise:later large.zip noise a.csv later")
+
 	b := storetest.NewBucket(t, "s3")
 	b.PutFile("large.zip", u.path("large.zip"))
 	b.ResetRequests()
 	u.extraEnv = append(u.extraEnv, b.Env()...)
+
 	u.expectStdout("n\n5000050000\n", "run", "SELECT sum(id) AS n FROM input", b.URL("*.zip/a.csv"))
 	if b.BytesRead() > 1<<20 {
 		t.Errorf("the job has fetched %d bytes for a member of 200 kB", b.BytesRead())
@@ -121,9 +131,11 @@ func TestArchive_ReadsOnCluster(t *testing.T) {
 	u := newTestUser(t)
 	u.writeFile("a.csv", "id\n1\n2\n")
 	u.runShellScript("mkdir data; tar -czf data/x.tgz a.csv; echo 4 >>a.csv; tar -czf own.tgz a.csv")
+
 	printed := u.startServer("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", u.TempDir()).StartupValues
 	u.extraEnv = append(u.extraEnv, "MILLRACE_SERVER="+printed["listen"])
 	u.startServer("worker", "--join", printed["gossip"], "--data-root", u.path("data"))
+
 	const sum = "SELECT sum(id) AS n FROM input"
 	u.expectStdout("n\n3\n", "submit", "--wait", sum+" JOIN 'data/x.tgz/' USING (id)", "data/*.tgz/a.csv")
 	u.expectStdout("n\n7\n", "submit", "--wait", "--upload", sum+" JOIN 'own.tgz' USING (id)", "own.tgz/*.csv")
@@ -137,15 +149,18 @@ func TestInput_ReadsAvroAndXZFromBucketOnCluster(t *testing.T) {
 	const schema = `{"type":"record","name":"r","fields":[{"name":"id","type":"long"}]}`
 	// Write an Avro file by hand. Its only block has the records 1 and 2, in two bytes. Avro's zigzag encoding
 	// doubles each number.
-	u.writeFile("data/a.avro", "Obj\x01\x02\x16avro.schema"+string(binary.AppendVarint(nil, int64(len(schema))))+schema+"\x00"+marker+"\x04\x04\x02\x04"+marker)
+	u.writeFile("data/a.avro", "Obj\x01\x02\x16avro.schema"+string(binary.AppendVarint(nil,
+		int64(len(schema))))+schema+"\x00"+marker+"\x04\x04\x02\x04"+marker)
 	u.runShellScript(`printf 'id\n2\n3\n' | xz -0 >data/b.csv.xz`)
 	b := storetest.NewBucket(t, "s3")
 	b.PutFile("a.avro", u.path("data/a.avro"))
 	b.PutFile("b.csv.xz", u.path("data/b.csv.xz"))
 	u.extraEnv = append(u.extraEnv, b.Env()...)
+
 	printed := u.startServer("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", u.TempDir()).StartupValues
 	u.extraEnv = append(u.extraEnv, "MILLRACE_SERVER="+printed["listen"])
 	u.startServer("worker", "--join", printed["gossip"], "--data-root", u.path("data"), "--data-root", b.URL(""))
+
 	const join = "SELECT id FROM input JOIN '%s' USING (id)"
 	u.expectStdout("id\n2\n", "submit", "--wait", fmt.Sprintf(join, "data/b.csv.xz"), b.URL("*.avro"))
 	u.expectStdout("id\n2\n", "submit", "--wait", fmt.Sprintf(join, "data/a.avro"), b.URL("*.xz"))
@@ -160,17 +175,21 @@ func TestArchive_ReadsOverSSH(t *testing.T) {
 	}
 	u := newTestUser(t)
 	createExportArchives(u)
+
 	hosts := sshhosts.Start(t)
 	self := harness.TestBinaryPath()
 	home := hosts.HomeDir("head")
 	u.mustRun(u.programCommand("cp", self, "mac.zip", "mac.tar.gz", home))
-	u.mustRun(u.programCommand("chmod", "a+rX", filepath.Join(home, "mac.zip"), filepath.Join(home, "mac.tar.gz"), filepath.Join(home, filepath.Base(self))))
+	u.mustRun(u.programCommand("chmod", "a+rX", filepath.Join(home, "mac.zip"), filepath.Join(home, "mac.tar.gz"),
+		filepath.Join(home, filepath.Base(self))))
 	hosts.WriteExecutable("head", "tmp/empty", "")
+
 	query := strings.Replace(fmt.Sprintf(exportParquetQuery, "mac.zip"), "mac.zip", "mac.tar.gz", 1)
 	got := u.mustRun(hosts.Command("head", "TMPDIR=/home/try/tmp", "/home/try/"+filepath.Base(self), "run", "--ssh", "1/node1", query))
 	u.expectStdout(got.stdout, "run", fmt.Sprintf(exportParquetQuery, "export"))
 }
 
+// Millrace reads the shards that the webdataset package writes, and rejects rows that can't form a sample.
 func TestArchive_InteroperatesWithWebDataset(t *testing.T) {
 	u := newTestUser(t)
 	u.requireTool("python3", "-c", "import webdataset, PIL")
@@ -183,7 +202,8 @@ func TestArchive_InteroperatesWithWebDataset(t *testing.T) {
 	u.mustRun(u.programCommand("python3", script))
 
 	u.runShellScript("mkdir unpacked; for shard in shards/*; do tar -xf $shard -C unpacked; done")
-	want := u.runMillrace("run", "--format", "files", "SELECT path[10:-5] AS key, size FROM input WHERE key != 'k/7' ORDER BY key", "unpacked/**/*.png")
+	want := u.runMillrace("run", "--format", "files",
+		"SELECT path[10:-5] AS key, size FROM input WHERE key != 'k/7' ORDER BY key", "unpacked/**/*.png")
 	u.writeFile("model.py", `
 class Classify:
     def __call__(self, sample):
@@ -205,6 +225,7 @@ class Classify:
 	u.expectFailure("use --incremental", "run", "--format", "webdataset", "--follow", "FROM input", "shards/00.tar")
 }
 
+// An incremental job reads each new archive once, and refuses an archive that has changed.
 func TestArchive_IncrementalReadsEachOnce(t *testing.T) {
 	s := snapshotFixture{testUser: newTestUser(t)}
 	deliver := func(name string, id int) {
@@ -214,12 +235,14 @@ func TestArchive_IncrementalReadsEachOnce(t *testing.T) {
 		s.runPython("import sys, zipfile\nwith zipfile.ZipFile(sys.argv[1] + '.zip', 'w') as z: z.write('a.csv'); z.write('README.txt')", "drops/"+name)
 		s.mustRun(s.programCommand("tar", "czf", "drops/"+name+".tar.gz", "a.csv"))
 	}
+
 	jobs := map[string][]string{
 		"named/": {"FROM input", "drops/*.zip/*.csv"}, "queried/": {"FROM 'drops/*.zip/a.csv'"}, "all/": {"FROM input", "drops/*.tar.gz"},
 	}
 	run := func(output string) []string {
 		return append([]string{"run", "--incremental", "-o", output}, jobs[output]...)
 	}
+
 	for i, want := range []string{"0", "0 1"} {
 		deliver(fmt.Sprint(i), i)
 		for output := range jobs {
@@ -228,9 +251,11 @@ func TestArchive_IncrementalReadsEachOnce(t *testing.T) {
 			s.expectColumnValues(want, "run", "FROM input", output)
 		}
 	}
+
 	s.expectColumnValues("0 1", "run", "FROM input", "drops/{0..1}.tar.gz")
 	s.expectFailure("members has changed", "run", "--incremental", "-o", "named/", "FROM input", "drops/*.zip/*.txt")
-	s.expectFailure("can't read the members", "run", "--incremental", "-o", "each/", "--output-name", "{dir}/{stem}", "--command", "cat", "drops/*.zip/*.csv")
+	s.expectFailure("can't read the members", "run", "--incremental", "-o", "each/", "--output-name", "{dir}/{stem}",
+		"--command", "cat", "drops/*.zip/*.csv")
 	deliver("0", 22)
 	s.expectFailure("has changed", run("named/")...)
 	s.expectColumnValues("0 1", "run", "FROM input", "named")

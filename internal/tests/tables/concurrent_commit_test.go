@@ -20,6 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
+// This file tests commits that race or are killed. Each job reaches the table's server through its own proxy, which
+// recognizes a commit request and can delay it, drop it, or kill the job when the response arrives. Whatever happens,
+// the table must end up with each row exactly once.
+
 const concurrentJobCount = 8
 
 // proxiedWriter is one of several jobs that commit to a table at the same time. It has its own proxy, through which it
@@ -30,6 +34,7 @@ type proxiedWriter struct {
 	args  []string
 }
 
+// isCommitRequest recognizes a write to a Delta log, or an update of the table t in an Iceberg catalog.
 func isCommitRequest(r storetest.Request) bool {
 	isLog := strings.Contains(r.Key, "_delta_log/") && r.HTTP.Method == http.MethodPut
 	return isLog || strings.HasSuffix(r.Key, "/tables/t") && r.HTTP.Method == http.MethodPost
@@ -72,8 +77,8 @@ func (w *writeFixture) tableFormat() string {
 	return "iceberg"
 }
 
-// newProxiedWriter returns a new racer that has no command yet. It also returns the table's location as the racer must
-// write it to go through its proxy.
+// newProxiedWriter returns a writer that has no command yet. It also returns the location that the writer must use for
+// the table in order to go through its proxy.
 func (w *writeFixture) newProxiedWriter(server, table string) (proxiedWriter, string) {
 	r := proxiedWriter{writeFixture: &writeFixture{testUser: w.forSubtest(w.T)}, proxy: storetest.NewProxy(w.T, server)}
 	if w.isDelta() {
@@ -117,10 +122,13 @@ func (w *writeFixture) newConcurrentJob(n int, server, table string) proxiedWrit
 	return r
 }
 
+// runConcurrentCommit runs job n, whose commit waits until all jobs have arrived, and then repeats the command. Jobs 0
+// and 1 are killed before the server receives their commit, and jobs 2 and 3 after it has accepted theirs.
 func (p proxiedWriter) runConcurrentCommit(n int, arrived *sync.WaitGroup) {
 	arrive := sync.OnceFunc(arrived.Done)
 	// If the job fails before it commits, it must not keep the other jobs waiting.
 	defer arrive()
+
 	first, started := p.millraceCommand(p.args...), make(chan *exec.Cmd, 1)
 	kill := sync.OnceFunc(func() { _ = (<-started).Process.Kill() })
 	p.proxy.SetFaultHook(func(request storetest.Request) (fault storetest.Fault) {
@@ -142,6 +150,7 @@ func (p proxiedWriter) runConcurrentCommit(n int, arrived *sync.WaitGroup) {
 		}
 		return fault
 	})
+
 	var log strings.Builder
 	first.Stderr = &log
 	if err := first.Start(); err != nil {
@@ -152,6 +161,7 @@ func (p proxiedWriter) runConcurrentCommit(n int, arrived *sync.WaitGroup) {
 	if err, isKilled := first.Wait(), n/2 < 2; (err != nil) != isKilled || isKilled && first.ProcessState.Exited() {
 		p.Errorf("job %d ended with %v:\n%s", n, err, &log)
 	}
+
 	p.proxy.SetFaultHook(nil)
 	if out, err := p.millraceCommand(p.args...).CombinedOutput(); err != nil {
 		p.Errorf("job %d, repeated: %v\n%s", n, err, out)
@@ -164,6 +174,7 @@ func testKilledStreamResumes(w *writeFixture) {
 	if !*withKafka {
 		w.Skip("it needs -kafka")
 	}
+
 	broker, err := testservers.StartKafka()
 	must.OK(w, err)
 	defer broker.Close()
@@ -178,7 +189,8 @@ func testKilledStreamResumes(w *writeFixture) {
 	const rounds = 3
 	for n := range rounds {
 		must.OK(w, client.ProduceSync(w.Context(), kgo.StringRecord(fmt.Sprintf(`{"n": %d, "day": "2026-01-0%d"}`, n, n%2+1))).FirstErr())
-		stream := r.millraceCommand("run", "FROM input", "kafka://"+broker.Address+"/clicks", "-o", proxied, "--output-format", w.tableFormat(), "--partition-by", "day")
+		stream := r.millraceCommand("run", "FROM input", "kafka://"+broker.Address+"/clicks", "-o", proxied, "--output-format",
+			w.tableFormat(), "--partition-by", "day")
 		r.killAtCommit(stream, n)
 	}
 	w.addExpectedRows(table, fmt.Sprintf("SELECT range AS n, DATE '2026-01-01' + (range %% 2)::INTEGER AS day FROM range(%d)", rounds))
@@ -202,6 +214,7 @@ func (p proxiedWriter) killAtCommit(stream *exec.Cmd, round int) {
 		fault.OnResponse = func(*http.Response) { kill() }
 		return fault
 	})
+
 	var log strings.Builder
 	stream.Stderr = &log
 	must.OK(p, stream.Start())

@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// The seed selects one of five ways to partition the table.
+// The script writes a random history for each seed, and compares Millrace's reads with those of the deltalake package.
+// The seed also selects one of five ways to partition the table.
 func TestDelta_HistoriesMatchDeltalake(t *testing.T) {
 	u := newTestUser(t)
 	self := harness.TestBinaryPath()

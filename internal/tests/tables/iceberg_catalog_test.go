@@ -29,6 +29,7 @@ func TestIceberg_WritesThroughRESTCatalog(t *testing.T) {
 	}
 	must.OK(u, err)
 	t.Cleanup(func() { must.OK(u, catalog.Close()) })
+
 	for name, test := range map[string]func(*writeFixture){
 		"transforms": testPartitionTransforms, "many": testLargeAppendWritesFewFiles, "oauth": testOAuthTokenExpiry,
 	} {
@@ -51,7 +52,8 @@ func (w *writeFixture) postToCatalog(path, body string) {
 	}
 }
 
-// createIcebergTable creates a table to which jobs may add columns. Columns are as in "id:long ts:date", and partitions as in "day:ts".
+// createIcebergTable creates a table to which jobs may add columns. Columns are as in "id:long ts:date", and partitions
+// as in "day:ts".
 func (w *writeFixture) createIcebergTable(name, columns, partitions string) {
 	w.Helper()
 	var names, fields, spec []string
@@ -62,13 +64,16 @@ func (w *writeFixture) createIcebergTable(name, columns, partitions string) {
 	}
 	for i, p := range strings.Fields(partitions) {
 		transform, column, _ := strings.Cut(p, ":")
-		spec = append(spec, fmt.Sprintf(`{"field-id":%d,"name":"p%d","transform":%q,"source-id":%d}`, 1000+i, i, transform, slices.Index(names, column)+1))
+		spec = append(spec, fmt.Sprintf(`{"field-id":%d,"name":"p%d","transform":%q,"source-id":%d}`, 1000+i, i, transform,
+			slices.Index(names, column)+1))
 	}
-	w.postToCatalog("/"+w.namespace+"/tables", fmt.Sprintf(`{"name":%q,"properties":{"millrace.created":"true"},"schema":{"type":"struct","fields":[%s]},"partition-spec":{"spec-id":0,"fields":[%s]}}`,
-		name, strings.Join(fields, ","), strings.Join(spec, ",")))
+
+	w.postToCatalog("/"+w.namespace+"/tables",
+		fmt.Sprintf(`{"name":%q,"properties":{"millrace.created":"true"},"schema":{"type":"struct","fields":[%s]},"partition-spec":{"spec-id":0,"fields":[%s]}}`,
+			name, strings.Join(fields, ","), strings.Join(spec, ",")))
 }
 
-// The values lie on both sides of 0 and of 1970. The row with the id 7 has only NULLs beside that.
+// The values lie on both sides of 0 and of 1970. The row with the id 7 is NULL in all other columns.
 const (
 	signBoundaryColumns = "id:long n:int price:decimal(9,2) d:date wall:timestamp instant:timestamptz word:string uid:uuid raw:binary"
 	signBoundaryRowsSQL = `SELECT range AS id, v.* FROM range(12), LATERAL (SELECT IF(range = 7, NULL, {
@@ -79,22 +84,30 @@ const (
 	uid: ('f79c3e09-677c-4bbd-a479-3f349cb785e' || range % 10)::UUID, raw: encode('é' || range)}) AS v)`
 )
 
+// testPartitionTransforms writes tables with each of Iceberg's partition transforms, and checks that other tools find
+// every row in the partition that they compute for it.
 func testPartitionTransforms(w *writeFixture) {
 	w.extraEnv = append(w.extraEnv, "TZ=America/St_Johns")
+
 	// DuckDB's reader computes the wrong partition for a filter's time before 1970, and fails on a negative decimal.
+	// A leading ! marks the filters that DuckDB must skip for this reason.
 	times := []string{"d = '1969-12-31'", "!wall = '1969-12-31T23:59:59.999999'", "instant >= '1970-01-01T00:00:00+00:00'", "wall IS NULL"}
 	values := []string{"n = -5", "!price = -1.28", "word = '日本語です'", "word IS NULL"}
+
 	w.runMillrace("run", signBoundaryRowsSQL, "-o", "all.parquet")
 	var tables []string
 	for name, c := range map[string]struct {
 		partitions string
 		filters    []string
 	}{
-		"years":     {"year:d year:wall year:instant", times},
-		"months":    {"month:d month:wall month:instant", times},
-		"days":      {"day:d day:wall day:instant", times},
-		"hours":     {"hour:wall hour:instant", times},
-		"buckets":   {"bucket[7]:id bucket[7]:n bucket[7]:price bucket[7]:d bucket[7]:wall bucket[7]:word bucket[7]:uid bucket[7]:raw", slices.Concat(times[:2], values)},
+		"years":  {"year:d year:wall year:instant", times},
+		"months": {"month:d month:wall month:instant", times},
+		"days":   {"day:d day:wall day:instant", times},
+		"hours":  {"hour:wall hour:instant", times},
+		"buckets": {
+			"bucket[7]:id bucket[7]:n bucket[7]:price bucket[7]:d bucket[7]:wall bucket[7]:word bucket[7]:uid bucket[7]:raw",
+			slices.Concat(times[:2], values),
+		},
 		"truncated": {"truncate[4]:id truncate[10]:n truncate[50]:price truncate[2]:word truncate[1]:raw", append(values, "n < -10")},
 		"mixed":     {"bucket[2]:instant void:price day:instant identity:word truncate[1]:word", []string{times[2], values[1], values[2]}},
 	} {
@@ -102,16 +115,20 @@ func testPartitionTransforms(w *writeFixture) {
 		w.runMillrace(w.writeArgs(name, "FROM 'all.parquet' WHERE id < 9")...)
 		w.runMillrace(w.writeArgs(name, "--incremental", "--append", "FROM input WHERE id >= 9", "all.parquet")...)
 		w.addExpectedRows(w.tableLocation(name), signBoundaryRowsSQL, c.filters...)
-		w.expectRunOutput("n\n3\n", "SELECT count(*) AS n FROM '"+w.tableLocation(name)+"' WHERE wall < '1970-01-01' AND n > -20 OR word IS NULL")
+		w.expectRunOutput("n\n3\n",
+			"SELECT count(*) AS n FROM '"+w.tableLocation(name)+"' WHERE wall < '1970-01-01' AND n > -20 OR word IS NULL")
 		tables = append(tables, w.tableLocation(name))
 	}
 
 	// The stream also adds a column.
 	w.createIcebergTable("streamed", "id:long ts:timestamp", "day:ts bucket[2]:id")
 	stream := w.millraceCommand(w.writeArgs("streamed", "--follow", "FROM input", "-")...)
-	stream.Stdin = strings.NewReader(`{"id":0,"ts":"1969-12-31 23:00:00","k":"a"}` + "\n" + `{"id":1,"ts":"1970-01-01 00:00:00","k":"a"}` + "\n")
+	stream.Stdin = strings.NewReader(`{"id":0,"ts":"1969-12-31 23:00:00","k":"a"}` + "\n" +
+		`{"id":1,"ts":"1970-01-01 00:00:00","k":"a"}` + "\n")
 	w.mustRun(stream)
-	w.addExpectedRows(w.tableLocation("streamed"), "SELECT range AS id, TIMESTAMP '1969-12-31 23:00:00' + to_hours(range) AS ts, 'a' AS k FROM range(2)", "ts < '1970-01-01T00:00:00'", "id = 1")
+	w.addExpectedRows(w.tableLocation("streamed"),
+		"SELECT range AS id, TIMESTAMP '1969-12-31 23:00:00' + to_hours(range) AS ts, 'a' AS k FROM range(2)",
+		"ts < '1970-01-01T00:00:00'", "id = 1")
 
 	// The planner doesn't know the columns of a function's result, one of which is new.
 	w.createIcebergTable("mapped", "d:date", "month:d")
@@ -121,8 +138,10 @@ func testPartitionTransforms(w *writeFixture) {
 	w.addExpectedRows(w.tableLocation("mapped"), "SELECT DATE '1969-12-31' + range::INTEGER AS d, range AS id FROM range(2)")
 
 	w.expectFailure(`lacks the column "ts"`, w.writeArgs("streamed", "--append", "SELECT 1 AS id")...)
-	w.expectFailure("is partitioned by day(ts), bucket[2](id)", w.writeArgs("streamed", "--append", "--partition-by", "id", "SELECT 1 AS id")...)
-	w.expectFailure("filter such rows out", w.writeArgs("truncated", "--append", "SELECT * REPLACE (-2147483648 AS n) FROM 'all.parquet'")...)
+	w.expectFailure("is partitioned by day(ts), bucket[2](id)",
+		w.writeArgs("streamed", "--append", "--partition-by", "id", "SELECT 1 AS id")...)
+	w.expectFailure("filter such rows out",
+		w.writeArgs("truncated", "--append", "SELECT * REPLACE (-2147483648 AS n) FROM 'all.parquet'")...)
 	w.expectFailure("branch=, which is only for reading", w.writeArgs("days?branch=audit", "--append", "FROM 'all.parquet'")...)
 	if rows := w.mustRun(w.otherToolCommand(append([]string{"misplaced", w.tableLocation("streamed")}, tables...)...)).stdout; rows != "" {
 		w.Error(rows)
@@ -130,6 +149,7 @@ func testPartitionTransforms(w *writeFixture) {
 	w.verifyExpectedRows()
 }
 
+// testLargeAppendWritesFewFiles checks that an append to a partitioned table doesn't create many small files.
 func testLargeAppendWritesFewFiles(w *writeFixture) {
 	// Each input file has rows of each day, so a file for each batch and day would give 200 files.
 	for i := range 10 {
@@ -153,6 +173,7 @@ func testLargeAppendWritesFewFiles(w *writeFixture) {
 // The proxy lets a token expire when a job first tries to commit with it.
 func testOAuthTokenExpiry(w *writeFixture) {
 	w.createIcebergTable("t", "id:long", "")
+
 	catalog := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: w.catalogAddress})
 	var lock sync.Mutex
 	issued, valid, expired := 0, map[string]bool{}, false
@@ -177,6 +198,7 @@ func testOAuthTokenExpiry(w *writeFixture) {
 		}
 	}))
 	defer proxy.Close()
+
 	guarded := "iceberg://" + proxy.Listener.Addr().String() + "/" + w.namespace + "/t"
 	job := []string{"run", "--retries", "0", "SELECT 1 AS id", "-o", guarded}
 	w.expectFailure("ID:SECRET", job...)
@@ -184,6 +206,7 @@ func testOAuthTokenExpiry(w *writeFixture) {
 	w.expectFailure("MILLRACE_ICEBERG_PASSWORD", job...)
 	w.extraEnv = append(w.extraEnv, "MILLRACE_ICEBERG_PASSWORD=me:hunter2")
 	w.runMillrace(job...)
+
 	lock.Lock()
 	if issued != 2 || !expired {
 		w.Errorf("the job got %d tokens, want one before the expiry and one after it", issued)
@@ -219,6 +242,7 @@ func TestIceberg_ResolvesHintsBranchesAndTags(t *testing.T) {
 	hint := func(table string, n int) {
 		u.writeFile(table+"/metadata/version-hint.text", strings.TrimSuffix(filepath.Base(version(table, n)), ".metadata.json"))
 	}
+
 	const stale = "may be missing"
 	hint("i", 1)
 	if log := u.expectRunOutput("n\n0\n", "FROM input", "i"); !strings.Contains(log, stale) || !strings.Contains(log, version("i", 5)) {

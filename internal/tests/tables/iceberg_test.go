@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// With an even seed, the table starts in version 1 of the Iceberg format. With an odd seed, it starts in version
-// 2.
+// The script writes a random history for each seed, and compares Millrace's reads with those of pyiceberg. The table
+// starts in version 1 of the Iceberg format with an even seed, and in version 2 with an odd one.
 func TestIceberg_HistoriesMatchPyiceberg(t *testing.T) {
 	u := newTestUser(t)
 	self := harness.TestBinaryPath()

@@ -38,11 +38,13 @@ func TestInput_ReadsAvroAndRefusesToWriteIt(t *testing.T) {
 	u.mustRun(u.programCommand("python3", script))
 	u.runMillrace("run", "FROM read_avro('all-*.avro')", "-o", "all.parquet")
 	u.mustRun(u.programCommand("python3", script, "all.parquet", "all-bzip2.avro", "all-deflate.avro", "all-null.avro", "all-xz.avro"))
+
 	u.expectRunOutput("types\n\"INTEGER FLOAT BLOB VARCHAR DECIMAL(38,2) UUID TIMESTAMP WITH TIME ZONE TIMESTAMP MAP(VARCHAR, BIGINT) STRUCT(n INTEGER, id UUID)\"\n",
 		"SELECT DISTINCT concat_ws(' ', typeof(small), typeof(single), typeof(hash), typeof(suit), typeof(price), typeof(id), typeof(zoned), "+
 			"typeof(wall), typeof(pairs), typeof(part)) AS types FROM 'all-null.avro'")
 	u.expectRunOutput("span,type\n1 month 2 days 00:00:03.004,JSON\n", "SELECT span, typeof(next) AS type FROM rare.avro")
-	u.expectRunOutput("n,b,more,filename\n1,,,v1.avro\n1099511627776,y,x,v2.avro\n", "SELECT n, s.b, more, filename FROM input ORDER BY n", "v*.avro")
+	u.expectRunOutput("n,b,more,filename\n1,,,v1.avro\n1099511627776,y,x,v2.avro\n",
+		"SELECT n, s.b, more, filename FROM input ORDER BY n", "v*.avro")
 
 	u.runMillrace("run", "FROM input", "v1.avro", "-o", "out.avro/")
 	if files, _ := filepath.Glob(u.path("out.avro/*.parquet")); len(files) != 1 {
@@ -50,6 +52,7 @@ func TestInput_ReadsAvroAndRefusesToWriteIt(t *testing.T) {
 	}
 	u.mustRun(u.programCommand("sh", "-c", "mkdir -p held ice/data && cp v1.avro held && cp v1.avro ice/data"))
 	u.writeFile("ice/metadata/v1.metadata.json", "{}")
+
 	for text, args := range map[string][]string{
 		"can't write .avro":         {"v1.avro", "-o", "a.avro"},
 		"can't be written as .avro": {"v1.avro", "-o", "new/*.avro"},
@@ -62,12 +65,14 @@ func TestInput_ReadsAvroAndRefusesToWriteIt(t *testing.T) {
 	}
 }
 
+// Millrace reads xz files, including concatenated and padded streams, and rejects corrupt or oversized ones.
 func TestInput_ReadsXZAndRefusesToWriteIt(t *testing.T) {
 	u := newTestUser(t)
 	u.requirePythonModules("lzma")
 	xz := func(text string) string {
 		return u.runPython("import lzma, sys; sys.stdout.buffer.write(lzma.compress(sys.argv[1].encode()))", text)
 	}
+
 	first, second := xz("n\n1\n2\n"), xz("3\n")
 	u.writeFile("a.csv.xz", first+"\x00\x00\x00\x00"+second)
 	u.expectRunOutput("s\n6\n", "SELECT sum(n) AS s FROM a.csv.xz")
@@ -88,11 +93,13 @@ func TestInput_ReadsXZAndRefusesToWriteIt(t *testing.T) {
 	u.expectRunOutput("2\n", incremental...)
 
 	greedy := []byte(first)
-	// The xz block header holds its own size, flags, the filter, the dictionary's size, padding and a checksum.
+	// Make the block header demand a huge dictionary. The header holds its own size, flags, the filter, the
+	// dictionary's size, padding and a checksum.
 	blockHeader := greedy[12:24]
 	blockHeader[4] = 40
 	binary.LittleEndian.PutUint32(blockHeader[8:], crc32.ChecksumIEEE(blockHeader[:8]))
-	for text, content := range map[string]string{"needs a dictionary of over": string(greedy), "its xz data is corrupt": first + second[:len(second)-1]} {
+	for text, content := range map[string]string{"needs a dictionary of over": string(greedy),
+		"its xz data is corrupt": first + second[:len(second)-1]} {
 		u.writeFile("bad.csv.xz", content)
 		u.expectFailure(text, "run", "FROM input", "bad.csv.xz")
 	}
@@ -100,6 +107,7 @@ func TestInput_ReadsXZAndRefusesToWriteIt(t *testing.T) {
 	u.expectFailure("can't be written as .xz", "run", "FROM input", "a.csv.xz", "-o", "out/*.csv.xz")
 }
 
+// A folder whose name starts with an underscore is hidden, unless it is a partition such as _year=2025.
 func TestInput_ReadsUnderscorePartitionFolders(t *testing.T) {
 	u := newTestUser(t)
 	u.writeFile("d/_year=2025/a.csv", "v\n1\n")
@@ -116,6 +124,7 @@ func TestInput_WarnsOfPrecisionLossOnlyInUsedColumns(t *testing.T) {
 	u.runPython(`import pyarrow as a, pyarrow.parquet as p
 p.write_table(a.table({"n": [1, 2], "t": a.array([1, 2], a.timestamp("ns", "UTC"))}), "n.parquet")`)
 	u.writeFile("a.csv", "n\n1\n")
+
 	for query, notes := range map[string]int{
 		"FROM input":                                                            1,
 		"SELECT count(DISTINCT t) FROM input":                                   1,

@@ -57,7 +57,7 @@ func (u *testUser) millraceCommand(args ...string) *exec.Cmd {
 	return u.programCommand(harness.TestBinaryPath(), args...)
 }
 
-// programCommand is like command, for any other program.
+// programCommand is like millraceCommand, for any other program.
 func (u *testUser) programCommand(name string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(u.Context(), name, args...)
 	cmd.Dir, cmd.Env = u.dir, append(os.Environ(), u.extraEnv...)

@@ -19,6 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
+// This file tests how the planner reads Delta and Iceberg tables: which version it selects, which files it skips, and
+// that a job keeps its version when the table changes. testdata/snapshots.py creates the tables once for all subtests.
+
 // snapshotFixture is a user with the tables of testdata/snapshots.py.
 type snapshotFixture struct {
 	*testUser
@@ -27,8 +30,8 @@ type snapshotFixture struct {
 	MatchingIDsByFilter [][]string `json:"Answers"` // the IDs that pass each of the filters
 }
 
-// fileSkippingCases are conditions on the table "facts", which has four files. Each entry says how many files the condition
-// skips in Delta and in Iceberg.
+// fileSkippingCases are conditions on the table "facts", which has four files. Each entry says how many files the
+// condition skips in Delta and in Iceberg.
 var fileSkippingCases = []struct {
 	condition      string
 	delta, iceberg int
@@ -55,6 +58,7 @@ func TestTableRead_PlansVersionsAndFileSkipping(t *testing.T) {
 	}
 	must.OK(s, err)
 	t.Cleanup(func() { must.OK(s, server.Close()) })
+
 	script, err := filepath.Abs("testdata/snapshots.py")
 	must.OK(s, err)
 	args := []string{script, server.Address}
@@ -63,9 +67,13 @@ func TestTableRead_PlansVersionsAndFileSkipping(t *testing.T) {
 	}
 	s.catalogAddress = server.Address
 	must.OK(s, json.Unmarshal([]byte(s.mustRun(s.programCommand("python3", args...)).stdout), s))
+
 	for name, test := range map[string]func(snapshotFixture){
-		"names": snapshotFixture.testTableReferences, "refusals": snapshotFixture.testInvalidReferences, "filters": snapshotFixture.testFileSkipping, "requests": snapshotFixture.testSkippedFilesNotRequested,
-		"incremental": snapshotFixture.testIncrementalReads, "retried": snapshotFixture.testRetryKeepsSnapshot, "altered": snapshotFixture.testRetryAfterSchemaChange, "restarted": snapshotFixture.testRestartKeepsSnapshot, "cluster": snapshotFixture.testClusterAccessRules,
+		"names": snapshotFixture.testTableReferences, "refusals": snapshotFixture.testInvalidReferences,
+		"filters": snapshotFixture.testFileSkipping, "requests": snapshotFixture.testSkippedFilesNotRequested,
+		"incremental": snapshotFixture.testIncrementalReads, "retried": snapshotFixture.testRetryKeepsSnapshot,
+		"altered": snapshotFixture.testRetryAfterSchemaChange, "restarted": snapshotFixture.testRestartKeepsSnapshot,
+		"cluster": snapshotFixture.testClusterAccessRules,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -80,7 +88,8 @@ func (s snapshotFixture) icebergURL(table string) string {
 	return "iceberg://" + s.catalogAddress + "/shop/" + table
 }
 
-// expectColumnValues runs a command whose result is one column of CSV. It checks that the column's sorted values equal want.
+// expectColumnValues runs a command whose result is one column of CSV. It checks that the column's sorted values equal
+// want.
 func (s snapshotFixture) expectColumnValues(want string, args ...string) {
 	s.Helper()
 	got := strings.Fields(s.runMillrace(args...))[1:]
@@ -89,6 +98,7 @@ func (s snapshotFixture) expectColumnValues(want string, args ...string) {
 	}
 }
 
+// testTableReferences checks each syntax for naming a table and one of its versions.
 func (s snapshotFixture) testTableReferences() {
 	const metadata = "warehouse/shop/orders/metadata/v1.metadata.json"
 	for from, want := range map[string]string{
@@ -104,10 +114,12 @@ func (s snapshotFixture) testTableReferences() {
 	} {
 		s.expectColumnValues(want, "run", "--table", "t=orders", "SELECT id FROM "+from)
 	}
+
 	s.writeFile("ids.txt", "id\n3\n9\n")
 	s.expectColumnValues("3", "run", "--format", "csv", "SELECT id FROM 'orders' JOIN 'ids.txt' USING (id)")
 	s.expectColumnValues("2 3 4", "run", "FROM input", metadata)
 	s.expectColumnValues("0", "run", "SELECT count(*) FROM input", s.icebergURL("empty"))
+
 	var described struct {
 		Format, Version string
 		Records         int
@@ -118,6 +130,7 @@ func (s snapshotFixture) testTableReferences() {
 	}
 }
 
+// testInvalidReferences checks that each wrong way to name a table fails with a helpful message.
 func (s snapshotFixture) testInvalidReferences() {
 	for text, args := range map[string][]string{
 		"name its folder alone":       {"FROM 'facts/day=2025-01-01'"},
@@ -153,12 +166,14 @@ func (s snapshotFixture) testFileSkipping() {
 			}
 		}
 	}
+
 	// These jobs read the table twice, and each read needs different files.
 	s.expectColumnValues("0 39", "run", "SELECT id FROM 'facts' WHERE id = 0 UNION ALL SELECT id FROM 'facts' WHERE id = 39")
-	s.expectColumnValues("0 39", "run", "--sql", "SELECT id FROM 'facts' WHERE id = 0", "--sql", "FROM input UNION ALL SELECT id FROM 'facts' WHERE id = 39")
+	s.expectColumnValues("0 39", "run", "--sql", "SELECT id FROM 'facts' WHERE id = 0", "--sql",
+		"FROM input UNION ALL SELECT id FROM 'facts' WHERE id = 39")
 }
 
-// testSkippedFilesNotRequested shows that a skipped file costs no request, also in a joined table.
+// testSkippedFilesNotRequested checks that a skipped file costs no request, even in a joined table.
 func (s snapshotFixture) testSkippedFilesNotRequested() {
 	b := s.uploadToNewBucket("facts/*/*")
 	s.writeFile("one.csv", "one\n1\n")
@@ -176,13 +191,16 @@ func (s snapshotFixture) testSkippedFilesNotRequested() {
 	}
 }
 
-// testIncrementalReads runs incremental jobs over each table's history. Each run selects a later version of the table with
-// ?version=.
+// testIncrementalReads runs incremental jobs over each table's history. Each run selects a later version of the table
+// with ?version=.
 func (s snapshotFixture) testIncrementalReads() {
-	for output, versions := range map[string][]string{"of_delta": {"0", "2", "3", "4"}, "of_iceberg": {s.IcebergSnapshotIDs[0], s.IcebergSnapshotIDs[2], s.IcebergSnapshotIDs[2], s.IcebergSnapshotIDs[3]}} {
+	for output, versions := range map[string][]string{"of_delta": {"0", "2", "3", "4"},
+		"of_iceberg": {s.IcebergSnapshotIDs[0], s.IcebergSnapshotIDs[2], s.IcebergSnapshotIDs[2], s.IcebergSnapshotIDs[3]}} {
 		table := map[string]string{"of_delta": "orders", "of_iceberg": s.icebergURL("orders")}[output]
 		run := func(input string, more ...string) []string {
-			return append([]string{"run", "--incremental", "--json", "FROM input", input, "-o", output + "/", "--output-format", "csv"}, more...)
+			return append([]string{
+				"run", "--incremental", "--json", "FROM input", input, "-o", output + "/", "--output-format", "csv",
+			}, more...)
 		}
 		for _, version := range versions[:3] {
 			s.runMillrace(run(table + "?version=" + version)...)
@@ -195,6 +213,7 @@ func (s snapshotFixture) testIncrementalReads() {
 		s.runMillrace(run("other", "--if-changed", "keep")...)
 		s.expectColumnValues("2 3 4 7", "run", "FROM input", output)
 	}
+
 	const totals = "SELECT sum(id) FROM 'growing' WHERE id NOT IN (FROM 'other?version=0')"
 	s.copyOrdersAtVersion("growing", 0)
 	s.runMillrace("run", "--incremental", totals, "-o", "totals/")
@@ -232,7 +251,9 @@ func (s snapshotFixture) testRetryKeepsSnapshot() {
 		table := "before_" + strings.TrimSuffix(flags[1], "/")
 		s.copyOrdersAtVersion(table, 0)
 		s.writeFile("needs.py", "import os\ndef token(row):\n    assert row['id'] != 2 or os.environ['TOKEN']\n    return row\n")
-		s.expectWarning("millrace retry", append([]string{"run", "--store", table + ".store", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token", table}, flags...)...)
+		s.expectWarning("millrace retry", append([]string{
+			"run", "--store", table + ".store", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token", table,
+		}, flags...)...)
 		s.copyOrdersAtVersion(table, 4)
 		s.runMillrace("retry", "--store", table+".store", "--env", "TOKEN=1")
 		s.expectColumnValues("1 2", "run", "SELECT id FROM input", flags[1])
@@ -247,9 +268,11 @@ from pyiceberg.catalog.rest import RestCatalog
 t = RestCatalog("test", uri="http://" + sys.argv[1]).create_table_if_not_exists("shop.altered", pa.schema({"a": pa.int64()}))
 `+statements, s.catalogAddress)
 	}
+
 	alter(`t.append(pa.table({"a": [1, 2, 3]})); t.update_schema().rename_column("a", "b").commit()`)
 	s.writeFile("altered.py", "import os\ndef f(row):\n    assert sum(row.values()) <= int(os.getenv('MOST', 1))\n    return {'b': row.get('b', 0)}\n")
-	s.expectWarning("millrace retry", "run", "--store", "altered.store", "--retries", "0", "--max-bad", "2", "--python", "altered.py:f", s.icebergURL("altered"), "-o", "altered/")
+	s.expectWarning("millrace retry", "run", "--store", "altered.store", "--retries", "0", "--max-bad", "2", "--python",
+		"altered.py:f", s.icebergURL("altered"), "-o", "altered/")
 	alter(`t.append(pa.table({"b": [4]}))`)
 	s.expectWarning("millrace retry", "retry", "--store", "altered.store", "--env", "MOST=2")
 	s.expectColumnValues("1 2", "run", "FROM input", "altered")
@@ -257,8 +280,8 @@ t = RestCatalog("test", uri="http://" + sys.argv[1]).create_table_if_not_exists(
 	s.expectFailure("have changed since the job began", "retry", "--store", "altered.store", "--env", "MOST=3")
 }
 
-// testRestartKeepsSnapshot tests a job that restarts because a guessed type is too narrow. The table changes after the job is
-// first planned, and before the restart.
+// testRestartKeepsSnapshot tests a job that restarts because a guessed type is too narrow. The table changes after the
+// job is first planned, and before the restart.
 func (s snapshotFixture) testRestartKeepsSnapshot() {
 	b := s.uploadToNewBucket("orders/*.parquet", "orders/_delta_log/*0.json")
 	change := sync.OnceFunc(func() {
@@ -270,6 +293,7 @@ func (s snapshotFixture) testRestartKeepsSnapshot() {
 		}
 		return none
 	})
+
 	s.writeFile("late.csv", "n\n"+strings.Repeat("1\n", 1<<21)+"1.5\n")
 	s.expectColumnValues("4.5", "run", "SELECT max(n) + (SELECT sum(id) FROM '"+b.URL("orders")+"') AS n FROM input", "late.csv")
 	s.expectColumnValues("1 2 3", "run", "FROM input", b.URL("orders"))
@@ -296,7 +320,10 @@ func (s snapshotFixture) testClusterAccessRules() {
 	submit := func(table string) []string {
 		return []string{"submit", "--wait", "--retries", "0", "SELECT id FROM input", table}
 	}
-	worker := []string{"worker", "--join", printed["gossip"], "--data-root", s.path("orders"), "--data-root", s.path("warehouse/shop/orders")}
+
+	worker := []string{
+		"worker", "--join", printed["gossip"], "--data-root", s.path("orders"), "--data-root", s.path("warehouse/shop/orders"),
+	}
 	s.startServer(worker...)
 	s.expectColumnValues("1 2 3", submit("orders?version=1")...)
 	s.expectFailure("--data-root", submit("other?version=0")...)

@@ -19,6 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
+// This file tests PostgreSQL as an input, with psql as the reference. The subtests share a server, but each has its own
+// database.
+
 // postgresFixture is a user with a database of their own.
 type postgresFixture struct {
 	snapshotFixture
@@ -33,10 +36,13 @@ func TestPostgresInput_MatchesPsql(t *testing.T) {
 	}
 	must.OK(u, err)
 	t.Cleanup(func() { server.Close() })
+
 	url := "postgres://postgres@" + server.Address + "/"
 	for name, test := range map[string]func(postgresFixture){
-		"types": postgresFixture.testTypeRoundTrip, "filters": postgresFixture.testPredicatePushdown, "steps": postgresFixture.testJoinsAndPrograms, "retried": postgresFixture.testRetryUsesOriginalRows,
-		"incremental": postgresFixture.testIncrementalCursor, "cluster": postgresFixture.testSnapshotAfterWorkerKill, "guide": postgresFixture.testGuideCommands, "future": postgresFixture.testFutureCursorValues,
+		"types": postgresFixture.testTypeRoundTrip, "filters": postgresFixture.testPredicatePushdown,
+		"steps": postgresFixture.testJoinsAndPrograms, "retried": postgresFixture.testRetryUsesOriginalRows,
+		"incremental": postgresFixture.testIncrementalCursor, "cluster": postgresFixture.testSnapshotAfterWorkerKill,
+		"guide": postgresFixture.testGuideCommands, "future": postgresFixture.testFutureCursorValues,
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := postgresFixture{snapshotFixture{testUser: newTestUser(t)}, server.Address, url + "postgres"}
@@ -50,7 +56,8 @@ func TestPostgresInput_MatchesPsql(t *testing.T) {
 // runPsql runs statements, and returns the last one's rows as sorted lines of CSV.
 func (f postgresFixture) runPsql(statements string) string {
 	f.Helper()
-	return sortedLines(f.mustRun(f.programCommand("psql", "-qXt", "--csv", "-v", "ON_ERROR_STOP=1", "-c", statements, f.databaseURL)).stdout)
+	return sortedLines(f.mustRun(f.programCommand("psql", "-qXt", "--csv", "-v", "ON_ERROR_STOP=1", "-c", statements,
+		f.databaseURL)).stdout)
 }
 
 func sortedLines(text string) string {
@@ -59,7 +66,8 @@ func sortedLines(text string) string {
 
 func (f postgresFixture) tableURL(name string) string { return f.databaseURL + "?table=" + name }
 
-// expectSameRowsAsPsql runs a job, and checks that its rows equal the result of a query in psql. It returns the job's messages.
+// expectSameRowsAsPsql runs a job, and checks that its rows equal the result of a query in psql. It returns the job's
+// messages.
 func (f postgresFixture) expectSameRowsAsPsql(query string, args ...string) string {
 	f.Helper()
 	e := f.mustRun(f.millraceCommand(args...))
@@ -69,6 +77,7 @@ func (f postgresFixture) expectSameRowsAsPsql(query string, args ...string) stri
 	return e.stderr
 }
 
+// testTypeRoundTrip copies a table with many types to Parquet and back, which must preserve every value.
 func (f postgresFixture) testTypeRoundTrip() {
 	types, err := os.ReadFile("testdata/types.sql")
 	must.OK(f, err)
@@ -89,8 +98,10 @@ func (f postgresFixture) testTypeRoundTrip() {
 			f.Errorf("the column %s has another type, without a note:\n%s", column, log)
 		}
 	}
+
 	f.expectFailure(`"free" has the type numeric`, "run", "SELECT sum(free) FROM input", f.tableURL("types"))
-	f.expectFailure(`"span" can't be written`, "run", "FROM input", f.databaseURL+"?query=SELECT interval '-1 microsecond' AS span", "-o", "span.parquet")
+	f.expectFailure(`"span" can't be written`, "run", "FROM input",
+		f.databaseURL+"?query=SELECT interval '-1 microsecond' AS span", "-o", "span.parquet")
 }
 
 const createOrdersSQL = `
@@ -100,43 +111,56 @@ const createOrdersSQL = `
 		(ARRAY['a', 'B', 'é', 'it''s', NULL])[i % 5 + 1] COLLATE other AS name, (i / 4.0)::numeric(6, 2) AS price FROM generate_series(1, 100) i;
 	CREATE TABLE "Shops" AS SELECT i AS shop, 'shop ' || i AS title FROM generate_series(0, 5) i;`
 
+// testPredicatePushdown checks each condition's result, and whether the database evaluates the condition. The number of
+// records that the job reads shows where it was evaluated.
 func (f postgresFixture) testPredicatePushdown() {
 	f.runPsql(createOrdersSQL)
 	for condition, inDatabase := range map[string]bool{
 		"id > 90 AND id <> 95": true, "shop IN (1, 5)": true, "paid": true, "NOT paid": true, "paid = false": true,
-		"day BETWEEN '2026-01-10' AND '2026-01-12'": true, "clock <= '00:03:00.000063'": true, "placed >= '2026-03-29 03:30:00.000090+02'": true,
+		"day BETWEEN '2026-01-10' AND '2026-01-12'": true, "clock <= '00:03:00.000063'": true,
+		"placed >= '2026-03-29 03:30:00.000090+02'": true,
 		"name = 'it''s'": true, "name IS NULL": true,
 		"name > 'a'": false, "price < 1.5": false, "id = 1 OR shop = 2": false, "day < '-infinity' OR id % 50 = 0": false,
 	} {
 		binary := strings.ReplaceAll(condition, "name >", `name COLLATE "C" >`)
-		log := f.expectSameRowsAsPsql("SELECT id FROM orders WHERE "+binary, "run", "SELECT id FROM input WHERE "+condition, f.tableURL("orders"))
+		log := f.expectSameRowsAsPsql("SELECT id FROM orders WHERE "+binary, "run", "SELECT id FROM input WHERE "+condition,
+			f.tableURL("orders"))
 		if sentAll := strings.Contains(log, ": 100 records"); sentAll == inDatabase {
 			f.Errorf("%s should run in the database: %v\n%s", condition, inDatabase, log)
 		}
 	}
+
+	// Reading the column `fails` is an error, which shows whether a job selects only the columns that it needs.
 	f.runPsql("CREATE VIEW guarded AS SELECT id, 1 / (id - 5) AS fails FROM orders")
 	f.expectSameRowsAsPsql("SELECT sum(id) FROM orders", "run", "SELECT sum(id) FROM input", f.tableURL("guarded"))
 	f.expectFailure("division by zero", "run", "FROM input", f.tableURL("guarded"))
 }
 
+// testJoinsAndPrograms uses tables in joins and as the input of programs, and checks the errors for unsupported uses.
 func (f postgresFixture) testJoinsAndPrograms() {
 	f.runPsql(createOrdersSQL)
 	const join = `SELECT title, sum(price) FROM orders JOIN "Shops" USING (shop) WHERE id > 10 GROUP BY 1`
 	f.writeFile("shops.csv", "shop,title\n"+f.runPsql(`TABLE "Shops"`))
 	f.expectSameRowsAsPsql(join, "run", join, "--table", "orders="+f.tableURL("orders"), "--table", "Shops="+f.tableURL("public.shops"))
-	f.expectSameRowsAsPsql(join, "run", strings.Replace(join, `"Shops"`, "input", 1), "shops.csv", "--table", "orders="+f.tableURL("orders"), "--partitions", "3")
+	f.expectSameRowsAsPsql(join, "run", strings.Replace(join, `"Shops"`, "input", 1), "shops.csv", "--table",
+		"orders="+f.tableURL("orders"), "--partitions", "3")
 	f.expectSameRowsAsPsql(join, "run", strings.NewReplacer("orders", "'"+f.tableURL("orders")+"'", `"Shops"`, "'shops.csv'").Replace(join))
+
 	const twice = "SELECT a.id, b.name FROM orders a JOIN orders b ON a.id = b.shop WHERE a.id < 3 AND b.id > 50"
 	f.expectSameRowsAsPsql(twice, "run", strings.ReplaceAll(twice, "orders", "input"), f.tableURL("orders"))
 	f.expectSameRowsAsPsql("SELECT count(*) FROM orders WHERE id > 3", "run", "--table", "o="+f.tableURL("orders"),
 		"--sql", "SELECT id FROM o WHERE id = 3", "--sql", "SELECT count(*) FROM o WHERE id > (FROM input)")
-	f.expectSameRowsAsPsql("SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4", "run", "FROM input", f.databaseURL+"?query=SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4;")
+	f.expectSameRowsAsPsql("SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4", "run", "FROM input",
+		f.databaseURL+"?query=SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4;")
+
 	inTokyo := []string{"--time-zone", "Asia/Tokyo", f.tableURL("orders")}
-	if copied, queried := f.runMillrace(append([]string{"run", "FROM input"}, inTokyo...)...), f.runMillrace(append([]string{"run", "FROM input LIMIT 100"}, inTokyo...)...); copied != queried {
+	if copied, queried := f.runMillrace(append([]string{"run", "FROM input"}, inTokyo...)...),
+		f.runMillrace(append([]string{"run", "FROM input LIMIT 100"}, inTokyo...)...); copied != queried {
 		f.Errorf("a plain copy gives\n%.300s\nbut a query gives\n%.300s", copied, queried)
 	}
 	f.expectColumnValues("100", "run", "--command", "wc -l", "--sql", "SELECT line::INT - 1 AS n FROM input", f.tableURL("orders"))
-	f.expectColumnValues("0 1 2 3 4 5", "run", "--each-line", "--command", "echo {shop}", "--sql", "FROM input ORDER BY ALL", f.tableURL("shops"))
+	f.expectColumnValues("0 1 2 3 4 5", "run", "--each-line", "--command", "echo {shop}", "--sql", "FROM input ORDER BY ALL",
+		f.tableURL("shops"))
 
 	if got := f.runMillrace("describe", f.tableURL("orders")); !strings.HasPrefix(got, "format   postgres\n") {
 		f.Errorf("describe prints\n%s", got)
@@ -155,7 +179,8 @@ func (f postgresFixture) testGuideCommands() {
 		CREATE TABLE users AS SELECT 1 AS user_id, 'AT' AS country; CREATE SCHEMA reports`)
 	page, err := os.ReadFile("../../../docs/guides/postgres.md")
 	must.OK(f, err)
-	text := strings.NewReplacer("postgres://me@db/shop", f.databaseURL, "postgres://me@reports/shop?table=", f.tableURL("reports."), "\nmillrace run", "\n$0 run").Replace(string(page))
+	text := strings.NewReplacer("postgres://me@db/shop", f.databaseURL, "postgres://me@reports/shop?table=",
+		f.tableURL("reports."), "\nmillrace run", "\n$0 run").Replace(string(page))
 	for i, block := range regexp.MustCompile("(?s)```sh\n(\\$0 run.*?)```").FindAllStringSubmatch(text, -1) {
 		f.writeFile(fmt.Sprint(i, "/clicks/a.json"), `{"user_id": 1}`)
 		f.mustRun(f.programCommand("sh", "-ec", fmt.Sprint("cd ", i, "\n", block[1]), f.millraceCommand().Path))
@@ -167,12 +192,15 @@ func (f postgresFixture) testGuideCommands() {
 func (f postgresFixture) testRetryUsesOriginalRows() {
 	f.runPsql("CREATE TABLE t AS SELECT generate_series(1, 3) AS id")
 	f.writeFile("needs.py", "import os\ndef token(row):\n    assert row['id'] != 2 or os.environ['TOKEN']\n    return row\n")
-	f.expectWarning("millrace retry", "run", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token", f.tableURL("t"), "-o", "out/")
+	f.expectWarning("millrace retry", "run", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token",
+		f.tableURL("t"), "-o", "out/")
 	f.runPsql("UPDATE t SET id = id + 10")
 	f.runMillrace("retry", "--env", "TOKEN=1")
 	f.expectColumnValues("1 2 3", "run", "SELECT id FROM input ORDER BY id", "out")
 }
 
+// testIncrementalCursor checks that incremental jobs find new and updated rows through a cursor column, and notice when
+// the table was rolled back or replaced.
 func (f postgresFixture) testIncrementalCursor() {
 	f.runPsql("CREATE TABLE t (id bigint GENERATED BY DEFAULT AS IDENTITY, n int, changed date NOT NULL DEFAULT '2026-01-01')")
 	run := func(kind *note.Kind, args ...string) {
@@ -182,7 +210,9 @@ func (f postgresFixture) testIncrementalCursor() {
 			f.Errorf("%q lacks the note %s:\n%s", args, kind.Name, e.stderr)
 		}
 	}
-	rows, totals := []string{"SELECT id, n FROM input", f.tableURL("t"), "-o", "rows/"}, []string{"SELECT sum(n) FROM '" + f.tableURL("t") + "'", "-o", "totals/"}
+
+	rows, totals := []string{"SELECT id, n FROM input", f.tableURL("t"), "-o", "rows/"},
+		[]string{"SELECT sum(n) FROM '" + f.tableURL("t") + "'", "-o", "totals/"}
 	run(note.NothingNew, rows...)
 	for _, kind := range []*note.Kind{note.UnseenChanges, nil} {
 		f.runPsql("INSERT INTO t (n) VALUES (1), (2)")
@@ -195,8 +225,10 @@ func (f postgresFixture) testIncrementalCursor() {
 
 	byDay := []string{"SELECT id, n FROM input", f.tableURL("t&cursor=changed"), "-o"}
 	f.expectFailure("with a key", append([]string{"run", "--incremental"}, append(byDay, "days/")...)...)
-	f.expectFailure("count twice", "run", "--incremental", "SELECT n, count(*) c FROM input GROUP BY n", f.tableURL("t&cursor=changed"), "-o", f.tableURL("counts&key=n"))
-	for _, change := range []string{"SELECT", "INSERT INTO t (n) VALUES (3)", "UPDATE t SET n = 4, changed = '9999-01-01' WHERE id = 1", "UPDATE t SET n = 5, changed = '2026-01-02' WHERE id = 2"} {
+	f.expectFailure("count twice", "run", "--incremental", "SELECT n, count(*) c FROM input GROUP BY n",
+		f.tableURL("t&cursor=changed"), "-o", f.tableURL("counts&key=n"))
+	for _, change := range []string{"SELECT", "INSERT INTO t (n) VALUES (3)",
+		"UPDATE t SET n = 4, changed = '9999-01-01' WHERE id = 1", "UPDATE t SET n = 5, changed = '2026-01-02' WHERE id = 2"} {
 		f.runPsql(change)
 		run(nil, append(byDay, f.tableURL("copy&key=id"))...)
 		f.expectSameRowsAsPsql("SELECT id, n FROM t", "run", "FROM input", f.tableURL("copy"))
@@ -210,13 +242,15 @@ func (f postgresFixture) testIncrementalCursor() {
 	f.expectColumnValues("1,6", "run", "FROM input", "rows")
 }
 
-// testFutureCursorValues copies a table that has times in the future. The job's time zone is far ahead of the database's.
+// testFutureCursorValues copies a table that has times in the future. The job's time zone is far ahead of the
+// database's.
 func (f postgresFixture) testFutureCursorValues() {
 	f.runPsql(`ALTER DATABASE future SET timezone = 'Asia/Tokyo'; CREATE TABLE "U" ("Id" int, v text, "At" timestamp NOT NULL DEFAULT now())`)
 	copyAfter := func(change string, kinds ...*note.Kind) {
 		f.Helper()
 		f.runPsql(change)
-		f.runMillrace("run", "--incremental", "--events=events", "--time-zone", "Pacific/Kiritimati", "FROM input", f.tableURL(`"U"&cursor="At"`), "-o", f.tableURL(`"u"&key="Id"`))
+		f.runMillrace("run", "--incremental", "--events=events", "--time-zone", "Pacific/Kiritimati", "FROM input",
+			f.tableURL(`"U"&cursor="At"`), "-o", f.tableURL(`"u"&key="Id"`))
 		if got, want := f.runPsql("TABLE u"), f.runPsql(`TABLE "U"`); got != want {
 			f.Errorf("after %s, the copy has\n%s\nbut the table has\n%s", change, got, want)
 		}
@@ -228,6 +262,7 @@ func (f postgresFixture) testFutureCursorValues() {
 			}
 		}
 	}
+
 	copyAfter(`INSERT INTO "U" VALUES (1, 'a', now()), (2, 'b', now() + interval '2 hours'), (3, 'c', 'infinity')`)
 	copyAfter(`INSERT INTO "U" VALUES (4, 'new'); UPDATE "U" SET v = 'changed', "At" = now() WHERE "Id" = 1`)
 	f.runPsql("ALTER DATABASE future SET timezone = 'UTC'")
@@ -239,9 +274,9 @@ func (f postgresFixture) testFutureCursorValues() {
 	f.expectWarning("row-level security may hide rows", "run", "FROM input", f.tableURL("u&user=partial"))
 }
 
-// testSnapshotAfterWorkerKill kills a worker and changes a table while a job reads that table in three ranges of pages. To pause
-// the job, the test holds a lock. A row security policy makes the job's connections wait for this lock at every
-// 1,000th row.
+// testSnapshotAfterWorkerKill kills a worker and changes a table while a job reads that table in three ranges of pages.
+// To pause the job, the test holds a lock. A row security policy makes the job's connections wait for this lock at
+// every 1,000th row.
 func (f postgresFixture) testSnapshotAfterWorkerKill() {
 	f.runPsql(`CREATE UNLOGGED TABLE t WITH (fillfactor = 10) AS SELECT i AS id, 0 AS version, repeat('x', 500) AS text FROM generate_series(1, 5000) i;
 		CREATE USER reader PASSWORD 'secret'; GRANT SELECT ON t TO reader; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
@@ -249,6 +284,7 @@ func (f postgresFixture) testSnapshotAfterWorkerKill() {
 	gate, err := pgx.Connect(f.Context(), f.databaseURL)
 	must.OK(f, err)
 	defer gate.Close(f.Context())
+
 	printed := f.startServer("coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", f.TempDir()).StartupValues
 	f.extraEnv = append(f.extraEnv, "MILLRACE_SERVER="+printed["listen"], "SECRET=secret")
 	asReader := strings.Replace(f.databaseURL, "postgres@", "reader@", 1)
@@ -256,6 +292,7 @@ func (f postgresFixture) testSnapshotAfterWorkerKill() {
 	worker := func(name, rule string) []string {
 		return []string{"worker", "--join", printed["gossip"], "--name", name, "--allow-connect", f.serverAddress + rule}
 	}
+
 	writer := f.startServer(worker("writer", "=SECRET")...)
 	f.expectFailure("read=true", submit...)
 	writer.Kill()
@@ -268,6 +305,9 @@ func (f postgresFixture) testSnapshotAfterWorkerKill() {
 			must.OK(f, gate.QueryRow(f.Context(), query, since).Scan(&waits))
 		}
 	}
+
+	// Without a kill, the job must return the rows from before the change. After a kill it starts again, and must
+	// return the rows from after the change. It must never mix the two.
 	for _, kills := range []bool{false, true} {
 		_, err = gate.Exec(f.Context(), "SELECT pg_advisory_lock(1)")
 		must.OK(f, err)
@@ -286,7 +326,8 @@ func (f postgresFixture) testSnapshotAfterWorkerKill() {
 		_, err = gate.Exec(f.Context(), "SELECT pg_advisory_unlock(1)")
 		must.OK(f, errors.Join(err, job.Wait()))
 		if _, rows, _ := strings.Cut(out.String(), "\n"); sortedLines(rows) != want {
-			f.Errorf("with a killed worker: %v; the job's %d rows are not the %d of one snapshot", kills, strings.Count(rows, "\n"), strings.Count(want, "\n"))
+			f.Errorf("with a killed worker: %v; the job's %d rows are not the %d of one snapshot", kills,
+				strings.Count(rows, "\n"), strings.Count(want, "\n"))
 		}
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/client/cli"
 )
 
-// TestDelta_SparkAndDuckDBIdiomsWorkOrGetHints runs the commands that users of Spark and DuckDB would type. Each command must work, or say what to
-// do instead.
+// TestDelta_SparkAndDuckDBIdiomsWorkOrGetHints runs the commands that users of Spark and DuckDB would type. Each
+// command must work, or say what to do instead.
 func TestDelta_SparkAndDuckDBIdiomsWorkOrGetHints(t *testing.T) {
 	u := newTestUser(t)
 	u.writeFile("a.csv", "id,day\n1,x\n")
@@ -19,11 +19,14 @@ func TestDelta_SparkAndDuckDBIdiomsWorkOrGetHints(t *testing.T) {
 	if got := u.runMillrace("describe", "--json", "days"); !strings.Contains(got, "it is partitioned by day") {
 		t.Errorf("describe says %s", got)
 	}
-	writer := u.runMillrace("run", "INSTALL delta; LOAD delta; SELECT DISTINCT filename FROM delta_scan('plain.delta')", "--output-format", "lines")
+
+	writer := u.runMillrace("run", "INSTALL delta; LOAD delta; SELECT DISTINCT filename FROM delta_scan('plain.delta')",
+		"--output-format", "lines")
 	writer = u.runPython("import sys, pyarrow.parquet as p; print(p.read_metadata(sys.argv[1]).created_by)", strings.TrimSpace(writer))
 	if want := "millrace version " + cli.Version + "\n"; writer != want {
-		t.Errorf("a Parquet file is created by %q, want %q: change createdBy in package format", writer, want)
+		t.Errorf("a Parquet file is created by %q, want %q: change parquetCreatedBy in package format", writer, want)
 	}
+
 	for text, args := range map[string][]string{
 		"--append adds it":          {"INSERT INTO 'days' FROM 'a.csv'"},
 		"with Spark or deltalake":   {"OPTIMIZE 'days'"},

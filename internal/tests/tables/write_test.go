@@ -31,8 +31,8 @@ type writeFixture struct {
 
 var withKafka = flag.Bool("kafka", false, "also stream from Kafka, which waits for two checkpoints")
 
-// TestTableWrite_WorksForDeltaAndIceberg runs each test for Delta and for Iceberg. The tests share a catalog, which is slow to start. With
-// `make tables`, the tests also cover Kafka, and use Spark as an additional reader.
+// TestTableWrite_WorksForDeltaAndIceberg runs each test for Delta and for Iceberg. The tests share a catalog, which is
+// slow to start. With `make tables`, the tests also cover Kafka, and use Spark as an additional reader.
 func TestTableWrite_WorksForDeltaAndIceberg(t *testing.T) {
 	u := newTestUser(t)
 	must.OK(u, os.Mkdir(u.path("warehouse"), 0o700)) // a worker's data root must exist
@@ -42,14 +42,19 @@ func TestTableWrite_WorksForDeltaAndIceberg(t *testing.T) {
 	}
 	must.OK(u, err)
 	t.Cleanup(func() { must.OK(u, catalog.Close()) })
+
 	for name, test := range map[string]func(*writeFixture){
-		"others_read": testOtherToolsReadOutput, "refusals": testRefusedWritesChangeNothing, "retries": testRetryWritesEachRowOnce, "set_back": testRolledBackTableIsRefused,
+		"others_read": testOtherToolsReadOutput, "refusals": testRefusedWritesChangeNothing,
+		"retries": testRetryWritesEachRowOnce, "set_back": testRolledBackTableIsRefused,
 		"race": testConcurrentCommits, "cluster": testWriteFromCluster, "ssh": testWriteFromSSHHosts, "kafka": testKilledStreamResumes,
-		"new_columns": testIncrementalAddsColumns, "foreign": testForeignTableSuggestsAlter, "new_type": testColumnTypeChange, "skip": testSkipChangedRows,
+		"new_columns": testIncrementalAddsColumns, "foreign": testForeignTableSuggestsAlter, "new_type": testColumnTypeChange,
+		"skip": testSkipChangedRows,
 	} {
 		t.Run(name+"/delta", func(t *testing.T) { test(&writeFixture{testUser: newTestUser(t)}) })
 		t.Run(name+"/iceberg", func(t *testing.T) {
-			test(&writeFixture{testUser: newTestUser(t), catalogAddress: catalog.Address, namespace: name, warehouseDir: u.path("warehouse")})
+			test(&writeFixture{
+				testUser: newTestUser(t), catalogAddress: catalog.Address, namespace: name, warehouseDir: u.path("warehouse"),
+			})
 		})
 	}
 }
@@ -69,7 +74,7 @@ func (w *writeFixture) writeArgs(name string, args ...string) []string {
 	return append([]string{"run", "-o", w.tableLocation(name)}, args...)
 }
 
-// createOrWriteArgs is like the method into, for a table that may not exist yet.
+// createOrWriteArgs is like writeArgs, for a table that may not exist yet.
 func (w *writeFixture) createOrWriteArgs(name string, args ...string) []string {
 	if w.isDelta() {
 		args = append(args, "--output-format", "delta")
@@ -77,13 +82,14 @@ func (w *writeFixture) createOrWriteArgs(name string, args ...string) []string {
 	return w.writeArgs(name, args...)
 }
 
-// addExpectedRows records that a table should have the same rows as a query. The method verify later compares the rows,
-// without a filter and with each of the filters.
+// addExpectedRows records that a table should have the same rows as a query. verifyExpectedRows later compares the
+// rows, without a filter and with each of the filters.
 func (w *writeFixture) addExpectedRows(table, query string, filters ...string) {
 	w.pendingCheckArgs = append(w.pendingCheckArgs, table, query, strings.Join(filters, ";"))
 }
 
-// verifyExpectedRows reads the tables with other programs, and checks the expectations that expect has recorded.
+// verifyExpectedRows reads the tables with other programs, and checks the expectations that addExpectedRows has
+// recorded.
 func (w *writeFixture) verifyExpectedRows() {
 	w.Helper()
 	if differences := w.mustRun(w.otherToolCommand(append([]string{"check"}, w.pendingCheckArgs...)...)).stdout; differences != "" {
@@ -91,6 +97,7 @@ func (w *writeFixture) verifyExpectedRows() {
 	}
 }
 
+// otherToolCommand returns a command that reads or changes a table with another tool, through testdata/written.py.
 func (w *writeFixture) otherToolCommand(args ...string) *exec.Cmd {
 	script, err := filepath.Abs("testdata/written.py")
 	must.OK(w, err)
@@ -110,9 +117,11 @@ const allTypesSQL = `SELECT range AS id, [range, 0.5]::FLOAT[2] AS vector, v.* F
 const partitionedRowsSQL = `SELECT range AS id, ['a/b é', 'x+y%20', NULL, 'NULL', 'k=v:1'][range % 5 + 1] AS place, DATE '2026-01-01' + (range % 2)::INTEGER AS day,
 	TIMESTAMPTZ '2026-01-02 03:04:05.25+02' AS since FROM range`
 
+// testOtherToolsReadOutput writes tables with many types and layouts, which other tools must read and filter correctly.
 func testOtherToolsReadOutput(w *writeFixture) {
 	w.runMillrace(w.createOrWriteArgs("types", "--row-group-size", "2", allTypesSQL)...)
-	w.addExpectedRows(w.tableLocation("types"), allTypesSQL, "word >= 'w5'", "word IS NULL", "essay > '"+strings.Repeat("é", 39)+"'", "price < -2.00", "day < '1969-12-31'", "id = 5")
+	w.addExpectedRows(w.tableLocation("types"), allTypesSQL, "word >= 'w5'", "word IS NULL",
+		"essay > '"+strings.Repeat("é", 39)+"'", "price < -2.00", "day < '1969-12-31'", "id = 5")
 
 	w.runMillrace(w.createOrWriteArgs("parts", "--partition-by", "place,day,since", partitionedRowsSQL+"(20)")...)
 	w.runMillrace(w.writeArgs("parts", "--append", "SELECT since, day, place, id::INTEGER AS ID FROM ("+partitionedRowsSQL+"(20, 30))")...)
@@ -172,8 +181,10 @@ func testRefusedWritesChangeNothing(w *writeFixture) {
 	} {
 		w.expectFailure(text, w.writeArgs("t", args...)...)
 	}
+
 	w.expectFailure(`select CAST("span" AS VARCHAR[]) AS "span"`, w.createOrWriteArgs("new", "SELECT [INTERVAL 1 DAY] AS span")...)
-	w.expectFailure("is both the input and the output", w.writeArgs("t", "--append", "--incremental", "FROM input", w.tableLocation("t"))...)
+	w.expectFailure("is both the input and the output",
+		w.writeArgs("t", "--append", "--incremental", "FROM input", w.tableLocation("t"))...)
 	if w.isDelta() {
 		w.expectFailure(notEmptyMessage(note.DeltaNotEmpty, "t"), w.writeArgs("t", row)...)
 		w.expectFailure("nullif()", w.writeArgs("t", "--append", "SELECT 1 AS id, '' AS k")...)
@@ -185,18 +196,22 @@ func testRefusedWritesChangeNothing(w *writeFixture) {
 		w.expectFailure("only appends", w.writeArgs("t", "--overwrite", row)...)
 		w.expectFailure(notEmptyMessage(note.IcebergNotEmpty, w.tableLocation("t")), w.writeArgs("t", row)...)
 	}
+
 	w.addExpectedRows(w.tableLocation("t"), row)
 	w.verifyExpectedRows()
 }
 
+// testRetryWritesEachRowOnce checks that a retry completes an append or a total without duplicating rows.
 func testRetryWritesEachRowOnce(w *writeFixture) {
 	w.writeFile("in/a.csv", "id\n1\n2\n3\n")
 	w.writeFile("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
 	partly := func(table string, args ...string) {
 		must.OK(w, os.RemoveAll(w.path("mended")))
-		w.expectWarning("sent to the dead letters", w.createOrWriteArgs(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
+		w.expectWarning("sent to the dead letters",
+			w.createOrWriteArgs(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
 		w.writeFile("mended", "")
 	}
+
 	w.runMillrace(w.createOrWriteArgs("added", "SELECT 0 AS id")...)
 	partly("added", "--append")
 	w.runMillrace("retry")
@@ -255,8 +270,10 @@ func testWriteFromCluster(w *writeFixture) {
 	if !w.isDelta() {
 		worker = append(worker, "--data-root", w.warehouseDir, "--allow-connect", w.catalogAddress)
 	}
+
 	w.startServer(worker...)
-	for _, run := range [][]string{w.createOrWriteArgs("t", "--partition-by", "day", partitionedRowsSQL+"(10)"), w.writeArgs("t", "--append", partitionedRowsSQL+"(10, 20)")} {
+	for _, run := range [][]string{w.createOrWriteArgs("t", "--partition-by", "day", partitionedRowsSQL+"(10)"),
+		w.writeArgs("t", "--append", partitionedRowsSQL+"(10, 20)")} {
 		w.runMillrace(append([]string{"submit", "--wait"}, run[1:]...)...)
 	}
 	w.addExpectedRows(w.tableLocation("t"), partitionedRowsSQL+"(20)")
@@ -270,6 +287,7 @@ func testWriteFromSSHHosts(w *writeFixture) {
 	hosts := sshhosts.Start(w.T)
 	self := harness.TestBinaryPath()
 	home := hosts.HomeDir("head")
+
 	w.mustRun(w.programCommand("install", self, filepath.Join(home, "millrace")))
 	hosts.WriteExecutable("head", "tmp/empty", "")
 	hosts.WriteExecutable("head", "a.csv", "id,k\n0,0\n1,1\n2,0\n")

@@ -1,5 +1,6 @@
-// Package procs runs a coordinator and workers as processes of a test's own binary, and kills workers. The
-// test decides which jobs run, and judges their answers.
+// Package procs runs a coordinator and workers as processes of a test's own binary, and kills workers. It leaves it to
+// the test to run jobs and check their results.
+//
 // The test's TestMain must run the command line if harness.IsRunningAsMillrace is true.
 package procs
 
@@ -39,14 +40,17 @@ type Cluster struct {
 // Cluster.DataDir and the given root folder. All processes end with the test.
 func Start(t *testing.T, workers int, root string, flags ...string) *Cluster {
 	c := &Cluster{t: t, DataDir: t.TempDir(), extraDataRoot: root}
-	addresses := c.startProcess(append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"}, flags...)...).StartupValues
+	addresses := c.startProcess(append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"},
+		flags...)...).StartupValues
 	c.gossipAddress = addresses["gossip"]
+
 	client, err := api.Dial(addresses["listen"])
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { client.Close() })
 	c.Client = client
+
 	for range workers {
 		c.startWorker()
 	}
@@ -79,14 +83,15 @@ func (c *Cluster) startWorker() {
 	c.workers = append(c.workers, worker)
 }
 
-// KillAndReplaceWorker kills a worker and starts another one.
+// KillAndReplaceWorker kills the worker with the given index, and starts another one. This shifts the indexes of the
+// later workers.
 func (c *Cluster) KillAndReplaceWorker(at int) {
 	c.workers[at].Close()
 	c.workers = slices.Delete(c.workers, at, at+1)
 	c.startWorker()
 }
 
-// WorkerIndex returns the index of a worker for Strike, or -1.
+// WorkerIndex returns the index of the named worker for KillAndReplaceWorker, or -1.
 func (c *Cluster) WorkerIndex(name string) int {
 	return slices.IndexFunc(c.workers, func(w *harness.Process) bool { return w.StartupValues["name"] == name })
 }

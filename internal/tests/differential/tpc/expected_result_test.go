@@ -16,6 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
+// This file decides whether a query's result is correct when several results are. For example, if the keys are 1, 2, 2
+// and 3, then ORDER BY key LIMIT 2 must return the first row, followed by either of the next two. The expected result
+// is therefore a list of tie groups, rather than a list of rows.
+
 // row holds nil for NULL, a float64 for a DOUBLE, and text for any other value.
 type row []any
 
@@ -49,7 +53,7 @@ type expectedResult struct {
 	// tieGroups has the query's rows before LIMIT and OFFSET are applied. Rows that ORDER BY ranks equally form one
 	// group. The rows of a group may come in any order, and a LIMIT may keep any of them.
 	tieGroups [][]row
-	// The result consists of the rows in the range [first, end), numbered across all groups.
+	// The result consists of the rows in the range [firstRow, endRow), numbered across all groups.
 	firstRow, endRow int
 }
 
@@ -58,19 +62,25 @@ var (
 	lastOrderByPattern = regexp.MustCompile(`(?is).*ORDER\s+BY(.*)`)
 )
 
-// computeExpectedResult gets a query's answer from DuckDB. To find the groups of tied rows, it runs the query twice, breaking ties
-// in opposite directions. A group ends at each position up to which both runs have returned the same set of rows.
+// computeExpectedResult gets a query's result from DuckDB. To find the groups of tied rows, it runs the query twice,
+// breaking ties in opposite directions. A group ends at each position up to which both runs have returned the same set
+// of rows.
 func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*expectedResult, error) {
 	columns, err := db.Describe(ctx, query)
 	if err != nil {
 		return nil, err
 	}
+
+	// Remove the final LIMIT and OFFSET, which checkRows applies instead.
 	expected, limit := &expectedResult{}, math.MaxInt32
 	if found := finalLimitPattern.FindStringSubmatch(query); found != nil {
 		query = strings.TrimSuffix(query, found[0])
 		limit, _ = strconv.Atoi(found[1])
 		expected.firstRow, _ = strconv.Atoi(found[2]) // 0 without OFFSET
 	}
+
+	// Append all columns as tie-breakers. An ORDER BY with unbalanced parentheses after it belongs to a subquery or a
+	// window, so the query then needs one of its own.
 	if keys := lastOrderByPattern.FindStringSubmatch(query); keys != nil && strings.Count(keys[1], "(") == strings.Count(keys[1], ")") {
 		query += ", "
 	} else {
@@ -81,6 +91,7 @@ func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*e
 		expected.columns = append(expected.columns, c.GetName()+" "+c.GetType())
 		up, down = append(up, fmt.Sprint(i+1, " ASC NULLS FIRST")), append(down, fmt.Sprint(i+1, " DESC NULLS LAST"))
 	}
+
 	ascending, err := queryRows(ctx, db, query+strings.Join(up, ", "))
 	if err != nil {
 		return nil, err
@@ -108,7 +119,10 @@ func queryRows(ctx context.Context, db *duckdb.DB, query string) (rows []row, er
 	return rows, nil
 }
 
+// buildTieGroups divides the rows into tie groups, given the results of breaking ties in both directions.
 func (e *expectedResult) buildTieGroups(ascending, descending []row) error {
+	// surplus counts how much more often each row has appeared in ascending than in descending. It is empty exactly
+	// where a group ends.
 	surplus, start := map[string]int{}, 0
 	add := func(r row, n int) {
 		key := fmt.Sprintf("%#v", r)
@@ -116,6 +130,7 @@ func (e *expectedResult) buildTieGroups(ascending, descending []row) error {
 			delete(surplus, key)
 		}
 	}
+
 	for i := 0; i < min(len(ascending), len(descending)) && start < e.endRow; i++ {
 		add(ascending[i], 1)
 		add(descending[i], -1)
@@ -123,6 +138,7 @@ func (e *expectedResult) buildTieGroups(ascending, descending []row) error {
 			e.tieGroups, start = append(e.tieGroups, ascending[start:i+1]), i+1
 		}
 	}
+
 	if len(surplus) > 0 || len(ascending) != len(descending) {
 		return fmt.Errorf("two runs of DuckDB differ after row %d", start)
 	}
@@ -140,13 +156,15 @@ func (e *expectedResult) checkRows(got []row) error {
 	if len(got) != e.endRow-e.firstRow {
 		return fmt.Errorf("%d rows, want %d", len(got), e.endRow-e.firstRow)
 	}
+
 	start := 0
 	for _, group := range e.tieGroups {
 		unused := slices.Clone(group)
 		for at := max(start, e.firstRow); at < min(start+len(group), e.endRow); at++ {
 			i := slices.IndexFunc(unused, got[at-e.firstRow].approxEqual)
 			if i < 0 {
-				return fmt.Errorf("row %d is %v, want %v or one of its %d ties", at-e.firstRow+1, got[at-e.firstRow], unused[0], len(unused)-1)
+				return fmt.Errorf("row %d is %v, want %v or one of its %d ties", at-e.firstRow+1, got[at-e.firstRow], unused[0],
+					len(unused)-1)
 			}
 			unused = slices.Delete(unused, i, i+1)
 		}

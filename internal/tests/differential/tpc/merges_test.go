@@ -18,8 +18,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// TestKilledMerges_TPCHMatchesDuckDB runs TPC-H queries on a cluster of separate processes, until several workers have been killed
-// during merges.
+// TestKilledMerges_TPCHMatchesDuckDB runs TPC-H queries on a cluster of separate processes, until several workers have
+// been killed during merges.
 func TestKilledMerges_TPCHMatchesDuckDB(t *testing.T) {
 	if !*runAllSuites {
 		t.Skip("SKIPPED: it runs in make tpc")
@@ -29,6 +29,7 @@ func TestKilledMerges_TPCHMatchesDuckDB(t *testing.T) {
 	queries := r.generateTablesAndQueries(t, r.db)
 	r.filePatternsByTable = r.exportTables(t, r.db)
 	fleet := procs.Start(t, 2, filepath.Dir(filepath.Dir(r.filePatternsByTable["lineitem"])))
+
 	for i := 0; i < len(queries) && fleet.MergeKillCount < kills; i++ {
 		query := strings.TrimRight(queries[i], "; \n")
 		want, err := computeExpectedResult(t.Context(), r.db, query)
@@ -43,6 +44,7 @@ func TestKilledMerges_TPCHMatchesDuckDB(t *testing.T) {
 			t.Errorf("query %d: %v", i+1, err)
 		}
 	}
+
 	if t.Logf("%d workers were killed during merges", fleet.MergeKillCount); fleet.MergeKillCount == 0 {
 		t.Error("want at least one")
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // The planner must be able to tell which parts of its tables each query scans. Otherwise the query still gives the
-// right answer, but it fetches its remote files in full.
+// correct result, but it fetches its remote files in full.
 func TestPlans_ExposeScansForBucketReads(t *testing.T) {
 	if longtest.Skip(t); !duckdb.IsAvailable {
 		t.Skip(duckdb.ErrNotBuilt)
@@ -21,12 +21,16 @@ func TestPlans_ExposeScansForBucketReads(t *testing.T) {
 		// Use an unlocked DuckDB instance, because a locked instance can't load the extension that generates the
 		// tables.
 		planner := &sql.Planner{DB: openDuckDB(t)}
-		queries, step := generateWithExtension(t, planner.DB, name, generator), &workpb.SqlStep{Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}}}
+		queries, step := generateWithExtension(t, planner.DB, name, generator), &workpb.SqlStep{
+			Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}},
+		}
+
 		tables, _ := planner.Rows(t.Context(), "SHOW TABLES")
 		for _, row := range tables {
 			columns, _ := planner.Describe(t.Context(), "FROM "+row[0])
 			step.Tables = append(step.Tables, &workpb.Table{Name: row[0], Columns: columns})
 		}
+
 		if os.Getenv("BUCKET_TESTS") != "full" {
 			queries = queries[:3]
 		}

@@ -15,6 +15,7 @@ func TestShuffle_SkewedKeysGiveEvenBatches(t *testing.T) {
 	longtest.Skip(t)
 	const batches = 8
 	r := &suiteRun{db: openDuckDB(t), client: startCluster(t, 2, nil), filePatternsByTable: map[string]string{}}
+
 	for _, table := range []string{"visits", "users"} {
 		r.filePatternsByTable[table] = filepath.Join(t.TempDir(), table+".csv")
 		for _, statement := range []string{
@@ -26,6 +27,7 @@ func TestShuffle_SkewedKeysGiveEvenBatches(t *testing.T) {
 			}
 		}
 	}
+
 	for _, query := range []string{
 		"SELECT v.id, u.id AS u FROM visits v JOIN users u ON v.hot = u.id",
 		"SELECT v.id, u.id AS u FROM visits v JOIN users u ON v.id = u.hot",
@@ -45,6 +47,7 @@ func TestShuffle_SkewedKeysGiveEvenBatches(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", query, err)
 		}
+
 		slices.Sort(got.batchRowCounts)
 		t.Log(got.batchRowCounts)
 		// The count also shows that the last stage reads an exchange, because a scan would have one more batch.

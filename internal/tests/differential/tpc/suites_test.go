@@ -39,7 +39,7 @@ var querySuites = []querySuite{
 	{"clicks", "parquet", generateClickBench, 43, []string{"hits"}, 43},
 }
 
-// generateTPCH uses a scale factor at which no answer is empty.
+// generateTPCH uses a scale factor at which no result is empty.
 func generateTPCH(t *testing.T, db *duckdb.DB) []string {
 	return generateWithExtension(t, db, "tpch", "CALL dbgen(sf = 0.02)")
 }
@@ -49,6 +49,7 @@ func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
 	// Shrink date_dim, because it covers 200 years at every scale and nearly every job loads it. No other table
 	// refers to the deleted years.
 	mustExec(t, db, "DELETE FROM date_dim WHERE d_year NOT BETWEEN 1988 AND 2009")
+
 	for number, pairs := range loosenedFiltersByQuery {
 		for pair := range slices.Chunk(pairs, 2) {
 			if !strings.Contains(queries[number-1], pair[0]) {
@@ -60,8 +61,8 @@ func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
 	return queries
 }
 
-// loosenedFiltersByQuery loosens the filters of the TPC-DS queries that would find nothing in small data. It maps a query's
-// number to pairs of old and new text.
+// loosenedFiltersByQuery loosens the filters of the TPC-DS queries that would find nothing in small data. It maps a
+// query's number to pairs of old and new text.
 var loosenedFiltersByQuery = map[int][]string{
 	4:  {"dyear = 2001+1", "dyear >= 2001", "dyear = 2001", "dyear < 2001"},
 	8:  {"count(*) > 10", "count(*) > 1", "SUBSTRING(s_zip, 1, 2) =", "SUBSTRING(s_zip, 1, 2) <"},
@@ -76,13 +77,18 @@ var loosenedFiltersByQuery = map[int][]string{
 	37: {"i_manufact_id IN", "i_manufact_id NOT IN"},
 	41: {"i_units = ", "i_units <> ", "BETWEEN 738 AND", "BETWEEN 1 AND"},
 	44: {"ss_store_sk = 4", "ss_store_sk = 1"},
-	54: {"ca_county = s_county", "ca_county <> s_county", "i_class = 'maternity'", "i_class <> 'maternity'", "ca_state = s_state", "ca_gmt_offset = s_gmt_offset"},
+	54: {
+		"ca_county = s_county", "ca_county <> s_county", "i_class = 'maternity'", "i_class <> 'maternity'",
+		"ca_state = s_state", "ca_gmt_offset = s_gmt_offset",
+	},
 	64: {"i_color IN", "i_color NOT IN", "BETWEEN 64 AND 64 + 10", "BETWEEN 1 AND 10", "BETWEEN 64 + 1 AND 64 + 15", "BETWEEN 2 AND 15"},
 	65: {"0.1 * sb.ave", "0.7 * sb.ave"},
 	73: {"cnt BETWEEN 1 AND 5", "cnt BETWEEN 1 AND 10"},
 	82: {"i_manufact_id IN", "i_manufact_id NOT IN"},
 	83: {"d_date IN ('2000-06-30',", "d_date NOT IN ('2000-06-30',"},
-	85: {"ca_state IN", "ca_state NOT IN", "d_year = 2000", "d_year >= 1998", "cd1.cd_education_status = '", "cd1.cd_education_status <> '"},
+	85: {
+		"ca_state IN", "ca_state NOT IN", "d_year = 2000", "d_year >= 1998", "cd1.cd_education_status = '", "cd1.cd_education_status <> '",
+	},
 	88: {"'ese'", "'ought'"},
 	90: {"BETWEEN 5000 AND 5200", "BETWEEN 2000 AND 5200"},
 	91: {"d_moy = 11", "d_moy >= 1", "ca_gmt_offset = -7", "ca_gmt_offset <= -5"},
@@ -129,6 +135,7 @@ func (s querySuite) exportTables(t *testing.T, db *duckdb.DB) map[string]string 
 		if s.format == "csv" {
 			options = "FORMAT csv, FILE_SIZE_BYTES '4MB'"
 		}
+
 		folder := filepath.Join(root, name)
 		patterns[name] = filepath.Join(folder, "*."+s.format)
 		mustExec(t, db, fmt.Sprintf("COPY %[1]s TO %[2]s (%[3]s); DROP TABLE %[1]s", name, duckdb.QuoteString(folder), options))

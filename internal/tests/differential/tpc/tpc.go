@@ -1,5 +1,5 @@
 // Package tpc runs the queries of TPC-H and TPC-DS, and queries shaped like ClickBench's, as jobs
-// on an embedded cluster. DuckDB's answer over the same files decides what is right. The data and
+// on an embedded cluster. DuckDB's result over the same files decides what is correct. The data and
 // queries of TPC come from DuckDB's signed extensions, which this package finds for its tests and
 // for the benchmarks.
 //

@@ -33,16 +33,20 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
+// This file runs each query of a suite as a job, and compares the result with DuckDB's. A planner that ran every query
+// in a single batch would pass that comparison, so the test also inspects the plans, and requires that nearly all
+// queries split their largest table into batches.
+
 var runAllSuites = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
 
-var forceAllStrategies = flag.Bool("every-way", false, "also run each way to divide a query that the planner calls valid")
+var forceAllStrategies = flag.Bool("every-way", false, "also run each query with every strategy that the planner considers valid")
 
 // defaultPartitions is the number of partitions without -all. Only plans with this number of partitions count toward
 // the test's statistics.
 const defaultPartitions = 3
 
-// forcedPartitionCounts are the partition counts that testEachStrategy cycles through. They are small, because every batch
-// adds about the same cost.
+// forcedPartitionCounts are the partition counts that testEachStrategy cycles through. They are small, because every
+// batch adds about the same cost.
 var forcedPartitionCounts = []int{3, 2, 7, 2, 3}
 
 // jobTimeout ends a job that hangs. The slowest job takes a few seconds.
@@ -69,8 +73,8 @@ type suiteRun struct {
 	lock                                sync.Mutex // guards the counts
 	plannedQueries, forcedStrategyCount int
 	chainedJoinQueries                  int // the number of queries in which one join's result is exchanged for another join
-	// queriesWithUnsplitLargest lists the queries that read their largest table without splitting it into batches. queriesWithUnsplitLarge
-	// lists the queries that read any large table that way.
+	// queriesWithUnsplitLargest lists the queries that read their largest table without splitting it into batches, and
+	// queriesWithUnsplitLarge those that read any large table that way.
 	queriesWithUnsplitLargest, queriesWithUnsplitLarge []int
 }
 
@@ -80,6 +84,7 @@ func (s querySuite) testAllQueries(t *testing.T, partitions []int) {
 	if len(queries) != s.queryCount {
 		t.Fatalf("%d queries, want %d", len(queries), s.queryCount)
 	}
+
 	r.filePatternsByTable, r.client = s.exportTables(t, r.db), startCluster(t, 2, nil)
 	t.Cleanup(func() { r.checkPlanStatistics(t) }) // use Cleanup, so that the summary follows the parallel subtests
 	for i, query := range queries {
@@ -89,11 +94,15 @@ func (s querySuite) testAllQueries(t *testing.T, partitions []int) {
 	}
 }
 
+// checkPlanStatistics logs how the queries were planned. It enforces the minimums only if -run has selected all
+// queries.
 func (r *suiteRun) checkPlanStatistics(t *testing.T) {
 	split := r.plannedQueries - len(r.queriesWithUnsplitLargest)
 	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.plannedQueries, r.queriesWithUnsplitLargest)
-	t.Logf("%d of %d queries split all their large tables; the others: %v", r.plannedQueries-len(r.queriesWithUnsplitLarge), r.plannedQueries, r.queriesWithUnsplitLarge)
+	t.Logf("%d of %d queries split all their large tables; the others: %v", r.plannedQueries-len(r.queriesWithUnsplitLarge),
+		r.plannedQueries, r.queriesWithUnsplitLarge)
 	t.Logf("%d queries join on several keys in turn", r.chainedJoinQueries)
+
 	if r.plannedQueries == r.queryCount && len(r.largeTables) > 1 && r.chainedJoinQueries == 0 {
 		t.Error("some queries must join on several keys in turn")
 	}
@@ -103,6 +112,7 @@ func (r *suiteRun) checkPlanStatistics(t *testing.T) {
 	}
 }
 
+// testQuery runs a query once for each number of partitions, and checks its columns and rows.
 func (r *suiteRun) testQuery(t *testing.T, number int, query string, partitions []int) {
 	want, err := computeExpectedResult(t.Context(), r.db, query)
 	if err != nil {
@@ -111,6 +121,7 @@ func (r *suiteRun) testQuery(t *testing.T, number int, query string, partitions 
 	if want.isEmpty() {
 		t.Error("the answer is empty, so it proves nothing: change the query's constants")
 	}
+
 	// Run in parallel only from here on, because r.db serves one query at a time.
 	t.Parallel()
 	for _, n := range partitions {
@@ -162,9 +173,11 @@ func (r *suiteRun) recordPlanStatistics(number int, query string, plan *workpb.P
 	isUnsplit := func(table string) bool {
 		return !slices.ContainsFunc(plan.GetStages(), func(s *workpb.StagePlan) bool {
 			scanned := cmp.Or(s.GetScan().GetTable(), plan.GetTable())
-			return s.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table && s.GetCut().GetRule() != workpb.CutRule_CUT_RULE_ONE
+			return s.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table &&
+				s.GetCut().GetRule() != workpb.CutRule_CUT_RULE_ONE
 		})
 	}
+
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	r.plannedQueries++
@@ -182,7 +195,9 @@ func (r *suiteRun) recordPlanStatistics(number int, query string, plan *workpb.P
 // hasChainedShuffleJoins reports whether a plan has a hash-partitioned join that reads the output of another such join.
 func hasChainedShuffleJoins(stages []*workpb.StagePlan) bool {
 	joined := func(s *workpb.StagePlan) []*workpb.StageRead {
-		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *workpb.StageRead) bool { return r.GetMode() != workpb.ReadMode_READ_MODE_HASH })
+		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *workpb.StageRead) bool {
+			return r.GetMode() != workpb.ReadMode_READ_MODE_HASH
+		})
 		if len(reads) < 2 {
 			return nil
 		}
@@ -201,10 +216,14 @@ type jobResult struct {
 	plan           *workpb.Plan
 }
 
-// runQuery runs a query as a job. Each scan has one batch more than there are partitions.
-func (r *suiteRun) runQuery(ctx context.Context, client *api.Client, query string, partitions int, meanwhile ...func(ctx context.Context, id string)) (*jobResult, error) {
+// runQuery runs a query as a job. Each scan has one batch more than there are partitions. The functions in meanwhile
+// are called once the job has been submitted, for example to kill a worker.
+func (r *suiteRun) runQuery(
+	ctx context.Context, client *api.Client, query string, partitions int, meanwhile ...func(ctx context.Context, id string),
+) (*jobResult, error) {
 	ctx, cancel := context.WithTimeout(ctx, jobTimeout)
 	defer cancel()
+
 	tables := maps.Clone(r.filePatternsByTable)
 	maps.DeleteFunc(tables, func(name, _ string) bool { return !mentionsName(query, name) })
 	file, err := json.Marshal(map[string]any{
@@ -214,10 +233,12 @@ func (r *suiteRun) runQuery(ctx context.Context, client *api.Client, query strin
 	if err != nil {
 		return nil, err
 	}
+
 	spec, err := jobspec.ParseJob(file, "job.json")
 	if err != nil {
 		return nil, err
 	}
+
 	job, err := client.Submit(ctx, spec, "")
 	if err != nil {
 		return nil, err
@@ -226,6 +247,7 @@ func (r *suiteRun) runQuery(ctx context.Context, client *api.Client, query strin
 	for _, do := range meanwhile {
 		do(ctx, id)
 	}
+
 	for job, err = range client.Watch(ctx, id) {
 		if err != nil {
 			_, failed := client.Cancel(context.WithoutCancel(ctx), id, "the test gave up")
@@ -235,6 +257,7 @@ func (r *suiteRun) runQuery(ctx context.Context, client *api.Client, query strin
 	if job.GetState() != pb.JobState_JOB_STATE_DONE {
 		return nil, fmt.Errorf("the job failed: %s", job.GetFailure().GetMessage())
 	}
+
 	got, err := readJobResult(ctx, client, id)
 	if err != nil {
 		return nil, err
@@ -244,11 +267,14 @@ func (r *suiteRun) runQuery(ctx context.Context, client *api.Client, query strin
 	return got, err
 }
 
+// readJobResult reads a job's Arrow result, and counts the rows of each batch of the last stage. The resume tokens show
+// where each batch's output ends in the stream.
 func readJobResult(ctx context.Context, client *api.Client, id string) (*jobResult, error) {
 	stream, err := pb.NewJobServiceClient(client.Conn()).ReadResult(ctx, &pb.ReadResultRequest{Id: id})
 	if err != nil {
 		return nil, err
 	}
+
 	got, file := &jobResult{}, &bytes.Buffer{}
 	var ends []int // where each batch's output ends in the file
 	for {
@@ -267,6 +293,7 @@ func readJobResult(ctx context.Context, client *api.Client, id string) (*jobResu
 			ends = append(ends, file.Len())
 		}
 	}
+
 	size := file.Len()
 	batches, err := ipc.NewReader(file)
 	if err != nil {
@@ -274,6 +301,7 @@ func readJobResult(ctx context.Context, client *api.Client, id string) (*jobResu
 	}
 	defer batches.Release()
 	for got.batchRowCounts = make([]int, len(ends)); batches.Next(); {
+		// The reader consumes the buffer, so size-file.Len() is the offset at which this record batch ends.
 		output, _ := slices.BinarySearch(ends, size-file.Len())
 		got.batchRowCounts[output] += int(batches.RecordBatch().NumRows())
 		got.rows = append(got.rows, arrowToRows(batches.RecordBatch())...)

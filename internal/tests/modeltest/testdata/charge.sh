@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes a paid call for one item: a number, or a file that holds one. The arguments are the errand's folder, the
+# Makes a paid call for one item: a number, or a file that holds one. The arguments are the sequence's folder, the
 # version of the command, and the item.
 id=$3
 if [ -f "$3" ]; then read -r id <"$3"; fi

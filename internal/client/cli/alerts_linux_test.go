@@ -87,8 +87,8 @@ func (p prometheusServer) firingAlerts() (alerts []string, err error) {
 	return alerts, nil
 }
 
-// awaitFiringAlerts waits until exactly the given alerts fire. It ignores alerts that fire as a side effect of the test's
-// failures.
+// awaitFiringAlerts waits until exactly the given alerts fire. It ignores alerts that fire as a side effect of the
+// test's failures.
 func (p prometheusServer) awaitFiringAlerts(want ...string) {
 	p.Helper()
 	want = slices.Sorted(slices.Values(want))

@@ -23,7 +23,8 @@ func readBackupScript(t testing.TB) string {
 	return string(text)
 }
 
-// runBackupScript runs the backup script on the folder "store". The prelude may define shell functions that inject faults.
+// runBackupScript runs the backup script on the folder "store". The prelude may define shell functions that inject
+// faults.
 func (w *workspace) runBackupScript(prelude, to string) commandResult {
 	script := `millrace() { "$0" "$@"; }` + "\n" + prelude + "\n" + readBackupScript(w)
 	cmd := harness.Command(w, processTimeout, "/bin/sh", "-c", script, harness.TestBinaryPath(), "store", to)

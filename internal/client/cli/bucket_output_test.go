@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// bucketWorkspace is a test world whose processes have access to a bucket on an emulator.
+// bucketWorkspace is a workspace whose processes have access to a bucket on an emulator.
 type bucketWorkspace struct {
 	*workspace
 	bucket *storetest.Bucket
@@ -26,8 +26,8 @@ type bucketWorkspace struct {
 
 func runsFullBucketTests() bool { return os.Getenv("BUCKET_TESTS") == "full" }
 
-// forEachBucketEmulator runs a test against the fastest cloud emulator. If all bucket tests are requested, it runs the test
-// against each emulator.
+// forEachBucketEmulator runs a test against the fastest cloud emulator. If all bucket tests are requested, it runs the
+// test against each emulator.
 func forEachBucketEmulator(t *testing.T, test func(w bucketWorkspace)) {
 	t.Parallel()
 	for _, scheme := range storetest.Schemes {
@@ -64,7 +64,7 @@ func (w bucketWorkspace) wantObjectKeys(prefix string, want ...string) {
 	}
 }
 
-// downloadBucket copies the bucket's objects into the folder "copy" in the world's working folder.
+// downloadBucket copies the bucket's objects into the folder "copy" in the workspace's working folder.
 func (w bucketWorkspace) downloadBucket() {
 	for _, key := range w.bucket.Keys("") {
 		if err := os.MkdirAll(filepath.Join(w.dir, "copy", filepath.Dir(key)), 0o755); err != nil {
@@ -190,8 +190,8 @@ func TestBucketOutput_SurvivesKillAtEachChange(t *testing.T) {
 	})
 }
 
-// killAfterBucketChanges runs a process, and kills it when it has made the given number of changes to the bucket. It returns
-// false if the process ended before that.
+// killAfterBucketChanges runs a process, and kills it when it has made the given number of changes to the bucket. It
+// returns false if the process ended before that.
 func (w bucketWorkspace) killAfterBucketChanges(changeCount int64, args []string) bool {
 	cmd, started := w.newCommand(args...), make(chan struct{})
 	var changes, answered atomic.Int64

@@ -52,7 +52,7 @@ func (p *serverProcess) waitForExit() commandResult {
 	return commandResult{stderr: p.Log.String(), exitStatus: status}
 }
 
-// testCluster is a test cluster: a coordinator, and workers that can read the world's folder.
+// testCluster is a coordinator, with workers that can read the workspace's folder.
 type testCluster struct {
 	*workspace
 	coordinator *serverProcess
@@ -167,7 +167,7 @@ func (c *testCluster) pollJobUntil(id string, condition func(*pb.Job) bool) *pb.
 	}
 }
 
-// startClusterWithBooks starts a cluster with one worker, in a world with the test books.
+// startClusterWithBooks starts a cluster with one worker, in a workspace with the test books.
 func startClusterWithBooks(t *testing.T) *testCluster {
 	t.Helper()
 	c := newWorkspace(t, bookFiles).startCluster()
@@ -203,7 +203,7 @@ func (w *workspace) signalOnStderrText(cmd *exec.Cmd, text string, sig syscall.S
 	}
 }
 
-// writeFile writes a file into the world's folder.
+// writeFile writes a file into the workspace's folder.
 func (w *workspace) writeFile(name, text string) {
 	w.Helper()
 	harness.WriteFile(w, filepath.Join(w.dir, name), text)

@@ -258,8 +258,8 @@ func TestDeadExport_CanBeFixedAndRerun(t *testing.T) {
 	c.want(c.runClient(job("bad.csv", "--wait")...), 0, "k,v\né,2\n", "done in")
 }
 
-// wantSampleDeadLetters checks that the given JSON lines hold the dead letters of sampleDeadLetters. A record that is valid UTF-8
-// must appear as text.
+// wantSampleDeadLetters checks that the given JSON lines hold the dead letters of sampleDeadLetters. A record that is
+// valid UTF-8 must appear as text.
 func (w *workspace) wantSampleDeadLetters(lines string) {
 	w.Helper()
 	var got []*pb.DeadLetter

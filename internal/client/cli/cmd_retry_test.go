@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// failOnListedLinesScript is a script that fails on certain input lines. The file "broken" in the script's folder lists these lines.
+// failOnListedLinesScript fails on certain input lines. The file "broken" in the script's folder lists these lines.
 const failOnListedLinesScript = `lines=$(cat; echo .)
 if printf %s "${lines%.}" | grep -q -F -f "$(dirname "$0")/broken"; then echo 'it breaks' >&2; exit 3; fi
 printf %s "${lines%.}"
@@ -28,7 +28,8 @@ func numberedLines(n int) string {
 	return b.String()
 }
 
-// startClusterWithTwoBadLines returns a cluster with an input of 400 lines. The script picky fails on two of these lines.
+// startClusterWithTwoBadLines returns a cluster with an input of 400 lines. The script failOnListedLinesScript fails on
+// two of these lines.
 func startClusterWithTwoBadLines(t *testing.T, args ...string) *testCluster {
 	c := newWorkspace(t, map[string]string{
 		"a.txt": numberedLines(400), "broken": "n0123\nn0321\n", "picky.sh": failOnListedLinesScript,
@@ -37,7 +38,8 @@ func startClusterWithTwoBadLines(t *testing.T, args ...string) *testCluster {
 	return c
 }
 
-// submitJobWithTwoBadLines runs picky on the input, and waits until the job is done. Failing lines are dead-lettered.
+// submitJobWithTwoBadLines runs failOnListedLinesScript on the input, and waits until the job is done. Failing lines
+// are dead-lettered.
 func (c *testCluster) submitJobWithTwoBadLines(args ...string) string {
 	c.Helper()
 	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--batch", "2files", "--command", c.scriptCommand("picky.sh"), "?.txt"}, args...)...)
@@ -45,8 +47,8 @@ func (c *testCluster) submitJobWithTwoBadLines(args ...string) string {
 	return id
 }
 
-// A retried record that succeeds appears at its place in the result. A record that fails again can be retried
-// again.
+// A retried record that succeeds appears at its original position in the result. A record that fails again can be
+// retried again.
 func TestRetry_PutsRecordsAtOriginalPositions(t *testing.T) {
 	c := startClusterWithTwoBadLines(t)
 	id := c.submitJobWithTwoBadLines()
@@ -158,8 +160,8 @@ func TestRetry_ExplainsWhyNothingIsRetriable(t *testing.T) {
 	c.want(c.runClient("retry", "nonsense"), 1, "", "nonsense")
 }
 
-// invocationLoggingArgs returns the flags of a job whose program logs each of its invocations. The program fails on 3.txt until the
-// file "fixed" exists.
+// invocationLoggingArgs returns the flags of a job whose program logs each of its invocations. The program fails on
+// 3.txt until the file "fixed" exists.
 func invocationLoggingArgs(dir string) []string {
 	return []string{"--max-bad", "0", "--concurrency", "1", "--shell", "--command",
 		"cd '" + dir + "'; x=$(cat); echo $x >>ran; [ \"$(echo $x)\" != 'c d' -o -e fixed ] && echo $x", "?.txt"}
@@ -167,7 +169,8 @@ func invocationLoggingArgs(dir string) []string {
 
 var fourTextFiles = map[string]string{"1.txt": "a\n", "2.txt": "b\n", "3.txt": "c\nd\n", "4.txt": "e\n"}
 
-// wantOnlyFailedFileRerun checks that the program ran twice on the whole of the failed file, and once on each other file.
+// wantOnlyFailedFileRerun checks that the program ran twice on the whole of the failed file, and once on each other
+// file.
 func wantOnlyFailedFileRerun(t *testing.T, dir string) {
 	t.Helper()
 	if ran, err := os.ReadFile(filepath.Join(dir, "ran")); string(ran) != "a\nb\nc d\nc d\ne\n" {

@@ -341,8 +341,8 @@ func TestOutputName_ExtensionSetsFormat(t *testing.T) {
 	w.want(w.run("", "run", "-q", "--command", "cat", "out/a.json.gz"), 0, "{\"x\":1}\n")
 }
 
-// wantCommittedFiles checks the names and contents of all files below a folder. It also checks that the folder has an empty
-// _SUCCESS file.
+// wantCommittedFiles checks the names and contents of all files below a folder. It also checks that the folder has an
+// empty _SUCCESS file.
 func (w *workspace) wantCommittedFiles(folder string, want map[string]string) {
 	w.Helper()
 	got := map[string]string{}
@@ -387,7 +387,7 @@ func TestRun_PrintsSummaryStatistics(t *testing.T) {
 	s := w.parseSummary(w.run("", "run", "--command", "cat", "--json", "books"))
 	stats, counters := s.GetJob().GetStats(), s.GetJob().GetStats().GetCounters()
 	if stats.GetBatchesDone() != 3 || counters.GetRecordsIn() != 4 || counters.GetBytesIn() != 34 || stats.GetBatchRecords() <= 1 {
-		t.Errorf("wrong figures: %v", s)
+		t.Errorf("wrong statistics: %v", s)
 	}
 	if s.GetLocal().GetPeakMemoryBytes() == 0 || stats.GetElapsed().AsDuration() == 0 || s.GetWallTime().AsDuration() == 0 {
 		t.Errorf("no memory or times: %v", s)
@@ -430,7 +430,7 @@ func TestJSONOutput_VersionAndJobSchemaAreValid(t *testing.T) {
 }
 
 // The output columns of a program that runs with --warm are unknown in advance, so the header comes from the
-// program's first answer.
+// program's first response.
 func TestWarmProgram_HeaderComesFromFirstResponse(t *testing.T) {
 	w := newWorkspace(t, bookFiles)
 	for _, more := range [][]string{nil, {"--output-format", "csv"}} {

@@ -47,7 +47,7 @@ func TestUpLocal_IsPrivateUnlessSharedOrSandboxed(t *testing.T) {
 		}
 		o.fillLocalDefaults(1, 1<<30)
 		if o.isSingleUser != want {
-			t.Errorf("with %q, isPrivate is %t", flags, o.isSingleUser)
+			t.Errorf("with %q, isSingleUser is %t", flags, o.isSingleUser)
 		}
 	}
 }

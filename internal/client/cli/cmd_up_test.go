@@ -30,8 +30,8 @@ func (w *workspace) startUpWithLocalLauncher(args ...string) *serverProcess {
 	return w.startServer(append([]string{"up", "script", launcher, "--max=1", "--idle-exit=5m", "--drain-within=5m"}, args...)...)
 }
 
-// logInAsGuest returns a world for another user of w's cluster. That world has its own state folder, and is already
-// logged in.
+// logInAsGuest returns a workspace for another user of w's cluster. That workspace has its own state folder, and is
+// already logged in.
 func (w *workspace) logInAsGuest(name, role string) *workspace {
 	w.Helper()
 	guest := *w

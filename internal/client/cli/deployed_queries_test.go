@@ -73,8 +73,8 @@ func decodeFile(t *testing.T, path string, decode func([]byte, any) error, into 
 	}
 }
 
-// These patterns match the parts of a PromQL query. After the matches of promQLNonSelectorPattern are removed, every remaining
-// name is a metric selector.
+// These patterns match the parts of a PromQL query. After the matches of promQLNonSelectorPattern are removed, every
+// remaining name is a metric selector.
 var (
 	promQLNonSelectorPattern  = regexp.MustCompile(`\b(sum |max )?(by|without|ignoring) \([^)]*\)|\w+\(|\b(and|or|unless)\b|\[\w+\]|offset \w+`)
 	promQLSelectorPattern     = regexp.MustCompile(`\b([a-zA-Z_]\w*)(\{[^}]*\})?`)

@@ -24,8 +24,8 @@ func TestDocs_ListEverySetting(t *testing.T) {
 	checkGeneratedSection(t, settingsPagePath, settingsBeginMarker, formatSettingsTable(t), settingsEndMarker)
 }
 
-// checkGeneratedSection checks the generated section of a page, which lies between two marker texts. The section must equal
-// the given text. With -update, it writes the text there instead.
+// checkGeneratedSection checks the generated section of a page, which lies between two marker texts. The section must
+// equal the given text. With -update, it writes the text there instead.
 func checkGeneratedSection(t *testing.T, path, begin, section, end string) {
 	t.Helper()
 	text := readTextFile(t, path)

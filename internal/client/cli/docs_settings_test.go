@@ -103,7 +103,8 @@ func (a assignmentsByName) addNode(pkg string, n ast.Node) {
 	}
 }
 
-// addAssignment records an assignment. It ignores assignments that only copy another variable, such as `Limit: c.Limit`.
+// addAssignment records an assignment. It ignores assignments that only copy another variable, such as `Limit:
+// c.Limit`.
 func (a assignmentsByName) addAssignment(pkg string, to, value ast.Expr) {
 	if name := unqualifiedName(to); name != "" && name != unqualifiedName(value) {
 		a[pkg+"."+name] = append(a[pkg+"."+name], value)
@@ -134,7 +135,8 @@ func (a assignmentsByName) firstConstantValue(name string) constant.Value {
 	return nil
 }
 
-// evalConstant evaluates an expression that appears in the given package. It returns nil if the expression is not constant.
+// evalConstant evaluates an expression that appears in the given package. It returns nil if the expression is not
+// constant.
 func (a assignmentsByName) evalConstant(pkg string, expr ast.Expr) constant.Value {
 	switch expr := expr.(type) {
 	case *ast.BasicLit:

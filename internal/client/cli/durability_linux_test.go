@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// runUnderStrace runs a command under strace with the given options, and returns its outcome and the trace.
+// runUnderStrace runs a command under strace with the given options, and returns its result and the trace.
 func (w *workspace) runUnderStrace(options []string, args ...string) (commandResult, string) {
 	w.Helper()
 	if err := exec.Command("strace", "true").Run(); err != nil {

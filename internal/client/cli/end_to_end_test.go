@@ -2,7 +2,7 @@ package cli
 
 import "testing"
 
-// TestEndToEnd_RunsJobsInRealProcesses runs the whole binary in real processes. It is this package's only such quick test.
+// This is the package's only quick test that runs the whole binary in real processes.
 func TestEndToEnd_RunsJobsInRealProcesses(t *testing.T) {
 	t.Run("a program and a function", func(t *testing.T) {
 		w := newQuickTestWorkspace(t, bookFiles)

@@ -23,7 +23,7 @@ type everydayTask struct {
 	userCommands     [2]string
 	wantFirstStatus  int // the exit status of the first command
 	checkScript      string
-	wantOutput       string // the output of the commands and of check
+	wantOutput       string // the output of the commands and of checkScript
 }
 
 var everydayTasks = []everydayTask{{
@@ -138,8 +138,8 @@ func TestEverydayTasks_NeedAtMostTwoCommands(t *testing.T) {
 	}
 }
 
-// runShellScript runs a shell script in which the command millrace is available. It checks the exit status, and returns the
-// output.
+// runShellScript runs a shell script in which the command millrace is available. It checks the exit status, and returns
+// the output.
 func (w *workspace) runShellScript(script string, status int) string {
 	w.Helper()
 	cmd := w.newCommand()

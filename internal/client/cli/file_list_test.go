@@ -13,11 +13,12 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// fileCountAboveInlineLimit is a number of files that is too large to list in a plan, so they go into a file list in the store.
+// fileCountAboveInlineLimit is a number of files that is too large to list in a plan, so they go into a file list in
+// the store.
 const fileCountAboveInlineLimit = protocol.MaxInlineFiles + 100
 
-// newManyFilesWorkspace creates a world with many input files, each with one line of numbers. The script picky fails on
-// one of these files.
+// newManyFilesWorkspace creates a workspace with many input files, each with one line of numbers. The script
+// failOnListedLinesScript fails on one of these files.
 func newManyFilesWorkspace(t *testing.T) *workspace {
 	files := map[string]string{"broken": "n1050\n", "picky.sh": failOnListedLinesScript}
 	for i := range fileCountAboveInlineLimit {

@@ -32,11 +32,12 @@ type randomInput struct {
 
 	wantColumns []string
 	wantRecords []map[string]string
-	// absentColumn is a column that another format would have, and advice is the flag that a query for it must get.
+	// absentColumn is a column that another format would have, and wantSuggestedFlag is the flag that the error must
+	// suggest if a query names that column.
 	absentColumn, wantSuggestedFlag string
 }
 
-// newRandomText spells records whose first column has numbers, and whose other columns have words.
+// newRandomText formats records whose first column has numbers, and whose other columns have words.
 func newRandomText(r *rand.Rand, textFormat string, columns []string, delimiter string, rows int) randomText {
 	words := []string{"ann", "bob", "cy", "error", "info", "main.go"}
 	text := randomText{format: textFormat}
@@ -71,7 +72,8 @@ func newRandomText(r *rand.Rand, textFormat string, columns []string, delimiter 
 	return text
 }
 
-// randomInputKinds lists the ways to read files. The first file has the first spelling, and each other file any of them.
+// randomInputKinds lists the ways to read files. The first file has the first of a kind's formats, and each other file
+// may have any of them.
 var randomInputKinds = []struct {
 	extension, program string
 	spellings          []string
@@ -178,7 +180,8 @@ func joinLines(lines []string) (text string) {
 	return text
 }
 
-// queriesWithResults returns queries, each with its answer as lines. Some name a column, and some reach it without its name.
+// queriesWithResults returns queries, each with its expected result as lines. Some name a column, and some reach it
+// without its name.
 func (in *randomInput) queriesWithResults(r *rand.Rand) (list [][2]string) {
 	at := r.IntN(len(in.wantColumns))
 	if line := slices.Index(in.wantColumns, "line"); line >= 0 && r.IntN(2) == 0 {

@@ -78,7 +78,7 @@ func gzipAtLevel(level int, text string) string {
 	return b.String()
 }
 
-// newFlakyFunctionWorkspace returns a world with the Python module, the job file and the given files.
+// newFlakyFunctionWorkspace returns a workspace with the Python module, the job file and the given files.
 func newFlakyFunctionWorkspace(t *testing.T, job string, files map[string]string) *workspace {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip("the test needs Python")

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// wantFailureWithHint runs a job that fails because of a mistake in its definition, and not because of bad records. It checks
-// that the error has the given advice.
+// wantFailureWithHint runs a job that fails because of a mistake in its definition, and not because of bad records. It
+// checks that the error has the given advice.
 func (w *workspace) wantFailureWithHint(hint string, args ...string) {
 	w.Helper()
 	got := w.run("", append([]string{"run", "-q", "--retries", "0"}, args...)...)

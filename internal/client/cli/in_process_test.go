@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// newInProcessWorkspace returns a world whose method run calls the command line in the test's own process. That saves
-// the start of a process, which is most of the cost of a refusal or a small job. The test can't be parallel,
+// newInProcessWorkspace returns a workspace whose method run calls the command line in the test's own process. That
+// saves the start of a process, which is most of the cost of a refusal or a small job. The test can't be parallel,
 // because it takes over the working directory and the environment.
 //
 // Use newWorkspace for a test that waits, or that is about signals, memory, Go functions or the process itself.

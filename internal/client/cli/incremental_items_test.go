@@ -16,7 +16,8 @@ var loggingProgramFiles = map[string]string{
 	"broken": "", "calls": "",
 }
 
-// incrementalRunCase describes one run of an incremental job: what happens to the files beforehand, and what the run must do.
+// incrementalRunCase describes one run of an incremental job: what happens to the files beforehand, and what the run
+// must do.
 type incrementalRunCase struct {
 	setupScript string // a shell script that changes the files before the run
 	extraFlags  string // additional flags for this run only
@@ -26,8 +27,8 @@ type incrementalRunCase struct {
 
 const noCalls = ""
 
-// newIncrementalRunner returns a function that runs f.sh incrementally over the folder "in", and checks the exit status and the
-// program's calls. The common flags apply to every run.
+// newIncrementalRunner returns a function that runs f.sh incrementally over the folder "in", and checks the exit status
+// and the program's calls. The common flags apply to every run.
 func (w *workspace) newIncrementalRunner(verb string, commonFlags ...string) func(incrementalRunCase) commandResult {
 	return func(n incrementalRunCase) commandResult {
 		w.Helper()

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-var iterationSeedCountFlag = flag.Uint64("iterations", 3, "the jobs of TestIteration_RandomJobsMatchUnrolledQuery")
+var iterationSeedCountFlag = flag.Uint64("iterations", 3, "the number of jobs in TestIteration_RandomJobsMatchUnrolledQuery")
 
 // iterationQueryTemplates are queries over the tables $x and $y. Some use the same key for both tables, and some use
 // different keys.
@@ -24,7 +24,7 @@ var iterationQueryTemplates = []string{
 	"SELECT x.n AS k, x.k AS n FROM $x x",
 }
 
-// An iteration with exchanges gives the same answer as a single query that spells out all rounds.
+// An iteration with exchanges gives the same result as a single query that spells out all rounds.
 func TestIteration_RandomJobsMatchUnrolledQuery(t *testing.T) {
 	longtest.Skip(t)
 	skipWithoutSQL(t)

@@ -75,7 +75,7 @@ func newSerialWorkspace(t *testing.T, files map[string]string) *workspace {
 	return newQuickTestWorkspace(t, files)
 }
 
-// newQuickTestWorkspace creates a world with the given files. The test fails if a process leaves temporary files.
+// newQuickTestWorkspace creates a workspace with the given files. The test fails if a process leaves temporary files.
 func newQuickTestWorkspace(t *testing.T, files map[string]string) *workspace {
 	t.Helper()
 	w := &workspace{T: t, dir: testenv.NewWorkingDir(t), tempDir: t.TempDir()}
@@ -86,7 +86,7 @@ func newQuickTestWorkspace(t *testing.T, files map[string]string) *workspace {
 	return w
 }
 
-// scriptCommand returns the --command that runs a shell script of the world, from any working directory.
+// scriptCommand returns the --command that runs a shell script of the workspace, from any working directory.
 func (w *workspace) scriptCommand(name string) string {
 	return "/bin/sh '" + filepath.Join(w.dir, name) + "'"
 }
@@ -98,8 +98,8 @@ func (w *workspace) newCommand(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// privateFolders returns the world's private folders. Two of them are inside the working folder, where tests can easily
-// inspect them.
+// privateFolders returns the workspace's private folders. Two of them are inside the working folder, where tests can
+// easily inspect them.
 func (w *workspace) privateFolders() harness.Folders {
 	return harness.Folders{Temp: w.tempDir, State: filepath.Join(w.dir, "state"), Config: filepath.Join(w.dir, "config")}
 }

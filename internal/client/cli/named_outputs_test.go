@@ -99,7 +99,8 @@ func TestSkipExisting_RunsOnlyMissingOutputs(t *testing.T) {
 	for name, input := range map[string][]string{"files": {"in"}, "values": {":::", "in/a", "in/b", "in/c"}} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorkspace(t, map[string]string{"in/a": "1", "in/b": "2", "in/c": "3", "out/a": "old"})
-			// The invocation for c reads the output of b. This proves that each output appears as soon as its invocation ends.
+			// The invocation for c reads the output of b. This proves that each output appears as soon as its
+			// invocation ends.
 			run := func(flag string) commandResult {
 				return w.runWithOutputName("printf {name} >>calls; [ {name} != c ] || cat out/b mended && cp {} {out}", "out", "{name}",
 					append([]string{"--skip-existing", flag}, input...)...)

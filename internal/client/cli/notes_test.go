@@ -225,8 +225,8 @@ func (w *workspace) runAndWantNotes(args []string, kinds ...*note.Kind) *pb.Note
 	return kinds[0].FindIn(notes)
 }
 
-// rerunWithRemedy runs a command again with one of the fixes (remedies) that a note suggests. The command must now succeed,
-// and must not give that note again.
+// rerunWithRemedy runs a command again with one of the fixes (remedies) that a note suggests. The command must now
+// succeed, and must not give that note again.
 func (w *workspace) rerunWithRemedy(args []string, n *pb.Note, remedy int, want remedyCase) {
 	w.Helper()
 	r := n.GetRemedies()[remedy]
@@ -362,8 +362,8 @@ func TestNotes_ReportWaitingForSlowPipe(t *testing.T) {
 	w.want(w.runWithOutputHooks(following, func() { fmt.Fprintln(in, "a") }, func() { in.Close() }), 0, "a\n")
 }
 
-// runWithOutputHooks starts a stream, and calls the first function. As soon as the stream has printed something, it
-// calls the second function.
+// runWithOutputHooks starts a stream, and calls onStart. As soon as the stream has printed something, it calls
+// onFirstOutput.
 func (w *workspace) runWithOutputHooks(cmd *exec.Cmd, onStart, onFirstOutput func()) commandResult {
 	stdout, stderr := &bytes.Buffer{}, &bytes.Buffer{}
 	cmd.Stderr = stderr

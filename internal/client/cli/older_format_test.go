@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// newOlderFormatWorkspace returns a world with the files that a program with format 1 has written:
+// newOlderFormatWorkspace returns a workspace with the files that a program with format 1 has written:
 //
 //	cluster/  a coordinator's store with one job
 //	runs/     the --store of `run --incremental -o marked/`, with its bookmark

@@ -123,7 +123,7 @@ var appendCases = map[string]appendCase{
 	"a table below":       {files: fileContents{"o/t/_delta_log/0.json": "{}"}, appendRunArgs: "'SELECT 1 v' --overwrite", wantStderr: "a Delta table"},
 }
 
-// listFilesBelow lists the files in a folder of the world, at any depth.
+// listFilesBelow lists the files in a folder of the workspace, at any depth.
 func (w *workspace) listFilesBelow(folder string) (names []string) {
 	_ = fs.WalkDir(os.DirFS(w.dir), folder, func(name string, e fs.DirEntry, err error) error {
 		if err == nil && !e.IsDir() && !strings.Contains(name, "_millrace-") {

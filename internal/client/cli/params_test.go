@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// dayParamPythonModule is a function that fails for Monday's second record, until the file ok exists. It reads the parameter when
-// it is imported.
+// dayParamPythonModule is a function that fails for Monday's second record, until the file ok exists. It reads the
+// parameter when it is imported.
 const dayParamPythonModule = `import os
 day = os.environ["DAY"]
 def f(r):

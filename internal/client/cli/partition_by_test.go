@@ -64,8 +64,8 @@ func TestPartitionBy_WritesOneFilePerValueInSourceOrder(t *testing.T) {
 	}
 }
 
-// escapedPartitionValues pairs SQL literals with the names of their partition folders. DuckDB chooses the same names, except
-// for non-ASCII letters and for strings that read "NULL".
+// escapedPartitionValues pairs SQL literals with the names of their partition folders. DuckDB chooses the same names,
+// except for non-ASCII letters and for strings that read "NULL".
 var escapedPartitionValues = [][2]string{
 	{"NULL", "__HIVE_DEFAULT_PARTITION__"}, {"''", ""}, {"'null'", "%6Eull"}, {"'__HIVE_DEFAULT_PARTITION__'", "%5F_HIVE_DEFAULT_PARTITION__"},
 	{"'../../x'", "..%2F..%2Fx"}, {"'..'", ".."}, {"'a=b'", "a%3Db"}, {"'50%'", "50%25"}, {"'%41'", "%2541"}, {"'é +'", "é%20%2B"},

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// newShopWorkspace creates a world with orders in folders of Parquet files, and with smaller tables in text files. It also
-// returns a function that gives plain DuckDB's answer to a query.
+// newShopWorkspace creates a workspace with orders in folders of Parquet files, and with smaller tables in text files.
+// It also returns a function that gives plain DuckDB's result for a query.
 func newShopWorkspace(t *testing.T) (w *workspace, answer func(query string) string) {
 	skipWithoutSQL(t)
 	w = newWorkspace(t, map[string]string{

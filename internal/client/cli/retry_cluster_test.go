@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// startDefaultCluster starts a cluster that the world's commands use.
+// startDefaultCluster starts a cluster that the workspace's commands use.
 func startDefaultCluster(t *testing.T, files map[string]string) *testCluster {
 	c := newWorkspace(t, files).startCluster()
 	c.startWorker("w1", "--sandbox", "off") // the sandbox would hide a Python in a home folder
@@ -56,8 +56,8 @@ func TestClusterRetry_IsSuggestedForPartialJob(t *testing.T) {
 	c.wantStdoutContains(c.run("", "get", id), 0, "millrace retry "+id)
 }
 
-// hangOncePythonModule is a Python function that hangs if the folder $MARK exists. It removes that folder first, so only one
-// call hangs.
+// hangOncePythonModule is a Python function that hangs if the folder $MARK exists. It removes that folder first, so
+// only one call hangs.
 const hangOncePythonModule = `import os, threading
 def f(x):
     if os.path.exists(os.environ["MARK"]):

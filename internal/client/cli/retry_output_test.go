@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// newRetryingRunner prepares a job, and returns a function that runs or continues it. The job's program fails on each value
-// that is listed in the file "broken". If a value is listed with a slash in front, as in /a, the program skips
+// newRetryingRunner prepares a job, and returns a function that runs or continues it. The job's program fails on each
+// value that is listed in the file "broken". If a value is listed with a slash in front, as in /a, the program skips
 // that value instead.
 func (w *workspace) newRetryingRunner(flags string) func(broken string, status int, inStderr ...string) {
 	for _, v := range []string{"a", "b", "c"} {

@@ -8,10 +8,11 @@ import (
 	"testing"
 )
 
-// failAboveLimitArgs are the flags of a job whose command logs each value in the file "ran", and fails for values above $OK.
+// failAboveLimitArgs are the flags of a job whose command logs each value in the file "ran", and fails for values above
+// $OK.
 var failAboveLimitArgs = []string{"-j", "1", "--shell", "--command", "echo {} >>ran; test {} -le $OK && echo {}", "-o", "out/"}
 
-// wantInvocationsAndRows checks which values the job failAboveLimitArgs has run, and which rows it has written.
+// wantInvocationsAndRows checks which values the job with failAboveLimitArgs has run, and which rows it has written.
 func (w *workspace) wantInvocationsAndRows(invocations, rows string) {
 	w.Helper()
 	w.wantFileContentOrAbsent("ran", strings.ReplaceAll(invocations, " ", "\n")+"\n")

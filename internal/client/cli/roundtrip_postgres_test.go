@@ -22,8 +22,8 @@ var postgresSafeExtremes = map[string]string{
 
 const postgresTimestampExtremes = "['4713-01-01 (BC) 00:00:00', '294247-01-10 04:00:54'][n]"
 
-// postgresToTextSQL and duckDBFromTextSQL map a PostgreSQL type to SQL that converts a column of that type. Together, they
-// produce a text that DuckDB can cast back to the original type.
+// postgresToTextSQL and duckDBFromTextSQL map a PostgreSQL type to SQL that converts a column of that type. Together,
+// they produce a text that DuckDB can cast back to the original type.
 var (
 	postgresToTextSQL = map[string]string{"bytea": "encode(%s, 'hex')"}
 	duckDBFromTextSQL = map[string]string{

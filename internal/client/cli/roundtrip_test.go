@@ -32,7 +32,8 @@ const extraTypeColumnsSQL = `
 	if(n < 3, {'b': [bit], 'u': uhugeint, 't': time_tz, 'n': -n::BIGNUM}, NULL) AS nested_text,
 	if(n < 3, [small_enum, NULL], NULL) AS nested_enum, if(n < 3, [located], NULL) AS nested_geometry, if(n < 3, [variant], NULL) AS nested_variant`
 
-// storableExtremesByColumn has replacements for the extreme values that Parquet can't store, or that overflow in a time zone.
+// storableExtremesByColumn has replacements for the extreme values that Parquet can't store, or that overflow in a time
+// zone.
 var storableExtremesByColumn = map[string][]string{
 	"interval":     {"00:00:00", "83 years 3 months 999 days 00:16:39.999"},
 	"hugeint":      {"-" + strings.Repeat("9", 38), strings.Repeat("9", 38)},
@@ -55,12 +56,12 @@ var (
 		"arrow":    slices.Concat(columnsReadAsText, textColumnsInOtherTools),
 		"parquet":  slices.Concat(columnsReadAsText, textColumnsInOtherTools, []string{"small_enum", "medium_enum", "large_enum", "nested_enum", "interval", "nested_native", "time_ns"}),
 	}
-	// columnsUnfitForExchange lists the columns whose types can't be passed from one query to another. A job with partitioned
-	// output refuses such columns.
+	// columnsUnfitForExchange lists the columns whose types can't be passed from one query to another. A job with
+	// partitioned output refuses such columns.
 	columnsUnfitForExchange = append([]string{"geometry", "located", "nested_enum", "nested_geometry"}, columnsReadAsText...)
 )
 
-// roundTripFixture holds the files of a round-trip test, and a DuckDB instance that computes the expected answers.
+// roundTripFixture holds the files of a round-trip test, and a DuckDB instance that computes the expected results.
 type roundTripFixture struct {
 	*workspace
 	db            *duckdb.DB
@@ -141,8 +142,8 @@ func (r *roundTripFixture) wantColumnWarnings(format string, got commandResult) 
 	}
 }
 
-// typesAndValuesSQL returns a query that gives the type and the text of each value, as one JSON object per row. If cast is
-// true, the query first converts the values to their original types. A reader must do the same for a format that
+// typesAndValuesSQL returns a query that gives the type and the text of each value, as one JSON object per row. If cast
+// is true, the query first converts the values to their original types. A reader must do the same for a format that
 // lacks these types.
 func typesAndValuesSQL(columns []*workpb.Column, from string, cast bool) string {
 	var items []string
@@ -165,8 +166,8 @@ func (r *roundTripFixture) queryReferenceDB(query string) (rows []string) {
 	return slices.Concat(answer...)
 }
 
-// wantOriginalRows checks the rows that a query from spelled has returned. They must equal the rows that the same query
-// gives for the original data.
+// wantOriginalRows checks the rows that a query from typesAndValuesSQL has returned. They must equal the rows that the
+// same query gives for the original data.
 func (r *roundTripFixture) wantOriginalRows(what string, columns []*workpb.Column, rows []string) {
 	r.Helper()
 	wanted := r.queryReferenceDB(typesAndValuesSQL(columns, "original", false))

@@ -31,8 +31,8 @@ func (w *workspace) suggestedRetryArgs(got commandResult, more ...string) []stri
 	return append(strings.Fields(command), more...)
 }
 
-// anyPrivateFileContains reports whether any file below a folder contains the text. It also checks that only the owner can access
-// these files and folders.
+// anyPrivateFileContains reports whether any file below a folder contains the text. It also checks that only the owner
+// can access these files and folders.
 func (w *workspace) anyPrivateFileContains(folder, text string) (found bool) {
 	w.Helper()
 	_ = filepath.Walk(filepath.Join(w.dir, folder), func(path string, info fs.FileInfo, err error) error {
@@ -81,8 +81,8 @@ func hangsOnBArgs(more ...string) []string {
 	return append(runArgs("-j", "1", "--shell", "--command", program, "?.txt"), more...)
 }
 
-// signalRunAndWait sends a signal to the process of the only local run. It first waits until the run's finished batches are in
-// its log.
+// signalRunAndWait sends a signal to the process of the only local run. It first waits until the run's finished batches
+// are in its log.
 func (w *workspace) signalRunAndWait(cmd *exec.Cmd, sig os.Signal) {
 	w.Helper()
 	id := regexp.MustCompile(`\w{8}-1`).FindString(w.run("", "retry").stderr)

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// startAndAwaitProgram starts a job, and waits until its program is running. It returns the process, and the unread parts of
-// the process's standard output and standard error.
+// startAndAwaitProgram starts a job, and waits until its program is running. It returns the process, and the unread
+// parts of the process's standard output and standard error.
 func (w *workspace) startAndAwaitProgram(args ...string) (*exec.Cmd, io.Reader, *bytes.Buffer) {
 	w.Helper()
 	cmd := w.newCommand(args...)

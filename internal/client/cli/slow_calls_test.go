@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// rendezvousPythonModule is Python code for testing concurrent calls. The calls for the records r and w open the two ends of a
-// named pipe, so they return only if both run at the same time.
+// rendezvousPythonModule is Python code for testing concurrent calls. The calls for the records r and w open the two
+// ends of a named pipe, so they return only if both run at the same time.
 const rendezvousPythonModule = `import asyncio
 def plain(line):
     with open("calls", "a") as log:

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// TestStartup_RunDeclaresNoOtherCommand checks that `millrace run` declares no other command, and has the same help without them.
+// `millrace run` declares no other command, and has the same help without them.
 func TestStartup_RunDeclaresNoOtherCommand(t *testing.T) {
 	help := func(root *cobra.Command) string {
 		run, _, err := root.Find([]string{runCommandName})
@@ -29,7 +29,7 @@ func TestStartup_RunDeclaresNoOtherCommand(t *testing.T) {
 	}
 }
 
-// TestStartup_PackageInitAllocatesLittle counts the allocations with which each of our packages starts, in every process.
+// This test counts the allocations with which each of our packages starts, in every process.
 func TestStartup_PackageInitAllocatesLittle(t *testing.T) {
 	const most = 1000
 	exempt := []string{

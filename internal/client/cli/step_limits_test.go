@@ -20,7 +20,7 @@ var stepLimitFiles = map[string]string{
 }
 
 // runLocallyAndOnCluster runs a test twice: with `run`, and with `submit` on two workers. The test receives a function
-// that starts a job with the given flags. The word DIR in these flags stands for the world's folder.
+// that starts a job with the given flags. The word DIR in these flags stands for the workspace's folder.
 func runLocallyAndOnCluster(t *testing.T, test func(w *workspace, start func(flags string) commandResult)) {
 	skipWithoutSQL(t)
 	t.Parallel()

@@ -22,8 +22,8 @@ type storeObjectKind struct {
 	runReadingCommand func(w *workspace, store string) commandResult // runs commands that read the damaged object
 }
 
-// fillStoreWithEveryKind runs jobs that create every kind of object in a store, and returns these kinds. Some of the jobs fail
-// until the file "mended" exists. A test can retry such a job to make it read its objects.
+// fillStoreWithEveryKind runs jobs that create every kind of object in a store, and returns these kinds. Some of the
+// jobs fail until the file "mended" exists. A test can retry such a job to make it read its objects.
 func fillStoreWithEveryKind(w *workspace, store string) []storeObjectKind {
 	const gated = "test -e mended && cat"
 	const halfGated = "if test -e mended; then cat; else ! grep -q n1050; fi" // only the first batch of "in" succeeds
@@ -113,7 +113,7 @@ func (w *workspace) wantOnlyKnownObjectKinds(store string, kinds []storeObjectKi
 			return regexp.MustCompile("^(runs/[^/]+/)?(" + k.namePattern + ")$").MatchString(name)
 		}
 		if err == nil && !entry.IsDir() && !slices.ContainsFunc(kinds, matches) {
-			w.Errorf("%s is a new kind of object: give it a checksum, and add it to fillStore", name)
+			w.Errorf("%s is a new kind of object: give it a checksum, and add it to fillStoreWithEveryKind", name)
 		}
 		return err
 	})
@@ -131,7 +131,7 @@ func (w *workspace) copyStore(store string) string {
 	return copied
 }
 
-// After one byte of a stored object is changed, each command gives either the right answer or an error that names
+// After one byte of a stored object is changed, each command gives either the correct result or an error that names
 // the damaged object. The command `store check` names the object too.
 func TestStoreCorruption_FlippedBitNeverChangesResult(t *testing.T) {
 	if !longtest.UsesLargeSizes() {
@@ -189,8 +189,8 @@ func TestStoreCorruption_FlippedBitNeverChangesResult(t *testing.T) {
 	}
 }
 
-// wantCorrectOrCorruptionError checks a command's outcome. The command must either print the right answer, or print only a
-// prefix of it and fail with an error that names the damaged object.
+// wantCorrectOrCorruptionError checks a command's result. The command must either print the correct output, or print
+// only a prefix of it and fail with an error that names the damaged object.
 func (w *workspace) wantCorrectOrCorruptionError(got commandResult, want, object string) {
 	folder, name := filepath.Split(object)
 	// Match only the end of the object's name, because a run names its objects relative to its own folder.
@@ -198,7 +198,7 @@ func (w *workspace) wantCorrectOrCorruptionError(got commandResult, want, object
 	named = named || strings.Contains(got.stderr, "the bookmark "+filepath.Base(folder)+" is damaged")
 	switch {
 	case got.exitStatus == 0 && got.stdout != want, !strings.HasPrefix(want, got.stdout):
-		w.Errorf("got another answer, of %d bytes in place of %d", len(got.stdout), len(want))
+		w.Errorf("got a different result, of %d bytes in place of %d", len(got.stdout), len(want))
 	case got.exitStatus != 0 && !named:
 		w.Errorf("the error doesn't name %s: %s", object, got.stderr)
 	}

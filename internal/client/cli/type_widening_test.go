@@ -9,13 +9,13 @@ import (
 	"testing"
 )
 
-// withLinesAfterSample returns a file's content: the header, 3 MiB of the usual line, and the given last lines. These last lines
-// lie beyond the sample from which column types are guessed.
+// withLinesAfterSample returns a file's content: the header, 3 MiB of fillerLine, and the given last lines. These last
+// lines lie beyond the sample from which column types are guessed.
 func withLinesAfterSample(header, fillerLine string, last ...string) string {
 	return header + strings.Repeat(fillerLine, 3<<20/len(fillerLine)) + strings.Join(last, "\n") + "\n"
 }
 
-// linePadding is padding that makes lines long, so that a large test file needs only few records.
+// linePadding makes lines long, so that a large test file needs only few records.
 var linePadding = strings.Repeat("x", 200)
 
 func csvWithValuesAfterSample(fillerValue string, last ...string) string {

@@ -81,7 +81,8 @@ smoke: ## Run a few long tests with real clusters: up local, a failover, a lost 
 	scripts/named-tests ./internal/tests/e2e $(SMOKE_TESTS)
 
 # The tests in internal/tests/e2e and tables only start programs, whose packages have their own tests.
-# internal/tests/differential/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
+# internal/tests/differential/tpc, modeltest, attacks and loadtest run the same code as smaller tests.
+# The other packages in NO_RACE start no goroutines.
 NO_RACE = internal/tests/e2e|internal/tests/modeltest|internal/tests/tables|internal/tests/loadtest|internal/tests/attacks|internal/tests/differential/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/sqlsplit
 race: ## Run the quick and long tests with the race detector and -short.
 	LONG_TESTS=1 go test -race -short $$(go list ./... | grep -Ev '/($(NO_RACE))$$')

@@ -411,7 +411,7 @@ func (x *KnownFile) GetOutput() string {
 	return ""
 }
 
-// Fingerprint recognizes the first bytes of a file. The Go package internal/engine/fileid defines the hashes.
+// Fingerprint recognizes the first bytes of a file. The Go package internal/engine/source/fileid defines the hashes.
 type Fingerprint struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of bytes.

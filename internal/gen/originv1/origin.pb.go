@@ -461,7 +461,7 @@ type FindRecordRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The version to read.
 	File *File `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// The file's reader.Dialect, as JSON.
+	// The file's textreader.Dialect, as JSON.
 	Dialect []byte `protobuf:"bytes,2,opt,name=dialect,proto3" json:"dialect,omitempty"`
 	// The offset of an earlier record.
 	Known int64 `protobuf:"varint,3,opt,name=known,proto3" json:"known,omitempty"`

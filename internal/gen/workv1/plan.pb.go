@@ -2379,7 +2379,7 @@ func (x *LakeValue) GetText() string {
 // LakeDeletes says where the numbers of deleted rows are stored. See Deletes in the Go package lake.
 type LakeDeletes struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The encoding, a lake.DeletesKind.
+	// The encoding, a lake.DeleteEncoding.
 	Kind int32 `protobuf:"varint,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// The file's absolute path or URL; empty if `inline` is set.
 	Path string `protobuf:"bytes,2,opt,name=path,proto3" json:"path,omitempty"`

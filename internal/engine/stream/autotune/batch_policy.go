@@ -56,19 +56,19 @@ func (p BatchPolicy) DefaultLatencyTarget(defaultTarget time.Duration) time.Dura
 
 // MaxBatchWait returns how long an incomplete batch waits after its first record. Without an interval, that is the part of
 // the latency target which the steps and the commit don't need.
-func (p BatchPolicy) MaxBatchWait(s *BundleSizer) time.Duration {
+func (p BatchPolicy) MaxBatchWait(sizer *BundleSizer) time.Duration {
 	if !p.IsExplicit() || p.Interval > 0 {
 		return p.Interval
 	}
-	return max(time.Duration(nearTargetFraction*float64(s.LatencyTarget))-s.averageBundleTime(), s.MaxFillWait())
+	return max(time.Duration(nearTargetFraction*float64(sizer.LatencyTarget))-sizer.averageBundleTime(), sizer.MaxFillWait())
 }
 
 // BatchDueAt returns when a batch ends, and whether it is incomplete then. The arguments say when the batch got its first
 // record, and when it is complete. The second time is zero if the batch still lacks records.
-func (p BatchPolicy) BatchDueAt(first, complete time.Time, s *BundleSizer) (due time.Time, incomplete bool) {
-	due = first.Add(p.MaxBatchWait(s))
-	if complete.IsZero() || complete.After(due) {
+func (p BatchPolicy) BatchDueAt(firstRecordAt, completeAt time.Time, sizer *BundleSizer) (due time.Time, incomplete bool) {
+	due = firstRecordAt.Add(p.MaxBatchWait(sizer))
+	if completeAt.IsZero() || completeAt.After(due) {
 		return due, true
 	}
-	return complete, false
+	return completeAt, false
 }

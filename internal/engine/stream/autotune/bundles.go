@@ -66,12 +66,12 @@ func (s *BundleSizer) RecordBundle(bytes int64, took time.Duration) {
 	fastest := math.Inf(1)
 	s.minSampleBytes = math.Inf(1)
 	s.maxSampleBytes = 0
-	for _, t := range s.recentSamples {
-		mean.bytes += t.bytes / n
-		mean.seconds += t.seconds / n
-		s.minSampleBytes = min(s.minSampleBytes, t.bytes)
-		s.maxSampleBytes = max(s.maxSampleBytes, t.bytes)
-		fastest = min(fastest, t.seconds)
+	for _, sample := range s.recentSamples {
+		mean.bytes += sample.bytes / n
+		mean.seconds += sample.seconds / n
+		s.minSampleBytes = min(s.minSampleBytes, sample.bytes)
+		s.maxSampleBytes = max(s.maxSampleBytes, sample.bytes)
+		fastest = min(fastest, sample.seconds)
 	}
 	if s.canEstimateFixedCost() {
 		low, high := estimateFixedCost(s.recentSamples, mean)
@@ -99,8 +99,8 @@ func (s *BundleSizer) averageBundleTime() time.Duration {
 		return 0
 	}
 	seconds := 0.0
-	for _, t := range s.recentSamples {
-		seconds += t.seconds / float64(len(s.recentSamples))
+	for _, sample := range s.recentSamples {
+		seconds += sample.seconds / float64(len(s.recentSamples))
 	}
 	return time.Duration(seconds*float64(time.Second)) + min(s.lastCommitTimes[0], s.lastCommitTimes[1])
 }
@@ -113,36 +113,36 @@ func (s *BundleSizer) canEstimateFixedCost() bool {
 
 // estimateFixedCost estimates the processing time of an empty bundle by least squares. It returns a confidence interval of
 // two standard errors on each side of the estimate.
-func estimateFixedCost(timings []bundleSample, mean bundleSample) (low, high float64) {
+func estimateFixedCost(samples []bundleSample, mean bundleSample) (low, high float64) {
 	var xx, xy, yy float64
-	for _, t := range timings {
-		x := t.bytes - mean.bytes
-		y := t.seconds - mean.seconds
+	for _, sample := range samples {
+		x := sample.bytes - mean.bytes
+		y := sample.seconds - mean.seconds
 		xx += x * x
 		xy += x * y
 		yy += y * y
 	}
-	n := float64(len(timings))
+	n := float64(len(samples))
 	slope := xy / xx
 	variance := max(yy-slope*xy, 0) / (n - 2) * (1/n + mean.bytes*mean.bytes/xx)
-	at := mean.seconds - slope*mean.bytes
-	doubt := 2 * math.Sqrt(variance)
-	return at - doubt, at + doubt
+	intercept := mean.seconds - slope*mean.bytes
+	margin := 2 * math.Sqrt(variance)
+	return intercept - margin, intercept + margin
 }
 
 // NextBundleBytes returns how many bytes the next bundle may have. A bundle has at least one record.
-func (s *BundleSizer) NextBundleBytes(behind bool) int64 {
+func (s *BundleSizer) NextBundleBytes(isBehind bool) int64 {
 	if s.sampleCount == 0 {
 		return max(s.FirstBundleBytes, 1)
 	}
-	work := max(min(bundleLatencyFraction*s.LatencyTarget.Seconds(), maxBacklogEpochTime.Seconds())-s.fixedSeconds, s.fixedSeconds)
-	if behind {
+	workSeconds := max(min(bundleLatencyFraction*s.LatencyTarget.Seconds(), maxBacklogEpochTime.Seconds())-s.fixedSeconds, s.fixedSeconds)
+	if isBehind {
 		// Use the shorter of the last two commits, so that a single slow commit has no effect.
 		commit := min(s.lastCommitTimes[0], s.lastCommitTimes[1], maxBacklogEpochTime)
-		work = max(work, max(backlogBundleSeconds, commit.Seconds())-s.fixedSeconds, minWorkToFixedCostRatio*s.fixedSeconds)
+		workSeconds = max(workSeconds, max(backlogBundleSeconds, commit.Seconds())-s.fixedSeconds, minWorkToFixedCostRatio*s.fixedSeconds)
 	}
-	size := min(work/s.secondsPerByte, max(maxBundleGrowthFactor*s.maxSampleBytes, float64(s.FirstBundleBytes)))
-	if mayHideFixed := !s.canEstimateFixedCost() && !(s.OneRecordPerCall && s.secondsPerByte*s.maxSampleBytes >= backlogBundleSeconds); behind && s.sampleCount > 1 && mayHideFixed {
+	size := min(workSeconds/s.secondsPerByte, max(maxBundleGrowthFactor*s.maxSampleBytes, float64(s.FirstBundleBytes)))
+	if mayHideFixed := !s.canEstimateFixedCost() && !(s.OneRecordPerCall && s.secondsPerByte*s.maxSampleBytes >= backlogBundleSeconds); isBehind && s.sampleCount > 1 && mayHideFixed {
 		size = max(size, 2*s.maxSampleBytes)
 	}
 	return int64(max(min(size, maxEpochBytes), 1))
@@ -151,16 +151,16 @@ func (s *BundleSizer) NextBundleBytes(behind bool) int64 {
 // BundleBytesForBacklog returns the usual bundle size plus waiting, the number of unprocessed bytes per slot. The result is
 // capped at the bundle size for a backlog. No bundle is sent during a commit, so with a fixed size, executors would
 // sit idle while records wait.
-func (s *BundleSizer) BundleBytesForBacklog(waiting int64) int64 {
-	return min(s.NextBundleBytes(false)+waiting, s.NextBundleBytes(true))
+func (s *BundleSizer) BundleBytesForBacklog(waitingBytes int64) int64 {
+	return min(s.NextBundleBytes(false)+waitingBytes, s.NextBundleBytes(true))
 }
 
 // CostPerByte returns the processing time per byte of a full bundle, in seconds. It returns 0 until that is known.
-func (s *BundleSizer) CostPerByte(behind bool) float64 {
+func (s *BundleSizer) CostPerByte(isBehind bool) float64 {
 	if s.sampleCount < 2 && !s.IsCostStable() {
 		return 0
 	}
-	return s.secondsPerByte + s.fixedSeconds/max(float64(s.NextBundleBytes(behind)), s.minSampleBytes)
+	return s.secondsPerByte + s.fixedSeconds/max(float64(s.NextBundleBytes(isBehind)), s.minSampleBytes)
 }
 
 // IsCostStable reports whether Cost has stabilized, so that larger bundles would hardly lower it.

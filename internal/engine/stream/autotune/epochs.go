@@ -90,70 +90,70 @@ type EpochSample struct {
 
 // RecordEpoch updates the model and the interval with the measurements of one epoch.
 func (t *EpochTuner) RecordEpoch(e EpochSample) {
-	n := float64(e.Records)
-	w := e.ProcessingTime.Seconds()
-	if now := float64(e.Bytes) / max(w, 1e-6); now > t.bytesPerSecond || e.Bytes >= min(t.MaxEpochBytes(), firstEpochBytes)/2 {
-		t.bytesPerSecond = now
+	records := float64(e.Records)
+	seconds := e.ProcessingTime.Seconds()
+	if observed := float64(e.Bytes) / max(seconds, 1e-6); observed > t.bytesPerSecond || e.Bytes >= min(t.MaxEpochBytes(), firstEpochBytes)/2 {
+		t.bytesPerSecond = observed
 	}
 	if t.sumWeights > 0 {
-		a, b := t.CostModel()
+		fixed, perRecord := t.CostModel()
 		t.slowEpochMarginSeconds *= 1 - min(e.CollectTime.Seconds()/slowEpochMemorySeconds, minSampleWeight)
-		t.slowEpochMarginSeconds = max(t.slowEpochMarginSeconds, min(w-a-b*n, t.LatencyTarget.Seconds()*maxMarginFraction))
+		t.slowEpochMarginSeconds = max(t.slowEpochMarginSeconds, min(seconds-fixed-perRecord*records, t.LatencyTarget.Seconds()*maxMarginFraction))
 	}
 	t.epochCount++
-	old := 1 - max(minSampleWeight, min(e.CollectTime.Seconds()/2, 0.3))
+	decay := 1 - max(minSampleWeight, min(e.CollectTime.Seconds()/2, 0.3))
 	for _, s := range []struct {
 		sum *float64
 		x   float64
-	}{{&t.sumWeights, 1}, {&t.sumRecords, n}, {&t.sumSeconds, w}, {&t.sumRecordsSquared, n * n}, {&t.sumRecordSeconds, n * w}} {
-		*s.sum = *s.sum*old + s.x
+	}{{&t.sumWeights, 1}, {&t.sumRecords, records}, {&t.sumSeconds, seconds}, {&t.sumRecordsSquared, records * records}, {&t.sumRecordSeconds, records * seconds}} {
+		*s.sum = *s.sum*decay + s.x
 	}
-	if gathered := e.CollectTime.Seconds(); gathered > 0 {
-		now := n / gathered
+	if collectSeconds := e.CollectTime.Seconds(); collectSeconds > 0 {
+		observed := records / collectSeconds
 		if t.recordsPerSecond == 0 {
-			t.recordsPerSecond = now
+			t.recordsPerSecond = observed
 		}
-		t.recordsPerSecond += max(minSampleWeight, min(gathered, 1)) * (now - t.recordsPerSecond)
+		t.recordsPerSecond += max(minSampleWeight, min(collectSeconds, 1)) * (observed - t.recordsPerSecond)
 	}
 	t.adjustInterval(e.Latency)
 }
 
 // CostModel returns the fixed cost per epoch and the cost per record, in seconds. Both come from a least-squares fit
 // in which recent epochs weigh more.
-func (t *EpochTuner) CostModel() (epoch, record float64) {
+func (t *EpochTuner) CostModel() (fixed, perRecord float64) {
 	if t.sumWeights == 0 {
 		return 0, 0
 	}
-	mean := t.sumRecords / t.sumWeights
-	meanW := t.sumSeconds / t.sumWeights
-	if spread := t.sumRecordsSquared/t.sumWeights - mean*mean; spread > 1e-3*mean*mean {
-		record = max(t.sumRecordSeconds/t.sumWeights-mean*meanW, 0) / spread
+	meanRecords := t.sumRecords / t.sumWeights
+	meanSeconds := t.sumSeconds / t.sumWeights
+	if variance := t.sumRecordsSquared/t.sumWeights - meanRecords*meanRecords; variance > 1e-3*meanRecords*meanRecords {
+		perRecord = max(t.sumRecordSeconds/t.sumWeights-meanRecords*meanSeconds, 0) / variance
 	}
-	record = min(record, meanW/max(mean, 1))
-	return max(meanW-record*mean, 0), record
+	perRecord = min(perRecord, meanSeconds/max(meanRecords, 1))
+	return max(meanSeconds-perRecord*meanRecords, 0), perRecord
 }
 
 // adjustInterval chooses the next interval, given the latency of the last epoch.
-func (t *EpochTuner) adjustInterval(age time.Duration) {
-	a, b := t.CostModel()
-	load := b * t.recordsPerSecond // the fraction of a core that the per-record costs use
-	longest := (plannedLatencyFraction*t.LatencyTarget.Seconds() - t.slowEpochMarginSeconds - a) / (1 + load)
-	shortest := a / max(maxBusyFraction-load, 0.01)
+func (t *EpochTuner) adjustInterval(latency time.Duration) {
+	fixed, perRecord := t.CostModel()
+	load := perRecord * t.recordsPerSecond // the fraction of a core that the per-record costs use
+	longest := (plannedLatencyFraction*t.LatencyTarget.Seconds() - t.slowEpochMarginSeconds - fixed) / (1 + load)
+	shortest := fixed / max(maxBusyFraction-load, 0.01)
 	// The target can't be met. Lengthen the interval, so that less CPU is spent the further the target is out of
 	// reach.
 	if longest < shortest {
 		shortest = max(shortest, shortest*shortest/max(longest, 1e-9))
 	}
 	// Cap the interval, because under high load enough records arrive while the previous epoch is being processed.
-	shortest = min(shortest, a/maxOverheadCores)
-	want := max(shortest, min(longest, a/negligibleOverheadCores), 0)
+	shortest = min(shortest, fixed/maxOverheadCores)
+	ideal := max(shortest, min(longest, fixed/negligibleOverheadCores), 0)
 	switch {
 	case t.intervalSeconds == 0:
-		t.intervalSeconds = want
-	case age.Seconds() > nearTargetFraction*t.LatencyTarget.Seconds():
-		t.intervalSeconds = max(min(t.intervalSeconds*(1-maxIntervalChange), want), shortest)
-	case math.Abs(want-t.intervalSeconds) > t.intervalSeconds*maxIntervalChange/2:
-		t.intervalSeconds += max(-maxIntervalChange*t.intervalSeconds, min(maxIntervalChange*t.intervalSeconds+1e-4, want-t.intervalSeconds))
+		t.intervalSeconds = ideal
+	case latency.Seconds() > nearTargetFraction*t.LatencyTarget.Seconds():
+		t.intervalSeconds = max(min(t.intervalSeconds*(1-maxIntervalChange), ideal), shortest)
+	case math.Abs(ideal-t.intervalSeconds) > t.intervalSeconds*maxIntervalChange/2:
+		t.intervalSeconds += max(-maxIntervalChange*t.intervalSeconds, min(maxIntervalChange*t.intervalSeconds+1e-4, ideal-t.intervalSeconds))
 	}
 }
 
@@ -169,10 +169,10 @@ func (t *EpochTuner) Interval() time.Duration {
 // EstimateCores estimates how many cores are needed to meet a latency target at the given rate, in records per second. It
 // also reports whether the target can be met.
 func (t *EpochTuner) EstimateCores(latencyTarget time.Duration, rate float64) (cores float64, isAchievable bool) {
-	a, b := t.CostModel()
-	load := b * rate
-	longest := (plannedLatencyFraction*latencyTarget.Seconds() - t.slowEpochMarginSeconds - a) / (1 + load)
-	shortest := a / max(maxBusyFraction-load, 0.01)
-	interval := max(shortest, min(longest, a/negligibleOverheadCores), 1e-4)
-	return a*min(1/interval, rate) + load, longest >= shortest && load < maxBusyFraction
+	fixed, perRecord := t.CostModel()
+	load := perRecord * rate
+	longest := (plannedLatencyFraction*latencyTarget.Seconds() - t.slowEpochMarginSeconds - fixed) / (1 + load)
+	shortest := fixed / max(maxBusyFraction-load, 0.01)
+	interval := max(shortest, min(longest, fixed/negligibleOverheadCores), 1e-4)
+	return fixed*min(1/interval, rate) + load, longest >= shortest && load < maxBusyFraction
 }

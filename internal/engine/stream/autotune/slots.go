@@ -114,82 +114,82 @@ type scaleUpBaseline struct {
 }
 
 // WantedSlots returns the number of slots that the stream wants, including the driver's.
-func (c *SlotScaler) WantedSlots() int { return max(c.wantedSlots, 1) }
+func (s *SlotScaler) WantedSlots() int { return max(s.wantedSlots, 1) }
 
 // Bottleneck returns the stream's current bottleneck.
-func (c *SlotScaler) Bottleneck() Bottleneck { return c.bottleneck }
+func (s *SlotScaler) Bottleneck() Bottleneck { return s.bottleneck }
 
 // IsScaleUpPaused reports whether growth is paused because recently added slots brought too little speedup.
-func (c *SlotScaler) IsScaleUpPaused() bool { return c.cooldownRemaining > 0 }
+func (s *SlotScaler) IsScaleUpPaused() bool { return s.cooldownRemaining > 0 }
 
 // RecordSample updates the wanted number of slots from a new sample.
-func (c *SlotScaler) RecordSample(s LoadSample) {
-	if s.Elapsed <= 0 {
+func (s *SlotScaler) RecordSample(sample LoadSample) {
+	if sample.Elapsed <= 0 {
 		return
 	}
-	elapsed := s.Elapsed.Seconds()
-	c.arrivalBytesPerSecond += (1 - math.Exp(-elapsed/arrivalRateWindow.Seconds())) * (float64(s.ArrivedBytes)/elapsed - c.arrivalBytesPerSecond)
-	c.cooldownRemaining = max(c.cooldownRemaining-s.Elapsed, 0)
-	c.measuredWork.Add(s.WorkMetrics)
-	if math.Abs(float64(s.SlotCount-c.measuredSlots)) > slotChangeTolerance*float64(c.measuredSlots) {
-		c.measuredSlots = s.SlotCount
-		c.measuredWork = WorkMetrics{}
+	elapsed := sample.Elapsed.Seconds()
+	s.arrivalBytesPerSecond += (1 - math.Exp(-elapsed/arrivalRateWindow.Seconds())) * (float64(sample.ArrivedBytes)/elapsed - s.arrivalBytesPerSecond)
+	s.cooldownRemaining = max(s.cooldownRemaining-sample.Elapsed, 0)
+	s.measuredWork.Add(sample.WorkMetrics)
+	if math.Abs(float64(sample.SlotCount-s.measuredSlots)) > slotChangeTolerance*float64(s.measuredSlots) {
+		s.measuredSlots = sample.SlotCount
+		s.measuredWork = WorkMetrics{}
 	}
-	if !s.IsBehind {
-		c.bottleneck = BottleneckSource
-	} else if c.bottleneck == BottleneckSource || c.canDetectSpeedup() {
-		c.bottleneck = c.findBottleneck()
+	if !sample.IsBehind {
+		s.bottleneck = BottleneckSource
+	} else if s.bottleneck == BottleneckSource || s.canDetectSpeedup() {
+		s.bottleneck = s.findBottleneck()
 	}
-	needed := c.neededSlots(s)
-	if c.canDetectSpeedup() {
-		c.evaluateScaleUp(c.isKeepingUp(s))
-		c.scaleUpGradually(needed, s)
+	needed := s.neededSlots(sample)
+	if s.canDetectSpeedup() {
+		s.evaluateScaleUp(s.isKeepingUp(sample))
+		s.scaleUpGradually(needed, sample)
 	}
-	c.scaleUpToArrivalRate(needed, s)
-	c.scaleDownIfSpare(needed, s)
-	if c.canRuleOutSpeedup() {
-		c.measuredSlots = s.SlotCount
-		c.measuredWork = WorkMetrics{}
+	s.scaleUpToArrivalRate(needed, sample)
+	s.scaleDownIfSpare(needed, sample)
+	if s.canRuleOutSpeedup() {
+		s.measuredSlots = sample.SlotCount
+		s.measuredWork = WorkMetrics{}
 	}
 }
 
 // canDetectSpeedup reports whether the current measurement is long enough to detect a clear speedup.
-func (c *SlotScaler) canDetectSpeedup() bool {
-	return c.measuredWork.Elapsed >= 300*time.Millisecond && c.measuredWork.BundleCount >= 2*int64(c.measuredSlots)
+func (s *SlotScaler) canDetectSpeedup() bool {
+	return s.measuredWork.Elapsed >= 300*time.Millisecond && s.measuredWork.BundleCount >= 2*int64(s.measuredSlots)
 }
 
 // canRuleOutSpeedup reports whether the current measurement is long enough to conclude that added slots bring no
 // speedup.
-func (c *SlotScaler) canRuleOutSpeedup() bool {
-	return c.measuredWork.Elapsed >= 3*time.Second && c.measuredWork.BundleCount >= 8*int64(c.measuredSlots)
+func (s *SlotScaler) canRuleOutSpeedup() bool {
+	return s.measuredWork.Elapsed >= 3*time.Second && s.measuredWork.BundleCount >= 8*int64(s.measuredSlots)
 }
 
 // neededSlots returns how many slots it takes to keep up with arriving records and to clear the backlog. It assumes
 // that throughput grows linearly with the slots.
-func (c *SlotScaler) neededSlots(s LoadSample) int {
-	if s.SecondsPerByte < minCostToDistribute {
+func (s *SlotScaler) neededSlots(sample LoadSample) int {
+	if sample.SecondsPerByte < minCostToDistribute {
 		return 1
 	}
-	speed := c.arrivalBytesPerSecond / targetUtilization
-	if s.IsBehind {
-		speed += float64(s.BacklogBytes) / backlogClearTime.Seconds()
+	bytesPerSecond := s.arrivalBytesPerSecond / targetUtilization
+	if sample.IsBehind {
+		bytesPerSecond += float64(sample.BacklogBytes) / backlogClearTime.Seconds()
 	}
-	return int(max(min(math.Ceil(speed*s.SecondsPerByte), float64(c.MaxSlots)), 1))
+	return int(max(min(math.Ceil(bytesPerSecond*sample.SecondsPerByte), float64(s.MaxSlots)), 1))
 }
 
 // stepSecondsPerSlot returns how many seconds each slot spent running the steps, on average.
-func (c *SlotScaler) stepSecondsPerSlot() float64 {
-	return c.measuredWork.StepTime.Seconds() / float64(c.measuredSlots)
+func (s *SlotScaler) stepSecondsPerSlot() float64 {
+	return s.measuredWork.StepTime.Seconds() / float64(s.measuredSlots)
 }
 
 // findBottleneck returns the bottleneck during a backlog. A slow sink makes fewer but larger commits, and so may always
 // look busy. It counts as the bottleneck only if the executors have to wait.
-func (c *SlotScaler) findBottleneck() Bottleneck {
-	m := c.measuredWork
+func (s *SlotScaler) findBottleneck() Bottleneck {
+	work := s.measuredWork
 	switch {
-	case c.stepSecondsPerSlot() >= min(saturatedBusyFraction*m.Elapsed.Seconds(), max(m.DriverTime, m.SinkTime).Seconds()):
+	case s.stepSecondsPerSlot() >= min(saturatedBusyFraction*work.Elapsed.Seconds(), max(work.DriverTime, work.SinkTime).Seconds()):
 		return BottleneckSteps
-	case m.SinkTime > m.DriverTime:
+	case work.SinkTime > work.DriverTime:
 		return BottleneckSink
 	}
 	return BottleneckDriver
@@ -200,8 +200,8 @@ func (c *SlotScaler) findBottleneck() Bottleneck {
 // If the driver or the sink is the bottleneck, it divides by the elapsed time. Otherwise it divides by the time
 // spent in the steps, which is more exact because it excludes unfinished bundles and waits for input. The current
 // bottleneck selects the method even for an older Work, so that old and new speeds are comparable.
-func (c *SlotScaler) throughput(slots int, w WorkMetrics) float64 {
-	if c.bottleneck == BottleneckDriver || c.bottleneck == BottleneckSink {
+func (s *SlotScaler) throughput(slots int, w WorkMetrics) float64 {
+	if s.bottleneck == BottleneckDriver || s.bottleneck == BottleneckSink {
 		return float64(w.ProcessedBytes) / w.Elapsed.Seconds()
 	}
 	return float64(w.ProcessedBytes) * float64(slots) / max(w.StepTime.Seconds(), 1e-9)
@@ -209,94 +209,94 @@ func (c *SlotScaler) throughput(slots int, w WorkMetrics) float64 {
 
 // isKeepingUp reports whether the stream processes input as fast as it arrives. A short backlog alone is no proof,
 // because a growing backlog also starts out short.
-func (c *SlotScaler) isKeepingUp(s LoadSample) bool {
-	isShort := float64(s.BacklogBytes) < c.arrivalBytesPerSecond*maxToleratedBacklog.Seconds()
-	carried := float64(c.measuredWork.ProcessedBytes) / c.measuredWork.Elapsed.Seconds()
-	return !s.IsBehind || isShort && carried*minSpeedup >= c.arrivalBytesPerSecond
+func (s *SlotScaler) isKeepingUp(sample LoadSample) bool {
+	isBacklogShort := float64(sample.BacklogBytes) < s.arrivalBytesPerSecond*maxToleratedBacklog.Seconds()
+	processedPerSecond := float64(s.measuredWork.ProcessedBytes) / s.measuredWork.Elapsed.Seconds()
+	return !sample.IsBehind || isBacklogShort && processedPerSecond*minSpeedup >= s.arrivalBytesPerSecond
 }
 
 // evaluateScaleUp decides whether to keep recently added slots, once their speedup has been measured.
-func (c *SlotScaler) evaluateScaleUp(keepsUp bool) {
-	if c.baseline == nil {
+func (s *SlotScaler) evaluateScaleUp(isKeepingUp bool) {
+	if s.baseline == nil {
 		return
 	}
-	step := float64(c.measuredSlots) / float64(c.baseline.slotCount)
-	gain := c.throughput(c.measuredSlots, c.measuredWork) / c.throughput(c.baseline.slotCount, c.baseline.work)
+	slotGrowth := float64(s.measuredSlots) / float64(s.baseline.slotCount)
+	speedup := s.throughput(s.measuredSlots, s.measuredWork) / s.throughput(s.baseline.slotCount, s.baseline.work)
 	// Wait for nearly all requested slots. With only a few new slots, noise could look like a speedup.
-	allCame := float64(c.measuredSlots) >= (1-slotChangeTolerance)*float64(c.wantedSlots)
+	hasWantedSlots := float64(s.measuredSlots) >= (1-slotChangeTolerance)*float64(s.wantedSlots)
 	switch {
-	case step <= 1: // no new slots have arrived yet, so refresh the baseline
-		c.baseline.slotCount = c.measuredSlots
-		c.baseline.work = c.measuredWork
-	case step < minMeasurableSlotGrowth:
-	case gain >= (1+step)/2 && allCame, gain >= max(minSpeedup, step/2) && c.canRuleOutSpeedup():
-		c.baseline = nil
-		c.scaleUpCooldown = 0
-	case keepsUp: // keep the new slots, which may be why the stream keeps up
-		c.baseline = nil
-	case !c.canRuleOutSpeedup():
-	case gain >= minSpeedup: // only some of the new slots helped, so give up the rest
-		c.revertScaleUp(int(math.Ceil(gain * minMeasurableSlotGrowth * float64(c.baseline.slotCount))))
+	case slotGrowth <= 1: // no new slots have arrived yet, so refresh the baseline
+		s.baseline.slotCount = s.measuredSlots
+		s.baseline.work = s.measuredWork
+	case slotGrowth < minMeasurableSlotGrowth:
+	case speedup >= (1+slotGrowth)/2 && hasWantedSlots, speedup >= max(minSpeedup, slotGrowth/2) && s.canRuleOutSpeedup():
+		s.baseline = nil
+		s.scaleUpCooldown = 0
+	case isKeepingUp: // keep the new slots, which may be why the stream keeps up
+		s.baseline = nil
+	case !s.canRuleOutSpeedup():
+	case speedup >= minSpeedup: // only some of the new slots helped, so give up the rest
+		s.revertScaleUp(int(math.Ceil(speedup * minMeasurableSlotGrowth * float64(s.baseline.slotCount))))
 	default:
-		c.revertScaleUp(c.baseline.slotCount)
+		s.revertScaleUp(s.baseline.slotCount)
 	}
 }
 
 // revertScaleUp ends the trial, reduces the wanted slots to the given number, and pauses further growth.
-func (c *SlotScaler) revertScaleUp(slots int) {
-	c.scaleUpCooldown = min(max(2*c.scaleUpCooldown, minScaleUpCooldown), maxScaleUpCooldown)
-	c.wantedSlots = min(slots, c.wantedSlots)
-	c.cooldownRemaining = c.scaleUpCooldown
-	c.baseline = nil
+func (s *SlotScaler) revertScaleUp(slots int) {
+	s.scaleUpCooldown = min(max(2*s.scaleUpCooldown, minScaleUpCooldown), maxScaleUpCooldown)
+	s.wantedSlots = min(slots, s.wantedSlots)
+	s.cooldownRemaining = s.scaleUpCooldown
+	s.baseline = nil
 }
 
 // scaleUpGradually asks for more slots, up to twice the number that has proved useful.
-func (c *SlotScaler) scaleUpGradually(needed int, s LoadSample) {
-	if needed <= c.WantedSlots() || c.IsScaleUpPaused() {
+func (s *SlotScaler) scaleUpGradually(needed int, sample LoadSample) {
+	if needed <= s.WantedSlots() || s.IsScaleUpPaused() {
 		return
 	}
-	if c.baseline == nil {
-		c.baseline = &scaleUpBaseline{c.measuredSlots, c.measuredWork, s.SecondsPerByte}
+	if s.baseline == nil {
+		s.baseline = &scaleUpBaseline{s.measuredSlots, s.measuredWork, sample.SecondsPerByte}
 	}
-	c.wantedSlots = max(c.wantedSlots, min(needed, 2*c.baseline.slotCount))
+	s.wantedSlots = max(s.wantedSlots, min(needed, 2*s.baseline.slotCount))
 }
 
 // scaleUpToArrivalRate asks in one step for enough slots to match the arrival rate, and for up to twice as many if there is a
 // backlog. It calculates with the cost per byte from before slots were added, because an overloaded service gets
 // slower with each added caller.
-func (c *SlotScaler) scaleUpToArrivalRate(needed int, s LoadSample) {
-	t := c.baseline
-	if t == nil && c.measuredWork.BundleCount > 0 {
-		t = &scaleUpBaseline{c.measuredSlots, c.measuredWork, s.SecondsPerByte}
+func (s *SlotScaler) scaleUpToArrivalRate(needed int, sample LoadSample) {
+	baseline := s.baseline
+	if baseline == nil && s.measuredWork.BundleCount > 0 {
+		baseline = &scaleUpBaseline{s.measuredSlots, s.measuredWork, sample.SecondsPerByte}
 	}
-	if t == nil || !s.IsCostStable || c.IsScaleUpPaused() {
+	if baseline == nil || !sample.IsCostStable || s.IsScaleUpPaused() {
 		return
 	}
-	forRate := math.Ceil(c.arrivalBytesPerSecond / targetUtilization * min(s.SecondsPerByte, t.secondsPerByte))
-	if slots := min(needed, int(min(2*forRate, float64(maxSlotGrowthFactor*t.slotCount)))); slots > max(c.WantedSlots(), 2*t.slotCount) {
-		c.wantedSlots = slots
-		c.baseline = t
+	slotsForArrivals := math.Ceil(s.arrivalBytesPerSecond / targetUtilization * min(sample.SecondsPerByte, baseline.secondsPerByte))
+	if slots := min(needed, int(min(2*slotsForArrivals, float64(maxSlotGrowthFactor*baseline.slotCount)))); slots > max(s.WantedSlots(), 2*baseline.slotCount) {
+		s.wantedSlots = slots
+		s.baseline = baseline
 	}
 }
 
 // RaiseWantedSlots asks for at least the given number of slots, without measuring whether they bring a speedup.
-func (c *SlotScaler) RaiseWantedSlots(slots int) {
-	c.wantedSlots = max(c.wantedSlots, min(slots, c.MaxSlots))
+func (s *SlotScaler) RaiseWantedSlots(slots int) {
+	s.wantedSlots = max(s.wantedSlots, min(slots, s.MaxSlots))
 }
 
 // scaleDownIfSpare gives up the slots that have been spare for scaleDownDelay.
-func (c *SlotScaler) scaleDownIfSpare(needed int, s LoadSample) {
-	if s.IsBehind || needed >= c.WantedSlots() {
-		c.overprovisionedFor = 0
-		c.peakNeededSlots = 0
+func (s *SlotScaler) scaleDownIfSpare(needed int, sample LoadSample) {
+	if sample.IsBehind || needed >= s.WantedSlots() {
+		s.overprovisionedFor = 0
+		s.peakNeededSlots = 0
 		return
 	}
-	c.overprovisionedFor += s.Elapsed
-	c.peakNeededSlots = max(c.peakNeededSlots, needed)
-	if c.overprovisionedFor >= scaleDownDelay {
-		c.wantedSlots = c.peakNeededSlots
-		c.baseline = nil
-		c.overprovisionedFor = 0
-		c.peakNeededSlots = 0
+	s.overprovisionedFor += sample.Elapsed
+	s.peakNeededSlots = max(s.peakNeededSlots, needed)
+	if s.overprovisionedFor >= scaleDownDelay {
+		s.wantedSlots = s.peakNeededSlots
+		s.baseline = nil
+		s.overprovisionedFor = 0
+		s.peakNeededSlots = 0
 	}
 }

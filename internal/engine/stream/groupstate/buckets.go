@@ -17,9 +17,9 @@ var hashSeed = maphash.MakeSeed()
 
 // windowsByStart holds encoded state, indexed by window start and then by hash bucket. A bucket may be appended to or
 // replaced, but its existing bytes are never modified, so a snapshot can share them.
-type windowsByStart map[int64]*windowBuckets
+type windowsByStart map[int64]*hashedWindow
 
-type windowBuckets struct {
+type hashedWindow struct {
 	buckets map[uint32][]byte
 	size    Size
 }
@@ -39,10 +39,10 @@ func bucketIndex(hash uint64) uint32 { return uint32(uint16(hash)) }
 const bucketOverheadBytes = 64
 
 // getOrCreate returns the window with the given start, and creates it if necessary.
-func (ws windowsByStart) getOrCreate(start int64) *windowBuckets {
+func (ws windowsByStart) getOrCreate(start int64) *hashedWindow {
 	w := ws[start]
 	if w == nil {
-		w = &windowBuckets{buckets: map[uint32][]byte{}}
+		w = &hashedWindow{buckets: map[uint32][]byte{}}
 		ws[start] = w
 	}
 	return w
@@ -56,7 +56,7 @@ func (ws windowsByStart) totalSize() (sum Size) {
 }
 
 func (ws windowsByStart) dropBefore(before int64) {
-	maps.DeleteFunc(ws, func(start int64, _ *windowBuckets) bool { return start < before })
+	maps.DeleteFunc(ws, func(start int64, _ *hashedWindow) bool { return start < before })
 }
 
 // startsBefore returns the start times of the windows that begin before the given time.

@@ -36,10 +36,10 @@ type rowEncoder func(to []byte, row int) []byte
 
 // newColumnsEncoder returns an encoder for several columns. If key is true, floats that SQL considers equal, such as
 // -0 and +0, get the same encoding.
-func newColumnsEncoder(columns []arrow.Array, key bool) rowEncoder {
+func newColumnsEncoder(columns []arrow.Array, isKey bool) rowEncoder {
 	encoders := make([]rowEncoder, len(columns))
 	for i, c := range columns {
-		encoders[i] = newNonNullEncoder(c, key)
+		encoders[i] = newNonNullEncoder(c, isKey)
 	}
 	return func(to []byte, row int) []byte {
 		for i, encode := range encoders {
@@ -53,7 +53,7 @@ func newColumnsEncoder(columns []arrow.Array, key bool) rowEncoder {
 	}
 }
 
-func newNonNullEncoder(column arrow.Array, key bool) rowEncoder {
+func newNonNullEncoder(column arrow.Array, isKey bool) rowEncoder {
 	switch c := column.(type) {
 	case *array.Boolean:
 		return func(to []byte, row int) []byte {
@@ -71,10 +71,10 @@ func newNonNullEncoder(column arrow.Array, key bool) rowEncoder {
 		for i := range fields {
 			fields[i] = c.Field(i)
 		}
-		encode := newColumnsEncoder(fields, key)
+		encode := newColumnsEncoder(fields, isKey)
 		return func(to []byte, row int) []byte { return encode(appendLength(to, 0), row) }
 	case array.ListLike:
-		encode := newColumnsEncoder([]arrow.Array{c.ListValues()}, key)
+		encode := newColumnsEncoder([]arrow.Array{c.ListValues()}, isKey)
 		return func(to []byte, row int) []byte {
 			from, end := c.ValueOffsets(row)
 			to = appendLength(to, int(end-from))
@@ -84,13 +84,13 @@ func newNonNullEncoder(column arrow.Array, key bool) rowEncoder {
 			return to
 		}
 	case *array.Float32:
-		if key {
+		if isKey {
 			return func(to []byte, row int) []byte {
 				return binary.LittleEndian.AppendUint32(appendLength(to, 4), math.Float32bits(canonicalFloat(c.Value(row))))
 			}
 		}
 	case *array.Float64:
-		if key {
+		if isKey {
 			return func(to []byte, row int) []byte {
 				return binary.LittleEndian.AppendUint64(appendLength(to, 8), math.Float64bits(canonicalFloat(c.Value(row))))
 			}
@@ -220,11 +220,11 @@ func (d *columnDecoder) buildArray() arrow.ArrayData {
 	for _, child := range d.children {
 		children = append(children, child.buildArray())
 	}
-	made := array.NewData(d.typ, d.rowCount, buffers, children, d.nullCount, 0)
+	built := array.NewData(d.typ, d.rowCount, buffers, children, d.nullCount, 0)
 	d.rowCount = 0
 	d.nullCount = 0
 	d.validityBitmap = nil
 	d.data = make([]byte, 0, cap(d.data))
 	d.offsets = make([]int32, 1, len(d.offsets))
-	return made
+	return built
 }

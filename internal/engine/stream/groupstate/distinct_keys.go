@@ -39,12 +39,12 @@ func (k *DistinctKeys) hasDigest(start int64, digest []byte) bool {
 
 func (k *DistinctKeys) addDigest(start int64, digest []byte) bool {
 	w := k.windows.getOrCreate(start)
-	at := bucketIndex(maphash.Bytes(hashSeed, digest))
+	index := bucketIndex(maphash.Bytes(hashSeed, digest))
 	// The search may also match bytes that span two stored digests, but that is as unlikely as a hash collision.
-	if bytes.Contains(w.buckets[at], digest) {
+	if bytes.Contains(w.buckets[index], digest) {
 		return false
 	}
-	w.buckets[at] = append(w.buckets[at], digest...)
+	w.buckets[index] = append(w.buckets[index], digest...)
 	w.size.add(1, keyDigestBytes)
 	return true
 }
@@ -59,16 +59,16 @@ func (k *DistinctKeys) Size() Size { return k.windows.totalSize() }
 // changes. For each window, it writes the start time, the number of keys, and the keys' digests. A window with
 // zero keys marks the end.
 func (k *DistinctKeys) Snapshot() func(io.Writer) error {
-	head := func(start, keys int64) []byte {
+	encodeHeader := func(start, keys int64) []byte {
 		return binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, uint64(start)), uint64(keys))
 	}
 	var parts [][]byte
 	for start, w := range k.windows {
-		parts = slices.AppendSeq(append(parts, head(start, w.size.Rows)), maps.Values(w.buckets))
+		parts = slices.AppendSeq(append(parts, encodeHeader(start, w.size.Rows)), maps.Values(w.buckets))
 	}
 	return func(to io.Writer) error {
 		buffered := bufio.NewWriterSize(to, snapshotBatchBytes)
-		for _, part := range append(parts, head(0, 0)) {
+		for _, part := range append(parts, encodeHeader(0, 0)) {
 			if _, err := buffered.Write(part); err != nil {
 				return err
 			}
@@ -81,15 +81,15 @@ func (k *DistinctKeys) Snapshot() func(io.Writer) error {
 func (k *DistinctKeys) Load(from io.Reader) error {
 	digest := make([]byte, keyDigestBytes)
 	for {
-		var head struct{ Start, Keys int64 }
-		if err := binary.Read(from, binary.LittleEndian, &head); err != nil || head.Keys == 0 {
+		var header struct{ Start, Keys int64 }
+		if err := binary.Read(from, binary.LittleEndian, &header); err != nil || header.Keys == 0 {
 			return err
 		}
-		for range head.Keys {
+		for range header.Keys {
 			if _, err := io.ReadFull(from, digest); err != nil {
 				return err
 			}
-			k.addDigest(head.Start, digest)
+			k.addDigest(header.Start, digest)
 		}
 	}
 }

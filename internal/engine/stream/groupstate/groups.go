@@ -28,8 +28,8 @@ type Groups struct {
 
 // NewGroups returns an empty Groups. The argument keys is the number of leading columns that form the key. The
 // whole schema must pass Supports.
-func NewGroups(schema *arrow.Schema, keys int) *Groups {
-	return &Groups{schema: schema, keyColumnCount: keys, writtenGroups: windowsByStart{}, pendingGroups: windowsByStart{}}
+func NewGroups(schema *arrow.Schema, keyColumnCount int) *Groups {
+	return &Groups{schema: schema, keyColumnCount: keyColumnCount, writtenGroups: windowsByStart{}, pendingGroups: windowsByStart{}}
 }
 
 // Add adds a batch of rows. If pending is true, their groups become pending. The batch must have the schema's
@@ -40,16 +40,16 @@ func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
 		to = g.pendingGroups
 	}
 	columns := batch.Columns()
-	last := g.schema.NumFields()
+	startColumn := g.schema.NumFields()
 	encodeKey := newColumnsEncoder(columns[:g.keyColumnCount], true)
-	encodeRest := newColumnsEncoder(columns[g.keyColumnCount:last], false)
-	var key, rest, row []byte
-	for i, start := range columns[last].(*array.Int64).Int64Values() {
+	encodeValues := newColumnsEncoder(columns[g.keyColumnCount:startColumn], false)
+	var key, values, row []byte
+	for i, start := range columns[startColumn].(*array.Int64).Int64Values() {
 		key = encodeKey(key[:0], i)
-		rest = encodeRest(rest[:0], i)
+		values = encodeValues(values[:0], i)
 		hash := maphash.Bytes(hashSeed, key)
 		w := to.getOrCreate(start)
-		row = appendBytes(appendBytes(append(row[:0], byte(hash>>16)), key), rest)
+		row = appendBytes(appendBytes(append(row[:0], byte(hash>>16)), key), values)
 		w.buckets[bucketIndex(hash)] = append(w.buckets[bucketIndex(hash)], row...)
 		w.size.add(1, int64(len(row)))
 	}
@@ -57,10 +57,10 @@ func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
 }
 
 // cutRow returns the parts of a bucket's first row, and the rows after it.
-func cutRow(bucket []byte) (key, rest, after []byte) {
+func cutRow(bucket []byte) (key, values, after []byte) {
 	n, key := cutLength(bucket[1:])
-	m, rest := cutLength(key[n:])
-	return key[:n], rest[:m], rest[m:]
+	m, values := cutLength(key[n:])
+	return key[:n], values[:m], values[m:]
 }
 
 // collectPendingRows collects all rows of each pending group in g.pending, with the previously written rows first.
@@ -73,13 +73,13 @@ func (g *Groups) collectPendingRows() {
 	var keys bucketKeySet
 	for start, pending := range g.pendingGroups {
 		written := g.writtenGroups.getOrCreate(start)
-		for at, bucket := range pending.buckets {
-			repeats := keys.loadBucket(bucket)
-			found, others, rows := g.partitionBucket(written.buckets[at], &keys)
-			g.hasMultiRowGroup = g.hasMultiRowGroup || repeats || rows > 0
+		for index, bucket := range pending.buckets {
+			hasDuplicateKey := keys.loadBucket(bucket)
+			found, others, rows := g.partitionBucket(written.buckets[index], &keys)
+			g.hasMultiRowGroup = g.hasMultiRowGroup || hasDuplicateKey || rows > 0
 			if rows > 0 {
-				written.buckets[at] = others
-				pending.buckets[at] = append(found, bucket...)
+				written.buckets[index] = others
+				pending.buckets[index] = append(found, bucket...)
 				written.size.add(-rows, -int64(len(found)))
 				pending.size.add(rows, int64(len(found)))
 			}
@@ -117,19 +117,19 @@ type bucketKeySet struct {
 }
 
 // loadBucket fills the set with the keys of a bucket, and reports whether any key occurs twice.
-func (s *bucketKeySet) loadBucket(bucket []byte) (repeats bool) {
+func (s *bucketKeySet) loadBucket(bucket []byte) (hasDuplicateKey bool) {
 	*s = bucketKeySet{keys: s.keys[:0]}
 	for len(bucket) > 0 {
 		key, _, after := cutRow(bucket)
 		if s.has(bucket[0], key) {
-			repeats = true
+			hasDuplicateKey = true
 		} else {
 			s.hasHashTag[bucket[0]] = true
 			s.keys = append(s.keys, key)
 		}
 		bucket = after
 	}
-	return repeats
+	return hasDuplicateKey
 }
 
 func (s *bucketKeySet) has(tag byte, key []byte) bool {
@@ -138,15 +138,15 @@ func (s *bucketKeySet) has(tag byte, key []byte) bool {
 
 // CountPendingRows returns the number of rows in the pending groups, and reports whether any of these groups has more
 // than one row.
-func (g *Groups) CountPendingRows() (rows int64, repeats bool) {
+func (g *Groups) CountPendingRows() (rows int64, hasMultiRowGroup bool) {
 	g.collectPendingRows()
 	return g.pendingGroups.totalSize().Rows, g.hasMultiRowGroup
 }
 
 // SnapshotPending returns a snapshot of the pending groups. It omits windows whose start time is greater than last.
-func (g *Groups) SnapshotPending(last int64) processor.Records {
+func (g *Groups) SnapshotPending(maxStart int64) processor.Records {
 	g.collectPendingRows()
-	return g.snapshot(g.pendingGroups, last)
+	return g.snapshot(g.pendingGroups, maxStart)
 }
 
 // SnapshotWritten returns a snapshot of the groups that are not pending.
@@ -175,8 +175,8 @@ func (g *Groups) CompactPending(combine func(processor.Records) processor.Record
 func (g *Groups) MarkAllWritten() {
 	for start, pending := range g.pendingGroups {
 		written := g.writtenGroups.getOrCreate(start)
-		for at, bucket := range pending.buckets {
-			written.buckets[at] = append(written.buckets[at], bucket...)
+		for index, bucket := range pending.buckets {
+			written.buckets[index] = append(written.buckets[index], bucket...)
 		}
 		written.size.add(pending.size.Rows, pending.size.Bytes)
 	}
@@ -215,11 +215,11 @@ const snapshotBatchBytes = 256 << 10
 
 // snapshot returns the current rows, and always yields at least one batch. Another goroutine may read the batches
 // while the groups change.
-func (g *Groups) snapshot(of windowsByStart, last int64) processor.Records {
+func (g *Groups) snapshot(windows windowsByStart, maxStart int64) processor.Records {
 	var buckets [][]byte
-	for _, start := range slices.Sorted(maps.Keys(of)) {
-		if start <= last {
-			buckets = slices.AppendSeq(buckets, maps.Values(of[start].buckets))
+	for _, start := range slices.Sorted(maps.Keys(windows)) {
+		if start <= maxStart {
+			buckets = slices.AppendSeq(buckets, maps.Values(windows[start].buckets))
 		}
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
@@ -227,12 +227,12 @@ func (g *Groups) snapshot(of windowsByStart, last int64) processor.Records {
 		size := 0
 		for _, bucket := range buckets {
 			for len(bucket) > 0 {
-				key, rest, after := cutRow(bucket)
+				key, values, after := cutRow(bucket)
 				for _, d := range decoders[:g.keyColumnCount] {
 					key = d.decodeValue(key)
 				}
 				for _, d := range decoders[g.keyColumnCount:] {
-					rest = d.decodeValue(rest)
+					values = d.decodeValue(values)
 				}
 				size = size + len(bucket) - len(after)
 				bucket = after

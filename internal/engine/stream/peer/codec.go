@@ -13,22 +13,22 @@ var ErrMalformed = errors.New("the other worker sent a malformed message")
 type Codec struct {
 	// IsDecoding is true when decoding, and false when encoding.
 	IsDecoding bool
-	parts      Message
+	fields     Message
 	err        error
 }
 
 // Encode calls fields with a writing Codec, and returns the resulting message.
-func Encode(fields func(*Codec)) (Message, error) {
+func Encode(visitFields func(*Codec)) (Message, error) {
 	c := &Codec{}
-	fields(c)
-	return c.parts, c.err
+	visitFields(c)
+	return c.fields, c.err
 }
 
 // Decode calls fields with a Codec that reads from m.
-func Decode(m Message, fields func(*Codec)) error {
-	c := &Codec{IsDecoding: true, parts: m}
-	fields(c)
-	if len(c.parts) > 0 {
+func Decode(m Message, visitFields func(*Codec)) error {
+	c := &Codec{IsDecoding: true, fields: m}
+	visitFields(c)
+	if len(c.fields) > 0 {
 		c.RecordError(ErrMalformed)
 	}
 	return c.err
@@ -45,20 +45,20 @@ func (c *Codec) RecordError(err error) {
 func Bytes[T ~string | ~[]byte](c *Codec, v *T) {
 	switch {
 	case !c.IsDecoding:
-		c.parts = append(c.parts, []byte(*v))
-	case len(c.parts) == 0:
+		c.fields = append(c.fields, []byte(*v))
+	case len(c.fields) == 0:
 		c.RecordError(ErrMalformed)
 	default:
-		*v, c.parts = T(c.parts[0]), c.parts[1:]
+		*v, c.fields = T(c.fields[0]), c.fields[1:]
 	}
 }
 
 // Int reads or writes an integer field.
 func Int[T ~int | ~int32 | ~int64 | ~uint64](c *Codec, v *T) {
-	part := binary.AppendVarint(nil, int64(*v))
-	Bytes(c, &part)
+	field := binary.AppendVarint(nil, int64(*v))
+	Bytes(c, &field)
 	if c.IsDecoding {
-		n, size := binary.Varint(part)
+		n, size := binary.Varint(field)
 		*v = T(n)
 		if size <= 0 {
 			c.RecordError(ErrMalformed)
@@ -92,7 +92,7 @@ func List[T any](c *Codec, list *[]T, item func(*Codec, *T)) {
 	n := len(*list)
 	Int(c, &n)
 	if c.IsDecoding {
-		if n < 0 || n > len(c.parts) {
+		if n < 0 || n > len(c.fields) {
 			c.RecordError(ErrMalformed)
 			return
 		}

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// maxMessageBytes limits the size of a message. Each part counts as its length plus partOverheadBytes.
-	maxMessageBytes, partOverheadBytes = 1 << 30, 256
+	// maxMessageBytes limits the size of a message. Each part counts as its length plus fieldOverheadBytes.
+	maxMessageBytes, fieldOverheadBytes = 1 << 30, 256
 	// bufferBytes is the size of the read and write buffers. It also limits how much memory is allocated for a
 	// message part before the part's bytes arrive.
 	bufferBytes = 32 << 10
@@ -118,9 +118,9 @@ func (c *Conn) ping() {
 
 func (c *Conn) writeMessage(m Message) {
 	c.writeUvarint(len(m))
-	for _, part := range m {
-		c.writeUvarint(len(part))
-		_, _ = c.writer.Write(part) // Flush reports the error
+	for _, field := range m {
+		c.writeUvarint(len(field))
+		_, _ = c.writer.Write(field) // Flush reports the error
 	}
 	if err := c.writer.Flush(); err != nil {
 		c.cancel(err)
@@ -144,31 +144,31 @@ func (c *Conn) Receive() (m Message, err error) {
 }
 
 func readMessage(from *bufio.Reader) (m Message, err error) {
-	parts, err := binary.ReadUvarint(from)
+	fieldCount, err := binary.ReadUvarint(from)
 	if err != nil {
 		return nil, err
 	}
-	if parts > maxMessageBytes/partOverheadBytes {
+	if fieldCount > maxMessageBytes/fieldOverheadBytes {
 		return nil, ErrTooLarge
 	}
-	left := maxMessageBytes - parts*partOverheadBytes
-	for range parts {
+	remainingBytes := maxMessageBytes - fieldCount*fieldOverheadBytes
+	for range fieldCount {
 		size, err := binary.ReadUvarint(from)
 		if err != nil {
 			return nil, err
 		}
-		if size > left {
+		if size > remainingBytes {
 			return nil, ErrTooLarge
 		}
-		var part []byte
-		for have := 0; have < int(size); have = len(part) {
-			part = append(part, make([]byte, min(int(size)-have, max(have, bufferBytes)))...)
-			if _, err := io.ReadFull(from, part[have:]); err != nil {
+		var field []byte
+		for have := 0; have < int(size); have = len(field) {
+			field = append(field, make([]byte, min(int(size)-have, max(have, bufferBytes)))...)
+			if _, err := io.ReadFull(from, field[have:]); err != nil {
 				return nil, err
 			}
 		}
-		m = append(m, part)
-		left -= size
+		m = append(m, field)
+		remainingBytes -= size
 	}
 	return m, nil
 }

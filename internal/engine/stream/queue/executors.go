@@ -58,9 +58,9 @@ func (q *Queue[T]) RemoveExecutor(id ExecutorID) {
 }
 
 // ReleaseBundle takes a bundle back from an executor. The bundle runs again unless it already has an answer.
-func (q *Queue[T]) ReleaseBundle(id ExecutorID, name EntryID) {
+func (q *Queue[T]) ReleaseBundle(id ExecutorID, entryID EntryID) {
 	q.updateExecutor(id, func(x *executor[T]) {
-		if i := slices.IndexFunc(x.inFlight, func(e *Entry[T]) bool { return e.ID == name }); i >= 0 {
+		if i := slices.IndexFunc(x.inFlight, func(e *Entry[T]) bool { return e.ID == entryID }); i >= 0 {
 			x.inFlight[i].activeRuns = slices.DeleteFunc(x.inFlight[i].activeRuns, func(r bundleRun) bool { return r.executorID == id })
 			x.inFlight = slices.Delete(x.inFlight, i, i+1)
 		}
@@ -88,24 +88,24 @@ type Assignment[T any] struct {
 }
 
 // AssignBundles assigns the bundles that need to run to executors, oldest bundle first.
-func (q *Queue[T]) AssignBundles(now time.Time) (orders []Assignment[T]) {
+func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 	q.scheduleLastTries()
-	s := q.scanOutage()
-	probe, at := q.nextOutageProbe(s)
-	if noBundleCame := probe == nil && !at.IsZero() && now.Sub(at) > maxProbeBackoff; noBundleCame {
-		probe = s.leastRecentlyTried
+	outage := q.scanOutage()
+	probe, probeAt := q.nextOutageProbe(outage)
+	if isNewBundleOverdue := probe == nil && !probeAt.IsZero() && now.Sub(probeAt) > maxProbeBackoff; isNewBundleOverdue {
+		probe = outage.leastRecentlyTried
 	}
 	for _, e := range q.entries {
 		if e.isDone || slices.ContainsFunc(e.activeRuns, func(r bundleRun) bool { return !q.isStraggler(r, now) }) {
 			continue
 		}
-		try := NormalRun
+		kind := NormalRun
 		switch {
 		case e.awaitsLastTry:
-			try = LastTry
-		case e == probe && !at.After(now):
-			try = OutageProbe
-		case e.isHeld, q.isSuspendedByOutage(s):
+			kind = LastTry
+		case e == probe && !probeAt.After(now):
+			kind = OutageProbe
+		case e.isHeld, q.isSuspendedByOutage(outage):
 			continue
 		}
 		x := q.chooseExecutor(e, now)
@@ -116,22 +116,22 @@ func (q *Queue[T]) AssignBundles(now time.Time) (orders []Assignment[T]) {
 		// original run.
 		if len(e.activeRuns) == 0 {
 			q.startedRunCount++
-			e.RunKind = try
+			e.RunKind = kind
 			e.latestRun = q.startedRunCount
 		}
 		x.inFlight = append(x.inFlight, e)
-		due := now
-		inTurn := x.inFlight
+		stragglerAt := now
+		runsSerially := x.inFlight
 		if q.MaxConcurrentBundles > 1 {
-			inTurn = []*Entry[T]{e}
+			runsSerially = []*Entry[T]{e}
 		}
-		for _, open := range inTurn {
-			due = due.Add(2 * open.expectedDuration)
+		for _, bundle := range runsSerially {
+			stragglerAt = stragglerAt.Add(2 * bundle.expectedDuration)
 		}
-		e.activeRuns = append(e.activeRuns, bundleRun{executorID: x.id, isLocal: x.isLocal, stragglerAt: due})
-		orders = append(orders, Assignment[T]{Executor: x.id, Bundle: e})
+		e.activeRuns = append(e.activeRuns, bundleRun{executorID: x.id, isLocal: x.isLocal, stragglerAt: stragglerAt})
+		assignments = append(assignments, Assignment[T]{Executor: x.id, Bundle: e})
 	}
-	return orders
+	return assignments
 }
 
 func (q *Queue[T]) isStraggler(r bundleRun, now time.Time) bool {
@@ -140,15 +140,15 @@ func (q *Queue[T]) isStraggler(r bundleRun, now time.Time) bool {
 
 // chooseExecutor returns the least loaded executor that is allowed to run e, or nil if there is none.
 func (q *Queue[T]) chooseExecutor(e *Entry[T], now time.Time) (best *executor[T]) {
-	open := 0
+	totalInFlight := 0
 	for _, x := range q.executors {
-		open += len(x.inFlight)
-		better := best == nil || len(x.inFlight) < len(best.inFlight)
-		if better && q.canAcceptBundle(x, now) && x.mayStartRun(e) {
+		totalInFlight += len(x.inFlight)
+		isLessLoaded := best == nil || len(x.inFlight) < len(best.inFlight)
+		if isLessLoaded && q.canAcceptBundle(x, now) && x.mayStartRun(e) {
 			best = x
 		}
 	}
-	if q.MaxConcurrentBundles > 1 && open >= q.MaxConcurrentBundles {
+	if q.MaxConcurrentBundles > 1 && totalInFlight >= q.MaxConcurrentBundles {
 		return nil
 	}
 	return best

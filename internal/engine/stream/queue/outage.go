@@ -69,10 +69,10 @@ type outageDetector struct {
 	// as bad than the previous one did.
 	badRecordStreak int
 
-	waitStartedAt    time.Time // when the queue began to wait for a successful call; zero if no record is held
-	backoffStartedAt time.Time // the time of the latest successful call, or of a later failed run that was not a probe
-	lastProbeAt      time.Time // like the field began, but also updated when a probe ends
-	probedHeldRecord bool      // the latest probe tried a held record
+	waitStartedAt          time.Time // when the queue began to wait for a successful call; zero if no record is held
+	backoffStartedAt       time.Time // the time of the latest successful call, or of a later failed run that was not a probe
+	lastProbeAt            time.Time // like the field began, but also updated when a probe ends
+	lastProbeWasHeldRecord bool      // the latest probe tried a held record
 }
 
 // Outage describes the records that are held back because their calls failed.
@@ -106,16 +106,16 @@ func (q *Queue[T]) scanOutage() (s outageScan[T]) {
 	if q.waitStartedAt.IsZero() {
 		return s
 	}
-	busy := false
+	isAnyRunning := false
 	for _, e := range q.entries {
-		runs := !e.isDone && len(e.activeRuns) > 0
-		busy = busy || runs
-		s.isProbeRunning = s.isProbeRunning || runs && e.RunKind == OutageProbe
+		isRunning := !e.isDone && len(e.activeRuns) > 0
+		isAnyRunning = isAnyRunning || isRunning
+		s.isProbeRunning = s.isProbeRunning || isRunning && e.RunKind == OutageProbe
 		switch {
 		case e.isDone:
 		case e.isHeld:
 			s.addHeldRecord(e, q.lastSuccessfulRun[e.failedStep])
-		case !runs:
+		case !isRunning:
 			s.newestUnstarted = e
 		}
 	}
@@ -124,16 +124,16 @@ func (q *Queue[T]) scanOutage() (s outageScan[T]) {
 	}
 	s.StartedAt = q.waitStartedAt
 	s.IsQueueFull = q.queuedBytes >= MaxQueuedBytes
-	s.NothingLeftToTry = !busy && s.newestUnstarted == nil && (!q.HasMoreInput || s.IsQueueFull)
+	s.NothingLeftToTry = !isAnyRunning && s.newestUnstarted == nil && (!q.HasMoreInput || s.IsQueueFull)
 	return s
 }
 
-func (s *outageScan[T]) addHeldRecord(e *Entry[T], succeeded uint64) {
+func (s *outageScan[T]) addHeldRecord(e *Entry[T], lastSuccessfulRun uint64) {
 	s.HeldRecords++
 	if s.HeldRecords == 1 {
-		s.StepEverSucceeded = succeeded > 0
+		s.StepEverSucceeded = lastSuccessfulRun > 0
 	}
-	if e.latestFailedRun >= succeeded {
+	if e.latestFailedRun >= lastSuccessfulRun {
 		s.ConsecutiveFailures++
 	}
 	if s.leastRecentlyTried == nil || e.lastTriedRun < s.leastRecentlyTried.lastTriedRun {
@@ -142,28 +142,28 @@ func (s *outageScan[T]) addHeldRecord(e *Entry[T], succeeded uint64) {
 }
 
 // isSuspendedByOutage reports whether so many records have failed in a row that normal runs are suspended.
-func (q *Queue[T]) isSuspendedByOutage(s outageScan[T]) bool {
-	return s.ConsecutiveFailures >= OutageFailureThreshold+q.badRecordStreak
+func (q *Queue[T]) isSuspendedByOutage(outage outageScan[T]) bool {
+	return outage.ConsecutiveFailures >= OutageFailureThreshold+q.badRecordStreak
 }
 
 // nextOutageProbe returns the entry to probe next and the time to do so. The time is zero if no probe is planned.
 //
 // A nil entry with a nonzero time means that the caller should first cut a new bundle for the probe. New input is
 // preferred because it is the least likely to have the same defect as the held records.
-func (q *Queue[T]) nextOutageProbe(s outageScan[T]) (e *Entry[T], at time.Time) {
-	if s.HeldRecords == 0 || s.isProbeRunning {
+func (q *Queue[T]) nextOutageProbe(outage outageScan[T]) (e *Entry[T], at time.Time) {
+	if outage.HeldRecords == 0 || outage.isProbeRunning {
 		return nil, at
 	}
-	pause := min(max(q.lastProbeAt.Sub(q.backoffStartedAt)/4, minProbeBackoff), maxProbeBackoff)
-	mayCut := q.HasMoreInput && !s.IsQueueFull
-	laterWait := (q.isSuspendedByOutage(s) || len(q.entries) >= MaxEntries) && (mayCut || s.newestUnstarted != nil)
-	switch heldFirst := pause >= minHeldRetryBackoff && !q.probedHeldRecord; {
-	case !laterWait, heldFirst:
-		return s.leastRecentlyTried, q.lastProbeAt.Add(max(pause, minHeldRetryBackoff))
-	case mayCut && (s.newestUnstarted == nil || s.newestUnstarted.RunKind != OutageProbe): // Cut marks a bundle that was added only for a probe
-		return nil, q.lastProbeAt.Add(pause)
+	backoff := min(max(q.lastProbeAt.Sub(q.backoffStartedAt)/4, minProbeBackoff), maxProbeBackoff)
+	canAddBundle := q.HasMoreInput && !outage.IsQueueFull
+	canProbeLaterRecord := (q.isSuspendedByOutage(outage) || len(q.entries) >= MaxEntries) && (canAddBundle || outage.newestUnstarted != nil)
+	switch isHeldRecordsTurn := backoff >= minHeldRetryBackoff && !q.lastProbeWasHeldRecord; {
+	case !canProbeLaterRecord, isHeldRecordsTurn:
+		return outage.leastRecentlyTried, q.lastProbeAt.Add(max(backoff, minHeldRetryBackoff))
+	case canAddBundle && (outage.newestUnstarted == nil || outage.newestUnstarted.RunKind != OutageProbe): // Cut marks a bundle that was added only for a probe
+		return nil, q.lastProbeAt.Add(backoff)
 	}
-	return s.newestUnstarted, q.lastProbeAt.Add(pause)
+	return outage.newestUnstarted, q.lastProbeAt.Add(backoff)
 }
 
 // scheduleLastTries marks the held records that are due for their last try. Normally a record is due once a call has succeeded
@@ -171,14 +171,14 @@ func (q *Queue[T]) nextOutageProbe(s outageScan[T]) (e *Entry[T], at time.Time) 
 // overlapped the failure is enough. Without this exception, the last results of a burst of input would be delayed
 // until the next burst.
 func (q *Queue[T]) scheduleLastTries() {
-	s := q.scanOutage()
-	if s.HeldRecords == 0 {
+	outage := q.scanOutage()
+	if outage.HeldRecords == 0 {
 		q.waitStartedAt = time.Time{}
 		return
 	}
-	overlapCounts := s.NothingLeftToTry && s.ConsecutiveFailures < OutageFailureThreshold
+	overlapCounts := outage.NothingLeftToTry && outage.ConsecutiveFailures < OutageFailureThreshold
 	for _, e := range q.entries {
-		if run := q.lastSuccessfulRun[e.failedStep]; e.isHeld && !e.isDone && (run > e.newestRunWhenHeld || overlapCounts && run > e.firstFailedRun) {
+		if lastSuccess := q.lastSuccessfulRun[e.failedStep]; e.isHeld && !e.isDone && (lastSuccess > e.newestRunWhenHeld || overlapCounts && lastSuccess > e.firstFailedRun) {
 			e.isHeld = false
 			e.awaitsLastTry = true
 		}
@@ -204,7 +204,7 @@ func (q *Queue[T]) RecordSucceededSteps(e *Entry[T], steps StepSet, now time.Tim
 	e.hadSuccessfulCall = recovered || steps != 0 && !e.awaitsLastTry
 	if e.RunKind == OutageProbe {
 		q.lastProbeAt = now
-		q.probedHeldRecord = e.isHeld
+		q.lastProbeWasHeldRecord = e.isHeld
 	}
 	if q.waitStartedAt.IsZero() && !e.awaitsLastTry {
 		return
@@ -260,13 +260,13 @@ func (q *Queue[T]) HoldFailedRecord(e *Entry[T], keep bool, step int, now time.T
 		added = append(added, &Entry[T]{ID: q.lastEntryID, WindowBound: e.WindowBound, Value: p.Value, sizeBytes: p.Bytes, expectedDuration: e.expectedDuration})
 		e.sizeBytes -= p.Bytes
 	}
-	f := e.recordFailure
-	if !f.isHeld && !f.awaitsLastTry || f.failedStep != step {
-		f = recordFailure{failedStep: step, firstFailedRun: f.firstFailedRun, latestFailedRun: e.latestRun, newestRunWhenHeld: q.startedRunCount, isHeld: true}
+	failure := e.recordFailure
+	if !failure.isHeld && !failure.awaitsLastTry || failure.failedStep != step {
+		failure = recordFailure{failedStep: step, firstFailedRun: failure.firstFailedRun, latestFailedRun: e.latestRun, newestRunWhenHeld: q.startedRunCount, isHeld: true}
 	}
-	f.firstFailedRun = cmp.Or(f.firstFailedRun, e.latestRun)
-	f.lastTriedRun = e.latestRun
-	added[0].recordFailure = f
+	failure.firstFailedRun = cmp.Or(failure.firstFailedRun, e.latestRun)
+	failure.lastTriedRun = e.latestRun
+	added[0].recordFailure = failure
 	e.recordFailure = recordFailure{}
 	at := slices.Index(q.entries, e)
 	q.entries = slices.Insert(q.entries, at+1, added...)

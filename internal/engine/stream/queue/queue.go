@@ -70,8 +70,8 @@ type Queue[T any] struct {
 }
 
 // New returns an empty queue for the driver with the given random ID.
-func New[T any](driver string) *Queue[T] {
-	return &Queue[T]{lastEntryID: EntryID{DriverID: driver}, maxCloseBound: watermark.MinTime}
+func New[T any](driverID string) *Queue[T] {
+	return &Queue[T]{lastEntryID: EntryID{DriverID: driverID}, maxCloseBound: watermark.MinTime}
 }
 
 // Len returns the number of entries.
@@ -99,12 +99,12 @@ func (q *Queue[T]) HasCapacity(now time.Time) bool {
 	if q.queuedBytes >= MaxQueuedBytes || q.chooseExecutor(&Entry[T]{}, now) == nil {
 		return false
 	}
-	s := q.scanOutage()
-	if len(q.entries) < MaxEntries && !q.isSuspendedByOutage(s) {
+	outage := q.scanOutage()
+	if len(q.entries) < MaxEntries && !q.isSuspendedByOutage(outage) {
 		return true
 	}
-	probe, at := q.nextOutageProbe(s)
-	return probe == nil && !at.IsZero() && !at.After(now)
+	probe, probeAt := q.nextOutageProbe(outage)
+	return probe == nil && !probeAt.IsZero() && !probeAt.After(now)
 }
 
 // AddBundle adds a bundle with the given size in bytes and expected run time.

@@ -44,25 +44,25 @@ func (b *Buffer) SetBytesPerPosition(bytes float64) {
 }
 
 // recordFileGrowth tells the buffer how much the open files have grown.
-func (r *tailer) recordFileGrowth() {
-	for _, t := range r.trackedFiles {
-		if t.file == nil {
+func (t *tailer) recordFileGrowth() {
+	for _, f := range t.trackedFiles {
+		if f.file == nil {
 			continue
 		}
-		if info, err := t.file.Stat(); err == nil {
-			t.recordSize(info.Size())
+		if info, err := f.file.Stat(); err == nil {
+			f.recordSize(info.Size())
 		}
 	}
 }
 
 // recordSize takes the file's current size, and tells the buffer how much the file has grown and how much is unread.
-func (t *tailedFile) recordSize(size int64) {
-	if t.isCompressed() {
+func (f *tailedFile) recordSize(size int64) {
+	if f.isCompressed() {
 		return
 	}
-	if size > t.maxSeenSize {
-		t.buffer.RecordArrival(size - t.maxSeenSize)
-		t.maxSeenSize = size
+	if size > f.maxSeenSize {
+		f.buffer.RecordArrival(size - f.maxSeenSize)
+		f.maxSeenSize = size
 	}
-	t.buffer.SetUnread(t.fragmentID, size-t.readOffset)
+	f.buffer.SetUnread(f.fragmentID, size-f.readOffset)
 }

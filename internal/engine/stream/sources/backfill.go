@@ -25,9 +25,9 @@ func (b *Backfill) Since(ctx context.Context, at time.Time) (Positions, error) {
 }
 
 // Run reads b.Past and then b.Live. It skips b.Past if an earlier run has finished it.
-func (b *Backfill) Run(ctx context.Context, text TextFormat, from Positions, to *Buffer) error {
+func (b *Backfill) Run(ctx context.Context, format TextFormat, from Positions, to *Buffer) error {
 	if from[backfillDoneFragment] == 0 {
-		if err := b.Historical.Run(ctx, text, from, to); err != nil {
+		if err := b.Historical.Run(ctx, format, from, to); err != nil {
 			return err
 		}
 		if err := to.Put(ctx, Chunk{Fragment: backfillDoneFragment, DisplayName: backfillDoneFragment, To: 1, ProducedAt: time.Now()}); err != nil {
@@ -36,5 +36,5 @@ func (b *Backfill) Run(ctx context.Context, text TextFormat, from Positions, to 
 		to.MarkIdle(backfillDoneFragment)
 		to.clearFragmentsAnnounced() // b.Live has yet to announce its fragments
 	}
-	return b.Live.Run(ctx, text, from, to)
+	return b.Live.Run(ctx, format, from, to)
 }

@@ -31,9 +31,9 @@ func (b *Buffer) SetUnread(fragment string, size int64) {
 func (b *Buffer) LargestBacklogs(first string, maxCount int) (list []Backlog) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	waiting := map[string]int64{}
-	for _, p := range b.chunks {
-		waiting[p.Fragment] += p.To - p.From
+	buffered := map[string]int64{}
+	for _, c := range b.chunks {
+		buffered[c.Fragment] += c.To - c.From
 	}
 	order := func(x, y Backlog) int {
 		switch first {
@@ -44,12 +44,12 @@ func (b *Buffer) LargestBacklogs(first string, maxCount int) (list []Backlog) {
 		}
 		return cmp.Or(cmp.Compare(y.Size, x.Size), cmp.Compare(x.Fragment, y.Fragment))
 	}
-	for fragment, quiet := range b.idleSince {
-		next := Backlog{Fragment: fragment, Size: waiting[fragment]}
-		if quiet.IsZero() {
+	for fragment, idleSince := range b.idleSince {
+		next := Backlog{Fragment: fragment, Size: buffered[fragment]}
+		if idleSince.IsZero() {
 			next.Size += b.unreadByFragment[fragment]
 		} else if next.Size == 0 {
-			next.IdleSince = quiet
+			next.IdleSince = idleSince
 		}
 		if at, _ := slices.BinarySearchFunc(list, next, order); at < maxCount {
 			list = slices.Insert(list[:min(len(list), maxCount-1)], at, next)

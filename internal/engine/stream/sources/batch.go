@@ -16,17 +16,17 @@ func (b *Buffer) NextBatchTimes(delay time.Duration) (first, complete time.Time)
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	isFull := b.isSourceBlocked || b.bufferedRecords >= b.FullBatchRecords || b.bufferedBytes >= MaxBatchBytes
-	noMoreFits := b.hasEnded || isFull
+	isComplete := b.hasEnded || isFull
 	var records, bytes int64
 	for i := 0; i < len(b.chunks) && records < b.FullBatchRecords && bytes < MaxBatchBytes; i++ {
-		p := &b.chunks[i]
+		c := &b.chunks[i]
 		if bytes == 0 {
-			first = laterTime(laterTime(p.bufferedAt, b.unblockedAt), p.ProducedAt.Add(delay))
+			first = laterTime(laterTime(c.bufferedAt, b.unblockedAt), c.ProducedAt.Add(delay))
 		}
-		records += p.recordCount
-		bytes += p.size()
-		if noMoreFits {
-			complete = laterTime(complete, p.ProducedAt.Add(delay))
+		records += c.recordCount
+		bytes += c.size()
+		if isComplete {
+			complete = laterTime(complete, c.ProducedAt.Add(delay))
 		} else if bytes > 0 {
 			break
 		}
@@ -47,41 +47,41 @@ func (b *Buffer) EstimateRecords(maxBytes int64, before time.Time) (records int6
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	for i := 0; i < len(b.chunks) && !b.chunks[i].ProducedAt.After(before); i++ {
-		p := &b.chunks[i]
-		if p.size() > maxBytes {
-			return records + p.recordCount*maxBytes/p.size()
+		c := &b.chunks[i]
+		if c.size() > maxBytes {
+			return records + c.recordCount*maxBytes/c.size()
 		}
-		records += p.recordCount
-		maxBytes -= p.size()
+		records += c.recordCount
+		maxBytes -= c.size()
 	}
 	return records
 }
 
 // CountRecords returns the number of records in pieces that Take has returned.
 func CountRecords(chunks []Chunk) (records int64) {
-	for _, p := range chunks {
-		records += p.recordCount
+	for _, c := range chunks {
+		records += c.recordCount
 	}
 	return records
 }
 
 // hasCapacityFor reports whether a piece may be added. The buffer grows beyond Most while its batch is incomplete.
-func (b *Buffer) hasCapacityFor(p *Chunk) bool {
-	size := b.bufferedBytes + b.metadataBytes + p.size()
-	completesBatch := b.bufferedRecords < b.FullBatchRecords && size <= MaxBatchBytes
-	needsPiece := b.bufferedBytes == 0 || b.isReaderStarved
-	return needsPiece || size <= b.MaxBytes || completesBatch
+func (b *Buffer) hasCapacityFor(c *Chunk) bool {
+	size := b.bufferedBytes + b.metadataBytes + c.size()
+	fitsIncompleteBatch := b.bufferedRecords < b.FullBatchRecords && size <= MaxBatchBytes
+	readerNeedsChunk := b.bufferedBytes == 0 || b.isReaderStarved
+	return readerNeedsChunk || size <= b.MaxBytes || fitsIncompleteBatch
 }
 
 // countRecords returns the number of records in a piece, or 0 if the buffer doesn't count records.
-func (b *Buffer) countRecords(p *Chunk) int64 {
+func (b *Buffer) countRecords(c *Chunk) int64 {
 	switch {
 	case b.FullBatchRecords == 0:
 		return 0
-	case p.MessageEnds != nil:
-		return int64(len(p.MessageEnds))
+	case c.MessageEnds != nil:
+		return int64(len(c.MessageEnds))
 	}
-	_, records := b.Dialect.CompleteRecords(p.Text, true)
+	_, records := b.Dialect.CompleteRecords(c.Text, true)
 	return int64(records)
 }
 
@@ -93,15 +93,15 @@ func (b *Buffer) splitRecordCount(head, tail Chunk) (Chunk, Chunk) {
 }
 
 // firstRecordsLength returns the length of the first records of a piece, or of the whole piece if it has no more.
-func (b *Buffer) firstRecordsLength(records int64, p *Chunk) (n int) {
-	if records >= p.recordCount {
-		return len(p.Text)
+func (b *Buffer) firstRecordsLength(records int64, c *Chunk) (n int) {
+	if records >= c.recordCount {
+		return len(c.Text)
 	}
 	for i := range records {
-		if p.MessageEnds != nil {
-			n += p.MessageEnds[i].Bytes
+		if c.MessageEnds != nil {
+			n += c.MessageEnds[i].Bytes
 		} else {
-			n += b.Dialect.FirstRecordEnd(p.Text[n:], true)
+			n += b.Dialect.FirstRecordEnd(c.Text[n:], true)
 		}
 	}
 	return n

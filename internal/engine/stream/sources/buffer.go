@@ -42,30 +42,30 @@ type Chunk struct {
 }
 
 // size returns the number of bytes.
-func (p *Chunk) size() int64 { return int64(len(p.Text)) }
+func (c *Chunk) size() int64 { return int64(len(c.Text)) }
 
 // MessageEnd describes where a message ends within a piece. Each message is one record.
 type MessageEnd = textreader.Message
 
 // SplitAtByte splits a piece after n bytes, which must be a record boundary. If n falls inside a message, the whole
 // message goes into the head, because no position can point into a message.
-func (p Chunk) SplitAtByte(n int) (head, tail Chunk) {
-	head = p
-	tail = p
-	head.To = p.From + int64(n)
-	if p.MessageEnds != nil {
+func (c Chunk) SplitAtByte(n int) (head, tail Chunk) {
+	head = c
+	tail = c
+	head.To = c.From + int64(n)
+	if c.MessageEnds != nil {
 		count := 0
 		size := 0
-		for head.To = p.From; size < n; count++ {
-			size += p.MessageEnds[count].Bytes
-			head.To = p.MessageEnds[count].Position
+		for head.To = c.From; size < n; count++ {
+			size += c.MessageEnds[count].Bytes
+			head.To = c.MessageEnds[count].Position
 		}
-		head.MessageEnds = p.MessageEnds[:count]
-		tail.MessageEnds = p.MessageEnds[count:]
+		head.MessageEnds = c.MessageEnds[:count]
+		tail.MessageEnds = c.MessageEnds[count:]
 		n = size
 	}
-	head.Text = p.Text[:n]
-	tail.Text = p.Text[n:]
+	head.Text = c.Text[:n]
+	tail.Text = c.Text[n:]
 	tail.From = head.To
 	return head, tail
 }
@@ -73,36 +73,36 @@ func (p Chunk) SplitAtByte(n int) (head, tail Chunk) {
 // fittingPrefixLength returns the length of the longest prefix of whole records that fits into `most` bytes. The prefix always
 // includes the first record, and never splits a message. If dialect is nil, fitting returns the length of the
 // whole piece.
-func (p *Chunk) fittingPrefixLength(maxBytes int64, dialect *textreader.Dialect) (n int) {
-	if dialect == nil || int64(len(p.Text)) <= maxBytes {
-		return len(p.Text)
+func (c *Chunk) fittingPrefixLength(maxBytes int64, dialect *textreader.Dialect) (n int) {
+	if dialect == nil || int64(len(c.Text)) <= maxBytes {
+		return len(c.Text)
 	}
-	if p.MessageEnds == nil {
-		n, _ = dialect.CompleteRecords(p.Text[:maxBytes], false)
-		return max(n, dialect.FirstRecordEnd(p.Text, true))
+	if c.MessageEnds == nil {
+		n, _ = dialect.CompleteRecords(c.Text[:maxBytes], false)
+		return max(n, dialect.FirstRecordEnd(c.Text, true))
 	}
-	for _, end := range p.MessageEnds {
+	for _, end := range c.MessageEnds {
 		if n > 0 && int64(n+end.Bytes) > maxBytes {
 			return n
 		}
 		n += end.Bytes
 	}
-	return len(p.Text)
+	return len(c.Text)
 }
 
 // splitAtPosition splits a piece at a position.
-func (p Chunk) splitAtPosition(at int64) (head, tail Chunk) {
-	if p.MessageEnds == nil {
-		return p.SplitAtByte(int(at - p.From))
+func (c Chunk) splitAtPosition(at int64) (head, tail Chunk) {
+	if c.MessageEnds == nil {
+		return c.SplitAtByte(int(at - c.From))
 	}
 	n := 0
-	for _, end := range p.MessageEnds {
+	for _, end := range c.MessageEnds {
 		if end.Position > at {
 			break
 		}
 		n += end.Bytes
 	}
-	head, tail = p.SplitAtByte(n)
+	head, tail = c.SplitAtByte(n)
 	head.To = at
 	tail.From = at
 	return head, tail
@@ -184,12 +184,12 @@ func NewBuffer() *Buffer {
 }
 
 // Put adds a piece as soon as there is room. If p.Came is in the future, it is set to now.
-func (b *Buffer) Put(ctx context.Context, p Chunk) error {
-	if now := time.Now(); p.ProducedAt.After(now) {
-		p.ProducedAt = now
+func (b *Buffer) Put(ctx context.Context, c Chunk) error {
+	if now := time.Now(); c.ProducedAt.After(now) {
+		c.ProducedAt = now
 	}
-	p.recordCount = b.countRecords(&p)
-	for !b.tryPut(p) {
+	c.recordCount = b.countRecords(&c)
+	for !b.tryPut(c) {
 		if b.onBlocked != nil {
 			b.onBlocked()
 		}
@@ -203,17 +203,17 @@ func (b *Buffer) Put(ctx context.Context, p Chunk) error {
 	return nil
 }
 
-func (b *Buffer) tryPut(p Chunk) bool {
+func (b *Buffer) tryPut(c Chunk) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.fragmentsAnnounced = true
 	// Mark the fragment as having input, even if the piece must still wait for room.
-	b.idleSince[p.Fragment] = time.Time{}
+	b.idleSince[c.Fragment] = time.Time{}
 	if b.FullBatchRecords > 0 { // each piece may complete the batch, even one that is refused or joined to the last
-		p.bufferedAt = time.Now()
+		c.bufferedAt = time.Now()
 		notifyNonBlocking(b.inputAvailable)
 	}
-	b.isSourceBlocked = !b.hasCapacityFor(&p)
+	b.isSourceBlocked = !b.hasCapacityFor(&c)
 	if b.isSourceBlocked {
 		return false
 	}
@@ -223,21 +223,21 @@ func (b *Buffer) tryPut(p Chunk) bool {
 	}
 	// The records can't have arrived before the fragment was last seen empty. Their timestamp may still be older,
 	// if they were copied from elsewhere.
-	p.WrittenAt = cmp.Or(p.WrittenAt, p.ProducedAt)
-	if p.WrittenAt.Before(b.lastSeenEmptyAt[p.Fragment]) {
-		p.WrittenAt = b.lastSeenEmptyAt[p.Fragment]
+	c.WrittenAt = cmp.Or(c.WrittenAt, c.ProducedAt)
+	if c.WrittenAt.Before(b.lastSeenEmptyAt[c.Fragment]) {
+		c.WrittenAt = b.lastSeenEmptyAt[c.Fragment]
 	}
-	b.bufferedBytes += p.size()
-	b.bufferedRecords += p.recordCount
-	b.metadataBytes += p.metadataBytes()
+	b.bufferedBytes += c.size()
+	b.bufferedRecords += c.recordCount
+	b.metadataBytes += c.metadataBytes()
 	if !b.arrivalMeter.isReportedBySource {
-		b.arrivalMeter.arrivedBytes += float64(p.size())
+		b.arrivalMeter.arrivedBytes += float64(c.size())
 	}
-	if n := len(b.chunks); n > 0 && b.chunks[n-1].canMergeWith(&p) {
-		b.chunks[n-1].appendChunk(p)
+	if n := len(b.chunks); n > 0 && b.chunks[n-1].canMergeWith(&c) {
+		b.chunks[n-1].appendChunk(c)
 		return true
 	}
-	b.chunks = append(b.chunks, p)
+	b.chunks = append(b.chunks, c)
 	notifyNonBlocking(b.inputAvailable)
 	return true
 }
@@ -247,11 +247,11 @@ const MaxChunkTimeSpan = 10 * time.Millisecond
 
 // canMergeWith reports whether the piece next directly follows p, and whether the two are small enough and close enough
 // in time to merge.
-func (p *Chunk) canMergeWith(next *Chunk) bool {
-	const large = 1 << 20
-	follows := p.Fragment == next.Fragment && p.To == next.From
-	atOnce := next.ProducedAt.Sub(p.ProducedAt) < MaxChunkTimeSpan && next.bufferedAt.Sub(p.bufferedAt) < MaxChunkTimeSpan
-	return follows && atOnce && len(p.Text)+len(next.Text) <= large
+func (c *Chunk) canMergeWith(next *Chunk) bool {
+	const maxMergedBytes = 1 << 20
+	isAdjacent := c.Fragment == next.Fragment && c.To == next.From
+	isCloseInTime := next.ProducedAt.Sub(c.ProducedAt) < MaxChunkTimeSpan && next.bufferedAt.Sub(c.bufferedAt) < MaxChunkTimeSpan
+	return isAdjacent && isCloseInTime && len(c.Text)+len(next.Text) <= maxMergedBytes
 }
 
 // MarkHasInput marks a fragment as having input that the source is about to read.
@@ -317,9 +317,9 @@ func (b *Buffer) CaughtUpUntil() time.Time {
 		return time.Time{}
 	}
 	until := cmp.Or(b.lastContactAt, time.Now())
-	for fragment, quiet := range b.idleSince {
-		if rested := b.lastSeenEmptyAt[fragment]; quiet.IsZero() && rested.Before(until) {
-			until = rested
+	for fragment, idleSince := range b.idleSince {
+		if emptyAt := b.lastSeenEmptyAt[fragment]; idleSince.IsZero() && emptyAt.Before(until) {
+			until = emptyAt
 		}
 	}
 	return until
@@ -418,43 +418,43 @@ func (b *Buffer) Take(maxBytes int64, before time.Time, until Positions) []Chunk
 }
 
 // TakeRecords is like Take, but returns at most the given number of records. The buffer must count records.
-func (b *Buffer) TakeRecords(records, maxBytes int64, before time.Time, until Positions) []Chunk {
+func (b *Buffer) TakeRecords(maxRecords, maxBytes int64, before time.Time, until Positions) []Chunk {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	var taken, left []Chunk
+	var taken, skipped []Chunk
 	size := int64(0)
-	rest := b.chunks
-	for full := false; len(rest) > 0 && records > 0 && !full; {
-		p := rest[0]
-		if size > 0 && size+p.size() > maxBytes || p.ProducedAt.After(before) {
+	unvisited := b.chunks
+	for full := false; len(unvisited) > 0 && maxRecords > 0 && !full; {
+		c := unvisited[0]
+		if size > 0 && size+c.size() > maxBytes || c.ProducedAt.After(before) {
 			break
 		}
-		rest[0], rest = Chunk{}, rest[1:]
-		var tails []Chunk
-		if at := until[p.Fragment]; until != nil && at < p.To {
-			if at <= p.From {
-				left = append(left, p)
+		unvisited[0], unvisited = Chunk{}, unvisited[1:]
+		var beyondLimit []Chunk
+		if at := until[c.Fragment]; until != nil && at < c.To {
+			if at <= c.From {
+				skipped = append(skipped, c)
 				continue
 			}
-			head, tail := b.splitRecordCount(p.splitAtPosition(at))
-			p, tails = head, []Chunk{tail}
+			head, tail := b.splitRecordCount(c.splitAtPosition(at))
+			c, beyondLimit = head, []Chunk{tail}
 		}
-		if n := min(p.fittingPrefixLength(maxBytes, b.Dialect), b.firstRecordsLength(records, &p)); n < len(p.Text) {
-			head, tail := b.splitRecordCount(p.SplitAtByte(n))
-			p = head
-			left = append(left, tail)
+		if n := min(c.fittingPrefixLength(maxBytes, b.Dialect), b.firstRecordsLength(maxRecords, &c)); n < len(c.Text) {
+			head, tail := b.splitRecordCount(c.SplitAtByte(n))
+			c = head
+			skipped = append(skipped, tail)
 			full = true
 		}
-		taken = append(taken, p)
-		left = append(left, tails...)
-		size += p.size()
-		records -= p.recordCount
-		b.bufferedRecords -= p.recordCount
-		b.metadataBytes -= p.metadataBytes()
+		taken = append(taken, c)
+		skipped = append(skipped, beyondLimit...)
+		size += c.size()
+		maxRecords -= c.recordCount
+		b.bufferedRecords -= c.recordCount
+		b.metadataBytes -= c.metadataBytes()
 	}
-	b.chunks = rest
-	if len(left) > 0 {
-		b.chunks = append(left, rest...)
+	b.chunks = unvisited
+	if len(skipped) > 0 {
+		b.chunks = append(skipped, unvisited...)
 	}
 	b.bufferedBytes -= size
 	if b.isSourceBlocked {
@@ -484,26 +484,26 @@ func (b *Buffer) TakeEmptyChunks() (taken []Chunk) {
 // mergeAdjacentChunks joins consecutive pieces of each fragment, since the steps have a fixed cost per piece.
 func mergeAdjacentChunks(chunks []Chunk) (joined []Chunk) {
 	last := map[string]int{} // the index of each fragment's last piece
-	for _, p := range chunks {
-		if i, known := last[p.Fragment]; known && joined[i].To == p.From {
-			joined[i].appendChunk(p)
+	for _, c := range chunks {
+		if i, known := last[c.Fragment]; known && joined[i].To == c.From {
+			joined[i].appendChunk(c)
 			continue
 		}
 		// Clip the slices, so that appending to them can't overwrite another piece that shares their memory.
-		p.Text = slices.Clip(p.Text)
-		p.MessageEnds = slices.Clip(p.MessageEnds)
-		last[p.Fragment] = len(joined)
-		joined = append(joined, p)
+		c.Text = slices.Clip(c.Text)
+		c.MessageEnds = slices.Clip(c.MessageEnds)
+		last[c.Fragment] = len(joined)
+		joined = append(joined, c)
 	}
 	return joined
 }
 
 // appendChunk appends the records of the following piece to p.
-func (p *Chunk) appendChunk(next Chunk) {
-	p.Text = append(p.Text, next.Text...)
-	p.MessageEnds = append(p.MessageEnds, next.MessageEnds...)
-	p.To = next.To
-	p.recordCount += next.recordCount
+func (c *Chunk) appendChunk(next Chunk) {
+	c.Text = append(c.Text, next.Text...)
+	c.MessageEnds = append(c.MessageEnds, next.MessageEnds...)
+	c.To = next.To
+	c.recordCount += next.recordCount
 }
 
 // IdleSinceByFragment returns the time at which each fragment ran out of input. The time is zero for a fragment with unread
@@ -512,8 +512,8 @@ func (b *Buffer) IdleSinceByFragment() map[string]time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	all := maps.Clone(b.idleSince)
-	for _, p := range b.chunks {
-		all[p.Fragment] = time.Time{}
+	for _, c := range b.chunks {
+		all[c.Fragment] = time.Time{}
 	}
 	return all
 }
@@ -550,8 +550,8 @@ type SchemaChangeError struct {
 func (*SchemaChangeError) Error() string { return "a schema has new columns" }
 
 // metadataBytes returns the total size of the message metadata (End.Envelope) in a piece.
-func (p *Chunk) metadataBytes() (n int64) {
-	for _, end := range p.MessageEnds {
+func (c *Chunk) metadataBytes() (n int64) {
+	for _, end := range c.MessageEnds {
 		n += int64(len(end.Envelope))
 	}
 	return n

@@ -38,11 +38,11 @@ func (r *fileReader) readableBytes(listed *workpb.Fragment) int64 {
 func (r *fileReader) readRange(from, n int64) ([]byte, error) {
 	text := make([]byte, n)
 	if r.openDecompressor == nil {
-		result, err := r.ReadAt(text, from)
+		count, err := r.ReadAt(text, from)
 		if err == io.EOF {
 			err = nil
 		}
-		return text[:result], err
+		return text[:count], err
 	}
 	if r.decompressor == nil || from < r.decompressedOffset {
 		r.closeDecompressor()
@@ -55,12 +55,12 @@ func (r *fileReader) readRange(from, n int64) ([]byte, error) {
 	if _, err := io.CopyN(io.Discard, r.decompressor, from-r.decompressedOffset); err != nil && err != io.EOF {
 		return nil, err
 	}
-	result, err := protocol.ReadChunk(r.decompressor, text)
-	r.decompressedOffset = from + int64(result)
+	count, err := protocol.ReadChunk(r.decompressor, text)
+	r.decompressedOffset = from + int64(count)
 	if err == io.EOF {
 		err = nil
 	}
-	return text[:result], err
+	return text[:count], err
 }
 
 // firstNonNULOffset returns the offset of the file's first byte that is not NUL. See recordSplitter.skipLeadingNULs for why a file may
@@ -92,23 +92,23 @@ func (r *fileReader) Close() error {
 
 // openFile opens a file and returns it with its key (see identify). The content is nil if the file is gone or has no
 // complete line yet.
-func (f *FileSource) openFile(of *workpb.Fragment) (opened *fileReader, key string, err error) {
-	file, err := f.DataRoots.Open(of.GetPath())
+func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key string, err error) {
+	file, err := s.DataRoots.Open(listed.GetPath())
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, "", nil
 	}
 	if err != nil {
 		return nil, "", err
 	}
-	key, start, err := readFileKey(file, f.IsFinite)
+	key, start, err := readFileKey(file, s.IsFinite)
 	opened = &fileReader{File: file}
 	switch {
 	case err != nil || source.MayBeText(start):
-	case !f.IsFinite:
+	case !s.IsFinite:
 		err = errNotPlainText
 	default:
 		opened.openDecompressor = func() (io.ReadCloser, error) {
-			return source.OpenIfCompressed(of, start, source.Options{Roots: f.DataRoots})
+			return source.OpenIfCompressed(listed, start, source.Options{Roots: s.DataRoots})
 		}
 		opened.decompressor, err = opened.openDecompressor()
 		if err == nil && opened.decompressor == nil {
@@ -124,7 +124,7 @@ func (f *FileSource) openFile(of *workpb.Fragment) (opened *fileReader, key stri
 
 // readFileKey returns the key that identifies a file across renames, which is made of its inode and its first line.
 // The key is empty while the file has no complete line, unless the input is finite.
-func readFileKey(file *os.File, ends bool) (key string, start []byte, err error) {
+func readFileKey(file *os.File, isFinite bool) (key string, start []byte, err error) {
 	info, err := file.Stat()
 	if err != nil {
 		return "", nil, err
@@ -135,7 +135,7 @@ func readFileKey(file *os.File, ends bool) (key string, start []byte, err error)
 		return "", nil, err
 	}
 	start = start[:n]
-	if len(source.TrimPartialLine(start)) == 0 && n < fileKeyPrefixBytes && !ends && source.MayBeText(start) {
+	if len(source.TrimPartialLine(start)) == 0 && n < fileKeyPrefixBytes && !isFinite && source.MayBeText(start) {
 		return "", start, nil
 	}
 	return inodeKey(info, fileCreationTime(file)) + firstLineKey(start), start, nil

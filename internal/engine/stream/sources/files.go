@@ -56,17 +56,17 @@ type FileSource struct {
 }
 
 // listFiles returns the existing files. A pattern that matches no file yet is not an error.
-func (f *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err error) {
-	for _, name := range f.Spec.GetFiles() {
-		of := proto.CloneOf(f.Spec)
-		of.Files = []string{name}
+func (s *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err error) {
+	for _, name := range s.Spec.GetFiles() {
+		spec := proto.CloneOf(s.Spec)
+		spec.Files = []string{name}
 		var list []*workpb.Fragment
 		for range maxListAttempts {
-			if list, err = source.List(ctx, of, source.Options{Roots: f.DataRoots, IncludeUncommitted: true, FlagForbiddingArchives: "--follow"}); !errors.Is(err, fs.ErrNotExist) {
+			if list, err = source.List(ctx, spec, source.Options{Roots: s.DataRoots, IncludeUncommitted: true, FlagForbiddingArchives: "--follow"}); !errors.Is(err, fs.ErrNotExist) {
 				break
 			}
 		}
-		if problem, is := errors.AsType[*source.InputError](err); err != nil && (!is || problem.Kind != source.NoMatchingFiles) {
+		if inputErr, ok := errors.AsType[*source.InputError](err); err != nil && (!ok || inputErr.Kind != source.NoMatchingFiles) {
 			return nil, err
 		}
 		all = append(all, list...)
@@ -75,9 +75,9 @@ func (f *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err
 }
 
 // Sample returns the start of the first file that has a record.
-func (f *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
+func (s *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
 	for {
-		list, err := f.listFiles(ctx)
+		list, err := s.listFiles(ctx)
 		if err != nil {
 			return nil, "", err
 		}
@@ -85,13 +85,13 @@ func (f *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
 		slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
 			return cmp.Compare(source.PathBeforeRotation(a.GetPath()), source.PathBeforeRotation(b.GetPath()))
 		})
-		if f.Spec.GetSince() != nil && f.Spec.GetKafka() == nil { // the newest file is the best guide to future files
+		if s.Spec.GetSince() != nil && s.Spec.GetKafka() == nil { // the newest file is the best guide to future files
 			slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
 				return cmp.Compare(b.GetModifiedUnixNanos(), a.GetModifiedUnixNanos())
 			})
 		}
 		for i, fragment := range list {
-			text, err := f.readSample(fragment)
+			text, err := s.readSample(fragment)
 			switch {
 			case errors.Is(err, errNotPlainText) && i == len(list)-1:
 				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)", fragment.GetName(), err)
@@ -100,7 +100,7 @@ func (f *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
 				return text, pathForFormatDetection(fragment, list), err
 			}
 		}
-		if f.IsFinite {
+		if s.IsFinite {
 			return nil, "", processor.Fatal("no file has a record yet")
 		}
 		select {
@@ -121,8 +121,8 @@ func pathForFormatDetection(sampled *workpb.Fragment, list []*workpb.Fragment) s
 	return sampled.GetPath()
 }
 
-func (f *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
-	file, _, err := f.openFile(fragment)
+func (s *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
+	file, _, err := s.openFile(fragment)
 	if err != nil || file == nil {
 		return nil, err
 	}
@@ -133,11 +133,11 @@ func (f *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
 	}
 	for n := int64(SampleBytes); ; n *= 4 {
 		text, err := file.readRange(from, n)
-		all := int64(len(text)) < n
+		reachedEnd := int64(len(text)) < n
 		switch {
-		case err != nil || f.IsFinite && all:
+		case err != nil || s.IsFinite && reachedEnd:
 			return text, err
-		case all || len(source.TrimPartialLine(text)) > 0 || n > source.MaxRecordBytes(f.Spec):
+		case reachedEnd || len(source.TrimPartialLine(text)) > 0 || n > source.MaxRecordBytes(s.Spec):
 			return cloneWholeLines(text), nil
 		}
 	}
@@ -146,19 +146,19 @@ func (f *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
 // Since returns positions that skip the content of each file that has not changed since the given time. Each
 // position is the end of the file's last complete line. If the given time is the present, the content of all files
 // is skipped.
-func (f *FileSource) Since(ctx context.Context, at time.Time) (Positions, error) {
-	list, err := f.listFiles(ctx)
+func (s *FileSource) Since(ctx context.Context, at time.Time) (Positions, error) {
+	list, err := s.listFiles(ctx)
 	positions := Positions{}
 	for _, fragment := range list {
 		if err == nil {
-			err = f.skipIfUnchangedSince(fragment, at, positions)
+			err = s.skipIfUnchangedSince(fragment, at, positions)
 		}
 	}
 	return positions, err
 }
 
-func (f *FileSource) skipIfUnchangedSince(of *workpb.Fragment, at time.Time, positions Positions) error {
-	file, key, err := f.openFile(of)
+func (s *FileSource) skipIfUnchangedSince(listed *workpb.Fragment, at time.Time, positions Positions) error {
+	file, key, err := s.openFile(listed)
 	if errors.Is(err, errNotPlainText) || err == nil && file == nil {
 		return nil
 	}
@@ -166,50 +166,50 @@ func (f *FileSource) skipIfUnchangedSince(of *workpb.Fragment, at time.Time, pos
 		return err
 	}
 	defer file.Close()
-	if time.Since(at) > listInterval && !time.Unix(0, of.GetModifiedUnixNanos()).Before(at) {
+	if time.Since(at) > listInterval && !time.Unix(0, listed.GetModifiedUnixNanos()).Before(at) {
 		return nil
 	}
 	if file.openDecompressor != nil {
-		positions[key] = file.readableBytes(of)
+		positions[key] = file.readableBytes(listed)
 		return nil
 	}
-	end := of.GetSizeBytes()
+	end := listed.GetSizeBytes()
 	last, err := file.readRange(max(end-maxReadBytes, 0), min(end, maxReadBytes))
 	positions[key] = end - int64(len(last)-len(source.TrimPartialLine(last)))
 	return err
 }
 
 // Run follows the files.
-func (f *FileSource) Run(ctx context.Context, text TextFormat, from Positions, to *Buffer) error {
-	r := &tailer{source: f, format: text, startPositions: Positions{}, buffer: to, filesByKey: map[string]*tailedFile{}}
-	maps.Copy(r.startPositions, from)
+func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions, to *Buffer) error {
+	t := &tailer{source: s, format: format, startPositions: Positions{}, buffer: to, filesByKey: map[string]*tailedFile{}}
+	maps.Copy(t.startPositions, from)
 	defer func() {
-		for _, t := range r.trackedFiles {
-			t.close()
+		for _, f := range t.trackedFiles {
+			f.close()
 		}
 	}()
 	to.SetBytesPerPosition(1)
-	if !f.IsFinite {
-		to.onBlocked = r.recordFileGrowth
+	if !s.IsFinite {
+		to.onBlocked = t.recordFileGrowth
 		to.RecordSourceContact(time.Now())
 	}
-	var listed time.Time
+	var listedAt time.Time
 	for {
 		now := time.Now()
-		if now.Sub(listed) >= listInterval && (!f.IsFinite || !r.hasListedOnce) {
-			if err := r.scanFilesWithRetry(ctx); err != nil {
+		if now.Sub(listedAt) >= listInterval && (!s.IsFinite || !t.hasListedOnce) {
+			if err := t.scanFilesWithRetry(ctx); err != nil {
 				return err
 			}
-			if !r.hasListedOnce {
-				r.markMissingFilesIdle()
+			if !t.hasListedOnce {
+				t.markMissingFilesIdle()
 				to.MarkFragmentsAnnounced()
 			}
-			listed = now
-			r.hasListedOnce = true
+			listedAt = now
+			t.hasListedOnce = true
 		}
-		grown, err := r.readFiles(ctx)
+		grown, err := t.readFiles(ctx)
 		// A file server may hang, so the files count as idle only up to the last successful read.
-		if err == nil && !f.IsFinite {
+		if err == nil && !s.IsFinite {
 			to.RecordSourceContact(now)
 		}
 		switch {
@@ -217,7 +217,7 @@ func (f *FileSource) Run(ctx context.Context, text TextFormat, from Positions, t
 			return err
 		case grown:
 			continue
-		case f.IsFinite:
+		case s.IsFinite:
 			return nil
 		}
 		select {

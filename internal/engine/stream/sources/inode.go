@@ -9,10 +9,10 @@ import (
 // inodeKey returns a string that identifies a file regardless of its name. It combines the inode with the creation
 // time, because inodes are reused. If the creation time is unknown, it uses the device number, which is less
 // stable.
-func inodeKey(info os.FileInfo, birth int64) string {
+func inodeKey(info os.FileInfo, createdAt int64) string {
 	s := info.Sys().(*syscall.Stat_t)
-	if birth != 0 {
-		return fmt.Sprintf("%x-%x", birth, s.Ino)
+	if createdAt != 0 {
+		return fmt.Sprintf("%x-%x", createdAt, s.Ino)
 	}
 	return fmt.Sprintf("%x-%x", uint64(s.Dev), s.Ino)
 }

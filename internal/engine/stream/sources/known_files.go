@@ -81,82 +81,82 @@ func (b *Buffer) knownFile(id string) KnownFile {
 
 // updateKnownPaths records the files' current paths after a listing. It updates all paths atomically, so that the
 // committed offsets never have two files with the same path. The optional function moved maps an old path to its current path.
-func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, tails []*tailedFile, moved func(string) string) {
+func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, files []*tailedFile, currentPath func(string) string) {
 	paths := map[string]string{}
-	taken := map[string]bool{}
-	keys := map[string]bool{}
-	for _, t := range tails {
-		if path := inputs.BookmarkPath(t.listing); !t.isMissing {
-			paths[t.fragmentID] = path
-			taken[path] = true
-			keys[t.fileKey] = true
+	isPathInUse := map[string]bool{}
+	isKeyInUse := map[string]bool{}
+	for _, f := range files {
+		if path := inputs.BookmarkPath(f.listing); !f.isMissing {
+			paths[f.fragmentID] = path
+			isPathInUse[path] = true
+			isKeyInUse[f.fileKey] = true
 		}
 	}
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.knownFiles.Inputs = inputs.Folders
-	for id, f := range b.knownFiles.Files {
+	for id, known := range b.knownFiles.Files {
 		if paths[id] != "" {
 			continue
 		}
-		f.IsMissing = true
-		if moved != nil && f.Path != "" {
-			f.Path = moved(f.Path)
+		known.IsMissing = true
+		if currentPath != nil && known.Path != "" {
+			known.Path = currentPath(known.Path)
 		}
-		if taken[f.Path] {
-			f.Path = ""
+		if isPathInUse[known.Path] {
+			known.Path = ""
 		}
-		if keys[f.fileKey(id)] { // the file was overwritten, so clear the fingerprint to prevent a later match
-			f.EndsHash = 0
+		if isKeyInUse[known.fileKey(id)] { // the file was overwritten, so clear the fingerprint to prevent a later match
+			known.EndsHash = 0
 		}
-		b.knownFiles.Files[id] = f
+		b.knownFiles.Files[id] = known
 	}
-	for _, t := range tails {
-		if t.isMissing {
+	for _, f := range files {
+		if f.isMissing {
 			continue
 		}
-		f := b.knownFiles.Files[t.fragmentID]
-		f.Path = paths[t.fragmentID]
-		f.IsMissing = false
-		if f.fileKey(t.fragmentID) != t.fileKey {
-			f.CurrentFileKey = t.fileKey
+		known := b.knownFiles.Files[f.fragmentID]
+		known.Path = paths[f.fragmentID]
+		known.IsMissing = false
+		if known.fileKey(f.fragmentID) != f.fileKey {
+			known.CurrentFileKey = f.fileKey
 		}
-		b.knownFiles.Files[t.fragmentID] = f
+		b.knownFiles.Files[f.fragmentID] = known
 	}
 }
 
 // nextFingerprintBytes returns how many bytes the file's next fingerprint should cover, or 0 if the stored fingerprint is
 // up to date.
-func (t *tailedFile) nextFingerprintBytes() int64 {
-	switch known := t.buffer.knownFile(t.fragmentID).FingerprintBytes; {
-	case t.isCompressed() && t.listing.GetSizeBytes() != known:
-		return t.listing.GetSizeBytes()
-	case !t.isCompressed() && t.position > known:
-		return t.position
+func (f *tailedFile) nextFingerprintBytes() int64 {
+	switch known := f.buffer.knownFile(f.fragmentID).FingerprintBytes; {
+	case f.isCompressed() && f.listing.GetSizeBytes() != known:
+		return f.listing.GetSizeBytes()
+	case !f.isCompressed() && f.position > known:
+		return f.position
 	}
 	return 0
 }
 
 // updateFingerprint updates the file's stored fingerprint. The fingerprint covers the complete records that were read so
 // far, or the whole file if it is compressed.
-func (t *tailedFile) updateFingerprint(file io.ReaderAt) error {
-	n := t.nextFingerprintBytes()
+func (f *tailedFile) updateFingerprint(file io.ReaderAt) error {
+	n := f.nextFingerprintBytes()
 	if n == 0 {
 		return nil
 	}
-	read, err := fileid.ComputeFingerprint(file, n, false)
+	fingerprint, err := fileid.ComputeFingerprint(file, n, false)
 	if err == io.EOF { // the file was truncated; the next read handles that
 		return nil
 	} else if err != nil {
 		return err
 	}
-	t.buffer.lock.Lock()
-	defer t.buffer.lock.Unlock()
-	f := t.buffer.knownFiles.Files[t.fragmentID]
-	f.FingerprintBytes = read.GetBytes()
-	f.StartHash = read.GetStart()
-	f.EndsHash = read.GetEnds()
-	t.buffer.knownFiles.Files[t.fragmentID] = f
+	f.buffer.lock.Lock()
+	defer f.buffer.lock.Unlock()
+	known := f.buffer.knownFiles.Files[f.fragmentID]
+	known.FingerprintBytes = fingerprint.GetBytes()
+	known.StartHash = fingerprint.GetStart()
+	known.EndsHash = fingerprint.GetEnds()
+	f.buffer.knownFiles.Files[f.fragmentID] = known
 	return nil
 }
 
@@ -169,9 +169,9 @@ type newFile struct {
 
 var errRenamedDuringListing = errors.New("the input files keep being renamed while they are listed")
 
-func (r *tailer) openNewFile(a newFile) (fileid.OpenedFile, error) {
-	file, key, err := r.source.openFile(a.listing)
-	if key == a.fileKey {
+func (t *tailer) openNewFile(added newFile) (fileid.OpenedFile, error) {
+	file, key, err := t.source.openFile(added.listing)
+	if key == added.fileKey {
 		return file, nil
 	}
 	if file != nil {
@@ -186,35 +186,35 @@ func (r *tailer) openNewFile(a newFile) (fileid.OpenedFile, error) {
 // trackNewFiles starts to follow newly listed files. If a file begins with the content of a known fragment, it continues
 // that fragment. Any other file becomes a new fragment. The returned function maps old paths to current paths (see
 // fileid.Comparison.Moved), and may be nil.
-func (r *tailer) trackNewFiles(ctx context.Context, inputs *source.InputFolderSet, arrivals []newFile) (moved func(string) string, _ error) {
-	if len(arrivals) == 0 && r.hasListedOnce {
+func (t *tailer) trackNewFiles(ctx context.Context, inputs *source.InputFolderSet, newFiles []newFile) (currentPath func(string) string, _ error) {
+	if len(newFiles) == 0 && t.hasListedOnce {
 		return nil, nil
 	}
-	free := r.resumableFragments()
-	ids := slices.Sorted(maps.Keys(free.Files))
-	compared, err := r.matchKnownFiles(ctx, inputs, arrivals, free, ids)
+	resumable := t.resumableFragments()
+	ids := slices.Sorted(maps.Keys(resumable.Files))
+	compared, err := t.matchKnownFiles(ctx, inputs, newFiles, resumable, ids)
 	if err != nil {
 		return nil, err
 	}
-	continued := make([]string, len(arrivals))
+	continuedIDs := make([]string, len(newFiles))
 	for i, m := range compared.Matches {
 		if m.Kind == fileid.Unchanged || m.Kind == fileid.Grown {
-			continued[i] = ids[m.KnownFile.GetId()]
-			delete(free.Files, continued[i])
+			continuedIDs[i] = ids[m.KnownFile.GetId()]
+			delete(resumable.Files, continuedIDs[i])
 		}
 	}
-	if err := r.matchReappearedFiles(arrivals, free, continued); err != nil {
+	if err := t.matchReappearedFiles(newFiles, resumable, continuedIDs); err != nil {
 		return nil, err
 	}
-	r.warnReplacedPartFiles(inputs, arrivals, continued)
-	r.dropSupersededFiles(continued)
-	for i, a := range arrivals {
-		if m := compared.Matches[i]; m.Kind == fileid.Changed && !m.KnownFile.GetGone() && !r.hasListedOnce {
-			r.buffer.warnTruncated(a.listing.GetName(), 0)
+	t.warnReplacedPartFiles(inputs, newFiles, continuedIDs)
+	t.dropSupersededFiles(continuedIDs)
+	for i, added := range newFiles {
+		if m := compared.Matches[i]; m.Kind == fileid.Changed && !m.KnownFile.GetGone() && !t.hasListedOnce {
+			t.buffer.warnTruncated(added.listing.GetName(), 0)
 		} else if m.WasRenamed {
-			r.buffer.AddWarning(note.RenamedFiles.New("files", "1 file", "old", filepath.Base(m.KnownFile.GetPath()), "file", a.listing.GetName()).GetText())
+			t.buffer.AddWarning(note.RenamedFiles.New("files", "1 file", "old", filepath.Base(m.KnownFile.GetPath()), "file", added.listing.GetName()).GetText())
 		}
-		if err := r.trackNewFile(a, continued[i]); err != nil {
+		if err := t.trackNewFile(added, continuedIDs[i]); err != nil {
 			return nil, err
 		}
 	}
@@ -223,29 +223,29 @@ func (r *tailer) trackNewFiles(ctx context.Context, inputs *source.InputFolderSe
 
 // warnReplacedPartFiles warns about each folder in which new "part-" files have replaced all the known ones. This
 // happens when the folder is another job's output, and that job overwrites it or rewrites its running totals.
-func (r *tailer) warnReplacedPartFiles(inputs *source.InputFolderSet, arrivals []newFile, continued []string) {
+func (t *tailer) warnReplacedPartFiles(inputs *source.InputFolderSet, newFiles []newFile, continuedIDs []string) {
 	// Both maps are keyed by the folder's path. The values of hasNew are the folder names to show to the user.
-	hasNew := map[string]string{}
-	remains := map[string]bool{}
-	for i, a := range arrivals {
-		if path := inputs.BookmarkPath(a.listing); source.IsPartFile(path) && continued[i] == "" {
-			hasNew[location.Dir(path)] = location.Dir(a.listing.GetName())
+	foldersWithNewParts := map[string]string{}
+	keepsOldParts := map[string]bool{}
+	for i, added := range newFiles {
+		if path := inputs.BookmarkPath(added.listing); source.IsPartFile(path) && continuedIDs[i] == "" {
+			foldersWithNewParts[location.Dir(path)] = location.Dir(added.listing.GetName())
 		} else if source.IsPartFile(path) {
-			remains[location.Dir(path)] = true
+			keepsOldParts[location.Dir(path)] = true
 		}
 	}
-	if len(hasNew) == 0 {
+	if len(foldersWithNewParts) == 0 {
 		return
 	}
-	for _, t := range r.trackedFiles {
-		if path := inputs.BookmarkPath(t.listing); !t.isMissing && source.IsPartFile(path) {
-			remains[location.Dir(path)] = true
+	for _, f := range t.trackedFiles {
+		if path := inputs.BookmarkPath(f.listing); !f.isMissing && source.IsPartFile(path) {
+			keepsOldParts[location.Dir(path)] = true
 		}
 	}
-	for _, f := range r.buffer.allKnownFiles().Files {
-		if folder := location.Dir(f.Path); source.IsPartFile(f.Path) && hasNew[folder] != "" && !remains[folder] {
-			r.buffer.AddWarning(note.PartsReplaced.New("folder", hasNew[folder]).GetText())
-			delete(hasNew, folder)
+	for _, known := range t.buffer.allKnownFiles().Files {
+		if folder := location.Dir(known.Path); source.IsPartFile(known.Path) && foldersWithNewParts[folder] != "" && !keepsOldParts[folder] {
+			t.buffer.AddWarning(note.PartsReplaced.New("folder", foldersWithNewParts[folder]).GetText())
+			delete(foldersWithNewParts, folder)
 		}
 	}
 }
@@ -253,41 +253,41 @@ func (r *tailer) warnReplacedPartFiles(inputs *source.InputFolderSet, arrivals [
 // resumableFragments returns the known fragments that a newly listed file may continue. A log file is excluded if it is
 // still open after being renamed to a name outside the pattern. So its successor becomes a new fragment, even if
 // both files begin with the same lines.
-func (r *tailer) resumableFragments() KnownFiles {
-	free := r.buffer.allKnownFiles()
-	maps.DeleteFunc(free.Files, func(_ string, f KnownFile) bool { return f.EndsHash == 0 })
-	for _, t := range r.trackedFiles {
-		if !t.isMissing || t.file != nil && hasDirectoryEntry(t.file.File) {
-			delete(free.Files, t.fragmentID)
+func (t *tailer) resumableFragments() KnownFiles {
+	resumable := t.buffer.allKnownFiles()
+	maps.DeleteFunc(resumable.Files, func(_ string, known KnownFile) bool { return known.EndsHash == 0 })
+	for _, f := range t.trackedFiles {
+		if !f.isMissing || f.file != nil && hasDirectoryEntry(f.file.File) {
+			delete(resumable.Files, f.fragmentID)
 		}
 	}
-	return free
+	return resumable
 }
 
 // matchKnownFiles matches newly listed files with known files. In the result, a known file's ID is an index into the slice
 // ids. Only the first listing is checked for renames, because later a renamed file is recognized by its key.
-func (r *tailer) matchKnownFiles(
-	ctx context.Context, inputs *source.InputFolderSet, arrivals []newFile, free KnownFiles, ids []string,
+func (t *tailer) matchKnownFiles(
+	ctx context.Context, inputs *source.InputFolderSet, newFiles []newFile, resumable KnownFiles, ids []string,
 ) (*fileid.Comparison, error) {
 	known := &bookmarkpb.KnownFiles{}
-	if !r.hasListedOnce {
-		known.Inputs = free.Inputs
+	if !t.hasListedOnce {
+		known.Inputs = resumable.Inputs
 	}
 	for i, id := range ids {
-		if f := free.Files[id]; f.Path != "" {
-			known.Files = append(known.Files, &bookmarkpb.KnownFile{Id: uint64(i), Path: f.Path, Read: f.fingerprint(), Gone: f.IsMissing})
+		if file := resumable.Files[id]; file.Path != "" {
+			known.Files = append(known.Files, &bookmarkpb.KnownFile{Id: uint64(i), Path: file.Path, Read: file.fingerprint(), Gone: file.IsMissing})
 		}
 	}
 	var listed []*workpb.Fragment
-	for _, a := range arrivals {
-		listed = append(listed, a.listing)
+	for _, added := range newFiles {
+		listed = append(listed, added.listing)
 	}
 	listing := inputs.FileIDListing(ctx, listed)
-	listing.TreatsRenamesAsNew = r.hasListedOnce
-	listing.AcceptsChangedInputs = r.source.AllowChangedInputs
-	listing.Open = func(i int) (fileid.OpenedFile, error) { return r.openNewFile(arrivals[i]) }
+	listing.TreatsRenamesAsNew = t.hasListedOnce
+	listing.AcceptsChangedInputs = t.source.AllowChangedInputs
+	listing.Open = func(i int) (fileid.OpenedFile, error) { return t.openNewFile(newFiles[i]) }
 	compared, err := fileid.Compare(known, listing)
-	if lost, is := errors.AsType[*fileid.LostInputError](err); is {
+	if lost, ok := errors.AsType[*fileid.LostInputError](err); ok {
 		err = processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.InputsDiffer.New("folder", lost.Folder))
 	}
 	return compared, err
@@ -295,70 +295,70 @@ func (r *tailer) matchKnownFiles(
 
 // matchReappearedFiles finds files that were renamed to a name outside the pattern and now match it again under another
 // name. If arrivals[i] is such a file, it stores the file's fragment ID in continued[i].
-func (r *tailer) matchReappearedFiles(arrivals []newFile, free KnownFiles, continued []string) error {
-	byKey := map[string]string{}
-	for id, f := range free.Files {
-		byKey[f.fileKey(id)] = id
+func (t *tailer) matchReappearedFiles(newFiles []newFile, resumable KnownFiles, continuedIDs []string) error {
+	idsByKey := map[string]string{}
+	for id, known := range resumable.Files {
+		idsByKey[known.fileKey(id)] = id
 	}
-	for i, a := range arrivals {
-		id := byKey[a.fileKey]
-		if id == "" || continued[i] != "" {
+	for i, added := range newFiles {
+		id := idsByKey[added.fileKey]
+		if id == "" || continuedIDs[i] != "" {
 			continue
 		}
-		file, err := r.openNewFile(a)
+		file, err := t.openNewFile(added)
 		if err != nil {
 			return err
 		}
-		begins, err := fileid.MatchesFingerprint(file, free.Files[id].fingerprint())
+		hasSamePrefix, err := fileid.MatchesFingerprint(file, resumable.Files[id].fingerprint())
 		file.Close()
 		if err != nil {
 			return err
-		} else if begins {
-			continued[i] = id
+		} else if hasSamePrefix {
+			continuedIDs[i] = id
 		}
 	}
 	return nil
 }
 
 // dropSupersededFiles stops following the old files of the given fragments, because new files have taken over these fragments.
-func (r *tailer) dropSupersededFiles(ids []string) {
-	r.trackedFiles = slices.DeleteFunc(r.trackedFiles, func(t *tailedFile) bool {
-		isContinued := t.isMissing && slices.Contains(ids, t.fragmentID)
-		if isContinued {
-			r.untrackFile(t)
+func (t *tailer) dropSupersededFiles(ids []string) {
+	t.trackedFiles = slices.DeleteFunc(t.trackedFiles, func(f *tailedFile) bool {
+		isSuperseded := f.isMissing && slices.Contains(ids, f.fragmentID)
+		if isSuperseded {
+			t.untrackFile(f)
 		}
-		return isContinued
+		return isSuperseded
 	})
 }
 
 // trackNewFile starts to follow a newly listed file. The file continues the fragment with the given ID, or becomes
 // a new fragment if the ID is empty.
-func (r *tailer) trackNewFile(a newFile, id string) error {
+func (t *tailer) trackNewFile(added newFile, id string) error {
 	// Files.Since stores a position under the key of each file that it skips. Use the key as the ID, so that this
 	// position applies.
-	if isPassedOver := r.startPositions[a.fileKey] > 0 && r.buffer.knownFile(a.fileKey).FingerprintBytes == 0; id == "" && isPassedOver {
-		id = a.fileKey
+	if wasSkippedBySince := t.startPositions[added.fileKey] > 0 && t.buffer.knownFile(added.fileKey).FingerprintBytes == 0; id == "" && wasSkippedBySince {
+		id = added.fileKey
 	} else if id == "" {
-		id = r.newFragmentID(a.fileKey)
+		id = t.newFragmentID(added.fileKey)
 	}
-	t := r.trackFile(a.fileKey, id, a.listing)
-	r.updateFromListing(t, a.listing, a.size)
-	if t.nextFingerprintBytes() == 0 {
+	f := t.trackFile(added.fileKey, id, added.listing)
+	t.updateFromListing(f, added.listing, added.size)
+	if f.nextFingerprintBytes() == 0 {
 		return nil
 	}
-	file, err := r.openNewFile(a)
+	file, err := t.openNewFile(added)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	return t.updateFingerprint(file)
+	return f.updateFingerprint(file)
 }
 
 // newFragmentID returns an unused fragment ID that is derived from a file's key. The ID is deterministic, so a job and its
 // replacement choose the same ID while they read side by side.
-func (r *tailer) newFragmentID(key string) string {
+func (t *tailer) newFragmentID(key string) string {
 	id := key
-	for n := 1; r.startPositions[id] > 0 || r.buffer.knownFile(id).FingerprintBytes > 0; n++ {
+	for n := 1; t.startPositions[id] > 0 || t.buffer.knownFile(id).FingerprintBytes > 0; n++ {
 		id = fmt.Sprintf("%s~%d", key, n)
 	}
 	return id

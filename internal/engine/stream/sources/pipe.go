@@ -51,19 +51,19 @@ const (
 // Sample returns the start of the input. After the first line it waits briefly for more, because that line may be
 // a header.
 func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
-	var enough <-chan time.Time
+	var timeout <-chan time.Time
 	for p.sampleErr == nil && len(p.sampledText) < SampleBytes {
 		select {
-		case c := <-p.reads:
-			p.sampledText = append(p.sampledText, c.text...)
-			p.sampleErr = c.err
-		case <-enough:
+		case read := <-p.reads:
+			p.sampledText = append(p.sampledText, read.text...)
+			p.sampleErr = read.err
+		case <-timeout:
 			return cloneWholeLines(p.sampledText), "", nil
 		case <-ctx.Done():
 			return nil, "", context.Cause(ctx)
 		}
-		if enough == nil && len(source.TrimPartialLine(p.sampledText)) > 0 {
-			enough = time.After(SampleTimeout)
+		if timeout == nil && len(source.TrimPartialLine(p.sampledText)) > 0 {
+			timeout = time.After(SampleTimeout)
 		}
 	}
 	if p.sampleErr == io.EOF {
@@ -79,19 +79,19 @@ func (p *Pipe) Since(context.Context, time.Time) (Positions, error) { return nil
 func cloneWholeLines(text []byte) []byte { return slices.Clone(source.TrimPartialLine(text)) }
 
 // Run delivers the pipe's records. It can be called only once.
-func (p *Pipe) Run(ctx context.Context, text TextFormat, _ Positions, to *Buffer) error {
+func (p *Pipe) Run(ctx context.Context, format TextFormat, _ Positions, to *Buffer) error {
 	to.RecordSourceContact(time.Now())
 	to.MarkHasInput(stdinFragment)
 	to.MarkFragmentsAnnounced()
-	c := &recordSplitter{format: text, fragmentID: stdinFragment, displayName: stdinFragment, buffer: to}
-	put := func(records []byte, from int64) error { return c.deliverRecords(ctx, records, from) }
+	splitter := &recordSplitter{format: format, fragmentID: stdinFragment, displayName: stdinFragment, buffer: to}
+	deliver := func(records []byte, from int64) error { return splitter.deliverRecords(ctx, records, from) }
 	next := pipeRead{p.sampledText, p.sampleErr}
 	for p.sampledText = nil; ; {
-		switch err := put(c.appendText(next.text)); {
+		switch err := deliver(splitter.appendText(next.text)); {
 		case err != nil:
 			return err
 		case next.err == io.EOF:
-			return put(c.takeRemainder())
+			return deliver(splitter.takeRemainder())
 		case next.err != nil:
 			return next.err
 		}
@@ -99,25 +99,25 @@ func (p *Pipe) Run(ctx context.Context, text TextFormat, _ Positions, to *Buffer
 		case next = <-p.reads:
 			continue
 		default:
-			c.markIdleIfFlushed()
+			splitter.markIdleIfFlushed()
 			to.RecordSourceContact(time.Now())
 		}
-		var quiet <-chan time.Time
-		if c.hasPendingMultilineRecord() {
-			quiet = time.After(multilineRecordTimeout)
+		var multilineTimeout <-chan time.Time
+		if splitter.hasPendingMultilineRecord() {
+			multilineTimeout = time.After(multilineRecordTimeout)
 		}
-		for waits := true; waits; {
-			asked := time.Now()
+		for isWaiting := true; isWaiting; {
+			waitStartedAt := time.Now()
 			select {
 			case next = <-p.reads:
-				waits = false
-			case <-quiet:
-				next = pipeRead{err: put(c.takeRemainder())}
-				waits = false
+				isWaiting = false
+			case <-multilineTimeout:
+				next = pipeRead{err: deliver(splitter.takeRemainder())}
+				isWaiting = false
 			case <-time.After(pipeIdleReportInterval):
 				// Pass the time from before the wait, not time.Now. The process may have been suspended since
 				// then, while text arrived.
-				to.RecordSourceContact(asked)
+				to.RecordSourceContact(waitStartedAt)
 			case <-ctx.Done():
 				return context.Cause(ctx)
 			}

@@ -111,11 +111,11 @@ func (s *recordSplitter) skipLeadingNULs() {
 func trimLeadingNULs(start []byte) []byte { return bytes.TrimLeft(start, "\x00") }
 
 // skipHeader drops the preamble and the header. It returns false if they have not fully arrived yet.
-func (s *recordSplitter) skipHeader(last bool) bool {
+func (s *recordSplitter) skipHeader(atEOF bool) bool {
 	if s.position > 0 {
 		return true
 	}
-	size, _ := s.format.ScanHeader(s.pendingText, last)
+	size, _ := s.format.ScanHeader(s.pendingText, atEOF)
 	s.takeBytes(max(size, 0))
 	return size >= 0
 }

@@ -8,18 +8,18 @@ import (
 )
 
 // markRotatedFiles marks the files whose former path now belongs to another followed file.
-func (b *Buffer) markRotatedFiles(tails []*tailedFile) {
-	current := make(map[string]*tailedFile, len(tails))
-	for _, t := range tails {
-		if !t.isMissing {
-			current[t.listing.GetPath()] = t
+func (b *Buffer) markRotatedFiles(files []*tailedFile) {
+	filesByPath := make(map[string]*tailedFile, len(files))
+	for _, f := range files {
+		if !f.isMissing {
+			filesByPath[f.listing.GetPath()] = f
 		}
 	}
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	for _, t := range tails {
-		if successor := current[t.pathBeforeRotation]; successor != nil && successor != t {
-			b.rotatedFiles[t.fragmentID] = true
+	for _, f := range files {
+		if successor := filesByPath[f.pathBeforeRotation]; successor != nil && successor != f {
+			b.rotatedFiles[f.fragmentID] = true
 		}
 	}
 }

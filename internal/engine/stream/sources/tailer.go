@@ -63,9 +63,9 @@ type tailedFile struct {
 }
 
 // scanFilesWithRetry calls r.look, and retries if a file was renamed during the call.
-func (r *tailer) scanFilesWithRetry(ctx context.Context) (err error) {
+func (t *tailer) scanFilesWithRetry(ctx context.Context) (err error) {
 	for range maxListAttempts {
-		if err = r.scanFiles(ctx); !errors.Is(err, errRenamedDuringListing) {
+		if err = t.scanFiles(ctx); !errors.Is(err, errRenamedDuringListing) {
 			break
 		}
 	}
@@ -73,30 +73,30 @@ func (r *tailer) scanFilesWithRetry(ctx context.Context) (err error) {
 }
 
 // scanFiles finds new, renamed, replaced and deleted files.
-func (r *tailer) scanFiles(ctx context.Context) error {
-	list, err := r.source.listFiles(ctx)
+func (t *tailer) scanFiles(ctx context.Context) error {
+	list, err := t.source.listFiles(ctx)
 	if err != nil {
 		return err
 	}
-	seen := map[string]bool{}
-	before := r.lastListing
-	r.lastListing = make(map[string]listedFile, len(list))
-	var arrivals []newFile
+	listedKeys := map[string]bool{}
+	previousListing := t.lastListing
+	t.lastListing = make(map[string]listedFile, len(list))
+	var newFiles []newFile
 	for _, fragment := range list {
 		if fragment.GetSizeBytes() == 0 {
 			continue
 		}
-		now := listedFile{fragment.GetSizeBytes(), fragment.GetModifiedUnixNanos(), ""}
-		now.fileKey = before[fragment.GetPath()].fileKey
-		if t := r.filesByKey[now.fileKey]; t != nil && !t.isReplaced &&
-			now == before[fragment.GetPath()] && time.Since(time.Unix(0, now.modifiedUnixNanos)) > minAgeToTrustModTime {
-			seen[now.fileKey] = true
-			r.lastListing[fragment.GetPath()] = now
-			t.listedSize = now.size
+		entry := listedFile{fragment.GetSizeBytes(), fragment.GetModifiedUnixNanos(), ""}
+		entry.fileKey = previousListing[fragment.GetPath()].fileKey
+		if f := t.filesByKey[entry.fileKey]; f != nil && !f.isReplaced &&
+			entry == previousListing[fragment.GetPath()] && time.Since(time.Unix(0, entry.modifiedUnixNanos)) > minAgeToTrustModTime {
+			listedKeys[entry.fileKey] = true
+			t.lastListing[fragment.GetPath()] = entry
+			f.listedSize = entry.size
 			continue
 		}
-		file, key, err := r.source.openFile(fragment)
-		if errors.Is(err, errNotPlainText) && r.source.IsFinite {
+		file, key, err := t.source.openFile(fragment)
+		if errors.Is(err, errNotPlainText) && t.source.IsFinite {
 			return processor.Fatal("%s can't be read as a stream: %v. Leave it out, unpack it, or use --incremental", fragment.GetName(), err)
 		}
 		if err != nil && !errors.Is(err, errNotPlainText) {
@@ -105,145 +105,145 @@ func (r *tailer) scanFiles(ctx context.Context) error {
 		if file == nil {
 			continue
 		}
-		if old := r.filesByKey[now.fileKey]; old != nil && old.fileKey != key && inodePartOfKey(old.fileKey) == inodePartOfKey(key) {
+		if old := t.filesByKey[entry.fileKey]; old != nil && old.fileKey != key && inodePartOfKey(old.fileKey) == inodePartOfKey(key) {
 			old.warnTruncated()
 		}
-		if t := r.filesByKey[key]; t != nil {
-			err = r.recheckTrackedFile(t, fragment, file)
-		} else if !seen[key] {
-			arrivals = append(arrivals, newFile{fragment, key, file.readableBytes(fragment)})
+		if f := t.filesByKey[key]; f != nil {
+			err = t.recheckTrackedFile(f, fragment, file)
+		} else if !listedKeys[key] {
+			newFiles = append(newFiles, newFile{fragment, key, file.readableBytes(fragment)})
 		}
 		file.Close()
 		if err != nil {
 			return err
 		}
-		now.fileKey = key
-		seen[key] = true
-		r.lastListing[fragment.GetPath()] = now
+		entry.fileKey = key
+		listedKeys[key] = true
+		t.lastListing[fragment.GetPath()] = entry
 	}
-	for _, t := range r.trackedFiles {
-		t.isMissing = !seen[t.fileKey] || r.filesByKey[t.fileKey] != t
+	for _, f := range t.trackedFiles {
+		f.isMissing = !listedKeys[f.fileKey] || t.filesByKey[f.fileKey] != f
 	}
-	inputs := source.NewInputFolderSet(r.source.Spec, list, source.Options{Roots: r.source.DataRoots})
-	moved, err := r.trackNewFiles(ctx, inputs, arrivals)
+	inputs := source.NewInputFolderSet(t.source.Spec, list, source.Options{Roots: t.source.DataRoots})
+	currentPath, err := t.trackNewFiles(ctx, inputs, newFiles)
 	if err == nil {
-		r.buffer.updateKnownPaths(inputs, r.trackedFiles, moved)
-		r.buffer.markRotatedFiles(r.trackedFiles)
-		r.reportExistingFiles()
+		t.buffer.updateKnownPaths(inputs, t.trackedFiles, currentPath)
+		t.buffer.markRotatedFiles(t.trackedFiles)
+		t.reportExistingFiles()
 	}
 	return err
 }
 
 // recheckTrackedFile checks an already followed file against a new listing. If the file was overwritten, it becomes a new
 // fragment.
-func (r *tailer) recheckTrackedFile(t *tailedFile, listed *workpb.Fragment, file *fileReader) (err error) {
+func (t *tailer) recheckTrackedFile(f *tailedFile, listed *workpb.Fragment, file *fileReader) (err error) {
 	size := file.readableBytes(listed)
-	follows := true
-	if size == t.readOffset && listed.GetModifiedUnixNanos() != t.listing.GetModifiedUnixNanos() {
-		if _, follows, err = t.readAppended(file); err != nil {
+	isContinuation := true
+	if size == f.readOffset && listed.GetModifiedUnixNanos() != f.listing.GetModifiedUnixNanos() {
+		if _, isContinuation, err = f.readAppended(file); err != nil {
 			return err
 		}
 	}
-	if size < t.readOffset || t.isReplaced || !follows {
-		t.warnTruncated()
-		t.closeUntilGrown()
-		r.startPositions[t.fragmentID] = t.position
-		t = r.trackFile(t.fileKey, r.newFragmentID(t.fileKey), listed)
+	if size < f.readOffset || f.isReplaced || !isContinuation {
+		f.warnTruncated()
+		f.closeUntilGrown()
+		t.startPositions[f.fragmentID] = f.position
+		f = t.trackFile(f.fileKey, t.newFragmentID(f.fileKey), listed)
 	}
-	r.updateFromListing(t, listed, size)
+	t.updateFromListing(f, listed, size)
 	return nil
 }
 
 // updateFromListing takes a file's name and size from a listing.
-func (r *tailer) updateFromListing(t *tailedFile, listed *workpb.Fragment, size int64) {
-	t.listing = listed
-	t.listedSize = size
-	t.modifiedAt = time.Unix(0, listed.GetModifiedUnixNanos())
+func (t *tailer) updateFromListing(f *tailedFile, listed *workpb.Fragment, size int64) {
+	f.listing = listed
+	f.listedSize = size
+	f.modifiedAt = time.Unix(0, listed.GetModifiedUnixNanos())
 	// Data that exists at the first listing is a backlog, so don't count it toward the arrival rate.
-	if !r.hasListedOnce {
-		t.maxSeenSize = listed.GetSizeBytes()
+	if !t.hasListedOnce {
+		f.maxSeenSize = listed.GetSizeBytes()
 	}
-	t.recordSize(size)
-	r.buffer.SetFileName(t.fragmentID, listed.GetName())
+	f.recordSize(size)
+	t.buffer.SetFileName(f.fragmentID, listed.GetName())
 }
 
 // reportExistingFiles tells the buffer which fragments still have a file.
-func (r *tailer) reportExistingFiles() {
+func (t *tailer) reportExistingFiles() {
 	existing := map[string]bool{}
-	for _, t := range r.trackedFiles {
+	for _, f := range t.trackedFiles {
 		// A file that no longer matches the pattern counts as existing while it is open, because it may still
 		// grow.
-		if !t.isMissing || t.file != nil {
-			existing[t.fragmentID] = true
+		if !f.isMissing || f.file != nil {
+			existing[f.fragmentID] = true
 		}
 	}
-	for _, id := range r.buffer.setExistingFiles(existing) {
-		delete(r.startPositions, id)
+	for _, id := range t.buffer.setExistingFiles(existing) {
+		delete(t.startPositions, id)
 	}
 }
 
 // markMissingFilesIdle tells the buffer not to wait for the files that have a position but are gone.
-func (r *tailer) markMissingFilesIdle() {
-	missing := maps.Clone(r.startPositions)
-	for _, t := range r.trackedFiles {
-		delete(missing, t.fragmentID)
+func (t *tailer) markMissingFilesIdle() {
+	missing := maps.Clone(t.startPositions)
+	for _, f := range t.trackedFiles {
+		delete(missing, f.fragmentID)
 	}
 	for id := range missing {
 		if isFileFragment(id) {
-			r.buffer.SetFileName(id, "a file that is gone")
+			t.buffer.SetFileName(id, "a file that is gone")
 		}
-		r.buffer.MarkIdle(id)
+		t.buffer.MarkIdle(id)
 	}
 }
 
 // trackFile starts to follow a file as the fragment with the given ID. Reading starts at that fragment's saved position.
-func (r *tailer) trackFile(key, id string, listed *workpb.Fragment) *tailedFile {
-	at := r.startPositions[id]
-	t := &tailedFile{fileKey: key, readOffset: at, recordSplitter: recordSplitter{format: r.format, fragmentID: id, position: at, displayName: listed.GetName(), buffer: r.buffer}, lastGrewAt: time.Now()}
-	t.pathBeforeRotation = pathBeforeRotation(listed.GetPath())
-	t.initialSize = listed.GetSizeBytes()
-	if at > 0 && !r.source.IsFinite {
-		t.lastReadBytes = []byte{r.format.Newline()} // a saved position always follows a newline, so expect one there
+func (t *tailer) trackFile(key, id string, listed *workpb.Fragment) *tailedFile {
+	at := t.startPositions[id]
+	f := &tailedFile{fileKey: key, readOffset: at, recordSplitter: recordSplitter{format: t.format, fragmentID: id, position: at, displayName: listed.GetName(), buffer: t.buffer}, lastGrewAt: time.Now()}
+	f.pathBeforeRotation = pathBeforeRotation(listed.GetPath())
+	f.initialSize = listed.GetSizeBytes()
+	if at > 0 && !t.source.IsFinite {
+		f.lastReadBytes = []byte{t.format.Newline()} // a saved position always follows a newline, so expect one there
 	}
-	r.filesByKey[key], r.trackedFiles = t, append(r.trackedFiles, t)
-	r.buffer.SetFileName(id, t.displayName)
-	r.buffer.MarkHasInput(id)
-	return t
+	t.filesByKey[key], t.trackedFiles = f, append(t.trackedFiles, f)
+	t.buffer.SetFileName(id, f.displayName)
+	t.buffer.MarkHasInput(id)
+	return f
 }
 
 // untrackFile stops following a file that is gone. If the file comes back, reading continues at its last position.
-func (r *tailer) untrackFile(t *tailedFile) {
-	t.close()
-	t.isUntracked = true
-	r.startPositions[t.fragmentID] = t.position
-	if r.filesByKey[t.fileKey] == t && !t.isReplaced {
-		delete(r.filesByKey, t.fileKey)
+func (t *tailer) untrackFile(f *tailedFile) {
+	f.close()
+	f.isUntracked = true
+	t.startPositions[f.fragmentID] = f.position
+	if t.filesByKey[f.fileKey] == f && !f.isReplaced {
+		delete(t.filesByKey, f.fileKey)
 	}
 }
 
-func (t *tailedFile) isCompressed() bool { return t.listedSize == math.MaxInt64 }
+func (f *tailedFile) isCompressed() bool { return f.listedSize == math.MaxInt64 }
 
 // readFiles reads at most one chunk of each file, and reports whether any has grown.
-func (r *tailer) readFiles(ctx context.Context) (grown bool, err error) {
-	r.openFileCount = 0
-	for _, t := range r.trackedFiles {
-		if t.file != nil {
-			r.openFileCount++
+func (t *tailer) readFiles(ctx context.Context) (grown bool, err error) {
+	t.openFileCount = 0
+	for _, f := range t.trackedFiles {
+		if f.file != nil {
+			t.openFileCount++
 		}
 	}
-	if r.buffer.ReadFilesSequentially {
-		grown, err = r.readRoundRobin(ctx)
+	if t.buffer.ReadFilesSequentially {
+		grown, err = t.readRoundRobin(ctx)
 	} else {
-		grown, err = r.readInterleaved(ctx)
+		grown, err = t.readInterleaved(ctx)
 	}
-	r.trackedFiles = slices.DeleteFunc(r.trackedFiles, func(t *tailedFile) bool { return t.isUntracked })
+	t.trackedFiles = slices.DeleteFunc(t.trackedFiles, func(f *tailedFile) bool { return f.isUntracked })
 	return grown, err
 }
 
 // readInterleaved reads one chunk of each file.
-func (r *tailer) readInterleaved(ctx context.Context) (grown bool, _ error) {
-	for _, t := range r.trackedFiles {
-		more, err := r.advanceFile(ctx, t)
+func (t *tailer) readInterleaved(ctx context.Context) (grown bool, _ error) {
+	for _, f := range t.trackedFiles {
+		more, err := t.advanceFile(ctx, f)
 		if err != nil {
 			return false, err
 		}
@@ -253,167 +253,167 @@ func (r *tailer) readInterleaved(ctx context.Context) (grown bool, _ error) {
 }
 
 // advanceFile reads a file's next chunk. At the file's end, it finishes a finite file, and drops a file that is gone.
-func (r *tailer) advanceFile(ctx context.Context, t *tailedFile) (grown bool, err error) {
-	if grown, err = r.readNextChunk(ctx, t); err != nil {
+func (t *tailer) advanceFile(ctx context.Context, f *tailedFile) (grown bool, err error) {
+	if grown, err = t.readNextChunk(ctx, f); err != nil {
 		return false, err
 	}
-	if r.source.IsFinite && (!grown || t.file == nil) {
-		return grown, t.deliverLastRecord(ctx)
+	if t.source.IsFinite && (!grown || f.file == nil) {
+		return grown, f.deliverLastRecord(ctx)
 	}
-	if !grown && t.isMissing && (t.file == nil || time.Since(t.lastGrewAt) > idleFileTimeout) {
-		r.buffer.MarkIdle(t.fragmentID) // a truncated file may not have rested since its last record
-		r.untrackFile(t)
+	if !grown && f.isMissing && (f.file == nil || time.Since(f.lastGrewAt) > idleFileTimeout) {
+		t.buffer.MarkIdle(f.fragmentID) // a truncated file may not have rested since its last record
+		t.untrackFile(f)
 	}
 	return grown, nil
 }
 
 // reopenIfNeeded opens a closed file if it has grown, or if it may still grow and fewer than maxOpenFiles files are open.
 // Otherwise t.file stays nil.
-func (r *tailer) reopenIfNeeded(t *tailedFile) error {
-	if t.listedSize <= t.readOffset && (t.isMissing || r.source.IsFinite || r.openFileCount >= maxOpenFiles) {
-		r.buffer.MarkIdle(t.fragmentID)
+func (t *tailer) reopenIfNeeded(f *tailedFile) error {
+	if f.listedSize <= f.readOffset && (f.isMissing || t.source.IsFinite || t.openFileCount >= maxOpenFiles) {
+		t.buffer.MarkIdle(f.fragmentID)
 		return nil
 	}
-	file, key, err := r.source.openFile(t.listing)
+	file, key, err := t.source.openFile(f.listing)
 	if err != nil && !errors.Is(err, errNotPlainText) {
 		return err
 	}
 	// Another file now has this name. Leave it for the next listing to find.
-	t.file = file
-	if key != t.fileKey {
-		t.closeUntilGrown()
-		r.buffer.MarkIdle(t.fragmentID)
+	f.file = file
+	if key != f.fileKey {
+		f.closeUntilGrown()
+		t.buffer.MarkIdle(f.fragmentID)
 		return nil
 	}
-	r.openFileCount++
-	return t.readHeaderColumns(r.source.Spec)
+	t.openFileCount++
+	return f.readHeaderColumns(t.source.Spec)
 }
 
 // readNextChunk reads a file's next chunk.
-func (r *tailer) readNextChunk(ctx context.Context, t *tailedFile) (grown bool, err error) {
-	if t.file == nil {
-		if err := r.reopenIfNeeded(t); err != nil || t.file == nil {
+func (t *tailer) readNextChunk(ctx context.Context, f *tailedFile) (grown bool, err error) {
+	if f.file == nil {
+		if err := t.reopenIfNeeded(f); err != nil || f.file == nil {
 			return false, err
 		}
 	}
-	chunk, follows, err := t.readAppended(t.file)
+	chunk, isContinuation, err := f.readAppended(f.file)
 	if err != nil {
 		return false, err
 	}
-	if !follows {
-		t.warnTruncated()
-		t.closeUntilGrown()
-		t.isReplaced = true
+	if !isContinuation {
+		f.warnTruncated()
+		f.closeUntilGrown()
+		f.isReplaced = true
 		return false, nil
 	}
 	if len(chunk) == 0 {
-		if !r.source.IsFinite && t.hasPendingMultilineRecord() && time.Since(t.lastGrewAt) > multilineRecordTimeout {
-			records, from := t.takeRemainder()
-			if err := t.updateFingerprint(t.file); err != nil {
+		if !t.source.IsFinite && f.hasPendingMultilineRecord() && time.Since(f.lastGrewAt) > multilineRecordTimeout {
+			records, from := f.takeRemainder()
+			if err := f.updateFingerprint(f.file); err != nil {
 				return false, err
 			}
-			return true, t.deliverRecords(ctx, records, from)
+			return true, f.deliverRecords(ctx, records, from)
 		}
-		t.markIdleIfFlushed()
-		if time.Since(t.lastGrewAt) > idleFileTimeout && r.openFileCount > maxOpenFiles {
-			t.close()
-			r.openFileCount--
+		f.markIdleIfFlushed()
+		if time.Since(f.lastGrewAt) > idleFileTimeout && t.openFileCount > maxOpenFiles {
+			f.close()
+			t.openFileCount--
 		}
 		return false, nil
 	}
-	if key, _, err := readFileKey(t.file.File, r.source.IsFinite); err != nil || key != t.fileKey { // the file was truncated and has grown again
+	if key, _, err := readFileKey(f.file.File, t.source.IsFinite); err != nil || key != f.fileKey { // the file was truncated and has grown again
 		if err == nil {
-			t.warnTruncated()
+			f.warnTruncated()
 		}
-		t.closeUntilGrown()
+		f.closeUntilGrown()
 		return false, err
 	}
-	t.readOffset += int64(len(chunk))
-	if t.readOffset > t.initialSize {
-		t.lastGrewAt = time.Now()
+	f.readOffset += int64(len(chunk))
+	if f.readOffset > f.initialSize {
+		f.lastGrewAt = time.Now()
 	}
-	t.recordSize(t.maxSeenSize)
-	records, from := t.appendText(chunk)
-	if err := t.updateFingerprint(t.file); err != nil {
+	f.recordSize(f.maxSeenSize)
+	records, from := f.appendText(chunk)
+	if err := f.updateFingerprint(f.file); err != nil {
 		return false, err
 	}
-	if !r.source.IsFinite {
-		t.lastReadBytes = append(t.lastReadBytes, chunk[max(len(chunk)-overwriteCheckBytes, 0):]...)
-		t.lastReadBytes = bytes.Clone(t.lastReadBytes[max(len(t.lastReadBytes)-overwriteCheckBytes, 0):])
-	} else if t.readOffset >= t.listedSize {
-		t.close()
+	if !t.source.IsFinite {
+		f.lastReadBytes = append(f.lastReadBytes, chunk[max(len(chunk)-overwriteCheckBytes, 0):]...)
+		f.lastReadBytes = bytes.Clone(f.lastReadBytes[max(len(f.lastReadBytes)-overwriteCheckBytes, 0):])
+	} else if f.readOffset >= f.listedSize {
+		f.close()
 	}
-	return true, t.deliverRecords(ctx, records, from)
+	return true, f.deliverRecords(ctx, records, from)
 }
 
 // readAppended reads the next chunk of a file. It also reports whether the bytes just before the chunk are unchanged since
 // the last read. This detects a file that was overwritten with the same first line, and therefore still has the
 // same key.
-func (t *tailedFile) readAppended(file *fileReader) (chunk []byte, follows bool, err error) {
-	size := t.listedSize
+func (f *tailedFile) readAppended(file *fileReader) (chunk []byte, isContinuation bool, err error) {
+	size := f.listedSize
 	if info, err := file.Stat(); err == nil && file.openDecompressor == nil {
 		size = info.Size()
 	}
-	t.sizeAtLastRead = size
+	f.sizeAtLastRead = size
 	end := size
-	if t.readOffset < t.turnEndOffset {
-		end = min(size, t.turnEndOffset)
+	if f.readOffset < f.turnEndOffset {
+		end = min(size, f.turnEndOffset)
 	}
-	before := int64(len(t.lastReadBytes))
-	chunk, err = file.readRange(t.readOffset-before, before+min(maxReadBytes, max(end-t.readOffset, 0)))
-	chunk, follows = bytes.CutPrefix(chunk, t.lastReadBytes)
-	if follows && len(chunk) > 0 {
-		t.recordSize(size)
+	overlap := int64(len(f.lastReadBytes))
+	chunk, err = file.readRange(f.readOffset-overlap, overlap+min(maxReadBytes, max(end-f.readOffset, 0)))
+	chunk, isContinuation = bytes.CutPrefix(chunk, f.lastReadBytes)
+	if isContinuation && len(chunk) > 0 {
+		f.recordSize(size)
 	}
-	return chunk, follows, err
+	return chunk, isContinuation, err
 }
 
 // deliverLastRecord delivers the last record of a finite file, if that record has no newline or has several lines.
-func (t *tailedFile) deliverLastRecord(ctx context.Context) error {
-	record, from := t.takeRemainder()
-	if err := t.deliverRecords(ctx, record, from); err != nil {
+func (f *tailedFile) deliverLastRecord(ctx context.Context) error {
+	record, from := f.takeRemainder()
+	if err := f.deliverRecords(ctx, record, from); err != nil {
 		return err
 	}
-	t.buffer.MarkIdle(t.fragmentID)
+	f.buffer.MarkIdle(f.fragmentID)
 	return nil
 }
 
 // readHeaderColumns reads the column names from the header.
-func (t *tailedFile) readHeaderColumns(of *pb.Source) error {
-	if len(t.format.HeaderColumns) == 0 {
+func (f *tailedFile) readHeaderColumns(spec *pb.Source) error {
+	if len(f.format.HeaderColumns) == 0 {
 		return nil
 	}
-	start, err := t.file.readRange(0, maxHeaderBytes)
+	start, err := f.file.readRange(0, maxHeaderBytes)
 	if err != nil || len(trimLeadingNULs(start)) < len(start) { // leading NUL bytes mean that truncation has removed the header
 		return err
 	}
-	_, header := t.format.ScanHeader(start, false)
-	text, err := source.NewUTF8Reader(bytes.NewReader(header), of)
+	_, header := f.format.ScanHeader(start, false)
+	text, err := source.NewUTF8Reader(bytes.NewReader(header), spec)
 	if err == nil {
 		start, err = io.ReadAll(text)
 	}
 	if err != nil {
 		return err
 	}
-	names, _ := t.format.SplitFields(start)
+	names, _ := f.format.SplitFields(start)
 	for i, name := range names {
 		names[i] = strings.TrimSpace(name)
 	}
-	if len(header) > 0 && !slices.Contains(names, "") && !slices.EqualFunc(names, t.format.HeaderColumns, sqlname.Equal) {
-		t.columns = names
+	if len(header) > 0 && !slices.Contains(names, "") && !slices.EqualFunc(names, f.format.HeaderColumns, sqlname.Equal) {
+		f.columns = names
 	}
 	return nil
 }
 
 // closeUntilGrown stops reading a file, until a listing finds that it has grown.
-func (t *tailedFile) closeUntilGrown() {
-	t.close()
-	t.listedSize = t.readOffset
+func (f *tailedFile) closeUntilGrown() {
+	f.close()
+	f.listedSize = f.readOffset
 }
 
-func (t *tailedFile) close() {
-	if t.file != nil {
-		t.file.Close()
-		t.file = nil
+func (f *tailedFile) close() {
+	if f.file != nil {
+		f.file.Close()
+		f.file = nil
 	}
 }

@@ -7,10 +7,10 @@ import (
 
 // warnTruncated tells the user once that a file was truncated or overwritten. There is no way to know how much was
 // written between the last read and the truncation.
-func (t *tailedFile) warnTruncated() {
-	if !t.warnedTruncated {
-		t.warnedTruncated = true
-		t.buffer.warnTruncated(t.displayName, t.maxSeenSize-t.position)
+func (f *tailedFile) warnTruncated() {
+	if !f.warnedTruncated {
+		f.warnedTruncated = true
+		f.buffer.warnTruncated(f.displayName, f.maxSeenSize-f.position)
 	}
 }
 
@@ -23,4 +23,4 @@ func (b *Buffer) warnTruncated(name string, unread int64) {
 }
 
 // inodePartOfKey returns the part of a file's key that doesn't depend on its content.
-func inodePartOfKey(id string) string { return id[:max(strings.LastIndexByte(id, '-'), 0)] }
+func inodePartOfKey(key string) string { return key[:max(strings.LastIndexByte(key, '-'), 0)] }

@@ -58,26 +58,26 @@ type Tracker struct {
 }
 
 // NewTracker returns a clock that has not seen any input yet.
-func NewTracker(late, idle time.Duration) *Tracker {
-	return &Tracker{AllowedLateness: late, IdleTimeout: idle, MaxEventTimes: map[string]UnixMicros{}, LastWatermark: MinTime, NewestEventTime: MinTime}
+func NewTracker(allowedLateness, idleTimeout time.Duration) *Tracker {
+	return &Tracker{AllowedLateness: allowedLateness, IdleTimeout: idleTimeout, MaxEventTimes: map[string]UnixMicros{}, LastWatermark: MinTime, NewestEventTime: MinTime}
 }
 
 // RecordEventTime reports to the clock that records were read from a fragment. The argument high is their highest time, or
 // Never if none of them has a time.
-func (t *Tracker) RecordEventTime(fragment string, high UnixMicros) {
-	if known, ok := t.MaxEventTimes[fragment]; !ok || high > known {
-		t.MaxEventTimes[fragment] = high
+func (t *Tracker) RecordEventTime(fragment string, maxEventTime UnixMicros) {
+	if known, ok := t.MaxEventTimes[fragment]; !ok || maxEventTime > known {
+		t.MaxEventTimes[fragment] = maxEventTime
 	}
-	if high != MinTime && high >= t.NewestEventTime {
-		t.NewestEventTime = high
+	if maxEventTime != MinTime && maxEventTime >= t.NewestEventTime {
+		t.NewestEventTime = maxEventTime
 		t.hasNewestAdvanced = true
 	}
 }
 
 // RecordWriteTime tells the clock when the records of the last call to See were written to the source.
-func (t *Tracker) RecordWriteTime(high UnixMicros, at time.Time) {
-	if high != MinTime && high == t.NewestEventTime {
-		t.NewestAgeAtWrite = at.Sub(time.UnixMicro(int64(high)))
+func (t *Tracker) RecordWriteTime(maxEventTime UnixMicros, writtenAt time.Time) {
+	if maxEventTime != MinTime && maxEventTime == t.NewestEventTime {
+		t.NewestAgeAtWrite = writtenAt.Sub(time.UnixMicro(int64(maxEventTime)))
 	}
 }
 
@@ -85,8 +85,8 @@ func (t *Tracker) RecordWriteTime(high UnixMicros, at time.Time) {
 // during a replay of old data, because a pause then doesn't mean that the records' time has advanced. A writer
 // that is an hour behind may well pause for an hour.
 func (t *Tracker) IdleTimeoutFor(fragment string) time.Duration {
-	high, known := t.MaxEventTimes[fragment]
-	if mayReplay := known && high != MinTime && !t.RotatedFiles[fragment]; mayReplay && t.ExtendIdleForOldData && t.NewestAgeAtWrite >= historicalDataAge {
+	maxEventTime, known := t.MaxEventTimes[fragment]
+	if mayReplay := known && maxEventTime != MinTime && !t.RotatedFiles[fragment]; mayReplay && t.ExtendIdleForOldData && t.NewestAgeAtWrite >= historicalDataAge {
 		return max(t.IdleTimeout, t.NewestAgeAtWrite)
 	}
 	return t.IdleTimeout
@@ -126,28 +126,28 @@ func (t *Tracker) UpdateIdleFragments(idleSince map[string]time.Time, contactedA
 // If all fragments are idle, the watermark starts from the newest record's time and advances in real time. It
 // doesn't jump to the present, which would close all windows whenever a replay of old data pauses. The field Mark
 // doesn't advance in this case, because older records may still arrive.
-func (t *Tracker) Advance() (mark UnixMicros, idle bool) {
-	slowest, low := t.SlowestFragment()
+func (t *Tracker) Advance() (watermark UnixMicros, allIdle bool) {
+	slowest, minEventTime := t.SlowestFragment()
 	if slowest == "" {
 		return max(t.LastWatermark, (t.sourceContactedAt - t.NewestProcessingLag).Add(-t.AllowedLateness)), true
 	}
 	if t.hasIdleFragment {
-		low = min(low, t.sourceContactedAt)
+		minEventTime = min(minEventTime, t.sourceContactedAt)
 	}
-	if low != MinTime {
-		t.LastWatermark = max(t.LastWatermark, low.Add(-t.AllowedLateness))
+	if minEventTime != MinTime {
+		t.LastWatermark = max(t.LastWatermark, minEventTime.Add(-t.AllowedLateness))
 	}
 	return t.LastWatermark, false
 }
 
 // SlowestFragment returns the fragment that holds back the watermark, and that fragment's highest record time. This is the
 // slowest fragment that is not idle. If all fragments are idle, it returns "".
-func (t *Tracker) SlowestFragment() (fragment string, high UnixMicros) {
+func (t *Tracker) SlowestFragment() (fragment string, maxEventTime UnixMicros) {
 	for name, at := range t.MaxEventTimes {
-		if fragment == "" || at < high || at == high && name < fragment {
+		if fragment == "" || at < maxEventTime || at == maxEventTime && name < fragment {
 			fragment = name
-			high = at
+			maxEventTime = at
 		}
 	}
-	return fragment, high
+	return fragment, maxEventTime
 }

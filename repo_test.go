@@ -433,8 +433,8 @@ func readFile(t *testing.T, path string) string {
 	return string(data)
 }
 
-// Workers must open a job's files through package dataroots or sandboxdir. These packages stay within their folders, and never
-// block on a named pipe.
+// Workers must open a job's files through package dataroots or sandboxdir. These packages stay within their folders,
+// and never block on a named pipe.
 func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	// These are exempt because they open only the worker's own files.

@@ -56,7 +56,7 @@ func TestOversizedMessage_JobContextIsNotPreEncoded(t *testing.T) {
 			job := &state.Job{Settings: &facts.JobSettings{}, EncodedSpec: model.MustMarshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
 			c := (&jobEntry{id: 1, name: "j"}).cachedStageContext(0, job, nil)
 			if proto.Size(c) > overflow.MaxInlineBytes && c.GetSpec() == nil {
-				t.Fatalf("a context of %d bytes is encoded: keep maxPreEncodedContextBytes well below overflow.InlineBytes", proto.Size(c))
+				t.Fatalf("a context of %d bytes is encoded: keep maxPreEncodedContextBytes well below overflow.MaxInlineBytes", proto.Size(c))
 			}
 		}
 	}

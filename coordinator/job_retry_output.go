@@ -32,7 +32,8 @@ func checkResultReplaceable(job *state.Job) error {
 		return checkRetryMaySkipExisting(job, spec)
 	case destination.CommitMode == connectorspec.SendMessages:
 		obstacle = destination.DisplayName + " can't take messages back"
-	case destination.CommitMode == connectorspec.CommitRows && !destination.UpsertsByKey && connectorspec.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+	case destination.CommitMode == connectorspec.CommitRows && !destination.UpsertsByKey &&
+		connectorspec.IfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
 		obstacle = "its rows can't be found in a shared table without a key"
 	default:
 		return nil

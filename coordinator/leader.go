@@ -43,7 +43,7 @@ type leader struct {
 	jobOwners     sync.Map // maps each model.JobID to its ownership
 	// bookmarkOwners caches the owners of the bookmarks that workers have accessed, by bookmark ID.
 	bookmarkOwners sync.Map
-	// jobSecrets maps a model.JobID to its mask.Secrets. It caches the secrets of the jobs that a web page has
+	// jobSecrets maps a model.JobID to its redact.Secrets. It caches the secrets of the jobs that a web page has
 	// shown.
 	jobSecrets      sync.Map
 	housekeeper     *storeHousekeeper

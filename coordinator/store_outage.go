@@ -7,9 +7,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// awaitLogWrite implements remote.AwaitLogWriteFunc. It waits until the leader has written a log entry, and reports whether the
-// log was stalled meanwhile. Unlike runOnEventLoop, it keeps waiting during a stall. Because it forces a write, even an
-// idle leader notices the outage, and reports it to the job's clients.
+// awaitLogWrite implements remote.AwaitLogWriteFunc. It waits until the leader has written a log entry, and reports
+// whether the log was stalled meanwhile. Unlike runOnEventLoop, it keeps waiting during a stall. Because it forces a
+// write, even an idle leader notices the outage, and reports it to the job's clients.
 func (c *Coordinator) awaitLogWrite(ctx context.Context) (stalled bool, err error) {
 	l, err := c.requireLeader(ctx)
 	if err != nil {

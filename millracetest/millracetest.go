@@ -88,8 +88,9 @@ func (c *Cluster) start(config Config, functions []worker.Function) error {
 		return err
 	}
 	c.embedded, err = embedded.Start(embedded.Config{
-		Slots: workerSlots, MemoryBytes: embedded.DefaultLocalMemoryLimit(), TempDir: c.tempDir, Functions: registry, NoEligibleWorkerTimeout: workerWaitTimeout,
-		Logger: cmp.Or(config.Logger, slog.New(slog.DiscardHandler)),
+		Slots: workerSlots, MemoryBytes: embedded.DefaultLocalMemoryLimit(), TempDir: c.tempDir, Functions: registry,
+		NoEligibleWorkerTimeout: workerWaitTimeout,
+		Logger:                  cmp.Or(config.Logger, slog.New(slog.DiscardHandler)),
 		// Make the worker of `millrace run`, which allows everything, behave as that of worker.Run.
 		AdjustWorkerConfig: func(w *agent.Config) {
 			w.IsSingleUser = false

@@ -214,7 +214,9 @@ func sanitizeShuffleServer(m *workpb.ShuffleServer) (*workpb.ShuffleServer, erro
 	if address == "" {
 		return nil, fmt.Errorf("the output is held at %.80q, which is not an IP address with a port", m.Address)
 	}
-	return &workpb.ShuffleServer{Worker: protocol.Truncate(m.Worker, maxReportedNameBytes), Address: address, Incarnation: m.Incarnation}, nil
+	return &workpb.ShuffleServer{
+		Worker: protocol.Truncate(m.Worker, maxReportedNameBytes), Address: address, Incarnation: m.Incarnation,
+	}, nil
 }
 
 // normalizeIPAddress returns an IP address with its port, or "" if the text is anything else.

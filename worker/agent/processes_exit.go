@@ -1,9 +1,9 @@
 package agent
 
-// An idle process may spend protocol.ProcessExitGracePeriod in its exit handlers, so processes always exit in the background and
-// concurrently. Only three things wait for a process: a batch that needs its room, the cleanup of its job, and the
-// worker's own exit. In particular, an attempt that closes steps doesn't wait, because a cancelled attempt must
-// return within attemptStopTimeout.
+// An idle process may spend protocol.ProcessExitGracePeriod in its exit handlers, so processes always exit in the
+// background and concurrently. Only three things wait for a process: a batch that needs its room, the cleanup of its
+// job, and the worker's own exit. In particular, an attempt that closes steps doesn't wait, because a cancelled attempt
+// must return within attemptStopTimeout.
 
 import (
 	"errors"

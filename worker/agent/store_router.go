@@ -63,7 +63,9 @@ func (a *Agent) connectStore(coordinator string, isOffMachine bool, attached *wo
 		return
 	}
 	router := a.storeRouter
-	router.coordinatorDataConn.StartSession(remote.Leader{Address: coordinator, LogName: string(attached.GetLogName()), Term: attached.GetTerm()})
+	router.coordinatorDataConn.StartSession(remote.Leader{
+		Address: coordinator, LogName: string(attached.GetLogName()), Term: attached.GetTerm(),
+	})
 	isBucket := location.IsURL(attached.GetStoreAddress())
 	isSSHHost := a.config.DataRoots.Origin() != nil
 	router.isStoreOffMachine.Store(isOffMachine || isSSHHost || isBucket)

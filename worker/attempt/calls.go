@@ -177,7 +177,9 @@ func (c *perRecordCallBatch) disableRecordReturn() {
 
 // allowStepsToStopEarly returns a copy of links that lets the batch stop early. The step at callerIndex makes the calls
 // and decides where to stop, so it takes over the counting of records from the steps before it.
-func (c *perRecordCallBatch) allowStepsToStopEarly(links []chain.PreparedStep, callerIndex int, calls *processor.CallTracker) []chain.PreparedStep {
+func (c *perRecordCallBatch) allowStepsToStopEarly(
+	links []chain.PreparedStep, callerIndex int, calls *processor.CallTracker,
+) []chain.PreparedStep {
 	links = slices.Clone(links)
 	for i := range links[:callerIndex] {
 		links[i].StopsWhenUnneeded = true

@@ -95,7 +95,7 @@ func buildTimeoutFailure(killed *processor.Failure, lease *workpb.Lease, job *wo
 	return failure
 }
 
-// diagnoseFullDisk implements processor.Attempt.CheckDisk. It returns advice to append to the message of a failed
+// diagnoseFullDisk implements processor.Attempt.DiagnoseFullDisk. It returns advice to append to the message of a failed
 // program, or "" if nothing suggests a full disk. The failure keeps its class because the program has run, and the
 // coordinator decides whether another host tries it.
 func (r *Runner) diagnoseFullDisk(progress *ProgressTracker, stderr string) string {

@@ -28,7 +28,9 @@ type newInputRecordCache struct {
 
 // loadNewInputRecords returns a lease's records for an incremental job whose planner has picked the new records by
 // their values. For other leases, it returns nil.
-func (r *Runner) loadNewInputRecords(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.InvocationInput, error) {
+func (r *Runner) loadNewInputRecords(
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext,
+) ([]processor.InvocationInput, error) {
 	draft := job.GetPlan().GetBookmark()
 	leaseRange := lease.GetRange()
 	readsJobInput := leaseRange.GetStage() == 1 && len(lease.GetSplits()) > 0

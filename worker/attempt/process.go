@@ -126,7 +126,10 @@ func (b *batchRun) connectStepsToOutput(ctx context.Context, out outputWriter) o
 	}
 
 	if stage.GetCut().GetSerial() { // a stream
-		early := &streamOutputWriter{outputWriter: out, deleteOutput: func(o *workpb.Output) { exchange.DeleteOutput(ctx, b.runner.Store, o) }}
+		early := &streamOutputWriter{
+			outputWriter: out,
+			deleteOutput: func(o *workpb.Output) { exchange.DeleteOutput(ctx, b.runner.Store, o) },
+		}
 		b.stepAttempt.FinishOutput = early.finishBeforeStepReturns
 		return early
 	}
@@ -251,7 +254,9 @@ func (r *Runner) createOutputWriter(ctx context.Context, name string, lease *wor
 	return staging.Begin(ctx, r.WorkerName, path.Base(name), lease.GetSplits())
 }
 
-func firstStepInput(sourceReader *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.UpstreamInput) processor.Input {
+func firstStepInput(
+	sourceReader *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.UpstreamInput,
+) processor.Input {
 	in := sourceReader.StepInput(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {
 		return in

@@ -30,7 +30,7 @@ type progressEstimator struct {
 	recordsWritten *atomic.Int64
 
 	mu                  sync.Mutex
-	stepFractionDone    func() float64 // the step's own estimate; see processor.Attempt.Track
+	stepFractionDone    func() float64 // the step's own estimate; see processor.Attempt.SetProgressSource
 	highestFractionDone float64
 }
 

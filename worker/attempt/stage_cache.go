@@ -44,7 +44,7 @@ type cachedStage struct {
 	stepChain                  []chain.PreparedStep
 	sourceReader               *source.Reader // the source's reader, shared only if the job has no uploads
 	upstreamReader             exchange.Reader
-	consecutiveInstantFailures atomic.Int64  // consecutive records whose calls all failed instantly; see CallRules
+	consecutiveInstantFailures atomic.Int64  // consecutive records whose calls all failed instantly; see CallPolicy
 	stageNumber                uint32        // the stage's number in the plan
 	activeAttemptCount         int           // the number of running attempts
 	closeWhenIdle              bool          // the stage closes when its last attempt returns

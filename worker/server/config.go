@@ -95,7 +95,7 @@ type Config struct {
 	// DataRoots are the folders that jobs may read and write. A folder followed by ":ro" is
 	// read-only.
 	DataRoots []string
-	// AllowConnect lists the addresses that streams may connect to; see network.ParseRules.
+	// AllowConnect lists the addresses that streams may connect to; see netpolicy.ParseRules.
 	AllowConnect []string
 	// AllowCommands lists the programs that jobs may run, spelled as in the job. "*" allows all.
 	AllowCommands []string
@@ -104,7 +104,7 @@ type Config struct {
 	// OnlyFor lists the users whose jobs the worker runs; empty for all.
 	OnlyFor []string
 	// Programs configures the sandbox for the jobs' programs. The worker adds its keys to the
-	// Secrets. With TLS or a token, the sandbox defaults to box.ModeOn.
+	// Secrets. With TLS or a token, the sandbox defaults to sandbox.ModeOn.
 	Programs sandbox.Config
 	// Unconfined ignores Programs, and starts programs with the worker's own environment, home folder and rights. It
 	// requires that OnlyFor lists only the Owner.
@@ -176,7 +176,7 @@ func (c Config) withDefaults() Config {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandbox.ModeAuto)
 	}
 	if c.hasTLS() {
-		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandbox.ModeOn)
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandsandbox.ModeOn)
 	}
 
 	if c.Logger == nil {

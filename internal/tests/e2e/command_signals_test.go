@@ -13,8 +13,8 @@ import (
 	"testing"
 )
 
-// startAndAwaitProgram starts a job, and waits until the job's program has opened the pipe "life". The pipe stays open as long as
-// the program or one of its children is alive.
+// startAndAwaitProgram starts a job, and waits until the job's program has opened the pipe "life". The pipe stays open
+// as long as the program or one of its children is alive.
 func (w *testEnv) startAndAwaitProgram(args ...string) (cmd *exec.Cmd, life *os.File, stderr *bytes.Buffer) {
 	w.Helper()
 	w.makeFIFO("life")

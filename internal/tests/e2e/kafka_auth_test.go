@@ -85,8 +85,8 @@ func (c *kafkaUserEnv) wantMessage(n int) {
 	}
 }
 
-// expandPlaceholders expands the placeholders in a URL, a rule or a variable. The placeholders are USER and the names in angle
-// brackets.
+// expandPlaceholders expands the placeholders in a URL, a rule or a variable. The placeholders are USER and the names
+// in angle brackets.
 func (c *kafkaUserEnv) expandPlaceholders(text string) string {
 	endpoint, _ := url.Parse(c.TokenURL)
 	return strings.NewReplacer("USER", c.user, "<open>", c.Address, "<certificates>", c.MutualTLSAddress, "<logins>", c.SASLAddress, "<token>", c.TokenURL,

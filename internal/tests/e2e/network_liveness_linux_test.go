@@ -133,8 +133,8 @@ func (s *netCluster) diagnose(id string) string {
 	return s.commandTranscript("get", id) + s.commandTranscript("get", "--leases", id) + s.commandTranscript("workers")
 }
 
-// submitHeldScript submits a shell script, and waits until it has started on the worker w1. All invocations of the script are held
-// until the test calls release, so that a fault can begin before there is any output.
+// submitHeldScript submits a shell script, and waits until it has started on the worker w1. All invocations of the
+// script are held until the test calls release, so that a fault can begin before there is any output.
 func (s *netCluster) submitHeldScript(script string, args ...string) (id string, release func()) {
 	s.Helper()
 	const hold = `ip -o address >>"$DATA/started"; until [ -e "$DATA/go" ]; do sleep .2; done; `

@@ -26,8 +26,8 @@ stages:
     exchange: sort
 `
 
-// TestPool_RequestsExpectedWorkerCount runs jobs on pools of real processes. Each pool starts and ends with no workers. This test
-// only logs how long things take. The ledger's tests check those times, on a virtual clock.
+// TestPool_RequestsExpectedWorkerCount runs jobs on pools of real processes. Each pool starts and ends with no workers.
+// This test only logs how long things take. The ledger's tests check those times, on a virtual clock.
 func TestPool_RequestsExpectedWorkerCount(t *testing.T) {
 	if os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: runs in make pools")

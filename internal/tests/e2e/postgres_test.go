@@ -274,8 +274,8 @@ func testTableOnCluster(s *postgresSchema) {
 	}
 }
 
-// wantRewriteRefused checks that a retry is refused if it would have to replace a row. The test's job dead-letters one record,
-// and writes one row whose column k has the value x.
+// wantRewriteRefused checks that a retry is refused if it would have to replace a row. The test's job dead-letters one
+// record, and writes one row whose column k has the value x.
 func (w *testEnv) wantRewriteRefused(sink, reason string) {
 	w.Helper()
 	w.write("xy.txt", "x\ny\n")

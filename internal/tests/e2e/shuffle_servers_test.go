@@ -38,8 +38,8 @@ func (s *pausedSort) inputLines(file int) (lines []string) {
 	return lines
 }
 
-// pausedSort is a sort on several workers of one host, with TLS and a private store. Its input is on a web server, which withholds
-// the last file while the test injects a fault.
+// pausedSort is a sort on several workers of one host, with TLS and a private store. Its input is on a web server,
+// which withholds the last file while the test injects a fault.
 type pausedSort struct {
 	*cluster
 	id            string

@@ -17,7 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// streamFaults are the faults that TestStream_ExecutorsDeliverExactlyOnceUnderFaults injects. CI injects only the first three.
+// streamFaults are the faults that TestStream_ExecutorsDeliverExactlyOnceUnderFaults injects. CI injects only the first
+// three.
 var streamFaults = []struct {
 	name   string
 	inject func(*streamCluster)

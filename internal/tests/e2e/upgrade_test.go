@@ -23,8 +23,8 @@ func (w *testEnv) runOld(args ...string) runResult {
 	return w.runCommand(cmd)
 }
 
-// TestUpgrade_RollingRestartKeepsJobsAndStreams takes a running job, a queued job and a stream through a rolling upgrade. First a standby replaces the
-// coordinator, and then each worker is replaced.
+// TestUpgrade_RollingRestartKeepsJobsAndStreams takes a running job, a queued job and a stream through a rolling
+// upgrade. First a standby replaces the coordinator, and then each worker is replaced.
 func TestUpgrade_RollingRestartKeepsJobsAndStreams(t *testing.T) {
 	stream := newNumberStream(t)
 	c := stream.cluster

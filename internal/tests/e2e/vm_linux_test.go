@@ -19,8 +19,9 @@ type installation struct {
 	head, node1, node2 *guest
 }
 
-// TestVM_InstalledClusterSurvivesHostFaults follows the installation guide on three virtual hosts, and then tests what only real hosts can show.
-// Any selection of the cases can run, but the last ones dismantle the cluster, so their order matters.
+// TestVM_InstalledClusterSurvivesHostFaults follows the installation guide on three virtual hosts, and then tests what
+// only real hosts can show. Any selection of the cases can run, but the last ones dismantle the cluster, so their order
+// matters.
 func TestVM_InstalledClusterSurvivesHostFaults(t *testing.T) {
 	if *vmImage == "" {
 		t.Skip("SKIPPED: make vm runs this test")

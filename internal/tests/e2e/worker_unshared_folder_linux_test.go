@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// startWithPrivateMount starts a worker that sees a private folder in place of the shared folder, as if the network share were not
-// mounted on its machine.
+// startWithPrivateMount starts a worker that sees a private folder in place of the shared folder, as if the network
+// share were not mounted on its machine.
 func (c *cluster) startWithPrivateMount(name, shared, own string) {
 	c.Helper()
 	if out, err := exec.Command("unshare", "-m", "true").CombinedOutput(); err != nil {

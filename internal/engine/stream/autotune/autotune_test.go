@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// simulateEpochs simulates epochs with a fixed cost per epoch and a cost per record. It returns the Pace, and the fraction
-// of epochs that missed the latency target in the second half of the simulation.
+// simulateEpochs simulates epochs with a fixed cost per epoch and a cost per record. It returns the tuner, and the
+// fraction of epochs that missed the latency target in the second half of the simulation.
 func simulateEpochs(t *testing.T, ceiling, each, record time.Duration, rate float64) (p *EpochTuner, broken float64) {
 	t.Helper()
 	p = &EpochTuner{LatencyTarget: ceiling}

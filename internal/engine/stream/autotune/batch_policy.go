@@ -6,23 +6,24 @@ import (
 	"time"
 )
 
-// BatchPolicy is the batch size and the interval that a job names. If it names any, each bundle is one batch, and this
-// rule replaces the measured size and interval: a batch ends when it is complete, or when its first record has
-// waited long enough. The zero value names nothing.
+// BatchPolicy holds the batch size and the interval that the user has specified for a stream, as in `--batch 500,5s`.
+// If either is set, the policy overrides the size and the interval that would be tuned from measurements: a batch ends
+// when it is complete, or when its first record has waited long enough. Each bundle is then one batch, unless
+// IsSizedByCalls is true. The zero value specifies nothing.
 type BatchPolicy struct {
 	// RecordsPerBatch is the number of input records in a batch.
 	RecordsPerBatch int64
-	// RecordsPerCall is the number of records in each call of a function. Without Records, a batch is complete with one
-	// call, and holds more whole calls if their records are already there.
+	// RecordsPerCall is the number of records in each call of a function. Without RecordsPerBatch, a batch is complete
+	// with one call, and holds more whole calls if their records are already there.
 	RecordsPerCall int64
 	// Interval is how long a batch waits after its first record.
 	Interval time.Duration
 }
 
-// IsExplicit reports whether the job names a size or an interval.
+// IsExplicit reports whether the job specifies a size or an interval.
 func (p BatchPolicy) IsExplicit() bool { return p != BatchPolicy{} }
 
-// BatchRecords returns the number of records that the job names, or 0.
+// BatchRecords returns the number of records that the job specifies, or 0.
 func (p BatchPolicy) BatchRecords() int64 { return cmp.Or(p.RecordsPerBatch, p.RecordsPerCall) }
 
 // FullBatchRecords returns the number of records that complete a batch.
@@ -31,8 +32,8 @@ func (p BatchPolicy) FullBatchRecords() int64 { return cmp.Or(p.BatchRecords(), 
 // IsSizedByCalls reports whether a bundle may hold several calls, so that its size still follows the measurements.
 func (p BatchPolicy) IsSizedByCalls() bool { return p.RecordsPerBatch == 0 && p.RecordsPerCall > 0 }
 
-// MaxBundleRecords returns how many records the next bundle may have. The argument is the number of waiting records that a
-// bundle of the measured size would hold.
+// MaxBundleRecords returns how many records the next bundle may have. The argument measured is the number of waiting
+// records that a bundle of the measured size would hold.
 func (p BatchPolicy) MaxBundleRecords(measured int64) int64 {
 	if p.IsSizedByCalls() {
 		return max(measured/p.RecordsPerCall, 1) * p.RecordsPerCall
@@ -40,7 +41,7 @@ func (p BatchPolicy) MaxBundleRecords(measured int64) int64 {
 	return p.FullBatchRecords()
 }
 
-// CountBatches returns the number of calls in a bundle if the job names only the size of calls, and otherwise 1.
+// CountBatches returns the number of calls in a bundle if the job specifies only the size of calls, and otherwise 1.
 func (p BatchPolicy) CountBatches(records int64) int64 {
 	if p.IsSizedByCalls() {
 		return max((records+p.RecordsPerCall-1)/p.RecordsPerCall, 1)
@@ -48,14 +49,14 @@ func (p BatchPolicy) CountBatches(records int64) int64 {
 	return 1
 }
 
-// DefaultLatencyTarget returns the latency target of a job that gives none. It leaves a batch as much time for its steps as
-// for its wait.
+// DefaultLatencyTarget returns the latency target of a job that specifies none. It leaves a batch as much time for its
+// steps as for its wait.
 func (p BatchPolicy) DefaultLatencyTarget(defaultTarget time.Duration) time.Duration {
 	return max(defaultTarget, 2*p.Interval)
 }
 
-// MaxBatchWait returns how long an incomplete batch waits after its first record. Without an interval, that is the part of
-// the latency target which the steps and the commit don't need.
+// MaxBatchWait returns how long an incomplete batch waits after its first record. Without an interval, that is the part
+// of the latency target which the steps and the commit don't need.
 func (p BatchPolicy) MaxBatchWait(sizer *BundleSizer) time.Duration {
 	if !p.IsExplicit() || p.Interval > 0 {
 		return p.Interval
@@ -63,8 +64,8 @@ func (p BatchPolicy) MaxBatchWait(sizer *BundleSizer) time.Duration {
 	return max(time.Duration(nearTargetFraction*float64(sizer.LatencyTarget))-sizer.averageBundleTime(), sizer.MaxFillWait())
 }
 
-// BatchDueAt returns when a batch ends, and whether it is incomplete then. The arguments say when the batch got its first
-// record, and when it is complete. The second time is zero if the batch still lacks records.
+// BatchDueAt returns when a batch ends, and whether it is still incomplete at that time. The argument completeAt is
+// zero if the batch still lacks records.
 func (p BatchPolicy) BatchDueAt(firstRecordAt, completeAt time.Time, sizer *BundleSizer) (due time.Time, incomplete bool) {
 	due = firstRecordAt.Add(p.MaxBatchWait(sizer))
 	if completeAt.IsZero() || completeAt.After(due) {

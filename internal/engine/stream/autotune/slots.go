@@ -5,6 +5,15 @@ import (
 	"time"
 )
 
+// This file decides how many slots a stream requests. More slots don't always help, for example if the steps call a
+// service that is already saturated, so every increase is an experiment:
+//
+//  1. The scaler measures the work that is done with the current slots. A change in their number restarts the
+//     measurement.
+//  2. If more slots are needed, it saves the measurement as the baseline, and raises the wanted number.
+//  3. When the ledger has granted the slots, it compares the new throughput with the baseline. It keeps the slots if
+//     they helped. Otherwise it gives them up, and requests no more during a cooldown.
+
 const (
 	// targetUtilization is the fraction of the time that slots should be busy. The spare time absorbs bursts.
 	targetUtilization = 0.7
@@ -23,13 +32,13 @@ const (
 	maxSlotGrowthFactor = 32
 	// minSpeedup is the minimum speedup that a stream needs to keep added slots.
 	minSpeedup = 1.1
-	// minMeasurableSlotGrowth is the smallest factor by which the slot count must grow before a speedup can be distinguished
-	// from noise.
+	// minMeasurableSlotGrowth is the smallest factor by which the slot count must grow before a speedup can be
+	// distinguished from noise.
 	minMeasurableSlotGrowth = 1.25
 	// scaleDownDelay is how long slots must be spare before they are given up.
 	scaleDownDelay = 30 * time.Second
-	// minScaleUpCooldown is how long a stream stops asking for more slots after added slots brought no speedup. The pause
-	// doubles each time, up to maxScaleUpCooldown.
+	// minScaleUpCooldown is how long a stream stops asking for more slots after added slots brought no speedup. The
+	// cooldown doubles each time, up to maxScaleUpCooldown.
 	minScaleUpCooldown = 30 * time.Second
 	maxScaleUpCooldown = 4 * time.Minute
 	// slotChangeTolerance is the fraction by which the slot count may change before the measurement starts over.
@@ -41,7 +50,7 @@ const (
 // Bottleneck identifies a stream's bottleneck.
 type Bottleneck int
 
-// The possible bottlenecks. Source means that the stream keeps up with its input.
+// The possible bottlenecks. BottleneckSource means that the stream keeps up with its input.
 const (
 	BottleneckSource Bottleneck = iota
 	BottleneckSteps
@@ -52,14 +61,14 @@ const (
 // WorkMetrics holds the measurements of a stream over a period of time.
 type WorkMetrics struct {
 	Elapsed time.Duration
-	// BundleCount and Bytes count the input that executors have finished processing.
+	// BundleCount and ProcessedBytes count the input that executors have finished processing.
 	BundleCount, ProcessedBytes int64
-	// StepTime is the time that executors spent on this input, summed over the slots. Driver is the time spent on the
-	// state, and Sink is the time spent on commits.
+	// StepTime is the time that executors spent on this input, summed over the slots. DriverTime is the time spent on
+	// the state, and SinkTime is the time spent on commits.
 	StepTime, DriverTime, SinkTime time.Duration
 }
 
-// Add adds more work.
+// Add extends w by the measurements of another period.
 func (w *WorkMetrics) Add(more WorkMetrics) {
 	w.Elapsed += more.Elapsed
 	w.BundleCount += more.BundleCount
@@ -74,39 +83,39 @@ type LoadSample struct {
 	WorkMetrics
 	// SlotCount is the number of slots that run the steps now, including the driver's.
 	SlotCount int
-	// ArrivedBytes is how many bytes reached the source since the previous sample. Backlog is how many bytes are
+	// ArrivedBytes is how many bytes reached the source since the previous sample. BacklogBytes is how many bytes are
 	// waiting now.
 	ArrivedBytes, BacklogBytes int64
 	// IsBehind means that a record has waited for longer than the latency target.
 	IsBehind bool
 	// SecondsPerByte is the time that the steps take per byte, in seconds.
 	SecondsPerByte float64
-	// IsCostStable means that Cost is reliable enough for calculating the number of slots.
+	// IsCostStable means that SecondsPerByte is reliable enough for calculating the number of slots.
 	IsCostStable bool
 }
 
 // SlotScaler decides how many slots a stream wants. It immediately asks for enough slots to match the arrival rate. To
 // clear a backlog, it adds slots in steps, and each step at most doubles their number. It undoes a step that
-// brings no speedup, for example because an external service is the bottleneck. Only Most needs to be set.
+// brings no speedup, for example because an external service is the bottleneck. Only MaxSlots needs to be set.
 type SlotScaler struct {
 	// MaxSlots is the maximum number of slots.
 	MaxSlots int
 
 	wantedSlots           int
 	bottleneck            Bottleneck
-	arrivalBytesPerSecond float64 // the arrival rate, in bytes per second
+	arrivalBytesPerSecond float64 // a moving average over about arrivalRateWindow
 
-	measuredSlots int         // the number of slots when the measurement began
-	measuredWork  WorkMetrics // the work done with these slots
-	baseline      *scaleUpBaseline
+	measuredSlots int              // the number of slots when the measurement began
+	measuredWork  WorkMetrics      // the work done with these slots
+	baseline      *scaleUpBaseline // nil unless an increase is being evaluated
 
-	scaleUpCooldown, cooldownRemaining time.Duration // the length of the last pause in growth, and how much of it remains
+	scaleUpCooldown, cooldownRemaining time.Duration // the length of the last cooldown, and how much of it remains
 	overprovisionedFor                 time.Duration // how long the stream has had more slots than it needs
 	peakNeededSlots                    int           // the most slots that it needed while it had spare slots
 }
 
-// scaleUpBaseline holds the measurements from before slots were added. They are the baseline for deciding whether the new
-// slots bring a speedup.
+// scaleUpBaseline holds the measurements from before slots were added. They are the baseline for deciding whether the
+// new slots bring a speedup.
 type scaleUpBaseline struct {
 	slotCount      int
 	work           WorkMetrics
@@ -127,19 +136,26 @@ func (s *SlotScaler) RecordSample(sample LoadSample) {
 	if sample.Elapsed <= 0 {
 		return
 	}
+
 	elapsed := sample.Elapsed.Seconds()
-	s.arrivalBytesPerSecond += (1 - math.Exp(-elapsed/arrivalRateWindow.Seconds())) * (float64(sample.ArrivedBytes)/elapsed - s.arrivalBytesPerSecond)
+	weight := 1 - math.Exp(-elapsed/arrivalRateWindow.Seconds())
+	s.arrivalBytesPerSecond += weight * (float64(sample.ArrivedBytes)/elapsed - s.arrivalBytesPerSecond)
 	s.cooldownRemaining = max(s.cooldownRemaining-sample.Elapsed, 0)
+
+	// Extend the measurement, or restart it if it no longer describes the current number of slots.
 	s.measuredWork.Add(sample.WorkMetrics)
 	if math.Abs(float64(sample.SlotCount-s.measuredSlots)) > slotChangeTolerance*float64(s.measuredSlots) {
 		s.measuredSlots = sample.SlotCount
 		s.measuredWork = WorkMetrics{}
 	}
+
 	if !sample.IsBehind {
 		s.bottleneck = BottleneckSource
 	} else if s.bottleneck == BottleneckSource || s.canDetectSpeedup() {
 		s.bottleneck = s.findBottleneck()
 	}
+
+	// Evaluate the last increase before requesting another, because a failed increase starts the cooldown.
 	needed := s.neededSlots(sample)
 	if s.canDetectSpeedup() {
 		s.evaluateScaleUp(s.isKeepingUp(sample))
@@ -147,6 +163,8 @@ func (s *SlotScaler) RecordSample(sample LoadSample) {
 	}
 	s.scaleUpToArrivalRate(needed, sample)
 	s.scaleDownIfSpare(needed, sample)
+
+	// A measurement that has become conclusive is replaced, so that old conditions don't outweigh current ones.
 	if s.canRuleOutSpeedup() {
 		s.measuredSlots = sample.SlotCount
 		s.measuredWork = WorkMetrics{}
@@ -170,6 +188,7 @@ func (s *SlotScaler) neededSlots(sample LoadSample) int {
 	if sample.SecondsPerByte < minCostToDistribute {
 		return 1
 	}
+
 	bytesPerSecond := s.arrivalBytesPerSecond / targetUtilization
 	if sample.IsBehind {
 		bytesPerSecond += float64(sample.BacklogBytes) / backlogClearTime.Seconds()
@@ -199,7 +218,7 @@ func (s *SlotScaler) findBottleneck() Bottleneck {
 //
 // If the driver or the sink is the bottleneck, it divides by the elapsed time. Otherwise it divides by the time
 // spent in the steps, which is more exact because it excludes unfinished bundles and waits for input. The current
-// bottleneck selects the method even for an older Work, so that old and new speeds are comparable.
+// bottleneck selects the method even for the baseline, so that the old and new throughput are comparable.
 func (s *SlotScaler) throughput(slots int, w WorkMetrics) float64 {
 	if s.bottleneck == BottleneckDriver || s.bottleneck == BottleneckSink {
 		return float64(w.ProcessedBytes) / w.Elapsed.Seconds()
@@ -220,21 +239,26 @@ func (s *SlotScaler) evaluateScaleUp(isKeepingUp bool) {
 	if s.baseline == nil {
 		return
 	}
+
 	slotGrowth := float64(s.measuredSlots) / float64(s.baseline.slotCount)
 	speedup := s.throughput(s.measuredSlots, s.measuredWork) / s.throughput(s.baseline.slotCount, s.baseline.work)
 	// Wait for nearly all requested slots. With only a few new slots, noise could look like a speedup.
 	hasWantedSlots := float64(s.measuredSlots) >= (1-slotChangeTolerance)*float64(s.wantedSlots)
+	// For example, after the slots have doubled, a speedup of 1.5 counts at once, and 1.1 after a long measurement.
+	isClearSpeedup := speedup >= (1+slotGrowth)/2 && hasWantedSlots
+	isConfirmedSpeedup := speedup >= max(minSpeedup, slotGrowth/2) && s.canRuleOutSpeedup()
+
 	switch {
 	case slotGrowth <= 1: // no new slots have arrived yet, so refresh the baseline
 		s.baseline.slotCount = s.measuredSlots
 		s.baseline.work = s.measuredWork
-	case slotGrowth < minMeasurableSlotGrowth:
-	case speedup >= (1+slotGrowth)/2 && hasWantedSlots, speedup >= max(minSpeedup, slotGrowth/2) && s.canRuleOutSpeedup():
+	case slotGrowth < minMeasurableSlotGrowth: // wait for more of the requested slots
+	case isClearSpeedup, isConfirmedSpeedup:
 		s.baseline = nil
 		s.scaleUpCooldown = 0
 	case isKeepingUp: // keep the new slots, which may be why the stream keeps up
 		s.baseline = nil
-	case !s.canRuleOutSpeedup():
+	case !s.canRuleOutSpeedup(): // keep measuring
 	case speedup >= minSpeedup: // only some of the new slots helped, so give up the rest
 		s.revertScaleUp(int(math.Ceil(speedup * minMeasurableSlotGrowth * float64(s.baseline.slotCount))))
 	default:
@@ -242,7 +266,7 @@ func (s *SlotScaler) evaluateScaleUp(isKeepingUp bool) {
 	}
 }
 
-// revertScaleUp ends the trial, reduces the wanted slots to the given number, and pauses further growth.
+// revertScaleUp ends the evaluation, reduces the wanted slots to the given number, and starts the cooldown.
 func (s *SlotScaler) revertScaleUp(slots int) {
 	s.scaleUpCooldown = min(max(2*s.scaleUpCooldown, minScaleUpCooldown), maxScaleUpCooldown)
 	s.wantedSlots = min(slots, s.wantedSlots)
@@ -261,9 +285,9 @@ func (s *SlotScaler) scaleUpGradually(needed int, sample LoadSample) {
 	s.wantedSlots = max(s.wantedSlots, min(needed, 2*s.baseline.slotCount))
 }
 
-// scaleUpToArrivalRate asks in one step for enough slots to match the arrival rate, and for up to twice as many if there is a
-// backlog. It calculates with the cost per byte from before slots were added, because an overloaded service gets
-// slower with each added caller.
+// scaleUpToArrivalRate asks in one step for enough slots to match the arrival rate, and for up to twice as many if
+// there is a backlog. It calculates with the cost per byte from before slots were added, because an overloaded service
+// gets slower with each added caller.
 func (s *SlotScaler) scaleUpToArrivalRate(needed int, sample LoadSample) {
 	baseline := s.baseline
 	if baseline == nil && s.measuredWork.BundleCount > 0 {
@@ -272,8 +296,10 @@ func (s *SlotScaler) scaleUpToArrivalRate(needed int, sample LoadSample) {
 	if baseline == nil || !sample.IsCostStable || s.IsScaleUpPaused() {
 		return
 	}
+
 	slotsForArrivals := math.Ceil(s.arrivalBytesPerSecond / targetUtilization * min(sample.SecondsPerByte, baseline.secondsPerByte))
-	if slots := min(needed, int(min(2*slotsForArrivals, float64(maxSlotGrowthFactor*baseline.slotCount)))); slots > max(s.WantedSlots(), 2*baseline.slotCount) {
+	slots := min(needed, int(min(2*slotsForArrivals, float64(maxSlotGrowthFactor*baseline.slotCount))))
+	if slots > max(s.WantedSlots(), 2*baseline.slotCount) { // leave smaller increases to scaleUpGradually
 		s.wantedSlots = slots
 		s.baseline = baseline
 	}
@@ -291,6 +317,7 @@ func (s *SlotScaler) scaleDownIfSpare(needed int, sample LoadSample) {
 		s.peakNeededSlots = 0
 		return
 	}
+
 	s.overprovisionedFor += sample.Elapsed
 	s.peakNeededSlots = max(s.peakNeededSlots, needed)
 	if s.overprovisionedFor >= scaleDownDelay {

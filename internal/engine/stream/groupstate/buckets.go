@@ -1,6 +1,6 @@
 // Package groupstate holds a stream's state by key, so that an epoch's cost depends only on the keys that it changes.
-// Groups holds rows, and Seen holds only keys. Both live in memory, and can take a snapshot without copying their
-// content.
+// Groups holds rows, and DistinctKeys holds only keys. Both live in memory, and can take a snapshot without copying
+// their content.
 package groupstate
 
 import (
@@ -19,6 +19,7 @@ var hashSeed = maphash.MakeSeed()
 // replaced, but its existing bytes are never modified, so a snapshot can share them.
 type windowsByStart map[int64]*hashedWindow
 
+// hashedWindow holds the state of one window. Each bucket is the concatenation of its encoded rows or key digests.
 type hashedWindow struct {
 	buckets map[uint32][]byte
 	size    Size

@@ -12,9 +12,11 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
+// This file converts between Arrow columns and the compact row encoding in which Groups keeps its state.
+//
 // An encoded value starts with a varint, which is 0 for NULL and otherwise the value's length plus 1. The value's
-// bytes, elements or fields follow. A number is stored without its high zero bytes. A boolean is stored in the
-// length alone: 0 for false and 1 for true.
+// bytes, elements or fields follow. A number is stored in little-endian order without its high zero bytes, so the int64
+// 5 becomes {2, 5}. A boolean is stored in the length alone, which is 0 for false and 1 for true.
 
 // SupportsTypes reports whether Groups can hold columns of these types.
 func SupportsTypes(fields []arrow.Field) bool {
@@ -34,7 +36,7 @@ func SupportsTypes(fields []arrow.Field) bool {
 // rowEncoder appends the encoding of one row's value to a buffer.
 type rowEncoder func(to []byte, row int) []byte
 
-// newColumnsEncoder returns an encoder for several columns. If key is true, floats that SQL considers equal, such as
+// newColumnsEncoder returns an encoder for several columns. If isKey is true, floats that SQL considers equal, such as
 // -0 and +0, get the same encoding.
 func newColumnsEncoder(columns []arrow.Array, isKey bool) rowEncoder {
 	encoders := make([]rowEncoder, len(columns))
@@ -53,6 +55,7 @@ func newColumnsEncoder(columns []arrow.Array, isKey bool) rowEncoder {
 	}
 }
 
+// newNonNullEncoder returns an encoder for the values of a column that are not NULL.
 func newNonNullEncoder(column arrow.Array, isKey bool) rowEncoder {
 	switch c := column.(type) {
 	case *array.Boolean:
@@ -96,6 +99,8 @@ func newNonNullEncoder(column arrow.Array, isKey bool) rowEncoder {
 			}
 		}
 	}
+
+	// All remaining types have a fixed width, and so have floats that are not part of a key.
 	data := column.Data()
 	width := column.DataType().(arrow.FixedWidthDataType).BitWidth() / 8
 	return func(to []byte, row int) []byte {
@@ -141,6 +146,7 @@ type columnDecoder struct {
 	children             []*columnDecoder
 }
 
+// newDecoders returns one empty decoder for each field.
 func newDecoders(fields []arrow.Field) (decoders []*columnDecoder) {
 	for _, f := range fields {
 		d := &columnDecoder{typ: f.Type, typeID: f.Type.ID(), offsets: []int32{0}}
@@ -166,6 +172,7 @@ func (d *columnDecoder) decodeValue(from []byte) []byte {
 		d.nullCount++
 	}
 	d.validityBitmap = appendBit(d.validityBitmap, d.rowCount, valid)
+
 	switch d.typeID {
 	case arrow.BOOL:
 		d.data = appendBit(d.data, d.rowCount, n == 1)
@@ -187,13 +194,14 @@ func (d *columnDecoder) decodeValue(from []byte) []byte {
 			}
 		}
 	default:
-		d.data = append(append(d.data, from[:n]...), make([]byte, d.valueBytes-n)...)
+		d.data = append(append(d.data, from[:n]...), make([]byte, d.valueBytes-n)...) // restore the high zero bytes
 		from = from[n:]
 	}
 	d.rowCount++
 	return from
 }
 
+// appendBit adds a bit to a bitmap whose current length in bits is at.
 func appendBit(bits []byte, at int, set bool) []byte {
 	if at%8 == 0 {
 		bits = append(bits, 0)
@@ -216,11 +224,14 @@ func (d *columnDecoder) buildArray() arrow.ArrayData {
 	case arrow.STRUCT:
 		buffers = buffers[:1]
 	}
+
 	var children []arrow.ArrayData
 	for _, child := range d.children {
 		children = append(children, child.buildArray())
 	}
 	built := array.NewData(d.typ, d.rowCount, buffers, children, d.nullCount, 0)
+
+	// The array now owns the buffers, so the next array needs new ones.
 	d.rowCount = 0
 	d.nullCount = 0
 	d.validityBitmap = nil

@@ -14,7 +14,8 @@ import (
 // keyDigestBytes is how many bytes of a key's SHA-256 are stored in place of the key.
 const keyDigestBytes = 16
 
-// DistinctKeys is a set of keys, each in a window.
+// DistinctKeys is the set of keys that a stream has seen in each window, for dropping duplicates. It stores a digest in
+// place of each key, so its size doesn't depend on the keys' length.
 type DistinctKeys struct{ windows windowsByStart }
 
 // NewDistinctKeys returns an empty set.
@@ -28,6 +29,7 @@ func (k *DistinctKeys) Add(start, distance int64, key []byte) bool {
 	if !k.addDigest(start, digest) {
 		return false
 	}
+
 	hasNeighbours := distance != 0 && start != NoWindow
 	return !hasNeighbours || !k.hasDigest(start-distance, digest) && !k.hasDigest(start+distance, digest)
 }
@@ -37,6 +39,7 @@ func (k *DistinctKeys) hasDigest(start int64, digest []byte) bool {
 	return w != nil && bytes.Contains(w.buckets[bucketIndex(maphash.Bytes(hashSeed, digest))], digest)
 }
 
+// addDigest adds a digest to the window that begins at start, and reports whether it is new there.
 func (k *DistinctKeys) addDigest(start int64, digest []byte) bool {
 	w := k.windows.getOrCreate(start)
 	index := bucketIndex(maphash.Bytes(hashSeed, digest))
@@ -62,14 +65,15 @@ func (k *DistinctKeys) Snapshot() func(io.Writer) error {
 	encodeHeader := func(start, keys int64) []byte {
 		return binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, uint64(start)), uint64(keys))
 	}
-	var parts [][]byte
+	var segments [][]byte
 	for start, w := range k.windows {
-		parts = slices.AppendSeq(append(parts, encodeHeader(start, w.size.Rows)), maps.Values(w.buckets))
+		segments = slices.AppendSeq(append(segments, encodeHeader(start, w.size.Rows)), maps.Values(w.buckets))
 	}
+
 	return func(to io.Writer) error {
 		buffered := bufio.NewWriterSize(to, snapshotBatchBytes)
-		for _, part := range append(parts, encodeHeader(0, 0)) {
-			if _, err := buffered.Write(part); err != nil {
+		for _, segment := range append(segments, encodeHeader(0, 0)) {
+			if _, err := buffered.Write(segment); err != nil {
 				return err
 			}
 		}

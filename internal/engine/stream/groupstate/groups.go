@@ -12,9 +12,14 @@ import (
 )
 
 // Groups holds rows grouped by key. The rows of a group stay in the order in which they were added. A group is
-// "pending" from the time it changes until the next Commit. Otherwise it is "written".
+// "pending" from the time it changes until the next call to MarkAllWritten. Otherwise it is "written".
 //
-// A row is encoded as a tag, its key and its other columns. The tag is one byte of the key's hash.
+// In a typical epoch, the caller adds rows with Add, computes results from SnapshotPending, and calls MarkAllWritten.
+// Add does no lookup, so a group that has just changed may have its old rows in writtenGroups and its new rows in
+// pendingGroups. Every method that reads the rows therefore calls collectPendingRows first, which reunites them.
+//
+// A row is encoded as a tag, its key and its other columns. The tag is one byte of the key's hash, and lets a lookup
+// skip most rows without comparing their keys.
 type Groups struct {
 	// ScannedRows counts the rows that lookups have scanned.
 	ScannedRows int64
@@ -22,12 +27,12 @@ type Groups struct {
 	schema                       *arrow.Schema
 	keyColumnCount               int
 	writtenGroups, pendingGroups windowsByStart
-	isPendingCollected           bool // gather has moved all rows of the pending groups into the pending field
-	hasMultiRowGroup             bool // some pending group has several rows; valid only if gathered is true
+	isPendingCollected           bool // no pending group has rows in writtenGroups
+	hasMultiRowGroup             bool // some pending group has several rows; valid only if isPendingCollected is true
 }
 
-// NewGroups returns an empty Groups. The argument keys is the number of leading columns that form the key. The
-// whole schema must pass Supports.
+// NewGroups returns an empty Groups whose key consists of the first keyColumnCount columns. The whole schema must pass
+// SupportsTypes.
 func NewGroups(schema *arrow.Schema, keyColumnCount int) *Groups {
 	return &Groups{schema: schema, keyColumnCount: keyColumnCount, writtenGroups: windowsByStart{}, pendingGroups: windowsByStart{}}
 }
@@ -39,10 +44,12 @@ func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
 	if pending {
 		to = g.pendingGroups
 	}
+
 	columns := batch.Columns()
 	startColumn := g.schema.NumFields()
 	encodeKey := newColumnsEncoder(columns[:g.keyColumnCount], true)
 	encodeValues := newColumnsEncoder(columns[g.keyColumnCount:startColumn], false)
+
 	var key, values, row []byte
 	for i, start := range columns[startColumn].(*array.Int64).Int64Values() {
 		key = encodeKey(key[:0], i)
@@ -56,20 +63,21 @@ func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
 	g.isPendingCollected = false
 }
 
-// cutRow returns the parts of a bucket's first row, and the rows after it.
+// cutRow returns the encoded key and values of a bucket's first row, and the rows after it.
 func cutRow(bucket []byte) (key, values, after []byte) {
 	n, key := cutLength(bucket[1:])
 	m, values := cutLength(key[n:])
 	return key[:n], values[:m], values[m:]
 }
 
-// collectPendingRows collects all rows of each pending group in g.pending, with the previously written rows first.
+// collectPendingRows collects all rows of each pending group in pendingGroups, with the previously written rows first.
 func (g *Groups) collectPendingRows() {
 	if g.isPendingCollected {
 		return
 	}
 	g.isPendingCollected = true
 	g.hasMultiRowGroup = false
+
 	var keys bucketKeySet
 	for start, pending := range g.pendingGroups {
 		written := g.writtenGroups.getOrCreate(start)
@@ -87,10 +95,10 @@ func (g *Groups) collectPendingRows() {
 	}
 }
 
-// partitionBucket splits a bucket's rows into two new slices: found has the rows whose key is in the set, and others has
-// the rest. If no row matches, it copies nothing and returns nil.
+// partitionBucket splits a bucket's rows into two new slices: found has the rows whose key is in the set, and others
+// has the rest. If no row matches, it copies nothing and returns nil.
 func (g *Groups) partitionBucket(bucket []byte, keys *bucketKeySet) (found, others []byte, rows int64) {
-	uncopied := bucket
+	uncopied := bucket // the rows after the last match, which are copied to others in one piece
 	for left := bucket; len(left) > 0; g.ScannedRows++ {
 		key, _, after := cutRow(left)
 		if keys.has(left[0], key) {
@@ -104,6 +112,7 @@ func (g *Groups) partitionBucket(bucket []byte, keys *bucketKeySet) (found, othe
 		}
 		left = after
 	}
+
 	if rows == 0 {
 		return nil, nil, 0
 	}
@@ -112,7 +121,7 @@ func (g *Groups) partitionBucket(bucket []byte, keys *bucketKeySet) (found, othe
 
 // bucketKeySet holds the distinct keys of one bucket.
 type bucketKeySet struct {
-	hasHashTag [256]bool
+	hasHashTag [256]bool // some key in the set has this tag
 	keys       [][]byte
 }
 
@@ -143,7 +152,7 @@ func (g *Groups) CountPendingRows() (rows int64, hasMultiRowGroup bool) {
 	return g.pendingGroups.totalSize().Rows, g.hasMultiRowGroup
 }
 
-// SnapshotPending returns a snapshot of the pending groups. It omits windows whose start time is greater than last.
+// SnapshotPending returns a snapshot of the pending groups. It omits windows whose start time is greater than maxStart.
 func (g *Groups) SnapshotPending(maxStart int64) processor.Records {
 	g.collectPendingRows()
 	return g.snapshot(g.pendingGroups, maxStart)
@@ -156,7 +165,8 @@ func (g *Groups) SnapshotWritten() processor.Records {
 }
 
 // CompactPending passes the rows of the pending groups to the function combine, and replaces them with its result. The
-// result must have the columns that Add expects. After an error, some rows are missing from g.
+// result must have one row for each group, and the columns that Add expects. After an error, some rows are missing from
+// g.
 func (g *Groups) CompactPending(combine func(processor.Records) processor.Records) error {
 	rows := g.SnapshotPending(NoWindow)
 	clear(g.pendingGroups)
@@ -190,8 +200,8 @@ func (g *Groups) MarkAllPending() {
 	g.isPendingCollected = false
 }
 
-// WindowStartsBefore returns the start times of the windows that begin before the given time, in any order. A start time may
-// occur twice.
+// WindowStartsBefore returns the start times of the windows that begin before the given time, in any order. A start
+// time may occur twice.
 func (g *Groups) WindowStartsBefore(before int64) []int64 {
 	return append(g.writtenGroups.startsBefore(before), g.pendingGroups.startsBefore(before)...)
 }
@@ -222,6 +232,7 @@ func (g *Groups) snapshot(windows windowsByStart, maxStart int64) processor.Reco
 			buckets = slices.AppendSeq(buckets, maps.Values(windows[start].buckets))
 		}
 	}
+
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		decoders := newDecoders(g.schema.Fields())
 		size := 0
@@ -234,6 +245,7 @@ func (g *Groups) snapshot(windows windowsByStart, maxStart int64) processor.Reco
 				for _, d := range decoders[g.keyColumnCount:] {
 					values = d.decodeValue(values)
 				}
+
 				size = size + len(bucket) - len(after)
 				bucket = after
 				if size < snapshotBatchBytes {

@@ -9,22 +9,25 @@ import (
 var ErrMalformed = errors.New("the other worker sent a malformed message")
 
 // Codec either writes fields to a message or reads them from a message, so a single function can define both the
-// encoding and the decoding. Encoding never modifies the fields.
+// encoding and the decoding. For example, a function that calls Int(c, &r.ID) and then Bytes(c, &r.Text) can be passed
+// to both Encode and Decode. Fields have no names or tags, so only their order identifies them.
+//
+// Encoding never modifies the values. The first error is recorded, and Encode or Decode returns it at the end.
 type Codec struct {
 	// IsDecoding is true when decoding, and false when encoding.
 	IsDecoding bool
-	fields     Message
+	fields     Message // the fields written so far, or those that remain to be read
 	err        error
 }
 
-// Encode calls fields with a writing Codec, and returns the resulting message.
+// Encode calls visitFields with a writing Codec, and returns the resulting message.
 func Encode(visitFields func(*Codec)) (Message, error) {
 	c := &Codec{}
 	visitFields(c)
 	return c.fields, c.err
 }
 
-// Decode calls fields with a Codec that reads from m.
+// Decode calls visitFields with a Codec that reads from m. It returns ErrMalformed if fields are missing or left over.
 func Decode(m Message, visitFields func(*Codec)) error {
 	c := &Codec{IsDecoding: true, fields: m}
 	visitFields(c)
@@ -49,14 +52,15 @@ func Bytes[T ~string | ~[]byte](c *Codec, v *T) {
 	case len(c.fields) == 0:
 		c.RecordError(ErrMalformed)
 	default:
-		*v, c.fields = T(c.fields[0]), c.fields[1:]
+		*v = T(c.fields[0])
+		c.fields = c.fields[1:]
 	}
 }
 
 // Int reads or writes an integer field.
 func Int[T ~int | ~int32 | ~int64 | ~uint64](c *Codec, v *T) {
 	field := binary.AppendVarint(nil, int64(*v))
-	Bytes(c, &field)
+	Bytes(c, &field) // when decoding, this replaces field
 	if c.IsDecoding {
 		n, size := binary.Varint(field)
 		*v = T(n)
@@ -89,15 +93,17 @@ func List[T any](c *Codec, list *[]T, item func(*Codec, *T)) {
 	if !PresenceFlag(c, *list != nil) {
 		return
 	}
+
 	n := len(*list)
 	Int(c, &n)
 	if c.IsDecoding {
-		if n < 0 || n > len(c.fields) {
+		if n < 0 || n > len(c.fields) { // every item needs at least one field
 			c.RecordError(ErrMalformed)
 			return
 		}
 		*list = make([]T, n)
 	}
+
 	for i := 0; i < n && c.err == nil; i++ {
 		item(c, &(*list)[i])
 	}
@@ -112,6 +118,8 @@ func Map[T any](c *Codec, m *map[string]T, value func(*Codec, *T)) {
 	for name := range *m {
 		names = append(names, name)
 	}
+
+	// When decoding, names starts out empty, and List fills it.
 	List(c, &names, func(c *Codec, name *string) {
 		Bytes(c, name)
 		v := (*m)[*name]

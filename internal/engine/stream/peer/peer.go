@@ -1,5 +1,6 @@
-// Package peer carries messages between a stream's driver and one executor. It bounds their size, and
-// notices when the other end has died or is frozen. Package stream decides what the messages mean.
+// Package peer carries messages between a stream's driver and one executor. It limits their size, and detects when the
+// other end has died or is frozen: both ends send pings, and an end that receives nothing for about five seconds
+// closes the connection. Package stream decides what the messages mean.
 package peer
 
 import (
@@ -14,10 +15,10 @@ import (
 )
 
 const (
-	// maxMessageBytes limits the size of a message. Each part counts as its length plus fieldOverheadBytes.
+	// maxMessageBytes limits the size of a message. Each field counts as its length plus fieldOverheadBytes.
 	maxMessageBytes, fieldOverheadBytes = 1 << 30, 256
 	// bufferBytes is the size of the read and write buffers. It also limits how much memory is allocated for a
-	// message part before the part's bytes arrive.
+	// field before the field's bytes arrive.
 	bufferBytes = 32 << 10
 	// pingInterval is the time between pings.
 	pingInterval = 500 * time.Millisecond
@@ -33,8 +34,8 @@ var (
 	ErrTooLarge     = errors.New("a message between workers exceeds 1 GiB")
 )
 
-// Message is a list of parts. It is sent as the number of parts, followed by each part's length and bytes. A
-// message without parts is a ping.
+// Message is a list of fields. It is sent as the number of fields, followed by each field's length and bytes. A
+// message without fields is a ping.
 type Message [][]byte
 
 // Conn is one end of a connection. One goroutine must keep calling Receive, and any may call Send. The
@@ -56,6 +57,8 @@ func New(ctx context.Context, raw io.ReadWriteCloser) *Conn {
 	c := &Conn{writer: bufio.NewWriterSize(raw, bufferBytes)}
 	c.reader = bufio.NewReaderSize(livenessReader{raw, &c.missedPings}, bufferBytes)
 	c.ctx, c.cancel = context.WithCancelCause(ctx)
+
+	// Sending and monitoring need separate goroutines, because a ping can block if the other end is frozen.
 	c.goroutines.Go(func() { c.runEveryPingInterval(c.ping) })
 	c.goroutines.Go(func() {
 		defer raw.Close()
@@ -116,6 +119,7 @@ func (c *Conn) ping() {
 	}
 }
 
+// writeMessage writes and flushes a message. The caller must hold sendLock.
 func (c *Conn) writeMessage(m Message) {
 	c.writeUvarint(len(m))
 	for _, field := range m {
@@ -143,6 +147,7 @@ func (c *Conn) Receive() (m Message, err error) {
 	return m, nil
 }
 
+// readMessage reads one message, which may be a ping.
 func readMessage(from *bufio.Reader) (m Message, err error) {
 	fieldCount, err := binary.ReadUvarint(from)
 	if err != nil {
@@ -151,6 +156,7 @@ func readMessage(from *bufio.Reader) (m Message, err error) {
 	if fieldCount > maxMessageBytes/fieldOverheadBytes {
 		return nil, ErrTooLarge
 	}
+
 	remainingBytes := maxMessageBytes - fieldCount*fieldOverheadBytes
 	for range fieldCount {
 		size, err := binary.ReadUvarint(from)
@@ -160,6 +166,8 @@ func readMessage(from *bufio.Reader) (m Message, err error) {
 		if size > remainingBytes {
 			return nil, ErrTooLarge
 		}
+
+		// Don't trust the announced size: allocate in steps that at most double the bytes that have really arrived.
 		var field []byte
 		for have := 0; have < int(size); have = len(field) {
 			field = append(field, make([]byte, min(int(size)-have, max(have, bufferBytes)))...)

@@ -5,8 +5,15 @@ import (
 	"time"
 )
 
-// MaxBundlesPerExecutor is how many bundles may be assigned to a remote executor at once: one bundle runs while the next is in
-// transit. The driver's own executor gets only one bundle at a time. Queue.MaxConcurrentBundles overrides both limits.
+// This file assigns bundles to executors. The local executor runs on the driver's slot, and remote executors run on
+// other slots. A run is one execution of a bundle. It ends when the caller passes it to RecordResult or ReleaseBundle.
+//
+// With Queue.Speculate, a run that takes twice as long as expected becomes a straggler. A bundle whose runs are all
+// stragglers is assigned again, and the first result counts.
+
+// MaxBundlesPerExecutor is how many bundles may be assigned to a remote executor at once: one bundle runs while the
+// next is in transit. The driver's own executor gets only one bundle at a time. Queue.MaxConcurrentBundles overrides
+// both limits.
 const MaxBundlesPerExecutor = 2
 
 // ExecutorID identifies an executor in one queue. It is never 0.
@@ -15,8 +22,8 @@ type ExecutorID uint64
 type executor[T any] struct {
 	id      ExecutorID
 	isLocal bool // the executor runs on the driver's slot
-	hasLeft bool // Leave was called, so the executor gets no more bundles
-	// inFlight lists the bundles that this executor has not answered yet, including bundles that another executor has
+	hasLeft bool // RemoveExecutor was called, so the executor gets no more bundles
+	// inFlight lists the bundles that this executor has not finished yet, including bundles that another executor has
 	// finished first.
 	inFlight []*Entry[T]
 }
@@ -28,7 +35,7 @@ type bundleRun struct {
 	stragglerAt time.Time // when the run starts to count as a straggler
 }
 
-// AddExecutor adds an executor. Set own if the executor runs on the driver's slot.
+// AddExecutor adds an executor. Set isLocal if the executor runs on the driver's slot.
 func (q *Queue[T]) AddExecutor(isLocal bool) ExecutorID {
 	q.lastExecutorID++
 	q.executors = append(q.executors, &executor[T]{id: q.lastExecutorID, isLocal: isLocal})
@@ -48,26 +55,28 @@ func (q *Queue[T]) SlotCount() int {
 
 // IsDrained reports whether the queue is empty, and nothing runs on the driver's slot.
 func (q *Queue[T]) IsDrained() bool {
-	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.isLocal && len(x.inFlight) > 0 })
+	isBusyLocal := func(x *executor[T]) bool { return x.isLocal && len(x.inFlight) > 0 }
+	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, isBusyLocal)
 }
 
-// RemoveExecutor stops assigning bundles to an executor. The caller must still call Answer or Return for each bundle that the
-// executor has.
+// RemoveExecutor stops assigning bundles to an executor. The caller must still call RecordResult or ReleaseBundle for
+// each bundle that the executor has.
 func (q *Queue[T]) RemoveExecutor(id ExecutorID) {
 	q.updateExecutor(id, func(x *executor[T]) { x.hasLeft = true })
 }
 
-// ReleaseBundle takes a bundle back from an executor. The bundle runs again unless it already has an answer.
+// ReleaseBundle takes a bundle back from an executor. The bundle runs again unless it already has a result.
 func (q *Queue[T]) ReleaseBundle(id ExecutorID, entryID EntryID) {
 	q.updateExecutor(id, func(x *executor[T]) {
 		if i := slices.IndexFunc(x.inFlight, func(e *Entry[T]) bool { return e.ID == entryID }); i >= 0 {
-			x.inFlight[i].activeRuns = slices.DeleteFunc(x.inFlight[i].activeRuns, func(r bundleRun) bool { return r.executorID == id })
+			e := x.inFlight[i]
+			e.activeRuns = slices.DeleteFunc(e.activeRuns, func(r bundleRun) bool { return r.executorID == id })
 			x.inFlight = slices.Delete(x.inFlight, i, i+1)
 		}
 	})
 }
 
-// updateExecutor applies a change to an executor. It then removes the executor if it has left and has no unanswered
+// updateExecutor applies a change to an executor. It then removes the executor if it has left and has no unfinished
 // bundles.
 func (q *Queue[T]) updateExecutor(id ExecutorID, change func(*executor[T])) {
 	i := slices.IndexFunc(q.executors, func(x *executor[T]) bool { return x.id == id })
@@ -92,13 +101,18 @@ func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 	q.scheduleLastTries()
 	outage := q.scanOutage()
 	probe, probeAt := q.nextOutageProbe(outage)
-	if isNewBundleOverdue := probe == nil && !probeAt.IsZero() && now.Sub(probeAt) > maxProbeBackoff; isNewBundleOverdue {
+	// If the probe needs a new bundle that the caller has not supplied in time, probe a held record instead.
+	isNewBundleOverdue := probe == nil && !probeAt.IsZero() && now.Sub(probeAt) > maxProbeBackoff
+	if isNewBundleOverdue {
 		probe = outage.leastRecentlyTried
 	}
+
 	for _, e := range q.entries {
-		if e.isDone || slices.ContainsFunc(e.activeRuns, func(r bundleRun) bool { return !q.isStraggler(r, now) }) {
+		isOnSchedule := func(r bundleRun) bool { return !q.isStraggler(r, now) }
+		if e.isDone || slices.ContainsFunc(e.activeRuns, isOnSchedule) {
 			continue
 		}
+
 		kind := NormalRun
 		switch {
 		case e.awaitsLastTry:
@@ -108,11 +122,13 @@ func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 		case e.isHeld, q.isSuspendedByOutage(outage):
 			continue
 		}
+
 		x := q.chooseExecutor(e, now)
 		if x == nil {
 			continue
 		}
-		// Only a fresh run gets a new run number and Try. A speculative copy of a straggler shares both with the
+
+		// Only a fresh run gets a new run number and RunKind. A speculative copy of a straggler shares both with the
 		// original run.
 		if len(e.activeRuns) == 0 {
 			q.startedRunCount++
@@ -120,18 +136,23 @@ func (q *Queue[T]) AssignBundles(now time.Time) (assignments []Assignment[T]) {
 			e.latestRun = q.startedRunCount
 		}
 		x.inFlight = append(x.inFlight, e)
-		stragglerAt := now
-		runsSerially := x.inFlight
-		if q.MaxConcurrentBundles > 1 {
-			runsSerially = []*Entry[T]{e}
-		}
-		for _, bundle := range runsSerially {
-			stragglerAt = stragglerAt.Add(2 * bundle.expectedDuration)
-		}
-		e.activeRuns = append(e.activeRuns, bundleRun{executorID: x.id, isLocal: x.isLocal, stragglerAt: stragglerAt})
+		e.activeRuns = append(e.activeRuns, bundleRun{executorID: x.id, isLocal: x.isLocal, stragglerAt: q.stragglerDeadline(x, e, now)})
 		assignments = append(assignments, Assignment[T]{Executor: x.id, Bundle: e})
 	}
 	return assignments
+}
+
+// stragglerDeadline returns when the run of e, which was just added to x.inFlight, becomes a straggler. An executor
+// runs its bundles one after another, so the earlier ones count too, unless bundles run concurrently.
+func (q *Queue[T]) stragglerDeadline(x *executor[T], e *Entry[T], now time.Time) time.Time {
+	if q.MaxConcurrentBundles > 1 {
+		return now.Add(2 * e.expectedDuration)
+	}
+	deadline := now
+	for _, bundle := range x.inFlight {
+		deadline = deadline.Add(2 * bundle.expectedDuration)
+	}
+	return deadline
 }
 
 func (q *Queue[T]) isStraggler(r bundleRun, now time.Time) bool {
@@ -148,6 +169,7 @@ func (q *Queue[T]) chooseExecutor(e *Entry[T], now time.Time) (best *executor[T]
 			best = x
 		}
 	}
+
 	if q.MaxConcurrentBundles > 1 && totalInFlight >= q.MaxConcurrentBundles {
 		return nil
 	}
@@ -164,7 +186,10 @@ func (q *Queue[T]) canAcceptBundle(x *executor[T], now time.Time) bool {
 	case len(x.inFlight) >= MaxBundlesPerExecutor, q.NoPrefetch:
 		return false
 	}
-	return !x.isLocal && !slices.ContainsFunc(x.inFlight[0].activeRuns, func(r bundleRun) bool { return r.executorID == x.id && q.isStraggler(r, now) })
+
+	// A remote executor may prefetch a second bundle, unless its current run is a straggler.
+	isStragglerHere := func(r bundleRun) bool { return r.executorID == x.id && q.isStraggler(r, now) }
+	return !x.isLocal && !slices.ContainsFunc(x.inFlight[0].activeRuns, isStragglerHere)
 }
 
 // mayStartRun reports whether x may start another run of e. A bundle normally has at most two runs at once. Both may
@@ -177,8 +202,8 @@ func (x *executor[T]) mayStartRun(e *Entry[T]) bool {
 	return len(e.activeRuns) < 2 || x.isLocal && !slices.ContainsFunc(e.activeRuns, func(r bundleRun) bool { return r.isLocal })
 }
 
-// NextWakeupAt returns the next time at which a probe is due or a bundle becomes a straggler. It returns the zero time if
-// neither lies in the future.
+// NextWakeupAt returns the next time at which a probe is due or a bundle becomes a straggler. It returns the zero time
+// if neither lies in the future.
 func (q *Queue[T]) NextWakeupAt(now time.Time) (next time.Time) {
 	if _, at := q.nextOutageProbe(q.scanOutage()); at.After(now) {
 		next = at
@@ -186,6 +211,7 @@ func (q *Queue[T]) NextWakeupAt(now time.Time) (next time.Time) {
 	if !q.Speculate {
 		return next
 	}
+
 	for _, e := range q.entries {
 		for _, r := range e.activeRuns {
 			if r.stragglerAt.After(now) && (next.IsZero() || r.stragglerAt.Before(next)) {

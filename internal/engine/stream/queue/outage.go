@@ -6,32 +6,36 @@ import (
 	"time"
 )
 
-// When a call fails, either the record is bad or the called service is down. Until it knows which, the queue
-// holds the record back and applies no later answers. It finds out by these rules:
+// This file tells bad records from outages. When a step's call fails, either the record is bad or the called service is
+// down. Until the queue can tell which, it holds the record back and applies no later results. These rules decide:
 //
-//   - A held record gets its last try after a call of the same step has succeeded in a later run.
+//   - A held record gets its last try after a call of the same step has succeeded in a later run. If it fails again,
+//     it is bad, and the caller makes it a dead letter.
 //   - If a held record succeeds, there was an outage. The failures of the other held records then don't count.
-//   - After several failures in a row (see Several), only test runs, called probes, are started, one at a time.
+//   - After OutageFailureThreshold failures in a row, only test runs, called probes, are started, one at a time.
 //     Some probes try later records, because the held records may all be bad. Other probes try held records,
 //     because a later record may never arrive.
 //
-// Runs are numbered in the order in which they start.
+// Runs are numbered in the order in which they start. For example, suppose that record A fails in run 1 and is held.
+// If record B succeeds in run 2, the service works, so run 3 is A's last try. If B and C fail too, probing begins.
 
 const (
 	// OutageFailureThreshold is how many records in a row must fail to suggest an outage.
 	OutageFailureThreshold = 3
-	// maxBadRecordStreak limits Queue.streak.
+	// maxBadRecordStreak limits outageDetector.badRecordStreak.
 	maxBadRecordStreak = 1000
 	// The pause before a probe is a quarter of the time since the probing began, within these bounds.
 	minProbeBackoff, maxProbeBackoff = time.Millisecond, 5 * time.Second
 	// minHeldRetryBackoff is the shortest pause before a probe that retries a held record.
 	minHeldRetryBackoff = time.Second
-	// MaxSteps is the number of steps that fit into a Steps bit set.
+	// MaxSteps is the number of steps that fit into a StepSet.
 	MaxSteps = 64
 )
 
 // StepSet is a set of steps, with one bit for each.
 type StepSet uint64
+
+func (s StepSet) contains(step int) bool { return s&(1<<step) != 0 }
 
 // RunKind is the purpose of a run.
 type RunKind int
@@ -39,7 +43,7 @@ type RunKind int
 const (
 	// NormalRun is a normal run. It stops at the first record for which a call and all its retries fail.
 	NormalRun RunKind = iota
-	// OutageProbe is a run that tests whether an outage is over. Otherwise it behaves like Usual.
+	// OutageProbe is a run that tests whether an outage is over. Otherwise it behaves like NormalRun.
 	OutageProbe
 	// LastTry is a held record's final try. If the record fails again, it is bad.
 	LastTry
@@ -48,39 +52,44 @@ const (
 // recordFailure describes the failed calls of an entry that holds a single record.
 type recordFailure struct {
 	failedStep int
-	// firstFailedRun is the number of the run in which the record first failed. began is the number of the run whose
-	// failure caused the record to be held this time.
+	// firstFailedRun is the number of the run in which the record first failed. latestFailedRun is the number of the
+	// run whose failure caused the record to be held this time.
 	firstFailedRun, latestFailedRun uint64
-	// newestRunWhenHeld is the highest run number at the moment when the record was held. Only runs with a higher number are
-	// sure to have started after the failure.
+	// newestRunWhenHeld is the highest run number at the moment when the record was held. Only runs with a higher
+	// number are sure to have started after the failure.
 	newestRunWhenHeld uint64
 	// lastTriedRun is the number of the latest run that tried the record.
 	lastTriedRun uint64
-	// isHeld means that the record is waiting for another record's call to succeed. due means that the record is
-	// waiting for its last try.
+	// isHeld means that the record is waiting for another record's call to succeed. awaitsLastTry means that the record
+	// is waiting for its last try.
 	isHeld, awaitsLastTry bool
+}
+
+// isUnresolved reports whether the record has failed, and is either held or waiting for its last try.
+func (f recordFailure) isUnresolved() bool {
+	return f.isHeld || f.awaitsLastTry
 }
 
 // outageDetector is the state with which a queue detects outages and schedules probes.
 type outageDetector struct {
 	lastSuccessfulRun [MaxSteps]uint64 // for each step, the number of the latest run with a successful call
-	// badRecordStreak counts the consecutive records that were just dead-lettered as bad. It is added to the number of failures
-	// after which probing starts. In a long series of bad records, each successful call thus confirms more of them
-	// as bad than the previous one did.
+	// badRecordStreak counts the consecutive records that were just dead-lettered as bad. It is added to the number of
+	// failures after which probing starts. In a long series of bad records, each successful call thus confirms more of
+	// them as bad than the previous one did.
 	badRecordStreak int
 
 	waitStartedAt          time.Time // when the queue began to wait for a successful call; zero if no record is held
 	backoffStartedAt       time.Time // the time of the latest successful call, or of a later failed run that was not a probe
-	lastProbeAt            time.Time // like the field began, but also updated when a probe ends
-	lastProbeWasHeldRecord bool      // the latest probe tried a held record
+	lastProbeAt            time.Time // like backoffStartedAt, but also updated when a probe ends
+	lastProbeWasHeldRecord bool
 }
 
 // Outage describes the records that are held back because their calls failed.
 type Outage struct {
 	// StartedAt is when the queue began to wait for a successful call.
 	StartedAt time.Time
-	// HeldRecords is how many records are held until a call succeeds. ConsecutiveFailures is how many of them have failed since the
-	// latest successful call.
+	// HeldRecords is how many records are held until a call succeeds. ConsecutiveFailures is how many of them have
+	// failed since the latest successful call.
 	HeldRecords, ConsecutiveFailures int
 	// StepEverSucceeded means that the step that failed on the oldest held record has had at least one successful call.
 	StepEverSucceeded bool
@@ -95,17 +104,19 @@ type outageScan[T any] struct {
 	Outage
 	leastRecentlyTried *Entry[T] // the held record that was tried least recently
 	newestUnstarted    *Entry[T] // the newest bundle that is waiting to run and is not held
-	isProbeRunning     bool      // a probe is running
+	isProbeRunning     bool
 }
 
 // Outage describes the records that are held back because their calls failed. It returns the zero value if there
 // are none.
 func (q *Queue[T]) Outage() Outage { return q.scanOutage().Outage }
 
+// scanOutage summarizes the held records and the candidates for a probe. It changes nothing.
 func (q *Queue[T]) scanOutage() (s outageScan[T]) {
 	if q.waitStartedAt.IsZero() {
 		return s
 	}
+
 	isAnyRunning := false
 	for _, e := range q.entries {
 		isRunning := !e.isDone && len(e.activeRuns) > 0
@@ -122,12 +133,14 @@ func (q *Queue[T]) scanOutage() (s outageScan[T]) {
 	if s.HeldRecords == 0 {
 		return outageScan[T]{}
 	}
+
 	s.StartedAt = q.waitStartedAt
 	s.IsQueueFull = q.queuedBytes >= MaxQueuedBytes
 	s.NothingLeftToTry = !isAnyRunning && s.newestUnstarted == nil && (!q.HasMoreInput || s.IsQueueFull)
 	return s
 }
 
+// addHeldRecord counts a held record. The argument lastSuccessfulRun refers to the step that failed on the record.
 func (s *outageScan[T]) addHeldRecord(e *Entry[T], lastSuccessfulRun uint64) {
 	s.HeldRecords++
 	if s.HeldRecords == 1 {
@@ -154,31 +167,42 @@ func (q *Queue[T]) nextOutageProbe(outage outageScan[T]) (e *Entry[T], at time.T
 	if outage.HeldRecords == 0 || outage.isProbeRunning {
 		return nil, at
 	}
+
 	backoff := min(max(q.lastProbeAt.Sub(q.backoffStartedAt)/4, minProbeBackoff), maxProbeBackoff)
 	canAddBundle := q.HasMoreInput && !outage.IsQueueFull
-	canProbeLaterRecord := (q.isSuspendedByOutage(outage) || len(q.entries) >= MaxEntries) && (canAddBundle || outage.newestUnstarted != nil)
-	switch isHeldRecordsTurn := backoff >= minHeldRetryBackoff && !q.lastProbeWasHeldRecord; {
-	case !canProbeLaterRecord, isHeldRecordsTurn:
+	hasLaterRecord := canAddBundle || outage.newestUnstarted != nil
+	// Later records need a probe only if they can't run normally.
+	areNormalRunsBlocked := q.isSuspendedByOutage(outage) || len(q.entries) >= MaxEntries
+	// Once the backoff is long enough, probes alternate between held and later records.
+	isHeldRecordsTurn := backoff >= minHeldRetryBackoff && !q.lastProbeWasHeldRecord
+	// AddBundle marks a bundle that was admitted only to serve as a probe.
+	hasProbeBundle := outage.newestUnstarted != nil && outage.newestUnstarted.RunKind == OutageProbe
+
+	switch {
+	case !areNormalRunsBlocked, !hasLaterRecord, isHeldRecordsTurn:
 		return outage.leastRecentlyTried, q.lastProbeAt.Add(max(backoff, minHeldRetryBackoff))
-	case canAddBundle && (outage.newestUnstarted == nil || outage.newestUnstarted.RunKind != OutageProbe): // Cut marks a bundle that was added only for a probe
+	case canAddBundle && !hasProbeBundle:
 		return nil, q.lastProbeAt.Add(backoff)
 	}
 	return outage.newestUnstarted, q.lastProbeAt.Add(backoff)
 }
 
-// scheduleLastTries marks the held records that are due for their last try. Normally a record is due once a call has succeeded
-// in a run that started after the record failed. If nothing is left to probe with, a success in a run that
-// overlapped the failure is enough. Without this exception, the last results of a burst of input would be delayed
-// until the next burst.
+// scheduleLastTries marks the held records that are due for their last try. Normally a record is due once a call has
+// succeeded in a run that started after the record failed. If nothing is left to probe with, a success in a run that
+// overlapped the failure is enough. Without this exception, the last results of a burst of input would be delayed until
+// the next burst.
 func (q *Queue[T]) scheduleLastTries() {
 	outage := q.scanOutage()
 	if outage.HeldRecords == 0 {
 		q.waitStartedAt = time.Time{}
 		return
 	}
+
 	overlapCounts := outage.NothingLeftToTry && outage.ConsecutiveFailures < OutageFailureThreshold
 	for _, e := range q.entries {
-		if lastSuccess := q.lastSuccessfulRun[e.failedStep]; e.isHeld && !e.isDone && (lastSuccess > e.newestRunWhenHeld || overlapCounts && lastSuccess > e.firstFailedRun) {
+		lastSuccess := q.lastSuccessfulRun[e.failedStep]
+		stepWorks := lastSuccess > e.newestRunWhenHeld || overlapCounts && lastSuccess > e.firstFailedRun
+		if e.isHeld && !e.isDone && stepWorks {
 			e.isHeld = false
 			e.awaitsLastTry = true
 		}
@@ -188,19 +212,22 @@ func (q *Queue[T]) scheduleLastTries() {
 // ForceLastTries gives the held records their last try, although no call has succeeded.
 func (q *Queue[T]) ForceLastTries() {
 	for _, e := range q.entries {
-		e.isHeld, e.awaitsLastTry = false, e.awaitsLastTry || e.isHeld
+		e.awaitsLastTry = e.awaitsLastTry || e.isHeld
+		e.isHeld = false
 	}
 }
 
-// RecordSucceededSteps records which steps had a successful call in an entry's run. Call it for an entry that Answer has just
-// returned.
+// RecordSucceededSteps records which steps had a successful call in an entry's run. Call it for an entry that
+// RecordResult has just returned.
 func (q *Queue[T]) RecordSucceededSteps(e *Entry[T], steps StepSet, now time.Time) {
 	for step := range q.lastSuccessfulRun {
-		if steps&(1<<step) != 0 {
+		if steps.contains(step) {
 			q.lastSuccessfulRun[step] = max(q.lastSuccessfulRun[step], e.latestRun)
 		}
 	}
-	recovered := (e.isHeld || e.awaitsLastTry) && steps&(1<<e.failedStep) != 0
+
+	// In a last try, a success counts only if it was in the step that had failed.
+	recovered := e.isUnresolved() && steps.contains(e.failedStep)
 	e.hadSuccessfulCall = recovered || steps != 0 && !e.awaitsLastTry
 	if e.RunKind == OutageProbe {
 		q.lastProbeAt = now
@@ -209,8 +236,10 @@ func (q *Queue[T]) RecordSucceededSteps(e *Entry[T], steps StepSet, now time.Tim
 	if q.waitStartedAt.IsZero() && !e.awaitsLastTry {
 		return
 	}
+
+	// Restart the wait for the other failed records whose step has just worked.
 	for _, other := range q.entries {
-		if waits := !other.isDone && (other.isHeld || other.awaitsLastTry); !waits || steps&(1<<other.failedStep) == 0 {
+		if other.isDone || !other.isUnresolved() || !steps.contains(other.failedStep) {
 			continue
 		}
 		q.resetOutageTimers(now)
@@ -230,11 +259,11 @@ func (d *outageDetector) resetOutageTimers(now time.Time) {
 }
 
 // IsLastTry reports whether a failed run was the record's last try, which makes the record bad. If it returns false,
-// the caller must pass the record to Hold.
+// the caller must pass the record to HoldFailedRecord.
 func (e *Entry[T]) IsLastTry() bool { return e.RunKind == LastTry && e.awaitsLastTry }
 
-// ShouldSkipRetries reports whether an entry should run without retrying failed calls. This is true for a probe. It is also
-// true during a series of bad records, where the pauses before retries would add up.
+// ShouldSkipRetries reports whether an entry should run without retrying failed calls. This is true for a probe. It is
+// also true during a series of bad records, where the pauses before retries would add up.
 func (q *Queue[T]) ShouldSkipRetries(e *Entry[T]) bool {
 	return e.RunKind == OutageProbe || q.badRecordStreak >= OutageFailureThreshold
 }
@@ -248,35 +277,46 @@ type BundlePart[T any] struct {
 	Bytes int64
 }
 
-// HoldFailedRecord splits a bundle because a step has failed on one of its records. Call it for an entry that Answer has just
-// returned. The failed record becomes a held entry, and the records after it become new entries that still have to
-// run. The original entry keeps the records before the failed one, and is removed from the queue unless keep is
-// true.
+// HoldFailedRecord splits a bundle because a step has failed on one of its records. Call it for an entry that
+// RecordResult has just returned. The failed record becomes a held entry, and the records after it become new entries
+// that still have to run. The original entry keeps the records before the failed one, and is removed from the queue
+// unless keep is true.
 func (q *Queue[T]) HoldFailedRecord(e *Entry[T], keep bool, step int, now time.Time, record BundlePart[T], after ...BundlePart[T]) {
 	var added []*Entry[T]
 	for _, p := range append([]BundlePart[T]{record}, after...) {
-		// Give each part a new name, so that a late answer for the whole bundle is not accepted for a part.
+		// Give each part a new ID, so that a late result for the whole bundle is not accepted for a part.
 		q.lastEntryID.Sequence++
-		added = append(added, &Entry[T]{ID: q.lastEntryID, WindowBound: e.WindowBound, Value: p.Value, sizeBytes: p.Bytes, expectedDuration: e.expectedDuration})
+		added = append(added, &Entry[T]{
+			ID: q.lastEntryID, WindowBound: e.WindowBound, Value: p.Value, sizeBytes: p.Bytes, expectedDuration: e.expectedDuration,
+		})
 		e.sizeBytes -= p.Bytes
 	}
+
+	// Move the failure to the record's new entry. If the same step has failed on it again, its state is kept.
 	failure := e.recordFailure
-	if !failure.isHeld && !failure.awaitsLastTry || failure.failedStep != step {
-		failure = recordFailure{failedStep: step, firstFailedRun: failure.firstFailedRun, latestFailedRun: e.latestRun, newestRunWhenHeld: q.startedRunCount, isHeld: true}
+	if !failure.isUnresolved() || failure.failedStep != step {
+		failure = recordFailure{
+			failedStep: step, isHeld: true,
+			firstFailedRun: failure.firstFailedRun, latestFailedRun: e.latestRun, newestRunWhenHeld: q.startedRunCount,
+		}
 	}
 	failure.firstFailedRun = cmp.Or(failure.firstFailedRun, e.latestRun)
 	failure.lastTriedRun = e.latestRun
 	added[0].recordFailure = failure
 	e.recordFailure = recordFailure{}
+
 	at := slices.Index(q.entries, e)
 	q.entries = slices.Insert(q.entries, at+1, added...)
 	if !keep {
 		q.entries = slices.Delete(q.entries, at, at+1)
 		q.queuedBytes -= e.sizeBytes
 	}
+
+	// The first held record starts the wait. A later failure only restarts the backoff, unless it was a probe's.
 	if q.waitStartedAt.IsZero() {
 		q.resetOutageTimers(now)
 	} else if e.RunKind != OutageProbe {
-		q.backoffStartedAt, q.lastProbeAt = now, now
+		q.backoffStartedAt = now
+		q.lastProbeAt = now
 	}
 }

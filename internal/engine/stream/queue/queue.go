@@ -1,7 +1,15 @@
-// Package queue holds a stream's bundles from the time they are cut until their answers are applied. It decides
-// which executor runs a bundle, which answer counts, and in which order answers are applied and windows are closed.
-// It also decides whether a failed record is bad or waits for an outage to end. Package stream decides when to cut
-// bundles and close windows. The package never reads the current time; callers pass it in.
+// Package queue holds a stream's bundles from the time they are cut until their results are applied. A bundle is a
+// range of input records, which an executor runs through the stream's steps. The queue decides which executor runs a
+// bundle, which result counts, and in which order results are applied and windows are closed. It also decides whether
+// a failed record is bad or waits for an outage to end. Package stream decides when to cut bundles and close windows.
+// The package never reads the current time; callers pass it in.
+//
+// A bundle passes through these calls:
+//
+//  1. AddBundle appends it to the queue.
+//  2. AssignBundles gives it to an executor, and to another if the first is lost or slow (executors.go).
+//  3. RecordResult accepts its first result. If a record has failed, HoldFailedRecord splits it (outage.go).
+//  4. PopReady returns it after all earlier entries, regardless of the order in which the results arrived.
 package queue
 
 import (
@@ -29,8 +37,8 @@ type EntryID struct {
 // Entry is a bundle, or an order to close windows.
 type Entry[T any] struct {
 	ID EntryID
-	// IsWindowClose marks an entry that is not a bundle, but closes the windows that start before Bound. In a bundle, rows
-	// are late if their window starts before Bound.
+	// IsWindowClose marks an entry that is not a bundle, but closes the windows that start before WindowBound. In a
+	// bundle, rows are late if their window starts before WindowBound.
 	IsWindowClose bool
 	WindowBound   watermark.UnixMicros
 	// Value is the caller's data. The queue doesn't look at it.
@@ -41,18 +49,18 @@ type Entry[T any] struct {
 	recordFailure
 	latestRun         uint64        // the number of the latest run
 	hadSuccessfulCall bool          // a call has succeeded in the latest run
-	isDone            bool          // the entry has its answer, or needs none
-	sizeBytes         int64         // the size of the input and the answer
+	isDone            bool          // the entry has its result, or needs none
+	sizeBytes         int64         // the size of the input and the result
 	expectedDuration  time.Duration // the expected duration of one run
-	activeRuns        []bundleRun   // the runs that have not returned an answer yet
+	activeRuns        []bundleRun   // the runs that have not returned a result yet
 }
 
 // Queue holds entries in the order in which they were added.
 type Queue[T any] struct {
 	// Speculate enables speculative execution: a bundle gets a second run when it takes twice as long as expected.
 	Speculate bool
-	// MaxConcurrentBundles, if above 1, limits how many bundles run at once across all executors. It replaces the limit per
-	// executor.
+	// MaxConcurrentBundles, if above 1, limits how many bundles run at once across all executors. It replaces the limit
+	// per executor.
 	MaxConcurrentBundles int
 	// NoPrefetch means that no bundle is queued at an executor, where it could get stuck behind a slow bundle.
 	NoPrefetch bool
@@ -90,19 +98,22 @@ func (q *Queue[T]) UnstartedBytes() (bytes int64) {
 	return bytes
 }
 
-// MaxCloseBound returns the highest bound that was passed to Close, or clock.MinTime if Close was never called.
+// MaxCloseBound returns the highest bound that was passed to AddWindowClose, or watermark.MinTime if there is none.
 func (q *Queue[T]) MaxCloseBound() watermark.UnixMicros { return q.maxCloseBound }
 
-// HasCapacity reports whether the queue has room for another bundle, and an executor is free to take it. Call Assign
-// first.
+// HasCapacity reports whether the queue has room for another bundle, and an executor is free to take it. Call
+// AssignBundles first.
 func (q *Queue[T]) HasCapacity(now time.Time) bool {
 	if q.queuedBytes >= MaxQueuedBytes || q.chooseExecutor(&Entry[T]{}, now) == nil {
 		return false
 	}
+
 	outage := q.scanOutage()
 	if len(q.entries) < MaxEntries && !q.isSuspendedByOutage(outage) {
 		return true
 	}
+
+	// Otherwise, admit a bundle only if an outage probe is due and needs new input.
 	probe, probeAt := q.nextOutageProbe(outage)
 	return probe == nil && !probeAt.IsZero() && !probeAt.After(now)
 }
@@ -118,13 +129,14 @@ func (q *Queue[T]) AddBundle(value T, bytes int64, expected time.Duration) *Entr
 	return q.appendEntry(e)
 }
 
-// AddWindowClose adds an entry that closes the windows that start before bound. The rows of bundles that are already queued
-// still count for these windows.
+// AddWindowClose adds an entry that closes the windows that start before bound. The rows of bundles that are already
+// queued still count for these windows.
 func (q *Queue[T]) AddWindowClose(value T, bound watermark.UnixMicros) {
 	q.maxCloseBound = max(q.maxCloseBound, bound)
 	q.appendEntry(&Entry[T]{Value: value, IsWindowClose: true, isDone: true})
 }
 
+// appendEntry gives an entry its ID and the current window bound, and adds it to the end of the queue.
 func (q *Queue[T]) appendEntry(e *Entry[T]) *Entry[T] {
 	q.lastEntryID.Sequence++
 	e.ID = q.lastEntryID
@@ -134,14 +146,15 @@ func (q *Queue[T]) appendEntry(e *Entry[T]) *Entry[T] {
 	return e
 }
 
-// RecordResult records an executor's answer and its size in bytes. It returns the bundle if this is the bundle's first
-// answer. Otherwise it returns nil, and the caller drops the answer.
+// RecordResult records an executor's result and its size in bytes. It returns the bundle if this is the bundle's first
+// result. Otherwise it returns nil, and the caller drops the result.
 func (q *Queue[T]) RecordResult(from ExecutorID, name EntryID, bytes int64) *Entry[T] {
 	q.ReleaseBundle(from, name)
 	i := slices.IndexFunc(q.entries, func(e *Entry[T]) bool { return e.ID == name })
 	if i < 0 || q.entries[i].isDone {
 		return nil
 	}
+
 	e := q.entries[i]
 	e.isDone = true
 	e.sizeBytes += bytes
@@ -157,11 +170,12 @@ func (q *Queue[T]) ReadyCount() (n int) {
 	return n
 }
 
-// PopReady removes the oldest entry, for the caller to apply. It returns nil if that entry has no answer yet.
+// PopReady removes the oldest entry, for the caller to apply. It returns nil if that entry has no result yet.
 func (q *Queue[T]) PopReady() *Entry[T] {
 	if len(q.entries) == 0 || !q.entries[0].isDone {
 		return nil
 	}
+
 	e := q.entries[0]
 	q.entries[0] = nil
 	if e.hadSuccessfulCall {

@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
-// expectAssignments calls Assign at the given second and checks the result. In the expected string, "a1" means that bundle
-// "a" goes to executor 1.
+// expectAssignments calls AssignBundles at the given second and checks the result. In the expected string, "a1" means
+// that bundle "a" goes to executor 1.
 func expectAssignments(t *testing.T, q *Queue[string], second int64, want string) {
 	t.Helper()
 	got := ""
@@ -49,7 +49,7 @@ func TestQueue_ReassignsOnlyReleasedBundles(t *testing.T) {
 	q.RemoveExecutor(remote)
 	q.ReleaseBundle(remote, c.ID)
 	expectAssignments(t, q, 100, "")
-	q.RecordResult(own, a.ID, MaxQueuedBytes) // fill the queue; the returned bundle must still be assigned
+	q.RecordResult(own, a.ID, MaxQueuedBytes) // fill the queue; the released bundle must still be assigned
 	expectAssignments(t, q, 100, "c1")
 }
 

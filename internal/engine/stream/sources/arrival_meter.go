@@ -13,8 +13,8 @@ type arrivalMeter struct {
 	bytesPerPosition   float64 // bytes per position: 1 in files, and the mean size of recent messages in topics
 }
 
-// ArrivalMetrics returns how many bytes have arrived since reading began, and the size of the backlog in bytes. The backlog
-// is the input that is unread or still in the buffer. For topics, both numbers are estimates.
+// ArrivalMetrics returns how many bytes have arrived since reading began, and the size of the backlog in bytes. The
+// backlog is the input that is unread or still in the buffer. For topics, both numbers are estimates.
 func (b *Buffer) ArrivalMetrics() (arrived, backlog int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -27,15 +27,15 @@ func (b *Buffer) ArrivalMetrics() (arrived, backlog int64) {
 	return int64(b.arrivalMeter.arrivedBytes), b.bufferedBytes + int64(float64(unread)*b.arrivalMeter.bytesPerPosition)
 }
 
-// RecordArrival notes that the input has grown by some bytes or messages.
+// RecordArrival records that the input has grown by the given number of positions, which are bytes or messages.
 func (b *Buffer) RecordArrival(positions int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.arrivalMeter.arrivedBytes += float64(positions) * b.arrivalMeter.bytesPerPosition
 }
 
-// SetBytesPerPosition sets how many bytes one position stands for. A source that calls it must also call Arrive whenever its
-// input grows.
+// SetBytesPerPosition sets how many bytes one position stands for. A source that calls it must also call RecordArrival
+// whenever its input grows.
 func (b *Buffer) SetBytesPerPosition(bytes float64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -43,7 +43,8 @@ func (b *Buffer) SetBytesPerPosition(bytes float64) {
 	b.arrivalMeter.bytesPerPosition = bytes
 }
 
-// recordFileGrowth tells the buffer how much the open files have grown.
+// recordFileGrowth reports to the buffer how much the open files have grown. It runs while Buffer.Put is blocked, so
+// that arrivals are still measured under backpressure.
 func (t *tailer) recordFileGrowth() {
 	for _, f := range t.trackedFiles {
 		if f.file == nil {
@@ -55,9 +56,10 @@ func (t *tailer) recordFileGrowth() {
 	}
 }
 
-// recordSize takes the file's current size, and tells the buffer how much the file has grown and how much is unread.
+// recordSize takes the file's current size, and reports to the buffer how much the file has grown and how much is
+// unread.
 func (f *tailedFile) recordSize(size int64) {
-	if f.isCompressed() {
+	if f.isCompressed() { // its positions count decompressed bytes, whose total is unknown
 		return
 	}
 	if size > f.maxSeenSize {

@@ -15,7 +15,7 @@ type Backlog struct {
 	IdleSince time.Time
 }
 
-// SetUnread notes how much of a fragment the source has yet to read.
+// SetUnread records how much of a fragment the source has yet to read.
 func (b *Buffer) SetUnread(fragment string, size int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -26,15 +26,17 @@ func (b *Buffer) SetUnread(fragment string, size int64) {
 	}
 }
 
-// LargestBacklogs returns the backlogs of up to `most` fragments, largest first. As an exception, the fragment named by
-// the argument `first` always leads the list.
+// LargestBacklogs returns the backlogs of up to maxCount fragments, largest first. As an exception, the fragment named
+// by the argument first always leads the list.
 func (b *Buffer) LargestBacklogs(first string, maxCount int) (list []Backlog) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
+
 	buffered := map[string]int64{}
 	for _, c := range b.chunks {
 		buffered[c.Fragment] += c.To - c.From
 	}
+
 	order := func(x, y Backlog) int {
 		switch first {
 		case x.Fragment:
@@ -44,6 +46,8 @@ func (b *Buffer) LargestBacklogs(first string, maxCount int) (list []Backlog) {
 		}
 		return cmp.Or(cmp.Compare(y.Size, x.Size), cmp.Compare(x.Fragment, y.Fragment))
 	}
+
+	// Keep list sorted and at most maxCount long, instead of sorting what may be thousands of fragments.
 	for fragment, idleSince := range b.idleSince {
 		next := Backlog{Fragment: fragment, Size: buffered[fragment]}
 		if idleSince.IsZero() {

@@ -1,5 +1,12 @@
 // Package sources reads pipes and growing files for streams, and buffers the records of any connector. It delivers
 // whole records with their positions. Package stream decides when they are processed.
+//
+// An input consists of fragments, each of which is a file, a partition or a pipe. A position is a byte offset or a
+// message offset within a fragment. A Source runs in its own goroutine and puts chunks of records into a Buffer, which
+// blocks the source when it is full. The stream's driver takes the chunks out.
+//
+// The Buffer is the only state that the two goroutines share, so it also carries everything else that the source
+// reports: which fragments are idle, how much input is unread, which files exist, and warnings for the user.
 package sources
 
 import (
@@ -19,7 +26,7 @@ import (
 
 // Chunk is a series of consecutive records of one fragment.
 type Chunk struct {
-	// Fragment identifies a file, a partition or a pipe, even after a rename. Name is used in messages to the
+	// Fragment identifies a file, a partition or a pipe, even after a rename. DisplayName is used in messages to the
 	// user.
 	Fragment, DisplayName string
 	// From is the position of the first record, and To the position after the last.
@@ -33,26 +40,27 @@ type Chunk struct {
 	// ProducedAt is when the first record was produced, as far as that is known.
 	ProducedAt time.Time
 	// WrittenAt is roughly when the records reached the source. If it is zero, Buffer.Put sets it to the value of
-	// Came.
+	// ProducedAt.
 	WrittenAt time.Time
 
 	// These are set only in a buffer that counts records; see Buffer.FullBatchRecords.
 	recordCount int64
-	bufferedAt  time.Time // when the piece entered the buffer
+	bufferedAt  time.Time // when the chunk entered the buffer
 }
 
 // size returns the number of bytes.
 func (c *Chunk) size() int64 { return int64(len(c.Text)) }
 
-// MessageEnd describes where a message ends within a piece. Each message is one record.
+// MessageEnd describes where a message ends within a chunk. Each message is one record.
 type MessageEnd = textreader.Message
 
-// SplitAtByte splits a piece after n bytes, which must be a record boundary. If n falls inside a message, the whole
+// SplitAtByte splits a chunk after n bytes, which must be a record boundary. If n falls inside a message, the whole
 // message goes into the head, because no position can point into a message.
 func (c Chunk) SplitAtByte(n int) (head, tail Chunk) {
 	head = c
 	tail = c
 	head.To = c.From + int64(n)
+
 	if c.MessageEnds != nil {
 		count := 0
 		size := 0
@@ -64,15 +72,16 @@ func (c Chunk) SplitAtByte(n int) (head, tail Chunk) {
 		tail.MessageEnds = c.MessageEnds[count:]
 		n = size
 	}
+
 	head.Text = c.Text[:n]
 	tail.Text = c.Text[n:]
 	tail.From = head.To
 	return head, tail
 }
 
-// fittingPrefixLength returns the length of the longest prefix of whole records that fits into `most` bytes. The prefix always
-// includes the first record, and never splits a message. If dialect is nil, fitting returns the length of the
-// whole piece.
+// fittingPrefixLength returns the length of the longest prefix of whole records that fits into maxBytes. The prefix
+// always includes the first record, and never splits a message. If dialect is nil, it returns the length of the whole
+// chunk.
 func (c *Chunk) fittingPrefixLength(maxBytes int64, dialect *textreader.Dialect) (n int) {
 	if dialect == nil || int64(len(c.Text)) <= maxBytes {
 		return len(c.Text)
@@ -90,7 +99,7 @@ func (c *Chunk) fittingPrefixLength(maxBytes int64, dialect *textreader.Dialect)
 	return len(c.Text)
 }
 
-// splitAtPosition splits a piece at a position.
+// splitAtPosition splits a chunk at a position. In a topic, the position may lie in a gap between messages.
 func (c Chunk) splitAtPosition(at int64) (head, tail Chunk) {
 	if c.MessageEnds == nil {
 		return c.SplitAtByte(int(at - c.From))
@@ -132,36 +141,36 @@ const defaultBufferBytes = 8 << 20
 type Buffer struct {
 	// MaxBytes is how many bytes may wait before the source blocks.
 	MaxBytes int64
-	// Dialect is used by Take to find record boundaries in a piece that is too large. If it is nil, Take doesn't
-	// split such pieces.
+	// Dialect is used by Take to find record boundaries in a chunk that is too large. If it is nil, Take doesn't
+	// split such chunks.
 	Dialect *textreader.Dialect
-	// FullBatchRecords is the number of records that complete a batch. If it is set, the buffer counts records, and needs a
-	// Dialect.
+	// FullBatchRecords is the number of records that complete a batch. If it is set, the buffer counts records, and
+	// needs a Dialect.
 	FullBatchRecords int64
-	// ReadFilesSequentially asks a source of files to deliver one file's backlog after another. Otherwise all files advance
-	// together, which a stream with GROUP BY or DISTINCT needs for its watermark and its replay.
+	// ReadFilesSequentially asks a source of files to deliver one file's backlog after another. Otherwise all files
+	// advance together, which a stream with GROUP BY or DISTINCT needs for its watermark and its replay.
 	ReadFilesSequentially bool
 
 	lock               sync.Mutex
 	chunks             []Chunk
 	bufferedBytes      int64
 	bufferedRecords    int64
-	isSourceBlocked    bool                 // a piece waits for room
-	unblockedAt        time.Time            // when Take last made room for such a piece
-	metadataBytes      int64                // the size of the messages' metadata, which also counts toward the limit Most
+	isSourceBlocked    bool                 // a chunk waits for room
+	unblockedAt        time.Time            // when Take last made room for such a chunk
+	metadataBytes      int64                // the size of the messages' metadata, which also counts toward MaxBytes
 	idleSince          map[string]time.Time // when each fragment ran out of input; zero if it has input
-	lastSeenEmptyAt    map[string]time.Time // when Rest was last called for each fragment
-	lastContactAt      time.Time            // when the source last confirmed which fragments are empty; see Hear
+	lastSeenEmptyAt    map[string]time.Time // when MarkIdle was last called for each fragment
+	lastContactAt      time.Time            // when the source last confirmed which fragments are empty; see RecordSourceContact
 	unreadByFragment   map[string]int64     // each fragment's unread input, in bytes or messages
 	losses             InputLosses
 	existingFiles      map[string]bool // the fragments whose files exist
 	rotatedFiles       map[string]bool // see markRotatedFiles
 	forgottenFragments []string        // fragments whose positions the source may drop
-	isReaderStarved    bool            // Take could use none of the pieces, so Put may add one even if the buffer is full
-	fragmentsAnnounced bool            // see Start
+	isReaderStarved    bool            // Take could use none of the chunks, so Put may add one even if the buffer is full
+	fragmentsAnnounced bool            // see MarkFragmentsAnnounced
 	hasEnded           bool
 	sourceErr          error
-	inputAvailable     chan struct{} // signalled when a piece is added or the input ends
+	inputAvailable     chan struct{} // signalled when a chunk is added or the input ends
 	spaceAvailable     chan struct{} // signalled when Take may have made room
 
 	fileNames  map[string]string // the file name of each fragment
@@ -177,18 +186,26 @@ type Buffer struct {
 // NewBuffer returns an empty buffer.
 func NewBuffer() *Buffer {
 	return &Buffer{
-		MaxBytes: defaultBufferBytes, idleSince: map[string]time.Time{}, fileNames: map[string]string{}, unreadByFragment: map[string]int64{},
-		knownFiles: KnownFiles{Files: map[string]KnownFile{}}, rotatedFiles: map[string]bool{},
-		lastSeenEmptyAt: map[string]time.Time{}, processedPositions: Positions{}, inputAvailable: make(chan struct{}, 1), spaceAvailable: make(chan struct{}, 1),
+		MaxBytes:           defaultBufferBytes,
+		idleSince:          map[string]time.Time{},
+		lastSeenEmptyAt:    map[string]time.Time{},
+		unreadByFragment:   map[string]int64{},
+		rotatedFiles:       map[string]bool{},
+		inputAvailable:     make(chan struct{}, 1),
+		spaceAvailable:     make(chan struct{}, 1),
+		fileNames:          map[string]string{},
+		knownFiles:         KnownFiles{Files: map[string]KnownFile{}},
+		processedPositions: Positions{},
 	}
 }
 
-// Put adds a piece as soon as there is room. If p.Came is in the future, it is set to now.
+// Put adds a chunk as soon as there is room. If c.ProducedAt is in the future, it is set to now.
 func (b *Buffer) Put(ctx context.Context, c Chunk) error {
 	if now := time.Now(); c.ProducedAt.After(now) {
 		c.ProducedAt = now
 	}
 	c.recordCount = b.countRecords(&c)
+
 	for !b.tryPut(c) {
 		if b.onBlocked != nil {
 			b.onBlocked()
@@ -203,16 +220,19 @@ func (b *Buffer) Put(ctx context.Context, c Chunk) error {
 	return nil
 }
 
+// tryPut adds a chunk if there is room, and reports whether it did.
 func (b *Buffer) tryPut(c Chunk) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
+
 	b.fragmentsAnnounced = true
-	// Mark the fragment as having input, even if the piece must still wait for room.
+	// Mark the fragment as having input, even if the chunk must still wait for room.
 	b.idleSince[c.Fragment] = time.Time{}
-	if b.FullBatchRecords > 0 { // each piece may complete the batch, even one that is refused or joined to the last
+	if b.FullBatchRecords > 0 { // each chunk may complete the batch, even one that is refused or joined to the last
 		c.bufferedAt = time.Now()
 		notifyNonBlocking(b.inputAvailable)
 	}
+
 	b.isSourceBlocked = !b.hasCapacityFor(&c)
 	if b.isSourceBlocked {
 		return false
@@ -221,18 +241,21 @@ func (b *Buffer) tryPut(c Chunk) bool {
 		b.isReaderStarved = false
 		notifyNonBlocking(b.inputAvailable)
 	}
+
 	// The records can't have arrived before the fragment was last seen empty. Their timestamp may still be older,
 	// if they were copied from elsewhere.
 	c.WrittenAt = cmp.Or(c.WrittenAt, c.ProducedAt)
 	if c.WrittenAt.Before(b.lastSeenEmptyAt[c.Fragment]) {
 		c.WrittenAt = b.lastSeenEmptyAt[c.Fragment]
 	}
+
 	b.bufferedBytes += c.size()
 	b.bufferedRecords += c.recordCount
 	b.metadataBytes += c.metadataBytes()
 	if !b.arrivalMeter.isReportedBySource {
 		b.arrivalMeter.arrivedBytes += float64(c.size())
 	}
+
 	if n := len(b.chunks); n > 0 && b.chunks[n-1].canMergeWith(&c) {
 		b.chunks[n-1].appendChunk(c)
 		return true
@@ -242,10 +265,10 @@ func (b *Buffer) tryPut(c Chunk) bool {
 	return true
 }
 
-// MaxChunkTimeSpan is how far apart in time the records of one piece may be.
+// MaxChunkTimeSpan is how far apart in time the records of one chunk may be.
 const MaxChunkTimeSpan = 10 * time.Millisecond
 
-// canMergeWith reports whether the piece next directly follows p, and whether the two are small enough and close enough
+// canMergeWith reports whether the chunk next directly follows c, and whether the two are small enough and close enough
 // in time to merge.
 func (c *Chunk) canMergeWith(next *Chunk) bool {
 	const maxMergedBytes = 1 << 20
@@ -279,7 +302,7 @@ func (b *Buffer) DisplayName(fragment string) string {
 	return cmp.Or(b.fileNames[fragment], fragment)
 }
 
-// MarkIdle notes that there is nothing more to read in a fragment now.
+// MarkIdle records that there is nothing more to read in a fragment now.
 func (b *Buffer) MarkIdle(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -292,17 +315,17 @@ func (b *Buffer) MarkIdle(fragment string) {
 // UnreachableTimeout is how long a source may go without answering before it counts as unreachable.
 const UnreachableTimeout = 2 * time.Second
 
-// RecordSourceContact records that the source was reachable at the given time, and that the fragments passed to Rest were still
-// empty. A source that can become unreachable must call Hear before its first call to Rest, and again after each
-// answer from its server.
+// RecordSourceContact records that the source was reachable at the given time, and that the fragments passed to
+// MarkIdle were still empty. A source that can become unreachable must call RecordSourceContact before its first call
+// to MarkIdle, and again after each answer from its server.
 func (b *Buffer) RecordSourceContact(at time.Time) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.lastContactAt = at
 }
 
-// LastSourceContact returns the time that was last passed to Hear. If Hear was never called, it returns the current time,
-// because a finite source's fragments stay empty once they are read.
+// LastSourceContact returns the time that was last passed to RecordSourceContact. If RecordSourceContact was never
+// called, it returns the current time, because a finite source's fragments stay empty once they are read.
 func (b *Buffer) LastSourceContact() time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -316,6 +339,8 @@ func (b *Buffer) CaughtUpUntil() time.Time {
 	if !b.fragmentsAnnounced {
 		return time.Time{}
 	}
+
+	// A fragment with unread input was last caught up when it was last seen empty.
 	until := cmp.Or(b.lastContactAt, time.Now())
 	for fragment, idleSince := range b.idleSince {
 		if emptyAt := b.lastSeenEmptyAt[fragment]; idleSince.IsZero() && emptyAt.Before(until) {
@@ -325,7 +350,7 @@ func (b *Buffer) CaughtUpUntil() time.Time {
 	return until
 }
 
-// OldestWrittenAt returns Chunk.WrittenAt of the oldest piece, or zero if the buffer is empty.
+// OldestWrittenAt returns Chunk.WrittenAt of the oldest chunk, or zero if the buffer is empty.
 func (b *Buffer) OldestWrittenAt() time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -345,10 +370,10 @@ type InputLosses struct {
 	Warnings []string
 }
 
-// maxInputWarnings is the maximum number of notes kept in InputLosses.Warnings.
+// maxInputWarnings is the maximum number of warnings kept in InputLosses.Warnings.
 const maxInputWarnings = 100
 
-// AddWarning adds a sentence for the user to the result of Lost.
+// AddWarning adds a sentence for the user to the result of TakeLosses.
 func (b *Buffer) AddWarning(sentence string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -381,7 +406,7 @@ func (b *Buffer) TakeLosses() (lost InputLosses) {
 	return lost
 }
 
-// EndInput notes that the input has ended, with or without an error.
+// EndInput records that the input has ended, with or without an error.
 func (b *Buffer) EndInput(err error) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -397,10 +422,10 @@ func notifyNonBlocking(c chan struct{}) {
 	}
 }
 
-// InputAvailable is signalled when a piece is added, and at the end.
+// InputAvailable is signalled when a chunk is added, and at the end.
 func (b *Buffer) InputAvailable() <-chan struct{} { return b.inputAvailable }
 
-// PendingInput returns the number of buffered bytes, the time at which the oldest piece was produced, and whether the
+// PendingInput returns the number of buffered bytes, the time at which the oldest chunk was produced, and whether the
 // input has ended.
 func (b *Buffer) PendingInput() (bytes int64, since time.Time, ended bool, err error) {
 	b.lock.Lock()
@@ -411,25 +436,32 @@ func (b *Buffer) PendingInput() (bytes int64, since time.Time, ended bool, err e
 	return b.bufferedBytes, since, b.hasEnded, b.sourceErr
 }
 
-// Take removes and returns the next pieces that arrived before the given time, up to about `most` bytes. If the
-// argument `until` is not nil, Take returns no records beyond its positions.
+// Take removes and returns the next chunks that arrived before the given time, up to about maxBytes. If the
+// argument until is not nil, Take returns no records beyond its positions, which lets a replay stop at the committed
+// offsets.
 func (b *Buffer) Take(maxBytes int64, before time.Time, until Positions) []Chunk {
 	return b.TakeRecords(math.MaxInt64, maxBytes, before, until)
 }
 
-// TakeRecords is like Take, but returns at most the given number of records. The buffer must count records.
+// TakeRecords is like Take, but returns at most maxRecords records. The buffer must count records.
 func (b *Buffer) TakeRecords(maxRecords, maxBytes int64, before time.Time, until Positions) []Chunk {
 	b.lock.Lock()
 	defer b.lock.Unlock()
+
+	// Each chunk that is visited, or each half of it, ends up in taken or in skipped, which returns to the buffer.
 	var taken, skipped []Chunk
 	size := int64(0)
 	unvisited := b.chunks
 	for full := false; len(unvisited) > 0 && maxRecords > 0 && !full; {
 		c := unvisited[0]
-		if size > 0 && size+c.size() > maxBytes || c.ProducedAt.After(before) {
+		exceedsMaxBytes := size > 0 && size+c.size() > maxBytes
+		if exceedsMaxBytes || c.ProducedAt.After(before) {
 			break
 		}
-		unvisited[0], unvisited = Chunk{}, unvisited[1:]
+		unvisited[0] = Chunk{} // let the garbage collector free the text
+		unvisited = unvisited[1:]
+
+		// Cut off the records beyond the fragment's position in until.
 		var beyondLimit []Chunk
 		if at := until[c.Fragment]; until != nil && at < c.To {
 			if at <= c.From {
@@ -437,14 +469,18 @@ func (b *Buffer) TakeRecords(maxRecords, maxBytes int64, before time.Time, until
 				continue
 			}
 			head, tail := b.splitRecordCount(c.splitAtPosition(at))
-			c, beyondLimit = head, []Chunk{tail}
+			c = head
+			beyondLimit = []Chunk{tail}
 		}
+
+		// Cut off the records that exceed maxBytes or maxRecords.
 		if n := min(c.fittingPrefixLength(maxBytes, b.Dialect), b.firstRecordsLength(maxRecords, &c)); n < len(c.Text) {
 			head, tail := b.splitRecordCount(c.SplitAtByte(n))
 			c = head
 			skipped = append(skipped, tail)
 			full = true
 		}
+
 		taken = append(taken, c)
 		skipped = append(skipped, beyondLimit...)
 		size += c.size()
@@ -452,11 +488,14 @@ func (b *Buffer) TakeRecords(maxRecords, maxBytes int64, before time.Time, until
 		b.bufferedRecords -= c.recordCount
 		b.metadataBytes -= c.metadataBytes()
 	}
+
 	b.chunks = unvisited
 	if len(skipped) > 0 {
 		b.chunks = append(skipped, unvisited...)
 	}
 	b.bufferedBytes -= size
+
+	// Wake the source, and also the reader if more input remains.
 	if b.isSourceBlocked {
 		b.isSourceBlocked = false
 		b.unblockedAt = time.Now()
@@ -469,7 +508,7 @@ func (b *Buffer) TakeRecords(maxRecords, maxBytes int64, before time.Time, until
 	return mergeAdjacentChunks(taken)
 }
 
-// TakeEmptyChunks removes and returns all buffered pieces, provided that none of them contains a record. Such pieces
+// TakeEmptyChunks removes and returns all buffered chunks, provided that none of them contains a record. Such chunks
 // only advance positions, for example past a tombstone or the end of a transaction.
 func (b *Buffer) TakeEmptyChunks() (taken []Chunk) {
 	b.lock.Lock()
@@ -481,15 +520,15 @@ func (b *Buffer) TakeEmptyChunks() (taken []Chunk) {
 	return taken
 }
 
-// mergeAdjacentChunks joins consecutive pieces of each fragment, since the steps have a fixed cost per piece.
+// mergeAdjacentChunks joins consecutive chunks of each fragment, since the steps have a fixed cost per chunk.
 func mergeAdjacentChunks(chunks []Chunk) (joined []Chunk) {
-	last := map[string]int{} // the index of each fragment's last piece
+	last := map[string]int{} // the index of each fragment's last chunk
 	for _, c := range chunks {
 		if i, known := last[c.Fragment]; known && joined[i].To == c.From {
 			joined[i].appendChunk(c)
 			continue
 		}
-		// Clip the slices, so that appending to them can't overwrite another piece that shares their memory.
+		// Clip the slices, so that appending to them can't overwrite another chunk that shares their memory.
 		c.Text = slices.Clip(c.Text)
 		c.MessageEnds = slices.Clip(c.MessageEnds)
 		last[c.Fragment] = len(joined)
@@ -498,7 +537,7 @@ func mergeAdjacentChunks(chunks []Chunk) (joined []Chunk) {
 	return joined
 }
 
-// appendChunk appends the records of the following piece to p.
+// appendChunk appends the records of the following chunk to c.
 func (c *Chunk) appendChunk(next Chunk) {
 	c.Text = append(c.Text, next.Text...)
 	c.MessageEnds = append(c.MessageEnds, next.MessageEnds...)
@@ -506,8 +545,8 @@ func (c *Chunk) appendChunk(next Chunk) {
 	c.recordCount += next.recordCount
 }
 
-// IdleSinceByFragment returns the time at which each fragment ran out of input. The time is zero for a fragment with unread
-// input.
+// IdleSinceByFragment returns the time at which each fragment ran out of input. The time is zero for a fragment with
+// unread input.
 func (b *Buffer) IdleSinceByFragment() map[string]time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -518,30 +557,31 @@ func (b *Buffer) IdleSinceByFragment() map[string]time.Time {
 	return all
 }
 
-// MarkFragmentsAnnounced notes that the source has announced all the fragments that exist, with Expect or Rest. Put implies Start.
+// MarkFragmentsAnnounced records that the source has announced all the fragments that exist, with MarkHasInput or
+// MarkIdle. A call to Put has the same effect.
 func (b *Buffer) MarkFragmentsAnnounced() {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.fragmentsAnnounced = true
 }
 
-// clearFragmentsAnnounced undoes Start, because another source takes over.
+// clearFragmentsAnnounced undoes MarkFragmentsAnnounced, because another source takes over.
 func (b *Buffer) clearFragmentsAnnounced() {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.fragmentsAnnounced = false
 }
 
-// AreFragmentsAnnounced reports whether Start was called. Until then, a fragment that is missing from Fragments may still exist
-// and have old records, so no window may close.
+// AreFragmentsAnnounced reports whether MarkFragmentsAnnounced was called. Until then, a fragment that is missing from
+// IdleSinceByFragment may still exist and have old records, so no window may close.
 func (b *Buffer) AreFragmentsAnnounced() bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	return b.fragmentsAnnounced
 }
 
-// SchemaChangeError is the error that a source returns when a message's schema doesn't fit the columns in TextFormat.EvolvableColumns.
-// The source stops before that message.
+// SchemaChangeError is the error that a source returns when a message's schema doesn't fit the columns in
+// TextFormat.EvolvableColumns. The source stops before that message.
 type SchemaChangeError struct {
 	// Columns are the stream's columns, extended to fit the message's schema.
 	Columns []*workpb.Column
@@ -549,7 +589,7 @@ type SchemaChangeError struct {
 
 func (*SchemaChangeError) Error() string { return "a schema has new columns" }
 
-// metadataBytes returns the total size of the message metadata (End.Envelope) in a piece.
+// metadataBytes returns the total size of the message metadata (MessageEnd.Envelope) in a chunk.
 func (c *Chunk) metadataBytes() (n int64) {
 	for _, end := range c.MessageEnds {
 		n += int64(len(end.Envelope))

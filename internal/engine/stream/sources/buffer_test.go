@@ -29,7 +29,7 @@ func TestBuffer_AdmitsNeededFragmentWhenFull(t *testing.T) {
 	put := make(chan error, 1)
 	go func() {
 		var err error
-		for i := range int64(20) { // put more pieces than the buffer can hold
+		for i := range int64(20) { // put more chunks than the buffer can hold
 			if from := i * int64(len(text)); err == nil {
 				err = b.Put(t.Context(), sources.Chunk{Fragment: "other", From: from, To: from + int64(len(text)), Text: text})
 			}

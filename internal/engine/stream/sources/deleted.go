@@ -2,8 +2,12 @@ package sources
 
 import "strings"
 
-// setExistingFiles records which fragments still have a file. It returns the fragments that were passed to Forget since the
-// last call.
+// This file lets a stream forget deleted files, so that its state doesn't grow forever when logs are rotated. After
+// each listing, the source reports which files exist. The driver finds the others with DeletedFiles, and passes them to
+// ForgetFragment when it no longer needs their positions. The source drops its own state at its next listing.
+
+// setExistingFiles records which fragments still have a file. It returns the fragments that were passed to
+// ForgetFragment since the last call.
 func (b *Buffer) setExistingFiles(existing map[string]bool) (forgotten []string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -14,7 +18,7 @@ func (b *Buffer) setExistingFiles(existing map[string]bool) (forgotten []string)
 }
 
 // DeletedFiles returns the fragments whose files no longer exist. If the source found no file at all, the result
-// `known` is false, because the disk may merely be unmounted.
+// known is false, because the disk may merely be unmounted.
 func (b *Buffer) DeletedFiles(among Positions) (deleted []string, known bool) {
 	b.lock.Lock()
 	defer b.lock.Unlock()

@@ -26,7 +26,7 @@ type fileReader struct {
 }
 
 // readableBytes returns the number of bytes that can be read from a listed file. For a compressed file the number is
-// unknown, and size returns math.MaxInt64.
+// unknown, and the result is math.MaxInt64.
 func (r *fileReader) readableBytes(listed *workpb.Fragment) int64 {
 	if r.openDecompressor != nil {
 		return math.MaxInt64
@@ -34,7 +34,8 @@ func (r *fileReader) readableBytes(listed *workpb.Fragment) int64 {
 	return listed.GetSizeBytes()
 }
 
-// readRange reads up to n bytes at a position. At the end of the file it returns no bytes.
+// readRange reads up to n bytes at a position. At the end of the file it returns no bytes. In a compressed file,
+// positions refer to the decompressed data.
 func (r *fileReader) readRange(from, n int64) ([]byte, error) {
 	text := make([]byte, n)
 	if r.openDecompressor == nil {
@@ -44,6 +45,8 @@ func (r *fileReader) readRange(from, n int64) ([]byte, error) {
 		}
 		return text[:count], err
 	}
+
+	// A decompressor can't seek. Restart it to go back, and discard data to go forward.
 	if r.decompressor == nil || from < r.decompressedOffset {
 		r.closeDecompressor()
 		var err error
@@ -55,6 +58,7 @@ func (r *fileReader) readRange(from, n int64) ([]byte, error) {
 	if _, err := io.CopyN(io.Discard, r.decompressor, from-r.decompressedOffset); err != nil && err != io.EOF {
 		return nil, err
 	}
+
 	count, err := protocol.ReadChunk(r.decompressor, text)
 	r.decompressedOffset = from + int64(count)
 	if err == io.EOF {
@@ -63,10 +67,10 @@ func (r *fileReader) readRange(from, n int64) ([]byte, error) {
 	return text[:count], err
 }
 
-// firstNonNULOffset returns the offset of the file's first byte that is not NUL. See recordSplitter.skipLeadingNULs for why a file may
-// start with NUL bytes.
+// firstNonNULOffset returns the offset of the file's first byte that is not NUL. See recordSplitter.skipLeadingNULs for
+// why a file may start with NUL bytes.
 func (r *fileReader) firstNonNULOffset() (at int64, _ error) {
-	for size := int64(1); ; size = maxReadBytes {
+	for size := int64(1); ; size = maxReadBytes { // one byte is enough for nearly every file
 		text, err := r.readRange(at, size)
 		rest := trimLeadingNULs(text)
 		at += int64(len(text) - len(rest))
@@ -90,7 +94,7 @@ func (r *fileReader) Close() error {
 	return r.File.Close()
 }
 
-// openFile opens a file and returns it with its key (see identify). The content is nil if the file is gone or has no
+// openFile opens a file and returns it with its key (see readFileKey). The reader is nil if the file is gone or has no
 // complete line yet.
 func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key string, err error) {
 	file, err := s.DataRoots.Open(listed.GetPath())
@@ -100,10 +104,12 @@ func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key 
 	if err != nil {
 		return nil, "", err
 	}
+
+	// A file that is not text can be read only if it is compressed and the input is finite.
 	key, start, err := readFileKey(file, s.IsFinite)
 	opened = &fileReader{File: file}
 	switch {
-	case err != nil || source.MayBeText(start):
+	case err != nil || source.MayBeText(start): // no decompressor is needed
 	case !s.IsFinite:
 		err = errNotPlainText
 	default:
@@ -115,6 +121,7 @@ func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key 
 			err = errNotPlainText
 		}
 	}
+
 	if err != nil || key == "" {
 		opened.Close()
 		return nil, "", err
@@ -123,7 +130,8 @@ func (s *FileSource) openFile(listed *workpb.Fragment) (opened *fileReader, key 
 }
 
 // readFileKey returns the key that identifies a file across renames, which is made of its inode and its first line.
-// The key is empty while the file has no complete line, unless the input is finite.
+// The key is empty while the file has no complete line, unless the input is finite. It also returns the file's first
+// bytes.
 func readFileKey(file *os.File, isFinite bool) (key string, start []byte, err error) {
 	info, err := file.Stat()
 	if err != nil {
@@ -135,14 +143,16 @@ func readFileKey(file *os.File, isFinite bool) (key string, start []byte, err er
 		return "", nil, err
 	}
 	start = start[:n]
-	if len(source.TrimPartialLine(start)) == 0 && n < fileKeyPrefixBytes && !isFinite && source.MayBeText(start) {
+
+	isFirstLineUnfinished := len(source.TrimPartialLine(start)) == 0 && n < fileKeyPrefixBytes
+	if isFirstLineUnfinished && !isFinite && source.MayBeText(start) {
 		return "", start, nil
 	}
 	return inodeKey(info, fileCreationTime(file)) + firstLineKey(start), start, nil
 }
 
-// firstLineKey returns the part of a file's key that depends on its first line, given the file's first fileKeyPrefixBytes
-// bytes.
+// firstLineKey returns the part of a file's key that depends on its first line, given the file's first
+// fileKeyPrefixBytes bytes.
 func firstLineKey(start []byte) string {
 	line, _, _ := bytes.Cut(start, []byte{'\n'})
 	if i := bytes.IndexByte(line, '\r'); i >= 0 && i < len(line)-1 { // a carriage return alone ends the line

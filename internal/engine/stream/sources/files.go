@@ -23,27 +23,28 @@ const (
 	listInterval = time.Second
 	// maxListAttempts is the maximum number of attempts to list the files, when files are renamed during the listing.
 	maxListAttempts = 10
-	// minAgeToTrustModTime is how old a file must be before an unchanged size and modification time prove that its content is
-	// unchanged. Some file systems store times only in seconds.
+	// minAgeToTrustModTime is how old a file must be before an unchanged size and modification time prove that its
+	// content is unchanged. Some file systems store times only in seconds.
 	minAgeToTrustModTime = 3 * time.Second
 	// pollInterval is how often open files are polled.
 	pollInterval = 20 * time.Millisecond
 	// maxReadBytes is how much of one file is read at once.
 	maxReadBytes = 1 << 20
-	// idleFileTimeout is how long an idle file stays open if more than maxOpenFiles files are open. Idle files stay open
-	// because a log may still be written after it was renamed out of the pattern.
+	// idleFileTimeout is how long an idle file stays open if more than maxOpenFiles files are open. Idle files stay
+	// open because a log may still be written after it was renamed out of the pattern.
 	idleFileTimeout = time.Minute
 	maxOpenFiles    = 100
 	// fileKeyPrefixBytes is how much of a file's first line is part of its key.
 	fileKeyPrefixBytes = 256
 	// maxHeaderBytes is how many bytes at the start of a file are searched for the header.
 	maxHeaderBytes = 64 << 10
-	// overwriteCheckBytes is how many bytes of the previous read are read again and compared, to detect an overwritten file.
+	// overwriteCheckBytes is how many bytes of the previous read are read again and compared, to detect an overwritten
+	// file.
 	overwriteCheckBytes = 64
 )
 
 // FileSource is a source that follows a job's files as they grow, including files that appear later. It tracks each
-// file by a key (see identify). When a new key appears, package fileid checks whether the file was read before.
+// file by a key (see readFileKey). When a new key appears, package fileid checks whether the file was read before.
 // Reading continues where it stopped in a renamed file, and starts from the beginning in a file with different
 // content.
 type FileSource struct {
@@ -60,13 +61,19 @@ func (s *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err
 	for _, name := range s.Spec.GetFiles() {
 		spec := proto.CloneOf(s.Spec)
 		spec.Files = []string{name}
+
+		// A file that is renamed during the listing causes ErrNotExist, so try again.
 		var list []*workpb.Fragment
 		for range maxListAttempts {
-			if list, err = source.List(ctx, spec, source.Options{Roots: s.DataRoots, IncludeUncommitted: true, FlagForbiddingArchives: "--follow"}); !errors.Is(err, fs.ErrNotExist) {
+			list, err = source.List(ctx, spec, source.Options{Roots: s.DataRoots, IncludeUncommitted: true, FlagForbiddingArchives: "--follow"})
+			if !errors.Is(err, fs.ErrNotExist) {
 				break
 			}
 		}
-		if inputErr, ok := errors.AsType[*source.InputError](err); err != nil && (!ok || inputErr.Kind != source.NoMatchingFiles) {
+
+		inputErr, ok := errors.AsType[*source.InputError](err)
+		matchesNothing := ok && inputErr.Kind == source.NoMatchingFiles
+		if err != nil && !matchesNothing {
 			return nil, err
 		}
 		all = append(all, list...)
@@ -74,13 +81,14 @@ func (s *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err
 	return all, nil
 }
 
-// Sample returns the start of the first file that has a record.
+// Sample returns the start of the first file that has a record. Unless the input is finite, it waits for such a file.
 func (s *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
 	for {
 		list, err := s.listFiles(ctx)
 		if err != nil {
 			return nil, "", err
 		}
+
 		// Try rotated logs last, because they may lack fields that the live log has.
 		slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
 			return cmp.Compare(source.PathBeforeRotation(a.GetPath()), source.PathBeforeRotation(b.GetPath()))
@@ -90,16 +98,18 @@ func (s *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
 				return cmp.Compare(b.GetModifiedUnixNanos(), a.GetModifiedUnixNanos())
 			})
 		}
+
 		for i, fragment := range list {
 			text, err := s.readSample(fragment)
 			switch {
 			case errors.Is(err, errNotPlainText) && i == len(list)-1:
 				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)", fragment.GetName(), err)
-			case errors.Is(err, errNotPlainText):
+			case errors.Is(err, errNotPlainText): // try the next file
 			case err != nil || len(text) > 0:
 				return text, pathForFormatDetection(fragment, list), err
 			}
 		}
+
 		if s.IsFinite {
 			return nil, "", processor.Fatal("no file has a record yet")
 		}
@@ -111,8 +121,8 @@ func (s *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
 	}
 }
 
-// pathForFormatDetection returns the path whose extension determines the format of a sampled file. A rotated log such as
-// app.log.1 has the format of its successor, if that is listed.
+// pathForFormatDetection returns the path whose extension determines the format of a sampled file. A rotated log such
+// as app.log.1 has the format of its successor, if that is listed.
 func pathForFormatDetection(sampled *workpb.Fragment, list []*workpb.Fragment) string {
 	successor := source.PathBeforeRotation(sampled.GetPath())
 	if slices.ContainsFunc(list, func(f *workpb.Fragment) bool { return f.GetPath() == successor }) {
@@ -121,16 +131,20 @@ func pathForFormatDetection(sampled *workpb.Fragment, list []*workpb.Fragment) s
 	return sampled.GetPath()
 }
 
+// readSample returns the first lines of a file, or nothing if the file has no complete line.
 func (s *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
 	file, _, err := s.openFile(fragment)
 	if err != nil || file == nil {
 		return nil, err
 	}
 	defer file.Close()
+
 	from, err := file.firstNonNULOffset()
 	if err != nil {
 		return nil, err
 	}
+
+	// Read more and more, until the text contains a whole line or exceeds the longest allowed record.
 	for n := int64(SampleBytes); ; n *= 4 {
 		text, err := file.readRange(from, n)
 		reachedEnd := int64(len(text)) < n
@@ -148,15 +162,20 @@ func (s *FileSource) readSample(fragment *workpb.Fragment) ([]byte, error) {
 // is skipped.
 func (s *FileSource) Since(ctx context.Context, at time.Time) (Positions, error) {
 	list, err := s.listFiles(ctx)
+	if err != nil {
+		return Positions{}, err
+	}
+
 	positions := Positions{}
 	for _, fragment := range list {
-		if err == nil {
-			err = s.skipIfUnchangedSince(fragment, at, positions)
+		if err := s.skipIfUnchangedSince(fragment, at, positions); err != nil {
+			return positions, err
 		}
 	}
-	return positions, err
+	return positions, nil
 }
 
+// skipIfUnchangedSince stores the end of a file in positions, unless the file was modified since the given time.
 func (s *FileSource) skipIfUnchangedSince(listed *workpb.Fragment, at time.Time, positions Positions) error {
 	file, key, err := s.openFile(listed)
 	if errors.Is(err, errNotPlainText) || err == nil && file == nil {
@@ -166,20 +185,26 @@ func (s *FileSource) skipIfUnchangedSince(listed *workpb.Fragment, at time.Time,
 		return err
 	}
 	defer file.Close()
-	if time.Since(at) > listInterval && !time.Unix(0, listed.GetModifiedUnixNanos()).Before(at) {
+
+	meansNow := time.Since(at) <= listInterval
+	wasModified := !time.Unix(0, listed.GetModifiedUnixNanos()).Before(at)
+	if wasModified && !meansNow {
 		return nil
 	}
 	if file.openDecompressor != nil {
 		positions[key] = file.readableBytes(listed)
 		return nil
 	}
+
+	// Skip only whole lines, because the writer may be in the middle of the last one.
 	end := listed.GetSizeBytes()
 	last, err := file.readRange(max(end-maxReadBytes, 0), min(end, maxReadBytes))
 	positions[key] = end - int64(len(last)-len(source.TrimPartialLine(last)))
 	return err
 }
 
-// Run follows the files.
+// Run follows the files. It lists them every listInterval, or only once if the input is finite. In between, it reads
+// them without a pause while any of them grows, and otherwise polls them every pollInterval.
 func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions, to *Buffer) error {
 	t := &tailer{source: s, format: format, startPositions: Positions{}, buffer: to, filesByKey: map[string]*tailedFile{}}
 	maps.Copy(t.startPositions, from)
@@ -188,11 +213,13 @@ func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions,
 			f.close()
 		}
 	}()
+
 	to.SetBytesPerPosition(1)
 	if !s.IsFinite {
 		to.onBlocked = t.recordFileGrowth
 		to.RecordSourceContact(time.Now())
 	}
+
 	var listedAt time.Time
 	for {
 		now := time.Now()
@@ -207,6 +234,7 @@ func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions,
 			listedAt = now
 			t.hasListedOnce = true
 		}
+
 		grown, err := t.readFiles(ctx)
 		// A file server may hang, so the files count as idle only up to the last successful read.
 		if err == nil && !s.IsFinite {
@@ -220,6 +248,7 @@ func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions,
 		case s.IsFinite:
 			return nil
 		}
+
 		select {
 		case <-time.After(pollInterval):
 		case <-ctx.Done():

@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// folderFixture runs a Files source on a folder that the test modifies.
+// folderFixture runs a FileSource on a folder that the test modifies.
 type folderFixture struct {
 	*testing.T
 	folder string

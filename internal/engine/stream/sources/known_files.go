@@ -21,6 +21,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file decides whether a newly listed file continues a fragment that the stream has read before, possibly in an
+// earlier run. A wrong decision would repeat or lose records. Three things identify a file:
+//
+//   - Its key consists of its inode and its first line (see readFileKey). It survives a rename, but not a copy.
+//   - Its fingerprint is a hash of the content that has been read. It survives a copy, for example to a new disk.
+//   - Its fragment ID names its position in checkpoints, and never changes. It is the key of the fragment's first file,
+//     with a suffix such as "~1" if that ID was already in use.
+//
+// The tailer recognizes the files that it already follows by their keys. It passes all other files to trackNewFiles,
+// which compares them with the fingerprints of the known files.
+
 // KnownFiles describes the files that a stream has read, so that package fileid can recognize them later, even in a
 // copy of their folder. It is always stored together with the stream's positions.
 type KnownFiles struct {
@@ -28,16 +39,16 @@ type KnownFiles struct {
 	Files  map[string]KnownFile      `json:",omitempty"` // by fragment
 }
 
-// KnownFile holds the fields of a bookmarkpb.KnownFile, including the fingerprint. Path is cleared when another
-// file takes over that path.
+// KnownFile holds the fields of a bookmarkpb.KnownFile, including the fingerprint. Path is cleared when another file
+// takes over that path, and EndsHash is cleared when the fragment can no longer be continued.
 type KnownFile struct {
 	Path             string
 	FingerprintBytes int64  `json:"Bytes"`
 	StartHash        uint64 `json:"Start"`
 	EndsHash         uint64 `json:"Ends"`
 	IsMissing        bool   `json:"Gone,omitempty"`
-	// CurrentFileKey is the key of the fragment's current file. It is set only if a file with a different key has replaced
-	// the original file.
+	// CurrentFileKey is the key of the fragment's current file. It is set only if a file with a different key has
+	// replaced the original file.
 	CurrentFileKey string `json:"Key,omitempty"`
 }
 
@@ -66,7 +77,7 @@ func (b *Buffer) KnownFilesFor(among Positions) KnownFiles {
 	return known
 }
 
-// allKnownFiles is like Known, but also includes the files that a replay has not reached yet.
+// allKnownFiles is like KnownFilesFor, but also includes the files that a replay has not reached yet.
 func (b *Buffer) allKnownFiles() KnownFiles {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -80,7 +91,8 @@ func (b *Buffer) knownFile(id string) KnownFile {
 }
 
 // updateKnownPaths records the files' current paths after a listing. It updates all paths atomically, so that the
-// committed offsets never have two files with the same path. The optional function moved maps an old path to its current path.
+// committed offsets never have two files with the same path. The optional function currentPath maps an old path to its
+// current path.
 func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, files []*tailedFile, currentPath func(string) string) {
 	paths := map[string]string{}
 	isPathInUse := map[string]bool{}
@@ -92,9 +104,12 @@ func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, files []*tailed
 			isKeyInUse[f.fileKey] = true
 		}
 	}
+
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.knownFiles.Inputs = inputs.Folders
+
+	// Mark the known files that are not in the listing as missing.
 	for id, known := range b.knownFiles.Files {
 		if paths[id] != "" {
 			continue
@@ -111,6 +126,8 @@ func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, files []*tailed
 		}
 		b.knownFiles.Files[id] = known
 	}
+
+	// Record the current path and key of the others.
 	for _, f := range files {
 		if f.isMissing {
 			continue
@@ -125,8 +142,8 @@ func (b *Buffer) updateKnownPaths(inputs *source.InputFolderSet, files []*tailed
 	}
 }
 
-// nextFingerprintBytes returns how many bytes the file's next fingerprint should cover, or 0 if the stored fingerprint is
-// up to date.
+// nextFingerprintBytes returns how many bytes the file's next fingerprint should cover, or 0 if the stored fingerprint
+// is up to date.
 func (f *tailedFile) nextFingerprintBytes() int64 {
 	switch known := f.buffer.knownFile(f.fragmentID).FingerprintBytes; {
 	case f.isCompressed() && f.listing.GetSizeBytes() != known:
@@ -137,8 +154,8 @@ func (f *tailedFile) nextFingerprintBytes() int64 {
 	return 0
 }
 
-// updateFingerprint updates the file's stored fingerprint. The fingerprint covers the complete records that were read so
-// far, or the whole file if it is compressed.
+// updateFingerprint updates the file's stored fingerprint. The fingerprint covers the complete records that were read
+// so far, or the whole file if it is compressed.
 func (f *tailedFile) updateFingerprint(file io.ReaderAt) error {
 	n := f.nextFingerprintBytes()
 	if n == 0 {
@@ -147,9 +164,11 @@ func (f *tailedFile) updateFingerprint(file io.ReaderAt) error {
 	fingerprint, err := fileid.ComputeFingerprint(file, n, false)
 	if err == io.EOF { // the file was truncated; the next read handles that
 		return nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return err
 	}
+
 	f.buffer.lock.Lock()
 	defer f.buffer.lock.Unlock()
 	known := f.buffer.knownFiles.Files[f.fragmentID]
@@ -169,6 +188,7 @@ type newFile struct {
 
 var errRenamedDuringListing = errors.New("the input files keep being renamed while they are listed")
 
+// openNewFile opens a listed file. It returns errRenamedDuringListing if the path no longer leads to that file.
 func (t *tailer) openNewFile(added newFile) (fileid.OpenedFile, error) {
 	file, key, err := t.source.openFile(added.listing)
 	if key == added.fileKey {
@@ -183,13 +203,17 @@ func (t *tailer) openNewFile(added newFile) (fileid.OpenedFile, error) {
 	return nil, err
 }
 
-// trackNewFiles starts to follow newly listed files. If a file begins with the content of a known fragment, it continues
-// that fragment. Any other file becomes a new fragment. The returned function maps old paths to current paths (see
-// fileid.Comparison.Moved), and may be nil.
-func (t *tailer) trackNewFiles(ctx context.Context, inputs *source.InputFolderSet, newFiles []newFile) (currentPath func(string) string, _ error) {
+// trackNewFiles starts to follow newly listed files. If a file begins with the content of a known fragment, it
+// continues that fragment. Any other file becomes a new fragment. The returned function maps old paths to current paths
+// (see fileid.Comparison.CurrentPath), and may be nil.
+func (t *tailer) trackNewFiles(
+	ctx context.Context, inputs *source.InputFolderSet, newFiles []newFile,
+) (currentPath func(string) string, _ error) {
 	if len(newFiles) == 0 && t.hasListedOnce {
 		return nil, nil
 	}
+
+	// Find the fragment that each new file continues. continuedIDs[i] stays empty if newFiles[i] continues none.
 	resumable := t.resumableFragments()
 	ids := slices.Sorted(maps.Keys(resumable.Files))
 	compared, err := t.matchKnownFiles(ctx, inputs, newFiles, resumable, ids)
@@ -206,13 +230,17 @@ func (t *tailer) trackNewFiles(ctx context.Context, inputs *source.InputFolderSe
 	if err := t.matchReappearedFiles(newFiles, resumable, continuedIDs); err != nil {
 		return nil, err
 	}
+
 	t.warnReplacedPartFiles(inputs, newFiles, continuedIDs)
 	t.dropSupersededFiles(continuedIDs)
 	for i, added := range newFiles {
-		if m := compared.Matches[i]; m.Kind == fileid.Changed && !m.KnownFile.GetGone() && !t.hasListedOnce {
+		m := compared.Matches[i]
+		changedBetweenRuns := m.Kind == fileid.Changed && !m.KnownFile.GetGone() && !t.hasListedOnce
+		if changedBetweenRuns {
 			t.buffer.warnTruncated(added.listing.GetName(), 0)
 		} else if m.WasRenamed {
-			t.buffer.AddWarning(note.RenamedFiles.New("files", "1 file", "old", filepath.Base(m.KnownFile.GetPath()), "file", added.listing.GetName()).GetText())
+			oldName := filepath.Base(m.KnownFile.GetPath())
+			t.buffer.AddWarning(note.RenamedFiles.New("files", "1 file", "old", oldName, "file", added.listing.GetName()).GetText())
 		}
 		if err := t.trackNewFile(added, continuedIDs[i]); err != nil {
 			return nil, err
@@ -224,7 +252,7 @@ func (t *tailer) trackNewFiles(ctx context.Context, inputs *source.InputFolderSe
 // warnReplacedPartFiles warns about each folder in which new "part-" files have replaced all the known ones. This
 // happens when the folder is another job's output, and that job overwrites it or rewrites its running totals.
 func (t *tailer) warnReplacedPartFiles(inputs *source.InputFolderSet, newFiles []newFile, continuedIDs []string) {
-	// Both maps are keyed by the folder's path. The values of hasNew are the folder names to show to the user.
+	// Both maps are keyed by the folder's path. The values of the first are the folder names to show to the user.
 	foldersWithNewParts := map[string]string{}
 	keepsOldParts := map[string]bool{}
 	for i, added := range newFiles {
@@ -237,13 +265,15 @@ func (t *tailer) warnReplacedPartFiles(inputs *source.InputFolderSet, newFiles [
 	if len(foldersWithNewParts) == 0 {
 		return
 	}
+
 	for _, f := range t.trackedFiles {
 		if path := inputs.BookmarkPath(f.listing); !f.isMissing && source.IsPartFile(path) {
 			keepsOldParts[location.Dir(path)] = true
 		}
 	}
 	for _, known := range t.buffer.allKnownFiles().Files {
-		if folder := location.Dir(known.Path); source.IsPartFile(known.Path) && foldersWithNewParts[folder] != "" && !keepsOldParts[folder] {
+		folder := location.Dir(known.Path)
+		if source.IsPartFile(known.Path) && foldersWithNewParts[folder] != "" && !keepsOldParts[folder] {
 			t.buffer.AddWarning(note.PartsReplaced.New("folder", foldersWithNewParts[folder]).GetText())
 			delete(foldersWithNewParts, folder)
 		}
@@ -257,15 +287,16 @@ func (t *tailer) resumableFragments() KnownFiles {
 	resumable := t.buffer.allKnownFiles()
 	maps.DeleteFunc(resumable.Files, func(_ string, known KnownFile) bool { return known.EndsHash == 0 })
 	for _, f := range t.trackedFiles {
-		if !f.isMissing || f.file != nil && hasDirectoryEntry(f.file.File) {
+		isOpenUnderOtherName := f.isMissing && f.file != nil && hasDirectoryEntry(f.file.File)
+		if !f.isMissing || isOpenUnderOtherName {
 			delete(resumable.Files, f.fragmentID)
 		}
 	}
 	return resumable
 }
 
-// matchKnownFiles matches newly listed files with known files. In the result, a known file's ID is an index into the slice
-// ids. Only the first listing is checked for renames, because later a renamed file is recognized by its key.
+// matchKnownFiles matches newly listed files with known files. In the result, a known file's ID is an index into the
+// slice ids. Only the first listing is checked for renames, because later a renamed file is recognized by its key.
 func (t *tailer) matchKnownFiles(
 	ctx context.Context, inputs *source.InputFolderSet, newFiles []newFile, resumable KnownFiles, ids []string,
 ) (*fileid.Comparison, error) {
@@ -275,9 +306,12 @@ func (t *tailer) matchKnownFiles(
 	}
 	for i, id := range ids {
 		if file := resumable.Files[id]; file.Path != "" {
-			known.Files = append(known.Files, &bookmarkpb.KnownFile{Id: uint64(i), Path: file.Path, Read: file.fingerprint(), Gone: file.IsMissing})
+			known.Files = append(known.Files, &bookmarkpb.KnownFile{
+				Id: uint64(i), Path: file.Path, Read: file.fingerprint(), Gone: file.IsMissing,
+			})
 		}
 	}
+
 	var listed []*workpb.Fragment
 	for _, added := range newFiles {
 		listed = append(listed, added.listing)
@@ -286,6 +320,7 @@ func (t *tailer) matchKnownFiles(
 	listing.TreatsRenamesAsNew = t.hasListedOnce
 	listing.AcceptsChangedInputs = t.source.AllowChangedInputs
 	listing.Open = func(i int) (fileid.OpenedFile, error) { return t.openNewFile(newFiles[i]) }
+
 	compared, err := fileid.Compare(known, listing)
 	if lost, ok := errors.AsType[*fileid.LostInputError](err); ok {
 		err = processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.InputsDiffer.New("folder", lost.Folder))
@@ -294,17 +329,19 @@ func (t *tailer) matchKnownFiles(
 }
 
 // matchReappearedFiles finds files that were renamed to a name outside the pattern and now match it again under another
-// name. If arrivals[i] is such a file, it stores the file's fragment ID in continued[i].
+// name. If newFiles[i] is such a file, it stores the file's fragment ID in continuedIDs[i].
 func (t *tailer) matchReappearedFiles(newFiles []newFile, resumable KnownFiles, continuedIDs []string) error {
 	idsByKey := map[string]string{}
 	for id, known := range resumable.Files {
 		idsByKey[known.fileKey(id)] = id
 	}
+
 	for i, added := range newFiles {
 		id := idsByKey[added.fileKey]
 		if id == "" || continuedIDs[i] != "" {
 			continue
 		}
+
 		file, err := t.openNewFile(added)
 		if err != nil {
 			return err
@@ -313,14 +350,16 @@ func (t *tailer) matchReappearedFiles(newFiles []newFile, resumable KnownFiles, 
 		file.Close()
 		if err != nil {
 			return err
-		} else if hasSamePrefix {
+		}
+		if hasSamePrefix {
 			continuedIDs[i] = id
 		}
 	}
 	return nil
 }
 
-// dropSupersededFiles stops following the old files of the given fragments, because new files have taken over these fragments.
+// dropSupersededFiles stops following the old files of the given fragments, because new files have taken over these
+// fragments.
 func (t *tailer) dropSupersededFiles(ids []string) {
 	t.trackedFiles = slices.DeleteFunc(t.trackedFiles, func(f *tailedFile) bool {
 		isSuperseded := f.isMissing && slices.Contains(ids, f.fragmentID)
@@ -334,15 +373,19 @@ func (t *tailer) dropSupersededFiles(ids []string) {
 // trackNewFile starts to follow a newly listed file. The file continues the fragment with the given ID, or becomes
 // a new fragment if the ID is empty.
 func (t *tailer) trackNewFile(added newFile, id string) error {
-	// Files.Since stores a position under the key of each file that it skips. Use the key as the ID, so that this
+	// FileSource.Since stores a position under the key of each file that it skips. Use the key as the ID, so that this
 	// position applies.
-	if wasSkippedBySince := t.startPositions[added.fileKey] > 0 && t.buffer.knownFile(added.fileKey).FingerprintBytes == 0; id == "" && wasSkippedBySince {
+	wasSkippedBySince := t.startPositions[added.fileKey] > 0 && t.buffer.knownFile(added.fileKey).FingerprintBytes == 0
+	if id == "" && wasSkippedBySince {
 		id = added.fileKey
 	} else if id == "" {
 		id = t.newFragmentID(added.fileKey)
 	}
+
 	f := t.trackFile(added.fileKey, id, added.listing)
 	t.updateFromListing(f, added.listing, added.size)
+
+	// If reading starts in the middle of the file, the fingerprint must cover what comes before.
 	if f.nextFingerprintBytes() == 0 {
 		return nil
 	}
@@ -354,8 +397,8 @@ func (t *tailer) trackNewFile(added newFile, id string) error {
 	return f.updateFingerprint(file)
 }
 
-// newFragmentID returns an unused fragment ID that is derived from a file's key. The ID is deterministic, so a job and its
-// replacement choose the same ID while they read side by side.
+// newFragmentID returns an unused fragment ID that is derived from a file's key. The ID is deterministic, so a job and
+// its replacement choose the same ID while they read side by side.
 func (t *tailer) newFragmentID(key string) string {
 	id := key
 	for n := 1; t.startPositions[id] > 0 || t.buffer.knownFile(id).FingerprintBytes > 0; n++ {

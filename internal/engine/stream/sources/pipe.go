@@ -12,13 +12,15 @@ import (
 // stdinFragment is standard input's name as a fragment, and in queries.
 const stdinFragment = "/dev/stdin"
 
-// Pipe is an input that can be read once: standard input.
+// Pipe is a Source for standard input, which can be read only once. Sample therefore keeps the text that it reads, and
+// Run delivers that text first.
 type Pipe struct {
 	reads       chan pipeRead
 	sampledText []byte // the text that Sample has read
 	sampleErr   error  // the error that Sample got from the reader, which may be io.EOF
 }
 
+// pipeRead is the result of one Read call.
 type pipeRead struct {
 	text []byte
 	err  error
@@ -42,8 +44,8 @@ func NewPipe(from io.Reader) *Pipe {
 }
 
 const (
-	// SampleBytes is the size of a sample in bytes. SampleTimeout is how long Sample waits for more text after the first
-	// line.
+	// SampleBytes is the size of a sample in bytes. SampleTimeout is how long Sample waits for more text after the
+	// first line.
 	SampleBytes   = 1 << 20
 	SampleTimeout = 100 * time.Millisecond
 )
@@ -51,6 +53,7 @@ const (
 // Sample returns the start of the input. After the first line it waits briefly for more, because that line may be
 // a header.
 func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
+	// The timeout is nil, and so never fires, until the first line is complete.
 	var timeout <-chan time.Time
 	for p.sampleErr == nil && len(p.sampledText) < SampleBytes {
 		select {
@@ -66,6 +69,7 @@ func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 			timeout = time.After(SampleTimeout)
 		}
 	}
+
 	if p.sampleErr == io.EOF {
 		return slices.Clone(p.sampledText), "", nil
 	}
@@ -83,10 +87,13 @@ func (p *Pipe) Run(ctx context.Context, format TextFormat, _ Positions, to *Buff
 	to.RecordSourceContact(time.Now())
 	to.MarkHasInput(stdinFragment)
 	to.MarkFragmentsAnnounced()
+
 	splitter := &recordSplitter{format: format, fragmentID: stdinFragment, displayName: stdinFragment, buffer: to}
 	deliver := func(records []byte, from int64) error { return splitter.deliverRecords(ctx, records, from) }
 	next := pipeRead{p.sampledText, p.sampleErr}
-	for p.sampledText = nil; ; {
+	p.sampledText = nil
+
+	for {
 		switch err := deliver(splitter.appendText(next.text)); {
 		case err != nil:
 			return err
@@ -95,6 +102,8 @@ func (p *Pipe) Run(ctx context.Context, format TextFormat, _ Positions, to *Buff
 		case next.err != nil:
 			return next.err
 		}
+
+		// The pipe counts as idle only if no more text is ready.
 		select {
 		case next = <-p.reads:
 			continue
@@ -102,6 +111,8 @@ func (p *Pipe) Run(ctx context.Context, format TextFormat, _ Positions, to *Buff
 			splitter.markIdleIfFlushed()
 			to.RecordSourceContact(time.Now())
 		}
+
+		// Wait for more text. If none comes in time, a pending multi-line record counts as complete.
 		var multilineTimeout <-chan time.Time
 		if splitter.hasPendingMultilineRecord() {
 			multilineTimeout = time.After(multilineRecordTimeout)
@@ -125,5 +136,5 @@ func (p *Pipe) Run(ctx context.Context, format TextFormat, _ Positions, to *Buff
 	}
 }
 
-// pipeIdleReportInterval is how often Pipe.Run tells the buffer that a silent pipe is still empty.
+// pipeIdleReportInterval is how often Pipe.Run reports to the buffer that a silent pipe is still empty.
 const pipeIdleReportInterval = 100 * time.Millisecond

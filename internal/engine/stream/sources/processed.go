@@ -4,7 +4,12 @@ import (
 	"maps"
 )
 
-// SetProcessed records that all records before the given positions have been processed.
+// This file passes a stream's progress back to its source. A Kafka source registers its partitions with TrackProcessed,
+// the driver reports its progress with SetProcessed, and the source commits ProcessedPositions as its consumer group's
+// offsets.
+
+// SetProcessed records that all records before the given positions have been processed. It ignores the fragments that
+// were not passed to TrackProcessed.
 func (b *Buffer) SetProcessed(positions Positions) {
 	b.lock.Lock()
 	defer b.lock.Unlock()

@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// multilineRecordTimeout is how long to wait for another line before a multi-line record counts as complete. The fragment
-// doesn't rest during that time, so the record is delivered before its window can close.
+// multilineRecordTimeout is how long to wait for another line before a multi-line record counts as complete. The
+// fragment doesn't count as idle during that time, so the record is delivered before its window can close.
 const multilineRecordTimeout = 2 * time.Second
 
 // TextFormat describes the text of an input.
@@ -23,10 +23,10 @@ type TextFormat struct {
 	textreader.Dialect
 	// HeaderColumns are the column names that the header is expected to have. It is empty if the input has no header.
 	HeaderColumns []string
-	// MetadataColumns lists the columns of message metadata that the source must put into End.Envelope.
+	// MetadataColumns lists the columns of message metadata that the source must put into MessageEnd.Envelope.
 	MetadataColumns []string
-	// EvolvableColumns holds the stream's current columns if the stream may add columns. When a message's schema needs more
-	// columns, the source stops with a *SchemaChangeError error.
+	// EvolvableColumns holds the stream's current columns if the stream may add columns. When a message's schema needs
+	// more columns, the source stops with a *SchemaChangeError error.
 	EvolvableColumns []*workpb.Column
 }
 
@@ -36,13 +36,17 @@ func (t *TextFormat) NewOversizedRecord(name string, at int64, record []byte) *p
 	return format.NewBadRecord(name, at, record[:min(len(record), protocol.MaxBadRecordBytes)], reason)
 }
 
-// recordSplitter buffers a fragment's text, and cuts it after the last complete record. The text must start at a record
-// boundary or at position 0. At position 0, the cutter drops the preamble and the header.
+// recordSplitter turns a fragment's text, which arrives in reads of any length, into whole records. The text must start
+// at a record boundary or at position 0, where the splitter drops the preamble and the header.
+//
+// Pass each read to appendText, and its result to deliverRecords. For example, given "a\nb", appendText returns "a\n"
+// and keeps "b" in pendingText. When no more text will come, takeRemainder returns what is left. A record that exceeds
+// MaxRecordBytes is discarded as it arrives, and is reported as a dead letter when it ends.
 type recordSplitter struct {
 	format                  TextFormat
-	fragmentID, displayName string    // see Piece.Fragment
-	columns                 []string  // see Piece.Columns
-	position                int64     // the position of the first byte in c.rest
+	fragmentID, displayName string    // see Chunk.Fragment
+	columns                 []string  // see Chunk.Columns
+	position                int64     // the position of the first byte in pendingText
 	nulPrefixEnd            int64     // the end of the file's leading NUL bytes; see skipLeadingNULs
 	pendingText             []byte    // the start of the next record
 	modifiedAt              time.Time // the file's modification time; zero for a pipe
@@ -50,7 +54,8 @@ type recordSplitter struct {
 	oversizedRecord         *processor.BadRecord // the record that is being dropped because it is too long
 }
 
-// deliverRecords sends complete records to the buffer. The records must come from the most recent call to c.add or c.last.
+// deliverRecords sends complete records to the buffer. The records must come from the most recent call to appendText or
+// takeRemainder.
 func (s *recordSplitter) deliverRecords(ctx context.Context, records []byte, from int64) error {
 	if s.hasPendingMultilineRecord() {
 		s.buffer.MarkHasInput(s.fragmentID)
@@ -74,6 +79,9 @@ func (s *recordSplitter) deliverRecords(ctx context.Context, records []byte, fro
 func (s *recordSplitter) appendText(more []byte) (records []byte, from int64) {
 	s.pendingText = append(s.pendingText, more...)
 	s.skipLeadingNULs()
+
+	// The loop repeats only if the pending text is too long for a record. That record is then skipped, and complete
+	// records may follow it.
 	for s.oversizedRecord == nil || s.skipOversizedRecord() {
 		size := 0
 		if s.skipHeader(false) {
@@ -87,13 +95,14 @@ func (s *recordSplitter) appendText(more []byte) (records []byte, from int64) {
 	return nil, s.position
 }
 
-// takeBytes removes the first n bytes from c.rest, and returns them with their position. The caller may keep the bytes.
+// takeBytes removes the first n bytes from pendingText, and returns them with their position. The caller may keep the
+// bytes.
 func (s *recordSplitter) takeBytes(n int) (text []byte, from int64) {
 	text = s.pendingText[:n:n]
 	from = s.position
-	// Copy the remaining bytes, so that c.rest doesn't keep the returned records' memory alive.
 	s.position += int64(n)
 	if n > 0 {
+		// Copy the remaining bytes, so that pendingText doesn't keep the returned records' memory alive.
 		s.pendingText = bytes.Clone(s.pendingText[n:])
 	}
 	return text, from
@@ -120,12 +129,13 @@ func (s *recordSplitter) skipHeader(atEOF bool) bool {
 	return size >= 0
 }
 
-// skipOversizedRecord discards the buffered text of an oversized record, and reports whether it has reached the record's end. It
-// ignores quotes, because an unclosed quote may be why the record is too long.
+// skipOversizedRecord discards the buffered text of an oversized record, and reports whether it has reached the
+// record's end. It ignores quotes, because an unclosed quote may be why the record is too long.
 func (s *recordSplitter) skipOversizedRecord() (ended bool) {
 	unquoted := s.format.Dialect
 	unquoted.Quote = 0
 	size := unquoted.FirstRecordEnd(s.pendingText, false)
+
 	ended = size >= 0
 	if ended {
 		s.buffer.DeadLetter(s.oversizedRecord)
@@ -147,7 +157,8 @@ func (s *recordSplitter) hasPendingMultilineRecord() bool {
 	return s.format.RecordStartPattern != nil && bytes.HasSuffix(s.pendingText, []byte{'\n'})
 }
 
-// markIdleIfFlushed tells the buffer that the fragment has nothing more to read, unless a multi-line record is still waiting.
+// markIdleIfFlushed reports to the buffer that the fragment has nothing more to read, unless a multi-line record is
+// still waiting.
 func (s *recordSplitter) markIdleIfFlushed() {
 	if !s.hasPendingMultilineRecord() {
 		s.buffer.MarkIdle(s.fragmentID)
@@ -162,6 +173,7 @@ func (s *recordSplitter) takeRemainder() (records []byte, from int64) {
 		s.oversizedRecord = nil
 		s.takeBytes(len(s.pendingText))
 	}
+
 	s.skipHeader(true)
 	records, from = s.takeBytes(len(s.pendingText))
 	if len(records) > 0 && records[len(records)-1] != s.format.Newline() {

@@ -7,7 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 )
 
-// markRotatedFiles marks the files whose former path now belongs to another followed file.
+// markRotatedFiles marks the files whose former path now belongs to another followed file. For example, app.log.1 is
+// marked once a new app.log exists. The watermark doesn't extend the idle timeout of such files.
 func (b *Buffer) markRotatedFiles(files []*tailedFile) {
 	filesByPath := make(map[string]*tailedFile, len(files))
 	for _, f := range files {
@@ -15,6 +16,7 @@ func (b *Buffer) markRotatedFiles(files []*tailedFile) {
 			filesByPath[f.listing.GetPath()] = f
 		}
 	}
+
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	for _, f := range files {

@@ -16,6 +16,7 @@ func (t *tailer) readRoundRobin(ctx context.Context) (grown bool, _ error) {
 	if len(t.roundRobinQueue) == 0 {
 		t.roundRobinQueue = slices.Clone(t.trackedFiles)
 	}
+
 	for ; len(t.roundRobinQueue) > 0; t.roundRobinQueue = t.roundRobinQueue[1:] {
 		f := t.roundRobinQueue[0]
 		if f.isUntracked {
@@ -26,6 +27,8 @@ func (t *tailer) readRoundRobin(ctx context.Context) (grown bool, _ error) {
 			return false, err
 		}
 		grown = grown || more
+
+		// The first read of a turn determines where the turn ends.
 		f.turnEndOffset = cmp.Or(f.turnEndOffset, f.sizeAtLastRead)
 		if t.shouldKeepTurn(f, more) {
 			return grown, t.openWaitingFiles()
@@ -44,8 +47,9 @@ func (t *tailer) shouldKeepTurn(f *tailedFile, grown bool) bool {
 }
 
 // awaitsLastMultilineRecord reports whether the file whose turn it is ends in a multi-line record that a new file would
-// overtake. Such a record counts as complete only when its file has not grown for multilineRecordTimeout. The wait delays all
-// files, so it is limited to those that are probably finished: they were rotated, or have never been seen to grow.
+// overtake. Such a record counts as complete only when its file has not grown for multilineRecordTimeout. The wait
+// delays all files, so it is limited to those that are probably finished: they were rotated, or have never been seen to
+// grow.
 func (t *tailer) awaitsLastMultilineRecord(f *tailedFile) bool {
 	if f.file == nil || !f.hasPendingMultilineRecord() || f.readOffset > f.turnEndOffset {
 		return false

@@ -27,7 +27,8 @@ func TestFileSource_SinceNowSkipsExistingContent(t *testing.T) {
 	g.expectRecords("d")
 }
 
-// recordingLiveSource is a source that delivers one record, and remembers the positions that it was asked to start from.
+// recordingLiveSource is a source that delivers one record, and remembers the positions that it was asked to start
+// from.
 type recordingLiveSource struct {
 	Source
 	from    Positions

@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// warnTruncated tells the user once that a file was truncated or overwritten. There is no way to know how much was
+// warnTruncated warns the user once that a file was truncated or overwritten. There is no way to know how much was
 // written between the last read and the truncation.
 func (f *tailedFile) warnTruncated() {
 	if !f.warnedTruncated {
@@ -14,6 +14,7 @@ func (f *tailedFile) warnTruncated() {
 	}
 }
 
+// warnTruncated adds the warning for a truncated file. The argument unread is how many bytes are known to be lost.
 func (b *Buffer) warnTruncated(name string, unread int64) {
 	loss := "bytes written just before that may be lost"
 	if unread > 0 {
@@ -22,5 +23,6 @@ func (b *Buffer) warnTruncated(name string, unread int64) {
 	b.AddWarning(fmt.Sprintf("%s was truncated or overwritten, and is read from its start: %s (rotate logs by renaming them)", name, loss))
 }
 
-// inodePartOfKey returns the part of a file's key that doesn't depend on its content.
+// inodePartOfKey returns the part of a file's key that doesn't depend on its content. A key is an inodeKey followed by
+// a firstLineKey, which begins with the last hyphen.
 func inodePartOfKey(key string) string { return key[:max(strings.LastIndexByte(key, '-'), 0)] }

@@ -75,7 +75,7 @@ func TestFileSource_MeasuresGrowthUnderBackpressure(t *testing.T) {
 	})
 }
 
-// A file is truncated while the source waits for room in the buffer. The old fragment must come to rest, or it would
+// A file is truncated while the source waits for room in the buffer. The old fragment must become idle, or it would
 // hold all windows open.
 func TestTruncation_OldFragmentGoesIdleUnderBackpressure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -31,14 +31,14 @@ func TestTracker_WatermarkFollowsSlowestFragment(t *testing.T) {
 	mark(98*second, "a") // b is idle
 	quiet["b"] = time.Time{}
 	c.RecordEventTime("b", 60*second)
-	mark(98*second, "b") // the mark never falls
+	mark(98*second, "b") // the watermark never decreases
 
 	quiet["a"], quiet["b"], heard = heard, heard, time.Unix(1020, 0)
 	mark(118*second, "") // 20 s have passed since the newest record
 	quiet["a"] = time.Time{}
 	c.RecordEventTime("a", 101*second) // the idle time has not advanced the stored watermark
 	mark(99*second, "a")
-	c.RecordEventTime("a", 1050*second) // idle b caps the watermark at the source's last answer
+	c.RecordEventTime("a", 1050*second) // idle b caps the watermark at the last contact with the source
 	mark(1018*second, "a")
 }
 

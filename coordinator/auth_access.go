@@ -27,7 +27,7 @@ const (
 
 func (a JobAccessPolicy) validate() error {
 	if !slices.Contains([]JobAccessPolicy{AccessOwn, AccessRead, AccessAll}, a) {
-		return fmt.Errorf("coordinator: Access (--access) is %q; it must be own, read or all", a)
+		return fmt.Errorf("coordinator: JobAccess (--access) is %q; it must be own, read or all", a)
 	}
 	return nil
 }

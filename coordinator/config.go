@@ -225,16 +225,16 @@ func (c Config) validate() error {
 // validateDurations validates the durations in the config. It checks LeaseDuration first, because the bounds of other
 // durations depend on it.
 func (c Config) validateDurations() error {
-	if err := checkSettingRange("Lease (--lease)", c.LeaseDuration, minLeaseDuration, maxLeaseDuration); err != nil {
+	if err := checkSettingRange("LeaseDuration (--lease)", c.LeaseDuration, minLeaseDuration, maxLeaseDuration); err != nil {
 		return err
 	}
 	return errors.Join(
-		checkSettingRange("Heartbeat (--heartbeat)", c.HeartbeatInterval, minHeartbeatInterval, c.LeaseDuration/3),
-		checkSettingRange("TargetLease (--target-lease)", c.TargetBatchTime, 0, maxLeaseDuration),
-		checkSettingRange("WorkerGone (--worker-gone)", c.WorkerReconnectTimeout, c.LeaseDuration, maxDurationSetting),
+		checkSettingRange("HeartbeatInterval (--heartbeat)", c.HeartbeatInterval, minHeartbeatInterval, c.LeaseDuration/3),
+		checkSettingRange("TargetBatchTime (--target-lease)", c.TargetBatchTime, 0, maxLeaseDuration),
+		checkSettingRange("WorkerReconnectTimeout (--worker-gone)", c.WorkerReconnectTimeout, c.LeaseDuration, maxDurationSetting),
 		checkSettingRange("MaxBatchTime (--max-batch-time)", c.MaxBatchTime, 0, maxDurationSetting),
-		checkSettingRange("KeepFor (--keep-for)", c.JobRetention, time.Millisecond, maxDurationSetting),
-		checkSettingRange("WaitForWorker (--wait-for-worker)", c.NoEligibleWorkerTimeout, time.Millisecond, maxDurationSetting),
+		checkSettingRange("JobRetention (--keep-for)", c.JobRetention, time.Millisecond, maxDurationSetting),
+		checkSettingRange("NoEligibleWorkerTimeout (--wait-for-worker)", c.NoEligibleWorkerTimeout, time.Millisecond, maxDurationSetting),
 	)
 }
 
@@ -245,16 +245,16 @@ func (c Config) validateLimits() error {
 	}
 	return errors.Join(
 		checkSettingRange("the length of Address", len(c.Address), minAddressBytes, maxAddressBytes),
-		checkSettingRange("DefaultQuota", c.DefaultSlotQuota, 0, maxCountSetting),
-		checkSettingRange("MaxUpload (--max-upload)", c.MaxUploadBytes, 1, maxByteSetting),
-		checkSettingRange("MaxMemory (--max-memory)", c.MaxMemoryBytes, minMemoryBytes, maxByteSetting),
+		checkSettingRange("DefaultSlotQuota", c.DefaultSlotQuota, 0, maxCountSetting),
+		checkSettingRange("MaxUploadBytes (--max-upload)", c.MaxUploadBytes, 1, maxByteSetting),
+		checkSettingRange("MaxMemoryBytes (--max-memory)", c.MaxMemoryBytes, minMemoryBytes, maxByteSetting),
 		c.JobAccess.validate(),
 		checkSettingRange("MaxJobs (--max-jobs)", c.MaxJobs, 1, maxCountSetting),
-		checkSettingRange("KeepJobs (--keep-jobs)", c.MaxEndedJobs, 1, maxCountSetting),
+		checkSettingRange("MaxEndedJobs (--keep-jobs)", c.MaxEndedJobs, 1, maxCountSetting),
 		checkSettingRange("MaxSessions (--max-workers)", c.MaxSessions, 1, maxCountSetting),
-		checkSettingRange("MaxWatchers", c.MaxJobWatchers, 1, maxCountSetting),
-		checkSettingRange("MaxReaders", c.MaxResultReaders, 1, maxCountSetting),
-		checkSettingRange("SessionQueue", c.MaxQueuedOrders, minQueuedOrders, maxCountSetting),
+		checkSettingRange("MaxJobWatchers", c.MaxJobWatchers, 1, maxCountSetting),
+		checkSettingRange("MaxResultReaders", c.MaxResultReaders, 1, maxCountSetting),
+		checkSettingRange("MaxQueuedOrders", c.MaxQueuedOrders, minQueuedOrders, maxCountSetting),
 	)
 }
 
@@ -262,9 +262,9 @@ func (c Config) validateQuotas() error {
 	var errs []error
 	for _, user := range slices.Sorted(maps.Keys(c.SlotQuotasByUser)) {
 		if user == "" || len(user) > maxNameBytes {
-			errs = append(errs, fmt.Errorf("coordinator: Quotas has the user %q; a name has 1 to %d bytes", user, maxNameBytes))
+			errs = append(errs, fmt.Errorf("coordinator: SlotQuotasByUser contains the user %q; a name must have 1 to %d bytes", user, maxNameBytes))
 		}
-		errs = append(errs, checkSettingRange(fmt.Sprintf("Quotas[%q]", user), c.SlotQuotasByUser[user], 1, maxCountSetting))
+		errs = append(errs, checkSettingRange(fmt.Sprintf("SlotQuotasByUser[%q]", user), c.SlotQuotasByUser[user], 1, maxCountSetting))
 	}
 	return errors.Join(errs...)
 }

@@ -31,7 +31,7 @@ func TestConfig_ReportsAllErrors(t *testing.T) {
 	if err == nil {
 		t.Fatal("got no error for an invalid config")
 	}
-	for _, name := range []string{"Heartbeat", "MaxJobs", "MaxMemory", "Address", "KeepJobs", "TargetLease"} {
+	for _, name := range []string{"Heartbeat", "MaxJobs", "MaxMemory", "Address", "MaxEndedJobs", "TargetBatchTime"} {
 		if !strings.Contains(err.Error(), name) {
 			t.Errorf("the error doesn't name %s: %q", name, err)
 		}
@@ -41,10 +41,10 @@ func TestConfig_ReportsAllErrors(t *testing.T) {
 // An invalid setting causes a single error, and no further errors about the defaults that are derived from it.
 func TestConfig_InvalidSettingGivesOneError(t *testing.T) {
 	for name, c := range map[string]Config{
-		"Lease":      {LeaseDuration: time.Millisecond},
-		"Heartbeat":  {LeaseDuration: time.Second, HeartbeatInterval: 5 * time.Second},
-		"WorkerGone": {WorkerReconnectTimeout: time.Second},
-		"Quotas":     {SlotQuotasByUser: map[string]int{"a": 0}},
+		"Lease":                  {LeaseDuration: time.Millisecond},
+		"Heartbeat":              {LeaseDuration: time.Second, HeartbeatInterval: 5 * time.Second},
+		"WorkerReconnectTimeout": {WorkerReconnectTimeout: time.Second},
+		"SlotQuotasByUser":       {SlotQuotasByUser: map[string]int{"a": 0}},
 	} {
 		_, err := New(c)
 		if err == nil || strings.Count(err.Error(), "\n") > 0 || !strings.Contains(err.Error(), name) {

@@ -32,8 +32,8 @@ const acceptRetryDelay = 100 * time.Millisecond
 // acceptStreams passes connections to memberlist until stop is closed.
 func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	maxStreams := min(maxIncomingStreams, connlimit.MaxFiles()/8) // leave most file descriptors for other uses
-	allStreams := connlimit.NewPool(maxStreams, log, "too many gossip connections: the host with the most loses its oldest")
-	largeStreams := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: the host with the most loses its oldest")
+	allStreams := connlimit.NewPool(maxStreams, log, "too many gossip connections: closed the oldest connection of the host that has the most")
+	largeStreams := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: closed the oldest connection of the host that has the most")
 	var refusalLogLimit connlimit.LogLimiter
 
 	for {

@@ -66,9 +66,7 @@ type recordFailure struct {
 }
 
 // isUnresolved reports whether the record has failed, and is either held or waiting for its last try.
-func (f recordFailure) isUnresolved() bool {
-	return f.isHeld || f.awaitsLastTry
-}
+func (f recordFailure) isUnresolved() bool { return f.isHeld || f.awaitsLastTry }
 
 // outageDetector is the state with which a queue detects outages and schedules probes.
 type outageDetector struct {

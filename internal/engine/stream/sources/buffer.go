@@ -39,8 +39,7 @@ type Chunk struct {
 	MessageEnds []MessageEnd
 	// ProducedAt is when the first record was produced, as far as that is known.
 	ProducedAt time.Time
-	// WrittenAt is roughly when the records reached the source. If it is zero, Buffer.Put sets it to the value of
-	// ProducedAt.
+	// WrittenAt is roughly when the records reached the source. If it is zero, Buffer.Put sets it to ProducedAt.
 	WrittenAt time.Time
 
 	// These are set only in a buffer that counts records; see Buffer.FullBatchRecords.

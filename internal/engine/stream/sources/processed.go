@@ -1,8 +1,6 @@
 package sources
 
-import (
-	"maps"
-)
+import "maps"
 
 // This file passes a stream's progress back to its source. A Kafka source registers its partitions with TrackProcessed,
 // the driver reports its progress with SetProcessed, and the source commits ProcessedPositions as its consumer group's

@@ -135,7 +135,6 @@ func (s *recordSplitter) skipOversizedRecord() (ended bool) {
 	unquoted := s.format.Dialect
 	unquoted.Quote = 0
 	size := unquoted.FirstRecordEnd(s.pendingText, false)
-
 	ended = size >= 0
 	if ended {
 		s.buffer.DeadLetter(s.oversizedRecord)

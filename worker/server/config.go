@@ -176,7 +176,7 @@ func (c Config) withDefaults() Config {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandbox.ModeAuto)
 	}
 	if c.hasTLS() {
-		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandsandbox.ModeOn)
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, sandbox.ModeOn)
 	}
 
 	if c.Logger == nil {

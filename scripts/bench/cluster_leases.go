@@ -50,11 +50,11 @@ func (b *bench) measureLeaseThroughput() error {
 	rounds := make([][]leaseCost, len(setups))
 	for range b.runCount {
 		for i, setup := range setups {
-			p, err := sampleLeaseCost(setup.start())
+			cost, err := sampleLeaseCost(setup.start())
 			if err != nil {
 				return fmt.Errorf("%s: %w", setup.name, err)
 			}
-			rounds[i] = append(rounds[i], p)
+			rounds[i] = append(rounds[i], cost)
 		}
 	}
 	fmt.Printf("%-15s %9s %6s %15s %9s\n", "", "leases/s", "µs", "ratio of rates", "of times")
@@ -82,9 +82,9 @@ func medianOf(n int, value func(i int) float64) float64 {
 
 // sampleLeaseCost measures the lease rate and CPU time of a cluster that is running a job. It then stops
 // the cluster.
-func sampleLeaseCost(c *cluster, err error) (p leaseCost, _ error) {
+func sampleLeaseCost(c *cluster, err error) (cost leaseCost, _ error) {
 	if err != nil {
-		return p, err
+		return cost, err
 	}
 	defer c.stop()
 	time.Sleep(leaseWarmUp)

@@ -52,7 +52,7 @@ func (b *bench) measureBucketQueries() error {
 		os.Setenv(name, value)
 	}
 	setup := fmt.Sprintf("%s; SET threads = %d; SET s3_endpoint = '%s'; SET s3_use_ssl = false; SET s3_url_style = 'path'", load, runtime.GOMAXPROCS(0), proxy.Listener.Addr())
-	by := func(q comparedQuery) []comparedProgram {
+	programsFor := func(q comparedQuery) []comparedProgram {
 		return []comparedProgram{{name: "Millrace", command: q.millraceCommand}, {name: "DuckDB", targetSpeedup: 2, command: func(b *bench, files string) *exec.Cmd {
 			return b.duckDBCommand(setup, q.duckDBSQL(files))
 		}}}
@@ -62,8 +62,8 @@ func (b *bench) measureBucketQueries() error {
 	}
 	fmt.Println(comparisonHeader)
 	return errors.Join(
-		b.runComparison(comparison{"Parquet", "3 of 30 columns, of 200 MB in 4 objects", withUploadToBucket((*bench).ensureWideParquet), by(comparedQuery{sql: threeOfThirtyColumnsSQL, inputFormat: "parquet"})}),
-		b.runComparison(comparison{"JSON", "count by a field in 10,000 objects of 2 KB", withUploadToBucket(objects), by(comparedQuery{sql: countByKindSQL, inputFormat: "ndjson"})}))
+		b.runComparison(comparison{"Parquet", "3 of 30 columns, of 200 MB in 4 objects", withUploadToBucket((*bench).ensureWideParquet), programsFor(comparedQuery{sql: threeOfThirtyColumnsSQL, inputFormat: "parquet"})}),
+		b.runComparison(comparison{"JSON", "count by a field in 10,000 objects of 2 KB", withUploadToBucket(objects), programsFor(comparedQuery{sql: countByKindSQL, inputFormat: "ndjson"})}))
 }
 
 // startLatencyProxy starts a proxy that adds bucketLatency to each request.

@@ -160,12 +160,12 @@ func (b *bench) measureClusterSize(ctx context.Context, workers int, workloads [
 	for _, w := range workloads {
 		var runs sortedScalingRuns
 		for range min(b.runCount, maxScalingRuns) {
-			p, err := c.measureJob(ctx, w.jobsByWorkerCount[workers])
+			run, err := c.measureJob(ctx, w.jobsByWorkerCount[workers])
 			if err != nil {
 				return nil, fmt.Errorf("%s on %d workers: %w", w.name, workers, err)
 			}
-			fmt.Fprintf(os.Stderr, "finished %s on a cluster of %d in %.1f s\n", w.name, workers, p.wallTime.Seconds())
-			runs = append(runs, p)
+			fmt.Fprintf(os.Stderr, "finished %s on a cluster of %d in %.1f s\n", w.name, workers, run.wallTime.Seconds())
+			runs = append(runs, run)
 		}
 		slices.SortFunc(runs, func(a, b scalingRun) int { return cmp.Compare(a.wallTime, b.wallTime) })
 		results = append(results, runs)
@@ -184,12 +184,12 @@ func (s *scalingSettings) printResults(workloads []scalingWorkload, results [][]
 	for i, w := range workloads {
 		for _, cluster := range results {
 			runs := cluster[i]
-			p := runs.median()
-			fmt.Printf("%-8s %7d %9d %8.1f %7.1f %7.1f %8.2f", w.name, p.workerCount, p.recordCount,
-				p.wallTime.Seconds(), runs[0].wallTime.Seconds(), runs[len(runs)-1].wallTime.Seconds(), p.speedupOver(results[0][i].median()))
+			median := runs.median()
+			fmt.Printf("%-8s %7d %9d %8.1f %7.1f %7.1f %8.2f", w.name, median.workerCount, median.recordCount,
+				median.wallTime.Seconds(), runs[0].wallTime.Seconds(), runs[len(runs)-1].wallTime.Seconds(), median.speedupOver(results[0][i].median()))
 			if s.sshHosts == nil {
-				used := p.cpu.cpuTime.Seconds() / (p.wallTime.Seconds() * s.coresPerWorker * float64(p.workerCount))
-				fmt.Printf(" %8.2f %9.0f %% %8d %10d", p.cpu.cpuTime.Seconds(), 100*used, p.cpu.quotaPeriods, p.cpu.throttledPeriods)
+				used := median.cpu.cpuTime.Seconds() / (median.wallTime.Seconds() * s.coresPerWorker * float64(median.workerCount))
+				fmt.Printf(" %8.2f %9.0f %% %8d %10d", median.cpu.cpuTime.Seconds(), 100*used, median.cpu.quotaPeriods, median.cpu.throttledPeriods)
 			}
 			fmt.Println()
 		}

@@ -44,17 +44,17 @@ func (b *bench) measureStreamDriverCPU() error {
 		programs = append(programs, b.olderBinary)
 	}
 	fmt.Printf("%-30s %7s %13s\n", "", "CPU s", "records/CPU s")
-	for i, f := range sqlOnlyWorkloads {
+	for i, workload := range sqlOnlyWorkloads {
 		seconds := make([][]float64, len(programs))
 		for n := range b.runCount * len(programs) {
-			job, err := b.prepareStreamJob(broker, f, in, fmt.Sprint(out, i, "-", n))
+			job, err := b.prepareStreamJob(broker, workload, in, fmt.Sprint(out, i, "-", n))
 			if err != nil {
 				return err
 			}
 			p := n % len(programs)
 			group := fmt.Sprint(in, i, "-", n)
 			args := []string{"run", "-q", "--store", filepath.Join(stores, group), job, "kafka://" + broker + "/" + in + "?group=" + group}
-			if f.query == countPerWindowSQL {
+			if workload.query == countPerWindowSQL {
 				args = append(args, "--late", "1m")
 			}
 			cpu, err := runStreamForCPUTime(exec.Command(programs[p], args...), broker, group, int64(records))
@@ -64,7 +64,7 @@ func (b *bench) measureStreamDriverCPU() error {
 			seconds[p] = append(seconds[p], cpu.Seconds())
 		}
 		cpu := func(p int) float64 { return medianOf(b.runCount, func(n int) float64 { return seconds[p][n] }) }
-		fmt.Printf("%-30s %7.2f %13.0f", f.name, cpu(0), float64(records)/cpu(0))
+		fmt.Printf("%-30s %7.2f %13.0f", workload.name, cpu(0), float64(records)/cpu(0))
 		if b.olderBinary != "" {
 			fmt.Printf("  %.2f times the older binary's CPU (wanted: at most 1.05)", cpu(0)/cpu(1))
 		}

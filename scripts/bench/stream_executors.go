@@ -129,14 +129,14 @@ func (r *scenarioRun) run(scenario streamScenario) error {
 	}
 	r.startProducer(scenario.messagesPerSecond)
 	early := readArrivals(reader, began.Add(scenarioWarmUp))
-	happened := make(chan error, 1)
+	disturbed := make(chan error, 1)
 	if scenario.afterWarmUp == nil {
-		happened <- nil
+		disturbed <- nil
 	} else {
-		go func() { happened <- scenario.afterWarmUp(r) }()
+		go func() { disturbed <- scenario.afterWarmUp(r) }()
 	}
 	measured := readArrivals(reader, began.Add(scenarioDuration))
-	if err := <-happened; err != nil {
+	if err := <-disturbed; err != nil {
 		return err
 	}
 	if len(early) == 0 || len(measured) == 0 {

@@ -53,11 +53,11 @@ func (b *bench) measureStreamLatency() error {
 	}
 	defer broker.Close()
 	fmt.Printf("%-36s %8s %8s %8s %8s %9s\n", "", "ceiling", "p50 ms", "p99 ms", "cores", "peak MiB")
-	for i, f := range latencyWorkloads {
-		if err := b.measureKafkaWorkload(broker.Address, f, fmt.Sprint(i), b.startStream); err != nil {
-			return fmt.Errorf("%s: %w", f.name, err)
+	for i, workload := range latencyWorkloads {
+		if err := b.measureKafkaWorkload(broker.Address, workload, fmt.Sprint(i), b.startStream); err != nil {
+			return fmt.Errorf("%s: %w", workload.name, err)
 		}
-		baseline := f
+		baseline := workload
 		for _, exactlyOnce := range []bool{true, false} {
 			baseline.name = "  plain Go, without guarantees"
 			baseline.targetLatency = ""
@@ -65,7 +65,7 @@ func (b *bench) measureStreamLatency() error {
 				baseline.name = "  plain Go, in transactions"
 			}
 			if err := b.measureKafkaWorkload(broker.Address, baseline, fmt.Sprint(i, "-plain-", exactlyOnce), b.baselineStreamStarter(exactlyOnce)); err != nil {
-				return fmt.Errorf("%s, plain Go: %w", f.name, err)
+				return fmt.Errorf("%s, plain Go: %w", workload.name, err)
 			}
 		}
 	}
@@ -235,18 +235,18 @@ func (b *bench) measureKafkaWorkload(
 
 // measureBacklogCatchUp measures how long a new job takes to catch up with 300,000 waiting messages.
 func (b *bench) measureBacklogCatchUp(broker string) error {
-	f := latencyWorkloads[1]
+	workload := latencyWorkloads[1]
 	const waiting = 300_000
 	if err := createTopic(broker, "backlog"); err != nil {
 		return err
 	}
-	if err := produceMessages(context.Background(), broker, "backlog", f, waiting); err != nil {
+	if err := produceMessages(context.Background(), broker, "backlog", workload, waiting); err != nil {
 		return err
 	}
-	f.query = "SELECT count(*) AS n FROM input"
-	f.windowLength = 0
+	workload.query = "SELECT count(*) AS n FROM input"
+	workload.windowLength = 0
 	began := time.Now()
-	job, err := b.startStream(broker, f, "backlog", "drained")
+	job, err := b.startStream(broker, workload, "backlog", "drained")
 	if err != nil {
 		return err
 	}

@@ -76,7 +76,7 @@ type invariantCheck[Place any] struct {
 	run  func(testing.TB, func(testing.TB) Place)
 }
 
-func runChecks[Place any](t *testing.T, checks []invariantCheck[Place], newFixture func(testing.TB) Place) {
+func runChecks[Fixture any](t *testing.T, checks []invariantCheck[Fixture], newFixture func(testing.TB) Fixture) {
 	if !duckdb.IsAvailable {
 		t.Skip("the suite plans queries, which needs cgo")
 	}

@@ -42,8 +42,8 @@ type senderState struct {
 
 var tablesByURL = map[string]*memoryTable{}
 
-func newMemoryTable(kind, fault string) *memoryTable {
-	p := &memoryTable{url: "memory://" + kind + "/" + rand.Text(), plantedBug: fault, stateBySender: map[string]*senderState{}}
+func newMemoryTable(kind, bug string) *memoryTable {
+	p := &memoryTable{url: "memory://" + kind + "/" + rand.Text(), plantedBug: bug, stateBySender: map[string]*senderState{}}
 	tablesByURL[p.url] = p
 	return p
 }
@@ -63,9 +63,9 @@ func (m *memoryTable) ensureSenderState(sender string) *senderState {
 	return m.stateBySender[sender]
 }
 
-func sourceWithBug(fault string) func(testing.TB) Source {
+func sourceWithBug(bug string) func(testing.TB) Source {
 	return func(testing.TB) Source {
-		p := newMemoryTable("source", fault)
+		p := newMemoryTable("source", bug)
 		return Source{Spec: &pb.Source{Files: []string{p.url}}, Append: func(rows []Row) error {
 			p.rows = append(p.rows, rows...)
 			return nil
@@ -73,9 +73,9 @@ func sourceWithBug(fault string) func(testing.TB) Source {
 	}
 }
 
-func sinkWithBug(kind, fault string) func(testing.TB) Sink {
+func sinkWithBug(kind, bug string) func(testing.TB) Sink {
 	return func(testing.TB) Sink {
-		p := newMemoryTable(kind, fault)
+		p := newMemoryTable(kind, bug)
 		return Sink{Spec: &pb.Sink{Url: &pb.UrlSink{Url: p.url}}, ReadCommitted: func() ([]Row, error) { return p.rows, nil }}
 	}
 }

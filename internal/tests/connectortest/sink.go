@@ -75,13 +75,13 @@ func newSinkJob(t testing.TB, s Sink) *sinkJob {
 	fragments := []*workpb.Fragment{connector.NewRecordsFragment("rows", 1, 1, nil)}
 	input := prelistedSource{listing: &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: rowColumns, Fragments: fragments}}
 	job := planJob(t, copyJobSpec(&pb.Source{Files: []string{"rows"}}, s.Spec), input)
-	w := &sinkJob{Sink: s, t: t, job: job, isReceiver: connectorspec.TraitsForSink(s.Spec).CommitMode == connectorspec.SendMessages}
-	_, stages := w.openSink().(sink.StagedTarget)
-	_, receives := w.openSink().(sink.UnstagedTarget)
-	if stages == w.isReceiver || w.isReceiver && !receives {
-		t.Fatalf("broken invariant: a sink whose Output.Commit is Messages is a sink.Receiver, and any other is a sink.Target\ngot: %T", w.openSink())
+	j := &sinkJob{Sink: s, t: t, job: job, isReceiver: connectorspec.TraitsForSink(s.Spec).CommitMode == connectorspec.SendMessages}
+	_, stages := j.openSink().(sink.StagedTarget)
+	_, receives := j.openSink().(sink.UnstagedTarget)
+	if stages == j.isReceiver || j.isReceiver && !receives {
+		t.Fatalf("broken invariant: a sink whose Output.Commit is Messages is a sink.Receiver, and any other is a sink.Target\ngot: %T", j.openSink())
 	}
-	return w
+	return j
 }
 
 func (j *sinkJob) openSink() sink.Sink { return connector.Env{}.NewSink(j.job) }
@@ -182,23 +182,23 @@ func toProcessorInput(rows []Row) processor.Input {
 }
 
 func checkCommitIsIdempotent(t testing.TB, newSink func(testing.TB) Sink) {
-	w := newSinkJob(t, newSink(t))
-	if !w.isReceiver {
-		marker, err := w.openTarget().CreateStaging(t.Context())
+	job := newSinkJob(t, newSink(t))
+	if !job.isReceiver {
+		marker, err := job.openTarget().CreateStaging(t.Context())
 		mustSucceed(t, "Mark", err)
-		if first := w.job.GetPlan().GetSinkMarker(); marker != first {
+		if first := job.job.GetPlan().GetSinkMarker(); marker != first {
 			t.Fatalf("broken invariant: every planner of a job gets the first marker\ngot %q after %q", marker, first)
 		}
 	}
-	commit := w.prepareCommit(jobResultRows)
-	wantRows(t, "no row is visible before the commit", w.committedRows(), nil)
+	commit := job.prepareCommit(jobResultRows)
+	wantRows(t, "no row is visible before the commit", job.committedRows(), nil)
 	mustSucceed(t, "commit", commit(t.Context()))
-	wantRows(t, "a commit shows exactly the rows of the winning attempts", w.committedRows(), jobResultRows)
+	wantRows(t, "a commit shows exactly the rows of the winning attempts", job.committedRows(), jobResultRows)
 	mustSucceed(t, "repeat a commit that has succeeded", commit(t.Context()))
-	wantRows(t, "a repeated commit adds nothing", w.committedRows(), jobResultRows)
-	if !w.isReceiver {
-		mustSucceed(t, "Discard after a commit", w.openTarget().Discard(t.Context()))
-		wantRows(t, "Discard leaves a finished commit alone", w.committedRows(), jobResultRows)
+	wantRows(t, "a repeated commit adds nothing", job.committedRows(), jobResultRows)
+	if !job.isReceiver {
+		mustSucceed(t, "Discard after a commit", job.openTarget().Discard(t.Context()))
+		wantRows(t, "Discard leaves a finished commit alone", job.committedRows(), jobResultRows)
 	}
 }
 
@@ -247,10 +247,10 @@ func (c *countdownContext) Err() error { return c.countPoll().Err() }
 
 // interruptCommits interrupts the commits of new jobs at ever later points, until one is not interrupted. It calls then
 // after each of them.
-func interruptCommits(t testing.TB, newSink func(testing.TB) Sink, then func(w *sinkJob, commit func(context.Context) error, when string)) {
+func interruptCommits(t testing.TB, newSink func(testing.TB) Sink, then func(job *sinkJob, commit func(context.Context) error, when string)) {
 	for polls, interrupted := int64(0), true; interrupted; polls += 1 + polls/3 {
-		w := newSinkJob(t, newSink(t))
-		commit := w.prepareCommit(jobResultRows)
+		job := newSinkJob(t, newSink(t))
+		commit := job.prepareCommit(jobResultRows)
 		ctx := &countdownContext{}
 		ctx.Context, ctx.cancel = context.WithCancel(t.Context())
 		ctx.pollsUntilCancel.Store(polls)
@@ -259,61 +259,61 @@ func interruptCommits(t testing.TB, newSink func(testing.TB) Sink, then func(w *
 		ctx.cancel()
 		when := fmt.Sprintf(" (its context was cancelled after %d uses)", polls)
 		if err == nil {
-			wantRows(t, "a commit that returns no error is complete"+when, w.committedRows(), jobResultRows)
+			wantRows(t, "a commit that returns no error is complete"+when, job.committedRows(), jobResultRows)
 		}
-		then(w, commit, when)
+		then(job, commit, when)
 	}
 }
 
 func checkInterruptedCommit(t testing.TB, newSink func(testing.TB) Sink) {
-	interruptCommits(t, newSink, func(w *sinkJob, commit func(context.Context) error, when string) {
+	interruptCommits(t, newSink, func(job *sinkJob, commit func(context.Context) error, when string) {
 		mustSucceed(t, "repeat an interrupted commit"+when, commit(t.Context()))
-		wantRows(t, "an interrupted commit that is repeated has each row once"+when, w.committedRows(), jobResultRows)
+		wantRows(t, "an interrupted commit that is repeated has each row once"+when, job.committedRows(), jobResultRows)
 	})
 }
 
 func checkConcurrentCommits(t testing.TB, newSink func(testing.TB) Sink) {
 	for range 3 {
-		w := newSinkJob(t, newSink(t))
-		commit := w.prepareCommit(jobResultRows)
+		job := newSinkJob(t, newSink(t))
+		commit := job.prepareCommit(jobResultRows)
 		var workers sync.WaitGroup
 		for range 2 {
 			workers.Go(func() { _ = commit(t.Context()) }) // either may fail, and the job then tries again
 		}
 		workers.Wait()
 		mustSucceed(t, "repeat a commit that two workers ran at once", commit(t.Context()))
-		wantRows(t, "a commit that two workers run at once has each row once", w.committedRows(), jobResultRows)
+		wantRows(t, "a commit that two workers run at once has each row once", job.committedRows(), jobResultRows)
 	}
 }
 
 func checkDiscardIsAtomic(t testing.TB, newSink func(testing.TB) Sink) {
-	w := newSinkJob(t, newSink(t))
-	if w.isReceiver {
+	job := newSinkJob(t, newSink(t))
+	if job.isReceiver {
 		t.Skip("a sink.Receiver can't take rows back")
 	}
-	commit := w.prepareCommit(jobResultRows)
-	mustSucceed(t, "Discard", w.openTarget().Discard(t.Context()))
-	mustSucceed(t, "repeat Discard", w.openTarget().Discard(t.Context()))
+	commit := job.prepareCommit(jobResultRows)
+	mustSucceed(t, "Discard", job.openTarget().Discard(t.Context()))
+	mustSucceed(t, "repeat Discard", job.openTarget().Discard(t.Context()))
 	_ = commit(t.Context()) // a delayed worker; only its effect counts
-	wantRows(t, "a job that is discarded before its commit leaves no rows, even if a delayed worker calls Place", w.committedRows(), nil)
-	interruptCommits(t, newSink, func(w *sinkJob, _ func(context.Context) error, when string) {
-		mustSucceed(t, "Discard after an interrupted commit"+when, w.openTarget().Discard(t.Context()))
-		if got := w.committedRows(); len(got) > 0 {
+	wantRows(t, "a job that is discarded before its commit leaves no rows, even if a delayed worker calls Place", job.committedRows(), nil)
+	interruptCommits(t, newSink, func(job *sinkJob, _ func(context.Context) error, when string) {
+		mustSucceed(t, "Discard after an interrupted commit"+when, job.openTarget().Discard(t.Context()))
+		if got := job.committedRows(); len(got) > 0 {
 			wantRows(t, "an interrupted commit that is discarded leaves all rows or none"+when, got, jobResultRows)
 		}
 	})
 }
 
 func checkWriterFencing(t testing.TB, newSink func(testing.TB) Sink) {
-	w := newSinkJob(t, newSink(t))
-	if w.CannotStoreOffsets {
+	job := newSinkJob(t, newSink(t))
+	if job.CannotStoreOffsets {
 		t.Skip("a sink without committed offsets fences no writer")
 	}
 	// A target gets Fence and Commit only from a stream, which has no staging area.
-	if !w.isReceiver {
-		mustSucceed(t, "Discard", w.openTarget().Discard(t.Context()))
-		w.job.Spec.Follow = &pb.Follow{}
-		w.job.Plan.SinkMarker = ""
+	if !job.isReceiver {
+		mustSucceed(t, "Discard", job.openTarget().Discard(t.Context()))
+		job.job.Spec.Follow = &pb.Follow{}
+		job.job.Plan.SinkMarker = ""
 	}
 	wantOffsets := func(method string, read func(context.Context) ([]byte, error), want string) {
 		t.Helper()
@@ -326,7 +326,7 @@ func checkWriterFencing(t testing.TB, newSink func(testing.TB) Sink) {
 	commit := func(to sink.Sink, rows []Row, offsets string) error {
 		return to.Commit(t.Context(), &sink.EpochResults{Records: []arrow.RecordBatch{toRecordBatch(rows)}}, []byte(offsets))
 	}
-	old, next := w.openSink(), w.openSink()
+	old, next := job.openSink(), job.openSink()
 	defer old.Close()
 	defer next.Close()
 	wantOffsets("Fence", old.Fence, "")
@@ -339,5 +339,5 @@ func checkWriterFencing(t testing.TB, newSink func(testing.TB) Sink) {
 	}
 	mustSucceed(t, "Commit", commit(next, jobResultRows[4:], `{"records":8}`))
 	wantOffsets("Last", next.LastOffsets, `{"records":8}`)
-	wantRows(t, "a fenced writer commits nothing", w.committedRows(), jobResultRows)
+	wantRows(t, "a fenced writer commits nothing", job.committedRows(), jobResultRows)
 }

@@ -110,12 +110,12 @@ func validSplitPoints(f *workpb.Fragment) (cuts []int64) {
 // splitPointCombinations returns each single cut of a fragment, all cuts at once, and some random choices of them.
 func splitPointCombinations(f *workpb.Fragment) [][]int64 {
 	all := validSplitPoints(f)
-	cuttings := append(slices.Collect(slices.Chunk(all, 1)), all)
+	combinations := append(slices.Collect(slices.Chunk(all, 1)), all)
 	random := rand.New(rand.NewPCG(1, 1))
 	for range 5 {
-		cuttings = append(cuttings, slices.DeleteFunc(slices.Clone(all), func(int64) bool { return random.IntN(len(all)) > 2 }))
+		combinations = append(combinations, slices.DeleteFunc(slices.Clone(all), func(int64) bool { return random.IntN(len(all)) > 2 }))
 	}
-	return cuttings
+	return combinations
 }
 
 func checkFilterKeepsMatches(t testing.TB, newSource func(testing.TB) Source) {

@@ -29,7 +29,7 @@ func Run(t *testing.T, prefix string, newHandler func(*testing.T) LineHandler) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			play := newHandler(t)
+			handle := newHandler(t)
 			got := &strings.Builder{}
 			defer func() {
 				if t.Failed() {
@@ -43,7 +43,7 @@ func Run(t *testing.T, prefix string, newHandler func(*testing.T) LineHandler) {
 				}
 				fmt.Fprintln(got, line)
 				if line != "" && line[0] != '#' {
-					for _, response := range play(line) {
+					for _, response := range handle(line) {
 						fmt.Fprintln(got, prefix+response)
 					}
 				}

@@ -307,27 +307,27 @@ func (ck *checker) checkRangeDone(j *jobModel, f *facts.RangeDone) {
 	}
 	ck.checkRepeatedRecordCount(j, f)
 	ck.checkWorkerLocalOutput(j, f)
-	t, pieces := &j.stages[r.Stage-1], ck.mustReadChunks(f.Output)
+	t, chunks := &j.stages[r.Stage-1], ck.mustReadChunks(f.Output)
 	if f.Kind == model.KindMerge {
 		if model.HasKeySortedOutput(j.plan.Stages[r.Stage-1]) {
 			ck.w.recordEvent("keyed merge")
 		}
-		if want := t.outputsInRange(r.From, r.To); !slices.Equal(pieces, want) {
-			ck.reportViolation("merge of %v: got %v, want %v", r, pieces, want)
+		if want := t.outputsInRange(r.From, r.To); !slices.Equal(chunks, want) {
+			ck.reportViolation("merge of %v: got %v, want %v", r, chunks, want)
 		}
 		return
 	}
 	if f.Kind == model.KindDeadLetter {
-		ck.checkDeadLettered(j, r, pieces)
+		ck.checkDeadLettered(j, r, chunks)
 	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED &&
-		(len(pieces) != 1 || !ck.hasExpectedInput(j, r, pieces[0])) {
-		ck.reportViolation("%v was not computed from the winning inputs: %+v", r, pieces)
+		(len(chunks) != 1 || !ck.hasExpectedInput(j, r, chunks[0])) {
+		ck.reportViolation("%v was not computed from the winning inputs: %+v", r, chunks)
 	}
 	i, _ := slices.BinarySearchFunc(t.doneRanges, r.From, func(x doneRange, at model.Position) int { return int(x.to - at - 1) })
 	if i < len(t.doneRanges) && t.doneRanges[i].from < r.To {
 		ck.reportViolation("%v is done twice: it overlaps [%d,%d)", r, t.doneRanges[i].from, t.doneRanges[i].to)
 	}
-	t.doneRanges = slices.Insert(t.doneRanges, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == model.KindDeadLetter})
+	t.doneRanges = slices.Insert(t.doneRanges, i, doneRange{r.From, r.To, chunks, f.Output.GetRecords(), f.Kind == model.KindDeadLetter})
 	ck.checkStageOrder(j, r)
 	j.propagatePipelineRecords()
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
@@ -352,17 +352,17 @@ func (ck *checker) checkRangeDone(j *jobModel, f *facts.RangeDone) {
 }
 
 // checkDeadLettered checks that dead-lettered records are flawed, or have used all their attempts.
-func (ck *checker) checkDeadLettered(j *jobModel, r model.Range, pieces []outputChunk) {
+func (ck *checker) checkDeadLettered(j *jobModel, r model.Range, chunks []outputChunk) {
 	from, to := ck.recordRange(j, r.Stage, r.From, r.To)
-	if to-from == 1 && j.def.calls.failedRecords[from] && len(pieces) == 0 {
+	if to-from == 1 && j.def.calls.failedRecords[from] && len(chunks) == 0 {
 		return
 	}
-	tried := maxAttemptsAtAnyPosition(slices.DeleteFunc(slices.Clone(ck.pruneAndListAttempts(r.Job)), func(x *attemptRecord) bool {
+	failures := maxAttemptsAtAnyPosition(slices.DeleteFunc(slices.Clone(ck.pruneAndListAttempts(r.Job)), func(x *attemptRecord) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
 	}), model.KindProcess, isFailedAttempt)
-	enough := tried >= min(ck.maxAttempts(r.Job), 2)
-	if len(pieces) > 0 || j.def.firstPoisonRecordIn(from, to) == nil && (to-from > 1 || !enough) {
-		ck.reportViolation("%v is wrongly dead-lettered after %d failures, with output %v", r, tried, pieces)
+	enough := failures >= min(ck.maxAttempts(r.Job), 2)
+	if len(chunks) > 0 || j.def.firstPoisonRecordIn(from, to) == nil && (to-from > 1 || !enough) {
+		ck.reportViolation("%v is wrongly dead-lettered after %d failures, with output %v", r, failures, chunks)
 	}
 	if ck.w.params.hasOnlyServiceOutages && j.def.firstPoisonRecordIn(from, to) == nil && !j.def.forbidsRetries() {
 		ck.checkRetriedAfterOutage(r)
@@ -375,12 +375,12 @@ func (ck *checker) checkDeadLettered(j *jobModel, r model.Range, pieces []output
 // that lease.
 func (ck *checker) checkRetriedAfterOutage(r model.Range) {
 	// The leader learns of an outcome late, by at most this delay.
-	runs := ck.pruneAndListAttempts(r.Job)
+	attempts := ck.pruneAndListAttempts(r.Job)
 	delay := ck.w.params.maxNetworkLatency
 	first := ck.w.now
 	last := simTime(0)
 	deadLettered := simTime(0)
-	for _, x := range runs {
+	for _, x := range attempts {
 		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From {
 			continue
 		}
@@ -396,7 +396,7 @@ func (ck *checker) checkRetriedAfterOutage(r model.Range) {
 		}
 	}
 	succeeded := func(from, to simTime) bool {
-		return slices.ContainsFunc(runs, func(x *attemptRecord) bool {
+		return slices.ContainsFunc(attempts, func(x *attemptRecord) bool {
 			return x.Stage == r.Stage && x.kind == model.KindProcess && model.IsSuccess(x.outcomeClass) && from <= x.endedAt && x.endedAt <= to
 		})
 	}
@@ -407,8 +407,8 @@ func (ck *checker) checkRetriedAfterOutage(r model.Range) {
 
 // maxAttempts returns how many attempts a job's batch may have.
 func (ck *checker) maxAttempts(job model.JobID) int {
-	if most := int(ck.durableState.Job(job).Settings.MaxAttempts); most > 0 {
-		return most
+	if limit := int(ck.durableState.Job(job).Settings.MaxAttempts); limit > 0 {
+		return limit
 	}
 	return 4
 }
@@ -440,23 +440,23 @@ func (j *jobModel) isValidBatchBoundary(stage int, at model.Position) bool {
 }
 
 // hasExpectedInput reports whether a piece was computed from the right input for its range.
-func (ck *checker) hasExpectedInput(j *jobModel, r model.Range, p outputChunk) bool {
+func (ck *checker) hasExpectedInput(j *jobModel, r model.Range, chunk outputChunk) bool {
 	if hasRecordInput(j.plan, r.Stage) {
 		from, to := ck.recordRange(j, r.Stage, r.From, r.To)
-		return p.InputHash == hashUint64s(j.stages[r.Stage-1].inputRecordHashes[from:to]...) && int(p.From) == from && int(p.To) == to
+		return chunk.InputHash == hashUint64s(j.stages[r.Stage-1].inputRecordHashes[from:to]...) && int(chunk.From) == from && int(chunk.To) == to
 	}
-	read := j.expectedInputHash(r.Stage)
+	wantHash := j.expectedInputHash(r.Stage)
 	if !isScanStage(j.plan, r.Stage) {
-		return p.InputHash == read && model.Position(p.From) == r.From && model.Position(p.To) == r.To
+		return chunk.InputHash == wantHash && model.Position(chunk.From) == r.From && model.Position(chunk.To) == r.To
 	}
 	from, to := ck.recordRange(j, r.Stage, r.From, r.To)
 	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
-		read = hashChunks(j.stages[0].outputsInRange(r.From-1, r.From))
+		wantHash = hashChunks(j.stages[0].outputsInRange(r.From-1, r.From))
 	}
 	old := ck.jobs[model.JobID(ck.durableState.Job(r.Job).Settings.ReplacedJob)]
 	continues := r.From == 0 && old != nil && old.stages != nil &&
-		slices.ContainsFunc(old.stages[0].doneRanges, func(x doneRange) bool { return p.InputHash == hashChunks(x.outputChunks) })
-	return (p.InputHash == read || continues) && int(p.From) == from && int(p.To) == to
+		slices.ContainsFunc(old.stages[0].doneRanges, func(x doneRange) bool { return chunk.InputHash == hashChunks(x.outputChunks) })
+	return (chunk.InputHash == wantHash || continues) && int(chunk.From) == from && int(chunk.To) == to
 }
 
 func (ck *checker) mustReadChunks(o *workpb.Output) []outputChunk {
@@ -527,17 +527,17 @@ func (ck *checker) isJobFailureJustified(j *jobModel, job *state.Job) bool {
 	bad := d.cumulativeSkips[len(d.cumulativeSkips)-1] + len(d.poisonRecords)
 	stage := int(job.Failure.Range.GetStage())
 	records := d.recordCount
-	badHere := bad
-	var c *workpb.CutPolicy
+	badInStage := bad
+	var cutPolicy *workpb.CutPolicy
 	if isScanStage(job.Plan, stage) {
 		start, end := scanPositionRange(j.plan, stage)
 		from, to := ck.w.sourceRecordRange(start, end)
 		elsewhere := slices.DeleteFunc(slices.Clone(d.poisonRecords), func(f poisonRecord) bool { return from <= f.recordIndex && f.recordIndex < to })
-		c = job.Plan.Stages[stage-1].Cut
+		cutPolicy = job.Plan.Stages[stage-1].Cut
 		records = to - from
-		badHere = d.cumulativeSkips[to] - d.cumulativeSkips[from] + len(d.poisonRecords) - len(elsewhere)
+		badInStage = d.cumulativeSkips[to] - d.cumulativeSkips[from] + len(d.poisonRecords) - len(elsewhere)
 	}
-	if (len(d.poisonRecords) > 0 || d.maxRecordsInMemory > 0) && (c.GetRule() == workpb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.BadRecordLimit().AllowsNone()) {
+	if (len(d.poisonRecords) > 0 || d.maxRecordsInMemory > 0) && (cutPolicy.GetRule() == workpb.CutRule_CUT_RULE_ONE || cutPolicy.GetSeen() && job.BadRecordLimit().AllowsNone()) {
 		// The job's batches can't be split, so the failing record can't be isolated.
 		return true
 	}
@@ -554,7 +554,7 @@ func (ck *checker) isJobFailureJustified(j *jobModel, job *state.Job) bool {
 		return true
 	case uint64(bad+d.maxFailedCallCount()) > job.BadRecordLimit().AllowedCount(float64(d.recordCount)), ck.callsJustifyJobFailure(j, job):
 		return true
-	case badHere+d.maxFailedCallCount() >= records, // no batch of the stage can succeed
+	case badInStage+d.maxFailedCallCount() >= records, // no batch of the stage can succeed
 		job.Failure.Class == model.ClassExpired && ck.w.processFailureCount >= int(ck.w.params.ledger.MaxConsecutiveLosses):
 		return true
 	}
@@ -595,13 +595,13 @@ func isFailedAttempt(c model.OutcomeClass) bool {
 
 // maxAttemptsAtAnyPosition counts, for each position, the attempts whose class satisfies the function ended. It returns the highest
 // count.
-func maxAttemptsAtAnyPosition(runs []*attemptRecord, kind model.LeaseKind, countsClass func(model.OutcomeClass) bool) (maxCount int) {
+func maxAttemptsAtAnyPosition(attempts []*attemptRecord, kind model.LeaseKind, countsClass func(model.OutcomeClass) bool) (maxCount int) {
 	type edge struct {
 		stage, by int
 		at        model.Position
 	}
 	var edges []edge
-	for _, r := range runs {
+	for _, r := range attempts {
 		if countsClass(r.outcomeClass) && (r.kind == model.KindMerge) == (kind == model.KindMerge) {
 			edges = append(edges, edge{r.Stage, 1, r.From}, edge{r.Stage, -1, r.To})
 		}

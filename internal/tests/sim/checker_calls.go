@@ -18,8 +18,8 @@ import (
 // nor the job's data and settings justify a repeat.
 func (ck *checker) forbidsRepeatedCalls(d *jobDef) bool {
 	p := &ck.w.params
-	calm := p.hasSingleFaultKind && !p.hasOnlyServiceOutages || p.hasOnlyDataFaults && ck.w.processFailureCount == 0
-	return calm && d.alwaysSucceeds() && !d.settings.GetSpeculate()
+	isUninterrupted := p.hasSingleFaultKind && !p.hasOnlyServiceOutages || p.hasOnlyDataFaults && ck.w.processFailureCount == 0
+	return isUninterrupted && d.alwaysSucceeds() && !d.settings.GetSpeculate()
 }
 
 // isDueRetry reports whether attempt a makes a retry that the attempt earlier has postponed, and has waited for

@@ -198,23 +198,23 @@ func (ck *checker) checkNoIdleWorker(l *leader, workers []placement.WorkerView) 
 		ck.checkWaitReasonWorkerCounts(j, reasons, workers)
 		ck.checkScansRunConcurrently(l, j, reasons)
 		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.JobLeaseViews(j.ID, 1, 0)) > 0
-		unfit := 0
+		ineligible := 0
 		all := 0
 		for _, r := range reasons {
 			if r.Kind >= placement.LacksLabel {
-				unfit += r.Count
+				ineligible += r.Count
 				all = r.Total
 			}
 		}
 		lacksReason := len(reasons) == 0 && !streams
 		switch {
-		case !lacksReason && unfit+busy >= all:
+		case !lacksReason && ineligible+busy >= all:
 			delete(ck.waitingSinceByJob, j.ID)
 		case ck.recordWaitAndAllowGrace(j.ID, workers):
 		case lacksReason:
 			ck.reportViolation("job %d waits without a reason%s", j.ID, details)
 		default:
-			ck.reportViolation("job %d waits beside a free worker (%d workers, %d unfit, %d busy): %v%s", j.ID, all, unfit, busy, reasons, details)
+			ck.reportViolation("job %d waits beside a free worker (%d workers, %d unfit, %d busy): %v%s", j.ID, all, ineligible, busy, reasons, details)
 		}
 	}
 }
@@ -324,12 +324,12 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 	job := a.Range.Job
 	logged := ck.durableState.Job(job)
 	// The lease dates from before the job was reopened.
-	before := logged != nil && a.Fence.RequiredFacts < logged.FactCountAtLastReset
+	predatesReset := logged != nil && a.Fence.RequiredFacts < logged.FactCountAtLastReset
 	if j := ck.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || model.SendsResultToSink(a.plan.Stages[n-1])) &&
-		(j == nil || !j.hasEnded && !before && (len(j.stages) < n || !j.stages[n-2].isComplete())) {
+		(j == nil || !j.hasEnded && !predatesReset && (len(j.stages) < n || !j.stages[n-2].isComplete())) {
 		ck.reportViolation("%s commits the result of job %d before it is in the log", k.name, job)
 	}
-	again := func(r *attemptRecord) bool {
+	repeatsWorkOf := func(r *attemptRecord) bool {
 		// The earlier attempt failed because the replaced job's checkpoint was gone.
 		gone := logged != nil && logged.Settings.ReplacedJob != 0 && r.From == 0 && r.outcomeClass == model.ClassRetryable
 		// The job was retried since the earlier attempt. Compare with the grant, because the retry may not be in
@@ -342,27 +342,27 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 	lastCall := a.IsLastCall
 	needless := func(r *attemptRecord) bool {
 		isExcused := ck.preemptedLeases[r.fence] || r.missedShuffleServer || lastCall
-		return again(r) && !isExcused && !ck.isDueRetry(a, r)
+		return repeatsWorkOf(r) && !isExcused && !ck.isDueRetry(a, r)
 	}
-	once := ck.w.params.hasSingleFaultKind && !ck.w.params.hasOnlyServiceOutages && a.def.alwaysSucceeds() || a.callTraits() != nil && ck.forbidsRepeatedCalls(a.def)
-	if once && a.Kind != model.KindDeadLetter && slices.ContainsFunc(ck.pruneAndListAttempts(job), needless) {
+	mustRunOnce := ck.w.params.hasSingleFaultKind && !ck.w.params.hasOnlyServiceOutages && a.def.alwaysSucceeds() || a.callTraits() != nil && ck.forbidsRepeatedCalls(a.def)
+	if mustRunOnce && a.Kind != model.KindDeadLetter && slices.ContainsFunc(ck.pruneAndListAttempts(job), needless) {
 		ck.reportViolation("%v runs twice", a.Range)
 	}
 	// rerun reports whether this attempt repeats r, which has started since the job's last retry or restart. Any
 	// leader may have granted r.
 	rerun := func(r *attemptRecord) bool {
 		started := r.outcomeClass != model.ClassInputMissing && r.outcomeClass != model.ClassIneligible
-		return again(r) && r.fence.RequiredFacts >= logged.FactCountAtLastReset && started
+		return repeatsWorkOf(r) && r.fence.RequiredFacts >= logged.FactCountAtLastReset && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
-	if a.def.forbidsRetries() && usersCode && logged != nil && logged.BadRecordLimit().AllowsNone() && !before &&
+	if a.def.forbidsRetries() && usersCode && logged != nil && logged.BadRecordLimit().AllowsNone() && !predatesReset &&
 		slices.ContainsFunc(ck.pruneAndListAttempts(job), rerun) {
 		ck.reportViolation("%v runs twice in a job without retries", a.Range)
 	}
-	f := a.firstPoisonRecord(ck.w)
+	poison := a.firstPoisonRecord(ck.w)
 	a.checkerRecord = &attemptRecord{
 		Range: a.Range, fence: a.Fence, kind: a.Kind, outcomeClass: model.ClassExpired,
-		hasHangingRecord: f != nil && f.kind == poisonHangs, startedAt: ck.w.now,
+		hasHangingRecord: poison != nil && poison.kind == poisonHangs, startedAt: ck.w.now,
 	}
 	// The records after the stop get no call, so leave them out of the attempt's range.
 	if a.earlyStop != nil {

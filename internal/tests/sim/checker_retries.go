@@ -158,8 +158,8 @@ func (m *retryModel) recordOutcome(host string, o *workpb.Outcome) {
 	}
 	item.isOwedExtraAttempt = m.reasonItemMayNotStart(item) == "" && m.hasHealthyHost()
 	// The extra attempt is a single call, unless it repeats a whole batch.
-	if most := m.maxRetries() + 2; item.failureCount > most && m.def.itemKind != unstoppableBatch {
-		m.w.checker.reportViolation("item %d of job %d has failed %d times, want at most %d", failed.recordIndex, m.job.ID, item.failureCount, most)
+	if limit := m.maxRetries() + 2; item.failureCount > limit && m.def.itemKind != unstoppableBatch {
+		m.w.checker.reportViolation("item %d of job %d has failed %d times, want at most %d", failed.recordIndex, m.job.ID, item.failureCount, limit)
 	}
 }
 

@@ -125,7 +125,7 @@ func (ck *checker) reopenJobModel(j *jobModel, committed bool) {
 	j.hasEnded = false
 	noInvocationSucceeded := note.NoInvocationSucceeded.FindIn(j.failureNotes) != nil
 	lacksInvocations := noInvocationSucceeded || note.InvocationsMissing.FindIn(j.failureNotes) != nil
-	adds := j.def.settings.Identity.GetIncremental()
+	isIncremental := j.def.settings.Identity.GetIncremental()
 	switch {
 	case j.suspendedRetry != nil:
 		ck.w.recordEvent("continued retry")
@@ -134,13 +134,13 @@ func (ck *checker) reopenJobModel(j *jobModel, committed bool) {
 		j.plan = retry.plan
 		j.suspendedRetry = nil
 		committed = false
-		if adds || !slices.ContainsFunc(j.stages, stageModel.hasDeadLettered) {
+		if isIncremental || !slices.ContainsFunc(j.stages, stageModel.hasDeadLettered) {
 			return
 		}
 	case j.hasSucceeded:
 		j.stagesBeforeRetry = j.stages
 		j.planBeforeRetry = j.plan
-		if adds {
+		if isIncremental {
 			ck.reopenIncrementalJob(j)
 			return
 		}
@@ -213,7 +213,7 @@ func (j *jobModel) acceptedOutputsForRead(r *workpb.StageRead) (list []outputChu
 
 // maxOutputsReadByStage returns the largest number of outputs that one stage reads, among the stages that can run now. It
 // counts the outputs as they were written, before any were joined or merged.
-func (j *jobModel) maxOutputsReadByStage() (most int) {
+func (j *jobModel) maxOutputsReadByStage() (maxCount int) {
 	for i := range j.stages {
 		if j.stages[i].isComplete() || j.firstBlockingStage(i+1) > 0 {
 			continue
@@ -222,9 +222,9 @@ func (j *jobModel) maxOutputsReadByStage() (most int) {
 		for _, r := range stageReads(j.plan, i+1) {
 			n += len(j.acceptedOutputsForRead(r))
 		}
-		most = max(most, n)
+		maxCount = max(maxCount, n)
 	}
-	return most
+	return maxCount
 }
 
 // expectedInputHash returns the expected hash of the input of any attempt at a stage. The hash leaves out the input that
@@ -322,8 +322,8 @@ func (ck *checker) checkCounters(j *jobModel, id model.JobID) {
 		bad += skipped
 		read += in
 	}
-	if letters := job.DeadLetters.DonePrefixRecords - int64(job.RetriedDeadLetters.PositionCount); letters != int64(bad) {
-		ck.reportViolation("job %d has %d dead letters, want %d", id, letters, bad)
+	if deadLetters := job.DeadLetters.DonePrefixRecords - int64(job.RetriedDeadLetters.PositionCount); deadLetters != int64(bad) {
+		ck.reportViolation("job %d has %d dead letters, want %d", id, deadLetters, bad)
 	}
 	if job.BadRecordLimit().AllowsNone() && j.hasInvocations() {
 		ck.checkFailedInvocations(j, job, bad)
@@ -331,7 +331,7 @@ func (ck *checker) checkCounters(j *jobModel, id model.JobID) {
 	}
 	// A limit that is a share of all records can be checked only when the job is done.
 	known := job.BadRecordLimit().MaxFraction == 0 || job.Phase == state.PhaseDone
-	if most := job.BadRecordLimit().AllowedCount(float64(read)); known && uint64(bad) > most {
-		ck.reportViolation("job %d has %d bad records, want at most %d", id, bad, most)
+	if limit := job.BadRecordLimit().AllowedCount(float64(read)); known && uint64(bad) > limit {
+		ck.reportViolation("job %d has %d bad records, want at most %d", id, bad, limit)
 	}
 }

@@ -23,18 +23,18 @@ type streamSink struct {
 }
 
 // switchDriver makes p the sink's current driver, which fences off the earlier drivers.
-func (s *streamSink) switchDriver(p *streamDriver) {
-	s.currentDriver = p
+func (s *streamSink) switchDriver(driver *streamDriver) {
+	s.currentDriver = driver
 	s.firstResultByBundle = map[queue.EntryID]*bundleResult{}
 	s.runningBundles = map[queue.EntryID]bool{}
 }
 
 // checkBundleNotRunTwice checks that a bundle runs again only when its executor is lost, or its job speculates.
-func (ck *checker) checkBundleNotRunTwice(p *streamDriver, name queue.EntryID) {
-	if p.sink.runningBundles[name] && !p.lease.def.settings.GetSpeculate() {
+func (ck *checker) checkBundleNotRunTwice(driver *streamDriver, name queue.EntryID) {
+	if driver.sink.runningBundles[name] && !driver.lease.def.settings.GetSpeculate() {
 		ck.reportViolation("bundle %v runs twice without its job's consent", name)
 	}
-	p.sink.runningBundles[name] = true
+	driver.sink.runningBundles[name] = true
 }
 
 // checkBundleCommit checks that each record is written once and in order. It also checks that the committed answer is

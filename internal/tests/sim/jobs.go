@@ -87,16 +87,16 @@ func (d *jobDef) firstPoisonRecordIn(from, to int) *poisonRecord {
 
 // drawPoisonRecords draws a job's flaws.
 func (w *world) drawPoisonRecords(records int) (list []poisonRecord) {
-	most := int(poisonKindCount)
+	kindCount := int(poisonKindCount)
 	// Use no flaw that kills a worker, because the worker's other attempts would be lost too.
 	if w.params.hasSingleFaultKind {
-		most = int(poisonKillsWorker)
+		kindCount = int(poisonKillsWorker)
 	}
-	kind := poisonKind(w.IntN(most))
+	kind := poisonKind(w.IntN(kindCount))
 	for range w.randIntOrZero(0.3, 1, 5) {
 		list = append(list, poisonRecord{w.IntN(records), kind})
 		if w.chance(0.3) {
-			kind = poisonKind(w.IntN(most))
+			kind = poisonKind(w.IntN(kindCount))
 		}
 	}
 	slices.SortFunc(list, func(a, b poisonRecord) int { return a.recordIndex - b.recordIndex })
@@ -137,13 +137,13 @@ func (w *world) drawJob(n int) *jobDef {
 	if d.hasHangingRecord() {
 		d.settings.Limits.BatchTimeout = model.DurationOrNil(w.randDuration(time.Second, 20*time.Second))
 	}
-	streams := 0.1
+	streamChance := 0.1
 	if w.params.hasSlotContention {
-		streams = 0.7
+		streamChance = 0.7
 		d.settings.Priority = 0
 		d.submitAt = d.submitAt / 4
 	}
-	if w.params.positionsPerRecord == 1 && w.chance(streams) {
+	if w.params.positionsPerRecord == 1 && w.chance(streamChance) {
 		w.convertToStream(d)
 	}
 	if w.params.hasOnlyDataFaults && len(d.poisonRecords) == 0 && w.chance(0.25) {

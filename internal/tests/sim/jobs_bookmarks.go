@@ -30,9 +30,9 @@ func (w *world) setUpIncrementalJobs() {
 // running or can still be resumed.
 func (ck *checker) checkBookmarkIsExclusive(id model.JobID) {
 	for _, other := range ck.durableState.Jobs {
-		works := !other.Phase.HasEnded() && other.Settings.ContinuedJob != uint64(id)
+		isRunning := !other.Phase.HasEnded() && other.Settings.ContinuedJob != uint64(id)
 		isOvertaken := other.IsResumable && other.Plan != nil && ck.jobs[id].stagesBeforeRetry == nil
-		if other.ID != id && other.IsIncremental() && (works || isOvertaken) {
+		if other.ID != id && other.IsIncremental() && (isRunning || isOvertaken) {
 			ck.reportViolation("job %d runs, but job %d of its bookmark has not ended or was not dropped", id, other.ID)
 		}
 	}

@@ -66,11 +66,11 @@ func rateLimitForStep(s *facts.JobSettings, step uint32) *pb.Rate {
 // requestPermits requests permits for some calls of an attempt.
 func (k *worker) requestPermits(a *attempt) {
 	step := limitsStepForStage(a.def.settings, a.Range.Stage)
-	if l := k.conn; l != nil && k.sessionMachine.IsAttached() && rateLimitForStep(a.def.settings, step) != nil {
+	if conn := k.conn; conn != nil && k.sessionMachine.IsAttached() && rateLimitForStep(a.def.settings, step) != nil {
 		e := ledger.PermitsRequested{
-			Worker: k.id, Session: model.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.randInt(1, 20),
+			Worker: k.id, Session: model.SessionID(conn.session), Job: a.Range.Job, Step: step, Calls: k.w.randInt(1, 20),
 		}
-		l.runAtLeader(func() { l.leader.stepIfLeader(e) })
+		conn.runAtLeader(func() { conn.leader.stepIfLeader(e) })
 	}
 }
 
@@ -85,11 +85,11 @@ func (ck *checker) checkRateLimitPermit(l *leader, p ledger.PermitCalls) {
 	}
 	interval := callIntervalByRateLimit[jobspec.FormatScalarMessage(rateLimitForStep(j.Settings, p.Step))]
 	step := rateLimitedStep{p.Job, p.Step}
-	paidUntil, known := l.permitsUsedUpAt[step]
+	usedUpAt, known := l.permitsUsedUpAt[step]
 	if !known && p.Job <= l.lastInheritedJobID {
-		paidUntil = l.termStartedAt.Add(interval)
+		usedUpAt = l.termStartedAt.Add(interval)
 	}
-	l.permitsUsedUpAt[step] = max(paidUntil, now).Add(time.Duration(p.Calls) * interval)
+	l.permitsUsedUpAt[step] = max(usedUpAt, now).Add(time.Duration(p.Calls) * interval)
 	if ahead := l.permitsUsedUpAt[step].Sub(now); p.Calls < 1 || ahead > interval+ledger.RateBurstWindow {
 		ck.reportViolation("job %d gets %d permits, and is %v ahead of its rate", p.Job, p.Calls, ahead)
 	}

@@ -82,10 +82,10 @@ type streamExecutor struct {
 // continues. Otherwise a new driver starts, and fences off the earlier drivers.
 func (k *worker) runStreamDriver(a *attempt) {
 	sink := &a.def.sink
-	p := sink.currentDriver
-	continues := p != nil && p.worker == k && p.lease.Range.To == a.Range.From
-	if !continues || p.lease.checkerRecord.outcomeClass != model.ClassDone || p.workerGeneration != k.generation {
-		p = &streamDriver{
+	driver := sink.currentDriver
+	continues := driver != nil && driver.worker == k && driver.lease.Range.To == a.Range.From
+	if !continues || driver.lease.checkerRecord.outcomeClass != model.ClassDone || driver.workerGeneration != k.generation {
+		driver = &streamDriver{
 			worker:           k,
 			workerGeneration: k.generation,
 			sink:             sink,
@@ -93,13 +93,13 @@ func (k *worker) runStreamDriver(a *attempt) {
 			watermarkClock:   watermark.NewTracker(time.Millisecond, time.Second),
 			nextReadOffsets:  sink.committedOffsets,
 		}
-		p.bundleQueue.Speculate = a.def.settings.GetSpeculate()
-		p.bundleQueue.AddExecutor(true)
-		sink.switchDriver(p)
+		driver.bundleQueue.Speculate = a.def.settings.GetSpeculate()
+		driver.bundleQueue.AddExecutor(true)
+		sink.switchDriver(driver)
 	}
-	p.lease = a
-	a.driver = p
-	p.tick(a)
+	driver.lease = a
+	a.driver = driver
+	driver.tick(a)
 }
 
 // status returns a driver's report. The driver may be nil.
@@ -146,14 +146,14 @@ func (d *streamDriver) syncExecutors() {
 
 // commitFinishedBundles commits the bundles at the front of the queue that have their answers.
 func (d *streamDriver) commitFinishedBundles() {
-	b := d.worker.w.checker
+	ck := d.worker.w.checker
 	for e := d.bundleQueue.PopReady(); e != nil; e = d.bundleQueue.PopReady() {
 		if e.IsWindowClose {
-			b.checkWindowClose(d.sink, e.WindowBound)
+			ck.checkWindowClose(d.sink, e.WindowBound)
 			continue
 		}
 		s := e.Value.recordBundle
-		b.checkBundleCommit(d.sink, e.ID, e.Value.result)
+		ck.checkBundleCommit(d.sink, e.ID, e.Value.result)
 		d.watermarkClock.RecordEventTime(streamPartitions[s.partition], watermark.FromTime(toWallTime(recordArrivalTime(s.partition, s.to-1))))
 	}
 }

@@ -97,8 +97,8 @@ func (c *client) completeUploads() {
 	c.requestWithRetries(ledger.FilesUploaded{Job: c.jobID}, c.checkJobFound)
 }
 
-func (c *client) handleSubmitResponse(a ledger.Response) {
-	switch a.Code {
+func (c *client) handleSubmitResponse(response ledger.Response) {
+	switch response.Code {
 	case ledger.ResponseOK:
 	case ledger.ResponseTooManyPinnedJobs:
 		c.def.settings.Retention = nil
@@ -107,18 +107,18 @@ func (c *client) handleSubmitResponse(a ledger.Response) {
 		c.w.scheduleAfter(c.w.randDuration(time.Second, 5*time.Second), c.submitJob)
 		return
 	case ledger.ResponseJobForgotten:
-		if j := c.w.checker.jobs[a.Job]; j == nil || j.def != c.def || !j.hasEnded {
+		if j := c.w.checker.jobs[response.Job]; j == nil || j.def != c.def || !j.hasEnded {
 			c.w.checker.reportViolation("%s is forgotten before its end", c.def.submissionKey)
 		}
 		c.isFinished = true
 		return
 	default:
-		c.w.checker.reportViolation("the submission of %s is answered with code %d", c.def.submissionKey, a.Code)
+		c.w.checker.reportViolation("the submission of %s is answered with code %d", c.def.submissionKey, response.Code)
 	}
-	if c.jobID != 0 && c.jobID != a.Job {
-		c.w.checker.reportViolation("key %s: got job %d, want job %d", c.def.submissionKey, a.Job, c.jobID)
+	if c.jobID != 0 && c.jobID != response.Job {
+		c.w.checker.reportViolation("key %s: got job %d, want job %d", c.def.submissionKey, response.Job, c.jobID)
 	}
-	c.jobID = a.Job
+	c.jobID = response.Job
 	if c.hasResubmitted {
 		c.isFinished = true
 		return
@@ -138,8 +138,8 @@ func (c *client) handleSubmitResponse(a ledger.Response) {
 	c.pollJob()
 }
 
-func (c *client) checkJobFound(a ledger.Response) {
-	if a.Code == ledger.ResponseJobNotFound && !c.w.checker.jobs[c.jobID].hasEnded {
+func (c *client) checkJobFound(response ledger.Response) {
+	if response.Code == ledger.ResponseJobNotFound && !c.w.checker.jobs[c.jobID].hasEnded {
 		c.w.checker.reportViolation("live job %d is not found", c.jobID)
 	}
 }
@@ -174,7 +174,7 @@ func (c *client) pollJob() {
 
 // readResult reads the new part of a result.
 func (c *client) readResult(leader *coordinator, j *state.Job) {
-	over := j.Phase.HasEnded()
+	hasEnded := j.Phase.HasEnded()
 	from := c.resultReadPosition
 	to := c.resultReadPosition
 	var list []outputChunk
@@ -189,15 +189,15 @@ func (c *client) readResult(leader *coordinator, j *state.Job) {
 			if x.From < from && x.Value != nil {
 				c.w.checker.reportViolation("job %d joined the outputs [%d,%d) after some of them were read", c.jobID, x.From, x.To)
 			}
-			pieces, exists := c.w.store.readChunks(x.Value)
+			chunks, exists := c.w.store.readChunks(x.Value)
 			if !exists {
 				return // try again later: the leader may be deposed
 			}
-			list = append(list, pieces...)
+			list = append(list, chunks...)
 			to = x.To
 		}
 	}
-	if to == from && !over {
+	if to == from && !hasEnded {
 		return
 	}
 	retries := c.jobRetryCount
@@ -205,12 +205,12 @@ func (c *client) readResult(leader *coordinator, j *state.Job) {
 		if c.resultReadPosition != from || c.isFinished || c.hasPendingRequest || c.jobRetryCount != retries {
 			return // another poll has already read it
 		}
-		if model := c.w.checker.jobs[c.jobID]; !over && model != nil && model.needsWorkerLocalOutputs() {
+		if model := c.w.checker.jobs[c.jobID]; !hasEnded && model != nil && model.needsWorkerLocalOutputs() {
 			c.w.checker.reportViolation("a client gets rows of job %d, which still needs its shuffle servers", c.jobID)
 		}
 		c.resultReadPosition = to
 		c.result = append(c.result, list...)
-		if over {
+		if hasEnded {
 			c.w.checker.checkClientResult(c)
 			c.handleJobEnd()
 		}

@@ -48,31 +48,31 @@ func (k *worker) simulateAttemptTiming(a *attempt) time.Duration {
 		from, to := a.recordRange(k.w)
 		n += to - from
 	}
-	lasts := time.Duration(float64(a.def.timePerRecord) * float64(n) / k.speedFactor * (0.5 + k.w.Float64()))
+	duration := time.Duration(float64(a.def.timePerRecord) * float64(n) / k.speedFactor * (0.5 + k.w.Float64()))
 	switch {
 	case a.def.itemKind != 0 && a.Kind != model.KindProcess:
-		lasts = time.Millisecond
+		duration = time.Millisecond
 	case a.def.itemKind == programPerFile, a.def.itemKind == unstoppableBatch:
-		lasts = k.simulateUnstoppableBatch(a)
+		duration = k.simulateUnstoppableBatch(a)
 	case a.callTraits() != nil:
-		lasts = k.simulateCalls(a)
+		duration = k.simulateCalls(a)
 	}
 	a.totalBytesToRead = int64(a.Range.To - a.Range.From)
 	if a.def.attemptCost != nil {
-		a.totalBytesToRead, lasts = a.def.attemptCost(a)
+		a.totalBytesToRead, duration = a.def.attemptCost(a)
 	}
-	a.readDuration = lasts
+	a.readDuration = duration
 	if f := a.firstPoisonRecord(k.w); f != nil && f.kind == poisonHangs {
 		from, to := a.recordRange(k.w)
 		done := float64(f.recordIndex-from) / float64(to-from)
-		a.readDuration = time.Duration(done * float64(lasts))
+		a.readDuration = time.Duration(done * float64(duration))
 		a.totalBytesToRead = int64(done * float64(a.totalBytesToRead))
-		lasts = 24 * time.Hour
+		duration = 24 * time.Hour
 	}
 	if a.Timeout != nil {
-		return min(lasts, a.Timeout.AsDuration())
+		return min(duration, a.Timeout.AsDuration())
 	}
-	return lasts
+	return duration
 }
 
 // firstPoisonRecord returns the first record that makes an attempt fail, or nil if there is none.
@@ -302,7 +302,7 @@ func (k *worker) mergeOutputs(a *attempt) *workpb.Outcome {
 
 // runDownstreamBatch runs a batch of a stage that reads only outputs. Each partition takes as much memory as one record.
 func (k *worker) runDownstreamBatch(a *attempt) *workpb.Outcome {
-	if most := a.def.maxRecordsInMemory; most > 0 && int(a.Range.To-a.Range.From) > most {
+	if limit := a.def.maxRecordsInMemory; limit > 0 && int(a.Range.To-a.Range.From) > limit {
 		return failedOutcome(model.ClassKilledMemory, "it is too large")
 	}
 	read, exists := k.readAndHashInputs(a)

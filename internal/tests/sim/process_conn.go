@@ -24,23 +24,23 @@ type sessionConn struct {
 
 // dial opens a link to a coordinator, which answers if it leads.
 func (k *worker) dial(c *coordinator, n session.Number) {
-	l := &sessionConn{w: k.w, worker: k, workerGeneration: k.generation, leaderGeneration: c.generation, session: n}
-	k.conn = l
-	k.w.scheduleAfter(l.reserveDeliveryDelay(&l.lastArrivalAtLeader), func() {
+	conn := &sessionConn{w: k.w, worker: k, workerGeneration: k.generation, leaderGeneration: c.generation, session: n}
+	k.conn = conn
+	k.w.scheduleAfter(conn.reserveDeliveryDelay(&conn.lastArrivalAtLeader), func() {
 		if !c.isAlive || c.isIsolated {
-			l.deliverToWorker(session.ConnectionBroken{Session: n})
+			conn.deliverToWorker(session.ConnectionBroken{Session: n})
 			return
 		}
-		c.runInGeneration(l.leaderGeneration, func() {
+		c.runInGeneration(conn.leaderGeneration, func() {
 			if c.leader == nil {
 				if c.latestKnownTerm > 0 {
 					c.leaderFailureDetector.RecordWorkerAttachAttempt(c.w.now-c.termLearnedAt, c.replica.State.LeaderLiveness)
 				}
-				l.deliverToWorker(session.ConnectionBroken{Session: n, Reason: session.BreakRedirected})
+				conn.deliverToWorker(session.ConnectionBroken{Session: n, Reason: session.BreakRedirected})
 				return
 			}
-			l.leader = c.leader
-			l.deliverToWorker(session.ConnectionOpened{Session: n})
+			conn.leader = c.leader
+			conn.deliverToWorker(session.ConnectionOpened{Session: n})
 		})
 	})
 }

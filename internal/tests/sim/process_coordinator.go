@@ -72,22 +72,22 @@ func (c *coordinator) kill() {
 }
 
 // stepLog runs a step of the log's state machine, and passes it an answer from the store. The answer may be nil.
-func (c *coordinator) stepLog(a consensus.StoreResult) {
-	c.pendingStoreResults = append(c.pendingStoreResults, a)
+func (c *coordinator) stepLog(result consensus.StoreResult) {
+	c.pendingStoreResults = append(c.pendingStoreResults, result)
 	if c.isSteppingLog {
 		return
 	}
 	c.isSteppingLog = true
-	life := c.generation
+	generation := c.generation
 	for len(c.pendingStoreResults) > 0 && c.w.checker.violation == nil {
-		a = c.pendingStoreResults[0]
+		result = c.pendingStoreResults[0]
 		c.pendingStoreResults = c.pendingStoreResults[1:]
-		orders, news := c.log.Step(c.w.now-c.startedAt, a)
-		for _, n := range news {
+		orders, notifications := c.log.Step(c.w.now-c.startedAt, result)
+		for _, n := range notifications {
 			c.handleLogNotification(n)
 		}
 		for _, o := range orders {
-			c.w.store.executeLogOrder(o, func(a consensus.StoreResult) { c.runInGeneration(life, func() { c.stepLog(a) }) })
+			c.w.store.executeLogOrder(o, func(result consensus.StoreResult) { c.runInGeneration(generation, func() { c.stepLog(result) }) })
 		}
 		if c.log.WantsSnapshot() {
 			c.log.RequestSnapshot(c.leader.ledger.State().CaptureSnapshot())
@@ -139,13 +139,13 @@ func (c *coordinator) handleLogNotification(n consensus.Notification) {
 }
 
 // decodeAndApplyFact applies a fact to the checker's state.
-func decodeAndApplyFact(b *checker, s *state.State, data []byte) state.Fact {
+func decodeAndApplyFact(ck *checker, s *state.State, data []byte) state.Fact {
 	f, err := state.DecodeFact(data)
 	if err == nil {
 		err = s.Apply(f)
 	}
 	if err != nil {
-		b.reportViolation("a fact in the log can't be applied: %v", err)
+		ck.reportViolation("a fact in the log can't be applied: %v", err)
 	}
 	return f
 }
@@ -156,12 +156,12 @@ func (c *coordinator) resign() {
 	if c.leader == nil {
 		return
 	}
-	links := c.leader.connsByWorker
+	conns := c.leader.connsByWorker
 	c.replica.State = c.leader.ledger.State()
 	c.leader = nil
 	for _, k := range c.w.workers {
-		if l := links[k.id]; l != nil {
-			l.disconnect()
+		if conn := conns[k.id]; conn != nil {
+			conn.disconnect()
 		}
 	}
 }

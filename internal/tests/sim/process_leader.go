@@ -260,14 +260,14 @@ func (c *coordinator) handleClientRequest(e ledger.Event, reply func(ledger.Resp
 			e = s
 		}
 	}
-	a := c.leader.dispatcher.HandleEvent(e)
-	if a == nil {
+	response := c.leader.dispatcher.HandleEvent(e)
+	if response == nil {
 		c.w.checker.reportViolation("%s does not answer %s", c.name, traceFormatter{e})
 		return
 	}
 	c.whenDurable(func() {
-		c.w.checker.checkAcceptedJobIsDurable(*a)
-		reply(*a)
+		c.w.checker.checkAcceptedJobIsDurable(*response)
+		reply(*response)
 	})
 }
 

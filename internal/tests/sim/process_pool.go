@@ -59,12 +59,12 @@ func (p *workerPool) reportAndResize() {
 	}
 	l := c.leader.ledger
 	c.stepIfLeader(ledger.PoolReported{Pool: report})
-	answer := l.PoolResponse(poolName)
-	if i := slices.IndexFunc(p.requestedWorkers, func(k *worker) bool { return k.isAlive && string(k.id) == answer.WorkerToReplace }); i >= 0 {
+	response := l.PoolResponse(poolName)
+	if i := slices.IndexFunc(p.requestedWorkers, func(k *worker) bool { return k.isAlive && string(k.id) == response.WorkerToReplace }); i >= 0 {
 		p.stopWorker(i)
 	}
-	for len(p.requestedWorkers) < int(answer.Wanted) && len(p.spareWorkers) > 0 {
-		isGood := func(k *worker) bool { return !slices.Contains(answer.BadHosts, k.host()) }
+	for len(p.requestedWorkers) < int(response.Wanted) && len(p.spareWorkers) > 0 {
+		isGood := func(k *worker) bool { return !slices.Contains(response.BadHosts, k.host()) }
 		p.startWorker(max(slices.IndexFunc(p.spareWorkers, isGood), 0))
 	}
 }

@@ -34,21 +34,21 @@ func (s *fakeStore) afterLatency(do func()) {
 func (s *fakeStore) drawFailure() bool { return s.w.faultOccurs(s.w.params.storeFailureChance) }
 
 // executeLogOrder carries out an order of a coordinator's log. The order completes even if the coordinator dies.
-func (s *fakeStore) executeLogOrder(o consensus.Order, answer func(consensus.StoreResult)) {
+func (s *fakeStore) executeLogOrder(o consensus.Order, respond func(consensus.StoreResult)) {
 	switch o := o.(type) {
 	case consensus.CreateEntry:
-		s.createLogEntry(o, func(err error) { answer(consensus.EntryCreated{Err: err}) })
+		s.createLogEntry(o, func(err error) { respond(consensus.EntryCreated{Err: err}) })
 	case consensus.FetchEntries:
-		s.afterLatency(func() { a := s.fetchLogEntries(o); s.afterLatency(func() { answer(a) }) })
+		s.afterLatency(func() { a := s.fetchLogEntries(o); s.afterLatency(func() { respond(a) }) })
 	case consensus.ListLog:
-		s.afterLatency(func() { a := s.listLog(o); s.afterLatency(func() { answer(a) }) })
+		s.afterLatency(func() { a := s.listLog(o); s.afterLatency(func() { respond(a) }) })
 	case consensus.LoadSnapshot:
 		s.afterLatency(func() {
 			a := consensus.SnapshotLoaded{Data: s.logObjects[o.Snapshot.ObjectName()]}
 			if a.Data == nil || s.drawFailure() {
 				a = consensus.SnapshotLoaded{Err: errInjectedStoreFailure}
 			}
-			answer(a)
+			respond(a)
 		})
 	case consensus.SaveSnapshot:
 		s.afterLatency(func() {
@@ -62,7 +62,7 @@ func (s *fakeStore) executeLogOrder(o consensus.Order, answer func(consensus.Sto
 				err = nil
 				s.w.checker.checkSnapshot(snapshot)
 			}
-			s.afterLatency(func() { answer(snapshot.SaveResult(err)) })
+			s.afterLatency(func() { respond(snapshot.SaveResult(err)) })
 		})
 	case consensus.CompactLog:
 		s.afterLatency(func() {
@@ -72,8 +72,8 @@ func (s *fakeStore) executeLogOrder(o consensus.Order, answer func(consensus.Sto
 }
 
 // createLogEntry writes a log entry, unless an entry with its number exists.
-func (s *fakeStore) createLogEntry(o consensus.CreateEntry, answer func(error)) {
-	land := func() error {
+func (s *fakeStore) createLogEntry(o consensus.CreateEntry, respond func(error)) {
+	write := func() error {
 		name := o.Number.ObjectName()
 		if s.logObjects[name] != nil {
 			return errInjectedStoreFailure
@@ -84,12 +84,12 @@ func (s *fakeStore) createLogEntry(o consensus.CreateEntry, answer func(error)) 
 	}
 	switch {
 	case s.drawFailure(): // the request is lost
-		s.afterLatency(func() { answer(errInjectedStoreFailure) })
+		s.afterLatency(func() { respond(errInjectedStoreFailure) })
 	case s.drawFailure(): // the call returns an error, but the write may still take effect later
-		s.afterLatency(func() { land() })
-		s.afterLatency(func() { answer(errInjectedStoreFailure) })
+		s.afterLatency(func() { write() })
+		s.afterLatency(func() { respond(errInjectedStoreFailure) })
 	default:
-		s.afterLatency(func() { err := land(); s.afterLatency(func() { answer(err) }) })
+		s.afterLatency(func() { err := write(); s.afterLatency(func() { respond(err) }) })
 	}
 }
 

@@ -150,11 +150,11 @@ func (k *worker) stepSession(e session.Event) {
 	if r, is := e.(session.ResponseReceived); is {
 		k.w.checker.checkResponseToWorker(k, r.Response)
 	}
-	life := k.generation
+	generation := k.generation
 	wasDraining := k.sessionMachine.IsDraining()
-	for _, effect := range k.sessionMachine.Step(k.clock(), k.w.Uint64(), e) {
-		if k.isAlive && k.generation == life {
-			k.executeOrder(effect)
+	for _, order := range k.sessionMachine.Step(k.clock(), k.w.Uint64(), e) {
+		if k.isAlive && k.generation == generation {
+			k.executeOrder(order)
 		}
 	}
 	if len(k.localOutputs) > 0 && k.sessionMachine.IsDraining() && !wasDraining {
@@ -162,10 +162,10 @@ func (k *worker) stepSession(e session.Event) {
 	}
 }
 
-func (k *worker) executeOrder(e session.Order) {
-	k.w.trace("    %s > %s", k.name, traceFormatter{e})
-	k.w.eventCounts[reflect.TypeOf(e).Name()]++
-	switch e := e.(type) {
+func (k *worker) executeOrder(order session.Order) {
+	k.w.trace("    %s > %s", k.name, traceFormatter{order})
+	k.w.eventCounts[reflect.TypeOf(order).Name()]++
+	switch order := order.(type) {
 	case session.OpenConnection:
 		if k.conn != nil {
 			k.conn.disconnect()
@@ -177,18 +177,18 @@ func (k *worker) executeOrder(e session.Order) {
 		for c.isIsolated { // a worker connects to the first coordinator that answers
 			c = randElement(k.w, k.w.coordinators)
 		}
-		k.dial(c, e.Session)
+		k.dial(c, order.Session)
 	case session.SendRequest:
-		l := k.conn
-		l.runAtLeader(func() { l.handleWorkerRequest(e.Request) })
+		conn := k.conn
+		conn.runAtLeader(func() { conn.handleWorkerRequest(order.Request) })
 	case session.SendHeartbeat:
-		k.sendHeartbeat(e)
+		k.sendHeartbeat(order)
 	case session.StartLease:
-		k.startAttempt(&attempt{leasePayload: e.Lease.Payload.(leasePayload)})
+		k.startAttempt(&attempt{leasePayload: order.Lease.Payload.(leasePayload)})
 	case session.KillLease:
-		k.killAttempt(e)
+		k.killAttempt(order)
 	case session.DiscardOutput:
-		if o, is := e.Outcome.Result.(*workpb.Outcome); is {
+		if o, is := order.Outcome.Result.(*workpb.Outcome); is {
 			delete(k.w.store.outputs, o.Output.GetObject())
 			k.dropLocalOutputs(o.Output.GetObject())
 		}
@@ -199,7 +199,7 @@ func (k *worker) executeOrder(e session.Order) {
 	case session.ScheduleWake:
 		k.timerGeneration++
 		wakes := k.timerGeneration
-		k.scheduleInProcess(simTime(float64(e.At-session.Time(k.index))/(1+k.clockDrift))+2-k.w.now, func() {
+		k.scheduleInProcess(simTime(float64(order.At-session.Time(k.index))/(1+k.clockDrift))+2-k.w.now, func() {
 			if k.timerGeneration == wakes {
 				k.stepSession(session.Ticked{})
 			}
@@ -208,12 +208,12 @@ func (k *worker) executeOrder(e session.Order) {
 }
 
 func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
-	b := ledger.HeartbeatReceived{
+	heartbeat := ledger.HeartbeatReceived{
 		Worker: k.id, Session: model.SessionID(e.Session), Sequence: e.Sequence, DiskFull: k.diskFullPeriod.contains(k.w.now),
 	}
 	for _, a := range k.attempts {
 		if e.IncludeProgress {
-			b.Progress = append(b.Progress, &workpb.Progress{
+			heartbeat.Progress = append(heartbeat.Progress, &workpb.Progress{
 				Fence:        a.Lease.Fence,
 				Bytes:        a.bytesReadAt(k.w.now),
 				Stream:       a.driver.status(),
@@ -221,10 +221,10 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 			})
 		}
 	}
-	l := k.conn
-	l.runAtLeader(func() {
-		l.lastHeartbeatAt = k.w.now
-		l.leader.stepIfLeader(b)
+	conn := k.conn
+	conn.runAtLeader(func() {
+		conn.lastHeartbeatAt = k.w.now
+		conn.leader.stepIfLeader(heartbeat)
 	})
 }
 
@@ -283,14 +283,14 @@ func toProtoOutcome(o session.Outcome) *workpb.Outcome {
 func (k *worker) startAttempt(a *attempt) {
 	k.attempts = append(k.attempts, a)
 	k.w.recordEvent("run", uint64(k.index), a.Fence.LeaseNumber)
-	lasts := k.simulateAttemptTiming(a)
+	duration := k.simulateAttemptTiming(a)
 	k.w.checker.checkAttemptStart(k, a)
 	a.startedAt = k.w.now
 	k.requestPermits(a)
 	if a.Kind == model.KindProcess && a.plan.Stages[0].Cut.GetSerial() && !a.def.isPlaceholderStream {
 		k.runStreamDriver(a)
 	}
-	k.scheduleInProcess(lasts, func() {
+	k.scheduleInProcess(duration, func() {
 		switch {
 		case a.wasKilled:
 		case k.isKilledByAttempt(a) && a.isRevoked: // the lease was revoked, so Kill ends the attempt before it can crash

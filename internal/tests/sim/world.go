@@ -180,15 +180,15 @@ func (p *process) markDead() {
 // scheduleInProcess schedules a function in a process. The function is dropped if the process ends first. A frozen process
 // runs it after it thaws.
 func (p *process) scheduleInProcess(d time.Duration, do func()) {
-	life := p.generation
-	p.w.scheduleAfter(d, func() { p.runInGeneration(life, do) })
+	generation := p.generation
+	p.w.scheduleAfter(d, func() { p.runInGeneration(generation, do) })
 }
 
-func (p *process) runInGeneration(life int, do func()) {
+func (p *process) runInGeneration(generation int, do func()) {
 	switch {
-	case !p.isAlive || p.generation != life:
+	case !p.isAlive || p.generation != generation:
 	case p.isFrozen:
-		p.callbacksAwaitingThaw = append(p.callbacksAwaitingThaw, func() { p.runInGeneration(life, do) })
+		p.callbacksAwaitingThaw = append(p.callbacksAwaitingThaw, func() { p.runInGeneration(generation, do) })
 	default:
 		do()
 	}

@@ -120,12 +120,12 @@ func (c *coordinator) runElection() {
 }
 
 func (c *coordinator) recordLiveness() {
-	news := election.NoPeerChange
+	peerChange := election.NoPeerChange
 	if slices.ContainsFunc(c.w.coordinators, c.canReachPeer) {
-		news = election.PeerDiscovered
+		peerChange = election.PeerDiscovered
 	}
 	logged := c.leader.ledger.State().LeaderLiveness
-	next := election.ComputeLeaderLiveness(logged, news, c.leader.ledger.HasHeartbeatingWorker(c.clock()))
+	next := election.ComputeLeaderLiveness(logged, peerChange, c.leader.ledger.HasHeartbeatingWorker(c.clock()))
 	c.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
 		c.stepIfLeader(ledger.LivenessChanged{LeaderLiveness: next})

@@ -132,10 +132,10 @@ func (w *world) freezeWorker(k *worker) {
 		return
 	}
 	k.freeze()
-	life := k.generation
+	generation := k.generation
 	w.scheduleAfter(w.randDuration(0, 5*time.Second), func() { k.gossipTrueState() })
 	w.scheduleAfter(w.randDuration(0, 3*w.params.ledger.Fleet.LeaseDuration), func() {
-		if k.isFrozen && k.generation == life && !k.isPermanentlyLost {
+		if k.isFrozen && k.generation == generation && !k.isPermanentlyLost {
 			k.thaw()
 			k.gossipTrueState()
 		}
@@ -176,10 +176,10 @@ func (w *world) freezeRandomCoordinator() {
 	}
 	c.freeze()
 	lasts := w.randDuration(0, 20*time.Second)
-	l := &w.params.ledger
+	config := &w.params.ledger
 	// Lengthen the freeze. If it ended just as a lease expires, the leader could not detect that it was frozen.
-	if w.params.hasSingleFaultKind && lasts > l.Fleet.LeaseDuration/2 {
-		lasts += l.Fleet.LeaseDuration/2 + 2*l.LeaderFreezeThreshold
+	if w.params.hasSingleFaultKind && lasts > config.Fleet.LeaseDuration/2 {
+		lasts += config.Fleet.LeaseDuration/2 + 2*config.LeaderFreezeThreshold
 	}
 	w.scheduleAfter(lasts, func() {
 		if c.isFrozen {

@@ -41,12 +41,12 @@ func (s *Server) Start() error {
 	if err := s.startProcess(); err != nil {
 		return err
 	}
-	for late := time.Now().Add(startTimeout); ; {
+	for deadline := time.Now().Add(startTimeout); ; {
 		conn, err := net.DialTimeout("tcp", s.Address, time.Second)
 		if err == nil {
 			return conn.Close()
 		}
-		if time.Now().After(late) {
+		if time.Now().After(deadline) {
 			output, _ := os.ReadFile(filepath.Join(s.folder, "log"))
 			return errors.Join(fmt.Errorf("the server does not listen at %s: %s", s.Address, output), s.Kill())
 		}

@@ -16,6 +16,10 @@ import (
 	"syscall"
 )
 
+// This file lists the benchmarks that print their own reports, and starts the clusters that most of them need. Such a
+// cluster consists of real processes on loopback, with its store in a temporary folder. A benchmark calls startCluster,
+// adds workers with addWorker, and must call stop.
+
 // standaloneBenchmark is a benchmark that prints its own report.
 type standaloneBenchmark struct {
 	name        string
@@ -101,7 +105,7 @@ func (c *cluster) startLeader(listen, gossip string, flags ...string) (err error
 	return err
 }
 
-// startStandby starts a second coordinator, and adds its address to c.server, so that clients can fail
+// startStandby starts a second coordinator, and adds its address to c.serverAddress, so that clients can fail
 // over to it.
 func (c *cluster) startStandby() error {
 	standby, addresses, err := c.startCoordinator("--listen", "127.0.0.1:0", "--join", c.gossipAddress)
@@ -143,6 +147,7 @@ func (c *cluster) startProcess(args ...string) (*exec.Cmd, map[string]string, er
 	if err != nil {
 		return nil, nil, err
 	}
+
 	addresses := map[string]string{}
 	lines := bufio.NewReader(out)
 	for addresses["gossip"] == "" {
@@ -177,6 +182,7 @@ func (c *cluster) stop() {
 			cmd.Wait() // the error only reports the kill
 		}
 	}
+
 	c.workerRestarters.Wait()
 	c.stopInProcessParts()
 	os.RemoveAll(c.tempDir)

@@ -15,8 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// Each fault is injected into a job of 20 ms tasks, which runs on three workers with one slot each.
-// Every task appends a line to a log file when it begins and when it ends.
+// This file measures how a cluster recovers from faults. Each fault is injected into a job of 20 ms tasks, which runs
+// on three workers with one slot each. Every task appends a line to a log file when it begins and when it ends. That
+// log reveals how many tasks ran twice, and for how long the fault stopped all progress.
+
 const (
 	faultJobTaskCount = 2000
 	tasksBeforeFault  = 600 // the number of tasks that end before the fault
@@ -30,7 +32,7 @@ type faultScenario struct {
 	poisonTask        string
 	usesAutoBatchSize bool // the coordinator chooses the batch size; otherwise each task is a batch
 	inject            func(c *cluster) error
-	revert            func(c *cluster) error // is called 15 s after the function do
+	revert            func(c *cluster) error // is called 15 s after inject
 	resubmitsJob      bool                   // the client submits the job again, with the same key
 	needsStandby      bool                   // the cluster has a standby coordinator
 }
@@ -104,7 +106,8 @@ func (b *bench) runFaultScenarios(faults ...faultScenario) error {
 			faultless[fault.usesAutoBatchSize] = stats.totalDuration
 		}
 		if fault.poisonTask != "" {
-			fmt.Printf("  the bad task began %d times; the other tasks took %.2f times as long as without it\n", stats.poisonTaskStarts, stats.totalDuration.Seconds()/faultless[fault.usesAutoBatchSize].Seconds())
+			fmt.Printf("  the bad task began %d times; the other tasks took %.2f times as long as without it\n",
+				stats.poisonTaskStarts, stats.totalDuration.Seconds()/faultless[fault.usesAutoBatchSize].Seconds())
 		}
 	}
 	return nil
@@ -116,29 +119,35 @@ func (b *bench) runFaultScenario(fault faultScenario) (stats taskLogStats, _ err
 	if err := os.RemoveAll(taskLog); err != nil {
 		return stats, err
 	}
+
 	c, err := b.startCluster("BENCH_TASK_LOG=" + taskLog)
 	if err != nil {
 		return stats, err
 	}
 	defer c.stop()
+
 	for _, name := range []string{"w1", "w2", "w3"} {
 		if err := c.addSupervisedWorker(name, fault.poisonTask != ""); err != nil {
 			return stats, err
 		}
 	}
+
 	if fault.needsStandby {
 		if err := c.startStandby(); err != nil {
 			return stats, err
 		}
 	}
+
 	tasks := filepath.Join(c.tempDir, "tasks.txt")
 	if err := writeTaskInput(tasks, fault.poisonTask); err != nil {
 		return stats, err
 	}
+
 	args := []string{"submit", "--quiet", "--wait", "--key", "faults", "--function", "task", "--max-bad", "1", tasks}
 	if !fault.usesAutoBatchSize {
 		args = append(args, "--batch", "1")
 	}
+
 	start := time.Now()
 	c.waitingClient = c.clientCommand(args...)
 	result, err := startCommand(c.waitingClient)
@@ -148,6 +157,7 @@ func (b *bench) runFaultScenario(fault faultScenario) (stats taskLogStats, _ err
 	if err := c.injectFaultMidJob(fault, taskLog); err != nil {
 		return stats, err
 	}
+
 	if fault.resubmitsJob {
 		<-result
 		c.waitingClient = c.clientCommand(args...)
@@ -215,11 +225,13 @@ func (c *cluster) injectFaultMidJob(fault faultScenario, taskLog string) error {
 			break
 		}
 	}
+
 	if fault.inject != nil {
 		if err := fault.inject(c); err != nil {
 			return err
 		}
 	}
+
 	if fault.revert != nil {
 		time.AfterFunc(15*time.Second, func() { fault.revert(c) })
 	}
@@ -227,13 +239,16 @@ func (c *cluster) injectFaultMidJob(fault faultScenario, taskLog string) error {
 }
 
 // reportFaultOutcome checks the job's result and the log of task starts and ends, and prints one line of
-// results for the fault. If the fault adds a bad task, that task must be missing from the result and
+// results for the fault. If the fault adds a poison task, that task must be missing from the result and
 // named on standard error.
-func (c *cluster) reportFaultOutcome(fault faultScenario, got commandResult, taskLog, tasks string, took time.Duration) (stats taskLogStats, _ error) {
+func (c *cluster) reportFaultOutcome(
+	fault faultScenario, got commandResult, taskLog, tasks string, took time.Duration,
+) (stats taskLogStats, _ error) {
 	text, err := os.ReadFile(tasks)
 	if err != nil {
 		return stats, err
 	}
+
 	want := string(text)
 	complete := "NO"
 	if fault.poisonTask != "" {
@@ -242,11 +257,13 @@ func (c *cluster) reportFaultOutcome(fault faultScenario, got commandResult, tas
 	if got.stdout == want && strings.Contains(got.stderr, fault.poisonTask) {
 		complete = "yes"
 	}
+
 	stats = readTaskLog(taskLog)
 	twice := 0
 	for _, n := range stats.startsByTask {
 		twice += n - 1
 	}
+
 	fmt.Printf("%-40s %8.1f %8s %10d %7.2f %7d\n", fault.name, took.Seconds(), complete, twice, stats.maxGapBetweenStarts.Seconds(), got.exitCode)
 	if got.exitCode != 0 {
 		fmt.Printf("  errors: %s\n", strings.ReplaceAll(strings.TrimSpace(got.stderr), "\n", "\n        "))
@@ -256,8 +273,8 @@ func (c *cluster) reportFaultOutcome(fault faultScenario, got commandResult, tas
 
 // taskLogStats summarizes the log file in which tasks record their starts and ends.
 type taskLogStats struct {
-	startsByTask, endsByTask map[string]int // how often each task began and ended, not counting bad tasks
-	poisonTaskStarts         int            // the number of times that a bad task began
+	startsByTask, endsByTask map[string]int // how often each task began and ended, not counting poison tasks
+	poisonTaskStarts         int            // the number of times that a poison task began
 	maxGapBetweenStarts      time.Duration  // the longest time between two consecutive task starts
 	totalDuration            time.Duration  // from the first start to the last end
 }
@@ -268,6 +285,7 @@ func readTaskLog(path string) taskLogStats {
 	if err != nil {
 		return stats // no task has begun
 	}
+
 	var times []int64
 	last := int64(0)
 	for line := range strings.Lines(string(text)) {
@@ -287,10 +305,12 @@ func readTaskLog(path string) taskLogStats {
 			last = max(last, at)
 		}
 	}
+
 	slices.Sort(times)
 	for i := 1; i < len(times); i++ {
 		stats.maxGapBetweenStarts = max(stats.maxGapBetweenStarts, time.Duration(times[i]-times[i-1]))
 	}
+
 	if len(times) > 0 {
 		stats.totalDuration = time.Duration(last - times[0])
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
-// preAttackMeasureTime is how long the crowd benchmark measures a normal client before the attacks start.
+// preAttackMeasureTime is how long the benchmark "crowd" measures a normal client before the attacks start.
 const preAttackMeasureTime = 10 * time.Second
 
 // measureUnderAttack measures how long one client's small jobs take, first alone and then while ten hostile clients
@@ -30,6 +30,7 @@ func (b *bench) measureUnderAttack() error {
 		return err
 	}
 	defer c.stop()
+
 	pki, err := c.startLeaderWithTLS()
 	if err != nil {
 		return err
@@ -37,28 +38,34 @@ func (b *bench) measureUnderAttack() error {
 	if err := c.addWorker("w1"); err != nil {
 		return err
 	}
+
 	good, err := c.connectAs(pki, "good")
 	if err != nil {
 		return err
 	}
 	defer good.Close()
+
 	quiet, err := timeSmallJobs(good, preAttackMeasureTime)
 	if err != nil {
 		return err
 	}
+
 	self, err := os.Executable()
 	if err != nil {
 		return err
 	}
+
 	attackers := exec.Command("nice", "-n", "19", self, "-attack", c.serverAddress, "-folder", pki)
 	attackers.Stderr = os.Stderr
 	if err := attackers.Start(); err != nil {
 		return err
 	}
+
 	crowded, err := timeSmallJobs(good, b.attackDuration)
 	if err := errors.Join(err, attackers.Process.Kill()); err != nil {
 		return err
 	}
+
 	attackers.Wait() //nolint:errcheck // it was killed
 	fmt.Printf("%10s %9s %9s\n", "", "alone ms", "crowded")
 	for _, percentile := range []int{50, 99} {
@@ -98,6 +105,7 @@ func (c *cluster) startLeaderWithTLS() (pki string, err error) {
 	if err := identity.CreateCA(pki, time.Hour); err != nil {
 		return "", err
 	}
+
 	own, err := identity.IssueCertificate(pki, "cluster", []identity.Role{identity.Coordinator, identity.Worker}, nil, time.Hour)
 	if err != nil {
 		return "", err
@@ -145,7 +153,8 @@ func timeSmallJobs(client *api.Client, period time.Duration) (times []float64, e
 // oversizedJobName returns a job name of 30 MB, for oversized requests.
 var oversizedJobName = sync.OnceValue(func() string { return strings.Repeat("x", 30<<20) })
 
-// sendHostileRequest makes one hostile call, and ignores the response.
+// sendHostileRequest makes one hostile call, and ignores the response. Depending on kind, it sends an oversized
+// request, submits a job that no worker can run, or waits for such a job's result and then abandons it.
 func sendHostileRequest(client *api.Client, kind int) {
 	ctx := context.Background()
 	spec := integerRangeJob(1, "no-such-function")

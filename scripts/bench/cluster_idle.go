@@ -14,6 +14,8 @@ import (
 // idleClusterJobCount is the number of jobs in the idle benchmark. Each has one batch, and they run one at a time.
 const idleClusterJobCount = 200
 
+// measureIdleStartDelay measures the time from a job's submission to the start of its batch on an idle cluster, with
+// and without a durable log.
 func (b *bench) measureIdleStartDelay() error {
 	for _, setup := range []struct {
 		name  string
@@ -38,11 +40,13 @@ func sampleStartDelays(c *cluster, err error) (waits []time.Duration, _ error) {
 	if err := c.addWorker("w"); err != nil {
 		return nil, err
 	}
+
 	client, err := api.Dial(c.serverAddress)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
+
 	for range idleClusterJobCount {
 		submitted := time.Now()
 		ran, err := runTimestampJob(client)
@@ -61,10 +65,12 @@ func runTimestampJob(client *api.Client) (at time.Time, err error) {
 	if err != nil {
 		return at, err
 	}
+
 	result, err := client.Result(ctx, job.GetId())
 	if err != nil {
 		return at, err
 	}
+
 	text, err := io.ReadAll(result)
 	if err != nil {
 		return at, err

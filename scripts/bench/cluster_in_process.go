@@ -17,6 +17,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file provides the two reference points of the benchmark "leases". A coordinator that keeps its state in memory
+// shows what the log costs, and a fake coordinator that only exchanges the same messages shows what gRPC costs.
+
 // startInMemoryCluster starts a cluster whose coordinator runs in this process and keeps its state only in
 // memory.
 func (b *bench) startInMemoryCluster() (*cluster, error) {
@@ -27,10 +30,12 @@ func (b *bench) startInMemoryCluster() (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := b.serveInProcess(coord, func(server *grpc.Server) { coord.Register(server) })
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	member, err = gossip.Start(ctx, gossip.Config{
 		Name: "no-log", Role: gossip.Coordinator, BindAddress: "127.0.0.1:0", GRPCAddresses: []string{c.serverAddress}, Logger: slog.New(slog.DiscardHandler),
@@ -39,6 +44,7 @@ func (b *bench) startInMemoryCluster() (*cluster, error) {
 		cancel()
 		return nil, err
 	}
+
 	go member.Run(ctx)
 	go coord.Run(ctx)
 	stop := c.stopInProcessParts
@@ -53,11 +59,13 @@ func (b *bench) startGRPCBaseline() (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	bare := &fakeCoordinator{}
 	c, err := b.serveInProcess(coord, func(server *grpc.Server) { workpb.RegisterWorkerServiceServer(server, bare) })
 	if err != nil {
 		return nil, err
 	}
+
 	c.countFinishedLeases = func() (int64, error) { return bare.finishedLeases.Load(), nil }
 	for i := range 3 {
 		cmd := exec.Command(b.binaryPath("baseline"), "stream", c.serverAddress)

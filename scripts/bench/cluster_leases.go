@@ -27,7 +27,7 @@ const (
 
 // leaseCost is the result of one round of the leases benchmark.
 type leaseCost struct {
-	leasesPerSecond   float64 // leases per second
+	leasesPerSecond   float64
 	cpuMicrosPerLease float64 // CPU microseconds per lease, summed over all processes
 }
 
@@ -43,6 +43,7 @@ func (b *bench) measureLeaseThroughput() error {
 		{"without a log", func() (*cluster, error) { return startEmptyBatchJob(b.startInMemoryCluster()) }},
 		{"with a log", func() (*cluster, error) { return startEmptyBatchJob(b.startCluster()) }},
 	}
+
 	// Give all processes the same garbage collection setting. Otherwise this process would collect more
 	// often than a real coordinator, which allocates a heap ballast.
 	os.Setenv("GOGC", "400")
@@ -57,6 +58,7 @@ func (b *bench) measureLeaseThroughput() error {
 			rounds[i] = append(rounds[i], cost)
 		}
 	}
+
 	fmt.Printf("%-15s %9s %6s %15s %9s\n", "", "leases/s", "µs", "ratio of rates", "of times")
 	for i, setup := range setups {
 		costs := rounds[i]
@@ -87,6 +89,7 @@ func sampleLeaseCost(c *cluster, err error) (cost leaseCost, _ error) {
 		return cost, err
 	}
 	defer c.stop()
+
 	time.Sleep(leaseWarmUp)
 	began := time.Now()
 	leases, ticks, err1 := c.readLeasesAndCPU()
@@ -105,6 +108,7 @@ func (c *cluster) readLeasesAndCPU() (leases int64, ticks int, err error) {
 	if c.leader != nil {
 		processes[0] = c.leader.Process.Pid
 	}
+
 	for _, cmd := range c.workersByName {
 		children, err := longtest.ChildPIDs(cmd.Process.Pid)
 		if err != nil {
@@ -112,6 +116,7 @@ func (c *cluster) readLeasesAndCPU() (leases int64, ticks int, err error) {
 		}
 		processes = append(append(processes, cmd.Process.Pid), children...)
 	}
+
 	for _, pid := range processes {
 		n, err := processCPUTicks(pid)
 		if err != nil {
@@ -133,10 +138,12 @@ func startEmptyBatchJob(c *cluster, err error) (*cluster, error) {
 			return c, err
 		}
 	}
+
 	client, err := api.Dial(c.serverAddress)
 	if err != nil {
 		return c, err
 	}
+
 	job, err := client.Submit(context.Background(), integerRangeJob(emptyBatchCount, "nothing"), "")
 	c.countFinishedLeases = func() (int64, error) {
 		now, err := client.Get(context.Background(), job.GetId())

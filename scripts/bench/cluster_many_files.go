@@ -22,6 +22,7 @@ func (b *bench) measureManyFilesMemory() error {
 	if err != nil {
 		return err
 	}
+
 	c, err := b.startCluster()
 	if err != nil {
 		return err
@@ -30,6 +31,7 @@ func (b *bench) measureManyFilesMemory() error {
 	if err := c.addWorker("w1"); err != nil {
 		return err
 	}
+
 	idle := peakMemoryMiB(c.leader.Process.Pid)
 	start := time.Now()
 	cmd := c.clientCommand("submit", "--wait", "--quiet", "--output-format", "csv", "--sql", "SELECT count(*) AS n FROM input", input)

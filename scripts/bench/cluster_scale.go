@@ -18,6 +18,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file measures how the coordinator's cost per lease grows with the number of workers. A measurement has four
+// steps:
+//
+//  1. All simulated workers attach, but announce no credit, so they receive no leases.
+//  2. The client submits all jobs.
+//  3. The clock starts, and each worker announces its credit and from then on reports every lease as done.
+//  4. The clock stops when the coordinator has acknowledged the last outcome.
+
 // The default sizes for the benchmark named "scale". The flag -size multiplies the number of workers,
 // and with it the number of jobs.
 const (
@@ -27,12 +35,16 @@ const (
 	maxConcurrentCalls   = 64 // the client's concurrent calls
 )
 
-// measureCoordinatorScale prints the coordinator's CPU time per lease for two cluster sizes, and the lease rate that one core could
-// sustain at that cost. The coordinator is a separate process, so its time excludes the simulated workers.
+// measureCoordinatorScale prints the coordinator's CPU time per lease for two cluster sizes, and the lease rate that
+// one core could sustain at that cost. The coordinator is a separate process, so its time excludes the simulated
+// workers.
 func (b *bench) measureCoordinatorScale() error {
 	fmt.Printf("%8s %7s %9s %11s %8s %9s %18s\n", "workers", "jobs", "leases", "heartbeats", "wall s", "µs/lease", "leases/s per core")
 	for _, size := range []float64{b.sizeFactor / 10, b.sizeFactor} {
-		s := &workerSimulation{workerCount: max(1, int(size*simulatedWorkerCount)), allJobsSubmitted: make(chan struct{}), allOutcomesAcked: make(chan struct{})}
+		s := &workerSimulation{
+			workerCount:      max(1, int(size*simulatedWorkerCount)),
+			allJobsSubmitted: make(chan struct{}), allOutcomesAcked: make(chan struct{}),
+		}
 		s.jobIDs = make([]string, s.workerCount*jobsPerWorker)
 		s.workerAttached = make(chan struct{}, s.workerCount)
 		if err := s.run(b); err != nil {
@@ -52,7 +64,7 @@ type workerSimulation struct {
 	allJobsSubmitted chan struct{} // closed when all jobs are submitted
 	allOutcomesAcked chan struct{} // closed when the coordinator has acknowledged the outcomes of all work
 	ackedOutcomes    atomic.Int64
-	ackedHeartbeats  atomic.Int64 // the heartbeats that the coordinator has answered
+	ackedHeartbeats  atomic.Int64 // the heartbeats that the coordinator has acknowledged
 }
 
 // run starts the coordinator and the workers, and measures them.
@@ -62,6 +74,7 @@ func (s *workerSimulation) run(b *bench) error {
 		return err
 	}
 	defer c.stop()
+
 	c.binaryPath = b.binaryPath("millrace")
 	// The leases are long enough that none expires when the CPU is saturated.
 	err = c.startLeader("127.0.0.1:0", "127.0.0.1:0", "--lease", "1m",
@@ -71,10 +84,13 @@ func (s *workerSimulation) run(b *bench) error {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	group, ctx := errgroup.WithContext(ctx)
+
+	// The workers run until they are cancelled, so their errors matter only if the measurement hasn't succeeded.
 	var measured bool
 	for i := range s.workerCount {
 		group.Go(func() error { return s.runSimulatedWorker(ctx, "w"+strconv.Itoa(i), c.serverAddress) })
 	}
+
 	group.Go(func() error {
 		err := s.submitAndMeasure(ctx, c)
 		measured = err == nil
@@ -100,11 +116,13 @@ func (s *workerSimulation) submitAndMeasure(ctx context.Context, c *cluster) err
 			return ctx.Err()
 		}
 	}
+
 	client, err := api.Dial(c.serverAddress)
 	if err != nil {
 		return err
 	}
 	defer client.Close()
+
 	spec := integerRangeJob(batchesPerJob, "nothing")
 	// Disable speculation. Otherwise a queued batch would look like a straggler, and run twice.
 	spec.Speculate = new(false)
@@ -117,6 +135,7 @@ func (s *workerSimulation) submitAndMeasure(ctx context.Context, c *cluster) err
 			return err
 		})
 	}
+
 	if err := group.Wait(); err != nil {
 		return err
 	}
@@ -124,6 +143,7 @@ func (s *workerSimulation) submitAndMeasure(ctx context.Context, c *cluster) err
 	if err != nil {
 		return err
 	}
+
 	began := time.Now()
 	s.ackedHeartbeats.Store(0)
 	close(s.allJobsSubmitted)
@@ -132,6 +152,7 @@ func (s *workerSimulation) submitAndMeasure(ctx context.Context, c *cluster) err
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	wall := time.Since(began)
 	beats := s.ackedHeartbeats.Load()
 	after, err := processCPUTicks(c.leader.Process.Pid)
@@ -141,6 +162,7 @@ func (s *workerSimulation) submitAndMeasure(ctx context.Context, c *cluster) err
 	if err := s.checkAllJobsDone(ctx, client); err != nil {
 		return err
 	}
+
 	leases := s.ackedOutcomes.Load()
 	seconds := float64(after-before) / cpuTicksPerSecond / float64(leases)
 	fmt.Printf("%8d %7d %9d %11d %8.1f %9.0f %18.0f\n", s.workerCount, len(s.jobIDs), leases, beats, wall.Seconds(), seconds*1e6, 1/seconds)
@@ -175,11 +197,13 @@ func (s *workerSimulation) runSimulatedWorker(ctx context.Context, name, server 
 		return err
 	}
 	defer conn.Close()
+
 	group, ctx := errgroup.WithContext(ctx)
 	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx, grpc.WaitForReady(true))
 	if err != nil {
 		return err
 	}
+
 	responses := make(chan *workpb.SessionResponse)
 	group.Go(func() error { return s.runSessionLoop(ctx, name, stream.Send, responses) })
 	group.Go(func() error {
@@ -198,7 +222,8 @@ func (s *workerSimulation) runSimulatedWorker(ctx context.Context, name, server 
 	return group.Wait()
 }
 
-// runSessionLoop attaches a worker, answers its grants, and sends heartbeats at the interval that the coordinator specifies.
+// runSessionLoop attaches a worker, reports its leases as done, and sends heartbeats at the interval that the
+// coordinator specifies.
 func (s *workerSimulation) runSessionLoop(
 	ctx context.Context, name string, send func(*workpb.SessionRequest) error, responses <-chan *workpb.SessionResponse,
 ) error {
@@ -215,6 +240,7 @@ func (s *workerSimulation) runSessionLoop(
 				return err
 			}
 		}
+
 		select {
 		case <-started:
 			started = nil
@@ -240,13 +266,15 @@ func (s *workerSimulation) runSessionLoop(
 	}
 }
 
-// recordAcks counts the outcomes that the coordinator has acknowledged, and closes s.finished after the last
+// recordAcks counts the outcomes that the coordinator has acknowledged, and closes s.allOutcomesAcked after the last
 // one.
 func (s *workerSimulation) recordAcks(acks []*workpb.OutcomeAck) error {
 	for _, ack := range acks {
 		if ack.GetRefusalReason() != "" {
 			return fmt.Errorf("the coordinator refused an outcome: %s", ack.GetRefusalReason())
 		}
+
+		// Each job has one lease for planning, and one for each batch.
 		if s.ackedOutcomes.Add(1) == int64(len(s.jobIDs)*(1+batchesPerJob)) {
 			close(s.allOutcomesAcked)
 		}
@@ -269,7 +297,7 @@ var (
 	}
 )
 
-// successReport builds a worker's message that reports leases as done and asks for as many new ones. It
+// successReport builds a worker's message that reports leases as done and requests as many new ones. It
 // returns nil if leases is empty.
 func successReport(leases []*workpb.Lease) *workpb.SessionRequest {
 	if len(leases) == 0 {

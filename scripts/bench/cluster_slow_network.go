@@ -20,18 +20,20 @@ type slowNetworkRun struct {
 	resultChecksum                string
 }
 
-// measureSlowNetwork compares two ways to exchange data between workers: directly, and through a bucket. The hosts' network
-// links have a limited rate.
+// measureSlowNetwork compares two ways to exchange data between workers: directly, and through a bucket. The hosts'
+// network links have a limited rate.
 func (b *bench) measureSlowNetwork() error {
 	folder, err := os.MkdirTemp("", "millrace-links-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(folder)
+
 	script, err := filepath.Abs("scripts/bench/links.sh")
 	if err != nil {
 		return err
 	}
+
 	cmd := exec.Command("scripts/hosts/link-try", filepath.Join(folder, "hosts"), b.binaryPath("millrace"), strconv.Itoa(slowNetworkHosts+1), slowNetworkRate,
 		"bash", script, strconv.Itoa(slowNetworkHosts), strconv.Itoa(b.scaledCount(slowNetworkRows)), strconv.Itoa(b.runCount))
 	cmd.Stderr = os.Stderr
@@ -39,6 +41,8 @@ func (b *bench) measureSlowNetwork() error {
 	if err != nil {
 		return err
 	}
+
+	// Each line of the script's output is one run. Group the runs by job and cluster.
 	runs := map[[2]string][]slowNetworkRun{}
 	for line := range strings.Lines(string(output)) {
 		var key [2]string
@@ -48,6 +52,7 @@ func (b *bench) measureSlowNetwork() error {
 		}
 		runs[key] = append(runs[key], r)
 	}
+
 	fmt.Printf("%-6s %-22s %8s %20s %16s\n", "job", "cluster", "seconds", "MB through the head", "over the default")
 	for _, job := range []string{"sort", "group", "join"} {
 		defaultRuns := runs[[2]string{job, "default"}]

@@ -48,7 +48,7 @@ func (b *bench) measureSlowWorker() error {
 	return nil
 }
 
-// runSleepJob runs a job on three healthy workers, plus a slow one if slow is true. It returns the
+// runSleepJob runs a job on three healthy workers, plus a slow one if addSlowWorker is true. It returns the
 // duration, the number of records that were started, and the result.
 func (b *bench) runSleepJob(s sleepJob, addSlowWorker bool) (took time.Duration, begun int, result string, _ error) {
 	c, err := b.newCluster()
@@ -56,23 +56,27 @@ func (b *bench) runSleepJob(s sleepJob, addSlowWorker bool) (took time.Duration,
 		return 0, 0, "", err
 	}
 	defer c.stop()
+
 	taskLog := filepath.Join(c.tempDir, "begun")
 	input := filepath.Join(c.tempDir, "records.txt")
 	c.extraEnv = []string{"BENCH_TASK_LOG=" + taskLog}
 	if err := c.startLeader("127.0.0.1:0", "127.0.0.1:0"); err != nil {
 		return 0, 0, "", err
 	}
+
 	for _, name := range []string{"w1", "w2", "w3"} {
 		if err := c.addWorker(name); err != nil {
 			return 0, 0, "", err
 		}
 	}
+
 	if addSlowWorker {
 		c.extraEnv = append(c.extraEnv, "BENCH_SLOW=10")
 		if err := c.addWorker("w4"); err != nil {
 			return 0, 0, "", err
 		}
 	}
+
 	if err := writeFile(input, func(w *bufio.Writer) {
 		for i := range s.recordCount {
 			fmt.Fprintf(w, "%v %06d\n", s.sleepPerRecord, i)
@@ -80,10 +84,12 @@ func (b *bench) runSleepJob(s sleepJob, addSlowWorker bool) (took time.Duration,
 	}); err != nil {
 		return 0, 0, "", err
 	}
+
 	run, err := runAndMeasure(c.clientCommand(append([]string{"submit", "--quiet", "--wait", "--function", s.function, input}, s.submitFlags...)...))
 	if err != nil {
 		return 0, 0, "", err
 	}
+
 	text, err := os.ReadFile(taskLog)
 	for n := range strings.FieldsSeq(string(text)) {
 		more, _ := strconv.Atoi(n) // the last line may be incomplete

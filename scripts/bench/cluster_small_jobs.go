@@ -24,11 +24,13 @@ func (b *bench) measureSmallJobs() error {
 		return err
 	}
 	defer c.stop()
+
 	for _, name := range []string{"w1", "w2"} {
 		if err := c.addWorker(name); err != nil {
 			return err
 		}
 	}
+
 	fmt.Printf("%-10s %12s %8s %8s %8s\n", "", "connections", "jobs/s", "p50 ms", "p99 ms")
 	for _, kind := range []struct {
 		name string
@@ -78,6 +80,7 @@ func (c *cluster) timeRepeatedJobs(connections int, spec *pb.JobSpec) (times []t
 			}
 		})
 	}
+
 	clients.Wait()
 	if len(times) == 0 {
 		errs = errors.Join(errs, errors.New("no job finished"))

@@ -24,11 +24,13 @@ func (b *bench) measureStandbyCPU() error {
 		return err
 	}
 	defer c.stop()
+
 	for _, name := range []string{"w1", "w2", "w3"} {
 		if err := c.addWorker(name); err != nil {
 			return err
 		}
 	}
+
 	if err := c.startStandby(); err != nil {
 		return err
 	}
@@ -37,6 +39,7 @@ func (b *bench) measureStandbyCPU() error {
 	if err != nil {
 		return err
 	}
+
 	time.Sleep(standbyMeasureTime)
 	after, err := processCPUTicks(c.standby.Process.Pid)
 	fmt.Printf("%.2f %% of a core\n", 100*float64(after-before)/cpuTicksPerSecond/standbyMeasureTime.Seconds())
@@ -47,6 +50,8 @@ func (b *bench) measureStandbyCPU() error {
 func processCPUTicks(pid int) (sum int, err error) {
 	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	_, rest, _ := strings.Cut(string(data), ") ") // skip the process's name, which may contain spaces
+
+	// The fields utime and stime are the 12th and 13th after the name; see proc(5).
 	if fields := strings.Fields(rest); err == nil && len(fields) > 12 {
 		user, _ := strconv.Atoi(fields[11])
 		system, _ := strconv.Atoi(fields[12])

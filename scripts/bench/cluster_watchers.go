@@ -27,19 +27,23 @@ func (b *bench) measureManyWatchers() error {
 		return err
 	}
 	defer c.stop()
+
 	pki, err := c.startLeaderWithTLS()
 	if err != nil {
 		return err
 	}
+
 	connect, err := c.newTLSDialer(pki, "anna")
 	if err != nil {
 		return err
 	}
+
 	owner, err := connect()
 	if err != nil {
 		return err
 	}
 	defer owner.Close()
+
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
 	job, err := owner.Submit(ctx, integerRangeJob(1, "clock"), "") // the job stays pending, because there is no worker
@@ -47,6 +51,8 @@ func (b *bench) measureManyWatchers() error {
 		return err
 	}
 	before := peakMemoryMiB(c.leader.Process.Pid)
+
+	// The channel connecting is a semaphore: a client holds a place in it until its first update arrives.
 	all, ctx := errgroup.WithContext(ctx)
 	connecting := make(chan struct{}, maxConcurrentHandshakes)
 	for i := 0; i < watcherCount+maxConcurrentHandshakes && ctx.Err() == nil; i++ {
@@ -60,6 +66,7 @@ func (b *bench) measureManyWatchers() error {
 			all.Go(func() error { return watchUntilCancelled(ctx, connect, job.GetId(), func() { <-connecting }) })
 		}
 	}
+
 	cancelled := time.Now()
 	all.Go(func() error {
 		_, err := owner.Cancel(ctx, job.GetId(), "")
@@ -80,6 +87,7 @@ func watchUntilCancelled(ctx context.Context, connect func() (*api.Client, error
 		return err
 	}
 	defer client.Close()
+
 	var last *pb.Job
 	for job, err := range client.Watch(ctx, id) {
 		if err != nil {
@@ -90,6 +98,7 @@ func watchUntilCancelled(ctx context.Context, connect func() (*api.Client, error
 		}
 		last = job
 	}
+
 	if last.GetState() != pb.JobState_JOB_STATE_CANCELLED {
 		return fmt.Errorf("the last state is %v", last.GetState())
 	}

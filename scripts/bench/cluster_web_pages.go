@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/loadtest"
 )
 
-// measureWebPages measures the CPU cost of the web pages of a busy cluster. It loads each page once a second, as an open
-// browser tab does. The CPU time includes the coordinator and the web server, but no browser.
+// measureWebPages measures the CPU cost of the web pages of a busy cluster. It loads each page once a second, as an
+// open browser tab does. The CPU time includes the coordinator and the web server, but no browser.
 func (b *bench) measureWebPages() error {
 	return loadtest.WithCluster(context.Background(), store.NewMemory(), func(c *loadtest.Cluster) (err error) {
 		fmt.Printf("%-26s %5s %7s %12s\n", "view", "kB", "p50 ms", "% of a core")

@@ -16,6 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 )
 
+// This file runs a comparison, in which Millrace and other programs do the same task. The programs take turns in each
+// round, so that a change in the machine's load affects them alike, and the report shows the median of the rounds.
+
 // comparison is a benchmark in which Millrace and other programs do the same task.
 type comparison struct {
 	name, description string
@@ -26,10 +29,12 @@ type comparison struct {
 // comparedProgram is a program in a comparison.
 type comparedProgram struct {
 	name string
-	// targetSpeedup is the goal: how many times faster than this program Millrace should be. It is 0 if there is no goal.
+	// targetSpeedup is the goal: how many times faster than this program Millrace should be. It is 0 if there is no
+	// goal.
 	targetSpeedup float64
 	command       func(b *bench, files string) *exec.Cmd
-	// installCheckCommand is a command that fails if the program isn't installed. It is nil for a program that bench builds.
+	// installCheckCommand is a command that fails if the program isn't installed. It is nil for a program that bench
+	// builds.
 	installCheckCommand []string
 	installHint         string // how to get the program
 }
@@ -37,13 +42,14 @@ type comparedProgram struct {
 const comparisonHeader = "            wall s    CPU s  peak MiB   ratio  wanted"
 
 // runComparison runs all programs of a comparison, in several rounds. The first round warms the page cache and
-// checks that their answers agree.
+// checks that their results agree.
 func (b *bench) runComparison(c comparison) error {
 	fmt.Printf("%s: %s\n", c.name, c.description)
 	folder, err := c.ensureInput(b)
 	if err != nil {
 		return fmt.Errorf("generate the input: %w", err)
 	}
+
 	contenders := slices.DeleteFunc(slices.Clone(c.programs), func(p comparedProgram) bool {
 		return p.installCheckCommand != nil && exec.Command(p.installCheckCommand[0], p.installCheckCommand[1:]...).Run() != nil
 	})
@@ -58,6 +64,8 @@ func (b *bench) runComparison(c comparison) error {
 			if result, missing := os.Stat(b.resultFilePath()); missing == nil {
 				run.resultFileBytes = result.Size()
 			}
+
+			// Round 0 isn't measured. In it, Millrace runs first, and its result is the reference for the others.
 			switch {
 			case err != nil:
 			case round > 0:
@@ -72,14 +80,15 @@ func (b *bench) runComparison(c comparison) error {
 			}
 		}
 	}
+
 	for _, p := range c.programs {
 		fmt.Println(p.formatResultLine(runs[p.name], runs[c.programs[0].name]))
 	}
 	return os.RemoveAll(b.resultFilePath())
 }
 
-// formatResultLine formats a program's line in the results: its median times, its peak memory, and its wall time divided by
-// Millrace's. The parameter ours holds Millrace's runs.
+// formatResultLine formats a program's line in the results: its median times, its peak memory, and its wall time
+// divided by Millrace's. The parameter ours holds Millrace's runs.
 func (p comparedProgram) formatResultLine(runs, ours []processRun) string {
 	if len(runs) == 0 {
 		return fmt.Sprintf("  %-8s is missing; to get it: %s", p.name, p.installHint)
@@ -90,6 +99,7 @@ func (p comparedProgram) formatResultLine(runs, ours []processRun) string {
 		cpu[i] = run.cpuTime
 		memory = max(memory, run.peakMemoryBytes)
 	}
+
 	slices.Sort(cpu)
 	ratio := medianWallTime(runs).Seconds() / medianWallTime(ours).Seconds()
 	line := fmt.Sprintf("  %-8s %7.2f %8.2f %9d %7.2f", p.name, medianWallTime(runs).Seconds(), cpu[len(cpu)/2].Seconds(), memory>>20, ratio)
@@ -99,6 +109,7 @@ func (p comparedProgram) formatResultLine(runs, ours []processRun) string {
 	if ratio < p.targetSpeedup {
 		line += "  missed"
 	}
+
 	if written := runs[0].resultFileBytes; written > 0 {
 		line += fmt.Sprintf("  wrote %.1f MB", float64(written)/1e6)
 	}
@@ -114,6 +125,7 @@ type processRun struct {
 	stderr            string
 }
 
+// runAndMeasure runs a command to its end. If the command fails, the error includes its standard error.
 func runAndMeasure(cmd *exec.Cmd) (processRun, error) {
 	var out, errs strings.Builder
 	cmd.Stdout, cmd.Stderr = &out, &errs
@@ -121,6 +133,7 @@ func runAndMeasure(cmd *exec.Cmd) (processRun, error) {
 	if err := cmd.Run(); err != nil {
 		return processRun{}, fmt.Errorf("%s: %w\n%s", strings.Join(cmd.Args, " "), err, errs.String())
 	}
+
 	state := cmd.ProcessState
 	return processRun{
 		time.Since(start),
@@ -152,7 +165,7 @@ func (b *bench) comparableResult(run processRun) (string, error) {
 	return sum.stdout, err
 }
 
-// checkRunMatches returns an error if a run's answer differs from Millrace's answer, which is in the parameter ours.
+// checkRunMatches returns an error if a run's result differs from Millrace's result, which is in the parameter ours.
 func (b *bench) checkRunMatches(run processRun, ours string) error {
 	theirs, err := b.comparableResult(run)
 	if err != nil {
@@ -180,8 +193,8 @@ func checkSameCSVFunc(theirs, ours string, same func(a, b string) bool) error {
 	return nil
 }
 
-// fieldsNearlyEqual compares two CSV fields. It allows numbers to differ in their last digits, because floating-point sums
-// depend on the order of additions.
+// fieldsNearlyEqual compares two CSV fields. It allows numbers to differ in their last digits, because floating-point
+// sums depend on the order of additions.
 func fieldsNearlyEqual(a, b string) bool {
 	x, errA := strconv.ParseFloat(a, 64)
 	y, errB := strconv.ParseFloat(b, 64)

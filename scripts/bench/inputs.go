@@ -15,6 +15,10 @@ import (
 	"github.com/klauspost/compress/gzip"
 )
 
+// This file generates the benchmarks' inputs. Each function named ensure… returns a folder below the work directory,
+// and fills it only if no earlier run has done so. The data is pseudo-random with fixed seeds, so results are
+// comparable between runs and machines.
+
 // The default sizes of the generated inputs. The flag -size multiplies them.
 const (
 	csvRowCount        = 24_000_000
@@ -28,7 +32,8 @@ const (
 
 func (b *bench) scaledCount(n int) int { return max(int(float64(n)*b.sizeFactor), 1) }
 
-// ensureScaledInput is like the method once, for an input whose size depends on the flag -size. Each size gets its own folder.
+// ensureScaledInput is like ensureInput, for an input whose size depends on the flag -size. Each size gets its own
+// folder.
 func (b *bench) ensureScaledInput(name string, fill func(folder string) error) (string, error) {
 	return b.ensureInput(fmt.Sprintf("%s-%g", name, b.sizeFactor), fill)
 }
@@ -62,6 +67,7 @@ func writeFile(path string, fill func(w *bufio.Writer)) error {
 		fill(w)
 		return errors.Join(w.Flush(), z.Close(), f.Close())
 	}
+
 	w := bufio.NewWriterSize(f, 64<<10)
 	fill(w)
 	return errors.Join(w.Flush(), f.Close())
@@ -88,6 +94,7 @@ func csvGenerator(n int, extension, quote string) func(*bench) (string, error) {
 	if quote != "" {
 		name += "-quoted"
 	}
+
 	record := strings.ReplaceAll("'k%03d',%d,%d.%02d,2026-%02d-%02d,'note %x'\n", "'", quote)
 	return func(b *bench) (string, error) {
 		return b.ensureRandomFiles(name, n, extension, func(w *bufio.Writer, r *rand.Rand) {
@@ -104,6 +111,7 @@ func (b *bench) ensureParquetFiles() (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	return b.ensureScaledInput("parquet16", func(folder string) error {
 		for i := range 16 {
 			from := filepath.Join(csv, fmt.Sprintf("%05d.csv", i))
@@ -116,8 +124,8 @@ func (b *bench) ensureParquetFiles() (string, error) {
 	})
 }
 
-// ensureOrdersTable generates 5 million rows of Parquet, with columns of the common types. Some columns have few distinct
-// values, some have many, and some have only unique values.
+// ensureOrdersTable generates 5 million rows of Parquet, with columns of the common types. Some columns have few
+// distinct values, some have many, and some have only unique values.
 func (b *bench) ensureOrdersTable() (string, error) {
 	const columns = `i AS id, (hash(i) % 100000)::INTEGER AS customer, 'shop-' || hash(i, 1) % 200 AS shop,
 		'user' || hash(i, 2) % 15000 || '@example.com' AS email, hash(i, 3) % 100000 / 100 AS amount,
@@ -168,7 +176,8 @@ func (b *bench) ensureLargeJSONFile() (string, error) {
 	const record = `{"id":%d,"time":"2026-%02d-%02dT%02d:%02d:00Z","kind":%q,"user":{"name":"u%d","new":%t},"amount":%d,"price":%d.%02d,"note":"note %x"}` + "\n"
 	return b.ensureRandomFiles("jsonl", 1, "jsonl", func(w *bufio.Writer, r *rand.Rand) {
 		for size := 0; size < b.scaledCount(jsonInputBytes); {
-			n, _ := fmt.Fprintf(w, record, r.Uint32(), 1+r.IntN(12), 1+r.IntN(28), r.IntN(24), r.IntN(60), eventKinds[r.IntN(len(eventKinds))],
+			n, _ := fmt.Fprintf(w, record, r.Uint32(), 1+r.IntN(12), 1+r.IntN(28), r.IntN(24), r.IntN(60),
+				eventKinds[r.IntN(len(eventKinds))],
 				r.IntN(10_000), r.IntN(2) == 0, r.IntN(100_000), r.IntN(500), r.IntN(100), r.Uint64())
 			size += max(n, 1) // count at least 1, so that the loop ends even if writes fail
 		}
@@ -198,6 +207,8 @@ func (b *bench) ensureWordFiles() (string, error) {
 				if r.IntN(6) == 0 {
 					number = 50_001 + r.Uint64N(uint64(b.scaledCount(rareWordCount)))
 				}
+
+				// Multiplying by a large odd number scrambles the words' order, and keeps them distinct.
 				n, _ := w.WriteString("w" + strconv.FormatUint(number*2654435761%(1<<32), 36) + " ")
 				size += n
 			}

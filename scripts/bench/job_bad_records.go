@@ -35,16 +35,19 @@ func (b *bench) measureBadRecordCost() error {
 	if err != nil {
 		return err
 	}
+
 	c, err := b.startCluster()
 	if err != nil {
 		return err
 	}
 	defer c.stop()
+
 	for i := range 3 {
 		if err := c.addWorker("w" + strconv.Itoa(i)); err != nil {
 			return err
 		}
 	}
+
 	fmt.Printf("%d records, %d of them bad\n%-22s %8s %8s %7s %9s\n", badInputTotalRecords, badRecordCount, "", "none bad", "some bad", "ratio", "failures")
 	for _, processor := range [][]string{
 		{"--sql", "SELECT value FROM input WHERE CAST(substr(value, 2) AS BIGINT) % 1000 = 0"},
@@ -65,6 +68,7 @@ func (c *cluster) compareCleanAndBadInput(input string, command, processor []str
 	if err != nil {
 		return err
 	}
+
 	bad, failures, err := c.runAllowingBadRecords(filepath.Join(input, "bad.csv"), command, processor)
 	if err != nil {
 		return err
@@ -91,6 +95,8 @@ func (c *cluster) runAllowingBadRecords(file string, command, processor []string
 	return m, int(summary.GetJob().GetStats().GetRetries()), err
 }
 
+// ensureBadRecordFiles generates two inputs that differ only in badRecordCount evenly spaced records. Their value is
+// "v1" in clean.csv, and "vain", which doesn't parse as a number, in bad.csv.
 func (b *bench) ensureBadRecordFiles() (string, error) {
 	return b.ensureInput("bad", func(folder string) error {
 		write := func(name, special string) error {

@@ -34,12 +34,14 @@ const (
 	threeOfThirtyColumnsSQL = `SELECT max(c0) AS a, sum(c10 % 100) AS b, sum(c20 % 100) AS c FROM input WHERE c0 % 2 = 0`
 )
 
-// measureBucketQueries runs queries over objects in MinIO, and compares Millrace's speed with DuckDB and its extension httpfs.
+// measureBucketQueries runs queries over objects in MinIO, and compares Millrace's speed with DuckDB and its extension
+// httpfs.
 func (b *bench) measureBucketQueries() error {
 	load, err := tpc.LoadExtensionSQL("httpfs")
 	if err != nil {
 		return err
 	}
+
 	server, err := storetest.StartServer("s3")
 	if err != nil {
 		return err
@@ -47,11 +49,14 @@ func (b *bench) measureBucketQueries() error {
 	defer server.Close()
 	proxy := startLatencyProxy(server.Endpoint())
 	defer proxy.Close()
+
+	// Both programs find the proxy and the credentials in the environment that they inherit.
 	for _, pair := range slices.Concat(server.Env(), []string{"AWS_ENDPOINT_URL=" + proxy.URL, "AWS_REGION=us-east-1"}) {
 		name, value, _ := strings.Cut(pair, "=")
 		os.Setenv(name, value)
 	}
-	setup := fmt.Sprintf("%s; SET threads = %d; SET s3_endpoint = '%s'; SET s3_use_ssl = false; SET s3_url_style = 'path'", load, runtime.GOMAXPROCS(0), proxy.Listener.Addr())
+	setup := fmt.Sprintf("%s; SET threads = %d; SET s3_endpoint = '%s'; SET s3_use_ssl = false; SET s3_url_style = 'path'",
+		load, runtime.GOMAXPROCS(0), proxy.Listener.Addr())
 	programsFor := func(q comparedQuery) []comparedProgram {
 		return []comparedProgram{{name: "Millrace", command: q.millraceCommand}, {name: "DuckDB", targetSpeedup: 2, command: func(b *bench, files string) *exec.Cmd {
 			return b.duckDBCommand(setup, q.duckDBSQL(files))
@@ -62,8 +67,10 @@ func (b *bench) measureBucketQueries() error {
 	}
 	fmt.Println(comparisonHeader)
 	return errors.Join(
-		b.runComparison(comparison{"Parquet", "3 of 30 columns, of 200 MB in 4 objects", withUploadToBucket((*bench).ensureWideParquet), programsFor(comparedQuery{sql: threeOfThirtyColumnsSQL, inputFormat: "parquet"})}),
-		b.runComparison(comparison{"JSON", "count by a field in 10,000 objects of 2 KB", withUploadToBucket(objects), programsFor(comparedQuery{sql: countByKindSQL, inputFormat: "ndjson"})}))
+		b.runComparison(comparison{"Parquet", "3 of 30 columns, of 200 MB in 4 objects", withUploadToBucket((*bench).ensureWideParquet),
+			programsFor(comparedQuery{sql: threeOfThirtyColumnsSQL, inputFormat: "parquet"})}),
+		b.runComparison(comparison{"JSON", "count by a field in 10,000 objects of 2 KB", withUploadToBucket(objects),
+			programsFor(comparedQuery{sql: countByKindSQL, inputFormat: "ndjson"})}))
 }
 
 // startLatencyProxy starts a proxy that adds bucketLatency to each request.
@@ -99,11 +106,13 @@ func withUploadToBucket(generate func(*bench) (string, error)) func(*bench) (str
 		if err != nil {
 			return "", err
 		}
+
 		to := location.Parse("s3://bucket/" + filepath.Base(folder))
 		client, err := bucket.Open(to, bucket.Settings{})
 		if err != nil {
 			return "", err
 		}
+
 		var copies errgroup.Group
 		copies.SetLimit(bucket.DefaultConcurrency)
 		entries, err := os.ReadDir(folder)

@@ -39,8 +39,8 @@ func (b *bench) ensureNumberFile(n int) (string, error) {
 	})
 }
 
-// measurePythonCalls compares the wall time of whole runs with the ideal time: the total time of all calls, divided by their
-// concurrency.
+// measurePythonCalls compares the wall time of whole runs with the ideal time: the total time of all calls, divided by
+// their concurrency.
 func (b *bench) measurePythonCalls() error {
 	for _, c := range []struct {
 		function       string
@@ -66,6 +66,8 @@ func (b *bench) measurePythonCalls() error {
 			if len(results) != 1+c.records {
 				return fmt.Errorf("%s gave %d lines for %d records", c.function, len(results), c.records)
 			}
+
+			// The output has a header, so the result of the record "999" is at index 1000.
 			kB, _ := strconv.Atoi(results[1000])
 			memory = max(memory, kB<<10)
 		}
@@ -91,8 +93,8 @@ async def waits(x):
         await asyncio.sleep(int(x))
 `
 
-// measureAdjacentSlowRecords measures a job with a run of consecutive slow records in the middle of 60,000 fast records. There are
-// as many slow records as slots, so the job ideally takes as long as one slow record.
+// measureAdjacentSlowRecords measures a job with a run of consecutive slow records in the middle of 60,000 fast
+// records. There are as many slow records as slots, so the job ideally takes as long as one slow record.
 func (b *bench) measureAdjacentSlowRecords() error {
 	module := filepath.Join(b.workDir, "sleeping.py")
 	input := filepath.Join(b.workDir, "adjacent.txt")

@@ -10,8 +10,8 @@ import (
 
 const alreadyProcessedFiles = 100_000
 
-// measureIncrementalRun measures an incremental run that finds one new file among many known files. For comparison, it measures
-// how long the command `find` takes to visit all the files.
+// measureIncrementalRun measures an incremental run that finds one new file among many known files. For comparison, it
+// measures how long the command `find` takes to visit all the files.
 func (b *bench) measureIncrementalRun() error {
 	folder, err := os.MkdirTemp(b.workDir, "known")
 	if err != nil {
@@ -21,6 +21,8 @@ func (b *bench) measureIncrementalRun() error {
 	var ours, listings []processRun
 	input := filepath.Join(folder, "in")
 	files := 0
+
+	// Round 0 creates and processes all the files. Each later round adds one file.
 	for round := range 1 + b.runCount {
 		for ; files < int(b.sizeFactor*alreadyProcessedFiles)+round; files++ {
 			path := filepath.Join(input, fmt.Sprintf("%03d/%06d.csv", files/filesPerFolder, files))
@@ -40,6 +42,7 @@ func (b *bench) measureIncrementalRun() error {
 		ours = append(ours, run)
 		listings = append(listings, listing)
 	}
+
 	later := medianWallTime(ours[1:]).Seconds()
 	fmt.Printf("%d files: the first run takes %.1f s; one new file takes %.2f s, or %.1f times as long as find\n",
 		files, ours[0].wallTime.Seconds(), later, later/medianWallTime(listings).Seconds())

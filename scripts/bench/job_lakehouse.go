@@ -18,9 +18,9 @@ var lakehouseQueries = [][2]string{
 	{"filter", "SELECT day, sum(amount) AS total FROM input WHERE day >= 14 GROUP BY day ORDER BY day"},
 }
 
-// measureLakehouseTables measures queries over Delta and Iceberg tables. It compares them with the same queries over plain files,
-// and with DuckDB's extensions for these formats. It then measures how long it takes to plan a job over a table
-// with many files.
+// measureLakehouseTables measures queries over Delta and Iceberg tables. It compares them with the same queries over
+// plain files, and with DuckDB's extensions for these formats. It then measures how long it takes to plan a job over a
+// table with many files.
 func (b *bench) measureLakehouseTables() error {
 	rows := b.scaledCount(40_000_000)
 	files := b.scaledCount(100_000)
@@ -30,6 +30,7 @@ func (b *bench) measureLakehouseTables() error {
 	if _, err := runAndMeasure(exec.Command("python3", "-c", lakehouseScript, "make", folder, fmt.Sprint(rows), fmt.Sprint(files))); err != nil {
 		return err
 	}
+
 	fmt.Println(comparisonHeader)
 	var failed error
 	for _, kind := range []string{"delta", "iceberg"} {
@@ -41,19 +42,20 @@ func (b *bench) measureLakehouseTables() error {
 			extension := func(*bench, string) *exec.Cmd {
 				return exec.Command("python3", "-c", lakehouseScript, kind, strings.Replace(q[1], "FROM input", fmt.Sprintf("FROM %s_scan('%s')", kind, table), 1))
 			}
-			failed = errors.Join(failed, b.runComparison(comparison{kind, q[0], func(*bench) (string, error) { return folder, nil }, []comparedProgram{
-				{name: "Millrace", command: run(table)},
-				{name: "plain", targetSpeedup: 1 / 1.1, command: run(table + "-plain")},
-				{name: "DuckDB", targetSpeedup: 1, command: extension},
-			}}))
+			failed = errors.Join(failed,
+				b.runComparison(comparison{kind, q[0], func(*bench) (string, error) { return folder, nil }, []comparedProgram{
+					{name: "Millrace", command: run(table)},
+					{name: "plain", targetSpeedup: 1 / 1.1, command: run(table + "-plain")},
+					{name: "DuckDB", targetSpeedup: 1, command: extension},
+				}}))
 		}
 		failed = errors.Join(failed, b.measureManyFilePlanning(table+"-many", files))
 	}
 	return failed
 }
 
-// measureManyFilePlanning measures the time to plan a job over all files of a table. The query has LIMIT 1, so the job ends after
-// its first batches.
+// measureManyFilePlanning measures the time to plan a job over all files of a table. The query has LIMIT 1, so the job
+// ends after its first batches.
 func (b *bench) measureManyFilePlanning(table string, files int) error {
 	var runs []processRun
 	for range b.runCount {

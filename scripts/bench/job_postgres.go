@@ -24,12 +24,14 @@ func (b *bench) measurePostgresExport() error {
 		return err
 	}
 	defer server.Close()
+
 	url := "postgres://postgres@" + server.Address + "/postgres"
 	create := fmt.Sprintf(`CREATE UNLOGGED TABLE orders AS SELECT i::bigint AS id, 'shop-' || i %% 200 AS shop, (i %% 100000 / 100.0)::numeric(10, 2) AS price,
 		timestamptz '2026-01-01' + i * interval '1 s' AS placed, i %% 3 = 0 AS paid, md5(i::text) AS token FROM generate_series(1, %d) i`, b.scaledCount(5_000_000))
 	if _, err := runAndMeasure(exec.Command("psql", "-X", "-c", create, "-c", "VACUUM ANALYZE orders", url)); err != nil {
 		return err
 	}
+
 	output := filepath.Join(b.workDir, "orders.parquet")
 	fmt.Println(comparisonHeader)
 	return b.runComparison(comparison{"postgres", "to Parquet", func(b *bench) (string, error) { return b.workDir, nil }, []comparedProgram{

@@ -14,6 +14,10 @@ import (
 	"time"
 )
 
+// This file measures queries that shuffle their data: joins, large aggregations, windows and sorts. A benchmark
+// consists of a generator of tasks (job_shuffle_inputs.go) and one or more comparisons. A comparison runs every task on
+// several engines, such as DuckDB and clusters of different sizes, and checks that their results agree.
+
 // spillMemoryLimit is the memory limit of each program or worker in the benchmarks that force data to spill
 // to disk. The flag -size doesn't change it.
 const spillMemoryLimit = "1GiB"
@@ -23,12 +27,14 @@ const spillMemoryLimit = "1GiB"
 var shuffleBenchmarks = []standaloneBenchmark{
 	{"tpch1", "TPC-H at scale factor 1, Parquet, against DuckDB (wanted: 0.87 in sum, 0.67 for each query), clusters (wanted: two workers within 1.25) and Spark",
 		newShuffleBenchmark(tpchGenerator(1), compareDuckDBAndClusters, measureOnSpark)},
-	{"tpch10", "the same at scale factor 10 (wanted: two workers 1.7 times as fast as one)", newShuffleBenchmark(tpchGenerator(10), compareDuckDBAndClusters, measureOnSpark)},
+	{"tpch10", "the same at scale factor 10 (wanted: two workers 1.7 times as fast as one)",
+		newShuffleBenchmark(tpchGenerator(10), compareDuckDBAndClusters, measureOnSpark)},
 	{"join", "two tables of 50 million rows and 5 GB of values each, 1 GiB per worker, two workers against one (wanted: 1.5)",
 		newShuffleBenchmark(generateLargeJoin, oneVsTwoWorkers(spillMemoryLimit))},
 	{"groups", "GROUP BY of 100 million rows with 20 million keys into Parquet, against DuckDB, both with 1 GiB (wanted: 0.77)",
 		newShuffleBenchmark(generateLargeGroupBy, duckDBComparison(spillMemoryLimit))},
-	{"window", "a window per user over 20 million rows into Parquet, two workers against one (wanted: 1.5)", newShuffleBenchmark(generateWindowQuery, oneVsTwoWorkers(""))},
+	{"window", "a window per user over 20 million rows into Parquet, two workers against one (wanted: 1.5)",
+		newShuffleBenchmark(generateWindowQuery, oneVsTwoWorkers(""))},
 	{"sort", "5 GB of lines sorted into files, against GNU sort on all cores, both with 1 GiB; needs 15 GB of disk (wanted: 0.83)",
 		newShuffleBenchmark(generateLargeSort, compareWithGNUSort)},
 }
@@ -38,7 +44,7 @@ type queryTask struct {
 	name, sql    string
 	globsByTable map[string]string // file patterns, by table name; the table "input" is the job's main input
 	outputFormat string            // the format of the result's files; empty to print CSV
-	// referenceResult is the answer of the first program that ran the task. Every later run must match it.
+	// referenceResult is the result of the first program that ran the task. Every later run must match it.
 	referenceResult string
 }
 
@@ -52,8 +58,8 @@ type queryEngine struct {
 // engineComparison is a benchmark that compares the speed of programs on the given tasks.
 type engineComparison func(b *bench, tasks []queryTask) error
 
-// newShuffleBenchmark returns a benchmark that first calls generate to create tasks and their input files. It then runs each of
-// the given matches on these tasks. It deletes the input afterwards, because the files are large.
+// newShuffleBenchmark returns a benchmark that first calls generate to create tasks and their input files. It then runs
+// each of the comparisons on these tasks. It deletes the input afterwards, because the files are large.
 func newShuffleBenchmark(generate func(b *bench, folder string) ([]queryTask, error), comparisons ...engineComparison) func(*bench) error {
 	return func(b *bench) error {
 		folder, err := os.MkdirTemp(b.workDir, "spread-")
@@ -98,7 +104,7 @@ func memoryFlags(limit string) []string {
 	return []string{"--max-memory", limit}
 }
 
-// localMillraceEngine returns the program that runs tasks with `millrace run`, under the given memory limit.
+// localMillraceEngine returns the engine that runs tasks with `millrace run`, under the given memory limit.
 func (b *bench) localMillraceEngine(memory string) queryEngine {
 	return queryEngine{"Millrace", func(t queryTask, out string) *exec.Cmd {
 		return exec.Command(b.binaryPath("millrace"), slices.Concat([]string{"run"}, memoryFlags(memory), t.millraceArgs(out))...)
@@ -112,7 +118,7 @@ func duckDBComparison(memory string) engineComparison {
 	}
 }
 
-// duckDBEngine returns the program that runs tasks in DuckDB, under the given memory limit.
+// duckDBEngine returns the engine that runs tasks in DuckDB, under the given memory limit.
 func (b *bench) duckDBEngine(memory string) queryEngine {
 	return queryEngine{"DuckDB", func(t queryTask, out string) *exec.Cmd {
 		statements := []string{fmt.Sprintf("SET temp_directory = '%s'", filepath.Join(b.workDir, "spill"))}
@@ -129,7 +135,7 @@ func (b *bench) duckDBEngine(memory string) queryEngine {
 	}}
 }
 
-// duckDBCommand runs statements in a plain DuckDB, which prints the answer to the last one as CSV.
+// duckDBCommand runs statements in a plain DuckDB, which prints the result to the last one as CSV.
 func (b *bench) duckDBCommand(statements ...string) *exec.Cmd {
 	return exec.Command(b.binaryPath("baseline"), "duckdb", strings.Join(statements, ";\n"))
 }
@@ -186,13 +192,14 @@ func (b *bench) withOneAndTwoWorkers(memory string, use func(one, two queryEngin
 	return use(engines[0], engines[1])
 }
 
-// compareEngines runs programs on the tasks, and returns each program's total time. It prints a line for each task, and one
-// for the total. A line has the programs' median times, and then their times relative to the first program.
+// compareEngines runs programs on the tasks, and returns each program's total time. It prints a line for each task, and
+// one for the total. A line has the programs' median times, and then their times relative to the first program.
 func (b *bench) compareEngines(tasks []queryTask, engines ...queryEngine) ([]time.Duration, error) {
 	fmt.Printf("%-8s", "seconds")
 	for _, e := range engines {
 		fmt.Printf(" %10s", e.name)
 	}
+
 	fmt.Println(strings.Repeat("   ratio", len(engines)-1))
 	report := func(name string, times []time.Duration) {
 		printSeconds(name, times...)
@@ -214,6 +221,7 @@ func (b *bench) compareEngines(tasks []queryTask, engines ...queryEngine) ([]tim
 		}
 		report(t.name, times)
 	}
+
 	if len(tasks) > 1 {
 		report("sum", sums)
 	}
@@ -229,7 +237,7 @@ func printSeconds(name string, times ...time.Duration) {
 }
 
 // runAlternately runs programs on a task alternately, for several rounds. The first round warms the caches
-// and checks that the answers agree.
+// and checks that the results agree.
 func (b *bench) runAlternately(t *queryTask, engines []queryEngine) ([][]processRun, error) {
 	runs := make([][]processRun, len(engines))
 	out := filepath.Join(b.workDir, "out")
@@ -253,9 +261,9 @@ func (b *bench) runAlternately(t *queryTask, engines []queryEngine) ([][]process
 	return runs, nil
 }
 
-// recordOrCheckResult checks that a run gives the same answer as the task's first run. The answer is the printed output or, if
-// the task writes files, their checksum. The checksum depends on the order of text lines, but not on the order of
-// Parquet rows.
+// recordOrCheckResult checks that a run gives the same result as the task's first run. The result is the printed output
+// or, if the task writes files, their checksum. The checksum depends on the order of text lines, but not on the order
+// of Parquet rows.
 func (b *bench) recordOrCheckResult(t *queryTask, run processRun, out string) (err error) {
 	switch t.outputFormat {
 	case "parquet":

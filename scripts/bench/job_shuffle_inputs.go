@@ -26,6 +26,7 @@ func tpchGenerator(scaleFactor float64) func(*bench, string) ([]queryTask, error
 		if err != nil {
 			return nil, err
 		}
+
 		steps := int(math.Ceil(scaleFactor * b.sizeFactor))
 		for step := range steps {
 			statements := []string{load, fmt.Sprintf("CALL dbgen(sf = %g, children = %d, step = %d)", scaleFactor*b.sizeFactor, steps, step)}
@@ -36,14 +37,17 @@ func tpchGenerator(scaleFactor float64) func(*bench, string) ([]queryTask, error
 				return nil, err
 			}
 		}
+
 		listed, err := runAndMeasure(b.duckDBCommand(load, "SELECT query_nr, query FROM tpch_queries() ORDER BY 1"))
 		if err != nil {
 			return nil, err
 		}
+
 		rows, err := csv.NewReader(strings.NewReader(listed.stdout)).ReadAll()
 		if err != nil {
 			return nil, err
 		}
+
 		var tasks []queryTask
 		for _, row := range rows[1:] {
 			t := queryTask{name: "q" + row[0], sql: strings.TrimRight(row[1], "; \n"), globsByTable: map[string]string{}}

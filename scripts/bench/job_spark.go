@@ -28,17 +28,19 @@ type sparkReport struct {
 }
 
 // measureOnSpark runs tasks in one Spark session with two cores. Another program must have run the tasks first, to set
-// their expected answers. Spark's runs don't alternate with other programs' runs, because its JVM keeps compiling
+// their expected results. Spark's runs don't alternate with other programs' runs, because its JVM keeps compiling
 // between queries.
 func measureOnSpark(b *bench, tasks []queryTask) error {
 	if exec.Command(b.sparkPython, "-c", "import pyspark").Run() != nil {
 		fmt.Println("Spark is missing; to get it: install Java and pyspark, and give that Python to -spark")
 		return nil
 	}
+
 	report, err := b.runSpark(tasks)
 	if err != nil {
 		return fmt.Errorf("run Spark: %w", err)
 	}
+
 	fmt.Printf("Spark %s, local[2], after a start of %.1f s\n%-8s %10s %10s\n", report.Version, report.StartupSeconds, "seconds", "warm", "first")
 	var warm, first time.Duration
 	for i, result := range report.Results {
@@ -55,6 +57,7 @@ func measureOnSpark(b *bench, tasks []queryTask) error {
 		warm += medianWallTime(runs)
 		first += result.Nanos[0]
 	}
+
 	printSeconds("sum", warm, first)
 	fmt.Println()
 	return nil
@@ -66,16 +69,19 @@ func (b *bench) runSpark(tasks []queryTask) (report sparkReport, _ error) {
 		return report, err
 	}
 	defer os.RemoveAll(folder)
+
 	tables := map[string]string{}
 	queries := []string{}
 	for _, t := range tasks {
 		maps.Copy(tables, t.globsByTable)
 		queries = append(queries, t.sql)
 	}
+
 	request, err := json.Marshal(map[string]any{"folder": folder, "tables": tables, "queries": queries, "rounds": b.runCount + 1})
 	if err != nil {
 		return report, err
 	}
+
 	cmd := exec.Command(b.sparkPython, "-c", sparkScript)
 	cmd.Stdin = bytes.NewReader(request)
 	run, err := runAndMeasure(cmd)
@@ -85,7 +91,8 @@ func (b *bench) runSpark(tasks []queryTask) (report sparkReport, _ error) {
 	return report, err
 }
 
-// fieldsEqualAfterRounding compares two CSV fields, and allows for rounding. Spark rounds a quotient of decimals to six places.
+// fieldsEqualAfterRounding compares two CSV fields, and allows for rounding. Spark rounds a quotient of decimals to six
+// places.
 func fieldsEqualAfterRounding(a, b string) bool {
 	x, errA := strconv.ParseFloat(a, 64)
 	y, errB := strconv.ParseFloat(b, 64)

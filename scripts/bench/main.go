@@ -1,5 +1,5 @@
 // Command bench compares Millrace with other programs that do the same work on the same machine. It runs
-// the programs alternately, and checks that their answers agree. It prints each program's median wall
+// the programs alternately, and checks that their results agree. It prints each program's median wall
 // time divided by Millrace's, so a ratio above 1 means that Millrace is faster. Inputs are generated
 // once, and kept in the folder that -folder names.
 //
@@ -35,7 +35,7 @@ type bench struct {
 	workDir          string
 	runCount         int
 	sizeFactor       float64           // the factor by which input sizes are multiplied
-	attackDuration   time.Duration     // how long the attacks of the crowd benchmark last
+	attackDuration   time.Duration     // how long the attacks of the benchmark "crowd" last
 	olderBinary      string            // the path of an older Millrace binary; may be empty
 	sparkPython      string            // the Python interpreter that has pyspark installed
 	prebuiltBinaries map[string]string // paths of programs that are already built, by name
@@ -59,11 +59,13 @@ func main() {
 			return err
 		})
 	}
+
 	b.scaling.addFlags()
 	profile := flag.String("cpuprofile", "", "write a processor profile of this process to a `file`")
 	list := flag.Bool("list", false, "list the benchmarks")
 	attackTarget := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
 	flag.Parse()
+
 	// Keep the journals of benchmark runs out of the user's own state folder.
 	os.Setenv("XDG_STATE_HOME", filepath.Join(b.workDir, "state"))
 	var err error
@@ -113,6 +115,7 @@ func printBenchmarkList() {
 
 // runBenchmarks runs the named benchmarks, or all of them.
 func (b *bench) runBenchmarks(names []string) error {
+	// isSelected also removes the names that it recognizes from unknown, so it must see every benchmark first.
 	unknown := slices.Clone(names)
 	isSelected := func(aliases ...string) bool {
 		named := func(name string) bool { return slices.Contains(aliases, name) }
@@ -128,10 +131,12 @@ func (b *bench) runBenchmarks(names []string) error {
 	if len(unknown) > 0 {
 		return fmt.Errorf("there is no benchmark %q: -list shows the names, and flags come before names", unknown[0])
 	}
+
 	folder, err := filepath.Abs(b.workDir) // workers on other hosts have a different working directory
 	if err != nil {
 		return err
 	}
+
 	b.workDir = folder
 	if err := os.MkdirAll(b.workDir, 0o755); err != nil {
 		return err
@@ -142,12 +147,14 @@ func (b *bench) runBenchmarks(names []string) error {
 	if len(comparisons) > 0 {
 		fmt.Printf("medians of %d runs, inputs at %g of their size\n%s\n", b.runCount, b.sizeFactor, comparisonHeader)
 	}
+
 	var failed error
 	for _, c := range comparisons {
 		if err := b.runComparison(c); err != nil {
 			failed = errors.Join(failed, fmt.Errorf("%s: %w", c.name, err))
 		}
 	}
+
 	for _, m := range standalone {
 		fmt.Printf("\n== %s: %s\n", m.name, m.description)
 		if err := m.run(b); err != nil {

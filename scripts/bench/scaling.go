@@ -19,6 +19,10 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
+// This file measures how jobs speed up as workers are added. To imitate many machines on one, each worker runs in a
+// cgroup with a small CPU quota, such as 0.05 cores. The quotas of all running workers add up to less than one core, so
+// the workers never compete for a CPU. With -ssh, the workers run on real hosts instead.
+
 // maxScalingRuns limits -runs in the scaling benchmark, where one run of a job can take minutes.
 const maxScalingRuns = 3
 
@@ -68,8 +72,8 @@ func (s *scalingSettings) clusterSizes() (sizes []int) {
 // worker, but a cluster of one expects to grow, and therefore shuffles rows to itself.
 func (s *scalingSettings) isLocalRun(workers int) bool { return workers == 1 && s.sshHosts == nil }
 
-// maxConcurrentWorkers returns how many workers can run at once without competing for a CPU, and fails if the largest cluster
-// exceeds that number.
+// maxConcurrentWorkers returns how many workers can run at once without competing for a CPU, and fails if the largest
+// cluster exceeds that number.
 func (s *scalingSettings) maxConcurrentWorkers() (int, error) {
 	largest := slices.Max(s.clusterSizes())
 	switch {
@@ -82,6 +86,8 @@ func (s *scalingSettings) maxConcurrentWorkers() (int, error) {
 	case s.coresPerWorker*float64(largest) >= 1:
 		return 0, fmt.Errorf("the quotas of %d workers must add up to less than one core; lower -quota or -workers", largest)
 	}
+
+	// This is the largest number whose quotas add up to less than one core: 19 for a quota of 0.05.
 	return int(math.Ceil(1/s.coresPerWorker)) - 1, nil
 }
 
@@ -110,10 +116,12 @@ func (b *bench) measureScaling() error {
 	if err != nil {
 		return err
 	}
+
 	workloads, err := b.prepareScalingWorkloads()
 	if err != nil {
 		return err
 	}
+
 	// Cgroups and namespaces outlive this process, so an interrupted run must still clean up.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -121,6 +129,8 @@ func (b *bench) measureScaling() error {
 	if b.scaling.sshHosts != nil {
 		group.SetLimit(1) // all clusters use the first host
 	}
+
+	// Clusters of different sizes run at the same time, as far as their workers fit into the capacity.
 	free := semaphore.NewWeighted(int64(capacity))
 	sizes := b.scaling.clusterSizes()
 	results := make([][]sortedScalingRuns, len(sizes))
@@ -143,6 +153,7 @@ func (b *bench) measureScaling() error {
 			})
 		}
 	}
+
 	if err := group.Wait(); err != nil {
 		return err
 	}
@@ -157,6 +168,7 @@ func (b *bench) measureClusterSize(ctx context.Context, workers int, workloads [
 	if err := c.start(ctx); err != nil {
 		return nil, fmt.Errorf("start %d workers: %w", workers, err)
 	}
+
 	for _, w := range workloads {
 		var runs sortedScalingRuns
 		for range min(b.runCount, maxScalingRuns) {
@@ -173,8 +185,8 @@ func (b *bench) measureClusterSize(ctx context.Context, workers int, workloads [
 	return results, nil
 }
 
-// printResults prints the results, which are indexed by cluster and then by workload. Apart from the range, each row describes
-// the median run. Speedups refer to the first cluster.
+// printResults prints the results, which are indexed by cluster and then by workload. Apart from the range, each row
+// describes the median run. Speedups refer to the first cluster.
 func (s *scalingSettings) printResults(workloads []scalingWorkload, results [][]sortedScalingRuns) {
 	fmt.Printf("%-8s %7s %9s %8s %7s %7s %8s", "workload", "workers", "records", "median s", "min s", "max s", "speedup")
 	if s.sshHosts == nil {
@@ -186,7 +198,8 @@ func (s *scalingSettings) printResults(workloads []scalingWorkload, results [][]
 			runs := cluster[i]
 			median := runs.median()
 			fmt.Printf("%-8s %7d %9d %8.1f %7.1f %7.1f %8.2f", w.name, median.workerCount, median.recordCount,
-				median.wallTime.Seconds(), runs[0].wallTime.Seconds(), runs[len(runs)-1].wallTime.Seconds(), median.speedupOver(results[0][i].median()))
+				median.wallTime.Seconds(), runs[0].wallTime.Seconds(), runs[len(runs)-1].wallTime.Seconds(),
+				median.speedupOver(results[0][i].median()))
 			if s.sshHosts == nil {
 				used := median.cpu.cpuTime.Seconds() / (median.wallTime.Seconds() * s.coresPerWorker * float64(median.workerCount))
 				fmt.Printf(" %8.2f %9.0f %% %8d %10d", median.cpu.cpuTime.Seconds(), 100*used, median.cpu.quotaPeriods, median.cpu.throttledPeriods)

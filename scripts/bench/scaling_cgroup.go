@@ -38,6 +38,7 @@ func (g cgroup) create(cores float64) error {
 			return err
 		}
 	}
+
 	set := func(file, value string) error {
 		return os.WriteFile(filepath.Join(g.limitsDir, file), []byte(value), 0o644)
 	}
@@ -75,6 +76,7 @@ func (g cgroup) readCPUUsage() (cpuUsage, error) {
 	if err != nil {
 		return cpuUsage{}, err
 	}
+
 	stat := map[string]int64{}
 	for line := range strings.Lines(string(text)) {
 		var name string
@@ -84,10 +86,12 @@ func (g cgroup) readCPUUsage() (cpuUsage, error) {
 		}
 		stat[name] = value
 	}
+
 	u := cpuUsage{time.Duration(stat["usage_usec"]) * time.Microsecond, stat["nr_periods"], stat["nr_throttled"]}
 	if g.isV2() {
 		return u, nil
 	}
+
 	nanoseconds, err := os.ReadFile(filepath.Join(g.accountingDir, "cpuacct.usage"))
 	if err != nil {
 		return u, err

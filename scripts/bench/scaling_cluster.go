@@ -16,11 +16,15 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 )
 
+// This file starts and measures one cluster of the scaling benchmark, in one of three ways. A single worker on this
+// machine is simply `millrace run` in a cgroup. Several workers each get a cgroup, and share a network namespace that
+// is separate from the coordinator's. With -ssh, `millrace up ssh` starts the workers on real hosts.
+
 // clusterStartTimeout is generous, because starting may include copying the binary to ssh hosts.
 const clusterStartTimeout = 5 * time.Minute
 
-// scalingCluster is a cluster of the scaling benchmark. Its workers have one slot each, and run in cgroups or on ssh hosts.
-// Fleets share no ports, state or cgroups, so several can run at once.
+// scalingCluster is a cluster of the scaling benchmark. Its workers have one slot each, and run in cgroups or on ssh
+// hosts. Clusters share no ports, state or cgroups, so several can run at once.
 type scalingCluster struct {
 	bench         *bench
 	workerCount   int
@@ -37,6 +41,7 @@ func (c *scalingCluster) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	switch {
 	case c.bench.scaling.isLocalRun(c.workerCount):
 		_, err := c.addCgroup("run")
@@ -49,6 +54,7 @@ func (c *scalingCluster) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if err := c.awaitWorkers(ctx); err != nil {
 		return err
 	}
@@ -75,6 +81,7 @@ func (c *scalingCluster) startInCgroups() error {
 	if err != nil {
 		return err
 	}
+
 	name := netNamespace(filepath.Base(c.tempDir))
 	c.network = &namespacePair{name + "-head", name + "-workers"}
 	if err := c.network.create(); err != nil {
@@ -88,6 +95,7 @@ func (c *scalingCluster) startInCgroups() error {
 	if err != nil {
 		return err
 	}
+
 	c.serverAddress = coordinator.StartupValues["listen"]
 	for i := range c.workerCount {
 		host := fmt.Sprint("host", i+1)
@@ -118,7 +126,8 @@ func (c *scalingCluster) throttledCommand(g cgroup, command string, args ...stri
 	return append(g.wrapCommand("env", "GOMAXPROCS=1", c.bench.binaryPath("millrace"), command, "--slots", "1", "--max-memory", "1GiB"), args...)
 }
 
-// unthrottledCommand returns the command line of a Millrace command that runs on the coordinator's host, without a quota.
+// unthrottledCommand returns the command line of a Millrace command that runs on the coordinator's host, without a
+// quota.
 func (c *scalingCluster) unthrottledCommand(args ...string) []string {
 	args = append([]string{c.bench.binaryPath("millrace")}, args...)
 	if c.network == nil {
@@ -127,7 +136,7 @@ func (c *scalingCluster) unthrottledCommand(args ...string) []string {
 	return c.network.coordinator.wrapCommand(args...)
 }
 
-// commandEnv points commands at this fleet, and hides the user's own clusters and logins.
+// commandEnv points commands at this cluster, and hides the user's own clusters and logins.
 func (c *scalingCluster) commandEnv() []string {
 	return append(os.Environ(), "MILLRACE_SERVER="+c.serverAddress,
 		"XDG_STATE_HOME="+filepath.Join(c.tempDir, "state"), "XDG_CONFIG_HOME="+filepath.Join(c.tempDir, "config"))
@@ -185,16 +194,18 @@ func (c *scalingCluster) awaitWorkers(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// measureJob runs a job, and fails unless its answer is exactly the expected one.
+// measureJob runs a job, and fails unless its result is exactly the expected one.
 func (c *scalingCluster) measureJob(ctx context.Context, job verifiableJob) (scalingRun, error) {
 	before, err := c.totalCPUUsage()
 	if err != nil {
 		return scalingRun{}, err
 	}
+
 	run, err := c.runJob(ctx, job.args)
 	if err != nil {
 		return scalingRun{}, err
 	}
+
 	after, err := c.totalCPUUsage()
 	if err != nil {
 		return scalingRun{}, err

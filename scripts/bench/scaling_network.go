@@ -14,13 +14,14 @@ type netNamespace string
 
 func (n netNamespace) path() string { return "/run/netns/" + string(n) }
 
-// wrapCommand returns a command line that runs args in the namespace. Unlike ip netns exec, it leaves the cgroups visible.
+// wrapCommand returns a command line that runs args in the namespace. Unlike ip netns exec, it leaves the cgroups
+// visible.
 func (n netNamespace) wrapCommand(args ...string) []string {
 	return append([]string{"nsenter", "--net=" + n.path()}, args...)
 }
 
-// namespacePair separates a fleet's workers from its coordinator and client, because workers compress shuffle data only
-// if the coordinator appears to be on another machine. Nothing outside can reach the two namespaces, so it is safe
+// namespacePair separates a cluster's workers from its coordinator and client, because workers compress shuffle data
+// only if the coordinator appears to be on another machine. Nothing outside can reach the two namespaces, so it is safe
 // to use --insecure in them.
 type namespacePair struct{ coordinator, workers netNamespace }
 

@@ -88,7 +88,8 @@ func TestScaling_WrongResultFailsRun(t *testing.T) {
 	}
 }
 
-// TestScaling_BenchmarksRunAtTinySize runs the benchmarks with real processes. It builds Millrace unless MILLRACE_PROGRAM is set.
+// TestScaling_BenchmarksRunAtTinySize runs the benchmarks with real processes. It builds Millrace unless
+// MILLRACE_PROGRAM is set.
 func TestScaling_BenchmarksRunAtTinySize(t *testing.T) {
 	longtest.Skip(t)
 	program := os.Getenv("MILLRACE_PROGRAM")
@@ -97,6 +98,7 @@ func TestScaling_BenchmarksRunAtTinySize(t *testing.T) {
 		_, err := runAndMeasure(exec.Command("go", "build", "-o", program, "../../cmd/millrace"))
 		must.OK(t, err)
 	}
+
 	asProgram := harness.RunAsMillraceEnvVar + "=1"
 	local := func(t *testing.T, args ...string) *exec.Cmd {
 		return exec.Command("env", append([]string{asProgram, harness.TestBinaryPath(), "-millrace", program, "-folder", t.TempDir()}, args...)...)
@@ -114,6 +116,7 @@ func TestScaling_BenchmarksRunAtTinySize(t *testing.T) {
 		expectMatchingLines(t, local(t, "-size", "0.01", "-workers", "1,2", "-quota", "0.3", "-workloads", "python", "scaling"),
 			`^python +[12] .* % +[1-9]\d* +\d+$`, 2)
 	})
+
 	t.Run("ssh", func(t *testing.T) {
 		hosts := sshhosts.StartRateLimited(t, program, 2, "none")
 		hosts.WriteExecutable("head", "bench", string(must.Get(os.ReadFile(harness.TestBinaryPath()))))

@@ -14,6 +14,10 @@ import (
 	"sync"
 )
 
+// This file defines the jobs of the scaling benchmark, and computes their expected results in plain Go. The queries all
+// read the same random rows, which are stored as CSV for the scan and as Parquet for the others. The workload "python"
+// grows with the cluster (weak scaling), whereas all others have a fixed size (strong scaling).
+
 // The default sizes of the scaling benchmark's jobs. The flag -size multiplies them.
 const (
 	callsPerWorker  = 150
@@ -48,7 +52,7 @@ type scalingWorkload struct {
 	jobsByWorkerCount map[int]verifiableJob // by the number of workers
 }
 
-// verifiableJob is a job whose answer was computed without Millrace or DuckDB.
+// verifiableJob is a job whose result was computed without Millrace or DuckDB.
 type verifiableJob struct {
 	args           []string // for millrace submit or run
 	recordCount    int
@@ -62,8 +66,8 @@ type scalingInput struct {
 	write        func(folder string, rows []scalingRow) error
 }
 
-// prepareScalingWorkloads prepares the inputs and answers of the selected workloads. It does so in advance, so that this work
-// doesn't compete with a measurement.
+// prepareScalingWorkloads prepares the inputs and expected results of the selected workloads. It does so in advance, so
+// that this work doesn't compete with a measurement.
 func (b *bench) prepareScalingWorkloads() (list []scalingWorkload, _ error) {
 	rows := sync.OnceValue(b.randomScalingRows)
 	query := func(input scalingInput, sql string, answer func([]scalingRow) string) func(int) (verifiableJob, error) {
@@ -77,6 +81,7 @@ func (b *bench) prepareScalingWorkloads() (list []scalingWorkload, _ error) {
 			return verifiableJob{args, input.copiesPerRow * len(rows()), expected()}, err
 		}
 	}
+
 	text := scalingInput{"text", scanCopiesPerRow, writeScanInput}
 	sorted := scalingInput{"sorted", 1, func(folder string, rows []scalingRow) error { return b.writeJoinTables(folder, rows, rows) }}
 	unsorted := scalingInput{"unsorted", 1, func(folder string, rows []scalingRow) error {
@@ -97,6 +102,7 @@ func (b *bench) prepareScalingWorkloads() (list []scalingWorkload, _ error) {
 		"unsorted": query(unsorted, joinSQL, expectedJoinResult),
 		"sort":     query(sorted, "SELECT id FROM input ORDER BY k, id", expectedSortResult),
 	}
+
 	for name := range strings.SplitSeq(b.scaling.workloadNames, ",") {
 		if known[name] == nil {
 			return nil, fmt.Errorf("there is no workload %q; -help lists them under -workloads", name)
@@ -114,11 +120,14 @@ func (b *bench) prepareScalingWorkloads() (list []scalingWorkload, _ error) {
 	return list, nil
 }
 
+// preparePythonJob returns a job that calls a CPU-bound Python function for each number below calls. For the number i,
+// the function returns i * lcgMultiplier^rounds modulo lcgModulus.
 func (b *bench) preparePythonJob(calls, rounds int) (verifiableJob, error) {
 	numbers, err := b.ensureNumberFile(calls)
 	if err != nil {
 		return verifiableJob{}, err
 	}
+
 	code, err := b.ensureInput(fmt.Sprint("compute", rounds), func(folder string) error {
 		return os.WriteFile(filepath.Join(folder, "compute.py"), fmt.Appendf(nil, lcgPythonTemplate, rounds, lcgMultiplier, lcgModulus), 0o644)
 	})

@@ -44,6 +44,7 @@ func (b *bench) compareAvroWithJSON() error {
 		return err
 	}
 	defer kafka.Close()
+
 	registry := srfake.New()
 	defer registry.Close()
 	registry.SeedSchema("avro-value", 1, 1, sr.Schema{Schema: orderAvroSchema})
@@ -51,11 +52,14 @@ func (b *bench) compareAvroWithJSON() error {
 	if err != nil {
 		return err
 	}
+
 	topics := []string{"json", "avro?registry=" + registry.URL()}
 	fmt.Printf("%-14s %9s %9s %11s %11s\n", "", "JSON s", "Avro s", "JSON CPU s", "Avro CPU s")
 	for _, q := range orderQueries {
 		var wall, cpu [2][]float64
 		var results [2]string
+
+		// Alternate between the topics: index 0 is JSON, and index 1 is Avro.
 		for n := range 2 * b.runCount {
 			cmd := exec.Command(b.binaryPath("millrace"), "run", "-q", "--until", "now", q[1], "kafka://"+kafka.Address+"/"+topics[n%2])
 			began := time.Now()
@@ -67,6 +71,7 @@ func (b *bench) compareAvroWithJSON() error {
 			results[n%2] = string(output)
 			cpu[n%2] = append(cpu[n%2], (cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()).Seconds())
 		}
+
 		if results[0] != results[1] {
 			return fmt.Errorf("JSON gives\n%s\nbut Avro gives\n%s", results[0], results[1])
 		}
@@ -83,6 +88,7 @@ func produceOrders(broker string, n int) error {
 		return err
 	}
 	defer client.Close()
+
 	ctx := context.Background()
 	schema := avro.MustParse(orderAvroSchema)
 	for i := range n {
@@ -93,6 +99,8 @@ func produceOrders(broker string, n int) error {
 		if i%5 == 0 {
 			o.Coupon = new("WINTER")
 		}
+
+		// An Avro message begins with the schema registry's header: a zero byte, and the schema's ID.
 		text, jsonErr := json.Marshal(o)
 		binary, avroErr := schema.AppendEncode([]byte{0, 0, 0, 0, 1}, o)
 		if err := errors.Join(jsonErr, avroErr); err != nil {

@@ -21,7 +21,8 @@ var sqlOnlyWorkloads = []kafkaWorkload{
 	{name: "a count by 1,000 keys", targetLatency: "1s", query: countPerWindowSQL},
 }
 
-// measureStreamDriverCPU measures the CPU time of plain SQL streams. The support for executors must not slow these streams down.
+// measureStreamDriverCPU measures the CPU time of plain SQL streams. The support for executors must not slow these
+// streams down.
 func (b *bench) measureStreamDriverCPU() error {
 	kafka, err := testservers.StartKafka()
 	if err != nil {
@@ -31,7 +32,10 @@ func (b *bench) measureStreamDriverCPU() error {
 	broker := kafka.Address
 	const in, out = "cheap-in", "cheap-out"
 	records := max(int(2_000_000*b.sizeFactor), 1)
-	if err := errors.Join(createTopic(broker, in), produceMessages(context.Background(), broker, in, kafkaWorkload{messageBytes: 100}, records)); err != nil {
+	if err := errors.Join(
+		createTopic(broker, in),
+		produceMessages(context.Background(), broker, in, kafkaWorkload{messageBytes: 100}, records),
+	); err != nil {
 		return err
 	}
 	stores, err := os.MkdirTemp("", "millrace-driver-")
@@ -46,6 +50,8 @@ func (b *bench) measureStreamDriverCPU() error {
 	fmt.Printf("%-30s %7s %13s\n", "", "CPU s", "records/CPU s")
 	for i, workload := range sqlOnlyWorkloads {
 		seconds := make([][]float64, len(programs))
+
+		// Alternate between the binaries. Each run has its own consumer group, so it reads the topic from the start.
 		for n := range b.runCount * len(programs) {
 			job, err := b.prepareStreamJob(broker, workload, in, fmt.Sprint(out, i, "-", n))
 			if err != nil {
@@ -63,6 +69,7 @@ func (b *bench) measureStreamDriverCPU() error {
 			}
 			seconds[p] = append(seconds[p], cpu.Seconds())
 		}
+
 		cpu := func(p int) float64 { return medianOf(b.runCount, func(n int) float64 { return seconds[p][n] }) }
 		fmt.Printf("%-30s %7.2f %13.0f", workload.name, cpu(0), float64(records)/cpu(0))
 		if b.olderBinary != "" {
@@ -80,11 +87,13 @@ func runStreamForCPUTime(cmd *exec.Cmd, broker, group string, records int64) (ti
 		return 0, err
 	}
 	defer admin.Close()
+
 	var stderr strings.Builder
 	cmd.Stderr = &stderr
 	if err := cmd.Start(); err != nil {
 		return 0, err
 	}
+
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
 	for done := int64(0); done < records; {
@@ -97,6 +106,7 @@ func runStreamForCPUTime(cmd *exec.Cmd, broker, group string, records int64) (ti
 		done = 0
 		offsets.Each(func(o kadm.OffsetResponse) { done += o.At })
 	}
+
 	err = cmd.Process.Signal(os.Interrupt)
 	<-ended
 	return cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime(), err

@@ -22,6 +22,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
+// This file measures streams whose function is so slow that they need executors, which are slots in addition to the
+// driver's. Each scenario starts a cluster and a stream, lets the stream warm up, and may then disturb it, for example
+// by killing a worker. Every message carries the time at which it was sent, from which its result's latency follows.
+
 const slowFunctionsPython = `import time
 def waits(r):
     time.sleep(0.02)
@@ -36,19 +40,19 @@ def computes(r):
     return {"sent": r["sent"]}
 `
 
-// streamScenario is one run of a stream with a slow function. The stream reads one Kafka partition and writes to another.
-// It runs on four workers with four slots each.
+// streamScenario is one run of a stream with a slow function. The stream reads one Kafka partition and writes to
+// another. It runs on four workers with four slots each.
 type streamScenario struct {
 	name              string
 	pythonFunction    string   // a function in slowFunctionsPython
 	submitFlags       []string // for `millrace submit`
 	backlogMessages   int      // the number of messages that are waiting when the stream starts
-	messagesPerSecond int      // messages per second
+	messagesPerSecond int
 	// afterWarmUp is called when the stream has settled and the measurement begins. It may be nil.
 	afterWarmUp func(*scenarioRun) error
 	goalText    string
-	// maxAcceptableLatency, if set, is the highest latency at which the stream counts as keeping up with its input. Setting it
-	// also makes the measurement begin at the trial's start.
+	// maxAcceptableLatency, if set, is the highest latency at which the stream counts as keeping up with its input.
+	// Setting it also makes the measurement begin at the scenario's start.
 	maxAcceptableLatency time.Duration
 }
 
@@ -56,10 +60,14 @@ var streamScenarios = []streamScenario{
 	{name: "a backlog, one slot", pythonFunction: "waits", submitFlags: []string{"-j", "1"}, backlogMessages: 100_000, goalText: "first 1 s"},
 	{name: "a backlog, 16 slots", pythonFunction: "waits", backlogMessages: 100_000, goalText: "13 times one slot"},
 	{name: "500/s", pythonFunction: "waits", messagesPerSecond: 500, goalText: "p99 200 ms"},
-	{name: "30/s, then 90/s", pythonFunction: "waits", messagesPerSecond: 30, afterWarmUp: func(r *scenarioRun) error { r.startProducer(60); return nil }, goalText: "late until 3 s"},
-	{name: "300/s, an executor is killed", pythonFunction: "waits", messagesPerSecond: 300, afterWarmUp: executorSignaler(syscall.SIGKILL), goalText: "max 1,000 ms"},
-	{name: "the same, frozen, --speculate", pythonFunction: "waits", submitFlags: []string{"--speculate"}, messagesPerSecond: 300, afterWarmUp: executorSignaler(syscall.SIGSTOP), goalText: "max 1,000 ms"},
-	{name: "90/s, a job fills the fleet", pythonFunction: "waits", messagesPerSecond: 90, afterWarmUp: (*scenarioRun).occupyAllSlots, goalText: "gap 1,000 ms"},
+	{name: "30/s, then 90/s", pythonFunction: "waits", messagesPerSecond: 30,
+		afterWarmUp: func(r *scenarioRun) error { r.startProducer(60); return nil }, goalText: "late until 3 s"},
+	{name: "300/s, an executor is killed", pythonFunction: "waits", messagesPerSecond: 300,
+		afterWarmUp: executorSignaler(syscall.SIGKILL), goalText: "max 1,000 ms"},
+	{name: "the same, frozen, --speculate", pythonFunction: "waits", submitFlags: []string{"--speculate"}, messagesPerSecond: 300,
+		afterWarmUp: executorSignaler(syscall.SIGSTOP), goalText: "max 1,000 ms"},
+	{name: "90/s, a job fills the fleet", pythonFunction: "waits", messagesPerSecond: 90,
+		afterWarmUp: (*scenarioRun).occupyAllSlots, goalText: "gap 1,000 ms"},
 	{name: "5/s, calls of 2 s", pythonFunction: "thinks", submitFlags: []string{"-j", "24"}, messagesPerSecond: 5, maxAcceptableLatency: 3 * time.Second, goalText: "late until 10 s"},
 	{name: "1 ms of CPU, one slot", pythonFunction: "computes", submitFlags: []string{"-j", "1"}, backlogMessages: 100_000},
 	{name: "1 ms of CPU, two slots", pythonFunction: "computes", submitFlags: []string{"-j", "2"}, backlogMessages: 100_000, goalText: "1.7 times one slot"},
@@ -67,17 +75,17 @@ var streamScenarios = []streamScenario{
 
 const (
 	scenarioTargetLatency = 200 * time.Millisecond
-	// A trial is measured from scenarioWarmUp until scenarioDuration. The stream's first leases end within this period.
-	// Before scenarioWarmUp, the stream clears the backlog that has built up while it had only one slot.
+	// A scenario is measured from scenarioWarmUp until scenarioDuration. The stream's first leases end within this
+	// period. Before scenarioWarmUp, the stream clears the backlog that has built up while it had only one slot.
 	scenarioWarmUp, scenarioDuration = 18 * time.Second, 30 * time.Second
 )
 
-// scenarioRun is a trial in progress.
+// scenarioRun is a scenario in progress.
 type scenarioRun struct {
 	*cluster
 	ctx                     context.Context
 	brokerAddress           string
-	inputTopic, outputTopic string // topics
+	inputTopic, outputTopic string
 	jobID                   string
 	backgroundTasks         sync.WaitGroup
 }
@@ -89,6 +97,7 @@ func (b *bench) measureStreamExecutors() error {
 		return err
 	}
 	defer broker.Close()
+
 	fmt.Printf("%-30s %7s %9s %6s %6s %6s %6s %12s  %s\n", "", "first s", "records/s", "gap ms", "p50 ms", "p99 ms", "max ms", "late until s", "wanted")
 	var failed error
 	for i, scenario := range streamScenarios {
@@ -110,7 +119,8 @@ func (r *scenarioRun) run(scenario streamScenario) error {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
 	r.ctx = ctx
-	reader, err := kgo.NewClient(kgo.SeedBrokers(r.brokerAddress), kgo.ConsumeTopics(r.outputTopic), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+	reader, err := kgo.NewClient(kgo.SeedBrokers(r.brokerAddress), kgo.ConsumeTopics(r.outputTopic),
+		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond))
 	if err != nil {
 		return err
@@ -120,7 +130,8 @@ func (r *scenarioRun) run(scenario streamScenario) error {
 	for i := range 4 {
 		err = errors.Join(err, r.addWorker(fmt.Sprint("w", i), "--slots", "4", "--sandbox", "off"))
 	}
-	if err = errors.Join(err, produceMessages(ctx, r.brokerAddress, r.inputTopic, kafkaWorkload{}, max(scenario.backlogMessages, 1))); err != nil {
+	if err = errors.Join(err,
+		produceMessages(ctx, r.brokerAddress, r.inputTopic, kafkaWorkload{}, max(scenario.backlogMessages, 1))); err != nil {
 		return err
 	}
 	began := time.Now()
@@ -129,6 +140,8 @@ func (r *scenarioRun) run(scenario streamScenario) error {
 	}
 	r.startProducer(scenario.messagesPerSecond)
 	early := readArrivals(reader, began.Add(scenarioWarmUp))
+
+	// Disturb the stream in the background, so that the reader keeps timing the results.
 	disturbed := make(chan error, 1)
 	if scenario.afterWarmUp == nil {
 		disturbed <- nil
@@ -160,6 +173,7 @@ follow: {latency: %v}
 stages: [{python: %q, columns: sent BIGINT}]
 sink: {kafka: {brokers: [%q], topics: [%s]}}
 `, r.brokerAddress, r.inputTopic, scenarioTargetLatency, module+":"+scenario.pythonFunction, r.brokerAddress, r.outputTopic)
+
 	if err := errors.Join(os.WriteFile(module, []byte(slowFunctionsPython), 0o644), os.WriteFile(job, text, 0o644)); err != nil {
 		return err
 	}
@@ -168,8 +182,8 @@ sink: {kafka: {brokers: [%q], topics: [%s]}}
 	return err
 }
 
-// startProducer sends input messages at the given rate until the trial ends. It ignores errors, because they show up as
-// a lower rate of results.
+// startProducer sends input messages at the given rate until the scenario ends. It ignores errors, because they show up
+// as a lower rate of results.
 func (r *scenarioRun) startProducer(rate int) {
 	if rate > 0 {
 		r.backgroundTasks.Go(func() {
@@ -187,7 +201,8 @@ func (r *scenarioRun) occupyAllSlots() error {
 	return err
 }
 
-// executorSignaler returns an event that sends a signal to a worker that runs executors but not the driver.
+// executorSignaler returns an afterWarmUp function that sends a signal to a worker that runs executors but not the
+// driver.
 func executorSignaler(signal syscall.Signal) func(*scenarioRun) error {
 	return func(r *scenarioRun) error {
 		client, err := api.Dial(r.serverAddress)
@@ -195,14 +210,17 @@ func executorSignaler(signal syscall.Signal) func(*scenarioRun) error {
 			return err
 		}
 		defer client.Close()
+
 		running, err := rpc.ListRunningBatches(r.ctx, client, r.jobID)
 		if err != nil {
 			return err
 		}
+
 		drives := map[string]bool{}
 		for _, lease := range running {
 			drives[lease.GetWorker()] = drives[lease.GetWorker()] || lease.GetKind() != pb.LeaseKind_LEASE_KIND_EXECUTE
 		}
+
 		for worker, isDriver := range drives {
 			if !isDriver {
 				r.backgroundTasks.Go(func() { <-r.ctx.Done(); r.signalWorker(worker, syscall.SIGCONT) })
@@ -219,6 +237,7 @@ type resultArrival struct {
 	latency    time.Duration
 }
 
+// readArrivals reads results until the given time, and records when each has arrived.
 func readArrivals(from *kgo.Client, until time.Time) (all []resultArrival) {
 	ctx, cancel := context.WithDeadline(context.Background(), until)
 	defer cancel()
@@ -233,6 +252,9 @@ func readArrivals(from *kgo.Client, until time.Time) (all []resultArrival) {
 	return all
 }
 
+// printResults prints a scenario's line of the report. began is the time of the submission, first is that of the first
+// result, and the measurement starts at from after began. The gap is the longest time without a result, and lateUntil
+// is the time from the start of the measurement to the last result that was too late.
 func (s streamScenario) printResults(began, first time.Time, from time.Duration, measured []resultArrival) {
 	var ages []int64
 	var gap, lateUntil time.Duration
@@ -245,6 +267,7 @@ func (s streamScenario) printResults(began, first time.Time, from time.Duration,
 			lateUntil = a.receivedAt.Sub(began) - from
 		}
 	}
+
 	gap = max(gap, scenarioDuration-last.Sub(began))
 	slices.Sort(ages)
 	n := len(ages)

@@ -19,15 +19,19 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
+// This file measures a stream's end-to-end latency. A producer writes timestamped messages to Kafka at a fixed rate,
+// the job under test writes its results to a second topic, and a consumer reads them as soon as they are committed. The
+// same workloads also run on a plain Go consumer, which shows how much of the latency is due to Kafka.
+
 // kafkaWorkload is a Kafka workload: the rate and size of the messages, and the query that processes them.
 type kafkaWorkload struct {
 	name              string
-	messagesPerSecond int // messages per second
+	messagesPerSecond int
 	messageBytes      int // the size of each message
 	targetLatency     string
 	query             string
 	// windowLength is the length of the query's time windows. Latency is measured from the end of a window or,
-	// if window is 0, from the time at which a message was sent.
+	// if windowLength is 0, from the time at which a message was sent.
 	windowLength time.Duration
 }
 
@@ -52,6 +56,7 @@ func (b *bench) measureStreamLatency() error {
 		return err
 	}
 	defer broker.Close()
+
 	fmt.Printf("%-36s %8s %8s %8s %8s %9s\n", "", "ceiling", "p50 ms", "p99 ms", "cores", "peak MiB")
 	for i, workload := range latencyWorkloads {
 		if err := b.measureKafkaWorkload(broker.Address, workload, fmt.Sprint(i), b.startStream); err != nil {
@@ -104,12 +109,14 @@ func (b *bench) prepareStreamJob(broker string, f kafkaWorkload, in, out string)
 	if f.windowLength > 0 {
 		follow["late"] = "0s"
 	}
+
 	job := map[string]any{
 		"source": map[string]any{"kafka": map[string]any{"brokers": []string{broker}, "topics": []string{in}}, "format": "json"},
 		"follow": follow,
 		"stages": []any{map[string]any{"sql": f.query}},
 		"sink":   map[string]any{"kafka": map[string]any{"brokers": []string{broker}, "topics": []string{out}}},
 	}
+
 	text, err := json.Marshal(job)
 	if err != nil {
 		return "", err
@@ -118,7 +125,7 @@ func (b *bench) prepareStreamJob(broker string, f kafkaWorkload, in, out string)
 	return path, os.WriteFile(path, text, 0o644)
 }
 
-// baselineStreamStarter returns a function like startStream that starts a plain Go consumer instead. If once
+// baselineStreamStarter returns a function like startStream that starts a plain Go consumer instead. If exactlyOnce
 // is true, the consumer writes its results exactly once, in transactions.
 func (b *bench) baselineStreamStarter(exactlyOnce bool) func(broker string, f kafkaWorkload, in, out string) (*exec.Cmd, error) {
 	return func(broker string, f kafkaWorkload, in, out string) (*exec.Cmd, error) {
@@ -137,8 +144,8 @@ func paddedJSONMessage(id, bytes int, at time.Time) []byte {
 	return append(append(m, strings.Repeat("x", max(bytes-len(m)-2, 0))...), '"', '}')
 }
 
-// produceMessages sends n messages to a Kafka topic as fast as it can. If n is 0, it sends f.rate messages per
-// second until ctx ends.
+// produceMessages sends n messages to a Kafka topic as fast as it can. If n is 0, it sends f.messagesPerSecond messages
+// per second until ctx ends.
 func produceMessages(ctx context.Context, broker, topic string, f kafkaWorkload, n int) error {
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic(topic), kgo.ProducerLinger(time.Millisecond),
 		kgo.MaxBufferedRecords(100_000),
@@ -147,6 +154,7 @@ func produceMessages(ctx context.Context, broker, topic string, f kafkaWorkload,
 		return err
 	}
 	defer client.Close()
+
 	began := time.Now()
 	sent := 0
 	for tick := time.NewTicker(time.Millisecond); ctx.Err() == nil && (n == 0 || sent < n); {
@@ -163,7 +171,7 @@ func produceMessages(ctx context.Context, broker, topic string, f kafkaWorkload,
 	return client.Flush(context.WithoutCancel(ctx))
 }
 
-// measureKafkaWorkload runs the workload f against the process that the function begin starts. It prints that
+// measureKafkaWorkload runs the workload f against the process that startJob starts. It prints that
 // process's latency, CPU use and memory.
 func (b *bench) measureKafkaWorkload(
 	broker string, f kafkaWorkload, name string, startJob func(broker string, f kafkaWorkload, in, out string) (*exec.Cmd, error),
@@ -173,6 +181,7 @@ func (b *bench) measureKafkaWorkload(
 	if err := createTopic(broker, in); err != nil {
 		return err
 	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
 	producing := make(chan error, 1)
@@ -183,12 +192,15 @@ func (b *bench) measureKafkaWorkload(
 		return err
 	}
 	defer job.Process.Kill()
+
 	reader, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.ConsumeTopics(out), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond)) // the topic was just created, so refresh metadata quickly
 	if err != nil {
 		return err
 	}
 	defer reader.Close()
+
+	// Discard the results of the warm-up, and then record the latency of each.
 	var latencies []float64
 	began := time.Now()
 	var cpuBefore float64
@@ -201,6 +213,7 @@ func (b *bench) measureKafkaWorkload(
 			cpuBefore = processCPUSeconds(job.Process.Pid)
 			continue
 		}
+
 		fetches.EachRecord(func(r *kgo.Record) {
 			var row struct {
 				Sent int64
@@ -217,12 +230,14 @@ func (b *bench) measureKafkaWorkload(
 			latencies = append(latencies, float64(now.Sub(from).Microseconds())/1000)
 		})
 	}
+
 	cores := (processCPUSeconds(job.Process.Pid) - cpuBefore) / latencyMeasureTime.Seconds()
 	memory := peakMemoryMiB(job.Process.Pid)
 	stop()
 	if err := <-producing; err != nil {
 		return err
 	}
+
 	job.Process.Signal(syscall.SIGINT)
 	job.Wait()
 	if len(latencies) == 0 {
@@ -243,6 +258,7 @@ func (b *bench) measureBacklogCatchUp(broker string) error {
 	if err := produceMessages(context.Background(), broker, "backlog", workload, waiting); err != nil {
 		return err
 	}
+
 	workload.query = "SELECT count(*) AS n FROM input"
 	workload.windowLength = 0
 	began := time.Now()
@@ -251,12 +267,14 @@ func (b *bench) measureBacklogCatchUp(broker string) error {
 		return err
 	}
 	defer job.Process.Kill()
+
 	reader, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.ConsumeTopics("drained"), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.FetchMaxWait(100*time.Millisecond), kgo.MetadataMinAge(100*time.Millisecond)) // the topic was just created, so refresh metadata quickly
 	if err != nil {
 		return err
 	}
 	defer reader.Close()
+
 	var first time.Duration
 	for n := 0; n < waiting; {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -275,6 +293,7 @@ func (b *bench) measureBacklogCatchUp(broker string) error {
 			}
 		})
 	}
+
 	fmt.Printf("%-36s first result after %.1f s, all after %.1f s, peak %.0f MiB\n", "300,000 waiting, 1.2 KB", first.Seconds(), time.Since(began).Seconds(), peakMemoryMiB(job.Process.Pid))
 	job.Process.Signal(syscall.SIGINT)
 	job.Wait()

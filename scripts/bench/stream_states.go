@@ -26,10 +26,12 @@ func (b *bench) measureKeyedState() error {
 	for n := range records {
 		input = fmt.Appendf(input, "{\"account\":%d,\"amount\":%d}\n", n*7919%keys, n%1000)
 	}
+
 	module := filepath.Join(b.workDir, "balances.py")
 	if err := os.WriteFile(module, []byte(accountBalancePython), 0o644); err != nil {
 		return err
 	}
+
 	rate := func(args ...string) (float64, error) {
 		cmd := exec.Command(b.binaryPath("millrace"), append([]string{"run", "-q", "-j", "1", "--follow", "--format", "json", "-"}, args...)...)
 		cmd.Stdin = bytes.NewReader(input)
@@ -42,6 +44,7 @@ func (b *bench) measureKeyedState() error {
 	if err != nil {
 		return err
 	}
+
 	stateful, err := rate("--python", module+":balance", "--state-by", "account")
 	if err != nil {
 		return err

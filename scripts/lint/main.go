@@ -19,7 +19,7 @@ const (
 	tabWidth   = 4
 )
 
-// The complaints.
+// The messages of the findings.
 const (
 	msgAssignmentInHeader    = "a condition's header assigns a field or an element: move the assignment above it"
 	msgCallInHeader          = "a condition's header is a bare call: move the call above it"
@@ -61,6 +61,7 @@ func checkSource(path, source string) (findings []string) {
 	if ast.IsGenerated(file) {
 		return nil
 	}
+
 	lineOf := positions.File(file.Pos()).Line
 	report := func(line int, complaint string) {
 		findings = append(findings, fmt.Sprintf("%s:%d: %s", path, line, complaint))
@@ -70,6 +71,7 @@ func checkSource(path, source string) (findings []string) {
 			report(lineOf(node.Pos()), complaint)
 		}
 	}
+
 	hasText := linesWithStringOrComment(file, lineOf)
 	for i, line := range strings.Split(source, "\n") {
 		columns := utf8.RuneCountInString(line) + (tabWidth-1)*strings.Count(line, "\t")
@@ -97,7 +99,7 @@ func statementViolation(node ast.Node) string {
 	return ""
 }
 
-// initStatementViolation judges the statement before a condition, which may be nil.
+// initStatementViolation checks the statement before a condition, which may be nil.
 func initStatementViolation(header ast.Stmt) string {
 	var targets []ast.Expr
 	switch header := header.(type) {
@@ -108,6 +110,7 @@ func initStatementViolation(header ast.Stmt) string {
 	case *ast.IncDecStmt:
 		targets = []ast.Expr{header.X}
 	}
+
 	if slices.ContainsFunc(targets, isFieldOrElement) {
 		return msgAssignmentInHeader
 	}
@@ -130,6 +133,7 @@ func linesWithStringOrComment(file *ast.File, lineOf func(token.Pos) int) map[in
 	for _, comment := range file.Comments {
 		add(comment)
 	}
+
 	for node := range ast.Preorder(file) {
 		if literal, ok := node.(*ast.BasicLit); ok && literal.Kind == token.STRING {
 			add(literal)

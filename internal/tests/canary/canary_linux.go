@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// FileName and Content describe the secret file.
+// FileName and FileContent describe the secret file.
 const (
 	FileName    = "ca.key"
 	FileContent = "CANARY"
@@ -30,10 +30,12 @@ func New(t *testing.T, parent string) *Canary {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c.inotifyFD, err = unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() { unix.Close(c.inotifyFD) })
 	if _, err := unix.InotifyAddWatch(c.inotifyFD, c.Folder, unix.IN_ALL_EVENTS); err != nil {
 		t.Fatal(err)
@@ -41,7 +43,8 @@ func New(t *testing.T, parent string) *Canary {
 	return c
 }
 
-// CheckUntouched ends the test if the folder or its file was opened, changed or removed. The argument names the suspect.
+// CheckUntouched ends the test if the folder or its file was opened, changed or removed. The argument names the
+// suspect.
 func (c *Canary) CheckUntouched(t *testing.T, what string) {
 	t.Helper()
 	var event [4096]byte

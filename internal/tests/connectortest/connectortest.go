@@ -1,9 +1,9 @@
-// Package connectortest checks that a connector keeps the invariants of the packages connector and sink. It knows a
+// Package connectortest checks that a connector upholds the invariants of the packages connector and sink. It knows a
 // connector only by that contract, and takes the expected rows from its own list. It doesn't check a
 // connector.StreamSource.
 //
 // Call [TestSource], [TestSink] or both from a test in the connector's folder. Each takes a function that makes a new,
-// empty place, such as a table. The suite calls that function many times, and uses several places at once:
+// empty fixture, such as a table. The suite calls that function many times, and uses several fixtures at once:
 //
 //	func TestConformance(t *testing.T) {
 //		connectortest.TestSource(t, func(t testing.TB) connectortest.Source {
@@ -31,7 +31,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Row is a row with the columns id BIGINT and name VARCHAR. The IDs in one place are positive, and increase.
+// Row is a row with the columns id BIGINT and name VARCHAR. The IDs in one fixture are positive, and increase.
 type Row struct {
 	ID int64 `json:"id"`
 	// Name is nil for NULL.
@@ -59,7 +59,8 @@ func ParseJSONRows(text []byte) (rows []Row, _ error) {
 
 var rowColumns = []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "name", Type: "VARCHAR"}}
 
-// sampleNames sort differently by their bytes than in a dictionary. NULLs fill a whole append of [appendSampleRows].
+// sampleNames are the values of the column name. Their byte order differs from their dictionary order, and the second
+// append of [appendSampleRows] contains only NULLs.
 var sampleNames = []*string{new("b"), nil, new("Z"), new(""), new("it's"), nil, nil, new("é"), new("a"), new("b"), nil, new("a b")}
 
 // rowsInIDRange returns the rows with the IDs [from, to).
@@ -70,7 +71,7 @@ func rowsInIDRange(from, to int64) (rows []Row) {
 	return rows
 }
 
-// invariantCheck tests one invariant. It makes its places with the given function.
+// invariantCheck tests one invariant. It makes its fixtures with the function that it receives.
 type invariantCheck[Place any] struct {
 	name string
 	run  func(testing.TB, func(testing.TB) Place)

@@ -24,7 +24,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// memoryTable is a list of rows in memory. Its connector is correct, except for one planted fault.
+// memoryTable is a list of rows in memory. Its connector is correct, except for one planted bug.
 type memoryTable struct {
 	url, plantedBug string
 
@@ -33,7 +33,7 @@ type memoryTable struct {
 	stateBySender map[string]*senderState
 }
 
-// senderState is what a place knows about one sender.
+// senderState is what a table stores about one sender.
 type senderState struct {
 	stagedByAttempt map[string][]Row // by attempt; nil once the staging area is gone
 	activeWriter    *memoryReceiver  // the writer that has fenced all others
@@ -121,10 +121,12 @@ func (m *memoryTable) List(_ context.Context, r connector.ListRequest) (*connect
 			err = errors.Join(err, n.ReadPlannedSelection(to))
 		}
 	}
+
 	reached := &workpb.Partition{Topic: m.url, To: to.Value}
 	if m.plantedBug == "cursor is one too far" {
 		reached.To++
 	}
+
 	l.NextPosition = reached
 	if from.Value < to.Value {
 		l.Fragments = append(l.Fragments, connector.NewRecordsFragment(m.url, to.Value-from.Value, 100, fmt.Append(nil, m.url, " ", from.Value)))
@@ -156,6 +158,7 @@ func readMemoryTable(_ context.Context, _ connector.Env, r source.ReadRequest) p
 		case p.plantedBug == "trusts Private" && tablesByURL[url] != nil:
 			p = tablesByURL[url]
 		}
+
 		isInside := 0 <= from && from <= to && to <= int64(len(p.rows))
 		if err != nil || !isInside && p.plantedBug != "trusts the range" {
 			yield(nil, processor.ForgedPlanError("it reads rows that don't exist"))
@@ -170,7 +173,7 @@ func fromRecordBatch(batch arrow.RecordBatch) []Row {
 	return rows
 }
 
-// appendRows adds rows at once, unless the place commits in pieces.
+// appendRows adds rows at once, unless the planted bug makes the commit non-atomic.
 func (m *memoryTable) appendRows(ctx context.Context, rows []Row) error {
 	for _, row := range rows {
 		if m.plantedBug == "commits in pieces" && ctx.Err() != nil {
@@ -241,6 +244,7 @@ func (t memoryTarget) ApplyCommit(ctx context.Context, list *workpb.CommitList) 
 			return err
 		}
 	}
+
 	if t.plantedBug != "commits twice" {
 		t.stagedByAttempt = nil
 	}

@@ -28,20 +28,28 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
-// Sink is a place that a connector writes. It is empty at first, or doesn't exist yet.
+// This file checks a connector's sink. There are two kinds of sink. A staged target collects the outputs of attempts in
+// a staging area, and later commits the accepted ones atomically. An unstaged target, here called a receiver, is sent
+// its rows in epochs, and stores offsets so that a repeated send can skip what has arrived.
+//
+// sinkJob.prepareCommit hides that difference. The checks then repeat, interrupt or race the commit, and compare the
+// visible rows with the expected ones.
+
+// Sink is a destination that a connector writes to, such as a table. It is empty at first, or doesn't exist yet.
 type Sink struct {
-	// Spec names the place as a job does.
+	// Spec names the destination as a job does.
 	Spec *pb.Sink
-	// ReadCommitted returns the rows that a reader of the place sees now, in any order. It returns no rows and no error if
-	// the place doesn't exist.
+	// ReadCommitted returns the rows that a reader of the destination sees now, in any order. It returns no rows and no
+	// error if the destination doesn't exist.
 	ReadCommitted func() ([]Row, error)
-	// CannotStoreOffsets means that the place of a sink.UnstagedTarget can't store committed offsets, as with a webhook. Each row must then arrive
-	// at least once, and no writer is fenced.
+	// CannotStoreOffsets means that the destination of a sink.UnstagedTarget can't store committed offsets, as with a
+	// webhook. Each row must then arrive at least once, and no writer is fenced.
 	CannotStoreOffsets bool
 }
 
 // TestSink checks a connector's sink, with one subtest for each invariant. The sink is a sink.StagedTarget or a
-// sink.UnstagedTarget, as its endpoint.OutputTraits says. Both kinds must also fence writers, which a stream relies on.
+// sink.UnstagedTarget, as its connectorspec.OutputTraits says. Both kinds must also fence writers, which a stream
+// relies on.
 func TestSink(t *testing.T, newSink func(testing.TB) Sink) { runChecks(t, sinkChecks, newSink) }
 
 var sinkChecks = []invariantCheck[Sink]{
@@ -67,7 +75,7 @@ type sinkJob struct {
 	Sink
 	t          testing.TB
 	job        *workpb.JobContext
-	isReceiver bool // the sink is a sink.UnstagedTarget, and no sink.StagedTarget
+	isReceiver bool // the sink is a sink.UnstagedTarget, rather than a sink.StagedTarget
 }
 
 func newSinkJob(t testing.TB, s Sink) *sinkJob {
@@ -79,7 +87,7 @@ func newSinkJob(t testing.TB, s Sink) *sinkJob {
 	_, stages := j.openSink().(sink.StagedTarget)
 	_, receives := j.openSink().(sink.UnstagedTarget)
 	if stages == j.isReceiver || j.isReceiver && !receives {
-		t.Fatalf("broken invariant: a sink whose Output.Commit is Messages is a sink.Receiver, and any other is a sink.Target\ngot: %T", j.openSink())
+		t.Fatalf("broken invariant: a sink whose CommitMode is SendMessages is a sink.UnstagedTarget, and any other is a sink.StagedTarget\ngot: %T", j.openSink())
 	}
 	return j
 }
@@ -88,7 +96,8 @@ func (j *sinkJob) openSink() sink.Sink { return connector.Env{}.NewSink(j.job) }
 
 func (j *sinkJob) openTarget() sink.StagedTarget { return j.openSink().(sink.StagedTarget) }
 
-// prepareCommit does all that precedes a commit of the rows, and returns the commit. A target also gets losing attempts.
+// prepareCommit does all that precedes a commit of the rows, and returns the commit. For a staged target, each batch
+// has a losing, a winning and an abandoned attempt, of which only the winner's rows may become visible.
 func (j *sinkJob) prepareCommit(rows []Row) (commit func(context.Context) error) {
 	j.t.Helper()
 	if j.isReceiver {
@@ -96,6 +105,7 @@ func (j *sinkJob) prepareCommit(rows []Row) (commit func(context.Context) error)
 			return sink.Send(ctx, smallEpochReceiver{j.openSink().(sink.UnstagedTarget)}, newAttempt(), toProcessorInput(rows))
 		}
 	}
+
 	var files []*workpb.OutputFile
 	for batch := range slices.Chunk(rows, 5) {
 		j.finishAttempt(j.writeAttempt(batch))
@@ -103,17 +113,18 @@ func (j *sinkJob) prepareCommit(rows []Row) (commit func(context.Context) error)
 		j.writeAttempt(rowsInIDRange(101, 103)).Abandon()
 	}
 	list, err := j.openTarget().PlanCommit(j.t.Context(), files)
-	mustSucceed(j.t, "List", err)
+	mustSucceed(j.t, "PlanCommit", err)
 	return func(ctx context.Context) error { return j.openTarget().ApplyCommit(ctx, list) }
 }
 
-// writeAttempt begins an attempt, and writes rows in the form that the plan has chosen.
+// writeAttempt begins an attempt, and writes rows in the format that the plan has chosen.
 func (j *sinkJob) writeAttempt(rows []Row) sink.AttemptWriter {
 	j.t.Helper()
 	out, err := j.openTarget().Begin(j.t.Context(), "worker", strings.ToLower(rand.Text()), nil)
 	mustSucceed(j.t, "Begin", err)
 	if _, isFolder := j.openSink().(sink.OutputFolder); isFolder {
-		err = format.Encode(j.t.Context(), newAttempt(), toProcessorInput(rows), j.job.GetPlan().GetResultFormat(), format.EncoderOptions{}, out)
+		err = format.Encode(j.t.Context(), newAttempt(), toProcessorInput(rows),
+			j.job.GetPlan().GetResultFormat(), format.EncoderOptions{}, out)
 	} else {
 		err = out.WriteRecords(toRecordBatch(rows))
 	}
@@ -127,14 +138,14 @@ func (j *sinkJob) finishAttempt(out sink.AttemptWriter) (files []*workpb.OutputF
 	described, err := out.Finish()
 	mustSucceed(j.t, "Finish", err)
 	frames, err := jobdata.Open(j.t.Context(), nil, described)
-	mustSucceed(j.t, "open the result of Finish, which must come from sink.OutputOf", err)
+	mustSucceed(j.t, "open the result of Finish, which must come from sink.EncodeOutputFiles", err)
 	for all := bufio.NewReader(frames.ContentReader()); ; {
 		file := &workpb.OutputFile{}
 		err := protodelim.UnmarshalFrom(all, file)
 		if err == io.EOF {
 			return files
 		}
-		mustSucceed(j.t, "read the result of Finish, which must come from sink.OutputOf", err)
+		mustSucceed(j.t, "read the result of Finish, which must come from sink.EncodeOutputFiles", err)
 		files = append(files, file)
 	}
 }
@@ -142,7 +153,7 @@ func (j *sinkJob) finishAttempt(out sink.AttemptWriter) (files []*workpb.OutputF
 func (j *sinkJob) committedRows() []Row {
 	j.t.Helper()
 	rows, err := j.ReadCommitted()
-	mustSucceed(j.t, "Committed", err)
+	mustSucceed(j.t, "ReadCommitted", err)
 	if j.CannotStoreOffsets {
 		return distinctRows(rows)
 	}
@@ -185,11 +196,12 @@ func checkCommitIsIdempotent(t testing.TB, newSink func(testing.TB) Sink) {
 	job := newSinkJob(t, newSink(t))
 	if !job.isReceiver {
 		marker, err := job.openTarget().CreateStaging(t.Context())
-		mustSucceed(t, "Mark", err)
+		mustSucceed(t, "CreateStaging", err)
 		if first := job.job.GetPlan().GetSinkMarker(); marker != first {
 			t.Fatalf("broken invariant: every planner of a job gets the first marker\ngot %q after %q", marker, first)
 		}
 	}
+
 	commit := job.prepareCommit(jobResultRows)
 	wantRows(t, "no row is visible before the commit", job.committedRows(), nil)
 	mustSucceed(t, "commit", commit(t.Context()))
@@ -216,7 +228,7 @@ func checkSecondJobAppends(t testing.TB, newSink func(testing.TB) Sink) {
 	wantRows(t, "a commit that is repeated after another job's changes nothing", first.committedRows(), both)
 }
 
-// withAppendMode returns a copy of a sink that accepts a place with rows.
+// withAppendMode returns a copy of a sink that accepts a destination that already has rows.
 func withAppendMode(to *pb.Sink) *pb.Sink {
 	to = proto.CloneOf(to)
 	if connectorspec.SupportsIfExists(to) {
@@ -227,7 +239,8 @@ func withAppendMode(to *pb.Sink) *pb.Sink {
 	return to
 }
 
-// countdownContext is a context that is cancelled once it has been asked a number of times whether it has ended.
+// countdownContext is a context that is cancelled after a number of calls of Done or Err. This interrupts a commit at a
+// chosen point without depending on timing.
 type countdownContext struct {
 	context.Context
 	cancel           func()
@@ -247,9 +260,12 @@ func (c *countdownContext) Err() error { return c.countPoll().Err() }
 
 // interruptCommits interrupts the commits of new jobs at ever later points, until one is not interrupted. It calls then
 // after each of them.
-func interruptCommits(t testing.TB, newSink func(testing.TB) Sink, then func(job *sinkJob, commit func(context.Context) error, when string)) {
+func interruptCommits(
+	t testing.TB, newSink func(testing.TB) Sink, then func(job *sinkJob, commit func(context.Context) error, when string),
+) {
 	for polls, interrupted := int64(0), true; interrupted; polls += 1 + polls/3 {
 		job := newSinkJob(t, newSink(t))
+
 		commit := job.prepareCommit(jobResultRows)
 		ctx := &countdownContext{}
 		ctx.Context, ctx.cancel = context.WithCancel(t.Context())
@@ -289,13 +305,14 @@ func checkConcurrentCommits(t testing.TB, newSink func(testing.TB) Sink) {
 func checkDiscardIsAtomic(t testing.TB, newSink func(testing.TB) Sink) {
 	job := newSinkJob(t, newSink(t))
 	if job.isReceiver {
-		t.Skip("a sink.Receiver can't take rows back")
+		t.Skip("a sink.UnstagedTarget can't take rows back")
 	}
+
 	commit := job.prepareCommit(jobResultRows)
 	mustSucceed(t, "Discard", job.openTarget().Discard(t.Context()))
 	mustSucceed(t, "repeat Discard", job.openTarget().Discard(t.Context()))
 	_ = commit(t.Context()) // a delayed worker; only its effect counts
-	wantRows(t, "a job that is discarded before its commit leaves no rows, even if a delayed worker calls Place", job.committedRows(), nil)
+	wantRows(t, "a job that is discarded before its commit leaves no rows, even if a delayed worker calls ApplyCommit", job.committedRows(), nil)
 	interruptCommits(t, newSink, func(job *sinkJob, _ func(context.Context) error, when string) {
 		mustSucceed(t, "Discard after an interrupted commit"+when, job.openTarget().Discard(t.Context()))
 		if got := job.committedRows(); len(got) > 0 {
@@ -315,6 +332,7 @@ func checkWriterFencing(t testing.TB, newSink func(testing.TB) Sink) {
 		job.job.Spec.Follow = &pb.Follow{}
 		job.job.Plan.SinkMarker = ""
 	}
+
 	wantOffsets := func(method string, read func(context.Context) ([]byte, error), want string) {
 		t.Helper()
 		got, err := read(t.Context())
@@ -326,18 +344,22 @@ func checkWriterFencing(t testing.TB, newSink func(testing.TB) Sink) {
 	commit := func(to sink.Sink, rows []Row, offsets string) error {
 		return to.Commit(t.Context(), &sink.EpochResults{Records: []arrow.RecordBatch{toRecordBatch(rows)}}, []byte(offsets))
 	}
+
+	// The old writer can commit until the next one calls Fence. Merely reading the offsets must not fence it.
 	old, next := job.openSink(), job.openSink()
 	defer old.Close()
 	defer next.Close()
+
 	wantOffsets("Fence", old.Fence, "")
 	mustSucceed(t, "Commit", commit(old, jobResultRows[:2], `{"records":2}`))
-	wantOffsets("Last", next.LastOffsets, `{"records":2}`)
-	mustSucceed(t, "Commit after another's Last, which must not fence", commit(old, jobResultRows[2:4], `{"records":4}`))
+	wantOffsets("LastOffsets", next.LastOffsets, `{"records":2}`)
+	mustSucceed(t, "Commit after another's LastOffsets, which must not fence", commit(old, jobResultRows[2:4], `{"records":4}`))
+
 	wantOffsets("Fence", next.Fence, `{"records":4}`)
 	if commit(old, rowsInIDRange(101, 103), `{"records":6}`) == nil {
 		t.Fatalf("broken invariant: the Commit of a fenced writer fails")
 	}
 	mustSucceed(t, "Commit", commit(next, jobResultRows[4:], `{"records":8}`))
-	wantOffsets("Last", next.LastOffsets, `{"records":8}`)
+	wantOffsets("LastOffsets", next.LastOffsets, `{"records":8}`)
 	wantRows(t, "a fenced writer commits nothing", job.committedRows(), jobResultRows)
 }

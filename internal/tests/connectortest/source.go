@@ -20,17 +20,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// Source is a place that a connector reads. It exists, and is empty at first. Its records have the columns of [Row],
-// and may have others. If they are text, each is one line of JSON.
+// This file checks a connector's source. Each check appends known rows to a new source, plans a job over it with the
+// real planner, and reads the plan's fragments as a worker would (source_reader.go). A fragment is a part of the source
+// that the listing describes, and a split is the range of a fragment that one batch reads.
+
+// Source is an input that a connector reads, such as a table. It exists, and is empty at first. Its records have the
+// columns of [Row], and may have others. If they are text, each is one line of JSON.
 type Source struct {
-	// Spec names the place as a job does. It includes the options that an incremental job needs, such as a cursor.
+	// Spec names the input as a job does. It includes the options that an incremental job needs, such as a cursor.
 	Spec *pb.Source
 	// Append adds rows, which are visible when it returns.
 	Append func([]Row) error
 }
 
 // TestSource checks a connector's source, with one subtest for each invariant. It skips the filters unless the source
-// is a connector.PushdownSource, and the incremental runs if the connector has no BookmarkPart, or the source is
+// is a connector.PushdownSource, and the incremental runs if the connector has no BookmarkSectionName, or the source is
 // Traits.IsStatic.
 func TestSource(t *testing.T, newSource func(testing.TB) Source) {
 	runChecks(t, sourceChecks, newSource)
@@ -69,10 +73,11 @@ func checkSplitsCoverRowsOnce(t testing.TB, newSource func(testing.TB) Source) {
 	fragments := r.plan.GetFragments()
 	if r.source.Traits().IsNonRepeatable {
 		if len(fragments) != 1 || len(validSplitPoints(fragments[0])) > 0 {
-			t.Fatalf("broken invariant: a source that is ReadOnce has one fragment, which can't be cut\ngot: %v", fragments)
+			t.Fatalf("broken invariant: a source that is IsNonRepeatable has one fragment, which can't be cut\ngot: %v", fragments)
 		}
 		return
 	}
+
 	for _, f := range fragments {
 		whole := r.readInSplits(f, nil)
 		for _, cuts := range splitPointCombinations(f) {
@@ -80,6 +85,8 @@ func checkSplitsCoverRowsOnce(t testing.TB, newSource func(testing.TB) Source) {
 			wantRows(t, invariant, r.readInSplits(f, cuts), whole)
 		}
 	}
+
+	// A retried batch must read the same rows as its first attempt, even if the source has grown since.
 	mustSucceed(t, "Append", s.Append(rowsInIDRange(20, 22)))
 	var again []Row
 	for _, f := range fragments {
@@ -90,7 +97,7 @@ func checkSplitsCoverRowsOnce(t testing.TB, newSource func(testing.TB) Source) {
 		mustSucceed(t, "read a split again", err)
 		again = append(again, rows...)
 	}
-	wantRows(t, "after the source has grown, a split has the same rows or fails with processor.InputMissing, unless the source is ReadOnce", again, all)
+	wantRows(t, "after the source has grown, a split has the same rows or fails with processor.InputMissing, unless the source is IsNonRepeatable", again, all)
 }
 
 // validSplitPoints returns the positions at which the coordinator may cut a fragment.
@@ -124,10 +131,12 @@ func checkFilterKeepsMatches(t testing.TB, newSource func(testing.TB) Source) {
 	r := listAndPlan(t, s.Spec, connector.ListRequest{})
 	filterer, filters := r.source.(connector.PushdownSource)
 	if !filters {
-		t.Skip("the source is no connector.Filterer")
+		t.Skip("the source is no connector.PushdownSource")
 	}
+
 	random := rand.New(rand.NewPCG(1, 1))
 	for i := range 150 {
+		// The first 75 conditions are single comparisons, and the others have up to two levels of AND and OR.
 		c := randomCondition(random, i/75*2)
 		before := proto.CloneOf(r.plan)
 		kept := filterer.Filter(r.plan.GetFragments(), newConditionFilter(c))
@@ -183,6 +192,7 @@ func mayMatch(c *workpb.Condition, columns []string, values []*string) bool {
 	case values[at] == nil:
 		return operator == "IS NULL"
 	}
+
 	order := strings.Compare(*values[at], c.GetValue())
 	if columns[at] == "id" {
 		id, _ := strconv.Atoi(*values[at]) // can't fail: the suite has made both numbers
@@ -194,23 +204,27 @@ func mayMatch(c *workpb.Condition, columns []string, values []*string) bool {
 	}[c.GetOperator()]
 }
 
-// encodeAsBookmarkState returns a state that passes a message through its encoding, as a bookmark does. The message may be nil.
+// encodeAsBookmarkState returns a state that passes a message through its encoding, as a bookmark does. The message may
+// be nil.
 func encodeAsBookmarkState(t testing.TB, m proto.Message) connector.StateReader {
 	stored, err := proto.Marshal(m)
-	mustSucceed(t, "encode Listing.Reached or Listing.Chosen", err)
+	mustSucceed(t, "encode Listing.NextPosition or Listing.Selection", err)
 	return func(into proto.Message) error { return proto.UnmarshalOptions{Merge: true}.Unmarshal(stored, into) }
 }
 
-// incrementAfter asks for the input that follows a Listing.NextPosition, which is nil before the first run.
+// incrementAfter requests the input that follows a Listing.NextPosition, which is nil before the first run.
 func incrementAfter(t testing.TB, reached proto.Message) *connector.IncrementalRequest {
-	return &connector.IncrementalRequest{ReadLastPosition: encodeAsBookmarkState(t, reached), FileSettings: connector.IncrementalFileSettings{
-		IsFirstRun: reached == nil, CheckSettingUnchanged: func(string, proto.Message) error { return nil },
-	}}
+	return &connector.IncrementalRequest{
+		ReadLastPosition: encodeAsBookmarkState(t, reached),
+		FileSettings: connector.IncrementalFileSettings{
+			IsFirstRun: reached == nil, CheckSettingUnchanged: func(string, proto.Message) error { return nil },
+		},
+	}
 }
 
 func skipUnlessIncremental(t testing.TB, s Source) {
 	if opened, c := openSource(t, s.Spec); c.BookmarkSectionName == "" || opened.Traits().IsStatic {
-		t.Skip("the connector has no BookmarkPart, or the source is Fixed")
+		t.Skip("the connector has no BookmarkSectionName, or the source is static")
 	}
 }
 
@@ -233,6 +247,7 @@ func checkIncrementalRuns(t testing.TB, newSource func(testing.TB) Source) {
 	var reached proto.Message
 	var all []Row
 	committed := 0 // how many of all rows the committed runs have read
+
 	// run plans a run. If first is not nil, it plans that run again.
 	run := func(first *sourceReader) *sourceReader {
 		increment := incrementAfter(t, reached)
@@ -240,7 +255,9 @@ func checkIncrementalRuns(t testing.TB, newSource func(testing.TB) Source) {
 			return listAndPlan(t, s.Spec, connector.ListRequest{Increment: increment})
 		}
 		increment.ReadPlannedSelection = encodeAsBookmarkState(t, first.listing.Selection)
-		return listAndPlan(t, s.Spec, connector.ListRequest{Increment: increment, PreviousPlan: first.plan, PinnedSnapshots: first.plan.GetSnapshots()})
+		return listAndPlan(t, s.Spec, connector.ListRequest{
+			Increment: increment, PreviousPlan: first.plan, PinnedSnapshots: first.plan.GetSnapshots(),
+		})
 	}
 	grow := func(count int) {
 		rows := rowsInIDRange(int64(len(all)+1), int64(len(all)+1+count))
@@ -255,6 +272,8 @@ func checkIncrementalRuns(t testing.TB, newSource func(testing.TB) Source) {
 		}
 		wantRows(t, invariant, got, all[committed:until])
 	}
+
+	// Each round appends some rows, or none, and then runs a job and commits its position.
 	for _, count := range []int{0, 3, 1, 0, 4, 0} {
 		if count > 0 {
 			grow(count)
@@ -264,11 +283,11 @@ func checkIncrementalRuns(t testing.TB, newSource func(testing.TB) Source) {
 		wantNew("an incremental run reads exactly the rows that no committed run has read", r, until)
 		wantNew("List changes nothing, so a run that doesn't commit loses no row", run(nil), until)
 		if isIdle := 0 < until && until == committed; isIdle && r.listing.NothingNewDetail == "" && r.listing.RowVersionColumn == "" {
-			t.Fatalf("broken invariant: a run without new rows sets Listing.NothingNew")
+			t.Fatalf("broken invariant: a run without new rows sets Listing.NothingNewDetail")
 		}
 		if count > 2 {
 			grow(2)
-			wantNew("a job that is planned again reads the same rows, although the source has grown (see Increment.Chosen)", run(r), until)
+			wantNew("a job that is planned again reads the same rows, although the source has grown (see IncrementalRequest.ReadPlannedSelection)", run(r), until)
 		}
 		reached = cmp.Or(r.listing.NextPosition, reached)
 		committed = until
@@ -278,6 +297,8 @@ func checkIncrementalRuns(t testing.TB, newSource func(testing.TB) Source) {
 // forgedSplitTimeout limits the read of a forged split, which may wait for records that don't exist.
 const forgedSplitTimeout = 2 * time.Second
 
+// checkForgedSplits checks that a source doesn't trust its splits, which reach a worker from another process. A forged
+// split may fail, but must neither panic nor read another source.
 func checkForgedSplits(t testing.TB, newSource func(testing.TB) Source) {
 	own, other := newSource(t), newSource(t)
 	ownRows := appendSampleRows(t, own, 1)
@@ -292,6 +313,7 @@ func checkForgedSplits(t testing.TB, newSource func(testing.TB) Source) {
 		}
 		wantRows(t, "a forged split reads only the job's own source ("+forgery+")", subtractRows(distinctRows(got), ownRows), nil)
 	}
+
 	for _, f := range listAndPlan(t, other.Spec, connector.ListRequest{}).plan.GetFragments() {
 		try("a fragment of another source", f, 0, f.GetExtent())
 	}

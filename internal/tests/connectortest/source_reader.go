@@ -18,6 +18,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file reads a source through the same planner and reader as a real job, so that the checks in source.go need no
+// cluster. Whatever the source's format, the records are converted to JSON and then parsed as rows.
+
 // ReadRows returns all rows of a source. It can serve as [Sink.ReadCommitted] for a connector that passes [TestSource].
 func ReadRows(t testing.TB, from *pb.Source) []Row {
 	t.Helper()
@@ -36,11 +39,11 @@ type sourceReader struct {
 func openSource(t testing.TB, spec *pb.Source) (connector.Source, *connector.Connector) {
 	t.Helper()
 	opened, c, err := connector.Env{}.OpenSource(t.Context(), spec)
-	mustSucceed(t, "Open", err)
+	mustSucceed(t, "OpenSource", err)
 	return opened, c
 }
 
-// withCopyJob makes a request that of a job which copies a source.
+// withCopyJob completes a request with a job that copies the source.
 func withCopyJob(request connector.ListRequest, spec *pb.Source) connector.ListRequest {
 	request.Source = spec
 	request.Job = copyJobSpec(spec, nil)
@@ -59,9 +62,10 @@ func listAndPlan(t testing.TB, spec *pb.Source, request connector.ListRequest) *
 	if listing.NothingNewDetail != "" {
 		return r
 	}
+
 	if describer, is := opened.(connector.ListingRefiner); is {
 		listing, err = describer.RefineListing(t.Context(), request, listing)
-		mustSucceed(t, "Describe", err)
+		mustSucceed(t, "RefineListing", err)
 	}
 	r.plan = planJob(t, request.Job, prelistedSource{opened.Traits(), listing}).GetPlan()
 	return r
@@ -106,6 +110,7 @@ func (r *sourceReader) readSplit(ctx context.Context, split *workpb.Split) (rows
 			err = fmt.Errorf("%w: %v\n%s", errPanic, cause, debug.Stack())
 		}
 	}()
+
 	scope, err := source.NewPathScope(r.spec)
 	if err == nil {
 		err = planner.VerifyFragment(ctx, split.GetSource(), scope, "the input", planner.Deps{})
@@ -113,6 +118,7 @@ func (r *sourceReader) readSplit(ctx context.Context, split *workpb.Split) (rows
 	if err != nil {
 		return nil, err
 	}
+
 	reader := source.NewReader(r.spec, r.plan, connector.Env{}.WithSplitReaders(r.spec, source.Options{}))
 	for _, part := range reader.StepInput([]*workpb.Split{split}).Parts {
 		text, err = readPartAsJSON(ctx, part)
@@ -139,6 +145,7 @@ func readPartAsJSON(ctx context.Context, part processor.Part) (text []byte, err 
 		})
 		return text, err
 	}
+
 	file, err := part.OpenText(ctx)
 	if err != nil {
 		return nil, err

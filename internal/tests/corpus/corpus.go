@@ -19,6 +19,7 @@ func Files(t testing.TB, pattern string) []string {
 	if folder == "" {
 		t.Skipf("SKIPPED: %s is not set", corpusEnvVar)
 	}
+
 	paths, err := filepath.Glob(filepath.Join(folder, pattern))
 	if err != nil {
 		t.Fatal(err)

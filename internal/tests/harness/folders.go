@@ -33,7 +33,7 @@ func (f Folders) EnvOverrides() []string {
 	}
 }
 
-// Env returns a process's whole environment: that of the test, overridden by Variables and then by more.
+// Env returns a process's whole environment: that of the test, overridden by EnvOverrides and then by more.
 func (f Folders) Env(more ...string) []string {
 	return append(append(os.Environ(), f.EnvOverrides()...), more...)
 }
@@ -46,8 +46,8 @@ func (f Folders) CheckNoTempFiles(t testing.TB) {
 	}
 }
 
-// RunningCommandLines returns the command lines of the processes that use these folders, including their children. It recognizes
-// them by their environment, and finds none on a system without /proc.
+// RunningCommandLines returns the command lines of the processes that use these folders, including their children. It
+// recognizes them by their environment, and finds none on a system without /proc.
 func (f Folders) RunningCommandLines() (commands []string) {
 	processes, _ := filepath.Glob("/proc/[0-9]*/environ")
 	for _, path := range processes {

@@ -40,6 +40,7 @@ func Launch(cmd *exec.Cmd) (*Process, error) {
 		return nil, err
 	}
 	defer writer.Close()
+
 	done := make(chan struct{})
 	p := &Process{
 		Cmd: cmd, Stdout: bufio.NewReader(reader), Log: &Log{writeSignal: make(chan struct{})}, Done: done,
@@ -49,12 +50,14 @@ func Launch(cmd *exec.Cmd) (*Process, error) {
 	if cmd.Stderr == nil {
 		cmd.Stderr = p.Log
 	}
+
 	// Don't wait forever for an orphan that has inherited the standard error.
 	cmd.WaitDelay = cmp.Or(cmd.WaitDelay, 5*time.Second)
 	if err := cmd.Start(); err != nil {
 		reader.Close()
 		return nil, err
 	}
+
 	go func() {
 		_ = cmd.Wait() // ProcessState has the exit status
 		close(done)
@@ -79,9 +82,9 @@ func StartServer(t testing.TB, cmd *exec.Cmd) *Process {
 	return p
 }
 
-// AwaitStartup reads what a coordinator or a worker prints when it starts, and stores it in Printed. That is either
-// one JSON object, or lines of the form "key value", which it reads up to the one for "gossip".
-// A process that hasn't printed these within Patience is killed.
+// AwaitStartup reads what a coordinator or a worker prints when it starts, and stores it in StartupValues. That is
+// either one JSON object, or lines of the form "key value", which it reads up to the one for "gossip". A process that
+// hasn't printed these within HangTimeout is killed.
 func (p *Process) AwaitStartup() error {
 	defer time.AfterFunc(HangTimeout, p.Kill).Stop()
 	for p.StartupValues["gossip"] == "" {

@@ -19,11 +19,11 @@ func Skip(t testing.TB) {
 	}
 }
 
-// UsesLargeSizes reports whether tests should use their large sizes. It is false with -short, which CI and the race detector
-// use. The most expensive long tests are skipped altogether unless Full is true.
+// UsesLargeSizes reports whether tests should use their large sizes. It is false with -short, which CI and the race
+// detector use. The most expensive long tests are skipped altogether unless UsesLargeSizes is true.
 func UsesLargeSizes() bool { return Enabled() && !testing.Short() }
 
-// Size returns the large size if Full is true, and otherwise the small one.
+// Size returns the large size if UsesLargeSizes is true, and otherwise the small one.
 func Size[T any](small, large T) T {
 	if UsesLargeSizes() {
 		return large

@@ -16,19 +16,21 @@ var updateScripts = flag.Bool("update", false, "rewrite the responses in the scr
 // LineHandler handles a script's line and returns the responses.
 type LineHandler func(line string) []string
 
-// Run plays each of testdata/*.txt with a new player, and compares the responses with those in the
+// Run runs each of testdata/*.txt with a new handler, and compares the responses with those in the
 // script. Each response's line starts with prefix.
 func Run(t *testing.T, prefix string, newHandler func(*testing.T) LineHandler) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
 	}
+
 	for _, path := range files {
 		t.Run(strings.TrimSuffix(filepath.Base(path), ".txt"), func(t *testing.T) {
 			script, err := os.ReadFile(path)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			handle := newHandler(t)
 			got := &strings.Builder{}
 			defer func() {
@@ -36,6 +38,7 @@ func Run(t *testing.T, prefix string, newHandler func(*testing.T) LineHandler) {
 					t.Logf("got:\n%s", got)
 				}
 			}()
+
 			for line := range strings.Lines(string(script)) {
 				line = strings.TrimSpace(line)
 				if strings.HasPrefix(line, ">") {
@@ -48,6 +51,7 @@ func Run(t *testing.T, prefix string, newHandler func(*testing.T) LineHandler) {
 					}
 				}
 			}
+
 			if *updateScripts {
 				if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
 					t.Fatal(err)

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// An autoscaler resizes the cluster every 30 seconds, to the size that Ledger.WantedSlotsAndWorkers returns. The size must be
-// stable after two steps, and the job must finish by its deadline.
+// An autoscaler resizes the cluster every 30 seconds, to the size that Ledger.WantedSlotsAndWorkers returns. The size
+// must be stable after two steps, and the job must finish by its deadline.
 func TestAutoscaling_WantedSlotsConverge(t *testing.T) {
 	const end, step = 6 * time.Minute, time.Minute / 2
 	for seed := range longtest.Size[uint64](1, 3) {
@@ -29,6 +29,7 @@ func TestAutoscaling_WantedSlotsConverge(t *testing.T) {
 				k.start()
 			}
 		}
+
 		grow()
 		w.startAll()
 		w.faultsEnabled = false
@@ -51,6 +52,7 @@ func TestAutoscaling_WantedSlotsConverge(t *testing.T) {
 				grow()
 			}
 		}
+
 		if w.checker.violation != nil || !w.isQuiescent() {
 			t.Fatalf("seed %d: the job is not done in time (%v): %v", seed, w.checker.violation, history)
 		}

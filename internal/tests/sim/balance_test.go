@@ -39,6 +39,7 @@ func (s callScenario) run(t *testing.T) (took time.Duration, batches, calls int)
 	for _, k := range w.workers {
 		k.slots, k.speedFactor = 4, 1
 	}
+
 	stage := &workpb.StagePlan{
 		Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Requires: []string{universalFunction}, PrefixLimit: s.rowLimit,
 		Calls: &workpb.CallTraits{MayStop: true, Positions: 1, Shared: s.sharedConcurrency > 0},
@@ -49,6 +50,7 @@ func (s callScenario) run(t *testing.T) (took time.Duration, batches, calls int)
 		calls: callsDef{slowRecords: s.slowRecords, badRecords: s.badRecords, fixedCostPerBatch: s.perBatch, failedRecords: map[int]bool{}},
 		plan:  &workpb.Plan{Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_BYTES, Extent: int64(s.recordCount)}}, Stages: []*workpb.StagePlan{stage}},
 	}
+
 	d.computeCumulativeCounts()
 	w.clients = []*client{{w: w, def: d}}
 	w.startAll()
@@ -57,6 +59,7 @@ func (s callScenario) run(t *testing.T) (took time.Duration, batches, calls int)
 	if !w.runUntil(15*time.Minute, over) || w.checker.violation != nil || w.checker.jobs[1].hasSucceeded != (s.badRecords == nil) {
 		t.Fatalf("the job has not ended as it should after %v (fault: %v)", w.now, w.checker.violation)
 	}
+
 	for _, r := range w.checker.attemptsByJob[1] {
 		if r.Stage == 1 {
 			batches, calls = batches+1, calls+int(r.To-r.From)

@@ -22,6 +22,7 @@ func loadPlantedBugs(t *testing.T) (list []plantedBug) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n")[1:] {
 		lines := strings.Split(block, "\n")
 		b := plantedBug{name: lines[0], file: filepath.Join("../../..", lines[1])}
@@ -47,14 +48,17 @@ func (b *plantedBug) writeOverlay(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	source = trailingComment.ReplaceAll(source, []byte("$1"))
 	if n := strings.Count(string(source), b.originalText); n != 1 {
 		t.Fatalf("%s has the lines to replace %d times, want once: update testdata/bugs.txt", b.file, n)
 	}
+
 	from, err := filepath.Abs(b.file)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	dir := t.TempDir()
 	to, overlay := filepath.Join(dir, filepath.Base(b.file)), filepath.Join(dir, "overlay.json")
 	list, err := json.Marshal(map[string]map[string]string{"Replace": {from: to}})
@@ -70,14 +74,15 @@ func (b *plantedBug) writeOverlay(t *testing.T) string {
 	return overlay
 }
 
-// TestPlantedBugs_AreFoundByChecker tests the checker. With -planted, the checker must find each deliberate bug within 300 seeds.
-// Without the flag, the test checks only that each bug's edit still applies to the source.
+// TestPlantedBugs_AreFoundByChecker tests the checker. With -planted, the checker must find each deliberate bug within
+// 300 seeds. Without the flag, the test checks only that each bug's edit still applies to the source.
 func TestPlantedBugs_AreFoundByChecker(t *testing.T) {
 	if *plantedBugFilter != "" {
 		if out, err := runSeeds(); err != nil {
 			t.Fatalf("the seeds fail without a planted bug, so they would seem to find every bug: %v\n%s", err, out)
 		}
 	}
+
 	tried := 0
 	for _, b := range loadPlantedBugs(t) {
 		t.Run(b.name, func(t *testing.T) {
@@ -93,6 +98,7 @@ func TestPlantedBugs_AreFoundByChecker(t *testing.T) {
 			t.Logf("%s", strings.Split(string(out), "\n")[1])
 		})
 	}
+
 	if *plantedBugFilter != "" && tried == 0 {
 		t.Errorf("no bug in testdata/bugs.txt has %q in its name", *plantedBugFilter)
 	}

@@ -21,6 +21,18 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// This file is the checker's entry point for the log. The simulated store passes it every entry that becomes durable:
+//
+//  1. checkLogEntry verifies the entry's number, and applies its facts to the checker's own copy of the state.
+//  2. checkFact updates the model of the fact's job, and checks the fact against that model.
+//  3. checkRangeDone checks that no range is done twice, and that its output derives from the accepted inputs.
+//  4. checkJobEnd checks that the job's data, its limits or its user justify the way in which it has ended.
+//
+// Simulated outputs contain no records. An output is a list of chunks, each of which names its attempt and carries a
+// hash of that attempt's input, so the checker can detect the use of an output that the log never accepted.
+//
+// Stages are numbered from 1, because stage 0 is planning, so stage n is at index n-1 of a plan and of a jobModel.
+
 // checker is an independent, simple model. It reads the log in the store and knows the data, but
 // none of the ledger's rules.
 type checker struct {
@@ -44,7 +56,7 @@ type checker struct {
 	gpuMaskByFence       map[model.Fence]uint64
 	preemptedLeases      map[model.Fence]bool              // leases that were revoked at a time when preemption was allowed
 	unackedOutcomes      map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
-	inputChunksByAttempt map[uint64][][]outputChunk        // by attempt ID: the pieces that each read of the stage has received
+	inputChunksByAttempt map[uint64][][]outputChunk        // by attempt ID: the chunks that each read of the stage has received
 
 	failedItemByFence map[model.Fence]failedItem
 }
@@ -58,7 +70,7 @@ type jobModel struct {
 	// file.
 	splitPoints       map[model.Position]bool
 	hasEnded          bool
-	hasSucceeded      bool // it succeeded
+	hasSucceeded      bool
 	elapsed           time.Duration
 	stagesBeforeRetry []stageModel // the stages as they were before a retry of dead letters
 	// suspendedRetry is the state that a failed retry of dead letters has left. It is set only if the next retry
@@ -91,8 +103,8 @@ type attemptRecord struct {
 	model.Range
 	fence            model.Fence
 	kind             model.LeaseKind
-	outcomeClass     model.OutcomeClass     // the outcome's class; ClassExpired until the outcome is known
-	bytesRead        int64                  // bytes read
+	outcomeClass     model.OutcomeClass // the outcome's class; ClassExpired until the outcome is known
+	bytesRead        int64
 	postponedRetry   *workpb.PostponedRetry // the retry that it leaves to a later attempt
 	hasHangingRecord bool                   // its range has a record that hangs
 	startedAt        simTime
@@ -110,8 +122,8 @@ type stageModel struct {
 	isInputGrowing        bool     // the previous stage may still add input records
 	completedRounds       uint32   // the rounds that the stage has completed
 	rangesDoneBeforeRetry int      // how many ranges were done before the job's last retry
-	// hasReopenedRanges means that a retry has reopened ranges that were dead-lettered. These ranges still count as finished
-	// batches.
+	// hasReopenedRanges means that a retry has reopened ranges that were dead-lettered. These ranges still count as
+	// finished batches.
 	hasReopenedRanges bool
 }
 
@@ -125,21 +137,25 @@ type doneRange struct {
 
 func newChecker(w *world) *checker {
 	return &checker{
-		w:                  w,
-		durableState:       state.New(),
-		expectedSnapshots:  map[consensus.EntryNumber][]byte{},
-		jobs:               map[model.JobID]*jobModel{},
-		attemptsByJob:      map[model.JobID][]*attemptRecord{},
-		shuffleMissesByJob: map[model.JobID]int{},
-		waitingSinceByJob:  map[model.JobID]time.Duration{},
-		deliveredLeases:    map[model.Fence]bool{}, unackedOutcomes: map[session.Fence]*workpb.Outcome{}, inputChunksByAttempt: map[uint64][][]outputChunk{},
-		grantsByFence: map[model.Fence]grantRecord{}, gpuMaskByFence: map[model.Fence]uint64{}, preemptedLeases: map[model.Fence]bool{},
-		knownWorkers:      map[model.WorkerID]bool{},
-		failedItemByFence: map[model.Fence]failedItem{},
+		w:                    w,
+		durableState:         state.New(),
+		expectedSnapshots:    map[consensus.EntryNumber][]byte{},
+		jobs:                 map[model.JobID]*jobModel{},
+		attemptsByJob:        map[model.JobID][]*attemptRecord{},
+		shuffleMissesByJob:   map[model.JobID]int{},
+		waitingSinceByJob:    map[model.JobID]time.Duration{},
+		deliveredLeases:      map[model.Fence]bool{},
+		unackedOutcomes:      map[session.Fence]*workpb.Outcome{},
+		inputChunksByAttempt: map[uint64][][]outputChunk{},
+		grantsByFence:        map[model.Fence]grantRecord{},
+		gpuMaskByFence:       map[model.Fence]uint64{},
+		preemptedLeases:      map[model.Fence]bool{},
+		knownWorkers:         map[model.WorkerID]bool{},
+		failedItemByFence:    map[model.Fence]failedItem{},
 	}
 }
 
-// reportViolation records the first fault.
+// reportViolation records the first violation.
 func (ck *checker) reportViolation(format string, args ...any) {
 	if ck.violation == nil {
 		ck.violation = fmt.Errorf("after %v: "+format, append([]any{ck.w.now}, args...)...)
@@ -160,6 +176,7 @@ func (ck *checker) checkLogEntry(n consensus.EntryNumber, data []byte) {
 	case n != ck.lastEntryNumber+1:
 		ck.reportViolation("entry %d is written after entry %d", n, ck.lastEntryNumber)
 	}
+
 	ck.lastEntryNumber = n
 	ck.logEntries = append(ck.logEntries, data)
 	if e.Kind == consensus.KindTermStart {
@@ -168,13 +185,15 @@ func (ck *checker) checkLogEntry(n consensus.EntryNumber, data []byte) {
 		ck.w.announceLeader(e)
 		return
 	}
+
 	ck.w.recordEvent("entry", uint64(n), uint64(len(e.Facts)))
 	for _, data := range e.Facts {
 		if f := decodeAndApplyFact(ck, ck.durableState, data); ck.violation == nil {
 			ck.checkFact(f)
 		}
 	}
-	// Skip this check after a fault, because the model has then skipped facts.
+
+	// Skip this check after a violation, because the model has then skipped facts.
 	if ck.violation == nil {
 		ck.checkSpecsAndFileListsKept()
 	}
@@ -199,6 +218,7 @@ func (ck *checker) checkLeaderState(c *coordinator) {
 	}
 }
 
+// checkFact updates the model for a fact that has just been applied to durableState, and checks the fact.
 func (ck *checker) checkFact(f state.Fact) {
 	ck.w.recordEvent(reflect.TypeOf(f).Elem().Name())
 	id := jobIDOfFact(f)
@@ -206,6 +226,7 @@ func (ck *checker) checkFact(f state.Fact) {
 		ck.jobs[id].expiresAt = job.EndedAt.Add(cmp.Or(job.Settings.Retention.AsDuration(), ck.w.params.ledger.JobRetention))
 		ck.jobs[id].failureNotes = job.Failure.GetReasonNotes()
 	}
+
 	switch f := f.(type) {
 	case *facts.WorkerJoined:
 		ck.knownWorkers[model.WorkerID(f.Worker)] = true
@@ -253,6 +274,7 @@ func (ck *checker) checkFact(f state.Fact) {
 		ck.checkJobEnd(id)
 	case *facts.JobForgotten:
 		switch j, pruned := ck.jobs[id], len(ck.jobs) > ck.w.params.ledger.MaxEndedJobs; {
+		// A job may be forgotten early if its client has removed it, or if too many jobs have ended.
 		case pruned || j.isRemovalRequested:
 		case model.Time(f.At) < j.expiresAt:
 			ck.reportViolation("job %d is forgotten before its keep time is over", id)
@@ -271,13 +293,18 @@ func (ck *checker) checkJobReopened(id model.JobID, f *facts.JobReopened) {
 	if f.DiscardFailedRetry {
 		ck.jobs[id].suspendedRetry = nil
 	}
+
 	ck.reopenJobModel(ck.jobs[id], job.ProgressBeforeRetry != nil && job.ResultStageIndex() == 0)
 	ck.jobs[id].propagatePipelineRecords()
 	for i, t := range ck.jobs[id].stages {
 		ck.jobs[id].stages[i].rangesDoneBeforeRetry = len(t.doneRanges)
 	}
+
+	// Crashes and attempts from before the retry can't justify another failure.
 	ck.jobs[id].blamedCrashCount = 0
-	ck.attemptsByJob[id] = slices.DeleteFunc(ck.attemptsByJob[id], func(r *attemptRecord) bool { return r.fence.RequiredFacts < ck.durableState.FactCount })
+	ck.attemptsByJob[id] = slices.DeleteFunc(ck.attemptsByJob[id], func(r *attemptRecord) bool {
+		return r.fence.RequiredFacts < ck.durableState.FactCount
+	})
 }
 
 // rollBackRetry undoes a retry of dead letters.
@@ -286,7 +313,7 @@ func (j *jobModel) rollBackRetry() {
 	j.plan = j.planBeforeRetry
 }
 
-// checkKnownWorkers checks the state's list of workers. Comparing replicas can't find a fault here,
+// checkKnownWorkers checks the state's list of workers. Comparing replicas can't find a bug here,
 // because all of them apply facts with the same code.
 func (ck *checker) checkKnownWorkers() {
 	if want := slices.Sorted(maps.Keys(ck.knownWorkers)); !slices.Equal(ck.durableState.KnownWorkers, want) {
@@ -307,6 +334,8 @@ func (ck *checker) checkRangeDone(j *jobModel, f *facts.RangeDone) {
 	}
 	ck.checkRepeatedRecordCount(j, f)
 	ck.checkWorkerLocalOutput(j, f)
+
+	// A merge must reproduce the accepted outputs of its range, and finishes no new range.
 	t, chunks := &j.stages[r.Stage-1], ck.mustReadChunks(f.Output)
 	if f.Kind == model.KindMerge {
 		if model.HasKeySortedOutput(j.plan.Stages[r.Stage-1]) {
@@ -317,12 +346,16 @@ func (ck *checker) checkRangeDone(j *jobModel, f *facts.RangeDone) {
 		}
 		return
 	}
+
+	// Unless its records were dead-lettered, a batch with an output must produce one chunk, from the expected input.
 	if f.Kind == model.KindDeadLetter {
 		ck.checkDeadLettered(j, r, chunks)
 	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED &&
 		(len(chunks) != 1 || !ck.hasExpectedInput(j, r, chunks[0])) {
 		ck.reportViolation("%v was not computed from the winning inputs: %+v", r, chunks)
 	}
+
+	// Find the first done range that ends after r.From. No other can be the first to overlap r.
 	i, _ := slices.BinarySearchFunc(t.doneRanges, r.From, func(x doneRange, at model.Position) int { return int(x.to - at - 1) })
 	if i < len(t.doneRanges) && t.doneRanges[i].from < r.To {
 		ck.reportViolation("%v is done twice: it overlaps [%d,%d)", r, t.doneRanges[i].from, t.doneRanges[i].to)
@@ -330,6 +363,8 @@ func (ck *checker) checkRangeDone(j *jobModel, f *facts.RangeDone) {
 	t.doneRanges = slices.Insert(t.doneRanges, i, doneRange{r.From, r.To, chunks, f.Output.GetRecords(), f.Kind == model.KindDeadLetter})
 	ck.checkStageOrder(j, r)
 	j.propagatePipelineRecords()
+
+	// The range may also change the job's shape: it can start a round, replace later stages, or end its stage early.
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
 	case model.RepeatStep(j.plan.Stages[r.Stage-1]) != nil:
 		if ck.tryStartNextRound(j, f) {
@@ -345,18 +380,21 @@ func (ck *checker) checkRangeDone(j *jobModel, f *facts.RangeDone) {
 	default:
 		ck.checkCounters(j, r.Job)
 	}
+
 	if t.isComplete() {
 		j.setNextStageInput(r.Stage)
 		ck.checkStageEnd(j, r)
 	}
 }
 
-// checkDeadLettered checks that dead-lettered records are flawed, or have used all their attempts.
+// checkDeadLettered checks that dead-lettered records are poison records, or have used all their attempts.
 func (ck *checker) checkDeadLettered(j *jobModel, r model.Range, chunks []outputChunk) {
 	from, to := ck.recordRange(j, r.Stage, r.From, r.To)
 	if to-from == 1 && j.def.calls.failedRecords[from] && len(chunks) == 0 {
 		return
 	}
+
+	// A batch without a poison record must be down to a single record, which has failed twice if it may be retried.
 	failures := maxAttemptsAtAnyPosition(slices.DeleteFunc(slices.Clone(ck.pruneAndListAttempts(r.Job)), func(x *attemptRecord) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
 	}), model.KindProcess, isFailedAttempt)
@@ -369,12 +407,12 @@ func (ck *checker) checkDeadLettered(j *jobModel, r model.Range, chunks []output
 	}
 }
 
-// checkRetriedAfterOutage checks a good record that is dead-lettered. If no batch succeeded while the record was failing, an
-// outage may be the cause. The record must then get another attempt after the next batch succeeds. Successes are
-// ignored once the lease that dead-letters the record has started, because under a LIMIT the later batches wait for
-// that lease.
+// checkRetriedAfterOutage checks a good record that is dead-lettered. If no batch succeeded while the record was
+// failing, an outage may be the cause. The record must then get another attempt after the next batch succeeds.
+// Successes are ignored once the lease that dead-letters the record has started, because under a LIMIT the later
+// batches wait for that lease.
 func (ck *checker) checkRetriedAfterOutage(r model.Range) {
-	// The leader learns of an outcome late, by at most this delay.
+	// Find the period in which the record was failing. The leader learns of each outcome late, by at most delay.
 	attempts := ck.pruneAndListAttempts(r.Job)
 	delay := ck.w.params.maxNetworkLatency
 	first := ck.w.now
@@ -395,9 +433,11 @@ func (ck *checker) checkRetriedAfterOutage(r model.Range) {
 			first = min(first, x.startedAt)
 		}
 	}
+
 	succeeded := func(from, to simTime) bool {
 		return slices.ContainsFunc(attempts, func(x *attemptRecord) bool {
-			return x.Stage == r.Stage && x.kind == model.KindProcess && model.IsSuccess(x.outcomeClass) && from <= x.endedAt && x.endedAt <= to
+			return x.Stage == r.Stage && x.kind == model.KindProcess && model.IsSuccess(x.outcomeClass) &&
+				from <= x.endedAt && x.endedAt <= to
 		})
 	}
 	if !succeeded(first-delay, last+delay) && succeeded(last+delay, deadLettered) {
@@ -426,7 +466,9 @@ func (j *jobModel) fileAt(at model.Position) (*workpb.Fragment, int64) {
 	return nil, 0
 }
 
-// isValidBatchBoundary reports whether a position of a scanning stage may be the boundary of a batch.
+// isValidBatchBoundary reports whether a batch of a scanning stage may begin or end at a position. That is always so at
+// the start of a file, where a failed batch was split, and where calls may stop early. Elsewhere, the file must be
+// divisible, and the position must be one of its split points unless it can be split anywhere.
 func (j *jobModel) isValidBatchBoundary(stage int, at model.Position) bool {
 	start, _ := scanPositionRange(j.plan, stage)
 	at += start
@@ -439,17 +481,22 @@ func (j *jobModel) isValidBatchBoundary(stage int, at model.Position) bool {
 	return !f.Whole && !cut.GetWholeFiles() && (anywhere || slices.Contains(f.Cuts, offset))
 }
 
-// hasExpectedInput reports whether a piece was computed from the right input for its range.
+// hasExpectedInput reports whether a chunk was computed from the right input for its range.
 func (ck *checker) hasExpectedInput(j *jobModel, r model.Range, chunk outputChunk) bool {
 	if hasRecordInput(j.plan, r.Stage) {
 		from, to := ck.recordRange(j, r.Stage, r.From, r.To)
-		return chunk.InputHash == hashUint64s(j.stages[r.Stage-1].inputRecordHashes[from:to]...) && int(chunk.From) == from && int(chunk.To) == to
+		return chunk.InputHash == hashUint64s(j.stages[r.Stage-1].inputRecordHashes[from:to]...) &&
+			int(chunk.From) == from && int(chunk.To) == to
 	}
+
 	wantHash := j.expectedInputHash(r.Stage)
 	if !isScanStage(j.plan, r.Stage) {
 		return chunk.InputHash == wantHash && model.Position(chunk.From) == r.From && model.Position(chunk.To) == r.To
 	}
+
 	from, to := ck.recordRange(j, r.Stage, r.From, r.To)
+	// A stream's batch continues from the previous batch's checkpoint, and its first batch may continue from a
+	// checkpoint of the job that it replaces.
 	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
 		wantHash = hashChunks(j.stages[0].outputsInRange(r.From-1, r.From))
 	}
@@ -474,6 +521,7 @@ func (ck *checker) checkJobEnd(id model.JobID) {
 	if j.hasEnded || !job.Phase.HasEnded() {
 		return
 	}
+
 	j.hasEnded = true
 	j.hasSucceeded = job.Phase == state.PhaseDone
 	j.elapsed = job.EndedAt.Sub(job.SubmittedAt)
@@ -482,6 +530,7 @@ func (ck *checker) checkJobEnd(id model.JobID) {
 	if !j.hasSucceeded && ck.endedWithContinuationPeer(job) {
 		return
 	}
+
 	switch job.Phase {
 	case state.PhaseDone:
 		for i := range j.stages {
@@ -490,7 +539,9 @@ func (ck *checker) checkJobEnd(id model.JobID) {
 			}
 		}
 	case state.PhaseFailed:
-		if class := job.Failure.Class; class != model.ClassInputMissing && class != model.ClassIneligible && !ck.isJobFailureJustified(j, job) {
+		// checkJobIsUnrunnable has already checked the failures for missing input and ineligible workers.
+		if class := job.Failure.Class; class != model.ClassInputMissing && class != model.ClassIneligible &&
+			!ck.isJobFailureJustified(j, job) {
 			ck.reportViolation("job %d fails for no reason: %+v", id, job.Failure)
 		}
 	case state.PhaseCancelled:
@@ -520,10 +571,12 @@ func (ck *checker) isJobFailureJustified(j *jobModel, job *state.Job) bool {
 		return j.blamedCrashCount >= 3
 	}
 	if job.Failure.Class == model.ClassDiskFull && ck.w.inProcessWorker != nil {
-		// `run` fails instead of waiting for room. checkJobIsUnrunnable has already checked that no other host has
-		// room.
+		// `run` fails instead of waiting for disk space. checkJobIsUnrunnable has already checked that no other host
+		// has any.
 		return true
 	}
+
+	// Count the bad records of the whole job (bad) and of the failed stage (badInStage).
 	bad := d.cumulativeSkips[len(d.cumulativeSkips)-1] + len(d.poisonRecords)
 	stage := int(job.Failure.Range.GetStage())
 	records := d.recordCount
@@ -532,18 +585,24 @@ func (ck *checker) isJobFailureJustified(j *jobModel, job *state.Job) bool {
 	if isScanStage(job.Plan, stage) {
 		start, end := scanPositionRange(j.plan, stage)
 		from, to := ck.w.sourceRecordRange(start, end)
-		elsewhere := slices.DeleteFunc(slices.Clone(d.poisonRecords), func(f poisonRecord) bool { return from <= f.recordIndex && f.recordIndex < to })
+		elsewhere := slices.DeleteFunc(slices.Clone(d.poisonRecords), func(f poisonRecord) bool {
+			return from <= f.recordIndex && f.recordIndex < to
+		})
 		cutPolicy = job.Plan.Stages[stage-1].Cut
 		records = to - from
 		badInStage = d.cumulativeSkips[to] - d.cumulativeSkips[from] + len(d.poisonRecords) - len(elsewhere)
 	}
-	if (len(d.poisonRecords) > 0 || d.maxRecordsInMemory > 0) && (cutPolicy.GetRule() == workpb.CutRule_CUT_RULE_ONE || cutPolicy.GetSeen() && job.BadRecordLimit().AllowsNone()) {
+	if (len(d.poisonRecords) > 0 || d.maxRecordsInMemory > 0) &&
+		(cutPolicy.GetRule() == workpb.CutRule_CUT_RULE_ONE || cutPolicy.GetSeen() && job.BadRecordLimit().AllowsNone()) {
 		// The job's batches can't be split, so the failing record can't be isolated.
 		return true
 	}
+
 	switch {
+	// An input was deleted while the job needed it, which is never justified.
 	case job.Failure.Detail.GetMessage() == "gone":
 		return false
+	// A type mismatch is final only if the job can't restart with wider types.
 	case job.Failure.Detail.GetMessage() == "misfit" && job.Failure.Reason == ledger.ReasonFailedPermanently:
 		return j.streamsRowsToClient(stage) || j.stagesBeforeRetry != nil
 	case j.exceededInputLimit && job.Failure.Class == model.ClassFatal:
@@ -552,21 +611,32 @@ func (ck *checker) isJobFailureJustified(j *jobModel, job *state.Job) bool {
 		return true
 	case s.Limits.GetDeadline() != nil && job.EndedAt >= job.SubmittedAt.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
-	case uint64(bad+d.maxFailedCallCount()) > job.BadRecordLimit().AllowedCount(float64(d.recordCount)), ck.callsJustifyJobFailure(j, job):
+	// The job has more bad records than it allows.
+	case uint64(bad+d.maxFailedCallCount()) > job.BadRecordLimit().AllowedCount(float64(d.recordCount)),
+		ck.callsJustifyJobFailure(j, job):
 		return true
 	case badInStage+d.maxFailedCallCount() >= records, // no batch of the stage can succeed
 		job.Failure.Class == model.ClassExpired && ck.w.processFailureCount >= int(ck.w.params.ledger.MaxConsecutiveLosses):
 		return true
 	}
+
+	// The remaining reasons depend on the job's attempts.
 	runs := ck.pruneAndListAttempts(job.ID)
-	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *attemptRecord) bool { return r.outcomeClass == model.ClassKilledTime }) {
+	if j.stages == nil && len(runs) >= 2 &&
+		slices.ContainsFunc(runs, func(r *attemptRecord) bool { return r.outcomeClass == model.ClassKilledTime }) {
 		return true // planning timed out
 	}
-	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *attemptRecord) bool { return !isFailedAttempt(r.outcomeClass) }); positionsMapToRecords(j.plan, stage) &&
-		len(j.stages[stage-1].doneRanges) <= j.stages[stage-1].rangesDoneBeforeRetry && len(failed) > ck.w.params.ledger.BreakerFailureThreshold {
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *attemptRecord) bool {
+		return !isFailedAttempt(r.outcomeClass)
+	}); positionsMapToRecords(j.plan, stage) &&
+		len(j.stages[stage-1].doneRanges) <= j.stages[stage-1].rangesDoneBeforeRetry &&
+		len(failed) > ck.w.params.ledger.BreakerFailureThreshold {
 		return true // many attempts failed, and none succeeded
 	}
-	return max(maxAttemptsAtAnyPosition(runs, model.KindProcess, isFailedAttempt), maxAttemptsAtAnyPosition(runs, model.KindMerge, isFailedAttempt)) >= ck.maxAttempts(job.ID) ||
+
+	// Otherwise a batch must have used all its attempts, or the job its retry budget.
+	return max(maxAttemptsAtAnyPosition(runs, model.KindProcess, isFailedAttempt),
+		maxAttemptsAtAnyPosition(runs, model.KindMerge, isFailedAttempt)) >= ck.maxAttempts(job.ID) ||
 		s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
 }
 
@@ -577,12 +647,14 @@ func (j *jobModel) streamsRowsToClient(stage int) bool {
 
 // pruneAndListAttempts returns a job's attempts, except for attempts whose facts were lost in a failover.
 func (ck *checker) pruneAndListAttempts(job model.JobID) []*attemptRecord {
-	ck.attemptsByJob[job] = slices.DeleteFunc(ck.attemptsByJob[job], func(r *attemptRecord) bool { return ck.isLeaseVoidedByFailover(r.fence) })
+	ck.attemptsByJob[job] = slices.DeleteFunc(ck.attemptsByJob[job], func(r *attemptRecord) bool {
+		return ck.isLeaseVoidedByFailover(r.fence)
+	})
 	return ck.attemptsByJob[job]
 }
 
-// isLeaseVoidedByFailover reports whether a failover has invalidated a lease. This happens if the lease depends on facts that were
-// not durable when a later term began.
+// isLeaseVoidedByFailover reports whether a failover has invalidated a lease. This happens if the lease depends on
+// facts that were not durable when a later term began.
 func (ck *checker) isLeaseVoidedByFailover(f model.Fence) bool {
 	return slices.ContainsFunc(ck.termStarts, func(t state.TermStart) bool { return t.Number > f.Term && t.FactsBefore < f.RequiredFacts })
 }
@@ -593,8 +665,8 @@ func isFailedAttempt(c model.OutcomeClass) bool {
 		c != model.ClassExpired && c != model.ClassCrashed
 }
 
-// maxAttemptsAtAnyPosition counts, for each position, the attempts whose class satisfies the function ended. It returns the highest
-// count.
+// maxAttemptsAtAnyPosition returns the largest number of attempts that cover a single position, among those whose
+// outcome satisfies countsClass. It counts merges if kind is KindMerge, and otherwise everything except merges.
 func maxAttemptsAtAnyPosition(attempts []*attemptRecord, kind model.LeaseKind, countsClass func(model.OutcomeClass) bool) (maxCount int) {
 	type edge struct {
 		stage, by int
@@ -606,6 +678,8 @@ func maxAttemptsAtAnyPosition(attempts []*attemptRecord, kind model.LeaseKind, c
 			edges = append(edges, edge{r.Stage, 1, r.From}, edge{r.Stage, -1, r.To})
 		}
 	}
+
+	// Sweep over the starts (+1) and ends (-1) of the ranges. Ends sort first, so adjacent ranges don't overlap.
 	slices.SortFunc(edges, func(a, b edge) int {
 		return cmp.Or(cmp.Compare(a.stage, b.stage), cmp.Compare(a.at, b.at), cmp.Compare(a.by, b.by))
 	})

@@ -12,10 +12,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file has the checker's rules for stages of calls.
+// This file checks the stages that call the user's code for each record. Because calls may have side effects, the rules
+// are mostly about repetition: a successful call may run again only if a fault, a preemption or the job's own settings
+// justify it. The other rules cover failed invocations of programs, and leases that share a slot.
 
-// forbidsRepeatedCalls reports whether a job must never repeat a successful call. This holds if neither the world's faults
-// nor the job's data and settings justify a repeat.
+// forbidsRepeatedCalls reports whether a job must never repeat a successful call. This holds if the world's faults
+// can't interrupt an attempt, the job's data makes no attempt fail, and the job doesn't speculate.
 func (ck *checker) forbidsRepeatedCalls(d *jobDef) bool {
 	p := &ck.w.params
 	isUninterrupted := p.hasSingleFaultKind && !p.hasOnlyServiceOutages || p.hasOnlyDataFaults && ck.w.processFailureCount == 0
@@ -72,6 +74,9 @@ func (ck *checker) callsJustifyJobFailure(j *jobModel, job *state.Job) bool {
 	if job.Failure.Class == model.ClassUnavailable {
 		return strings.HasPrefix(job.Failure.Detail.GetMessage(), "by chance")
 	}
+
+	// Otherwise the failed calls must exceed the limit on bad records, or no call of the stage may have succeeded. The
+	// stages of a pipeline share a fractional limit, so there any failed call is accepted as the reason.
 	t := &j.stages[stage-1]
 	succeeded := func(x doneRange) bool {
 		from, to := ck.recordRange(j, stage, x.from, x.to)
@@ -87,8 +92,9 @@ func (j *jobModel) hasInvocations() bool {
 	return slices.ContainsFunc(j.plan.Stages, func(s *workpb.StagePlan) bool { return s.Invocations != nil })
 }
 
-// checkFailedInvocations checks a job that runs programs and has no limit on bad records. Each bad record must come from
-// a failed invocation of a program. If an invocation has failed and a later stage combines the invocations' results, the job must fail.
+// checkFailedInvocations checks a job that runs programs and has no limit on bad records. Each bad record must come
+// from a failed invocation of a program. If an invocation has failed and a later stage combines the invocations'
+// results, the job must fail.
 func (ck *checker) checkFailedInvocations(j *jobModel, job *state.Job, bad int) {
 	failed := len(j.def.calls.failedRecords)
 	// Each item that keeps killing its worker ends as a failed invocation too.
@@ -111,11 +117,11 @@ type workerStage struct {
 	stage  uint32
 }
 
-// slotOwningLeases holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when the
-// leader gets its outcome.
+// slotOwningLeases holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when
+// the leader gets its outcome.
 type slotOwningLeases map[model.Fence]workerStage
 
-// applyEvent updates h for an event in which a worker reports its leases.
+// applyEvent updates the set for an event in which a worker reports its leases.
 func (h slotOwningLeases) applyEvent(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
@@ -131,8 +137,8 @@ func (h slotOwningLeases) applyEvent(e ledger.Event) {
 	}
 }
 
-// checkSlotSharingGrant checks the grant of a slot sharer, which is a lease without a slot. The same worker must have a slot owner (a
-// lease with a slot) for the same stage.
+// checkSlotSharingGrant records the grant of a lease that owns a slot, and checks the grant of one that shares a slot.
+// Sharing requires that the stage's calls allow it, and that the worker has a slot-owning lease for the same stage.
 func (ck *checker) checkSlotSharingGrant(h slotOwningLeases, g ledger.Grant, calls *workpb.CallTraits) {
 	at := workerStage{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.SharesSlot {

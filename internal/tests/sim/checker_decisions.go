@@ -15,9 +15,17 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file checks the leader's decisions, and the messages that workers receive.
+// This file checks what the log doesn't show: the leader's decisions, and their effects on the workers. It follows a
+// lease through its life:
+//
+//  1. checkDecision sees each step of the ledger, and checks that leases expire and that no worker idles needlessly.
+//  2. checkGrant checks that the job's state and limits allow a new lease.
+//  3. checkResponseToWorker checks the grant, and later the acknowledgement, when it reaches the worker.
+//  4. checkAttemptStart checks that the attempt repeats no work without a reason, and records it.
+//
+// checkFinalState runs once, after all jobs have ended.
 
-// checkDecision checks a decision.
+// checkDecision checks the facts and orders of one step of the ledger, and the state in which it leaves the workers.
 func (ck *checker) checkDecision(l *leader, d *ledger.Decision) {
 	if ck.w.setup == SetupShuffle {
 		ck.checkShuffleCopies(l, d)
@@ -39,14 +47,19 @@ func (ck *checker) checkDecision(l *leader, d *ledger.Decision) {
 			}
 		}
 	}
+
+	// Remember the possible preemptions, which justify running a batch twice.
 	for _, o := range d.Orders {
 		if r, is := o.(ledger.Revoke); is && !r.OnlyIfQueued && ck.mayPreempt(l, r.Fence) {
 			ck.preemptedLeases[r.Fence] = true
 		}
 	}
-	if (ck.w.params.hasSingleFaultKind || ck.w.params.hasOnlyDataFaults) && l.ledger.Metrics(0).FailedAttemptsByClass[model.ClassExpired] > 0 {
+	if (ck.w.params.hasSingleFaultKind || ck.w.params.hasOnlyDataFaults) &&
+		l.ledger.Metrics(0).FailedAttemptsByClass[model.ClassExpired] > 0 {
 		ck.reportViolation("%s counts an attempt as lost, but no worker has failed", l.name)
 	}
+
+	// The remaining checks visit every worker, so a large fleet runs them only at intervals.
 	if ck.w.now < l.nextWorkerCheckAt {
 		return
 	}
@@ -88,8 +101,8 @@ func (ck *checker) checkReplacedWorkerIsDead(l *leader, old *sessionConn) {
 	}
 }
 
-// markAttemptTimedOut marks a hanging attempt as timed out if the leader revokes its lease. The outcome doesn't show this,
-// because the worker reports the attempt as cancelled.
+// markAttemptTimedOut marks a hanging attempt as timed out if the leader revokes its lease. The outcome doesn't show
+// this, because the worker reports the attempt as cancelled.
 func (ck *checker) markAttemptTimedOut(failed model.Range, orders []ledger.Order) {
 	for _, r := range ck.attemptsByJob[failed.Job] {
 		revokes := func(o ledger.Order) bool { x, is := o.(ledger.Revoke); return is && x.Fence == r.fence }
@@ -119,7 +132,7 @@ func jobIDOfFact(f state.Fact) model.JobID {
 }
 
 // checkJobRestart checks that a job restarts only once, and only if its client has not received any rows. It drops
-// all of the job's work from the model, so the checker reports a fault if an old output is used later.
+// all of the job's work from the model, so the checker reports a violation if an old output is used later.
 func (ck *checker) checkJobRestart(id model.JobID, f *facts.JobRestarted) {
 	j := ck.jobs[id]
 	hasRows := j.streamsRowsToClient(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.isComplete() })) ||
@@ -132,7 +145,9 @@ func (ck *checker) checkJobRestart(id model.JobID, f *facts.JobRestarted) {
 	}
 	j.hasRestartedToWiden = j.hasRestartedToWiden || f.LostShuffleServer == ""
 	j.stages = nil
-	ck.attemptsByJob[id] = slices.DeleteFunc(ck.attemptsByJob[id], func(r *attemptRecord) bool { return r.fence.RequiredFacts < ck.durableState.FactCount })
+	ck.attemptsByJob[id] = slices.DeleteFunc(ck.attemptsByJob[id], func(r *attemptRecord) bool {
+		return r.fence.RequiredFacts < ck.durableState.FactCount
+	})
 }
 
 // checkJobIsUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
@@ -141,6 +156,7 @@ func (ck *checker) checkJobIsUnrunnable(l *leader, f *facts.JobEnded) {
 	if class != model.ClassInputMissing && class != model.ClassIneligible && class != model.ClassDiskFull {
 		return
 	}
+
 	j := l.ledger.State().Job(jobIDOfFact(f))
 	d := ck.w.jobDefForSpec(j.EncodedSpec)
 	stage := int(f.Failure.Range.GetStage())
@@ -153,6 +169,7 @@ func (ck *checker) checkJobIsUnrunnable(l *leader, f *facts.JobEnded) {
 	if j.IsInPipeline(stage) {
 		return
 	}
+
 	for _, k := range ck.w.workers {
 		if !k.setupAllowsStage(j.StagePlan(stage)) || class == model.ClassDiskFull && k.hadFullDisk {
 			continue
@@ -170,11 +187,13 @@ func (k *worker) meetsJobRequirements(d *jobDef) bool {
 	if int(d.milliGPUs) > 1000*k.gpus {
 		return false
 	}
-	return (len(d.settings.RequiredLabels) == 0 || len(k.labels) > 0) && (d.requiredProgram == "" || slices.Contains(k.processors, d.requiredProgram)) && !k.lacksLastFile(d)
+	return (len(d.settings.RequiredLabels) == 0 || len(k.labels) > 0) &&
+		(d.requiredProgram == "" || slices.Contains(k.processors, d.requiredProgram)) &&
+		!k.lacksLastFile(d)
 }
 
-// checkNoIdleWorker checks that no worker has a free slot while suitable work is waiting. The leader may also grant a busy
-// worker a lease in advance, but doesn't have to.
+// checkNoIdleWorker checks that no worker has a free slot while suitable work is waiting. The leader may also grant a
+// busy worker a lease in advance, but doesn't have to.
 func (ck *checker) checkNoIdleWorker(l *leader, workers []placement.WorkerView) {
 	busy := 0
 	details := ""
@@ -189,6 +208,7 @@ func (ck *checker) checkNoIdleWorker(l *leader, workers []placement.WorkerView) 
 			details += fmt.Sprintf("; %s: state %d, %d of %d slots taken, credit %d", k.Worker.ID, k.State, k.LeasedSlots, k.Slots, k.LeaseCredit)
 		}
 	}
+
 	for _, j := range l.ledger.State().Jobs {
 		if j.Phase.HasEnded() {
 			continue
@@ -198,6 +218,9 @@ func (ck *checker) checkNoIdleWorker(l *leader, workers []placement.WorkerView) 
 		ck.checkWaitReasonWorkerCounts(j, reasons, workers)
 		ck.checkScansRunConcurrently(l, j, reasons)
 		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.JobLeaseViews(j.ID, 1, 0)) > 0
+
+		// The reasons from LacksLabel on count the workers that can't run the job. Together with the busy workers, they
+		// must account for the whole fleet.
 		ineligible := 0
 		all := 0
 		for _, r := range reasons {
@@ -206,6 +229,7 @@ func (ck *checker) checkNoIdleWorker(l *leader, workers []placement.WorkerView) 
 				all = r.Total
 			}
 		}
+
 		lacksReason := len(reasons) == 0 && !streams
 		switch {
 		case !lacksReason && ineligible+busy >= all:
@@ -219,8 +243,8 @@ func (ck *checker) checkNoIdleWorker(l *leader, workers []placement.WorkerView) 
 	}
 }
 
-// recordWaitAndAllowGrace reports whether a job may still wait beside a free worker. After a failure or a full disk, the
-// worker's rank may have improved since its last heartbeat.
+// recordWaitAndAllowGrace reports whether a job may still wait beside a free worker. After a failure or a full disk,
+// the worker's rank may have improved since its last heartbeat.
 func (ck *checker) recordWaitAndAllowGrace(id model.JobID, workers []placement.WorkerView) bool {
 	if ck.waitingSinceByJob[id] == 0 {
 		ck.waitingSinceByJob[id] = ck.w.now
@@ -240,15 +264,19 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 		ck.checkNoRegrantInFailover(l, r)
 		ck.checkSpeculation(l, j, g)
 	}
+
 	v, _ := l.ledger.JobView(r.Job, 0)
 	w, _ := l.ledger.WorkerView(g.Worker, 0)
 	if g.Lease.Kind == model.KindExecute {
 		ck.checkExecutorGrant(l, &v)
 	}
+
 	inputs := len(g.Lease.Inputs)
 	for _, t := range g.Lease.TableOutputs {
 		inputs += len(t.Outputs)
 	}
+
+	// Find the concurrency limit that applies to the lease, and the leases that count against it.
 	calls := j.StagePlan(r.Stage).GetCalls()
 	limit := int64(j.Settings.Limits.GetConcurrency())
 	running := v.Stats.ActiveLeases
@@ -260,10 +288,12 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 	} else if limitsStepForStage(j.Settings, 1) > 0 { // stage 1 has its own limit, so don't count its leases
 		running -= int64(l.countStageLeases(model.Range{Job: r.Job, Stage: 1}))
 	}
+
 	ck.checkSlotSharingGrant(l.slotOwningLeases, g, calls)
 	if calls.GetShared() && limit == 0 && g.Lease.Kind != model.KindMerge {
 		limit = jobspec.DefaultAsyncConcurrency
 	}
+
 	switch {
 	case r.Stage > 0 && g.Lease.Timeout != nil && j.Settings.Limits.GetBatchTimeout() == nil:
 		ck.reportViolation("%v has a time limit, but its job has none", r)
@@ -278,6 +308,7 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 		ck.reportViolation("%v is to be dead-lettered, but its job allows no bad records", r)
 	case g.Lease.Kind != model.KindMerge && inputs > ck.w.params.ledger.MaxOutputsReadPerStage && !isPipelinedStage(j.Plan, r.Stage):
 		ck.reportViolation("%v reads %d outputs, want at most %d", r, inputs, ck.w.params.ledger.MaxOutputsReadPerStage)
+	// Merges and executors may cover done ranges, and a deposed leader doesn't know the latest ones.
 	case g.Lease.Kind == model.KindMerge || g.Lease.Kind == model.KindExecute || l.coordinator != ck.w.activeLeader():
 	case j.FactCountAtLastReset > ck.durableState.FactCount: // the job's restart is not in the log yet, so the log's done ranges are stale
 	case ck.durableState.ReasonResultIsObsolete(g.Lease.Kind, r) == "the batch is done":
@@ -300,18 +331,23 @@ func (ck *checker) checkResponseToWorker(k *worker, r session.CoordinatorRespons
 		}
 		ck.deliveredLeases[m.Fence] = true
 	}
+
 	for _, a := range r.Acks {
+		// An accepted result must be durable before it is acknowledged, in which case the log considers it obsolete.
+		// Merges, bisections and leases from before the job's last reset are exempt.
 		o := ck.unackedOutcomes[a.Fence]
 		hasResults := o != nil && o.Kind != model.KindExecute && (o.EarlyStop == nil || o.EarlyStop.Position > o.Range.From)
-		if hasResults && !a.WasRefused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect && ck.durableState.ReasonResultIsObsolete(o.Kind, model.RangeFromProto(o.Range)) == "" && o.Fence.RequiredFacts >= ck.durableState.Job(model.JobID(o.Range.Job)).FactCountAtLastReset {
+		if hasResults && !a.WasRefused && model.IsSuccess(o.Class) && o.Kind != model.KindMerge && o.Kind != model.KindBisect &&
+			ck.durableState.ReasonResultIsObsolete(o.Kind, model.RangeFromProto(o.Range)) == "" &&
+			o.Fence.RequiredFacts >= ck.durableState.Job(model.JobID(o.Range.Job)).FactCountAtLastReset {
 			ck.reportViolation("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(ck.unackedOutcomes, a.Fence)
 	}
 }
 
-// checkAttemptStart records the start of an attempt. It checks that a commit starts only when its inputs are in the log.
-// In a steady world (see worldParams.hasSingleFaultKind), it also checks that only merges and preempted batches run twice, no
+// checkAttemptStart records the start of an attempt. It checks that a commit starts only when its inputs are in the
+// log. In a world with a single kind of fault, it also checks that only merges and preempted batches run twice, no
 // matter how often the leader changes.
 func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 	// Don't record an executor's lease. It isn't an attempt at a batch, so its failure can't justify the job's
@@ -320,6 +356,7 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 		a.checkerRecord = &attemptRecord{}
 		return
 	}
+
 	n := a.Range.Stage
 	job := a.Range.Job
 	logged := ck.durableState.Job(job)
@@ -329,6 +366,8 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 		(j == nil || !j.hasEnded && !predatesReset && (len(j.stages) < n || !j.stages[n-2].isComplete())) {
 		ck.reportViolation("%s commits the result of job %d before it is in the log", k.name, job)
 	}
+
+	// repeatsWorkOf reports whether this attempt repeats work of the earlier attempt r.
 	repeatsWorkOf := func(r *attemptRecord) bool {
 		// The earlier attempt failed because the replaced job's checkpoint was gone.
 		gone := logged != nil && logged.Settings.ReplacedJob != 0 && r.From == 0 && r.outcomeClass == model.ClassRetryable
@@ -344,10 +383,12 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 		isExcused := ck.preemptedLeases[r.fence] || r.missedShuffleServer || lastCall
 		return repeatsWorkOf(r) && !isExcused && !ck.isDueRetry(a, r)
 	}
-	mustRunOnce := ck.w.params.hasSingleFaultKind && !ck.w.params.hasOnlyServiceOutages && a.def.alwaysSucceeds() || a.callTraits() != nil && ck.forbidsRepeatedCalls(a.def)
+	mustRunOnce := ck.w.params.hasSingleFaultKind && !ck.w.params.hasOnlyServiceOutages && a.def.alwaysSucceeds() ||
+		a.callTraits() != nil && ck.forbidsRepeatedCalls(a.def)
 	if mustRunOnce && a.Kind != model.KindDeadLetter && slices.ContainsFunc(ck.pruneAndListAttempts(job), needless) {
 		ck.reportViolation("%v runs twice", a.Range)
 	}
+
 	// rerun reports whether this attempt repeats r, which has started since the job's last retry or restart. Any
 	// leader may have granted r.
 	rerun := func(r *attemptRecord) bool {
@@ -359,6 +400,8 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 		slices.ContainsFunc(ck.pruneAndListAttempts(job), rerun) {
 		ck.reportViolation("%v runs twice in a job without retries", a.Range)
 	}
+
+	// Record the attempt. It counts as expired until its outcome is known.
 	poison := a.firstPoisonRecord(ck.w)
 	a.checkerRecord = &attemptRecord{
 		Range: a.Range, fence: a.Fence, kind: a.Kind, outcomeClass: model.ClassExpired,
@@ -376,7 +419,8 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 
 // alwaysSucceeds reports whether every attempt at a job succeeds.
 func (d *jobDef) alwaysSucceeds() bool {
-	return d.randomFailureRate == 0 && d.typeMismatchRecord == 0 && d.maxRecordsInMemory == 0 && len(d.poisonRecords) == 0 && !d.areFailuresFixed && d.badRecordsPerThousand == 0 && d.workerGroupLackingFile == 0 && d.requiredProgram == ""
+	return d.randomFailureRate == 0 && d.typeMismatchRecord == 0 && d.maxRecordsInMemory == 0 && len(d.poisonRecords) == 0 &&
+		!d.areFailuresFixed && d.badRecordsPerThousand == 0 && d.workerGroupLackingFile == 0 && d.requiredProgram == ""
 }
 
 // forbidsRetries reports whether the job has a program or a function, and no retries.
@@ -386,10 +430,11 @@ func (d *jobDef) runsUserCode() bool {
 	return slices.ContainsFunc(d.plan.Stages, func(s *workpb.StagePlan) bool { return len(s.Requires) > 0 })
 }
 
-// checkMissingInput is called when an attempt finds its input deleted. It reports a fault unless the attempt is
+// checkMissingInput is called when an attempt finds its input deleted. It reports a violation unless the attempt is
 // obsolete.
 func (ck *checker) checkMissingInput(a *attempt, object string) {
-	if j := ck.jobs[a.Range.Job]; j != nil && !j.hasEnded && a.Fence.Term == ck.durableState.CurrentTerm() && !ck.isLeaseVoidedByFailover(a.Fence) && ck.durableState.ReasonResultIsObsolete(a.Kind, a.Range) == "" &&
+	if j := ck.jobs[a.Range.Job]; j != nil && !j.hasEnded && a.Fence.Term == ck.durableState.CurrentTerm() &&
+		!ck.isLeaseVoidedByFailover(a.Fence) && ck.durableState.ReasonResultIsObsolete(a.Kind, a.Range) == "" &&
 		a.Fence.RequiredFacts >= ck.durableState.Job(a.Range.Job).FactCountAtLastReset {
 		ck.reportViolation("%s is deleted, but %v needs it", object, a.Range)
 	}

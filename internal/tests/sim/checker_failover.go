@@ -34,7 +34,7 @@ func newFailoverInheritance(s *state.State, c ledger.Config, at model.Time) fail
 	}
 }
 
-// applyEvent updates h for the events that end the wait for a worker.
+// applyEvent stops awaiting a worker that has attached, or that gossip reports as dead or departed.
 func (h *failoverInheritance) applyEvent(e ledger.Event) {
 	var found model.WorkerID
 	switch e := e.(type) {
@@ -57,8 +57,8 @@ func (ck *checker) checkWaitForReconnects(l *leader, j *state.Job, reasons []pla
 	}
 }
 
-// checkNoRegrantInFailover checks that a range is not leased again while a worker of the previous leader still processes it
-// and has yet to attach.
+// checkNoRegrantInFailover checks that a range is not leased again while a worker of the previous leader still
+// processes it and has yet to attach.
 func (ck *checker) checkNoRegrantInFailover(l *leader, r model.Range) {
 	if l.ledger.Now() >= l.inheritance.reconnectDeadline {
 		return
@@ -69,10 +69,13 @@ func (ck *checker) checkNoRegrantInFailover(l *leader, r model.Range) {
 		return sameStage && o.From < r.To && r.From < o.To
 	}
 	adopted := func(x placement.LeaseView) bool { return overlaps(x.Range) && x.Age > 0 }
+
 	// The leader knows of a running lease for this range, so the new grant is speculative, which is allowed.
 	if slices.ContainsFunc(l.ledger.JobLeaseViews(r.Job, math.MaxInt, 0), adopted) {
 		return
 	}
+
+	// Look for a still valid lease of an earlier term on the workers that the leader is waiting for.
 	runsIt := func(a *attempt) bool {
 		if a.Kind != model.KindProcess || !overlaps(a.Range) || a.Fence.Term >= l.term {
 			return false

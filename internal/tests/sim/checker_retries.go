@@ -17,8 +17,8 @@ import (
 // to each item, and has no notion of ranks, exclusion or cooldowns.
 //
 // Each leader has its own model, because a failure that never reaches a leader cannot use up a retry. The upper limits
-// on starts and on waiting apply in every world. The attempts that an item is owed are checked only in calm worlds,
-// where the model sees every failure.
+// on starts and on waiting apply in every world. The attempts that an item is owed are checked only in worlds without
+// random faults, where the model sees every failure.
 
 // These are the documented limits. They are repeated here so that a change to the ledger's constants is noticed.
 const (
@@ -76,6 +76,7 @@ func (ck *checker) checkRetryPolicy(l *leader, e ledger.Event, d *ledger.Decisio
 	}
 }
 
+// ensureRetryModel returns the job's model, and starts a new one if the job has been retried or restarted.
 func (l *leader) ensureRetryModel(j *state.Job) *retryModel {
 	if m := l.retryModelsByJob[j.ID]; m == nil || m.factCountAtLastReset != j.FactCountAtLastReset {
 		def := l.w.jobDefForSpec(j.EncodedSpec)
@@ -115,6 +116,8 @@ func (m *retryModel) recordEndedLeases(e ledger.Event, d *ledger.Decision) {
 			continue
 		}
 		delete(m.grantedRanges, x.Fence)
+
+		// A lost lease counts against each item that it still covered. Any other end interrupts the series of losses.
 		isLost := slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
 			lost, is := o.(ledger.ReportLostBatch)
 			return is && lost.Job == m.job.ID && lost.Batch == x.Batch
@@ -127,6 +130,7 @@ func (m *retryModel) recordEndedLeases(e ledger.Event, d *ledger.Decision) {
 				item.consecutiveWorkerLosses = 0
 			}
 		}
+
 		// A lease may expire in the step that delivers its outcome, which then comes too late to count.
 		for _, o := range reported.Outcomes {
 			if model.FenceFromProto(o.Fence) == x.Fence && !isLost {
@@ -136,6 +140,7 @@ func (m *retryModel) recordEndedLeases(e ledger.Event, d *ledger.Decision) {
 	}
 }
 
+// recordOutcome counts a reported failure against its host and, if a single item has caused it, against that item.
 func (m *retryModel) recordOutcome(host string, o *workpb.Outcome) {
 	if o.Failure == nil && o.EarlyStop.GetFailure() == nil {
 		return
@@ -144,10 +149,12 @@ func (m *retryModel) recordOutcome(host string, o *workpb.Outcome) {
 	if o.Class == model.ClassDoneWithSkips { // no batch has failed, so none waits
 		return
 	}
+
 	m.firstFailureAt = cmp.Or(m.firstFailureAt, m.w.now)
 	if !o.Failure.GetFailedInvocation() && o.EarlyStop.GetFailure() == nil {
 		return
 	}
+
 	failed := m.w.checker.failedItemByFence[model.FenceFromProto(o.Fence)]
 	item := &m.items[failed.recordIndex]
 	item.failureCount += failed.startCount
@@ -157,13 +164,16 @@ func (m *retryModel) recordOutcome(host string, o *workpb.Outcome) {
 		item.failedHosts = append(item.failedHosts, host)
 	}
 	item.isOwedExtraAttempt = m.reasonItemMayNotStart(item) == "" && m.hasHealthyHost()
-	// The extra attempt is a single call, unless it repeats a whole batch.
+
+	// An item gets its first start, its retries and one extra attempt. The extra attempt is a single call, unless it
+	// repeats a whole batch.
 	if limit := m.maxRetries() + 2; item.failureCount > limit && m.def.itemKind != unstoppableBatch {
 		m.w.checker.reportViolation("item %d of job %d has failed %d times, want at most %d", failed.recordIndex, m.job.ID, item.failureCount, limit)
 	}
 }
 
-// hasHealthyHost reports whether a calm world has a ready worker on whose host nothing of the job has failed.
+// hasHealthyHost reports whether a world without random faults has a ready worker on whose host nothing of the job has
+// failed.
 func (m *retryModel) hasHealthyHost() bool {
 	return m.w.params.hasNoFaultPeriod() && slices.ContainsFunc(m.leader.ledger.WorkerViews(0), func(k placement.WorkerView) bool {
 		return k.IsReady() && !k.IsDiskFull && !m.hostsWithFailures[k.Host]
@@ -202,7 +212,8 @@ func (m *retryModel) checkGrant(g ledger.Grant) {
 			if rule := m.reasonItemMayNotStart(item); rule != "" {
 				m.w.checker.reportViolation("item %d of job %d starts again, but %s: %+v", n, r.Job, rule, *item)
 			}
-			if slices.Equal(item.failedHosts, []string{m.w.hostOfWorker(g.Worker)}) && m.w.now < item.firstFailedAt+maxWaitForHealthyHost && m.hasHealthyHost() {
+			if slices.Equal(item.failedHosts, []string{m.w.hostOfWorker(g.Worker)}) &&
+				m.w.now < item.firstFailedAt+maxWaitForHealthyHost && m.hasHealthyHost() {
 				m.w.checker.reportViolation("item %d of job %d returns to %s without waiting for a healthy host: %+v", n, r.Job, g.Worker, *item)
 			}
 		case model.KindDeadLetter:
@@ -214,8 +225,8 @@ func (m *retryModel) checkGrant(g ledger.Grant) {
 	}
 }
 
-// checkNoOverdueRetry checks that no failed item waits beside an idle worker for longer than the policy allows. It tolerates
-// one more lease period, because the end of a wait takes effect only at a heartbeat.
+// checkNoOverdueRetry checks that no failed item waits beside an idle worker for longer than the policy allows. It
+// tolerates one more lease period, because the end of a wait takes effect only at a heartbeat.
 func (m *retryModel) checkNoOverdueRetry() {
 	n := m.findOverdueItem()
 	awaitsPool := len(m.leader.ledger.Pools()) > 0 && m.w.now < m.firstFailureAt+maxWaitForPoolWorker
@@ -230,7 +241,8 @@ func (m *retryModel) checkNoOverdueRetry() {
 	}
 }
 
-// findOverdueItem returns an item that failed more than maxWaitForHealthyHost ago and is neither done nor leased, or -1.
+// findOverdueItem returns an item that failed more than maxWaitForHealthyHost ago and is neither done nor leased, or
+// -1.
 func (m *retryModel) findOverdueItem() int {
 	for n, item := range m.items {
 		if item.failureCount == 0 || m.w.now < item.lastFailedAt+maxWaitForHealthyHost {
@@ -245,8 +257,8 @@ func (m *retryModel) findOverdueItem() int {
 	return -1
 }
 
-// hasNeedlesslyIdleWorker reports whether a worker is idle although no busy host is worth waiting for. A host with room justifies
-// no wait, because the item would then be running there.
+// hasNeedlesslyIdleWorker reports whether a worker is idle although no busy host is worth waiting for. A host with a
+// free slot justifies no wait, because the item would then be running there.
 func (m *retryModel) hasNeedlesslyIdleWorker() bool {
 	// Full disks and the job's concurrency limit have their own rules.
 	wasFull := func(k *worker) bool {
@@ -256,6 +268,7 @@ func (m *retryModel) hasNeedlesslyIdleWorker() bool {
 	if slices.ContainsFunc(m.w.workers, wasFull) || limit > 0 && len(m.leases) >= limit {
 		return false
 	}
+
 	workers := m.leader.ledger.WorkerViews(0)
 	return slices.ContainsFunc(workers, func(idle placement.WorkerView) bool {
 		worksOnStage := func(k placement.WorkerView) bool {

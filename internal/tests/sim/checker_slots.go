@@ -9,8 +9,8 @@ import (
 // This file checks that a slot is held, reserved or preempted only for work that can then start. It can't see the
 // ledger's reservations, so it infers them from the slots that stay free.
 
-// maxLargeBatchWait is how long a large batch may wait if no item is longer than longItemDuration. It allows the reservation to
-// move twice.
+// maxLargeBatchWait is how long a large batch may wait if no item is longer than longItemDuration. It allows the
+// reservation to move twice.
 const maxLargeBatchWait = 5 * longItemDuration
 
 func (j *slotJob) needsManySlotsOrGPU() bool { return j.isPlanned && (j.cpus > 1 || j.gpus > 0) }
@@ -50,7 +50,8 @@ func countMatches[T any](list []T, matches func(T) bool) (n int) {
 	return n
 }
 
-// hasUnreservedCapacity reports whether more of the selected workers have room for a job than other jobs may reserve.
+// hasUnreservedCapacity reports whether more of the selected workers have capacity for a job than other jobs may
+// reserve.
 func (s *slotWorld) hasUnreservedCapacity(j *slotJob, selects func(*slotWorker) bool) bool {
 	withRoom := countMatches(s.fleet, func(k *slotWorker) bool { return selects(k) && k.hasCapacityFor(j, s.now) })
 	return withRoom > countMatches(s.jobs, func(other *slotJob) bool { return other != j && other.mayReserveWorker() })
@@ -90,8 +91,8 @@ func (s *slotWorld) checkJobSlotCount(j *slotJob) {
 	}
 }
 
-// checkRateLimitedJobSlots checks that a job has at most one slot more than its longest calls need, and that it doesn't waste
-// its rate while slots are free.
+// checkRateLimitedJobSlots checks that a job has at most one slot more than its longest calls need, and that it doesn't
+// waste its rate while slots are free. For example, calls of 10 s at one call every 3 s need four slots.
 func (s *slotWorld) checkRateLimitedJobSlots(j *slotJob, couldGrow bool) {
 	interval := callIntervalByRateLimit[j.rateLimit]
 	if needed := int(j.maxItemDuration/interval) + 1; j.leaseCount > needed+1 {
@@ -120,7 +121,8 @@ func (s *slotWorld) checkStalledReservations(j *slotJob) {
 	}
 }
 
-// checkStarvation checks that a user's only job starts behind any number of short items, and one job's long ones.
+// checkStarvation checks that a large batch doesn't wait longer than maxLargeBatchWait. The limit applies only if the
+// user has no other job, no other job has unbounded items, and at most one has long items.
 func (s *slotWorld) checkStarvation(j *slotJob) {
 	if !j.mayReserveWorker() || s.now-j.lastLeaseEndedAt <= maxLargeBatchWait {
 		return

@@ -10,7 +10,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file checks which stages of a job run at the same time.
+// This file checks which stages of a job run at the same time. A stage must wait for the stages that it reads. In
+// addition, the last stage waits for all others, and a stage that replans, commits or runs the user's code never
+// overlaps with another, except in a pipeline. Conversely, independent scans must not wait for each other.
 
 // completePrefixLength counts the stages before the first incomplete one.
 func (j *jobModel) completePrefixLength() (n int) {
@@ -53,8 +55,8 @@ func (ck *checker) checkStageOrder(j *jobModel, r model.Range) {
 	}
 }
 
-// checkScansRunConcurrently checks that independent scans run at the same time. If a job waits only for its running leases,
-// each scan that can already run must have a lease.
+// checkScansRunConcurrently checks that independent scans run at the same time. If a job waits only for its running
+// leases, each scan that can already run must have a lease.
 func (ck *checker) checkScansRunConcurrently(l *leader, j *state.Job, reasons []placement.Reason) {
 	if len(reasons) == 0 || reasons[0].Kind != placement.AllBatchesLeased || !j.Stages[0].IsComplete() {
 		return

@@ -10,9 +10,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file is the checker's model of a plan's stages, and of their inputs.
+// This file is the checker's model of a plan's stages, and of their inputs. A stage is a range of positions that done
+// ranges gradually cover. The positions are offsets in the input files for a scan, records for a stage that reads the
+// scan's records, and partitions otherwise.
+//
+// The model changes its shape when a job is planned or replanned (replaceStagesAfter), reaches a LIMIT
+// (truncateAtLimit) or is retried (reopenJobModel). From the accepted outputs, it predicts each later stage's input
+// (expectedInputHash) and the job's counters (checkCounters).
 
-// recordPlan records a job's stages.
+// recordPlan starts the model of a job's stages from its plan. In a retry of dead letters, the model keeps its stages
+// and its files, because the retry reads the same input.
 func (ck *checker) recordPlan(j *jobModel, f *facts.RangeDone) {
 	if j.stagesBeforeRetry != nil {
 		again := model.ShallowCopy(f.Plan)
@@ -21,6 +28,7 @@ func (ck *checker) recordPlan(j *jobModel, f *facts.RangeDone) {
 		j.plan = again
 		return
 	}
+
 	if uniquePlanID(f.Plan)>>32 != uint64(j.def.clientIndex) {
 		ck.reportViolation("job %d has another job's plan", f.Range.Job)
 	}
@@ -51,7 +59,7 @@ func (j *jobModel) replaceStagesAfter(n int, tail []*workpb.StagePlan) {
 }
 
 // setNextStageInput is called when a stage ends. If the next stage's positions are this stage's output records,
-// setNextStageInput sets the next stage's input and width.
+// setNextStageInput sets the next stage's input and number of positions.
 func (j *jobModel) setNextStageInput(stage int) {
 	if hasRecordInput(j.plan, stage+1) && !isPipelinedStage(j.plan, stage+1) && j.stages[stage].positionCount > 0 {
 		j.stages[stage].inputRecordHashes = j.def.outputRecordHashes(j.acceptedOutputsForRead(j.plan.Stages[stage].Reads[0]))
@@ -85,8 +93,8 @@ func (s *stageModel) isComplete() bool {
 	return at == s.positionCount && !s.isInputGrowing
 }
 
-// truncateAtLimit looks for a prefix of done ranges that has enough records for the LIMIT. If it finds such a prefix, it
-// drops the later ranges and returns true.
+// truncateAtLimit looks for a prefix of done ranges that has enough records for the LIMIT. If it finds such a prefix,
+// it drops the later ranges and returns true.
 func (s *stageModel) truncateAtLimit(limit int64) bool {
 	at := model.Position(0)
 	records := int64(0)
@@ -95,6 +103,7 @@ func (s *stageModel) truncateAtLimit(limit int64) bool {
 		at = s.doneRanges[i].to
 		records += s.doneRanges[i].outputRecordCount
 	}
+
 	if records >= limit {
 		s.doneRanges = s.doneRanges[:i]
 		s.positionCount = at
@@ -119,14 +128,16 @@ func (j *jobModel) isSendingResult() bool {
 	return last > 0 && j.completePrefixLength() == last && model.SendsResultToSink(j.plan.Stages[last])
 }
 
-// reopenJobModel updates the model for a retried job. It marks the dead-lettered ranges as not done, and resets the stages
-// that depend on other stages.
+// reopenJobModel updates the model for a retried job. It marks the dead-lettered ranges as not done, and resets the
+// stages that depend on other stages. committed means that the job has already committed the results of its good
+// records.
 func (ck *checker) reopenJobModel(j *jobModel, committed bool) {
 	j.hasEnded = false
 	noInvocationSucceeded := note.NoInvocationSucceeded.FindIn(j.failureNotes) != nil
 	lacksInvocations := noInvocationSucceeded || note.InvocationsMissing.FindIn(j.failureNotes) != nil
 	isIncremental := j.def.settings.Identity.GetIncremental()
 	switch {
+	// An earlier retry has failed, and this one continues from its progress.
 	case j.suspendedRetry != nil:
 		ck.w.recordEvent("continued retry")
 		retry := j.suspendedRetry
@@ -137,6 +148,7 @@ func (ck *checker) reopenJobModel(j *jobModel, committed bool) {
 		if isIncremental || !slices.ContainsFunc(j.stages, stageModel.hasDeadLettered) {
 			return
 		}
+	// The job has succeeded with dead letters. Save its state, to which a failed retry rolls back.
 	case j.hasSucceeded:
 		j.stagesBeforeRetry = j.stages
 		j.planBeforeRetry = j.plan
@@ -159,8 +171,8 @@ func (ck *checker) reopenJobModel(j *jobModel, committed bool) {
 	ck.reopenDeadLetteredRanges(j, committed)
 }
 
-// reopenDeadLetteredRanges resets a job's stages for a retry of its dead-lettered ranges. It keeps the other ranges of the stages whose
-// input is unchanged.
+// reopenDeadLetteredRanges resets a job's stages for a retry of its dead-lettered ranges. It keeps the other ranges of
+// the stages whose input is unchanged.
 func (ck *checker) reopenDeadLetteredRanges(j *jobModel, committed bool) {
 	old := j.stages
 	beforeCommit := 0
@@ -169,6 +181,7 @@ func (ck *checker) reopenDeadLetteredRanges(j *jobModel, committed bool) {
 			beforeCommit++
 		}
 	}
+
 	j.replaceStagesAfter(0, j.def.plan.Stages)
 	for i, s := range j.plan.Stages {
 		if s.Replans {
@@ -185,11 +198,13 @@ func (ck *checker) reopenDeadLetteredRanges(j *jobModel, committed bool) {
 		} else if !isScanStage(j.plan, i+1) || len(s.Reads) > 0 {
 			continue
 		}
+
 		t := stageModel{
 			positionCount:     old[i].positionCount,
 			inputRecordHashes: old[i].inputRecordHashes,
 			doneRanges:        slices.DeleteFunc(slices.Clone(old[i].doneRanges), func(x doneRange) bool { return x.isDeadLettered }),
 		}
+
 		t.hasReopenedRanges = old[i].hasReopenedRanges || old[i].hasDeadLettered()
 		for n := range t.doneRanges {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
@@ -211,8 +226,8 @@ func (j *jobModel) acceptedOutputsForRead(r *workpb.StageRead) (list []outputChu
 	return list
 }
 
-// maxOutputsReadByStage returns the largest number of outputs that one stage reads, among the stages that can run now. It
-// counts the outputs as they were written, before any were joined or merged.
+// maxOutputsReadByStage returns the largest number of outputs that one stage reads, among the stages that can run now.
+// It counts the outputs as they were written, before any were joined or merged.
 func (j *jobModel) maxOutputsReadByStage() (maxCount int) {
 	for i := range j.stages {
 		if j.stages[i].isComplete() || j.firstBlockingStage(i+1) > 0 {
@@ -227,8 +242,8 @@ func (j *jobModel) maxOutputsReadByStage() (maxCount int) {
 	return maxCount
 }
 
-// expectedInputHash returns the expected hash of the input of any attempt at a stage. The hash leaves out the input that
-// differs between batches: files and forwarded outputs.
+// expectedInputHash returns the expected hash of the input of any attempt at a stage. The hash leaves out the input
+// that differs between batches: files and forwarded outputs.
 func (j *jobModel) expectedInputHash(stage int) uint64 {
 	h := stageHash(j.plan, stage)
 	for _, r := range stageReads(j.plan, stage) {
@@ -258,6 +273,8 @@ func (ck *checker) checkStageEnd(j *jobModel, r model.Range) {
 			ck.reportViolation("stage %d of job %d got the forwarded outputs %v, want %v", r.Stage, r.Job, got, want)
 		}
 	}
+
+	// An output is still needed if it is the result, or if a stage after the complete prefix reads it.
 	needed := map[int]bool{len(j.stages): true}
 	front := j.completePrefixLength()
 	for n := front + 1; n <= len(j.stages); n++ {
@@ -267,6 +284,7 @@ func (ck *checker) checkStageEnd(j *jobModel, r model.Range) {
 			}
 		}
 	}
+
 	job := ck.durableState.Job(r.Job)
 	for n, g := range job.Stages[:front+1] {
 		forRetry := positionsMapToRecords(j.plan, n) && (!job.BadRecordLimit().AllowsNone() || j.hasInvocations())
@@ -299,6 +317,7 @@ func (ck *checker) checkCounters(j *jobModel, id model.JobID) {
 		if canEndByLimit(j.plan, i+1) {
 			return
 		}
+
 		var in, out, skipped int
 		for _, x := range t.doneRanges {
 			from, to := ck.recordRange(j, i+1, x.from, x.to)
@@ -315,6 +334,7 @@ func (ck *checker) checkCounters(j *jobModel, id model.JobID) {
 				skipped += j.def.cumulativeSkips[to] - j.def.cumulativeSkips[from]
 			}
 		}
+
 		if sum := job.Stages[i+1].Counters; sum.GetRecordsIn() != int64(in) ||
 			sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
 			ck.reportViolation("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
@@ -322,6 +342,7 @@ func (ck *checker) checkCounters(j *jobModel, id model.JobID) {
 		bad += skipped
 		read += in
 	}
+
 	if deadLetters := job.DeadLetters.DonePrefixRecords - int64(job.RetriedDeadLetters.PositionCount); deadLetters != int64(bad) {
 		ck.reportViolation("job %d has %d dead letters, want %d", id, deadLetters, bad)
 	}
@@ -329,6 +350,7 @@ func (ck *checker) checkCounters(j *jobModel, id model.JobID) {
 		ck.checkFailedInvocations(j, job, bad)
 		return
 	}
+
 	// A limit that is a share of all records can be checked only when the job is done.
 	known := job.BadRecordLimit().MaxFraction == 0 || job.Phase == state.PhaseDone
 	if limit := job.BadRecordLimit().AllowedCount(float64(read)); known && uint64(bad) > limit {

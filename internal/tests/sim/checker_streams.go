@@ -12,7 +12,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 )
 
-// This file checks a stream's results, and the leases of its driver and its executors.
+// This file checks streams, which jobs_streams.go simulates. The sink must receive each record once and in order, and a
+// window may close only when it has all its records. The ledger must grant a driver no more executors than it wants,
+// and must let the driver keep its slot when one of its leases ends at a checkpoint and the next begins.
 
 // streamSink is the model of a stream's sink. It also tracks the state of the current driver's bundles.
 type streamSink struct {
@@ -37,8 +39,8 @@ func (ck *checker) checkBundleNotRunTwice(driver *streamDriver, name queue.Entry
 	driver.sink.runningBundles[name] = true
 }
 
-// checkBundleCommit checks that each record is written once and in order. It also checks that the committed answer is
-// the first answer that arrived for the bundle.
+// checkBundleCommit checks that each record is written once and in order. It also checks that the committed result is
+// the first result that arrived for the bundle.
 func (ck *checker) checkBundleCommit(s *streamSink, name queue.EntryID, got *bundleResult) {
 	ck.w.recordEvent("bundle")
 	switch {
@@ -86,7 +88,7 @@ func (ck *checker) checkExecutorGrant(l *leader, v *placement.JobView) {
 	}
 }
 
-// checkStreamLeases checks that no lease outlasts its job. The parameter earlier lists the drivers' leases before
+// checkStreamLeases checks that no lease outlasts its job. earlier lists the drivers' leases before
 // the decision. If one of these drivers has just reached a checkpoint, its next lease must go to the same worker.
 func (ck *checker) checkStreamLeases(l *leader, earlier []placement.LeaseView, e ledger.Event, d *ledger.Decision) {
 	if len(earlier) == 0 {
@@ -96,6 +98,7 @@ func (ck *checker) checkStreamLeases(l *leader, earlier []placement.LeaseView, e
 	for _, k := range l.ledger.WorkerViews(0) {
 		held += k.LeaseCount
 	}
+
 	if live := l.ledger.Metrics(0).LeasedBatches; held != live {
 		ck.reportViolation("the workers have %d leases, but the live jobs have %d", held, live)
 	}
@@ -131,7 +134,9 @@ func (ck *checker) mustDriverKeepSlot(l *leader, j *state.Job, x placement.Lease
 	}
 	k, _ := l.ledger.WorkerView(x.Worker, 0)
 	available := k.IsReady() && k.ScheduledShutdownAt == 0
-	// others counts the user's other leases.
+
+	// A job of higher priority or a replacement may take the slot. So may another user, but only if this user has other
+	// leases and may therefore exceed a fair share or a quota.
 	shared := ck.w.params.ledger.SlotQuotasByUser != nil
 	others := 0
 	for _, other := range l.ledger.State().Jobs {

@@ -16,7 +16,7 @@ import (
 var useFullSizeChurn = flag.Bool("full-churn", false, "run TestChurn_JobsFinishWithLittleWastedWork with 1,000 workers, which takes minutes")
 
 const (
-	churnSlotsPerWorker    = 2   // the slots of each worker
+	churnSlotsPerWorker    = 2
 	maxWastedSlotTimeShare = 0.1 // the largest share of a job's slot time that may be wasted
 
 	// joinBlockBytes is the size of a block of a join's input, and of the block's output. It stands for 64 MiB, so all
@@ -29,7 +29,7 @@ const (
 // replace them.
 type churnWorld struct {
 	*world
-	workerCount         int // the number of workers
+	workerCount         int
 	machineLossInterval time.Duration
 	lostMachineCount    int
 	lostAtByAttempt     map[*attemptRecord]simTime // for each attempt that was running on a lost machine, the time of the loss
@@ -42,10 +42,12 @@ func newChurnWorld() *churnWorld {
 		c.workerCount = 1000
 		c.machineLossInterval = 90 * time.Second
 	}
+
 	c.params = worldParams{
 		ledger: ledger.DefaultConfig(), positionsPerRecord: 1, objectOutputChance: 1, maxNetworkLatency: time.Millisecond, maxStoreLatency: 20 * time.Millisecond,
 		bytesBetweenSnapshots: 1 << 20, faultsEndAt: 1000 * time.Hour, workerCheckInterval: 10 * time.Second,
 	}
+
 	// Heartbeats are most of the simulation's cost. Fewer of them only make the leader notice a loss later.
 	c.params.ledger.Fleet.HeartbeatInterval = 10 * time.Second
 	c.params.ledger.Fleet.LeaseDuration = 30 * time.Second
@@ -64,8 +66,8 @@ func (c *churnWorld) addWorker() *worker {
 	return k
 }
 
-// loseMachinesPeriodically takes a random machine away for good, and starts a new one a minute later. It repeats this until the
-// job has ended.
+// loseMachinesPeriodically takes a random machine away for good, and starts a new one a minute later. It repeats this
+// until the job has ended.
 func (c *churnWorld) loseMachinesPeriodically() {
 	if c.clients[0].isFinished {
 		return
@@ -75,6 +77,7 @@ func (c *churnWorld) loseMachinesPeriodically() {
 	for _, a := range k.attempts {
 		c.lostAtByAttempt[a.checkerRecord] = c.now
 	}
+
 	switch c.lostMachineCount % 3 {
 	case 0: // killed: its connection and its port close at once
 		k.stopWithSupervisor(pb.GossipState_GOSSIP_STATE_DEAD)
@@ -85,13 +88,14 @@ func (c *churnWorld) loseMachinesPeriodically() {
 	case 2: // frozen: only its heartbeats stop
 		k.freeze()
 	}
+
 	c.lostMachineCount++
 	c.scheduleAfter(time.Minute, func() { c.addWorker().start() })
 	c.scheduleAfter(c.machineLossInterval, c.loseMachinesPeriodically)
 }
 
-// defineJoinJob returns a job that scans two tables into an exchange, and joins them. On all slots, the scans take 20 minutes
-// and the join takes 40. The time of a batch varies by a fifth.
+// defineJoinJob returns a job that scans two tables into an exchange, and joins them. On all slots, the scans take 20
+// minutes and the join takes 40. The time of a batch varies by a fifth.
 func (c *churnWorld) defineJoinJob() *jobDef {
 	const blocksPerSlot = 8
 	const scanBlock, mergeBlock, joinBlock = 20 * time.Minute / blocksPerSlot, time.Second, 40 * time.Minute / blocksPerSlot
@@ -102,6 +106,7 @@ func (c *churnWorld) defineJoinJob() *jobDef {
 	for _, size := range []*int64{&s.InitialMaxBytes, &s.InitialMinBytes, &s.MaxBytes, &s.MaxExchangeBatchBytes, &s.ShuffleBlockBytes, &p.ledger.MinMultiSlotStageBytes, &p.ledger.MinMergeBytes} {
 		*size /= joinSizeDivisor
 	}
+
 	d := &jobDef{
 		settings: &facts.JobSettings{IsRestartable: true}, recordCount: c.workerCount * churnSlotsPerWorker * blocksPerSlot, plan: &workpb.Plan{},
 		outputPaddingBytes: joinBlockBytes - len(outputChunk{}.encode()),
@@ -116,6 +121,7 @@ func (c *churnWorld) defineJoinJob() *jobDef {
 		})
 		join.Reads = append(join.Reads, &workpb.StageRead{Stages: []uint32{uint32(i + 1)}, Mode: workpb.ReadMode_READ_MODE_HASH, Table: table})
 	}
+
 	d.plan.Stages = append(d.plan.Stages, join)
 	d.attemptCost = func(a *attempt) (int64, time.Duration) {
 		bytes := int64(a.Range.To - a.Range.From)
@@ -162,10 +168,12 @@ func (c *churnWorld) runJobToEnd(t *testing.T, d *jobDef) {
 	c.faultsEnabled = false
 	c.scheduleAfter(c.machineLossInterval/2, c.loseMachinesPeriodically)
 	over := c.runUntil(24*time.Hour, func() bool {
-		// The checker needs the inputs of attempts only for forwarded outputs. Those of a large join would take gigabytes.
+		// The checker needs the inputs of attempts only for forwarded outputs. Those of a large join would take
+		// gigabytes.
 		clear(c.checker.inputChunksByAttempt)
 		return c.isQuiescent()
 	})
+
 	if over {
 		c.runUntil(c.now+2*time.Minute, func() bool { return false })
 		c.checker.checkFinalState()
@@ -196,6 +204,7 @@ func (c *churnWorld) measureSlotTimes() (times slotTimeBreakdown) {
 			won[p.AttemptID] = true
 		}
 	}
+
 	// No output names the attempt that has planned the job or made a merge, so the first success of a range counts.
 	succeeded := map[model.Range]bool{}
 	for _, r := range c.checker.attemptsByJob[1] {
@@ -216,8 +225,8 @@ func (c *churnWorld) measureSlotTimes() (times slotTimeBreakdown) {
 	return times
 }
 
-// TestChurn_JobsFinishWithLittleWastedWork checks that long jobs finish exactly, and waste little work, while their machines keep being lost.
-// docs/performance.md has its figures at the full size.
+// TestChurn_JobsFinishWithLittleWastedWork checks that long jobs finish exactly, and waste little work, while their
+// machines keep being lost. docs/performance.md has its results at the full size.
 func TestChurn_JobsFinishWithLittleWastedWork(t *testing.T) {
 	for _, job := range []struct {
 		name   string

@@ -9,6 +9,10 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
+// A digest shows that a refactoring has changed no decision: scripts/sim-compare computes the digests of many seeds at
+// two revisions, and compares them. It covers the order of struct fields, the values of constants and the text of
+// messages, so a change to any of these changes the digest.
+
 // Digest simulates a world like [Run], and returns a hash of all its ledgers' decisions. The hash covers values but not
 // the names of Go types or fields, so renaming or moving code leaves it unchanged.
 func Digest(seed uint64, setup Setup) ([]byte, Outcome) {
@@ -22,11 +26,13 @@ func Digest(seed uint64, setup Setup) ([]byte, Outcome) {
 // digestEncoder writes values without any Go names or addresses.
 type digestEncoder struct {
 	out io.Writer
-	// typeNumbers numbers the types of facts and orders by their first appearance, which distinguishes two types that have
-	// the same fields.
+	// typeNumbers numbers the types of facts and orders by their first appearance, which distinguishes two types that
+	// have the same fields.
 	typeNumbers map[reflect.Type]int
 }
 
+// encode writes a value, followed by a semicolon. A zero value or an empty slice is only the semicolon, so nil and
+// empty slices have the same digest.
 func (e *digestEncoder) encode(v reflect.Value) {
 	switch kind := v.Kind(); {
 	case v.IsZero(), kind == reflect.Slice && v.Len() == 0:

@@ -27,6 +27,7 @@ func TestWriteDigests(t *testing.T) {
 		}
 		return true
 	})
+
 	if err := os.WriteFile(*digestFile, []byte(strings.Join(lines, "")), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -57,6 +58,7 @@ func TestDigest_IgnoresOnlyNames(t *testing.T) {
 	if encode(renamed{1}, renamed{2}) != original {
 		t.Error("renaming a type changes the digest")
 	}
+
 	if encode(order{1}, order{3}) == original {
 		t.Error("another value leaves the digest unchanged")
 	}

@@ -23,13 +23,14 @@ func TestFailover_RepeatsNoCall(t *testing.T) {
 		}
 		returnsFrom, retries = returnsFrom+w.eventCounts["release"], retries+w.eventCounts["postponed retry"]
 	}
+
 	if returnsFrom == 0 || retries == 0 {
 		t.Errorf("the worlds have %d releases and %d postponed retries", returnsFrom, retries)
 	}
 }
 
-// addSlowAndFlakyRecords adds many slow and flaky records to each job that must never repeat a call. It reports whether it has
-// added any.
+// addSlowAndFlakyRecords adds many slow and flaky records to each job that must never repeat a call. It reports whether
+// it has added any.
 func (w *world) addSlowAndFlakyRecords() (added bool) {
 	for _, c := range w.clients {
 		for _, s := range c.def.plan.Stages {

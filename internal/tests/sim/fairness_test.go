@@ -21,14 +21,17 @@ func TestFairShare_JobsShareByPriorityAndWeight(t *testing.T) {
 		for _, c := range w.clients {
 			c.def.totalSlotTime = 0
 		}
+
 		w.runUntil(90*time.Second, func() bool { return false })
 		if w.checker.violation != nil {
 			t.Fatalf("seed %d: %v", seed, w.checker.violation)
 		}
+
 		var all, weights float64
 		for _, c := range w.clients[1:] {
 			all, weights = all+c.def.totalSlotTime.Seconds(), weights+c.def.settings.Weight
 		}
+
 		if low := w.clients[0].def.totalSlotTime.Seconds(); low > all/100 {
 			t.Errorf("seed %d: the low-priority job got %.1f s, want at most 1%% of the others' %.1f s", seed, low, all)
 		}

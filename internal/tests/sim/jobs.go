@@ -15,6 +15,13 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
+// This file generates random jobs. A jobDef contains the plan that planning will return, and the properties of the
+// data: which records reach the output, which are skipped as bad, and which are poison records that make a whole
+// attempt fail. Workers and the checker both derive their results from it, so no real data exists.
+//
+// Functions named draw… consume the world's random numbers. Adding or reordering a draw changes the world of every
+// seed.
+
 // jobDef defines a job and its data. Records are numbered, and the definition alone determines what happens to
 // each record. A record covers worldParams.positionsPerRecord positions, and belongs to the batch in which it begins.
 type jobDef struct {
@@ -28,7 +35,8 @@ type jobDef struct {
 	itemKind itemKind
 	// isPlaceholderStream marks a stream that only occupies a slot until it is cancelled. Its driver is not simulated.
 	isPlaceholderStream bool
-	// attemptCost, if set, replaces perRecord. It returns the bytes that an attempt reads, and how long the attempt takes.
+	// attemptCost, if set, replaces timePerRecord. It returns the bytes that an attempt reads, and how long the attempt
+	// takes.
 	attemptCost func(*attempt) (int64, time.Duration)
 
 	recordCount           int
@@ -39,13 +47,14 @@ type jobDef struct {
 	poisonRecords         []poisonRecord // records that break their attempt, in order
 	typeMismatchRecord    int            // the 1-based number of a record that needs a wider type than guessed; 0 for none
 	usesRemoteService     bool           // it needs a service that has outages
-	areFailuresFixed      bool           // its flaws were fixed before a retry
+	areFailuresFixed      bool           // its poison records and failing calls were fixed before a retry
 	maxRecordsInMemory    int            // the most records that fit in memory; 0 for no limit
 	randomFailureRate     float64
 	timePerRecord         time.Duration
 	outputPaddingBytes    int    // extra bytes in each output
 	requiredProgram       string // a program that only some workers have
-	// Workers whose index modulo 4 equals hidden can't see the last file. If it is 0, all workers see it.
+	// Workers whose index modulo 4 equals workerGroupLackingFile can't see the last file. If it is 0, all workers see
+	// it.
 	workerGroupLackingFile int
 	milliGPUs              uint32 // the first stage's need for GPUs, in thousandths
 	cumulativeOutputs      []int  // cumulativeOutputs[n] is how many of the first n records pass
@@ -64,19 +73,19 @@ type poisonRecord struct {
 	kind        poisonKind
 }
 
-// poisonKind is the way in which a flawed record makes an attempt fail.
+// poisonKind is the way in which a poison record makes an attempt fail.
 type poisonKind uint8
 
 const (
 	poisonRetryable poisonKind = iota
 	poisonBadData              // fails on every worker
 	poisonHangs
-	poisonKillsWorker // poisonKillsWorker the worker's process
+	poisonKillsWorker // kills the worker's process
 	poisonOutOfMemory // runs out of memory with fewer than two slots
 	poisonKindCount
 )
 
-// firstPoisonRecordIn returns the first flaw in a range of records, or nil.
+// firstPoisonRecordIn returns the first poison record in a range of records, or nil.
 func (d *jobDef) firstPoisonRecordIn(from, to int) *poisonRecord {
 	i := sort.Search(len(d.poisonRecords), func(i int) bool { return d.poisonRecords[i].recordIndex >= from })
 	if i < len(d.poisonRecords) && d.poisonRecords[i].recordIndex < to {
@@ -85,13 +94,14 @@ func (d *jobDef) firstPoisonRecordIn(from, to int) *poisonRecord {
 	return nil
 }
 
-// drawPoisonRecords draws a job's flaws.
+// drawPoisonRecords draws up to five poison records, usually of the same kind, and returns them in order.
 func (w *world) drawPoisonRecords(records int) (list []poisonRecord) {
 	kindCount := int(poisonKindCount)
-	// Use no flaw that kills a worker, because the worker's other attempts would be lost too.
+	// Use no record that kills a worker, because the worker's other attempts would be lost too.
 	if w.params.hasSingleFaultKind {
 		kindCount = int(poisonKillsWorker)
 	}
+
 	kind := poisonKind(w.IntN(kindCount))
 	for range w.randIntOrZero(0.3, 1, 5) {
 		list = append(list, poisonRecord{w.IntN(records), kind})
@@ -106,12 +116,14 @@ func (w *world) drawPoisonRecords(records int) (list []poisonRecord) {
 // optionalProgram is a program that only some workers have.
 const optionalProgram = "command:tool"
 
-// drawJob draws a job.
+// drawJob draws the job of client n: its data, its settings, its plan, and then the features of special jobs.
 func (w *world) drawJob(n int) *jobDef {
 	d := &jobDef{
 		clientIndex: n, submissionKey: fmt.Sprint("key-", n), planOnly: w.chance(0.05),
-		recordCount: w.randInt(1, w.params.maxRecordsPerJob), inputGrowsOnReplan: w.chance(0.2), outputRecordPercent: randElement(w, []int{0, 10, 50, 100, 100}),
-		badRecordsPerThousand: w.randIntOrZero(0.2, 1, 100), maxRecordsInMemory: w.randIntOrZero(0.15, 1, 40), usesRemoteService: w.chance(0.3), workerGroupLackingFile: w.randIntOrZero(0.1, 1, 3),
+		recordCount: w.randInt(1, w.params.maxRecordsPerJob), inputGrowsOnReplan: w.chance(0.2),
+		outputRecordPercent:   randElement(w, []int{0, 10, 50, 100, 100}),
+		badRecordsPerThousand: w.randIntOrZero(0.2, 1, 100), maxRecordsInMemory: w.randIntOrZero(0.15, 1, 40),
+		usesRemoteService: w.chance(0.3), workerGroupLackingFile: w.randIntOrZero(0.1, 1, 3),
 		timePerRecord: w.randDuration(time.Millisecond, 20*time.Millisecond), outputPaddingBytes: w.params.outputPaddingBytes,
 		submitAt: w.randDuration(0, 20*time.Second),
 		cancelAt: w.randDurationOrZero(0.1, 30*time.Second),
@@ -124,6 +136,7 @@ func (w *world) drawJob(n int) *jobDef {
 	if w.chance(0.1) {
 		d.requiredProgram = optionalProgram
 	}
+
 	d.settings = w.drawSettings()
 	d.plan = &workpb.Plan{Fragments: w.drawFragments(d.recordCount), Stages: w.drawStages(d)}
 	if w.chance(0.35) {
@@ -137,6 +150,7 @@ func (w *world) drawJob(n int) *jobDef {
 	if d.hasHangingRecord() {
 		d.settings.Limits.BatchTimeout = model.DurationOrNil(w.randDuration(time.Second, 20*time.Second))
 	}
+
 	streamChance := 0.1
 	if w.params.hasSlotContention {
 		streamChance = 0.7
@@ -146,6 +160,8 @@ func (w *world) drawJob(n int) *jobDef {
 	if w.params.positionsPerRecord == 1 && w.chance(streamChance) {
 		w.convertToStream(d)
 	}
+
+	// In a world with few kinds of fault, make the job more likely to suffer from them.
 	if w.params.hasOnlyDataFaults && len(d.poisonRecords) == 0 && w.chance(0.25) {
 		d.poisonRecords = []poisonRecord{{w.IntN(d.recordCount), poisonKillsWorker}}
 	}
@@ -153,6 +169,7 @@ func (w *world) drawJob(n int) *jobDef {
 		d.usesRemoteService = true
 		d.settings.MaxAttempts = uint32(w.randInt(1, 2))
 	}
+
 	w.maybeAddLargeJobTraits(d)
 	d.maybeAddTypeMismatch()
 	w.addRateAndResourceNeeds(d)
@@ -170,8 +187,8 @@ func (d *jobDef) hasWorkerKillingRecord() bool {
 	return slices.ContainsFunc(d.poisonRecords, func(f poisonRecord) bool { return f.kind == poisonKillsWorker })
 }
 
-// maybeAddTypeMismatch turns half of the jobs without a program into pure SQL jobs. Most of these SQL jobs get a record that
-// needs a wider type.
+// maybeAddTypeMismatch turns half of the jobs without a program into pure SQL jobs. Most of these SQL jobs get a record
+// that needs a wider type.
 func (d *jobDef) maybeAddTypeMismatch() {
 	roll := hashUint64s(uint64(d.clientIndex), uint64(d.recordCount), uint64(d.timePerRecord))
 	d.settings.IsRestartable = roll%2 == 0 && d.requiredProgram == "" && !d.runsUserCode() && !d.plan.Stages[0].Cut.GetSerial()
@@ -190,14 +207,17 @@ func (w *world) convertToStream(d *jobDef) {
 	d.workerGroupLackingFile = 0
 	d.settings.Limits.BatchTimeout = nil
 	d.streamEndRecord = w.randIntOrZero(0.5, 1, d.recordCount)
+
 	// Usually make the records so slow that the stream gets executors.
 	if w.chance(0.7) {
 		d.timePerRecord = w.randDuration(100*time.Millisecond, time.Second)
 	}
+
 	d.plan = &workpb.Plan{
 		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(d.recordCount)}},
 		Stages: []*workpb.StagePlan{{
-			Name: "serial", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+			Name: "serial", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW,
+			Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
 		}},
 	}
 }
@@ -218,7 +238,8 @@ func (w *world) randDurationOrZero(p float64, longest time.Duration) time.Durati
 	return 0
 }
 
-// computeCumulativeCounts computes the running totals of passed and skipped records.
+// computeCumulativeCounts computes the running totals of output and skipped records. They cover twice the job's
+// records, because the input may grow when the job is planned again.
 func (d *jobDef) computeCumulativeCounts() {
 	d.cumulativeOutputs = make([]int, 2*d.recordCount+1)
 	d.cumulativeSkips = make([]int, 2*d.recordCount+1)
@@ -260,6 +281,7 @@ func (w *world) drawSettings() *facts.JobSettings {
 			Concurrency: uint32(w.randIntOrZero(0.2, 1, 4)),
 		},
 	}
+
 	if speculate := w.chance(0.5); w.chance(0.4) {
 		s.Speculate = &speculate
 	}
@@ -294,7 +316,10 @@ func (w *world) drawFragments(records int) (list []*workpb.Fragment) {
 
 // drawScanStage draws a stage that reads files.
 func (w *world) drawScanStage(d *jobDef) *workpb.StagePlan {
-	s := &workpb.StagePlan{Name: "scan", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Combine: combineStepIf(w.chance(0.5))}
+	s := &workpb.StagePlan{
+		Name: "scan", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW,
+		Combine: combineStepIf(w.chance(0.5)),
+	}
 	s.Cut = &workpb.CutPolicy{
 		Rule:       workpb.CutRule(w.randInt(0, 5)),
 		Size:       int64(w.randInt(1, 30)),
@@ -313,7 +338,7 @@ func (w *world) drawScanStage(d *jobDef) *workpb.StagePlan {
 	return s
 }
 
-// drawStages draws a source stage, up to three collect stages, and sometimes a commit.
+// drawStages draws a source stage, up to three stages that collect the previous one's output, and sometimes a commit.
 func (w *world) drawStages(d *jobDef) []*workpb.StagePlan {
 	first := w.drawScanStage(d)
 	if d.requiredProgram != "" && w.chance(0.5) {
@@ -325,7 +350,10 @@ func (w *world) drawStages(d *jobDef) []*workpb.StagePlan {
 	}
 	list := []*workpb.StagePlan{first}
 	for i := range w.randInt(0, 3) {
-		list = append(list, &workpb.StagePlan{Name: fmt.Sprint("then-", i), Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Combine: combineStepIf(w.chance(0.3))})
+		list = append(list, &workpb.StagePlan{
+			Name: fmt.Sprint("then-", i), Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_ARROW,
+			Combine: combineStepIf(w.chance(0.3)),
+		})
 	}
 	if w.chance(0.2) {
 		list[len(list)-1].Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
@@ -341,12 +369,15 @@ func replaceCommitWithSendStage(p *workpb.Plan) {
 	if n := len(p.Stages); p.Stages[n-1].Commits {
 		step := &workpb.Step{Processor: &workpb.Step_Commit{Commit: &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_SEND}}}
 		p.Stages[n-3].Output = workpb.OutputKind_OUTPUT_KIND_ARROW
-		p.Stages = append(p.Stages[:n-2], &workpb.StagePlan{Name: "send", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Steps: []*workpb.Step{step}, Commits: true})
+		p.Stages = append(p.Stages[:n-2], &workpb.StagePlan{
+			Name: "send", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Steps: []*workpb.Step{step}, Commits: true,
+		})
 	}
 }
 
-// buildPlanForAttempt returns the plan that a planning attempt produces. The plan has a unique name, and records whether it
-// was made with wider types.
+// buildPlanForAttempt returns the plan that a planning attempt produces. Each attempt's plan is unique, so that the
+// checker notices work that was based on a plan which the log didn't accept. The simulation borrows two fields that it
+// otherwise doesn't need: SinkMarker contains the plan's ID, and Mixed records whether its types were widened.
 func (d *jobDef) buildPlanForAttempt(w *world, attempt uint64, widened bool) *workpb.Plan {
 	p := model.ShallowCopy(d.plan)
 	if n := len(p.Fragments) - 1; d.inputGrowsOnReplan && len(p.Fragments[n].Cuts) == 0 {
@@ -362,7 +393,7 @@ func (d *jobDef) buildPlanForAttempt(w *world, attempt uint64, widened bool) *wo
 // isWidened reports whether a plan was made with wider types.
 func isWidened(p *workpb.Plan) bool { return p.Mixed }
 
-// uniquePlanID returns the unique name of a plan.
+// uniquePlanID returns a plan's ID, whose upper 32 bits are the index of the job's client.
 func uniquePlanID(p *workpb.Plan) uint64 { return parseUintOrZero(p.SinkMarker) }
 
 // parseUintOrZero parses a decimal number. It returns 0 for "".
@@ -377,7 +408,7 @@ func (w *world) sourceRecordRange(from, to model.Position) (int, int) {
 	return int((from + g - 1) / g), int((to + g - 1) / g)
 }
 
-// outputChunk is one attempt's output for a range. A merged output is a list of pieces.
+// outputChunk is one attempt's output for a range. A merged output is a list of chunks.
 type outputChunk struct {
 	InputHash    uint64 // a hash of its input: the plan, and the outputs of other stages
 	From, To     uint32 // a range of records if the stage has records, or else of positions
@@ -387,7 +418,7 @@ type outputChunk struct {
 
 const chunkHeaderBytes = 32
 
-// encode returns a piece as an output of one frame.
+// encode returns a chunk as an output of one frame.
 func (p outputChunk) encode() []byte {
 	b := make([]byte, chunkHeaderBytes+p.PaddingBytes)
 	binary.BigEndian.PutUint64(b, p.InputHash)
@@ -412,7 +443,7 @@ func decodeChunks(b []byte) (list []outputChunk) {
 	return list
 }
 
-// hashChunks hashes a list of pieces.
+// hashChunks hashes a list of chunks.
 func hashChunks(list []outputChunk) uint64 {
 	h := uint64(len(list))
 	for _, p := range list {

@@ -8,6 +8,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file generates and checks incremental jobs. Jobs that share a bookmark must run one at a time, because each
+// continues where the previous one ended. If a job has failed and is submitted again, the new job may first resume the
+// failed one. The two are then predecessor and successor, and can fail or be cancelled together.
+
 // setUpIncrementalJobs replaces the world's jobs with four incremental jobs that share one bookmark. The first three
 // have the same query, so they count as the same job.
 func (w *world) setUpIncrementalJobs() {
@@ -26,10 +30,12 @@ func (w *world) setUpIncrementalJobs() {
 	}
 }
 
-// checkBookmarkIsExclusive is called when a job has finished a range. It checks that no other job with the same bookmark is
-// running or can still be resumed.
+// checkBookmarkIsExclusive is called when a job has finished a range. It checks that no other job with the same
+// bookmark is running or can still be resumed.
 func (ck *checker) checkBookmarkIsExclusive(id model.JobID) {
 	for _, other := range ck.durableState.Jobs {
+		// A live job may only wait as this job's successor. A failed job must no longer be resumable, unless this job
+		// is merely retrying its own dead letters.
 		isRunning := !other.Phase.HasEnded() && other.Settings.ContinuedJob != uint64(id)
 		isOvertaken := other.IsResumable && other.Plan != nil && ck.jobs[id].stagesBeforeRetry == nil
 		if other.ID != id && other.IsIncremental() && (isRunning || isOvertaken) {
@@ -49,13 +55,16 @@ func (ck *checker) endedWithContinuationPeer(job *state.Job) bool {
 	return ended(ck.jobs[job.ID].continuedByJob) && job.Phase == state.PhaseCancelled
 }
 
-// reopenIncrementalJob is like checker.reopenJobModel, for the retry of an incremental job that has succeeded. Such a retry
-// must commit only the records that were dead-lettered.
+// reopenIncrementalJob is like checker.reopenJobModel, for the retry of an incremental job that has succeeded. Such a
+// retry must commit only the records that were dead-lettered.
 func (ck *checker) reopenIncrementalJob(j *jobModel) {
 	ck.w.recordEvent("retry that adds")
 	old := j.stages
 	first := 1 + slices.IndexFunc(j.stages, stageModel.hasDeadLettered)
 	j.replaceStagesAfter(0, j.def.plan.Stages)
+
+	// The stages before the first one with dead letters keep their outputs if that stage reads their records. A stage
+	// that continues keeps its good ranges, but without their outputs, which are already committed.
 	for i, t := range old {
 		continues := i < len(j.stages) && (isScanStage(j.plan, i+1) || isPipelinedStage(j.plan, i+1))
 		switch {

@@ -38,6 +38,7 @@ func (w *world) addCallStage(d *jobDef) {
 		failedRecords:         map[int]bool{},
 		fixedCostPerBatch:     w.randDurationOrZero(0.1, 300*time.Millisecond),
 	}
+
 	d.timePerRecord = randElement(w, []time.Duration{time.Microsecond, time.Millisecond, d.timePerRecord})
 	// Often remove the job's other faults, so that only its calls can fail.
 	if w.chance(0.6) {
@@ -47,6 +48,8 @@ func (w *world) addCallStage(d *jobDef) {
 		d.badRecordsPerThousand = 0
 		d.workerGroupLackingFile = 0
 	}
+
+	// The calls are made either by the scan, or by a new stage that reads the scan's records.
 	s := d.plan.Stages[0]
 	width := w.params.positionsPerRecord
 	records := d.recordCount
@@ -55,6 +58,7 @@ func (w *world) addCallStage(d *jobDef) {
 		width = 1
 		records = max(records*d.outputRecordPercent/100, 1)
 	}
+
 	if w.chance(0.8) {
 		s.Cut = &workpb.CutPolicy{}
 	}
@@ -69,9 +73,12 @@ func (w *world) addCallStage(d *jobDef) {
 	if s.Calls.Shared {
 		d.settings.Limits.Concurrency = randElement(w, []uint32{0, 1, 5, 70})
 	}
+
+	// Choose the records whose calls fail always, or only at first.
 	for range w.randIntOrZero(0.6, 1, 6) {
 		d.calls.badRecords[w.IntN(records)] = true
 	}
+
 	for range w.randIntOrZero(0.6, 1, 6) {
 		d.calls.flakyFailuresByRecord[w.IntN(records)] = uint32(w.IntN(int(s.Calls.Retries) + 1))
 	}
@@ -85,7 +92,8 @@ func (w *world) addCallStage(d *jobDef) {
 	}
 }
 
-// insertRecordInputStage inserts a stage whose positions are the records that the scan outputs. It returns the new stage.
+// insertRecordInputStage inserts a stage whose positions are the records that the scan outputs. It returns the new
+// stage.
 func (w *world) insertRecordInputStage(d *jobDef) *workpb.StagePlan {
 	scan := d.plan.Stages[0]
 	s := &workpb.StagePlan{
@@ -106,8 +114,8 @@ func hasRecordInput(p *workpb.Plan, stage int) bool {
 	return stage > 0 && stage <= len(p.Stages) && p.Stages[stage-1].Input == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// positionsMapToRecords reports whether a stage's positions correspond to records: the stage scans files, or reads the scan's
-// records.
+// positionsMapToRecords reports whether a stage's positions correspond to records: the stage scans files, or reads the
+// scan's records.
 func positionsMapToRecords(p *workpb.Plan, stage int) bool {
 	return isScanStage(p, stage) || hasRecordInput(p, stage)
 }
@@ -148,16 +156,23 @@ func (k *worker) simulateCalls(a *attempt) (took time.Duration) {
 		lasts, bad := k.simulateCall(d, r)
 		took += lasts
 		next := min(a.recordPosition(k.w, r+1), int64(a.Range.To))
-		if late := a.TimeLimitForNewCalls.AsDuration() + slowCallGracePeriod; a.MayReturnRecords && took > late && next < int64(a.Range.To) {
+
+		// If this call runs well past the time limit, the attempt returns the later records while it still runs.
+		if late := a.TimeLimitForNewCalls.AsDuration() + slowCallGracePeriod; a.MayReturnRecords && took > late &&
+			next < int64(a.Range.To) {
 			a.returnRangeFrom = next
 			k.scheduleInProcess(late, func() { k.returnUnstartedRecords(a) })
 		}
+
+		// A failed call or a postponed retry ends the attempt at this record.
 		outage := k.w.isRemoteServiceDown && d.usesRemoteService
 		retry := k.maybePostponeRetry(a, r, bad || outage)
 		if mayStop && (bad || outage || retry != nil) {
 			k.w.recordEvent("failed call")
 			d.calls.failedRecords[r] = true
-			a.earlyStop = &workpb.EarlyStop{Position: a.recordPosition(k.w, r), FailedTo: next, PostponedRetry: retry, Failure: &pb.Failure{Message: "the call fails"}}
+			a.earlyStop = &workpb.EarlyStop{
+				Position: a.recordPosition(k.w, r), FailedTo: next, PostponedRetry: retry, Failure: &pb.Failure{Message: "the call fails"},
+			}
 			a.earlyStop.Failure.FailedInvocation = a.hasInvocations()
 			k.recordFailedItem(a, r)
 		}
@@ -165,8 +180,8 @@ func (k *worker) simulateCalls(a *attempt) (took time.Duration) {
 	return took + d.calls.fixedCostPerBatch
 }
 
-// slowCallGracePeriod is how long an attempt waits for a slow call after its time for calls is up. The attempt then gives up
-// the records that follow the slow call.
+// slowCallGracePeriod is how long an attempt waits for a slow call after its time for calls is up. The attempt then
+// gives up the records that follow the slow call.
 const slowCallGracePeriod = 100 * time.Millisecond
 
 // returnUnstartedRecords gives up the records that follow an attempt's slow call.

@@ -28,6 +28,8 @@ func (w *world) convertPlanToDAG(d *jobDef) {
 		list = append(list, s)
 		readable = append(readable, uint32(len(list)))
 	}
+
+	// Add stages until every file has its scan. Any stage may read any of the earlier ones.
 	for next := list[0].Scan.Count; next < files || len(list) < 8 && w.chance(0.6); {
 		switch {
 		case next < files && w.chance(0.5):
@@ -38,6 +40,7 @@ func (w *world) convertPlanToDAG(d *jobDef) {
 			}
 			next += s.Scan.Count
 			add(s)
+		// Add a loop: its initial state, its body, the stage that ends each round, and a reader of its result.
 		case w.chance(0.25):
 			before := uint32(len(list) + 1)
 			length := w.randInt(1, 3)
@@ -53,6 +56,7 @@ func (w *world) convertPlanToDAG(d *jobDef) {
 			add(w.drawDownstreamStage(readable))
 		}
 	}
+
 	if n := len(chain); chain[n-1].Commits {
 		list[len(list)-1].Output = workpb.OutputKind_OUTPUT_KIND_FILES
 		list = append(list, chain[n-2:]...)
@@ -63,11 +67,16 @@ func (w *world) convertPlanToDAG(d *jobDef) {
 // drawDownstreamStage returns a random stage that reads the outputs of some of the stages in readable. The new stage is
 // either a collecting or a partitioned stage.
 func (w *world) drawDownstreamStage(readable []uint32) *workpb.StagePlan {
-	s := &workpb.StagePlan{Name: "reader", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_KEYED, Combine: combineStepIf(w.chance(0.3))}
+	s := &workpb.StagePlan{
+		Name: "reader", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_KEYED,
+		Combine: combineStepIf(w.chance(0.3)),
+	}
 	if w.chance(0.7) {
 		s.Input = workpb.StageInput_STAGE_INPUT_PARTITIONS
 		s.Partitions = randElement(w, []uint32{1, 3, 16, 64})
-		rule := randElement(w, []workpb.CutRule{workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_BATCHES})
+		rule := randElement(w, []workpb.CutRule{
+			workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_BATCHES,
+		})
 		s.Cut = &workpb.CutPolicy{Rule: rule, Size: int64(w.randInt(1, 8)), LeastBytes: int64(w.randIntOrZero(0.3, 1, 200))}
 	}
 	for i := range w.randInt(0, 3) {
@@ -83,23 +92,28 @@ func (w *world) drawDownstreamStage(readable []uint32) *workpb.StagePlan {
 	return s
 }
 
-// drawReplannedStages returns a random result for a stage that replans. The result is nil, or some new stages followed by the
-// plan's remaining stages. Each attempt generates different stages, and writes its ID into their Reason fields.
+// drawReplannedStages returns a random result for a stage that replans. The result is nil, or some new stages followed
+// by the plan's remaining stages. Each attempt generates different stages, and writes its ID into their Reason fields.
 func (w *world) drawReplannedStages(a *attempt) *workpb.Plan {
 	n := uint32(a.Range.Stage)
 	if len(a.plan.Stages) >= maxReplannedStages || w.chance(0.2) {
 		return nil
 	}
+
+	// A new stage may read only the outputs that are still kept: those that this stage or a later one reads.
 	readable := []uint32{n}
 	for later := int(n); later <= len(a.plan.Stages); later++ {
 		for _, r := range stageReads(a.plan, later) {
 			readable = append(readable, slices.DeleteFunc(slices.Clone(r.Stages), func(from uint32) bool { return from > n })...)
 		}
 	}
+
 	tail := []*workpb.StagePlan{w.drawDownstreamStage(readable)}
 	if w.chance(0.5) {
 		tail = append(tail, &workpb.StagePlan{Name: "replan", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 	}
+
+	// Append the remaining stages, and renumber their references to the stages that have moved.
 	added := uint32(len(tail))
 	for _, s := range a.plan.Stages[n:] {
 		s = proto.CloneOf(s)
@@ -118,6 +132,7 @@ func (w *world) drawReplannedStages(a *attempt) *workpb.Plan {
 		}
 		tail = append(tail, s)
 	}
+
 	for i := range tail {
 		tail[i].Reason = fmt.Sprint(a.attemptID())
 	}
@@ -146,7 +161,8 @@ func fileStartPosition(p *workpb.Plan, file uint32) (at model.Position) {
 	return at
 }
 
-// scanPositionRange returns the positions at which a scan starts and ends, counted from the start of the plan's first file.
+// scanPositionRange returns the positions at which a scan starts and ends, counted from the start of the plan's first
+// file.
 func scanPositionRange(p *workpb.Plan, stage int) (from, to model.Position) {
 	if scan := p.Stages[stage-1].Scan; scan != nil {
 		return fileStartPosition(p, scan.First), fileStartPosition(p, scan.First+scan.Count)
@@ -154,7 +170,7 @@ func scanPositionRange(p *workpb.Plan, stage int) (from, to model.Position) {
 	return 0, fileStartPosition(p, uint32(len(p.Fragments)))
 }
 
-// stageHash returns a hash that identifies a stage. It combines the plan's name with the ID of the attempt that
+// stageHash returns a hash that identifies a stage. It combines the plan's ID with the ID of the attempt that
 // created the stage.
 func stageHash(p *workpb.Plan, stage int) uint64 {
 	return hashUint64s(uniquePlanID(p), parseUintOrZero(p.Stages[stage-1].Reason))

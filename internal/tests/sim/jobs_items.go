@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file generates and runs the jobs of the Retries setup. Each has a single stage, which runs a program or calls a
+// This file generates and runs the jobs of SetupRetries. Each has a single stage, which runs a program or calls a
 // function for every record. Such a record is called an item.
 
 // itemKind is the way in which a job processes its items. It is 0 for the jobs of the other setups.
@@ -47,6 +47,7 @@ func (w *world) addItemJob(kind itemKind, items, retries int, each time.Duration
 		Requires: []string{universalFunction}, Cut: &workpb.CutPolicy{}, Invocations: &workpb.InvocationTraits{},
 		Calls: &workpb.CallTraits{MayStop: true, Positions: 1, Timed: true, Retries: uint32(max(retries, 0))},
 	}
+
 	switch kind {
 	case functionCalls:
 		s.Invocations = nil
@@ -61,6 +62,7 @@ func (w *world) addItemJob(kind itemKind, items, retries int, each time.Duration
 		s.Calls.MayStop = false
 		s.Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 3, Seen: true}
 	}
+
 	d := &jobDef{
 		itemKind: kind, recordCount: items, outputRecordPercent: 100, timePerRecord: each, submitAt: 10 * time.Second,
 		settings: &facts.JobSettings{MaxAttempts: uint32(retries + 1), Limits: &pb.Limits{}},
@@ -83,6 +85,7 @@ func (w *world) addRandomItemJob() {
 	for range w.randIntOrZero(0.7, 1, randElement(w, []int{1, 3, 3, 2 * d.recordCount})) {
 		d.calls.badRecords[w.IntN(d.recordCount)] = true
 	}
+
 	if w.chance(0.2) {
 		d.calls.slowRecords = map[int]time.Duration{w.IntN(d.recordCount): w.randDuration(time.Minute, 3*time.Minute)}
 	}
@@ -102,7 +105,8 @@ func (k *worker) simulateCall(d *jobDef, record int) (took time.Duration, fails 
 		k.w.recordEvent("call on a broken host")
 		return brokenHostFailureDelay, true
 	}
-	return time.Duration(float64(cmp.Or(d.calls.slowRecords[record], d.timePerRecord)) / k.speedFactor), d.calls.badRecords[record] && !d.areFailuresFixed
+	return time.Duration(float64(cmp.Or(d.calls.slowRecords[record], d.timePerRecord)) / k.speedFactor),
+		d.calls.badRecords[record] && !d.areFailuresFixed
 }
 
 // simulateUnstoppableBatch simulates the invocations of a batch that cannot stop early, and returns how long they take.
@@ -118,6 +122,9 @@ func (k *worker) simulateUnstoppableBatch(a *attempt) (total time.Duration) {
 			continue
 		}
 		d.calls.failedRecords[r] = true
+
+		// A failed invocation is skipped, unless the lease forbids that or the host may be to blame. In that case the
+		// whole batch fails.
 		maySkip := d.itemKind == unstoppableBatch && a.ExemptsFailedInvocations && (hasSuccess || !a.RetriesOnOtherHost)
 		if !maySkip {
 			a.hasFailedInvocation = true

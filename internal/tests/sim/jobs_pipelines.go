@@ -7,7 +7,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// This file draws pipelines, and has the checker's model of their queues.
+// This file draws pipelines, and has the checker's model of their queues. In a pipeline, a stage consumes the previous
+// stage's records while that stage is still running, so its number of positions grows until the previous stage is
+// complete. A LIMIT therefore propagates backwards, and ends the stages that feed the limited one.
 
 // setUpPipelineJobs replaces the jobs with pipelines, in which one or two stages of calls run at the same time as the
 // scan.
@@ -23,6 +25,8 @@ func (w *world) setUpPipelineJobs() {
 		scan.PrefixLimit = nil
 		calls.Invocations = nil
 		calls.Cut = &workpb.CutPolicy{}
+
+		// Half of the stages of calls run Python, and half of the pipelines get a second such stage.
 		if w.chance(0.5) {
 			calls.Steps = []*workpb.Step{{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}}}
 		}
@@ -61,8 +65,8 @@ func (d *jobDef) maxFailedCallCount() (n int) {
 	return n
 }
 
-// propagatePipelineRecords moves records from each stage of a pipeline to the next stage, exactly once. It takes only the done ranges
-// that are contiguous from position 0.
+// propagatePipelineRecords moves records from each stage of a pipeline to the next stage, exactly once. It takes only
+// the done ranges that are contiguous from position 0.
 func (j *jobModel) propagatePipelineRecords() {
 	for i := 1; i < len(j.stages) && isPipelinedStage(j.plan, i+1); i++ {
 		from, to := &j.stages[i-1], &j.stages[i]

@@ -8,6 +8,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file generates and checks loops, in which a sequence of stages runs for several rounds. A RepeatStep names four
+// stages: Before computes the initial state, First begins the body, After computes the next state, and Last ends the
+// round. When another round begins, the output of After replaces that of Before, and the body starts again.
+
 // drawRoundEndStage returns a random stage that ends each round of a loop. The parameter before is the number of the
 // stage that computes the loop's initial state. The loop's body follows that stage, and the parameter length is
 // the number of stages in the body.
@@ -21,7 +25,7 @@ func (w *world) drawRoundEndStage(before uint32, length int) *workpb.StagePlan {
 }
 
 // tryStartNextRound updates the model at the end of a loop's round, and reports whether another round begins. If so, it
-// drops the finished round's work from the model, so the checker reports a fault if an old output is used later.
+// drops the finished round's work from the model, so the checker reports a violation if an old output is used later.
 func (ck *checker) tryStartNextRound(j *jobModel, f *facts.RangeDone) bool {
 	step := model.RepeatStep(j.plan.Stages[f.Range.Stage-1])
 	rounds := j.stages[step.Last-1].completedRounds + 1
@@ -45,6 +49,8 @@ func (j *jobModel) isReadByNextRound(stage int) bool {
 		if step == nil || j.stages[i].isComplete() {
 			continue
 		}
+
+		// The next round needs the new state, and whatever its body reads from the stages before the loop.
 		for n := step.First; n <= step.Last; n++ {
 			if from == step.After || from < step.Before && slices.ContainsFunc(stageReads(j.plan, int(n)), reads) {
 				return true

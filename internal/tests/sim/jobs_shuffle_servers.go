@@ -16,7 +16,14 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file simulates outputs that stay on workers' disks, and has the checker's rules for them.
+// This file simulates shuffle outputs that stay on workers' disks, and has the checker's rules for them. A worker that
+// serves such outputs is a shuffle server. The life of an output is as follows:
+//
+//  1. Its producer writes it to its own disk and to a partner's, or to the store if that fails (saveOutputObject).
+//  2. Readers fetch it from either copy, and report the servers if they reach neither (unreachableInputServers).
+//  3. If one copy is lost, the leader orders the survivor to upload the other to the store, which is called a repair.
+//     It can also order a worker to migrate all outputs of a job to the store.
+//  4. If both copies are lost, the job restarts, which it may do twice (checkRestartOnShuffleLoss).
 
 // shuffleServerState is a worker's state as a shuffle server.
 type shuffleServerState struct {
@@ -31,7 +38,8 @@ func (w *world) setUpShuffleServers() {
 	w.params.objectOutputChance = 1
 	w.params.ledger.MinMultiSlotStageBytes = 0
 	for n, c := range w.clients {
-		for !c.def.settings.IsRestartable || !slices.ContainsFunc(c.def.plan.Stages, model.HasKeySortedOutput) || len(c.def.poisonRecords) > 0 {
+		for !c.def.settings.IsRestartable || !slices.ContainsFunc(c.def.plan.Stages, model.HasKeySortedOutput) ||
+			len(c.def.poisonRecords) > 0 {
 			c.def = w.drawJob(n)
 		}
 		c.def.settings.ReadOnce = c.def.settings.ReadOnce || w.chance(0.5)
@@ -45,8 +53,8 @@ func (w *world) setUpShuffleServers() {
 	}
 }
 
-// maybeDisruptInputServer may inject a fault into the shuffle server of an attempt's input, or into the leader. Faults at random times
-// would rarely hit an exchange.
+// maybeDisruptInputServer may inject a fault into the shuffle server of an attempt's input, or into the leader. Faults
+// at random times would rarely hit an exchange.
 func (w *world) maybeDisruptInputServer(a *attempt) {
 	if len(a.Inputs) > 0 && a.Inputs[0].ShuffleServer != nil {
 		w.maybeDisruptShuffleServer(a.Inputs[0].ShuffleServer, 0.2)
@@ -114,6 +122,7 @@ func (k *worker) saveOutputObject(a *attempt, out *workpb.Output, data []byte) {
 		k.w.store.outputs[out.Object] = data
 		return
 	}
+
 	partner := k.w.workerForShuffleServer(a.Partner)
 	if partner.isPortClosed || partner.isFrozen || !partner.isAlive {
 		a.unreachablePartner = a.Partner
@@ -151,7 +160,7 @@ func (k *worker) hasLastCopyOfOutput() bool {
 	})
 }
 
-// sendRepairOrder sends a Repair order to a worker, which uploads the output after a delay.
+// sendRepairOrder sends a RepairOutput order to a worker, which uploads the output after a delay.
 func (l *leader) sendRepairOrder(o ledger.RepairOutput) {
 	to := l.connsByWorker[o.Worker]
 	if to == nil || to.session != session.Number(o.Session) {
@@ -166,8 +175,8 @@ func (l *leader) sendRepairOrder(o ledger.RepairOutput) {
 	})
 }
 
-// dropLocalOutputs deletes outputs from the worker's disk. The worker's session learns of this a moment later, as it does
-// in the real agent.
+// dropLocalOutputs deletes outputs from the worker's disk. The worker's session learns of this a moment later, as it
+// does in the real agent.
 func (k *worker) dropLocalOutputs(objects ...string) {
 	had := len(k.localOutputs)
 	for _, object := range objects {
@@ -197,7 +206,7 @@ func (k *worker) uploadLocalOutputs(job model.JobID, then func()) {
 	})
 }
 
-// sendMigrateOrder sends a Migrate order to a worker, and passes the worker's answer to the ledger.
+// sendMigrateOrder sends a MigrateOutputs order to a worker, and passes the worker's response to the ledger.
 func (l *leader) sendMigrateOrder(o ledger.MigrateOutputs) {
 	to := l.connsByWorker[o.Worker]
 	if to == nil || to.session != session.Number(o.Session) {
@@ -218,13 +227,14 @@ func (k *worker) canFetch(object string, server *workpb.ShuffleServer) bool {
 	return from.isAlive && reachable && from.localOutputs[object]
 }
 
-// unreachableInputServers returns the workers that hold inputs of an attempt, but that k can't fetch them from. The list
-// goes into Outcome.unreachable_shuffle_servers.
+// unreachableInputServers returns the workers that hold inputs of an attempt, but that k can't fetch them from. The
+// list goes into Outcome.unreachable_shuffle_servers.
 func (k *worker) unreachableInputServers(a *attempt) (missed []string) {
 	inputs := a.Inputs
 	for _, table := range a.TableOutputs {
 		inputs = slices.Concat(inputs, table.Outputs)
 	}
+
 	for _, o := range inputs {
 		servers := state.OutputShuffleServers(o)
 		hasCopy := func(server *workpb.ShuffleServer) bool { return k.canFetch(o.Object, server) }
@@ -238,8 +248,9 @@ func (k *worker) unreachableInputServers(a *attempt) (missed []string) {
 	return missed
 }
 
-// checkRestartOnShuffleLoss checks a job that restarts because every copy of an output is lost. This may happen only twice, and only if
-// the client has not received any rows. A shuffle server's closed port or drain doesn't count as a loss.
+// checkRestartOnShuffleLoss checks a job that restarts because every copy of an output is lost. This may happen only
+// twice, and only if the client has not received any rows. A shuffle server's closed port or drain doesn't count as a
+// loss.
 func (ck *checker) checkRestartOnShuffleLoss(id model.JobID, f *facts.JobRestarted) {
 	j := ck.jobs[id]
 	j.shuffleLossCount++
@@ -262,7 +273,8 @@ func (ck *checker) checkRestartAfterTwoMisses(f *facts.JobRestarted) {
 	}
 }
 
-// checkShuffleCopies checks a decision's partners, and that no output is left with one copy unless its repair was ordered.
+// checkShuffleCopies checks a decision's partners, and that no output is left with one copy unless its repair was
+// ordered.
 func (ck *checker) checkShuffleCopies(l *leader, d *ledger.Decision) {
 	for _, o := range d.Orders {
 		switch o := o.(type) {
@@ -272,12 +284,15 @@ func (ck *checker) checkShuffleCopies(l *leader, d *ledger.Decision) {
 			ck.checkPartnerPlacement(l, o)
 		}
 	}
+
 	for _, o := range d.DeferredOrders {
 		o, is := o.(ledger.DropShuffleCopy)
 		if is && l.ledger.State().HoldsPartnerCopyOfOutput(o.Worker, o.Range, jobdata.OutputName(o.Range.Proto(), o.Fence.Proto())) {
 			ck.reportViolation("the copy of %v is dropped, but its attempt has won", o.Range)
 		}
 	}
+
+	// Check the outputs that are still on workers.
 	for _, job := range l.ledger.State().Jobs {
 		for o := range job.LocalOutputs() {
 			// A client's polls would rarely fall into this short time.
@@ -301,6 +316,7 @@ func (ck *checker) checkPartnerPlacement(l *leader, g ledger.Grant) {
 	if ck.w.workerForShuffleServer(g.Lease.Partner).host() != producer.Host {
 		return
 	}
+
 	for _, other := range l.ledger.WorkerViews(0) {
 		isEquivalent := maps.Equal(other.Labels, producer.Labels) && slices.Equal(other.Processors, producer.Processors) &&
 			other.GPUs == producer.GPUs
@@ -310,8 +326,8 @@ func (ck *checker) checkPartnerPlacement(l *leader, g ledger.Grant) {
 	}
 }
 
-// checkRepairOrdered checks that a survivor was asked for a repair in its current session, if the leader has forgotten the
-// other worker or has seen its new process.
+// checkRepairOrdered checks that a survivor was asked for a repair in its current session, if the leader has forgotten
+// the other worker or has seen its new process.
 func (ck *checker) checkRepairOrdered(l *leader, object string, survivor, other *workpb.ShuffleServer) {
 	v, isKnown := l.ledger.WorkerView(model.WorkerID(other.Worker), 0)
 	if isKnown && (!v.IsAttached || v.Incarnation == other.Incarnation) {
@@ -337,6 +353,7 @@ func (ck *checker) checkWorkerLocalOutput(j *jobModel, f *facts.RangeDone) {
 	if j.shuffleLossCount >= 2 || j.stagesBeforeRetry != nil || !j.def.settings.IsRestartable {
 		ck.reportViolation("%v is held, but its job can't start again", model.RangeFromProto(f.Range))
 	}
+
 	j.stages[f.Range.Stage-1].hasWorkerLocalOutputs = true
 	ck.w.maybeKillBothCopies(f.Output, 0.15)
 	// A job that has lost one output rarely loses another by chance.
@@ -346,8 +363,8 @@ func (ck *checker) checkWorkerLocalOutput(j *jobModel, f *facts.RangeDone) {
 	}
 }
 
-// needsWorkerLocalOutputs reports whether the job's remaining work depends on outputs that are held on workers. It checks
-// whether any stage, from the first incomplete stage on, has written or reads such outputs.
+// needsWorkerLocalOutputs reports whether the job's remaining work depends on outputs that are kept on workers. It
+// checks whether any stage, from the first incomplete stage on, has written or reads such outputs.
 func (j *jobModel) needsWorkerLocalOutputs() bool {
 	first := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.isComplete() })
 	for n := first; n >= 0 && n < len(j.stages); n++ {

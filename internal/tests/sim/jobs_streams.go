@@ -13,36 +13,41 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file simulates a stream's driver. While the leases of a serial job run, the driver passes records through
-// the real queue and clock. The real ledger leases its executors. The executors' answers may get lost, arrive
-// twice, arrive late, or reach a later driver. The simulated driver has no state, so it continues from the sink's
-// committed offsets without a replay.
+// This file simulates a stream's driver, which is the lease that reads the source and commits the results. The driver
+// groups records into bundles and passes them through the real queue and watermark tracker. At each tick, it:
+//
+//  1. updates its set of executors, which are the extra slots that the real ledger leases to it;
+//  2. commits the finished bundles in order, and closes the windows between them;
+//  3. polls the source, and assigns the new bundles to the executors.
+//
+// An executor's result may get lost, arrive twice, arrive late, or reach a later driver. The simulated driver has no
+// state, so it continues from the sink's committed offsets without a replay.
 
 const (
 	// driverPollInterval is the interval at which a driver polls its source.
 	driverPollInterval = 100 * time.Millisecond
-	// expectedBundleDuration is how long an executor is expected to take for a bundle. executorTimeout is how long a driver waits
-	// before it gives up on an executor.
+	// expectedBundleDuration is how long an executor is expected to take for a bundle. executorTimeout is how long a
+	// driver waits before it gives up on an executor.
 	expectedBundleDuration, executorTimeout = 100 * time.Millisecond, 2 * time.Second
 )
 
 // streamPartitions are the names of a stream's partitions.
 var streamPartitions = [...]string{"a", "b"}
 
-// recordArrivalTime returns the time at which a record reaches its partition. This is also the record's event time, so no
-// record is late. After every five records, a partition pauses for long enough to count as idle.
+// recordArrivalTime returns the time at which a record reaches its partition. This is also the record's event time, so
+// no record is late. After every five records, a partition pauses for long enough to count as idle.
 func recordArrivalTime(partition, record int) simTime {
 	return simTime(record)*150*time.Millisecond + simTime(record/5*(2+partition))*time.Second
 }
 
-// toWallTime converts a moment to the time.Time that the stream's queue and clock use.
+// toWallTime converts a simulated time to the time.Time that the stream's queue and watermark tracker use.
 func toWallTime(m simTime) time.Time { return time.Unix(0, int64(m)) }
 
 // recordBundle is a run of consecutive records of one partition.
 type recordBundle struct{ partition, from, to int }
 
-// bundleResult is the result of one run of a bundle. Two real runs of a bundle may give different results. To model this,
-// the simulation compares answers by their addresses.
+// bundleResult is the result of one run of a bundle. Two real runs of a bundle may give different results. To model
+// this, the simulation compares results by their addresses.
 type bundleResult struct {
 	recordBundle
 	bundleName        queue.EntryID
@@ -67,7 +72,7 @@ type streamDriver struct {
 	wantedSlots      uint32
 	executors        []streamExecutor // its executors, not counting its own slot
 
-	sourceRespondedAt simTime // when the source last answered
+	sourceRespondedAt simTime // when the source last responded
 	sourceSilentUntil simTime
 }
 
@@ -78,8 +83,8 @@ type streamExecutor struct {
 	lease  *attempt
 }
 
-// runStreamDriver runs a driver for a lease of a serial stage. If this worker's driver had the previous lease, that driver
-// continues. Otherwise a new driver starts, and fences off the earlier drivers.
+// runStreamDriver runs a driver for a lease of a serial stage. If this worker's driver had the previous lease, that
+// driver continues. Otherwise a new driver starts, and fences off the earlier drivers.
 func (k *worker) runStreamDriver(a *attempt) {
 	sink := &a.def.sink
 	driver := sink.currentDriver
@@ -97,6 +102,7 @@ func (k *worker) runStreamDriver(a *attempt) {
 		driver.bundleQueue.AddExecutor(true)
 		sink.switchDriver(driver)
 	}
+
 	driver.lease = a
 	a.driver = driver
 	driver.tick(a)
@@ -121,19 +127,21 @@ func (d *streamDriver) tick(a *attempt) {
 		d.wantedSlots = uint32(w.randInt(1, 6))
 		k.scheduleInProcess(0, func() { k.stepSession(session.UrgentProgressMade{}) })
 	}
+
 	d.syncExecutors()
 	d.commitFinishedBundles()
 	d.pollSource()
 	k.scheduleInProcess(driverPollInterval, func() { d.tick(a) })
 }
 
-// syncExecutors adds the job's running executors to the crew, and removes the executors that have ended.
+// syncExecutors adds the job's running executors to the queue, and removes the executors that have ended.
 func (d *streamDriver) syncExecutors() {
 	for _, x := range d.executors {
 		if !slices.Contains(x.worker.attempts, x.lease) {
 			d.bundleQueue.RemoveExecutor(x.id)
 		}
 	}
+
 	for _, k := range d.worker.w.workers {
 		for _, a := range k.attempts {
 			ours := a.Kind == model.KindExecute && a.def == d.lease.def
@@ -144,7 +152,7 @@ func (d *streamDriver) syncExecutors() {
 	}
 }
 
-// commitFinishedBundles commits the bundles at the front of the queue that have their answers.
+// commitFinishedBundles commits the bundles at the front of the queue that have their results.
 func (d *streamDriver) commitFinishedBundles() {
 	ck := d.worker.w.checker
 	for e := d.bundleQueue.PopReady(); e != nil; e = d.bundleQueue.PopReady() {
@@ -154,12 +162,13 @@ func (d *streamDriver) commitFinishedBundles() {
 		}
 		s := e.Value.recordBundle
 		ck.checkBundleCommit(d.sink, e.ID, e.Value.result)
-		d.watermarkClock.RecordEventTime(streamPartitions[s.partition], watermark.FromTime(toWallTime(recordArrivalTime(s.partition, s.to-1))))
+		d.watermarkClock.RecordEventTime(streamPartitions[s.partition],
+			watermark.FromTime(toWallTime(recordArrivalTime(s.partition, s.to-1))))
 	}
 }
 
-// pollSource polls the source, which sometimes doesn't answer. It then cuts the new records into bundles, and closes the
-// finished windows.
+// pollSource polls the source, which sometimes doesn't respond. It then cuts the new records into bundles, and closes
+// the finished windows.
 func (d *streamDriver) pollSource() {
 	w := d.worker.w
 	if w.chance(0.02) {
@@ -168,6 +177,9 @@ func (d *streamDriver) pollSource() {
 	if w.now >= d.sourceSilentUntil {
 		d.sourceRespondedAt = w.now
 	}
+
+	// Read each partition until it is exhausted or the queue is full. An exhausted partition is quiet since its last
+	// record, whereas the zero time marks one that still has records.
 	quiet := map[string]time.Time{}
 	for i, name := range streamPartitions {
 		waits := func() bool { return recordArrivalTime(i, d.nextReadOffsets[i]) <= d.sourceRespondedAt }
@@ -183,6 +195,7 @@ func (d *streamDriver) pollSource() {
 			quiet[name] = toWallTime(recordArrivalTime(i, d.nextReadOffsets[i]-1))
 		}
 	}
+
 	d.watermarkClock.UpdateIdleFragments(quiet, toWallTime(d.sourceRespondedAt))
 	if mark, _ := d.watermarkClock.Advance(); mark > d.bundleQueue.MaxCloseBound() {
 		d.bundleQueue.AddWindowClose(queuedBundle{}, mark)
@@ -195,7 +208,10 @@ func (d *streamDriver) assignBundles() {
 	for _, order := range d.bundleQueue.AssignBundles(toWallTime(w.now)) {
 		e := order.Bundle
 		s := order.Bundle.Value.recordBundle
-		got := &bundleResult{recordBundle: s, bundleName: e.ID, droppedLateRecord: watermark.FromTime(toWallTime(recordArrivalTime(s.partition, s.from))) < e.WindowBound}
+		got := &bundleResult{
+			recordBundle: s, bundleName: e.ID,
+			droppedLateRecord: watermark.FromTime(toWallTime(recordArrivalTime(s.partition, s.from))) < e.WindowBound,
+		}
 		w.checker.checkBundleNotRunTwice(d, e.ID)
 		if i := slices.IndexFunc(d.executors, func(x streamExecutor) bool { return x.id == order.Executor }); i >= 0 {
 			d.runOnExecutor(d.executors[i], got)
@@ -205,12 +221,17 @@ func (d *streamDriver) assignBundles() {
 	}
 }
 
-// runOnExecutor runs a bundle on an executor lease. The answer goes to whichever driver the job has when the answer arrives.
+// runOnExecutor runs a bundle on an executor lease. The result goes to whichever driver the job has when the result
+// arrives.
 func (d *streamDriver) runOnExecutor(x streamExecutor, got *bundleResult) {
 	w := d.worker.w
 	w.recordEvent("remote bundle")
+
+	// The result usually arrives once, but may be lost or duplicated.
 	for range randElement(w, []int{0, 1, 1, 1, 1, 1, 1, 2}) {
-		x.worker.scheduleInProcess(w.randDuration(0, randElement(w, []simTime{expectedBundleDuration, 3 * expectedBundleDuration, 2 * executorTimeout})), func() {
+		x.worker.scheduleInProcess(w.randDuration(0, randElement(w, []simTime{
+			expectedBundleDuration, 3 * expectedBundleDuration, 2 * executorTimeout,
+		})), func() {
 			to := d.sink.currentDriver
 			w.scheduleAfter(0, func() { to.worker.runInGeneration(to.workerGeneration, func() { to.receiveResult(x.id, new(*got)) }) })
 		})
@@ -221,7 +242,7 @@ func (d *streamDriver) runOnExecutor(x streamExecutor, got *bundleResult) {
 	})
 }
 
-// receiveResult passes an answer to the queue.
+// receiveResult passes a result to the queue.
 func (d *streamDriver) receiveResult(from queue.ExecutorID, got *bundleResult) {
 	if d.sink.firstResultByBundle[got.bundleName] == nil {
 		d.sink.firstResultByBundle[got.bundleName] = got
@@ -234,7 +255,9 @@ func (d *streamDriver) receiveResult(from queue.ExecutorID, got *bundleResult) {
 // drawExecutorOutcome returns the outcome of an executor lease.
 func (k *worker) drawExecutorOutcome() *workpb.Outcome {
 	if k.failsAllAttempts || k.w.chance(0.1) {
-		return failedOutcome(randElement(k.w, []model.OutcomeClass{model.ClassRetryable, model.ClassFatal, model.ClassIneligible, model.ClassKilledMemory}), "the executor broke")
+		return failedOutcome(randElement(k.w, []model.OutcomeClass{
+			model.ClassRetryable, model.ClassFatal, model.ClassIneligible, model.ClassKilledMemory,
+		}), "the executor broke")
 	}
 	return &workpb.Outcome{Class: model.ClassDone}
 }

@@ -13,7 +13,14 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// client submits one job, and repeats every request that gets no answer.
+// This file simulates a client, which takes one job through these steps:
+//
+//  1. submitJob repeats the submission until it is accepted. The submission key makes that idempotent.
+//  2. handleSubmitResponse schedules the job's uploads, and any cancellation or pause.
+//  3. pollJob reads the result as it becomes durable, until the job has ended.
+//  4. handleJobEnd may retry the job, which leads back to step 3, or remove or resubmit it.
+
+// client submits one job, and repeats every request that gets no response.
 type client struct {
 	w                  *world
 	def                *jobDef
@@ -21,7 +28,7 @@ type client struct {
 	isFinished         bool
 	hasResubmitted     bool
 	jobRetryCount      int
-	hasPendingRequest  bool // a request to retry, remove or resubmit the job awaits its answer
+	hasPendingRequest  bool // a request to retry, remove or resubmit the job awaits its response
 	resultReadPosition model.Position
 	result             []outputChunk
 }
@@ -35,7 +42,7 @@ func (c *client) encodedSpec() []byte {
 	return binary.BigEndian.AppendUint32(nil, uint32(c.def.clientIndex))
 }
 
-// requestWithRetries sends a request to the leader until it is answered.
+// requestWithRetries sends a request to the leader until a response arrives, and then calls done exactly once.
 func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) {
 	w := c.w
 	answered := false
@@ -43,7 +50,7 @@ func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) 
 		leader.scheduleInProcess(w.randDuration(0, w.params.maxNetworkLatency), func() {
 			leader.handleClientRequest(e, func(a ledger.Response) {
 				if w.faultOccurs(0.1) {
-					return // the answer is lost
+					return // the response is lost
 				}
 				w.scheduleAfter(w.randDuration(0, w.params.maxNetworkLatency), func() {
 					if !answered {
@@ -54,6 +61,7 @@ func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) 
 			})
 		})
 	}
+
 	w.scheduleAfter(w.randDuration(3*time.Second, 10*time.Second), func() {
 		if !answered {
 			answered = true
@@ -63,7 +71,9 @@ func (c *client) requestWithRetries(e ledger.Event, done func(ledger.Response)) 
 }
 
 func (c *client) submitJob() {
-	e := ledger.JobSubmitted{Key: c.def.submissionKey, Settings: model.ShallowCopy(c.def.settings), Spec: c.encodedSpec(), PlanOnly: c.def.planOnly}
+	e := ledger.JobSubmitted{
+		Key: c.def.submissionKey, Settings: model.ShallowCopy(c.def.settings), Spec: c.encodedSpec(), PlanOnly: c.def.planOnly,
+	}
 	if c.hasUploads() {
 		e.Uploads = c.encodedSpec()
 	}
@@ -88,8 +98,8 @@ func (c *client) jobToReplace() (old model.JobID) {
 // hasUploads reports whether the job waits for uploads.
 func (c *client) hasUploads() bool { return c.def.clientIndex%4 == 3 }
 
-// completeUploads reports that the job's uploads are complete, which starts the job. If the spec has an overflow, it
-// first writes the spec to the store, as the coordinator does.
+// completeUploads reports that the job's uploads are complete, which starts the job. If the spec is too large for the
+// log, it first writes the spec to the store, as the coordinator does.
 func (c *client) completeUploads() {
 	if c.def.settings.SpecOverflow != nil {
 		c.w.store.outputs[storedSpecObjectName(c.jobID, c.def)] = c.encodedSpec()
@@ -115,6 +125,7 @@ func (c *client) handleSubmitResponse(response ledger.Response) {
 	default:
 		c.w.checker.reportViolation("the submission of %s is answered with code %d", c.def.submissionKey, response.Code)
 	}
+
 	if c.jobID != 0 && c.jobID != response.Job {
 		c.w.checker.reportViolation("key %s: got job %d, want job %d", c.def.submissionKey, response.Job, c.jobID)
 	}
@@ -123,6 +134,7 @@ func (c *client) handleSubmitResponse(response ledger.Response) {
 		c.isFinished = true
 		return
 	}
+
 	c.w.trace("client %d has job %d", c.def.clientIndex, c.jobID)
 	if c.hasUploads() || c.def.settings.SpecOverflow != nil {
 		c.w.scheduleAfter(c.w.randDuration(0, 10*time.Second), c.completeUploads)
@@ -132,6 +144,7 @@ func (c *client) handleSubmitResponse(response ledger.Response) {
 			c.requestWithRetries(ledger.JobCancelled{Job: c.jobID, Reason: "enough"}, c.checkJobFound)
 		})
 	}
+
 	if at := c.def.pauseAt; at > 0 {
 		c.w.scheduleAfter(at, func() { c.setJobPaused(true) })
 	}
@@ -167,6 +180,7 @@ func (c *client) pollJob() {
 			c.readResult(leader, j)
 		}
 	}
+
 	if !c.isFinished {
 		c.w.scheduleAfter(c.w.randDuration(100*time.Millisecond, 3*time.Second), c.pollJob)
 	}
@@ -177,6 +191,9 @@ func (c *client) readResult(leader *coordinator, j *state.Job) {
 	hasEnded := j.Phase.HasEnded()
 	from := c.resultReadPosition
 	to := c.resultReadPosition
+
+	// Collect the outputs that are contiguous with what the client has read. Only a ReadOnce job delivers them before
+	// it is done, and no job does while it may still restart.
 	var list []outputChunk
 	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.ReadOnce) && !j.MayRestartOnShuffleLoss() {
 		for _, x := range g.DoneRanges.List {
@@ -197,9 +214,12 @@ func (c *client) readResult(leader *coordinator, j *state.Job) {
 			to = x.To
 		}
 	}
+
 	if to == from && !hasEnded {
 		return
 	}
+
+	// Accept them only once the leader's state is durable.
 	retries := c.jobRetryCount
 	leader.whenDurable(func() {
 		if c.resultReadPosition != from || c.isFinished || c.hasPendingRequest || c.jobRetryCount != retries {
@@ -218,10 +238,11 @@ func (c *client) readResult(leader *coordinator, j *state.Job) {
 }
 
 // handleJobEnd sometimes retries the job, removes it, or submits it again. A repeated submission must change nothing.
-// The client doesn't poll until the answer arrives, so it makes only one of these requests at a time.
+// The client doesn't poll until the response arrives, so it makes only one of these requests at a time.
 func (c *client) handleJobEnd() {
 	c.hasPendingRequest = true
 	switch j := c.w.checker.durableState.Job(c.jobID); {
+	// A job is retried once, again if it has failed while sending its result, and a second time after a failed retry.
 	case j != nil && j.CanBeRetried() &&
 		(c.jobRetryCount == 0 || j.IsSendingResult() || j.FailedRetryProgress != nil && c.jobRetryCount == 1) && c.w.chance(0.7):
 		c.jobRetryCount++
@@ -272,6 +293,7 @@ func (c *client) retryJob(j *state.Job) {
 			e.Revision.Retries = new(c.def.plan.Stages[0].Calls.GetRetries())
 		}
 	}
+
 	cancels := c.jobRetryCount == 1 && j.Phase == state.PhaseDone && w.chance(0.4)
 	c.requestWithRetries(e, func(ledger.Response) {
 		c.hasPendingRequest = false
@@ -283,7 +305,8 @@ func (c *client) retryJob(j *state.Job) {
 	})
 }
 
-// slowResultReadDuration is how long a slow client takes to read a result. It exceeds the short keep times that some jobs have.
+// slowResultReadDuration is how long a slow client takes to read a result. It exceeds the short retention periods that
+// some jobs have.
 const slowResultReadDuration = 70 * time.Second
 
 // holdResultReaderOpen keeps a reader of the job's result open until the given time. It reopens the reader at each new
@@ -298,6 +321,7 @@ func (c *client) holdResultReaderOpen(until simTime, open *leader) {
 		}
 		return
 	}
+
 	if at != nil && at.leader != open {
 		open = at.leader
 		open.dispatcher.HandleEvent(ledger.ReaderOpened{Job: c.jobID})

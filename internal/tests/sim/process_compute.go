@@ -11,8 +11,15 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
-// sourceStartPosition returns the position at which an attempt's first split begins, counted from the start of the plan's first
-// file. A serial stage has no splits, so start returns the beginning of the attempt's range.
+// This file computes what a simulated attempt does. simulateAttemptTiming runs when the attempt starts, and decides how
+// long it takes and whether it stops early. computeOutcome runs when that time has passed: it first applies the faults,
+// and then dispatches on the kind of lease. The checker recognizes some failures by their messages.
+//
+// A successful attempt writes a chunk with a hash of its input, from which the checker can tell which outputs it has
+// read.
+
+// sourceStartPosition returns the position at which an attempt's first split begins, counted from the start of the
+// plan's first file. A serial stage has no splits, so the result is the beginning of the attempt's range.
 func (a *attempt) sourceStartPosition() model.Position {
 	if len(a.Splits) == 0 {
 		return a.Range.From
@@ -29,6 +36,7 @@ func (a *attempt) recordRange(w *world) (from, to int) {
 	} else if a.returnRangeFrom > 0 {
 		end = model.Position(a.returnRangeFrom)
 	}
+
 	switch {
 	case !hasRecordInput(a.plan, a.Range.Stage):
 		return w.sourceRecordRange(a.sourceStartPosition(), a.sourceStartPosition()+end-a.Range.From)
@@ -38,7 +46,8 @@ func (a *attempt) recordRange(w *world) (from, to int) {
 	return int(a.Range.From), int(end)
 }
 
-// simulateAttemptTiming draws how long an attempt takes.
+// simulateAttemptTiming draws how long an attempt takes. It also records in the attempt how much it reads and where its
+// calls stop, so it must run before the checker sees the attempt.
 func (k *worker) simulateAttemptTiming(a *attempt) time.Duration {
 	if a.Kind == model.KindExecute {
 		return k.w.randDuration(0, 8*time.Second)
@@ -48,6 +57,7 @@ func (k *worker) simulateAttemptTiming(a *attempt) time.Duration {
 		from, to := a.recordRange(k.w)
 		n += to - from
 	}
+
 	duration := time.Duration(float64(a.def.timePerRecord) * float64(n) / k.speedFactor * (0.5 + k.w.Float64()))
 	switch {
 	case a.def.itemKind != 0 && a.Kind != model.KindProcess:
@@ -57,11 +67,14 @@ func (k *worker) simulateAttemptTiming(a *attempt) time.Duration {
 	case a.callTraits() != nil:
 		duration = k.simulateCalls(a)
 	}
+
 	a.totalBytesToRead = int64(a.Range.To - a.Range.From)
 	if a.def.attemptCost != nil {
 		a.totalBytesToRead, duration = a.def.attemptCost(a)
 	}
 	a.readDuration = duration
+
+	// An attempt with a hanging record reads up to that record, and then makes no progress.
 	if f := a.firstPoisonRecord(k.w); f != nil && f.kind == poisonHangs {
 		from, to := a.recordRange(k.w)
 		done := float64(f.recordIndex-from) / float64(to-from)
@@ -69,6 +82,7 @@ func (k *worker) simulateAttemptTiming(a *attempt) time.Duration {
 		a.totalBytesToRead = int64(done * float64(a.totalBytesToRead))
 		duration = 24 * time.Hour
 	}
+
 	if a.Timeout != nil {
 		return min(duration, a.Timeout.AsDuration())
 	}
@@ -95,6 +109,7 @@ func (k *worker) computeOutcome(a *attempt) *workpb.Outcome {
 	if d.requiredProgram != "" && !slices.Contains(k.processors, d.requiredProgram) {
 		return failedOutcome(model.ClassIneligible, "there is no "+d.requiredProgram)
 	}
+
 	k.w.maybeDisruptInputServer(a)
 	switch missed := k.unreachableInputServers(a); {
 	case missed != nil:
@@ -113,7 +128,9 @@ func (k *worker) computeOutcome(a *attempt) *workpb.Outcome {
 	case k.w.isRemoteServiceDown && d.usesRemoteService && a.Kind == model.KindProcess && !a.callTraits().GetMayStop():
 		return failedOutcome(model.ClassRetryable, "the service is down")
 	case k.failsAllAttempts || k.w.chance(d.randomFailureRate):
-		return failedOutcome(randElement(k.w, []model.OutcomeClass{model.ClassRetryable, model.ClassKilledTime, model.ClassKilledSignal, model.ClassUnavailable}), "by chance")
+		return failedOutcome(randElement(k.w, []model.OutcomeClass{
+			model.ClassRetryable, model.ClassKilledTime, model.ClassKilledSignal, model.ClassUnavailable,
+		}), "by chance")
 	case a.Kind == model.KindPlan:
 		p := d.buildPlanForAttempt(k.w, a.attemptID(), a.hasWidenedTypes)
 		if d.hasFileList {
@@ -135,7 +152,7 @@ func failedOutcome(class model.OutcomeClass, message string) *workpb.Outcome {
 	return &workpb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
 }
 
-// bisectBatch finds where to split a batch: around the flawed record if it is known, or in the middle.
+// bisectBatch finds where to split a batch: around the poison record if it is known, or in the middle.
 func (k *worker) bisectBatch(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
 		return failedOutcome(model.ClassInputMissing, "there is no such file")
@@ -146,6 +163,7 @@ func (k *worker) bisectBatch(a *attempt) *workpb.Outcome {
 	if f := a.def.firstPoisonRecordIn(from, to); f != nil && f.kind <= poisonBadData && a.def.clientIndex%2 == 0 {
 		cuts = []int{f.recordIndex, f.recordIndex + 1}
 	}
+
 	for _, record := range cuts {
 		if at := a.recordPosition(k.w, record); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
 			o.SplitPoints = append(o.SplitPoints, at)
@@ -206,12 +224,14 @@ func (k *worker) runScanBatch(a *attempt) *workpb.Outcome {
 	case uint64(bad) > a.DeadLetterBudget:
 		return failedOutcome(model.ClassFatal, "too many bad records")
 	}
+
 	if f := d.firstPoisonRecordIn(from, to); f != nil && (f.kind != poisonOutOfMemory || a.Slots < 2) {
 		class := [poisonKindCount]model.OutcomeClass{
 			poisonRetryable: model.ClassRetryable, poisonBadData: model.ClassBadData, poisonOutOfMemory: model.ClassKilledMemory,
 		}
 		return failedOutcome(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
+
 	skippedInvocations := d.calls.skipCountByAttempt[a.attemptID()]
 	bad += skippedInvocations
 	o := &workpb.Outcome{Class: model.ClassDone, Counters: &pb.Counters{
@@ -226,6 +246,7 @@ func (k *worker) runScanBatch(a *attempt) *workpb.Outcome {
 		}
 		k.addDeadLetters(a, o, from, to)
 	}
+
 	read, exists := k.readAndHashInputs(a)
 	if !exists {
 		return failedOutcome(model.ClassFatal, "gone")
@@ -244,11 +265,13 @@ func (k *worker) runScanBatch(a *attempt) *workpb.Outcome {
 		read = hashChunks(before)
 	}
 	o.IsLast = d.streamEndRecord > 0 && to == d.streamEndRecord
-	k.writeOutput(a, o, []outputChunk{{InputHash: read, From: uint32(from), To: uint32(to), AttemptID: a.attemptID(), PaddingBytes: uint64(d.outputPaddingBytes)}})
+	k.writeOutput(a, o, []outputChunk{{
+		InputHash: read, From: uint32(from), To: uint32(to), AttemptID: a.attemptID(), PaddingBytes: uint64(d.outputPaddingBytes),
+	}})
 	return o
 }
 
-// readOutputChunks returns the pieces of some outputs, and whether all of them exist.
+// readOutputChunks returns the chunks of some outputs, and whether all of them exist.
 func (k *worker) readOutputChunks(a *attempt, outputs []*workpb.Output) (all []outputChunk, _ bool) {
 	for i := range outputs {
 		list, exists := k.w.store.readChunks(outputs[i])
@@ -300,7 +323,8 @@ func (k *worker) mergeOutputs(a *attempt) *workpb.Outcome {
 	return o
 }
 
-// runDownstreamBatch runs a batch of a stage that reads only outputs. Each partition takes as much memory as one record.
+// runDownstreamBatch runs a batch of a stage that reads only outputs. Each partition takes as much memory as one
+// record.
 func (k *worker) runDownstreamBatch(a *attempt) *workpb.Outcome {
 	if limit := a.def.maxRecordsInMemory; limit > 0 && int(a.Range.To-a.Range.From) > limit {
 		return failedOutcome(model.ClassKilledMemory, "it is too large")
@@ -309,6 +333,7 @@ func (k *worker) runDownstreamBatch(a *attempt) *workpb.Outcome {
 	if !exists {
 		return failedOutcome(model.ClassFatal, "gone")
 	}
+
 	o := &workpb.Outcome{Class: model.ClassDone}
 	if s := a.plan.Stages[a.Range.Stage-1]; model.RepeatStep(s) != nil {
 		o.IsLast = k.w.chance(0.2)
@@ -328,10 +353,12 @@ func (k *worker) writeOutput(a *attempt, o *workpb.Outcome, list []outputChunk) 
 	if stage.Output == workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 		return
 	}
+
 	var data []byte
 	for _, p := range list {
 		data = append(data, p.encode()...)
 	}
+
 	out := &workpb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut()}
 	if a.Kind == model.KindMerge {
 		out.Records = 0
@@ -339,7 +366,8 @@ func (k *worker) writeOutput(a *attempt, o *workpb.Outcome, list []outputChunk) 
 			out.Records += in.Records
 		}
 	}
-	// A merge by key always writes an object, because inline pieces would count as several outputs.
+
+	// A merge by key always writes an object, because inline chunks would count as several outputs.
 	sorted := a.Kind == model.KindMerge && model.HasKeySortedOutput(stage)
 	if sorted || len(data) > maxInlineOutputBytes || k.w.chance(k.w.params.objectOutputChance) {
 		out.Object = jobdata.OutputName(a.Lease.Range, a.Lease.Fence)

@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// sessionConn is a session's connection, on which messages arrive in order. When the link breaks, messages in transit are
-// lost. Each end notices the break after its own delay, or never.
+// sessionConn is a session's connection, on which messages arrive in order. When the connection breaks, messages in
+// transit are lost. Each end notices the break after its own delay, or never.
 type sessionConn struct {
 	w                                        *world
 	worker                                   *worker
@@ -22,7 +22,7 @@ type sessionConn struct {
 	lastHeartbeatAt                          simTime // when the leader got the last heartbeat
 }
 
-// dial opens a link to a coordinator, which answers if it leads.
+// dial opens a connection to a coordinator, which accepts it if it is the leader, and otherwise redirects the worker.
 func (k *worker) dial(c *coordinator, n session.Number) {
 	conn := &sessionConn{w: k.w, worker: k, workerGeneration: k.generation, leaderGeneration: c.generation, session: n}
 	k.conn = conn
@@ -45,6 +45,8 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 	})
 }
 
+// reserveDeliveryDelay draws the delay of a message, and advances last, the latest arrival time in its direction. A
+// message never arrives before an earlier one, as on a TCP connection.
 func (conn *sessionConn) reserveDeliveryDelay(last *simTime) time.Duration {
 	*last = max(*last, conn.w.now+conn.w.randDuration(0, conn.w.params.maxNetworkLatency))
 	if conn.w.faultOccurs(conn.w.params.networkLagChance) {
@@ -87,12 +89,12 @@ func (l *leader) sendToWorker(id model.WorkerID, n model.SessionID, r session.Co
 	}
 }
 
-// refuseSession ends the link of a refused session.
+// refuseSession ends the connection of a refused session.
 func (conn *sessionConn) refuseSession() {
 	conn.deliverToWorker(session.ConnectionBroken{Session: conn.session, Reason: session.BreakRefusedTemporarily})
 }
 
-// disconnect breaks a link.
+// disconnect breaks the connection, and notifies each end after its own delay.
 func (conn *sessionConn) disconnect() {
 	if conn.isBroken {
 		return
@@ -106,6 +108,7 @@ func (conn *sessionConn) disconnect() {
 	if c == nil {
 		return
 	}
+
 	conn.w.scheduleAfter(conn.drawBreakDetectionDelay(), func() {
 		c.runInGeneration(conn.leaderGeneration, func() {
 			if c.coordinator.leader == c && c.connsByWorker[k.id] == conn {
@@ -117,8 +120,8 @@ func (conn *sessionConn) disconnect() {
 	})
 }
 
-// drawBreakDetectionDelay returns a random delay after which one end notices a broken link. The delay is usually milliseconds, but
-// sometimes longer than a lease.
+// drawBreakDetectionDelay returns a random delay after which one end notices a broken connection. The delay is usually
+// milliseconds, but sometimes longer than a lease.
 func (conn *sessionConn) drawBreakDetectionDelay() time.Duration {
 	if !conn.w.params.hasOnlyDataFaults && conn.w.faultOccurs(0.3) {
 		return conn.w.randDuration(0, 2*conn.w.params.ledger.Fleet.LeaseDuration)
@@ -126,8 +129,8 @@ func (conn *sessionConn) drawBreakDetectionDelay() time.Duration {
 	return conn.w.randDuration(0, 10*time.Millisecond)
 }
 
-// scheduleWorkerPortCheck simulates the leader's test of a worker's port. If the worker is dead, it tells the ledger that the port
-// is closed. The port stays open while the worker's supervisor runs.
+// scheduleWorkerPortCheck simulates the leader's test of a worker's port. If the worker is dead, it notifies the ledger
+// that the port is closed. The port stays open while the worker's supervisor runs.
 func (l *leader) scheduleWorkerPortCheck(to *sessionConn) {
 	l.scheduleInProcess(l.w.randDuration(0, time.Second), func() {
 		if k := to.worker; !k.isAlive && k.supervisorID == 0 {

@@ -14,6 +14,10 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
+// This file simulates a coordinator's process around the real log (package consensus). Every coordinator starts as a
+// standby, which applies the log's facts to its replica. When the log reports BecameLeader, the replica's state passes
+// to a new ledger (process_leader.go), and when the coordinator is deposed or killed, resign hands it back.
+
 // coordinator is a simulated process around the real log. While it leads, it also runs the real
 // ledger.
 type coordinator struct {
@@ -21,7 +25,7 @@ type coordinator struct {
 	clockOffset         time.Duration // its clock's offset from the true time
 	startedAt           simTime
 	log                 *consensus.Machine
-	pendingStoreResults []consensus.StoreResult // the store's answers that the log has yet to handle
+	pendingStoreResults []consensus.StoreResult // the store's results that the log has yet to handle
 	isSteppingLog       bool
 	logTimerGeneration  int              // the number of timers set for the log so far; only the latest timer fires
 	replica             dispatch.Replica // follows the log while the coordinator is a standby
@@ -29,7 +33,7 @@ type coordinator struct {
 	latestKnownTerm     consensus.Term
 	gossipStates        []ledger.GossipStateChanged // the gossip state of each worker
 
-	termLearnedAt         simTime // when the coordinator learned of the term led
+	termLearnedAt         simTime // when the coordinator learned of latestKnownTerm
 	leaderFailureDetector election.FailureDetector
 	isIsolated            bool
 }
@@ -38,7 +42,7 @@ func (c *coordinator) clock() model.Time {
 	return model.Time(int64(time.Hour) + int64(c.w.now) + int64(c.clockOffset))
 }
 
-// start starts the process.
+// start starts a new process, which recovers its state from the store.
 func (c *coordinator) start() {
 	c.markStarted()
 	c.startedAt = c.w.now
@@ -56,13 +60,14 @@ func (c *coordinator) start() {
 	} else {
 		c.pollForTakeover()
 	}
+
 	if c.w.inProcessWorker != nil {
 		c.gossipStates = nil
 		c.w.startLocalWorkers()
 	}
 }
 
-// kill ends the process, and breaks its links.
+// kill ends the process, and breaks its connections.
 func (c *coordinator) kill() {
 	c.markDead()
 	c.resign()
@@ -71,12 +76,14 @@ func (c *coordinator) kill() {
 	}
 }
 
-// stepLog runs a step of the log's state machine, and passes it an answer from the store. The answer may be nil.
+// stepLog runs the log's state machine with a result from the store, or with nil if only time has passed. Handling a
+// notification can call stepLog again, so a nested call only queues its result for the outermost call's loop.
 func (c *coordinator) stepLog(result consensus.StoreResult) {
 	c.pendingStoreResults = append(c.pendingStoreResults, result)
 	if c.isSteppingLog {
 		return
 	}
+
 	c.isSteppingLog = true
 	generation := c.generation
 	for len(c.pendingStoreResults) > 0 && c.w.checker.violation == nil {
@@ -95,6 +102,8 @@ func (c *coordinator) stepLog(result consensus.StoreResult) {
 		}
 	}
 	c.isSteppingLog = false
+
+	// Set the log's timer, which supersedes all earlier ones.
 	if due, is := c.log.NextStepAt(); is {
 		c.logTimerGeneration++
 		timer := c.logTimerGeneration

@@ -15,6 +15,11 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// This file connects the real ledger and dispatcher to the simulated world. An event enters through stepIfLeader or
+// handleClientRequest, and the dispatcher then calls back twice: StepLedger obtains the ledger's decision and shows it
+// to the checker, and ExecuteOrder turns each order into a message to a worker or a change in the store. The dispatcher
+// holds deferred orders back until their facts are durable.
+
 // leader is the simulated shell around the real ledger and dispatcher, for one term.
 type leader struct {
 	*coordinator
@@ -23,7 +28,7 @@ type leader struct {
 	term                   model.Term
 	connsByWorker          map[model.WorkerID]*sessionConn
 	leaseRenewedAtByWorker map[model.WorkerID]model.Time // the time of each worker's last attach, heartbeat or grant
-	attachingConn          *sessionConn                  // the link whose attach the ledger is handling
+	attachingConn          *sessionConn                  // the connection whose attach the ledger is handling
 	inheritance            failoverInheritance
 	slotOwningLeases       slotOwningLeases
 	retryModelsByJob       map[model.JobID]*retryModel
@@ -51,6 +56,7 @@ func (c *coordinator) becomeLeader(term model.Term) {
 		ledger:        ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()),
 		connsByWorker: map[model.WorkerID]*sessionConn{},
 	}
+
 	l.leaseRenewedAtByWorker = map[model.WorkerID]model.Time{}
 	l.inheritance = inherited
 	l.slotOwningLeases = slotOwningLeases{}
@@ -60,6 +66,8 @@ func (c *coordinator) becomeLeader(term model.Term) {
 	l.permitsUsedUpAt = map[rateLimitedStep]model.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
+
+	// The new ledger knows only the log, so replay what gossip has reported.
 	c.stepIfLeader(ledger.Ticked{})
 	for _, g := range slices.Clone(c.gossipStates) {
 		c.stepIfLeader(g)
@@ -77,9 +85,11 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	for _, f := range d.Facts {
 		l.w.trace("%s   fact %s", l.name, traceFormatter{f})
 	}
+
 	l.recordLeaseRenewals(d.Orders)
 	l.inheritance.applyEvent(e)
 	l.slotOwningLeases.applyEvent(e)
+
 	l.w.checker.checkDecision(l, &d)
 	l.w.checker.checkStreamLeases(l, drivers, e, &d)
 	l.w.checker.checkRetryPolicy(l, e, &d)
@@ -118,6 +128,7 @@ func (l *leader) flushToLog() {
 	l.stepLog(nil)
 }
 
+// scheduleWake sets the ledger's timer, which supersedes all earlier ones and may fire up to maxTimerLag late.
 func (l *leader) scheduleWake(at model.Time) {
 	l.timerGeneration++
 	if at == model.Never {
@@ -158,7 +169,9 @@ func (l *leader) ExecuteOrder(o ledger.Order) {
 	case ledger.AcknowledgeHeartbeat:
 		l.sendToWorker(o.Worker, o.Session, session.CoordinatorResponse{AckedHeartbeat: o.Sequence})
 	case ledger.AcknowledgeOutcome:
-		l.sendToWorker(o.Worker, o.Session, session.CoordinatorResponse{Acks: []session.OutcomeAck{{Fence: toSessionFence(o.Fence), WasRefused: o.RefusalReason != ""}}})
+		l.sendToWorker(o.Worker, o.Session, session.CoordinatorResponse{
+			Acks: []session.OutcomeAck{{Fence: toSessionFence(o.Fence), WasRefused: o.RefusalReason != ""}},
+		})
 	case ledger.MigrateOutputs:
 		l.sendMigrateOrder(o)
 	case ledger.RepairOutput:
@@ -212,7 +225,8 @@ func jobObjectPrefix(id model.JobID) string { return jobdata.JobPrefix(uint64(id
 
 func stageObjectPrefix(r model.Range) string { return jobdata.StagePrefix(uint64(r.Job), r.Stage) }
 
-// leasePayload is a lease with its job's context. Its fence and range are stored as values, so that they can be compared.
+// leasePayload is a lease with its job's context. Its fence and range are stored as values, so that they can be
+// compared.
 type leasePayload struct {
 	*workpb.Lease
 	Fence           model.Fence
@@ -227,7 +241,10 @@ func (l *leader) sendGrant(g ledger.Grant) {
 	r := model.RangeFromProto(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
 	hasWiderTypes := j.FailureRequiringWiderTypes != nil
-	m := leasePayload{g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.jobDefForSpec(j.EncodedSpec), l.w.planWithInlineFragments(j.Plan), hasWiderTypes}
+	m := leasePayload{
+		g.Lease, model.FenceFromProto(g.Lease.Fence), r, l.w.jobDefForSpec(j.EncodedSpec),
+		l.w.planWithInlineFragments(j.Plan), hasWiderTypes,
+	}
 	l.sendToWorker(g.Worker, g.Session, session.CoordinatorResponse{
 		Grants: []session.Lease{{Fence: toSessionFence(m.Fence), Slots: int(m.Slots), SharesSlot: m.SharesSlot, Payload: m}},
 	})
@@ -251,6 +268,8 @@ func (c *coordinator) handleClientRequest(e ledger.Event, reply func(ledger.Resp
 		// client repeats it.
 		return
 	}
+
+	// If the bookmark has a job that can be resumed, retry that job first, as a real coordinator does.
 	if s, is := e.(ledger.JobSubmitted); is {
 		if earlier := c.leader.ledger.State().FindResumableJobForBookmark(s.Settings); earlier != nil {
 			if c.leader.dispatcher.IsJobEndAwaitingLog(earlier.ID) {
@@ -260,11 +279,13 @@ func (c *coordinator) handleClientRequest(e ledger.Event, reply func(ledger.Resp
 			e = s
 		}
 	}
+
 	response := c.leader.dispatcher.HandleEvent(e)
 	if response == nil {
 		c.w.checker.reportViolation("%s does not answer %s", c.name, traceFormatter{e})
 		return
 	}
+
 	c.whenDurable(func() {
 		c.w.checker.checkAcceptedJobIsDurable(*response)
 		reply(*response)

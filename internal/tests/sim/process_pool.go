@@ -9,13 +9,17 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
+// This file simulates a worker pool, such as the one that `millrace up` manages. The pool reports to the leader at
+// regular intervals, and the response specifies how many workers are wanted, which hosts are bad, and which worker to
+// replace. A worker is either spare or requested, and a requested worker starts after a delay, as in a batch queue.
+
 const (
 	poolName           = "pool"
 	poolReportInterval = 5 * time.Second
 )
 
-// workerPool is a simulated pool. It starts as many workers as the leader wants, tries bad hosts last, and stops a worker
-// only when the leader asks it to replace that worker.
+// workerPool is a simulated pool. It starts as many workers as the leader wants, tries bad hosts last, and stops a
+// worker only when the leader asks it to replace that worker.
 type workerPool struct {
 	w                *world
 	maxWorkers       int
@@ -40,7 +44,7 @@ func (w *world) addPool(limit int, queueTime time.Duration) {
 	w.scheduleAfter(time.Second, p.reportAndResize)
 }
 
-// reportAndResize sends the pool's state to the leader and acts on the answer, until all clients have finished.
+// reportAndResize sends the pool's state to the leader and acts on the response, until all clients have finished.
 func (p *workerPool) reportAndResize() {
 	if p.w.isQuiescent() {
 		return
@@ -51,18 +55,25 @@ func (p *workerPool) reportAndResize() {
 	if c == nil {
 		return
 	}
+
+	// Two usable hosts suffice to show that the pool can offer a different host.
 	report := &pb.Pool{Name: poolName, Min: 1, Max: uint32(p.maxWorkers)}
 	for _, k := range slices.Concat(p.requestedWorkers, p.spareWorkers) {
 		if len(report.UsableHosts) < 2 && !slices.Contains(report.UsableHosts, k.host()) {
 			report.UsableHosts = append(report.UsableHosts, k.host())
 		}
 	}
+
 	l := c.leader.ledger
 	c.stepIfLeader(ledger.PoolReported{Pool: report})
 	response := l.PoolResponse(poolName)
-	if i := slices.IndexFunc(p.requestedWorkers, func(k *worker) bool { return k.isAlive && string(k.id) == response.WorkerToReplace }); i >= 0 {
+	if i := slices.IndexFunc(p.requestedWorkers, func(k *worker) bool {
+		return k.isAlive && string(k.id) == response.WorkerToReplace
+	}); i >= 0 {
 		p.stopWorker(i)
 	}
+
+	// Prefer a spare worker on a good host, and otherwise take the first.
 	for len(p.requestedWorkers) < int(response.Wanted) && len(p.spareWorkers) > 0 {
 		isGood := func(k *worker) bool { return !slices.Contains(response.BadHosts, k.host()) }
 		p.startWorker(max(slices.IndexFunc(p.spareWorkers, isGood), 0))

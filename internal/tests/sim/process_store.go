@@ -12,6 +12,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file simulates the store. An operation of the log takes effect after one delay and usually responds after
+// another, so other events can intervene on either side. The checker sees each log entry and snapshot at the moment
+// when it is written. Batch outputs are simply entries in a map, which workers access without delays or faults.
+
 // fakeStore is the simulated store. During faults it is sometimes slow, fails, reports an error after
 // it succeeded, or writes late.
 type fakeStore struct {
@@ -127,7 +131,7 @@ func (s *fakeStore) deleteOutputsWithPrefix(prefix string) {
 	maps.DeleteFunc(s.outputs, func(name string, _ []byte) bool { return strings.HasPrefix(name, prefix) })
 }
 
-// readChunks returns the pieces of an output, and whether it exists.
+// readChunks returns the chunks of an output, and whether it exists.
 func (s *fakeStore) readChunks(o *workpb.Output) ([]outputChunk, bool) {
 	if o.GetObject() == "" {
 		return decodeChunks(o.GetInlineData()), true

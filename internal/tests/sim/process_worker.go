@@ -19,6 +19,13 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// This file simulates a worker's process around the real session state machine. stepSession passes an event to the
+// session, and executeOrder carries out the resulting orders: it connects to a coordinator, sends messages, and starts
+// or kills attempts. What an attempt computes is in process_compute.go.
+//
+// A process ends in one of two ways. After a crash, its supervisor restarts it and reports the crash to the leader. If
+// the supervisor ends too, the next process starts later and knows nothing about the previous one.
+
 // worker is a simulated machine. Each of its processes runs the real session on simulated data.
 type worker struct {
 	process
@@ -34,7 +41,7 @@ type worker struct {
 	processors                   []string
 	speedFactor                  float64
 	clockDrift                   float64 // the drift of its clock
-	isDiskFull, failsAllAttempts bool    // isDiskFull: its disk is full; broken: all its attempts fail
+	isDiskFull, failsAllAttempts bool    // short faults of its host
 	hadFullDisk                  bool    // its disk has been full at some time
 	isPermanentlyLost            bool    // it is frozen or dead permanently
 	sameNameWorker               *worker // another worker with the same name
@@ -58,7 +65,8 @@ type attempt struct {
 	isRevoked           bool              // it is about to be killed
 	earlyStop           *workpb.EarlyStop // set if its calls end early
 	hasFailedInvocation bool              // a failed invocation fails the whole batch
-	// returnRangeFrom is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
+	// returnRangeFrom is the position from which the attempt gives up its range once a slow call makes it overdue, or
+	// 0.
 	returnRangeFrom  int64
 	checkerRecord    *attemptRecord
 	driver           *streamDriver // set in a batch of a serial stage
@@ -74,6 +82,7 @@ func (a *attempt) bytesReadAt(now simTime) int64 {
 	return int64(float64(a.totalBytesToRead) * min(float64(now-a.startedAt)/float64(a.readDuration+1), 1))
 }
 
+// clock returns the worker's local time, which has its own drift and offset.
 func (k *worker) clock() session.Time {
 	return session.Time(float64(k.w.now)*(1+k.clockDrift)) + session.Time(k.index)
 }
@@ -86,12 +95,14 @@ func (k *worker) start() {
 		k.supervisorID = k.incarnation<<8 | uint64(k.index)
 		k.crashCount = 0
 	}
+
 	k.sessionMachine = session.New(session.Config{
 		SessionNumberBase: session.Number(k.incarnation),
 		Slots:             k.slots,
 		DrainGracePeriod:  5 * time.Second,
 		ExitDeadline:      k.drawExitDeadline(),
 	})
+
 	k.conn = nil
 	k.attempts = nil
 	k.returnedFromByFence = map[model.Fence]int64{}
@@ -121,8 +132,8 @@ func (k *worker) crash() {
 	k.w.scheduleAfter(k.w.randDuration(time.Millisecond, time.Second), k.startIfDown)
 }
 
-// stopWithSupervisor ends the worker's process and its supervisor. The parameter gossipState is the state that gossip then reports:
-// LEFT or DEAD.
+// stopWithSupervisor ends the worker's process and its supervisor. The parameter gossipState is the state that gossip
+// then reports: LEFT or DEAD.
 func (k *worker) stopWithSupervisor(gossipState pb.GossipState) {
 	k.markDead()
 	k.supervisorID = 0
@@ -144,12 +155,13 @@ func (k *worker) startIfDown() {
 	}
 }
 
-// stepSession gives the session an event, and carries out its effects.
+// stepSession gives the session an event, and carries out its orders.
 func (k *worker) stepSession(e session.Event) {
 	k.w.trace("    %s < %s", k.name, traceFormatter{e})
 	if r, is := e.(session.ResponseReceived); is {
 		k.w.checker.checkResponseToWorker(k, r.Response)
 	}
+
 	generation := k.generation
 	wasDraining := k.sessionMachine.IsDraining()
 	for _, order := range k.sessionMachine.Step(k.clock(), k.w.Uint64(), e) {
@@ -174,7 +186,7 @@ func (k *worker) executeOrder(order session.Order) {
 		if c == nil || k.w.faultOccurs(0.2) {
 			c = randElement(k.w, k.w.coordinators)
 		}
-		for c.isIsolated { // a worker connects to the first coordinator that answers
+		for c.isIsolated { // a worker connects to the first coordinator that responds
 			c = randElement(k.w, k.w.coordinators)
 		}
 		k.dial(c, order.Session)
@@ -199,6 +211,8 @@ func (k *worker) executeOrder(order session.Order) {
 	case session.ScheduleWake:
 		k.timerGeneration++
 		wakes := k.timerGeneration
+
+		// Convert the worker's time to the true time, and add 2 ns so that rounding never makes the timer early.
 		k.scheduleInProcess(simTime(float64(order.At-session.Time(k.index))/(1+k.clockDrift))+2-k.w.now, func() {
 			if k.timerGeneration == wakes {
 				k.stepSession(session.Ticked{})
@@ -221,6 +235,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 			})
 		}
 	}
+
 	conn := k.conn
 	conn.runAtLeader(func() {
 		conn.lastHeartbeatAt = k.w.now
@@ -257,13 +272,17 @@ func (conn *sessionConn) handleWorkerRequest(m session.WorkerRequest) {
 		}
 		c.stepIfLeader(hello)
 	}
+
+	// Ignore the message if the leader has refused this session, or replaced it.
 	if conn.leader.connsByWorker[k.id] != conn {
 		return
 	}
+
 	request := &workpb.SessionRequest{IsDraining: m.IsDraining}
 	if m.LeaseCredit > 0 {
 		request.Credit = &workpb.Credit{Leases: uint32(m.LeaseCredit), MaxPrefetchDuration: durationpb.New(m.MaxPrefetchDuration)}
 	}
+
 	for _, o := range m.Outcomes {
 		request.Outcomes = append(request.Outcomes, toProtoOutcome(o))
 	}
@@ -280,6 +299,7 @@ func toProtoOutcome(o session.Outcome) *workpb.Outcome {
 	return &workpb.Outcome{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Class: model.ClassReturned}
 }
 
+// startAttempt begins an attempt, and schedules its end: a crash if one of its records kills the worker, or an outcome.
 func (k *worker) startAttempt(a *attempt) {
 	k.attempts = append(k.attempts, a)
 	k.w.recordEvent("run", uint64(k.index), a.Fence.LeaseNumber)
@@ -290,10 +310,11 @@ func (k *worker) startAttempt(a *attempt) {
 	if a.Kind == model.KindProcess && a.plan.Stages[0].Cut.GetSerial() && !a.def.isPlaceholderStream {
 		k.runStreamDriver(a)
 	}
+
 	k.scheduleInProcess(duration, func() {
 		switch {
 		case a.wasKilled:
-		case k.isKilledByAttempt(a) && a.isRevoked: // the lease was revoked, so Kill ends the attempt before it can crash
+		case k.isKilledByAttempt(a) && a.isRevoked: // the lease was revoked, so killAttempt ends the attempt before it can crash
 		case k.isKilledByAttempt(a) && k.w.params.crashKillsSupervisor:
 			k.stopWithSupervisor(pb.GossipState_GOSSIP_STATE_DEAD)
 		case k.isKilledByAttempt(a):
@@ -318,6 +339,7 @@ func (k *worker) killAttempt(e session.KillLease) {
 	if e.IsDrainTimeout {
 		class = model.ClassReturned
 	}
+
 	for _, a := range k.attempts {
 		if toSessionFence(a.Fence) == e.Fence {
 			a.isRevoked = true
@@ -331,12 +353,14 @@ func (k *worker) killAttempt(e session.KillLease) {
 	}
 }
 
+// finishAttempt completes an attempt's outcome and the checker's record of it, and passes the outcome to the session.
 func (k *worker) finishAttempt(a *attempt, o *workpb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
 	o.Fence = a.Lease.Fence
 	o.Kind = a.Kind
 	o.Range = a.Lease.Range
 	o.ReturnedFrom = k.returnedFromByFence[a.Fence]
+
 	k.w.checker.unackedOutcomes[toSessionFence(a.Fence)] = o
 	a.checkerRecord.bytesRead = a.bytesReadAt(k.w.now)
 	a.checkerRecord.endedAt = k.w.now
@@ -349,6 +373,7 @@ func (k *worker) finishAttempt(a *attempt, o *workpb.Outcome) {
 	if isFailedAttempt(o.Class) && o.EarlyStop == nil {
 		a.checkerRecord.To = model.Position(model.RangeKeptByWorker(o.Range, o.ReturnedFrom).To)
 	}
+
 	if o.EarlyStop != nil {
 		k.returnedFromByFence[a.Fence] = max(o.EarlyStop.Position, o.EarlyStop.FailedTo)
 	}

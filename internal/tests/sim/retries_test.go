@@ -11,15 +11,16 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// retryCase is a calm world in which a test arranges the failures of one job of programs. All times are simulated.
+// retryCase is a world without random faults, in which a test arranges the failures of one job of programs. All times
+// are simulated.
 type retryCase struct {
 	*world
 	t    *testing.T
 	kind itemKind
 }
 
-// forEachRetryCase runs a test on hosts with one slot, for both kinds of programs and with several seeds, which vary the
-// order of events.
+// forEachRetryCase runs a test on hosts with one slot, for both kinds of programs and with several seeds, which vary
+// the order of events.
 func forEachRetryCase(t *testing.T, hosts int, test func(*testing.T, retryCase)) {
 	for name, kind := range map[string]itemKind{"values": programInvocations, "files": programPerFile} {
 		for seed := range longtest.Size[uint64](2, 20) {
@@ -55,6 +56,7 @@ func (s retryCase) runUntilJobEnds(d *jobDef) (r jobReport) {
 	if !hasEnded || s.checker.violation != nil {
 		s.t.Fatalf("%sthe checker reports: %v", s.formatWaitingClients(), s.checker.violation)
 	}
+
 	r.succeededItems = int(job.Stages[1].Counters.GetRecordsOut())
 	r.elapsed = s.checker.jobs[job.ID].elapsed
 	for _, x := range s.checker.attemptsByJob[job.ID] {

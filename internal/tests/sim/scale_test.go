@@ -21,7 +21,7 @@ import (
 var batchCount = flag.Int("batches", 0, "batches in the job of TestScale_StateDoesNotGrowWithDoneBatches; 40,000 when 0, or 100,000 in make long")
 
 const (
-	scaleWorkerCount    = 10_000 // workers
+	scaleWorkerCount    = 10_000
 	scaleSlotsPerWorker = 2
 	scaleFragmentCount  = 1_000
 )
@@ -51,6 +51,7 @@ func (f *largeFleet) stepLedger(e ledger.Event) {
 			spills = append(spills, o)
 		}
 	}
+
 	for _, o := range d.DeferredOrders {
 		_, ended := o.(ledger.AnnounceJobEnded)
 		f.hasJobEnded = f.hasJobEnded || ended
@@ -86,8 +87,8 @@ func (f *largeFleet) snapshotBytes() int {
 	return len(b)
 }
 
-// TestScale_StateDoesNotGrowWithDoneBatches checks that the ledger's state doesn't grow with the number of finished batches. It may grow only with
-// fragments, leases, and gaps between done ranges.
+// TestScale_StateDoesNotGrowWithDoneBatches checks that the ledger's state doesn't grow with the number of finished
+// batches. It may grow only with fragments, leases, and gaps between done ranges.
 func TestScale_StateDoesNotGrowWithDoneBatches(t *testing.T) {
 	config := ledger.DefaultConfig()
 	config.Fleet.LeaseDuration, config.Fleet.ReconnectTimeout, config.LeaderFreezeThreshold = time.Hour, time.Hour, 0
@@ -97,12 +98,14 @@ func TestScale_StateDoesNotGrowWithDoneBatches(t *testing.T) {
 		c.stepLedger(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Incarnation: 1, Slots: scaleSlotsPerWorker}})
 		c.stepLedger(ledger.CreditGranted{Worker: id, Session: 1, Leases: scaleSlotsPerWorker})
 	}
+
 	batches := cmp.Or(*batchCount, longtest.Size(40_000, 100_000))
 	each := int64(batches / scaleFragmentCount)
 	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}}
 	for range scaleFragmentCount {
 		p.Fragments = append(p.Fragments, &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: each})
 	}
+
 	c.stepLedger(ledger.JobSubmitted{Settings: &facts.JobSettings{}})
 	most := 0
 	for next := 0; !c.hasJobEnded; {
@@ -113,6 +116,7 @@ func TestScale_StateDoesNotGrowWithDoneBatches(t *testing.T) {
 			most, next = max(most, c.snapshotBytes()), next+batches/20
 		}
 	}
+
 	t.Logf("%d batches; largest snapshot %d bytes, last %d", c.doneBatchCount, most, c.snapshotBytes())
 	if limit := 3*state.MaxInlineGroupBytes + 150*(scaleWorkerCount*scaleSlotsPerWorker+scaleFragmentCount); most > limit {
 		t.Errorf("a snapshot has %d bytes, want at most %d", most, limit)

@@ -36,6 +36,7 @@ func measureExchangeCost(t *testing.T, bytes int64, slots int) (cost exchangeCos
 		c.stepLedger(ledger.WorkerAttached{Hello: workers.Hello{ID: id, Session: 1, Incarnation: 1, Slots: 1}})
 		c.stepLedger(ledger.CreditGranted{Worker: id, Session: 1, Leases: 1})
 	}
+
 	c.stepLedger(ledger.JobSubmitted{Settings: &facts.JobSettings{}})
 	for n := 0; !c.hasJobEnded; n++ {
 		g := c.outstandingGrants[0]
@@ -55,6 +56,7 @@ func measureExchangeCost(t *testing.T, bytes int64, slots int) (cost exchangeCos
 		default:
 			cost.consumers++
 		}
+
 		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_KEYED, Bytes: size, BatchCount: 1, Object: jobdata.OutputName(x.Range, x.Fence)}
 		o.Elapsed = durationpb.New(time.Duration(float64(size) / bytesPerSecond * float64(time.Second)))
 		c.stepLedger(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})

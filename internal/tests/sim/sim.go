@@ -12,6 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file runs a world from start to end. A run has three phases: the jobs run while faults are injected, the faults
+// end and all jobs must finish, and after one more minute the checker examines the final state.
+
 // maxTimeToQuiesce is how long a world may take to finish after its faults end, not counting maxHangDuration.
 const maxTimeToQuiesce = 20 * time.Minute
 
@@ -19,7 +22,7 @@ const maxTimeToQuiesce = 20 * time.Minute
 type Outcome struct {
 	// EventHashes identify the run's events. The same seed gives the same hashes.
 	EventHashes []uint64
-	// Violation is the first fault that the checker found, or nil.
+	// Violation is the first violation that the checker found, or nil.
 	Violation error
 	// EventCounts counts the events by kind.
 	EventCounts map[string]int
@@ -53,7 +56,7 @@ func newWorldForSetup(seed uint64, setup Setup) *world {
 	return w
 }
 
-// simulate runs a world to its end.
+// simulate runs a world to its end. A panic counts as a violation, except in a traced run, which needs its stack.
 func (w *world) simulate() (o Outcome) {
 	defer func() {
 		if p := recover(); p != nil && w.tracer == nil {
@@ -62,14 +65,17 @@ func (w *world) simulate() (o Outcome) {
 			panic(p)
 		}
 	}()
+
 	if w.setup == SetupSlots {
 		w.simulateSlots()
 		return Outcome{w.eventHashes, w.checker.violation, w.eventCounts}
 	}
+
 	w.startAll()
 	if !w.runUntil(w.params.faultsEndAt+maxTimeToQuiesce+w.params.extraTimeToQuiesce+w.maxHangDuration(), w.isQuiescent) {
 		w.checker.reportViolation("the world does not settle: %s", w.formatWaitingClients())
 	}
+
 	w.runUntil(w.now+time.Minute, func() bool { return false })
 	if w.checker.violation == nil {
 		w.checker.checkFinalState()
@@ -78,7 +84,10 @@ func (w *world) simulate() (o Outcome) {
 }
 
 func newEmptyWorld(seed uint64) *world {
-	w := &world{eventCounts: map[string]int{}, fileListsByObject: map[string][]*workpb.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
+	w := &world{
+		eventCounts: map[string]int{}, fileListsByObject: map[string][]*workpb.Fragment{},
+		Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365)),
+	}
 	w.store = &fakeStore{w: w, logObjects: map[string][]byte{}, outputs: map[string][]byte{}}
 	w.workerLocalOutputs = map[string][]byte{}
 	w.checker = newChecker(w)

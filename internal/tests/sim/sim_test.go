@@ -18,8 +18,8 @@ var (
 	stopAtFirstViolation = flag.Bool("first", false, "stop at the first fault")
 )
 
-// shouldCheckDeterminism reports whether a seed runs a second time, to check that the simulation is deterministic. The first
-// seeds do, and after them one in every 50.
+// shouldCheckDeterminism reports whether a seed runs a second time, to check that the simulation is deterministic. The
+// first seeds do, and after them one in every 50.
 func shouldCheckDeterminism(seed uint64) bool {
 	first := uint64(300)
 	if isQuick := *seedCount == 0 && !longtest.UsesLargeSizes(); isQuick {
@@ -47,6 +47,7 @@ func TestSeeds(t *testing.T) {
 	if seeds == 1 && testing.Verbose() {
 		tracer = func(line string) { fmt.Println(line) }
 	}
+
 	var lock sync.Mutex
 	failed, seen := 0, map[string]int{}
 	try := func(seed uint64, setup Setup) bool {
@@ -65,6 +66,7 @@ func TestSeeds(t *testing.T) {
 		}
 		return failed == 0 || failed < 10 && !*stopAtFirstViolation
 	}
+
 	longtest.ForEachSeed(*firstSeed, seeds, func(seed uint64) bool {
 		for _, setup := range setupsForSeed(seed) {
 			if !try(seed, setup) {

@@ -52,7 +52,7 @@ type sizingJob struct {
 	aggregateGroupCount float64 // if set, a batch pays the fixed cost only for the share of these groups that it contains
 	batchTimeout        time.Duration
 	seed                uint64
-	// drawRecordSeconds, if set, returns the seconds of one record, and replaces cost and noise.
+	// drawRecordSeconds, if set, returns the seconds of one record, and replaces cost and logTimeStdDev.
 	drawRecordSeconds func(*world) float64
 }
 
@@ -107,7 +107,7 @@ func (j sizingJob) run(maxSeconds float64) *sizingRun {
 	config.Fleet.LeaseDuration = 1000 * time.Hour // the workers send no heartbeats
 	config.Fleet.ReconnectTimeout = config.Fleet.LeaseDuration
 	config.LeaderFreezeThreshold = 0
-	config.BatchSizing.InitialMaxRecords = 80_000 // like Config.InitialMaxBytes of text
+	config.BatchSizing.InitialMaxRecords = 80_000 // like InitialMaxBytes of text
 	r := &sizingRun{
 		sizingJob: j, world: newEmptyWorld(j.seed), ledger: ledger.New(config, state.New(), 1, 1, 1),
 		runningOutcomes: map[model.Fence]*workpb.Outcome{},
@@ -118,6 +118,7 @@ func (j sizingJob) run(maxSeconds float64) *sizingRun {
 		r.stepLedger(ledger.WorkerAttached{Hello: hello})
 		r.stepLedger(ledger.CreditGranted{Worker: hello.ID, Session: 1, Leases: hello.Slots})
 	}
+
 	limits := &pb.Limits{Concurrency: uint32(j.slots), BatchTimeout: durationpb.New(j.batchTimeout)}
 	r.stepLedger(ledger.JobSubmitted{Settings: &facts.JobSettings{Limits: limits}})
 	r.world.runUntil(time.Duration(maxSeconds*1e9), func() bool { return r.isDone })
@@ -192,7 +193,7 @@ func (r *sizingRun) simulateBatch(grant ledger.Grant, outcome *workpb.Outcome) {
 	r.recordBatchTimes(outcome, records, seconds, float64(records)*cost.secondsPerRecord*noise)
 }
 
-// simulateUnevenBatch is like process, for records whose times differ.
+// simulateUnevenBatch is like simulateBatch, for records whose times differ.
 func (r *sizingRun) simulateUnevenBatch(lease *workpb.Lease, outcome *workpb.Outcome) {
 	seconds := 0.0
 	at := lease.Range.From
@@ -229,8 +230,8 @@ func (r *sizingRun) finishAfter(delay time.Duration, worker model.WorkerID, fenc
 	})
 }
 
-// secondsAtBestFixedSize returns the job's time with the best fixed batch size, among those that give each slot at least
-// minBatches batches and that the ledger itself could choose.
+// secondsAtBestFixedSize returns the job's time with the best fixed batch size, among those that give each slot at
+// least minBatches batches and that the ledger itself could choose.
 func (j sizingJob) secondsAtBestFixedSize(minBatches int) float64 {
 	best := 1e6
 	for batches := minBatches; batches <= 32; batches *= 2 {
@@ -243,13 +244,14 @@ func (j sizingJob) secondsAtBestFixedSize(minBatches int) float64 {
 // A job counts as collapsed if it takes this many times as long as with the best fixed batch size.
 const severeSlowdownRatio = 10
 
-// slowdownVsBestFixedSize returns the job's time over that with the best fixed batch size, capped at severeSlowdownRatio.
+// slowdownVsBestFixedSize returns the job's time over that with the best fixed batch size, capped at
+// severeSlowdownRatio.
 func (j sizingJob) slowdownVsBestFixedSize(minBatches int) float64 {
 	best := j.secondsAtBestFixedSize(minBatches)
 	return min(j.run(severeSlowdownRatio*best).jobSeconds()/best, severeSlowdownRatio)
 }
 
-// Halfway through each job, no worker, one worker or both become 20 times slower. For the figures, run the long
+// Halfway through each job, no worker, one worker or both become 20 times slower. For the results, run the long
 // version with -v.
 func TestSizing_StaysNearBestFixedBatchSize(t *testing.T) {
 	workSecondsBySlots := map[int]float64{1: 300, 8: 30, 64: 5}

@@ -24,6 +24,7 @@ func TestSlowWorker_DoesNotDelayJob(t *testing.T) {
 		}
 		ratios, extra = ratios+ratio, extra+repeated
 	}
+
 	t.Logf("a job takes %.2f times as long, and %.1f%% of its records are read twice", ratios/seeds, 100*extra/seeds)
 	if ratios/seeds > 1.25 || extra/seeds > 0.05 {
 		t.Error("want at most 1.25 times as long, and at most 5% read twice")
@@ -42,6 +43,7 @@ func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated f
 	for _, k := range w.workers {
 		k.slots, k.speedFactor, k.labels = slots, 1, nil
 	}
+
 	w.workers[3].speedFactor = 0.1
 	w.workers = w.workers[:workers]
 	records := w.randInt(1000, 50_000)
@@ -53,6 +55,7 @@ func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated f
 	if w.chance(0.3) {
 		d.plan.Stages[0].Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: int64(w.randInt(8*slots, 200))}
 	}
+
 	if w.chance(0.5) {
 		d.plan.Stages = append(d.plan.Stages, &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_BYTES})
 	}

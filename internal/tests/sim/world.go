@@ -8,6 +8,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file is the discrete-event simulator. Everything that happens is a callback in one queue, ordered by simulated
+// time and then by the order of scheduling, and time jumps from one callback to the next. A run is deterministic as
+// long as all randomness comes from the world's generator and nothing depends on the iteration order of a map.
+//
+// A process has a generation, which increases with each start. A callback belongs to one generation, so a restarted
+// process never runs the callbacks of its predecessor.
+
 // simTime is the true time since the world began.
 type simTime = time.Duration
 
@@ -16,7 +23,7 @@ type world struct {
 	*rand.Rand
 	now                 simTime
 	eventQueue          eventQueue
-	eventHashes         []uint64       // eventHashes of events; equal for two runs of a seed
+	eventHashes         []uint64       // one for each recorded event; equal for two runs of a seed
 	eventCounts         map[string]int // events counted by kind
 	processFailureCount int            // how many processes died or froze
 	tracer              func(string)   // gets the trace; nil for none
@@ -38,7 +45,7 @@ type world struct {
 	hasLostLastCopy     bool                          // a process has ended while it had the last copy of an output
 }
 
-// scheduledEvent is a scheduled function.
+// scheduledEvent is a callback that is due at a simulated time.
 type scheduledEvent struct {
 	dueAt    simTime
 	seq      uint64 // breaks ties between functions scheduled for the same moment
@@ -84,11 +91,11 @@ func (q *eventQueue) pop() scheduledEvent {
 	return first
 }
 
-// scheduleAfter schedules a function.
+// scheduleAfter schedules a function to run after d, or now if d is negative. It never calls the function directly.
 func (w *world) scheduleAfter(d time.Duration, do func()) { w.eventQueue.push(w.now+max(d, 0), do) }
 
 // runUntil advances the simulation until the given moment. It stops earlier if done returns true, or if the checker
-// finds a fault. It reports whether done has returned true.
+// finds a violation. It reports whether done has returned true.
 func (w *world) runUntil(until simTime, done func() bool) bool {
 	for len(w.eventQueue.heap) > 0 && w.eventQueue.heap[0].dueAt <= until && w.checker.violation == nil {
 		p := w.eventQueue.pop()
@@ -107,7 +114,7 @@ func (w *world) chance(p float64) bool { return w.Float64() < p }
 // faultOccurs is like chance, but false once the faults have ended.
 func (w *world) faultOccurs(p float64) bool { return w.faultsEnabled && w.chance(p) }
 
-// randDuration draws a duration.
+// randDuration draws a duration from low up to, but not including, high.
 func (w *world) randDuration(low, high time.Duration) time.Duration {
 	return low + time.Duration(w.Int64N(max(int64(high-low), 1)))
 }
@@ -177,13 +184,14 @@ func (p *process) markDead() {
 	p.callbacksAwaitingThaw = nil
 }
 
-// scheduleInProcess schedules a function in a process. The function is dropped if the process ends first. A frozen process
-// runs it after it thaws.
+// scheduleInProcess schedules a function in a process. The function is dropped if the process ends first. A frozen
+// process runs it after it thaws.
 func (p *process) scheduleInProcess(d time.Duration, do func()) {
 	generation := p.generation
 	p.w.scheduleAfter(d, func() { p.runInGeneration(generation, do) })
 }
 
+// runInGeneration runs a function now, postpones it if the process is frozen, or drops it if that generation has ended.
 func (p *process) runInGeneration(generation int, do func()) {
 	switch {
 	case !p.isAlive || p.generation != generation:

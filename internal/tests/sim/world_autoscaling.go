@@ -11,6 +11,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// This file covers workers that come and go: those that must exit at a known time, as when a Slurm allocation ends, and
+// the demand that the ledger reports to an autoscaler.
+
 // drawExitDeadline draws the time at which a new process's allocation ends; 0 means never. Allocations end only in
 // clusters with drains, and only while faults are still injected.
 func (k *worker) drawExitDeadline() session.Time {
@@ -24,9 +27,10 @@ func (k *worker) drawExitDeadline() session.Time {
 	return k.clock().Add(life)
 }
 
-// checkBatchFitsBeforeShutdown checks that a granted batch fits into the time that its worker has left, judging by the usual
-// duration of batches. A worker that has only just started is exempt.
+// checkBatchFitsBeforeShutdown checks that a granted batch fits into the time that its worker has left, judging by the
+// expected duration of batches. A worker that has only just started is exempt.
 func (ck *checker) checkBatchFitsBeforeShutdown(l *leader, g ledger.Grant) {
+	// A worker counts as fresh while it has 90% of its lifetime left.
 	w, _ := l.ledger.WorkerView(g.Worker, 0)
 	r := model.RangeFromProto(g.Lease.Range)
 	left := w.ScheduledShutdownAt.Sub(l.ledger.Now())
@@ -35,6 +39,7 @@ func (ck *checker) checkBatchFitsBeforeShutdown(l *leader, g ledger.Grant) {
 	if w.ScheduledShutdownAt == 0 || fresh || stream {
 		return
 	}
+
 	for _, x := range l.ledger.JobLeaseViews(r.Job, math.MaxInt, 0) {
 		if x.Fence == model.FenceFromProto(g.Lease.Fence) && x.Kind == model.KindProcess && x.ExpectedDuration > left {
 			ck.reportViolation("%s has %v left, and gets a batch of %v", g.Worker, left, x.ExpectedDuration)
@@ -42,8 +47,8 @@ func (ck *checker) checkBatchFitsBeforeShutdown(l *leader, g ledger.Grant) {
 	}
 }
 
-// checkAutoscalingDemand checks the ledger's demand for autoscaling. The ledger must want workers if and only if it wants
-// slots. It may want slots only while a job is live.
+// checkAutoscalingDemand checks the ledger's demand for autoscaling. The ledger must want workers if and only if it
+// wants slots. It may want slots only while a job is live.
 func (ck *checker) checkAutoscalingDemand(l *leader) {
 	slots, workers := l.ledger.WantedSlotsAndWorkers(nil, 0)
 	live := slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool { return !j.Phase.HasEnded() })

@@ -5,9 +5,12 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// recordWorkerCrash records that a worker's attempts have ended in a crash. In a world without faults, the leader always
-// learns of the crash, so these attempts can't justify a job's failure. In other worlds, the leader may count the
-// attempts as lost.
+// When a worker crashes, any of its attempts may be the cause. The ledger must blame a job only for a crash during
+// which the job's batch ran in isolation, so that innocent jobs lose no attempts. This file checks that rule.
+
+// recordWorkerCrash records that a worker's attempts have ended in a crash. In a world without faults, the leader
+// always learns of the crash, so these attempts can't justify a job's failure. In other worlds, the leader may count
+// the attempts as lost.
 func (ck *checker) recordWorkerCrash(k *worker) {
 	for _, a := range k.attempts {
 		if ck.w.params.hasOnlyDataFaults && a.checkerRecord.outcomeClass == model.ClassExpired {

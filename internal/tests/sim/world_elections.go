@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 )
 
-// In the setup Elections, standbys follow the real election rule, and one coordinator at a time has a fault. The check
+// In SetupElections, standbys follow the real election rule, and one coordinator at a time has a fault. The check
 // is a count of the failovers that each fault causes. The other setups elect leaders at random instead, because
 // their guarantees must hold whatever the rule decides.
 
@@ -22,7 +22,8 @@ const (
 func (w *world) setUpElectionFaults() {
 	p := w.params
 	w.params = worldParams{
-		ledger: p.ledger, positionsPerRecord: p.positionsPerRecord, maxRecordsPerJob: p.maxRecordsPerJob, maxNetworkLatency: p.maxNetworkLatency, maxStoreLatency: p.maxStoreLatency,
+		ledger: p.ledger, positionsPerRecord: p.positionsPerRecord, maxRecordsPerJob: p.maxRecordsPerJob,
+		maxNetworkLatency: p.maxNetworkLatency, maxStoreLatency: p.maxStoreLatency,
 		bytesBetweenSnapshots: p.bytesBetweenSnapshots, faultsEndAt: (2*electionFaultCount + 1) * faultDuration, usesRealElection: true,
 	}
 	w.coordinators = nil
@@ -42,6 +43,7 @@ func (w *world) setUpElectionFaults() {
 	}
 }
 
+// checkIdleLogStaysEmpty checks that a coordinator without a standby or jobs writes nothing to the log.
 func (w *world) checkIdleLogStaysEmpty() {
 	before := w.checker.lastEntryNumber
 	w.scheduleAfter(faultDuration, func() {
@@ -59,6 +61,7 @@ func (w *world) injectCoordinatorFault() {
 		wantTerms++
 	}
 
+	// A dead or frozen leader must be replaced quickly, whereas an isolated one may take the fault's whole duration.
 	replacedWithin := 2500 * time.Millisecond
 	switch w.randInt(0, 2) {
 	case 0:
@@ -73,6 +76,7 @@ func (w *world) injectCoordinatorFault() {
 		w.scheduleAfter(faultDuration, func() { c.isIsolated = false })
 	}
 
+	// Count the terms twice: by the deadline for a failover, and again just before the next fault.
 	for _, elapsed := range []time.Duration{replacedWithin, 2*faultDuration - 1} {
 		w.scheduleAfter(elapsed, func() {
 			if got := len(w.checker.termStarts); got != wantTerms {
@@ -93,13 +97,14 @@ func (c *coordinator) isolate() {
 	}
 }
 
-// canReachPeer reports whether another coordinator answers this one.
+// canReachPeer reports whether another coordinator responds to this one.
 func (c *coordinator) canReachPeer(peer *coordinator) bool {
 	isRunning := peer.isAlive && !peer.isFrozen
 	return peer != c && isRunning && !c.isIsolated && !peer.isIsolated
 }
 
-// runElection is the shell around package election.
+// runElection runs one round of package election, and schedules the next. A leader records its liveness in the log, and
+// a standby judges the leader and takes over if it seems to have failed.
 func (c *coordinator) runElection() {
 	c.scheduleInProcess(c.w.randDuration(50*time.Millisecond, 150*time.Millisecond), c.runElection)
 	switch {
@@ -119,6 +124,7 @@ func (c *coordinator) runElection() {
 	c.stepLog(nil)
 }
 
+// recordLiveness logs whether the leader has a standby and heartbeating workers, if that has changed.
 func (c *coordinator) recordLiveness() {
 	peerChange := election.NoPeerChange
 	if slices.ContainsFunc(c.w.coordinators, c.canReachPeer) {

@@ -10,6 +10,10 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// This file injects faults. Each kind of fault recurs at random intervals, whose mean is in worldParams, and most
+// faults schedule their own recovery. At faultsEndAt, endFaults stops the injection and restores enough processes for
+// every job to finish, so that a job which still waits afterwards reveals a bug.
+
 // maxWorkerStartDelay is how long a worker may take to start.
 const maxWorkerStartDelay = 2 * time.Second
 
@@ -19,20 +23,23 @@ func (w *world) startAll() {
 	for _, c := range w.coordinators {
 		c.start()
 	}
+
 	for _, k := range w.workers {
 		w.scheduleAfter(w.randDuration(0, maxWorkerStartDelay), k.startIfDown)
 	}
 	for _, c := range w.clients {
 		w.scheduleAfter(c.def.submitAt, c.submitJob)
 	}
+
 	p := &w.params
 	w.scheduleRecurringFault(p.disconnectInterval, func() {
 		if k := randElement(w, w.workers); k.conn != nil && w.chance(0.3) {
-			k.conn.isBroken = true // neither end learns that the link is broken
+			k.conn.isBroken = true // neither end learns that the connection is broken
 		} else if k.conn != nil {
 			k.conn.disconnect()
 		}
 	})
+
 	w.scheduleRecurringFault(p.workerCrashInterval, func() {
 		if k := randElement(w, w.workers); k == w.inProcessWorker {
 			w.killRandomCoordinator()
@@ -42,6 +49,7 @@ func (w *world) startAll() {
 			k.stopWithSupervisor(pb.GossipState_GOSSIP_STATE_DEAD)
 		}
 	})
+
 	w.scheduleRecurringFault(p.workerFreezeInterval, func() { w.freezeWorker(randElement(w, w.workers)) })
 	w.scheduleRecurringFault(p.drainInterval, func() { w.drainWorker(randElement(w, w.outOfProcessWorkers())) })
 	w.scheduleRecurringFault(p.leaderCrashInterval, w.killRandomCoordinator)
@@ -58,6 +66,7 @@ func (w *world) startAll() {
 			k.failsAllAttempts = false
 		})
 	})
+
 	w.scheduleRecurringFault(p.serviceOutageInterval, func() {
 		w.isRemoteServiceDown = true
 		w.scheduleAfter(w.randDuration(0, 15*time.Second), func() { w.isRemoteServiceDown = false })
@@ -97,9 +106,12 @@ func (w *world) endFaults() {
 			c.start()
 		}
 	}
+
 	for _, k := range w.workers {
 		k.isDiskFull = false
 		k.failsAllAttempts = false
+
+		// Of two workers with the same name, only the first stays.
 		if k.sameNameWorker != nil && k.sameNameWorker.index < k.index {
 			k.isPermanentlyLost = true
 			if k.isAlive {
@@ -107,16 +119,21 @@ func (w *world) endFaults() {
 			}
 			continue
 		}
+
+		// Worker 0 always recovers, because it is the one that can run every job.
 		if k.isFrozen && k.index > 0 && w.chance(0.5) {
 			k.isPermanentlyLost = true // it stays frozen forever
 			k.gossipTrueState()
 			continue
 		}
+
 		if k.isFrozen {
 			k.thaw()
 		}
 		w.scheduleAfter(w.randDuration(0, time.Second), func() { k.startIfDown(); k.gossipTrueState() })
 	}
+
+	// Uncordon all workers.
 	w.sendOperatorRequest(ledger.WorkersCordoned{Workers: w.workerIDs()})
 }
 
@@ -127,6 +144,7 @@ func (w *world) workerIDs() (list []model.WorkerID) {
 	return list
 }
 
+// freezeWorker freezes a worker for up to three lease durations, so that its leases may or may not expire.
 func (w *world) freezeWorker(k *worker) {
 	if !k.isAlive || k.isFrozen {
 		return
@@ -142,6 +160,7 @@ func (w *world) freezeWorker(k *worker) {
 	})
 }
 
+// drainWorker drains a worker, either at an operator's request to the leader or as if the worker had received a signal.
 func (w *world) drainWorker(k *worker) {
 	within := w.randDuration(0, 10*time.Second)
 	if w.chance(0.5) {
@@ -174,6 +193,7 @@ func (w *world) freezeRandomCoordinator() {
 	if !c.isAlive || c.isFrozen {
 		return
 	}
+
 	c.freeze()
 	lasts := w.randDuration(0, 20*time.Second)
 	config := &w.params.ledger
@@ -181,6 +201,7 @@ func (w *world) freezeRandomCoordinator() {
 	if w.params.hasSingleFaultKind && lasts > config.Fleet.LeaseDuration/2 {
 		lasts += config.Fleet.LeaseDuration/2 + 2*config.LeaderFreezeThreshold
 	}
+
 	w.scheduleAfter(lasts, func() {
 		if c.isFrozen {
 			c.thaw()
@@ -205,7 +226,7 @@ func (w *world) toggleRandomCordon() {
 	w.sendOperatorRequest(ledger.WorkersCordoned{Workers: []model.WorkerID{k.id}, Cordoned: on})
 }
 
-// sendOperatorRequest repeats an operator's request until it is answered.
+// sendOperatorRequest repeats an operator's request until the leader responds.
 func (w *world) sendOperatorRequest(e ledger.Event) {
 	(&client{w: w}).requestWithRetries(e, func(ledger.Response) {})
 }

@@ -11,7 +11,7 @@ import (
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
-// This file draws the worlds of the Retries setup. The faults of the other setups last for seconds and end within the
+// This file draws the worlds of SetupRetries. The faults of the other setups last for seconds and end within the
 // first minute, whereas the retry policy is about hosts that stay broken, full or busy for much longer.
 
 // never is later than the end of every world.
@@ -22,26 +22,31 @@ type timeInterval struct{ from, to simTime }
 
 func (p timeInterval) contains(at simTime) bool { return p.from <= at && at < p.to }
 
-// hostFaults are the lasting faults of a host, which all its workers share.
+// hostFaults are the long-lived faults of a host, which all its workers share.
 type hostFaults struct {
 	brokenPeriod   timeInterval // every program and function fails at once, as if a mount had disappeared
-	diskFullPeriod timeInterval // batches find no room, and heartbeats report a full disk
+	diskFullPeriod timeInterval // batches can't write their output, and heartbeats report a full disk
 }
 
 // faultFreeParams returns the default configuration, in a world whose processes and network never fail.
 func faultFreeParams() worldParams {
-	return worldParams{ledger: ledger.DefaultConfig(), positionsPerRecord: 1, maxRecordsPerJob: 1, maxNetworkLatency: time.Millisecond, maxStoreLatency: time.Millisecond}
+	return worldParams{
+		ledger: ledger.DefaultConfig(), positionsPerRecord: 1, maxRecordsPerJob: 1,
+		maxNetworkLatency: time.Millisecond, maxStoreLatency: time.Millisecond,
+	}
 }
 
 // hasNoFaultPeriod reports whether the world has no period of random faults.
 func (p *worldParams) hasNoFaultPeriod() bool { return p.faultsEndAt == 0 }
 
-// setUpRetryScenario replaces the workers and the jobs. About half of these worlds also keep the short faults of their seed.
+// setUpRetryScenario replaces the workers and the jobs. About half of these worlds also keep the short faults of their
+// seed.
 func (w *world) setUpRetryScenario() {
 	p := &w.params
 	if p.hasOnlyDataFaults || p.hasSingleFaultKind || w.chance(0.2) {
 		*p = faultFreeParams()
 	}
+
 	p.positionsPerRecord = 1
 	p.ledger = ledger.DefaultConfig()
 	p.ledger.Fleet.HeartbeatInterval = 2 * time.Second // these worlds are long, and most of their events are heartbeats
@@ -57,6 +62,7 @@ func (w *world) setUpRetryScenario() {
 		k.hostFaults = faults[k.host()]
 		k.hadFullDisk = k.diskFullPeriod != timeInterval{}
 	}
+
 	if w.chance(0.35) {
 		w.addRandomPool()
 	}

@@ -17,8 +17,8 @@ type Setup string
 const (
 	// SetupCluster has coordinators and workers that fail independently.
 	SetupCluster Setup = "cluster"
-	// SetupLocal is `millrace run`: one process has the coordinator and a single worker, called the in-process worker. After
-	// a crash, the next process continues from the store.
+	// SetupLocal is `millrace run`: one process has the coordinator and a single worker, called the in-process worker.
+	// After a crash, the next process continues from the store.
 	SetupLocal Setup = "run"
 	// SetupSSH is `millrace run --ssh`. The worker in the coordinator's process only plans and commits. The other
 	// workers are hosts, which exit when that process ends.
@@ -29,8 +29,8 @@ const (
 	SetupPipelines Setup = "pipelines"
 	// SetupShuffle is a cluster whose workers keep the outputs of exchanges on their own disks.
 	SetupShuffle Setup = "shuffle"
-	// SetupRetries is a cluster that runs programs and functions on hosts that break, fill their disks, belong to a pool or
-	// are occupied by a stream.
+	// SetupRetries is a cluster that runs programs and functions on hosts that break, fill their disks, belong to a
+	// pool or are occupied by a stream.
 	SetupRetries Setup = "retries"
 	// SetupElections is a cluster whose coordinators follow the real election rule, and fail one at a time.
 	SetupElections Setup = "elections"
@@ -46,17 +46,20 @@ func (w *world) setUpLocalRun(setup Setup) {
 	w.inProcessWorker.name = "lone"
 	w.inProcessWorker.id = "lone"
 	p.ledger.InProcessWorker = true
-	// In `run`, a leader's crash also loses the running attempts, so a world with such crashes is not steady.
+
+	// In `run`, a leader's crash also loses the running attempts, so a world with such crashes may repeat work.
 	p.hasSingleFaultKind = p.hasSingleFaultKind && p.leaderCrashInterval == 0
 	if setup == SetupSSH {
 		p.ledger.PlanningWorkerName = w.inProcessWorker.name
 		w.workers = append(w.workers, w.inProcessWorker)
 		return
 	}
+
 	w.workers = []*worker{w.inProcessWorker}
 	p.ledger.MaxLeasesWithoutUserCode = w.randIntOrZero(0.5, 1, w.inProcessWorker.slots)
 	p.drainInterval = 0
 	p.cordonInterval = 0
+
 	// Remove the records that kill their worker. In `run` they would kill the coordinator too, so the crash would
 	// never be counted.
 	for _, c := range w.clients {
@@ -110,8 +113,8 @@ func (ck *checker) checkGrantMatchesSetup(l *leader, g ledger.Grant) {
 	}
 }
 
-// checkWaitReasonWorkerCounts checks the worker counts in the reasons why a job waits. They must include exactly the workers that
-// may run the job in this setup. It skips a job whose open stages may need different workers.
+// checkWaitReasonWorkerCounts checks the worker counts in the reasons why a job waits. They must include exactly the
+// workers that may run the job in this setup. It skips a job whose open stages may need different workers.
 func (ck *checker) checkWaitReasonWorkerCounts(j *state.Job, reasons []placement.Reason, workers []placement.WorkerView) {
 	if ck.w.params.ledger.PlanningWorkerName == "" {
 		return
@@ -120,12 +123,14 @@ func (ck *checker) checkWaitReasonWorkerCounts(j *state.Job, reasons []placement
 	if !planning && slices.ContainsFunc(j.Plan.Stages, ck.w.inProcessWorker.setupAllowsStage) {
 		return
 	}
+
 	allowed := 0
 	for _, k := range workers {
 		if k.IsAttached && planning == (k.Worker.ID == ck.w.inProcessWorker.id) {
 			allowed++
 		}
 	}
+
 	for _, r := range reasons {
 		if counts := r.Kind == placement.NoSSHHosts || r.Kind >= placement.LacksLabel; counts && r.Total != allowed {
 			ck.reportViolation("job %d may use %d workers, but waits because: %v", j.ID, allowed, r)

@@ -19,6 +19,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file simulates SetupSlots, which tests how the ledger shares slots among users. It drives the ledger directly,
+// without a coordinator, a log or sessions. Each batch is one item, which passes through these steps:
+//
+//  1. A Grant order starts the item (startItem).
+//  2. If the job has a rate limit, the item holds its slots while it waits for a permit (usePermit).
+//  3. The item's call ends (finishItem), or a Revoke order preempts it and returns it to the job (revokeLease).
+
 // The times in a slotWorld. Its ledger has the default configuration.
 const (
 	slotWorldDuration     = 12 * time.Minute
@@ -28,7 +35,7 @@ const (
 	unboundedItemDuration = 10 * slotWorldDuration
 )
 
-// slotWorld is the world of the setup Slots. It has no log and no faults, so it always knows exactly what each slot
+// slotWorld is the world of SetupSlots. It has no log and no faults, so it always knows exactly what each slot
 // does, and unlike in other worlds, its calls wait for their permits. checker_slots.go has its checks.
 type slotWorld struct {
 	*world
@@ -50,7 +57,7 @@ type slotJob struct {
 	user            string
 	cpus, gpus      int
 	maxItemDuration time.Duration // each call takes between half of this and all of it
-	rateLimit       string        // a key of rates, or empty
+	rateLimit       string        // a key of callIntervalByRateLimit, or empty
 
 	isPlanned         bool
 	unleasedItemCount int     // the number of items that wait for a slot
@@ -82,17 +89,21 @@ func (w *world) simulateSlots() {
 		s.stepLedger(ledger.CreditGranted{Worker: id, Session: 1, Leases: 4 * k.Slots})
 		w.scheduleAfter(w.randDuration(0, slotHeartbeatInterval), func() { s.sendHeartbeats(k) })
 	}
+
 	for range w.randInt(2, 5) {
 		w.scheduleAfter(w.randDuration(0, 2*time.Minute), func() { s.submitJob(s.drawSlotJob(gpus)) })
 	}
 	w.runUntil(slotWorldDuration, func() bool { return false })
 }
 
+// drawSlotJob draws a job. A third of the jobs have a few large batches, and a sixth have a rate limit.
 func (s *slotWorld) drawSlotJob(maxGPUs int) *slotJob {
 	j := &slotJob{
-		user:              randElement(s.world, []string{"anna", "ben", "cy", "dan"}),
-		cpus:              1,
-		maxItemDuration:   randElement(s.world, []time.Duration{shortItemDuration, shortItemDuration, longItemDuration, unboundedItemDuration}),
+		user: randElement(s.world, []string{"anna", "ben", "cy", "dan"}),
+		cpus: 1,
+		maxItemDuration: randElement(s.world, []time.Duration{
+			shortItemDuration, shortItemDuration, longItemDuration, unboundedItemDuration,
+		}),
 		unleasedItemCount: randElement(s.world, []int{1, 3, 10_000, 10_000}),
 	}
 	switch s.randInt(0, 5) {
@@ -129,6 +140,7 @@ func (s *slotWorld) stepLedger(e ledger.Event) {
 		s.decisionDigest.encode(reflect.ValueOf(d))
 	}
 
+	// A preemption is a Revoke order that is followed by a Grant order for the same worker.
 	victims := map[model.WorkerID][]*slotItem{}
 	for _, o := range d.Orders {
 		s.trace("> %s", traceFormatter{o})
@@ -146,6 +158,7 @@ func (s *slotWorld) stepLedger(e ledger.Event) {
 			s.usePermit(s.workerNamed(o.Worker), s.jobs[o.Job-1])
 		}
 	}
+
 	if len(victims) > 0 {
 		s.checker.reportViolation("leases are preempted, but nothing starts on their worker")
 	}
@@ -225,6 +238,8 @@ func (s *slotWorld) finishItem(k *slotWorker, item *slotItem) {
 	s.releaseSlots(k, item)
 	o := &workpb.Outcome{Fence: item.Fence, Kind: item.Kind, Range: item.Range, Class: model.ClassDone}
 	o.Elapsed = durationpb.New(s.now - item.startedAt)
+
+	// A job's first lease is its planning, whose outcome contains the plan.
 	if j := item.job; !j.isPlanned {
 		j.isPlanned = true
 		step := &workpb.Step{

@@ -40,9 +40,9 @@ func ApplyCommit(ctx context.Context, b sink.BookmarkCommitter, job *workpb.JobC
 	})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
 }
 
-// NextCommitOrNoteKind plans an incremental job for an output, and returns the number that the job's commit would have. If
-// planning refuses the output, Next returns the kind of the error's first note instead. If the job would warn
-// that the output was refilled, Next returns the kind of that warning.
+// NextCommitOrNoteKind plans an incremental job for an output, and returns the number that the job's commit would have.
+// If planning refuses the output, it returns the kind of the error's first note instead. If the job would warn that the
+// output was refilled, it returns the kind of that warning.
 func NextCommitOrNoteKind(ctx context.Context, b sink.BookmarkCommitter, to *pb.Sink) string {
 	draft, err := b.OpenDraft(ctx, newIncrementalJob(to))
 	if failed, is := errors.AsType[*processor.Failure](err); is && len(failed.Detail.GetNotes()) > 0 {

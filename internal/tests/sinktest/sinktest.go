@@ -1,4 +1,4 @@
-// Package sinktest has the tests and fixtures that all sinks share.
+// Package sinktest provides the tests and fixtures that all sinks share.
 package sinktest
 
 import (
@@ -32,8 +32,8 @@ func CollectRejects(to sink.RecordRejecter) *[]string {
 	return &rejected
 }
 
-// CheckLargeOffsets checks that a sink returns its last committed offsets correctly when they are large. It commits four
-// sets of offsets, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes.
+// CheckLargeOffsets checks that a sink returns its last committed offsets correctly when they are large. It commits
+// four sets of offsets, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes.
 func CheckLargeOffsets(t *testing.T, open func() sink.Sink) {
 	writer := open()
 	defer writer.Close()

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// RateLimitedHosts is the set of machines that scripts/hosts/link-try starts: head, n1, n2 and so on. All ports are open.
-// Each machine has the Millrace binary on its PATH and in its cache. All machines share /srv, and using it causes
+// RateLimitedHosts is the set of machines that scripts/hosts/link-try starts: head, n1, n2 and so on. All ports are
+// open. Each machine has the Millrace binary on its PATH and in its cache. All machines share /srv, and using it causes
 // no network traffic.
 type RateLimitedHosts struct{ *Hosts }
 
@@ -49,6 +49,8 @@ func (h *RateLimitedHosts) NetworkBytes(host string) (received, sent int64) {
 	h.t.Helper()
 	table, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/dev", h.namespacePID(host)))
 	must.OK(h.t, err)
+
+	// In the interface's row, the first number is the bytes received, and the ninth is the bytes sent.
 	_, row, _ := strings.Cut(string(table), "eth0:")
 	var other int64
 	_, err = fmt.Sscan(row, &received, &other, &other, &other, &other, &other, &other, &other, &sent)

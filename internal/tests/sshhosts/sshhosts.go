@@ -46,6 +46,9 @@ func startWithScript(t testing.TB, script string, args ...string) *Hosts {
 	h := &Hosts{t, filepath.Join(t.TempDir(), "hosts")}
 	module, err := exec.Command("go", "env", "GOMOD").Output()
 	must.OK(h.t, err)
+
+	// The script keeps the machines running until its command ends. That command announces that they are ready, and
+	// then waits for the cleanup to close its standard input.
 	cmd := exec.Command(filepath.Join(filepath.Dir(string(module)), "scripts/hosts", script),
 		slices.Concat([]string{h.dir}, args, []string{"sh", "-c", "echo ready; read -r end; true"})...)
 	var stderr bytes.Buffer
@@ -61,6 +64,7 @@ func startWithScript(t testing.TB, script string, args ...string) *Hosts {
 			t.Errorf("%s: %v\n%s", script, err, &stderr)
 		}
 	})
+
 	_, err = bufio.NewReader(output).ReadString('\n')
 	must.OK(h.t, err)
 	return h
@@ -93,7 +97,8 @@ func (h *Hosts) HomeDir(host string) string { return filepath.Join(h.dir, host, 
 // TempDir returns the path at which the test sees a node's /tmp.
 func (h *Hosts) TempDir(node string) string { return filepath.Join(h.dir, node, "tmp") }
 
-// WriteExecutable creates an executable file below a machine's home, owned by the user. It also creates the parent folders.
+// WriteExecutable creates an executable file below a machine's home, owned by the user. It also creates the parent
+// folders.
 func (h *Hosts) WriteExecutable(host, name, text string) {
 	h.t.Helper()
 	path := filepath.Join(h.HomeDir(host), name)
@@ -114,8 +119,8 @@ func (h *Hosts) namespacePID(host string) int {
 	return pid
 }
 
-// Processes returns the command lines of the user's processes on a machine, except for sshd. The keys are the PIDs
-// as the test sees them.
+// Processes returns the command lines of the user's processes on a machine, except for sshd. It recognizes them by
+// their network namespace. The keys are the PIDs as the test sees them.
 func (h *Hosts) Processes(host string) map[int]string {
 	h.t.Helper()
 	machine, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/net", h.namespacePID(host)))

@@ -14,6 +14,9 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
+// This file implements bucketClient for the emulators of S3, Google Cloud Storage and Azure. Tests use these clients to
+// prepare and inspect a bucket, so they deliberately share no code with the client that Millrace uses.
+
 // maxConcurrentPuts is how many objects are written at once.
 const maxConcurrentPuts = 8
 
@@ -94,10 +97,12 @@ func (g gcsClient) sendRequest(method, path, body string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	resp, err := gcsHTTPClient.Do(req)
 	if err != nil {
 		return "", err
 	}
+
 	content, err := readAndClose(resp.Body, nil)
 	if resp.StatusCode >= http.StatusMultipleChoices {
 		return "", fmt.Errorf("%s %s: %s", method, path, resp.Status)

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// AllReads makes the damage permanent, when it is passed to Flip as the number of reads.
+// AllReads makes the damage permanent, when it is passed to CorruptByte as the number of reads.
 const AllReads = math.MaxInt
 
 // CorruptingStore is a store whose readers see one changed byte.
@@ -25,14 +25,14 @@ type CorruptingStore struct {
 	corruptReadsLeft int // how many more reads see the change
 }
 
-// NewCorruptingStore wraps a store. It changes nothing before Flip.
+// NewCorruptingStore wraps a store. It changes nothing before CorruptByte.
 func NewCorruptingStore(s store.Store) *CorruptingStore { return &CorruptingStore{Store: s} }
 
-// CrossesNetwork returns Distant.
+// CrossesNetwork returns IsRemote.
 func (s *CorruptingStore) CrossesNetwork() bool { return s.IsRemote }
 
-// CorruptByte corrupts one byte of an object. The parameter reads is how many reads of that byte see the corruption. Flip
-// replaces any earlier Flip.
+// CorruptByte flips a bit in one byte of an object, for the given number of reads that include that byte. Each call
+// replaces the previous corruption.
 func (s *CorruptingStore) CorruptByte(object string, at int64, reads int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -41,7 +41,7 @@ func NewFaultyStore(s store.Store, seed uint64, rates FaultRates) *FaultyStore {
 	return &FaultyStore{Store: s, seed: seed, rates: rates, callCounts: map[string]uint64{}}
 }
 
-// SetRates changes the odds; Odds{} ends all faults.
+// SetRates changes the fault rates. The zero value ends all faults.
 func (f *FaultyStore) SetRates(rates FaultRates) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -92,6 +92,7 @@ func (f callFault) applyToMutation(ctx context.Context, do func() error) error {
 	if f.shouldFail {
 		return ErrInjected
 	}
+
 	err := do()
 	if lost := f.simulateLatency(ctx); lost != nil {
 		return lost
@@ -121,10 +122,12 @@ func (f *FaultyStore) Read(ctx context.Context, name string, offset, length int6
 	if fault.shouldFail && fault.failAfterCount == 0 {
 		return nil, ErrInjected
 	}
+
 	r, err := f.Store.Read(ctx, name, offset, length)
 	if err != nil || !fault.shouldFail {
 		return r, err
 	}
+
 	return struct {
 		io.Reader
 		io.Closer

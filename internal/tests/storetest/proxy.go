@@ -17,20 +17,25 @@ import (
 	"time"
 )
 
-// Fault says what the proxy does to a request. The zero value forwards the request unchanged.
+// This file is an HTTP proxy through which a test observes and disturbs a client's requests. For each request, serve
+// records it, calls the fault hook, and waits for the configured delay. The hook's Fault then decides whether the
+// request is dropped, rejected or forwarded. Panicking with http.ErrAbortHandler is how a handler closes its
+// connection.
+
+// Fault specifies what the proxy does to a request. The zero value forwards the request unchanged.
 type Fault struct {
-	// HTTPStatus is sent instead of the server's response, unless it is 0. Code is the cloud's error code. Status 503
-	// means throttling.
+	// HTTPStatus is sent instead of the server's response, unless it is 0. ErrorCode is the cloud's error code. Status
+	// 503 means throttling.
 	HTTPStatus int
 	ErrorCode  string
-	// DropRequest closes the connection before the server sees the request. Lose closes the connection after the server
-	// has answered, so the request takes effect but the response is lost.
+	// DropRequest closes the connection before the server sees the request. DropResponse closes the connection after
+	// the server has responded, so the request takes effect but the response is lost.
 	DropRequest, DropResponse bool
-	// TruncateBody and Stall interrupt the response's body once the number of bytes in After is sent. Cut closes the
-	// connection. Stall keeps it open and sends nothing more.
+	// TruncateBody and StallBody interrupt the response's body once AfterBytes bytes are sent. TruncateBody closes the
+	// connection, whereas StallBody keeps it open and sends nothing more.
 	TruncateBody, StallBody bool
 	AfterBytes              int64
-	// OnResponse is called after the server has answered, and before the client gets the response. It may change the
+	// OnResponse is called after the server has responded, and before the client gets the response. It may change the
 	// response.
 	OnResponse func(*http.Response)
 }
@@ -60,6 +65,7 @@ func newProxy(t testing.TB, target, bucket string) *Proxy {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	// Close idle connections early. Azurite closes them after 5 s, which would break a request now and then.
 	transport := &http.Transport{DisableCompression: true, MaxIdleConnsPerHost: 256, IdleConnTimeout: 2 * time.Second}
 	p := &Proxy{target: u, bucket: bucket, transport: transport, testCtx: t.Context()}
@@ -72,8 +78,8 @@ func newProxy(t testing.TB, target, bucket string) *Proxy {
 	return p
 }
 
-// Requests returns the requests since Reset, in the order of arrival. If ops are given, it returns only requests
-// of those kinds.
+// Requests returns the requests since ResetRequests, in the order of arrival. If ops are given, it returns only
+// requests of those kinds.
 func (p *Proxy) Requests(ops ...Op) (found []Request) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -85,7 +91,7 @@ func (p *Proxy) Requests(ops ...Op) (found []Request) {
 	return found
 }
 
-// BytesRead returns how many bytes of objects were sent to clients since Reset.
+// BytesRead returns how many bytes of objects were sent to clients since ResetRequests.
 func (p *Proxy) BytesRead() (n int64) {
 	for _, r := range p.Requests(OpRead) {
 		n += r.ResponseBytes
@@ -107,8 +113,9 @@ func (p *Proxy) SetDelay(d time.Duration) {
 	p.requestDelay = d
 }
 
-// SetFaultHook sets a function that is called for each request before the server gets it; nil removes the function. Calls
-// are concurrent, and may block. The methods Once, Hold and Gather each replace the hook.
+// SetFaultHook sets a function that is called for each request before the server gets it; nil removes the function.
+// Calls are concurrent, and may block. The methods InjectOnce, BlockUntilReleased and BlockUntilConcurrent each replace
+// the hook.
 func (p *Proxy) SetFaultHook(hook func(Request) Fault) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -128,7 +135,8 @@ func (p *Proxy) InjectOnce(match func(Request) bool, fault Fault) <-chan struct{
 	return arrived
 }
 
-// BlockUntilReleased blocks all matching requests until release is called. The channel is closed when n requests have arrived.
+// BlockUntilReleased blocks all matching requests until release is called. The channel is closed when n requests have
+// arrived.
 func (p *Proxy) BlockUntilReleased(n int, match func(Request) bool) (arrived <-chan struct{}, release func()) {
 	released, release := context.WithCancel(p.testCtx)
 	full := make(chan struct{})
@@ -136,8 +144,8 @@ func (p *Proxy) BlockUntilReleased(n int, match func(Request) bool) (arrived <-c
 	return full, release
 }
 
-// BlockUntilConcurrent blocks matching requests until n of them wait at once. It then closes the channel and lets all requests
-// pass. A client that sends fewer than n at once never gets an answer.
+// BlockUntilConcurrent blocks matching requests until n of them wait at once. It then closes the channel and lets all
+// requests pass. A client that sends fewer than n at once never gets a response.
 func (p *Proxy) BlockUntilConcurrent(n int, match func(Request) bool) <-chan struct{} {
 	full := make(chan struct{})
 	p.blockRequests(n, match, full, full)
@@ -170,6 +178,7 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	if err != nil {
 		panic(http.ErrAbortHandler)
 	}
+
 	r := parseRequest(req, p.bucket)
 	r.RequestBytes = int64(len(body))
 	p.mu.Lock()
@@ -177,10 +186,12 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	hook := p.faultHook
 	delay := p.requestDelay
 	p.mu.Unlock()
+
 	var f Fault
 	if hook != nil {
 		f = hook(*r)
 	}
+
 	time.Sleep(delay)
 	switch {
 	case f.DropRequest:
@@ -194,6 +205,7 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	}
 }
 
+// forward sends a request to the server and relays the response, applying the faults that concern the response.
 func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault) {
 	// The clone keeps the Host header, which the request's signature covers.
 	out := r.HTTP.Clone(r.HTTP.Context())
@@ -203,6 +215,7 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 	if len(body) > 0 {
 		out.Body = io.NopCloser(bytes.NewReader(body))
 	}
+
 	resp, err := p.transport.RoundTrip(out)
 	if err != nil {
 		panic(http.ErrAbortHandler)
@@ -214,10 +227,12 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 	if f.DropResponse {
 		panic(http.ErrAbortHandler)
 	}
+
 	maps.Copy(w.Header(), resp.Header)
 	if path, own := strings.CutPrefix(resp.Header.Get("Location"), p.target.String()); own {
 		w.Header().Set("Location", p.Endpoint+path)
 	}
+
 	w.WriteHeader(resp.StatusCode)
 	content := io.Reader(resp.Body)
 	broken := f.TruncateBody || f.StallBody
@@ -227,6 +242,7 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 	if _, err := io.Copy(countingWriter{w, p, r}, content); err == nil && !broken {
 		return
 	}
+
 	w.(http.Flusher).Flush()
 	if f.StallBody {
 		<-r.HTTP.Context().Done()

@@ -28,9 +28,9 @@ type Request struct {
 	// Key is the object's key, the target of a copy, or the prefix of a listing. It is empty for an S3 request
 	// that deletes several objects.
 	Key string
-	// Offset and Length are the range of a Read. A Length of -1 means to the end.
+	// Offset and Length are the range of an OpRead. A Length of -1 means to the end.
 	Offset, Length int64
-	// RequestBytes is the size of the request's body, and Bytes is the size of the response's body.
+	// RequestBytes is the size of the request's body, and ResponseBytes is the size of the response's body.
 	RequestBytes, ResponseBytes int64
 	// HTTP is the request itself, without its body. A hook may change its headers.
 	HTTP *http.Request
@@ -51,6 +51,8 @@ func parseRequest(req *http.Request, bucket string) *Request {
 	if _, err := fmt.Sscanf(cmp.Or(req.Header.Get("Range"), req.Header.Get("X-Ms-Range")), "bytes=%d-%d", &r.Offset, &last); err == nil {
 		r.Length = last - r.Offset + 1
 	}
+
+	// The key follows the bucket in the path. Google's JSON API puts /o before it, or passes it as a parameter.
 	q := req.URL.Query()
 	service, key, _ := strings.Cut(req.URL.Path, "/"+bucket)
 	isGoogle := strings.HasSuffix(service, "/storage/v1/b")
@@ -58,6 +60,8 @@ func parseRequest(req *http.Request, bucket string) *Request {
 		key = cmp.Or(q.Get("name"), strings.TrimPrefix(key, "/o"))
 	}
 	r.Key = strings.TrimPrefix(key, "/")
+
+	// Classify the request. Each case lists the ways in which S3, Google and Azure express the operation.
 	_, target, isRewrite := strings.Cut(key, "/rewriteTo/b/"+bucket+"/o/")
 	isGet := req.Method == http.MethodGet
 	isUpload := q.Has("uploadId") || q.Has("upload_id")

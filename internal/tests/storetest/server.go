@@ -20,7 +20,7 @@ type emulator struct {
 	program      string
 	args         func(port, dir string) []string
 	env          []string // for the server and its clients
-	healthPath   string   // if set, the server is not ready before this path answers with status 200
+	healthPath   string   // if set, the server is not ready before this path responds with status 200
 	createBucket func(endpoint, name string) (bucketClient, error)
 	// These templates pass the endpoint (%s) to a client. The first is for a bucket's URL, and the second is an
 	// environment variable.
@@ -138,6 +138,7 @@ func (s *Server) setUpAndStart() error {
 	if err != nil {
 		return err
 	}
+
 	s.address = "127.0.0.1:" + ports[0]
 	s.dataDir, err = os.MkdirTemp("", "millrace-servers-")
 	if err != nil {
@@ -159,6 +160,7 @@ func (s *Server) Start() error {
 	if err := s.process.Start(); err != nil {
 		return err
 	}
+
 	s.exited = make(chan struct{})
 	go func() {
 		defer close(s.exited)

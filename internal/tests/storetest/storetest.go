@@ -1,4 +1,4 @@
-// Package storetest has the test suite that every Store must pass, a store that injects
+// Package storetest provides the test suite that every Store must pass, a store that injects
 // faults, and emulators of cloud buckets. Only tests use it.
 package storetest
 
@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// RunSuite runs the suite. Each test uses a folder of its own. The parameter large is an object size that needs a
+// RunSuite runs the suite. Each test uses a folder of its own. largeObjectBytes is an object size that needs a
 // multipart upload, if the store has multipart uploads.
 func RunSuite(t *testing.T, s store.Store, largeObjectBytes int) {
 	for name, test := range map[string]func(storeTester){
@@ -139,6 +139,7 @@ func (t storeTester) testList() {
 	for i, after := range names {
 		t.wantList("", after, names[i+1:]...)
 	}
+
 	t.wantList("a/", "", "a/1", "a/2/x", "a/2/y", "a/3")
 	t.wantList("a/", "a/2", "a/2/x", "a/2/y", "a/3")
 	t.wantList("a/", "a/2/z", "a/3")
@@ -215,11 +216,13 @@ func (t storeTester) testConcurrentCreates(n, size int) {
 				}
 			})
 		}
+
 		group.Wait()
 		won := slices.Index(errs, nil)
 		if won < 0 {
 			t.Fatal(errors.Join(errs...))
 		}
+
 		t.wantContent(name, string(contents[won]))
 		for i, err := range errs {
 			if i != won {

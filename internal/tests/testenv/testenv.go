@@ -12,8 +12,8 @@ import (
 // TimeZone is a time zone with daylight saving time, and an offset that is not a whole hour.
 const TimeZone = "America/St_Johns"
 
-// NewWorkingDir returns a new working directory that is removed when the test ends. Its name contains a space, and looks
-// like the name of a partition folder.
+// NewWorkingDir returns a new working directory that is removed when the test ends. Its name contains a space, and
+// looks like the name of a partition folder.
 func NewWorkingDir(t testing.TB) string {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())

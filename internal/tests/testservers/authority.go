@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// Authority is a private CA.
+// Authority is a private certificate authority, which issues TLS certificates for a test's servers and clients.
 type Authority struct {
 	// CAFile is the path of the file with the authority's certificate.
 	CAFile string
@@ -53,11 +53,14 @@ func (a *Authority) ServerTLS() (*tls.Config, error) {
 	return &tls.Config{Certificates: []tls.Certificate{pair}, ClientCAs: clients, ClientAuth: tls.VerifyClientCertIfGiven}, err
 }
 
+// issueFromTemplate creates a key and a certificate, and writes both to one file. The first certificate is the
+// authority's own, and is therefore self-signed.
 func (a *Authority) issueFromTemplate(template *x509.Certificate) (file string, err error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return "", err
 	}
+
 	template.NotBefore = time.Now().Add(-time.Hour)
 	template.NotAfter = time.Now().Add(24 * time.Hour)
 	parent := a.caCertificate.Leaf
@@ -66,10 +69,12 @@ func (a *Authority) issueFromTemplate(template *x509.Certificate) (file string, 
 		parent = template
 		signer = key
 	}
+
 	certificate, err := x509.CreateCertificate(rand.Reader, template, parent, key.Public(), signer)
 	if err != nil {
 		return "", err
 	}
+
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return "", err

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 )
 
-// Password is the password of each user of a Secured broker, and the secret of each OAuth client.
+// Password is the password of each user of a SecuredBroker, and the secret of each OAuth client.
 const Password = "hunter2+/="
 
 // SecuredBroker is a Kafka broker with ACLs, together with an OAuth endpoint. Clients that connect to its Address need
@@ -68,6 +68,7 @@ func StartSecuredKafka() (*SecuredBroker, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &SecuredBroker{MutualTLSAddress: "127.0.0.1:" + ports[0], SASLAddress: "127.0.0.1:" + ports[1]}
 	s.Server, err = startKafkaWithSettings(func(folder string) (listeners, settings string, err error) {
 		s.Authority, err = NewAuthority(folder)
@@ -79,11 +80,13 @@ func StartSecuredKafka() (*SecuredBroker, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s.oauthServer = httptest.NewUnstartedServer(http.HandlerFunc(s.handleTokenRequest))
 	s.oauthServer.TLS, err = s.ServerTLS()
 	if err != nil {
 		return nil, errors.Join(err, s.Server.Close())
 	}
+
 	s.oauthServer.StartTLS()
 	s.TokenURL = s.oauthServer.URL + "/token"
 	s.TokenLifetimeSeconds.Store(3600)
@@ -98,7 +101,8 @@ func (s *SecuredBroker) Close() error {
 	return s.Server.Close()
 }
 
-// handleTokenRequest answers an OAuth request with an unsigned token. The broker checks the token's subject and expiry.
+// handleTokenRequest responds to an OAuth request with an unsigned token. The broker checks the token's subject and
+// expiry.
 func (s *SecuredBroker) handleTokenRequest(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/json")
 	if r.PostFormValue("client_secret") != Password || r.PostFormValue("grant_type") != "client_credentials" {
@@ -113,8 +117,8 @@ func (s *SecuredBroker) handleTokenRequest(w http.ResponseWriter, r *http.Reques
 	fmt.Fprintf(w, `{"access_token":"%s.%s.","token_type":"Bearer","expires_in":%d}`, encode([]byte(`{"alg":"none"}`)), encode(claims), seconds)
 }
 
-// ACL is an ACL: an operation, a type of resource and its name, as in "Read Topic orders". A name that
-// ends with * is a prefix.
+// ACL is an access right: an operation, a type of resource and its name, as in "Read Topic orders". A name that ends
+// with * is a prefix.
 type ACL string
 
 // ReadACLs returns the minimum rights for reading a topic.
@@ -135,7 +139,8 @@ func (s *SecuredBroker) AddUser(ctx context.Context, user string, rights ...ACL)
 			return "", err
 		}
 	}
-	// Grant at least one right, because grant waits until the broker lists the ACL. The broker applies changes in
+
+	// Grant at least one right, because grantACL waits until the broker lists the ACL. The broker applies changes in
 	// order, so by then it also has the user's passwords.
 	for _, right := range append([]ACL{ACL("Describe Group " + user)}, rights...) {
 		if err := s.grantACL(ctx, user, right); err != nil {
@@ -152,17 +157,21 @@ func (s *SecuredBroker) grantACL(ctx context.Context, user string, right ACL) er
 	if err != nil {
 		return err
 	}
+
 	acl := kadm.NewACLs().Allow("User:" + user).AllowHosts("*").Operations(operation)
 	pattern := kadm.ACLPatternLiteral
 	name, isPrefix := strings.CutSuffix(words[2], "*")
 	if isPrefix {
 		pattern = kadm.ACLPatternPrefixed
 	}
+
 	resources := map[string]func(...string) *kadm.ACLBuilder{"Topic": acl.Topics, "Group": acl.Groups, "TransactionalId": acl.TransactionalIDs}
 	created, err := s.Admin.CreateACLs(ctx, resources[words[1]](name).ResourcePatternType(pattern))
 	if err != nil {
 		return err
 	}
+
+	// Poll until the broker lists the ACL.
 	for err = created[0].Err; err == nil; {
 		var found kadm.DescribeACLsResults
 		if found, err = s.Admin.DescribeACLs(ctx, acl); err == nil && len(found[0].Described) > 0 {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/harness"
 )
 
-// StartPgBouncer starts a connection pooler in transaction mode for a server from Postgres. Each database has one
+// StartPgBouncer starts a connection pooler in transaction mode for a server from StartPostgres. Each database has one
 // server connection, for the user postgres. The argument settings has more lines for the section [pgbouncer].
 func StartPgBouncer(postgres *Server, settings string) (*Server, error) {
 	program, err := exec.LookPath("pgbouncer")
@@ -20,18 +20,22 @@ func StartPgBouncer(postgres *Server, settings string) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("PgBouncer: %w", ErrNotInstalled)
 	}
+
 	host, port, err := net.SplitHostPort(postgres.Address)
 	if err != nil {
 		return nil, err
 	}
+
 	ports, err := harness.FreePorts(1)
 	if err != nil {
 		return nil, err
 	}
+
 	folder, err := os.MkdirTemp("", "millrace-pgbouncer-")
 	if err != nil {
 		return nil, err
 	}
+
 	file := filepath.Join(folder, "pgbouncer.ini")
 	text := fmt.Sprintf(`[databases]
 * = host=%s port=%s user=postgres
@@ -44,6 +48,7 @@ pool_mode = transaction
 default_pool_size = 1
 %s
 `, host, port, ports[0], settings)
+
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		return nil, err
 	}

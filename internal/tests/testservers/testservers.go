@@ -1,4 +1,4 @@
-// Package testservers starts real Kafka, PostgreSQL, StartPgBouncer and Iceberg servers on loopback, for tests and
+// Package testservers starts real Kafka, PostgreSQL, PgBouncer and Iceberg servers on loopback, for tests and
 // benchmarks. They can be killed and restarted.
 package testservers
 
@@ -68,6 +68,7 @@ func (s *Server) startProcess() error {
 		return err
 	}
 	defer out.Close()
+
 	process := s.newCommand()
 	ended := make(chan struct{})
 	process.Stdout = out
@@ -75,6 +76,7 @@ func (s *Server) startProcess() error {
 	if err := process.Start(); err != nil {
 		return err
 	}
+
 	s.process = process
 	s.exited = ended
 	go func() {
@@ -105,30 +107,35 @@ func StartKafka() (*Server, error) {
 	return startKafkaWithSettings(func(string) (listeners, settings string, err error) { return "", "", nil })
 }
 
-// startKafkaWithSettings starts a broker. It calls the function more with the broker's folder, to get additional listeners and
-// settings. Each listener must be preceded by a comma.
+// startKafkaWithSettings starts a broker. It calls the function more with the broker's folder, to get additional
+// listeners and settings. Each listener must be preceded by a comma.
 func startKafkaWithSettings(more func(folder string) (listeners, settings string, err error)) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		return nil, err
 	}
+
 	libraries := filepath.Join(cache, "millrace", "servers", "kafka")
 	java, err := exec.LookPath("java")
 	if _, missing := os.Stat(libraries); err != nil || missing != nil {
 		return nil, fmt.Errorf("Kafka: %w (run scripts/servers)", ErrNotInstalled)
 	}
+
 	ports, err := harness.FreePorts(2)
 	if err != nil {
 		return nil, err
 	}
+
 	folder, err := os.MkdirTemp("", "millrace-kafka-")
 	if err != nil {
 		return nil, err
 	}
+
 	listeners, moreSettings, err := more(folder)
 	if err != nil {
 		return nil, err
 	}
+
 	settings := filepath.Join(folder, "server.properties")
 	text := strings.NewReplacer("BROKER", "127.0.0.1:"+ports[0]+listeners, "CONTROL", "127.0.0.1:"+ports[1], "FOLDER", folder).Replace(`process.roles=broker,controller
 node.id=1
@@ -147,6 +154,7 @@ transaction.state.log.num.partitions=1
 transaction.state.log.min.isr=1
 group.initial.rebalance.delay.ms=0
 ` + moreSettings)
+
 	if err := os.WriteFile(settings, []byte(text), 0o644); err != nil {
 		return nil, err
 	}
@@ -169,14 +177,17 @@ func StartPostgres() (*Server, error) {
 	if len(programs) == 0 {
 		return nil, fmt.Errorf("PostgreSQL: %w", ErrNotInstalled)
 	}
+
 	ports, err := harness.FreePorts(1)
 	if err != nil {
 		return nil, err
 	}
+
 	folder, err := os.MkdirTemp("", "millrace-postgres-")
 	if err != nil {
 		return nil, err
 	}
+
 	data := filepath.Join(folder, "data")
 	run := func(program string, args ...string) *exec.Cmd {
 		cmd := exec.Command(filepath.Join(programs[len(programs)-1], program), args...)
@@ -187,16 +198,19 @@ func StartPostgres() (*Server, error) {
 	if output, err := run("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync").CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("create the database: %w: %s", err, output)
 	}
+
 	const logins = "host all postgres all trust\nhost all all all scram-sha-256\n" // other users need a password
 	if err := os.WriteFile(filepath.Join(data, "pg_hba.conf"), []byte(logins), 0o600); err != nil {
 		return nil, err
 	}
+
 	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, newCommand: func() *exec.Cmd {
 		return run("postgres", "-D", data, "-p", ports[0], "-h", "127.0.0.1", "-k", folder)
 	}}
 	if err := s.Start(); err != nil {
 		return s, err
 	}
+
 	// Wait until the server is ready. It accepts connections before that.
 	for {
 		const starting = "57P03"

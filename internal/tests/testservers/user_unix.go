@@ -10,7 +10,7 @@ import (
 	"syscall"
 )
 
-// runAsPostgresUser makes a command run as the user postgres if this process runs as root. PostgreSQL and StartPgBouncer
+// runAsPostgresUser makes a command run as the user postgres if this process runs as root. PostgreSQL and PgBouncer
 // refuse to run as root.
 func runAsPostgresUser(cmd *exec.Cmd, folder string) {
 	known, err := user.Lookup("postgres")

@@ -30,6 +30,7 @@ func runQueryPerLine(path string) error {
 	if err != nil {
 		return err
 	}
+
 	lines := make(chan string)
 	var group errgroup.Group
 	for range runtime.NumCPU() {
@@ -43,6 +44,7 @@ func runQueryPerLine(path string) error {
 			})
 		})
 	}
+
 	for line := range strings.Lines(string(text)) {
 		lines <- strings.TrimSuffix(line, "\n")
 	}
@@ -57,11 +59,13 @@ func withDuckDB(do func(exec func(sql string) error) error) error {
 		return errors.New("can't open DuckDB")
 	}
 	defer duckdb.Close(&db)
+
 	var conn duckdb.Connection
 	if duckdb.Connect(db, &conn) == duckdb.StateError {
 		return errors.New("can't connect to DuckDB")
 	}
 	defer duckdb.Disconnect(&conn)
+
 	return do(func(sql string) error {
 		var result duckdb.Result
 		defer duckdb.DestroyResult(&result)

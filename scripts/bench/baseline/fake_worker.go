@@ -19,10 +19,12 @@ func runFakeWorker(address string) error {
 		return err
 	}
 	defer conn.Close()
+
 	session, err := workpb.NewWorkerServiceClient(conn).Session(context.Background())
 	if err != nil {
 		return err
 	}
+
 	for {
 		response, err := session.Recv()
 		if err != nil {

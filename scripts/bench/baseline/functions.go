@@ -16,12 +16,16 @@ import (
 	"sync"
 )
 
+// This file contains plain Go programs that do the same work as the Go functions in scripts/bench/functions: a word
+// count and a CPU-bound hash. They use all cores, so they show what the work costs without an engine.
+
 // forEachFileInParallel calls do for every file of a glob, on all cores.
 func forEachFileInParallel(pattern string, do func(i int, path string) error) error {
 	paths, err := filepath.Glob(pattern)
 	if err != nil {
 		return err
 	}
+
 	next := make(chan int)
 	errs := make([]error, len(paths))
 	var workers sync.WaitGroup
@@ -32,6 +36,7 @@ func forEachFileInParallel(pattern string, do func(i int, path string) error) er
 			}
 		})
 	}
+
 	for i := range paths {
 		next <- i
 	}
@@ -82,6 +87,7 @@ func (c *wordCountShard) add(word []byte, n int64) {
 // goroutine counts into its own maps (shards), and a word's hash selects the shard. The shards are then
 // merged in parallel.
 func countWords(pattern string) error {
+	// A goroutine borrows a set of shards for each file, so the maps need no locks.
 	var seed = maphash.MakeSeed()
 	idle := make(chan *[shardCount]wordCountShard, runtime.GOMAXPROCS(0))
 	for range cap(idle) {
@@ -91,6 +97,7 @@ func countWords(pattern string) error {
 		}
 		idle <- &all
 	}
+
 	err := forEachFileInParallel(pattern, func(_ int, path string) error {
 		mine := <-idle
 		defer func() { idle <- mine }()
@@ -103,6 +110,7 @@ func countWords(pattern string) error {
 	if err != nil {
 		return err
 	}
+
 	close(idle)
 	var each []*[shardCount]wordCountShard
 	for all := range idle {
@@ -182,6 +190,7 @@ func hashLines(pattern string) error {
 			outputs[i].Write(text[:])
 		})
 	})
+
 	for i := range outputs {
 		if _, writeErr := outputs[i].WriteTo(os.Stdout); writeErr != nil {
 			return writeErr

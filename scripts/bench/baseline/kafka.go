@@ -27,20 +27,26 @@ func runKafkaPipeline(argument string) error {
 	if _, err := fmt.Sscan(argument, &broker, &in, &out, &window, &exactlyOnce); err != nil {
 		return err
 	}
+
 	length, err := time.ParseDuration(window)
 	if err != nil {
 		return err
 	}
+
 	options := []kgo.Opt{kgo.SeedBrokers(broker), kgo.ConsumeTopics(in), kgo.DefaultProduceTopic(out), kgo.ProducerLinger(0)}
 	if exactlyOnce {
 		options = append(options, kgo.TransactionalID(out))
 	}
+
 	client, err := kgo.NewClient(options...)
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	w := windowCounter{windowMillis: length.Milliseconds(), latestTimeByPartition: map[int32]int64{}, countsByWindowAndKey: map[int64]map[string]int{}}
+	w := windowCounter{
+		windowMillis: length.Milliseconds(), latestTimeByPartition: map[int32]int64{},
+		countsByWindowAndKey: map[int64]map[string]int{},
+	}
 	emit := func(row any) {
 		value, _ := json.Marshal(row)
 		client.Produce(context.Background(), &kgo.Record{Value: value}, nil)
@@ -55,6 +61,7 @@ func runKafkaPipeline(argument string) error {
 				return err
 			}
 		}
+
 		var failed error
 		fetches.EachRecord(func(r *kgo.Record) {
 			var m inputMessage
@@ -68,6 +75,7 @@ func runKafkaPipeline(argument string) error {
 				emit(map[string]any{"id": m.ID, "sent": m.SentAtMillis})
 			}
 		})
+
 		if failed != nil {
 			return failed
 		}
@@ -107,6 +115,7 @@ func (w *windowCounter) emitClosedWindows(emit func(row any)) {
 			watermark = at
 		}
 	}
+
 	for start, keys := range w.countsByWindowAndKey {
 		if start+w.windowMillis > watermark {
 			continue

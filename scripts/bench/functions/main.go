@@ -69,8 +69,8 @@ func appendToTaskLog(line string) error {
 	return errors.Join(err, file.Close())
 }
 
-// pendingSleep accumulates the short waits of the function sleep. It holds the time that sleep has yet to wait, and the
-// number of lines that sleep has yet to log.
+// pendingSleep accumulates the short waits of the function sleepForLine. It holds the time that sleepForLine has yet to
+// wait, and the number of lines that sleepForLine has yet to log.
 var pendingSleep struct {
 	sync.Mutex
 	duration      time.Duration
@@ -86,6 +86,7 @@ func sleepForLine(_ context.Context, line string, emit func(string)) error {
 	if err != nil {
 		return err
 	}
+
 	pendingSleep.Lock()
 	defer pendingSleep.Unlock()
 	pendingSleep.unloggedLines++
@@ -93,6 +94,8 @@ func sleepForLine(_ context.Context, line string, emit func(string)) error {
 	if pendingSleep.duration < time.Millisecond {
 		return nil
 	}
+
+	// Subtract the time that has really passed, so that oversleeping shortens the next wait.
 	err = appendToTaskLog(fmt.Sprintln(pendingSleep.unloggedLines))
 	start := time.Now()
 	time.Sleep(pendingSleep.duration)
@@ -106,7 +109,7 @@ var slowdownFactor = func() time.Duration {
 	return time.Duration(max(n, 1))
 }()
 
-// sleepAndCount sleeps like sleep, and counts the lines.
+// sleepAndCount sleeps like sleepForLine, and counts the lines.
 func sleepAndCount(ctx context.Context, line string, emit func(string, int64)) error {
 	return sleepForLine(ctx, line, func(string) { emit("lines", 1) })
 }

@@ -64,6 +64,7 @@ func (d testDir) wantRows(table, want string) {
 		}
 		got = append(got, fmt.Sprint(row.ID, ":", name))
 	}
+
 	slices.Sort(got)
 	if strings.Join(got, " ") != want {
 		d.Errorf("the table %s has %v, want [%s]", table, got, want)
@@ -122,6 +123,7 @@ func (d testDir) checkQueries(command ...string) {
 		d.runJob(append(command, c.query, c.input, "-o", d.tableURL(c.name))...)
 		d.wantRows(c.name, c.want)
 	}
+
 	stats := d.runJob(append(command, "--batch", "1", "FROM input", d.appendRows("many", 1, 2, 3, 4, 5, 6), "-o", d.tableURL("batches"))...)
 	d.wantRows("batches", "1:n1 2:n2 3:n3 4:n4 5:n5 6:n6")
 	if stats.GetBatchesDone() < 6 {
@@ -143,6 +145,7 @@ func (d testDir) checkIncremental(command ...string) {
 		d.runJob(append(command, "--incremental", "FROM input", d.appendRows("log", step.added...), "-o", d.appendRows("copy"))...)
 		d.wantRows("copy", step.want)
 	}
+
 	// The bookmark belongs to the output. Another input must not inherit the first one's cursor, nor erase it.
 	for _, input := range []string{d.appendRows("other", 4, 5), d.tableURL("log")} {
 		d.runJob(append(command, "--incremental", "FROM input", input, "-o", d.tableURL("copy"))...)

@@ -15,11 +15,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file writes a toy table exactly once. A writer first calls Fence, which makes it the only one that may commit
+// for its sender, and returns the offsets of the last commit. Each Commit then stores rows and offsets in one atomic
+// update, so a writer that takes over after a crash knows exactly which rows are already in the table.
+
 // tableWriter appends to a table. Rows can't be taken back, so it is a sink.UnstagedTarget.
 type tableWriter struct {
 	sink.RejectHandler
 	table table
-	// senderID names the committed offsets. Writers that continue each other's work have the same sender, but each has its own id.
+	// senderID names the committed offsets. Writers that continue each other's work have the same senderID, but each
+	// has its own writerID.
 	senderID, writerID string
 }
 
@@ -29,7 +34,7 @@ var (
 	_ sink.MarkerReader   = (*tableWriter)(nil)
 )
 
-// newWriter implements connector.Connector.Sink.
+// newWriter implements connector.Connector.NewSink.
 func newWriter(env connector.Env, job *workpb.JobContext) sink.Sink {
 	path := pathFromURL(job.GetSpec().GetSink().GetUrl().GetUrl())
 	return &tableWriter{table: table{env.Roots, path}, senderID: sink.OffsetsKey(job), writerID: rand.Text()}
@@ -81,7 +86,8 @@ func (w *tableWriter) Commit(_ context.Context, results *sink.EpochResults, offs
 	})
 }
 
-// parseOrRejectRows converts results to rows, and rejects those that don't fit. With Output.NeedsColumns, results have no Text.
+// parseOrRejectRows converts results to rows, and rejects those that don't fit. With OutputTraits.NeedsColumns, results
+// have no Text.
 func (w *tableWriter) parseOrRejectRows(results *sink.EpochResults) (rows []row, _ error) {
 	for _, batch := range results.Records {
 		for line := range bytes.Lines(sink.EncodeJSONLines(batch, results.OnNote)) {

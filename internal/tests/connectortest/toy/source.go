@@ -20,6 +20,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
+// This file reads a toy table in two steps. During planning, List describes the rows to read as one fragment. The
+// coordinator cuts that fragment into splits, and a worker then calls readSplit for each of them.
+
 // The planner gets the columns, and the batches have the schema. The two must agree.
 var (
 	tableColumns = []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "name", Type: "VARCHAR"}}
@@ -32,7 +35,7 @@ var (
 // estimatedRowBytes estimates the size of a row.
 const estimatedRowBytes = 20
 
-// openSource implements connector.Connector.Open.
+// openSource implements connector.Connector.OpenSource.
 func openSource(_ context.Context, env connector.Env, src *pb.Source) (connector.Source, error) {
 	return table{env.Roots, pathFromURL(src.GetFiles()[0])}, nil
 }
@@ -50,6 +53,7 @@ func (t table) List(_ context.Context, r connector.ListRequest) (*connector.List
 	} else if err != nil {
 		return nil, err
 	}
+
 	l := &connector.Listing{Format: pb.Format_FORMAT_ARROW, Columns: tableColumns}
 	from, to := int64(0), int64(len(c.Rows))
 	if r.Increment != nil {
@@ -62,8 +66,10 @@ func (t table) List(_ context.Context, r connector.ListRequest) (*connector.List
 	return l, err
 }
 
-// planIncrement returns the range of rows that an incremental job reads, and records the job's progress in l.
-func (t table) planIncrement(increment *connector.IncrementalRequest, c *tableContent, listing *connector.Listing) (from, to int64, _ error) {
+// planIncrement returns the range of rows that an incremental job reads, and records the job's progress in listing.
+func (t table) planIncrement(
+	increment *connector.IncrementalRequest, c *tableContent, listing *connector.Listing,
+) (from, to int64, _ error) {
 	if t.isSameFileAs(increment.Output.GetUrl().GetUrl()) {
 		return 0, 0, processor.Fatal("the table %s is both the input and the output: choose another output", t.path)
 	}
@@ -75,10 +81,12 @@ func (t table) planIncrement(increment *connector.IncrementalRequest, c *tableCo
 	if err := increment.ReadLastPosition(cursors); err != nil {
 		return 0, 0, err
 	}
+
 	from = int64(cursors.Fields[name].GetNumberValue())
 	if from > count {
 		return 0, 0, processor.Fatal("the table %s has fewer rows than earlier runs have read", t.path)
 	}
+
 	// A job that is planned again ends where its first plan did.
 	end := &wrapperspb.Int64Value{}
 	if increment.ReadPlannedSelection == nil {
@@ -86,6 +94,7 @@ func (t table) planIncrement(increment *connector.IncrementalRequest, c *tableCo
 	} else if err := increment.ReadPlannedSelection(end); err != nil {
 		return 0, 0, err
 	}
+
 	if from == end.Value {
 		listing.NothingNewDetail = "in " + t.Traits().DisplayName
 	}
@@ -97,7 +106,7 @@ func (t table) planIncrement(increment *connector.IncrementalRequest, c *tableCo
 	return from, end.Value, nil
 }
 
-// readSplit implements connector.Connector.Read. A connector with large tables would yield many batches.
+// readSplit implements connector.Connector.ReadRecords. A connector with large tables would yield many batches.
 func readSplit(_ context.Context, env connector.Env, r source.ReadRequest) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		rows, err := loadSplitRows(env, r)
@@ -111,13 +120,15 @@ func readSplit(_ context.Context, env connector.Env, r source.ReadRequest) proce
 	}
 }
 
-// loadSplitRows returns a split's rows. The split may be forged, so the path comes from the job's source, and the range is checked.
+// loadSplitRows returns a split's rows. The split may be forged, so the path comes from the job's source, and the range
+// is checked.
 func loadSplitRows(env connector.Env, r source.ReadRequest) ([]row, error) {
 	t := table{env.Roots, pathFromURL(r.Source.GetFiles()[0])}
 	c, err := t.load()
 	if err != nil {
 		return nil, err
 	}
+
 	first, err := strconv.ParseInt(string(r.Split.GetSource().GetPrivate()), 10, 64)
 	from := first + r.Split.GetFrom()
 	to := first + r.Split.GetTo()

@@ -19,17 +19,19 @@ type row struct {
 	Name *string `json:"name"`
 }
 
-// tableContent is what a table's file holds. The rows and the committed offsets share the file, so that they change together.
+// tableContent is what a table's file holds. The rows and the committed offsets share the file, so that they change
+// together.
 type tableContent struct {
-	// ID tells the table from an earlier one at the same path.
+	// ID distinguishes the table from an earlier one at the same path.
 	ID   string
 	Rows []row
-	// Offsets has the last committed offsets of each sender, and Owners has the only writer that may commit for that sender.
+	// Offsets has the last committed offsets of each sender, and Owners has the only writer that may commit for that
+	// sender.
 	Offsets map[string][]byte
 	Owners  map[string]string
 }
 
-// table is a table's file. It is only reached through the worker's roots.
+// table is a table's file. It is only reached through the worker's data roots.
 type table struct {
 	dataRoots *dataroots.Roots
 	path      string
@@ -65,6 +67,7 @@ func (t table) update(change func(*tableContent) error) error {
 	if err := syscall.Flock(int(folder.Fd()), syscall.LOCK_EX); err != nil {
 		return err
 	}
+
 	c, err := t.load()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -90,6 +93,7 @@ func (t table) save(c *tableContent) error {
 	if err := json.NewEncoder(file).Encode(c); err != nil {
 		return err
 	}
+
 	if err := file.Sync(); err != nil {
 		return err
 	}

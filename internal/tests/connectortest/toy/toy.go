@@ -3,7 +3,8 @@
 // The URL toy:///data/users names a table with the columns id BIGINT and name VARCHAR, which is stored in the JSON file
 // /data/users. Rows are only ever appended, so the number of rows is the cursor of an incremental job.
 //
-// This file registers the connector, source.go reads, and sink.go writes. table.go stands in for a real system's client.
+// This file registers the connector, source.go reads, and sink.go writes. table.go stands in for a real system's
+// client.
 package toy
 
 import (

@@ -1,5 +1,5 @@
-// Package engine groups the packages that plan jobs, and that read, process and write their data. They know neither
-// leases nor gRPC: the worker calls them for each attempt. The package has no code of its own.
+// Package engine groups the packages that plan jobs, and that read, process and write their data. They leave
+// scheduling and gRPC to the coordinator and the worker. The package has no code of its own.
 //
 // In the order in which a job meets them:
 //
@@ -36,16 +36,11 @@
 //     as a tensor's shape.
 //   - conform: to convert records to the columns of the files that an output folder already contains.
 //   - invocation: one process of a program, for one item.
-//   - keyed output: a batch's output that is sorted by key and has an index, for a shuffle.
-//   - share: the portion of a shuffle's rows that one batch reads.
-//   - pack: the outputs of several small batches, concatenated.
 //   - stager: what stores an attempt's output files until they are committed.
 //   - draft: a bookmark's planned commit.
-//   - bundle: a group of a stream's records that an executor processes together.
 //   - held record: a stream's record whose calls have failed, and that waits until another call succeeds.
 //   - outage probe: a call that tests whether an outage is over.
 //   - window identifier: an expression from which a window's start can be computed, such as the window's end.
 //   - event time query (workpb.TimeProbe): the query that reads the time of a stream's records before the steps that
 //     may drop them.
-//   - epoch manifest: the files and the committed offsets of an epoch that a stream commits to a folder.
 package engine

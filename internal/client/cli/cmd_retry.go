@@ -31,9 +31,9 @@ import (
 //  2. A job of `millrace run` continues in this process, from its journal (checkAndRetryLocalRun).
 //  3. A cluster's job continues on its coordinator (retryOnCluster and sendRetry).
 //
-// A receipt is the journal that `millrace submit` saves on the submitting machine. It records the job's server, its
-// local files and its output file. A cluster's job can be retried without a receipt, but it then keeps its uploaded
-// code, and no output file is written.
+// A submission record is the journal that `millrace submit` saves on the submitting machine. It records the job's
+// server, its local files and its output file. A cluster's job can be retried without a submission record, but it then
+// keeps its uploaded code, and no output file is written.
 
 const retryCommandName = "retry"
 
@@ -223,7 +223,7 @@ func (l *jobLocator) findNewestRetriableJob(ctx context.Context) (*journal.Journ
 		if isLocalRun(found) || found.GetComplete() {
 			return found.CanRetry(ctx)
 		}
-		// Ask the cluster, because a receipt is not updated when its job ends.
+		// Ask the cluster, because a submission record is not updated when its job ends.
 		if _, hasAsked := ended[found.Server]; !hasAsked {
 			ended[found.Server] = l.listEndedJobs(ctx, found)
 		}
@@ -235,22 +235,22 @@ func (l *jobLocator) findNewestRetriableJob(ctx context.Context) (*journal.Journ
 // listEndedJobsTimeout is how long a retry without an ID waits for the cluster of an earlier job.
 const listEndedJobsTimeout = 2 * time.Second
 
-// listEndedJobs lists the newest ended jobs of a receipt's user on the receipt's cluster. It ignores errors, because
-// the cluster may be gone for good, and its jobs with it.
-func (l *jobLocator) listEndedJobs(ctx context.Context, receipt *journal.Journal) []*pb.Job {
+// listEndedJobs lists the newest ended jobs of a submission record's user on the submission record's cluster. It
+// ignores errors, because the cluster may be gone for good, and its jobs with it.
+func (l *jobLocator) listEndedJobs(ctx context.Context, submission *journal.Journal) []*pb.Job {
 	ctx, cancel := context.WithTimeout(ctx, listEndedJobsTimeout)
 	defer cancel()
 
 	options := *l.clientOptions
-	if receipt.GetNamedServer() && !l.hasServerFlag {
-		options.server = receipt.GetServer()
+	if submission.GetNamedServer() && !l.hasServerFlag {
+		options.server = submission.GetServer()
 	}
 	conn, err := l.app.connect(ctx, &options)
 	if err != nil {
 		return nil
 	}
 	defer conn.Close()
-	page, _ := conn.Page(ctx, &pb.ListJobsRequest{Ended: true, User: receipt.Job.GetUser(), PageSize: maxJobsPerPage})
+	page, _ := conn.Page(ctx, &pb.ListJobsRequest{Ended: true, User: submission.Job.GetUser(), PageSize: maxJobsPerPage})
 	return page.GetJobs()
 }
 
@@ -296,16 +296,16 @@ func (a *app) checkDefinitionUnchanged(h *journalpb.Header) error {
 	return nil
 }
 
-// retryOnCluster retries a cluster's job. The receipt is the journal that this machine saved when it submitted the
-// job. It may be nil.
-func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *journal.Journal, o *retryOptions) error {
+// retryOnCluster retries a cluster's job. The submission record is the journal that this machine saved when it
+// submitted the job. It may be nil.
+func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, submission *journal.Journal, o *retryOptions) error {
 	switch {
 	case o.noWait && o.report.deadLettersPath != "":
 		return usageErrorf("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
-	case o.retriesNewestJob && receipt.GetComplete():
-		return a.reportNothingToRetry(ctx, locator, receipt.GetJob())
-	case receipt != nil && receipt.GetNamedServer() && !locator.hasServerFlag:
-		locator.clientOptions.server = receipt.GetServer() // the job was submitted with --server, so go back there
+	case o.retriesNewestJob && submission.GetComplete():
+		return a.reportNothingToRetry(ctx, locator, submission.GetJob())
+	case submission != nil && submission.GetNamedServer() && !locator.hasServerFlag:
+		locator.clientOptions.server = submission.GetServer() // the job was submitted with --server, so go back there
 	}
 
 	conn, err := locator.connectToCluster(ctx)
@@ -317,8 +317,8 @@ func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *
 	if err != nil {
 		return conn.wrapRPCError(ctx, err)
 	}
-	if receipt != nil && conn.isOwnSubmittedJob(receipt, retry.Job, o.user) {
-		retry.SubmissionRecord = receipt.Header
+	if submission != nil && conn.isOwnSubmittedJob(submission, retry.Job, o.user) {
+		retry.SubmissionRecord = submission.Header
 	}
 
 	// A stream never ends, so wait for it only if this command must write its --dead-letters file.
@@ -335,22 +335,22 @@ func (a *app) retryOnCluster(ctx context.Context, locator *jobLocator, receipt *
 
 	willContinue := retry.Job.GetRetriable() || retry.IsDoneButUndelivered()
 	if willContinue && retry.Wait && retry.SubmissionRecord != nil {
-		if err := o.report.reuseOriginalOutput(receipt); err != nil {
+		if err := o.report.reuseOriginalOutput(submission); err != nil {
 			return err
 		}
 	}
 	return a.sendRetry(ctx, conn, retry, &o.report)
 }
 
-// isOwnSubmittedJob reports whether a receipt (this machine's journal of a submitted job) describes the given job, and
-// whether the current user owns that job. The last argument is the value of --user.
-func (conn *connection) isOwnSubmittedJob(receipt *journal.Journal, job *pb.Job, user string) bool {
+// isOwnSubmittedJob reports whether a submission record (this machine's journal of a submitted job) describes the given
+// job, and whether the current user owns that job. The last argument is the value of --user.
+func (conn *connection) isOwnSubmittedJob(submission *journal.Journal, job *pb.Job, user string) bool {
 	// A job ID is unique only within a cluster. The same cluster may have another address, so also compare the times.
-	sameJob := haveCommonAddress(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
+	sameJob := haveCommonAddress(conn.server, submission.GetServer()) || proto.Equal(job.GetSubmitted(), submission.GetJob().GetSubmitted())
 	if conn.tls.IsSet() {
 		return sameJob && !conn.isOtherUsersJob(job)
 	}
-	return sameJob && job.GetUser() == cmp.Or(user, receipt.GetJob().GetUser())
+	return sameJob && job.GetUser() == cmp.Or(user, submission.GetJob().GetUser())
 }
 
 // reuseOriginalOutput sets the options so that a retry writes its result to the job's original output file. It fails if

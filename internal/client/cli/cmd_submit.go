@@ -27,7 +27,8 @@ import (
 //
 //  1. submitJob builds the job from the command line, and refuses what can't work unless the command waits.
 //  2. sendJob opens a jobReporter and calls runner.Submit, which uploads files and submits the job. The runner also
-//     saves a receipt: a journal on this machine through which later commands find the job's server, key and output.
+//     saves a submission record: a journal on this machine through which later commands find the job's server, key and
+//     output.
 //  3. With --wait, the reporter shows the job's progress, result and outcome, as it does for `millrace run`.
 //     Otherwise the command prints the job's ID and exits.
 
@@ -238,7 +239,7 @@ func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob
 		output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 	}
 
-	o.Record = o.newReceipt(conn.server, job, r.resultWriter)
+	o.Record = o.newSubmissionRecord(conn.server, job, r.resultWriter)
 	submit := func() error { return runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()) }
 	if err := a.runAndReport(ctx, r, submit); err != nil {
 		return err
@@ -255,25 +256,25 @@ func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob
 	return err
 }
 
-// newReceipt returns what this machine saves about a submitted job. If this command writes the job's result, the
-// receipt includes the destination and its format, so that `millrace retry` can complete the same output.
-func (o *submitOptions) newReceipt(server string, job *commandLineJob, result *output.Writer) *journalpb.Header {
-	receipt := &journalpb.Header{
+// newSubmissionRecord returns what this machine saves about a submitted job. If this command writes the job's result,
+// the submission record includes the destination and its format, so that `millrace retry` can complete the same output.
+func (o *submitOptions) newSubmissionRecord(server string, job *commandLineJob, result *output.Writer) *journalpb.Header {
+	submission := &journalpb.Header{
 		Server:      server,
 		NamedServer: o.serverFlag.Changed,
 		Definitions: runner.DefinitionFileVersions(job.DefinitionFiles...),
 	}
 	if o.Wait && !runner.WorkersWriteResult(job.Spec) {
-		receipt.Output = result.Settings()
-		receipt.Output.File = job.report.outputFile
-		receipt.Output.Replaces = runner.FileStatVersion(job.report.outputFile)
+		submission.Output = result.Settings()
+		submission.Output.File = job.report.outputFile
+		submission.Output.Replaces = runner.FileStatVersion(job.report.outputFile)
 	}
-	return receipt
+	return submission
 }
 
 // applyPreviousSubmission makes a command with --key safe to repeat although its output file already exists. If a
-// receipt shows that an earlier submission with the same key wrote that file, the file may be overwritten. If that job
-// was also complete, its result counts as delivered.
+// submission record shows that an earlier submission with the same key wrote that file, the file may be overwritten. If
+// that job was also complete, its result counts as delivered.
 func (o *submitOptions) applyPreviousSubmission(ctx context.Context, report *reportOptions) {
 	if o.IdempotencyKey == "" || runner.FileStatVersion(report.outputFile) == "" {
 		return

@@ -160,7 +160,6 @@ func formatShortHelp(cmd *cobra.Command) string {
 	return head + tail
 }
 
-// formatShortHelpFlags returns the list of flags in cmd's short help.
 func formatShortHelpFlags(cmd *cobra.Command) string {
 	set := pflag.NewFlagSet("", pflag.ContinueOnError)
 	set.SortFlags = false

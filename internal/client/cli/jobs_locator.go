@@ -20,7 +20,7 @@ import (
 //
 //   - A local run was started by `millrace run`, which saved it in a journal on this machine, or in its --store.
 //   - A cluster's job is on its coordinator. If it was submitted from this machine, it also has a journal here, called
-//     a receipt, which records details such as the job's server, key and output file.
+//     a submission record, which records details such as the job's server, key and output file.
 //
 // Both places offer the same gRPC service, so a command receives a connection and rarely needs to distinguish them. By
 // default both are searched; --server restricts the search to the cluster, and --store to the runs in that store.
@@ -158,8 +158,9 @@ func (l *jobLocator) connectToCluster(ctx context.Context) (_ *connection, err e
 // localRunIDPattern matches the ID of a local run. The IDs of a cluster's jobs are shorter.
 var localRunIDPattern = regexp.MustCompile(`^[a-z0-9]{8}-1$`)
 
-// findJournal returns the journal of a local run, or the receipt of a cluster's job. It returns nil without an error if
-// the caller should ask the cluster without a receipt, for example because the job was submitted from another machine.
+// findJournal returns the journal of a local run, or the submission record of a cluster's job. It returns nil without
+// an error if the caller should ask the cluster without a submission record, for example because the job was submitted
+// from another machine.
 func (l *jobLocator) findJournal(ctx context.Context, id string) (*journal.Journal, error) {
 	found, err := l.readJournal(ctx, id)
 	if err != nil {

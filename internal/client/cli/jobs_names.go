@@ -17,8 +17,8 @@ import (
 )
 
 // This file resolves a job's name or key to its ID. Names are searched among the local runs and on the cluster. Keys
-// are known only from this machine's journals: those of local runs, and the receipts that `millrace submit` saves for
-// the jobs that it sends to a cluster.
+// are known only from this machine's journals: those of local runs, and the submission records that `millrace submit`
+// saves for the jobs that it sends to a cluster.
 
 // jobIDPattern matches the ID of a run or of a cluster's job. It also matches some names, such as daily-1.
 var jobIDPattern = regexp.MustCompile(`^([a-z0-9]{5}|[a-z0-9]{8})-[0-9]+$`)
@@ -35,14 +35,15 @@ func (l *jobLocator) resolveJobID(ctx context.Context, idOrName string) (string,
 	if isID && l.hasJournal(ctx, idOrName) {
 		return idOrName, nil
 	}
-	jobs, receipts := l.findJournalsByName(ctx, idOrName)
-	if isID && (len(jobs)+len(receipts) == 0 || l.clusterHasJob(ctx, idOrName)) {
+	jobs, submissions := l.findJournalsByName(ctx, idOrName)
+	if isID && (len(jobs)+len(submissions) == 0 || l.clusterHasJob(ctx, idOrName)) {
 		return idOrName, nil
 	}
 
-	// If the cluster is down, the local runs are enough, unless a receipt shows that the job may be on the cluster.
-	own, others, err := l.findClusterJobsByName(ctx, idOrName, receipts)
-	canIgnoreCluster := l.isOptionalClusterDown(err) && len(receipts) == 0
+	// If the cluster is down, the local runs are enough, unless a submission record shows that the job may be on the
+	// cluster.
+	own, others, err := l.findClusterJobsByName(ctx, idOrName, submissions)
+	canIgnoreCluster := l.isOptionalClusterDown(err) && len(submissions) == 0
 	jobs = append(jobs, own...)
 	switch {
 	case canIgnoreCluster && len(jobs) == 0 && l.userHasCluster(err):
@@ -93,8 +94,9 @@ func hasNameOrTitle(job *pb.Job, name string) bool {
 	return name != "" && (job.GetName() == name || job.GetTitle() == name)
 }
 
-// findJournalsByName returns the local runs, and the receipts of cluster jobs, that have the given name or key.
-func (l *jobLocator) findJournalsByName(ctx context.Context, name string) (runs []*pb.Job, receipts []*journal.Journal) {
+// findJournalsByName returns the local runs, and the submission records of cluster jobs, that have the given name or
+// key.
+func (l *jobLocator) findJournalsByName(ctx context.Context, name string) (runs []*pb.Job, submissions []*journal.Journal) {
 	if l.journals == nil || name == "" {
 		return nil, nil
 	}
@@ -102,18 +104,18 @@ func (l *jobLocator) findJournalsByName(ctx context.Context, name string) (runs 
 		switch {
 		case err != nil, found.GetKey() != name && !hasNameOrTitle(found.GetJob(), name): // unreadable, or another job
 		case !isLocalRun(found):
-			receipts = append(receipts, found)
+			submissions = append(submissions, found)
 		case !l.hasServerFlag:
 			runs = append(runs, found.GetJob())
 		}
 	}
-	return runs, receipts
+	return runs, submissions
 }
 
 // findClusterJobsByName returns the cluster's jobs that have the given name or key, separated into the user's own and
 // those of other users. A job that was submitted from this machine always counts as the user's own.
 func (l *jobLocator) findClusterJobsByName(
-	ctx context.Context, name string, receipts []*journal.Journal,
+	ctx context.Context, name string, submissions []*journal.Journal,
 ) (own, others []*pb.Job, _ error) {
 	if !l.searchesCluster() {
 		return nil, nil, nil
@@ -127,12 +129,12 @@ func (l *jobLocator) findClusterJobsByName(
 		return nil, nil, err
 	}
 
-	// The search doesn't cover keys, so fetch the jobs that match only by the key in their receipt.
+	// The search doesn't cover keys, so fetch the jobs that match only by the key in their submission record.
 	submittedHere := map[string]bool{}
-	for _, receipt := range receipts {
-		id := receipt.GetJob().GetId()
+	for _, submission := range submissions {
+		id := submission.GetJob().GetId()
 		submittedHere[id] = true
-		if receipt.GetKey() != name || hasNameOrTitle(receipt.GetJob(), name) {
+		if submission.GetKey() != name || hasNameOrTitle(submission.GetJob(), name) {
 			continue // the search has found it
 		}
 		if job, err := conn.Get(ctx, id); err == nil {

@@ -34,7 +34,6 @@ func newWorkerMetrics() *workerMetrics {
 	return m
 }
 
-// recordAttempt adds an attempt that has ended to the metrics.
 func (m *workerMetrics) recordAttempt(o *workpb.Outcome) {
 	times := m.successDurations
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {

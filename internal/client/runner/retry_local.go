@@ -370,10 +370,10 @@ func wasInterrupted(job *pb.Job) bool {
 }
 
 // acceptsEditedFiles reports whether a resumed job may read input files that have changed since it was planned. With
-// --if-changed keep, it always may. Otherwise this is meant for a user who has repaired a bad file. Each file must be
-// one item, so that an unfinished file has no output yet, and a file must have been edited after the job ended, because
-// an earlier change may be damage by the failed program. An incremental job is excluded, because its bookmark has the
-// old version.
+// --if-changed keep, it always may. Otherwise it may only if the user appears to have repaired a bad file, which means
+// that a file was edited after the job ended; an earlier change may be damage by the failed program. Each file must be
+// one item, so that no file is partly processed. Interrupted jobs are excluded, and so are incremental jobs, because
+// their bookmark has the old version.
 func (r *journaledRun) acceptsEditedFiles(ctx context.Context) bool {
 	switch job := r.journalHeader.Job; {
 	case r.retryRequest == nil:

@@ -11,7 +11,7 @@
 //  2. Infer (phase_infer.go): package infer finds each listing's format and dialect. It finds the types when the
 //     first step needs them, because a program can read files that have none. A stream uses its first records.
 //  3. Build (phase_build.go): the stageBuilder adds the user's stages and the sink. It works on its own copy of each
-//     input's files and columns, which a query's filters narrow. query.go chooses how each query runs.
+//     input's files and columns, which a query's filters narrow. query_strategy.go chooses how each query runs.
 //  4. Scan (phase_scan.go): the remaining fragments get their positions, and each stage learns which ones it reads.
 //
 // Planning again repeats all phases with more information: measured sizes (ReplanProcessor), wider types

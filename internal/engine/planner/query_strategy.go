@@ -16,7 +16,7 @@ import (
 // Throughout the file, tables[0] is the query's input, which is divided into batches. The other tables are read in
 // full by every batch, unless they are shuffled.
 
-// queryStrategy is a way to run a query. The strategies are listed in the order in which they are considered.
+// queryStrategy is a way to run a query.
 type queryStrategy int
 
 const (

@@ -18,15 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/store"
 )
 
-// This file commits the result of an incremental job together with its bookmark. The bookmark is in the store and the
-// rows are in the output, so no single write can change both. A commit therefore has three steps:
-//
-//  1. bookmark.BeginCommit records the commit as pending.
-//  2. The sink writes the rows and, in the same atomic step, a marker that identifies the commit.
-//  3. bookmark.FinishCommit records the commit as done.
-//
-// If a job dies in between, the next job reads the output's marker to learn whether step 2 took effect
-// (bookmark_open.go). A draft is the commit as it was planned, before the job ran.
+// This file commits the result of an incremental job together with its bookmark. Package bookmark explains the
+// protocol, and bookmark_open.go resolves a commit that an earlier job left pending.
 
 // MarkerReader is a sink that stores markers. A marker names a bookmark that writes to the sink, and that bookmark's
 // last commit. A commit writes its rows and replaces the marker in one step. The commit fails with
@@ -61,8 +54,7 @@ func (m BookmarkMarkers) ForKey(name string) *workpb.BookmarkMarker {
 	return cmp.Or(m.allForKey(name)...)
 }
 
-// BookmarkCommitter keeps the bookmarks in a store consistent with their outputs. The comment of package bookmark
-// explains the steps of a commit.
+// BookmarkCommitter keeps the bookmarks in a store consistent with their outputs.
 type BookmarkCommitter struct {
 	Store store.Store
 	// NewSink returns a job's sink; nil if the result goes to the client.

@@ -20,7 +20,8 @@ import (
 //
 //  1. copyFiles stages an undo list and the commit intent, and copies the staged files to their final names.
 //  2. applyChanges tries to create the verdict "keep". Discard tries to create "undo", and the first one wins.
-//  3. finishAfterVerdict deletes the previous files, and writes the receipt and the success mark (_SUCCESS).
+//  3. finishAfterVerdict deletes the previous files, and writes the receipt and the success mark (_SUCCESS). A commit
+//     that only adds files has already written these two in step 1.
 //  4. applyAndCleanUp removes the staging folder.
 //
 // Several workers may run these steps at once, and each such run is called a try. A slow try may continue after another

@@ -14,10 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
-// This file cleans up after a job that wrote to a bucket. Before a commit copies its first file, it stages an undo
-// list, with a backup of each object that it will replace. If the job ends during the commit, Discard races with the
-// commit to create the verdict object. If "undo" wins, Discard deletes the added files and restores the backups. If
-// "keep" has won, Discard finishes the commit. Either way, the folder ends with only old or only new files.
+// This file implements Discard for a bucket, which undoes or finishes an interrupted commit; see bucket_commit.go. To
+// undo a commit, it deletes the added files, and restores the backups in the undo list.
 
 // A verdict says whether a commit's copies are kept or undone.
 const (

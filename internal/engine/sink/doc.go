@@ -21,8 +21,8 @@
 //
 // On a file system, each change is a move into or out of the staging folder. So renaming that folder stops a delayed
 // worker, and decides the commit: ApplyCommit renames it to keep the files, and Discard to undo them. A new folder
-// needs no intent, unless it has a bookmark or other jobs may share it: it is built in the staging folder, and appears
-// by one rename.
+// is built inside the staging folder and appears by one rename, so it needs no intent. This shortcut doesn't apply if
+// the folder has a bookmark or may be shared.
 //
 // A bucket can't rename, so ApplyCommit stages an undo list with backups, and then copies the files. ApplyCommit and
 // Discard each propose a verdict, keep or undo, and the first proposal wins. Previous files are deleted only after

@@ -15,7 +15,7 @@ import (
 )
 
 // An epoch is the unit in which a stream commits: the results since the previous commit, together with the offsets that
-// the input has reached. Because a Sink stores both atomically, a restarted stream can read the offsets and continue
+// the input has reached. If a Sink stores both atomically, a restarted stream can read the offsets and continue
 // without losing or repeating a result. This file defines Sink and its optional capabilities.
 
 // EpochResults holds the output of one epoch: either records, or the text that a program wrote.

@@ -540,7 +540,6 @@ func (d *driver) commitToSink(ctx context.Context, results *sink.EpochResults) e
 	return nil
 }
 
-// flushBufferedResults commits the buffered results.
 func (d *driver) flushBufferedResults(ctx context.Context) error {
 	defer d.bufferedResults.Release()
 	if d.bufferedResults.IsEmpty() {

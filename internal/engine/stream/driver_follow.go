@@ -95,7 +95,6 @@ func (l *leasedDriver) isReadyToStop(now time.Time) bool {
 	return isWaitPointless && l.pool.queue.ReadyCount() == 0
 }
 
-// isStopRequested reports whether the job has been asked to stop.
 func (d *driver) isStopRequested() bool {
 	select {
 	case <-d.stopRequested:

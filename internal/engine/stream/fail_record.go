@@ -179,7 +179,6 @@ func chunkContainsOffset(file string, offset int64) func(sources.Chunk) bool {
 	}
 }
 
-// totalChunkBytes returns the total size of the chunks in bytes.
 func totalChunkBytes(chunks []sources.Chunk) (n int64) {
 	for _, chunk := range chunks {
 		n += int64(len(chunk.Text))

@@ -66,7 +66,6 @@ func isHopOrSessionCall(n node) bool {
 	return name != ""
 }
 
-// checkNoHopOrSessionCalls returns a *QueryError if a tree has a time key.
 func checkNoHopOrSessionCalls(v any) error {
 	for n := range allNodes(v) {
 		if name, _, _ := parseHopOrSessionCall(n); name != "" {

@@ -235,11 +235,11 @@ func (s *callSession) pickleLoadSettings(p *process) pickle {
 	return append(dict, opSetItems, opStop)
 }
 
-// importPathPosition returns where the module's folder goes in Python's import path: "first", "last" or "never". On a
-// shared worker the folder can't always come first, because another job could write a file there that shadows an
-// installed module. Even on a private cluster, the worker's working folder is unrelated to the job. The result
-// "uploads" is like "first", but adds the folder of the job's uploads next, because the client also takes modules from
-// its working directory.
+// importPathPosition returns where the module's folder goes in Python's import path: "first", "uploads", "last" or
+// "never". On a shared worker the folder can't always come first, because another job could write a file there that
+// shadows an installed module. Even on a private cluster, the worker's working folder is unrelated to the job. The
+// result "uploads" is like "first", but adds the folder of the job's uploads next, because the client also takes
+// modules from its working directory.
 func (s *callSession) importPathPosition() string {
 	switch {
 	case !s.isMultiUserWorker && (!s.attempt.IsOnCluster || filepath.IsAbs(s.modulePath)):

@@ -82,7 +82,7 @@ func readArrowContent(content *bufio.Reader) (array.RecordReader, error) {
 		content.Discard(8) // the magic bytes and their padding
 		checkRest = checkOnlyFooterRemains
 		if start, _ := content.Peek(len(unframedSchemaPrefix)); string(start) == unframedSchemaPrefix {
-			return nil, errors.New("its schema can be read only from its end, as in files of Polars: decompress it first")
+			return nil, errors.New("this Arrow file, like those that Polars writes, can't be read while it is compressed: decompress it first")
 		}
 	}
 

@@ -152,7 +152,7 @@ func (b *stageBuilder) checkOutPlaceholder(s *pb.Stage, use workpb.OutUse, out *
 	case isResult && (sinkSpec.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || sinkSpec.GetParquet() != nil):
 		return errors.New("writes the output files itself: leave out --output-format and --compression, or add a step such as --sql 'FROM input'")
 	case describesText && use != workpb.OutUse_OUT_USE_CONTENT, options.GetTag() && isTagLost:
-		return errors.New("passes its {out} on unchanged: leave out --tag, --columns and --command-output")
+		return errors.New("writes to {out}, whose content is passed on unchanged: leave out --tag, --columns and --command-output")
 	}
 	return nil
 }

@@ -348,7 +348,7 @@ func (l *memberLister) sortAndValidate() error {
 		// As in CheckNotInLakeTable, a table's data file may be read only if the source names it exactly.
 		case l.lakeLogMember != "" && IsLakeFileFormat(FormatByExtension(f.GetPath())) &&
 			f.GetName() != l.archive.GetName()+"/"+l.rawPattern:
-			return InputErrorf("%s: holds the log of a table (%.200q), whose files also have deleted rows: unpack it first", l.archive.GetPath(), l.lakeLogMember)
+			return InputErrorf("%s: holds the log of a table (%.200q), whose data files may still contain deleted rows: unpack it first, and read the table's folder", l.archive.GetPath(), l.lakeLogMember)
 		}
 	}
 	l.members = sortRotatedLogsFirst(l.members, (*workpb.Fragment).GetPath)

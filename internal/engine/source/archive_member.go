@@ -228,7 +228,7 @@ type limitedMemberReader struct {
 	remainingBytes int64 // the bytes that may still be read; negative once the limit is passed
 }
 
-var errMemberTooLarge = errors.New("the member passes its archive's limit")
+var errMemberTooLarge = errors.New("the decompressed member exceeds the size limit for its archive")
 
 // Read returns the next bytes. Once the limit is passed, all reads fail.
 func (l *limitedMemberReader) Read(p []byte) (int, error) {

@@ -228,7 +228,7 @@ func (s *sampleBatchBuilder) addMember(a archiveEntry, key, extension string) er
 	s.currentSampleBytes += a.unpackedBytes
 	switch {
 	case column < 0:
-		return fail("has an extension that the sampled shards lack: add --union-by-name, with which planning reads all names")
+		return fail("has an extension that the shards used to detect the columns don't have: add --union-by-name to detect the columns from all shards")
 	case s.builder.Field(column).Len() > s.rowCount:
 		return fail("is there twice: pack the shard again")
 	case s.currentSampleBytes > s.maxSampleBytes:

@@ -127,7 +127,7 @@ func LoadLazyContent(ctx context.Context, batch arrow.RecordBatch) (arrow.Record
 func (r *Reader) readContentColumn(ctx context.Context, f *workpb.Fragment) (arrow.Array, error) {
 	if size, maxBytes := f.GetSizeBytes(), r.input.MaxRecordBytes; size > maxBytes {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA,
-			"%s has %d bytes, and a record may have %d: raise --max-record, or drop the column content in a first step and open the path", f.GetPath(), size, maxBytes)
+			"%s has %d bytes, but the limit for a record is %d: raise --max-record, or leave out the column named content in a first step and open the file by its path", f.GetPath(), size, maxBytes)
 	}
 
 	file, err := openIfUnchanged(ctx, f, r.options)

@@ -28,5 +28,5 @@ func CheckDotDotAfterSymlink(path string) error {
 	if shortenedInfo, err := os.Stat(shortened); err == nil && os.SameFile(resolvedInfo, shortenedInfo) {
 		return nil
 	}
-	return fmt.Errorf("%s: `..` follows a symbolic link, and so has two meanings: write the path without it, or first run `cd -P .` if you are in the link", path)
+	return fmt.Errorf("%s: `..` follows a symbolic link, and so has two meanings (the parent of the link or of its target): write the path without `..`, or first run `cd -P .` if your working directory is inside the link", path)
 }

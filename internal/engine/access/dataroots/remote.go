@@ -38,7 +38,7 @@ func (r *Roots) openRemoteRoot(spec string) (remoteRoot, error) {
 		return remoteRoot{}, err
 	}
 	if strings.ContainsAny(url, "*?") || strings.HasSuffix(url, readOnlySuffix) {
-		return remoteRoot{}, errors.New("a root is a folder, not a pattern, and " + readOnlySuffix + " comes last: s3://bucket/folder?region=eu-west-1" + readOnlySuffix)
+		return remoteRoot{}, errors.New("a data root must be a folder, not a pattern, and " + readOnlySuffix + " comes last: s3://bucket/folder?region=eu-west-1" + readOnlySuffix)
 	}
 
 	settings.CheckRedirect = func(target string) error {

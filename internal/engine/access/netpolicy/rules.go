@@ -87,7 +87,7 @@ func (r *Rules) addRule(address, rule, parameters string) error {
 	case address != anyAddress && !isUnixSocket(address) && !isHostPort(address):
 		return errors.New("write HOST:PORT, the path of a Unix socket, or *")
 	case address == anyAddress && (hasPassword || parameters != ""):
-		return errors.New("a password, a certificate or read=true belongs to one address: write HOST:PORT in place of *")
+		return errors.New("a password, a certificate or read=true can be set only for a specific address: write HOST:PORT in place of *")
 	case hasPassword && password == "":
 		return errors.New("the text after = must name an environment variable that holds the password")
 	}

@@ -229,7 +229,7 @@ func (s *Select) CheckPartialAggregation() error {
 	case hasCollation(o.planJSON["groups"]) || hasCollation(o.planJSON["expressions"]):
 		return ErrCollation
 	case s.HasGroupingSets() && len(s.plan.newSemanticHasher().hashGroupingKeys(o.groupingKeys)) < len(o.groupingKeys):
-		return errors.New("its grouping sets name a key in several ways")
+		return errors.New("its grouping sets refer to the same key by different expressions")
 	}
 
 	for _, call := range objectsField(o.planJSON, "expressions") {

@@ -36,7 +36,7 @@ func (sp *splitter) parseWithPivotQueries(ctx context.Context, query string) ([]
 
 	open := findNodes(parsed, isDynamicPivotColumn)
 	if len(open) > maxPivots {
-		return nil, queryErrorf("more than %d columns of PIVOTs lack their values: write them, as in ON k IN ('a', 'b')", maxPivots)
+		return nil, queryErrorf("more than %d PIVOT columns have no list of values: add the lists, as in ON k IN ('a', 'b')", maxPivots)
 	}
 
 	var queries []any

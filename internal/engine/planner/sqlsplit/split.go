@@ -336,7 +336,7 @@ func (sp *splitter) planWithoutRewriting(ctx context.Context, query string, m mi
 		return nil, err
 	}
 	needsRewriteError := func(what string) error {
-		return queryErrorf("%v, and a query with %s can't run without being printed and rewritten: write that part in another way, or move it to a stage of its own", m, what)
+		return queryErrorf("%v, and a query with %s must be rewritten before it can run: write that part in another way, or move it to a stage of its own", m, what)
 	}
 	switch {
 	case anyNode(root, isDynamicPivotColumn):

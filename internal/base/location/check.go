@@ -44,9 +44,9 @@ func Check(path string) error {
 	switch {
 	case hasUserInfo(l) || hasAnyQueryParameter(path, SecretParameters):
 		if l.IsWeb() {
-			return errors.New("a job can't hold credentials: pipe the file in, as in curl URL | millrace run … -")
+			return errors.New("a job can't hold credentials, and this URL contains some: pipe the file in, as in curl URL | millrace run … -")
 		}
-		return errors.New("a job can't hold credentials: remove them; they come from the environment")
+		return errors.New("a job can't hold credentials: remove them from the URL; they come from the environment")
 	case !l.IsWeb() && (hasAnyQueryParameter(path, bucketConfigParameters) || strings.Contains(path, "?s3_")):
 		return errors.New("a job can't hold a bucket's settings: set them in the environment, as with AWS_ENDPOINT_URL, or in the workers' --data-root")
 	case l.Bucket == "":
@@ -54,7 +54,7 @@ func Check(path string) error {
 	case !l.hasValidBucket():
 		return errors.New("the name after :// may have only letters, digits, dots, dashes and underscores")
 	case l.HasDotSegments():
-		return errors.New("servers disagree on what `.` and `..` mean: give the URL without them")
+		return errors.New("the URL's path contains `.` or `..`, which servers interpret differently: give the URL without them")
 	}
 	return nil
 }

@@ -108,7 +108,7 @@ func (f *bucketFolder) Discard(ctx context.Context) (err error) {
 		err = f.removeStaging(ctx)
 	}
 	if err != nil {
-		return fmt.Errorf("remove the files of attempts: %w", err)
+		return fmt.Errorf("remove the job's temporary files: %w", err)
 	}
 	return nil
 }

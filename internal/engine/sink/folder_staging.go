@@ -185,7 +185,7 @@ func (f *DiskFolder) Discard(context.Context) error {
 			continue
 		}
 		if err := f.fsys.RemoveAll(staging); err != nil {
-			return fmt.Errorf("remove the files of attempts: %w", err)
+			return fmt.Errorf("remove the job's temporary files: %w", err)
 		}
 	}
 	return nil

@@ -255,7 +255,7 @@ func (ts *lookupTables) readSnapshots(headers map[string]*tableSnapshot, from io
 	for _, key := range slices.Sorted(maps.Keys(headers)) {
 		var content bytes.Buffer
 		if headers[key] == nil {
-			return fmt.Errorf("the table %s has no description", key)
+			return fmt.Errorf("the saved copy of the joined table %s has no header", key)
 		}
 		if _, err := io.CopyN(&content, from, headers[key].Bytes); err != nil {
 			return err

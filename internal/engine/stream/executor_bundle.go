@@ -70,7 +70,7 @@ type executor interface {
 }
 
 // errExecutorLost means that an executor won't finish a bundle, and takes no new ones.
-var errExecutorLost = errors.New("the executor is gone")
+var errExecutorLost = errors.New("a worker slot that processed records for this stream is no longer available")
 
 // statelessSteps holds the steps that run over bundles, on one slot.
 type statelessSteps struct {

@@ -175,7 +175,7 @@ func (d *driver) checkInitialFailures(result *bundleResult) error {
 	if d.InitialBadRecords <= maxInitialBadRecords {
 		return nil
 	}
-	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s",
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (set --max-bad to continue anyway): %s",
 		d.InitialBadRecords, result.badRecords[0].Reason)
 }
 

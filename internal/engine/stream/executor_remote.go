@@ -85,7 +85,7 @@ func receiveHello(conn *peer.Conn, plan *workpb.StreamStep) (*remoteExecutor, er
 		return nil, err
 	}
 	if h.planDigest != protoDigest(plan) {
-		return nil, errors.New("the executor has another plan")
+		return nil, errors.New("the other worker has a different execution plan for this stream")
 	}
 	x := &remoteExecutor{conn: conn, snapshotDigests: h.snapshotDigests, pendingResponses: map[uint64]chan *bundleResponse{}}
 	x.acceptingCtx, x.stopAccepting = context.WithCancel(conn.Context())

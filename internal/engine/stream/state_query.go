@@ -252,7 +252,7 @@ func (s *queryState) windowStartFor(ctx context.Context, at int64) (int64, error
 		return 0, err
 	}
 	if !found {
-		return 0, fmt.Errorf("the time %d has no window", at)
+		return 0, fmt.Errorf("cannot compute the window that contains the timestamp %d (in microseconds)", at)
 	}
 	return start, nil
 }

@@ -67,7 +67,7 @@ var (
 	ErrUnavailable = errors.New("the server is unavailable")
 	// ErrSetup means that this machine can't reach the bucket because of its network or settings. Another machine
 	// may succeed.
-	ErrSetup = errors.New("the bucket can't be used from here")
+	ErrSetup = errors.New("this machine's network or settings prevent access to the bucket")
 	// ErrRefused means that the server refused the request for any other reason, and a retry would fail too.
 	ErrRefused = errors.New("the server refuses the request")
 )

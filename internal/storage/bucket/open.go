@@ -122,7 +122,7 @@ func ParseSettings(text string) (location.Location, Settings, error) {
 // parseSettingsQuery parses a URL's query, which may contain only the known parameters.
 func parseSettingsQuery(query string, known []string) (Settings, error) {
 	if query != "" && len(known) == 0 {
-		return Settings{}, errors.New("a web server has no settings: remove the question mark and what follows")
+		return Settings{}, errors.New("this http:// or https:// URL can't have query parameters: remove the question mark and what follows")
 	}
 
 	q, err := url.ParseQuery(query)

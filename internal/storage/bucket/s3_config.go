@@ -76,7 +76,7 @@ func s3Endpoint(ctx context.Context, s Settings, cfg aws.Config) (*url.URL, erro
 		return nil, err
 	}
 	if endpoint.Path != "" {
-		return nil, errors.New("an S3 endpoint has no path: remove what follows its host and port")
+		return nil, errors.New("the URL of an S3 endpoint must not include a path: remove what follows its host and port")
 	}
 	return endpoint, nil
 }

@@ -37,7 +37,7 @@ func TestConnectorURL_RejectsInvalidKafkaURLs(t *testing.T) {
 		"kafka://me@b/t?token_url=https://h/&extensions=auth=x": "NAME=VALUE",
 		"kafka://b/t?auto.offset.reset=latest":                  "--since now",
 		"a -o kafka://b/t?format=avro":                          "registry=URL",
-		"kafka://b/t -o https://h/hook --partition-by id":       "a webhook has no files",
+		"kafka://b/t -o https://h/hook --partition-by id":       "don't apply to a webhook",
 		"kafka://b/t?tls":                                       "tls=true",
 		"kafka://b/t?partitions=-1":                             "partitions=0,1",
 		"kafka://b/t kafka://b/u":                               "several topics",

@@ -46,7 +46,7 @@ func convertURLToSink(sink *pb.Sink) (err error) {
 		sink.Files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
 	}
 	if !proto.Equal(sink.GetFiles(), &pb.FileSink{Folder: address}) {
-		return errors.New("a topic has no files: leave out flags such as --overwrite and --partition-by; for a message key, add ?key=COLUMN to the URL")
+		return errors.New("options for output files don't apply to a Kafka topic: leave out flags such as --overwrite and --partition-by; for a message key, add ?key=COLUMN to the URL")
 	}
 	sink.Files = nil
 	sink.Kafka, err = parseKafkaURL(address, "key", "registry")
@@ -148,7 +148,7 @@ func applyURLParameters(k *pb.Kafka, values url.Values, allowed []string) error 
 		isList := name == "partitions" || name == "extensions"
 		switch {
 		case envVarsBySecretParameter[name] != "":
-			return fmt.Errorf("a Kafka URL can't have the parameter %q, because secrets and certificates belong to their address: set %s, or give workers --allow-connect",
+			return fmt.Errorf("a Kafka URL can't have the parameter %q, because secrets and certificates are configured outside the job: set %s, or give workers --allow-connect",
 				name, envVarsBySecretParameter[name])
 		case adviceByUnsupportedParameter[name] != "":
 			return fmt.Errorf("leave the parameter %q out of the Kafka URL: %s", name, adviceByUnsupportedParameter[name])

@@ -366,12 +366,12 @@ func (t *TableSink) cleanUpAfterCommit(
 		err = data.Remove(ctx, []string{intent.BookmarkMarkerFile})
 	}
 	if err != nil {
-		return fmt.Errorf("remove the files of attempts: %w", err)
+		return fmt.Errorf("remove the job's temporary files: %w", err)
 	}
 
 	tableMayNeedFiles := outcome != outcomeRejected
 	if err := data.RemoveJobFiles(ctx, intent.Files, tableMayNeedFiles); err != nil {
-		return fmt.Errorf("remove the files of attempts: %w", err)
+		return fmt.Errorf("remove the job's temporary files: %w", err)
 	}
 	return nil
 }

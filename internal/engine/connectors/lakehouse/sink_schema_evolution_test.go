@@ -91,7 +91,7 @@ func TestSchemaEvolution_ConcurrentJobsAddColumns(t *testing.T) {
 		return errors.Join(place(newTestSink(jobs["fast"]), "a BIGINT", "b DATE"), commit())
 	})
 	must.OK(l, place(slow, "c DOUBLE", "a BIGINT"))
-	l.wantError(place(newTestSink(jobs["other"]), "a DOUBLE"), "was given other columns")
+	l.wantError(place(newTestSink(jobs["other"]), "a DOUBLE"), "partitioning changed while")
 	l.wantError(place(newTestSink(jobs["uneven"]), "d DOUBLE", "d DATE"), "differ from batch to batch")
 	l.discardWithoutPlan(jobs["other"])
 	l.discardWithoutPlan(jobs["uneven"])

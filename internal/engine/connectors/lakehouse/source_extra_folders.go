@@ -29,7 +29,7 @@ func (ref *tableRef) extractExtraFolders(src *pb.Source) error {
 		}
 		text, _ := url.PathUnescape(c.Value) // the text is empty after an error
 		if text == "" || !lake.IsLocalOrBucketPath(text) {
-			return source.InputErrorf("%s: files= names no folder: write a path, or s3://, gs:// or az:// and a bucket, with %%25 for %% and %%26 for &", ref.Name)
+			return source.InputErrorf("%s: the parameter files= is not a valid folder: write a path, or s3://, gs:// or az:// and a bucket, with %%25 for %% and %%26 for &", ref.Name)
 		}
 
 		folder, err := absoluteSourcePath(src, text)

@@ -33,9 +33,9 @@ func TestSource_ReadsOnlyAllowedExtraFolders(t *testing.T) {
 		{"t", ".", "name it as 't?files=" + dir + "/a%26b'"},
 		{"t?version=0&files=a", ".", "name it as 't?version=0&files=a&files=" + dir + "/a%26b'"},
 		{"t?files=a%26b", "t", "this worker serves"},
-		{"t?files=", ".", "names no folder"},
-		{"t?files=https://host/", ".", "names no folder"},
-		{"t?files=s3://b/../c", ".", "names no folder"},
+		{"t?files=", ".", "is not a valid folder"},
+		{"t?files=https://host/", ".", "is not a valid folder"},
+		{"t?files=s3://b/../c", ".", "is not a valid folder"},
 		{"t?branch=main", ".", "has no branches or tags"},
 		{"t?tag=", ".", "write its name"},
 	} {

@@ -27,7 +27,7 @@ const (
 func convertURLToSink(to *pb.Sink) error {
 	files := to.GetFiles()
 	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()}) {
-		return errors.New("a table has no files: leave out --single, --output-name and --partition-by")
+		return errors.New("options for output files don't apply to a PostgreSQL table: leave out --single, --output-name and --partition-by")
 	}
 	to.Postgres = &pb.PostgresSink{Url: files.GetFolder(), IfExists: files.GetIfExists()}
 	to.Files = nil

@@ -64,7 +64,7 @@ func outputTraits(to *pb.Sink) connectorspec.OutputTraits {
 func moveFolderURLToWebhook(to *pb.Sink) error {
 	address := to.GetFiles().GetFolder()
 	if !proto.Equal(to.GetFiles(), &pb.FileSink{Folder: address}) {
-		return errors.New("a webhook has no files: leave out flags such as --overwrite and --partition-by")
+		return errors.New("options for output files don't apply to a webhook: leave out flags such as --overwrite and --partition-by")
 	}
 	to.Webhook = cmp.Or(to.Webhook, &pb.Webhook{})
 	to.Files = nil

@@ -107,7 +107,7 @@ func (p *program) toArrowOutputFailure(err error) error {
 func (p *program) readWarmResponse(from io.Reader, out processor.Output) error {
 	err := CopyArrow(from, out)
 	if err == errNoArrowStream {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its output without an answer to a batch", p.displayName)
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s closed its standard output without writing an Arrow stream for the batch", p.displayName)
 	}
 	return p.toArrowOutputFailure(err)
 }

@@ -46,7 +46,7 @@ func (p Pool) StopAndDiagnose(proc *PooledProcess) *processor.Failure {
 	if failure, ok := errors.AsType[*processor.Failure](p.checkExitStatus(proc.process)); ok && proc.failedOnItsOwn() {
 		return failure
 	}
-	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended without an answer", p.displayName)
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended without an answer to the input that it was sent", p.displayName)
 }
 
 // Stdin returns the process's standard input.

@@ -46,7 +46,7 @@ func computeStateKeys(rows arrow.RecordBatch, names []string) (keys []string, _ 
 	return keys, nil
 }
 
-var errNestedKey = errors.New("has a list, a tuple or a dict: give each part a column of its own, and name these")
+var errNestedKey = errors.New("has a list, a tuple or a dict: put each part in a separate column, and use those columns as the key")
 
 // formatKeyColumn returns a column's values as quoted text, null for NULL, and "" for each row that lacks the column.
 func formatKeyColumn(f arrow.Field, column arrow.Array) ([]string, error) {

@@ -382,7 +382,7 @@ func checkZeroByteValueLimit(table arrow.RecordBatch) error {
 		allowed += 8 * int(column.Data().SizeInBytes())
 	}
 	if maxValues > allowed {
-		return fmt.Errorf("a table has more than %d values without content: give its columns of NULLs a type", maxZeroByteRows)
+		return fmt.Errorf("a table has more than %d values without content: cast columns that contain only NULLs to a specific type", maxZeroByteRows)
 	}
 	return nil
 }

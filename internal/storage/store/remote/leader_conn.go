@@ -29,7 +29,7 @@ const (
 )
 
 // ErrTransferAbandoned means that a call was given up, because it kept failing while the worker had a session.
-var ErrTransferAbandoned = errors.New("a transfer was given up")
+var ErrTransferAbandoned = errors.New("a transfer of job data through the coordinator was abandoned")
 
 // Conn is a connection to a coordinator.
 type Conn interface {

@@ -334,7 +334,7 @@ func (t *Table) reconcileSchema(pc *pendingCommit, s *tableState) error {
 
 	columns, ok := pc.ColumnsAfterCommit(t.toSnapshot(s))
 	if !ok || !slices.Equal(s.schema.partitionBy, partitionBy) {
-		return t.fatalErrorf("was given other columns or partitions while the job ran. Nothing was committed: run the job again")
+		return t.fatalErrorf("had its columns or partitioning changed while the job ran. Nothing was committed: run the job again")
 	}
 	if err := t.checkWritable(s); err != nil {
 		return err

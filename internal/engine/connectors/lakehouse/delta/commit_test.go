@@ -49,8 +49,8 @@ func TestCommit_DetectsConflictsWithOtherWriters(t *testing.T) {
 		"append beside a delete":         {other: removeJSON("a1"), want: "a2 b1 a3"},
 		"append beside a new setting":    {other: metadataJSON(`"x":"y"`), want: "a1 a2 b1 a3"},
 		"append beside a new column":     {other: metadataJSON("", fieldJSON("n", `"long"`, "")), want: "a1 a2 b1 a3"},
-		"append beside a new type":       {other: customMetadataJSON(`"p"`, "", fieldJSON("id", `"double"`, ""), fieldJSON("p", `"string"`, "")), want: "!other columns"},
-		"append beside new partitioning": {other: strings.Replace(metadataJSON(""), `["p"]`, `[]`, 1), want: "!other columns or partitions"},
+		"append beside a new type":       {other: customMetadataJSON(`"p"`, "", fieldJSON("id", `"double"`, ""), fieldJSON("p", `"string"`, "")), want: "!columns or partitioning changed"},
+		"append beside new partitioning": {other: strings.Replace(metadataJSON(""), `["p"]`, `[]`, 1), want: "!columns or partitioning changed"},
 		"append beside a new constraint": {other: metadataJSON(`"delta.constraints.big":"id > 9"`), want: "!the constraint big"},
 		"append beside a new feature":    {other: withFeatures("", `"rowTracking"`), want: "!the feature rowTracking"},
 		"append beside itself":           {other: `{"txn":{"appId":"job","version":0}}`, want: "a1 a2 b1"},
@@ -86,7 +86,7 @@ func TestCommit_DetectsConflictsWithOtherWriters(t *testing.T) {
 func TestCommit_HandlesConcurrentTableCreation(t *testing.T) {
 	m := storageWithCommits(createTableJSON + addJSON("a1"))
 	change := &lake.Change{WriterName: "job", Columns: plainColumns, AddedFiles: newFiles("a2")}
-	expectOutcome(t, commitAndListFiles(t, m, Open(m, folder), change), "!other columns or partitions")
+	expectOutcome(t, commitAndListFiles(t, m, Open(m, folder), change), "!columns or partitioning changed")
 	change.PartitionBy, change.ReplaceScope = []string{"p"}, lake.ReplacesAll
 	expectOutcome(t, commitAndListFiles(t, m, Open(m, folder), change), "!changed by another writer in version 0")
 	change.ReplaceScope = lake.ReplacesNothing

@@ -218,7 +218,7 @@ func (t *Table) checkKeepsColumns(ctx context.Context, c *commit) error {
 
 	if !lake.CanReadFields(after.schema.fields, before.schema.fields) ||
 		!slices.Equal(after.schema.partitionBy, before.schema.partitionBy) {
-		return t.fatalErrorf("got other columns in version %d%s, before the rows of earlier versions were read", c.version, c.formatOperationSuffix())
+		return t.fatalErrorf("had its columns or partitioning changed in version %d%s, before the rows of earlier versions were read", c.version, c.formatOperationSuffix())
 	}
 	return nil
 }

@@ -170,7 +170,7 @@ func compareAppended(t *testing.T, p *pythonPeer, table *Table, after, version i
 	files, err := appendedAfter(t.Context(), table, after, s)
 	isRefused := err != nil
 	// An overwrite may also replace the columns of rows that were appended before it.
-	if isRefused && !strings.Contains(err.Error(), "got other columns") {
+	if isRefused && !strings.Contains(err.Error(), "partitioning changed in version") {
 		if got := formatOutcome(nil, err); !strings.HasPrefix(got, "refused: ") || !strings.Contains(got, "updated or deleted") {
 			t.Errorf("reading the rows appended after version %d up to version %d gave %q, want the rows, "+
 				"or a refusal because rows were updated or deleted", after, version, got)

@@ -180,7 +180,7 @@ func TestAppendedFiles(t *testing.T) {
 		"a delete":     {[]string{addJSON("b"), `{"commitInfo":{"operation":"DELETE"}}` + removeJSON("a")}, "!updated or deleted in version 2 (DELETE)"},
 		"a vector":     {[]string{removeJSON("a") + withJSONMembers(addJSON("a"), vectorA)}, "!updated or deleted in version 1"},
 		"a restore":    {[]string{`{"commitInfo":{"operation":"RESTORE"}}` + addJSON("b")}, "!updated or deleted in version 1 (RESTORE)"},
-		"new columns":  {[]string{addJSON("b"), removeJSON("b"), customMetadataJSON(`"p"`, "", fieldJSON("other", `"long"`, ""), fieldJSON("p", `"string"`, ""))}, "!got other columns in version 3"},
+		"new columns":  {[]string{addJSON("b"), removeJSON("b"), customMetadataJSON(`"p"`, "", fieldJSON("other", `"long"`, ""), fieldJSON("p", `"string"`, ""))}, "!partitioning changed in version 3"},
 		"a feature":    {[]string{withFeatures(`"later"`, ""), plainProtocol}, "!in version 1 has features"},
 	} {
 		t.Run(name, func(t *testing.T) {

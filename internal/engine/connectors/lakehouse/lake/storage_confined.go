@@ -32,7 +32,7 @@ func NewStorage(r *dataroots.Roots) Storage { return confinedStorage{r} }
 
 type confinedStorage struct{ roots *dataroots.Roots }
 
-var errTableOnSSHClient = errors.New("a host of --ssh can't list or write a table on your machine")
+var errTableOnSSHClient = errors.New("workers started with --ssh can't list or write a table on your machine: keep the table in a bucket, or run without --ssh")
 
 // List implements Storage.
 func (s confinedStorage) List(ctx context.Context, folder, after string) iter.Seq2[DirEntry, error] {

@@ -298,7 +298,7 @@ func newDecimalAppender(precision, scale int) func(array.Builder, []byte) error 
 		}
 		sign := binary.BigEndian.Uint16(v[4:])
 		if sign != positive && sign != negative {
-			return errors.New("NaN, which no DECIMAL holds")
+			return errors.New("NaN or infinity, which a DECIMAL can't represent")
 		}
 
 		var sum decimal128.Num

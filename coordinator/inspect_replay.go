@@ -118,7 +118,7 @@ func (r *replayBatchFinder) findLease(wanted *pb.Range) (*workpb.Lease, error) {
 	case r.job.Plan == nil:
 		return nil, noPlanError(r.jobName)
 	case from < 0 || from >= to:
-		return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
+		return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d: FROM must be at least 0, and less than TO", from, to)
 	case stage > len(r.job.Plan.Stages) || !model.IsScanStage(r.job.StagePlan(stage)):
 		return nil, rpc.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.jobName, stage)
 	case len(r.job.StagePlan(stage).Reads) > 0:
@@ -128,7 +128,7 @@ func (r *replayBatchFinder) findLease(wanted *pb.Range) (*workpb.Lease, error) {
 }
 
 func noPlanError(job string) error {
-	return rpc.Errorf(api.Conflict, "job %s has no plan, and so no batches", job)
+	return rpc.Errorf(api.Conflict, "job %s has not been planned, so it has no batches to replay", job)
 }
 
 // failedBatchLease returns the lease of the job's failed batch. In a running job, this is a batch that is currently
@@ -148,7 +148,7 @@ func (r *replayBatchFinder) failedBatchLease() (*workpb.Lease, error) {
 	case failedRange.Stage == 0:
 		return nil, rpc.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.jobName)
 	case failedRange.Stage > len(r.job.Plan.Stages):
-		return nil, rpc.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.jobName)
+		return nil, rpc.Errorf(api.Conflict, "the batch that ended the retry of job %s can't be replayed, because its stage is no longer in the job's plan", r.jobName)
 	case failure.Kind == model.KindMerge || len(model.StageReads(r.job.Plan, failedRange.Stage)) > 0:
 		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.jobName, r.inputStageName(failure))
 	}

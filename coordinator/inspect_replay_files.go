@@ -124,7 +124,7 @@ func (s sourceFiles) fileLocationToRange(ctx context.Context, place *pb.Place) (
 		case from < 0 || from >= to || to > fragment.GetExtent():
 			return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, fragment.GetExtent())
 		case fragment.GetWhole() && to-from < fragment.GetExtent():
-			return nil, rpc.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
+			return nil, rpc.Errorf(api.Invalid, "the file can't be split, so it can only be replayed whole: leave out :FROM-TO")
 		}
 
 		index := len(starts) - 1
@@ -142,7 +142,7 @@ func (s sourceFiles) fileLocationToRange(ctx context.Context, place *pb.Place) (
 
 func (s sourceFiles) fileNotInPlanError() error {
 	if kept := model.FragmentCount(s.plan); kept < s.fragmentCount {
-		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.fragmentCount, s.jobName, kept)
+		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: to replay this file, submit it again as the only input of the job", s.fragmentCount, s.jobName, kept)
 	}
 	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace get --explain %s lists its files", s.jobName, s.jobName)
 }

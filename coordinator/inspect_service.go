@@ -53,7 +53,7 @@ func (in *inspectCall) runAfterEventLoop(f func()) {
 func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
 	questions := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists()), len(r.GetWorkers()))
 	if questions > protocol.MaxInspectListEntries {
-		return nil, rpc.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", questions, protocol.MaxInspectListEntries)
+		return nil, rpc.Errorf(api.Invalid, "the request has %d entries in one of its lists; at most %d are allowed", questions, protocol.MaxInspectListEntries)
 	}
 	l, err := s.c.requireLeader(ctx)
 	if err != nil {

@@ -71,7 +71,7 @@ func prepareBookmarkCommit(job *state.Job, r *pb.ConfirmResultRequest) (*pending
 	// The draft comes from a worker, so check that it names the bookmark that the job's owner asked for.
 	case draft.GetOwner() != user,
 		draft.GetMarker().GetId() != bookmark.NamedID(user, wire.DecodeSpec(job.EncodedSpec).GetBookmark()):
-		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
+		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with a bookmark other than the one that you asked for, so your progress was not saved: tell an operator", r.GetId())
 	}
 
 	commit := &pendingBookmarkCommit{

@@ -60,12 +60,12 @@ func checkRetryMaySkipExisting(job *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := job.LastStageWhoseCallsRetryRepeats(); {
 	case jobspec.OutputsUseItemNumber(spec):
-		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
+		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#} in the file names", "another output folder")
 	case jobspec.SkipsExistingOutputs(spec): // the user has already chosen to keep existing files
 	case !onlyGrows:
 		return rpc.Errorf(api.Conflict, refusal, "the earlier items may change", "--skip-existing, which keeps their files, or with another output folder")
 	case jobspec.SinkIfExists(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
-		return rpc.Errorf(api.Conflict, refusal, "it can't tell them from those of other jobs", "--skip-existing in place of --append")
+		return rpc.Errorf(api.Conflict, refusal, "it can't distinguish this job's files from those of other jobs in the folder", "--skip-existing in place of --append")
 	}
 	return nil
 }

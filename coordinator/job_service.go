@@ -217,5 +217,5 @@ func (l *leader) refusalToError(response *ledger.Response) error {
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
 			"jobs (millrace rm)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)
 	}
-	return rpc.Errorf(api.Internal, "the ledger gave an answer of code %d", response.Code)
+	return rpc.Errorf(api.Internal, "the coordinator's scheduler returned the unexpected response code %d", response.Code)
 }

@@ -71,7 +71,7 @@ type resultFileWriter struct {
 
 func (f *resultFileWriter) writeHeader(info *resultInfo) error {
 	if info.hasParquetRowGroups && !f.acceptsRowGroups {
-		return rpc.Errorf(api.Conflict, "the result is in pieces of a Parquet file: read it with millrace result; or set accepts_pieces")
+		return rpc.Errorf(api.Conflict, "the result consists of Parquet row groups, which the client must assemble into a file: read it with millrace result; or set accepts_pieces")
 	}
 
 	token := &f.chunks.resumeToken

@@ -144,13 +144,13 @@ func checkProtocolVersion(a *workpb.Attach, own uint32, version string) error {
 func checkAttachLimits(a *workpb.Attach) error {
 	switch {
 	case a.GetSession() == 0:
-		return fmt.Errorf("sessions count from 1")
+		return fmt.Errorf("its session number is 0; it must be at least 1")
 	case a.GetSlots() < 1 || a.GetSlots() > maxWorkerSlots:
 		return fmt.Errorf("it has %d slots; it must be 1 to %d", a.GetSlots(), maxWorkerSlots)
 	case a.GetGpus() > resources.MaxGPUs:
 		return fmt.Errorf("it has %d GPUs; at most %d are allowed", a.GetGpus(), resources.MaxGPUs)
 	case a.GetMemoryBytes() < 0:
-		return fmt.Errorf("its memory is %d bytes", a.GetMemoryBytes())
+		return fmt.Errorf("its memory is %d bytes; it can't be negative", a.GetMemoryBytes())
 	case len(a.GetVersion()) > maxVersionBytes:
 		return fmt.Errorf("its version has %d bytes; at most %d are allowed", len(a.GetVersion()), maxVersionBytes)
 	// Restrict the host name, because it is later passed to a pool's launcher.

@@ -72,7 +72,7 @@ func (l *leader) authorizeRelay(ctx context.Context, lease *workpb.LeaseProof) e
 	return l.checkOnEventLoop(ctx, func() error {
 		job, kind, held := l.ledger.LookupStreamLease(model.WorkerID(lease.GetWorker()), model.FenceFromProto(lease.GetFence()))
 		if !held || uint64(job) != lease.GetRange().GetJob() || kind != lease.GetKind() {
-			return rpc.Errorf(api.NotFound, "the lease has ended, or is not a stream's")
+			return rpc.Errorf(api.NotFound, "the lease has ended, or does not belong to a streaming job")
 		}
 		return nil
 	})

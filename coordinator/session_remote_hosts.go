@@ -67,7 +67,7 @@ func (s remoteHostStream) Recv() (*workpb.SessionRequest, error) {
 
 	hasPlan := func(o *workpb.Outcome) bool { return o.GetPlan() != nil }
 	if slices.ContainsFunc(request.GetOutcomes(), hasPlan) || slices.ContainsFunc(request.GetAttach().GetOutcomes(), hasPlan) {
-		return nil, rpc.Errorf(api.Forbidden, "a host may not plan")
+		return nil, rpc.Errorf(api.Forbidden, "a worker on an --ssh host may not send a job's plan")
 	}
 	return request, s.service.checkRequest(s.Context(), request)
 }

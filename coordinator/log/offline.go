@@ -56,7 +56,7 @@ func openAsLeader(ctx context.Context, s store.Store, renameMode logRenameMode) 
 		return nil, err
 	}
 	if firstEntry == 0 && len(snapshots) == 0 {
-		return nil, errors.New("there is none in this store")
+		return nil, errors.New("there is no coordinator log in this store")
 	}
 
 	l := newLog(s, Options{WriterAddress: "restored"}, renameMode)

@@ -23,7 +23,7 @@ import (
 var errStopping = errors.New("the coordinator is stopping")
 
 // errDrained is the cancellation cause when an operator has drained this coordinator.
-var errDrained = errors.New("an operator drains this coordinator")
+var errDrained = errors.New("an operator is draining this coordinator")
 
 // Run serves until the context ends, and returns once all of its goroutines have ended. At shutdown, open streams
 // get the status UNAVAILABLE, and the process leaves the gossip cluster. Run may be called only once.

@@ -149,10 +149,10 @@ func (c Config) Validate() error {
 		errs = append(errs, fmt.Errorf("a worker's name has 1 to %d bytes, not %d", maxNameBytes, len(c.Name)))
 	}
 	if c.MemoryBytes <= 0 {
-		errs = append(errs, fmt.Errorf("a worker's memory is %d bytes; give more than 0", c.MemoryBytes))
+		errs = append(errs, fmt.Errorf("a worker's memory limit is %d bytes; it must be more than 0", c.MemoryBytes))
 	}
 	if c.TempBytes < 0 {
-		errs = append(errs, fmt.Errorf("a worker's temporary files may have %d bytes; give more than 0", c.TempBytes))
+		errs = append(errs, fmt.Errorf("the limit on a worker's temporary files is %d bytes; it must be more than 0", c.TempBytes))
 	}
 	errs = append(errs, session.Config{Slots: c.Slots, DrainGracePeriod: c.DrainGracePeriod}.Validate())
 	return errors.Join(errs...)

@@ -42,7 +42,7 @@ var (
 	// ErrRevoked means that the coordinator took the lease back.
 	ErrRevoked = errors.New("the lease was revoked")
 	// ErrDrained means that the worker is shutting down, and can't wait any longer for the attempt.
-	ErrDrained = errors.New("the worker leaves")
+	ErrDrained = errors.New("the worker is shutting down")
 	// ErrTimeout means that the batch ran longer than the job allows.
 	ErrTimeout = errors.New("the batch ran too long")
 )

@@ -66,7 +66,7 @@ func (c Config) Validate() error {
 		errs = append(errs, fmt.Errorf("slots are %d; give 1 to %d", c.Slots, MaxSlots))
 	}
 	if c.DrainGracePeriod < 0 {
-		errs = append(errs, fmt.Errorf("a drain may take %v; it can't be negative", c.DrainGracePeriod))
+		errs = append(errs, fmt.Errorf("the drain timeout is %v; it can't be negative", c.DrainGracePeriod))
 	}
 	return errors.Join(errs...)
 }

@@ -137,7 +137,7 @@ func TestStoreCheck_RejectsMissingOrInvalidStore(t *testing.T) {
 	w.want(w.run("", "admin", "store", "check"), 2, "", "which store?")
 	w.want(w.run("", "admin", "store", "check", "nowhere"), 1, "", "nowhere")
 	w.want(w.run("", "admin", "store", "check", "books"), 1, "", "no coordinator has ever used")
-	w.want(w.run("", "admin", "store", "restored", "books"), 1, "", "there is none in this store")
+	w.want(w.run("", "admin", "store", "restored", "books"), 1, "", "there is no coordinator log in this store")
 	w.want(w.run("", "admin", "store", "check", "ftp://x"), 1, "", "s3://")
 	w.want(w.run("", "coordinator", "--listen", "127.0.0.1:0", "--store", "nowhere/at/all"), 2, "", "nowhere/at")
 }

@@ -39,7 +39,7 @@ func checkResourcesAvailable(spec *pb.JobSpec, gpus int, memoryBytes int64) erro
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		switch name := stage.GetPythonOptions().GetEnvironment(); {
 		case name != "":
-			return invalidRequestf("only workers know the Python environment %s: use millrace submit, or name a Python with --python-interpreter", name)
+			return invalidRequestf("the Python environment %s can be used only on a cluster, whose workers define it with --python-env: use millrace submit, or name a Python with --python-interpreter", name)
 		case stage.GetGpus() > 0 && gpus == 0:
 			return invalidRequestf("the job needs a GPU (--gpus %v), and none was found in CUDA_VISIBLE_DEVICES or /dev: use --gpus 0, or name the devices with --gpu-devices", stage.GetGpus())
 		case stage.GetGpus() > float64(gpus):

@@ -225,7 +225,7 @@ func (r *jobRun) outcomeError(ctx context.Context, job *pb.Job, readErr error) e
 	case job.GetState() == pb.JobState_JOB_STATE_FAILED && !r.readsPreRetryResult:
 		return jobFailedError(job)
 	case readErr != nil && api.CodeOf(readErr) == api.Conflict && r.clientCommitsBookmark():
-		return fmt.Errorf("the result doesn't count as delivered: %w", readErr)
+		return fmt.Errorf("the result could not be read in full, so the job's progress was not saved: %w", readErr)
 	case readErr != nil:
 		return fmt.Errorf("read the result: %w", readErr)
 	case r.spec.GetFollow() != nil: // an interrupted stream still ends as done, so only ctx shows the interruption

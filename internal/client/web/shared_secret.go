@@ -44,7 +44,7 @@ func LoadSecret(path string, log *slog.Logger) (string, error) {
 
 	secret := strings.TrimSpace(string(text))
 	if !secretPattern().MatchString(secret) {
-		return "", fmt.Errorf("%s has no strong secret, which is 26 to 128 random letters, digits, - or _: "+
+		return "", fmt.Errorf("%s does not contain a strong secret of 26 to 128 random letters, digits, - or _: "+
 			"name a file that doesn't exist, and Millrace creates one", path)
 	}
 	if info.Mode().Perm()&0o077 != 0 {

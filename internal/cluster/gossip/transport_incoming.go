@@ -21,7 +21,7 @@ const (
 	maxStreamBytes      = 7 << 20  // enough for the list of 10,000 members with the largest metadata
 )
 
-var errStreamTooLarge = errors.New("the message is larger than any list of members")
+var errStreamTooLarge = errors.New("the incoming gossip message exceeds the size limit")
 
 // StreamCh delivers incoming connections to memberlist.
 func (t *transport) StreamCh() <-chan net.Conn { return t.incomingStreams }

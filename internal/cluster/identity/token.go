@@ -145,7 +145,7 @@ func decodeToken(encoded string) (*Token, error) {
 		return nil, err
 	}
 	if len(rest) > 0 {
-		return nil, fmt.Errorf("%d bytes too many", len(rest))
+		return nil, fmt.Errorf("it has %d extra bytes at its end", len(rest))
 	}
 
 	t := &Token{gossipKeys: fields.GossipKeys, addresses: fields.Addresses}

@@ -31,8 +31,8 @@ const maxMessageDataBytes = 32 << 10
 const MemoryBytesPerCall = 4 * maxMessageDataBytes
 
 var (
-	errDriverReplaced = rpc.Errorf(api.Unavailable, "the stream has another driver")
-	errPeerLost       = rpc.Errorf(api.Unavailable, "the other worker is gone")
+	errDriverReplaced = rpc.Errorf(api.Unavailable, "another worker has taken over as the stream's driver")
+	errPeerLost       = rpc.Errorf(api.Unavailable, "the worker at the other end of the relayed connection has disconnected")
 )
 
 // Server pairs the calls of drivers and executors. The zero value is ready, and safe for concurrent use.

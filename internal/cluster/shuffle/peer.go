@@ -41,7 +41,7 @@ var reconnectBackoff = backoff.Config{BaseDelay: 100 * time.Millisecond, Multipl
 
 var (
 	errNoConnection      = errors.New("the worker's port can't be reached")
-	errPeerFailedEarlier = errors.New("an earlier call has failed")
+	errPeerFailedEarlier = errors.New("an earlier call to this worker has failed")
 )
 
 // peerConn is a job's connection to another shuffle server.

@@ -65,7 +65,7 @@ var fileCountPattern = regexp.MustCompile(`^(.*?) *files?$`)
 func addBatchLimit(b *pb.Batching, text string) (err error) {
 	if interval, err := jobspec.ParseDuration(text); err == nil && interval > 0 {
 		if b.Interval != nil {
-			return errors.New("a batch has one interval: keep one")
+			return errors.New("more than one interval is given: keep one")
 		}
 		b.Interval = durationpb.New(interval)
 		return nil

@@ -213,7 +213,7 @@ func (f *Flags) addEnumFlag(name, path, usage string) *jobFlag {
 	added := addFlag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
 		number, ok := jobspec.ParseEnum(enum, s)
 		if s == "protobuf" && strings.HasSuffix(name, "format") {
-			return 0, errors.New("only a topic can have that format: leave the flag out, and add ?registry=URL to the topic's URL")
+			return 0, errors.New("protobuf is supported only for a Kafka topic: leave the flag out, and add ?registry=URL to the topic's URL")
 		}
 		isDisallowed := slices.Contains(jobspec.EnumShortNames(enum), s) && !slices.Contains(names, s)
 		if !ok || isDisallowed {

@@ -215,7 +215,7 @@ func resolveConnectorOutput(kind *connectorspec.Kind, sink *pb.Sink) error {
 	}
 
 	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()}) {
-		return errors.New("the output has no files: leave out --single, --output-name and --partition-by")
+		return errors.New("this kind of output has no files: leave out --single, --output-name and --partition-by")
 	}
 	sink.Files = nil
 	connectorspec.SetIfExists(sink, files.GetIfExists())

@@ -15,7 +15,7 @@ import (
 
 func parseUntil(s string) (string, error) {
 	if s != "now" {
-		return "", errors.New("the only value is now")
+		return "", errors.New("only --until now is supported, which reads to the current end of the input and stops")
 	}
 	return s, nil
 }

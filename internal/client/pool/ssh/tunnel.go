@@ -157,7 +157,7 @@ func receiveSocket(from *net.UnixConn) (*net.UnixConn, error) {
 			return fileToUnixConn(os.NewFile(uintptr(fds[0]), "socket"))
 		}
 	}
-	return nil, errors.New("the request has no socket")
+	return nil, errors.New("a request to open a connection through the ssh tunnel arrived without a socket descriptor")
 }
 
 // socketPair returns two connected sockets: one for this process, and one to pass to another.

@@ -3,6 +3,8 @@ package cli
 import (
 	"strings"
 	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 func TestJobLocator_ResolvesNameOrKey(t *testing.T) {
@@ -18,7 +20,7 @@ func TestJobLocator_ResolvesNameOrKey(t *testing.T) {
 	c.want(c.runClient("wait", "slow"), 1, "", "cancelled")
 	c.want(c.runClient("delete", "slow"), 0, newer+" removed\n", "the newest of the 2 jobs")
 	c.want(c.runClient("cancel", "daily-1"), 0, keyed+" cancelled\n")
-	fromElsewhere := c.clientCommand("submit", "--command", "cat", "a.txt") // it leaves no receipt on this machine
+	fromElsewhere := c.clientCommand("submit", "--command", "cat", "a.txt") // it leaves no submission record on this machine
 	fromElsewhere.Env = append(fromElsewhere.Env, "XDG_STATE_HOME="+t.TempDir())
 	id := strings.TrimSpace(c.mustStdout(c.runToExit(fromElsewhere)))
 	submit("--name", id)
@@ -35,4 +37,13 @@ func TestJobLocator_ResolvesNameOrKey(t *testing.T) {
 	annas := submit("--name", "hers", "--user", "anna")
 	c.extraEnv = nil
 	c.want(c.runClient("cancel", "hers"), 1, "", "you have no job", annas)
+}
+
+func TestJobLocator_NamesOwnerOfAnotherUsersJob(t *testing.T) {
+	for user, want := range map[string]string{"ann": "belongs to ann;", "": "has no owner;"} {
+		err := nameNotOwnedError("daily", &pb.Job{Id: "job-7", User: user})
+		if !strings.Contains(err.Error(), want) || !strings.HasSuffix(err.Error(), "job-7") {
+			t.Errorf("for the user %q, got %q, want %q and the job's ID", user, err, want)
+		}
+	}
 }

@@ -138,7 +138,7 @@ func nothingToRetryError(job *pb.Job) error {
 		return rpc.ErrorFromNote(api.Conflict, note.RetryCannotAdd.New())
 	// The bookmark keeps a job only for records that could succeed. A retry can add all of those except totals.
 	case job.GetBookmark().GetKeepsJob() && !job.GetDeadLettersDropped():
-		return conflictErrorf("job %s has sent aggregated rows to the dead letters, and a retry can't add them: the next run with new input tries all aggregated rows again",
+		return conflictErrorf("job %s has sent rows of its totals to the dead letters, and a retry can't add them: the next run with new input tries all totals again",
 			id)
 	case job.GetState() == pb.JobState_JOB_STATE_DONE:
 		return conflictErrorf("job %s is complete: there is nothing to retry", id)

@@ -16,7 +16,7 @@ import (
 func TestConnectorURL_RejectsInvalidKafkaURLs(t *testing.T) {
 	for args, want := range map[string]string{
 		"kafka://b":                                             "malformed",
-		"kafka://b/t --until 7d":                                "only value",
+		"kafka://b/t --until 7d":                                "only --until now",
 		"kafka://b/t --until now --latency 1s":                  "--follow --dry-run",
 		"kafka://b/t?group=g --until now":                       "streams",
 		"a kafka://b/t --until now":                             "only in a stream",

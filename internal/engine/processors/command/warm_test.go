@@ -137,7 +137,7 @@ func TestWarm_CrashFailsOnlyCurrentBatch(t *testing.T) {
 		t.Errorf("got %v", f)
 	}
 	err = s.Run(t.Context(), &newAttempt(t).Attempt, arrowStringsInput("leave"), &out)
-	if f := requireFailure(t, err, retryable); !strings.Contains(f.GetMessage(), "answer") {
+	if f := requireFailure(t, err, retryable); !strings.Contains(f.GetMessage(), "without writing an Arrow stream") {
 		t.Errorf("got %v", f)
 	}
 	var next recordingOutput

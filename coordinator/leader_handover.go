@@ -160,7 +160,7 @@ func (c *Coordinator) awaitStandbyCatchUp(ctx context.Context, address string, l
 		case peer.GetTerm() == leader.GetTerm() && peer.GetEntry() >= leader.GetEntry():
 			return nil
 		default:
-			lastErr = fmt.Errorf("has read the log to entry %d of %d, so its store is failing or is only a copy of the leader's", peer.GetEntry(), leader.GetEntry())
+			lastErr = fmt.Errorf("has read the log to entry %d of %d, so its store is failing, or is a copy of the leader's", peer.GetEntry(), leader.GetEntry())
 		}
 
 		select {

@@ -42,7 +42,7 @@ func TestCommand_FailureNamesItsCause(t *testing.T) {
 		"no Arrow": {[]string{"--retries", "0", "--command", "echo hi", "--command-output", "arrow", "--output-format", "csv"},
 			[]string{"echo hi", "should write an Arrow IPC stream"}},
 		"no JSON":       {[]string{"--command", "echo hi", "--command-output", "json", "--columns", "a INT", "--output-format", "csv"}, []string{"in a program's output", `"hi"`}},
-		"warm and gone": {[]string{"--retries", "0", "--warm", "--command", "true"}, []string{`the command "true"`, "without an answer"}},
+		"warm and gone": {[]string{"--retries", "0", "--warm", "--command", "true"}, []string{`the command "true"`, "without writing an Arrow stream"}},
 		"warm and mute": {[]string{"--retries", "0", "--warm", "--timeout", "200ms", "--command", "sleep 1000"}, []string{"longer than the 200ms"}},
 		"odd bytes":     {[]string{"--retries", "0", "--shell", "--command", `printf 'a\377b\000c' >&2; exit 4`}, []string{"status 4"}},
 	} {

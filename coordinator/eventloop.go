@@ -41,6 +41,7 @@ type eventLoop struct {
 	election       electionState
 	handover       handoverStatus
 	storeOutageErr error // the error for calls while the store fails
+	isLogDamaged   bool  // a damaged object keeps this coordinator from reading further, and from leading
 
 	// gossipMembers holds the gossip members by name. If several processes have used a name, it holds the newest.
 	gossipMembers map[string]gossip.Member
@@ -201,6 +202,7 @@ func (loop *eventLoop) handleLogNotification(n consensus.Notification) error {
 		loop.setStoreOutageError(logStalledError(n.Err))
 	case consensus.LogResumed:
 		loop.logger.Info("the store works again")
+		loop.isLogDamaged = false
 		loop.setStoreOutageError(nil)
 
 	case consensus.DamagedSnapshotSkipped:
@@ -213,6 +215,7 @@ func (loop *eventLoop) handleLogNotification(n consensus.Notification) error {
 			return err
 		}
 		loop.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
+		loop.isLogDamaged = true
 		loop.setStoreOutageError(rpc.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace admin store check, and restore a backup", n.Err))
 		loop.c.config.OnLogDamaged(n.Err)
 	}

@@ -147,3 +147,37 @@ func TestLogging_WarnsOfCoordinatorWithDifferentStore(t *testing.T) {
 		})
 	}
 }
+
+func TestStandby_ReportsDamagedLogOnceLeaderIsDead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(store.NewMemory(), firstAddress))
+		defer first.close()
+		first.submitReadOnce("")
+		synctest.Wait()
+
+		damaged := first.copyStore(first.store)
+		var lastEntry string
+		for o, err := range damaged.List(first.ctx, "log/0", "") {
+			must.OK(t, err)
+			lastEntry = o.Name
+		}
+		must.OK(t, damaged.Delete(first.ctx, lastEntry))
+		must.OK(t, damaged.Create(first.ctx, lastEntry, strings.NewReader("not a log entry")))
+
+		second := newTestCoordinator(t, net, durableConfig(damaged, secondAddress))
+		defer second.close()
+		// Call the service directly, because the client would follow the redirect.
+		listJobs := func() error {
+			time.Sleep(10 * time.Second)
+			_, err := pb.NewJobServiceClient(second.conn).ListJobs(second.ctx, &pb.ListJobsRequest{})
+			return err
+		}
+		second.wantError("a call while the leader lives", listJobs(), api.NotLeader)
+
+		first.kill()
+		if e := second.wantError("a call after the leader's death", listJobs(), api.Internal); !strings.Contains(e.Message, lastEntry) {
+			t.Errorf("got %q, want it to name %s", e.Message, lastEntry)
+		}
+	})
+}

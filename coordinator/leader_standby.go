@@ -96,11 +96,7 @@ func (loop *eventLoop) stopWatchingLeader() {
 func (loop *eventLoop) startWatchingLeader() {
 	loop.stopWatchingLeader()
 	address := loop.election.leaderAddress
-	loop.c.routeCalls(nil, &api.Error{
-		Code:    api.NotLeader,
-		Leader:  address,
-		Message: "this coordinator is a standby; connect to the leader at " + address,
-	})
+	loop.c.routeCalls(nil, redirectToLeaderError(address))
 	loop.handover.previousLeaderAddress = address
 
 	ctx, cancel := context.WithCancel(context.Background())
@@ -109,11 +105,27 @@ func (loop *eventLoop) startWatchingLeader() {
 		loop.c.enqueueInAnyRole(func() {
 			if ctx.Err() == nil { // ignore a late result about an earlier leader
 				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.latestTermSeenAt), passed)
+				loop.routeCallsAfterHealthCheck(passed)
 				loop.campaignIfLeaderLost()
 			}
 		})
 	}
 	loop.c.goroutines.tryGo(func() { loop.c.pollLeaderHealth(ctx, address, report) })
+}
+
+// routeCallsAfterHealthCheck decides how a standby responds to calls. Normally it redirects them even to a leader that
+// seems dead, because it will soon take over. With a damaged log it can't take over, so unless another coordinator
+// leads, it reports the damage instead of letting clients wait.
+func (loop *eventLoop) routeCallsAfterHealthCheck(passed bool) {
+	if loop.isLogDamaged && !passed && loop.newerLeaderAddress() == "" {
+		loop.c.routeCalls(nil, loop.storeOutageErr)
+		return
+	}
+	loop.c.routeCalls(nil, redirectToLeaderError(loop.election.leaderAddress))
+}
+
+func redirectToLeaderError(address string) error {
+	return &api.Error{Code: api.NotLeader, Leader: address, Message: "this coordinator is a standby; connect to the leader at " + address}
 }
 
 // recordWorkerAttachAttempt records that a worker has tried to attach while this coordinator stood by.

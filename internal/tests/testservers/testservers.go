@@ -118,7 +118,7 @@ func startKafkaWithSettings(more func(folder string) (listeners, settings string
 	libraries := filepath.Join(cache, "millrace", "servers", "kafka")
 	java, err := exec.LookPath("java")
 	if _, missing := os.Stat(libraries); err != nil || missing != nil {
-		return nil, fmt.Errorf("Kafka: %w (run scripts/servers)", ErrNotInstalled)
+		return nil, fmt.Errorf("the Kafka broker: %w (run scripts/servers)", ErrNotInstalled)
 	}
 
 	ports, err := harness.FreePorts(2)

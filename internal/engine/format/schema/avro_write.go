@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
-var errInfiniteTime = errors.New("Avro has no infinite dates or timestamps") //nolint:staticcheck // a name
+var errInfiniteTime = errors.New("an infinite date or timestamp can't be written as Avro")
 
 // AvroWriter writes the rows of one batch as Avro records. Every field is optional, so that a later schema with more
 // columns is compatible with an earlier schema.

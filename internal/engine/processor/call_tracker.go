@@ -340,15 +340,13 @@ var ErrBatchEndedEarly = errors.New("the batch ends early")
 // must count the record and continue. Otherwise it returns ErrBatchEndedEarly, or an error that Run must return. The
 // caller must list the record in failure.Detail.BadRecords.
 func (a *Attempt) HandleFailedRecord(at RecordPosition, bad *BadRecord, failure *Failure) error {
-	maySkip := bad.IsFailedInvocation && a.MaySkipFailedInvocations || !bad.IsFailedInvocation && a.MaySkipBadRecords
-
 	switch c := a.Calls; {
 	case c == nil:
 		return failure
 	// The batch ends before this record. The coordinator dead-letters the record, so that it can be retried alone.
 	case c.tryEndEarly(at, failure):
 		return ErrBatchEndedEarly
-	case maySkip:
+	case a.maySkip(bad):
 		if c.policy.BeforeSkip != nil {
 			if err := c.policy.BeforeSkip(at, failure); err != nil {
 				return err
@@ -360,4 +358,12 @@ func (a *Attempt) HandleFailedRecord(at RecordPosition, bad *BadRecord, failure 
 	// Make the failure fatal, because retrying the batch would repeat the calls that succeeded.
 	failure.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 	return failure
+}
+
+// maySkip reports whether the job allows this kind of failed record to be sent to the dead letters.
+func (a *Attempt) maySkip(bad *BadRecord) bool {
+	if bad.IsFailedInvocation {
+		return a.MaySkipFailedInvocations
+	}
+	return a.MaySkipBadRecords
 }

@@ -23,8 +23,8 @@ from typing import NamedTuple
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 INSTALL = "pip install -r scripts/bench/python/requirements.txt"
-NEEDED = ["cloudpickle", "nanoarrow", "numpy", "PIL", "psutil", "pyarrow"]
-FOR_VECTORS = ["onnxruntime", "tokenizers"]
+REQUIRED_MODULES = ["cloudpickle", "nanoarrow", "numpy", "PIL", "psutil", "pyarrow"]
+EMBEDDING_MODULES = ["onnxruntime", "tokenizers"]
 SAMPLE_SECONDS = 0.1
 
 
@@ -85,8 +85,8 @@ def photos(folder, count):
         Image.fromarray(draw(0, 256, (48, 64, 3), np.uint8)).resize((640, 480)).save(folder / f"{n}.jpg")
 
 
-INPUTS = dict(rows=texts, vectors=texts, images=photos, images2=photos)
-INPUTS.update(products=sales, declared=sales, records=sales)
+INPUT_WRITERS = dict(rows=texts, vectors=texts, images=photos, images2=photos)
+INPUT_WRITERS.update(products=sales, declared=sales, records=sales)
 
 
 def input_folder(write, folder, count):
@@ -116,7 +116,7 @@ class Sampler(threading.Thread):
 
     def __init__(self):
         super().__init__(daemon=True)
-        self.done, self.cpu, self.peak = threading.Event(), {}, 0
+        self.done, self.cpu, self.peak_bytes = threading.Event(), {}, 0
 
     def run(self):
         import psutil
@@ -127,7 +127,7 @@ class Sampler(threading.Thread):
                 with contextlib.suppress(psutil.Error):
                     self.cpu[process.pid] = sum(process.cpu_times()[:2])
                     memory += process.memory_info().rss
-            self.peak = max(self.peak, memory)
+            self.peak_bytes = max(self.peak_bytes, memory)
 
 
 def children_cpu():
@@ -149,7 +149,7 @@ def measure(function, source):
             sys.exit(f"{function} failed:\n{run.stderr}")
         cpu = max(children_cpu() - cpu, sum(sampler.cpu.values()))
         answer = checksum(output) if output.exists() else int(run.stdout.split()[-1])
-    return answer, (wall, cpu, sampler.peak / 1e6 or math.nan)
+    return answer, (wall, cpu, sampler.peak_bytes / 1e6 or math.nan)
 
 
 def compare(name, tools, flags):
@@ -158,7 +158,7 @@ def compare(name, tools, flags):
     task = TASKS[name]
     count = max(10, int(task.count * flags.size))
     print(f"{name}: {count:,} {task.about}", flush=True)
-    source = input_folder(INPUTS[task.work], flags.folder.resolve(), count) if task.work in INPUTS else count
+    source = input_folder(INPUT_WRITERS[task.work], flags.folder.resolve(), count) if task.work in INPUT_WRITERS else count
     runs = {tool: [] for tool in tools if hasattr(tasks, f"{task.work}_{tool}")}
     answers = {tool: measure(f"{task.work}_{tool}", source)[0] for tool in runs}
     tolerance = 1e-5 if isinstance(answers["millrace"], float) else 0
@@ -183,17 +183,17 @@ def main():
     if unknown := set(flags.tasks) - set(TASKS):
         parser.error(f"there is no task {unknown.pop()}")
     tools = ["millrace", *flags.peers.split(",")]
-    missing = [name for name in (*NEEDED, *FOR_VECTORS, "daft", "ray") if not find_spec(name)]
+    missing = [name for name in (*REQUIRED_MODULES, *EMBEDDING_MODULES, "daft", "ray") if not find_spec(name)]
     if missing:
         print(f"missing: {', '.join(missing)}; to get them: {INSTALL}")
-    if set(missing) & set(NEEDED):
+    if set(missing) & set(REQUIRED_MODULES):
         return
     flags.folder.mkdir(parents=True, exist_ok=True)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.environ.update(PYTHONPATH=f"{HERE}:{ROOT}/python/src", DO_NOT_TRACK="1", RAY_USAGE_STATS_ENABLED="0")
     print("            wall s    CPU s  peak MB  our CPU / theirs")
     for name in flags.tasks or TASKS:
-        if name != "vectors" or not set(missing) & set(FOR_VECTORS):
+        if name != "vectors" or not set(missing) & set(EMBEDDING_MODULES):
             compare(name, [tool for tool in tools if tool not in missing], flags)
 
 

@@ -25,7 +25,7 @@ checksum() {
   if command -v sha256sum >/dev/null; then sha256sum "$1"; else shasum -a 256 "$1"; fi
 }
 
-# A piped script has no folder. The working directory may hold another user's files, so it is no default.
+# A piped script has no folder. The working directory may hold another user's files, so it is not a safe default.
 case $0 in
 *.sh) ;;
 *) [ -n "${1:-}" ] || fail "name the folder or address of a release: sh -s FROM" ;;
@@ -49,7 +49,7 @@ case $(uname -sm) in
 *) fail "a release has no binary for $(uname -sm): build it from a clone, with go install ./cmd/millrace" ;;
 esac
 
-# The binary is unpacked beside its final place, so a rename installs it, also while an older one runs.
+# The binary is unpacked beside its destination, so a rename installs it, even while an older one is running.
 mkdir -p "$prefix/bin" "$prefix/share/man/man1" && work=$(mktemp -d "$prefix/bin/.millrace.XXXXXX") ||
   fail "can't write to $prefix: choose another folder with PREFIX=FOLDER"
 trap 'rm -rf "$work"' EXIT

@@ -1,6 +1,7 @@
-# The benchmark links runs this script inside scripts/hosts/link-try, with the arguments HOSTS ROWS RUNS.
-# The last of HOSTS + 1 machines has the bucket, and a link without a limit. Input and output are in /srv.
-# Each line of its output has a job, a cluster, seconds, the head's megabytes and a checksum of the answer.
+# The benchmark "links" runs this script inside scripts/hosts/link-try, with the arguments HOSTS ROWS RUNS.
+# The last of HOSTS + 1 machines serves the bucket, and its link has no rate limit. Input and output are in /srv.
+# For each run, the script prints the job, the cluster's name, the seconds taken, the megabytes that the head sent and
+# received, and a checksum of the result.
 set -euo pipefail
 hosts=$1 rows=$2 runs=$3 server=n$(($1 + 1))
 minio=$(PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/millrace/servers command -v minio) ||
@@ -36,6 +37,7 @@ measure() {
     kill -0 $! || { cat /srv/up.log >&2; exit 1; }
     sleep 0.2
   done
+
   for job in "${!queries[@]}"; do
     for run in $(seq 0 "$runs"); do
       began=$EPOCHREALTIME before=$(head_bytes)
@@ -44,6 +46,7 @@ measure() {
         "$(on head millrace run -q 'SELECT sum(hash(id, a)) FROM input' /srv/out | tail -1)"
     done
   done
+
   on head pkill -INT -f 'millrace up'
   wait $! || true
 }

@@ -24,6 +24,7 @@ def main():
     for name, pattern in request["tables"].items():
         spark.read.parquet(pattern).createOrReplaceTempView(name)
     startup_seconds = time.monotonic() - began
+
     results = [{"nanos": []} for _ in request["queries"]]
     for _ in range(request["rounds"]):
         for query, result in zip(request["queries"], results):
@@ -31,6 +32,7 @@ def main():
             rows = spark.sql(query).collect()
             result["nanos"].append(time.monotonic_ns() - began)
             result["answer"] = "\n".join(",".join("" if v is None else str(v) for v in row) for row in rows)
+
     json.dump({"version": spark.version, "start": startup_seconds, "results": results}, sys.stdout)
     spark.stop()
 

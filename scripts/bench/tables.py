@@ -36,7 +36,7 @@ def create_iceberg_table(folder):
 
 
 def write_version_hint(table):
-    """Lets readers find the current version by the folder."""
+    """Lets readers find the current version from the table's folder, without a catalog."""
     current = Path(table.metadata_location)
     shutil.copy(current, current.with_name("v1.metadata.json"))
     current.with_name("version-hint.text").write_text("1")
@@ -56,7 +56,7 @@ def make_large_tables(folder, rows):
 
 
 def write_copies(first, count):
-    """Yields copies of a data file, beside it."""
+    """Writes count - 1 copies of a data file into its folder, and yields their paths."""
     content = first.read_bytes()
     for i in range(1, count):
         path = first.with_name(f"copy-{i:07}.parquet")

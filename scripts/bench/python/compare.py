@@ -90,7 +90,7 @@ INPUT_WRITERS.update(products=sales, declared=sales, records=sales)
 
 
 def input_folder(write, folder, count):
-    """Returns the folder of an input, which only the first run writes."""
+    """Returns the folder of an input, which is named after `write`. Only the first run writes it."""
     path = folder / f"{write.__name__}{count}"
     if not path.exists():
         write(unfinished := Path(tempfile.mkdtemp(dir=folder)), count)
@@ -112,7 +112,7 @@ def checksum(folder):
 
 
 class Sampler(threading.Thread):
-    """Watches all processes below this one. Ray's workers are missing from getrusage."""
+    """Samples the CPU time and memory of all descendants, because getrusage misses Ray's workers."""
 
     def __init__(self):
         super().__init__(daemon=True)
@@ -145,6 +145,7 @@ def measure(function, source):
         wall = time.monotonic() - start
         sampler.done.set()
         sampler.join()
+
         if run.returncode:
             sys.exit(f"{function} failed:\n{run.stderr}")
         cpu = max(children_cpu() - cpu, sum(sampler.cpu.values()))
@@ -159,14 +160,17 @@ def compare(name, tools, flags):
     count = max(10, int(task.count * flags.size))
     print(f"{name}: {count:,} {task.about}", flush=True)
     source = input_folder(INPUT_WRITERS[task.work], flags.folder.resolve(), count) if task.work in INPUT_WRITERS else count
+
     runs = {tool: [] for tool in tools if hasattr(tasks, f"{task.work}_{tool}")}
     answers = {tool: measure(f"{task.work}_{tool}", source)[0] for tool in runs}
     tolerance = 1e-5 if isinstance(answers["millrace"], float) else 0
     if not math.isclose(min(answers.values()), max(answers.values()), rel_tol=tolerance):
         sys.exit(f"the answers differ: {answers}")
+
     for _ in range(flags.runs):
         for tool, figures in runs.items():
             figures.append(measure(f"{task.work}_{tool}", source)[1])
+
     medians = {tool: [statistics.median(column) for column in zip(*runs[tool], strict=True)] for tool in runs}
     for tool, (wall, cpu, memory) in medians.items():
         print(f"  {tool:9}{wall:7.2f}{cpu:9.2f}{memory:9.0f}{medians['millrace'][1] / cpu:18.2f}", flush=True)
@@ -182,15 +186,18 @@ def main():
     flags = parser.parse_args()
     if unknown := set(flags.tasks) - set(TASKS):
         parser.error(f"there is no task {unknown.pop()}")
+
     tools = ["millrace", *flags.peers.split(",")]
     missing = [name for name in (*REQUIRED_MODULES, *EMBEDDING_MODULES, "daft", "ray") if not find_spec(name)]
     if missing:
         print(f"missing: {', '.join(missing)}; to get them: {INSTALL}")
     if set(missing) & set(REQUIRED_MODULES):
         return
+
     flags.folder.mkdir(parents=True, exist_ok=True)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.environ.update(PYTHONPATH=f"{HERE}:{ROOT}/python/src", DO_NOT_TRACK="1", RAY_USAGE_STATS_ENABLED="0")
+
     print("            wall s    CPU s  peak MB  our CPU / theirs")
     for name in flags.tasks or TASKS:
         if name != "vectors" or not set(missing) & set(EMBEDDING_MODULES):

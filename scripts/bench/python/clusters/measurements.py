@@ -23,10 +23,10 @@ class Task(NamedTuple):
 
 # Tasks that compute cannot scale beyond the machine's cores. Sleeping ones can, and so measure scheduling.
 TASKS = {"1ms": Task(0.001, True), "20ms": Task(0.02, False), "1s": Task(1, False)}
-WORK_SECONDS = 5  # of tasks, for each worker that can be busy at once
+WORK_SECONDS = 5  # the total duration of a job's tasks, per worker that can be busy at once
 BATCH_SECONDS = 0.2  # long enough to hide the cost of a task, and short enough to balance the load
 MAX_SEPARATE_TASKS = 1000  # Ray and Dask need several milliseconds for each, which would prolong the run
-SETTLE_SECONDS = 0.2  # after a job, so that its cleanup counts as its own CPU time
+SETTLE_SECONDS = 0.2  # the pause after a job, so that the job's CPU time includes its cleanup
 
 FAULTS = {
     "none": "undisturbed",
@@ -35,9 +35,9 @@ FAULTS = {
     "freeze": "a worker is frozen",
     "scheduler": "the scheduler is killed and restarted",
 }
-SMALL_CLUSTER = 3  # workers, for the overhead and the faults
+SMALL_CLUSTER = 3  # the number of workers when measuring overhead and faults
 FAULT_TASKS, FAULT_TASK_SECONDS = 2000, 0.02
-FAULT_AFTER = 0.3  # the share of the tasks that have ended
+FAULT_AFTER = 0.3  # the fault is injected once this fraction of the tasks has ended
 RESTART_SECONDS = 1
 JOB_TIMEOUT_SECONDS = 90  # a client can hang forever after a fault
 

@@ -148,7 +148,7 @@ func TestRetryOutput_ReplacesOnlyOwnFileWithStore(t *testing.T) {
 	w.wantConcatenatedValues("out.jsonl", "x")
 }
 
-func TestCommit_IsFinishedLaterIfDeleteIsDenied(t *testing.T) {
+func TestCommit_IsFinishedLaterIfBucketDeniesDelete(t *testing.T) {
 	skipWithoutSQL(t)
 	forEachBucketEmulator(t, func(w bucketWorkspace) {
 		out := w.bucket.URL("out")

@@ -12,9 +12,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-var randomQueryCount = flag.Int("derive.queries", 0, "random queries of the differential test; 30 when 0, or 120 in make long")
+var randomQueryCount = flag.Int("sqlsplit.queries", 0, "random queries of the differential test; 30 when 0, or 120 in make long")
 
-var firstSeed = flag.Uint64("derive.seed", 0, "the first seed of the differential test")
+var firstSeed = flag.Uint64("sqlsplit.seed", 0, "the first seed of the differential test")
 
 // TestSplit_RandomQueriesMatchDuckDB runs random queries over random data. It cuts the data into batches at random, and
 // combines the partial results at random. It compares each result with DuckDB's result over the whole input.

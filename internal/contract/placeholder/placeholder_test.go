@@ -90,6 +90,7 @@ func TestArgv_RejectsInvalidCommandsAndValues(t *testing.T) {
 	for script, want := range map[string]string{
 		"{}": "first word", ` "./{1}" x`: "first word", "A=1 {}": "first word", "a;": "no place", "a |\n": "no place", "a # b": "no place",
 		"a; B=1": "no place", "echo $(( (1) + {} ))": "integer", "cat <<'E'\n{}\nE": "here-document", "a {name}": "NUL",
+		"+a": "as an option", "-{}": "as an option", "--a={}": "as an option",
 	} {
 		if _, err := expandArgv([]string{script}, true, ColumnNames{"name"}, v); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v", script, err)

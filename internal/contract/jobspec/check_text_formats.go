@@ -41,6 +41,8 @@ func (c *specChecker) checkCSVDialect(s *pb.Source) {
 		case field.value == "":
 		case strings.ContainsAny(field.value, "\r\n"):
 			c.addError(at, is, "use a byte other than a line end")
+		case field.name == "quote" && field.value == " ":
+			c.addError(at, is, "use another byte, because spaces around a quoted value are ignored")
 		case isNumberMark && strings.ContainsAny(field.value, "0123456789+-eE"):
 			c.addError(at, is, "use a byte that is not a digit, a sign or an exponent")
 		case mustDifferFromDelimiter && strings.Contains(delimiter, field.value):

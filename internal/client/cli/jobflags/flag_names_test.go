@@ -34,6 +34,7 @@ func TestFlagNames_AppearInValidationErrors(t *testing.T) {
 		{`--sql=x --csv-delimiter=whitespace --csv-comment=\t a`, `--csv-comment is "\t", which is also in --csv-delimiter: use different bytes`},
 		{"--sql=x --csv-delimiter=, --csv-quote= --csv-decimal=, a", `--csv-decimal is ",", which is also in --csv-delimiter: use different bytes`},
 		{"--sql=x --csv-quote=' --csv-thousands=' a", `--csv-thousands is "'", which is also --csv-quote: use different bytes`},
+		{`--sql=x --csv-quote=\x20 a`, `--csv-quote is " ": use another byte, because spaces around a quoted value are ignored`},
 		{"--sql=x --csv-thousands=. a", `--csv-thousands is ".", which is also the decimal mark: set --csv-decimal to another byte`},
 		{"--sql=x --csv-decimal=0 a", `--csv-decimal is "0": use a byte that is not a digit, a sign or an exponent`},
 		{"--sql=x" + strings.Repeat(" --csv-null=NA", 33) + " a", "--csv-null has 33 entries: at most 32"},

@@ -103,7 +103,7 @@ func checkAnyDialect(t *testing.T, text []byte, delimiter string, quote, escape,
 	}
 	// Skip the dialects that a job can't specify.
 	if delimiter == "" || strings.ContainsAny(delimiter+string([]byte{quote, escape, comment}), "\r\n") ||
-		quote != 0 && strings.IndexByte(delimiter, quote) >= 0 || delimiter == WhitespaceDelimiter && (quote == ' ' || quote == '\t') {
+		quote != 0 && strings.IndexByte(delimiter, quote) >= 0 || quote == ' ' || delimiter == WhitespaceDelimiter && quote == '\t' {
 		return
 	}
 	checkAnyText(t, d, text, 1+int(flags>>3&1))

@@ -94,7 +94,7 @@ func FuzzSplits(f *testing.F) {
 	f.Add("\ufeffa,b\n1,2", false, uint8(2), uint8(7))
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, text string, header bool, a, b uint8) {
-		if hasUTF16BOM([]byte(text)) || strings.HasPrefix(strings.TrimPrefix(text, "\ufeff"), "\ufeff") ||
+		if hasUTF16BOM([]byte(text)) || isUTF16WithoutBOM([]byte(text)) || strings.HasPrefix(strings.TrimPrefix(text, "\ufeff"), "\ufeff") ||
 			detectBinaryFormat([]byte(text)) != 0 || startsWithJSONObjectLine([]byte(text)) || detectCompression([]byte(text)) != pb.Compression_COMPRESSION_NONE {
 			t.Skip()
 		}

@@ -74,7 +74,7 @@ func Parse(argv []string, shell bool, names ColumnNames) (_ *Command, err error)
 	if programHasPlaceholder || scriptIsPlaceholder {
 		return nil, ErrPlaceholderAsProgram
 	}
-	// A word that the shell reads as options isn't prepared as a script, so the values would be pasted into its text.
+	// prepareShellScripts would mistake this script for an option, and leave its values unquoted.
 	if script := argv[len(argv)-1]; shell && strings.IndexAny(script, "-+") == 0 {
 		return nil, &UsageError{"begins with " + script[:1] + ", which the shell would read as an option", "begin with the program's name"}
 	}

@@ -69,6 +69,8 @@ func (c *Command) checkValue(p placeholder, value string) error {
 		return errors.New("a value has a NUL byte, which no argument can hold")
 	case p.requiresInteger && !integerPattern.MatchString(value):
 		return fmt.Errorf("%s inside $((…)) needs an integer, and not %.100q", p.sourceText, value)
+	case c.evaluatingProgram == reexpandingRedirect && strings.ContainsFunc(value, needsShellQuoting):
+		return fmt.Errorf("bash expands the name after >& twice, so it could run %.100q as code: write >FILE 2>&1 instead", value)
 	case c.evaluatingProgram != "" && strings.ContainsFunc(value, needsShellQuoting):
 		return fmt.Errorf(`%s could run %.100q as code, so a value may have only letters, digits and %s there: `+
 			`pass it on standard input, or to a local shell as in sh -c 'cat "$1"' sh {}`, c.evaluatingProgram, value, shellSafePunctuation)

@@ -2,6 +2,7 @@ package placeholder
 
 import (
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -61,6 +62,7 @@ func parseShellOptions(args []string) (letters string, operand int) {
 		case arg == "--rcfile" || arg == "--init-file" || arg == "--emulate":
 			operand++
 		case strings.HasPrefix(arg, "--"): // a long option without a value
+		case arg == "-rcfile": // its c may or may not be the option -c, so leave the command to possibleScripts
 		case strings.HasPrefix(arg, "-o") && len(arg) > len("-oeuxc"): // an option with its name attached, such as -opipefail in zsh and ksh
 		case strings.HasPrefix(arg, "-") || strings.HasPrefix(arg, "+"):
 			letters += arg[1:]
@@ -80,6 +82,24 @@ func shellScriptArgIndex(command []string) int {
 		}
 	}
 	return 0
+}
+
+var (
+	// ambiguousOptionPattern matches the options that take the next argument in some shells but not in others. For
+	// example, bash reads -login as --login, whereas dash reads each letter as an option, including -o NAME.
+	ambiguousOptionPattern = regexp.MustCompile(`^[-+](\w*[oO]|rcfile|init-file)`)
+	scriptOptionPattern    = regexp.MustCompile(`^[-+]\w*c`)
+)
+
+// possibleScripts returns the arguments that a shell may run as a script although shellScriptArgIndex has found none.
+// After an ambiguous option, these are all arguments that follow a -c.
+func possibleScripts(args []string) []string {
+	_, operand := parseShellOptions(args)
+	scriptOption := slices.IndexFunc(args, scriptOptionPattern.MatchString)
+	if scriptOption < 0 || !slices.ContainsFunc(args[:operand], ambiguousOptionPattern.MatchString) {
+		return nil
+	}
+	return args[scriptOption+1:]
 }
 
 // executesStdinAsCode reports whether a command runs its standard input as shell code.
@@ -111,6 +131,10 @@ func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 	if at := shellScriptArgIndex(command); at > 0 {
 		return command[at : at+1]
 	}
+	if isShell(command[0]) {
+		return possibleScripts(command[1:])
+	}
+
 	switch args := command[1:]; path.Base(command[0]) {
 	case "eval", "trap", "alias", "watch", "parallel":
 		if isFirstWord {
@@ -118,7 +142,7 @@ func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 		}
 	case "ssh", "rsh":
 		return sshRemoteCommand(args)
-	case "sg", "tmux", "pdsh", "clush":
+	case "sg", "tmux", "pdsh", "clush", reexpandingRedirect:
 		return args
 	case "su", "runuser", "script", "csh", "tcsh", "fish":
 		return optionValue(args, "c", "--command")

@@ -76,6 +76,8 @@ func TestInjection_RejectsUnsafeValuesForEvalAndSSH(t *testing.T) {
 		"ssh,host,cat", "timeout,5,ssh,-p,22,host,cat '{}'", `ssh,host,sh,-c,cat "$1",sh,{}`, "su,-,ada,-lc,cat {}", "su,--command=cat {}",
 		"flock,-w,5,lock,-c,cat {}", "env,-S,sh -c 'cat {}'", "fish,-c,cat {}", "watch,cat", "sbatch,--wrap,cat {}", "xargs,-a,f,sh,-c,cp $0 {}",
 		"docker,run,--entrypoint,sh,image,-c,cat {}", "podman,run,--entrypoint=/bin/bash,image,-lc,cat {}", "systemd-run,--user,sh,-c,cat {}",
+		"bash,-login,-o,pipefail,-c,cat {}", "bash,-rcfile,x,-c,cat {}", "bash,-init-file,x,-c,cat {}", "bash,-oeuxvc,pipefail,cat {}",
+		"zsh,-eopipefail,-c,cat {}", "zsh,-O,-c,cat {}", "ksh,-oc,cat {}",
 	}
 	for _, script := range []string{
 		"eval cat {}", `if A=1 \eval "cat '{}'"; then :; fi`, "a | 'sh' 2>&1 -c 'cat {}'", "bash \\\n -c \"cat {}\"", "a \"$(sh -c 'cat {}')\"",
@@ -85,6 +87,7 @@ func TestInjection_RejectsUnsafeValuesForEvalAndSSH(t *testing.T) {
 		"ls {} | xargs -i sh -c 'cat {{}}'", `printf -v c 'cat %s' {}; eval "$c"`, "mapfile a <<<{}; eval cat $a", "ls {}; eval cat $_",
 		`: ${f:={}}; sh -c "cat $f"`, "time -p eval cat {}", "echo cat {} | bash /dev/fd/0",
 		". <(echo cat {})", "ls {} | xargs -I% sh -c 'cat %'", ": ; a=({}); eval cat $a", "function f { eval cat {}; }", "a \"`sh -c \\\"cat {}\\\"`\"",
+		"bash -login -c 'cat {}'", "echo >&{}", `a >& "{}.log" b`, "f={}; a 1>&$f", "a >&$(basename {})", "(a) >&{}", "a $(b >&{})",
 	} {
 		commands = append(commands, "sh,-c,"+script)
 	}
@@ -106,6 +109,7 @@ func TestInjection_SafeCommandsAcceptAnyValue(t *testing.T) {
 		"su,-c,{}", "sudo,docker,run,image,sh,-c,cat {}", "xargs,-a,f,sh,-c,cp $1 {},sh", `sh,-c,eval "$(conda shell.bash hook)"; cat {}`,
 		`sh,-c,sh -c 'cat "$1"' sh {}`, `sh,-c,ssh $HOST "cat >{#}" <{}`, `sh,-c,t=$(mktemp); trap "rm $t" EXIT; cp {} $t`, "sh,-c,cat {} | grep bash",
 		"sh,-c,bash --version; cat {}", "sh,-c,cp {} logs/ssh", "sh,-c,mkdir -p out/sh; cat {}",
+		"bash,-x,script.sh,-c,a/{}", "bash,-eou,pipefail,-c,cat {}", "bash,-c,cat 2>&1>{}.log {}", "bash,-c,cat >&logs/sh {}", "bash,-c,cat {} &>{}.log",
 	} {
 		if _, err := argvFromCommaList(command, injectionPayloads[0]); err != nil {
 			t.Errorf("%s: %v", command, err)

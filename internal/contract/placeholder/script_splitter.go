@@ -25,6 +25,9 @@ var (
 		"-p"}
 )
 
+// reexpandingRedirect is checked like eval, because bash expands its target twice.
+const reexpandingRedirect = ">&"
+
 // splitSimpleCommands splits the outline of a script into its simple commands, including the commands in $(…). Quotes
 // and redirections are removed, and each command begins with its program.
 func splitSimpleCommands(outline string) [][]string {
@@ -59,6 +62,7 @@ type nestingLevel struct {
 	words            []string
 	currentWord      []byte
 	inRedirectTarget bool // the current word is the target of a redirection
+	reexpandsTarget  bool // that redirection is reexpandingRedirect
 	// substitutionMarker is the marker that stands for the substitution's output in the outline. It is empty if the output
 	// depends on no placeholder or variable.
 	substitutionMarker string
@@ -87,14 +91,16 @@ func (s *scriptSplitter) consumeToken(text string) int {
 		if integerPattern.Match(l.currentWord) { // drop a file descriptor, such as the 2 in 2>file
 			l.currentWord = nil
 		}
-		l.endWord()
+		s.endWord(l)
 		// The next word is the target of the redirection, unless the token already includes it, as <<EOF does.
 		l.inRedirectTarget = n <= len("<<")
+		l.reexpandsTarget = false
 	case unquoted && c == '&' && l.inRedirectTarget && len(l.currentWord) == 0: // as in 2>&1
+		l.reexpandsTarget = true
 	case unquoted && strings.IndexByte(";&|()\n", c) >= 0, c == '\n' && newDepth != depth:
 		s.endCommand(l)
 	case unquoted && (c == ' ' || c == '\t'):
-		l.endWord()
+		s.endWord(l)
 	case newDepth != depth, scanner.isInside(comment, hereDoc, quotedHereDoc), text[:n] == "\\\n":
 		// Quotes, comments, here-documents and line continuations add nothing to a word.
 	case text[:n] == `\"` && scanner.isInside(backquotes) && depth > 1 && scanner.contextStack[depth-2] == doubleQuotes:
@@ -132,12 +138,15 @@ func (l *nestingLevel) appendToWord(text string) {
 	}
 }
 
-func (l *nestingLevel) endWord() {
+func (s *scriptSplitter) endWord(l *nestingLevel) {
 	if len(l.currentWord) == 0 {
 		return
 	}
 	if !l.inRedirectTarget {
 		l.words = append(l.words, string(l.currentWord))
+	} else if l.reexpandsTarget {
+		// scanCommandForEvaluator exempts a lone placeholder, so append a character to have >&{} checked.
+		s.commands = append(s.commands, []string{reexpandingRedirect, string(l.currentWord) + "?"})
 	}
 	l.currentWord = nil
 	l.inRedirectTarget = false
@@ -145,7 +154,7 @@ func (l *nestingLevel) endWord() {
 
 // endCommand adds the level's words to s.commands, without the keywords and assignments that precede the program.
 func (s *scriptSplitter) endCommand(l *nestingLevel) {
-	l.endWord()
+	s.endWord(l)
 	words := l.words
 	l.words = nil
 	l.inRedirectTarget = false

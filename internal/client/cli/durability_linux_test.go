@@ -59,6 +59,7 @@ func (w *workspace) wantSyncOrder(steps string, patterns ...string) {
 }
 
 func TestOutputFile_IsDurableBeforeSuccessIsRecorded(t *testing.T) {
+	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"in.txt": "1\n", "data/old.csv": "yesterday\n", "data/target.csv": "yesterday\n"})
 	must.OK(t, os.Symlink("data/target.csv", filepath.Join(w.dir, "link.csv")))
 	run := func(args ...string) string {
@@ -74,6 +75,7 @@ func TestOutputFile_IsDurableBeforeSuccessIsRecorded(t *testing.T) {
 }
 
 func TestOutputFile_FailsOnlyOnRealSyncErrors(t *testing.T) {
+	skipWithoutSQL(t)
 	// EACCES is the error for opening a folder of mode 733. It is injected, because root may open any folder.
 	for fault, status := range map[string]int{
 		"fsync:error=EIO": 1, "fsync:error=EINVAL": 0, "fsync:error=EOPNOTSUPP": 0, "openat:error=EACCES": 0,
@@ -120,6 +122,7 @@ func TestLogin_IsDurable(t *testing.T) {
 }
 
 func TestReportsAndDeadLetters_AreDurable(t *testing.T) {
+	skipWithoutSQL(t)
 	w := newWorkspace(t, map[string]string{"data/in.csv": "a,b\n1,2\n3,4,5\n6,7\n"})
 	steps := w.traceSyncs("run", "FROM input", "data/in.csv", "--max-bad", "1", "--dead-letters", "data/bad.json")
 	w.wantSyncOrder(steps, "sync data", "sync bad.json")

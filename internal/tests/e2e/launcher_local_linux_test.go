@@ -124,6 +124,7 @@ func TestLauncher_LocalScaleDownFinishesLongItems(t *testing.T) {
 }
 
 func TestLauncher_LocalUsesOwnersEnvAndRefusesOthers(t *testing.T) {
+	needSQL(t)
 	const function = `import os, sys
 def f(name): return os.path.basename(sys.prefix if name == "prefix" else os.getenv(name, "unset"))`
 	c := &cluster{testEnv: newParallelEnv(t, map[string]string{"project/f.py": function})}

@@ -99,7 +99,13 @@ func possibleScripts(args []string) []string {
 	if scriptOption < 0 || !slices.ContainsFunc(args[:operand], ambiguousOptionPattern.MatchString) {
 		return nil
 	}
-	return args[scriptOption+1:]
+
+	scripts := args[scriptOption+1:]
+	// A lone placeholder would be exempt from all checks, although it may be just an argument of a script file.
+	if slices.Equal(scripts, []string{placeholderMarker}) {
+		return nil
+	}
+	return scripts
 }
 
 // executesStdinAsCode reports whether a command runs its standard input as shell code.

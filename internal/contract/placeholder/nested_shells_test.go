@@ -132,6 +132,7 @@ func TestInjection_RejectsCodeInBashArithmetic(t *testing.T) {
 		"bash,-c,[[ {} -eq 1 ]]": {index}, sh + ",-c,n={}; echo $((n))": {"1+x[\n`touch RAN`]"}, "docker,run,image,sh,-c,let {}": {index},
 		"bash,-c,let $1,bash,{}": {index}, "dash,-c,bash script.sh {}": {index}, "bash,-c,let {1}{2}": {"x[", "$(touch RAN)]"},
 		`bash,-c,n={}; let "x[1+$n]"`: {injectionPayloads[0]}, "bash,-c,declare -a x={}": {"($(touch RAN))"},
+		"bash,-o,pipefail,script.sh,-c,{}": {index},
 	} {
 		if _, err := argvFromCommaList(command, values...); err == nil || !strings.Contains(err.Error(), "arithmetic") {
 			t.Errorf("%s: %v", command, err)

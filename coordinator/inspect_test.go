@@ -43,7 +43,7 @@ func TestInspect_OverviewHasCountsAndUsageHistory(t *testing.T) {
 		f.sendCredit(4)
 		f.reportPlan(newPlan(3))
 		f.nextGrants(3)
-		waits := w.submitReadOnce("", func(s *pb.JobSpec) { s.Labels = map[string]string{"disk": "fast"} })
+		waits := w.submitReadOnce("", func(s *pb.JobSpec) { s.WorkerLabels = map[string]string{"disk": "fast"} })
 		w.attach("idle", 1)
 		time.Sleep(11 * time.Minute)
 		o := w.inspect().Overview

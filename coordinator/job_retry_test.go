@@ -150,16 +150,16 @@ func TestRetryJob_RefusesInvalidOrForbiddenChanges(t *testing.T) {
 			return []*pb.Upload{{Path: "/a", Name: name, Program: true, Sha256: make([]byte, 32)}}
 		}
 		for r, code := range map[*pb.RetryJobRequest]api.Code{
-			{Changes: &pb.JobSpec{Retries: new(uint32(101))}}:                             api.Invalid,
-			{Changes: newSpec()}:                                                          api.Invalid,
-			{Fields: []string{"sink.files.if_exists"}}:                                    api.Invalid,
-			{Env: map[string]string{"A=B": "1"}}:                                          api.Invalid,
-			{Modules: map[string]string{"f.py:f": "pass"}}:                                api.Invalid,
-			{Programs: script("../a")}:                                                    api.Invalid,
-			{User: "eve", Env: map[string]string{"A": "1"}}:                               api.Forbidden,
-			{User: "eve", Like: newSpec(withTokenProgram("other"))}:                       api.Forbidden,
-			{User: "eve", Programs: script("a")}:                                          api.Forbidden,
-			{User: "eve", Changes: &pb.JobSpec{Labels: map[string]string{"host": "eve"}}}: api.Forbidden,
+			{Changes: &pb.JobSpec{Retries: new(uint32(101))}}:                                   api.Invalid,
+			{Changes: newSpec()}:                                                                api.Invalid,
+			{Fields: []string{"sink.files.if_exists"}}:                                          api.Invalid,
+			{Env: map[string]string{"A=B": "1"}}:                                                api.Invalid,
+			{Modules: map[string]string{"f.py:f": "pass"}}:                                      api.Invalid,
+			{Programs: script("../a")}:                                                          api.Invalid,
+			{User: "eve", Env: map[string]string{"A": "1"}}:                                     api.Forbidden,
+			{User: "eve", Like: newSpec(withTokenProgram("other"))}:                             api.Forbidden,
+			{User: "eve", Programs: script("a")}:                                                api.Forbidden,
+			{User: "eve", Changes: &pb.JobSpec{WorkerLabels: map[string]string{"host": "eve"}}}: api.Forbidden,
 		} {
 			r.Id = id
 			_, err := w.client.RetryWith(w.ctx, r)

@@ -81,7 +81,7 @@ func TestGrant_CarriesContextSplitsAndLimits(t *testing.T) {
 
 func TestJobKey_MakesSubmissionIdempotent(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		labels := func(s *pb.JobSpec) { s.Labels = map[string]string{"a": "1", "b": "2", "c": "3"} }
+		labels := func(s *pb.JobSpec) { s.WorkerLabels = map[string]string{"a": "1", "b": "2", "c": "3"} }
 		first, again, other := w.submitReadOnce("k", labels), w.submitReadOnce("k", labels), w.submitReadOnce("", labels)
 		if first.GetId() != again.GetId() || first.GetId() == other.GetId() {
 			t.Errorf("got the jobs %s, %s and %s, want only the first two to be equal", first.GetId(), again.GetId(), other.GetId())

@@ -368,7 +368,7 @@ func (h *hostileWorker) checkSnapshot() {
 
 // Every submission is either refused as invalid, or accepted with its spec unchanged.
 func FuzzSubmission(f *testing.F) {
-	for _, s := range []*pb.JobSpec{newSpec(), {Labels: map[string]string{"": "a"}}, {Source: &pb.Source{Files: []string{""}}}} {
+	for _, s := range []*pb.JobSpec{newSpec(), {WorkerLabels: map[string]string{"": "a"}}, {Source: &pb.Source{Files: []string{""}}}} {
 		b, err := proto.Marshal(&pb.SubmitJobRequest{Spec: s, Key: "k"})
 		if err != nil {
 			f.Fatal(err)

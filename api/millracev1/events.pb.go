@@ -785,7 +785,8 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\x19ACTIVITY_KIND_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bACTIVITY_KIND_READING_PIPES\x10\x01\x12\x1b\n" +
 	"\x17ACTIVITY_KIND_UPLOADING\x10\x02\x12\x1c\n" +
-	"\x18ACTIVITY_KIND_CANCELLING\x10\x03B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x18ACTIVITY_KIND_CANCELLING\x10\x03BW\n" +
+	"\x0eio.millrace.v1B\vEventsProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_events_proto_rawDescOnce sync.Once

@@ -2218,7 +2218,8 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x10DrainCoordinator\x12$.millrace.v1.DrainCoordinatorRequest\x1a%.millrace.v1.DrainCoordinatorResponse\x12h\n" +
 	"\x13DescribeCoordinator\x12'.millrace.v1.DescribeCoordinatorRequest\x1a(.millrace.v1.DescribeCoordinatorResponse\x128\n" +
 	"\x03Ban\x12\x17.millrace.v1.BanRequest\x1a\x18.millrace.v1.BanResponse\x12G\n" +
-	"\bListBans\x12\x1c.millrace.v1.ListBansRequest\x1a\x1d.millrace.v1.ListBansResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\bListBans\x12\x1c.millrace.v1.ListBansRequest\x1a\x1d.millrace.v1.ListBansResponseB]\n" +
+	"\x0eio.millrace.v1B\x11FleetServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_fleet_service_proto_rawDescOnce sync.Once

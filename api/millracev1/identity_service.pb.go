@@ -287,7 +287,8 @@ const file_millrace_v1_identity_service_proto_rawDesc = "" +
 	"\x05token\x18\x01 \x01(\tR\x05token2\xc4\x01\n" +
 	"\x0fIdentityService\x12_\n" +
 	"\x10RenewCertificate\x12$.millrace.v1.RenewCertificateRequest\x1a%.millrace.v1.RenewCertificateResponse\x12P\n" +
-	"\vCreateToken\x12\x1f.millrace.v1.CreateTokenRequest\x1a .millrace.v1.CreateTokenResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\vCreateToken\x12\x1f.millrace.v1.CreateTokenRequest\x1a .millrace.v1.CreateTokenResponseB`\n" +
+	"\x0eio.millrace.v1B\x14IdentityServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_identity_service_proto_rawDescOnce sync.Once

@@ -1963,7 +1963,8 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"\x16SPAN_OUTCOME_DISCARDED\x10\x03\x12\x17\n" +
 	"\x13SPAN_OUTCOME_FAILED\x10\x042V\n" +
 	"\x0eInspectService\x12D\n" +
-	"\aInspect\x12\x1b.millrace.v1.InspectRequest\x1a\x1c.millrace.v1.InspectResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\aInspect\x12\x1b.millrace.v1.InspectRequest\x1a\x1c.millrace.v1.InspectResponseB_\n" +
+	"\x0eio.millrace.v1B\x13InspectServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_inspect_service_proto_rawDescOnce sync.Once

@@ -670,7 +670,7 @@ type JobSpec struct {
 	// Limits on time, memory and failures.
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
 	// Run only on workers that have all these labels.
-	Labels map[string]string `protobuf:"bytes,9,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	WorkerLabels map[string]string `protobuf:"bytes,9,rep,name=worker_labels,json=workerLabels,proto3" json:"worker_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The scheduling priority, from -1000 to 1000. Jobs with a higher priority run first.
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
 	// This job's share of the workers, relative to the same user's other jobs of equal priority. Default:
@@ -801,9 +801,9 @@ func (x *JobSpec) GetLimits() *Limits {
 	return nil
 }
 
-func (x *JobSpec) GetLabels() map[string]string {
+func (x *JobSpec) GetWorkerLabels() map[string]string {
 	if x != nil {
-		return x.Labels
+		return x.WorkerLabels
 	}
 	return nil
 }
@@ -1791,7 +1791,7 @@ type Stage struct {
 	// The number of GPUs for each process: a whole number, or a fraction of one GPU such as 0.5.
 	Gpus float64 `protobuf:"fixed64,13,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// Run this program or function only on workers that have all these labels.
-	Labels map[string]string `protobuf:"bytes,14,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	WorkerLabels map[string]string `protobuf:"bytes,14,rep,name=worker_labels,json=workerLabels,proto3" json:"worker_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The limits of this program or function. Default: those of the job.
 	Limits *StepLimits `protobuf:"bytes,15,opt,name=limits,proto3" json:"limits,omitempty"`
 	// The memory that each process needs, such as 4GiB. The process occupies as many of the worker's slots as
@@ -1939,9 +1939,9 @@ func (x *Stage) GetGpus() float64 {
 	return 0
 }
 
-func (x *Stage) GetLabels() map[string]string {
+func (x *Stage) GetWorkerLabels() map[string]string {
 	if x != nil {
-		return x.Labels
+		return x.WorkerLabels
 	}
 	return nil
 }
@@ -3323,7 +3323,7 @@ var File_millrace_v1_job_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\x83\v\n" +
+	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\x9c\v\n" +
 	"\aJobSpec\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x05R\x04name\x121\n" +
 	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceB\x04\xc8\xf3\x18\x01R\x06source\x120\n" +
@@ -3332,8 +3332,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05batch\x18\x05 \x01(\v2\x15.millrace.v1.BatchingB\x04\xc8\xf3\x18\x02R\x05batch\x125\n" +
 	"\x05delay\x18\x06 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x05delay\x12#\n" +
 	"\aretries\x18\a \x01(\rB\x04\xc8\xf3\x18\x04H\x00R\aretries\x88\x01\x01\x121\n" +
-	"\x06limits\x18\b \x01(\v2\x13.millrace.v1.LimitsB\x04\xc8\xf3\x18\x04R\x06limits\x12>\n" +
-	"\x06labels\x18\t \x03(\v2 .millrace.v1.JobSpec.LabelsEntryB\x04\xc8\xf3\x18\x04R\x06labels\x12 \n" +
+	"\x06limits\x18\b \x01(\v2\x13.millrace.v1.LimitsB\x04\xc8\xf3\x18\x04R\x06limits\x12Q\n" +
+	"\rworker_labels\x18\t \x03(\v2&.millrace.v1.JobSpec.WorkerLabelsEntryB\x04\xc8\xf3\x18\x04R\fworkerLabels\x12 \n" +
 	"\bpriority\x18\n" +
 	" \x01(\x05B\x04\xc8\xf3\x18\x04R\bpriority\x12!\n" +
 	"\x06weight\x18\v \x01(\x01B\x04\xc8\xf3\x18\x04H\x01R\x06weight\x88\x01\x01\x12!\n" +
@@ -3351,8 +3351,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x03\x04R\tifChanged\x12*\n" +
 	"\n" +
 	"start_over\x18\x15 \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x03\x04\x13R\tstartOver\x12C\n" +
-	"\tkeep_warm\x18\x16 \x01(\v2\x19.google.protobuf.DurationB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x01\x06\bR\bkeepWarm\x1a9\n" +
-	"\vLabelsEntry\x12\x10\n" +
+	"\tkeep_warm\x18\x16 \x01(\v2\x19.google.protobuf.DurationB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x01\x06\bR\bkeepWarm\x1a?\n" +
+	"\x11WorkerLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
 	"\vTablesEntry\x12\x10\n" +
@@ -3471,7 +3471,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_thousandsB\x0f\n" +
 	"\r_null_paddingB\x11\n" +
-	"\x0f_check_comments\"\xb1\x06\n" +
+	"\x0f_check_comments\"\xca\x06\n" +
 	"\x05Stage\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x04name\x12\x18\n" +
 	"\x03sql\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x03sql\x12 \n" +
@@ -3488,11 +3488,11 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x0epython_options\x18\v \x01(\v2\x1a.millrace.v1.PythonOptionsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\bR\rpythonOptions\x12\x1f\n" +
 	"\x04cpus\x18\f \x01(\rB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x04cpus\x12\x1e\n" +
 	"\x04gpus\x18\r \x01(\x01B\n" +
-	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x06\bR\x04gpus\x12C\n" +
-	"\x06labels\x18\x0e \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x06labels\x12<\n" +
+	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x06\bR\x04gpus\x12V\n" +
+	"\rworker_labels\x18\x0e \x03(\v2$.millrace.v1.Stage.WorkerLabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\fworkerLabels\x12<\n" +
 	"\x06limits\x18\x0f \x01(\v2\x17.millrace.v1.StepLimitsB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\x06limits\x12.\n" +
-	"\fmemory_bytes\x18\x10 \x01(\x03B\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\vmemoryBytes\x1a9\n" +
-	"\vLabelsEntry\x12\x10\n" +
+	"\fmemory_bytes\x18\x10 \x01(\x03B\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\x06\b\aR\vmemoryBytes\x1a?\n" +
+	"\x11WorkerLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
 	"\tprocessor\"\xcd\x01\n" +
@@ -3671,7 +3671,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x10IF_EXISTS_APPEND\x10\x01\x12\x17\n" +
 	"\x13IF_EXISTS_OVERWRITE\x10\x02\x12\"\n" +
 	"\x1eIF_EXISTS_OVERWRITE_PARTITIONS\x10\x03\x12\x1b\n" +
-	"\x17IF_EXISTS_SKIP_EXISTING\x10\x04B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x17IF_EXISTS_SKIP_EXISTING\x10\x04BT\n" +
+	"\x0eio.millrace.v1B\bJobProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_proto_rawDescOnce sync.Once
@@ -3721,11 +3722,11 @@ var file_millrace_v1_job_proto_goTypes = []any{
 	(*Limits)(nil),                // 30: millrace.v1.Limits
 	(*BadRecordLimit)(nil),        // 31: millrace.v1.BadRecordLimit
 	(*Rate)(nil),                  // 32: millrace.v1.Rate
-	nil,                           // 33: millrace.v1.JobSpec.LabelsEntry
+	nil,                           // 33: millrace.v1.JobSpec.WorkerLabelsEntry
 	nil,                           // 34: millrace.v1.JobSpec.TablesEntry
 	nil,                           // 35: millrace.v1.JobSpec.ParamsEntry
 	nil,                           // 36: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                           // 37: millrace.v1.Stage.LabelsEntry
+	nil,                           // 37: millrace.v1.Stage.WorkerLabelsEntry
 	nil,                           // 38: millrace.v1.PythonOptions.ArgsEntry
 	nil,                           // 39: millrace.v1.PythonOptions.EnvEntry
 	nil,                           // 40: millrace.v1.CommandOptions.EnvEntry
@@ -3739,7 +3740,7 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	29, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
 	41, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
 	30, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	33, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	33, // 6: millrace.v1.JobSpec.worker_labels:type_name -> millrace.v1.JobSpec.WorkerLabelsEntry
 	11, // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
 	34, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
 	35, // 9: millrace.v1.JobSpec.params:type_name -> millrace.v1.JobSpec.ParamsEntry
@@ -3764,7 +3765,7 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	6,  // 28: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
 	22, // 29: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
 	21, // 30: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	37, // 31: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
+	37, // 31: millrace.v1.Stage.worker_labels:type_name -> millrace.v1.Stage.WorkerLabelsEntry
 	19, // 32: millrace.v1.Stage.limits:type_name -> millrace.v1.StepLimits
 	32, // 33: millrace.v1.StepLimits.rate:type_name -> millrace.v1.Rate
 	41, // 34: millrace.v1.StepLimits.timeout:type_name -> google.protobuf.Duration

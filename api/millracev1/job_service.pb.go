@@ -162,7 +162,9 @@ type Job struct {
 	// The ID of an unfinished earlier run of the same incremental job, if this submission resumed one.
 	// This job waits for the earlier run. If that run fails, this job fails too, unless the input has
 	// changed.
-	EarlierJob    string `protobuf:"bytes,25,opt,name=earlier_job,json=earlierJob,proto3" json:"earlier_job,omitempty"`
+	EarlierJob string `protobuf:"bytes,25,opt,name=earlier_job,json=earlierJob,proto3" json:"earlier_job,omitempty"`
+	// SubmitJobRequest.key, if the client set it.
+	Key           string `protobuf:"bytes,26,opt,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -368,6 +370,13 @@ func (x *Job) GetBookmark() *JobBookmark {
 func (x *Job) GetEarlierJob() string {
 	if x != nil {
 		return x.EarlierJob
+	}
+	return ""
+}
+
+func (x *Job) GetKey() string {
+	if x != nil {
+		return x.Key
 	}
 	return ""
 }
@@ -1557,7 +1566,11 @@ type GetJobRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Answer from the leader's memory, without a write to the store. Use it for polling. Around a
 	// failover, the answer may be outdated, or show a change that is then lost.
-	AllowStale    bool `protobuf:"varint,2,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	AllowStale bool `protobuf:"varint,2,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	// The SubmitJobRequest.key of one of the caller's own jobs. Set it in place of `id`.
+	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// The caller's name, as in SubmitJobRequest.user. It selects whose `key` is meant.
+	User          string `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1604,6 +1617,20 @@ func (x *GetJobRequest) GetAllowStale() bool {
 		return x.AllowStale
 	}
 	return false
+}
+
+func (x *GetJobRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *GetJobRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
 }
 
 // GetJobResponse answers GetJob.
@@ -1677,7 +1704,9 @@ type ListJobsRequest struct {
 	Skip uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
 	// The next_page_token of the previous page, which must have had the same filters. Jobs that arrive or
 	// expire between two pages cause no other job to be repeated or skipped.
-	PageToken     string `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Only jobs whose key begins with this text.
+	KeyPrefix     string `protobuf:"bytes,12,opt,name=key_prefix,json=keyPrefix,proto3" json:"key_prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1785,6 +1814,13 @@ func (x *ListJobsRequest) GetSkip() uint32 {
 func (x *ListJobsRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListJobsRequest) GetKeyPrefix() string {
+	if x != nil {
+		return x.KeyPrefix
 	}
 	return ""
 }
@@ -2404,7 +2440,12 @@ type ReadResultRequest struct {
 	// Set this to read the result even if Job.incomplete is true, for example because some invocations of
 	// a program have failed. Otherwise, the call fails with FAILED_PRECONDITION and the note
 	// `result_incomplete`. A job that stayed within its limits.max_bad doesn't need this field.
-	AllowPartial  bool `protobuf:"varint,5,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
+	AllowPartial bool `protobuf:"varint,5,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
+	// Set this to receive a kept result while the job is still producing it, instead of after the job is
+	// done. If the job then fails or turns out to be incomplete, the call fails after it has sent some
+	// rows. A result whose columns may still change, such as that of a query over CSV or JSON whose types
+	// were inferred, is sent only once they are settled.
+	Follow        bool `protobuf:"varint,6,opt,name=follow,proto3" json:"follow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2470,6 +2511,13 @@ func (x *ReadResultRequest) GetAcceptsPieces() bool {
 func (x *ReadResultRequest) GetAllowPartial() bool {
 	if x != nil {
 		return x.AllowPartial
+	}
+	return false
+}
+
+func (x *ReadResultRequest) GetFollow() bool {
+	if x != nil {
+		return x.Follow
 	}
 	return false
 }
@@ -4045,7 +4093,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x19google/protobuf/any.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xbe\a\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x19google/protobuf/any.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xd0\a\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -4076,7 +4124,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"fileFormat\x124\n" +
 	"\bbookmark\x18\x18 \x01(\v2\x18.millrace.v1.JobBookmarkR\bbookmark\x12\x1f\n" +
 	"\vearlier_job\x18\x19 \x01(\tR\n" +
-	"earlierJob\"\xd4\x02\n" +
+	"earlierJob\x12\x10\n" +
+	"\x03key\x18\x1a \x01(\tR\x03key\"\xd4\x02\n" +
 	"\vJobBookmark\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\tR\x06commit\x12\x18\n" +
@@ -4175,13 +4224,15 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0fStartJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
 	"\x10StartJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"@\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"f\n" +
 	"\rGetJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1f\n" +
 	"\vallow_stale\x18\x02 \x01(\bR\n" +
-	"allowStale\"4\n" +
+	"allowStale\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\tR\x03key\x12\x12\n" +
+	"\x04user\x18\x04 \x01(\tR\x04user\"4\n" +
 	"\x0eGetJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xcf\x02\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xee\x02\n" +
 	"\x0fListJobsRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x12\n" +
@@ -4198,7 +4249,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04skip\x18\n" +
 	" \x01(\rR\x04skip\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\v \x01(\tR\tpageToken\"|\n" +
+	"page_token\x18\v \x01(\tR\tpageToken\x12\x1d\n" +
+	"\n" +
+	"key_prefix\x18\f \x01(\tR\tkeyPrefix\"|\n" +
 	"\x10ListJobsResponse\x12$\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x10.millrace.v1.JobR\x04jobs\x12\x1a\n" +
 	"\bmatching\x18\x02 \x01(\rR\bmatching\x12&\n" +
@@ -4235,14 +4288,15 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04left\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x18\n" +
 	"\arecords\x18\f \x01(\x03R\arecords\x12\x1f\n" +
 	"\vslow_record\x18\r \x01(\tR\n" +
-	"slowRecord\"\xb3\x01\n" +
+	"slowRecord\"\xcb\x01\n" +
 	"\x11ReadResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\x12\x1f\n" +
 	"\vallow_stale\x18\x03 \x01(\bR\n" +
 	"allowStale\x12%\n" +
 	"\x0eaccepts_pieces\x18\x04 \x01(\bR\racceptsPieces\x12#\n" +
-	"\rallow_partial\x18\x05 \x01(\bR\fallowPartial\"~\n" +
+	"\rallow_partial\x18\x05 \x01(\bR\fallowPartial\x12\x16\n" +
+	"\x06follow\x18\x06 \x01(\bR\x06follow\"~\n" +
 	"\x12ReadResultResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.millrace.v1.ResultHeaderR\x06header\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12!\n" +
@@ -4389,7 +4443,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bReadLogs\x12\x1c.millrace.v1.ReadLogsRequest\x1a\x1d.millrace.v1.ReadLogsResponse0\x01\x12V\n" +
 	"\rConfirmResult\x12!.millrace.v1.ConfirmResultRequest\x1a\".millrace.v1.ConfirmResultResponse\x12V\n" +
 	"\rListBookmarks\x12!.millrace.v1.ListBookmarksRequest\x1a\".millrace.v1.ListBookmarksResponse\x12Y\n" +
-	"\x0eRemoveBookmark\x12\".millrace.v1.RemoveBookmarkRequest\x1a#.millrace.v1.RemoveBookmarkResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x0eRemoveBookmark\x12\".millrace.v1.RemoveBookmarkRequest\x1a#.millrace.v1.RemoveBookmarkResponseB[\n" +
+	"\x0eio.millrace.v1B\x0fJobServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_service_proto_rawDescOnce sync.Once

@@ -362,7 +362,8 @@ const file_millrace_v1_note_proto_rawDesc = "" +
 	"\rSEVERITY_HINT\x10\x02\x12\x14\n" +
 	"\x10SEVERITY_WARNING\x10\x03\x12\x13\n" +
 	"\x0fSEVERITY_NOTICE\x10\x04\x12\x12\n" +
-	"\x0eSEVERITY_ERROR\x10\x05B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x0eSEVERITY_ERROR\x10\x05BU\n" +
+	"\x0eio.millrace.v1B\tNoteProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_note_proto_rawDescOnce sync.Once

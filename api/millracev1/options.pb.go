@@ -311,7 +311,8 @@ const file_millrace_v1_options_proto_rawDesc = "" +
 	"\x10SCOPE_UNDER_SINK\x10\x18:\\\n" +
 	"\foption_class\x12\x1d.google.protobuf.FieldOptions\x18\xb9\x8e\x03 \x01(\x0e2\x18.millrace.v1.OptionClassR\voptionClass:R\n" +
 	"\n" +
-	"applies_to\x12\x1d.google.protobuf.FieldOptions\x18\xba\x8e\x03 \x03(\x0e2\x12.millrace.v1.ScopeR\tappliesToB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"applies_to\x12\x1d.google.protobuf.FieldOptions\x18\xba\x8e\x03 \x03(\x0e2\x12.millrace.v1.ScopeR\tappliesToBX\n" +
+	"\x0eio.millrace.v1B\fOptionsProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_options_proto_rawDescOnce sync.Once

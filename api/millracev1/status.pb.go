@@ -942,7 +942,7 @@ type DeadLetter struct {
 	//	*DeadLetter_BinaryRecord
 	Content isDeadLetter_Content `protobuf_oneof:"content"`
 	// The record's full size.
-	RecordBytes int64 `protobuf:"varint,5,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"`
+	RecordSizeBytes int64 `protobuf:"varint,5,opt,name=record_size_bytes,json=recordSizeBytes,proto3" json:"record_size_bytes,omitempty"`
 	// The parse error, or the failure that the record caused in the stage.
 	Failure *Failure `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`
 	// The number of attempts that failed on the record; 0 if it could not be parsed.
@@ -1026,9 +1026,9 @@ func (x *DeadLetter) GetBinaryRecord() []byte {
 	return nil
 }
 
-func (x *DeadLetter) GetRecordBytes() int64 {
+func (x *DeadLetter) GetRecordSizeBytes() int64 {
 	if x != nil {
-		return x.RecordBytes
+		return x.RecordSizeBytes
 	}
 	return 0
 }
@@ -1701,14 +1701,14 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x06record\x18\x03 \x01(\tR\x06record\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12+\n" +
 	"\x11failed_invocation\x18\x05 \x01(\bR\x10failedInvocation\x12\x16\n" +
-	"\x06output\x18\x06 \x01(\tR\x06output\"\xcd\x02\n" +
+	"\x06output\x18\x06 \x01(\tR\x06output\"\xd6\x02\n" +
 	"\n" +
 	"DeadLetter\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x18\n" +
 	"\x06record\x18\x03 \x01(\tH\x00R\x06record\x12%\n" +
-	"\rbinary_record\x18\x04 \x01(\fH\x00R\fbinaryRecord\x12!\n" +
-	"\frecord_bytes\x18\x05 \x01(\x03R\vrecordBytes\x12.\n" +
+	"\rbinary_record\x18\x04 \x01(\fH\x00R\fbinaryRecord\x12*\n" +
+	"\x11record_size_bytes\x18\x05 \x01(\x03R\x0frecordSizeBytes\x12.\n" +
 	"\afailure\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1a\n" +
 	"\battempts\x18\a \x01(\rR\battempts\x12(\n" +
 	"\x05range\x18\b \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
@@ -1813,7 +1813,8 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x13STREAM_LIMIT_SOURCE\x10\x01\x12\x16\n" +
 	"\x12STREAM_LIMIT_STEPS\x10\x02\x12\x17\n" +
 	"\x13STREAM_LIMIT_DRIVER\x10\x03\x12\x15\n" +
-	"\x11STREAM_LIMIT_SINK\x10\x04B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x11STREAM_LIMIT_SINK\x10\x04BW\n" +
+	"\x0eio.millrace.v1B\vStatusProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_status_proto_rawDescOnce sync.Once

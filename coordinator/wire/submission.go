@@ -121,7 +121,7 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 		Limits:             limits,
 		Speculate:          spec.Speculate,
 		MaxBad:             &facts.BadRecordLimit{MaxRecords: maxBad.MaxRecords, Fraction: maxBad.MaxFraction},
-		RequiredLabels:     spec.GetLabels(),
+		RequiredLabels:     spec.GetWorkerLabels(),
 		PlanningProcessors: processorsNeededToPlan(spec),
 		IsRestartable:      protocol.CanRestartWithWiderTypes(spec),
 	}

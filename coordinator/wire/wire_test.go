@@ -25,7 +25,7 @@ import (
 func TestSettingsFromSpec(t *testing.T) {
 	spec := &pb.JobSpec{
 		Priority: 5, Retries: proto.Uint32(0), Weight: proto.Float64(2.5), Delay: durationpb.New(time.Second),
-		Labels: map[string]string{"b": "2", "a": "1"},
+		WorkerLabels: map[string]string{"b": "2", "a": "1"},
 		Limits: &pb.Limits{
 			Concurrency: 3, Deadline: durationpb.New(time.Hour), BatchTimeout: durationpb.New(time.Minute),
 			MaxBad: jobspec.NewBadRecordCountLimit(9), RetryBudget: 11,
@@ -150,7 +150,7 @@ func TestSanitizeOutcome_ValidatesOutput(t *testing.T) {
 }
 
 func newJobView(change func(*state.Job)) placement.JobView {
-	j := &state.Job{Settings: &facts.JobSettings{}, Phase: state.PhaseRunning, EncodedSpec: model.MustMarshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
+	j := &state.Job{Settings: &facts.JobSettings{}, Phase: state.PhaseRunning, EncodedSpec: model.MustMarshal(&pb.JobSpec{Priority: 3, Name: "n", WorkerLabels: map[string]string{"a": "b"}})}
 	change(j)
 	return placement.JobView{Job: j}
 }

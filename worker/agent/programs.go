@@ -116,7 +116,7 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 	trial.SetStatus = func(string) {}
 	trial.AddToCounter = func(string, int64) {}
 
-	mayRunHere := s.GetGpus() == 0 && s.GetMemoryBytes() == 0 && len(s.GetLabels()) == 0
+	mayRunHere := s.GetGpus() == 0 && s.GetMemoryBytes() == 0 && len(s.GetWorkerLabels()) == 0
 	return python.DetectAsync(ctx, trial, function, a.sandbox.ForUser(job.GetUser(), nil), mayRunHere)
 }
 

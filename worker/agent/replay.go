@@ -159,9 +159,9 @@ func (a *Agent) narrowLeaseToDeadLetter(ctx context.Context, job *workpb.JobCont
 
 	// Fall back to the text in the dead letter.
 	record := protocol.DeadLetterRecord(letter)
-	if int64(len(record)) < letter.GetRecordBytes() {
+	if int64(len(record)) < letter.GetRecordSizeBytes() {
 		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed",
-			len(record), letter.GetRecordBytes(), letter.GetFile())
+			len(record), letter.GetRecordSizeBytes(), letter.GetFile())
 	}
 	if formats.Lookup(plan.GetFormat()).IsBinary() {
 		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed",

@@ -99,7 +99,7 @@ func (r *Runner) runDeadLetterLease(
 			return err
 		}
 		return deadLetters.add(&pb.DeadLetter{
-			File: record.File, Offset: record.Offset, RecordBytes: record.SizeBytes,
+			File: record.File, Offset: record.Offset, RecordSizeBytes: record.SizeBytes,
 			Failure: cause, Attempts: lease.GetFailureCount(), Attempt: lease.GetFailedAttempt(),
 		}, record.Prefix)
 	})

@@ -36,7 +36,7 @@ func (w *deadLetterWriter) addSkippedRecord(bad *processor.BadRecord) error {
 	truncated := format.BadRecordToProto(bad)
 	failure := &pb.Failure{Message: truncated.GetReason(), ExitStatus: -1, Detail: bad.Trace, Call: bad.Call, Output: bad.StdoutTail}
 	return w.add(&pb.DeadLetter{
-		File: truncated.GetFile(), Offset: bad.Offset, RecordBytes: int64(len(bad.Record)),
+		File: truncated.GetFile(), Offset: bad.Offset, RecordSizeBytes: int64(len(bad.Record)),
 		Failure: protocol.TruncateFailure(failure), Attempt: w.lease.GetAttempt(),
 	}, bad.Record)
 }

@@ -273,7 +273,7 @@ func (a *app) exportDeadLetters(ctx context.Context, conn *connection, job *pb.J
 		record := protocol.DeadLetterRecord(letter)
 		if view.IsRecordTruncated(letter) {
 			truncatedCount++
-			lostBytes := letter.GetRecordBytes() - int64(len(record))
+			lostBytes := letter.GetRecordSizeBytes() - int64(len(record))
 			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (%s)\n",
 				n, view.FormatBytes(lostBytes), view.Sanitize(view.FormatRecordLocation(letter)))
 			return nil

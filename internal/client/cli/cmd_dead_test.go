@@ -91,7 +91,7 @@ func (w *fakeWorker) finishJobWithDeadLetters(plan *workpb.Plan, letters ...*pb.
 }
 
 func newDeadLetter(offset int64, record, message string) *pb.DeadLetter {
-	l := &pb.DeadLetter{File: "/a.csv", Offset: offset, RecordBytes: int64(len(record)), Failure: &pb.Failure{Message: message}}
+	l := &pb.DeadLetter{File: "/a.csv", Offset: offset, RecordSizeBytes: int64(len(record)), Failure: &pb.Failure{Message: message}}
 	protocol.SetDeadLetterRecord(l, []byte(record))
 	return l
 }
@@ -186,7 +186,7 @@ func TestDeadExport_SkipsTruncatedRecords(t *testing.T) {
 	c := newWorkspace(t, bookFiles).startCluster()
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	long := newDeadLetter(4, "the start", "too long")
-	long.RecordBytes = 2_000_009
+	long.RecordSizeBytes = 2_000_009
 	c.attachFakeWorker().finishJobWithDeadLetters(&workpb.Plan{}, long, newDeadLetter(5, "whole", "bad"))
 	c.runClient("get", "--watch", "-q", id)
 	c.want(c.runClient("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")

@@ -147,7 +147,7 @@ func (a *app) replayBatch(ctx context.Context, conn *connection, target replayTa
 			}
 			record := inputFormat.formatRecord(protocol.DeadLetterRecord(letter))
 			protocol.SetDeadLetterRecord(letter, record)
-			letter.RecordBytes = int64(len(record))
+			letter.RecordSizeBytes = int64(len(record))
 		}
 		target.request.Range = letter.GetRange()
 	}

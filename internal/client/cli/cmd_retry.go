@@ -263,7 +263,7 @@ func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, ru
 		return a.reportNothingToRetry(ctx, locator, job)
 	case o.noWait:
 		return usageErrorf("job %s runs in this command's own process: leave out --no-wait", o.request.Id)
-	case len(o.request.GetChanges().GetLabels()) > 0:
+	case len(o.request.GetChanges().GetWorkerLabels()) > 0:
 		return usageErrorf("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
 	}
 

@@ -211,7 +211,7 @@ func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder str
 		Slots:         local.Slots,
 		MemoryBytes:   local.MemoryBytes,
 		TempDir:       folder,
-		WorkerLabels:  r.spec.GetLabels(),
+		WorkerLabels:  r.spec.GetWorkerLabels(),
 		GPUs:          local.GPUs,
 		SSHHostCount:  len(local.SSHHosts),
 		Interrupted:   ctx.Done(),

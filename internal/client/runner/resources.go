@@ -55,6 +55,6 @@ func checkResourcesAvailable(spec *pb.JobSpec, gpus int, memoryBytes int64) erro
 // dropStageWorkerLabels removes the labels of a job's stages, because a local run has no choice of workers.
 func dropStageWorkerLabels(spec *pb.JobSpec) {
 	for _, stage := range jobspec.FlattenedStages(spec) {
-		stage.Labels = nil
+		stage.WorkerLabels = nil
 	}
 }

@@ -92,7 +92,7 @@ func buildSSHHostSetup(
 		return nil, nil, fmt.Errorf("find the working directory: %w", err)
 	}
 	setup := &originpb.GetSetupResponse{
-		Spec:     &pb.JobSpec{Stages: stagesWithPerHostLimits(spec, uint32(len(local.SSHHosts))), Labels: spec.GetLabels()},
+		Spec:     &pb.JobSpec{Stages: stagesWithPerHostLimits(spec, uint32(len(local.SSHHosts))), WorkerLabels: spec.GetWorkerLabels()},
 		AddSlots: local.AllowExtraSlots, WorkDir: workDir,
 	}
 

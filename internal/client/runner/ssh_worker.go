@@ -105,7 +105,7 @@ func sshWorkerConfig(ctx context.Context, c agent.Config, client *origin.Client)
 	c.IsSingleUser = true
 	c.AllowCommands = command.Allowlist{command.AnyProgram}
 	c.DataRoots = dataroots.ForSSHHost(client)
-	c.Labels = spec.GetLabels()
+	c.Labels = spec.GetWorkerLabels()
 	c.AcceptsEditedFiles = setup.GetReadsEdited()
 	c.OnUncleanExit = func(err error) { client.SendNote(ctx, err.Error()) }
 	c.OnProgramOutput = func(entry *pb.LogEntry) { client.SendProgramOutput(ctx, entry) }

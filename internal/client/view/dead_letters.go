@@ -92,7 +92,7 @@ func FormatDeadLetter(letter *pb.DeadLetter) string {
 	}
 	writeProgramOutput(&b, "standard output\n", f.GetOutput())
 
-	size := FormatBytes(letter.GetRecordBytes())
+	size := FormatBytes(letter.GetRecordSizeBytes())
 	if IsRecordTruncated(letter) {
 		size += ", truncated"
 	}
@@ -103,7 +103,7 @@ func FormatDeadLetter(letter *pb.DeadLetter) string {
 
 // IsRecordTruncated reports whether a dead letter has only the start of its record.
 func IsRecordTruncated(letter *pb.DeadLetter) bool {
-	return int64(len(protocol.DeadLetterRecord(letter))) < letter.GetRecordBytes()
+	return int64(len(protocol.DeadLetterRecord(letter))) < letter.GetRecordSizeBytes()
 }
 
 // DeadLettersHint suggests the command that lists a job's dead letters. If the dead letters were dropped,

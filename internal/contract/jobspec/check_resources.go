@@ -13,9 +13,9 @@ import (
 // checkLabelConflicts rejects a label that has one value in a stage and a different value in the job.
 func (c *specChecker) checkLabelConflicts(spec *pb.JobSpec) {
 	for _, stage := range FlattenedStages(spec) {
-		for _, name := range slices.Sorted(maps.Keys(stage.GetLabels())) {
-			if value, has := spec.GetLabels()[name]; has && value != stage.GetLabels()[name] {
-				c.addError(joinFieldPath("labels", name), "has another value in a stage",
+		for _, name := range slices.Sorted(maps.Keys(stage.GetWorkerLabels())) {
+			if value, has := spec.GetWorkerLabels()[name]; has && value != stage.GetWorkerLabels()[name] {
+				c.addError(joinFieldPath("worker_labels", name), "has another value in a stage",
 					"no worker has both; give the label only to the stages")
 			}
 		}

@@ -159,7 +159,7 @@ func StageEnv(stage *pb.Stage) map[string]string {
 // that the job runs, or to the workers that run it.
 func OwnerOnlyChanges(before, after *pb.JobSpec) []string {
 	return changedOptionPaths(before, after, func(field protoreflect.FieldDescriptor) bool {
-		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == "labels"
+		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == "worker_labels"
 	})
 }
 

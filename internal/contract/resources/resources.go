@@ -79,7 +79,7 @@ func (u *GPUUsage) DevicesWithoutCapacity(devices GPUSet, amount MilliGPUs) (ful
 
 // FromStageSpec returns the resource requirements of a job's stage, or nil if it has none.
 func FromStageSpec(s *pb.Stage) *workpb.Needs {
-	if s.GetCpus() == 0 && s.GetMemoryBytes() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
+	if s.GetCpus() == 0 && s.GetMemoryBytes() == 0 && s.GetGpus() == 0 && len(s.GetWorkerLabels()) == 0 {
 		return nil
 	}
 
@@ -90,7 +90,7 @@ func FromStageSpec(s *pb.Stage) *workpb.Needs {
 		Cpus:        s.GetCpus(),
 		MemoryBytes: s.GetMemoryBytes(),
 		MilliGpus:   uint32(math.Floor(s.GetGpus()*float64(OneGPU) + inexact)),
-		Labels:      s.GetLabels(),
+		Labels:      s.GetWorkerLabels(),
 	}
 }
 

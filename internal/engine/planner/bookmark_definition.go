@@ -285,7 +285,7 @@ func stripTunableOptions(s *pb.Stage) {
 	s.Cpus = 0
 	s.MemoryBytes = 0
 	s.Gpus = 0
-	s.Labels = nil
+	s.WorkerLabels = nil
 	if path, name, ok := jobspec.ParsePythonReference(s.GetPython()); ok {
 		s.Processor = &pb.Stage_Python{Python: filepath.Base(path) + ":" + name}
 	}

@@ -203,7 +203,7 @@ func (a *attackTarget) findLeakingJob(count int) *pb.JobSpec {
 // isUnschedulable reports whether the test's worker can't run a job, because the job needs labels or programs. Such a
 // job would wait forever.
 func isUnschedulable(spec *pb.JobSpec) bool {
-	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(jobspec.FlattenedStages(spec), func(s *pb.Stage) bool {
-		return len(s.GetLabels()) > 0 || s.GetSql() == "" && s.GetRepeat() == nil
+	return len(spec.GetWorkerLabels()) > 0 || slices.ContainsFunc(jobspec.FlattenedStages(spec), func(s *pb.Stage) bool {
+		return len(s.GetWorkerLabels()) > 0 || s.GetSql() == "" && s.GetRepeat() == nil
 	})
 }

@@ -219,7 +219,7 @@ func (f *Flags) AddClusterSharingFlags() {
 	f.addFieldFlag("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
 	f.addFieldFlag("keep-warm", "keep_warm", "keep idle Python and --warm processes for this long (at most 1h), so that your next job with this flag and the same step can reuse them; reused processes don't reload files that change on the worker")
 	f.addStringFlag("python-env", "stages[].python_options.environment", "name", "call the function in the workers' Python environment with this name").setTargetStages(pythonStages)
-	f.addFieldFlag("label", "labels", "run only on workers that have this label (repeatable; all must match)")
+	f.addFieldFlag("label", "worker_labels", "run only on workers that have this label (repeatable; all must match)")
 }
 
 func (f *Flags) addCommandFlags() {

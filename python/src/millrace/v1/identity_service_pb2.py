@@ -15,14 +15,14 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"millrace/v1/identity_service.proto\x12\x0bmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\"2\n\x17RenewCertificateRequest\x12\x17\n\x0fsigning_request\x18\x01 \x01(\x0c\"o\n\x18RenewCertificateResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61uthorities\x18\x02 \x01(\x0c\x12\x13\n\x0bgossip_keys\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63oordinators\x18\x04 \x03(\t\"k\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x0e\n\x06groups\x18\x03 \x03(\t\x12(\n\x05valid\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"$\n\x13\x43reateTokenResponse\x12\r\n\x05token\x18\x01 \x01(\t2\xc4\x01\n\x0fIdentityService\x12_\n\x10RenewCertificate\x12$.millrace.v1.RenewCertificateRequest\x1a%.millrace.v1.RenewCertificateResponse\x12P\n\x0b\x43reateToken\x12\x1f.millrace.v1.CreateTokenRequest\x1a .millrace.v1.CreateTokenResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"millrace/v1/identity_service.proto\x12\x0bmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\"2\n\x17RenewCertificateRequest\x12\x17\n\x0fsigning_request\x18\x01 \x01(\x0c\"o\n\x18RenewCertificateResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61uthorities\x18\x02 \x01(\x0c\x12\x13\n\x0bgossip_keys\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63oordinators\x18\x04 \x03(\t\"k\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x0e\n\x06groups\x18\x03 \x03(\t\x12(\n\x05valid\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"$\n\x13\x43reateTokenResponse\x12\r\n\x05token\x18\x01 \x01(\t2\xc4\x01\n\x0fIdentityService\x12_\n\x10RenewCertificate\x12$.millrace.v1.RenewCertificateRequest\x1a%.millrace.v1.RenewCertificateResponse\x12P\n\x0b\x43reateToken\x12\x1f.millrace.v1.CreateTokenRequest\x1a .millrace.v1.CreateTokenResponseB`\n\x0eio.millrace.v1B\x14IdentityServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'millrace.v1.identity_service_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
-  _globals['DESCRIPTOR']._serialized_options = b'Z6github.com/millrace/millrace/api/millracev1;millracev1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\016io.millrace.v1B\024IdentityServiceProtoP\001Z6github.com/millrace/millrace/api/millracev1;millracev1'
   _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=83
   _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=133
   _globals['_RENEWCERTIFICATERESPONSE']._serialized_start=135

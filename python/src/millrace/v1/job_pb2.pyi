@@ -140,8 +140,8 @@ IF_EXISTS_OVERWRITE_PARTITIONS: IfExists
 IF_EXISTS_SKIP_EXISTING: IfExists
 
 class JobSpec(_message.Message):
-    __slots__ = ("name", "source", "stages", "sink", "batch", "delay", "retries", "limits", "labels", "priority", "weight", "time_zone", "follow", "tables", "params", "speculate", "table_options", "incremental", "bookmark", "if_changed", "start_over", "keep_warm")
-    class LabelsEntry(_message.Message):
+    __slots__ = ("name", "source", "stages", "sink", "batch", "delay", "retries", "limits", "worker_labels", "priority", "weight", "time_zone", "follow", "tables", "params", "speculate", "table_options", "incremental", "bookmark", "if_changed", "start_over", "keep_warm")
+    class WorkerLabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -177,7 +177,7 @@ class JobSpec(_message.Message):
     DELAY_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
-    LABELS_FIELD_NUMBER: _ClassVar[int]
+    WORKER_LABELS_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
@@ -199,7 +199,7 @@ class JobSpec(_message.Message):
     delay: _duration_pb2.Duration
     retries: int
     limits: Limits
-    labels: _containers.ScalarMap[str, str]
+    worker_labels: _containers.ScalarMap[str, str]
     priority: int
     weight: float
     time_zone: str
@@ -213,7 +213,7 @@ class JobSpec(_message.Message):
     if_changed: _containers.RepeatedScalarFieldContainer[IfChanged]
     start_over: bool
     keep_warm: _duration_pb2.Duration
-    def __init__(self, name: _Optional[str] = ..., source: _Optional[_Union[Source, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., sink: _Optional[_Union[Sink, _Mapping]] = ..., batch: _Optional[_Union[Batching, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retries: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., weight: _Optional[float] = ..., time_zone: _Optional[str] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., tables: _Optional[_Mapping[str, str]] = ..., params: _Optional[_Mapping[str, str]] = ..., speculate: bool = ..., table_options: _Optional[_Mapping[str, Source]] = ..., incremental: bool = ..., bookmark: _Optional[str] = ..., if_changed: _Optional[_Iterable[_Union[IfChanged, str]]] = ..., start_over: bool = ..., keep_warm: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., source: _Optional[_Union[Source, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., sink: _Optional[_Union[Sink, _Mapping]] = ..., batch: _Optional[_Union[Batching, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retries: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., worker_labels: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., weight: _Optional[float] = ..., time_zone: _Optional[str] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., tables: _Optional[_Mapping[str, str]] = ..., params: _Optional[_Mapping[str, str]] = ..., speculate: bool = ..., table_options: _Optional[_Mapping[str, Source]] = ..., incremental: bool = ..., bookmark: _Optional[str] = ..., if_changed: _Optional[_Iterable[_Union[IfChanged, str]]] = ..., start_over: bool = ..., keep_warm: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class Follow(_message.Message):
     __slots__ = ("latency", "late", "idle", "results", "keep_late")
@@ -363,8 +363,8 @@ class Csv(_message.Message):
     def __init__(self, delimiter: _Optional[str] = ..., quote: _Optional[str] = ..., escape: _Optional[str] = ..., header: bool = ..., comment: _Optional[str] = ..., skip: _Optional[int] = ..., date_format: _Optional[str] = ..., timestamp_format: _Optional[str] = ..., strict: bool = ..., new_line: _Optional[str] = ..., nulls: _Optional[_Iterable[str]] = ..., decimal: _Optional[str] = ..., thousands: _Optional[str] = ..., null_padding: bool = ..., check_comments: bool = ..., names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Stage(_message.Message):
-    __slots__ = ("name", "sql", "command", "function", "python", "repeat", "reads", "exchange", "command_options", "columns", "python_options", "cpus", "gpus", "labels", "limits", "memory_bytes")
-    class LabelsEntry(_message.Message):
+    __slots__ = ("name", "sql", "command", "function", "python", "repeat", "reads", "exchange", "command_options", "columns", "python_options", "cpus", "gpus", "worker_labels", "limits", "memory_bytes")
+    class WorkerLabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -384,7 +384,7 @@ class Stage(_message.Message):
     PYTHON_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     CPUS_FIELD_NUMBER: _ClassVar[int]
     GPUS_FIELD_NUMBER: _ClassVar[int]
-    LABELS_FIELD_NUMBER: _ClassVar[int]
+    WORKER_LABELS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     name: str
@@ -400,10 +400,10 @@ class Stage(_message.Message):
     python_options: PythonOptions
     cpus: int
     gpus: float
-    labels: _containers.ScalarMap[str, str]
+    worker_labels: _containers.ScalarMap[str, str]
     limits: StepLimits
     memory_bytes: int
-    def __init__(self, name: _Optional[str] = ..., sql: _Optional[str] = ..., command: _Optional[str] = ..., function: _Optional[str] = ..., python: _Optional[str] = ..., repeat: _Optional[_Union[Repeat, _Mapping]] = ..., reads: _Optional[str] = ..., exchange: _Optional[_Union[Exchange, str]] = ..., command_options: _Optional[_Union[CommandOptions, _Mapping]] = ..., columns: _Optional[str] = ..., python_options: _Optional[_Union[PythonOptions, _Mapping]] = ..., cpus: _Optional[int] = ..., gpus: _Optional[float] = ..., labels: _Optional[_Mapping[str, str]] = ..., limits: _Optional[_Union[StepLimits, _Mapping]] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., sql: _Optional[str] = ..., command: _Optional[str] = ..., function: _Optional[str] = ..., python: _Optional[str] = ..., repeat: _Optional[_Union[Repeat, _Mapping]] = ..., reads: _Optional[str] = ..., exchange: _Optional[_Union[Exchange, str]] = ..., command_options: _Optional[_Union[CommandOptions, _Mapping]] = ..., columns: _Optional[str] = ..., python_options: _Optional[_Union[PythonOptions, _Mapping]] = ..., cpus: _Optional[int] = ..., gpus: _Optional[float] = ..., worker_labels: _Optional[_Mapping[str, str]] = ..., limits: _Optional[_Union[StepLimits, _Mapping]] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class StepLimits(_message.Message):
     __slots__ = ("concurrency", "rate", "retries", "timeout")

@@ -32,7 +32,7 @@ JOB_STATE_CANCELLED: JobState
 JOB_STATE_PARTIAL: JobState
 
 class Job(_message.Message):
-    __slots__ = ("id", "name", "state", "paused", "failure", "failure_class", "stats", "submitted", "ended", "notes", "user", "kept", "expires", "result_bytes", "uploading", "finish_by", "retriable", "dead_letters_dropped", "title", "follows", "has_earlier_result", "incomplete", "file_format", "bookmark", "earlier_job")
+    __slots__ = ("id", "name", "state", "paused", "failure", "failure_class", "stats", "submitted", "ended", "notes", "user", "kept", "expires", "result_bytes", "uploading", "finish_by", "retriable", "dead_letters_dropped", "title", "follows", "has_earlier_result", "incomplete", "file_format", "bookmark", "earlier_job", "key")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +58,7 @@ class Job(_message.Message):
     FILE_FORMAT_FIELD_NUMBER: _ClassVar[int]
     BOOKMARK_FIELD_NUMBER: _ClassVar[int]
     EARLIER_JOB_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: JobState
@@ -83,7 +84,8 @@ class Job(_message.Message):
     file_format: str
     bookmark: JobBookmark
     earlier_job: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., paused: bool = ..., failure: _Optional[_Union[_status_pb2.Failure, _Mapping]] = ..., failure_class: _Optional[_Union[_status_pb2.OutcomeClass, str]] = ..., stats: _Optional[_Union[JobStats, _Mapping]] = ..., submitted: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ended: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., user: _Optional[str] = ..., kept: bool = ..., expires: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., result_bytes: _Optional[int] = ..., uploading: bool = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., retriable: bool = ..., dead_letters_dropped: bool = ..., title: _Optional[str] = ..., follows: bool = ..., has_earlier_result: bool = ..., incomplete: bool = ..., file_format: _Optional[str] = ..., bookmark: _Optional[_Union[JobBookmark, _Mapping]] = ..., earlier_job: _Optional[str] = ...) -> None: ...
+    key: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., paused: bool = ..., failure: _Optional[_Union[_status_pb2.Failure, _Mapping]] = ..., failure_class: _Optional[_Union[_status_pb2.OutcomeClass, str]] = ..., stats: _Optional[_Union[JobStats, _Mapping]] = ..., submitted: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ended: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., user: _Optional[str] = ..., kept: bool = ..., expires: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., result_bytes: _Optional[int] = ..., uploading: bool = ..., finish_by: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., retriable: bool = ..., dead_letters_dropped: bool = ..., title: _Optional[str] = ..., follows: bool = ..., has_earlier_result: bool = ..., incomplete: bool = ..., file_format: _Optional[str] = ..., bookmark: _Optional[_Union[JobBookmark, _Mapping]] = ..., earlier_job: _Optional[str] = ..., key: _Optional[str] = ...) -> None: ...
 
 class JobBookmark(_message.Message):
     __slots__ = ("id", "commit", "receipt", "nothing_new", "replaces_result", "starts_over", "replaced_commits", "needs_confirmation", "leaves_input", "keeps_job")
@@ -286,12 +288,16 @@ class StartJobResponse(_message.Message):
     def __init__(self, job: _Optional[_Union[Job, _Mapping]] = ...) -> None: ...
 
 class GetJobRequest(_message.Message):
-    __slots__ = ("id", "allow_stale")
+    __slots__ = ("id", "allow_stale", "key", "user")
     ID_FIELD_NUMBER: _ClassVar[int]
     ALLOW_STALE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
     id: str
     allow_stale: bool
-    def __init__(self, id: _Optional[str] = ..., allow_stale: bool = ...) -> None: ...
+    key: str
+    user: str
+    def __init__(self, id: _Optional[str] = ..., allow_stale: bool = ..., key: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
 
 class GetJobResponse(_message.Message):
     __slots__ = ("job",)
@@ -300,7 +306,7 @@ class GetJobResponse(_message.Message):
     def __init__(self, job: _Optional[_Union[Job, _Mapping]] = ...) -> None: ...
 
 class ListJobsRequest(_message.Message):
-    __slots__ = ("page_size", "live", "user", "changeable", "allow_stale", "state", "search", "ended", "with_bad_records", "skip", "page_token")
+    __slots__ = ("page_size", "live", "user", "changeable", "allow_stale", "state", "search", "ended", "with_bad_records", "skip", "page_token", "key_prefix")
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     LIVE_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
@@ -312,6 +318,7 @@ class ListJobsRequest(_message.Message):
     WITH_BAD_RECORDS_FIELD_NUMBER: _ClassVar[int]
     SKIP_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    KEY_PREFIX_FIELD_NUMBER: _ClassVar[int]
     page_size: int
     live: bool
     user: str
@@ -323,7 +330,8 @@ class ListJobsRequest(_message.Message):
     with_bad_records: bool
     skip: int
     page_token: str
-    def __init__(self, page_size: _Optional[int] = ..., live: bool = ..., user: _Optional[str] = ..., changeable: bool = ..., allow_stale: bool = ..., state: _Optional[_Union[JobState, str]] = ..., search: _Optional[str] = ..., ended: bool = ..., with_bad_records: bool = ..., skip: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    key_prefix: str
+    def __init__(self, page_size: _Optional[int] = ..., live: bool = ..., user: _Optional[str] = ..., changeable: bool = ..., allow_stale: bool = ..., state: _Optional[_Union[JobState, str]] = ..., search: _Optional[str] = ..., ended: bool = ..., with_bad_records: bool = ..., skip: _Optional[int] = ..., page_token: _Optional[str] = ..., key_prefix: _Optional[str] = ...) -> None: ...
 
 class ListJobsResponse(_message.Message):
     __slots__ = ("jobs", "matching", "next_page_token")
@@ -416,18 +424,20 @@ class RunningBatch(_message.Message):
     def __init__(self, batch: _Optional[int] = ..., attempt: _Optional[int] = ..., worker: _Optional[str] = ..., kind: _Optional[_Union[_status_pb2.LeaseKind, str]] = ..., stage: _Optional[str] = ..., place: _Optional[_Union[Place, _Mapping]] = ..., files: _Optional[int] = ..., waiting: bool = ..., age: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., usual: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., left: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., records: _Optional[int] = ..., slow_record: _Optional[str] = ...) -> None: ...
 
 class ReadResultRequest(_message.Message):
-    __slots__ = ("id", "resume_token", "allow_stale", "accepts_pieces", "allow_partial")
+    __slots__ = ("id", "resume_token", "allow_stale", "accepts_pieces", "allow_partial", "follow")
     ID_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ALLOW_STALE_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_PIECES_FIELD_NUMBER: _ClassVar[int]
     ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    FOLLOW_FIELD_NUMBER: _ClassVar[int]
     id: str
     resume_token: bytes
     allow_stale: bool
     accepts_pieces: bool
     allow_partial: bool
-    def __init__(self, id: _Optional[str] = ..., resume_token: _Optional[bytes] = ..., allow_stale: bool = ..., accepts_pieces: bool = ..., allow_partial: bool = ...) -> None: ...
+    follow: bool
+    def __init__(self, id: _Optional[str] = ..., resume_token: _Optional[bytes] = ..., allow_stale: bool = ..., accepts_pieces: bool = ..., allow_partial: bool = ..., follow: bool = ...) -> None: ...
 
 class ReadResultResponse(_message.Message):
     __slots__ = ("header", "data", "resume_token")

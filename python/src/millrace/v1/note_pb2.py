@@ -14,14 +14,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16millrace/v1/note.proto\x12\x0bmillrace.v1\"\xd0\x01\n\x04Note\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\'\n\x08severity\x18\x02 \x01(\x0e\x32\x15.millrace.v1.Severity\x12\x0c\n\x04text\x18\x03 \x01(\t\x12-\n\x06values\x18\x04 \x03(\x0b\x32\x1d.millrace.v1.Note.ValuesEntry\x12%\n\x08remedies\x18\x05 \x03(\x0b\x32\x13.millrace.v1.Remedy\x1a-\n\x0bValuesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8a\x01\n\x06Remedy\x12\'\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x16.millrace.v1.JobChange\x12\r\n\x05\x66lags\x18\x02 \x03(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x03(\t\x12\x13\n\x0bneeds_value\x18\x04 \x01(\x08\x12\x14\n\x0c\x64\x65letes_data\x18\x05 \x01(\x08\x12\x0c\n\x04text\x18\x06 \x01(\t\"8\n\tJobChange\x12\r\n\x05\x66ield\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\r\n\x05table\x18\x03 \x01(\t*\x8b\x01\n\x08Severity\x12\x18\n\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fSEVERITY_REMARK\x10\x01\x12\x11\n\rSEVERITY_HINT\x10\x02\x12\x14\n\x10SEVERITY_WARNING\x10\x03\x12\x13\n\x0fSEVERITY_NOTICE\x10\x04\x12\x12\n\x0eSEVERITY_ERROR\x10\x05\x42\x38Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16millrace/v1/note.proto\x12\x0bmillrace.v1\"\xd0\x01\n\x04Note\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\'\n\x08severity\x18\x02 \x01(\x0e\x32\x15.millrace.v1.Severity\x12\x0c\n\x04text\x18\x03 \x01(\t\x12-\n\x06values\x18\x04 \x03(\x0b\x32\x1d.millrace.v1.Note.ValuesEntry\x12%\n\x08remedies\x18\x05 \x03(\x0b\x32\x13.millrace.v1.Remedy\x1a-\n\x0bValuesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x8a\x01\n\x06Remedy\x12\'\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x16.millrace.v1.JobChange\x12\r\n\x05\x66lags\x18\x02 \x03(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x03(\t\x12\x13\n\x0bneeds_value\x18\x04 \x01(\x08\x12\x14\n\x0c\x64\x65letes_data\x18\x05 \x01(\x08\x12\x0c\n\x04text\x18\x06 \x01(\t\"8\n\tJobChange\x12\r\n\x05\x66ield\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\r\n\x05table\x18\x03 \x01(\t*\x8b\x01\n\x08Severity\x12\x18\n\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fSEVERITY_REMARK\x10\x01\x12\x11\n\rSEVERITY_HINT\x10\x02\x12\x14\n\x10SEVERITY_WARNING\x10\x03\x12\x13\n\x0fSEVERITY_NOTICE\x10\x04\x12\x12\n\x0eSEVERITY_ERROR\x10\x05\x42U\n\x0eio.millrace.v1B\tNoteProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'millrace.v1.note_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
-  _globals['DESCRIPTOR']._serialized_options = b'Z6github.com/millrace/millrace/api/millracev1;millracev1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\016io.millrace.v1B\tNoteProtoP\001Z6github.com/millrace/millrace/api/millracev1;millracev1'
   _globals['_NOTE_VALUESENTRY']._options = None
   _globals['_NOTE_VALUESENTRY']._serialized_options = b'8\001'
   _globals['_SEVERITY']._serialized_start=450

@@ -201,12 +201,12 @@ class BadRecord(_message.Message):
     def __init__(self, file: _Optional[str] = ..., offset: _Optional[int] = ..., record: _Optional[str] = ..., reason: _Optional[str] = ..., failed_invocation: bool = ..., output: _Optional[str] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
-    __slots__ = ("file", "offset", "record", "binary_record", "record_bytes", "failure", "attempts", "range", "batch", "attempt")
+    __slots__ = ("file", "offset", "record", "binary_record", "record_size_bytes", "failure", "attempts", "range", "batch", "attempt")
     FILE_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     RECORD_FIELD_NUMBER: _ClassVar[int]
     BINARY_RECORD_FIELD_NUMBER: _ClassVar[int]
-    RECORD_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RECORD_SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
@@ -216,13 +216,13 @@ class DeadLetter(_message.Message):
     offset: int
     record: str
     binary_record: bytes
-    record_bytes: int
+    record_size_bytes: int
     failure: Failure
     attempts: int
     range: Range
     batch: int
     attempt: int
-    def __init__(self, file: _Optional[str] = ..., offset: _Optional[int] = ..., record: _Optional[str] = ..., binary_record: _Optional[bytes] = ..., record_bytes: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., attempts: _Optional[int] = ..., range: _Optional[_Union[Range, _Mapping]] = ..., batch: _Optional[int] = ..., attempt: _Optional[int] = ...) -> None: ...
+    def __init__(self, file: _Optional[str] = ..., offset: _Optional[int] = ..., record: _Optional[str] = ..., binary_record: _Optional[bytes] = ..., record_size_bytes: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., attempts: _Optional[int] = ..., range: _Optional[_Union[Range, _Mapping]] = ..., batch: _Optional[int] = ..., attempt: _Optional[int] = ...) -> None: ...
 
 class Item(_message.Message):
     __slots__ = ("name", "file", "offset", "state", "attempts", "time", "error", "worker", "stage")

@@ -21,7 +21,7 @@ delay: 31d
 retries: 101
 priority: -1001
 weight: 0
-labels:
+worker_labels:
   "": x
   region: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa
 limits:

@@ -19,7 +19,7 @@ delay: 5
 retries: 1e3
 priority: 010
 weight: heavy
-labels: [a]
+worker_labels: [a]
 limits:
   deadline: soon
   max_memory_bytes: 1.5XB

@@ -37,6 +37,6 @@ limits:
   max_memory_bytes: 1GiB
   max_bad: 10
   retry_budget: 100
-labels: {zone: a}
+worker_labels: {zone: a}
 priority: -5
 weight: 2

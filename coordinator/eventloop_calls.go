@@ -18,9 +18,11 @@ import (
 //  2. The event loop runs the function, which may read the ledger and apply events to it.
 //  3. It returns the result once all facts recorded so far are durable.
 //
-// The wait in step 3 ensures that a client never sees a state that a crash could undo. It applies to reads as well,
-// because only a log write proves that this coordinator still leads. Reads that accept stale data (see
-// withStaleReadsAllowed) skip it.
+// The wait in step 3 ensures that a client never sees a state that a crash could undo. The first time that a call waits,
+// it also writes a log entry even if there are no new facts, because only a write proves that this coordinator still
+// leads. One proof for each call is enough: a deposed leader can't answer a new call, and all that it can show to a
+// call that was already open is a durable state, which was the current one at some time during that call. Reads that
+// accept stale data (see withStaleReadsAllowed) skip step 3.
 
 // runOnEventLoop runs f in the event loop, as described above. It returns an error if the store fails.
 func runOnEventLoop[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
@@ -65,6 +67,8 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 		return none, toClientError(context.Cause(healthyCtx))
 	}
 
+	term := uint64(l.leaderTermFence.Term)
+	provenTerm := admission.ProvenTerm(ctx)
 	replied := make(chan struct{})
 	queueCtx, stop := withCancelWhenDone(ctx, healthyCtx)
 	defer stop()
@@ -73,10 +77,16 @@ func enqueueAndAwait[T any](ctx context.Context, l *leader, enqueue func(context
 			return
 		}
 		value, callErr = f()
-		if allowsStaleReads(ctx) {
+		switch {
+		case allowsStaleReads(ctx):
 			close(replied)
-		} else {
-			l.dispatcher.WhenDurable(func() { close(replied) })
+		case provenTerm.Load() == term || ctx.Value(skipsProofKey{}) != nil:
+			l.dispatcher.WhenFactsDurable(func() { close(replied) })
+		default:
+			l.dispatcher.WhenDurable(func() {
+				provenTerm.Store(term)
+				close(replied)
+			})
 		}
 	})
 	if err != nil {
@@ -117,6 +127,20 @@ func runOnEventLoopInAnyRole[T any](ctx context.Context, c *Coordinator, f func(
 			return none, context.Cause(ctx)
 		}
 	}
+}
+
+type skipsProofKey struct{}
+
+// proveLeadershipOnlyOnError runs f, whose reads see only durable facts but don't prove that this coordinator leads. It
+// is for steps of an upload, whose success has no effect until StartJob has written to the log. An error may be due to
+// the outdated state of a deposed leader, so it is returned only after a proof.
+func (l *leader) proveLeadershipOnlyOnError(ctx context.Context, f func(context.Context) error) error {
+	err := f(context.WithValue(ctx, skipsProofKey{}, true))
+	if err == nil {
+		return nil
+	}
+	_, provenErr := runOnEventLoop(ctx, l, func() (any, error) { return nil, err })
+	return provenErr
 }
 
 type allowStaleReadKey struct{}

@@ -36,17 +36,12 @@ func (l *leader) serveJobStream(
 		jobEnded:        make(chan struct{}, 1),
 		delaysJobExpiry: budget == l.readerBudget && !allowsStaleReads(streamCtx),
 	}
-	healthyCtx := l.healthyPeriod.Load().ctx
-	if healthyCtx.Err() != nil {
-		return toClientError(context.Cause(healthyCtx))
-	}
-	queueCtx, stop := withCancelWhenDone(streamCtx, healthyCtx)
-	defer stop()
-	if err := l.enqueueForClient(queueCtx, func() { l.addSubscriber(id, sub) }); err != nil {
-		return toClientError(err)
-	}
 	// Unsubscribe in the background, so that the client gets its error even if the inbox is full.
 	defer l.c.goroutines.tryGo(func() { l.enqueueUncancellable(func() { l.removeSubscriber(id, sub) }) })
+	healthyCtx := l.healthyPeriod.Load().ctx
+	if _, err := runOnEventLoop(streamCtx, l, func() (any, error) { return nil, l.addSubscriber(id, sub) }); err != nil {
+		return err
+	}
 
 	boundParts := make([]func(context.Context) error, len(parts))
 	for i, part := range parts {
@@ -55,16 +50,16 @@ func (l *leader) serveJobStream(
 	return l.runHandlersUntilOneReturns(streamCtx, healthyCtx, boundParts...)
 }
 
-func (l *leader) addSubscriber(id model.JobID, s *jobSubscriber) {
+func (l *leader) addSubscriber(id model.JobID, s *jobSubscriber) error {
 	j, err := l.lookUpJobEntry(id)
 	if err != nil {
-		// The job is unknown. The stream's first call to the event loop reports that error.
-		return
+		return err
 	}
 	j.subscribers[s] = struct{}{}
 	if s.delaysJobExpiry {
 		l.applyEvent(ledger.ReaderOpened{Job: id})
 	}
+	return nil
 }
 
 func (l *leader) removeSubscriber(id model.JobID, s *jobSubscriber) {

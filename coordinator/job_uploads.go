@@ -70,7 +70,8 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 	if err != nil {
 		return nil, err
 	}
-	if err := l.checkUploadsArrived(ctx, id); err != nil {
+	err = l.proveLeadershipOnlyOnError(ctx, func(ctx context.Context) error { return l.checkUploadsArrived(ctx, id) })
+	if err != nil {
 		return nil, err
 	}
 	view, err := s.startUploadedJob(ctx, r.GetId())

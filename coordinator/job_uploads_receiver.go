@@ -41,7 +41,10 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 		stream:      stream,
 		unreadData:  first.GetData(),
 	}
-	if err := l.serveJobStream(stream.Context(), id, l.uploaderBudget, u.storeFile, u.failWhenJobEnds); err != nil {
+	err = l.proveLeadershipOnlyOnError(stream.Context(), func(ctx context.Context) error {
+		return l.serveJobStream(ctx, id, l.uploaderBudget, u.storeFile, u.failWhenJobEnds)
+	})
+	if err != nil {
 		return err
 	}
 	return stream.SendAndClose(&pb.UploadFileResponse{})

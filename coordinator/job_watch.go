@@ -145,7 +145,7 @@ func (l *leader) publishWatchUpdate(j *jobEntry) {
 	update := l.buildWatchUpdate(j.id)
 	streams := slices.Collect(maps.Keys(j.watchers.streams))
 
-	l.dispatcher.WhenDurable(func() {
+	l.dispatcher.WhenFactsDurable(func() {
 		for _, stream := range streams {
 			next := update
 			select {

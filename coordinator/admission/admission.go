@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"net"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
@@ -122,6 +123,16 @@ type admittedCall struct {
 	// releaseReceiveWindow lowers the call's memory charge from openCallBytes to watchCallBytes. It is nil for methods
 	// that only workers and coordinators may call.
 	releaseReceiveWindow func()
+	provenTerm           atomic.Uint64 // see ProvenTerm
+}
+
+// ProvenTerm returns the variable in which a call's handler records the term for which it has proved that its
+// coordinator leads. The value is 0 until then. If ctx belongs to no call, each result is a new variable.
+func ProvenTerm(ctx context.Context) *atomic.Uint64 {
+	if call, ok := ctx.Value(admittedCallKey{}).(*admittedCall); ok {
+		return &call.provenTerm
+	}
+	return new(atomic.Uint64)
 }
 
 type admittedCallKey struct{}

@@ -18,9 +18,13 @@ import (
 // depends on facts that are not yet durable, or if the store is stalled. A deferred order, such as an acknowledgement,
 // always waits for the log:
 //
-//  1. HandleEvent and WhenDurable collect deferred orders.
+//  1. HandleEvent, WhenDurable and WhenFactsDurable collect deferred orders.
 //  2. FlushDeferredOrders assigns them to the log entry that will contain the latest facts.
 //  3. HandleEntryDurable executes them, in their original order, once that entry is durable.
+//
+// Most deferred orders need a new entry even if there are no new facts, because only a write proves that this
+// coordinator still leads. An order that merely shows a client more of the state needs no such proof, since durable
+// facts can't be undone. It waits for the entries that are already pending, and runs at once if there are none.
 
 // Shell connects a Dispatcher to the outside world. The coordinator and the simulator implement it.
 type Shell interface {
@@ -50,6 +54,7 @@ type Dispatcher struct {
 
 	durableFactCount   uint64         // how many of the ledger's facts the log has confirmed
 	unflushedOrders    []ledger.Order // orders and callbacks that are not yet assigned to a log entry
+	needsProof         bool           // an unflushed order needs a new entry as a proof of leadership
 	pendingEntries     []pendingEntry // sorted by entry number
 	grantsAwaitingLog  map[model.Fence]*workpb.Lease
 	leaseCreditRefunds []ledger.CreditGranted // credit to return to workers whose unsent grants were revoked
@@ -88,7 +93,10 @@ func (d *Dispatcher) HandleEvent(e ledger.Event) *ledger.Response {
 	for _, order := range decision.Orders {
 		d.dispatchOrder(order)
 	}
-	d.unflushedOrders = append(d.unflushedOrders, decision.DeferredOrders...)
+	for _, order := range decision.DeferredOrders {
+		_, onlyWakesClients := order.(ledger.NotifyJobChanged)
+		d.deferOrder(order, !onlyWakesClients)
+	}
 
 	// Refunds are new events, so they must wait until this decision has been dispatched.
 	for len(d.leaseCreditRefunds) > 0 {
@@ -101,31 +109,46 @@ func (d *Dispatcher) HandleEvent(e ledger.Event) *ledger.Response {
 
 // WhenDurable calls f once all facts so far are durable, and the log has confirmed that this coordinator still leads.
 // The function f may call WhenDurable again, but must not call HandleEvent.
-func (d *Dispatcher) WhenDurable(f func()) { d.unflushedOrders = append(d.unflushedOrders, f) }
+func (d *Dispatcher) WhenDurable(f func()) { d.deferOrder(f, true) }
 
-// FlushDeferredOrders asks the log which entry will make all new facts durable, and makes the new deferred orders wait
-// for that entry.
+// WhenFactsDurable is like WhenDurable, but doesn't confirm that this coordinator still leads, and therefore writes no
+// entry unless there are new facts. If another coordinator has taken over, the state that f sees is old, but true.
+func (d *Dispatcher) WhenFactsDurable(f func()) { d.deferOrder(f, false) }
+
+func (d *Dispatcher) deferOrder(order ledger.Order, needsProof bool) {
+	d.unflushedOrders = append(d.unflushedOrders, order)
+	d.needsProof = d.needsProof || needsProof
+}
+
+// FlushDeferredOrders makes the new deferred orders wait for the log entry that they need, or executes them if they
+// need none.
 func (d *Dispatcher) FlushDeferredOrders() {
-	if d.log == nil {
-		// Don't use range, because a delivered order may append to the list.
-		for i := 0; i < len(d.unflushedOrders); i++ {
-			d.runDeferredOrder(d.unflushedOrders[i])
+	// An executed order may defer further orders, so repeat until nothing is left.
+	for d.needsNewEntry() || len(d.unflushedOrders) > 0 {
+		if d.needsNewEntry() {
+			d.pendingEntries = append(d.pendingEntries, pendingEntry{entryNumber: d.log.Barrier(), factCount: d.ledger.State().FactCount})
 		}
-		clear(d.unflushedOrders)
-		d.unflushedOrders = d.unflushedOrders[:0]
-		return
-	}
+		orders := d.unflushedOrders
+		d.unflushedOrders = nil
+		d.needsProof = false
 
-	factCount := d.ledger.State().FactCount
+		if n := len(d.pendingEntries); n > 0 {
+			d.pendingEntries[n-1].deferredOrders = append(d.pendingEntries[n-1].deferredOrders, orders...)
+			return
+		}
+		for _, order := range orders {
+			d.runDeferredOrder(order)
+		}
+	}
+}
+
+// needsNewEntry reports whether an order needs a proof of leadership, or whether some facts are in no pending entry.
+func (d *Dispatcher) needsNewEntry() bool {
 	coveredFactCount := d.durableFactCount
 	if n := len(d.pendingEntries); n > 0 {
 		coveredFactCount = d.pendingEntries[n-1].factCount
 	}
-	if len(d.unflushedOrders) > 0 || factCount > coveredFactCount {
-		entry := pendingEntry{entryNumber: d.log.Barrier(), factCount: factCount, deferredOrders: d.unflushedOrders}
-		d.pendingEntries = append(d.pendingEntries, entry)
-		d.unflushedOrders = nil
-	}
+	return d.log != nil && (d.needsProof || d.ledger.State().FactCount > coveredFactCount)
 }
 
 // HandleEntryDurable is called when the log entry with the given number has become durable. It delivers the deferred

@@ -48,6 +48,12 @@ func AllowPartial() ResultOption {
 	return func(r *pb.ReadResultRequest) { r.AllowPartial = true }
 }
 
+// Following delivers a kept result while the job is still producing it, instead of after the job is done. If the job
+// then fails, the result ends with an error after some of its data. See ReadResultRequest.follow.
+func Following() ResultOption {
+	return func(r *pb.ReadResultRequest) { r.Follow = true }
+}
+
 // Result opens the result of a job that has no file sink, and waits for its header. The caller
 // must Close it. If the job fails, the result ends with an error of code Failed, possibly
 // after some data. Without [AllowPartial], an incomplete result likewise gives an error, of code

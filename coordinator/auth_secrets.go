@@ -109,11 +109,11 @@ func (w secretRejectingWriter) writeFrame(frame []byte) error {
 
 // maskSecretsForWebReads wraps the function send so that it masks the job's secrets. It does so only for stale reads,
 // which web pages use. Other reads get the exact bytes.
-func maskSecretsForWebReads[M proto.Message](ctx context.Context, l *leader, id model.JobID, send func(M) error) func(M) error {
+func (l *leader) maskSecretsForWebReads(ctx context.Context, id model.JobID, send func(proto.Message) error) func(proto.Message) error {
 	if !allowsStaleReads(ctx) {
 		return send
 	}
-	return func(m M) error {
+	return func(m proto.Message) error {
 		secrets, err := l.loadSecretsByID(ctx, id)
 		if err != nil {
 			return err

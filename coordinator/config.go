@@ -127,11 +127,12 @@ type Config struct {
 	MaxEndedJobs int
 	// MaxSessions limits the workers that are attached at one time. The default is 10,000.
 	MaxSessions int
-	// MaxJobWatchers limits the number of WatchJob streams. The default is 20,000. A caller may not have more streams
-	// than the capacity that remains free, so one caller gets at most half of the limit.
+	// MaxJobWatchers limits the open calls that watch a job, or that read its result, dead letters or logs. The default
+	// is 20,000. A caller may not have more calls than the capacity that remains free, so one caller gets at most half
+	// of the limit.
 	MaxJobWatchers int
-	// MaxResultReaders limits the number of streams that read results. Callers share it by the same rule as
-	// MaxJobWatchers. The default is 512.
+	// MaxResultReaders limits how many of these reads send data at one time, while the others wait for their turn.
+	// Callers share it by the same rule as MaxJobWatchers. The default is 512.
 	MaxResultReaders int
 
 	// MaxQueuedOrders is how many orders may be queued for one worker. A worker that falls further behind is

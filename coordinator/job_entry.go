@@ -48,7 +48,7 @@ func (l *leader) jobNotFoundError(id model.JobID) error {
 	if id > l.ledger.State().LastJobID {
 		return rpc.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.idCodec.format(id))
 	}
-	return rpc.Errorf(api.NotFound, "job %s and its result are not kept any more: it expired (--keep-for), it was removed, it has made room for other jobs, or %d newer jobs have ended (--keep-jobs)",
+	return rpc.Errorf(api.NotFound, "job %s and its result are not kept any more: it expired (--keep-for), it was removed, or it had no unread result and has made room for other jobs (--keep-jobs is %d)",
 		l.idCodec.format(id), l.c.config.MaxEndedJobs)
 }
 

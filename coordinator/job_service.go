@@ -152,7 +152,9 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 	if err != nil {
 		return err
 	}
-	return l.streamResultAsFile(ctx, id, r, stream.Send)
+	return l.serveJobRead(ctx, id, stream, func(ctx context.Context, reader *jobReader) error {
+		return l.streamResultAsFile(ctx, id, r, reader)
+	})
 }
 
 // ReadDeadLetters streams the records that a job has dead-lettered.
@@ -162,8 +164,8 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 	if err != nil {
 		return err
 	}
-	return l.serveJobStream(ctx, id, l.readerBudget, func(ctx context.Context, _ *jobSubscriber) error {
-		return l.streamDeadLetters(ctx, id, r, maskSecretsForWebReads(ctx, l, id, stream.Send))
+	return l.serveJobRead(ctx, id, stream, func(ctx context.Context, reader *jobReader) error {
+		return reader.takeTurn(ctx, func() error { return l.streamDeadLetters(ctx, id, r, reader) })
 	})
 }
 
@@ -211,11 +213,12 @@ func (l *leader) refusalToError(response *ledger.Response) error {
 	case ledger.ResponseLimitReached:
 		return rpc.Errorf(api.Full, "you have used your share of the %d unfinished jobs allowed (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
 	case ledger.ResponseTooManyPinnedJobs:
-		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
-			"remove some (millrace rm), or submit without --keep (keep_for)", l.c.config.MaxJobs)
+		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may wait for a reader or be kept by --keep (the coordinator's --max-jobs): "+
+			"read their results (ReadResult, millrace result), remove them (RemoveJob, millrace rm), "+
+			"or submit with a short keep_for (--keep) if you don't need the results", l.c.config.MaxJobs)
 	case ledger.ResponseMemoryFull:
-		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
-			"jobs (millrace rm)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)
+		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): "+
+			"remove finished jobs (RemoveJob, millrace rm), or submit with a short keep_for (--keep)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)
 	}
 	return rpc.Errorf(api.Internal, "the coordinator's scheduler returned the unexpected response code %d", response.Code)
 }

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"sync/atomic"
 
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -14,16 +15,22 @@ type jobSubscriber struct {
 	jobChanged      chan struct{} // is signalled when the job has changed
 	jobEnded        chan struct{} // is signalled when the job has ended
 	delaysJobExpiry bool          // the stream is a read that delays the job's expiry
+	// outcomeSentAtVersion is the job's FactCountAtLastReset if the stream has sent the end of the job's result, or the
+	// job's failure. Otherwise it is nil.
+	outcomeSentAtVersion atomic.Pointer[uint64]
+}
+
+func newJobSubscriber(delaysJobExpiry bool) *jobSubscriber {
+	return &jobSubscriber{jobChanged: make(chan struct{}, 1), jobEnded: make(chan struct{}, 1), delaysJobExpiry: delaysJobExpiry}
 }
 
 // serveJobStream serves a client's stream about a job. It runs the parts of the handler in separate goroutines, as
 // runHandlersUntilOneReturns does. The subscriber is registered before the event loop serves any call from these parts,
 // so they can't miss a change.
 //
-// The stream counts against the caller's share of the given budget. If that is l.readerBudget, the stream also delays
-// the job's expiry, unless it is a stale read.
+// The stream counts against the caller's share of the given budget.
 func (l *leader) serveJobStream(
-	streamCtx context.Context, id model.JobID, budget *admission.Budget, parts ...func(context.Context, *jobSubscriber) error,
+	streamCtx context.Context, id model.JobID, budget *admission.Budget, sub *jobSubscriber, parts ...func(context.Context) error,
 ) error {
 	caller := admission.CallerName(streamCtx)
 	if !budget.TryAcquire(caller, 1) {
@@ -31,23 +38,13 @@ func (l *leader) serveJobStream(
 	}
 	defer budget.Release(caller, 1)
 
-	sub := &jobSubscriber{
-		jobChanged:      make(chan struct{}, 1),
-		jobEnded:        make(chan struct{}, 1),
-		delaysJobExpiry: budget == l.readerBudget && !allowsStaleReads(streamCtx),
-	}
 	// Unsubscribe in the background, so that the client gets its error even if the inbox is full.
 	defer l.c.goroutines.tryGo(func() { l.enqueueUncancellable(func() { l.removeSubscriber(id, sub) }) })
 	healthyCtx := l.healthyPeriod.Load().ctx
 	if _, err := runOnEventLoop(streamCtx, l, func() (any, error) { return nil, l.addSubscriber(id, sub) }); err != nil {
 		return err
 	}
-
-	boundParts := make([]func(context.Context) error, len(parts))
-	for i, part := range parts {
-		boundParts[i] = func(ctx context.Context) error { return part(ctx, sub) }
-	}
-	return l.runHandlersUntilOneReturns(streamCtx, healthyCtx, boundParts...)
+	return l.runHandlersUntilOneReturns(streamCtx, healthyCtx, parts...)
 }
 
 func (l *leader) addSubscriber(id model.JobID, s *jobSubscriber) error {
@@ -68,15 +65,18 @@ func (l *leader) removeSubscriber(id model.JobID, s *jobSubscriber) {
 		return
 	}
 	if _, added := j.subscribers[s]; added && s.delaysJobExpiry {
-		l.applyEvent(ledger.ReaderClosed{Job: id})
+		// The job may have been retried since its outcome was sent, and then has a new outcome.
+		job, version := l.ledger.State().Job(id), s.outcomeSentAtVersion.Load()
+		hasReadOutcome := job != nil && version != nil && *version == job.FactCountAtLastReset
+		l.applyEvent(ledger.ReaderClosed{Job: id, HasReadOutcome: hasReadOutcome})
 	}
 	delete(j.subscribers, s)
 }
 
-// awaitJobChange waits until the job changes.
-func (s *jobSubscriber) awaitJobChange(ctx context.Context) error {
+// awaitSignal waits for a signal on one of a subscriber's channels.
+func awaitSignal(ctx context.Context, signal <-chan struct{}) error {
 	select {
-	case <-s.jobChanged:
+	case <-signal:
 		return nil
 	case <-ctx.Done():
 		return context.Cause(ctx)

@@ -36,13 +36,14 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 	u := &uploadReceiver{
 		l:           l,
 		job:         id,
+		subscriber:  newJobSubscriber(false),
 		fileIndex:   first.GetUpload(),
 		programName: first.GetProgram(),
 		stream:      stream,
 		unreadData:  first.GetData(),
 	}
 	err = l.proveLeadershipOnlyOnError(stream.Context(), func(ctx context.Context) error {
-		return l.serveJobStream(ctx, id, l.uploaderBudget, u.storeFile, u.failWhenJobEnds)
+		return l.serveJobStream(ctx, id, l.uploaderBudget, u.subscriber, u.storeFile, u.failWhenJobEnds)
 	})
 	if err != nil {
 		return err
@@ -55,6 +56,7 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 type uploadReceiver struct {
 	l                  *leader
 	job                model.JobID
+	subscriber         *jobSubscriber
 	fileIndex          uint32 // the file's index in the job's uploads
 	programName        string // if not empty, the file's index is looked up by this program name
 	file               *pb.Upload
@@ -65,7 +67,7 @@ type uploadReceiver struct {
 }
 
 // storeFile looks up the file's declaration, and copies the client's data into the store unless it is already there.
-func (u *uploadReceiver) storeFile(ctx context.Context, _ *jobSubscriber) error {
+func (u *uploadReceiver) storeFile(ctx context.Context) error {
 	u.reportProgress()
 	files, err := u.l.loadExpectedUploads(ctx, u.job)
 	if err != nil {
@@ -155,9 +157,9 @@ func (u *uploadReceiver) verifyStoredObject(ctx context.Context, name string) er
 }
 
 // failWhenJobEnds blocks until the job ends, and then returns an error.
-func (u *uploadReceiver) failWhenJobEnds(ctx context.Context, sub *jobSubscriber) error {
+func (u *uploadReceiver) failWhenJobEnds(ctx context.Context) error {
 	select {
-	case <-sub.jobEnded:
+	case <-u.subscriber.jobEnded:
 		return rpc.Errorf(api.Conflict, "job %s has ended, and takes no more files", u.l.idCodec.format(u.job))
 	case <-ctx.Done():
 		return context.Cause(ctx)

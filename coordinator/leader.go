@@ -95,7 +95,7 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 		gossipMembers:   loop.gossipMembers,
 		jobs:            make(map[model.JobID]*jobEntry),
 
-		watcherBudget:  admission.NewBudget(int64(config.MaxJobWatchers), "too many calls watch jobs"),
+		watcherBudget:  admission.NewBudget(int64(config.MaxJobWatchers), "too many calls watch or wait for jobs"),
 		readerBudget:   admission.NewBudget(int64(config.MaxResultReaders), "too many calls read results"),
 		uploaderBudget: admission.NewBudget(int64(config.MaxResultReaders), "too many calls upload files"),
 	}

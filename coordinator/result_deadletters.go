@@ -37,11 +37,11 @@ type deadLetterStream struct {
 	nextPosition          model.Position       // the end of the outputs found so far
 	endPosition           model.Position       // the end of the read
 	retriedPositions      batching.PositionSet // letters that were retried
-	send                  func(*pb.ReadDeadLettersResponse) error
+	send                  func(proto.Message) error
 
 	pendingResponse *pb.ReadDeadLettersResponse
 	pendingBytes    int // the size of the dead letters in pendingResponse
-	buffer          frameBuffer
+	buffer          *frameBuffer
 }
 
 // deadLetterOutput is an output that contains dead letters.
@@ -50,12 +50,7 @@ type deadLetterOutput struct {
 	firstPosition model.Position // the position of its first dead letter
 }
 
-func (l *leader) streamDeadLetters(
-	ctx context.Context,
-	id model.JobID,
-	request *pb.ReadDeadLettersRequest,
-	send func(*pb.ReadDeadLettersResponse) error,
-) error {
+func (l *leader) streamDeadLetters(ctx context.Context, id model.JobID, request *pb.ReadDeadLettersRequest, reader *jobReader) error {
 	from := model.Position(max(request.GetFrom(), 0))
 	r := &deadLetterStream{
 		l:                     l,
@@ -63,11 +58,10 @@ func (l *leader) streamDeadLetters(
 		deadLetterListVersion: request.Version,
 		startPosition:         from,
 		nextPosition:          from,
-		send:                  send,
+		send:                  l.maskSecretsForWebReads(ctx, id, reader.send),
 		pendingResponse:       &pb.ReadDeadLettersResponse{},
-		buffer:                l.c.newFrameBuffer(ctx),
+		buffer:                &reader.buffer,
 	}
-	defer r.buffer.release()
 
 	parts, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) ([]deadLetterOutput, error) {
 		r.endPosition = job.DeadLetters.PositionCount
@@ -140,7 +134,7 @@ func (r *deadLetterStream) takeNextOutputs() (parts []deadLetterOutput, err erro
 // already has.
 func (r *deadLetterStream) sendOutput(ctx context.Context, p deadLetterOutput) error {
 	next := p.firstPosition
-	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
+	return r.l.c.forEachFrame(ctx, p.Output, r.buffer, func(frame []byte) error {
 		if frame == nil {
 			return nil
 		}

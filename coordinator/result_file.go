@@ -33,10 +33,8 @@ import (
 const maxChunkBytes = 1 << 20
 
 // streamResultAsFile sends a job's result as the chunks of one file.
-func (l *leader) streamResultAsFile(
-	ctx context.Context, id model.JobID, r *pb.ReadResultRequest, send func(*pb.ReadResultResponse) error,
-) error {
-	file := &resultFileWriter{chunks: resultChunkWriter{send: send}, acceptsRowGroups: r.GetAcceptsPieces()}
+func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.ReadResultRequest, reader *jobReader) error {
+	file := &resultFileWriter{chunks: resultChunkWriter{send: reader.send}, acceptsRowGroups: r.GetAcceptsPieces()}
 	token := &file.chunks.resumeToken
 	if encoded := r.GetResumeToken(); len(encoded) > 0 {
 		isToken := proto.Unmarshal(encoded, token) == nil && token.Version != nil
@@ -49,11 +47,7 @@ func (l *leader) streamResultAsFile(
 		file.chunks.bytesToSkipOnResume = token.ByteOffset
 	}
 	token.Job = uint64(id)
-
-	if err := l.streamResult(ctx, id, token, file, r.GetAllowPartial()); err != nil {
-		return err
-	}
-	return file.close()
+	return l.streamResult(ctx, id, r, token, reader, file)
 }
 
 // resultFileWriter joins the outputs of a result into one file. The bytes written for an output depend only on the
@@ -140,9 +134,12 @@ func (f *resultFileWriter) writeArrowFrame(frame []byte) error {
 	return f.chunks.writeAll(head, body)
 }
 
-// close sends the end of the file, which follows the last output.
-func (f *resultFileWriter) close() (err error) {
+// endSegment frees the buffer, which is empty after each output. After the last segment, it sends the end of the file.
+func (f *resultFileWriter) endSegment(isLast bool) (err error) {
+	f.chunks.unsentData = nil
 	switch {
+	case !isLast:
+		return nil
 	case f.chunks.resumeToken.OutputsRead == 0:
 		err = f.chunks.writeAll(f.pendingCSVHeader, f.emptyResultFile)
 	case f.hasArrowFrames:
@@ -157,7 +154,7 @@ func (f *resultFileWriter) close() (err error) {
 // resultChunkWriter cuts a file into messages. Each message carries a token with which the client can resume the read
 // after that message.
 type resultChunkWriter struct {
-	send func(*pb.ReadResultResponse) error
+	send func(proto.Message) error
 	// resumeToken is the position in the file that follows the buffered, unsent bytes.
 	resumeToken         workpb.ResumeToken
 	bytesToSkipOnResume int64 // bytes that a resumed reader already has

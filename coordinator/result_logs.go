@@ -39,8 +39,8 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 		return err
 	}
 
-	return l.serveJobStream(ctx, id, l.readerBudget, func(ctx context.Context, sub *jobSubscriber) error {
-		err := l.streamJobLogs(ctx, id, sub, r.GetFollow(), maskSecretsForWebReads(ctx, l, id, stream.Send))
+	return l.serveJobRead(ctx, id, stream, func(ctx context.Context, reader *jobReader) error {
+		err := l.streamJobLogs(ctx, id, reader, r.GetFollow())
 		// Check that the job still exists. If it was removed, pages may have been skipped without an error.
 		return l.explainReadError(ctx, err, func() error {
 			_, err := l.lookUpJobEntry(id)
@@ -52,23 +52,23 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 // streamJobLogs sends the log pages that workers have stored. It remembers the name of every page that it has sent.
 // Remembering only the last name would not work, because workers' clocks differ and a new page may sort before an
 // old page.
-func (l *leader) streamJobLogs(
-	ctx context.Context, id model.JobID, sub *jobSubscriber, follow bool, send func(*pb.ReadLogsResponse) error,
-) error {
+func (l *leader) streamJobLogs(ctx context.Context, id model.JobID, reader *jobReader, follow bool) error {
 	hasEnded, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (bool, error) { return job.Phase.HasEnded(), nil })
 	if err != nil {
 		return err
 	}
 
 	sentPages := make(map[string]bool)
+	send := l.maskSecretsForWebReads(ctx, id, reader.send)
+	sendNewPages := func() error { return l.sendNewLogPages(ctx, id, sentPages, send) }
 	if follow {
 		for !hasEnded {
-			if err := l.sendNewLogPages(ctx, id, sentPages, send); err != nil {
+			if err := reader.takeTurn(ctx, sendNewPages); err != nil {
 				return err
 			}
 			select {
 			case <-time.After(logPagePollInterval):
-			case <-sub.jobEnded:
+			case <-reader.jobEnded:
 				hasEnded = true
 			case <-ctx.Done():
 				return context.Cause(ctx)
@@ -78,13 +78,11 @@ func (l *leader) streamJobLogs(
 			return err
 		}
 	}
-	return l.sendNewLogPages(ctx, id, sentPages, send)
+	return reader.takeTurn(ctx, sendNewPages)
 }
 
 // sendNewLogPages sends the pages that are not in sentPages, and adds their names to it.
-func (l *leader) sendNewLogPages(
-	ctx context.Context, id model.JobID, sentPages map[string]bool, send func(*pb.ReadLogsResponse) error,
-) error {
+func (l *leader) sendNewLogPages(ctx context.Context, id model.JobID, sentPages map[string]bool, send func(proto.Message) error) error {
 	for object, err := range l.c.config.Store.List(ctx, jobdata.ProgramLogPrefix(uint64(id)), "") {
 		if err != nil {
 			return storeReadError(err)

@@ -69,7 +69,7 @@ func (r *resultStream) isDelivered(mark deliveryMark) bool {
 // the result at that time.
 func (r *resultStream) scheduleReleaseOfLastParts() {
 	l := r.l
-	consumed := ledger.ResultConsumed{Job: r.jobID, To: r.nextPosition}
+	consumed := ledger.ResultConsumed{Job: r.jobID, To: r.cursor.Position}
 	time.AfterFunc(resumeGracePeriod, func() {
 		l.enqueueUncancellable(func() {
 			if job := l.ledger.State().Job(consumed.Job); job != nil && !job.HasReadingClients {

@@ -24,7 +24,8 @@ import (
 // This file sends a job's result to a client. The result consists of the outputs of the job's last stage. There are
 // three kinds of result:
 //
-//   - A kept result is read when the job is done, in source order, and can be read again.
+//   - A kept result is read in source order, and can be read again. It is sent when the job is done, or, if the client
+//     follows the job, while the job runs.
 //   - A read-once result is streamed while the job runs, and is deleted as it is read (see result_release.go).
 //   - An unordered result is a read-once result whose parts are sent as soon as they are done (see
 //     result_unordered.go).
@@ -34,8 +35,8 @@ import (
 // alternates between two steps, so that the event loop never waits for the store or for a client:
 //
 //  1. takeNextSegment runs on the event loop, and lists the parts that are ready.
-//  2. sendSegment runs in the stream's goroutine. It reads the frames of these parts, and passes them to a
-//     resultWriter.
+//  2. sendSegment runs in the stream's goroutine. During the call's turn (see job_reader.go), it reads the frames of
+//     these parts, and passes them to a resultWriter.
 //
 // If no part is ready, run waits until the job changes. A client whose connection breaks can continue with a resume
 // token, which counts the outputs that it has received.
@@ -47,6 +48,8 @@ const maxPartsPerGroup = 1_000
 type resultWriter interface {
 	writeHeader(*resultInfo) error
 	writeFrame(frame []byte) error
+	// endSegment is called after each segment, at the end of an output. The read may then wait for a long time.
+	endSegment(isLast bool) error
 }
 
 type resultInfo struct {
@@ -61,48 +64,40 @@ type resultInfo struct {
 type resultStream struct {
 	l      *leader
 	jobID  model.JobID
+	reader *jobReader
 	writer resultWriter
 
 	allowsPartialResult bool // the client accepts an incomplete result
+	followsJob          bool // the client accepts parts of a kept result before the job is done
 	isStaleRead         bool // such a read doesn't consume a read-once result
 	// jobVersionAtStart is the job's FactCountAtLastReset at the time when the client got its first header. It is nil
 	// until then.
 	jobVersionAtStart *uint64
-	// isStartPositionSet is true once nextPosition and outputsToSkipOnResume refer to the result as it is now stored.
-	// Only the event loop uses it.
-	isStartPositionSet    bool
-	nextPosition          model.Position // the end of the parts found so far
-	outputsToSkipOnResume int64          // the number of outputs that the client already has
-	isHeaderSent          bool
-	sentBytes             int64 // the total bytes of the frames sent
-	sentParts             int64 // the number of parts sent, if the read consumes the result
-	unreleasedMarks       []deliveryMark
-	buffer                frameBuffer
+	cursor            *state.ResultCursor // nil until the first segment, which has the header
+	sentBytes         int64               // the total bytes of the frames sent
+	sentParts         int64               // the number of parts sent, if the read consumes the result
+	unreleasedMarks   []deliveryMark
 
 	resumeToken       *workpb.ResumeToken
 	unorderedProgress *unorderedReadProgress // nil if the parts come in source order
 }
 
-// resultPart is a finished range of a result, together with its output.
-type resultPart struct {
-	*workpb.Output
-	from, to model.Position
-}
-
 // resultSegment is what a resultStream sends next. It is empty if nothing is ready yet.
 type resultSegment struct {
-	// failedJobView is set if the job failed or was cancelled, and so has no result. It returns the job's view.
+	jobVersion uint64 // the job's FactCountAtLastReset
+	// failedJobView is set if the job failed or was cancelled, and nothing is left to send. It returns the job's view.
 	failedJobView          func() *pb.Job
 	header                 *resultInfo // set only in the first segment
 	releasesPartsAfterSend bool        // the parts are released after they were sent
-	parts                  []resultPart
+	parts                  []state.ResultPart
 	isLast                 bool
+	awaitsJobEnd           bool // nothing will be ready before the job ends
 }
 
 // streamResult writes the result of a job to a resultWriter. It skips the outputs that the client already has,
 // according to the resume token. For an unordered result, it also records the sent ranges in the token.
 func (l *leader) streamResult(
-	ctx context.Context, id model.JobID, token *workpb.ResumeToken, writer resultWriter, allowsPartial bool,
+	ctx context.Context, id model.JobID, request *pb.ReadResultRequest, token *workpb.ResumeToken, reader *jobReader, writer resultWriter,
 ) error {
 	if allowsStaleReads(ctx) {
 		secrets, err := l.loadSecretsByID(ctx, id)
@@ -113,23 +108,23 @@ func (l *leader) streamResult(
 	}
 
 	r := &resultStream{
-		l:                     l,
-		jobID:                 id,
-		writer:                writer,
-		allowsPartialResult:   allowsPartial,
-		isStaleRead:           allowsStaleReads(ctx),
-		jobVersionAtStart:     token.Version,
-		outputsToSkipOnResume: token.OutputsRead,
-		buffer:                l.c.newFrameBuffer(ctx),
-		resumeToken:           token,
+		l:                   l,
+		jobID:               id,
+		reader:              reader,
+		writer:              writer,
+		allowsPartialResult: request.GetAllowPartial(),
+		followsJob:          request.GetFollow(),
+		isStaleRead:         allowsStaleReads(ctx),
+		jobVersionAtStart:   token.Version,
+		resumeToken:         token,
 	}
-	return l.serveJobStream(ctx, id, l.readerBudget, r.run)
+	return r.run(ctx)
 }
 
 // run sends segments until the result ends, the job fails or the client disconnects.
-func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
-	defer r.buffer.release()
-
+func (r *resultStream) run(ctx context.Context) error {
+	// A user who may only look at the job must not make its owner lose the result.
+	var mayReleaseResult bool
 	segment, err := runOnEventLoopWithJob(ctx, r.l, r.jobID, func(job *state.Job) (resultSegment, error) {
 		if err := r.l.checkResultReadable(job); err != nil {
 			return resultSegment{}, err
@@ -137,97 +132,97 @@ func (r *resultStream) run(ctx context.Context, sub *jobSubscriber) error {
 		if r.isStaleRead && job.Settings.VariablesForgotten {
 			return resultSegment{}, errMayRevealSecret
 		}
+		mayReleaseResult = r.l.isCallerAllowed(ctx, job, actionModify)
 		return r.takeNextSegment()
 	})
 	if err != nil {
 		return err
 	}
 
-	for {
-		if segment.failedJobView != nil {
-			return failedJobError(segment.failedJobView())
-		}
-		if err := r.sendSegment(ctx, segment); err != nil {
-			return r.l.explainReadError(ctx, err, r.checkResultUnchanged)
+	for segment.failedJobView == nil {
+		if err := r.sendSegmentOrWait(ctx, segment); err != nil {
+			return err
 		}
 		if segment.isLast {
-			return nil
-		}
-
-		if len(segment.parts) == 0 {
-			if err := sub.awaitJobChange(ctx); err != nil {
-				return err
-			}
+			break
 		}
 		segment, err = runOnEventLoopUnthrottled(ctx, r.l, r.takeNextSegment)
 		if err != nil {
 			return err
 		}
 	}
+
+	if mayReleaseResult {
+		r.reader.outcomeSentAtVersion.Store(&segment.jobVersion)
+	}
+	if segment.failedJobView != nil {
+		return failedJobError(segment.failedJobView())
+	}
+	return nil
+}
+
+// sendSegmentOrWait sends a segment. If the segment is empty, it waits until the next one may have something to send.
+func (r *resultStream) sendSegmentOrWait(ctx context.Context, segment resultSegment) error {
+	switch {
+	case segment.awaitsJobEnd:
+		return awaitSignal(ctx, r.reader.jobEnded)
+	case segment.header == nil && len(segment.parts) == 0 && !segment.isLast:
+		return awaitSignal(ctx, r.reader.jobChanged)
+	}
+	if err := r.reader.takeTurn(ctx, func() error { return r.sendSegment(ctx, segment) }); err != nil {
+		return r.l.explainReadError(ctx, err, r.checkResultUnchanged)
+	}
+	return nil
 }
 
 // takeNextSegment returns the parts that are ready to be sent, and advances the read past them. It runs on the event
 // loop.
-func (r *resultStream) takeNextSegment() (resultSegment, error) {
+func (r *resultStream) takeNextSegment() (segment resultSegment, err error) {
 	if err := r.checkResultUnchanged(); err != nil {
 		return resultSegment{}, err
 	}
 	job := r.l.ledger.State().Job(r.jobID)
-	if job.Phase == state.PhaseFailed || job.Phase == state.PhaseCancelled {
-		view, err := r.l.prepareJobViewWithAdvice(r.jobID)
-		return resultSegment{failedJobView: view}, err
-	}
-	isDone := job.Phase == state.PhaseDone
-	// A read-once result may have been sent in part by now, so this error replaces the end of its stream.
-	if isDone && job.IsResultIncomplete() && !r.allowsPartialResult {
+	// The result may have been sent in part by now, and then this error replaces the end of its stream.
+	if job.Phase == state.PhaseDone && job.IsResultIncomplete() && !r.allowsPartialResult {
 		refusal := note.ResultIncomplete.New("job", r.l.idCodec.format(r.jobID), "reason", explainIncompleteResult(job))
 		return resultSegment{}, rpc.ErrorFromNote(api.Conflict, refusal)
 	}
-	if !isResultReadyToSend(job) {
-		return resultSegment{}, nil
-	}
 
-	if err := r.initAndCheckReadPosition(job); err != nil {
-		return resultSegment{}, err
+	if job.CanSendResult(r.followsJob) {
+		segment, err = r.takeReadyParts(job)
+		if err != nil {
+			return resultSegment{}, err
+		}
 	}
-	segment := resultSegment{releasesPartsAfterSend: job.Settings.ReadOnce && !r.isStaleRead}
-	if !r.isHeaderSent {
+	segment.jobVersion = job.FactCountAtLastReset
+	segment.awaitsJobEnd = !job.Phase.HasEnded() && !job.Settings.ReadOnce && !r.followsJob
+	if hasFailed := job.Phase.HasEnded() && job.Phase != state.PhaseDone; hasFailed && len(segment.parts) == 0 {
+		segment.failedJobView, err = r.l.prepareJobViewWithAdvice(r.jobID)
+	}
+	return segment, err
+}
+
+// takeReadyParts is the part of takeNextSegment for a job whose result can be sent.
+func (r *resultStream) takeReadyParts(job *state.Job) (segment resultSegment, err error) {
+	segment.releasesPartsAfterSend = job.Settings.ReadOnce && !r.isStaleRead
+	if r.cursor == nil {
+		r.setStartPosition(job)
 		segment.header = newResultInfo(job)
+	}
+	if r.cursor.OutputsToSkip < 0 || r.cursor.Position < job.ResultReadPosition {
+		return segment, rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.idCodec.format(r.jobID))
 	}
 
 	stage := job.ResultStage()
+	isDone := job.Phase == state.PhaseDone
 	if r.unorderedProgress != nil {
-		var err error
 		segment.parts, err = r.unorderedProgress.unsentParts(stage)
 		segment.isLast = isDone && len(segment.parts) == 0
 		return segment, err
 	}
-
-	// In source order, a part can be sent only if all parts before it are done too.
-	for _, span := range stage.DoneRanges.List[stage.DoneRanges.FirstEndingAfter(r.nextPosition):] {
-		if span.To > stage.DonePrefixEnd || len(segment.parts) == maxPartsPerGroup {
-			break
-		}
-		segment.parts = append(segment.parts, resultPart{Output: span.Value, from: span.From, to: span.To})
-		r.nextPosition = span.To
-	}
-	segment.isLast = isDone && r.nextPosition == stage.PositionCount
+	segment.parts = r.cursor.TakeParts(stage, maxPartsPerGroup)
+	segment.isLast = isDone && r.cursor.Position == stage.PositionCount
 	return segment, nil
-}
-
-// isResultReadyToSend reports whether a client may receive the finished parts of a job's result.
-func isResultReadyToSend(job *state.Job) bool {
-	switch {
-	case job.ResultStage() == nil:
-		return false
-	case job.Phase != state.PhaseDone && !job.Settings.ReadOnce: // a kept result is sent only when the job is done
-		return false
-	case job.MayReplan(): // the last stage may still change
-		return false
-	case job.MayRestartWithWiderTypes() && !job.Settings.CanReread: // the header's column types may still change
-		return false
-	}
-	return !job.MayRestartOnShuffleLoss()
 }
 
 func newResultInfo(job *state.Job) *resultInfo {
@@ -241,32 +236,20 @@ func newResultInfo(job *state.Job) *resultInfo {
 	}
 }
 
-// initAndCheckReadPosition sets the position at which the read starts, and checks that the result still exists from
-// that position on.
-func (r *resultStream) initAndCheckReadPosition(job *state.Job) error {
-	if !r.isStartPositionSet {
-		r.isStartPositionSet = true
-		r.jobVersionAtStart = proto.Uint64(job.FactCountAtLastReset)
-		// The token counts outputs from the result's beginning, but the read starts after those that were released.
-		r.outputsToSkipOnResume -= job.ResultOutputsRead
-		r.nextPosition = job.ResultReadPosition
-		if job.DeliversOutputsUnordered(job.ResultStageIndex()) {
-			r.unorderedProgress = newUnorderedReadProgress(r.resumeToken)
-			r.outputsToSkipOnResume = 0
-			r.nextPosition = r.unorderedProgress.firstUnreceivedPosition(0)
-		}
+// setStartPosition converts the client's resume token to a position in the result as it is now stored.
+func (r *resultStream) setStartPosition(job *state.Job) {
+	r.jobVersionAtStart = proto.Uint64(job.FactCountAtLastReset)
+	if job.DeliversOutputsUnordered(job.ResultStageIndex()) {
+		r.unorderedProgress = newUnorderedReadProgress(r.resumeToken)
+		r.cursor = &state.ResultCursor{Position: r.unorderedProgress.firstUnreceivedPosition(0)}
+		return
 	}
-
-	if r.outputsToSkipOnResume < 0 || r.nextPosition < job.ResultReadPosition {
-		return rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.idCodec.format(r.jobID))
-	}
-	return nil
+	r.cursor = new(job.NewResultCursor(r.resumeToken.OutputsRead))
 }
 
 // sendSegment writes a segment, and reports the progress to the ledger.
 func (r *resultStream) sendSegment(ctx context.Context, segment resultSegment) error {
 	if segment.header != nil {
-		r.isHeaderSent = true
 		if err := r.writer.writeHeader(segment.header); err != nil {
 			return err
 		}
@@ -282,44 +265,43 @@ func (r *resultStream) sendSegment(ctx context.Context, segment resultSegment) e
 		}
 	}
 	if segment.releasesPartsAfterSend && len(segment.parts) > 0 {
-		r.reportProgress(ledger.ResultSent{Job: r.jobID, To: r.nextPosition})
+		r.reportProgress(ledger.ResultSent{Job: r.jobID, To: r.cursor.Position})
 	}
 
 	if !segment.isLast {
-		return nil
+		return r.writer.endSegment(false)
 	}
-	if r.outputsToSkipOnResume > 0 {
-		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.outputsToSkipOnResume)
+	if r.cursor.OutputsToSkip > 0 {
+		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.cursor.OutputsToSkip)
 	}
 	if segment.releasesPartsAfterSend {
 		r.scheduleReleaseOfLastParts()
 	}
-	return nil
+	return r.writer.endSegment(true)
 }
 
 // sendPart writes a part, and returns the position up to which all parts are written.
-func (r *resultStream) sendPart(ctx context.Context, p resultPart) (model.Position, error) {
+func (r *resultStream) sendPart(ctx context.Context, p state.ResultPart) (model.Position, error) {
 	if r.unorderedProgress == nil {
-		return p.to, r.sendPartOutputs(ctx, p, func() {})
+		return p.To, r.sendPartOutputs(ctx, p, func() {})
 	}
 	err := r.sendUnorderedPart(ctx, p)
-	r.nextPosition = r.unorderedProgress.firstUnreceivedPosition(0)
-	return r.nextPosition, err
+	r.cursor.Position = r.unorderedProgress.firstUnreceivedPosition(0)
+	return r.cursor.Position, err
 }
 
 // sendPartOutputs writes those outputs of a part that the client doesn't have yet. For each output, it calls
 // beforeOutputEnd just before it writes the end of the output.
-func (r *resultStream) sendPartOutputs(ctx context.Context, p resultPart, beforeOutputEnd func()) error {
-	if r.outputsToSkipOnResume >= p.GetBatchCount() {
-		r.outputsToSkipOnResume -= p.GetBatchCount()
+func (r *resultStream) sendPartOutputs(ctx context.Context, p state.ResultPart, beforeOutputEnd func()) error {
+	if p.OutputsToSkip >= p.GetBatchCount() {
 		return nil
 	}
 
-	return r.l.c.forEachFrame(ctx, p.Output, &r.buffer, func(frame []byte) error {
+	return r.l.c.forEachFrame(ctx, p.Output, &r.reader.buffer, func(frame []byte) error {
 		isOutputEnd := frame == nil
-		if r.outputsToSkipOnResume > 0 {
+		if p.OutputsToSkip > 0 {
 			if isOutputEnd {
-				r.outputsToSkipOnResume--
+				p.OutputsToSkip--
 			}
 			return nil
 		}
@@ -360,7 +342,7 @@ func (r *resultStream) checkResultUnchanged() error {
 	case job.Settings.ReadOnce:
 		return rpc.JobRestartedError(r.l.idCodec.format(r.jobID))
 	}
-	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.idCodec.format(r.jobID))
+	return rpc.Errorf(api.Conflict, "a retry changed the result of job %s while you were reading it; read it again", r.l.idCodec.format(r.jobID))
 }
 
 // explainIncompleteResult says what the result of an incomplete job lacks.

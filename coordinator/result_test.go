@@ -33,10 +33,10 @@ type readOutcome struct {
 }
 
 // readResultAsync reads a result in the background.
-func (w *testCoordinator) readResultAsync(id string) <-chan readOutcome {
+func (w *testCoordinator) readResultAsync(id string, options ...api.ResultOption) <-chan readOutcome {
 	read := make(chan readOutcome, 1)
 	go func() {
-		r, err := w.client.Result(w.ctx, id)
+		r, err := w.client.Result(w.ctx, id, options...)
 		if err != nil {
 			read <- readOutcome{"", err}
 			return
@@ -346,7 +346,7 @@ func TestReadResult_DamagedOutputIsError(t *testing.T) {
 }
 
 func TestReadResult_FailsOnFileSinkLimitOrShutdown(t *testing.T) {
-	withCoordinator(t, Config{MaxResultReaders: 1}, func(w *testCoordinator) {
+	withCoordinator(t, Config{MaxJobWatchers: 1}, func(w *testCoordinator) {
 		files := w.submitReadOnce("", func(s *pb.JobSpec) { s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}} })
 		_, err := w.client.Result(w.ctx, files.GetId())
 		if e := w.wantError("the result of a file sink", err, api.Conflict); !strings.Contains(e.Message, "/out") {

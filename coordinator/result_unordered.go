@@ -49,7 +49,7 @@ func (u *unorderedReadProgress) firstUnreceivedPosition(at model.Position) model
 }
 
 // unsentParts returns finished parts that the reader doesn't have yet. A partly sent part comes first.
-func (u *unorderedReadProgress) unsentParts(stage *state.Stage) (parts []resultPart, _ error) {
+func (u *unorderedReadProgress) unsentParts(stage *state.Stage) (parts []state.ResultPart, _ error) {
 	done := &stage.DoneRanges
 	at := u.firstUnreceivedPosition(0)
 	maxParts := maxPartsPerGroup
@@ -74,14 +74,14 @@ func (u *unorderedReadProgress) unsentParts(stage *state.Stage) (parts []resultP
 		if span.Value != nil && u.receivedRanges.Overlaps(span.From, span.To) {
 			return nil, rpc.Errorf(api.Conflict, "an unordered result can't be resumed from this place: read it again from its beginning")
 		}
-		parts = append(parts, resultPart{Output: span.Value, from: span.From, to: span.To})
+		parts = append(parts, state.ResultPart{Output: span.Value, From: span.From, To: span.To})
 	}
 	return parts, nil
 }
 
 // markReceived records that the client has received a part, and updates the resume token.
-func (u *unorderedReadProgress) markReceived(p resultPart) {
-	u.receivedRanges.Add(p.from, p.to)
+func (u *unorderedReadProgress) markReceived(p state.ResultPart) {
+	u.receivedRanges.Add(p.From, p.To)
 	u.resumeToken.ReadBounds = u.resumeToken.ReadBounds[:0]
 	u.resumeToken.PartialRangeOutputs = 0
 	for _, received := range u.receivedRanges.List {
@@ -91,15 +91,15 @@ func (u *unorderedReadProgress) markReceived(p resultPart) {
 
 // sendUnorderedPart is like sendPartOutputs, but for an unordered result. The resume token is sent at the end of each
 // output, so sendUnorderedPart updates the token just before that.
-func (r *resultStream) sendUnorderedPart(ctx context.Context, p resultPart) error {
+func (r *resultStream) sendUnorderedPart(ctx context.Context, p state.ResultPart) error {
 	progress := r.unorderedProgress
 	if progress.resumeToken.PartialRangeOutputs >= p.GetBatchCount() {
 		progress.markReceived(p)
 		return nil
 	}
 
-	progress.resumeToken.PartialRangeFrom = int64(p.from)
-	r.outputsToSkipOnResume = progress.resumeToken.PartialRangeOutputs
+	progress.resumeToken.PartialRangeFrom = int64(p.From)
+	p.OutputsToSkip = progress.resumeToken.PartialRangeOutputs
 	return r.sendPartOutputs(ctx, p, func() {
 		progress.resumeToken.PartialRangeOutputs++
 		if progress.resumeToken.PartialRangeOutputs == p.BatchCount {

@@ -340,7 +340,7 @@ func FuzzHostileWorker(f *testing.F) {
 			if _, err := (&replayBatchFinder{l: h.leader, job: v.Job}).findBatch(nil); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("replaying the failed batch: %v", err)
 			}
-			r := &resultStream{l: h.leader, jobID: v.ID}
+			r := &resultStream{l: h.leader, jobID: v.ID, followsJob: true, resumeToken: &workpb.ResumeToken{}}
 			if _, err := r.takeNextSegment(); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("reading the result: %v", err)
 			}

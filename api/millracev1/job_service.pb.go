@@ -2443,8 +2443,8 @@ type ReadResultRequest struct {
 	AllowPartial bool `protobuf:"varint,5,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
 	// Set this to receive a kept result while the job is still producing it, instead of after the job is
 	// done. If the job then fails or turns out to be incomplete, the call fails after it has sent some
-	// rows. A result whose columns may still change, such as that of a query over CSV or JSON whose types
-	// were inferred, is sent only once they are settled.
+	// rows. The result of a query, or of a Python function without `columns`, still arrives only once its
+	// column types are certain, which is usually at the end.
 	Follow        bool `protobuf:"varint,6,opt,name=follow,proto3" json:"follow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -98,8 +98,12 @@ type JobServiceClient interface {
 	// with FAILED_PRECONDITION if a program wrote different Arrow columns for different batches, or if
 	// the result is incomplete (see ReadResultRequest.allow_partial).
 	//
-	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
-	// done. Any other result can be read once, while the job produces it.
+	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times. The call waits until
+	// the job is done, unless ReadResultRequest.follow is set. Any other result can be read once, while the
+	// job produces it.
+	//
+	// Until a call has reached the end of the result, or has returned the job's failure, the job stays for
+	// its whole `keep_for`. If a user has too many such jobs, SubmitJob fails with RESOURCE_EXHAUSTED.
 	//
 	// A job doesn't expire while a call reads its result, dead letters or logs. It is also kept for 15
 	// minutes after the call, so that the reader can resume. Readers delay the expiry by at most 24
@@ -431,8 +435,12 @@ type JobServiceServer interface {
 	// with FAILED_PRECONDITION if a program wrote different Arrow columns for different batches, or if
 	// the result is incomplete (see ReadResultRequest.allow_partial).
 	//
-	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
-	// done. Any other result can be read once, while the job produces it.
+	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times. The call waits until
+	// the job is done, unless ReadResultRequest.follow is set. Any other result can be read once, while the
+	// job produces it.
+	//
+	// Until a call has reached the end of the result, or has returned the job's failure, the job stays for
+	// its whole `keep_for`. If a user has too many such jobs, SubmitJob fails with RESOURCE_EXHAUSTED.
 	//
 	// A job doesn't expire while a call reads its result, dead letters or logs. It is also kept for 15
 	// minutes after the call, so that the reader can resume. Readers delay the expiry by at most 24

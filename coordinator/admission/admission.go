@@ -34,8 +34,8 @@ const (
 	// openCallBytes is the memory charged for each open call. It equals the stream's flow-control window, because the
 	// client may fill that window.
 	openCallBytes = 256 << 10
-	// watchCallBytes is charged for a WatchJob call once the client has closed its side of the stream. It covers the
-	// headers, the request and two goroutines.
+	// watchCallBytes is charged for a call that waits for a job, once the client has closed its side of the stream. It
+	// covers the headers, the request and two goroutines.
 	watchCallBytes = 48 << 10
 	// guaranteedMessageBytes is the memory for large responses that each caller is guaranteed, even if the budget is
 	// used up.
@@ -106,7 +106,7 @@ func (g *Gate) admitCall(ctx context.Context, method string) (context.Context, e
 		if !g.openCallMemory.TryAcquire(c.caller, openCallBytes) {
 			return ctx, g.openCallMemory.ExhaustedError()
 		}
-		// The charge is released in two parts, because a WatchJob call returns the larger part early.
+		// The charge is released in two parts, because a call that waits for a job returns the larger part early.
 		c.releaseReceiveWindow = sync.OnceFunc(func() { g.openCallMemory.Release(c.caller, openCallBytes-watchCallBytes) })
 		context.AfterFunc(ctx, func() {
 			c.releaseReceiveWindow()

@@ -2,7 +2,9 @@ package admission
 
 import (
 	"context"
+	"math"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -13,6 +15,8 @@ import (
 const (
 	// acquireTimeout is how long Acquire waits for capacity in a budget.
 	acquireTimeout = 10 * time.Second
+	// turnTimeout is how long AwaitTurn waits while none of the caller's other calls makes room.
+	turnTimeout = time.Minute
 	// maxWaitersPerCaller is how many requests of one caller may wait at a time.
 	maxWaitersPerCaller = 1_000
 )
@@ -35,6 +39,8 @@ type budgetWaiter struct {
 	caller  string
 	amount  int64
 	granted chan struct{} // closed when the amount is granted
+	// hasQueueAdvanced is set whenever another call of the same caller releases its amount.
+	hasQueueAdvanced atomic.Bool
 }
 
 // NewBudget returns a budget of the given capacity. exhaustedMessage is the start of the error message that
@@ -58,7 +64,7 @@ func (b *Budget) Acquire(ctx context.Context, caller string, amount int64) error
 
 // acquireWithTimeout is like Acquire, but with the given time limit.
 func (b *Budget) acquireWithTimeout(ctx context.Context, caller string, amount int64, timeout time.Duration) error {
-	w, acquired, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount))
+	w, acquired, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount), maxWaitersPerCaller)
 	if acquired || err != nil {
 		return err
 	}
@@ -78,6 +84,34 @@ func (b *Budget) acquireWithTimeout(ctx context.Context, caller string, amount i
 	return err
 }
 
+// AwaitTurn is like Acquire, for calls whose number is limited elsewhere. It waits for as long as the caller's other
+// calls keep releasing their amounts. It gives up only if they have stalled, because a client that doesn't read from
+// them while it waits for this call would otherwise wait forever.
+func (b *Budget) AwaitTurn(ctx context.Context, caller string, amount int64) error {
+	w, acquired, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount), math.MaxInt)
+	if acquired {
+		return nil
+	}
+
+	for err == nil {
+		select {
+		case <-w.granted:
+			return nil
+		case <-time.After(turnTimeout):
+			if hasAdvanced := w.hasQueueAdvanced.Swap(false); !hasAdvanced {
+				err = b.ExhaustedError()
+			}
+		case <-ctx.Done():
+			err = context.Cause(ctx)
+		}
+	}
+
+	if wasWaiting := b.removeWaiter(w); !wasWaiting {
+		return nil // the amount was granted just as the wait ended
+	}
+	return err
+}
+
 // Release returns an amount to the budget, and grants every waiting request that now fits, oldest first.
 func (b *Budget) Release(caller string, amount int64) {
 	b.mu.Lock()
@@ -88,9 +122,12 @@ func (b *Budget) Release(caller string, amount int64) {
 	for _, w := range b.waiters {
 		if acquired := b.tryAcquireLocked(w.caller, w.amount); acquired {
 			close(w.granted)
-		} else {
-			stillWaiting = append(stillWaiting, w)
+			continue
 		}
+		if w.caller == caller {
+			w.hasQueueAdvanced.Store(true)
+		}
+		stillWaiting = append(stillWaiting, w)
 	}
 	clear(b.waiters[len(stillWaiting):])
 	b.waiters = stillWaiting
@@ -134,8 +171,8 @@ func (b *Budget) tryAcquireLocked(caller string, amount int64) bool {
 }
 
 // acquireOrEnqueue takes an amount of the budget if it is available. Otherwise it queues and returns a waiter, or fails
-// if the caller has too many waiters.
-func (b *Budget) acquireOrEnqueue(caller string, amount int64) (w *budgetWaiter, acquired bool, err error) {
+// if the caller already has maxWaiters.
+func (b *Budget) acquireOrEnqueue(caller string, amount int64, maxWaiters int) (w *budgetWaiter, acquired bool, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.tryAcquireLocked(caller, amount) {
@@ -148,7 +185,7 @@ func (b *Budget) acquireOrEnqueue(caller string, amount int64) (w *budgetWaiter,
 			callerWaiters++
 		}
 	}
-	if callerWaiters >= maxWaitersPerCaller {
+	if callerWaiters >= maxWaiters {
 		return nil, false, b.ExhaustedError()
 	}
 

@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/millrace/millrace/api"
 )
@@ -84,14 +86,33 @@ func TestBudget_LimitsWaitersPerCaller(t *testing.T) {
 	b := NewBudget(1, "")
 	b.TryAcquire("mallory", 1)
 	for range maxWaitersPerCaller {
-		if a, _, err := b.acquireOrEnqueue("mallory", 1); a == nil {
+		if a, _, err := b.acquireOrEnqueue("mallory", 1, maxWaitersPerCaller); a == nil {
 			t.Fatalf("no place in the queue: %v", err)
 		}
 	}
-	if _, _, err := b.acquireOrEnqueue("mallory", 1); err == nil {
+	if _, _, err := b.acquireOrEnqueue("mallory", 1, maxWaitersPerCaller); err == nil {
 		t.Error("the queue has no limit")
 	}
-	if a, _, err := b.acquireOrEnqueue("anna", 1); a == nil {
+	if a, _, err := b.acquireOrEnqueue("anna", 1, maxWaitersPerCaller); a == nil {
 		t.Errorf("another caller has no place in the queue: %v", err)
 	}
+}
+
+// Many more calls than Acquire would queue get their turn, although the last one waits for much longer than turnTimeout.
+func TestBudget_AwaitTurnLastsWhileQueueAdvances(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := NewBudget(1, "full")
+		var calls sync.WaitGroup
+		for range maxWaitersPerCaller + 10 {
+			calls.Go(func() {
+				if err := b.AwaitTurn(t.Context(), "ann", 1); err != nil {
+					t.Error(err)
+					return
+				}
+				time.Sleep(time.Second)
+				b.Release("ann", 1)
+			})
+		}
+		calls.Wait()
+	})
 }

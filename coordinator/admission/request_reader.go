@@ -37,8 +37,8 @@ const (
 	// maxSmallMessageBytes is the size up to which a request or a response needs no extra memory from a budget. The
 	// fixed charge for each open call covers it.
 	maxSmallMessageBytes = 64 << 10
-	// maxWatchRequestBytes is a size limit for WatchJob requests. Only a call with a request up to this size gets the
-	// lower charge watchCallBytes.
+	// maxWatchRequestBytes is a size limit for the requests of calls that wait for a job. Only a call with a request up
+	// to this size gets the lower charge watchCallBytes.
 	maxWatchRequestBytes = 1 << 10
 )
 
@@ -223,8 +223,11 @@ func (s *gatedServerStream) RecvMsg(m any) error {
 	if err := s.requestReader.readRequest(s.ServerStream.RecvMsg, m); err != nil {
 		return err
 	}
-	if r, ok := m.(*pb.WatchJobRequest); ok && proto.Size(r) <= maxWatchRequestBytes {
-		return s.releaseReceiveWindowAtEOF()
+	switch m.(type) {
+	case *pb.WatchJobRequest, *pb.ReadResultRequest, *pb.ReadLogsRequest:
+		if proto.Size(m.(proto.Message)) <= maxWatchRequestBytes {
+			return s.releaseReceiveWindowAtEOF()
+		}
 	}
 	return nil
 }

@@ -67,7 +67,11 @@ type (
 	// ReaderOpened reports that a client began to read a job's result, dead letters or logs.
 	ReaderOpened struct{ Job model.JobID }
 	// ReaderClosed reports that a client's read of a job's result, dead letters or logs has ended or broken off.
-	ReaderClosed struct{ Job model.JobID }
+	ReaderClosed struct {
+		Job model.JobID
+		// HasReadOutcome means that the client was sent the job's current result up to its end, or the job's failure.
+		HasReadOutcome bool
+	}
 	// ResultSent reports that a read-once result was sent to its client up to a position.
 	ResultSent struct {
 		Job model.JobID

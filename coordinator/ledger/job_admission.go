@@ -18,8 +18,8 @@ func (l *Ledger) checkSubmissionLimits(e *JobSubmitted) ResponseCode {
 	}
 	l.recountJobMemoryIfDue()
 	usage := &l.jobMemory
-	if l.hasCustomRetention(e.Settings) &&
-		!model.FairShareAllows(usage.customRetentionJobsByUser[user], usage.totalCustomRetentionJobs, 1, int64(l.cfg.MaxLiveJobs)) {
+	if l.isPinned(&state.Job{Settings: e.Settings}) &&
+		!model.FairShareAllows(usage.pinnedJobsByUser[user], usage.totalPinnedJobs, 1, int64(l.cfg.MaxLiveJobs)) {
 		return ResponseTooManyPinnedJobs
 	}
 	if !l.hasMemoryCapacity(user, submissionBytes(e.Settings, e.Spec, e.Uploads)) {
@@ -69,16 +69,16 @@ type jobMemoryUsage struct {
 	totalSubmissionBytes, totalPlanBytes int64
 	nextRecountAt                        model.Time
 
-	// These fields count the jobs that set their own retention, per user and in total.
-	customRetentionJobsByUser map[string]int64
-	totalCustomRetentionJobs  int64
+	// These fields count the jobs that are exempt from pruning (see isPinned), per user and in total.
+	pinnedJobsByUser map[string]int64
+	totalPinnedJobs  int64
 }
 
 func newJobMemoryUsage(nextRecountAt model.Time) jobMemoryUsage {
 	return jobMemoryUsage{
-		submissionBytesByUser:     map[string]int64{},
-		customRetentionJobsByUser: map[string]int64{},
-		nextRecountAt:             nextRecountAt,
+		submissionBytesByUser: map[string]int64{},
+		pinnedJobsByUser:      map[string]int64{},
+		nextRecountAt:         nextRecountAt,
 	}
 }
 
@@ -98,8 +98,8 @@ func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
 	u.submissionBytesByUser[job.Settings.User] += submitted
 	u.totalSubmissionBytes += submitted
 	u.totalPlanBytes += sign * job.PlanMemoryBytes()
-	if job.Settings.Retention.AsDuration() > 0 {
-		u.customRetentionJobsByUser[job.Settings.User] += sign
-		u.totalCustomRetentionJobs += sign
+	if needsPin(job) {
+		u.pinnedJobsByUser[job.Settings.User] += sign
+		u.totalPinnedJobs += sign
 	}
 }

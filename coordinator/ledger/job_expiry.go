@@ -16,6 +16,9 @@ import (
 //   - forgetExpiredJobs runs on a timer, and forgets the jobs whose retention has passed. Open readers and a possible
 //     retry (job_retriable_retention.go) extend the retention.
 //   - pruneEndedJobs runs whenever a job ends, and forgets jobs early if there are more than MaxEndedJobs.
+//
+// A pinned job is never pruned. A job is pinned if it has set its own retention, or until a client has read its outcome.
+// The ledger bounds the pinned jobs by refusing new ones instead (job_admission.go).
 
 // minJobScanInterval is the shortest interval between two scans of all jobs. Such a scan recounts the jobs' memory, or
 // expires jobs.
@@ -51,6 +54,10 @@ func (l *Ledger) forgetExpiredJobs() {
 		case defaultExpiry > l.now:
 			next = min(next, max(defaultExpiry, l.now.Add(minJobScanInterval)))
 		case expiresAt > l.now:
+			// An unread job is kept from now on only for a retry, which must not block new jobs.
+			if job.AwaitsReader() {
+				l.releaseResult(job, job.HasReadingClients, job.ReadingClientsChangedAt)
+			}
 			overdue = append(overdue, job)
 			next = min(next, l.now.Add(retentionCheckInterval))
 		default:
@@ -59,6 +66,7 @@ func (l *Ledger) forgetExpiredJobs() {
 	}
 
 	l.evictJobsPastRetention(overdue)
+	l.pruneEndedJobs()
 	l.scheduleJobExpiry(min(next, l.expireSubmissionKeys()))
 }
 
@@ -110,7 +118,7 @@ func (l *Ledger) pruneEndedJobs() {
 	var buckets []retentionBucket // in a deterministic order, unlike the map's keys
 	jobCount := 0
 	for _, job := range l.state.Jobs {
-		if !job.Phase.HasEnded() || l.hasCustomRetention(job.Settings) || job.HasReadingClients {
+		if !job.Phase.HasEnded() || l.isPinned(job) || job.HasReadingClients {
 			continue
 		}
 		bucket := retentionBucket{
@@ -145,15 +153,17 @@ func (l *Ledger) pruneEndedJobs() {
 // so that they rarely have to run.
 const pruneHeadroomDivisor = 20
 
-// hasCustomRetention reports whether a job has set its own retention, which exempts it from the limit MaxEndedJobs. In
-// a local run (InProcessWorker), no job is exempt, because its store needs only the latest job.
-func (l *Ledger) hasCustomRetention(s *facts.JobSettings) bool {
-	return s.Retention.AsDuration() > 0 && !l.cfg.InProcessWorker
+// isPinned reports whether a job is exempt from the limit MaxEndedJobs. In a local run (InProcessWorker), no job is
+// exempt, because its store needs only the latest job.
+func (l *Ledger) isPinned(job *state.Job) bool { return needsPin(job) && !l.cfg.InProcessWorker }
+
+func needsPin(job *state.Job) bool {
+	return job.Settings.Retention.AsDuration() > 0 || job.AwaitsReader()
 }
 
 // adjustPrunableJobCount counts an ended job toward MaxEndedJobs if delta is 1, and subtracts it if delta is -1.
 func (l *Ledger) adjustPrunableJobCount(job *state.Job, delta int) {
-	if !l.hasCustomRetention(job.Settings) {
+	if !l.isPinned(job) {
 		l.prunableJobCount += delta
 	}
 }
@@ -189,10 +199,27 @@ func (l *Ledger) handleReaderClosed(e ReaderClosed) {
 		return
 	}
 	l.readerCountByJob[e.Job]--
-	if l.readerCountByJob[e.Job] == 0 {
+	hasReaders := l.readerCountByJob[e.Job] > 0
+	if !hasReaders {
 		delete(l.readerCountByJob, e.Job)
+	}
+
+	if job := l.state.Job(e.Job); e.HasReadOutcome && job.Phase.HasEnded() && job.AwaitsReader() {
+		l.releaseResult(job, hasReaders, l.now)
+		l.pruneEndedJobs()
+	} else if !hasReaders {
 		l.logJobHasReaders(e.Job, false)
 	}
+}
+
+// releaseResult records that an ended job no longer waits for a reader. The same fact says whether the job has open
+// readers, and since when.
+func (l *Ledger) releaseResult(job *state.Job, hasReaders bool, since model.Time) {
+	l.jobMemory.adjustForJob(job, -1)
+	l.adjustPrunableJobCount(job, -1)
+	l.logFact(&facts.HasReadersSet{Job: uint64(job.ID), HasReadingClients: hasReaders, At: int64(since), ReleasesResult: true})
+	l.jobMemory.adjustForJob(job, 1)
+	l.adjustPrunableJobCount(job, 1)
 }
 
 // closeReadersFromPreviousTerm records that the reads that were open under the previous leader have ended.

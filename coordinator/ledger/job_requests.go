@@ -116,7 +116,8 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 		return ResponseLimitReached
 	}
 
-	// Reopening can change the job's size and replace its stages, so look at both before the fact is applied.
+	// Reopening can pin the job, change its size and replace its stages, so look at these before the fact is applied.
+	l.adjustPrunableJobCount(job, -1)
 	l.jobMemory.adjustForJob(job, -1)
 	oldStages := job.Stages
 	l.logFact(&facts.JobReopened{
@@ -128,7 +129,6 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 	}
 	l.jobMemory.adjustForJob(job, 1)
 
-	l.adjustPrunableJobCount(job, -1)
 	delete(l.bottlenecksByJob, job.ID)
 	l.startJob(job)
 	l.notifyJobChanged(e.Job)

@@ -173,7 +173,7 @@ const (
 	ResponseNothingToRetry                        // the job has nothing to retry
 	ResponseMemoryFull                            // live and kept jobs take too much memory
 	ResponseMovingFiles                           // the job's files are being put in place
-	ResponseTooManyPinnedJobs                     // too many jobs set their own retention
+	ResponseTooManyPinnedJobs                     // too many jobs are exempt from pruning
 	ResponseJobSuperseded                         // a later job has written the job's output
 	ResponseBookmarkInUse                         // Response.Job is live, and uses the same bookmark
 )

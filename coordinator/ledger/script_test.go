@@ -356,7 +356,7 @@ func (h *harness) buildEvent(a scriptCommand) ledger.Event {
 	case "open":
 		return ledger.ReaderOpened{Job: h.parseJobID(a)}
 	case "close":
-		return ledger.ReaderClosed{Job: h.parseJobID(a)}
+		return ledger.ReaderClosed{Job: h.parseJobID(a), HasReadOutcome: a.hasWord("read")}
 	case "sent":
 		return ledger.ResultSent{Job: h.parseJobID(a), To: model.Position(a.intArg("to"))}
 	case "consume":
@@ -474,6 +474,7 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 			},
 			Identity: buildJobIdentity(a), StepLimits: stepLimits,
 			FinishBy: int64(a.durationArg("by")), IsStream: a.hasWord("stream"), IsRestartable: a.hasWord("sql"), CanReread: a.hasWord("rereads"),
+			AwaitsReader: a.hasWord("awaits"),
 			ReplacedJob: uint64(a.intArg("replaces")), WriterJob: uint64(a.intArg("replaces")),
 		},
 	}

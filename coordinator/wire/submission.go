@@ -45,6 +45,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 		settings.ReadOnce = true
 		settings.RetainBytes = maxRetainedUnorderedBytes
 	}
+	settings.AwaitsReader = jobspec.ResultGoesToClient(r.GetSpec().GetSink()) && !r.GetPlanOnly() && !settings.IsStream
 
 	if r.GetKey() != "" {
 		settings.RequestId = r.GetRequestId()

@@ -129,6 +129,7 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 
 		HasReadingClients:       m.HasReadingClients,
 		ReadingClientsChangedAt: model.Time(m.ReadingClientsChangedAt),
+		IsResultReleased:        m.IsResultReleased,
 	}
 	job.setPlan(m.Plan)
 	return job

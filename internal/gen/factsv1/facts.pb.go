@@ -988,7 +988,9 @@ type JobSettings struct {
 	// The ID of the keyed submission or the retry that last started the job; empty for none.
 	RequestId string `protobuf:"bytes,37,opt,name=request_id,json=requestId" json:"request_id,omitempty"`
 	// A hash of the request that last started the job; 0 if it is unknown.
-	RequestHash   uint64 `protobuf:"fixed64,38,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
+	RequestHash uint64 `protobuf:"fixed64,38,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
+	// The result goes to a client, so the ended job is not pruned until its outcome has been read.
+	AwaitsReader  bool `protobuf:"varint,39,opt,name=awaits_reader,json=awaitsReader" json:"awaits_reader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1259,6 +1261,13 @@ func (x *JobSettings) GetRequestHash() uint64 {
 		return x.RequestHash
 	}
 	return 0
+}
+
+func (x *JobSettings) GetAwaitsReader() bool {
+	if x != nil {
+		return x.AwaitsReader
+	}
+	return false
 }
 
 // BadRecordLimit is a number of records, or a fraction of all.
@@ -2815,8 +2824,10 @@ type HasReadersSet struct {
 	At                int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
 	Job               uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
 	HasReadingClients bool                   `protobuf:"varint,3,opt,name=has_reading_clients,json=hasReadingClients" json:"has_reading_clients,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The ended job no longer waits for a reader: see JobSettings.awaits_reader.
+	ReleasesResult bool `protobuf:"varint,4,opt,name=releases_result,json=releasesResult" json:"releases_result,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *HasReadersSet) Reset() {
@@ -2866,6 +2877,13 @@ func (x *HasReadersSet) GetJob() uint64 {
 func (x *HasReadersSet) GetHasReadingClients() bool {
 	if x != nil {
 		return x.HasReadingClients
+	}
+	return false
+}
+
+func (x *HasReadersSet) GetReleasesResult() bool {
+	if x != nil {
+		return x.ReleasesResult
 	}
 	return false
 }
@@ -2989,7 +3007,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12(\n" +
-	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\xfe\v\n" +
+	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\xa3\f\n" +
 	"\vJobSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12:\n" +
@@ -3030,7 +3048,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x12no_async_functions\x18\xac\a \x01(\bR\x10noAsyncFunctions\x12\x1d\n" +
 	"\n" +
 	"request_id\x18% \x01(\tR\trequestId\x12!\n" +
-	"\frequest_hash\x18& \x01(\x06R\vrequestHash\x1aA\n" +
+	"\frequest_hash\x18& \x01(\x06R\vrequestHash\x12#\n" +
+	"\rawaits_reader\x18' \x01(\bR\fawaitsReader\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"M\n" +
@@ -3150,11 +3169,12 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\"!\n" +
 	"\vKeysDropped\x12\x12\n" +
-	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"a\n" +
+	"\x04jobs\x18\x01 \x03(\x04R\x04jobs\"\x8a\x01\n" +
 	"\rHasReadersSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12.\n" +
-	"\x13has_reading_clients\x18\x03 \x01(\bR\x11hasReadingClients\"2\n" +
+	"\x13has_reading_clients\x18\x03 \x01(\bR\x11hasReadingClients\x12'\n" +
+	"\x0freleases_result\x18\x04 \x01(\bR\x0ereleasesResult\"2\n" +
 	"\fClockSkewSet\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x12\n" +
 	"\x04skew\x18\x02 \x01(\x12R\x04skewBBZ9github.com/millrace/millrace/internal/gen/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"

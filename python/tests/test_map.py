@@ -59,6 +59,18 @@ def test_values_are_pickled_before_they_change() -> None:
     assert list(mill.map(negate, items())) == [[-n] for n in range(300)]
 
 
+def test_a_cluster_delivers_the_results_before_an_error(cluster: Any) -> None:
+    def invert(x: int) -> float:
+        time.sleep(0.1)
+        return 1 / (9 - x)
+
+    got = []
+    with pytest.raises(mill.JobError, match="ZeroDivisionError"):
+        for y in mill.connect(cluster.server).map(invert, range(10), retries=0, batch_size=1):
+            got.append(y)  # noqa: PERF402
+    assert got == [1 / (9 - x) for x in range(9)]
+
+
 def test_the_callers_classes_keep_their_identity(cluster: Any) -> None:
     @dataclasses.dataclass
     class Point:

@@ -38,10 +38,10 @@ const submitLongHelp = `Submit a job to a cluster and print its ID. It takes the
 millrace run, except those that describe machines: --ssh, --slots, --store,
 --gpu-devices and --exchange-port.
 
-With --wait or --web, the command shows progress and prints the result. Ctrl-C
-stops waiting, but the job keeps running. Without these flags, fetch the result
-with millrace result. By default, the result expires an hour after the job ends:
-see --keep.
+With --wait or --web, the command shows progress and prints the result as it is
+produced. Ctrl-C stops waiting, but the job keeps running. Without these flags,
+fetch the result with millrace result. By default, the result expires an hour
+after the job ends: see --keep.
 
 Workers read the input and write output folders, so these paths must be inside
 the workers' --data-root folders. Relative paths are resolved against your

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"bufio"
+	"bytes"
 	"os"
 	"path/filepath"
 	"slices"
@@ -12,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestSubmit_JobCanBeFetchedAndRemovedLater(t *testing.T) {
@@ -230,6 +233,27 @@ func TestWatch_PrintsJSONLines(t *testing.T) {
 	if got := c.runClient("get", "--watch", "--json", id); got.exitStatus != 1 || !strings.Contains(got.stdout, `"failure_class":"OUTCOME_CLASS_RETRYABLE"`) {
 		t.Errorf("%+v", got)
 	}
+}
+
+// The first line arrives while the later batches wait. When the pipe is then closed, the job continues.
+func TestSubmit_WaitPrintsResultWhileJobRuns(t *testing.T) {
+	c := startClusterWithBooks(t)
+	c.makeFIFO("gate2")
+	c.makeFIFO("gate3")
+	cmd := c.clientCommand("submit", "--wait", "--shell", "--command", "[ {} = 1 ] || cat gate{}; echo {}", ":::", "1", "2", "3")
+	stderr := &bytes.Buffer{}
+	cmd.Stderr = stderr
+	stdout := must.Get(cmd.StdoutPipe())
+	must.OK(t, cmd.Start())
+	if line, err := bufio.NewReader(stdout).ReadString('\n'); line != "1\n" {
+		t.Fatalf("got %q, %v; want the first line", line, err)
+	}
+
+	stdout.Close()
+	c.unblockFIFO("gate2")
+	c.want(c.resultAfterWait(cmd, cmd.Wait(), &bytes.Buffer{}, stderr), 0, "", "is still running")
+	c.unblockFIFO("gate3")
+	c.want(c.runClient("result", c.listJobs()[0].GetId()), 0, "1\n2\n3\n")
 }
 
 // `millrace result` waits for a job that is still running.

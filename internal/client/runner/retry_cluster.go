@@ -54,7 +54,7 @@ func Retry(ctx context.Context, client *api.Client, c ClusterRetry, o Options) e
 	if onlyAdds := r.clientCommitsBookmark() && retry.GetRecords() > 0; !onlyAdds {
 		r.notifyStdoutReplay()
 	}
-	err = r.awaitClusterJob(ctx, retry.GetJob(), false)
+	err = r.awaitClusterJob(ctx, retry.GetJob())
 	r.summarizeRetry(retry)
 	r.saveSubmissionRecord(ctx, err == nil)
 	return r.emitEndEvent(ctx, err)

@@ -87,6 +87,7 @@ type jobRun struct {
 
 	submitResponse     *pb.SubmitJobResponse // nil until a job is submitted
 	submissionRecord   *journalpb.Header     // nil unless this machine has submitted the job to a cluster
+	cancelsOnInterrupt bool                  // see Submission.CancelOnInterrupt
 	isAlreadyDelivered bool                  // the key belongs to a complete job, whose result is already in the output
 
 	isDryRun          bool   // see LocalConfig.isDryRun
@@ -119,7 +120,7 @@ func Watch(ctx context.Context, client *api.Client, id string, o Options) error 
 	if job.GetEnded() != nil {
 		r.startedAt = r.startedAt.Add(time.Since(job.GetEnded().AsTime()))
 	}
-	return r.emitEndEvent(ctx, r.awaitClusterJob(ctx, job, false))
+	return r.emitEndEvent(ctx, r.awaitClusterJob(ctx, job))
 }
 
 func newRetryOutcome(retry *pb.RetryJobResponse) *pb.RetryOutcome {

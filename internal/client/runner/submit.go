@@ -62,6 +62,7 @@ type Submission struct {
 // Submit submits a job to a cluster. It may modify spec.
 func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
 	r := newJobRun(client, spec, o)
+	r.cancelsOnInterrupt = s.CancelOnInterrupt
 	waitsForJob := s.Wait || r.PlanOnly
 	if waitsForJob {
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
@@ -78,7 +79,7 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 	}
 
 	job := r.latestJobStatus.Load()
-	err := r.awaitClusterJob(ctx, job, s.CancelOnInterrupt)
+	err := r.awaitClusterJob(ctx, job)
 	r.saveSubmissionRecord(ctx, err == nil)
 
 	if (s.UploadAll || len(s.ExtraUploadPaths) > 0) && note.OutputUnreachable.Caused(r.latestJobStatus.Load().GetFailure()) {

@@ -20,7 +20,8 @@ import (
 // the job's progress (watch_progress.go), the result reaches the client in one of three ways:
 //
 //   - The workers write it to the job's sink, and the client reads nothing.
-//   - The coordinator stores it (Job.Kept), and the client reads it after the job has ended.
+//   - The coordinator stores it (Job.Kept), and the client reads it after the job has ended. However, the client that
+//     submitted the job prints the result while the job runs, as a local run does.
 //   - It isn't stored, so the job waits for a reader, and the client must read it while the job runs.
 //
 // In the last two cases, the output is committed only after the job has ended with a result.
@@ -29,15 +30,15 @@ import (
 // coordinator, and can outlive ctx, so that the runner can cancel an interrupted job and still see it end.
 
 // awaitClusterJob waits for a job on a cluster to end, emits its progress, and writes its result. An
-// interruption cancels the job if cancelOnInterrupt is set. Otherwise an interruption only ends the
+// interruption cancels the job if r.cancelsOnInterrupt is set. Otherwise an interruption only ends the
 // wait, and the job keeps running.
-func (r *jobRun) awaitClusterJob(ctx context.Context, job *pb.Job, cancelOnInterrupt bool) error {
+func (r *jobRun) awaitClusterJob(ctx context.Context, job *pb.Job) error {
 	r.latestJobStatus.Store(job)
 	rpcCtx, cancelRPCs := context.WithCancel(api.WithRetryTimeout(context.Background(), api.RetryForever))
 	defer cancelRPCs()
 
 	stopHandlingInterrupt := context.AfterFunc(ctx, func() {
-		if cancelOnInterrupt {
+		if r.cancelsOnInterrupt {
 			r.cancelJobAfter(ctx, rpcCtx, 0)
 		} else {
 			cancelRPCs()
@@ -66,9 +67,10 @@ func (r *jobRun) awaitClusterJob(ctx context.Context, job *pb.Job, cancelOnInter
 	if hasEnded {
 		return context.Cause(ctx)
 	}
-	const advice = "stopped waiting, but job %s is still running; use millrace get --watch %[1]s or millrace cancel %[1]s"
-	return &interruptedError{fmt.Sprintf(advice, job.GetId()), context.Cause(ctx)}
+	return &interruptedError{fmt.Sprintf(stillRunningAdvice, job.GetId()), context.Cause(ctx)}
 }
+
+const stillRunningAdvice = "stopped waiting, but job %s is still running; use millrace get --watch %[1]s or millrace cancel %[1]s"
 
 // awaitJobAndWriteResult watches the job in r.latestJobStatus until it ends, and writes its result to r.Output. The
 // returned error describes how the job ended.
@@ -90,7 +92,8 @@ func (r *jobRun) awaitJobAndWriteResult(ctx, rpcCtx context.Context) error {
 	}
 
 	var streamErr error
-	if r.clientReadsResult() && !job.GetKept() {
+	isStreamed := r.readsWhileJobRuns(job)
+	if isStreamed {
 		streamErr = r.streamResult(rpcCtx, job, stopWatching)
 	}
 	if err := <-watchDone; err != nil {
@@ -98,7 +101,7 @@ func (r *jobRun) awaitJobAndWriteResult(ctx, rpcCtx context.Context) error {
 	}
 
 	endedJob := r.latestJobStatus.Load()
-	readErr := r.finishResultDelivery(rpcCtx, endedJob, streamErr)
+	readErr := r.finishResultDelivery(rpcCtx, endedJob, isStreamed, streamErr)
 	r.isResultUndelivered = api.HasResult(endedJob) && readErr != nil
 	r.addResultToSummary(endedJob)
 
@@ -108,13 +111,28 @@ func (r *jobRun) awaitJobAndWriteResult(ctx, rpcCtx context.Context) error {
 	return cmp.Or(outcomeErr, reportErr)
 }
 
-// streamResult copies the result of a running job to r.Output. The job may never end without a reader, so a failure
-// must end the wait for it: a write error cancels the job, and a read error stops watching it.
+// readsWhileJobRuns reports whether the client reads a job's result before the job has ended. A kept result is read
+// early only by the command that submitted the job, and only if somebody can see it early. Nobody sees a file before
+// it is complete, and an incremental job's rows would be printed again if the job then failed.
+func (r *jobRun) readsWhileJobRuns(job *pb.Job) bool {
+	if !r.clientReadsResult() || !job.GetKept() {
+		return r.clientReadsResult()
+	}
+	isOwnRunningJob := r.submitResponse != nil && !api.Ended(job.GetState())
+	return isOwnRunningJob && r.Output.Path() == "" && !r.clientCommitsBookmark()
+}
+
+// streamResult copies the result of a running job to r.Output. A failure ends the wait for the job. After a write
+// error, the job is cancelled if its result isn't kept, because it may never end without a reader. A kept job is
+// treated as it is after an interruption.
 func (r *jobRun) streamResult(rpcCtx context.Context, job *pb.Job, stopWatching context.CancelCauseFunc) error {
 	err := r.copyResultToOutput(rpcCtx, job)
 	switch {
-	case r.Output.Err() != nil:
+	case r.Output.Err() != nil && (!job.GetKept() || r.cancelsOnInterrupt):
 		r.cancelJob(rpcCtx, "the result could not be written")
+	case r.Output.Err() != nil && r.isJobStillRunning(rpcCtx, job.GetId()):
+		r.emitNoticef(stillRunningAdvice, job.GetId())
+		stopWatching(fmt.Errorf("write the result: %w", r.Output.Err()))
 	case err != nil && r.isJobStillRunning(rpcCtx, job.GetId()):
 		stopWatching(r.resultReadError(job.GetId(), err))
 	}
@@ -123,14 +141,14 @@ func (r *jobRun) streamResult(rpcCtx context.Context, job *pb.Job, stopWatching 
 
 // finishResultDelivery reads the stored result of an ended job, and commits the output if it is complete. If the result
 // was streamed instead, streamErr is the error of streamResult.
-func (r *jobRun) finishResultDelivery(rpcCtx context.Context, job *pb.Job, streamErr error) error {
+func (r *jobRun) finishResultDelivery(rpcCtx context.Context, job *pb.Job, wasStreamed bool, streamErr error) error {
 	hasFailedRetry := job.GetHasEarlierResult()
 	switch {
 	case !r.clientReadsResult() || !api.HasResult(job):
 		return streamErr
 	case hasFailedRetry && r.clientCommitsBookmark():
 		return streamErr // an incremental job has delivered its earlier result, and there is nothing to add
-	case job.GetKept():
+	case !wasStreamed:
 		if err := r.copyResultToOutput(rpcCtx, job); err != nil {
 			return err
 		}
@@ -193,8 +211,12 @@ func WorkersWriteResult(spec *pb.JobSpec) bool {
 // copyResultToOutput copies a job's result to r.Output. If the job restarts with wider column types, and the
 // output is a file, copyResultToOutput empties the file and copies the new result.
 func (r *jobRun) copyResultToOutput(rpcCtx context.Context, job *pb.Job) error {
+	options := []api.ResultOption{api.AcceptingPieces(), api.AllowPartial()}
+	if r.readsWhileJobRuns(job) {
+		options = append(options, api.Following())
+	}
 	read := func() error {
-		result, err := r.client.Result(rpcCtx, job.GetId(), api.AcceptingPieces(), api.AllowPartial())
+		result, err := r.client.Result(rpcCtx, job.GetId(), options...)
 		if err != nil {
 			return err
 		}

@@ -81,6 +81,7 @@ type jobModel struct {
 	shuffleLossCount    int
 	blamedCrashCount    int        // the number of worker crashes that were blamed on the job
 	expiresAt           model.Time // when the ended job may be deleted
+	hasOutcomeBeenRead  bool       // its client has been sent the end of a result, or a failure
 	isRemovalRequested  bool       // its client has asked to remove it
 	hasOpenResultReader bool       // its client has begun a slow read, and not finished it
 	exceededInputLimit  bool       // when it ended, its current stage read more than MaxOutputsReadPerStage outputs
@@ -274,8 +275,10 @@ func (ck *checker) checkFact(f state.Fact) {
 		ck.checkJobEnd(id)
 	case *facts.JobForgotten:
 		switch j, pruned := ck.jobs[id], len(ck.jobs) > ck.w.params.ledger.MaxEndedJobs; {
-		// A job may be forgotten early if its client has removed it, or if too many jobs have ended.
-		case pruned || j.isRemovalRequested:
+		// A job may be forgotten early if its client has removed it. If too many jobs have ended, it may also be
+		// forgotten early, unless it has a result that its client is waiting to read.
+		case j.isRemovalRequested:
+		case pruned && !(j.def.settings.AwaitsReader && j.hasSucceeded && !j.hasOutcomeBeenRead):
 		case model.Time(f.At) < j.expiresAt:
 			ck.reportViolation("job %d is forgotten before its keep time is over", id)
 		case j.hasOpenResultReader:
@@ -698,6 +701,20 @@ func (ck *checker) checkForgottenJobEnded(c *client) {
 		ck.reportViolation("job %d was accepted, but is forgotten before its end", c.jobID)
 	}
 	c.isFinished = true
+}
+
+// checkReceivedOutputs checks what a client has received so far, up to a position. It must be exactly what the log has
+// accepted for that range, so that no output has arrived twice, and a failover can undo none.
+func (ck *checker) checkReceivedOutputs(c *client, stage int) {
+	job := ck.durableState.Job(c.jobID)
+	if job == nil || job.FactCountAtLastReset != c.resultVersion {
+		return // a deposed leader has sent parts of an earlier run
+	}
+	if stages := ck.jobs[c.jobID].stages; stage > len(stages) {
+		ck.reportViolation("the client of job %d has outputs of stage %d, which is not in the log", c.jobID, stage)
+	} else if want := stages[stage-1].outputsInRange(0, c.resultReadPosition); !slices.Equal(c.result, want) {
+		ck.reportViolation("the client of job %d has received %v, but the log has %v", c.jobID, c.result, want)
+	}
 }
 
 // checkClientResult checks that the result that a client has read equals the outputs that the log has accepted.

@@ -395,7 +395,7 @@ func (ck *checker) checkAttemptStart(k *worker, a *attempt) {
 		started := r.outcomeClass != model.ClassInputMissing && r.outcomeClass != model.ClassIneligible
 		return repeatsWorkOf(r) && r.fence.RequiredFacts >= logged.FactCountAtLastReset && started
 	}
-	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
+	usersCode := n > 0 && a.Kind != model.KindDeadLetter && len(a.plan.Stages[n-1].Requires) > 0
 	if a.def.forbidsRetries() && usersCode && logged != nil && logged.BadRecordLimit().AllowsNone() && !predatesReset &&
 		slices.ContainsFunc(ck.pruneAndListAttempts(job), rerun) {
 		ck.reportViolation("%v runs twice in a job without retries", a.Range)

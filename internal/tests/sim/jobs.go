@@ -138,6 +138,7 @@ func (w *world) drawJob(n int) *jobDef {
 	}
 
 	d.settings = w.drawSettings()
+	d.settings.AwaitsReader = w.chance(0.5)
 	d.plan = &workpb.Plan{Fragments: w.drawFragments(d.recordCount), Stages: w.drawStages(d)}
 	if w.chance(0.35) {
 		w.addCallStage(d)

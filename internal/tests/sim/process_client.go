@@ -17,7 +17,7 @@ import (
 //
 //  1. submitJob repeats the submission until it is accepted. The submission key makes that idempotent.
 //  2. handleSubmitResponse schedules the job's uploads, and any cancellation or pause.
-//  3. pollJob reads the result as it becomes durable, until the job has ended.
+//  3. pollJob reads the result as it becomes durable, until the job has ended (see process_client_reads.go).
 //  4. handleJobEnd may retry the job, which leads back to step 3, or remove or resubmit it.
 
 // client submits one job, and repeats every request that gets no response.
@@ -31,6 +31,9 @@ type client struct {
 	hasPendingRequest  bool // a request to retry, remove or resubmit the job awaits its response
 	resultReadPosition model.Position
 	result             []outputChunk
+	resultVersion      uint64 // the job's FactCountAtLastReset when the client got its header
+	hasResultHeader    bool
+	openRead           *resultRead // nil unless a call is open
 }
 
 // jobDefForSpec returns the job for an encoded spec.
@@ -112,6 +115,7 @@ func (c *client) handleSubmitResponse(response ledger.Response) {
 	case ledger.ResponseOK:
 	case ledger.ResponseTooManyPinnedJobs:
 		c.def.settings.Retention = nil
+		c.def.settings.AwaitsReader = false
 		fallthrough
 	case ledger.ResponseLimitReached, ledger.ResponseBookmarkInUse:
 		c.w.scheduleAfter(c.w.randDuration(time.Second, 5*time.Second), c.submitJob)
@@ -166,77 +170,6 @@ func (c *client) setJobPaused(on bool) {
 	})
 }
 
-// pollJob polls the job until it ends, and reads its result. The client acts only on state that is durable in the
-// log.
-func (c *client) pollJob() {
-	if leader := c.w.activeLeader(); leader != nil && !c.hasPendingRequest {
-		if j := leader.leader.ledger.State().Job(c.jobID); j == nil {
-			leader.whenDurable(func() { c.w.checker.checkForgottenJobEnded(c) })
-		} else {
-			if j.Settings.ReadOnce && j.ResultReadPosition < c.resultReadPosition {
-				// Repeat the report of how far the client has read, because an earlier leader may have lost it.
-				leader.stepIfLeader(ledger.ResultConsumed{Job: c.jobID, To: c.resultReadPosition})
-			}
-			c.readResult(leader, j)
-		}
-	}
-
-	if !c.isFinished {
-		c.w.scheduleAfter(c.w.randDuration(100*time.Millisecond, 3*time.Second), c.pollJob)
-	}
-}
-
-// readResult reads the new part of a result.
-func (c *client) readResult(leader *coordinator, j *state.Job) {
-	hasEnded := j.Phase.HasEnded()
-	from := c.resultReadPosition
-	to := c.resultReadPosition
-
-	// Collect the outputs that are contiguous with what the client has read. Only a ReadOnce job delivers them before
-	// it is done, and no job does while it may still restart.
-	var list []outputChunk
-	if g := j.ResultStage(); g != nil && (j.Phase == state.PhaseDone || j.Settings.ReadOnce) && !j.MayRestartOnShuffleLoss() {
-		for _, x := range g.DoneRanges.List {
-			if x.From > to {
-				break
-			}
-			if x.To <= from {
-				continue
-			}
-			if x.From < from && x.Value != nil {
-				c.w.checker.reportViolation("job %d joined the outputs [%d,%d) after some of them were read", c.jobID, x.From, x.To)
-			}
-			chunks, exists := c.w.store.readChunks(x.Value)
-			if !exists {
-				return // try again later: the leader may be deposed
-			}
-			list = append(list, chunks...)
-			to = x.To
-		}
-	}
-
-	if to == from && !hasEnded {
-		return
-	}
-
-	// Accept them only once the leader's state is durable.
-	retries := c.jobRetryCount
-	leader.whenDurable(func() {
-		if c.resultReadPosition != from || c.isFinished || c.hasPendingRequest || c.jobRetryCount != retries {
-			return // another poll has already read it
-		}
-		if model := c.w.checker.jobs[c.jobID]; !hasEnded && model != nil && model.needsWorkerLocalOutputs() {
-			c.w.checker.reportViolation("a client gets rows of job %d, which still needs its shuffle servers", c.jobID)
-		}
-		c.resultReadPosition = to
-		c.result = append(c.result, list...)
-		if hasEnded {
-			c.w.checker.checkClientResult(c)
-			c.handleJobEnd()
-		}
-	})
-}
-
 // handleJobEnd sometimes retries the job, removes it, or submits it again. A repeated submission must change nothing.
 // The client doesn't poll until the response arrives, so it makes only one of these requests at a time.
 func (c *client) handleJobEnd() {
@@ -246,8 +179,7 @@ func (c *client) handleJobEnd() {
 	case j != nil && j.CanBeRetried() &&
 		(c.jobRetryCount == 0 || j.IsSendingResult() || j.FailedRetryProgress != nil && c.jobRetryCount == 1) && c.w.chance(0.7):
 		c.jobRetryCount++
-		c.resultReadPosition = 0
-		c.result = nil
+		c.discardResult()
 		if c.w.chance(0.7) {
 			c.def.poisonRecords = nil
 			c.def.areFailuresFixed = true

@@ -359,7 +359,7 @@ func (k *worker) writeOutput(a *attempt, o *workpb.Outcome, list []outputChunk) 
 		data = append(data, p.encode()...)
 	}
 
-	out := &workpb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut()}
+	out := &workpb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut(), BatchCount: int64(len(list))}
 	if a.Kind == model.KindMerge {
 		out.Records = 0
 		for _, in := range a.Inputs {

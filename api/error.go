@@ -81,7 +81,7 @@ func (c Code) String() string {
 }
 
 // Error is the only error type that crosses process boundaries. Code, Message, Leader,
-// Failure and Note are preserved through gRPC.
+// Failure, Note and Violations are preserved through gRPC.
 type Error struct {
 	// Code says what to do next.
 	Code Code
@@ -93,11 +93,22 @@ type Error struct {
 	Failure *pb.Failure
 	// Note says why the request was refused and how to fix it. It may be nil.
 	Note *pb.Note
+	// Violations lists the request's invalid fields, if Code is Invalid. It is empty if the request is wrong as a whole,
+	// for example because it is too large, or if the client found the error before it sent the request.
+	Violations []FieldViolation
 	// Answered is true if a coordinator sent the error, and false if it arose locally or in
 	// the transport. It is also true if Upload gave up although the coordinator answers other calls.
 	Answered bool
 
 	cause error // the context's error, if the call was cancelled or timed out
+}
+
+// FieldViolation describes one invalid field of a request. It corresponds to an entry of google.rpc.BadRequest.
+type FieldViolation struct {
+	// Field is the path from the request message to the field, such as "spec.stages[0].command" or "uploads[2].sha256".
+	Field string
+	// Description says what is wrong with the field, and how to correct it.
+	Description string
 }
 
 // errorf returns an error with a code and a formatted message.
@@ -132,6 +143,14 @@ func (e *Error) GRPCStatus() *status.Status {
 	}
 	if e.Note != nil {
 		details = append(details, protoadapt.MessageV1Of(e.Note))
+	}
+	if len(e.Violations) > 0 {
+		bad := &errdetails.BadRequest{}
+		for _, v := range e.Violations {
+			violation := &errdetails.BadRequest_FieldViolation{Field: v.Field, Description: v.Description}
+			bad.FieldViolations = append(bad.FieldViolations, violation)
+		}
+		details = append(details, protoadapt.MessageV1Of(bad))
 	}
 
 	bare := status.New(e.Code.grpcCode(), e.Message)
@@ -217,6 +236,10 @@ func errorFromStatus(s *status.Status) *Error {
 			e.Failure = d
 		case *pb.Note:
 			e.Note = d
+		case *errdetails.BadRequest:
+			for _, v := range d.GetFieldViolations() {
+				e.Violations = append(e.Violations, FieldViolation{Field: v.GetField(), Description: v.GetDescription()})
+			}
 		}
 	}
 

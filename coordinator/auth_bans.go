@@ -25,7 +25,7 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 	caller, usesTLS := identity.PeerFromContext(ctx)
 	switch {
 	case name == "" || len(name) > maxNameBytes:
-		return nil, rpc.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxNameBytes)
+		return nil, rpc.InvalidFieldf("name", "the name has %d bytes; it must have 1 to %d", len(name), maxNameBytes)
 	case !usesTLS:
 		return nil, rpc.Errorf(api.Conflict, "bans need certificates, and this coordinator has none: start it with --pki")
 	case !r.GetLift() && slices.Contains(caller.BannableNames(), name):

@@ -67,20 +67,20 @@ func checkPoolReport(r *pb.ReportPoolRequest) error {
 	name := p.GetName()
 	switch {
 	case name == "" || len(name) > maxNameBytes || strings.ContainsFunc(name, isInvalidNameRune):
-		return rpc.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Truncate(name, maxQuotedNameBytes), maxNameBytes)
+		return rpc.InvalidFieldf("pool.name", "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Truncate(name, maxQuotedNameBytes), maxNameBytes)
 	case !r.Ends && p.Max < max(p.Min, 1):
-		return rpc.Errorf(api.Invalid, "pool %s has --min %d and --max %d; --max must be at least 1, and at least --min", name, p.Min, p.Max)
+		return rpc.InvalidFieldf("pool.max", "pool %s has --min %d and --max %d; --max must be at least 1, and at least --min", name, p.Min, p.Max)
 	}
-	return checkWorkerKind(r.Pool.Kind)
+	return checkWorkerKind("pool.kind", r.Pool.Kind)
 }
 
-// checkWorkerKind validates a WorkerKind, which may be nil.
-func checkWorkerKind(k *pb.WorkerKind) error {
+// checkWorkerKind validates the WorkerKind in a request's field, which may be nil.
+func checkWorkerKind(field string, k *pb.WorkerKind) error {
 	if k.GetSlots() > maxWorkerSlots || k.GetGpus() > resources.MaxGPUs {
-		return rpc.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxWorkerSlots, resources.MaxGPUs, k.GetSlots(), k.GetGpus())
+		return rpc.InvalidFieldf(field, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxWorkerSlots, resources.MaxGPUs, k.GetSlots(), k.GetGpus())
 	}
 	if err := checkLabels(&workpb.Attach{Labels: k.GetLabels()}); err != nil {
-		return rpc.Errorf(api.Invalid, "the kind of worker: %v", err)
+		return rpc.InvalidFieldf(field+".labels", "the kind of worker: %v", err)
 	}
 	return nil
 }

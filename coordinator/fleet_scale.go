@@ -44,7 +44,7 @@ func choosePool(pools []*pb.Pool, name string) (*pb.Pool, error) {
 		return nil, rpc.Errorf(api.NotFound, "no pool has reported to the coordinator, and workers that were started by hand belong to no pool: "+
 			"start a pool with millrace up; or use millrace worker and millrace workers drain")
 	case name == "":
-		return nil, rpc.Errorf(api.Invalid, "the cluster has several pools (%s): choose one with --pool", strings.Join(names, ", "))
+		return nil, rpc.InvalidFieldf("pool", "the cluster has several pools (%s): choose one with --pool", strings.Join(names, ", "))
 	}
 	return nil, rpc.Errorf(api.NotFound, "there is no pool %q; the cluster has %s", protocol.Truncate(name, maxQuotedNameBytes), strings.Join(names, ", "))
 }
@@ -67,17 +67,17 @@ func checkPoolRange(p *pb.Pool, size *pb.PoolRange) error {
 	isTooLarge := max(size.Min, size.Max) > p.Capacity
 	switch {
 	case p.Capacity == 0:
-		return rpc.Errorf(api.Invalid, "pool %s doesn't support scaling: restart it with the size that you want", p.Name)
+		return rpc.InvalidFieldf("pool", "pool %s doesn't support scaling: restart it with the size that you want", p.Name)
 	case size.Max == 0:
-		return rpc.Errorf(api.Invalid, "pool %s can't be limited to 0 workers: to remove the pool, stop its millrace up", p.Name)
+		return rpc.InvalidFieldf("max", "pool %s can't be limited to 0 workers: to remove the pool, stop its millrace up", p.Name)
 	case isTooLarge && p.Launcher == "ssh":
-		return rpc.Errorf(api.Invalid, "pool %s runs one worker on each ssh host, so its limit is %d: restart millrace up ssh with more hosts", p.Name, p.Capacity)
+		return rpc.InvalidFieldf("max", "pool %s runs one worker on each ssh host, so its limit is %d: restart millrace up ssh with more hosts", p.Name, p.Capacity)
 	case isTooLarge:
-		return rpc.Errorf(api.Invalid, "pool %s can have at most %d workers", p.Name, p.Capacity)
+		return rpc.InvalidFieldf("max", "pool %s can have at most %d workers", p.Name, p.Capacity)
 	case p.Launcher == "local" && size.Min != size.Max:
-		return rpc.Errorf(api.Invalid, "pool %s needs a fixed size, because local workers don't leave when they are idle: use millrace workers scale N", p.Name)
+		return rpc.InvalidFieldf("min", "pool %s needs a fixed size, because local workers don't leave when they are idle: use millrace workers scale N", p.Name)
 	case size.Min > size.Max:
-		return rpc.Errorf(api.Invalid, "pool %s would have a minimum of %d and a maximum of %d: lower --min, or raise --max", p.Name, size.Min, size.Max)
+		return rpc.InvalidFieldf("min", "pool %s would have a minimum of %d and a maximum of %d: lower --min, or raise --max", p.Name, size.Min, size.Max)
 	}
 	return nil
 }

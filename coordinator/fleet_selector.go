@@ -28,11 +28,11 @@ const (
 func checkSelector(selector *pb.WorkerSelector) error {
 	switch {
 	case len(selector.GetNames()) == 0 && len(selector.GetLabels()) == 0:
-		return rpc.Errorf(api.Invalid, "the request names no worker: give names, or labels that they carry")
+		return rpc.InvalidFieldf("workers", "the request names no worker: give names, or labels that they carry")
 	case len(selector.GetNames()) > maxSelectorNames:
-		return rpc.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelectorNames)
+		return rpc.InvalidFieldf("workers.names", "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelectorNames)
 	case len(selector.GetLabels()) > jobspec.MaxLabels:
-		return rpc.Errorf(api.Invalid, "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), jobspec.MaxLabels)
+		return rpc.InvalidFieldf("workers.labels", "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), jobspec.MaxLabels)
 	}
 	return nil
 }

@@ -27,7 +27,7 @@ type fleetService struct {
 
 // ListWorkers lists all workers that the coordinator or gossip knows, and the ones that have died recently.
 func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
-	if err := checkWorkerKind(r.GetKind()); err != nil {
+	if err := checkWorkerKind("kind", r.GetKind()); err != nil {
 		return nil, err
 	}
 	l, err := s.c.requireLeader(ctx)
@@ -72,7 +72,7 @@ func parseDrainTimeout(d *durationpb.Duration) (time.Duration, error) {
 		return model.Forever, nil
 	}
 	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > protocol.MaxDrainTimeout {
-		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(protocol.MaxDrainTimeout))
+		return 0, rpc.InvalidFieldf("within", "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(protocol.MaxDrainTimeout))
 	}
 	return d.AsDuration(), nil
 }

@@ -29,7 +29,7 @@ const (
 // ConfirmResult commits the bookmark of a job whose result goes to the client.
 func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultRequest) (*pb.ConfirmResultResponse, error) {
 	if len(r.GetReceipt()) > maxReceiptBytes {
-		return nil, rpc.Errorf(api.Invalid, "the receipt has %d bytes; at most %d are allowed", len(r.GetReceipt()), maxReceiptBytes)
+		return nil, rpc.InvalidFieldf("receipt", "the receipt has %d bytes; at most %d are allowed", len(r.GetReceipt()), maxReceiptBytes)
 	}
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionModify)
 	if err != nil {
@@ -65,7 +65,7 @@ func prepareBookmarkCommit(job *state.Job, r *pb.ConfirmResultRequest) (*pending
 	user := job.Settings.User
 	switch {
 	case !job.IsIncremental() || wire.HasExternalOutput(job.EncodedSpec):
-		return nil, rpc.Errorf(api.Invalid, "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
+		return nil, rpc.InvalidFieldf("id", "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
 	case job.Phase != state.PhaseDone || draft.GetMarker().GetTag() != r.GetCommit():
 		return nil, rpc.Errorf(api.Conflict, "job %s is not done, or was retried since you read it: read its result again", r.GetId())
 	// The draft comes from a worker, so check that it names the bookmark that the job's owner asked for.

@@ -36,7 +36,7 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	}
 	// Reject changes to stages, because they would not be validated here and could be nested to any depth.
 	if len(r.GetChanges().GetStages()) > 0 {
-		return nil, rpc.Errorf(api.Invalid, "a retry can't change the stages of a job: leave them out, or start a new job")
+		return nil, rpc.InvalidFieldf("changes.stages", "a retry can't change the stages of a job: leave them out, or start a new job")
 	}
 	if err := checkRequestID(r.GetRequestId()); err != nil {
 		return nil, err
@@ -115,7 +115,7 @@ func (l *leader) jobCleanupDone(id model.JobID) <-chan struct{} {
 func (l *leader) reopenJob(job *state.Job, retry *preparedRetry) (*pb.RetryJobResponse, error) {
 	if wasStartedByRequest(job, retry.RequestID) {
 		if original := job.Settings.RequestHash; original != 0 && original != retry.RequestHash {
-			return nil, rpc.ErrorFromNote(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(job.ID)))
+			return nil, rpc.InvalidFieldFromNote("request_id", note.RequestIDReused.New("job", l.idCodec.format(job.ID)))
 		}
 		return l.buildRetryResponse(job, retry)
 	}

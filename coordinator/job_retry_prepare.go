@@ -78,11 +78,12 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	}
 
 	// Apply the request's changes, and validate the result.
-	spec, violations := jobspec.ApplyRetryChanges(old.Spec, r)
-	if err := rpc.ValidationError(violations); err != nil {
-		return nil, err
+	toRequestField := func(field string) string { return jobspec.RetryRequestField(r, field) }
+	spec, faults := jobspec.ApplyRetryChanges(old.Spec, r)
+	if err := rpc.ValidationError(faults); err != nil {
+		return nil, rpc.RenameFields(err, toRequestField)
 	}
-	if err := checkUploads(r.GetPrograms(), l.c.config.MaxUploadBytes); err != nil {
+	if err := checkUploads("programs", r.GetPrograms(), l.c.config.MaxUploadBytes); err != nil {
 		return nil, err
 	}
 	uploads, changedPrograms := appendChangedPrograms(old.Uploads, r.GetPrograms())
@@ -92,7 +93,7 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	}
 	revised := &pb.SubmitJobRequest{Spec: spec, Uploads: uploads, User: r.GetUser()}
 	if err := l.checkJobChangesForRetry(ctx, retry, old, revised); err != nil {
-		return nil, err
+		return nil, rpc.RenameFields(err, toRequestField)
 	}
 
 	// Build the revision.
@@ -134,7 +135,7 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 	if err := checkSubmission(r, l.c.config.InProcessWorker); err != nil {
 		return err
 	}
-	if err := checkUploads(r.Uploads, l.c.config.MaxUploadBytes); err != nil {
+	if err := checkUploads("programs", r.Uploads, l.c.config.MaxUploadBytes); err != nil {
 		return err
 	}
 
@@ -147,9 +148,9 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 	case needsOwner && !isOwner:
 		return rpc.Errorf(api.Forbidden, "only its owner, %q, may change the variables, the code or the labels of job %s: retry it without these changes", retry.settings.User, name)
 	case len(planChanges) > 0 && retry.reusesExistingPlan:
-		return rpc.Errorf(api.Invalid, "job %s has finished batches, whose plan depends on %s: leave that as it was, or start a new job", name, strings.Join(planChanges, ", "))
+		return rpc.InvalidFieldf("spec."+planChanges[0], "job %s has finished batches, whose plan depends on %s: leave that as it was, or start a new job", name, strings.Join(planChanges, ", "))
 	case limitConflict != "" && retry.reusesExistingPlan:
-		return rpc.Errorf(api.Invalid, "in job %s, %s: change it for both, or start a new job", name, limitConflict)
+		return rpc.InvalidFieldf("spec", "in job %s, %s: change it for both, or start a new job", name, limitConflict)
 	case proto.Size(r) > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "with these changes, job %s has more than %d bytes: put large values in files", name, protocol.MaxMessageBytes)
 	case r.Spec.Priority > old.Spec.Priority:

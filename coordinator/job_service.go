@@ -80,7 +80,7 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 // CancelJob ends a job.
 func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb.CancelJobResponse, error) {
 	if len(r.GetReason()) > maxCancelReasonBytes {
-		return nil, rpc.Errorf(api.Invalid, "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxCancelReasonBytes)
+		return nil, rpc.InvalidFieldf("reason", "reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxCancelReasonBytes)
 	}
 	view, err := s.applyJobEvent(ctx, r.GetId(), func(id model.JobID) ledger.Event {
 		return ledger.JobCancelled{Job: id, Reason: r.GetReason()}

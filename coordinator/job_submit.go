@@ -42,7 +42,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err := checkSubmission(r, s.c.config.InProcessWorker); err != nil {
 		return nil, err
 	}
-	if err := checkUploads(r.GetUploads(), s.c.config.MaxUploadBytes); err != nil {
+	if err := checkUploads("uploads", r.GetUploads(), s.c.config.MaxUploadBytes); err != nil {
 		return nil, err
 	}
 	clientOptions, err := admission.DecodeClientOptions(r)
@@ -220,9 +220,9 @@ func (l *leader) firstJobInReplaceChain(settings *facts.JobSettings) (model.JobI
 	case replaced == nil:
 		return 0, l.jobNotFoundError(replacedID)
 	case wire.DecodeSpec(replaced.EncodedSpec).GetFollow() == nil:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.idCodec.format(replacedID))
+		return 0, rpc.InvalidFieldf("replaces", "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.idCodec.format(replacedID))
 	case !settings.IsStream:
-		return 0, rpc.Errorf(api.Invalid, "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.idCodec.format(replacedID))
+		return 0, rpc.InvalidFieldf("spec.follow", "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.idCodec.format(replacedID))
 	}
 	return cmp.Or(model.JobID(replaced.Settings.WriterJob), replacedID), nil
 }
@@ -230,30 +230,30 @@ func (l *leader) firstJobInReplaceChain(settings *facts.JobSettings) (model.JobI
 // checkSubmission validates a submission. inProcessWorker means that the only worker runs in the client's process.
 func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
-		return rpc.Errorf(api.Invalid, "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
+		return rpc.InvalidFieldf("key", "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	}
 	if err := checkRequestID(r.GetRequestId()); err != nil {
 		return err
 	}
 	if len(r.GetUser()) > maxNameBytes {
-		return rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
+		return rpc.InvalidFieldf("user", "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
 	}
 
 	if keepFor := r.GetKeepFor(); keepFor != nil {
 		d := keepFor.AsDuration()
 		if keepFor.CheckValid() != nil || d < 0 || d > maxDurationSetting {
-			return rpc.Errorf(api.Invalid, "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d), jobspec.FormatDuration(maxDurationSetting))
+			return rpc.InvalidFieldf("keep_for", "keep_for is %s; it must be from 0s to %s", jobspec.FormatDuration(d), jobspec.FormatDuration(maxDurationSetting))
 		}
 	}
 	if finishBy := r.GetFinishBy(); finishBy != nil {
 		t := finishBy.AsTime()
 		if finishBy.CheckValid() != nil || t.Before(time.Unix(0, 0)) || time.Until(t) > maxDurationSetting {
-			return rpc.Errorf(api.Invalid, "finish_by is %s; it must be within 10 years", t.Format(time.RFC3339))
+			return rpc.InvalidFieldf("finish_by", "finish_by is %s; it must be within 10 years", t.Format(time.RFC3339))
 		}
 	}
 
 	if r.GetSpec() == nil {
-		return rpc.Errorf(api.Invalid, "spec is missing; set it to the job that you want to run")
+		return rpc.InvalidFieldf("spec", "spec is missing; set it to the job that you want to run")
 	}
 	if err := rpc.ValidationError(jobspec.CheckSubmitted(r.GetSpec())); err != nil {
 		return err
@@ -265,7 +265,7 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	// Only an in-process worker can follow stdin, because it runs in the client's process.
 	mayReadStdin := inProcessWorker && r.GetSpec().GetFollow() != nil
 	if r.GetSpec().GetSource().GetStdin() && !mayReadStdin {
-		return rpc.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
+		return rpc.InvalidFieldf("spec.source.stdin", "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
 	if inProcessWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
 		return nil
@@ -275,7 +275,7 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 
 func checkRequestID(id string) error {
 	if len(id) > jobspec.MaxKeyBytes {
-		return rpc.Errorf(api.Invalid, "request_id has %d bytes; at most %d are allowed", len(id), jobspec.MaxKeyBytes)
+		return rpc.InvalidFieldf("request_id", "request_id has %d bytes; at most %d are allowed", len(id), jobspec.MaxKeyBytes)
 	}
 	return nil
 }

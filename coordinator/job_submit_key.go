@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -42,7 +43,7 @@ func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.Sub
 
 	requestDiffers := originalHash != 0 && originalHash != submission.Settings.RequestHash
 	if isResend && requestDiffers {
-		return nil, retries.Refuse, rpc.ErrorFromNote(api.Invalid, note.RequestIDReused.New("job", l.idCodec.format(key.Job)))
+		return nil, retries.Refuse, rpc.InvalidFieldFromNote("request_id", note.RequestIDReused.New("job", l.idCodec.format(key.Job)))
 	}
 
 	earlier.Key = submission.Key
@@ -66,7 +67,7 @@ func (l *leader) retryKeyedJob(
 	retry := &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser(), RequestId: r.GetRequestId()}
 	prepared, err := l.prepareRetry(ctx, id, retry)
 	if err != nil {
-		return err
+		return rpc.RenameFields(err, submissionFieldForRetryField)
 	}
 	if prepared.wasJobUnfinished || !api.Ended(response.Job.State) {
 		response.ChangesIgnored = prepared.Revision != nil
@@ -77,6 +78,14 @@ func (l *leader) retryKeyedJob(
 	response.Retry, err = l.applyRetry(ctx, prepared)
 	response.Job = response.Retry.GetJob()
 	return err
+}
+
+// submissionFieldForRetryField converts a path in the request that retryKeyedJob builds to a path in the submission.
+func submissionFieldForRetryField(field string) string {
+	if rest, isInSpec := strings.CutPrefix(field, "like"); isInSpec {
+		return "spec" + rest
+	}
+	return strings.Replace(field, "programs", "uploads", 1)
 }
 
 // respondIfJobCompleted responds to a keyed submission whose job could not be continued. If the job has become complete

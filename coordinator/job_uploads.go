@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"errors"
+	"fmt"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -15,7 +16,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -31,37 +31,69 @@ import (
 // An upload is identified by its index in the job's list. A file with the same content as an earlier one refers to that
 // upload through SameAs, which counts from 1, and is not sent again.
 
-// checkUploads validates the uploads that a submission declares.
-func checkUploads(files []*pb.Upload, maxBytes int64) error {
+// checkUploads validates the uploads in a request's field.
+func checkUploads(field string, files []*pb.Upload, maxBytes int64) error {
 	if len(files) > jobspec.MaxFiles {
-		return rpc.Errorf(api.Invalid, "%d files are to be uploaded; at most %d are allowed", len(files), jobspec.MaxFiles)
+		return rpc.InvalidFieldf(field, "%d files are to be uploaded; at most %d are allowed", len(files), jobspec.MaxFiles)
 	}
 
 	remainingBytes := maxBytes
 	for i, f := range files {
-		sameAs := int(f.GetSameAs())
-		longestName := max(len(f.GetPath()), len(f.GetName()), len(f.GetTableName()))
-		switch {
-		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", longestName > jobspec.MaxPathBytes:
-			return rpc.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, protocol.Truncate(f.GetPath(), maxQuotedNameBytes), jobspec.MaxPathBytes)
-		case strings.ContainsRune(f.GetPath()+f.GetName(), 0):
-			return rpc.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, protocol.Truncate(f.GetPath(), maxQuotedNameBytes))
-		case len(f.GetSha256()) != 0 && len(f.GetSha256()) != sha256.Size:
-			return rpc.Errorf(api.Invalid, "the SHA-256 of %s has %d bytes; it must have %d", f.GetPath(), len(f.GetSha256()), sha256.Size)
-		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
-			return rpc.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
-		// A duplicate must refer to an earlier upload of the same size, which is not itself a duplicate.
-		case f.GetSizeBytes() < 0, sameAs > i,
-			sameAs > 0 && (files[sameAs-1].GetSameAs() > 0 || files[sameAs-1].GetSizeBytes() != f.GetSizeBytes()):
-			return rpc.Errorf(api.Invalid, "the upload of %s is invalid: it declares %d bytes and the same content as upload %d", f.GetPath(), f.GetSizeBytes(), sameAs-1)
-		case sameAs == 0 && f.GetSizeBytes() > remainingBytes:
-			return rpc.Errorf(api.Invalid, "the files to be uploaded are larger than the %d bytes that a job may have (the coordinator's --max-upload): "+
-				"put them where workers see them, or in several jobs", maxBytes)
-		case sameAs == 0:
-			remainingBytes -= f.GetSizeBytes()
+		if err := checkUpload(field, files, i); err != nil {
+			return err
 		}
+		if f.GetSameAs() > 0 {
+			continue
+		}
+		if f.GetSizeBytes() > remainingBytes {
+			return rpc.InvalidFieldf(field, "the files to be uploaded are larger than the %d bytes that a job may have (the coordinator's --max-upload): "+
+				"put them where workers see them, or in several jobs", maxBytes)
+		}
+		remainingBytes -= f.GetSizeBytes()
 	}
 	return nil
+}
+
+// checkUpload validates the fields of files[i].
+func checkUpload(field string, files []*pb.Upload, i int) error {
+	f := files[i]
+	invalid := func(name, format string, args ...any) error {
+		return invalidUploadError(field, i, name, format, args...)
+	}
+
+	for _, text := range []struct{ name, value string }{{"name", f.GetName()}, {"path", f.GetPath()}, {"table_name", f.GetTableName()}} {
+		if len(text.value) > jobspec.MaxPathBytes {
+			return invalid(text.name, "has %d bytes; at most %d are allowed", len(text.value), jobspec.MaxPathBytes)
+		}
+		if strings.ContainsRune(text.value, 0) {
+			return invalid(text.name, "contains a NUL byte: remove it")
+		}
+	}
+
+	// A duplicate must refer to an earlier upload of the same size, which is not itself a duplicate.
+	sameAs := int(f.GetSameAs())
+	hasBadOriginal := sameAs > i || sameAs > 0 && (files[sameAs-1].GetSameAs() > 0 || files[sameAs-1].GetSizeBytes() != f.GetSizeBytes())
+	switch {
+	case !filepath.IsAbs(f.GetPath()):
+		return invalid("path", "is %.80q: give the file's absolute path", f.GetPath())
+	case f.GetName() == "":
+		return invalid("name", "is empty: give the file's name as the job should see it")
+	case f.GetProgram() && !filepath.IsLocal(f.GetName()):
+		return invalid("name", "is %.80q, which leads out of the folder that programs run in: give a relative name without ..", f.GetName())
+	case len(f.GetSha256()) != 0 && len(f.GetSha256()) != sha256.Size:
+		return invalid("sha256", "has %d bytes: give the %d bytes of the digest, and not its hexadecimal form", len(f.GetSha256()), sha256.Size)
+	case f.GetSizeBytes() < 0:
+		return invalid("size_bytes", "is %d: it must be at least 0", f.GetSizeBytes())
+	case hasBadOriginal:
+		return invalid("same_as", "is %d: give the position, from 1, of an earlier upload that has the same size and no same_as", sameAs)
+	}
+	return nil
+}
+
+// invalidUploadError returns the error for a field of upload i, whose message begins with that field's path.
+func invalidUploadError(listField string, i int, name, format string, args ...any) error {
+	field := fmt.Sprintf("%s[%d].%s", listField, i, name)
+	return rpc.InvalidFieldf(field, "%s %s", field, fmt.Sprintf(format, args...))
 }
 
 // StartJob starts a job whose uploads are complete.

@@ -27,7 +27,7 @@ const standbyCatchUpTimeout = 15 * time.Second
 // DrainCoordinator ends this coordinator's process, provided that a standby has caught up with the log.
 func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordinatorRequest) (*pb.DrainCoordinatorResponse, error) {
 	if r.GetAddress() == "" || r.GetTerm() == 0 {
-		return nil, rpc.Errorf(api.Invalid, "the request names no leader: give the address and the term that DescribeCoordinator reports")
+		return nil, rpc.InvalidFieldf("address", "the request names no leader: give the address and the term that DescribeCoordinator reports")
 	}
 
 	c := s.c

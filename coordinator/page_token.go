@@ -4,7 +4,6 @@ import (
 	"encoding/base64"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -19,7 +18,7 @@ const (
 	bookmarkPageTokens pageTokenKind = "bookmarks/"
 )
 
-var errBadPageToken = rpc.Errorf(api.Invalid, "page_token is not valid: send the next_page_token of the previous page, unchanged")
+var errBadPageToken = rpc.InvalidFieldf("page_token", "page_token is not valid: send the next_page_token of the previous page, unchanged")
 
 // nextPageToken returns the token of the page that follows an item.
 func (kind pageTokenKind) nextPageToken(id string) string {

@@ -39,10 +39,10 @@ func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.R
 	if encoded := r.GetResumeToken(); len(encoded) > 0 {
 		isToken := proto.Unmarshal(encoded, token) == nil && token.Version != nil
 		if !isToken || min(token.OutputsRead, token.ByteOffset) < 0 || !hasValidRanges(token) {
-			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
+			return rpc.InvalidFieldf("resume_token", "resume_token is not valid: send that of the last chunk, unchanged")
 		}
 		if token.Job != uint64(id) {
-			return rpc.Errorf(api.Invalid, "resume_token belongs to another job: clear it to read this result from its start")
+			return rpc.InvalidFieldf("resume_token", "resume_token belongs to another job: clear it to read this result from its start")
 		}
 		file.chunks.bytesToSkipOnResume = token.ByteOffset
 	}

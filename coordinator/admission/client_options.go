@@ -3,7 +3,6 @@ package admission
 import (
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/rawproto"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -23,22 +22,22 @@ func DecodeClientOptions(r *pb.SubmitJobRequest) (*workpb.ClientOptions, error) 
 		return options, nil
 	}
 	if !packed.MessageIs(options) {
-		return nil, rpc.Errorf(api.Invalid, "client_options is reserved for Millrace's own clients; leave it unset")
+		return nil, rpc.InvalidFieldf("client_options", "client_options is reserved for Millrace's own clients; leave it unset")
 	}
 
 	listBytes, err := rawproto.EstimateRepeatedFieldMemory(packed.GetValue(), options.ProtoReflect().Descriptor())
 	if err != nil {
-		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
+		return nil, rpc.InvalidFieldf("client_options", "client_options can't be decoded: %v", err)
 	}
 	if listBytes > jobspec.MaxResolvedPaths*rawproto.MessageEntryBytes {
-		return nil, rpc.Errorf(api.Invalid, "client_options has too many paths; at most %d are allowed", jobspec.MaxResolvedPaths)
+		return nil, rpc.InvalidFieldf("client_options", "client_options has too many paths; at most %d are allowed", jobspec.MaxResolvedPaths)
 	}
 
 	if err := proto.Unmarshal(packed.GetValue(), options); err != nil {
-		return nil, rpc.Errorf(api.Invalid, "client_options can't be decoded: %v", err)
+		return nil, rpc.InvalidFieldf("client_options", "client_options can't be decoded: %v", err)
 	}
 	if jobspec.ResolvedPathBytes(r.GetSpec(), options) > maxRealPathBytes {
-		return nil, rpc.Errorf(api.Invalid, "client_options expands the job's paths to more than %d bytes; name the files without symbolic links", maxRealPathBytes)
+		return nil, rpc.InvalidFieldf("client_options", "client_options expands the job's paths to more than %d bytes; name the files without symbolic links", maxRealPathBytes)
 	}
 	return options, nil
 }

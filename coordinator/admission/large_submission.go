@@ -42,9 +42,9 @@ func (g *Gate) ReceiveLargeSubmission(stream pb.JobService_SubmitLargeJobServer,
 	switch {
 	// The first message must have no data. Otherwise the call would keep its read permit while it waits for memory.
 	case size <= 0 || len(first.GetData()) > 0:
-		return rpc.Errorf(api.Invalid, "the first message of SubmitLargeJob must have size_bytes, and no data")
+		return rpc.InvalidFieldf("size_bytes", "the first message of SubmitLargeJob must have size_bytes, and no data")
 	case size > protocol.MaxMessageBytes:
-		return rpc.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, protocol.MaxMessageBytes, oversizedJobAdvice)
+		return rpc.InvalidFieldf("size_bytes", "the job has %d bytes, and at most %d are allowed: %s", size, protocol.MaxMessageBytes, oversizedJobAdvice)
 	}
 
 	reservedBytes := submissionCopiesInMemory * size
@@ -94,7 +94,7 @@ func receiveAllChunks(stream pb.JobService_SubmitLargeJobServer, size int64) ([]
 		case isEOF && missingBytes == 0:
 			return data, nil
 		case isEOF, len(chunk.GetData()) > missingBytes:
-			return nil, rpc.Errorf(api.Invalid, "the pieces of the job don't add up to the %d bytes that size_bytes announces", size)
+			return nil, rpc.InvalidFieldf("size_bytes", "the pieces of the job don't add up to the %d bytes that size_bytes announces", size)
 		case err != nil:
 			return nil, err
 		}

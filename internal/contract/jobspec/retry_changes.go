@@ -1,6 +1,7 @@
 package jobspec
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -130,6 +131,46 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 		c.addError("modules", "has "+quoteTruncated(slices.Sorted(maps.Keys(modules))[0]), "name a Python stage of the job")
 	}
 	return spec, c.faults
+}
+
+// RetryRequestField returns the field of a retry request that has caused a fault. The argument is the fault's path, with
+// the prefix "spec", from ApplyRetryChanges or from checking the changed job. Any other path is returned unchanged.
+func RetryRequestField(r *pb.RetryJobRequest, field string) string {
+	rest, isInSpec := strings.CutPrefix(field, "spec")
+	path := strings.TrimPrefix(rest, ".")
+	isInStage := strings.HasPrefix(path, "stages[")
+
+	switch {
+	case !isInSpec:
+		return field
+	case slices.Contains(r.GetFields(), path) && !hasOptionAtPath(r.GetChanges(), path):
+		return fmt.Sprintf("fields[%d]", slices.Index(r.GetFields(), path))
+	case strings.HasPrefix(path, "step "), path == "" && len(r.GetSteps()) > 0:
+		return "steps"
+	case path == "env", isInStage && len(r.GetEnv()) > 0 && strings.Contains(path, "_options.env"):
+		return "env"
+	case path == "modules", isInStage && len(r.GetModules()) > 0 && strings.HasSuffix(path, "].python_options.module"):
+		return "modules"
+	}
+
+	// A step's limit comes from the corresponding limit of the job in `changes`.
+	for jobPath, stagePath := range StepLimitPathsByJobPath {
+		if isInStage && len(r.GetSteps()) > 0 && strings.Contains(path, "]."+stagePath) {
+			return "changes." + jobPath
+		}
+	}
+	if r.GetLike() != nil && !hasOptionAtPath(r.GetChanges(), path) {
+		return "like" + rest
+	}
+	return "changes" + rest
+}
+
+// hasOptionAtPath reports whether a spec sets the option at a path, which may continue into the option's value.
+func hasOptionAtPath(spec *pb.JobSpec, path string) (found bool) {
+	forEachOption("", spec.ProtoReflect(), func(at string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
+		found = found || strings.HasPrefix(path+".", at+".")
+	})
+	return found
 }
 
 // copyRetryOptionAtPath copies the option at a path from one message to another, provided that a retry may change it.

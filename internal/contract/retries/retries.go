@@ -78,7 +78,7 @@ func Decide(trigger Trigger, submitted *workpb.JobIdentity, job EarlierJob) (Act
 	// to do, or the job is still running.
 	switch fields := strings.Join(jobspec.DifferingOptions(job.Identity, submitted), ", "); {
 	case hasKey && fields != "":
-		return Refuse, rpc.ErrorFromNote(api.Invalid,
+		return Refuse, rpc.InvalidFieldFromNote("key",
 			note.KeyTaken.New("key", job.Key, "job", id, "fields", protocol.Truncate(fields, maxDifferingFieldsBytes)))
 	case hasKey && job.IsComplete, trigger == ByResentRequest && !job.IsExpired:
 		return ReturnExistingJob, nil

@@ -24,29 +24,13 @@ func ErrorFromNote(code api.Code, n *pb.Note) error {
 	return &api.Error{Code: code, Message: n.GetText(), Note: n}
 }
 
-// maxListedValidationErrors limits the faults in a service's error. The error travels in gRPC trailers,
-// which can't hold a fault for each of 100,000 files.
-const maxListedValidationErrors = 100
-
-// ValidationError returns an *api.Error with the code Invalid that lists the first maxListedValidationErrors faults. It
-// returns nil if there are no faults.
-func ValidationError(f jobspec.Faults) error {
-	switch {
-	case len(f) == 0:
-		return nil
-	case len(f) > maxListedValidationErrors:
-		return Errorf(api.Invalid, "%v\nand %d more", f[:maxListedValidationErrors], len(f)-maxListedValidationErrors)
-	}
-	return Errorf(api.Invalid, "%v", f)
-}
-
 // CheckStreamHasSink returns an *api.Error for a stream without a sink, unless the stream ends in a function, which may
 // write the records itself. Only millrace run can run any other such stream, because it prints the results.
 func CheckStreamHasSink(spec *pb.JobSpec) error {
 	if !jobspec.ResultGoesToClient(spec.GetSink()) || spec.GetFollow() == nil || jobspec.EndsInFunction(spec) {
 		return nil
 	}
-	return Errorf(api.Invalid,
+	return InvalidFieldf("spec.sink",
 		"a stream on a cluster needs a sink: add sink.files (--output FOLDER), sink.kafka, sink.postgres or sink.webhook; or print its results with millrace run")
 }
 

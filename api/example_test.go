@@ -38,6 +38,31 @@ func Example() {
 	// RACE
 }
 
+// Submit records that are in memory. They can be as large as the coordinator's limit for uploads.
+func ExampleClient_SubmitData() {
+	ctx := context.Background()
+	client, stop := startCluster() // a real program calls api.Dial("coordinator.example:7400")
+	defer stop()
+
+	orders := []byte(`{"shop":"Linz","cents":11}
+{"shop":"Graz","cents":22}
+`)
+	spec := &pb.JobSpec{Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "grep Graz"}}}}
+	job, err := client.SubmitData(ctx, spec, "", api.FromBytes("orders.jsonl", orders))
+	if err != nil {
+		log.Fatal(err)
+	}
+	result, err := client.Result(ctx, job.GetId())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer result.Close()
+	if _, err := io.Copy(os.Stdout, result); err != nil {
+		log.Fatal(err)
+	}
+	// Output: {"shop":"Graz","cents":22}
+}
+
 // Submit a job file, and follow the job until it ends.
 func ExampleClient_Watch() {
 	ctx := context.Background()

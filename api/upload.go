@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"io"
@@ -41,14 +42,14 @@ const (
 )
 
 // With declares files that workers can't read directly, so that the client must upload them. The job waits until
-// Upload is called. If a file has no Sha256, Submit computes it: always for programs, and for input files up to a
-// total of 256 MiB.
+// Upload is called. If a file has no Sha256, Submit computes it: always for programs and for files without a
+// modification time, and for other input files up to a total of 256 MiB. For data in memory, use [Client.SubmitData].
 func With(files []*pb.Upload) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Uploads = files }
 }
 
-// fillUploadHashes computes the missing hashes of the files. It hashes all programs, and input files up to a total of
-// maxHashedInputBytes bytes.
+// fillUploadHashes computes the missing hashes of the files. It hashes all programs, all files that have no modification
+// time to identify their version, and other input files up to a total of maxHashedInputBytes bytes.
 func fillUploadHashes(ctx context.Context, files []*pb.Upload) error {
 	needsHash := make([]bool, len(files))
 	bytesLeft := int64(maxHashedInputBytes)
@@ -63,6 +64,7 @@ func fillUploadHashes(ctx context.Context, files []*pb.Upload) error {
 			needsHash[i] = true
 			bytesLeft -= file.GetSizeBytes()
 		}
+		needsHash[i] = needsHash[i] || file.GetModifiedUnixNanos() == 0
 	}
 
 	group, ctx := errgroup.WithContext(ctx)
@@ -81,18 +83,23 @@ func fillUploadHash(ctx context.Context, upload *pb.Upload) error {
 		return errorf(Invalid, "upload: %v", err)
 	}
 	defer file.Close()
-	stopWatching := context.AfterFunc(ctx, func() { file.Close() }) // interrupts the copy
-	defer stopWatching()
 
+	upload.Sha256, err = hashContent(ctx, file, upload.GetSizeBytes())
+	return err
+}
+
+// hashContent returns the SHA-256 of the next size bytes of content.
+func hashContent(ctx context.Context, content io.Reader, size int64) ([]byte, error) {
 	hash := sha256.New()
-	if _, err := io.Copy(hash, io.LimitReader(file, upload.GetSizeBytes())); err != nil {
+	for ; size > 0; size -= uploadChunkBytes {
 		if ctx.Err() != nil {
-			return ctx.Err()
+			return nil, ctx.Err()
 		}
-		return errorf(Invalid, "upload: %v", err)
+		if _, err := io.Copy(hash, io.LimitReader(content, min(size, uploadChunkBytes))); err != nil {
+			return nil, errorf(Invalid, "upload: %v", err)
+		}
 	}
-	upload.Sha256 = hash.Sum(nil)
-	return nil
+	return hash.Sum(nil), nil
 }
 
 // Upload sends the files that were declared when the job was submitted or retried, and then starts the job. It
@@ -105,6 +112,18 @@ func fillUploadHash(ctx context.Context, upload *pb.Upload) error {
 // The callback sent reports progress, and may be nil. Several goroutines call it, each time with the number of
 // newly sent bytes. The number is negative when a file must be sent again.
 func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent func(bytes int64)) error {
+	if err := c.sendUploads(ctx, id, files, nil, sent); err != nil {
+		return err
+	}
+	_, err := c.startJob(ctx, id)
+	return err
+}
+
+// sendUploads sends the content of a job's uploads. It reads an upload from its entry in contents if it has one, and
+// otherwise from the file at its path.
+func (c *Client) sendUploads(
+	ctx context.Context, id string, files []*pb.Upload, contents map[*pb.Upload]io.ReadSeeker, sent func(bytes int64),
+) error {
 	if sent == nil {
 		sent = func(int64) {}
 	}
@@ -117,16 +136,20 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 		if file.GetSameAs() == 0 || file.GetProgram() {
 			group.Go(func() error {
 				u := fileUpload{client: c, jobID: id, fileIndex: uint32(i), file: file, reportBytesSent: sent}
-				return u.sendWithRetries(sendCtx)
+				if content := contents[file]; content != nil {
+					return u.sendWithRetries(sendCtx, content)
+				}
+				return u.sendFile(sendCtx)
 			})
 		}
 	}
-	if err := group.Wait(); err != nil {
-		return toClientError(err)
-	}
+	return toClientError(group.Wait())
+}
 
-	_, err := c.jobService.StartJob(WithRetryTimeout(ctx, RetryForever), &pb.StartJobRequest{Id: id})
-	return toClientError(err)
+// startJob starts a job whose uploads have arrived, and waits through any outage.
+func (c *Client) startJob(ctx context.Context, id string) (*pb.Job, error) {
+	response, err := c.jobService.StartJob(WithRetryTimeout(ctx, RetryForever), &pb.StartJobRequest{Id: id})
+	return response.GetJob(), toClientError(err)
 }
 
 // fileUpload is the transfer of one file.
@@ -140,8 +163,8 @@ type fileUpload struct {
 	failures failureStreak // only the transfers that failed while the leader was healthy
 }
 
-// sendWithRetries sends the file, from its start after each failure.
-func (u *fileUpload) sendWithRetries(ctx context.Context) error {
+// sendFile sends the file at the upload's path.
+func (u *fileUpload) sendFile(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -153,15 +176,24 @@ func (u *fileUpload) sendWithRetries(ctx context.Context) error {
 	if err := u.checkFileUnchanged(file); err != nil {
 		return err
 	}
+	if err := u.sendWithRetries(ctx, file); err != nil {
+		return err
+	}
+	return u.checkFileUnchanged(file) // the file may have changed during the transfer
+}
 
+// sendWithRetries sends the content, from its start after each failure.
+func (u *fileUpload) sendWithRetries(ctx context.Context, content io.ReadSeeker) error {
 	var retry backoff
 	var allFailures failureStreak
 	for {
-		reportedBytes, err := u.sendOnce(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
+		if _, err := content.Seek(0, io.SeekStart); err != nil {
+			return errorf(Invalid, "upload: %v", err)
+		}
+		reportedBytes, err := u.sendOnce(ctx, io.LimitReader(content, u.file.GetSizeBytes()))
 		if err == nil {
 			u.reportBytesSent(u.file.GetSizeBytes() - reportedBytes)
-			// Check the file again, because it may have changed during the transfer.
-			return u.checkFileUnchanged(file)
+			return nil
 		}
 
 		u.reportBytesSent(-reportedBytes)
@@ -201,7 +233,7 @@ func (u *fileUpload) recordTransferFailure(ctx context.Context, cause *Error) er
 		return nil
 	}
 	e := errorf(Unavailable, "the upload of %s to the coordinator at %s broke %d times, although small requests arrive (%v): "+
-		"check the network's MTU, and the limits of any proxy in between", u.file.GetPath(), leader.Addr, u.failures.count, cause)
+		"check the network's MTU, and the limits of any proxy in between", cmp.Or(u.file.GetPath(), u.file.GetName(), "the data"), leader.Addr, u.failures.count, cause)
 	e.Answered = true
 	return e
 }

@@ -83,7 +83,7 @@ func TestLeadershipProof_CallsWaitForFewWrites(t *testing.T) {
 			}
 		}
 
-		id := must.Get(w.client.Submit(w.ctx, newSpec(), "", api.With(files))).GetId()
+		id := must.Get(w.client.Submit(w.ctx, newSpec(withoutSource), "", api.With(files))).GetId()
 		wantWrites("an upload and the job's start", 2, func() { must.OK(t, w.client.Upload(w.ctx, id, files, nil)) })
 		must.Get(w.client.Cancel(w.ctx, id, ""))
 		wantWrites("reading the log", 1, func() {
@@ -120,7 +120,7 @@ func TestLeadershipProof_DeposedLeaderAnswersNoNewCall(t *testing.T) {
 			files := writeUploadFiles(t, "content")
 			s := store.NewMemory()
 			withCoordinator(t, durableConfig(s, firstAddress), func(first *testCoordinator) {
-				id := must.Get(first.client.Submit(first.ctx, newSpec(), "", api.With(files))).GetId()
+				id := must.Get(first.client.Submit(first.ctx, newSpec(withoutSource), "", api.With(files))).GetId()
 				// The second coordinator has its own network, so it can't reach the first, and takes over.
 				second := newTestCoordinator(first.TB, &fakeNetwork{}, durableConfig(s, secondAddress))
 				defer second.close()

@@ -76,7 +76,7 @@ func TestFailover_ClientsLeaveLeaderWithFailedStore(t *testing.T) {
 			}
 			return err
 		})
-		uploading, err := client.Submit(first.ctx, newSpec(), "", api.With(files))
+		uploading, err := client.Submit(first.ctx, newSpec(withoutSource), "", api.With(files))
 		must.OK(first, err)
 		upload, err := pb.NewJobServiceClient(first.conn).UploadFile(first.ctx)
 		must.OK(first, err)

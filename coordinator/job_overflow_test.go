@@ -132,7 +132,7 @@ func TestOversizedMessage_UploadListGoesToStore(t *testing.T) {
 	files := writeUploadFiles(t, "first", "second")
 	files = append(files, slices.Repeat(files[2:], 2_000)...)
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, newSpec(withoutSource), "", api.With(files))
 		must.OK(w, err)
 		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))

@@ -41,6 +41,9 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if err := checkRequestID(r.GetRequestId()); err != nil {
 		return nil, err
 	}
+	if err := assignUploadPaths("programs", r.GetPrograms()); err != nil {
+		return nil, err
+	}
 
 	prepared, err := l.prepareRetry(ctx, id, r)
 	if err != nil {

@@ -24,7 +24,7 @@ import (
 
 // This file handles the submission of a job, which has these steps:
 //
-//  1. SubmitJob validates the request and authorizes the caller.
+//  1. SubmitJob completes and validates the request, and authorizes the caller.
 //  2. submitToLedger applies a JobSubmitted event on the event loop, and waits until the new job is durable.
 //  3. If the spec is too large for the log, its large fields are written to the store. The job waits for them as it
 //     would for an upload.
@@ -39,6 +39,9 @@ import (
 
 // SubmitJob adds a job, and replies once the job is durable.
 func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+	if err := completeSubmittedUploads(r); err != nil {
+		return nil, err
+	}
 	if err := checkSubmission(r, s.c.config.InProcessWorker); err != nil {
 		return nil, err
 	}
@@ -265,7 +268,7 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	// Only an in-process worker can follow stdin, because it runs in the client's process.
 	mayReadStdin := inProcessWorker && r.GetSpec().GetFollow() != nil
 	if r.GetSpec().GetSource().GetStdin() && !mayReadStdin {
-		return rpc.InvalidFieldf("spec.source.stdin", "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
+		return rpc.InvalidFieldf("spec.source.stdin", "source.stdin: workers can't read the client's standard input: leave it out, and send the data as an upload (SubmitJobRequest.uploads)")
 	}
 	if inProcessWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
 		return nil

@@ -22,7 +22,8 @@ import (
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
-// A client uploads the files that workers can't read by themselves, such as local inputs and programs:
+// A client uploads the files that workers can't read by themselves, such as local inputs and programs, and data
+// from its memory (see job_uploads_memory.go):
 //
 //  1. SubmitJob declares the files, and the new job waits for them.
 //  2. UploadFile copies each file into the store (see job_uploads_receiver.go).
@@ -75,7 +76,7 @@ func checkUpload(field string, files []*pb.Upload, i int) error {
 	hasBadOriginal := sameAs > i || sameAs > 0 && (files[sameAs-1].GetSameAs() > 0 || files[sameAs-1].GetSizeBytes() != f.GetSizeBytes())
 	switch {
 	case !filepath.IsAbs(f.GetPath()):
-		return invalid("path", "is %.80q: give the file's absolute path", f.GetPath())
+		return invalid("path", "is %.80q: give the file's absolute path, or leave it out for data from memory", f.GetPath())
 	case f.GetName() == "":
 		return invalid("name", "is empty: give the file's name as the job should see it")
 	case f.GetProgram() && !filepath.IsLocal(f.GetName()):

@@ -107,7 +107,7 @@ func (u *uploadReceiver) storeFile(ctx context.Context) error {
 	case errors.Is(err, store.ErrExists):
 		return nil
 	case errors.Is(err, jobdata.ErrUploadHashMismatch):
-		return rpc.InvalidFieldf("data", "%s has changed since the job was submitted: submit it again", u.file.GetPath())
+		return rpc.InvalidFieldf("data", "the data of %s does not have the declared SHA-256: if it has changed since the job was submitted, submit it again", u.file.GetPath())
 	case isDiskFullError(err):
 		return rpc.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
 	}
@@ -198,5 +198,5 @@ func (u *uploadReceiver) reportProgress() {
 }
 
 func (u *uploadReceiver) sizeChangedError() error {
-	return rpc.InvalidFieldf("data", "%s does not have the %d bytes that it had when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
+	return rpc.InvalidFieldf("data", "%s does not have the %d bytes that were declared when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
 }

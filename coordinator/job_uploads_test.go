@@ -39,20 +39,23 @@ func writeUploadFiles(t *testing.T, texts ...string) []*pb.Upload {
 	return append(files, again)
 }
 
+// withoutSource changes a spec so that the job's uploads form its source.
+func withoutSource(spec *pb.JobSpec) { spec.Source = nil }
+
 // A job waits for its uploaded files. Each file is stored once, and is deleted with the job.
 func TestUpload_JobWaitsForAllFiles(t *testing.T) {
 	files := writeUploadFiles(t, "first", strings.Repeat("second", 100_000), "")
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		f := w.attach("w1", 1)
 		f.sendCredit(10)
-		job, err := w.client.Submit(w.ctx, newSpec(), "k", api.With(files))
+		job, err := w.client.Submit(w.ctx, newSpec(withoutSource), "k", api.With(files))
 		must.OK(w, err)
 		if !job.GetUploading() {
 			t.Errorf("the job does not wait for its uploads: %v", job)
 		}
 		_, err = pb.NewJobServiceClient(w.conn).StartJob(w.ctx, &pb.StartJobRequest{Id: job.GetId()})
 		w.wantError("a start without files", err, api.Conflict)
-		again, err := w.client.Submit(w.ctx, newSpec(), "k", api.With(files))
+		again, err := w.client.Submit(w.ctx, newSpec(withoutSource), "k", api.With(files))
 		if must.OK(w, err); again.GetId() != job.GetId() {
 			t.Errorf("the repeated submission got job %s, want %s", again.GetId(), job.GetId())
 		}
@@ -95,7 +98,7 @@ func TestUpload_JobWaitsForAllFiles(t *testing.T) {
 func TestUpload_InactivityFailsJob(t *testing.T) {
 	files := writeUploadFiles(t, "first", "second")
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, newSpec(withoutSource), "", api.With(files))
 		must.OK(w, err)
 		service := pb.NewJobServiceClient(w.conn)
 		stream, err := service.UploadFile(w.ctx)
@@ -130,9 +133,11 @@ func TestUpload_RefusesInvalidFiles(t *testing.T) {
 	files := writeUploadFiles(t, "first", "second")
 	withCoordinator(t, Config{MaxUploadBytes: 11}, func(w *testCoordinator) {
 		for what, change := range map[string]func([]*pb.Upload) []*pb.Upload{
-			"too many bytes": func(f []*pb.Upload) []*pb.Upload { return append(f, &pb.Upload{Path: "/x", Name: "x", SizeBytes: 1}) },
+			"too many bytes": func(f []*pb.Upload) []*pb.Upload {
+				return append(f, &pb.Upload{Path: "/x", Name: "x", ModifiedUnixNanos: 1, SizeBytes: 1})
+			},
 			"a sum that overflows": func(f []*pb.Upload) []*pb.Upload {
-				return append(f, &pb.Upload{Path: "/x", Name: "x", SizeBytes: 1<<63 - 1}, &pb.Upload{Path: "/x", Name: "x", SizeBytes: 1<<63 - 1})
+				return append(f, &pb.Upload{Path: "/x", Name: "x", ModifiedUnixNanos: 1, SizeBytes: 1<<63 - 1}, &pb.Upload{Path: "/x", Name: "x", ModifiedUnixNanos: 1, SizeBytes: 1<<63 - 1})
 			},
 			"a negative size":        func(f []*pb.Upload) []*pb.Upload { f[0].SizeBytes = -1; return f },
 			"a relative path":        func(f []*pb.Upload) []*pb.Upload { f[0].Path = "x"; return f },
@@ -140,10 +145,10 @@ func TestUpload_RefusesInvalidFiles(t *testing.T) {
 			"a copy of a copy":       func(f []*pb.Upload) []*pb.Upload { f[1].SameAs, f[2].SameAs = 1, 2; return f },
 			"a program name with ..": func(f []*pb.Upload) []*pb.Upload { f[0].Program, f[0].Name = true, "../x"; return f },
 		} {
-			_, err := pb.NewJobServiceClient(w.conn).SubmitJob(w.ctx, &pb.SubmitJobRequest{Spec: newSpec(), Uploads: change(writeUploadFiles(t, "first", "second"))})
+			_, err := pb.NewJobServiceClient(w.conn).SubmitJob(w.ctx, &pb.SubmitJobRequest{Spec: newSpec(withoutSource), Uploads: change(writeUploadFiles(t, "first", "second"))})
 			w.wantError(what, err, api.Invalid)
 		}
-		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, newSpec(withoutSource), "", api.With(files))
 		must.OK(w, err)
 		for what, text := range map[string]string{"a file that grew": "first and more", "a file that shrank": "fir"} {
 			stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
@@ -163,7 +168,7 @@ func TestUpload_RefusesInvalidFiles(t *testing.T) {
 func TestUpload_MustMatchDeclaredHash(t *testing.T) {
 	files := writeUploadFiles(t, "good")
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, newSpec(withoutSource), "", api.With(files))
 		must.OK(w, err)
 		stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
 		must.OK(w, err)
@@ -196,7 +201,7 @@ func (s *listCountingStore) List(ctx context.Context, prefix, after string) iter
 func TestUpload_ListsStoreOnlyOnce(t *testing.T) {
 	files, lists := writeUploadFiles(t, make([]string, 20)...), &listCountingStore{Store: store.NewMemory()}
 	withCoordinator(t, Config{Store: lists}, func(w *testCoordinator) {
-		job, err := w.client.Submit(w.ctx, newSpec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, newSpec(withoutSource), "", api.With(files))
 		must.OK(w, err)
 		must.OK(w, w.client.Upload(w.ctx, job.GetId(), files, nil))
 		if n := lists.uploadListings.Load(); n != 1 {

@@ -89,7 +89,7 @@ func TestStoreOutage_TransfersFailIfOnlyJobObjectsAreUnavailable(t *testing.T) {
 		if !errors.Is(err, remote.ErrTransferAbandoned) || !strings.Contains(err.Error(), "--store") {
 			t.Errorf("got %v, want ErrTransferAbandoned with advice about the store", err)
 		}
-		job := must.Get(client.Submit(w.ctx, newSpec(), "", api.With(files)))
+		job := must.Get(client.Submit(w.ctx, newSpec(withoutSource), "", api.With(files)))
 		w.wantError("the upload", client.Upload(w.ctx, job.GetId(), files, nil), api.Unavailable)
 	})
 }
@@ -99,7 +99,7 @@ func TestStoreOutage_WaitingClientSubmitsOnce(t *testing.T) {
 	var reports atomic.Int32
 	withOutageStore(t, "", func(w *testCoordinator, s *outageStore, client *api.Client) {
 		s.failFor(2 * time.Minute)
-		job, err := client.Submit(api.WithRetryTimeout(w.ctx, api.RetryForever), newSpec(), "", api.With(files))
+		job, err := client.Submit(api.WithRetryTimeout(w.ctx, api.RetryForever), newSpec(withoutSource), "", api.With(files))
 		must.OK(w, err)
 		if jobs := must.Get(client.List(w.ctx, 0)); len(jobs) != 2 || reports.Load() != 1 {
 			t.Errorf("got %d jobs and %d reports of the wait, want 2 and 1", len(jobs), reports.Load())

@@ -27,7 +27,7 @@ const (
 	receiveGracePeriod       = 10 * time.Second
 	minReceiveBytesPerSecond = 1 << 20
 	// oversizedJobAdvice is appended to the error message when a submission is too large even for SubmitLargeJob.
-	oversizedJobAdvice = "put records in a file, and name folders or patterns in place of files"
+	oversizedJobAdvice = "send records as an upload (SubmitJobRequest.uploads), and name folders or patterns in place of files"
 )
 
 // ReceiveLargeSubmission receives the chunks of a large submission, and calls submit with the complete request. It

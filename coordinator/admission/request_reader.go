@@ -43,7 +43,7 @@ const (
 )
 
 // oversizedRequestAdvice is appended to the error message for a request that is too large.
-const oversizedRequestAdvice = "send a large job with SubmitLargeJob, and other data in several requests"
+const oversizedRequestAdvice = "send a job's input as an upload (SubmitJobRequest.uploads) in chunks of at most 1 MiB, and a job that is large without its input with SubmitLargeJob"
 
 // readPermitGroup is a group of methods that share read permits. A caller has a separate share of permits in each
 // group, so its slow or idle streams don't delay its other calls.

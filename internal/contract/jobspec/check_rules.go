@@ -195,7 +195,7 @@ func (c *specChecker) checkInlineSource(s *pb.Source) {
 	}
 	if size > MaxInlineBytes {
 		c.addError("source.records", fmt.Sprintf("have %d bytes", size),
-			fmt.Sprintf("at most %d in all; put them in a file", MaxInlineBytes))
+			fmt.Sprintf("at most %d in all; put them in a file, or send them as an upload (SubmitJobRequest.uploads)", MaxInlineBytes))
 	}
 
 	if r := s.GetRange(); r.GetTo() < r.GetFrom() {

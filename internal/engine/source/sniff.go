@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"slices"
@@ -169,7 +170,7 @@ func (s *sniffer) sniffFile(i int) error {
 	t := &s.fileTraits[i]
 	f.Assumed = false
 	if f.GetUnit() == workpb.Unit_UNIT_RECORDS {
-		t.format = cmp.Or(s.Format, pb.Format_FORMAT_LINES)
+		t.format = cmp.Or(s.Format, detectInlineFormat(s.source.GetRecords()))
 		t.setFromTextPrefix([]byte(strings.Join(s.source.GetRecords(), "\n")))
 		return nil
 	}
@@ -235,6 +236,18 @@ func (s *sniffer) sniffFile(i int) error {
 		s.hasSeenJSONDocument.Store(true)
 	}
 	return err
+}
+
+// detectInlineFormat returns JSON if every inline record is a JSON object, and otherwise "lines". It never guesses CSV,
+// because that guess would take the first record for a header.
+func detectInlineFormat(records []string) pb.Format {
+	isNotObject := func(record string) bool {
+		return !strings.HasPrefix(strings.TrimSpace(record), "{") || !json.Valid([]byte(record))
+	}
+	if len(records) == 0 || slices.ContainsFunc(records, isNotObject) {
+		return pb.Format_FORMAT_LINES
+	}
+	return pb.Format_FORMAT_JSON
 }
 
 // guessFormatFromContent detects a file's format from its content. It is used when the file's name doesn't show the

@@ -41,6 +41,27 @@ func writeAndSniff(t *testing.T, src *pb.Source, contents ...string) (string, er
 	return strings.TrimSpace(formats.Lookup(s.Format).DisplayName + " " + strings.Join(names, ",")), nil
 }
 
+func TestSniff_DetectsOnlyJSONObjectsInInlineRecords(t *testing.T) {
+	const object = `{"a":1}`
+	records := func(records ...string) *pb.Source { return &pb.Source{Records: records} }
+	for want, sources := range map[pb.Format][]*pb.Source{
+		pb.Format_FORMAT_JSON: {records(object), records(object, `{"b":[2]}`), records(" {} ", object+"\r")},
+		pb.Format_FORMAT_LINES: {
+			records("Smith,John", "Doe,Jane"), records("1", "2"), records("[1]", "[2]"), records(`"a"`), records("{a,b}.txt"),
+			records(object, "text"), records(object, ""), records(object, `{"a":`), records(object + object),
+			{Records: []string{object}, Format: pb.Format_FORMAT_LINES},
+			{Lists: []*pb.ValueList{{Values: []string{object}}}},
+			{Range: &pb.IntegerRange{To: 3}},
+		},
+	} {
+		for _, src := range sources {
+			if _, got, err := listAndSniff(t, src); err != nil || got.Format != want || got.HasJSONDocuments {
+				t.Errorf("%v: got %+v, %v, want %v with one record per line", src, got, err, want)
+			}
+		}
+	}
+}
+
 func TestSniff_DetectsFormatByNameAndContent(t *testing.T) {
 	const lines = "text lines line,filename,offset"
 	for _, c := range []struct {

@@ -99,9 +99,11 @@ func SetIdentityOutputFile(id *workpb.JobIdentity, path string) {
 // DifferingOptions returns the options in which a job differs from an earlier job. If there are none, the two are the
 // same job.
 func DifferingOptions(earlier, job *workpb.JobIdentity) []string {
-	return slices.DeleteFunc(pathsWithDifferentHashes(earlier.GetOptionHashes(), job.GetOptionHashes()), func(path string) bool {
-		return path == "time_zone" && job.GetUsesLocalTimeZone()
-	})
+	paths := pathsWithDifferentHashes(earlier.GetOptionHashes(), job.GetOptionHashes())
+	for i, path := range paths {
+		paths[i] = replaceLastField(path, formerWorkerLabelsField, workerLabelsField)
+	}
+	return slices.DeleteFunc(paths, func(path string) bool { return path == "time_zone" && job.GetUsesLocalTimeZone() })
 }
 
 // Supersedes reports whether a retry of `job` is stale because of `other`, a job that has committed a result since
@@ -198,7 +200,7 @@ func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) boo
 		alone.Set(field, m.Get(field))
 		// Marshal fails only on invalid UTF-8, which Check has already rejected.
 		encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(alone.Interface())
-		sums[path] += hashValues(path, string(encoded))
+		sums[path] += hashValues(storedOptionPath(path), string(encoded))
 	})
 	return sums
 }
@@ -217,7 +219,28 @@ func identityKeyForPath(path string) string {
 		return "stages"
 	}
 	path, _, _ = strings.Cut(path, ".stages[") // the stages nested in a repeat share its key
-	return path
+	return storedOptionPath(path)
+}
+
+// The field worker_labels of a job and of a stage was once called labels.
+const (
+	workerLabelsField       = "worker_labels"
+	formerWorkerLabelsField = "labels"
+)
+
+// storedOptionPath returns the path by which identities know an option. Identities are stored, so an option that has been
+// renamed keeps its former path in them. Otherwise, a running stream would no longer match its own submission.
+func storedOptionPath(path string) string {
+	return replaceLastField(path, workerLabelsField, formerWorkerLabelsField)
+}
+
+// replaceLastField replaces the last element of a path if that element is from.
+func replaceLastField(path, from, to string) string {
+	start := strings.LastIndexByte(path, '.') + 1
+	if path[start:] != from {
+		return path
+	}
+	return path[:start] + to
 }
 
 // pathsWithDifferentHashes returns the paths whose hashes differ, sorted.

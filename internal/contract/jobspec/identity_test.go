@@ -47,6 +47,41 @@ func TestIdentity_ListsDifferingOptions(t *testing.T) {
 	}
 }
 
+// The stored hashes are those of versions in which the field was called labels.
+func TestIdentity_MatchesStreamStoredWithLabels(t *testing.T) {
+	stored := &workpb.JobIdentity{OptionHashes: map[string]uint64{
+		"labels":           0xf73f5856e8561478,
+		"stages[0].labels": 0x912d34bee99cddfc,
+		"stages[1].repeat": 0xc76141078c250d4b, // stages[1].repeat.stages[0].labels
+		"stages":           0xbfab409f1c42bda5, // stages[5].labels
+	}}
+	stream := func(zone string) *workpb.JobIdentity {
+		stage := &pb.Stage{WorkerLabels: map[string]string{"zone": zone}}
+		repeat := &pb.Stage{Processor: &pb.Stage_Repeat{Repeat: &pb.Repeat{Stages: []*pb.Stage{stage}}}}
+		spec := &pb.JobSpec{Follow: &pb.Follow{}, WorkerLabels: stage.WorkerLabels, Stages: []*pb.Stage{stage, repeat, {}, {}, {}, stage}}
+		return ComputeIdentity(&pb.SubmitJobRequest{Spec: spec}, nil)
+	}
+
+	if got := DifferingOptions(stored, stream("a")); len(got) > 0 {
+		t.Errorf("the same stream differs in %q", got)
+	}
+	want := []string{"worker_labels", "stages", "stages[0].worker_labels", "stages[1].repeat"}
+	if got := DifferingOptions(stored, stream("b")); !slices.Equal(got, want) {
+		t.Errorf("another stream differs in %q, want %q", got, want)
+	}
+}
+
+func TestWorkerLabels_FormerNameIsRefusedWithNewName(t *testing.T) {
+	_, inJob := ParseJob([]byte(`{stages: [{sql: "SELECT 1"}], labels: {zone: a}}`), "job.yaml")
+	_, inStage := ParseJob([]byte(`{source: {files: [a]}, stages: [{command: cat, labels: {zone: a}}]}`), "job.yaml")
+	_, inRetry := ApplyRetryChanges(&pb.JobSpec{}, &pb.RetryJobRequest{Fields: []string{"labels"}})
+	for _, err := range []error{inJob, inStage, inRetry} {
+		if err == nil || !strings.HasSuffix(err.Error(), `are called "worker_labels"`) {
+			t.Errorf("got the error %v, want one that gives the new name", err)
+		}
+	}
+}
+
 func TestIdentity_IgnoresLocalTimeZone(t *testing.T) {
 	first := ComputeIdentity(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "UTC"}}, nil)
 	again := ComputeIdentity(&pb.SubmitJobRequest{Spec: &pb.JobSpec{TimeZone: "CET"}}, &workpb.ClientOptions{UsesLocalTimeZone: true})

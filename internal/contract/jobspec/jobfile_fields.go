@@ -128,6 +128,9 @@ func (d *jobFileDecoder) valuePosition(pair *ast.MappingValueNode) filePosition 
 	return value
 }
 
+// workerLabelsHint is the advice for the former name of worker_labels.
+const workerLabelsHint = `the labels that select workers are called "` + workerLabelsField + `"`
+
 // addUnknownFieldError records a fault for a key that is not a field of m, and suggests the field that was probably
 // meant.
 func (d *jobFileDecoder) addUnknownFieldError(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
@@ -135,6 +138,9 @@ func (d *jobFileDecoder) addUnknownFieldError(path, name string, m protoreflect.
 	hint := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
 	if parents := submessagesWithField(name, m); len(parents) > 0 {
 		hint = "it belongs under " + strings.Join(parents, " or ")
+	}
+	if name == formerWorkerLabelsField && slices.Contains(known, workerLabelsField) {
+		hint = workerLabelsHint
 	}
 
 	// If the hint suggests a field, don't also report that this field is missing.

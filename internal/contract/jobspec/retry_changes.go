@@ -97,7 +97,11 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 			continue
 		}
 		if taken := copyRetryOptionAtPath(spec.ProtoReflect(), r.GetChanges().ProtoReflect(), path); !taken {
-			c.addError(path, "can't change in a retry", "leave it out, or start a new job")
+			if path == formerWorkerLabelsField {
+				c.addError(path, "is not an option", workerLabelsHint)
+			} else {
+				c.addError(path, "can't change in a retry", "leave it out, or start a new job")
+			}
 			break
 		}
 	}
@@ -200,7 +204,7 @@ func StageEnv(stage *pb.Stage) map[string]string {
 // that the job runs, or to the workers that run it.
 func OwnerOnlyChanges(before, after *pb.JobSpec) []string {
 	return changedOptionPaths(before, after, func(field protoreflect.FieldDescriptor) bool {
-		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == "worker_labels"
+		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == workerLabelsField
 	})
 }
 

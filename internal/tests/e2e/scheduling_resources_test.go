@@ -126,7 +126,7 @@ func TestScheduling_RateLimitSurvivesKilledWorker(t *testing.T) {
 func TestFunction_ProcessEndsWithItsStage(t *testing.T) {
 	realPython(t)
 	w := newParallelEnv(t, map[string]string{"a.txt": "a\n", "job.yaml": `source: {files: [a.txt]}
-stages: [{python: "f.py:f", labels: {role: first}}, {command: "true", labels: {role: second}}]
+stages: [{python: "f.py:f", worker_labels: {role: first}}, {command: "true", worker_labels: {role: second}}]
 `})
 	w.write("f.py", fmt.Sprintf("import os\ndef f(x):\n    print(os.getpid(), end='', file=open(%q, 'w'))\n    return x\n", w.path("pid")))
 	c := w.newCluster(0)

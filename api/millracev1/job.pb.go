@@ -1084,7 +1084,8 @@ type Source struct {
 	Files []string `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
 	// Read the client's standard input. The client submits it as a file or as `records`.
 	Stdin bool `protobuf:"varint,2,opt,name=stdin,proto3" json:"stdin,omitempty"`
-	// Lines of input that are included in the job itself, up to 1 MiB in total.
+	// Lines of input that are included in the job itself, up to 1 MiB in total. By default, they are read
+	// as JSON if all of them are JSON objects, and otherwise as lines.
 	Records []string `protobuf:"bytes,3,rep,name=records,proto3" json:"records,omitempty"`
 	// A range of integers, each of which becomes one line of input.
 	Range *IntegerRange `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"`

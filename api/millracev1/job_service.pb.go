@@ -1007,9 +1007,10 @@ type SubmitJobRequest struct {
 	// The submitter's name, at most 63 bytes. With TLS, the name in the client's certificate is used
 	// instead.
 	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
-	// Files that the client sends to the workers through the coordinator; at most 100,000. The job
-	// waits until the client has sent them all with UploadFile and called StartJob. It fails if no
-	// data arrives for 10 minutes. If any uploads are inputs, they form the source, in this order.
+	// Files, or data from memory, that the client sends to the workers through the coordinator; at most
+	// 100,000. The job waits until the client has sent them all with UploadFile and called StartJob. It
+	// fails if no data arrives for 10 minutes. If any uploads are inputs, they form the source, in this
+	// order. The spec then needs no source, and may name no input other than the uploaded files and URLs.
 	Uploads []*Upload `protobuf:"bytes,6,rep,name=uploads,proto3" json:"uploads,omitempty"`
 	// The ID of a stream that this stream replaces. The new job rereads the old job's input without
 	// writing results, and continues from the old job's position. The old job is cancelled. An ended
@@ -3913,17 +3914,20 @@ func (x *Place) GetTo() int64 {
 	return 0
 }
 
-// Upload describes a file that the client uploads to the coordinator's store.
+// Upload describes a file, or data from memory, that the client uploads to the coordinator's store. Data
+// from memory needs only `size_bytes` and `sha256`, and is read like a file.
 type Upload struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The file's absolute path on the client; at most 4,096 bytes.
+	// The file's absolute path on the client; at most 4,096 bytes. Leave it empty for data from memory,
+	// which streams and incremental jobs can't read.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
 	// The file's size in bytes.
 	SizeBytes int64 `protobuf:"varint,2,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
 	// The file's modification time, in nanoseconds since 1970.
 	ModifiedUnixNanos int64 `protobuf:"varint,3,opt,name=modified_unix_nanos,json=modifiedUnixNanos,proto3" json:"modified_unix_nanos,omitempty"`
 	// The path as the user wrote it, with patterns expanded. For a program's file, the path relative
-	// to the program's working directory.
+	// to the program's working directory. For input from memory, an optional relative name, such as
+	// `orders.jsonl`, which suggests the format. Default: `upload-` and the upload's index.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// The index, from 1, of an earlier upload of the same file; otherwise 0. The content is sent only
 	// once.
@@ -3931,11 +3935,12 @@ type Upload struct {
 	// The file is for the job's programs, and is not an input.
 	Program bool `protobuf:"varint,6,opt,name=program,proto3" json:"program,omitempty"`
 	// The SHA-256 of the content. The coordinator checks it when the file arrives, and a worker checks it
-	// when copying the file. It may be absent, for example for large inputs.
+	// when copying the file. It lets the coordinator refuse a repeated key or request_id that comes with
+	// other data. It is required without `path`, and for an input or a table without `modified_unix_nanos`.
 	Sha256 []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// The file is one of the job's tables, and is not an input.
 	Table bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
-	// The name of that table.
+	// The name of that table. A table from memory needs no entry in JobSpec.tables.
 	TableName     string `protobuf:"bytes,9,opt,name=table_name,json=tableName,proto3" json:"table_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -10,7 +10,9 @@ class JobServiceStub(object):
 
     When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
     domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"].
+    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
+    are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
+    the request, such as "spec.priority".
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -128,7 +130,9 @@ class JobServiceServicer(object):
 
     When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
     domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"].
+    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
+    are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
+    the request, such as "spec.priority".
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -148,8 +152,9 @@ class JobServiceServicer(object):
         FAILED_PRECONDITION and names that job. See also Job.earlier_job.
 
         The request is limited to 1 MiB, and to about 8,000 messages or 60,000 strings in its repeated
-        fields. Use SubmitLargeJob for a larger request. Above 4 MiB, gRPC itself rejects any request with
-        RESOURCE_EXHAUSTED, "received message larger than max".
+        fields. Send larger input through SubmitJobRequest.uploads, and use SubmitLargeJob if the request is
+        still too large. Above 4 MiB, gRPC itself rejects any request with RESOURCE_EXHAUSTED, "received
+        message larger than max".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -421,7 +426,9 @@ class JobService(object):
 
     When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
     domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"].
+    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
+    are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
+    the request, such as "spec.priority".
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and

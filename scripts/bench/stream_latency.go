@@ -224,7 +224,7 @@ func (b *bench) measureKafkaWorkload(
 			}
 			from := time.UnixMilli(row.Sent)
 			if f.windowLength > 0 {
-				start, _ := time.Parse("2006-01-02 15:04:05", row.T)
+				start, _ := time.Parse("2006-01-02T15:04:05", row.T)
 				from = start.Add(f.windowLength)
 			}
 			latencies = append(latencies, float64(now.Sub(from).Microseconds())/1000)

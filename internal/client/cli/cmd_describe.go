@@ -8,6 +8,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/format"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -137,6 +139,11 @@ func (r *jobReporter) stdoutAboveBar() io.Writer {
 func (r *jobReporter) printInputSummary(input *describe.Input) error {
 	a := r.app
 	if a.wantsJSON {
+		for _, c := range input.Columns {
+			if c.Summary != nil && c.Min != nil && strings.HasPrefix(c.Type, "TIMESTAMP") {
+				*c.Min, *c.Max = format.TimestampTextForJSON(*c.Min), format.TimestampTextForJSON(*c.Max)
+			}
+		}
 		return a.printJSON(input)
 	}
 	if err := input.WriteSummary(a.stdout, terminalWidth(a.stdout)); err != nil || r.options.quiet {

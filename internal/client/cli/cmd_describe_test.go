@@ -134,3 +134,11 @@ func TestDescribe_SummarizesManyColumns(t *testing.T) {
 		}
 	}
 }
+
+func TestDescribe_JSONHasRFC3339Timestamps(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, map[string]string{"a.csv": "at\n2026-03-01 08:00:00+00\n"})
+	if got := w.run("", "describe", "--json", "--time-zone", "UTC", "a.csv"); strings.Count(got.stdout, `"2026-03-01T08:00:00Z"`) != 2 {
+		t.Errorf("got %+v", got)
+	}
+}

@@ -101,8 +101,8 @@ func (o EncoderOptions) WarnIfTypeLost(column string, field arrow.Field) {
 // NewEncoder returns an encoder for records of one schema. The lines format separates columns with tabs.
 //
 // Values are written as DuckDB writes them. NULL is an empty field in CSV and in lines. In JSON, NaN and the infinities
-// become null, and times, bytes and map keys become strings. For Parquet and Arrow, storedTypeMapper chooses the column
-// types.
+// become null, timestamps follow RFC 3339, and other times, bytes and map keys become strings. For Parquet and Arrow,
+// storedTypeMapper chooses the column types.
 //
 // A schema without columns gives an empty CSV file. In Parquet and Arrow it gives a file with one placeholder
 // column, because DuckDB can't read a file without columns.

@@ -44,7 +44,7 @@ func elementAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender 
 	inner := fieldAppender(col, f, s)
 	null := "NULL"
 	quote := s == styleText && (isJSON || isText(col.DataType()))
-	if s == styleJSON {
+	if s.isJSON() {
 		null = "null"
 	}
 
@@ -81,7 +81,7 @@ func quoteElement(v string) string { return "'" + elementEscaper.Replace(v) + "'
 
 // elementSeparator returns the text between the items of a value.
 func (s textStyle) elementSeparator() string {
-	if s == styleJSON {
+	if s.isJSON() {
 		return ","
 	}
 	return ", "
@@ -108,10 +108,11 @@ func mapEntryAppender(c *array.Map, s textStyle) valueAppender {
 	key := elementAppender(c.Keys(), t.KeyField(), s)
 	separator := "="
 	value := elementAppender(c.Items(), t.ItemField(), s)
-	if s == styleJSON {
-		key = arrayAppender(c.Keys(), styleJSON)
+	if s.isJSON() {
+		key = arrayAppender(c.Keys(), s)
 		separator = ":"
-		if keyText := arrayAppender(c.Keys(), styleText); !isText(t.KeyType()) {
+		isJSONString := isText(t.KeyType()) || t.KeyType().ID() == arrow.TIMESTAMP
+		if keyText := arrayAppender(c.Keys(), styleText); !isJSONString {
 			key = func(b []byte, i int) []byte { return AppendJSONString(b, string(keyText(nil, i))) }
 		}
 	}
@@ -132,7 +133,7 @@ func structAppender(c *array.Struct, s textStyle, asList bool) valueAppender {
 		switch {
 		case asList:
 			brackets = "[]"
-		case s == styleJSON:
+		case s.isJSON():
 			prefixes[k] += string(AppendJSONString(nil, f.Name)) + ":"
 		case t.Field(0).Name == "": // a ROW, whose fields have no names
 			brackets = "()"

@@ -72,6 +72,7 @@ func valueCases() []valueCase {
 	utc := &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}
 	f64, str := arrow.PrimitiveTypes.Float64, arrow.BinaryTypes.String
 	span := arrow.FixedWidthTypes.MonthDayNanoInterval
+	in := func(zone string) arrow.DataType { return &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: zone} }
 	half := 500 * time.Millisecond
 	return []valueCase{
 		{t: f64, add: double(1), text: "1.0", json: "1.0"},
@@ -89,15 +90,18 @@ func valueCases() []valueCase {
 		{t: arrow.FixedWidthTypes.Boolean, add: value("true"), text: "true", json: "true"},
 		{t: arrow.FixedWidthTypes.Date32, add: value("2020-01-02"), text: "2020-01-02", json: `"2020-01-02"`},
 		{t: arrow.FixedWidthTypes.Date32, add: func(b array.Builder) { b.(*array.Date32Builder).Append(-735_160) }, text: "0044-03-15 (BC)", json: `"0044-03-15 (BC)"`},
-		{t: us, add: timestamp(micros(2020, 3*time.Hour+4*time.Minute+5*time.Second)), text: "2020-01-02 03:04:05", json: `"2020-01-02 03:04:05"`},
-		{t: us, add: timestamp(micros(1920, 120*time.Millisecond)), text: "1920-01-02 00:00:00.12", json: `"1920-01-02 00:00:00.12"`},
+		{t: us, add: timestamp(micros(2020, 3*time.Hour+4*time.Minute+5*time.Second)), text: "2020-01-02 03:04:05", json: `"2020-01-02T03:04:05"`},
+		{t: us, add: timestamp(micros(1920, 120*time.Millisecond)), text: "1920-01-02 00:00:00.12", json: `"1920-01-02T00:00:00.12"`},
 		{t: us, add: timestamp(math.MaxInt64), text: "infinity", json: `"infinity"`},
-		{t: us, add: timestamp(micros(-43, 0)), text: "0044-01-02 (BC) 00:00:00", json: `"0044-01-02 (BC) 00:00:00"`},
-		{t: us, add: timestamp(micros(0, 0)), text: "0001-01-02 (BC) 00:00:00", json: `"0001-01-02 (BC) 00:00:00"`},
+		{t: us, add: timestamp(micros(-43, 0)), text: "0044-01-02 (BC) 00:00:00", json: `"0044-01-02 (BC)T00:00:00"`},
+		{t: us, add: timestamp(micros(0, 0)), text: "0001-01-02 (BC) 00:00:00", json: `"0001-01-02 (BC)T00:00:00"`},
 		{t: span, add: interval(0, -1, 0), text: "-1 day", json: `"-1 day"`},
-		{t: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "Asia/Kolkata"}, add: timestamp(micros(2020, 0)), text: "2020-01-02 05:30:00+05:30", json: `"2020-01-02 05:30:00+05:30"`},
-		{t: utc, add: timestamp(micros(2020, 0)), text: "2020-01-02 00:00:00+00", json: `"2020-01-02 00:00:00+00"`},
-		{t: &arrow.TimestampType{Unit: arrow.Nanosecond}, add: timestamp(1577934245123456789), text: "2020-01-02 03:04:05.123456789", json: `"2020-01-02 03:04:05.123456789"`},
+		{t: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "Asia/Kolkata"}, add: timestamp(micros(2020, 0)), text: "2020-01-02 05:30:00+05:30", json: `"2020-01-02T05:30:00+05:30"`},
+		{t: utc, add: timestamp(micros(2020, 0)), text: "2020-01-02 00:00:00+00", json: `"2020-01-02T00:00:00Z"`},
+		{t: in("America/St_Johns"), add: timestamp(micros(2020, half)), text: "2020-01-01 20:30:00.5-03:30", json: `"2020-01-01T20:30:00.5-03:30"`},
+		{t: in("Europe/Vienna"), add: timestamp(micros(2020, 0)), text: "2020-01-02 01:00:00+01", json: `"2020-01-02T01:00:00+01:00"`},
+		{t: in("Europe/Vienna"), add: timestamp(micros(1880, 0)), text: "1880-01-02 01:05:21+01:05:21", json: `"1880-01-02T00:00:00Z"`},
+		{t: &arrow.TimestampType{Unit: arrow.Nanosecond}, add: timestamp(1577934245123456789), text: "2020-01-02 03:04:05.123456789", json: `"2020-01-02T03:04:05.123456789"`},
 		{t: arrow.FixedWidthTypes.Time64us, add: value("01:02:03.5"), text: "01:02:03.5", json: `"01:02:03.5"`},
 		{t: span, add: interval(1, 2, 3e9), text: "1 month 2 days 00:00:03", json: `"1 month 2 days 00:00:03"`},
 		{t: span, add: interval(26, -3, int64(time.Hour+half)), text: "2 years 2 months -3 days 01:00:00.5", json: `"2 years 2 months -3 days 01:00:00.5"`},

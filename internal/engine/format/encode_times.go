@@ -3,6 +3,7 @@ package format
 import (
 	"math"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -12,8 +13,8 @@ import (
 const secondsPerDay = 24 * 60 * 60
 
 // temporalAppender returns the appender for a column of dates, times or intervals, or nil for any other type. The
-// values are formatted as in DuckDB.
-func temporalAppender(col arrow.Array) valueAppender {
+// values are formatted as in DuckDB, except for timestamps in styleJSON.
+func temporalAppender(col arrow.Array, s textStyle) valueAppender {
 	timeAt := TimeGetter(col)
 	switch c := col.(type) {
 	case *array.Date32:
@@ -26,7 +27,7 @@ func temporalAppender(col arrow.Array) valueAppender {
 			return appendTimeOfDay(b, t.Unix(), int64(t.Nanosecond()))
 		}
 	case *array.Timestamp:
-		finite := timestampAppender(timeAt, c.DataType().(*arrow.TimestampType).TimeZone)
+		finite := timestampAppender(timeAt, c.DataType().(*arrow.TimestampType).TimeZone, s)
 		return infinityAwareAppender(c.TimestampValues(), math.MaxInt64, finite)
 	case *array.MonthInterval:
 		return func(b []byte, i int) []byte { return appendInterval(b, int32(c.Value(i)), 0, 0) }
@@ -59,9 +60,13 @@ func infinityAwareAppender[T arrow.Date32 | arrow.Timestamp](values []T, infinit
 
 // timestampAppender returns an appender that formats times in the named zone, with their UTC offset. If zoneName is
 // empty, the times have no zone, and are written without an offset.
-func timestampAppender(timeAt func(int) time.Time, zoneName string) valueAppender {
+func timestampAppender(timeAt func(int) time.Time, zoneName string, s textStyle) valueAppender {
 	if zoneName == "" {
-		return func(b []byte, i int) []byte { return appendTimestamp(b, timeAt(i)) }
+		separator := byte(' ')
+		if s == styleJSON {
+			separator = 'T'
+		}
+		return func(b []byte, i int) []byte { return appendTimestamp(b, timeAt(i), separator) }
 	}
 
 	// The zone may be given by name or as an offset. GetZone accepts both.
@@ -69,11 +74,14 @@ func timestampAppender(timeAt func(int) time.Time, zoneName string) valueAppende
 	if err != nil {
 		zone = time.UTC
 	}
+	if s == styleJSON {
+		return func(b []byte, i int) []byte { return appendRFC3339(b, timeAt(i).In(zone)) }
+	}
 
 	return func(b []byte, i int) []byte {
 		t := timeAt(i)
 		_, offset := t.In(zone).Zone()
-		b = appendTimestamp(b, t.Add(time.Duration(offset)*time.Second))
+		b = appendTimestamp(b, t.Add(time.Duration(offset)*time.Second), ' ')
 
 		sign := byte('+')
 		if offset < 0 {
@@ -90,9 +98,46 @@ func timestampAppender(timeAt func(int) time.Time, zoneName string) valueAppende
 	}
 }
 
-func appendTimestamp(b []byte, t time.Time) []byte {
+// appendRFC3339 appends a time with its UTC offset. Before standard time, many zones had offsets with seconds, which
+// RFC 3339 can't express. Such a time is written in UTC, because rounding the offset would change the instant.
+func appendRFC3339(b []byte, t time.Time) []byte {
+	_, offset := t.Zone()
+	if offset == 0 || offset%60 != 0 {
+		return append(appendTimestamp(b, t.UTC(), 'T'), 'Z')
+	}
+
+	sign := byte('+')
+	if offset < 0 {
+		sign = '-'
+		offset = -offset
+	}
+	b = appendSeparatorAndTwoDigits(appendTimestamp(b, t, 'T'), sign, int64(offset/3600))
+	return appendSeparatorAndTwoDigits(b, ':', int64(offset/60%60))
+}
+
+// TimestampTextForJSON converts a timestamp as DuckDB or Python prints it, such as "2026-03-01 08:00:00+00", to the
+// form that it has in JSON. Any other text, such as "infinity", is returned unchanged.
+func TimestampTextForJSON(text string) string {
+	offsetLayout := ""
+	if at := strings.LastIndexAny(text, "+-"); at >= len(time.DateTime) {
+		const longest = "-07:00:00"
+		offsetLayout = longest[:min(len(text)-at, len(longest))]
+	}
+
+	t, err := time.ParseInLocation(time.DateTime+offsetLayout, text, time.UTC)
+	switch {
+	case err != nil:
+		return text
+	case offsetLayout == "":
+		return string(appendTimestamp(nil, t, 'T'))
+	}
+	return string(appendRFC3339(nil, t))
+}
+
+// appendTimestamp appends a date and a time of day, with a separator between them.
+func appendTimestamp(b []byte, t time.Time, separator byte) []byte {
 	hour, minute, second := t.Clock()
-	return appendTimeOfDay(append(appendDate(b, t), ' '), int64(hour*3600+minute*60+second), int64(t.Nanosecond()))
+	return appendTimeOfDay(append(appendDate(b, t), separator), int64(hour*3600+minute*60+second), int64(t.Nanosecond()))
 }
 
 func appendDate(b []byte, t time.Time) []byte {

@@ -23,15 +23,18 @@ type valueAppender = func(b []byte, row int) []byte
 type textStyle int
 
 const (
-	styleText    textStyle = iota // as DuckDB casts to text
-	styleJSON                     // as JSON
-	styleRawJSON                  // for strings that are JSON already
+	styleText         textStyle = iota // as DuckDB casts to text
+	styleJSON                          // as JSON
+	styleIdentityJSON                  // as JSON, but with timestamps as in styleText; see FormatIdentityLines
+	styleRawJSON                       // for strings that are JSON already
 )
+
+func (s textStyle) isJSON() bool { return s == styleJSON || s == styleIdentityJSON }
 
 // fieldAppender returns the appender for a field's values. Unlike arrayAppender, it also handles DuckDB types that
 // Arrow lacks, which it recognizes by the type tag in the field's metadata.
 func fieldAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
-	if c, ok := col.(*array.Struct); ok && s == styleJSON {
+	if c, ok := col.(*array.Struct); ok && s.isJSON() {
 		pythonType, _ := f.Metadata.GetValue(PythonTypeKey)
 		return structAppender(c, s, pythonType == "tuple")
 	}
@@ -41,11 +44,11 @@ func fieldAppender(col arrow.Array, f arrow.Field, s textStyle) valueAppender {
 	isAlreadyJSON := tag == "JSON" || tag == "UHUGEINT" || tag == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
 	wkb, isBytes := col.(interface{ Value(int) []byte })
 	switch {
-	case s == styleJSON && isAlreadyJSON:
+	case s.isJSON() && isAlreadyJSON:
 		return arrayAppender(col, styleRawJSON)
 	case !isBytes || !isGeometry(f):
 		return arrayAppender(col, s)
-	case s == styleJSON:
+	case s.isJSON():
 		return func(b []byte, i int) []byte {
 			return AppendJSONString(b, string(appendGeometryAsWKT(nil, wkb.Value(i))))
 		}
@@ -67,14 +70,14 @@ func arrayAppender(col arrow.Array, s textStyle) valueAppender {
 	switch c := col.(type) {
 	case array.StringLike:
 		switch s {
-		case styleJSON:
+		case styleJSON, styleIdentityJSON:
 			return func(b []byte, i int) []byte { return AppendJSONString(b, c.Value(i)) }
 		case styleRawJSON:
 			return func(b []byte, i int) []byte { return appendJSONOnOneLine(b, c.Value(i)) }
 		}
 		return func(b []byte, i int) []byte { return append(b, c.Value(i)...) }
 	case interface{ Value(int) []byte }:
-		if s == styleJSON {
+		if s.isJSON() {
 			return func(b []byte, i int) []byte { return AppendJSONBytes(b, c.Value(i)) }
 		}
 		return func(b []byte, i int) []byte { return appendBlob(b, c.Value(i), `\x`) }
@@ -84,11 +87,11 @@ func arrayAppender(col arrow.Array, s textStyle) valueAppender {
 		return a
 	}
 
-	a := temporalAppender(col)
+	a := temporalAppender(col, s)
 	if a == nil {
 		a = func(b []byte, i int) []byte { return append(b, col.ValueStr(i)...) }
 	}
-	if s == styleJSON {
+	if s.isJSON() {
 		return func(b []byte, i int) []byte { return append(a(append(b, '"'), i), '"') }
 	}
 	return a
@@ -152,7 +155,7 @@ func AppendJSONFloat32(b []byte, f float64) []byte { return appendFloat(b, f, 32
 // appendFloat appends the shortest text that reads back as f, as DuckDB does.
 func appendFloat(b []byte, f float64, bits int, s textStyle) []byte {
 	switch a := math.Abs(f); {
-	case s == styleJSON && !(a <= math.MaxFloat64): // NaN or infinite
+	case s.isJSON() && !(a <= math.MaxFloat64): // NaN or infinite
 		return append(b, "null"...)
 	case math.IsNaN(f):
 		return append(b, "nan"...)

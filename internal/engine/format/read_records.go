@@ -142,9 +142,17 @@ func FormatRowAsJSON(batch arrow.RecordBatch, row int) []byte {
 }
 
 // FormatJSONLines returns each row as a line of JSON.
-func FormatJSONLines(batch arrow.RecordBatch) (lines []byte) {
+func FormatJSONLines(batch arrow.RecordBatch) []byte { return formatJSONLines(batch, styleJSON) }
+
+// FormatIdentityLines is like FormatJSONLines, for rows that serve as keys or are hashed. Checkpoints and committed
+// offsets store these keys and hashes, so the text must never change. Its timestamps are therefore in DuckDB's form.
+func FormatIdentityLines(batch arrow.RecordBatch) []byte {
+	return formatJSONLines(batch, styleIdentityJSON)
+}
+
+func formatJSONLines(batch arrow.RecordBatch, s textStyle) (lines []byte) {
 	row := newJSONRowAppender(batch.Schema())
-	columns := newColumnFormatters(batch, styleJSON)
+	columns := newColumnFormatters(batch, s)
 	for i := range int(batch.NumRows()) {
 		lines = row(lines, columns, i)
 	}

@@ -150,7 +150,7 @@ func castTimestampUnit(ctx context.Context, c *array.Timestamp, to *arrow.Timest
 		case from < wanted: // round down, even before 1970
 			return (v - (v%ratio+ratio)%ratio) / ratio
 		case v*ratio/ratio != v: // overflow
-			err = fmt.Errorf("the timestamp %s is out of the range of %s", temporalAppender(c)(nil, i), SQLTypeName(to))
+			err = fmt.Errorf("the timestamp %s is out of the range of %s", temporalAppender(c, styleText)(nil, i), SQLTypeName(to))
 		}
 		return c.Value(i) * ratio
 	})
@@ -200,7 +200,7 @@ func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthD
 		millis := v.Nanoseconds / 1e6
 		fits := min(int64(v.Months), int64(v.Days), millis) >= 0 && millis <= math.MaxUint32 && v.Nanoseconds%1e6 == 0
 		if !fits && err == nil {
-			err = fmt.Errorf("it has the interval %s, but %w", temporalAppender(col)(nil, i), errIntervalUnsupported)
+			err = fmt.Errorf("it has the interval %s, but %w", temporalAppender(col, styleText)(nil, i), errIntervalUnsupported)
 		}
 
 		stored = stored[:0]

@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
@@ -222,8 +223,7 @@ func (s *resultSender) addText(ctx context.Context, from *bufio.Reader) error {
 // addBatch adds each row as a record, and commits whenever the epoch is full.
 func (s *resultSender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 	var from, to int64 // the rows not yet added to the epoch
-	// These lines are used only for the digest, so notes about changed values aren't needed.
-	for line := range bytes.Lines(EncodeJSONLines(batch, nil)) {
+	for line := range bytes.Lines(format.FormatIdentityLines(batch)) {
 		isNew, err := s.countRecord(line)
 		to++
 		if !isNew {

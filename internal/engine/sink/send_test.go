@@ -1,7 +1,10 @@
 package sink
 
 import (
+	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -14,6 +17,7 @@ import (
 
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // flakySink is an UnstagedTarget that fails one of its commits. It fails either before committing, or after committing
@@ -24,6 +28,7 @@ type flakySink struct {
 	epochs        []string
 	failsAt       int
 	losesResponse bool
+	columnType    arrow.DataType // of the records that send makes; nil for integers
 }
 
 func (*flakySink) MaxEpochRecords() int64 { return 2 }
@@ -48,7 +53,7 @@ func (b *flakySink) send(t *testing.T, asText bool, parts ...string) error {
 	var in processor.Input
 	for _, values := range parts {
 		part := processor.Part{Records: func(context.Context) processor.Records {
-			column, _, err := array.FromJSON(memory.DefaultAllocator, arrow.PrimitiveTypes.Int64, strings.NewReader("["+values+"]"))
+			column, _, err := array.FromJSON(memory.DefaultAllocator, cmp.Or[arrow.DataType](b.columnType, arrow.PrimitiveTypes.Int64), strings.NewReader("["+values+"]"))
 			schema := arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil)
 			return func(yield func(arrow.RecordBatch, error) bool) {
 				yield(array.NewRecordBatch(schema, []arrow.Array{column}, -1), err)
@@ -80,6 +85,17 @@ func TestSend_ResumesAtCommittedOffsets(t *testing.T) {
 				t.Errorf("the offsets were applied to %s: %v", other, err)
 			}
 		}
+	}
+}
+
+// Earlier versions hashed a timestamp as DuckDB writes it, and a job must be able to continue after an upgrade.
+func TestSend_ResumesAtDigestOfEarlierVersion(t *testing.T) {
+	digest := sha256.Sum256([]byte(`{"v":"1970-01-01 00:00:00+00"}` + "\n"))
+	b := &flakySink{}
+	b.committedOffsets = must.Get(json.Marshal(sendOffsets{RecordCount: 1, RecordsDigest: digest[:]}))
+	b.columnType = arrow.FixedWidthTypes.Timestamp_s
+	if err := b.send(t, false, "0,1"); err != nil || fmt.Sprint(b.epochs) != `["1970-01-01T00:00:01Z",]` {
+		t.Errorf("got %s, %v", b.epochs, err)
 	}
 }
 

@@ -61,7 +61,7 @@ func TestKafka_MultilineMessageIsOneRecord(t *testing.T) {
 	const number = "split_part(line, chr(10), 2)::INT"
 	for query, want := range map[string]string{
 		"SELECT kafka_headers['h'] AS t, kafka_key AS key, " + number + " + kafka_offset AS n FROM input":                                   "[{v k 10} {v k 21} {v k 43}]",
-		"SELECT time_bucket(INTERVAL '1 minute', kafka_time) AS t, kafka_key AS key, sum(" + number + ")::INT AS n FROM input GROUP BY ALL": "[{1970-01-01 00:01:00+00 k 70}]",
+		"SELECT time_bucket(INTERVAL '1 minute', kafka_time) AS t, kafka_key AS key, sum(" + number + ")::INT AS n FROM input GROUP BY ALL": "[{1970-01-01T00:01:00Z k 70}]",
 	} {
 		withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
 			for _, value := range []string{"a\n10", "b\n20\n", "c\nx\ny", "d\n40"} {

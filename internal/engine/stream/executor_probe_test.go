@@ -38,7 +38,7 @@ func TestWindows_FilteredRecordsAdvanceWatermark(t *testing.T) {
 		"SELECT HOPS - SIZE AS e, COUNT FROM input WHERE KEPT GROUP BY ALL; SELECT e + SIZE AS t, key, n FROM input",
 		"SELECT epoch_ms(ms) AS t, key, n FROM (SELECT epoch_ms(BUCKET) AS ms, COUNT FROM input WHERE KEPT GROUP BY ALL)",
 		"WITH w(s, key) AS (SELECT epoch(BUCKET)::BIGINT, key FROM input WHERE KEPT) SELECT epoch_ms(s * 1000) AS t, COUNT FROM w GROUP BY s, key",
-		"SELECT strftime(BUCKET, '%Y-%m-%d %H:%M:%S') AS t, COUNT FROM input WHERE KEPT GROUP BY ALL",
+		"SELECT strftime(BUCKET, '%Y-%m-%dT%H:%M:%S') AS t, COUNT FROM input WHERE KEPT GROUP BY ALL",
 	} {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			t.Parallel()

@@ -304,13 +304,16 @@ func randomLog(r *rand.Rand, jitter int) *replayableSource {
 	return l
 }
 
+// jsonTimeLayout is how a TIMESTAMP is written in JSON.
+const jsonTimeLayout = "2006-01-02T15:04:05"
+
 // counts returns the expected result: the number of records for each key in each ten-second window.
 func (l *replayableSource) counts() map[row]int {
 	all := map[row]int{}
 	for _, records := range l.fragments {
 		for _, r := range records {
 			start := r.at - (r.at-946857600)%10 // windows are aligned to 2000-01-03
-			all[row{T: time.Unix(int64(start), 0).UTC().Format("2006-01-02 15:04:05"), Key: r.key}]++
+			all[row{T: time.Unix(int64(start), 0).UTC().Format(jsonTimeLayout), Key: r.key}]++
 		}
 	}
 	return all

@@ -103,7 +103,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 			at := start.Add(time.Duration(half) * time.Second / 2)
 			time.Sleep(time.Until(at))
 			if p := partition(half / 2); p >= 0 {
-				want[at.UTC().Truncate(10*time.Second).Format(time.DateTime)]++
+				want[at.UTC().Truncate(10*time.Second).Format(jsonTimeLayout)]++
 				value := fmt.Appendf(nil, `{"ts":"%s"}`, at.UTC().Format(time.DateTime))
 				if err := producer.ProduceSync(t.Context(), &kgo.Record{Topic: "t", Partition: p, Value: value}).FirstErr(); err != nil {
 					t.Error(err)
@@ -181,7 +181,7 @@ func TestWindows_StalledReplayDropsNoRecord(t *testing.T) {
 			a, notes := attempt(0, 1), 0
 			a.Log = func([]byte) { notes++ }
 			err := step.Run(t.Context(), a, checkpointOf(nil), &memoryOutput{})
-			want := []row{{"1970-01-01 00:00:00", "k", 4}, {"1970-01-01 00:00:20", "k", 2}}
+			want := []row{{"1970-01-01T00:00:00", "k", 4}, {"1970-01-01T00:00:20", "k", 2}}
 			slices.SortFunc(to.rows, func(a, b row) int { return cmp.Compare(a.T, b.T) })
 			if err != nil || !slices.Equal(to.rows, want) || notes != 1 {
 				t.Errorf("a stall of %s gave %v, with %d notes: %v", stalls, to.rows, notes, err)

@@ -113,7 +113,7 @@ func (s *simulation) produce() {
 		now := time.Now().UTC()
 		key := fmt.Sprint(i)
 		if s.windows {
-			key = now.Truncate(2 * time.Second).Format(time.DateTime)
+			key = now.Truncate(2 * time.Second).Format(jsonTimeLayout)
 		}
 		s.lock.Lock()
 		s.want[key]++

@@ -23,7 +23,7 @@ func TestDistinct_PassesEachKeyOnce(t *testing.T) {
 	longtest.Skip(t)
 	stream.AlwaysLarge(t)
 	const bucket = "time_bucket(INTERVAL '10 s', ts)"
-	text := func(at int) string { return time.Unix(int64(at), 0).UTC().Format(time.DateTime) }
+	text := func(at int) string { return time.Unix(int64(at), 0).UTC().Format(jsonTimeLayout) }
 	bySecond := func(r record) row { return row{T: text(r.at), Key: r.key} }
 	byWindow := func(r record) row { return row{T: text(r.at / 10 * 10), Key: r.key} }
 	byKey := func(r record) row { return row{Key: r.key} }
@@ -78,7 +78,7 @@ func TestDistinct_RemembersKeysForAllowedLateness(t *testing.T) {
 			at := 1_500_000_000 + i
 			first := record{at, fmt.Sprint("k", i%20)}
 			from.fragments["f"] = append(from.fragments["f"], first)
-			want[row{T: time.Unix(int64(at), 0).UTC().Format(time.DateTime), Key: first.key, N: 1}]++
+			want[row{T: time.Unix(int64(at), 0).UTC().Format(jsonTimeLayout), Key: first.key, N: 1}]++
 			if i >= 9 { // add a duplicate, 5 s after the key's first row and 4 s out of order
 				from.fragments["f"] = append(from.fragments["f"], record{at - 4, fmt.Sprint("k", (i-9)%20)})
 			}

@@ -33,7 +33,7 @@ const (
 )
 
 func groupAt(second int, key string) row {
-	return row{T: time.Unix(int64(second), 0).UTC().Format(time.DateTime), Key: key}
+	return row{T: time.Unix(int64(second), 0).UTC().Format(jsonTimeLayout), Key: key}
 }
 
 // hopCounts computes the expected result of the query hoppingCounts.

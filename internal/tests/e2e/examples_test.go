@@ -221,7 +221,7 @@ func TestExample_PythonFunctionParsesAccessLog(t *testing.T) {
 	}
 	w := newRepoRootEnv(t)
 	got := w.run("run", "-q", "--format", "lines", "--output-format", "json", "--python", "examples/python/accesslog.py:parse", "examples/logs/*.log")
-	if first, _, _ := strings.Cut(got.stdout, "\n"); first != `{"host":"10.0.0.7","seen":"2026-03-12 10:00:01+00","path":"/index.html","status":200}` || strings.Count(got.stdout, "\n") != 7 {
+	if first, _, _ := strings.Cut(got.stdout, "\n"); first != `{"host":"10.0.0.7","seen":"2026-03-12T10:00:01Z","path":"/index.html","status":200}` || strings.Count(got.stdout, "\n") != 7 {
 		t.Errorf("%+v", got)
 	}
 	needSQL(t)

@@ -121,7 +121,7 @@ func (w *windowCounter) emitClosedWindows(emit func(row any)) {
 			continue
 		}
 		for key, n := range keys {
-			emit(map[string]any{"t": time.UnixMilli(start).UTC().Format(time.DateTime), "key": key, "n": n, "sent": start})
+			emit(map[string]any{"t": time.UnixMilli(start).UTC().Format("2006-01-02T15:04:05"), "key": key, "n": n, "sent": start})
 		}
 		delete(w.countsByWindowAndKey, start)
 	}

@@ -131,7 +131,7 @@ func TestStreamSource_ReadsMetadataOfSelectedPartition(t *testing.T) {
 			&kgo.Record{Partition: 1, Timestamp: at, Key: []byte("a tombstone")},
 			&kgo.Record{Partition: 1, Timestamp: at, Value: value}).FirstErr())
 		k.source.Spec.Partitions = []uint32{1}
-		const same = `"kafka_time":"1970-01-01 00:00:01.5+00","kafka_topic":"t","kafka_partition":1,`
+		const same = `"kafka_time":"1970-01-01T00:00:01.5Z","kafka_topic":"t","kafka_partition":1,`
 		want := `{"kafka_key":"\\xFF\\x31",` + same + `"kafka_offset":0,"kafka_headers":{"b":null,"a":"\"é\n"},"kafka_tombstone":false}` +
 			`{"kafka_key":"a tombstone",` + same + `"kafka_offset":1,"kafka_headers":{},"kafka_tombstone":true}` +
 			`{"kafka_key":null,` + same + `"kafka_offset":2,"kafka_headers":{},"kafka_tombstone":false}`

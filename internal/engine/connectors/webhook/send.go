@@ -73,9 +73,9 @@ func (w *Webhook) nextRowRequestID(r keyedRow, offsets []byte) string {
 	if w.IsFiniteJob {
 		return string(offsets)
 	}
-	counter := crc32.ChecksumIEEE(r.rowJSON) % maxRowCounters
+	counter := crc32.ChecksumIEEE(r.rowIdentity) % maxRowCounters
 	w.SentCountsByRowHash[counter]++
-	return fmt.Sprintf("%s %d", r.rowJSON, w.SentCountsByRowHash[counter])
+	return fmt.Sprintf("%s %d", r.rowIdentity, w.SentCountsByRowHash[counter])
 }
 
 // rowRetryDelays are the pauses before each retry of a row's request. Retrying the request is better than failing the

@@ -19,6 +19,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
@@ -149,20 +150,20 @@ func (w *Webhook) Commit(ctx context.Context, r *sink.EpochResults, offsets []by
 		return w.sendRows(ctx, list, offsets)
 	}
 
-	rows := map[string]json.RawMessage{}
+	rows := map[string]keyedRow{}
 	for _, row := range list {
-		rows[string(row.keyJSON)] = row.rowJSON
+		rows[string(row.keyIdentity)] = row
 	}
 	for key, row := range rows {
 		a := w.Alerts[key]
 		if a == nil {
-			a = &alert{KeyColumns: json.RawMessage(key), StartedAt: now}
+			a = &alert{KeyColumns: row.keyJSON, StartedAt: now}
 			w.Alerts[key] = a
 		}
 		// Update the row, unless the alert's first request is waiting for a retry, which must send the same row.
 		a.IsResolved = false
 		if !a.IsDue || !a.LastSentAt.IsZero() {
-			a.Row = row
+			a.Row = row.rowJSON
 		}
 	}
 
@@ -295,34 +296,53 @@ func (w *Webhook) post(ctx context.Context, payload alertPayload, identity strin
 const missingKeyColumnFormat = "the results have no column %q to use as the alert key"
 
 // keyedRow is a result row and the values of its key columns, both as JSON.
-type keyedRow struct{ keyJSON, rowJSON json.RawMessage }
+type keyedRow struct {
+	keyJSON, rowJSON json.RawMessage
+	// keyIdentity and rowIdentity are the same values in the form that checkpoints and request IDs depend on. See
+	// format.FormatIdentityLines.
+	keyIdentity, rowIdentity []byte
+}
 
 // parseRows returns the results in order.
-func (w *Webhook) parseRows(r *sink.EpochResults) (rows []keyedRow, _ error) {
+func (w *Webhook) parseRows(r *sink.EpochResults) (rows []keyedRow, err error) {
 	text := slices.Clip(r.Text)
+	identityText := text
 	for _, batch := range r.Records {
 		text = append(text, sink.EncodeJSONLines(batch, r.OnNote)...)
+		identityText = append(identityText, format.FormatIdentityLines(batch)...)
 	}
+
+	identities := slices.Collect(bytes.Lines(identityText))
 	for line := range bytes.Lines(text) {
-		var columns map[string]json.RawMessage
-		if err := json.Unmarshal(line, &columns); err != nil {
-			return nil, processor.Fatal("a webhook needs rows with columns, but the last stage writes text that is not a JSON object")
-		}
-		key := map[string]json.RawMessage{}
-		for _, name := range w.Spec.GetKey() {
-			value, known := columns[name]
-			if !known {
-				return nil, processor.Fatal(missingKeyColumnFormat, name)
-			}
-			key[name] = value
-		}
-		id, err := json.Marshal(key)
+		row := keyedRow{rowJSON: bytes.Clone(bytes.TrimSpace(line)), rowIdentity: bytes.TrimSpace(identities[len(rows)])}
+		row.keyJSON, err = w.extractKey(row.rowJSON)
 		if err != nil {
 			return nil, err
 		}
-		rows = append(rows, keyedRow{id, bytes.Clone(bytes.TrimSpace(line))})
+		row.keyIdentity, err = w.extractKey(row.rowIdentity)
+		if err != nil {
+			return nil, err
+		}
+		rows = append(rows, row)
 	}
 	return rows, nil
+}
+
+// extractKey returns a JSON object with only the key columns of a row.
+func (w *Webhook) extractKey(row []byte) ([]byte, error) {
+	var columns map[string]json.RawMessage
+	if err := json.Unmarshal(row, &columns); err != nil {
+		return nil, processor.Fatal("a webhook needs rows with columns, but the last stage writes text that is not a JSON object")
+	}
+	key := map[string]json.RawMessage{}
+	for _, name := range w.Spec.GetKey() {
+		value, known := columns[name]
+		if !known {
+			return nil, processor.Fatal(missingKeyColumnFormat, name)
+		}
+		key[name] = value
+	}
+	return json.Marshal(key)
 }
 
 // Close closes the idle connections.

@@ -14,10 +14,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/internal/tests/sinktest"
 )
 
@@ -168,5 +172,22 @@ func TestRows_KeepIdempotencyKeysOnReplay(t *testing.T) {
 	run(checkpoint, b+"\n"+a)
 	if !slices.Equal(sent, []string{a, b, a, a, b, b, a}) || !slices.Equal(slices.Sorted(maps.Values(rows)), []string{a, a, a, b, b}) {
 		t.Errorf("sent %q with the keys %q", sent, rows)
+	}
+}
+
+// Checkpoints store alerts by their keys. Earlier versions wrote a timestamp in a key as DuckDB does.
+func TestAlerts_TimestampKeyMatchesEarlierCheckpoint(t *testing.T) {
+	var requests bytes.Buffer
+	w := &Webhook{Spec: &pb.Webhook{Url: "http://localhost", Key: []string{"day"}}, DryRunOutput: &requests}
+	must.OK(t, w.UnmarshalState([]byte(`{"Alerts": {"{\"day\":\"1970-01-01 00:00:00+00\"}": {"Told": "2026-01-01T08:00:00Z"}}}`)))
+	schema := arrow.NewSchema([]arrow.Field{{Name: "day", Type: arrow.FixedWidthTypes.Timestamp_s}}, nil)
+	rows, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"day": 0}, {"day": 86400}]`))
+	must.OK(t, err)
+
+	window := time.Date(2026, 1, 1, 8, 1, 0, 0, time.UTC)
+	must.OK(t, w.Commit(t.Context(), &sink.EpochResults{ClosedWindowStart: window, Records: []arrow.RecordBatch{rows}}, nil))
+	const want = `{"status":"firing","alert":"","key":{"day":"1970-01-02T00:00:00Z"},"since":"2026-01-01T08:01:00Z","row":{"day":"1970-01-02T00:00:00Z"}}`
+	if got := strings.TrimSpace(requests.String()); got != want {
+		t.Errorf("got %s, want only the new alert", got)
 	}
 }

@@ -121,7 +121,7 @@ func TestAvro_ValuesStayExactOrAreRejected(t *testing.T) {
 		value           any
 		want            string
 	}{
-		{long("timestamp-nanos"), "", time.Unix(-1, 1), `"1969-12-31 23:59:59.000000001"`},
+		{long("timestamp-nanos"), "", time.Unix(-1, 1), `"1969-12-31T23:59:59.000000001"`},
 		{long("timestamp-millis"), "", int64(math.MaxInt64), "doesn't fit"},
 		{long("time-micros"), "", int64(1), `"00:00:00.000001"`},
 		{long("unknown"), "", int64(-5), `-5`},

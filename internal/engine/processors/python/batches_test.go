@@ -76,7 +76,7 @@ func TestResults_ConvertNumpyValues(t *testing.T) {
 	f := newTestFunction(t, "import numpy as np\ndef parse(line): return {'v': eval(line)}", nil)
 	for python, want := range map[string]string{
 		`np.int64(5)`: `5`, `np.float32(1.5)`: `1.5`, `np.float64("nan")`: `null`, `np.bool_(True)`: `true`, `np.str_("a")`: `"a"`,
-		`np.array([[1, 2], [3, 4]])`: `[[1,2],[3,4]]`, `np.datetime64("2026-01-02T03:04:05")`: `"2026-01-02 03:04:05"`,
+		`np.array([[1, 2], [3, 4]])`: `[[1,2],[3,4]]`, `np.datetime64("2026-01-02T03:04:05")`: `"2026-01-02T03:04:05"`,
 		`np.datetime64("NaT")`: `null`, `np.uint64(2**64-1)`: `18446744073709551615`,
 	} {
 		f.expectOutput(linesInput(python), `{"v":`+want+"}\n")

@@ -66,7 +66,7 @@ func formatKeyColumn(f arrow.Field, column arrow.Array) ([]string, error) {
 	defer rows.Release()
 	float := format.FloatGetter(column)
 	row := 0
-	for line := range bytes.Lines(format.FormatJSONLines(rows)) {
+	for line := range bytes.Lines(format.FormatIdentityLines(rows)) {
 		switch json := string(line[len(`{"k":`) : len(line)-len("}\n")]); {
 		case column.IsNull(row):
 		case float != nil:

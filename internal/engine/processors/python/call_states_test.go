@@ -56,6 +56,14 @@ def parse(record, state):
 }
 
 // A function's results of several types are stored in one column.
+// Checkpoints store the keys, so a stream would lose its states in an upgrade if their text changed.
+func TestKeyState_TimestampKeyKeepsStoredForm(t *testing.T) {
+	keys, err := computeStateKeys(newKeyColumnBatch(t, arrow.FixedWidthTypes.Timestamp_us, "[0]"), []string{"k"})
+	if want := []string{`"1970-01-01 00:00:00+00"`}; err != nil || !slices.Equal(keys, want) {
+		t.Errorf("the keys are %q, want %q: %v", keys, want, err)
+	}
+}
+
 func TestKeyState_KeyIsIndependentOfColumnType(t *testing.T) {
 	results := newTestFunctionFromStep(t, `
 def parse(line):

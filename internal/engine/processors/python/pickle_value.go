@@ -45,7 +45,8 @@ const (
 
 // Sets of kinds.
 const (
-	temporalKinds = kindDate | kindTime | kindNaiveDatetime | kindAwareDatetime | kindTimedelta
+	datetimeKinds = kindNaiveDatetime | kindAwareDatetime
+	temporalKinds = kindDate | kindTime | datetimeKinds | kindTimedelta
 	textKinds     = kindStr | kindUUID | temporalKinds // these kinds are written to JSON as strings
 	binaryKinds   = kindBytes | kindBytearray
 	listLikeKinds = kindList | kindTuple | kindSet | kindFrozenset
@@ -174,6 +175,8 @@ func (v *pyValue) appendExtendedJSON(b []byte, nonFinite bool) []byte {
 		return append(b, v.text...)
 	case v.kind&binaryKinds != 0:
 		return format.AppendJSONBytes(b, v.text)
+	case v.kind&datetimeKinds != 0:
+		return format.AppendJSONString(b, format.TimestampTextForJSON(unsafeString(v.asText())))
 	case v.kind&textKinds != 0:
 		return format.AppendJSONString(b, unsafeString(v.asText()))
 	}
@@ -190,7 +193,7 @@ func (v *pyValue) appendExtendedJSON(b []byte, nonFinite bool) []byte {
 		if i > 0 {
 			b = append(b, separators[i%2])
 		}
-		if v.kind == kindDict && i%2 == 0 {
+		if v.kind == kindDict && i%2 == 0 && v.items[i].kind&textKinds == 0 {
 			b = format.AppendJSONString(b, unsafeString(v.items[i].keyText()))
 		} else {
 			b = v.items[i].appendExtendedJSON(b, nonFinite)

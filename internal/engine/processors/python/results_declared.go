@@ -104,7 +104,7 @@ func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Ar
 	var jsonLines textreader.Block
 	dropped := map[string]bool{}
 	for _, v := range expandToRows(values) {
-		collectUndeclaredKeys(v, field.Type, dropped)
+		prepareForParsing(v, field, dropped)
 		jsonLines.Text = append(format.AppendJSONString(append(jsonLines.Text, '{'), field.Name), ':')
 		jsonLines.Text = append(v.appendExtendedJSON(jsonLines.Text, true), '}', '\n')
 	}
@@ -124,23 +124,29 @@ func (s *callSession) convertDeclaredColumn(at int, values []*pyValue) (arrow.Ar
 	return array.Concatenate(chunks, memory.DefaultAllocator)
 }
 
-// collectUndeclaredKeys finds the dict keys in v that have no field in the type t, and adds them to the set `keys`.
-func collectUndeclaredKeys(v *pyValue, t arrow.DataType, keys map[string]bool) {
+// prepareForParsing walks a value along with its declared field, and adds the dict keys that have no field to the set
+// undeclaredKeys. It also turns each datetime that is declared as text into a str. That datetime would otherwise get
+// JSON's form, but only in a batch that needs parsing.
+func prepareForParsing(v *pyValue, f arrow.Field, undeclaredKeys map[string]bool) {
+	if v.kind&datetimeKinds != 0 && format.FieldSQLType(f) == "VARCHAR" {
+		*v = pyValue{kind: kindStr, text: v.asText()}
+	}
+
 	for i := range v.items {
-		switch t := t.(type) {
+		switch t := f.Type.(type) {
 		case *arrow.MapType:
-			collectUndeclaredKeys(&v.items[i], t.ItemType(), keys)
+			prepareForParsing(&v.items[i], t.Elem().(*arrow.StructType).Field(i%2), undeclaredKeys) // keys and values alternate
 		case arrow.ListLikeType:
-			collectUndeclaredKeys(&v.items[i], t.Elem(), keys)
+			prepareForParsing(&v.items[i], t.ElemField(), undeclaredKeys)
 		case *arrow.StructType:
 			if v.kind != kindDict || i%2 == 1 {
 				continue
 			}
 			key := string(v.items[i].keyText())
 			if at := slices.IndexFunc(t.Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, key) }); at >= 0 {
-				collectUndeclaredKeys(&v.items[i+1], t.Field(at).Type, keys)
+				prepareForParsing(&v.items[i+1], t.Field(at), undeclaredKeys)
 			} else {
-				keys[key] = true
+				undeclaredKeys[key] = true
 			}
 		}
 	}

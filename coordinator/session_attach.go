@@ -24,7 +24,7 @@ const (
 	maxNameBytes          = 63
 	maxWorkerSlots        = 4_096
 	maxVersionBytes       = 200
-	maxProcessors         = 1_000
+	maxProcessors         = 2_000 // each Go function counts twice
 	maxProcessorNameBytes = 4_200 // room for a prefix and a file path
 	maxDataRoots          = 64
 	maxDataRootBytes      = 4_096

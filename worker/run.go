@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"os"
 	"time"
 
@@ -42,6 +43,10 @@ type Config struct {
 	// AllowConnect lists the addresses of the Kafka brokers, databases and webhooks that jobs may use
 	// (--allow-connect).
 	AllowConnect []string
+
+	// Labels describe the worker, so that jobs can select it with worker_labels (--label). For example, the label
+	// release=42 lets a job run on only one version of your service.
+	Labels map[string]string
 
 	// Slots is how many batches run at once (--slots). Default: GOMAXPROCS.
 	Slots int
@@ -82,6 +87,7 @@ func Run(ctx context.Context, config Config, functions ...Function) error {
 		NoSQL:         !config.SQL,
 		AllowCommands: config.AllowCommands,
 		AllowConnect:  config.AllowConnect,
+		Labels:        maps.Clone(config.Labels),
 		Slots:         config.Slots,
 		MemoryBytes:   cmp.Or(config.MemoryBytes, defaultMemoryBytes),
 		DrainWithin:   config.DrainWithin,

@@ -26,6 +26,12 @@ func (j *job) fatalOutcomeReason(outcome *workpb.Outcome) string {
 		if j.ProgressBeforeRetry != nil && !j.DropNewFilesAndComparePlan(outcome.Plan) {
 			return "the input has changed since the records were dead-lettered: put it back as it was, or start a new job"
 		}
+		if j.ProgressBeforeRetry != nil {
+			if name := model.ChangedGoFunction(j.Plan, outcome.Plan); name != "" {
+				return fmt.Sprintf("the key, value or result types of the Go function %s have changed since the records were "+
+					"dead-lettered: retry with a build that has the earlier types, or start a new job", name)
+			}
+		}
 	}
 
 	if outcome.Kind == model.KindProcess && outcome.Plan != nil {

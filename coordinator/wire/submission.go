@@ -155,7 +155,7 @@ func processorsNeededToPlan(spec *pb.JobSpec) []string {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:
 			processors = append(processors, "sql")
 		case *pb.Stage_Function:
-			processors = append(processors, "function:"+p.Function)
+			processors = append(processors, protocol.FunctionPrefix+p.Function)
 		case *pb.Stage_Command:
 			processors = append(processors, "command:"+commandProgramName(s))
 		case *pb.Stage_Python:

@@ -111,7 +111,7 @@ func (a *Agent) lacksTimeZoneFile(zone string) bool {
 }
 
 // withBuildMismatchWarning makes a Go function warn if another build has planned its job. The function still runs,
-// because jobs must survive a rolling upgrade.
+// because jobs must survive a rolling upgrade. The plan's requirements keep incompatible builds away.
 func withBuildMismatchWarning(step processor.Step, job *workpb.JobContext) processor.Step {
 	planned, own := job.GetPlan().GetBuild(), buildid.Current()
 	if planned == "" || own == "" || planned == own {

@@ -112,7 +112,8 @@ func (a *Agent) supportedProcessors() []string {
 		list = append(list, "sql")
 	}
 	for _, name := range a.config.Functions.Names() {
-		list = append(list, "function:"+name)
+		info, _ := a.config.Functions.Lookup(name)
+		list = append(list, protocol.FunctionPrefix+name, protocol.FunctionRequirement(name, info.Signature))
 	}
 	for _, name := range slices.Sorted(maps.Keys(a.pythonEnvsByName)) {
 		list = append(list, "python:"+name, "python:"+name+"="+a.pythonEnvsByName[name].Version)

@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -51,7 +52,7 @@ func ReadsShufflePartitions(s *workpb.StagePlan) bool {
 // RunsUserCode reports whether a stage runs a program or a function.
 func RunsUserCode(s *workpb.StagePlan) bool {
 	isUserCode := func(name string) bool {
-		return strings.HasPrefix(name, "command:") || strings.HasPrefix(name, "function:") || strings.HasPrefix(name, "python:")
+		return strings.HasPrefix(name, "command:") || strings.HasPrefix(name, protocol.FunctionPrefix) || strings.HasPrefix(name, "python:")
 	}
 	return slices.ContainsFunc(s.Requires, isUserCode)
 }
@@ -128,6 +129,21 @@ func HaveSameStageGraph(p, q *workpb.Plan) bool {
 		sameScan := IsScanStage(a) == IsScanStage(b) && aFirst == bFirst && aEnd == bEnd
 		return sameScan && a.Partitions == b.Partitions && slices.EqualFunc(a.Reads, b.Reads, sameRead)
 	})
+}
+
+// ChangedGoFunction returns the name of a Go function whose key, value or result columns differ between two plans of a
+// job, or "" if there is none.
+func ChangedGoFunction(before, after *workpb.Plan) string {
+	for _, stage := range before.Stages {
+		for _, required := range stage.Requires {
+			name, isFunction := protocol.ParseFunctionRequirement(required)
+			requiresSame := func(s *workpb.StagePlan) bool { return slices.Contains(s.Requires, required) }
+			if isFunction && !slices.ContainsFunc(after.Stages, requiresSame) {
+				return name
+			}
+		}
+	}
+	return ""
 }
 
 // StageLabel returns the name of a stage for the user. Stages count from 1. The planner can turn one stage of a job

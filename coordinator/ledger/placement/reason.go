@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // ReasonKind is a kind of reason why a batch is not leased.
@@ -247,6 +248,11 @@ func (r Reason) singularAndPlural() (one, many string) {
 	}
 	if name, ok := strings.CutPrefix(r.Detail, "python:"); ok && r.Kind == LacksProcessor {
 		text := fmt.Sprintf(" no Python environment named `%s` (workers name theirs with --python-env NAME=VENV)", name)
+		return "has" + text, "have" + text
+	}
+	if name, ok := protocol.ParseFunctionRequirement(r.Detail); ok && r.Kind == LacksProcessor {
+		text := fmt.Sprintf(" no Go function `%s` with the key, value and result types that the job was planned with "+
+			"(start a worker of the build that planned the job, or cancel the job and submit it again)", name)
 		return "has" + text, "have" + text
 	}
 

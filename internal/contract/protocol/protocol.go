@@ -21,7 +21,7 @@ const MinSupportedVersion uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. The planning worker makes its version a
 // requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
-const PlanVersion = 8
+const PlanVersion = 9
 
 // minSupportedPlanVersion is the oldest version of plans that a worker still runs. It doesn't change when PlanVersion
 // is raised, because a job keeps its plan through an upgrade.
@@ -55,6 +55,29 @@ func AllowsBitPacking(stage *workpb.StagePlan) bool {
 		}
 	}
 	return false
+}
+
+// FunctionPrefix precedes the name of a Go function in a worker's list of processors. Any worker that offers
+// "function:NAME" can plan a job that calls the function.
+const FunctionPrefix = "function:"
+
+// FunctionSignatureDigits is the length of a Go function's signature, a hash of its key, value and result columns.
+const FunctionSignatureDigits = 16
+
+// FunctionRequirement returns the processor that a stage requires for a Go function, "function:NAME@SIGNATURE". Plans
+// before version 9 require only "function:NAME".
+func FunctionRequirement(name, signature string) string {
+	return FunctionPrefix + name + "@" + signature
+}
+
+// ParseFunctionRequirement returns the function's name from a result of FunctionRequirement. For any other processor,
+// ok is false.
+func ParseFunctionRequirement(processor string) (name string, ok bool) {
+	rest, isFunction := strings.CutPrefix(processor, FunctionPrefix)
+	if !isFunction || len(rest) <= FunctionSignatureDigits {
+		return "", false
+	}
+	return strings.CutSuffix(rest[:len(rest)-FunctionSignatureDigits], "@")
 }
 
 // MaxInlineFiles is the maximum number of input files (fragments) that a worker lists in the plan itself. A longer

@@ -447,7 +447,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		b.exposeBatchBoundaries(boundariesVisible)
 	}
 
-	requires := "function:" + s.GetFunction()
+	requires := protocol.FunctionRequirement(s.GetFunction(), info.Signature)
 	if !info.IsKeyed {
 		b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
 		if info.TakesWholeBatch { // only a function that takes whole batches can ask for a side table

@@ -29,10 +29,9 @@ func toArrowFields(columns []fieldColumn) []arrow.Field {
 	return fields
 }
 
-func toProtoColumns(columns []fieldColumn) []*workpb.Column {
-	described := make([]*workpb.Column, len(columns))
-	for i, c := range columns {
-		described[i] = &workpb.Column{Name: c.name, Type: format.SQLTypeName(c.arrowType)}
+func toProtoColumns(columns []fieldColumn) (described []*workpb.Column) {
+	for _, f := range toArrowFields(columns) {
+		described = append(described, &workpb.Column{Name: f.Name, Type: format.FieldSQLType(f)})
 	}
 	return described
 }

@@ -34,6 +34,8 @@ type columnCodec struct {
 	newDecoder func(from arrow.Array) cellDecoder
 	// isNullable says that NULL becomes the zero value.
 	isNullable bool
+	// jsonShape describes the values if the column's text is JSON, and is empty otherwise. See describeJSONShape.
+	jsonShape string
 }
 
 // cellDecoder reads one row of a column, and stores the value at p. p must point to a zero value.
@@ -120,7 +122,10 @@ func codecForType(t reflect.Type) columnCodec {
 			isNullable:  true,
 		}
 	}
-	return newMarshalCodec(t, arrow.BinaryTypes.String, json.Marshal, func(v any, text []byte) error { return json.Unmarshal(text, v) })
+
+	codec := newMarshalCodec(t, arrow.BinaryTypes.String, json.Marshal, func(v any, text []byte) error { return json.Unmarshal(text, v) })
+	codec.jsonShape = describeJSONShape(t, map[reflect.Type]int{})
+	return codec
 }
 
 // newNumberCodec returns the codec for the Go type T, whose column holds values of type Stored.
@@ -142,6 +147,7 @@ func newPointerCodec(t reflect.Type) columnCodec {
 	codec := codecForType(t)
 	return columnCodec{
 		arrowType: codec.arrowType,
+		jsonShape: codec.jsonShape,
 		appendValue: func(to array.Builder, p unsafe.Pointer) error {
 			if v := *(*unsafe.Pointer)(p); v != nil {
 				return codec.appendValue(to, v)

@@ -11,8 +11,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
-
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file buffers the values that a function emits, as lines or as Arrow rows. A failed call may be retried, so its
@@ -64,7 +62,7 @@ const callAlreadyFlushed = -1
 
 // newEmitterFactory returns the emitter for values of type O, and the output's columns. The columns are nil if the
 // values are written as lines.
-func newEmitterFactory[O any]() (emitterFactory[O], []*workpb.Column, error) {
+func newEmitterFactory[O any]() (emitterFactory[O], []fieldColumn, error) {
 	t := reflect.TypeFor[O]()
 	switch {
 	case t.Kind() == reflect.String:
@@ -73,7 +71,7 @@ func newEmitterFactory[O any]() (emitterFactory[O], []*workpb.Column, error) {
 		return lineEmitter(func(to []byte, o O) []byte { return append(to, *(*[]byte)(unsafe.Pointer(&o))...) }), nil, nil
 	case t.Kind() == reflect.Struct:
 		columns, err := structColumns(t)
-		return rowEmitter[O](columns), toProtoColumns(columns), err
+		return rowEmitter[O](columns), columns, err
 	}
 	return nil, nil, fmt.Errorf("an output can be a string, []byte or a struct, not %v", t)
 }

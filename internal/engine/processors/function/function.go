@@ -27,6 +27,8 @@ type Info struct {
 	ResultColumns []*workpb.Column
 	// InputColumns lists the fields of the record struct, as columns. It is nil if records are text.
 	InputColumns []*workpb.Column
+	// Signature is equal for two builds of the function that can work on the same job. See computeSignature.
+	Signature string
 }
 
 // ReadTypeForColumn returns the type in which a column of a text file should be read for this function. That is
@@ -61,7 +63,7 @@ func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(
 	emitter, columns, outputErr := newEmitterFactory[O]()
 	return Function{
 		name:            name,
-		info:            Info{ResultColumns: columns, InputColumns: record},
+		info:            Info{ResultColumns: toProtoColumns(columns), InputColumns: record, Signature: computeSignature("map", columns)},
 		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, attempt *attemptState) error {
@@ -81,8 +83,11 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 	readRecords, record, inputErr := newRecordReader[R]()
 	emitter, columns, outputErr := newEmitterFactory[O]()
 	return Function{
-		name:            name,
-		info:            Info{TakesWholeBatch: true, ResultColumns: columns, InputColumns: record},
+		name: name,
+		info: Info{
+			TakesWholeBatch: true, ResultColumns: toProtoColumns(columns), InputColumns: record,
+			Signature: computeSignature("batch", columns),
+		},
 		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, attempt *attemptState) error {
@@ -108,10 +113,13 @@ func Keyed[R any, K Key, V any](
 ) Function {
 	readRecords, record, inputErr := newRecordReader[R]()
 	k := keyedFunction[R, K, V]{readRecords: readRecords, userFunc: f, combine: combine}
-	columns, outputErr := k.initEncoding()
+	intermediate, columns, outputErr := k.initEncoding()
 	return Function{
-		name:            name,
-		info:            Info{IsKeyed: true, ResultColumns: columns, InputColumns: record},
+		name: name,
+		info: Info{
+			IsKeyed: true, ResultColumns: toProtoColumns(columns), InputColumns: record,
+			Signature: computeSignature("keyed", intermediate, columns),
+		},
 		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP:     k.mapToSortedStream,

@@ -11,10 +11,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file implements keyed functions, which work like MapReduce with a combiner:
@@ -36,11 +34,12 @@ type keyedFunction[R any, K Key, V any] struct {
 	aggregatorPool sync.Pool                // idle *extsort.Aggregator values, kept to reuse their memory
 }
 
-// initEncoding determines how keys and values are converted to columns, and returns the result's columns.
-func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
+// initEncoding determines how keys and values are converted to columns, and returns the columns of the values
+// between stages, and those of the result.
+func (k *keyedFunction[R, K, V]) initEncoding() (intermediate, result []fieldColumn, _ error) {
 	v, err := newValueEncoding[V]()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 
 	keyType, keys := newKeyColumnBuilder[K]()
@@ -48,18 +47,18 @@ func (k *keyedFunction[R, K, V]) initEncoding() ([]*workpb.Column, error) {
 	k.resultLayout = &extsort.ResultLayout[V]{
 		KeyField:     arrow.Field{Name: "key", Type: keyType},
 		EncodeKeys:   keys,
-		ValueFields:  v.resultFields,
+		ValueFields:  toArrowFields(v.resultColumns),
 		EncodeValues: v.encodeResult,
 	}
 
-	columns := []*workpb.Column{{Name: "key", Type: format.SQLTypeName(keyType)}}
+	result = []fieldColumn{{name: "key", columnCodec: columnCodec{arrowType: keyType}}}
 	for _, c := range v.resultColumns {
-		if c.GetName() == "key" {
-			return nil, fmt.Errorf("a field of the value has the column name key, which is reserved for the key: give it another name in a tag")
+		if c.name == "key" {
+			return nil, nil, fmt.Errorf("a field of the value has the column name key, which is reserved for the key: give it another name in a tag")
 		}
-		columns = append(columns, c)
+		result = append(result, c)
 	}
-	return columns, nil
+	return v.intermediateColumns, result, nil
 }
 
 func (k *keyedFunction[R, K, V]) aggregatorOptions(attempt *attemptState) extsort.Options[V] {

@@ -13,16 +13,15 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/processors/function/extsort"
-	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// valueEncoding describes how the values of a keyed function are converted to columns. intermediateCodec is for the
-// intermediate sorted streams. The other fields are for the final result.
+// valueEncoding describes how the values of a keyed function are converted to columns. The first two fields are for the
+// intermediate sorted streams, and the others for the final result.
 type valueEncoding[V any] struct {
-	intermediateCodec extsort.Codec[V]
-	resultColumns     []*workpb.Column
-	resultFields      []arrow.Field
-	encodeResult      func(values []V) ([]arrow.Array, error)
+	intermediateCodec   extsort.Codec[V]
+	intermediateColumns []fieldColumn
+	resultColumns       []fieldColumn
+	encodeResult        func(values []V) ([]arrow.Array, error)
 }
 
 // scalarValueColumn is the column name for values that are not structs.
@@ -56,6 +55,7 @@ func newValueEncoding[V any]() (v valueEncoding[V], err error) {
 		return v, err
 	}
 
+	v.intermediateColumns = columns
 	v.intermediateCodec = extsort.Codec[V]{
 		Fields:            toArrowFields(columns),
 		EstimateHeapBytes: newHeapSizeEstimator[V](t),
@@ -78,8 +78,7 @@ func newValueEncoding[V any]() (v valueEncoding[V], err error) {
 		columns = []fieldColumn{{name: scalarValueColumn, columnCodec: newTextMarshalCodec(t)}}
 		v.encodeResult = newColumnEncoder[V](columns)
 	}
-	v.resultColumns = toProtoColumns(columns)
-	v.resultFields = toArrowFields(columns)
+	v.resultColumns = columns
 	return v, nil
 }
 

@@ -43,12 +43,16 @@
 //     is a pointer or its tag has omitempty.
 //   - If a value can't be converted to its field's type, the record is bad (see [BadRecord]). NULL can be
 //     stored only in a pointer, a string or a []byte.
-//   - Other slices, maps and nested structs are stored as JSON in a text column.
+//   - Other slices, maps and nested structs are decoded from a column that contains JSON.
 //
 // # Outputs
 //
 // The output type O is a string or a []byte, which is written as a line, or a struct, which is
-// written as columns.
+// written as columns. Slices, maps, nested structs and types with a MarshalJSON method become columns of
+// the SQL type JSON, unless they can also be encoded as text, and a time.Time becomes a TIMESTAMPTZ in microseconds.
+//
+// A row of a JSON result can therefore be decoded into O with encoding/json. The exceptions are among O's own
+// fields: a []byte is written as a BLOB rather than in base64, and the tag option "string" is ignored.
 //
 // # Cancellation
 //

@@ -2,10 +2,12 @@ package agent
 
 import (
 	"context"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -62,7 +64,11 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 		}
 		return python.NewUnifyStep(p.Unite), nil
 	case *workpb.Step_Function:
-		return withBuildMismatchWarning(function.New(p.Function, a.config.Functions), job), nil
+		call := function.New(p.Function, a.config.Functions)
+		if slices.Contains(job.GetStage().GetRequires(), protocol.FunctionPrefix+p.Function.GetName()) { // a plan before version 9
+			call = function.WithJSONAsText(call)
+		}
+		return withBuildMismatchWarning(call, job), nil
 	case *workpb.Step_Commit:
 		return a.newCommitStep(job, p.Commit), nil
 	case *workpb.Step_Save:

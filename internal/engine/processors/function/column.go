@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -25,6 +26,9 @@ func toArrowFields(columns []fieldColumn) []arrow.Field {
 	fields := make([]arrow.Field, len(columns))
 	for i, c := range columns {
 		fields[i] = arrow.Field{Name: c.name, Type: c.arrowType, Nullable: true}
+		if c.jsonShape != "" {
+			fields[i].Metadata = textreader.JSONTypeTag
+		}
 	}
 	return fields
 }

@@ -32,11 +32,11 @@ type Info struct {
 }
 
 // ReadTypeForColumn returns the type in which a column of a text file should be read for this function. That is
-// normally the column's own type. But if the matching field of the record struct is a string, the column is read as
-// text, so that a code such as 007 keeps its leading zeros.
+// normally the column's own type. But if the matching field of the record struct is a string or is decoded from JSON,
+// the column is read as text, so that a code such as 007 keeps its leading zeros.
 func (i Info) ReadTypeForColumn(c *workpb.Column) string {
 	for _, field := range i.InputColumns {
-		if sqlname.Equal(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {
+		if sqlname.Equal(field.GetName(), c.GetName()) && (field.GetType() == "VARCHAR" || field.GetType() == "JSON") {
 			return "VARCHAR"
 		}
 	}

@@ -296,7 +296,7 @@ func TestOutput_StructsRoundTripAsColumns(t *testing.T) {
 	for _, c := range f.info.ResultColumns {
 		types = append(types, c.GetName()+" "+c.GetType())
 	}
-	want := []string{"name VARCHAR", "count USMALLINT", "score FLOAT", "raw BLOB", "at TIMESTAMP WITH TIME ZONE", "tags VARCHAR"}
+	want := []string{"name VARCHAR", "count USMALLINT", "score FLOAT", "raw BLOB", "at TIMESTAMP WITH TIME ZONE", "tags JSON"}
 	if !slices.Equal(types, want) {
 		t.Errorf("columns are %q", types)
 	}

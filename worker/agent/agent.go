@@ -73,6 +73,7 @@ type Agent struct {
 
 	processPool      *processPool
 	pythonEnvsByName map[string]python.Environment
+	asyncDetector    python.AsyncDetector
 
 	sessionConn            *sessionConn         // nil before the first connection
 	lastCoordinatorLogName []byte               // the log's name in the last attached session; nil before the first

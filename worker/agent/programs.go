@@ -94,9 +94,6 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 	if err != nil {
 		return false, err
 	}
-	if job.GetNoAsyncFunctions() {
-		return false, nil
-	}
 
 	// In `run`, the client has already inspected the module, so try to use its result.
 	if a.config.IsSingleUser {
@@ -117,7 +114,7 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 	trial.AddToCounter = func(string, int64) {}
 
 	mayRunHere := s.GetGpus() == 0 && s.GetMemoryBytes() == 0 && len(s.GetWorkerLabels()) == 0
-	return python.DetectAsync(ctx, trial, function, a.sandbox.ForUser(job.GetUser(), nil), mayRunHere)
+	return a.asyncDetector.Detect(ctx, trial, job.GetUser(), function, a.sandbox.ForUser(job.GetUser(), nil), mayRunHere)
 }
 
 // resolveAllowedPython returns a Python step with its interpreter filled in. It fails unless this worker has the step's

@@ -93,11 +93,14 @@ class Probe:
     """Tells the planner whether a function is async. It imports the module only if the syntax can't tell."""
 
     may_import = False
+    FROM_OWN_TEXT = 2  # a flag in the answer: no other file can change it; see answerFromOwnText
 
     def __init__(self, _, settings):
         prepare_import_path(settings)
         kind = declared_kind(settings)
         self.asynchronous = kind == "async"
+        if kind != "unknown" and kind == Outline(settings["text"]).kind(settings["function"]):
+            self.asynchronous |= self.FROM_OWN_TEXT
         if kind == "unknown":
             if not self.may_import:
                 raise Refused("only an import can tell whether the function is async", "ineligible")

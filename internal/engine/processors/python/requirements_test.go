@@ -129,7 +129,7 @@ func TestDetectAsync_InstallsRequirementsOnlyForImport(t *testing.T) {
 		step := &workpb.PythonStep{Options: &pb.PythonOptions{Requirements: requirements}}
 		attempt := newTestFunctionFromStep(t, text, step).newAttempt()
 		step.Async = false
-		if async, err := DetectAsync(t.Context(), attempt, step, nil, true); !async || err != nil {
+		if async, err := new(AsyncDetector).Detect(t.Context(), attempt, "ann", step, nil, true); !async || err != nil {
 			t.Errorf("%q: %v, %v", text, async, err)
 		}
 	}

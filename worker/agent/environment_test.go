@@ -2,12 +2,17 @@ package agent_test
 
 import (
 	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/buildid"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -88,5 +93,59 @@ func TestEnvironment_WarnsOnMixedBuilds(t *testing.T) {
 		if (n != nil) != warns || warns && !namesBoth {
 			t.Errorf("planned by %q: the warning is %v", planned, n)
 		}
+	}
+}
+
+func TestFunction_KeepsTextColumnsOfEarlierPlan(t *testing.T) {
+	type row struct{ Tags []string }
+	functions := must.Get(function.NewRegistry(function.Map("f", func(_ context.Context, _ string, emit func(row)) error {
+		emit(row{[]string{"a"}})
+		return nil
+	})))
+	info, _ := functions.Lookup("f")
+	for requires, want := range map[string]string{
+		"function:f": `{"Tags":"[\"a\"]"}`, protocol.FunctionRequirement("f", info.Signature): `{"Tags":["a"]}`,
+	} {
+		g := commandGrant(1, "f")
+		job := g.JobContexts[0]
+		job.Spec.Stages[0].Processor = &pb.Stage_Function{Function: "f"}
+		job.Stage.Requires = []string{requires}
+		job.Stage.Steps = []*workpb.Step{
+			{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP}}},
+			{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_JSON}}},
+		}
+		got := runOnNewWorker(t, g, func(c *agent.Config) { c.Functions = functions }).GetOutput().GetInlineData()
+		if !strings.Contains(string(got), want) {
+			t.Errorf("a plan that requires %s gives %q, want %s", requires, got, want)
+		}
+	}
+}
+
+func TestPlanning_RepeatedPythonJobStartsNoProcess(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("there is no python3")
+	}
+	interpreter := filepath.Join(t.TempDir(), "python")
+	must.OK(t, os.WriteFile(interpreter, []byte("#!/bin/sh\n: >\"$0.started\"\nexec python3 \"$@\"\n"), 0o755))
+	b, h := startWorker(t)
+	defer h.stop()
+	awaitRequest(t, b, matchAttach)
+	b.responses <- attachedResponse()
+
+	for job := uint64(1); job <= 3; job++ {
+		g := commandGrant(job, fmt.Sprint(job))
+		g.Grants[0].Kind, g.Grants[0].Range.Job = pb.LeaseKind_LEASE_KIND_PLAN, job
+		c := g.JobContexts[0]
+		c.Job, c.Plan, c.Stage = job, nil, nil
+		c.Spec.Stages[0] = &pb.Stage{
+			Processor:     &pb.Stage_Python{Python: "job.py:f"},
+			PythonOptions: &pb.PythonOptions{Module: "def f(line): return line", Interpreter: interpreter},
+		}
+		b.responses <- g
+		done := awaitRequest(t, b, matchOutcome)
+		if hasStarted := os.Remove(interpreter+".started") == nil; done.GetPlan() == nil || hasStarted != (job == 1) {
+			t.Errorf("job %d: started is %t, and the outcome is %v", job, hasStarted, done)
+		}
+		b.responses <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
 	}
 }

@@ -250,7 +250,8 @@ type Worker struct {
 	// The version of the worker's binary and the end of its Go build ID, as in 0.1.0+Xq3vT8bK.
 	Version string `protobuf:"bytes,12,opt,name=version,proto3" json:"version,omitempty"`
 	// The processors that the worker can run, such as "sql", "command:PROGRAM", "command:*" for
-	// every program, "function:NAME" and "python:ENVIRONMENT".
+	// every program, "function:NAME" and "python:ENVIRONMENT". A Go function is also listed as
+	// "function:NAME@HASH", with a hash of its key, value and result columns.
 	Processors []string `protobuf:"bytes,13,rep,name=processors,proto3" json:"processors,omitempty"`
 	// The folders that jobs may use on the worker.
 	DataRoots []string `protobuf:"bytes,14,rep,name=data_roots,json=dataRoots,proto3" json:"data_roots,omitempty"`

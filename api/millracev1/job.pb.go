@@ -206,7 +206,7 @@ const (
 	Format_FORMAT_LINES Format = 1
 	// Delimited text, by default as in RFC 4180.
 	Format_FORMAT_CSV Format = 2
-	// One JSON object per line.
+	// One JSON object per line. Timestamps are written as in RFC 3339, without an offset if they have no time zone.
 	Format_FORMAT_JSON Format = 3
 	// Apache Parquet.
 	Format_FORMAT_PARQUET Format = 4

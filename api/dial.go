@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	grpcbackoff "google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
@@ -18,11 +19,15 @@ import (
 // connections open.
 const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 
+// connectTimeout is how long an address may stay silent before an attempt to connect to it fails.
+const connectTimeout = 5 * time.Second
+
 // Dial returns a client for the coordinator at addr ("host:port"). The client uses TLS if you pass [WithLogin],
 // [WithPKI] or [WithTLS]. Without TLS, it trusts any process that listens at addr, as millrace --server does.
 //
 // Addr may list several coordinators of one cluster, separated by commas. Calls go to the
-// leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first
+// leader, and follow a failover. If an address doesn't accept a connection within 250 ms, the
+// client tries the next one as well. Dial doesn't connect, so a wrong address fails the first
 // call.
 func Dial(addr string, options ...DialOption) (*Client, error) {
 	grpcOptions := []grpc.DialOption{
@@ -31,6 +36,7 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDefaultCallOptions(
 			grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: connectTimeout}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 	}
 	var onWait func(error)

@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net/url"
 	"slices"
@@ -12,34 +13,45 @@ import (
 
 	"golang.org/x/net/http/httpproxy"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
 )
 
 // leaderConn is a gRPC connection that follows the leader. It sends calls to one coordinator until that
-// coordinator turns out to be a standby or unreachable. If the error names the leader, leaderConn then switches to
-// the leader. Otherwise it switches to the next address in its list.
+// coordinator turns out to be a standby or unreachable, and then switches to the first coordinator that accepts a
+// connection (see connect_race.go). It prefers the leader that the error names, and then the next address in its list.
 //
-// Every switch dials a new connection, even to the same address, because a load balancer would keep the old
+// Every switch uses a new connection, even to the same address, because a load balancer would keep the old
 // connection on the standby. A new connection also resolves the host name again, and is free of gRPC's own
 // reconnection backoff, which grows to two minutes during an outage.
 type leaderConn struct {
 	dialOptions           []grpc.DialOption
+	addresses             []string    // as given to Dial
 	hasReachedCoordinator atomic.Bool // a coordinator has answered at least once
+	hasNoReachableAddress atomic.Bool // every candidate of the latest race has failed
 	tlsHandshakeSeen      tlsHandshakeDetector
 	outageReporter        *outageReporter
+	attemptChanged        chan struct{} // wakes the race when the state of a connection changes
 
 	mu              sync.Mutex
-	addresses       []string                 // as given to Dial
-	addressIndex    int                      // advances round-robin whenever an error names no leader
-	currentConn     *coordinatorConn         // the connection for new calls; nil after Close
-	openCallsByConn map[*coordinatorConn]int // the open connections, each with its number of unfinished calls
+	addressIndex    int                        // the preferred address; advances past each address whose call fails
+	attempts        map[string]*connectAttempt // by address
+	currentConn     *coordinatorConn           // the connection for new calls; nil after Close
+	openCallsByConn map[*coordinatorConn]int   // the open connections, each with its number of unfinished calls
 }
 
-// coordinatorConn is a connection to one address. After it has been replaced, it stays open until its calls finish, so
-// that the failure of one call doesn't interrupt the others.
+// coordinatorConn is a connection to one of several candidate addresses, which race when the first call needs it. After
+// it has been replaced, it stays open until its calls finish, so that the failure of one call doesn't interrupt the
+// others.
 type coordinatorConn struct {
+	candidates []string // in order of preference
+	startRace  sync.Once
+	raceEnded  chan struct{}
+
+	// The race sets these fields, while it holds leaderConn.mu.
 	*grpc.ClientConn
 	address string
 }
@@ -47,33 +59,37 @@ type coordinatorConn struct {
 // newLeaderConn returns a leaderConn for a comma-separated list of addresses. It validates the addresses, but
 // doesn't connect.
 func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, error) {
-	l := &leaderConn{openCallsByConn: make(map[*coordinatorConn]int), outageReporter: &outageReporter{}}
+	l := &leaderConn{
+		outageReporter:  &outageReporter{},
+		attemptChanged:  make(chan struct{}, 1),
+		attempts:        make(map[string]*connectAttempt),
+		openCallsByConn: make(map[*coordinatorConn]int),
+	}
 	l.dialOptions = append(options, grpc.WithStatsHandler(&l.tlsHandshakeSeen))
 	for address := range strings.SplitSeq(addresses, ",") {
-		l.addresses = append(l.addresses, strings.TrimSpace(address))
+		address = strings.TrimSpace(address)
+		if err := l.checkAddress(address); err != nil {
+			return nil, errorf(Invalid, "address %q: %v", address, err)
+		}
+		l.addresses = append(l.addresses, address)
 	}
 
-	// Switching to an address validates it. Going backward leaves the first address as the current one.
-	for _, address := range slices.Backward(l.addresses) {
-		if err := l.switchTo(address); err != nil {
-			return nil, errors.Join(errorf(Invalid, "address %q: %v", address, err), l.Close())
-		}
-	}
+	l.switchTo("")
 	return l, nil
 }
 
-// switchTo replaces the current connection with a new one, which connects at its first call. The caller holds l.mu.
-func (l *leaderConn) switchTo(address string) error {
-	conn, err := grpc.NewClient(address, l.dialOptions...)
-	if err != nil {
-		return err
+// switchTo replaces the current connection with a new one, which connects at its first call. It prefers the given
+// address, unless that is empty or malformed, and falls back on the addresses in the list. The caller holds l.mu.
+func (l *leaderConn) switchTo(preferred string) {
+	candidates := slices.Concat(l.addresses[l.addressIndex:], l.addresses[:l.addressIndex])
+	if preferred != "" && l.checkAddress(preferred) == nil {
+		candidates = slices.Insert(candidates, 0, preferred)
 	}
 
 	old := l.currentConn
-	l.currentConn = &coordinatorConn{ClientConn: conn, address: address}
+	l.currentConn = &coordinatorConn{candidates: candidates, raceEnded: make(chan struct{})}
 	l.openCallsByConn[l.currentConn] = 0
 	l.closeIfUnused(old)
-	return nil
 }
 
 // closeIfUnused closes a connection that has been replaced and has no calls. The caller holds l.mu.
@@ -86,15 +102,44 @@ func (l *leaderConn) closeIfUnused(conn *coordinatorConn) {
 	}
 }
 
-// acquireConn returns the connection for the next call. The caller must release it when the call has finished.
-func (l *leaderConn) acquireConn() (*coordinatorConn, error) {
+// acquireConn returns the connection for the next call, once its race has ended. The caller must release it when the
+// call has finished.
+func (l *leaderConn) acquireConn(ctx context.Context) (*coordinatorConn, error) {
+	conn := l.reserveCurrentConn()
+	if conn == nil {
+		return nil, errClientClosed()
+	}
+
+	conn.startRace.Do(func() { go l.raceConnections(conn) })
+	select {
+	case <-conn.raceEnded:
+	case <-ctx.Done():
+		l.releaseConn(conn)
+		return nil, status.Errorf(status.FromContextError(ctx.Err()).Code(), "%v while connecting to a coordinator at %s",
+			ctx.Err(), strings.Join(l.addresses, ","))
+	}
+	if conn.ClientConn == nil {
+		return nil, errClientClosed()
+	}
+	return conn, nil
+}
+
+func errClientClosed() error { return errorf(Cancelled, "the client is closed") }
+
+// reserveCurrentConn counts a call on the current connection, and returns that connection. It returns nil after Close.
+func (l *leaderConn) reserveCurrentConn() *coordinatorConn {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.currentConn == nil {
-		return nil, errorf(Cancelled, "the client is closed")
+		return nil
+	}
+
+	// If the connection has broken between two calls, gRPC would redial its address alone, which may now be silent.
+	if conn := l.currentConn; conn.ClientConn != nil && conn.GetState() != connectivity.Ready {
+		l.switchTo(conn.address)
 	}
 	l.openCallsByConn[l.currentConn]++
-	return l.currentConn, nil
+	return l.currentConn
 }
 
 func (l *leaderConn) releaseConn(conn *coordinatorConn) {
@@ -106,10 +151,17 @@ func (l *leaderConn) releaseConn(conn *coordinatorConn) {
 	}
 }
 
-// addProxyHint adds the proxy to a connection error, if the environment selects one for c's address. gRPC's
-// own message would blame the coordinator for the proxy's failure.
-func (c *coordinatorConn) addProxyHint(err error) error {
+// explainError adds what only the client knows to the error of a call on c. If a standby names a leader that has just
+// lost the race, the problem is that leader's address. And if the environment selects a proxy, gRPC's own message would
+// blame the coordinator for the proxy's failure.
+func (c *coordinatorConn) explainError(err error) error {
 	e := AsError(err)
+	if e.Code == NotLeader && e.Leader == c.candidates[0] && e.Leader != c.address {
+		explained := *e
+		explained.Message = fmt.Sprintf("the coordinator at %s is a standby, and this client cannot reach the leader at %s; "+
+			"check the network, or give the client an address that leads to the leader", c.address, e.Leader)
+		return &explained
+	}
 	if e.Code != Unavailable || e.Answered {
 		return err
 	}
@@ -124,16 +176,13 @@ func (c *coordinatorConn) addProxyHint(err error) error {
 		e.Message, proxy.Host, host)
 }
 
-// failOver handles the error of a call on the connection from, and switches to another coordinator if necessary.
-// It does nothing if a concurrent call has already switched.
-func (l *leaderConn) failOver(from *coordinatorConn, err error) {
+// recordOutcome handles the outcome of a call on the connection from, and switches to another coordinator if necessary.
+// It does nothing more if a concurrent call has already switched.
+func (l *leaderConn) recordOutcome(from *coordinatorConn, err error) {
 	e := AsError(err)
-	if e.Code != NotLeader && e.Code != Unavailable {
-		return
-	}
-
-	// A coordinator's own error shows that the cluster exists, so later failures are worth retrying.
-	if e.Answered {
+	// Even a coordinator's error shows that the cluster exists, so later failures are worth retrying.
+	wasAnswered := e == nil || e.Answered
+	if wasAnswered {
 		l.hasReachedCoordinator.Store(true)
 	}
 
@@ -143,22 +192,21 @@ func (l *leaderConn) failOver(from *coordinatorConn, err error) {
 		return
 	}
 
-	next := e.Leader
-	if next == "" {
-		l.addressIndex = (l.addressIndex + 1) % len(l.addresses)
-		if l.addresses[l.addressIndex] == from.address { // a redirect led to this address, and it has just failed
-			l.addressIndex = (l.addressIndex + 1) % len(l.addresses)
+	if code := CodeOf(err); code == NotLeader || code == Unavailable {
+		if i := slices.Index(l.addresses, from.address); i >= 0 {
+			l.addressIndex = (i + 1) % len(l.addresses)
 		}
-		next = l.addresses[l.addressIndex]
+		l.switchTo(e.Leader)
+	} else if wasAnswered {
+		l.closeAttempts(anyAttempt)
 	}
-	_ = l.switchTo(next) // if the leader's address is malformed, the next call asks the same coordinator again
 }
 
 // Invoke makes a unary call, and retries it. Every call of the API can be repeated: a submission is deduplicated by its
 // key or request ID.
 func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
 	return l.retryCall(ctx, method, func() (sent bool, err error) {
-		conn, err := l.acquireConn()
+		conn, err := l.acquireConn(ctx)
 		if err != nil {
 			return false, err
 		}
@@ -166,11 +214,10 @@ func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, opt
 		var server peer.Peer
 		err = conn.Invoke(ctx, method, in, out, append(slices.Clip(options), grpc.Peer(&server))...)
 		l.releaseConn(conn)
+		l.recordOutcome(conn, err)
 		if err != nil {
-			l.failOver(conn, err)
-			return server.Addr != nil, conn.addProxyHint(err)
+			return server.Addr != nil, conn.explainError(err)
 		}
-		l.hasReachedCoordinator.Store(true)
 		return true, nil
 	})
 }
@@ -200,7 +247,7 @@ func (*tlsHandshakeDetector) HandleRPC(context.Context, stats.RPCStats) {}
 func (l *leaderConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	conn, err := l.acquireConn()
+	conn, err := l.acquireConn(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -211,8 +258,8 @@ func (l *leaderConn) NewStream(
 	stream, err := conn.NewStream(ctx, desc, method, options...)
 	if err != nil {
 		finish()
-		l.failOver(conn, err)
-		return nil, conn.addProxyHint(err)
+		l.recordOutcome(conn, err)
+		return nil, conn.explainError(err)
 	}
 	return &failoverStream{ClientStream: stream, leader: l, conn: conn, desc: desc, releaseConn: finish}, nil
 }
@@ -235,10 +282,10 @@ func (s *failoverStream) RecvMsg(m any) error {
 
 	switch {
 	case err == nil:
-		s.leader.hasReachedCoordinator.Store(true)
+		s.leader.recordOutcome(s.conn, nil)
 	case !errors.Is(err, io.EOF):
-		s.leader.failOver(s.conn, err)
-		return s.conn.addProxyHint(err)
+		s.leader.recordOutcome(s.conn, err)
+		return s.conn.explainError(err)
 	}
 	return err
 }
@@ -249,8 +296,11 @@ func (l *leaderConn) Close() error {
 	defer l.mu.Unlock()
 	var errs []error
 	for conn := range l.openCallsByConn {
-		errs = append(errs, conn.Close())
+		if conn.ClientConn != nil {
+			errs = append(errs, conn.Close())
+		}
 	}
+	l.closeAttempts(anyAttempt)
 	clear(l.openCallsByConn)
 	l.currentConn = nil
 	return errors.Join(errs...)

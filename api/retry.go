@@ -115,7 +115,7 @@ func (l *leaderConn) isRetryable(err error, retry *backoff) bool {
 	case NotLeader:
 		return true
 	case Unavailable:
-		hasUntriedAddress := retry.failedAttempts+1 < len(l.addresses)
+		hasUntriedAddress := retry.failedAttempts+1 < len(l.addresses) && !l.hasNoReachableAddress.Load()
 		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || hasUntriedAddress
 	}
 	return false
@@ -130,8 +130,7 @@ func (c *Client) canReopenStream(err error, hasReceivedData bool, retry *backoff
 	return c.leaderConn != nil && c.leaderConn.isRetryable(err, retry)
 }
 
-// minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries. Until a standby takes over,
-// it redirects the client to the lost leader, so the client may need two pauses to find the new leader.
+// minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries.
 const minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 500 * time.Millisecond
 
 // backoff counts failed attempts and waits between them.

@@ -3,12 +3,16 @@ package cli
 import (
 	"context"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/view"
 )
+
+// describeTimeout is how long each coordinator may take to report its state.
+const describeTimeout = 5 * time.Second
 
 func (a *app) coordinatorsCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -49,7 +53,7 @@ func (conn *connection) describeCoordinator(ctx context.Context, address string)
 	}
 	defer client.Close()
 
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	ctx, cancel := context.WithTimeout(ctx, describeTimeout)
 	defer cancel()
 	return client.DescribeCoordinator(ctx)
 }

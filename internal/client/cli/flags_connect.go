@@ -14,7 +14,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
 
 	"github.com/millrace/millrace/api"
@@ -33,9 +32,6 @@ import (
 //  3. the default address on this machine, without TLS, but only if the server there belongs to the same user
 //
 // gRPC connects lazily, so most connection problems appear at the first request, where wrapRPCError explains them.
-
-// connectTimeout is the timeout of one attempt to reach a coordinator.
-const connectTimeout = 5 * time.Second
 
 // clientOptions are the address of the coordinators, and the credentials to use.
 type clientOptions struct {
@@ -179,10 +175,7 @@ func (a *app) warnIfCertExpiresSoon(certFile string) {
 
 // dialCoordinators creates a client for a comma-separated list of coordinators.
 func dialCoordinators(server string, files identity.Files, more ...api.DialOption) (*api.Client, error) {
-	options := []api.DialOption{api.WithGRPC(
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectTimeout}),
-		grpc.WithUserAgent("millrace/"+Version),
-	)}
+	options := []api.DialOption{api.WithGRPC(grpc.WithUserAgent("millrace/" + Version))}
 	if files.IsSet() {
 		if err := files.Check(); err != nil {
 			return nil, usageErrorf("%w", err)

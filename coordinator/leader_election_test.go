@@ -1,10 +1,12 @@
 package coordinator
 
 import (
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -135,5 +137,27 @@ func TestLeaderHeartbeats_StopAfterHandover(t *testing.T) {
 		synctest.Wait()
 		standby.wantLeaderOfTerm(2)
 		standby.wantEntriesPerSecond(0)
+	})
+}
+
+func TestStandby_DoesNotRedirectClientsToIsolatedLeader(t *testing.T) {
+	inPartition(t, store.NewMemory(), func(leader, standby *testCoordinator) {
+		wantRedirect := func(when, want string) {
+			t.Helper()
+			_, err := standby.client.List(standby.ctx, 0)
+			if e := standby.wantError(when, err, api.NotLeader); e.Leader != want || !strings.Contains(e.Message, firstAddress) {
+				t.Errorf("%s: got %q with the leader %q, want the leader %q", when, e.Message, e.Leader, want)
+			}
+		}
+
+		time.Sleep(5 * time.Second)
+		wantRedirect("while nobody reaches the leader", "")
+		if e := standby.wantError("a session", standby.openSession().awaitSessionEnd(), api.NotLeader); e.Leader != firstAddress {
+			t.Errorf("a worker was redirected to %q, want %q", e.Leader, firstAddress)
+		}
+
+		leader.attach("w1", 1)
+		time.Sleep(1500 * time.Millisecond)
+		wantRedirect("while only the standby is cut off", firstAddress)
 	})
 }

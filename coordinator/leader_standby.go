@@ -113,15 +113,32 @@ func (loop *eventLoop) startWatchingLeader() {
 	loop.c.goroutines.tryGo(func() { loop.c.pollLeaderHealth(ctx, address, report) })
 }
 
-// routeCallsAfterHealthCheck decides how a standby responds to calls. Normally it redirects them even to a leader that
-// seems dead, because it will soon take over. With a damaged log it can't take over, so unless another coordinator
-// leads, it reports the damage instead of letting clients wait.
+// routeCallsAfterHealthCheck decides how a standby responds to calls. A failed check alone doesn't stop it from
+// redirecting them, because the standby may be the one that is cut off. However, if no worker reaches the leader either,
+// a client would probably wait for that address in vain. With a damaged log the standby can't take over, so unless
+// another coordinator leads, it reports the damage instead of letting clients wait.
 func (loop *eventLoop) routeCallsAfterHealthCheck(passed bool) {
-	if loop.isLogDamaged && !passed && loop.newerLeaderAddress() == "" {
+	s := &loop.election
+	switch {
+	case loop.isLogDamaged && !passed && loop.newerLeaderAddress() == "":
 		loop.c.routeCalls(nil, loop.storeOutageErr)
-		return
+	case s.failureDetector.SuspectsIsolation(time.Since(s.latestTermSeenAt), loop.standbyReplica.State.LeaderLiveness):
+		loop.c.routeCalls(nil, isolatedLeaderError{s.leaderAddress})
+	default:
+		loop.c.routeCalls(nil, redirectToLeaderError(s.leaderAddress))
 	}
-	loop.c.routeCalls(nil, redirectToLeaderError(loop.election.leaderAddress))
+}
+
+// isolatedLeaderError is a standby's refusal of a call while its leader seems isolated. It redirects the client nowhere.
+type isolatedLeaderError struct{ leaderAddress string }
+
+func (e isolatedLeaderError) Error() string {
+	return "this coordinator is a standby, and neither it nor any worker reaches the leader at " + e.leaderAddress +
+		"; try another coordinator, or try again after the takeover"
+}
+
+func (e isolatedLeaderError) Unwrap() error {
+	return &api.Error{Code: api.NotLeader, Message: e.Error()}
 }
 
 func redirectToLeaderError(address string) error {

@@ -38,6 +38,10 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 		if api.CodeOf(err) == api.NotLeader {
 			s.c.enqueueInAnyRole(s.c.loop.recordWorkerAttachAttempt)
 		}
+		// A worker must try even a leader that seems isolated, because its failure is the evidence for a takeover.
+		if isolated, ok := errors.AsType[isolatedLeaderError](err); ok {
+			return redirectToLeaderError(isolated.leaderAddress)
+		}
 		return err
 	}
 

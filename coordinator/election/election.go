@@ -76,16 +76,25 @@ func (d *FailureDetector) RecordWorkerAttachAttempt(now time.Duration, logged st
 	d.lastAttachAttemptAt = now
 }
 
+func (d *FailureDetector) isLeaderUnreachable(now time.Duration) bool {
+	return d.lastHealthCheckFailed && now-d.lastHealthyAt >= LeaderSilenceTimeout
+}
+
+// SuspectsIsolation reports whether neither the standby nor any worker reaches the leader. That alone justifies no
+// takeover, because the standby may be cut off from a leader that has no workers.
+func (d *FailureDetector) SuspectsIsolation(now time.Duration, logged state.LeaderLiveness) bool {
+	return d.isLeaderUnreachable(now) && logged.LacksWorkers
+}
+
 // JudgeLeader returns the verdict on the leader. The argument logSilence comes from consensus.Machine.LeaderSilence.
 func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged state.LeaderLiveness) LeaderVerdict {
-	isUnreachable := d.lastHealthCheckFailed && now-d.lastHealthyAt >= LeaderSilenceTimeout
 	workersCalledRecently := now-d.lastAttachAttemptAt < leaderIsolationTimeout
 	workersKeepCalling := workersCalledRecently && d.lastAttachAttemptAt-d.firstAttachAttemptAt >= leaderIsolationTimeout
 
 	switch {
-	case isUnreachable && logSilence >= LeaderSilenceTimeout:
+	case d.isLeaderUnreachable(now) && logSilence >= LeaderSilenceTimeout:
 		return LeaderSilent
-	case isUnreachable && logged.LacksWorkers && workersKeepCalling:
+	case d.SuspectsIsolation(now, logged) && workersKeepCalling:
 		return LeaderIsolated
 	}
 	return LeaderHealthy

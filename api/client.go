@@ -44,8 +44,8 @@ func (c *Client) Close() error {
 }
 
 // AllowStale returns a client for polling, which shares c's connections. The leader answers this client's Get,
-// List, Find, Workers and Fleet calls from memory, without writing to the store. Around a failover, an answer may
-// be outdated, or show a change that is then lost.
+// GetByKey, List, Find, Workers and Fleet calls from memory, without writing to the store. Around a failover, an answer
+// may be outdated, or show a change that is then lost.
 //
 // Reading results, logs and dead letters through this client writes nothing either. Such reads don't delay a job's
 // expiry, and don't consume a read-once result.
@@ -58,6 +58,17 @@ func (c *Client) AllowStale() *Client {
 // Get returns the current state of a job.
 func (c *Client) Get(ctx context.Context, id string) (*pb.Job, error) {
 	response, err := c.jobService.GetJob(ctx, &pb.GetJobRequest{Id: id, AllowStale: c.allowsStaleReads})
+	return response.GetJob(), toClientError(err)
+}
+
+// GetByKey returns the current state of the caller's job that was submitted with a key. Unlike a repeated Submit, it
+// never starts or retries a job. The user is the name that was passed to [As], if any, and is ignored with TLS. The
+// error has the code NotFound if the key is unknown, or if its job is no longer kept.
+func (c *Client) GetByKey(ctx context.Context, key, user string) (*pb.Job, error) {
+	if key == "" {
+		return nil, errorf(Invalid, "the key is empty; pass the key with which the job was submitted")
+	}
+	response, err := c.jobService.GetJob(ctx, &pb.GetJobRequest{Key: key, User: user, AllowStale: c.allowsStaleReads})
 	return response.GetJob(), toClientError(err)
 }
 

@@ -94,11 +94,11 @@ func (l *leader) authorizeJob(ctx context.Context, id model.JobID, action jobAct
 
 // identifySubmitter returns the owner of a new job. The user name comes from the client's certificate, or from the
 // request if there is no certificate.
-func identifySubmitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
+func identifySubmitter(ctx context.Context, requestedUser string) (ownership, error) {
 	caller, usesTLS := identity.PeerFromContext(ctx)
 	switch {
 	case !usesTLS:
-		return ownership{user: r.GetUser()}, nil
+		return ownership{user: requestedUser}, nil
 	case caller.Name == "" || len(caller.Name) > maxNameBytes:
 		return ownership{}, rpc.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(caller.Name), maxNameBytes)
 	}

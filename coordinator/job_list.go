@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 // ListJobs lists jobs, newest first.
@@ -97,10 +98,24 @@ func (l *leader) matchesFilters(ctx context.Context, j *state.Job, r *pb.ListJob
 		return false
 	case r.GetChangeable() && !l.isCallerAllowed(ctx, j, actionModify):
 		return false
+	case r.GetKeyPrefix() != "" && !l.matchesKeyPrefix(ctx, j, r):
+		return false
 	case r.GetWithBadRecords():
 		return j.HasBadRecords() && l.isCallerAllowed(ctx, j, actionView)
 	}
 	return true
+}
+
+// matchesKeyPrefix reports whether a job's key begins with the request's prefix. An authenticated caller finds only its
+// own keys unless the request names a user, so that nobody can slip a job into another service's list.
+func (l *leader) matchesKeyPrefix(ctx context.Context, j *state.Job, r *pb.ListJobsRequest) bool {
+	if !strings.HasPrefix(l.ledger.State().UserChosenKey(j), r.GetKeyPrefix()) {
+		return false
+	}
+	if caller, usesTLS := identity.PeerFromContext(ctx); usesTLS && r.GetUser() == "" {
+		return caller.Name == j.Settings.User
+	}
+	return l.isCallerAllowed(ctx, j, actionView)
 }
 
 // matchesSearch reports whether a job's ID, user or title contains the search text, which must be in lower case. It

@@ -180,10 +180,8 @@ func (l *leader) buildRetryInfo(durableJob *state.Job) retries.EarlierJob {
 	job.Status, _ = l.buildJobView(durableJob.ID) // the ledger knows the job, so this can't fail
 	lacksRecords := durableJob.CanBeRetried() || (durableJob.IsResultConsumedOnRead() && durableJob.HasBadRecords())
 	job.IsComplete = job.HasCommitted && !lacksRecords
+	job.Key = job.Status.GetKey()
 
-	if key := l.ledger.State().SubmissionKey(durableJob.Settings.User, durableJob.SubmissionKey); key != nil && !key.IsClientGenerated {
-		job.Key = durableJob.SubmissionKey
-	}
 	if durableJob.SupersededBy != 0 {
 		job.SupersededBy = l.idCodec.format(durableJob.SupersededBy)
 	}

@@ -128,7 +128,7 @@ func jobDefinition(job *state.Job) *workpb.JobContext {
 // checkJobChangesForRetry validates the changed job in the same way as a new submission. It also checks that this kind
 // of change is allowed in a retry.
 func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRetry, old *workpb.JobContext, r *pb.SubmitJobRequest) error {
-	caller, err := identifySubmitter(ctx, r)
+	caller, err := identifySubmitter(ctx, r.GetUser())
 	if err != nil {
 		return err
 	}

@@ -55,6 +55,10 @@ func (c *Coordinator) resolveAndAuthorizeJob(ctx context.Context, name string, a
 // GetJob returns the state of a job.
 func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
 	ctx = withStaleReadsAllowed(ctx, r.GetAllowStale())
+	if r.GetKey() != "" {
+		return s.getJobByKey(ctx, r)
+	}
+
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionView)
 	if err != nil {
 		return nil, err

@@ -53,7 +53,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		return nil, err
 	}
 
-	owner, err := identifySubmitter(ctx, r)
+	owner, err := identifySubmitter(ctx, r.GetUser())
 	if err != nil {
 		return nil, err
 	}

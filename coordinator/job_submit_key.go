@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/retries"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -22,6 +23,35 @@ import (
 // repetition. A resend must be identical to the original request, whereas a repetition may continue a job that is not
 // complete. Package retries decides which action applies.
 
+// getJobByKey serves a GetJob call that names a key. Unlike a repeated submission, it changes nothing. It searches only
+// the caller's own keys, so the job needs no further authorization.
+func (s *jobService) getJobByKey(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
+	switch {
+	case r.GetId() != "":
+		return nil, rpc.Errorf(api.Invalid, "both id and key are set; set only one of them")
+	case len(r.GetKey()) > jobspec.MaxKeyBytes:
+		return nil, rpc.Errorf(api.Invalid, "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
+	case len(r.GetUser()) > maxNameBytes:
+		return nil, rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
+	}
+	caller, err := identifySubmitter(ctx, r.GetUser())
+	if err != nil {
+		return nil, err
+	}
+
+	finishView, err := runOnEventLoopAsLeader(ctx, s.c, func(l *leader) (func() *pb.Job, error) {
+		key := l.ledger.State().SubmissionKey(caller.user, r.GetKey())
+		if key == nil || key.IsClientGenerated {
+			return nil, rpc.Errorf(api.NotFound, "the user %q has no job with the key %q; a key belongs to the user who submitted it", caller.user, r.GetKey())
+		}
+		return l.prepareJobViewWithAdvice(key.Job)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &pb.GetJobResponse{Job: finishView()}, nil
+}
+
 // resolveDuplicateJobKey builds the response to a submission whose key is in use, and returns the action that remains
 // to be taken. It runs on the event loop.
 func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.SubmitJobResponse, retries.Action, error) {
@@ -29,6 +59,9 @@ func (l *leader) resolveDuplicateJobKey(submission ledger.JobSubmitted) (*pb.Sub
 
 	// Describe the key's job. If the job is forgotten, only what the key has recorded is known about it.
 	forgotten := &pb.Job{Id: l.idCodec.format(key.Job), User: key.User, State: pb.JobState_JOB_STATE_DONE}
+	if !key.IsClientGenerated {
+		forgotten.Key = key.Name
+	}
 	earlier := retries.EarlierJob{Status: forgotten, Identity: key.JobIdentity, IsComplete: key.JobSucceeded, IsExpired: true}
 	hasSameRequestID := key.RequestID != "" && key.RequestID == submission.Settings.RequestId
 	isResend := submission.IsTemporaryKey || hasSameRequestID

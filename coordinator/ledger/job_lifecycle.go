@@ -285,8 +285,7 @@ func (l *Ledger) isResumable(job *job) bool {
 		return false
 	case job.AwaitsUploads && job.LastRetriedAt == 0:
 		// A retry can't supply the missing uploads. Only a repeated submission can.
-		key := l.state.SubmissionKey(job.Settings.User, job.SubmissionKey)
-		return key != nil && !key.IsClientGenerated && !job.Settings.IsStream
+		return l.state.UserChosenKey(job.Job) != "" && !job.Settings.IsStream
 	case job.IsSendingResult():
 		// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
 		return true

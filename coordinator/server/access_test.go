@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // catJob returns a small job. It stays queued unless the test attaches a worker.
@@ -146,6 +147,31 @@ func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
 		}
 		if _, err := api.NewClient(conns["ben"]).Cancel(ctx, job.GetId(), ""); (err == nil) != (access == coordinator.AccessAll) {
 			t.Errorf("%s: ben cancels anna's job: %v", access, err)
+		}
+	}
+}
+
+func TestAccess_KeyIsVisibleOnlyWithItsJob(t *testing.T) {
+	for _, access := range []coordinator.JobAccessPolicy{coordinator.AccessOwn, coordinator.AccessRead} {
+		s, dir := startWithTLS(t, func(c *Config) { c.Coordinator.JobAccess = access })
+		ctx := testContext(t)
+		conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "ben": identity.Client, "olga": identity.Operator})
+		must.Get(api.NewClient(conns["anna"]).Submit(ctx, catJob(), "daily"))
+
+		for user, conn := range conns {
+			client := api.NewClient(conn)
+			isOwner, mayView := user == "anna", user != "ben" || access == coordinator.AccessRead
+			if _, err := client.GetByKey(ctx, "daily", "anna"); (err == nil) != isOwner || !isOwner && api.CodeOf(err) != api.NotFound {
+				t.Errorf("%s: %s looks up anna's key: %v", access, user, err)
+			}
+			if key := must.Get(client.List(ctx, 0))[0].GetKey(); (key == "daily") != mayView {
+				t.Errorf("%s: %s lists the key %q", access, user, key)
+			}
+			for named, wantMatch := range map[string]bool{"": isOwner, "anna": mayView} {
+				if page := must.Get(client.Page(ctx, &pb.ListJobsRequest{KeyPrefix: "d", User: named})); (page.GetMatching() == 1) != wantMatch {
+					t.Errorf("%s: %s filters by a prefix and the user %q: got %v", access, user, named, page)
+				}
+			}
 		}
 	}
 }

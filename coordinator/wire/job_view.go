@@ -32,6 +32,7 @@ func JobToProto(view placement.JobView, id string) *pb.Job {
 	j := &pb.Job{
 		Id:        id,
 		Name:      string(name),
+		Key:       view.UserChosenKey,
 		Title:     JobTitle(view.Job),
 		Follows:   view.Settings.IsStream,
 		State:     view.ClientVisibleState(),

@@ -12,6 +12,8 @@ import (
 type JobView struct {
 	*state.Job
 	Stats JobStats
+	// UserChosenKey is the job's SubmissionKey, unless that is a request ID.
+	UserChosenKey string
 	// IneligibleWorkers lists the workers that can't run one of the job's open stages.
 	IneligibleWorkers []IneligibleWorker
 	// LostAttempts counts the attempts that were lost under this leader because their workers left.

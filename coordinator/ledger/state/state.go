@@ -109,6 +109,14 @@ func (s *State) SubmissionKey(user, name string) *SubmissionKey {
 	return s.submissionKeysByID[submissionKeyID{user, name}]
 }
 
+// UserChosenKey returns the key with which a job was submitted, or "" if it had none, or only a request ID.
+func (s *State) UserChosenKey(job *Job) string {
+	if key := s.SubmissionKey(job.Settings.User, job.SubmissionKey); key != nil && !key.IsClientGenerated {
+		return key.Name
+	}
+	return ""
+}
+
 // IsCordoned reports whether the named worker is cordoned, which means that it gets no new leases.
 func (s *State) IsCordoned(w model.WorkerID) bool {
 	_, found := slices.BinarySearch(s.CordonedWorkers, w)

@@ -10,8 +10,9 @@ import (
 // added here.
 //
 // A field may be added only if it never comes from a job's definition, data or errors. Some fields look harmless,
-// but do: Job.title, StageStats.name and StepStats.name quote commands, the keys of Counters.custom are a
-// program's, and a stream's watermark and event times are values of its records.
+// but do: Job.title, StageStats.name and StepStats.name quote commands, Job.key often names a customer or an
+// order, the keys of Counters.custom are a program's, and a stream's watermark and event times are values of its
+// records.
 var allowedFields = map[protoreflect.Name]string{
 	"InspectResponse": "overview jobs job_lists worker_lists workers",
 	"Timestamp":       "seconds nanos",

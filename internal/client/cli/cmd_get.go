@@ -1,8 +1,11 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"strings"
+	"sync"
 
 	"github.com/spf13/cobra"
 
@@ -28,6 +31,10 @@ prints a summary. The exit status is 1 if the job failed or was cancelled. It is
 also 1 if any input is unprocessed, apart from the bad records that --max-bad
 allows. Ctrl-C stops watching; the job keeps running.
 
+Given several jobs, --watch waits for all of them, even if one fails, and prints
+the ID and the state of each job when it ends. The exit status is 1 if it would
+be 1 for any of the jobs.
+
 --explain shows the job's stages and queries, how its input is split into
 batches, and why it is waiting. To see a plan without running a job, use
 millrace run --explain or millrace submit --explain.
@@ -36,16 +43,18 @@ millrace run --explain or millrace submit --explain.
 input, and its elapsed, typical and remaining time.
 
 With --json, the job is printed as the protocol's Job message. --watch then
-prints one line per update, and --leases prints one line per running batch.`
+prints one line per update, or one line per job if there are several, and
+--leases prints one line per running batch.`
 
 const getExample = `  millrace get k3x9a-7
   millrace get --watch k3x9a-7
+  millrace wait k3x9a-7 k3x9a-8
   millrace get --json k3x9a-7 | jq .stats.retries
   millrace get --explain --json k3x9a-7 | jq .waiting`
 
 func (a *app) getCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "get ID", Short: "Show a job's status, its progress or its plan", SuggestFor: []string{"status", "show", "inspect"},
+		Use: "get ID…", Short: "Show a job's status, its progress or its plan", SuggestFor: []string{"status", "show", "inspect"},
 		Long: getLongHelp, Example: getExample, Aliases: []string{"wait"},
 	}
 
@@ -69,27 +78,35 @@ func (a *app) getCommand() *cobra.Command {
 		if *explain && len(args) > 0 && (jobflags.IsQueryTextOrFile(args[0]) || jobflags.IsJobFile(args[0])) {
 			return usageErrorf("get takes the ID of a job; for a query or a job file, use millrace run --explain or millrace submit --explain")
 		}
-		return requireOneArg(missingJobMessage)(cmd, args)
+		if !*watch || len(args) < 2 {
+			return requireOneArg(missingJobMessage)(cmd, args)
+		}
+		for _, name := range []string{deadLettersFlag, eventsFlag} {
+			if flags.Changed(name) {
+				return usageErrorf("--%s describes one job: wait for each job separately, or leave it out", name)
+			}
+		}
+		return nil
 	}
 
-	return a.asSingleJobCommand(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	showJob := func(ctx context.Context, conn *connection, id string) error {
 		switch {
 		case *watch:
-			return a.watchJob(ctx, conn, args[0], o)
+			return a.watchJob(ctx, conn, id, o)
 		case *leases:
-			running, err := rpc.ListRunningBatches(ctx, conn, args[0])
+			running, err := rpc.ListRunningBatches(ctx, conn, id)
 			if err != nil {
 				return conn.wrapRPCError(ctx, err)
 			}
 			return a.printRunningBatches(running)
 		}
 
-		job, err := conn.Get(ctx, args[0])
+		job, err := conn.Get(ctx, id)
 		if err != nil {
 			return conn.wrapRPCError(ctx, err)
 		}
 		if *explain {
-			explained, err := rpc.ExplainJob(ctx, conn, args[0])
+			explained, err := rpc.ExplainJob(ctx, conn, id)
 			if err != nil {
 				return conn.wrapRPCError(ctx, err)
 			}
@@ -99,7 +116,64 @@ func (a *app) getCommand() *cobra.Command {
 			return a.printJSON(job)
 		}
 		return a.printf("%s", conn.formatJobReport(job, conn.fetchWaitReasons(ctx, job)))
+	}
+
+	return a.asJobLocatorCommand(cmd, func(ctx context.Context, locator *jobLocator, args []string) error {
+		if len(args) > 1 {
+			return a.waitForJobs(ctx, locator, args, o.quiet)
+		}
+		return locator.withJobConnection(ctx, args[0], func(conn *connection, id string) error { return showJob(ctx, conn, id) })
 	})
+}
+
+// waitForJobs waits until all of the named jobs have ended, and prints the state of each as it ends. It watches them
+// concurrently, because a short job could otherwise expire during the wait for a long one.
+func (a *app) waitForJobs(ctx context.Context, locator *jobLocator, names []string, quiet bool) error {
+	var mu sync.Mutex // guards standard output and errsByName
+	errsByName := map[string]error{}
+	wait := func(conn connection, id string) error {
+		var job *pb.Job
+		err := runner.Watch(ctx, conn.Client, id, runner.Options{Emit: func(e *pb.Event) { job = e.GetEnd().GetJob() }})
+		if err == nil && job.GetIncomplete() {
+			err = fmt.Errorf("some of its input is unprocessed; see millrace get %s", id)
+		}
+
+		if api.Ended(job.GetState()) && (!quiet || a.wantsJSON) {
+			mu.Lock()
+			defer mu.Unlock()
+			if printErr := a.printJobState(job, nil); err == nil && !isClosedPipe(printErr) {
+				err = printErr
+			}
+		}
+		if err != nil {
+			return conn.wrapRPCError(ctx, fmt.Errorf("%s: %w", id, err))
+		}
+		return nil
+	}
+
+	var waits sync.WaitGroup
+	for _, name := range names {
+		// The locator is not safe for concurrent use, and reuses its connection, so find one job after another.
+		located, markLocated := context.WithCancel(context.Background())
+		waits.Go(func() {
+			defer markLocated()
+			err := locator.withJobConnection(ctx, name, func(shared *connection, id string) error {
+				conn := *shared
+				markLocated()
+				return wait(conn, id)
+			})
+			mu.Lock()
+			defer mu.Unlock()
+			errsByName[name] = cmp.Or(errsByName[name], err)
+		})
+		<-located.Done()
+	}
+	waits.Wait()
+
+	if status, ok := signalExitStatus(ctx); ok {
+		return &exitError{status, fmt.Errorf("%w; the jobs that have not ended keep running", context.Cause(ctx))}
+	}
+	return forEachJob(names, func(name string) error { return errsByName[name] })
 }
 
 // watchJob shows a job's progress until the job ends.
@@ -206,7 +280,7 @@ func canRetryDeadLetters(job *pb.Job) bool {
 // formatJobReport returns the text that `get` prints. The text shows the job's status, any failure or bad
 // records, and hints on what to do next.
 func (conn *connection) formatJobReport(job *pb.Job, waiting []string) string {
-	key := ""
+	key := job.GetKey()
 	if conn.jobJournal != nil {
 		key = conn.jobJournal.GetKey()
 	}

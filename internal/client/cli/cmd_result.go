@@ -3,12 +3,17 @@ package cli
 import (
 	"context"
 	"fmt"
+	"os"
 
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/runner"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 )
 
 const resultLongHelp = `Wait for a job to finish, then print its result or save it to a file. You can
@@ -17,6 +22,9 @@ read the result again as long as the job is kept.
 Records are printed as a table on a terminal, and as CSV in a pipe. A program's
 output is passed on unchanged. If the job was submitted with the output format
 "lines", "csv" or "json", its result is available in that format only.
+
+If the job writes to a folder, a table or a topic, there is nothing to print.
+The command then says where the output goes, and waits for the job.
 
 The exit status is 1 if the job failed or was cancelled. It is also 1 if any
 input is unprocessed, apart from the bad records that --max-bad allows.`
@@ -43,10 +51,18 @@ func (a *app) resultCommand() *cobra.Command {
 	})
 }
 
-// fetchJobResult waits for a job to end, and writes the job's result to standard output or the --output file.
-// It also prints a summary if it had to wait for the job, or if --json is set.
+// fetchJobResult waits for a job to end, and writes the job's result to standard output or the --output file,
+// unless the job has a sink. It also prints a summary if it had to wait for the job, or if --json is set.
 func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o *reportOptions) error {
-	if isLocalRun(conn.jobJournal) && isUnfinished(conn.jobJournal.GetJob()) {
+	sinkName, err := conn.fetchSinkName(ctx, id)
+	if err != nil {
+		return conn.wrapRPCError(ctx, err)
+	}
+	asksForData := o.outputFormat != "" || o.outputFile != "" && o.outputFile != os.DevNull
+	switch {
+	case sinkName != "" && asksForData:
+		return usageErrorf("the output of job %s goes to %s, so this command can't save or convert it: leave out --output and --output-format", id, sinkName)
+	case sinkName == "" && isLocalRun(conn.jobJournal) && isUnfinished(conn.jobJournal.GetJob()):
 		return failureError(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace get --watch %[1]s waits for it", id))
 	}
 
@@ -55,7 +71,9 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 		return err
 	}
 	defer r.close()
-	if err := r.openOutput(ctx); err != nil {
+	if sinkName != "" {
+		r.emitNote(note.ClientNotice.New("message", fmt.Sprintf("the output of job %s goes to %s", id, sinkName)))
+	} else if err := r.openOutput(ctx); err != nil {
 		return err
 	}
 
@@ -66,4 +84,27 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 		}
 		return r.printOutcome()
 	})
+}
+
+// fetchSinkName returns the name of the folder, table or topic to which a job writes, or "" if its result goes to a
+// client. A job's sink never changes, so stale reads are enough. However, they don't prove that a job is unknown.
+func (conn *connection) fetchSinkName(ctx context.Context, id string) (string, error) {
+	if isLocalRun(conn.jobJournal) && conn.jobJournal.GetFolder() != "" {
+		return location.Redacted(conn.jobJournal.GetFolder()), nil // unlike the path in the spec, this one is absolute
+	}
+
+	job, err := conn.AllowStale().Get(ctx, id)
+	if job.GetKept() || api.CodeOf(err) == api.NotFound {
+		return "", nil
+	}
+	if err != nil {
+		return "", err
+	}
+
+	// Only a job's details contain its spec.
+	response, err := conn.Inspect(ctx, &pb.InspectRequest{Jobs: []string{id}})
+	if err != nil || len(response.GetJobs()) == 0 {
+		return "", err
+	}
+	return jobspec.OutputDisplayName(response.GetJobs()[0].GetSpec().GetSink()), nil
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -271,14 +272,59 @@ func TestResult_WaitsForRunningJob(t *testing.T) {
 	}
 }
 
-func TestResult_FailsForJobWithOutputFolder(t *testing.T) {
+func TestResult_WaitsForJobWithOutputFolder(t *testing.T) {
 	c := startClusterWithBooks(t)
-	id := c.submit("--command", "cat", "--output", "out", "books")
-	c.want(c.runClient("get", "--watch", "-q", id), 0, "")
-	c.want(c.runClient("result", id), 1, "", "files")
+	c.makeFIFO("go")
+	id := c.submit("--shell", "--command", "cat go; cat", "--output", "out", "books/a.txt")
+	where := "goes to " + filepath.Join(c.dir, "out")
+	waiting := harness.Start(t, c.clientCommand("result", id))
+	must.OK(t, waiting.AwaitLog(harness.HangTimeout, where))
+	c.unblockFIFO("go")
+	if status := waiting.Wait(); status != 0 || !strings.Contains(waiting.Log.String(), "done in") {
+		t.Errorf("got the status %d and the messages %s", status, waiting.Log.String())
+	}
+	c.want(c.runClient("result", "-q", id), 0, "", where)
+	c.want(c.runClient("result", id, "-o", "copy.txt"), 2, "", where, "--output")
+
 	id = c.submit("--command", "sleep 60", "--output", "none", "books")
 	c.want(c.runClient("cancel", id), 0, id+" cancelled\n")
 	c.want(c.runClient("result", id), 1, "", "the job was cancelled")
+	c.want(c.runClient("result", c.submit("--retries", "0", "--command", "false", "--output", "failed", "books")), 1, "")
+
+	c.mustStdout(c.runClient("run", "--name", "here", "--command", "cat", "--output", "local", "books"))
+	c.want(c.runClient("result", "here"), 0, "", "goes to "+filepath.Join(c.dir, "local"))
+}
+
+func TestWait_WaitsForAllJobsAndFailsIfAnyFails(t *testing.T) {
+	c := startClusterWithBooks(t)
+	c.makeFIFO("go")
+	slow := c.submit("--shell", "--command", "cat go", "books/a.txt")
+	done := c.submit("--name", "quick", "--command", "cat", "books/a.txt")
+	cancelled := c.submit("--label", "absent=1", "--command", "cat", "books/a.txt")
+	c.mustStdout(c.runClient("cancel", cancelled))
+	c.want(c.runClient("wait", done, "quick"), 0, done+" done\n"+done+" done\n")
+
+	// The later jobs are reported while the first still runs, so it doesn't matter if they expire meanwhile.
+	cmd := c.clientCommand("wait", slow, cancelled, done)
+	lines := bufio.NewScanner(must.Get(cmd.StdoutPipe()))
+	must.OK(t, cmd.Start())
+	var states []string
+	for lines.Scan() {
+		if states = append(states, lines.Text()); len(states) == 2 {
+			c.unblockFIFO("go")
+		}
+	}
+	if cmd.Wait(); cmd.ProcessState.ExitCode() != 1 || len(states) != 3 || states[2] != slow+" done" {
+		t.Errorf("got %v and the states %q, want the status 1 after all three jobs", cmd.ProcessState, states)
+	}
+
+	partial := c.submit("--retries", "0", "--command", "test {} = 1", ":::", "1", "2")
+	c.want(c.runClient("wait", "-q", partial, done), 1, "", partial+": ", "unprocessed")
+	c.want(c.runClient("wait", "missing", done), 1, done+" done\n", "there is no job missing")
+	c.mustStdout(c.runClient("run", "--name", "here", "--command", "cat", "books"))
+	c.want(c.runClient("wait", "-q", "here", done), 0, "")
+	c.want(c.runClient("wait", "--events", "events.jsonl", slow, done), 2, "", "--events describes one job")
+	c.want(c.runClient("get", slow, done), 2, "", "one argument")
 }
 
 // Characters such as * in the working directory's name are taken literally, and not as a pattern.

@@ -85,6 +85,6 @@ func TestCompletion_IsSilentAfterError(t *testing.T) {
 			t.Errorf("%s: %+v", flag, got)
 		}
 	}
-	w.want(w.run("", cobra.ShellCompRequestCmd, "get", "id", ""), 0, ":4\n")    // directive 4: offer nothing more
+	w.want(w.run("", cobra.ShellCompRequestCmd, "logs", "id", ""), 0, ":4\n")   // directive 4: offer nothing more
 	w.want(w.run("", cobra.ShellCompRequestCmd, "update", "id", ""), 0, ":0\n") // directive 0: offer files
 }

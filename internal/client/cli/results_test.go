@@ -67,5 +67,4 @@ func TestResult_StopsWaitingAfterReadError(t *testing.T) {
 	c.startWorker("w1")
 	job := []string{"--shell", "--command", "read x; [ $x = a ] || sleep 1000; echo $x", "?.txt"}
 	c.want(c.runClient("result", c.submit(append(job, "--keep", "0")...), "-o", "x.parquet"), 1, "", "can't be written as parquet", "is still running")
-	c.want(c.runClient("result", c.submit(append(job, "-o", "out/")...)), 1, "", "goes to files")
 }

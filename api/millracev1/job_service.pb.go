@@ -163,7 +163,8 @@ type Job struct {
 	// This job waits for the earlier run. If that run fails, this job fails too, unless the input has
 	// changed.
 	EarlierJob string `protobuf:"bytes,25,opt,name=earlier_job,json=earlierJob,proto3" json:"earlier_job,omitempty"`
-	// SubmitJobRequest.key, if the client set it.
+	// SubmitJobRequest.key, if the client set it, and never a request ID. Like the job's name, it is
+	// visible to every caller who may view the job.
 	Key           string `protobuf:"bytes,26,opt,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1144,7 +1145,7 @@ type SubmitJobResponse struct {
 	// Set if the existing job was incomplete, and this call has retried it.
 	Retry *RetryJobResponse `protobuf:"bytes,3,opt,name=retry,proto3" json:"retry,omitempty"`
 	// True if the existing job completed and has since been deleted. `job` then contains only its ID,
-	// user and state.
+	// user, key and state.
 	Forgotten bool `protobuf:"varint,4,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
 	// True if this request's changes to limits, environment variables or code were ignored because the
 	// existing job is still running.
@@ -1283,7 +1284,7 @@ type SubmitLargeJobResponse struct {
 	// Set if the existing job was incomplete, and this call has retried it.
 	Retry *RetryJobResponse `protobuf:"bytes,3,opt,name=retry,proto3" json:"retry,omitempty"`
 	// True if the existing job completed and has since been deleted. `job` then contains only its ID,
-	// user and state.
+	// user, key and state.
 	Forgotten bool `protobuf:"varint,4,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
 	// True if this request's changes to limits, environment variables or code were ignored because the
 	// existing job is still running.
@@ -1568,9 +1569,11 @@ type GetJobRequest struct {
 	// Answer from the leader's memory, without a write to the store. Use it for polling. Around a
 	// failover, the answer may be outdated, or show a change that is then lost.
 	AllowStale bool `protobuf:"varint,2,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
-	// The SubmitJobRequest.key of one of the caller's own jobs. Set it in place of `id`.
+	// The SubmitJobRequest.key of one of the caller's own jobs. Set it in place of `id`. The call
+	// fails with NOT_FOUND if the key is unknown, or if its job is no longer kept.
 	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	// The caller's name, as in SubmitJobRequest.user. It selects whose `key` is meant.
+	// The caller's name, as in SubmitJobRequest.user. It selects whose `key` is meant. With TLS, the
+	// name in the client's certificate is used instead.
 	User          string `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1706,7 +1709,9 @@ type ListJobsRequest struct {
 	// The next_page_token of the previous page, which must have had the same filters. Jobs that arrive or
 	// expire between two pages cause no other job to be repeated or skipped.
 	PageToken string `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Only jobs whose key begins with this text.
+	// Only jobs whose key begins with this text. With TLS, it matches only the caller's own jobs, unless
+	// `user` names another user whose jobs the caller may view. Without TLS, set `user` to leave out the
+	// jobs of other users.
 	KeyPrefix     string `protobuf:"bytes,12,opt,name=key_prefix,json=keyPrefix,proto3" json:"key_prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

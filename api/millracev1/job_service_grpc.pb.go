@@ -50,9 +50,9 @@ const (
 //
 // When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
 // domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-// "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
-// are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
-// the request, such as "spec.priority".
+// "NOT_LEADER", and puts the leader's address in metadata["leader"], unless the leader is unknown or
+// seems to be cut off from the network. If fields of a request are invalid, the details also contain a
+// google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 //
 // After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
 // coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -82,7 +82,7 @@ type JobServiceClient interface {
 	UploadFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[UploadFileRequest, UploadFileResponse], error)
 	// StartJob confirms that all files of a job are uploaded. A job with uploads waits for this call.
 	StartJob(ctx context.Context, in *StartJobRequest, opts ...grpc.CallOption) (*StartJobResponse, error)
-	// GetJob returns a job's status.
+	// GetJob returns the status of the job with an ID or a key. It never starts or retries a job.
 	GetJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*GetJobResponse, error)
 	// ListJobs returns jobs, newest first.
 	ListJobs(ctx context.Context, in *ListJobsRequest, opts ...grpc.CallOption) (*ListJobsResponse, error)
@@ -390,9 +390,9 @@ func (c *jobServiceClient) RemoveBookmark(ctx context.Context, in *RemoveBookmar
 //
 // When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
 // domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-// "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
-// are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
-// the request, such as "spec.priority".
+// "NOT_LEADER", and puts the leader's address in metadata["leader"], unless the leader is unknown or
+// seems to be cut off from the network. If fields of a request are invalid, the details also contain a
+// google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 //
 // After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
 // coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -422,7 +422,7 @@ type JobServiceServer interface {
 	UploadFile(grpc.ClientStreamingServer[UploadFileRequest, UploadFileResponse]) error
 	// StartJob confirms that all files of a job are uploaded. A job with uploads waits for this call.
 	StartJob(context.Context, *StartJobRequest) (*StartJobResponse, error)
-	// GetJob returns a job's status.
+	// GetJob returns the status of the job with an ID or a key. It never starts or retries a job.
 	GetJob(context.Context, *GetJobRequest) (*GetJobResponse, error)
 	// ListJobs returns jobs, newest first.
 	ListJobs(context.Context, *ListJobsRequest) (*ListJobsResponse, error)

@@ -10,9 +10,9 @@ class JobServiceStub(object):
 
     When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
     domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
-    are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
-    the request, such as "spec.priority".
+    "NOT_LEADER", and puts the leader's address in metadata["leader"], unless the leader is unknown or
+    seems to be cut off from the network. If fields of a request are invalid, the details also contain a
+    google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -130,9 +130,9 @@ class JobServiceServicer(object):
 
     When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
     domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
-    are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
-    the request, such as "spec.priority".
+    "NOT_LEADER", and puts the leader's address in metadata["leader"], unless the leader is unknown or
+    seems to be cut off from the network. If fields of a request are invalid, the details also contain a
+    google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
@@ -184,7 +184,7 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetJob(self, request, context):
-        """GetJob returns a job's status.
+        """GetJob returns the status of the job with an ID or a key. It never starts or retries a job.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -426,9 +426,9 @@ class JobService(object):
 
     When a coordinator returns an error, the status details contain a google.rpc.ErrorInfo with the
     domain "millrace". Only the leader serves calls. A standby returns UNAVAILABLE with the reason
-    "NOT_LEADER", and puts the leader's address, if known, in metadata["leader"]. If fields of a request
-    are invalid, the details also contain a google.rpc.BadRequest, which names each field by its path from
-    the request, such as "spec.priority".
+    "NOT_LEADER", and puts the leader's address in metadata["leader"], unless the leader is unknown or
+    seems to be cut off from the network. If fields of a request are invalid, the details also contain a
+    google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 
     After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
     coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and

@@ -28,11 +28,11 @@ import (
 func (s *jobService) getJobByKey(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
 	switch {
 	case r.GetId() != "":
-		return nil, rpc.Errorf(api.Invalid, "both id and key are set; set only one of them")
+		return nil, rpc.InvalidFieldf("key", "both id and key are set; set only one of them")
 	case len(r.GetKey()) > jobspec.MaxKeyBytes:
-		return nil, rpc.Errorf(api.Invalid, "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
+		return nil, rpc.InvalidFieldf("key", "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	case len(r.GetUser()) > maxNameBytes:
-		return nil, rpc.Errorf(api.Invalid, "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
+		return nil, rpc.InvalidFieldf("user", "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
 	}
 	caller, err := identifySubmitter(ctx, r.GetUser())
 	if err != nil {

@@ -207,19 +207,29 @@ func CodeOf(err error) Code {
 // doesn't help.
 const tlsAlertMarker = "remote error: tls: "
 
-// proxyDisconnectMessages lists gRPC's messages for a stream that a reverse proxy, such as nginx, has ended because it
-// lost the coordinator. gRPC classifies them as internal errors, but they mean the same as a broken connection.
-var proxyDisconnectMessages = []string{
-	"stream terminated by RST_STREAM with error code: INTERNAL_ERROR",
-	"stream terminated by RST_STREAM with error code: NO_ERROR",
+// brokenCallPrefixes are the beginnings of gRPC's messages for a call that ended without a status, for example because
+// a reverse proxy lost the coordinator. gRPC gives these errors various codes, but they mean the same as a broken
+// connection. Other clients simply retry every error without an ErrorInfo. This client must recognize them, because it
+// reopens streams without a deadline, and would repeat a permanent error forever, such as an oversized message.
+var brokenCallPrefixes = []string{
+	"stream terminated by RST_STREAM",
 	"server closed the stream without sending trailers",
+	"unexpected EOF",
+	"unexpected HTTP status code received from server: 5",
+}
+
+// isBrokenCall reports whether a status stands for a call that broke on its way. A server also resets a stream whose
+// deadline has passed, which is not an outage.
+func isBrokenCall(s *status.Status) bool {
+	hasPrefix := func(prefix string) bool { return strings.HasPrefix(s.Message(), prefix) }
+	return s.Code() != codes.DeadlineExceeded && slices.ContainsFunc(brokenCallPrefixes, hasPrefix)
 }
 
 // errorFromStatus is the inverse of GRPCStatus. It first derives a code from the gRPC status alone, because errors from
 // the transport have no details. If a coordinator sent the error, its details then override that code.
 func errorFromStatus(s *status.Status) *Error {
 	e := &Error{Code: codeFromGRPC(s.Code()), Message: s.Message()}
-	if slices.Contains(proxyDisconnectMessages, e.Message) {
+	if isBrokenCall(s) {
 		e.Code = Unavailable
 	}
 	if e.Code == Unavailable && strings.Contains(e.Message, tlsAlertMarker) {

@@ -6,6 +6,8 @@
 
 import json, sys, time, uuid
 import grpc
+from google.rpc.error_details_pb2 import ErrorInfo
+from grpc_status import rpc_status
 from millrace.v1 import job_pb2, job_service_pb2 as pb, job_service_pb2_grpc as rpc
 
 servers, command, files = sys.argv[1].split(","), sys.argv[2], sys.argv[3:]
@@ -14,13 +16,17 @@ config = {"loadBalancingConfig": [{"round_robin": {}}],
 options = [("grpc.service_config", json.dumps(config)), ("grpc.keepalive_time_ms", 10_000),
            ("grpc.http2.ping_timeout_ms", 5_000), ("grpc.http2.max_pings_without_data", 0)]
 
+def is_from_coordinator(error):
+    status, info = rpc_status.from_call(error), ErrorInfo()
+    return status and any(detail.Unpack(info) and info.domain == "millrace" for detail in status.details)
+
 def on_leader(call):
     for _ in range(120):  # a new connection lets a load balancer choose again
         with grpc.insecure_channel(servers[0], options) as channel:
             try:
                 return call(rpc.JobServiceStub(channel))
             except grpc.RpcError as error:
-                if error.code() != grpc.StatusCode.UNAVAILABLE:
+                if error.code() != grpc.StatusCode.UNAVAILABLE and is_from_coordinator(error):
                     sys.exit(error.details())
         servers.append(servers.pop(0))
         time.sleep(0.5)

@@ -50,7 +50,7 @@ func listProjectFiles(t *testing.T) []string {
 		if err != nil || path == projectRoot {
 			return err
 		}
-		skipped := entry.Name()[0] == '.' || slices.Contains([]string{"testdata", "bin", "dist"}, entry.Name())
+		skipped := entry.Name()[0] == '.' || slices.Contains([]string{"testdata", "bin", "dist", "node_modules", "target"}, entry.Name())
 		if entry.IsDir() && skipped {
 			return fs.SkipDir
 		}

@@ -15,7 +15,6 @@ import (
 	"sync"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -51,7 +50,7 @@ func (c *cluster) wantProcessOutput(p *process, want string) {
 	c.awaitExit(p, 0)
 }
 
-const pythonClient = "examples/python/submit.py"
+const pythonClient, pythonClientModules = "examples/python/submit.py", "grpc, grpc_status.rpc_status"
 
 func TestGuide_ShowsCurrentPythonClient(t *testing.T) {
 	script, err := os.ReadFile("../../../" + pythonClient)
@@ -66,13 +65,13 @@ func TestGuide_ShowsCurrentPythonClient(t *testing.T) {
 	if !strings.Contains(string(guide), "```python\n"+code+"```") {
 		t.Errorf("docs/guides/api.md must show the code of %s", pythonClient)
 	}
-	if lines := strings.FieldsFunc(code, func(r rune) bool { return r == '\n' }); len(lines) > 30 {
-		t.Errorf("%s has %d lines of code, want at most 30", pythonClient, len(lines))
+	if lines := strings.FieldsFunc(code, func(r rune) bool { return r == '\n' }); len(lines) > 35 {
+		t.Errorf("%s has %d lines of code, want at most 35", pythonClient, len(lines))
 	}
 }
 
 func TestClient_PythonFindsLeader(t *testing.T) {
-	needPython(t, "grpc, google.protobuf")
+	needPython(t, pythonClientModules)
 	p := newParallelEnv(t, map[string]string{"a.txt": "one two\nthree\n", "b.txt": "four\n"}).newFailoverCluster(1)
 	servers := p.standby.startupFields["listen"] + "," + p.serverAddress()
 	p.wantProcessOutput(p.spawnPython(pythonClient, servers, "wc -w", p.path("*.txt")), "3\n1\n")
@@ -82,13 +81,18 @@ func TestClient_PythonFindsLeader(t *testing.T) {
 // startTCPBalancer starts a load balancer, and returns its address. It forwards connections to the servers in turn,
 // without health checks, so its clients also reach standbys and dead coordinators.
 func startTCPBalancer(t *testing.T, servers ...string) string {
+	return startTCPProxy(t, func(to io.Writer, from io.Reader, _ bool) { io.Copy(to, from) }, servers...)
+}
+
+// startTCPProxy is like startTCPBalancer, but calls copyData for each direction of a connection.
+func startTCPProxy(t *testing.T, copyData func(to io.Writer, from io.Reader, isResponse bool), servers ...string) string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { listener.Close() })
-	forward := func(to, from net.Conn) {
-		io.Copy(to, from)
+	forward := func(to, from net.Conn, isResponse bool) {
+		copyData(to, from, isResponse)
 		to.Close()
 	}
 	go func() {
@@ -102,15 +106,15 @@ func startTCPBalancer(t *testing.T, servers ...string) string {
 				client.Close()
 				continue
 			}
-			go forward(server, client)
-			go forward(client, server)
+			go forward(server, client, false)
+			go forward(client, server, true)
 		}
 	}()
 	return listener.Addr().String()
 }
 
 func TestClient_PythonSurvivesKilledLeaders(t *testing.T) {
-	needPython(t, "grpc, google.protobuf")
+	needPython(t, pythonClientModules)
 	t.Run("directly", func(t *testing.T) { killLeadersOfPythonClient(t, false) })
 	t.Run("behind a TCP load balancer", func(t *testing.T) { killLeadersOfPythonClient(t, true) })
 }
@@ -150,11 +154,13 @@ func killLeadersOfPythonClient(t *testing.T, balanced bool) {
 		want = fmt.Appendln(want, n)
 	}
 	p.wantProcessOutput(client, string(want))
-	listed := &pb.ListJobsResponse{}
-	p.runAndDecode(listed, "list")
-	if len(listed.Jobs) != 1 {
-		t.Errorf("the client has submitted %d jobs, want 1", len(listed.Jobs))
-	}
+	p.wantOnlyJob()
+}
+
+func TestClient_PythonRetriesOnlyFailovers(t *testing.T) {
+	needPython(t, pythonClientModules)
+	c := newParallelEnv(t, map[string]string{"a.txt": "one two\n"}).newCluster(0)
+	c.checkRetriesOnlyFailovers(func(servers string) *process { return c.spawnPython(pythonClient, servers, "wc -w", c.path("a.txt")) }, "2\n")
 }
 
 func TestClient_StubsAndGrpcurlReadCompleteResults(t *testing.T) {

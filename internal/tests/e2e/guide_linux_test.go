@@ -137,8 +137,11 @@ func TestGuide_SingleMachinePagesRunAsWritten(t *testing.T) {
 // needToolsOf skips the test if the steps use a tool that is not installed.
 func needToolsOf(t *testing.T, steps []guideStep) {
 	for _, s := range steps {
-		for _, tool := range regexp.MustCompile(`\b(curl|jq|ffmpeg)\b`).FindAllString(s.command, -1) {
+		for _, tool := range regexp.MustCompile(`\b(curl|jq|ffmpeg|openssl)\b`).FindAllString(s.command, -1) {
 			needTool(t, tool, "Debian's "+tool)
+		}
+		if strings.Contains(s.command, "grpcurl") {
+			needTool(t, "grpcurl", "conda-forge's grpcurl")
 		}
 		if strings.Contains(s.command, "memoized.py") {
 			needPython(t, "joblib")
@@ -147,7 +150,7 @@ func needToolsOf(t *testing.T, steps []guideStep) {
 			needPython(t, "huggingface_hub, onnxruntime, pyarrow; from tokenizers import Padding")
 		}
 		if strings.Contains(s.command, pythonClient) {
-			needPython(t, "grpc, google.protobuf")
+			needPython(t, pythonClientModules)
 		}
 	}
 }
@@ -200,7 +203,7 @@ func (w *testEnv) startBackgroundStep(s guideStep) *process {
 	return p
 }
 
-// runInTerminal runs a shell command whose standard output is a terminal. Variables
+// runInTerminal runs a shell command whose standard output is a terminal. Variables and functions
 // carry over to the next command.
 func (w *testEnv) runInTerminal(command string) runResult {
 	screen, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
@@ -225,7 +228,7 @@ func (w *testEnv) runInTerminal(command string) runResult {
 		shown <- string(text)
 	}()
 	// The command gets no time limit, because it may have to compile the binary.
-	cmd := exec.Command("bash", "-c", "set -a; source ./.variables; trap 'export -p >.variables' EXIT\n"+command)
+	cmd := exec.Command("bash", "-c", "set -a; source ./.variables; trap '{ export -p; declare -f; } >.variables' EXIT\n"+command)
 	cmd.Dir, cmd.Env, cmd.Stdout = w.dir, append(os.Environ(), w.extraEnv...), terminal
 	got := w.runCommand(cmd)
 	terminal.Close()

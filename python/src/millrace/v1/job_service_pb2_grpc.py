@@ -14,9 +14,11 @@ class JobServiceStub(object):
     seems to be cut off from the network. If fields of a request are invalid, the details also contain a
     google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 
-    After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
-    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
-    ReadResult continues after ReadResultRequest.resume_token.
+    Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
+    Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
+    repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
+    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
+    continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
@@ -134,9 +136,11 @@ class JobServiceServicer(object):
     seems to be cut off from the network. If fields of a request are invalid, the details also contain a
     google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 
-    After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
-    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
-    ReadResult continues after ReadResultRequest.resume_token.
+    Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
+    Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
+    repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
+    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
+    continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
@@ -430,9 +434,11 @@ class JobService(object):
     seems to be cut off from the network. If fields of a request are invalid, the details also contain a
     google.rpc.BadRequest, which names each field by its path from the request, such as "spec.priority".
 
-    After UNAVAILABLE, pause, and repeat the call on a new connection, to the named leader or to another
-    coordinator. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and
-    ReadResult continues after ReadResultRequest.resume_token.
+    Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
+    Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
+    repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
+    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
+    continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.

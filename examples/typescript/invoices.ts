@@ -1,0 +1,101 @@
+// Sends orders from memory to a cluster, and prints an invoice for each, even if the leader dies meanwhile.
+//
+//   npm ci && npm run build
+//   node dist/invoices.js head1:7400,head2:7400 3
+
+import { createHash, randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Client, Code, ConnectError, createClient } from "@connectrpc/connect";
+import { createGrpcTransport } from "@connectrpc/connect-node";
+import { Format } from "./gen/millrace/v1/job_pb.js";
+import { JobService } from "./gen/millrace/v1/job_service_pb.js";
+
+type Order = { id: number; cents: number; placed: Date };
+type Invoice = { id: number; gross: number; due: Date };
+
+const query = "SELECT id, cents * 120 // 100 AS gross, placed + INTERVAL 48 HOUR AS due FROM input";
+const maxInlineBytes = 512 << 10; // a whole request is limited to 1 MiB
+const chunkBytes = 256 << 10;
+
+const servers = process.argv[2].split(","); // the first one is the presumed leader
+const signal = AbortSignal.timeout(10 * 60_000);
+
+/** Starts a job over the records, and returns its ID. */
+async function submit(records: string[]): Promise<string> {
+  const spec = { stages: [{ processor: { case: "sql" as const, value: query } }], sink: { format: Format.JSON } };
+  // Every attempt sends the same request ID, so a repeated call cannot create a second job.
+  const requestId = randomUUID();
+
+  const data = Buffer.from(records.join("\n"));
+  if (data.length <= maxInlineBytes) {
+    const request = { spec: { ...spec, source: { records } }, requestId };
+    return (await onLeader((jobs) => jobs.submitJob(request, { signal }))).job!.id;
+  }
+
+  const upload = { name: "orders.jsonl", sizeBytes: BigInt(data.length), sha256: createHash("sha256").update(data).digest() };
+  const { id } = (await onLeader((jobs) => jobs.submitJob({ spec, uploads: [upload], requestId }, { signal }))).job!;
+  async function* chunks() {
+    for (let start = 0; start < data.length; start += chunkBytes) {
+      yield { id, data: data.subarray(start, start + chunkBytes) };
+    }
+  }
+  await onLeader((jobs) => jobs.uploadFile(chunks(), { signal }));
+  await onLeader((jobs) => jobs.startJob({ id }, { signal }));
+  return id;
+}
+
+/** Waits for a job, and returns its result. A chunk may end anywhere, even within a character. */
+async function readResult(id: string): Promise<string> {
+  const chunks: Uint8Array[] = [];
+  let resumeToken: Uint8Array | undefined;
+  await onLeader(async (jobs) => {
+    for await (const chunk of jobs.readResult({ id, resumeToken }, { signal })) {
+      chunks.push(chunk.data);
+      resumeToken = chunk.resumeToken;
+    }
+  });
+  return Buffer.concat(chunks).toString();
+}
+
+/** Repeats a call at each coordinator in turn, until the leader answers or the signal aborts. */
+async function onLeader<T>(call: (jobs: Client<typeof JobService>) => Promise<T>): Promise<T> {
+  for (;;) {
+    // A new connection lets a load balancer choose again, and the pings detect a frozen leader.
+    const transport = createGrpcTransport({
+      baseUrl: `http://${servers[0]}`,
+      pingIntervalMs: 10_000,
+      pingTimeoutMs: 5_000,
+      idleConnectionTimeoutMs: 5_000, // closes the connection after the call
+    });
+    try {
+      return await call(createClient(JobService, transport));
+    } catch (error) {
+      if (signal.aborted || !(error instanceof ConnectError) || !isRetryable(error)) {
+        throw error;
+      }
+      console.error(`retrying after ${error.message}`);
+    }
+    servers.push(servers.shift()!);
+    await sleep(500);
+  }
+}
+
+/** An error without Millrace's ErrorInfo comes from the connection, whatever its status is. */
+function isRetryable(error: ConnectError): boolean {
+  // Searching the encoded detail for the domain saves generating code for Google's error_details.proto.
+  const isFromCoordinator = error.details.some(
+    (detail) => "type" in detail && detail.type === "google.rpc.ErrorInfo" && Buffer.from(detail.value).includes("millrace"),
+  );
+  return error.code === Code.Unavailable || !isFromCoordinator;
+}
+
+const orders: Order[] = [];
+for (let id = 1; id <= Number(process.argv[3]); id++) {
+  orders.push({ id, cents: 100 * id, placed: new Date(Date.parse("2026-03-01T08:00:00Z") + 1000 * id) });
+}
+
+const result = await readResult(await submit(orders.map((order) => JSON.stringify(order))));
+for (const line of result.split("\n").filter(Boolean)) {
+  const invoice: Invoice = JSON.parse(line, (name, value) => (name === "due" ? new Date(value) : value));
+  console.log(`${invoice.id} ${invoice.gross} ${invoice.due.getTime()}`);
+}

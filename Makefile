@@ -5,7 +5,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 
 # These targets and the demo use the same Go flags, so that they share compiled packages.
 TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-compare combos sequences routines attacks tpc rounds buckets tables \
-	inputs pools vm fleet chaos streams alerts large upgrade fuzz lint proto nocgo macos python pythons notebook pictures test-env
+	inputs pools vm fleet chaos streams alerts large upgrade fuzz lint proto clients nocgo macos python pythons notebook pictures test-env
 
 # Compile without debug information, and libraries without inlining, which halves the time. The binaries are
 # slower as a result, so builds, releases and benchmarks must not use these flags.
@@ -182,8 +182,11 @@ lint: ## Check the format and one action per line; run vet with and without cgo,
 upgrade: ## Upgrade a running cluster from the last release or FROM=revision, or else to a simulated next version.
 	scripts/upgrade $(FROM)
 
-proto: ## Check the contract: lint, format, breaking changes, generated code.
+proto: ## Check the contract: lint, format, names in Java, breaking changes, generated code.
 	scripts/check-proto
+
+clients: ## Compile the API as Java, TypeScript and C++, and run the example clients while their leaders are killed.
+	scripts/clients
 
 generate: ## Generate code from the contract.
 	$(TOOL) buf generate
@@ -225,4 +228,4 @@ bench: ## Measure: ratios against other programs, side by side.
 # CI=true makes some tests fail, instead of being skipped, when a tool is missing.
 check: ## Install the servers, and run everything in .ci/run plus all long tests and other builds. It needs root.
 	.ci/install all
-	CI=true $(MAKE) --keep-going lint proto test python long race nocgo macos large upgrade vm
+	CI=true $(MAKE) --keep-going lint proto test python long clients race nocgo macos large upgrade vm

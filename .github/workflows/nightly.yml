@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [long, race, nocgo, macos, large, upgrade, vm, python]
+        target: [long, clients, race, nocgo, macos, large, upgrade, vm, python]
     steps:
       - uses: actions/checkout@v5
         with:

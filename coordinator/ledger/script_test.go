@@ -475,7 +475,7 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 			Identity: buildJobIdentity(a), StepLimits: stepLimits,
 			FinishBy: int64(a.durationArg("by")), IsStream: a.hasWord("stream"), IsRestartable: a.hasWord("sql"), CanReread: a.hasWord("rereads"),
 			AwaitsReader: a.hasWord("awaits"),
-			ReplacedJob: uint64(a.intArg("replaces")), WriterJob: uint64(a.intArg("replaces")),
+			ReplacedJob:  uint64(a.intArg("replaces")), WriterJob: uint64(a.intArg("replaces")),
 		},
 	}
 }

@@ -43,7 +43,7 @@ func TestAttach_RefusesInvalidOrOversizedFields(t *testing.T) {
 		"a path as its host":    func(a *workpb.Attach) { a.Host = "/etc/hosts" },
 		"a long zone":           func(a *workpb.Attach) { a.Zone = strings.Repeat("z", 64) },
 		"a long version":        func(a *workpb.Attach) { a.Version = strings.Repeat("v", 201) },
-		"too many processors":   func(a *workpb.Attach) { a.Processors = many(1_001) },
+		"too many processors":   func(a *workpb.Attach) { a.Processors = many(2_001) },
 		"a long processor":      func(a *workpb.Attach) { a.Processors = []string{strings.Repeat("p", 4201)} },
 		"negative memory":       func(a *workpb.Attach) { a.MemoryBytes = -1 },
 		"too many slots":        func(a *workpb.Attach) { a.Slots = 4097 },

@@ -129,7 +129,7 @@ func TestDeadLetter_BisectFindsFailingRecord(t *testing.T) {
 			o.GetCounters().GetRecordsIn() != 1 || !proto.Equal(o.GetFailure().GetBadRecords()[0], bad[0]) {
 			t.Errorf("%s: the outcome is %v", name, o)
 		}
-		if len(letters) != 1 || string(letters[0].GetRecord()) != "line 90000" || letters[0].GetOffset() != offset || letters[0].GetRecordBytes() != 10 ||
+		if len(letters) != 1 || string(letters[0].GetRecord()) != "line 90000" || letters[0].GetOffset() != offset || letters[0].GetRecordSizeBytes() != 10 ||
 			letters[0].GetAttempts() != 4 || letters[0].GetFailure().GetExitStatus() != 3 {
 			t.Errorf("%s: the dead letters are %v", name, letters)
 		}
@@ -180,7 +180,7 @@ func TestDeadLetter_StoresSkippedRecords(t *testing.T) {
 	o := b.runLease(newJobContext(functionStep("skips")), allowed)
 	var got []int
 	for _, l := range b.readDeadLetters(o) {
-		got = append(got, len(protocol.DeadLetterRecord(l)), int(l.GetRecordBytes()))
+		got = append(got, len(protocol.DeadLetterRecord(l)), int(l.GetRecordSizeBytes()))
 		if l.GetFile() != "f" || l.GetFailure().GetMessage() != "odd" || l.GetAttempts() != 0 {
 			t.Errorf("a letter says %v", l.GetFailure())
 		}

@@ -43,7 +43,7 @@ func (l *leader) serveJobRead(
 // takeTurn waits for the call's turn, and then calls sendData, which may use r.send and r.buffer.
 func (r *jobReader) takeTurn(ctx context.Context, sendData func() error) error {
 	caller := admission.CallerName(ctx)
-	if err := r.turns.AwaitTurn(ctx, caller, 1); err != nil {
+	if err := r.turns.AcquireUnlessStalled(ctx, caller, 1); err != nil {
 		return err
 	}
 	defer r.turns.Release(caller, 1)

@@ -73,7 +73,7 @@ func (l *leader) removeSubscriber(id model.JobID, s *jobSubscriber) {
 	delete(j.subscribers, s)
 }
 
-// awaitSignal waits for a signal on one of a subscriber's channels.
+// awaitSignal waits until a channel is signalled or closed, or the context ends.
 func awaitSignal(ctx context.Context, signal <-chan struct{}) error {
 	select {
 	case <-signal:

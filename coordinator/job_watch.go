@@ -93,12 +93,7 @@ func (u watchUpdate) send(ctx context.Context, stream grpc.ServerStream) error {
 	if err := stream.SendMsg(&rawproto.MessageWithCallback{Data: data, OnWritten: func() { close(written) }}); err != nil {
 		return err
 	}
-	select {
-	case <-written:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
+	return awaitSignal(ctx, written)
 }
 
 func (w *jobWatchers) add(stream chan watchUpdate, now model.Time) {

@@ -21,7 +21,7 @@ import (
 // A client receives a result as one file, in chunks, although the result is stored as the separate outputs of many
 // batches. The data passes through three layers:
 //
-//  1. streamResult reads the frames of each output.
+//  1. resultStream reads the frames of each output.
 //  2. resultFileWriter joins the outputs in the result's format, so that a CSV file has one header, for example, and an
 //     Arrow stream has one schema.
 //  3. resultChunkWriter cuts the file into messages, each with a resume token.
@@ -47,7 +47,26 @@ func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.R
 		file.chunks.bytesToSkipOnResume = token.ByteOffset
 	}
 	token.Job = uint64(id)
-	return l.streamResult(ctx, id, r, token, reader, file)
+
+	stream := &resultStream{
+		l:                   l,
+		jobID:               id,
+		reader:              reader,
+		writer:              file,
+		allowsPartialResult: r.GetAllowPartial(),
+		followsJob:          r.GetFollow(),
+		isStaleRead:         allowsStaleReads(ctx),
+		jobVersionAtStart:   token.Version,
+		resumeToken:         token,
+	}
+	if stream.isStaleRead {
+		secrets, err := l.loadSecretsByID(ctx, id)
+		if err != nil {
+			return err
+		}
+		stream.writer = secretRejectingWriter{resultWriter: file, secrets: secrets}
+	}
+	return stream.run(ctx)
 }
 
 // resultFileWriter joins the outputs of a result into one file. The bytes written for an output depend only on the

@@ -65,7 +65,7 @@ func (b *frameBuffer) readFrame(ctx context.Context, from *jobdata.Reader) ([]by
 	neededBytes := frameBytes + 2*maxChunkBytes
 	if neededBytes > b.reservedBytes {
 		b.release()
-		if err := b.budget.AwaitTurn(ctx, b.caller, neededBytes); err != nil {
+		if err := b.budget.AcquireUnlessStalled(ctx, b.caller, neededBytes); err != nil {
 			return nil, err
 		}
 		b.reservedBytes = neededBytes

@@ -78,6 +78,7 @@ type resultStream struct {
 	sentParts         int64               // the number of parts sent, if the read consumes the result
 	unreleasedMarks   []deliveryMark
 
+	// resumeToken says which outputs the client has. For an unordered result, the stream records the sent ranges in it.
 	resumeToken       *workpb.ResumeToken
 	unorderedProgress *unorderedReadProgress // nil if the parts come in source order
 }
@@ -94,37 +95,10 @@ type resultSegment struct {
 	awaitsJobEnd           bool // nothing will be ready before the job ends
 }
 
-// streamResult writes the result of a job to a resultWriter. It skips the outputs that the client already has,
-// according to the resume token. For an unordered result, it also records the sent ranges in the token.
-func (l *leader) streamResult(
-	ctx context.Context, id model.JobID, request *pb.ReadResultRequest, token *workpb.ResumeToken, reader *jobReader, writer resultWriter,
-) error {
-	if allowsStaleReads(ctx) {
-		secrets, err := l.loadSecretsByID(ctx, id)
-		if err != nil {
-			return err
-		}
-		writer = secretRejectingWriter{resultWriter: writer, secrets: secrets}
-	}
-
-	r := &resultStream{
-		l:                   l,
-		jobID:               id,
-		reader:              reader,
-		writer:              writer,
-		allowsPartialResult: request.GetAllowPartial(),
-		followsJob:          request.GetFollow(),
-		isStaleRead:         allowsStaleReads(ctx),
-		jobVersionAtStart:   token.Version,
-		resumeToken:         token,
-	}
-	return r.run(ctx)
-}
-
 // run sends segments until the result ends, the job fails or the client disconnects.
 func (r *resultStream) run(ctx context.Context) error {
 	// A user who may only look at the job must not make its owner lose the result.
-	var mayReleaseResult bool
+	var countsAsRead bool
 	segment, err := runOnEventLoopWithJob(ctx, r.l, r.jobID, func(job *state.Job) (resultSegment, error) {
 		if err := r.l.checkResultReadable(job); err != nil {
 			return resultSegment{}, err
@@ -132,7 +106,7 @@ func (r *resultStream) run(ctx context.Context) error {
 		if r.isStaleRead && job.Settings.VariablesForgotten {
 			return resultSegment{}, errMayRevealSecret
 		}
-		mayReleaseResult = r.l.isCallerAllowed(ctx, job, actionModify)
+		countsAsRead = r.l.isCallerAllowed(ctx, job, actionModify)
 		return r.takeNextSegment()
 	})
 	if err != nil {
@@ -152,7 +126,7 @@ func (r *resultStream) run(ctx context.Context) error {
 		}
 	}
 
-	if mayReleaseResult {
+	if countsAsRead {
 		r.reader.outcomeSentAtVersion.Store(&segment.jobVersion)
 	}
 	if segment.failedJobView != nil {

@@ -15,8 +15,8 @@ import (
 const (
 	// acquireTimeout is how long Acquire waits for capacity in a budget.
 	acquireTimeout = 10 * time.Second
-	// turnTimeout is how long AwaitTurn waits while none of the caller's other calls makes room.
-	turnTimeout = time.Minute
+	// stallTimeout is how long AcquireUnlessStalled waits while none of the caller's other calls makes room.
+	stallTimeout = time.Minute
 	// maxWaitersPerCaller is how many requests of one caller may wait at a time.
 	maxWaitersPerCaller = 1_000
 )
@@ -68,37 +68,29 @@ func (b *Budget) acquireWithTimeout(ctx context.Context, caller string, amount i
 	if acquired || err != nil {
 		return err
 	}
-
-	select {
-	case <-w.granted:
-		return nil
-	case <-time.After(timeout):
-		err = b.ExhaustedError()
-	case <-ctx.Done():
-		err = context.Cause(ctx)
-	}
-
-	if wasWaiting := b.removeWaiter(w); !wasWaiting {
-		return nil // the amount was granted just as the wait ended
-	}
-	return err
+	return b.awaitGrant(ctx, w, timeout, func() bool { return false })
 }
 
-// AwaitTurn is like Acquire, for calls whose number is limited elsewhere. It waits for as long as the caller's other
-// calls keep releasing their amounts. It gives up only if they have stalled, because a client that doesn't read from
-// them while it waits for this call would otherwise wait forever.
-func (b *Budget) AwaitTurn(ctx context.Context, caller string, amount int64) error {
+// AcquireUnlessStalled is like Acquire, for calls whose number is limited elsewhere. It waits for as long as the
+// caller's other calls keep releasing their amounts. It gives up if they have stalled, because a client that doesn't
+// read from them while it waits for this call would otherwise wait forever.
+func (b *Budget) AcquireUnlessStalled(ctx context.Context, caller string, amount int64) error {
 	w, acquired, err := b.acquireOrEnqueue(caller, b.clampToCapacity(amount), math.MaxInt)
-	if acquired {
-		return nil
+	if acquired || err != nil {
+		return err
 	}
+	return b.awaitGrant(ctx, w, stallTimeout, func() bool { return w.hasQueueAdvanced.Swap(false) })
+}
 
+// awaitGrant waits until a waiter has its amount. Whenever the timeout passes, it gives up unless keepsWaiting returns
+// true.
+func (b *Budget) awaitGrant(ctx context.Context, w *budgetWaiter, timeout time.Duration, keepsWaiting func() bool) (err error) {
 	for err == nil {
 		select {
 		case <-w.granted:
 			return nil
-		case <-time.After(turnTimeout):
-			if hasAdvanced := w.hasQueueAdvanced.Swap(false); !hasAdvanced {
+		case <-time.After(timeout):
+			if !keepsWaiting() {
 				err = b.ExhaustedError()
 			}
 		case <-ctx.Done():

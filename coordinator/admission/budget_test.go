@@ -98,14 +98,14 @@ func TestBudget_LimitsWaitersPerCaller(t *testing.T) {
 	}
 }
 
-// Many more calls than Acquire would queue get their turn, although the last one waits for much longer than turnTimeout.
-func TestBudget_AwaitTurnLastsWhileQueueAdvances(t *testing.T) {
+// Many more calls than Acquire would queue get their turn, although the last one waits for much longer than stallTimeout.
+func TestBudget_AcquireUnlessStalledLastsWhileQueueAdvances(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(1, "full")
 		var calls sync.WaitGroup
 		for range maxWaitersPerCaller + 10 {
 			calls.Go(func() {
-				if err := b.AwaitTurn(t.Context(), "ann", 1); err != nil {
+				if err := b.AcquireUnlessStalled(t.Context(), "ann", 1); err != nil {
 					t.Error(err)
 					return
 				}

@@ -69,7 +69,7 @@ type jobMemoryUsage struct {
 	totalSubmissionBytes, totalPlanBytes int64
 	nextRecountAt                        model.Time
 
-	// These fields count the jobs that are exempt from pruning (see isPinned), per user and in total.
+	// These fields count the jobs that have their own retention or an unread result, per user and in total.
 	pinnedJobsByUser map[string]int64
 	totalPinnedJobs  int64
 }
@@ -98,7 +98,7 @@ func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
 	u.submissionBytesByUser[job.Settings.User] += submitted
 	u.totalSubmissionBytes += submitted
 	u.totalPlanBytes += sign * job.PlanMemoryBytes()
-	if needsPin(job) {
+	if hasRetentionOrUnreadResult(job) {
 		u.pinnedJobsByUser[job.Settings.User] += sign
 		u.totalPinnedJobs += sign
 	}

@@ -54,9 +54,10 @@ func (l *Ledger) forgetExpiredJobs() {
 		case defaultExpiry > l.now:
 			next = min(next, max(defaultExpiry, l.now.Add(minJobScanInterval)))
 		case expiresAt > l.now:
-			// An unread job is kept from now on only for a retry, which must not block new jobs.
+			// The job's default retention has passed, and it stays only so that it can be retried. Unpin it, so that
+			// it no longer counts toward the limit that refuses new jobs.
 			if job.AwaitsReader() {
-				l.releaseResult(job, job.HasReadingClients, job.ReadingClientsChangedAt)
+				l.stopAwaitingReader(job, job.HasReadingClients, job.ReadingClientsChangedAt)
 			}
 			overdue = append(overdue, job)
 			next = min(next, l.now.Add(retentionCheckInterval))
@@ -155,9 +156,11 @@ const pruneHeadroomDivisor = 20
 
 // isPinned reports whether a job is exempt from the limit MaxEndedJobs. In a local run (InProcessWorker), no job is
 // exempt, because its store needs only the latest job.
-func (l *Ledger) isPinned(job *state.Job) bool { return needsPin(job) && !l.cfg.InProcessWorker }
+func (l *Ledger) isPinned(job *state.Job) bool {
+	return hasRetentionOrUnreadResult(job) && !l.cfg.InProcessWorker
+}
 
-func needsPin(job *state.Job) bool {
+func hasRetentionOrUnreadResult(job *state.Job) bool {
 	return job.Settings.Retention.AsDuration() > 0 || job.AwaitsReader()
 }
 
@@ -205,19 +208,19 @@ func (l *Ledger) handleReaderClosed(e ReaderClosed) {
 	}
 
 	if job := l.state.Job(e.Job); e.HasReadOutcome && job.Phase.HasEnded() && job.AwaitsReader() {
-		l.releaseResult(job, hasReaders, l.now)
+		l.stopAwaitingReader(job, hasReaders, l.now)
 		l.pruneEndedJobs()
 	} else if !hasReaders {
 		l.logJobHasReaders(e.Job, false)
 	}
 }
 
-// releaseResult records that an ended job no longer waits for a reader. The same fact says whether the job has open
+// stopAwaitingReader records that an ended job no longer waits for a reader. The same fact says whether the job has open
 // readers, and since when.
-func (l *Ledger) releaseResult(job *state.Job, hasReaders bool, since model.Time) {
+func (l *Ledger) stopAwaitingReader(job *state.Job, hasReaders bool, since model.Time) {
 	l.jobMemory.adjustForJob(job, -1)
 	l.adjustPrunableJobCount(job, -1)
-	l.logFact(&facts.HasReadersSet{Job: uint64(job.ID), HasReadingClients: hasReaders, At: int64(since), ReleasesResult: true})
+	l.logFact(&facts.HasReadersSet{Job: uint64(job.ID), HasReadingClients: hasReaders, At: int64(since), EndsReaderWait: true})
 	l.jobMemory.adjustForJob(job, 1)
 	l.adjustPrunableJobCount(job, 1)
 }

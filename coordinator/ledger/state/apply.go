@@ -132,7 +132,7 @@ func (s *State) applyJobFact(f Fact) error {
 		return s.updateJob(f.Job, func(job *Job) error {
 			job.HasReadingClients = f.HasReadingClients
 			job.ReadingClientsChangedAt = model.Time(f.At)
-			job.IsResultReleased = job.IsResultReleased || f.ReleasesResult
+			job.IsReaderWaitOver = job.IsReaderWaitOver || f.EndsReaderWait
 			return nil
 		})
 	case *facts.JobForgotten:

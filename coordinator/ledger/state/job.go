@@ -106,8 +106,8 @@ type Job struct {
 	// ReadingClientsChangedAt is when HasReadingClients last changed, or 0 if it never has.
 	HasReadingClients       bool
 	ReadingClientsChangedAt model.Time
-	// IsResultReleased means that the job's latest run no longer waits for a reader. See AwaitsReader.
-	IsResultReleased bool
+	// IsReaderWaitOver means that the job's latest run no longer waits for a reader. See AwaitsReader.
+	IsReaderWaitOver bool
 
 	lastDroppedOutputs  []DroppedOutputs
 	lastConsumedOutputs []OutputSpan
@@ -136,7 +136,7 @@ func (job *Job) mayStillRun() bool {
 
 // AwaitsReader reports whether a client has yet to read the job's outcome, which is either its whole result or its
 // failure. It is false once the job was cancelled, or its default retention has passed.
-func (job *Job) AwaitsReader() bool { return job.Settings.AwaitsReader && !job.IsResultReleased }
+func (job *Job) AwaitsReader() bool { return job.Settings.AwaitsReader && !job.IsReaderWaitOver }
 
 // PlanMemoryBytes estimates how much memory the job's plan takes, in bytes.
 func (job *Job) PlanMemoryBytes() int64 { return job.planBytes }

@@ -38,7 +38,7 @@ func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.JobFailure)
 	job.EndedAt = max(at, job.SubmittedAt)
 	job.Failure = failure
 	// A cancelled job has nothing to read, unless it returns to the result that it had before a retry.
-	job.IsResultReleased = phase == PhaseCancelled && job.ProgressBeforeRetry == nil
+	job.IsReaderWaitOver = phase == PhaseCancelled && job.ProgressBeforeRetry == nil
 
 	for _, stage := range job.Stages {
 		stage.FailedRanges = batching.Spans[RangeFailure]{}

@@ -74,7 +74,7 @@ func (job *Job) applyJobReopened(f *facts.JobReopened) error {
 	job.EndedAt = 0
 	job.Failure = nil
 	job.IsResumable = false
-	job.IsResultReleased = false
+	job.IsReaderWaitOver = false
 	job.RetriedAttemptsAtJobRetry = job.RetriedAttempts
 	job.WorkerCrashCount = 0
 

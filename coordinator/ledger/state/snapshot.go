@@ -112,7 +112,7 @@ func (job *Job) toProto() *facts.Job {
 
 		HasReadingClients:       job.HasReadingClients,
 		ReadingClientsChangedAt: int64(job.ReadingClientsChangedAt),
-		IsResultReleased:        job.IsResultReleased,
+		IsReaderWaitOver:        job.IsReaderWaitOver,
 	}
 }
 

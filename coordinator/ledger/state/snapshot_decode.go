@@ -129,7 +129,7 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 
 		HasReadingClients:       m.HasReadingClients,
 		ReadingClientsChangedAt: model.Time(m.ReadingClientsChangedAt),
-		IsResultReleased:        m.IsResultReleased,
+		IsReaderWaitOver:        m.IsReaderWaitOver,
 	}
 	job.setPlan(m.Plan)
 	return job

@@ -115,8 +115,11 @@ func (r *jobRun) awaitJobAndWriteResult(ctx, rpcCtx context.Context) error {
 // early only by the command that submitted the job, and only if somebody can see it early. Nobody sees a file before
 // it is complete, and an incremental job's rows would be printed again if the job then failed.
 func (r *jobRun) readsWhileJobRuns(job *pb.Job) bool {
-	if !r.clientReadsResult() || !job.GetKept() {
-		return r.clientReadsResult()
+	if !r.clientReadsResult() {
+		return false
+	}
+	if !job.GetKept() {
+		return true
 	}
 	isOwnRunningJob := r.submitResponse != nil && !api.Ended(job.GetState())
 	return isOwnRunningJob && r.Output.Path() == "" && !r.clientCommitsBookmark()
@@ -126,7 +129,11 @@ func (r *jobRun) readsWhileJobRuns(job *pb.Job) bool {
 // error, the job is cancelled if its result isn't kept, because it may never end without a reader. A kept job is
 // treated as it is after an interruption.
 func (r *jobRun) streamResult(rpcCtx context.Context, job *pb.Job, stopWatching context.CancelCauseFunc) error {
-	err := r.copyResultToOutput(rpcCtx, job)
+	var options []api.ResultOption
+	if job.GetKept() {
+		options = append(options, api.Following())
+	}
+	err := r.copyResultToOutput(rpcCtx, job, options...)
 	switch {
 	case r.Output.Err() != nil && (!job.GetKept() || r.cancelsOnInterrupt):
 		r.cancelJob(rpcCtx, "the result could not be written")
@@ -210,11 +217,8 @@ func WorkersWriteResult(spec *pb.JobSpec) bool {
 
 // copyResultToOutput copies a job's result to r.Output. If the job restarts with wider column types, and the
 // output is a file, copyResultToOutput empties the file and copies the new result.
-func (r *jobRun) copyResultToOutput(rpcCtx context.Context, job *pb.Job) error {
-	options := []api.ResultOption{api.AcceptingPieces(), api.AllowPartial()}
-	if r.readsWhileJobRuns(job) {
-		options = append(options, api.Following())
-	}
+func (r *jobRun) copyResultToOutput(rpcCtx context.Context, job *pb.Job, options ...api.ResultOption) error {
+	options = append(options, api.AcceptingPieces(), api.AllowPartial())
 	read := func() error {
 		result, err := r.client.Result(rpcCtx, job.GetId(), options...)
 		if err != nil {

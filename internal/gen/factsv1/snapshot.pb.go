@@ -437,7 +437,7 @@ type Job struct {
 	// Readers.
 	HasReadingClients       bool  `protobuf:"varint,36,opt,name=has_reading_clients,json=hasReadingClients" json:"has_reading_clients,omitempty"`
 	ReadingClientsChangedAt int64 `protobuf:"varint,37,opt,name=reading_clients_changed_at,json=readingClientsChangedAt" json:"reading_clients_changed_at,omitempty"`
-	IsResultReleased        bool  `protobuf:"varint,61,opt,name=is_result_released,json=isResultReleased" json:"is_result_released,omitempty"`
+	IsReaderWaitOver        bool  `protobuf:"varint,61,opt,name=is_reader_wait_over,json=isReaderWaitOver" json:"is_reader_wait_over,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
@@ -787,9 +787,9 @@ func (x *Job) GetReadingClientsChangedAt() int64 {
 	return 0
 }
 
-func (x *Job) GetIsResultReleased() bool {
+func (x *Job) GetIsReaderWaitOver() bool {
 	if x != nil {
-		return x.IsResultReleased
+		return x.IsReaderWaitOver
 	}
 	return false
 }
@@ -1414,7 +1414,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\tR\trequestId\"V\n" +
 	"\x11WorkerCertificate\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
-	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xe4\x11\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xe5\x11\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
@@ -1462,8 +1462,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x15failed_retry_progress\x18. \x01(\v2 .millrace.facts.v1.SavedProgressR\x13failedRetryProgress\x12#\n" +
 	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12.\n" +
 	"\x13has_reading_clients\x18$ \x01(\bR\x11hasReadingClients\x12;\n" +
-	"\x1areading_clients_changed_at\x18% \x01(\x03R\x17readingClientsChangedAt\x12,\n" +
-	"\x12is_result_released\x18= \x01(\bR\x10isResultReleased\"W\n" +
+	"\x1areading_clients_changed_at\x18% \x01(\x03R\x17readingClientsChangedAt\x12-\n" +
+	"\x13is_reader_wait_over\x18= \x01(\bR\x10isReaderWaitOver\"W\n" +
 	"\n" +
 	"PauseClock\x12,\n" +
 	"\x12ended_pauses_total\x18\x01 \x01(\x03R\x10endedPausesTotal\x12\x1b\n" +

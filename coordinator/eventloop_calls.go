@@ -131,11 +131,17 @@ func runOnEventLoopInAnyRole[T any](ctx context.Context, c *Coordinator, f func(
 
 type skipsProofKey struct{}
 
-// proveLeadershipOnlyOnError runs f, whose reads see only durable facts but don't prove that this coordinator leads. It
-// is for steps of an upload, whose success has no effect until StartJob has written to the log. An error may be due to
-// the outdated state of a deposed leader, so it is returned only after a proof.
+// withoutLeadershipProof returns a context whose reads see only durable facts, even in a call that allows stale reads,
+// but don't prove that this coordinator leads.
+func withoutLeadershipProof(ctx context.Context) context.Context {
+	return context.WithValue(withStaleReadsAllowed(ctx, false), skipsProofKey{}, true)
+}
+
+// proveLeadershipOnlyOnError runs f without a proof of leadership. It is for the steps of an upload, whose success has
+// no effect until StartJob has written to the log. An error may be due to the outdated state of a deposed leader, so it
+// is returned only after a proof.
 func (l *leader) proveLeadershipOnlyOnError(ctx context.Context, f func(context.Context) error) error {
-	err := f(context.WithValue(ctx, skipsProofKey{}, true))
+	err := f(withoutLeadershipProof(ctx))
 	if err == nil {
 		return nil
 	}

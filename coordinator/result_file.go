@@ -65,6 +65,9 @@ func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.R
 			return err
 		}
 		stream.writer = secretRejectingWriter{resultWriter: file, secrets: secrets}
+		// Even a stale read gets only durable outputs. The next leader may cut lost batches differently, and a resume
+		// token that counts their outputs would then skip the wrong records.
+		ctx = withoutLeadershipProof(ctx)
 	}
 	return stream.run(ctx)
 }

@@ -220,3 +220,18 @@ func TestUnreadResult_IsKeptAndRefusesNewJobs(t *testing.T) {
 		w.wantError("a job whose result was read", err, api.NotFound)
 	})
 }
+
+func TestFollowResult_StaleReadGetsOnlyDurableOutputs(t *testing.T) {
+	withCoordinator(t, durableConfig(slowWriteStore{store.NewMemory()}, firstAddress), func(w *testCoordinator) {
+		f := w.attach("w1", 1)
+		id, leases := w.startKeptJob(f, 2)
+		f.report(newOutcome(leases[0], "a\n"))
+		synctest.Wait() // the leader has the output, and is writing it to the log
+
+		entries := w.countLogEntries()
+		wantNextBytes(t, must.Get(w.client.AllowStale().Result(w.ctx, id, api.Following())), "a\n")
+		if w.countLogEntries() == entries {
+			t.Error("the output arrived before its log entry was written")
+		}
+	})
+}

@@ -218,11 +218,11 @@ func (l *leader) refusalToError(response *ledger.Response) error {
 		return rpc.Errorf(api.Full, "you have used your share of the %d unfinished jobs allowed (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
 	case ledger.ResponseTooManyPinnedJobs:
 		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may wait for a reader or be kept by --keep (the coordinator's --max-jobs): "+
-			"read their results (ReadResult, millrace result), remove them (RemoveJob, millrace rm), "+
-			"or submit with a short keep_for (--keep) if you don't need the results", l.c.config.MaxJobs)
+			"read their results (millrace result, or ReadResult with allow_partial), or remove them (RemoveJob, millrace rm). "+
+			"To avoid this, submit jobs whose results you don't need with a short keep_for (--keep)", l.c.config.MaxJobs)
 	case ledger.ResponseMemoryFull:
 		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): "+
-			"remove finished jobs (RemoveJob, millrace rm), or submit with a short keep_for (--keep)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)
+			"remove finished jobs (RemoveJob, millrace rm). To avoid this, submit jobs with a short keep_for (--keep)", l.c.config.MaxMemoryBytes/memoryBudgetCount>>20)
 	}
 	return rpc.Errorf(api.Internal, "the coordinator's scheduler returned the unexpected response code %d", response.Code)
 }

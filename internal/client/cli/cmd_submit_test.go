@@ -257,6 +257,19 @@ func TestSubmit_WaitPrintsResultWhileJobRuns(t *testing.T) {
 	c.want(c.runClient("result", c.listJobs()[0].GetId()), 0, "1\n2\n3\n")
 }
 
+// A user may have only one unread outcome here, so each submission needs the previous failure to count as read.
+func TestResult_ReadsFailureOfJob(t *testing.T) {
+	c := newWorkspace(t, bookFiles).startCluster("--max-jobs", "2")
+	c.startWorker("w1")
+	job := []string{"--command", "cat", "missing.txt"}
+	id := c.submit(job...)
+	c.want(c.runClient("wait", id), 1, "", "missing.txt")
+	c.want(c.runClient(append([]string{"submit"}, job...)...), 1, "", "millrace result")
+	c.want(c.runClient("result", id), 1, "", "missing.txt")
+	c.want(c.runClient(append([]string{"submit", "--wait", "-o", "out.txt"}, job...)...), 1, "", "missing.txt")
+	c.submit(job...)
+}
+
 // `millrace result` waits for a job that is still running.
 func TestResult_WaitsForRunningJob(t *testing.T) {
 	c := startClusterWithBooks(t)

@@ -151,7 +151,12 @@ func (r *jobRun) streamResult(rpcCtx context.Context, job *pb.Job, stopWatching 
 func (r *jobRun) finishResultDelivery(rpcCtx context.Context, job *pb.Job, wasStreamed bool, streamErr error) error {
 	hasFailedRetry := job.GetHasEarlierResult()
 	switch {
-	case !r.clientReadsResult() || !api.HasResult(job):
+	case !r.clientReadsResult():
+		return streamErr
+	case !api.HasResult(job) && !wasStreamed:
+		// The read only returns the job's failure, but the coordinator keeps the job until somebody has read that.
+		return r.copyResultToOutput(rpcCtx, job)
+	case !api.HasResult(job):
 		return streamErr
 	case hasFailedRetry && r.clientCommitsBookmark():
 		return streamErr // an incremental job has delivered its earlier result, and there is nothing to add

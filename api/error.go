@@ -81,7 +81,7 @@ func (c Code) String() string {
 }
 
 // Error is the only error type that crosses process boundaries. Code, Message, Leader,
-// Failure, Note and Violations are preserved through gRPC.
+// Failure, Note and Violations are preserved through gRPC, although a large error is shortened.
 type Error struct {
 	// Code says what to do next.
 	Code Code
@@ -130,8 +130,17 @@ var contextErrorByCode = map[Code]error{Cancelled: context.Canceled, Timeout: co
 const errorDomain = "millrace"
 
 // GRPCStatus encodes the error as a gRPC status. gRPC calls it when a service returns an
-// *Error.
+// *Error. If necessary, it shortens the message and the details, so that the status fits into 8 KiB of trailers.
 func (e *Error) GRPCStatus() *status.Status {
+	for maxPartBytes := maxStatusBytes; ; maxPartBytes = maxPartBytes * 3 / 4 {
+		s := e.shortened(maxPartBytes).encodeStatus()
+		if statusWireBytes(s) <= maxStatusBytes || maxPartBytes == 0 {
+			return s
+		}
+	}
+}
+
+func (e *Error) encodeStatus() *status.Status {
 	info := &errdetails.ErrorInfo{Reason: e.Code.String(), Domain: errorDomain}
 	if e.Leader != "" {
 		info.Metadata = map[string]string{"leader": e.Leader}

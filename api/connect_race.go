@@ -44,7 +44,6 @@ func (l *leaderConn) raceConnections(conn *coordinatorConn) {
 	for l.currentConn == conn {
 		winner, headStartEnded := l.advanceRace(conn.candidates)
 		if winner != nil {
-			l.hasNoReachableAddress.Store(winner.hasFailed())
 			conn.ClientConn = winner.ClientConn
 			conn.address = winner.address
 			delete(l.attempts, winner.address)
@@ -122,9 +121,12 @@ func (l *leaderConn) checkAddress(address string) error {
 	return conn.Close()
 }
 
-// closeAttempts closes the attempts that satisfy a condition. The caller holds l.mu.
+// closeAttempts closes the attempts that satisfy a condition, and records those that have failed. The caller holds l.mu.
 func (l *leaderConn) closeAttempts(shouldClose func(*connectAttempt) bool) {
 	for address, attempt := range l.attempts {
+		if attempt.hasFailed() {
+			l.recordAddressFailure(address)
+		}
 		if shouldClose(attempt) {
 			attempt.Close()
 			delete(l.attempts, address)

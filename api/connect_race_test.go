@@ -11,6 +11,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -121,6 +126,64 @@ func TestConnectRace_NearbyStandbyDoesNotHideDistantLeader(t *testing.T) {
 			}
 		})
 	}
+}
+
+// startProxyWithoutUpstream returns a route to a proxy that accepts connections, but fails every call.
+func startProxyWithoutUpstream(t *testing.T) route {
+	listener := bufconn.Listen(1 << 16)
+	server := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
+		return status.Error(codes.Unavailable, "no healthy upstream")
+	}))
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	return listener.DialContext
+}
+
+func TestConnectRace_NearbyProxyDoesNotHideDistantLeader(t *testing.T) {
+	for _, addresses := range []string{"proxy b", "b proxy", "proxy refusing b"} {
+		synctest.Test(t, func(t *testing.T) {
+			_, _, leader := startFakeCluster(t)
+			distant := func(ctx context.Context) (net.Conn, error) {
+				time.Sleep(2 * time.Second)
+				return leader(ctx)
+			}
+			routes := map[string]route{"proxy": startProxyWithoutUpstream(t), "refusing": refuse, "b": distant}
+			if err := submitWithin(t, dialRoutes(t, addresses, routes), time.Minute); err != nil {
+				t.Errorf("%s: %v", addresses, err)
+			}
+			if _, err := dialRoutes(t, addresses, routes).Result(t.Context(), "j"); err != nil {
+				t.Errorf("%s: a stream: %v", addresses, err)
+			}
+			time.Sleep(2 * time.Second) // let any remaining dial end
+		})
+	}
+}
+
+func TestConnectRace_CallFailsOnceEveryAddressHasFailedIt(t *testing.T) {
+	for addresses, limit := range map[string]time.Duration{
+		"proxy": time.Second, "proxy refusing": time.Second, "refusing proxy": time.Second, "proxy silent": connectTimeout + time.Second,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			client := dialRoutes(t, addresses, map[string]route{"proxy": startProxyWithoutUpstream(t), "refusing": refuse})
+			startedAt := time.Now()
+			if err := submitWithin(t, client, time.Minute); CodeOf(err) != Unavailable || time.Since(startedAt) > limit {
+				t.Errorf("%s: got %v after %s, want UNAVAILABLE within %s", addresses, err, time.Since(startedAt), limit)
+			}
+		})
+	}
+}
+
+func TestConnectRace_LaterCallTriesEveryAddressAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, _, leader := startFakeCluster(t)
+		routes := map[string]route{"b": inTurn(refuse, leader), "proxy": inTurn(refuse, startProxyWithoutUpstream(t))}
+		client := dialRoutes(t, "b proxy", routes)
+		if err := submitWithin(t, client, time.Second); CodeOf(err) != Unavailable {
+			t.Fatalf("got %v, want UNAVAILABLE", err)
+		}
+		time.Sleep(time.Second)
+		must.OK(t, submitWithin(t, client, time.Second))
+	})
 }
 
 func TestConnectRace_RedialsRefusingAddressWhileAnotherIsSilent(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/net/http/httpproxy"
 	"google.golang.org/grpc"
@@ -31,7 +32,6 @@ type leaderConn struct {
 	dialOptions           []grpc.DialOption
 	addresses             []string    // as given to Dial
 	hasReachedCoordinator atomic.Bool // a coordinator has answered at least once
-	hasNoReachableAddress atomic.Bool // every candidate of the latest race has failed
 	tlsHandshakeSeen      tlsHandshakeDetector
 	outageReporter        *outageReporter
 	attemptChanged        chan struct{} // wakes the race when the state of a connection changes
@@ -39,6 +39,7 @@ type leaderConn struct {
 	mu              sync.Mutex
 	addressIndex    int                        // the preferred address; advances past each address whose call fails
 	attempts        map[string]*connectAttempt // by address
+	failedAt        map[string]time.Time       // when a connection or a call to each given address last failed
 	currentConn     *coordinatorConn           // the connection for new calls; nil after Close
 	openCallsByConn map[*coordinatorConn]int   // the open connections, each with its number of unfinished calls
 }
@@ -63,6 +64,7 @@ func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, er
 		outageReporter:  &outageReporter{},
 		attemptChanged:  make(chan struct{}, 1),
 		attempts:        make(map[string]*connectAttempt),
+		failedAt:        make(map[string]time.Time),
 		openCallsByConn: make(map[*coordinatorConn]int),
 	}
 	l.dialOptions = append(options, grpc.WithStatsHandler(&l.tlsHandshakeSeen))
@@ -188,6 +190,9 @@ func (l *leaderConn) recordOutcome(from *coordinatorConn, err error) {
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if !wasAnswered && e.Code == Unavailable {
+		l.recordAddressFailure(from.address)
+	}
 	if l.currentConn != from {
 		return
 	}
@@ -200,6 +205,20 @@ func (l *leaderConn) recordOutcome(from *coordinatorConn, err error) {
 	} else if wasAnswered {
 		l.closeAttempts(anyAttempt)
 	}
+}
+
+// recordAddressFailure notes that a connection or a call to an address has just failed. The caller holds l.mu.
+func (l *leaderConn) recordAddressFailure(address string) {
+	if slices.Contains(l.addresses, address) {
+		l.failedAt[address] = time.Now()
+	}
+}
+
+// hasEveryAddressFailedSince reports whether each of the given addresses has failed at or after a time.
+func (l *leaderConn) hasEveryAddressFailedSince(t time.Time) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return !slices.ContainsFunc(l.addresses, func(address string) bool { return l.failedAt[address].Before(t) })
 }
 
 // Invoke makes a unary call, and retries it. Every call of the API can be repeated: a submission is deduplicated by its

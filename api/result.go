@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -28,6 +29,7 @@ type Result struct {
 	// resumeToken resumes the read at the first byte after unreadData.
 	resumeToken      []byte
 	err              error // the error that ended the result; io.EOF at its normal end
+	startedAt        time.Time
 	reconnectBackoff backoff
 	streamFailures   failureStreak
 }
@@ -63,7 +65,7 @@ func Following() ResultOption {
 // output is unchanged, and a query's records are an Arrow IPC stream. To get text from a query,
 // submit it with the format FORMAT_CSV or FORMAT_JSON.
 func (c *Client) Result(ctx context.Context, id string, options ...ResultOption) (*Result, error) {
-	r := &Result{client: c, request: &pb.ReadResultRequest{Id: id, AllowStale: c.allowsStaleReads}}
+	r := &Result{client: c, request: &pb.ReadResultRequest{Id: id, AllowStale: c.allowsStaleReads}, startedAt: time.Now()}
 	for _, apply := range options {
 		apply(r.request)
 	}
@@ -116,7 +118,7 @@ func (r *Result) prepareReconnect(cause error) error {
 		return io.EOF
 	}
 	hasReceivedData := r.header != nil
-	if !r.client.canReopenStream(cause, hasReceivedData, &r.reconnectBackoff) {
+	if !r.client.canReopenStream(cause, hasReceivedData, r.startedAt) {
 		return toClientError(cause)
 	}
 	if !r.reconnectBackoff.wait(r.ctx) {

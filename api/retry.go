@@ -83,7 +83,7 @@ func (l *leaderConn) retryCall(ctx context.Context, method string, try func() (s
 			finalErr = &failure
 		}
 		hasExpired := time.Since(startedAt) >= timeout || rejections.hasLasted(persistentFailureTimeout)
-		if hasExpired || !l.isRetryable(err, &retry) {
+		if hasExpired || !l.isRetryable(err, startedAt) {
 			return finalErr
 		}
 
@@ -106,28 +106,28 @@ func (l *leaderConn) checkLeaderCanWriteLog(ctx context.Context) error {
 }
 
 // isRetryable reports whether a retry could succeed. Once a coordinator has answered, an outage is assumed to be
-// temporary. Until then, each address gets one try.
+// temporary. Until then, a call is retried until each address has failed since the call started. Counting attempts would
+// not do, because a nearby proxy can win several races while a distant leader is still connecting.
 //
 // A call is also retried if its connection broke after the TLS handshake. When a client is banned, the server
 // closes its connections without giving a reason, and only the next handshake reports the ban.
-func (l *leaderConn) isRetryable(err error, retry *backoff) bool {
+func (l *leaderConn) isRetryable(err error, startedAt time.Time) bool {
 	switch CodeOf(err) {
 	case NotLeader:
 		return true
 	case Unavailable:
-		hasUntriedAddress := retry.failedAttempts+1 < len(l.addresses) && !l.hasNoReachableAddress.Load()
-		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || hasUntriedAddress
+		return l.hasReachedCoordinator.Load() || l.tlsHandshakeSeen.Load() || !l.hasEveryAddressFailedSince(startedAt)
 	}
 	return false
 }
 
 // canReopenStream reports whether a stream that has failed with err is worth reopening. The argument hasReceivedData
 // says whether this stream or an earlier attempt has delivered data, which shows that the outage is temporary.
-func (c *Client) canReopenStream(err error, hasReceivedData bool, retry *backoff) bool {
+func (c *Client) canReopenStream(err error, hasReceivedData bool, startedAt time.Time) bool {
 	if hasReceivedData && CodeOf(err) == Unavailable {
 		return true
 	}
-	return c.leaderConn != nil && c.leaderConn.isRetryable(err, retry)
+	return c.leaderConn != nil && c.leaderConn.isRetryable(err, startedAt)
 }
 
 // minRetryDelay and maxRetryDelay are the shortest and the longest pause between retries.

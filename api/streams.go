@@ -74,7 +74,7 @@ func consumeStream[M any](
 		}
 
 		timedOut := !hasReceivedData && time.Since(startedAt) >= retryTimeout(ctx)
-		if timedOut || !c.canReopenStream(err, hasReceivedData, &retry) {
+		if timedOut || !c.canReopenStream(err, hasReceivedData, startedAt) {
 			return toClientError(err)
 		}
 		if !retry.wait(ctx) {

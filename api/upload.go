@@ -184,6 +184,7 @@ func (u *fileUpload) sendFile(ctx context.Context) error {
 
 // sendWithRetries sends the content, from its start after each failure.
 func (u *fileUpload) sendWithRetries(ctx context.Context, content io.ReadSeeker) error {
+	startedAt := time.Now()
 	var retry backoff
 	var allFailures failureStreak
 	for {
@@ -198,7 +199,7 @@ func (u *fileUpload) sendWithRetries(ctx context.Context, content io.ReadSeeker)
 
 		u.reportBytesSent(-reportedBytes)
 		// The coordinator responds only at the end of an upload.
-		if !u.client.canReopenStream(err, false /* hasReceivedData */, &retry) {
+		if !u.client.canReopenStream(err, false /* hasReceivedData */, startedAt) {
 			return err
 		}
 		if !retry.wait(ctx) {

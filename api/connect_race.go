@@ -2,10 +2,13 @@ package api
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // This file chooses the coordinator that receives the next calls, by racing connections as in Happy Eyeballs (RFC
@@ -31,6 +34,18 @@ type connectAttempt struct {
 func (a *connectAttempt) hasFailed() bool {
 	state := a.GetState()
 	return state != connectivity.Connecting && state != connectivity.Ready
+}
+
+// hasFailedHandshake reports whether a failed attempt has reached a server, but TLS has failed. gRPC reveals the cause
+// only as the error of a call, which fails at once on such a connection.
+func (a *connectAttempt) hasFailedHandshake() bool {
+	ctx, cancel := context.WithTimeout(context.Background(), connectHeadStart) // in case gRPC is dialing again
+	defer cancel()
+	_, err := a.NewStream(ctx, &grpc.StreamDesc{}, pb.JobService_GetJob_FullMethodName)
+	if err == nil || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
+		return false
+	}
+	return strings.Contains(err.Error(), "handshake failed") || strings.Contains(err.Error(), tlsAlertMarker)
 }
 
 // raceConnections connects conn to one of its candidates, unless the client is closed first. Only the current
@@ -60,9 +75,10 @@ func (l *leaderConn) raceConnections(conn *coordinatorConn) {
 	}
 }
 
-// advanceRace dials the candidates whose turn has come, and returns the winner. If all have failed, it
-// returns the first of them, so that a call on that connection reports the cause. While the race is undecided, it
-// returns nil, and the end of the head start that is running, if any. The caller holds l.mu.
+// advanceRace dials the candidates whose turn has come, and returns the winner. If all have failed, it returns one of
+// them, so that a call on that connection reports the cause. It prefers a failed handshake, which says more than a
+// refusal or a timeout, and otherwise the first candidate. While the race is undecided, it returns nil, and the end of
+// the head start that is running, if any. The caller holds l.mu.
 func (l *leaderConn) advanceRace(candidates []string) (winner *connectAttempt, headStartEnded <-chan time.Time) {
 	isAnyConnecting := false
 	for _, address := range candidates {
@@ -83,6 +99,11 @@ func (l *leaderConn) advanceRace(candidates []string) (winner *connectAttempt, h
 
 	if isAnyConnecting {
 		return nil, nil
+	}
+	for _, address := range candidates {
+		if attempt := l.attempts[address]; len(candidates) > 1 && attempt.hasFailedHandshake() {
+			return attempt, nil
+		}
 	}
 	return l.attempts[candidates[0]], nil
 }

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
@@ -250,6 +251,30 @@ func TestConnectRace_ReportsFirstAddressIfNoneAnswers(t *testing.T) {
 			t.Errorf("got %v, want the first address's error after one timeout", err)
 		}
 	})
+}
+
+// distrustingCredentials fails every handshake.
+type distrustingCredentials struct {
+	credentials.TransportCredentials
+}
+
+func (distrustingCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return nil, nil, errors.New("unknown authority")
+}
+
+func TestConnectRace_ReportsFailedHandshakeIfNoneAnswers(t *testing.T) {
+	for _, first := range []route{refuse, dropPackets} {
+		synctest.Test(t, func(t *testing.T) {
+			routes := map[string]route{"a": first, "b": freeze}
+			client := must.Get(Dial("passthrough:///a,passthrough:///b", WithGRPC(
+				grpc.WithTransportCredentials(distrustingCredentials{credentials.NewTLS(nil)}),
+				grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) { return routes[address](ctx) }))))
+			defer client.Close()
+			if err := submitWithin(t, client, time.Minute); err == nil || !strings.Contains(err.Error(), "unknown authority") {
+				t.Errorf("got %v, want the handshake's error", err)
+			}
+		})
+	}
 }
 
 func TestConnectRace_EndsWithDeadlineOrClose(t *testing.T) {

@@ -28,9 +28,10 @@ def on_leader(call):
             except grpc.RpcError as error:
                 if error.code() != grpc.StatusCode.UNAVAILABLE and is_from_coordinator(error):
                     sys.exit(error.details())
+                last_error = error.details()
         servers.append(servers.pop(0))
         time.sleep(0.5)
-    sys.exit("no leader")
+    sys.exit(f"no leader: {last_error}")
 
 def copy_result(jobs):
     for chunk in jobs.ReadResult(read):  # waits for the job

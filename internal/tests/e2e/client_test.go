@@ -78,6 +78,16 @@ func TestClient_PythonFindsLeader(t *testing.T) {
 	p.awaitExit(p.spawnPython(pythonClient, servers, "wc -w", p.path("none.txt")), 1, "none.txt")
 }
 
+func TestClient_PythonReportsLastError(t *testing.T) {
+	needPython(t, pythonClientModules)
+	const runWithoutPauses = "import runpy, sys, time; time.sleep = lambda _: None; runpy.run_path(sys.argv.pop(1))"
+	cmd := exec.Command("python3", "-c", runWithoutPauses, "../../../"+pythonClient, "127.0.0.1:1", "cat", "/a.txt")
+	cmd.Env = append(os.Environ(), "PYTHONPATH=../../../python/src")
+	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "refused") {
+		t.Errorf("got %v and the output %q, want the connection's error", err, out)
+	}
+}
+
 // startTCPBalancer starts a load balancer, and returns its address. It forwards connections to the servers in turn,
 // without health checks, so its clients also reach standbys and dead coordinators.
 func startTCPBalancer(t *testing.T, servers ...string) string {

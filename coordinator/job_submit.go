@@ -232,14 +232,11 @@ func (l *leader) firstJobInReplaceChain(settings *facts.JobSettings) (model.JobI
 
 // checkSubmission validates a submission. inProcessWorker means that the only worker runs in the client's process.
 func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
-	if len(r.GetKey()) > jobspec.MaxKeyBytes {
-		return rpc.InvalidFieldf("key", "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
+	if err := checkKeyAndUser(r.GetKey(), r.GetUser()); err != nil {
+		return err
 	}
 	if err := checkRequestID(r.GetRequestId()); err != nil {
 		return err
-	}
-	if len(r.GetUser()) > maxNameBytes {
-		return rpc.InvalidFieldf("user", "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
 	}
 
 	if keepFor := r.GetKeepFor(); keepFor != nil {
@@ -274,6 +271,16 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 		return nil
 	}
 	return rpc.CheckStreamHasSink(r.GetSpec())
+}
+
+func checkKeyAndUser(key, user string) error {
+	if len(key) > jobspec.MaxKeyBytes {
+		return rpc.InvalidFieldf("key", "key has %d bytes; at most %d are allowed", len(key), jobspec.MaxKeyBytes)
+	}
+	if len(user) > maxNameBytes {
+		return rpc.InvalidFieldf("user", "user has %d bytes; at most %d are allowed", len(user), maxNameBytes)
+	}
+	return nil
 }
 
 func checkRequestID(id string) error {

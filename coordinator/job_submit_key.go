@@ -9,7 +9,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/retries"
 	"github.com/millrace/millrace/internal/contract/rpc"
@@ -26,13 +25,11 @@ import (
 // getJobByKey serves a GetJob call that names a key. Unlike a repeated submission, it changes nothing. It searches only
 // the caller's own keys, so the job needs no further authorization.
 func (s *jobService) getJobByKey(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
-	switch {
-	case r.GetId() != "":
+	if r.GetId() != "" {
 		return nil, rpc.InvalidFieldf("key", "both id and key are set; set only one of them")
-	case len(r.GetKey()) > jobspec.MaxKeyBytes:
-		return nil, rpc.InvalidFieldf("key", "key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
-	case len(r.GetUser()) > maxNameBytes:
-		return nil, rpc.InvalidFieldf("user", "user has %d bytes; at most %d are allowed", len(r.GetUser()), maxNameBytes)
+	}
+	if err := checkKeyAndUser(r.GetKey(), r.GetUser()); err != nil {
+		return nil, err
 	}
 	caller, err := identifySubmitter(ctx, r.GetUser())
 	if err != nil {

@@ -16,9 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
-// This file resolves a job's name or key to its ID. Names are searched among the local runs and on the cluster. Keys
-// are known only from this machine's journals: those of local runs, and the submission records that `millrace submit`
-// saves for the jobs that it sends to a cluster.
+// This file resolves a job's name or key to its ID. Both are searched among the local runs and on the cluster. The
+// submission records, which `millrace submit` saves for the jobs that it sends to a cluster, identify further jobs as
+// the user's own.
 
 // jobIDPattern matches the ID of a run or of a cluster's job. It also matches some names, such as daily-1.
 var jobIDPattern = regexp.MustCompile(`^([a-z0-9]{5}|[a-z0-9]{8})-[0-9]+$`)
@@ -56,8 +56,7 @@ func (l *jobLocator) resolveJobID(ctx context.Context, idOrName string) (string,
 		return "", failureError(nameNotOwnedError(idOrName, others[0]))
 	}
 	return "", failureError(rpc.Errorf(api.NotFound,
-		"there is no job %.80s: none has this ID or name, and this machine has started none with this key; millrace list shows the jobs",
-		idOrName))
+		"there is no job %.80s: none has this ID or name, and none of yours has this key; millrace list shows the jobs", idOrName))
 }
 
 // nameNotOwnedError returns the error for a name that matches only a job that isn't the user's own. That job may have
@@ -150,6 +149,24 @@ func (l *jobLocator) findClusterJobsByName(
 		case !hasNameOrTitle(job, name): // the search also matches substrings, IDs and users
 		case submittedHere[job.GetId()], job.GetUser() == user:
 			own = append(own, job)
+		default:
+			others = append(others, job)
+		}
+	}
+	if len(own) > 0 {
+		return own, others, nil
+	}
+
+	// A job that was submitted from elsewhere has no submission record, but the cluster knows its key. Without TLS, that
+	// job may have no owner, in which case the user is shown its ID.
+	for _, owner := range []string{user, ""} {
+		job, err := conn.GetByKey(ctx, name, owner)
+		switch code := api.CodeOf(err); {
+		case code == api.NotFound, code == api.Invalid: // a name may be too long for a key
+		case err != nil:
+			return nil, nil, conn.wrapRPCError(ctx, err)
+		case job.GetUser() == user:
+			return []*pb.Job{job}, others, nil
 		default:
 			others = append(others, job)
 		}

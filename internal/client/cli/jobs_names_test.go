@@ -35,7 +35,9 @@ func TestJobLocator_ResolvesNameOrKey(t *testing.T) {
 
 	c.extraEnv = []string{"XDG_STATE_HOME=" + t.TempDir()} // as on another machine
 	annas := submit("--name", "hers", "--user", "anna")
+	keyedElsewhere := submit("--key", "invoice/7")
 	c.extraEnv = nil
+	c.want(c.runClient("cancel", "invoice/7"), 0, keyedElsewhere+" cancelled\n")
 	c.want(c.runClient("cancel", "hers"), 1, "", "you have no job", annas)
 }
 

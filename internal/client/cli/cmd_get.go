@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -129,9 +128,8 @@ func (a *app) getCommand() *cobra.Command {
 // waitForJobs waits until all of the named jobs have ended, and prints the state of each as it ends. It watches them
 // concurrently, because a short job could otherwise expire during the wait for a long one.
 func (a *app) waitForJobs(ctx context.Context, locator *jobLocator, names []string, quiet bool) error {
-	var mu sync.Mutex // guards standard output and errsByName
-	errsByName := map[string]error{}
-	wait := func(conn connection, id string) error {
+	var mu sync.Mutex // guards standard output
+	wait := func(conn *connection, id string) error {
 		var job *pb.Job
 		err := runner.Watch(ctx, conn.Client, id, runner.Options{Emit: func(e *pb.Event) { job = e.GetEnd().GetJob() }})
 		if err == nil && job.GetIncomplete() {
@@ -152,28 +150,24 @@ func (a *app) waitForJobs(ctx context.Context, locator *jobLocator, names []stri
 	}
 
 	var waits sync.WaitGroup
-	for _, name := range names {
-		// The locator is not safe for concurrent use, and reuses its connection, so find one job after another.
-		located, markLocated := context.WithCancel(context.Background())
+	errs := make([]error, len(names))
+	for i, name := range names {
+		conn, id, release, err := locator.locateJob(ctx, name)
+		if err != nil {
+			errs[i] = err
+			continue
+		}
 		waits.Go(func() {
-			defer markLocated()
-			err := locator.withJobConnection(ctx, name, func(shared *connection, id string) error {
-				conn := *shared
-				markLocated()
-				return wait(conn, id)
-			})
-			mu.Lock()
-			defer mu.Unlock()
-			errsByName[name] = cmp.Or(errsByName[name], err)
+			defer release()
+			errs[i] = wait(conn, id)
 		})
-		<-located.Done()
 	}
 	waits.Wait()
 
 	if status, ok := signalExitStatus(ctx); ok {
 		return &exitError{status, fmt.Errorf("%w; the jobs that have not ended keep running", context.Cause(ctx))}
 	}
-	return forEachJob(names, func(name string) error { return errsByName[name] })
+	return joinJobErrors(errs)
 }
 
 // watchJob shows a job's progress until the job ends.

@@ -31,23 +31,29 @@ func (l *jobLocator) applyJobAction(ctx context.Context, idOrName string, action
 	})
 }
 
-// forEachJob calls a function for each job, and continues after an error. It joins all errors into one,
-// which has the highest of their exit statuses.
+// forEachJob calls a function for each job, continues after an error, and joins the errors.
 func forEachJob(ids []string, do func(id string) error) error {
 	var errs []error
-	status := exitFailure
 	for _, id := range ids {
-		if err := do(id); err != nil {
-			if exit, ok := errors.AsType[*exitError](err); ok {
-				status = max(status, exit.status)
-			}
-			errs = append(errs, err)
-		}
+		errs = append(errs, do(id))
 	}
-	if len(errs) == 0 {
+	return joinJobErrors(errs)
+}
+
+// joinJobErrors joins errors into one, which has the highest of their exit statuses. It returns nil if all are nil.
+func joinJobErrors(errs []error) error {
+	joined := errors.Join(errs...)
+	if joined == nil {
 		return nil
 	}
-	return &exitError{status, errors.Join(errs...)}
+
+	status := exitFailure
+	for _, err := range errs {
+		if exit, ok := errors.AsType[*exitError](err); ok {
+			status = max(status, exit.status)
+		}
+	}
+	return &exitError{status, joined}
 }
 
 // printJobState prints a job's ID and state. If err is not nil, it prints nothing and returns err.

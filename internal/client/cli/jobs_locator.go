@@ -199,29 +199,39 @@ func isLocalRun(j *journal.Journal) bool { return j != nil && j.GetServer() == "
 // withJobConnection resolves a job's ID, name or key, and calls do with the ID and a connection to the cluster or local
 // run that has the job. The connection must not be used after do returns.
 func (l *jobLocator) withJobConnection(ctx context.Context, idOrName string, do func(conn *connection, id string) error) error {
-	id, err := l.resolveJobID(ctx, idOrName)
+	conn, id, release, err := l.locateJob(ctx, idOrName)
 	if err != nil {
 		return err
+	}
+	defer release()
+	return do(conn, id)
+}
+
+// locateJob is like withJobConnection, but returns the connection, which is valid until the caller calls release.
+func (l *jobLocator) locateJob(ctx context.Context, idOrName string) (_ *connection, id string, release func(), err error) {
+	id, err = l.resolveJobID(ctx, idOrName)
+	if err != nil {
+		return nil, "", nil, err
 	}
 
 	found, err := l.findJournal(ctx, id)
 	if err != nil {
-		return err
+		return nil, "", nil, err
 	}
 
 	if !isLocalRun(found) {
-		conn, err := l.connectToCluster(ctx)
+		shared, err := l.connectToCluster(ctx)
 		if err != nil {
-			return err
+			return nil, "", nil, err
 		}
+		conn := *shared // jobs share the client, but each has its own journal
 		conn.jobJournal = found
-		return do(conn, id)
+		return &conn, id, func() {}, nil
 	}
 
 	client, disconnect, err := found.Connect(ctx)
 	if err != nil {
-		return failureError(err)
+		return nil, "", nil, failureError(err)
 	}
-	defer disconnect()
-	return do(&connection{Client: client, jobJournal: found, journalStoreURL: location.Redacted(l.storeURL)}, id)
+	return &connection{Client: client, jobJournal: found, journalStoreURL: location.Redacted(l.storeURL)}, id, disconnect, nil
 }

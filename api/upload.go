@@ -119,11 +119,9 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	return err
 }
 
-// sendUploads sends the content of a job's uploads. It reads an upload from its entry in contents if it has one, and
-// otherwise from the file at its path.
-func (c *Client) sendUploads(
-	ctx context.Context, id string, files []*pb.Upload, contents map[*pb.Upload]io.ReadSeeker, sent func(bytes int64),
-) error {
+// sendUploads sends the content of a job's uploads. If data is not nil, it is the content of the last upload. All other
+// uploads are read from the files at their paths.
+func (c *Client) sendUploads(ctx context.Context, id string, files []*pb.Upload, data io.ReadSeeker, sent func(bytes int64)) error {
 	if sent == nil {
 		sent = func(int64) {}
 	}
@@ -136,8 +134,8 @@ func (c *Client) sendUploads(
 		if file.GetSameAs() == 0 || file.GetProgram() {
 			group.Go(func() error {
 				u := fileUpload{client: c, jobID: id, fileIndex: uint32(i), file: file, reportBytesSent: sent}
-				if content := contents[file]; content != nil {
-					return u.sendWithRetries(sendCtx, content)
+				if data != nil && i == len(files)-1 {
+					return u.sendWithRetries(sendCtx, data)
 				}
 				return u.sendFile(sendCtx)
 			})

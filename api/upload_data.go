@@ -47,7 +47,7 @@ func (c *Client) SubmitData(ctx context.Context, spec *pb.JobSpec, key string, d
 	}
 
 	// A conflict means that the job no longer waits for data, as happens if another call with the same key was faster.
-	err = c.sendUploads(ctx, job.GetId(), uploads, map[*pb.Upload]io.ReadSeeker{upload: data.content}, nil)
+	err = c.sendUploads(ctx, job.GetId(), uploads, data.content, nil)
 	if err != nil && CodeOf(err) != Conflict {
 		return job, err
 	}

@@ -2,7 +2,6 @@ package agent
 
 import (
 	"context"
-	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -65,7 +64,7 @@ func (a *Agent) newBaseStep(job *workpb.JobContext, step *workpb.Step) (processo
 		return python.NewUnifyStep(p.Unite), nil
 	case *workpb.Step_Function:
 		call := function.New(p.Function, a.config.Functions)
-		if slices.Contains(job.GetStage().GetRequires(), protocol.FunctionPrefix+p.Function.GetName()) { // a plan before version 9
+		if protocol.WritesJSONAsText(job.GetStage(), p.Function.GetName()) {
 			call = function.WithJSONAsText(call)
 		}
 		return withBuildMismatchWarning(call, job), nil

@@ -4,6 +4,7 @@ package protocol
 
 import (
 	"cmp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -64,10 +65,16 @@ const FunctionPrefix = "function:"
 // FunctionSignatureDigits is the length of a Go function's signature, a hash of its key, value and result columns.
 const FunctionSignatureDigits = 16
 
-// FunctionRequirement returns the processor that a stage requires for a Go function, "function:NAME@SIGNATURE". Plans
-// before version 9 require only "function:NAME".
+// FunctionRequirement returns the processor that a stage requires for a Go function, "function:NAME@HASH". The hash
+// is the function's signature.
 func FunctionRequirement(name, signature string) string {
 	return FunctionPrefix + name + "@" + signature
+}
+
+// WritesJSONAsText reports whether a Go function writes nested values as text in a stage, instead of as the type JSON.
+// Such a stage requires "function:NAME" without a hash, as all plans before version 9 do.
+func WritesJSONAsText(stage *workpb.StagePlan, function string) bool {
+	return slices.Contains(stage.GetRequires(), FunctionPrefix+function)
 }
 
 // ParseFunctionRequirement returns the function's name from a result of FunctionRequirement. For any other processor,

@@ -28,7 +28,7 @@ Answer briefly.
     async def __call__(self, x): pass
 `
 
-func TestDetectAsync_ImportsModuleOnlyIfNeeded(t *testing.T) {
+func TestAsyncDetector_ImportsModuleOnlyIfNeeded(t *testing.T) {
 	longtest.Skip(t)
 	skipWithoutPython(t)
 	t.Chdir(t.TempDir())
@@ -63,7 +63,7 @@ func TestDetectAsync_ImportsModuleOnlyIfNeeded(t *testing.T) {
 	}
 }
 
-func TestDetectAsync_CachesOnlyAnswersFromOwnText(t *testing.T) {
+func TestAsyncDetector_CachesOnlyAnswersFromOwnText(t *testing.T) {
 	longtest.Skip(t)
 	skipWithoutPython(t)
 	t.Chdir(t.TempDir())
@@ -101,7 +101,7 @@ func TestDetectAsync_CachesOnlyAnswersFromOwnText(t *testing.T) {
 	}
 }
 
-func TestDetectAsync_BoundsCache(t *testing.T) {
+func TestAsyncDetector_BoundsCache(t *testing.T) {
 	var detector AsyncDetector
 	for i := range maxCachedAnswers + 1 {
 		detector.cacheAnswer([32]byte{byte(i), byte(i >> 8)}, answerFromOwnText)

@@ -98,6 +98,7 @@ class Probe:
     def __init__(self, _, settings):
         prepare_import_path(settings)
         kind = declared_kind(settings)
+        # This attribute is the answer. It is sent in the D frame, in place of the call count.
         self.asynchronous = kind == "async"
         if kind != "unknown" and kind == Outline(settings["text"]).kind(settings["function"]):
             self.asynchronous |= self.FROM_OWN_TEXT

@@ -119,7 +119,7 @@ func TestFindInstaller_RefusesAProgramThatJobsCanReplace(t *testing.T) {
 	}
 }
 
-func TestDetectAsync_InstallsRequirementsOnlyForImport(t *testing.T) {
+func TestAsyncDetector_InstallsRequirementsOnlyForImport(t *testing.T) {
 	longtest.Skip(t)
 	server := startWheelServer(t)
 	for text, requirements := range map[string]string{

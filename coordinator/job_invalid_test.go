@@ -92,7 +92,7 @@ func TestInvalidRequest_RetryJobNamesFields(t *testing.T) {
 			`changes {priority: 1000000} like {}`:              "changes.priority",
 			`changes {time_zone: "CET"}`:                       "changes.time_zone",
 			`changes {stages {}}`:                              "changes.stages",
-			`changes {retries: 4000000000} steps: "1"`:         "changes.retries",
+			`changes {retries: 4000000000} steps: "1"`:         "changes.stages[0].limits.retries",
 			`changes {retries: 1} steps: "7"`:                  "steps",
 			`fields: "priority" fields: "time_zone"`:           "fields[1]",
 			`like {priority: 1000000}`:                         "like.priority",

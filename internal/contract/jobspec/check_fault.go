@@ -11,6 +11,9 @@ import (
 type Fault struct {
 	// Path is the field, such as "stages[0].command". It is empty for the job as a whole.
 	Path string
+	// RequestField is the field of the API request that has caused the fault, such as "steps" in a retry. It is empty
+	// if that field is the spec's field at Path.
+	RequestField string
 	// Problem describes the error: "is 5000".
 	Problem string
 	// Meant describes a valid value or a fix: "at most 1000".

@@ -128,9 +128,6 @@ func (d *jobFileDecoder) valuePosition(pair *ast.MappingValueNode) filePosition 
 	return value
 }
 
-// workerLabelsHint is the advice for the former name of worker_labels.
-const workerLabelsHint = `the labels that select workers are called "` + workerLabelsField + `"`
-
 // addUnknownFieldError records a fault for a key that is not a field of m, and suggests the field that was probably
 // meant.
 func (d *jobFileDecoder) addUnknownFieldError(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
@@ -140,7 +137,7 @@ func (d *jobFileDecoder) addUnknownFieldError(path, name string, m protoreflect.
 		hint = "it belongs under " + strings.Join(parents, " or ")
 	}
 	if name == formerWorkerLabelsField && slices.Contains(known, workerLabelsField) {
-		hint = workerLabelsHint
+		hint = `the labels that select workers are called "` + workerLabelsField + `"`
 	}
 
 	// If the hint suggests a field, don't also report that this field is missing.

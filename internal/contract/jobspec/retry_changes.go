@@ -97,11 +97,11 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 			continue
 		}
 		if taken := copyRetryOptionAtPath(spec.ProtoReflect(), r.GetChanges().ProtoReflect(), path); !taken {
-			if path == formerWorkerLabelsField {
-				c.addError(path, "is not an option", workerLabelsHint)
-			} else {
-				c.addError(path, "can't change in a retry", "leave it out, or start a new job")
+			field := "changes." + path
+			if i := slices.Index(r.GetFields(), path); i >= 0 {
+				field = fmt.Sprintf("fields[%d]", i)
 			}
+			c.addRequestError(field, path, "can't change in a retry", "leave it out, or start a new job")
 			break
 		}
 	}
@@ -128,53 +128,36 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 		hasVariables = hasVariables || len(StageEnv(stage)) > 0
 	}
 
+	for _, name := range slices.Sorted(maps.Keys(r.GetEnv())) {
+		if strings.Contains(name, "=") {
+			c.addRequestError("env", joinFieldPath("env", name), "has = in its name", "a variable's name can't contain =")
+		}
+	}
 	if len(r.GetEnv()) > 0 && !hasVariables {
-		c.addError("env", "can only be used with programs and Python functions", "leave it out")
+		c.addRequestError("env", "env", "can only be used with programs and Python functions", "leave it out")
 	}
 	if len(modules) > 0 {
-		c.addError("modules", "has "+quoteTruncated(slices.Sorted(maps.Keys(modules))[0]), "name a Python stage of the job")
+		c.addRequestError("modules", "modules", "has "+quoteTruncated(slices.Sorted(maps.Keys(modules))[0]), "name a Python stage of the job")
 	}
 	return spec, c.faults
 }
 
-// RetryRequestField returns the field of a retry request that has caused a fault. The argument is the fault's path, with
-// the prefix "spec", from ApplyRetryChanges or from checking the changed job. Any other path is returned unchanged.
-func RetryRequestField(r *pb.RetryJobRequest, field string) string {
-	rest, isInSpec := strings.CutPrefix(field, "spec")
-	path := strings.TrimPrefix(rest, ".")
-	isInStage := strings.HasPrefix(path, "stages[")
-
-	switch {
-	case !isInSpec:
-		return field
-	case slices.Contains(r.GetFields(), path) && !hasOptionAtPath(r.GetChanges(), path):
-		return fmt.Sprintf("fields[%d]", slices.Index(r.GetFields(), path))
-	case strings.HasPrefix(path, "step "), path == "" && len(r.GetSteps()) > 0:
-		return "steps"
-	case path == "env", isInStage && len(r.GetEnv()) > 0 && strings.Contains(path, "_options.env"):
-		return "env"
-	case path == "modules", isInStage && len(r.GetModules()) > 0 && strings.HasSuffix(path, "].python_options.module"):
-		return "modules"
-	}
-
-	// A step's limit comes from the corresponding limit of the job in `changes`.
-	for jobPath, stagePath := range StepLimitPathsByJobPath {
-		if isInStage && len(r.GetSteps()) > 0 && strings.Contains(path, "]."+stagePath) {
-			return "changes." + jobPath
-		}
-	}
-	if r.GetLike() != nil && !hasOptionAtPath(r.GetChanges(), path) {
-		return "like" + rest
-	}
-	return "changes" + rest
+// addRequestError is like addError, for a fault that is caused by the given field of a retry request.
+func (c *specChecker) addRequestError(field, path, problem, hint string) {
+	c.appendFault(Fault{RequestField: field, Path: path, Problem: problem, Meant: hint})
 }
 
-// hasOptionAtPath reports whether a spec sets the option at a path, which may continue into the option's value.
-func hasOptionAtPath(spec *pb.JobSpec, path string) (found bool) {
-	forEachOption("", spec.ProtoReflect(), func(at string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
-		found = found || strings.HasPrefix(path+".", at+".")
-	})
-	return found
+// RetryRequestField converts the path of a field in the changed job, such as "spec.priority", to a path in the retry
+// request, which has no field "spec". Any other path is returned unchanged.
+func RetryRequestField(r *pb.RetryJobRequest, field string) string {
+	switch rest, isInSpec := strings.CutPrefix(field, "spec"); {
+	case !isInSpec:
+		return field
+	case r.GetLike() != nil && r.GetChanges() == nil:
+		return "like" + rest
+	default:
+		return "changes" + rest
+	}
 }
 
 // copyRetryOptionAtPath copies the option at a path from one message to another, provided that a retry may change it.

@@ -31,9 +31,9 @@ func (c *specChecker) resolveRetrySteps(spec *pb.JobSpec, names []string) (named
 
 		switch {
 		case n < 1 || n > len(stages):
-			c.addError("", "has no step "+quoteTruncated(name), fmt.Sprintf("give a stage's name, or a number from 1 to %d", len(stages)))
+			c.addRequestError("steps", "", "has no step "+quoteTruncated(name), fmt.Sprintf("give a stage's name, or a number from 1 to %d", len(stages)))
 		case !RunsUserCode(stages[n-1]):
-			c.addError("step "+name, "is neither a program nor a function", "it uses the job's limits, so change those without naming a step")
+			c.addRequestError("steps", "step "+name, "is neither a program nor a function", "it uses the job's limits, so change those without naming a step")
 		case !slices.Contains(named, stages[n-1]):
 			named = append(named, stages[n-1])
 		}
@@ -59,7 +59,7 @@ func (c *specChecker) applyStepLimitChange(spec *pb.JobSpec, named []*pb.Stage, 
 	}
 
 	if n := FirstStepOverridingLimit(spec, path); n > 0 {
-		c.addError(fmt.Sprintf("step %d", n), "has its own "+strings.TrimPrefix(stagePath, "limits."),
+		c.addRequestError("steps", fmt.Sprintf("step %d", n), "has its own "+strings.TrimPrefix(stagePath, "limits."),
 			fmt.Sprintf("name the steps to change, as in --step %d", n))
 	}
 	return false

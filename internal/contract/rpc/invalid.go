@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -41,7 +42,7 @@ func ValidationError(faults jobspec.Faults) error {
 			lines = append(lines, fmt.Sprintf("and %d more", len(faults)-i))
 			break
 		}
-		v := api.FieldViolation{Field: strings.TrimSuffix("spec."+fault.Path, "."), Description: fault.String()}
+		v := api.FieldViolation{Field: cmp.Or(fault.RequestField, strings.TrimSuffix("spec."+fault.Path, ".")), Description: fault.String()}
 		violations = append(violations, v)
 		lines = append(lines, v.Description)
 	}

@@ -96,8 +96,9 @@ func TestUpload_FormsSourceAndTablesWithoutPaths(t *testing.T) {
 func TestInlineRecords_JSONObjectsHaveColumns(t *testing.T) {
 	cluster := millracetest.Start(millracetest.Config{SQL: true})
 	defer cluster.Close()
-	got, err := cluster.Run(t.Context(), `{source: {records: ['{"a":1}', '{"a":2}']}, stages: [{sql: "SELECT sum(a) AS a FROM input"}], sink: {format: csv}}`)
-	if err != nil || got != "a\n3\n" {
-		t.Errorf("got %q, %v, want the sum 3", got, err)
+	got, err := cluster.Run(t.Context(), `{source: {records: ['', '{"a":1}', ' ', '{"a":2}', '']},
+		stages: [{sql: "SELECT sum(a) AS a, count(*) AS n FROM input"}], sink: {format: csv}}`)
+	if err != nil || got != "a,n\n3,2\n" {
+		t.Errorf("got %q, %v, want the sum 3 of 2 records", got, err)
 	}
 }

@@ -238,9 +238,10 @@ func (s *sniffer) sniffFile(i int) error {
 	return err
 }
 
-// detectInlineFormat returns JSON if every inline record is a JSON object, and otherwise "lines". It never guesses CSV,
-// because that guess would take the first record for a header.
+// detectInlineFormat returns JSON if every inline record is a JSON object, and otherwise "lines". It ignores blank
+// records, as the JSON reader does. It never guesses CSV, because that guess would take the first record for a header.
 func detectInlineFormat(records []string) pb.Format {
+	records = slices.DeleteFunc(slices.Clone(records), func(record string) bool { return strings.Trim(record, " \t\r\n") == "" })
 	isNotObject := func(record string) bool {
 		return !strings.HasPrefix(strings.TrimSpace(record), "{") || !json.Valid([]byte(record))
 	}

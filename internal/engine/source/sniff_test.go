@@ -45,10 +45,10 @@ func TestSniff_DetectsOnlyJSONObjectsInInlineRecords(t *testing.T) {
 	const object = `{"a":1}`
 	records := func(records ...string) *pb.Source { return &pb.Source{Records: records} }
 	for want, sources := range map[pb.Format][]*pb.Source{
-		pb.Format_FORMAT_JSON: {records(object), records(object, `{"b":[2]}`), records(" {} ", object+"\r")},
+		pb.Format_FORMAT_JSON: {records(object), records(object, `{"b":[2]}`), records(" {} ", object+"\r"), records("", object, " \r", "")},
 		pb.Format_FORMAT_LINES: {
 			records("Smith,John", "Doe,Jane"), records("1", "2"), records("[1]", "[2]"), records(`"a"`), records("{a,b}.txt"),
-			records(object, "text"), records(object, ""), records(object, `{"a":`), records(object + object),
+			records(object, "text"), records("", " "), records(object, `{"a":`), records(object + object),
 			{Records: []string{object}, Format: pb.Format_FORMAT_LINES},
 			{Lists: []*pb.ValueList{{Values: []string{object}}}},
 			{Range: &pb.IntegerRange{To: 3}},

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -71,9 +72,9 @@ func checkUpload(field string, files []*pb.Upload, i int) error {
 		}
 	}
 
-	// A duplicate must refer to an earlier upload of the same size, which is not itself a duplicate.
+	// A duplicate must refer to an earlier upload with the same content, which is not itself a duplicate.
 	sameAs := int(f.GetSameAs())
-	hasBadOriginal := sameAs > i || sameAs > 0 && (files[sameAs-1].GetSameAs() > 0 || files[sameAs-1].GetSizeBytes() != f.GetSizeBytes())
+	hasBadOriginal := sameAs > i || sameAs > 0 && (files[sameAs-1].GetSameAs() > 0 || declareDifferentContent(files[sameAs-1], f))
 	switch {
 	case !filepath.IsAbs(f.GetPath()):
 		return invalid("path", "is %.80q: give the file's absolute path, or leave it out for data from memory", f.GetPath())
@@ -86,9 +87,15 @@ func checkUpload(field string, files []*pb.Upload, i int) error {
 	case f.GetSizeBytes() < 0:
 		return invalid("size_bytes", "is %d: it must be at least 0", f.GetSizeBytes())
 	case hasBadOriginal:
-		return invalid("same_as", "is %d: give the position, from 1, of an earlier upload that has the same size and no same_as", sameAs)
+		return invalid("same_as", "is %d: give the position, from 1, of an earlier upload that has the same size and sha256, and no same_as", sameAs)
 	}
 	return nil
+}
+
+// declareDifferentContent reports whether two uploads differ in their size or, if both have one, in their hash.
+func declareDifferentContent(a, b *pb.Upload) bool {
+	haveHashes := len(a.GetSha256()) > 0 && len(b.GetSha256()) > 0
+	return a.GetSizeBytes() != b.GetSizeBytes() || haveHashes && !bytes.Equal(a.GetSha256(), b.GetSha256())
 }
 
 // invalidUploadError returns the error for a field of upload i, whose message begins with that field's path.

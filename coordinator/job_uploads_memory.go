@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -20,14 +19,8 @@ import (
 // because data from memory has no modification time, and code that compares files by path, size and time must not
 // mistake one content for another.
 
-const (
-	// memoryUploadFolder contains the paths of the uploads that had none. It exists on no disk.
-	memoryUploadFolder = "/uploads"
-	// pathHashBytes is how many bytes of an upload's hash appear in its path.
-	pathHashBytes = 8
-	// maxMemoryUploadNameBytes keeps a name short enough to become part of a path.
-	maxMemoryUploadNameBytes = 1 << 10
-)
+// maxMemoryUploadNameBytes keeps a name short enough to become part of a path.
+const maxMemoryUploadNameBytes = 1 << 10
 
 // completeSubmittedUploads gives a path to each upload that has none, and makes the uploads the job's source and tables,
 // unless the spec already names these.
@@ -46,16 +39,21 @@ func completeSubmittedUploads(r *pb.SubmitJobRequest) error {
 
 	spec := r.GetSpec()
 	var inputs []string
-	for _, f := range r.GetUploads() {
-		switch {
+	for i, f := range r.GetUploads() {
+		switch name := f.GetTableName(); {
 		case f.GetProgram():
 		case !f.GetTable():
 			inputs = append(inputs, sourceEntryForUpload(f))
-		case isMemoryUpload(f) && !jobspec.HasTable(spec, f.GetTableName()):
+		case !jobspec.IsMemoryUpload(f): // the spec names the table's files
+		case spec.GetTables()[name] == jobspec.MemoryUploadFolder: // a further part of the same table
+		case jobspec.HasTable(spec, name):
+			return invalidUploadError("uploads", i, "table_name", "is %.80q, but spec.tables or an earlier upload already defines that table "+
+				"(names ignore case): rename or leave out one of them", name)
+		default:
 			if spec.Tables == nil {
 				spec.Tables = map[string]string{}
 			}
-			spec.Tables[f.GetTableName()] = memoryUploadFolder
+			spec.Tables[name] = jobspec.MemoryUploadFolder
 		}
 	}
 	if len(inputs) > 0 && !jobspec.HasInput(spec) {
@@ -65,8 +63,8 @@ func completeSubmittedUploads(r *pb.SubmitJobRequest) error {
 	return nil
 }
 
-// checkUploadFitsSpec refuses upload i of a submission if the job would ignore its data, or could mistake the data for
-// that of another submission.
+// checkUploadFitsSpec refuses upload i of a submission if the spec can't read it, or if the job could mistake its data
+// for that of another submission. It doesn't check that the entries of source.files cover the uploaded files.
 func checkUploadFitsSpec(spec *pb.JobSpec, f *pb.Upload, i int) error {
 	if f.GetProgram() {
 		return nil
@@ -74,7 +72,7 @@ func checkUploadFitsSpec(spec *pb.JobSpec, f *pb.Upload, i int) error {
 
 	isFromMemory := f.GetPath() == ""
 	isInput := !f.GetTable()
-	// The spec of a job that uploads files may name those files, but no other input.
+	// The spec of a job that uploads files may have source.files, but no other kind of input.
 	mayNameUpload := !isFromMemory && len(spec.GetSource().GetFiles()) > 0
 	switch {
 	case len(f.GetSha256()) == 0 && f.GetModifiedUnixNanos() == 0:
@@ -110,7 +108,7 @@ func assignUploadPaths(field string, files []*pb.Upload) error {
 		}
 
 		f.Name = name
-		f.Path = filepath.Join(memoryUploadFolder, fmt.Sprintf("%.*x", pathHashBytes, f.GetSha256()), name)
+		f.Path = jobspec.MemoryUploadPath(f)
 	}
 	return nil
 }
@@ -119,14 +117,11 @@ func missingUploadHashError(field string, i int) error {
 	return invalidUploadError(field, i, "sha256", "is missing: set it to the SHA-256 of the data, so that a repeated key or request_id can't return the result for other data")
 }
 
-// isMemoryUpload reports whether an upload's path is in memoryUploadFolder.
-func isMemoryUpload(f *pb.Upload) bool { return strings.HasPrefix(f.GetPath(), memoryUploadFolder+"/") }
-
 // sourceEntryForUpload returns an entry for Source.files that includes an upload. Data from memory is named by its
 // folder, because an entry is a pattern, in which the characters of the upload's name could have a special meaning.
 func sourceEntryForUpload(f *pb.Upload) string {
-	if isMemoryUpload(f) {
-		return memoryUploadFolder
+	if jobspec.IsMemoryUpload(f) {
+		return jobspec.MemoryUploadFolder
 	}
 	return f.GetPath()
 }

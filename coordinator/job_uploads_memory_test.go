@@ -125,9 +125,19 @@ func TestMemoryUpload_HashDistinguishesSubmissions(t *testing.T) {
 	})
 }
 
+// A name's folder is part of the data: it appears in the column filename, and may define partition columns.
+func TestMemoryUpload_FolderDistinguishesSubmissions(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		must.Get(w.client.SubmitData(w.ctx, newSpec(withoutSource), "k", api.FromBytes("d=1/x.jsonl", []byte("{}"))))
+		_, err := w.client.SubmitData(w.ctx, newSpec(withoutSource), "k", api.FromBytes("d=2/x.jsonl", []byte("{}")))
+		w.wantViolations("another folder", err, "key")
+	})
+}
+
 func TestMemoryUpload_RefusesAmbiguousRequests(t *testing.T) {
 	const cat = `stages {command: "cat"}`
 	hash := `sha256: "` + strings.Repeat("h", sha256.Size) + `"`
+	table := hash + ` table: true table_name: `
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
 		for _, c := range []struct{ spec, upload, want string }{
 			{``, `size_bytes: 1`, "uploads[0].sha256"},
@@ -139,6 +149,10 @@ func TestMemoryUpload_RefusesAmbiguousRequests(t *testing.T) {
 			{`source {files: "/a"}`, hash + ` table: true`, "uploads[0].table_name"},
 			{`source {files: "/a"}`, hash, "spec.source"},
 			{`source {records: "a"}`, hash + ` path: "/o" name: "o"`, "spec.source"},
+			{``, hash + `} uploads {same_as: 1 ` + strings.Replace(hash, "hh", "hx", 1), "uploads[1].same_as"},
+			{`source {files: "/a"} tables {key: "t" value: "/t"}`, table + `"t"`, "uploads[0].table_name"},
+			{`source {files: "/a"} tables {key: "T" value: "/t"}`, table + `"t"`, "uploads[0].table_name"},
+			{`source {files: "/a"}`, table + `"T"} uploads {` + table + `"t"`, "uploads[1].table_name"},
 			{`follow {}`, hash, "spec.follow"},
 			{`incremental: true bookmark: "b"`, hash, "spec.incremental"},
 		} {

@@ -52,9 +52,12 @@ func ComputeIdentity(r *pb.SubmitJobRequest, client *workpb.ClientOptions) *work
 	}
 	for _, u := range r.GetUploads() {
 		version := cmp.Or(string(u.GetSha256()), fmt.Sprint(u.GetModifiedUnixNanos()))
+		name := filepath.Base(u.GetPath())
+		if IsMemoryUpload(u) { // the spec names a file's folder, but not the folder in this name
+			name = u.GetName()
+		}
 		if isStream || !u.GetProgram() { // a retry may replace program files, but not data
-			id.OptionHashes["uploads"] = hashValues(id.OptionHashes["uploads"], filepath.Base(u.GetPath()), u.GetTableName(),
-				u.GetSizeBytes(), version)
+			id.OptionHashes["uploads"] = hashValues(id.OptionHashes["uploads"], name, u.GetTableName(), u.GetSizeBytes(), version)
 		}
 	}
 

@@ -127,6 +127,9 @@ func openCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encode
 func openJSONEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	for _, field := range schema.Fields() {
 		o.WarnIfTypeLost(field.Name, field)
+		if AnyNestedField(field, func(f arrow.Field) bool { return FieldSQLType(f) == "BLOB" }) {
+			o.warnColumnChanged(field.Name, warningBlobNotBase64)
+		}
 	}
 	rows := &textRowEncoder{w: w, style: styleJSON, appendRow: newJSONRowAppender(schema)}
 	return warningEncoder{rows, o, hasNonFinite, warningNaNBecomesNull}, nil

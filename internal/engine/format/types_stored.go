@@ -31,6 +31,7 @@ const (
 	warningTextForOtherReaders = "is text for other readers, because the format lacks its type"
 	warningIntervalAsBytes     = "is an INTERVAL, which pyarrow and Polars read as bytes"
 	warningNaNBecomesNull      = "has NaN or infinity, which is null in JSON"
+	warningBlobNotBase64       = `is a BLOB, which is text with escapes such as \xFF in JSON, and not base64`
 	warningEmptyTextAsNull     = "has empty texts, which most readers of CSV take for NULL"
 	warningTabsOrNewlines      = "has tabs or line breaks, which lines can't keep: use csv"
 )

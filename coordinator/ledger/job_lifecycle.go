@@ -57,6 +57,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	}
 	job.lastRunnableAt = l.now
 	l.scheduleRunnableCheck(job)
+	l.scheduleLocalBuildCheck(job)
 	l.requeueJob(job)
 	return job
 }

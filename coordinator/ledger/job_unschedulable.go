@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -39,6 +40,35 @@ func (l *Ledger) failJobIfLongUnschedulable(job *job) {
 	reason := fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.UnschedulableTimeout, placement.FormatReasons(reasons))
 	l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassIneligible, Reason: reason})
+}
+
+// scheduleLocalBuildCheck makes a local run check at once that its binary can continue a job. Unlike a cluster, a local
+// run never gets a worker of another build.
+func (l *Ledger) scheduleLocalBuildCheck(job *job) {
+	if l.cfg.InProcessWorker {
+		l.setJobTimer(job, l.now, l.failJobIfGoFunctionChanged)
+	}
+}
+
+// failJobIfGoFunctionChanged fails a job if an unfinished stage needs a build of a Go function that no worker has.
+func (l *Ledger) failJobIfGoFunctionChanged(job *job) {
+	isPlanning := job.findStage(func(s *stage) bool { return s.plan == nil }) != nil
+	if isPlanning || l.fleet.AttachedCount() == 0 {
+		return
+	}
+
+	for i, stage := range job.Stages {
+		for _, required := range job.StagePlan(i).GetRequires() {
+			name, isFunction := protocol.ParseFunctionRequirement(required)
+			hasBuild := func(worker *workers.Worker) bool { return hasProcessor(worker, required) }
+			if isFunction && !stage.IsComplete() && !l.fleet.AnyWorker(hasBuild) {
+				reason := fmt.Sprintf("this program has no Go function %s with the key, value and result types that the job was "+
+					"planned with: retry with the build that started the job, or start a new job", name)
+				l.endJob(job, state.PhaseFailed, &facts.JobFailure{Class: model.ClassIneligible, Reason: reason})
+				return
+			}
+		}
+	}
 }
 
 // UnschedulableReasons returns the reasons why no known worker could run a job's next batch, even with a free slot. It

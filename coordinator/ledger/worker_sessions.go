@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -81,6 +82,11 @@ func (l *Ledger) handleWorkerAttached(e WorkerAttached) {
 	l.stopAwaitingWorker(worker.ID)
 	l.scheduleWorkerCheck(worker)
 	l.needsOfferToAllWorkers = true
+	if l.cfg.InProcessWorker {
+		for _, id := range slices.Sorted(maps.Keys(l.liveJobs)) {
+			l.scheduleLocalBuildCheck(l.liveJobs[id])
+		}
+	}
 }
 
 // endCauseForMissingLeases returns why a reattaching worker no longer has some of its leases. The first argument is the

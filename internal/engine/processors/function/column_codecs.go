@@ -16,6 +16,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/format/textreader"
 )
 
 // This file converts between Go values and Arrow columns. Reflection is used once per type, to choose a columnCodec.
@@ -123,9 +124,59 @@ func codecForType(t reflect.Type) columnCodec {
 		}
 	}
 
+	return newJSONCodec(t)
+}
+
+// newJSONCodec returns the codec for a type that is stored as JSON. It also reads lists and structs.
+func newJSONCodec(t reflect.Type) columnCodec {
 	codec := newMarshalCodec(t, arrow.BinaryTypes.String, json.Marshal, func(v any, text []byte) error { return json.Unmarshal(text, v) })
 	codec.jsonShape = describeJSONShape(t, map[reflect.Type]int{})
+	codec.isNullable = t.Kind() == reflect.Slice || t.Kind() == reflect.Map || t.Kind() == reflect.Interface
+
+	newTextDecoder := codec.newDecoder
+	codec.newDecoder = func(from arrow.Array) cellDecoder {
+		if _, isNested := from.DataType().(arrow.NestedType); !isNested {
+			return newTextDecoder(from)
+		}
+		return func(row int, p unsafe.Pointer) error {
+			text, err := json.Marshal(cellForJSON(from, arrow.Field{}, row))
+			if err != nil {
+				return err
+			}
+			return json.Unmarshal(text, reflect.NewAt(t, p).Interface())
+		}
+	}
 	return codec
+}
+
+// cellForJSON returns a row of a column as a value for json.Marshal, without the NULL fields of structs. A query reads
+// the objects {"p":1} and {"q":1} as structs that have both fields, and a Go map would otherwise gain a key.
+func cellForJSON(from arrow.Array, field arrow.Field, row int) any {
+	if from.IsNull(row) {
+		return nil
+	}
+
+	switch c := from.(type) {
+	case *array.Struct:
+		object := map[string]any{}
+		for i, member := range c.DataType().(*arrow.StructType).Fields() {
+			if v := cellForJSON(c.Field(i), member, row); v != nil {
+				object[member.Name] = v
+			}
+		}
+		return object
+	case array.ListLike:
+		list := []any{}
+		for i, end := c.ValueOffsets(row); i < end; i++ {
+			list = append(list, cellForJSON(c.ListValues(), c.DataType().(arrow.ListLikeType).ElemField(), int(i)))
+		}
+		return list
+	case array.StringLike:
+		if textreader.FieldTypeTag(field) == "JSON" {
+			return json.RawMessage(c.Value(row))
+		}
+	}
+	return from.GetOneForMarshal(row)
 }
 
 // newNumberCodec returns the codec for the Go type T, whose column holds values of type Stored.

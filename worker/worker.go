@@ -42,8 +42,11 @@
 //   - A column without a field is ignored. A field without a column is an error, unless the field
 //     is a pointer or its tag has omitempty.
 //   - If a value can't be converted to its field's type, the record is bad (see [BadRecord]). NULL can be
-//     stored only in a pointer, a string or a []byte.
-//   - Other slices, maps and nested structs are decoded from a column that contains JSON.
+//     stored only in a pointer, a string, a slice, a map or an interface.
+//   - Other slices, maps and nested structs are decoded from a list, a STRUCT or a column that contains JSON.
+//     The NULL fields of a STRUCT count as absent, so they add no keys to a map.
+//   - An interface, such as any, can't receive a VARCHAR column from an earlier stage, because 123 could be
+//     a string or a number. Convert the column to the type JSON.
 //
 // # Outputs
 //
@@ -52,7 +55,9 @@
 // the SQL type JSON, unless they can also be encoded as text, and a time.Time becomes a TIMESTAMPTZ in microseconds.
 //
 // A row of a JSON result can therefore be decoded into O with encoding/json. The exceptions are among O's own
-// fields: a []byte is written as a BLOB rather than in base64, and the tag option "string" is ignored.
+// fields: a []byte is written as a BLOB rather than in base64, so encoding/json rejects it or decodes other bytes.
+// A type with both MarshalText and MarshalJSON, such as big.Int, is written as a string with its text, which its
+// UnmarshalJSON may reject. The tag option "string" is ignored.
 //
 // # Cancellation
 //

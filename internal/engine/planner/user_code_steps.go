@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
@@ -428,6 +429,10 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		b.collectIfFormatUndeclared()
 		b.convertProgramOutput(pb.Format_FORMAT_JSON)
 	}
+	keepsText := b.keepsJSONAsText(s.GetFunction())
+	if err := b.checkInterfaceColumns(s.GetFunction(), info); err != nil && !keepsText {
+		return err
+	}
 	needsRecords := info.InputColumns != nil && b.lastOutput.format != pb.Format_FORMAT_JSON
 	needsReader := b.lastOutput.isUnreadSource && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0)
 	if needsRecords || needsReader {
@@ -440,6 +445,9 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	if len(info.ResultColumns) > 0 {
 		result = arrowOutput(info.ResultColumns)
 	}
+	if keepsText && len(info.ResultColumns) > 0 {
+		result = arrowOutput(function.ColumnsWithJSONAsText(info.ResultColumns))
+	}
 	if err := b.prepareStageForCalls(callOptions{needsWholeBatch: info.TakesWholeBatch}); err != nil {
 		return err
 	}
@@ -448,8 +456,15 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 	}
 
 	requires := protocol.FunctionRequirement(s.GetFunction(), info.Signature)
+	addResultStep := func(phase workpb.FunctionPhase) *workpb.StagePlan {
+		stage := b.addStep(b.goFunctionStep(s, phase), requires, result)
+		if keepsText {
+			requireProcessor(stage, protocol.FunctionPrefix+s.GetFunction()) // see protocol.WritesJSONAsText
+		}
+		return stage
+	}
 	if !info.IsKeyed {
-		b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
+		addResultStep(workpb.FunctionPhase_FUNCTION_PHASE_MAP)
 		if info.TakesWholeBatch { // only a function that takes whole batches can ask for a side table
 			return b.addSideTables(ctx, true)
 		}
@@ -462,7 +477,7 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		appendStageReason(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
 		ranges := &workpb.StageRead{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}
 		b.beginStage(b.newPartitionedStage(ranges), b.lastOutput)
-		gather := b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result)
+		gather := addResultStep(workpb.FunctionPhase_FUNCTION_PHASE_GATHER)
 		appendStageReason(gather, "each batch combines the values of a range of keys")
 		b.hidesBatchBoundaries = true
 		return nil
@@ -476,7 +491,32 @@ func (b *stageBuilder) addGoFunction(ctx context.Context, s *pb.Stage) error {
 		mapping.Combine = b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
 		b.collectIntoOneBatch(protocol.SingleBatchReasonPrefix + "the sorted outputs are merged")
 	}
-	b.addStep(b.goFunctionStep(s, workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
+	addResultStep(workpb.FunctionPhase_FUNCTION_PHASE_REDUCE)
+	return nil
+}
+
+// keepsJSONAsText reports whether a Go function must write its nested values as text, because the job continues an
+// output that an earlier version has begun. Otherwise that output would contain both "[1]" and [1].
+func (p *planner) keepsJSONAsText(name string) bool {
+	if p.bookmark != nil {
+		return p.bookmark.Definition[nestedValuesDefinitionKey] == ""
+	}
+	return slices.ContainsFunc(p.job.GetPlan().GetStages(), func(s *workpb.StagePlan) bool { return protocol.WritesJSONAsText(s, name) })
+}
+
+// checkInterfaceColumns refuses to pass an earlier stage's VARCHAR column to a field that is an interface. The field is
+// decoded from JSON, so the text 123 would silently become a number.
+func (b *stageBuilder) checkInterfaceColumns(name string, info function.Info) error {
+	if b.lastOutput.isUnreadSource || b.lastOutput.format != pb.Format_FORMAT_ARROW {
+		return nil
+	}
+	for _, c := range b.lastOutput.columns {
+		isInterface := slices.ContainsFunc(info.InterfaceColumns, func(field string) bool { return sqlname.Equal(field, c.GetName()) })
+		if isInterface && c.GetType() == "VARCHAR" {
+			return processor.Fatal("function %s: the column %s is VARCHAR, so its field, an interface, could receive either the text or the JSON in it: "+
+				"select to_json(%[2]s) for the text or %[2]s::JSON for the JSON, or make the field a string", name, jobspec.QuoteIdentifierIfNeeded(c.GetName()))
+		}
+	}
 	return nil
 }
 

@@ -74,6 +74,20 @@ func structColumns(t reflect.Type) ([]fieldColumn, error) {
 	return columns, nil
 }
 
+// interfaceColumnNames returns the columns of a record type's fields that are interfaces.
+func interfaceColumnNames[R any]() (names []string) {
+	t := reflect.TypeFor[R]()
+	if t.Kind() != reflect.Struct {
+		return nil
+	}
+	for _, f := range reflect.VisibleFields(t) {
+		if name, _, ok := fieldColumnName(f); ok && f.Type.Kind() == reflect.Interface {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 // fieldColumnName returns the column name for a struct field, from its json tag, its csv tag or its own name. A field
 // with omitempty or omitzero is optional. ok is false if the field has no column.
 func fieldColumnName(f reflect.StructField) (name string, optional, ok bool) {

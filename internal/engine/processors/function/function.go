@@ -27,6 +27,8 @@ type Info struct {
 	ResultColumns []*workpb.Column
 	// InputColumns lists the fields of the record struct, as columns. It is nil if records are text.
 	InputColumns []*workpb.Column
+	// InterfaceColumns names those of the InputColumns whose field is an interface, such as any.
+	InterfaceColumns []string
 	// Signature is equal for two builds of the function that can work on the same job. See computeSignature.
 	Signature string
 }
@@ -62,8 +64,11 @@ func Map[R, O any](name string, f func(ctx context.Context, record R, emit func(
 	readRecords, record, inputErr := newRecordReader[R]()
 	emitter, columns, outputErr := newEmitterFactory[O]()
 	return Function{
-		name:            name,
-		info:            Info{ResultColumns: toProtoColumns(columns), InputColumns: record, Signature: computeSignature("map", columns)},
+		name: name,
+		info: Info{
+			ResultColumns: toProtoColumns(columns), InputColumns: record, InterfaceColumns: interfaceColumnNames[R](),
+			Signature: computeSignature("map", columns),
+		},
 		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
 			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, attempt *attemptState) error {
@@ -86,7 +91,7 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 		name: name,
 		info: Info{
 			TakesWholeBatch: true, ResultColumns: toProtoColumns(columns), InputColumns: record,
-			Signature: computeSignature("batch", columns),
+			InterfaceColumns: interfaceColumnNames[R](), Signature: computeSignature("batch", columns),
 		},
 		invalidTypesErr: errors.Join(inputErr, outputErr),
 		phases: map[workpb.FunctionPhase]phaseFunc{
@@ -117,7 +122,7 @@ func Keyed[R any, K Key, V any](
 	return Function{
 		name: name,
 		info: Info{
-			IsKeyed: true, ResultColumns: toProtoColumns(columns), InputColumns: record,
+			IsKeyed: true, ResultColumns: toProtoColumns(columns), InputColumns: record, InterfaceColumns: interfaceColumnNames[R](),
 			Signature: computeSignature("keyed", intermediate, columns),
 		},
 		invalidTypesErr: errors.Join(inputErr, outputErr),

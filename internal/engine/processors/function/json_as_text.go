@@ -7,14 +7,26 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// WithJSONAsText makes a function's step write nested values as plain text instead of as the type JSON. Plans before
-// version 9 declare these columns as text, and older workers may still be running other batches of such a job.
+// WithJSONAsText makes a function's step write nested values as plain text instead of as the type JSON. It is used
+// for the stages that protocol.WritesJSONAsText describes.
 func WithJSONAsText(step processor.Step) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		return step.Run(ctx, a, in, untaggedOutput{out})
 	})
+}
+
+// ColumnsWithJSONAsText returns a function's result columns as WithJSONAsText writes them.
+func ColumnsWithJSONAsText(columns []*workpb.Column) (changed []*workpb.Column) {
+	for _, c := range columns {
+		if c.GetType() == "JSON" {
+			c = &workpb.Column{Name: c.GetName(), Type: "VARCHAR"}
+		}
+		changed = append(changed, c)
+	}
+	return changed
 }
 
 type untaggedOutput struct{ processor.Output }

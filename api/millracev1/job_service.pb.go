@@ -1011,7 +1011,8 @@ type SubmitJobRequest struct {
 	// Files, or data from memory, that the client sends to the workers through the coordinator; at most
 	// 100,000. The job waits until the client has sent them all with UploadFile and called StartJob. It
 	// fails if no data arrives for 10 minutes. If any uploads are inputs, they form the source, in this
-	// order. The spec then needs no source, and may name no input other than the uploaded files and URLs.
+	// order. The spec then needs no source. If the uploads have paths, `source.files` may name them, and
+	// URLs beside them, but the job reads no file on a worker's disk as input.
 	Uploads []*Upload `protobuf:"bytes,6,rep,name=uploads,proto3" json:"uploads,omitempty"`
 	// The ID of a stream that this stream replaces. The new job rereads the old job's input without
 	// writing results, and continues from the old job's position. The old job is cancelled. An ended

@@ -67,7 +67,7 @@ def test_a_cluster_delivers_the_results_before_an_error(cluster: Any) -> None:
     got = []
     with pytest.raises(mill.JobError, match="ZeroDivisionError"):
         for y in mill.connect(cluster.server).map(invert, range(10), retries=0, batch_size=1):
-            got.append(y)  # noqa: PERF402
+            got.append(y)
     assert got == [1 / (9 - x) for x in range(9)]
 
 

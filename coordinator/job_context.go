@@ -103,6 +103,7 @@ func (j *jobEntry) buildStageContext(stage int, job, replaced *state.Job) (c *wo
 	}
 	if isPlanning {
 		c.Plan = planInheritedFromEarlierRun(job, replaced)
+		c.NoAsyncFunctions = job.Settings.NoAsyncFunctions
 		c.Widenings = job.FailureRequiringWiderTypes.GetWidenings()
 		c.Groups = slices.DeleteFunc(slices.Clone(job.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.

@@ -30,6 +30,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 	settings.Groups = groups
 	settings.DefaultTitle = SummarizeSpec(r.GetSpec())
 	settings.Identity = jobspec.ComputeIdentity(r, client)
+	settings.NoAsyncFunctions = client.GetNoAsyncFunctions()
 	settings.CanReread = client.GetCanReread()
 	settings.ReplacesFile = client.GetReplacesFile()
 	if r.GetFinishBy() != nil {
@@ -103,6 +104,7 @@ func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Uplo
 	s.StepLimits = revised.StepLimits
 	s.DefaultTitle = SummarizeSpec(spec)
 	s.SpecOverflow = nil
+	s.NoAsyncFunctions = false
 
 	e := ledger.JobSubmitted{Settings: s, Spec: model.MustMarshal(spec), Uploads: encodeUploads(files)}
 	overflow = ExtractLargeSpecFields(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})

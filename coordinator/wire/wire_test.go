@@ -92,6 +92,14 @@ func validPlan() *workpb.Plan {
 	}
 }
 
+func TestJobRevision_ResetsNoAsyncFunctionsFlag(t *testing.T) {
+	spec := &pb.JobSpec{Source: &pb.Source{}}
+	submitted := BuildSubmittedEvent(&pb.SubmitJobRequest{Spec: spec}, &workpb.ClientOptions{NoAsyncFunctions: true}, "ann").Settings
+	if revised, _ := BuildJobRevision(submitted, spec, nil); !submitted.NoAsyncFunctions || revised.Settings.NoAsyncFunctions {
+		t.Errorf("got %v and then %v, want true and then false", submitted.NoAsyncFunctions, revised.Settings.NoAsyncFunctions)
+	}
+}
+
 func TestSessionRequest_YieldsEventsInFixedOrder(t *testing.T) {
 	events := EventsFromSessionRequest("w", 3, &workpb.SessionRequest{
 		Credit:     &workpb.Credit{Leases: 2, MaxPrefetchDuration: durationpb.New(time.Second)},

@@ -94,6 +94,9 @@ func (a *Agent) detectAsyncFunction(ctx context.Context, job *workpb.JobContext,
 	if err != nil {
 		return false, err
 	}
+	if job.GetNoAsyncFunctions() {
+		return false, nil
+	}
 
 	// In `run`, the client has already inspected the module, so try to use its result.
 	if a.config.IsSingleUser {

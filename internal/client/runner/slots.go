@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // By default a local run has one slot per core, and each call of a program or a synchronous function occupies a slot.
@@ -109,6 +110,14 @@ func declaredFunctionKind(s *pb.Stage) pyimports.FunctionKind {
 		return pyimports.ParseModule(s.GetPythonOptions().GetModule()).Globals[name]
 	}
 	return pyimports.SyncFunction
+}
+
+// markNoAsyncFunctions is a submit option that spares the planner from starting Python, if the source text of the job's
+// modules shows that no function is async.
+func markNoAsyncFunctions(r *pb.SubmitJobRequest) {
+	mayBeAsync := func(s *pb.Stage) bool { return declaredFunctionKind(s) != pyimports.SyncFunction }
+	allSync := !slices.ContainsFunc(jobspec.FlattenedStages(r.GetSpec()), mayBeAsync)
+	jobspec.WithClientOptions(&workpb.ClientOptions{NoAsyncFunctions: allSync})(r)
 }
 
 // stagesWithPerHostLimits returns a copy of a job's stages for one host. Each stage's concurrency is divided by the

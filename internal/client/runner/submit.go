@@ -149,7 +149,7 @@ func (r *jobRun) submitToCluster(ctx context.Context, s Submission, uploads []*p
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
 	}
 
-	if err := r.submitSpec(ctx, s.IdempotencyKey, append(s.SubmitOptions, api.With(uploads))...); err != nil {
+	if err := r.submitSpec(ctx, s.IdempotencyKey, append(s.SubmitOptions, api.With(uploads), markNoAsyncFunctions)...); err != nil {
 		r.warnIfStartUnconfirmed(ctx)
 		return err
 	}

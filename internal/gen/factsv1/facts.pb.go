@@ -983,7 +983,7 @@ type JobSettings struct {
 	StepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=step_limits,json=stepLimits" json:"step_limits,omitempty"`
 	// As in JobContext. It is set together with planned_limits.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,211,rep,name=planned_step_limits,json=plannedStepLimits" json:"planned_step_limits,omitempty"`
-	// Unused. Earlier logs contain it, and a fact with an unknown field can't be read.
+	// As in ClientOptions. A retry that changes the job clears it, because the code may have changed.
 	NoAsyncFunctions bool `protobuf:"varint,940,opt,name=no_async_functions,json=noAsyncFunctions" json:"no_async_functions,omitempty"`
 	// The ID of the keyed submission or the retry that last started the job; empty for none.
 	RequestId string `protobuf:"bytes,37,opt,name=request_id,json=requestId" json:"request_id,omitempty"`

@@ -38,9 +38,12 @@ type ClientOptions struct {
 	RealPaths map[string]string `protobuf:"bytes,3,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The client will replace an existing file with the result. Without limits.max_bad, a failed invocation of a
 	// program then fails the job.
-	ReplacesFile  bool `protobuf:"varint,4,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReplacesFile bool `protobuf:"varint,4,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
+	// The client has determined that none of the job's Python functions is async, so the planner doesn't start an
+	// interpreter to find out. If a function is async after all, its calls don't overlap, and the job gets a note.
+	NoAsyncFunctions bool `protobuf:"varint,5,opt,name=no_async_functions,json=noAsyncFunctions,proto3" json:"no_async_functions,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ClientOptions) Reset() {
@@ -101,21 +104,29 @@ func (x *ClientOptions) GetReplacesFile() bool {
 	return false
 }
 
+func (x *ClientOptions) GetNoAsyncFunctions() bool {
+	if x != nil {
+		return x.NoAsyncFunctions
+	}
+	return false
+}
+
 var File_millrace_work_v1_client_options_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_client_options_proto_rawDesc = "" +
 	"\n" +
-	"%millrace/work/v1/client_options.proto\x12\x10millrace.work.v1\"\x97\x02\n" +
+	"%millrace/work/v1/client_options.proto\x12\x10millrace.work.v1\"\xbf\x02\n" +
 	"\rClientOptions\x12\x1d\n" +
 	"\n" +
 	"can_reread\x18\x01 \x01(\bR\tcanReread\x12/\n" +
 	"\x14uses_local_time_zone\x18\x02 \x01(\bR\x11usesLocalTimeZone\x12M\n" +
 	"\n" +
 	"real_paths\x18\x03 \x03(\v2..millrace.work.v1.ClientOptions.RealPathsEntryR\trealPaths\x12#\n" +
-	"\rreplaces_file\x18\x04 \x01(\bR\freplacesFile\x1a<\n" +
+	"\rreplaces_file\x18\x04 \x01(\bR\freplacesFile\x12,\n" +
+	"\x12no_async_functions\x18\x05 \x01(\bR\x10noAsyncFunctions\x1a<\n" +
 	"\x0eRealPathsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x05\x10\x06B9Z7github.com/millrace/millrace/internal/gen/workv1;workv1b\x06proto3"
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B9Z7github.com/millrace/millrace/internal/gen/workv1;workv1b\x06proto3"
 
 var (
 	file_millrace_work_v1_client_options_proto_rawDescOnce sync.Once

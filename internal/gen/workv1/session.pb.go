@@ -2374,8 +2374,10 @@ type JobContext struct {
 	// For planning after a retry has changed the job: the limits of the job, and then of each of its stages, that
 	// shaped the finished batches.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=planned_step_limits,json=plannedStepLimits,proto3" json:"planned_step_limits,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// In a planning lease: as in ClientOptions.
+	NoAsyncFunctions bool `protobuf:"varint,340,opt,name=no_async_functions,json=noAsyncFunctions,proto3" json:"no_async_functions,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *JobContext) Reset() {
@@ -2574,6 +2576,13 @@ func (x *JobContext) GetPlannedStepLimits() []*millracev1.StepLimits {
 		return x.PlannedStepLimits
 	}
 	return nil
+}
+
+func (x *JobContext) GetNoAsyncFunctions() bool {
+	if x != nil {
+		return x.NoAsyncFunctions
+	}
+	return false
 }
 
 // Commit is a commit that a job has completed.
@@ -3561,7 +3570,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"storeProbe\x12(\n" +
 	"\x10is_store_private\x18\n" +
 	" \x01(\bR\x0eisStorePrivate\x12\x19\n" +
-	"\blog_name\x18\v \x01(\fR\alogName\"\xa3\b\n" +
+	"\blog_name\x18\v \x01(\fR\alogName\"\xca\b\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -3589,7 +3598,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\ris_incomplete\x18\xbc\x05 \x01(\bR\fisIncomplete\x12J\n" +
 	"\x0fomitted_records\x18\xab\x01 \x01(\v2 .millrace.work.v1.OmittedRecordsR\x0eomittedRecords\x120\n" +
 	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\x12H\n" +
-	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimitsJ\x06\b\xd4\x02\x10\xd5\x02\"a\n" +
+	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12-\n" +
+	"\x12no_async_functions\x18\xd4\x02 \x01(\bR\x10noAsyncFunctions\"a\n" +
 	"\x06Commit\x12!\n" +
 	"\fretry_number\x18\x01 \x01(\rR\vretryNumber\x12\x1d\n" +
 	"\n" +

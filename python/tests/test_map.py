@@ -61,12 +61,12 @@ def test_values_are_pickled_before_they_change() -> None:
 
 def test_a_cluster_delivers_the_results_before_an_error(cluster: Any) -> None:
     def invert(x: int) -> float:
-        time.sleep(0.1)
+        time.sleep(0.5)
         return 1 / (9 - x)
 
     got = []
     with pytest.raises(mill.JobError, match="ZeroDivisionError"):
-        for y in mill.connect(cluster.server).map(invert, range(10), retries=0, batch_size=1):
+        for y in mill.connect(cluster.server).map(invert, range(10), retries=0):
             got.append(y)
     assert got == [1 / (9 - x) for x in range(9)]
 

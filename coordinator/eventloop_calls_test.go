@@ -5,7 +5,6 @@ import (
 	"io"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -44,7 +43,7 @@ func TestLeadershipProof_IsNotRepeatedForOpenCalls(t *testing.T) {
 		f.reportPlan(newPlan(batches))
 		leases := f.nextGrants(batches)
 		read := w.readResultAsync(id)
-		go w.waitForState(id, pb.JobState_JOB_STATE_DONE)
+		must.Get(pb.NewJobServiceClient(w.conn).WatchJob(w.ctx, &pb.WatchJobRequest{Id: id}))
 
 		before := w.countLogEntries()
 		for _, lease := range leases[:batches-1] {
@@ -57,7 +56,6 @@ func TestLeadershipProof_IsNotRepeatedForOpenCalls(t *testing.T) {
 
 		f.completeLease(leases[batches-1], "x")
 		must.OK(t, (<-read).err)
-		synctest.Wait()
 	})
 }
 

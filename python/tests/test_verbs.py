@@ -120,10 +120,10 @@ def test_schema_totals_and_show_describe_the_dataset(capsys):
 
 
 def test_take_stops_a_chain_of_verbs(tmp_path):
-    data = mill.range(5000, slots=2).map(logged(tmp_path / "calls")).filter("id % 2 = 1")
+    data = mill.range(1_000_000, slots=2).map(logged(tmp_path / "calls")).filter("id % 2 = 1")
     data = data.with_column("x", "1").filter(len).drop_columns("x")
     assert (ids(data.take(3)), data.columns()) == ([1, 3, 5], ["id"])
-    assert (tmp_path / "calls").stat().st_size < 2500
+    assert (tmp_path / "calls").stat().st_size < 500_000
 
 
 def test_seeded_result_is_reproducible_regardless_of_plan():

@@ -48,10 +48,12 @@ var (
 	// textColumnsInOtherTools lists the columns that Millrace reads back from Parquet and Arrow in their original type.
 	// Other tools read them as text.
 	textColumnsInOtherTools = []string{"uhugeint", "bignum", "time_tz", "bit", "nested_text", "nested_geometry"}
+	// columnsChangedInJSON can't be restored from JSON. A BLOB can, but gets a note because other readers expect base64.
+	columnsChangedInJSON = append([]string{"nonfinite", "double_array"}, columnsReadAsText...)
 	// warnedColumnsByFormat lists, for each format, exactly the columns that must get a note.
 	warnedColumnsByFormat = map[string][]string{
 		"csv":      {"texts", "blobs"},
-		"json":     append([]string{"nonfinite", "double_array"}, columnsReadAsText...),
+		"json":     append([]string{"blob", "blobs"}, columnsChangedInJSON...),
 		"postgres": append([]string{"double_array", "timestamp_ns"}, columnsReadAsText...),
 		"arrow":    slices.Concat(columnsReadAsText, textColumnsInOtherTools),
 		"parquet":  slices.Concat(columnsReadAsText, textColumnsInOtherTools, []string{"small_enum", "medium_enum", "large_enum", "nested_enum", "interval", "nested_native", "time_ns"}),
@@ -230,7 +232,7 @@ func TestRoundTrip_ThroughCSV(t *testing.T) {
 func TestRoundTrip_ThroughJSON(t *testing.T) {
 	r := newRoundTripFixture(t)
 	r.wantColumnWarnings("json", r.runQuery(r.allTypesQuery, "n.csv", "-o", "a.json"))
-	columns := r.columnsExcept(warnedColumnsByFormat["json"]...)
+	columns := r.columnsExcept(columnsChangedInJSON...)
 	// Millrace's JSON reader refuses dates before the year 1 or after 9999. So declare date and time columns as
 	// text, and let the query cast them.
 	declared := slices.Clone(columns)

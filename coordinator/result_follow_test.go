@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -127,10 +128,12 @@ func TestReadResult_WaitingCallsAreNoReaders(t *testing.T) {
 		id, leases := w.startKeptJob(f, 2)
 
 		var reads []<-chan readOutcome
-		for range 600 {
+		for i := range longtest.Size(200, 600) {
 			reads = append(reads, w.readResultAsync(id), w.readResultAsync(id, api.Following()))
 			must.Get(pb.NewJobServiceClient(w.conn).ReadLogs(w.ctx, &pb.ReadLogsRequest{Id: id, Follow: true}))
-			synctest.Wait()
+			if i%100 == 99 {
+				synctest.Wait() // only so many calls may wait for admission at one time
+			}
 		}
 		f.completeLease(leases[0], "a\n")
 		synctest.Wait() // the followers have had their first output, and wait again

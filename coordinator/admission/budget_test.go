@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // Greedy callers never exceed the budget, and they leave a share for a new caller.
@@ -98,12 +99,12 @@ func TestBudget_LimitsWaitersPerCaller(t *testing.T) {
 	}
 }
 
-// Many more calls than Acquire would queue get their turn, although the last one waits for much longer than stallTimeout.
+// All calls get their turn, even more than Acquire would queue, and although the last one waits for much longer than stallTimeout.
 func TestBudget_AcquireUnlessStalledLastsWhileQueueAdvances(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(1, "full")
 		var calls sync.WaitGroup
-		for range maxWaitersPerCaller + 10 {
+		for range longtest.Size(100, maxWaitersPerCaller+10) {
 			calls.Go(func() {
 				if err := b.AcquireUnlessStalled(t.Context(), "ann", 1); err != nil {
 					t.Error(err)

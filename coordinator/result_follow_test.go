@@ -131,7 +131,7 @@ func TestReadResult_WaitingCallsAreNoReaders(t *testing.T) {
 		for i := range longtest.Size(200, 600) {
 			reads = append(reads, w.readResultAsync(id), w.readResultAsync(id, api.Following()))
 			must.Get(pb.NewJobServiceClient(w.conn).ReadLogs(w.ctx, &pb.ReadLogsRequest{Id: id, Follow: true}))
-			if i%100 == 99 {
+			if i%20 == 19 {
 				synctest.Wait() // only so many calls may wait for admission at one time
 			}
 		}

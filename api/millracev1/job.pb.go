@@ -1082,7 +1082,8 @@ type Source struct {
 	// that rotated logs come before the log that replaced them. To read a PostgreSQL table, specify
 	// postgres://user@host/database?table=name as the only entry.
 	Files []string `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
-	// Read the client's standard input. The client submits it as a file or as `records`.
+	// Read what clients send. With `follow`, the records arrive through JobService.Append. Without it, only
+	// the command line accepts this field, and submits its standard input as a file or as `records`.
 	Stdin bool `protobuf:"varint,2,opt,name=stdin,proto3" json:"stdin,omitempty"`
 	// Lines of input that are included in the job itself, up to 1 MiB in total. By default, they are read
 	// as JSON if all of them are JSON objects, and otherwise as lines.

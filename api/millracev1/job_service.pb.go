@@ -1562,6 +1562,148 @@ func (x *StartJobResponse) GetJob() *Job {
 	return nil
 }
 
+// AppendRequest has records for a stream.
+type AppendRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job's ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The producer's name, of 1 to 200 bytes, which must stay the same when the producer restarts. A job
+	// can have up to 1,000 producers. Each producer's records are processed in the order of its appends.
+	Producer string `protobuf:"bytes,2,opt,name=producer,proto3" json:"producer,omitempty"`
+	// The producer's position before this append.
+	FromPosition int64 `protobuf:"varint,3,opt,name=from_position,json=fromPosition,proto3" json:"from_position,omitempty"`
+	// The producer's position after this append. It must be greater than `from_position` if there is data,
+	// and must not be less otherwise. Positions can count anything that the producer can find again after
+	// a restart, such as the IDs of a table's rows.
+	ToPosition int64 `protobuf:"varint,4,opt,name=to_position,json=toPosition,proto3" json:"to_position,omitempty"`
+	// The records, as whole lines in the job's input format. The data must end in a newline, and can have
+	// up to 1,000,000 bytes.
+	Data []byte `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"`
+	// Set this to end the input, for all producers, after `data`. The job then closes its windows, and is
+	// done.
+	Last          bool `protobuf:"varint,6,opt,name=last,proto3" json:"last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendRequest) Reset() {
+	*x = AppendRequest{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendRequest) ProtoMessage() {}
+
+func (x *AppendRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendRequest.ProtoReflect.Descriptor instead.
+func (*AppendRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *AppendRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *AppendRequest) GetProducer() string {
+	if x != nil {
+		return x.Producer
+	}
+	return ""
+}
+
+func (x *AppendRequest) GetFromPosition() int64 {
+	if x != nil {
+		return x.FromPosition
+	}
+	return 0
+}
+
+func (x *AppendRequest) GetToPosition() int64 {
+	if x != nil {
+		return x.ToPosition
+	}
+	return 0
+}
+
+func (x *AppendRequest) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *AppendRequest) GetLast() bool {
+	if x != nil {
+		return x.Last
+	}
+	return false
+}
+
+// AppendResponse answers Append.
+type AppendResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The producer's position.
+	Position      int64 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendResponse) Reset() {
+	*x = AppendResponse{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendResponse) ProtoMessage() {}
+
+func (x *AppendResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendResponse.ProtoReflect.Descriptor instead.
+func (*AppendResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *AppendResponse) GetPosition() int64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
 // GetJobRequest names a job.
 type GetJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1582,7 +1724,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1594,7 +1736,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1607,7 +1749,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetJobRequest) GetId() string {
@@ -1649,7 +1791,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1661,7 +1803,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1674,7 +1816,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -1720,7 +1862,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1732,7 +1874,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1745,7 +1887,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListJobsRequest) GetPageSize() uint32 {
@@ -1847,7 +1989,7 @@ type ListJobsResponse struct {
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1859,7 +2001,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1872,7 +2014,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -1907,7 +2049,7 @@ type WatchJobRequest struct {
 
 func (x *WatchJobRequest) Reset() {
 	*x = WatchJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1919,7 +2061,7 @@ func (x *WatchJobRequest) String() string {
 func (*WatchJobRequest) ProtoMessage() {}
 
 func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1932,7 +2074,7 @@ func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobRequest.ProtoReflect.Descriptor instead.
 func (*WatchJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WatchJobRequest) GetId() string {
@@ -1953,7 +2095,7 @@ type WatchJobResponse struct {
 
 func (x *WatchJobResponse) Reset() {
 	*x = WatchJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1965,7 +2107,7 @@ func (x *WatchJobResponse) String() string {
 func (*WatchJobResponse) ProtoMessage() {}
 
 func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1978,7 +2120,7 @@ func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobResponse.ProtoReflect.Descriptor instead.
 func (*WatchJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WatchJobResponse) GetJob() *Job {
@@ -2001,7 +2143,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2013,7 +2155,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2026,7 +2168,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CancelJobRequest) GetId() string {
@@ -2054,7 +2196,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2066,7 +2208,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2079,7 +2221,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CancelJobResponse) GetJob() *Job {
@@ -2100,7 +2242,7 @@ type PauseJobRequest struct {
 
 func (x *PauseJobRequest) Reset() {
 	*x = PauseJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2112,7 +2254,7 @@ func (x *PauseJobRequest) String() string {
 func (*PauseJobRequest) ProtoMessage() {}
 
 func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2125,7 +2267,7 @@ func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
 func (*PauseJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PauseJobRequest) GetId() string {
@@ -2146,7 +2288,7 @@ type PauseJobResponse struct {
 
 func (x *PauseJobResponse) Reset() {
 	*x = PauseJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2158,7 +2300,7 @@ func (x *PauseJobResponse) String() string {
 func (*PauseJobResponse) ProtoMessage() {}
 
 func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2171,7 +2313,7 @@ func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobResponse.ProtoReflect.Descriptor instead.
 func (*PauseJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PauseJobResponse) GetJob() *Job {
@@ -2192,7 +2334,7 @@ type ResumeJobRequest struct {
 
 func (x *ResumeJobRequest) Reset() {
 	*x = ResumeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2204,7 +2346,7 @@ func (x *ResumeJobRequest) String() string {
 func (*ResumeJobRequest) ProtoMessage() {}
 
 func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2217,7 +2359,7 @@ func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
 func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ResumeJobRequest) GetId() string {
@@ -2238,7 +2380,7 @@ type ResumeJobResponse struct {
 
 func (x *ResumeJobResponse) Reset() {
 	*x = ResumeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2250,7 +2392,7 @@ func (x *ResumeJobResponse) String() string {
 func (*ResumeJobResponse) ProtoMessage() {}
 
 func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2263,7 +2405,7 @@ func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
 func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ResumeJobResponse) GetJob() *Job {
@@ -2309,7 +2451,7 @@ type RunningBatch struct {
 
 func (x *RunningBatch) Reset() {
 	*x = RunningBatch{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2321,7 +2463,7 @@ func (x *RunningBatch) String() string {
 func (*RunningBatch) ProtoMessage() {}
 
 func (x *RunningBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2334,7 +2476,7 @@ func (x *RunningBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningBatch.ProtoReflect.Descriptor instead.
 func (*RunningBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RunningBatch) GetBatch() uint32 {
@@ -2437,6 +2579,7 @@ type ReadResultRequest struct {
 	// bytes after that chunk. It fails if the result has changed in the meantime. The status is
 	// FAILED_PRECONDITION after RetryJob, or ABORTED if the job has restarted with wider column types.
 	// Unlike these errors, the one for an incomplete result carries a note (see `allow_partial`).
+	// A stream's tokens stay valid across RetryJob, until a later token is confirmed.
 	ResumeToken []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// See GetJobRequest.allow_stale. Stale reads are intended for display, so the call fails if one of
 	// the job's secrets appears near the start of the result.
@@ -2451,7 +2594,7 @@ type ReadResultRequest struct {
 	// Set this to receive a kept result while the job is still producing it, instead of after the job is
 	// done. If the job then fails or turns out to be incomplete, the call fails after it has sent some
 	// rows. The result of a query, or of a Python function without `columns`, still arrives only once its
-	// column types are certain, which is usually at the end.
+	// column types are certain, which is usually at the end. A stream is always followed.
 	Follow        bool `protobuf:"varint,6,opt,name=follow,proto3" json:"follow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2459,7 +2602,7 @@ type ReadResultRequest struct {
 
 func (x *ReadResultRequest) Reset() {
 	*x = ReadResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2471,7 +2614,7 @@ func (x *ReadResultRequest) String() string {
 func (*ReadResultRequest) ProtoMessage() {}
 
 func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2484,7 +2627,7 @@ func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultRequest.ProtoReflect.Descriptor instead.
 func (*ReadResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReadResultRequest) GetId() string {
@@ -2537,14 +2680,17 @@ type ReadResultResponse struct {
 	// The next bytes of the result, up to 1 MiB. May be empty.
 	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
 	// An opaque value for ReadResultRequest.resume_token.
-	ResumeToken   []byte `protobuf:"bytes,3,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
+	ResumeToken []byte `protobuf:"bytes,3,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
+	// In a stream's results: this chunk is the last of a commit. The chunks of one commit together are a
+	// complete file in the header's format, which is JSON lines for records unless Sink.format is set.
+	EndsCommit    bool `protobuf:"varint,4,opt,name=ends_commit,json=endsCommit,proto3" json:"ends_commit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadResultResponse) Reset() {
 	*x = ReadResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2556,7 +2702,7 @@ func (x *ReadResultResponse) String() string {
 func (*ReadResultResponse) ProtoMessage() {}
 
 func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2569,7 +2715,7 @@ func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultResponse.ProtoReflect.Descriptor instead.
 func (*ReadResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReadResultResponse) GetHeader() *ResultHeader {
@@ -2593,6 +2739,13 @@ func (x *ReadResultResponse) GetResumeToken() []byte {
 	return nil
 }
 
+func (x *ReadResultResponse) GetEndsCommit() bool {
+	if x != nil {
+		return x.EndsCommit
+	}
+	return false
+}
+
 // ResultHeader describes a result.
 type ResultHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2606,7 +2759,7 @@ type ResultHeader struct {
 
 func (x *ResultHeader) Reset() {
 	*x = ResultHeader{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2618,7 +2771,7 @@ func (x *ResultHeader) String() string {
 func (*ResultHeader) ProtoMessage() {}
 
 func (x *ResultHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2631,7 +2784,7 @@ func (x *ResultHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeader.ProtoReflect.Descriptor instead.
 func (*ResultHeader) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ResultHeader) GetFormat() Format {
@@ -2659,7 +2812,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2671,7 +2824,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2684,7 +2837,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RemoveJobRequest) GetId() string {
@@ -2703,7 +2856,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2715,7 +2868,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2728,7 +2881,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
 // ConfirmResultRequest names a result.
@@ -2736,18 +2889,20 @@ type ConfirmResultRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// JobBookmark.commit of the job when it ended.
+	// For an incremental job: JobBookmark.commit of the job when it ended.
 	Commit string `protobuf:"bytes,2,opt,name=commit,proto3" json:"commit,omitempty"`
-	// Up to 4 KiB of arbitrary client data, such as the size of the output file. The next job returns it
-	// in JobBookmark.receipt.
-	Receipt       []byte `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// For an incremental job: up to 4 KiB of arbitrary client data, such as the size of the output file.
+	// The next job returns it in JobBookmark.receipt.
+	Receipt []byte `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// For a stream: the token of a chunk that ends a commit. The results up to that chunk are deleted.
+	ResumeToken   []byte `protobuf:"bytes,4,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConfirmResultRequest) Reset() {
 	*x = ConfirmResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2759,7 +2914,7 @@ func (x *ConfirmResultRequest) String() string {
 func (*ConfirmResultRequest) ProtoMessage() {}
 
 func (x *ConfirmResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2772,7 +2927,7 @@ func (x *ConfirmResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResultRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ConfirmResultRequest) GetId() string {
@@ -2796,6 +2951,13 @@ func (x *ConfirmResultRequest) GetReceipt() []byte {
 	return nil
 }
 
+func (x *ConfirmResultRequest) GetResumeToken() []byte {
+	if x != nil {
+		return x.ResumeToken
+	}
+	return nil
+}
+
 // ConfirmResultResponse answers ConfirmResult.
 type ConfirmResultResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2805,7 +2967,7 @@ type ConfirmResultResponse struct {
 
 func (x *ConfirmResultResponse) Reset() {
 	*x = ConfirmResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2817,7 +2979,7 @@ func (x *ConfirmResultResponse) String() string {
 func (*ConfirmResultResponse) ProtoMessage() {}
 
 func (x *ConfirmResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2830,7 +2992,7 @@ func (x *ConfirmResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResultResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
 }
 
 // Bookmark records which input the runs of an incremental job or a stream have processed.
@@ -2861,7 +3023,7 @@ type Bookmark struct {
 
 func (x *Bookmark) Reset() {
 	*x = Bookmark{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2873,7 +3035,7 @@ func (x *Bookmark) String() string {
 func (*Bookmark) ProtoMessage() {}
 
 func (x *Bookmark) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2886,7 +3048,7 @@ func (x *Bookmark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bookmark.ProtoReflect.Descriptor instead.
 func (*Bookmark) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Bookmark) GetId() string {
@@ -2965,7 +3127,7 @@ type ListBookmarksRequest struct {
 
 func (x *ListBookmarksRequest) Reset() {
 	*x = ListBookmarksRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2977,7 +3139,7 @@ func (x *ListBookmarksRequest) String() string {
 func (*ListBookmarksRequest) ProtoMessage() {}
 
 func (x *ListBookmarksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2990,7 +3152,7 @@ func (x *ListBookmarksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBookmarksRequest.ProtoReflect.Descriptor instead.
 func (*ListBookmarksRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListBookmarksRequest) GetPageToken() string {
@@ -3020,7 +3182,7 @@ type ListBookmarksResponse struct {
 
 func (x *ListBookmarksResponse) Reset() {
 	*x = ListBookmarksResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3032,7 +3194,7 @@ func (x *ListBookmarksResponse) String() string {
 func (*ListBookmarksResponse) ProtoMessage() {}
 
 func (x *ListBookmarksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3045,7 +3207,7 @@ func (x *ListBookmarksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBookmarksResponse.ProtoReflect.Descriptor instead.
 func (*ListBookmarksResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListBookmarksResponse) GetBookmarks() []*Bookmark {
@@ -3073,7 +3235,7 @@ type RemoveBookmarkRequest struct {
 
 func (x *RemoveBookmarkRequest) Reset() {
 	*x = RemoveBookmarkRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3085,7 +3247,7 @@ func (x *RemoveBookmarkRequest) String() string {
 func (*RemoveBookmarkRequest) ProtoMessage() {}
 
 func (x *RemoveBookmarkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3098,7 +3260,7 @@ func (x *RemoveBookmarkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBookmarkRequest.ProtoReflect.Descriptor instead.
 func (*RemoveBookmarkRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RemoveBookmarkRequest) GetId() string {
@@ -3117,7 +3279,7 @@ type RemoveBookmarkResponse struct {
 
 func (x *RemoveBookmarkResponse) Reset() {
 	*x = RemoveBookmarkResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3291,7 @@ func (x *RemoveBookmarkResponse) String() string {
 func (*RemoveBookmarkResponse) ProtoMessage() {}
 
 func (x *RemoveBookmarkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3304,7 @@ func (x *RemoveBookmarkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBookmarkResponse.ProtoReflect.Descriptor instead.
 func (*RemoveBookmarkResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
 }
 
 // ReadDeadLettersRequest names a job.
@@ -3164,7 +3326,7 @@ type ReadDeadLettersRequest struct {
 
 func (x *ReadDeadLettersRequest) Reset() {
 	*x = ReadDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3176,7 +3338,7 @@ func (x *ReadDeadLettersRequest) String() string {
 func (*ReadDeadLettersRequest) ProtoMessage() {}
 
 func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3189,7 +3351,7 @@ func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ReadDeadLettersRequest) GetId() string {
@@ -3235,7 +3397,7 @@ type ReadDeadLettersResponse struct {
 
 func (x *ReadDeadLettersResponse) Reset() {
 	*x = ReadDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3247,7 +3409,7 @@ func (x *ReadDeadLettersResponse) String() string {
 func (*ReadDeadLettersResponse) ProtoMessage() {}
 
 func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3260,7 +3422,7 @@ func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
@@ -3295,7 +3457,7 @@ type DropDeadLettersRequest struct {
 
 func (x *DropDeadLettersRequest) Reset() {
 	*x = DropDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3307,7 +3469,7 @@ func (x *DropDeadLettersRequest) String() string {
 func (*DropDeadLettersRequest) ProtoMessage() {}
 
 func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3320,7 +3482,7 @@ func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DropDeadLettersRequest) GetId() string {
@@ -3339,7 +3501,7 @@ type DropDeadLettersResponse struct {
 
 func (x *DropDeadLettersResponse) Reset() {
 	*x = DropDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3351,7 +3513,7 @@ func (x *DropDeadLettersResponse) String() string {
 func (*DropDeadLettersResponse) ProtoMessage() {}
 
 func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3364,7 +3526,7 @@ func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
 }
 
 // RetryJobRequest specifies a job to retry, and any changes to apply to its remaining work. The changes
@@ -3409,7 +3571,7 @@ type RetryJobRequest struct {
 
 func (x *RetryJobRequest) Reset() {
 	*x = RetryJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3421,7 +3583,7 @@ func (x *RetryJobRequest) String() string {
 func (*RetryJobRequest) ProtoMessage() {}
 
 func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3434,7 +3596,7 @@ func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
 func (*RetryJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RetryJobRequest) GetId() string {
@@ -3536,7 +3698,7 @@ type RetryJobResponse struct {
 
 func (x *RetryJobResponse) Reset() {
 	*x = RetryJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3548,7 +3710,7 @@ func (x *RetryJobResponse) String() string {
 func (*RetryJobResponse) ProtoMessage() {}
 
 func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3561,7 +3723,7 @@ func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
 func (*RetryJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RetryJobResponse) GetJob() *Job {
@@ -3615,7 +3777,7 @@ type ReadLogsRequest struct {
 
 func (x *ReadLogsRequest) Reset() {
 	*x = ReadLogsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3627,7 +3789,7 @@ func (x *ReadLogsRequest) String() string {
 func (*ReadLogsRequest) ProtoMessage() {}
 
 func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3640,7 +3802,7 @@ func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{45}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReadLogsRequest) GetId() string {
@@ -3677,7 +3839,7 @@ type ReadLogsResponse struct {
 
 func (x *ReadLogsResponse) Reset() {
 	*x = ReadLogsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3689,7 +3851,7 @@ func (x *ReadLogsResponse) String() string {
 func (*ReadLogsResponse) ProtoMessage() {}
 
 func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3702,7 +3864,7 @@ func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{46}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadLogsResponse) GetPage() *LogPage {
@@ -3730,7 +3892,7 @@ type LogPage struct {
 
 func (x *LogPage) Reset() {
 	*x = LogPage{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3742,7 +3904,7 @@ func (x *LogPage) String() string {
 func (*LogPage) ProtoMessage() {}
 
 func (x *LogPage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3755,7 +3917,7 @@ func (x *LogPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogPage.ProtoReflect.Descriptor instead.
 func (*LogPage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{47}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LogPage) GetEntries() []*LogEntry {
@@ -3786,7 +3948,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3798,7 +3960,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3811,7 +3973,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{48}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LogEntry) GetTime() *timestamppb.Timestamp {
@@ -3871,7 +4033,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3883,7 +4045,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3896,7 +4058,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{49}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Place) GetFile() string {
@@ -3954,7 +4116,7 @@ type Upload struct {
 
 func (x *Upload) Reset() {
 	*x = Upload{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3966,7 +4128,7 @@ func (x *Upload) String() string {
 func (*Upload) ProtoMessage() {}
 
 func (x *Upload) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3979,7 +4141,7 @@ func (x *Upload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Upload.ProtoReflect.Descriptor instead.
 func (*Upload) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{50}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Upload) GetPath() string {
@@ -4058,7 +4220,7 @@ type Column struct {
 
 func (x *Column) Reset() {
 	*x = Column{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4070,7 +4232,7 @@ func (x *Column) String() string {
 func (*Column) ProtoMessage() {}
 
 func (x *Column) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4083,7 +4245,7 @@ func (x *Column) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Column.ProtoReflect.Descriptor instead.
 func (*Column) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{51}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Column) GetName() string {
@@ -4235,7 +4397,17 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0fStartJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
 	"\x10StartJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"f\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xa9\x01\n" +
+	"\rAppendRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
+	"\bproducer\x18\x02 \x01(\tR\bproducer\x12#\n" +
+	"\rfrom_position\x18\x03 \x01(\x03R\ffromPosition\x12\x1f\n" +
+	"\vto_position\x18\x04 \x01(\x03R\n" +
+	"toPosition\x12\x12\n" +
+	"\x04data\x18\x05 \x01(\fR\x04data\x12\x12\n" +
+	"\x04last\x18\x06 \x01(\bR\x04last\",\n" +
+	"\x0eAppendResponse\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\x03R\bposition\"f\n" +
 	"\rGetJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1f\n" +
 	"\vallow_stale\x18\x02 \x01(\bR\n" +
@@ -4307,21 +4479,24 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"allowStale\x12%\n" +
 	"\x0eaccepts_pieces\x18\x04 \x01(\bR\racceptsPieces\x12#\n" +
 	"\rallow_partial\x18\x05 \x01(\bR\fallowPartial\x12\x16\n" +
-	"\x06follow\x18\x06 \x01(\bR\x06follow\"~\n" +
+	"\x06follow\x18\x06 \x01(\bR\x06follow\"\x9f\x01\n" +
 	"\x12ReadResultResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.millrace.v1.ResultHeaderR\x06header\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12!\n" +
-	"\fresume_token\x18\x03 \x01(\fR\vresumeToken\"j\n" +
+	"\fresume_token\x18\x03 \x01(\fR\vresumeToken\x12\x1f\n" +
+	"\vends_commit\x18\x04 \x01(\bR\n" +
+	"endsCommit\"j\n" +
 	"\fResultHeader\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12-\n" +
 	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\"\"\n" +
 	"\x10RemoveJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x13\n" +
-	"\x11RemoveJobResponse\"X\n" +
+	"\x11RemoveJobResponse\"{\n" +
 	"\x14ConfirmResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\tR\x06commit\x12\x18\n" +
-	"\areceipt\x18\x03 \x01(\fR\areceipt\"\x17\n" +
+	"\areceipt\x18\x03 \x01(\fR\areceipt\x12!\n" +
+	"\fresume_token\x18\x04 \x01(\fR\vresumeToken\"\x17\n" +
 	"\x15ConfirmResultResponse\"\x86\x02\n" +
 	"\bBookmark\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -4431,7 +4606,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
 	"\x13JOB_STATE_CANCELLED\x10\x06\x12\x15\n" +
-	"\x11JOB_STATE_PARTIAL\x10\a2\x81\f\n" +
+	"\x11JOB_STATE_PARTIAL\x10\a2\xc4\f\n" +
 	"\n" +
 	"JobService\x12J\n" +
 	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12[\n" +
@@ -4439,6 +4614,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
 	"UploadFile\x12\x1e.millrace.v1.UploadFileRequest\x1a\x1f.millrace.v1.UploadFileResponse(\x01\x12G\n" +
 	"\bStartJob\x12\x1c.millrace.v1.StartJobRequest\x1a\x1d.millrace.v1.StartJobResponse\x12A\n" +
+	"\x06Append\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse\x12A\n" +
 	"\x06GetJob\x12\x1a.millrace.v1.GetJobRequest\x1a\x1b.millrace.v1.GetJobResponse\x12G\n" +
 	"\bListJobs\x12\x1c.millrace.v1.ListJobsRequest\x1a\x1d.millrace.v1.ListJobsResponse\x12I\n" +
 	"\bWatchJob\x12\x1c.millrace.v1.WatchJobRequest\x1a\x1d.millrace.v1.WatchJobResponse0\x01\x12J\n" +
@@ -4470,7 +4646,7 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
@@ -4487,100 +4663,102 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*UploadFileResponse)(nil),      // 12: millrace.v1.UploadFileResponse
 	(*StartJobRequest)(nil),         // 13: millrace.v1.StartJobRequest
 	(*StartJobResponse)(nil),        // 14: millrace.v1.StartJobResponse
-	(*GetJobRequest)(nil),           // 15: millrace.v1.GetJobRequest
-	(*GetJobResponse)(nil),          // 16: millrace.v1.GetJobResponse
-	(*ListJobsRequest)(nil),         // 17: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),        // 18: millrace.v1.ListJobsResponse
-	(*WatchJobRequest)(nil),         // 19: millrace.v1.WatchJobRequest
-	(*WatchJobResponse)(nil),        // 20: millrace.v1.WatchJobResponse
-	(*CancelJobRequest)(nil),        // 21: millrace.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),       // 22: millrace.v1.CancelJobResponse
-	(*PauseJobRequest)(nil),         // 23: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),        // 24: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),        // 25: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),       // 26: millrace.v1.ResumeJobResponse
-	(*RunningBatch)(nil),            // 27: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 28: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 29: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 30: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 31: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 32: millrace.v1.RemoveJobResponse
-	(*ConfirmResultRequest)(nil),    // 33: millrace.v1.ConfirmResultRequest
-	(*ConfirmResultResponse)(nil),   // 34: millrace.v1.ConfirmResultResponse
-	(*Bookmark)(nil),                // 35: millrace.v1.Bookmark
-	(*ListBookmarksRequest)(nil),    // 36: millrace.v1.ListBookmarksRequest
-	(*ListBookmarksResponse)(nil),   // 37: millrace.v1.ListBookmarksResponse
-	(*RemoveBookmarkRequest)(nil),   // 38: millrace.v1.RemoveBookmarkRequest
-	(*RemoveBookmarkResponse)(nil),  // 39: millrace.v1.RemoveBookmarkResponse
-	(*ReadDeadLettersRequest)(nil),  // 40: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 41: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 42: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 43: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 44: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 45: millrace.v1.RetryJobResponse
-	(*ReadLogsRequest)(nil),         // 46: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 47: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 48: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 49: millrace.v1.LogEntry
-	(*Place)(nil),                   // 50: millrace.v1.Place
-	(*Upload)(nil),                  // 51: millrace.v1.Upload
-	(*Column)(nil),                  // 52: millrace.v1.Column
-	nil,                             // 53: millrace.v1.RetryJobRequest.EnvEntry
-	nil,                             // 54: millrace.v1.RetryJobRequest.ModulesEntry
-	(*Failure)(nil),                 // 55: millrace.v1.Failure
-	(OutcomeClass)(0),               // 56: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 57: google.protobuf.Timestamp
-	(*Note)(nil),                    // 58: millrace.v1.Note
-	(*Counters)(nil),                // 59: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
-	(*BadRecord)(nil),               // 61: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 62: millrace.v1.StreamStatus
-	(*RunningProgram)(nil),          // 63: millrace.v1.RunningProgram
-	(*JobSpec)(nil),                 // 64: millrace.v1.JobSpec
-	(*anypb.Any)(nil),               // 65: google.protobuf.Any
-	(LeaseKind)(0),                  // 66: millrace.v1.LeaseKind
-	(Format)(0),                     // 67: millrace.v1.Format
-	(*DeadLetter)(nil),              // 68: millrace.v1.DeadLetter
+	(*AppendRequest)(nil),           // 15: millrace.v1.AppendRequest
+	(*AppendResponse)(nil),          // 16: millrace.v1.AppendResponse
+	(*GetJobRequest)(nil),           // 17: millrace.v1.GetJobRequest
+	(*GetJobResponse)(nil),          // 18: millrace.v1.GetJobResponse
+	(*ListJobsRequest)(nil),         // 19: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),        // 20: millrace.v1.ListJobsResponse
+	(*WatchJobRequest)(nil),         // 21: millrace.v1.WatchJobRequest
+	(*WatchJobResponse)(nil),        // 22: millrace.v1.WatchJobResponse
+	(*CancelJobRequest)(nil),        // 23: millrace.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),       // 24: millrace.v1.CancelJobResponse
+	(*PauseJobRequest)(nil),         // 25: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 26: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 27: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 28: millrace.v1.ResumeJobResponse
+	(*RunningBatch)(nil),            // 29: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 30: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 31: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 32: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 33: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 34: millrace.v1.RemoveJobResponse
+	(*ConfirmResultRequest)(nil),    // 35: millrace.v1.ConfirmResultRequest
+	(*ConfirmResultResponse)(nil),   // 36: millrace.v1.ConfirmResultResponse
+	(*Bookmark)(nil),                // 37: millrace.v1.Bookmark
+	(*ListBookmarksRequest)(nil),    // 38: millrace.v1.ListBookmarksRequest
+	(*ListBookmarksResponse)(nil),   // 39: millrace.v1.ListBookmarksResponse
+	(*RemoveBookmarkRequest)(nil),   // 40: millrace.v1.RemoveBookmarkRequest
+	(*RemoveBookmarkResponse)(nil),  // 41: millrace.v1.RemoveBookmarkResponse
+	(*ReadDeadLettersRequest)(nil),  // 42: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 43: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 44: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 45: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 46: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 47: millrace.v1.RetryJobResponse
+	(*ReadLogsRequest)(nil),         // 48: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 49: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 50: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 51: millrace.v1.LogEntry
+	(*Place)(nil),                   // 52: millrace.v1.Place
+	(*Upload)(nil),                  // 53: millrace.v1.Upload
+	(*Column)(nil),                  // 54: millrace.v1.Column
+	nil,                             // 55: millrace.v1.RetryJobRequest.EnvEntry
+	nil,                             // 56: millrace.v1.RetryJobRequest.ModulesEntry
+	(*Failure)(nil),                 // 57: millrace.v1.Failure
+	(OutcomeClass)(0),               // 58: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 59: google.protobuf.Timestamp
+	(*Note)(nil),                    // 60: millrace.v1.Note
+	(*Counters)(nil),                // 61: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 62: google.protobuf.Duration
+	(*BadRecord)(nil),               // 63: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 64: millrace.v1.StreamStatus
+	(*RunningProgram)(nil),          // 65: millrace.v1.RunningProgram
+	(*JobSpec)(nil),                 // 66: millrace.v1.JobSpec
+	(*anypb.Any)(nil),               // 67: google.protobuf.Any
+	(LeaseKind)(0),                  // 68: millrace.v1.LeaseKind
+	(Format)(0),                     // 69: millrace.v1.Format
+	(*DeadLetter)(nil),              // 70: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	55, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	56, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	57, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	58, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	3,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	57, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	57, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	58, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
-	57, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	57, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	59, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	59, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	60, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
+	59, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	59, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
 	2,  // 9: millrace.v1.Job.bookmark:type_name -> millrace.v1.JobBookmark
-	59, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	60, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	60, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	60, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	60, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	61, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	61, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	62, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	62, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	62, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	62, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	63, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
 	6,  // 16: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
 	5,  // 17: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
-	27, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	29, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
 	4,  // 19: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	62, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	63, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
-	60, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	60, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	60, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	60, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
-	60, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	60, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	60, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
-	64, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	60, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	51, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	57, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	65, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
+	64, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	65, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
+	62, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	62, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	62, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	62, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
+	62, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	62, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	62, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
+	66, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	62, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	53, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	59, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	67, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
 	1,  // 34: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	45, // 35: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	47, // 35: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
 	1,  // 36: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	45, // 37: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	47, // 37: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
 	1,  // 38: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 39: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
 	0,  // 40: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
@@ -4589,66 +4767,68 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	1,  // 43: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 44: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 45: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	66, // 46: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	50, // 47: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	60, // 48: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	60, // 49: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	60, // 50: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	30, // 51: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	67, // 52: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	52, // 53: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	57, // 54: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
-	35, // 55: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
-	68, // 56: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	64, // 57: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	53, // 58: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	54, // 59: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	51, // 60: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	64, // 61: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	68, // 46: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	52, // 47: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	62, // 48: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	62, // 49: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	62, // 50: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	32, // 51: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	69, // 52: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	54, // 53: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	59, // 54: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	37, // 55: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	70, // 56: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	66, // 57: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	55, // 58: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	56, // 59: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	53, // 60: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	66, // 61: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
 	1,  // 62: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	48, // 63: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	49, // 64: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	57, // 65: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	50, // 63: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	51, // 64: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	59, // 65: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
 	7,  // 66: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
 	9,  // 67: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
 	11, // 68: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
 	13, // 69: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	15, // 70: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	17, // 71: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	19, // 72: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	21, // 73: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	23, // 74: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	25, // 75: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	28, // 76: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	31, // 77: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	40, // 78: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	42, // 79: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	44, // 80: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	46, // 81: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	33, // 82: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
-	36, // 83: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
-	38, // 84: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
-	8,  // 85: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	10, // 86: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	12, // 87: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	14, // 88: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	16, // 89: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	18, // 90: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	20, // 91: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	22, // 92: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	24, // 93: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	26, // 94: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	29, // 95: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	32, // 96: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	41, // 97: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	43, // 98: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	45, // 99: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	47, // 100: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	34, // 101: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
-	37, // 102: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
-	39, // 103: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
-	85, // [85:104] is the sub-list for method output_type
-	66, // [66:85] is the sub-list for method input_type
+	15, // 70: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
+	17, // 71: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	19, // 72: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	21, // 73: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	23, // 74: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	25, // 75: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	27, // 76: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	30, // 77: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	33, // 78: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	42, // 79: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	44, // 80: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	46, // 81: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	48, // 82: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	35, // 83: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	38, // 84: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	40, // 85: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	8,  // 86: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	10, // 87: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	12, // 88: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	14, // 89: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	16, // 90: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
+	18, // 91: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	20, // 92: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	22, // 93: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	24, // 94: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	26, // 95: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	28, // 96: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	31, // 97: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	34, // 98: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	43, // 99: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	45, // 100: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	47, // 101: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	49, // 102: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	36, // 103: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	39, // 104: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	41, // 105: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	86, // [86:106] is the sub-list for method output_type
+	66, // [66:86] is the sub-list for method input_type
 	66, // [66:66] is the sub-list for extension type_name
 	66, // [66:66] is the sub-list for extension extendee
 	0,  // [0:66] is the sub-list for field type_name
@@ -4662,14 +4842,14 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[39].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[41].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   54,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	JobService_SubmitLargeJob_FullMethodName  = "/millrace.v1.JobService/SubmitLargeJob"
 	JobService_UploadFile_FullMethodName      = "/millrace.v1.JobService/UploadFile"
 	JobService_StartJob_FullMethodName        = "/millrace.v1.JobService/StartJob"
+	JobService_Append_FullMethodName          = "/millrace.v1.JobService/Append"
 	JobService_GetJob_FullMethodName          = "/millrace.v1.JobService/GetJob"
 	JobService_ListJobs_FullMethodName        = "/millrace.v1.JobService/ListJobs"
 	JobService_WatchJob_FullMethodName        = "/millrace.v1.JobService/WatchJob"
@@ -57,8 +58,8 @@ const (
 // Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
 // Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
 // repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
-// of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
-// continues after ReadResultRequest.resume_token.
+// of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
+// ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
 //
 // In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
 // NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
@@ -84,6 +85,24 @@ type JobServiceClient interface {
 	UploadFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[UploadFileRequest, UploadFileResponse], error)
 	// StartJob confirms that all files of a job are uploaded. A job with uploads waits for this call.
 	StartJob(ctx context.Context, in *StartJobRequest, opts ...grpc.CallOption) (*StartJobResponse, error)
+	// Append adds records to the input of a stream that was submitted with Source.stdin. When the call
+	// succeeds, the records are durable, and the stream processes them exactly once. It may be called as
+	// soon as the job is submitted, because the job is planned from its first records.
+	//
+	// Each producer has a name and a position, which starts at 0. An append is accepted only if its
+	// `from_position` is the producer's position, so a producer makes one call at a time. Repeating a
+	// producer's latest append succeeds and adds nothing, even after the job has ended. A call with neither
+	// `data` nor `last` only returns the position, from which a restarted producer continues.
+	//
+	// A call that fails with one of these statuses has changed nothing:
+	//
+	//   - INVALID_ARGUMENT: the data is not whole lines or is too large, or the job takes no appends.
+	//   - ABORTED: `from_position` is not the producer's position, so another process may be using the name.
+	//   - FAILED_PRECONDITION: the job or its input has ended.
+	//   - RESOURCE_EXHAUSTED with the note `stream_input_full`: the stream is 1 GiB behind, or the
+	//     coordinator has no room. Pause, and repeat the call.
+	//   - PERMISSION_DENIED: the caller may not control the job.
+	Append(ctx context.Context, in *AppendRequest, opts ...grpc.CallOption) (*AppendResponse, error)
 	// GetJob returns the status of the job with an ID or a key. It never starts or retries a job.
 	GetJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*GetJobResponse, error)
 	// ListJobs returns jobs, newest first.
@@ -113,6 +132,12 @@ type JobServiceClient interface {
 	// A job doesn't expire while a call reads its result, dead letters or logs. It is also kept for 15
 	// minutes after the call, so that the reader can resume. Readers delay the expiry by at most 24
 	// hours. RemoveJob doesn't wait for readers.
+	//
+	// A stream without a sink keeps its results until they are confirmed (see ConfirmResult), and waits while
+	// 1 GiB is unconfirmed. The call sends each of the stream's commits as soon as it is durable, starting
+	// after `resume_token`, or else with the first unconfirmed commit. Unlike the chunks of a finite result,
+	// each commit can be decoded on its own (see ReadResultResponse.ends_commit). The call ends when the
+	// job does. If the job fails or is cancelled, the call sends all of its commits, and then the error.
 	ReadResult(ctx context.Context, in *ReadResultRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResultResponse], error)
 	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(ctx context.Context, in *RemoveJobRequest, opts ...grpc.CallOption) (*RemoveJobResponse, error)
@@ -132,10 +157,15 @@ type JobServiceClient interface {
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
 	ReadLogs(ctx context.Context, in *ReadLogsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadLogsResponse], error)
-	// ConfirmResult confirms that the client has stored the whole result of an incremental job. The job's
-	// input is marked as processed only after this call, which is safe to repeat. If it fails with
-	// FAILED_PRECONDITION, discard the result, because the job was retried or another job has changed the
-	// bookmark.
+	// ConfirmResult confirms that the client has saved a result. It is safe to repeat.
+	//
+	// For a stream, it deletes the results before ConfirmResultRequest.resume_token. To receive each result
+	// exactly once, save a commit's data and its token in one transaction, confirm that token, and after a
+	// restart pass the saved token to ReadResult.
+	//
+	// For an incremental job, it confirms the whole result, and the job's input is marked as processed only
+	// after this call. If it fails with FAILED_PRECONDITION, discard the result, because the job was retried
+	// or another job has changed the bookmark.
 	ConfirmResult(ctx context.Context, in *ConfirmResultRequest, opts ...grpc.CallOption) (*ConfirmResultResponse, error)
 	// ListBookmarks returns the bookmarks that the caller may see, sorted by ID.
 	ListBookmarks(ctx context.Context, in *ListBookmarksRequest, opts ...grpc.CallOption) (*ListBookmarksResponse, error)
@@ -192,6 +222,16 @@ func (c *jobServiceClient) StartJob(ctx context.Context, in *StartJobRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StartJobResponse)
 	err := c.cc.Invoke(ctx, JobService_StartJob_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *jobServiceClient) Append(ctx context.Context, in *AppendRequest, opts ...grpc.CallOption) (*AppendResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AppendResponse)
+	err := c.cc.Invoke(ctx, JobService_Append_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -399,8 +439,8 @@ func (c *jobServiceClient) RemoveBookmark(ctx context.Context, in *RemoveBookmar
 // Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
 // Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
 // repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
-// of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
-// continues after ReadResultRequest.resume_token.
+// of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
+// ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
 //
 // In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
 // NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
@@ -426,6 +466,24 @@ type JobServiceServer interface {
 	UploadFile(grpc.ClientStreamingServer[UploadFileRequest, UploadFileResponse]) error
 	// StartJob confirms that all files of a job are uploaded. A job with uploads waits for this call.
 	StartJob(context.Context, *StartJobRequest) (*StartJobResponse, error)
+	// Append adds records to the input of a stream that was submitted with Source.stdin. When the call
+	// succeeds, the records are durable, and the stream processes them exactly once. It may be called as
+	// soon as the job is submitted, because the job is planned from its first records.
+	//
+	// Each producer has a name and a position, which starts at 0. An append is accepted only if its
+	// `from_position` is the producer's position, so a producer makes one call at a time. Repeating a
+	// producer's latest append succeeds and adds nothing, even after the job has ended. A call with neither
+	// `data` nor `last` only returns the position, from which a restarted producer continues.
+	//
+	// A call that fails with one of these statuses has changed nothing:
+	//
+	//   - INVALID_ARGUMENT: the data is not whole lines or is too large, or the job takes no appends.
+	//   - ABORTED: `from_position` is not the producer's position, so another process may be using the name.
+	//   - FAILED_PRECONDITION: the job or its input has ended.
+	//   - RESOURCE_EXHAUSTED with the note `stream_input_full`: the stream is 1 GiB behind, or the
+	//     coordinator has no room. Pause, and repeat the call.
+	//   - PERMISSION_DENIED: the caller may not control the job.
+	Append(context.Context, *AppendRequest) (*AppendResponse, error)
 	// GetJob returns the status of the job with an ID or a key. It never starts or retries a job.
 	GetJob(context.Context, *GetJobRequest) (*GetJobResponse, error)
 	// ListJobs returns jobs, newest first.
@@ -455,6 +513,12 @@ type JobServiceServer interface {
 	// A job doesn't expire while a call reads its result, dead letters or logs. It is also kept for 15
 	// minutes after the call, so that the reader can resume. Readers delay the expiry by at most 24
 	// hours. RemoveJob doesn't wait for readers.
+	//
+	// A stream without a sink keeps its results until they are confirmed (see ConfirmResult), and waits while
+	// 1 GiB is unconfirmed. The call sends each of the stream's commits as soon as it is durable, starting
+	// after `resume_token`, or else with the first unconfirmed commit. Unlike the chunks of a finite result,
+	// each commit can be decoded on its own (see ReadResultResponse.ends_commit). The call ends when the
+	// job does. If the job fails or is cancelled, the call sends all of its commits, and then the error.
 	ReadResult(*ReadResultRequest, grpc.ServerStreamingServer[ReadResultResponse]) error
 	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(context.Context, *RemoveJobRequest) (*RemoveJobResponse, error)
@@ -474,10 +538,15 @@ type JobServiceServer interface {
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
 	ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error
-	// ConfirmResult confirms that the client has stored the whole result of an incremental job. The job's
-	// input is marked as processed only after this call, which is safe to repeat. If it fails with
-	// FAILED_PRECONDITION, discard the result, because the job was retried or another job has changed the
-	// bookmark.
+	// ConfirmResult confirms that the client has saved a result. It is safe to repeat.
+	//
+	// For a stream, it deletes the results before ConfirmResultRequest.resume_token. To receive each result
+	// exactly once, save a commit's data and its token in one transaction, confirm that token, and after a
+	// restart pass the saved token to ReadResult.
+	//
+	// For an incremental job, it confirms the whole result, and the job's input is marked as processed only
+	// after this call. If it fails with FAILED_PRECONDITION, discard the result, because the job was retried
+	// or another job has changed the bookmark.
 	ConfirmResult(context.Context, *ConfirmResultRequest) (*ConfirmResultResponse, error)
 	// ListBookmarks returns the bookmarks that the caller may see, sorted by ID.
 	ListBookmarks(context.Context, *ListBookmarksRequest) (*ListBookmarksResponse, error)
@@ -505,6 +574,9 @@ func (UnimplementedJobServiceServer) UploadFile(grpc.ClientStreamingServer[Uploa
 }
 func (UnimplementedJobServiceServer) StartJob(context.Context, *StartJobRequest) (*StartJobResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method StartJob not implemented")
+}
+func (UnimplementedJobServiceServer) Append(context.Context, *AppendRequest) (*AppendResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Append not implemented")
 }
 func (UnimplementedJobServiceServer) GetJob(context.Context, *GetJobRequest) (*GetJobResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetJob not implemented")
@@ -618,6 +690,24 @@ func _JobService_StartJob_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(JobServiceServer).StartJob(ctx, req.(*StartJobRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _JobService_Append_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AppendRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobServiceServer).Append(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: JobService_Append_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobServiceServer).Append(ctx, req.(*AppendRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -878,6 +968,10 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "StartJob",
 			Handler:    _JobService_StartJob_Handler,
+		},
+		{
+			MethodName: "Append",
+			Handler:    _JobService_Append_Handler,
 		},
 		{
 			MethodName: "GetJob",

@@ -64,6 +64,10 @@ type Fact struct {
 	//	*Fact_JobProgressDropped
 	//	*Fact_LeaseLost
 	//	*Fact_LivenessSet
+	//	*Fact_DriverReplaced
+	//	*Fact_InputAppended
+	//	*Fact_ResultsCommitted
+	//	*Fact_ResultsConfirmed
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -349,6 +353,42 @@ func (x *Fact) GetLivenessSet() *LivenessSet {
 	return nil
 }
 
+func (x *Fact) GetDriverReplaced() *DriverReplaced {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_DriverReplaced); ok {
+			return x.DriverReplaced
+		}
+	}
+	return nil
+}
+
+func (x *Fact) GetInputAppended() *InputAppended {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_InputAppended); ok {
+			return x.InputAppended
+		}
+	}
+	return nil
+}
+
+func (x *Fact) GetResultsCommitted() *ResultsCommitted {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_ResultsCommitted); ok {
+			return x.ResultsCommitted
+		}
+	}
+	return nil
+}
+
+func (x *Fact) GetResultsConfirmed() *ResultsConfirmed {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_ResultsConfirmed); ok {
+			return x.ResultsConfirmed
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -461,6 +501,22 @@ type Fact_LivenessSet struct {
 	LivenessSet *LivenessSet `protobuf:"bytes,27,opt,name=liveness_set,json=livenessSet,oneof"`
 }
 
+type Fact_DriverReplaced struct {
+	DriverReplaced *DriverReplaced `protobuf:"bytes,28,opt,name=driver_replaced,json=driverReplaced,oneof"`
+}
+
+type Fact_InputAppended struct {
+	InputAppended *InputAppended `protobuf:"bytes,29,opt,name=input_appended,json=inputAppended,oneof"`
+}
+
+type Fact_ResultsCommitted struct {
+	ResultsCommitted *ResultsCommitted `protobuf:"bytes,30,opt,name=results_committed,json=resultsCommitted,oneof"`
+}
+
+type Fact_ResultsConfirmed struct {
+	ResultsConfirmed *ResultsConfirmed `protobuf:"bytes,31,opt,name=results_confirmed,json=resultsConfirmed,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -514,6 +570,14 @@ func (*Fact_JobProgressDropped) isFact_Change() {}
 func (*Fact_LeaseLost) isFact_Change() {}
 
 func (*Fact_LivenessSet) isFact_Change() {}
+
+func (*Fact_DriverReplaced) isFact_Change() {}
+
+func (*Fact_InputAppended) isFact_Change() {}
+
+func (*Fact_ResultsCommitted) isFact_Change() {}
+
+func (*Fact_ResultsConfirmed) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -990,7 +1054,9 @@ type JobSettings struct {
 	// A hash of the request that last started the job; 0 if it is unknown.
 	RequestHash uint64 `protobuf:"fixed64,38,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
 	// The result goes to a client, so the ended job is not pruned until its outcome has been read.
-	AwaitsReader  bool `protobuf:"varint,39,opt,name=awaits_reader,json=awaitsReader" json:"awaits_reader,omitempty"`
+	AwaitsReader bool `protobuf:"varint,39,opt,name=awaits_reader,json=awaitsReader" json:"awaits_reader,omitempty"`
+	// The job is a stream whose input comes from JobService.Append.
+	TakesAppends  bool `protobuf:"varint,40,opt,name=takes_appends,json=takesAppends" json:"takes_appends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1266,6 +1332,13 @@ func (x *JobSettings) GetRequestHash() uint64 {
 func (x *JobSettings) GetAwaitsReader() bool {
 	if x != nil {
 		return x.AwaitsReader
+	}
+	return false
+}
+
+func (x *JobSettings) GetTakesAppends() bool {
+	if x != nil {
+		return x.TakesAppends
 	}
 	return false
 }
@@ -1559,9 +1632,11 @@ type RangeDone struct {
 	// If this range completes its stage, the job ends in this way, and no later stage starts.
 	JobEnd *JobEnded `protobuf:"bytes,230,opt,name=job_end,json=jobEnd" json:"job_end,omitempty"`
 	// As in Outcome.
-	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
+	// As in Outcome. That much of the stream's appended input is deleted.
+	CheckpointedInputBytes int64 `protobuf:"varint,12,opt,name=checkpointed_input_bytes,json=checkpointedInputBytes" json:"checkpointed_input_bytes,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *RangeDone) Reset() {
@@ -1681,6 +1756,13 @@ func (x *RangeDone) GetJobEnd() *JobEnded {
 func (x *RangeDone) GetCallRetries() uint32 {
 	if x != nil {
 		return x.CallRetries
+	}
+	return 0
+}
+
+func (x *RangeDone) GetCheckpointedInputBytes() int64 {
+	if x != nil {
+		return x.CheckpointedInputBytes
 	}
 	return 0
 }
@@ -2036,9 +2118,12 @@ func (x *RangeSplit) GetSplitPoints() []int64 {
 
 // OutputsPacked: the inline outputs of a done range were moved into an object.
 type OutputsPacked struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Range         *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
-	Object        string                 `protobuf:"bytes,2,opt,name=object" json:"object,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Range  *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	Object string                 `protobuf:"bytes,2,opt,name=object" json:"object,omitempty"`
+	// For a stream's queue, whose first entries may be gone by now: the object's size, and its number of outputs.
+	ObjectBytes   int64 `protobuf:"varint,3,opt,name=object_bytes,json=objectBytes" json:"object_bytes,omitempty"`
+	BatchCount    int64 `protobuf:"varint,4,opt,name=batch_count,json=batchCount" json:"batch_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2085,6 +2170,20 @@ func (x *OutputsPacked) GetObject() string {
 		return x.Object
 	}
 	return ""
+}
+
+func (x *OutputsPacked) GetObjectBytes() int64 {
+	if x != nil {
+		return x.ObjectBytes
+	}
+	return 0
+}
+
+func (x *OutputsPacked) GetBatchCount() int64 {
+	if x != nil {
+		return x.BatchCount
+	}
+	return 0
 }
 
 // ResultRead: the client has the result up to the end of a range.
@@ -2141,6 +2240,381 @@ func (x *ResultRead) GetRetainsOutputs() bool {
 	return false
 }
 
+// DriverReplaced: a stream gets a new driver, whose grant waits for this fact. The leases of all earlier drivers
+// are void.
+type DriverReplaced struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DriverReplaced) Reset() {
+	*x = DriverReplaced{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DriverReplaced) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DriverReplaced) ProtoMessage() {}
+
+func (x *DriverReplaced) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DriverReplaced.ProtoReflect.Descriptor instead.
+func (*DriverReplaced) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *DriverReplaced) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+// InputAppended: a producer has added to a stream's input.
+type InputAppended struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Job      uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	Producer *Producer              `protobuf:"bytes,2,opt,name=producer" json:"producer,omitempty"`
+	// The records; absent if there are none.
+	Data *workv1.Output `protobuf:"bytes,3,opt,name=data" json:"data,omitempty"`
+	// The input has ended.
+	IsLast        bool `protobuf:"varint,4,opt,name=is_last,json=isLast" json:"is_last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InputAppended) Reset() {
+	*x = InputAppended{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InputAppended) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InputAppended) ProtoMessage() {}
+
+func (x *InputAppended) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InputAppended.ProtoReflect.Descriptor instead.
+func (*InputAppended) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *InputAppended) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *InputAppended) GetProducer() *Producer {
+	if x != nil {
+		return x.Producer
+	}
+	return nil
+}
+
+func (x *InputAppended) GetData() *workv1.Output {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *InputAppended) GetIsLast() bool {
+	if x != nil {
+		return x.IsLast
+	}
+	return false
+}
+
+// Producer is a producer's state after its latest append.
+type Producer struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Name     string                 `protobuf:"bytes,1,opt,name=name" json:"name,omitempty"`
+	Position int64                  `protobuf:"varint,2,opt,name=position" json:"position,omitempty"`
+	// A hash of the request, by which a repetition is recognized.
+	RequestHash   []byte `protobuf:"bytes,3,opt,name=request_hash,json=requestHash" json:"request_hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Producer) Reset() {
+	*x = Producer{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Producer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Producer) ProtoMessage() {}
+
+func (x *Producer) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Producer.ProtoReflect.Descriptor instead.
+func (*Producer) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *Producer) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Producer) GetPosition() int64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *Producer) GetRequestHash() []byte {
+	if x != nil {
+		return x.RequestHash
+	}
+	return nil
+}
+
+// ResultsCommitted: a stream's driver has committed results, together with its offsets.
+type ResultsCommitted struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Job   uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	Data  *workv1.Output         `protobuf:"bytes,2,opt,name=data" json:"data,omitempty"`
+	// If its base is absent, the last commit's base remains.
+	Offsets       *CommittedOffsets `protobuf:"bytes,3,opt,name=offsets" json:"offsets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResultsCommitted) Reset() {
+	*x = ResultsCommitted{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResultsCommitted) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResultsCommitted) ProtoMessage() {}
+
+func (x *ResultsCommitted) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResultsCommitted.ProtoReflect.Descriptor instead.
+func (*ResultsCommitted) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ResultsCommitted) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *ResultsCommitted) GetData() *workv1.Output {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *ResultsCommitted) GetOffsets() *CommittedOffsets {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
+// CommittedOffsets describes the last commit of a chain of streams that replace each other.
+type CommittedOffsets struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first job of the chain.
+	WriterJob uint64 `protobuf:"varint,1,opt,name=writer_job,json=writerJob" json:"writer_job,omitempty"`
+	// The commit's number, from 1.
+	CommitNumber uint64 `protobuf:"varint,2,opt,name=commit_number,json=commitNumber" json:"commit_number,omitempty"`
+	// The lease that made the commit.
+	Fence *workv1.Fence `protobuf:"bytes,3,opt,name=fence" json:"fence,omitempty"`
+	// The two parts of the driver's offsets, which the ledger doesn't interpret.
+	Head          []byte `protobuf:"bytes,4,opt,name=head" json:"head,omitempty"`
+	Base          []byte `protobuf:"bytes,5,opt,name=base" json:"base,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CommittedOffsets) Reset() {
+	*x = CommittedOffsets{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CommittedOffsets) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CommittedOffsets) ProtoMessage() {}
+
+func (x *CommittedOffsets) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CommittedOffsets.ProtoReflect.Descriptor instead.
+func (*CommittedOffsets) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *CommittedOffsets) GetWriterJob() uint64 {
+	if x != nil {
+		return x.WriterJob
+	}
+	return 0
+}
+
+func (x *CommittedOffsets) GetCommitNumber() uint64 {
+	if x != nil {
+		return x.CommitNumber
+	}
+	return 0
+}
+
+func (x *CommittedOffsets) GetFence() *workv1.Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
+func (x *CommittedOffsets) GetHead() []byte {
+	if x != nil {
+		return x.Head
+	}
+	return nil
+}
+
+func (x *CommittedOffsets) GetBase() []byte {
+	if x != nil {
+		return x.Base
+	}
+	return nil
+}
+
+// ResultsConfirmed: a client has saved a stream's results up to a position, in bytes.
+type ResultsConfirmed struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	Position      int64                  `protobuf:"varint,2,opt,name=position" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResultsConfirmed) Reset() {
+	*x = ResultsConfirmed{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResultsConfirmed) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResultsConfirmed) ProtoMessage() {}
+
+func (x *ResultsConfirmed) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResultsConfirmed.ProtoReflect.Descriptor instead.
+func (*ResultsConfirmed) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *ResultsConfirmed) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *ResultsConfirmed) GetPosition() int64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
 // JobEnded: a job failed or was cancelled. A successful job ends with its last RangeDone.
 type JobEnded struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -2162,7 +2636,7 @@ type JobEnded struct {
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2174,7 +2648,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2187,7 +2661,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -2274,7 +2748,7 @@ type JobFailure struct {
 
 func (x *JobFailure) Reset() {
 	*x = JobFailure{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2286,7 +2760,7 @@ func (x *JobFailure) String() string {
 func (*JobFailure) ProtoMessage() {}
 
 func (x *JobFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2299,7 +2773,7 @@ func (x *JobFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobFailure.ProtoReflect.Descriptor instead.
 func (*JobFailure) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *JobFailure) GetClass() millracev1.OutcomeClass {
@@ -2398,7 +2872,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2410,7 +2884,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2423,7 +2897,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -2484,7 +2958,7 @@ type JobRevision struct {
 
 func (x *JobRevision) Reset() {
 	*x = JobRevision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2970,7 @@ func (x *JobRevision) String() string {
 func (*JobRevision) ProtoMessage() {}
 
 func (x *JobRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2983,7 @@ func (x *JobRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevision.ProtoReflect.Descriptor instead.
 func (*JobRevision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *JobRevision) GetSettings() *JobSettings {
@@ -2566,7 +3040,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +3052,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +3065,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -2639,7 +3113,7 @@ type JobProgressDropped struct {
 
 func (x *JobProgressDropped) Reset() {
 	*x = JobProgressDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2651,7 +3125,7 @@ func (x *JobProgressDropped) String() string {
 func (*JobProgressDropped) ProtoMessage() {}
 
 func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2664,7 +3138,7 @@ func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgressDropped.ProtoReflect.Descriptor instead.
 func (*JobProgressDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JobProgressDropped) GetJob() uint64 {
@@ -2684,7 +3158,7 @@ type DeadLettersDropped struct {
 
 func (x *DeadLettersDropped) Reset() {
 	*x = DeadLettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2696,7 +3170,7 @@ func (x *DeadLettersDropped) String() string {
 func (*DeadLettersDropped) ProtoMessage() {}
 
 func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2709,7 +3183,7 @@ func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLettersDropped.ProtoReflect.Descriptor instead.
 func (*DeadLettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeadLettersDropped) GetJob() uint64 {
@@ -2730,7 +3204,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2742,7 +3216,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2755,7 +3229,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -2783,7 +3257,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +3269,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +3282,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -2832,7 +3306,7 @@ type HasReadersSet struct {
 
 func (x *HasReadersSet) Reset() {
 	*x = HasReadersSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2844,7 +3318,7 @@ func (x *HasReadersSet) String() string {
 func (*HasReadersSet) ProtoMessage() {}
 
 func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2857,7 +3331,7 @@ func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
 func (*HasReadersSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *HasReadersSet) GetAt() int64 {
@@ -2900,7 +3374,7 @@ type ClockSkewSet struct {
 
 func (x *ClockSkewSet) Reset() {
 	*x = ClockSkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2912,7 +3386,7 @@ func (x *ClockSkewSet) String() string {
 func (*ClockSkewSet) ProtoMessage() {}
 
 func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2925,7 +3399,7 @@ func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
 func (*ClockSkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ClockSkewSet) GetAt() int64 {
@@ -2946,7 +3420,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x81\x0f\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc2\x11\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2981,7 +3455,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x14job_progress_dropped\x18\x19 \x01(\v2%.millrace.facts.v1.JobProgressDroppedH\x00R\x12jobProgressDropped\x12=\n" +
 	"\n" +
 	"lease_lost\x18\x1a \x01(\v2\x1c.millrace.facts.v1.LeaseLostH\x00R\tleaseLost\x12C\n" +
-	"\fliveness_set\x18\x1b \x01(\v2\x1e.millrace.facts.v1.LivenessSetH\x00R\vlivenessSetB\b\n" +
+	"\fliveness_set\x18\x1b \x01(\v2\x1e.millrace.facts.v1.LivenessSetH\x00R\vlivenessSet\x12L\n" +
+	"\x0fdriver_replaced\x18\x1c \x01(\v2!.millrace.facts.v1.DriverReplacedH\x00R\x0edriverReplaced\x12I\n" +
+	"\x0einput_appended\x18\x1d \x01(\v2 .millrace.facts.v1.InputAppendedH\x00R\rinputAppended\x12R\n" +
+	"\x11results_committed\x18\x1e \x01(\v2#.millrace.facts.v1.ResultsCommittedH\x00R\x10resultsCommitted\x12R\n" +
+	"\x11results_confirmed\x18\x1f \x01(\v2#.millrace.facts.v1.ResultsConfirmedH\x00R\x10resultsConfirmedB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"Q\n" +
@@ -3007,7 +3485,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12(\n" +
-	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\xa3\f\n" +
+	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\xc8\f\n" +
 	"\vJobSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12:\n" +
@@ -3049,7 +3527,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18% \x01(\tR\trequestId\x12!\n" +
 	"\frequest_hash\x18& \x01(\x06R\vrequestHash\x12#\n" +
-	"\rawaits_reader\x18' \x01(\bR\fawaitsReader\x1aA\n" +
+	"\rawaits_reader\x18' \x01(\bR\fawaitsReader\x12#\n" +
+	"\rtakes_appends\x18( \x01(\bR\ftakesAppends\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"M\n" +
@@ -3070,7 +3549,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x03R\x02at\"=\n" +
 	"\x11LeaseHighWaterSet\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xdd\x04\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\x97\x05\n" +
 	"\tRangeDone\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x10R\x02at\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3085,7 +3564,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x17\n" +
 	"\ais_last\x18\v \x01(\bR\x06isLast\x125\n" +
 	"\ajob_end\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\x06jobEnd\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xb1\x03\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x128\n" +
+	"\x18checkpointed_input_bytes\x18\f \x01(\x03R\x16checkpointedInputBytes\"\xb1\x03\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
@@ -3110,14 +3590,42 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
 	"RangeSplit\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12!\n" +
-	"\fsplit_points\x18\x02 \x03(\x03R\vsplitPoints\"Q\n" +
+	"\fsplit_points\x18\x02 \x03(\x03R\vsplitPoints\"\x95\x01\n" +
 	"\rOutputsPacked\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
-	"\x06object\x18\x02 \x01(\tR\x06object\"_\n" +
+	"\x06object\x18\x02 \x01(\tR\x06object\x12!\n" +
+	"\fobject_bytes\x18\x03 \x01(\x03R\vobjectBytes\x12\x1f\n" +
+	"\vbatch_count\x18\x04 \x01(\x03R\n" +
+	"batchCount\"_\n" +
 	"\n" +
 	"ResultRead\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12'\n" +
-	"\x0fretains_outputs\x18\x02 \x01(\bR\x0eretainsOutputs\"\xbc\x02\n" +
+	"\x0fretains_outputs\x18\x02 \x01(\bR\x0eretainsOutputs\"\"\n" +
+	"\x0eDriverReplaced\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"\xa1\x01\n" +
+	"\rInputAppended\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x127\n" +
+	"\bproducer\x18\x02 \x01(\v2\x1b.millrace.facts.v1.ProducerR\bproducer\x12,\n" +
+	"\x04data\x18\x03 \x01(\v2\x18.millrace.work.v1.OutputR\x04data\x12\x17\n" +
+	"\ais_last\x18\x04 \x01(\bR\x06isLast\"]\n" +
+	"\bProducer\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bposition\x18\x02 \x01(\x03R\bposition\x12!\n" +
+	"\frequest_hash\x18\x03 \x01(\fR\vrequestHash\"\x91\x01\n" +
+	"\x10ResultsCommitted\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x12,\n" +
+	"\x04data\x18\x02 \x01(\v2\x18.millrace.work.v1.OutputR\x04data\x12=\n" +
+	"\aoffsets\x18\x03 \x01(\v2#.millrace.facts.v1.CommittedOffsetsR\aoffsets\"\xb4\x01\n" +
+	"\x10CommittedOffsets\x12\x1d\n" +
+	"\n" +
+	"writer_job\x18\x01 \x01(\x04R\twriterJob\x12#\n" +
+	"\rcommit_number\x18\x02 \x01(\x04R\fcommitNumber\x12-\n" +
+	"\x05fence\x18\x03 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x12\n" +
+	"\x04head\x18\x04 \x01(\fR\x04head\x12\x19\n" +
+	"\x04base\x18\x05 \x01(\fB\x05\xaa\x01\x02\b\x01R\x04base\"@\n" +
+	"\x10ResultsConfirmed\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x1a\n" +
+	"\bposition\x18\x02 \x01(\x03R\bposition\"\xbc\x02\n" +
 	"\bJobEnded\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12+\n" +
@@ -3191,7 +3699,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
@@ -3215,35 +3723,41 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*RangeSplit)(nil),            // 19: millrace.facts.v1.RangeSplit
 	(*OutputsPacked)(nil),         // 20: millrace.facts.v1.OutputsPacked
 	(*ResultRead)(nil),            // 21: millrace.facts.v1.ResultRead
-	(*JobEnded)(nil),              // 22: millrace.facts.v1.JobEnded
-	(*JobFailure)(nil),            // 23: millrace.facts.v1.JobFailure
-	(*JobReopened)(nil),           // 24: millrace.facts.v1.JobReopened
-	(*JobRevision)(nil),           // 25: millrace.facts.v1.JobRevision
-	(*JobRestarted)(nil),          // 26: millrace.facts.v1.JobRestarted
-	(*JobProgressDropped)(nil),    // 27: millrace.facts.v1.JobProgressDropped
-	(*DeadLettersDropped)(nil),    // 28: millrace.facts.v1.DeadLettersDropped
-	(*JobForgotten)(nil),          // 29: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 30: millrace.facts.v1.KeysDropped
-	(*HasReadersSet)(nil),         // 31: millrace.facts.v1.HasReadersSet
-	(*ClockSkewSet)(nil),          // 32: millrace.facts.v1.ClockSkewSet
-	nil,                           // 33: millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 35: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 36: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 37: millrace.v1.StepLimits
-	(*millracev1.Range)(nil),      // 38: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 39: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 40: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 41: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 42: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 43: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 44: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 45: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 46: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 47: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 48: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 49: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 50: millrace.v1.Note
+	(*DriverReplaced)(nil),        // 22: millrace.facts.v1.DriverReplaced
+	(*InputAppended)(nil),         // 23: millrace.facts.v1.InputAppended
+	(*Producer)(nil),              // 24: millrace.facts.v1.Producer
+	(*ResultsCommitted)(nil),      // 25: millrace.facts.v1.ResultsCommitted
+	(*CommittedOffsets)(nil),      // 26: millrace.facts.v1.CommittedOffsets
+	(*ResultsConfirmed)(nil),      // 27: millrace.facts.v1.ResultsConfirmed
+	(*JobEnded)(nil),              // 28: millrace.facts.v1.JobEnded
+	(*JobFailure)(nil),            // 29: millrace.facts.v1.JobFailure
+	(*JobReopened)(nil),           // 30: millrace.facts.v1.JobReopened
+	(*JobRevision)(nil),           // 31: millrace.facts.v1.JobRevision
+	(*JobRestarted)(nil),          // 32: millrace.facts.v1.JobRestarted
+	(*JobProgressDropped)(nil),    // 33: millrace.facts.v1.JobProgressDropped
+	(*DeadLettersDropped)(nil),    // 34: millrace.facts.v1.DeadLettersDropped
+	(*JobForgotten)(nil),          // 35: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 36: millrace.facts.v1.KeysDropped
+	(*HasReadersSet)(nil),         // 37: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 38: millrace.facts.v1.ClockSkewSet
+	nil,                           // 39: millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	(*durationpb.Duration)(nil),   // 40: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 41: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 42: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 43: millrace.v1.StepLimits
+	(*millracev1.Range)(nil),      // 44: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 45: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 46: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 47: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 48: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 49: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 50: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 51: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 52: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 53: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 54: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 55: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 56: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -3257,74 +3771,83 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	15, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
 	20, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
 	21, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	22, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	29, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	30, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	28, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	35, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	36, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	11, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
 	19, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	28, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
-	24, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	34, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
+	30, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	6,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	26, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	31, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
-	32, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
+	32, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	37, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	38, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
 	17, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
 	16, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	27, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
+	33, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
 	18, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
 	5,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
-	8,  // 27: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	34, // 28: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
-	35, // 29: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
-	9,  // 30: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
-	34, // 31: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
-	33, // 32: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	10, // 33: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
-	36, // 34: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
-	35, // 35: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
-	37, // 36: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
-	37, // 37: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	38, // 38: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	39, // 39: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	38, // 40: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	40, // 41: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	41, // 42: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	34, // 43: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	42, // 44: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	40, // 45: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	43, // 46: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	44, // 47: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	22, // 48: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	45, // 49: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	38, // 50: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	46, // 51: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	42, // 52: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	47, // 53: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	38, // 54: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	45, // 55: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	39, // 56: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	38, // 57: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	38, // 58: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	38, // 59: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	38, // 60: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	48, // 61: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	23, // 62: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	43, // 63: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	46, // 64: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	42, // 65: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	39, // 66: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	38, // 67: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	49, // 68: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	50, // 69: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	25, // 70: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	8,  // 71: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	42, // 72: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	43, // 73: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	74, // [74:74] is the sub-list for method output_type
-	74, // [74:74] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	22, // 27: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
+	23, // 28: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
+	25, // 29: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
+	27, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
+	8,  // 31: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	40, // 32: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
+	41, // 33: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	9,  // 34: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	40, // 35: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	39, // 36: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	10, // 37: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	42, // 38: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	41, // 39: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	43, // 40: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	43, // 41: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	44, // 42: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	45, // 43: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	44, // 44: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	46, // 45: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	47, // 46: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	40, // 47: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	48, // 48: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	46, // 49: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	49, // 50: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	50, // 51: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	28, // 52: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	51, // 53: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	44, // 54: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	52, // 55: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	48, // 56: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	53, // 57: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	44, // 58: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	51, // 59: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	45, // 60: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	44, // 61: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	44, // 62: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	44, // 63: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	44, // 64: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	24, // 65: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	46, // 66: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	46, // 67: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	26, // 68: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	51, // 69: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	54, // 70: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	29, // 71: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	49, // 72: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	52, // 73: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	48, // 74: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	45, // 75: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	44, // 76: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	55, // 77: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	56, // 78: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	31, // 79: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	8,  // 80: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	48, // 81: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	49, // 82: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	83, // [83:83] is the sub-list for method output_type
+	83, // [83:83] is the sub-list for method input_type
+	83, // [83:83] is the sub-list for extension type_name
+	83, // [83:83] is the sub-list for extension extendee
+	0,  // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -3360,6 +3883,10 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_JobProgressDropped)(nil),
 		(*Fact_LeaseLost)(nil),
 		(*Fact_LivenessSet)(nil),
+		(*Fact_DriverReplaced)(nil),
+		(*Fact_InputAppended)(nil),
+		(*Fact_ResultsCommitted)(nil),
+		(*Fact_ResultsConfirmed)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3367,7 +3894,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

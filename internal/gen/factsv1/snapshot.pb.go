@@ -44,6 +44,7 @@ type Snapshot struct {
 	ClockSkewMeasuredAt int64                  `protobuf:"varint,11,opt,name=clock_skew_measured_at,json=clockSkewMeasuredAt" json:"clock_skew_measured_at,omitempty"`
 	HasStandby          bool                   `protobuf:"varint,12,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
 	LacksWorkers        bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
+	CommittedOffsets    []*CommittedOffsets    `protobuf:"bytes,14,rep,name=committed_offsets,json=committedOffsets" json:"committed_offsets,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -167,6 +168,13 @@ func (x *Snapshot) GetLacksWorkers() bool {
 		return x.LacksWorkers
 	}
 	return false
+}
+
+func (x *Snapshot) GetCommittedOffsets() []*CommittedOffsets {
+	if x != nil {
+		return x.CommittedOffsets
+	}
+	return nil
 }
 
 // TermStart marks the start of a leader's term.
@@ -438,6 +446,12 @@ type Job struct {
 	HasReadingClients       bool  `protobuf:"varint,36,opt,name=has_reading_clients,json=hasReadingClients" json:"has_reading_clients,omitempty"`
 	ReadingClientsChangedAt int64 `protobuf:"varint,37,opt,name=reading_clients_changed_at,json=readingClientsChangedAt" json:"reading_clients_changed_at,omitempty"`
 	IsReaderWaitOver        bool  `protobuf:"varint,61,opt,name=is_reader_wait_over,json=isReaderWaitOver" json:"is_reader_wait_over,omitempty"`
+	// Streams.
+	FactCountAtDriverChange uint64       `protobuf:"varint,62,opt,name=fact_count_at_driver_change,json=factCountAtDriverChange" json:"fact_count_at_driver_change,omitempty"`
+	StreamInput             *StreamQueue `protobuf:"bytes,63,opt,name=stream_input,json=streamInput" json:"stream_input,omitempty"`
+	Producers               []*Producer  `protobuf:"bytes,64,rep,name=producers" json:"producers,omitempty"`
+	HasInputEnded           bool         `protobuf:"varint,65,opt,name=has_input_ended,json=hasInputEnded" json:"has_input_ended,omitempty"`
+	StreamResults           *StreamQueue `protobuf:"bytes,66,opt,name=stream_results,json=streamResults" json:"stream_results,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
@@ -794,6 +808,102 @@ func (x *Job) GetIsReaderWaitOver() bool {
 	return false
 }
 
+func (x *Job) GetFactCountAtDriverChange() uint64 {
+	if x != nil {
+		return x.FactCountAtDriverChange
+	}
+	return 0
+}
+
+func (x *Job) GetStreamInput() *StreamQueue {
+	if x != nil {
+		return x.StreamInput
+	}
+	return nil
+}
+
+func (x *Job) GetProducers() []*Producer {
+	if x != nil {
+		return x.Producers
+	}
+	return nil
+}
+
+func (x *Job) GetHasInputEnded() bool {
+	if x != nil {
+		return x.HasInputEnded
+	}
+	return false
+}
+
+func (x *Job) GetStreamResults() *StreamQueue {
+	if x != nil {
+		return x.StreamResults
+	}
+	return nil
+}
+
+// StreamQueue holds a stream's appended input, or its results.
+type StreamQueue struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         int64                  `protobuf:"varint,1,opt,name=start" json:"start,omitempty"`
+	End           int64                  `protobuf:"varint,2,opt,name=end" json:"end,omitempty"`
+	Entries       *DoneRanges            `protobuf:"bytes,3,opt,name=entries" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamQueue) Reset() {
+	*x = StreamQueue{}
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamQueue) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamQueue) ProtoMessage() {}
+
+func (x *StreamQueue) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamQueue.ProtoReflect.Descriptor instead.
+func (*StreamQueue) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *StreamQueue) GetStart() int64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *StreamQueue) GetEnd() int64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
+func (x *StreamQueue) GetEntries() *DoneRanges {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
 // PauseClock measures the time that a job is paused.
 type PauseClock struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -805,7 +915,7 @@ type PauseClock struct {
 
 func (x *PauseClock) Reset() {
 	*x = PauseClock{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -817,7 +927,7 @@ func (x *PauseClock) String() string {
 func (*PauseClock) ProtoMessage() {}
 
 func (x *PauseClock) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -830,7 +940,7 @@ func (x *PauseClock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseClock.ProtoReflect.Descriptor instead.
 func (*PauseClock) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{5}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PauseClock) GetEndedPausesTotal() int64 {
@@ -864,7 +974,7 @@ type SavedProgress struct {
 
 func (x *SavedProgress) Reset() {
 	*x = SavedProgress{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -876,7 +986,7 @@ func (x *SavedProgress) String() string {
 func (*SavedProgress) ProtoMessage() {}
 
 func (x *SavedProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -889,7 +999,7 @@ func (x *SavedProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedProgress.ProtoReflect.Descriptor instead.
 func (*SavedProgress) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{6}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SavedProgress) GetPlan() *workv1.Plan {
@@ -983,7 +1093,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -995,7 +1105,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1008,7 +1118,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{7}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Stage) GetWidth() int64 {
@@ -1208,7 +1318,7 @@ type DoneRanges struct {
 
 func (x *DoneRanges) Reset() {
 	*x = DoneRanges{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1220,7 +1330,7 @@ func (x *DoneRanges) String() string {
 func (*DoneRanges) ProtoMessage() {}
 
 func (x *DoneRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1233,7 +1343,7 @@ func (x *DoneRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DoneRanges.ProtoReflect.Descriptor instead.
 func (*DoneRanges) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{8}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DoneRanges) GetBounds() []int64 {
@@ -1276,7 +1386,7 @@ type FailedRange struct {
 
 func (x *FailedRange) Reset() {
 	*x = FailedRange{}
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1288,7 +1398,7 @@ func (x *FailedRange) String() string {
 func (*FailedRange) ProtoMessage() {}
 
 func (x *FailedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_snapshot_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1301,7 +1411,7 @@ func (x *FailedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedRange.ProtoReflect.Descriptor instead.
 func (*FailedRange) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{9}
+	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FailedRange) GetFrom() int64 {
@@ -1378,7 +1488,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xd1\x04\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xa3\x05\n" +
 	"\bSnapshot\x12\x1d\n" +
 	"\n" +
 	"fact_count\x18\x01 \x01(\x04R\tfactCount\x12?\n" +
@@ -1396,7 +1506,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x16clock_skew_measured_at\x18\v \x01(\x03R\x13clockSkewMeasuredAt\x12\x1f\n" +
 	"\vhas_standby\x18\f \x01(\bR\n" +
 	"hasStandby\x12#\n" +
-	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\"F\n" +
+	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\x12P\n" +
+	"\x11committed_offsets\x18\x0e \x03(\v2#.millrace.facts.v1.CommittedOffsetsR\x10committedOffsets\"F\n" +
 	"\tTermStart\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12!\n" +
 	"\ffacts_before\x18\x02 \x01(\x04R\vfactsBefore\"\xc5\x02\n" +
@@ -1414,7 +1525,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\tR\trequestId\"V\n" +
 	"\x11WorkerCertificate\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
-	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xe5\x11\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\x90\x14\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
@@ -1463,7 +1574,16 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12.\n" +
 	"\x13has_reading_clients\x18$ \x01(\bR\x11hasReadingClients\x12;\n" +
 	"\x1areading_clients_changed_at\x18% \x01(\x03R\x17readingClientsChangedAt\x12-\n" +
-	"\x13is_reader_wait_over\x18= \x01(\bR\x10isReaderWaitOver\"W\n" +
+	"\x13is_reader_wait_over\x18= \x01(\bR\x10isReaderWaitOver\x12<\n" +
+	"\x1bfact_count_at_driver_change\x18> \x01(\x04R\x17factCountAtDriverChange\x12A\n" +
+	"\fstream_input\x18? \x01(\v2\x1e.millrace.facts.v1.StreamQueueR\vstreamInput\x129\n" +
+	"\tproducers\x18@ \x03(\v2\x1b.millrace.facts.v1.ProducerR\tproducers\x12&\n" +
+	"\x0fhas_input_ended\x18A \x01(\bR\rhasInputEnded\x12E\n" +
+	"\x0estream_results\x18B \x01(\v2\x1e.millrace.facts.v1.StreamQueueR\rstreamResults\"n\n" +
+	"\vStreamQueue\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\x03R\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\x03R\x03end\x127\n" +
+	"\aentries\x18\x03 \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\aentries\"W\n" +
 	"\n" +
 	"PauseClock\x12,\n" +
 	"\x12ended_pauses_total\x18\x01 \x01(\x03R\x10endedPausesTotal\x12\x1b\n" +
@@ -1538,76 +1658,84 @@ func file_millrace_facts_v1_snapshot_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_snapshot_proto_rawDescData
 }
 
-var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Snapshot)(nil),              // 0: millrace.facts.v1.Snapshot
 	(*TermStart)(nil),             // 1: millrace.facts.v1.TermStart
 	(*SubmissionKey)(nil),         // 2: millrace.facts.v1.SubmissionKey
 	(*WorkerCertificate)(nil),     // 3: millrace.facts.v1.WorkerCertificate
 	(*Job)(nil),                   // 4: millrace.facts.v1.Job
-	(*PauseClock)(nil),            // 5: millrace.facts.v1.PauseClock
-	(*SavedProgress)(nil),         // 6: millrace.facts.v1.SavedProgress
-	(*Stage)(nil),                 // 7: millrace.facts.v1.Stage
-	(*DoneRanges)(nil),            // 8: millrace.facts.v1.DoneRanges
-	(*FailedRange)(nil),           // 9: millrace.facts.v1.FailedRange
-	(*workv1.JobIdentity)(nil),    // 10: millrace.work.v1.JobIdentity
-	(*JobSettings)(nil),           // 11: millrace.facts.v1.JobSettings
-	(millracev1.JobState)(0),      // 12: millrace.v1.JobState
-	(*JobFailure)(nil),            // 13: millrace.facts.v1.JobFailure
-	(*workv1.Plan)(nil),           // 14: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),   // 15: millrace.v1.SlotTime
-	(*millracev1.Failure)(nil),    // 16: millrace.v1.Failure
-	(*workv1.LakeSnapshot)(nil),   // 17: millrace.work.v1.LakeSnapshot
-	(*workv1.Commit)(nil),         // 18: millrace.work.v1.Commit
-	(*millracev1.Counters)(nil),   // 19: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 20: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 21: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 22: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 23: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 24: millrace.work.v1.PostponedRetry
+	(*StreamQueue)(nil),           // 5: millrace.facts.v1.StreamQueue
+	(*PauseClock)(nil),            // 6: millrace.facts.v1.PauseClock
+	(*SavedProgress)(nil),         // 7: millrace.facts.v1.SavedProgress
+	(*Stage)(nil),                 // 8: millrace.facts.v1.Stage
+	(*DoneRanges)(nil),            // 9: millrace.facts.v1.DoneRanges
+	(*FailedRange)(nil),           // 10: millrace.facts.v1.FailedRange
+	(*CommittedOffsets)(nil),      // 11: millrace.facts.v1.CommittedOffsets
+	(*workv1.JobIdentity)(nil),    // 12: millrace.work.v1.JobIdentity
+	(*JobSettings)(nil),           // 13: millrace.facts.v1.JobSettings
+	(millracev1.JobState)(0),      // 14: millrace.v1.JobState
+	(*JobFailure)(nil),            // 15: millrace.facts.v1.JobFailure
+	(*workv1.Plan)(nil),           // 16: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),   // 17: millrace.v1.SlotTime
+	(*millracev1.Failure)(nil),    // 18: millrace.v1.Failure
+	(*workv1.LakeSnapshot)(nil),   // 19: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 20: millrace.work.v1.Commit
+	(*Producer)(nil),              // 21: millrace.facts.v1.Producer
+	(*millracev1.Counters)(nil),   // 22: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 23: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 24: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 25: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 26: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 27: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
 	4,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
 	2,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
 	3,  // 3: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
-	10, // 4: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
-	11, // 5: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
-	12, // 6: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
-	5,  // 7: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	13, // 8: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
-	14, // 9: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
-	7,  // 10: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	15, // 11: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	16, // 12: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
-	16, // 13: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
-	7,  // 14: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	16, // 15: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	17, // 16: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	6,  // 17: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
-	18, // 18: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	6,  // 19: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
-	14, // 20: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
-	7,  // 21: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
-	16, // 22: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
-	5,  // 23: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	8,  // 24: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	9,  // 25: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	19, // 26: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
-	19, // 27: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
-	7,  // 28: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
-	20, // 29: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
-	8,  // 30: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
-	21, // 31: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	22, // 32: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
-	23, // 33: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	16, // 34: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	24, // 35: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	36, // [36:36] is the sub-list for method output_type
-	36, // [36:36] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	11, // 4: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	12, // 5: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
+	13, // 6: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
+	14, // 7: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
+	6,  // 8: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	15, // 9: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
+	16, // 10: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
+	8,  // 11: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
+	17, // 12: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
+	18, // 13: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
+	18, // 14: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	8,  // 15: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
+	18, // 16: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	19, // 17: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	7,  // 18: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
+	20, // 19: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	7,  // 20: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
+	5,  // 21: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
+	21, // 22: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
+	5,  // 23: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
+	9,  // 24: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
+	16, // 25: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	8,  // 26: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
+	18, // 27: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	6,  // 28: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	9,  // 29: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	10, // 30: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	22, // 31: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	22, // 32: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
+	8,  // 33: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
+	23, // 34: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
+	9,  // 35: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
+	24, // 36: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	25, // 37: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
+	26, // 38: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	18, // 39: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	27, // 40: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	41, // [41:41] is the sub-list for method output_type
+	41, // [41:41] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }
@@ -1622,7 +1750,7 @@ func file_millrace_facts_v1_snapshot_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_snapshot_proto_rawDesc), len(file_millrace_facts_v1_snapshot_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

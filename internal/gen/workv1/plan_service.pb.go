@@ -322,8 +322,13 @@ type ResumeToken struct {
 	PartialRangeFrom int64 `protobuf:"varint,241,opt,name=partial_range_from,json=partialRangeFrom,proto3" json:"partial_range_from,omitempty"`
 	// See `partial_range_from`.
 	PartialRangeOutputs int64 `protobuf:"varint,242,opt,name=partial_range_outputs,json=partialRangeOutputs,proto3" json:"partial_range_outputs,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// In a stream's results: the number of bytes since the stream began. Of the other fields, only `version`,
+	// `job` and `is_inside_commit` apply.
+	StreamPosition int64 `protobuf:"varint,6,opt,name=stream_position,json=streamPosition,proto3" json:"stream_position,omitempty"`
+	// The commit continues after `stream_position`.
+	IsInsideCommit bool `protobuf:"varint,7,opt,name=is_inside_commit,json=isInsideCommit,proto3" json:"is_inside_commit,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ResumeToken) Reset() {
@@ -412,6 +417,20 @@ func (x *ResumeToken) GetPartialRangeOutputs() int64 {
 	return 0
 }
 
+func (x *ResumeToken) GetStreamPosition() int64 {
+	if x != nil {
+		return x.StreamPosition
+	}
+	return 0
+}
+
+func (x *ResumeToken) GetIsInsideCommit() bool {
+	if x != nil {
+		return x.IsInsideCommit
+	}
+	return false
+}
+
 var File_millrace_work_v1_plan_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
@@ -436,7 +455,7 @@ const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
 	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"y\n" +
 	"\x10GetBatchResponse\x126\n" +
 	"\acontext\x18\x01 \x01(\v2\x1c.millrace.work.v1.JobContextR\acontext\x12-\n" +
-	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\xb3\x02\n" +
+	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\x86\x03\n" +
 	"\vResumeToken\x12\x1d\n" +
 	"\aversion\x18\x01 \x01(\x04H\x00R\aversion\x88\x01\x01\x12!\n" +
 	"\foutputs_read\x18\x02 \x01(\x03R\voutputsRead\x12\x1f\n" +
@@ -448,7 +467,9 @@ const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
 	"\vread_bounds\x18\xf0\x01 \x03(\x03R\n" +
 	"readBounds\x12-\n" +
 	"\x12partial_range_from\x18\xf1\x01 \x01(\x03R\x10partialRangeFrom\x123\n" +
-	"\x15partial_range_outputs\x18\xf2\x01 \x01(\x03R\x13partialRangeOutputsB\n" +
+	"\x15partial_range_outputs\x18\xf2\x01 \x01(\x03R\x13partialRangeOutputs\x12'\n" +
+	"\x0fstream_position\x18\x06 \x01(\x03R\x0estreamPosition\x12(\n" +
+	"\x10is_inside_commit\x18\a \x01(\bR\x0eisInsideCommitB\n" +
 	"\n" +
 	"\b_version2\xb9\x01\n" +
 	"\vPlanService\x12W\n" +

@@ -1282,8 +1282,10 @@ type Outcome struct {
 	// A shuffle server to which a successful attempt could not connect. It is either Lease.partner, in which case the
 	// output is in the store, or a worker whose outputs the attempt has read from their other copies.
 	UnreachablePartner *ShuffleServer `protobuf:"bytes,331,opt,name=unreachable_partner,json=unreachablePartner,proto3" json:"unreachable_partner,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// For a stream whose input is appended: how many bytes of the input the checkpoint in `output` covers.
+	CheckpointedInputBytes int64 `protobuf:"varint,27,opt,name=checkpointed_input_bytes,json=checkpointedInputBytes,proto3" json:"checkpointed_input_bytes,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *Outcome) Reset() {
@@ -1510,6 +1512,13 @@ func (x *Outcome) GetUnreachablePartner() *ShuffleServer {
 		return x.UnreachablePartner
 	}
 	return nil
+}
+
+func (x *Outcome) GetCheckpointedInputBytes() int64 {
+	if x != nil {
+		return x.CheckpointedInputBytes
+	}
+	return 0
 }
 
 // EarlyStop says where a batch of calls ended, because its time was over or a call failed. The output
@@ -2785,8 +2794,11 @@ type Lease struct {
 	Partner *ShuffleServer `protobuf:"bytes,332,opt,name=partner,proto3" json:"partner,omitempty"`
 	// A call of this stage has succeeded on some worker, so failed calls wait longer before a retry.
 	HasSuccessfulCall bool `protobuf:"varint,331,opt,name=has_successful_call,json=hasSuccessfulCall,proto3" json:"has_successful_call,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Another driver may have written to the stream's sink since the checkpoint in `inputs`, so a driver
+	// that the worker has kept from an earlier lease must not continue.
+	ReplacesDriver bool `protobuf:"varint,24,opt,name=replaces_driver,json=replacesDriver,proto3" json:"replaces_driver,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
@@ -3032,6 +3044,13 @@ func (x *Lease) GetPartner() *ShuffleServer {
 func (x *Lease) GetHasSuccessfulCall() bool {
 	if x != nil {
 		return x.HasSuccessfulCall
+	}
+	return false
+}
+
+func (x *Lease) GetReplacesDriver() bool {
+	if x != nil {
+		return x.ReplacesDriver
 	}
 	return false
 }
@@ -3463,8 +3482,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
 	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
 	"\x0eshuffle_server\x18\x03 \x01(\tR\rshuffleServer\x12I\n" +
-	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xec\n" +
-	"\n" +
+	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xa6\v\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3498,7 +3516,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\fnetwork_wait\x18\xb6\x02 \x01(\v2\x1d.millrace.work.v1.NetworkWaitR\vnetworkWait\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12?\n" +
 	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\x12Q\n" +
-	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\"\xf4\x01\n" +
+	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\x128\n" +
+	"\x18checkpointed_input_bytes\x18\x1b \x01(\x03R\x16checkpointedInputBytes\"\xf4\x01\n" +
 	"\tEarlyStop\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\x03R\bposition\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
@@ -3608,8 +3627,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x0eOverflowObject\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xea\n" +
-	"\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x93\v\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3647,7 +3665,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x15retries_on_other_host\x18\xc0\x02 \x01(\bR\x12retriesOnOtherHost\x12-\n" +
 	"\x12first_retry_number\x18\xf2\x01 \x01(\rR\x10firstRetryNumber\x12:\n" +
 	"\apartner\x18\xcc\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\apartner\x12/\n" +
-	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCallJ\x06\b\xca\x02\x10\xcb\x02\"@\n" +
+	"\x13has_successful_call\x18\xcb\x02 \x01(\bR\x11hasSuccessfulCall\x12'\n" +
+	"\x0freplaces_driver\x18\x18 \x01(\bR\x0ereplacesDriverJ\x06\b\xca\x02\x10\xcb\x02\"@\n" +
 	"\n" +
 	"OutputList\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +

@@ -287,6 +287,28 @@ class StartJobResponse(_message.Message):
     job: Job
     def __init__(self, job: _Optional[_Union[Job, _Mapping]] = ...) -> None: ...
 
+class AppendRequest(_message.Message):
+    __slots__ = ("id", "producer", "from_position", "to_position", "data", "last")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_FIELD_NUMBER: _ClassVar[int]
+    FROM_POSITION_FIELD_NUMBER: _ClassVar[int]
+    TO_POSITION_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    producer: str
+    from_position: int
+    to_position: int
+    data: bytes
+    last: bool
+    def __init__(self, id: _Optional[str] = ..., producer: _Optional[str] = ..., from_position: _Optional[int] = ..., to_position: _Optional[int] = ..., data: _Optional[bytes] = ..., last: bool = ...) -> None: ...
+
+class AppendResponse(_message.Message):
+    __slots__ = ("position",)
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    position: int
+    def __init__(self, position: _Optional[int] = ...) -> None: ...
+
 class GetJobRequest(_message.Message):
     __slots__ = ("id", "allow_stale", "key", "user")
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -440,14 +462,16 @@ class ReadResultRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ..., resume_token: _Optional[bytes] = ..., allow_stale: bool = ..., accepts_pieces: bool = ..., allow_partial: bool = ..., follow: bool = ...) -> None: ...
 
 class ReadResultResponse(_message.Message):
-    __slots__ = ("header", "data", "resume_token")
+    __slots__ = ("header", "data", "resume_token", "ends_commit")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ENDS_COMMIT_FIELD_NUMBER: _ClassVar[int]
     header: ResultHeader
     data: bytes
     resume_token: bytes
-    def __init__(self, header: _Optional[_Union[ResultHeader, _Mapping]] = ..., data: _Optional[bytes] = ..., resume_token: _Optional[bytes] = ...) -> None: ...
+    ends_commit: bool
+    def __init__(self, header: _Optional[_Union[ResultHeader, _Mapping]] = ..., data: _Optional[bytes] = ..., resume_token: _Optional[bytes] = ..., ends_commit: bool = ...) -> None: ...
 
 class ResultHeader(_message.Message):
     __slots__ = ("format", "columns")
@@ -468,14 +492,16 @@ class RemoveJobResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ConfirmResultRequest(_message.Message):
-    __slots__ = ("id", "commit", "receipt")
+    __slots__ = ("id", "commit", "receipt", "resume_token")
     ID_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     id: str
     commit: str
     receipt: bytes
-    def __init__(self, id: _Optional[str] = ..., commit: _Optional[str] = ..., receipt: _Optional[bytes] = ...) -> None: ...
+    resume_token: bytes
+    def __init__(self, id: _Optional[str] = ..., commit: _Optional[str] = ..., receipt: _Optional[bytes] = ..., resume_token: _Optional[bytes] = ...) -> None: ...
 
 class ConfirmResultResponse(_message.Message):
     __slots__ = ()

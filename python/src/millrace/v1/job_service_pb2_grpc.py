@@ -17,8 +17,8 @@ class JobServiceStub(object):
     Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
     Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
     repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
-    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
-    continues after ReadResultRequest.resume_token.
+    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
+    ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
@@ -49,6 +49,11 @@ class JobServiceStub(object):
                 '/millrace.v1.JobService/StartJob',
                 request_serializer=millrace_dot_v1_dot_job__service__pb2.StartJobRequest.SerializeToString,
                 response_deserializer=millrace_dot_v1_dot_job__service__pb2.StartJobResponse.FromString,
+                )
+        self.Append = channel.unary_unary(
+                '/millrace.v1.JobService/Append',
+                request_serializer=millrace_dot_v1_dot_job__service__pb2.AppendRequest.SerializeToString,
+                response_deserializer=millrace_dot_v1_dot_job__service__pb2.AppendResponse.FromString,
                 )
         self.GetJob = channel.unary_unary(
                 '/millrace.v1.JobService/GetJob',
@@ -139,8 +144,8 @@ class JobServiceServicer(object):
     Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
     Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
     repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
-    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
-    continues after ReadResultRequest.resume_token.
+    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
+    ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
@@ -182,6 +187,29 @@ class JobServiceServicer(object):
 
     def StartJob(self, request, context):
         """StartJob confirms that all files of a job are uploaded. A job with uploads waits for this call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Append(self, request, context):
+        """Append adds records to the input of a stream that was submitted with Source.stdin. When the call
+        succeeds, the records are durable, and the stream processes them exactly once. It may be called as
+        soon as the job is submitted, because the job is planned from its first records.
+
+        Each producer has a name and a position, which starts at 0. An append is accepted only if its
+        `from_position` is the producer's position, so a producer makes one call at a time. Repeating a
+        producer's latest append succeeds and adds nothing, even after the job has ended. A call with neither
+        `data` nor `last` only returns the position, from which a restarted producer continues.
+
+        A call that fails with one of these statuses has changed nothing:
+
+        - INVALID_ARGUMENT: the data is not whole lines or is too large, or the job takes no appends.
+        - ABORTED: `from_position` is not the producer's position, so another process may be using the name.
+        - FAILED_PRECONDITION: the job or its input has ended.
+        - RESOURCE_EXHAUSTED with the note `stream_input_full`: the stream is 1 GiB behind, or the
+        coordinator has no room. Pause, and repeat the call.
+        - PERMISSION_DENIED: the caller may not control the job.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -247,6 +275,12 @@ class JobServiceServicer(object):
         A job doesn't expire while a call reads its result, dead letters or logs. It is also kept for 15
         minutes after the call, so that the reader can resume. Readers delay the expiry by at most 24
         hours. RemoveJob doesn't wait for readers.
+
+        A stream without a sink keeps its results until they are confirmed (see ConfirmResult), and waits while
+        1 GiB is unconfirmed. The call sends each of the stream's commits as soon as it is durable, starting
+        after `resume_token`, or else with the first unconfirmed commit. Unlike the chunks of a finite result,
+        each commit can be decoded on its own (see ReadResultResponse.ends_commit). The call ends when the
+        job does. If the job fails or is cancelled, the call sends all of its commits, and then the error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -296,10 +330,15 @@ class JobServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmResult(self, request, context):
-        """ConfirmResult confirms that the client has stored the whole result of an incremental job. The job's
-        input is marked as processed only after this call, which is safe to repeat. If it fails with
-        FAILED_PRECONDITION, discard the result, because the job was retried or another job has changed the
-        bookmark.
+        """ConfirmResult confirms that the client has saved a result. It is safe to repeat.
+
+        For a stream, it deletes the results before ConfirmResultRequest.resume_token. To receive each result
+        exactly once, save a commit's data and its token in one transaction, confirm that token, and after a
+        restart pass the saved token to ReadResult.
+
+        For an incremental job, it confirms the whole result, and the job's input is marked as processed only
+        after this call. If it fails with FAILED_PRECONDITION, discard the result, because the job was retried
+        or another job has changed the bookmark.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -342,6 +381,11 @@ def add_JobServiceServicer_to_server(servicer, server):
                     servicer.StartJob,
                     request_deserializer=millrace_dot_v1_dot_job__service__pb2.StartJobRequest.FromString,
                     response_serializer=millrace_dot_v1_dot_job__service__pb2.StartJobResponse.SerializeToString,
+            ),
+            'Append': grpc.unary_unary_rpc_method_handler(
+                    servicer.Append,
+                    request_deserializer=millrace_dot_v1_dot_job__service__pb2.AppendRequest.FromString,
+                    response_serializer=millrace_dot_v1_dot_job__service__pb2.AppendResponse.SerializeToString,
             ),
             'GetJob': grpc.unary_unary_rpc_method_handler(
                     servicer.GetJob,
@@ -437,8 +481,8 @@ class JobService(object):
     Retry UNAVAILABLE, and every error without that ErrorInfo, unless you cancelled the call yourself.
     Such an error comes from the connection, and its status differs between gRPC libraries. Pause, and
     repeat the call on a new connection, to the named leader or to another coordinator, up to a deadline
-    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, and ReadResult
-    continues after ReadResultRequest.resume_token.
+    of your choice. SubmitJob is safe to repeat with SubmitJobRequest.request_id or key, Append and
+    ConfirmResult are always safe to repeat, and ReadResult continues after ReadResultRequest.resume_token.
 
     In grpc.health.v1.Health, the service "millrace.v1.JobService" is SERVING on the leader, and
     NOT_SERVING on a standby. The empty service name stands for the process, and is SERVING on both.
@@ -509,6 +553,23 @@ class JobService(object):
         return grpc.experimental.unary_unary(request, target, '/millrace.v1.JobService/StartJob',
             millrace_dot_v1_dot_job__service__pb2.StartJobRequest.SerializeToString,
             millrace_dot_v1_dot_job__service__pb2.StartJobResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Append(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/millrace.v1.JobService/Append',
+            millrace_dot_v1_dot_job__service__pb2.AppendRequest.SerializeToString,
+            millrace_dot_v1_dot_job__service__pb2.AppendResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -105,6 +105,7 @@ type stage struct {
 	heldBackAfterFailoverUpTo model.Position
 	ineligibilities           ineligibilityList        // workers that can't run the stage
 	factsRequiredByLeases     uint64                   // the number of facts that the stage's leases depend on
+	driverGrantedUpTo         model.Position           // in a stream: the end of the latest driver lease that this leader has granted
 	leaseHighWaterIncreases   []leaseHighWaterIncrease // this leader's LeaseHighWaterSet facts, ascending; about 16
 	outputSpillsInProgress    map[model.Range]bool     // the start positions of the inline groups that are being spilled into objects
 	awaitsInputSpill          bool                     // the inputs are too large for a lease until they are spilled

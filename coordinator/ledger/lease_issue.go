@@ -73,6 +73,13 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 	if job.Settings.ReplacedJob != 0 && job.LatestCheckpoint() == nil {
 		stage.factsRequiredByLeases = l.state.FactCount
 	}
+	replacesDriver := batch.needsNewDriver()
+	if replacesDriver {
+		l.voidEarlierDrivers(stage)
+	}
+	if batch.isStreamDriver() {
+		stage.driverGrantedUpTo = batch.to
+	}
 	l.lastLeaseNumber++
 	fence := model.Fence{LogID: l.logID, Term: l.leaderTerm, LeaseNumber: l.lastLeaseNumber, RequiredFacts: stage.factsRequiredByLeases}
 
@@ -92,6 +99,10 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 
 	msg := l.buildLeaseMessage(lease)
 	requiredFacts := l.logGrantPrerequisites(lease)
+	if replacesDriver {
+		msg.ReplacesDriver = true
+		requiredFacts = max(requiredFacts, fence.RequiredFacts)
+	}
 	l.emit(Grant{Worker: worker.ID, Session: worker.Session, Lease: msg, AfterDurableFacts: requiredFacts})
 }
 

@@ -130,6 +130,9 @@ func (l *Ledger) staleAttemptReason(fence model.Fence, kind model.LeaseKind, r m
 	if fence.RequiredFacts < l.state.Job(r.Job).FactCountAtLastReset {
 		return "it predates the job's retry or restart"
 	}
+	if kind == model.KindProcess && fence.RequiredFacts < l.state.Job(r.Job).FactCountAtDriverChange {
+		return "the stream has another driver"
+	}
 	if stage := l.stageForRange(r); stage == nil || !stage.grantsLeaseKind(kind) {
 		return "it was not requested"
 	}

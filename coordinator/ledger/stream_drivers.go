@@ -6,6 +6,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // A stream's driver runs as a chain of leases, each of which ends with a checkpoint. The stream produces no results
@@ -14,6 +15,11 @@ import (
 //  1. When a lease succeeds, reserveSlotsForDriver reserves its slots.
 //  2. Once the worker has credit, tryGrantReservedDriver grants the next lease there, unless another job outranks it.
 //  3. If a stream is left with executors but no driver, placeStreamDrivers gives the driver an executor's slot.
+//
+// For an ordinary batch, the first success wins, even if its lease has expired. That rule doesn't suit a driver, because
+// its successor may have committed results by then, which the late checkpoint doesn't account for. So if a lease doesn't
+// simply continue the chain, the ledger logs a fact that voids all earlier leases, and sends the grant only when that
+// fact is durable.
 
 // driverPreemptionWaitFactor is the factor by which PreemptAfter is raised for a stream's driver, so that ordinary
 // batches are preempted first.
@@ -32,6 +38,24 @@ func (s *stage) driverLease() *lease {
 		return nil
 	}
 	return s.batches.List[0].Value.lease
+}
+
+// isStreamDriver reports whether the batch's leases run a stream's driver.
+func (b *batch) isStreamDriver() bool {
+	return b.stage.role == roleStream && b.kind == model.KindProcess
+}
+
+// needsNewDriver reports whether a driver's next lease may have a rival. That is so unless this leader has granted the
+// lease before it, and has not granted this batch yet.
+func (b *batch) needsNewDriver() bool {
+	continuesChain := b.from > 0 && b.from == b.stage.driverGrantedUpTo
+	return b.isStreamDriver() && !continuesChain
+}
+
+// voidEarlierDrivers makes the ledger refuse the checkpoints and commits of all driver leases so far.
+func (l *Ledger) voidEarlierDrivers(stage *stage) {
+	l.logFact(&facts.DriverReplaced{Job: uint64(stage.job.ID)})
+	stage.factsRequiredByLeases = l.state.FactCount
 }
 
 // passesSlotsToStreamDriver reports whether the slots of a successful lease should be reserved for the next driver

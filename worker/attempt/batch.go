@@ -57,7 +57,7 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 		// Which batch this is.
 		JobID: job.GetJobId(), Stage: stage.GetName(), Params: job.GetSpec().GetParams(), TimeZone: job.GetSpec().GetTimeZone(),
 		BatchNumber: uint64(lease.GetBatch()), AttemptNumber: lease.GetAttempt(), IsOnlyBatch: isOnlyBatchOfStage(lease, stage),
-		StartPosition: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
+		StartPosition: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(), ReplacesDriver: lease.GetReplacesDriver(),
 
 		// What the steps may use.
 		Threads: slots, LeasedGPUs: resources.GPUSet(lease.GetGpuMask()), TempDir: b.ensureTempDir,

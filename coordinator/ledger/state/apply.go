@@ -128,6 +128,11 @@ func (s *State) applyJobFact(f Fact) error {
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyInlineOutputsStored(f) })
 	case *facts.ResultRead:
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.applyResultRead(f) })
+	case *facts.DriverReplaced:
+		return s.updateLiveJob(f.Job, func(job *Job) error {
+			job.FactCountAtDriverChange = s.FactCount + 1
+			return nil
+		})
 	case *facts.HasReadersSet:
 		return s.updateJob(f.Job, func(job *Job) error {
 			job.HasReadingClients = f.HasReadingClients

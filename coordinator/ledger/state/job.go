@@ -109,6 +109,10 @@ type Job struct {
 	// IsReaderWaitOver means that the job's latest run no longer waits for a reader. See AwaitsReader.
 	IsReaderWaitOver bool
 
+	// FactCountAtDriverChange is the number of facts in the log when a stream last got a new driver. Drivers' leases with
+	// fewer required facts are void.
+	FactCountAtDriverChange uint64
+
 	lastDroppedOutputs  []DroppedOutputs
 	lastConsumedOutputs []OutputSpan
 	planBytes           int64 // the estimated memory use of Plan, in bytes

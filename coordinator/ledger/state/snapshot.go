@@ -113,6 +113,8 @@ func (job *Job) toProto() *facts.Job {
 		HasReadingClients:       job.HasReadingClients,
 		ReadingClientsChangedAt: int64(job.ReadingClientsChangedAt),
 		IsReaderWaitOver:        job.IsReaderWaitOver,
+
+		FactCountAtDriverChange: job.FactCountAtDriverChange,
 	}
 }
 

@@ -130,6 +130,8 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		HasReadingClients:       m.HasReadingClients,
 		ReadingClientsChangedAt: model.Time(m.ReadingClientsChangedAt),
 		IsReaderWaitOver:        m.IsReaderWaitOver,
+
+		FactCountAtDriverChange: m.FactCountAtDriverChange,
 	}
 	job.setPlan(m.Plan)
 	return job

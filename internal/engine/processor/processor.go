@@ -361,6 +361,8 @@ type Attempt struct {
 	// MarkLastBatch reports that no further batch or round follows, because the input of a serial stage has ended or an
 	// iteration has finished.
 	MarkLastBatch func()
+	// ReplacesDriver means that another driver may have written to the stream's sink since the step's input was written.
+	ReplacesDriver bool
 	// FinishOutput stores the output of a serial stage while the step keeps running. The step must not write
 	// afterwards. It may be nil.
 	FinishOutput func() error

@@ -142,7 +142,7 @@ func (s *streamStep) Run(ctx context.Context, a *processor.Attempt, in processor
 }
 
 // resumeDriver returns a driver whose state matches the checkpoint from which the lease starts. It reuses the driver of
-// the previous lease, unless another worker has run the stream meanwhile.
+// the previous lease, unless another worker may have run the stream meanwhile.
 func (s *streamStep) resumeDriver(ctx context.Context, a *processor.Attempt, open checkpointOpener) (*driver, error) {
 	var from *checkpointReader
 	if open != nil {
@@ -157,7 +157,7 @@ func (s *streamStep) resumeDriver(ctx context.Context, a *processor.Attempt, ope
 	}
 
 	if idle := s.takeIdleDriver(); idle != nil {
-		if from != nil && idle.CheckpointID == from.progress.CheckpointID {
+		if from != nil && idle.CheckpointID == from.progress.CheckpointID && !a.ReplacesDriver {
 			return idle, nil
 		}
 		if err := idle.close(); err != nil {

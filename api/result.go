@@ -28,6 +28,7 @@ type Result struct {
 	unreadData []byte           // received but not yet read
 	// resumeToken resumes the read at the first byte after unreadData.
 	resumeToken      []byte
+	endsCommit       bool  // unreadData is the end of a stream's commit
 	err              error // the error that ended the result; io.EOF at its normal end
 	startedAt        time.Time
 	reconnectBackoff backoff
@@ -65,17 +66,21 @@ func Following() ResultOption {
 // output is unchanged, and a query's records are an Arrow IPC stream. To get text from a query,
 // submit it with the format FORMAT_CSV or FORMAT_JSON.
 func (c *Client) Result(ctx context.Context, id string, options ...ResultOption) (*Result, error) {
-	r := &Result{client: c, request: &pb.ReadResultRequest{Id: id, AllowStale: c.allowsStaleReads}, startedAt: time.Now()}
-	for _, apply := range options {
-		apply(r.request)
-	}
-
-	r.ctx, r.cancel = context.WithCancel(ctx)
+	r := c.newResult(ctx, id, options)
 	if err := r.receiveWithReconnect(); err != nil && !errors.Is(err, io.EOF) {
 		r.cancel()
 		return nil, err
 	}
 	return r, nil
+}
+
+func (c *Client) newResult(ctx context.Context, id string, options []ResultOption) *Result {
+	r := &Result{client: c, request: &pb.ReadResultRequest{Id: id, AllowStale: c.allowsStaleReads}, startedAt: time.Now()}
+	for _, apply := range options {
+		apply(r.request)
+	}
+	r.ctx, r.cancel = context.WithCancel(ctx)
+	return r
 }
 
 // Header describes the result's format.
@@ -105,6 +110,7 @@ func (r *Result) receiveWithReconnect() error {
 		r.header = cmp.Or(r.header, message.GetHeader())
 		r.unreadData = message.GetData()
 		r.resumeToken = message.GetResumeToken()
+		r.endsCommit = message.GetEndsCommit()
 		r.reconnectBackoff = backoff{}
 		return nil
 	}

@@ -38,18 +38,19 @@ type jobAction uint8
 const (
 	actionView       jobAction = iota // view the job
 	actionReadResult                  // read the job's result, which consumes a read-once result
-	actionModify                      // cancel, pause, retry or remove the job
+	actionModify                      // cancel, pause, retry or remove the job, append to it, or confirm its result
 )
 
-// ownership says who owns a job.
+// ownership says who owns a job, and how its result is read.
 type ownership struct {
 	user              string
 	groups            []string
 	hasReadOnceResult bool // the job's result can be read only once
+	isStream          bool
 }
 
 func ownershipFromSettings(s *facts.JobSettings) ownership {
-	return ownership{user: s.User, groups: s.Groups, hasReadOnceResult: s.ReadOnce}
+	return ownership{user: s.User, groups: s.Groups, hasReadOnceResult: s.ReadOnce && !s.IsStream, isStream: s.IsStream}
 }
 
 // allows reports whether the caller may perform an action on a job. Without TLS, every caller may.

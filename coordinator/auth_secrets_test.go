@@ -32,7 +32,7 @@ func TestSecrets_QueriesContainingThemAreRefused(t *testing.T) {
 	} {
 		for _, stage := range []*pb.Stage{sql(query), repeat(query, "SELECT true"), repeat("FROM input", query)} {
 			spec := &pb.JobSpec{Source: &pb.Source{Files: []string{"/a.csv"}}, Stages: []*pb.Stage{stage}}
-			err := checkSubmission(&pb.SubmitJobRequest{Spec: spec}, false)
+			err := checkSubmission(&pb.SubmitJobRequest{Spec: spec})
 			if (err != nil) != strings.Contains(query, "hush") || err != nil && strings.Contains(err.Error(), "hush") {
 				t.Errorf("%v: %v", stage, err)
 			}

@@ -141,6 +141,8 @@ type Config struct {
 
 	// wallTime extracts the wall-clock time from a time.Time. Tests replace it to simulate setting the clock.
 	wallTime func(time.Time) model.Time
+	// maxStreamQueueBytes replaces the ledger's default in tests.
+	maxStreamQueueBytes int64
 }
 
 // Bounds of the settings.
@@ -283,6 +285,7 @@ func (c Config) ledgerConfig() ledger.Config {
 	l.JobRetention = c.JobRetention
 	l.BatchSizing.TargetDuration = c.TargetBatchTime
 	l.BatchSizing.MinDuration = min(l.BatchSizing.MinDuration, c.TargetBatchTime)
+	l.MaxStreamQueueBytes = cmp.Or(c.maxStreamQueueBytes, l.MaxStreamQueueBytes)
 	l.MaxLiveJobs = c.MaxJobs
 	l.MaxEndedJobs = c.MaxEndedJobs
 	l.MaxJobMemoryBytes = c.MaxMemoryBytes / memoryBudgetCount

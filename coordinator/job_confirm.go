@@ -26,7 +26,7 @@ const (
 	maxBookmarkChangeBytes = 16 << 20
 )
 
-// ConfirmResult commits the bookmark of a job whose result goes to the client.
+// ConfirmResult commits the bookmark of a job whose result goes to the client, or deletes a stream's results.
 func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultRequest) (*pb.ConfirmResultResponse, error) {
 	if len(r.GetReceipt()) > maxReceiptBytes {
 		return nil, rpc.InvalidFieldf("receipt", "the receipt has %d bytes; at most %d are allowed", len(r.GetReceipt()), maxReceiptBytes)
@@ -34,6 +34,10 @@ func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultReque
 	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionModify)
 	if err != nil {
 		return nil, err
+	}
+
+	if len(r.GetResumeToken()) > 0 {
+		return &pb.ConfirmResultResponse{}, l.confirmStreamResults(ctx, id, r)
 	}
 
 	commit, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (*pendingBookmarkCommit, error) {
@@ -64,6 +68,8 @@ func prepareBookmarkCommit(job *state.Job, r *pb.ConfirmResultRequest) (*pending
 	draft := job.Plan.GetBookmark()
 	user := job.Settings.User
 	switch {
+	case job.Settings.IsStream:
+		return nil, rpc.InvalidFieldf("resume_token", "resume_token is missing: set it to the token of the last commit that you have saved")
 	case !job.IsIncremental() || wire.HasExternalOutput(job.EncodedSpec):
 		return nil, rpc.InvalidFieldf("id", "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
 	case job.Phase != state.PhaseDone || draft.GetMarker().GetTag() != r.GetCommit():

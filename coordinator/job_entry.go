@@ -76,6 +76,7 @@ func (l *leader) buildJobView(id model.JobID) (*pb.Job, error) {
 	}
 	view := wire.JobToProto(job, l.idCodec.format(id))
 	l.addContinuedJobToView(view, job.Job)
+	view.Notes = append(view.Notes, l.fullQueueNotes(job.Job)...)
 
 	if reasons := l.ledger.UnschedulableReasons(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.FormatReasons(reasons)+"."))

@@ -55,13 +55,12 @@ func TestInvalidRequest_SubmitJobNamesFields(t *testing.T) {
 
 		for request, want := range map[string]string{
 			``: "spec",
-			`spec {stages {sql: "SELECT 1"} priority: 1000000}`:             "spec.priority",
-			`spec {stages {sql: "SELECT 1"} stages {sql: " "} weight: -1}`:  "spec.weight spec.stages[1].sql",
-			`spec {stages {sql: "SET s3_session_token = 'x'"}}`:             "spec.stages[0].sql",
-			`spec {source {stdin: true} stages {command: "cat"}}`:           "spec.source.stdin",
-			`spec {source {files: "/a"} stages {command: "cat"} follow {}}`: "spec.sink",
-			`spec {stages {sql: "SELECT 2"}} key: "used"`:                   "key",
-			`spec {stages {sql: "SELECT 2"}} request_id: "sent"`:            "request_id",
+			`spec {stages {sql: "SELECT 1"} priority: 1000000}`:            "spec.priority",
+			`spec {stages {sql: "SELECT 1"} stages {sql: " "} weight: -1}`: "spec.weight spec.stages[1].sql",
+			`spec {stages {sql: "SET s3_session_token = 'x'"}}`:            "spec.stages[0].sql",
+			`spec {source {stdin: true} stages {command: "cat"}}`:          "spec.source.stdin",
+			`spec {stages {sql: "SELECT 2"}} key: "used"`:                  "key",
+			`spec {stages {sql: "SELECT 2"}} request_id: "sent"`:           "request_id",
 
 			spec + `key: ` + long:            "key",
 			spec + `request_id: ` + long:     "request_id",

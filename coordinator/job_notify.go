@@ -26,10 +26,14 @@ func (l *leader) handleJobChanged(id model.JobID) {
 	}
 	j.lastLoggedPhase = job.Phase
 
+	j.wakeSubscribers()
+	l.scheduleWatchUpdate(j)
+}
+
+func (j *jobEntry) wakeSubscribers() {
 	for s := range j.subscribers {
 		trySignal(s.jobChanged)
 	}
-	l.scheduleWatchUpdate(j)
 }
 
 // handleStageEnded announces the end of a stage to the workers that have had a lease of the job.

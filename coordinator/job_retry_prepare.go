@@ -132,7 +132,7 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 	if err != nil {
 		return err
 	}
-	if err := checkSubmission(r, l.c.config.InProcessWorker); err != nil {
+	if err := checkSubmission(r); err != nil {
 		return err
 	}
 	if err := checkUploads("programs", r.Uploads, l.c.config.MaxUploadBytes); err != nil {

@@ -157,6 +157,9 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 		return err
 	}
 	return l.serveJobRead(ctx, id, stream, func(ctx context.Context, reader *jobReader) error {
+		if owner, _ := l.jobOwners.Load(id); owner != nil && owner.(ownership).isStream {
+			return l.followStreamResults(ctx, id, r, reader)
+		}
 		return l.streamResultAsFile(ctx, id, r, reader)
 	})
 }

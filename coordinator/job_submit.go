@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -42,7 +41,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err := completeSubmittedUploads(r); err != nil {
 		return nil, err
 	}
-	if err := checkSubmission(r, s.c.config.InProcessWorker); err != nil {
+	if err := checkSubmission(r); err != nil {
 		return nil, err
 	}
 	if err := checkUploads("uploads", r.GetUploads(), s.c.config.MaxUploadBytes); err != nil {
@@ -226,12 +225,15 @@ func (l *leader) firstJobInReplaceChain(settings *facts.JobSettings) (model.JobI
 		return 0, rpc.InvalidFieldf("replaces", "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately", l.idCodec.format(replacedID))
 	case !settings.IsStream:
 		return 0, rpc.InvalidFieldf("spec.follow", "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.idCodec.format(replacedID))
+	case settings.TakesAppends || replaced.Settings.TakesAppends:
+		return 0, rpc.InvalidFieldf("replaces", "replaces: appended input belongs to one job, so such a stream can't replace or be replaced: "+
+			"submit the new job separately, send your producers to it, and end the old job's input")
 	}
-	return cmp.Or(model.JobID(replaced.Settings.WriterJob), replacedID), nil
+	return replaced.WriterJob(), nil
 }
 
-// checkSubmission validates a submission. inProcessWorker means that the only worker runs in the client's process.
-func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
+// checkSubmission validates a submission.
+func checkSubmission(r *pb.SubmitJobRequest) error {
 	if err := checkKeyAndUser(r.GetKey(), r.GetUser()); err != nil {
 		return err
 	}
@@ -262,15 +264,10 @@ func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 		return err
 	}
 
-	// Only an in-process worker can follow stdin, because it runs in the client's process.
-	mayReadStdin := inProcessWorker && r.GetSpec().GetFollow() != nil
-	if r.GetSpec().GetSource().GetStdin() && !mayReadStdin {
-		return rpc.InvalidFieldf("spec.source.stdin", "source.stdin: workers can't read the client's standard input: leave it out, and send the data as an upload (SubmitJobRequest.uploads)")
+	if r.GetSpec().GetSource().GetStdin() && r.GetSpec().GetFollow() == nil {
+		return rpc.InvalidFieldf("spec.source.stdin", "source.stdin: only a stream takes appends: add follow, or leave stdin out and send the data as an upload (SubmitJobRequest.uploads)")
 	}
-	if inProcessWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
-		return nil
-	}
-	return rpc.CheckStreamHasSink(r.GetSpec())
+	return nil
 }
 
 func checkKeyAndUser(key, user string) error {

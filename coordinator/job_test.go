@@ -308,38 +308,6 @@ func TestWatchJob_CoalescesUpdates(t *testing.T) {
 	})
 }
 
-func TestSubmitJob_StreamOnClusterNeedsSink(t *testing.T) {
-	for name, c := range map[string]struct {
-		sink                               *pb.Sink
-		inProcessWorker, planOnly, refused bool
-	}{
-		"no sink":       {refused: true},
-		"only a format": {sink: &pb.Sink{Format: pb.Format_FORMAT_JSON}, refused: true},
-		"files":         {sink: &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}},
-		"millrace run":  {inProcessWorker: true},
-		"only the plan": {planOnly: true},
-	} {
-		stream := newSpec(func(s *pb.JobSpec) {
-			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, c.sink
-		})
-		err := checkSubmission(&pb.SubmitJobRequest{Spec: stream, PlanOnly: c.planOnly}, c.inProcessWorker)
-		if (err != nil) != c.refused || err != nil && !strings.Contains(err.Error(), "needs a sink") {
-			t.Errorf("%s: got %v, want refused = %t", name, err, c.refused)
-		}
-	}
-}
-
-func TestSubmitJob_StreamEndingInFunctionNeedsNoSink(t *testing.T) {
-	function := &pb.Stage{Processor: &pb.Stage_Function{Function: "insert"}}
-	query := &pb.Stage{Processor: &pb.Stage_Sql{Sql: "FROM input"}}
-	for refused, stages := range map[bool][]*pb.Stage{false: {query, function}, true: {function, query}} {
-		stream := &pb.JobSpec{Source: &pb.Source{Files: []string{"/in"}}, Follow: &pb.Follow{}, Stages: stages}
-		if err := checkSubmission(&pb.SubmitJobRequest{Spec: stream}, false); (err != nil) != refused {
-			t.Errorf("%v: got %v", stages, err)
-		}
-	}
-}
-
 func TestSubmitJob_ErrorNamesInvalidField(t *testing.T) {
 	long := strings.Repeat("x", jobspec.MaxKeyBytes+1)
 	for field, r := range map[string]*pb.SubmitJobRequest{
@@ -350,7 +318,7 @@ func TestSubmitJob_ErrorNamesInvalidField(t *testing.T) {
 		"finish_by":  {FinishBy: timestamppb.New(time.Now().AddDate(100, 0, 0))},
 		"spec":       {},
 	} {
-		err := checkSubmission(r, false)
+		err := checkSubmission(r)
 		if api.CodeOf(err) != api.Invalid || !strings.HasPrefix(err.Error(), field+" ") || strings.Contains(err.Error(), "--") {
 			t.Errorf("got %v, want a refusal that names %s and no flag", err, field)
 		}

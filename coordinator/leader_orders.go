@@ -55,6 +55,8 @@ func (l *leader) ExecuteOrder(order ledger.Order) {
 	// Jobs.
 	case ledger.NotifyJobChanged:
 		l.handleJobChanged(o.Job)
+	case ledger.WakeQueueReaders:
+		l.getOrCreateJobEntry(o.Job).wakeSubscribers()
 	case ledger.AnnounceStageEnded:
 		l.handleStageEnded(o)
 	case ledger.AnnounceJobEnded:

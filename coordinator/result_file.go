@@ -36,16 +36,10 @@ const maxChunkBytes = 1 << 20
 func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.ReadResultRequest, reader *jobReader) error {
 	file := &resultFileWriter{chunks: resultChunkWriter{send: reader.send}, acceptsRowGroups: r.GetAcceptsPieces()}
 	token := &file.chunks.resumeToken
-	if encoded := r.GetResumeToken(); len(encoded) > 0 {
-		isToken := proto.Unmarshal(encoded, token) == nil && token.Version != nil
-		if !isToken || min(token.OutputsRead, token.ByteOffset) < 0 || !hasValidRanges(token) {
-			return rpc.InvalidFieldf("resume_token", "resume_token is not valid: send that of the last chunk, unchanged")
-		}
-		if token.Job != uint64(id) {
-			return rpc.InvalidFieldf("resume_token", "resume_token belongs to another job: clear it to read this result from its start")
-		}
-		file.chunks.bytesToSkipOnResume = token.ByteOffset
+	if err := decodeResumeToken(r.GetResumeToken(), id, token); err != nil {
+		return err
 	}
+	file.chunks.bytesToSkipOnResume = token.ByteOffset
 	token.Job = uint64(id)
 
 	stream := &resultStream{
@@ -70,6 +64,23 @@ func (l *leader) streamResultAsFile(ctx context.Context, id model.JobID, r *pb.R
 		ctx = withoutLeadershipProof(ctx)
 	}
 	return stream.run(ctx)
+}
+
+var errInvalidResumeToken = rpc.InvalidFieldf("resume_token", "resume_token is not valid: send that of the last chunk, unchanged")
+
+// decodeResumeToken decodes a client's token for a job into token. It does nothing if the client has sent none.
+func decodeResumeToken(encoded []byte, id model.JobID, token *workpb.ResumeToken) error {
+	if len(encoded) == 0 {
+		return nil
+	}
+	isToken := proto.Unmarshal(encoded, token) == nil && token.Version != nil
+	if !isToken || min(token.OutputsRead, token.ByteOffset, token.StreamPosition) < 0 || !hasValidRanges(token) {
+		return errInvalidResumeToken
+	}
+	if token.Job != uint64(id) {
+		return rpc.InvalidFieldf("resume_token", "resume_token belongs to another job: clear it to read this result from its start")
+	}
+	return nil
 }
 
 // resultFileWriter joins the outputs of a result into one file. The bytes written for an output depend only on the

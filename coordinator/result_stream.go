@@ -157,9 +157,8 @@ func (r *resultStream) takeNextSegment() (segment resultSegment, err error) {
 	}
 	job := r.l.ledger.State().Job(r.jobID)
 	// The result may have been sent in part by now, and then this error replaces the end of its stream.
-	if job.Phase == state.PhaseDone && job.IsResultIncomplete() && !r.allowsPartialResult {
-		refusal := note.ResultIncomplete.New("job", r.l.idCodec.format(r.jobID), "reason", explainIncompleteResult(job))
-		return resultSegment{}, rpc.ErrorFromNote(api.Conflict, refusal)
+	if err := r.l.checkResultComplete(job, r.allowsPartialResult); err != nil {
+		return resultSegment{}, err
 	}
 
 	if job.CanSendResult(r.followsJob) {
@@ -317,6 +316,14 @@ func (r *resultStream) checkResultUnchanged() error {
 		return rpc.JobRestartedError(r.l.idCodec.format(r.jobID))
 	}
 	return rpc.Errorf(api.Conflict, "a retry changed the result of job %s while you were reading it; read it again", r.l.idCodec.format(r.jobID))
+}
+
+// checkResultComplete returns an error if a job is done, but its result lacks more than its user or its reader allows.
+func (l *leader) checkResultComplete(job *state.Job, allowsPartial bool) error {
+	if job.Phase != state.PhaseDone || !job.IsResultIncomplete() || allowsPartial {
+		return nil
+	}
+	return rpc.ErrorFromNote(api.Conflict, note.ResultIncomplete.New("job", l.idCodec.format(job.ID), "reason", explainIncompleteResult(job)))
 }
 
 // explainIncompleteResult says what the result of an incomplete job lacks.

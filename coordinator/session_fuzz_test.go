@@ -382,7 +382,7 @@ func FuzzSubmission(f *testing.F) {
 		}
 		client, err := admission.DecodeClientOptions(r)
 		if err == nil {
-			err = checkSubmission(r, false)
+			err = checkSubmission(r)
 		}
 		if err != nil {
 			if api.CodeOf(err) != api.Invalid {

@@ -19,6 +19,8 @@ import (
 //	  that a worker holds         that worker, if asked   with its stage's other outputs
 //	  of a stream                 a worker, or spill      when the next checkpoint is durable
 //	jobs/N/stage-1000/…           a worker, or spill      when they are dropped, or the job is forgotten
+//	jobs/N/stage-1001/…           Append, or spill        when a checkpoint covers them, or the job is forgotten
+//	jobs/N/stage-1002/…           CommitResults, or spill when they are confirmed, or the job is forgotten
 //	jobs/N/upload/…               UploadFile              when the job ends and keeps nothing, or is forgotten
 //	jobs/N/overflow-…             storeOversizedMessage   when the job is forgotten
 //	jobs/N/stage-S/overflow-…     storeOversizedMessage   with the stage's folder, or when the job is forgotten
@@ -28,8 +30,9 @@ import (
 //	log/…                         the leader's log        by log's sweep, two snapshots later
 //	probe/…                       createStoreProbeObject  by createStoreProbeObject, at the next start
 //
-// Stage 1000 holds a job's dead letters. A spill moves small outputs from the ledger to the store. A job that can be
-// retried keeps its outputs until it is forgotten, which means removed from the ledger.
+// Stage 1000 holds a job's dead letters, stage 1001 a stream's appended input, and stage 1002 its results. A spill moves
+// small outputs from the ledger to the store. A job that can be retried keeps its outputs until it is forgotten, which
+// means removed from the ledger.
 //
 // Every object that the ledger knows, including every result, is deleted through enqueueDeletion. The ledger issues
 // the deletion as a deferred order, so the fact behind it is durable. A new leader repeats the deletions of ended jobs

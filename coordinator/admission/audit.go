@@ -48,6 +48,11 @@ const maxAuditSubjectBytes = 200
 
 // writeAuditLog logs a call that changes something, whether it succeeded or not.
 func (g *Gate) writeAuditLog(ctx context.Context, method string, request, response any, err error) {
+	// Like its appends, a stream's confirmations are part of its flow of data, and would flood the log.
+	if r, ok := request.(*pb.ConfirmResultRequest); ok && len(r.GetResumeToken()) > 0 && err == nil {
+		return
+	}
+
 	result := "OK"
 	if err != nil {
 		result = api.CodeOf(err).String()

@@ -20,6 +20,7 @@ var allowedRolesByMethod = buildRoleTable(
 	serviceRoles{workpb.WorkerService_ServiceDesc, []identity.Role{identity.Worker}},
 	serviceRoles{workpb.StoreService_ServiceDesc, []identity.Role{identity.Worker}},
 	serviceRoles{workpb.RelayService_ServiceDesc, []identity.Role{identity.Worker}},
+	serviceRoles{workpb.StreamService_ServiceDesc, []identity.Role{identity.Worker}},
 	serviceRoles{pb.IdentityService_ServiceDesc, []identity.Role{identity.Newcomer, identity.Client, identity.Operator, identity.Worker}},
 	serviceRoles{healthpb.Health_ServiceDesc, healthCheckRoles},
 	serviceRoles{reflectionpb.ServerReflection_ServiceDesc, userRoles},

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/contract/retries"
 )
@@ -54,6 +55,9 @@ type Config struct {
 	// the job waits for its reader.
 	MaxUnreadResultBytes   int64
 	MaxUnreadResultOutputs int
+	// MaxStreamQueueBytes limits a stream's appended input that no checkpoint covers, and likewise its unconfirmed
+	// results. MaxInlineQueueBytes is the memory that either may take before it is spilled.
+	MaxStreamQueueBytes, MaxInlineQueueBytes int64
 
 	// SlotQuotasByUser limits each named user's slots across all jobs. DefaultSlotQuota applies to the other
 	// users; 0 is no limit.
@@ -124,6 +128,7 @@ func DefaultConfig() Config {
 		MinMultiSlotStageBytes: 4 << 20, MergeFanIn: 64, MinMergeBytes: 8 << 20,
 		MaxInlineResultBytes: 16 << 10, MaxInlineLeaseBytes: 8 << 20, MaxOutputsReadPerStage: 500_000,
 		MaxUnreadResultBytes: 1 << 30, MaxUnreadResultOutputs: 2_000,
+		MaxStreamQueueBytes: 1 << 30, MaxInlineQueueBytes: state.MaxInlineGroupBytes,
 
 		JobRetention: time.Hour, RetriableJobRetention: retries.RetentionPeriod,
 		RetentionAfterRead: 15 * time.Minute, MaxRetentionExtension: 24 * time.Hour,

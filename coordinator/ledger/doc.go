@@ -35,7 +35,8 @@
 // internal/tests/sim/testdata/bugs.txt):
 //
 //   - A range counts once. The first success wins, even if its lease has expired or an earlier leader granted it.
-//     expired.txt, failover.txt; "a done range may win once more".
+//     expired.txt, failover.txt; "a done range may win once more". A stream's driver is the exception; see
+//     stream_drivers.go.
 //   - Acknowledged work is durable. "an outcome is acknowledged before it is in the log".
 //   - A success is refused if a failover lost a fact that its lease requires, or if the job has started again since
 //     the grant. replace-lost-checkpoint.txt, restart.txt; "an attempt counts though its facts were lost".
@@ -122,7 +123,7 @@
 //	lease_           which batch a worker gets, and how a lease ends: outcomes, expiry, preemption, speculation
 //	fail_            what follows a failure: retries, blame, bad records, crashes and lost workers
 //	worker_          workers' sessions, groups, cores, GPUs and loaded processes
-//	stream_, pool_   the leases of a stream's driver and executors; how many workers each pool should have
+//	stream_, pool_   a stream's driver, executors and queues; how many workers each pool should have
 //	view_            what users see: progress, explanations, history and metrics
 //	state/           the durable state, the facts that change it, and its snapshots
 //	model/           identifiers, times and ranges, and functions that inspect and validate plans

@@ -85,6 +85,34 @@ type (
 	}
 )
 
+// Requests that concern a stream's queues; see stream_queues.go. Data is an output with one batch, and Output.Bytes is
+// the size of its content.
+type (
+	// AppendRequested reports that a producer wants to add to a stream's input, or to end it.
+	AppendRequested struct {
+		Job      model.JobID
+		From     int64           // the position that the producer believes it has
+		Producer *facts.Producer // the producer's state after the append
+		HasData  bool
+		Data     *workpb.Output // nil without HasData
+		IsLast   bool
+	}
+	// CommitRequested reports that a stream's driver wants to commit results. Fence and Range identify its lease.
+	CommitRequested struct {
+		Fence  model.Fence
+		Range  model.Range
+		Number uint64 // one more than the number of the last commit that the driver knows
+		Data   *workpb.Output
+		// OffsetsBase is nil if the last commit's base remains.
+		OffsetsHead, OffsetsBase []byte
+	}
+	// ResultsConfirmed reports that a client has saved a stream's results up to a position.
+	ResultsConfirmed struct {
+		Job      model.JobID
+		Position model.Position
+	}
+)
+
 // OutputSpilled reports that the shell has written the object that a [SpillOutputs] order asked for.
 type OutputSpilled struct {
 	Range  model.Range

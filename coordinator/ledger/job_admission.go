@@ -94,7 +94,7 @@ func (l *Ledger) recountJobMemoryIfDue() {
 
 // adjustForJob adds a job's memory to the totals if sign is 1, and subtracts it if sign is -1.
 func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
-	submitted := sign * submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)
+	submitted := sign * (submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads) + job.StreamMemoryBytes())
 	u.submissionBytesByUser[job.Settings.User] += submitted
 	u.totalSubmissionBytes += submitted
 	u.totalPlanBytes += sign * job.PlanMemoryBytes()

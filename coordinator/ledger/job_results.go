@@ -45,6 +45,8 @@ func (l *Ledger) emitSpillOutputsOrder(id model.JobID, stageIndex int, span *sta
 // spillEndedJobOutputs moves the remaining inline outputs of an ended job into objects.
 func (l *Ledger) spillEndedJobOutputs(job *state.Job) {
 	l.spillStageOutputs(job.ID, state.DeadLetterStage, &job.DeadLetters)
+	l.spillQueueIfLarge(job, state.InputQueue)
+	l.spillQueueIfLarge(job, state.ResultsQueue)
 	if job.IsResumable {
 		for i, durable := range job.Stages {
 			l.spillStageOutputs(job.ID, i, durable)
@@ -88,6 +90,11 @@ func (l *Ledger) spillDeadLetters(job *job) {
 // handleOutputSpilled replaces an inline group by the object to which it was written, and resumes any stage that was
 // waiting for that.
 func (l *Ledger) handleOutputSpilled(e OutputSpilled) {
+	if e.Range.Stage == state.InputQueue || e.Range.Stage == state.ResultsQueue {
+		l.handleQueueSpilled(e)
+		return
+	}
+
 	job := l.state.Job(e.Range.Job)
 	if job == nil || !jobNeedsOutputs(job, e.Range) {
 		l.emitWhenDurable(DropObjects{Objects: []string{e.Object}})

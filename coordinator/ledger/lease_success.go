@@ -122,9 +122,11 @@ func (l *Ledger) logRangeDoneAndAdvanceJob(stage *stage, worker *workers.Worker,
 	l.cancelRange(stage, done.From, done.To, "the batch is done")
 	stage.freePositions.Subtract(done.From, done.To)
 
-	// Drop the outputs that this one replaces: a stream's earlier checkpoints, or the inputs of a merge.
+	// Drop the outputs that this one replaces: a stream's earlier checkpoints and the input that the new one covers, or
+	// the inputs of a merge.
 	if stage.role == roleStream {
 		l.dropOutputs(stage.durable.DoneRanges.List, 0, done.From)
+		l.dropOutputs(job.StreamInput.Entries.List, 0, model.Position(outcome.CheckpointedInputBytes))
 	}
 	if stage.dropsMergedInputs() {
 		l.dropOutputs(stage.durable.DoneRanges.List, done.From, done.To)
@@ -141,6 +143,8 @@ func (l *Ledger) logRangeDoneAndAdvanceJob(stage *stage, worker *workers.Worker,
 		DeadLetters: outcome.DeadLetters,
 		CallRetries: outcome.CallRetries,
 		IsLast:      outcome.IsLast && (stage.role == roleStream || model.RepeatStep(stage.plan) != nil),
+
+		CheckpointedInputBytes: outcome.CheckpointedInputBytes,
 	}
 	// Log the slot time about once a second, and also if this may be the job's last fact, which must include all
 	// remaining slot time.

@@ -62,6 +62,9 @@ type Ledger struct {
 	// forgotten.
 	bottlenecksByJob map[model.JobID]bottleneck.Findings
 
+	// queueSpillsInProgress counts the unfinished spills of streams' queues. A key has only a job and a stage.
+	queueSpillsInProgress map[model.Range]int
+
 	// storeFullUntil is the time up to which the store counts as full; see evictJobsPastRetention.
 	storeFullUntil model.Time
 
@@ -118,6 +121,7 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		jobsWithFailedAttempts:      map[model.JobID]bool{},
 		jobMemory:                   newJobMemoryUsage(0),
 		readerCountByJob:            map[model.JobID]int{},
+		queueSpillsInProgress:       map[model.Range]int{},
 	}
 	l.timers.less = timer.firesBefore
 	l.jobOrderScratchHeap.less = l.isServedBefore
@@ -289,6 +293,13 @@ func (l *Ledger) handleEvent(e Event) {
 		l.handleResultSent(e)
 	case ResultConsumed:
 		l.handleResultConsumed(e)
+
+	case AppendRequested:
+		l.decision.Response = l.handleAppendRequested(e)
+	case CommitRequested:
+		l.decision.Response = l.handleCommitRequested(e)
+	case ResultsConfirmed:
+		l.setResponse(e.Job, l.handleResultsConfirmed(e))
 
 	case OutputSpilled:
 		l.handleOutputSpilled(e)

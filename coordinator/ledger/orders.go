@@ -95,6 +95,8 @@ type (
 type (
 	// NotifyJobChanged notifies watchers that a job has changed.
 	NotifyJobChanged struct{ Job model.JobID }
+	// WakeQueueReaders reports that one of a stream's queues has grown. The new bytes may not be durable yet.
+	WakeQueueReaders struct{ Job model.JobID }
 	// NotifyWorkerChanged reports that a worker's state may have changed.
 	NotifyWorkerChanged struct{ Worker model.WorkerID }
 	// ReportLostBatch reports that a running attempt has ended with its worker, or that its lease has expired.
@@ -155,9 +157,13 @@ type Response struct {
 	Code ResponseCode
 	// Job is the job named in the request. For a submission, it is the new job, or the existing job with the same key.
 	Job model.JobID
-	// AlreadyExisted is true if a job with the submission's key already existed.
+	// AlreadyExisted is true if a job with the submission's key already existed, or if an append or a commit has
+	// already taken effect.
 	AlreadyExisted bool
 }
+
+// IsNewlyAccepted reports whether the request is neither refused nor a repetition.
+func (r *Response) IsNewlyAccepted() bool { return r.Code == ResponseOK && !r.AlreadyExisted }
 
 // ResponseCode says what the client can do next.
 type ResponseCode uint8
@@ -176,4 +182,10 @@ const (
 	ResponseTooManyPinnedJobs                     // too many jobs are exempt from pruning
 	ResponseJobSuperseded                         // a later job has written the job's output
 	ResponseBookmarkInUse                         // Response.Job is live, and uses the same bookmark
+	ResponseTakesNoAppends                        // the job has another source
+	ResponseInputEnded                            // a producer has ended the stream's input
+	ResponseWrongPosition                         // the position is not the producer's, or is not in the stream's results
+	ResponseTooManyProducers                      // the stream has MaxProducers already
+	ResponseQueueFull                             // the stream's queue is full: try again later
+	ResponseDriverReplaced                        // the stream has another driver, or has ended
 )

@@ -126,6 +126,8 @@ func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
 				"drop letters": func() error { _, err := jobs.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id}); return err },
 				"retry":        func() error { _, err := jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id}); return err },
 				"start":        func() error { _, err := jobs.StartJob(ctx, &pb.StartJobRequest{Id: id}); return err },
+				"append":       func() error { _, err := client.Producer(ctx, id, "p"); return err },
+				"confirm":      func() error { return client.ConfirmUpTo(ctx, id, []byte("token")) },
 				"replace":      func() error { _, err := client.Submit(ctx, catJob(), "", api.Replacing(id)); return err },
 			}
 			own := user != "ben"

@@ -45,7 +45,7 @@ func BuildSubmittedEvent(r *pb.SubmitJobRequest, client *workpb.ClientOptions, u
 		settings.ReadOnce = true
 		settings.RetainBytes = maxRetainedUnorderedBytes
 	}
-	settings.AwaitsReader = jobspec.ResultGoesToClient(r.GetSpec().GetSink()) && !r.GetPlanOnly() && !settings.IsStream
+	settings.AwaitsReader = jobspec.ResultGoesToClient(r.GetSpec().GetSink()) && !r.GetPlanOnly()
 
 	if r.GetKey() != "" {
 		settings.RequestId = r.GetRequestId()
@@ -137,6 +137,7 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 	// has no limit on retries or bad records.
 	if spec.GetFollow() != nil {
 		s.IsStream = true
+		s.TakesAppends = spec.GetSource().GetStdin()
 		s.StartDelay = nil
 		if limits.GetMaxBad() == nil {
 			s.MaxBad.MaxRecords = math.MaxInt64
@@ -161,6 +162,10 @@ func processorsNeededToPlan(spec *pb.JobSpec) []string {
 		case *pb.Stage_Python:
 			processors = append(processors, jobspec.PythonProcessor(s.GetPythonOptions()))
 		}
+	}
+	// An older worker would refuse appended input, and drop the results of a stream without a sink.
+	if spec.GetFollow() != nil && (spec.GetSource().GetStdin() || jobspec.ResultGoesToClient(spec.GetSink())) {
+		processors = append(processors, protocol.StreamQueuesRequirement)
 	}
 	slices.Sort(processors)
 	return slices.Compact(processors)

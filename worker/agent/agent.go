@@ -27,6 +27,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/worker/attempt"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -63,7 +64,8 @@ type Agent struct {
 	interrupted <-chan struct{}
 
 	tempFolder     *temp.Folder
-	storeRouter    *storeRouter // nil if Config.StoreURL is set
+	storeRouter    *storeRouter       // nil if Config.StoreURL is set
+	dataConn       *remote.LeaderConn // carries objects and streams' records to and from the leader
 	store          store.Store
 	shuffleServer  *shuffle.Server
 	runner         *attempt.Runner
@@ -138,6 +140,7 @@ func New(config Config) (*Agent, error) {
 	a.drainCtx, a.markDraining = context.WithCancel(context.Background())
 	a.localDrainCtx, a.markLocalDrain = context.WithCancel(context.Background())
 
+	a.dataConn = a.newDataConn()
 	if a.store == nil {
 		a.storeRouter = a.newStoreRouter()
 		a.store = a.storeRouter
@@ -218,6 +221,7 @@ func (a *Agent) shutDown() error {
 	a.shuffleServer.Close()
 	err := a.runner.Close()
 	a.processPool.Close()
+	a.dataConn.Close()
 	return errors.Join(err, a.sqlEngine.Close(), a.storeRouter.Close(), a.tempFolder.Close())
 }
 
@@ -241,8 +245,8 @@ func (a *Agent) stepSession(event session.Event) {
 		a.executeOrder(order)
 	}
 
-	if a.storeRouter != nil && !a.sessionMachine.IsAttached() {
-		a.storeRouter.coordinatorDataConn.EndSession()
+	if !a.sessionMachine.IsAttached() {
+		a.dataConn.EndSession()
 	}
 	if a.sessionMachine.IsDraining() {
 		a.markDraining()

@@ -18,10 +18,9 @@ import (
 // storeRouter is the worker's store.Store. It uses the coordinator's store directly if the worker can
 // open it, and goes through the coordinator otherwise, or after direct access has failed.
 type storeRouter struct {
-	directStore         atomic.Pointer[remote.FallbackStore] // nil while calls go through the coordinator
-	coordinatorStore    *remote.Client
-	coordinatorDataConn *remote.LeaderConn // carries the calls of coordinatorStore, and the streams that the coordinator relays
-	isStoreOffMachine   atomic.Bool        // the coordinator is on another machine, or its store is a bucket
+	directStore       atomic.Pointer[remote.FallbackStore] // nil while calls go through the coordinator
+	coordinatorStore  *remote.Client
+	isStoreOffMachine atomic.Bool // the coordinator is on another machine, or its store is a bucket
 	// isDirectAccessUnavailable means that calls go through the coordinator because direct access is disabled or the
 	// check for it has failed. It is false while the first search for the store is still running.
 	isDirectAccessUnavailable atomic.Bool
@@ -44,28 +43,30 @@ func (a *Agent) newStoreRouter() *storeRouter {
 	if a.config.DataRoots.Origin() != nil {
 		router.coordinatorNetworkPath = netwait.SSHClient
 	}
+	router.coordinatorStore = remote.NewClient(a.tempFolder.Path(), a.dataConn)
+	return router
+}
 
-	router.coordinatorDataConn = &remote.LeaderConn{Dial: a.config.DialLeader, OnTransferAbandoned: func(ctx context.Context, err error) {
+// newDataConn returns the worker's data connection, which dials only when it is first used.
+func (a *Agent) newDataConn() *remote.LeaderConn {
+	conn := &remote.LeaderConn{Dial: a.config.DialLeader, OnTransferAbandoned: func(ctx context.Context, err error) {
 		a.logger.Warn("a transfer was given up", "error", err)
 		// Notify the attempt directly, because a decoder or the user's code could mistake the error for a bad record.
 		_ = source.RecordRequestError(ctx, err)
 	}}
-	if router.coordinatorDataConn.Dial == nil {
-		router.coordinatorDataConn.Dial = a.config.Dial
+	if conn.Dial == nil {
+		conn.Dial = a.config.Dial
 	}
-	router.coordinatorStore = remote.NewClient(a.tempFolder.Path(), router.coordinatorDataConn)
-	return router
+	return conn
 }
 
 // connectStore routes store calls to a coordinator that has accepted the worker, and searches for direct access.
 func (a *Agent) connectStore(coordinator string, isOffMachine bool, attached *workpb.Attached) {
-	if a.storeRouter == nil {
+	a.dataConn.StartSession(remote.Leader{Address: coordinator, LogName: string(attached.GetLogName()), Term: attached.GetTerm()})
+	router := a.storeRouter
+	if router == nil {
 		return
 	}
-	router := a.storeRouter
-	router.coordinatorDataConn.StartSession(remote.Leader{
-		Address: coordinator, LogName: string(attached.GetLogName()), Term: attached.GetTerm(),
-	})
 	isBucket := location.IsURL(attached.GetStoreAddress())
 	isSSHHost := a.config.DataRoots.Origin() != nil
 	router.isStoreOffMachine.Store(isOffMachine || isSSHHost || isBucket)
@@ -133,7 +134,7 @@ func (s *storeRouter) Delete(ctx context.Context, name string) error {
 	return s.activeStore().Delete(ctx, name)
 }
 
-// Close closes all stores and the connection. The receiver may be nil.
+// Close closes all stores. The receiver may be nil.
 func (s *storeRouter) Close() error {
 	if s == nil {
 		return nil
@@ -142,6 +143,5 @@ func (s *storeRouter) Close() error {
 	for _, opened := range s.storesByAddress {
 		errs = append(errs, opened.Close())
 	}
-	s.coordinatorDataConn.Close()
 	return errors.Join(errs...)
 }

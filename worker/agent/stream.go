@@ -12,7 +12,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/resources"
-	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -21,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
 // The engine's stream package has no access to the worker's configuration or its session. This file supplies what a
@@ -77,10 +77,13 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 			defer files.Close()
 			return planner.ReplanForNewColumns(ctx, job, columns, a.plannerDeps(files))
 		},
-		OpenSource: func() (sources.Source, error) {
-			return a.openStreamSource(context.Background(), job.GetSpec().GetSource(), acceptsInputs)
+		OpenSource: func(ctx context.Context) (sources.Source, error) {
+			// The source outlives this attempt, so it takes nothing from the attempt's context but the lease.
+			ctx = remote.WithLease(context.Background(), remote.LeaseFromContext(ctx))
+			return a.openStreamSource(ctx, job.GetSpec().GetSource(), acceptsInputs)
 		},
-		OpenSink: func() (sink.Sink, error) { return a.streamSink(job) },
+		ReadsPipe: console.Stdin != nil,
+		OpenSink:  func() (sink.Sink, error) { return a.streamSink(job) },
 		AcceptExecutor: func(ctx context.Context) (io.ReadWriteCloser, error) {
 			return a.acceptStreamExecutor(ctx, job.GetJob())
 		},
@@ -91,7 +94,7 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 func (a *Agent) openStreamSource(ctx context.Context, spec *pb.Source, acceptsInputs bool) (sources.Source, error) {
 	if spec.GetStdin() {
 		if a.config.Console == nil || a.config.Console.Stdin == nil {
-			return nil, processor.Fatal("only millrace run can follow standard input: name files or a topic")
+			return a.appendedInput(remote.LeaseFromContext(ctx)), nil
 		}
 		return a.config.Console.Stdin, nil
 	}
@@ -120,13 +123,13 @@ func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
 	if jobSink := a.jobSink(job); jobSink != nil {
 		return jobSink, nil
 	}
+	if !jobspec.ResultGoesToClient(job.GetSpec().GetSink()) {
+		return nil, errUnknownSink()
+	}
 	if console := a.config.Console; console != nil && console.Results != nil {
 		return console.Results, nil
 	}
-	if err := rpc.CheckStreamHasSink(job.GetSpec()); err != nil {
-		return nil, processor.Fatal("%v", err)
-	}
-	return sink.Null{}, nil
+	return &coordinatorSink{agent: a, format: job.GetPlan().GetResultFormat()}, nil
 }
 
 // firstRecordWarningDelay is how long the worker waits for a stream's first record before it warns.

@@ -114,7 +114,7 @@ func (a *Agent) prepareLocalStreamDriver(job uint64) *activeAttempt {
 // connectViaRelay waits until the coordinator connects a driver with an executor. After a failure it pauses, and
 // returns the error. The call uses the data connection, so it doesn't delay heartbeats.
 func (a *Agent) connectViaRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser, err error) {
-	err = a.storeRouter.coordinatorDataConn.CallWithRetry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
+	err = a.dataConn.CallWithRetry(ctx, func(coordinator grpc.ClientConnInterface) (err error) {
 		conn, err = relay.Connect(ctx, coordinator, lease)
 		return err
 	})

@@ -68,8 +68,9 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 		// How they report progress and results.
 		ReportRead: progress.addInputRead, ReportDelivered: progress.addSinkDeliveries, AddToCounter: progress.addToCustomCounter,
 		SetStatus: progress.setStatus, ShowProgramProgress: progress.setRunningProgram, EmitNote: progress.addNote, Log: b.logProgramOutput,
-		MarkLastBatch:      func() { b.outcome.IsLast = true },
-		ReplaceLaterStages: func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
+		MarkLastBatch:           func() { b.outcome.IsLast = true },
+		ReportCheckpointedInput: func(bytes int64) { b.outcome.CheckpointedInputBytes = bytes },
+		ReplaceLaterStages:      func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
 
 		// How they handle failures.
 		SkipBadRecord:            b.skipBadRecord,

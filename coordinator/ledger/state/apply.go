@@ -133,6 +133,15 @@ func (s *State) applyJobFact(f Fact) error {
 			job.FactCountAtDriverChange = s.FactCount + 1
 			return nil
 		})
+	case *facts.InputAppended:
+		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyInputAppended(f) })
+	case *facts.ResultsCommitted:
+		return s.updateLiveJob(f.Job, func(job *Job) error { return s.applyResultsCommitted(job, f) })
+	case *facts.ResultsConfirmed:
+		return s.updateJob(f.Job, func(job *Job) error {
+			job.StreamResults.dropBefore(model.Position(f.Position))
+			return nil
+		})
 	case *facts.HasReadersSet:
 		return s.updateJob(f.Job, func(job *Job) error {
 			job.HasReadingClients = f.HasReadingClients
@@ -232,6 +241,7 @@ func (s *State) applyJobForgotten(job *Job, at model.Time) error {
 	delete(s.jobsByID, job.ID)
 	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id model.JobID) int { return cmp.Compare(x.ID, id) })
 	s.Jobs = slices.Delete(s.Jobs, i, i+1)
+	s.dropLastCommitIfUnused(job)
 	return nil
 }
 

@@ -112,6 +112,10 @@ type Job struct {
 	// FactCountAtDriverChange is the number of facts in the log when a stream last got a new driver. Drivers' leases with
 	// fewer required facts are void.
 	FactCountAtDriverChange uint64
+	// StreamInput holds the appended input that no checkpoint covers yet, and StreamResults the unconfirmed results.
+	StreamInput, StreamResults StreamQueue
+	Producers                  []*facts.Producer // the producers that have appended, sorted by name
+	HasInputEnded              bool              // a producer has ended the input
 
 	lastDroppedOutputs  []DroppedOutputs
 	lastConsumedOutputs []OutputSpan
@@ -139,7 +143,8 @@ func (job *Job) mayStillRun() bool {
 }
 
 // AwaitsReader reports whether a client has yet to read the job's outcome, which is either its whole result or its
-// failure. It is false once the job was cancelled, or its default retention has passed.
+// failure. It is false once the job was cancelled, or its default retention has passed. A stream instead awaits its
+// reader until it has ended, and all of its results are confirmed.
 func (job *Job) AwaitsReader() bool { return job.Settings.AwaitsReader && !job.IsReaderWaitOver }
 
 // PlanMemoryBytes estimates how much memory the job's plan takes, in bytes.

@@ -39,6 +39,9 @@ func (job *Job) markEnded(phase Phase, at model.Time, failure *facts.JobFailure)
 	job.Failure = failure
 	// A cancelled job has nothing to read, unless it returns to the result that it had before a retry.
 	job.IsReaderWaitOver = phase == PhaseCancelled && job.ProgressBeforeRetry == nil
+	if job.Settings.IsStream {
+		job.IsReaderWaitOver = job.StreamResults.Len() == 0
+	}
 
 	for _, stage := range job.Stages {
 		stage.FailedRanges = batching.Spans[RangeFailure]{}

@@ -209,6 +209,9 @@ const DeadLetterStage = jobdata.DeadLetterStage
 // longer has that group.
 func (job *Job) applyInlineOutputsStored(f *facts.OutputsPacked) error {
 	r := model.RangeFromProto(f.Range)
+	if queue := job.StreamQueue(r.Stage); queue != nil {
+		return queue.applySpill(f)
+	}
 	stage, err := job.stageOrDeadLetters(r)
 	if err != nil {
 		return err

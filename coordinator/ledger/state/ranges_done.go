@@ -38,6 +38,7 @@ func (job *Job) applyRangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	job.recordDoneRangeTotals(stage, r, f)
 	if r.Stage > 0 && job.StagePlan(r.Stage).Cut.GetSerial() {
 		stage.dropOutputsUpTo(r.From) // the new checkpoint replaces the earlier ones
+		job.StreamInput.dropBefore(model.Position(f.CheckpointedInputBytes))
 		job.WorkerCrashCount = 0
 	}
 

@@ -14,7 +14,7 @@ import (
 // orders their deletion.
 
 // NeededObjects yields the objects in the store that a job still needs: its spec, its file list, its result, its dead
-// letters, and the inputs of the stages that may still run. It doesn't yield the job's uploads.
+// letters, a stream's queues, and the inputs of the stages that may still run. It doesn't yield the job's uploads.
 func (job *Job) NeededObjects() iter.Seq[*workpb.Output] {
 	return func(yield func(*workpb.Output) bool) {
 		// Any job with a plan keeps its spec, because the job can still be shown and replayed.
@@ -26,7 +26,7 @@ func (job *Job) NeededObjects() iter.Seq[*workpb.Output] {
 			return
 		}
 
-		for _, x := range job.DeadLetters.DoneRanges.List {
+		for _, x := range slices.Concat(job.DeadLetters.DoneRanges.List, job.StreamInput.Entries.List, job.StreamResults.Entries.List) {
 			if x.Value.GetObject() != "" && !yield(x.Value) {
 				return
 			}
@@ -64,8 +64,9 @@ func (job *Job) StoredBytes() (n int64) {
 // job needs its result or its progress. The second value is true if it has dead letters.
 func (job *Job) NeedsResultOrDeadLetters() (result, deadLetters bool) {
 	hasResult := job.Phase == PhaseDone && job.ResultStageIndex() > 0 || job.needsScanOutputs()
+	hasQueuedData := job.StreamInput.Len() > 0 || job.StreamResults.Len() > 0
 	hasProgress := job.IsResumable || job.FailedRetryProgress != nil || job.LatestCheckpoint() != nil
-	return hasResult || hasProgress, len(job.DeadLetters.DoneRanges.List) > 0
+	return hasResult || hasQueuedData || hasProgress, len(job.DeadLetters.DoneRanges.List) > 0
 }
 
 // needsScanOutputs reports whether a done job keeps the outputs of its scans. A retry of its dead letters may need to

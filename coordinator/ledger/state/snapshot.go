@@ -1,6 +1,8 @@
 package state
 
 import (
+	"slices"
+
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -35,6 +37,8 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 
 		HasStandby:   s.LeaderLiveness.HasStandby,
 		LacksWorkers: s.LeaderLiveness.LacksWorkers,
+
+		CommittedOffsets: slices.Clone(s.LastCommits),
 	}
 	return func() []byte { return model.MustMarshal(m) }
 }
@@ -115,7 +119,18 @@ func (job *Job) toProto() *facts.Job {
 		IsReaderWaitOver:        job.IsReaderWaitOver,
 
 		FactCountAtDriverChange: job.FactCountAtDriverChange,
+		StreamInput:             job.StreamInput.toProto(),
+		StreamResults:           job.StreamResults.toProto(),
+		Producers:               slices.Clone(job.Producers),
+		HasInputEnded:           job.HasInputEnded,
 	}
+}
+
+func (q *StreamQueue) toProto() *facts.StreamQueue {
+	if q.Start == 0 && q.End == 0 {
+		return nil
+	}
+	return &facts.StreamQueue{Start: int64(q.Start), End: int64(q.End), Entries: outputSpansToProto(q.Entries)}
 }
 
 func (p PauseClock) toProto() *facts.PauseClock {

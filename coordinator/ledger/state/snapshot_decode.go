@@ -31,6 +31,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s.WorkerCertificates = mapSlice(m.WorkerCertificates, workerCertificateFromProto)
 	s.ClockSkew = model.Duration(m.ClockSkew)
 	s.ClockSkewMeasuredAt = model.Time(m.ClockSkewMeasuredAt)
+	s.LastCommits = m.CommittedOffsets
 	if d.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", d.err)
 	}
@@ -132,9 +133,24 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		IsReaderWaitOver:        m.IsReaderWaitOver,
 
 		FactCountAtDriverChange: m.FactCountAtDriverChange,
+		StreamInput:             d.decodeStreamQueue(m.StreamInput),
+		StreamResults:           d.decodeStreamQueue(m.StreamResults),
+		Producers:               m.Producers,
+		HasInputEnded:           m.HasInputEnded,
 	}
 	job.setPlan(m.Plan)
 	return job
+}
+
+func (d *snapshotDecoder) decodeStreamQueue(m *facts.StreamQueue) StreamQueue {
+	if m == nil {
+		return StreamQueue{}
+	}
+	q := StreamQueue{Start: model.Position(m.Start), End: model.Position(m.End), Entries: d.decodeOutputSpans(m.Entries)}
+	for _, entry := range q.Entries.List {
+		q.inlineBytes += inlineEntryBytes(entry.Value)
+	}
+	return q
 }
 
 func (d *snapshotDecoder) decodeSavedProgress(m *facts.SavedProgress) *SavedProgress {

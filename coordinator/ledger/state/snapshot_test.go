@@ -18,7 +18,10 @@ import (
 
 // fieldsNotInSnapshot lists the fields that a snapshot leaves out. FromSnapshot recomputes them, except for
 // Job.lastDroppedOutputs and Job.lastConsumedOutputs, which matter only directly after a fact is applied.
-var fieldsNotInSnapshot = []string{"State.jobsByID", "State.submissionKeysByID", "Job.planBytes", "Job.lastDroppedOutputs", "Job.lastConsumedOutputs"}
+var fieldsNotInSnapshot = []string{
+	"State.jobsByID", "State.submissionKeysByID", "Job.planBytes", "Job.lastDroppedOutputs", "Job.lastConsumedOutputs",
+	"StreamQueue.inlineBytes",
+}
 
 // If this test fails for a new field, add the field to snapshot.proto, snapshot.go and snapshot_decode.go.
 func TestSnapshot_StoresEveryField(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -34,6 +35,8 @@ type State struct {
 	ClockSkew           model.Duration
 	ClockSkewMeasuredAt model.Time
 	LeaderLiveness      LeaderLiveness
+	// LastCommits has the last commit of each stream whose results the ledger keeps, sorted by Job.WriterJob.
+	LastCommits []*facts.CommittedOffsets
 
 	jobsByID           map[model.JobID]*Job
 	submissionKeysByID map[submissionKeyID]*SubmissionKey

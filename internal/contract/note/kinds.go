@@ -335,9 +335,11 @@ var (
 	StreamStartsOver = defineKind("stream_starts_over", Notice,
 		"this stream has no bookmark, so each start reads everything again, and repeats the function's calls: add $1 to give it a bookmark",
 		useOtherKey)
-	StreamDropsResults = defineKind("stream_drops_results", Notice,
-		"the stream has no output, so the results of its function are dropped: to keep them, add $1; otherwise return nothing",
-		useOtherFolder)
+	StreamInputFull = defineKind("stream_input_full", Notice,
+		"the stream takes no more input for now, because $reason")
+	StreamResultsFull = defineKind("stream_results_full", Notice,
+		"the stream is waiting, because $size of its results are unconfirmed: read them with millrace result, or with ReadResult and "+
+			"ConfirmResult. If nobody needs them, let the last step return nothing")
 	UnknownField = defineKind("unknown_field", Notice,
 		"the stream has no column for the field $field, and leaves it out; $1 reads it$advice", setField("source.types", "$column $type"))
 	UnknownFieldsSum = defineKind("unknown_fields_sum", Notice,

@@ -43,6 +43,14 @@ func SupportedPlanVersions() (names []string) {
 	return names
 }
 
+// StreamQueuesRequirement names the first version of plans whose workers can use the coordinator as a stream's source
+// and as its sink.
+const StreamQueuesRequirement = PlanVersionPrefix + "9"
+
+// MaxOffsetsBaseBytes limits the offsets of a stream whose results the coordinator keeps, because they stay in its
+// memory. It is enough for some 50,000 input files.
+const MaxOffsetsBaseBytes = 16 << 20
+
 // bitPackingPlanVersion is the first version of plans whose workers can all read bit-packed frames.
 const bitPackingPlanVersion = 8
 

@@ -10,7 +10,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -22,16 +21,6 @@ func Errorf(code api.Code, format string, args ...any) *api.Error {
 // ErrorFromNote returns an error that consists of a note.
 func ErrorFromNote(code api.Code, n *pb.Note) error {
 	return &api.Error{Code: code, Message: n.GetText(), Note: n}
-}
-
-// CheckStreamHasSink returns an *api.Error for a stream without a sink, unless the stream ends in a function, which may
-// write the records itself. Only millrace run can run any other such stream, because it prints the results.
-func CheckStreamHasSink(spec *pb.JobSpec) error {
-	if !jobspec.ResultGoesToClient(spec.GetSink()) || spec.GetFollow() == nil || jobspec.EndsInFunction(spec) {
-		return nil
-	}
-	return InvalidFieldf("spec.sink",
-		"a stream on a cluster needs a sink: add sink.files (--output FOLDER), sink.kafka, sink.postgres or sink.webhook; or print its results with millrace run")
 }
 
 // JobRestartedError returns the error that a client gets if a job restarts while the client is reading its result.

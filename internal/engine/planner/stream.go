@@ -362,6 +362,10 @@ func (b *stageBuilder) prepareStreamResult(ctx context.Context) (want pb.Format,
 	if err != nil {
 		return 0, err
 	}
+	// A client reads many small commits, each of which would need its own schema in Arrow.
+	if s := b.spec.GetSink(); want == pb.Format_FORMAT_ARROW && s.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && jobspec.ResultGoesToClient(s) {
+		want = pb.Format_FORMAT_JSON
+	}
 
 	passesUnchanged := want == b.lastOutput.format && len(b.lastOutput.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()

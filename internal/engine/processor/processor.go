@@ -361,6 +361,9 @@ type Attempt struct {
 	// MarkLastBatch reports that no further batch or round follows, because the input of a serial stage has ended or an
 	// iteration has finished.
 	MarkLastBatch func()
+	// ReportCheckpointedInput reports how many bytes of a stream's appended input the step's output covers, so that they
+	// can be deleted. It may be nil.
+	ReportCheckpointedInput func(bytes int64)
 	// ReplacesDriver means that another driver may have written to the stream's sink since the step's input was written.
 	ReplacesDriver bool
 	// FinishOutput stores the output of a serial stage while the step keeps running. The step must not write

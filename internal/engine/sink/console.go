@@ -86,22 +86,3 @@ func (c *Console) writeArrow(_ context.Context, r *EpochResults) (err error) {
 
 // Close does nothing. In particular, it doesn't close c.Out.
 func (c *Console) Close() error { return nil }
-
-// Null is the sink of a stream on a cluster that ends in a function and has no output. It keeps no committed offsets,
-// so after a crash the stream repeats the calls since its last checkpoint.
-type Null struct{}
-
-// Check accepts every job.
-func (Null) Check(context.Context) error { return nil }
-
-// Fence returns no committed offsets.
-func (Null) Fence(context.Context) ([]byte, error) { return nil, nil }
-
-// LastOffsets returns no committed offsets.
-func (Null) LastOffsets(context.Context) ([]byte, error) { return nil, nil }
-
-// Commit drops the results.
-func (Null) Commit(context.Context, *EpochResults, []byte) error { return nil }
-
-// Close does nothing.
-func (Null) Close() error { return nil }

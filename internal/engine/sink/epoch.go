@@ -155,6 +155,11 @@ func (r *RejectHandler) Reject(result []byte, reason string) error {
 	return r.deadLetter(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }
 
+// EncodeAsFile writes the results as a complete file in the given format, which includes a header or a schema.
+func (r *EpochResults) EncodeAsFile(ctx context.Context, as pb.Format, to io.Writer) error {
+	return r.encode(ctx, as, format.EncoderOptions{WriteHeader: true}, to)
+}
+
 // encode writes r.Text unchanged. It encodes r.Records in the given format, in the same way as a job's last step.
 func (r *EpochResults) encode(ctx context.Context, as pb.Format, options format.EncoderOptions, to io.Writer) error {
 	if _, err := to.Write(r.Text); err != nil || len(r.Records) == 0 {

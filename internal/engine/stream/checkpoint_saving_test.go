@@ -3,6 +3,7 @@
 package stream_test
 
 import (
+	"context"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -42,7 +43,7 @@ func TestCheckpoint_ResultsContinueDuringAsyncWrite(t *testing.T) {
 			to := &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
 			step := planStream(t, &workpb.JobContext{JobId: "job"}, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{}, from, stream.Deps{
 				CheckpointInterval: 2500 * time.Millisecond,
-				OpenSource:         func() (sources.Source, error) { return from, nil },
+				OpenSource:         func(context.Context) (sources.Source, error) { return from, nil },
 				OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 			})()
 			defer step.Close()

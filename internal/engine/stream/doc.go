@@ -54,7 +54,7 @@
 //   - Of an executor: its unfinished bundles run again. An executor holds no state.
 //   - Of the driver, in steps 1 to 4: the next driver begins at step 1. The committed offsets show whether the last
 //     commit took effect. Records after the offsets are processed as new, and a replay calls the steps again too. The
-//     source must still have these records, so a stream over standard input fails instead.
+//     source must still have these records, so a stream over a pipe fails instead.
 //   - Of the driver, in step 5, before the ledger has the checkpoint: the next driver starts from the previous one.
 //   - Of the whole job: the next job starts from the checkpoint in the bookmark, and replays up to the offsets.
 //

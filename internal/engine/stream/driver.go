@@ -55,12 +55,12 @@ type driver struct {
 	slotScaler           slotScaler
 	averageBundle        bundleAverage
 	outageNotice         outageNotice
-	warnNoSinkOnce       sync.Once // warns that the results are discarded
 	warnFutureTimesOnce  sync.Once // warns that timestamps lie in the future
 	warnDeletedFilesOnce sync.Once // warns that written files will be deleted
 
 	// Reading the input.
 	inputBuffer   *sources.Buffer
+	readsPipe     bool // see Deps.ReadsPipe
 	readStartedAt time.Time
 	stopRequested <-chan struct{}    // closed to stop the job
 	cancelRead    context.CancelFunc // stops the source
@@ -346,6 +346,9 @@ func (l *leasedDriver) run(from checkpointOpener, out io.Writer) (outcome leaseO
 		return streamContinues, err
 	}
 
+	if report := l.attempt.ReportCheckpointedInput; report != nil {
+		report(l.Positions.AppendedPosition())
+	}
 	switch {
 	case outcome == streamContinues && l.needsAsyncCheckpoint():
 		return streamContinues, l.writeAsyncCheckpoint(out)
@@ -493,9 +496,6 @@ func (l *leasedDriver) commitResults() error {
 	defer l.pendingResults.Release()
 	count := l.pendingResults.RecordCount()
 	size := l.pendingResults.SizeBytes()
-	if _, discardsResults := l.sink.(sink.Null); discardsResults && count > 0 {
-		l.warnNoSinkOnce.Do(func() { l.logAndSaveNote(note.StreamDropsResults.New()) })
-	}
 
 	switch {
 	case l.buffersResults():

@@ -83,7 +83,7 @@ func (l *leasedDriver) enqueueLastBatch(now time.Time) {
 		return
 	}
 	_, completeAt := l.inputBuffer.NextBatchTimes(l.recordDelay)
-	if isIncomplete := completeAt.IsZero(); isIncomplete || l.job.GetSpec().GetSource().GetStdin() {
+	if isIncomplete := completeAt.IsZero(); isIncomplete || l.readsPipe {
 		l.enqueueNewInput(0, now)
 	}
 }
@@ -94,7 +94,7 @@ func (l *leasedDriver) warnDroppedBatch(now time.Time) {
 	for b := range l.pool.queuedBundles {
 		waiting += totalChunkBytes(b.chunks)
 	}
-	if waiting > 0 && l.usesExplicitBatches() && l.job.GetSpec().GetSource().GetStdin() {
+	if waiting > 0 && l.usesExplicitBatches() && l.readsPipe {
 		l.lossReporter.recordInputWarning(fmt.Sprintf("the stream stops without results for %d bytes of standard input, which it can't read again: "+
 			"to finish all records, close standard input instead of stopping the stream", waiting), now)
 	}

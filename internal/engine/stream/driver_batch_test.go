@@ -65,7 +65,7 @@ func (s steadySource) Run(ctx context.Context, _ sources.TextFormat, _ sources.P
 
 // batchingFixture is a stream in virtual time whose only step notes the size and the time of each bundle.
 type batchingFixture struct {
-	sink.Null
+	sink.Console
 	from                     steadySource
 	records                  uint64
 	call                     uint32
@@ -119,16 +119,17 @@ func (b *batchingFixture) run(t *testing.T) {
 		planned.GetPython().Options = &pb.PythonOptions{Batches: true, Size: b.call}
 		job := linesJob(&pb.JobSpec{Batch: &pb.Batching{Records: b.records, Interval: optional(b.interval)}, Delay: optional(b.delay)})
 		job.Spec.Follow.Latency = optional(b.latency)
+		b.Out = io.Discard
 		stop := make(chan struct{})
 		if b.stopAfter > 0 {
-			job.Spec.Source.Stdin = true
 			time.AfterFunc(b.stopAfter, func() { close(stop) })
 		}
 		s := &streamStep{plan: &workpb.StreamStep{Rows: []*workpb.Step{planned}}, job: job, deps: Deps{
 			MakeStep:      func(*workpb.Step) (processor.Step, error) { return b.step(time.Now()), nil },
-			OpenSource:    func() (sources.Source, error) { return b.from, nil },
+			OpenSource:    func(context.Context) (sources.Source, error) { return b.from, nil },
 			OpenSink:      func() (sink.Sink, error) { return b, nil },
 			StopRequested: stop,
+			ReadsPipe:     b.stopAfter > 0,
 		}}
 		a := (&executorFixture{}).attempt(false)
 		a.ReportStreamStatus = func(status *pb.StreamStatus) { b.reports = append(b.reports, status) }

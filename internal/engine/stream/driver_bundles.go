@@ -177,5 +177,5 @@ func (l *leasedDriver) blamesCrashOnRecord() bool {
 	spec := l.job.GetSpec()
 	retries := jobspec.NewLimitsByStep(spec).CombinedForBatch(l.job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0
-	return l.attempt.AttemptNumber > 1 || noRetries || spec.GetSource().GetStdin()
+	return l.attempt.AttemptNumber > 1 || noRetries || l.readsPipe
 }

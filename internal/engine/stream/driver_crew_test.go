@@ -74,7 +74,7 @@ func (c *executorPoolFixture) player(t *testing.T) *leaseRunner {
 	follow := &pb.Follow{Late: durationpb.New(c.late), Idle: durationpb.New(time.Millisecond), KeepLate: true}
 	plain := planStream(t, &workpb.JobContext{JobId: "job"}, c.query, follow, c.from, stream.Deps{
 		CheckpointInterval: c.every,
-		OpenSource:         func() (sources.Source, error) { return c.from, nil },
+		OpenSource:         func(context.Context) (sources.Source, error) { return c.from, nil },
 		OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: &c.to}, nil },
 	})
 	stream.SetSpeculate(plain(), c.speculate)

@@ -114,7 +114,7 @@ func runWithAutoscaling(t *testing.T, from *timestampSource, through *service, t
 		job:  &workpb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_LINES}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}},
 		deps: Deps{
 			MakeStep:   func(*workpb.Step) (processor.Step, error) { return through, nil },
-			OpenSource: func() (sources.Source, error) { return from, nil },
+			OpenSource: func(context.Context) (sources.Source, error) { return from, nil },
 			OpenSink:   func() (sink.Sink, error) { return to, nil },
 		},
 	}

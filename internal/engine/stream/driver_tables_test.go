@@ -69,7 +69,7 @@ func (s *teamLookupFixture) plan() {
 	}
 	s.again = planStream(s, job, "SELECT team AS key, count(*) AS n FROM input JOIN teams ON key = k GROUP BY team", &pb.Follow{}, &s.from, stream.Deps{
 		CheckpointInterval: 3 * time.Second,
-		OpenSource:         func() (sources.Source, error) { return &s.from, nil },
+		OpenSource:         func(context.Context) (sources.Source, error) { return &s.from, nil },
 		OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: &s.to}, nil },
 	})
 	s.step, s.leases = s.again(), 0

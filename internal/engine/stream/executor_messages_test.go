@@ -47,7 +47,7 @@ func withTopic(t *testing.T, test func(*testing.T, *pb.Kafka, *kgo.Client)) {
 func followLines(t *testing.T, query string, from *kafka.StreamSource, to sink.Sink) func() processor.Step {
 	job := &workpb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Spec, Format: pb.Format_FORMAT_LINES}}}
 	return planStream(t, job, query, &pb.Follow{}, from, stream.Deps{
-		OpenSource: func() (sources.Source, error) { return from, nil },
+		OpenSource: func(context.Context) (sources.Source, error) { return from, nil },
 		OpenSink:   func() (sink.Sink, error) { return to, nil },
 	})
 }

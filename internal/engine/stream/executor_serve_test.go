@@ -118,7 +118,7 @@ func (r *executorFixture) deps() Deps {
 	dialed := make(chan net.Conn)
 	return Deps{
 		MakeStep: r.makeStep, CheckpointInterval: time.Hour, Draining: r.draining,
-		OpenSource: func() (sources.Source, error) { return r, nil }, OpenSink: func() (sink.Sink, error) { return r, nil },
+		OpenSource: func(context.Context) (sources.Source, error) { return r, nil }, OpenSink: func() (sink.Sink, error) { return r, nil },
 		AcceptExecutor: func(ctx context.Context) (io.ReadWriteCloser, error) {
 			select {
 			case conn := <-dialed:

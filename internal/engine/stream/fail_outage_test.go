@@ -176,7 +176,7 @@ func (n *outageFixture) runStream(t *testing.T, slots uint32) (err error) {
 	synctest.Test(t, func(t *testing.T) {
 		deps, halt := n.deps(), make(chan struct{})
 		deps.MakeStep, deps.StopRequested, deps.CheckpointInterval, n.began = n.makeStep, halt, 0, time.Now()
-		deps.OpenSource, deps.OpenSink = func() (sources.Source, error) { return n, nil }, func() (sink.Sink, error) { return n, nil }
+		deps.OpenSource, deps.OpenSink = func(context.Context) (sources.Source, error) { return n, nil }, func() (sink.Sink, error) { return n, nil }
 		defer time.AfterFunc(n.length, func() { close(halt) }).Stop()
 		s := New(&workpb.StreamStep{Rows: steps}, linesJob(n.spec), deps)
 		defer s.Close()

@@ -3,6 +3,7 @@
 package stream_test
 
 import (
+	"context"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -31,7 +32,7 @@ func TestProcessingTime_NowIsFrozenOnlyInStateSteps(t *testing.T) {
 			from := &scriptedSource{replayableSource{sample: []byte(line)}, slices.Repeat([]map[string]string{{"f": line}}, 3)}
 			to := &flakyTable{random: rand.New(rand.NewPCG(1, 1))}
 			step := planStream(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, stream.Deps{
-				OpenSource: func() (sources.Source, error) { return from, nil },
+				OpenSource: func(context.Context) (sources.Source, error) { return from, nil },
 				OpenSink:   func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 			})()
 			defer step.Close()

@@ -198,7 +198,7 @@ func runToEnd(t testing.TB, query string, follow *pb.Follow, input sources.Sourc
 func newLeaseRunner(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, input sources.Source, from *replayableSource, to *flakyTable, options ...func(*stream.Deps)) *leaseRunner {
 	deps := stream.Deps{
 		CheckpointInterval: time.Duration(to.random.IntN(30)) * time.Millisecond,
-		OpenSource:         func() (sources.Source, error) { return input, nil },
+		OpenSource:         func(context.Context) (sources.Source, error) { return input, nil },
 		OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 	}
 	for _, set := range options {

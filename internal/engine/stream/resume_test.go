@@ -52,7 +52,7 @@ func (r *jobSequence) next(query string, from sources.Source) string {
 	r.to.rows, r.to.random = nil, rand.New(rand.NewPCG(1, 1))
 	step := planStream(r.t, job, query, r.follow, from, stream.Deps{
 		StopRequested: r.stop,
-		OpenSource:    func() (sources.Source, error) { return from, nil },
+		OpenSource:    func(context.Context) (sources.Source, error) { return from, nil },
 		OpenSink:      func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: &r.to}, nil },
 	})()
 	ended := false

@@ -116,7 +116,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second)} // a high latency keeps the number of epochs low
 	step := planStream(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
 		CheckpointInterval: 40 * time.Second,
-		OpenSource:         func() (sources.Source, error) { return from, nil },
+		OpenSource:         func(context.Context) (sources.Source, error) { return from, nil },
 		OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 	})()
 	defer step.Close()
@@ -174,7 +174,7 @@ func TestWindows_StalledReplayDropsNoRecord(t *testing.T) {
 			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
 			step := planStream(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Latency: durationpb.New(2 * time.Second)}, from, stream.Deps{
 				CheckpointInterval: time.Hour,
-				OpenSource:         func() (sources.Source, error) { return from, nil },
+				OpenSource:         func(context.Context) (sources.Source, error) { return from, nil },
 				OpenSink:           func() (sink.Sink, error) { return &flakyTableWriter{flakyTable: to}, nil },
 			})()
 			defer step.Close()

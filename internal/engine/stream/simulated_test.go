@@ -88,7 +88,7 @@ func (s *simulation) run() {
 	from := &kafka.StreamSource{Spec: at("numbers"), MayBeJSON: true}
 	again := planStream(s, &workpb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
 		CheckpointInterval: 2 * time.Second,
-		OpenSource:         func() (sources.Source, error) { return from, nil },
+		OpenSource:         func(context.Context) (sources.Source, error) { return from, nil },
 		OpenSink:           func() (sink.Sink, error) { return &kafka.Sink{Spec: at("copy"), WriterID: "job"}, nil },
 	})
 	s.breakConnections()

@@ -212,7 +212,7 @@ func TestAlerts_EmptyHoppingWindowResolvesAlert(t *testing.T) {
 	from := &replayableSource{fragments: map[string][]record{"f": {{someStart, "k"}, {someStart + 40, "k"}}}}
 	var alerts bytes.Buffer
 	p := &leaseRunner{t: t, random: rand.New(rand.NewPCG(1, 1)), newStep: planStream(t, &workpb.JobContext{JobId: "job"}, hoppingCounts, lateBy(0), from, stream.Deps{
-		OpenSource: func() (sources.Source, error) { return from, nil },
+		OpenSource: func(context.Context) (sources.Source, error) { return from, nil },
 		OpenSink:   func() (sink.Sink, error) { return &webhook.Webhook{Spec: &pb.Webhook{}, DryRunOutput: &alerts}, nil },
 	})}
 	for p.step = p.newStep(); !p.ended; {

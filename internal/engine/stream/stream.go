@@ -54,7 +54,9 @@ type Deps struct {
 	// ReplanForColumns plans the stream again for new input columns, after its messages' schemas have gained fields.
 	ReplanForColumns func(context.Context, []*workpb.Column) (*workpb.StreamStep, error)
 	// OpenSource opens the input.
-	OpenSource func() (sources.Source, error)
+	OpenSource func(context.Context) (sources.Source, error)
+	// ReadsPipe means that the input can't be read again, so the stream can't recover from a failure.
+	ReadsPipe bool
 	// OpenSink opens the destination of the results.
 	OpenSink func() (sink.Sink, error)
 	// AcceptExecutor waits until another executor connects to the driver. It may be nil.
@@ -169,7 +171,7 @@ func (s *streamStep) resumeDriver(ctx context.Context, a *processor.Attempt, ope
 
 // makeFatalIfStdin makes an error fatal if the input is standard input, which a retry can't read again.
 func (s *streamStep) makeFatalIfStdin(ctx context.Context, err error) error {
-	if ctx.Err() != nil || !s.job.GetSpec().GetSource().GetStdin() {
+	if ctx.Err() != nil || !s.deps.ReadsPipe {
 		return err
 	}
 	if failure, is := errors.AsType[*processor.Failure](err); is {
@@ -232,6 +234,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 
 	d.stopRequested = s.deps.StopRequested
 	d.store = s.deps.Store
+	d.readsPipe = s.deps.ReadsPipe
 	d.startedInFirstLease = a.StartPosition == 0
 	if s.deps.DryRun {
 		d.isDryRun = true
@@ -291,7 +294,7 @@ func (s *streamStep) startDriver(ctx context.Context, a *processor.Attempt, from
 		return nil, err
 	}
 
-	input, err := s.deps.OpenSource()
+	input, err := s.deps.OpenSource(ctx)
 	if err != nil {
 		return nil, err
 	}

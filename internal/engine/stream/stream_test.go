@@ -312,7 +312,7 @@ func TestAlerts_FireWhileRowAppearsInEveryWindow(t *testing.T) {
 		p := &leaseRunner{t: t, random: rand.New(rand.NewPCG(1, 1)), newStep: planStream(t, &workpb.JobContext{JobId: "job"},
 			"SELECT time_bucket(INTERVAL '1 minute', ts) AS t, count(*) AS n FROM input "+of, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, stream.Deps{
 				CheckpointInterval: time.Minute,
-				OpenSource:         func() (sources.Source, error) { return from, nil },
+				OpenSource:         func(context.Context) (sources.Source, error) { return from, nil },
 				OpenSink:           func() (sink.Sink, error) { return &webhook.Webhook{Spec: &pb.Webhook{}, DryRunOutput: &told}, nil },
 			})}
 		for p.step = p.newStep(); !p.ended; {

@@ -210,17 +210,14 @@ func TestStream_ResumeWarnsOfLostFunctionState(t *testing.T) {
 	}
 }
 
-func TestStream_WarnsOfDroppedResultsWithoutSink(t *testing.T) {
+func TestStream_WarnsThatFunctionStartsOverWithoutKey(t *testing.T) {
 	s := newNumberStream(t)
 	s.cluster = s.newCluster(1)
 	s.write("f.py", "def f(record):\n    return record\n")
 	s.appendRecord()
 	job := []string{"submit", "--events=events", "--follow", "--python", "f.py:f", "p/in/a.csv"}
-	id := strings.TrimSpace(s.run(job...).stdout)
+	s.run(job...)
 	s.wantNote(note.StreamStartsOver)
-	s.eventually("the job tells that it drops results", func() bool {
-		return strings.Contains(s.run("get", "--json", id).stdout, quotedKindName(note.StreamDropsResults))
-	})
 	if got := s.run(append(job, "--key", "k")...); got.status != 0 || strings.Contains(got.stderr, "no bookmark") {
 		t.Errorf("with a key: %+v", got)
 	}

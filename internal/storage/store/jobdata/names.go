@@ -19,6 +19,7 @@ import (
 // All objects of a job are below one prefix:
 //
 //	jobs/JOB/stage-STAGE/FENCE  the output of one attempt, or its dead letters (see DeadLetterStage)
+//	jobs/JOB/stage-STAGE/UNIQUE a stream's appended input, or its results (see StreamInputStage)
 //	jobs/JOB/upload/INDEX       a file that the client has uploaded
 //	jobs/JOB/log/TIME-UNIQUE    the standard error of a program
 //	jobs/JOB/files/FENCE        the input files of a large plan (see package filelist)
@@ -49,6 +50,12 @@ func StagePrefix(job uint64, stage int) string {
 
 // DeadLetterStage is the pseudo-stage under which a job's dead letters are stored.
 const DeadLetterStage = 1000
+
+// The pseudo-stages under which a stream's appended input and its results are stored.
+const (
+	StreamInputStage   = 1001
+	StreamResultsStage = 1002
+)
 
 // DeadLetterRange returns the range under which the dead letters of r are stored.
 func DeadLetterRange(r *pb.Range) *pb.Range {

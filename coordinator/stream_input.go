@@ -1,0 +1,206 @@
+package coordinator
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/resources"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// This file serves both ends of a stream's input queue: producers append to it, and the stream's planner and driver read
+// it.
+
+const (
+	maxProducerNameBytes = 200
+	// idleInputReportInterval is how often a reader of the input is told that nothing has arrived. Windows close by the
+	// wall clock only while these reports come.
+	idleInputReportInterval = 100 * time.Millisecond
+)
+
+// Append adds a producer's records to a stream's input, and replies once they are durable.
+func (s *jobService) Append(ctx context.Context, r *pb.AppendRequest) (*pb.AppendResponse, error) {
+	if err := checkAppend(r); err != nil {
+		return nil, err
+	}
+	l, id, err := s.c.resolveAndAuthorizeJob(ctx, r.GetId(), actionModify)
+	if err != nil {
+		return nil, err
+	}
+
+	if len(r.GetData()) == 0 && !r.GetLast() {
+		return runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (*pb.AppendResponse, error) {
+			if !job.Settings.TakesAppends {
+				return nil, l.explainAppendResponse(r, &ledger.Response{Code: ledger.ResponseTakesNoAppends, Job: id})
+			}
+			return &pb.AppendResponse{Position: job.Producer(r.GetProducer()).GetPosition()}, nil
+		})
+	}
+
+	event := ledger.AppendRequested{
+		Job: id, From: r.GetFromPosition(), HasData: len(r.GetData()) > 0, IsLast: r.GetLast(),
+		Producer: &facts.Producer{Name: r.GetProducer(), Position: r.GetToPosition(), RequestHash: hashAppend(r)},
+	}
+	write := queueWrite{
+		job: id, queue: state.InputQueue,
+		check: func() *ledger.Response { return l.ledger.CheckAppend(event) },
+		apply: func(data *workpb.Output) *ledger.Response {
+			event.Data = data
+			return l.applyEvent(event)
+		},
+		explain: func(response *ledger.Response) error { return l.explainAppendResponse(r, response) },
+	}
+	if event.HasData {
+		write.content = bytes.NewReader(r.GetData())
+	}
+
+	if err := l.writeToQueue(ctx, write); api.CodeOf(err) == api.Full {
+		return nil, rpc.ErrorFromNote(api.Full, note.StreamInputFull.New("reason", api.AsError(err).Message))
+	} else if err != nil {
+		return nil, err
+	}
+	return &pb.AppendResponse{Position: r.GetToPosition()}, nil
+}
+
+func checkAppend(r *pb.AppendRequest) error {
+	data, from, to := r.GetData(), r.GetFromPosition(), r.GetToPosition()
+	switch {
+	case r.GetProducer() == "" || len(r.GetProducer()) > maxProducerNameBytes:
+		return rpc.InvalidFieldf("producer", "producer has %d bytes; it must be a name of 1 to %d bytes that stays the same when the producer restarts",
+			len(r.GetProducer()), maxProducerNameBytes)
+	case len(data) > api.MaxAppendBytes:
+		return rpc.InvalidFieldf("data", "data has %d bytes; at most %d are allowed, so divide the records among several calls", len(data), api.MaxAppendBytes)
+	case len(data) > 0 && data[len(data)-1] != '\n':
+		return rpc.InvalidFieldf("data", "data must be whole lines, but doesn't end in a newline: keep the incomplete line for the next call")
+	case len(data) > 0 && to <= from, r.GetLast() && to < from:
+		return rpc.InvalidFieldf("to_position", "to_position is %d, and from_position is %d; the position must increase with each append", to, from)
+	}
+	return nil
+}
+
+// hashAppend returns the hash by which a repeated append is recognized.
+func hashAppend(r *pb.AppendRequest) []byte {
+	h := sha256.New()
+	fmt.Fprintln(h, r.GetFromPosition(), r.GetToPosition(), r.GetLast())
+	h.Write(r.GetData())
+	return h.Sum(nil)
+}
+
+// explainAppendResponse returns the error for an append that the ledger refuses, or nil. It runs on the event loop.
+func (l *leader) explainAppendResponse(r *pb.AppendRequest, response *ledger.Response) error {
+	job := l.ledger.State().Job(response.Job)
+	switch response.Code {
+	case ledger.ResponseTakesNoAppends:
+		return rpc.InvalidFieldf("id", "job %s takes no appends: submit a job with source.stdin and follow for that", r.GetId())
+	case ledger.ResponseJobEnded:
+		return rpc.Errorf(api.Conflict, "job %s has ended (%s), so nothing was appended: retry the job if it has failed, or submit a new one",
+			r.GetId(), formatEnum(job.ClientVisibleState()))
+	case ledger.ResponseInputEnded:
+		return rpc.Errorf(api.Conflict, "a producer has ended the input of job %s, so nothing was appended: submit a new job", r.GetId())
+	case ledger.ResponseWrongPosition:
+		return rpc.Errorf(api.Stale, "producer %q is at position %d, not %d, so nothing was appended: continue from there, "+
+			"and check that no other process uses this name", r.GetProducer(), job.Producer(r.GetProducer()).GetPosition(), r.GetFromPosition())
+	case ledger.ResponseTooManyProducers:
+		return rpc.InvalidFieldf("producer", "job %s has %d producers already: let a restarted producer keep its name", r.GetId(), ledger.MaxProducers)
+	case ledger.ResponseQueueFull:
+		return rpc.Errorf(api.Full, "%s", explainFullInput(job))
+	}
+	return l.refusalToError(response)
+}
+
+func explainFullInput(job *state.Job) string {
+	return resources.FormatMemory(job.StreamInput.Len()) + " of it is waiting to be processed or for the next checkpoint; millrace get shows why"
+}
+
+// streamService serves the workers' side of a stream's queues.
+type streamService struct {
+	workpb.UnimplementedStreamServiceServer
+	c *Coordinator
+}
+
+// authorizeLease checks that this cluster has granted a lease to the caller, and returns the leader and the lease's job.
+func (s *streamService) authorizeLease(ctx context.Context, lease *workpb.LeaseProof) (*leader, model.JobID, error) {
+	l, err := s.c.requireLeader(ctx)
+	if err != nil {
+		return nil, 0, err
+	}
+	isSigned := s.c.signerForCaller(ctx, lease.GetWorker()).hasValidSignature(lease)
+	if !isSigned || model.FenceFromProto(lease.GetFence()).LogID != l.leaderTermFence.LogID {
+		return nil, 0, rpc.Errorf(api.Forbidden, "a stream's data needs a lease of this cluster with a valid signature; all coordinators must have the same --lease-key-file")
+	}
+	return l, model.JobID(lease.GetRange().GetJob()), nil
+}
+
+// ReadInput sends a stream's input as it becomes durable.
+func (s *streamService) ReadInput(r *workpb.ReadInputRequest, stream grpc.ServerStreamingServer[workpb.ReadInputResponse]) error {
+	l, id, err := s.authorizeLease(stream.Context(), r.GetProof())
+	if err != nil {
+		return err
+	}
+
+	subscriber := newJobSubscriber(false)
+	return l.serveJobStream(stream.Context(), id, l.watcherBudget, subscriber, func(ctx context.Context) error {
+		buffer := l.c.newFrameBuffer(ctx)
+		defer buffer.release()
+		cursor := &queueCursor{c: l.c, buffer: &buffer, position: model.Position(r.GetPosition())}
+		send := func(data []byte, _ bool) error { return stream.Send(&workpb.ReadInputResponse{Data: data}) }
+
+		for {
+			var hasEnded bool
+			entries, err := runOnEventLoopUnthrottled(ctx, l, func() (entries []state.OutputSpan, err error) {
+				entries, hasEnded, err = l.inputAt(id, cursor.position)
+				return entries, err
+			})
+			switch {
+			case err != nil:
+				return err
+			case len(entries) > 0:
+				if err := cursor.sendEntries(ctx, entries, send); err != nil {
+					return err
+				}
+				continue
+			case hasEnded:
+				return nil
+			}
+
+			buffer.release()
+			if err := send(nil, false); err != nil {
+				return err
+			}
+			select {
+			case <-subscriber.jobChanged:
+			case <-time.After(idleInputReportInterval):
+			case <-ctx.Done():
+				return context.Cause(ctx)
+			}
+		}
+	})
+}
+
+// inputAt returns the next entries of a running stream's input, and whether a producer has ended that input. It runs on
+// the event loop.
+func (l *leader) inputAt(id model.JobID, at model.Position) (_ []state.OutputSpan, hasEnded bool, _ error) {
+	job := l.ledger.State().Job(id)
+	if job == nil || job.Phase.HasEnded() {
+		return nil, false, rpc.Errorf(api.Stale, "job %s has ended", l.idCodec.format(id))
+	}
+	input := &job.StreamInput
+	if at < input.Start || at > input.End {
+		return nil, false, rpc.Errorf(api.Stale, "the input of job %s is kept from position %d to %d, so it can't be read from %d",
+			l.idCodec.format(id), input.Start, input.End, at)
+	}
+	return input.EntriesFrom(at, maxPartsPerGroup), job.HasInputEnded, nil
+}

@@ -1,0 +1,89 @@
+package sources
+
+import (
+	"context"
+	"errors"
+	"time"
+)
+
+// Appended is a Source for the input that clients append to a stream on a cluster. It looks like standard input to a
+// query, but the coordinator keeps it until a checkpoint covers it, so it can be read again after a crash.
+type Appended struct {
+	// Read passes the input to receive, from a position in bytes on, and returns nil at the end of the input. While no more
+	// input has arrived, it regularly passes a message without text.
+	Read func(ctx context.Context, position int64, receive func(InputMessage) error) error
+}
+
+// InputMessage is a message from the coordinator about a stream's appended input.
+type InputMessage struct {
+	Text []byte
+	// IsFirstOfCall is true for the first message, and for the first one after each reconnection.
+	IsFirstOfCall bool
+}
+
+var errSampleComplete = errors.New("the sample is complete")
+
+// Sample returns the start of the input. Like Pipe.Sample, it waits briefly for more after the first line.
+func (a Appended) Sample(ctx context.Context) (text []byte, name string, _ error) {
+	var firstTextAt time.Time
+	err := a.Read(ctx, 0, func(m InputMessage) error {
+		if len(text) == 0 {
+			firstTextAt = time.Now()
+		}
+		text = append(text, m.Text...)
+
+		hasWaited := len(m.Text) == 0 && len(text) > 0 && time.Since(firstTextAt) >= SampleTimeout
+		if len(text) >= SampleBytes || hasWaited {
+			return errSampleComplete
+		}
+		return nil
+	})
+	if err != nil && !errors.Is(err, errSampleComplete) {
+		return nil, "", err
+	}
+	return cloneWholeLines(text), "", nil
+}
+
+// Since returns no positions: appended input is always read whole.
+func (a Appended) Since(context.Context, time.Time) (Positions, error) { return nil, nil }
+
+// AppendedPosition returns how many bytes of appended input the positions cover.
+func (p Positions) AppendedPosition() int64 { return p[stdinFragment] }
+
+// Run delivers the input's records.
+func (a Appended) Run(ctx context.Context, format TextFormat, from Positions, to *Buffer) error {
+	to.RecordSourceContact(time.Now())
+	to.MarkHasInput(stdinFragment)
+	to.MarkFragmentsAnnounced()
+
+	splitter := &recordSplitter{
+		format: format, fragmentID: stdinFragment, displayName: stdinFragment, buffer: to, position: from.AppendedPosition(),
+	}
+	deliver := func(records []byte, from int64) error { return splitter.deliverRecords(ctx, records, from) }
+
+	var lastMessageAt, idleSince time.Time
+	err := a.Read(ctx, splitter.position, func(m InputMessage) error {
+		// Producers can't append while the coordinator is away, so that time says nothing about whether they are idle.
+		now := time.Now()
+		wasInterrupted := m.IsFirstOfCall || now.Sub(lastMessageAt) > UnreachableTimeout
+		lastMessageAt = now
+		if len(m.Text) > 0 || wasInterrupted {
+			to.MarkHasInput(stdinFragment)
+			idleSince = now
+		}
+		to.RecordSourceContact(now)
+
+		if len(m.Text) > 0 {
+			return deliver(splitter.appendText(m.Text))
+		}
+		if splitter.hasPendingMultilineRecord() && now.Sub(idleSince) >= multilineRecordTimeout {
+			return deliver(splitter.takeRemainder())
+		}
+		splitter.markIdleIfFlushed()
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return deliver(splitter.takeRemainder())
+}

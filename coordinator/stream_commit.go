@@ -19,13 +19,17 @@ import (
 // This file makes the coordinator the sink of a stream that names no other. The driver's lease serves as its fencing
 // token, so a new driver only has to read the last offsets.
 
-// GetOffsets returns the offsets of a stream's last commit, once that is durable.
+// GetOffsets returns the offsets of a stream's last commit, once that is durable. It first checks that the caller is
+// still the stream's driver, and a driver with another sink calls it for that check alone.
 func (s *streamService) GetOffsets(ctx context.Context, r *workpb.GetOffsetsRequest) (*workpb.GetOffsetsResponse, error) {
 	l, id, err := s.authorizeLease(ctx, r.GetProof())
 	if err != nil {
 		return nil, err
 	}
 	return runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (*workpb.GetOffsetsResponse, error) {
+		if !l.ledger.IsCurrentDriver(model.FenceFromProto(r.GetProof().GetFence()), model.RangeFromProto(r.GetProof().GetRange())) {
+			return nil, l.explainCommitResponse(&ledger.Response{Job: id, Code: ledger.ResponseDriverReplaced})
+		}
 		// An older worker doesn't know every kind of sink, and may believe that the job has none.
 		if err := l.checkResultReadable(job); err != nil {
 			return nil, err

@@ -94,7 +94,7 @@ func (l *Ledger) CheckCommit(e CommitRequested) *Response {
 	switch {
 	case last != nil && last.CommitNumber == e.Number && model.FenceFromProto(last.Fence) == e.Fence:
 		response.AlreadyExisted = true
-	case !l.isCurrentDriver(e.Fence, e.Range), e.Number != last.GetCommitNumber()+1:
+	case !l.IsCurrentDriver(e.Fence, e.Range), e.Number != last.GetCommitNumber()+1:
 		response.Code = ResponseDriverReplaced
 	case l.IsQueueFull(&job.StreamResults):
 		response.Code = ResponseQueueFull
@@ -102,9 +102,9 @@ func (l *Ledger) CheckCommit(e CommitRequested) *Response {
 	return response
 }
 
-// isCurrentDriver reports whether a lease is that of a stream's driver, and is not void. It may have expired, or come
+// IsCurrentDriver reports whether a lease is that of a stream's driver, and is not void. It may have expired, or come
 // from an earlier leader.
-func (l *Ledger) isCurrentDriver(fence model.Fence, r model.Range) bool {
+func (l *Ledger) IsCurrentDriver(fence model.Fence, r model.Range) bool {
 	return l.staleAttemptReason(fence, model.KindProcess, r) == "" && l.stageForRange(r).role == roleStream
 }
 

@@ -82,8 +82,9 @@ func (a *Agent) newStreamStep(job *workpb.JobContext, step *workpb.StreamStep) p
 			ctx = remote.WithLease(context.Background(), remote.LeaseFromContext(ctx))
 			return a.openStreamSource(ctx, job.GetSpec().GetSource(), acceptsInputs)
 		},
-		ReadsPipe: console.Stdin != nil,
-		OpenSink:  func() (sink.Sink, error) { return a.streamSink(job) },
+		ReadsPipe:    console.Stdin != nil,
+		ConfirmLease: a.confirmDriverLease,
+		OpenSink:     func() (sink.Sink, error) { return a.streamSink(job) },
 		AcceptExecutor: func(ctx context.Context) (io.ReadWriteCloser, error) {
 			return a.acceptStreamExecutor(ctx, job.GetJob())
 		},

@@ -44,6 +44,20 @@ func (a *Agent) callStreamService(ctx context.Context, call func(workpb.StreamSe
 	}
 }
 
+// confirmDriverLease fails if the driver whose lease is in the context has been replaced.
+func (a *Agent) confirmDriverLease(ctx context.Context) error {
+	err := a.callStreamService(ctx, func(service workpb.StreamServiceClient) error {
+		_, err := service.GetOffsets(ctx, &workpb.GetOffsetsRequest{Proof: remote.LeaseFromContext(ctx)})
+		return err
+	})
+	// Conflict means that the lease is valid, and that the offsets are in another sink. Invalid means that the coordinator
+	// is too old to have this call.
+	if code := api.CodeOf(err); code == api.Conflict || code == api.Invalid {
+		return nil
+	}
+	return err
+}
+
 // appendedInput returns the source of the stream to which a lease belongs.
 func (a *Agent) appendedInput(lease *workpb.LeaseProof) sources.Source {
 	read := func(ctx context.Context, position int64, receive func(sources.InputMessage) error) error {

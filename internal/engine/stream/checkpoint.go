@@ -14,6 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/engine/stream/watermark"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -118,11 +119,14 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		return errStateHistoryMismatch()
 	case isFromOtherState:
 		return d.resumeFromReplacedJob(ctx, offsets)
-	case offsets.Epoch <= d.Epoch: // nothing was committed after the checkpoint
+	case offsets.Epoch <= d.Epoch && offsets.CommitCount <= d.CommitCount: // nothing was committed after the checkpoint
 	case d.statefulFunc != nil:
 		return d.replayChangelog(ctx, offsets)
 	case d.state == nil || offsets.IsFinished: // there is no state to rebuild
 		d.progress = offsets.progress
+	case offsets.Epoch <= d.Epoch: // earlier versions accepted the late checkpoint of a driver that was replaced
+		return processor.Fatal("the stream's checkpoint doesn't lead to the last results in its output, because two drivers ran at once: " +
+			"start the stream over with --overwrite, or give it another output")
 	case offsets.ClosesAfterEpoch > d.Epoch:
 		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d",
 			offsets.Epoch, offsets.ClosesAfterEpoch, d.Epoch)

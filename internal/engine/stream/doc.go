@@ -20,7 +20,8 @@
 // so the sink is usually ahead of the last checkpoint. Each commit therefore stores the committed offsets, which say
 // how far the input is processed. The checkpoint and the input up to these offsets are enough to rebuild the state.
 //
-//  1. A new driver loads the checkpoint, fences the sink's earlier writers, and reads the last committed offsets.
+//  1. A new driver loads the checkpoint, fences the sink's earlier writers, and reads the last committed offsets. It then
+//     confirms that it has not been replaced meanwhile.
 //  2. If the offsets are ahead, the driver replays the input up to them without writing results. A stream without state
 //     just continues at the offsets. A function's states are stored rather than replayed; see checkpoint_changelog.go.
 //  3. The driver cuts new input into bundles, and queues them. Executors run the stateless steps over them. An order to
@@ -37,6 +38,9 @@
 //     TestExactlyOnce_FilteredRows, TestExactlyOnce_Windows, TestStream_DeliversExactlyOnceUnderRandomFaults. A webhook
 //     stores no offsets, and receives results at least once.
 //   - A fenced driver commits nothing more. TestExactlyOnce_SimulatedKafkaFaults, TestEpochCommit_FencesRunningWriter.
+//   - The checkpoints and the commits form one history. Epochs can't tell two histories apart, because each driver counts
+//     its own. So the ledger refuses the checkpoint of a driver that was replaced, and such a driver commits nothing even
+//     if it is the last to fence the sink. TestReplacedDriver_ChangesNoResult, TestBookmark_FrozenJobCommitsNothing.
 //   - Bundles are applied in the order in which they were cut, and only a bundle's first result counts.
 //     TestQueue_AppliesFirstResultsInOrder; "streams: answers are applied in the order in which they come",
 //     "streams: a second answer counts". An unordered stream may write results earlier, and its committed offsets

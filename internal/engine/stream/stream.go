@@ -59,6 +59,8 @@ type Deps struct {
 	ReadsPipe bool
 	// OpenSink opens the destination of the results.
 	OpenSink func() (sink.Sink, error)
+	// ConfirmLease fails if a later driver has replaced the one whose lease is in the context. It may be nil.
+	ConfirmLease func(context.Context) error
 	// AcceptExecutor waits until another executor connects to the driver. It may be nil.
 	AcceptExecutor func(context.Context) (io.ReadWriteCloser, error)
 	// DialDriver connects an executor to its driver. It waits until the connection is made.
@@ -71,7 +73,7 @@ type Deps struct {
 	StopRequested <-chan struct{}
 	// DryRun means that the stream reads only the existing data and then ends, writing each group's result once.
 	DryRun bool
-	// Store has the stream's bookmark, if its plan names one.
+	// Store has the stream's bookmark, if its plan names one, and the changelog of its function's states.
 	Store store.Store
 	// TempDir is the folder to which the state spills. If it is empty, the state stays in memory.
 	TempDir string
@@ -320,13 +322,33 @@ func (s *streamStep) openSink(ctx context.Context, d *driver) (err error) {
 	}
 
 	// Fencing locks out earlier writers, so it must wait while the job to be replaced is still running.
-	lastOffsets := d.sink.Fence
+	var last []byte
 	if d.isPreparingTakeover() {
-		lastOffsets = d.sink.LastOffsets
+		last, err = d.sink.LastOffsets(ctx)
+	} else {
+		last, err = s.fenceSink(ctx, d)
 	}
-	last, err := lastOffsets(ctx)
 	if err != nil {
 		return err
 	}
 	return d.resumeFromOffsets(ctx, last)
+}
+
+// fenceSink makes the driver the only one that can commit, and returns the last committed offsets.
+//
+// A sink obeys whichever driver has fenced it last. That may be a driver that was frozen before it got here, and has been
+// replaced since. Its successor notices only at its next commit, and until then writes checkpoints that ignore whatever
+// the old driver commits. So a driver confirms after fencing that it has no successor, in this job or in a later one. Any
+// successor then fences later. If the confirmation fails, the successor's next commit fails too, and it starts again.
+func (s *streamStep) fenceSink(ctx context.Context, d *driver) ([]byte, error) {
+	last, err := d.sink.Fence(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if s.deps.ConfirmLease != nil {
+		if err := s.deps.ConfirmLease(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return last, d.checkBookmarkOwner(ctx)
 }

@@ -133,6 +133,9 @@ func (l *leader) checkLeaseAllowsObjectAccess(lease *workpb.LeaseProof, op remot
 	switch {
 	case bookmark.IDFromObjectName(object) != "":
 		covered = isRunning && leaseAllowsBookmarkAccess(job, batch.Stage, op, object)
+	case jobdata.IsStateChanges(object):
+		isDriver := isRunning && job.Settings.IsStream && lease.GetKind() == model.KindProcess
+		covered = isDriver && mayAccessStateChanges(job, op, jobdata.JobIDFromName(object))
 	case op == remote.OpRead:
 		covered = isRunning && mayReadObjectsOfJob(job, model.JobID(jobdata.JobIDFromName(object)))
 	case op == remote.OpCreate:
@@ -152,6 +155,13 @@ func (l *leader) checkLeaseAllowsObjectAccess(lease *workpb.LeaseProof, op remot
 		return rpc.Errorf(api.Forbidden, "worker %s may not %s %s: its lease does not cover that object, or its job has ended", lease.GetWorker(), op, object)
 	}
 	return nil
+}
+
+// mayAccessStateChanges reports whether a stream's driver may access the state changes in the folder of the job with the
+// given ID. Besides using its own, it may read those of the job that it replaces. That job still commits after this one's
+// first checkpoint, so the right doesn't end there.
+func mayAccessStateChanges(job *state.Job, op remote.Op, id uint64) bool {
+	return model.JobID(id) == job.ID || op == remote.OpRead && id != 0 && id == job.Settings.ReplacedJob
 }
 
 // mayReadObjectsOfJob reports whether a job may read the objects of the job with the given ID. A job may read its own

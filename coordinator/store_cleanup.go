@@ -25,6 +25,7 @@ import (
 //	jobs/N/overflow-…             storeOversizedMessage   when the job is forgotten
 //	jobs/N/stage-S/overflow-…     storeOversizedMessage   with the stage's folder, or when the job is forgotten
 //	jobs/N/files/…                a planning worker       when the job is forgotten
+//	jobs/N/state/…                a stream's driver       by the driver, behind checkpoints, or when the job is forgotten
 //	jobs/N/log/…                  a worker                when the job is forgotten
 //	bookmarks/ID/…                a worker, ConfirmResult by a later commit, or RemoveBookmark
 //	log/…                         the leader's log        by log's sweep, two snapshots later

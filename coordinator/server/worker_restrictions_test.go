@@ -202,6 +202,77 @@ func TestWorkerAccess_ReplacementJobMayReadOldJobsObjects(t *testing.T) {
 	noError(t, callStore(remote.WithLease(ctx, nextLease(t, session)), t, conns["honest"], remote.OpRead, object))
 }
 
+func TestWorkerAccess_StateChangesLimitedToStreamsDriver(t *testing.T) {
+	s, dir := startWithTLS(t, useLongLeases)
+	ctx := testContext(t)
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker, "thief": identity.Worker})
+	anna, spec := api.NewClient(conns["anna"]), catJob()
+	spec.Source, spec.Follow = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}
+	spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
+	old, err := anna.Submit(ctx, spec, "")
+	noError(t, err)
+	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	noError(t, err)
+	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
+		Worker: "w1", Session: 1, Slots: 2, ProtocolVersion: protocol.Version, Processors: []string{"command:*", "stream"},
+	}}))
+	lease, all := nextLease(t, session), []remote.Op{remote.OpCreate, remote.OpList, remote.OpRead, remote.OpDelete}
+	try := func(user string, may bool, name string, ops ...remote.Op) {
+		t.Helper()
+		for _, op := range ops {
+			err := callStore(remote.WithLease(ctx, lease), t, conns[user], op, name)
+			if may && err != nil || !may && !errors.Is(err, fs.ErrPermission) {
+				t.Errorf("%s, %s %s: got %v, want permission %t", user, op, name, err, may)
+			}
+		}
+	}
+	plan := &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 100, Records: -1}},
+		Stages: []*workpb.StagePlan{{
+			Cut: &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+			Steps: []*workpb.Step{{Processor: &workpb.Step_Stream{Stream: &workpb.StreamStep{}}}},
+		}},
+	}
+	const own, others = "jobs/1/state/changes-1", "jobs/2/state/changes-1"
+	try("honest", false, own, all...) // a planning lease
+
+	lease = nextLease(t, session, successfulOutcome(lease, plan, nil))
+	try("thief", false, own, all...)
+	try("honest", false, others, all...)
+	try("honest", false, "jobs/1/state/more/changes-1", remote.OpCreate, remote.OpList, remote.OpDelete)
+	try("honest", false, "jobs/1/changes-1", remote.OpCreate, remote.OpList, remote.OpDelete)
+	try("honest", true, own, all...)
+
+	// A driver deletes its old changes through the coordinator.
+	objects := remote.NewClient(t.TempDir(), remote.WrapClientConn(conns["honest"], ""))
+	leased, folder := remote.WithLease(ctx, lease), bookmark.StateChangesFolder{Job: 1}
+	ref, err := bookmark.PutStateChanges(leased, objects, folder, 7, strings.NewReader("x"))
+	noError(t, err)
+	bookmark.DeleteStateChanges(leased, objects, folder, 7)
+	if _, err := ref.Open(leased, objects); err == nil || !strings.Contains(err.Error(), "is missing") {
+		t.Errorf("got %v after the deletion", err)
+	}
+
+	try("honest", true, own, remote.OpCreate)
+	oldLease := lease
+	_, err = anna.Submit(ctx, spec, "", api.Replacing(old.GetId()))
+	noError(t, err)
+	lease = nextLease(t, session, successfulOutcome(nextLease(t, session), plan, nil))
+	checkpoint := &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Object: jobdata.OutputName(lease.Range, lease.Fence)}
+	lease = nextLease(t, session, successfulOutcome(lease, nil, checkpoint))
+	try("honest", true, others, all...)
+	try("honest", true, own, remote.OpRead)
+	try("honest", false, own, remote.OpCreate, remote.OpList, remote.OpDelete)
+
+	// The old job has ended, so its driver may neither use the objects nor confirm its lease.
+	lease = oldLease
+	try("honest", false, own, all...)
+	_, err = workpb.NewStreamServiceClient(conns["honest"]).GetOffsets(ctx, &workpb.GetOffsetsRequest{Proof: lease})
+	if api.CodeOf(err) != api.Stale {
+		t.Errorf("the old driver gets the offsets: %v", err)
+	}
+}
+
 func TestAccess_BookmarkLimitedToOwnerAndLeaseHolder(t *testing.T) {
 	ctx, folder := testContext(t), t.TempDir()
 	s, dir := startWithTLS(t, func(c *Config) {

@@ -124,7 +124,7 @@ func (s *storeRouter) Read(ctx context.Context, name string, offset, length int6
 	return netwait.NewMeteredReader(ctx, s.activeNetworkPath(), object), nil
 }
 
-// List lists objects. Without direct access, it can list only the folder of a bookmark.
+// List lists objects. Without direct access, it can list only the folder of a bookmark or of a stream's state.
 func (s *storeRouter) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return s.activeStore().List(ctx, prefix, after)
 }

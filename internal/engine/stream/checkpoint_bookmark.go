@@ -162,21 +162,23 @@ func (d *driver) copyToBookmark(ctx context.Context, checkpoint io.Reader) error
 	return bookmark.AmendCommit(ctx, d.store, d.bookmarkDraft, change)
 }
 
-// startBookmarkCopy starts copying the lease's starting checkpoint into the bookmark. It returns a function that
-// waits until the copy is complete.
+// startBookmarkCopy starts copying the lease's starting checkpoint into the bookmark, if there is one, and then deletes the
+// changelog that is no longer needed. It returns a function that waits until both are complete.
 func (l *leasedDriver) startBookmarkCopy(open checkpointOpener) (wait func() error) {
-	if l.bookmarkDraft == nil || l.attempt.StartPosition == 0 {
+	if l.attempt.StartPosition == 0 {
 		return func() error { return nil }
 	}
 	olderEpoch := l.olderCheckpointEpoch
 	wait = sync.OnceValue(func() error {
-		file, err := open(l.ctx)
-		if err != nil {
-			return err
-		}
-		defer file.Close()
-		if err := l.copyToBookmark(l.ctx, file); err != nil {
-			return err
+		if l.bookmarkDraft != nil {
+			file, err := open(l.ctx)
+			if err != nil {
+				return err
+			}
+			defer file.Close()
+			if err := l.copyToBookmark(l.ctx, file); err != nil {
+				return err
+			}
 		}
 		l.deleteChangelogs(l.ctx, olderEpoch)
 		return nil

@@ -21,23 +21,35 @@ import (
 // the partitions in another order. So the driver stores a changelog of the states instead, as a linked list of objects.
 //
 //  1. Before each commit and each checkpoint, it writes the keys that have changed as a new object in the bookmark's
-//     folder. The object's first line refers to the previous object.
+//     folder, or in the job's folder if there is no bookmark. The object's first line refers to the previous object.
 //  2. The committed offsets and the checkpoint refer to the latest object. A checkpoint also contains all states.
 //  3. A new driver loads the checkpoint. If the sink's committed offsets are ahead, the driver follows the objects from
 //     there back to the checkpoint, applies them in their order, and continues at the committed offsets.
-//  4. When the bookmark gets a checkpoint, the objects before an earlier checkpoint are deleted. The later ones remain
-//     for a job that is preparing to replace this one.
+//  4. Once a checkpoint is accepted, and copied into the bookmark if there is one, the objects before an earlier
+//     checkpoint are deleted. The later ones remain for a job that is preparing to replace this one.
 //
 // The invariant: a new driver has exactly the states that the last committed call has left. A driver that dies or is
 // fenced before its commit leaves an object that no committed offsets refer to. TestKeyedState_MatchesCommittedResults,
 // TestStream_KeyedStateSurvivesKills.
 //
-// A sink without committed offsets needs no objects. Its stream resumes at the checkpoint, and repeats later results.
+// A sink without durable offsets needs no objects. Its stream resumes at the checkpoint, and repeats later results. Nor
+// does a stream over a pipe need them, because it never resumes.
 
 // usesChangelog reports whether the driver stores the changes of its function's states.
 func (d *driver) usesChangelog() bool {
-	_, keepsOffsets := d.sink.(sink.MarkerReader)
-	return d.statefulFunc != nil && d.bookmarkDraft != nil && keepsOffsets
+	switch d.sink.(type) {
+	case *sink.Console, sink.Alerter:
+		return false
+	}
+	return d.statefulFunc != nil && !d.readsPipe
+}
+
+// changelogFolder returns the folder to which the driver writes.
+func (d *driver) changelogFolder() bookmark.StateChangesFolder {
+	if d.bookmarkDraft == nil {
+		return bookmark.StateChangesFolder{Job: d.job.GetJob()}
+	}
+	return bookmark.StateChangesFolder{Bookmark: d.bookmarkDraft.GetMarker().GetId()}
 }
 
 // writeChangelog stores the changed keys (step 1).
@@ -50,7 +62,7 @@ func (d *driver) writeChangelog(ctx context.Context) error {
 	changesErr := d.statefulFunc.states.WriteChanges(&content)
 	err := errors.Join(headerErr, changesErr)
 	if err == nil {
-		d.LatestChangelog, err = bookmark.PutStateChanges(ctx, d.store, d.bookmarkDraft.GetMarker().GetId(), d.Epoch, &content)
+		d.LatestChangelog, err = bookmark.PutStateChanges(ctx, d.store, d.changelogFolder(), d.Epoch, &content)
 	}
 	if err != nil {
 		return fmt.Errorf("save the changes of the function's states: %w", err)
@@ -123,7 +135,7 @@ func (d *driver) loadKeyedStates(from *bufio.Reader) error {
 // deleteChangelogs deletes the objects up to an epoch (step 4).
 func (d *driver) deleteChangelogs(ctx context.Context, upToEpoch uint64) {
 	if d.usesChangelog() {
-		bookmark.DeleteStateChanges(ctx, d.store, d.bookmarkDraft.GetMarker().GetId(), upToEpoch)
+		bookmark.DeleteStateChanges(ctx, d.store, d.changelogFolder(), upToEpoch)
 	}
 }
 

@@ -19,7 +19,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -65,13 +64,6 @@ func randomStatefulFunc(ctx context.Context, a *processor.Attempt, in processor.
 	return out.WriteRecords(results.NewRecordBatch())
 }
 
-// markedWriter is a sink for which a stream stores the changes of its states.
-type markedWriter struct{ *flakyTableWriter }
-
-func (markedWriter) ReadMarkers(context.Context) (sink.BookmarkMarkers, error) {
-	return sink.BookmarkMarkers{}, nil
-}
-
 // Each result begins with the state that the previous result of its key has left, and each record has one result. That
 // holds although keys span fragments, commits fail, checkpoints are lost, and jobs stop anywhere.
 func TestKeyedState_MatchesCommittedResults(t *testing.T) {
@@ -80,14 +72,11 @@ func TestKeyedState_MatchesCommittedResults(t *testing.T) {
 		objects := store.NewMemory()
 		from := randomLog(r, 0)
 		to := &flakyTable{random: r, fails: 0.3}
-		marked := func(d *stream.Deps) {
-			d.Store = objects
-			d.OpenSink = func() (sink.Sink, error) { return markedWriter{&flakyTableWriter{flakyTable: to}}, nil }
-		}
+		withStore := func(d *stream.Deps) { d.Store = objects }
 		for n, ended := 0, false; !ended; n++ {
 			query := []string{"state 1000h", "SELECT key FROM input;state 2000h"}[r.IntN(2)]
 			job := &workpb.JobContext{JobId: fmt.Sprint(n), Spec: &pb.JobSpec{Bookmark: "b"}}
-			p := newLeaseRunner(t, job, query, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to, marked)
+			p := newLeaseRunner(t, job, query, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to, withStore)
 			for leases := 1 + r.IntN(6+n); leases > 0 && !p.ended; leases-- {
 				p.runLease()
 			}

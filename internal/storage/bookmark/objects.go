@@ -44,7 +44,8 @@ func OpenObject(ctx context.Context, s store.Store, id string, o *workpb.Bookmar
 	} else if err != nil {
 		return nil, err
 	}
-	return &verifyingReader{checksumReader{source: from}, from, id, o}, nil
+	describeDamage := func(problem string) error { return damageError(id, problem) }
+	return &verifyingReader{checksumReader{source: from}, from, describeDamage, o}, nil
 }
 
 // diagnoseMissingObject returns the error for a missing object. Either a later commit has deleted the object, or the
@@ -81,8 +82,8 @@ func (r *checksumReader) Read(p []byte) (int, error) {
 type verifyingReader struct {
 	checksumReader
 	io.Closer
-	bookmarkID string
-	expected   *workpb.BookmarkObject
+	damageError func(problem string) error
+	expected    *workpb.BookmarkObject
 }
 
 func (r *verifyingReader) Read(p []byte) (int, error) {
@@ -90,7 +91,7 @@ func (r *verifyingReader) Read(p []byte) (int, error) {
 	isAtEnd := err == io.EOF || r.bytesRead >= r.expected.GetBytes()
 	isIntact := r.bytesRead == r.expected.GetBytes() && r.checksum == r.expected.GetChecksum()
 	if isAtEnd && !isIntact {
-		return 0, damageError(r.bookmarkID, r.expected.GetName()+" doesn't match its checksum")
+		return 0, r.damageError(r.expected.GetName() + " doesn't match its checksum")
 	}
 	return n, err
 }

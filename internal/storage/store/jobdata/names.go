@@ -23,6 +23,7 @@ import (
 //	jobs/JOB/upload/INDEX       a file that the client has uploaded
 //	jobs/JOB/log/TIME-UNIQUE    the standard error of a program
 //	jobs/JOB/files/FENCE        the input files of a large plan (see package filelist)
+//	jobs/JOB/state/NAME         changes of the states of a stream's function, if the stream has no bookmark
 //
 // A fence identifies a lease by the log's ID, the leader's term and the lease's number. Two attempts at the same batch
 // therefore never write the same object.
@@ -109,6 +110,14 @@ func FileListPrefix(job uint64) string { return JobPrefix(job) + "files/" }
 // FileListName returns the name of the file list that a planning lease may write.
 func FileListName(r *pb.Range, f *workpb.Fence) string {
 	return FileListPrefix(r.GetJob()) + path.Base(OutputName(r, f))
+}
+
+// StateChangesPrefix returns the prefix of the changes that a stream without a bookmark saves of its function's states.
+func StateChangesPrefix(job uint64) string { return JobPrefix(job) + "state/" }
+
+// IsStateChanges reports whether a name is a StateChangesPrefix, or an object directly below one.
+func IsStateChanges(name string) bool {
+	return path.Dir(name)+"/" == StateChangesPrefix(JobIDFromName(name))
 }
 
 // OverflowName returns the name of the object that holds the large fields of a message. The parameter sum is the

@@ -199,7 +199,8 @@ func (r *objectReader) advanceOffset(n int) {
 	}
 }
 
-// List implements Store, but works only for a bookmark's folder. The returned objects have only their Name set.
+// List implements Store, but works only for the folder of a bookmark or of a stream's state. The returned objects have
+// only their Name set.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		request := &workpb.ListObjectsRequest{Prefix: prefix, StartAfter: after, Lease: LeaseFromContext(ctx)}

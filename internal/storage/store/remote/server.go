@@ -38,7 +38,7 @@ const (
 	OpCreate Op = "create"
 	OpRead   Op = "read"
 	OpDelete Op = "delete"
-	OpList   Op = "list" // for List, the name is a bookmark's folder instead of an object
+	OpList   Op = "list" // for List, the name is a folder instead of an object
 )
 
 // AuthorizeFunc returns an error if the caller may not do an operation on an object. The lease
@@ -172,10 +172,11 @@ func (s *storeService) DeleteObject(ctx context.Context, r *workpb.DeleteObjectR
 	return &workpb.DeleteObjectResponse{}, s.awaitStoreRecovery(ctx, s.store.Delete(ctx, r.GetName()))
 }
 
-// ListObjects returns one page of the object names in a bookmark's folder.
+// ListObjects returns one page of the object names in a bookmark's folder, or in the folder with a stream's state.
 func (s *storeService) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest) (*workpb.ListObjectsResponse, error) {
-	if folder, isFolder := strings.CutSuffix(r.GetPrefix(), "/"); !isFolder || !isBookmarkFolder(folder) {
-		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark")
+	isStateFolder := r.GetPrefix() == jobdata.StateChangesPrefix(jobdata.JobIDFromName(r.GetPrefix()))
+	if folder, isFolder := strings.CutSuffix(r.GetPrefix(), "/"); !isFolder || !isBookmarkFolder(folder) && !isStateFolder {
+		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark, or of a stream's state")
 	}
 	if err := s.authorize(ctx, OpList, r.GetPrefix(), r.GetLease()); err != nil {
 		return nil, s.awaitStoreRecovery(ctx, err)

@@ -115,7 +115,8 @@ func (c *specChecker) checkBookmark(spec *pb.JobSpec) {
 		case !option.isSet:
 			continue
 		case spec.GetFollow() != nil && spec.GetSource().GetStdin():
-			c.addError(option.path, "can't be used with a stream that reads a pipe", "leave it out; a pipe can't be read again")
+			c.addError(option.path, "can't be used with a stream that reads a pipe or appended input",
+				"leave it out; a later job can't read that input again")
 		case !canLocateBookmark(spec) && (spec.GetIncremental() || spec.GetFollow() != nil):
 			c.addError(option.path, lacksName, addName)
 		}

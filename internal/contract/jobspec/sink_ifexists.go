@@ -35,7 +35,8 @@ func (c *specChecker) checkIfExists(spec *pb.JobSpec) {
 	case replacesPartitions && spec.GetFollow() != nil:
 		c.addError(at, "can't replace partitions in a stream", "leave it out; a stream keeps adding to its output")
 	case replaces && spec.GetFollow() != nil && spec.GetSource().GetStdin():
-		c.addError(at, "can't replace the output of a stream that reads a pipe", "leave it out, and remove the earlier output first")
+		c.addError(at, "can't replace the output of a stream that reads a pipe or appended input",
+			"leave it out, and remove the earlier output first")
 	case replacesPartitions && to.GetFiles() == nil:
 		c.addError(at, "can't replace partitions of a table", "give the table a key to replace some of its rows")
 	case replacesPartitions && (to.GetFiles().GetSingle() || to.GetFiles().GetName() != ""):

@@ -70,6 +70,9 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 	defer os.RemoveAll(filepath.Dir(start.SamplePath))
 	rename := strings.NewReplacer(start.SamplePath, start.InputName).Replace // messages must not name the temporary file
 	defer func() { err = rewriteFailureMessage(classifyError(err), rename) }()
+	if p.spec.GetSource().GetStdin() && len(start.Sample) == 0 {
+		defer func() { err = rewriteFailureMessage(classifyError(err), explainUnknownColumns) }()
+	}
 
 	options := connector.FollowOptions{StopsAtCurrentEnd: p.deps.IsDryRun}
 	listing, err := follower.ListForStream(ctx, p.listRequest(p.source), options, start.Sample)
@@ -89,6 +92,15 @@ func (p *planner) planStream(ctx context.Context) (err error) {
 		return err
 	}
 	return p.buildStreamPlan(ctx, start)
+}
+
+// explainUnknownColumns adds the cause to an error about a query's columns, for an input that has ended without a record.
+func explainUnknownColumns(message string) string {
+	if !strings.Contains(message, "Binder Error") {
+		return message
+	}
+	return message + "\nThe input ended before its first record, so its columns are unknown: " +
+		"to allow that, declare them with source.format and source.types (--format and --types)"
 }
 
 // openStreamSource returns the source of a stream, and fails if a stream can't read it.

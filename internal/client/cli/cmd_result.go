@@ -54,14 +54,16 @@ func (a *app) resultCommand() *cobra.Command {
 // fetchJobResult waits for a job to end, and writes the job's result to standard output or the --output file,
 // unless the job has a sink. It also prints a summary if it had to wait for the job, or if --json is set.
 func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o *reportOptions) error {
-	sinkName, err := conn.fetchSinkName(ctx, id)
+	sinkName, isStream, err := conn.fetchSinkName(ctx, id)
 	if err != nil {
 		return conn.wrapRPCError(ctx, err)
 	}
-	asksForData := o.outputFormat != "" || o.outputFile != "" && o.outputFile != os.DevNull
+	savesFile := o.outputFile != "" && o.outputFile != os.DevNull
 	switch {
-	case sinkName != "" && asksForData:
+	case sinkName != "" && (savesFile || o.outputFormat != ""):
 		return usageErrorf("the output of job %s goes to %s, so this command can't save or convert it: leave out --output and --output-format", id, sinkName)
+	case isStream && savesFile: // the file would appear only at the end, but the results are deleted as they are read
+		return usageErrorf("job %s is a stream, which has no complete result to save as %s: redirect standard output", id, o.outputFile)
 	case sinkName == "" && isLocalRun(conn.jobJournal) && isUnfinished(conn.jobJournal.GetJob()):
 		return failureError(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace get --watch %[1]s waits for it", id))
 	}
@@ -75,6 +77,8 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 		r.emitNote(note.ClientNotice.New("message", fmt.Sprintf("the output of job %s goes to %s", id, sinkName)))
 	} else if err := r.openOutput(ctx); err != nil {
 		return err
+	} else if err := r.resultWriter.CheckStreamFormat(); err != nil && isStream {
+		return r.withExitStatus(err)
 	}
 
 	return r.finishReport(runner.Watch(ctx, conn.Client, id, r.runnerOptions()), func() error {
@@ -87,24 +91,26 @@ func (a *app) fetchJobResult(ctx context.Context, conn *connection, id string, o
 }
 
 // fetchSinkName returns the name of the folder, table or topic to which a job writes, or "" if its result goes to a
-// client. A job's sink never changes, so stale reads are enough. However, they don't prove that a job is unknown.
-func (conn *connection) fetchSinkName(ctx context.Context, id string) (string, error) {
+// client. It also reports whether the job is a stream. Neither ever changes, so stale reads are enough. However, they
+// don't prove that a job is unknown.
+func (conn *connection) fetchSinkName(ctx context.Context, id string) (name string, isStream bool, _ error) {
 	if isLocalRun(conn.jobJournal) && conn.jobJournal.GetFolder() != "" {
-		return location.Redacted(conn.jobJournal.GetFolder()), nil // unlike the path in the spec, this one is absolute
+		// Unlike the path in the spec, this one is absolute.
+		return location.Redacted(conn.jobJournal.GetFolder()), conn.jobJournal.GetJob().GetFollows(), nil
 	}
 
 	job, err := conn.AllowStale().Get(ctx, id)
 	if job.GetKept() || api.CodeOf(err) == api.NotFound {
-		return "", nil
+		return "", job.GetFollows(), nil
 	}
 	if err != nil {
-		return "", err
+		return "", false, err
 	}
 
 	// Only a job's details contain its spec.
 	response, err := conn.Inspect(ctx, &pb.InspectRequest{Jobs: []string{id}})
 	if err != nil || len(response.GetJobs()) == 0 {
-		return "", err
+		return "", job.GetFollows(), err
 	}
-	return jobspec.OutputDisplayName(response.GetJobs()[0].GetSpec().GetSink()), nil
+	return jobspec.OutputDisplayName(response.GetJobs()[0].GetSpec().GetSink()), job.GetFollows(), nil
 }

@@ -180,13 +180,22 @@ func (a *app) submitJob(ctx context.Context, job *commandLineJob, args []string,
 		return a.dryRunLocally(ctx, job)
 	}
 
-	// EXPLAIN ANALYZE and --web report on the job's run, so they imply --wait.
-	o.Wait = o.Wait || job.report.isExplainAnalyze || job.report.servesWebPage
+	// EXPLAIN ANALYZE and --web report on the job's run, so they imply --wait. So does a stream to which this command
+	// sends its standard input.
+	followsStdin := runner.FollowsStdin(job.Spec)
+	o.Wait = o.Wait || job.report.isExplainAnalyze || job.report.servesWebPage || followsStdin
 	if err := o.checkWaitRequirements(job); err != nil {
 		return err
 	}
 
-	o.IdempotencyKey = job.UseKeyAsBookmarkName(o.IdempotencyKey, o.isKeyTemporary)
+	if followsStdin { // otherwise a closed terminal would leave the job waiting for input
+		var stop func()
+		ctx, stop = cancelOnHangup(ctx)
+		defer stop()
+	}
+	if !followsStdin || o.isKeyTemporary { // a pipe has no bookmark, so the key of its stream identifies the job itself
+		o.IdempotencyKey = job.UseKeyAsBookmarkName(o.IdempotencyKey, o.isKeyTemporary)
+	}
 	o.SubmitOptions = append(o.SubmitOptions, api.As(cmp.Or(o.user, osUserName())))
 	if o.isKeyTemporary {
 		keyAsRequestID := func(r *pb.SubmitJobRequest) { r.RequestId, r.Key = r.Key, "" }
@@ -211,7 +220,7 @@ func (o *submitOptions) checkWaitRequirements(job *commandLineJob) error {
 	case job.OutputFile != "":
 		return usageErrorf("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s",
 			job.OutputFile)
-	case job.Spec.GetIncremental() && !runner.WorkersWriteResult(job.Spec):
+	case job.Spec.GetIncremental() && runner.ReturnsFiniteResult(job.Spec):
 		return usageErrorf("an incremental job saves its progress only after this command has printed its result: add --wait, or write to a folder with -o")
 	}
 	return nil
@@ -234,7 +243,8 @@ func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob
 		r.emitNote(job.missingBookmarkWarning())
 	}
 
-	// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores no result.
+	// Store the result as Arrow, which `millrace result` can later convert to any format. A stream's commits are
+	// too small for that, because each would need its own schema.
 	if !userChoseFormat && r.resultWriter.Format != "" && job.Spec.GetFollow() == nil {
 		output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 	}
@@ -249,9 +259,13 @@ func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob
 	}
 
 	err = a.printSubmittedJob(r.summary.GetJob())
-	storesResult := !runner.WorkersWriteResult(job.Spec) && job.Spec.GetFollow() == nil
-	if storesResult && !o.hasKeepFlag {
-		a.printResultExpiryHint(r)
+	switch id := r.summary.GetJob().GetId(); {
+	case a.wantsJSON || r.options.quiet || !jobspec.ResultGoesToClient(job.Spec.GetSink()):
+	case job.Spec.GetFollow() != nil:
+		fmt.Fprintf(a.stderr, "millrace: read the results with millrace result %s; the stream waits while 1 GiB of them is unread\n", id)
+	case !o.hasKeepFlag:
+		fmt.Fprintf(a.stderr, "millrace: fetch the result with millrace result %s; "+
+			"by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n", id)
 	}
 	return err
 }
@@ -264,7 +278,7 @@ func (o *submitOptions) newSubmissionRecord(server string, job *commandLineJob, 
 		NamedServer: o.serverFlag.Changed,
 		Definitions: runner.DefinitionFileVersions(job.DefinitionFiles...),
 	}
-	if o.Wait && !runner.WorkersWriteResult(job.Spec) {
+	if o.Wait && runner.ReturnsFiniteResult(job.Spec) {
 		submission.Output = result.Settings()
 		submission.Output.File = job.report.outputFile
 		submission.Output.Replaces = runner.FileStatVersion(job.report.outputFile)
@@ -310,15 +324,6 @@ func (a *app) printSubmittedJob(job *pb.Job) error {
 		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.SanitizeNote(note.GetText()))
 	}
 	return a.printf("%s\n", job.GetId())
-}
-
-// printResultExpiryHint tells the user how to fetch the result of a job that was just submitted, and that it expires.
-func (a *app) printResultExpiryHint(r *jobReporter) {
-	if !a.wantsJSON && !r.options.quiet {
-		fmt.Fprintf(a.stderr,
-			"millrace: fetch the result with millrace result %s; by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n",
-			r.summary.GetJob().GetId())
-	}
 }
 
 // maxUserNameBytes limits the length of a user's name.

@@ -108,7 +108,7 @@ func (r *jobReporter) printOutcome() error {
 
 	// If the result is on standard output, the JSON summary goes to standard error. Print no text beside it, which
 	// would confuse a program that parses it.
-	resultOnStdout := r.resultWriter != nil && r.options.outputFile == "" && !runner.WorkersWriteResult(r.spec)
+	resultOnStdout := r.resultWriter != nil && r.options.outputFile == "" && runner.ReturnsFiniteResult(r.spec)
 	if r.app.wantsJSON && resultOnStdout {
 		succeeded := r.summary.GetJob().GetState() == pb.JobState_JOB_STATE_DONE && r.summary.GetError() == ""
 		if r.options.quiet && succeeded {

@@ -25,7 +25,7 @@ func (j *commandLineJob) applyExplainPrefix() error {
 		return usageErrorf("EXPLAIN ANALYZE measures a query that ends: remove --follow, or watch the stream with --web")
 	}
 	j.report.isExplainAnalyze = true
-	if j.report.outputFile == "" && !runner.WorkersWriteResult(j.Spec) {
+	if j.report.outputFile == "" && runner.ReturnsFiniteResult(j.Spec) {
 		j.report.outputFile = os.DevNull
 	}
 	return nil

@@ -27,8 +27,8 @@ import (
 // copies them to temporary files, and the job reads those files. The user never sees the paths of these
 // copies, because restoreInputNames replaces them with the original names in every status and error.
 //
-// There are two exceptions. A local stream reads standard input directly, and a job that is submitted without --upload
-// carries a small standard input in its spec (see inlineStdin).
+// There are two exceptions. A stream reads standard input as it arrives, and any other job that is submitted without
+// --upload carries a small standard input in its spec (see inlineStdin).
 
 const (
 	// stdinArg stands for standard input in a list of files.

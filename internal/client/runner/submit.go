@@ -31,7 +31,8 @@ import (
 //  1. submitWithInputs makes paths absolute, and puts standard input into the spec or lists the files to upload.
 //  2. submitToCluster sends the spec, and saves a submission record for later retries.
 //  3. submitWithUploads (uploads.go), which wraps the previous step if there are files, then sends their content.
-//  4. awaitClusterJob (watch.go) waits for the job and delivers its result, if the caller wants that.
+//  4. awaitClusterJob (watch.go) waits for the job and delivers its result, if the caller wants that. For a stream
+//     that reads standard input, appendStdinAndAwait (stream_input.go) sends that input meanwhile.
 
 // Submission configures a job that runs on a cluster.
 type Submission struct {
@@ -52,17 +53,17 @@ type Submission struct {
 	ExtraUploadPaths []string
 	// UploadTables names the tables to upload even without UploadAll.
 	UploadTables []string
-	// Wait makes Submit wait until the job ends, and read the job's result.
+	// Wait makes Submit wait until the job ends, and read the job's result. A stream that reads standard input needs it.
 	Wait bool
 	// CancelOnInterrupt cancels the job if the user interrupts the wait. If it is false, an interruption
-	// leaves the job running.
+	// leaves the job running, except for a stream that reads standard input and has no key.
 	CancelOnInterrupt bool
 }
 
 // Submit submits a job to a cluster. It may modify spec.
 func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
 	r := newJobRun(client, spec, o)
-	r.cancelsOnInterrupt = s.CancelOnInterrupt
+	r.cancelsOnInterrupt = s.CancelOnInterrupt || FollowsStdin(spec) && s.IdempotencyKey == ""
 	waitsForJob := s.Wait || r.PlanOnly
 	if waitsForJob {
 		ctx = api.WithRetryTimeout(ctx, api.RetryForever)
@@ -79,7 +80,11 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 	}
 
 	job := r.latestJobStatus.Load()
-	err := r.awaitClusterJob(ctx, job)
+	await := r.awaitClusterJob
+	if FollowsStdin(spec) {
+		await = r.appendStdinAndAwait
+	}
+	err := await(ctx, job)
 	r.saveSubmissionRecord(ctx, err == nil)
 
 	if (s.UploadAll || len(s.ExtraUploadPaths) > 0) && note.OutputUnreachable.Caused(r.latestJobStatus.Load().GetFailure()) {
@@ -101,7 +106,10 @@ func (r *jobRun) submitWithInputs(ctx context.Context, s Submission) error {
 		return err
 	}
 
-	if ReadsStdin(r.spec) && !s.UploadAll {
+	if FollowsStdin(r.spec) {
+		r.spec.Source.Stdin = true
+		r.spec.Source.Files = nil
+	} else if ReadsStdin(r.spec) && !s.UploadAll {
 		if err := r.inlineStdin(ctx); err != nil {
 			return err
 		}
@@ -201,8 +209,11 @@ func (r *jobRun) submitSpec(ctx context.Context, key string, options ...api.Subm
 func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	isStream := spec.GetFollow() != nil
 	for pipe := range pipeInputs(spec) {
-		if !upload || isStream {
-			return invalidRequestf("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is not a stream", pipe)
+		if isStream {
+			return invalidRequestf("a stream can follow a pipe only as standard input: write PROGRAM | millrace submit --follow … -")
+		}
+		if !upload {
+			return invalidRequestf("the workers can't read the pipe %s: save it to a file that they can read, or add --upload", pipe)
 		}
 	}
 	return nil

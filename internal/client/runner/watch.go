@@ -3,6 +3,7 @@ package runner
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -17,14 +18,15 @@ import (
 )
 
 // This file waits for a job that has started, locally or on a cluster, and delivers its result. While a goroutine emits
-// the job's progress (watch_progress.go), the result reaches the client in one of three ways:
+// the job's progress (watch_progress.go), the result reaches the client in one of four ways:
 //
 //   - The workers write it to the job's sink, and the client reads nothing.
 //   - The coordinator stores it (Job.Kept), and the client reads it after the job has ended. However, the client that
 //     submitted the job prints the result while the job runs, as a local run does.
 //   - It isn't stored, so the job waits for a reader, and the client must read it while the job runs.
+//   - It belongs to a stream on a cluster, and the client reads and confirms each commit (stream_results.go).
 //
-// In the last two cases, the output is committed only after the job has ended with a result.
+// In the second and third cases, the output is committed only after the job has ended with a result.
 //
 // Many functions take two contexts. ctx ends when the user interrupts the command. rpcCtx is for requests to the
 // coordinator, and can outlive ctx, so that the runner can cancel an interrupted job and still see it end.
@@ -38,9 +40,12 @@ func (r *jobRun) awaitClusterJob(ctx context.Context, job *pb.Job) error {
 	defer cancelRPCs()
 
 	stopHandlingInterrupt := context.AfterFunc(ctx, func() {
-		if r.cancelsOnInterrupt {
-			r.cancelJobAfter(ctx, rpcCtx, 0)
-		} else {
+		if !r.cancelsOnInterrupt || errors.Is(context.Cause(ctx), errOtherSender) {
+			cancelRPCs()
+			return
+		}
+		r.emitCancelling()
+		if !r.cancelJob(rpcCtx, context.Cause(ctx).Error()) {
 			cancelRPCs()
 		}
 	})
@@ -118,7 +123,7 @@ func (r *jobRun) readsWhileJobRuns(job *pb.Job) bool {
 	if !r.clientReadsResult() {
 		return false
 	}
-	if !job.GetKept() {
+	if !job.GetKept() || job.GetFollows() {
 		return true
 	}
 	isOwnRunningJob := r.submitResponse != nil && !api.Ended(job.GetState())
@@ -211,18 +216,22 @@ func (r *jobRun) resultReadError(id string, err error) error {
 // clientReadsResult reports whether the client reads the job's result from the coordinator. It is false if the
 // workers write the result, if the caller wants no result, or if the job is only planned.
 func (r *jobRun) clientReadsResult() bool {
-	return r.Output != nil && !r.PlanOnly && !WorkersWriteResult(r.spec)
+	isLocalStream := r.spec.GetFollow() != nil && r.summary.GetLocal() != nil // its worker writes to r.Output
+	return r.Output != nil && !r.PlanOnly && jobspec.ResultGoesToClient(r.spec.GetSink()) && !isLocalStream
 }
 
-// WorkersWriteResult reports whether the workers write a job's result themselves: to its sink, or to the
-// standard output of a stream.
-func WorkersWriteResult(spec *pb.JobSpec) bool {
-	return !jobspec.ResultGoesToClient(spec.GetSink()) || spec.GetFollow() != nil
+// ReturnsFiniteResult reports whether a job is not a stream, and returns its result to the client.
+func ReturnsFiniteResult(spec *pb.JobSpec) bool {
+	return jobspec.ResultGoesToClient(spec.GetSink()) && spec.GetFollow() == nil
 }
 
 // copyResultToOutput copies a job's result to r.Output. If the job restarts with wider column types, and the
 // output is a file, copyResultToOutput empties the file and copies the new result.
 func (r *jobRun) copyResultToOutput(rpcCtx context.Context, job *pb.Job, options ...api.ResultOption) error {
+	if job.GetFollows() {
+		return r.followStreamResults(rpcCtx, job)
+	}
+
 	options = append(options, api.AcceptingPieces(), api.AllowPartial())
 	read := func() error {
 		result, err := r.client.Result(rpcCtx, job.GetId(), options...)
@@ -314,26 +323,31 @@ func (r *jobRun) reportEndedJob(rpcCtx context.Context, job *pb.Job) (err error)
 }
 
 // cancelJob asks the coordinator to cancel the job, and doesn't wait for the job to end. It is no error if
-// the job has already ended.
-func (r *jobRun) cancelJob(rpcCtx context.Context, reason string) {
+// the job has already ended. It returns false if the job may keep running.
+func (r *jobRun) cancelJob(rpcCtx context.Context, reason string) bool {
 	id := r.latestJobStatus.Load().GetId()
 	_, err := r.client.Cancel(api.WithRetryTimeout(rpcCtx, api.DefaultRetryTimeout), id, reason)
 	if err == nil {
-		return
+		return true
 	}
 	if hasEnded := api.CodeOf(err) == api.Conflict || r.latestJobStatus.Load().GetEnded() != nil; hasEnded {
-		return
+		return true
 	}
 
 	r.emitNoticef("job %s could not be cancelled: %v", id, err)
 	if r.abortLocalCluster != nil && api.CodeOf(err) == api.Unavailable {
 		r.abortLocalCluster()
 	}
+	return false
 }
 
 // cancelJobAfter handles an interruption: it emits a "cancelling" event now, and cancels the job after the
 // given delay.
 func (r *jobRun) cancelJobAfter(ctx, rpcCtx context.Context, delay time.Duration) {
 	time.AfterFunc(delay, func() { r.cancelJob(rpcCtx, context.Cause(ctx).Error()) })
+	r.emitCancelling()
+}
+
+func (r *jobRun) emitCancelling() {
 	r.emitActivity(&pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_CANCELLING})
 }

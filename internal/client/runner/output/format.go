@@ -194,12 +194,20 @@ func (w *Writer) negotiateStreamFormat(spec *pb.JobSpec, last *pb.Stage, records
 		w.Format = JSON
 	}
 
+	if err := w.CheckStreamFormat(); err != nil {
+		return err
+	}
+	SetJobFormat(spec, parseFormat(w.Format))
+	return nil
+}
+
+// CheckStreamFormat returns an error if w.Format can't be written record by record.
+func (w *Writer) CheckStreamFormat() error {
 	format := parseFormat(w.Format)
 	if w.Format == Table || formats.Lookup(format).IsBinary() && format != pb.Format_FORMAT_ARROW {
 		usable := formats.Names(func(r *formats.Descriptor) bool { return r.IsText || r.ID == pb.Format_FORMAT_ARROW })
 		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream prints records as they come: use %s, or write files with -o FOLDER/", w.Format, usable.JoinWithOr())
 	}
-	SetJobFormat(spec, format)
 	return nil
 }
 

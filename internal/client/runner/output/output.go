@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/sink"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
 )
 
@@ -45,6 +46,10 @@ type Writer struct {
 	showsFullTable bool
 	preview        *Preview // may be nil
 	err            error
+
+	// These fields are set by WriteCommit.
+	streamHeader  []byte        // the last CSV header that was written
+	streamConsole *sink.Console // encodes the records of Arrow commits
 }
 
 // CSVDialect says how CSV is written.

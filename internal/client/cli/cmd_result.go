@@ -23,6 +23,10 @@ Records are printed as a table on a terminal, and as CSV in a pipe. A program's
 output is passed on unchanged. If the job was submitted with the output format
 "lines", "csv" or "json", its result is available in that format only.
 
+A stream's results are printed as they are committed, until the stream ends.
+Each is printed only once, because the command confirms what it has printed,
+which deletes it. If you may only view the job, nothing is deleted.
+
 If the job writes to a folder, a table or a topic, there is nothing to print.
 The command then says where the output goes, and waits for the job.
 

@@ -55,7 +55,11 @@ Use --upload if the workers can't see your files. It copies the input and the
 tables to the coordinator's store. It also copies any files that the command
 names by a relative path, and the local modules that a Python file imports.
 --upload-file adds other files, such as a model. Up to 1 MiB of text or JSON
-lines on standard input is sent even without --upload.`
+lines on standard input is sent even without --upload.
+
+With --follow and -, the command sends standard input to a stream as it arrives,
+and prints the results without --wait. The end of the input ends the job. Ctrl-C
+cancels the job, unless it has a --key, with which you can reattach to it later.`
 
 const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --wait '/data/logs/*.csv' --sql \
@@ -74,6 +78,9 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Read only the files added since the last run, and append their error rows
   millrace submit --incremental /data/logs -o /data/errors/ \
     --sql 'FROM input WHERE status >= 500'
+
+  # Send a growing log to a stream, and print the results as they come
+  tail -f app.log | millrace submit --follow 'FROM input WHERE status >= 500' -
 
   # Use another coordinator
   millrace submit --server coordinator.example:7400 job.yaml
@@ -135,7 +142,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.StringArrayVar(&o.ExtraUploadPaths, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
 	f.StringArrayVar(&o.UploadTables, "upload-table", nil, "upload only the --table with this `name`; the workers read all other files directly (repeatable)")
 
-	f.StringVar(&o.IdempotencyKey, "key", "", "make the command safe to repeat: submitting with the same `name` continues the job if it is incomplete, and does nothing if it has succeeded"+keyFlagHelpSuffix)
+	f.StringVar(&o.IdempotencyKey, "key", "", "make the command safe to repeat: submitting with the same `name` continues the job if it is incomplete, and does nothing if it has succeeded"+keyFlagHelpSuffix+"; a stream that reads - has no bookmark, and the command reattaches to it")
 	f.BoolVar(&o.isKeyTemporary, "temporary-key", false, "the key was generated, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
 	f.BoolVar(&o.dryRun, "dry-run", false, "preview the job on this machine without submitting it, like millrace run --dry-run")

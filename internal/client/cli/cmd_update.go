@@ -14,7 +14,7 @@ twice. To continue a failed stream unchanged, use millrace retry.
 
 --since 7d rereads at most seven days of input, and --since now rereads nothing.
 You can also replace a job that has ended, until it expires. Failed streams
-never expire.`
+never expire. A stream that reads standard input can't be replaced.`
 
 const updateExample = `  # Switch to the query in job.yaml
   millrace update xk3fp-17 job.yaml

@@ -21,7 +21,7 @@ import (
 
 const (
 	// stdinProducer is the name under which every command appends. With one name, a stream can be reattached any number
-	// of times, and the coordinator refuses one of two commands that send at once.
+	// of times without reaching its limit on producers, and the coordinator refuses one of two commands that send at once.
 	stdinProducer = "stdin"
 	// appendInterval is how long lines are collected for one append.
 	appendInterval = 50 * time.Millisecond
@@ -30,7 +30,7 @@ const (
 	endOfInputDelay = 100 * time.Millisecond
 )
 
-var errOtherSender = errors.New("another command is sending to this stream: stop that command, or choose another --key")
+var errOtherSender = errors.New("another command is sending to this stream, so this one has stopped: give each command its own --key")
 
 // FollowsStdin reports whether a job is a stream that reads standard input.
 func FollowsStdin(spec *pb.JobSpec) bool { return spec.GetFollow() != nil && ReadsStdin(spec) }
@@ -43,7 +43,8 @@ func (r *jobRun) appendStdinAndAwait(ctx context.Context, job *pb.Job) error {
 	var hasSentAll bool
 	stopAppending := runInBackground(ctx, func(ctx context.Context) {
 		producer, err := r.appendStdin(ctx, job.GetId())
-		if hasSentAll = err == nil; hasSentAll {
+		if err == nil {
+			hasSentAll = true
 			err = producer.EndInput(ctx)
 		}
 
@@ -60,8 +61,13 @@ func (r *jobRun) appendStdinAndAwait(ctx context.Context, job *pb.Job) error {
 	stopAppending()
 
 	if detached, ok := errors.AsType[*interruptedError](err); ok {
-		detached.message = fmt.Sprintf("%v\njob %s is still running and waits for more input; "+
-			"repeat a command with --key to continue it, or use millrace cancel %[2]s", detached.cause, job.GetId())
+		switch {
+		case errors.Is(err, errOtherSender):
+			return errOtherSender
+		case !r.cancelsOnInterrupt:
+			detached.message = fmt.Sprintf("%v\njob %s is still running, and waits for more input: "+
+				"repeat this command to continue it, or use millrace cancel %[2]s", detached.cause, job.GetId())
+		}
 	}
 	if err == nil && !hasSentAll && !r.PlanOnly {
 		return inputEndedError(job.GetId())
@@ -70,7 +76,7 @@ func (r *jobRun) appendStdinAndAwait(ctx context.Context, job *pb.Job) error {
 }
 
 func inputEndedError(id string) error {
-	return rpc.Errorf(api.Conflict, "another command has ended the input of job %s, so the rest of standard input was not sent: "+
+	return rpc.Errorf(api.Conflict, "the input of job %s was ended by another command, so this one could not send all of its input: "+
 		"choose another --key to start a new stream", id)
 }
 

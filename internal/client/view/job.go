@@ -246,6 +246,9 @@ func formatResultRetention(job *pb.Job) string {
 	}
 
 	text := "kept"
+	if job.GetFollows() {
+		text = "the unconfirmed part is kept"
+	}
 	if job.GetExpires() != nil {
 		text += " until " + job.GetExpires().AsTime().Local().Format(time.DateTime)
 	}

@@ -138,8 +138,13 @@ func (c *ClusterSource) loadJobPage(ctx context.Context, detail *pb.JobDetail) p
 // need not be read again.
 func (c *ClusterSource) readResultPreview(ctx context.Context, detail *pb.JobDetail) (_ *page.Result, final bool) {
 	job := detail.GetJob()
-	if elsewhere := resultDestinationNote(detail); elsewhere != nil || !api.HasResult(job) {
+	switch elsewhere := resultDestinationNote(detail); {
+	case elsewhere != nil:
 		return elsewhere, true
+	case job.GetFollows() && !c.IsLocalRun:
+		return &page.Result{Note: "A stream's results can't be previewed. To read them, run: millrace result " + job.GetId()}, true
+	case job.GetFollows(), !api.HasResult(job):
+		return nil, true
 	}
 	// A result that isn't kept can be read only once, so the page must leave it to the job's client.
 	if !job.GetKept() {

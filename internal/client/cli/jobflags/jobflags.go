@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
+	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/sqlsecret"
@@ -225,6 +226,8 @@ func (f *Flags) checkStagesAndInput(spec *pb.JobSpec) error {
 			"or one of --sql, --command, --python and --function; %s\nSee: %s --help", other, f.cmd.CommandPath())
 	case f.isAnyFlagSet("format") && readsNoFile(context.Background(), spec):
 		return errors.New("--format is for the input, but the query reads no file: for the result's format, use --output-format")
+	case runner.FollowsStdin(spec) && len(spec.GetSource().GetFiles()) > 1:
+		return errors.New("a stream can follow standard input or files, but not both: leave out - or the files")
 	case !jobspec.LacksRequiredInput(spec):
 		return resolveQueryInputs(context.Background(), spec)
 	case spec.GetFollow() != nil && spec.GetStages()[0].GetSql() != "":

@@ -163,3 +163,12 @@ func TestRunSource_KeepsOnlyOutputTail(t *testing.T) {
 		t.Errorf("%d bytes: %.100s", len(got), got)
 	}
 }
+
+// The source has no client, because the coordinator would refuse the read.
+func TestClusterSource_DoesNotReadStreamResults(t *testing.T) {
+	job := &pb.Job{Id: "a", Follows: true, Kept: true, State: pb.JobState_JOB_STATE_DONE}
+	got, _ := new(ClusterSource).readResultPreview(t.Context(), &pb.JobDetail{Job: job})
+	if !strings.Contains(got.Note, "millrace result a") {
+		t.Errorf("%+v", got)
+	}
+}

@@ -22,6 +22,7 @@ func TestFlagNames_AppearInValidationErrors(t *testing.T) {
 		{"--sql=x -o=o --overwrite-partitions --single a", "--overwrite-partitions can't replace partitions with files that are not partitioned: leave out --single and --output-name"},
 		{"--sql=x -o=out/ --overwrite-partitions --follow a", "--overwrite-partitions can't replace partitions in a stream: leave it out; a stream keeps adding to its output"},
 		{"--sql=x --follow --batch=1/3 a", "--batch 1/N can only be used with jobs that are not streams: leave it out"},
+		{"--sql=x --follow a -", "a stream can follow standard input or files, but not both: leave out - or the files"},
 		{"--sql=x --batch=500,5s a", "--batch with an interval can only be used with streams: leave it out, or add follow: {} (--follow)"},
 		{"--sql=x --follow --batch=5s --latency=1s a", "--batch waits 5s, which is longer than --latency allows (1s): shorten the interval, or leave out --latency"},
 		{"--sql= a", "--sql is empty: leave it out, or give a value"},

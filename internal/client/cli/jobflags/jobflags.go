@@ -14,10 +14,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
-	"github.com/millrace/millrace/internal/client/runner"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/contract/sqlsecret"

@@ -1,0 +1,191 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/must"
+)
+
+// liveClient is a client command whose standard input and output stay open.
+type liveClient struct {
+	*testing.T
+	*harness.Process
+	stdin io.WriteCloser
+}
+
+func (c *testCluster) startClient(args ...string) *liveClient {
+	c.Helper()
+	cmd := c.clientCommand(args...)
+	stdin := must.Get(cmd.StdinPipe())
+	return &liveClient{c.T, harness.Start(c, cmd), stdin}
+}
+
+// exchange writes input, and waits for the output that it causes.
+func (p *liveClient) exchange(input, want string) *liveClient {
+	p.Helper()
+	must.Get(io.WriteString(p.stdin, input))
+	got := make([]byte, len(want))
+	if _, err := io.ReadFull(p.Stdout, got); err != nil || string(got) != want {
+		p.Fatalf("got %q, %v; want %q\n%s", got, err, want, p.Log)
+	}
+	return p
+}
+
+// awaitExit returns the rest of the command's output.
+func (p *liveClient) awaitExit() commandResult {
+	rest := must.Get(io.ReadAll(p.Stdout))
+	status := p.Wait()
+	return commandResult{string(rest), p.Log.String(), status}
+}
+
+func (p *liveClient) interrupt(signal syscall.Signal) commandResult {
+	p.Signal(signal)
+	return p.awaitExit()
+}
+
+// followStdin returns the arguments of a command that sends its standard input through a program unchanged.
+func followStdin(flags ...string) []string {
+	return append([]string{"submit", "--follow", "--command", "cat", "-"}, flags...)
+}
+
+func (c *testCluster) wantNewestJob(state pb.JobState) {
+	c.Helper()
+	if job := c.listJobs()[0]; job.GetState() != state {
+		c.Errorf("job %s is %v, want %v", job.GetId(), job.GetState(), state)
+	}
+}
+
+func TestSubmitFollow_PrintsWhatRunPrints(t *testing.T) {
+	skipWithoutSQL(t)
+	c := startClusterWithBooks(t)
+	const query = "FROM input WHERE n > 1"
+
+	p := c.startClient("submit", "--follow", query, "-")
+	p.exchange("{\"n\":1}\n{\"n\":2}\n", "n\n2\n").exchange("{\"n\":3}\n{\"n\":4}", "3\n")
+	p.stdin.Close()
+	c.want(p.awaitExit(), 0, "4\n", "4 records")
+
+	// The second commit must continue the Arrow stream of the first.
+	p = c.startClient("submit", "--follow", "--output-format", "arrow", query, "-").exchange("{\"n\":2}\n", "")
+	must.Get(p.Stdout.Peek(1))
+	p.exchange("{\"n\":3}\n", "").stdin.Close()
+	var rows int64
+	for batch, err := range format.ReadArrowRecords(p.Stdout) {
+		must.OK(t, err)
+		rows += batch.NumRows()
+	}
+	if status := p.Wait(); rows != 2 || status != 0 {
+		t.Errorf("%d rows, status %d\n%s", rows, status, p.Log)
+	}
+
+	for _, flags := range [][]string{{query, "--types", "n INT"}, {"SELECT nope FROM input"}, {query, "--explain"}} {
+		const input = "{\"n\":2}\n{\"n\":\"x\"}\n"
+		args := append([]string{"--follow"}, append(flags, "-")...)
+		local := c.run(input, append([]string{"run"}, args...)...)
+		c.want(c.runClientWithStdin(input, append([]string{"submit"}, args...)...), local.exitStatus, local.stdout)
+	}
+	c.want(c.runClientWithStdin("{\"n\":2}\n", "submit", "--follow", query, "-", "-o", "out/"), 0, "", "wrote 1 file")
+}
+
+func TestSubmitFollow_CancelsJobWhoseInputIsCutShort(t *testing.T) {
+	c := startClusterWithBooks(t)
+	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGHUP} {
+		got := c.startClient(followStdin()...).exchange("a\n", "a\n").interrupt(signal)
+		c.want(got, 128+int(signal), "", "interrupted")
+		c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+	}
+
+	c.want(c.runClientWithStdin(strings.Repeat("x", 2<<20), followStdin()...), 1, "", "a line is longer")
+	c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+
+	// The output's reader is gone, as after `| head -1`, but the input stays open.
+	cmd := c.clientCommand(followStdin()...)
+	stdin, stdout := must.Get(cmd.StdinPipe()), must.Get(cmd.StdoutPipe())
+	must.OK(t, cmd.Start())
+	stdout.Close()
+	must.Get(io.WriteString(stdin, "a\n"))
+	must.OK(t, cmd.Wait())
+	c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+}
+
+func TestSubmitFollow_KeyReattaches(t *testing.T) {
+	c := startClusterWithBooks(t)
+	args := followStdin("--key", "k")
+	c.want(c.startClient(args...).exchange("a\n", "a\n").interrupt(syscall.SIGTERM), 143, "", "is still running")
+	c.want(c.runClient("update", c.listJobs()[0].GetId(), "--follow", "--command", "cat", "-"), 2, "", "can't replace or be replaced")
+
+	// The command that is displaced must not cancel the job of its successor.
+	first := c.startClient(append(args, "--cancel-on-interrupt")...).exchange("b\n", "b\n")
+	second := c.startClient(args...).exchange("c\n", "")
+	first.exchange("", "c\n").exchange("lost\n", "")
+	c.want(first.awaitExit(), 1, "", "another command is sending")
+
+	second.exchange("d\n", "").stdin.Close()
+	if got := second.awaitExit(); got.exitStatus != 0 || !strings.HasSuffix(got.stdout, "d\n") || !strings.Contains(got.stderr, "4 records") {
+		t.Errorf("%+v", got)
+	}
+	c.want(c.runClientWithStdin("e\n", args...), 1, "", "choose another --key")
+	if jobs := c.listJobs(); len(jobs) != 1 {
+		t.Errorf("%d jobs", len(jobs))
+	}
+}
+
+func TestSubmitFollow_FailsIfAnotherCommandEndsItsInput(t *testing.T) {
+	c := startClusterWithBooks(t)
+	args := followStdin("--key", "k")
+	p := c.startClient(args...).exchange("a\n", "a\n")
+	c.runClient(args...)
+	c.want(p.awaitExit(), 1, "", "was ended by another command")
+}
+
+func TestSubmitFollow_SurvivesKilledLeader(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster("--store", "store")
+	c.startWorker("w1")
+	standby := c.startServer("coordinator", "--listen", "127.0.0.1:0", "--store", "store", "--join", c.coordinator.startupInfo["gossip"])
+	must.OK(t, standby.AwaitLog(harness.HangTimeout, "another coordinator leads"))
+
+	p := c.startClient(followStdin("--server", c.coordinator.startupInfo["listen"]+","+standby.startupInfo["listen"])...)
+	p.exchange("a\n", "a\n").exchange("b\n", "")
+	c.coordinator.Kill()
+	c.coordinator.waitForExit()
+	p.exchange("c\n", "b\nc\n").stdin.Close()
+	c.want(p.awaitExit(), 0, "")
+}
+
+func TestResult_FollowsStreamAndConfirmsIfAllowed(t *testing.T) {
+	w := newWorkspace(t, map[string]string{"in.txt": "a\n"})
+	w.mustStdout(w.run("", "admin", "certs", "pki"))
+	w.mustStdout(w.run("", "admin", "certs", "pki", "--name", "viewer", "--role", "client"))
+	as := func(name string, args ...string) []string {
+		return append(args, "--tls-cert", "pki/"+name+".crt", "--tls-key", "pki/"+name+".key", "--tls-ca", "pki/ca.crt")
+	}
+	gossip := []string{"--gossip-key-file", "pki/gossip.key"}
+	c := w.startCluster(slices.Concat(as("coordinator", "--share-store", "--access", "read"), gossip)...)
+	c.startWorker("w1", slices.Concat(as("worker"), gossip)...)
+
+	submitted := c.runClient(as("client", "submit", "--follow", "--command", "cat", "in.txt")...)
+	id := strings.TrimSpace(submitted.stdout)
+	c.want(submitted, 0, id+"\n", "millrace result "+id)
+	c.want(c.runClient(as("client", "result", id, "-o", "out.txt")...), 2, "", "is a stream")
+
+	stillRunning := fmt.Sprintf("millrace: stopped waiting, but job %s is still running", id)
+	for _, user := range []string{"viewer", "client"} {
+		got := c.startClient(as(user, "result", "-q", id)...).exchange("", "a\n").interrupt(syscall.SIGTERM)
+		if got.exitStatus != 143 || !strings.HasPrefix(got.stderr, stillRunning) {
+			t.Errorf("%s: %+v", user, got)
+		}
+	}
+	c.mustStdout(c.runClient(as("client", "cancel", id)...))
+	c.want(c.runClient(as("client", "result", id)...), 1, "", "cancelled")
+
+	p := c.startClient(as("client", "submit", "--wait", "--cancel-on-interrupt", "--follow", "--command", "cat", "in.txt")...)
+	c.want(p.exchange("", "a\n").interrupt(syscall.SIGTERM), 143, "")
+}

@@ -260,12 +260,20 @@ def test_for_each_batch_gets_no_empty_batch(log, tmp_path):
     assert sizes.records() == [[2]]
 
 
+def test_a_loop_on_a_cluster(cluster):
+    log = Log(cluster.root / "loop.json")
+    log.add({"v": 1})
+    data = mill.connect(cluster.server).read(log.path, follow=True).map(lambda r: {f"k{r['v']}": b"\xff"})
+    with contextlib.closing(iter(data)) as records:
+        assert next(records) == {"k1": b"\xff"}
+        log.add({"v": 2})
+        assert next(records) == {"k2": b"\xff"}
+
+
 def test_for_each_on_a_cluster(cluster, capfd):
     log = Log(cluster.root / "for-each.json")
     log.add({"v": 7})
     data = mill.connect(cluster.server).read(log.path, follow=True)
-    with pytest.raises(TypeError, match="a cluster can't send a stream"):
-        data.take(1)
     said = []
     with data.for_each(lambda r: print("got", r["v"], file=sys.stderr), key="each", wait=False) as running:
         until(lambda: said.append(capfd.readouterr().err) or "got 7" in "".join(said) or running.wait(0))

@@ -111,7 +111,7 @@ class Dataset(Verbs):
 
     def __repr__(self) -> str:
         steps = [f"sql({s!r})" if isinstance(s, str) else repr(s) for s in self._pipeline.stages]
-        if sources := self._pipeline.sources:
+        if sources := (self._pipeline.items,) if self._pipeline.items else self._pipeline.sources:
             more = ", …" if len(sources) > _SHOWN_SOURCES else ""
             steps.insert(0, f"read({', '.join(map(repr, sources[:_SHOWN_SOURCES]))}{more})")
         return (
@@ -162,7 +162,8 @@ class Dataset(Verbs):
         """Writes the records, and returns the job's statistics and bad records.
 
         A stream runs until you press Ctrl-C. If you run the script again, the stream resumes from its
-        bookmark, which is its saved position in the input.
+        bookmark, which is its saved position in the input. A stream over an iterable also ends after its
+        last item, and has no bookmark.
 
         Args:
             output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a Delta,
@@ -633,10 +634,8 @@ def _refuse_one_file(path: str) -> None:
 
 def _stream_for_iteration(stream: Pipeline) -> Pipeline:
     """Returns a stream without its bookmark, which could advance past records that the loop hasn't seen."""
-    if stream.target.kind == "cluster":
-        raise TypeError(
-            "a cluster can't send a stream to a loop or to take: use write or for_each, or mill.read"
-        )
+    if stream.items:  # it has no bookmark
+        return stream
     if {**stream.target.options, **stream.options}.get("key"):
         print(
             "millrace: a loop ignores key=, so it rereads the stream from the start in each run; "

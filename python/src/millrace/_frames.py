@@ -8,7 +8,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -40,6 +40,18 @@ def import_optional(package: str, purpose: str) -> Any:
     return module
 
 
+def _is_pandas(data: Any) -> bool:
+    return hasattr(data, "reset_index") and hasattr(data, "columns")
+
+
+def is_iterable_of_records(data: Any) -> bool:
+    """Reports whether a stream should iterate over its source, which is neither paths nor a table."""
+    if isinstance(data, (list, tuple)):
+        return not all(isinstance(path, (str, os.PathLike)) for path in data)
+    is_table = isinstance(data, Mapping) or _is_pandas(data) or hasattr(data, "__arrow_c_stream__")
+    return isinstance(data, Iterable) and not (is_table or isinstance(data, (str, os.PathLike)))
+
+
 def source_of(data: Any) -> str | Frame:
     """Returns a path or URL as text, and records as a Frame."""
     if isinstance(data, (str, os.PathLike)):
@@ -51,7 +63,7 @@ def source_of(data: Any) -> str | Frame:
     if isinstance(data, (dict, list)):
         return _of_values(name, data)
 
-    is_pandas = hasattr(data, "reset_index") and hasattr(data, "columns")
+    is_pandas = _is_pandas(data)
     if not (is_pandas or hasattr(data, "__arrow_c_stream__")):
         raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
     pa = import_optional("pyarrow", f"reading a {name}")

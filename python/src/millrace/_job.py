@@ -10,12 +10,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, Literal
+from typing import IO, TYPE_CHECKING, Any, Literal
 
 from ._errors import BadInput, FailedCallLoader, JobError, Run, build_job_error, read_bad_inputs
 from ._events import EventReader
 from ._options import STREAM_OPTIONS, Options, note_text, to_flags, with_option_names
 from ._program import Process
+
+if TYPE_CHECKING:
+    from ._feed import Items
 
 __all__ = ["Job", "Options", "Run", "Target", "is_topic"]
 
@@ -83,7 +86,7 @@ class Job:
     def interrupt(self) -> None:
         """Tells a stream to write its checkpoint and end. `wait` then returns as after a success."""
         self._is_interrupted = True
-        if self.target.kind == "cluster":
+        if self.target.kind == "cluster" and not self._process.feeder:
             self._events.print_note(
                 "on a cluster, a stream stops without a checkpoint, so the next run may repeat 40 s of work"
             )
@@ -91,7 +94,7 @@ class Job:
 
     def warn_if_stream(self) -> None:
         """Prints a hint if the job is a stream, because waiting for a stream blocks the script."""
-        if self._is_stream:
+        if self._is_stream and not self._process.feeder:  # an iterator may end
             self._events.print_note(
                 "the script waits here until Ctrl-C: wait=False lets it continue", hint=True
             )
@@ -102,9 +105,15 @@ class Job:
         return self._is_interrupted or not self._close.alive
 
     def start(
-        self, spec: dict[str, Any], /, *, restore: FailedCallLoader | None = None, **flags: Any
+        self,
+        spec: dict[str, Any],
+        items: Items | None = None,
+        /,
+        *,
+        restore: FailedCallLoader | None = None,
+        **flags: Any,
     ) -> None:
-        """Starts the job of a job file. A bad input calls `restore` when it is used."""
+        """Starts the job of a job file, and feeds it `items`. A bad input calls `restore` when it is used."""
         has_function = any("python" in stage for stage in spec.get("stages", []))
         if flags.get("env") and not has_function:
             raise TypeError("env= can only be used with a function: give it to map or map_batches")
@@ -123,6 +132,9 @@ class Job:
         self._is_stream = bool(flags.get("follow"))
         if not self._is_stream and (given := [name for name in STREAM_OPTIONS if name in flags]):
             raise TypeError(f"{given[0]}= is for streams: leave it out, or give follow=True to read")
+
+        if items:
+            _check_flags_for_items(flags)
 
         self._restore: FailedCallLoader | None = restore
         if env := flags.pop("env", None):  # it may contain secrets, and other users can read a command line
@@ -151,6 +163,10 @@ class Job:
         path = self.folder / "job.json"
         path.write_text(json.dumps(spec, ensure_ascii=False), encoding="utf-8")
         arguments = to_flags({**flags, "quiet": True, "log_format": "text"})
+        if items:
+            from ._feed import Feeder
+
+            self._process.feeder = Feeder(items, str(flags.get("types", "")))
         read_events = partial(events.read_events, (self.folder / "letters").open("wb"))
         with events.pipe_to(read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, "--", str(path), *inputs], pipe.fileno(), log.fileno())
@@ -219,13 +235,15 @@ class Job:
         """Waits for the job's end, and discards any unread output.
 
         Raises:
-            JobError: The job has failed, or was refused.
+            JobError: The job has failed, or was refused. An exception from its items is raised as it is.
         """
         status, events = self._process.wait(), self._events
         events.join()
         restore, self._restore = self._restore, None  # it may keep a large file alive
         advice = events.take_resume_advice()
 
+        if (feeder := self._process.feeder) and feeder.error:
+            raise feeder.error
         if self._is_interrupted and status in _INTERRUPTED:
             return Run(
                 events.summary or {},
@@ -257,6 +275,19 @@ class Job:
             )
         run.bad += self.dependency_bad_inputs
         return run
+
+
+def _check_flags_for_items(flags: Mapping[str, Any]) -> None:
+    """Raises an error if the flags don't suit a job that reads an iterable."""
+    if flags.get("explain") or not flags.get("follow"):
+        raise TypeError(
+            "an iterable with follow=True can only run as a stream, so it has no schema or plan in advance: "
+            "use take(n), or pass some of the items to from_items"
+        )
+    if flags.get("key"):
+        raise TypeError("key= can't resume a stream over an iterable, which has no position: leave it out")
+    if flags.get("format", "json") != "json":
+        raise TypeError(f"an iterable of dicts can't be read as {flags['format']}: use read without format=")
 
 
 def _is_plain_engine_error(run: Run) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from . import _results
 from ._errors import FailedCall
@@ -24,6 +24,9 @@ from ._function import Function
 from ._job import Job, Run, Target, is_topic
 from ._options import STREAM_OPTIONS, merged
 from ._sharing import Step, new_step, shared_steps, uneven_readers, unifies_schema
+
+if TYPE_CHECKING:
+    from ._feed import Items
 
 # Previews such as `head` and `count` ignore these options, so they don't use a key or advance a bookmark.
 _STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
@@ -179,6 +182,7 @@ class Pipeline:
     is_one_block: bool = False  # after repartition(1)
     is_table: bool = False  # another job of the same action reads the result
     records: tuple[str, ...] = ()  # lines of input that are part of the job, in place of sources
+    items: Items | None = None  # the iterable that a stream reads, in place of sources
     steps: tuple[Step, ...] = field(default=(), compare=False)  # one for each stage, until the tables exist
 
     @property
@@ -485,6 +489,8 @@ class Pipeline:
                 }
             elif ready.records:
                 spec["source"] = {"records": ready.records}
+            elif ready.items:
+                spec["source"] = {"stdin": True, "format": "json"}
             for i, (name, table) in enumerate(tables.items()):
                 if isinstance(table, Pipeline):
                     if options := _only(table.options, *_TABLE_OPTIONS):
@@ -492,7 +498,7 @@ class Pipeline:
                     [table] = table.sources
                 spec.setdefault("tables", {})[name] = _source_path(table, job.folder / f"table-{i}.arrows")
 
-            job.start(spec, restore=partial(self._restore_failed_call, calls), **ready.options)
+            job.start(spec, ready.items, restore=partial(self._restore_failed_call, calls), **ready.options)
             yield job
 
     def _restore_failed_call(self, calls: dict[str, Call], dead_letter: dict[str, Any]) -> FailedCall | None:

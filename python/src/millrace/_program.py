@@ -13,6 +13,10 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ._feed import Feeder
 
 _STOP_SECONDS = 20  # the binary is killed if it takes longer to stop
 _COPIED_BYTES = 1 << 20  # `snapshot_file` maps a larger file, which costs a descriptor
@@ -97,6 +101,7 @@ class Process:
         self._program, self._owner = find(), os.getpid()
         self.on_stop: Callable[[], None] = lambda: None  # `close` calls it last
         self._child: subprocess.Popen[bytes] | None = None
+        self.feeder: Feeder | None = None  # provides the standard input, if it is set before `start`
         self.folder = Path(tempfile.mkdtemp(prefix="millrace-")).resolve()
 
         reader, writer = os.pipe()
@@ -129,16 +134,19 @@ class Process:
 
     def start(self, arguments: list[str], events: int, log: int) -> None:
         """Starts the binary, which writes its events and its standard error to the given descriptors."""
+        feeder = self.feeder
         with self._writer:
             self._child = subprocess.Popen(
                 [self._program, arguments[0], f"--events=/dev/fd/{events}", *arguments[1:]],
-                stdin=subprocess.DEVNULL,
+                stdin=feeder.job_side.fileno() if feeder else subprocess.DEVNULL,
                 stdout=self._writer,
                 stderr=log,
-                pass_fds=[events],
+                pass_fds=[events, feeder.caller_side.fileno()] if feeder else [events],
                 start_new_session=True,  # the caller decides what Ctrl-C means
             )
             os.write(self._lifeline, b"%d\n" % self._child.pid)
+        if feeder:
+            feeder.start(self._child.terminate)
 
     def wait(self) -> int:
         """Discards the rest of the output, and returns the exit status."""
@@ -150,12 +158,16 @@ class Process:
     def interrupt(self) -> None:
         """Tells the binary to stop."""
         assert self._child
+        if self.feeder:
+            self.feeder.stop()
         self._child.terminate()
 
     def close(self) -> None:
         """Stops the binary, and removes the folder. In a forked child, it does nothing."""
         if os.getpid() != self._owner:
             return
+        if self.feeder:
+            self.feeder.stop()
         self._writer.close()
         has_ended = self._child and self._child.poll() is not None
         with contextlib.suppress(BrokenPipeError):

@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote, urlsplit
 from . import _webdataset
 from ._aliases import also
 from ._dataset import Dataset
-from ._frames import sources_of
+from ._frames import is_iterable_of_records, sources_of
 from ._pipeline import Pipeline
 from ._streams import refuse_stream_items
 
@@ -89,10 +89,12 @@ class Readers:
 
     @_reader_aliases
     def read(self, source: Any, **options: Unpack[Options]) -> Dataset:
-        """Returns a Dataset that reads from files, a Kafka topic or a DataFrame.
+        """Returns a Dataset that reads from files, a Kafka topic, a DataFrame or an iterator.
 
         Args:
             source: A file, a folder, a pattern or a URL; a DataFrame or an Arrow table; or a list of them.
+                With `follow=True`, it can also be an iterable of dicts, such as a generator. A background
+                thread sends the items to the job as they arrive, and the stream ends after the last one.
             **options: The job's options. With `format="files"`, which is the default for images, audio,
                 video and PDFs, each file becomes one record with the columns `path`, `size` and `content`.
                 With `follow=True`, the Dataset is a stream that keeps reading as the files or the topic
@@ -102,6 +104,10 @@ class Readers:
             raise TypeError("the source already is a Dataset: use it as it is, or call its materialize()")
         if isinstance(source, list) and source and all(hasattr(type(part), "columns") for part in source):
             return self.read(source[0], **options).union(*source[1:])
+        if {**self._target.options, **options}.get("follow") and is_iterable_of_records(source):
+            from ._feed import Items
+
+            return Dataset(Pipeline(self._target, items=Items(source), options=options))
         return Dataset(Pipeline(self._target, sources_of(source), options=options))
 
     read_parquet = _reader_of("parquet")

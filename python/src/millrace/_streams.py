@@ -68,7 +68,7 @@ class RunningStream:
     def __init__(self, started: contextlib.AbstractContextManager[Job]) -> None:
         self._closing = contextlib.ExitStack()
         self._job = self._closing.enter_context(started)
-        self._outcome: Run | Exception | None = None
+        self._outcome: Run | BaseException | None = None
         self._ended = threading.Event()
         self._owner = os.getpid()
         atexit.register(self._warn_at_exit)
@@ -91,10 +91,11 @@ class RunningStream:
     def _watch(self) -> None:
         try:
             self._outcome = self._job.wait()
-        except Exception as error:
+        except BaseException as error:  # a stream's iterator may raise anything
             self._outcome = error
-            if isinstance(error, JobError) and not self._job.is_stopping:
-                print(f"millrace: the stream has failed: {error}", file=sys.stderr)
+            if not self._job.is_stopping:
+                reason = error if isinstance(error, JobError) else repr(error)
+                print(f"millrace: the stream has failed: {reason}", file=sys.stderr)
         finally:
             atexit.unregister(self._warn_at_exit)
             self._closing.close()
@@ -108,7 +109,7 @@ class RunningStream:
         """
         if not self._ended.wait(timeout):
             return None
-        if isinstance(self._outcome, Exception):
+        if isinstance(self._outcome, BaseException):
             raise self._outcome
         return self._outcome
 

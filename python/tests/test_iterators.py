@@ -146,9 +146,16 @@ def test_a_background_stream_reports_the_exception(place, capfd):
     place.await_cancellation()
 
 
-def test_an_exception_before_the_first_item():
+def test_an_exception_before_the_first_item(place):
     with pytest.raises(ZeroDivisionError):
-        list(mill.read(({"v": 1 / v} for v in [0]), follow=True))
+        list(place.follow({"v": 1 / v} for v in [0]))
+    place.await_cancellation()
+
+
+def test_a_stream_without_results(place):
+    assert list(place.follow(iter([]))) == list(place.follow([{"v": 1}]).filter("v > 1")) == []
+    with pytest.raises(ValueError, match="has no records"):
+        place.follow(iter([])).take_batch()
 
 
 def test_a_failed_job_stops_the_generator(place):

@@ -544,12 +544,11 @@ class Dataset(Verbs):
             with contextlib.closing(
                 first.iter_batches(batch_size=batch_size, batch_format=batch_format)
             ) as rest:
-                return next(rest)
-        first = first.limit(batch_size)
-        batches, self.run = (
-            list(first.iter_batches(batch_size=batch_size, batch_format=batch_format)),
-            first.run,
-        )
+                batches = list(itertools.islice(rest, 1))
+        else:
+            first = first.limit(batch_size)
+            batches = list(first.iter_batches(batch_size=batch_size, batch_format=batch_format))
+            self.run = first.run
         if not batches:
             raise ValueError("the Dataset has no records")
         return batches[0]
@@ -614,6 +613,9 @@ class Dataset(Verbs):
             def wait() -> None:
                 self.run = job.wait()
 
+            if pipeline.is_stream and _results.is_empty(job.output):  # without results, it has no schema
+                wait()
+                return
             yield from _results.read_batches(job.output, format, size, drop_last, wait)
 
     collect = materialize

@@ -17,6 +17,7 @@ from ._options import note_text, with_option_names
 
 _LOG_LINES = 40  # kept for the error of a binary that has crashed
 _ROUTINE_WARNINGS = ("state_lost", "reused_process")  # the warnings that quiet=True hides
+_SUBMIT_SECONDS = 10  # a cluster that takes longer to accept a job is probably unreachable
 _END_SECONDS = 2  # for reading the last events of a binary that has stopped
 
 
@@ -30,6 +31,7 @@ class EventReader:
         self._quiet, self._trusted = quiet, trusted
         self._resume_advice = advice  # how the caller continues the job
         self._ended = threading.Event()
+        self._submitted = threading.Event()  # the job exists, or the binary has ended
         self._failed = False
         self._last_wait_reason = ""
         self._warnings: set[str] = set()  # the texts that were shown
@@ -49,6 +51,10 @@ class EventReader:
         """Waits for the last event, after the binary has ended."""
         for thread in self._threads:
             thread.join()
+
+    def await_submission(self) -> None:
+        """Waits until the job can be cancelled. A binary that is stopped earlier may leave it running."""
+        self._submitted.wait(_SUBMIT_SECONDS)
 
     def take_resume_advice(self) -> str:
         """Returns advice on resuming the job, or "" if it can't be resumed or this was called before."""
@@ -90,6 +96,7 @@ class EventReader:
                     dead_letters.write(line)
                 self._handle(event)
         self._progress.close()
+        self._submitted.set()
         self._ended.set()
 
     def _warn(self, note: dict[str, Any]) -> None:
@@ -100,6 +107,7 @@ class EventReader:
     def _handle(self, event: dict[str, Any]) -> None:
         match event:
             case {"progress": job}:
+                self._submitted.set()
                 self._failed = job["state"] == "JOB_STATE_FAILED"
                 self._progress.update(*_progress.describe(job.get("stats", {})))
                 if job.get("follows") and not self._failed:  # the events have warnings only at a job's end

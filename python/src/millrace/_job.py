@@ -171,6 +171,8 @@ class Job:
         with events.pipe_to(read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, "--", str(path), *inputs], pipe.fileno(), log.fileno())
         self._process.on_stop = events.report_stop
+        if feeder := self._process.feeder:
+            feeder.start(partial(_interrupt_once_submitted, self._process, events))
 
     def _choose_key(self, flags: dict[str, Any]) -> str:
         """Generates a key for a finite job with functions, unless its key is "". Returns how to resume it."""
@@ -275,6 +277,12 @@ class Job:
             )
         run.bad += self.dependency_bad_inputs
         return run
+
+
+def _interrupt_once_submitted(process: Process, events: EventReader) -> None:
+    """Stops a job whose items have failed. It isn't a method, so the feeder doesn't keep the Job alive."""
+    events.await_submission()
+    process.interrupt()
 
 
 def _check_flags_for_items(flags: Mapping[str, Any]) -> None:

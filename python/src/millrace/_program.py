@@ -145,8 +145,6 @@ class Process:
                 start_new_session=True,  # the caller decides what Ctrl-C means
             )
             os.write(self._lifeline, b"%d\n" % self._child.pid)
-        if feeder:
-            feeder.start(self._child.terminate)
 
     def wait(self) -> int:
         """Discards the rest of the output, and returns the exit status."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import select
 import subprocess
 import sys
 from collections.abc import Callable, Generator
@@ -20,6 +21,14 @@ def check_format(format: str, purpose: str) -> None:
     if format not in _PACKAGES:
         raise ValueError(f"the format must be one of {', '.join(_PACKAGES)}, not {format!r}")
     import_optional(_PACKAGES[format], purpose)
+
+
+def is_empty(pipe: IO[bytes]) -> bool:
+    """Waits until a pipe has data or is closed, and reports whether it was closed without data."""
+    poll = select.poll()
+    poll.register(pipe, select.POLLIN)
+    [(_, events)] = poll.poll()
+    return not events & select.POLLIN
 
 
 def read_batches(

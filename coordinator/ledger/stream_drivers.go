@@ -19,7 +19,8 @@ import (
 // For an ordinary batch, the first success wins, even if its lease has expired. That rule doesn't suit a driver, because
 // its successor may have committed results by then, which the late checkpoint doesn't account for. So if a lease doesn't
 // simply continue the chain, the ledger logs a fact that voids all earlier leases, and sends the grant only when that
-// fact is durable.
+// fact is durable. The simulator must find the planted bugs "a replaced driver's late checkpoint counts" and "a new
+// driver starts before the old one is void in the log".
 
 // driverPreemptionWaitFactor is the factor by which PreemptAfter is raised for a stream's driver, so that ordinary
 // batches are preempted first.

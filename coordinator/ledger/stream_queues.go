@@ -24,13 +24,17 @@ import (
 // Invariants (a quoted name is a planted bug that the simulator must find):
 //
 //   - Acknowledged input is processed once, in each producer's order. An append must begin at its producer's position,
-//     so a repeated or delayed request adds nothing.
+//     so a repeated or delayed request adds nothing. "a delayed append is added again".
 //   - Drivers and readers see only durable bytes. The shell delays what it reads until the facts so far are durable.
+//     "bytes are read before their log entry is written".
 //   - Results and offsets commit together, and a driver that was replaced neither commits nor checkpoints. A commit
 //     needs a lease that is not void (see stream_drivers.go), and must follow the commit at which its driver resumed.
+//     "results are committed without their offsets", "a replaced driver commits".
 //   - Input is deleted only behind a durable checkpoint, and results only when they are confirmed or their job is
-//     forgotten.
+//     forgotten. "input is deleted before its checkpoint is in the log", "a checkpoint deletes input that it doesn't
+//     cover", "a confirmation deletes later results".
 //   - A position always yields the same following bytes, or an error, because neither a spill nor a retry changes it.
+//     "a spill moves the bytes after a deleted entry".
 //
 // After a crash of the leader, a request has either taken effect or not, and its sender repeats it to find out. An
 // object whose fact was lost stays in the store until its job is forgotten.

@@ -58,7 +58,8 @@ type checker struct {
 	unackedOutcomes      map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
 	inputChunksByAttempt map[uint64][][]outputChunk        // by attempt ID: the chunks that each read of the stage has received
 
-	failedItemByFence map[model.Fence]failedItem
+	failedItemByFence   map[model.Fence]failedItem
+	newestDriverByRange map[model.Range]uint64 // the highest attempt ID that has started for each batch of a stream
 }
 
 // jobModel is the checker's model of a job.
@@ -153,6 +154,7 @@ func newChecker(w *world) *checker {
 		preemptedLeases:      map[model.Fence]bool{},
 		knownWorkers:         map[model.WorkerID]bool{},
 		failedItemByFence:    map[model.Fence]failedItem{},
+		newestDriverByRange:  map[model.Range]uint64{},
 	}
 }
 
@@ -197,6 +199,7 @@ func (ck *checker) checkLogEntry(n consensus.EntryNumber, data []byte) {
 	// Skip this check after a violation, because the model has then skipped facts.
 	if ck.violation == nil {
 		ck.checkSpecsAndFileListsKept()
+		ck.checkQueuesKept()
 	}
 	if e.Kind == consensus.KindSnapshotPoint {
 		ck.expectedSnapshots[n] = ck.durableState.EncodeSnapshot()
@@ -226,6 +229,9 @@ func (ck *checker) checkFact(f state.Fact) {
 	if job := ck.durableState.Job(id); job != nil && job.Phase.HasEnded() {
 		ck.jobs[id].expiresAt = job.EndedAt.Add(cmp.Or(job.Settings.Retention.AsDuration(), ck.w.params.ledger.JobRetention))
 		ck.jobs[id].failureNotes = job.Failure.GetReasonNotes()
+	}
+	if j := ck.jobs[id]; j != nil && j.def.queues != nil {
+		j.def.queues.checkFact(f, ck.durableState.Job(id))
 	}
 
 	switch f := f.(type) {
@@ -356,6 +362,8 @@ func (ck *checker) checkRangeDone(j *jobModel, f *facts.RangeDone) {
 	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED &&
 		(len(chunks) != 1 || !ck.hasExpectedInput(j, r, chunks[0])) {
 		ck.reportViolation("%v was not computed from the winning inputs: %+v", r, chunks)
+	} else if j.plan.Stages[r.Stage-1].Cut.GetSerial() {
+		ck.checkDriverIsNewest("checkpoints", r, chunks[0].AttemptID)
 	}
 
 	// Find the first done range that ends after r.From. No other can be the first to overlap r.
@@ -608,7 +616,7 @@ func (ck *checker) isJobFailureJustified(j *jobModel, job *state.Job) bool {
 	// A type mismatch is final only if the job can't restart with wider types.
 	case job.Failure.Detail.GetMessage() == "misfit" && job.Failure.Reason == ledger.ReasonFailedPermanently:
 		return j.streamsRowsToClient(stage) || j.stagesBeforeRetry != nil
-	case j.exceededInputLimit && job.Failure.Class == model.ClassFatal:
+	case job.Failure.Detail.GetMessage() == brokenDriverMessage, j.exceededInputLimit && job.Failure.Class == model.ClassFatal:
 		return true
 	case d.forbidsRetries() && job.Failure.Class == model.ClassExpired: // its only attempt was interrupted
 		return true

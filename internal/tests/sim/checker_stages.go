@@ -160,6 +160,9 @@ func (ck *checker) reopenJobModel(j *jobModel, committed bool) {
 	case j.isSendingResult() && !lacksInvocations:
 		ck.w.recordEvent("continued send")
 		return
+	// A stream keeps its plan, because it may have committed results before its first checkpoint.
+	case j.def.settings.IsStream:
+		return
 	// In these cases, the retry plans the job again.
 	case j.needsWorkerLocalOutputs(), noInvocationSucceeded && j.plan.Stages[0].Invocations != nil,
 		len(j.doneScanRanges()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.hasReopenedRanges }):

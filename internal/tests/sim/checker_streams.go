@@ -54,6 +54,22 @@ func (ck *checker) checkBundleCommit(s *streamSink, name queue.EntryID, got *bun
 	s.committedOffsets[got.partition] = got.to
 }
 
+// checkDriverStart records that a driver has started. It may now write to the sink, so the fact that voids its rivals
+// must be durable.
+func (ck *checker) checkDriverStart(a *attempt) {
+	if a.ReplacesDriver && ck.durableState.FactCount < a.Fence.RequiredFacts {
+		ck.reportViolation("a driver of %v starts before its predecessors are void in the log", a.Range)
+	}
+	ck.newestDriverByRange[a.Range] = max(ck.newestDriverByRange[a.Range], a.attemptID())
+}
+
+// checkDriverIsNewest checks that no checkpoint or commit of a driver reaches the log after a successor has started.
+func (ck *checker) checkDriverIsNewest(action string, r model.Range, attemptID uint64) {
+	if attemptID < ck.newestDriverByRange[r] {
+		ck.reportViolation("a driver of %v %s after its successor has started", r, action)
+	}
+}
+
 // checkWindowClose checks that closed windows have all their records.
 func (ck *checker) checkWindowClose(s *streamSink, bound watermark.UnixMicros) {
 	for i, record := range s.committedOffsets {

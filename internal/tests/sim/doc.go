@@ -3,7 +3,8 @@
 // the jobs, the data, the requests and every fault, so the same seed gives the same run. Some seeds
 // also run as `millrace run` or `run --ssh`; see [Setup]. Every seed also has a world of
 // broken hosts, full disks, pools and unbounded streams, which exercises the retry policy, a world
-// that exercises the election rule, and one in which several users compete for slots.
+// that exercises the election rule, one with a stream whose input and results the ledger keeps,
+// and one in which several users compete for slots.
 //
 // A world is one such simulation. One goroutine runs its events in the order of simulated time, and draws all random
 // numbers from the seed. The files world*.go draw the world and inject faults, process_*.go wrap the real state
@@ -37,6 +38,9 @@
 //     starve, and work that needs no GPU prefers workers without one;
 //   - a stream's real queue and watermark tracker write each record once and in order, and close only whole windows;
 //   - a stream keeps its slot, and gets no more executors than it wants;
+//   - a stream's driver neither commits nor checkpoints once its successor has started;
+//   - appended records are processed once and in order, their results commit with their offsets, and both stay at
+//     their positions until a checkpoint covers them or their reader has saved them; only durable bytes are read;
 //   - with hosts, only the in-process worker plans and commits; in `run`, queries stay within the cores;
 //   - pauses, delays, limits, cordons, drains and labels are respected.
 //

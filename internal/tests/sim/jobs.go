@@ -35,6 +35,8 @@ type jobDef struct {
 	itemKind itemKind
 	// isPlaceholderStream marks a stream that only occupies a slot until it is cancelled. Its driver is not simulated.
 	isPlaceholderStream bool
+	// queues is set for a stream whose input and results the ledger keeps.
+	queues *queueStream
 	// attemptCost, if set, replaces timePerRecord. It returns the bytes that an attempt reads, and how long the attempt
 	// takes.
 	attemptCost func(*attempt) (int64, time.Duration)

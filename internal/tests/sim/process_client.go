@@ -152,6 +152,10 @@ func (c *client) handleSubmitResponse(response ledger.Response) {
 	if at := c.def.pauseAt; at > 0 {
 		c.w.scheduleAfter(at, func() { c.setJobPaused(true) })
 	}
+	if c.def.queues != nil {
+		c.def.queues.startClients()
+		return
+	}
 	c.pollJob()
 }
 

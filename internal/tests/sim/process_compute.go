@@ -195,8 +195,10 @@ func (k *worker) addDeadLetters(a *attempt, o *workpb.Outcome, from, to int) {
 	}
 }
 
-// attemptID encodes the lease's term and number.
-func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.LeaseNumber }
+func (a *attempt) attemptID() uint64 { return attemptIDOfFence(a.Fence) }
+
+// attemptIDOfFence encodes a lease's term and number, so that a later lease has a higher ID.
+func attemptIDOfFence(f model.Fence) uint64 { return uint64(f.Term)<<32 | f.LeaseNumber }
 
 // runScanBatch processes a range of the source.
 func (k *worker) runScanBatch(a *attempt) *workpb.Outcome {
@@ -265,6 +267,12 @@ func (k *worker) runScanBatch(a *attempt) *workpb.Outcome {
 		read = hashChunks(before)
 	}
 	o.IsLast = d.streamEndRecord > 0 && to == d.streamEndRecord
+	if d.queues != nil {
+		if k.w.faultOccurs(0.05) {
+			return failedOutcome(model.ClassFatal, brokenDriverMessage)
+		}
+		d.queues.driversByAttempt[a.attemptID()].checkpoint(o)
+	}
 	k.writeOutput(a, o, []outputChunk{{
 		InputHash: read, From: uint32(from), To: uint32(to), AttemptID: a.attemptID(), PaddingBytes: uint64(d.outputPaddingBytes),
 	}})

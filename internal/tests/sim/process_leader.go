@@ -219,6 +219,7 @@ func (l *leader) executeStoreOrder(o ledger.Order) {
 		s.deleteOutputsWithPrefix(jobObjectPrefix(o.Job))
 	}
 	l.w.checker.checkSpecsAndFileListsKept()
+	l.w.checker.checkQueuesKept()
 }
 
 func jobObjectPrefix(id model.JobID) string { return jobdata.JobPrefix(uint64(id)) }

@@ -307,8 +307,13 @@ func (k *worker) startAttempt(a *attempt) {
 	k.w.checker.checkAttemptStart(k, a)
 	a.startedAt = k.w.now
 	k.requestPermits(a)
-	if a.Kind == model.KindProcess && a.plan.Stages[0].Cut.GetSerial() && !a.def.isPlaceholderStream {
-		k.runStreamDriver(a)
+	if a.Kind == model.KindProcess && a.plan.Stages[0].Cut.GetSerial() {
+		k.w.checker.checkDriverStart(a)
+		if a.def.queues != nil {
+			k.runQueueDriver(a)
+		} else if !a.def.isPlaceholderStream {
+			k.runStreamDriver(a)
+		}
 	}
 
 	k.scheduleInProcess(duration, func() {

@@ -52,6 +52,8 @@ func newWorldForSetup(seed uint64, setup Setup) *world {
 		w.setUpRetryScenario()
 	case SetupElections:
 		w.setUpElectionFaults()
+	case SetupQueues:
+		w.setUpQueueStream()
 	}
 	return w
 }

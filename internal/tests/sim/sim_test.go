@@ -14,7 +14,7 @@ import (
 var (
 	firstSeed            = flag.Uint64("seed", 1, "the first seed")
 	seedCount            = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup            = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle, retries, elections or slots")
+	onlySetup            = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle, retries, elections, queues or slots")
 	stopAtFirstViolation = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -34,13 +34,13 @@ func setupsForSeed(seed uint64) []Setup {
 		return []Setup{Setup(*onlySetup)}
 	}
 	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
-	return []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupSlots}
+	return []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupSlots}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections, SetupSlots}, Setup(*onlySetup)) {
-		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle, retries, elections or slots", *onlySetup)
+	if !slices.Contains([]Setup{"", SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections, SetupQueues, SetupSlots}, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle, retries, elections, queues or slots", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)

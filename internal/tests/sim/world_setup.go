@@ -34,6 +34,8 @@ const (
 	SetupRetries Setup = "retries"
 	// SetupElections is a cluster whose coordinators follow the real election rule, and fail one at a time.
 	SetupElections Setup = "elections"
+	// SetupQueues is a cluster with one stream, whose input is appended by producers and whose results a client confirms.
+	SetupQueues Setup = "queues"
 	// SetupSlots is a cluster without faults, whose users compete for slots with rates, large batches and long items.
 	SetupSlots Setup = "slots"
 )

@@ -35,6 +35,7 @@ var prebuiltBinary = flag.String("program", "", "the absolute path of a millrace
 
 func TestMain(m *testing.M) {
 	if harness.IsRunningAsMillrace() {
+		runStreamClientIfRequested()
 		runWithFunctions()
 	}
 	// Most of these tests wait for timers and other processes, so run two tests per core. The -parallel flag is

@@ -1,0 +1,424 @@
+//go:build unix
+
+package e2e
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/storage/store/jobdata"
+	"github.com/millrace/millrace/internal/tests/harness"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+// The producers advance in steps. The first steps let windows begin to close, each of the next eight has a fault, and
+// the last one ends the input.
+const (
+	warmUpSteps        = 3
+	recordsPerStep     = 28_000
+	recordsPerProducer = (warmUpSteps + 8 + 1) * recordsPerStep
+	recordsPerWindow   = 100
+	readerName         = "reader"
+)
+
+var producerNames = []string{"a", "b", "c"}
+
+// No producer is more than two steps, or 56 s of event time, ahead of another, so no record is late. The input must
+// never count as idle, however long a fault lasts.
+const appendedCountJob = `
+source: {stdin: true}
+follow: {late: 57s, idle: 1h}
+stages:
+- sql: |
+    SELECT time_bucket(INTERVAL '100 ms', ts) AS t, producer, count(*) AS count, sum(n) AS sum FROM input GROUP BY t, producer
+`
+
+const appendedFunctionJob = "{source: {stdin: true}, follow: {}, stages: [{function: same}]}"
+
+// Three producers append a million records, and a reader saves the results, while each kind of process is killed once and
+// frozen once, in random order. A frozen process wakes up only after its successor has made progress.
+func TestStream_AppendsArriveExactlyOnceUnderFaults(t *testing.T) {
+	needSQL(t)
+	if !longtest.UsesLargeSizes() {
+		t.Skip("SKIPPED: clusters of processes run in make long")
+	}
+	for i, c := range []struct {
+		name, job string
+		onBucket  bool
+		check     func(t *testing.T, results string)
+	}{
+		{"count on a folder", appendedCountJob, false, wantEachWindowOnce},
+		{"function on a folder", appendedFunctionJob, false, wantEachRecordOnceInOrder},
+		{"count on a bucket", appendedCountJob, true, wantEachWindowOnce},
+		{"function on a bucket", appendedFunctionJob, true, wantEachRecordOnceInOrder},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Logf("the seed is -strikes=%d", *faultSeed)
+			s := newAppendCluster(newParallelEnv(t, nil), c.onBucket)
+			s.random = rand.New(rand.NewPCG(*faultSeed, uint64(i)))
+			s.startStream(c.job)
+			s.produceUnderFaults()
+			c.check(t, s.endStream())
+			s.wantQueuesDeleted()
+		})
+	}
+}
+
+// appendCluster is a cluster with TLS, two coordinators and two workers. It runs one stream and its clients.
+type appendCluster struct {
+	*cluster
+	random       *rand.Rand
+	bucket       *storetest.Bucket // nil if the store is a folder
+	ports        []string          // the coordinators' API ports, and then their gossip ports
+	coordinators [2]*process
+	clients      map[string]*process // the producers and the reader
+	workersAdded int
+	ctx          context.Context
+	operator     *api.Client
+	jobID        string
+}
+
+func newAppendCluster(w *testEnv, onBucket bool) *appendCluster {
+	s := &appendCluster{
+		cluster: &cluster{testEnv: w, members: map[string]*process{}},
+		ports:   must.Get(harness.FreePorts(4)), clients: map[string]*process{},
+	}
+	if got := w.run("admin", "certs", "pki"); got.status != 0 {
+		w.Fatalf("certs: %+v", got)
+	}
+	s.coordinatorFlags = append(memberTLSFlags("coordinator"), "--log", "info")
+	if onBucket {
+		s.bucket = storetest.NewBucket(w.T, "s3")
+		s.coordinatorFlags = append(s.coordinatorFlags, "--store", s.bucket.URL("store")+"?endpoint="+s.bucket.Server.Endpoint())
+	} else {
+		// Workers on the same host can read the folder, which a coordinator with TLS must allow.
+		s.coordinatorFlags = append(s.coordinatorFlags, "--share-store")
+	}
+	for i := range s.coordinators {
+		s.startCoordinatorAt(i)
+		s.addWorker()
+	}
+
+	var cancel context.CancelFunc
+	s.ctx, cancel = context.WithTimeout(api.WithRetryTimeout(w.Context(), api.RetryForever), 4*w.waitTimeout)
+	w.Cleanup(cancel)
+	s.operator = s.dial(s.ports[:2]...)
+	return s
+}
+
+func loopbackAddresses(ports ...string) string {
+	return "127.0.0.1:" + strings.Join(ports, ",127.0.0.1:")
+}
+
+func (s *appendCluster) dial(ports ...string) *api.Client {
+	client := must.Get(api.Dial(loopbackAddresses(ports...), api.WithPKI(s.path("pki"), "operator")))
+	s.Cleanup(func() { client.Close() })
+	return client
+}
+
+// startCoordinatorAt starts one of the two coordinators. Only they receive the bucket's credentials.
+func (s *appendCluster) startCoordinatorAt(i int) {
+	if s.bucket != nil {
+		s.workerEnv = s.bucket.Server.Env()
+		defer func() { s.workerEnv = nil }()
+	}
+	s.coordinators[i] = s.startCoordinator(loopbackAddresses(s.ports[i]), loopbackAddresses(s.ports[2+i]), "--join", loopbackAddresses(s.ports[3-i]))
+	s.members[fmt.Sprint("coordinator ", i)] = s.coordinators[i] // so that a failure prints its log
+}
+
+func (s *appendCluster) addWorker() {
+	s.workersAdded++
+	name := fmt.Sprint("w", s.workersAdded)
+	must.OK(s, os.Mkdir(s.path(name), 0o755))
+	args := append(memberTLSFlags("worker"), "--name", name, "--temp-dir", s.path(name), "--join", loopbackAddresses(s.ports[2:]...))
+	s.members[name] = s.spawnAndAwaitStartup(functionsBinary, append([]string{"worker"}, args...)...)
+}
+
+func (s *appendCluster) startClient(name string) {
+	s.clients[name] = s.spawn(functionsBinary, "stream-client", loopbackAddresses(s.ports[:2]...), s.jobID, name)
+	s.members["client "+name] = s.clients[name] // so that a failure prints its log
+}
+
+func (s *appendCluster) startStream(jobFile string) {
+	owner := must.Get(api.Dial(loopbackAddresses(s.ports[:2]...), api.WithPKI(s.path("pki"), "client")))
+	defer owner.Close()
+	job, err := owner.Submit(s.ctx, must.Get(jobspec.ParseJob([]byte(jobFile), "job.yaml")), "")
+	must.OK(s, err)
+	s.jobID = job.GetId()
+
+	must.OK(s, os.Mkdir(s.path("saved"), 0o755))
+	s.write("target", "0")
+	for _, name := range append(producerNames, readerName) {
+		s.startClient(name)
+	}
+}
+
+func (s *appendCluster) produceUnderFaults() {
+	anyProducer := func() string { return producerNames[s.random.IntN(len(producerNames))] }
+	faults := []struct {
+		name   string
+		inject func()
+	}{
+		{"the leader is killed", s.killLeader},
+		{"the leader is frozen", s.freezeLeader},
+		{"the driver is killed", s.killDriver},
+		{"the driver is frozen", s.freezeDriver},
+		{"a producer is killed", func() { s.killClient(anyProducer()) }},
+		{"a producer is frozen", func() { s.freezeClient(anyProducer()) }},
+		{"the reader is killed", func() { s.killClient(readerName) }},
+		{"the reader is frozen", func() { s.freezeClient(readerName) }},
+	}
+	order := s.random.Perm(len(faults))
+
+	for target := int64(recordsPerStep); target <= recordsPerProducer; target += recordsPerStep {
+		s.write("next-target", fmt.Sprint(target))
+		must.OK(s, os.Rename(s.path("next-target"), s.path("target")))
+
+		if target > warmUpSteps*recordsPerStep && len(order) > 0 {
+			fault := faults[order[0]]
+			order = order[1:]
+			s.awaitProgress(readerName)
+			time.Sleep(time.Duration(s.random.IntN(500)) * time.Millisecond)
+
+			began := time.Now()
+			fault.inject()
+			s.awaitProgress(readerName)
+			s.Logf("%s; it is over after %.1f s", fault.name, time.Since(began).Seconds())
+		}
+		for _, name := range producerNames {
+			s.await(fmt.Sprintf("producer %s reaches %d", name, target), func() bool { return s.progress(name) >= target })
+		}
+	}
+}
+
+// await is like eventually, but fails at once if a client has failed, as the reader does when the job fails.
+func (s *appendCluster) await(what string, condition func() bool) {
+	s.Helper()
+	s.eventually(what, func() bool {
+		for name, p := range s.clients {
+			if p.HasExited() && p.Wait() != 0 {
+				s.Fatalf("client %s has failed before %s:\n%s", name, what, s.logs())
+			}
+		}
+		time.Sleep(50 * time.Millisecond) // each call to the leader costs a log entry
+		return condition()
+	})
+}
+
+// progress returns a producer's position, or the number of commits that the reader has saved.
+func (s *appendCluster) progress(client string) int64 {
+	if client == readerName {
+		return int64(len(s.listFolder("saved")))
+	}
+	producer, err := s.operator.Producer(s.ctx, s.jobID, client)
+	must.OK(s, err)
+	return producer.Position()
+}
+
+// awaitProgress waits until a client has advanced twice, because the first advance may have been under way before.
+func (s *appendCluster) awaitProgress(client string) {
+	s.Helper()
+	for range 2 {
+		before := s.progress(client)
+		s.await("client "+client+" advances", func() bool { return s.progress(client) > before })
+	}
+}
+
+// awaitLeader waits until one of the given coordinators leads, and returns its index.
+func (s *appendCluster) awaitLeader(candidates ...int) (leader int) {
+	s.Helper()
+	clients := map[int]*api.Client{}
+	for _, i := range candidates {
+		clients[i] = s.dial(s.ports[i])
+	}
+	s.await(fmt.Sprint("a leader is among the coordinators ", candidates), func() bool {
+		for i, client := range clients {
+			if status, _ := client.DescribeCoordinator(s.ctx); status.GetIsLeader() {
+				leader = i
+				return true
+			}
+		}
+		return false
+	})
+	return leader
+}
+
+func (s *appendCluster) killLeader() {
+	old := s.awaitLeader(0, 1)
+	s.coordinators[old].kill()
+	s.awaitLeader(1 - old)
+	s.startCoordinatorAt(old)
+}
+
+func (s *appendCluster) freezeLeader() {
+	old := s.awaitLeader(0, 1)
+	s.coordinators[old].Signal(syscall.SIGSTOP)
+	s.awaitLeader(1 - old)
+	s.awaitProgress(readerName)
+
+	s.coordinators[old].mayLogErrors = true // it takes the lost time for an outage of the store
+	s.coordinators[old].Signal(syscall.SIGCONT)
+	woken := s.dial(s.ports[old])
+	s.await("the old leader stands by", func() bool {
+		status, err := woken.DescribeCoordinator(s.ctx)
+		return err == nil && !status.GetIsLeader()
+	})
+}
+
+// awaitDriver waits until a worker other than the given one holds the driver's lease, and returns its name.
+func (s *appendCluster) awaitDriver(except string) (worker string) {
+	s.Helper()
+	s.await("a worker runs the driver", func() bool {
+		leases, _ := rpc.ListRunningBatches(s.ctx, s.operator, s.jobID)
+		return slices.ContainsFunc(leases, func(lease *pb.RunningBatch) bool {
+			worker = lease.GetWorker()
+			return lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && worker != except
+		})
+	})
+	return worker
+}
+
+func (s *appendCluster) killDriver() {
+	old := s.awaitDriver("")
+	s.signalWorker(old, syscall.SIGSTOP) // or the supervisor could replace its child
+	s.signalWorker(old, syscall.SIGKILL)
+	s.addWorker()
+	s.awaitDriver(old)
+}
+
+func (s *appendCluster) freezeDriver() {
+	old := s.awaitDriver("")
+	s.signalWorker(old, syscall.SIGSTOP)
+	defer s.signalWorker(old, syscall.SIGCONT)
+	s.awaitDriver(old)
+	s.awaitProgress(readerName)
+}
+
+func (s *appendCluster) killClient(name string) {
+	s.clients[name].kill()
+	s.startClient(name)
+	s.awaitProgress(name)
+}
+
+// freezeClient lets a client wake up beside its successor, and kills it once it has noticed that.
+func (s *appendCluster) freezeClient(name string) {
+	old := s.clients[name]
+	timesOvertaken := strings.Count(old.log.String(), overtakenMessage)
+	old.Signal(syscall.SIGSTOP)
+	s.startClient(name)
+	s.awaitProgress(name)
+
+	old.Signal(syscall.SIGCONT)
+	s.await("the old client "+name+" is overtaken", func() bool {
+		if old.HasExited() {
+			s.Fatalf("the old client %s has ended:\n%s", name, old.log)
+		}
+		return strings.Count(old.log.String(), overtakenMessage) > timesOvertaken
+	})
+	old.kill()
+}
+
+// endStream ends the input, checks that the job is done, and returns the results that the reader has saved.
+func (s *appendCluster) endStream() string {
+	producer, err := s.operator.Producer(s.ctx, s.jobID, producerNames[0])
+	must.OK(s, err)
+	must.OK(s, producer.EndInput(s.ctx))
+	for _, p := range s.clients {
+		s.awaitExit(p, 0)
+	}
+	job, err := s.operator.Get(s.ctx, s.jobID)
+	must.OK(s, err)
+	if job.GetState() != pb.JobState_JOB_STATE_DONE {
+		s.Errorf("the job is not done: %v", job)
+	}
+
+	var results strings.Builder
+	for _, name := range s.listFolder("saved") {
+		_, data, _ := strings.Cut(s.read("saved/"+name), "\n")
+		results.WriteString(data)
+	}
+	return results.String()
+}
+
+// wantQueuesDeleted checks that only orphans remain of the queues' hundreds of objects, and that these go with the job.
+func (s *appendCluster) wantQueuesDeleted() {
+	// An orphan is an object that a leader was creating or deleting when it was replaced.
+	const maxOrphans = 30
+	var objects []string
+	hasAtMost := func(limit int) bool {
+		objects = s.findFiles("store/jobs")
+		if s.bucket != nil {
+			objects = s.bucket.Keys("store/jobs/")
+		}
+		objects = slices.DeleteFunc(objects, func(name string) bool {
+			return !strings.Contains(name, fmt.Sprint("/stage-", jobdata.StreamInputStage)) &&
+				!strings.Contains(name, fmt.Sprint("/stage-", jobdata.StreamResultsStage))
+		})
+		return len(objects) <= limit
+	}
+	if !harness.Eventually(s.waitTimeout, func() bool { return hasAtMost(maxOrphans) }) {
+		s.Fatalf("the queues still have %d objects: %q", len(objects), objects)
+	}
+	s.Logf("at most %d orphans remain", len(objects))
+
+	must.OK(s, s.operator.Remove(s.ctx, s.jobID))
+	s.eventually("the orphans are deleted with the job", func() bool { return hasAtMost(0) })
+}
+
+func wantEachRecordOnceInOrder(t *testing.T, results string) {
+	next := map[string]int64{}
+	for line := range strings.Lines(results) {
+		producer, _, _ := strings.Cut(strings.TrimPrefix(line, `{"producer":"`), `"`)
+		if want := numberedRecord(producer, next[producer]); line != want {
+			t.Fatalf("got %q, want %q", line, want)
+		}
+		next[producer]++
+	}
+	for _, name := range producerNames {
+		if next[name] != recordsPerProducer {
+			t.Errorf("%d records of producer %s have arrived, want %d", next[name], name, recordsPerProducer)
+		}
+	}
+}
+
+func wantEachWindowOnce(t *testing.T, results string) {
+	type window struct {
+		T, Producer string
+		Count, Sum  int64
+	}
+	missing := map[window]bool{}
+	for _, name := range producerNames {
+		for first := int64(0); first < recordsPerProducer; first += recordsPerWindow {
+			missing[window{eventTimeOf(first), name, recordsPerWindow, recordsPerWindow * (2*first + recordsPerWindow - 1) / 2}] = true
+		}
+	}
+
+	for line := range strings.Lines(results) {
+		var got window
+		must.OK(t, json.Unmarshal([]byte(line), &got))
+		start, err := time.Parse("2006-01-02T15:04:05", got.T)
+		must.OK(t, err)
+		got.T = start.Format(eventTimeLayout)
+		if !missing[got] {
+			t.Fatalf("this window is wrong or repeated: %s", line)
+		}
+		delete(missing, got)
+	}
+	if len(missing) > 0 {
+		t.Errorf("%d windows are missing", len(missing))
+	}
+}

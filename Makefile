@@ -154,9 +154,10 @@ chaos: ## Check that jobs end with exact results under random faults (DURATION=1
 	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestChaos_JobsEndExactlyUnderRandomFaults$$' -timeout 0 \
 		-chaos=$(DURATION) -chaos-seed=$(SEED) -program='$(abspath $(PROGRAM))'
 
-streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service.
+streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service; append for ten minutes.
 	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_ExecutorsDeliverExactlyOnceUnderFaults' -all-stream-faults -timeout 0
 	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_OutlastsServiceOutage' -outage 5m -timeout 0
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -run '^TestStream_SteadyLoad' -steady-load -timeout 0
 
 PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.

@@ -51,6 +51,7 @@ var standaloneBenchmarks = []standaloneBenchmark{
 	{"tables", "queries over Delta and Iceberg tables, against their plain files (wanted: at most 1.1 of the time) and DuckDB's extensions in Python, and tables of 100,000 files (wanted: planned in 5 s)", (*bench).measureLakehouseTables},
 	{"links", "a sort, a group and a join on 1 and 8 ssh hosts at 20 Mbit/s, by default and with a bucket as the store; it needs root (wanted: by default as fast as with the bucket)", (*bench).measureSlowNetwork},
 	{"live", "the latency from producing a Kafka message to reading its result", (*bench).measureStreamLatency},
+	{"append", "a stream from Append to ReadResult: its median latency against a followed file to PostgreSQL (wanted: at most 1.5), and its throughput against run --follow on a pipe (wanted: at least 0.25)", (*bench).measureAppendedStreams},
 	{"executors", "streams of slow Python functions, Kafka to Kafka, on four workers of four slots (each row prints what is wanted)", (*bench).measureStreamExecutors},
 	{"states", "a Python function with a state for each of 100,000 keys, and the same function without states", (*bench).measureKeyedState},
 	{"driver", "the CPU time of streams of plain SQL, Kafka to Kafka, over 2,000,000 records of 100 bytes; see -older", (*bench).measureStreamDriverCPU},

@@ -24,7 +24,9 @@ import (
 )
 
 func takesAppends(s *pb.JobSpec) { s.Source, s.Follow = &pb.Source{Stdin: true}, &pb.Follow{} }
-func followsFile(s *pb.JobSpec)  { s.Source, s.Follow = &pb.Source{Files: []string{"/in"}}, &pb.Follow{} }
+func followsFile(s *pb.JobSpec) {
+	s.Source, s.Follow = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}
+}
 
 // attachStreamWorker attaches a worker that has credit for many leases of streams.
 func (w *testCoordinator) attachStreamWorker(name string) *fakeWorker {
@@ -368,7 +370,9 @@ func TestStreamQueues_WaitWhenFullAndSayWhy(t *testing.T) {
 		client := must.Get(api.Dial(firstAddress, api.WithGRPC(net.options()...), api.OnWait(func(err error) { waits <- err })))
 		defer client.Close()
 		d := w.attachStreamWorker("w1").startStream(takesAppends)
-		hasNote := func(kind *note.Kind) bool { return slices.ContainsFunc(must.Get(client.Get(w.ctx, d.id)).GetNotes(), kind.Is) }
+		hasNote := func(kind *note.Kind) bool {
+			return slices.ContainsFunc(must.Get(client.Get(w.ctx, d.id)).GetNotes(), kind.Is)
+		}
 		lines := numberedLines(1, api.MaxAppendBytes)
 
 		producer := must.Get(client.Producer(w.ctx, d.id, "p"))

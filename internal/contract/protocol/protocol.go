@@ -22,7 +22,7 @@ const MinSupportedVersion uint32 = 2
 
 // PlanVersion keeps older workers away from plans that they would misread. The planning worker makes its version a
 // requirement of every stage. Raise it whenever an older worker could not run the new plans correctly.
-const PlanVersion = 9
+const PlanVersion = 10
 
 // minSupportedPlanVersion is the oldest version of plans that a worker still runs. It doesn't change when PlanVersion
 // is raised, because a job keeps its plan through an upgrade.
@@ -45,7 +45,7 @@ func SupportedPlanVersions() (names []string) {
 
 // StreamQueuesRequirement names the first version of plans whose workers can use the coordinator as a stream's source
 // and as its sink.
-const StreamQueuesRequirement = PlanVersionPrefix + "9"
+const StreamQueuesRequirement = PlanVersionPrefix + "10"
 
 // MaxOffsetsBaseBytes limits the offsets of a stream whose results the coordinator keeps, because they stay in its
 // memory. It is enough for some 50,000 input files.

@@ -31,6 +31,9 @@ type jobEntry struct {
 	// sessionsHoldingJobData are the sessions of the workers that may hold data for this job (see session.sentJobData).
 	sessionsHoldingJobData []*session
 	pendingWorkerLogFlush  *workerLogFlush // nil unless the job has ended and a worker has yet to flush its log
+	// appendRefusal is why a stream's latest refused append had no room. It applies until producersWaitUntil.
+	appendRefusal      *pb.Note
+	producersWaitUntil model.Time
 	jobCache
 }
 
@@ -76,7 +79,7 @@ func (l *leader) buildJobView(id model.JobID) (*pb.Job, error) {
 	}
 	view := wire.JobToProto(job, l.idCodec.format(id))
 	l.addContinuedJobToView(view, job.Job)
-	view.Notes = append(view.Notes, l.fullQueueNotes(job.Job)...)
+	view.Notes = append(view.Notes, l.streamQueueNotes(job.Job)...)
 
 	if reasons := l.ledger.UnschedulableReasons(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+placement.FormatReasons(reasons)+"."))

@@ -45,12 +45,14 @@ type leader struct {
 	bookmarkOwners sync.Map
 	// jobSecrets maps a model.JobID to its redact.Secrets. It caches the secrets of the jobs that a web page has
 	// shown.
-	jobSecrets      sync.Map
-	housekeeper     *storeHousekeeper
-	leaderTermFence model.Fence // this log and term, with no lease number
-	logName         gossip.LogName
-	healthyPeriod   atomic.Pointer[leaderHealthyPeriod]
-	relayServer     relay.Server
+	jobSecrets       sync.Map
+	housekeeper      *storeHousekeeper
+	leaderTermFence  model.Fence // this log and term, with no lease number
+	logName          gossip.LogName
+	termStartedAt    model.Time
+	lastInheritedJob model.JobID // the last job that was submitted before this term
+	healthyPeriod    atomic.Pointer[leaderHealthyPeriod]
+	relayServer      relay.Server
 
 	ledger          *ledger.Ledger
 	now             model.Time // the ledger's time
@@ -84,16 +86,17 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 	term := model.Term(leading.Term)
 
 	l := &leader{
-		c:               loop.c,
-		logger:          loop.logger,
-		idCodec:         jobIDCodec{prefix: cmp.Or(config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)},
-		leaderTermFence: model.Fence{LogID: logID, Term: term},
-		logName:         leading.LogName,
-		wakeTimer:       loop.wakeTimer,
-		sessions:        make(map[model.WorkerID]*session),
-		workerInfos:     workerTable{},
-		gossipMembers:   loop.gossipMembers,
-		jobs:            make(map[model.JobID]*jobEntry),
+		c:                loop.c,
+		logger:           loop.logger,
+		idCodec:          jobIDCodec{prefix: cmp.Or(config.JobIDPrefix, newJobIDCodec(leading.LogName).prefix)},
+		leaderTermFence:  model.Fence{LogID: logID, Term: term},
+		logName:          leading.LogName,
+		lastInheritedJob: inherited.LastJobID,
+		wakeTimer:        loop.wakeTimer,
+		sessions:         make(map[model.WorkerID]*session),
+		workerInfos:      workerTable{},
+		gossipMembers:    loop.gossipMembers,
+		jobs:             make(map[model.JobID]*jobEntry),
 
 		watcherBudget:  admission.NewBudget(int64(config.MaxJobWatchers), "too many calls watch or wait for jobs"),
 		readerBudget:   admission.NewBudget(int64(config.MaxResultReaders), "too many calls read results"),
@@ -119,6 +122,7 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 	l.now = l.ledger.Now()
 	l.clockAdvancedAt = activeclock.Now()
 	l.advanceClock()
+	l.termStartedAt = l.now
 	l.applyEvent(ledger.Ticked{})
 
 	l.housekeeper.sweepMissedDeletions()

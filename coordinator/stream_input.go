@@ -26,9 +26,13 @@ import (
 
 const (
 	maxProducerNameBytes = 200
-	// idleInputReportInterval is how often a reader of the input is told that nothing has arrived. Windows close by the
-	// wall clock only while these reports come.
-	idleInputReportInterval = 100 * time.Millisecond
+	// noInputReportInterval is how often a reader of the input is told that nothing has arrived.
+	noInputReportInterval = 100 * time.Millisecond
+	// producerReconnectTime is how long producers may need to find a new leader. A client takes 15 seconds to notice that
+	// the old one's host has stopped.
+	producerReconnectTime = 30 * time.Second
+	// producerRetryTime is how long a producer may need to repeat an append that was refused.
+	producerRetryTime = 5 * time.Second
 )
 
 // Append adds a producer's records to a stream's input, and replies once they are durable.
@@ -68,11 +72,31 @@ func (s *jobService) Append(ctx context.Context, r *pb.AppendRequest) (*pb.Appen
 	}
 
 	if err := l.writeToQueue(ctx, write); api.CodeOf(err) == api.Full {
-		return nil, rpc.ErrorFromNote(api.Full, note.StreamInputFull.New("reason", api.AsError(err).Message))
+		return nil, l.refuseAppend(ctx, id, api.AsError(err).Message)
 	} else if err != nil {
 		return nil, err
 	}
 	return &pb.AppendResponse{Position: r.GetToPosition()}, nil
+}
+
+// refuseAppend returns the error for an append that has no room, and remembers that a producer is waiting.
+func (l *leader) refuseAppend(ctx context.Context, id model.JobID, reason string) error {
+	refusal := note.StreamInputFull.New("reason", reason)
+	return l.checkOnEventLoop(ctx, func() error {
+		if entry, err := l.lookUpJobEntry(id); err == nil {
+			entry.appendRefusal = refusal
+			entry.producersWaitUntil = l.now.Add(producerRetryTime)
+		}
+		return rpc.ErrorFromNote(api.Full, refusal)
+	})
+}
+
+// mayProducersBeWaiting reports whether a stream's producers may have records that they can't append, because they
+// were refused or have yet to find this leader. The input then isn't idle, and windows must not close by the wall clock.
+// It runs on the event loop.
+func (l *leader) mayProducersBeWaiting(id model.JobID) bool {
+	isAfterFailover := id <= l.lastInheritedJob && l.now < l.termStartedAt.Add(producerReconnectTime)
+	return isAfterFailover || l.now < l.getOrCreateJobEntry(id).producersWaitUntil
 }
 
 func checkAppend(r *pb.AppendRequest) error {
@@ -116,13 +140,9 @@ func (l *leader) explainAppendResponse(r *pb.AppendRequest, response *ledger.Res
 	case ledger.ResponseTooManyProducers:
 		return rpc.InvalidFieldf("producer", "job %s has %d producers already: let a restarted producer keep its name", r.GetId(), ledger.MaxProducers)
 	case ledger.ResponseQueueFull:
-		return rpc.Errorf(api.Full, "%s", explainFullInput(job))
+		return rpc.Errorf(api.Full, "%s of input is not yet covered by a checkpoint", resources.FormatMemory(job.StreamInput.Len()))
 	}
 	return l.refusalToError(response)
-}
-
-func explainFullInput(job *state.Job) string {
-	return resources.FormatMemory(job.StreamInput.Len()) + " of it is waiting to be processed or for the next checkpoint; millrace get shows why"
 }
 
 // streamService serves the workers' side of a stream's queues.
@@ -153,15 +173,21 @@ func (s *streamService) ReadInput(r *workpb.ReadInputRequest, stream grpc.Server
 
 	subscriber := newJobSubscriber(false)
 	return l.serveJobStream(stream.Context(), id, l.watcherBudget, subscriber, func(ctx context.Context) error {
-		buffer := l.c.newFrameBuffer(ctx)
+		// A driver stops reading while it waits for a commit. So the memory that this call holds meanwhile must not come
+		// from the worker's share, which the commit needs.
+		stored, _ := l.jobOwners.Load(id)
+		owner, _ := stored.(ownership)
+		buffer := frameBuffer{budget: l.c.dataTransferMemory, caller: "the streams of " + owner.user}
 		defer buffer.release()
 		cursor := &queueCursor{c: l.c, buffer: &buffer, position: model.Position(r.GetPosition())}
 		send := func(data []byte, _ bool) error { return stream.Send(&workpb.ReadInputResponse{Data: data}) }
 
 		for {
-			var hasEnded bool
+			buffer.release() // other streams may be waiting for the memory
+			var hasEnded, mayProducersBeWaiting bool
 			entries, err := runOnEventLoopUnthrottled(ctx, l, func() (entries []state.OutputSpan, err error) {
-				entries, hasEnded, err = l.inputAt(id, cursor.position)
+				entries, hasEnded, err = l.inputAt(id, model.FenceFromProto(r.GetProof().GetFence()), cursor.position)
+				mayProducersBeWaiting = err == nil && l.mayProducersBeWaiting(id)
 				return entries, err
 			})
 			switch {
@@ -176,13 +202,12 @@ func (s *streamService) ReadInput(r *workpb.ReadInputRequest, stream grpc.Server
 				return nil
 			}
 
-			buffer.release()
-			if err := send(nil, false); err != nil {
+			if err := stream.Send(&workpb.ReadInputResponse{ProducersMayWait: mayProducersBeWaiting}); err != nil {
 				return err
 			}
 			select {
 			case <-subscriber.jobChanged:
-			case <-time.After(idleInputReportInterval):
+			case <-time.After(noInputReportInterval):
 			case <-ctx.Done():
 				return context.Cause(ctx)
 			}
@@ -192,9 +217,9 @@ func (s *streamService) ReadInput(r *workpb.ReadInputRequest, stream grpc.Server
 
 // inputAt returns the next entries of a running stream's input, and whether a producer has ended that input. It runs on
 // the event loop.
-func (l *leader) inputAt(id model.JobID, at model.Position) (_ []state.OutputSpan, hasEnded bool, _ error) {
+func (l *leader) inputAt(id model.JobID, lease model.Fence, at model.Position) (_ []state.OutputSpan, hasEnded bool, _ error) {
 	job := l.ledger.State().Job(id)
-	if job == nil || job.Phase.HasEnded() {
+	if job == nil || job.Phase.HasEnded() || !l.ledger.State().HasFactsRequiredByLease(lease) {
 		return nil, false, rpc.Errorf(api.Stale, "job %s has ended", l.idCodec.format(id))
 	}
 	input := &job.StreamInput

@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
+	"math"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -13,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
 
@@ -25,6 +27,10 @@ import (
 
 // maxInlineEntryBytes is the size up to which an append or a commit is logged, rather than written to an object.
 const maxInlineEntryBytes = 64 << 10
+
+// storeBytesKeptFromInput is the free space at which appends stop. Input is deleted only after its results and a
+// checkpoint are stored, so it must not take the last of the room.
+const storeBytesKeptFromInput = 64 << 20
 
 // queueWrite is a request to add an entry to a queue.
 type queueWrite struct {
@@ -40,7 +46,6 @@ type queueWrite struct {
 	explain func(*ledger.Response) error
 }
 
-// errNoRoomInStore is returned by writeToQueue, whose callers say what can't be stored.
 var errNoRoomInStore = rpc.Errorf(api.Full, "the coordinator's store (--store) has no room: free space on its disk, or remove jobs")
 
 // writeToQueue adds an entry to a queue, and returns once that is durable.
@@ -64,7 +69,7 @@ func (l *leader) writeToQueue(ctx context.Context, w queueWrite) error {
 	if w.content != nil {
 		fits, release := l.c.reserveStoreSpace(maxChunkBytes)
 		defer release()
-		if !fits {
+		if !fits || w.queue == state.InputQueue && store.BytesAboveLogReserve(l.c.config.Store) < storeBytesKeptFromInput {
 			return errNoRoomInStore
 		}
 
@@ -81,13 +86,15 @@ func (l *leader) writeToQueue(ctx context.Context, w queueWrite) error {
 
 // storeQueueEntry converts content to an output, which is inline if it is small, and otherwise a new object.
 func (l *leader) storeQueueEntry(ctx context.Context, id model.JobID, queue int, content io.Reader) (*workpb.Output, error) {
-	frames := &framingReader{content: content}
+	counted := &io.LimitedReader{R: content, N: math.MaxInt64}
+	size := func() int64 { return math.MaxInt64 - counted.N }
+	frames := jobdata.NewUploadEncoder(counted)
 	head, err := io.ReadAll(io.LimitReader(frames, maxInlineEntryBytes+1))
 	if err != nil {
 		return nil, err
 	}
 	if len(head) <= maxInlineEntryBytes {
-		return &workpb.Output{Bytes: frames.contentBytes, BatchCount: 1, InlineData: bytes.Clone(head)}, nil
+		return &workpb.Output{Bytes: size(), BatchCount: 1, InlineData: bytes.Clone(head)}, nil
 	}
 
 	object := jobdata.StagePrefix(uint64(id), queue) + rand.Text()
@@ -98,35 +105,7 @@ func (l *leader) storeQueueEntry(ctx context.Context, id model.JobID, queue int,
 	if err != nil {
 		return nil, retryableStoreError(err)
 	}
-	return &workpb.Output{Bytes: frames.contentBytes, BatchCount: 1, Object: object, ObjectBytes: frames.framedBytes}, nil
-}
-
-// framingReader reads content as the frames of one output.
-type framingReader struct {
-	content                   io.Reader
-	contentBytes, framedBytes int64 // the sizes so far, before and after framing
-	unread                    []byte
-	hasEnded                  bool
-}
-
-func (f *framingReader) Read(p []byte) (int, error) {
-	if len(f.unread) == 0 {
-		if f.hasEnded {
-			return 0, io.EOF
-		}
-		var frame bytes.Buffer
-		if _, err := frame.ReadFrom(io.LimitReader(f.content, maxInlineEntryBytes)); err != nil {
-			return 0, err
-		}
-		f.unread = jobdata.AppendFrame(nil, frame.Bytes())
-		f.hasEnded = frame.Len() == 0 // an empty frame ends the output
-		f.contentBytes += int64(frame.Len())
-		f.framedBytes += int64(len(f.unread))
-	}
-
-	n := copy(p, f.unread)
-	f.unread = f.unread[n:]
-	return n, nil
+	return &workpb.Output{Bytes: size(), BatchCount: 1, Object: object, ObjectBytes: jobdata.UploadObjectBytes(size())}, nil
 }
 
 // queueCursor is a reader's position in a queue.

@@ -45,8 +45,8 @@ func (l *leader) followStreamResults(ctx context.Context, id model.JobID, r *pb.
 	if r.GetAllowStale() {
 		return rpc.InvalidFieldf("allow_stale", "a stream's results can't be previewed: read them without allow_stale")
 	}
-	token := &workpb.ResumeToken{}
-	if err := decodeResumeToken(r.GetResumeToken(), id, token); err != nil {
+	token, err := l.decodeStreamToken(r.GetResumeToken(), id)
+	if err != nil {
 		return err
 	}
 	f := &resultFollower{
@@ -55,7 +55,7 @@ func (l *leader) followStreamResults(ctx context.Context, id model.JobID, r *pb.
 		hasPosition: len(r.GetResumeToken()) > 0, isInsideCommit: token.IsInsideCommit,
 	}
 
-	_, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (any, error) { return nil, l.checkResultReadable(job) })
+	_, err = runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (any, error) { return nil, l.checkResultReadable(job) })
 	if err != nil {
 		return err
 	}
@@ -136,21 +136,35 @@ func (f *resultFollower) send(ctx context.Context, step followerStep) error {
 
 func (f *resultFollower) token() []byte {
 	return model.MustMarshal(&workpb.ResumeToken{
-		Version: new(uint64), Job: uint64(f.jobID), StreamPosition: int64(f.cursor.position), IsInsideCommit: f.isInsideCommit,
+		Version: new(uint64(f.l.leaderTermFence.LogID)), Job: uint64(f.jobID),
+		StreamPosition: int64(f.cursor.position), IsInsideCommit: f.isInsideCommit,
 	})
+}
+
+// decodeStreamToken is like decodeResumeToken. Clients keep a stream's tokens for a long time, and a cluster that is
+// rebuilt numbers its jobs from the start again, so the token's version identifies the log.
+func (l *leader) decodeStreamToken(encoded []byte, id model.JobID) (*workpb.ResumeToken, error) {
+	token := &workpb.ResumeToken{}
+	if err := decodeResumeToken(encoded, id, token); err != nil {
+		return nil, err
+	}
+	if len(encoded) > 0 && token.GetVersion() != uint64(l.leaderTermFence.LogID) {
+		return nil, rpc.InvalidFieldf("resume_token", "resume_token doesn't come from a stream of this cluster: leave it out")
+	}
+	return token, nil
 }
 
 // confirmStreamResults deletes a stream's results before a token.
 func (l *leader) confirmStreamResults(ctx context.Context, id model.JobID, r *pb.ConfirmResultRequest) error {
-	token := &workpb.ResumeToken{}
-	if err := decodeResumeToken(r.GetResumeToken(), id, token); err != nil {
+	token, err := l.decodeStreamToken(r.GetResumeToken(), id)
+	if err != nil {
 		return err
 	}
 	if token.IsInsideCommit {
 		return rpc.InvalidFieldf("resume_token", "resume_token is from the middle of a commit: confirm the token of a chunk that has ends_commit")
 	}
 
-	_, err := runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (any, error) {
+	_, err = runOnEventLoopWithJob(ctx, l, id, func(job *state.Job) (any, error) {
 		if !job.Settings.IsStream {
 			return nil, rpc.InvalidFieldf("resume_token", "job %s is not a stream, so its result is not confirmed by token: leave resume_token out", r.GetId())
 		}
@@ -163,16 +177,25 @@ func (l *leader) confirmStreamResults(ctx context.Context, id model.JobID, r *pb
 	return err
 }
 
-// fullQueueNotes explains why a running stream, or its producers, are waiting.
-func (l *leader) fullQueueNotes(job *state.Job) (notes []*pb.Note) {
-	if job.Phase.HasEnded() {
+// streamQueueNotes explains why a running stream or its producers are waiting, and warns of results or records that
+// its clients may lose.
+func (l *leader) streamQueueNotes(job *state.Job) (notes []*pb.Note) {
+	if !job.Settings.IsStream || job.Phase.HasEnded() {
 		return nil
 	}
 	if l.ledger.IsQueueFull(&job.StreamResults) {
 		notes = append(notes, note.StreamResultsFull.New("size", resources.FormatMemory(job.StreamResults.Len())))
 	}
-	if l.ledger.IsQueueFull(&job.StreamInput) && !job.HasInputEnded {
-		notes = append(notes, note.StreamInputFull.New("reason", explainFullInput(job)))
+	if entry := l.getOrCreateJobEntry(job.ID); l.now < entry.producersWaitUntil {
+		notes = append(notes, entry.appendRefusal)
+	}
+	if len(job.Producers) > 1 && job.Plan.GetFormat() == pb.Format_FORMAT_CSV {
+		notes = append(notes, note.StreamSharedCSV.New())
+	}
+	for earlier := range l.ledger.State().JobsUsingBookmark(job.Settings) {
+		if earlier.Phase.HasEnded() && earlier.StreamResults.Len() > 0 {
+			notes = append(notes, note.StreamEarlierResults.New("job", l.idCodec.format(earlier.ID)))
+		}
 	}
 	return notes
 }

@@ -364,15 +364,12 @@ func TestStreamQueues_WaitWhenFullAndSayWhy(t *testing.T) {
 	limit := longtest.Size(3_000_000, 1<<30)
 	synctest.Test(t, func(t *testing.T) {
 		net := &fakeNetwork{}
-		w := newTestCoordinator(t, net, Config{maxStreamQueueBytes: int64(longtest.Size(limit, 0)), LeaseDuration: time.Minute})
+		w := newTestCoordinator(t, net, Config{maxStreamQueueBytes: int64(limit), LeaseDuration: time.Minute})
 		defer w.close()
 		waits := make(chan error, 1)
 		client := must.Get(api.Dial(firstAddress, api.WithGRPC(net.options()...), api.OnWait(func(err error) { waits <- err })))
 		defer client.Close()
 		d := w.attachStreamWorker("w1").startStream(takesAppends)
-		hasNote := func(kind *note.Kind) bool {
-			return slices.ContainsFunc(must.Get(client.Get(w.ctx, d.id)).GetNotes(), kind.Is)
-		}
 		lines := numberedLines(1, api.MaxAppendBytes)
 
 		producer := must.Get(client.Producer(w.ctx, d.id, "p"))
@@ -381,18 +378,19 @@ func TestStreamQueues_WaitWhenFullAndSayWhy(t *testing.T) {
 		}
 		appended := make(chan error)
 		go func() { appended <- producer.Append(w.ctx, []byte("x\n"), producer.Position()+1) }()
-		if cause := api.AsError(<-waits); !note.StreamInputFull.Is(cause.Note) || !hasNote(note.StreamInputFull) {
+		if cause := api.AsError(<-waits); !note.StreamInputFull.Is(cause.Note) || !w.hasNote(d.id, note.StreamInputFull) {
 			t.Errorf("the producer waits because of %v, or the job doesn't say so", cause)
 		}
 		d.checkpoint(limit, false)
 		must.OK(t, <-appended)
+		time.Sleep(producerRetryTime)
 
 		for sent := 0; sent < limit; sent += len(lines) {
 			d.commit(lines)
 		}
 		w.wantError("a commit to full results", d.sendCommit(w, d.commits+1, "x\n", nil), api.Full)
 		must.OK(t, d.sendCommit(w, d.commits, lines, nil)) // a repetition needs no room
-		if !hasNote(note.StreamResultsFull) {
+		if !w.hasNote(d.id, note.StreamResultsFull) {
 			t.Error("the job doesn't say why it waits")
 		}
 		for commit, err := range client.Follow(w.ctx, d.id, nil) {
@@ -400,7 +398,7 @@ func TestStreamQueues_WaitWhenFullAndSayWhy(t *testing.T) {
 			must.OK(t, client.ConfirmUpTo(w.ctx, d.id, commit.Token))
 			break
 		}
-		if hasNote(note.StreamResultsFull) || hasNote(note.StreamInputFull) {
+		if w.hasNote(d.id, note.StreamResultsFull) || w.hasNote(d.id, note.StreamInputFull) {
 			t.Error("the job still says that it waits")
 		}
 		d.commit("x\n")
@@ -438,7 +436,7 @@ func TestStreamDriver_NeitherCommitsNorCheckpointsOnceReplaced(t *testing.T) {
 func TestStreamResults_OutlastFailureRetryAndPruning(t *testing.T) {
 	withCoordinator(t, Config{MaxEndedJobs: 1}, func(w *testCoordinator) {
 		f := w.attachStreamWorker("w1")
-		d := f.startStream(takesAppends)
+		d := f.startStream(takesAppends, api.ReadOnce()) // which means nothing for a stream
 		d.commit("a\n")
 		d.checkpoint(0, false)
 		d.commit("b\n")
@@ -518,24 +516,194 @@ func TestStreamResults_AreRefusedIfJobNamesSink(t *testing.T) {
 	})
 }
 
-// Queues that are too small to be spilled must not add up without limit.
-func TestAppend_IsRefusedWhenOwnersMemoryIsUsedUp(t *testing.T) {
-	withCoordinator(t, Config{MaxMemoryBytes: 256 << 20}, func(w *testCoordinator) {
-		lines := []byte(numberedLines(1, 60_000))
-		for range 100 {
-			job, err := w.client.Submit(w.ctx, newSpec(takesAppends), "")
-			must.OK(t, err)
-			for i := range int64(15) {
-				time.Sleep(10 * time.Millisecond)
-				request := &pb.AppendRequest{Id: job.GetId(), Producer: "p", FromPosition: i, ToPosition: i + 1, Data: lines}
-				if _, err := pb.NewJobServiceClient(w.conn).Append(w.ctx, request); err != nil {
-					if refusal := w.wantError("an append", err, api.Full); !note.StreamInputFull.Is(refusal.Note) {
-						t.Errorf("the refusal has no note: %v", refusal)
-					}
-					return
+// appendOnce makes a single call, as the producer "p".
+func (d *fakeDriver) appendOnce(position int64, lines string) error {
+	request := &pb.AppendRequest{Id: d.id, Producer: "p", FromPosition: position, ToPosition: position + 1, Data: []byte(lines)}
+	_, err := pb.NewJobServiceClient(d.conn).Append(d.ctx, request)
+	return err
+}
+
+// producersMayWait returns what a coordinator tells a driver that has read the input up to its end.
+func (d *fakeDriver) producersMayWait(w *testCoordinator, end int) bool {
+	ctx, cancel := context.WithCancel(w.ctx)
+	defer cancel()
+	request := &workpb.ReadInputRequest{Proof: d.proof(), Position: int64(end)}
+	return must.Get(must.Get(workpb.NewStreamServiceClient(w.conn).ReadInput(ctx, request)).Recv()).GetProducersMayWait()
+}
+
+func (w *testCoordinator) hasNote(id string, kind *note.Kind) bool {
+	return slices.ContainsFunc(must.Get(w.client.Get(w.ctx, id)).GetNotes(), kind.Is)
+}
+
+// smallStore has room for a number of bytes of jobs' data.
+type smallStore struct {
+	store.Store
+	bytes int64
+}
+
+func (s smallStore) Spare() int64 {
+	spare := s.bytes
+	for object := range s.List(context.Background(), "jobs/", "") {
+		spare -= object.Size
+	}
+	return spare
+}
+
+// Input is deleted only after its results are committed, so whatever the input uses up, commits must go on.
+func TestAppend_LeavesRoomForCommits(t *testing.T) {
+	for name, c := range map[string]struct {
+		config                        Config
+		streams, appends, appendBytes int
+	}{
+		"in the store":                   {Config{Store: smallStore{store.NewMemory(), storeBytesKeptFromInput + 5<<20}}, 1, 80, 900_000},
+		"in the owner's share of memory": {Config{MaxMemoryBytes: 256 << 20}, 45, 16, 60_000},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c.config.LeaseDuration = time.Hour
+			withCoordinator(t, c.config, func(w *testCoordinator) {
+				f := w.attachStreamWorker("w1")
+				var drivers []*fakeDriver
+				for range c.streams {
+					f.sendCredit(2)
+					drivers = append(drivers, f.startStream(takesAppends))
 				}
+
+				lines := numberedLines(1, c.appendBytes)
+				for i := range c.appends * c.streams {
+					time.Sleep(10 * time.Millisecond)
+					d, position := drivers[i%c.streams], i/c.streams
+					if err := d.appendOnce(int64(position), lines); err != nil {
+						refusal := w.wantError("an append", err, api.Full)
+						if !note.StreamInputFull.Is(refusal.Note) || !w.hasNote(d.id, note.StreamInputFull) {
+							t.Errorf("the refusal or the job has no note: %v", refusal)
+						}
+						if !d.producersMayWait(w, position*len(lines)) {
+							t.Error("the input is idle while a producer is refused")
+						}
+						d.commit(lines)
+						return
+					}
+				}
+				t.Error("no append was refused")
+			})
+		})
+	}
+}
+
+func TestReadInput_LeavesMemoryForCommits(t *testing.T) {
+	withCoordinator(t, Config{MaxMemoryBytes: 64 << 20, LeaseDuration: time.Hour}, func(w *testCoordinator) {
+		f := w.attachStreamWorker("w1")
+		var d *fakeDriver
+		for range 5 {
+			d = f.startStream(takesAppends)
+			for i := range int64(20) {
+				must.OK(t, d.appendOnce(i, numberedLines(1, 990_000)))
+			}
+			// A driver that waits for its commit receives nothing.
+			must.Get(workpb.NewStreamServiceClient(w.conn).ReadInput(w.ctx, &workpb.ReadInputRequest{Proof: d.proof()}))
+			synctest.Wait()
+		}
+		d.commit("x\n")
+	})
+}
+
+func TestReadInput_IsNotIdleUntilProducersCanHaveFoundNewLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net := store.NewMemory(), &fakeNetwork{}
+		first := newTestCoordinator(t, net, durableConfig(s, firstAddress))
+		defer first.close()
+		d := first.attachStreamWorker("w1").startStream(takesAppends)
+		if d.producersMayWait(first, 0) {
+			t.Error("the input of a new stream isn't idle")
+		}
+
+		first.kill()
+		w := newTestCoordinator(t, net, durableConfig(s, secondAddress))
+		defer w.close()
+		client := net.dialBoth(t)
+		defer client.Close()
+		must.Get(client.Get(w.ctx, d.id))
+		for _, want := range []bool{true, true, false} {
+			if got := d.producersMayWait(w, 0); got != want {
+				t.Errorf("producers may wait: got %v, want %v", got, want)
+			}
+			time.Sleep(producerReconnectTime * 2 / 3)
+		}
+	})
+}
+
+// After a failover that has lost a job, another job can have its number.
+func TestReadInput_RefusesLeaseWhoseFactsWereLost(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		d := w.attachStreamWorker("w1").startStream(takesAppends)
+		d.lease.Fence.Term, d.lease.Fence.RequiredFacts = 0, 1<<40
+		_, err := d.readInput(w, 0)
+		w.wantError("the read", err, api.Stale)
+	})
+}
+
+func TestStreamResults_RefuseTokenOfAnotherCluster(t *testing.T) {
+	var token []byte
+	for range 2 {
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
+			d := w.attachStreamWorker("w1").startStream(takesAppends)
+			d.commit("a\n")
+			d.checkpoint(0, true)
+			chunks, _, err := w.readCommitChunks(d.id, token)
+			if token == nil {
+				token = chunks[1].ResumeToken
+				return
+			}
+			w.wantError("the read", err, api.Invalid)
+			w.wantError("the confirmation", w.client.ConfirmUpTo(w.ctx, d.id, token), api.Invalid)
+		})
+	}
+}
+
+func TestStreamResults_OffsetsCountAgainstOwnersMemory(t *testing.T) {
+	withCoordinator(t, Config{MaxMemoryBytes: 64 << 20}, func(w *testCoordinator) {
+		f := w.attachStreamWorker("w1")
+		base := strings.Repeat("x", 6<<20)
+		must.OK(t, f.startStream(followsFile).sendCommit(w, 1, "a\n", &base))
+		time.Sleep(time.Second)
+		w.wantError("a second large base", f.startStream(followsFile).sendCommit(w, 1, "a\n", &base), api.Full)
+	})
+}
+
+func TestStreamResults_OfEarlierJobAreNamedUntilConfirmed(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f := w.attachStreamWorker("w1")
+		withBookmark := func(s *pb.JobSpec) {
+			followsFile(s)
+			s.Bookmark = "b"
+		}
+		old := f.startStream(withBookmark)
+		old.commit("a\n")
+		old.checkpoint(0, true)
+
+		d := f.startStream(withBookmark)
+		if !w.hasNote(d.id, note.StreamEarlierResults) {
+			t.Error("the new job doesn't name the results that it skips")
+		}
+		chunks, _, err := w.readCommitChunks(old.id, nil)
+		must.OK(t, err, w.client.ConfirmUpTo(w.ctx, old.id, chunks[1].ResumeToken))
+		if w.hasNote(d.id, note.StreamEarlierResults) {
+			t.Error("the new job names results that are confirmed")
+		}
+	})
+}
+
+func TestAppend_WarnsIfProducersShareCSV(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		id := must.Get(w.client.Submit(w.ctx, newSpec(takesAppends), "")).GetId()
+		plan := newPlan(1)
+		plan.Format = pb.Format_FORMAT_CSV
+		w.attachStreamWorker("w1").reportPlan(plan)
+		for i, name := range []string{"a", "b"} {
+			must.OK(t, must.Get(w.client.Producer(w.ctx, id, name)).Append(w.ctx, []byte("x,y\n"), 1))
+			if got := w.hasNote(id, note.StreamSharedCSV); got != (i > 0) {
+				t.Errorf("with %d producers, the job warns: %v", i+1, got)
 			}
 		}
-		t.Error("no append was refused")
 	})
 }

@@ -35,13 +35,11 @@
 // internal/tests/sim/testdata/bugs.txt):
 //
 //   - A range counts once. The first success wins, even if its lease has expired or an earlier leader granted it.
-//     expired.txt, failover.txt; "a done range may win once more". A stream's driver is the exception; see
-//     stream_drivers.go.
+//     expired.txt, failover.txt; "a done range may win once more". A stream's driver is the exception, whose
+//     checkpoint is refused once it was replaced. stream_drivers.go; "a replaced driver's late checkpoint counts".
 //   - Acknowledged work is durable. "an outcome is acknowledged before it is in the log".
 //   - A success is refused if a failover lost a fact that its lease requires, or if the job has started again since
 //     the grant. replace-lost-checkpoint.txt, restart.txt; "an attempt counts though its facts were lost".
-//   - A stream's checkpoint is refused once its driver was replaced; see stream_drivers.go. "a replaced driver's late
-//     checkpoint counts".
 //   - A success is refused if its fence is from another log, whose jobs may have the same numbers. other-log.txt.
 //   - A repeated report never costs the job a stored output, although a worker deletes an output that is refused.
 //     "a winner that is reported again is refused".

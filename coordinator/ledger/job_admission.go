@@ -89,14 +89,20 @@ func (l *Ledger) recountJobMemoryIfDue() {
 	l.jobMemory = newJobMemoryUsage(l.now.Add(minJobScanInterval))
 	for _, job := range l.state.Jobs {
 		l.jobMemory.adjustForJob(job, 1)
+		if last := l.state.LastCommit(job); last != nil {
+			l.jobMemory.charge(job.Settings.User, int64(len(last.Head)+len(last.Base)))
+		}
 	}
+}
+
+func (u *jobMemoryUsage) charge(user string, bytes int64) {
+	u.submissionBytesByUser[user] += bytes
+	u.totalSubmissionBytes += bytes
 }
 
 // adjustForJob adds a job's memory to the totals if sign is 1, and subtracts it if sign is -1.
 func (u *jobMemoryUsage) adjustForJob(job *state.Job, sign int64) {
-	submitted := sign * (submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads) + job.StreamMemoryBytes())
-	u.submissionBytesByUser[job.Settings.User] += submitted
-	u.totalSubmissionBytes += submitted
+	u.charge(job.Settings.User, sign*(submissionBytes(job.Settings, job.EncodedSpec, job.EncodedUploads)+job.StreamMemoryBytes()))
 	u.totalPlanBytes += sign * job.PlanMemoryBytes()
 	if hasRetentionOrUnreadResult(job) {
 		u.pinnedJobsByUser[job.Settings.User] += sign

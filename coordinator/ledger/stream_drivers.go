@@ -46,8 +46,8 @@ func (b *batch) isStreamDriver() bool {
 	return b.stage.role == roleStream && b.kind == model.KindProcess
 }
 
-// needsNewDriver reports whether a driver's next lease may have a rival. That is so unless this leader has granted the
-// lease before it, and has not granted this batch yet.
+// needsNewDriver reports whether a driver's next lease may have a rival. There is no rival only if this leader granted
+// the previous batch, and is now granting this batch for the first time.
 func (b *batch) needsNewDriver() bool {
 	continuesChain := b.from > 0 && b.from == b.stage.driverGrantedUpTo
 	return b.isStreamDriver() && !continuesChain

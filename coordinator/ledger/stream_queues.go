@@ -3,6 +3,8 @@ package ledger
 import (
 	"bytes"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -76,7 +78,7 @@ func (l *Ledger) CheckAppend(e AppendRequested) *Response {
 
 func (l *Ledger) handleAppendRequested(e AppendRequested) *Response {
 	response := l.CheckAppend(e)
-	if !l.admitQueueEntry(response, e.Data) {
+	if !l.admitQueueEntry(response, e.Data, proto.Size(e.Data)) {
 		return response
 	}
 
@@ -113,8 +115,10 @@ func (l *Ledger) IsCurrentDriver(fence model.Fence, r model.Range) bool {
 }
 
 func (l *Ledger) handleCommitRequested(e CommitRequested) *Response {
+	// Input is freed only after its results are committed, so results need no room in the owner's memory. Spills bound
+	// them instead.
 	response := l.CheckCommit(e)
-	if !l.admitQueueEntry(response, e.Data) {
+	if !l.admitQueueEntry(response, e.Data, l.offsetsGrowthBytes(e)) {
 		return response
 	}
 
@@ -127,17 +131,26 @@ func (l *Ledger) handleCommitRequested(e CommitRequested) *Response {
 	return response
 }
 
+// offsetsGrowthBytes returns how much a commit enlarges the base of its stream's offsets, or 0 if that base is small.
+func (l *Ledger) offsetsGrowthBytes(e CommitRequested) int {
+	job := l.state.Job(e.Range.Job)
+	if job == nil || int64(len(e.OffsetsBase)) <= l.cfg.MaxInlineQueueBytes {
+		return 0
+	}
+	return len(e.OffsetsBase) - len(l.state.LastCommit(job).GetBase())
+}
+
 // IsQueueFull reports whether a stream's queue has reached its limit. The entry that reaches the limit may exceed it.
 func (l *Ledger) IsQueueFull(queue *state.StreamQueue) bool {
 	return queue.Len() >= l.cfg.MaxStreamQueueBytes
 }
 
 // admitQueueEntry reports whether a request with the given response is to be logged. It changes the response to a
-// refusal if the job's owner has no memory left for the request's data, and deletes data that is not logged.
-func (l *Ledger) admitQueueEntry(response *Response, data *workpb.Output) bool {
-	if response.IsNewlyAccepted() && data != nil {
+// refusal if the job's owner doesn't have memoryBytes left, and deletes data that is not logged.
+func (l *Ledger) admitQueueEntry(response *Response, data *workpb.Output, memoryBytes int) bool {
+	if response.IsNewlyAccepted() && memoryBytes > 0 {
 		l.recountJobMemoryIfDue()
-		if !l.hasMemoryCapacity(l.state.Job(response.Job).Settings.User, int64(len(data.InlineData))) {
+		if !l.hasMemoryCapacity(l.state.Job(response.Job).Settings.User, int64(memoryBytes)) {
 			response.Code = ResponseMemoryFull
 		}
 	}

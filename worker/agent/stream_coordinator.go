@@ -50,9 +50,7 @@ func (a *Agent) confirmDriverLease(ctx context.Context) error {
 		_, err := service.GetOffsets(ctx, &workpb.GetOffsetsRequest{Proof: remote.LeaseFromContext(ctx)})
 		return err
 	})
-	// Conflict means that the lease is valid, and that the offsets are in another sink. Invalid means that the coordinator
-	// is too old to have this call.
-	if code := api.CodeOf(err); code == api.Conflict || code == api.Invalid {
+	if api.CodeOf(err) == api.Conflict { // the lease is valid, and the offsets are in another sink
 		return nil
 	}
 	return err
@@ -103,7 +101,7 @@ func (r *inputReader) readOnce(ctx context.Context, service workpb.StreamService
 			return nil
 		default:
 			r.request.Position += int64(len(message.GetData()))
-			r.endErr = r.receive(sources.InputMessage{Text: message.GetData(), IsFirstOfCall: isFirst})
+			r.endErr = r.receive(sources.InputMessage{Text: message.GetData(), MayProducersBeWaiting: message.GetProducersMayWait()})
 		}
 	}
 	return nil

@@ -22,9 +22,9 @@ func (job *Job) CanRetryDeadLetters() bool {
 }
 
 // IsResultConsumedOnRead reports whether the job's result is deleted as the client reads it. Such a job can't be
-// retried.
+// retried. A stream that takes appends always can, because nobody else has its input.
 func (job *Job) IsResultConsumedOnRead() bool {
-	return job.Settings.ReadOnce && (job.Settings.RetainBytes == 0 || job.ResultReadPosition > 0)
+	return job.Settings.ReadOnce && !job.Settings.TakesAppends && (job.Settings.RetainBytes == 0 || job.ResultReadPosition > 0)
 }
 
 // prepareDeadLetterRetry prepares a retry of dead letters. In each scanning stage, it marks the dead-lettered ranges as

@@ -340,6 +340,11 @@ var (
 	StreamResultsFull = defineKind("stream_results_full", Notice,
 		"the stream is waiting, because $size of its results are unconfirmed: read them with millrace result, or with ReadResult and "+
 			"ConfirmResult. If nobody needs them, let the last step return nothing")
+	StreamEarlierResults = defineKind("stream_earlier_results", Warning,
+		"this stream continues after job $job, which has results that nobody has confirmed: read them with millrace result $job")
+	StreamSharedCSV = defineKind("stream_shared_csv", Warning,
+		"the appends of all producers are read as one CSV file, so only the very first line can be a header, and no quoted field may "+
+			"continue in a later append. JSON lines have no such limits")
 	UnknownField = defineKind("unknown_field", Notice,
 		"the stream has no column for the field $field, and leaves it out; $1 reads it$advice", setField("source.types", "$column $type"))
 	UnknownFieldsSum = defineKind("unknown_fields_sum", Notice,

@@ -109,7 +109,7 @@ func (s *appendedStream) plan(job *workpb.JobContext, query string) {
 }
 
 func (s *appendedStream) read(ctx context.Context, position int64, receive func(sources.InputMessage) error) error {
-	for isFirst := true; ctx.Err() == nil; isFirst = false {
+	for ctx.Err() == nil {
 		s.lock.Lock()
 		deleted := s.deletedBytes
 		s.lock.Unlock()

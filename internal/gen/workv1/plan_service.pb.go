@@ -322,8 +322,8 @@ type ResumeToken struct {
 	PartialRangeFrom int64 `protobuf:"varint,241,opt,name=partial_range_from,json=partialRangeFrom,proto3" json:"partial_range_from,omitempty"`
 	// See `partial_range_from`.
 	PartialRangeOutputs int64 `protobuf:"varint,242,opt,name=partial_range_outputs,json=partialRangeOutputs,proto3" json:"partial_range_outputs,omitempty"`
-	// In a stream's results: the number of bytes since the stream began. Of the other fields, only `version`,
-	// `job` and `is_inside_commit` apply.
+	// In a stream's results: the number of bytes since the stream began. Of the other fields, only `job`,
+	// `is_inside_commit` and `version` apply, which then identifies the cluster's log.
 	StreamPosition int64 `protobuf:"varint,6,opt,name=stream_position,json=streamPosition,proto3" json:"stream_position,omitempty"`
 	// The commit continues after `stream_position`.
 	IsInsideCommit bool `protobuf:"varint,7,opt,name=is_inside_commit,json=isInsideCommit,proto3" json:"is_inside_commit,omitempty"`

@@ -83,9 +83,12 @@ type ReadInputResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The next bytes. A message without data says that there is no more input for now, and is repeated for
 	// as long as that is so.
-	Data          []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
+	// Producers may have records that they can't append, because there is no room or because the leader is
+	// new. The input doesn't count as idle meanwhile.
+	ProducersMayWait bool `protobuf:"varint,2,opt,name=producers_may_wait,json=producersMayWait,proto3" json:"producers_may_wait,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ReadInputResponse) Reset() {
@@ -123,6 +126,13 @@ func (x *ReadInputResponse) GetData() []byte {
 		return x.Data
 	}
 	return nil
+}
+
+func (x *ReadInputResponse) GetProducersMayWait() bool {
+	if x != nil {
+		return x.ProducersMayWait
+	}
+	return false
 }
 
 // GetOffsetsRequest names a stream.
@@ -361,9 +371,10 @@ const file_millrace_work_v1_stream_service_proto_rawDesc = "" +
 	"%millrace/work/v1/stream_service.proto\x12\x10millrace.work.v1\x1a$millrace/work/v1/store_service.proto\"b\n" +
 	"\x10ReadInputRequest\x122\n" +
 	"\x05proof\x18\x01 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05proof\x12\x1a\n" +
-	"\bposition\x18\x02 \x01(\x03R\bposition\"'\n" +
+	"\bposition\x18\x02 \x01(\x03R\bposition\"U\n" +
 	"\x11ReadInputResponse\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\"G\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\x12,\n" +
+	"\x12producers_may_wait\x18\x02 \x01(\bR\x10producersMayWait\"G\n" +
 	"\x11GetOffsetsRequest\x122\n" +
 	"\x05proof\x18\x01 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05proof\"\x7f\n" +
 	"\x12GetOffsetsResponse\x12#\n" +

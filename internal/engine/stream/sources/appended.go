@@ -17,8 +17,8 @@ type Appended struct {
 // InputMessage is a message from the coordinator about a stream's appended input.
 type InputMessage struct {
 	Text []byte
-	// IsFirstOfCall is true for the first message, and for the first one after each reconnection.
-	IsFirstOfCall bool
+	// MayProducersBeWaiting is true while producers may have records that they can't append.
+	MayProducersBeWaiting bool
 }
 
 var errSampleComplete = errors.New("the sample is complete")
@@ -63,11 +63,11 @@ func (a Appended) Run(ctx context.Context, format TextFormat, from Positions, to
 
 	var lastMessageAt, idleSince time.Time
 	err := a.Read(ctx, splitter.position, func(m InputMessage) error {
-		// Producers can't append while the coordinator is away, so that time says nothing about whether they are idle.
+		// Time in which producers can't append says nothing about whether they are idle.
 		now := time.Now()
-		wasInterrupted := m.IsFirstOfCall || now.Sub(lastMessageAt) > UnreachableTimeout
+		wasLeaderAway := now.Sub(lastMessageAt) > UnreachableTimeout
 		lastMessageAt = now
-		if len(m.Text) > 0 || wasInterrupted {
+		if len(m.Text) > 0 || m.MayProducersBeWaiting || wasLeaderAway {
 			to.MarkHasInput(stdinFragment)
 			idleSince = now
 		}

@@ -18,10 +18,10 @@ const messageInterval = 100 * time.Millisecond
 // position from which it is read.
 func scriptedLeader(texts ...string) Appended {
 	return Appended{Read: func(_ context.Context, position int64, receive func(InputMessage) error) error {
-		for i, text := range texts {
+		for _, text := range texts {
 			skipped := min(position, int64(len(text)))
 			position -= skipped
-			if err := receive(InputMessage{Text: []byte(text[skipped:]), IsFirstOfCall: i == 0}); err != nil {
+			if err := receive(InputMessage{Text: []byte(text[skipped:])}); err != nil {
 				return err
 			}
 			time.Sleep(messageInterval)
@@ -106,10 +106,10 @@ func TestAppended_IsIdleOnlyWhileLeaderAnswers(t *testing.T) {
 				message  InputMessage
 				wantIdle time.Duration
 			}{
-				{0, InputMessage{IsFirstOfCall: true}, 0},
+				{0, InputMessage{}, 0},
 				{time.Second, InputMessage{}, time.Second},
 				{time.Second, InputMessage{}, 2 * time.Second},
-				{time.Second, InputMessage{IsFirstOfCall: true}, 0}, // a reconnection
+				{time.Second, InputMessage{MayProducersBeWaiting: true}, 0},
 				{time.Second, InputMessage{}, time.Second},
 				{time.Minute, InputMessage{}, 0}, // a leader that was frozen
 				{time.Second, InputMessage{}, time.Second},

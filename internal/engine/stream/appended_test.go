@@ -42,6 +42,7 @@ type appendedStream struct {
 	leases       int64
 	deletedBytes int64
 	hasEnded     bool
+	deadLetters  int
 }
 
 // testDriver is a worker that runs the stream's driver.
@@ -120,7 +121,7 @@ func (s *appendedStream) read(ctx context.Context, position int64, receive func(
 		arrived := min(int(time.Since(s.began)/time.Second), len(s.lines))
 		text := strings.Join(s.lines[:arrived], "")[position:]
 		position += int64(len(text))
-		if err := receive(sources.InputMessage{Text: []byte(text), IsFirstOfCall: isFirst}); err != nil || arrived == len(s.lines) {
+		if err := receive(sources.InputMessage{Text: []byte(text)}); err != nil || arrived == len(s.lines) {
 			return err
 		}
 		select {
@@ -155,6 +156,9 @@ func (d *testDriver) runLease() (accept func(), _ error) {
 	d.lock.Unlock()
 	var covered int64
 	var isLast bool
+	var deadLetters int
+	a.MaySkipBadRecords = true
+	a.SkipBadRecord = func(*processor.BadRecord) error { deadLetters++; return nil }
 	a.ReportCheckpointedInput = func(bytes int64) { covered = bytes }
 	a.MarkLastBatch = func() { isLast = true }
 	a.ReplacesDriver, d.replacesDriver = d.replacesDriver, false
@@ -164,6 +168,7 @@ func (d *testDriver) runLease() (accept func(), _ error) {
 		d.lock.Lock()
 		defer d.lock.Unlock()
 		d.checkpoint, d.leases, d.deletedBytes, d.hasEnded = out.Bytes(), a.StartPosition+1, covered, isLast
+		d.deadLetters += deadLetters
 	}, err
 }
 
@@ -235,6 +240,20 @@ func TestAppendedInput_SurvivesDriverCrashes(t *testing.T) {
 			d.crashAfterLease()
 		}
 		s.finish()
+	})
+}
+
+func TestAppendedInput_BadRecordIsCountedOnceAcrossCrashes(t *testing.T) {
+	forEachQuery(t, "two crashes", func(t *testing.T, _ string, s *appendedStream) {
+		s.lines[27] = "not JSON\n"
+		must.OK(t, s.newDriver().checkpointUntil(24))
+		s.sleepUntil(32)
+		s.newDriver().crashAfterLease()
+		s.newDriver().crashAfterLease()
+		s.finish()
+		if s.deadLetters != 1 {
+			t.Errorf("got %d dead letters, want 1", s.deadLetters)
+		}
 	})
 }
 

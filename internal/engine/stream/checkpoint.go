@@ -121,8 +121,10 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		return d.resumeFromReplacedJob(ctx, offsets)
 	case offsets.Epoch <= d.Epoch && offsets.CommitCount <= d.CommitCount: // nothing was committed after the checkpoint
 	case d.statefulFunc != nil:
+		d.reportLostDeadLetters(offsets)
 		return d.replayChangelog(ctx, offsets)
 	case d.state == nil || offsets.IsFinished: // there is no state to rebuild
+		d.reportLostDeadLetters(offsets)
 		d.progress = offsets.progress
 	case offsets.Epoch <= d.Epoch: // earlier versions accepted the late checkpoint of a driver that was replaced
 		return processor.Fatal("the stream's checkpoint doesn't lead to the last results in its output, because two drivers ran at once: " +
@@ -134,6 +136,20 @@ func (d *driver) resumeFromOffsets(ctx context.Context, data []byte) error {
 		d.replayTarget = offsets
 	}
 	return nil
+}
+
+// maxLostDeadLetters limits the dead letters that stand in for those that one crash has lost.
+const maxLostDeadLetters = 10_000
+
+// reportLostDeadLetters is called if the driver skips to the offsets without a replay. It reports an empty dead letter
+// for each bad record that it skips, so that the job doesn't end as if there had been none.
+func (d *driver) reportLostDeadLetters(offsets *committedOffsets) {
+	if offsets.UnsavedDeadLetters <= 0 || offsets.WriterJobID != d.job.GetJobId() {
+		return
+	}
+	lost := &processor.BadRecord{Offset: -1, Reason: "a bad record was left out just before the stream's worker failed, so its text and its error are lost"}
+	d.postponedReports = &postponedReports{}
+	d.postponedReports.reports.badRecords = slices.Repeat([]*processor.BadRecord{lost}, int(min(offsets.UnsavedDeadLetters, maxLostDeadLetters)))
 }
 
 // checkpointReader is a checkpoint whose progress has been decoded, and whose body is still unread.

@@ -98,6 +98,7 @@ type driver struct {
 	offsetsEncoder          offsetsEncoder
 	positionsSinceLastClose sources.Positions // of the fragments that have advanced since windows last closed
 	fileDeletedAt           map[string]int64  // see progress.FileDeletedAt
+	unsavedDeadLetters      int64             // see committedOffsets.UnsavedDeadLetters
 
 	// What a replay needs; see checkpoint_replay.go and trimCloseHistory.
 	closeHistory                               []windowClose // the window closes after olderCheckpointEpoch
@@ -507,6 +508,10 @@ func (l *leasedDriver) commitResults() error {
 			}
 		}
 	case !l.pendingResults.IsEmpty() || !l.pendingResults.ClosedWindowStart.IsZero():
+		l.unsavedDeadLetters = 0
+		if !l.isCheckpointing {
+			l.unsavedDeadLetters = l.deadLetterCount.Load()
+		}
 		if err := l.commitToSink(l.ctx, &l.pendingResults); err != nil {
 			return err
 		}

@@ -130,7 +130,7 @@ func (s *streamStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	leaseLength := d.checkpointInterval >> min(a.AttemptNumber-1, maxLeaseHalvings)
 	outcome, err := beginLease(ctx, d, a, leaseLength).run(from, out)
 	if err != nil {
-		return s.makeFatalIfStdin(ctx, err)
+		return s.makeFatalIfPipe(ctx, err)
 	}
 	if outcome == streamEnded {
 		a.MarkLastBatch()
@@ -171,8 +171,8 @@ func (s *streamStep) resumeDriver(ctx context.Context, a *processor.Attempt, ope
 	return s.startDriver(ctx, a, from)
 }
 
-// makeFatalIfStdin makes an error fatal if the input is standard input, which a retry can't read again.
-func (s *streamStep) makeFatalIfStdin(ctx context.Context, err error) error {
+// makeFatalIfPipe makes an error fatal if the input is a pipe, which a retry can't read again.
+func (s *streamStep) makeFatalIfPipe(ctx context.Context, err error) error {
 	if ctx.Err() != nil || !s.deps.ReadsPipe {
 		return err
 	}

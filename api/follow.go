@@ -24,7 +24,7 @@ type Commit struct {
 // job has dead-lettered more records than its Limits.MaxBad allows, unless you pass [AllowPartial].
 //
 // To handle each result exactly once, save a commit's data and its token in one transaction, and pass the saved token
-// to Follow after a restart. Call [Client.ConfirmUpTo] regularly, because the stream waits while 1 GiB is unconfirmed.
+// to Follow after a restart. Call [Client.ConfirmUpTo] regularly, because the stream waits while too much is unconfirmed.
 func (c *Client) Follow(ctx context.Context, id string, token []byte, options ...ResultOption) iter.Seq2[Commit, error] {
 	return func(yield func(Commit, error) bool) {
 		r := c.newResult(ctx, id, options)

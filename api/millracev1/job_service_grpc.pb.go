@@ -99,7 +99,7 @@ type JobServiceClient interface {
 	//   - INVALID_ARGUMENT: the data is not whole lines or is too large, or the job takes no appends.
 	//   - ABORTED: `from_position` is not the producer's position, so another process may be using the name.
 	//   - FAILED_PRECONDITION: the job or its input has ended.
-	//   - RESOURCE_EXHAUSTED with the note `stream_input_full`: the stream is 1 GiB behind, or the
+	//   - RESOURCE_EXHAUSTED with the note `stream_input_full`: the stream is too far behind, or the
 	//     coordinator has no room. Pause, and repeat the call.
 	//   - PERMISSION_DENIED: the caller may not control the job.
 	Append(ctx context.Context, in *AppendRequest, opts ...grpc.CallOption) (*AppendResponse, error)
@@ -134,7 +134,7 @@ type JobServiceClient interface {
 	// hours. RemoveJob doesn't wait for readers.
 	//
 	// A stream without a sink keeps its results until they are confirmed (see ConfirmResult), and waits while
-	// 1 GiB is unconfirmed. The call sends each of the stream's commits as soon as it is durable, starting
+	// too much is unconfirmed. The call sends each of the stream's commits as soon as it is durable, starting
 	// after `resume_token`, or else with the first unconfirmed commit. Unlike the chunks of a finite result,
 	// each commit can be decoded on its own (see ReadResultResponse.ends_commit). The call ends when the
 	// job does. If the job fails or is cancelled, the call sends all of its commits, and then the error.
@@ -480,7 +480,7 @@ type JobServiceServer interface {
 	//   - INVALID_ARGUMENT: the data is not whole lines or is too large, or the job takes no appends.
 	//   - ABORTED: `from_position` is not the producer's position, so another process may be using the name.
 	//   - FAILED_PRECONDITION: the job or its input has ended.
-	//   - RESOURCE_EXHAUSTED with the note `stream_input_full`: the stream is 1 GiB behind, or the
+	//   - RESOURCE_EXHAUSTED with the note `stream_input_full`: the stream is too far behind, or the
 	//     coordinator has no room. Pause, and repeat the call.
 	//   - PERMISSION_DENIED: the caller may not control the job.
 	Append(context.Context, *AppendRequest) (*AppendResponse, error)
@@ -515,7 +515,7 @@ type JobServiceServer interface {
 	// hours. RemoveJob doesn't wait for readers.
 	//
 	// A stream without a sink keeps its results until they are confirmed (see ConfirmResult), and waits while
-	// 1 GiB is unconfirmed. The call sends each of the stream's commits as soon as it is durable, starting
+	// too much is unconfirmed. The call sends each of the stream's commits as soon as it is durable, starting
 	// after `resume_token`, or else with the first unconfirmed commit. Unlike the chunks of a finite result,
 	// each commit can be decoded on its own (see ReadResultResponse.ends_commit). The call ends when the
 	// job does. If the job fails or is cancelled, the call sends all of its commits, and then the error.

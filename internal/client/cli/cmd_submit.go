@@ -200,7 +200,8 @@ func (a *app) submitJob(ctx context.Context, job *commandLineJob, args []string,
 		ctx, stop = cancelOnHangup(ctx)
 		defer stop()
 	}
-	if !followsStdin || o.isKeyTemporary { // a pipe has no bookmark, so the key of its stream identifies the job itself
+	keyNamesJob := followsStdin && !o.isKeyTemporary // a pipe has no bookmark
+	if !keyNamesJob {
 		o.IdempotencyKey = job.UseKeyAsBookmarkName(o.IdempotencyKey, o.isKeyTemporary)
 	}
 	o.SubmitOptions = append(o.SubmitOptions, api.As(cmp.Or(o.user, osUserName())))
@@ -269,7 +270,7 @@ func (a *app) sendJob(ctx context.Context, conn *connection, job *commandLineJob
 	switch id := r.summary.GetJob().GetId(); {
 	case a.wantsJSON || r.options.quiet || !jobspec.ResultGoesToClient(job.Spec.GetSink()):
 	case job.Spec.GetFollow() != nil:
-		fmt.Fprintf(a.stderr, "millrace: read the results with millrace result %s; the stream waits while 1 GiB of them is unread\n", id)
+		fmt.Fprintf(a.stderr, "millrace: read the results with millrace result %s; the stream waits while too many of them are unconfirmed\n", id)
 	case !o.hasKeepFlag:
 		fmt.Fprintf(a.stderr, "millrace: fetch the result with millrace result %s; "+
 			"by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n", id)

@@ -328,7 +328,8 @@ func (r *jobRun) cancelOnInterrupt(ctx, rpcCtx context.Context) (stop func() boo
 		if r.spec.GetFollow() != nil && r.streamMayHaveStarted(rpcCtx) {
 			delay = streamStopGracePeriod
 		}
-		r.cancelJobAfter(ctx, rpcCtx, delay)
+		time.AfterFunc(delay, func() { r.cancelJob(rpcCtx, context.Cause(ctx).Error()) })
+		r.emitCancelling()
 	})
 }
 

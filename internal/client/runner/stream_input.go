@@ -94,7 +94,7 @@ func (r *jobRun) appendStdin(ctx context.Context, id string) (producer *api.Prod
 
 	// Ask for the position as late as possible, because the last append of a command that was killed may still arrive.
 	lines := <-batches
-	producer, err = r.client.Producer(api.WithRetryTimeout(ctx, api.RetryForever), id, stdinProducer)
+	producer, err = r.client.Producer(ctx, id, stdinProducer)
 	if err != nil {
 		return nil, err
 	}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -339,13 +338,6 @@ func (r *jobRun) cancelJob(rpcCtx context.Context, reason string) bool {
 		r.abortLocalCluster()
 	}
 	return false
-}
-
-// cancelJobAfter handles an interruption: it emits a "cancelling" event now, and cancels the job after the
-// given delay.
-func (r *jobRun) cancelJobAfter(ctx, rpcCtx context.Context, delay time.Duration) {
-	time.AfterFunc(delay, func() { r.cancelJob(rpcCtx, context.Cause(ctx).Error()) })
-	r.emitCancelling()
 }
 
 func (r *jobRun) emitCancelling() {

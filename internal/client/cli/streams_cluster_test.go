@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/tests/harness"
@@ -103,8 +104,11 @@ func TestSubmitFollow_CancelsJobWhoseInputIsCutShort(t *testing.T) {
 		c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
 	}
 
-	c.want(c.runClientWithStdin(strings.Repeat("x", 2<<20), followStdin()...), 1, "", "a line is longer")
-	c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+	for input, why := range map[string]string{strings.Repeat("x", 2<<20): "a line is longer", "a,b\r1,2\r": "carriage returns"} {
+		c.want(c.runClientWithStdin(input, followStdin()...), 1, "", why)
+		c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+	}
+	c.want(c.runClientWithStdin(strings.Repeat("x", 2<<20), followStdin("-q", "-o", "out/")...), 1, "", "were not written")
 
 	// The output's reader is gone, as after `| head -1`, but the input stays open.
 	cmd := c.clientCommand(followStdin()...)
@@ -116,16 +120,102 @@ func TestSubmitFollow_CancelsJobWhoseInputIsCutShort(t *testing.T) {
 	c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
 }
 
+func TestSubmitFollow_CancelsJobWhoseResultsAnotherReaderTook(t *testing.T) {
+	c := startClusterWithBooks(t)
+	p := c.startClient(followStdin()...).exchange("a\n", "a\n")
+	id := c.listJobs()[0].GetId()
+
+	// Nobody reads the command's output yet, so it falls behind by more than its connection can buffer.
+	must.Get(io.WriteString(p.stdin, strings.Repeat(strings.Repeat("x", 9999)+"\n", 6000)+"last\n"))
+	other := c.startClient("result", id)
+	for must.Get(other.Stdout.ReadString('\n')) != "last\n" {
+	}
+	other.interrupt(syscall.SIGTERM)
+
+	if got := p.awaitExit(); got.exitStatus != 1 || !strings.Contains(got.stderr, "was cancelled") || strings.Contains(got.stderr, "still running") {
+		t.Errorf("status %d\n%s", got.exitStatus, got.stderr)
+	}
+	c.wantNewestJob(pb.JobState_JOB_STATE_CANCELLED)
+}
+
+func TestSubmitFollow_AdvisesRetryOnlyIfInputCanContinue(t *testing.T) {
+	skipWithoutSQL(t)
+	c := startClusterWithBooks(t)
+	args := []string{"submit", "--follow", "--format", "json", "--max-bad", "0", "FROM input", "-"}
+	fail := func(args []string) commandResult {
+		return c.startClient(args...).exchange("{\"n\":1}\nxx\n", "").awaitExit()
+	}
+
+	if got := fail(args); !strings.Contains(got.stderr, "start a new stream") || strings.Contains(got.stderr, "millrace retry") {
+		t.Errorf("%+v", got)
+	}
+
+	args = append(args, "--key", "k")
+	c.want(fail(args), 1, "", "millrace retry", "repeat this command unchanged")
+	c.mustStdout(c.runClient("retry", c.listJobs()[0].GetId(), "--max-bad", "1"))
+	c.want(c.runClientWithStdin("{\"n\":2}\n", args...), 0, "n\n1\n2\n")
+}
+
+func TestSubmitFollow_WarnsAboutHeaderWhenReattaching(t *testing.T) {
+	skipWithoutSQL(t)
+	c := startClusterWithBooks(t)
+	for _, test := range []struct {
+		key, first, next string
+		wantWarnings     int
+	}{
+		{"csv", "name,n\nann,1\n", "bob,2\n", 1},
+		{"json", `{"name":"ann","n":1}` + "\n", `{"name":"bob","n":2}` + "\n", 0},
+	} {
+		args := []string{"submit", "--follow", "--format", test.key, "--key", test.key, "FROM input", "-"}
+		first := c.startClient(args...).exchange(test.first, "name,n\nann,1\n").interrupt(syscall.SIGTERM)
+		second := c.startClient(args...).exchange(test.next, "name,n\nbob,2\n").exchange(test.next, "bob,2\n").interrupt(syscall.SIGTERM)
+		const warning = "first line is read as a record"
+		if strings.Contains(first.stderr, warning) || strings.Count(second.stderr, warning) != test.wantWarnings {
+			t.Errorf("%s:\n%s\n%s", test.key, first.stderr, second.stderr)
+		}
+		c.mustStdout(c.runClient("cancel", c.listJobs()[0].GetId()))
+	}
+}
+
+func TestSubmitFollow_KeyPrintsRestOfDoneJob(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster() // without a worker, the job outlasts its input
+	args := followStdin("--key", "k")
+	p := c.startClient(args...).exchange("a\n", "")
+	p.stdin.Close()
+
+	client := must.Get(api.Dial(c.coordinator.startupInfo["listen"]))
+	defer client.Close()
+	probe := &pb.AppendRequest{Producer: "probe", FromPosition: 1, ToPosition: 2, Data: []byte("refused\n")}
+	hasInputEnded := func() bool {
+		for _, job := range c.listJobs() {
+			probe.Id = job.GetId()
+		}
+		_, err := pb.NewJobServiceClient(client.Conn()).Append(t.Context(), probe)
+		return strings.Contains(fmt.Sprint(err), "has ended the input")
+	}
+	if !harness.Eventually(harness.HangTimeout, hasInputEnded) {
+		t.Fatal(p.Log)
+	}
+	if got := p.interrupt(syscall.SIGTERM); !strings.Contains(got.stderr, "is still running") || strings.Contains(got.stderr, "more input") {
+		t.Errorf("%+v", got)
+	}
+
+	c.startWorker("w1")
+	c.mustStdout(c.runClient("get", "--watch", probe.Id))
+	c.want(c.runClient(args...), 0, "a\n")
+}
+
 func TestSubmitFollow_KeyReattaches(t *testing.T) {
 	c := startClusterWithBooks(t)
 	args := followStdin("--key", "k")
 	c.want(c.startClient(args...).exchange("a\n", "a\n").interrupt(syscall.SIGTERM), 143, "", "is still running")
 	c.want(c.runClient("update", c.listJobs()[0].GetId(), "--follow", "--command", "cat", "-"), 2, "", "can't replace or be replaced")
 
-	// The command that is displaced must not cancel the job of its successor.
+	// The command that is displaced must not cancel the job of its successor. It sends the same line as the successor,
+	// which must not pass for a repeated call.
 	first := c.startClient(append(args, "--cancel-on-interrupt")...).exchange("b\n", "b\n")
 	second := c.startClient(args...).exchange("c\n", "")
-	first.exchange("", "c\n").exchange("lost\n", "")
+	first.exchange("", "c\n").exchange("c\n", "")
 	c.want(first.awaitExit(), 1, "", "another command is sending")
 
 	second.exchange("d\n", "").stdin.Close()

@@ -112,8 +112,10 @@ func (r *jobRun) attachToExistingJob(ctx context.Context, s Submission, response
 	case response.GetChangesIgnored() && !api.Ended(job.GetState()):
 		r.emitNoticef("job %s has this key and still runs, with its earlier limits and code: to change them, run millrace cancel %[1]s, and repeat this command", job.GetId())
 
-	case job.GetState() == pb.JobState_JOB_STATE_DONE && FollowsStdin(r.spec):
+	case FollowsStdin(r.spec) && response.GetForgotten():
 		return inputEndedError(job.GetId())
+
+	case FollowsStdin(r.spec): // appendStdinAndAwait prints the remaining results, and fails if the job refuses its input
 
 	case job.GetState() == pb.JobState_JOB_STATE_DONE:
 		r.emitNote(note.AlreadyComplete.New("job", job.GetId(), "key", s.IdempotencyKey,

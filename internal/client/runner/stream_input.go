@@ -6,10 +6,16 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
+	"slices"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -28,6 +34,8 @@ const (
 	// endOfInputDelay is how long the end of standard input is held back. Ctrl-C also stops the program that writes to
 	// the pipe, and the end of the pipe must not overtake this process's own signal.
 	endOfInputDelay = 100 * time.Millisecond
+	// maxPositionStep makes it unlikely that two commands choose the same step, and leaves room for 2^39 appends.
+	maxPositionStep = 1 << 24
 )
 
 var errOtherSender = errors.New("another command is sending to this stream, so this one has stopped: give each command its own --key")
@@ -35,17 +43,26 @@ var errOtherSender = errors.New("another command is sending to this stream, so t
 // FollowsStdin reports whether a job is a stream that reads standard input.
 func FollowsStdin(spec *pb.JobSpec) bool { return spec.GetFollow() != nil && ReadsStdin(spec) }
 
+// isOnlyPossibleSender reports whether the job is a stream that reads standard input and has no key, so that no later
+// command can reattach to it.
+func (r *jobRun) isOnlyPossibleSender() bool {
+	return FollowsStdin(r.spec) && r.latestJobStatus.Load().GetKey() == ""
+}
+
 // appendStdinAndAwait is like awaitClusterJob, and meanwhile appends standard input to the job.
 func (r *jobRun) appendStdinAndAwait(ctx context.Context, job *pb.Job) error {
 	waitCtx, interrupt := context.WithCancelCause(ctx)
 	defer interrupt(nil)
 
-	var hasSentAll bool
+	var hasSentAll, hasEndedInput bool
+	appendingDone := make(chan struct{})
 	stopAppending := runInBackground(ctx, func(ctx context.Context) {
+		defer close(appendingDone)
 		producer, err := r.appendStdin(ctx, job.GetId())
 		if err == nil {
 			hasSentAll = true
 			err = producer.EndInput(ctx)
+			hasEndedInput = err == nil
 		}
 
 		switch code := api.CodeOf(err); {
@@ -58,21 +75,63 @@ func (r *jobRun) appendStdinAndAwait(ctx context.Context, job *pb.Job) error {
 		}
 	})
 	err := r.awaitClusterJob(waitCtx, job)
+	if err == nil && api.Finished(job.GetState()) && !r.PlanOnly {
+		// The job was done before this command attached to it, which is an error only if the command has input to send.
+		r.emitHintf("job %s has this key and is done, so it takes no more input", job.GetId())
+		<-appendingDone
+	}
 	stopAppending()
 
-	if detached, ok := errors.AsType[*interruptedError](err); ok {
-		switch {
-		case errors.Is(err, errOtherSender):
-			return errOtherSender
-		case !r.cancelsOnInterrupt:
-			detached.message = fmt.Sprintf("%v\njob %s is still running, and waits for more input: "+
-				"repeat this command to continue it, or use millrace cancel %[2]s", detached.cause, job.GetId())
+	detached, isDetached := errors.AsType[*interruptedError](err)
+	state := r.latestJobStatus.Load().GetState()
+	switch {
+	case r.PlanOnly:
+	case isDetached && errors.Is(err, errOtherSender):
+		return errOtherSender
+	case isDetached && !r.cancelsOnInterrupt && !hasSentAll:
+		detached.message = fmt.Sprintf("%v\njob %s is still running, and waits for more input: "+
+			"repeat this command to continue it, or use millrace cancel %[2]s", detached.cause, job.GetId())
+	case isDetached: // the job may keep running, or cancelling it has already failed
+	case err == nil && !hasSentAll:
+		return preferInterruptCause(ctx, inputEndedError(job.GetId()))
+	case !api.Ended(state) && r.isOnlyPossibleSender():
+		if r.cancelJob(context.WithoutCancel(ctx), "the command that sent its input has failed") {
+			r.emitNoticef("job %s was cancelled, because no other command can continue its input", job.GetId())
+			r.warnIfSinkMissesRecords()
 		}
-	}
-	if err == nil && !hasSentAll && !r.PlanOnly {
-		return inputEndedError(job.GetId())
+	case state == pb.JobState_JOB_STATE_CANCELLED:
+		r.warnIfSinkMissesRecords()
+	case state == pb.JobState_JOB_STATE_FAILED && !hasEndedInput:
+		r.adaptRetryHints()
 	}
 	return err
+}
+
+// warnIfSinkMissesRecords is called for a cancelled stream. Unlike an interrupted local stream, it makes no last commit.
+func (r *jobRun) warnIfSinkMissesRecords() {
+	if !jobspec.ResultGoesToClient(r.spec.GetSink()) {
+		r.emitNoticef("the stream was cancelled, so any records since its last commit to the output were not written: " +
+			"to write all records, end the input instead of stopping the stream")
+	}
+}
+
+// adaptRetryHints corrects the coordinator's advice for a stream that has failed before the end of its input. After a
+// retry, such a stream waits for more input, which a command can send only if the stream has a key.
+func (r *jobRun) adaptRetryHints() {
+	job := proto.CloneOf(r.latestJobStatus.Load())
+	notes := job.GetFailure().GetNotes()
+	suggestsRetry := func(n *pb.Note) bool { return note.Retry.Is(n) || note.RetryWithLimit.Is(n) }
+	if !slices.ContainsFunc(notes, suggestsRetry) {
+		return
+	}
+
+	advice := "after the retry, repeat this command unchanged to send more input"
+	if r.isOnlyPossibleSender() {
+		notes = slices.DeleteFunc(notes, suggestsRetry)
+		advice = "this job's input can't be continued: fix the cause or raise the limit, and start a new stream"
+	}
+	job.Failure.Notes = append(notes, note.ClientHint.New("message", advice))
+	r.latestJobStatus.Store(job)
 }
 
 func inputEndedError(id string) error {
@@ -80,7 +139,7 @@ func inputEndedError(id string) error {
 		"choose another --key to start a new stream", id)
 }
 
-// appendStdin appends all of standard input to a job, and returns the producer, whose position counts bytes.
+// appendStdin appends all of standard input to a job, and returns the producer.
 func (r *jobRun) appendStdin(ctx context.Context, id string) (producer *api.Producer, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -98,12 +157,32 @@ func (r *jobRun) appendStdin(ctx context.Context, id string) (producer *api.Prod
 	if err != nil {
 		return nil, err
 	}
+	if producer.Position() > 0 && lines != nil && r.inputHasHeader(ctx, id) {
+		r.emitNoticef("job %s has already received its CSV header, so this input's first line is read as a record: "+
+			"leave out the header, and keep the columns in the order of the stream's first header", id)
+	}
+
+	// Each command advances the position by its own step. Otherwise, if two commands sent the same lines from the same
+	// position, the coordinator would take the second append for a repeat of the first, and drop it.
+	step := 1 + rand.Int64N(maxPositionStep)
 	for ; lines != nil; lines = <-batches {
-		if err := producer.Append(ctx, lines, producer.Position()+int64(len(lines))); err != nil {
+		if err := producer.Append(ctx, lines, producer.Position()+step); err != nil {
 			return nil, err
 		}
 	}
 	return producer, readErr
+}
+
+// inputHasHeader reports whether a stream reads CSV with a header. Until the stream is planned, it relies on the spec.
+func (r *jobRun) inputHasHeader(ctx context.Context, id string) bool {
+	if explained, err := rpc.ExplainJob(ctx, r.client, id); err == nil && explained.GetPlan() != nil {
+		return explained.GetPlan().GetCsv().GetHeader()
+	}
+	src := r.spec.GetSource()
+	if csv := src.GetCsv(); csv != nil && csv.Header != nil {
+		return csv.GetHeader()
+	}
+	return src.GetFormat() == pb.Format_FORMAT_CSV
 }
 
 // batchLines divides its input into batches of whole lines that each fit into an append. It keeps reading while the
@@ -113,7 +192,7 @@ func batchLines(ctx context.Context, from io.Reader, batches chan<- []byte) erro
 	ticks := time.Tick(appendInterval)
 	var pending []byte
 	var readErr error
-	var isDue bool
+	var isDue, hasSentLine bool
 
 	for ctx.Err() == nil {
 		lines := pending[:bytes.LastIndexByte(pending[:min(len(pending), api.MaxAppendBytes)], '\n')+1]
@@ -122,6 +201,9 @@ func batchLines(ctx context.Context, from io.Reader, batches chan<- []byte) erro
 		case len(lines) > 0:
 		case isFull:
 			return fmt.Errorf("a line is longer than %d bytes, the limit on a cluster: shorten it, or follow a file", api.MaxAppendBytes-1)
+		case readErr == io.EOF && !hasSentLine && bytes.ContainsRune(bytes.TrimSuffix(pending, []byte("\r")), '\r'):
+			// An append must end in a newline, and adding one would turn the whole input into a single line.
+			return errors.New(`its lines end in carriage returns, but a cluster needs newlines: pipe it through tr '\r' '\n'`)
 		case readErr == io.EOF && len(pending) > 0:
 			pending = append(pending, '\n')
 			continue
@@ -147,6 +229,7 @@ func batchLines(ctx context.Context, from io.Reader, batches chan<- []byte) erro
 		case out <- lines:
 			pending = pending[len(lines):]
 			isDue = false
+			hasSentLine = true
 		case <-ticks:
 			isDue = len(lines) > 0
 		case <-ctx.Done():

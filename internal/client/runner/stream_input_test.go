@@ -36,6 +36,8 @@ func TestBatchLines_SendsWholeLinesThatFitAnAppend(t *testing.T) {
 		"many lines":       {many, many, io.EOF, ""},
 		"the longest line": {"a\n" + longest, "a\n" + longest + "\n", io.EOF, ""},
 		"a line too long":  {"a\n" + longest + "x\nb\n", "a\n", io.EOF, "a line is longer"},
+		"only CRs":         {"a\rb\r", "", io.EOF, "carriage returns"},
+		"CRs in last line": {"a\nb\rc", "a\nb\rc\n", io.EOF, ""},
 		"a read error":     {"a\nhalf", "a\n", errors.New("the disk is gone"), "the disk is gone"},
 	} {
 		synctest.Test(t, func(t *testing.T) {

@@ -204,9 +204,10 @@ func (r *jobRun) isJobStillRunning(rpcCtx context.Context, id string) bool {
 }
 
 // resultReadError returns the error to report when reading the result of a running job fails. For a job on a cluster,
-// the error says that the job is still running. That job is not cancelled, because it may have another reader.
+// the error says that the job is still running. That job is not cancelled, because it may have another reader, unless
+// it depends on this command for its input.
 func (r *jobRun) resultReadError(id string, err error) error {
-	if r.summary.GetLocal() != nil {
+	if r.summary.GetLocal() != nil || r.isOnlyPossibleSender() {
 		return fmt.Errorf("read the result: %w", err)
 	}
 	return fmt.Errorf("read the result: %w; job %s is still running", err, id)

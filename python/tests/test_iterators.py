@@ -233,7 +233,7 @@ def test_a_job_that_does_not_read_stops_the_iterator():
     from millrace._feed import Feeder, Items
 
     pulled = itertools.count()
-    feeder = Feeder(Items({"text": "x" * 1000} for _ in zip(range(100_000), pulled, strict=False)), "")
+    feeder = Feeder(Items({"text": "x" * 1000} for _ in zip(range(100_000), pulled, strict=False)))
     with feeder.job_side.dup():
         feeder.start(lambda: None)
         until(lambda: feeder._changed._waiters and len(feeder._buffer) > 200_000)
@@ -258,12 +258,9 @@ def test_values_arrive_with_their_types(place):
         "text": 'two\nlines with "ü"',
         "infinite": float("inf"),
         "nested": {"days": [datetime.date(2026, 3, 1), None], "flag": True},
-        "price": Decimal("12345678901234567.89"),
-        "round": Decimal("1E+3"),
-        "delay": datetime.timedelta(days=-1, microseconds=5),
-        "raw": b"\x00\\\xff",
     }
     converted = {
+        "price": ("12345678901234567.89", Decimal("12345678901234567.89")),
         "point": (Point(1, same["date"]), {"x": 1, "seen": same["date"]}),
         "color": (enum.Enum("Color", {"RED": "red"}).RED, "red"),
         "path": (Path("a/b"), "a/b"),
@@ -275,22 +272,22 @@ def test_values_arrive_with_their_types(place):
         "missing": (pd.NaT, None),
     }
     item = {**same, **{name: given for name, (given, _) in converted.items()}}
-    declared = 'price DECIMAL(38, 2), "round" DECIMAL(9, 2), Delay INTERVAL, raw BLOB'
-    [record] = place.follow([item], types=declared)
+    [record] = place.follow([item], types="price DECIMAL(38, 2)")
     assert record == {**same, **{name: want for name, (_, want) in converted.items()}}
 
 
 def test_other_kinds_of_record():
     row, data = collections.namedtuple("Row", "v"), dataclasses.make_dataclass("Data", ["v"])
-    items = [row(Decimal(1)), data(Decimal(2)), types.MappingProxyType({"v": Decimal(3)})]
-    assert list(mill.read(items, follow=True, types="v DECIMAL(9, 0)")) == [{"v": v} for v in (1, 2, 3)]
+    items = [row(1), data(2), types.MappingProxyType({"v": 3})]
+    assert list(mill.read(items, follow=True)) == [{"v": v} for v in (1, 2, 3)]
 
 
 @pytest.mark.parametrize(
     ("item", "why"),
     [
-        ({"price": Decimal("1.10")}, "types='price DECIMAL"),
-        ({"raw": [b"x"]}, "column 'raw' contains a BLOB"),
+        ({"price": Decimal("1.10")}, "type Decimal: convert it to str"),
+        ({"delay": datetime.timedelta(1)}, "type timedelta"),
+        ({"raw": [b"x"]}, "type bytes"),
         ({"v": "\ud800"}, "surrogates"),
         ({(1, 2): 3}, "keys must be"),
         ("a.json", "must be a dict; to follow files"),
@@ -299,7 +296,7 @@ def test_other_kinds_of_record():
 )
 def test_items_that_are_refused(item, why):
     with pytest.raises(TypeError, match=f"can't send item 0 .*{why}"):
-        list(mill.read(iter([item]), follow=True, types="unit_price DOUBLE"))
+        list(mill.read(iter([item]), follow=True))
 
 
 def test_only_a_collection_can_be_read_twice():

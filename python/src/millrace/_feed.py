@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import reprlib
 import socket
 import sys
@@ -59,9 +58,8 @@ class Feeder:
         error: The exception of the iterator, or of an item that can't be encoded.
     """
 
-    def __init__(self, items: Items, types: str) -> None:
+    def __init__(self, items: Items) -> None:
         self._iterator = items.open()
-        self._encoder = _LineEncoder(types)
         self.job_side, self.caller_side = socket.socketpair()
         self.error: BaseException | None = None
 
@@ -88,7 +86,7 @@ class Feeder:
         _stdin = sys.stdin
         try:
             for index, item in enumerate(self._iterator):
-                if not self._add(self._encoder.encode(item, index)):
+                if not self._add(_encode_line(item, index)):
                     break
             else:
                 with self._changed:
@@ -127,62 +125,21 @@ class Feeder:
                 self.caller_side.sendall(lines, socket.MSG_NOSIGNAL)
 
 
-class _NeedsType(Exception):
-    """A value would arrive as text, unless its column is declared. The argument is a suitable SQL type."""
+def _encode_line(item: Any, index: int) -> bytes:
+    """Encodes an item as a JSON line."""
+    try:
+        if type(item) is not dict and (isinstance(item, str) or not _values.is_record(item)):
+            raise TypeError(
+                f"it has the type {_values.type_name(item)}, but must be a dict; "
+                "to follow files, pass their paths in a list"
+            )
+        record = item._asdict() if hasattr(item, "_asdict") else item
+        return f"{_ENCODER.encode(record)}\n".encode()
+    except (TypeError, ValueError, _values.Refused) as error:
+        raise TypeError(f"can't send item {index} of the stream, {reprlib.repr(item)}: {error}") from None
 
 
-class _LineEncoder:
-    """Encodes records as JSON lines. `types` is the job's option, which declares the types of columns."""
-
-    def __init__(self, types: str) -> None:
-        self._types = types
-        self._declared: set[object] = set()  # the columns that were found in `types`
-        self._detectable = _json_encoder(_to_detectable_json)
-        self._any = _json_encoder(_to_json)
-
-    def encode(self, item: Any, index: int) -> bytes:
-        """Returns the line of an item."""
-        try:
-            if type(item) is not dict and (isinstance(item, str) or not _values.is_record(item)):
-                raise TypeError(
-                    f"it has the type {_values.type_name(item)}, but must be a dict; "
-                    "to follow files, pass their paths in a list"
-                )
-            record = item._asdict() if hasattr(item, "_asdict") else item
-            try:
-                text = self._detectable(record)
-            except _NeedsType:
-                self._check_declared(record if isinstance(record, dict) else _to_json(record))
-                text = self._any(record)
-            return f"{text}\n".encode()
-        except (TypeError, ValueError, _values.Refused) as error:
-            raise TypeError(f"can't send item {index} of the stream, {reprlib.repr(item)}: {error}") from None
-
-    def _check_declared(self, record: dict[Any, Any]) -> None:
-        for name, value in record.items():
-            if name in self._declared:
-                continue
-            try:
-                self._detectable(value)
-            except _NeedsType as needed:
-                if not re.search(rf'(^|,)\s*"?{re.escape(str(name))}"?\s', self._types, re.IGNORECASE):
-                    raise TypeError(
-                        f"the column {name!r} contains a {needed} value, which JSON can't express: "
-                        f"declare the column's type, as in types='{name} {needed}', or convert the value"
-                    ) from None
-                self._declared.add(name)
-
-
-def _json_encoder(default: Callable[[Any], Any]) -> Callable[[Any], str]:
-    return json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=default).encode
-
-
-def _to_detectable_json(value: Any) -> Any:
-    """Like `_to_json`, but only for values whose type the engine detects."""
-    return _to_json(value, is_declared=False)
-
-
-def _to_json(value: Any, is_declared: bool = True) -> Any:
+def _to_json(value: Any) -> Any:
     """Converts a value that the module `json` doesn't know, by the rules for a function's results."""
     kind = type(value)
     if kind not in _values.REDUCERS:
@@ -197,16 +154,15 @@ def _to_json(value: Any, is_declared: bool = True) -> Any:
             array = _values.as_numpy(value)
             # `tolist` would turn a time in nanoseconds into an int.
             return (array.astype(f"{code[0]}8[us]") if code.endswith("[ns]") else array).tolist()
-        case (_values.DECIMAL, text):
-            sql_type = "DECIMAL(38, 9)"
-        case (_values.DELTA, seconds, nanoseconds):
-            sql_type, text = "INTERVAL", f"{seconds} seconds {nanoseconds // 1000} microseconds"
-        case bytes() as data:
-            sql_type, text = "BLOB", "\\x" + data.hex(" ").replace(" ", "\\x") if data else ""
+        case (_values.DECIMAL | _values.DELTA, *_) | bytes():
+            raise TypeError(
+                f"JSON can't express a value of type {kind.__name__}: "
+                "convert it to str, and declare the column in types="
+            )
         case set() | frozenset() as members:
             return list(members)
         case plain:
             return plain
-    if not is_declared:
-        raise _NeedsType(sql_type)
-    return text
+
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_to_json)

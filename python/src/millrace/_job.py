@@ -166,7 +166,7 @@ class Job:
         if items:
             from ._feed import Feeder
 
-            self._process.feeder = Feeder(items, str(flags.get("types", "")))
+            self._process.feeder = Feeder(items)
         read_events = partial(events.read_events, (self.folder / "letters").open("wb"))
         with events.pipe_to(read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, "--", str(path), *inputs], pipe.fileno(), log.fileno())

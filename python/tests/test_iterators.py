@@ -146,6 +146,45 @@ def test_a_background_stream_reports_the_exception(place, capfd):
     place.await_cancellation()
 
 
+def test_stopping_a_stream_on_a_cluster_warns_about_its_sink(cluster, capfd):
+    inbox, items = from_queue({"v": 1})
+    data = mill.connect(cluster.server).read(items, follow=True)
+    with data.write(cluster.root / uuid.uuid4().hex, wait=False, quiet=True) as running:
+        running._job._events.await_submission()
+    inbox.put(None)
+    assert "were not written: to write all records, end the input" in capfd.readouterr().err
+
+
+def test_a_killed_binary_names_the_job_that_it_leaves(cluster, capfd, monkeypatch):
+    inbox, items = from_queue({"v": 1})
+    data = mill.connect(cluster.server).read(items, follow=True)
+    with data._pipeline.started(output_format="json") as job:
+        job._events.await_submission()
+        job._process._child.send_signal(signal.SIGSTOP)
+        monkeypatch.setattr("millrace._program._STOP_SECONDS", 0)
+    inbox.put(None)
+    left = cluster.ask("list")["jobs"][0]["id"]
+    cluster.ask("cancel", left)
+    assert f"millrace cancel {left}" in capfd.readouterr().err
+
+
+def test_a_note_in_the_log_of_a_stream_is_not_shown_again(capfd):
+    from millrace._events import EventReader
+
+    events = EventReader(quiet=True, trusted=True, advice="")
+    note = {
+        "kind": "k",
+        "severity": "SEVERITY_NOTICE",
+        "text": "a record is bad",
+        "values": {},
+        "remedies": [],
+    }
+    events._handle({"progress": {"id": "j", "state": "JOB_STATE_RUNNING", "follows": True, "notes": [note]}})
+    events._handle({"note": note})
+    events._handle({"program_output": {"text": "printed\na record is bad\nprinted\n"}})
+    assert capfd.readouterr().err == "millrace: a record is bad\nprinted\nprinted\n"
+
+
 def test_an_exception_before_the_first_item(place):
     with pytest.raises(ZeroDivisionError):
         list(place.follow({"v": 1 / v} for v in [0]))

@@ -32,9 +32,11 @@ class EventReader:
         self._resume_advice = advice  # how the caller continues the job
         self._ended = threading.Event()
         self._submitted = threading.Event()  # the job exists, or the binary has ended
+        self._job_id = ""
         self._failed = False
         self._last_wait_reason = ""
         self._warnings: set[str] = set()  # the texts that were shown
+        self._note_lines: set[str] = set()  # a stream on a cluster repeats its notes in its programs' output
         self.hidden_note_kinds: set[str] = set()  # the kinds of notes that don't apply to the caller
         self._progress = _progress.create_display(quiet)
         self._threads: list[threading.Thread] = []
@@ -62,9 +64,14 @@ class EventReader:
         can_continue = self.summary is None or self.summary.get("job", {}).get("retriable")
         return f"to keep the finished work and do the rest, {advice}" if advice and can_continue else ""
 
-    def report_stop(self) -> None:
+    def report_stop(self, is_on_cluster: bool) -> None:
         """Says how to continue a job that the caller has stopped. `quiet=True` hides that after a `break`."""
         if not (self._ended.wait(_END_SECONDS) and self.summary):
+            if is_on_cluster and self._job_id:  # the binary was killed, probably while it tried to cancel
+                self.print_note(
+                    f"job {self._job_id} could not be cancelled, and may still be running on the cluster: "
+                    f"stop it with millrace cancel {self._job_id}"
+                )
             return
         job = self.summary.get("job", {})
         bad = int(job.get("stats", {}).get("counters", {}).get("records_skipped", 0))
@@ -107,9 +114,13 @@ class EventReader:
     def _handle(self, event: dict[str, Any]) -> None:
         match event:
             case {"progress": job}:
+                self._job_id = job["id"]
                 self._submitted.set()
                 self._failed = job["state"] == "JOB_STATE_FAILED"
                 self._progress.update(*_progress.describe(job.get("stats", {})))
+                if job.get("follows"):
+                    for note in job.get("notes", []):
+                        self._note_lines.update(f"{note['text']}\n".splitlines(keepends=True))
                 if job.get("follows") and not self._failed:  # the events have warnings only at a job's end
                     for note in job.get("notes", []):
                         if note["severity"] == "SEVERITY_WARNING":
@@ -131,6 +142,8 @@ class EventReader:
                 is_routine = note["kind"] in _ROUTINE_WARNINGS and note["severity"] == "SEVERITY_WARNING"
                 self.print_note(note_text(note), hint=is_hint or is_routine)
             case {"program_output": {"text": text}}:
-                self._progress.print(text if self._trusted else sanitize(text))
+                lines = text.splitlines(keepends=True)
+                if text := "".join(line for line in lines if line not in self._note_lines):
+                    self._progress.print(text if self._trusted else sanitize(text))
             case {"end": summary}:
                 self.summary = summary

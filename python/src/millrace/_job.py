@@ -170,7 +170,7 @@ class Job:
         read_events = partial(events.read_events, (self.folder / "letters").open("wb"))
         with events.pipe_to(read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, "--", str(path), *inputs], pipe.fileno(), log.fileno())
-        self._process.on_stop = events.report_stop
+        self._process.on_stop = partial(events.report_stop, self.target.kind == "cluster")
         if feeder := self._process.feeder:
             feeder.start(partial(_interrupt_once_submitted, self._process, events))
 

@@ -35,7 +35,9 @@ func (s *streamService) GetOffsets(ctx context.Context, r *workpb.GetOffsetsRequ
 			return nil, err
 		}
 		last := l.ledger.State().LastCommit(job)
-		return &workpb.GetOffsetsResponse{CommitNumber: last.GetCommitNumber(), OffsetsHead: last.GetHead(), OffsetsBase: last.GetBase()}, nil
+		return &workpb.GetOffsetsResponse{
+			CommitNumber: last.GetCommitNumber(), OffsetsHead: last.GetHead(), OffsetsBase: last.GetBase(),
+		}, nil
 	})
 }
 

@@ -100,7 +100,8 @@ func (l *leader) mayProducersBeWaiting(id model.JobID) bool {
 }
 
 func checkAppend(r *pb.AppendRequest) error {
-	data, from, to := r.GetData(), r.GetFromPosition(), r.GetToPosition()
+	data := r.GetData()
+	from, to := r.GetFromPosition(), r.GetToPosition()
 	switch {
 	case r.GetProducer() == "" || len(r.GetProducer()) > maxProducerNameBytes:
 		return rpc.InvalidFieldf("producer", "producer has %d bytes; it must be a name of 1 to %d bytes that stays the same when the producer restarts",

@@ -60,8 +60,9 @@ func (a *Agent) confirmDriverLease(ctx context.Context) error {
 func (a *Agent) appendedInput(lease *workpb.LeaseProof) sources.Source {
 	read := func(ctx context.Context, position int64, receive func(sources.InputMessage) error) error {
 		input := &inputReader{request: &workpb.ReadInputRequest{Proof: lease, Position: position}, receive: receive}
+		readOnce := func(service workpb.StreamServiceClient) error { return input.readOnce(ctx, service) }
 		for input.endErr == nil {
-			if err := a.callStreamService(ctx, func(service workpb.StreamServiceClient) error { return input.readOnce(ctx, service) }); err != nil {
+			if err := a.callStreamService(ctx, readOnce); err != nil {
 				return err
 			}
 		}
@@ -162,8 +163,8 @@ func (s *coordinatorSink) Commit(ctx context.Context, results *sink.EpochResults
 		return processor.Fatal("write the results: %v", err)
 	}
 
-	err := s.agent.callStreamService(ctx, func(service workpb.StreamServiceClient) error { return sendCommit(ctx, service, first, data.Bytes()) })
-	if err != nil {
+	commit := func(service workpb.StreamServiceClient) error { return sendCommit(ctx, service, first, data.Bytes()) }
+	if err := s.agent.callStreamService(ctx, commit); err != nil {
 		return err
 	}
 	s.lastCommitNumber++

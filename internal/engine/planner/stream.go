@@ -375,7 +375,8 @@ func (b *stageBuilder) prepareStreamResult(ctx context.Context) (want pb.Format,
 		return 0, err
 	}
 	// A client reads many small commits, each of which would need its own schema in Arrow.
-	if s := b.spec.GetSink(); want == pb.Format_FORMAT_ARROW && s.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && jobspec.ResultGoesToClient(s) {
+	hasDefaultFormat := b.spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
+	if want == pb.Format_FORMAT_ARROW && hasDefaultFormat && jobspec.ResultGoesToClient(b.spec.GetSink()) {
 		want = pb.Format_FORMAT_JSON
 	}
 

@@ -149,7 +149,8 @@ func (d *driver) reportLostDeadLetters(offsets *committedOffsets) {
 	}
 	lost := &processor.BadRecord{Offset: -1, Reason: "a bad record was left out just before the stream's worker failed, so its text and its error are lost"}
 	d.postponedReports = &postponedReports{}
-	d.postponedReports.reports.badRecords = slices.Repeat([]*processor.BadRecord{lost}, int(min(offsets.UnsavedDeadLetters, maxLostDeadLetters)))
+	count := min(offsets.UnsavedDeadLetters, maxLostDeadLetters)
+	d.postponedReports.reports.badRecords = slices.Repeat([]*processor.BadRecord{lost}, int(count))
 }
 
 // checkpointReader is a checkpoint whose progress has been decoded, and whose body is still unread.

@@ -53,7 +53,7 @@ func (b *bench) measureAppendedStreams() error {
 	ctx := context.Background()
 	appended, err := measureAppendLatency(ctx, client)
 	if err != nil {
-		return fmt.Errorf("Append to ReadResult: %w", err)
+		return fmt.Errorf("from Append to ReadResult: %w", err)
 	}
 	followed, err := measureFileToPostgresLatency(ctx, client, filepath.Join(c.tempDir, "followed.jsonl"))
 	if err != nil {

@@ -223,8 +223,6 @@ func TestStream_WarnsThatFunctionStartsOverWithoutKey(t *testing.T) {
 	}
 }
 
-func quotedKindName(kind *note.Kind) string { return `"` + kind.Name + `"` }
-
 func TestStream_ReportsFailingFunctionWhenQuiet(t *testing.T) {
 	s := newNumberStream(t)
 	s.write("f.py", "def f(record):\n    return typo\n")

@@ -13,6 +13,9 @@ import (
 
 var updateScripts = flag.Bool("update", false, "rewrite the responses in the scripts")
 
+// ShouldUpdate reports whether -update is set, for tests that record other expected values.
+func ShouldUpdate() bool { return *updateScripts }
+
 // LineHandler handles a script's line and returns the responses.
 type LineHandler func(line string) []string
 

@@ -13,24 +13,29 @@ import (
 
 var plantedBugFilter = flag.String("planted", "", "plant the bugs whose names contain this text, or \"all\", and check that the simulation finds them")
 
-// plantedBug is a deliberate mistake: an edit of one source file.
-type plantedBug struct{ name, file, originalText, buggyText string }
+// sourceEdit is a change to one source file, which plants a bug or switches a rule off.
+type sourceEdit struct{ name, file, originalText, editedText string }
 
-// loadPlantedBugs reads testdata/bugs.txt.
-func loadPlantedBugs(t *testing.T) (list []plantedBug) {
-	text, err := os.ReadFile("testdata/bugs.txt")
+// matchesFilter reports whether the value of -planted or -rules selects a name.
+func matchesFilter(name, filter string) bool {
+	return filter == "all" || filter != "" && strings.Contains(name, filter)
+}
+
+// loadSourceEdits reads testdata/bugs.txt or testdata/rules.txt.
+func loadSourceEdits(t *testing.T, path string) (list []sourceEdit) {
+	text, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for _, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n")[1:] {
 		lines := strings.Split(block, "\n")
-		b := plantedBug{name: lines[0], file: filepath.Join("../../..", lines[1])}
+		b := sourceEdit{name: lines[0], file: filepath.Join("../../..", lines[1])}
 		for _, line := range lines[2:] {
 			if line[0] == '-' {
 				b.originalText += line[1:] + "\n"
 			} else {
-				b.buggyText += line[1:] + "\n"
+				b.editedText += line[1:] + "\n"
 			}
 		}
 		list = append(list, b)
@@ -41,9 +46,9 @@ func loadPlantedBugs(t *testing.T) (list []plantedBug) {
 // trailingComment matches a comment after code. The edits leave such comments out, so rewording one breaks no edit.
 var trailingComment = regexp.MustCompile(`(\S) +// .*`)
 
-// writeOverlay writes a copy of the source file with the bug. It returns an overlay for the go command, which replaces
+// writeOverlay writes a copy of the source file with the edit. It returns an overlay for the go command, which replaces
 // the original with that copy.
-func (b *plantedBug) writeOverlay(t *testing.T) string {
+func (b *sourceEdit) writeOverlay(t *testing.T) string {
 	source, err := os.ReadFile(b.file)
 	if err != nil {
 		t.Fatal(err)
@@ -51,7 +56,7 @@ func (b *plantedBug) writeOverlay(t *testing.T) string {
 
 	source = trailingComment.ReplaceAll(source, []byte("$1"))
 	if n := strings.Count(string(source), b.originalText); n != 1 {
-		t.Fatalf("%s has the lines to replace %d times, want once: update testdata/bugs.txt", b.file, n)
+		t.Fatalf("%s has the lines to replace %d times, want once: update the edit in testdata", b.file, n)
 	}
 
 	from, err := filepath.Abs(b.file)
@@ -63,7 +68,7 @@ func (b *plantedBug) writeOverlay(t *testing.T) string {
 	to, overlay := filepath.Join(dir, filepath.Base(b.file)), filepath.Join(dir, "overlay.json")
 	list, err := json.Marshal(map[string]map[string]string{"Replace": {from: to}})
 	if err == nil {
-		err = os.WriteFile(to, []byte(strings.Replace(string(source), b.originalText, b.buggyText, 1)), 0o600)
+		err = os.WriteFile(to, []byte(strings.Replace(string(source), b.originalText, b.editedText, 1)), 0o600)
 	}
 	if err == nil {
 		err = os.WriteFile(overlay, list, 0o600)
@@ -84,10 +89,10 @@ func TestPlantedBugs_AreFoundByChecker(t *testing.T) {
 	}
 
 	tried := 0
-	for _, b := range loadPlantedBugs(t) {
+	for _, b := range loadSourceEdits(t, "testdata/bugs.txt") {
 		t.Run(b.name, func(t *testing.T) {
 			overlay := b.writeOverlay(t)
-			if *plantedBugFilter == "" || *plantedBugFilter != "all" && !strings.Contains(b.name, *plantedBugFilter) {
+			if !matchesFilter(b.name, *plantedBugFilter) {
 				return
 			}
 			tried++

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"fmt"
+	"math"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -26,7 +27,7 @@ import (
 
 // startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(durableJob *state.Job) *job {
-	job := &job{Job: durableJob, weightThousandths: 1000, idleSlotTimeAtLastLog: l.totalIdleSlotTime}
+	job := &job{Job: durableJob, weightThousandths: 1000, virtualTime: math.Inf(1), idleSlotTimeAtLastLog: l.totalIdleSlotTime}
 	if w := durableJob.Settings.Weight; w > 0 {
 		job.weightThousandths = max(int64(w*1000), 1)
 	}

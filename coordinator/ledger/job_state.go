@@ -34,6 +34,7 @@ type job struct {
 	// virtualTime is the work granted so far, divided by the job's weight. Keep it in the same cache line as fairShare
 	// and queueIndex.
 	virtualTime            float64
+	hasBeenCharged         bool   // it has had a lease other than for planning
 	leaseCount             int    // number of active leases
 	runningSlots           int    // the slots of the job's leases, not counting queued leases
 	lastBatchNumber        uint32 // the number of the newest batch

@@ -123,9 +123,14 @@ func chargeLeaseUsage(lease *lease, now model.Time) {
 		share.nextPreemptionAt = now
 	}
 
-	// Leave the estimates for active leases out of the share's clock, because they will still be corrected.
-	pendingVirtualTime := float64(job.activeLeaseCostNanos) / float64(job.weightThousandths)
-	share.lastServedVirtualTime = max(share.lastServedVirtualTime, job.virtualTime-pendingVirtualTime)
+	if lease.kind == model.KindPlan {
+		return
+	}
+	if !job.hasBeenCharged { // a job saves up no credit before its first batch
+		job.hasBeenCharged = true
+		job.virtualTime = max(job.virtualTime, share.startingVirtualTime(stage.group))
+	}
+	share.virtualClock = max(share.virtualClock, job.settledVirtualTime())
 	job.activeLeaseCostNanos += lease.estimatedCostNanos
 	job.chargeVirtualTime(lease.estimatedCostNanos)
 }
@@ -186,9 +191,12 @@ func (l *Ledger) releaseLeaseUsage(lease *lease) {
 		job.user.addRunningSlots(-lease.slots, l.now)
 	}
 
-	actualCostNanos := int64(lease.slotTime(l.now.Sub(lease.grantedAt)))
-	job.activeLeaseCostNanos -= lease.estimatedCostNanos
-	job.chargeVirtualTime(actualCostNanos - lease.estimatedCostNanos)
+	if lease.kind != model.KindPlan {
+		cost := lease.slotTime(l.now.Sub(lease.grantedAt))
+		job.activeLeaseCostNanos -= lease.estimatedCostNanos
+		job.chargeVirtualTime(int64(cost) - lease.estimatedCostNanos)
+		job.fairShare.advanceClock(job, cost)
+	}
 }
 
 // slotTime returns an attempt's elapsed time, multiplied by its slots.

@@ -15,7 +15,11 @@ import (
 
 // A free slot goes to the jobs with the highest priority. Within a priority, it goes to the user who runs the
 // fewest slots. Among that user's jobs, it goes to the job that has had the least work so far, relative to its
-// weight. That ratio is the job's virtual time, as in weighted fair queueing.
+// weight. That ratio is the job's virtual time, as in weighted fair queueing. Planning doesn't count as work.
+//
+// A new job starts at its share's clock, which never goes back, so equal jobs are offered slots oldest first. The clock
+// keeps up with the job that was served last. It also advances whenever a lease ends, because otherwise a flow of jobs
+// that each need one batch would hold it still, and would always precede a job that has already run.
 //
 // A job is queued while it has a batch to lease. To avoid scanning all jobs for every free slot, they are kept in a
 // hierarchy: a user has one fairShare for each priority, and a share has one jobQueue for each group of workers that
@@ -37,10 +41,11 @@ type user struct {
 
 // fairShare groups one user's jobs of one priority. Slots are divided fairly among shares.
 type fairShare struct {
-	user                  *user
-	priority              int32
-	queues                []*jobQueue // the non-empty queues of the share's jobs
-	lastServedVirtualTime float64     // the virtual time of the job served last
+	user                    *user
+	priority                int32
+	queues                  []*jobQueue // the non-empty queues of the share's jobs
+	queuedWeightThousandths int64       // the total weight of the jobs in those queues
+	virtualClock            float64     // the virtual time at which a new job starts
 
 	waitingSince        model.Time // when the share's jobs began to wait
 	nextPreemptionAt    model.Time // the earliest time of the next preemption for this share
@@ -51,8 +56,9 @@ type fairShare struct {
 // virtual time.
 type jobQueue struct {
 	sliceHeap[*job]
-	fairShare *fairShare
-	group     *workerGroup
+	fairShare      *fairShare
+	group          *workerGroup
+	maxVirtualTime float64 // the highest virtual time that a job has had in this queue
 }
 
 // getOrCreateFairShare returns the share to which a new job belongs. It creates the share and the user's entry if
@@ -157,17 +163,35 @@ func (l *Ledger) hasJobsForCPUWorkers() bool {
 	})
 }
 
-// virtualTimeOnEnqueue returns the minimum virtual time of a job that joins a queue, so that a new or long idle job
-// can't monopolize the slots while it catches up. Normally this is the virtual time of the job that was served last. If
-// a queued job with the same labels has a lower virtual time, that lower time is used.
-func (s *fairShare) virtualTimeOnEnqueue(g *workerGroup) float64 {
-	virtualTime := s.lastServedVirtualTime
+// startingVirtualTime returns the virtual time at which a new or long idle job joins the jobs that wait for a group of
+// workers, so that it can't monopolize the slots while it catches up. Normally this is the share's clock. However, jobs
+// that need labels or GPUs fall behind the clock if their workers are few, so a job that needs the same joins them there.
+func (s *fairShare) startingVirtualTime(g *workerGroup) float64 {
+	virtualTime := s.virtualClock
+	if len(g.labels) == 0 && g.needs.GPUs == 0 {
+		return virtualTime
+	}
 	for _, q := range s.queues {
-		if len(q.group.labels) > 0 && maps.Equal(q.group.labels, g.labels) {
-			virtualTime = min(virtualTime, q.items[0].virtualTime)
+		if maps.Equal(q.group.labels, g.labels) && (q.group.needs.GPUs > 0) == (g.needs.GPUs > 0) {
+			virtualTime = min(virtualTime, q.maxVirtualTime)
 		}
 	}
 	return virtualTime
+}
+
+// maxClockAdvance is the most work by which one lease advances its share's clock. A new job waits until the others have
+// caught up with the clock, which must not take as long as an item of an hour.
+const maxClockAdvance = 30 * time.Second
+
+// advanceClock divides the cost of a job's ended lease among the jobs that have waited for it, as in generalized
+// processor sharing (A. Parekh and R. Gallager, IEEE/ACM Transactions on Networking, 1993).
+func (s *fairShare) advanceClock(job *job, cost time.Duration) {
+	weight := s.queuedWeightThousandths
+	if job.queue == nil {
+		weight += job.weightThousandths
+	}
+	advanced := s.virtualClock + float64(min(cost, maxClockAdvance))/float64(weight)
+	s.virtualClock = max(s.virtualClock, min(advanced, job.settledVirtualTime()))
 }
 
 // enqueueJob adds a job to its share's queue for a group of workers, and creates that queue if necessary.
@@ -180,7 +204,12 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 		l.resetPreemptionWait(share)
 	}
 
-	queued.virtualTime = max(queued.virtualTime, share.virtualTimeOnEnqueue(group))
+	if queued.hasBeenCharged {
+		queued.virtualTime = max(queued.virtualTime, share.startingVirtualTime(group))
+	} else { // it keeps its place while it is planned
+		queued.virtualTime = min(queued.virtualTime, share.startingVirtualTime(group))
+	}
+	share.queuedWeightThousandths += queued.weightThousandths
 	queued.awaitingLeaseSince = l.now
 
 	if i := slices.IndexFunc(share.queues, func(q *jobQueue) bool { return q.group == group }); i >= 0 {
@@ -192,6 +221,7 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 		group.jobQueues = append(group.jobQueues, queued.queue)
 	}
 
+	queued.queue.maxVirtualTime = max(queued.queue.maxVirtualTime, queued.virtualTime)
 	queued.queueIndex = queued.queue.Len()
 	heap.Push(queued.queue, queued)
 	l.needsOfferToAllWorkers = true
@@ -211,6 +241,7 @@ func (l *Ledger) dequeueJob(job *job) {
 	queue := job.queue
 	heap.Remove(queue, job.queueIndex)
 	job.queue = nil
+	share.queuedWeightThousandths -= job.weightThousandths
 	if queue.Len() == 0 {
 		share.queues = removeElement(share.queues, queue)
 		queue.group.jobQueues = removeElement(queue.group.jobQueues, queue)
@@ -225,11 +256,17 @@ func (l *Ledger) dequeueJob(job *job) {
 // jobsInFairShareOrder.
 func (j *job) chargeVirtualTime(costNanos int64) {
 	if j.oldestOpenStage().role == roleStream {
-		j.virtualTime = j.fairShare.lastServedVirtualTime
+		j.virtualTime = j.fairShare.virtualClock
 	} else {
 		j.virtualTime += float64(costNanos) / float64(j.weightThousandths)
 	}
 	if j.queue != nil {
+		j.queue.maxVirtualTime = max(j.queue.maxVirtualTime, j.virtualTime)
 		heap.Fix(j.queue, j.queueIndex)
 	}
+}
+
+// settledVirtualTime is the job's virtual time without the estimates for its active leases, which will still be corrected.
+func (j *job) settledVirtualTime() float64 {
+	return j.virtualTime - float64(j.activeLeaseCostNanos)/float64(j.weightThousandths)
 }

@@ -94,19 +94,20 @@ func (l *Ledger) preemptLongIsolatedLease(worker *workers.Worker) {
 	}
 }
 
-// evictStreamsForIsolation empties a worker that is reserved for an isolated batch, by stopping the streams on it. It
+// evictStreamsForIsolation empties a worker that is claimed for an isolated batch, by stopping the streams on it. It
 // acts only if nothing but streams runs there. The streams continue from their checkpoints.
 func (l *Ledger) evictStreamsForIsolation(worker *workers.Worker) {
 	load := l.loadsByWorker[worker]
 	mustStay := func(lease *lease) bool { return !lease.batch.stage.isUnbounded() || lease.hasWorkerToItself }
-	if !load.isReservedForWholeWorkerBatch() || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, mustStay) {
+	c := load.wholeWorkerClaim()
+	if c == nil || worker.Availability() == workers.Unavailable || slices.ContainsFunc(load.leases, mustStay) {
 		return
 	}
 
 	awaitsEmptyWorker := func(batch *batch) bool {
 		return batch.needsCrashIsolation && l.inLeasableRange(batch) && l.checkPlacement(batch, worker).Kind == placement.NeedsIdleWorker
 	}
-	batch := load.reservation.batch.stage.job.findReadyBatch(awaitsEmptyWorker)
+	batch := c.job().findReadyBatch(awaitsEmptyWorker)
 	if batch == nil {
 		return
 	}

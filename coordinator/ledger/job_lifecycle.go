@@ -169,6 +169,9 @@ func (l *Ledger) restoreFailedBatches(stage *stage) {
 
 // releaseEndedStage releases the ledger's resources for a stage that has ended.
 func (l *Ledger) releaseEndedStage(stage *stage) {
+	for len(stage.waitingClaims) > 0 {
+		l.releaseClaim(stage.waitingClaims[0])
+	}
 	l.endStageProcesses(stage)
 	l.releaseWorkerGroup(stage.group)
 	if stage.pipeline.jobWideWorkerGroup != nil {
@@ -209,8 +212,8 @@ func (l *Ledger) requeueJob(job *job) {
 		l.enqueueJob(job, job.workerGroupForScheduling(first))
 	}
 	l.recordJobWaitReason(job)
-	if job.workerReservation != nil {
-		l.dropStaleReservation(job.workerReservation)
+	for _, stage := range job.openStages {
+		l.releaseSurplusClaims(stage)
 	}
 }
 

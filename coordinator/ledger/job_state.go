@@ -54,8 +54,6 @@ type job struct {
 	// logged.
 	firstStepResourceNeeds resources.Totals
 
-	// workerReservation is the claim of one of the job's batches on a worker, or nil.
-	workerReservation        *workerReservation
 	stepLimits               jobspec.LimitsByStep
 	stepRateLimiters         []rateLimiter // the rate limit of each step, parallel to stepLimits
 	attemptsLostToWorkerExit placement.LostAttempts
@@ -100,6 +98,7 @@ type stage struct {
 	speculatedLeases []*lease             // leases whose ranges are also being processed by speculative attempts
 	speculatedRanges batching.PositionSet // ranges that have had a speculative attempt; each gets only one
 	readyBatches     []*batch             // the batches in batchReady, by position
+	waitingClaims    []*claim             // the stage's claims that await room, oldest first
 
 	// heldBackAfterFailoverUpTo is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.

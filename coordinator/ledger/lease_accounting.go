@@ -19,16 +19,12 @@ import (
 
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
 type workerLoad struct {
-	leases             []*lease
-	workerGroups       []*workerGroup     // the groups that the worker is a member of
-	nextTimerAt        model.Time         // when the worker's next timer fires
-	reservation        *workerReservation // nil if the worker is not reserved
-	driverReservations []streamDriverReservation
-	streamDriverCount  int           // how many of the leases are drivers
-	idleProcesses      []idleProcess // the worker's idle processes, oldest first
-	// wholeWorkerBatchesYieldUntil is set when a whole-worker batch is preempted on this worker. Until that time, other
-	// batches of the same priority go first. Otherwise the preempted batch would take the worker back at once.
-	wholeWorkerBatchesYieldUntil model.Time
+	leases            []*lease
+	workerGroups      []*workerGroup // the groups that the worker is a member of
+	nextTimerAt       model.Time     // when the worker's next timer fires
+	claims            []*claim       // oldest first
+	streamDriverCount int            // how many of the leases are drivers
+	idleProcesses     []idleProcess  // the worker's idle processes, oldest first
 	// isLeaseQueueingPaused stops the ledger from queueing leases at the worker, until the worker has a free slot
 	// again.
 	isLeaseQueueingPaused bool
@@ -71,8 +67,8 @@ func (l *Ledger) registerLease(batch *batch, worker *workers.Worker, fence model
 	l.addToWorkerLoad(lease)
 
 	job := batch.stage.job
-	if r := job.workerReservation; r != nil && r.isUsableBy(batch) && !lease.sharesSlot() {
-		l.releaseReservation(r) // it has served its purpose
+	if c := l.loadsByWorker[worker].findClaim(claimAwaitsRoom); c != nil && c.isUsableBy(batch) && !lease.sharesSlot() {
+		l.releaseClaim(c) // it has served its purpose
 	}
 	chargeLeaseUsage(lease, l.now)
 	l.requeueJob(job)
@@ -117,15 +113,11 @@ func chargeLeaseUsage(lease *lease, now model.Time) {
 	// The job is no longer waiting.
 	job.awaitingLeaseSince = now
 	job.lastRunnableAt = now
-	share := job.fairShare
-	if share.awaitsPreemptedSlot {
-		share.awaitsPreemptedSlot = false
-		share.nextPreemptionAt = now
-	}
 
 	if lease.kind == model.KindPlan {
 		return
 	}
+	share := job.fairShare
 	if !job.hasBeenCharged { // a job saves up no credit before its first batch
 		job.hasBeenCharged = true
 		job.virtualTime = max(job.virtualTime, share.startingVirtualTime(stage.group))

@@ -47,9 +47,8 @@ type fairShare struct {
 	queuedWeightThousandths int64       // the total weight of the jobs in those queues
 	virtualClock            float64     // the virtual time at which a new job starts
 
-	waitingSince        model.Time // when the share's jobs began to wait
-	nextPreemptionAt    model.Time // the earliest time of the next preemption for this share
-	awaitsPreemptedSlot bool       // leases were preempted for this share, which has had no lease since
+	waitingSince     model.Time // when the share's jobs began to wait
+	nextPreemptionAt model.Time // the earliest time of the next preemption for this share
 }
 
 // jobQueue holds those jobs of a share that have a batch for one particular group of workers. The jobs are ordered by
@@ -232,7 +231,6 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 func (l *Ledger) resetPreemptionWait(s *fairShare) {
 	s.waitingSince = l.now
 	s.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
-	s.awaitsPreemptedSlot = false
 }
 
 // dequeueJob removes a job from its queue, and discards the queue if it is then empty.

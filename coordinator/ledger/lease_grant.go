@@ -1,8 +1,6 @@
 package ledger
 
 import (
-	"cmp"
-
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
@@ -11,7 +9,8 @@ import (
 // because a new batch is sized for the speed of the worker that will run it. Every Step goes through this sequence:
 //
 //  1. grantLeases visits the workers that can accept a lease.
-//  2. tryGrantLease offers such a worker to the jobs in fair-share order, until one has a batch for it.
+//  2. tryGrantLease offers such a worker to the jobs in fair-share order, until one has a batch for it. A job whose
+//     batch doesn't fit yet may claim the worker (worker_reservation.go).
 //  3. offerWorkerToStage prefers an existing batch, such as a retry, and otherwise cuts a new one.
 //  4. grantBatch (lease_issue.go) creates the lease and emits the Grant order.
 //
@@ -33,8 +32,8 @@ func (l *Ledger) grantLeases() {
 			l.grantLeasesToMarkedWorkers()
 		}
 
-		// Leases that share a slot can bring a job to its concurrency limit. The job then frees the worker that it
-		// has reserved, which calls for another pass.
+		// Leases that share a slot can bring a job to its concurrency limit. The job then frees the workers that it
+		// has claimed, which calls for another pass.
 		l.grantSlotSharingLeases()
 		if !l.needsOfferToAllWorkers {
 			break
@@ -49,9 +48,9 @@ func (l *Ledger) grantLeases() {
 // in this step.
 func (l *Ledger) grantLeasesToMarkedWorkers() {
 	for _, worker := range l.workersToOfferLeases {
-		// Offer new work to the workers without GPUs first, unless a stream's driver is about to reclaim its slot here.
+		// Offer new work to the workers without GPUs first, unless slots have been freed for a job here.
 		isGPUWorker := worker.GPUs > 0 && worker.IsReady()
-		if l.needsOfferToAllWorkers && isGPUWorker && len(l.loadsByWorker[worker].driverReservations) == 0 {
+		if l.needsOfferToAllWorkers && isGPUWorker && l.loadsByWorker[worker].findClaim(claimHasRoom) == nil {
 			l.grantLeasesToCPUWorkers()
 		}
 		for !l.mustLetFreeWorkersGoFirst(worker) {
@@ -121,24 +120,31 @@ func (l *Ledger) grantOneLeasePerWorker() {
 
 // tryGrantLease grants at most one lease to the worker, and reports whether it did.
 func (l *Ledger) tryGrantLease(worker *workers.Worker) bool {
-	if load := l.loadsByWorker[worker]; load != nil && load.reservation != nil {
-		l.updateReservationStall(load.reservation)
-		l.dropStaleReservation(load.reservation)
+	load := l.loadsByWorker[worker]
+	if load == nil { // it has been forgotten in this step
+		return false
 	}
+	l.reviewClaims(load)
 	if worker.Availability() == workers.Unavailable {
 		return false
 	}
-
-	if granted := l.tryGrantReservedDriver(worker); granted {
+	if granted := l.tryGrantFreedSlots(load); granted {
 		return true
 	}
 
-	batch, result := l.offerWorkerInFairShareOrder(worker)
-	if result != offerAccepted {
-		return false
+	for job := range l.jobsInFairShareOrder(worker) {
+		switch batch, result := l.offerWorkerToJob(job, worker); result {
+		case offerAccepted:
+			l.grantBatch(batch, worker)
+			return true
+		case offerNeedsFreeSlot:
+			// Skipping ahead would let short batches take every slot that becomes free, and starve this one.
+			return false
+		case offerDeclined:
+			l.claimForNextBatch(job.firstSchedulableStage(), worker)
+		}
 	}
-	l.grantBatch(batch, worker)
-	return true
+	return false
 }
 
 // workerOfferResult is the response of a job or stage that has been offered a worker.
@@ -149,56 +155,6 @@ const (
 	offerAccepted                               // the accompanying batch, which is otherwise nil, can be leased to the worker
 	offerNeedsFreeSlot                          // it has a batch, which can't be queued at the busy worker
 )
-
-// offerWorkerInFairShareOrder offers the worker to one job after another, and returns the batch to lease. A job whose
-// next batch needs more capacity than is free may reserve the worker, so that smaller batches don't starve it.
-func (l *Ledger) offerWorkerInFairShareOrder(worker *workers.Worker) (*batch, workerOfferResult) {
-	var fallback *batch      // the first batch that yielded; it runs if no other batch of its priority does
-	var passedOverUser *user // the first user with a running job whose next batch doesn't fit here
-
-	for job := range l.jobsInFairShareOrder(worker) {
-		if fallback != nil && job.Settings.Priority < fallback.stage.job.Settings.Priority {
-			break
-		}
-
-		switch batch, result := l.offerWorkerToJob(job, worker); result {
-		case offerAccepted:
-			if !l.mustYieldAfterPreemption(batch, worker) {
-				return batch, offerAccepted
-			}
-			fallback = cmp.Or(fallback, batch)
-
-		case offerNeedsFreeSlot:
-			// Skipping ahead would let short batches take every slot that becomes free, and starve this one.
-			return nil, offerNeedsFreeSlot
-
-		case offerDeclined:
-			if passedOverUser != nil && passedOverUser != job.user {
-				continue // other users must not reserve the worker ahead of their turn
-			}
-			largeBatch := l.nextBatchToReserveFor(job.firstSchedulableStage(), worker)
-			if largeBatch == nil {
-				continue
-			}
-			if job.leaseCount > 0 {
-				passedOverUser = job.user // a running job isn't starving, so it reserves nothing
-			} else {
-				l.tryReserveWorker(largeBatch, worker)
-			}
-		}
-	}
-
-	if fallback == nil {
-		return nil, offerDeclined
-	}
-	return fallback, offerAccepted
-}
-
-// mustYieldAfterPreemption reports whether the batch must let others of its priority go first. Otherwise a whole-worker
-// batch that has just been preempted would take the worker back at once.
-func (l *Ledger) mustYieldAfterPreemption(batch *batch, worker *workers.Worker) bool {
-	return batch.needsWholeWorker() && l.now < l.loadsByWorker[worker].wholeWorkerBatchesYieldUntil
-}
 
 // maxHostSkips limits how many ready batches offerWorkerToStage skips because they are waiting for a different host.
 // Without a limit, every step would check every such batch against every idle worker.
@@ -237,7 +193,7 @@ func (l *Ledger) offerWorkerToStage(stage *stage, worker *workers.Worker) (*batc
 		case placement.NoFreeSlot:
 			return nil, offerNeedsFreeSlot
 		case placement.NeedsIdleWorker:
-			l.tryReserveWorker(ready, worker) // so that the batches behind this one don't keep the worker occupied
+			l.claimWorker(ready, worker) // so that the batches behind this one don't keep the worker occupied
 		case placement.HostAvoided, placement.HostExcluded:
 			hostSkips++
 		}

@@ -135,6 +135,9 @@ func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement
 	if r := l.checkSlotsForDeclaredMemory(batch, worker); r.Kind != placement.OK {
 		return r
 	}
+	if l.isClaimedForOtherBatch(worker, batch) {
+		return placement.Reason{Kind: placement.WorkerReserved}
+	}
 	if batch.needsCrashIsolation && worker.LeaseCount > 0 {
 		return placement.Reason{Kind: placement.NeedsIdleWorker}
 	}
@@ -143,9 +146,6 @@ func (l *Ledger) checkWorkerLoad(batch *batch, worker *workers.Worker) placement
 	}
 	if l.wouldGetTooFewSlots(batch, worker) {
 		return placement.Reason{Kind: placement.SlotsHeldByOtherStages}
-	}
-	if l.isReservedForOtherBatch(worker, batch) {
-		return placement.Reason{Kind: placement.WorkerReserved}
 	}
 	if l.usesAllCores(batch.stage, worker) {
 		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: batch.stage.job.leaseCount}

@@ -18,7 +18,7 @@ import (
 //  1. choosePreemption collects the candidates on each worker: the leases that may be preempted for the share.
 //  2. planPreemptionOnWorker finds a waiting batch that could run there, and chooseVictims selects the candidates that
 //     must end to make room for it.
-//  3. preemptForWaitingUsers reserves the worker with the cheapest set of victims for that batch, and ends the victims.
+//  3. preemptForWaitingUsers ends the cheapest set of victims, and claims their slots for that batch.
 
 // costlyPreemptionWaitFactor is the factor by which PreemptAfter is raised for a batch that is costly to preempt. Such
 // a batch has no retries, or needs a whole worker.
@@ -44,22 +44,21 @@ func (l *Ledger) preemptForWaitingUsers() {
 		share := l.fairSharesWithQueuedJobs[i]
 		chosen := l.choosePreemption(share)
 		share.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
-		share.awaitsPreemptedSlot = chosen != nil
 		if chosen == nil {
 			continue
 		}
 
-		// Reserve the worker, because it may have no credit until the victims have stopped.
+		// Claim the slots, because the worker may have no credit until the victims have stopped.
 		worker := chosen.victims[0].worker
-		l.setReservation(&workerReservation{
-			batch:               chosen.batch,
-			worker:              worker,
-			reservedAt:          l.now,
-			changeWorkerBackoff: l.cfg.PreemptAfter,
-			hasPreemptedLeases:  true,
-		})
+		load := l.loadsByWorker[worker]
+		l.releaseClaim(load.findClaim(claimAwaitsRoom))
+		if costliest := chosen.victims[len(chosen.victims)-1]; costliest.batch.needsWholeWorker() {
+			l.releaseClaim(load.findClaim(claimIsTurn))
+			l.addClaim(&claim{kind: claimIsTurn, batch: chosen.batch, worker: worker, expiresAt: l.now.Add(l.minTimeBeforePreemption(costliest))})
+		}
 		isVictim := func(lease *lease) bool { return slices.Contains(chosen.victims, lease) }
 		l.endMatchingLeases(worker, isVictim, l.preemptLease)
+		l.claimFreedSlots(chosen.batch, worker, worker.FreeSlots())
 		l.grantLeases()
 	}
 }
@@ -72,9 +71,6 @@ func (l *Ledger) preemptLease(lease *lease) {
 	}
 	// Keep the batch from taking the same slots back at once.
 	lease.batch.slotPolicy = max(lease.batch.slotPolicy, slotPolicyOneSlot)
-	if lease.batch.needsWholeWorker() {
-		l.loadsByWorker[lease.worker].wholeWorkerBatchesYieldUntil = l.now.Add(l.minTimeBeforePreemption(lease))
-	}
 	l.endLease(lease, endPreempted, "another user has waited for its slot")
 }
 
@@ -86,7 +82,7 @@ func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 	for worker, load := range l.loadsByWorker {
 		// Queued leases would take the freed slots, so wait until recallStalledLeases has taken them back.
 		hasQueue := slices.ContainsFunc(load.leases, (*lease).isQueued)
-		isBeingPreempted := load.reservation != nil && load.reservation.hasPreemptedLeases
+		isBeingPreempted := load.findClaim(claimHasRoom) != nil
 		if hasQueue || isBeingPreempted || !worker.IsReady() {
 			continue
 		}
@@ -135,10 +131,8 @@ func (l *Ledger) planPreemptionOnWorker(worker *workers.Worker, share *fairShare
 // needsOnlyFreeSlots reports whether a batch could run on a worker if enough slots were free.
 func (l *Ledger) needsOnlyFreeSlots(batch *batch, worker *workers.Worker) bool {
 	switch l.checkPlacement(batch, worker).Kind {
-	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory:
+	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory, placement.NeedsIdleWorker:
 		return true
-	case placement.NeedsIdleWorker:
-		return l.now >= l.loadsByWorker[worker].wholeWorkerBatchesYieldUntil
 	}
 	return false
 }

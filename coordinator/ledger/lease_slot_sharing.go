@@ -84,8 +84,8 @@ func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 	if !slotOwner.hasSlot || !worker.IsReady() || !batch.mayShareSlot() {
 		return false
 	}
-	wouldDelayReservation := l.loadsByWorker[worker].isReservedForWholeWorkerBatch() && l.isReservedForOtherBatch(worker, batch)
-	return !wouldDelayReservation && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
+	wouldDelayClaim := l.loadsByWorker[worker].wholeWorkerClaim() != nil && l.isClaimedForOtherBatch(worker, batch)
+	return !wouldDelayClaim && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
 }
 
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.

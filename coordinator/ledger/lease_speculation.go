@@ -100,7 +100,7 @@ func (l *Ledger) speculatingStages() (stages []*stage) {
 // for that whole worker.
 func (l *Ledger) cancelStalledStragglers(stage *stage) {
 	for _, lease := range slices.Clone(stage.speculatedLeases) {
-		isSlotNeeded := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].isReservedForWholeWorkerBatch()
+		isSlotNeeded := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].wholeWorkerClaim() != nil
 		isStalled := l.now.Sub(lease.lastProgressAt) > 2*l.cfg.NoProgressTimeout
 		if isSlotNeeded && isStalled {
 			l.endLease(lease, endSuperseded, "the batch was split, and its parts need the slot")

@@ -12,8 +12,8 @@ import (
 // A stream's driver runs as a chain of leases, each of which ends with a checkpoint. The stream produces no results
 // between two leases, so the next lease inherits the slots of the previous one, without waiting for its job's turn.
 //
-//  1. When a lease succeeds, reserveSlotsForDriver reserves its slots.
-//  2. Once the worker has credit, tryGrantReservedDriver grants the next lease there, unless another job outranks it.
+//  1. When a lease succeeds, its job claims the freed slots (worker_reservation.go).
+//  2. Once the worker has credit, tryGrantDriver grants the next lease there, unless another job outranks it.
 //  3. If a stream is left with executors but no driver, placeStreamDrivers gives the driver an executor's slot.
 //
 // For an ordinary batch, the first success wins, even if its lease has expired. That rule doesn't suit a driver, because
@@ -25,13 +25,6 @@ import (
 // driverPreemptionWaitFactor is the factor by which PreemptAfter is raised for a stream's driver, so that ordinary
 // batches are preempted first.
 const driverPreemptionWaitFactor = 2
-
-// streamDriverReservation is a set of slots on a worker that is reserved for a stream's next driver lease. The
-// reservation lasts until the worker is next offered leases.
-type streamDriverReservation struct {
-	job       *job
-	slotCount int
-}
 
 // driverLease returns the lease of a stream's driver, or nil.
 func (s *stage) driverLease() *lease {
@@ -59,18 +52,11 @@ func (l *Ledger) voidEarlierDrivers(stage *stage) {
 	stage.factsRequiredByLeases = l.state.FactCount
 }
 
-// passesSlotsToStreamDriver reports whether the slots of a successful lease should be reserved for the next driver
+// passesSlotsToStreamDriver reports whether the slots of a successful lease should be claimed for the next driver
 // lease of its job. Besides driver leases, this applies to the planning lease of a job that replaces a stream, because
 // the planning may have run in the old stream's slot.
 func (ls *lease) passesSlotsToStreamDriver() bool {
 	return ls.isStreamDriver() || ls.kind == model.KindPlan && ls.batch.stage.job.Settings.ReplacedJob != 0
-}
-
-// reserveSlotsForDriver reserves the slots of an ended lease for the next driver lease of its job.
-func (l *Ledger) reserveSlotsForDriver(lease *lease) {
-	load := l.loadsByWorker[lease.worker]
-	reservation := streamDriverReservation{job: lease.batch.stage.job, slotCount: lease.slots}
-	load.driverReservations = append(load.driverReservations, reservation)
 }
 
 // nextDriverBatch returns a stream's next batch if the stream is waiting for a driver lease, and nil otherwise.
@@ -81,43 +67,37 @@ func (l *Ledger) nextDriverBatch(job *job) *batch {
 	return nil
 }
 
-// tryGrantReservedDriver uses up the worker's reservations until one leads to a grant, and reports whether one did. The
-// grant is for the stream's driver, or for a job that outranks it. The worker must have credit.
-func (l *Ledger) tryGrantReservedDriver(worker *workers.Worker) bool {
-	load := l.loadsByWorker[worker]
-	for len(load.driverReservations) > 0 {
-		reserved := load.driverReservations[0]
-		load.driverReservations = slices.Delete(load.driverReservations, 0, 1)
+// tryGrantDriver grants a claim's freed slots to the driver of its stream, or to a job that outranks the driver, and
+// reports whether it did.
+func (l *Ledger) tryGrantDriver(c *claim) bool {
+	job, worker := c.job(), c.worker
+	stage := job.oldestOpenStage()
+	batch := l.nextDriverBatch(job)
+	lacksGPUs := stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0
+	fits := batch != nil && !lacksGPUs && stage.group.slotsForDeclaredMemory(worker) <= max(c.freedSlots, 1)
+	if !fits || job.user.isAtQuota() || !l.canRunDriverOn(batch, worker) {
+		return false
+	}
 
-		stage := reserved.job.oldestOpenStage()
-		batch := l.nextDriverBatch(reserved.job)
-		lacksGPUs := stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0
-		fits := batch != nil && !lacksGPUs && stage.group.slotsForDeclaredMemory(worker) <= max(reserved.slotCount, 1)
-		if !fits || reserved.job.user.isAtQuota() || !l.canRunDriverOn(batch, worker) {
-			continue
-		}
-
-		if other := l.batchOutrankingDriver(reserved.job, worker); other != nil {
-			l.grantBatch(other, worker)
-			return true
-		}
-
-		if batch.isUncutPlaceholder {
-			batch = l.addBatch(stage, batch.from, l.batchSizedForWorker(stage, worker, batch.from, batch.to).to)
-		}
-		worker.LeaseCredit--
-		l.issueLease(batch, worker, max(stage.slotsForNextLease(worker), stage.needs.SlotsForCPUs(reserved.slotCount)))
+	if other := l.batchOutrankingDriver(job, worker); other != nil {
+		l.grantBatch(other, worker)
 		return true
 	}
-	return false
+
+	if batch.isUncutPlaceholder {
+		batch = l.addBatch(stage, batch.from, l.batchSizedForWorker(stage, worker, batch.from, batch.to).to)
+	}
+	worker.LeaseCredit--
+	l.issueLease(batch, worker, max(stage.slotsForNextLease(worker), stage.needs.SlotsForCPUs(c.freedSlots)))
+	return true
 }
 
-// canRunDriverOn reports whether a stream's driver can run in the slots that are reserved for it on a worker.
+// canRunDriverOn reports whether a stream's driver can run in the slots that were freed for it on a worker.
 func (l *Ledger) canRunDriverOn(batch *batch, worker *workers.Worker) bool {
 	return !batch.needsWholeWorker() && l.isolatedLeaseOn(worker) == nil && l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK
 }
 
-// batchOutrankingDriver returns another job's batch that takes precedence over a stream for the stream's reserved
+// batchOutrankingDriver returns another job's batch that takes precedence over a stream for the stream's freed
 // slots, or nil. It may cut a new batch for that job.
 func (l *Ledger) batchOutrankingDriver(stream *job, worker *workers.Worker) *batch {
 	for job := range l.queuedJobsForWorker(worker) {
@@ -171,7 +151,7 @@ func (l *Ledger) placeStreamDrivers() {
 		default:
 			if lease := l.executorToEvictForDriver(stage); lease != nil {
 				l.endLease(lease, endPreempted, "the stream's driver needs its slot")
-				l.reserveSlotsForDriver(lease)
+				l.claimFreedSlots(lease.batch, lease.worker, lease.slots)
 				l.grantLeases()
 			}
 		}
@@ -181,9 +161,9 @@ func (l *Ledger) placeStreamDrivers() {
 // executorToEvictForDriver returns one of the stream's executors whose slot the driver could take now, or nil.
 func (l *Ledger) executorToEvictForDriver(stage *stage) *lease {
 	batch := l.nextDriverBatch(stage.job)
-	isForStream := func(r streamDriverReservation) bool { return r.job == stage.job }
+	isForStream := func(c *claim) bool { return c.kind == claimHasRoom && c.job() == stage.job }
 	awaitsCredit := func(worker *workers.Worker) bool { // the driver will start there, so no executor has to go
-		return worker.IsReady() && slices.ContainsFunc(l.loadsByWorker[worker].driverReservations, isForStream)
+		return worker.IsReady() && slices.ContainsFunc(l.loadsByWorker[worker].claims, isForStream)
 	}
 	if batch == nil || slices.ContainsFunc(stage.group.members, awaitsCredit) {
 		return nil

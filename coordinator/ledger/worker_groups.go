@@ -162,7 +162,7 @@ func (l *Ledger) joinGroups(worker *workers.Worker) {
 	}
 }
 
-// leaveGroups removes a worker from its groups, and forgets its idle processes and its reservations for drivers.
+// leaveGroups removes a worker from its groups, and forgets its idle processes and its claims.
 func (l *Ledger) leaveGroups(worker *workers.Worker) {
 	load := l.getOrCreateLoad(worker)
 	for _, g := range load.workerGroups {
@@ -170,7 +170,9 @@ func (l *Ledger) leaveGroups(worker *workers.Worker) {
 	}
 	load.workerGroups = nil
 	load.idleProcesses = nil
-	load.driverReservations = nil
+	for len(load.claims) > 0 {
+		l.releaseClaim(load.claims[0])
+	}
 }
 
 // availableParallelism counts the batches of a stage that could run at once. The result is at least 1. It caches the

@@ -86,6 +86,19 @@ func (s *stage) mayEvictIdleProcesses() bool {
 	return s.needs.WarmProcessCount > 0 || s.needs.GPUs > 0 || s.needs.MemoryBytes > 0
 }
 
+// isProtectedFrom reports whether the process's stage takes precedence over a stage that may evict the process. Stages
+// of the same job don't displace each other.
+func (p idleProcess) isProtectedFrom(rival *stage, now model.Time) bool {
+	isSiblingStage := p.stage.job == rival.job && p.stage != rival
+	return now < p.timeSliceEndsAt && p.stage.job.Settings.Priority >= rival.job.Settings.Priority && !isSiblingStage
+}
+
+// hasTimeSliceAgainst reports whether a stage has an idle process on a worker that a rival must not evict yet.
+func (l *Ledger) hasTimeSliceAgainst(stage, rival *stage, worker *workers.Worker) bool {
+	isProtected := func(p idleProcess) bool { return p.stage == stage && p.isProtectedFrom(rival, l.now) }
+	return rival.mayEvictIdleProcesses() && slices.ContainsFunc(l.loadsByWorker[worker].idleProcesses, isProtected)
+}
+
 // offerToWarmStageFirst is like offerWorkerToStage, but first serves a stage whose idle process on the worker is still
 // within its time slice.
 func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*batch, workerOfferResult) {
@@ -103,9 +116,7 @@ func (l *Ledger) offerToWarmStageFirst(stage *stage, worker *workers.Worker) (*b
 	}
 
 	for _, p := range load.idleProcesses {
-		isSiblingStage := p.stage.job == stage.job && p.stage != stage // stages of the same job don't displace each other
-		isProtected := l.now < p.timeSliceEndsAt && p.stage.job.Settings.Priority >= stage.job.Settings.Priority
-		if isProtected && !isSiblingStage {
+		if p.isProtectedFrom(stage, l.now) {
 			if next, _ := l.offerWorkerToStage(p.stage, worker); next != nil {
 				return next, offerAccepted
 			}

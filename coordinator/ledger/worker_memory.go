@@ -39,7 +39,7 @@ func (g *workerGroup) estimateSlotsPerLease() int {
 }
 
 // checkSlotsForDeclaredMemory returns why the user's quota or the worker's streams deny a batch the slots for its
-// memory, or placement.OK. Reserving the worker would not help in either case.
+// memory, or placement.OK. Claiming the worker would not help in either case.
 func (l *Ledger) checkSlotsForDeclaredMemory(batch *batch, worker *workers.Worker) placement.Reason {
 	stage := batch.stage
 	slots := stage.group.slotsForDeclaredMemory(worker)

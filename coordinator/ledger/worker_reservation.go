@@ -1,123 +1,197 @@
 package ledger
 
 import (
+	"math"
 	"slices"
-	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A large batch needs several slots, GPUs or a whole worker. It would starve if smaller batches took each slot as it
-// became free, so it reserves a worker, which bars smaller batches of the same or a lower priority. A job has at most
-// one reservation, and so has a worker. If another worker has room first, the batch runs there instead. Unless the
-// batch needs a whole worker, its job reserves only while it has no lease. After a preemption, a reservation bars every
-// priority.
+// A claim keeps a worker's slots for a job that can't use them yet. Nothing else keeps a slot free.
 //
-// A reservation is stalled while leases that have run for PreemptAfter leave no room for its batch. Because these may
-// run for hours, other jobs may then use the free slots. The jobs of the long leases stay barred, or one job with
-// overlapping long leases would keep the worker forever.
+// Slots become free one at a time, so a batch that needs several slots, GPUs or a whole worker would lose each of them
+// to a smaller batch. So when a worker is offered to a job whose batch doesn't fit yet, the job claims the worker, which
+// bars the jobs that come after it in fair-share order. If another worker has room first, the batch runs there instead.
+//
+// A claim is stalled while leases that have run for PreemptAfter leave no room for its batch. Because these may run for
+// hours, other jobs may then use the free slots, and the stage may claim another worker. The jobs of the long leases
+// stay barred, or one job with overlapping long leases would keep the worker forever.
+//
+// If slots were freed for one particular job, by a preemption or at a checkpoint of its stream, its claim has room from
+// the start, and waits only until the worker has credit again.
 
-// workerReservation is a waiting batch's claim on a worker.
-type workerReservation struct {
-	batch      *batch // may be a placeholder for its stage's next batch
-	worker     *workers.Worker
-	reservedAt model.Time
-	// changeWorkerBackoff is how long the reservation stays before it may move to another worker. A move gives up the
-	// slots that have become free, so the backoff doubles each time, until it outlasts the leases in the way.
-	changeWorkerBackoff time.Duration
-	// isStalled is the state when the worker was last offered leases. stalledBy lists every job that has ever stalled
-	// the reservation, or two jobs could take turns forever.
+// claim is a job's claim on a worker.
+type claim struct {
+	kind   claimKind
+	batch  *batch // may be a placeholder for its stage's next batch
+	worker *workers.Worker
+
+	// For claimAwaitsRoom: isStalled is the state when the worker was last offered leases. stalledBy lists every job that
+	// has ever stalled the claim, or two jobs could take turns forever.
 	isStalled bool
 	stalledBy []*job
-	// hasPreemptedLeases means that leases were preempted for the batch, so that nothing else may take their slots.
-	hasPreemptedLeases bool
+	// For claimHasRoom: the number of slots that were freed.
+	freedSlots int
+	// For claimIsTurn: the end of the turn.
+	expiresAt model.Time
 }
 
-func (r *workerReservation) priority() int32 { return r.batch.stage.job.Settings.Priority }
+type claimKind uint8
 
-// outranks reports whether a new reservation may replace a worker's current one.
-func (r *workerReservation) outranks(current *workerReservation) bool {
-	switch {
-	case current.hasPreemptedLeases:
-		return false
-	case r.isStalled != current.isStalled:
-		return current.isStalled
-	}
-	return r.priority() > current.priority()
-}
+const (
+	// claimAwaitsRoom bars other batches until the worker has room for the batch. A worker has at most one.
+	claimAwaitsRoom claimKind = iota
+	// claimHasRoom gives the job the worker's next lease, even out of turn.
+	claimHasRoom
+	// claimIsTurn follows the preemption of a batch that needs a whole worker. It bars such batches while the job's share
+	// has work, because the preempted batch would otherwise take the worker back at once.
+	claimIsTurn
+)
 
-// nextBatchToReserveFor returns a stage's next batch if it lacks only GPUs or further slots to run on a worker, or else
-// nil.
-func (l *Ledger) nextBatchToReserveFor(stage *stage, worker *workers.Worker) *batch {
-	batch := l.peekNextBatch(stage)
-	if batch == nil || batch.slotsNeeded(worker) == 1 && stage.needs.GPUs == 0 {
-		return nil
-	}
-	if lacks := l.checkPlacement(batch, worker).Kind; lacks != placement.TooFewFreeSlots && lacks != placement.GPUsInUse {
-		return nil
-	}
-	return batch
-}
+func (c *claim) job() *job { return c.batch.stage.job }
 
-// tryReserveWorker reserves a worker that has no room for a batch, unless the job or the worker has a better
-// reservation.
-func (l *Ledger) tryReserveWorker(batch *batch, worker *workers.Worker) {
-	r := &workerReservation{batch: batch, worker: worker, reservedAt: l.now, changeWorkerBackoff: l.cfg.PreemptAfter}
-	if old := batch.stage.job.workerReservation; old != nil && old.worker.IsReady() {
-		// Move only to a worker that would have room by now if the batch had reserved it instead.
-		mayMove := old.worker != worker && l.now.Sub(old.reservedAt) >= old.changeWorkerBackoff
-		if !mayMove || len(l.jobsBlockingBatch(batch, worker, old.reservedAt)) > 0 {
-			return
+// findClaim returns the worker's oldest claim of a kind, or nil.
+func (load *workerLoad) findClaim(kind claimKind) *claim {
+	for _, c := range load.claims {
+		if c.kind == kind {
+			return c
 		}
-		r.changeWorkerBackoff = 2 * old.changeWorkerBackoff
 	}
+	return nil
+}
 
-	l.updateReservationStall(r)
-	current := l.loadsByWorker[worker].reservation
-	mayReserve := current == nil || r.outranks(current)
-	if mayReserve && l.isReservationNeeded(r) {
-		l.setReservation(r)
+// wholeWorkerClaim returns the claim of a batch that waits for all of the worker, or nil.
+func (load *workerLoad) wholeWorkerClaim() *claim {
+	if c := load.findClaim(claimAwaitsRoom); c != nil && c.batch.needsWholeWorker() {
+		return c
+	}
+	return nil
+}
+
+func (l *Ledger) addClaim(c *claim) {
+	load := l.loadsByWorker[c.worker]
+	load.claims = append(load.claims, c)
+	if stage := c.batch.stage; c.kind == claimAwaitsRoom {
+		stage.waitingClaims = append(stage.waitingClaims, c)
 	}
 }
 
-// setReservation replaces the reservations of a job and a worker with a new one.
-func (l *Ledger) setReservation(r *workerReservation) {
-	job := r.batch.stage.job
-	load := l.loadsByWorker[r.worker]
-	l.releaseReservation(job.workerReservation)
-	l.releaseReservation(load.reservation)
-	job.workerReservation = r
-	load.reservation = r
-}
-
-// releaseReservation ends a reservation, which may be nil.
-func (l *Ledger) releaseReservation(r *workerReservation) {
-	if r != nil {
-		r.batch.stage.job.workerReservation = nil
-		l.loadsByWorker[r.worker].reservation = nil
+// releaseClaim ends a claim, which may be nil.
+func (l *Ledger) releaseClaim(c *claim) {
+	if c == nil {
+		return
+	}
+	load := l.loadsByWorker[c.worker]
+	load.claims = removeElement(load.claims, c)
+	if stage := c.batch.stage; c.kind == claimAwaitsRoom {
+		stage.waitingClaims = removeElement(stage.waitingClaims, c)
 		l.needsOfferToAllWorkers = true
 	}
 }
 
-// dropStaleReservation ends a reservation that is no longer useful.
-func (l *Ledger) dropStaleReservation(r *workerReservation) {
-	if !l.isReservationNeeded(r) {
-		l.releaseReservation(r)
+// claimForNextBatch claims a worker for a stage's next batch, if that lacks only GPUs or further slots to run there.
+func (l *Ledger) claimForNextBatch(stage *stage, worker *workers.Worker) {
+	batch := l.peekNextBatch(stage)
+	if batch == nil || batch.slotsNeeded(worker) == 1 && stage.needs.GPUs == 0 {
+		return
+	}
+	if lacks := l.checkPlacement(batch, worker).Kind; lacks == placement.TooFewFreeSlots || lacks == placement.GPUsInUse {
+		l.claimWorker(batch, worker)
 	}
 }
 
-// isReservationNeeded reports whether a reservation's batch still waits, and could start once other batches have ended.
-func (l *Ledger) isReservationNeeded(r *workerReservation) bool {
-	batch := r.batch
-	job := batch.stage.job
-	isOffered := job.queue != nil && batch.stage.isSchedulable && slices.Contains(job.openStages, batch.stage)
-	if !isOffered || !r.worker.IsReady() || job.queue.group.checkRequirements(r.worker).Kind != placement.OK {
+// claimWorker claims a worker for a batch that no claim bars, unless the worker has a better claim or the stage has
+// enough.
+func (l *Ledger) claimWorker(batch *batch, worker *workers.Worker) {
+	c := &claim{batch: batch, worker: worker}
+	l.updateClaimStall(c)
+
+	current := l.loadsByWorker[worker].findClaim(claimAwaitsRoom)
+	if current != nil && !l.claimReplaces(c, current) {
+		return
+	}
+	if c.hasCapacityInStage() && l.isClaimUseful(c) {
+		l.releaseClaim(current)
+		l.addClaim(c)
+	}
+}
+
+// claimReplaces reports whether a new claim, whose batch the worker's current claim doesn't bar, takes that claim's place.
+func (l *Ledger) claimReplaces(c, current *claim) bool {
+	if !current.isStalled {
+		return !c.isStalled && l.isServedBefore(c.job(), current.job())
+	}
+	// A running job must not replace a stalled claim, which may be all that keeps it from starving the claim's batch.
+	return c.job().Settings.Priority > current.job().Settings.Priority || !c.isStalled && c.job().leaseCount == 0
+}
+
+// hasCapacityInStage reports whether a stage may have a claim in addition to the older ones that are like it. Each claim
+// keeps slots idle, so a stage has no more of them than it has leases, and at most doubles its leases at a time.
+func (c *claim) hasCapacityInStage() bool {
+	stage := c.batch.stage
+	older := 0
+	for _, other := range stage.waitingClaims {
+		if other == c {
+			break
+		}
+		if other.isStalled == c.isStalled && other.batch.needsWholeWorker() == c.batch.needsWholeWorker() {
+			older++
+		}
+	}
+	return older == 0 || !c.batch.needsWholeWorker() && older < min(stage.leaseCount, stage.maxAdditionalLeases())
+}
+
+// maxAdditionalLeases returns an upper bound on the leases that a stage could receive now.
+func (s *stage) maxAdditionalLeases() int {
+	batches := len(s.readyBatches) + int(min(s.freePositions.PositionCount, math.MaxInt32))
+	if limit := s.concurrencyLimit(); limit > 0 {
+		return min(batches, limit-s.concurrencyLimitedLeaseCount())
+	}
+	return batches
+}
+
+// isOffered reports whether a stage is open, and has a batch to lease.
+func (s *stage) isOffered() bool {
+	return s.job.queue != nil && s.isSchedulable && slices.Contains(s.job.openStages, s)
+}
+
+// releaseSurplusClaims releases the claims that a stage may no longer have, the newest first.
+func (l *Ledger) releaseSurplusClaims(stage *stage) {
+	for i := len(stage.waitingClaims) - 1; i >= 0; i-- {
+		// Checking a placement is costly, so the older claims wait until their workers are offered leases.
+		c, isNewest := stage.waitingClaims[i], i == len(stage.waitingClaims)-1
+		if !c.hasCapacityInStage() || isNewest && !l.isClaimUseful(c) {
+			l.releaseClaim(c)
+		}
+	}
+}
+
+// reviewClaims releases those of a worker's claims that have expired or become useless.
+func (l *Ledger) reviewClaims(load *workerLoad) {
+	if c := load.findClaim(claimIsTurn); c != nil && l.now >= c.expiresAt {
+		l.releaseClaim(c)
+	}
+	if c := load.findClaim(claimAwaitsRoom); c != nil {
+		wasStalled := c.isStalled
+		l.updateClaimStall(c)
+		if !l.isClaimUseful(c) {
+			l.releaseClaim(c)
+		} else if c.isStalled != wasStalled {
+			l.releaseSurplusClaims(c.batch.stage)
+		}
+	}
+}
+
+// isClaimUseful reports whether a claim's batch still waits, and could start once other batches have ended.
+func (l *Ledger) isClaimUseful(c *claim) bool {
+	batch := c.batch
+	if !batch.stage.isOffered() || !c.worker.IsReady() || c.job().queue.group.checkRequirements(c.worker).Kind != placement.OK {
 		return false
 	}
 
-	if batch.phase == batchUndecided { // it has not been cut yet
+	if !batch.needsWholeWorker() { // any batch of the stage can use the room
 		batch = l.peekNextBatch(batch.stage)
 	} else if batch.phase != batchReady || !l.inLeasableRange(batch) {
 		return false
@@ -126,88 +200,95 @@ func (l *Ledger) isReservationNeeded(r *workerReservation) bool {
 		return false
 	}
 
-	switch l.checkPlacement(batch, r.worker).Kind {
+	switch l.checkPlacement(batch, c.worker).Kind {
 	case placement.OK, placement.NeedsIdleWorker:
 		return true
 	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.GPUsInUse:
-		return l.batchFitsBesideLeases(batch, r.worker, (*lease).isStreamDriver)
+		// If the stage's own leases are in the way, the batch can take their place without a claim.
+		return l.batchFitsBesideLeases(batch, c.worker, func(lease *lease) bool { return lease.isStreamDriver() || lease.batch.stage == batch.stage })
 	}
 	return false
 }
 
-// updateReservationStall records which jobs stall a reservation now.
-func (l *Ledger) updateReservationStall(r *workerReservation) {
-	blocking := l.jobsBlockingBatch(r.batch, r.worker, l.now.Add(-l.cfg.PreemptAfter))
-	r.isStalled = len(blocking) > 0
-	for _, job := range blocking {
-		if !slices.Contains(r.stalledBy, job) {
-			r.stalledBy = append(r.stalledBy, job)
-		}
-	}
-}
-
-// jobsBlockingBatch returns the jobs whose leases have run on a worker since the given time, or nil if these leases
-// leave room for the batch. A stream's driver always counts, because each of its leases inherits the slot of the last.
-func (l *Ledger) jobsBlockingBatch(batch *batch, worker *workers.Worker, since model.Time) (jobs []*job) {
+// updateClaimStall records which jobs stall a claim now. A stream's driver always counts, because each of its leases
+// inherits the slot of the last.
+func (l *Ledger) updateClaimStall(c *claim) {
 	stays := func(lease *lease) bool {
-		if batch.needsCrashIsolation && lease.batch.stage.isUnbounded() {
+		if c.batch.needsCrashIsolation && lease.batch.stage.isUnbounded() {
 			return false // see evictStreamsForIsolation
 		}
-		return lease.isStreamDriver() || lease.hasSlot && lease.startedAt <= since
+		return lease.isStreamDriver() || lease.hasSlot && l.now.Sub(lease.startedAt) >= l.cfg.PreemptAfter
 	}
-	if l.batchFitsBesideLeases(batch, worker, stays) {
-		return nil
-	}
+	c.isStalled = !l.batchFitsBesideLeases(c.batch, c.worker, stays)
 
-	for _, lease := range l.loadsByWorker[worker].leases {
-		if stays(lease) {
-			jobs = append(jobs, lease.batch.stage.job)
+	for _, lease := range l.loadsByWorker[c.worker].leases {
+		if job := lease.batch.stage.job; c.isStalled && stays(lease) && !slices.Contains(c.stalledBy, job) {
+			c.stalledBy = append(c.stalledBy, job)
 		}
 	}
-	return jobs
 }
 
-// isUsableBy reports whether a batch may use the reservation: it is the waiting batch, or a similar one of the same
-// stage.
-func (r *workerReservation) isUsableBy(batch *batch) bool {
-	return batch.stage == r.batch.stage && (batch.needsWholeWorker() || !r.batch.needsWholeWorker())
+// isUsableBy reports whether a batch may use a claim: it is the waiting batch, or a similar one of the same stage.
+func (c *claim) isUsableBy(batch *batch) bool {
+	return batch.stage == c.batch.stage && (batch.needsWholeWorker() || !c.batch.needsWholeWorker())
 }
 
-// isReservedForOtherBatch reports whether a reservation bars a batch from a worker.
-func (l *Ledger) isReservedForOtherBatch(worker *workers.Worker, batch *batch) bool {
+// isClaimedForOtherBatch reports whether a claim bars a batch from a worker.
+func (l *Ledger) isClaimedForOtherBatch(worker *workers.Worker, batch *batch) bool {
 	load := l.loadsByWorker[worker]
-	if load == nil || load.reservation == nil || load.reservation.isUsableBy(batch) {
-		return false
-	}
+	return load != nil && slices.ContainsFunc(load.claims, func(c *claim) bool { return l.claimBarsBatch(c, batch) })
+}
 
-	r := load.reservation
-	job := batch.stage.job
+func (l *Ledger) claimBarsBatch(c *claim, batch *batch) bool {
+	job, claimant := batch.stage.job, c.job()
 	switch {
-	case r.hasPreemptedLeases:
+	case c.kind == claimHasRoom, job.Settings.Priority > claimant.Settings.Priority:
+		return false
+	case c.kind == claimIsTurn:
+		suitsWorker := func(q *jobQueue) bool { return q.group.checkRequirements(c.worker).Kind == placement.OK }
+		hasWork := !claimant.user.isAtQuota() && slices.ContainsFunc(claimant.fairShare.queues, suitsWorker)
+		return batch.needsWholeWorker() && job.user != claimant.user && hasWork && l.now < c.expiresAt
+	case c.isUsableBy(batch), c.isStalled && !slices.Contains(c.stalledBy, job):
+		return false
+	case c.batch.needsWholeWorker():
 		return true
-	case job.Settings.Priority > r.priority(), r.isStalled && !slices.Contains(r.stalledBy, job):
+	case l.hasTimeSliceAgainst(batch.stage, c.batch.stage, c.worker):
 		return false
-	// Whenever this batch has room, so has the waiting one, and fair sharing decides between them.
-	case batch.needsAsManyResourcesAs(r.batch, worker):
-		return false
-	case r.batch.needsWholeWorker():
-		return job.Settings.Priority < r.priority() || l.now >= load.wholeWorkerBatchesYieldUntil
 	}
 
+	// While a worker is emptied, the users who lose slots move ahead in the order. If they could always take the slots
+	// back, the batch might never start, so a stage's oldest claim holds against other users.
+	isFirm := c == c.batch.stage.waitingClaims[0] && job.user != claimant.user
+	if !isFirm && l.isServedBefore(job, claimant) {
+		return false
+	}
 	// Keep no slots free while the waiting batch still lacks its GPUs.
-	lacksGPUs := r.batch.stage.needs.GPUs > 0 && l.chooseGPUs(r.batch.stage, worker) == 0
+	lacksGPUs := c.batch.stage.needs.GPUs > 0 && l.chooseGPUs(c.batch.stage, c.worker) == 0
 	return !lacksGPUs || batch.stage.needs.GPUs > 0
 }
 
-// needsAsManyResourcesAs reports whether a batch needs at least as many of a worker's free slots and GPUs as another.
-func (b *batch) needsAsManyResourcesAs(other *batch, worker *workers.Worker) bool {
-	if b.needsWholeWorker() || other.needsWholeWorker() {
-		return b.needsWholeWorker()
-	}
-	return !b.mayShareSlot() && b.slotsNeeded(worker) >= other.slotsNeeded(worker) && b.stage.needs.GPUs >= other.stage.needs.GPUs
+// claimFreedSlots gives a job the first refusal of slots that have just been freed on a worker.
+func (l *Ledger) claimFreedSlots(batch *batch, worker *workers.Worker, slots int) {
+	l.addClaim(&claim{kind: claimHasRoom, batch: batch, worker: worker, freedSlots: slots})
 }
 
-// isReservedForWholeWorkerBatch reports whether the worker is reserved for a batch that needs all of it.
-func (load *workerLoad) isReservedForWholeWorkerBatch() bool {
-	return load.reservation != nil && load.reservation.batch.needsWholeWorker()
+// tryGrantFreedSlots uses up the worker's claims that have room until one leads to a grant, and reports whether one did.
+// The worker must have credit.
+func (l *Ledger) tryGrantFreedSlots(load *workerLoad) bool {
+	for c := load.findClaim(claimHasRoom); c != nil; c = load.findClaim(claimHasRoom) {
+		l.releaseClaim(c)
+		granted := l.tryGrantDriver(c)
+		if !granted && c.batch.stage.isOffered() {
+			if batch, result := l.offerWorkerToStage(c.batch.stage, c.worker); result == offerAccepted {
+				l.grantBatch(batch, c.worker)
+				granted = true
+			}
+		}
+		if granted { // so the share may preempt again
+			share := c.job().fairShare
+			share.nextPreemptionAt = share.waitingSince.Add(l.cfg.PreemptAfter)
+			return true
+		}
+	}
+	return false
 }

@@ -181,9 +181,6 @@ func (l *Ledger) forgetWorker(worker *workers.Worker) {
 	if _, known := slices.BinarySearch(l.state.KnownWorkers, worker.ID); known {
 		l.logFact(&facts.WorkerForgotten{Worker: string(worker.ID)})
 	}
-	if load := l.loadsByWorker[worker]; load != nil {
-		l.releaseReservation(load.reservation)
-	}
 	l.leaveGroups(worker)
 	l.saveDeadWorkerFailures(worker)
 	delete(l.loadsByWorker, worker)

@@ -6,18 +6,21 @@ import (
 	"time"
 )
 
-// This file checks that a slot is held, reserved or preempted only for work that can then start. It can't see the
-// ledger's reservations, so it infers them from the slots that stay free.
+// This file checks that a slot is held, claimed or preempted only for work that can then start. It can't see the
+// ledger's claims, so it infers them from the slots that stay free.
 
-// maxLargeBatchWait is how long a large batch may wait if no item is longer than longItemDuration. It allows the
-// reservation to move twice.
+// maxLargeBatchWait is how long a large batch may wait if no item is longer than longItemDuration. It allows for other
+// jobs' claims that come first.
 const maxLargeBatchWait = 5 * longItemDuration
 
 func (j *slotJob) needsManySlotsOrGPU() bool { return j.isPlanned && (j.cpus > 1 || j.gpus > 0) }
 
-// mayReserveWorker reports whether the job may keep other jobs off one worker.
-func (j *slotJob) mayReserveWorker() bool {
-	return j.needsManySlotsOrGPU() && j.unleasedItemCount > 0 && j.leaseCount == 0
+// maxClaims returns how many workers the job may keep other jobs off, apart from those on which long items stall it.
+func (j *slotJob) maxClaims() int {
+	if !j.needsManySlotsOrGPU() {
+		return 0
+	}
+	return min(max(j.leaseCount, 1), j.unleasedItemCount)
 }
 
 // freeCapacity returns the slots and GPUs that are not taken by the items that began by the given moment.
@@ -50,11 +53,22 @@ func countMatches[T any](list []T, matches func(T) bool) (n int) {
 	return n
 }
 
-// hasUnreservedCapacity reports whether more of the selected workers have capacity for a job than other jobs may
-// reserve.
-func (s *slotWorld) hasUnreservedCapacity(j *slotJob, selects func(*slotWorker) bool) bool {
+// hasUnclaimedCapacity reports whether more of the selected workers have capacity for a job than other jobs may claim.
+func (s *slotWorld) hasUnclaimedCapacity(j *slotJob, selects func(*slotWorker) bool) bool {
 	withRoom := countMatches(s.fleet, func(k *slotWorker) bool { return selects(k) && k.hasCapacityFor(j, s.now) })
-	return withRoom > countMatches(s.jobs, func(other *slotJob) bool { return other != j && other.mayReserveWorker() })
+	stalledWorkers := countMatches(s.fleet, func(k *slotWorker) bool { return selects(k) && s.hasRunLongItem(j, k) })
+	for _, other := range s.jobs {
+		if other != j {
+			withRoom -= other.maxClaims() + min(other.maxClaims(), stalledWorkers)
+		}
+	}
+	return withRoom > 0
+}
+
+// hasRunLongItem reports whether one of a job's items has run on a worker for long enough to stall a claim.
+func (s *slotWorld) hasRunLongItem(j *slotJob, k *slotWorker) bool {
+	isLong := func(item *slotItem) bool { return item.job == j && s.now-item.startedAt >= s.params.ledger.PreemptAfter }
+	return k.jobsThatRanLongItems[j] || slices.ContainsFunc(k.items, isLong)
 }
 
 // checkPlacement checks that a new item fits, and avoids workers with GPUs if it can.
@@ -62,7 +76,7 @@ func (s *slotWorld) checkPlacement(k *slotWorker, item *slotItem) {
 	if !k.hasCapacityFor(item.job, s.now) {
 		s.checker.reportViolation("job %d gets a lease on %s, which has no room for it", item.job.id, k.ID)
 	}
-	if k.GPUs > 0 && s.hasUnreservedCapacity(item.job, func(k *slotWorker) bool { return k.GPUs == 0 }) {
+	if k.GPUs > 0 && s.hasUnclaimedCapacity(item.job, func(k *slotWorker) bool { return k.GPUs == 0 }) {
 		s.checker.reportViolation("job %d takes a slot on %s, although a worker without GPUs has room", item.job.id, k.ID)
 	}
 }
@@ -79,14 +93,14 @@ func (s *slotWorld) checkPreemptionWasNeeded(k *slotWorker, started *slotItem, v
 
 // checkJobSlotCount checks that a job has neither too many slots nor too few.
 func (s *slotWorld) checkJobSlotCount(j *slotJob) {
-	couldGrow := j.isPlanned && j.unleasedItemCount > 0 && s.hasUnreservedCapacity(j, func(*slotWorker) bool { return true })
+	couldGrow := j.isPlanned && j.unleasedItemCount > 0 && s.hasUnclaimedCapacity(j, func(*slotWorker) bool { return true })
 	switch {
 	case j.rateLimit != "" && (j.leaseCount > 0 || !couldGrow):
 		s.checkRateLimitedJobSlots(j, couldGrow)
 	case couldGrow:
-		s.checker.reportViolation("job %d waits beside more free workers than the waiting batches may reserve", j.id)
+		s.checker.reportViolation("job %d waits beside more free workers than the waiting batches may claim", j.id)
 	case j.isPlanned && j.unleasedItemCount > 0:
-		s.checkStalledReservations(j)
+		s.checkStalledClaims(j)
 		s.checkStarvation(j)
 	}
 }
@@ -105,17 +119,15 @@ func (s *slotWorld) checkRateLimitedJobSlots(j *slotJob, couldGrow bool) {
 	}
 }
 
-// checkStalledReservations checks that a waiting job is kept off a free worker only by its own long items, or for a
+// checkStalledClaims checks that a waiting job is kept off a free worker only by its own long items, or for a
 // large batch that no long items hold up.
-func (s *slotWorld) checkStalledReservations(j *slotJob) {
+func (s *slotWorld) checkStalledClaims(j *slotJob) {
 	longAgo := s.now - s.params.ledger.PreemptAfter
 	for _, k := range s.fleet {
-		isOwnLongItem := func(item *slotItem) bool { return item.job == j && item.startedAt <= longAgo }
 		startsSoon := func(other *slotJob) bool {
-			return other != j && other.mayReserveWorker() && k.hasCapacityFor(other, longAgo-slotHeartbeatInterval)
+			return other != j && other.maxClaims() > 0 && k.hasCapacityFor(other, longAgo-slotHeartbeatInterval)
 		}
-		mayBeBarred := k.jobsThatRanLongItems[j] || slices.ContainsFunc(k.items, isOwnLongItem)
-		if k.hasCapacityFor(j, s.now) && !mayBeBarred && !slices.ContainsFunc(s.jobs, startsSoon) {
+		if k.hasCapacityFor(j, s.now) && !s.hasRunLongItem(j, k) && !slices.ContainsFunc(s.jobs, startsSoon) {
 			s.checker.reportViolation("job %d waits while %s keeps slots free behind a long item", j.id, k.ID)
 		}
 	}
@@ -124,7 +136,7 @@ func (s *slotWorld) checkStalledReservations(j *slotJob) {
 // checkStarvation checks that a large batch doesn't wait longer than maxLargeBatchWait. The limit applies only if the
 // user has no other job, no other job has unbounded items, and at most one has long items.
 func (s *slotWorld) checkStarvation(j *slotJob) {
-	if !j.mayReserveWorker() || s.now-j.lastLeaseEndedAt <= maxLargeBatchWait {
+	if j.maxClaims() == 0 || j.leaseCount > 0 || s.now-j.lastLeaseEndedAt <= maxLargeBatchWait {
 		return
 	}
 	hasLongItems := func(other *slotJob) bool { return other != j && other.maxItemDuration > shortItemDuration }

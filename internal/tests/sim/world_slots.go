@@ -96,7 +96,7 @@ func (w *world) simulateSlots() {
 	w.runUntil(slotWorldDuration, func() bool { return false })
 }
 
-// drawSlotJob draws a job. A third of the jobs have a few large batches, and a sixth have a rate limit.
+// drawSlotJob draws a job. A third of the jobs have large batches, and a sixth have a rate limit.
 func (s *slotWorld) drawSlotJob(maxGPUs int) *slotJob {
 	j := &slotJob{
 		user: randElement(s.world, []string{"anna", "ben", "cy", "dan"}),
@@ -110,7 +110,6 @@ func (s *slotWorld) drawSlotJob(maxGPUs int) *slotJob {
 	case 0, 1:
 		j.cpus = s.randInt(1, 6)
 		j.gpus = s.randIntOrZero(0.5, 0, maxGPUs)
-		j.unleasedItemCount = s.randInt(1, 3)
 	case 2:
 		j.rateLimit = "20/m"
 		j.maxItemDuration = s.randDuration(time.Millisecond, shortItemDuration)

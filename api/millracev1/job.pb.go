@@ -671,7 +671,9 @@ type JobSpec struct {
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
 	// Run only on workers that have all these labels.
 	WorkerLabels map[string]string `protobuf:"bytes,9,rep,name=worker_labels,json=workerLabels,proto3" json:"worker_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The scheduling priority, from -1000 to 1000. Jobs with a higher priority run first.
+	// The scheduling priority, from -1000 to 1000. Jobs with a higher priority run first. After waiting
+	// for 30 seconds, a job preempts batches whose priority is at least 100 lower, unless their job has no
+	// retries. These run again later, and repeat their side effects.
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
 	// This job's share of the workers, relative to the same user's other jobs of equal priority. Default:
 	// 1.

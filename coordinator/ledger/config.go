@@ -63,8 +63,8 @@ type Config struct {
 	// users; 0 is no limit.
 	SlotQuotasByUser map[string]int
 	DefaultSlotQuota int
-	// PreemptAfter is how long a user's jobs wait before the ledger preempts a batch of a user who has more slots.
-	// It is also the age at which a lease stalls a claim; see worker_reservation.go.
+	// PreemptAfter is how long a user's jobs wait before the ledger preempts a batch of a much lower priority, or
+	// of a user who has more slots. It is also the age at which a lease stalls a claim; see worker_reservation.go.
 	PreemptAfter time.Duration
 	// PlanTimeout is the time limit for planning a job that has no batch timeout. MaxBatchTimeout is an upper bound on
 	// every job's batch timeout, or 0 for no bound.

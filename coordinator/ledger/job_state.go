@@ -49,6 +49,9 @@ type job struct {
 	weightThousandths    int64      // the job's scheduling weight, in thousandths
 	activeLeaseCostNanos int64      // the estimated cost of the job's active leases, in nanoseconds
 	awaitingLeaseSince   model.Time // when the job was last queued or got a lease
+	// waitBeforePlanning is how long the job has waited for its planning lease. It counts toward the wait of its first
+	// batch, so that an urgent job doesn't wait for PreemptAfter twice.
+	waitBeforePlanning time.Duration
 
 	// firstStepResourceNeeds is JobSubmitted.FirstStepNeeds. It serves only to avoid futile preemptions, so it isn't
 	// logged.

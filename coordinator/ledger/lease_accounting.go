@@ -108,15 +108,18 @@ func chargeLeaseUsage(lease *lease, now model.Time) {
 	job := stage.job
 	stage.leaseCount++
 	job.leaseCount++
+	job.fairShare.leaseCount++
 	job.user.leasedSlots += lease.slots
 
 	// The job is no longer waiting.
+	waited := now.Sub(job.awaitingLeaseSince)
 	job.awaitingLeaseSince = now
 	job.lastRunnableAt = now
-
 	if lease.kind == model.KindPlan {
+		job.waitBeforePlanning = waited
 		return
 	}
+
 	share := job.fairShare
 	if !job.hasBeenCharged { // a job saves up no credit before its first batch
 		job.hasBeenCharged = true
@@ -177,6 +180,7 @@ func (l *Ledger) releaseLeaseUsage(lease *lease) {
 	lease.batch.stage.leaseCount--
 	lease.batch.stage.tryTightenLeaseThrottle()
 	job.leaseCount--
+	job.fairShare.leaseCount--
 	job.user.leasedSlots -= lease.slots
 	if lease.hasSlot {
 		job.runningSlots -= lease.slots

@@ -22,7 +22,7 @@ const (
 	endReported   leaseEndCause = iota // the worker reported an outcome
 	endReturned                        // the worker never started the lease
 	endStopped                         // the worker stopped the running lease, on request or because of another lease
-	endPreempted                       // the lease's slot goes to another user
+	endPreempted                       // the lease's slot goes to another job
 	endLost                            // the worker is dead, or doesn't have the lease
 	endCrashed                         // the worker's process crashed, and was restarted
 	endExpired                         // the worker was silent for too long

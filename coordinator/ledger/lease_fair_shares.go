@@ -46,6 +46,7 @@ type fairShare struct {
 	queues                  []*jobQueue // the non-empty queues of the share's jobs
 	queuedWeightThousandths int64       // the total weight of the jobs in those queues
 	virtualClock            float64     // the virtual time at which a new job starts
+	leaseCount              int         // the number of active leases of the share's jobs
 
 	waitingSince     model.Time // when the share's jobs began to wait
 	nextPreemptionAt model.Time // the earliest time of the next preemption for this share
@@ -201,7 +202,9 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 	}
 	if !share.hasSuitableWorker() {
 		l.resetPreemptionWait(share)
+		share.nextPreemptionAt = share.nextPreemptionAt.Add(-queued.waitBeforePlanning)
 	}
+	queued.waitBeforePlanning = 0
 
 	if queued.hasBeenCharged {
 		queued.virtualTime = max(queued.virtualTime, share.startingVirtualTime(group))
@@ -227,7 +230,7 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 }
 
 // resetPreemptionWait restarts the share's waiting period. If the share still has no slot when the period ends, another
-// user's slot is preempted for it.
+// share's slot may be preempted for it.
 func (l *Ledger) resetPreemptionWait(s *fairShare) {
 	s.waitingSince = l.now
 	s.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)

@@ -22,6 +22,11 @@ func (l *Ledger) checkPlacement(batch *batch, worker *workers.Worker) placement.
 	if r := l.checkStageAndQuota(batch.stage); r.Kind != placement.OK {
 		return r
 	}
+	return l.checkPlacementIgnoringStage(batch, worker)
+}
+
+// checkPlacementIgnoringStage is like checkPlacement, but leaves out the first question.
+func (l *Ledger) checkPlacementIgnoringStage(batch *batch, worker *workers.Worker) placement.Reason {
 	if r := l.checkSuitabilityAndTime(batch, worker); r.Kind != placement.OK {
 		return r
 	}

@@ -11,9 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/contract/resources"
 )
 
-// Fair sharing (lease_fair_shares.go) only distributes slots as they become free, so one user's long batches could keep
-// another user waiting indefinitely. Once a share, which is one user's jobs of one priority, has waited for
-// Config.PreemptAfter, the ledger therefore ends leases of users who have more slots:
+// The fair-share order (lease_fair_shares.go) and claims (worker_reservation.go) only distribute slots as they become
+// free, so long batches could keep a job waiting indefinitely. Once a share, which is one user's jobs of one priority,
+// has waited for Config.PreemptAfter, the ledger therefore ends leases of a much lower priority, or of users who have
+// more slots:
 //
 //  1. choosePreemption collects the candidates on each worker: the leases that may be preempted for the share.
 //  2. planPreemptionOnWorker finds a waiting batch that could run there, and chooseVictims selects the candidates that
@@ -24,18 +25,22 @@ import (
 // a batch has no retries, or needs a whole worker.
 const costlyPreemptionWaitFactor = 10
 
+// preemptionPriorityGap is how much lower a lease's priority must be to be preempted for that reason alone. Most users
+// can order their own jobs only by lowering a priority, and a small step must not cost an hour's work.
+const preemptionPriorityGap = 100
+
 // preemption is a set of leases on one worker whose slots would let a waiting batch start.
 type preemption struct {
 	batch   *batch
 	victims []*lease // sorted by compareVictims; never empty
 }
 
-// preemptForWaitingUsers frees slots for the users who have waited too long. Each such user gets room for one batch at
+// preemptForWaitingUsers frees slots for the shares that have waited too long. Each such share gets room for one batch at
 // a time, and must take it before more is freed. No timer is needed, because this function runs on every step, and
 // heartbeats cause steps.
 func (l *Ledger) preemptForWaitingUsers() {
 	isDue := func(share *fairShare) bool { return share.nextPreemptionAt <= l.now }
-	for len(l.usersByName) > 1 {
+	for {
 		i := slices.IndexFunc(l.fairSharesWithQueuedJobs, isDue)
 		if i < 0 {
 			return
@@ -45,6 +50,9 @@ func (l *Ledger) preemptForWaitingUsers() {
 		chosen := l.choosePreemption(share)
 		share.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
 		if chosen == nil {
+			if dueAt := share.waitingSince.Add(l.cfg.PreemptAfter); dueAt > l.now { // see job.waitBeforePlanning
+				share.nextPreemptionAt = dueAt
+			}
 			continue
 		}
 
@@ -52,31 +60,37 @@ func (l *Ledger) preemptForWaitingUsers() {
 		worker := chosen.victims[0].worker
 		load := l.loadsByWorker[worker]
 		l.releaseClaim(load.findClaim(claimAwaitsRoom))
-		if costliest := chosen.victims[len(chosen.victims)-1]; costliest.batch.needsWholeWorker() {
+		if costliest := chosen.victims[len(chosen.victims)-1]; costliest.batch.needsWholeWorker() && !share.outranks(costliest) {
 			l.releaseClaim(load.findClaim(claimIsTurn))
 			l.addClaim(&claim{kind: claimIsTurn, batch: chosen.batch, worker: worker, expiresAt: l.now.Add(l.minTimeBeforePreemption(costliest))})
 		}
 		isVictim := func(lease *lease) bool { return slices.Contains(chosen.victims, lease) }
-		l.endMatchingLeases(worker, isVictim, l.preemptLease)
-		l.claimFreedSlots(chosen.batch, worker, worker.FreeSlots())
+		l.endMatchingLeases(worker, isVictim, func(lease *lease) { l.preemptLease(lease, share) })
+		l.addClaim(&claim{kind: claimHasRoom, batch: chosen.batch, worker: worker, freedSlots: worker.FreeSlots(), followsPreemption: true})
 		l.grantLeases()
 	}
 }
 
-// preemptLease ends a lease whose slots go to another user.
-func (l *Ledger) preemptLease(lease *lease) {
+// preemptLease ends a lease whose slots go to a waiting share.
+func (l *Ledger) preemptLease(lease *lease, winner *fairShare) {
 	// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
 	if !lease.isStreamExecutor() {
 		lease.batch.stage.job.unloggedSlotTime.Discarded += lease.slotTime(l.now.Sub(lease.startedAt))
 	}
 	// Keep the batch from taking the same slots back at once.
 	lease.batch.slotPolicy = max(lease.batch.slotPolicy, slotPolicyOneSlot)
-	l.endLease(lease, endPreempted, "another user has waited for its slot")
+	reason := "another user has waited for its slot"
+	if winner.outranks(lease) {
+		reason = "a job with a much higher priority has waited for its slot"
+	}
+	l.endLease(lease, endPreempted, reason)
 }
 
 // choosePreemption returns the cheapest preemption that lets a batch of the share start, or nil.
 func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
-	isCheaper := func(victims []*lease) bool { return best == nil || l.compareVictimSets(victims, best.victims) < 0 }
+	isCheaper := func(victims []*lease) bool {
+		return best == nil || l.compareVictimSets(share, victims, best.victims) < 0
+	}
 
 	// The random map order doesn't affect the result, because compareVictimSets is a total order.
 	for worker, load := range l.loadsByWorker {
@@ -93,7 +107,7 @@ func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 				candidates = append(candidates, lease)
 			}
 		}
-		slices.SortFunc(candidates, l.compareVictims)
+		slices.SortFunc(candidates, func(a, b *lease) int { return l.compareVictims(share, a, b) })
 
 		// No set of victims here can be cheaper than the cheapest candidate alone.
 		if len(candidates) == 0 || !isCheaper(candidates[:1]) {
@@ -128,11 +142,16 @@ func (l *Ledger) planPreemptionOnWorker(worker *workers.Worker, share *fairShare
 	return nil
 }
 
-// needsOnlyFreeSlots reports whether a batch could run on a worker if enough slots were free.
+// needsOnlyFreeSlots reports whether a batch could run on a worker if enough of the leases there had ended.
 func (l *Ledger) needsOnlyFreeSlots(batch *batch, worker *workers.Worker) bool {
-	switch l.checkPlacement(batch, worker).Kind {
-	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory, placement.NeedsIdleWorker:
+	if l.checkStageLeasable(batch.stage).Kind != placement.OK {
+		return false
+	}
+	switch l.checkPlacementIgnoringStage(batch, worker).Kind {
+	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory, placement.NeedsIdleWorker, placement.GPUsInUse:
 		return true
+	case placement.OK:
+		return batch.stage.job.user.isAtQuota()
 	}
 	return false
 }
@@ -157,20 +176,31 @@ func (j *job) firstStepWorkerGroup() *workerGroup {
 // chooseVictims returns the candidates that must end for a batch to start on their worker, or nil if they can't make
 // room for it.
 func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates []*lease) (victims []*lease) {
+	share := batch.stage.job.fairShare
 	isVictim := map[*lease]bool{}
 	hasCapacity := func() bool {
-		return l.batchFitsBesideLeases(batch, worker, func(lease *lease) bool { return !isVictim[lease] })
+		leasedSlots := share.user.leasedSlots
+		for _, lease := range victims {
+			if isVictim[lease] && lease.batch.stage.job.user == share.user {
+				leasedSlots -= lease.slots
+			}
+		}
+		isWithinQuota := share.user.slotQuota == 0 || leasedSlots < share.user.slotQuota
+		return isWithinQuota && l.batchFitsBesideLeases(batch, worker, func(lease *lease) bool { return !isVictim[lease] })
 	}
 
-	// Add victims until the batch fits. A user loses leases only until they have fewer slots than the batch's user will
-	// have, because otherwise they would preempt the batch in turn.
-	winnerSlots := batch.stage.job.user.runningSlots + batch.slotsNeeded(worker)
+	// Add victims until the batch fits. For a fair share, a user loses leases only until they have fewer slots than the
+	// batch's user will have, because otherwise they would preempt the batch in turn. Shares count slots, so they are no
+	// reason to take a GPU.
+	winnerSlots := share.user.runningSlots + batch.slotsNeeded(worker)
+	lacksMoreThanSlots := share.user.isAtQuota() || batch.stage.needs.GPUs > 0 && l.chooseGPUs(batch.stage, worker) == 0
 	lostSlots := map[*user]int{}
 	for _, lease := range candidates {
 		owner := lease.batch.stage.job.user
 		canSpareSlots := owner.runningSlots-lostSlots[owner] >= winnerSlots
 		wouldSwapPlaces := owner.runningSlots == winnerSlots && lease.slots > 1
-		if canSpareSlots && !wouldSwapPlaces && !hasCapacity() {
+		mayPreempt := share.outranks(lease) || canSpareSlots && !wouldSwapPlaces && !lacksMoreThanSlots
+		if mayPreempt && !hasCapacity() {
 			lostSlots[owner] += lease.slots
 			isVictim[lease] = true
 			victims = append(victims, lease)
@@ -190,7 +220,7 @@ func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates 
 	return slices.DeleteFunc(victims, func(lease *lease) bool { return !isVictim[lease] })
 }
 
-// minTimeBeforePreemption returns the minimum time before a lease may be preempted. The lease must have run for that
+// minTimeBeforePreemption returns the minimum time before a lease may be preempted for a fair share. The lease must have run for that
 // long, and another user must have waited for that long.
 func (l *Ledger) minTimeBeforePreemption(lease *lease) time.Duration {
 	if lease.batch.isAtMostOnce() || lease.batch.needsWholeWorker() {
@@ -202,35 +232,59 @@ func (l *Ledger) minTimeBeforePreemption(lease *lease) time.Duration {
 	return l.cfg.PreemptAfter
 }
 
-// isPreemptibleFor reports whether a lease may be preempted in favour of a waiting share. The lease's user must have at
-// least two more slots than the waiting user. Otherwise the two users would only swap places.
+// outranks reports whether the share's priority alone lets it preempt a lease. It never does so for a job without
+// retries, which the preemption could fail.
+func (s *fairShare) outranks(lease *lease) bool {
+	stage := lease.batch.stage
+	return stage.job.Settings.Priority <= s.priority-preemptionPriorityGap && stage.configuredMaxAttempts() != 1
+}
+
+// isPreemptibleFor reports whether a lease may be preempted in favour of a share that has waited for PreemptAfter. For a
+// fair share, the lease's user must have at least two more slots than the waiting user. Otherwise the two users would
+// only swap places.
 func (l *Ledger) isPreemptibleFor(lease *lease, share *fairShare) bool {
 	job := lease.batch.stage.job
 	// Never preempt a commit, because that would leave the output half replaced.
 	if !lease.hasSlot || lease.sharesSlot() || lease.batch.stage.commitsOutput() {
 		return false
 	}
-	outranked := job.user.runningSlots >= share.user.runningSlots+2 && job.Settings.Priority <= share.priority
-	return outranked && l.now.Sub(max(lease.startedAt, share.waitingSince)) >= l.minTimeBeforePreemption(lease)
+	exceedsShare := job.user.runningSlots >= share.user.runningSlots+2 && job.Settings.Priority <= share.priority
+	isOldEnough := l.now.Sub(max(lease.startedAt, share.waitingSince)) >= l.minTimeBeforePreemption(lease)
+	return share.outranks(lease) || exceedsShare && isOldEnough
 }
 
-// compareVictims prefers leases that are cheap to preempt, then those of the user with the most slots, then the
-// youngest.
-func (l *Ledger) compareVictims(a, b *lease) int {
+// compareVictimCosts prefers the leases that a share outranks, from the lowest priority up, and then those that are cheap
+// to preempt.
+func (l *Ledger) compareVictimCosts(share *fairShare, a, b *lease) int {
+	rank := func(lease *lease) int32 {
+		if share.outranks(lease) {
+			return lease.batch.stage.job.Settings.Priority
+		}
+		return share.priority
+	}
+	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(l.minTimeBeforePreemption(a), l.minTimeBeforePreemption(b)))
+}
+
+// compareVictims prefers the cheaper lease, then for a fair share that of the user with more slots, then the younger.
+func (l *Ledger) compareVictims(share *fairShare, a, b *lease) int {
+	bySlots := 0
+	if !share.outranks(a) {
+		bySlots = cmp.Compare(b.batch.stage.job.user.runningSlots, a.batch.stage.job.user.runningSlots)
+	}
 	return cmp.Or(
-		cmp.Compare(l.minTimeBeforePreemption(a), l.minTimeBeforePreemption(b)),
-		cmp.Compare(b.batch.stage.job.user.runningSlots, a.batch.stage.job.user.runningSlots),
+		l.compareVictimCosts(share, a, b),
+		bySlots,
 		cmp.Compare(b.fence.Term, a.fence.Term),
 		cmp.Compare(b.fence.LeaseNumber, a.fence.LeaseNumber),
 	)
 }
 
 // compareVictimSets compares sorted sets by their costliest victims. Among equally cheap sets, it prefers the smaller.
-func (l *Ledger) compareVictimSets(a, b []*lease) int {
+func (l *Ledger) compareVictimSets(share *fairShare, a, b []*lease) int {
 	costliestA, costliestB := a[len(a)-1], b[len(b)-1]
 	return cmp.Or(
-		cmp.Compare(l.minTimeBeforePreemption(costliestA), l.minTimeBeforePreemption(costliestB)),
+		l.compareVictimCosts(share, costliestA, costliestB),
 		cmp.Compare(len(a), len(b)),
-		l.compareVictims(costliestA, costliestB),
+		l.compareVictims(share, costliestA, costliestB),
 	)
 }

@@ -36,7 +36,7 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 		slotTime = lease.slotTime(slotTime)
 		networkSlotTime = lease.slotTime(networkSlotTime)
 		if lease.passesSlotsToStreamDriver() {
-			l.claimFreedSlots(lease.batch, worker, lease.slots)
+			l.claimFreedSlots(lease)
 		}
 	}
 

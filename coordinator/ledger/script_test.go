@@ -219,6 +219,9 @@ func (h *harness) runLine(line string) []string {
 		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
 		for _, r := range v.SlownessReasons {
 			h.output = append(h.output, r.Kind+": "+r.Finding)
+			if a.hasWord("advice") {
+				h.output = append(h.output, r.Advice)
+			}
 		}
 	case "detail":
 		h.output = formatDetail(h.ledger.JobDetail(h.parseJobID(a), h.now))

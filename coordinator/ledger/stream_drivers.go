@@ -151,7 +151,7 @@ func (l *Ledger) placeStreamDrivers() {
 		default:
 			if lease := l.executorToEvictForDriver(stage); lease != nil {
 				l.endLease(lease, endPreempted, "the stream's driver needs its slot")
-				l.claimFreedSlots(lease.batch, lease.worker, lease.slots)
+				l.claimFreedSlots(lease)
 				l.grantLeases()
 			}
 		}

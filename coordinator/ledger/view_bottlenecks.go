@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -34,6 +35,9 @@ func (l *Ledger) jobWaitReason(stage *stage) bottleneck.WaitReason {
 		if len(stage.readyBatches) > 0 && stage.readyBatches[0].diskFullErr.class == model.ClassDiskFull {
 			return bottleneck.WaitForDiskSpace
 		}
+		if l.wouldHigherPriorityHelp(job) {
+			return bottleneck.WaitForOtherJobs
+		}
 		return bottleneck.WaitForSlot
 	case job.queue != nil, job.IsPaused, job.Phase.HasEnded(), stage.role == roleStream:
 		return bottleneck.NotWaiting
@@ -53,6 +57,22 @@ func (l *Ledger) jobWaitReason(stage *stage) bottleneck.WaitReason {
 		return bottleneck.WaitForConcurrencyLimit
 	}
 	return bottleneck.NotWaiting
+}
+
+// wouldHigherPriorityHelp reports whether a queued job could pass or preempt a running job if its priority were higher.
+func (l *Ledger) wouldHigherPriorityHelp(job *job) bool {
+	priority := job.Settings.Priority
+	if priority >= jobspec.MaxPriority || len(job.queue.group.members) == 0 {
+		return false
+	}
+	for _, user := range l.usersByName {
+		for _, share := range user.sharesByPriority {
+			if share.leaseCount > 0 && share.priority > priority-preemptionPriorityGap && share.priority < jobspec.MaxPriority {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // hasSpareSlots reports whether the cluster has free slots, and the stage uses fewer slots than its eligible

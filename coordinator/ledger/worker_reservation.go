@@ -32,8 +32,9 @@ type claim struct {
 	// has ever stalled the claim, or two jobs could take turns forever.
 	isStalled bool
 	stalledBy []*job
-	// For claimHasRoom: the number of slots that were freed.
-	freedSlots int
+	// For claimHasRoom: how many slots were freed, and whether leases were preempted for that.
+	freedSlots        int
+	followsPreemption bool
 	// For claimIsTurn: the end of the turn.
 	expiresAt model.Time
 }
@@ -267,9 +268,9 @@ func (l *Ledger) claimBarsBatch(c *claim, batch *batch) bool {
 	return !lacksGPUs || batch.stage.needs.GPUs > 0
 }
 
-// claimFreedSlots gives a job the first refusal of slots that have just been freed on a worker.
-func (l *Ledger) claimFreedSlots(batch *batch, worker *workers.Worker, slots int) {
-	l.addClaim(&claim{kind: claimHasRoom, batch: batch, worker: worker, freedSlots: slots})
+// claimFreedSlots gives an ended lease's job the first refusal of the lease's slots.
+func (l *Ledger) claimFreedSlots(ended *lease) {
+	l.addClaim(&claim{kind: claimHasRoom, batch: ended.batch, worker: ended.worker, freedSlots: ended.slots})
 }
 
 // tryGrantFreedSlots uses up the worker's claims that have room until one leads to a grant, and reports whether one did.
@@ -284,9 +285,10 @@ func (l *Ledger) tryGrantFreedSlots(load *workerLoad) bool {
 				granted = true
 			}
 		}
-		if granted { // so the share may preempt again
-			share := c.job().fairShare
-			share.nextPreemptionAt = share.waitingSince.Add(l.cfg.PreemptAfter)
+		if granted && c.followsPreemption {
+			c.job().fairShare.nextPreemptionAt = l.now // for its next batch
+		}
+		if granted {
 			return true
 		}
 	}

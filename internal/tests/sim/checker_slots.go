@@ -4,6 +4,8 @@ import (
 	"math/bits"
 	"slices"
 	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
 // This file checks that a slot is held, claimed or preempted only for work that can then start. It can't see the
@@ -67,7 +69,9 @@ func (s *slotWorld) hasUnclaimedCapacity(j *slotJob, selects func(*slotWorker) b
 
 // hasRunLongItem reports whether one of a job's items has run on a worker for long enough to stall a claim.
 func (s *slotWorld) hasRunLongItem(j *slotJob, k *slotWorker) bool {
-	isLong := func(item *slotItem) bool { return item.job == j && s.now-item.startedAt >= s.params.ledger.PreemptAfter }
+	isLong := func(item *slotItem) bool {
+		return item.job == j && s.now-item.startedAt >= s.params.ledger.PreemptAfter
+	}
 	return k.jobsThatRanLongItems[j] || slices.ContainsFunc(k.items, isLong)
 }
 
@@ -81,11 +85,15 @@ func (s *slotWorld) checkPlacement(k *slotWorker, item *slotItem) {
 	}
 }
 
-// checkPreemptionWasNeeded checks that the first item to start after a preemption needs the slots of every victim.
+// checkPreemptionWasNeeded checks that the first item to start after a preemption may preempt every victim, and needs
+// its slots or GPUs.
 func (s *slotWorld) checkPreemptionWasNeeded(k *slotWorker, started *slotItem, victims []*slotItem) {
-	free, _ := k.freeCapacity(s.now)
+	free, freeGPUs := k.freeCapacity(s.now)
 	for _, victim := range victims {
-		if victim.job.user == started.job.user || free >= int(victim.Slots) {
+		mayPreempt := victim.job.priority <= started.job.priority-preemptingPriorityGap ||
+			victim.job.user != started.job.user && victim.job.priority <= started.job.priority
+		wasNeeded := free < int(victim.Slots) || freeGPUs < victim.job.gpus && victim.Kind != model.KindPlan
+		if !mayPreempt || !wasNeeded {
 			s.checker.reportViolation("job %d is preempted in vain: job %d starts, and leaves %d slots free", victim.job.id, started.job.id, free)
 		}
 	}
@@ -134,14 +142,14 @@ func (s *slotWorld) checkStalledClaims(j *slotJob) {
 }
 
 // checkStarvation checks that a large batch doesn't wait longer than maxLargeBatchWait. The limit applies only if the
-// user has no other job, no other job has unbounded items, and at most one has long items.
+// user has no other job, no other job has a higher priority or unbounded items, and at most one has long items.
 func (s *slotWorld) checkStarvation(j *slotJob) {
 	if j.maxClaims() == 0 || j.leaseCount > 0 || s.now-j.lastLeaseEndedAt <= maxLargeBatchWait {
 		return
 	}
 	hasLongItems := func(other *slotJob) bool { return other != j && other.maxItemDuration > shortItemDuration }
 	mayDelay := func(other *slotJob) bool {
-		return other != j && (other.user == j.user || other.maxItemDuration > longItemDuration)
+		return other != j && (other.user == j.user || other.priority > j.priority || other.maxItemDuration > longItemDuration)
 	}
 	if countMatches(s.jobs, hasLongItems) <= 1 && !slices.ContainsFunc(s.jobs, mayDelay) {
 		s.checker.reportViolation("job %d starves: its large batch has waited for %v", j.id, s.now-j.lastLeaseEndedAt)

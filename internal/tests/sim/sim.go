@@ -68,6 +68,10 @@ func (w *world) simulate() (o Outcome) {
 		}
 	}()
 
+	if w.setup == SetupShares {
+		newWorkloadWorld(w).simulateShares()
+		return Outcome{w.eventHashes, w.checker.violation, w.eventCounts}
+	}
 	if w.setup == SetupSlots {
 		w.simulateSlots()
 		return Outcome{w.eventHashes, w.checker.violation, w.eventCounts}

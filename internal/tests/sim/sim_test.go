@@ -34,12 +34,12 @@ func setupsForSeed(seed uint64) []Setup {
 		return []Setup{Setup(*onlySetup)}
 	}
 	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
-	return []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupSlots}
+	return []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupSlots, SetupShares}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections, SetupQueues, SetupSlots}, Setup(*onlySetup)) {
+	if !slices.Contains([]Setup{"", SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections, SetupQueues, SetupSlots, SetupShares}, Setup(*onlySetup)) {
 		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle, retries, elections, queues or slots", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))

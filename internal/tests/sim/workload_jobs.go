@@ -14,7 +14,7 @@ import (
 // This file describes the jobs of a workloadWorld: the plan that the real planner would make, and what each stage costs.
 
 // endlessRecordCount is more items than a job can finish while it is measured.
-const endlessRecordCount = 5000
+const endlessRecordCount = 10_000
 
 type workloadJob struct {
 	settings *facts.JobSettings

@@ -38,6 +38,8 @@ const (
 	SetupQueues Setup = "queues"
 	// SetupSlots is a cluster without faults, whose users compete for slots with rates, large batches and long items.
 	SetupSlots Setup = "slots"
+	// SetupShares is a cluster without faults, in which two jobs with batches of different sizes must get their shares.
+	SetupShares Setup = "shares"
 )
 
 // setUpLocalRun turns a cluster into the processes of `run`, and configures the ledger as package embedded does.

@@ -35,6 +35,9 @@ const (
 	unboundedItemDuration = 10 * slotWorldDuration
 )
 
+// preemptingPriorityGap is the difference in priority at which the reference promises a preemption.
+const preemptingPriorityGap = 100
+
 // slotWorld is the world of SetupSlots. It has no log and no faults, so it always knows exactly what each slot
 // does, and unlike in other worlds, its calls wait for their permits. checker_slots.go has its checks.
 type slotWorld struct {
@@ -55,6 +58,7 @@ type slotWorker struct {
 type slotJob struct {
 	id              model.JobID
 	user            string
+	priority        int32
 	cpus, gpus      int
 	maxItemDuration time.Duration // each call takes between half of this and all of it
 	rateLimit       string        // a key of callIntervalByRateLimit, or empty
@@ -99,8 +103,9 @@ func (w *world) simulateSlots() {
 // drawSlotJob draws a job. A third of the jobs have large batches, and a sixth have a rate limit.
 func (s *slotWorld) drawSlotJob(maxGPUs int) *slotJob {
 	j := &slotJob{
-		user: randElement(s.world, []string{"anna", "ben", "cy", "dan"}),
-		cpus: 1,
+		user:     randElement(s.world, []string{"anna", "ben", "cy", "dan"}),
+		priority: int32(s.randIntOrZero(0.15, -2, 1)) * preemptingPriorityGap / 2,
+		cpus:     1,
 		maxItemDuration: randElement(s.world, []time.Duration{
 			shortItemDuration, shortItemDuration, longItemDuration, unboundedItemDuration,
 		}),
@@ -122,7 +127,7 @@ func (s *slotWorld) submitJob(j *slotJob) {
 	j.id = model.JobID(len(s.jobs))
 	s.trace("job %+v", *j)
 	rate, _ := jobspec.ParseScalarMessage[*pb.Rate](j.rateLimit) // the rate is valid
-	settings := &facts.JobSettings{User: j.user, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
+	settings := &facts.JobSettings{User: j.user, Priority: j.priority, Speculate: new(false), StepLimits: []*pb.StepLimits{{Rate: rate}}}
 	s.stepLedger(ledger.JobSubmitted{Settings: settings, FirstStepNeeds: resources.Totals{CPUs: j.cpus}})
 }
 

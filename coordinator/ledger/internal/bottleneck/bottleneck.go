@@ -64,7 +64,7 @@ type findingSummary struct {
 func (s StageMetrics) IsTooBriefToDiagnose(now model.Time) bool {
 	s.SetWaitState(now, NotWaiting, 0) // brings the totals of this copy up to date
 	lost := s.timeLostByReason
-	waited := lost[WaitForSlot] + lost[WaitForReader] + lost[WaitForBackoff] + lost[WaitForDiskSpace]
+	waited := lost[WaitForSlot] + lost[WaitForOtherJobs] + lost[WaitForReader] + lost[WaitForBackoff] + lost[WaitForDiskSpace]
 	return s.activeTime+waited < minDiagnosableTime
 }
 

@@ -88,15 +88,16 @@ func detectFullDisk(e *stageEvidence) finding {
 }
 
 func detectSlotShortage(e *stageEvidence) finding {
-	waited := e.timeLostByReason[WaitForSlot]
+	waited := e.timeLostByReason[WaitForSlot] + e.timeLostByReason[WaitForOtherJobs]
 	if durationShare(waited, waited+e.activeTime) <= idleShareThreshold {
 		return finding{}
 	}
-	return finding{
-		timeLost: waited,
-		text:     fmt.Sprintf("The job waited %v for a slot.", placement.RoundForDisplay(waited)),
-		advice:   "Add workers that can run it. If other jobs hold the slots, raise its --priority.",
+
+	advice := "Add workers that can run it."
+	if e.timeLostByReason[WaitForOtherJobs] > waited/2 {
+		advice = "Add workers that can run it, or raise its --priority, because other jobs held the slots."
 	}
+	return finding{timeLost: waited, text: fmt.Sprintf("The job waited %v for a slot.", placement.RoundForDisplay(waited)), advice: advice}
 }
 
 func detectRateLimit(e *stageEvidence) finding {

@@ -16,6 +16,7 @@ type WaitReason uint8
 const (
 	NotWaiting              WaitReason = iota // it has its share of the slots, or it is paused
 	WaitForSlot                               // it has no slot at all
+	WaitForOtherJobs                          // like WaitForSlot, behind jobs that a higher priority would pass
 	WaitForConcurrencyLimit                   // it is at its concurrency limit, and slots are free
 	WaitForRateLimit                          // it has all the slots that its rate needs
 	WaitForReader                             // too much of its result is unread

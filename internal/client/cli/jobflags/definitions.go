@@ -215,7 +215,8 @@ func (f *Flags) addMaxBadFlag() {
 
 // AddClusterSharingFlags adds the flags that control how a job shares a cluster with other jobs, such as --priority.
 func (f *Flags) AddClusterSharingFlags() {
-	f.addFieldFlag("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
+	f.addFieldFlag("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0). After waiting for 30s, a job stops "+
+		"batches whose priority is at least 100 lower, which lose their work and repeat their side effects")
 	f.addFieldFlag("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
 	f.addFieldFlag("keep-warm", "keep_warm", "keep idle Python and --warm processes for this long (at most 1h), so that your next job with this flag and the same step can reuse them; reused processes don't reload files that change on the worker")
 	f.addStringFlag("python-env", "stages[].python_options.environment", "name", "call the function in the workers' Python environment with this name").setTargetStages(pythonStages)

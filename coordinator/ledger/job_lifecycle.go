@@ -195,9 +195,7 @@ func (l *Ledger) requeueJob(job *job) {
 		isSchedulable := isLive && l.checkStageLeasable(stage).Kind == placement.OK && l.hasLeasableBatch(stage)
 		if isSchedulable && !stage.isSchedulable {
 			l.needsOfferToAllWorkers = true // idle workers may take the new work
-			if l.prefersWarmWorkers(stage) {
-				l.startWarmWorkerWait(stage)
-			}
+			stage.schedulableSince = l.now
 		}
 		stage.isSchedulable = isSchedulable
 	}

@@ -82,8 +82,9 @@ type stage struct {
 	// indexOrMergeConsumerIndex is the number of the open stage. For a merge, this is the stage that will read the
 	// merged outputs.
 	indexOrMergeConsumerIndex int
-	isSchedulable             bool // the stage had a batch to lease when requeueJob last ran
-	leaseCount                int  // number of active leases
+	isSchedulable             bool       // the stage had a batch to lease when requeueJob last ran
+	schedulableSince          model.Time // when isSchedulable last became true
+	leaseCount                int        // number of active leases
 	role                      stageRole
 	group                     *workerGroup
 	needs                     resources.Totals // the resources that each lease needs
@@ -144,6 +145,9 @@ type stage struct {
 	streamStatus *pb.StreamStatus // a stream's latest status report; see recordStreamStatus
 	executors    streamExecutorSet
 	pipeline     pipelineState
+
+	idleProcessCount int           // the stage's entries in the workers' idleProcesses
+	maxLoadingTime   time.Duration // the longest time that one of its processes took to start
 
 	knownMinBatchDuration time.Duration // the highest lower bound on a batch's duration
 	totalWorkTime         time.Duration // the total duration of the batches finished under this leader

@@ -86,7 +86,6 @@ func (l *Ledger) addToWorkerLoad(lease *lease) {
 		load.leases[0].hasWorkerToItself = false
 	}
 	load.leases = append(load.leases, lease)
-	l.recordWarmWorker(lease.batch.stage, worker)
 	if lease.isStreamDriver() {
 		load.streamDriverCount++
 		l.needsOfferToAllWorkers = true // other workers may now get the stream's executors

@@ -94,7 +94,7 @@ func (l *Ledger) stagesInOfferOrder(job *job, worker *workers.Worker) []*stage {
 
 	var warm, others []*stage
 	for _, stage := range slices.Backward(job.openStages) {
-		if !stage.sharesSlots() && l.hasIdleProcess(stage, worker) {
+		if !stage.sharesSlots() && l.isWarmWorker(stage, worker) {
 			warm = append(warm, stage)
 		} else {
 			others = append(others, stage)

@@ -47,7 +47,6 @@ type pipelineState struct {
 	bytesPerQueuedRecord float64        // the size of the latest records in the stage's queue; 0 if unknown
 	targetQueueRecords   float64        // the target number of records in the stage's queue
 	jobWideWorkerGroup   *workerGroup   // the group of the workers that can run any stage of the job
-	warmWorkerState
 }
 
 func (s *stage) inPipeline() bool { return s.pipeline.jobWideWorkerGroup != nil }
@@ -69,7 +68,6 @@ func (l *Ledger) initPipelineStage(opened *stage) {
 	opened.pipeline = pipelineState{
 		knownPositionCount: opened.durable.PositionCount,
 		jobWideWorkerGroup: l.acquireWorkerGroup(anyStage),
-		warmWorkerState:    warmWorkerState{peakLeasesByWorker: map[model.WorkerID]int{}},
 	}
 	if opened.readsPipelineQueue() {
 		l.extendConsumerInput(opened)

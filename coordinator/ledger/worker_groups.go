@@ -169,7 +169,7 @@ func (l *Ledger) leaveGroups(worker *workers.Worker) {
 		g.members = removeElement(g.members, worker)
 	}
 	load.workerGroups = nil
-	load.idleProcesses = nil
+	load.forgetIdleProcesses(func(idleProcess) bool { return true })
 	for len(load.claims) > 0 {
 		l.releaseClaim(load.claims[0])
 	}

@@ -35,7 +35,7 @@ func (l *Ledger) recordIdleProcess(lease *lease, loading time.Duration) {
 	}
 
 	stage := lease.batch.stage
-	stage.pipeline.maxLoadingTime = max(stage.pipeline.maxLoadingTime, loading)
+	stage.maxLoadingTime = max(stage.maxLoadingTime, loading)
 	if lease.timeSliceEndsAt == 0 {
 		boundedLoading := min(max(loading, minProcessTimeSlice/timeSliceLoadFactor), maxProcessTimeSlice/timeSliceLoadFactor)
 		lease.timeSliceEndsAt = l.now.Add(timeSliceLoadFactor * boundedLoading)
@@ -44,12 +44,27 @@ func (l *Ledger) recordIdleProcess(lease *lease, loading time.Duration) {
 	// Remember at most one process for each slot, and forget the oldest.
 	load := l.loadsByWorker[lease.worker]
 	load.idleProcesses = append(load.idleProcesses, idleProcess{stage: stage, gpus: lease.gpus, timeSliceEndsAt: lease.timeSliceEndsAt})
-	excess := max(len(load.idleProcesses)-lease.worker.Slots, 0)
-	load.idleProcesses = slices.Delete(load.idleProcesses, 0, excess)
+	stage.idleProcessCount++
+	if len(load.idleProcesses) > lease.worker.Slots {
+		load.forgetIdleProcess(0)
+	}
+}
+
+func (load *workerLoad) forgetIdleProcess(i int) {
+	load.idleProcesses[i].stage.idleProcessCount--
+	load.idleProcesses = slices.Delete(load.idleProcesses, i, i+1)
+}
+
+func (load *workerLoad) forgetIdleProcesses(matches func(idleProcess) bool) {
+	for i := len(load.idleProcesses) - 1; i >= 0; i-- {
+		if matches(load.idleProcesses[i]) {
+			load.forgetIdleProcess(i)
+		}
+	}
 }
 
 // reuseIdleProcess assigns an idle process to a new lease, if the lease's worker has such a process for the same stage.
-// Otherwise the lease's new process may evict those whose time slices have ended.
+// Otherwise the lease's new process may evict those of other jobs whose time slices have ended.
 func (l *Ledger) reuseIdleProcess(lease *lease) {
 	if lease.sharesSlot() {
 		return
@@ -60,9 +75,9 @@ func (l *Ledger) reuseIdleProcess(lease *lease) {
 	isReusable := func(p idleProcess) bool { return p.stage == stage && p.gpus == lease.gpus }
 	if i := slices.IndexFunc(load.idleProcesses, isReusable); i >= 0 {
 		lease.timeSliceEndsAt = load.idleProcesses[i].timeSliceEndsAt
-		load.idleProcesses = slices.Delete(load.idleProcesses, i, i+1)
+		load.forgetIdleProcess(i)
 	} else if stage.mayEvictIdleProcesses() {
-		load.idleProcesses = slices.DeleteFunc(load.idleProcesses, func(p idleProcess) bool { return p.timeSliceEndsAt <= l.now })
+		load.forgetIdleProcesses(func(p idleProcess) bool { return p.timeSliceEndsAt <= l.now && p.stage.job != stage.job })
 	}
 }
 
@@ -76,8 +91,7 @@ func (l *Ledger) endStageProcesses(stage *stage) {
 		l.emit(AnnounceStageEnded{Job: stage.job.ID, Stage: stage.index})
 	}
 	for _, worker := range stage.group.members {
-		load := l.loadsByWorker[worker]
-		load.idleProcesses = slices.DeleteFunc(load.idleProcesses, func(p idleProcess) bool { return p.stage == stage })
+		l.loadsByWorker[worker].forgetIdleProcesses(func(p idleProcess) bool { return p.stage == stage })
 	}
 }
 

@@ -175,12 +175,13 @@ var workloads = []namedWorkload{
 		w.runFor(10 * time.Second)
 		return w.runJob(itemJob(20, 5*time.Second).needing(4, 1))
 	}},
-	{"stream beside another user's job", func(w *workloadWorld) []figure {
+	{"stream beside another user's jobs", func(w *workloadWorld) []figure {
 		w.addWorkers(1, workers.Hello{Slots: 4})
-		w.submit(itemJob(endlessRecordCount, 10*time.Second).by("anna", 0))
 		stream := w.submit(streamJob().by("anna", 0))
+		w.runFor(time.Second)
+		w.submit(itemJob(endlessRecordCount, 3*time.Minute).by("anna", 0))
 		w.runFor(time.Minute)
-		w.submit(itemJob(endlessRecordCount, 10*time.Second).by("ben", 0))
+		w.submitRepeatedly(func() *workloadJob { return itemJob(1, time.Minute).by("ben", 0) })
 		return []figure{slotsFigure("stream", w.measureSlots(10*time.Minute, stream)[0])}
 	}},
 	{"two users, one with --cpus 2", func(w *workloadWorld) []figure {
@@ -205,13 +206,12 @@ var workloads = []namedWorkload{
 		return []figure{secondsFigure("time of the small job", w.await(small)), secondsFigure("time of the large job", w.await(large))}
 	}},
 	{"large batch beside a long item", func(w *workloadWorld) []figure {
-		w.addWorkers(1, workers.Hello{Slots: 4})
+		w.addWorkers(2, workers.Hello{Slots: 4})
 		w.submit(itemJob(1, 20*time.Minute).by("anna", 0))
 		w.runFor(time.Second)
-		w.addWorkers(3, workers.Hello{Slots: 4})
 		w.submit(itemJob(endlessRecordCount, 10*time.Second).by("cy", 0))
 		w.runFor(time.Minute)
-		return w.runJob(itemJob(1, time.Minute).needing(4, 0).by("ben", 0))
+		return w.runJob(itemJob(1, time.Minute).needing(4, 0).by("ben", 0))[:1]
 	}},
 	{"batch that needs a whole worker", func(w *workloadWorld) []figure {
 		w.addWorkers(1, workers.Hello{Slots: 4})

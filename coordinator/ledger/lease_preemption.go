@@ -62,7 +62,8 @@ func (l *Ledger) preemptForWaitingUsers() {
 		l.releaseClaim(load.findClaim(claimAwaitsRoom))
 		if costliest := chosen.victims[len(chosen.victims)-1]; costliest.batch.needsWholeWorker() && !share.outranks(costliest) {
 			l.releaseClaim(load.findClaim(claimIsTurn))
-			l.addClaim(&claim{kind: claimIsTurn, batch: chosen.batch, worker: worker, expiresAt: l.now.Add(l.minTimeBeforePreemption(costliest))})
+			turnEndsAt := l.now.Add(l.minTimeBeforePreemption(costliest))
+			l.addClaim(&claim{kind: claimIsTurn, batch: chosen.batch, worker: worker, expiresAt: turnEndsAt})
 		}
 		isVictim := func(lease *lease) bool { return slices.Contains(chosen.victims, lease) }
 		l.endMatchingLeases(worker, isVictim, func(lease *lease) { l.preemptLease(lease, share) })

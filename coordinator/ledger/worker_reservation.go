@@ -206,7 +206,8 @@ func (l *Ledger) isClaimUseful(c *claim) bool {
 		return true
 	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.GPUsInUse:
 		// If the stage's own leases are in the way, the batch can take their place without a claim.
-		return l.batchFitsBesideLeases(batch, c.worker, func(lease *lease) bool { return lease.isStreamDriver() || lease.batch.stage == batch.stage })
+		stays := func(lease *lease) bool { return lease.isStreamDriver() || lease.batch.stage == batch.stage }
+		return l.batchFitsBesideLeases(batch, c.worker, stays)
 	}
 	return false
 }

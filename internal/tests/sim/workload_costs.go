@@ -143,7 +143,8 @@ func (a *workloadAttempt) setOutput(records, bytes int64) {
 
 // simulateBatch decides how long a batch takes, and how it ends.
 func (k *workloadWorker) simulateBatch(a *workloadAttempt) {
-	w, s, o := k.w, a.stage, a.outcome
+	w := k.w
+	s, o := a.stage, a.outcome
 	from, to := a.Range.From, a.Range.To
 	if s.linkBytesPerSecond > 0 {
 		w.linkFreeAt = max(w.linkFreeAt, w.now) + secondsToDuration(float64(to-from)/s.linkBytesPerSecond)

@@ -156,7 +156,8 @@ func (w *workloadWorld) executeOrder(o ledger.Order) {
 		w.sendToWorker(o.Worker, session.CoordinatorResponse{Attached: attached})
 	case ledger.Grant:
 		fence := toSessionFence(model.FenceFromProto(o.Lease.Fence))
-		lease := session.Lease{Fence: fence, Slots: int(o.Lease.Slots), Payload: leasePayload{Lease: o.Lease, Range: model.RangeFromProto(o.Lease.Range)}}
+		payload := leasePayload{Lease: o.Lease, Range: model.RangeFromProto(o.Lease.Range)}
+		lease := session.Lease{Fence: fence, Slots: int(o.Lease.Slots), Payload: payload}
 		w.sendToWorker(o.Worker, session.CoordinatorResponse{Grants: []session.Lease{lease}})
 	case ledger.Revoke:
 		revocation := session.Revocation{Fence: toSessionFence(o.Fence), OnlyIfQueued: o.OnlyIfQueued}

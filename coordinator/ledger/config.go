@@ -17,7 +17,7 @@ type Config struct {
 	// FailoverGrace is how long a new leader waits for the previous leader's workers.
 	FailoverGrace time.Duration
 	// LeaderFreezeThreshold is the threshold for detecting that the leader's process was frozen: a step comes at least
-	// this late. Leases are then extended. 0 turns the detection off.
+	// this late. Leases are then extended by the pause; see leader_pauses.go. 0 turns the detection off.
 	LeaderFreezeThreshold time.Duration
 	// BackoffMin and BackoffMax bound the wait before the next attempt.
 	BackoffMin, BackoffMax time.Duration

@@ -25,7 +25,8 @@
 //
 //  1. The leader grants a lease. Ordinary grants are not logged. The log has only a high-water mark for each stage,
 //     up to which positions may be leased.
-//  2. Each heartbeat renews all leases of its worker. Without heartbeats, they expire.
+//  2. Each heartbeat renews all leases of its worker. Without heartbeats, they expire. The time for which the leader
+//     itself is paused doesn't count (leader_pauses.go).
 //  3. The worker writes its output, and reports the outcome until it is acknowledged.
 //  4. The leader accepts a success that is still needed (see staleAttemptReason). It ends the other leases of
 //     that range, and logs RangeDone.

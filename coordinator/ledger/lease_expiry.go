@@ -9,10 +9,10 @@ import (
 // leases at once, the ledger sets timers for workers rather than for leases. The same timer detects changes in the
 // worker's liveness, and removes a disconnected worker that has not come back in time.
 
-// leaseExpiresAt returns when a lease expires. If the leader was frozen, the time counts from its resumption,
-// because it couldn't receive heartbeats meanwhile.
+// leaseExpiresAt returns when a lease expires, unless it is renewed or the leader is paused before then.
 func (l *Ledger) leaseExpiresAt(lease *lease) model.Time {
-	return max(lease.grantedAt, lease.worker.LeasesRenewedAt, l.resumedFromFreezeAt).Add(l.cfg.Fleet.LeaseDuration)
+	renewedAt := max(lease.grantedAt, lease.worker.LeasesRenewedAt)
+	return renewedAt.Add(l.cfg.Fleet.LeaseDuration).Add(l.pausedSince(renewedAt))
 }
 
 // reconnectDeadline returns the time after which an absent worker is no longer expected to return. It returns Never for

@@ -56,12 +56,9 @@ func (l *Ledger) speculateOnStragglers() {
 		}
 	}
 
-	// After a freeze of the leader, leases only appear to be slow, because their progress reports are still unread.
-	if !l.hasJustResumedFromFreeze() {
-		for _, stage := range stages {
-			l.cancelStalledStragglers(stage)
-			l.splitSlowBatchesOverIdleSlots(stage)
-		}
+	for _, stage := range stages {
+		l.cancelStalledStragglers(stage)
+		l.splitSlowBatchesOverIdleSlots(stage)
 	}
 	l.grantLeases()
 }
@@ -101,7 +98,7 @@ func (l *Ledger) speculatingStages() (stages []*stage) {
 func (l *Ledger) cancelStalledStragglers(stage *stage) {
 	for _, lease := range slices.Clone(stage.speculatedLeases) {
 		isSlotNeeded := l.fleet.FreeSlots == 0 || l.loadsByWorker[lease.worker].wholeWorkerClaim() != nil
-		isStalled := l.now.Sub(lease.lastProgressAt) > 2*l.cfg.NoProgressTimeout
+		isStalled := l.unpausedTimeSince(lease.lastProgressAt) > 2*l.cfg.NoProgressTimeout
 		if isSlotNeeded && isStalled {
 			l.endLease(lease, endSuperseded, "the batch was split, and its parts need the slot")
 		}

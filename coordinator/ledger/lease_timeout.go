@@ -51,19 +51,15 @@ const processExitAllowance = 2 * protocol.ProcessShutdownTimeout
 
 // endTimedOutLeases ends the leases that have exceeded their time limit, and that the worker has failed to stop. The
 // ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease duration, in
-// addition to processExitAllowance.
+// addition to processExitAllowance and the leader's own pauses.
 func (l *Ledger) endTimedOutLeases(worker *workers.Worker) {
-	if l.hasJustResumedFromFreeze() {
-		return
-	}
-
 	grace := l.cfg.Fleet.LeaseDuration + processExitAllowance
 	isOverdue := func(lease *lease) bool {
 		if !lease.hasSlot || lease.timeout <= 0 {
 			return false
 		}
 		// Add saturates, whereas doubling a very long timeout could overflow.
-		return l.now > lease.startedAt.Add(lease.timeout).Add(lease.timeout).Add(grace)
+		return l.now > lease.startedAt.Add(lease.timeout).Add(lease.timeout).Add(grace).Add(l.pausedSince(lease.startedAt))
 	}
 
 	// Ending one lease may end others, so search again each time.

@@ -19,16 +19,16 @@ import (
 
 // Ledger is a leader's state: the durable State and the volatile scheduling state.
 type Ledger struct {
-	cfg                 Config
-	state               *state.State
-	logID               model.LogID
-	leaderTerm          model.Term
-	now                 model.Time
-	seed                uint64
-	resumedFromFreezeAt model.Time    // when the leader last resumed after a freeze
-	totalIdleSlotTime   time.Duration // the total idle time of all slots
-	nextLeaseRecallAt   model.Time    // when queued leases may next be recalled
-	nextSpeculationAt   model.Time    // the time of the next search for stragglers
+	cfg               Config
+	state             *state.State
+	logID             model.LogID
+	leaderTerm        model.Term
+	now               model.Time
+	seed              uint64
+	pauses            pauseHistory
+	totalIdleSlotTime time.Duration // the total idle time of all slots
+	nextLeaseRecallAt model.Time    // when queued leases may next be recalled
+	nextSpeculationAt model.Time    // the time of the next search for stragglers
 
 	fleet                       *workers.Fleet
 	loadsByWorker               map[*workers.Worker]*workerLoad
@@ -211,12 +211,7 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 	l.initialDecision = Decision{}
 	l.lastNotifiedJob = 0
 
-	// A step that comes much later than its timer means that the leader was frozen. Use max because a timer may
-	// be set in the past.
-	dueAt := max(l.timers.nextFireTime(), l.now)
-	if l.cfg.LeaderFreezeThreshold > 0 && at.Sub(dueAt) > l.cfg.LeaderFreezeThreshold {
-		l.resumedFromFreezeAt = at // the workers' heartbeats are still unread, so extend their leases
-	}
+	l.recordPauseIfLate(at)
 
 	// Never move the time backwards. A new leader's clock may be behind the previous leader's clock.
 	if at > l.now {
@@ -224,12 +219,6 @@ func (l *Ledger) beginStep(at model.Time, seed uint64) {
 		l.now = at
 	}
 	l.seed = seed
-}
-
-// hasJustResumedFromFreeze reports whether the leader has just resumed after a freeze. The workers' progress reports
-// and outcomes may then still be unread.
-func (l *Ledger) hasJustResumedFromFreeze() bool {
-	return l.resumedFromFreezeAt > 0 && l.now < l.resumedFromFreezeAt.Add(l.cfg.Fleet.LeaseDuration)
 }
 
 // logFact applies a fact to the state, and adds it to the step's Decision, so that the shell logs it.

@@ -83,6 +83,7 @@ func (l *Ledger) isBatchSlowForItsSize(batch *batch) bool {
 
 	sizing := &l.cfg.BatchSizing
 	runningTime := batch.lease.runningTime(l.now) - batch.lease.estimatedNetworkWait(l.now)
+	runningTime -= l.pausedSince(batch.lease.startedAt) // the outcome may be among the unread messages
 	allowedTargetDurations := slowForSizeTargetFactor + l.inputBytes(batch)/sizing.InitialMaxBytes
 	return runningTime/sizing.TargetDuration >= time.Duration(allowedTargetDurations)
 }

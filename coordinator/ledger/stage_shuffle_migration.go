@@ -116,8 +116,7 @@ func (l *Ledger) mayConfirmMigration(worker *workers.Worker) bool {
 	if worker == nil || worker.IsDead(l.now) {
 		return false
 	}
-	silentSince := max(lastReachableAt(worker), l.resumedFromFreezeAt)
-	return l.now < silentSince.Add(l.cfg.Fleet.LeaseDuration)
+	return l.unpausedTimeSince(lastReachableAt(worker)) < l.cfg.Fleet.LeaseDuration
 }
 
 // lastReachableAt returns when a shuffle server last had a session that could deliver an answer.

@@ -73,16 +73,22 @@ func (ck *checker) checkDecision(l *leader, d *ledger.Decision) {
 	}
 }
 
-// checkLeaseExpiry checks that a silent worker has no leases. It skips a leader that has just resumed after a freeze,
-// because such a leader extends the leases.
+// checkLeaseExpiry checks that a silent worker has no leases. A leader that was frozen may extend the leases, but only
+// the time for which it has run counts then. The limit for that time is higher, because a leader can't tell when a
+// freeze began: it may overestimate the first one by a lease duration, and the following ones by a little.
 func (ck *checker) checkLeaseExpiry(l *leader, workers []placement.WorkerView) {
 	lease := ck.w.params.ledger.Fleet.LeaseDuration
-	if ck.w.now <= l.thawedAt+lease+maxClockSkew {
-		return
-	}
+	wasFrozenRecently := ck.w.now <= l.thawedAt+lease+maxClockSkew
 	for _, k := range workers {
-		if silent := l.ledger.Now().Sub(l.leaseRenewedAtByWorker[k.Worker.ID]); k.LeaseCount > 0 && silent > lease {
+		renewal, wasRenewed := l.leaseRenewedAtByWorker[k.Worker.ID]
+		if k.LeaseCount == 0 || !wasRenewed {
+			continue
+		}
+		if silent := l.ledger.Now().Sub(renewal.ledgerTime); silent > lease && !wasFrozenRecently {
 			ck.reportViolation("%s keeps its leases after %v of silence, want at most %v", k.Worker.ID, silent, lease)
+		}
+		if silent, limit := l.unfrozenClock()-renewal.unfrozenTime, 5*lease/2; silent > limit {
+			ck.reportViolation("%s keeps its leases after %v of silence while the leader ran, want at most %v", k.Worker.ID, silent, limit)
 		}
 	}
 }

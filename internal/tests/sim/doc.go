@@ -21,7 +21,8 @@
 //     leaders die, only merges and preempted batches run twice;
 //   - without faults, no record is called twice or counted as repeated, however slow it is, except
 //     for the last call of a failed record; a lease shares a slot only with one that owns it;
-//   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire;
+//   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire
+//     within a bounded time of the leader's running, even if the leader stutters;
 //   - a job that crashes workers fails, and costs the other jobs no attempt;
 //   - a live worker keeps its name, and each request gets a response;
 //   - bad records stay within their limit, and a record that failed in an outage is retried;

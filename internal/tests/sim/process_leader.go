@@ -27,8 +27,8 @@ type leader struct {
 	dispatcher             *dispatch.Dispatcher
 	term                   model.Term
 	connsByWorker          map[model.WorkerID]*sessionConn
-	leaseRenewedAtByWorker map[model.WorkerID]model.Time // the time of each worker's last attach, heartbeat or grant
-	attachingConn          *sessionConn                  // the connection whose attach the ledger is handling
+	leaseRenewedAtByWorker map[model.WorkerID]leaseRenewal // each worker's last attach, heartbeat or grant
+	attachingConn          *sessionConn                    // the connection whose attach the ledger is handling
 	inheritance            failoverInheritance
 	slotOwningLeases       slotOwningLeases
 	retryModelsByJob       map[model.JobID]*retryModel
@@ -57,7 +57,7 @@ func (c *coordinator) becomeLeader(term model.Term) {
 		connsByWorker: map[model.WorkerID]*sessionConn{},
 	}
 
-	l.leaseRenewedAtByWorker = map[model.WorkerID]model.Time{}
+	l.leaseRenewedAtByWorker = map[model.WorkerID]leaseRenewal{}
 	l.inheritance = inherited
 	l.slotOwningLeases = slotOwningLeases{}
 	l.retryModelsByJob = map[model.JobID]*retryModel{}
@@ -108,16 +108,23 @@ func (l *leader) StepLedger(e ledger.Event) ledger.Decision {
 	return d
 }
 
+// leaseRenewal is the time at which a worker's leases were renewed, by the ledger's clock and by unfrozenClock.
+type leaseRenewal struct {
+	ledgerTime   model.Time
+	unfrozenTime time.Duration
+}
+
 // recordLeaseRenewals records the orders that start or extend a worker's leases.
 func (l *leader) recordLeaseRenewals(orders []ledger.Order) {
+	renewal := leaseRenewal{ledgerTime: l.ledger.Now(), unfrozenTime: l.unfrozenClock()}
 	for _, o := range orders {
 		switch o := o.(type) {
 		case ledger.AcceptSession:
-			l.leaseRenewedAtByWorker[o.Worker] = l.ledger.Now()
+			l.leaseRenewedAtByWorker[o.Worker] = renewal
 		case ledger.AcknowledgeHeartbeat:
-			l.leaseRenewedAtByWorker[o.Worker] = l.ledger.Now()
+			l.leaseRenewedAtByWorker[o.Worker] = renewal
 		case ledger.Grant:
-			l.leaseRenewedAtByWorker[o.Worker] = l.ledger.Now()
+			l.leaseRenewedAtByWorker[o.Worker] = renewal
 		}
 	}
 }

@@ -54,6 +54,8 @@ func newWorldForSetup(seed uint64, setup Setup) *world {
 		w.setUpElectionFaults()
 	case SetupQueues:
 		w.setUpQueueStream()
+	case SetupStutter:
+		w.setUpStutteringLeader()
 	}
 	return w
 }

@@ -11,10 +11,15 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
+var allSetups = []Setup{
+	SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections,
+	SetupQueues, SetupStutter, SetupSlots, SetupShares,
+}
+
 var (
 	firstSeed            = flag.Uint64("seed", 1, "the first seed")
 	seedCount            = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup            = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines, shuffle, retries, elections, queues or slots")
+	onlySetup            = flag.String("setup", "", fmt.Sprint("run every seed in only one of the setups ", allSetups))
 	stopAtFirstViolation = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -34,13 +39,17 @@ func setupsForSeed(seed uint64) []Setup {
 		return []Setup{Setup(*onlySetup)}
 	}
 	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
-	return []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupSlots, SetupShares}
+	setups := []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupSlots, SetupShares}
+	if seed%3 == 0 {
+		setups = append(setups, SetupStutter)
+	}
+	return setups
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections, SetupQueues, SetupSlots, SetupShares}, Setup(*onlySetup)) {
-		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines, shuffle, retries, elections, queues or slots", *onlySetup)
+	if *onlySetup != "" && !slices.Contains(allSetups, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want one of %v", *onlySetup, allSetups)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)

@@ -160,8 +160,9 @@ type process struct {
 	name                  string
 	generation            int
 	isAlive, isFrozen     bool
-	callbacksAwaitingThaw []func() // functions to run when it thaws
-	thawedAt              simTime  // when it last thawed
+	callbacksAwaitingThaw []func()      // functions to run when it thaws
+	frozenAt, thawedAt    simTime       // when it last froze and thawed
+	totalFrozenTime       time.Duration // the length of the freezes that have ended
 }
 
 // markStarted starts a process.
@@ -206,15 +207,20 @@ func (p *process) freeze() {
 	p.w.trace("%s freezes", p.name)
 	p.w.processFailureCount++
 	p.isFrozen = true
+	p.frozenAt = p.w.now
 }
 
 func (p *process) thaw() {
 	p.w.trace("%s thaws", p.name)
 	p.isFrozen = false
 	p.thawedAt = p.w.now
+	p.totalFrozenTime += p.thawedAt - p.frozenAt
 	backlog := p.callbacksAwaitingThaw
 	p.callbacksAwaitingThaw = nil
 	for _, do := range backlog {
 		do()
 	}
 }
+
+// unfrozenClock returns a time that stands still during the process's freezes. The process must not be frozen now.
+func (p *process) unfrozenClock() time.Duration { return p.w.now - p.totalFrozenTime }

@@ -36,6 +36,8 @@ const (
 	SetupElections Setup = "elections"
 	// SetupQueues is a cluster with one stream, whose input is appended by producers and whose results a client confirms.
 	SetupQueues Setup = "queues"
+	// SetupStutter is a cluster whose leader freezes briefly and often, while workers fall silent.
+	SetupStutter Setup = "stutter"
 	// SetupSlots is a cluster without faults, whose users compete for slots with rates, large batches and long items.
 	SetupSlots Setup = "slots"
 	// SetupShares is a cluster without faults, in which two jobs with batches of different sizes must get their shares.

@@ -21,8 +21,8 @@ type Config struct {
 	LeaderFreezeThreshold time.Duration
 	// BackoffMin and BackoffMax bound the wait before the next attempt.
 	BackoffMin, BackoffMax time.Duration
-	// RecallQueuedLeaseAfter is how long a lease may be queued at a busy worker before it is taken back and given to an
-	// idle worker.
+	// RecallQueuedLeaseAfter is how long a lease may be queued at a busy worker before it is taken back and given to a
+	// worker with a free slot.
 	RecallQueuedLeaseAfter time.Duration
 	// MinMultiSlotStageBytes is a size threshold. If a stage has only one batch, and its input is at least this large,
 	// the batch takes all free slots of its worker. An exchange smaller than MinMultiSlotStageBytes is read in one

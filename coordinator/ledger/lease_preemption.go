@@ -95,7 +95,7 @@ func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 
 	// The random map order doesn't affect the result, because compareVictimSets is a total order.
 	for worker, load := range l.loadsByWorker {
-		// Queued leases would take the freed slots, so wait until recallStalledLeases has taken them back.
+		// Queued leases would take the freed slots, so wait until recallQueuedLeases has taken them back.
 		hasQueue := slices.ContainsFunc(load.leases, (*lease).isQueued)
 		isBeingPreempted := load.findClaim(claimHasRoom) != nil
 		if hasQueue || isBeingPreempted || !worker.IsReady() {

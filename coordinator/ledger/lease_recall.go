@@ -13,75 +13,53 @@ import (
 // it, so that its batch can run elsewhere. Only the worker knows whether the lease has started, so a recall is a
 // request: the lease stays active until the worker reports that it has returned it.
 
-// recallLeasesForIdleWorkers asks busy workers to return queued leases that an idle worker could run. It searches at
-// most twice per RecallQueuedLeaseAfter, and each search visits a busy worker at most once.
-func (l *Ledger) recallLeasesForIdleWorkers() {
-	if len(l.backloggedWorkers) == 0 || l.now < l.nextLeaseRecallAt {
+// recallIntervalPerLease scales the time between two searches with the number of leases, or of workers if that is
+// larger, so that searching takes a bounded fraction of the time.
+const recallIntervalPerLease = 10 * time.Microsecond
+
+// recallQueuedLeases takes back the leases that have been queued for too long, if a search is due.
+func (l *Ledger) recallQueuedLeases() {
+	dueAt := l.nextLeaseRecallAt
+	if l.fleet.FreeSlots == 0 {
+		dueAt = dueAt.Add(l.cfg.Fleet.HeartbeatInterval) // only PreemptAfter can apply, so there is no hurry
+	}
+	if len(l.backloggedWorkers) == 0 || l.now < dueAt {
 		return
 	}
+	bySize := time.Duration(max(len(l.leasesByFence), len(l.loadsByWorker))) * recallIntervalPerLease
+	l.nextLeaseRecallAt = l.now.Add(max(l.cfg.RecallQueuedLeaseAfter/2, bySize))
+	l.scheduleTick(l.nextLeaseRecallAt)
 
-	unvisited := l.backloggedWorkers
-	for idle := range l.fleet.WorkersWithAvailability(workers.Idle, workers.IdleWithGPU) {
-		// The interval starts only if there is an idle worker. The extra nanosecond keeps it from being empty.
-		if l.nextLeaseRecallAt <= l.now {
-			l.nextLeaseRecallAt = l.now.Add(l.cfg.RecallQueuedLeaseAfter/2 + time.Nanosecond)
-			l.scheduleTick(l.nextLeaseRecallAt)
+	// Ignore the limits of the job and its user, because the queued lease already counts against them.
+	search := newFreeWorkerSearch(func(batch *batch, worker *workers.Worker) bool {
+		return l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK && l.checkWorkerLoad(batch, worker).Kind == placement.OK
+	})
+	for _, worker := range l.backloggedWorkers {
+		if worker.IsAttached {
+			l.recallFromWorker(l.loadsByWorker[worker], search)
 		}
+	}
+}
 
-		for len(unvisited) > 0 {
-			busy := unvisited[0]
-			unvisited = unvisited[1:]
-			if recalled := l.tryRecallForIdleWorker(idle, busy); recalled {
-				break
+// recallFromWorker recalls a busy worker's queued leases, the newest first. A lease is recalled after
+// RecallQueuedLeaseAfter if a suitable worker has a free slot. Once any lease has waited for PreemptAfter, all are
+// recalled, because they may be behind batches that never end, and can trigger a preemption only at the coordinator.
+func (l *Ledger) recallFromWorker(load *workerLoad, search freeWorkerSearch) {
+	isStalled := slices.ContainsFunc(load.leases, func(lease *lease) bool {
+		return !lease.hasSlot && l.now.Sub(lease.grantedAt) >= l.cfg.PreemptAfter
+	})
+	for _, lease := range slices.Backward(load.leases) {
+		switch {
+		case lease.hasSlot || !l.mayRecallLease(lease):
+		case isStalled:
+			load.isLeaseQueueingPaused = true
+			l.recallLease(lease, "it has waited for a slot for too long")
+		case l.now.Sub(lease.grantedAt) >= l.cfg.RecallQueuedLeaseAfter:
+			if free := search.findWorker(lease.batch); free != nil {
+				search.taken[free] = true
+				load.isLeaseQueueingPaused = true
+				l.recallLease(lease, "another worker is idle")
 			}
-		}
-		if len(unvisited) == 0 {
-			return
-		}
-	}
-}
-
-// tryRecallForIdleWorker tries to move work from a busy worker to an idle worker. It recalls the busy worker's newest
-// lease, if that lease has been queued for a long time and could run on the idle worker.
-func (l *Ledger) tryRecallForIdleWorker(idle, busy *workers.Worker) bool {
-	// Skip the leases that share a slot, since they never queue. A backlogged worker always has another lease.
-	leases := l.loadsByWorker[busy].leases
-	for leases[len(leases)-1].sharesSlot() {
-		leases = leases[:len(leases)-1]
-	}
-	newest := leases[len(leases)-1]
-
-	if !l.mayRecallLease(newest) || l.now.Sub(newest.grantedAt) < l.cfg.RecallQueuedLeaseAfter {
-		return false
-	}
-	if l.checkPlacement(newest.batch, idle).Kind != placement.OK {
-		return false
-	}
-	l.recallLease(newest, "another worker is idle")
-	return true
-}
-
-// recallStalledLeases takes back leases that have been queued at a worker for a long time, behind batches that may
-// never end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
-func (l *Ledger) recallStalledLeases(worker *workers.Worker) {
-	load := l.loadsByWorker[worker]
-	maxQueueTime := l.cfg.PreemptAfter
-	// Recall sooner if slots are free, because a new worker may have been started for these very leases.
-	if l.fleet.FreeSlots > 0 {
-		maxQueueTime = min(maxQueueTime, minWorkPerSlot)
-	}
-	stalled := func(lease *lease) bool { return !lease.hasSlot && l.now.Sub(lease.grantedAt) >= maxQueueTime }
-	if slices.ContainsFunc(load.leases, stalled) {
-		load.isLeaseQueueingPaused = true
-		l.recallQueuedLeases(worker, "it has waited for a slot for too long")
-	}
-}
-
-// recallQueuedLeases asks a worker to return all leases that it has not started.
-func (l *Ledger) recallQueuedLeases(worker *workers.Worker, reason string) {
-	for _, lease := range l.loadsByWorker[worker].leases {
-		if l.mayRecallLease(lease) && worker.IsAttached {
-			l.recallLease(lease, reason)
 		}
 	}
 }

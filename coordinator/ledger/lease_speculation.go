@@ -14,16 +14,17 @@ import (
 // free, the ledger reruns the ranges of stragglers on them, and the first result wins. This is speculative execution,
 // as in M. Zaharia et al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008.
 //
-// speculateOnStragglers searches periodically. For each worker with a free slot, chooseStraggler finds the batch with
-// the largest gain, and startSpeculativeAttempt frees that batch's range so that it is cut and leased again. The
-// original lease keeps running as a speculated lease, which no longer owns its batch, but whose outcome can still win.
+// speculateOnStragglers searches periodically. findStragglers lists them, the largest gain first, and each is offered
+// to the fastest free worker that suits it. startSpeculativeAttempt then frees the batch's range so that it is cut and
+// leased again. The original lease keeps running as a speculated lease, which no longer owns its batch, but whose
+// outcome can still win.
 
 const (
 	// minSpeculationInterval and maxSpeculationInterval bound the time between searches for stragglers.
 	minSpeculationInterval = 50 * time.Millisecond
 	maxSpeculationInterval = time.Second
-	// speculationIntervalPerLease scales the interval with the number of leases, so that searching takes a bounded
-	// fraction of the time.
+	// speculationIntervalPerLease scales the interval with the number of leases, or of workers if that is larger, so
+	// that searching takes a bounded fraction of the time.
 	speculationIntervalPerLease = 100 * time.Microsecond
 	// speculationIntervalAgeDivisor scales the interval with the age of the youngest lease.
 	speculationIntervalAgeDivisor = 8
@@ -38,24 +39,7 @@ func (l *Ledger) speculateOnStragglers() {
 	l.scheduleTick(l.nextSpeculationAt)
 
 	stages := l.speculatingStages()
-	fleetSlots := 0
-	for worker := range l.loadsByWorker {
-		fleetSlots += worker.Slots
-	}
-
-	// Visit all workers that have a free slot, beginning with the idle ones.
-	for availability := workers.Idle; availability < workers.QueueOnly; availability++ {
-		for worker := range l.fleet.WorkersWithAvailability(availability) {
-			batch := l.chooseStraggler(worker, stages, fleetSlots)
-			if batch == nil {
-				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
-				break
-			}
-			l.startSpeculativeAttempt(batch, worker)
-			l.fleet.MoveToBackOfGrantQueue(worker)
-		}
-	}
-
+	l.rerunStragglers(stages)
 	for _, stage := range stages {
 		l.cancelStalledStragglers(stage)
 		l.splitSlowBatchesOverIdleSlots(stage)
@@ -66,7 +50,7 @@ func (l *Ledger) speculateOnStragglers() {
 // speculationInterval returns the time until the next search for stragglers.
 func (l *Ledger) speculationInterval() time.Duration {
 	byAge := l.now.Sub(l.lastGrantAt) / speculationIntervalAgeDivisor
-	byLeaseCount := time.Duration(len(l.leasesByFence)) * speculationIntervalPerLease
+	byLeaseCount := time.Duration(max(len(l.leasesByFence), len(l.loadsByWorker))) * speculationIntervalPerLease
 	return min(max(minSpeculationInterval, byAge, byLeaseCount), maxSpeculationInterval)
 }
 
@@ -142,29 +126,62 @@ func (l *Ledger) timeWithoutProgress(lease *lease) time.Duration {
 	return l.now.Sub(lease.lastProgressAt)
 }
 
-// chooseStraggler returns the running batch for which a speculative attempt on a worker would save the most time. It
-// returns nil if no batch is worth it, or if there are already too many speculated leases.
-func (l *Ledger) chooseStraggler(worker *workers.Worker, stages []*stage, fleetSlots int) (best *batch) {
-	speculatedCount := 0
-	maxSaved := time.Duration(0)
+// rerunStragglers starts speculative attempts at the stages' stragglers, unless there are too many already.
+func (l *Ledger) rerunStragglers(stages []*stage) {
+	search := newFreeWorkerSearch(func(batch *batch, worker *workers.Worker) bool {
+		return l.checkPlacement(batch, worker).Kind == placement.OK
+	})
+	stragglers := l.findStragglers(stages, search)
+	if len(stragglers) == 0 {
+		return
+	}
+
+	fleetSlots := 0
+	for worker := range l.loadsByWorker {
+		fleetSlots += worker.Slots
+	}
+	allowed := max(1, fleetSlots/speculativeSlotsDivisor)
 	for _, stage := range stages {
-		if stage.role == roleMerge || stage.isAtMostOnce() {
+		allowed -= len(stage.speculatedLeases)
+	}
+
+	for _, s := range stragglers {
+		if len(search.taken) >= allowed {
+			return
+		}
+		if worker := search.findWorker(s.batch); worker != nil && l.timeSavedBySpeculation(s.batch, worker) > 0 {
+			search.taken[worker] = true
+			l.startSpeculativeAttempt(s.batch, worker)
+		}
+	}
+}
+
+// straggler is a running batch, and the time that a speculative attempt at it would save.
+type straggler struct {
+	batch     *batch
+	timeSaved time.Duration
+}
+
+// findStragglers returns the batches that a free worker would finish much sooner, the largest gain first.
+func (l *Ledger) findStragglers(stages []*stage, search freeWorkerSearch) (found []straggler) {
+	for _, stage := range stages {
+		if stage.role == roleMerge || stage.isAtMostOnce() || l.checkStageAndQuota(stage).Kind != placement.OK {
 			continue
 		}
-		speculatedCount += len(stage.speculatedLeases)
 		for _, span := range stage.batches.List {
 			batch := span.Value
-			if saved := l.timeSavedBySpeculation(batch, worker); saved > maxSaved {
-				best = batch
-				maxSaved = saved
+			if !batch.maySpeculate() {
+				continue
+			}
+			if worker := search.findWorker(batch); worker != nil {
+				found = append(found, straggler{batch, l.timeSavedBySpeculation(batch, worker)})
 			}
 		}
 	}
 
-	if speculatedCount >= max(1, fleetSlots/speculativeSlotsDivisor) {
-		return nil
-	}
-	return best
+	found = slices.DeleteFunc(found, func(s straggler) bool { return s.timeSaved <= 0 })
+	slices.SortStableFunc(found, func(a, b straggler) int { return cmp.Compare(b.timeSaved, a.timeSaved) })
+	return found
 }
 
 // speculativeSlotsDivisor limits speculative execution to half of the slots.
@@ -192,14 +209,10 @@ func (b *batch) maySpeculate() bool {
 // start. It returns 0 if the gain is too small.
 func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) time.Duration {
 	lease := batch.lease
-	if !batch.maySpeculate() || lease.worker == worker {
-		return 0
-	}
 
 	// Planning has no expected duration, so use the lease's age as the gain once it seems stuck.
 	age := lease.ageExcludingNetworkWait(l.now)
-	isStuckPlanning := batch.kind == model.KindPlan && age > l.cfg.NoProgressTimeout
-	if isStuckPlanning && l.checkPlacement(batch, worker).Kind == placement.OK {
+	if batch.kind == model.KindPlan && age > l.cfg.NoProgressTimeout {
 		return age
 	}
 	if batch.kind != model.KindProcess {
@@ -222,7 +235,7 @@ func (l *Ledger) timeSavedBySpeculation(batch *batch, worker *workers.Worker) ti
 	rerunTime += batch.estimatedDuration(worker) - batch.estimatedComputeTime(worker)
 
 	isGainTooSmall := remaining < minSpeculationInterval || float64(remaining) < l.cfg.SpeculationFactor*float64(rerunTime)
-	if isGainTooSmall || l.checkPlacement(batch, worker).Kind != placement.OK {
+	if isGainTooSmall {
 		return 0
 	}
 	return remaining - rerunTime

@@ -192,7 +192,7 @@ func (l *Ledger) Step(at model.Time, seed uint64, e Event) Decision {
 	l.grantLeases()
 	l.placeStreamDrivers()
 	l.preemptForWaitingUsers()
-	l.recallLeasesForIdleWorkers()
+	l.recallQueuedLeases()
 	l.speculateOnStragglers()
 	l.decision.WakeAt = l.timers.nextFireTime()
 	return l.decision

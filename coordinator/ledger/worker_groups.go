@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -213,6 +214,58 @@ func (l *Ledger) leaseLimitWithoutUserCode(stage *stage) int {
 		return math.MaxInt
 	}
 	return l.cfg.MaxLeasesWithoutUserCode
+}
+
+// freeWorkerSearch finds workers with a free slot that could take over leased batches, for speculation and recalls. It
+// looks only at the group of a batch's stage, so workers that lack the batch's requirements can't affect the result.
+// A search is valid within one step.
+type freeWorkerSearch struct {
+	isSuitable func(*batch, *workers.Worker) bool
+	byGroup    map[*workerGroup][]*workers.Worker
+	// skippedByStage counts the workers at the front of a stage's list that are taken, or didn't suit one of its batches.
+	// They aren't tried for its other batches, so that a search doesn't compare every worker with every lease.
+	skippedByStage map[*stage]int
+	// taken holds the workers that the caller has found a use for. Each takes over at most one batch per search.
+	taken map[*workers.Worker]bool
+}
+
+func newFreeWorkerSearch(isSuitable func(*batch, *workers.Worker) bool) freeWorkerSearch {
+	return freeWorkerSearch{isSuitable, map[*workerGroup][]*workers.Worker{}, map[*stage]int{}, map[*workers.Worker]bool{}}
+}
+
+// freeMembers returns a group's workers that have a free slot, the fastest first.
+func (s freeWorkerSearch) freeMembers(g *workerGroup) []*workers.Worker {
+	free, isKnown := s.byGroup[g]
+	if isKnown {
+		return free
+	}
+
+	for _, worker := range g.members {
+		if a := worker.Availability(); a != workers.Unavailable && a != workers.QueueOnly {
+			free = append(free, worker)
+		}
+	}
+	slices.SortFunc(free, func(a, b *workers.Worker) int {
+		fastestFirst := cmp.Compare(b.RelativeSpeed, a.RelativeSpeed)
+		return cmp.Or(fastestFirst, cmp.Compare(a.Availability(), b.Availability()), cmp.Compare(a.ID, b.ID))
+	})
+	s.byGroup[g] = free
+	return free
+}
+
+// findWorker returns the fastest free worker that suits a leased batch, other than the batch's own worker, or nil.
+func (s freeWorkerSearch) findWorker(batch *batch) *workers.Worker {
+	free := s.freeMembers(batch.stage.group)
+	for i := s.skippedByStage[batch.stage]; i < len(free); i++ {
+		switch worker := free[i]; {
+		case worker == batch.lease.worker: // it may still suit the stage's other batches
+		case !s.taken[worker] && s.isSuitable(batch, worker):
+			return worker
+		case i == s.skippedByStage[batch.stage]:
+			s.skippedByStage[batch.stage]++
+		}
+	}
+	return nil
 }
 
 // removeElement removes x from the list, in place.

@@ -37,7 +37,6 @@ func (l *Ledger) handleHeartbeat(e HeartbeatReceived) {
 	}
 
 	l.endTimedOutLeases(worker)
-	l.recallStalledLeases(worker)
 	l.preemptLongIsolatedLease(worker)
 	l.evictStreamsForIsolation(worker)
 	l.markWorkerForLeaseOffer(worker)

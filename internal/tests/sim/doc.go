@@ -35,6 +35,7 @@
 //   - a job keeps its stored spec and its file list while it is live or can be retried;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;
+//   - no straggler or queued lease waits long while a suitable worker idles, whichever other workers are idle;
 //   - a slot is held, reserved or preempted only for work that can then start, a large batch doesn't
 //     starve, and work that needs no GPU prefers workers without one;
 //   - a stream's real queue and watermark tracker write each record once and in order, and close only whole windows;

@@ -79,6 +79,11 @@ func (w *world) simulate() (o Outcome) {
 		return Outcome{w.eventHashes, w.checker.violation, w.eventCounts}
 	}
 
+	if w.setup == SetupBystanders {
+		w.simulateBystanders()
+		return Outcome{w.eventHashes, w.checker.violation, w.eventCounts}
+	}
+
 	w.startAll()
 	if !w.runUntil(w.params.faultsEndAt+maxTimeToQuiesce+w.params.extraTimeToQuiesce+w.maxHangDuration(), w.isQuiescent) {
 		w.checker.reportViolation("the world does not settle: %s", w.formatWaitingClients())

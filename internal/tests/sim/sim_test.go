@@ -13,7 +13,7 @@ import (
 
 var allSetups = []Setup{
 	SetupCluster, SetupLocal, SetupSSH, SetupIncremental, SetupPipelines, SetupShuffle, SetupRetries, SetupElections,
-	SetupQueues, SetupStutter, SetupSlots, SetupShares,
+	SetupQueues, SetupStutter, SetupBystanders, SetupSlots, SetupShares,
 }
 
 var (
@@ -39,7 +39,7 @@ func setupsForSeed(seed uint64) []Setup {
 		return []Setup{Setup(*onlySetup)}
 	}
 	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
-	setups := []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupSlots, SetupShares}
+	setups := []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupBystanders, SetupSlots, SetupShares}
 	if seed%3 == 0 {
 		setups = append(setups, SetupStutter)
 	}

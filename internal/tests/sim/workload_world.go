@@ -41,7 +41,7 @@ type workloadWorker struct {
 	sessionMachine  *session.Machine
 	timerGeneration int // the number of timers set so far; only the latest timer fires
 	attempts        []*workloadAttempt
-	idleSince       simTime         // when its last attempt ended
+	idleSince       simTime         // when it started, or when its last attempt ended
 	idleProcesses   []loadedProcess // the oldest first
 }
 
@@ -55,6 +55,7 @@ func (w *workloadWorld) addWorkers(count int, like workers.Hello) []*workloadWor
 		k := &workloadWorker{Hello: like, w: w, speedFactor: 1, sessionMachine: session.New(session.Config{Slots: like.Slots})}
 		k.ID = model.WorkerID(fmt.Sprint("w", len(w.fleet)+1))
 		k.Host = string(k.ID)
+		k.idleSince = w.now
 		k.Processors = []string{universalFunction}
 		w.fleet = append(w.fleet, k)
 		k.stepSession(session.Ticked{})

@@ -102,13 +102,17 @@ var workloads = []namedWorkload{
 		return w.runJob(itemJob(3000, time.Millisecond))
 	}},
 	{"tiny batches and a slow one", func(w *workloadWorld) []figure {
+		// Two small jobs run at a time. One has a slow item, behind which the other's batches may be queued.
 		w.addWorkers(2, workers.Hello{Slots: 1})
-		j := itemJob(2000, time.Millisecond)
-		j.lastStage().slowPositions = map[int64]time.Duration{1000: 3 * time.Second}
-		w.submit(j)
-		w.runFor(time.Second)
-		next := w.submit(itemJob(100, time.Millisecond))
-		return []figure{secondsFigure("time", w.await(j)), secondsFigure("time of the next job", w.await(next))}
+		var longest time.Duration
+		for range 10 {
+			j := itemJob(200, time.Millisecond)
+			j.lastStage().slowPositions = map[int64]time.Duration{100: 3 * time.Second}
+			w.submit(j)
+			longest = max(longest, w.await(w.submit(itemJob(200, time.Millisecond))))
+			w.await(j)
+		}
+		return []figure{secondsFigure("time", w.now), secondsFigure("longest time without a slow item", longest)}
 	}},
 	{"items during an outage", func(w *workloadWorld) []figure {
 		w.addWorkers(2, workers.Hello{Slots: 8})

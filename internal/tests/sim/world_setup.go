@@ -38,6 +38,8 @@ const (
 	SetupQueues Setup = "queues"
 	// SetupStutter is a cluster whose leader freezes briefly and often, while workers fall silent.
 	SetupStutter Setup = "stutter"
+	// SetupBystanders is a cluster without faults, in which some idle workers lack the label that a slow job requires.
+	SetupBystanders Setup = "bystanders"
 	// SetupSlots is a cluster without faults, whose users compete for slots with rates, large batches and long items.
 	SetupSlots Setup = "slots"
 	// SetupShares is a cluster without faults, in which two jobs with batches of different sizes must get their shares.

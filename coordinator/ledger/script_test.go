@@ -298,6 +298,8 @@ func (h *harness) configure(a scriptCommand) {
 			c.PlanTimeout = a.durationArg(name)
 		case "lease":
 			c.Fleet.LeaseDuration, c.Fleet.ReconnectTimeout, c.Fleet.HeartbeatInterval = a.durationArg(name), a.durationArg(name), a.durationArg(name)/2
+		case "speculation":
+			c.SpeculationFactor = float64(a.intArg(name))
 		case "still":
 			c.LeaderFreezeThreshold = a.durationArg(name)
 		default:

@@ -40,7 +40,7 @@ func setupsForSeed(seed uint64) []Setup {
 	}
 	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
 	setups := []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupBystanders, SetupSlots, SetupShares}
-	if seed%3 == 0 {
+	if seed%3 == 1 {
 		setups = append(setups, SetupStutter)
 	}
 	return setups

@@ -10,6 +10,9 @@ import (
 // is proportional to their input size. A costly query, such as a fuzzy join, breaks this assumption, and can be
 // recognized only while it runs. The ledger then rebalances the stage: it stops the slow batches, and cuts their
 // ranges again into enough batches for the idle slots.
+//
+// Speculation can't do this job, because it leaves the original attempts running. Here those cover most of the stage,
+// so they would waste their slots until the end, and the new batches would need a second round on the remaining slots.
 
 const (
 	// slowForSizeTargetFactor sets the running time at which a batch counts as slow for its size. That time is

@@ -76,9 +76,8 @@ func (l *Ledger) openStage(job *job, index int) {
 		plan:                      job.StagePlan(index),
 		factsRequiredByLeases:     l.state.FactCount,
 		permittedCallsByStep:      map[uint32]int{},
-		costs:                     stageCosts{byWorker: map[model.WorkerID]*batching.CostModel{}},
 	}
-	stage.speed.setInitialEstimate(float64(durable.DoneRanges.PositionCount), durable.TotalBatchTime)
+	stage.costs.guessSpeed(float64(durable.DoneRanges.PositionCount), durable.TotalBatchTime)
 
 	// A merge runs as a stage of its own, over the positions of the earlier stage whose outputs it merges.
 	mergedIndex, merges := l.nextInputMergeRound(stage)

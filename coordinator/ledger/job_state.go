@@ -116,7 +116,6 @@ type stage struct {
 	hasTooManyInputs          bool                     // the stage reads more than MaxOutputsReadPerStage outputs
 	wasRebalanced             bool                     // the stage was cut again for idle slots; see stage_rebalance.go
 
-	speed             speedEstimate
 	costs             stageCosts
 	bottleneckMetrics bottleneck.StageMetrics
 	callBatchSizer    batching.CallBatchSizer

@@ -20,31 +20,27 @@ func (l *Ledger) batchSizedForWorker(stage *stage, worker *workers.Worker, from,
 	batch := batch{stage: stage, kind: stage.batchKind(), from: from, to: l.nextBatchEnd(stage, from, to, request)}
 	// Shorten the batch if the worker's allocation would end first. Plan for only half of the remaining time, because
 	// the batch may end at a later position than requested.
-	if request.PositionsPerSecond > 0 && !l.isExpectedToFinishInTime(&batch, worker, 1) {
+	if request.Cost.PositionsPerSecond > 0 && !l.isExpectedToFinishInTime(&batch, worker, 1) {
 		timeLeft := worker.ScheduledShutdownAt.Sub(l.now) - allocationEndMargin
-		maxPositions := stage.speed.forWorkerIncludingNetwork(worker) * timeLeft.Seconds() / 2
+		maxPositions := stage.costs.speedIncludingNetwork(worker) * timeLeft.Seconds() / 2
 		request.MaxPositions = model.Position(max(min(maxPositions, float64(batch.to-from)), 1))
 		batch.to = min(batch.to, l.nextBatchEnd(stage, from, to, request))
 	}
 	return batch
 }
 
-// sizingRequestForWorker is like sizingRequestAtSpeed, with the measurements of one worker.
+// sizingRequestForWorker is like sizingRequestAtCost, with the measurements of one worker.
 func (l *Ledger) sizingRequestForWorker(stage *stage, worker *workers.Worker) batching.SizeRequest {
-	request := l.sizingRequestAtSpeed(stage, stage.speed.forWorker(worker))
-	request.Cost = stage.costs.costOnWorker(worker)
-	return request
+	return l.sizingRequestAtCost(stage, stage.costs.costOnWorker(worker))
 }
 
-// sizingRequestAtSpeed collects the values that package batching needs to size a stage's next batch. The speed is in
-// positions per second, and is 0 if it is unknown.
-func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.SizeRequest {
+// sizingRequestAtCost collects the values that package batching needs to size a stage's next batch.
+func (l *Ledger) sizingRequestAtCost(stage *stage, cost batching.CostEstimate) batching.SizeRequest {
 	request := batching.SizeRequest{
 		UnassignedPositions: stage.freePositions.PositionCount,
 		Slots:               l.availableParallelism(stage),
 		InputStillGrowing:   stage.durable.InputStillGrowing,
-		PositionsPerSecond:  speed,
-		Cost:                stage.costs.latestCost,
+		Cost:                cost,
 		Timeout:             l.timeoutForBatchSizing(stage),
 		MaxPositions:        stage.durable.MaxBatchPositions,
 		BroadcastBytes:      stage.inputSizes.BroadcastBytes,
@@ -59,7 +55,7 @@ func (l *Ledger) sizingRequestAtSpeed(stage *stage, speed float64) batching.Size
 	}
 
 	// Also count the slots that pools will add. Otherwise a pool's first worker would get the whole stage.
-	if isSizedBySlots := speed == 0 || stage.readsShufflePartitions(); isSizedBySlots && request.IsComputeHeavy {
+	if isSizedBySlots := cost.PositionsPerSecond == 0 || stage.readsShufflePartitions(); isSizedBySlots && request.IsComputeHeavy {
 		request.Slots = max(request.Slots, l.expectedPoolSlots(stage))
 	}
 	return request

@@ -17,7 +17,7 @@ import (
 
 // This file handles a success that handleOutcome has accepted:
 //
-//  1. handleSuccessfulOutcome ends the lease, and updates the job's slot time and speed estimates.
+//  1. handleSuccessfulOutcome ends the lease, and updates the job's slot time and cost estimate.
 //  2. logRangeDoneAndAdvanceJob cancels all other attempts at the range, and logs the RangeDone fact.
 //  3. advanceJob acts on the new state, for example by opening the next stages or releasing the ended job.
 //
@@ -81,17 +81,14 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	l.logRangeDoneAndAdvanceJob(stage, worker, outcome)
 }
 
-// recordSuccessfulAttempt updates the speed estimates after a successful attempt, and closes the stage's circuit
+// recordSuccessfulAttempt updates the cost estimate after a successful attempt, and closes the stage's circuit
 // breaker.
 func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	if lease != nil {
-		from, to := model.Position(outcome.Range.From), model.Position(outcome.Range.To)
-		computeTime := elapsedExcludingOverhead(outcome)
-		stage.speed.recordMeasurement(worker, to-from, computeTime, networkWaitTime(outcome.NetworkWait))
-
+		to := model.Position(outcome.Range.To)
 		stage.bottleneckMetrics.RecordOutcomeTimes(outcome)
 		l.recordShuffleFetch(stage, worker, outcome.NetworkWait)
-		timeWithoutRetries := max(computeTime-outcome.RetryTime.AsDuration(), 0)
+		timeWithoutRetries := max(elapsedExcludingOverhead(outcome)-outcome.RetryTime.AsDuration(), 0)
 		stage.bottleneckMetrics.RecordFinishedBatch(lease.toBottleneckSample(to, outcome.Counters.GetRecordsIn(), timeWithoutRetries))
 
 		workTime := elapsedExcludingProcessStart(outcome)

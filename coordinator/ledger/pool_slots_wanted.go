@@ -132,7 +132,7 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 // countLeasableNewBatches returns how many new batches could be cut and leased now. It stops counting at the given
 // maximum.
 func (l *Ledger) countLeasableNewBatches(stage *stage, maxCount int) (n int) {
-	request := l.sizingRequestAtSpeed(stage, stage.speed.meanPositionsPerSecond)
+	request := l.sizingRequestAtCost(stage, stage.costs.typical)
 	last := l.lastAllowedBatchStart(stage)
 	for _, free := range stage.freePositions.List {
 		for from := free.From; from < free.To; from = l.nextBatchEnd(stage, from, free.To, request) {

@@ -14,29 +14,37 @@ import (
 )
 
 // A batch has a fixed cost, such as opening a file, and a cost for each position. This file extracts the timings from
-// which package batching estimates both, for each worker, in order to size the stage's next batches.
+// which package batching estimates both, for each worker. That one estimate sizes the stage's next batches, and also
+// predicts how long a batch will take (lease_speed.go).
 
 // stageCosts holds what a stage's batches cost on each worker. It is not logged, so a new leader measures it again.
 type stageCosts struct {
-	byWorker   map[model.WorkerID]*batching.CostModel
-	latestCost batching.CostEstimate // on the worker that finished a batch most recently
+	byWorker map[model.WorkerID]*batching.CostModel
+	// typical stands in for a worker that has not finished a batch yet. It is the most recent estimate of any worker,
+	// except that its speed is an average over all workers.
+	typical batching.CostEstimate
+
+	// The remaining fields are moving averages of the times that a CostEstimate leaves out.
+	networkSecondsPerPosition float64 // waiting for a network link
+	startSecondsPerBatch      float64 // finding the first record, and waiting for the permit of a single call
 }
 
-// costOnWorker returns the cost on a worker. Until that worker has finished a batch, another worker's cost is the best
-// guess.
+// stageAverageWeight is the weight of the latest batch in the moving averages over all workers.
+const stageAverageWeight = 0.3
+
+// costOnWorker returns the cost on a worker. Until that worker has finished a batch, it is the typical cost, adjusted
+// for how fast the worker was in other stages.
 func (c *stageCosts) costOnWorker(worker *workers.Worker) batching.CostEstimate {
 	if costModel := c.byWorker[worker.ID]; costModel != nil {
 		return costModel.CostEstimate
 	}
-	return c.latestCost
+	cost := c.typical
+	cost.PositionsPerSecond *= worker.RelativeSpeed
+	return cost
 }
 
-// recordBatchCost records the timing of a successful batch, if the sizes of the stage's batches follow measurements.
+// recordBatchCost records the timing of a successful batch.
 func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) {
-	if !stage.hasRecordBasedPositions() || !stage.plan.GetCut().GetRule().IsLate() {
-		return
-	}
-
 	timing := stage.batchTiming(lease, o)
 	if stage.isSizedByCallTime() {
 		timing.RecordCount = o.Counters.GetRecordsIn()
@@ -46,14 +54,32 @@ func (l *Ledger) recordBatchCost(stage *stage, lease *lease, o *workpb.Outcome) 
 		}
 	}
 
-	costs := &stage.costs
-	costModel := costs.byWorker[lease.worker.ID]
-	if costModel == nil {
-		costModel = &batching.CostModel{CostEstimate: batching.CostEstimate{FixedSeconds: costs.latestCost.FixedSeconds}}
-		costs.byWorker[lease.worker.ID] = costModel
+	costs, worker := &stage.costs, lease.worker
+	weight := stageAverageWeight
+	if costs.byWorker == nil { // the first measurement replaces any guess
+		costs.byWorker = map[model.WorkerID]*batching.CostModel{}
+		weight = 1
 	}
-	costModel.RecordBatch(timing, &l.cfg.BatchSizing)
-	costs.latestCost = costModel.CostEstimate
+	costModel := costs.byWorker[worker.ID]
+	if costModel == nil {
+		costModel = &batching.CostModel{CostEstimate: batching.CostEstimate{FixedSeconds: costs.typical.FixedSeconds}}
+		costs.byWorker[worker.ID] = costModel
+	}
+	if stage.hasRecordBasedPositions() && stage.plan.GetCut().GetRule().IsLate() {
+		costModel.RecordBatch(timing, &l.cfg.BatchSizing)
+	} else {
+		costModel.RecordSpeed(timing)
+	}
+
+	average := func(old, latest float64) float64 { return old + weight*(latest-old) }
+	meanSpeed := average(costs.typical.PositionsPerSecond, costModel.PositionsPerSecond)
+	costs.typical = costModel.CostEstimate
+	costs.typical.PositionsPerSecond = meanSpeed
+	worker.RelativeSpeed += stageAverageWeight * (costModel.PositionsPerSecond/meanSpeed - worker.RelativeSpeed)
+
+	networkSeconds := networkWaitTime(o.NetworkWait).Seconds() / float64(max(timing.PositionCount, 1))
+	costs.networkSecondsPerPosition = average(costs.networkSecondsPerPosition, networkSeconds)
+	costs.startSecondsPerBatch = average(costs.startSecondsPerBatch, max(elapsedExcludingOverhead(o)-timing.RunTime, 0).Seconds())
 }
 
 // batchTiming returns a successful batch's timing, without the time for loading code and waiting for the network.
@@ -81,7 +107,7 @@ func (s *stage) batchTiming(lease *lease, outcome *workpb.Outcome) batching.Batc
 	}
 
 	// Steps report their time multiplied by the slots.
-	for i, step := range s.plan.Steps {
+	for i, step := range s.plan.GetSteps() {
 		if i < len(outcome.StepTimes) && jobspec.HasPerCallTimeout(step) && s.callsGrowWithBatch(step) {
 			timing.CallTime = max(timing.CallTime, outcome.StepTimes[i].AsDuration()/time.Duration(max(lease.slots, 1)))
 		}
@@ -114,7 +140,7 @@ func (l *Ledger) timeoutForBatchSizing(stage *stage) time.Duration {
 // addFixedCostToView adds a stage's fixed cost to the view of its job, if that cost calls for longer batches than the
 // target.
 func (l *Ledger) addFixedCostToView(view *placement.JobView, stage *stage) {
-	cost := stage.costs.latestCost
+	cost := stage.costs.typical
 	isUrgent := stage.isSizedByCallTime() && stage.callBatchSizer.Urgency != batching.UrgencyNone
 	needsLongerBatches := cost.SecondsToAmortizeFixedCost() > l.cfg.BatchSizing.TargetDuration.Seconds()
 	if needsLongerBatches && !isUrgent && stage.plan.GetCut().GetMaxFiles() != 1 {

@@ -169,10 +169,10 @@ func (l *Ledger) targetQueueRecords(producer, consumer *stage) float64 {
 func (l *Ledger) typicalBatchRecords(stage *stage) float64 {
 	maxPositions := l.maxBatchPositions(stage)
 	if stage.isSizedByCallTime() {
-		return float64(stage.callBatchSizer.SteadyStateSize(&l.cfg.BatchSizing, maxPositions, stage.costs.latestCost))
+		return float64(stage.callBatchSizer.SteadyStateSize(&l.cfg.BatchSizing, maxPositions, stage.costs.typical))
 	}
-	seconds := max(l.cfg.BatchSizing.TargetDuration.Seconds(), stage.costs.latestCost.SecondsToAmortizeFixedCost())
-	return min(max(stage.speed.meanPositionsPerSecond*seconds, minQueryBatchRecords), float64(cmp.Or(maxPositions, endOfInput)))
+	seconds := max(l.cfg.BatchSizing.TargetDuration.Seconds(), stage.costs.typical.SecondsToAmortizeFixedCost())
+	return min(max(stage.costs.typical.PositionsPerSecond*seconds, minQueryBatchRecords), float64(cmp.Or(maxPositions, endOfInput)))
 }
 
 // maxBatchPositions returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should

@@ -3,6 +3,7 @@ package ledger
 import (
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger/batching"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 )
 
@@ -32,7 +33,7 @@ func (l *Ledger) splitSlowBatchesOverIdleSlots(stage *stage) {
 		return
 	}
 
-	request := l.sizingRequestAtSpeed(stage, 0)
+	request := l.sizingRequestAtCost(stage, batching.CostEstimate{})
 	request.UnassignedPositions = stage.durable.PositionCount
 	request.IsComputeHeavy = true
 	var costly []*batch
@@ -58,7 +59,7 @@ func (l *Ledger) splitSlowBatchesOverIdleSlots(stage *stage) {
 
 	// Reset the speed too. It was estimated from the bytes read, which overstates the speed of a costly query.
 	stage.wasRebalanced = true
-	stage.speed = speedEstimate{}
+	stage.costs = stageCosts{}
 	for _, batch := range costly {
 		l.cancelRange(stage, batch.from, batch.to, "the batch is divided among idle slots")
 	}

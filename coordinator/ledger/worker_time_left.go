@@ -68,7 +68,7 @@ func (l *Ledger) mayFinishOnFreshWorker(batch *batch, worker *workers.Worker) bo
 // at an hour. It returns 0 for a stream, which can stop at any time.
 func (b *batch) uncappedEstimatedDuration(worker *workers.Worker) time.Duration {
 	const maxSeconds = 365 * 24 * 3600 // a year; avoids an overflow
-	speed := b.stage.speed.forWorkerIncludingNetwork(worker)
+	speed := b.stage.costs.speedIncludingNetwork(worker)
 	if speed == 0 || b.kind != model.KindProcess || b.stage.role == roleStream {
 		return 0
 	}

@@ -79,9 +79,7 @@ type SizeRequest struct {
 	Slots               int
 	// InputStillGrowing means that an earlier stage of a pipeline will add to the unassigned positions.
 	InputStillGrowing bool
-	// PositionsPerSecond is the worker's speed, or 0 while it is unknown.
-	PositionsPerSecond float64
-	// Cost is the cost of the worker's recent batches.
+	// Cost is the speed and the fixed cost of the worker's recent batches.
 	Cost CostEstimate
 	// MayVarySizeToMeasureCost means that the batch may have an unusual size, in order to measure the fixed cost.
 	MayVarySizeToMeasureCost bool
@@ -154,15 +152,14 @@ func (l *Layout) minSizeToAmortizeSetup(req SizeRequest) model.Position {
 
 // desiredSize returns the size that the worker's speed suggests for the next batch, in positions.
 func (req SizeRequest) desiredSize(bounds sizeBounds, cfg *Config) float64 {
-	if req.PositionsPerSecond == 0 {
+	speed := req.Cost.PositionsPerSecond
+	if speed == 0 {
 		return max(min(bounds.initialMax, math.Ceil(req.maxSizeForEvenFinish()/2)), bounds.initialMin)
 	}
 
-	// After a slowdown, the average speed stays too high for many batches, so cap it by that of the latest ones.
-	speed := req.PositionsPerSecond
-	if req.Cost.measuredBatches > 0 {
-		speed = min(speed, significantRatio*req.Cost.sizeForSeconds(1))
-	}
+	// The recent speed may rest on one lucky batch. A query can't stop early, so follow the steadier average, unless a
+	// slowdown has left it far too high.
+	speed = min(cmp.Or(req.Cost.smoothedSpeed, speed), significantRatio*speed)
 
 	midStageSize := speed * max(cfg.TargetDuration, cfg.MinDuration).Seconds()
 	minTailSize := speed * cfg.MinDuration.Seconds()

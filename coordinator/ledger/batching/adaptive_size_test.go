@@ -60,7 +60,7 @@ func TestLayout_SplitsRowGroupsOnlyWhenRequired(t *testing.T) {
 	} {
 		y := NewScanLayout(&workpb.Plan{Fragments: c.files}, &workpb.StagePlan{})
 		c.ask.UnassignedPositions = y.PositionCount()
-		c.ask.PositionsPerSecond = 10
+		c.ask.Cost.PositionsPerSecond = 10
 		if end := y.NextBatchEnd(0, y.PositionCount(), &Config{TargetDuration: time.Second, MaxBytes: 1000}, c.ask); end != c.end {
 			t.Errorf("%s: the batch ends at %d, want %d", c.name, end, c.end)
 		}

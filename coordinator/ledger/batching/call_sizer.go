@@ -19,10 +19,10 @@ func NewRecordLayout(c *workpb.CutPolicy, records model.Position, bytes int64) *
 // hour. The first batches have one call each, and batches grow as long as they finish in time. After a
 // surprisingly slow record, the size drops back to one call (as in TCP's slow start: V. Jacobson, SIGCOMM 1988).
 //
-// NextBatchEnd chooses a size in three steps. desiredSize derives it from the recent speed, capAndRoundToCalls limits
+// NextBatchEnd chooses a size in three steps. desiredSize derives it from the worker's speed, capAndRoundToCalls limits
 // it to the slow-start window, and batchEndForSize finds a position at which the input may be cut. Because later
 // records may be slower, each batch also gets a TimeLimitForNewCalls, after which it hands its remaining records back.
-// RecordBatch then updates the speed and the slow-start window.
+// RecordBatch then updates the slow-start window.
 type CallBatchSizer struct {
 	// Settings has the stage's settings for its calls, from the plan.
 	Settings *workpb.CallTraits
@@ -33,9 +33,7 @@ type CallBatchSizer struct {
 	RunsSlowInvocationsAlone bool
 
 	slowStartMaxPositions float64 // the maximum size of the next batch, in positions; at least one call
-	// recentPositions and recentSeconds are decaying sums over recent batches, without the time to seek and load.
-	recentPositions, recentSeconds float64
-	secondsToFirstRecord           float64 // how long recent batches took to find their first record
+	secondsToFirstRecord  float64 // how long recent batches took to find their first record
 }
 
 // ResultUrgency says how urgently results are needed. A call's result is delivered only when its whole batch is done,
@@ -103,34 +101,24 @@ const (
 	maxIsolatedCalls          = 100_000
 )
 
-// RecordBatch updates the slow-start window and the speed with the timing of a finished batch.
+// RecordBatch updates the slow-start window with the timing of a finished batch.
 func (c *CallBatchSizer) RecordBatch(t BatchTiming) {
-	size := float64(t.PositionCount)
-	seconds := max(t.RunTime.Seconds(), minMeasuredSeconds)
 	if !t.PredatesSlowStartReset {
-		provenSize := min(size, max(c.slowStartMaxPositions, c.positionsPerCall()))
+		provenSize := min(float64(t.PositionCount), max(c.slowStartMaxPositions, c.positionsPerCall()))
 		c.slowStartMaxPositions = max(c.slowStartMaxPositions, batchGrowthFactor*provenSize)
 	}
 
 	// A batch without records has no call times to learn from. It lay inside a long record, or past the end of a
 	// compressed file.
 	if t.RecordCount == 0 {
-		c.recentPositions += size
 		return
 	}
 
-	if t.ReturnedUnprocessedRecords {
-		c.recentPositions = 0
-		c.recentSeconds = 0
-		// The batch ran far over its time limit, so its last record was very slow. The mean speed would hide that,
-		// so start again with one call per batch.
-		if t.RunTime > callTimeLimitMultiple*t.TimeLimitForNewCalls {
-			c.slowStartMaxPositions = 0
-		}
+	// If the batch ran far over its time limit, its last record was very slow. The mean speed would hide that, so start
+	// again with one call per batch.
+	if t.ReturnedUnprocessedRecords && t.RunTime > callTimeLimitMultiple*t.TimeLimitForNewCalls {
+		c.ResetSlowStart()
 	}
-
-	c.recentPositions = historyWeight*c.recentPositions + size
-	c.recentSeconds = historyWeight*c.recentSeconds + seconds
 	c.secondsToFirstRecord = historyWeight*c.secondsToFirstRecord + (1-historyWeight)*t.SeekTime.Seconds()
 }
 
@@ -142,14 +130,6 @@ func (c *CallBatchSizer) positionsPerCall() float64 {
 	return float64(max(c.Settings.GetPositions(), 1))
 }
 
-// positionsPerSecond returns the stage's recent speed in positions per second, or 0 if it is unknown.
-func (c *CallBatchSizer) positionsPerSecond() float64 {
-	if c.recentSeconds == 0 {
-		return 0
-	}
-	return c.recentPositions / c.recentSeconds
-}
-
 // targetBatchSeconds returns how many seconds a batch should spend on calls, unless it has a high fixed cost.
 func (c *CallBatchSizer) targetBatchSeconds(cfg *Config) float64 {
 	return max(cfg.TargetDuration.Seconds(), minRunToSeekRatio*c.secondsToFirstRecord)
@@ -157,7 +137,7 @@ func (c *CallBatchSizer) targetBatchSeconds(cfg *Config) float64 {
 
 // desiredSize returns the size of the next batch in positions, before the limits of capAndRoundToCalls.
 func (c *CallBatchSizer) desiredSize(cfg *Config, req SizeRequest) float64 {
-	speed := c.positionsPerSecond()
+	speed := req.Cost.PositionsPerSecond
 	if speed == 0 {
 		return req.maxSizeForEvenFinish()
 	}
@@ -182,7 +162,7 @@ func (c *CallBatchSizer) capAndRoundToCalls(size float64, req SizeRequest) model
 	// Respect the next stage's capacity, but don't make the batch so small that most of its time goes into finding its
 	// first record.
 	if req.DownstreamCapacity > 0 {
-		size = min(size, max(float64(req.DownstreamCapacity), c.positionsPerSecond()*c.secondsToFirstRecord))
+		size = min(size, max(float64(req.DownstreamCapacity), req.Cost.PositionsPerSecond*c.secondsToFirstRecord))
 	}
 
 	calls := max(math.Floor(min(size, c.slowStartMaxPositions)/c.positionsPerCall()), 1)
@@ -193,7 +173,7 @@ func (c *CallBatchSizer) capAndRoundToCalls(size float64, req SizeRequest) model
 // have the same meaning as in SizeRequest.
 func (c *CallBatchSizer) SteadyStateSize(cfg *Config, downstreamCapacity model.Position, cost CostEstimate) model.Position {
 	grown := *c
-	if c.positionsPerSecond() > 0 {
+	if cost.PositionsPerSecond > 0 {
 		grown.slowStartMaxPositions = 1 << 40 // no limit
 	}
 	req := SizeRequest{UnassignedPositions: math.MaxInt64, DownstreamCapacity: downstreamCapacity, Cost: cost}
@@ -236,14 +216,14 @@ func (c *CallBatchSizer) batchEndForSize(l *Layout, from, end, want model.Positi
 // shouldRunInvocationAlone reports whether the next invocation of a program should be a batch of its own. See
 // RunsSlowInvocationsAlone.
 func (c *CallBatchSizer) shouldRunInvocationAlone(req SizeRequest) bool {
-	if !c.RunsSlowInvocationsAlone || c.positionsPerSecond() == 0 {
+	if !c.RunsSlowInvocationsAlone || req.Cost.PositionsPerSecond == 0 {
 		return false
 	}
 	if float64(req.UnassignedPositions) > maxIsolatedCalls*c.positionsPerCall() {
 		return false
 	}
 
-	callSeconds := c.positionsPerCall() / c.positionsPerSecond()
+	callSeconds := c.positionsPerCall() / req.Cost.PositionsPerSecond
 	minSecondsForRate := float64(req.Slots) / maxIsolatedCallsPerSecond
 	return callSeconds >= max(minIsolatedCallSeconds, minRunToSeekRatio*c.secondsToFirstRecord, minSecondsForRate)
 }
@@ -255,14 +235,14 @@ func (c *CallBatchSizer) shouldKeepFileWhole(size model.Position, cfg *Config, r
 	if !othersHaveWork || c.Urgency != UrgencyNone {
 		return false
 	}
-	regularSize := min(c.slowStartMaxPositions, c.positionsPerSecond()*c.targetBatchSeconds(cfg))
+	regularSize := min(c.slowStartMaxPositions, req.Cost.PositionsPerSecond*c.targetBatchSeconds(cfg))
 	return float64(size) <= wholeFileTargetMultiple*regularSize
 }
 
 // TimeLimitForNewCalls returns the time limit of the batch [from, to). After running for this long, the batch starts no
 // more calls.
 func (c *CallBatchSizer) TimeLimitForNewCalls(l *Layout, from, to model.Position, cfg *Config, cost CostEstimate) time.Duration {
-	if c.positionsPerSecond() == 0 {
+	if cost.PositionsPerSecond == 0 {
 		return minTimeLimitForNewCalls
 	}
 
@@ -272,6 +252,6 @@ func (c *CallBatchSizer) TimeLimitForNewCalls(l *Layout, from, to model.Position
 	}
 
 	const day = 24 * 3600 // caps the result, so that a faulty measurement can't cause an overflow
-	expectedSeconds := min(float64(to-from)/c.positionsPerSecond(), longest, day)
+	expectedSeconds := min(float64(to-from)/cost.PositionsPerSecond, longest, day)
 	return max(time.Duration(callTimeLimitMultiple*expectedSeconds*float64(time.Second)), minTimeLimitForNewCalls)
 }

@@ -26,7 +26,8 @@ func TestCallBatchSizer_GivesSlowInvocationItsOwnBatch(t *testing.T) {
 		p := &CallBatchSizer{Settings: &workpb.CallTraits{MayStop: true}, RunsSlowInvocationsAlone: c.sparesInvocations}
 		p.RecordBatch(BatchTiming{PositionCount: 1, RecordCount: 1, RunTime: c.invocation})
 		sizes := &Config{TargetDuration: time.Second, MaxBytes: 1 << 30, MaxRecords: 1 << 30, MaxFilesPerBatch: 10}
-		end := p.NextBatchEnd(NewRecordLayout(&workpb.CutPolicy{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, SizeRequest{UnassignedPositions: c.invocations, Slots: c.slots})
+		request := SizeRequest{UnassignedPositions: c.invocations, Slots: c.slots, Cost: CostEstimate{PositionsPerSecond: 1 / c.invocation.Seconds()}}
+		end := p.NextBatchEnd(NewRecordLayout(&workpb.CutPolicy{}, c.invocations, int64(c.invocations)), 0, c.invocations, sizes, request)
 		if (end == 1) != c.isAlone {
 			t.Errorf("%s: the batch has %d invocations", name, end)
 		}

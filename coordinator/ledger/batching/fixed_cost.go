@@ -41,10 +41,14 @@ const (
 
 // CostEstimate is what a worker's recent batches have shown about a stage. The zero value means that nothing is known.
 type CostEstimate struct {
+	// PositionsPerSecond is the recent speed, or 0 while it is unknown. It includes the fixed cost, but not the time
+	// to load code, to find the first record, or to wait for a network link.
+	PositionsPerSecond float64
 	// FixedSeconds is the part of a batch's time that doesn't depend on its size.
 	FixedSeconds float64
 
 	meanPositions, meanSeconds float64 // moving averages over the recent batches
+	smoothedSpeed              float64 // a steadier average of the batches' speeds; see SizeRequest.desiredSize
 	longestBatchSeconds        float64 // the time of the longest recent batch
 	measuredBatches            int     // the number of batches that have ever been measured
 }
@@ -54,12 +58,7 @@ func (c CostEstimate) SecondsToAmortizeFixedCost() float64 { return fixedCostMul
 
 // sizeForSeconds returns the number of positions that take the given time at the recent speed. That speed includes the
 // fixed cost, so a batch that grows to this size takes at most the given time, even if FixedSeconds is wrong.
-func (c CostEstimate) sizeForSeconds(seconds float64) float64 {
-	if c.measuredBatches == 0 {
-		return 0
-	}
-	return seconds * c.meanPositions / c.meanSeconds
-}
+func (c CostEstimate) sizeForSeconds(seconds float64) float64 { return seconds * c.PositionsPerSecond }
 
 // maxSizeWithinTimeLimit is like sizeForSeconds, for a time that must not be exceeded. Because the times of records may
 // vary, batches grow only as far as the longest recent batch could have grown.
@@ -83,7 +82,25 @@ type batchSample struct {
 	size, seconds float64
 }
 
-// RecordBatch updates the model with a finished batch.
+// RecordSpeed updates only the speed with a finished batch, which is enough if the stage's batch sizes are fixed.
+func (m *CostModel) RecordSpeed(t BatchTiming) {
+	weight := newBatchWeight
+	if m.meanSeconds == 0 {
+		weight = 1
+	}
+	seconds := max(t.RunTime.Seconds(), minMeasuredSeconds)
+	m.meanPositions += weight * (float64(t.PositionCount) - m.meanPositions)
+	m.meanSeconds = (1-weight)*m.meanSeconds + weight*seconds
+	m.PositionsPerSecond = m.meanPositions / m.meanSeconds
+	m.longestBatchSeconds = max(m.longestBatchSeconds*peakDecayFactor, t.RunTime.Seconds(), m.meanSeconds)
+	m.measuredBatches++
+
+	const smoothingWeight = 0.3
+	speed := float64(t.PositionCount) / seconds
+	m.smoothedSpeed = (1-smoothingWeight)*cmp.Or(m.smoothedSpeed, speed) + smoothingWeight*speed
+}
+
+// RecordBatch updates the speed and the fixed cost with a finished batch.
 func (m *CostModel) RecordBatch(t BatchTiming, cfg *Config) {
 	// Prefer records as the size, because a call seldom takes longer for a line that has more bytes.
 	size := cmp.Or(t.RecordCount, int64(t.PositionCount), 1)
@@ -99,14 +116,10 @@ func (m *CostModel) RecordBatch(t BatchTiming, cfg *Config) {
 	}
 	m.recentSamples = append(slices.Delete(m.recentSamples, 0, outdated), sample)
 
-	weight := newBatchWeight
 	if len(m.recentSamples) == 1 {
-		weight = 1
+		m.meanSeconds = 0 // the earlier speed is outdated too
 	}
-	m.meanPositions += weight * (float64(t.PositionCount) - m.meanPositions)
-	m.meanSeconds = (1-weight)*m.meanSeconds + weight*max(t.RunTime.Seconds(), minMeasuredSeconds)
-	m.longestBatchSeconds = max(m.longestBatchSeconds*peakDecayFactor, t.RunTime.Seconds(), m.meanSeconds)
-	m.measuredBatches++
+	m.RecordSpeed(t)
 
 	m.maxFixedSeconds = max(m.maxFixedSeconds*peakDecayFactor, (t.RunTime - t.CallTime).Seconds())
 	m.FixedSeconds = min(m.fitFixedCost(cfg), m.maxFixedSeconds)

@@ -39,14 +39,14 @@ func (cfg *Config) balancedShuffleParallelism(bytes float64) int64 {
 // minShuffleProducerSize returns the minimum batch size of a stage with keyed outputs, and 0 for other stages. It
 // assumes that the outputs are as large as the input.
 func (l *Layout) minShuffleProducerSize(cfg *Config, req SizeRequest) model.Position {
-	if !l.writesShuffleOutput || req.IsComputeHeavy && req.PositionsPerSecond == 0 {
+	if !l.writesShuffleOutput || req.IsComputeHeavy && req.Cost.PositionsPerSecond == 0 {
 		return 0
 	}
 
 	producers := max(cfg.balancedShuffleParallelism(l.estimatedInputBytes()), minProducerBatches)
 	minSize := min(float64(l.PositionCount())/float64(producers), l.sizeBounds(cfg).maxSize)
-	if req.PositionsPerSecond > 0 {
-		minSize = min(minSize, req.PositionsPerSecond*cfg.TargetDuration.Seconds())
+	if req.Cost.PositionsPerSecond > 0 {
+		minSize = min(minSize, req.Cost.PositionsPerSecond*cfg.TargetDuration.Seconds())
 	}
 	return model.Position(math.Ceil(minSize))
 }

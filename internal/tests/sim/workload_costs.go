@@ -158,6 +158,8 @@ func (k *workloadWorker) simulateBatch(a *workloadAttempt) {
 
 	slowdown := (0.8 + 0.4*w.Float64()) / k.speedFactor
 	switch {
+	case s.Calls != nil && s.Steps[0].GetPython().GetOptions().GetBatches(): // a single call can't stop early
+		a.duration += secondsToDuration(float64(to-from) * s.secondsPerPosition * slowdown)
 	case s.Calls != nil:
 		to = k.simulateCalls(a, slowdown)
 	case len(s.Steps) > 0:
@@ -166,6 +168,7 @@ func (k *workloadWorker) simulateBatch(a *workloadAttempt) {
 		a.duration += secondsToDuration(float64(to-from) * s.secondsPerPosition * slowdown / float64(a.Slots))
 	}
 	a.duration += time.Duration(len(a.Inputs)) * s.timePerInput
+	a.duration += time.Duration((to-1)/rowsPerGroup-from/rowsPerGroup+1) * s.timePerRowGroup
 	if s.fixedCost != nil {
 		a.duration += s.fixedCost(from)
 	}

@@ -38,6 +38,8 @@ type workloadStage struct {
 	slowPositions map[int64]time.Duration
 	// fixedCost returns the time that a batch takes besides its positions, given its first position. It may be nil.
 	fixedCost func(from int64) time.Duration
+	// timePerRowGroup is the time to download and decompress each row group of which a batch reads any part.
+	timePerRowGroup time.Duration
 	// timePerInput is the time to open each output of an earlier stage.
 	timePerInput time.Duration
 	// loadingTime is how long a new process takes before its first call.
@@ -72,6 +74,21 @@ func queryJob(bytes int64) *workloadJob {
 	return j
 }
 
+// rowsPerGroup is the size of a row group in a Parquet file.
+const rowsPerGroup = 1_000_000
+
+// parquetQueryJob returns a query that scans a Parquet file, and spends most of its time on fetching the row groups.
+func parquetQueryJob(rowGroups int64, each time.Duration) *workloadJob {
+	j := queryJob(rowGroups * 100e6)
+	j.input.Unit = workpb.Unit_UNIT_ROWS
+	j.input.Extent = rowGroups * rowsPerGroup
+	for group := int64(1); group < rowGroups; group++ {
+		j.input.Cuts = append(j.input.Cuts, group*rowsPerGroup)
+	}
+	j.lastStage().timePerRowGroup = each
+	return j
+}
+
 // itemJob returns a job that runs a program for each item, in a batch of its own.
 func itemJob(items int64, each time.Duration) *workloadJob {
 	step := &workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}, Needs: &workpb.Needs{}}
@@ -85,6 +102,13 @@ func itemJob(items int64, each time.Duration) *workloadJob {
 // functionJob returns a job that calls a Python function for each record.
 func functionJob(records int64, each time.Duration) *workloadJob {
 	return newWorkloadJob(workpb.Unit_UNIT_RECORDS, records, functionStage(each))
+}
+
+// batchFunctionJob returns a job that passes all records of a batch to a Python function in one call.
+func batchFunctionJob(records int64, each time.Duration) *workloadJob {
+	j := functionJob(records, each)
+	j.lastStage().Steps[0].GetPython().Options = &pb.PythonOptions{Batches: true}
+	return j
 }
 
 func functionStage(each time.Duration) *workloadStage {

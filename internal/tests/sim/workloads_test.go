@@ -67,6 +67,31 @@ var workloads = []namedWorkload{
 		j.lastStage().linkBytesPerSecond = 5e6
 		return w.runJob(j)
 	}},
+	{"query with a LIMIT", func(w *workloadWorld) []figure {
+		w.addWorkers(4, workers.Hello{Slots: 8})
+		j := queryJob(100e9)
+		j.lastStage().PrefixLimit = new(int64(10))
+		return w.runJob(j)
+	}},
+	{"Parquet file in a bucket", func(w *workloadWorld) []figure {
+		w.addWorkers(2, workers.Hello{Slots: 8})
+		return w.runJob(parquetQueryJob(100, 2*time.Second))
+	}},
+	{"join with a lookup table", func(w *workloadWorld) []figure {
+		w.addWorkers(2, workers.Hello{Slots: 8})
+		j := queryJob(10e9)
+		j.lastStage().Cut = &workpb.CutPolicy{LeastBytes: 200e6} // every batch builds the hash table of these bytes
+		j.lastStage().fixedCost = func(int64) time.Duration { return 2 * time.Second }
+		return w.runJob(j)
+	}},
+	{"small shuffle through a bucket", func(w *workloadWorld) []figure {
+		w.addWorkers(16, workers.Hello{Slots: 16})
+		j := queryJob(1e9)
+		j.lastStage().outputBytesPerPosition = 0.5
+		j.lastStage().fixedCost = func(int64) time.Duration { return 50 * time.Millisecond } // creating the output's object
+		j.thenShuffle(10 * time.Second).timePerInput = 5 * time.Millisecond
+		return w.runJob(j)
+	}},
 	{"fuzzy join", func(w *workloadWorld) []figure {
 		w.addWorkers(2, workers.Hello{Slots: 16})
 		j := queryJob(5e6)
@@ -136,6 +161,19 @@ var workloads = []namedWorkload{
 		j := functionJob(100_000, 10*time.Millisecond)
 		j.lastStage().fixedCost = func(from int64) time.Duration { return time.Duration(min(from/30_000, 1)) * 800 * time.Millisecond }
 		return w.runJob(j)
+	}},
+	{"function with a LIMIT", func(w *workloadWorld) []figure {
+		w.addWorkers(2, workers.Hello{Slots: 4})
+		j := functionJob(100_000, 10*time.Millisecond)
+		j.lastStage().PrefixLimit = new(int64(1000))
+		return w.runJob(j)
+	}},
+	{"batch function while workers join", func(w *workloadWorld) []figure {
+		w.addWorkers(1, workers.Hello{Slots: 4})
+		j := w.submit(batchFunctionJob(200_000, 10*time.Millisecond))
+		w.runFor(20 * time.Second)
+		w.addWorkers(7, workers.Hello{Slots: 4})
+		return []figure{secondsFigure("time", w.await(j))}
 	}},
 	{"function with a few slow records", func(w *workloadWorld) []figure {
 		w.addWorkers(2, workers.Hello{Slots: 4})

@@ -31,7 +31,7 @@ type Config struct {
 	// MaxConsecutiveLosses is the number of workers in a row whose loss makes a batch fail.
 	MaxConsecutiveLosses uint32
 	// NoProgressTimeout is how long other batches wait for a batch that makes no progress. It applies to three kinds of
-	// batches: a circuit breaker's trial, a batch that runs alone after a crash, and a straggler whose speculative
+	// batches: a paused stage's trial, a batch that runs alone after a crash, and a straggler whose speculative
 	// attempts have overtaken it.
 	NoProgressTimeout time.Duration
 	// SpeculationFactor is the threshold for speculative execution. A batch gets a second attempt when its remaining

@@ -17,16 +17,13 @@ import (
 // Nygard, Release It!).
 //
 // While the breaker is closed, batches run normally and it counts identical failures. When there are enough of them, it
-// opens. It then allows one trial batch after each cooldown, and failures use no attempts. The cooldown doubles after
-// each failed trial, and a success closes the breaker.
+// opens, and pauses the stage (fail_pause.go) for a cooldown that doubles after each failed trial.
 type circuitBreaker struct {
 	errorFingerprint   string                   // the error that the failures have in common
 	errorMessage       string                   // the message of the failure that opened the breaker
 	failedRanges       batching.Spans[struct{}] // the ranges that have failed with this error since the last success
 	failedTrialBatches int                      // the number of failed trials
-	cooldown           time.Duration
-	nextTrialAt        model.Time // the time of the next trial; 0 while the breaker is closed
-	trialStartedAt     model.Time // when the last trial started
+	cooldown           time.Duration            // the backoff before the next trial; 0 while the breaker is closed
 	// lastTrialRootBatchNumber is the number of the original batch from which the last trial came. It is reset to 0
 	// once the trial's failure is counted.
 	lastTrialRootBatchNumber uint32
@@ -34,7 +31,7 @@ type circuitBreaker struct {
 	isDisabled bool
 }
 
-func (b *circuitBreaker) isClosed() bool { return b.nextTrialAt == 0 }
+func (b *circuitBreaker) isClosed() bool { return b.cooldown == 0 }
 
 // maxTrialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
 const maxTrialsWithoutSuccess = 1
@@ -57,7 +54,7 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 		}
 		breaker.cooldown = l.cfg.BackoffMin
 		breaker.errorMessage = batch.lastErr.reason
-	case l.now < breaker.nextTrialAt:
+	case l.now < stage.pause.nextTrialAt:
 		// This was no trial: the attempt started before the breaker opened.
 		return
 	case breaker.failedTrialBatches >= maxTrialsWithoutSuccess && stage.hasNoSuccessThisRun() && !l.awaitsSecondHost(batch):
@@ -65,16 +62,16 @@ func (l *Ledger) recordBreakerFailure(batch *batch, failure *pb.Failure) {
 		return
 	case breaker.cooldown >= l.cfg.MaxBreakerCooldown && stage.freePositions.PositionCount == 0:
 		// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
-		breaker.isDisabled = true
-		breaker.nextTrialAt = 0
+		*breaker = circuitBreaker{isDisabled: true}
+		stage.pause = stagePause{}
 		return
 	default:
 		breaker.failedTrialBatches++
 		breaker.cooldown = min(2*breaker.cooldown, l.cfg.MaxBreakerCooldown)
 	}
 
-	breaker.nextTrialAt = l.now.Add(breaker.cooldown)
-	l.setJobTimer(stage.job, breaker.nextTrialAt, l.failOrRequeueJob)
+	trigger := placement.Reason{Kind: placement.BreakerOpen, Detail: breaker.errorMessage, Count: len(breaker.failedRanges.List)}
+	l.pauseStage(stage, trigger, breaker.cooldown, model.Never)
 }
 
 // addFailedRange counts a range that has failed. If its error differs from the earlier errors, the count starts over.
@@ -84,17 +81,6 @@ func (b *circuitBreaker) addFailedRange(from, to model.Position, fingerprint str
 	}
 	b.failedRanges.RemoveOverlapping(from, to)
 	b.failedRanges.Insert(from, to, struct{}{})
-}
-
-// isBlockedByBreaker reports whether the breaker currently forbids new leases for a stage. While a trial batch runs,
-// the other batches wait. They wait only for a limited time, because the trial may hang.
-func (l *Ledger) isBlockedByBreaker(stage *stage) bool {
-	b := &stage.breaker
-	if b.isClosed() {
-		return false
-	}
-	trialRuns := stage.leaseCount > len(stage.speculatedLeases) && l.now < b.trialStartedAt.Add(l.cfg.NoProgressTimeout)
-	return l.now < b.nextTrialAt || trialRuns
 }
 
 // pickBreakerTrialBatch returns the batch that best tests whether an outage is over: a new batch, or else the batch

@@ -14,7 +14,7 @@ import (
 )
 
 // A full disk is never the batch's fault, so the failure costs no attempt. The host is blamed only if the full
-// disk is the worker's own. The stage pauses, and then tries one batch at a time until one succeeds.
+// disk is the worker's own. The stage pauses, and then tries one batch at a time until one succeeds (fail_pause.go).
 
 const (
 	// diskSpaceTimeout is how long a batch waits for disk space before its job fails. A stream waits without limit.
@@ -22,14 +22,6 @@ const (
 	// While a disk is full, the pause between two tries is a quarter of the time waited so far, within these bounds.
 	minDiskFullPause, maxDiskFullPause = time.Second, 30 * time.Second
 )
-
-// diskFullPause describes the pause of a stage that has hit a full disk. The zero value means that the stage is not
-// paused.
-type diskFullPause struct {
-	errorMessage string
-	nextTrialAt  model.Time
-	jobFailsAt   model.Time // when the job fails for lack of space; Never for a stream
-}
 
 // isSharedDiskFull reports whether a failure was caused by a full disk that all workers share: the store or the output.
 func isSharedDiskFull(f *pb.Failure) bool {
@@ -75,14 +67,10 @@ func (l *Ledger) pauseForDiskSpace(batch *batch) {
 		l.failJobForFullDisk(batch, fmt.Sprintf("the job has waited %d minutes for room", int(diskSpaceTimeout.Minutes())))
 	default:
 		waited := l.now.Sub(batch.diskWaitStartedAt)
-		pause := min(max(waited/4, minDiskFullPause), maxDiskFullPause, failsAt.Sub(l.now))
-		trialAt := l.now.Add(pause)
-		stage.diskFullPause = diskFullPause{errorMessage: batch.diskFullErr.reason, nextTrialAt: trialAt, jobFailsAt: failsAt}
-		l.delayBatch(batch, pause)
-
-		// Other batches may become leasable when the trial is due, and again if the trial runs for too long.
-		l.setJobTimer(stage.job, trialAt, l.failOrRequeueJob)
-		l.setJobTimer(stage.job, trialAt.Add(l.cfg.NoProgressTimeout), l.failOrRequeueJob)
+		backoff := min(max(waited/4, minDiskFullPause), maxDiskFullPause, failsAt.Sub(l.now))
+		l.delayBatch(batch, backoff)
+		l.pauseStage(stage, placement.Reason{Kind: placement.AwaitsDiskSpace, Detail: batch.diskFullErr.reason}, backoff, failsAt)
+		l.awaitTrial(stage, stage.pause.nextTrialAt)
 	}
 }
 
@@ -92,22 +80,4 @@ func (l *Ledger) failJobForFullDisk(batch *batch, reason string) {
 		batch.lastErr = batch.diskFullErr
 	}
 	l.failJobWithReason(batch, reason)
-}
-
-// checkDiskFullPause returns the reason if a stage is waiting for disk space, and placement.OK otherwise. While one
-// batch is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
-func (l *Ledger) checkDiskFullPause(stage *stage) placement.Reason {
-	pause := &stage.diskFullPause
-	if pause.nextTrialAt == 0 {
-		return placement.Reason{}
-	}
-	trialRuns := stage.leasedBatchCount() > 0 && l.now < pause.nextTrialAt.Add(l.cfg.NoProgressTimeout)
-	if l.now >= pause.nextTrialAt && !trialRuns {
-		return placement.Reason{}
-	}
-	r := placement.Reason{Kind: placement.AwaitsDiskSpace, Detail: pause.errorMessage}
-	if pause.jobFailsAt != model.Never {
-		r.TimeLeft = max(pause.jobFailsAt.Sub(l.now), time.Second)
-	}
-	return r
 }

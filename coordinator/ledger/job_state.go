@@ -133,7 +133,7 @@ type stage struct {
 
 	leaseThrottle leaseThrottle
 	breaker       circuitBreaker
-	diskFullPause diskFullPause
+	pause         stagePause
 	hostBlame     *blame.HostFailureTracker
 	// lastEligibleWorker is the worker that hasEligibleWorker has found last, or nil.
 	lastEligibleWorker          *workers.Worker

@@ -62,11 +62,10 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 	stage := batch.stage
 	job := stage.job
 
-	// While the circuit breaker is open, this lease is its trial. Set a timer in case the trial makes no progress.
+	// While the circuit breaker is open, this lease is its trial.
 	if !stage.breaker.isClosed() {
-		stage.breaker.trialStartedAt = l.now
 		stage.breaker.lastTrialRootBatchNumber = batch.rootBatchNumber()
-		l.setJobTimer(job, l.now.Add(l.cfg.NoProgressTimeout), l.failOrRequeueJob)
+		l.awaitTrial(stage, l.now)
 	}
 
 	// Until a job has a checkpoint of its own, it depends on the plan and the checkpoint of the job that it replaces.

@@ -71,20 +71,15 @@ func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 		return placement.Reason{Kind: placement.AwaitsStartDelay, TimeLeft: startsAt.Sub(l.now)}
 	}
 
-	if l.isBlockedByBreaker(stage) {
-		return placement.Reason{
-			Kind:     placement.BreakerOpen,
-			Detail:   stage.breaker.errorMessage,
-			Count:    len(stage.breaker.failedRanges.List),
-			TimeLeft: max(stage.breaker.nextTrialAt.Sub(l.now), 0),
-		}
+	if reason := l.checkPause(stage); reason.Kind != placement.OK {
+		return reason
 	}
 
 	// A throttled stage may still get leases that share a slot; see shouldShareExistingSlot.
 	if stage.isThrottledByRateLimit() && !stage.sharesSlots() && l.hasLeasableBatch(stage) {
 		return placement.Reason{Kind: placement.AtRateLimit, Count: stage.leaseCount}
 	}
-	return l.checkDiskFullPause(stage)
+	return placement.Reason{}
 }
 
 // checkSuitabilityAndTime is like checkWorkerSuitability, but also checks that the worker has enough time left.

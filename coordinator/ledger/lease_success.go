@@ -81,8 +81,7 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 	l.logRangeDoneAndAdvanceJob(stage, worker, outcome)
 }
 
-// recordSuccessfulAttempt updates the cost estimate after a successful attempt, and closes the stage's circuit
-// breaker.
+// recordSuccessfulAttempt updates the cost estimate after a successful attempt, and ends the stage's pause.
 func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *workers.Worker, outcome *workpb.Outcome) {
 	if lease != nil {
 		to := model.Position(outcome.Range.To)
@@ -101,7 +100,7 @@ func (l *Ledger) recordSuccessfulAttempt(stage *stage, lease *lease, worker *wor
 	l.updateHostBlameOnSuccess(stage, lease, worker, outcome)
 	stage.lastSuccessAt = l.now
 	stage.breaker = circuitBreaker{}
-	stage.diskFullPause = diskFullPause{}
+	stage.pause = stagePause{}
 }
 
 // logRangeDoneAndAdvanceJob logs the range of a successful attempt, and advances its job.

@@ -118,7 +118,7 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), maxLeases)
 	// The stage is planning, or is trying whether it can continue, and one lease is enough for either.
-	case stage.plan == nil, !stage.breaker.isClosed(), l.checkDiskFullPause(stage).Kind != placement.OK:
+	case stage.plan == nil, !stage.breaker.isClosed(), l.checkPause(stage).Kind != placement.OK:
 		return max(activity.longRunningBatches, 1)
 	}
 

@@ -41,7 +41,7 @@ func (l *Ledger) jobWaitReason(stage *stage) bottleneck.WaitReason {
 		return bottleneck.WaitForSlot
 	case job.queue != nil, job.IsPaused, job.Phase.HasEnded(), stage.role == roleStream:
 		return bottleneck.NotWaiting
-	case l.checkDiskFullPause(stage).Kind != placement.OK:
+	case l.checkPause(stage).Kind == placement.AwaitsDiskSpace:
 		return bottleneck.WaitForDiskSpace
 	case !stage.breaker.isClosed():
 		return bottleneck.WaitForBackoff

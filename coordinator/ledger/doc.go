@@ -9,11 +9,14 @@
 //
 // Each open stage has one role, such as planning, a stream or a commit; stage_roles.go lists the roles.
 //
-// To learn the package, follow one batch through ledger.go, batch.go, lease_grant.go, lease_issue.go,
-// lease_outcome.go, lease_success.go, lease_end.go, lease_expiry.go and worker_sessions.go, and then read package
-// coordinator/dispatch, which carries out the orders. A failed attempt continues with handleFailedAttempt in
-// fail_policy.go. It asks package verdict what happens to the batch, while package blame decides which hosts the next
-// attempt should avoid.
+// To learn the package, begin with the Example in example_test.go, which shows the facts and orders of a whole job.
+// Then follow one batch through ledger.go and batch.go. It is cut in lease_grant.go and lease_sizing.go, leased in
+// lease_issue.go, and ends in lease_outcome.go, lease_success.go and lease_end.go, or else in lease_expiry.go and
+// worker_sessions.go. Its output is aggregated by a later stage: advanceJob opens that stage (stage_open.go), and
+// stage_inputs.go selects the outputs that it reads. Package coordinator/dispatch carries out the orders.
+//
+// A failed attempt continues with handleFailedAttempt in fail_policy.go. It asks package verdict what happens to the
+// batch, while package blame decides which hosts the next attempt should avoid.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //

@@ -4,7 +4,7 @@ SEEDS ?= 10000
 TOOL = go tool -modfile=scripts/tools/go.mod
 
 # These targets and the demo use the same Go flags, so that they share compiled packages.
-TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-compare combos sequences routines attacks tpc rounds buckets tables \
+TEST_TARGETS = test skipped long long-cli smoke race race-quick sim sim-rules sim-compare combos sequences routines attacks tpc rounds buckets tables \
 	inputs pools vm fleet chaos streams alerts large upgrade fuzz lint proto clients nocgo macos python pythons notebook pictures test-env
 
 # Compile without debug information, and libraries without inlining, which halves the time. The binaries are
@@ -94,6 +94,9 @@ sim: ## Run the simulation over SEEDS seeds, and with 1,000 workers that keep be
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
 	go test ./coordinator/log/consensus -run TestSeeds -seeds=$(SEEDS) -timeout 0
 	go test ./internal/tests/sim -run TestChurn_JobsFinishWithLittleWastedWork -full-churn -v -timeout 30m
+
+sim-rules: ## Switch off each optional rule of the scheduler, and check that its workload gets worse.
+	go test ./internal/tests/sim -run TestRules -rules=all -v -timeout 30m
 
 sim-compare: SEEDS = 500
 sim-compare: ## Compare the ledger's simulated decisions at OLD=revision and in the working tree (NEW=revision, SEEDS=500).

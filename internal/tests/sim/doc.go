@@ -36,8 +36,9 @@
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;
 //   - no straggler or queued lease waits long while a suitable worker idles, whichever other workers are idle;
-//   - a slot is held, reserved or preempted only for work that can then start, a large batch doesn't
+//   - a slot is held, claimed or preempted only for work that can then start, a large batch doesn't
 //     starve, and work that needs no GPU prefers workers without one;
+//   - priorities and equal shares hold on average, whatever a batch needs;
 //   - a stream's real queue and watermark tracker write each record once and in order, and close only whole windows;
 //   - a stream keeps its slot, and gets no more executors than it wants;
 //   - a stream's driver neither commits nor checkpoints once its successor has started;
@@ -50,13 +51,15 @@
 // must be attached, without leases and with full credit.
 //
 // The checker has its own test: it must find each bug in testdata/bugs.txt. Other tests measure the
-// balance of calls, fair sharing, and the ledger's size with ten thousand workers and millions of batches.
+// balance of calls, fair sharing, and the ledger's size with ten thousand workers and millions of batches. Fixed
+// workloads (workload_world.go) measure what each optional rule of the scheduler gains.
 //
 //	go test ./internal/tests/sim                                          a few seeds
 //	go test ./internal/tests/sim -run TestSeeds -seeds=100000 -timeout=0  more
 //	go test ./internal/tests/sim -run TestSeeds -seed=42 -seeds=1 -v      one, with its trace
 //	go test ./internal/tests/sim -run TestSeeds -setup=ssh                every seed in one setup
 //	go test ./internal/tests/sim -run TestPlantedBugs -planted=all -v     the checker's own test
+//	go test ./internal/tests/sim -run TestRules -rules=all -update        the table in docs/testing.md
 //	go test ./internal/tests/sim -run TestScale -batches=10000000 -v      ten million batches
 //	go test ./internal/tests/sim -run TestChurn -full-churn -v            1,000 workers, and a loss every 90 s
 package sim

@@ -255,7 +255,7 @@ func (j sizingJob) slowdownVsBestFixedSize(minBatches int) float64 {
 // version with -v.
 func TestSizing_StaysNearBestFixedBatchSize(t *testing.T) {
 	workSecondsBySlots := map[int]float64{1: 300, 8: 30, 64: 5}
-	for kind, maxMean := range map[stepKind]float64{queryStep: 1.5, recordFunctionStep: 1.6, batchFunctionStep: 1.6} {
+	for kind, maxMean := range map[stepKind]float64{queryStep: 1.4, recordFunctionStep: 1.6, batchFunctionStep: 1.6} {
 		var ratios []float64
 		for _, fixed := range longtest.Size([]float64{1.2}, []float64{0, 0.3, 1.2, 5}) {
 			for _, perRecord := range []float64{1e-7, 1e-3, 1} {

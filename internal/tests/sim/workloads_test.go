@@ -92,6 +92,12 @@ var workloads = []namedWorkload{
 		j.thenShuffle(10 * time.Second).timePerInput = 5 * time.Millisecond
 		return w.runJob(j)
 	}},
+	{"costly query over a small file", func(w *workloadWorld) []figure {
+		w.addWorkers(2, workers.Hello{Slots: 8})
+		j := queryJob(200e3)
+		j.lastStage().secondsPerPosition = 1 / 1e3
+		return w.runJob(j)
+	}},
 	{"fuzzy join", func(w *workloadWorld) []figure {
 		w.addWorkers(2, workers.Hello{Slots: 16})
 		j := queryJob(5e6)

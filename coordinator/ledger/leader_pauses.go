@@ -1,8 +1,6 @@
 package ledger
 
 import (
-	"cmp"
-	"slices"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
@@ -25,16 +23,9 @@ const (
 	maxRememberedPauses = 256
 )
 
-// pauseHistory records the leader's recent pauses.
-type pauseHistory struct {
-	recent     []leaderPause // the oldest first
-	total      time.Duration // the length of all pauses in this term
-	isWatching bool          // watchForPauses has set a timer
-}
-
 type leaderPause struct {
-	endedAt     model.Time
-	totalBefore time.Duration // the length of all earlier pauses
+	endedAt model.Time
+	length  time.Duration
 }
 
 // recordPauseIfLate records a pause if a step at the given time is late. It must be called before l.now advances.
@@ -44,34 +35,25 @@ func (l *Ledger) recordPauseIfLate(at model.Time) {
 		return
 	}
 
-	h := &l.pauses
-	if len(h.recent) == maxRememberedPauses {
-		h.recent = h.recent[1:]
-	}
-	h.recent = append(h.recent, leaderPause{endedAt: at, totalBefore: h.total})
-	h.total += at.Sub(l.now)
-	if !h.isWatching {
-		l.setTimer(at, l.watchForPauses)
-	}
+	kept := l.pauses[max(len(l.pauses)+1-maxRememberedPauses, 0):]
+	l.pauses = append(kept, leaderPause{endedAt: at, length: at.Sub(l.now)})
+	l.setTimer(at, func() { l.watchForPauses(at) })
 }
 
-// watchForPauses requests frequent steps, until the leader has run for one lease duration without a pause.
-func (l *Ledger) watchForPauses() {
-	h, duration := &l.pauses, l.cfg.Fleet.LeaseDuration
-	h.isWatching = l.now.Sub(h.recent[len(h.recent)-1].endedAt) < duration
-	if h.isWatching {
-		l.setTimer(l.now.Add(max(duration/stepsPerLeaseAfterPause, time.Millisecond)), l.watchForPauses)
+// watchForPauses requests frequent steps for one lease duration after a pause, or until the next pause takes over.
+func (l *Ledger) watchForPauses(resumedAt model.Time) {
+	duration := l.cfg.Fleet.LeaseDuration
+	if resumedAt == l.pauses[len(l.pauses)-1].endedAt && l.now.Sub(resumedAt) < duration {
+		l.setTimer(l.now.Add(max(duration/stepsPerLeaseAfterPause, time.Millisecond)), func() { l.watchForPauses(resumedAt) })
 	}
 }
 
 // pausedSince returns how long the leader has been paused since the step at the given time.
-func (l *Ledger) pausedSince(at model.Time) time.Duration {
-	h := &l.pauses
-	i, _ := slices.BinarySearchFunc(h.recent, at+1, func(p leaderPause, t model.Time) int { return cmp.Compare(p.endedAt, t) })
-	if i == len(h.recent) {
-		return 0
+func (l *Ledger) pausedSince(at model.Time) (total time.Duration) {
+	for i := len(l.pauses) - 1; i >= 0 && l.pauses[i].endedAt > at; i-- {
+		total += l.pauses[i].length
 	}
-	return h.total - h.recent[i].totalBefore
+	return total
 }
 
 // unpausedTimeSince returns how long the leader has run since the step at the given time.

@@ -165,7 +165,8 @@ func (l *Ledger) hasJobsForCPUWorkers() bool {
 
 // startingVirtualTime returns the virtual time at which a new or long idle job joins the jobs that wait for a group of
 // workers, so that it can't monopolize the slots while it catches up. Normally this is the share's clock. However, jobs
-// that need labels or GPUs fall behind the clock if their workers are few, so a job that needs the same joins them there.
+// that need labels or GPUs fall behind the clock if their workers are few, so a job that needs the same starts at
+// their virtual time instead.
 func (s *fairShare) startingVirtualTime(g *workerGroup) float64 {
 	virtualTime := s.virtualClock
 	if len(g.labels) == 0 && g.needs.GPUs == 0 {
@@ -179,8 +180,8 @@ func (s *fairShare) startingVirtualTime(g *workerGroup) float64 {
 	return virtualTime
 }
 
-// maxClockAdvance is the most work by which one lease advances its share's clock. A new job waits until the others have
-// caught up with the clock, which must not take as long as an item of an hour.
+// maxClockAdvance is the most work by which one lease advances its share's clock. Otherwise, after an item that ran for an
+// hour, a new job would wait for an hour while the others caught up with the clock.
 const maxClockAdvance = 30 * time.Second
 
 // advanceClock divides the cost of a job's ended lease among the jobs that have waited for it, as in generalized
@@ -206,9 +207,11 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 	}
 	queued.waitBeforePlanning = 0
 
+	// A new job's virtual time is infinite, so it takes the clock when it is first queued. It keeps that place until its
+	// first batch, or jobs would be ordered by when their planning ended.
 	if queued.hasBeenCharged {
 		queued.virtualTime = max(queued.virtualTime, share.startingVirtualTime(group))
-	} else { // it keeps its place while it is planned
+	} else {
 		queued.virtualTime = min(queued.virtualTime, share.startingVirtualTime(group))
 	}
 	share.queuedWeightThousandths += queued.weightThousandths

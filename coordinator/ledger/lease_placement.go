@@ -25,7 +25,7 @@ func (l *Ledger) checkPlacement(batch *batch, worker *workers.Worker) placement.
 	return l.checkPlacementIgnoringStage(batch, worker)
 }
 
-// checkPlacementIgnoringStage is like checkPlacement, but leaves out the first question.
+// checkPlacementIgnoringStage is like checkPlacement, but skips checkStageAndQuota.
 func (l *Ledger) checkPlacementIgnoringStage(batch *batch, worker *workers.Worker) placement.Reason {
 	if r := l.checkSuitabilityAndTime(batch, worker); r.Kind != placement.OK {
 		return r

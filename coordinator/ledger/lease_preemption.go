@@ -50,7 +50,9 @@ func (l *Ledger) preemptForWaitingUsers() {
 		chosen := l.choosePreemption(share)
 		share.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
 		if chosen == nil {
-			if dueAt := share.waitingSince.Add(l.cfg.PreemptAfter); dueAt > l.now { // see job.waitBeforePlanning
+			// A job's waitBeforePlanning can make this attempt early, but counts only for priority. So try again as soon as
+			// the share may also preempt for its fair share.
+			if dueAt := share.waitingSince.Add(l.cfg.PreemptAfter); dueAt > l.now {
 				share.nextPreemptionAt = dueAt
 			}
 			continue
@@ -97,8 +99,8 @@ func (l *Ledger) choosePreemption(share *fairShare) (best *preemption) {
 	for worker, load := range l.loadsByWorker {
 		// Queued leases would take the freed slots, so wait until recallQueuedLeases has taken them back.
 		hasQueue := slices.ContainsFunc(load.leases, (*lease).isQueued)
-		isBeingPreempted := load.findClaim(claimHasRoom) != nil
-		if hasQueue || isBeingPreempted || !worker.IsReady() {
+		hasFreedSlots := load.findClaim(claimHasRoom) != nil
+		if hasQueue || hasFreedSlots || !worker.IsReady() {
 			continue
 		}
 
@@ -191,10 +193,10 @@ func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates 
 	}
 
 	// Add victims until the batch fits. For a fair share, a user loses leases only until they have fewer slots than the
-	// batch's user will have, because otherwise they would preempt the batch in turn. Shares count slots, so they are no
-	// reason to take a GPU.
+	// batch's user will have, because otherwise they would preempt the batch in turn. Only priority preempts for a GPU
+	// or for room in the quota.
 	winnerSlots := share.user.runningSlots + batch.slotsNeeded(worker)
-	lacksMoreThanSlots := share.user.isAtQuota() || batch.stage.needs.GPUs > 0 && l.chooseGPUs(batch.stage, worker) == 0
+	lacksMoreThanSlots := share.user.isAtQuota() || l.lacksGPUs(batch.stage, worker)
 	lostSlots := map[*user]int{}
 	for _, lease := range candidates {
 		owner := lease.batch.stage.job.user
@@ -221,8 +223,8 @@ func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates 
 	return slices.DeleteFunc(victims, func(lease *lease) bool { return !isVictim[lease] })
 }
 
-// minTimeBeforePreemption returns the minimum time before a lease may be preempted for a fair share. The lease must have run for that
-// long, and another user must have waited for that long.
+// minTimeBeforePreemption returns the minimum time before a lease may be preempted for a fair share. The lease must have
+// run for that long, and another user must have waited for that long.
 func (l *Ledger) minTimeBeforePreemption(lease *lease) time.Duration {
 	if lease.batch.isAtMostOnce() || lease.batch.needsWholeWorker() {
 		return costlyPreemptionWaitFactor * l.cfg.PreemptAfter

@@ -5,7 +5,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -30,10 +29,7 @@ func (l *Ledger) recallQueuedLeases() {
 	l.nextLeaseRecallAt = l.now.Add(max(l.cfg.RecallQueuedLeaseAfter/2, bySize))
 	l.scheduleTick(l.nextLeaseRecallAt)
 
-	// Ignore the limits of the job and its user, because the queued lease already counts against them.
-	search := newFreeWorkerSearch(func(batch *batch, worker *workers.Worker) bool {
-		return l.checkSuitabilityAndTime(batch, worker).Kind == placement.OK && l.checkWorkerLoad(batch, worker).Kind == placement.OK
-	})
+	search := l.newFreeWorkerSearch()
 	for _, worker := range l.backloggedWorkers {
 		if worker.IsAttached {
 			l.recallFromWorker(l.loadsByWorker[worker], search)

@@ -14,7 +14,7 @@ import (
 // free, the ledger reruns the ranges of stragglers on them, and the first result wins. This is speculative execution,
 // as in M. Zaharia et al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008.
 //
-// speculateOnStragglers searches periodically. findStragglers lists them, the largest gain first, and each is offered
+// speculateOnStragglers searches periodically. rerunStragglers offers each, the largest gain first,
 // to the fastest free worker that suits it. startSpeculativeAttempt then frees the batch's range so that it is cut and
 // leased again. The original lease keeps running as a speculated lease, which no longer owns its batch, but whose
 // outcome can still win.
@@ -128,60 +128,45 @@ func (l *Ledger) timeWithoutProgress(lease *lease) time.Duration {
 
 // rerunStragglers starts speculative attempts at the stages' stragglers, unless there are too many already.
 func (l *Ledger) rerunStragglers(stages []*stage) {
-	search := newFreeWorkerSearch(func(batch *batch, worker *workers.Worker) bool {
-		return l.checkPlacement(batch, worker).Kind == placement.OK
-	})
-	stragglers := l.findStragglers(stages, search)
-	if len(stragglers) == 0 {
-		return
-	}
-
 	fleetSlots := 0
 	for worker := range l.loadsByWorker {
 		fleetSlots += worker.Slots
 	}
 	allowed := max(1, fleetSlots/speculativeSlotsDivisor)
+
+	search := l.newFreeWorkerSearch()
+	var stragglers []*batch
+	timeSaved := map[*batch]time.Duration{}
 	for _, stage := range stages {
 		allowed -= len(stage.speculatedLeases)
-	}
-
-	for _, s := range stragglers {
-		if len(search.taken) >= allowed {
-			return
-		}
-		if worker := search.findWorker(s.batch); worker != nil && l.timeSavedBySpeculation(s.batch, worker) > 0 {
-			search.taken[worker] = true
-			l.startSpeculativeAttempt(s.batch, worker)
-		}
-	}
-}
-
-// straggler is a running batch, and the time that a speculative attempt at it would save.
-type straggler struct {
-	batch     *batch
-	timeSaved time.Duration
-}
-
-// findStragglers returns the batches that a free worker would finish much sooner, the largest gain first.
-func (l *Ledger) findStragglers(stages []*stage, search freeWorkerSearch) (found []straggler) {
-	for _, stage := range stages {
-		if stage.role == roleMerge || stage.isAtMostOnce() || l.checkStageAndQuota(stage).Kind != placement.OK {
-			continue
-		}
 		for _, span := range stage.batches.List {
-			batch := span.Value
-			if !batch.maySpeculate() {
-				continue
-			}
-			if worker := search.findWorker(batch); worker != nil {
-				found = append(found, straggler{batch, l.timeSavedBySpeculation(batch, worker)})
+			if _, saved := l.chooseSpeculationWorker(span.Value, search); saved > 0 {
+				stragglers = append(stragglers, span.Value)
+				timeSaved[span.Value] = saved
 			}
 		}
 	}
 
-	found = slices.DeleteFunc(found, func(s straggler) bool { return s.timeSaved <= 0 })
-	slices.SortStableFunc(found, func(a, b straggler) int { return cmp.Compare(b.timeSaved, a.timeSaved) })
-	return found
+	slices.SortStableFunc(stragglers, func(a, b *batch) int { return cmp.Compare(timeSaved[b], timeSaved[a]) })
+	for _, batch := range stragglers {
+		if worker, saved := l.chooseSpeculationWorker(batch, search); saved > 0 && len(search.taken) < allowed {
+			search.taken[worker] = true
+			l.startSpeculativeAttempt(batch, worker)
+		}
+	}
+}
+
+// chooseSpeculationWorker returns the best worker for a speculative attempt at a batch, and the time that this would
+// save. The time is 0 if the batch should have no such attempt.
+func (l *Ledger) chooseSpeculationWorker(batch *batch, search freeWorkerSearch) (*workers.Worker, time.Duration) {
+	if !batch.maySpeculate() {
+		return nil, 0
+	}
+	worker := search.findWorker(batch)
+	if worker == nil || l.checkStageAndQuota(batch.stage).Kind != placement.OK {
+		return nil, 0
+	}
+	return worker, l.timeSavedBySpeculation(batch, worker)
 }
 
 // speculativeSlotsDivisor limits speculative execution to half of the slots.
@@ -190,7 +175,7 @@ const speculativeSlotsDivisor = 2
 // maySpeculate reports whether a batch is running and may get a speculative attempt.
 func (b *batch) maySpeculate() bool {
 	switch stage := b.stage; {
-	case b.phase != batchLeased || b.lease.isQueued():
+	case b.phase != batchLeased || b.lease.isQueued(), stage.role == roleMerge, stage.isAtMostOnce():
 		return false
 	// A stream is never run speculatively: it is slow only because it waits for input.
 	case stage.isUnbounded():

@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// This file predicts how long a batch will take, from the same estimate that sizes batches (stage_costs.go). The
+// This file predicts how long a batch will take, from the same cost model that sizes batches (stage_costs.go). The
 // prediction determines which batches may be queued at a busy worker, and which running batches count as stragglers.
 
 // guessSpeed sets the speed before a batch has finished, from a previous leader's totals or a running batch's progress.

@@ -25,7 +25,7 @@ type Ledger struct {
 	leaderTerm        model.Term
 	now               model.Time
 	seed              uint64
-	pauses            pauseHistory
+	pauses            []leaderPause // the leader's recent pauses, the oldest first
 	totalIdleSlotTime time.Duration // the total idle time of all slots
 	nextLeaseRecallAt model.Time    // when queued leases may next be recalled
 	nextSpeculationAt model.Time    // the time of the next search for stragglers

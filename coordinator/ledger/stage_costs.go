@@ -14,7 +14,7 @@ import (
 )
 
 // A batch has a fixed cost, such as opening a file, and a cost for each position. This file extracts the timings from
-// which package batching estimates both, for each worker. That one estimate sizes the stage's next batches, and also
+// which package batching estimates both, for each worker. That cost model sizes the stage's next batches, and also
 // predicts how long a batch will take (lease_speed.go).
 
 // stageCosts holds what a stage's batches cost on each worker. It is not logged, so a new leader measures it again.

@@ -73,8 +73,7 @@ func (l *Ledger) tryGrantDriver(c *claim) bool {
 	job, worker := c.job(), c.worker
 	stage := job.oldestOpenStage()
 	batch := l.nextDriverBatch(job)
-	lacksGPUs := stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0
-	fits := batch != nil && !lacksGPUs && stage.group.slotsForDeclaredMemory(worker) <= max(c.freedSlots, 1)
+	fits := batch != nil && !l.lacksGPUs(stage, worker) && stage.group.slotsForDeclaredMemory(worker) <= max(c.freedSlots, 1)
 	if !fits || job.user.isAtQuota() || !l.canRunDriverOn(batch, worker) {
 		return false
 	}

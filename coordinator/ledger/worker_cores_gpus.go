@@ -57,7 +57,7 @@ func (l *Ledger) batchFitsBesideLeases(batch *batch, worker *workers.Worker, sta
 // what is missing, or placement.OK.
 func (l *Ledger) checkFreeSlotsAndGPUs(stage *stage, worker *workers.Worker) placement.Reason {
 	switch {
-	case stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0:
+	case l.lacksGPUs(stage, worker):
 		return placement.Reason{Kind: placement.GPUsInUse, Detail: stage.needs.GPUs.String()}
 	// Wait for more slots only if the worker runs ordinary batches, because streams' drivers never free their
 	// slots.
@@ -75,6 +75,11 @@ func (s *stage) slotsForNextLease(worker *workers.Worker) int {
 		free = min(free, u.slotQuota-u.leasedSlots)
 	}
 	return max(s.needs.SlotsForCPUs(free), s.group.slotsForDeclaredMemory(worker))
+}
+
+// lacksGPUs reports whether a stage needs GPUs that are not free on a worker.
+func (l *Ledger) lacksGPUs(stage *stage, worker *workers.Worker) bool {
+	return stage.needs.GPUs > 0 && l.chooseGPUs(stage, worker) == 0
 }
 
 // chooseGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the

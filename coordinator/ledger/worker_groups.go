@@ -220,8 +220,8 @@ func (l *Ledger) leaseLimitWithoutUserCode(stage *stage) int {
 // looks only at the group of a batch's stage, so workers that lack the batch's requirements can't affect the result.
 // A search is valid within one step.
 type freeWorkerSearch struct {
-	isSuitable func(*batch, *workers.Worker) bool
-	byGroup    map[*workerGroup][]*workers.Worker
+	l       *Ledger
+	byGroup map[*workerGroup][]*workers.Worker
 	// skippedByStage counts the workers at the front of a stage's list that are taken, or didn't suit one of its batches.
 	// They aren't tried for its other batches, so that a search doesn't compare every worker with every lease.
 	skippedByStage map[*stage]int
@@ -229,8 +229,8 @@ type freeWorkerSearch struct {
 	taken map[*workers.Worker]bool
 }
 
-func newFreeWorkerSearch(isSuitable func(*batch, *workers.Worker) bool) freeWorkerSearch {
-	return freeWorkerSearch{isSuitable, map[*workerGroup][]*workers.Worker{}, map[*stage]int{}, map[*workers.Worker]bool{}}
+func (l *Ledger) newFreeWorkerSearch() freeWorkerSearch {
+	return freeWorkerSearch{l, map[*workerGroup][]*workers.Worker{}, map[*stage]int{}, map[*workers.Worker]bool{}}
 }
 
 // freeMembers returns a group's workers that have a free slot, the fastest first.
@@ -253,13 +253,14 @@ func (s freeWorkerSearch) freeMembers(g *workerGroup) []*workers.Worker {
 	return free
 }
 
-// findWorker returns the fastest free worker that suits a leased batch, other than the batch's own worker, or nil.
+// findWorker returns the fastest free worker that suits a leased batch, other than the batch's own worker, or nil. It
+// ignores the limits of the job and its user, which the batch's lease already counts against.
 func (s freeWorkerSearch) findWorker(batch *batch) *workers.Worker {
 	free := s.freeMembers(batch.stage.group)
 	for i := s.skippedByStage[batch.stage]; i < len(free); i++ {
 		switch worker := free[i]; {
 		case worker == batch.lease.worker: // it may still suit the stage's other batches
-		case !s.taken[worker] && s.isSuitable(batch, worker):
+		case !s.taken[worker] && s.l.checkPlacementIgnoringStage(batch, worker).Kind == placement.OK:
 			return worker
 		case i == s.skippedByStage[batch.stage]:
 			s.skippedByStage[batch.stage]++

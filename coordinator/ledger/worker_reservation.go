@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A claim keeps a worker's slots for a job that can't use them yet. Nothing else keeps a slot free.
+// A claim keeps a worker's slots for a job that can't use them yet.
 //
 // Slots become free one at a time, so a batch that needs several slots, GPUs or a whole worker would lose each of them
 // to a smaller batch. So when a worker is offered to a job whose batch doesn't fit yet, the job claims the worker, which
@@ -20,7 +20,12 @@ import (
 // stay barred, or one job with overlapping long leases would keep the worker forever.
 //
 // If slots were freed for one particular job, by a preemption or at a checkpoint of its stream, its claim has room from
-// the start, and waits only until the worker has credit again.
+// the start, and waits only until the worker has credit again. After a batch that needs a whole worker was preempted, a
+// further claim keeps that batch from taking the worker back at once.
+//
+// Two similar rules are not claims, because they keep no job off a free slot in favour of another. A time slice
+// (worker_idle_processes.go) only changes which job receives the slot, and the wait for a warm worker
+// (worker_warm_wait.go) holds back the waiting job itself.
 
 // claim is a job's claim on a worker.
 type claim struct {
@@ -46,8 +51,8 @@ const (
 	claimAwaitsRoom claimKind = iota
 	// claimHasRoom gives the job the worker's next lease, even out of turn.
 	claimHasRoom
-	// claimIsTurn follows the preemption of a batch that needs a whole worker. It bars such batches while the job's share
-	// has work, because the preempted batch would otherwise take the worker back at once.
+	// claimIsTurn follows the preemption of a batch that needs a whole worker. It bars other users' such batches while
+	// the job's share has work.
 	claimIsTurn
 )
 
@@ -103,8 +108,8 @@ func (l *Ledger) claimForNextBatch(stage *stage, worker *workers.Worker) {
 	}
 }
 
-// claimWorker claims a worker for a batch that no claim bars, unless the worker has a better claim or the stage has
-// enough.
+// claimWorker claims a worker for a batch, unless the worker's current claim takes precedence or the stage already has
+// its maximum of claims.
 func (l *Ledger) claimWorker(batch *batch, worker *workers.Worker) {
 	c := &claim{batch: batch, worker: worker}
 	l.updateClaimStall(c)
@@ -128,8 +133,9 @@ func (l *Ledger) claimReplaces(c, current *claim) bool {
 	return c.job().Settings.Priority > current.job().Settings.Priority || !c.isStalled && c.job().leaseCount == 0
 }
 
-// hasCapacityInStage reports whether a stage may have a claim in addition to the older ones that are like it. Each claim
-// keeps slots idle, so a stage has no more of them than it has leases, and at most doubles its leases at a time.
+// hasCapacityInStage reports whether a stage may have a claim beside its older ones. Every claim keeps slots idle, so a
+// stage may have one for each of its leases, but at least one. Stalled claims are counted separately, as are claims for
+// a whole worker, of which there is only one.
 func (c *claim) hasCapacityInStage() bool {
 	stage := c.batch.stage
 	older := 0
@@ -241,6 +247,8 @@ func (l *Ledger) isClaimedForOtherBatch(worker *workers.Worker, batch *batch) bo
 	return load != nil && slices.ContainsFunc(load.claims, func(c *claim) bool { return l.claimBarsBatch(c, batch) })
 }
 
+// claimBarsBatch reports whether a claim keeps a batch off its worker. It never does so if the batch's job has a higher
+// priority.
 func (l *Ledger) claimBarsBatch(c *claim, batch *batch) bool {
 	job, claimant := batch.stage.job, c.job()
 	switch {
@@ -249,7 +257,7 @@ func (l *Ledger) claimBarsBatch(c *claim, batch *batch) bool {
 	case c.kind == claimIsTurn:
 		suitsWorker := func(q *jobQueue) bool { return q.group.checkRequirements(c.worker).Kind == placement.OK }
 		hasWork := !claimant.user.isAtQuota() && slices.ContainsFunc(claimant.fairShare.queues, suitsWorker)
-		return batch.needsWholeWorker() && job.user != claimant.user && hasWork && l.now < c.expiresAt
+		return batch.needsWholeWorker() && job.user != claimant.user && hasWork
 	case c.isUsableBy(batch), c.isStalled && !slices.Contains(c.stalledBy, job):
 		return false
 	case c.batch.needsWholeWorker():
@@ -265,11 +273,10 @@ func (l *Ledger) claimBarsBatch(c *claim, batch *batch) bool {
 		return false
 	}
 	// Keep no slots free while the waiting batch still lacks its GPUs.
-	lacksGPUs := c.batch.stage.needs.GPUs > 0 && l.chooseGPUs(c.batch.stage, c.worker) == 0
-	return !lacksGPUs || batch.stage.needs.GPUs > 0
+	return batch.stage.needs.GPUs > 0 || !l.lacksGPUs(c.batch.stage, c.worker)
 }
 
-// claimFreedSlots gives an ended lease's job the first refusal of the lease's slots.
+// claimFreedSlots claims an ended lease's slots for its job.
 func (l *Ledger) claimFreedSlots(ended *lease) {
 	l.addClaim(&claim{kind: claimHasRoom, batch: ended.batch, worker: ended.worker, freedSlots: ended.slots})
 }
@@ -279,19 +286,21 @@ func (l *Ledger) claimFreedSlots(ended *lease) {
 func (l *Ledger) tryGrantFreedSlots(load *workerLoad) bool {
 	for c := load.findClaim(claimHasRoom); c != nil; c = load.findClaim(claimHasRoom) {
 		l.releaseClaim(c)
-		granted := l.tryGrantDriver(c)
-		if !granted && c.batch.stage.isOffered() {
-			if batch, result := l.offerWorkerToStage(c.batch.stage, c.worker); result == offerAccepted {
-				l.grantBatch(batch, c.worker)
-				granted = true
+		if granted := l.tryGrantDriver(c); !granted {
+			if !c.batch.stage.isOffered() {
+				continue
 			}
+			batch, result := l.offerWorkerToStage(c.batch.stage, c.worker)
+			if result != offerAccepted {
+				continue
+			}
+			l.grantBatch(batch, c.worker)
 		}
-		if granted && c.followsPreemption {
+
+		if c.followsPreemption {
 			c.job().fairShare.nextPreemptionAt = l.now // for its next batch
 		}
-		if granted {
-			return true
-		}
+		return true
 	}
 	return false
 }

@@ -13,7 +13,7 @@ import (
 // is called warm.
 
 // A batch waits for a warm worker for as long as its function takes to load, but at least minWarmWorkerWait. While other
-// stages of its job are running, they probably hold the slot and the wait costs little, so it may last
+// stages of its job are running, they probably occupy that worker and the wait costs little, so it may last
 // warmWaitBehindOwnJob. No timer ends the wait, because every heartbeat offers its worker to the waiting jobs.
 const minWarmWorkerWait, warmWaitBehindOwnJob = 5 * time.Second, time.Minute
 

@@ -58,7 +58,7 @@ const (
 	AllocationEndsTooSoon  // the worker's allocation ends before the batch would finish
 	NeedsIdleWorker        // the worker is busy, and the batch needs the whole worker
 	SlotsHeldByOtherStages // other stages of the job hold slots that the batch would use
-	WorkerReserved         // the worker is reserved for another batch
+	WorkerReserved         // the worker is claimed for another batch
 	GPUsInUse              // the worker's free GPU capacity is less than the amount in Detail
 	TooFewFreeSlots        // the worker has fewer free slots than the stage needs for its cores or memory
 	FunctionNotLoaded      // the worker has not loaded the stage's function, but other workers have
@@ -109,7 +109,7 @@ var workerPhrases = [NumReasonKinds]singularPluralPhrase{
 	NoFreeSlot:        {"is busy", "are busy"},
 	TooFewFreeSlots:   {"has too few free slots for --cpus or --memory", "have too few free slots for --cpus or --memory"},
 	GPUsInUse:         {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
-	WorkerReserved:    {"is reserved for a batch that waits for slots or GPUs", "are reserved for batches that wait for slots or GPUs"},
+	WorkerReserved:    {"is claimed by a batch that waits for slots or GPUs", "are claimed by batches that wait for slots or GPUs"},
 	FunctionNotLoaded: {"has not loaded the function, and other workers have", "have not loaded the function, and other workers have"},
 	SlotsHeldByOtherStages: {
 		"runs another stage, and the batch waits to use all slots",

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -60,6 +61,15 @@ var workloads = []namedWorkload{
 	{"query with a slow worker", func(w *workloadWorld) []figure {
 		w.addWorkers(4, workers.Hello{Slots: 4})[3].speedFactor = 0.01
 		return w.runJob(queryJob(5e9))
+	}},
+	{"query whose workers slow down", func(w *workloadWorld) []figure {
+		fleet := w.addWorkers(16, workers.Hello{Slots: 4})
+		j := w.submit(queryJob(30e9))
+		w.runFor(2 * time.Second)
+		for _, k := range fleet[:8] {
+			k.speedFactor = 0.05
+		}
+		return []figure{secondsFigure("time", w.await(j))}
 	}},
 	{"query over a slow link", func(w *workloadWorld) []figure {
 		w.addWorkers(4, workers.Hello{Slots: 4})
@@ -162,12 +172,6 @@ var workloads = []namedWorkload{
 		j.lastStage().fixedCost = func(int64) time.Duration { return 2 * time.Second }
 		return w.runJob(j)
 	}},
-	{"function whose service slows down", func(w *workloadWorld) []figure {
-		w.addWorkers(1, workers.Hello{Slots: 2})
-		j := functionJob(100_000, 10*time.Millisecond)
-		j.lastStage().fixedCost = func(from int64) time.Duration { return time.Duration(min(from/30_000, 1)) * 800 * time.Millisecond }
-		return w.runJob(j)
-	}},
 	{"function with a LIMIT", func(w *workloadWorld) []figure {
 		w.addWorkers(2, workers.Hello{Slots: 4})
 		j := functionJob(100_000, 10*time.Millisecond)
@@ -214,6 +218,16 @@ var workloads = []namedWorkload{
 		j := functionJob(5000, 200*time.Millisecond)
 		j.thenCall(10*time.Millisecond, 2).loadingTime = 20 * time.Second
 		return w.runJob(j)
+	}},
+	{"pipeline with slow calls before a model", func(w *workloadWorld) []figure {
+		w.addWorkers(8, workers.Hello{Slots: 1})
+		j := functionJob(100, 40*time.Second)
+		j.thenCall(10*time.Millisecond, 1).loadingTime = 2 * time.Second
+		w.await(w.submit(j))
+		hasModel := func(k *workloadWorker) bool {
+			return slices.ContainsFunc(k.idleProcesses, func(p loadedProcess) bool { return p.stage == j.lastStage() })
+		}
+		return []figure{{name: "copies of the model", value: float64(countMatches(w.fleet, hasModel))}}
 	}},
 
 	{"GPU job beside a CPU job", func(w *workloadWorld) []figure {

@@ -2,7 +2,6 @@ package ledger
 
 import (
 	"fmt"
-	"math"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -27,7 +26,7 @@ import (
 
 // startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(durableJob *state.Job) *job {
-	job := &job{Job: durableJob, weightThousandths: 1000, virtualTime: math.Inf(1), idleSlotTimeAtLastLog: l.totalIdleSlotTime}
+	job := &job{Job: durableJob, weightThousandths: 1000, awaitingLeaseSince: l.now, idleSlotTimeAtLastLog: l.totalIdleSlotTime}
 	if w := durableJob.Settings.Weight; w > 0 {
 		job.weightThousandths = max(int64(w*1000), 1)
 	}
@@ -35,6 +34,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	job.initRateLimiters()
 
 	job.fairShare = l.getOrCreateFairShare(job)
+	job.virtualTime = job.fairShare.virtualClock
 	job.user = job.fairShare.user
 	job.user.liveJobCount++
 	l.liveJobs[job.ID] = job

@@ -170,9 +170,9 @@ func (l *Ledger) releaseLeaseUsage(lease *lease) {
 	job := lease.batch.stage.job
 	if job.user.isAtQuota() {
 		l.needsOfferToAllWorkers = true
-		// Restart the user's waiting time, because time spent at the quota must not lead to a preemption.
+		// Restart the user's wait, because time spent at the quota must not lead to a preemption for a fair share.
 		for _, share := range job.user.sharesByPriority {
-			l.resetPreemptionWait(share)
+			share.waitingSince = l.now
 		}
 	}
 

@@ -202,13 +202,13 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 		l.fairSharesWithQueuedJobs = append(l.fairSharesWithQueuedJobs, share)
 	}
 	if !share.hasSuitableWorker() {
-		l.resetPreemptionWait(share)
-		share.nextPreemptionAt = share.nextPreemptionAt.Add(-queued.waitBeforePlanning)
+		share.waitingSince = l.now
+		share.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter - queued.waitBeforePlanning)
 	}
 	queued.waitBeforePlanning = 0
 
-	// A new job's virtual time is infinite, so it takes the clock when it is first queued. It keeps that place until its
-	// first batch, or jobs would be ordered by when their planning ended.
+	// A new job keeps the place at which it has started until its first batch. Otherwise jobs would be ordered by when
+	// their planning ended.
 	if queued.hasBeenCharged {
 		queued.virtualTime = max(queued.virtualTime, share.startingVirtualTime(group))
 	} else {
@@ -230,13 +230,6 @@ func (l *Ledger) enqueueJob(queued *job, group *workerGroup) {
 	queued.queueIndex = queued.queue.Len()
 	heap.Push(queued.queue, queued)
 	l.needsOfferToAllWorkers = true
-}
-
-// resetPreemptionWait restarts the share's waiting period. If the share still has no slot when the period ends, another
-// share's slot may be preempted for it.
-func (l *Ledger) resetPreemptionWait(s *fairShare) {
-	s.waitingSince = l.now
-	s.nextPreemptionAt = l.now.Add(l.cfg.PreemptAfter)
 }
 
 // dequeueJob removes a job from its queue, and discards the queue if it is then empty.

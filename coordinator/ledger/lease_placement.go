@@ -1,6 +1,8 @@
 package ledger
 
 import (
+	"slices"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/verdict"
 	"github.com/millrace/millrace/coordinator/ledger/model"
@@ -187,10 +189,14 @@ func (l *Ledger) explainUnavailableWorker(batch *batch, worker *workers.Worker) 
 }
 
 // mayQueueAtBusyWorker reports whether a batch may be queued at a busy worker. This is not allowed on a worker that
-// runs a stream's driver, because the batch would take the driver's slot at the next checkpoint.
+// runs a stream's driver, because the batch would take the driver's slot at the next checkpoint. Nor is it allowed
+// behind a lease that the batch outranks, because a worker with a queue is spared from preemption.
 func (l *Ledger) mayQueueAtBusyWorker(batch *batch, worker *workers.Worker) bool {
 	load := l.loadsByWorker[worker]
 	if load.isLeaseQueueingPaused || load.streamDriverCount > 0 || !batch.isShortEnoughToQueue(worker) {
+		return false
+	}
+	if slices.ContainsFunc(load.leases, batch.stage.job.fairShare.outranks) {
 		return false
 	}
 	leasesAheadPerSlot := worker.LeasedSlots / worker.Slots

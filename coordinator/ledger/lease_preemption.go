@@ -29,6 +29,9 @@ const costlyPreemptionWaitFactor = 10
 // can order their own jobs only by lowering a priority, and a small step must not cost an hour's work.
 const preemptionPriorityGap = 100
 
+// maxPreemptionsPerStep keeps a step short while an urgent job takes over a large fleet.
+const maxPreemptionsPerStep = 16
+
 // preemption is a set of leases on one worker whose slots would let a waiting batch start.
 type preemption struct {
 	batch   *batch
@@ -36,11 +39,11 @@ type preemption struct {
 }
 
 // preemptForWaitingUsers frees slots for the shares that have waited too long. Each such share gets room for one batch at
-// a time, and must take it before more is freed. No timer is needed, because this function runs on every step, and
-// heartbeats cause steps.
+// a time, and must take it before more is freed. Its wait needs no timer, because this function runs on every step,
+// and heartbeats cause steps.
 func (l *Ledger) preemptForWaitingUsers() {
 	isDue := func(share *fairShare) bool { return share.nextPreemptionAt <= l.now }
-	for {
+	for range maxPreemptionsPerStep {
 		i := slices.IndexFunc(l.fairSharesWithQueuedJobs, isDue)
 		if i < 0 {
 			return
@@ -72,6 +75,7 @@ func (l *Ledger) preemptForWaitingUsers() {
 		l.addClaim(&claim{kind: claimHasRoom, batch: chosen.batch, worker: worker, freedSlots: worker.FreeSlots(), followsPreemption: true})
 		l.grantLeases()
 	}
+	l.scheduleTick(l.now.Add(time.Millisecond))
 }
 
 // preemptLease ends a lease whose slots go to a waiting share.
@@ -151,7 +155,8 @@ func (l *Ledger) needsOnlyFreeSlots(batch *batch, worker *workers.Worker) bool {
 		return false
 	}
 	switch l.checkPlacementIgnoringStage(batch, worker).Kind {
-	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory, placement.NeedsIdleWorker, placement.GPUsInUse:
+	case placement.NoFreeSlot, placement.TooFewFreeSlots, placement.StreamsHoldMemory, placement.NeedsIdleWorker,
+		placement.GPUsInUse, placement.MemoryOverQuota:
 		return true
 	case placement.OK:
 		return batch.stage.job.user.isAtQuota()
@@ -181,6 +186,10 @@ func (j *job) firstStepWorkerGroup() *workerGroup {
 func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates []*lease) (victims []*lease) {
 	share := batch.stage.job.fairShare
 	isVictim := map[*lease]bool{}
+	quotaNeeded := 1 // see checkSlotsForDeclaredMemory
+	if batch.stage.job.leaseCount > 0 {
+		quotaNeeded = max(batch.stage.group.slotsForDeclaredMemory(worker), 1)
+	}
 	hasCapacity := func() bool {
 		leasedSlots := share.user.leasedSlots
 		for _, lease := range victims {
@@ -188,7 +197,7 @@ func (l *Ledger) chooseVictims(batch *batch, worker *workers.Worker, candidates 
 				leasedSlots -= lease.slots
 			}
 		}
-		isWithinQuota := share.user.slotQuota == 0 || leasedSlots < share.user.slotQuota
+		isWithinQuota := share.user.slotQuota == 0 || leasedSlots+quotaNeeded <= share.user.slotQuota
 		return isWithinQuota && l.batchFitsBesideLeases(batch, worker, func(lease *lease) bool { return !isVictim[lease] })
 	}
 
@@ -248,8 +257,11 @@ func (s *fairShare) outranks(lease *lease) bool {
 func (l *Ledger) isPreemptibleFor(lease *lease, share *fairShare) bool {
 	job := lease.batch.stage.job
 	// Never preempt a commit, because that would leave the output half replaced.
-	if !lease.hasSlot || lease.sharesSlot() || lease.batch.stage.commitsOutput() {
+	if !lease.hasSlot || lease.batch.stage.commitsOutput() {
 		return false
+	}
+	if lease.sharesSlot() { // ending it frees no slot
+		return lease.gpus != 0 && share.outranks(lease)
 	}
 	exceedsShare := job.user.runningSlots >= share.user.runningSlots+2 && job.Settings.Priority <= share.priority
 	isOldEnough := l.now.Sub(max(lease.startedAt, share.waitingSince)) >= l.minTimeBeforePreemption(lease)

@@ -134,8 +134,8 @@ func (l *Ledger) claimReplaces(c, current *claim) bool {
 }
 
 // hasCapacityInStage reports whether a stage may have a claim beside its older ones. Every claim keeps slots idle, so a
-// stage may have one for each of its leases, but at least one. Stalled claims are counted separately, as are claims for
-// a whole worker, of which there is only one.
+// stage may have one for each of its leases, but at least one. In addition, it may have one stalled claim, and
+// one claim of either sort for a whole worker.
 func (c *claim) hasCapacityInStage() bool {
 	stage := c.batch.stage
 	older := 0
@@ -147,7 +147,8 @@ func (c *claim) hasCapacityInStage() bool {
 			older++
 		}
 	}
-	return older == 0 || !c.batch.needsWholeWorker() && older < min(stage.leaseCount, stage.maxAdditionalLeases())
+	mayHaveSeveral := !c.isStalled && !c.batch.needsWholeWorker()
+	return older == 0 || mayHaveSeveral && older < min(stage.leaseCount, stage.maxAdditionalLeases())
 }
 
 // maxAdditionalLeases returns an upper bound on the leases that a stage could receive now.
@@ -266,10 +267,13 @@ func (l *Ledger) claimBarsBatch(c *claim, batch *batch) bool {
 		return false
 	}
 
-	// While a worker is emptied, the users who lose slots move ahead in the order. If they could always take the slots
-	// back, the batch might never start, so a stage's oldest claim holds against other users.
-	isFirm := c == c.batch.stage.waitingClaims[0] && job.user != claimant.user
-	if !isFirm && l.isServedBefore(job, claimant) {
+	// Another user comes first only after having had clearly fewer slots than the claimant for a while. The slots of the
+	// moment would not do, because whoever loses slots while the worker is emptied would take them back.
+	comesFirst := l.isServedBefore(job, claimant)
+	if job.user != claimant.user && job.Settings.Priority == claimant.Settings.Priority {
+		comesFirst = job.user.averageSlotsAt(l.now)+1 < claimant.user.averageSlotsAt(l.now)
+	}
+	if comesFirst {
 		return false
 	}
 	// Keep no slots free while the waiting batch still lacks its GPUs.

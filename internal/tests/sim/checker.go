@@ -97,6 +97,7 @@ type jobModel struct {
 type grantRecord struct {
 	grantedAt            simTime
 	user                 string
+	priority             int32
 	factCountAtLastReset uint64 // the number of facts at the job's last retry or restart
 }
 

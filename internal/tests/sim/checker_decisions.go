@@ -118,12 +118,14 @@ func (ck *checker) markAttemptTimedOut(failed model.Range, orders []ledger.Order
 	}
 }
 
-// mayPreempt reports whether a lease may be preempted: it is old enough, and another user has a
-// live job.
+// mayPreempt reports whether a lease may be preempted: a live job has a much higher priority, or the lease is old
+// enough and another user has a live job.
 func (ck *checker) mayPreempt(l *leader, f model.Fence) bool {
 	g := ck.grantsByFence[f]
-	other := func(j *state.Job) bool { return !j.Phase.HasEnded() && j.Settings.User != g.user }
-	return ck.w.now-g.grantedAt >= ck.w.params.ledger.PreemptAfter && slices.ContainsFunc(l.ledger.State().Jobs, other)
+	isOld := ck.w.now-g.grantedAt >= ck.w.params.ledger.PreemptAfter
+	return slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool {
+		return !j.Phase.HasEnded() && (j.Settings.Priority >= g.priority+preemptingPriorityGap || isOld && j.Settings.User != g.user)
+	})
 }
 
 // jobIDOfFact returns the job that a fact is about, or 0.
@@ -265,7 +267,7 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 	r := model.RangeFromProto(g.Lease.Range)
 	s := l.ledger.State()
 	j := s.Job(r.Job)
-	ck.grantsByFence[model.FenceFromProto(g.Lease.Fence)] = grantRecord{ck.w.now, j.Settings.User, j.FactCountAtLastReset}
+	ck.grantsByFence[model.FenceFromProto(g.Lease.Fence)] = grantRecord{ck.w.now, j.Settings.User, j.Settings.Priority, j.FactCountAtLastReset}
 	if g.Lease.Kind == model.KindProcess {
 		ck.checkNoRegrantInFailover(l, r)
 		ck.checkSpeculation(l, j, g)

@@ -61,7 +61,7 @@ func (s *slotWorld) hasUnclaimedCapacity(j *slotJob, selects func(*slotWorker) b
 	stalledWorkers := countMatches(s.fleet, func(k *slotWorker) bool { return selects(k) && s.hasRunLongItem(j, k) })
 	for _, other := range s.jobs {
 		if other != j {
-			withRoom -= other.maxClaims() + min(other.maxClaims(), stalledWorkers)
+			withRoom -= other.maxClaims() + min(other.maxClaims(), stalledWorkers, 1)
 		}
 	}
 	return withRoom > 0

@@ -274,7 +274,8 @@ func combineStepIf(has bool) *workpb.Step {
 
 func (w *world) drawSettings() *facts.JobSettings {
 	s := &facts.JobSettings{
-		Priority: int32(w.randIntOrZero(0.5, -1, 1)), User: randElement(w, []string{"", "ann", "bob"}), ReadOnce: w.chance(0.2),
+		Priority: int32(w.randIntOrZero(0.5, -1, 1)) * preemptingPriorityGap / 2,
+		User:     randElement(w, []string{"", "ann", "bob"}), ReadOnce: w.chance(0.2),
 		StartDelay:  model.DurationOrNil(w.randDurationOrZero(0.2, 10*time.Second)),
 		Retention:   model.DurationOrNil(w.randDurationOrZero(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.randIntOrZero(0.3, 1, 6)), MaxBad: w.drawBadRecordLimit(),

@@ -210,7 +210,7 @@ func (c *client) retryJob(j *state.Job) {
 	e := ledger.JobRetried{Job: c.jobID, DiscardFailedRetry: c.w.chance(0.2)}
 	if w.chance(0.5) {
 		s := proto.CloneOf(j.Settings)
-		s.Priority = int32(w.randInt(-1, 1))
+		s.Priority = int32(w.randInt(-1, 1)) * preemptingPriorityGap / 2
 		s.Limits.Concurrency = uint32(w.randInt(0, 4))
 		s.Limits.Deadline = nil
 		s.Limits.RetryBudget = 0

@@ -250,6 +250,10 @@ var workloads = []namedWorkload{
 		w.addWorkers(8, workers.Hello{Slots: 8})
 		return w.runRival(itemJob(endlessRecordCount, 8*time.Second).by("anna", 0), itemJob(endlessRecordCount, 8*time.Second).needing(2, 0).by("ben", 0))
 	}},
+	{"two users, one with batches that fill the only worker", func(w *workloadWorld) []figure {
+		w.addWorkers(1, workers.Hello{Slots: 16})
+		return w.runRival(itemJob(endlessRecordCount, 8*time.Second).needing(16, 0).by("ben", 0), itemJob(endlessRecordCount, 8*time.Second).by("anna", 0))
+	}},
 	{"one user's two jobs, one with --cpus 4", func(w *workloadWorld) []figure {
 		w.addWorkers(8, workers.Hello{Slots: 8})
 		return w.runRival(itemJob(endlessRecordCount, 8*time.Second), itemJob(endlessRecordCount, 8*time.Second).needing(4, 0))
@@ -311,5 +315,11 @@ var workloads = []namedWorkload{
 		w.submit(itemJob(2, 10*time.Minute).by("", -1000))
 		w.runFor(3 * time.Second)
 		return w.runJob(itemJob(1, time.Second).by("", 1000))[:1]
+	}},
+	{"urgent job with tiny batches beside long items", func(w *workloadWorld) []figure {
+		w.addWorkers(1, workers.Hello{Slots: 8})
+		w.submit(itemJob(7, time.Hour).by("", -1000))
+		w.runFor(3 * time.Second)
+		return w.runJob(itemJob(5000, 20*time.Millisecond).by("", 1000))[:1]
 	}},
 }

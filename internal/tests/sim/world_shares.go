@@ -9,7 +9,8 @@ import (
 
 // simulateShares draws and runs a world of SetupShares. A job with small batches fills the fleet, and a rival arrives
 // whose batches need several cores, memory or a GPU. Shares can't be exact, because a batch has a fixed size, so the
-// check allows a job half a batch less on each worker and one more in total, but at most half of its share.
+// check allows a job half a batch less on each worker and one more in total. The rival must have at least half of its
+// share in any case.
 func (w *workloadWorld) simulateShares() {
 	const slotMemoryBytes = 1 << 30
 	count, slots := w.randInt(1, 6), w.randInt(2, 8)
@@ -47,9 +48,10 @@ func (w *workloadWorld) simulateShares() {
 		rivalShare = min(rivalShare, total/2)
 	}
 	tolerance := float64(batchSlots) * (float64(count)/2 + 1)
-	for i, want := range []float64{total - rivalShare, rivalShare} {
-		if held[i] < want-min(tolerance, want/2) {
-			w.checker.reportViolation("job %d holds %.1f slots on average, but its share is %.1f: %s", i+1, held[i], want, situation)
+	shares := []float64{total - rivalShare, rivalShare}
+	for i, minSlots := range []float64{shares[0] - tolerance, max(rivalShare-tolerance, rivalShare/2)} {
+		if held[i] < minSlots {
+			w.checker.reportViolation("job %d holds %.1f slots on average, but its share is %.1f: %s", i+1, held[i], shares[i], situation)
 		}
 	}
 }

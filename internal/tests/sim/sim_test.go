@@ -39,11 +39,8 @@ func setupsForSeed(seed uint64) []Setup {
 		return []Setup{Setup(*onlySetup)}
 	}
 	second := []Setup{SetupShuffle, SetupLocal, SetupSSH, SetupIncremental, SetupShuffle, SetupPipelines, SetupPipelines}[seed%7]
-	setups := []Setup{SetupCluster, second, SetupRetries, SetupElections, SetupQueues, SetupBystanders, SetupSlots, SetupShares}
-	if seed%3 == 1 {
-		setups = append(setups, SetupStutter)
-	}
-	return setups
+	third := []Setup{SetupShares, SetupStutter}[seed%2]
+	return []Setup{SetupCluster, second, third, SetupRetries, SetupElections, SetupQueues, SetupBystanders, SetupSlots}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.

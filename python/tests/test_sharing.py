@@ -44,9 +44,9 @@ def jobs(monkeypatch):
     """The job file of each job that has started."""
     specs, start = [], Job.start
 
-    def counted(job, spec, /, **flags):
+    def counted(job, spec, /, *items, **flags):
         specs.append(spec)
-        start(job, spec, **flags)
+        start(job, spec, *items, **flags)
 
     monkeypatch.setattr(Job, "start", counted)
     return specs

@@ -92,6 +92,7 @@ func (l *Ledger) handleOutcome(worker *workers.Worker, outcome *workpb.Outcome) 
 	case refused:
 		l.handleRefusedOutcome(lease, outcome, reported, ack.RefusalReason)
 	case succeeded && outcome.EarlyStop != nil:
+		l.recordIdleProcess(lease, outcome.LoadTime.AsDuration())
 		l.handleEarlyStop(lease, worker, outcome)
 	case succeeded:
 		l.recordIdleProcess(lease, outcome.LoadTime.AsDuration())

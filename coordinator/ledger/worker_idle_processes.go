@@ -41,12 +41,13 @@ func (l *Ledger) recordIdleProcess(lease *lease, loading time.Duration) {
 		lease.timeSliceEndsAt = l.now.Add(timeSliceLoadFactor * boundedLoading)
 	}
 
-	// Remember at most one process for each slot, and forget the oldest.
+	// If the worker has more processes than slots, forget the oldest of another job. A job's stages don't evict each other.
 	load := l.loadsByWorker[lease.worker]
 	load.idleProcesses = append(load.idleProcesses, idleProcess{stage: stage, gpus: lease.gpus, timeSliceEndsAt: lease.timeSliceEndsAt})
 	stage.idleProcessCount++
-	if len(load.idleProcesses) > lease.worker.Slots {
-		load.forgetIdleProcess(0)
+	oldest := slices.IndexFunc(load.idleProcesses, func(p idleProcess) bool { return p.stage.job != stage.job })
+	if oldest >= 0 && len(load.idleProcesses) > lease.worker.Slots {
+		load.forgetIdleProcess(oldest)
 	}
 }
 

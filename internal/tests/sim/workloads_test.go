@@ -28,6 +28,15 @@ func (w *workloadWorld) runJob(j *workloadJob) []figure {
 	return []figure{secondsFigure("time", w.await(w.submit(j))), secondsFigure("slot time", w.slotTime(j))}
 }
 
+// countLoadedModels runs a job to its end, and returns on how many workers its last stage has started a process.
+func (w *workloadWorld) countLoadedModels(j *workloadJob) []figure {
+	w.await(w.submit(j))
+	hasModel := func(k *workloadWorker) bool {
+		return slices.ContainsFunc(k.idleProcesses, func(p loadedProcess) bool { return p.stage == j.lastStage() })
+	}
+	return []figure{{name: "copies of the model", value: float64(countMatches(w.fleet, hasModel))}}
+}
+
 // runRival submits a job while another occupies the fleet, and returns the slots that it holds and that both hold.
 func (w *workloadWorld) runRival(running, rival *workloadJob) []figure {
 	w.submit(running)
@@ -223,11 +232,13 @@ var workloads = []namedWorkload{
 		w.addWorkers(8, workers.Hello{Slots: 1})
 		j := functionJob(100, 40*time.Second)
 		j.thenCall(10*time.Millisecond, 1).loadingTime = 2 * time.Second
-		w.await(w.submit(j))
-		hasModel := func(k *workloadWorker) bool {
-			return slices.ContainsFunc(k.idleProcesses, func(p loadedProcess) bool { return p.stage == j.lastStage() })
-		}
-		return []figure{{name: "copies of the model", value: float64(countMatches(w.fleet, hasModel))}}
+		return w.countLoadedModels(j)
+	}},
+	{"pipeline on workers with one slot", func(w *workloadWorld) []figure {
+		w.addWorkers(4, workers.Hello{Slots: 1})
+		j := functionJob(5000, 10*time.Millisecond)
+		j.thenCall(time.Millisecond, 1).loadingTime = time.Second
+		return w.countLoadedModels(j)
 	}},
 
 	{"GPU job beside a CPU job", func(w *workloadWorld) []figure {

@@ -271,6 +271,7 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 	if g.Lease.Kind == model.KindProcess {
 		ck.checkNoRegrantInFailover(l, r)
 		ck.checkSpeculation(l, j, g)
+		ck.checkFenceCoversPipelineInput(l, j, g)
 	}
 
 	v, _ := l.ledger.JobView(r.Job, 0)

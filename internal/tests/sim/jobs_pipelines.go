@@ -3,7 +3,9 @@ package sim
 import (
 	"slices"
 
+	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -86,5 +88,17 @@ func (j *jobModel) propagatePipelineRecords() {
 func (j *jobModel) endStageAtLimit(stage int, limit int64) {
 	if j.stages[stage-1].truncateAtLimit(limit) && isPipelinedStage(j.plan, stage) {
 		j.endStageAtLimit(stage-1, 0)
+	}
+}
+
+// checkFenceCoversPipelineInput checks that a lease requires the facts that gave its positions their records. So if all
+// facts that it requires are in the log, these positions must be there too.
+func (ck *checker) checkFenceCoversPipelineInput(l *leader, j *state.Job, g ledger.Grant) {
+	r, logged := model.RangeFromProto(g.Lease.Range), ck.durableState
+	if !isPipelinedStage(j.Plan, r.Stage) || l.term != logged.CurrentTerm() || g.Lease.Fence.RequiredFacts > logged.FactCount {
+		return
+	}
+	if r.To > logged.Job(r.Job).Stages[r.Stage].PositionCount {
+		ck.reportViolation("%v is leased, but its fence doesn't require the fact that added its records", r)
 	}
 }

@@ -63,6 +63,9 @@ func (w *world) maybeDisruptInputServer(a *attempt) {
 
 // maybeKillBothCopies kills an output's producer and its partner at once, with the given probability.
 func (w *world) maybeKillBothCopies(o *workpb.Output, chance float64) {
+	if w.setup == SetupAimedFaults {
+		chance = 1
+	}
 	if w.params.hasOnlyDataFaults || w.params.hasSingleFaultKind || !w.faultOccurs(chance) {
 		return
 	}

@@ -307,6 +307,7 @@ func (k *worker) startAttempt(a *attempt) {
 	k.w.checker.checkAttemptStart(k, a)
 	a.startedAt = k.w.now
 	k.requestPermits(a)
+	k.maybeKillLeaderAtStart(a)
 	if a.Kind == model.KindProcess && a.plan.Stages[0].Cut.GetSerial() {
 		k.w.checker.checkDriverStart(a)
 		if a.def.queues != nil {

@@ -54,6 +54,8 @@ func newWorldForSetup(seed uint64, setup Setup) *world {
 		w.setUpElectionFaults()
 	case SetupQueues:
 		w.setUpQueueStream()
+	case SetupAimedFaults:
+		w.setUpAimedFaults()
 	case SetupStutter:
 		w.setUpStutteringLeader()
 	}

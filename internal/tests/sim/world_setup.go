@@ -36,6 +36,8 @@ const (
 	SetupElections Setup = "elections"
 	// SetupQueues is a cluster with one stream, whose input is appended by producers and whose results a client confirms.
 	SetupQueues Setup = "queues"
+	// SetupAimedFaults is a cluster whose processes die at the moments when a guarantee is at stake.
+	SetupAimedFaults Setup = "aimed"
 	// SetupStutter is a cluster whose leader freezes briefly and often, while workers fall silent.
 	SetupStutter Setup = "stutter"
 	// SetupBystanders is a cluster without faults, in which some idle workers lack the label that a slow job requires.

@@ -32,7 +32,7 @@ func TestScheduling_JobWaitsForWorkerWithLabels(t *testing.T) {
 	w := newParallelEnv(t, nil)
 	w.binary = functionsBinary
 	c := w.newCluster(1)
-	c.write("job.yaml", "source: {files: [line.txt]}\nlabels: {pool: night}\nstages: [{function: same}]\n")
+	c.write("job.yaml", "source: {files: [line.txt]}\nworker_labels: {pool: night}\nstages: [{function: same}]\n")
 	c.writeLines("line", 3)
 	id := c.submitAsync("job.yaml")
 	c.eventually("explain says what is missing", func() bool {

@@ -125,7 +125,7 @@ func TestGuide_SingleMachinePagesRunAsWritten(t *testing.T) {
 			for i, s := range steps {
 				s.command = strings.Replace(s.command, "go test ", "go test -test.v=false ", 1) // GOFLAGS may ask for verbose tests
 				steps[i].command = regexp.MustCompile(`^go `).ReplaceAllLiteralString(s.command, fmt.Sprintf("go -C %q ", root))
-				if strings.Contains(s.command, pythonClient) { // in place of pip install
+				if strings.HasPrefix(s.command, "python3 examples/") && name == "api.md" { // in place of pip install
 					steps[i].command = fmt.Sprintf("PYTHONPATH=%q %s", root+"/python/src", s.command)
 				}
 			}

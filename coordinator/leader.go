@@ -108,6 +108,11 @@ func newLeader(loop *eventLoop, leading consensus.BecameLeader) *leader {
 	l.leaderTermCtx, l.endLeaderTerm = context.WithCancelCause(context.Background())
 	l.housekeeper = newStoreHousekeeper(l)
 	l.healthyPeriod.Store(newHealthyPeriod(l.leaderTermCtx))
+	for _, job := range inherited.Jobs {
+		if job.Settings.IsStream {
+			l.housekeeper.sweepStreamQueues(job)
+		}
+	}
 
 	// Count the durable facts before the new ledger, which modifies the inherited state, can add its own.
 	durableFacts := inherited.FactCount

@@ -7,6 +7,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
 )
@@ -37,7 +38,7 @@ import (
 //
 // Every object that the ledger knows, including every result, is deleted through enqueueDeletion. The ledger issues
 // the deletion as a deferred order, so the fact behind it is durable. A new leader repeats the deletions of ended jobs
-// that its predecessor may have missed (sweepMissedDeletions).
+// that its predecessor may have missed (sweepMissedDeletions), and those in the queues of streams (sweepStreamQueues).
 //
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected
 // output, and UploadFile replaces an upload with the wrong content.
@@ -160,6 +161,32 @@ func (h *storeHousekeeper) sweepMissedDeletions() {
 			}
 		}
 	}})
+}
+
+// sweepStreamQueues deletes the objects that earlier leaders were creating or deleting in a stream's queues when they
+// were replaced. A stream may run for months, so these can't wait until it is forgotten. The job must be from the
+// inherited state, which is durable, and to which no object of an earlier term can be added any more.
+func (h *storeHousekeeper) sweepStreamQueues(inherited *state.Job) {
+	for _, stage := range []int{state.InputQueue, state.ResultsQueue} {
+		prefix, isNeeded := jobdata.StagePrefix(uint64(inherited.ID), stage), map[string]bool{}
+		for _, entry := range inherited.StreamQueue(stage).Entries.List {
+			isNeeded[entry.Value.Object] = true
+		}
+
+		h.enqueueOp(&h.deletionQueue, storeOp{run: func(ctx context.Context) error {
+			var orphans objectDeletion
+			for object, err := range h.store.List(ctx, prefix, "") {
+				if err != nil {
+					return err
+				}
+				term, ok := jobdata.OutputTerm(object.Name)
+				if ok && model.Term(term) < h.l.leaderTermFence.Term && !isNeeded[object.Name] {
+					orphans.objects = append(orphans.objects, object.Name)
+				}
+			}
+			return orphans.deleteObjects(ctx, h.store)
+		}})
+	}
 }
 
 // nextJobIDWithObjects finds the first object that sorts after the given name, and returns the number of the job that

@@ -97,7 +97,7 @@ func (l *leader) storeQueueEntry(ctx context.Context, id model.JobID, queue int,
 		return &workpb.Output{Bytes: size(), BatchCount: 1, InlineData: bytes.Clone(head)}, nil
 	}
 
-	object := jobdata.StagePrefix(uint64(id), queue) + rand.Text()
+	object := jobdata.OutputName(model.Range{Job: id, Stage: queue}.Proto(), l.leaderTermFence.Proto()) + "-" + rand.Text()
 	err = l.c.config.Store.Create(ctx, object, io.MultiReader(bytes.NewReader(head), frames))
 	if isDiskFullError(err) {
 		return nil, errNoRoomInStore

@@ -344,6 +344,11 @@ func TestStreamQueues_WriteTakesEffectOnceIfLeaderDies(t *testing.T) {
 					must.OK(t, write(w))
 					must.OK(t, write(w))
 
+					synctest.Wait()
+					if objects := w.listJobObjects(); len(objects) != 1 {
+						t.Errorf("the store has %v, want one object", objects)
+					}
+
 					input := must.Get(d.readInput(w, 0))
 					must.Get(client.Cancel(w.ctx, d.id, ""))
 					if _, results, _ := w.readCommitChunks(d.id, nil); input+results != lines {

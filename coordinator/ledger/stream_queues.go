@@ -38,8 +38,8 @@ import (
 //   - A position always yields the same following bytes, or an error, because neither a spill nor a retry changes it.
 //     "a spill moves the bytes after a deleted entry".
 //
-// After a crash of the leader, a request has either taken effect or not, and its sender repeats it to find out. An
-// object whose fact was lost stays in the store until its job is forgotten.
+// After a crash of the leader, a request has either taken effect or not, and its sender repeats it to find out. The
+// next leader deletes any object whose fact was lost.
 
 // MaxProducers limits the producers of a stream, because each is remembered for as long as the job.
 const MaxProducers = 1_000

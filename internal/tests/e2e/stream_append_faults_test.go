@@ -356,8 +356,8 @@ func (s *appendCluster) endStream() string {
 
 // wantQueuesDeleted checks that only orphans remain of the queues' hundreds of objects, and that these go with the job.
 func (s *appendCluster) wantQueuesDeleted() {
-	// An orphan is an object that a leader was creating or deleting when it was replaced.
-	const maxOrphans = 30
+	// An orphan is an object that a frozen leader has finished creating after it was replaced.
+	const maxOrphans = 10
 	var objects []string
 	hasAtMost := func(limit int) bool {
 		objects = s.findFiles("store/jobs")

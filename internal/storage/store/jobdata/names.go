@@ -104,6 +104,13 @@ func OutputName(r *pb.Range, f *workpb.Fence) string {
 	return string(strconv.AppendUint(name, f.GetLeaseNumber(), 10))
 }
 
+// OutputTerm returns the leader's term in a name that begins with an OutputName, and whether the name has one.
+func OutputTerm(name string) (term uint64, ok bool) {
+	var logID uint64
+	_, err := fmt.Sscanf(name[strings.LastIndexByte(name, '/')+1:], "%x-%d-", &logID, &term)
+	return term, err == nil
+}
+
 // FileListPrefix returns the prefix of a job's file lists.
 func FileListPrefix(job uint64) string { return JobPrefix(job) + "files/" }
 

@@ -251,13 +251,15 @@ func (ck *checker) checkNoIdleWorker(l *leader, workers []placement.WorkerView) 
 	}
 }
 
-// recordWaitAndAllowGrace reports whether a job may still wait beside a free worker. After a failure or a full disk,
-// the worker's rank may have improved since its last heartbeat.
+// recordWaitAndAllowGrace reports whether a job may still wait beside a free worker. After a failure, a full disk or
+// another worker's lost session, the worker's rank may have improved since its last heartbeat.
 func (ck *checker) recordWaitAndAllowGrace(id model.JobID, workers []placement.WorkerView) bool {
 	if ck.waitingSinceByJob[id] == 0 {
 		ck.waitingSinceByJob[id] = ck.w.now
 	}
-	hasFailed := slices.ContainsFunc(workers, func(k placement.WorkerView) bool { return k.FailedAttempts > 0 || k.IsDiskFull })
+	hasFailed := slices.ContainsFunc(workers, func(k placement.WorkerView) bool {
+		return k.FailedAttempts > 0 || k.IsDiskFull || !k.IsAttached
+	})
 	return (hasFailed || ck.w.processFailureCount > 0) && ck.w.now-ck.waitingSinceByJob[id] <= ck.w.params.ledger.Fleet.LeaseDuration
 }
 
@@ -267,7 +269,9 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 	r := model.RangeFromProto(g.Lease.Range)
 	s := l.ledger.State()
 	j := s.Job(r.Job)
-	ck.grantsByFence[model.FenceFromProto(g.Lease.Fence)] = grantRecord{ck.w.now, j.Settings.User, j.Settings.Priority, j.FactCountAtLastReset}
+	ck.grantsByFence[model.FenceFromProto(g.Lease.Fence)] = grantRecord{
+		ck.w.now, j.Settings.User, j.Settings.Priority, j.FactCountAtLastReset,
+	}
 	if g.Lease.Kind == model.KindProcess {
 		ck.checkNoRegrantInFailover(l, r)
 		ck.checkSpeculation(l, j, g)

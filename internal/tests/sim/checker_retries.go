@@ -51,6 +51,7 @@ type itemHistory struct {
 	firstFailedAt, lastFailedAt              simTime
 	isOwedExtraAttempt                       bool // its latest failure has entitled it to the extra attempt
 	workerLossCount, consecutiveWorkerLosses int
+	batchNumber                              uint32 // the batch of the item's last lease
 }
 
 // failedItem describes the item at which an attempt has failed.
@@ -123,7 +124,12 @@ func (m *retryModel) recordEndedLeases(e ledger.Event, d *ledger.Decision) {
 			return is && lost.Job == m.job.ID && lost.Batch == x.Batch
 		})
 		for r := original.From; r < original.To; r++ {
-			if item := &m.items[r]; isLost && r < x.Range.To {
+			item := &m.items[r]
+			if item.batchNumber != x.Batch { // the limit applies to each batch, and a split makes new ones
+				item.batchNumber = x.Batch
+				item.consecutiveWorkerLosses = 0
+			}
+			if isLost && r < x.Range.To {
 				item.workerLossCount++
 				item.consecutiveWorkerLosses++
 			} else {

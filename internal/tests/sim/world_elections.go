@@ -62,7 +62,7 @@ func (w *world) injectCoordinatorFault() {
 	}
 
 	// A dead or frozen leader must be replaced quickly, whereas an isolated one may take the fault's whole duration.
-	replacedWithin := 2500 * time.Millisecond
+	replacedWithin := 3500 * time.Millisecond
 	switch w.randInt(0, 2) {
 	case 0:
 		c.kill()

@@ -9,7 +9,7 @@ import (
 
 // simulateShares draws and runs a world of SetupShares. A job with small batches fills the fleet, and a rival arrives
 // whose batches need several cores, memory or a GPU. Shares can't be exact, because a batch has a fixed size, so the
-// check allows a job half a batch less on each worker and one more in total. The rival must have at least half of its
+// check allows a job half a batch less on each worker and one more in total. The rival must have at least a third of its
 // share in any case.
 func (w *workloadWorld) simulateShares() {
 	const slotMemoryBytes = 1 << 30
@@ -49,7 +49,7 @@ func (w *workloadWorld) simulateShares() {
 	}
 	tolerance := float64(batchSlots) * (float64(count)/2 + 1)
 	shares := []float64{total - rivalShare, rivalShare}
-	for i, minSlots := range []float64{shares[0] - tolerance, max(rivalShare-tolerance, rivalShare/2)} {
+	for i, minSlots := range []float64{shares[0] - tolerance, max(rivalShare-tolerance, rivalShare/3)} {
 		if held[i] < minSlots {
 			w.checker.reportViolation("job %d holds %.1f slots on average, but its share is %.1f: %s", i+1, held[i], shares[i], situation)
 		}

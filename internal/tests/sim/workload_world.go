@@ -197,7 +197,7 @@ func (k *workloadWorker) stepSession(e session.Event) {
 		switch order := order.(type) {
 		case session.OpenConnection:
 			k.Session = model.SessionID(order.Session)
-			w.scheduleAfter(w.latency, func() { k.stepSession(session.ConnectionOpened{Session: order.Session}) })
+			w.scheduleAfter(w.latency, func() { k.stepSession(session.ConnectionOpened(order)) })
 		case session.SendRequest:
 			k.sendRequest(order.Request)
 		case session.SendHeartbeat:

@@ -56,6 +56,14 @@ type workloadStage struct {
 
 func (s *workloadStage) needs() resources.Totals { return resources.TotalsForStage(s.StagePlan) }
 
+func slowPositionsInRange(from, to int64, each time.Duration) map[int64]time.Duration {
+	slow := map[int64]time.Duration{}
+	for position := from; position < to; position++ {
+		slow[position] = each
+	}
+	return slow
+}
+
 func newWorkloadJob(unit workpb.Unit, extent int64, first *workloadStage) *workloadJob {
 	first.Input = workpb.StageInput_STAGE_INPUT_SOURCE
 	return &workloadJob{

@@ -47,14 +47,6 @@ func (w *workloadWorld) runRival(running, rival *workloadJob) []figure {
 	return []figure{slotsFigure("second job", slots[1]), slotsFigure("both jobs", slots[0]+slots[1])}
 }
 
-func slowPositionsInRange(from, to int64, each time.Duration) map[int64]time.Duration {
-	slow := map[int64]time.Duration{}
-	for position := from; position < to; position++ {
-		slow[position] = each
-	}
-	return slow
-}
-
 type namedWorkload struct {
 	name string
 	run  func(w *workloadWorld) []figure

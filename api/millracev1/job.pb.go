@@ -656,12 +656,12 @@ type JobSpec struct {
 	Stages []*Stage `protobuf:"bytes,3,rep,name=stages,proto3" json:"stages,omitempty"`
 	// Where the result is written. By default, it is returned to the client.
 	Sink *Sink `protobuf:"bytes,4,opt,name=sink,proto3" json:"sink,omitempty"`
-	// How the input is divided into batches. By default, the batch size adapts to the measured processing
+	// The size of batches and the delay between them. By default, the size adapts to the measured processing
 	// speed.
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
 	// How long to wait after submission before processing starts. A stream instead holds back each record
 	// until it is this old.
-	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
+	StartAfter *durationpb.Duration `protobuf:"bytes,6,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"`
 	// How many times a failed batch or function call is retried. The default is 3. However, unless you
 	// set this field, a program that fails on a single file, line or value gets only one extra attempt,
 	// on another host. A value of 0 disables that attempt too, and prevents your code from running again
@@ -782,9 +782,9 @@ func (x *JobSpec) GetBatch() *Batching {
 	return nil
 }
 
-func (x *JobSpec) GetDelay() *durationpb.Duration {
+func (x *JobSpec) GetStartAfter() *durationpb.Duration {
 	if x != nil {
-		return x.Delay
+		return x.StartAfter
 	}
 	return nil
 }
@@ -904,8 +904,8 @@ func (x *JobSpec) GetKeepWarm() *durationpb.Duration {
 // The options of a stream: a job whose input never ends.
 type Follow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The target latency between a record's arrival and its result, excluding `delay`, from 1ms to 1h.
-	// Default: 200ms, or longer if `batch.interval` requires it.
+	// The target latency between a record's arrival and its result, excluding `start_after`, from 1ms to
+	// 1h. Default: 200ms, or twice `batch.delay` if that is longer.
 	Latency *durationpb.Duration `protobuf:"bytes,1,opt,name=latency,proto3" json:"latency,omitempty"`
 	// How long a window stays open for late records. Default: 1s.
 	Late *durationpb.Duration `protobuf:"bytes,2,opt,name=late,proto3" json:"late,omitempty"`
@@ -2980,17 +2980,18 @@ func (x *FileSink) GetDefaultFormat() Format {
 	return Format_FORMAT_UNSPECIFIED
 }
 
-// How the input is divided into batches. Set at most one of `batches`, `records` and `bytes`. A stream
-// may set `records`, `interval` or both.
+// The size of batches and the delay between them. Set at most one of `batches`, `records` and `bytes`. A
+// stream may set `records`, `delay` or both.
 type Batching struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of batches.
 	Batches uint64 `protobuf:"varint,1,opt,name=batches,proto3" json:"batches,omitempty"`
 	// Input records per batch.
 	Records uint64 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
-	// Close a batch this long after its first record arrives, or earlier if it reaches the size in
-	// `records`.
-	Interval *durationpb.Duration `protobuf:"bytes,3,opt,name=interval,proto3" json:"interval,omitempty"`
+	// The time between batches, from 1ms to 1h. In a finite job, the batches that read the input start at
+	// least this far apart, and no slot is held meanwhile. In a stream, it is the longest that a batch stays
+	// open after its first record, so a batch that reaches the size in `records` leaves earlier.
+	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
 	// Approximate bytes per batch.
 	Bytes int64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The maximum number of whole files in a batch. Default: 1 for programs and `FROM batch` queries,
@@ -3047,9 +3048,9 @@ func (x *Batching) GetRecords() uint64 {
 	return 0
 }
 
-func (x *Batching) GetInterval() *durationpb.Duration {
+func (x *Batching) GetDelay() *durationpb.Duration {
 	if x != nil {
-		return x.Interval
+		return x.Delay
 	}
 	return nil
 }
@@ -3327,14 +3328,15 @@ var File_millrace_v1_job_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\x9c\v\n" +
+	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\xa7\v\n" +
 	"\aJobSpec\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x05R\x04name\x121\n" +
 	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceB\x04\xc8\xf3\x18\x01R\x06source\x120\n" +
 	"\x06stages\x18\x03 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12+\n" +
 	"\x04sink\x18\x04 \x01(\v2\x11.millrace.v1.SinkB\x04\xc8\xf3\x18\x03R\x04sink\x121\n" +
-	"\x05batch\x18\x05 \x01(\v2\x15.millrace.v1.BatchingB\x04\xc8\xf3\x18\x02R\x05batch\x125\n" +
-	"\x05delay\x18\x06 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x05delay\x12#\n" +
+	"\x05batch\x18\x05 \x01(\v2\x15.millrace.v1.BatchingB\x04\xc8\xf3\x18\x02R\x05batch\x12@\n" +
+	"\vstart_after\x18\x06 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\n" +
+	"startAfter\x12#\n" +
 	"\aretries\x18\a \x01(\rB\x04\xc8\xf3\x18\x04H\x00R\aretries\x88\x01\x01\x121\n" +
 	"\x06limits\x18\b \x01(\v2\x13.millrace.v1.LimitsB\x04\xc8\xf3\x18\x04R\x06limits\x12Q\n" +
 	"\rworker_labels\x18\t \x03(\v2&.millrace.v1.JobSpec.WorkerLabelsEntryB\x04\xc8\xf3\x18\x04R\fworkerLabels\x12 \n" +
@@ -3587,11 +3589,11 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\fpartition_by\x18\x06 \x03(\tB\x04\xc8\xf3\x18\x03R\vpartitionBy\x12@\n" +
 	"\vcompression\x18\a \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\x12\"\n" +
 	"\textension\x18\b \x01(\tB\x04\xc8\xf3\x18\x03R\textension\x12@\n" +
-	"\x0edefault_format\x18\t \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x03R\rdefaultFormat\"\x83\x02\n" +
+	"\x0edefault_format\x18\t \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x03R\rdefaultFormat\"\xf8\x01\n" +
 	"\bBatching\x12#\n" +
 	"\abatches\x18\x01 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\abatches\x12\x1e\n" +
-	"\arecords\x18\x02 \x01(\x04B\x04\xc8\xf3\x18\x02R\arecords\x12@\n" +
-	"\binterval\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x04\xd2\xf3\x18\x01\x04R\binterval\x12\x1f\n" +
+	"\arecords\x18\x02 \x01(\x04B\x04\xc8\xf3\x18\x02R\arecords\x125\n" +
+	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x05delay\x12\x1f\n" +
 	"\x05bytes\x18\x04 \x01(\x03B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\x05bytes\x12!\n" +
 	"\x05files\x18\x05 \x01(\rB\v\xc8\xf3\x18\x02\xd2\xf3\x18\x03\x01\v\fR\x05files\x12,\n" +
 	"\n" +
@@ -3742,7 +3744,7 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	18, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
 	23, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
 	29, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	41, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	41, // 4: millrace.v1.JobSpec.start_after:type_name -> google.protobuf.Duration
 	30, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
 	33, // 6: millrace.v1.JobSpec.worker_labels:type_name -> millrace.v1.JobSpec.WorkerLabelsEntry
 	11, // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
@@ -3798,7 +3800,7 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	41, // 57: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
 	4,  // 58: millrace.v1.FileSink.compression:type_name -> millrace.v1.Compression
 	3,  // 59: millrace.v1.FileSink.default_format:type_name -> millrace.v1.Format
-	41, // 60: millrace.v1.Batching.interval:type_name -> google.protobuf.Duration
+	41, // 60: millrace.v1.Batching.delay:type_name -> google.protobuf.Duration
 	41, // 61: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
 	41, // 62: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
 	31, // 63: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit

@@ -540,7 +540,8 @@ type JobStats struct {
 	BatchTime *durationpb.Duration `protobuf:"bytes,9,opt,name=batch_time,json=batchTime,proto3" json:"batch_time,omitempty"`
 	// The throughput of one batch: batch_records / batch_time.
 	RecordsPerSecond float64 `protobuf:"fixed64,10,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`
-	// The mean interval between finished batches: elapsed / batches.
+	// The mean time between the starts of the batches that read the input, since the job was last updated or
+	// resumed. It is absent until two such batches have started under the current leader.
 	DelayTime *durationpb.Duration `protobuf:"bytes,11,opt,name=delay_time,json=delayTime,proto3" json:"delay_time,omitempty"`
 	// The whole job's time so far.
 	Elapsed *durationpb.Duration `protobuf:"bytes,12,opt,name=elapsed,proto3" json:"elapsed,omitempty"`

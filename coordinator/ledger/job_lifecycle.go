@@ -46,8 +46,8 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	job.lastBatchNumber = max(job.lastBatchNumber, durableJob.LastBatchNumber)
 	l.releaseEndedAndStartNextStages(job)
 
-	if delay := durableJob.Settings.StartDelay.AsDuration(); delay > 0 {
-		l.setJobTimer(job, max(durableJob.SubmittedAt.Add(delay), l.now), l.failOrRequeueJob)
+	if durableJob.Settings.StartDelay.AsDuration() > 0 {
+		l.setJobTimer(job, max(job.startsAt(), l.now), l.failOrRequeueJob)
 	}
 	if deadline := durableJob.Settings.Limits.GetDeadline().AsDuration(); deadline > 0 {
 		l.setJobTimer(job, durableJob.RunStartedAt().Add(deadline), l.failOrRequeueJob)
@@ -104,6 +104,7 @@ func (l *Ledger) openStage(job *job, index int) {
 		l.initPipelineStage(stage)
 	}
 
+	stage.readsJobInput = stage.runsPlanSteps() && model.ReadsJobInput(job.Plan, stage.plan)
 	stage.userSteps = jobspec.UserCodeSteps(stage.plan.GetSteps())
 	stage.limits = l.stageBatchLimits(stage)
 	stage.hostBlame = blame.NewHostFailureTracker(l.cfg.Fleet.LeaseDuration, stage.isUnbounded())

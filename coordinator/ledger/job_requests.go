@@ -78,6 +78,7 @@ func (l *Ledger) handleJobPaused(e JobPaused) ResponseCode {
 		return ResponseJobEnded
 	}
 	l.logFact(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused, At: int64(l.now)})
+	job.history.ResetMeanDelay()
 	l.requeueJob(job)
 	l.notifyJobChanged(e.Job)
 	return ResponseOK

@@ -66,8 +66,9 @@ type job struct {
 	outputMigrations       []*outputMigration // requests to the shuffle servers that a reader could not reach
 	unclaimedShuffleCopies []unclaimedShuffleCopy
 
-	lastUploadAt   model.Time // when the job's client last uploaded data
-	lastRunnableAt model.Time // when a worker last ran the job, or was able to run it
+	lastInputLeaseAt model.Time // when a batch that reads the input was last leased, or 0; see job_delay.go
+	lastUploadAt     model.Time // when the job's client last uploaded data
+	lastRunnableAt   model.Time // when a worker last ran the job, or was able to run it
 
 	hasSignificantNetworkWait bool // an attempt has waited noticeably for a network link; see recordNetworkWait
 
@@ -86,6 +87,7 @@ type stage struct {
 	schedulableSince          model.Time // when isSchedulable last became true
 	leaseCount                int        // number of active leases
 	role                      stageRole
+	readsJobInput             bool // the job's delay applies to the stage; see model.ReadsJobInput
 	group                     *workerGroup
 	needs                     resources.Totals // the resources that each lease needs
 	durable                   *state.Stage

@@ -79,6 +79,9 @@ func (l *Ledger) issueLease(batch *batch, worker *workers.Worker, slots int) {
 	if batch.isStreamDriver() {
 		stage.driverGrantedUpTo = batch.to
 	}
+	if stage.readsJobInput {
+		l.beginDelay(job)
+	}
 	l.lastLeaseNumber++
 	fence := model.Fence{LogID: l.logID, Term: l.leaderTerm, LeaseNumber: l.lastLeaseNumber, RequiredFacts: stage.factsRequiredByLeases}
 

@@ -55,7 +55,6 @@ func (u *user) isAtQuota() bool { return u.slotQuota > 0 && u.leasedSlots >= u.s
 // user is at the quota.
 func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 	job := stage.job
-	startsAt := job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration())
 	switch {
 	case job.pendingFailure.blocksNewLeases():
 		return placement.Reason{Kind: placement.JobFailing}
@@ -69,10 +68,11 @@ func (l *Ledger) checkStageLeasable(stage *stage) placement.Reason {
 		return placement.Reason{Kind: placement.AwaitsOutputMigration, Detail: string(job.pendingMigration().worker)}
 	case stage.isAtConcurrencyLimit() || job.leaseCount >= l.leaseLimitWithoutUserCode(stage):
 		return placement.Reason{Kind: placement.AtConcurrencyLimit, Count: stage.concurrencyLimitedLeaseCount()}
-	case l.now < startsAt && stage.readsSource():
-		return placement.Reason{Kind: placement.AwaitsStartDelay, TimeLeft: startsAt.Sub(l.now)}
 	}
 
+	if reason := l.checkStartTime(stage); reason.Kind != placement.OK {
+		return reason
+	}
 	if reason := l.checkPause(stage); reason.Kind != placement.OK {
 		return reason
 	}
@@ -190,10 +190,11 @@ func (l *Ledger) explainUnavailableWorker(batch *batch, worker *workers.Worker) 
 
 // mayQueueAtBusyWorker reports whether a batch may be queued at a busy worker. This is not allowed on a worker that
 // runs a stream's driver, because the batch would take the driver's slot at the next checkpoint. Nor is it allowed
-// behind a lease that the batch outranks, because a worker with a queue is spared from preemption.
+// behind a lease that the batch outranks, because a worker with a queue is spared from preemption. A batch with a delay
+// is never queued, because it could then start right before the next one.
 func (l *Ledger) mayQueueAtBusyWorker(batch *batch, worker *workers.Worker) bool {
 	load := l.loadsByWorker[worker]
-	if load.isLeaseQueueingPaused || load.streamDriverCount > 0 || !batch.isShortEnoughToQueue(worker) {
+	if load.isLeaseQueueingPaused || load.streamDriverCount > 0 || !batch.isShortEnoughToQueue(worker) || batch.stage.batchDelay() > 0 {
 		return false
 	}
 	if slices.ContainsFunc(load.leases, batch.stage.job.fairShare.outranks) {

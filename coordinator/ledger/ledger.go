@@ -145,6 +145,10 @@ func New(cfg Config, s *state.State, log model.LogID, term model.Term, wall mode
 		} else {
 			live := l.startJob(job)
 			live.delayFirstPermits(at)
+			if job.Plan != nil {
+				l.beginDelay(live)
+				l.requeueJob(live)
+			}
 			l.holdBackRangesAfterFailover(live)
 			l.inheritAtMostOnceAttempts(live)
 		}

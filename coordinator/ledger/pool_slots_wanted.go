@@ -13,7 +13,7 @@ import (
 // workers. Starting a worker is costly, so a stage wants the smallest of these numbers:
 //
 //   - the leases that its remaining work justifies (leasesWantedForRemainingWork),
-//   - the leases that its rate limits can keep busy (leasesUsableUnderRateLimit),
+//   - the leases that its rate limits and its delay can keep busy (leasesUsableUnderRateLimit, leasesUsableUnderDelay),
 //   - its concurrency limit, and
 //   - the batches that exist or could be cut now (countLeasableNewBatches).
 //
@@ -111,9 +111,8 @@ func (l *Ledger) leaseDemands(job *job, maxLeases int, at model.Time) (demands [
 // but is never less than the number of long batches that are already running.
 func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeases int, at model.Time) int {
 	job := stage.job
-	startsAt := job.SubmittedAt.Add(job.Settings.StartDelay.AsDuration())
 	switch {
-	case job.AwaitsUploads, job.IsPaused, l.livePreviousIncrementalRun(job) != nil, at < startsAt: // no batch may start
+	case job.AwaitsUploads, job.IsPaused, l.livePreviousIncrementalRun(job) != nil, at < job.startsAt(): // no batch may start
 		return len(activity.runningLeases)
 	case stage.role == roleStream:
 		return min(1+l.executorsWanted(stage), maxLeases)
@@ -122,7 +121,8 @@ func (l *Ledger) stageLeasesWanted(stage *stage, activity stageActivity, maxLeas
 		return max(activity.longRunningBatches, 1)
 	}
 
-	justified := min(l.leasesWantedForRemainingWork(stage, activity, at), stage.leasesUsableUnderRateLimit(activity), float64(maxLeases))
+	usable := min(stage.leasesUsableUnderRateLimit(activity), stage.leasesUsableUnderDelay(activity, at), float64(maxLeases))
+	justified := min(l.leasesWantedForRemainingWork(stage, activity, at), usable)
 	limit := min(max(int(math.Ceil(justified)), 1), cmp.Or(stage.maxUsableSlots(), maxLeases))
 	existing := len(activity.runningLeases) + activity.waitingBatches
 	available := existing + l.countLeasableNewBatches(stage, limit-existing)

@@ -18,7 +18,7 @@ import (
 // after a failover.
 
 func (s *stage) initBottleneckMetrics() {
-	s.bottleneckMetrics = bottleneck.StageMetrics{Plan: s.job.Plan, Limits: s.limits}
+	s.bottleneckMetrics = bottleneck.StageMetrics{Plan: s.job.Plan, Limits: s.limits, Delay: s.batchDelay()}
 	if s.runsPlanSteps() && !s.commitsOutput() {
 		s.bottleneckMetrics.StageNumber = s.index
 	}
@@ -51,6 +51,8 @@ func (l *Ledger) jobWaitReason(stage *stage) bottleneck.WaitReason {
 		return bottleneck.WaitForLastBatches
 	case l.lastAllowedBatchStart(stage) < 0:
 		return bottleneck.WaitForReader
+	case l.checkStartTime(stage).Kind == placement.AwaitsDelay && !stage.isAtConcurrencyLimit():
+		return bottleneck.WaitForDelay
 	case stage.isThrottledByRateLimit() && !stage.isAtConcurrencyLimit():
 		return bottleneck.WaitForRateLimit
 	case stage.limits.GetConcurrency() > 0 && stage.isAtConcurrencyLimit() && l.hasSpareSlots(stage):

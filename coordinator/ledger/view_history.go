@@ -49,10 +49,23 @@ func (l *Ledger) JobDetail(id model.JobID, at model.Time) *pb.JobDetail {
 	if durableJob == nil {
 		return nil
 	}
-	if i := slices.IndexFunc(l.endedJobHistories, func(p endedJobHistory) bool { return p.id == id }); i >= 0 {
-		return l.endedJobHistories[i].history.BuildJobDetail(nil, 0, durableJob.EndedAt, l.state.ClockSkew)
+	if h := l.findJobHistory(id); h != nil {
+		return h.BuildJobDetail(nil, 0, durableJob.EndedAt, l.state.ClockSkew)
 	}
 	return history.New(durableJob, 0).BuildJobDetail(nil, 0, durableJob.EndedAt, l.state.ClockSkew)
+}
+
+// findJobHistory returns the history of a live or an ended job, or nil if this leader has none.
+func (l *Ledger) findJobHistory(id model.JobID) *history.History {
+	if job := l.liveJobs[id]; job != nil {
+		return job.history
+	}
+	for _, ended := range slices.Backward(l.endedJobHistories) {
+		if ended.id == id {
+			return ended.history
+		}
+	}
+	return nil
 }
 
 func (ls *lease) toHistoryEntry() history.RunningAttempt {
@@ -86,8 +99,15 @@ func (l *Ledger) dropJobHistory(id model.JobID) {
 // recordStartInHistory records that a lease has started running. It is called as soon as the ledger has any evidence of
 // the start.
 func (l *Ledger) recordStartInHistory(lease *lease) {
-	if stage := lease.batch.stage; !lease.historyAttempt.HasBegun() {
-		lease.historyAttempt = stage.job.history.BeginAttempt(lease.worker.ID, stage.index, lease.slots, l.now)
+	if lease.historyAttempt.HasBegun() {
+		return
+	}
+
+	stage := lease.batch.stage
+	lease.historyAttempt = stage.job.history.BeginAttempt(lease.worker.ID, stage.index, lease.slots, l.now)
+	isAdopted := lease.fence.Term != l.leaderTerm // so it has started at an unknown time
+	if stage.readsJobInput && stage.role != roleStream && !isAdopted {
+		stage.job.history.RecordInputBatchStart(l.now)
 	}
 }
 

@@ -31,6 +31,9 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 		view.ExpiresAt = l.jobExpiresAt(durableJob)
 	}
 	view.SlownessReasons = l.slowReasons(&view, at)
+	if h := l.findJobHistory(durableJob.ID); h != nil {
+		view.Stats.MeanDelay, view.Stats.HasMeanDelay = h.MeanDelay()
+	}
 
 	job := l.liveJobs[durableJob.ID]
 	var layout *batching.Layout // of stage 1, the first after planning

@@ -1,11 +1,13 @@
 package wire
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/jobspec"
@@ -49,6 +51,7 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 		notes = append(notes, note.Scheduling.New("detail", job.LostAttempts.String()))
 	}
 
+	notes = append(notes, buildDelayWarnings(job.Job)...)
 	notes = append(notes, buildRetryWarnings(job.Job)...)
 	switch {
 	case job.Failure == nil:
@@ -58,6 +61,38 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 		notes = append(notes, note.Scheduling.New("detail", formatDeadLetterRetryFailure(job.Failure)))
 	}
 	return notes
+}
+
+// buildDelayWarnings returns a warning if a finite job's delay doesn't space out the work that the user probably means.
+func buildDelayWarnings(j *state.Job) []*pb.Note {
+	if j.Settings.BatchDelay == nil {
+		return nil
+	}
+
+	var inputStages []int
+	for n := 1; n < len(j.Stages); n++ {
+		switch plan := j.StagePlan(n); {
+		case model.ReadsJobInput(j.Plan, plan):
+			inputStages = append(inputStages, n)
+		case model.RunsUserCode(plan) && !plan.GetCommits() && !j.IsPipelineConsumer(n):
+			return []*pb.Note{note.DelayBeforeStage.New("stage", model.StageLabel(j.Plan, n))}
+		}
+	}
+	if len(inputStages) != 1 {
+		return nil
+	}
+
+	plan := j.StagePlan(inputStages[0])
+	stage := j.Stages[inputStages[0]]
+	fragments := j.Plan.GetFragments()
+	readsOneWholeFile := model.IsScanStage(plan) && len(fragments) == 1 && (fragments[0].GetWhole() || plan.GetCut().GetWholeFiles())
+	hasRunOneBatch := stage.IsComplete() && stage.CumulativeTotals().BatchCount == 1
+	mayStopEarly := plan.GetCalls().GetMayStop()
+	if !hasRunOneBatch && (mayStopEarly || !readsOneWholeFile && !model.HasIndivisibleBatches(plan)) {
+		return nil
+	}
+	reason := cmp.Or(strings.TrimPrefix(plan.GetReason(), protocol.SingleBatchReasonPrefix), "set a smaller --batch")
+	return []*pb.Note{note.DelayWithOneBatch.New("reason", reason)}
 }
 
 // buildRetryWarnings returns a warning about retrying an ended job. It returns nil if a retry would simply run the

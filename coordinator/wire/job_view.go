@@ -139,8 +139,8 @@ func jobStatsToProto(job placement.JobView) *pb.JobStats {
 	if s.MeanBatchTime > 0 {
 		stats.RecordsPerSecond = s.MeanBatchRecords / s.MeanBatchTime.Seconds()
 	}
-	if s.FinishedBatches > 0 {
-		stats.DelayTime = durationpb.New(s.Elapsed / time.Duration(s.FinishedBatches))
+	if s.HasMeanDelay {
+		stats.DelayTime = durationpb.New(s.MeanDelay)
 	}
 	if s.TimeLeft >= 0 && !job.Phase.HasEnded() {
 		stats.Remaining = durationpb.New(s.TimeLeft)

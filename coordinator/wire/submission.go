@@ -96,6 +96,7 @@ func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Uplo
 	s.Priority = revised.Priority
 	s.Weight = revised.Weight
 	s.StartDelay = revised.StartDelay
+	s.BatchDelay = revised.BatchDelay
 	s.RequiredLabels = revised.RequiredLabels
 	s.Limits = revised.Limits
 	s.MaxAttempts = revised.MaxAttempts
@@ -118,7 +119,8 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 	s := &facts.JobSettings{
 		Priority:           spec.GetPriority(),
 		Weight:             spec.GetWeight(),
-		StartDelay:         model.DurationOrNil(spec.GetDelay().AsDuration()),
+		StartDelay:         model.DurationOrNil(spec.GetStartAfter().AsDuration()),
+		BatchDelay:         spec.GetBatch().GetDelay(),
 		Limits:             limits,
 		Speculate:          spec.Speculate,
 		MaxBad:             &facts.BadRecordLimit{MaxRecords: maxBad.MaxRecords, Fraction: maxBad.MaxFraction},
@@ -133,12 +135,13 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 		s.MaxAttempts = spec.GetRetries() + 1
 	}
 
-	// A stream applies the delay to each record itself, so the ledger doesn't delay the job. By default, a stream
+	// A stream's driver applies start_after and the delay itself, so the ledger doesn't. By default, a stream
 	// has no limit on retries or bad records.
 	if spec.GetFollow() != nil {
 		s.IsStream = true
 		s.TakesAppends = spec.GetSource().GetStdin()
 		s.StartDelay = nil
+		s.BatchDelay = nil
 		if limits.GetMaxBad() == nil {
 			s.MaxBad.MaxRecords = math.MaxInt64
 		}

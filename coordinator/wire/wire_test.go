@@ -24,7 +24,7 @@ import (
 
 func TestSettingsFromSpec(t *testing.T) {
 	spec := &pb.JobSpec{
-		Priority: 5, Retries: proto.Uint32(0), Weight: proto.Float64(2.5), Delay: durationpb.New(time.Second),
+		Priority: 5, Retries: proto.Uint32(0), Weight: proto.Float64(2.5), StartAfter: durationpb.New(time.Second),
 		WorkerLabels: map[string]string{"b": "2", "a": "1"},
 		Limits: &pb.Limits{
 			Concurrency: 3, Deadline: durationpb.New(time.Hour), BatchTimeout: durationpb.New(time.Minute),
@@ -184,6 +184,8 @@ func TestJobView_ConvertsNameFailureAndStats(t *testing.T) {
 		j.Failure = &facts.JobFailure{Class: model.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
 	})
 	v.Stats = placement.JobStats{FinishedBatches: 4, MeanBatchRecords: 100, MeanBatchTime: 2 * time.Second, Elapsed: 20 * time.Second, TimeLeft: -1}
+	v.Stats.MeanDelay = 5 * time.Second
+	v.Stats.HasMeanDelay = true
 	j := JobToProto(v, "id")
 	if j.GetName() != "n" || j.GetFailureClass() != pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE ||
 		j.GetFailure().GetMessage() != "a batch failed 4 times: no such file" || j.GetFailure().GetExitStatus() != -1 {

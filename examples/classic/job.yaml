@@ -3,13 +3,13 @@
 #
 #   batch_size       = data_size / num_batches         = 10,000 / 10 = 1,000
 #   processing_speed = batch_size / processing_time    = 1,000 / 1 s
-#   delay_time       = processing_time / num_batches   : how often a batch comes out
+#   delay_time       = the time between two batches    : set its minimum with batch.delay
 name: the micro-batch classic
 source:
   range: {from: 0, to: 10000}
 batch:
   batches: 10
-delay: 5s
+start_after: 5s
 stages:
   - name: a second of work
     command: sleep 1; cat

@@ -5,7 +5,7 @@ name: digest
 source:
   stdin: true
   format: lines
-delay: 5s
+start_after: 5s
 follow:
   latency: 2s
 stages:

@@ -119,7 +119,7 @@ def test_a_misspelled_option_gets_a_suggestion():
 def test_every_option_is_a_flag():
     helps = b"".join(subprocess.check_output([_program.find(), "help", name]) for name in ("flags", "submit"))
     flags = re.findall(r"--(\w+)", re.sub(r"\b-\b", "_", helps.decode()))
-    forms_of_batch = {"batches", "batch_records", "batch_bytes", "batch_files", "batch_interval"}
+    forms_of_batch = {"batches", "batch_records", "batch_bytes", "batch_files"}
     assert set(mill.Options.__annotations__) <= {*flags, *forms_of_batch}
 
 

@@ -164,7 +164,7 @@ def test_errors_name_options(log, tmp_path):
 
 def test_a_named_size_and_interval_reach_the_engine(log):
     log.add({"v": 3})
-    data = log.follow(batch_records=3, batch_interval=datetime.timedelta(minutes=30))
+    data = log.follow(batch_records=3, delay=datetime.timedelta(minutes=30))
     assert data.map_batches(lambda batch: {"n": [len(batch["v"])]}).filter(lambda r: r["n"]).take(1) == [
         {"n": 3}
     ]

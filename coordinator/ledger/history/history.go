@@ -26,6 +26,9 @@ type History struct {
 	errors        errorCounts
 	finishedItems finishedItems
 
+	delays           delayTotal // since the last call of ResetMeanDelay
+	lastInputBatchAt model.Time // when the latest batch that reads the input started, or 0
+
 	// lacksEarlierHistory means that the job began before this history was created. See pb.ItemTable.
 	lacksEarlierHistory bool
 }

@@ -31,9 +31,8 @@ type timeline struct {
 	samples        []columnSample // one sample per column, up to the current time
 	rows           timelineRows
 
-	busySlots       int // the number of slots in use
-	gauges          timelineGauges
-	lastBatchDoneAt model.Time
+	busySlots int // the number of slots in use
+	gauges    timelineGauges
 }
 
 // timelineGauges are measurements that keep their value until they are set again.
@@ -48,22 +47,23 @@ func (g timelineGauges) mergedWithNext(next timelineGauges) timelineGauges {
 // columnSample holds the measurements for one column of the timeline.
 type columnSample struct {
 	timelineGauges
-	finishedBatches               uint32
-	batchRecords                  int64
-	batchTime, timeBetweenBatches time.Duration
-	slotTime                      time.Duration
-	recordsRead                   float64 // the records read during this column, even if their batch ends later
+	finishedBatches uint32
+	batchRecords    int64
+	batchTime       time.Duration
+	delays          delayTotal // the delays that ended during this column
+	slotTime        time.Duration
+	recordsRead     float64 // the records read during this column, even if their batch ends later
 }
 
 func (s columnSample) mergedWithNext(next columnSample) columnSample {
 	return columnSample{
-		timelineGauges:     s.timelineGauges.mergedWithNext(next.timelineGauges),
-		finishedBatches:    s.finishedBatches + next.finishedBatches,
-		batchRecords:       s.batchRecords + next.batchRecords,
-		batchTime:          s.batchTime + next.batchTime,
-		timeBetweenBatches: s.timeBetweenBatches + next.timeBetweenBatches,
-		slotTime:           s.slotTime + next.slotTime,
-		recordsRead:        s.recordsRead + next.recordsRead,
+		timelineGauges:  s.timelineGauges.mergedWithNext(next.timelineGauges),
+		finishedBatches: s.finishedBatches + next.finishedBatches,
+		batchRecords:    s.batchRecords + next.batchRecords,
+		batchTime:       s.batchTime + next.batchTime,
+		delays:          s.delays.plus(next.delays),
+		slotTime:        s.slotTime + next.slotTime,
+		recordsRead:     s.recordsRead + next.recordsRead,
 	}
 }
 
@@ -95,7 +95,6 @@ func (t *timeline) advanceTo(to model.Time) {
 	if t.columnWidth == 0 { // this is the first event
 		t.startedAt = to
 		t.now = to
-		t.lastBatchDoneAt = to
 		t.columnWidth = initialColumnWidth
 		t.samples = make([]columnSample, 1)
 	}
@@ -142,8 +141,6 @@ func (t *timeline) addBatch(records int64, took time.Duration) {
 	s.finishedBatches++
 	s.batchRecords += records
 	s.batchTime += took
-	s.timeBetweenBatches += t.now.Sub(t.lastBatchDoneAt)
-	t.lastBatchDoneAt = t.now
 }
 
 // drawAttempt draws an attempt in a row, from the attempt's start to the current time. If the attempt has ended,
@@ -235,7 +232,9 @@ func (s columnSample) toProto(length time.Duration) *pb.JobSample {
 	if n := float32(s.finishedBatches); n > 0 {
 		m.BatchRecords = float32(s.batchRecords) / n
 		m.BatchSeconds = float32Seconds(s.batchTime) / n
-		m.DelaySeconds = float32Seconds(s.timeBetweenBatches) / n
+	}
+	if s.delays.count > 0 {
+		m.DelaySeconds = float32Seconds(s.delays.mean())
 	}
 	if length > 0 {
 		m.RecordsPerSecond = float32(s.recordsRead) / float32Seconds(length)

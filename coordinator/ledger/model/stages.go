@@ -33,6 +33,16 @@ func IsScanStage(s *workpb.StagePlan) bool {
 	return s != nil && s.Input.IsSource()
 }
 
+// ReadsJobInput reports whether the batches of one of a plan's stages are those that the user sees as reading the job's
+// input, to which the job's delay applies. These are usually the scanning stages. However, if the job's first step can't
+// read the source directly, a scanning stage only copies the input, and that step's own stage counts instead.
+func ReadsJobInput(p *workpb.Plan, s *workpb.StagePlan) bool {
+	readsCopiedInput := func(s *workpb.StagePlan) bool {
+		return ReadsUpstreamRecords(s) && slices.ContainsFunc(s.Steps, func(step *workpb.Step) bool { return step.JobStage == 1 })
+	}
+	return readsCopiedInput(s) || IsScanStage(s) && !slices.ContainsFunc(p.GetStages(), readsCopiedInput)
+}
+
 // ReadsUpstreamRecords reports whether a stage's positions are the records of earlier stages. It is false for nil.
 func ReadsUpstreamRecords(s *workpb.StagePlan) bool {
 	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS

@@ -26,6 +26,10 @@ type JobStats struct {
 	// stages.
 	MeanBatchRecords float64
 	MeanBatchTime    model.Duration
+	// MeanDelay is the mean time between the starts of the batches that read the input. It is valid only if HasMeanDelay
+	// is true, which takes two such batches under this leader.
+	MeanDelay    model.Duration
+	HasMeanDelay bool
 	// Elapsed is the time from the job's submission to its end, or to now. It excludes any time in which the job
 	// had ended and was waiting for a retry.
 	Elapsed model.Duration

@@ -27,7 +27,8 @@ const (
 	AtConcurrencyLimit                      // the job is at its limit of Count leases
 	AtRateLimit                             // the job's rate can keep only Count leases busy
 	AtSlotQuota                             // the user is at the quota of Count slots
-	AwaitsStartDelay                        // the job's delay has not ended
+	AwaitsStartTime                         // the job's start_after has not passed
+	AwaitsDelay                             // the delay since the job's previous batch has not passed
 	BreakerOpen                             // Count batches failed with the error in Detail, so the circuit breaker is open
 	AwaitsDiskSpace                         // the disk in Detail is full; if TimeLeft is set, the job fails after that time
 	InRetryBackoff                          // Count batches wait for a retry
@@ -173,8 +174,10 @@ func (r Reason) String() string {
 		return "the job is at its rate limit (--rate), which needs only " + FormatCount(r.Count, "batch", "batches") + " at a time"
 	case AtSlotQuota:
 		return fmt.Sprintf("the user `%s` is at the slot quota: %d", r.Detail, r.Count)
-	case AwaitsStartDelay:
-		return fmt.Sprintf("the job's delay has not ended: it ends in %v", RoundForDisplay(r.TimeLeft))
+	case AwaitsStartTime:
+		return fmt.Sprintf("the job starts in %v (--start-after)", RoundForDisplay(r.TimeLeft))
+	case AwaitsDelay:
+		return fmt.Sprintf("the next batch starts in %v (--delay)", RoundForDisplay(r.TimeLeft))
 	case InRetryBackoff:
 		text := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v",
 			FormatCount(r.Count, "batch has", "batches have"), isOrAre(r.Count), RoundForDisplay(r.TimeLeft))

@@ -56,7 +56,7 @@ def f(t):
     first = t["line"][0].as_py() == "1"
     return {"v": ones[:, 0], "m": ones, "t": tensor, "some": [None if first else ones[0, 0]], "gap": tensor.take(pa.array([None if first else 0], "int8"))}
 `}, "numpy", "pyarrow")
-	w.want(w.run("", "run", "-q", "--slots", "1", "--python", "f.py:f", "--python-batches", "--batch-size", "1", "n.txt", "-o", "a.parquet"), 0, "")
+	w.want(w.run("", "run", "-q", "--slots", "1", "--python", "f.py:f", "--python-batches", "--call-size", "1", "n.txt", "-o", "a.parquet"), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "FROM input ORDER BY v[1]", "a.parquet", "-o", "b.arrow"), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "FROM input", "b.arrow", "-o", "c.parquet"), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "SELECT DISTINCT typeof(COLUMNS(*)) FROM input", "c.parquet"), 0,

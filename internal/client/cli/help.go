@@ -32,7 +32,8 @@ var runFlagGroups = []flagGroup{
 	{"Process the input", []string{"sql", "command", "python", "table", "param"}},
 	{"Read the input", []string{"format", "types", "incremental", "follow"}},
 	{"Write the result", []string{"output", "output-format", "overwrite", "append", "partition-by", "output-name", "skip-existing"}},
-	{"Run programs and functions", []string{"concurrency", "rate", "each-line", "shell", "ok-exit", "env", "python-batches", "batch-size", "ssh"}},
+	{"Set the batch size and the delay", []string{"batch", "delay", "latency"}},
+	{"Run programs and functions", []string{"concurrency", "rate", "each-line", "shell", "ok-exit", "env", "python-batches", "call-size", "ssh"}},
 	{"Handle failures", []string{"max-bad", "retries", limitFlagsPlaceholder, "key"}},
 	{"Inspect the job", []string{"explain", "dry-run", "web", "quiet", "help"}},
 }

@@ -28,6 +28,9 @@ var shortHelpJobFlags = []shortHelpFlag{
 	{"format", "the input's format, if it is not detected"},
 	{"max-bad", "allow up to N bad records as dead letters"},
 	{"follow", "keep reading as the input grows"},
+	{"batch", "the batch size, such as 100 (records) or 64MB"},
+	{"delay", "the time between batches, such as 500ms"},
+	{"latency", "make the job a stream, with this target latency"},
 	{"explain", "show the plan without running the job"},
 }
 

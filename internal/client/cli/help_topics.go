@@ -26,10 +26,10 @@ var helpTopics = []helpTopic{
 		{"Save details", []string{deadLettersFlag, eventsFlag}},
 	}},
 	{"streams", "growing files, Kafka topics and time windows", streamsHelp, []flagGroup{
-		{"Follow a stream", []string{"since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
+		{"Follow a stream", []string{"since", "until", "results", "late", "keep-late", "idle", "on-gap"}},
 	}},
 	{"tuning", "batch sizes, memory, cores and GPUs", tuningHelp, []flagGroup{
-		{"Tune batches", []string{"batch", "partitions", "speculate", "start-after"}},
+		{"Tune batches", []string{"partitions", "speculate", "start-after"}},
 		{"Tune resources", []string{"slots", "max-memory", "cpus", "memory", "gpus", "gpu-devices", "exchange-port"}},
 	}},
 	{"hadoop", "the mappers and reducers of Hadoop Streaming", hadoopHelp, []flagGroup{
@@ -145,8 +145,11 @@ automatically, so -j is the only tuning flag that most jobs need.
   # Give 100 small files to each invocation of a program
   millrace run --command 'wc -l' --batch 100files 'logs/*.log'
 
+  # Run two batches of 100 lines each second
+  millrace run --command 'wc -l' --batch 100 --delay 500ms app.log
+
   # In a stream, close a batch at 500 records, or 5 s after its first record
-  millrace run --follow --command 'wc -l' --batch 500,5s app.log`
+  millrace run --follow --command 'wc -l' --batch 500 --delay 5s app.log`
 
 const hadoopHelp = `The mapper reads the input, and writes lines that contain a key and a value,
 separated by a tab. Millrace sorts these lines by key. All lines of one key go

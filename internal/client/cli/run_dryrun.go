@@ -67,8 +67,9 @@ func convertToCommandListing(job *commandLineJob, o *runOptions, stageIndex int)
 	})
 	spec.Sink = nil
 	spec.Limits = nil
-	spec.Delay = nil
+	spec.StartAfter = nil
 	if spec.Batch != nil {
+		spec.Batch.Delay = nil
 		spec.Batch.Partitions = 0 // partitions apply only to the sink, which was removed above
 	}
 
@@ -106,7 +107,7 @@ func redirectResultsToStdout(job *commandLineJob, o *runOptions) {
 		spec.StartOver = false
 		o.StoreURL = ""
 	}
-	spec.Delay = nil
+	spec.StartAfter = nil
 	o.IdempotencyKey = ""
 	o.IsPreview = true
 	job.report.deadLettersPath = "" // don't overwrite the real job's --dead-letters file

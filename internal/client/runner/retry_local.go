@@ -400,7 +400,8 @@ func treatsEachFileAsOneItem(spec *pb.JobSpec) bool {
 	}
 
 	first := spec.GetStages()[0]
-	return first.GetCommand() != "" && jobspec.StageInvocationMode(spec, first) == jobspec.InvokePerBatch && spec.GetBatch() == nil
+	readsBatches := first.GetCommand() != "" && jobspec.StageInvocationMode(spec, first) == jobspec.InvokePerBatch
+	return readsBatches && !jobspec.SpecifiesBatchSize(spec)
 }
 
 // isFirstCommitPending reports whether an incremental job has yet to deliver its first result. A retry of its

@@ -184,8 +184,7 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 		// Omit the speed if a stream specifies its batch size or interval. The statistics describe the stream's leases
 		// rather than those batches, and would seem to contradict the job.
 		if s := stats.GetStream(); s.GetWantedRecords() == 0 && s.GetWantedInterval() == nil {
-			line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", FormatCompact(stats.GetRecordsPerSecond()),
-				FormatCount(int64(stats.GetBatchRecords()), "record", "records"), FormatDuration(stats.GetDelayTime().AsDuration())))
+			line("speed", formatSpeed(stats))
 		}
 		line("output", fmt.Sprintf("%s, %s", FormatCount(counters.GetRecordsOut(), "record", "records"), FormatBytes(counters.GetBytesOut())))
 	}
@@ -201,6 +200,16 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 		line("note", note.GetText())
 	}
 	return b.String()
+}
+
+// formatSpeed describes a job's batches: their speed, their size and the delay between them.
+func formatSpeed(stats *pb.JobStats) string {
+	text := fmt.Sprintf("%s records/s per batch, batches of %s", FormatCompact(stats.GetRecordsPerSecond()),
+		FormatCount(int64(stats.GetBatchRecords()), "record", "records"))
+	if delay := stats.GetDelayTime(); delay != nil {
+		text += ", delay " + FormatDuration(delay.AsDuration())
+	}
+	return text
 }
 
 // writeLabelledLine writes a line with a label and a text. It writes nothing if the text is empty.

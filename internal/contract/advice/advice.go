@@ -39,7 +39,7 @@ func ForCommand(spec *pb.JobSpec) *pb.Note {
 
 		// If failed batches are bisected to find bad records, grep's status 1 for "no match" would mark good records as
 		// bad.
-		bisectsFailedBatches := spec.GetFollow() != nil || spec.GetBatch() != nil && spec.GetLimits().GetMaxBad() != nil
+		bisectsFailedBatches := spec.GetFollow() != nil || jobspec.SpecifiesBatchSize(spec) && spec.GetLimits().GetMaxBad() != nil
 		if bisectsFailedBatches && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrepPattern.MatchString(line) {
 			return note.GrepInStream.New()
 		}

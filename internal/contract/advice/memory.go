@@ -15,7 +15,7 @@ func ForProcessOutOfMemory(step *workpb.Step) string {
 		remedy = "raise --memory"
 	}
 	if python := step.GetPython().GetOptions(); python.GetBatches() && len(python.GetGroupBy()) == 0 {
-		return "lower --batch-size, or " + remedy
+		return "lower --call-size, or " + remedy
 	}
 	return remedy
 }

@@ -11,7 +11,7 @@ import (
 func TestProcessOutOfMemory_SuggestsBatchSizeOnlyForBatches(t *testing.T) {
 	for options, want := range map[*pb.PythonOptions]bool{{}: false, {Batches: true}: true, {Batches: true, GroupBy: []string{"k"}}: false} {
 		got := ForProcessOutOfMemory(&workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Options: options}}})
-		if strings.Contains(got, "--batch-size") != want {
+		if strings.Contains(got, "--call-size") != want {
 			t.Errorf("%v: %s", options, got)
 		}
 	}

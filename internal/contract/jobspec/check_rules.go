@@ -33,20 +33,29 @@ func (c *specChecker) checkCrossFieldRules(spec *pb.JobSpec) {
 	c.checkParams(spec)
 }
 
-// checkStreamBatching refuses a stream's batch size or interval if another option keeps the stream from applying it.
+// SpecifiesBatchSize reports whether a job says how its input is divided into batches.
+func SpecifiesBatchSize(spec *pb.JobSpec) bool {
+	b := spec.GetBatch()
+	return b.GetBatches() > 0 || b.GetRecords() > 0 || b.GetBytes() > 0 || b.GetFiles() > 0
+}
+
+// BatchDelayPath is the path of the field that specifies the time between batches.
+const BatchDelayPath = "batch.delay"
+
+// checkStreamBatching refuses a stream's batch size or delay if another option keeps the stream from applying it.
 func (c *specChecker) checkStreamBatching(spec *pb.JobSpec) {
 	if spec.GetFollow() == nil {
 		return
 	}
 
-	interval := spec.GetBatch().GetInterval()
-	if latency := spec.GetFollow().GetLatency(); latency != nil && interval.AsDuration() > latency.AsDuration() {
+	delay := spec.GetBatch().GetDelay()
+	if latency := spec.GetFollow().GetLatency(); latency != nil && delay.AsDuration() > latency.AsDuration() {
 		problem := fmt.Sprintf("waits %s, which is longer than follow.latency allows (%s)",
-			FormatDuration(interval.AsDuration()), FormatDuration(latency.AsDuration()))
-		c.addError("batch.interval", problem, "shorten the interval, or leave out follow.latency")
+			FormatDuration(delay.AsDuration()), FormatDuration(latency.AsDuration()))
+		c.addError(BatchDelayPath, problem, "shorten the delay, or leave out follow.latency")
 	}
 
-	batch := fieldPresence{"batch.interval", interval != nil}
+	batch := fieldPresence{BatchDelayPath, delay != nil}
 	if spec.GetBatch().GetRecords() > 0 {
 		batch = fieldPresence{"batch.records", true}
 	}

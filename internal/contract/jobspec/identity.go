@@ -105,6 +105,11 @@ func DifferingOptions(earlier, job *workpb.JobIdentity) []string {
 	paths := pathsWithDifferentHashes(earlier.GetOptionHashes(), job.GetOptionHashes())
 	for i, path := range paths {
 		paths[i] = replaceLastField(path, formerWorkerLabelsField, workerLabelsField)
+		for current, former := range formerOptionPaths {
+			if path == former {
+				paths[i] = current
+			}
+		}
 	}
 	return slices.DeleteFunc(paths, func(path string) bool { return path == "time_zone" && job.GetUsesLocalTimeZone() })
 }
@@ -231,10 +236,13 @@ const (
 	formerWorkerLabelsField = "labels"
 )
 
+// formerOptionPaths maps the paths of other renamed options to the paths that they once had.
+var formerOptionPaths = map[string]string{"start_after": "delay", BatchDelayPath: "batch.interval"}
+
 // storedOptionPath returns the path by which identities know an option. Identities are stored, so an option that has been
 // renamed keeps its former path in them. Otherwise, a running stream would no longer match its own submission.
 func storedOptionPath(path string) string {
-	return replaceLastField(path, workerLabelsField, formerWorkerLabelsField)
+	return cmp.Or(formerOptionPaths[path], replaceLastField(path, workerLabelsField, formerWorkerLabelsField))
 }
 
 // replaceLastField replaces the last element of a path if that element is from.

@@ -5,6 +5,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"google.golang.org/protobuf/encoding/prototext"
 
@@ -44,6 +47,26 @@ func TestIdentity_ListsDifferingOptions(t *testing.T) {
 		if got := strings.Join(DifferingOptions(identityWith(t), identityWith(t, c[1:]...)), " "); got != c[0] {
 			t.Errorf("%q: got %q, want %q", c[1:], got, c[0])
 		}
+	}
+}
+
+// The stored hashes are those of versions in which start_after was called delay, and batch.delay was batch.interval.
+func TestIdentity_MatchesStreamStoredWithInterval(t *testing.T) {
+	stored := &workpb.JobIdentity{OptionHashes: map[string]uint64{
+		"delay":          hashValues("delay", "\x32\x02\x08\x05"),
+		"batch.interval": hashValues("batch.interval", "\x1a\x02\x08\x05"),
+	}}
+	stream := func(d time.Duration) *workpb.JobIdentity {
+		spec := &pb.JobSpec{Follow: &pb.Follow{}, StartAfter: durationpb.New(d), Batch: &pb.Batching{Delay: durationpb.New(d)}}
+		return ComputeIdentity(&pb.SubmitJobRequest{Spec: spec}, nil)
+	}
+
+	if got := DifferingOptions(stored, stream(5*time.Second)); len(got) > 0 {
+		t.Errorf("the same stream differs in %q", got)
+	}
+	want := []string{"batch.delay", "start_after"}
+	if got := DifferingOptions(stored, stream(time.Second)); !slices.Equal(got, want) {
+		t.Errorf("another stream differs in %q, want %q", got, want)
 	}
 }
 

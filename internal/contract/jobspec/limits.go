@@ -98,7 +98,7 @@ var boundsByFieldName = sync.OnceValue(func() map[protoreflect.FullName]fieldBou
 		"millrace.v1.JobSpec.bookmark":      {0, MaxKeyBytes, 0},
 		"millrace.v1.JobSpec.if_changed":    {0, 3, 0},
 		"millrace.v1.JobSpec.stages":        {1, MaxStages, 0},
-		"millrace.v1.JobSpec.delay":         {0, thirtyDays, 0},
+		"millrace.v1.JobSpec.start_after":   {0, thirtyDays, 0},
 		"millrace.v1.JobSpec.retries":       {0, MaxRetries, 0},
 		"millrace.v1.JobSpec.worker_labels": {0, MaxLabels, MaxLabelBytes},
 		"millrace.v1.JobSpec.priority":      {MinPriority, MaxPriority, 0},
@@ -190,7 +190,7 @@ var boundsByFieldName = sync.OnceValue(func() map[protoreflect.FullName]fieldBou
 		"millrace.v1.ParquetOptions.row_group_size": {0, maxRowGroupSize, 0},
 
 		"millrace.v1.Batching.batches":     {0, MaxBatches, 0},
-		"millrace.v1.Batching.interval":    {float64(time.Millisecond), float64(time.Hour), 0},
+		"millrace.v1.Batching.delay":       {float64(time.Millisecond), float64(time.Hour), 0},
 		"millrace.v1.Batching.partitions":  {0, MaxPartitions, 0},
 		"millrace.v1.StepLimits.retries":   {0, MaxRetries, 0},
 		"millrace.v1.StepLimits.timeout":   {1, noUpperBound, 0},

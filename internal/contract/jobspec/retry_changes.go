@@ -195,7 +195,8 @@ func OwnerOnlyChanges(before, after *pb.JobSpec) []string {
 func ChangesRequiringReplan(before, after *pb.JobSpec) []string {
 	paths := changedOptionPaths(before, after, func(field protoreflect.FieldDescriptor) bool {
 		appliesWithoutReplan := slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
-		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !appliesWithoutReplan
+		isDelay := field.FullName() == "millrace.v1.Batching.delay" // the coordinator applies it
+		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !appliesWithoutReplan && !isDelay
 	})
 
 	// With an input, these two options can change without a new plan. Without one, they are stored in the plan's

@@ -290,6 +290,10 @@ var (
 	DryRunEnds        = defineKind("dry_run_ends", Notice, "the dry run ends with step $stage, because the later ones depend on its output")
 	SharedConcurrency = defineKind("shared_concurrency", Warning,
 		"the steps up to $stage process each item on the same machine, so the lowest -j among them, $most, applies to all of them")
+	DelayWithOneBatch = defineKind("delay_with_one_batch", Warning,
+		"--delay has no effect, because the job reads its input in one batch ($reason)")
+	DelayBeforeStage = defineKind("delay_before_stage", Warning,
+		"--delay spaces out only the batches that read the input, and stage $stage runs after them: to slow that stage down, use --rate")
 	JoinedInvocations = defineKind("joined_invocations", Warning,
 		"step $stage runs once, over the outputs of all invocations before it: to run it once per invocation, "+
 			"join the two commands with | and --shell, or have the first command write to {out}")

@@ -139,7 +139,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 		originalPlan:            plan,
 		inputBuffer:             sources.NewBuffer(),
 		positionsSinceLastClose: sources.Positions{},
-		recordDelay:             job.GetSpec().GetDelay().AsDuration(),
+		recordDelay:             job.GetSpec().GetStartAfter().AsDuration(),
 		watermarks:              watermark.NewTracker(allowedLateness, durationOr(follow.GetIdle(), DefaultIdleTimeout)),
 		lookupTables:            &lookupTables{references: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
 		epochTuner:              autotune.EpochTuner{LatencyTarget: latencyTarget},

@@ -13,7 +13,7 @@ import (
 )
 
 // The driver normally tunes the size of its bundles itself. This file handles a job that specifies explicit batches
-// instead, as in --batch 500,5s: a bundle is then cut when it has 500 records, or five seconds after its first record.
+// instead, as in --batch 500 --delay 5s: a bundle is then cut when it has 500 records, or five seconds after its first record.
 // autotune.BatchPolicy makes these decisions. The code here applies them, and reports the actual sizes to the user.
 
 // batchingState is a job's batch policy, together with measurements of the last batch.
@@ -28,7 +28,7 @@ type batchingState struct {
 // counts only if the function comes before any GROUP BY or DISTINCT, because later steps don't see the input.
 func batchPolicyFromSpec(plan *workpb.StreamStep, spec *pb.JobSpec) autotune.BatchPolicy {
 	batch := spec.GetBatch()
-	policy := autotune.BatchPolicy{RecordsPerBatch: int64(batch.GetRecords()), Interval: batch.GetInterval().AsDuration()}
+	policy := autotune.BatchPolicy{RecordsPerBatch: int64(batch.GetRecords()), Interval: batch.GetDelay().AsDuration()}
 	for _, step := range slices.Concat(plan.GetRows(), plan.GetStateful()) {
 		policy.RecordsPerCall = max(policy.RecordsPerCall, int64(step.GetPython().GetOptions().GetSize()))
 	}

@@ -117,7 +117,7 @@ func (b *batchingFixture) run(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		planned := pythonStep(false)
 		planned.GetPython().Options = &pb.PythonOptions{Batches: true, Size: b.call}
-		job := linesJob(&pb.JobSpec{Batch: &pb.Batching{Records: b.records, Interval: optional(b.interval)}, Delay: optional(b.delay)})
+		job := linesJob(&pb.JobSpec{Batch: &pb.Batching{Records: b.records, Delay: optional(b.interval)}, StartAfter: optional(b.delay)})
 		job.Spec.Follow.Latency = optional(b.latency)
 		b.Out = io.Discard
 		stop := make(chan struct{})
@@ -270,7 +270,7 @@ func TestBatching_SizeDoesNotChangeDigests(t *testing.T) {
 		plan := &workpb.StreamStep{Rows: []*workpb.Step{planned}}
 		k := newDriver(plan, linesJob(&pb.JobSpec{
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Python{Python: function}, PythonOptions: options}},
-			Batch:  &pb.Batching{Records: uint64(size), Interval: durationpb.New(time.Duration(size))},
+			Batch:  &pb.Batching{Records: uint64(size), Delay: durationpb.New(time.Duration(size))},
 		}))
 		state, spec = stateDigest(plan), k.specDigest()
 		if options.GetSize() != size {

@@ -222,7 +222,7 @@ func planStream(t testing.TB, job *workpb.JobContext, query string, follow *pb.F
 		follow = proto.CloneOf(follow)
 		follow.Late, follow.Idle, follow.KeepLate = nil, nil, false
 	}
-	job.Spec = &pb.JobSpec{Source: source, Follow: follow, Delay: job.GetSpec().GetDelay(), Tables: job.GetSpec().GetTables(), Bookmark: job.GetSpec().GetBookmark()}
+	job.Spec = &pb.JobSpec{Source: source, Follow: follow, StartAfter: job.GetSpec().GetStartAfter(), Tables: job.GetSpec().GetTables(), Bookmark: job.GetSpec().GetBookmark()}
 	job.Spec.IfChanged = []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP}
 	for stage := range strings.SplitSeq(query, ";") {
 		job.Spec.Stages = append(job.Spec.Stages, stageOf(stage))

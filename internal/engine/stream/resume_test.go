@@ -45,7 +45,7 @@ type jobSequence struct {
 // next runs one job and returns its results, sorted, as in "a=1 b=2".
 func (r *jobSequence) next(query string, from sources.Source) string {
 	// Set a delay, so that chunks that arrive at the same virtual time go into one epoch.
-	job := &workpb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
+	job := &workpb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{StartAfter: durationpb.New(time.Millisecond)}}
 	if r.jobs++; r.jobs > 1 {
 		job.WriterId = "job0"
 	}

@@ -1056,7 +1056,9 @@ type JobSettings struct {
 	// The result goes to a client, so the ended job is not pruned until its outcome has been read.
 	AwaitsReader bool `protobuf:"varint,39,opt,name=awaits_reader,json=awaitsReader" json:"awaits_reader,omitempty"`
 	// The job is a stream whose input comes from JobService.Append.
-	TakesAppends  bool `protobuf:"varint,40,opt,name=takes_appends,json=takesAppends" json:"takes_appends,omitempty"`
+	TakesAppends bool `protobuf:"varint,40,opt,name=takes_appends,json=takesAppends" json:"takes_appends,omitempty"`
+	// The least time between two leases that read the input. It is unset in a stream, whose driver applies the delay.
+	BatchDelay    *durationpb.Duration `protobuf:"bytes,41,opt,name=batch_delay,json=batchDelay" json:"batch_delay,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1341,6 +1343,13 @@ func (x *JobSettings) GetTakesAppends() bool {
 		return x.TakesAppends
 	}
 	return false
+}
+
+func (x *JobSettings) GetBatchDelay() *durationpb.Duration {
+	if x != nil {
+		return x.BatchDelay
+	}
+	return nil
 }
 
 // BadRecordLimit is a number of records, or a fraction of all.
@@ -3485,7 +3494,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12(\n" +
-	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\xc8\f\n" +
+	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\x84\r\n" +
 	"\vJobSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12:\n" +
@@ -3528,7 +3537,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"request_id\x18% \x01(\tR\trequestId\x12!\n" +
 	"\frequest_hash\x18& \x01(\x06R\vrequestHash\x12#\n" +
 	"\rawaits_reader\x18' \x01(\bR\fawaitsReader\x12#\n" +
-	"\rtakes_appends\x18( \x01(\bR\ftakesAppends\x1aA\n" +
+	"\rtakes_appends\x18( \x01(\bR\ftakesAppends\x12:\n" +
+	"\vbatch_delay\x18) \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"batchDelay\x1aA\n" +
 	"\x13RequiredLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"M\n" +
@@ -3802,52 +3813,53 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	41, // 39: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
 	43, // 40: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
 	43, // 41: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	44, // 42: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	45, // 43: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	44, // 44: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	46, // 45: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	47, // 46: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	40, // 47: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	48, // 48: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	46, // 49: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	49, // 50: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	50, // 51: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	28, // 52: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	51, // 53: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	44, // 54: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	52, // 55: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	48, // 56: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	53, // 57: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	44, // 58: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	51, // 59: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	45, // 60: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	44, // 61: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	44, // 62: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	44, // 63: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	44, // 64: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	24, // 65: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	46, // 66: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	46, // 67: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	26, // 68: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	51, // 69: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	54, // 70: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	29, // 71: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	49, // 72: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	52, // 73: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	48, // 74: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	45, // 75: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	44, // 76: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	55, // 77: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	56, // 78: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	31, // 79: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	8,  // 80: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	48, // 81: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	49, // 82: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	83, // [83:83] is the sub-list for method output_type
-	83, // [83:83] is the sub-list for method input_type
-	83, // [83:83] is the sub-list for extension type_name
-	83, // [83:83] is the sub-list for extension extendee
-	0,  // [0:83] is the sub-list for field type_name
+	40, // 42: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
+	44, // 43: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	45, // 44: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	44, // 45: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	46, // 46: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	47, // 47: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	40, // 48: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	48, // 49: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	46, // 50: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	49, // 51: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	50, // 52: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	28, // 53: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	51, // 54: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	44, // 55: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	52, // 56: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	48, // 57: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	53, // 58: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	44, // 59: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	51, // 60: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	45, // 61: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	44, // 62: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	44, // 63: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	44, // 64: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	44, // 65: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	24, // 66: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	46, // 67: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	46, // 68: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	26, // 69: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	51, // 70: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	54, // 71: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	29, // 72: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	49, // 73: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	52, // 74: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	48, // 75: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	45, // 76: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	44, // 77: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	55, // 78: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	56, // 79: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	31, // 80: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	8,  // 81: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	48, // 82: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	49, // 83: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	84, // [84:84] is the sub-list for method output_type
+	84, // [84:84] is the sub-list for method input_type
+	84, // [84:84] is the sub-list for extension type_name
+	84, // [84:84] is the sub-list for extension extendee
+	0,  // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }

@@ -50,7 +50,7 @@ func TestKafka_BatchesHaveRequestedSize(t *testing.T) {
 		c.eventually("the stream has stopped", p.HasExited)
 	}
 	c.write("job.yaml", "{source: {kafka: {brokers: ['"+broker+"'], topics: [sizes]}, format: lines}, follow: {}, "+
-		"batch: {records: 64, interval: 1h}, stages: [{command: wc -l}], sink: {files: {folder: out, every: 1s}}}")
+		"batch: {records: 64, delay: 1h}, stages: [{command: wc -l}], sink: {files: {folder: out, every: 1s}}}")
 
 	produce(200)
 	p := c.spawn(millraceBinary, "run", "job.yaml")
@@ -60,7 +60,7 @@ func TestKafka_BatchesHaveRequestedSize(t *testing.T) {
 	stop(p)
 
 	produce(1)
-	p = c.spawn(millraceBinary, "run", "job.yaml", "--batch", "500,100ms")
+	p = c.spawn(millraceBinary, "run", "job.yaml", "--batch", "500", "--delay", "100ms")
 	await("1 64 64 64 64")
 	stop(p)
 }

@@ -51,7 +51,7 @@ DATASET = {
     "apply|update": f"use map(function); with stateful=True, {_STATE}",
     "key_(by|on)|groupBy(Key)?|map_with_state": f"aggregate with group_by(key), or {_STATE}",
     "with_?[wW]atermark": f'late="1m" in read says how long a window waits for late records; {_WINDOW}',
-    "trigger": 'give batch_interval="5s" or latency="5s" to read or write',
+    "trigger": 'give delay="5s" or latency="5s" to read or write',
     "await_?[tT]ermination": "write waits until Ctrl-C; with wait=False, its result has wait() and stop()",
     "print|inspect": "loop over the Dataset, or use show()",
 }
@@ -76,7 +76,7 @@ _OPTIONS = {
     "checkpoint.*|consumer_group|group_id": "a stream's output, or else key=NAME, names its bookmark",
     "auto_offset_reset|starting_?[oO]ffsets": 'a stream starts at the oldest record, unless since="now"',
     "watermark|grace.*": 'late="1m" says how long a window waits for late records',
-    "trigger|interval|processing_?[tT]ime": 'use batch_interval="5s" or latency="5s"',
+    "trigger|(batch_)?interval|processing_?[tT]ime": 'use delay="5s" or latency="5s"',
     "stream|streaming": "use follow=True",
 }
 

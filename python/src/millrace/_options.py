@@ -17,22 +17,21 @@ _BATCH_FLAG_TEMPLATES = {
     "batch_records": "{}",
     "batch_bytes": "{}B",
     "batch_files": "{}files",
-    "batch_interval": "{}",
 }
 _DURATION_OPTIONS = (
     *("timeout", "deadline", "start_after", "keep", "keep_warm", "finish_by"),
-    *("latency", "late", "idle", "batch_interval", "ttl"),
+    *("latency", "late", "idle", "delay", "ttl"),
 )
 # On the command line, each of these options makes a job a stream.
-STREAM_OPTIONS = ("latency", "late", "idle", "results", "keep_late", "batch_interval")
+STREAM_OPTIONS = ("latency", "late", "idle", "results", "keep_late")
 
 
 class Options(TypedDict, total=False):
     """Job options, which correspond to the flags of `millrace run` and `millrace submit`.
 
     For example, `max_bad="1%"` is equivalent to `--max-bad 1%`. Run `millrace help flags` for a description
-    of each flag. The options `batches`, `batch_records`, `batch_bytes`, `batch_files` and `batch_interval`
-    correspond to the different forms of `--batch`.
+    of each flag. The options `batches`, `batch_records`, `batch_bytes` and `batch_files` correspond to the
+    different forms of `--batch`, and `delay` is the time between batches.
 
     Pass a list for a flag that can be repeated, a dict for a flag that accepts `NAME=VALUE` pairs, or
     `None` to use the default. A duration can be a number of seconds, a `timedelta`, or a string such as
@@ -75,7 +74,7 @@ class Options(TypedDict, total=False):
     batch_records: int
     batch_bytes: int | str
     batch_files: int
-    batch_interval: float | str | timedelta
+    delay: float | str | timedelta
     partitions: int
     speculate: bool
 
@@ -205,8 +204,8 @@ def to_flags(options: Mapping[str, Any]) -> list[str]:
     ['--partition-by=a,b', '--csv-null=NA', '--csv-null=-']
     >>> to_flags({"batches": 8, "batch_records": 5, "batch_bytes": "1MB", "batch_files": 2})
     ['--batch=1/8', '--batch=5', '--batch=1MB', '--batch=2files']
-    >>> to_flags({"batch_records": 500, "batch_interval": "5s"})
-    ['--batch=500', '--batch=5s']
+    >>> to_flags({"batch_records": 500, "delay": "5s"})
+    ['--batch=500', '--delay=5s']
     """
     return [_flag(name, text) for name in options for text in _flag_values(name, options[name])]
 
@@ -223,8 +222,6 @@ def _batch_option(size: str) -> tuple[str, str]:
         return "batches", size.removeprefix("1/")
     if size.endswith("files"):
         return "batch_files", size.removesuffix("files")
-    if size.endswith(("s", "m", "h")):
-        return "batch_interval", size
     return "batch_bytes" if size.endswith("B") else "batch_records", size
 
 
@@ -255,7 +252,7 @@ _CLI_PHRASES = {
     "--python f.py:FUNCTION --state-by COLUMN": "group_by(COLUMN).map_with_state(FUNCTION)",
     "--state-by": "group_by",
     "--state-ttl": "ttl=",
-    "--batch-size ": "batch_size=",
+    "--call-size ": "batch_size=",
     "add | head": "use take(N)",
     " (for a topic, with --until now)": "",
 }
@@ -270,8 +267,8 @@ def with_option_names(advice: str, data: Sequence[str] = ()) -> str:
     'use max_bad=N or overwrite=True; workers need --data-root'
     >>> with_option_names("set --batch N or --batch 100files; leave out --batch")
     'set batch_records=N or batch_files=100; leave out batch size'
-    >>> with_option_names("use --batch 500,5s or millrace run --follow a.json, and --columns")
-    'use batch_records=500, batch_interval=5s or millrace run --follow a.json, and columns='
+    >>> with_option_names("use --batch 64MB,2files or millrace run --follow a.json, and --columns")
+    'use batch_bytes=64MB, batch_files=2 or millrace run --follow a.json, and columns='
     >>> with_option_names("add --param day=VALUE")
     'add param={"day": ...}'
     >>> with_option_names("choose another --output, or use --overwrite")

@@ -204,7 +204,8 @@ class Pipeline:
         """Returns a stream as a job over all of its present input."""
         if not self.is_stream:
             return self
-        return replace(self, options={**_without(self.options, *STREAM_OPTIONS, "since"), "follow": False})
+        options = _without(self.options, *STREAM_OPTIONS, "since", "delay")
+        return replace(self, options={**options, "follow": False})
 
     def with_stage(
         self, stage: str | Call, tables: Mapping[str, str | Frame | Pipeline] | None = None, /, **options: Any

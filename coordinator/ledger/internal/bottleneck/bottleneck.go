@@ -65,7 +65,7 @@ func (s StageMetrics) IsTooBriefToDiagnose(now model.Time) bool {
 	s.SetWaitState(now, NotWaiting, 0) // brings the totals of this copy up to date
 	lost := s.timeLostByReason
 	waited := lost[WaitForSlot] + lost[WaitForOtherJobs] + lost[WaitForReader] + lost[WaitForBackoff] + lost[WaitForDiskSpace]
-	return s.activeTime+waited < minDiagnosableTime
+	return s.activeTime+waited+lost[WaitForDelay] < minDiagnosableTime
 }
 
 // WithStageFindings checks one more stage for signs of slowness. It returns a copy of the findings that includes the

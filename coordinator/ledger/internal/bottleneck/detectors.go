@@ -30,6 +30,7 @@ var detectors = []struct {
 	{"full_disk", isNonStreamStage, detectFullDisk, nil},
 	{"no_slot", isNonStreamStage, detectSlotShortage, []string{slowLinkKind}},
 	{"rate", isAnyStage, detectRateLimit, nil},
+	{"delay", isNonStreamProcessingStage, detectDelay, nil},
 	{"retries", isAnyStage, detectRetryOverhead, []string{slowLinkKind}},
 	{"reader", isNonStreamProcessingStage, detectSlowResultReader, nil},
 	{"concurrency", isNonStreamProcessingStage, detectConcurrencyLimit, []string{slowLinkKind, "rate", "reader"}},
@@ -38,9 +39,9 @@ var detectors = []struct {
 	{"large_file", isNonStreamProcessingStage, detectUnsplittableFile, []string{"rate", "one_batch"}},
 	{"slow_worker", isNonStreamProcessingStage, detectSlowWorker, []string{slowLinkKind, "rate"}},
 	{"straggler", isNonStreamProcessingStage, detectStraggler, []string{slowLinkKind, "rate", "skew", "large_file", "slow_worker"}},
-	{"few_batches", isNonStreamProcessingStage, detectTooFewBatches, []string{"rate", "skew", "large_file", "straggler"}},
-	{"small_batches", isNonStreamProcessingStage, detectSmallBatches, []string{slowLinkKind, "rate", "retries", "slow_worker"}},
-	{"small_files", isNonStreamProcessingStage, detectSmallFiles, []string{"rate", "retries", "small_batches"}},
+	{"few_batches", isNonStreamProcessingStage, detectTooFewBatches, []string{"rate", "delay", "skew", "large_file", "straggler"}},
+	{"small_batches", isNonStreamProcessingStage, detectSmallBatches, []string{slowLinkKind, "rate", "delay", "retries", "slow_worker"}},
+	{"small_files", isNonStreamProcessingStage, detectSmallFiles, []string{"rate", "delay", "retries", "small_batches"}},
 	{"stream_lag", isStreamStage, detectStreamLag, nil},
 	{"watermark", isStreamStage, detectLaggingWatermark, nil},
 }
@@ -111,6 +112,18 @@ func detectRateLimit(e *stageEvidence) finding {
 		timeLost: scaleDuration(e.activeTime, waited),
 		text:     fmt.Sprintf("Calls waited %s of their time for the rate of %s.", formatPercent(waited), rate),
 		advice:   "Raise --rate if the service allows it; more workers won't help.",
+	}
+}
+
+func detectDelay(e *stageEvidence) finding {
+	waited := e.timeLostByReason[WaitForDelay]
+	if durationShare(waited, e.activeTime) <= waitShareThreshold {
+		return finding{}
+	}
+	return finding{
+		timeLost: waited,
+		text:     fmt.Sprintf("Batches waited %v for the delay of %v between them.", placement.RoundForDisplay(waited), e.Delay),
+		advice:   "To go faster, shorten --delay; more workers won't help.",
 	}
 }
 

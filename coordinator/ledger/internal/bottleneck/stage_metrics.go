@@ -19,6 +19,7 @@ const (
 	WaitForOtherJobs                          // like WaitForSlot, behind jobs that a higher priority would pass
 	WaitForConcurrencyLimit                   // it is at its concurrency limit, and slots are free
 	WaitForRateLimit                          // it has all the slots that its rate needs
+	WaitForDelay                              // its next batch is not due yet
 	WaitForReader                             // too much of its result is unread
 	WaitForBackoff                            // failed batches wait for their retry
 	WaitForDiskSpace                          // a disk is full
@@ -35,7 +36,8 @@ type StageMetrics struct {
 	StageNumber    int              // the stage's number in Plan, from 1; 0 unless it processes records
 	Layout         *batching.Layout // nil unless the stage reads the source or a table
 	Limits         *pb.StepLimits
-	AvailableSlots int // the number of batches that could run at once
+	Delay          time.Duration // the least time between two batches, or 0
+	AvailableSlots int           // the number of batches that could run at once
 
 	waitReason         WaitReason
 	runningBatches     int

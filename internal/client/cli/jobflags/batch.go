@@ -1,7 +1,6 @@
 package jobflags
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"regexp"
@@ -9,17 +8,14 @@ import (
 	"strconv"
 	"strings"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// addBatchFlag adds --batch, which sets the size of batches, the maximum number of files in a batch, and a stream's
-// interval.
+// addBatchFlag adds --batch, which sets the size of batches and the maximum number of files in a batch.
 func (f *Flags) addBatchFlag() {
 	const usage = "the size of each batch, such as 1000 (records), 64MB, 10files or 1/8 (of the input). You can add a limit on files, as in 64MB,10files. " +
-		"In a stream, use 500 (records), 5s (after the first record), or 500,5s for whichever comes first"
+		"A stream accepts only records (default: based on measured speed)"
 
 	limits := &pb.Batching{}
 	added := addRepeatableFlag(f, "batch", "", "size", usage, func(s string) (*pb.Batching, error) {
@@ -31,7 +27,7 @@ func (f *Flags) addBatchFlag() {
 		return limits, nil
 	})
 
-	added.extraFieldPaths = []string{"batch.batches", "batch.records", "batch.bytes", "batch.files", "batch.interval"}
+	added.extraFieldPaths = []string{"batch.batches", "batch.records", "batch.bytes", "batch.files"}
 	added.apply = func(spec *pb.JobSpec, _ any) {
 		if spec.Batch == nil {
 			spec.Batch = &pb.Batching{}
@@ -45,14 +41,13 @@ func (f *Flags) addBatchFlag() {
 		if limits.Files > 0 {
 			spec.Batch.Files = limits.Files
 		}
-		spec.Batch.Interval = cmp.Or(limits.Interval, spec.Batch.Interval)
 	}
 }
 
 // batchFlagVariantsByPath names the variants of --batch that only some jobs support. An error can then reject "--batch
 // with bytes", for example, rather than the flag as a whole.
 var batchFlagVariantsByPath = map[string]string{
-	"batch.batches": "1/N", "batch.bytes": "with bytes", "batch.files": "with files", "batch.interval": "with an interval",
+	"batch.batches": "1/N", "batch.bytes": "with bytes", "batch.files": "with files",
 }
 
 func hasBatchSize(b *pb.Batching) bool { return b.Batches > 0 || b.Records > 0 || b.Bytes > 0 }
@@ -61,14 +56,10 @@ func hasBatchSize(b *pb.Batching) bool { return b.Batches > 0 || b.Records > 0 |
 var fileCountPattern = regexp.MustCompile(`^(.*?) *files?$`)
 
 // addBatchLimit parses one of the comma-separated limits in --batch, such as 64MB, and adds it to b. A batch may have
-// one size, one limit on files and one interval.
+// one size and one limit on files.
 func addBatchLimit(b *pb.Batching, text string) (err error) {
-	if interval, err := jobspec.ParseDuration(text); err == nil && interval > 0 {
-		if b.Interval != nil {
-			return errors.New("more than one interval is given: keep one")
-		}
-		b.Interval = durationpb.New(interval)
-		return nil
+	if delay, err := jobspec.ParseDuration(text); err == nil && delay > 0 {
+		return fmt.Errorf("%q is not a size: set the time between batches with --delay %s", text, text)
 	}
 
 	part := &pb.Batching{}
@@ -84,7 +75,7 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 
 	switch {
 	case err != nil, !hasBatchSize(part) && part.Files == 0:
-		return fmt.Errorf("%q is not a size: write 1000 for records, 64MB for bytes, 10files, 1/8 for eight batches, or 5s for a stream's interval", text)
+		return fmt.Errorf("%q is not a size: write 1000 for records, 64MB for bytes, 10files, or 1/8 for eight batches", text)
 	case hasBatchSize(part) && hasBatchSize(b), part.Files > 0 && b.Files > 0:
 		return errors.New("a batch has one size, and at most one limit on files: keep one of each")
 	case part.Files > 0:
@@ -130,11 +121,11 @@ func (f *Flags) addPythonBatchesFlag() {
 	}
 }
 
-// checkBatchSize refuses --batch-size in a job without a Python function. In such a job, the user probably means
+// checkCallSize refuses --call-size in a job without a Python function. In such a job, the user probably means
 // --batch.
-func (f *Flags) checkBatchSize(spec *pb.JobSpec) error {
-	if f.isAnyFlagSet("batch-size") && !slices.ContainsFunc(jobspec.FlattenedStages(spec), isPython) {
-		return errors.New("--batch-size sets the records in each call of a Python function: for a program or a query, use --batch N")
+func (f *Flags) checkCallSize(spec *pb.JobSpec) error {
+	if f.isAnyFlagSet("call-size") && !slices.ContainsFunc(jobspec.FlattenedStages(spec), isPython) {
+		return errors.New("--call-size sets the records in each call of a Python function: for a program or a query, use --batch N")
 	}
 	return nil
 }

@@ -159,7 +159,7 @@ func (f *Flags) addStreamFlags() {
 			s.Follow = nil
 		}
 	}
-	f.addFieldFlag("latency", "follow.latency", "the target time from a record's arrival to its result (default 200ms, or twice the interval of --batch)")
+	f.addFieldFlag("latency", "follow.latency", "make the job a stream, with this target time from a record's arrival to its result (default 200ms, or twice --delay)")
 	f.addFieldFlag("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
 	f.addFieldFlag("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s, or the age of the records if they are over a minute old)")
 	addFlag(f, "since", "source.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseMessageValue[*pb.Since])
@@ -195,8 +195,10 @@ func applyKeepOrder(spec *pb.JobSpec, keep any) {
 
 func (f *Flags) addBatchingFlags() {
 	f.addBatchFlag()
+	f.addFieldFlag("delay", jobspec.BatchDelayPath, "the time between batches, such as 500ms: the batches that read the input start at least this far apart. "+
+		"In a stream, it is the longest that a batch stays open, so a full batch leaves earlier")
 	f.addFieldFlag("partitions", "batch.partitions", "spread joins, groups and sorts over this many partitions (default: based on the data size)")
-	f.addFieldFlag("start-after", "delay", "wait this long before the job starts; in a stream, each record waits until it is this old")
+	f.addFieldFlag("start-after", "start_after", "wait this long before the job starts; in a stream, each record waits until it is this old")
 }
 
 func (f *Flags) addLimitFlags() {
@@ -239,7 +241,7 @@ func (f *Flags) addCommandFlags() {
 func (f *Flags) addPythonFlags() {
 	f.addPythonBatchesFlag()
 	f.addHiddenAlias("batch-format", "python-batches")
-	f.addFieldFlag("batch-size", "stages[].python_options.size", "with --python-batches, the number of records per call (default: based on measured speed)").setTargetStages(batchedPythonStages)
+	f.addFieldFlag("call-size", "stages[].python_options.size", "with --python-batches, the number of records per call (default: based on measured speed)").setTargetStages(batchedPythonStages)
 	f.addFieldFlag("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").setTargetStages(pythonStages)
 	f.addFieldFlag("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").setTargetStages(pythonStages)
 	addFlag(f, "state-by", "stages[].python_options.state_by", "columns",

@@ -121,7 +121,7 @@ func (f *Flags) finalizeJob(job *Job) (*Job, error) {
 	if err := f.resolveStreamMode(spec); err != nil {
 		return nil, err
 	}
-	if err := f.checkBatchSize(spec); err != nil {
+	if err := f.checkCallSize(spec); err != nil {
 		return nil, err
 	}
 	if jobspec.LacksRequiredInput(spec) && isStdinRedirected() {

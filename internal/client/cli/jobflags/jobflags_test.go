@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/prototext"
@@ -98,13 +99,14 @@ func TestParse_FlagsMatchEquivalentJobFile(t *testing.T) {
 		{sql, "-o kafka://a:1/t", queryJobYAML + "sink: {kafka: {brokers: ['a:1'], topics: [t]}}"},
 		{sql, "--batch 1/10", queryJobYAML + "batch: {batches: 10}"},
 		{sql, "--batch 1000,2files", queryJobYAML + "batch: {records: 1000, files: 2}"},
-		{sql, "--follow --batch 500,5s", queryJobYAML + "follow: {}\nbatch: {records: 500, interval: 5s}"},
-		{sql, "--follow --batch 1m --latency 1m", queryJobYAML + "follow: {latency: 1m}\nbatch: {interval: 1m}"},
+		{sql, "--follow --batch 500 --delay 5s", queryJobYAML + "follow: {}\nbatch: {records: 500, delay: 5s}"},
+		{sql, "--batch 100 --delay 500ms", queryJobYAML + "batch: {records: 100, delay: 500ms}"},
+		{sql, "--follow --delay 1m --latency 1m", queryJobYAML + "follow: {latency: 1m}\nbatch: {delay: 1m}"},
 		{sql, "--batch 16MiB", queryJobYAML + "batch: {bytes: 16MiB}"},
 		{sql, "--batch 1file --batch 9B", queryJobYAML + "batch: {bytes: 9, files: 1}"},
 		{sql, "--csv-date-format %d.%m.%Y_%H --csv-date-format %d.%m.%Y",
 			strings.Replace(queryJobYAML, "]}", "], csv: {date_format: '%d.%m.%Y', timestamp_format: '%d.%m.%Y_%H'}}", 1)},
-		{sql, "--start-after 1m30s", queryJobYAML + "delay: 1m30s"},
+		{sql, "--start-after 1m30s", queryJobYAML + "start_after: 1m30s"},
 		{sql, "--retries 0 --timeout 5s --deadline 1d", queryJobYAML + "retries: 0\nlimits: {batch_timeout: 5s, deadline: 1d}"},
 		{sql, "--max-bad 7 --concurrency 1", queryJobYAML + "limits: {max_bad: 7, concurrency: 1}"},
 		{sql, "--name n", queryJobYAML + "name: n"},
@@ -144,21 +146,21 @@ func TestParse_FlagsMatchEquivalentJobFile(t *testing.T) {
 
 func TestParse_RejectsInvalidFlags(t *testing.T) {
 	for args, want := range map[string]string{
-		"":                                 "nothing to do",
-		"a.csv":                            "nothing to do",
-		"--command x":                      "no input",
-		"nowhere.yaml":                     "nowhere.yaml",
-		"--sql x --start-after 5x a":       "5s, 1m30s",
-		"--sql x --start-after 5 a":        "5s, 1m30s",
-		"--sql x --batch many a":           "64MB",
-		"--sql x --follow --batch 0s a":    "is not a size",
-		"--sql x --follow --batch 1s,2s a": "one interval",
-		"--sql x --follow --batch 2h a":    "at most 1h",
+		"":                                  "nothing to do",
+		"a.csv":                             "nothing to do",
+		"--command x":                       "no input",
+		"nowhere.yaml":                      "nowhere.yaml",
+		"--sql x --start-after 5x a":        "5s, 1m30s",
+		"--sql x --start-after 5 a":         "5s, 1m30s",
+		"--sql x --batch many a":            "64MB",
+		"--sql x --follow --batch 0s a":     "is not a size",
+		"--sql x --follow --batch 500,5s a": "--delay 5s",
+		"--sql x --follow --delay 2h a":     "at most 1h",
 		"--command x --follow --batch 9 --unordered a": "takes each record alone",
 		"--sql x --batch 1/0 a":                        "is not a size",
 		"--sql x --batch 1e3files a":                   "is not a size",
 		"--sql x --batch 1/3,5 a":                      "keep one",
-		"--sql x --batch-size 5 a":                     "use --batch N",
+		"--sql x --call-size 5 a":                      "use --batch N",
 		"--python-batches=excel a":                     "one of arrow, numpy",
 		"--sql x --retries 99999999999":                "whole number",
 		"--sql x --format CSV a":                       "one of lines, csv",
@@ -173,6 +175,24 @@ func TestParse_RejectsInvalidFlags(t *testing.T) {
 		_, err := parseCommandLine(strings.Fields(args)...)
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", args, err, want)
+		}
+	}
+}
+
+func TestUntilNow_KeepsOnlyExplicitDelay(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "job.yaml")
+	stream := "source: {files: [a]}\nstages: [{command: cat}]\nfollow: {}\nbatch: {delay: 5s}"
+	if err := os.WriteFile(file, []byte(stream), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	for flags, want := range map[string]time.Duration{"": 0, "--batch 10": 0, "--delay 1s": time.Second} {
+		got, err := parseCommandLine(append([]string{file, "--until", "now"}, strings.Fields(flags)...)...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if delay := got.Spec.GetBatch().GetDelay().AsDuration(); delay != want {
+			t.Errorf("with %q, the delay is %v, want %v", flags, delay, want)
 		}
 	}
 }

@@ -50,8 +50,8 @@ func (f *Flags) convertStreamToBoundedJob(spec *pb.JobSpec) error {
 
 	// Drop the settings that only a stream can have.
 	spec.Follow = nil
-	if spec.Batch != nil && !f.isAnyFlagSet("batch") {
-		spec.Batch.Interval = nil
+	if spec.Batch != nil && !f.isAnyFlagSet("delay") {
+		spec.Batch.Delay = nil // a stream's delay is an upper limit, but would slow a finite job down
 	}
 	kind := connectorspec.KindForProtoField(connectorspec.SourceFieldName(spec.GetSource()))
 	if kind != nil && kind.ClearStreamSettings != nil && !f.hasUnboundedInputArg {

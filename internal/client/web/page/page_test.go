@@ -240,7 +240,7 @@ func TestPlanGraph_PlacesJoinInputsSideBySide(t *testing.T) {
 }
 
 func TestFormatJobYAML_RoundTrips(t *testing.T) {
-	want, err := jobspec.ParseJob([]byte(`{"name": "yes", "retries": 0, "delay": "1m30s", "weight": 0.5, "worker_labels": {"a": "1", "b": "x"},
+	want, err := jobspec.ParseJob([]byte(`{"name": "yes", "retries": 0, "start_after": "1m30s", "weight": 0.5, "worker_labels": {"a": "1", "b": "x"},
 		"source": {"files": ["*.csv", "é: #"], "since": "7d", "format": "csv", "csv": {"header": false, "delimiter": "\t"}},
 		"limits": {"max_bad": "1%", "rate": "5/m", "max_memory_bytes": 500000000}, "follow": {"late": "1m"}, "sink": {"files": {"folder": "o", "append": true}},
 		"stages": [{"name": "one", "sql": "SELECT \"a\\b\"\nFROM input"}, {"command": "cat", "command_options": {"ok_exit": [0, 1]}}]}`), "job.json")

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// BatchPolicy holds the batch size and the interval that the user has specified for a stream, as in `--batch 500,5s`.
+// BatchPolicy holds the batch size and the interval that the user has specified for a stream, as in `--batch 500 --delay 5s`.
 // If either is set, the policy overrides the size and the interval that would be tuned from measurements: a batch ends
 // when it is complete, or when its first record has waited long enough. Each bundle is then one batch, unless
 // IsSizedByCalls is true. The zero value specifies nothing.

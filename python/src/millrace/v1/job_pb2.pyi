@@ -140,7 +140,7 @@ IF_EXISTS_OVERWRITE_PARTITIONS: IfExists
 IF_EXISTS_SKIP_EXISTING: IfExists
 
 class JobSpec(_message.Message):
-    __slots__ = ("name", "source", "stages", "sink", "batch", "delay", "retries", "limits", "worker_labels", "priority", "weight", "time_zone", "follow", "tables", "params", "speculate", "table_options", "incremental", "bookmark", "if_changed", "start_over", "keep_warm")
+    __slots__ = ("name", "source", "stages", "sink", "batch", "start_after", "retries", "limits", "worker_labels", "priority", "weight", "time_zone", "follow", "tables", "params", "speculate", "table_options", "incremental", "bookmark", "if_changed", "start_over", "keep_warm")
     class WorkerLabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -174,7 +174,7 @@ class JobSpec(_message.Message):
     STAGES_FIELD_NUMBER: _ClassVar[int]
     SINK_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
-    DELAY_FIELD_NUMBER: _ClassVar[int]
+    START_AFTER_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     WORKER_LABELS_FIELD_NUMBER: _ClassVar[int]
@@ -196,7 +196,7 @@ class JobSpec(_message.Message):
     stages: _containers.RepeatedCompositeFieldContainer[Stage]
     sink: Sink
     batch: Batching
-    delay: _duration_pb2.Duration
+    start_after: _duration_pb2.Duration
     retries: int
     limits: Limits
     worker_labels: _containers.ScalarMap[str, str]
@@ -213,7 +213,7 @@ class JobSpec(_message.Message):
     if_changed: _containers.RepeatedScalarFieldContainer[IfChanged]
     start_over: bool
     keep_warm: _duration_pb2.Duration
-    def __init__(self, name: _Optional[str] = ..., source: _Optional[_Union[Source, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., sink: _Optional[_Union[Sink, _Mapping]] = ..., batch: _Optional[_Union[Batching, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retries: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., worker_labels: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., weight: _Optional[float] = ..., time_zone: _Optional[str] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., tables: _Optional[_Mapping[str, str]] = ..., params: _Optional[_Mapping[str, str]] = ..., speculate: bool = ..., table_options: _Optional[_Mapping[str, Source]] = ..., incremental: bool = ..., bookmark: _Optional[str] = ..., if_changed: _Optional[_Iterable[_Union[IfChanged, str]]] = ..., start_over: bool = ..., keep_warm: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., source: _Optional[_Union[Source, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., sink: _Optional[_Union[Sink, _Mapping]] = ..., batch: _Optional[_Union[Batching, _Mapping]] = ..., start_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., retries: _Optional[int] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., worker_labels: _Optional[_Mapping[str, str]] = ..., priority: _Optional[int] = ..., weight: _Optional[float] = ..., time_zone: _Optional[str] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., tables: _Optional[_Mapping[str, str]] = ..., params: _Optional[_Mapping[str, str]] = ..., speculate: bool = ..., table_options: _Optional[_Mapping[str, Source]] = ..., incremental: bool = ..., bookmark: _Optional[str] = ..., if_changed: _Optional[_Iterable[_Union[IfChanged, str]]] = ..., start_over: bool = ..., keep_warm: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class Follow(_message.Message):
     __slots__ = ("latency", "late", "idle", "results", "keep_late")
@@ -593,20 +593,20 @@ class FileSink(_message.Message):
     def __init__(self, folder: _Optional[str] = ..., if_exists: _Optional[_Union[IfExists, str]] = ..., single: bool = ..., name: _Optional[str] = ..., every: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., partition_by: _Optional[_Iterable[str]] = ..., compression: _Optional[_Union[Compression, str]] = ..., extension: _Optional[str] = ..., default_format: _Optional[_Union[Format, str]] = ...) -> None: ...
 
 class Batching(_message.Message):
-    __slots__ = ("batches", "records", "interval", "bytes", "files", "partitions")
+    __slots__ = ("batches", "records", "delay", "bytes", "files", "partitions")
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
-    INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    DELAY_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     FILES_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     batches: int
     records: int
-    interval: _duration_pb2.Duration
+    delay: _duration_pb2.Duration
     bytes: int
     files: int
     partitions: int
-    def __init__(self, batches: _Optional[int] = ..., records: _Optional[int] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bytes: _Optional[int] = ..., files: _Optional[int] = ..., partitions: _Optional[int] = ...) -> None: ...
+    def __init__(self, batches: _Optional[int] = ..., records: _Optional[int] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., bytes: _Optional[int] = ..., files: _Optional[int] = ..., partitions: _Optional[int] = ...) -> None: ...
 
 class Limits(_message.Message):
     __slots__ = ("concurrency", "deadline", "batch_timeout", "max_memory_bytes", "max_bad", "retry_budget", "rate")

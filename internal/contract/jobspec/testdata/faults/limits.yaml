@@ -17,7 +17,7 @@ stages:
     function: f
     exchange: collect
 batch: {batches: 10000001, records: 5, bytes: -1}
-delay: 31d
+start_after: 31d
 retries: 101
 priority: -1001
 weight: 0

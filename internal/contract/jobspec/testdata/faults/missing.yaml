@@ -1,2 +1,2 @@
 name: nothing else
-delay:
+start_after:

@@ -11,5 +11,5 @@ stages:
     colour: red
     commandOptions: {shell: true}
 batch: {max_files: 4}
-delay: 5s
-delay: 6s
+start_after: 5s
+start_after: 6s

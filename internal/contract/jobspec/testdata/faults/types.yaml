@@ -15,7 +15,7 @@ stages:
       warm: "true"
   - just text
 sink: out/
-delay: 5
+start_after: 5
 retries: 1e3
 priority: 010
 weight: heavy

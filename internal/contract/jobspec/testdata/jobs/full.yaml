@@ -28,7 +28,7 @@ sink:
   format: parquet
   files: {folder: out, overwrite: true, single: true}
 batch: {bytes: 1.5MB, files: 4}
-delay: 1d12h
+start_after: 1d12h
 retries: 0
 limits:
   concurrency: 2

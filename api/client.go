@@ -117,6 +117,13 @@ func (c *Client) Resume(ctx context.Context, id string) (*pb.Job, error) {
 	return response.GetJob(), toClientError(err)
 }
 
+// Update changes the priority, weight, concurrency, rate, delay or timeout of a running finite job, without
+// interrupting its batches.
+func (c *Client) Update(ctx context.Context, request *pb.UpdateJobRequest) (*pb.Job, error) {
+	response, err := c.jobService.UpdateJob(ctx, request)
+	return response.GetJob(), toClientError(err)
+}
+
 // DropDeadLetters deletes a job's dead letters.
 func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
 	_, err := c.jobService.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id})

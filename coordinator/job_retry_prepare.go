@@ -104,15 +104,22 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	settings := retry.Revision.Settings
 	settings.FormerSecrets = collectReplacedSecrets(settings.FormerSecrets, old.Spec, spec)
 
-	// Finished batches depend on the limits with which the job was first planned, so remember those limits.
-	if !retry.reusesExistingPlan {
+	if retry.reusesExistingPlan {
+		keepPlannedLimits(settings, old.Spec)
+	} else {
 		settings.PlannedLimits = nil
 		settings.PlannedStepLimits = nil
-	} else if settings.PlannedLimits == nil {
-		settings.PlannedLimits = cmp.Or(old.Spec.Limits, &pb.Limits{})
-		settings.PlannedStepLimits = jobspec.NewLimitsByStep(old.Spec)
 	}
 	return retry, nil
+}
+
+// keepPlannedLimits saves in a revised job's settings the limits with which the job was first planned, because its
+// finished batches depend on them. old is the job's spec before this revision.
+func keepPlannedLimits(settings *facts.JobSettings, old *pb.JobSpec) {
+	if settings.PlannedLimits == nil {
+		settings.PlannedLimits = cmp.Or(old.Limits, &pb.Limits{})
+		settings.PlannedStepLimits = jobspec.NewLimitsByStep(old)
+	}
 }
 
 // jobDefinition returns a job's spec and uploads. The caller must fill in their large fields with an

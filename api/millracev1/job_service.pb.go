@@ -13,6 +13,7 @@ import (
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	anypb "google.golang.org/protobuf/types/known/anypb"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	fieldmaskpb "google.golang.org/protobuf/types/known/fieldmaskpb"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
@@ -2232,6 +2233,128 @@ func (x *CancelJobResponse) GetJob() *Job {
 	return nil
 }
 
+// UpdateJobRequest names a job, and the options to change.
+type UpdateJobRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job's ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The new values. A concurrency, rate, timeout or delay of 0 removes that limit.
+	Changes *JobSpec `protobuf:"bytes,2,opt,name=changes,proto3" json:"changes,omitempty"`
+	// The options to copy from `changes`: any of `priority`, `weight`, `limits.concurrency`, `limits.rate`,
+	// `limits.batch_timeout` and `batch.delay`. If a listed option is unset in `changes`, it returns to its
+	// default. An empty mask stands for all options that are set in `changes`.
+	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
+	// The steps whose concurrency, rate or timeout changes, as in RetryJobRequest.steps. A step whose own limit
+	// is removed uses the job's limit.
+	Steps         []string `protobuf:"bytes,4,rep,name=steps,proto3" json:"steps,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateJobRequest) Reset() {
+	*x = UpdateJobRequest{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateJobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateJobRequest) ProtoMessage() {}
+
+func (x *UpdateJobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateJobRequest.ProtoReflect.Descriptor instead.
+func (*UpdateJobRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *UpdateJobRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *UpdateJobRequest) GetChanges() *JobSpec {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *UpdateJobRequest) GetUpdateMask() *fieldmaskpb.FieldMask {
+	if x != nil {
+		return x.UpdateMask
+	}
+	return nil
+}
+
+func (x *UpdateJobRequest) GetSteps() []string {
+	if x != nil {
+		return x.Steps
+	}
+	return nil
+}
+
+// UpdateJobResponse answers UpdateJob.
+type UpdateJobResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job's status after the change.
+	Job           *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateJobResponse) Reset() {
+	*x = UpdateJobResponse{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateJobResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateJobResponse) ProtoMessage() {}
+
+func (x *UpdateJobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateJobResponse.ProtoReflect.Descriptor instead.
+func (*UpdateJobResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *UpdateJobResponse) GetJob() *Job {
+	if x != nil {
+		return x.Job
+	}
+	return nil
+}
+
 // PauseJobRequest names a job.
 type PauseJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2243,7 +2366,7 @@ type PauseJobRequest struct {
 
 func (x *PauseJobRequest) Reset() {
 	*x = PauseJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +2378,7 @@ func (x *PauseJobRequest) String() string {
 func (*PauseJobRequest) ProtoMessage() {}
 
 func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +2391,7 @@ func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
 func (*PauseJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PauseJobRequest) GetId() string {
@@ -2289,7 +2412,7 @@ type PauseJobResponse struct {
 
 func (x *PauseJobResponse) Reset() {
 	*x = PauseJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2301,7 +2424,7 @@ func (x *PauseJobResponse) String() string {
 func (*PauseJobResponse) ProtoMessage() {}
 
 func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2314,7 +2437,7 @@ func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobResponse.ProtoReflect.Descriptor instead.
 func (*PauseJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PauseJobResponse) GetJob() *Job {
@@ -2335,7 +2458,7 @@ type ResumeJobRequest struct {
 
 func (x *ResumeJobRequest) Reset() {
 	*x = ResumeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2347,7 +2470,7 @@ func (x *ResumeJobRequest) String() string {
 func (*ResumeJobRequest) ProtoMessage() {}
 
 func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2360,7 +2483,7 @@ func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
 func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResumeJobRequest) GetId() string {
@@ -2381,7 +2504,7 @@ type ResumeJobResponse struct {
 
 func (x *ResumeJobResponse) Reset() {
 	*x = ResumeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2393,7 +2516,7 @@ func (x *ResumeJobResponse) String() string {
 func (*ResumeJobResponse) ProtoMessage() {}
 
 func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2406,7 +2529,7 @@ func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
 func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResumeJobResponse) GetJob() *Job {
@@ -2452,7 +2575,7 @@ type RunningBatch struct {
 
 func (x *RunningBatch) Reset() {
 	*x = RunningBatch{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2464,7 +2587,7 @@ func (x *RunningBatch) String() string {
 func (*RunningBatch) ProtoMessage() {}
 
 func (x *RunningBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2477,7 +2600,7 @@ func (x *RunningBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningBatch.ProtoReflect.Descriptor instead.
 func (*RunningBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RunningBatch) GetBatch() uint32 {
@@ -2603,7 +2726,7 @@ type ReadResultRequest struct {
 
 func (x *ReadResultRequest) Reset() {
 	*x = ReadResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2615,7 +2738,7 @@ func (x *ReadResultRequest) String() string {
 func (*ReadResultRequest) ProtoMessage() {}
 
 func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2628,7 +2751,7 @@ func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultRequest.ProtoReflect.Descriptor instead.
 func (*ReadResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReadResultRequest) GetId() string {
@@ -2691,7 +2814,7 @@ type ReadResultResponse struct {
 
 func (x *ReadResultResponse) Reset() {
 	*x = ReadResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2703,7 +2826,7 @@ func (x *ReadResultResponse) String() string {
 func (*ReadResultResponse) ProtoMessage() {}
 
 func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2716,7 +2839,7 @@ func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultResponse.ProtoReflect.Descriptor instead.
 func (*ReadResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReadResultResponse) GetHeader() *ResultHeader {
@@ -2760,7 +2883,7 @@ type ResultHeader struct {
 
 func (x *ResultHeader) Reset() {
 	*x = ResultHeader{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2772,7 +2895,7 @@ func (x *ResultHeader) String() string {
 func (*ResultHeader) ProtoMessage() {}
 
 func (x *ResultHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2785,7 +2908,7 @@ func (x *ResultHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeader.ProtoReflect.Descriptor instead.
 func (*ResultHeader) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ResultHeader) GetFormat() Format {
@@ -2813,7 +2936,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2825,7 +2948,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2838,7 +2961,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RemoveJobRequest) GetId() string {
@@ -2857,7 +2980,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2869,7 +2992,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2882,7 +3005,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
 }
 
 // ConfirmResultRequest names a result.
@@ -2903,7 +3026,7 @@ type ConfirmResultRequest struct {
 
 func (x *ConfirmResultRequest) Reset() {
 	*x = ConfirmResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2915,7 +3038,7 @@ func (x *ConfirmResultRequest) String() string {
 func (*ConfirmResultRequest) ProtoMessage() {}
 
 func (x *ConfirmResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2928,7 +3051,7 @@ func (x *ConfirmResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResultRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ConfirmResultRequest) GetId() string {
@@ -2968,7 +3091,7 @@ type ConfirmResultResponse struct {
 
 func (x *ConfirmResultResponse) Reset() {
 	*x = ConfirmResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2980,7 +3103,7 @@ func (x *ConfirmResultResponse) String() string {
 func (*ConfirmResultResponse) ProtoMessage() {}
 
 func (x *ConfirmResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2993,7 +3116,7 @@ func (x *ConfirmResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResultResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
 }
 
 // Bookmark records which input the runs of an incremental job or a stream have processed.
@@ -3024,7 +3147,7 @@ type Bookmark struct {
 
 func (x *Bookmark) Reset() {
 	*x = Bookmark{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3036,7 +3159,7 @@ func (x *Bookmark) String() string {
 func (*Bookmark) ProtoMessage() {}
 
 func (x *Bookmark) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3049,7 +3172,7 @@ func (x *Bookmark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bookmark.ProtoReflect.Descriptor instead.
 func (*Bookmark) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Bookmark) GetId() string {
@@ -3128,7 +3251,7 @@ type ListBookmarksRequest struct {
 
 func (x *ListBookmarksRequest) Reset() {
 	*x = ListBookmarksRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3140,7 +3263,7 @@ func (x *ListBookmarksRequest) String() string {
 func (*ListBookmarksRequest) ProtoMessage() {}
 
 func (x *ListBookmarksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3153,7 +3276,7 @@ func (x *ListBookmarksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBookmarksRequest.ProtoReflect.Descriptor instead.
 func (*ListBookmarksRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListBookmarksRequest) GetPageToken() string {
@@ -3183,7 +3306,7 @@ type ListBookmarksResponse struct {
 
 func (x *ListBookmarksResponse) Reset() {
 	*x = ListBookmarksResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3195,7 +3318,7 @@ func (x *ListBookmarksResponse) String() string {
 func (*ListBookmarksResponse) ProtoMessage() {}
 
 func (x *ListBookmarksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3208,7 +3331,7 @@ func (x *ListBookmarksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBookmarksResponse.ProtoReflect.Descriptor instead.
 func (*ListBookmarksResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListBookmarksResponse) GetBookmarks() []*Bookmark {
@@ -3236,7 +3359,7 @@ type RemoveBookmarkRequest struct {
 
 func (x *RemoveBookmarkRequest) Reset() {
 	*x = RemoveBookmarkRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3248,7 +3371,7 @@ func (x *RemoveBookmarkRequest) String() string {
 func (*RemoveBookmarkRequest) ProtoMessage() {}
 
 func (x *RemoveBookmarkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3261,7 +3384,7 @@ func (x *RemoveBookmarkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBookmarkRequest.ProtoReflect.Descriptor instead.
 func (*RemoveBookmarkRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RemoveBookmarkRequest) GetId() string {
@@ -3280,7 +3403,7 @@ type RemoveBookmarkResponse struct {
 
 func (x *RemoveBookmarkResponse) Reset() {
 	*x = RemoveBookmarkResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3292,7 +3415,7 @@ func (x *RemoveBookmarkResponse) String() string {
 func (*RemoveBookmarkResponse) ProtoMessage() {}
 
 func (x *RemoveBookmarkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3305,7 +3428,7 @@ func (x *RemoveBookmarkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBookmarkResponse.ProtoReflect.Descriptor instead.
 func (*RemoveBookmarkResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
 // ReadDeadLettersRequest names a job.
@@ -3327,7 +3450,7 @@ type ReadDeadLettersRequest struct {
 
 func (x *ReadDeadLettersRequest) Reset() {
 	*x = ReadDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3339,7 +3462,7 @@ func (x *ReadDeadLettersRequest) String() string {
 func (*ReadDeadLettersRequest) ProtoMessage() {}
 
 func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3352,7 +3475,7 @@ func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReadDeadLettersRequest) GetId() string {
@@ -3398,7 +3521,7 @@ type ReadDeadLettersResponse struct {
 
 func (x *ReadDeadLettersResponse) Reset() {
 	*x = ReadDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3410,7 +3533,7 @@ func (x *ReadDeadLettersResponse) String() string {
 func (*ReadDeadLettersResponse) ProtoMessage() {}
 
 func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3423,7 +3546,7 @@ func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
@@ -3458,7 +3581,7 @@ type DropDeadLettersRequest struct {
 
 func (x *DropDeadLettersRequest) Reset() {
 	*x = DropDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3470,7 +3593,7 @@ func (x *DropDeadLettersRequest) String() string {
 func (*DropDeadLettersRequest) ProtoMessage() {}
 
 func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3483,7 +3606,7 @@ func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DropDeadLettersRequest) GetId() string {
@@ -3502,7 +3625,7 @@ type DropDeadLettersResponse struct {
 
 func (x *DropDeadLettersResponse) Reset() {
 	*x = DropDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3514,7 +3637,7 @@ func (x *DropDeadLettersResponse) String() string {
 func (*DropDeadLettersResponse) ProtoMessage() {}
 
 func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3527,7 +3650,7 @@ func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{46}
 }
 
 // RetryJobRequest specifies a job to retry, and any changes to apply to its remaining work. The changes
@@ -3572,7 +3695,7 @@ type RetryJobRequest struct {
 
 func (x *RetryJobRequest) Reset() {
 	*x = RetryJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3584,7 +3707,7 @@ func (x *RetryJobRequest) String() string {
 func (*RetryJobRequest) ProtoMessage() {}
 
 func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3597,7 +3720,7 @@ func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
 func (*RetryJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{45}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RetryJobRequest) GetId() string {
@@ -3699,7 +3822,7 @@ type RetryJobResponse struct {
 
 func (x *RetryJobResponse) Reset() {
 	*x = RetryJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3711,7 +3834,7 @@ func (x *RetryJobResponse) String() string {
 func (*RetryJobResponse) ProtoMessage() {}
 
 func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3724,7 +3847,7 @@ func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
 func (*RetryJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{46}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RetryJobResponse) GetJob() *Job {
@@ -3778,7 +3901,7 @@ type ReadLogsRequest struct {
 
 func (x *ReadLogsRequest) Reset() {
 	*x = ReadLogsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3790,7 +3913,7 @@ func (x *ReadLogsRequest) String() string {
 func (*ReadLogsRequest) ProtoMessage() {}
 
 func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3803,7 +3926,7 @@ func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{47}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReadLogsRequest) GetId() string {
@@ -3840,7 +3963,7 @@ type ReadLogsResponse struct {
 
 func (x *ReadLogsResponse) Reset() {
 	*x = ReadLogsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3852,7 +3975,7 @@ func (x *ReadLogsResponse) String() string {
 func (*ReadLogsResponse) ProtoMessage() {}
 
 func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3865,7 +3988,7 @@ func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{48}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadLogsResponse) GetPage() *LogPage {
@@ -3893,7 +4016,7 @@ type LogPage struct {
 
 func (x *LogPage) Reset() {
 	*x = LogPage{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3905,7 +4028,7 @@ func (x *LogPage) String() string {
 func (*LogPage) ProtoMessage() {}
 
 func (x *LogPage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3918,7 +4041,7 @@ func (x *LogPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogPage.ProtoReflect.Descriptor instead.
 func (*LogPage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{49}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LogPage) GetEntries() []*LogEntry {
@@ -3949,7 +4072,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3961,7 +4084,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3974,7 +4097,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{50}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LogEntry) GetTime() *timestamppb.Timestamp {
@@ -4034,7 +4157,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4046,7 +4169,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4059,7 +4182,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{51}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Place) GetFile() string {
@@ -4117,7 +4240,7 @@ type Upload struct {
 
 func (x *Upload) Reset() {
 	*x = Upload{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[52]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4129,7 +4252,7 @@ func (x *Upload) String() string {
 func (*Upload) ProtoMessage() {}
 
 func (x *Upload) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[52]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4142,7 +4265,7 @@ func (x *Upload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Upload.ProtoReflect.Descriptor instead.
 func (*Upload) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{52}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Upload) GetPath() string {
@@ -4221,7 +4344,7 @@ type Column struct {
 
 func (x *Column) Reset() {
 	*x = Column{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[53]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4233,7 +4356,7 @@ func (x *Column) String() string {
 func (*Column) ProtoMessage() {}
 
 func (x *Column) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[53]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4246,7 +4369,7 @@ func (x *Column) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Column.ProtoReflect.Descriptor instead.
 func (*Column) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{53}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Column) GetName() string {
@@ -4267,7 +4390,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x19google/protobuf/any.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xd0\a\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x19google/protobuf/any.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xd0\a\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -4448,6 +4571,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"7\n" +
 	"\x11CancelJobResponse\x12\"\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xa5\x01\n" +
+	"\x10UpdateJobRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
+	"\achanges\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\achanges\x12;\n" +
+	"\vupdate_mask\x18\x03 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
+	"updateMask\x12\x14\n" +
+	"\x05steps\x18\x04 \x03(\tR\x05steps\"7\n" +
+	"\x11UpdateJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"!\n" +
 	"\x0fPauseJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
@@ -4607,7 +4738,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
 	"\x13JOB_STATE_CANCELLED\x10\x06\x12\x15\n" +
-	"\x11JOB_STATE_PARTIAL\x10\a2\xc4\f\n" +
+	"\x11JOB_STATE_PARTIAL\x10\a2\x90\r\n" +
 	"\n" +
 	"JobService\x12J\n" +
 	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12[\n" +
@@ -4621,7 +4752,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bWatchJob\x12\x1c.millrace.v1.WatchJobRequest\x1a\x1d.millrace.v1.WatchJobResponse0\x01\x12J\n" +
 	"\tCancelJob\x12\x1d.millrace.v1.CancelJobRequest\x1a\x1e.millrace.v1.CancelJobResponse\x12G\n" +
 	"\bPauseJob\x12\x1c.millrace.v1.PauseJobRequest\x1a\x1d.millrace.v1.PauseJobResponse\x12J\n" +
-	"\tResumeJob\x12\x1d.millrace.v1.ResumeJobRequest\x1a\x1e.millrace.v1.ResumeJobResponse\x12O\n" +
+	"\tResumeJob\x12\x1d.millrace.v1.ResumeJobRequest\x1a\x1e.millrace.v1.ResumeJobResponse\x12J\n" +
+	"\tUpdateJob\x12\x1d.millrace.v1.UpdateJobRequest\x1a\x1e.millrace.v1.UpdateJobResponse\x12O\n" +
 	"\n" +
 	"ReadResult\x12\x1e.millrace.v1.ReadResultRequest\x1a\x1f.millrace.v1.ReadResultResponse0\x01\x12J\n" +
 	"\tRemoveJob\x12\x1d.millrace.v1.RemoveJobRequest\x1a\x1e.millrace.v1.RemoveJobResponse\x12^\n" +
@@ -4647,7 +4779,7 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
@@ -4674,165 +4806,173 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*WatchJobResponse)(nil),        // 22: millrace.v1.WatchJobResponse
 	(*CancelJobRequest)(nil),        // 23: millrace.v1.CancelJobRequest
 	(*CancelJobResponse)(nil),       // 24: millrace.v1.CancelJobResponse
-	(*PauseJobRequest)(nil),         // 25: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),        // 26: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),        // 27: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),       // 28: millrace.v1.ResumeJobResponse
-	(*RunningBatch)(nil),            // 29: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 30: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 31: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 32: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 33: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 34: millrace.v1.RemoveJobResponse
-	(*ConfirmResultRequest)(nil),    // 35: millrace.v1.ConfirmResultRequest
-	(*ConfirmResultResponse)(nil),   // 36: millrace.v1.ConfirmResultResponse
-	(*Bookmark)(nil),                // 37: millrace.v1.Bookmark
-	(*ListBookmarksRequest)(nil),    // 38: millrace.v1.ListBookmarksRequest
-	(*ListBookmarksResponse)(nil),   // 39: millrace.v1.ListBookmarksResponse
-	(*RemoveBookmarkRequest)(nil),   // 40: millrace.v1.RemoveBookmarkRequest
-	(*RemoveBookmarkResponse)(nil),  // 41: millrace.v1.RemoveBookmarkResponse
-	(*ReadDeadLettersRequest)(nil),  // 42: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 43: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 44: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 45: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 46: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 47: millrace.v1.RetryJobResponse
-	(*ReadLogsRequest)(nil),         // 48: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 49: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 50: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 51: millrace.v1.LogEntry
-	(*Place)(nil),                   // 52: millrace.v1.Place
-	(*Upload)(nil),                  // 53: millrace.v1.Upload
-	(*Column)(nil),                  // 54: millrace.v1.Column
-	nil,                             // 55: millrace.v1.RetryJobRequest.EnvEntry
-	nil,                             // 56: millrace.v1.RetryJobRequest.ModulesEntry
-	(*Failure)(nil),                 // 57: millrace.v1.Failure
-	(OutcomeClass)(0),               // 58: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 59: google.protobuf.Timestamp
-	(*Note)(nil),                    // 60: millrace.v1.Note
-	(*Counters)(nil),                // 61: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 62: google.protobuf.Duration
-	(*BadRecord)(nil),               // 63: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 64: millrace.v1.StreamStatus
-	(*RunningProgram)(nil),          // 65: millrace.v1.RunningProgram
-	(*JobSpec)(nil),                 // 66: millrace.v1.JobSpec
-	(*anypb.Any)(nil),               // 67: google.protobuf.Any
-	(LeaseKind)(0),                  // 68: millrace.v1.LeaseKind
-	(Format)(0),                     // 69: millrace.v1.Format
-	(*DeadLetter)(nil),              // 70: millrace.v1.DeadLetter
+	(*UpdateJobRequest)(nil),        // 25: millrace.v1.UpdateJobRequest
+	(*UpdateJobResponse)(nil),       // 26: millrace.v1.UpdateJobResponse
+	(*PauseJobRequest)(nil),         // 27: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 28: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 29: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 30: millrace.v1.ResumeJobResponse
+	(*RunningBatch)(nil),            // 31: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 32: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 33: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 34: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 35: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 36: millrace.v1.RemoveJobResponse
+	(*ConfirmResultRequest)(nil),    // 37: millrace.v1.ConfirmResultRequest
+	(*ConfirmResultResponse)(nil),   // 38: millrace.v1.ConfirmResultResponse
+	(*Bookmark)(nil),                // 39: millrace.v1.Bookmark
+	(*ListBookmarksRequest)(nil),    // 40: millrace.v1.ListBookmarksRequest
+	(*ListBookmarksResponse)(nil),   // 41: millrace.v1.ListBookmarksResponse
+	(*RemoveBookmarkRequest)(nil),   // 42: millrace.v1.RemoveBookmarkRequest
+	(*RemoveBookmarkResponse)(nil),  // 43: millrace.v1.RemoveBookmarkResponse
+	(*ReadDeadLettersRequest)(nil),  // 44: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 45: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 46: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 47: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 48: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 49: millrace.v1.RetryJobResponse
+	(*ReadLogsRequest)(nil),         // 50: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 51: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 52: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 53: millrace.v1.LogEntry
+	(*Place)(nil),                   // 54: millrace.v1.Place
+	(*Upload)(nil),                  // 55: millrace.v1.Upload
+	(*Column)(nil),                  // 56: millrace.v1.Column
+	nil,                             // 57: millrace.v1.RetryJobRequest.EnvEntry
+	nil,                             // 58: millrace.v1.RetryJobRequest.ModulesEntry
+	(*Failure)(nil),                 // 59: millrace.v1.Failure
+	(OutcomeClass)(0),               // 60: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 61: google.protobuf.Timestamp
+	(*Note)(nil),                    // 62: millrace.v1.Note
+	(*Counters)(nil),                // 63: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 64: google.protobuf.Duration
+	(*BadRecord)(nil),               // 65: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 66: millrace.v1.StreamStatus
+	(*RunningProgram)(nil),          // 67: millrace.v1.RunningProgram
+	(*JobSpec)(nil),                 // 68: millrace.v1.JobSpec
+	(*anypb.Any)(nil),               // 69: google.protobuf.Any
+	(*fieldmaskpb.FieldMask)(nil),   // 70: google.protobuf.FieldMask
+	(LeaseKind)(0),                  // 71: millrace.v1.LeaseKind
+	(Format)(0),                     // 72: millrace.v1.Format
+	(*DeadLetter)(nil),              // 73: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	57, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	58, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	59, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	60, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	3,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	59, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	59, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	60, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
-	59, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	59, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	61, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	61, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	62, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
+	61, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	61, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
 	2,  // 9: millrace.v1.Job.bookmark:type_name -> millrace.v1.JobBookmark
-	61, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	62, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	62, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	62, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	62, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	63, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	63, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	64, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	64, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	64, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	64, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	65, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
 	6,  // 16: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
 	5,  // 17: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
-	29, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	31, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
 	4,  // 19: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	64, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	65, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
-	62, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	62, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	62, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	62, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
-	62, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	62, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	62, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
-	66, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	62, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	53, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	59, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	67, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
+	66, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	67, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
+	64, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	64, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	64, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	64, // 25: millrace.v1.SlotTime.speculated:type_name -> google.protobuf.Duration
+	64, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	64, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	64, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
+	68, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	64, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	55, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	61, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	69, // 33: millrace.v1.SubmitJobRequest.client_options:type_name -> google.protobuf.Any
 	1,  // 34: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	47, // 35: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	49, // 35: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
 	1,  // 36: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	47, // 37: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	49, // 37: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
 	1,  // 38: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 39: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
 	0,  // 40: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
 	1,  // 41: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
 	1,  // 42: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 43: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 44: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 45: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	68, // 46: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	52, // 47: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	62, // 48: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	62, // 49: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	62, // 50: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	32, // 51: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	69, // 52: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	54, // 53: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	59, // 54: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
-	37, // 55: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
-	70, // 56: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	66, // 57: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	55, // 58: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	56, // 59: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	53, // 60: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	66, // 61: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
-	1,  // 62: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	50, // 63: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	51, // 64: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	59, // 65: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	7,  // 66: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	9,  // 67: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	11, // 68: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	13, // 69: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	15, // 70: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
-	17, // 71: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	19, // 72: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	21, // 73: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	23, // 74: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	25, // 75: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	27, // 76: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	30, // 77: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	33, // 78: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	42, // 79: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	44, // 80: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	46, // 81: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	48, // 82: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	35, // 83: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
-	38, // 84: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
-	40, // 85: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
-	8,  // 86: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	10, // 87: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	12, // 88: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	14, // 89: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	16, // 90: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
-	18, // 91: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	20, // 92: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	22, // 93: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	24, // 94: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	26, // 95: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	28, // 96: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	31, // 97: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	34, // 98: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	43, // 99: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	45, // 100: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	47, // 101: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	49, // 102: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	36, // 103: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
-	39, // 104: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
-	41, // 105: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
-	86, // [86:106] is the sub-list for method output_type
-	66, // [66:86] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	68, // 44: millrace.v1.UpdateJobRequest.changes:type_name -> millrace.v1.JobSpec
+	70, // 45: millrace.v1.UpdateJobRequest.update_mask:type_name -> google.protobuf.FieldMask
+	1,  // 46: millrace.v1.UpdateJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 47: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 48: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	71, // 49: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	54, // 50: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	64, // 51: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	64, // 52: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	64, // 53: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	34, // 54: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	72, // 55: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	56, // 56: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	61, // 57: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	39, // 58: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	73, // 59: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	68, // 60: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	57, // 61: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	58, // 62: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	55, // 63: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	68, // 64: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	1,  // 65: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	52, // 66: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	53, // 67: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	61, // 68: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	7,  // 69: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	9,  // 70: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	11, // 71: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	13, // 72: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	15, // 73: millrace.v1.JobService.Append:input_type -> millrace.v1.AppendRequest
+	17, // 74: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	19, // 75: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	21, // 76: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	23, // 77: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	27, // 78: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	29, // 79: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	25, // 80: millrace.v1.JobService.UpdateJob:input_type -> millrace.v1.UpdateJobRequest
+	32, // 81: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	35, // 82: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	44, // 83: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	46, // 84: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	48, // 85: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	50, // 86: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	37, // 87: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	40, // 88: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	42, // 89: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	8,  // 90: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	10, // 91: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	12, // 92: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	14, // 93: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	16, // 94: millrace.v1.JobService.Append:output_type -> millrace.v1.AppendResponse
+	18, // 95: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	20, // 96: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	22, // 97: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	24, // 98: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	28, // 99: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	30, // 100: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	26, // 101: millrace.v1.JobService.UpdateJob:output_type -> millrace.v1.UpdateJobResponse
+	33, // 102: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	36, // 103: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	45, // 104: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	47, // 105: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	49, // 106: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	51, // 107: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	38, // 108: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	41, // 109: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	43, // 110: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	90, // [90:111] is the sub-list for method output_type
+	69, // [69:90] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -4843,14 +4983,14 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[41].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[43].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   56,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

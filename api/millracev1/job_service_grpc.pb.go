@@ -32,6 +32,7 @@ const (
 	JobService_CancelJob_FullMethodName       = "/millrace.v1.JobService/CancelJob"
 	JobService_PauseJob_FullMethodName        = "/millrace.v1.JobService/PauseJob"
 	JobService_ResumeJob_FullMethodName       = "/millrace.v1.JobService/ResumeJob"
+	JobService_UpdateJob_FullMethodName       = "/millrace.v1.JobService/UpdateJob"
 	JobService_ReadResult_FullMethodName      = "/millrace.v1.JobService/ReadResult"
 	JobService_RemoveJob_FullMethodName       = "/millrace.v1.JobService/RemoveJob"
 	JobService_ReadDeadLetters_FullMethodName = "/millrace.v1.JobService/ReadDeadLetters"
@@ -116,6 +117,14 @@ type JobServiceClient interface {
 	PauseJob(ctx context.Context, in *PauseJobRequest, opts ...grpc.CallOption) (*PauseJobResponse, error)
 	// ResumeJob continues a paused job.
 	ResumeJob(ctx context.Context, in *ResumeJobRequest, opts ...grpc.CallOption) (*ResumeJobResponse, error)
+	// UpdateJob changes the priority, weight, concurrency, rate, delay or timeout of a running finite job.
+	// The change is durable when the call succeeds, and the call is safe to repeat. No running batch is
+	// interrupted or repeated. A new priority, weight or delay applies at once, and so does a changed rate.
+	// A new concurrency or timeout, and a rate that the job didn't have, apply to the batches that start later.
+	//
+	// The call fails with FAILED_PRECONDITION if the job has ended (use RetryJob) or is a stream (use
+	// SubmitJobRequest.replaces). As in a submission, a positive priority needs an operator's certificate.
+	UpdateJob(ctx context.Context, in *UpdateJobRequest, opts ...grpc.CallOption) (*UpdateJobResponse, error)
 	// ReadResult streams the result of a job that has no file sink, in input order. Concatenating the
 	// chunks produces one file in the format that the header specifies (for Arrow, one IPC stream). The
 	// call fails if the job ends without a result, possibly after some chunks have been sent. It fails
@@ -301,6 +310,16 @@ func (c *jobServiceClient) ResumeJob(ctx context.Context, in *ResumeJobRequest, 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ResumeJobResponse)
 	err := c.cc.Invoke(ctx, JobService_ResumeJob_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *jobServiceClient) UpdateJob(ctx context.Context, in *UpdateJobRequest, opts ...grpc.CallOption) (*UpdateJobResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UpdateJobResponse)
+	err := c.cc.Invoke(ctx, JobService_UpdateJob_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -497,6 +516,14 @@ type JobServiceServer interface {
 	PauseJob(context.Context, *PauseJobRequest) (*PauseJobResponse, error)
 	// ResumeJob continues a paused job.
 	ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error)
+	// UpdateJob changes the priority, weight, concurrency, rate, delay or timeout of a running finite job.
+	// The change is durable when the call succeeds, and the call is safe to repeat. No running batch is
+	// interrupted or repeated. A new priority, weight or delay applies at once, and so does a changed rate.
+	// A new concurrency or timeout, and a rate that the job didn't have, apply to the batches that start later.
+	//
+	// The call fails with FAILED_PRECONDITION if the job has ended (use RetryJob) or is a stream (use
+	// SubmitJobRequest.replaces). As in a submission, a positive priority needs an operator's certificate.
+	UpdateJob(context.Context, *UpdateJobRequest) (*UpdateJobResponse, error)
 	// ReadResult streams the result of a job that has no file sink, in input order. Concatenating the
 	// chunks produces one file in the format that the header specifies (for Arrow, one IPC stream). The
 	// call fails if the job ends without a result, possibly after some chunks have been sent. It fails
@@ -595,6 +622,9 @@ func (UnimplementedJobServiceServer) PauseJob(context.Context, *PauseJobRequest)
 }
 func (UnimplementedJobServiceServer) ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResumeJob not implemented")
+}
+func (UnimplementedJobServiceServer) UpdateJob(context.Context, *UpdateJobRequest) (*UpdateJobResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method UpdateJob not implemented")
 }
 func (UnimplementedJobServiceServer) ReadResult(*ReadResultRequest, grpc.ServerStreamingServer[ReadResultResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadResult not implemented")
@@ -813,6 +843,24 @@ func _JobService_ResumeJob_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _JobService_UpdateJob_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UpdateJobRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobServiceServer).UpdateJob(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: JobService_UpdateJob_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobServiceServer).UpdateJob(ctx, req.(*UpdateJobRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _JobService_ReadResult_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ReadResultRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -992,6 +1040,10 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ResumeJob",
 			Handler:    _JobService_ResumeJob_Handler,
+		},
+		{
+			MethodName: "UpdateJob",
+			Handler:    _JobService_UpdateJob_Handler,
 		},
 		{
 			MethodName: "RemoveJob",

@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
@@ -23,6 +24,7 @@ var isMutatingMethod = map[string]bool{
 	pb.JobService_CancelJob_FullMethodName:          true,
 	pb.JobService_PauseJob_FullMethodName:           true,
 	pb.JobService_ResumeJob_FullMethodName:          true,
+	pb.JobService_UpdateJob_FullMethodName:          true,
 	pb.JobService_RemoveJob_FullMethodName:          true,
 	pb.JobService_ConfirmResult_FullMethodName:      true,
 	pb.JobService_RemoveBookmark_FullMethodName:     true,
@@ -102,6 +104,8 @@ func formatAuditSubject(request, response any) string {
 		return r.GetName()
 	case *pb.ScalePoolRequest:
 		return r.GetPool()
+	case *pb.UpdateJobRequest:
+		return r.GetId() + " " + strings.Join(jobspec.UpdatedPaths(r), ",")
 	case *pb.CreateTokenRequest:
 		return r.GetName() + " as " + strings.Join(r.GetRoles(), ",")
 	case interface{ GetId() string }:

@@ -51,6 +51,11 @@ type (
 		Job    model.JobID
 		Paused bool
 	}
+	// JobUpdated reports that a client changed the limits of a running job.
+	JobUpdated struct {
+		Job      model.JobID
+		Revision *facts.JobRevision
+	}
 	// JobRemoved reports that a client asked to delete an ended job and its result.
 	JobRemoved struct{ Job model.JobID }
 	// DeadLettersDropped reports that a client asked to delete a job's dead letters.

@@ -26,10 +26,8 @@ import (
 
 // startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(durableJob *state.Job) *job {
-	job := &job{Job: durableJob, weightThousandths: 1000, awaitingLeaseSince: l.now, idleSlotTimeAtLastLog: l.totalIdleSlotTime}
-	if w := durableJob.Settings.Weight; w > 0 {
-		job.weightThousandths = max(int64(w*1000), 1)
-	}
+	job := &job{Job: durableJob, awaitingLeaseSince: l.now, idleSlotTimeAtLastLog: l.totalIdleSlotTime}
+	job.weightThousandths = weightThousandths(job.Settings)
 	job.stepLimits = durableJob.StepLimits()
 	job.initRateLimiters()
 

@@ -36,6 +36,21 @@ func (j *job) initRateLimiters() {
 	}
 }
 
+// reviseRateLimiters applies a job's changed rates. The next permit is due one new interval after the last one, so that
+// nobody waits out the old interval.
+func (l *Ledger) reviseRateLimiters(job *job) {
+	for step, limits := range job.stepLimits {
+		limiter := &job.stepRateLimiters[step]
+		interval := jobspec.IntervalBetweenCalls(limits.GetRate())
+		if interval == limiter.interval {
+			continue
+		}
+		limiter.nextPermitAt = limiter.nextPermitAt.Add(interval - limiter.interval)
+		limiter.interval = interval
+		l.grantDueRateLimitPermits(job, uint32(step))
+	}
+}
+
 // delayFirstPermits delays a new leader's first permits, because the previous leader may have just granted permits.
 func (j *job) delayFirstPermits(now model.Time) {
 	for step, r := range j.stepRateLimiters {
@@ -67,17 +82,18 @@ func (s *stage) hasStep(step uint32) bool {
 }
 
 // handlePermitsRequested queues a worker's request for permits. If the worker already has a request in the queue, the
-// new request takes over its place.
+// new request takes over its place. The step may have no rate, because a batch that started before an update removed the
+// rate keeps asking.
 func (l *Ledger) handlePermitsRequested(e PermitsRequested) {
 	job := l.liveJobs[e.Job]
-	if job == nil {
+	if job == nil || e.Step >= uint32(len(job.stepRateLimiters)) {
 		return
 	}
-	limiter := job.rateLimiterForStep(e.Step)
-	if limiter == nil || !l.hasJobLeaseOn(job, l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session)) {
+	if !l.hasJobLeaseOn(job, l.fleet.GetIfSessionIsCurrent(e.Worker, e.Session)) {
 		return
 	}
 
+	limiter := &job.stepRateLimiters[e.Step]
 	isFromSameWorker := func(request PermitsRequested) bool { return request.Worker == e.Worker }
 	if i := slices.IndexFunc(limiter.pendingRequests, isFromSameWorker); i >= 0 {
 		limiter.pendingRequests[i] = e
@@ -99,19 +115,14 @@ func (l *Ledger) grantDueRateLimitPermits(limited *job, step uint32) {
 	limiter := &limited.stepRateLimiters[step]
 	limiter.nextPermitAt = max(limiter.nextPermitAt, l.now.Add(-RateBurstWindow))
 
-	for limiter.hasWaitingCall() && limiter.nextPermitAt <= l.now {
+	for limiter.hasWaitingCall() && (limiter.interval == 0 || limiter.nextPermitAt <= l.now) {
 		request := limiter.pendingRequests[0]
 		limiter.pendingRequests = limiter.pendingRequests[1:]
 		if !l.hasJobLeaseOn(limited, l.fleet.GetIfSessionIsCurrent(request.Worker, request.Session)) {
 			continue
 		}
 
-		due := 1 + int(l.now.Sub(limiter.nextPermitAt)/limiter.interval)
-		calls := min(request.Calls, due)
-		// If no other worker is waiting, grant some spare permits too. They save round trips when the function is fast.
-		if !limiter.hasWaitingCall() {
-			calls += (due - calls) / 2
-		}
+		calls := limiter.permitsToGrant(request.Calls, l.now)
 		limiter.nextPermitAt = limiter.nextPermitAt.Add(time.Duration(calls) * limiter.interval)
 		limited.stageContainingStep(step).permittedCallsByStep[step] += calls
 		l.emit(PermitCalls{Worker: request.Worker, Session: request.Session, Job: limited.ID, Step: step, Calls: calls})
@@ -120,6 +131,21 @@ func (l *Ledger) grantDueRateLimitPermits(limited *job, step uint32) {
 	if limiter.hasWaitingCall() {
 		l.setJobTimer(limited, limiter.nextPermitAt, func(job *job) { l.grantDueRateLimitPermits(job, step) })
 	}
+}
+
+// permitsToGrant returns how many permits a request receives now, provided that at least one is due.
+func (r *rateLimiter) permitsToGrant(requested int, now model.Time) int {
+	if r.interval == 0 {
+		return requested
+	}
+
+	due := 1 + int(now.Sub(r.nextPermitAt)/r.interval)
+	calls := min(requested, due)
+	// If no other worker is waiting, grant some spare permits too. They save round trips when the function is fast.
+	if !r.hasWaitingCall() {
+		calls += (due - calls) / 2
+	}
+	return calls
 }
 
 // leaseThrottle limits a stage with a rate to the leases that the rate can keep busy, because a call that waits for a
@@ -137,6 +163,7 @@ type leaseThrottle struct {
 
 // initLeaseThrottle finds the rate limiters that apply to a stage.
 func (s *stage) initLeaseThrottle() {
+	s.leaseThrottle = leaseThrottle{}
 	for _, step := range s.userSteps {
 		if r := s.job.rateLimiterForStep(step.JobStage); r != nil && s.runsPlanSteps() {
 			s.leaseThrottle.limiters = append(s.leaseThrottle.limiters, r)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // A free slot goes to the jobs with the highest priority. Within a priority, it goes to the user who runs the
@@ -80,6 +81,11 @@ func (l *Ledger) getOrCreateFairShare(job *job) *fairShare {
 		owner.sharesByPriority[priority] = &fairShare{user: owner, priority: priority}
 	}
 	return owner.sharesByPriority[priority]
+}
+
+// weightThousandths returns a job's weight, in thousandths.
+func weightThousandths(s *facts.JobSettings) int64 {
+	return max(int64(cmp.Or(s.Weight, 1)*1000), 1)
 }
 
 // slotAverageWindow is the time constant for the moving average of a user's running slots.

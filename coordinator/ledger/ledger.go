@@ -266,6 +266,8 @@ func (l *Ledger) handleEvent(e Event) {
 		l.setResponse(e.Job, l.handleFilesUploaded(e))
 	case JobCancelled:
 		l.setResponse(e.Job, l.handleJobCancelled(e))
+	case JobUpdated:
+		l.setResponse(e.Job, l.handleJobUpdated(e))
 	case JobPaused:
 		l.setResponse(e.Job, l.handleJobPaused(e))
 	case JobRemoved:

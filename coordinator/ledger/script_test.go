@@ -350,6 +350,11 @@ func (h *harness) buildEvent(a scriptCommand) ledger.Event {
 		return ledger.JobCancelled{Job: h.parseJobID(a), Reason: a.named["reason"]}
 	case "pause", "resume":
 		return ledger.JobPaused{Job: h.parseJobID(a), Paused: a.verb == "pause"}
+	case "update": // takes the same limits as submit, and removes those that it omits
+		id := h.parseJobID(a)
+		job := h.ledger.State().Job(id)
+		revision := &facts.JobRevision{Settings: h.buildJobSubmitted(a).Settings, Spec: job.EncodedSpec}
+		return ledger.JobUpdated{Job: id, Revision: revision}
 	case "forget":
 		return ledger.DeadLettersDropped{Job: h.parseJobID(a)}
 	case "storefull":
@@ -463,7 +468,7 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	var stepLimits []*pb.StepLimits
 	if rate := a.named["step-rate"]; rate != "" {
-		stepLimits = []*pb.StepLimits{{Rate: mustParseRate(rate), Concurrency: uint32(a.intArg("limit"))}}
+		stepLimits = []*pb.StepLimits{{Rate: mustParseRate(strings.TrimPrefix(rate, "none")), Concurrency: uint32(a.intArg("limit"))}}
 	}
 	return ledger.JobSubmitted{
 		FirstStepNeeds: resources.Totals{CPUs: int(a.intArg("cpus")), MemoryBytes: a.intArg("step-mib") << 20},

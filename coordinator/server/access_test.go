@@ -120,8 +120,12 @@ func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
 				},
 			}
 			changes := map[string]func() error{
-				"pause":        func() error { _, err := jobs.PauseJob(ctx, &pb.PauseJobRequest{Id: id}); return err },
-				"resume":       func() error { _, err := jobs.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id}); return err },
+				"pause":  func() error { _, err := jobs.PauseJob(ctx, &pb.PauseJobRequest{Id: id}); return err },
+				"resume": func() error { _, err := jobs.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id}); return err },
+				"update": func() error {
+					_, err := client.Update(ctx, &pb.UpdateJobRequest{Id: id, Changes: &pb.JobSpec{Priority: -1}})
+					return err
+				},
 				"remove":       func() error { _, err := jobs.RemoveJob(ctx, &pb.RemoveJobRequest{Id: id}); return err },
 				"drop letters": func() error { _, err := jobs.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id}); return err },
 				"retry":        func() error { _, err := jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id}); return err },
@@ -142,6 +146,10 @@ func TestAccess_FlagControlsOtherUsersJobs(t *testing.T) {
 			if err != nil || listed[len(listed)-1].GetId() != id || (listed[len(listed)-1].GetStats() != nil) != (own || access != coordinator.AccessOwn) {
 				t.Errorf("%s: %s lists %v, %v", access, user, listed, err)
 			}
+		}
+		for _, user := range []string{"anna", "olga"} {
+			_, err := api.NewClient(conns[user]).Update(ctx, &pb.UpdateJobRequest{Id: job.GetId(), Changes: &pb.JobSpec{Priority: 1}})
+			checkAccess(t, access, user, "raise the priority", err, user == "olga")
 		}
 		bensJob, err := api.NewClient(conns["ben"]).Submit(ctx, catJob(), "daily")
 		if err != nil || bensJob.GetId() == job.GetId() {
@@ -224,6 +232,7 @@ func TestAudit_LogsAcceptedAndRejectedChanges(t *testing.T) {
 		t.Fatal(err)
 	}
 	calls := []error{
+		discardValue(api.NewClient(conns["anna"]).Update(ctx, &pb.UpdateJobRequest{Id: job.GetId(), Changes: &pb.JobSpec{Priority: -1}})),
 		discardValue(api.NewClient(conns["ben"]).Cancel(ctx, job.GetId(), "")),
 		discardValue(api.NewClient(conns["olga"]).Cancel(ctx, job.GetId(), "")),
 		discardValue(api.NewClient(conns["olga"]).Cordon(ctx, &pb.WorkerSelector{Names: []string{"w7"}})),
@@ -232,6 +241,7 @@ func TestAudit_LogsAcceptedAndRejectedChanges(t *testing.T) {
 	t.Log(calls)
 	for _, want := range [][]string{
 		{"msg=audit who=anna call=SubmitJob what=" + job.GetId(), "from=127.0.0.1:", "result=OK"},
+		{`msg=audit who=anna call=UpdateJob what="` + job.GetId() + ` priority"`, "result=OK"},
 		{"msg=audit who=ben call=CancelJob what=" + job.GetId(), "result=FORBIDDEN"},
 		{"msg=audit who=olga call=CancelJob what=" + job.GetId(), "result=OK"},
 		{"msg=audit who=olga call=CordonWorkers what=w7", "result=NOT_FOUND"},
@@ -240,8 +250,8 @@ func TestAudit_LogsAcceptedAndRejectedChanges(t *testing.T) {
 			t.Errorf("got %d lines with %q, want 1", n, want)
 		}
 	}
-	if n := log.countLinesWith("msg=audit"); n != 4 {
-		t.Errorf("got %d audit lines, want 4", n)
+	if n := log.countLinesWith("msg=audit"); n != 5 {
+		t.Errorf("got %d audit lines, want 5", n)
 	}
 }
 

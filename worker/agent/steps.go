@@ -35,7 +35,7 @@ func (a *Agent) newWrappedStep(job *workpb.JobContext, step *workpb.Step) (proce
 		return nil, err
 	}
 
-	wrapped = attempt.WithStepLimits(wrapped, step, job, a.config.Cores)
+	wrapped = attempt.WithStepLimits(wrapped, step, job.GetStage(), a.config.Cores)
 	if step.GetSaved() != nil {
 		wrapped = a.bookmarkRecordStore(job).WithSavedTable(wrapped, step.GetSaved())
 	}

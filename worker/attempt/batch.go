@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/advice"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
@@ -77,6 +78,7 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 		MaySkipBadRecords:        maySkipRecords,
 		MaySkipFailedInvocations: (maySkipRecords || lease.GetExemptsFailedInvocations()) && !stage.GetInvocations().GetOfItems(),
 		IsSplittable:             cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
+		StepLimits:               jobspec.NewLimitsByStep(job.GetSpec()),
 		RetriesOnOtherHost:       lease.GetRetriesOnOtherHost(),
 		OutOfMemoryHint:          advice.ForQueryOutOfMemory(job.GetSpec(), stage),
 		DiagnoseFullDisk:         func(stderr string) string { return r.diagnoseFullDisk(progress, stderr) },

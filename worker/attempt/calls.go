@@ -53,7 +53,7 @@ func (c *perRecordCallBatch) runStepsAndTrackCalls(
 	ctx context.Context, consecutiveInstantFailures *atomic.Int64, links []chain.PreparedStep, in processor.Input, out processor.Output,
 ) error {
 	startedAt := time.Now()
-	limits := jobspec.NewLimitsByStep(c.job.GetSpec())
+	limits := jobspec.LimitsByStep(c.stepAttempt.StepLimits)
 	rules := c.buildRetryAndStopRules(ctx, limits, consecutiveInstantFailures)
 	calls := processor.NewCallTracker(rules)
 	c.progress.callTracker.Store(calls)

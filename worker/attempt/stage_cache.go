@@ -8,7 +8,10 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -41,6 +44,7 @@ type stageKey struct {
 
 // cachedStage is the state that the batches of a stage share.
 type cachedStage struct {
+	job                        *workpb.JobContext // the context from which the steps were made
 	stepChain                  []chain.PreparedStep
 	sourceReader               *source.Reader // the source's reader, shared only if the job has no uploads
 	upstreamReader             exchange.Reader
@@ -84,11 +88,15 @@ func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, s
 	defer cache.mu.Unlock()
 
 	if cache.stagesByKey[key] == nil {
+		cache.rekeyUpdatedStage(key, job, stageNumber)
+	}
+	if cache.stagesByKey[key] == nil {
 		links, err := r.buildStepChain(job, key.isMerge)
 		if err != nil {
 			return nil, err
 		}
 		cache.stagesByKey[key] = &cachedStage{
+			job:                job,
 			stepChain:          links,
 			sourceReader:       r.newSourceReader(job, nil),
 			keepsProcessesWarm: !key.isMerge && resources.TotalsForStage(job.GetStage()).WarmProcessCount > 0,
@@ -100,6 +108,32 @@ func (r *Runner) acquireCachedStage(job *workpb.JobContext, kind pb.LeaseKind, s
 	stage.activeAttemptCount++
 	stage.closeWhenIdle = endsLoopRound(job.GetStage())
 	return stage, nil
+}
+
+// rekeyUpdatedStage looks for a cached stage whose context differs from the given one only because the job was updated,
+// and moves it to the given key. The stage thereby keeps its processes, which may have spent minutes loading a model.
+// The caller must hold the mutex.
+func (s *stageCache) rekeyUpdatedStage(key stageKey, job *workpb.JobContext, stageNumber uint32) {
+	for oldKey, stage := range s.stagesByKey {
+		isSameStage := oldKey.job == key.job && oldKey.isMerge == key.isMerge && stage.stageNumber == stageNumber
+		if isSameStage && differOnlyByUpdates(stage.job, job) {
+			delete(s.stagesByKey, oldKey)
+			s.stagesByKey[key] = stage
+			return
+		}
+	}
+}
+
+func differOnlyByUpdates(a, b *workpb.JobContext) bool {
+	withoutSpec := func(job *workpb.JobContext) *workpb.JobContext {
+		job = proto.CloneOf(job)
+		job.Spec = nil
+		job.Digest = ""
+		job.TraceParent = ""
+		job.Overflow = nil
+		return job
+	}
+	return proto.Equal(withoutSpec(a), withoutSpec(b)) && jobspec.DifferOnlyByUpdates(a.GetSpec(), b.GetSpec())
 }
 
 // endsLoopRound reports whether a stage ends a round of a loop. The steps of such a stage contain the round's number,

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -22,40 +23,66 @@ import (
 // WithStepLimits wraps the step of a program or a function, so that the step obeys its rate limit and its concurrency.
 // The wrapper also enforces the step's timeout, unless the lease, the stream or the step itself already does. cores is
 // the default concurrency.
-func WithStepLimits(step processor.Step, planned *workpb.Step, job *workpb.JobContext, cores int) processor.Step {
-	stepNumber := planned.GetJobStage()
-	if stepNumber == 0 { // not a program or a function of the user's
-		return step
-	}
-	allLimits := jobspec.NewLimitsByStep(job.GetSpec())
-	stage := job.GetStage()
-	stepLimits := allLimits.ForStep(planned)
-
-	if stepLimits.GetRate() != nil {
-		step = attemptOverrideStep{Step: step, overrideAttempt: func(a *processor.Attempt) {
-			if a.WaitForStepRateLimit != nil {
-				a.WaitForRateLimit = func(ctx context.Context) error { return a.WaitForStepRateLimit(ctx, stepNumber) }
-			}
-		}}
-	}
-
-	leaseIsTimed := allLimits.CombinedForBatch(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
-	isTimed := leaseIsTimed || jobspec.HasPerCallTimeout(planned) || stage.GetCut().GetSerial()
-	if stepLimits.GetTimeout() != nil && !isTimed {
-		step = timeLimitedStep{
-			Step: step, stepNumber: stepNumber, timeout: stepLimits.GetTimeout().AsDuration(),
-			timeoutFailsInvocation: hasOneInvocationPerBatch(stage),
-		}
-	}
-
-	if !allLimits.HasMixedConcurrency(stage) {
+func WithStepLimits(step processor.Step, planned *workpb.Step, stage *workpb.StagePlan, cores int) processor.Step {
+	if planned.GetJobStage() == 0 { // not a program or a function of the user's
 		return step
 	}
 	if jobspec.CallsShareProcess(planned.GetPython()) {
 		cores = jobspec.DefaultAsyncConcurrency
 	}
-	concurrency := cmp.Or(int(stepLimits.GetConcurrency()), cores)
-	return concurrencyLimitedStep{Step: step, semaphore: make(chan struct{}, concurrency)}
+	return &limitedStep{Step: step, planned: planned, stage: stage, defaultConcurrency: cores}
+}
+
+// limitedStep takes a step's limits from each attempt, because they can be updated while the step's processes live on.
+type limitedStep struct {
+	processor.Step
+	planned            *workpb.Step
+	stage              *workpb.StagePlan
+	defaultConcurrency int
+
+	mu        sync.Mutex
+	semaphore chan struct{} // its capacity is the concurrency of the latest attempt that needed it
+}
+
+// Run runs the step within its limits.
+func (s *limitedStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	step := s.Step
+	allLimits := jobspec.LimitsByStep(a.StepLimits)
+	if len(allLimits) == 0 {
+		return step.Run(ctx, a, in, out)
+	}
+	stepNumber := s.planned.GetJobStage()
+	stepLimits := allLimits.ForStep(s.planned)
+
+	if stepLimits.GetRate() != nil && a.WaitForStepRateLimit != nil {
+		step = attemptOverrideStep{Step: step, overrideAttempt: func(a *processor.Attempt) {
+			a.WaitForRateLimit = func(ctx context.Context) error { return a.WaitForStepRateLimit(ctx, stepNumber) }
+		}}
+	}
+
+	leaseIsTimed := allLimits.CombinedForBatch(s.stage).GetTimeout() != nil && !s.stage.GetCalls().GetTimed()
+	isTimed := leaseIsTimed || jobspec.HasPerCallTimeout(s.planned) || s.stage.GetCut().GetSerial()
+	if stepLimits.GetTimeout() != nil && !isTimed {
+		step = timeLimitedStep{
+			Step: step, stepNumber: stepNumber, timeout: stepLimits.GetTimeout().AsDuration(),
+			timeoutFailsInvocation: hasOneInvocationPerBatch(s.stage),
+		}
+	}
+
+	if allLimits.HasMixedConcurrency(s.stage) {
+		concurrency := cmp.Or(int(stepLimits.GetConcurrency()), s.defaultConcurrency)
+		step = concurrencyLimitedStep{Step: step, semaphore: s.semaphoreWithCapacity(concurrency)}
+	}
+	return step.Run(ctx, a, in, out)
+}
+
+func (s *limitedStep) semaphoreWithCapacity(capacity int) chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if cap(s.semaphore) != capacity {
+		s.semaphore = make(chan struct{}, capacity)
+	}
+	return s.semaphore
 }
 
 // hasOneInvocationPerBatch reports whether each batch of a stage is one invocation of its programs. A timeout of the

@@ -120,6 +120,8 @@ func (s *State) applyJobFact(f Fact) error {
 			job.FactCountAtLastReset = s.FactCount
 			return job.applyJobReopened(f)
 		})
+	case *facts.JobRevised:
+		return s.updateLiveJob(f.Job, func(job *Job) error { return job.applyJobRevised(f.Revision) })
 	case *facts.JobProgressDropped:
 		return s.updateJob(f.Job, (*Job).applyProgressDropped)
 	case *facts.JobRestarted:

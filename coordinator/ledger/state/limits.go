@@ -1,8 +1,11 @@
 package state
 
 import (
+	"fmt"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // StepLimits returns the limits of the whole job, followed by the limits of its steps. The entry for the whole job
@@ -19,4 +22,15 @@ func (job *Job) MaxAttempts(limits *pb.StepLimits) uint32 {
 		return job.Settings.MaxAttempts
 	}
 	return limits.GetRetries() + 1
+}
+
+// applyJobRevised applies an update. Nothing that an update may change is part of the plan.
+func (job *Job) applyJobRevised(r *facts.JobRevision) error {
+	if r.GetSettings() == nil {
+		return fmt.Errorf("job %d is revised without settings", job.ID)
+	}
+	job.Settings = r.Settings
+	job.EncodedSpec = r.Spec
+	job.EncodedUploads = r.Uploads
+	return nil
 }

@@ -87,10 +87,14 @@ var shortHelpFlagsByCommand = map[string][]shortHelpFlag{
 		shortHelpServerFlag,
 	},
 	"millrace update": {
-		{"sql", "the new query"},
-		{"since", "reread the input only from this time on"},
-		{"wait", "wait for the job, and print its result"},
-		{"explain", "show the plan without replacing the job"},
+		{"delay", "the time between batches; 0 for none"},
+		{"rate", "the most calls or invocations, as in 5/s; 0 for any"},
+		{"concurrency", "the most programs or calls at once; 0 for any"},
+		{"timeout", "time limit per invocation or call; 0 for none"},
+		{"priority", "jobs with a higher priority run first"},
+		{"weight", "the job's share among your jobs of that priority"},
+		{"sql", "a stream's new query"},
+		{"since", "reread a stream's input only from this time on"},
 		shortHelpServerFlag,
 	},
 	"millrace coordinator": {
@@ -123,7 +127,7 @@ var shortHelpFlagsByCommand = map[string][]shortHelpFlag{
 
 // shortHelpCommands are the commands that millrace -h shows.
 var shortHelpCommands = []string{
-	"run", "describe", "check", "list", "get", "retry", "logs", "result", "cancel", "up", "submit", "top", "workers", "coordinator", "worker",
+	"run", "describe", "check", "list", "get", "retry", "logs", "result", "cancel", "up", "submit", "update", "top", "workers", "coordinator", "worker",
 }
 
 // addShortHelp makes -h print a short help for every command whose full help has more than

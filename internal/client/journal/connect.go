@@ -97,7 +97,8 @@ func (v *viewerConn) Invoke(ctx context.Context, method string, request, reply a
 	switch request.(type) {
 	case *pb.DropDeadLettersRequest:
 		return v.journal.whileLocked(ctx, func() error { return v.journal.dropDeadLetters(ctx) })
-	case *pb.SubmitJobRequest, *pb.CancelJobRequest, *pb.PauseJobRequest, *pb.ResumeJobRequest, *pb.RetryJobRequest, *pb.RemoveJobRequest:
+	case *pb.SubmitJobRequest, *pb.CancelJobRequest, *pb.PauseJobRequest, *pb.ResumeJobRequest, *pb.UpdateJobRequest,
+		*pb.RetryJobRequest, *pb.RemoveJobRequest:
 		return rpc.Errorf(api.Conflict, "job %s doesn't run on this machine now: use millrace retry to continue it, or millrace rm to remove it", id)
 	}
 

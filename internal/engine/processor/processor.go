@@ -415,6 +415,9 @@ type Attempt struct {
 	KeyStates *keystate.Table
 	// Calls holds the retry policy and the call statistics for a step that calls the user's code.
 	Calls *CallTracker
+	// StepLimits holds the limits of the job, followed by those of each of its steps, as they were when the batch was
+	// leased. If it is empty, no step has limits.
+	StepLimits []*pb.StepLimits
 	// WaitForRateLimit waits until the step's rate allows one more call. It is nil if the step has no rate.
 	WaitForRateLimit func(ctx context.Context) error
 	// WaitForStepRateLimit is like WaitForRateLimit, but can be used for any step of the stage. Its step argument is

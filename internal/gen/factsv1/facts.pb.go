@@ -68,6 +68,7 @@ type Fact struct {
 	//	*Fact_InputAppended
 	//	*Fact_ResultsCommitted
 	//	*Fact_ResultsConfirmed
+	//	*Fact_JobRevised
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -389,6 +390,15 @@ func (x *Fact) GetResultsConfirmed() *ResultsConfirmed {
 	return nil
 }
 
+func (x *Fact) GetJobRevised() *JobRevised {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_JobRevised); ok {
+			return x.JobRevised
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -517,6 +527,10 @@ type Fact_ResultsConfirmed struct {
 	ResultsConfirmed *ResultsConfirmed `protobuf:"bytes,31,opt,name=results_confirmed,json=resultsConfirmed,oneof"`
 }
 
+type Fact_JobRevised struct {
+	JobRevised *JobRevised `protobuf:"bytes,32,opt,name=job_revised,json=jobRevised,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -578,6 +592,8 @@ func (*Fact_InputAppended) isFact_Change() {}
 func (*Fact_ResultsCommitted) isFact_Change() {}
 
 func (*Fact_ResultsConfirmed) isFact_Change() {}
+
+func (*Fact_JobRevised) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -1034,8 +1050,8 @@ type JobSettings struct {
 	DefaultTitle string `protobuf:"bytes,31,opt,name=default_title,json=defaultTitle" json:"default_title,omitempty"`
 	// It serves the job's key, and finds stale retries.
 	Identity *workv1.JobIdentity `protobuf:"bytes,32,opt,name=identity" json:"identity,omitempty"`
-	// The limits that shaped the job's plan, if a retry has changed the job since. Later planning gets these, so
-	// that its stages fit the finished batches.
+	// The limits that shaped the job's plan, if a retry or an update has changed the job since. Later planning
+	// gets these, so that its stages fit the finished batches.
 	PlannedLimits *millracev1.Limits `protobuf:"bytes,33,opt,name=planned_limits,json=plannedLimits" json:"planned_limits,omitempty"`
 	// The secrets that retries have replaced. Logs may still have them.
 	FormerSecrets []string `protobuf:"bytes,34,rep,name=former_secrets,json=formerSecrets" json:"former_secrets,omitempty"`
@@ -2862,6 +2878,60 @@ func (x *JobFailure) GetWasInterrupted() bool {
 	return false
 }
 
+// JobRevised: the limits of a live job have changed. Unlike after a retry, the job's leases stay valid.
+type JobRevised struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Job   uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	// Only its settings, spec and uploads are used.
+	Revision      *JobRevision `protobuf:"bytes,2,opt,name=revision" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobRevised) Reset() {
+	*x = JobRevised{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobRevised) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobRevised) ProtoMessage() {}
+
+func (x *JobRevised) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobRevised.ProtoReflect.Descriptor instead.
+func (*JobRevised) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *JobRevised) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *JobRevised) GetRevision() *JobRevision {
+	if x != nil {
+		return x.Revision
+	}
+	return nil
+}
+
 // JobReopened: an ended job is retried.
 type JobReopened struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2881,7 +2951,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2893,7 +2963,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2906,7 +2976,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -2967,7 +3037,7 @@ type JobRevision struct {
 
 func (x *JobRevision) Reset() {
 	*x = JobRevision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2979,7 +3049,7 @@ func (x *JobRevision) String() string {
 func (*JobRevision) ProtoMessage() {}
 
 func (x *JobRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2992,7 +3062,7 @@ func (x *JobRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevision.ProtoReflect.Descriptor instead.
 func (*JobRevision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *JobRevision) GetSettings() *JobSettings {
@@ -3049,7 +3119,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3061,7 +3131,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3074,7 +3144,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -3122,7 +3192,7 @@ type JobProgressDropped struct {
 
 func (x *JobProgressDropped) Reset() {
 	*x = JobProgressDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3134,7 +3204,7 @@ func (x *JobProgressDropped) String() string {
 func (*JobProgressDropped) ProtoMessage() {}
 
 func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3147,7 +3217,7 @@ func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgressDropped.ProtoReflect.Descriptor instead.
 func (*JobProgressDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JobProgressDropped) GetJob() uint64 {
@@ -3167,7 +3237,7 @@ type DeadLettersDropped struct {
 
 func (x *DeadLettersDropped) Reset() {
 	*x = DeadLettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3179,7 +3249,7 @@ func (x *DeadLettersDropped) String() string {
 func (*DeadLettersDropped) ProtoMessage() {}
 
 func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3192,7 +3262,7 @@ func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLettersDropped.ProtoReflect.Descriptor instead.
 func (*DeadLettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeadLettersDropped) GetJob() uint64 {
@@ -3213,7 +3283,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3225,7 +3295,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3238,7 +3308,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -3266,7 +3336,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3348,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3361,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -3315,7 +3385,7 @@ type HasReadersSet struct {
 
 func (x *HasReadersSet) Reset() {
 	*x = HasReadersSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3327,7 +3397,7 @@ func (x *HasReadersSet) String() string {
 func (*HasReadersSet) ProtoMessage() {}
 
 func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3340,7 +3410,7 @@ func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
 func (*HasReadersSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *HasReadersSet) GetAt() int64 {
@@ -3383,7 +3453,7 @@ type ClockSkewSet struct {
 
 func (x *ClockSkewSet) Reset() {
 	*x = ClockSkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3395,7 +3465,7 @@ func (x *ClockSkewSet) String() string {
 func (*ClockSkewSet) ProtoMessage() {}
 
 func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3408,7 +3478,7 @@ func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
 func (*ClockSkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ClockSkewSet) GetAt() int64 {
@@ -3429,7 +3499,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc2\x11\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x84\x12\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -3468,7 +3538,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x0fdriver_replaced\x18\x1c \x01(\v2!.millrace.facts.v1.DriverReplacedH\x00R\x0edriverReplaced\x12I\n" +
 	"\x0einput_appended\x18\x1d \x01(\v2 .millrace.facts.v1.InputAppendedH\x00R\rinputAppended\x12R\n" +
 	"\x11results_committed\x18\x1e \x01(\v2#.millrace.facts.v1.ResultsCommittedH\x00R\x10resultsCommitted\x12R\n" +
-	"\x11results_confirmed\x18\x1f \x01(\v2#.millrace.facts.v1.ResultsConfirmedH\x00R\x10resultsConfirmedB\b\n" +
+	"\x11results_confirmed\x18\x1f \x01(\v2#.millrace.facts.v1.ResultsConfirmedH\x00R\x10resultsConfirmed\x12@\n" +
+	"\vjob_revised\x18  \x01(\v2\x1d.millrace.facts.v1.JobRevisedH\x00R\n" +
+	"jobRevisedB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"Q\n" +
@@ -3659,7 +3731,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06splits\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06splits\x124\n" +
 	"\freason_notes\x18\n" +
 	" \x03(\v2\x11.millrace.v1.NoteR\vreasonNotes\x12'\n" +
-	"\x0fwas_interrupted\x18\v \x01(\bR\x0ewasInterrupted\"\xdf\x01\n" +
+	"\x0fwas_interrupted\x18\v \x01(\bR\x0ewasInterrupted\"Z\n" +
+	"\n" +
+	"JobRevised\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x12:\n" +
+	"\brevision\x18\x02 \x01(\v2\x1e.millrace.facts.v1.JobRevisionR\brevision\"\xdf\x01\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12:\n" +
@@ -3710,7 +3786,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
@@ -3742,33 +3818,34 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*ResultsConfirmed)(nil),      // 27: millrace.facts.v1.ResultsConfirmed
 	(*JobEnded)(nil),              // 28: millrace.facts.v1.JobEnded
 	(*JobFailure)(nil),            // 29: millrace.facts.v1.JobFailure
-	(*JobReopened)(nil),           // 30: millrace.facts.v1.JobReopened
-	(*JobRevision)(nil),           // 31: millrace.facts.v1.JobRevision
-	(*JobRestarted)(nil),          // 32: millrace.facts.v1.JobRestarted
-	(*JobProgressDropped)(nil),    // 33: millrace.facts.v1.JobProgressDropped
-	(*DeadLettersDropped)(nil),    // 34: millrace.facts.v1.DeadLettersDropped
-	(*JobForgotten)(nil),          // 35: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 36: millrace.facts.v1.KeysDropped
-	(*HasReadersSet)(nil),         // 37: millrace.facts.v1.HasReadersSet
-	(*ClockSkewSet)(nil),          // 38: millrace.facts.v1.ClockSkewSet
-	nil,                           // 39: millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	(*durationpb.Duration)(nil),   // 40: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 41: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 42: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 43: millrace.v1.StepLimits
-	(*millracev1.Range)(nil),      // 44: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 45: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 46: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 47: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 48: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 49: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 50: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 51: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 52: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 53: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 54: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 55: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 56: millrace.v1.Note
+	(*JobRevised)(nil),            // 30: millrace.facts.v1.JobRevised
+	(*JobReopened)(nil),           // 31: millrace.facts.v1.JobReopened
+	(*JobRevision)(nil),           // 32: millrace.facts.v1.JobRevision
+	(*JobRestarted)(nil),          // 33: millrace.facts.v1.JobRestarted
+	(*JobProgressDropped)(nil),    // 34: millrace.facts.v1.JobProgressDropped
+	(*DeadLettersDropped)(nil),    // 35: millrace.facts.v1.DeadLettersDropped
+	(*JobForgotten)(nil),          // 36: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 37: millrace.facts.v1.KeysDropped
+	(*HasReadersSet)(nil),         // 38: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 39: millrace.facts.v1.ClockSkewSet
+	nil,                           // 40: millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	(*durationpb.Duration)(nil),   // 41: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 42: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 43: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 44: millrace.v1.StepLimits
+	(*millracev1.Range)(nil),      // 45: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 46: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 47: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 48: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 49: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 50: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 51: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 52: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 53: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 54: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 55: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 56: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 57: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -3783,83 +3860,85 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	20, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
 	21, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
 	28, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	35, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	36, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	36, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	37, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	11, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
 	19, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	34, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
-	30, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	35, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
+	31, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	6,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	32, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	37, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
-	38, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
+	33, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	38, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	39, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
 	17, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
 	16, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	33, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
+	34, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
 	18, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
 	5,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
 	22, // 27: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
 	23, // 28: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
 	25, // 29: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
 	27, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
-	8,  // 31: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	40, // 32: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
-	41, // 33: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
-	9,  // 34: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
-	40, // 35: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
-	39, // 36: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	10, // 37: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
-	42, // 38: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
-	41, // 39: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
-	43, // 40: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
-	43, // 41: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	40, // 42: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
-	44, // 43: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	45, // 44: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	44, // 45: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	46, // 46: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	47, // 47: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	40, // 48: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	48, // 49: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	46, // 50: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	49, // 51: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	50, // 52: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	28, // 53: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	51, // 54: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	44, // 55: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	52, // 56: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	48, // 57: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	53, // 58: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	44, // 59: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	51, // 60: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	45, // 61: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	44, // 62: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	44, // 63: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	44, // 64: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	44, // 65: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	24, // 66: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	46, // 67: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	46, // 68: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	26, // 69: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	51, // 70: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	54, // 71: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	29, // 72: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	49, // 73: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	52, // 74: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	48, // 75: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	45, // 76: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	44, // 77: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	55, // 78: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	56, // 79: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	31, // 80: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	8,  // 81: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	48, // 82: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	49, // 83: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	84, // [84:84] is the sub-list for method output_type
-	84, // [84:84] is the sub-list for method input_type
-	84, // [84:84] is the sub-list for extension type_name
-	84, // [84:84] is the sub-list for extension extendee
-	0,  // [0:84] is the sub-list for field type_name
+	30, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
+	8,  // 32: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	41, // 33: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
+	42, // 34: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	9,  // 35: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	41, // 36: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	40, // 37: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	10, // 38: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	43, // 39: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	42, // 40: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	44, // 41: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	44, // 42: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	41, // 43: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
+	45, // 44: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	46, // 45: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	45, // 46: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	47, // 47: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	48, // 48: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	41, // 49: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	49, // 50: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	47, // 51: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	50, // 52: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	51, // 53: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	28, // 54: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	52, // 55: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	45, // 56: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	53, // 57: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	49, // 58: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	54, // 59: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	45, // 60: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	52, // 61: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	46, // 62: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	45, // 63: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	45, // 64: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	45, // 65: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	45, // 66: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	24, // 67: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	47, // 68: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	47, // 69: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	26, // 70: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	52, // 71: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	55, // 72: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	29, // 73: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	50, // 74: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	53, // 75: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	49, // 76: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	46, // 77: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	45, // 78: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	56, // 79: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	57, // 80: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	32, // 81: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
+	32, // 82: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	8,  // 83: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	49, // 84: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	50, // 85: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	86, // [86:86] is the sub-list for method output_type
+	86, // [86:86] is the sub-list for method input_type
+	86, // [86:86] is the sub-list for extension type_name
+	86, // [86:86] is the sub-list for extension extendee
+	0,  // [0:86] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -3899,6 +3978,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_InputAppended)(nil),
 		(*Fact_ResultsCommitted)(nil),
 		(*Fact_ResultsConfirmed)(nil),
+		(*Fact_JobRevised)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3906,7 +3986,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -204,7 +204,7 @@ func (f *Flags) addBatchingFlags() {
 func (f *Flags) addLimitFlags() {
 	f.addFieldFlag("retries", "retries", "retry a failed batch or call this many times (default 3, but a program that fails for a file, line or value is retried only if you set this flag); with 0, Millrace also makes no extra attempt on another host, and doesn't rerun your code after losing a worker")
 	f.addFieldFlag("timeout", "limits.batch_timeout", "stop a call, an invocation or a batch attempt that runs longer than this")
-	addFlag(f, "rate", "limits.rate", "N/s", "start at most this many calls or invocations of a step, across all workers, such as 100/s, 3000/m or 500/h", parseMessageValue[*pb.Rate])
+	addFlag(f, "rate", "limits.rate", "N/s", "start at most this many calls or invocations of a step, across all workers, such as 100/s, 3000/m or 500/h", f.parseRate)
 	f.addFieldFlag("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.addMaxBadFlag()
 	f.addFieldFlag("concurrency", "limits.concurrency", "run this many calls, programs or batches of a step at once, across all workers (default: one per slot; 32 for async def)")

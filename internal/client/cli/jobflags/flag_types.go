@@ -35,6 +35,8 @@ type Flags struct {
 	steps []stepArgument
 	// restartsIfChanged is true if the user gave --if-changed restart.
 	restartsIfChanged bool
+	// acceptsZeroRate is true if --rate 0 removes a rate, instead of being an error.
+	acceptsZeroRate bool
 	// hasJobFile is true if the job comes from a job file.
 	hasJobFile bool
 	// hasUnboundedInputArg is true if a command-line argument names an unbounded input, such as a topic, and the job

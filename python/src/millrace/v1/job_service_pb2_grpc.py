@@ -85,6 +85,11 @@ class JobServiceStub(object):
                 request_serializer=millrace_dot_v1_dot_job__service__pb2.ResumeJobRequest.SerializeToString,
                 response_deserializer=millrace_dot_v1_dot_job__service__pb2.ResumeJobResponse.FromString,
                 )
+        self.UpdateJob = channel.unary_unary(
+                '/millrace.v1.JobService/UpdateJob',
+                request_serializer=millrace_dot_v1_dot_job__service__pb2.UpdateJobRequest.SerializeToString,
+                response_deserializer=millrace_dot_v1_dot_job__service__pb2.UpdateJobResponse.FromString,
+                )
         self.ReadResult = channel.unary_stream(
                 '/millrace.v1.JobService/ReadResult',
                 request_serializer=millrace_dot_v1_dot_job__service__pb2.ReadResultRequest.SerializeToString,
@@ -258,6 +263,19 @@ class JobServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UpdateJob(self, request, context):
+        """UpdateJob changes the priority, weight, concurrency, rate, delay or timeout of a running finite job.
+        The change is durable when the call succeeds, and the call is safe to repeat. No running batch is
+        interrupted or repeated. A new priority, weight or delay applies at once, and so does a changed rate.
+        A new concurrency or timeout, and a rate that the job didn't have, apply to the batches that start later.
+
+        The call fails with FAILED_PRECONDITION if the job has ended (use RetryJob) or is a stream (use
+        SubmitJobRequest.replaces). As in a submission, a positive priority needs an operator's certificate.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadResult(self, request, context):
         """ReadResult streams the result of a job that has no file sink, in input order. Concatenating the
         chunks produces one file in the format that the header specifies (for Arrow, one IPC stream). The
@@ -416,6 +434,11 @@ def add_JobServiceServicer_to_server(servicer, server):
                     servicer.ResumeJob,
                     request_deserializer=millrace_dot_v1_dot_job__service__pb2.ResumeJobRequest.FromString,
                     response_serializer=millrace_dot_v1_dot_job__service__pb2.ResumeJobResponse.SerializeToString,
+            ),
+            'UpdateJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateJob,
+                    request_deserializer=millrace_dot_v1_dot_job__service__pb2.UpdateJobRequest.FromString,
+                    response_serializer=millrace_dot_v1_dot_job__service__pb2.UpdateJobResponse.SerializeToString,
             ),
             'ReadResult': grpc.unary_stream_rpc_method_handler(
                     servicer.ReadResult,
@@ -672,6 +695,23 @@ class JobService(object):
         return grpc.experimental.unary_unary(request, target, '/millrace.v1.JobService/ResumeJob',
             millrace_dot_v1_dot_job__service__pb2.ResumeJobRequest.SerializeToString,
             millrace_dot_v1_dot_job__service__pb2.ResumeJobResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def UpdateJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/millrace.v1.JobService/UpdateJob',
+            millrace_dot_v1_dot_job__service__pb2.UpdateJobRequest.SerializeToString,
+            millrace_dot_v1_dot_job__service__pb2.UpdateJobResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

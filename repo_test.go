@@ -511,20 +511,27 @@ func TestBannedCalls_NamesAreComparedWithSQLName(t *testing.T) {
 	}
 }
 
-// In the public contract, a new field or value goes to the end of its message or enum, and gets the next number.
+// In the public contract, a new field or value goes to the end of its message or enum, and gets the next number. The
+// numbers of deleted fields are reserved, and are skipped.
 func TestProto_PublicFieldsAreNumberedInOrder(t *testing.T) {
 	declaration := regexp.MustCompile(`(?ms)^(message|enum) (\w+) \{\n.*?^\}`)
 	number := regexp.MustCompile(`(?m)^ +\w[^=]* = (\d+)`)
+	reservation := regexp.MustCompile(`(?m)^ +reserved [\d, ]+;`)
 	files, _ := filepath.Glob("proto/millrace/v1/*.proto")
 	declarations := 0
 	for _, path := range files {
 		for _, d := range declaration.FindAllStringSubmatch(readFile(t, path), -1) {
 			declarations++
-			first := map[string]int{"message": 1, "enum": 0}[d[1]]
-			for i, n := range number.FindAllStringSubmatch(d[0], -1) {
-				if n[1] != strconv.Itoa(first+i) {
-					t.Errorf("%s in %s has the number %s in place of %d", d[2], path, n[1], first+i)
+			reserved := regexp.MustCompile(`\d+`).FindAllString(reservation.FindString(d[0]), -1)
+			next := map[string]int{"message": 1, "enum": 0}[d[1]]
+			for _, n := range number.FindAllStringSubmatch(d[0], -1) {
+				for slices.Contains(reserved, strconv.Itoa(next)) {
+					next++
 				}
+				if n[1] != strconv.Itoa(next) {
+					t.Errorf("%s in %s has the number %s in place of %d", d[2], path, n[1], next)
+				}
+				next++
 			}
 		}
 	}

@@ -88,6 +88,48 @@ func TestInspect_FlagsLaggingStream(t *testing.T) {
 	})
 }
 
+func TestInspect_StreamFiguresDescribeBatchesNotCheckpoints(t *testing.T) {
+	withCoordinator(t, Config{}, func(w *testCoordinator) {
+		f := w.attach("w", 1)
+		id := w.submitReadOnce("", func(s *pb.JobSpec) {
+			s.Source = &pb.Source{Files: []string{"/in"}}
+			s.Follow = &pb.Follow{}
+			s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
+		}).Id
+		p := newPlan(9)
+		p.Stages[0].Cut = &workpb.CutPolicy{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
+		f.sendCredit(3)
+		f.reportPlan(p)
+		check := func(when, want string) {
+			t.Helper()
+			time.Sleep(time.Second) // in virtual time
+			s := w.inspect(id).Jobs[0].Job.Stats
+			got := fmt.Sprintf("%v records in %v, %v/s, delay %v",
+				s.BatchRecords, s.BatchTime.AsDuration(), s.RecordsPerSecond, s.DelayTime.AsDuration())
+			if got != want || s.BatchesDone != 1 {
+				t.Errorf("%s: got %s after %d checkpoints, want %s", when, got, s.BatchesDone, want)
+			}
+		}
+
+		lease := f.nextGrant()
+		f.report(&workpb.Outcome{
+			Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
+			Counters: &pb.Counters{RecordsIn: 2000}, Elapsed: durationpb.New(16 * time.Second),
+		})
+		lease = f.nextGrant()
+		check("after a checkpoint", "0 records in 0s, 0/s, delay 0s")
+
+		report := func(batches *workpb.StreamBatches) {
+			progress := &workpb.Progress{Fence: lease.Fence, Stream: &pb.StreamStatus{}, StreamBatches: batches}
+			f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{progress}}})
+		}
+		report(&workpb.StreamBatches{Records: 4, Time: durationpb.New(80 * time.Millisecond), Delay: durationpb.New(22 * time.Millisecond)})
+		check("after a report", "4 records in 80ms, 50/s, delay 22ms")
+		report(nil)
+		check("after a report without batches", "4 records in 80ms, 50/s, delay 22ms")
+	})
+}
+
 func TestInspect_FlagsWorkerUnderDiskPressure(t *testing.T) {
 	in := inspectCall{workers: []*pb.Worker{
 		{Name: "a", State: pb.WorkerState_WORKER_STATE_CORDONED}, {Name: "b", State: pb.WorkerState_WORKER_STATE_DISK_PRESSURE, Reason: "it fails"},

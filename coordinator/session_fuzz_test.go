@@ -214,7 +214,8 @@ func (h *hostileWorker) sendRequest() {
 		r.Heartbeat = &workpb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*workpb.Progress{{Fence: h.randomFence(), Records: h.edgeValue()}}}
 		p := r.Heartbeat.Progress[0]
 		p.FractionDone = math.Float32frombits(uint32(p.Records)) // the bit pattern of -1 is a NaN
-		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}, EpochRecords: p.FractionDone}
+		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}}
+		p.StreamBatches = &workpb.StreamBatches{Records: p.FractionDone, Delay: p.Stream.Lag}
 		h.clearRandomField(p)
 	}
 	for range h.pick(3) {

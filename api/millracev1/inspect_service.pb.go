@@ -1489,11 +1489,12 @@ func (x *Timeline) GetRows() []*TimelineRow {
 	return nil
 }
 
-// JobSample is a job's activity during one timeline column. The batch statistics are 0 if no batch
-// finished in that interval.
+// JobSample is a job's activity during one timeline column. The batch statistics cover the batches
+// that read the job's input, and are 0 if there were none in that interval. For a stream, they repeat the
+// figures that JobStats had at that time.
 type JobSample struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The batches that finished.
+	// The batches that finished; 0 for a stream.
 	Batches uint32 `protobuf:"varint,1,opt,name=batches,proto3" json:"batches,omitempty"`
 	// The mean number of records in a finished batch.
 	BatchRecords float32 `protobuf:"fixed32,2,opt,name=batch_records,json=batchRecords,proto3" json:"batch_records,omitempty"`
@@ -1501,14 +1502,17 @@ type JobSample struct {
 	BatchSeconds float32 `protobuf:"fixed32,3,opt,name=batch_seconds,json=batchSeconds,proto3" json:"batch_seconds,omitempty"`
 	// The speed of all slots together.
 	RecordsPerSecond float32 `protobuf:"fixed32,4,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`
-	// The mean time between two finished batches.
+	// The mean delay, which is the time from the start of one batch to the start of the next, in seconds.
 	DelaySeconds float32 `protobuf:"fixed32,5,opt,name=delay_seconds,json=delaySeconds,proto3" json:"delay_seconds,omitempty"`
 	// The mean number of slots that the job used.
 	BusySlots float32 `protobuf:"fixed32,6,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
 	// The slots that the job wanted.
 	WantedSlots float32 `protobuf:"fixed32,7,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
 	// A stream's largest lag.
-	LagSeconds    float32 `protobuf:"fixed32,8,opt,name=lag_seconds,json=lagSeconds,proto3" json:"lag_seconds,omitempty"`
+	LagSeconds float32 `protobuf:"fixed32,8,opt,name=lag_seconds,json=lagSeconds,proto3" json:"lag_seconds,omitempty"`
+	// The number of delays that delay_seconds averages, which is one for each batch that started, except
+	// the job's first; 0 for a stream. Use it as the weight when you combine samples.
+	DelayCount    uint32 `protobuf:"varint,9,opt,name=delay_count,json=delayCount,proto3" json:"delay_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1595,6 +1599,13 @@ func (x *JobSample) GetWantedSlots() float32 {
 func (x *JobSample) GetLagSeconds() float32 {
 	if x != nil {
 		return x.LagSeconds
+	}
+	return 0
+}
+
+func (x *JobSample) GetDelayCount() uint32 {
+	if x != nil {
+		return x.DelayCount
 	}
 	return 0
 }
@@ -1928,7 +1939,7 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"\x05start\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05start\x12/\n" +
 	"\x05width\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05width\x120\n" +
 	"\asamples\x18\x03 \x03(\v2\x16.millrace.v1.JobSampleR\asamples\x12,\n" +
-	"\x04rows\x18\x04 \x03(\v2\x18.millrace.v1.TimelineRowR\x04rows\"\xa5\x02\n" +
+	"\x04rows\x18\x04 \x03(\v2\x18.millrace.v1.TimelineRowR\x04rows\"\xc6\x02\n" +
 	"\tJobSample\x12\x18\n" +
 	"\abatches\x18\x01 \x01(\rR\abatches\x12#\n" +
 	"\rbatch_records\x18\x02 \x01(\x02R\fbatchRecords\x12#\n" +
@@ -1939,7 +1950,9 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"busy_slots\x18\x06 \x01(\x02R\tbusySlots\x12!\n" +
 	"\fwanted_slots\x18\a \x01(\x02R\vwantedSlots\x12\x1f\n" +
 	"\vlag_seconds\x18\b \x01(\x02R\n" +
-	"lagSeconds\"N\n" +
+	"lagSeconds\x12\x1f\n" +
+	"\vdelay_count\x18\t \x01(\rR\n" +
+	"delayCount\"N\n" +
 	"\vTimelineRow\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12'\n" +
 	"\x05spans\x18\x02 \x03(\v2\x11.millrace.v1.SpanR\x05spans\"\x90\x01\n" +

@@ -518,7 +518,7 @@ func (x *JobBookmark) GetKeepsJob() bool {
 type JobStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Batches done, in all stages; planning, merges and commits are not
-	// counted.
+	// counted. For a stream, this is the number of checkpoints.
 	BatchesDone int64 `protobuf:"varint,1,opt,name=batches_done,json=batchesDone,proto3" json:"batches_done,omitempty"`
 	// The number of batches currently leased to workers.
 	BatchesRunning int64 `protobuf:"varint,2,opt,name=batches_running,json=batchesRunning,proto3" json:"batches_running,omitempty"`
@@ -534,7 +534,9 @@ type JobStats struct {
 	Retries int64 `protobuf:"varint,6,opt,name=retries,proto3" json:"retries,omitempty"`
 	// Finished attempts whose work was discarded.
 	Wasted int64 `protobuf:"varint,7,opt,name=wasted,proto3" json:"wasted,omitempty"`
-	// Mean size of a batch of the source stage, in records.
+	// Mean size of a batch of the source stage, in records. For a stream, this field and the next three
+	// describe the latest batches: those of about the last second in which any batch finished. They are
+	// unset once the stream has ended.
 	BatchRecords float64 `protobuf:"fixed64,8,opt,name=batch_records,json=batchRecords,proto3" json:"batch_records,omitempty"`
 	// Mean time of a batch of the source stage.
 	BatchTime *durationpb.Duration `protobuf:"bytes,9,opt,name=batch_time,json=batchTime,proto3" json:"batch_time,omitempty"`

@@ -284,6 +284,67 @@ func (LeaseKind) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_status_proto_rawDescGZIP(), []int{2}
 }
 
+// SlotChangeReason is the cause of a change in a stream's slots.
+type SlotChangeReason int32
+
+const (
+	// Unknown.
+	SlotChangeReason_SLOT_CHANGE_REASON_UNSPECIFIED SlotChangeReason = 0
+	// The stream asked for more slots, because the rate of its input left too little spare capacity.
+	SlotChangeReason_SLOT_CHANGE_REASON_INPUT_RATE SlotChangeReason = 1
+	// The stream asked for more slots, because records had waited for longer than the latency target.
+	SlotChangeReason_SLOT_CHANGE_REASON_BACKLOG SlotChangeReason = 2
+	// The stream gave up slots, because adding them had brought too little speedup.
+	SlotChangeReason_SLOT_CHANGE_REASON_NO_SPEEDUP SlotChangeReason = 3
+	// The stream gave up slots that it no longer needed.
+	SlotChangeReason_SLOT_CHANGE_REASON_SPARE SlotChangeReason = 4
+)
+
+// Enum value maps for SlotChangeReason.
+var (
+	SlotChangeReason_name = map[int32]string{
+		0: "SLOT_CHANGE_REASON_UNSPECIFIED",
+		1: "SLOT_CHANGE_REASON_INPUT_RATE",
+		2: "SLOT_CHANGE_REASON_BACKLOG",
+		3: "SLOT_CHANGE_REASON_NO_SPEEDUP",
+		4: "SLOT_CHANGE_REASON_SPARE",
+	}
+	SlotChangeReason_value = map[string]int32{
+		"SLOT_CHANGE_REASON_UNSPECIFIED": 0,
+		"SLOT_CHANGE_REASON_INPUT_RATE":  1,
+		"SLOT_CHANGE_REASON_BACKLOG":     2,
+		"SLOT_CHANGE_REASON_NO_SPEEDUP":  3,
+		"SLOT_CHANGE_REASON_SPARE":       4,
+	}
+)
+
+func (x SlotChangeReason) Enum() *SlotChangeReason {
+	p := new(SlotChangeReason)
+	*p = x
+	return p
+}
+
+func (x SlotChangeReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SlotChangeReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_status_proto_enumTypes[3].Descriptor()
+}
+
+func (SlotChangeReason) Type() protoreflect.EnumType {
+	return &file_millrace_v1_status_proto_enumTypes[3]
+}
+
+func (x SlotChangeReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SlotChangeReason.Descriptor instead.
+func (SlotChangeReason) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{3}
+}
+
 // StreamLimit identifies a stream's bottleneck.
 type StreamLimit int32
 
@@ -329,11 +390,11 @@ func (x StreamLimit) String() string {
 }
 
 func (StreamLimit) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_status_proto_enumTypes[3].Descriptor()
+	return file_millrace_v1_status_proto_enumTypes[4].Descriptor()
 }
 
 func (StreamLimit) Type() protoreflect.EnumType {
-	return &file_millrace_v1_status_proto_enumTypes[3]
+	return &file_millrace_v1_status_proto_enumTypes[4]
 }
 
 func (x StreamLimit) Number() protoreflect.EnumNumber {
@@ -342,7 +403,7 @@ func (x StreamLimit) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StreamLimit.Descriptor instead.
 func (StreamLimit) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{4}
 }
 
 // Counters are the totals of one attempt to run a batch. A job's counters are the sum over the attempts
@@ -1278,7 +1339,7 @@ func (x *Range) GetTo() int64 {
 	return 0
 }
 
-// StreamStatus is the state of a running stream.
+// StreamStatus is the state of a running stream. The size, the speed and the delay of its batches are in JobStats.
 type StreamStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// How far the results are behind the input. It also grows while the source can't be reached, or the sink hangs.
@@ -1293,12 +1354,6 @@ type StreamStatus struct {
 	LateRecords int64 `protobuf:"varint,5,opt,name=late_records,json=lateRecords,proto3" json:"late_records,omitempty"`
 	// The time of the last checkpoint.
 	Checkpoint *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
-	// The mean number of records in recent epochs (the stream's micro-batches).
-	EpochRecords float32 `protobuf:"fixed32,7,opt,name=epoch_records,json=epochRecords,proto3" json:"epoch_records,omitempty"`
-	// The mean processing time of recent epochs.
-	EpochTime *durationpb.Duration `protobuf:"bytes,8,opt,name=epoch_time,json=epochTime,proto3" json:"epoch_time,omitempty"`
-	// The mean interval between the starts of recent epochs.
-	EpochDelay *durationpb.Duration `protobuf:"bytes,9,opt,name=epoch_delay,json=epochDelay,proto3" json:"epoch_delay,omitempty"`
 	// The files or partitions that are furthest behind, at most 20.
 	Partitions []*StreamPartition `protobuf:"bytes,10,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The most recent window closings, at most 10.
@@ -1323,7 +1378,9 @@ type StreamStatus struct {
 	// The number of keys for which a function with `state_by` is holding state.
 	StateKeys int64 `protobuf:"varint,20,opt,name=state_keys,json=stateKeys,proto3" json:"state_keys,omitempty"`
 	// The memory used by the state of those keys.
-	StateBytes    int64 `protobuf:"varint,21,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
+	StateBytes int64 `protobuf:"varint,21,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
+	// The latest change of wanted_slots; absent if there has been none since the stream's driver started.
+	SlotChange    *SlotChange `protobuf:"bytes,22,opt,name=slot_change,json=slotChange,proto3" json:"slot_change,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1396,27 +1453,6 @@ func (x *StreamStatus) GetLateRecords() int64 {
 func (x *StreamStatus) GetCheckpoint() *timestamppb.Timestamp {
 	if x != nil {
 		return x.Checkpoint
-	}
-	return nil
-}
-
-func (x *StreamStatus) GetEpochRecords() float32 {
-	if x != nil {
-		return x.EpochRecords
-	}
-	return 0
-}
-
-func (x *StreamStatus) GetEpochTime() *durationpb.Duration {
-	if x != nil {
-		return x.EpochTime
-	}
-	return nil
-}
-
-func (x *StreamStatus) GetEpochDelay() *durationpb.Duration {
-	if x != nil {
-		return x.EpochDelay
 	}
 	return nil
 }
@@ -1505,6 +1541,86 @@ func (x *StreamStatus) GetStateBytes() int64 {
 	return 0
 }
 
+func (x *StreamStatus) GetSlotChange() *SlotChange {
+	if x != nil {
+		return x.SlotChange
+	}
+	return nil
+}
+
+// SlotChange describes when and why a stream changed the number of slots that it requests.
+type SlotChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the change happened.
+	Time *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
+	// The number of slots that the stream requested before the change.
+	FromSlots uint32 `protobuf:"varint,2,opt,name=from_slots,json=fromSlots,proto3" json:"from_slots,omitempty"`
+	// The number that it requests now. The cluster may grant fewer; see StreamStatus.executors.
+	ToSlots uint32 `protobuf:"varint,3,opt,name=to_slots,json=toSlots,proto3" json:"to_slots,omitempty"`
+	// The cause of the change.
+	Reason        SlotChangeReason `protobuf:"varint,4,opt,name=reason,proto3,enum=millrace.v1.SlotChangeReason" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SlotChange) Reset() {
+	*x = SlotChange{}
+	mi := &file_millrace_v1_status_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlotChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlotChange) ProtoMessage() {}
+
+func (x *SlotChange) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_status_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlotChange.ProtoReflect.Descriptor instead.
+func (*SlotChange) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *SlotChange) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *SlotChange) GetFromSlots() uint32 {
+	if x != nil {
+		return x.FromSlots
+	}
+	return 0
+}
+
+func (x *SlotChange) GetToSlots() uint32 {
+	if x != nil {
+		return x.ToSlots
+	}
+	return 0
+}
+
+func (x *SlotChange) GetReason() SlotChangeReason {
+	if x != nil {
+		return x.Reason
+	}
+	return SlotChangeReason_SLOT_CHANGE_REASON_UNSPECIFIED
+}
+
 // StreamPartition is the progress in one followed file or Kafka partition.
 type StreamPartition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1522,7 +1638,7 @@ type StreamPartition struct {
 
 func (x *StreamPartition) Reset() {
 	*x = StreamPartition{}
-	mi := &file_millrace_v1_status_proto_msgTypes[10]
+	mi := &file_millrace_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1650,7 @@ func (x *StreamPartition) String() string {
 func (*StreamPartition) ProtoMessage() {}
 
 func (x *StreamPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[10]
+	mi := &file_millrace_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1663,7 @@ func (x *StreamPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamPartition.ProtoReflect.Descriptor instead.
 func (*StreamPartition) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StreamPartition) GetName() string {
@@ -1593,7 +1709,7 @@ type ClosedWindow struct {
 
 func (x *ClosedWindow) Reset() {
 	*x = ClosedWindow{}
-	mi := &file_millrace_v1_status_proto_msgTypes[11]
+	mi := &file_millrace_v1_status_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1605,7 +1721,7 @@ func (x *ClosedWindow) String() string {
 func (*ClosedWindow) ProtoMessage() {}
 
 func (x *ClosedWindow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[11]
+	mi := &file_millrace_v1_status_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1618,7 +1734,7 @@ func (x *ClosedWindow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClosedWindow.ProtoReflect.Descriptor instead.
 func (*ClosedWindow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ClosedWindow) GetStart() *timestamppb.Timestamp {
@@ -1730,7 +1846,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xd3\a\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xac\a\n" +
 	"\fStreamStatus\x12+\n" +
 	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
 	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
@@ -1740,12 +1856,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\flate_records\x18\x05 \x01(\x03R\vlateRecords\x12:\n" +
 	"\n" +
 	"checkpoint\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"checkpoint\x12#\n" +
-	"\repoch_records\x18\a \x01(\x02R\fepochRecords\x128\n" +
-	"\n" +
-	"epoch_time\x18\b \x01(\v2\x19.google.protobuf.DurationR\tepochTime\x12:\n" +
-	"\vepoch_delay\x18\t \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"epochDelay\x12<\n" +
+	"checkpoint\x12<\n" +
 	"\n" +
 	"partitions\x18\n" +
 	" \x03(\v2\x1c.millrace.v1.StreamPartitionR\n" +
@@ -1763,7 +1874,18 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\n" +
 	"state_keys\x18\x14 \x01(\x03R\tstateKeys\x12\x1f\n" +
 	"\vstate_bytes\x18\x15 \x01(\x03R\n" +
-	"stateBytes\"\x8e\x01\n" +
+	"stateBytes\x128\n" +
+	"\vslot_change\x18\x16 \x01(\v2\x17.millrace.v1.SlotChangeR\n" +
+	"slotChangeJ\x04\b\a\x10\bJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
+	"R\vepoch_delayR\repoch_recordsR\n" +
+	"epoch_time\"\xad\x01\n" +
+	"\n" +
+	"SlotChange\x12.\n" +
+	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x1d\n" +
+	"\n" +
+	"from_slots\x18\x02 \x01(\rR\tfromSlots\x12\x19\n" +
+	"\bto_slots\x18\x03 \x01(\rR\atoSlots\x125\n" +
+	"\x06reason\x18\x04 \x01(\x0e2\x1d.millrace.v1.SlotChangeReasonR\x06reason\"\x8e\x01\n" +
 	"\x0fStreamPartition\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\abacklog\x18\x02 \x01(\x03R\abacklog\x129\n" +
@@ -1807,7 +1929,13 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x10LEASE_KIND_MERGE\x10\x03\x12\x15\n" +
 	"\x11LEASE_KIND_BISECT\x10\x04\x12\x1a\n" +
 	"\x16LEASE_KIND_DEAD_LETTER\x10\x05\x12\x16\n" +
-	"\x12LEASE_KIND_EXECUTE\x10\x06*\x8c\x01\n" +
+	"\x12LEASE_KIND_EXECUTE\x10\x06*\xba\x01\n" +
+	"\x10SlotChangeReason\x12\"\n" +
+	"\x1eSLOT_CHANGE_REASON_UNSPECIFIED\x10\x00\x12!\n" +
+	"\x1dSLOT_CHANGE_REASON_INPUT_RATE\x10\x01\x12\x1e\n" +
+	"\x1aSLOT_CHANGE_REASON_BACKLOG\x10\x02\x12!\n" +
+	"\x1dSLOT_CHANGE_REASON_NO_SPEEDUP\x10\x03\x12\x1c\n" +
+	"\x18SLOT_CHANGE_REASON_SPARE\x10\x04*\x8c\x01\n" +
 	"\vStreamLimit\x12\x1c\n" +
 	"\x18STREAM_LIMIT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13STREAM_LIMIT_SOURCE\x10\x01\x12\x16\n" +
@@ -1828,61 +1956,64 @@ func file_millrace_v1_status_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_status_proto_rawDescData
 }
 
-var file_millrace_v1_status_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_millrace_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_millrace_v1_status_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_millrace_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_millrace_v1_status_proto_goTypes = []any{
 	(OutcomeClass)(0),             // 0: millrace.v1.OutcomeClass
 	(ItemState)(0),                // 1: millrace.v1.ItemState
 	(LeaseKind)(0),                // 2: millrace.v1.LeaseKind
-	(StreamLimit)(0),              // 3: millrace.v1.StreamLimit
-	(*Counters)(nil),              // 4: millrace.v1.Counters
-	(*Failure)(nil),               // 5: millrace.v1.Failure
-	(*RunningProgram)(nil),        // 6: millrace.v1.RunningProgram
-	(*PythonCall)(nil),            // 7: millrace.v1.PythonCall
-	(*Widening)(nil),              // 8: millrace.v1.Widening
-	(*BadRecord)(nil),             // 9: millrace.v1.BadRecord
-	(*DeadLetter)(nil),            // 10: millrace.v1.DeadLetter
-	(*Item)(nil),                  // 11: millrace.v1.Item
-	(*Range)(nil),                 // 12: millrace.v1.Range
-	(*StreamStatus)(nil),          // 13: millrace.v1.StreamStatus
-	(*StreamPartition)(nil),       // 14: millrace.v1.StreamPartition
-	(*ClosedWindow)(nil),          // 15: millrace.v1.ClosedWindow
-	nil,                           // 16: millrace.v1.Counters.CustomEntry
-	(*Note)(nil),                  // 17: millrace.v1.Note
-	(*durationpb.Duration)(nil),   // 18: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
+	(SlotChangeReason)(0),         // 3: millrace.v1.SlotChangeReason
+	(StreamLimit)(0),              // 4: millrace.v1.StreamLimit
+	(*Counters)(nil),              // 5: millrace.v1.Counters
+	(*Failure)(nil),               // 6: millrace.v1.Failure
+	(*RunningProgram)(nil),        // 7: millrace.v1.RunningProgram
+	(*PythonCall)(nil),            // 8: millrace.v1.PythonCall
+	(*Widening)(nil),              // 9: millrace.v1.Widening
+	(*BadRecord)(nil),             // 10: millrace.v1.BadRecord
+	(*DeadLetter)(nil),            // 11: millrace.v1.DeadLetter
+	(*Item)(nil),                  // 12: millrace.v1.Item
+	(*Range)(nil),                 // 13: millrace.v1.Range
+	(*StreamStatus)(nil),          // 14: millrace.v1.StreamStatus
+	(*SlotChange)(nil),            // 15: millrace.v1.SlotChange
+	(*StreamPartition)(nil),       // 16: millrace.v1.StreamPartition
+	(*ClosedWindow)(nil),          // 17: millrace.v1.ClosedWindow
+	nil,                           // 18: millrace.v1.Counters.CustomEntry
+	(*Note)(nil),                  // 19: millrace.v1.Note
+	(*durationpb.Duration)(nil),   // 20: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 21: google.protobuf.Timestamp
 }
 var file_millrace_v1_status_proto_depIdxs = []int32{
-	16, // 0: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	17, // 1: millrace.v1.Counters.notes:type_name -> millrace.v1.Note
-	9,  // 2: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	8,  // 3: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	7,  // 4: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
-	17, // 5: millrace.v1.Failure.notes:type_name -> millrace.v1.Note
-	5,  // 6: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	12, // 7: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	18, // 0: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	19, // 1: millrace.v1.Counters.notes:type_name -> millrace.v1.Note
+	10, // 2: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	9,  // 3: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	8,  // 4: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
+	19, // 5: millrace.v1.Failure.notes:type_name -> millrace.v1.Note
+	6,  // 6: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	13, // 7: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
 	1,  // 8: millrace.v1.Item.state:type_name -> millrace.v1.ItemState
-	18, // 9: millrace.v1.Item.time:type_name -> google.protobuf.Duration
-	18, // 10: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
-	18, // 11: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
-	19, // 12: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
-	19, // 13: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
-	18, // 14: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
-	18, // 15: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
-	14, // 16: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
-	15, // 17: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
-	3,  // 18: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
-	17, // 19: millrace.v1.StreamStatus.notes:type_name -> millrace.v1.Note
-	19, // 20: millrace.v1.StreamStatus.visible:type_name -> google.protobuf.Timestamp
-	18, // 21: millrace.v1.StreamStatus.wanted_interval:type_name -> google.protobuf.Duration
-	19, // 22: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
-	19, // 23: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
-	19, // 24: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
-	25, // [25:25] is the sub-list for method output_type
-	25, // [25:25] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	20, // 9: millrace.v1.Item.time:type_name -> google.protobuf.Duration
+	20, // 10: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
+	20, // 11: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
+	21, // 12: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
+	21, // 13: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
+	16, // 14: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
+	17, // 15: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
+	4,  // 16: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
+	19, // 17: millrace.v1.StreamStatus.notes:type_name -> millrace.v1.Note
+	21, // 18: millrace.v1.StreamStatus.visible:type_name -> google.protobuf.Timestamp
+	20, // 19: millrace.v1.StreamStatus.wanted_interval:type_name -> google.protobuf.Duration
+	15, // 20: millrace.v1.StreamStatus.slot_change:type_name -> millrace.v1.SlotChange
+	21, // 21: millrace.v1.SlotChange.time:type_name -> google.protobuf.Timestamp
+	3,  // 22: millrace.v1.SlotChange.reason:type_name -> millrace.v1.SlotChangeReason
+	21, // 23: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
+	21, // 24: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
+	21, // 25: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_status_proto_init() }
@@ -1900,8 +2031,8 @@ func file_millrace_v1_status_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_status_proto_rawDesc), len(file_millrace_v1_status_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   13,
+			NumEnums:      5,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -143,9 +143,10 @@ type stage struct {
 	lastSuccessAt               model.Time // the time of the last success
 	streamStatusText            string     // a stream's status, as last reported by any of its leases
 
-	streamStatus *pb.StreamStatus // a stream's latest status report; see recordStreamStatus
-	executors    streamExecutorSet
-	pipeline     pipelineState
+	streamStatus  *pb.StreamStatus      // a stream's latest status report; see recordStreamStatus
+	streamBatches *workpb.StreamBatches // a stream's latest batches, as last reported by any of its leases
+	executors     streamExecutorSet
+	pipeline      pipelineState
 
 	idleProcessCount int           // the stage's entries in the workers' idleProcesses
 	maxLoadingTime   time.Duration // the longest time that one of its processes took to start

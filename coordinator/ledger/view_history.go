@@ -117,7 +117,7 @@ func (l *Ledger) recordProgressInHistory(lease *lease, p *workpb.Progress) {
 	l.recordReadCountInHistory(lease, p.Records)
 	lease.historyAttempt.RecordCurrentItem(p)
 	if p.Stream != nil {
-		job.history.RecordStreamStatus(&lease.historyAttempt, p.Stream, l.now)
+		job.history.RecordStreamStatus(&lease.historyAttempt, p.Stream, lease.batch.stage.streamBatches, l.now)
 	}
 	l.sampleWantedSlots(job)
 }

@@ -62,6 +62,9 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 
 	stage := job.oldestOpenStage()
 	view.Stats.StreamStatus = stage.streamStatus
+	if stage.streamBatches != nil {
+		view.Stats.SetStreamBatches(stage.streamBatches)
+	}
 	if lease := stage.driverLease(); lease != nil {
 		// Prefer the stage's last status, because a new lease has none at first. After a failure, show only the new
 		// attempt's status.

@@ -97,8 +97,8 @@ func (l *Ledger) estimatePositionsProcessed(lease *lease) float64 {
 
 // recordStreamStatus stores a stream's status report, which may be nil. The report covers only the current lease, so
 // recordStreamStatus adds the counts of earlier leases. It also keeps the times of the last checkpoint and of the last
-// output, if the report lacks them.
-func (l *Ledger) recordStreamStatus(stage *stage, status *pb.StreamStatus) {
+// output, and the latest batches, if the report lacks them.
+func (l *Ledger) recordStreamStatus(stage *stage, status *pb.StreamStatus, batches *workpb.StreamBatches) {
 	if status == nil || stage.role != roleStream {
 		return
 	}
@@ -113,6 +113,10 @@ func (l *Ledger) recordStreamStatus(stage *stage, status *pb.StreamStatus) {
 	}
 	if status.Visible == nil {
 		status.Visible = stage.streamStatus.GetVisible()
+	}
+
+	if batches != nil {
+		stage.streamBatches = batches
 	}
 
 	stage.streamStatus = status

@@ -54,7 +54,7 @@ func (l *Ledger) applyProgressReport(lease *lease, progress *workpb.Progress) {
 	stage := lease.batch.stage
 	l.reclaimReturnedRecords(lease, progress.ReturnedFrom)
 	l.recordNetworkWait(lease, progress.NetworkWait, lease.runningTime(l.now))
-	l.recordStreamStatus(stage, progress.Stream)
+	l.recordStreamStatus(stage, progress.Stream, progress.StreamBatches)
 	l.recordJobWaitReason(stage.job)
 	l.recordAvailableParallelism(stage) // workers may come and go during a long batch
 

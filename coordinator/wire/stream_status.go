@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Upper limits for the measurements that a worker reports.
@@ -36,9 +37,6 @@ func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 		StateBytes:     clampMetric(s.StateBytes),
 		Checkpoint:     validTimestampOrNil(s.Checkpoint),
 		Visible:        validTimestampOrNil(s.Visible),
-		EpochRecords:   clampFloat(s.EpochRecords, maxMetricValue),
-		EpochTime:      clampDuration(s.EpochTime, math.MaxInt64),
-		EpochDelay:     clampDuration(s.EpochDelay, math.MaxInt64),
 		WantedSlots:    s.WantedSlots,
 		Executors:      s.Executors,
 		Limit:          knownEnumOrZero(s.Limit),
@@ -48,6 +46,11 @@ func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 		Notes:          protocol.TruncateNotes(s.Notes, maxStreamNotes),
 	}
 
+	if c := s.SlotChange; c != nil {
+		sanitized.SlotChange = &pb.SlotChange{
+			Time: validTimestampOrNil(c.Time), FromSlots: c.FromSlots, ToSlots: c.ToSlots, Reason: knownEnumOrZero(c.Reason),
+		}
+	}
 	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
 		sanitized.Partitions = append(sanitized.Partitions, &pb.StreamPartition{
 			Name:      protocol.Truncate(p.Name, protocol.MaxProgressTextBytes),
@@ -64,6 +67,18 @@ func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 		})
 	}
 	return sanitized
+}
+
+// sanitizeStreamBatches returns a copy in which all values are clamped to their limits. It returns nil for nil.
+func sanitizeStreamBatches(b *workpb.StreamBatches) *workpb.StreamBatches {
+	if b == nil {
+		return nil
+	}
+	return &workpb.StreamBatches{
+		Records: clampFloat(b.Records, maxMetricValue),
+		Time:    clampDuration(b.Time, maxStepTime),
+		Delay:   clampDuration(b.Delay, maxStepTime),
+	}
 }
 
 // validTimestampOrNil returns a copy of a timestamp, or nil if JSON can't express it. The check is needed because event

@@ -136,6 +136,8 @@ func sanitizeProgress(p *workpb.Progress) *workpb.Progress {
 		Programs:     protocol.TruncateRunningPrograms(p.Programs),
 		ReturnedFrom: p.ReturnedFrom,
 		NetworkWait:  sanitizeNetworkWait(p.NetworkWait, maxAllocationTimeLeft),
+
+		StreamBatches: sanitizeStreamBatches(p.StreamBatches),
 	}
 }
 

@@ -43,6 +43,7 @@ type ProgressTracker struct {
 	inputName        string // the name of the batch's input, for display
 	statusText       string
 	lastStreamStatus *pb.StreamStatus
+	streamBatches    *workpb.StreamBatches
 	customCounters   map[string]int64
 	notes            []*pb.Note
 
@@ -85,6 +86,8 @@ func (p *ProgressTracker) Snapshot(fence *workpb.Fence) *workpb.Progress {
 		Programs:     protocol.TruncateRunningPrograms(programs),
 		ReturnedFrom: p.ReturnedFromPosition(),
 		NetworkWait:  p.networkWaitProto(),
+
+		StreamBatches: p.streamBatches,
 	}
 }
 
@@ -140,10 +143,11 @@ func (p *ProgressTracker) setInputName(name string) {
 	p.inputName = name
 }
 
-func (p *ProgressTracker) setStreamStatus(status *pb.StreamStatus) {
+func (p *ProgressTracker) setStreamStatus(status *pb.StreamStatus, batches *workpb.StreamBatches) {
 	p.mu.Lock()
 	wantsMoreSlots := status.GetWantedSlots() > max(p.lastStreamStatus.GetWantedSlots(), 1)
 	p.lastStreamStatus = status
+	p.streamBatches = batches
 	p.streamStatusAt = time.Now()
 	p.mu.Unlock()
 

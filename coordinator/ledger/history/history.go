@@ -99,18 +99,18 @@ func (h *History) RecordProgress(a *Attempt, records int64, now model.Time) {
 	}
 }
 
-// RecordStreamStatus records a stream's status report. For a stream, the timeline shows the size and duration of epochs
-// instead of batches.
-func (h *History) RecordStreamStatus(a *Attempt, s *pb.StreamStatus, now model.Time) {
+// RecordStreamStatus records a stream's status report. For a stream, the timeline shows the batches that the
+// driver has reported (nil if there are none yet), because each of a stream's leases contains many batches.
+func (h *History) RecordStreamStatus(a *Attempt, s *pb.StreamStatus, batches *workpb.StreamBatches, now model.Time) {
 	h.liveTimeline.advanceTo(now)
 	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
 	a.recordsCountedAt = now
 
 	g := &h.liveTimeline.gauges
 	g.lagSeconds = float32Seconds(s.Lag.AsDuration())
-	g.epochRecords = s.EpochRecords
-	g.epochSeconds = float32Seconds(s.EpochTime.AsDuration())
-	g.epochDelaySeconds = float32Seconds(s.EpochDelay.AsDuration())
+	g.streamBatchRecords = batches.GetRecords()
+	g.streamBatchSeconds = float32Seconds(batches.GetTime().AsDuration())
+	g.streamDelaySeconds = float32Seconds(batches.GetDelay().AsDuration())
 }
 
 // RecordSlotDemand records how many slots the job wants from now on.
@@ -149,7 +149,7 @@ func (h *History) RecordBatchDone(o *workpb.Outcome, worker model.WorkerID, now 
 	stage := int(o.Range.Stage)
 	stagePlan := h.job.StagePlan(stage)
 	h.getOrAddStage(stage).addStepTimes(stagePlan, o)
-	if !stagePlan.Commits && !stagePlan.Cut.GetSerial() {
+	if model.IsScanStage(stagePlan) && !stagePlan.Cut.GetSerial() {
 		h.liveTimeline.advanceTo(now)
 		h.liveTimeline.addBatch(o.Counters.GetRecordsIn(), o.Elapsed.AsDuration())
 	}

@@ -63,6 +63,7 @@ func TestTimeline_StaysBoundedAndAccurateAtScale(t *testing.T) {
 		}
 		if i < batches {
 			attempts[w] = c.BeginAttempt(names[w], 1, 1, at)
+			c.RecordInputBatchStart(at)
 		}
 	}
 	d := c.BuildJobDetail(nil, 0, at, 0)
@@ -118,7 +119,8 @@ func TestTimeline_KeepsLargestStreamLag(t *testing.T) {
 	c := newScanHistory(1)
 	a := c.BeginAttempt("w", 1, 1, 0)
 	for i, lag := range []time.Duration{1, 9, 2} {
-		c.RecordStreamStatus(&a, &pb.StreamStatus{Lag: durationpb.New(lag * time.Second), EpochRecords: 5}, model.Time(i)*oneSecond)
+		status := &pb.StreamStatus{Lag: durationpb.New(lag * time.Second)}
+		c.RecordStreamStatus(&a, status, &workpb.StreamBatches{Records: 5}, model.Time(i)*oneSecond)
 	}
 	s := c.BuildJobDetail(nil, 0, 3600*oneSecond, 0).Timeline.Samples
 	if s[0].LagSeconds != 9 || s[1].LagSeconds != 2 || s[1].BatchRecords != 5 {

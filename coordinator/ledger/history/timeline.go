@@ -36,7 +36,10 @@ type timeline struct {
 }
 
 // timelineGauges are measurements that keep their value until they are set again.
-type timelineGauges struct{ wantedSlots, lagSeconds, epochRecords, epochSeconds, epochDelaySeconds float32 }
+type timelineGauges struct {
+	wantedSlots, lagSeconds                                    float32
+	streamBatchRecords, streamBatchSeconds, streamDelaySeconds float32
+}
 
 // mergedWithNext merges the gauges of two consecutive columns. It keeps the later values, and the highest lag.
 func (g timelineGauges) mergedWithNext(next timelineGauges) timelineGauges {
@@ -223,10 +226,11 @@ func (h *History) estimateUnreportedRecords(a *Attempt, now model.Time) float64 
 func (s columnSample) toProto(length time.Duration) *pb.JobSample {
 	m := &pb.JobSample{
 		Batches:      s.finishedBatches,
+		DelayCount:   s.delays.count,
 		LagSeconds:   s.lagSeconds,
-		BatchRecords: s.epochRecords,
-		BatchSeconds: s.epochSeconds,
-		DelaySeconds: s.epochDelaySeconds,
+		BatchRecords: s.streamBatchRecords,
+		BatchSeconds: s.streamBatchSeconds,
+		DelaySeconds: s.streamDelaySeconds,
 	}
 
 	if n := float32(s.finishedBatches); n > 0 {

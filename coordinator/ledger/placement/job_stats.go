@@ -5,6 +5,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/contract/note"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // JobStats is a job's progress in numbers.
@@ -23,7 +24,7 @@ type JobStats struct {
 	// SlotTime is the job's slot time.
 	SlotTime model.SlotTime
 	// MeanBatchRecords and MeanBatchTime are the mean record count and the mean duration of a batch in the scanning
-	// stages.
+	// stages. For a stream, they are set by SetStreamBatches.
 	MeanBatchRecords float64
 	MeanBatchTime    model.Duration
 	// MeanDelay is the mean time between the starts of the batches that read the input. It is valid only if HasMeanDelay
@@ -100,7 +101,18 @@ func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 		s.MeanBatchRecords = float64(s.Counters.RecordsIn) / float64(n)
 		s.MeanBatchTime /= model.Duration(n)
 	}
+	if j.Settings.GetIsStream() { // the durable state counts a stream's checkpoints, and knows nothing about its batches
+		s.SetStreamBatches(nil)
+	}
 	return s
+}
+
+// SetStreamBatches replaces the statistics of a stream's batches with those that its driver has reported, if any.
+func (s *JobStats) SetStreamBatches(batches *workpb.StreamBatches) {
+	s.MeanBatchRecords = float64(batches.GetRecords())
+	s.MeanBatchTime = batches.GetTime().AsDuration()
+	s.MeanDelay = batches.GetDelay().AsDuration()
+	s.HasMeanDelay = batches.GetDelay() != nil
 }
 
 // AddRunningBatchProgress adds the work of running batches to the job's progress. The argument positions is how many

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -177,15 +178,12 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 
 	line("stream", stats.GetStatus())
 	line("limit", FormatStreamBottleneck(stats))
+	line("scaled", formatSlotChange(stats.GetStream().GetSlotChange()))
 	line("left out", formatDroppedRecords(stats.GetStream()))
 	line("slots", strings.Join(formatSlotTimes(stats.GetSlotTime()), ", "))
 
+	line("speed", formatSpeed(stats))
 	if stats.GetBatchesDone() > 0 {
-		// Omit the speed if a stream specifies its batch size or interval. The statistics describe the stream's leases
-		// rather than those batches, and would seem to contradict the job.
-		if s := stats.GetStream(); s.GetWantedRecords() == 0 && s.GetWantedInterval() == nil {
-			line("speed", formatSpeed(stats))
-		}
 		line("output", fmt.Sprintf("%s, %s", FormatCount(counters.GetRecordsOut(), "record", "records"), FormatBytes(counters.GetBytesOut())))
 	}
 
@@ -202,16 +200,6 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	return b.String()
 }
 
-// formatSpeed describes a job's batches: their speed, their size and the delay between them.
-func formatSpeed(stats *pb.JobStats) string {
-	text := fmt.Sprintf("%s records/s per batch, batches of %s", FormatCompact(stats.GetRecordsPerSecond()),
-		FormatCount(int64(stats.GetBatchRecords()), "record", "records"))
-	if delay := stats.GetDelayTime(); delay != nil {
-		text += ", delay " + FormatDuration(delay.AsDuration())
-	}
-	return text
-}
-
 // writeLabelledLine writes a line with a label and a text. It writes nothing if the text is empty.
 func writeLabelledLine(to io.Writer, label, text string) {
 	if text != "" {
@@ -223,6 +211,21 @@ func formatElapsedAndRemaining(stats *pb.JobStats) string {
 	text := FormatDuration(stats.GetElapsed().AsDuration())
 	if left := stats.GetRemaining(); left != nil {
 		text += ", " + left.AsDuration().Round(time.Second).String() + " left"
+	}
+	return text
+}
+
+// formatSpeed describes the batches that read a job's input, such as "50 records/s per batch, batches of 100 records,
+// delay 500ms". It returns "" if their size is unknown.
+func formatSpeed(stats *pb.JobStats) string {
+	if stats.GetBatchRecords() == 0 {
+		return ""
+	}
+
+	text := fmt.Sprintf("%s records/s per batch, batches of %s", FormatCompact(stats.GetRecordsPerSecond()),
+		FormatCount(int64(math.Round(stats.GetBatchRecords())), "record", "records"))
+	if delay := stats.GetDelayTime(); delay != nil {
+		text += ", delay " + FormatDuration(delay.AsDuration())
 	}
 	return text
 }

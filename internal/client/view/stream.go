@@ -2,6 +2,7 @@ package view
 
 import (
 	"fmt"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -32,6 +33,27 @@ func FormatStreamBottleneck(stats *pb.JobStats) string {
 	text := limit + "; it has " + FormatCount(int64(s.GetExecutors()), "slot", "slots")
 	if s.GetLimit() == pb.StreamLimit_STREAM_LIMIT_STEPS && s.GetWantedSlots() > s.GetExecutors() {
 		text += fmt.Sprintf(" and wants %d", s.GetWantedSlots())
+	}
+	return text
+}
+
+var slotChangeExplanations = map[pb.SlotChangeReason]string{
+	pb.SlotChangeReason_SLOT_CHANGE_REASON_INPUT_RATE: "the input rate left too little spare capacity",
+	pb.SlotChangeReason_SLOT_CHANGE_REASON_BACKLOG:    "records were waiting for longer than the latency target",
+	pb.SlotChangeReason_SLOT_CHANGE_REASON_NO_SPEEDUP: "the additional slots brought too little speedup",
+	pb.SlotChangeReason_SLOT_CHANGE_REASON_SPARE:      "the others were no longer needed",
+}
+
+// formatSlotChange says when and why a stream changed the number of slots that it requests. It returns "" for nil.
+func formatSlotChange(change *pb.SlotChange) string {
+	if change == nil {
+		return ""
+	}
+
+	text := fmt.Sprintf("at %s it asked for %s instead of %d", change.GetTime().AsTime().Local().Format(time.DateTime),
+		FormatCount(int64(change.GetToSlots()), "slot", "slots"), change.GetFromSlots())
+	if explanation, known := slotChangeExplanations[change.GetReason()]; known {
+		text += ", because " + explanation
 	}
 	return text
 }

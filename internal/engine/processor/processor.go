@@ -343,9 +343,9 @@ type Attempt struct {
 	// SetProgressSource registers a function that returns the fraction of the step's work that is done, or 0 if that is
 	// unknown. Passing nil unregisters the function. SetProgressSource may be nil.
 	SetProgressSource func(fractionDone func() float64)
-	// ReportStreamStatus reports the status of a stream. It keeps its argument, so the caller must not modify the
-	// status afterwards. It may be nil.
-	ReportStreamStatus func(*pb.StreamStatus)
+	// ReportStreamStatus reports the status of a stream and its latest batches, which are nil before the first batch.
+	// It keeps its arguments, so the caller must not modify them afterwards. It may be nil.
+	ReportStreamStatus func(*pb.StreamStatus, *workpb.StreamBatches)
 	// LogNote adds a stream's note to the job's log. Unlike the text passed to Log, the note doesn't count as a
 	// program's output. It may be nil.
 	LogNote func(*pb.Note)

@@ -2,7 +2,6 @@ package stream
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -76,6 +75,7 @@ type batchingFixture struct {
 	sizes    []int
 	times    []time.Duration
 	reports  []*pb.StreamStatus
+	batches  []*workpb.StreamBatches // one for each report
 	statuses []string
 	short    int  // the number of notes about short batches
 	dropped  bool // a note says that the stop has dropped records
@@ -132,7 +132,10 @@ func (b *batchingFixture) run(t *testing.T) {
 			ReadsPipe:     b.stopAfter > 0,
 		}}
 		a := (&executorFixture{}).attempt(false)
-		a.ReportStreamStatus = func(status *pb.StreamStatus) { b.reports = append(b.reports, status) }
+		a.ReportStreamStatus = func(status *pb.StreamStatus, batches *workpb.StreamBatches) {
+			b.reports = append(b.reports, status)
+			b.batches = append(b.batches, batches)
+		}
 		a.SetStatus = func(text string) { b.statuses = append(b.statuses, text) }
 		a.LogNote = func(n *pb.Note) {
 			if note.ShortBatches.Is(n) {
@@ -253,7 +256,7 @@ func TestBatching_IntervalWaitIsNotReportedAsBehind(t *testing.T) {
 	for _, r := range b.reports {
 		isBehind := r.GetLag().AsDuration() > r.GetTarget().AsDuration() || r.GetLimit() != pb.StreamLimit_STREAM_LIMIT_SOURCE
 		showsWanted := r.GetWantedRecords() == 64 && r.GetWantedInterval().AsDuration() == b.interval
-		if isBehind || !showsWanted || r.GetWantedSlots() != 1 || cmp.Or(r.GetEpochRecords(), 10) != 10 {
+		if isBehind || !showsWanted || r.GetWantedSlots() != 1 {
 			t.Fatal(r)
 		}
 	}

@@ -55,7 +55,6 @@ type epoch struct {
 	recordsArrivedAt, enqueuedAt time.Time         // when the first bundle's records arrived, and when that bundle was cut from them
 
 	recordCount, inputBytes, lateCount, nullTimeCount int64
-	batchCount                                        int64 // see autotune.BatchPolicy.CountBatches
 }
 
 // popFinishedBundles moves the finished bundles at the front of the queue into an epoch. If it reaches a window close
@@ -87,10 +86,11 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 			e.enqueuedAt = task.enqueuedAt
 		}
 		e.recordCount += result.recordCount
-		e.batchCount += l.batching.CountBatches(result.recordCount)
 		e.inputBytes += result.inputBytes
 		e.lateCount += result.lateCount
 		e.nullTimeCount += result.nullTimeCount
+		batches := l.batching.CountBatches(result.recordCount)
+		l.recentActivity.batchMeter.addBundle(result.recordCount, batches, task.enqueuedAt, result.stepTime)
 
 		l.advancePositions(task.bundle.chunks)
 		for _, chunk := range task.bundle.chunks {
@@ -206,7 +206,8 @@ func (l *leasedDriver) commitEpoch(e *epoch) error {
 	l.lastEpochLatency = done.Sub(e.recordsArrivedAt)
 	l.recordsSinceStatus += e.recordCount
 	l.bundleSizer.RecordCommitTime(done.Sub(l.epochStartedAt))
-	l.recentActivity.addEpoch(e.recordCount, e.batchCount, e.enqueuedAt, done, l.lastEpochLatency)
+	l.recentActivity.addEpoch(l.lastEpochLatency)
+	l.recentActivity.batchMeter.addDriverTime(done.Sub(l.epochStartedAt))
 	l.epochTuner.RecordEpoch(autotune.EpochSample{
 		Records: e.recordCount, Bytes: e.inputBytes, Latency: l.lastEpochLatency,
 		CollectTime: e.enqueuedAt.Sub(e.recordsArrivedAt), ProcessingTime: done.Sub(e.enqueuedAt),

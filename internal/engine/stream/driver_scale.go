@@ -5,6 +5,8 @@ import (
 	"math"
 	"time"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/stream/autotune"
@@ -23,7 +25,8 @@ type slotScaler struct {
 	autotune.SlotScaler
 	workSinceSample      autotune.WorkMetrics // the work done since the last sample
 	sampledAt            time.Time
-	arrivedBytesAtSample int64 // the total bytes that had arrived at the time of the last sample
+	arrivedBytesAtSample int64          // the total bytes that had arrived at the time of the last sample
+	lastChange           *pb.SlotChange // the latest change of the wanted slots, or nil; shared with reports
 }
 
 // maxUsableSlots returns how many slots the stream can use.
@@ -94,7 +97,24 @@ func (d *driver) updateWantedSlots(behind bool, now time.Time) (changed bool) {
 	scaler.workSinceSample = autotune.WorkMetrics{}
 	scaler.sampledAt = now
 	scaler.arrivedBytesAtSample = arrived
-	return scaler.WantedSlots() != before
+	if scaler.WantedSlots() == before {
+		return false
+	}
+
+	scaler.lastChange = &pb.SlotChange{
+		Time:      timestamppb.New(now),
+		FromSlots: uint32(before),
+		ToSlots:   uint32(scaler.WantedSlots()),
+		Reason:    slotChangeReasons[scaler.LastScaleReason()],
+	}
+	return true
+}
+
+var slotChangeReasons = map[autotune.ScaleReason]pb.SlotChangeReason{
+	autotune.ScaleForInputRate:  pb.SlotChangeReason_SLOT_CHANGE_REASON_INPUT_RATE,
+	autotune.ScaleForBacklog:    pb.SlotChangeReason_SLOT_CHANGE_REASON_BACKLOG,
+	autotune.ScaleForNoSpeedup:  pb.SlotChangeReason_SLOT_CHANGE_REASON_NO_SPEEDUP,
+	autotune.ScaleForSpareSlots: pb.SlotChangeReason_SLOT_CHANGE_REASON_SPARE,
 }
 
 // stepSecondsPerByte returns the time that the steps take per byte, in seconds. A backlog makes bundles larger and

@@ -125,7 +125,7 @@ func runWithAutoscaling(t *testing.T, from *timestampSource, through *service, t
 	}
 	defer k.close() //nolint:errcheck // these steps can't fail
 	granted := uint32(1)
-	a.ReportStreamStatus = func(status *pb.StreamStatus) {
+	a.ReportStreamStatus = func(status *pb.StreamStatus, _ *workpb.StreamBatches) {
 		wanted, limit = append(wanted, status.WantedSlots), status.Limit
 		for ; granted < min(status.WantedSlots, 16); granted++ {
 			time.AfterFunc(200*time.Millisecond, func() { k.pool.addExecutor(serialExecutor{k.localExecutor, make(chan struct{}, 1)}) })
@@ -168,4 +168,13 @@ func TestScaling_OverloadedServiceLimitsSlots(t *testing.T) {
 			t.Errorf("the slots were %v and the limit %v, want at most 6 at last, and the steps", wanted, limit)
 		}
 	})
+}
+
+func TestScaling_ReportsWhySlotsWereRequested(t *testing.T) {
+	b := &batchingFixture{from: steadySource{pieces: 1, each: 1000}, records: 10, takes: 100 * time.Millisecond}
+	b.run(t)
+	last := b.reports[len(b.reports)-1]
+	if c := last.GetSlotChange(); c.GetReason() != pb.SlotChangeReason_SLOT_CHANGE_REASON_BACKLOG || c.GetToSlots() != last.WantedSlots {
+		t.Errorf("got %v, want a request for more slots because of a backlog", last)
+	}
 }

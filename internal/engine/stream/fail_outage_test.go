@@ -185,7 +185,7 @@ func (n *outageFixture) runStream(t *testing.T, slots uint32) (err error) {
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
 		a, ended, granted := n.attempt(false), false, uint32(1)
-		a.ReportStreamStatus = func(status *pb.StreamStatus) {
+		a.ReportStreamStatus = func(status *pb.StreamStatus, _ *workpb.StreamBatches) {
 			n.wanted = max(n.wanted, status.WantedSlots)
 			for ; granted < max(min(n.wanted, slots), uint32(n.executors+1)); granted++ {
 				executors.Go(func() {

@@ -59,7 +59,9 @@ func (r *jobSequence) next(query string, from sources.Source) string {
 	for lease := int64(0); !ended; lease++ {
 		a, out := attempt(lease, 1), &memoryOutput{}
 		a.MarkLastBatch, a.AddToCounter = func() { ended = true }, func(_ string, n int64) { r.late += n }
-		a.ReportStreamStatus = r.report
+		if r.report != nil {
+			a.ReportStreamStatus = func(s *pb.StreamStatus, _ *workpb.StreamBatches) { r.report(s) }
+		}
 		a.Log = r.log
 		a.MaySkipBadRecords, a.SkipBadRecord = true, func(bad *processor.BadRecord) error {
 			r.deadLettered, r.reason = r.deadLettered+1, bad.Reason

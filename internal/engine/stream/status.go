@@ -20,9 +20,6 @@ const statusInterval = time.Second
 // rateAveragingWindow is roughly the time over which the rate is averaged.
 const rateAveragingWindow = 5 * time.Second
 
-// sampleLatencyTargets are the alternative targets for which the status also estimates the cores.
-var sampleLatencyTargets = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
-
 // rescaleAndReport updates the wanted number of slots, and sends a status report if necessary. It sends a report if
 // that number has changed, if there is a new note, or if a periodic report is due.
 func (l *leasedDriver) rescaleAndReport(now time.Time) {
@@ -99,7 +96,7 @@ func (d *driver) updateRecordRate(now time.Time) {
 	d.recordsSinceStatus = 0
 }
 
-// formatStatus returns the stream's status line. It describes the latency, the cores that this latency costs, the
+// formatStatus returns the stream's status line. It describes the latency, how batches are collected, the
 // backlog, and the fragment that keeps windows open.
 func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time) string {
 	switch {
@@ -120,6 +117,8 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", d.recordsPerSecond, d.lastEpochLatency.Round(time.Millisecond))}
 	if d.batching.IsExplicit() {
 		parts = append(parts, d.batching.String())
+	} else {
+		parts = append(parts, d.formatTunedWait())
 	}
 	// Mention the backlog only if it is clearly older than the wait that the job has asked for.
 	behind := now.Sub(since) - d.recordDelay
@@ -131,10 +130,6 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 
 	if f := d.statefulFunc; f != nil {
 		parts = append(parts, fmt.Sprintf("states of %d keys take %.1f MB", f.states.Len(), float64(f.states.MemoryBytes())/1e6))
-	} else if d.slotScaler.IsScaleUpPaused() {
-		parts = append(parts, "more slots gained nothing")
-	} else if !isDistributed(d.plan) && !d.batching.IsExplicit() {
-		parts = append(parts, d.formatCoreEstimates())
 	}
 
 	// Say what keeps the windows open.
@@ -153,21 +148,12 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 	return strings.Join(parts, "; ")
 }
 
-// formatCoreEstimates says how many cores each of several latency targets would take, for a stream on one slot. An
-// example is "200ms takes 0.30 cores, 100ms 0.55, 1s 0.08, 10s 0.03".
-func (d *driver) formatCoreEstimates() string {
-	var estimates []string
-	for i, target := range append([]time.Duration{d.epochTuner.LatencyTarget}, sampleLatencyTargets...) {
-		cores, isAchievable := d.epochTuner.EstimateCores(target, d.recordsPerSecond)
-		switch {
-		case i > 0 && target == d.epochTuner.LatencyTarget: // already listed first
-		case !isAchievable:
-			estimates = append(estimates, fmt.Sprintf("%s can't be kept here", target))
-		case i == 0:
-			estimates = append(estimates, fmt.Sprintf("%s takes %.2f cores", target, cores))
-		default:
-			estimates = append(estimates, fmt.Sprintf("%s %.2f", target, cores))
-		}
+// formatTunedWait says how long the driver has chosen to collect records for each batch.
+func (d *driver) formatTunedWait() string {
+	choice := "start each batch at once"
+	_, wait := d.nextBundleLimits(false)
+	if rounded := wait.Round(time.Millisecond); rounded > 0 {
+		choice = fmt.Sprintf("collect each batch for up to %s", rounded)
 	}
-	return strings.Join(estimates, ", ")
+	return fmt.Sprintf("for its latency target of %s, it has chosen to %s", d.epochTuner.LatencyTarget, choice)
 }

@@ -27,31 +27,23 @@ const (
 
 // recentActivity holds the driver's latest activity, for its status reports.
 type recentActivity struct {
-	epochTotals        epochTotals        // totals for the epochs since the last report
-	lastEpochStartedAt time.Time          // when the last epoch began
-	closedWindows      []*pb.ClosedWindow // oldest first
-	notes              []*pb.Note         // oldest first
+	epochTotals   epochTotals // totals for the epochs since the last report
+	batchMeter    batchMeter
+	closedWindows []*pb.ClosedWindow // oldest first
+	notes         []*pb.Note         // oldest first
 	// lastOutputAt is when the sink last committed results; nil before that. The goroutine of a checkpoint sets it too.
 	lastOutputAt atomic.Pointer[timestamppb.Timestamp]
 }
 
 // epochTotals holds totals over consecutive epochs.
 type epochTotals struct {
-	epochCount, recordCount           int64
-	batchCount                        int64 // see autotune.BatchPolicy.CountBatches
-	processingTime, timeBetweenStarts time.Duration
-	latencySum                        time.Duration // the sum, over the epochs, of the oldest record's age at commit time
+	epochCount int64
+	latencySum time.Duration // the sum, over the epochs, of the oldest record's age at commit time
 }
 
-func (r *recentActivity) addEpoch(records, batches int64, began, done time.Time, age time.Duration) {
-	e := &r.epochTotals
-	e.epochCount++
-	e.recordCount += records
-	e.batchCount += batches
-	e.processingTime += done.Sub(began)
-	e.timeBetweenStarts += began.Sub(cmp.Or(r.lastEpochStartedAt, began))
-	e.latencySum += age
-	r.lastEpochStartedAt = began
+func (r *recentActivity) addEpoch(latency time.Duration) {
+	r.epochTotals.epochCount++
+	r.epochTotals.latencySum += latency
 }
 
 func (r *recentActivity) addClosedWindow(start watermark.UnixMicros, rows int64) {
@@ -91,6 +83,7 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 	s := &pb.StreamStatus{
 		WantedSlots:   uint32(l.slotScaler.WantedSlots()),
 		Executors:     uint32(l.pool.queue.SlotCount()),
+		SlotChange:    l.slotScaler.lastChange,
 		Limit:         l.bottleneck(),
 		Target:        durationpb.New(l.epochTuner.LatencyTarget),
 		LateRecords:   l.lateRecordCount,
@@ -117,15 +110,7 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 		lag = silent
 	}
 	if e := l.recentActivity.epochTotals; e.epochCount > 0 {
-		n := time.Duration(e.epochCount)
-		batches := e.epochCount
-		if l.batching.IsExplicit() { // report the job's batches, of which an epoch may have several
-			batches = e.batchCount
-		}
-		s.EpochRecords = float32(e.recordCount) / float32(batches)
-		s.EpochTime = durationpb.New(e.processingTime / n)
-		s.EpochDelay = durationpb.New(e.timeBetweenStarts / time.Duration(batches))
-		lag = max(lag, e.latencySum/n)
+		lag = max(lag, e.latencySum/time.Duration(e.epochCount))
 	}
 	s.Lag = durationpb.New(lag)
 	l.recentActivity.epochTotals = epochTotals{}
@@ -141,7 +126,7 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 		fragment, _ := l.watermarks.SlowestFragment()
 		s.HeldBackBy = l.fragmentDisplayName(fragment)
 	}
-	l.attempt.ReportStreamStatus(s)
+	l.attempt.ReportStreamStatus(s, l.recentActivity.batchMeter.takeMeans())
 }
 
 // partitionStatuses returns the status of the fragments to report. The fragment that holds the watermark back comes

@@ -1025,7 +1025,9 @@ type Progress struct {
 	// keeps its range. All later messages about the lease repeat the value.
 	ReturnedFrom int64 `protobuf:"varint,240,opt,name=returned_from,json=returnedFrom,proto3" json:"returned_from,omitempty"`
 	// As in Outcome, so far.
-	NetworkWait   *NetworkWait `protobuf:"bytes,310,opt,name=network_wait,json=networkWait,proto3" json:"network_wait,omitempty"`
+	NetworkWait *NetworkWait `protobuf:"bytes,310,opt,name=network_wait,json=networkWait,proto3" json:"network_wait,omitempty"`
+	// A stream's latest batches; absent until its driver has finished one.
+	StreamBatches *StreamBatches `protobuf:"bytes,10,opt,name=stream_batches,json=streamBatches,proto3" json:"stream_batches,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1144,6 +1146,78 @@ func (x *Progress) GetNetworkWait() *NetworkWait {
 	return nil
 }
 
+func (x *Progress) GetStreamBatches() *StreamBatches {
+	if x != nil {
+		return x.StreamBatches
+	}
+	return nil
+}
+
+// StreamBatches holds the means over a stream's latest batches. The coordinator can't measure these
+// itself, because one lease of a stream lasts from one checkpoint to the next, and contains many batches.
+type StreamBatches struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The records in a batch.
+	Records float32 `protobuf:"fixed32,1,opt,name=records,proto3" json:"records,omitempty"`
+	// The time spent processing a batch and committing its results.
+	Time *durationpb.Duration `protobuf:"bytes,2,opt,name=time,proto3" json:"time,omitempty"`
+	// The time from the start of one batch to the start of the next; absent until there are two batches.
+	Delay         *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamBatches) Reset() {
+	*x = StreamBatches{}
+	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamBatches) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamBatches) ProtoMessage() {}
+
+func (x *StreamBatches) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamBatches.ProtoReflect.Descriptor instead.
+func (*StreamBatches) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *StreamBatches) GetRecords() float32 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
+func (x *StreamBatches) GetTime() *durationpb.Duration {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *StreamBatches) GetDelay() *durationpb.Duration {
+	if x != nil {
+		return x.Delay
+	}
+	return nil
+}
+
 // NetworkWait is the wall time for which network links have held up an attempt. A transfer in the
 // background counts only while the attempt waits for it.
 type NetworkWait struct {
@@ -1162,7 +1236,7 @@ type NetworkWait struct {
 
 func (x *NetworkWait) Reset() {
 	*x = NetworkWait{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1248,7 @@ func (x *NetworkWait) String() string {
 func (*NetworkWait) ProtoMessage() {}
 
 func (x *NetworkWait) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1261,7 @@ func (x *NetworkWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NetworkWait.ProtoReflect.Descriptor instead.
 func (*NetworkWait) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NetworkWait) GetTime() *durationpb.Duration {
@@ -1290,7 +1364,7 @@ type Outcome struct {
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1302,7 +1376,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1315,7 +1389,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Outcome) GetFence() *Fence {
@@ -1541,7 +1615,7 @@ type EarlyStop struct {
 
 func (x *EarlyStop) Reset() {
 	*x = EarlyStop{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1627,7 @@ func (x *EarlyStop) String() string {
 func (*EarlyStop) ProtoMessage() {}
 
 func (x *EarlyStop) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1640,7 @@ func (x *EarlyStop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EarlyStop.ProtoReflect.Descriptor instead.
 func (*EarlyStop) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *EarlyStop) GetPosition() int64 {
@@ -1617,7 +1691,7 @@ type PostponedRetry struct {
 
 func (x *PostponedRetry) Reset() {
 	*x = PostponedRetry{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +1703,7 @@ func (x *PostponedRetry) String() string {
 func (*PostponedRetry) ProtoMessage() {}
 
 func (x *PostponedRetry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +1716,7 @@ func (x *PostponedRetry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostponedRetry.ProtoReflect.Descriptor instead.
 func (*PostponedRetry) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PostponedRetry) GetNumber() uint32 {
@@ -1696,7 +1770,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1782,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1795,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -1816,7 +1890,7 @@ type ShuffleServer struct {
 
 func (x *ShuffleServer) Reset() {
 	*x = ShuffleServer{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1828,7 +1902,7 @@ func (x *ShuffleServer) String() string {
 func (*ShuffleServer) ProtoMessage() {}
 
 func (x *ShuffleServer) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1841,7 +1915,7 @@ func (x *ShuffleServer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShuffleServer.ProtoReflect.Descriptor instead.
 func (*ShuffleServer) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShuffleServer) GetWorker() string {
@@ -1878,7 +1952,7 @@ type SeekPoint struct {
 
 func (x *SeekPoint) Reset() {
 	*x = SeekPoint{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1890,7 +1964,7 @@ func (x *SeekPoint) String() string {
 func (*SeekPoint) ProtoMessage() {}
 
 func (x *SeekPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1903,7 +1977,7 @@ func (x *SeekPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekPoint.ProtoReflect.Descriptor instead.
 func (*SeekPoint) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SeekPoint) GetRecords() int64 {
@@ -1972,7 +2046,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1984,7 +2058,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1997,7 +2071,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -2144,7 +2218,7 @@ type Bans struct {
 
 func (x *Bans) Reset() {
 	*x = Bans{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2230,7 @@ func (x *Bans) String() string {
 func (*Bans) ProtoMessage() {}
 
 func (x *Bans) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2243,7 @@ func (x *Bans) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bans.ProtoReflect.Descriptor instead.
 func (*Bans) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Bans) GetNames() []string {
@@ -2214,7 +2288,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2226,7 +2300,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2239,7 +2313,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2391,7 +2465,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2477,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2490,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2609,7 +2683,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2621,7 +2695,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2634,7 +2708,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Commit) GetRetryNumber() uint32 {
@@ -2674,7 +2748,7 @@ type OverflowObject struct {
 
 func (x *OverflowObject) Reset() {
 	*x = OverflowObject{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2686,7 +2760,7 @@ func (x *OverflowObject) String() string {
 func (*OverflowObject) ProtoMessage() {}
 
 func (x *OverflowObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2699,7 +2773,7 @@ func (x *OverflowObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OverflowObject.ProtoReflect.Descriptor instead.
 func (*OverflowObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OverflowObject) GetObject() string {
@@ -2803,7 +2877,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2889,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2902,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -3066,7 +3140,7 @@ type OutputList struct {
 
 func (x *OutputList) Reset() {
 	*x = OutputList{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3078,7 +3152,7 @@ func (x *OutputList) String() string {
 func (*OutputList) ProtoMessage() {}
 
 func (x *OutputList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3091,7 +3165,7 @@ func (x *OutputList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputList.ProtoReflect.Descriptor instead.
 func (*OutputList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *OutputList) GetOutputs() []*Output {
@@ -3118,7 +3192,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3130,7 +3204,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3143,7 +3217,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -3188,7 +3262,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3200,7 +3274,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3213,7 +3287,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -3245,7 +3319,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3257,7 +3331,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3270,7 +3344,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -3314,7 +3388,7 @@ type OmittedRecords struct {
 
 func (x *OmittedRecords) Reset() {
 	*x = OmittedRecords{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3326,7 +3400,7 @@ func (x *OmittedRecords) String() string {
 func (*OmittedRecords) ProtoMessage() {}
 
 func (x *OmittedRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3339,7 +3413,7 @@ func (x *OmittedRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OmittedRecords.ProtoReflect.Descriptor instead.
 func (*OmittedRecords) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *OmittedRecords) GetFailedItemBounds() []int64 {
@@ -3462,7 +3536,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
 	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\x12\x1b\n" +
 	"\tdisk_full\x18\x05 \x01(\bR\bdiskFull\x12&\n" +
-	"\x0erefuses_copies\x18\xca\x02 \x01(\bR\rrefusesCopies\"\xf2\x03\n" +
+	"\x0erefuses_copies\x18\xca\x02 \x01(\bR\rrefusesCopies\"\xba\x04\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
@@ -3477,7 +3551,13 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\fcurrent_call\x18\t \x01(\v2\x11.millrace.v1.ItemR\vcurrentCall\x128\n" +
 	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12$\n" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12A\n" +
-	"\fnetwork_wait\x18\xb6\x02 \x01(\v2\x1d.millrace.work.v1.NetworkWaitR\vnetworkWait\"\xda\x01\n" +
+	"\fnetwork_wait\x18\xb6\x02 \x01(\v2\x1d.millrace.work.v1.NetworkWaitR\vnetworkWait\x12F\n" +
+	"\x0estream_batches\x18\n" +
+	" \x01(\v2\x1f.millrace.work.v1.StreamBatchesR\rstreamBatches\"\x89\x01\n" +
+	"\rStreamBatches\x12\x18\n" +
+	"\arecords\x18\x01 \x01(\x02R\arecords\x12-\n" +
+	"\x04time\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12/\n" +
+	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05delay\"\xda\x01\n" +
 	"\vNetworkWait\x12-\n" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
 	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
@@ -3719,7 +3799,7 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Link)(0),                         // 0: millrace.work.v1.Link
 	(RepairMode)(0),                   // 1: millrace.work.v1.RepairMode
@@ -3732,142 +3812,146 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Credit)(nil),                    // 8: millrace.work.v1.Credit
 	(*Heartbeat)(nil),                 // 9: millrace.work.v1.Heartbeat
 	(*Progress)(nil),                  // 10: millrace.work.v1.Progress
-	(*NetworkWait)(nil),               // 11: millrace.work.v1.NetworkWait
-	(*Outcome)(nil),                   // 12: millrace.work.v1.Outcome
-	(*EarlyStop)(nil),                 // 13: millrace.work.v1.EarlyStop
-	(*PostponedRetry)(nil),            // 14: millrace.work.v1.PostponedRetry
-	(*Output)(nil),                    // 15: millrace.work.v1.Output
-	(*ShuffleServer)(nil),             // 16: millrace.work.v1.ShuffleServer
-	(*SeekPoint)(nil),                 // 17: millrace.work.v1.SeekPoint
-	(*SessionResponse)(nil),           // 18: millrace.work.v1.SessionResponse
-	(*Bans)(nil),                      // 19: millrace.work.v1.Bans
-	(*Attached)(nil),                  // 20: millrace.work.v1.Attached
-	(*JobContext)(nil),                // 21: millrace.work.v1.JobContext
-	(*Commit)(nil),                    // 22: millrace.work.v1.Commit
-	(*OverflowObject)(nil),            // 23: millrace.work.v1.OverflowObject
-	(*Lease)(nil),                     // 24: millrace.work.v1.Lease
-	(*OutputList)(nil),                // 25: millrace.work.v1.OutputList
-	(*Split)(nil),                     // 26: millrace.work.v1.Split
-	(*OutcomeAck)(nil),                // 27: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                    // 28: millrace.work.v1.Revoke
-	(*OmittedRecords)(nil),            // 29: millrace.work.v1.OmittedRecords
-	nil,                               // 30: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),       // 31: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),         // 32: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),          // 33: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil),   // 34: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),           // 35: millrace.v1.Item
-	(*millracev1.RunningProgram)(nil), // 36: millrace.v1.RunningProgram
-	(millracev1.OutcomeClass)(0),      // 37: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),       // 38: millrace.v1.Counters
-	(*millracev1.Failure)(nil),        // 39: millrace.v1.Failure
-	(*Plan)(nil),                      // 40: millrace.work.v1.Plan
-	(OutputKind)(0),                   // 41: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),        // 42: millrace.v1.JobSpec
-	(*StagePlan)(nil),                 // 43: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),         // 44: millrace.v1.Upload
-	(*millracev1.Widening)(nil),       // 45: millrace.v1.Widening
-	(*FileList)(nil),                  // 46: millrace.work.v1.FileList
-	(*millracev1.StepLimits)(nil),     // 47: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 48: millrace.work.v1.Fragment
+	(*StreamBatches)(nil),             // 11: millrace.work.v1.StreamBatches
+	(*NetworkWait)(nil),               // 12: millrace.work.v1.NetworkWait
+	(*Outcome)(nil),                   // 13: millrace.work.v1.Outcome
+	(*EarlyStop)(nil),                 // 14: millrace.work.v1.EarlyStop
+	(*PostponedRetry)(nil),            // 15: millrace.work.v1.PostponedRetry
+	(*Output)(nil),                    // 16: millrace.work.v1.Output
+	(*ShuffleServer)(nil),             // 17: millrace.work.v1.ShuffleServer
+	(*SeekPoint)(nil),                 // 18: millrace.work.v1.SeekPoint
+	(*SessionResponse)(nil),           // 19: millrace.work.v1.SessionResponse
+	(*Bans)(nil),                      // 20: millrace.work.v1.Bans
+	(*Attached)(nil),                  // 21: millrace.work.v1.Attached
+	(*JobContext)(nil),                // 22: millrace.work.v1.JobContext
+	(*Commit)(nil),                    // 23: millrace.work.v1.Commit
+	(*OverflowObject)(nil),            // 24: millrace.work.v1.OverflowObject
+	(*Lease)(nil),                     // 25: millrace.work.v1.Lease
+	(*OutputList)(nil),                // 26: millrace.work.v1.OutputList
+	(*Split)(nil),                     // 27: millrace.work.v1.Split
+	(*OutcomeAck)(nil),                // 28: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                    // 29: millrace.work.v1.Revoke
+	(*OmittedRecords)(nil),            // 30: millrace.work.v1.OmittedRecords
+	nil,                               // 31: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),       // 32: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 33: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 34: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 35: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 36: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 37: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 38: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 39: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 40: millrace.v1.Failure
+	(*Plan)(nil),                      // 41: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 42: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 43: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 44: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 45: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 46: millrace.v1.Widening
+	(*FileList)(nil),                  // 47: millrace.work.v1.FileList
+	(*millracev1.StepLimits)(nil),     // 48: millrace.v1.StepLimits
+	(*Fragment)(nil),                  // 49: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
 	8,  // 1: millrace.work.v1.SessionRequest.credit:type_name -> millrace.work.v1.Credit
-	12, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
+	13, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
 	9,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
 	3,  // 4: millrace.work.v1.SessionRequest.permit_requests:type_name -> millrace.work.v1.RatePermits
-	30, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	31, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
 	7,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
-	12, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
+	13, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
 	5,  // 8: millrace.work.v1.Attach.last_crash:type_name -> millrace.work.v1.Crash
-	31, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	32, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	6,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	32, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	33, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	31, // 13: millrace.work.v1.Credit.max_prefetch_duration:type_name -> google.protobuf.Duration
+	33, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	34, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	32, // 13: millrace.work.v1.Credit.max_prefetch_duration:type_name -> google.protobuf.Duration
 	10, // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	6,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	34, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	35, // 17: millrace.work.v1.Progress.current_call:type_name -> millrace.v1.Item
-	36, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
-	11, // 19: millrace.work.v1.Progress.network_wait:type_name -> millrace.work.v1.NetworkWait
-	31, // 20: millrace.work.v1.NetworkWait.time:type_name -> google.protobuf.Duration
-	0,  // 21: millrace.work.v1.NetworkWait.link:type_name -> millrace.work.v1.Link
-	31, // 22: millrace.work.v1.NetworkWait.shuffle_server_time:type_name -> google.protobuf.Duration
-	6,  // 23: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	32, // 24: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	33, // 25: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	37, // 26: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	15, // 27: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	38, // 28: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	39, // 29: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	31, // 30: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	40, // 31: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	15, // 32: millrace.work.v1.Outcome.dead_letters:type_name -> millrace.work.v1.Output
-	13, // 33: millrace.work.v1.Outcome.early_stop:type_name -> millrace.work.v1.EarlyStop
-	31, // 34: millrace.work.v1.Outcome.seek_time:type_name -> google.protobuf.Duration
-	31, // 35: millrace.work.v1.Outcome.load_time:type_name -> google.protobuf.Duration
-	31, // 36: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	31, // 37: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	31, // 38: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	35, // 39: millrace.work.v1.Outcome.notable_calls:type_name -> millrace.v1.Item
-	11, // 40: millrace.work.v1.Outcome.network_wait:type_name -> millrace.work.v1.NetworkWait
-	16, // 41: millrace.work.v1.Outcome.unreachable_partner:type_name -> millrace.work.v1.ShuffleServer
-	39, // 42: millrace.work.v1.EarlyStop.failure:type_name -> millrace.v1.Failure
-	35, // 43: millrace.work.v1.EarlyStop.failed_call:type_name -> millrace.v1.Item
-	14, // 44: millrace.work.v1.EarlyStop.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	31, // 45: millrace.work.v1.PostponedRetry.backoff:type_name -> google.protobuf.Duration
-	41, // 46: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	17, // 47: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
-	16, // 48: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
-	16, // 49: millrace.work.v1.Output.partner:type_name -> millrace.work.v1.ShuffleServer
-	20, // 50: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	21, // 51: millrace.work.v1.SessionResponse.job_contexts:type_name -> millrace.work.v1.JobContext
-	24, // 52: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	27, // 53: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	28, // 54: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	31, // 55: millrace.work.v1.SessionResponse.drain_timeout:type_name -> google.protobuf.Duration
-	3,  // 56: millrace.work.v1.SessionResponse.granted_permits:type_name -> millrace.work.v1.RatePermits
-	33, // 57: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	19, // 58: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
-	31, // 59: millrace.work.v1.Attached.lease_duration:type_name -> google.protobuf.Duration
-	31, // 60: millrace.work.v1.Attached.heartbeat_interval:type_name -> google.protobuf.Duration
-	6,  // 61: millrace.work.v1.Attached.leases_to_keep:type_name -> millrace.work.v1.Fence
-	6,  // 62: millrace.work.v1.Attached.leases_to_drop:type_name -> millrace.work.v1.Fence
-	42, // 63: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	43, // 64: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	40, // 65: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	44, // 66: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	45, // 67: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	46, // 68: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	23, // 69: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.OverflowObject
-	1,  // 70: millrace.work.v1.JobContext.repair_mode:type_name -> millrace.work.v1.RepairMode
-	22, // 71: millrace.work.v1.JobContext.earlier_commits:type_name -> millrace.work.v1.Commit
-	29, // 72: millrace.work.v1.JobContext.omitted_records:type_name -> millrace.work.v1.OmittedRecords
-	47, // 73: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	6,  // 74: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	32, // 75: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	33, // 76: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	26, // 77: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	15, // 78: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	31, // 79: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	39, // 80: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	25, // 81: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
-	23, // 82: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
-	31, // 83: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
-	16, // 84: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
-	15, // 85: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
-	48, // 86: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	6,  // 87: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	6,  // 88: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	2,  // 89: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	18, // 90: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	90, // [90:91] is the sub-list for method output_type
-	89, // [89:90] is the sub-list for method input_type
-	89, // [89:89] is the sub-list for extension type_name
-	89, // [89:89] is the sub-list for extension extendee
-	0,  // [0:89] is the sub-list for field type_name
+	35, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	36, // 17: millrace.work.v1.Progress.current_call:type_name -> millrace.v1.Item
+	37, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	12, // 19: millrace.work.v1.Progress.network_wait:type_name -> millrace.work.v1.NetworkWait
+	11, // 20: millrace.work.v1.Progress.stream_batches:type_name -> millrace.work.v1.StreamBatches
+	32, // 21: millrace.work.v1.StreamBatches.time:type_name -> google.protobuf.Duration
+	32, // 22: millrace.work.v1.StreamBatches.delay:type_name -> google.protobuf.Duration
+	32, // 23: millrace.work.v1.NetworkWait.time:type_name -> google.protobuf.Duration
+	0,  // 24: millrace.work.v1.NetworkWait.link:type_name -> millrace.work.v1.Link
+	32, // 25: millrace.work.v1.NetworkWait.shuffle_server_time:type_name -> google.protobuf.Duration
+	6,  // 26: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
+	33, // 27: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	34, // 28: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	38, // 29: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	16, // 30: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
+	39, // 31: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	40, // 32: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	32, // 33: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	41, // 34: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	16, // 35: millrace.work.v1.Outcome.dead_letters:type_name -> millrace.work.v1.Output
+	14, // 36: millrace.work.v1.Outcome.early_stop:type_name -> millrace.work.v1.EarlyStop
+	32, // 37: millrace.work.v1.Outcome.seek_time:type_name -> google.protobuf.Duration
+	32, // 38: millrace.work.v1.Outcome.load_time:type_name -> google.protobuf.Duration
+	32, // 39: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	32, // 40: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	32, // 41: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	36, // 42: millrace.work.v1.Outcome.notable_calls:type_name -> millrace.v1.Item
+	12, // 43: millrace.work.v1.Outcome.network_wait:type_name -> millrace.work.v1.NetworkWait
+	17, // 44: millrace.work.v1.Outcome.unreachable_partner:type_name -> millrace.work.v1.ShuffleServer
+	40, // 45: millrace.work.v1.EarlyStop.failure:type_name -> millrace.v1.Failure
+	36, // 46: millrace.work.v1.EarlyStop.failed_call:type_name -> millrace.v1.Item
+	15, // 47: millrace.work.v1.EarlyStop.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	32, // 48: millrace.work.v1.PostponedRetry.backoff:type_name -> google.protobuf.Duration
+	42, // 49: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	18, // 50: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
+	17, // 51: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
+	17, // 52: millrace.work.v1.Output.partner:type_name -> millrace.work.v1.ShuffleServer
+	21, // 53: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	22, // 54: millrace.work.v1.SessionResponse.job_contexts:type_name -> millrace.work.v1.JobContext
+	25, // 55: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	28, // 56: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	29, // 57: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	32, // 58: millrace.work.v1.SessionResponse.drain_timeout:type_name -> google.protobuf.Duration
+	3,  // 59: millrace.work.v1.SessionResponse.granted_permits:type_name -> millrace.work.v1.RatePermits
+	34, // 60: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	20, // 61: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
+	32, // 62: millrace.work.v1.Attached.lease_duration:type_name -> google.protobuf.Duration
+	32, // 63: millrace.work.v1.Attached.heartbeat_interval:type_name -> google.protobuf.Duration
+	6,  // 64: millrace.work.v1.Attached.leases_to_keep:type_name -> millrace.work.v1.Fence
+	6,  // 65: millrace.work.v1.Attached.leases_to_drop:type_name -> millrace.work.v1.Fence
+	43, // 66: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	44, // 67: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	41, // 68: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	45, // 69: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	46, // 70: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	47, // 71: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	24, // 72: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.OverflowObject
+	1,  // 73: millrace.work.v1.JobContext.repair_mode:type_name -> millrace.work.v1.RepairMode
+	23, // 74: millrace.work.v1.JobContext.earlier_commits:type_name -> millrace.work.v1.Commit
+	30, // 75: millrace.work.v1.JobContext.omitted_records:type_name -> millrace.work.v1.OmittedRecords
+	48, // 76: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	6,  // 77: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	33, // 78: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	34, // 79: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	27, // 80: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	16, // 81: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	32, // 82: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	40, // 83: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	26, // 84: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
+	24, // 85: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
+	32, // 86: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
+	17, // 87: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
+	16, // 88: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
+	49, // 89: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 90: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 91: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 92: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	19, // 93: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	93, // [93:94] is the sub-list for method output_type
+	92, // [92:93] is the sub-list for method input_type
+	92, // [92:92] is the sub-list for extension type_name
+	92, // [92:92] is the sub-list for extension extendee
+	0,  // [0:92] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -3882,7 +3966,7 @@ func file_millrace_work_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -44,9 +44,6 @@ func TestEpochTuner_MeetsTargetAtLowestCost(t *testing.T) {
 	if math.Abs(a-each.Seconds()) > 0.2*each.Seconds() && math.Abs(b-record.Seconds()) > 0.2*record.Seconds() {
 		t.Errorf("an epoch is thought to take %g s and %g s a record", a, b)
 	}
-	if cores, held := p.EstimateCores(200*time.Millisecond, rate); !held || cores > 0.15 {
-		t.Errorf("it is thought to cost %.2f cores (held: %v)", cores, held)
-	}
 }
 
 // Epochs that close windows take longer, but must meet the latency target too.
@@ -68,22 +65,11 @@ func TestEpochTuner_RareSlowEpochsMeetTarget(t *testing.T) {
 	}
 }
 
-// A stream with few records costs almost nothing, however low its latency target is.
-func TestEpochTuner_LowRateNeedsFewCores(t *testing.T) {
-	p, _ := simulateEpochs(t, 200*time.Millisecond, 5*time.Millisecond, 2*time.Microsecond, 10_000)
-	if cores, held := p.EstimateCores(100*time.Millisecond, 0.1); !held || cores > 0.001 {
-		t.Errorf("a record in 10 s is thought to cost %.4f cores (held: %v)", cores, held)
-	}
-}
-
 // If the latency target can't be met, no CPU is wasted on nearly empty epochs.
 func TestEpochTuner_UnreachableTargetWastesNoCPU(t *testing.T) {
 	p, _ := simulateEpochs(t, time.Millisecond, 10*time.Millisecond, time.Microsecond, 1000)
 	if i := p.Interval(); i < 20*time.Millisecond || i > 100*time.Millisecond {
 		t.Errorf("records gather for %v", i)
-	}
-	if _, held := p.EstimateCores(time.Millisecond, 1000); held {
-		t.Error("it is thought to be kept")
 	}
 }
 

@@ -193,16 +193,3 @@ func (t *EpochTuner) Interval() time.Duration {
 	}
 	return time.Duration(interval * float64(time.Second))
 }
-
-// EstimateCores estimates how many cores are needed to meet a latency target at the given rate, in records per second.
-// It also reports whether the target can be met. See adjustInterval for the bounds on the interval.
-func (t *EpochTuner) EstimateCores(latencyTarget time.Duration, rate float64) (cores float64, isAchievable bool) {
-	fixed, perRecord := t.CostModel()
-	load := perRecord * rate
-	longest := (plannedLatencyFraction*latencyTarget.Seconds() - t.slowEpochMarginSeconds - fixed) / (1 + load)
-	shortest := fixed / max(maxBusyFraction-load, 0.01)
-	interval := max(shortest, min(longest, fixed/negligibleOverheadCores), 1e-4)
-
-	epochsPerSecond := min(1/interval, rate) // an epoch has at least one record
-	return fixed*epochsPerSecond + load, longest >= shortest && load < maxBusyFraction
-}

@@ -58,6 +58,17 @@ const (
 	BottleneckSink
 )
 
+// ScaleReason is the reason why the wanted number of slots has changed.
+type ScaleReason int
+
+// The reasons for a change. The first two raise the number of slots, and the others lower it.
+const (
+	ScaleForInputRate  ScaleReason = iota + 1 // the stream keeps up, but its slots are busier than targetUtilization
+	ScaleForBacklog                           // records have waited for longer than the latency target
+	ScaleForNoSpeedup                         // added slots have brought too little speedup
+	ScaleForSpareSlots                        // slots have been spare for scaleDownDelay
+)
+
 // WorkMetrics holds the measurements of a stream over a period of time.
 type WorkMetrics struct {
 	Elapsed time.Duration
@@ -102,6 +113,7 @@ type SlotScaler struct {
 	MaxSlots int
 
 	wantedSlots           int
+	lastScaleReason       ScaleReason
 	bottleneck            Bottleneck
 	arrivalBytesPerSecond float64 // a moving average over about arrivalRateWindow
 
@@ -124,6 +136,24 @@ type scaleUpBaseline struct {
 
 // WantedSlots returns the number of slots that the stream wants, including the driver's.
 func (s *SlotScaler) WantedSlots() int { return max(s.wantedSlots, 1) }
+
+// LastScaleReason returns why the wanted number of slots has last changed, or 0 if it has never changed.
+func (s *SlotScaler) LastScaleReason() ScaleReason { return s.lastScaleReason }
+
+func (s *SlotScaler) setWantedSlots(slots int, reason ScaleReason) {
+	if max(slots, 1) != s.WantedSlots() {
+		s.lastScaleReason = reason
+	}
+	s.wantedSlots = slots
+}
+
+// scaleUpReason returns the reason for an increase that is decided on this sample.
+func (sample LoadSample) scaleUpReason() ScaleReason {
+	if sample.IsBehind {
+		return ScaleForBacklog
+	}
+	return ScaleForInputRate
+}
 
 // Bottleneck returns the stream's current bottleneck.
 func (s *SlotScaler) Bottleneck() Bottleneck { return s.bottleneck }
@@ -269,7 +299,7 @@ func (s *SlotScaler) evaluateScaleUp(isKeepingUp bool) {
 // revertScaleUp ends the evaluation, reduces the wanted slots to the given number, and starts the cooldown.
 func (s *SlotScaler) revertScaleUp(slots int) {
 	s.scaleUpCooldown = min(max(2*s.scaleUpCooldown, minScaleUpCooldown), maxScaleUpCooldown)
-	s.wantedSlots = min(slots, s.wantedSlots)
+	s.setWantedSlots(min(slots, s.wantedSlots), ScaleForNoSpeedup)
 	s.cooldownRemaining = s.scaleUpCooldown
 	s.baseline = nil
 }
@@ -282,7 +312,7 @@ func (s *SlotScaler) scaleUpGradually(needed int, sample LoadSample) {
 	if s.baseline == nil {
 		s.baseline = &scaleUpBaseline{s.measuredSlots, s.measuredWork, sample.SecondsPerByte}
 	}
-	s.wantedSlots = max(s.wantedSlots, min(needed, 2*s.baseline.slotCount))
+	s.setWantedSlots(max(s.wantedSlots, min(needed, 2*s.baseline.slotCount)), sample.scaleUpReason())
 }
 
 // scaleUpToArrivalRate asks in one step for enough slots to match the arrival rate, and for up to twice as many if
@@ -300,14 +330,15 @@ func (s *SlotScaler) scaleUpToArrivalRate(needed int, sample LoadSample) {
 	slotsForArrivals := math.Ceil(s.arrivalBytesPerSecond / targetUtilization * min(sample.SecondsPerByte, baseline.secondsPerByte))
 	slots := min(needed, int(min(2*slotsForArrivals, float64(maxSlotGrowthFactor*baseline.slotCount))))
 	if slots > max(s.WantedSlots(), 2*baseline.slotCount) { // leave smaller increases to scaleUpGradually
-		s.wantedSlots = slots
+		s.setWantedSlots(slots, sample.scaleUpReason())
 		s.baseline = baseline
 	}
 }
 
-// RaiseWantedSlots asks for at least the given number of slots, without measuring whether they bring a speedup.
+// RaiseWantedSlots asks for at least the given number of slots because of a backlog, without measuring whether they
+// bring a speedup.
 func (s *SlotScaler) RaiseWantedSlots(slots int) {
-	s.wantedSlots = max(s.wantedSlots, min(slots, s.MaxSlots))
+	s.setWantedSlots(max(s.wantedSlots, min(slots, s.MaxSlots)), ScaleForBacklog)
 }
 
 // scaleDownIfSpare gives up the slots that have been spare for scaleDownDelay.
@@ -321,7 +352,7 @@ func (s *SlotScaler) scaleDownIfSpare(needed int, sample LoadSample) {
 	s.overprovisionedFor += sample.Elapsed
 	s.peakNeededSlots = max(s.peakNeededSlots, needed)
 	if s.overprovisionedFor >= scaleDownDelay {
-		s.wantedSlots = s.peakNeededSlots
+		s.setWantedSlots(s.peakNeededSlots, ScaleForSpareSlots)
 		s.baseline = nil
 		s.overprovisionedFor = 0
 		s.peakNeededSlots = 0

@@ -123,3 +123,33 @@ func TestSlotScaler_KeepsSlotsWhenCommitsAreSlow(t *testing.T) {
 		t.Errorf("it wants %d slots, want 2; futile: %v", c.WantedSlots(), c.IsScaleUpPaused())
 	}
 }
+
+func TestSlotScaler_RemembersWhySlotsChanged(t *testing.T) {
+	var p scalingSimulation
+	check := func(when string, want ScaleReason) {
+		t.Helper()
+		if got := p.LastScaleReason(); got != want {
+			t.Errorf("%s: got reason %d with %d slots, want %d", when, got, p.WantedSlots(), want)
+		}
+	}
+
+	p.rate = 30
+	p.play(time.Minute)
+	check("one slot is enough", 0)
+
+	p.rate = 45
+	p.play(time.Minute)
+	check("one slot is nearly saturated", ScaleForInputRate)
+
+	p.rate = 30
+	p.play(time.Minute)
+	check("the rate has fallen", ScaleForSpareSlots)
+
+	p.backlog = 1e6
+	p.service = 200
+	p.play(time.Second)
+	check("a backlog has arrived", ScaleForBacklog)
+
+	p.play(15 * time.Second)
+	check("the service is saturated", ScaleForNoSpeedup)
+}

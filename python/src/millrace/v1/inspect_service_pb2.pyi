@@ -263,7 +263,7 @@ class Timeline(_message.Message):
     def __init__(self, start: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., width: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., samples: _Optional[_Iterable[_Union[JobSample, _Mapping]]] = ..., rows: _Optional[_Iterable[_Union[TimelineRow, _Mapping]]] = ...) -> None: ...
 
 class JobSample(_message.Message):
-    __slots__ = ("batches", "batch_records", "batch_seconds", "records_per_second", "delay_seconds", "busy_slots", "wanted_slots", "lag_seconds")
+    __slots__ = ("batches", "batch_records", "batch_seconds", "records_per_second", "delay_seconds", "busy_slots", "wanted_slots", "lag_seconds", "delay_count")
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     BATCH_RECORDS_FIELD_NUMBER: _ClassVar[int]
     BATCH_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -272,6 +272,7 @@ class JobSample(_message.Message):
     BUSY_SLOTS_FIELD_NUMBER: _ClassVar[int]
     WANTED_SLOTS_FIELD_NUMBER: _ClassVar[int]
     LAG_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    DELAY_COUNT_FIELD_NUMBER: _ClassVar[int]
     batches: int
     batch_records: float
     batch_seconds: float
@@ -280,7 +281,8 @@ class JobSample(_message.Message):
     busy_slots: float
     wanted_slots: float
     lag_seconds: float
-    def __init__(self, batches: _Optional[int] = ..., batch_records: _Optional[float] = ..., batch_seconds: _Optional[float] = ..., records_per_second: _Optional[float] = ..., delay_seconds: _Optional[float] = ..., busy_slots: _Optional[float] = ..., wanted_slots: _Optional[float] = ..., lag_seconds: _Optional[float] = ...) -> None: ...
+    delay_count: int
+    def __init__(self, batches: _Optional[int] = ..., batch_records: _Optional[float] = ..., batch_seconds: _Optional[float] = ..., records_per_second: _Optional[float] = ..., delay_seconds: _Optional[float] = ..., busy_slots: _Optional[float] = ..., wanted_slots: _Optional[float] = ..., lag_seconds: _Optional[float] = ..., delay_count: _Optional[int] = ...) -> None: ...
 
 class TimelineRow(_message.Message):
     __slots__ = ("worker", "spans")

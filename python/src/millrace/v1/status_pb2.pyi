@@ -48,6 +48,14 @@ class LeaseKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LEASE_KIND_DEAD_LETTER: _ClassVar[LeaseKind]
     LEASE_KIND_EXECUTE: _ClassVar[LeaseKind]
 
+class SlotChangeReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SLOT_CHANGE_REASON_UNSPECIFIED: _ClassVar[SlotChangeReason]
+    SLOT_CHANGE_REASON_INPUT_RATE: _ClassVar[SlotChangeReason]
+    SLOT_CHANGE_REASON_BACKLOG: _ClassVar[SlotChangeReason]
+    SLOT_CHANGE_REASON_NO_SPEEDUP: _ClassVar[SlotChangeReason]
+    SLOT_CHANGE_REASON_SPARE: _ClassVar[SlotChangeReason]
+
 class StreamLimit(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     STREAM_LIMIT_UNSPECIFIED: _ClassVar[StreamLimit]
@@ -85,6 +93,11 @@ LEASE_KIND_MERGE: LeaseKind
 LEASE_KIND_BISECT: LeaseKind
 LEASE_KIND_DEAD_LETTER: LeaseKind
 LEASE_KIND_EXECUTE: LeaseKind
+SLOT_CHANGE_REASON_UNSPECIFIED: SlotChangeReason
+SLOT_CHANGE_REASON_INPUT_RATE: SlotChangeReason
+SLOT_CHANGE_REASON_BACKLOG: SlotChangeReason
+SLOT_CHANGE_REASON_NO_SPEEDUP: SlotChangeReason
+SLOT_CHANGE_REASON_SPARE: SlotChangeReason
 STREAM_LIMIT_UNSPECIFIED: StreamLimit
 STREAM_LIMIT_SOURCE: StreamLimit
 STREAM_LIMIT_STEPS: StreamLimit
@@ -258,16 +271,13 @@ class Range(_message.Message):
     def __init__(self, job: _Optional[int] = ..., stage: _Optional[int] = ..., to: _Optional[int] = ..., **kwargs) -> None: ...
 
 class StreamStatus(_message.Message):
-    __slots__ = ("lag", "target", "watermark", "held_back_by", "late_records", "checkpoint", "epoch_records", "epoch_time", "epoch_delay", "partitions", "windows", "wanted_slots", "executors", "limit", "bad_records", "notes", "visible", "wanted_records", "wanted_interval", "state_keys", "state_bytes")
+    __slots__ = ("lag", "target", "watermark", "held_back_by", "late_records", "checkpoint", "partitions", "windows", "wanted_slots", "executors", "limit", "bad_records", "notes", "visible", "wanted_records", "wanted_interval", "state_keys", "state_bytes", "slot_change")
     LAG_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
     HELD_BACK_BY_FIELD_NUMBER: _ClassVar[int]
     LATE_RECORDS_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_RECORDS_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_TIME_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_DELAY_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     WINDOWS_FIELD_NUMBER: _ClassVar[int]
     WANTED_SLOTS_FIELD_NUMBER: _ClassVar[int]
@@ -280,15 +290,13 @@ class StreamStatus(_message.Message):
     WANTED_INTERVAL_FIELD_NUMBER: _ClassVar[int]
     STATE_KEYS_FIELD_NUMBER: _ClassVar[int]
     STATE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SLOT_CHANGE_FIELD_NUMBER: _ClassVar[int]
     lag: _duration_pb2.Duration
     target: _duration_pb2.Duration
     watermark: _timestamp_pb2.Timestamp
     held_back_by: str
     late_records: int
     checkpoint: _timestamp_pb2.Timestamp
-    epoch_records: float
-    epoch_time: _duration_pb2.Duration
-    epoch_delay: _duration_pb2.Duration
     partitions: _containers.RepeatedCompositeFieldContainer[StreamPartition]
     windows: _containers.RepeatedCompositeFieldContainer[ClosedWindow]
     wanted_slots: int
@@ -301,7 +309,20 @@ class StreamStatus(_message.Message):
     wanted_interval: _duration_pb2.Duration
     state_keys: int
     state_bytes: int
-    def __init__(self, lag: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., target: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., watermark: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., held_back_by: _Optional[str] = ..., late_records: _Optional[int] = ..., checkpoint: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., epoch_records: _Optional[float] = ..., epoch_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., epoch_delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[StreamPartition, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ClosedWindow, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., executors: _Optional[int] = ..., limit: _Optional[_Union[StreamLimit, str]] = ..., bad_records: _Optional[int] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., visible: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., wanted_records: _Optional[int] = ..., wanted_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., state_keys: _Optional[int] = ..., state_bytes: _Optional[int] = ...) -> None: ...
+    slot_change: SlotChange
+    def __init__(self, lag: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., target: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., watermark: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., held_back_by: _Optional[str] = ..., late_records: _Optional[int] = ..., checkpoint: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[StreamPartition, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ClosedWindow, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., executors: _Optional[int] = ..., limit: _Optional[_Union[StreamLimit, str]] = ..., bad_records: _Optional[int] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ..., visible: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., wanted_records: _Optional[int] = ..., wanted_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., state_keys: _Optional[int] = ..., state_bytes: _Optional[int] = ..., slot_change: _Optional[_Union[SlotChange, _Mapping]] = ...) -> None: ...
+
+class SlotChange(_message.Message):
+    __slots__ = ("time", "from_slots", "to_slots", "reason")
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    FROM_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    TO_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    time: _timestamp_pb2.Timestamp
+    from_slots: int
+    to_slots: int
+    reason: SlotChangeReason
+    def __init__(self, time: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., from_slots: _Optional[int] = ..., to_slots: _Optional[int] = ..., reason: _Optional[_Union[SlotChangeReason, str]] = ...) -> None: ...
 
 class StreamPartition(_message.Message):
     __slots__ = ("name", "backlog", "event_time", "idle")

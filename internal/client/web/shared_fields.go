@@ -30,17 +30,18 @@ var allowedFields = map[protoreflect.Name]string{
 
 	"ListJobsResponse": "jobs matching",
 	"Job":              "id name user state paused uploading follows failure_class stats submitted ended",
-	"JobStats":         "batches_done batches_running positions_done positions_total counters retries elapsed remaining items reasons stream",
-	"Counters":         "records_in bytes_in records_out bytes_out records_skipped",
-	"Items":            "unit done total",
-	"SlowReason":       "kind",
-	"StreamStatus":     "lag target late_records wanted_slots executors limit visible",
+	"JobStats": "batches_done batches_running positions_done positions_total counters retries elapsed remaining items reasons stream " +
+		"batch_records delay_time",
+	"Counters":     "records_in bytes_in records_out bytes_out records_skipped",
+	"Items":        "unit done total",
+	"SlowReason":   "kind",
+	"StreamStatus": "lag target late_records wanted_slots executors limit visible",
 
 	"JobDetail":   "job strip stages stage_count timeline",
 	"StripCell":   "done running bad worker age",
 	"StageStats":  "index reads done batches running counters slot_time",
 	"Timeline":    "start width samples rows",
-	"JobSample":   "batches batch_records batch_seconds records_per_second delay_seconds busy_slots wanted_slots lag_seconds",
+	"JobSample":   "batches batch_records batch_seconds records_per_second delay_seconds delay_count busy_slots wanted_slots lag_seconds",
 	"TimelineRow": "worker spans",
 	"Span":        "from to stage outcome attempts",
 }

@@ -62,6 +62,14 @@ type sampleValueFunc func(*pb.JobSample) float32
 
 func weightEqually(*pb.JobSample) float32     { return 1 }
 func weightByBatches(s *pb.JobSample) float32 { return float32(s.GetBatches()) }
+func weightByDelays(s *pb.JobSample) float32  { return float32(s.GetDelayCount()) }
+
+func weightIfDelayKnown(s *pb.JobSample) float32 {
+	if s.GetDelaySeconds() == 0 {
+		return 0
+	}
+	return 1
+}
 
 // weightedMeans divides the samples into at most n groups, and returns the weighted mean of each. The mean of a group
 // without any weight is NaN.
@@ -102,9 +110,11 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	// covers few batches would show only noise.
 	smoothPoints := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints))
 	weight := sampleValueFunc(weightByBatches)
+	delayWeight := sampleValueFunc(weightByDelays)
 	if job.GetFollows() {
 		smoothPoints = maxPoints
 		weight = func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) } // ignore samples without records
+		delayWeight = weightIfDelayKnown
 	}
 
 	// draw plots n points, and shows the overall mean as the chart's value.
@@ -128,7 +138,16 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, wantedSize, formatCompact),
 		draw("Processing speed", speedUnit, max(smoothPoints, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond,
 			weightEqually, nil, formatCompact),
-		draw("Delay", "between batches", smoothPoints, (*pb.JobSample).GetDelaySeconds, weight, wantedDelay, formatSeconds),
+		draw("Delay", "between batches", smoothPoints, (*pb.JobSample).GetDelaySeconds, delayWeight, wantedDelay, formatSeconds),
+	}
+	// Show the same numbers as `millrace get`. The means of the samples remain for what it lacks, as for an ended stream.
+	if stats := job.GetStats(); stats.GetBatchRecords() > 0 {
+		charts[0].Value = formatInt(int64(math.Round(stats.GetBatchRecords())))
+		charts[0].Note = "records"
+	}
+	if delay := job.GetStats().GetDelayTime(); delay != nil {
+		charts[2].Value = formatDuration(delay)
+		charts[2].Note = "between batches"
 	}
 	if size := &charts[0]; size.Value == "1" {
 		size.Note = "record"

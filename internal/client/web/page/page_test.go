@@ -207,6 +207,17 @@ func TestJobPage_ChartsStreamBatchTargets(t *testing.T) {
 	}
 }
 
+// A delay is counted when a batch starts, which is usually in another sample than the one in which it finishes.
+func TestJobPage_ChartsDelayOfStartedBatches(t *testing.T) {
+	charts := jobCharts(&pb.JobDetail{
+		Job:      &pb.Job{Stats: &pb.JobStats{BatchesDone: 2}},
+		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{Batches: 1}, {DelayCount: 1, DelaySeconds: 0.5}, {Batches: 1}}},
+	})
+	if got := charts[2].Top; got != "500 ms" {
+		t.Errorf("the line is at %s, want 500 ms", got)
+	}
+}
+
 func TestTimeline_CompressesLongIdleGap(t *testing.T) {
 	for resumed, want := range map[uint32]barSegments{95: {{0, 49}, {70, 119}}, 20: {{0, 47}, {200, 997}}} {
 		line := buildTimeline(&pb.JobDetail{Timeline: &pb.Timeline{

@@ -523,7 +523,8 @@ type JobStats struct {
 	// The number of batches currently leased to workers.
 	BatchesRunning int64 `protobuf:"varint,2,opt,name=batches_running,json=batchesRunning,proto3" json:"batches_running,omitempty"`
 	// How much of the source has been processed, in positions (bytes, rows or records, depending on the
-	// source). If multiple stages run batches, this is the estimated number of bytes across all of them.
+	// source). If multiple stages run batches, only its ratio to positions_total is meaningful. That ratio
+	// is the estimated share of the job's work that is done, in which each stage counts by its measured time.
 	PositionsDone int64 `protobuf:"varint,3,opt,name=positions_done,json=positionsDone,proto3" json:"positions_done,omitempty"`
 	// The total for positions_done. It can change when a stage replans.
 	PositionsTotal int64 `protobuf:"varint,4,opt,name=positions_total,json=positionsTotal,proto3" json:"positions_total,omitempty"`
@@ -534,9 +535,10 @@ type JobStats struct {
 	Retries int64 `protobuf:"varint,6,opt,name=retries,proto3" json:"retries,omitempty"`
 	// Finished attempts whose work was discarded.
 	Wasted int64 `protobuf:"varint,7,opt,name=wasted,proto3" json:"wasted,omitempty"`
-	// Mean size of a batch of the source stage, in records.
+	// Mean size of a batch, in records. It describes the stages that read the source, or a later stage that
+	// calls a program or function if that stage takes longer. It is 0 until such a batch has finished.
 	BatchRecords float64 `protobuf:"fixed64,8,opt,name=batch_records,json=batchRecords,proto3" json:"batch_records,omitempty"`
-	// Mean time of a batch of the source stage.
+	// Mean time of the batches that batch_records describes.
 	BatchTime *durationpb.Duration `protobuf:"bytes,9,opt,name=batch_time,json=batchTime,proto3" json:"batch_time,omitempty"`
 	// The throughput of one batch: batch_records / batch_time.
 	RecordsPerSecond float64 `protobuf:"fixed64,10,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`

@@ -15,6 +15,7 @@ import (
 //	fragments=EXTENT[r|p][w][:CUT…]   r: records; p: rows of Parquet; w: whole
 //	stages=RULE[^N][!][>][+]          ^N: LIMIT N; !: commits; >: serial; +: may be merged
 //	keyed=STAGE                       these stages have keyed outputs
+//	records=STAGE                     these stages call a function on the records of the stage that they read
 //	calls=[stop][,final][,shared]     the last stage makes calls
 //
 // RULE is late, one, batches:N, records:N, bytes:N, collect, replan or repeat:N, which runs the previous
@@ -59,6 +60,10 @@ func makePlan(a scriptCommand) *workpb.Plan {
 		}
 		if slices.Contains(a.listArg("keyed"), strconv.Itoa(i+1)) {
 			s.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
+		}
+		if slices.Contains(a.listArg("records"), strconv.Itoa(i+1)) {
+			s.Input = workpb.StageInput_STAGE_INPUT_RECORDS
+			s.Calls = &workpb.CallTraits{Positions: 1}
 		}
 		if merge {
 			s.Combine = &workpb.Step{}

@@ -229,6 +229,14 @@ func (h *harness) runLine(line string) []string {
 		h.output = formatItems(h.ledger.JobDetail(h.parseJobID(a), h.now).Items)
 	case "top-speed":
 		h.output = formatTopSpeed(h.ledger.JobDetail(h.parseJobID(a), h.now))
+	case "figures":
+		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
+		s, left := v.Stats, v.Stats.TimeLeft.Round(time.Second).String()
+		if s.TimeLeft < 0 {
+			left = "an unknown time"
+		}
+		h.output = append(h.output, fmt.Sprintf("%d%% done, %d of %d %ss, %s left, batches of %.0f in %v", 100*s.WorkDone/s.WorkTotal,
+			s.Items.Done, s.Items.Total, s.Items.Unit, left, s.MeanBatchRecords, s.MeanBatchTime))
 	case "remaining":
 		v, _ := h.ledger.JobView(h.parseJobID(a), h.now)
 		h.output = append(h.output, v.Stats.TimeLeft.String())

@@ -25,19 +25,20 @@ func (l *Ledger) JobView(id model.JobID, at model.Time) (placement.JobView, bool
 
 // buildJobView combines a job's durable state with, if the job is live, what the scheduler has in memory.
 func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.JobView {
-	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, at), ClockSkew: l.state.ClockSkew}
+	job := l.liveJobs[durableJob.ID]
+	running := l.runningWorkByStage(job, at)
+	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, running, at), ClockSkew: l.state.ClockSkew}
 	view.UserChosenKey = l.state.UserChosenKey(durableJob)
 	if durableJob.Phase.HasEnded() {
 		view.ExpiresAt = l.jobExpiresAt(durableJob)
 	}
 	view.SlownessReasons = l.slowReasons(&view, at)
 
-	job := l.liveJobs[durableJob.ID]
 	var layout *batching.Layout // of stage 1, the first after planning
 	if job != nil && job.openStageAt(1) != nil {
 		layout = job.openStageAt(1).layout
 	}
-	view.Stats.Items = view.CountItemProgress(layout)
+	view.Stats.Items = view.CountItemProgress(layout, running)
 	if job == nil {
 		return view
 	}

@@ -31,47 +31,54 @@ const (
 	maxShownFractionDone = 0.99
 )
 
-// addRunningBatchesToView adds the progress of a stage's running batches to the job's view. It also lists the batches
-// that are slow.
+// runningWorkByStage returns what the running batches of each of a job's stages have done. The job may be nil.
+func (l *Ledger) runningWorkByStage(job *job, at model.Time) map[int]placement.RunningWork {
+	if job == nil {
+		return nil
+	}
+
+	byStage := map[int]placement.RunningWork{}
+	for _, stage := range job.openStages {
+		if !stage.runsPlanSteps() || stage.role == roleStream {
+			continue
+		}
+		var work placement.RunningWork
+		for _, span := range stage.batches.List {
+			batch := span.Value
+			if batch.phase != batchLeased || batch.kind != model.KindProcess {
+				continue
+			}
+			if !batch.lease.isQueued() {
+				work.Batches++
+			}
+			work.Records += batch.lease.lastProgress.GetRecords()
+			if positions := l.estimatePositionsProcessed(batch.lease); positions > 0 {
+				work.Positions += positions
+				work.Time += batch.lease.runningTime(at)
+			}
+		}
+		byStage[stage.index] = work
+	}
+	return byStage
+}
+
+// addRunningBatchesToView adds the error of a stage's retried batch to the job's view, and lists the batches that are slow.
 func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, at model.Time) {
 	if !stage.runsPlanSteps() || stage.role == roleStream {
 		return
 	}
 
-	var positions float64
-	var records int64
 	var slow []*lease
 	for _, span := range stage.batches.List {
 		batch := span.Value
 		if view.Stats.RetriedBatchError == "" && batch.attemptsUsed > 0 && !batch.isAtMostOnce() {
 			view.Stats.RetriedBatchError = batch.lastErr.reason
 		}
-		if batch.phase != batchLeased || batch.kind != model.KindProcess {
-			continue
-		}
-		positions += l.estimatePositionsProcessed(batch.lease)
-		records += batch.lease.lastProgress.GetRecords()
-		if batch.lease.isSlow(at) {
+		if batch.phase == batchLeased && batch.kind == model.KindProcess && batch.lease.isSlow(at) {
 			slow = append(slow, batch.lease)
 		}
 	}
 	view.SlowLeases = l.buildLeaseViews(slow, maxListedSlowBatches, at)
-	view.Stats.AddRunningBatchProgress(view.Job, stage.index, positions)
-
-	switch items := &view.Stats.Items; {
-	case stage.durable.InputStillGrowing:
-		// Leave the counts alone, because only the stage's producer knows the total.
-	case stage.plan.Calls != nil && !stage.readsSource():
-		// Count this stage's own records, which differ from the job's input records.
-		*items = placement.ItemProgress{Unit: protocol.UnitRecord, Done: stage.durable.Counters.GetRecordsIn() + records}
-		if stage.durable.PositionCount > 1 && !stage.readsShufflePartitions() {
-			items.Total = int64(stage.durable.PositionCount)
-		}
-	case !stage.readsSource():
-		// The stage's records are not the job's items.
-	case items.Unit != protocol.UnitFile || stage.plan.Calls != nil && view.RecordsAreFiles():
-		items.Done += records
-	}
 }
 
 // estimatePositionsProcessed estimates how many positions a lease has processed.

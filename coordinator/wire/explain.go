@@ -148,7 +148,7 @@ func explainBatchSizing(job placement.JobView) []string {
 			cost.Stage, roundToTwoDigits(cost.PerBatch)))
 	}
 	if s := job.Stats; s.MeanBatchTime > 0 {
-		sentences = append(sentences, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
+		sentences = append(sentences, fmt.Sprintf("So far, the average batch has %.0f records and takes %s.",
 			s.MeanBatchRecords, roundToTwoDigits(s.MeanBatchTime)))
 	}
 	return sentences

@@ -5,6 +5,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/batching"
+	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -15,9 +16,37 @@ type ItemProgress struct {
 	Done, Total int64
 }
 
-// CountItemProgress returns the job's progress in files, invocations or records. It counts the input of finished
-// batches. The argument is the first stage's layout, or nil if that stage is not running.
-func (v *JobView) CountItemProgress(layout *batching.Layout) ItemProgress {
+// CountItemProgress returns the job's progress in files, invocations or records. It counts the job's input until a later
+// stage begins to call the user's code, and from then on the records of that stage, even after the job has ended. layout
+// is the first stage's layout, or nil if that stage is not running.
+func (v *JobView) CountItemProgress(layout *batching.Layout, running map[int]RunningWork) ItemProgress {
+	current, _ := v.FirstIncompleteStage()
+	for n, stage := range slices.Backward(v.Stages) {
+		hasBegun := n <= current || stage.BatchCount > 0 || running[n].Batches > 0
+		// Skip a stage whose input is still growing, because only its producer knows the total.
+		if !callsOnUpstreamOutput(v.Job, n) || !hasBegun || stage.InputStillGrowing {
+			continue
+		}
+		items := ItemProgress{Unit: protocol.UnitRecord, Done: stage.Counters.GetRecordsIn() + running[n].Records}
+		if stage.IsComplete() {
+			items.Total = items.Done
+		} else if stage.PositionCount > 1 && !model.ReadsShufflePartitions(v.StagePlan(n)) {
+			items.Total = int64(stage.PositionCount)
+		}
+		return items
+	}
+
+	items := v.countFinishedInputItems(layout)
+	for n := range v.ScanStages() {
+		if items.Unit != protocol.UnitFile || v.StagePlan(n).Calls != nil && v.RecordsAreFiles() {
+			items.Done += running[n].Records
+		}
+	}
+	return items
+}
+
+// countFinishedInputItems counts the files, invocations or records of the job's input that are in finished batches.
+func (v *JobView) countFinishedInputItems(layout *batching.Layout) ItemProgress {
 	items := ItemProgress{Unit: protocol.UnitRecord, Done: v.Stats.Counters.RecordsIn}
 	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {
 		return items

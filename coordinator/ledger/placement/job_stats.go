@@ -12,7 +12,8 @@ type JobStats struct {
 	// FinishedBatches counts the finished batches of all stages, without planning, merges and commits.
 	// ActiveLeases counts the leases that are running or queued.
 	FinishedBatches, ActiveLeases int64
-	// WorkDone and WorkTotal are the job's progress, as in state.Job.Progress.
+	// WorkDone and WorkTotal are the job's progress. They count the positions of the first stage or, if later stages have
+	// a ProgressWeight too, units of that weight.
 	WorkDone, WorkTotal model.Position
 	// Counters sums the counters of the accepted attempts. The input counts come from the scanning stages, the
 	// output counts from the last stage, and the custom counters from all stages.
@@ -23,7 +24,7 @@ type JobStats struct {
 	// SlotTime is the job's slot time.
 	SlotTime model.SlotTime
 	// MeanBatchRecords and MeanBatchTime are the mean record count and the mean duration of a batch in the scanning
-	// stages.
+	// stages, or in a later stage of calls if that takes longer. They are 0 until such a batch has finished.
 	MeanBatchRecords float64
 	MeanBatchTime    model.Duration
 	// Elapsed is the time from the job's submission to its end, or to now. It excludes any time in which the job
@@ -47,8 +48,9 @@ type JobStats struct {
 // unknownTimeLeft is the value of JobStats.TimeLeft if there is no estimate.
 const unknownTimeLeft model.Duration = -1
 
-// ComputeJobStats counts what a job has done until now, according to its durable state.
-func ComputeJobStats(j *state.Job, now model.Time) JobStats {
+// ComputeJobStats counts what a job has done until now, according to its durable state and the work of its running
+// batches, which is indexed by stage.
+func ComputeJobStats(j *state.Job, running map[int]RunningWork, now model.Time) JobStats {
 	if j.Phase.HasEnded() {
 		now = j.EndedAt
 	}
@@ -88,30 +90,15 @@ func ComputeJobStats(j *state.Job, now model.Time) JobStats {
 		s.MeanBatchTime += totals.TotalBatchTime
 	}
 
-	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream has no total, so it has no progress or remaining time
-		s.WorkDone, s.WorkTotal = j.Progress()
-		s.TimeLeft = estimateTimeLeft(j, &s)
-	}
 	if n := j.ScanBatchCount(); n > 0 {
 		s.MeanBatchRecords = float64(s.Counters.RecordsIn) / float64(n)
 		s.MeanBatchTime /= model.Duration(n)
 	}
+
+	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream has no total, so it has no progress or remaining time
+		s.estimateProgress(j, running)
+	}
 	return s
-}
-
-// AddRunningBatchProgress adds the work of running batches to the job's progress. The argument positions is how many
-// positions of the stage these batches have processed.
-func (s *JobStats) AddRunningBatchProgress(j *state.Job, stage int, positions float64) {
-	if positions <= 0 {
-		return
-	}
-
-	// The job's progress is measured in units of ProgressWeight, so convert the positions.
-	if durable := j.Stages[stage]; stage > 1 || s.WorkTotal != durable.PositionCount {
-		positions *= float64(durable.ProgressWeight) / j.ExpectedPositionCount(stage)
-	}
-	s.WorkDone = min(s.WorkDone+model.Position(positions), s.WorkTotal)
-	s.TimeLeft = estimateTimeLeft(j, s)
 }
 
 // outputStage returns the stage that writes the job's output, which is the last stage before any commit stages.
@@ -121,26 +108,6 @@ func outputStage(j *state.Job, stages []*state.Stage) *state.Stage {
 		n--
 	}
 	return stages[n]
-}
-
-// estimateTimeLeft estimates the job's remaining time from its speed so far.
-func estimateTimeLeft(j *state.Job, s *JobStats) model.Duration {
-	switch {
-	case j.Phase.HasEnded():
-		return 0
-	case s.WorkDone == 0:
-		return unknownTimeLeft
-	}
-
-	workLeft := float64(s.WorkTotal-s.WorkDone) / float64(s.WorkDone) // as a multiple of the work done
-	// A stage with a LIMIT ends as soon as it has produced enough records.
-	if n, stage := j.FirstIncompleteStage(); n > 0 && stage != nil {
-		limit, produced := j.StagePlan(n).PrefixLimit, stage.DonePrefixRecords
-		if limit != nil && produced > 0 && produced < *limit {
-			workLeft = min(workLeft, float64(*limit-produced)/float64(produced))
-		}
-	}
-	return s.ExtrapolateRunTime(workLeft)
 }
 
 // ExtrapolateRunTime estimates how long further work will take. The argument is the amount of that work, as a multiple

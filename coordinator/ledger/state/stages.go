@@ -15,7 +15,8 @@ type Stage struct {
 	// PositionCount is the number of positions in the stage. Depending on the kind of stage, it is the total extent of
 	// the fragments, the number of input records, the number of partitions, or 1.
 	PositionCount model.Position
-	// ProgressWeight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
+	// ProgressWeight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage. It is
+	// fixed at planning, so the job's progress relies on it only until the stage's time has been measured.
 	ProgressWeight int64
 	// OutputsDropped means that the stage's outputs were deleted after their last reader finished.
 	OutputsDropped bool
@@ -119,25 +120,6 @@ func (job *Job) ScanBatchCount() (n int64) {
 		n += stage.CumulativeTotals().BatchCount
 	}
 	return n
-}
-
-// Progress returns how much of a planned job is done. It counts positions of the first stage. If later stages have
-// a ProgressWeight too, it counts units of that weight instead.
-func (job *Job) Progress() (done, total model.Position) {
-	for i, stage := range job.Stages[1:] {
-		total += model.Position(stage.ProgressWeight)
-		if stage.IsComplete() {
-			done += model.Position(stage.ProgressWeight)
-		} else {
-			expectedPositions := max(job.ExpectedPositionCount(i+1), 1)
-			done += model.Position(float64(stage.ProgressWeight) * float64(stage.DoneRanges.PositionCount) / expectedPositions)
-		}
-	}
-
-	if first := job.Stages[1]; total == model.Position(first.ProgressWeight) {
-		return first.DoneRanges.PositionCount, first.PositionCount
-	}
-	return done, total
 }
 
 // anyIncompleteStage reports whether match returns true for any incomplete stage.

@@ -59,7 +59,7 @@ func (job *Job) addMissingStages() {
 		case job.IsPipelineConsumer(n):
 			stage = &Stage{ProgressWeight: job.Stages[n-1].ProgressWeight}
 		case model.ReadsUpstreamRecords(s): // sizeStageFromInputRecords counts its positions later
-			stage.ProgressWeight = min(userCodeWeightFactor*job.estimateShuffleProgressWeight(n), maxProgressWeight)
+			stage.ProgressWeight = min(UserCodeWeightFactor*job.estimateShuffleProgressWeight(n), maxProgressWeight)
 		case model.ReadsShufflePartitions(s):
 			partitions := model.Position(s.Partitions)
 			stage = &Stage{PositionCount: partitions, LeaseHighWater: partitions, ProgressWeight: job.estimateShuffleProgressWeight(n)}
@@ -89,9 +89,9 @@ const (
 	maxTotalScanBytes = 1 << 62
 )
 
-// userCodeWeightFactor is a guess at the cost of calling the user's code. A stage that does so is assumed to take this
+// UserCodeWeightFactor is a guess at the cost of calling the user's code. A stage that does so is assumed to take this
 // many times as much work as an exchange of the same records.
-const userCodeWeightFactor = 40
+const UserCodeWeightFactor = 40
 
 // sizeStageFromInputRecords sets the PositionCount of the current stage to the number of its input records. It does so
 // only if the stage's positions are the records of earlier stages, and no batch of the stage is done yet.

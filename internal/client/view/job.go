@@ -183,7 +183,7 @@ func FormatJob(job *pb.Job, key string, waitReasons []string) string {
 	if stats.GetBatchesDone() > 0 {
 		// Omit the speed if a stream specifies its batch size or interval. The statistics describe the stream's leases
 		// rather than those batches, and would seem to contradict the job.
-		if s := stats.GetStream(); s.GetWantedRecords() == 0 && s.GetWantedInterval() == nil {
+		if s := stats.GetStream(); s.GetWantedRecords() == 0 && s.GetWantedInterval() == nil && stats.GetBatchRecords() > 0 {
 			line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", FormatCompact(stats.GetRecordsPerSecond()),
 				FormatCount(int64(stats.GetBatchRecords()), "record", "records"), FormatDuration(stats.GetDelayTime().AsDuration())))
 		}

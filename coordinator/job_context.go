@@ -95,6 +95,7 @@ func (j *jobEntry) buildStageContext(stage int, job, replaced *state.Job) (c *wo
 		c.Spec = model.ShallowCopy(c.Spec)
 		c.Spec.Limits = limits
 		c.PlannedStepLimits = job.Settings.PlannedStepLimits
+		c.PlannedStepNeeds = job.Settings.PlannedStepNeeds
 	}
 
 	// Add the planner's inputs, or the part of the plan that this stage runs.

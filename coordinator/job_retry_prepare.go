@@ -108,9 +108,11 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	if !retry.reusesExistingPlan {
 		settings.PlannedLimits = nil
 		settings.PlannedStepLimits = nil
+		settings.PlannedStepNeeds = nil
 	} else if settings.PlannedLimits == nil {
 		settings.PlannedLimits = cmp.Or(old.Spec.Limits, &pb.Limits{})
 		settings.PlannedStepLimits = jobspec.NewLimitsByStep(old.Spec)
+		settings.PlannedStepNeeds = jobspec.NewNeedsByStep(old.Spec)
 	}
 	return retry, nil
 }
@@ -151,12 +153,22 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 		return rpc.InvalidFieldf("spec."+planChanges[0], "job %s has finished batches, whose plan depends on %s: leave that as it was, or start a new job", name, strings.Join(planChanges, ", "))
 	case limitConflict != "" && retry.reusesExistingPlan:
 		return rpc.InvalidFieldf("spec", "in job %s, %s: change it for both, or start a new job", name, limitConflict)
+	case retry.reusesExistingPlan && changesSharedSlotResources(retry.stages, r.Spec):
+		return rpc.InvalidFieldf("spec", "job %s has finished batches of an async or threaded function, whose batches share a slot, "+
+			"so its cores and memory can't change: leave --cpus and --memory as they were, or start a new job", name)
 	case proto.Size(r) > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "with these changes, job %s has more than %d bytes: put large values in files", name, protocol.MaxMessageBytes)
 	case r.Spec.Priority > old.Spec.Priority:
 		return checkPriority(ctx, r.Spec)
 	}
 	return nil
+}
+
+// changesSharedSlotResources reports whether a spec changes the resources of a planned stage whose leases share slots.
+// Most of those leases have no slot of their own, so they could not provide the new resources.
+func changesSharedSlotResources(stages []*workpb.StagePlan, spec *pb.JobSpec) bool {
+	needs := jobspec.NewNeedsByStep(spec)
+	return slices.ContainsFunc(stages, func(s *workpb.StagePlan) bool { return s.GetCalls().GetShared() && needs.ChangesStage(s) })
 }
 
 // appendChangedPrograms appends new and changed programs to a job's list of uploads. It returns the extended list and

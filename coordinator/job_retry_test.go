@@ -92,7 +92,7 @@ func TestRetryJob_AppliesChangesToUnfinishedBatches(t *testing.T) {
 			f.reportPlan(p)
 			f.completeLease(f.nextGrant(), "x")
 			id := w.cancelJob(job)
-			_, err := w.client.Submit(w.ctx, newSpec(withTokenProgram(token), func(s *pb.JobSpec) { s.Stages[0].Cpus = 2 }), "k")
+			_, err := w.client.Submit(w.ctx, newSpec(withTokenProgram(token), func(s *pb.JobSpec) { s.Stages[0].Gpus = 1 }), "k")
 			w.wantError("a change of the plan", err, api.Invalid)
 			_, err = w.client.RetryWith(w.ctx, &pb.RetryJobRequest{
 				Id: id, Env: map[string]string{"TOKEN": token},
@@ -108,6 +108,32 @@ func TestRetryJob_AppliesChangesToUnfinishedBatches(t *testing.T) {
 			}
 			_, err = w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, Fields: []string{"retries"}})
 			w.wantError("a change of a running job", err, api.Conflict)
+		})
+	}
+}
+
+func TestRetryJob_ChangesResourcesUnlessSlotsAreShared(t *testing.T) {
+	for _, sharesSlots := range []bool{false, true} {
+		withCoordinator(t, Config{}, func(w *testCoordinator) {
+			f, job, p := w.attach("w1", 2), w.submitKept("", withTokenProgram("token")), newPlan(3)
+			p.Stages[0].Steps = []*workpb.Step{{JobStage: 1, Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}}}
+			p.Stages[0].Calls = &workpb.CallTraits{Positions: 1, Shared: sharesSlots}
+			f.sendCredit(2)
+			f.reportPlan(p)
+			f.completeLease(f.nextGrant(), "x")
+
+			_, err := w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: w.cancelJob(job), Cpus: new(uint32(2)), MemoryBytes: new(int64(1 << 20))})
+			if sharesSlots {
+				w.wantError("a change of a stage that shares slots", err, api.Invalid)
+				return
+			}
+			must.OK(w, err)
+			f.sendCredit(1)
+			lease := f.nextGrant()
+			needs := f.contexts[lease.GetContextDigest()].GetStage().GetSteps()[0].GetNeeds()
+			if lease.Range.From == 0 || needs.GetCpus() != 2 || needs.GetMemoryBytes() != 1<<20 {
+				t.Errorf("the retry has the lease %v, and needs %v", lease, needs)
+			}
 		})
 	}
 }

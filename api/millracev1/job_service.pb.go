@@ -3559,14 +3559,19 @@ type RetryJobRequest struct {
 	// modules, stage by stage, as SubmitJob does for a repeated key. They are applied before this
 	// request's other changes. All other options in this spec are ignored.
 	Like *JobSpec `protobuf:"bytes,9,opt,name=like,proto3" json:"like,omitempty"`
-	// The program or function stages to change. This selection applies to `env`, and to the concurrency,
-	// rate, retries and timeout in `changes`. Each entry is a stage's name or its number, starting at 1.
-	// By default, the changes apply to the whole job. In that case, the call fails if a stage has its own
-	// value for a changed limit.
+	// The program or function stages to change. This selection applies to `env`, `cpus` and `memory_bytes`,
+	// and to the concurrency, rate, retries and timeout in `changes`. Each entry is a stage's name or its
+	// number, starting at 1. By default, the changes apply to the whole job. In that case, the call fails
+	// if a stage has its own value for a changed limit.
 	Steps []string `protobuf:"bytes,10,rep,name=steps,proto3" json:"steps,omitempty"`
 	// A random string of at most 200 bytes that makes this call safe to repeat. If the job's latest retry
 	// had the same ID, the call returns the job without retrying it again.
-	RequestId     string `protobuf:"bytes,11,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,11,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// A new Stage.cpus for all programs and Python functions; 0 restores the default. If the job has finished
+	// batches, the change is refused for async or threaded functions, whose batches share a slot.
+	Cpus *uint32 `protobuf:"varint,12,opt,name=cpus,proto3,oneof" json:"cpus,omitempty"`
+	// A new Stage.memory_bytes, which applies in the same way as `cpus`.
+	MemoryBytes   *int64 `protobuf:"varint,13,opt,name=memory_bytes,json=memoryBytes,proto3,oneof" json:"memory_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3676,6 +3681,20 @@ func (x *RetryJobRequest) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *RetryJobRequest) GetCpus() uint32 {
+	if x != nil && x.Cpus != nil {
+		return *x.Cpus
+	}
+	return 0
+}
+
+func (x *RetryJobRequest) GetMemoryBytes() int64 {
+	if x != nil && x.MemoryBytes != nil {
+		return *x.MemoryBytes
+	}
+	return 0
 }
 
 // RetryJobResponse answers RetryJob.
@@ -4537,7 +4556,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04next\x18\x03 \x01(\x03R\x04next\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
-	"\x17DropDeadLettersResponse\"\xb1\x04\n" +
+	"\x17DropDeadLettersResponse\"\x8c\x05\n" +
 	"\x0fRetryJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
 	"\achanges\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\achanges\x12\x16\n" +
@@ -4551,13 +4570,17 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05steps\x18\n" +
 	" \x03(\tR\x05steps\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\v \x01(\tR\trequestId\x1a6\n" +
+	"request_id\x18\v \x01(\tR\trequestId\x12\x17\n" +
+	"\x04cpus\x18\f \x01(\rH\x00R\x04cpus\x88\x01\x01\x12&\n" +
+	"\fmemory_bytes\x18\r \x01(\x03H\x01R\vmemoryBytes\x88\x01\x01\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +
 	"\fModulesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa1\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
+	"\x05_cpusB\x0f\n" +
+	"\r_memory_bytes\"\xa1\x01\n" +
 	"\x10RetryJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x16\n" +
 	"\x06folder\x18\x02 \x01(\tR\x06folder\x12\x18\n" +
@@ -4845,6 +4868,7 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
 	file_millrace_v1_job_service_proto_msgTypes[41].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[45].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

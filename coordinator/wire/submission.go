@@ -108,7 +108,8 @@ func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Uplo
 
 	e := ledger.JobSubmitted{Settings: s, Spec: model.MustMarshal(spec), Uploads: encodeUploads(files)}
 	overflow = ExtractLargeSpecFields(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
-	return &facts.JobRevision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, overflow
+	r = &facts.JobRevision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries, StepNeeds: jobspec.NewNeedsByStep(spec)}
+	return r, overflow
 }
 
 // SettingsFromSpec extracts the ledger's settings from a spec.

@@ -125,8 +125,8 @@ func (job *Job) resumeStages(hasCommitted bool) {
 	}
 }
 
-// applySpecRevision applies the changes that the user has made to the job for a retry. The only change that must be
-// copied into the plan is the number of retries for calls. Changed variables and modules need no copy, because workers
+// applySpecRevision applies the changes that the user has made to the job for a retry. The number of retries for calls
+// and the steps' resources must be copied into the plan. Changed variables and modules need no copy, because workers
 // read them from the spec.
 func (job *Job) applySpecRevision(r *facts.JobRevision) {
 	if r == nil {
@@ -137,13 +137,13 @@ func (job *Job) applySpecRevision(r *facts.JobRevision) {
 	job.EncodedSpec = r.Spec
 	job.EncodedUploads = r.Uploads
 	job.AwaitsUploads = r.AwaitsUploads
-	job.setPlan(job.planWithCallRetries(job.Plan, r.Retries))
+	job.setPlan(job.revisedPlan(job.Plan, r))
 	if job.FailedRetryProgress != nil {
-		job.FailedRetryProgress.Plan = job.planWithCallRetries(job.FailedRetryProgress.Plan, r.Retries)
+		job.FailedRetryProgress.Plan = job.revisedPlan(job.FailedRetryProgress.Plan, r)
 	}
 }
 
-func (job *Job) planWithCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
+func (job *Job) revisedPlan(p *workpb.Plan, r *facts.JobRevision) *workpb.Plan {
 	if p == nil {
 		return nil
 	}
@@ -153,9 +153,9 @@ func (job *Job) planWithCallRetries(p *workpb.Plan, retries *uint32) *workpb.Pla
 		if s.Calls != nil {
 			s = model.ShallowCopy(s)
 			s.Calls = model.ShallowCopy(s.Calls)
-			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.ForFirstCallingStep(s).Retries, retries), protocol.RunsProgramPerItem(s))
+			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.ForFirstCallingStep(s).Retries, r.Retries), protocol.RunsProgramPerItem(s))
 		}
-		return s
+		return jobspec.NeedsByStep(r.StepNeeds).ApplyToStage(s)
 	}
 
 	p = model.ShallowCopy(p)

@@ -70,6 +70,9 @@ const retryExample = `  # Continue the newest job that was started in this direc
   # Give each call more time, and run fewer at once
   millrace retry k3x9a-7 --timeout 1m -j 4
 
+  # Continue a job that ran out of memory
+  millrace retry k3x9a-7 --memory 8GiB
+
   # Change only the second step of a chain
   millrace retry k3x9a-7 --step 2 --rate 5/s
 

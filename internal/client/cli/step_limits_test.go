@@ -129,3 +129,43 @@ func TestStepLimits_ApplyOrAreRejectedInSharedStage(t *testing.T) {
 	w.wantStdoutContains(w.runLine("run one.txt --explain -j 2 --retries 1 --command cat --rate 5/s --command cat --timeout 1m"), 0,
 		"limits of step 1: concurrency 2, rate 5/s, retries 1\n", "limits of step 2: concurrency 2, retries 1, timeout 1m\n")
 }
+
+// resourceRetryFiles has a script and a function that succeed for the line "a", and otherwise only with two cores.
+var resourceRetryFiles = map[string]string{
+	"in.txt":   "a\nb\n",
+	"cores.sh": `cd "$(dirname "$0")"; echo "$1" >>calls; [ "$1" = a ] || [ "$MILLRACE_CPUS" = 2 ] && echo "$1"`,
+	"f.py": `import os
+def f(batch):
+    assert str(batch["line"][0]) == "a" or os.environ["MILLRACE_CPUS"] == "2"
+    return {"line": batch["line"]}
+def g(row): return row
+`,
+}
+
+func TestRetry_ChangesMemoryAndCoresOfRemainingWork(t *testing.T) {
+	runLocallyAndOnCluster(t, func(w *workspace, start func(string) commandResult) {
+		for name, content := range resourceRetryFiles {
+			w.writeFile(name, content)
+		}
+		const job = "in.txt --each-line --command 'sh DIR/cores.sh' --retries 0 "
+		w.want(start(job+"-o out/"), 1, "")
+		w.mustStdout(w.runLine("retry --cpus 2 --memory 64MiB"))
+		w.want(w.runLine("run 'SELECT count(*) n FROM input' out"), 0, "n\n2\n")
+
+		w.want(start(job+"--key k -o keyed/"), 1, "")
+		w.mustStdout(start(job + "--key k -o keyed/ --cpus 2 --memory 64MiB"))
+		w.want(w.runLine(`run "SELECT count(*) n FROM input WHERE line = 'a'" --format lines calls`), 0, "n\n2\n") // once in each job
+	})
+}
+
+// With two cores or declared memory, a new job would divide these functions into other stages than the finished batches used.
+func TestRetry_KeepsOriginalStagesDespiteNewResources(t *testing.T) {
+	skipWithoutSQL(t)
+	w := newWorkspace(t, resourceRetryFiles)
+	const job = "run in.txt --slots 2 --batch 1 --max-bad 1 --retries 0 --columns 'line VARCHAR' --python f.py:f --python-batches "
+	w.want(w.runLine(job+"--python f.py:g -o out/"), 0, "")
+	w.want(w.runLine("retry --step 2 --memory 256MiB"), 0, "")
+	w.want(w.runLine("retry --memory 512MiB"), 2, "", "steps 1 and 2 have different values", "--step")
+	w.want(w.runLine("retry --step 1,2 --memory 256MiB --cpus 2"), 0, "")
+	w.want(w.runLine("run 'SELECT count(*) n FROM input' out"), 0, "n\n2\n")
+}

@@ -18,7 +18,7 @@ import (
 //
 // 1. `like` is a whole job, from which all changeable options are copied.
 // 2. `changes` sets single options, and `fields` lists further paths to copy from it, so that an option can be cleared.
-// 3. `modules` and `env` replace the code and the environment variables of stages.
+// 3. `cpus`, `memory_bytes`, `modules` and `env` replace the resources, the code and the environment variables of stages.
 
 // CloneWithoutInputData returns a copy of a job without its input files, records and lists. The copy is meant for
 // RetryJobRequest.like, from which a retry takes the options that may change.
@@ -106,6 +106,13 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 		}
 	}
 
+	if r != nil && r.Cpus != nil {
+		c.applyResourceChange(spec, named, "cpus", protoreflect.ValueOfUint32(r.GetCpus()))
+	}
+	if r != nil && r.MemoryBytes != nil {
+		c.applyResourceChange(spec, named, "memory_bytes", protoreflect.ValueOfInt64(r.GetMemoryBytes()))
+	}
+
 	// Apply the new code and variables. Modules that match no stage remain in the map, and are reported below.
 	hasVariables := false
 	modules := maps.Clone(r.GetModules())
@@ -140,6 +147,32 @@ func ApplyRetryChanges(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Fa
 		c.addRequestError("modules", "modules", "has "+quoteTruncated(slices.Sorted(maps.Keys(modules))[0]), "name a Python stage of the job")
 	}
 	return spec, c.faults
+}
+
+// applyResourceChange sets a field of Stage in the programs and Python functions that a retry names, or in all of them
+// if it names none. In that case they must have had the same value, because a value that suits one step could otherwise
+// silently replace a much larger one.
+func (c *specChecker) applyResourceChange(spec *pb.JobSpec, named []*pb.Stage, name string, value protoreflect.Value) {
+	field := (*pb.Stage)(nil).ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name))
+	firstStep := 0
+	var firstValue protoreflect.Value
+	for i, s := range FlattenedStages(spec) {
+		if s.GetCommand() == "" && s.GetPython() == "" || len(named) > 0 && !slices.Contains(named, s) {
+			continue
+		}
+		switch old := s.ProtoReflect().Get(field); {
+		case firstStep == 0:
+			firstStep, firstValue = i+1, old
+		case len(named) == 0 && !old.Equal(firstValue):
+			c.addRequestError("steps", fmt.Sprintf("steps %d and %d", firstStep, i+1), "have different values for "+name,
+				fmt.Sprintf("name the steps to change, as in --step %d", i+1))
+			return
+		}
+		s.ProtoReflect().Set(field, value)
+	}
+	if firstStep == 0 {
+		c.addRequestError(name, name, "can only be used with programs and Python functions", "leave it out")
+	}
 }
 
 // addRequestError is like addError, for a fault that is caused by the given field of a retry request.
@@ -195,7 +228,8 @@ func OwnerOnlyChanges(before, after *pb.JobSpec) []string {
 func ChangesRequiringReplan(before, after *pb.JobSpec) []string {
 	paths := changedOptionPaths(before, after, func(field protoreflect.FieldDescriptor) bool {
 		appliesWithoutReplan := slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
-		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !appliesWithoutReplan
+		isPatchedIntoPlan := field.Parent().Name() == "Stage" && (field.Name() == "cpus" || field.Name() == "memory_bytes")
+		return FieldOptionClass(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !appliesWithoutReplan && !isPatchedIntoPlan
 	})
 
 	// With an input, these two options can change without a new plan. Without one, they are stored in the plan's

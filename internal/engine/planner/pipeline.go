@@ -3,7 +3,6 @@ package planner
 import (
 	"slices"
 
-	"github.com/millrace/millrace/internal/contract/resources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -17,7 +16,7 @@ func (b *stageBuilder) markPipelinedStages() {
 	for i := 1; i < len(b.stages); i++ {
 		producer := b.stages[i-1]
 		consumer := b.stages[i]
-		producerNeeds, consumerNeeds := resources.TotalsForStage(producer), resources.TotalsForStage(consumer)
+		producerNeeds, consumerNeeds := b.plannedTotals(producer), b.plannedTotals(consumer)
 		hasGPUs = hasGPUs || producerNeeds.GPUs > 0
 		hasMemory = hasMemory || producerNeeds.MemoryBytes > 0
 		competes := hasGPUs && consumerNeeds.GPUs > 0 || hasMemory && consumerNeeds.MemoryBytes > 0

@@ -8,7 +8,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -116,7 +115,7 @@ func (b *stageBuilder) canShareStageWithCalls(options callOptions) bool {
 // run. Also, a failure in one stage then doesn't repeat the other stage's calls, which may cost money.
 func (b *stageBuilder) needsOwnPipelineStage(options callOptions) bool {
 	s := b.node.stage
-	stageResources := resources.TotalsForStage(b.currentStage)
+	stageResources := b.plannedTotals(b.currentStage)
 	if s.GetPython() == "" || stageResources.WarmProcessCount == 0 {
 		return false
 	}
@@ -126,7 +125,7 @@ func (b *stageBuilder) needsOwnPipelineStage(options callOptions) bool {
 	if stageResources.GPUs > 0 && s.GetGpus() > 0 {
 		return isPaid
 	}
-	hasNeeds := stageResources.GPUs > 0 || s.GetGpus() > 0 || max(stageResources.CPUs, int(s.GetCpus())) > 1
+	hasNeeds := stageResources.GPUs > 0 || s.GetGpus() > 0 || max(stageResources.CPUs, int(b.plannedNeeds(s).GetCpus())) > 1
 	mayBePaid := isPaid || slices.ContainsFunc(b.currentStage.GetSteps(), b.hasCostlyResults)
 	return mayBePaid || hasNeeds || options.recordsPerCall > 1
 }

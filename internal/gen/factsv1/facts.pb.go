@@ -1047,6 +1047,8 @@ type JobSettings struct {
 	StepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=step_limits,json=stepLimits" json:"step_limits,omitempty"`
 	// As in JobContext. It is set together with planned_limits.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,211,rep,name=planned_step_limits,json=plannedStepLimits" json:"planned_step_limits,omitempty"`
+	// As in JobContext.
+	PlannedStepNeeds []*workv1.Needs `protobuf:"bytes,212,rep,name=planned_step_needs,json=plannedStepNeeds" json:"planned_step_needs,omitempty"`
 	// As in ClientOptions. A retry that changes the job clears it, because the code may have changed.
 	NoAsyncFunctions bool `protobuf:"varint,940,opt,name=no_async_functions,json=noAsyncFunctions" json:"no_async_functions,omitempty"`
 	// The ID of the keyed submission or the retry that last started the job; empty for none.
@@ -1304,6 +1306,13 @@ func (x *JobSettings) GetStepLimits() []*millracev1.StepLimits {
 func (x *JobSettings) GetPlannedStepLimits() []*millracev1.StepLimits {
 	if x != nil {
 		return x.PlannedStepLimits
+	}
+	return nil
+}
+
+func (x *JobSettings) GetPlannedStepNeeds() []*workv1.Needs {
+	if x != nil {
+		return x.PlannedStepNeeds
 	}
 	return nil
 }
@@ -2951,7 +2960,9 @@ type JobRevision struct {
 	Uploads       []byte       `protobuf:"bytes,3,opt,name=uploads" json:"uploads,omitempty"`
 	AwaitsUploads bool         `protobuf:"varint,4,opt,name=awaits_uploads,json=awaitsUploads" json:"awaits_uploads,omitempty"`
 	// JobSpec.retries, for the plan's stages of calls.
-	Retries       *uint32 `protobuf:"varint,5,opt,name=retries" json:"retries,omitempty"`
+	Retries *uint32 `protobuf:"varint,5,opt,name=retries" json:"retries,omitempty"`
+	// The resources of each stage of the spec, for the plan's steps. If it is empty, the steps keep theirs.
+	StepNeeds     []*workv1.Needs `protobuf:"bytes,6,rep,name=step_needs,json=stepNeeds" json:"step_needs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3019,6 +3030,13 @@ func (x *JobRevision) GetRetries() uint32 {
 		return *x.Retries
 	}
 	return 0
+}
+
+func (x *JobRevision) GetStepNeeds() []*workv1.Needs {
+	if x != nil {
+		return x.StepNeeds
+	}
+	return nil
 }
 
 // JobRestarted: a job starts again, with wider column types or after every copy of a shuffle output is lost.
@@ -3485,7 +3503,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12(\n" +
-	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\xc8\f\n" +
+	"\x10is_temporary_key\x18\a \x01(\bR\x0eisTemporaryKey\"\x90\r\n" +
 	"\vJobSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12:\n" +
@@ -3522,7 +3540,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\rcontinued_job\x18$ \x01(\x04R\fcontinuedJob\x129\n" +
 	"\vstep_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\n" +
 	"stepLimits\x12H\n" +
-	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12-\n" +
+	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12F\n" +
+	"\x12planned_step_needs\x18\xd4\x01 \x03(\v2\x17.millrace.work.v1.NeedsR\x10plannedStepNeeds\x12-\n" +
 	"\x12no_async_functions\x18\xac\a \x01(\bR\x10noAsyncFunctions\x12\x1d\n" +
 	"\n" +
 	"request_id\x18% \x01(\tR\trequestId\x12!\n" +
@@ -3656,13 +3675,15 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x14discard_failed_retry\x18\x04 \x01(\bR\x12discardFailedRetry\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x05 \x01(\tR\trequestId\x12!\n" +
-	"\frequest_hash\x18\x06 \x01(\x06R\vrequestHash\"\xbf\x01\n" +
+	"\frequest_hash\x18\x06 \x01(\x06R\vrequestHash\"\xf7\x01\n" +
 	"\vJobRevision\x12:\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1e.millrace.facts.v1.JobSettingsR\bsettings\x12\x12\n" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +
 	"\auploads\x18\x03 \x01(\fR\auploads\x12%\n" +
 	"\x0eawaits_uploads\x18\x04 \x01(\bR\rawaitsUploads\x12\x1f\n" +
-	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\x8a\x02\n" +
+	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\x126\n" +
+	"\n" +
+	"step_needs\x18\x06 \x03(\v2\x17.millrace.work.v1.NeedsR\tstepNeeds\"\x8a\x02\n" +
 	"\fJobRestarted\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12W\n" +
 	"\x1dfailure_requiring_wider_types\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x1afailureRequiringWiderTypes\x122\n" +
@@ -3745,19 +3766,20 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*millracev1.Limits)(nil),     // 41: millrace.v1.Limits
 	(*workv1.JobIdentity)(nil),    // 42: millrace.work.v1.JobIdentity
 	(*millracev1.StepLimits)(nil), // 43: millrace.v1.StepLimits
-	(*millracev1.Range)(nil),      // 44: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 45: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 46: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 47: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 48: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 49: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 50: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 51: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 52: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 53: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 54: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 55: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 56: millrace.v1.Note
+	(*workv1.Needs)(nil),          // 44: millrace.work.v1.Needs
+	(*millracev1.Range)(nil),      // 45: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 46: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 47: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 48: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 49: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 50: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 51: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 52: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 53: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 54: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 55: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 56: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 57: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -3802,52 +3824,54 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	41, // 39: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
 	43, // 40: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
 	43, // 41: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	44, // 42: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	45, // 43: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	44, // 44: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	46, // 45: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	47, // 46: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	40, // 47: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	48, // 48: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	46, // 49: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	49, // 50: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	50, // 51: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	28, // 52: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	51, // 53: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	44, // 54: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	52, // 55: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	48, // 56: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	53, // 57: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	44, // 58: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	51, // 59: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	45, // 60: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	44, // 61: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	44, // 62: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	44, // 63: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	44, // 64: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	24, // 65: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	46, // 66: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	46, // 67: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	26, // 68: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	51, // 69: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	54, // 70: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	29, // 71: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	49, // 72: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	52, // 73: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	48, // 74: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	45, // 75: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	44, // 76: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	55, // 77: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	56, // 78: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	31, // 79: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	8,  // 80: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	48, // 81: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	49, // 82: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	83, // [83:83] is the sub-list for method output_type
-	83, // [83:83] is the sub-list for method input_type
-	83, // [83:83] is the sub-list for extension type_name
-	83, // [83:83] is the sub-list for extension extendee
-	0,  // [0:83] is the sub-list for field type_name
+	44, // 42: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
+	45, // 43: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	46, // 44: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	45, // 45: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	47, // 46: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	48, // 47: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	40, // 48: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	49, // 49: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	47, // 50: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	50, // 51: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	51, // 52: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	28, // 53: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	52, // 54: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	45, // 55: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	53, // 56: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	49, // 57: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	54, // 58: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	45, // 59: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	52, // 60: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	46, // 61: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	45, // 62: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	45, // 63: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	45, // 64: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	45, // 65: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	24, // 66: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	47, // 67: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	47, // 68: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	26, // 69: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	52, // 70: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	55, // 71: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	29, // 72: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	50, // 73: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	53, // 74: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	49, // 75: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	46, // 76: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	45, // 77: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	56, // 78: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	57, // 79: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	31, // 80: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	8,  // 81: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	44, // 82: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
+	49, // 83: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	50, // 84: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	85, // [85:85] is the sub-list for method output_type
+	85, // [85:85] is the sub-list for method input_type
+	85, // [85:85] is the sub-list for extension type_name
+	85, // [85:85] is the sub-list for extension extendee
+	0,  // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }

@@ -2383,6 +2383,8 @@ type JobContext struct {
 	// For planning after a retry has changed the job: the limits of the job, and then of each of its stages, that
 	// shaped the finished batches.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=planned_step_limits,json=plannedStepLimits,proto3" json:"planned_step_limits,omitempty"`
+	// Likewise, the resources of each of the job's stages that shaped the finished batches.
+	PlannedStepNeeds []*Needs `protobuf:"bytes,211,rep,name=planned_step_needs,json=plannedStepNeeds,proto3" json:"planned_step_needs,omitempty"`
 	// In a planning lease: as in ClientOptions.
 	NoAsyncFunctions bool `protobuf:"varint,340,opt,name=no_async_functions,json=noAsyncFunctions,proto3" json:"no_async_functions,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -2583,6 +2585,13 @@ func (x *JobContext) GetSubmittedUnixNanos() int64 {
 func (x *JobContext) GetPlannedStepLimits() []*millracev1.StepLimits {
 	if x != nil {
 		return x.PlannedStepLimits
+	}
+	return nil
+}
+
+func (x *JobContext) GetPlannedStepNeeds() []*Needs {
+	if x != nil {
+		return x.PlannedStepNeeds
 	}
 	return nil
 }
@@ -3589,7 +3598,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"storeProbe\x12(\n" +
 	"\x10is_store_private\x18\n" +
 	" \x01(\bR\x0eisStorePrivate\x12\x19\n" +
-	"\blog_name\x18\v \x01(\fR\alogName\"\xca\b\n" +
+	"\blog_name\x18\v \x01(\fR\alogName\"\x92\t\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -3617,7 +3626,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\ris_incomplete\x18\xbc\x05 \x01(\bR\fisIncomplete\x12J\n" +
 	"\x0fomitted_records\x18\xab\x01 \x01(\v2 .millrace.work.v1.OmittedRecordsR\x0eomittedRecords\x120\n" +
 	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\x12H\n" +
-	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12-\n" +
+	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12F\n" +
+	"\x12planned_step_needs\x18\xd3\x01 \x03(\v2\x17.millrace.work.v1.NeedsR\x10plannedStepNeeds\x12-\n" +
 	"\x12no_async_functions\x18\xd4\x02 \x01(\bR\x10noAsyncFunctions\"a\n" +
 	"\x06Commit\x12!\n" +
 	"\fretry_number\x18\x01 \x01(\rR\vretryNumber\x12\x1d\n" +
@@ -3769,7 +3779,8 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*millracev1.Widening)(nil),       // 45: millrace.v1.Widening
 	(*FileList)(nil),                  // 46: millrace.work.v1.FileList
 	(*millracev1.StepLimits)(nil),     // 47: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 48: millrace.work.v1.Fragment
+	(*Needs)(nil),                     // 48: millrace.work.v1.Needs
+	(*Fragment)(nil),                  // 49: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -3846,28 +3857,29 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	22, // 71: millrace.work.v1.JobContext.earlier_commits:type_name -> millrace.work.v1.Commit
 	29, // 72: millrace.work.v1.JobContext.omitted_records:type_name -> millrace.work.v1.OmittedRecords
 	47, // 73: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	6,  // 74: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	32, // 75: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	33, // 76: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	26, // 77: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	15, // 78: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	31, // 79: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	39, // 80: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	25, // 81: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
-	23, // 82: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
-	31, // 83: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
-	16, // 84: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
-	15, // 85: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
-	48, // 86: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	6,  // 87: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	6,  // 88: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	2,  // 89: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	18, // 90: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	90, // [90:91] is the sub-list for method output_type
-	89, // [89:90] is the sub-list for method input_type
-	89, // [89:89] is the sub-list for extension type_name
-	89, // [89:89] is the sub-list for extension extendee
-	0,  // [0:89] is the sub-list for field type_name
+	48, // 74: millrace.work.v1.JobContext.planned_step_needs:type_name -> millrace.work.v1.Needs
+	6,  // 75: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	32, // 76: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	33, // 77: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	26, // 78: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	15, // 79: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	31, // 80: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	39, // 81: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	25, // 82: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
+	23, // 83: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
+	31, // 84: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
+	16, // 85: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
+	15, // 86: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
+	49, // 87: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 88: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 89: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 90: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	18, // 91: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	91, // [91:92] is the sub-list for method output_type
+	90, // [90:91] is the sub-list for method input_type
+	90, // [90:90] is the sub-list for extension type_name
+	90, // [90:90] is the sub-list for extension extendee
+	0,  // [0:90] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }

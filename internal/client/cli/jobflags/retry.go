@@ -17,11 +17,11 @@ const retryStepFlag = "step"
 // AddRetryFlags defines the job flags that a retry may change. After cmd has parsed its command line, call
 // Flags.BuildRetryRequest.
 func AddRetryFlags(cmd *cobra.Command) *Flags {
-	// Define all job flags on a throwaway command, and move only --env and the limits to cmd.
+	// Define all job flags on a throwaway command, and move only --env, --cpus, --memory and the limits to cmd.
 	f := AddJobFlags(&cobra.Command{})
 	f.AddClusterSharingFlags()
 	f.definitions = slices.DeleteFunc(f.definitions, func(flag *jobFlag) bool {
-		return flag.name != "env" && !isJobLevelLimit(flag.fieldPath)
+		return !slices.Contains([]string{"env", "cpus", "memory"}, flag.name) && !isJobLevelLimit(flag.fieldPath)
 	})
 	for _, flag := range f.definitions {
 		defined := f.cmd.Flags().Lookup(flag.name)
@@ -30,7 +30,7 @@ func AddRetryFlags(cmd *cobra.Command) *Flags {
 	}
 
 	f.cmd = cmd
-	cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate, --retries, --timeout and --env only for these `steps`, by number or name, such as 2 or 1,3")
+	cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate, --retries, --timeout, --cpus, --memory and --env only for these `steps`, by number or name, such as 2 or 1,3")
 	return f
 }
 
@@ -54,6 +54,10 @@ func (f *Flags) BuildRetryRequest() (*pb.RetryJobRequest, error) {
 		case !f.isAnyFlagSet(flag.name):
 		case flag.name == "env":
 			r.Env = flag.lastValue().(map[string]string)
+		case flag.name == "cpus":
+			r.Cpus = new(flag.lastValue().(uint32))
+		case flag.name == "memory":
+			r.MemoryBytes = new(flag.lastValue().(int64))
 		default:
 			if faults := flag.checkAgainstDummyJob(); len(faults) > 0 {
 				return nil, f.replacePathsWithFlagNames(faults)
@@ -64,9 +68,11 @@ func (f *Flags) BuildRetryRequest() (*pb.RetryJobRequest, error) {
 	}
 
 	r.Steps, _ = f.cmd.Flags().GetStringSlice(retryStepFlag) // can't fail: AddRetryFlags has defined the flag
-	changesStep := len(r.Env) > 0 || slices.ContainsFunc(r.Fields, func(path string) bool { return perStageFieldPath(path) != "" })
+	changesStep := len(r.Env) > 0 || r.Cpus != nil || r.MemoryBytes != nil ||
+		slices.ContainsFunc(r.Fields, func(path string) bool { return perStageFieldPath(path) != "" })
 	if len(r.Steps) > 0 && !changesStep {
-		return nil, errors.New("--step says which steps get a new -j, --rate, --retries, --timeout or --env: add one of these, or leave it out")
+		return nil, errors.New("--step says which steps get a new -j, --rate, --retries, --timeout, --cpus, --memory or --env: " +
+			"add one of these, or leave it out")
 	}
 	return r, nil
 }

@@ -587,7 +587,7 @@ class DropDeadLettersResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class RetryJobRequest(_message.Message):
-    __slots__ = ("id", "changes", "fields", "env", "modules", "programs", "user", "discard_failed_retry", "like", "steps", "request_id")
+    __slots__ = ("id", "changes", "fields", "env", "modules", "programs", "user", "discard_failed_retry", "like", "steps", "request_id", "cpus", "memory_bytes")
     class EnvEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -613,6 +613,8 @@ class RetryJobRequest(_message.Message):
     LIKE_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    CPUS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     id: str
     changes: _job_pb2.JobSpec
     fields: _containers.RepeatedScalarFieldContainer[str]
@@ -624,7 +626,9 @@ class RetryJobRequest(_message.Message):
     like: _job_pb2.JobSpec
     steps: _containers.RepeatedScalarFieldContainer[str]
     request_id: str
-    def __init__(self, id: _Optional[str] = ..., changes: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., fields: _Optional[_Iterable[str]] = ..., env: _Optional[_Mapping[str, str]] = ..., modules: _Optional[_Mapping[str, str]] = ..., programs: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., user: _Optional[str] = ..., discard_failed_retry: bool = ..., like: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., steps: _Optional[_Iterable[str]] = ..., request_id: _Optional[str] = ...) -> None: ...
+    cpus: int
+    memory_bytes: int
+    def __init__(self, id: _Optional[str] = ..., changes: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., fields: _Optional[_Iterable[str]] = ..., env: _Optional[_Mapping[str, str]] = ..., modules: _Optional[_Mapping[str, str]] = ..., programs: _Optional[_Iterable[_Union[Upload, _Mapping]]] = ..., user: _Optional[str] = ..., discard_failed_retry: bool = ..., like: _Optional[_Union[_job_pb2.JobSpec, _Mapping]] = ..., steps: _Optional[_Iterable[str]] = ..., request_id: _Optional[str] = ..., cpus: _Optional[int] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class RetryJobResponse(_message.Message):
     __slots__ = ("job", "folder", "records", "whole", "changed_code")

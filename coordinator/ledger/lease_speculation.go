@@ -63,6 +63,25 @@ func (s *stage) allowsSpeculation() bool {
 	return !s.runsUserCode()
 }
 
+// lacksWorkerForSpeculation reports whether the user has asked for speculation, but only one worker can run the stage.
+// That request has no effect, because a speculative attempt never runs on the worker of the original attempt.
+func (l *Ledger) lacksWorkerForSpeculation(stage *stage) bool {
+	if !stage.job.Settings.GetSpeculate() || !stage.runsPlanSteps() || stage.plansOrCommits() || stage.isUnbounded() {
+		return false
+	}
+
+	eligible := 0
+	for _, worker := range stage.group.members {
+		if worker.IsReady() && l.checkEligibility(&batch{stage: stage}, worker).Kind == placement.OK {
+			eligible++
+		}
+		if eligible > 1 {
+			break
+		}
+	}
+	return eligible == 1
+}
+
 // speculatingStages returns the stages that have leases and allow speculation, sorted by job and stage.
 func (l *Ledger) speculatingStages() (stages []*stage) {
 	found := map[*stage]bool{}

@@ -16,6 +16,7 @@ import (
 //	stages=RULE[^N][!][>][+]          ^N: LIMIT N; !: commits; >: serial; +: may be merged
 //	keyed=STAGE                       these stages have keyed outputs
 //	records=STAGE                     these stages call a function on the records of the stage that they read
+//	feeds=STAGE                       these stages feed the next one, as in a pipeline
 //	calls=[stop][,final][,shared]     the last stage makes calls
 //
 // RULE is late, one, batches:N, records:N, bytes:N, collect, replan or repeat:N, which runs the previous
@@ -65,6 +66,7 @@ func makePlan(a scriptCommand) *workpb.Plan {
 			s.Input = workpb.StageInput_STAGE_INPUT_RECORDS
 			s.Calls = &workpb.CallTraits{Positions: 1}
 		}
+		s.Feeds = slices.Contains(a.listArg("feeds"), strconv.Itoa(i+1))
 		if merge {
 			s.Combine = &workpb.Step{}
 		}

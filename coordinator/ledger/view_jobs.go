@@ -48,9 +48,10 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	view.Stats.SlotTime.Add(job.unloggedSlotTime)
 	view.LostAttempts = job.attemptsLostToWorkerExit
 	view.RunningPrograms = l.runningPrograms(job)
+	view.LacksWorkerForSpeculation = slices.ContainsFunc(job.openStages, l.lacksWorkerForSpeculation)
+	l.addRunningBatchesToView(&view, job, at)
 
 	for _, stage := range job.openStages {
-		l.addRunningBatchesToView(&view, stage, at)
 		l.addFixedCostToView(&view, stage)
 		if view.IneligibleWorkers == nil && len(stage.ineligibilities)+len(stage.executors.ineligibilities) > 0 {
 			view.IneligibleWorkers = l.ineligibleWorkers(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})

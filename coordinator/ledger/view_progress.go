@@ -62,20 +62,22 @@ func (l *Ledger) runningWorkByStage(job *job, at model.Time) map[int]placement.R
 	return byStage
 }
 
-// addRunningBatchesToView adds the error of a stage's retried batch to the job's view, and lists the batches that are slow.
-func (l *Ledger) addRunningBatchesToView(view *placement.JobView, stage *stage, at model.Time) {
-	if !stage.runsPlanSteps() || stage.role == roleStream {
-		return
-	}
-
+// addRunningBatchesToView lists the slow batches of all open stages in a job's view, and adds the error of a batch that
+// is being retried.
+func (l *Ledger) addRunningBatchesToView(view *placement.JobView, job *job, at model.Time) {
 	var slow []*lease
-	for _, span := range stage.batches.List {
-		batch := span.Value
-		if view.Stats.RetriedBatchError == "" && batch.attemptsUsed > 0 && !batch.isAtMostOnce() {
-			view.Stats.RetriedBatchError = batch.lastErr.reason
+	for _, stage := range job.openStages {
+		if !stage.runsPlanSteps() || stage.role == roleStream {
+			continue
 		}
-		if batch.phase == batchLeased && batch.kind == model.KindProcess && batch.lease.isSlow(at) {
-			slow = append(slow, batch.lease)
+		for _, span := range stage.batches.List {
+			batch := span.Value
+			if view.Stats.RetriedBatchError == "" && batch.attemptsUsed > 0 && !batch.isAtMostOnce() {
+				view.Stats.RetriedBatchError = batch.lastErr.reason
+			}
+			if batch.phase == batchLeased && batch.kind == model.KindProcess && batch.lease.isSlow(at) {
+				slow = append(slow, batch.lease)
+			}
 		}
 	}
 	view.SlowLeases = l.buildLeaseViews(slow, maxListedSlowBatches, at)

@@ -48,6 +48,9 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 	if job.LostAttempts.Count > 0 {
 		notes = append(notes, note.Scheduling.New("detail", job.LostAttempts.String()))
 	}
+	if job.LacksWorkerForSpeculation {
+		notes = append(notes, note.SpeculationNeedsWorker.New())
+	}
 
 	notes = append(notes, buildRetryWarnings(job.Job)...)
 	switch {

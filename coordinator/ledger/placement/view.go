@@ -20,6 +20,8 @@ type JobView struct {
 	LostAttempts LostAttempts
 	// SlowLeases lists the leases that are taking unusually long. If there are many, it has only the oldest.
 	SlowLeases []LeaseView
+	// LacksWorkerForSpeculation means that the user asked for speculation, but only one worker can run an open stage.
+	LacksWorkerForSpeculation bool
 	// RunningPrograms has the latest status of the running programs.
 	RunningPrograms []*pb.RunningProgram
 	// SlownessReasons say why the job is slower than it could be.

@@ -125,7 +125,7 @@ func (r *jobReporter) showRetryAndSlowBatches(stats *pb.JobStats) {
 		seen[batch.GetBatch()] = true
 		if !l.knownSlowBatches[batch.GetBatch()] {
 			l.lastSlowWarningAt = time.Now()
-			fmt.Fprintf(r.bar, "millrace: slow: %s\n", view.FormatSlowBatch(batch))
+			fmt.Fprintf(r.bar, "millrace: slow: %s\n  %s\n", view.FormatSlowBatch(batch), note.HungWorkAdvice)
 		}
 	}
 	l.knownSlowBatches = seen

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 )
 
 const (
@@ -22,10 +23,11 @@ func writeSlowReasons(to io.Writer, stats *pb.JobStats) {
 		writeLabelledLine(to, "slow", r.GetFinding())
 		writeLabelledLine(to, "", r.GetAdvice())
 	}
-	if len(stats.GetReasons()) == 0 {
+	if len(stats.GetReasons()) == 0 && len(stats.GetSlow()) > 0 {
 		for _, batch := range stats.GetSlow() {
 			writeLabelledLine(to, "slow", FormatSlowBatch(batch))
 		}
+		writeLabelledLine(to, "", note.HungWorkAdvice)
 	}
 }
 

@@ -93,3 +93,10 @@ func TestWriteJSON_EncodesProtoMessages(t *testing.T) {
 		t.Errorf("%v: got\n%s", err, b.String())
 	}
 }
+
+func TestFormatJob_AdvisesOnSlowBatchWithoutKnownReason(t *testing.T) {
+	text := FormatJob(&pb.Job{Stats: &pb.JobStats{Slow: []*pb.RunningBatch{{Batch: 5}, {Batch: 6}}}}, "", nil)
+	if strings.Count(text, "--timeout TIME") != 1 || !strings.Contains(text, "--retries 2") {
+		t.Errorf("want the advice once, with both flags:\n%s", text)
+	}
+}

@@ -615,6 +615,10 @@ var (
 	Cancelled    = defineKind("cancelled", Remark, "cancelled: $reason")
 	ClientNotice = defineKind("client_notice", Notice, "$message")
 	ClientHint   = defineKind("client_hint", Hint, "$message")
+
+	SpeculationNeedsWorker = defineKind("speculation_needs_worker", Notice,
+		"--speculate has no effect while only one worker can run this job, because it repeats a slow batch only on another worker. "+
+			"To repeat a call that hangs, use --timeout TIME, and for a program also --retries 2")
 )
 
 // The causes of failures and refusals. Failed covers every cause that has no more specific kind.

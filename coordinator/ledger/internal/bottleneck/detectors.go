@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -305,7 +306,7 @@ func detectStraggler(e *stageEvidence) finding {
 		timeLost: max(e.timeLostToLongestBatch(), excessPerSlot),
 		text: fmt.Sprintf("Batch %d %s for %v instead of the usual %v, on worker %s%s.",
 			b.Number, verb, placement.RoundForDisplay(b.WorkTime), placement.RoundForDisplay(meanTime), b.Worker, location),
-		advice: "Look at that input and that worker; --timeout stops work that hangs.",
+		advice: "Look at that input and that worker. " + note.HungWorkAdvice,
 	}
 }
 

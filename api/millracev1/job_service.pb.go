@@ -3948,7 +3948,7 @@ func (x *LogPage) GetEntries() []*LogEntry {
 	return nil
 }
 
-// LogEntry is standard error output of one attempt.
+// LogEntry is standard error output of one attempt, or of one item in that attempt.
 type LogEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The time of the first line.
@@ -3962,7 +3962,11 @@ type LogEntry struct {
 	// The number of the attempt, from 1.
 	Attempt uint32 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Whole lines. A program's last line may lack its newline. U+FFFD replaces invalid UTF-8.
-	Text          string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
+	Text string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
+	// If the program runs once for each file, line or value, the item of the invocation that wrote the text.
+	// It is truncated to 200 bytes, and secrets are masked as in the text. It is empty for a function, and
+	// for a program that reads a whole batch.
+	Item          string `protobuf:"bytes,7,opt,name=item,proto3" json:"item,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4035,6 +4039,13 @@ func (x *LogEntry) GetAttempt() uint32 {
 func (x *LogEntry) GetText() string {
 	if x != nil {
 		return x.Text
+	}
+	return ""
+}
+
+func (x *LogEntry) GetItem() string {
+	if x != nil {
+		return x.Item
 	}
 	return ""
 }
@@ -4596,14 +4607,15 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04page\x18\x01 \x01(\v2\x14.millrace.v1.LogPageR\x04page\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\":\n" +
 	"\aLogPage\x12/\n" +
-	"\aentries\x18\x01 \x03(\v2\x15.millrace.v1.LogEntryR\aentries\"\xac\x01\n" +
+	"\aentries\x18\x01 \x03(\v2\x15.millrace.v1.LogEntryR\aentries\"\xc0\x01\n" +
 	"\bLogEntry\x12.\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x14\n" +
 	"\x05stage\x18\x03 \x01(\tR\x05stage\x12\x14\n" +
 	"\x05batch\x18\x04 \x01(\x04R\x05batch\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x12\n" +
-	"\x04text\x18\x06 \x01(\tR\x04text\"?\n" +
+	"\x04text\x18\x06 \x01(\tR\x04text\x12\x12\n" +
+	"\x04item\x18\a \x01(\tR\x04item\"?\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +

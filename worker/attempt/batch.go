@@ -67,7 +67,9 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 
 		// How they report progress and results.
 		ReportRead: progress.addInputRead, ReportDelivered: progress.addSinkDeliveries, AddToCounter: progress.addToCustomCounter,
-		SetStatus: progress.setStatus, ShowProgramProgress: progress.setRunningProgram, EmitNote: progress.addNote, Log: b.logProgramOutput,
+		SetStatus: progress.setStatus, ShowProgramProgress: progress.setRunningProgram, EmitNote: progress.addNote,
+		Log:                     func(text []byte) { b.logProgramOutput("", text) },
+		LogForItem:              b.logProgramOutput,
 		MarkLastBatch:           func() { b.outcome.IsLast = true },
 		ReportCheckpointedInput: func(bytes int64) { b.outcome.CheckpointedInputBytes = bytes },
 		ReplaceLaterStages:      func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
@@ -88,7 +90,7 @@ func (b *batchRun) initStepAttempt(files *uploads.JobFiles, reads []processor.Up
 	}
 	if cut.GetSerial() { // a stream
 		b.stepAttempt.ReportStreamStatus = progress.setStreamStatus
-		b.stepAttempt.LogNote = func(n *pb.Note) { b.appendToJobLog([]byte(n.GetText() + "\n")) }
+		b.stepAttempt.LogNote = func(n *pb.Note) { b.appendToJobLog("", []byte(n.GetText()+"\n")) }
 	}
 	if stage.GetByItem() {
 		b.stepAttempt.SingleItem = &processor.SingleItemState{}
@@ -123,16 +125,16 @@ func (b *batchRun) skipBadRecord(bad *processor.BadRecord) error {
 	return b.deadLetters.addSkippedRecord(bad)
 }
 
-func (b *batchRun) appendToJobLog(text []byte) {
+func (b *batchRun) appendToJobLog(item string, text []byte) {
 	proof := b.runner.LeaseProof(b.lease)
-	b.runner.JobLogs.Append(proof, b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
+	b.runner.JobLogs.Append(proof, b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), item, text)
 }
 
-func (b *batchRun) logProgramOutput(text []byte) {
-	b.appendToJobLog(text)
+func (b *batchRun) logProgramOutput(item string, text []byte) {
+	b.appendToJobLog(item, text)
 	if b.runner.OnProgramOutput != nil {
 		b.runner.OnProgramOutput(&pb.LogEntry{
-			Time: timestamppb.Now(), Worker: b.runner.WorkerName, Stage: b.job.GetStage().GetName(),
+			Time: timestamppb.Now(), Worker: b.runner.WorkerName, Stage: b.job.GetStage().GetName(), Item: item,
 			Batch: uint64(b.lease.GetBatch()), Attempt: b.lease.GetAttempt(), Text: strings.ToValidUTF8(string(text), "\uFFFD"),
 		})
 	}
@@ -154,7 +156,7 @@ func (b *batchRun) removeTempDir() {
 // logged instead, because a recorded note reaches the user only when the batch ends.
 func (b *batchRun) recordOrLogReaderNote(n *pb.Note) {
 	if note.WaitingForTransactions.Is(n) {
-		b.logProgramOutput([]byte(n.GetText() + "\n"))
+		b.logProgramOutput("", []byte(n.GetText()+"\n"))
 		return
 	}
 	b.progress.addNote(n)

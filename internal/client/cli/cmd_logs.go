@@ -15,8 +15,10 @@ func (a *app) logsCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "logs ID", Short: "Print the standard error of a job's programs",
 		Long: `Print the standard error of a job's programs. Each line starts with its worker
-and batch number. Logs are kept as long as the job, even for successful batches.
-Workers send new lines every second at first, and less often in long jobs.`,
+and batch number. If a program runs once for each file, line or value, that item
+follows in brackets. Logs are kept as long as the job, even for successful
+batches. Workers send new lines every second at first, and less often in long
+jobs.`,
 		Example: "  millrace logs k3x9a-7\n  millrace logs --follow k3x9a-7\n  millrace logs --json k3x9a-7 | jq -r 'select(.batch == \"12\").text'",
 		Args:    requireOneArg(missingJobMessage),
 	}

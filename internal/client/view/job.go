@@ -277,11 +277,16 @@ func formatSlotTimes(t *pb.SlotTime) (uses []string) {
 }
 
 // WriteLogEntry writes the text that a job's program printed to standard error. Each line starts with
-// the worker's name and the batch's number.
+// the worker's name, the batch's number and, if there is one, the item.
 func WriteLogEntry(to io.Writer, e *pb.LogEntry) error {
+	origin := fmt.Sprintf("%s batch %d", Sanitize(e.GetWorker()), e.GetBatch())
+	if e.GetItem() != "" {
+		origin += " [" + Sanitize(e.GetItem()) + "]"
+	}
+
 	for line := range strings.Lines(e.GetText()) {
 		text := SanitizeLines(strings.TrimSuffix(line, "\n"))
-		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Sanitize(e.GetWorker()), e.GetBatch(), text); err != nil {
+		if _, err := fmt.Fprintf(to, "%s: %s\n", origin, text); err != nil {
 			return err
 		}
 	}

@@ -87,10 +87,11 @@ func New(worker string, logStore store.Store, log *slog.Logger) *Writer {
 	return w
 }
 
-// Append logs text from a batch's program. The text must be whole lines.
-func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
+// Append logs text from a batch's program. The text must be whole lines. item is empty unless the text comes from an
+// invocation for a single item.
+func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, attempt uint32, item string, text []byte) {
 	if w != nil {
-		w.appendEntry(lease, &pb.LogEntry{Worker: w.workerName, Stage: stage, Batch: batch, Attempt: attempt}, text)
+		w.appendEntry(lease, &pb.LogEntry{Worker: w.workerName, Stage: stage, Batch: batch, Attempt: attempt, Item: item}, text)
 	}
 }
 
@@ -100,7 +101,8 @@ func (w *Writer) AppendForOtherWorker(job uint64, e *pb.LogEntry) {
 	w.appendEntry(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
 }
 
-// appendEntry buffers text under the worker, stage, batch and attempt that e specifies. It takes ownership of e.
+// appendEntry buffers text under the worker, stage, batch, attempt and item that e specifies. It takes ownership
+// of e.
 func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -120,8 +122,9 @@ func (w *Writer) appendEntry(lease *workpb.LeaseProof, e *pb.LogEntry, text []by
 	if l.totalBytes > maxJobLogBytes {
 		return
 	}
-	l.totalBytes += len(text)
+	l.totalBytes += len(e.Item) + len(text)
 	if l.totalBytes > maxJobLogBytes {
+		e.Item = ""
 		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxJobLogBytes>>20)
 	}
 
@@ -147,13 +150,14 @@ func (w *Writer) scheduleFlush(l *jobLog) {
 	})
 }
 
-// bufferText buffers text. It extends the last entry if that belongs to the same attempt.
+// bufferText buffers text. It extends the last entry if that belongs to the same attempt and item.
 func (l *jobLog) bufferText(e *pb.LogEntry, text []byte) {
-	if entries := l.bufferedPage.GetEntries(); len(entries) > 0 && sameAttempt(entries[len(entries)-1], e) {
+	if entries := l.bufferedPage.GetEntries(); len(entries) > 0 && sameAttemptAndItem(entries[len(entries)-1], e) {
 		e = entries[len(entries)-1]
 	} else {
 		l.bufferedPage.Entries = append(entries, e)
 		l.lastEntryText.Reset()
+		l.bufferedBytes += proto.Size(e) // if each item prints one short line, this is most of the page
 	}
 
 	text = bytes.ToValidUTF8(text, []byte("\uFFFD"))
@@ -162,8 +166,8 @@ func (l *jobLog) bufferText(e *pb.LogEntry, text []byte) {
 	e.Text = l.lastEntryText.String()
 }
 
-func sameAttempt(a, b *pb.LogEntry) bool {
-	return a.GetBatch() == b.GetBatch() && a.GetAttempt() == b.GetAttempt() && a.GetStage() == b.GetStage()
+func sameAttemptAndItem(a, b *pb.LogEntry) bool {
+	return a.GetBatch() == b.GetBatch() && a.GetAttempt() == b.GetAttempt() && a.GetStage() == b.GetStage() && a.GetItem() == b.GetItem()
 }
 
 // EndJob flushes the log of a job that has ended, and forgets the job. It returns a function that waits until each of
@@ -260,6 +264,7 @@ func (w *Writer) recordLostPage(l *jobLog, first *pb.LogEntry, hasText bool, err
 	}
 	if l.pendingLostTextNotice == nil {
 		l.pendingLostTextNotice = first
+		first.Item = ""
 		first.Text = lostOutputNotice
 	}
 

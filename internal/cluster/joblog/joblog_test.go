@@ -38,7 +38,7 @@ func readJobLog(t *testing.T, in store.Store, job uint64) (text string, objects 
 		}
 		objects++
 		for _, e := range page.GetEntries() {
-			fmt.Fprintf(&all, "%s %s/%d#%d: %s", e.GetWorker(), e.GetStage(), e.GetBatch(), e.GetAttempt(), e.GetText())
+			fmt.Fprintf(&all, "%s %s/%d#%d%s: %s", e.GetWorker(), e.GetStage(), e.GetBatch(), e.GetAttempt(), e.GetItem(), e.GetText())
 		}
 	}
 	return all.String(), objects
@@ -49,10 +49,10 @@ func TestWriter_FlushesPromptlyIntoFewObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := store.NewMemory()
 		b := New("w1", in, slog.New(slog.DiscardHandler))
-		b.Append(leaseForJob(1), "1", 7, 1, []byte("one\n"))
-		b.Append(leaseForJob(1), "1", 7, 1, []byte("two\n"))
-		b.Append(leaseForJob(1), "1", 8, 2, []byte("three\xff\n"))
-		b.Append(leaseForJob(2), "1", 1, 1, []byte("other\n"))
+		b.Append(leaseForJob(1), "1", 7, 1, "", []byte("one\n"))
+		b.Append(leaseForJob(1), "1", 7, 1, "", []byte("two\n"))
+		b.Append(leaseForJob(1), "1", 8, 2, "", []byte("three\xff\n"))
+		b.Append(leaseForJob(2), "1", 1, 1, "", []byte("other\n"))
 		time.Sleep(minFlushDelay + 1)
 		synctest.Wait()
 		if text, _ := readJobLog(t, in, 1); text != "w1 1/7#1: one\ntwo\nw1 1/8#2: three\uFFFD\n" {
@@ -60,7 +60,7 @@ func TestWriter_FlushesPromptlyIntoFewObjects(t *testing.T) {
 		}
 		const hour = 3600
 		for range hour {
-			b.Append(leaseForJob(1), "1", 9, 1, []byte("again\n"))
+			b.Append(leaseForJob(1), "1", 9, 1, "", []byte("again\n"))
 			time.Sleep(time.Second)
 		}
 		b.EndJob(1)
@@ -72,7 +72,7 @@ func TestWriter_FlushesPromptlyIntoFewObjects(t *testing.T) {
 		if text, _ := readJobLog(t, in, 2); !strings.HasSuffix(text, "other\n") {
 			t.Errorf("job 2 has %q", text)
 		}
-		b.Append(leaseForJob(1), "1", 9, 1, []byte("too late\n"))
+		b.Append(leaseForJob(1), "1", 9, 1, "", []byte("too late\n"))
 	})
 }
 
@@ -82,7 +82,7 @@ func TestWriter_TruncatesOversizedLog(t *testing.T) {
 	b := New("w1", in, slog.New(slog.DiscardHandler))
 	line := []byte(strings.Repeat("x", 1<<20-1) + "\n")
 	for range 80 {
-		b.Append(leaseForJob(1), "1", 1, 1, line)
+		b.Append(leaseForJob(1), "1", 1, 1, "", line)
 	}
 	b.Close()
 	if text, _ := readJobLog(t, in, 1); len(text) > maxJobLogBytes+flushThresholdBytes || !strings.Contains(text, "log truncated") {
@@ -100,11 +100,11 @@ func TestWriter_StoreOutageLeavesOneLostTextNotice(t *testing.T) {
 		in := storetest.NewFaultyStore(store.NewMemory(), 1, storetest.FaultRates{})
 		b := New("w1", in, slog.New(slog.DiscardHandler))
 		defer b.Close()
-		b.Append(leaseForJob(1), "1", 1, 1, []byte("before\n"))
+		b.Append(leaseForJob(1), "1", 1, 1, "", []byte("before\n"))
 		time.Sleep(10 * time.Second)
 		in.SetRates(storetest.FaultRates{FailedCall: 1})
 		for batch := range uint64(4) {
-			b.Append(leaseForJob(1), "1", 2+batch, 1, []byte("lost\n"))
+			b.Append(leaseForJob(1), "1", 2+batch, 1, "", []byte("lost\n"))
 			time.Sleep(5 * time.Second)
 		}
 		in.SetRates(storetest.FaultRates{})
@@ -113,7 +113,7 @@ func TestWriter_StoreOutageLeavesOneLostTextNotice(t *testing.T) {
 		if text, _ := readJobLog(t, in, 1); text != want {
 			t.Errorf("after the outage: got %q, want %q", text, want)
 		}
-		b.Append(leaseForJob(1), "1", 6, 1, []byte("after\n"))
+		b.Append(leaseForJob(1), "1", 6, 1, "", []byte("after\n"))
 		wait := b.EndJob(1)
 		wait()
 		if text, _ := readJobLog(t, in, 1); text != want+"w1 1/6#1: after\n" {
@@ -142,7 +142,7 @@ func TestWriter_TriesLostTextNoticeOnceAfterJobEnds(t *testing.T) {
 			in.failuresLeft.Store(failures)
 			b := New("w1", in, slog.New(slog.DiscardHandler))
 			defer b.Close()
-			b.Append(leaseForJob(1), "1", 1, 1, []byte("lost\n"))
+			b.Append(leaseForJob(1), "1", 1, 1, "", []byte("lost\n"))
 			b.EndJob(1)
 			time.Sleep(time.Hour)
 			if text, _ := readJobLog(t, in, 1); text != want {
@@ -150,4 +150,22 @@ func TestWriter_TriesLostTextNoticeOnceAfterJobEnds(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Readers refuse a large page, so the items must count towards a page's size even if the text is short.
+func TestWriter_SeparatesItemsAndCountsTheirSize(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		in := store.NewMemory()
+		b := New("w1", in, slog.New(slog.DiscardHandler))
+		const items, itemBytes = 5000, 200
+		for i := range items {
+			b.Append(leaseForJob(1), "1", 1, 1, fmt.Sprintf("%*d", itemBytes, i), []byte("x\n"))
+		}
+		b.Close()
+
+		text, objects := readJobLog(t, in, 1)
+		if !strings.Contains(text, " 4321: x\n") || objects < items*itemBytes/flushThresholdBytes {
+			t.Errorf("%d objects have the text %.300q", objects, text)
+		}
+	})
 }

@@ -351,6 +351,8 @@ type Attempt struct {
 	LogNote func(*pb.Note)
 	// Log appends whole lines to the job's log; may be nil.
 	Log func(text []byte)
+	// LogForItem is like Log, for the output of an invocation that handles a single item. It may be nil.
+	LogForItem func(item string, text []byte)
 	// AddToCounter adds to a custom counter.
 	AddToCounter func(name string, delta int64)
 	// EmitNote reports a note for the job's user. Duplicate notes are merged. It may be nil.

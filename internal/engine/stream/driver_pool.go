@@ -210,6 +210,9 @@ func (x *localExecutor) execute(ctx context.Context, b *bundle) (*bundleResult, 
 	if a.Log != nil {
 		a.Log = func(text []byte) { x.attempt.Load().Log(text) }
 	}
+	if a.LogForItem != nil {
+		a.LogForItem = func(item string, text []byte) { x.attempt.Load().LogForItem(item, text) }
+	}
 	a.TempDir = sync.OnceValues(func() (_ string, err error) {
 		folder, err = os.MkdirTemp(x.tempDir, "temp-")
 		return folder, err

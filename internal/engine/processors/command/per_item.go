@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -322,6 +323,10 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 	b.output.tags = b.outputTags(values)
 	calls := b.attempt.Calls
 	a := *b.attempt
+	if a.LogForItem != nil {
+		description := sync.OnceValue(func() string { return b.describeItem(values) })
+		a.Log = func(text []byte) { b.attempt.LogForItem(description(), text) }
+	}
 	checkInput := b.newInPlaceEditCheck()
 
 	for retries := calls.Policy().ResumeAtRetry; ; retries++ {
@@ -352,7 +357,7 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 
 		calls.RecordFailedCall(time.Since(began), reason)
 		if a.Log != nil && !b.hasLoggedRetry.Swap(true) {
-			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes)))
+			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, b.describeItem(values)))
 		}
 
 		position := b.recordPosition(attributeFailureToItem(item, invocation.Failure))
@@ -430,7 +435,7 @@ func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values p
 	}()
 	go func() { defer close(exited); b.awaitInvocation(proc) }()
 
-	describe := func() string { return format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes) }
+	describe := func() string { return b.describeItem(values) }
 	proc.progress.setInputDescriber(describe)
 	calls := b.attempt.Calls
 	defer calls.SetSlowRecord("")
@@ -459,6 +464,15 @@ func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values p
 	}
 }
 
-// maxItemExcerptBytes limits the length of an invocation's placeholder values in messages about a slow or failed
-// invocation.
+// describeItem returns an invocation's item for messages and for the log. It masks secrets first, because quoting or
+// truncating a secret would keep it from being recognized.
+func (b *perItemBatch) describeItem(values placeholder.Values) string {
+	values.WholeItem = slices.Clone(values.WholeItem)
+	for i, text := range values.WholeItem {
+		values.WholeItem[i] = b.secrets.RedactExactMatches(text)
+	}
+	return format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes)
+}
+
+// maxItemExcerptBytes limits the length of an invocation's placeholder values in messages and in the log.
 const maxItemExcerptBytes = 200

@@ -2,11 +2,13 @@ package command
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -61,5 +63,24 @@ func TestPerItem_FailsItemOnTimeoutOrInvalidArgument(t *testing.T) {
 		if report.Failure == nil || !strings.Contains(report.Failure.Error(), want) {
 			t.Errorf("%s: the failure is %v", want, report.Failure)
 		}
+	}
+}
+
+func TestPerItem_LogsMaskedAndShortenedItem(t *testing.T) {
+	const secret = `hunter2"hunter2-0123456789`
+	padding := strings.Repeat("x", maxItemExcerptBytes-len(redact.Placeholder))
+	step := New(&workpb.CommandStep{Argv: []string{"echo warning >&2; : {}"}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: true}, nil)
+	defer step.Close()
+	step.(perItemStep).secrets = redact.Secrets{secret}
+
+	var got []string
+	a := newAttempt(t)
+	a.Calls = processor.NewCallTracker(processor.CallPolicy{})
+	a.LogForItem = func(item string, text []byte) { got = append(got, item+": "+string(text)) }
+	if err := step.Run(t.Context(), &a.Attempt, linesInput("a\n"+padding+secret+"tail\n"), &recordingOutput{}); err != nil {
+		t.Fatal(err)
+	}
+	if want := []string{"a: warning\n", padding + redact.Placeholder + ": warning\n"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

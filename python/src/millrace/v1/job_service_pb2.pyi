@@ -669,20 +669,22 @@ class LogPage(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[LogEntry, _Mapping]]] = ...) -> None: ...
 
 class LogEntry(_message.Message):
-    __slots__ = ("time", "worker", "stage", "batch", "attempt", "text")
+    __slots__ = ("time", "worker", "stage", "batch", "attempt", "text", "item")
     TIME_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    ITEM_FIELD_NUMBER: _ClassVar[int]
     time: _timestamp_pb2.Timestamp
     worker: str
     stage: str
     batch: int
     attempt: int
     text: str
-    def __init__(self, time: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., worker: _Optional[str] = ..., stage: _Optional[str] = ..., batch: _Optional[int] = ..., attempt: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...
+    item: str
+    def __init__(self, time: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., worker: _Optional[str] = ..., stage: _Optional[str] = ..., batch: _Optional[int] = ..., attempt: _Optional[int] = ..., text: _Optional[str] = ..., item: _Optional[str] = ...) -> None: ...
 
 class Place(_message.Message):
     __slots__ = ("file", "to")

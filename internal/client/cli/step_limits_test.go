@@ -169,3 +169,9 @@ func TestRetry_KeepsOriginalStagesDespiteNewResources(t *testing.T) {
 	w.want(w.runLine("retry --step 1,2 --memory 256MiB --cpus 2"), 0, "")
 	w.want(w.runLine("run 'SELECT count(*) n FROM input' out"), 0, "n\n2\n")
 }
+
+func TestSpeculate_WarnsWhileLocalJobRuns(t *testing.T) {
+	// The program ends once the warning is in the events file, so the warning must appear while the job is running.
+	w := newWorkspace(t, fileContents{"wait.sh": "until grep -q speculation_needs_worker events; do sleep 0.05; done"})
+	w.want(w.runLine("run --speculate --events events --command 'sh wait.sh' ::: x"), 0, "", "--speculate has no effect")
+}

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
@@ -41,6 +42,11 @@ func (r *jobRun) watchProgress(rpcCtx context.Context, id string) error {
 		r.restoreInputNames(job)
 		r.latestJobStatus.Store(job)
 		r.emit(&pb.Event{Kind: &pb.Event_Progress{Progress: job}})
+		// Emit this notice at once, because it matters most if the job hangs, and an ended job no longer has it.
+		if n := note.SpeculationNeedsWorker.FindIn(job.GetNotes()); n != nil && !note.Contains(r.emittedJobNotices, n) {
+			r.emittedJobNotices = append(r.emittedJobNotices, n)
+			r.emitNote(n)
+		}
 		// A stream may never end, so emit its notices and dead letters while it runs.
 		if job.GetFollows() && !r.PlanOnly && !api.Ended(job.GetState()) {
 			r.emitNewJobNotices(job)

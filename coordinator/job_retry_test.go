@@ -122,7 +122,8 @@ func TestRetryJob_ChangesResourcesUnlessSlotsAreShared(t *testing.T) {
 			f.reportPlan(p)
 			f.completeLease(f.nextGrant(), "x")
 
-			_, err := w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: w.cancelJob(job), Cpus: new(uint32(2)), MemoryBytes: new(int64(1 << 20))})
+			request := &pb.RetryJobRequest{Id: w.cancelJob(job), Cpus: new(uint32(2)), MemoryBytes: new(int64(1 << 20))}
+			_, err := w.client.RetryWith(w.ctx, request)
 			if sharesSlots {
 				w.wantError("a change of a stage that shares slots", err, api.Invalid)
 				return

@@ -30,7 +30,8 @@ func AddRetryFlags(cmd *cobra.Command) *Flags {
 	}
 
 	f.cmd = cmd
-	cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate, --retries, --timeout, --cpus, --memory and --env only for these `steps`, by number or name, such as 2 or 1,3")
+	cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate, --retries, --timeout, --cpus, --memory and --env "+
+		"only for these `steps`, by number or name, such as 2 or 1,3")
 	return f
 }
 

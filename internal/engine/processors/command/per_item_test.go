@@ -69,7 +69,8 @@ func TestPerItem_FailsItemOnTimeoutOrInvalidArgument(t *testing.T) {
 func TestPerItem_LogsMaskedAndShortenedItem(t *testing.T) {
 	const secret = `hunter2"hunter2-0123456789`
 	padding := strings.Repeat("x", maxItemExcerptBytes-len(redact.Placeholder))
-	step := New(&workpb.CommandStep{Argv: []string{"echo warning >&2; : {}"}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: true}, nil)
+	shell := &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}
+	step := New(&workpb.CommandStep{Argv: []string{"echo warning >&2; : {}"}, Options: shell, Each: true}, nil)
 	defer step.Close()
 	step.(perItemStep).secrets = redact.Secrets{secret}
 

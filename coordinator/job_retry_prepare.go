@@ -109,16 +109,18 @@ func (l *leader) prepareRetry(ctx context.Context, id model.JobID, r *pb.RetryJo
 	} else {
 		settings.PlannedLimits = nil
 		settings.PlannedStepLimits = nil
+		settings.PlannedStepNeeds = nil
 	}
 	return retry, nil
 }
 
-// keepPlannedLimits saves in a revised job's settings the limits with which the job was first planned, because its
-// finished batches depend on them. old is the job's spec before this revision.
+// keepPlannedLimits saves in a revised job's settings the limits and resources with which the job was first planned,
+// because its finished batches depend on them. old is the job's spec before this revision.
 func keepPlannedLimits(settings *facts.JobSettings, old *pb.JobSpec) {
 	if settings.PlannedLimits == nil {
 		settings.PlannedLimits = cmp.Or(old.Limits, &pb.Limits{})
 		settings.PlannedStepLimits = jobspec.NewLimitsByStep(old)
+		settings.PlannedStepNeeds = jobspec.NewNeedsByStep(old)
 	}
 }
 
@@ -158,12 +160,22 @@ func (l *leader) checkJobChangesForRetry(ctx context.Context, retry *preparedRet
 		return rpc.InvalidFieldf("spec."+planChanges[0], "job %s has finished batches, whose plan depends on %s: leave that as it was, or start a new job", name, strings.Join(planChanges, ", "))
 	case limitConflict != "" && retry.reusesExistingPlan:
 		return rpc.InvalidFieldf("spec", "in job %s, %s: change it for both, or start a new job", name, limitConflict)
+	case retry.reusesExistingPlan && changesSharedSlotResources(retry.stages, r.Spec):
+		return rpc.InvalidFieldf("spec", "job %s has finished batches of an async or threaded function, whose batches share a slot, "+
+			"so its cores and memory can't change: leave --cpus and --memory as they were, or start a new job", name)
 	case proto.Size(r) > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "with these changes, job %s has more than %d bytes: put large values in files", name, protocol.MaxMessageBytes)
 	case r.Spec.Priority > old.Spec.Priority:
 		return checkPriority(ctx, r.Spec)
 	}
 	return nil
+}
+
+// changesSharedSlotResources reports whether a spec changes the resources of a planned stage whose leases share slots.
+// Most of those leases have no slot of their own, so they could not provide the new resources.
+func changesSharedSlotResources(stages []*workpb.StagePlan, spec *pb.JobSpec) bool {
+	needs := jobspec.NewNeedsByStep(spec)
+	return slices.ContainsFunc(stages, func(s *workpb.StagePlan) bool { return s.GetCalls().GetShared() && needs.ChangesStage(s) })
 }
 
 // appendChangedPrograms appends new and changed programs to a job's list of uploads. It returns the extended list and

@@ -1490,8 +1490,8 @@ func (x *Timeline) GetRows() []*TimelineRow {
 }
 
 // JobSample is a job's activity during one timeline column. The batch statistics cover the batches
-// that read the job's input, and are 0 if there were none in that interval. For a stream, they repeat the
-// figures that JobStats had at that time.
+// that read the job's input or call its code, and are 0 if there were none in that interval. For a stream,
+// they repeat the figures that JobStats had at that time.
 type JobSample struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The batches that finished; 0 for a stream.

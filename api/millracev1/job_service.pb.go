@@ -524,7 +524,8 @@ type JobStats struct {
 	// The number of batches currently leased to workers.
 	BatchesRunning int64 `protobuf:"varint,2,opt,name=batches_running,json=batchesRunning,proto3" json:"batches_running,omitempty"`
 	// How much of the source has been processed, in positions (bytes, rows or records, depending on the
-	// source). If multiple stages run batches, this is the estimated number of bytes across all of them.
+	// source). If multiple stages run batches, only its ratio to positions_total is meaningful. That ratio
+	// is the estimated share of the job's work that is done, in which each stage counts by its measured time.
 	PositionsDone int64 `protobuf:"varint,3,opt,name=positions_done,json=positionsDone,proto3" json:"positions_done,omitempty"`
 	// The total for positions_done. It can change when a stage replans.
 	PositionsTotal int64 `protobuf:"varint,4,opt,name=positions_total,json=positionsTotal,proto3" json:"positions_total,omitempty"`
@@ -535,11 +536,12 @@ type JobStats struct {
 	Retries int64 `protobuf:"varint,6,opt,name=retries,proto3" json:"retries,omitempty"`
 	// Finished attempts whose work was discarded.
 	Wasted int64 `protobuf:"varint,7,opt,name=wasted,proto3" json:"wasted,omitempty"`
-	// Mean size of a batch of the source stage, in records. For a stream, this field and the next three
-	// describe the latest batches: those of about the last second in which any batch finished. They are
-	// unset once the stream has ended.
+	// Mean size of a batch, in records. It describes the stages that read the source, or a later stage that
+	// calls a program or function if that stage takes longer. It is 0 until such a batch has finished.
+	// For a stream, this field and the next three describe the latest batches: those of about the last second
+	// in which any batch finished. They are unset once the stream has ended.
 	BatchRecords float64 `protobuf:"fixed64,8,opt,name=batch_records,json=batchRecords,proto3" json:"batch_records,omitempty"`
-	// Mean time of a batch of the source stage.
+	// Mean time of the batches that batch_records describes.
 	BatchTime *durationpb.Duration `protobuf:"bytes,9,opt,name=batch_time,json=batchTime,proto3" json:"batch_time,omitempty"`
 	// The throughput of one batch: batch_records / batch_time.
 	RecordsPerSecond float64 `protobuf:"fixed64,10,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`
@@ -3683,14 +3685,19 @@ type RetryJobRequest struct {
 	// modules, stage by stage, as SubmitJob does for a repeated key. They are applied before this
 	// request's other changes. All other options in this spec are ignored.
 	Like *JobSpec `protobuf:"bytes,9,opt,name=like,proto3" json:"like,omitempty"`
-	// The program or function stages to change. This selection applies to `env`, and to the concurrency,
-	// rate, retries and timeout in `changes`. Each entry is a stage's name or its number, starting at 1.
-	// By default, the changes apply to the whole job. In that case, the call fails if a stage has its own
-	// value for a changed limit.
+	// The program or function stages to change. This selection applies to `env`, `cpus` and `memory_bytes`,
+	// and to the concurrency, rate, retries and timeout in `changes`. Each entry is a stage's name or its
+	// number, starting at 1. By default, the changes apply to the whole job. In that case, the call fails
+	// if a stage has its own value for a changed limit.
 	Steps []string `protobuf:"bytes,10,rep,name=steps,proto3" json:"steps,omitempty"`
 	// A random string of at most 200 bytes that makes this call safe to repeat. If the job's latest retry
 	// had the same ID, the call returns the job without retrying it again.
-	RequestId     string `protobuf:"bytes,11,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,11,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// A new Stage.cpus for all programs and Python functions; 0 restores the default. If the job has finished
+	// batches, the change is refused for async or threaded functions, whose batches share a slot.
+	Cpus *uint32 `protobuf:"varint,12,opt,name=cpus,proto3,oneof" json:"cpus,omitempty"`
+	// A new Stage.memory_bytes, which applies in the same way as `cpus`.
+	MemoryBytes   *int64 `protobuf:"varint,13,opt,name=memory_bytes,json=memoryBytes,proto3,oneof" json:"memory_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3800,6 +3807,20 @@ func (x *RetryJobRequest) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *RetryJobRequest) GetCpus() uint32 {
+	if x != nil && x.Cpus != nil {
+		return *x.Cpus
+	}
+	return 0
+}
+
+func (x *RetryJobRequest) GetMemoryBytes() int64 {
+	if x != nil && x.MemoryBytes != nil {
+		return *x.MemoryBytes
+	}
+	return 0
 }
 
 // RetryJobResponse answers RetryJob.
@@ -4053,7 +4074,7 @@ func (x *LogPage) GetEntries() []*LogEntry {
 	return nil
 }
 
-// LogEntry is standard error output of one attempt.
+// LogEntry is standard error output of one attempt, or of one item in that attempt.
 type LogEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The time of the first line.
@@ -4067,7 +4088,11 @@ type LogEntry struct {
 	// The number of the attempt, from 1.
 	Attempt uint32 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Whole lines. A program's last line may lack its newline. U+FFFD replaces invalid UTF-8.
-	Text          string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
+	Text string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
+	// If the program runs once for each file, line or value, the item of the invocation that wrote the text.
+	// It is truncated to 200 bytes, and secrets are masked as in the text. It is empty for a function, and
+	// for a program that reads a whole batch.
+	Item          string `protobuf:"bytes,7,opt,name=item,proto3" json:"item,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4140,6 +4165,13 @@ func (x *LogEntry) GetAttempt() uint32 {
 func (x *LogEntry) GetText() string {
 	if x != nil {
 		return x.Text
+	}
+	return ""
+}
+
+func (x *LogEntry) GetItem() string {
+	if x != nil {
+		return x.Item
 	}
 	return ""
 }
@@ -4669,7 +4701,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04next\x18\x03 \x01(\x03R\x04next\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
-	"\x17DropDeadLettersResponse\"\xb1\x04\n" +
+	"\x17DropDeadLettersResponse\"\x8c\x05\n" +
 	"\x0fRetryJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
 	"\achanges\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\achanges\x12\x16\n" +
@@ -4683,13 +4715,17 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05steps\x18\n" +
 	" \x03(\tR\x05steps\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\v \x01(\tR\trequestId\x1a6\n" +
+	"request_id\x18\v \x01(\tR\trequestId\x12\x17\n" +
+	"\x04cpus\x18\f \x01(\rH\x00R\x04cpus\x88\x01\x01\x12&\n" +
+	"\fmemory_bytes\x18\r \x01(\x03H\x01R\vmemoryBytes\x88\x01\x01\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +
 	"\fModulesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa1\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
+	"\x05_cpusB\x0f\n" +
+	"\r_memory_bytes\"\xa1\x01\n" +
 	"\x10RetryJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x16\n" +
 	"\x06folder\x18\x02 \x01(\tR\x06folder\x12\x18\n" +
@@ -4705,14 +4741,15 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04page\x18\x01 \x01(\v2\x14.millrace.v1.LogPageR\x04page\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\":\n" +
 	"\aLogPage\x12/\n" +
-	"\aentries\x18\x01 \x03(\v2\x15.millrace.v1.LogEntryR\aentries\"\xac\x01\n" +
+	"\aentries\x18\x01 \x03(\v2\x15.millrace.v1.LogEntryR\aentries\"\xc0\x01\n" +
 	"\bLogEntry\x12.\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x14\n" +
 	"\x05stage\x18\x03 \x01(\tR\x05stage\x12\x14\n" +
 	"\x05batch\x18\x04 \x01(\x04R\x05batch\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x12\n" +
-	"\x04text\x18\x06 \x01(\tR\x04text\"?\n" +
+	"\x04text\x18\x06 \x01(\tR\x04text\x12\x12\n" +
+	"\x04item\x18\a \x01(\tR\x04item\"?\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
@@ -4986,6 +5023,7 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
 	file_millrace_v1_job_service_proto_msgTypes[43].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[47].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -25,7 +25,9 @@ func (l *Ledger) JobView(id model.JobID, at model.Time) (placement.JobView, bool
 
 // buildJobView combines a job's durable state with, if the job is live, what the scheduler has in memory.
 func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.JobView {
-	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, at), ClockSkew: l.state.ClockSkew}
+	job := l.liveJobs[durableJob.ID]
+	running := l.runningWorkByStage(job, at)
+	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, running, at), ClockSkew: l.state.ClockSkew}
 	view.UserChosenKey = l.state.UserChosenKey(durableJob)
 	if durableJob.Phase.HasEnded() {
 		view.ExpiresAt = l.jobExpiresAt(durableJob)
@@ -35,12 +37,11 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 		view.Stats.MeanDelay, view.Stats.HasMeanDelay = h.MeanDelay()
 	}
 
-	job := l.liveJobs[durableJob.ID]
 	var layout *batching.Layout // of stage 1, the first after planning
 	if job != nil && job.openStageAt(1) != nil {
 		layout = job.openStageAt(1).layout
 	}
-	view.Stats.Items = view.CountItemProgress(layout)
+	view.Stats.Items = view.CountItemProgress(layout, running)
 	if job == nil {
 		return view
 	}
@@ -50,9 +51,10 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	view.Stats.SlotTime.Add(job.unloggedSlotTime)
 	view.LostAttempts = job.attemptsLostToWorkerExit
 	view.RunningPrograms = l.runningPrograms(job)
+	view.LacksWorkerForSpeculation = slices.ContainsFunc(job.openStages, l.lacksWorkerForSpeculation)
+	l.addRunningBatchesToView(&view, job, at)
 
 	for _, stage := range job.openStages {
-		l.addRunningBatchesToView(&view, stage, at)
 		l.addFixedCostToView(&view, stage)
 		if view.IneligibleWorkers == nil && len(stage.ineligibilities)+len(stage.executors.ineligibilities) > 0 {
 			view.IneligibleWorkers = l.ineligibleWorkers(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})

@@ -149,7 +149,7 @@ func (h *History) RecordBatchDone(o *workpb.Outcome, worker model.WorkerID, now 
 	stage := int(o.Range.Stage)
 	stagePlan := h.job.StagePlan(stage)
 	h.getOrAddStage(stage).addStepTimes(stagePlan, o)
-	if model.IsScanStage(stagePlan) && !stagePlan.Cut.GetSerial() {
+	if (model.IsScanStage(stagePlan) || stagePlan.Calls != nil) && !stagePlan.Cut.GetSerial() {
 		h.liveTimeline.advanceTo(now)
 		h.liveTimeline.addBatch(o.Counters.GetRecordsIn(), o.Elapsed.AsDuration())
 	}

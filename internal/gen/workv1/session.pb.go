@@ -2457,6 +2457,8 @@ type JobContext struct {
 	// For planning after a retry has changed the job: the limits of the job, and then of each of its stages, that
 	// shaped the finished batches.
 	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=planned_step_limits,json=plannedStepLimits,proto3" json:"planned_step_limits,omitempty"`
+	// Likewise, the resources of each of the job's stages that shaped the finished batches.
+	PlannedStepNeeds []*Needs `protobuf:"bytes,211,rep,name=planned_step_needs,json=plannedStepNeeds,proto3" json:"planned_step_needs,omitempty"`
 	// In a planning lease: as in ClientOptions.
 	NoAsyncFunctions bool `protobuf:"varint,340,opt,name=no_async_functions,json=noAsyncFunctions,proto3" json:"no_async_functions,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -2657,6 +2659,13 @@ func (x *JobContext) GetSubmittedUnixNanos() int64 {
 func (x *JobContext) GetPlannedStepLimits() []*millracev1.StepLimits {
 	if x != nil {
 		return x.PlannedStepLimits
+	}
+	return nil
+}
+
+func (x *JobContext) GetPlannedStepNeeds() []*Needs {
+	if x != nil {
+		return x.PlannedStepNeeds
 	}
 	return nil
 }
@@ -3669,7 +3678,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"storeProbe\x12(\n" +
 	"\x10is_store_private\x18\n" +
 	" \x01(\bR\x0eisStorePrivate\x12\x19\n" +
-	"\blog_name\x18\v \x01(\fR\alogName\"\xca\b\n" +
+	"\blog_name\x18\v \x01(\fR\alogName\"\x92\t\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -3697,7 +3706,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\ris_incomplete\x18\xbc\x05 \x01(\bR\fisIncomplete\x12J\n" +
 	"\x0fomitted_records\x18\xab\x01 \x01(\v2 .millrace.work.v1.OmittedRecordsR\x0eomittedRecords\x120\n" +
 	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\x12H\n" +
-	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12-\n" +
+	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x12F\n" +
+	"\x12planned_step_needs\x18\xd3\x01 \x03(\v2\x17.millrace.work.v1.NeedsR\x10plannedStepNeeds\x12-\n" +
 	"\x12no_async_functions\x18\xd4\x02 \x01(\bR\x10noAsyncFunctions\"a\n" +
 	"\x06Commit\x12!\n" +
 	"\fretry_number\x18\x01 \x01(\rR\vretryNumber\x12\x1d\n" +
@@ -3850,7 +3860,8 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*millracev1.Widening)(nil),       // 46: millrace.v1.Widening
 	(*FileList)(nil),                  // 47: millrace.work.v1.FileList
 	(*millracev1.StepLimits)(nil),     // 48: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 49: millrace.work.v1.Fragment
+	(*Needs)(nil),                     // 49: millrace.work.v1.Needs
+	(*Fragment)(nil),                  // 50: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -3930,28 +3941,29 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	23, // 74: millrace.work.v1.JobContext.earlier_commits:type_name -> millrace.work.v1.Commit
 	30, // 75: millrace.work.v1.JobContext.omitted_records:type_name -> millrace.work.v1.OmittedRecords
 	48, // 76: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	6,  // 77: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	33, // 78: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	34, // 79: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	27, // 80: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	16, // 81: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	32, // 82: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	40, // 83: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	26, // 84: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
-	24, // 85: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
-	32, // 86: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
-	17, // 87: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
-	16, // 88: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
-	49, // 89: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	6,  // 90: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	6,  // 91: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	2,  // 92: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	19, // 93: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	93, // [93:94] is the sub-list for method output_type
-	92, // [92:93] is the sub-list for method input_type
-	92, // [92:92] is the sub-list for extension type_name
-	92, // [92:92] is the sub-list for extension extendee
-	0,  // [0:92] is the sub-list for field type_name
+	49, // 77: millrace.work.v1.JobContext.planned_step_needs:type_name -> millrace.work.v1.Needs
+	6,  // 78: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	33, // 79: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	34, // 80: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	27, // 81: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	16, // 82: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	32, // 83: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	40, // 84: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	26, // 85: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
+	24, // 86: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
+	32, // 87: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
+	17, // 88: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
+	16, // 89: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
+	50, // 90: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 91: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 92: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 93: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	19, // 94: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	94, // [94:95] is the sub-list for method output_type
+	93, // [93:94] is the sub-list for method input_type
+	93, // [93:93] is the sub-list for extension type_name
+	93, // [93:93] is the sub-list for extension extendee
+	0,  // [0:93] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"github.com/millrace/millrace/coordinator/ledger/placement"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
@@ -32,6 +33,7 @@ func (l *Ledger) handleJobUpdated(e JobUpdated) ResponseCode {
 		stage.initBottleneckMetrics() // so that the advice is about the new limits
 	}
 	job.history.ResetMeanDelay()
+	job.statsAtLastUpdate = new(placement.ComputeJobStats(job.Job, l.runningWorkByStage(job, l.now), l.now))
 
 	l.requeueJobAfterDelay(job)
 	l.requeueJob(job)

@@ -60,6 +60,9 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 			view.IneligibleWorkers = l.ineligibleWorkers(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})
 		}
 	}
+	if job.statsAtLastUpdate != nil {
+		view.Stats.EstimateTimeLeftSince(job.statsAtLastUpdate)
+	}
 	view.Stats.TimeLeft = l.estimateJobRemainingTime(job, view.Stats.TimeLeft)
 
 	stage := job.oldestOpenStage()

@@ -141,6 +141,19 @@ func (s *JobStats) estimateTimeLeft(j *state.Job, workLeft float64, estimates []
 	return timeLeft
 }
 
+// EstimateTimeLeftSince estimates the remaining time from the job's speed since an earlier moment, at which its pace was
+// changed.
+func (s *JobStats) EstimateTimeLeftSince(earlier *JobStats) {
+	fractionDone := func(s *JobStats) float64 { return float64(s.WorkDone) / float64(max(s.WorkTotal, 1)) }
+	gained := fractionDone(s) - fractionDone(earlier)
+	if gained <= 0 || s.TimeLeft == unknownTimeLeft {
+		s.TimeLeft = unknownTimeLeft
+		return
+	}
+	runTime := (s.Elapsed - s.PausedTime) - (earlier.Elapsed - earlier.PausedTime)
+	s.TimeLeft = model.Duration(float64(runTime) * (1 - fractionDone(s)) / gained)
+}
+
 // describeSlowestCallStage replaces the batch figures of the scanning stages with those of a later stage of calls, if
 // that stage takes longer.
 func (s *JobStats) describeSlowestCallStage(j *state.Job, estimates []stageEstimate) {

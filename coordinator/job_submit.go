@@ -222,7 +222,7 @@ func (l *leader) firstJobInReplaceChain(settings *facts.JobSettings) (model.JobI
 	case replaced == nil:
 		return 0, l.jobNotFoundError(replacedID)
 	case wire.DecodeSpec(replaced.EncodedSpec).GetFollow() == nil:
-		return 0, rpc.InvalidFieldf("replaces", "replaces: job %s does not follow its input, so it can't be replaced: submit the new job separately, or update only its limits, without a definition", l.idCodec.format(replacedID))
+		return 0, rpc.InvalidFieldf("replaces", "replaces: job %s does not follow its input, so it can't be replaced: submit a new job, or change its limits with millrace update ID and no job definition", l.idCodec.format(replacedID))
 	case !settings.IsStream:
 		return 0, rpc.InvalidFieldf("spec.follow", "replaces: job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.idCodec.format(replacedID))
 	case settings.TakesAppends || replaced.Settings.TakesAppends:

@@ -1373,8 +1373,8 @@ type StreamStatus struct {
 	Visible *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=visible,proto3" json:"visible,omitempty"`
 	// The number of records per batch that the job specifies; 0 if the size is chosen automatically.
 	WantedRecords uint64 `protobuf:"varint,18,opt,name=wanted_records,json=wantedRecords,proto3" json:"wanted_records,omitempty"`
-	// The batch interval that the job specifies; absent if the interval is chosen automatically.
-	WantedInterval *durationpb.Duration `protobuf:"bytes,19,opt,name=wanted_interval,json=wantedInterval,proto3" json:"wanted_interval,omitempty"`
+	// The delay that the job specifies; absent if it is chosen automatically.
+	WantedDelay *durationpb.Duration `protobuf:"bytes,19,opt,name=wanted_delay,json=wantedDelay,proto3" json:"wanted_delay,omitempty"`
 	// The number of keys for which a function with `state_by` is holding state.
 	StateKeys int64 `protobuf:"varint,20,opt,name=state_keys,json=stateKeys,proto3" json:"state_keys,omitempty"`
 	// The memory used by the state of those keys.
@@ -1520,9 +1520,9 @@ func (x *StreamStatus) GetWantedRecords() uint64 {
 	return 0
 }
 
-func (x *StreamStatus) GetWantedInterval() *durationpb.Duration {
+func (x *StreamStatus) GetWantedDelay() *durationpb.Duration {
 	if x != nil {
-		return x.WantedInterval
+		return x.WantedDelay
 	}
 	return nil
 }
@@ -1846,7 +1846,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xac\a\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xa6\a\n" +
 	"\fStreamStatus\x12+\n" +
 	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
 	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
@@ -1869,8 +1869,8 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"badRecords\x12'\n" +
 	"\x05notes\x18\x10 \x03(\v2\x11.millrace.v1.NoteR\x05notes\x124\n" +
 	"\avisible\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampR\avisible\x12%\n" +
-	"\x0ewanted_records\x18\x12 \x01(\x04R\rwantedRecords\x12B\n" +
-	"\x0fwanted_interval\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\x0ewantedInterval\x12\x1d\n" +
+	"\x0ewanted_records\x18\x12 \x01(\x04R\rwantedRecords\x12<\n" +
+	"\fwanted_delay\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\vwantedDelay\x12\x1d\n" +
 	"\n" +
 	"state_keys\x18\x14 \x01(\x03R\tstateKeys\x12\x1f\n" +
 	"\vstate_bytes\x18\x15 \x01(\x03R\n" +
@@ -2002,7 +2002,7 @@ var file_millrace_v1_status_proto_depIdxs = []int32{
 	4,  // 16: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
 	19, // 17: millrace.v1.StreamStatus.notes:type_name -> millrace.v1.Note
 	21, // 18: millrace.v1.StreamStatus.visible:type_name -> google.protobuf.Timestamp
-	20, // 19: millrace.v1.StreamStatus.wanted_interval:type_name -> google.protobuf.Duration
+	20, // 19: millrace.v1.StreamStatus.wanted_delay:type_name -> google.protobuf.Duration
 	15, // 20: millrace.v1.StreamStatus.slot_change:type_name -> millrace.v1.SlotChange
 	21, // 21: millrace.v1.SlotChange.time:type_name -> google.protobuf.Timestamp
 	3,  // 22: millrace.v1.SlotChange.reason:type_name -> millrace.v1.SlotChangeReason

@@ -22,7 +22,7 @@ func (s *stage) batchDelay() model.Duration {
 }
 
 // startsAt returns when the job's first batch may start.
-func (j *job) startsAt() model.Time { return j.SubmittedAt.Add(j.Settings.StartDelay.AsDuration()) }
+func (j *job) startsAt() model.Time { return j.SubmittedAt.Add(j.Settings.StartAfter.AsDuration()) }
 
 // delayEndsAt returns when the job's delay allows the next batch that reads the input, or 0 if it always does.
 func (j *job) delayEndsAt() model.Time {

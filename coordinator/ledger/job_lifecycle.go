@@ -44,7 +44,7 @@ func (l *Ledger) startJob(durableJob *state.Job) *job {
 	job.lastBatchNumber = max(job.lastBatchNumber, durableJob.LastBatchNumber)
 	l.releaseEndedAndStartNextStages(job)
 
-	if durableJob.Settings.StartDelay.AsDuration() > 0 {
+	if durableJob.Settings.StartAfter.AsDuration() > 0 {
 		l.setJobTimer(job, max(job.startsAt(), l.now), l.failOrRequeueJob)
 	}
 	if deadline := durableJob.Settings.Limits.GetDeadline().AsDuration(); deadline > 0 {

@@ -53,8 +53,8 @@ func (l *Ledger) reviseFairShare(job *job) {
 		l.dequeueJob(job)
 	}
 
-	// The job keeps the work that it has received in advance, which now counts by the new weight. In another share, it
-	// starts like a new job.
+	// If the job is ahead of its fair share, keep that lead, rescaled to the new weight. If its priority has changed, it
+	// starts level with its new share, like a new job.
 	advance := 0.0
 	if share == job.fairShare {
 		advance = max(job.settledVirtualTime()-share.virtualClock, 0) * float64(job.weightThousandths)

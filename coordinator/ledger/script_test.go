@@ -483,7 +483,7 @@ func (h *harness) buildJobSubmitted(a scriptCommand) ledger.JobSubmitted {
 		Key:            a.named["key"], IsTemporaryKey: a.hasWord("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.hasWord("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.JobSettings{
 			Priority: int32(a.intArg("priority")), Weight: weight,
-			StartDelay: model.DurationOrNil(a.durationArg("start-after")), BatchDelay: model.DurationOrNil(a.durationArg("delay")),
+			StartAfter: model.DurationOrNil(a.durationArg("start-after")), BatchDelay: model.DurationOrNil(a.durationArg("delay")),
 			MaxAttempts: uint32(a.intArg("attempts")), MaxBad: &facts.BadRecordLimit{MaxRecords: uint64(a.intArg("bad")), Fraction: float64(a.intArg("share")) / 100},
 			RequiredLabels: parseLabels(a.listArg("labels")), PlanningProcessors: a.listArg("requires"),
 			User: a.named["user"], ReadOnce: a.hasWord("once"), RetainBytes: a.intArg("retain"), Speculate: speculationSetting(a.hasWord("speculate"), a.hasWord("no-speculate")), Retention: model.DurationOrNil(a.durationArg("for")),

@@ -52,7 +52,7 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	view.LostAttempts = job.attemptsLostToWorkerExit
 	view.RunningPrograms = l.runningPrograms(job)
 	view.LacksWorkerForSpeculation = slices.ContainsFunc(job.openStages, l.lacksWorkerForSpeculation)
-	l.addRunningBatchesToView(&view, job, at)
+	l.addSlowAndRetriedBatchesToView(&view, job, at)
 
 	for _, stage := range job.openStages {
 		l.addFixedCostToView(&view, stage)

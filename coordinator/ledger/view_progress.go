@@ -62,9 +62,9 @@ func (l *Ledger) runningWorkByStage(job *job, at model.Time) map[int]placement.R
 	return byStage
 }
 
-// addRunningBatchesToView lists the slow batches of all open stages in a job's view, and adds the error of a batch that
+// addSlowAndRetriedBatchesToView lists the slow batches of all open stages in a job's view, and adds the error of a batch that
 // is being retried.
-func (l *Ledger) addRunningBatchesToView(view *placement.JobView, job *job, at model.Time) {
+func (l *Ledger) addSlowAndRetriedBatchesToView(view *placement.JobView, job *job, at model.Time) {
 	var slow []*lease
 	for _, stage := range job.openStages {
 		if !stage.runsPlanSteps() || stage.role == roleStream {

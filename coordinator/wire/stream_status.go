@@ -28,22 +28,22 @@ func sanitizeStreamStatus(s *pb.StreamStatus) *pb.StreamStatus {
 	}
 
 	sanitized := &pb.StreamStatus{
-		Lag:            clampDuration(s.Lag, math.MaxInt64),
-		Target:         clampDuration(s.Target, math.MaxInt64),
-		Watermark:      validTimestampOrNil(s.Watermark),
-		HeldBackBy:     protocol.Truncate(s.HeldBackBy, protocol.MaxProgressTextBytes),
-		LateRecords:    clampMetric(s.LateRecords),
-		StateKeys:      clampMetric(s.StateKeys),
-		StateBytes:     clampMetric(s.StateBytes),
-		Checkpoint:     validTimestampOrNil(s.Checkpoint),
-		Visible:        validTimestampOrNil(s.Visible),
-		WantedSlots:    s.WantedSlots,
-		Executors:      s.Executors,
-		Limit:          knownEnumOrZero(s.Limit),
-		WantedRecords:  s.WantedRecords,
-		WantedInterval: clampDuration(s.WantedInterval, math.MaxInt64),
-		BadRecords:     clampMetric(s.BadRecords),
-		Notes:          protocol.TruncateNotes(s.Notes, maxStreamNotes),
+		Lag:           clampDuration(s.Lag, math.MaxInt64),
+		Target:        clampDuration(s.Target, math.MaxInt64),
+		Watermark:     validTimestampOrNil(s.Watermark),
+		HeldBackBy:    protocol.Truncate(s.HeldBackBy, protocol.MaxProgressTextBytes),
+		LateRecords:   clampMetric(s.LateRecords),
+		StateKeys:     clampMetric(s.StateKeys),
+		StateBytes:    clampMetric(s.StateBytes),
+		Checkpoint:    validTimestampOrNil(s.Checkpoint),
+		Visible:       validTimestampOrNil(s.Visible),
+		WantedSlots:   s.WantedSlots,
+		Executors:     s.Executors,
+		Limit:         knownEnumOrZero(s.Limit),
+		WantedRecords: s.WantedRecords,
+		WantedDelay:   clampDuration(s.WantedDelay, math.MaxInt64),
+		BadRecords:    clampMetric(s.BadRecords),
+		Notes:         protocol.TruncateNotes(s.Notes, maxStreamNotes),
 	}
 
 	if c := s.SlotChange; c != nil {

@@ -95,7 +95,7 @@ func BuildJobRevision(old *facts.JobSettings, spec *pb.JobSpec, files []*pb.Uplo
 	revised := SettingsFromSpec(spec)
 	s.Priority = revised.Priority
 	s.Weight = revised.Weight
-	s.StartDelay = revised.StartDelay
+	s.StartAfter = revised.StartAfter
 	s.BatchDelay = revised.BatchDelay
 	s.RequiredLabels = revised.RequiredLabels
 	s.Limits = revised.Limits
@@ -120,7 +120,7 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 	s := &facts.JobSettings{
 		Priority:           spec.GetPriority(),
 		Weight:             spec.GetWeight(),
-		StartDelay:         model.DurationOrNil(spec.GetStartAfter().AsDuration()),
+		StartAfter:         model.DurationOrNil(spec.GetStartAfter().AsDuration()),
 		BatchDelay:         spec.GetBatch().GetDelay(),
 		Limits:             limits,
 		Speculate:          spec.Speculate,
@@ -141,7 +141,7 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 	if spec.GetFollow() != nil {
 		s.IsStream = true
 		s.TakesAppends = spec.GetSource().GetStdin()
-		s.StartDelay = nil
+		s.StartAfter = nil
 		s.BatchDelay = nil
 		if limits.GetMaxBad() == nil {
 			s.MaxBad.MaxRecords = math.MaxInt64

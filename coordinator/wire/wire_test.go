@@ -39,7 +39,7 @@ func TestSettingsFromSpec(t *testing.T) {
 		},
 	}
 	s := SettingsFromSpec(spec)
-	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.StartDelay.AsDuration() != time.Second || s.Limits.GetConcurrency() != 3 ||
+	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.StartAfter.AsDuration() != time.Second || s.Limits.GetConcurrency() != 3 ||
 		s.Limits.GetDeadline().AsDuration() != time.Hour || s.Limits.GetBatchTimeout().AsDuration() != time.Minute || s.MaxBad.MaxRecords != 9 || s.Limits.GetRetryBudget() != 11 {
 		t.Errorf("the settings are %+v", s)
 	}

@@ -31,7 +31,7 @@ func (h *History) RecordInputBatchStart(now model.Time) {
 	h.lastInputBatchAt = now
 }
 
-// ResetMeanDelay makes MeanDelay ignore the batches so far, because the user has changed the job's pace.
+// ResetMeanDelay makes MeanDelay ignore the batches so far, because the job was updated, paused or resumed.
 func (h *History) ResetMeanDelay() {
 	h.delays = delayTotal{}
 	h.lastInputBatchAt = 0

@@ -88,8 +88,8 @@ var shortHelpFlagsByCommand = map[string][]shortHelpFlag{
 	},
 	"millrace update": {
 		{"delay", "the time between batches; 0 for none"},
-		{"rate", "the most calls or invocations, as in 5/s; 0 for any"},
-		{"concurrency", "the most programs or calls at once; 0 for any"},
+		{"rate", "maximum rate of calls, as in 5/s; 0 for no limit"},
+		{"concurrency", "maximum programs or calls at once; 0 for the default"},
 		{"timeout", "time limit per invocation or call; 0 for none"},
 		{"priority", "jobs with a higher priority run first"},
 		{"weight", "the job's share among your jobs of that priority"},

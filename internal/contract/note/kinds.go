@@ -621,8 +621,7 @@ var (
 	ClientHint   = defineKind("client_hint", Hint, "$message")
 
 	SpeculationNeedsWorker = defineKind("speculation_needs_worker", Notice,
-		"--speculate has no effect while only one worker can run this job, because it repeats a slow batch only on another worker. "+
-			"To repeat a call that hangs, use --timeout TIME, and for a program also --retries 2")
+		"--speculate has no effect, because it needs a second worker that can run this job. "+HungWorkAdvice)
 )
 
 // The causes of failures and refusals. Failed covers every cause that has no more specific kind.

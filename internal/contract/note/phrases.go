@@ -46,4 +46,4 @@ func JoinTruncated(items []string) string {
 
 // HungWorkAdvice is the advice for a batch that runs much longer than usual. It names --retries because a program that
 // runs once for each item is not retried by default, so a timeout alone would only turn the hang into a failed item.
-const HungWorkAdvice = "If it hangs, --timeout TIME stops it and runs it again; a program also needs --retries 2."
+const HungWorkAdvice = "If a call hangs, --timeout TIME stops it and runs it again; a program also needs --retries 2."

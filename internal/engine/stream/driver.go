@@ -76,7 +76,7 @@ type driver struct {
 	alerter      sink.Alerter   // nil unless the sink sends alerts
 	watermarks   *watermark.Tracker
 	epochTuner   autotune.EpochTuner
-	recordDelay  time.Duration // how old a record must be before it is processed
+	minRecordAge time.Duration // how old a record must be before it is processed
 
 	lastStatusAt       time.Time
 	recordsSinceStatus int64             // the number of records applied since lastStatusAt
@@ -139,7 +139,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 		originalPlan:            plan,
 		inputBuffer:             sources.NewBuffer(),
 		positionsSinceLastClose: sources.Positions{},
-		recordDelay:             job.GetSpec().GetStartAfter().AsDuration(),
+		minRecordAge:            job.GetSpec().GetStartAfter().AsDuration(),
 		watermarks:              watermark.NewTracker(allowedLateness, durationOr(follow.GetIdle(), DefaultIdleTimeout)),
 		lookupTables:            &lookupTables{references: map[string]tableReference{}, snapshots: map[string]*tableSnapshot{}},
 		epochTuner:              autotune.EpochTuner{LatencyTarget: latencyTarget},
@@ -165,7 +165,7 @@ func newDriver(plan *workpb.StreamStep, job *workpb.JobContext) *driver {
 		d.MinWindowStart = watermark.UnixMicros(plan.GetSince())
 	}
 	d.inputBuffer.ReadFilesSequentially = len(plan.GetKept()) == 0
-	if d.recordDelay > 0 {
+	if d.minRecordAge > 0 {
 		d.inputBuffer.MaxBytes = delayedInputBufferBytes
 	}
 	return d

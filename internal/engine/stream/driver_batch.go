@@ -24,18 +24,18 @@ type batchingState struct {
 	warnedShortBatches bool          // the user was warned that the latency target cuts batches short
 }
 
-// batchPolicyFromSpec returns the batch size and the interval that a job specifies. The size of a function's calls
+// batchPolicyFromSpec returns the batch size and the delay that a job specifies. The size of a function's calls
 // counts only if the function comes before any GROUP BY or DISTINCT, because later steps don't see the input.
 func batchPolicyFromSpec(plan *workpb.StreamStep, spec *pb.JobSpec) autotune.BatchPolicy {
 	batch := spec.GetBatch()
-	policy := autotune.BatchPolicy{RecordsPerBatch: int64(batch.GetRecords()), Interval: batch.GetDelay().AsDuration()}
+	policy := autotune.BatchPolicy{RecordsPerBatch: int64(batch.GetRecords()), Delay: batch.GetDelay().AsDuration()}
 	for _, step := range slices.Concat(plan.GetRows(), plan.GetStateful()) {
 		policy.RecordsPerCall = max(policy.RecordsPerCall, int64(step.GetPython().GetOptions().GetSize()))
 	}
 	return policy
 }
 
-// usesExplicitBatches reports whether the job's size and interval decide the next bundle.
+// usesExplicitBatches reports whether the job's size and delay decide the next bundle.
 func (d *driver) usesExplicitBatches() bool {
 	return d.batching.IsExplicit() && !d.needsSingleRecordBundles()
 }
@@ -55,16 +55,16 @@ func (d *driver) takeBundleInput(tunedBytes int64, before time.Time, until sourc
 // the batch's size and wait, and warns once if the latency target has ended a batch early.
 func (l *leasedDriver) enqueueNewInput(tunedBytes int64, now time.Time) bool {
 	if !l.usesExplicitBatches() {
-		return l.enqueueBundle(l.takeBundleInput(tunedBytes, now.Add(-l.recordDelay), nil), now)
+		return l.enqueueBundle(l.takeBundleInput(tunedBytes, now.Add(-l.minRecordAge), nil), now)
 	}
 	b := &l.batching
-	first, complete := l.inputBuffer.NextBatchTimes(l.recordDelay)
+	first, complete := l.inputBuffer.NextBatchTimes(l.minRecordAge)
 	due, incomplete := b.BatchDueAt(first, complete, &l.bundleSizer)
-	chunks := l.takeBundleInput(tunedBytes, now.Add(-l.recordDelay), nil)
+	chunks := l.takeBundleInput(tunedBytes, now.Add(-l.minRecordAge), nil)
 	records := sources.CountRecords(chunks)
 	b.lastBatchRecords = records / b.CountBatches(records)
 	b.lastBatchWait = max(now.Sub(first), 0)
-	endedByLatency := incomplete && b.Interval == 0 && !due.After(now)
+	endedByLatency := incomplete && b.Delay == 0 && !due.After(now)
 	if endedByLatency && records < b.BatchRecords() && !b.warnedShortBatches {
 		b.warnedShortBatches = true
 		l.logAndSaveNote(note.ShortBatches.New(
@@ -82,7 +82,7 @@ func (l *leasedDriver) enqueueLastBatch(now time.Time) {
 	if tables := l.refreshTablesIfDue(now); tables != tablesReady {
 		return
 	}
-	_, completeAt := l.inputBuffer.NextBatchTimes(l.recordDelay)
+	_, completeAt := l.inputBuffer.NextBatchTimes(l.minRecordAge)
 	if isIncomplete := completeAt.IsZero(); isIncomplete || l.readsPipe {
 		l.enqueueNewInput(0, now)
 	}
@@ -107,8 +107,8 @@ func (b *batchingState) String() string {
 		text += fmt.Sprintf(" (%d wanted)", b.BatchRecords())
 	}
 	text += fmt.Sprintf(" after %s", b.lastBatchWait.Round(10*time.Millisecond))
-	if b.Interval > 0 {
-		text += fmt.Sprintf(" (%s wanted)", b.Interval)
+	if b.Delay > 0 {
+		text += fmt.Sprintf(" (%s wanted)", b.Delay)
 	}
 	return text
 }

@@ -255,7 +255,7 @@ func TestBatching_IntervalWaitIsNotReportedAsBehind(t *testing.T) {
 	b.run(t)
 	for _, r := range b.reports {
 		isBehind := r.GetLag().AsDuration() > r.GetTarget().AsDuration() || r.GetLimit() != pb.StreamLimit_STREAM_LIMIT_SOURCE
-		showsWanted := r.GetWantedRecords() == 64 && r.GetWantedInterval().AsDuration() == b.interval
+		showsWanted := r.GetWantedRecords() == 64 && r.GetWantedDelay().AsDuration() == b.interval
 		if isBehind || !showsWanted || r.GetWantedSlots() != 1 {
 			t.Fatal(r)
 		}

@@ -54,12 +54,12 @@ func (d *driver) nextBundleDue(now time.Time) (due time.Time, maxBytes int64) {
 	if size == 0 {
 		return due, 0
 	}
-	due = since.Add(d.recordDelay)
+	due = since.Add(d.minRecordAge)
 	isBehind := now.Sub(due) > d.epochTuner.LatencyTarget
 	maxBytes, interval := d.nextBundleLimits(isBehind)
-	isComplete := size >= maxBytes || (ended && d.recordDelay == 0)
+	isComplete := size >= maxBytes || (ended && d.minRecordAge == 0)
 	if d.usesExplicitBatches() {
-		first, complete := d.inputBuffer.NextBatchTimes(d.recordDelay)
+		first, complete := d.inputBuffer.NextBatchTimes(d.minRecordAge)
 		due, _ = d.batching.BatchDueAt(first, complete, &d.bundleSizer)
 	} else if !isComplete {
 		due = due.Add(interval)
@@ -105,7 +105,7 @@ func (l *leasedDriver) dispatchBundles(now time.Time) (hasCapacity bool) {
 // backlogBundleBytes returns the bundle size at which the waiting bytes would be divided evenly among the slots. It
 // returns 0 if the stream's bundles may not be enlarged.
 func (d *driver) backlogBundleBytes() int64 {
-	if !isDistributed(d.plan) || d.recordDelay > 0 || d.needsSingleRecordBundles() {
+	if !isDistributed(d.plan) || d.minRecordAge > 0 || d.needsSingleRecordBundles() {
 		return 0
 	}
 	size, _, _, _ := d.inputBuffer.PendingInput() //nolint:errcheck // the caller's loop handles it

@@ -82,7 +82,7 @@ func (l *leasedDriver) popFinishedBundles(e *epoch) (last *queueEntry, err error
 		}
 
 		if e.enqueuedAt.IsZero() { // the epoch's first bundle
-			e.recordsArrivedAt = task.bundle.chunks[0].ProducedAt.Add(l.recordDelay)
+			e.recordsArrivedAt = task.bundle.chunks[0].ProducedAt.Add(l.minRecordAge)
 			e.enqueuedAt = task.enqueuedAt
 		}
 		e.recordCount += result.recordCount

@@ -44,11 +44,11 @@ func (d *driver) maxUsableSlots() int {
 // isBehind reports whether results are overdue because records are queueing up. The records' age alone doesn't show
 // that, because records may already be old when they arrive.
 func (d *driver) isBehind(waitingBytes int64, oldest, now time.Time) bool {
-	if waitingBytes == 0 || now.Sub(oldest)-d.recordDelay <= d.epochTuner.LatencyTarget {
+	if waitingBytes == 0 || now.Sub(oldest)-d.minRecordAge <= d.epochTuner.LatencyTarget {
 		return false
 	}
 	if d.usesExplicitBatches() { // an incomplete batch waits on purpose
-		_, complete := d.inputBuffer.NextBatchTimes(d.recordDelay)
+		_, complete := d.inputBuffer.NextBatchTimes(d.minRecordAge)
 		return !complete.IsZero() || d.pool.queue.UnstartedBytes() > 0
 	}
 	fullBundleBytes, _ := d.nextBundleLimits(false)

@@ -121,7 +121,7 @@ func (d *driver) formatStatus(waitingBytes int64, since time.Time, now time.Time
 		parts = append(parts, d.formatTunedWait())
 	}
 	// Mention the backlog only if it is clearly older than the wait that the job has asked for.
-	behind := now.Sub(since) - d.recordDelay
+	behind := now.Sub(since) - d.minRecordAge
 	if waitingBytes > 0 && behind > 2*time.Second+d.batching.MaxBatchWait(&d.bundleSizer) {
 		_, backlog := d.inputBuffer.ArrivalMetrics()
 		backlog += d.pool.queue.UnstartedBytes()

@@ -94,8 +94,8 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 		Visible:       l.recentActivity.lastOutputAt.Load(),
 		WantedRecords: uint64(l.batching.BatchRecords()),
 	}
-	if l.batching.Interval > 0 {
-		s.WantedInterval = durationpb.New(l.batching.Interval)
+	if l.batching.Delay > 0 {
+		s.WantedDelay = durationpb.New(l.batching.Delay)
 	}
 	if l.statefulFunc != nil {
 		s.StateKeys = int64(l.statefulFunc.states.Len())
@@ -104,7 +104,7 @@ func (l *leasedDriver) reportStreamStatus(oldest, now time.Time) {
 
 	// The lag is the age of the oldest waiting record beyond the job's --start-after, or the recent epochs' mean
 	// latency if that is higher.
-	lag := max(now.Sub(cmp.Or(oldest, now))-l.recordDelay, 0)
+	lag := max(now.Sub(cmp.Or(oldest, now))-l.minRecordAge, 0)
 	// The source is unreachable and may have records waiting, so report the time of its silence as the lag.
 	if silent := now.Sub(l.inputBuffer.LastSourceContact()); oldest.IsZero() && silent > sources.UnreachableTimeout {
 		lag = silent

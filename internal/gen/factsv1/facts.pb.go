@@ -1005,7 +1005,7 @@ type JobSettings struct {
 	// The job's share against jobs of the same priority; 0 means 1.
 	Weight float64 `protobuf:"fixed64,2,opt,name=weight" json:"weight,omitempty"`
 	// The time from submission before the source is cut.
-	StartDelay *durationpb.Duration `protobuf:"bytes,3,opt,name=start_delay,json=startDelay" json:"start_delay,omitempty"`
+	StartAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=start_after,json=startAfter" json:"start_after,omitempty"`
 	// The job's limits, as submitted.
 	Limits *millracev1.Limits `protobuf:"bytes,4,opt,name=limits" json:"limits,omitempty"`
 	// The target time from which the wanted slots are computed, on the wall clock; 0 for none.
@@ -1125,9 +1125,9 @@ func (x *JobSettings) GetWeight() float64 {
 	return 0
 }
 
-func (x *JobSettings) GetStartDelay() *durationpb.Duration {
+func (x *JobSettings) GetStartAfter() *durationpb.Duration {
 	if x != nil {
-		return x.StartDelay
+		return x.StartAfter
 	}
 	return nil
 }
@@ -3588,8 +3588,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\vJobSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12:\n" +
-	"\vstart_delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"startDelay\x12+\n" +
+	"\vstart_after\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"startAfter\x12+\n" +
 	"\x06limits\x18\x04 \x01(\v2\x13.millrace.v1.LimitsR\x06limits\x12\x1b\n" +
 	"\tfinish_by\x18\x05 \x01(\x03R\bfinishBy\x12!\n" +
 	"\fmax_attempts\x18\x06 \x01(\rR\vmaxAttempts\x12#\n" +
@@ -3903,7 +3903,7 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	27, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
 	30, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
 	8,  // 32: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	41, // 33: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
+	41, // 33: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
 	42, // 34: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
 	9,  // 35: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
 	41, // 36: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration

@@ -276,7 +276,7 @@ func (w *world) drawSettings() *facts.JobSettings {
 	s := &facts.JobSettings{
 		Priority: int32(w.randIntOrZero(0.5, -1, 1)) * preemptingPriorityGap / 2,
 		User:     randElement(w, []string{"", "ann", "bob"}), ReadOnce: w.chance(0.2),
-		StartDelay:  model.DurationOrNil(w.randDurationOrZero(0.2, 10*time.Second)),
+		StartAfter:  model.DurationOrNil(w.randDurationOrZero(0.2, 10*time.Second)),
 		Retention:   model.DurationOrNil(w.randDurationOrZero(0.2, 10*time.Minute)),
 		MaxAttempts: uint32(w.randIntOrZero(0.3, 1, 6)), MaxBad: w.drawBadRecordLimit(),
 		Limits: &pb.Limits{

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
-// retryStepFlag is the name of the flag that selects the steps to which a retry's changes apply.
-const retryStepFlag = "step"
+// stepFlag is the name of the flag that selects the steps to which a retry or an update applies.
+const stepFlag = "step"
 
 // AddRetryFlags defines the job flags that a retry may change. After cmd has parsed its command line, call
 // Flags.BuildRetryRequest.
@@ -30,7 +30,7 @@ func AddRetryFlags(cmd *cobra.Command) *Flags {
 	}
 
 	f.cmd = cmd
-	cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate, --retries, --timeout, --cpus, --memory and --env "+
+	cmd.Flags().StringSlice(stepFlag, nil, "change -j, --rate, --retries, --timeout, --cpus, --memory and --env "+
 		"only for these `steps`, by number or name, such as 2 or 1,3")
 	return f
 }
@@ -68,7 +68,7 @@ func (f *Flags) BuildRetryRequest() (*pb.RetryJobRequest, error) {
 		}
 	}
 
-	r.Steps, _ = f.cmd.Flags().GetStringSlice(retryStepFlag) // can't fail: AddRetryFlags has defined the flag
+	r.Steps, _ = f.cmd.Flags().GetStringSlice(stepFlag) // can't fail: AddRetryFlags has defined the flag
 	changesStep := len(r.Env) > 0 || r.Cpus != nil || r.MemoryBytes != nil ||
 		slices.ContainsFunc(r.Fields, func(path string) bool { return perStageFieldPath(path) != "" })
 	if len(r.Steps) > 0 && !changesStep {

@@ -15,7 +15,7 @@ import (
 // AddUpdateFlags adapts the job flags of `millrace update`: it adds --step, and lets --rate accept 0.
 func (f *Flags) AddUpdateFlags() {
 	f.acceptsZeroRate = true
-	f.cmd.Flags().StringSlice(retryStepFlag, nil, "change -j, --rate and --timeout only for these `steps`, by number or name, such as 2 or 1,3")
+	f.cmd.Flags().StringSlice(stepFlag, nil, "change -j, --rate and --timeout only for these `steps`, by number or name, such as 2 or 1,3")
 }
 
 // parseRate parses the value of --rate.
@@ -34,12 +34,12 @@ func (f *Flags) DefinesSteps() bool { return f.isAnyFlagSet(processorFlags...) }
 func (f *Flags) BuildUpdateRequest(changedFlags []string) (*pb.UpdateJobRequest, error) {
 	const updatable = "--priority, --weight, -j, --rate, --delay or --timeout"
 	r := &pb.UpdateJobRequest{Changes: &pb.JobSpec{}, UpdateMask: &fieldmaskpb.FieldMask{}}
-	r.Steps, _ = f.cmd.Flags().GetStringSlice(retryStepFlag) // can't fail: AddUpdateFlags has defined the flag
+	r.Steps, _ = f.cmd.Flags().GetStringSlice(stepFlag) // can't fail: AddUpdateFlags has defined the flag
 
 	for _, name := range changedFlags {
 		i := slices.IndexFunc(f.definitions, func(flag *jobFlag) bool { return flag.name == name })
 		switch {
-		case name == retryStepFlag:
+		case name == stepFlag:
 		case name == "batch": // the coordinator refuses this, with advice that depends on the kind of job
 			r.UpdateMask.Paths = append(r.UpdateMask.Paths, "batch.records")
 		case i >= 0 && slices.Contains(jobspec.UpdatablePaths, f.definitions[i].fieldPath):

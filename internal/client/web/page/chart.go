@@ -133,14 +133,14 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 		speedUnit += ", all stages"
 	}
 	wantedSize := targetLine(float64(job.GetStats().GetStream().GetWantedRecords()))
-	wantedDelay := targetLine(job.GetStats().GetStream().GetWantedInterval().AsDuration().Seconds())
+	wantedDelay := targetLine(job.GetStats().GetStream().GetWantedDelay().AsDuration().Seconds())
 	charts := []lineChart{
 		draw("Batch size", "records", maxPoints, (*pb.JobSample).GetBatchRecords, weight, wantedSize, formatCompact),
 		draw("Processing speed", speedUnit, max(smoothPoints, minSpeedPoints), (*pb.JobSample).GetRecordsPerSecond,
 			weightEqually, nil, formatCompact),
 		draw("Delay", "between batches", smoothPoints, (*pb.JobSample).GetDelaySeconds, delayWeight, wantedDelay, formatSeconds),
 	}
-	// Show the same numbers as `millrace get`. The means of the samples remain for what it lacks, as for an ended stream.
+	// Show the same numbers as `millrace get`. If JobStats has none, as for an ended stream, keep the means of the samples.
 	if stats := job.GetStats(); stats.GetBatchRecords() > 0 {
 		charts[0].Value = formatInt(int64(math.Round(stats.GetBatchRecords())))
 		charts[0].Note = "records"
@@ -177,7 +177,7 @@ func jobCharts(d *pb.JobDetail) []lineChart {
 	return append(charts, c)
 }
 
-// targetLine returns the line for the batch size or interval that a stream specifies, or nil for 0.
+// targetLine returns the line for the batch size or delay that a stream specifies, or nil for 0.
 func targetLine(value float64) []float64 {
 	if value == 0 {
 		return nil

@@ -195,7 +195,7 @@ func TestJobPage_ShowsHangingJobAsSlow(t *testing.T) {
 }
 
 func TestJobPage_ChartsStreamBatchTargets(t *testing.T) {
-	stream := &pb.StreamStatus{WantedRecords: 64, WantedInterval: durationpb.New(5 * time.Second)}
+	stream := &pb.StreamStatus{WantedRecords: 64, WantedDelay: durationpb.New(5 * time.Second)}
 	charts := jobCharts(&pb.JobDetail{
 		Job:      &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Follows: true, Stats: &pb.JobStats{Stream: stream}},
 		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{BatchRecords: 10, DelaySeconds: 4}}},

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// BatchPolicy holds the batch size and the interval that the user has specified for a stream, as in `--batch 500 --delay 5s`.
-// If either is set, the policy overrides the size and the interval that would be tuned from measurements: a batch ends
+// BatchPolicy holds the batch size and the delay that the user has specified for a stream, as in `--batch 500 --delay 5s`.
+// If either is set, the policy overrides the size and the delay that would be tuned from measurements: a batch ends
 // when it is complete, or when its first record has waited long enough. Each bundle is then one batch, unless
 // IsSizedByCalls is true. The zero value specifies nothing.
 type BatchPolicy struct {
@@ -16,11 +16,11 @@ type BatchPolicy struct {
 	// RecordsPerCall is the number of records in each call of a function. Without RecordsPerBatch, a batch is complete
 	// with one call, and holds more whole calls if their records are already there.
 	RecordsPerCall int64
-	// Interval is how long a batch waits after its first record.
-	Interval time.Duration
+	// Delay is how long a batch waits after its first record.
+	Delay time.Duration
 }
 
-// IsExplicit reports whether the job specifies a size or an interval.
+// IsExplicit reports whether the job specifies a size or a delay.
 func (p BatchPolicy) IsExplicit() bool { return p != BatchPolicy{} }
 
 // BatchRecords returns the number of records that the job specifies, or 0.
@@ -52,14 +52,14 @@ func (p BatchPolicy) CountBatches(records int64) int64 {
 // DefaultLatencyTarget returns the latency target of a job that specifies none. It leaves a batch as much time for its
 // steps as for its wait.
 func (p BatchPolicy) DefaultLatencyTarget(defaultTarget time.Duration) time.Duration {
-	return max(defaultTarget, 2*p.Interval)
+	return max(defaultTarget, 2*p.Delay)
 }
 
-// MaxBatchWait returns how long an incomplete batch waits after its first record. Without an interval, that is the part
+// MaxBatchWait returns how long an incomplete batch waits after its first record. Without a delay, that is the part
 // of the latency target which the steps and the commit don't need.
 func (p BatchPolicy) MaxBatchWait(sizer *BundleSizer) time.Duration {
-	if !p.IsExplicit() || p.Interval > 0 {
-		return p.Interval
+	if !p.IsExplicit() || p.Delay > 0 {
+		return p.Delay
 	}
 	return max(time.Duration(nearTargetFraction*float64(sizer.LatencyTarget))-sizer.averageBundleTime(), sizer.MaxFillWait())
 }

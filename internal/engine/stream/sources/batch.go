@@ -2,7 +2,7 @@ package sources
 
 import "time"
 
-// This file counts the buffered records, for a stream whose user has specified a batch size or an interval, as in
+// This file counts the buffered records, for a stream whose user has specified a batch size or a delay, as in
 // `--batch 500 --delay 5s`. The driver uses the counts to decide when the next batch is due, and to take exactly that many
 // records. Counting requires a scan of the text, so it is enabled only if Buffer.FullBatchRecords is set.
 

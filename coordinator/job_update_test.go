@@ -28,8 +28,10 @@ func (w *testCoordinator) update(id, text string) error {
 
 func TestUpdateJob_RefusesInvalidChanges(t *testing.T) {
 	withCoordinator(t, Config{}, func(w *testCoordinator) {
-		id := w.submitKept("", withTokenProgram("token")).GetId()
+		id := w.submitKept("", withTokenProgram("token"), func(s *pb.JobSpec) { s.Limits = &pb.Limits{Concurrency: 2} }).GetId()
 		for request, want := range map[string]string{
+			`update_mask {paths: "limits.concurrency"} steps: "1"`: "is set for the whole job",
+
 			``:                                             "is empty",
 			`changes {batch {records: 5}}`:                 "part of the job's plan",
 			`changes {retries: 5}`:                         "can't change while the job runs",

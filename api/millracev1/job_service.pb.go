@@ -2248,8 +2248,8 @@ type UpdateJobRequest struct {
 	// `limits.batch_timeout` and `batch.delay`. If a listed option is unset in `changes`, it returns to its
 	// default. An empty mask stands for all options that are set in `changes`.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
-	// The steps whose concurrency, rate or timeout changes, as in RetryJobRequest.steps. A step whose own limit
-	// is removed uses the job's limit.
+	// The steps whose concurrency, rate or timeout changes, as in RetryJobRequest.steps. A limit that the whole
+	// job has can't be removed for single steps.
 	Steps         []string `protobuf:"bytes,4,rep,name=steps,proto3" json:"steps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -9,7 +9,8 @@ import (
 
 // Two options hold back the batches that read a finite job's input: --start-after holds back the first, and --delay
 // each of the others. Both work by granting no lease until a certain time, so a waiting job is in no queue and holds no
-// slot, and workers need not know about either option. Retries pass the same gate, but later stages and commits don't.
+// slot, and workers need not know about either option. Retries and speculative attempts pass the same gate, but later
+// stages and commits don't.
 //
 // Grants are not logged, so a new leader assumes that its predecessor has only just granted a lease.
 
@@ -32,12 +33,17 @@ func (j *job) delayEndsAt() model.Time {
 	return j.lastInputLeaseAt.Add(j.Settings.BatchDelay.AsDuration())
 }
 
+// isDelayRunning reports whether the job's delay forbids another lease of a stage now.
+func (l *Ledger) isDelayRunning(stage *stage) bool {
+	return stage.readsJobInput && l.now < stage.job.delayEndsAt()
+}
+
 // checkStartTime returns why it is too early for another lease of a stage, or placement.OK.
 func (l *Ledger) checkStartTime(stage *stage) placement.Reason {
 	switch job := stage.job; {
 	case stage.readsSource() && l.now < job.startsAt():
 		return placement.Reason{Kind: placement.AwaitsStartTime, TimeLeft: job.startsAt().Sub(l.now)}
-	case stage.readsJobInput && l.now < job.delayEndsAt() && l.hasLeasableBatch(stage):
+	case l.isDelayRunning(stage) && l.hasLeasableBatch(stage):
 		return placement.Reason{Kind: placement.AwaitsDelay, TimeLeft: job.delayEndsAt().Sub(l.now)}
 	}
 	return placement.Reason{}

@@ -72,7 +72,7 @@ type job struct {
 
 	hasSignificantNetworkWait bool // an attempt has waited noticeably for a network link; see recordNetworkWait
 
-	statsAtLastUpdate    *placement.JobStats // nil unless this leader has updated the job
+	progressAtLastUpdate *placement.ProgressMark // nil unless this leader has updated the job
 	history              *history.History
 	wantedSlotsSampledAt model.Time // when the job's wanted slots were last sampled for its timeline
 }

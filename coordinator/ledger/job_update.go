@@ -33,7 +33,7 @@ func (l *Ledger) handleJobUpdated(e JobUpdated) ResponseCode {
 		stage.initBottleneckMetrics() // so that the advice is about the new limits
 	}
 	job.history.ResetMeanDelay()
-	job.statsAtLastUpdate = new(placement.ComputeJobStats(job.Job, l.runningWorkByStage(job, l.now), l.now))
+	job.progressAtLastUpdate = placement.MarkProgress(job.Job, l.runningWorkByStage(job, l.now), l.now)
 
 	l.requeueJobAfterDelay(job)
 	l.requeueJob(job)

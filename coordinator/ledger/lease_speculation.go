@@ -178,7 +178,7 @@ func (l *Ledger) rerunStragglers(stages []*stage) {
 // chooseSpeculationWorker returns the best worker for a speculative attempt at a batch, and the time that this would
 // save. The time is 0 if the batch should have no such attempt.
 func (l *Ledger) chooseSpeculationWorker(batch *batch, search freeWorkerSearch) (*workers.Worker, time.Duration) {
-	if !batch.maySpeculate() {
+	if !batch.maySpeculate() || l.isDelayRunning(batch.stage) {
 		return nil, 0
 	}
 	worker := search.findWorker(batch)

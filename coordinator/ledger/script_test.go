@@ -362,6 +362,7 @@ func (h *harness) buildEvent(a scriptCommand) ledger.Event {
 		id := h.parseJobID(a)
 		job := h.ledger.State().Job(id)
 		revision := &facts.JobRevision{Settings: h.buildJobSubmitted(a).Settings, Spec: job.EncodedSpec}
+		revision.Settings.PlannedLimits = job.Settings.Limits
 		return ledger.JobUpdated{Job: id, Revision: revision}
 	case "forget":
 		return ledger.DeadLettersDropped{Job: h.parseJobID(a)}

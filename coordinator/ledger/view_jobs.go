@@ -60,8 +60,8 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 			view.IneligibleWorkers = l.ineligibleWorkers(&batch{stage: stage, ineligibilities: stage.executors.ineligibilities})
 		}
 	}
-	if job.statsAtLastUpdate != nil {
-		view.Stats.EstimateTimeLeftSince(job.statsAtLastUpdate)
+	if job.progressAtLastUpdate != nil {
+		view.Stats.EstimateTimeLeftSince(job.progressAtLastUpdate, durableJob, running)
 	}
 	view.Stats.TimeLeft = l.estimateJobRemainingTime(job, view.Stats.TimeLeft)
 

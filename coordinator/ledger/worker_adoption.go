@@ -41,6 +41,10 @@ func (l *Ledger) tryAdoptLease(worker *workers.Worker, held *workpb.HeldLease) b
 		slots = 0
 	}
 	lease := l.registerLease(batch, worker, fence, slots)
+	// If the job has been revised, the lease may be older than the job's timeout. Its worker enforces the right one.
+	if wasRevised := batch.stage.job.Settings.PlannedLimits != nil; wasRevised && lease.timeout > 0 {
+		lease.timeout = l.cfg.MaxBatchTimeout
+	}
 	lease.gpus = resources.GPUSet(held.GpuMask) & allGPUs(worker)
 	lease.isStartConfirmed = held.HasStarted
 	lease.lastProgressAt = l.now

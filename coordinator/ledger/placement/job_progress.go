@@ -141,17 +141,43 @@ func (s *JobStats) estimateTimeLeft(j *state.Job, workLeft float64, estimates []
 	return timeLeft
 }
 
-// EstimateTimeLeftSince estimates the remaining time from the job's speed since an earlier moment, at which its pace was
-// changed.
-func (s *JobStats) EstimateTimeLeftSince(earlier *JobStats) {
-	fractionDone := func(s *JobStats) float64 { return float64(s.WorkDone) / float64(max(s.WorkTotal, 1)) }
-	gained := fractionDone(s) - fractionDone(earlier)
-	if gained <= 0 || s.TimeLeft == unknownTimeLeft {
-		s.TimeLeft = unknownTimeLeft
+// ProgressMark is how far a job had come at some moment.
+type ProgressMark struct {
+	runTime         model.Duration
+	fractionByStage []float64 // the fraction of each stage that was done
+}
+
+// MarkProgress returns how far a job has come.
+func MarkProgress(j *state.Job, running map[int]RunningWork, now model.Time) *ProgressMark {
+	s := ComputeJobStats(j, running, now)
+	mark := &ProgressMark{runTime: s.Elapsed - s.PausedTime}
+	for _, e := range estimateStages(j, running) {
+		mark.fractionByStage = append(mark.fractionByStage, e.fractionDone)
+	}
+	return mark
+}
+
+// EstimateTimeLeftSince estimates the remaining time from the job's speed since a mark, at which its pace was changed.
+// It leaves the estimate alone for a stage with a LIMIT, which ends before its input does.
+func (s *JobStats) EstimateTimeLeftSince(mark *ProgressMark, j *state.Job, running map[int]RunningWork) {
+	current, stage := j.FirstIncompleteStage()
+	if s.TimeLeft == unknownTimeLeft || stage == nil || current == 0 || j.StagePlan(current).PrefixLimit != nil {
 		return
 	}
-	runTime := (s.Elapsed - s.PausedTime) - (earlier.Elapsed - earlier.PausedTime)
-	s.TimeLeft = model.Duration(float64(runTime) * (1 - fractionDone(s)) / gained)
+
+	var gained, left float64
+	for n, e := range estimateStages(j, running) {
+		before := 0.0
+		if n < len(mark.fractionByStage) {
+			before = mark.fractionByStage[n]
+		}
+		gained += e.size * max(e.fractionDone-before, 0)
+		left += e.size * (1 - e.fractionDone)
+	}
+	s.TimeLeft = unknownTimeLeft
+	if gained > 0 {
+		s.TimeLeft = scaleDuration(s.Elapsed-s.PausedTime-mark.runTime, left/gained)
+	}
 }
 
 // describeSlowestCallStage replaces the batch figures of the scanning stages with those of a later stage of calls, if

@@ -130,5 +130,10 @@ func outputStage(j *state.Job, stages []*state.Stage) *state.Stage {
 // ExtrapolateRunTime estimates how long further work will take. The argument is the amount of that work, as a multiple
 // of the work done so far.
 func (s *JobStats) ExtrapolateRunTime(multiple float64) model.Duration {
-	return model.Duration(float64(max(s.Elapsed-s.PausedTime, 0)) * multiple)
+	return scaleDuration(s.Elapsed-s.PausedTime, multiple)
+}
+
+// scaleDuration multiplies a duration, and keeps the result from becoming negative or overflowing.
+func scaleDuration(d model.Duration, factor float64) model.Duration {
+	return model.Duration(min(float64(max(d, 0))*factor, 1<<62))
 }

@@ -44,6 +44,14 @@ func ApplyUpdate(spec *pb.JobSpec, r *pb.UpdateJobRequest) (*pb.JobSpec, Faults)
 	}
 
 	clearZeroLimits(changes)
+	for _, path := range paths {
+		_, isStepLimit := StepLimitPathsByJobPath[path]
+		if len(r.GetSteps()) > 0 && isStepLimit && !hasOption(changes, path) && hasOption(spec, path) {
+			c.addRequestError("steps", path, "is set for the whole job, so it can't be removed for single steps",
+				"give these steps a higher value, or remove it without naming steps")
+			return nil, c.faults
+		}
+	}
 	return ApplyRetryChanges(spec, &pb.RetryJobRequest{Changes: changes, Fields: paths, Steps: r.GetSteps()})
 }
 
@@ -61,6 +69,14 @@ func UpdatedPaths(r *pb.UpdateJobRequest) []string {
 	}
 	slices.Sort(paths)
 	return slices.Compact(paths)
+}
+
+// hasOption reports whether a job sets the option at a path.
+func hasOption(spec *pb.JobSpec, path string) (isSet bool) {
+	forEachOption("", spec.ProtoReflect(), func(at string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
+		isSet = isSet || at == path
+	})
+	return isSet
 }
 
 // clearZeroLimits unsets a rate, a timeout or a delay of 0, which stands for no limit.

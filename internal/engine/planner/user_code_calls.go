@@ -119,7 +119,7 @@ func (b *stageBuilder) needsOwnPipelineStage(options callOptions) bool {
 	if s.GetPython() == "" || stageResources.WarmProcessCount == 0 {
 		return false
 	}
-	isPaid := b.hasRateLimit() || jobspec.EffectiveLimits(b.spec, s).GetRate() != nil
+	isPaid := b.hasRateLimit() || b.stepLimits().ForStep(&workpb.Step{JobStage: b.jobStageNumber(s)}).GetRate() != nil
 	// Both need GPUs. A pipeline has at most one stage with GPUs (see markPipelinedStages), so separate them only for a
 	// rate limit.
 	if stageResources.GPUs > 0 && s.GetGpus() > 0 {

@@ -162,3 +162,19 @@ func TestUpdate_NewLimitsReachLoadedModel(t *testing.T) {
 		t.Errorf("the model was loaded %d times, want once", strings.Count(loads, "\n"))
 	}
 }
+
+// A retry of dead letters plans the job again, and must arrive at the same stages as the first plan.
+func TestUpdate_DeadLettersStayRetriable(t *testing.T) {
+	needPython(t, "pyarrow")
+	c, _ := newPacedCluster(t)
+	c.write("g.py", "import os\ndef check(t):\n    assert 'OK' in os.environ or '399' not in t.column(0).to_pylist()\n    return t\n"+
+		"def same(r): return r\n")
+	id := c.submitAsync("--delay", "1h", "--batch", "100", "--retries", "0", "--max-bad", "10",
+		"--python", "g.py:check", "--python-batches", "--python", "g.py:same", "n.txt", "-o", "out/")
+	c.awaitBatchesDone(id, 1)
+	c.update(id, "--step", "2", "--rate", "100000/s", "--delay", "0")
+	c.awaitJobEnd(id, "partial")
+
+	c.run("retry", id, "--env", "OK=1")
+	c.awaitJobEnd(id, "done")
+}

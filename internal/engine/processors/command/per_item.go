@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/contract/redact"
 	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -469,7 +470,7 @@ func (b *perItemBatch) awaitProcess(ctx context.Context, proc *process, values p
 func (b *perItemBatch) describeItem(values placeholder.Values) string {
 	values.WholeItem = slices.Clone(values.WholeItem)
 	for i, text := range values.WholeItem {
-		values.WholeItem[i] = b.secrets.RedactExactMatches(text)
+		values.WholeItem[i] = redact.Secrets(nil).Redact(b.secrets.RedactExactMatches(text)) // the second call hides URLs' passwords
 	}
 	return format.RecordExcerpt([]byte(values.FormatItem()), maxItemExcerptBytes)
 }

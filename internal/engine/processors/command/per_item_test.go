@@ -78,10 +78,10 @@ func TestPerItem_LogsMaskedAndShortenedItem(t *testing.T) {
 	a := newAttempt(t)
 	a.Calls = processor.NewCallTracker(processor.CallPolicy{})
 	a.LogForItem = func(item string, text []byte) { got = append(got, item+": "+string(text)) }
-	if err := step.Run(t.Context(), &a.Attempt, linesInput("a\n"+padding+secret+"tail\n"), &recordingOutput{}); err != nil {
+	if err := step.Run(t.Context(), &a.Attempt, linesInput("pg://u:hunter3@h/db\n"+padding+secret+"tail\n"), &recordingOutput{}); err != nil {
 		t.Fatal(err)
 	}
-	if want := []string{"a: warning\n", padding + redact.Placeholder + ": warning\n"}; !slices.Equal(got, want) {
+	if want := []string{"pg://u:" + redact.Placeholder + "@h/db: warning\n", padding + redact.Placeholder + ": warning\n"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

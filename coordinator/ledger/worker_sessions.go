@@ -140,7 +140,6 @@ func (l *Ledger) handleGossipStateChanged(e GossipStateChanged) {
 	}
 	if worker != nil {
 		l.handleLivenessChange(worker)
-		l.markWorkerForLeaseOffer(worker)
 	} else if l.cfg.PlanningWorkerName != "" { // recheck batches that waited for this host to start
 		l.recheckAllEligibility()
 	}
@@ -149,6 +148,9 @@ func (l *Ledger) handleGossipStateChanged(e GossipStateChanged) {
 // handleLivenessChange ends a worker's leases if the worker is dead. A worker that left cleanly is also
 // forgotten.
 func (l *Ledger) handleLivenessChange(worker *workers.Worker) {
+	if worker.NextLivenessCheckAt() <= l.now {
+		l.fleet.MarkSilent(worker)
+	}
 	l.notifyWorkerChanged(worker)
 	l.updateDeadWorkerList(worker)
 

@@ -49,7 +49,7 @@ const (
 	WorkerDisconnected     // the worker has no session
 	WorkerDraining         // the worker is shutting down
 	WorkerCordoned         // an operator has cordoned the worker
-	WorkerSuspected        // the session or gossip suggests that the worker is dead
+	WorkerSuspected        // the worker's session is silent or unreliable
 	HostExcluded           // the worker's host, which is in Detail, is excluded from the stage
 	AlreadyFailedBatch     // the worker has already failed this batch
 	HostAvoided            // the job has failed on the worker's host, which is in Detail

@@ -112,14 +112,13 @@ func (worker *Worker) reconcilePreviousSession(hello Hello) {
 	isNewProcess := worker.Incarnation != hello.Incarnation
 	if isNewProcess {
 		worker.gossipState = worker.unattachedProcess.gossipStateFor(hello.Incarnation)
-		worker.gossipSessionConflict = gossipSessionConflict{}
 		worker.RefusesShuffleCopies = false
 		if !worker.IsReplacedAfterCrashBy(hello) { // a restart after a crash doesn't end an operator's drain
 			worker.DrainDeadline = 0
 		}
 	}
 
-	worker.gossipSessionConflict.startedAt = 0
+	worker.refuteGossip()
 	if worker.unattachedProcess.incarnation <= hello.Incarnation {
 		worker.unattachedProcess = unattachedProcess{}
 	}

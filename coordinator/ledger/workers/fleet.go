@@ -2,8 +2,8 @@
 // knows nothing about jobs.
 //
 // There are two signs of a worker's death. The first is that its session ends or falls silent. The second is that
-// gossip reports it dead, or that its port is closed. A worker that shows both signs is dead. A worker that shows only
-// one sign gets no new leases, but keeps its current leases until they expire.
+// gossip reports it dead, or that its port is closed. A worker that shows both signs is dead, and one that shows only the
+// first keeps its leases until they expire. Gossip alone changes nothing, because each message from the worker refutes it.
 //
 // There is one exception. If a worker has a supervisor and its session has ended, a report from gossip doesn't count as
 // a sign, because the supervisor may be starting a new process.

@@ -21,10 +21,7 @@ func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.Gos
 	}
 
 	if worker.Session != 0 && incarnation == worker.Incarnation {
-		if !worker.gossipSessionConflict.isGossipIgnored || state == pb.GossipState_GOSSIP_STATE_LEFT {
-			worker.gossipState = state
-		}
-		f.reindexWorker(worker)
+		worker.gossipState = state
 		return worker
 	}
 
@@ -78,25 +75,11 @@ func (p unattachedProcess) gossipStateFor(incarnation uint64) pb.GossipState {
 	return pb.GossipState_GOSSIP_STATE_UNSPECIFIED
 }
 
-// gossipSessionConflict tracks a disagreement about a process: gossip suspects that the process is dead, but its
-// session is active.
-type gossipSessionConflict struct {
-	startedAt       model.Time // when the disagreement began; 0 if there is none
-	isGossipIgnored bool       // gossip is ignored, unless it reports that the process left
-}
-
-// overruleGossipIfSessionIsActive overrules gossip if a worker keeps sending messages although gossip has suspected it
-// for a whole lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would
-// otherwise get no leases.
-func (f *Fleet) overruleGossipIfSessionIsActive(worker *Worker) {
-	switch {
-	case worker.gossipState != pb.GossipState_GOSSIP_STATE_SUSPECT && worker.gossipState != pb.GossipState_GOSSIP_STATE_DEAD:
-		worker.gossipSessionConflict.startedAt = 0
-	case worker.gossipSessionConflict.startedAt == 0:
-		worker.gossipSessionConflict.startedAt = worker.LastMessageAt
-	case worker.LastMessageAt >= worker.gossipSessionConflict.startedAt.Add(f.cfg.LeaseDuration):
+// refuteGossip discards gossip's suspicion of a worker that has just been heard from. Such a suspicion may be stale, as
+// after a partition, or gossip's probes may be blocked by a firewall. If it were kept, a short break in the session would
+// later complete the two signs of death.
+func (worker *Worker) refuteGossip() {
+	if worker.gossipState == pb.GossipState_GOSSIP_STATE_SUSPECT || worker.gossipState == pb.GossipState_GOSSIP_STATE_DEAD {
 		worker.gossipState = pb.GossipState_GOSSIP_STATE_UNSPECIFIED
-		worker.gossipSessionConflict.isGossipIgnored = true
-		f.reindexWorker(worker)
 	}
 }

@@ -40,11 +40,10 @@ func (worker *Worker) HasLeft() bool {
 	return !worker.IsAttached && (hasExited || worker.gossipState == pb.GossipState_GOSSIP_STATE_LEFT)
 }
 
-// NextLivenessCheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as
-// dead, that is the time at which its session would count as silent. For all other workers, NextLivenessCheckAt returns
-// Never.
+// NextLivenessCheckAt returns when to check again whether the worker is alive. If gossip suspects an attached worker,
+// that is the time at which its session would count as silent. For all other workers, NextLivenessCheckAt returns Never.
 func (worker *Worker) NextLivenessCheckAt() model.Time {
-	if worker.IsAttached && isDeadOrLeft(worker.gossipState) {
+	if worker.IsAttached && worker.isSuspectedByGossip() {
 		return worker.nextMessageDeadline()
 	}
 	return model.Never
@@ -104,14 +103,15 @@ func (f *Fleet) RecordUndeliveredGrant(worker *Worker, now model.Time) {
 // RecordMessage records a message from a worker.
 func (f *Fleet) RecordMessage(worker *Worker, now model.Time) {
 	worker.LastMessageAt = now
-	f.overruleGossipIfSessionIsActive(worker)
+	worker.refuteGossip()
 	if worker.isSilent {
 		worker.isSilent = false
 		f.reindexWorker(worker)
 	}
 }
 
-// MarkSilent records that a lease expired. The worker gets no leases until its next message.
+// MarkSilent records that a lease expired, or that a worker that gossip suspects has missed its heartbeats. The worker gets
+// no leases until its next message.
 func (f *Fleet) MarkSilent(worker *Worker) {
 	worker.isSilent = true
 	f.reindexWorker(worker)
@@ -132,8 +132,6 @@ func (worker *Worker) ReasonSuspectedOrDisconnected(now model.Time) string {
 		return "it is silent, and " + gossipStatePhrases[worker.gossipState]
 	case worker.SessionState(now) == pb.SessionState_SESSION_STATE_SILENT:
 		return "it is silent: its heartbeats have stopped"
-	case worker.IsAttached:
-		return gossipStatePhrases[worker.gossipState] + ", but it is connected"
 	case worker.Session == 0:
 		return "it has not attached since this coordinator became leader"
 	case worker.IsDraining && worker.isPortClosed:

@@ -46,10 +46,9 @@ type Worker struct {
 	RefusesShuffleCopies bool
 
 	gossipState              pb.GossipState
-	gossipSessionConflict    gossipSessionConflict
 	unattachedProcess        unattachedProcess // gossip's report on another process with this worker's name
 	isPortClosed             bool              // its address has refused a connection since its session broke
-	isSilent                 bool              // a lease expired, and no message has come since
+	isSilent                 bool              // see Fleet.MarkSilent
 	reconnectsSinceHeartbeat int               // how often its process has attached again since its last heartbeat
 	undeliveredGrants        int               // how many of its sessions have lost a grant since its last outcome
 	grantLossCooldownEndsAt  model.Time        // see Fleet.RecordUndeliveredGrant; 0 without a cooldown
@@ -73,7 +72,7 @@ func (worker *Worker) State() pb.WorkerState {
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case worker.IsCordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case worker.isSilent || worker.IsFlapping() || worker.grantLossCooldownEndsAt > 0 || worker.isSuspectedByGossip():
+	case worker.isSilent || worker.IsFlapping() || worker.grantLossCooldownEndsAt > 0:
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	}
 	return pb.WorkerState_WORKER_STATE_READY

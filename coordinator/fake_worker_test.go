@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
@@ -29,9 +30,9 @@ type fakeWorker struct {
 }
 
 // openSession opens a session, and sends nothing.
-func (w *testCoordinator) openSession() *fakeWorker {
+func (w *testCoordinator) openSession(metadataPairs ...string) *fakeWorker {
 	w.Helper()
-	ctx, cancel := context.WithCancel(w.ctx)
+	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(w.ctx, metadataPairs...))
 	stream, err := workpb.NewWorkerServiceClient(w.conn).Session(ctx)
 	must.OK(w, err)
 	return &fakeWorker{testCoordinator: w, stream: stream, hangUp: cancel, contexts: make(map[string]*workpb.JobContext)}

@@ -54,11 +54,13 @@ type leader struct {
 	healthyPeriod    atomic.Pointer[leaderHealthyPeriod]
 	relayServer      relay.Server
 
-	ledger          *ledger.Ledger
-	now             model.Time // the ledger's time
-	clockAdvancedAt time.Time  // the clock reading when the field now was last advanced
-	wakeTimer       *time.Timer
-	wakeAt          model.Time // when the timer fires
+	ledger           *ledger.Ledger
+	now              model.Time // the ledger's time
+	clockAdvancedAt  time.Time  // the clock reading when the field now was last advanced
+	heardWorkers     int        // how many workers sent heartbeats as of workersCountedAt
+	workersCountedAt model.Time
+	wakeTimer        *time.Timer
+	wakeAt           model.Time // when the timer fires
 
 	dispatcher *dispatch.Dispatcher
 

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -8,6 +9,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/must"
 )
@@ -83,6 +86,34 @@ func TestElection_IsolatedLeaderIsReplacedOnce(t *testing.T) {
 			standby.wantLeaderOfTerm(2)
 			time.Sleep(time.Minute)
 			standby.wantLeaderOfTerm(2)
+		})
+	}
+}
+
+func TestElection_LeaderWithFewWorkersIsReplaced(t *testing.T) {
+	for callers, wantsTakeover := range map[int]bool{2: false, 4: false, 5: true, 48: true} {
+		inPartition(t, store.NewMemory(), func(leader, standby *testCoordinator) {
+			attached := []*fakeWorker{leader.attach("a1", 1), leader.attach("a2", 1)}
+			for range 30 {
+				isLeading := leader.c.callRouting.Load().rejectErr == nil
+				for _, f := range attached {
+					if isLeading {
+						f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{}})
+					}
+				}
+				for i := range callers {
+					if standby.c.callRouting.Load().rejectErr != nil {
+						standby.openSession(protocol.WorkerNameHeader, fmt.Sprint("w", i))
+					}
+				}
+				time.Sleep(time.Second)
+			}
+
+			if wantsTakeover {
+				standby.wantLeaderOfTerm(2)
+			} else {
+				leader.wantLeaderOfTerm(1)
+			}
 		})
 	}
 }

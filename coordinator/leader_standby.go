@@ -104,7 +104,8 @@ func (loop *eventLoop) startWatchingLeader() {
 	report := func(passed bool) {
 		loop.c.enqueueInAnyRole(func() {
 			if ctx.Err() == nil { // ignore a late result about an earlier leader
-				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.latestTermSeenAt), passed)
+				liveness := loop.standbyReplica.State.LeaderLiveness
+				loop.election.failureDetector.RecordHealthCheck(time.Since(loop.election.latestTermSeenAt), passed, liveness)
 				loop.routeCallsAfterHealthCheck(passed)
 				loop.campaignIfLeaderLost()
 			}
@@ -146,16 +147,15 @@ func redirectToLeaderError(address string) error {
 }
 
 // recordWorkerAttachAttempt records that a worker has tried to attach while this coordinator stood by.
-func (loop *eventLoop) recordWorkerAttachAttempt() {
+func (loop *eventLoop) recordWorkerAttachAttempt(worker string) {
 	s := &loop.election
-	s.failureDetector.RecordWorkerAttachAttempt(time.Since(s.latestTermSeenAt), loop.standbyReplica.State.LeaderLiveness)
+	s.failureDetector.RecordWorkerAttachAttempt(time.Since(s.latestTermSeenAt), worker)
 }
 
 // campaignIfLeaderLost starts a campaign if the watched leader is silent or isolated.
 func (loop *eventLoop) campaignIfLeaderLost() {
 	s := &loop.election
-	liveness := loop.standbyReplica.State.LeaderLiveness
-	verdict := s.failureDetector.JudgeLeader(time.Since(s.latestTermSeenAt), loop.durableLog.LeaderSilence(), liveness)
+	verdict := s.failureDetector.JudgeLeader(time.Since(s.latestTermSeenAt), loop.durableLog.LeaderSilence())
 	if !s.isWatchingLeader() || verdict == election.LeaderHealthy {
 		return
 	}
@@ -174,8 +174,13 @@ func (loop *eventLoop) updateLeaderLivenessFact() {
 	}
 
 	l.advanceClock()
+	// Counting visits every worker, and each new count is logged, so count only as often as the log has heartbeats.
+	if l.now.Sub(l.workersCountedAt) >= consensus.HeartbeatInterval {
+		l.heardWorkers = l.ledger.CountHeartbeatingWorkers(l.now)
+		l.workersCountedAt = l.now
+	}
 	logged := l.ledger.State().LeaderLiveness
-	next := election.ComputeLeaderLiveness(logged, loop.election.lastPeerChange, l.ledger.HasHeartbeatingWorker(l.now))
+	next := election.ComputeLeaderLiveness(logged, loop.election.lastPeerChange, l.heardWorkers)
 	loop.durableLog.SetHeartbeats(next.HasStandby)
 	if next != logged {
 		l.applyEvent(ledger.LivenessChanged{LeaderLiveness: next})

@@ -4,13 +4,16 @@ import (
 	"context"
 	"errors"
 	"io"
+	"strings"
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -36,7 +39,10 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 	l, err := s.c.requireLeader(stream.Context())
 	if err != nil {
 		if api.CodeOf(err) == api.NotLeader {
-			s.c.enqueueInAnyRole(s.c.loop.recordWorkerAttachAttempt)
+			// Older workers send no name, so they count as one.
+			worker := strings.Join(metadata.ValueFromIncomingContext(stream.Context(), protocol.WorkerNameHeader), "")
+			worker = strings.Clone(worker[:min(len(worker), maxNameBytes)])
+			s.c.enqueueInAnyRole(func() { s.c.loop.recordWorkerAttachAttempt(worker) })
 		}
 		// A worker must try even a leader that seems isolated, because its failure is the evidence for a takeover.
 		if isolated, ok := errors.AsType[isolatedLeaderError](err); ok {

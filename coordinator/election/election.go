@@ -9,20 +9,24 @@
 //     It continues when the standby disappears, because that standby may be the one that is cut off. Buckets charge
 //     for writes, so it stops when the last other coordinator has left on purpose.
 //  2. A standby takes over if the leader fails its health checks and the log has stopped growing.
-//  3. An isolated leader keeps writing, and would lead forever. It therefore also records whether it hears any worker.
-//     If it hears none and fails its health checks, a standby that workers keep dialing takes over.
+//  3. An isolated leader keeps writing, and would lead forever. It therefore also records how many workers it hears. If
+//     it fails its health checks, and more than twice as many workers keep dialing a standby, that standby takes over.
+//     The health checks matter, because attached workers dial nobody, so their number doesn't show who could reach whom.
+//     The margin prevents flapping: after a takeover, the former leader has too few workers to win the office back.
 //
 // Invariants, which the simulator's setup Elections checks:
 //
 //   - A fault that is confined to a standby causes no failover. A standby that the leader has never noticed is the
 //     exception: it deposes the leader once, which the leader notices, and the leader then takes over again.
-//   - A leader that is dead, frozen or isolated is replaced.
+//   - A leader that is dead or frozen is replaced, and so is one that is cut off with less than a third of the workers.
+//   - A leader that hears at least half of the workers stays, and one partition causes at most one failover.
 //   - An idle coordinator that never had a standby writes nothing.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package election
 
 import (
+	"maps"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -35,6 +39,10 @@ const (
 	// leaderIsolationTimeout is how long workers must keep dialing a standby before the leader counts as isolated. A
 	// worker that is redirected, for example to a new leader, needs less time to attach and to appear in the log.
 	leaderIsolationTimeout = 5 * time.Second
+	// takeoverMargin is the factor by which the workers that dial a standby must exceed those that the leader hears.
+	takeoverMargin = 2
+	// maxCountedCallers limits how many workers a standby remembers.
+	maxCountedCallers = 100_000
 )
 
 // LeaderVerdict is a standby's judgement of the leader, in words for the standby's log.
@@ -44,7 +52,7 @@ type LeaderVerdict string
 const (
 	LeaderHealthy  LeaderVerdict = "it serves"
 	LeaderSilent   LeaderVerdict = "it neither writes to the log nor passes health checks"
-	LeaderIsolated LeaderVerdict = "neither this coordinator nor any worker reaches it"
+	LeaderIsolated LeaderVerdict = "neither this coordinator nor most workers reach it"
 )
 
 // FailureDetector is a standby's failure detector for the leader of one term. Its times count from the moment at which
@@ -53,27 +61,43 @@ type FailureDetector struct {
 	lastHealthyAt         time.Duration
 	lastHealthCheckFailed bool
 
-	// Workers have been trying to attach to the standby from firstAttachAttemptAt to lastAttachAttemptAt, while the
-	// leader had no workers.
-	firstAttachAttemptAt, lastAttachAttemptAt time.Duration
+	// lastCallByWorker contains the workers that have recently tried to attach to the standby while the leader failed
+	// its health checks.
+	lastCallByWorker map[string]time.Duration
+	// If isLeaderOutnumbered is true, those workers have outnumbered the leader's for outnumberedFor, starting at
+	// outnumberedSince.
+	isLeaderOutnumbered              bool
+	outnumberedSince, outnumberedFor time.Duration
 }
 
-// RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed.
-func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool) {
-	d.lastHealthCheckFailed = !passed
+// RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed. It also
+// compares the workers of the two coordinators. The argument logged comes from the standby's replica of the state.
+func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool, logged state.LeaderLiveness) {
 	if passed {
-		d.lastHealthyAt = now
+		*d = FailureDetector{lastHealthyAt: now}
+		return
 	}
+	d.lastHealthCheckFailed = true
+
+	maps.DeleteFunc(d.lastCallByWorker, func(_ string, at time.Duration) bool { return now-at >= leaderIsolationTimeout })
+	isCountKnown := logged.LacksWorkers || logged.HeardWorkers > 0 // an older leader logs no count
+	isOutnumbered := isCountKnown && len(d.lastCallByWorker) > takeoverMargin*logged.HeardWorkers
+	if !isOutnumbered || !d.isLeaderOutnumbered {
+		d.outnumberedSince = now
+	}
+	d.isLeaderOutnumbered = isOutnumbered
+	d.outnumberedFor = now - d.outnumberedSince
 }
 
-// RecordWorkerAttachAttempt records that a worker has tried to attach to the standby. The argument logged comes from
-// the standby's replica of the state.
-func (d *FailureDetector) RecordWorkerAttachAttempt(now time.Duration, logged state.LeaderLiveness) {
-	continuesCalls := d.lastAttachAttemptAt > 0 && now-d.lastAttachAttemptAt < leaderIsolationTimeout
-	if !continuesCalls || !logged.LacksWorkers {
-		d.firstAttachAttemptAt = now
+// RecordWorkerAttachAttempt records that the named worker has tried to attach to the standby.
+func (d *FailureDetector) RecordWorkerAttachAttempt(now time.Duration, worker string) {
+	if !d.lastHealthCheckFailed || len(d.lastCallByWorker) >= maxCountedCallers {
+		return
 	}
-	d.lastAttachAttemptAt = now
+	if d.lastCallByWorker == nil {
+		d.lastCallByWorker = map[string]time.Duration{}
+	}
+	d.lastCallByWorker[worker] = now
 }
 
 func (d *FailureDetector) isLeaderUnreachable(now time.Duration) bool {
@@ -87,14 +111,11 @@ func (d *FailureDetector) SuspectsIsolation(now time.Duration, logged state.Lead
 }
 
 // JudgeLeader returns the verdict on the leader. The argument logSilence comes from consensus.Machine.LeaderSilence.
-func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration, logged state.LeaderLiveness) LeaderVerdict {
-	workersCalledRecently := now-d.lastAttachAttemptAt < leaderIsolationTimeout
-	workersKeepCalling := workersCalledRecently && d.lastAttachAttemptAt-d.firstAttachAttemptAt >= leaderIsolationTimeout
-
+func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration) LeaderVerdict {
 	switch {
 	case d.isLeaderUnreachable(now) && logSilence >= LeaderSilenceTimeout:
 		return LeaderSilent
-	case d.SuspectsIsolation(now, logged) && workersKeepCalling:
+	case d.outnumberedFor >= leaderIsolationTimeout:
 		return LeaderIsolated
 	}
 	return LeaderHealthy
@@ -115,7 +136,10 @@ const (
 )
 
 // ComputeLeaderLiveness returns what the leader's log should say about it.
-func ComputeLeaderLiveness(logged state.LeaderLiveness, change CoordinatorPeerChange, hearsWorkers bool) state.LeaderLiveness {
+func ComputeLeaderLiveness(logged state.LeaderLiveness, change CoordinatorPeerChange, heardWorkers int) state.LeaderLiveness {
 	hasStandby := change == PeerDiscovered || change == NoPeerChange && logged.HasStandby
-	return state.LeaderLiveness{HasStandby: hasStandby, LacksWorkers: hasStandby && !hearsWorkers}
+	if !hasStandby {
+		return state.LeaderLiveness{}
+	}
+	return state.LeaderLiveness{HasStandby: true, LacksWorkers: heardWorkers == 0, HeardWorkers: heardWorkers}
 }

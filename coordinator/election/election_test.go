@@ -1,6 +1,8 @@
 package election
 
 import (
+	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -8,30 +10,45 @@ import (
 )
 
 // The leader keeps writing but fails its health checks, and workers dial the standby at the given seconds.
-func TestFailureDetector_LeaderIsIsolatedOnlyIfWorkersKeepDialingStandby(t *testing.T) {
+func TestFailureDetector_LeaderIsIsolatedOnlyIfMostWorkersKeepDialingStandby(t *testing.T) {
+	const never, unknown = 99, -1
+	often := []int{1, 4, 7}
 	for name, c := range map[string]struct {
-		calls             []time.Duration
-		workerless, judge time.Duration
-		want              LeaderVerdict
+		calls            []int
+		callers, heard   int
+		heardUntilSecond int // the leader hears no worker from then on
+		wantsTakeover    bool
 	}{
-		"workers keep calling":           {[]time.Duration{1, 4, 7}, 0, 7, LeaderIsolated},
-		"no worker calls":                {nil, 0, 60, LeaderHealthy},
-		"a new worker is redirected":     {[]time.Duration{60}, 0, 60, LeaderHealthy},
-		"two workers, far apart":         {[]time.Duration{1, 60}, 0, 60, LeaderHealthy},
-		"the calls have stopped":         {[]time.Duration{1, 4, 7}, 0, 60, LeaderHealthy},
-		"the leader has another worker":  {[]time.Duration{1, 4, 7}, 99, 7, LeaderHealthy},
-		"that worker is just restarting": {[]time.Duration{1, 4, 7}, 6, 7, LeaderHealthy},
+		"the leader hears nobody":               {often, 1, 0, 0, true},
+		"the leader hears 2 of 50":              {often, 48, 2, never, true},
+		"the leader hears less than a third":    {often, 21, 10, never, true},
+		"the leader hears a third":              {often, 20, 10, never, false},
+		"an even split":                         {often, 25, 25, never, false},
+		"no worker calls":                       {nil, 0, 0, 0, false},
+		"new workers are redirected":            {[]int{3}, 50, 1, never, false},
+		"the calls are far apart":               {[]int{1, 7}, 1, 0, 0, false},
+		"the leader's worker is restarting":     {often, 1, 1, 6, false},
+		"an older leader, which hears somebody": {often, 48, unknown, never, false},
 	} {
-		loggedAt := func(second time.Duration) state.LeaderLiveness {
-			return state.LeaderLiveness{HasStandby: true, LacksWorkers: second >= c.workerless}
-		}
 		var d FailureDetector
-		d.RecordHealthCheck(0, false)
-		for _, second := range c.calls {
-			d.RecordWorkerAttachAttempt(second*time.Second, loggedAt(second))
+		takesOver := false
+		for second := range 11 {
+			now := time.Duration(second) * time.Second
+			if slices.Contains(c.calls, second) {
+				for i := range c.callers {
+					d.RecordWorkerAttachAttempt(now, fmt.Sprint("w", i))
+				}
+			}
+
+			logged := ComputeLeaderLiveness(state.LeaderLiveness{}, PeerDiscovered, 0)
+			if second < c.heardUntilSecond {
+				logged = state.LeaderLiveness{HasStandby: true, HeardWorkers: max(c.heard, 0)}
+			}
+			d.RecordHealthCheck(now, false, logged)
+			takesOver = takesOver || d.JudgeLeader(now, 0) == LeaderIsolated
 		}
-		if got := d.JudgeLeader(c.judge*time.Second, 0, loggedAt(c.judge)); got != c.want {
-			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		if takesOver != c.wantsTakeover {
+			t.Errorf("%s: the standby takes over: %t, want %t", name, takesOver, c.wantsTakeover)
 		}
 	}
 }

@@ -183,10 +183,8 @@ func (l *Ledger) Now() model.Time { return l.now }
 // State returns the durable state. The caller must not change it.
 func (l *Ledger) State() *state.State { return l.state }
 
-// HasHeartbeatingWorker reports whether any worker is attached and sends its heartbeats.
-func (l *Ledger) HasHeartbeatingWorker(at model.Time) bool {
-	return l.fleet.AnyWorker(func(worker *workers.Worker) bool { return worker.HasLiveSession(at) })
-}
+// CountHeartbeatingWorkers returns how many workers are attached and send their heartbeats. It visits every worker.
+func (l *Ledger) CountHeartbeatingWorkers(at model.Time) int { return l.fleet.CountLiveSessions(at) }
 
 // Step handles an event at the given time, with a fresh random seed, and returns what the shell must do.
 func (l *Ledger) Step(at model.Time, seed uint64, e Event) Decision {
@@ -301,7 +299,7 @@ func (l *Ledger) handleEvent(e Event) {
 	case NameBanned:
 		l.logFact(&facts.BanSet{Name: e.Name, Banned: e.Banned})
 	case LivenessChanged:
-		l.logFact(&facts.LivenessSet{HasStandby: e.HasStandby, LacksWorkers: e.LacksWorkers})
+		l.logFact(&facts.LivenessSet{HasStandby: e.HasStandby, LacksWorkers: e.LacksWorkers, HeardWorkers: int64(e.HeardWorkers)})
 	case WorkersCordoned:
 		l.setResponse(0, l.handleWorkersCordoned(e))
 	case PoolReported:

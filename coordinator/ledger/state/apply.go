@@ -54,7 +54,7 @@ func (s *State) applyFact(f Fact) error {
 	case *facts.KeysDropped:
 		s.applySubmissionKeysDropped(f)
 	case *facts.LivenessSet:
-		s.LeaderLiveness = LeaderLiveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers}
+		s.LeaderLiveness = LeaderLiveness{HasStandby: f.HasStandby, LacksWorkers: f.LacksWorkers, HeardWorkers: int(f.HeardWorkers)}
 	case *facts.ClockSkewSet:
 		s.ClockSkew = model.Duration(f.Skew)
 		s.ClockSkewMeasuredAt = model.Time(f.At)

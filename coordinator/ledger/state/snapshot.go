@@ -37,6 +37,7 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 
 		HasStandby:   s.LeaderLiveness.HasStandby,
 		LacksWorkers: s.LeaderLiveness.LacksWorkers,
+		HeardWorkers: int64(s.LeaderLiveness.HeardWorkers),
 
 		CommittedOffsets: slices.Clone(s.LastCommits),
 	}

@@ -27,7 +27,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s.CordonedWorkers = convertStrings[model.WorkerID](m.CordonedWorkers)
 	s.KnownWorkers = convertStrings[model.WorkerID](m.Workers)
 	s.BannedCredentials = m.BannedCredentials
-	s.LeaderLiveness = LeaderLiveness{HasStandby: m.HasStandby, LacksWorkers: m.LacksWorkers}
+	s.LeaderLiveness = LeaderLiveness{HasStandby: m.HasStandby, LacksWorkers: m.LacksWorkers, HeardWorkers: int(m.HeardWorkers)}
 	s.WorkerCertificates = mapSlice(m.WorkerCertificates, workerCertificateFromProto)
 	s.ClockSkew = model.Duration(m.ClockSkew)
 	s.ClockSkewMeasuredAt = model.Time(m.ClockSkewMeasuredAt)

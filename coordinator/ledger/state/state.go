@@ -46,6 +46,7 @@ type State struct {
 type LeaderLiveness struct {
 	HasStandby   bool // the cluster has a second coordinator, so the leader writes heartbeats
 	LacksWorkers bool // the leader hears no worker; always false without a standby
+	HeardWorkers int  // how many workers the leader hears; 0 without a standby, or if an older version leads
 }
 
 // TermStart marks the start of a leader's term.

@@ -81,6 +81,16 @@ func (f *Fleet) AnyWorker(match func(*Worker) bool) bool {
 	return false
 }
 
+// CountLiveSessions returns how many workers have a session that has not fallen silent.
+func (f *Fleet) CountLiveSessions(now model.Time) (n int) {
+	for _, worker := range f.workersByID { // map order doesn't affect the answer
+		if worker.HasLiveSession(now) {
+			n++
+		}
+	}
+	return n
+}
+
 // AttachedCount returns how many workers have a session.
 func (f *Fleet) AttachedCount() int { return f.attachedCount }
 

@@ -798,7 +798,9 @@ type LivenessSet struct {
 	// The cluster has a second coordinator, so the leader writes heartbeats.
 	HasStandby bool `protobuf:"varint,1,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
 	// The leader hears no worker. This is recorded only while there is a standby.
-	LacksWorkers  bool `protobuf:"varint,2,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
+	LacksWorkers bool `protobuf:"varint,2,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
+	// How many workers the leader hears, under the same condition. Older versions record only lacks_workers.
+	HeardWorkers  int64 `protobuf:"varint,3,opt,name=heard_workers,json=heardWorkers" json:"heard_workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -845,6 +847,13 @@ func (x *LivenessSet) GetLacksWorkers() bool {
 		return x.LacksWorkers
 	}
 	return false
+}
+
+func (x *LivenessSet) GetHeardWorkers() int64 {
+	if x != nil {
+		return x.HeardWorkers
+	}
+	return 0
 }
 
 // BanSet: an operator banned a name, or lifted the ban.
@@ -3569,11 +3578,12 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\"A\n" +
 	"\tCordonSet\x12\x18\n" +
 	"\aworkers\x18\x01 \x03(\tR\aworkers\x12\x1a\n" +
-	"\bcordoned\x18\x02 \x01(\bR\bcordoned\"S\n" +
+	"\bcordoned\x18\x02 \x01(\bR\bcordoned\"x\n" +
 	"\vLivenessSet\x12\x1f\n" +
 	"\vhas_standby\x18\x01 \x01(\bR\n" +
 	"hasStandby\x12#\n" +
-	"\rlacks_workers\x18\x02 \x01(\bR\flacksWorkers\"4\n" +
+	"\rlacks_workers\x18\x02 \x01(\bR\flacksWorkers\x12#\n" +
+	"\rheard_workers\x18\x03 \x01(\x03R\fheardWorkers\"4\n" +
 	"\x06BanSet\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06banned\x18\x02 \x01(\bR\x06banned\"\xdd\x01\n" +

@@ -45,6 +45,7 @@ type Snapshot struct {
 	HasStandby          bool                   `protobuf:"varint,12,opt,name=has_standby,json=hasStandby" json:"has_standby,omitempty"`
 	LacksWorkers        bool                   `protobuf:"varint,13,opt,name=lacks_workers,json=lacksWorkers" json:"lacks_workers,omitempty"`
 	CommittedOffsets    []*CommittedOffsets    `protobuf:"bytes,14,rep,name=committed_offsets,json=committedOffsets" json:"committed_offsets,omitempty"`
+	HeardWorkers        int64                  `protobuf:"varint,20,opt,name=heard_workers,json=heardWorkers" json:"heard_workers,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -175,6 +176,13 @@ func (x *Snapshot) GetCommittedOffsets() []*CommittedOffsets {
 		return x.CommittedOffsets
 	}
 	return nil
+}
+
+func (x *Snapshot) GetHeardWorkers() int64 {
+	if x != nil {
+		return x.HeardWorkers
+	}
+	return 0
 }
 
 // TermStart marks the start of a leader's term.
@@ -1488,7 +1496,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xa3\x05\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc8\x05\n" +
 	"\bSnapshot\x12\x1d\n" +
 	"\n" +
 	"fact_count\x18\x01 \x01(\x04R\tfactCount\x12?\n" +
@@ -1507,7 +1515,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\vhas_standby\x18\f \x01(\bR\n" +
 	"hasStandby\x12#\n" +
 	"\rlacks_workers\x18\r \x01(\bR\flacksWorkers\x12P\n" +
-	"\x11committed_offsets\x18\x0e \x03(\v2#.millrace.facts.v1.CommittedOffsetsR\x10committedOffsets\"F\n" +
+	"\x11committed_offsets\x18\x0e \x03(\v2#.millrace.facts.v1.CommittedOffsetsR\x10committedOffsets\x12#\n" +
+	"\rheard_workers\x18\x14 \x01(\x03R\fheardWorkers\"F\n" +
 	"\tTermStart\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12!\n" +
 	"\ffacts_before\x18\x02 \x01(\x04R\vfactsBefore\"\xc5\x02\n" +

@@ -27,14 +27,14 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 	conn := &sessionConn{w: k.w, worker: k, workerGeneration: k.generation, leaderGeneration: c.generation, session: n}
 	k.conn = conn
 	k.w.scheduleAfter(conn.reserveDeliveryDelay(&conn.lastArrivalAtLeader), func() {
-		if !c.isAlive || c.isIsolated {
+		if !c.isAlive || c.isIsolated != k.isIsolated {
 			conn.deliverToWorker(session.ConnectionBroken{Session: n})
 			return
 		}
 		c.runInGeneration(conn.leaderGeneration, func() {
 			if c.leader == nil {
 				if c.latestKnownTerm > 0 {
-					c.leaderFailureDetector.RecordWorkerAttachAttempt(c.w.now-c.termLearnedAt, c.replica.State.LeaderLiveness)
+					c.leaderFailureDetector.RecordWorkerAttachAttempt(c.w.now-c.termLearnedAt, k.name)
 				}
 				conn.deliverToWorker(session.ConnectionBroken{Session: n, Reason: session.BreakRedirected})
 				return

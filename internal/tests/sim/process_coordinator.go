@@ -35,7 +35,6 @@ type coordinator struct {
 
 	termLearnedAt         simTime // when the coordinator learned of latestKnownTerm
 	leaderFailureDetector election.FailureDetector
-	isIsolated            bool
 }
 
 func (c *coordinator) clock() model.Time {

@@ -186,7 +186,7 @@ func (k *worker) executeOrder(order session.Order) {
 		if c == nil || k.w.faultOccurs(0.2) {
 			c = randElement(k.w, k.w.coordinators)
 		}
-		for c.isIsolated { // a worker connects to the first coordinator that responds
+		for c.isIsolated != k.isIsolated { // a worker connects to the first coordinator that responds
 			c = randElement(k.w, k.w.coordinators)
 		}
 		k.dial(c, order.Session)

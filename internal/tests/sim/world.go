@@ -156,6 +156,7 @@ func (w *world) trace(format string, args ...any) {
 
 // process is a simulated process, which can be killed, frozen and restarted.
 type process struct {
+	isIsolated            bool // the process is cut off with one coordinator; see coordinator.isolate
 	w                     *world
 	name                  string
 	generation            int

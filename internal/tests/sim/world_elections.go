@@ -29,7 +29,7 @@ func (w *world) setUpElectionFaults() {
 	w.coordinators = nil
 	w.workers = nil
 	w.clients = nil
-	w.populate(w.randInt(1, 3), w.randInt(1, 3), w.randInt(0, 2))
+	w.populate(w.randInt(1, 3), w.randInt(1, 6), w.randInt(0, 2))
 	for _, c := range w.clients {
 		c.def.submitAt += faultDuration / 2
 	}
@@ -56,10 +56,8 @@ func (w *world) checkIdleLogStaysEmpty() {
 // injectCoordinatorFault kills, freezes or isolates a coordinator, and checks how often the leader changes.
 func (w *world) injectCoordinatorFault() {
 	c := randElement(w, w.coordinators)
-	wantTerms := len(w.checker.termStarts)
-	if c == w.lastElectedLeader() {
-		wantTerms++
-	}
+	isLeader := c == w.lastElectedLeader()
+	mustFailOver, mayFailOver := isLeader, isLeader
 
 	// A dead or frozen leader must be replaced quickly, whereas an isolated one may take the fault's whole duration.
 	replacedWithin := 3500 * time.Millisecond
@@ -72,29 +70,49 @@ func (w *world) injectCoordinatorFault() {
 		w.scheduleAfter(faultDuration, c.thaw)
 	case 2:
 		replacedWithin = faultDuration
-		c.isolate()
-		w.scheduleAfter(faultDuration, func() { c.isIsolated = false })
+		isolatedWorkers := w.randInt(0, len(w.workers)) * w.randInt(0, 1)
+		c.isolate(w.workers[:isolatedWorkers])
+
+		leadersWorkers := isolatedWorkers
+		if !isLeader {
+			leadersWorkers = len(w.workers) - isolatedWorkers
+		}
+		mustFailOver = 4*leadersWorkers <= len(w.workers)
+		mayFailOver = 2*leadersWorkers < len(w.workers)
 	}
 
 	// Count the terms twice: by the deadline for a failover, and again just before the next fault.
+	termsBefore := len(w.checker.termStarts)
 	for _, elapsed := range []time.Duration{replacedWithin, 2*faultDuration - 1} {
 		w.scheduleAfter(elapsed, func() {
-			if got := len(w.checker.termStarts); got != wantTerms {
-				w.checker.reportViolation("%v after a fault of %s, the log has %d terms, want %d", elapsed, c.name, got, wantTerms)
+			failovers := len(w.checker.termStarts) - termsBefore
+			if isAllowed := failovers == 0 && !mustFailOver || failovers == 1 && mayFailOver; !isAllowed {
+				w.checker.reportViolation("%v after a fault of %s, the leader has changed %d times", elapsed, c.name, failovers)
 			}
 		})
 	}
 }
 
-// isolate cuts a coordinator off from the workers and the other coordinators, but not from the store.
-func (c *coordinator) isolate() {
-	c.w.trace("%s is isolated", c.name)
+// isolate cuts a coordinator and some workers off from all other processes for faultDuration, but not from the store.
+func (c *coordinator) isolate(workers []*worker) {
+	w := c.w
+	w.trace("%s is isolated with %d workers", c.name, len(workers))
 	c.isIsolated = true
-	for _, k := range c.w.workers {
-		if c.leader != nil && k.conn != nil {
+	for _, k := range workers {
+		k.isIsolated = true
+	}
+	for _, k := range w.workers {
+		if k.conn != nil && k.conn.leader != nil && k.conn.leader.isIsolated != k.isIsolated {
 			k.conn.isBroken = true
 		}
 	}
+
+	w.scheduleAfter(faultDuration, func() {
+		c.isIsolated = false
+		for _, k := range workers {
+			k.isIsolated = false
+		}
+	})
 }
 
 // canReachPeer reports whether another coordinator responds to this one.
@@ -115,8 +133,8 @@ func (c *coordinator) runElection() {
 	default:
 		now := c.w.now - c.termLearnedAt
 		leader := c.w.lastElectedLeader()
-		c.leaderFailureDetector.RecordHealthCheck(now, c.canReachPeer(leader) && leader.leader != nil)
-		if c.leaderFailureDetector.JudgeLeader(now, c.log.LeaderSilence(), c.replica.State.LeaderLiveness) == election.LeaderHealthy {
+		c.leaderFailureDetector.RecordHealthCheck(now, c.canReachPeer(leader) && leader.leader != nil, c.replica.State.LeaderLiveness)
+		if c.leaderFailureDetector.JudgeLeader(now, c.log.LeaderSilence()) == election.LeaderHealthy {
 			return
 		}
 		c.log.TakeOverIfLogUnchanged()
@@ -124,14 +142,14 @@ func (c *coordinator) runElection() {
 	c.stepLog(nil)
 }
 
-// recordLiveness logs whether the leader has a standby and heartbeating workers, if that has changed.
+// recordLiveness logs whether the leader has a standby, and how many workers it hears, if that has changed.
 func (c *coordinator) recordLiveness() {
 	peerChange := election.NoPeerChange
 	if slices.ContainsFunc(c.w.coordinators, c.canReachPeer) {
 		peerChange = election.PeerDiscovered
 	}
 	logged := c.leader.ledger.State().LeaderLiveness
-	next := election.ComputeLeaderLiveness(logged, peerChange, c.leader.ledger.HasHeartbeatingWorker(c.clock()))
+	next := election.ComputeLeaderLiveness(logged, peerChange, c.leader.ledger.CountHeartbeatingWorkers(c.clock()))
 	c.log.SetHeartbeats(next.HasStandby)
 	if next != logged {
 		c.stepIfLeader(ledger.LivenessChanged{LeaderLiveness: next})

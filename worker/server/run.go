@@ -118,7 +118,7 @@ func (s *Server) runMaintenanceLoop(ctx context.Context) {
 
 		if len(s.coordinatorFinder.candidateAddresses()) == 0 {
 			s.config.Logger.Warn("no coordinator found yet; the worker keeps looking", "worker", s.config.Name, "join", s.config.Join,
-				"members", len(s.gossip.Members()), "gossip", s.GossipAddr())
+				"gossip", s.GossipAddr())
 			continue
 		}
 		if err := s.renewCertificateIfDue(ctx); err != nil {

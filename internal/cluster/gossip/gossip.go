@@ -22,6 +22,7 @@ import (
 	"log/slog"
 	"math"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -173,7 +174,8 @@ func (g *Gossip) Run(ctx context.Context) error {
 }
 
 // refreshMembersLoop keeps the member table up to date until gossip stops. It refreshes the table after each memberlist
-// event. It also refreshes periodically, because memberlist sends no event when a member becomes suspect.
+// event about a followed member. It also refreshes periodically, because memberlist sends no event when it suspects or
+// forgets a member. A worker doesn't act on suspicions, so it skips that refresh while its members are all alive.
 func (g *Gossip) refreshMembersLoop() {
 	for {
 		select {
@@ -181,14 +183,17 @@ func (g *Gossip) refreshMembersLoop() {
 			return
 		case <-g.memberChanged:
 		case <-time.After(g.refreshInterval()):
+			if g.config.Role == Worker && g.members.areAllAlive() {
+				continue
+			}
 		}
 		g.refreshMembers()
 	}
 }
 
 // refreshInterval returns the time between refreshes of the member table. For a coordinator, it is short enough not
-// to miss a suspicion. Like the suspicion timeout, it grows with the size of the cluster. A worker doesn't act on
-// suspicions, and refreshes only to drop the members that memberlist has forgotten.
+// to miss a suspicion. Like the suspicion timeout, it grows with the size of the cluster. A worker
+// refreshes only to drop the members that memberlist has forgotten.
 func (g *Gossip) refreshInterval() time.Duration {
 	if g.config.Role == Worker {
 		return g.timing.memberlistConfig.GossipToTheDeadTime
@@ -216,20 +221,34 @@ func (g *Gossip) refreshMembers() {
 	}
 }
 
-// decodeMembers converts memberlist's nodes to Members, keyed by formatNodeName. It skips this process, and nodes with
-// invalid metadata.
+// decodeMembers converts memberlist's nodes to Members, keyed by formatNodeName. It skips this process, the members
+// that it doesn't follow, and nodes with invalid metadata.
 func (g *Gossip) decodeMembers(nodes []*memberlist.Node) map[string]Member {
-	members := make(map[string]Member, len(nodes))
+	members := make(map[string]Member)
 	for _, n := range nodes {
 		member, err := memberFromNode(n)
 		if err != nil {
 			g.warnRateLimited("member ignored: its metadata is missing or from a newer version", "member", n.Name+" at "+n.Address())
 			continue
 		}
-		members[n.Name] = member
+		if g.followsMember(member) {
+			members[n.Name] = member
+		}
 	}
 	delete(members, formatNodeName(g.config.Name, g.config.Incarnation))
 	return members
+}
+
+// followsMember reports whether this process keeps a member in its table, and logs the member's changes. A coordinator
+// follows everyone. A worker follows only the coordinators and its seeds, which seedJoiner needs. If workers followed
+// each other, every change would make each of them copy the whole list, and a fleet that is short of CPU would never
+// settle.
+func (g *Gossip) followsMember(m Member) bool {
+	if g.config.Role == Coordinator || m.Role == Coordinator {
+		return true
+	}
+	address, _ := netip.ParseAddrPort(m.GossipAddress)
+	return slices.Contains(g.Seeds(), address)
 }
 
 // exchangeMemberLists exchanges member lists with the member at the given address.
@@ -245,7 +264,7 @@ func (g *Gossip) exchangeMemberLists(a netip.AddrPort) error {
 }
 
 // Members returns all other known members, sorted by name and incarnation. Members that died
-// or left stay in the list for some time.
+// or left stay in the list for some time. A worker knows only the coordinators and its seeds.
 func (g *Gossip) Members() []Member { return g.members.sortedMembers() }
 
 // Watch calls f once for every known member, and later for every change, one call at a time. When gossip forgets a

@@ -30,10 +30,11 @@ type testMember struct {
 }
 
 // startMember starts a member on a free loopback port, and stops it when the test ends. The configure callback may edit
-// the member's configuration.
+// the member's configuration. The default role is Coordinator, which follows all other members.
 func startMember(t *testing.T, name string, configure func(*Config)) *testMember {
 	t.Helper()
-	c := Config{Name: name, Incarnation: 1, Role: Worker, BindAddress: "127.0.0.1:0", Version: "test", Logger: newTestLogger(t, nil).With("at", name)}
+	c := Config{Name: name, Incarnation: 1, Role: Coordinator, BindAddress: "127.0.0.1:0", Version: "test"}
+	c.Logger = newTestLogger(t, nil).With("at", name)
 	if configure != nil {
 		configure(&c)
 	}
@@ -159,7 +160,7 @@ func TestMembership_MembersDiscoverEachOtherThroughSeed(t *testing.T) {
 
 func TestMembership_PropagatesLeaderTerm(t *testing.T) {
 	a := startMember(t, "a", func(c *Config) { c.Role = Coordinator })
-	b := startMember(t, "b", withSeeds(a.AdvertisedAddress()))
+	b := startMember(t, "b", func(c *Config) { c.Role, c.SeedAddresses = Worker, []string{a.AdvertisedAddress()} })
 	b.awaitState("a", Alive)
 	for _, term := range []uint64{7, 0} {
 		log := LogName{byte(term)}
@@ -242,7 +243,9 @@ func TestJoin_ResolvesSeedNamesRepeatedly(t *testing.T) {
 	_, port, _ := net.SplitHostPort(first.AdvertisedAddress())
 	second := startMember(t, "c2", func(c *Config) { c.BindAddress = "127.0.0.2:" + port })
 
-	a := startMember(t, "a", func(c *Config) { c.SeedAddresses, c.Resolver = []string{"fleet.example:" + port}, resolve })
+	a := startMember(t, "a", func(c *Config) {
+		c.Role, c.SeedAddresses, c.Resolver = Worker, []string{"fleet.example:" + port}, resolve
+	})
 	for range 3 { // wait for three lookups that fail
 		<-asked
 	}
@@ -262,8 +265,9 @@ func TestJoin_ResolvesSeedNamesRepeatedly(t *testing.T) {
 func TestJoin_RejoinsRestartedSeed(t *testing.T) {
 	t.Parallel()
 	c := startMember(t, "c", nil)
-	a := startMember(t, "a", withSeeds(c.AdvertisedAddress()))
+	a := startMember(t, "a", func(cfg *Config) { cfg.Role, cfg.SeedAddresses = Worker, []string{c.AdvertisedAddress()} })
 	c.awaitState("a", Alive)
+	a.awaitState("c", Alive)
 	addr := c.AdvertisedAddress()
 	c.stop()
 	a.awaitState("c", Dead)

@@ -67,7 +67,7 @@ func (j *seedJoiner) runJoinRound(ctx context.Context) time.Duration {
 	case !connected: // retry with exponential backoff
 		j.backoff = min(max(2*j.backoff, minJoinBackoff), j.timing.maxJoinBackoff)
 		return jitter(j.backoff)
-	case !reachedAllSeeds || len(j.members.deadAddressesToContact(j.config.Role)) > 0:
+	case !reachedAllSeeds || len(j.members.deadAddressesToContact()) > 0:
 		j.backoff = j.timing.maxJoinBackoff
 		return jitter(j.backoff)
 	default: // nobody is missing
@@ -84,7 +84,7 @@ func anyAlive(alive map[string]bool) bool {
 // sampleDeadMembers returns a random sample of the dead members that this member should contact (see
 // memberTable.deadAddressesToContact). It omits the seeds, which are contacted anyway.
 func (j *seedJoiner) sampleDeadMembers(seeds []netip.AddrPort) []netip.AddrPort {
-	dead := j.members.deadAddressesToContact(j.config.Role)
+	dead := j.members.deadAddressesToContact()
 	dead = slices.DeleteFunc(dead, func(a netip.AddrPort) bool { return slices.Contains(seeds, a) })
 	rand.Shuffle(len(dead), func(i, k int) { dead[i], dead[k] = dead[k], dead[i] })
 	return dead[:min(len(dead), maxConcurrentJoins)]

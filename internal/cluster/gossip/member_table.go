@@ -85,6 +85,10 @@ func (t *memberTable) sortedMembers() []Member {
 	return slices.SortedFunc(maps.Values(t.byNodeName), compareMembers)
 }
 
+func (t *memberTable) areAllAlive() bool {
+	return !slices.ContainsFunc(t.sortedMembers(), func(m Member) bool { return m.State != Alive })
+}
+
 // aliveByAddress maps each known gossip address to whether a member there is alive or suspect.
 func (t *memberTable) aliveByAddress() map[string]bool {
 	t.mu.Lock()
@@ -96,17 +100,15 @@ func (t *memberTable) aliveByAddress() map[string]bool {
 	return alive
 }
 
-// deadAddressesToContact returns the gossip addresses of the dead members that a member with the given role should
-// contact. A coordinator contacts all dead members. A worker contacts only dead coordinators.
-func (t *memberTable) deadAddressesToContact(role Role) (dead []netip.AddrPort) {
+// deadAddressesToContact returns the gossip addresses of the dead members whose address no live member uses.
+func (t *memberTable) deadAddressesToContact() (dead []netip.AddrPort) {
 	alive := t.aliveByAddress()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	for _, m := range t.byNodeName {
-		shouldContact := role == Coordinator || m.Role == Coordinator
 		isAddressReused := alive[m.GossipAddress] // for example, by the member's next incarnation
-		if m.State != Dead || !shouldContact || isAddressReused {
+		if m.State != Dead || isAddressReused {
 			continue
 		}
 		if address, err := netip.ParseAddrPort(m.GossipAddress); err == nil {

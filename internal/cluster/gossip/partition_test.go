@@ -116,7 +116,7 @@ func TestJoin_HealsPartitionWithoutSeeds(t *testing.T) {
 			p.isPartitioned.Store(is)
 		}
 	}
-	w := behind("w", startMember(t, "w", func(c *Config) { c.AdvertiseAddress = proxies["w"].addr() }))
+	w := behind("w", startMember(t, "w", func(c *Config) { c.Role, c.AdvertiseAddress = Worker, proxies["w"].addr() }))
 	_, port, _ := net.SplitHostPort(proxies["w"].addr())
 	var gone atomic.Bool
 	resolve := func(context.Context, string) ([]netip.Addr, error) {

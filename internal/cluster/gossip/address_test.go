@@ -142,13 +142,13 @@ func TestAdvertisedAddresses_AtMostOnePerIPFamily(t *testing.T) {
 
 func TestTimingProfile_DefaultsToLocalOnLoopback(t *testing.T) {
 	for address, isLocal := range map[string]bool{"127.0.0.1": true, "::1": true, "10.0.0.1": false} {
-		p, err := selectTimingProfile("", net.ParseIP(address))
+		p, err := selectTimingProfile("", Coordinator, net.ParseIP(address))
 		if err != nil || (p.maxJoinBackoff == localTimingProfile().maxJoinBackoff) != isLocal {
 			t.Errorf("%s: got the error %v or the wrong profile; want local = %v", address, err, isLocal)
 		}
 	}
 	for _, name := range []string{"lan", "wan", "local"} {
-		if _, err := selectTimingProfile(name, nil); err != nil {
+		if _, err := selectTimingProfile(name, Coordinator, nil); err != nil {
 			t.Error(err)
 		}
 	}

@@ -40,7 +40,7 @@ type Config struct {
 	// doesn't protect UDP, because any user can forge a packet's source; that takes a gossip key.
 	RequireSameUser bool
 	// TimingProfile is "lan", "wan" or "local". The default is "local" if the advertised address is
-	// loopback, and "lan" otherwise.
+	// loopback. Otherwise it is "lan", except that a worker probes as slowly as with "wan".
 	TimingProfile string
 	// GRPCAddresses are the "host:port" addresses of a coordinator's gRPC server, best first.
 	GRPCAddresses []string

@@ -109,7 +109,7 @@ func (g *Gossip) startMemberlist(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	g.timing, err = selectTimingProfile(g.config.TimingProfile, advertised.Addr().AsSlice())
+	g.timing, err = selectTimingProfile(g.config.TimingProfile, g.config.Role, advertised.Addr().AsSlice())
 	if err != nil {
 		return err
 	}

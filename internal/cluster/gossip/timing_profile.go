@@ -19,24 +19,45 @@ type timingProfile struct {
 }
 
 // selectTimingProfile returns the named profile. An empty name selects "local" if the advertised address is loopback,
-// and "lan" otherwise.
-func selectTimingProfile(name string, advertised net.IP) (timingProfile, error) {
+// and otherwise "lan" for a coordinator and workerTimingProfile for a worker.
+func selectTimingProfile(name string, role Role, advertised net.IP) (timingProfile, error) {
 	if name == "" && advertised.IsLoopback() {
 		name = "local"
+	}
+	if name == "" && role == Worker {
+		return workerTimingProfile(), nil
 	}
 
 	switch name {
 	case "local":
 		return localTimingProfile(), nil
 	case "lan", "":
-		lan := memberlist.DefaultLANConfig()
-		lan.TCPTimeout = 3 * time.Second
-		return timingProfile{memberlistConfig: lan, maxJoinBackoff: time.Second, rejoinInterval: 15 * time.Second}, nil
+		return lanTimingProfile(), nil
 	case "wan":
 		wan := memberlist.DefaultWANConfig()
 		return timingProfile{memberlistConfig: wan, maxJoinBackoff: 3 * time.Second, rejoinInterval: time.Minute}, nil
 	}
 	return timingProfile{}, fmt.Errorf("gossip profile %q: it is lan, wan or local", name)
+}
+
+func lanTimingProfile() timingProfile {
+	c := memberlist.DefaultLANConfig()
+	c.TCPTimeout = 3 * time.Second
+	return timingProfile{memberlistConfig: c, maxJoinBackoff: time.Second, rejoinInterval: 15 * time.Second}
+}
+
+// workerTimingProfile returns the profile "lan" with the failure detection of "wan". With fast probes, workers that are
+// short of CPU suspect each other, and spreading and refuting those suspicions takes yet more CPU. Slow probes cost
+// little, because a worker never acts on a suspicion, and a vanished worker's leases expire without gossip.
+//
+// Messages still spread at the pace of "lan", so that workers learn of a new leader quickly, and so that a worker's
+// refutation reaches a coordinator before that coordinator's shorter suspicion timeout ends.
+func workerTimingProfile() timingProfile {
+	profile, wan := lanTimingProfile(), memberlist.DefaultWANConfig()
+	profile.memberlistConfig.ProbeInterval = wan.ProbeInterval
+	profile.memberlistConfig.ProbeTimeout = wan.ProbeTimeout
+	profile.memberlistConfig.SuspicionMult = wan.SuspicionMult
+	return profile
 }
 
 // localTimingProfile returns the profile for a cluster on one machine. Packets take microseconds there, so a member is

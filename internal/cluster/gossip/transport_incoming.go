@@ -13,12 +13,15 @@ import (
 // Memberlist buffers a whole message before it checks the key, so even a caller without the key can consume memory.
 // These limits bound that memory. Every connection counts toward maxIncomingStreams, and one that has sent more than
 // maxSmallStreamBytes also counts toward maxLargeStreams. When either is exceeded, the host with the most
-// connections loses its oldest one.
+// connections loses its oldest one. Together, the connections can therefore deliver at most 64 + 28 MiB.
+//
+// The member list of a large fleet must count as small, because hundreds of workers may send theirs at once, for example
+// when a partition heals.
 const (
-	maxIncomingStreams  = 256      // incoming TCP connections at a time
-	maxSmallStreamBytes = 32 << 10 // enough for a join, or for a member list with about 150 entries
-	maxLargeStreams     = 4        // the limit on concurrent connections that have sent more than maxSmallStreamBytes
-	maxStreamBytes      = 7 << 20  // enough for the list of 10,000 members with the largest metadata
+	maxIncomingStreams  = 256       // incoming TCP connections at a time
+	maxSmallStreamBytes = 256 << 10 // enough for a member list with more than 1,000 entries
+	maxLargeStreams     = 4         // the limit on concurrent connections that have sent more than maxSmallStreamBytes
+	maxStreamBytes      = 7 << 20   // enough for the list of 10,000 members with the largest metadata
 )
 
 var errStreamTooLarge = errors.New("the incoming gossip message exceeds the size limit")

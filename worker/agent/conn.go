@@ -87,6 +87,9 @@ func (a *Agent) runSessionConn(ctx context.Context, c *sessionConn, leader strin
 	defer conn.Close()
 	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx, grpc.MaxCallRecvMsgSize(maxResponseBytes))
 	if err != nil {
+		if client, ok := conn.(*activityTrackingClient); ok && client.hasHandshakeTimedOut() {
+			return handshakeTimeoutError{err}
+		}
 		return err
 	}
 

@@ -36,6 +36,16 @@ type activityTrackingClient struct {
 	*grpc.ClientConn
 	lastByteAt        atomicTime  // on this connection
 	anyConnLastByteAt *atomicTime // shared by all of the tracker's connections
+	// handshakeDeadline is the deadline of the first handshake. It is nil until an address accepts a TCP connection.
+	handshakeDeadline atomic.Pointer[time.Time]
+}
+
+// hasHandshakeTimedOut reports whether a connection that has failed to open was accepted, but not answered in time.
+// gRPC's error can't tell, because it describes only one of the addresses, and only as text. A host that is down or cut
+// off doesn't count, because dialing it adds no load to a coordinator.
+func (c *activityTrackingClient) hasHandshakeTimedOut() bool {
+	deadline := c.handshakeDeadline.Load()
+	return deadline != nil && !time.Now().Before(*deadline)
 }
 
 // activityTrackingCreds are transport credentials that observe a connection's raw bytes, below TLS.
@@ -47,6 +57,9 @@ type activityTrackingCreds struct {
 func (c activityTrackingCreds) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
+	if deadline, ok := ctx.Deadline(); ok {
+		c.clientToMarkActive.handshakeDeadline.CompareAndSwap(nil, &deadline)
+	}
 	conn := &activityTrackingConn{Conn: raw, clientToMarkActive: c.clientToMarkActive}
 	return c.TransportCredentials.ClientHandshake(ctx, authority, conn)
 }

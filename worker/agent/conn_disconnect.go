@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"errors"
 	"slices"
 	"time"
 
@@ -19,6 +20,11 @@ type disconnectInfo struct {
 	logWindowStartedAt time.Time
 }
 
+// handshakeTimeoutError marks the error of a connection that a coordinator has accepted, but not answered in time.
+type handshakeTimeoutError struct{ error }
+
+func (e handshakeTimeoutError) Unwrap() error { return e.error }
+
 // handleConnectionBroken handles the end of a session. It does nothing if the worker has already started a newer
 // session.
 func (a *Agent) handleConnectionBroken(c *sessionConn, err error) {
@@ -30,7 +36,7 @@ func (a *Agent) handleConnectionBroken(c *sessionConn, err error) {
 	}
 
 	a.lastDisconnect.err = api.AsError(err)
-	reason := classifyConnectionError(a.lastDisconnect.err)
+	reason := classifyConnectionError(err)
 	if leader := a.lastDisconnect.err.Leader; leader != "" {
 		a.config.AttachPolicy.RecordRedirect(c.remoteAddress, leader)
 	}
@@ -40,7 +46,8 @@ func (a *Agent) handleConnectionBroken(c *sessionConn, err error) {
 
 // classifyConnectionError classifies the error that ended a session. A name conflict is temporary, because the other
 // worker may exit. An incompatible version or a wrong certificate is permanent.
-func classifyConnectionError(err *api.Error) session.BreakReason {
+func classifyConnectionError(cause error) session.BreakReason {
+	err := api.AsError(cause)
 	switch {
 	case err.Code == api.NotLeader && err.Leader != "":
 		return session.BreakRedirected
@@ -48,6 +55,8 @@ func classifyConnectionError(err *api.Error) session.BreakReason {
 		return session.BreakRefusedPermanently
 	case err.Code == api.Conflict:
 		return session.BreakRefusedTemporarily
+	case errors.As(cause, new(handshakeTimeoutError)):
+		return session.BreakTimedOut
 	}
 	return session.BreakTransient
 }
@@ -69,7 +78,8 @@ func (a *Agent) logDisconnect(c *sessionConn, reason session.BreakReason) {
 
 	message := last.err.Message
 	isRepeat := slices.Contains(last.loggedMessages, message)
-	isOverLimit := reason == session.BreakTransient && len(last.loggedMessages) >= maxDisconnectLogLines
+	isTransient := reason == session.BreakTransient || reason == session.BreakTimedOut
+	isOverLimit := isTransient && len(last.loggedMessages) >= maxDisconnectLogLines
 	if reason == session.BreakRedirected || isRepeat || isOverLimit {
 		return
 	}

@@ -455,3 +455,29 @@ func TestConfig_RandomNamesAreValidAndDistinct(t *testing.T) {
 		t.Errorf("names are %q and %q", a, b)
 	}
 }
+
+// A standby takes over from a cut-off leader only if workers keep calling it. A silent leader must therefore not use up
+// an attempt: the same dial goes on to the standby, although the leader's address comes first.
+func TestFailover_DialReachesStandbyWhileLeaderIsSilent(t *testing.T) {
+	leader, err := net.Listen("tcp", "127.0.0.1:0") // never accepts
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer leader.Close()
+	standby := startFakeCoordinator(t, "127.0.0.1:0")
+
+	finder := newCoordinatorFinder(insecure.NewCredentials(), func() []string { return []string{standby.addr} }, testLogger())
+	// With this timeout, the dial can't reach the standby merely by giving up on the leader.
+	finder.dialOptions = append(finder.dialOptions, grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: time.Hour}))
+	conn, err := finder.dialAnyCoordinator(leader.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	if _, err := workpb.NewWorkerServiceClient(conn).Session(ctx); err != nil {
+		t.Fatalf("the dial didn't reach the standby: %v", err)
+	}
+}

@@ -27,6 +27,8 @@ type connState struct {
 	sessionNumber       Number
 	phaseDeadline       Time // the end of the backoff, or the deadline for attaching
 	consecutiveFailures int  // the connections dropped since a heartbeat was last acknowledged
+	consecutiveTimeouts int  // the latest attempts that all timed out; see dropTimedOutConnection
+	hasLeaderNews       bool // a new leader was announced during the current attempt
 	followedRedirect    bool // the last connection followed a redirect, without backoff
 	attachRefusedSince  Time // the time of the first refusal since the worker was last attached; 0 if none
 	isRefusalFinal      bool // the worker must stop retrying, and exit
@@ -74,7 +76,8 @@ func (m *Machine) enforceConnectionDeadlines() {
 	case c.phase == connAttached && m.now >= c.coordinatorSilenceDeadline():
 		m.dropConnection()
 	case (c.phase == connConnecting || c.phase == connAttaching) && m.now >= c.phaseDeadline:
-		m.dropConnection()
+		m.dropTimedOutConnection()
+		c.followedRedirect = false
 	}
 
 	if c.phase == connDisconnected && m.now >= c.phaseDeadline {
@@ -91,11 +94,37 @@ func (m *Machine) dropConnection() {
 	m.flowControl.unspentLeaseCredit = 0
 	m.pendingRequest = WorkerRequest{}
 
-	const maxDoublings = 16 // keeps the shift from overflowing
-	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(c.consecutiveFailures, maxDoublings))
-	backoff := time.Duration(splitMix64(m.randomSeed) % uint64(maxBackoff+1))
+	maxBackoff := min(maxReconnectBackoff, minReconnectBackoff<<min(c.consecutiveFailures, maxBackoffDoublings))
+	backoff := m.randomDurationUpTo(maxBackoff)
 	c.consecutiveFailures++
+	c.consecutiveTimeouts = 0
+	c.hasLeaderNews = false
 	c.phaseDeadline = m.now.Add(backoff)
+}
+
+// dropTimedOutConnection drops a connection whose attempt to attach has timed out. The coordinator may be overloaded,
+// and each abandoned handshake adds to its load, so the backoff is longer than dropConnection's. The jitter covers only
+// the upper half of the range, so that the worker always pauses.
+//
+// The ordinary backoff applies if another coordinator is known to be responsive. A standby that has redirected the
+// worker must keep receiving its calls, because they are the evidence for a takeover. A newly announced leader may not
+// be the coordinator that timed out.
+func (m *Machine) dropTimedOutConnection() {
+	c := &m.conn
+	timeouts := c.consecutiveTimeouts + 1
+	hasAlternative := c.followedRedirect || c.hasLeaderNews
+	m.dropConnection()
+	if hasAlternative {
+		return
+	}
+
+	half := min(maxOverloadBackoff, maxReconnectBackoff<<min(timeouts, maxBackoffDoublings)) / 2
+	c.consecutiveTimeouts = timeouts
+	c.phaseDeadline = m.now.Add(half + m.randomDurationUpTo(half))
+}
+
+func (m *Machine) randomDurationUpTo(limit time.Duration) time.Duration {
+	return time.Duration(splitMix64(m.randomSeed) % uint64(limit+1))
 }
 
 // splitMix64 spreads a seed over all bits (the finalizer of SplitMix64).
@@ -117,7 +146,11 @@ func (m *Machine) handleConnectionBroken(e ConnectionBroken) {
 		return
 	}
 
-	m.dropConnection()
+	if e.Reason == BreakTimedOut {
+		m.dropTimedOutConnection()
+	} else {
+		m.dropConnection()
+	}
 	c.followedRedirect = e.Reason == BreakRedirected && !c.followedRedirect
 	switch {
 	case c.followedRedirect:
@@ -134,11 +167,17 @@ func (m *Machine) handleConnectionBroken(e ConnectionBroken) {
 // handleLeaderElected disconnects from the coordinator if a later term has a leader. The deposed coordinator may be too
 // unresponsive to send a redirect.
 func (m *Machine) handleLeaderElected(term uint64) {
-	isOpening := m.conn.phase == connConnecting || m.conn.phase == connAttaching
-	if term > m.conn.leaderTerm && !isOpening {
-		m.dropConnection()
-		m.openConnection()
+	c := &m.conn
+	if term <= c.leaderTerm {
+		return
 	}
+	if c.phase == connConnecting || c.phase == connAttaching { // the attempt may already have reached the new leader
+		c.hasLeaderNews = true
+		return
+	}
+
+	m.dropConnection()
+	m.openConnection()
 }
 
 func (m *Machine) openConnection() {

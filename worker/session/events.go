@@ -26,6 +26,9 @@ const (
 	BreakRefusedTemporarily
 	// BreakRefusedPermanently is a permanent refusal.
 	BreakRefusedPermanently
+	// BreakTimedOut means that a coordinator accepted the connection, but didn't finish the handshake in time. It may be
+	// overloaded, so the worker reconnects after a longer backoff.
+	BreakTimedOut
 )
 
 // LeaderElected reports that a leader was elected for a term. If the worker's last session had an earlier term, the

@@ -107,7 +107,10 @@ func parseEvent(t *testing.T, m *Machine, words []string) Event {
 }
 
 // breakReasonWords holds the word that scripts use for each value of BreakReason.
-var breakReasonWords = []string{BreakTransient: "broken", BreakRedirected: "elsewhere", BreakRefusedTemporarily: "refused", BreakRefusedPermanently: "refused-permanently"}
+var breakReasonWords = []string{
+	BreakTransient: "broken", BreakRedirected: "elsewhere", BreakRefusedTemporarily: "refused",
+	BreakRefusedPermanently: "refused-permanently", BreakTimedOut: "timed-out",
+}
 
 // parseResponse parses a message from the coordinator, given as words of the form name=value.
 func parseResponse(t *testing.T, words []string) CoordinatorResponse {

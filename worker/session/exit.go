@@ -11,13 +11,13 @@ const (
 	// finalKillLeadTime is how long before Config.ExitDeadline the running leases are killed.
 	finalKillLeadTime = PostDrainTimeout + time.Second
 
-	// unackedIdleTimeoutFactor is the factor by which Config.IdleTimeout grows while the worker has unacknowledged
-	// outcomes and no coordinator.
-	unackedIdleTimeoutFactor = 5
-	// minDetachedRunTime is the minimum time for which a worker without a coordinator lets its leases run before it
-	// exits. A limit is needed because some leases never end without a coordinator, such as leases that wait for
-	// permits.
-	minDetachedRunTime = time.Hour
+	// detachedIdleTimeoutFactor is the factor by which Config.IdleTimeout grows while the worker holds work and has no
+	// coordinator.
+	detachedIdleTimeoutFactor = 5
+	// minDetachedHoldTime is the minimum time for which a worker without a coordinator keeps its work, running or
+	// finished, before it exits. It is long because moving a coordinator to another machine can take many minutes. A
+	// limit is needed because the coordinator may never return.
+	minDetachedHoldTime = time.Hour
 )
 
 // ExitReason says why a worker leaves.
@@ -44,7 +44,7 @@ func (m *Machine) idleExitDeadline() (Time, ExitReason) {
 	limit := m.config.IdleTimeout
 	holdsWork := len(m.leases.byFence) > 0 || m.hasLocalOutputs
 	// The min keeps the product from overflowing.
-	extendedLimit := unackedIdleTimeoutFactor * min(limit, time.Duration(never)/unackedIdleTimeoutFactor)
+	extendedLimit := detachedIdleTimeoutFactor * min(limit, time.Duration(never)/detachedIdleTimeoutFactor)
 
 	switch {
 	case limit == 0, m.drain.hasDeadline(), holdsWork && m.IsAttached():
@@ -53,10 +53,8 @@ func (m *Machine) idleExitDeadline() (Time, ExitReason) {
 		return m.idleSince.Add(limit), ExitIdle
 	case !m.conn.hasEverAttached():
 		return m.idleSince.Add(limit), ExitNeverAttached
-	case m.leases.runningCount > 0:
-		return m.conn.lastByteReceivedAt.Add(max(extendedLimit, minDetachedRunTime)), ExitCoordinatorLost
 	case holdsWork:
-		return max(m.idleSince, m.conn.lastByteReceivedAt).Add(extendedLimit), ExitCoordinatorLost
+		return m.conn.lastByteReceivedAt.Add(max(extendedLimit, minDetachedHoldTime)), ExitCoordinatorLost
 	}
 	return m.idleSince.Add(limit), ExitCoordinatorLost
 }

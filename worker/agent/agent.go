@@ -293,11 +293,7 @@ func (a *Agent) recordExitReason(reason session.ExitReason) {
 	switch reason {
 	case session.ExitRequested: // the request needs no explanation
 	case session.ExitNeverAttached:
-		last := "no answer"
-		if a.lastDisconnect.err != nil {
-			last = a.lastDisconnect.err.Message
-		}
-		a.exitErr = fmt.Errorf("%w within %v (%s)", ErrNoCoordinator, a.config.IdleTimeout, last)
+		a.exitErr = fmt.Errorf("%w within %v (%s)", ErrNoCoordinator, a.config.IdleTimeout, a.lastDisconnect.lastErrorMessage())
 	default:
 		a.logger.Info("worker leaves: "+string(reason), "unacknowledged", a.sessionMachine.UnackedOutcomeCount())
 	}

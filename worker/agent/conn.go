@@ -54,6 +54,7 @@ const maxResponseBytes = 1 << 30
 func (a *Agent) openSessionConn(number session.Number) {
 	a.closeSessionConn()
 	a.forgetJobContexts()
+	a.warnIfDetachedForLong()
 
 	ctx, cancel := context.WithCancel(a.ctx)
 	c := &sessionConn{

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -18,6 +19,33 @@ type disconnectInfo struct {
 	err                *api.Error
 	loggedMessages     []string // the messages that were logged since logWindowStartedAt
 	logWindowStartedAt time.Time
+	nextWarningAt      time.Time // see warnIfDetachedForLong; zero until the worker first tries to attach
+}
+
+// lastErrorMessage returns the error of the latest connection that broke. A connection that timed out leaves no error.
+func (d *disconnectInfo) lastErrorMessage() string {
+	if d.err == nil {
+		return "no answer"
+	}
+	return d.err.Message
+}
+
+// detachedWarningInterval is how long a worker tries to attach before it logs a warning, and the time between warnings.
+const detachedWarningInterval = time.Minute
+
+// warnIfDetachedForLong is called before each attempt to attach. Single failures are normal during a restart or a
+// failover, but a minute of them probably needs an operator.
+func (a *Agent) warnIfDetachedForLong() {
+	last, now := &a.lastDisconnect, activeclock.Now()
+	if now.Before(last.nextWarningAt) {
+		return
+	}
+
+	if !last.nextWarningAt.IsZero() {
+		a.logger.Warn("the worker has reached no leader for a minute, and keeps trying; "+
+			"check that the coordinator runs, its --advertise, and firewalls", "error", last.lastErrorMessage())
+	}
+	last.nextWarningAt = now.Add(detachedWarningInterval)
 }
 
 // handshakeTimeoutError marks the error of a connection that a coordinator has accepted, but not answered in time.

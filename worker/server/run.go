@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime"
 	"strings"
 	"sync"
 	"time"
@@ -28,8 +27,6 @@ var errWorkerLeft = errors.New("the worker has left")
 // coordinator refuses the worker permanently. If ctx ends, Run stops everything at once and returns
 // the context's cause.
 func (s *Server) Run(parent context.Context) error {
-	ballast := s.config.allocateHeapBallast()
-	defer runtime.KeepAlive(ballast)
 	ctx, stop := context.WithCancelCause(parent)
 	defer stop(nil)
 

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -479,5 +480,25 @@ func TestFailover_DialReachesStandbyWhileLeaderIsSilent(t *testing.T) {
 	defer cancel()
 	if _, err := workpb.NewWorkerServiceClient(conn).Session(ctx); err != nil {
 		t.Fatalf("the dial didn't reach the standby: %v", err)
+	}
+}
+
+// The garbage collector lets garbage grow in proportion to the live heap, so whatever an idle worker holds costs it
+// several times as much memory, even if it never touches those bytes.
+func TestServer_KeepsLittleLiveHeapWhenIdle(t *testing.T) {
+	const maxGrowthBytes = 16 << 20
+	liveHeapBytes := func() int64 {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	b := startFakeCoordinator(t, "127.0.0.1:0")
+	before := liveHeapBytes()
+
+	startWorker(t, b.gossip.AdvertisedAddress(), func(c *Config) { c.MemoryBytes = 1 << 30 })
+	awaitRequest(t, b, matchAttach)
+	if growth := liveHeapBytes() - before; growth > maxGrowthBytes {
+		t.Errorf("an idle worker holds %d bytes, want at most %d", growth, maxGrowthBytes)
 	}
 }

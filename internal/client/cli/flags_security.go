@@ -51,7 +51,8 @@ type networkFlagValues struct {
 func addNetworkFlags(f settings.Flags, values networkFlagValues, advertiseDefault string) {
 	f.AddString(values.advertiseAddr, "advertise", "host[:port]", advertiseDefault, "the address that other machines use to reach this process")
 	f.AddString(values.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
-	f.AddChoice(values.gossipProfile, "gossip-profile", "chosen by address and role", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
+	f.AddChoice(values.gossipProfile, "gossip-profile", "chosen by address and role",
+		"the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
 	addTLSFlags(f, values.tls)
 	f.AddBool(values.insecure, "insecure", "communicate with other users and machines without TLS or a gossip key; anyone who can connect gets full control")
 }

@@ -56,6 +56,7 @@ const maxResponseBytes = 1 << 30
 func (a *Agent) openSessionConn(number session.Number) {
 	a.closeSessionConn()
 	a.forgetJobContexts()
+	a.warnIfDetachedForLong()
 
 	ctx, cancel := context.WithCancel(a.ctx)
 	c := &sessionConn{
@@ -90,6 +91,9 @@ func (a *Agent) runSessionConn(ctx context.Context, c *sessionConn, leader strin
 	ctx = metadata.AppendToOutgoingContext(ctx, protocol.WorkerNameHeader, a.config.Name)
 	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx, grpc.MaxCallRecvMsgSize(maxResponseBytes))
 	if err != nil {
+		if client, ok := conn.(*activityTrackingClient); ok && client.hasHandshakeTimedOut() {
+			return handshakeTimeoutError{err}
+		}
 		return err
 	}
 

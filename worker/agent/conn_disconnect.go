@@ -1,10 +1,12 @@
 package agent
 
 import (
+	"errors"
 	"slices"
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -17,7 +19,39 @@ type disconnectInfo struct {
 	err                *api.Error
 	loggedMessages     []string // the messages that were logged since logWindowStartedAt
 	logWindowStartedAt time.Time
+	nextWarningAt      time.Time // see warnIfDetachedForLong; zero until the worker first tries to attach
 }
+
+// lastErrorMessage returns the error of the latest connection that broke. A connection that timed out leaves no error.
+func (d *disconnectInfo) lastErrorMessage() string {
+	if d.err == nil {
+		return "no answer"
+	}
+	return d.err.Message
+}
+
+// detachedWarningInterval is how long a worker tries to attach before it logs a warning, and the time between warnings.
+const detachedWarningInterval = time.Minute
+
+// warnIfDetachedForLong is called before each attempt to attach. Single failures are normal during a restart or a
+// failover, but a minute of them probably needs an operator.
+func (a *Agent) warnIfDetachedForLong() {
+	last, now := &a.lastDisconnect, activeclock.Now()
+	if now.Before(last.nextWarningAt) {
+		return
+	}
+
+	if !last.nextWarningAt.IsZero() {
+		a.logger.Warn("the worker has reached no leader for a minute, and keeps trying; "+
+			"check that the coordinator runs, its --advertise, and firewalls", "error", last.lastErrorMessage())
+	}
+	last.nextWarningAt = now.Add(detachedWarningInterval)
+}
+
+// handshakeTimeoutError marks the error of a connection that a coordinator has accepted, but not answered in time.
+type handshakeTimeoutError struct{ error }
+
+func (e handshakeTimeoutError) Unwrap() error { return e.error }
 
 // handleConnectionBroken handles the end of a session. It does nothing if the worker has already started a newer
 // session.
@@ -30,7 +64,7 @@ func (a *Agent) handleConnectionBroken(c *sessionConn, err error) {
 	}
 
 	a.lastDisconnect.err = api.AsError(err)
-	reason := classifyConnectionError(a.lastDisconnect.err)
+	reason := classifyConnectionError(err)
 	if leader := a.lastDisconnect.err.Leader; leader != "" {
 		a.config.AttachPolicy.RecordRedirect(c.remoteAddress, leader)
 	}
@@ -40,7 +74,8 @@ func (a *Agent) handleConnectionBroken(c *sessionConn, err error) {
 
 // classifyConnectionError classifies the error that ended a session. A name conflict is temporary, because the other
 // worker may exit. An incompatible version or a wrong certificate is permanent.
-func classifyConnectionError(err *api.Error) session.BreakReason {
+func classifyConnectionError(cause error) session.BreakReason {
+	err := api.AsError(cause)
 	switch {
 	case err.Code == api.NotLeader && err.Leader != "":
 		return session.BreakRedirected
@@ -48,6 +83,8 @@ func classifyConnectionError(err *api.Error) session.BreakReason {
 		return session.BreakRefusedPermanently
 	case err.Code == api.Conflict:
 		return session.BreakRefusedTemporarily
+	case errors.As(cause, new(handshakeTimeoutError)):
+		return session.BreakTimedOut
 	}
 	return session.BreakTransient
 }
@@ -69,7 +106,8 @@ func (a *Agent) logDisconnect(c *sessionConn, reason session.BreakReason) {
 
 	message := last.err.Message
 	isRepeat := slices.Contains(last.loggedMessages, message)
-	isOverLimit := reason == session.BreakTransient && len(last.loggedMessages) >= maxDisconnectLogLines
+	isTransient := reason == session.BreakTransient || reason == session.BreakTimedOut
+	isOverLimit := isTransient && len(last.loggedMessages) >= maxDisconnectLogLines
 	if reason == session.BreakRedirected || isRepeat || isOverLimit {
 		return
 	}

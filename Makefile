@@ -148,8 +148,12 @@ vm: ## Install the Debian package on three virtual hosts, follow the guide, and 
 	image=$$(scripts/hosts/vm-image) && LONG_TESTS=1 go test ./internal/tests/e2e -v -exec 'unshare --net' \
 		-run '^TestVM_InstalledClusterSurvivesHostFaults$$/($(value RUN))' -vm-image="$$image" -program='$(abspath $(PROGRAM))'
 
-fleet: ## Freeze 50 workers for a minute during a job, and wake them.
-	LONG_TESTS=1 nice go test ./internal/tests/e2e -v -run '^TestWorker_FrozenFleetRecoversWithinAMinute$$' -frozen-workers 50 -timeout 15m
+WORKERS = 200
+# This test measures costs, so it runs an optimized binary, which is built without the tests' Go flags.
+fleet: ## Grow a cluster to 200 workers, then kill, partition and drain them (WORKERS=n, RUN=phase, PROGRAM=file). It needs root.
+	$(if $(PROGRAM),,GOFLAGS= go build -o bin/millrace ./cmd/millrace)
+	LONG_TESTS=1 go test ./internal/tests/e2e -v -exec '"$(abspath scripts/hosts/isolate)"' -timeout 15m \
+		-run '^TestFleet_GrowsAndSurvivesShocks$$/($(value RUN))' -fleet-workers=$(WORKERS) -program='$(abspath $(or $(PROGRAM),bin/millrace))'
 
 DURATION = 10m
 SEED = 0

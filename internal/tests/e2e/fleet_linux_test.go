@@ -105,9 +105,9 @@ func (f *testFleet) partitionDuringJob() {
 	logOffset := len(f.readLog(f.leader))
 
 	f.cutOff(isolated...)
-	f.wantAlwaysReady("during the partition", healthy, func(listed workersByName) bool { return listed.countReady(isolated) == 0 })
+	f.wantAlwaysReady("during the partition", healthy, isolated, 0)
 	f.reconnect(isolated...)
-	f.wantAlwaysReady("after the partition", healthy, func(listed workersByName) bool { return listed.countReady(isolated) == len(isolated) })
+	f.wantAlwaysReady("after the partition", healthy, isolated, len(isolated))
 	f.wantExactResult(job)
 
 	losses := regexp.MustCompile(`msg="batch lost".* worker=(\S+).*`).FindAllStringSubmatch(f.readLog(f.leader)[logOffset:], -1)
@@ -121,8 +121,8 @@ func (f *testFleet) partitionDuringJob() {
 }
 
 // wantAlwaysReady checks that the leader keeps showing the healthy workers as ready. It watches them for
-// partitionDuration, and beyond that until the rest of the fleet has settled.
-func (f *testFleet) wantAlwaysReady(when string, healthy []string, hasSettled func(workersByName) bool) {
+// partitionDuration, and beyond that until exactly readyOthers of the other workers are ready.
+func (f *testFleet) wantAlwaysReady(when string, healthy, others []string, readyOthers int) {
 	f.Helper()
 	began := time.Now()
 	paused := map[string]bool{}
@@ -137,11 +137,11 @@ func (f *testFleet) wantAlwaysReady(when string, healthy []string, hasSettled fu
 				continue
 			}
 			if len(paused) == 0 {
-				f.Errorf("%.1f s into the time %s, a healthy worker is not ready: %s", time.Since(began).Seconds(), when, listed.describe(name))
+				f.Errorf("%s, at %.1f s: the healthy worker %s", when, time.Since(began).Seconds(), listed.describe(name))
 			}
 			paused[name] = true
 		}
-		return time.Since(began) > partitionDuration && hasSettled(listed)
+		return time.Since(began) > partitionDuration && listed.countReady(others) == readyOthers
 	})
 	if len(paused) > 0 {
 		f.Errorf("%s, %d of %d healthy workers paused: %v", when, len(paused), len(healthy), slices.Sorted(maps.Keys(paused)))

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"net"
 	"os"
 	"slices"
 	"time"
@@ -14,7 +15,7 @@ import (
 )
 
 const (
-	// maxCoordinatorAddresses limits how many coordinator addresses are included in a token or a login.
+	// maxCoordinatorAddresses limits how many coordinators a token or a login lists.
 	maxCoordinatorAddresses = 8
 	// certRenewalCheckInterval is how often a coordinator checks whether to renew its own certificate.
 	certRenewalCheckInterval = 10 * time.Minute
@@ -104,6 +105,9 @@ func (s *identityService) readGossipKeys() ([]byte, error) {
 
 // liveCoordinatorAddresses returns the addresses of the live coordinators, this one first. It omits the leaders of
 // other stores, because a worker accepts any coordinator that its token names.
+//
+// This coordinator's host name comes last, so that workers and logins still find the cluster after its IP addresses
+// have changed. An operator who sets --advertise has chosen the address to use, so the name is then left out.
 func (s *Server) liveCoordinatorAddresses() identity.CoordinatorAddresses {
 	all := identity.CoordinatorAddresses{Servers: []string{s.advertisedAddr}, Gossip: []string{s.GossipAddr()}}
 	for _, m := range s.gossip.Members() {
@@ -120,7 +124,18 @@ func (s *Server) liveCoordinatorAddresses() identity.CoordinatorAddresses {
 			all.Gossip = append(all.Gossip, m.GossipAddress)
 		}
 	}
+
+	if hostName, err := os.Hostname(); err == nil && hostName != "" && s.config.AdvertiseAddr == "" {
+		all.Servers = append(all.Servers, replaceHost(s.advertisedAddr, hostName))
+		all.Gossip = append(all.Gossip, replaceHost(s.GossipAddr(), hostName))
+	}
 	return all
+}
+
+// replaceHost replaces the host in a valid HOST:PORT.
+func replaceHost(address, host string) string {
+	_, port, _ := net.SplitHostPort(address)
+	return net.JoinHostPort(host, port)
 }
 
 // renewOwnCertificateIfDue renews the coordinator's own certificate if renewal is due and this coordinator has the CA's

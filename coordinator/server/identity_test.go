@@ -2,15 +2,21 @@ package server
 
 import (
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // signingConfig returns the config for a coordinator that has the CA's key. It also returns the CA's folder.
@@ -124,5 +130,33 @@ func TestIdentity_SigningRequiresCAKeyAndTLS(t *testing.T) {
 	c.CAKeyFile, c.TLS = key, identity.Files{}
 	if _, err := New(c); err == nil {
 		t.Error("a CA key without TLS is accepted")
+	}
+}
+
+func TestIdentity_AddressesEndWithHostNameUnlessAdvertised(t *testing.T) {
+	for advertise, hosts := range map[string][]string{"": {"127.0.0.1", must.Get(os.Hostname())}, "127.0.0.1": {"127.0.0.1"}} {
+		c, dir := signingConfig(t)
+		c.AdvertiseAddr = advertise
+		s, _ := startServer(t, c)
+		atPortOf := func(address string) (addresses []string) {
+			_, port, _ := net.SplitHostPort(address)
+			for _, host := range hosts {
+				addresses = append(addresses, net.JoinHostPort(host, port))
+			}
+			return addresses
+		}
+
+		operator := newcomerWithToken(t, dir, identity.Operator, s.Addr())
+		must.OK(t, operator.refresh(""))
+		if got := operator.CoordinatorAddresses(); !slices.Equal(got, atPortOf(s.Addr())) {
+			t.Errorf("with --advertise %q, a login has the addresses %q, want the hosts %q", advertise, got, hosts)
+		}
+
+		request := &pb.CreateTokenRequest{Name: "t", Roles: []string{"worker"}, Valid: durationpb.New(time.Minute)}
+		token := must.Get(api.NewClient(must.Get(operator.dial())).CreateToken(testContext(t), request))
+		got := must.Get(identity.ParseToken(token)).Addresses()
+		if !slices.Equal(got.Servers, atPortOf(s.Addr())) || !slices.Equal(got.Gossip, atPortOf(s.GossipAddr())) {
+			t.Errorf("with --advertise %q, a token has the addresses %q, want the hosts %q", advertise, got, hosts)
+		}
 	}
 }

@@ -135,7 +135,7 @@ type Config struct {
 	// OpenStore opens a store by its address. If it is nil, all store access goes through the
 	// coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error) `json:"-"`
-	// Resolver resolves the hosts in Join. Default: the system's resolver.
+	// Resolver resolves the hosts in Join and in the token. Default: the system's resolver.
 	Resolver gossip.Resolver `json:"-"`
 	// AfterAttempt is called with the outcome of each attempt; may be nil.
 	AfterAttempt func(*workpb.Outcome) `json:"-"`

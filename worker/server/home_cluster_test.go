@@ -2,18 +2,23 @@ package server
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
+	"fmt"
 	"net/netip"
 	"os"
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/identity"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // Go reads the proxy variables once per process, so t.Setenv might come too late.
@@ -180,4 +185,33 @@ func TestHomeCluster_IsFoundThroughAnotherWorker(t *testing.T) {
 	awaitRequest(t, b, matchAttach)
 	startWorker(t, first.GossipAddr(), func(c *Config) { c.Name = "w2" })
 	awaitRequest(t, b, func(r *workpb.SessionRequest) (any, bool) { return nil, r.GetAttach().GetWorker() == "w2" })
+}
+
+// The worker dials the token's host name only once it resolves, because a hanging lookup would delay the IP address.
+// From then on, the name remains a candidate whatever the worker learns from gossip, redirects and attaches.
+func TestHomeCluster_DialsTokenHostNameOnceItResolves(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dnsAnswers := make(chan struct{})
+		s := &Server{ownCertificate: must.Get(identity.OpenCertStore(t.TempDir(), nil))}
+		s.config.TokenAddresses.Servers = []string{"10.0.0.1:7400", "head:7400"}
+		s.tokenHostResolver.Resolver = func(context.Context, string) ([]netip.Addr, error) {
+			<-dnsAnswers
+			return []netip.Addr{netip.MustParseAddr("10.0.0.99")}, nil
+		}
+		v := newFinderFixture(t, "10.0.0.1:7401")
+		v.tokenAddresses = s.tokenCoordinatorAddresses
+		v.expectDialOrder("10.0.0.1")
+
+		close(dnsAnswers)
+		synctest.Wait()
+		for i := range 2 * maxHomeAddresses {
+			host := fmt.Sprint("10.0.1.", i)
+			v.observeCoordinator(host, ourLog, uint64(i+1), gossip.Alive)
+			v.RecordRedirect("10.0.0.1:7400", host+":7400")
+			v.RecordAttach(host+":7400", ourLog[:])
+		}
+		if got := v.candidateAddresses(); !slices.Contains(got, "head:7400") {
+			t.Errorf("the worker dials %q, want the host name among them", got)
+		}
+	})
 }

@@ -48,6 +48,7 @@ type Server struct {
 	lastDialedLeader  atomic.Value // the coordinator's address that the agent has dialled last; may be empty
 	agent             *agent.Agent
 	gossip            *gossip.Gossip // nil with a tunnel
+	tokenHostResolver gossip.BackgroundResolver
 }
 
 // New makes a worker from ReservedResources.Config. An error with the code api.Invalid
@@ -144,6 +145,7 @@ func (s *Server) initAgent() error {
 		credentials = identity.SameUserCredentials()
 	}
 
+	s.tokenHostResolver.Resolver = c.Resolver
 	s.coordinatorFinder = newCoordinatorFinder(credentials, s.tokenCoordinatorAddresses, c.Logger)
 	var attachPolicy agent.AttachPolicy // nil with a tunnel, whose other end chooses the coordinator
 	if c.Tunneled {

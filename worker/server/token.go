@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	"github.com/millrace/millrace/internal/base/durable"
+	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/storage/store"
@@ -147,10 +148,23 @@ func (s *Server) renewCertificateIfDue(ctx context.Context) error {
 }
 
 // tokenCoordinatorAddresses returns the coordinators' addresses that are in the token, or that the last certificate
-// renewal has returned.
+// renewal has returned. It omits host names that don't currently resolve, because gRPC would wait for their lookups
+// before it dials the other addresses again. If that leaves nothing, it returns the names, so that the dial reports why
+// they fail.
 func (s *Server) tokenCoordinatorAddresses() []string {
 	if s.ownCertificate == nil {
 		return nil
 	}
-	return slices.Concat(s.config.TokenAddresses.Servers, s.ownCertificate.CoordinatorAddresses())
+
+	all := slices.Concat(s.config.TokenAddresses.Servers, s.ownCertificate.CoordinatorAddresses())
+	var resolvable []string
+	for _, address := range all {
+		if len(s.tokenHostResolver.LatestAddresses(gossip.HostFromAddress(address))) > 0 {
+			resolvable = append(resolvable, address)
+		}
+	}
+	if len(resolvable) == 0 {
+		return all
+	}
+	return resolvable
 }

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"time"
 
@@ -31,9 +32,11 @@ has no leader.
 		var list []view.CoordinatorStatus
 		for address := range strings.SplitSeq(conn.server, ",") {
 			state, err := conn.describeCoordinator(ctx, address)
+			// A login lists a coordinator by both its IP address and its host name.
+			isSameCoordinator := func(c view.CoordinatorStatus) bool { return c.State != nil && c.State.Address == state.GetAddress() }
 			if err != nil {
 				list = append(list, view.CoordinatorStatus{Address: address, Error: transportErrorMessage(err)})
-			} else {
+			} else if !slices.ContainsFunc(list, isSameCoordinator) {
 				list = append(list, view.CoordinatorStatus{Address: address, State: state})
 			}
 		}

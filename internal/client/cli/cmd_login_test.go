@@ -95,7 +95,7 @@ func TestLogin_FindsLaterStandbyAfterOneDay(t *testing.T) {
 	standby := w.startCluster("--pki", "pki", "--store", "store", "--join", leader.coordinator.startupInfo["gossip"])
 	hasJoined := func() bool {
 		token := w.mustStdout(leader.runClient("admin", "token", "create", "--pki", "pki", "--role", "worker"))
-		return len(must.Get(identity.ParseToken(strings.TrimSpace(token))).Addresses().Servers) == 2
+		return len(must.Get(identity.ParseToken(strings.TrimSpace(token))).Addresses().Servers) == 3 // with the host name
 	}
 	if !harness.Eventually(processTimeout, hasJoined) {
 		t.Fatal("the leader has not found the standby")
@@ -107,6 +107,15 @@ func TestLogin_FindsLaterStandbyAfterOneDay(t *testing.T) {
 	leader.coordinator.waitForExit()
 	w.mustStdout(standby.runClient("workers", "--pki", "pki"))
 	w.mustStdout(w.run("", "workers"))
+}
+
+func TestCoordinators_ListsCoordinatorWithTwoAddressesOnce(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster()
+	listen := c.coordinator.startupInfo["listen"]
+	got := c.mustStdout(c.run("", "admin", "coordinators", "--server", listen+",localhost:"+portOf(listen)))
+	if strings.Count(got, "leader") != 1 || !strings.Contains(got, listen) {
+		t.Errorf("got %q, want one row, for %s", got, listen)
+	}
 }
 
 func TestWorker_RenewsCertificateAfterOneDay(t *testing.T) {

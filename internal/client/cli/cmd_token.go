@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -51,8 +52,8 @@ func (a *app) tokenCreateCommand() *cobra.Command {
 		Use: "create", Short: "Create a token and print it",
 		Long: `Print a token: a line of text that is exchanged for a certificate. Workers pass
 it to --token, and people pass it to millrace login. A coordinator signs the
-token and adds the coordinators' addresses. You must be logged in as an
-operator, or name the key folder with --pki.
+token and adds the coordinators' addresses and its own host name. You must be
+logged in as an operator, or name the key folder with --pki.
 
 Treat a token like a password. It can be used any number of times until it
 expires, and a token for workers includes the gossip keys.`,
@@ -95,6 +96,10 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 		return err
 	}
 
+	if parsed, err := identity.ParseToken(token); err == nil && hasOnlyLoopbackIPs(parsed.Addresses().Servers) {
+		fmt.Fprintf(a.stderr, loopbackTokenWarning, strings.Join(parsed.Addresses().Servers, ", "))
+	}
+
 	// Restrict the permissions of standard output. If it is redirected to a file, other users might otherwise read
 	// the token.
 	fileperm.RestrictToOwner(a.stdout)
@@ -105,6 +110,19 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 		fmt.Fprintf(a.stderr, "To revoke this token and its workers, run: millrace admin ban %s\n", o.name)
 	}
 	return a.printf("%s\n", token)
+}
+
+const loopbackTokenWarning = "warning: the token's IP addresses are all loopback addresses (%s), " +
+	"which other machines can't reach. To admit other machines, restart the coordinator once its network is up, " +
+	"or with --listen and --advertise set to an address that they can reach, and create a new token.\n"
+
+// hasOnlyLoopbackIPs reports whether a list of HOST:PORT contains a loopback address, and no other IP address.
+func hasOnlyLoopbackIPs(addresses []string) bool {
+	isOtherIP := func(address string) bool {
+		_, err := netip.ParseAddrPort(address)
+		return err == nil && !identity.IsLoopbackAddress(address)
+	}
+	return slices.ContainsFunc(addresses, identity.IsLoopbackAddress) && !slices.ContainsFunc(addresses, isOtherIP)
 }
 
 // signToken asks a coordinator to sign a new token. With --ca FOLDER, it signs the token locally

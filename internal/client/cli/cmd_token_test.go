@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // startTLSCluster starts a coordinator with TLS that can sign certificates.
@@ -50,7 +51,8 @@ func TestToken_AdmitsWorkerAndUserUntilBanned(t *testing.T) {
 	start := func(args ...string) *serverProcess {
 		return c.startServer(append([]string{"worker", "--token", "worker.token", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"}, args...)...)
 	}
-	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+c.coordinator.startupInfo["listen"]+" as anna\n")
+	listen := c.coordinator.startupInfo["listen"]
+	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+listen+","+must.Get(os.Hostname())+":"+portOf(listen)+" as anna\n")
 	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}
 	c.want(c.runClient("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
 	first := start()
@@ -92,6 +94,25 @@ func TestToken_AdmitsWorkerAndUserUntilBanned(t *testing.T) {
 	c.want(c.run("", "list"), 1, "", "banned")
 	c.want(c.run("", "logout"), 0, "")
 	c.want(c.runClient("list"), 1, "", "this server wants TLS")
+}
+
+func TestToken_WarnsIfAllIPAddressesAreLoopback(t *testing.T) {
+	c := startTLSCluster(t)
+	for _, flags := range [][]string{{}, {"--json"}} {
+		got := c.runClient(append([]string{"admin", "token", "create", "--pki", "pki", "--role", "worker"}, flags...)...)
+		if got.exitStatus != 0 || !strings.Contains(got.stderr, "loopback") || strings.Contains(got.stdout, "loopback") {
+			t.Errorf("with %v: got %+v, want a warning on standard error", flags, got)
+		}
+	}
+
+	for servers, want := range map[string]bool{
+		"127.0.1.1:7400 head:7400": true, "[::1]:7400": true, "localhost:7400": true,
+		"127.0.0.1:7400 10.1.0.2:7400 head:7400": false, "head:7400": false, "": false,
+	} {
+		if got := hasOnlyLoopbackIPs(strings.Fields(servers)); got != want {
+			t.Errorf("%q: got %v, want %v", servers, got, want)
+		}
+	}
 }
 
 func TestToken_RejectsInvalidTokensAndFlags(t *testing.T) {

@@ -29,7 +29,8 @@ type Config struct {
 	// SeedAddresses lists the seed members as "host:port". A host name stands for all addresses that it resolves to,
 	// and is resolved again periodically.
 	SeedAddresses []string
-	// IsGossipOptional means that the member also works without gossip. Unreachable seeds are then logged only once.
+	// IsGossipOptional means that the member also works without gossip. Unreachable seeds are then logged only once,
+	// and the seeds' names are resolved in the background.
 	IsGossipOptional bool
 	// KeyFile is the path of the cluster's key file. Without it, gossip is neither encrypted nor
 	// authenticated.

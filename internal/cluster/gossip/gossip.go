@@ -161,6 +161,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 
 	seeds, _ := parseSeedTargets(g.config.SeedAddresses) // Start has validated the addresses
 	joiner := &seedJoiner{Gossip: g, configuredSeeds: seeds, lastContactAt: make(map[netip.AddrPort]time.Time)}
+	joiner.optionalResolver.Resolver = g.config.Resolver
 	var work sync.WaitGroup
 	work.Go(func() { joiner.run(g.lifetime) })
 	if g.keys != nil {

@@ -490,3 +490,28 @@ func writeInvalidKeyFile(t *testing.T) string {
 	writeKeys(t, file, "YWJj")
 	return file
 }
+
+// A token lists the coordinator's IP address and its host name. The member joins while the name's lookup hangs, and
+// follows the name once it resolves.
+func TestJoin_OptionalSeedNameDoesNotDelayOtherSeeds(t *testing.T) {
+	first := startMember(t, "c1", nil)
+	_, port, _ := net.SplitHostPort(first.AdvertisedAddress())
+	dnsAnswers := make(chan struct{})
+	answer := sync.OnceFunc(func() { close(dnsAnswers) })
+	defer answer()
+
+	a := startMember(t, "a", func(c *Config) {
+		c.SeedAddresses = []string{first.AdvertisedAddress(), "head:" + port}
+		c.IsGossipOptional = true
+		c.Resolver = func(context.Context, string) ([]netip.Addr, error) {
+			<-dnsAnswers
+			return []netip.Addr{netip.MustParseAddr("127.0.0.2")}, nil
+		}
+	})
+	a.awaitState("c1", Alive)
+
+	first.stop()
+	startMember(t, "c2", func(c *Config) { c.BindAddress = "127.0.0.2:" + port })
+	answer()
+	a.awaitState("c2", Alive)
+}

@@ -27,6 +27,7 @@ const (
 type seedJoiner struct {
 	*Gossip
 	configuredSeeds  []seedTarget
+	optionalResolver BackgroundResolver           // resolves the seeds if Config.IsGossipOptional is set
 	lastContactAt    map[netip.AddrPort]time.Time // only for addresses whose latest contact succeeded
 	backoff          time.Duration                // the previous backoff
 	hasLoggedFailure bool                         // a failed join has been logged; used only with Config.IsGossipOptional
@@ -62,7 +63,7 @@ func (j *seedJoiner) runJoinRound(ctx context.Context) time.Duration {
 
 	connected := anyAlive(alive) || len(j.configuredSeeds) == 0
 	anySeedNeedsRetry := slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return j.needsQuickRetry(a, alive) })
-	reachedAllSeeds := allResolved && !anySeedNeedsRetry
+	reachedAllSeeds := (allResolved || j.config.IsGossipOptional) && !anySeedNeedsRetry
 	switch {
 	case !connected: // retry with exponential backoff
 		j.backoff = min(max(2*j.backoff, minJoinBackoff), j.timing.maxJoinBackoff)
@@ -98,10 +99,9 @@ func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 func (j *seedJoiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, allResolved bool) {
 	allResolved = true
 	for _, t := range j.configuredSeeds {
-		addrs, err := j.config.Resolver.Resolve(ctx, t.host)
-		if err != nil || len(addrs) == 0 {
+		addrs := j.resolveSeedHost(ctx, t.host)
+		if len(addrs) == 0 {
 			allResolved = false
-			j.warnRateLimited("cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", t.host, err))
 		}
 		for _, a := range addrs {
 			seed := netip.AddrPortFrom(a, t.port)
@@ -113,6 +113,20 @@ func (j *seedJoiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, 
 
 	maps.DeleteFunc(j.lastContactAt, func(a netip.AddrPort, _ time.Time) bool { return !slices.Contains(seeds, a) })
 	return seeds, allResolved
+}
+
+// resolveSeedHost returns the addresses of a seed's host. If gossip is optional, the seeds come from a token, whose
+// host name may never resolve on this network. That name then causes neither a delay nor a warning.
+func (j *seedJoiner) resolveSeedHost(ctx context.Context, host string) []netip.Addr {
+	if j.config.IsGossipOptional {
+		return j.optionalResolver.LatestAddresses(host)
+	}
+
+	addrs, err := j.config.Resolver.Resolve(ctx, host)
+	if err != nil || len(addrs) == 0 {
+		j.warnRateLimited("cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", host, err))
+	}
+	return addrs
 }
 
 // seedsToContact returns the seeds to contact now, which are the seed addresses without a known live member. It skips a

@@ -121,13 +121,14 @@ func (c *Client) DescribeCoordinator(ctx context.Context) (*pb.DescribeCoordinat
 }
 
 // Cordon stops granting leases to the selected workers until Uncordon is called, and returns those workers. A
-// worker that attaches later under one of their names is cordoned too.
+// worker that attaches later is cordoned too if its name, host or labels match the selector.
 func (c *Client) Cordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
 	response, err := c.fleetService.CordonWorkers(ctx, &pb.CordonWorkersRequest{Workers: selector})
 	return response.GetWorkers(), toClientError(err)
 }
 
-// Uncordon undoes Cordon, and returns the selected workers.
+// Uncordon undoes Cordon, and returns the selected workers. It fails with Conflict if you select a worker whose host
+// or labels are cordoned, without lifting such a cordon.
 func (c *Client) Uncordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
 	response, err := c.fleetService.UncordonWorkers(ctx, &pb.UncordonWorkersRequest{Workers: selector})
 	return response.GetWorkers(), toClientError(err)

@@ -17,7 +17,8 @@ import (
 
 // An operator chooses the workers to drain or cordon with a selector, which lists names and labels. A worker is
 // selected if the selector names it or its host, or if it has all of the labels. A name that matches nothing is an
-// error, since it is probably mistyped, whereas labels may match no worker.
+// error, since it is probably mistyped, whereas labels may match no worker. fleet_cordon.go explains how a
+// cordon also applies to later workers.
 
 // Limits of operators' requests.
 const (
@@ -33,6 +34,11 @@ func checkSelector(selector *pb.WorkerSelector) error {
 		return rpc.InvalidFieldf("workers.names", "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelectorNames)
 	case len(selector.GetLabels()) > jobspec.MaxLabels:
 		return rpc.InvalidFieldf("workers.labels", "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), jobspec.MaxLabels)
+	}
+	for name, value := range selector.GetLabels() {
+		if max(len(name), len(value)) > jobspec.MaxLabelBytes {
+			return rpc.InvalidFieldf("workers.labels", "a label's name and value may each have at most %d bytes", jobspec.MaxLabelBytes)
+		}
 	}
 	return nil
 }
@@ -73,11 +79,15 @@ func selectWorkers(selector *pb.WorkerSelector, workers []placement.WorkerView) 
 
 	for _, name := range selector.GetNames() {
 		if unmatchedNames[name] {
-			return nil, rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s",
-				protocol.Truncate(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
+			return nil, unknownWorkerError(name, workers)
 		}
 	}
 	return ids, nil
+}
+
+func unknownWorkerError(name string, workers []placement.WorkerView) error {
+	return rpc.Errorf(api.NotFound, "there is no worker %q, or it is dead; %s",
+		protocol.Truncate(name, maxQuotedNameBytes), suggestWorkerNames(name, workers))
 }
 
 // matchesLabels reports whether a worker has all of the given labels. An empty set of labels matches no worker.

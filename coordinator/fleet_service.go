@@ -6,7 +6,6 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/model"
@@ -16,8 +15,8 @@ import (
 )
 
 // FleetService lets operators list workers and take them out of service. A cordoned worker receives no new leases, but
-// stays attached. A drained worker finishes its batches and then exits. The service's calls about pools, bans and
-// coordinators are in the files for those subjects.
+// stays attached. A drained worker finishes its batches and then exits. The service's calls about cordons, pools, bans
+// and coordinators are in the files for those subjects.
 
 // fleetService implements the calls for operators.
 type fleetService struct {
@@ -36,7 +35,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 	}
 
 	return runOnEventLoop(withStaleReadsAllowed(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
-		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools()}
+		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools(), Cordons: l.groupCordonSelectors()}
 		for _, v := range l.ledger.WorkerViewsIncludingDead(l.now) {
 			list.Workers = append(list.Workers, l.buildWorkerView(v))
 		}
@@ -53,15 +52,23 @@ func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersReque
 	if err != nil {
 		return nil, err
 	}
+	if err := checkSelector(r.GetWorkers()); err != nil {
+		return nil, err
+	}
 
-	workers, err := s.applyToWorkers(ctx, r.GetWorkers(), func(l *leader, ids []model.WorkerID) error {
+	workers, err := runOnEventLoopAsLeader(ctx, s.c, func(l *leader) ([]*pb.Worker, error) {
+		ids, err := selectWorkers(r.GetWorkers(), l.selectableWorkers())
+		if err != nil || len(ids) == 0 {
+			return nil, err
+		}
+
 		logger := l.logger
 		if timeout != model.Forever {
 			logger = logger.With("within", timeout)
 		}
 		logger.Info("workers are drained", "workers", ids)
 		l.applyEvent(ledger.WorkerDrainRequested{Workers: ids, Timeout: timeout})
-		return nil
+		return l.buildWorkerViews(ids), nil
 	})
 	return &pb.DrainWorkersResponse{Workers: workers}, err
 }
@@ -77,49 +84,12 @@ func parseDrainTimeout(d *durationpb.Duration) (time.Duration, error) {
 	return d.AsDuration(), nil
 }
 
-// CordonWorkers stops granting new leases to the selected workers.
-func (s *fleetService) CordonWorkers(ctx context.Context, r *pb.CordonWorkersRequest) (*pb.CordonWorkersResponse, error) {
-	workers, err := s.setCordoned(ctx, r.GetWorkers(), true)
-	return &pb.CordonWorkersResponse{Workers: workers}, err
-}
-
-// UncordonWorkers gives workers leases again.
-func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorkersRequest) (*pb.UncordonWorkersResponse, error) {
-	workers, err := s.setCordoned(ctx, r.GetWorkers(), false)
-	return &pb.UncordonWorkersResponse{Workers: workers}, err
-}
-
-func (s *fleetService) setCordoned(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
-	return s.applyToWorkers(ctx, selector, func(l *leader, ids []model.WorkerID) error {
-		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
-		response := l.applyEvent(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned})
-		if response.Code == ledger.ResponseLimitReached {
-			return rpc.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
+// buildWorkerViews returns the current views of those of the given workers that the fleet tracks.
+func (l *leader) buildWorkerViews(ids []model.WorkerID) (views []*pb.Worker) {
+	for _, id := range ids {
+		if v, ok := l.ledger.WorkerView(id, l.now); ok {
+			views = append(views, l.buildWorkerView(v))
 		}
-		return nil
-	})
-}
-
-// applyToWorkers applies an operator's request to the selected workers, and returns their new views.
-func (s *fleetService) applyToWorkers(
-	ctx context.Context, selector *pb.WorkerSelector, apply func(*leader, []model.WorkerID) error,
-) ([]*pb.Worker, error) {
-	if err := checkSelector(selector); err != nil {
-		return nil, err
 	}
-
-	return runOnEventLoopAsLeader(ctx, s.c, func(l *leader) (views []*pb.Worker, err error) {
-		ids, err := selectWorkers(selector, l.selectableWorkers())
-		if err != nil || len(ids) == 0 {
-			return nil, err
-		}
-
-		err = apply(l, ids)
-		for _, id := range ids {
-			if v, ok := l.ledger.WorkerView(id, l.now); ok {
-				views = append(views, l.buildWorkerView(v))
-			}
-		}
-		return views, err
-	})
+	return views
 }

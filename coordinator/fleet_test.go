@@ -183,7 +183,7 @@ func TestWorkerSelector_CordonsUncordonsAndDrainsMatches(t *testing.T) {
 		b.sendCredit(1)
 		b.nextGrant()
 		w.submitReadOnce("")
-		changed, err = w.client.Uncordon(w.ctx, selectorByName("rack1-a"))
+		changed, err = w.client.Uncordon(w.ctx, selectorByLabel("disk", "fast"))
 		must.OK(w, err)
 		if len(changed) != 1 || changed[0].GetState() != pb.WorkerState_WORKER_STATE_READY {
 			t.Errorf("Uncordon returned %v, want one ready worker", changed)

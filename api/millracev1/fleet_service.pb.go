@@ -1193,7 +1193,10 @@ type ListWorkersResponse struct {
 	// wanted_slots as a number of workers.
 	WantedWorkers uint32 `protobuf:"varint,3,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`
 	// The pools, sorted by name.
-	Pools         []*Pool `protobuf:"bytes,4,rep,name=pools,proto3" json:"pools,omitempty"`
+	Pools []*Pool `protobuf:"bytes,4,rep,name=pools,proto3" json:"pools,omitempty"`
+	// The cordons on hosts and labels, oldest first. Each contains either one host name or a set of
+	// labels, and you can pass it to UncordonWorkers.
+	Cordons       []*WorkerSelector `protobuf:"bytes,5,rep,name=cordons,proto3" json:"cordons,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1252,6 +1255,13 @@ func (x *ListWorkersResponse) GetWantedWorkers() uint32 {
 func (x *ListWorkersResponse) GetPools() []*Pool {
 	if x != nil {
 		return x.Pools
+	}
+	return nil
+}
+
+func (x *ListWorkersResponse) GetCordons() []*WorkerSelector {
+	if x != nil {
+		return x.Cordons
 	}
 	return nil
 }
@@ -2137,12 +2147,13 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x12ListWorkersRequest\x12\x1f\n" +
 	"\vallow_stale\x18\x01 \x01(\bR\n" +
 	"allowStale\x12+\n" +
-	"\x04kind\x18\x02 \x01(\v2\x17.millrace.v1.WorkerKindR\x04kind\"\xb7\x01\n" +
+	"\x04kind\x18\x02 \x01(\v2\x17.millrace.v1.WorkerKindR\x04kind\"\xee\x01\n" +
 	"\x13ListWorkersResponse\x12-\n" +
 	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\x12!\n" +
 	"\fwanted_slots\x18\x02 \x01(\rR\vwantedSlots\x12%\n" +
 	"\x0ewanted_workers\x18\x03 \x01(\rR\rwantedWorkers\x12'\n" +
-	"\x05pools\x18\x04 \x03(\v2\x11.millrace.v1.PoolR\x05pools\"\xa2\x01\n" +
+	"\x05pools\x18\x04 \x03(\v2\x11.millrace.v1.PoolR\x05pools\x125\n" +
+	"\acordons\x18\x05 \x03(\v2\x1b.millrace.v1.WorkerSelectorR\acordons\"\xa2\x01\n" +
 	"\x0eWorkerSelector\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12?\n" +
 	"\x06labels\x18\x02 \x03(\v2'.millrace.v1.WorkerSelector.LabelsEntryR\x06labels\x1a9\n" +
@@ -2291,39 +2302,40 @@ var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	4,  // 15: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
 	3,  // 16: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
 	5,  // 17: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
-	31, // 18: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
-	14, // 19: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	33, // 20: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
-	3,  // 21: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
-	14, // 22: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 23: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	14, // 24: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 25: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	12, // 26: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
-	8,  // 27: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
-	10, // 28: millrace.v1.FleetService.ScalePool:input_type -> millrace.v1.ScalePoolRequest
-	15, // 29: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
-	17, // 30: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
-	19, // 31: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
-	21, // 32: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
-	23, // 33: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
-	25, // 34: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
-	27, // 35: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
-	13, // 36: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
-	9,  // 37: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
-	11, // 38: millrace.v1.FleetService.ScalePool:output_type -> millrace.v1.ScalePoolResponse
-	16, // 39: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
-	18, // 40: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
-	20, // 41: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
-	22, // 42: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
-	24, // 43: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
-	26, // 44: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
-	28, // 45: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
-	36, // [36:46] is the sub-list for method output_type
-	26, // [26:36] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	14, // 18: millrace.v1.ListWorkersResponse.cordons:type_name -> millrace.v1.WorkerSelector
+	31, // 19: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
+	14, // 20: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	33, // 21: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
+	3,  // 22: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
+	14, // 23: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 24: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	14, // 25: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 26: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	12, // 27: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
+	8,  // 28: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
+	10, // 29: millrace.v1.FleetService.ScalePool:input_type -> millrace.v1.ScalePoolRequest
+	15, // 30: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
+	17, // 31: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
+	19, // 32: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
+	21, // 33: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
+	23, // 34: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
+	25, // 35: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
+	27, // 36: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
+	13, // 37: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
+	9,  // 38: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
+	11, // 39: millrace.v1.FleetService.ScalePool:output_type -> millrace.v1.ScalePoolResponse
+	16, // 40: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
+	18, // 41: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
+	20, // 42: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
+	22, // 43: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
+	24, // 44: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
+	26, // 45: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
+	28, // 46: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
+	37, // [37:47] is the sub-list for method output_type
+	27, // [27:37] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_fleet_service_proto_init() }

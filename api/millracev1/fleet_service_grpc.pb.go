@@ -54,10 +54,14 @@ type FleetServiceClient interface {
 	ScalePool(ctx context.Context, in *ScalePoolRequest, opts ...grpc.CallOption) (*ScalePoolResponse, error)
 	// DrainWorkers makes workers finish their running batches, return their queued batches, and exit.
 	DrainWorkers(ctx context.Context, in *DrainWorkersRequest, opts ...grpc.CallOption) (*DrainWorkersResponse, error)
-	// CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The cordon
-	// also applies to a worker that later joins under the same name.
+	// CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The
+	// selector itself is stored, so the cordon also applies to workers that later attach with the same
+	// name, on the same host or with the same labels. Labels are stored even if they match no worker
+	// yet. At most 1,000 hosts and sets of labels can be cordoned at a time.
 	CordonWorkers(ctx context.Context, in *CordonWorkersRequest, opts ...grpc.CallOption) (*CordonWorkersResponse, error)
-	// UncordonWorkers lets cordoned workers receive batches again.
+	// UncordonWorkers lifts the cordons that the selector names, and those on the names of the selected
+	// workers. It fails with FAILED_PRECONDITION if you select a worker whose host or labels are
+	// cordoned, without lifting such a cordon.
 	UncordonWorkers(ctx context.Context, in *UncordonWorkersRequest, opts ...grpc.CallOption) (*UncordonWorkersResponse, error)
 	// DrainCoordinator stops the leader so that a standby takes over all jobs. It fails with
 	// FAILED_PRECONDITION if no standby is following the leader's log. Repeating the call doesn't stop
@@ -203,10 +207,14 @@ type FleetServiceServer interface {
 	ScalePool(context.Context, *ScalePoolRequest) (*ScalePoolResponse, error)
 	// DrainWorkers makes workers finish their running batches, return their queued batches, and exit.
 	DrainWorkers(context.Context, *DrainWorkersRequest) (*DrainWorkersResponse, error)
-	// CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The cordon
-	// also applies to a worker that later joins under the same name.
+	// CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The
+	// selector itself is stored, so the cordon also applies to workers that later attach with the same
+	// name, on the same host or with the same labels. Labels are stored even if they match no worker
+	// yet. At most 1,000 hosts and sets of labels can be cordoned at a time.
 	CordonWorkers(context.Context, *CordonWorkersRequest) (*CordonWorkersResponse, error)
-	// UncordonWorkers lets cordoned workers receive batches again.
+	// UncordonWorkers lifts the cordons that the selector names, and those on the names of the selected
+	// workers. It fails with FAILED_PRECONDITION if you select a worker whose host or labels are
+	// cordoned, without lifting such a cordon.
 	UncordonWorkers(context.Context, *UncordonWorkersRequest) (*UncordonWorkersResponse, error)
 	// DrainCoordinator stops the leader so that a standby takes over all jobs. It fails with
 	// FAILED_PRECONDITION if no standby is following the leader's log. Repeating the call doesn't stop

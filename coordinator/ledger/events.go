@@ -130,6 +130,7 @@ type (
 	// WorkersCordoned reports that an operator stopped or resumed new leases for workers.
 	WorkersCordoned struct {
 		Workers  []model.WorkerID
+		Groups   []*facts.GroupCordon
 		Cordoned bool
 	}
 	// PoolReported carries a pool's state, or announces that the pool is shutting down.

@@ -1,6 +1,8 @@
 package ledger
 
 import (
+	"slices"
+
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/gen/factsv1"
@@ -136,20 +138,26 @@ func (l *Ledger) handleJobRetried(e JobRetried) ResponseCode {
 	return ResponseOK
 }
 
+// MaxGroupCordons limits the number of cordons on hosts and labels, which are all checked whenever a worker attaches.
+const MaxGroupCordons = 1_000
+
 func (l *Ledger) handleWorkersCordoned(e WorkersCordoned) ResponseCode {
-	if e.Cordoned && len(l.state.CordonedWorkers)+len(e.Workers) > l.cfg.MaxCordonedWorkers {
+	newGroups := slices.DeleteFunc(slices.Clone(e.Groups), l.state.HasGroupCordon)
+	hasTooManyNames := len(l.state.CordonedWorkers)+len(e.Workers) > l.cfg.MaxCordonedWorkers
+	hasTooManyGroups := len(l.state.GroupCordons)+len(newGroups) > MaxGroupCordons
+	if e.Cordoned && (hasTooManyNames || hasTooManyGroups) {
 		return ResponseLimitReached
 	}
 
-	set := &facts.CordonSet{Cordoned: e.Cordoned}
+	set := &facts.CordonSet{Groups: e.Groups, Cordoned: e.Cordoned}
 	for _, id := range e.Workers {
 		set.Workers = append(set.Workers, string(id))
 	}
 	l.logFact(set)
 
-	for _, id := range e.Workers {
-		if worker := l.fleet.Get(id); worker != nil {
-			l.fleet.SetCordoned(worker, e.Cordoned)
+	for _, worker := range l.fleet.All() {
+		if isCordoned := l.state.IsCordoned(worker.ID, worker.Host, worker.Labels); isCordoned != worker.IsCordoned {
+			l.fleet.SetCordoned(worker, isCordoned)
 			l.notifyWorkerChanged(worker)
 			l.markWorkerForLeaseOffer(worker)
 		}

@@ -7,13 +7,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // This file builds the views of the workers that the ledger currently tracks. view_dead_workers.go adds the dead ones.
 
 // WorkerViews returns a view of each known worker, sorted by name. A worker is known if it is attached, was attached
-// recently, is cordoned, or is a gossip member.
+// recently, is cordoned by name, or is a gossip member.
 func (l *Ledger) WorkerViews(at model.Time) []placement.WorkerView {
 	var list []placement.WorkerView
 	for _, worker := range l.fleet.All() {
@@ -44,6 +45,11 @@ func (l *Ledger) WorkerView(id model.WorkerID, at model.Time) (placement.WorkerV
 
 func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placement.WorkerView {
 	view := placement.NewWorkerView(worker, max(at, l.now))
+	if view.State == pb.WorkerState_WORKER_STATE_CORDONED {
+		if group := state.FindGroupCordon(l.state.GroupCordons, worker.Host, worker.Labels); group != nil {
+			view.StateReason = "an operator cordoned the " + placement.FormatGroupCordon(group) + ": it gets no new batches"
+		}
+	}
 	view.JobsExcludingHostCount = len(l.JobsExcludingHost(worker.Host))
 	if view.JobsExcludingHostCount > 0 && view.StateReason == "" {
 		jobs := placement.FormatCount(view.JobsExcludingHostCount, "job", "jobs")

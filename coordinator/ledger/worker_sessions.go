@@ -28,7 +28,7 @@ func (l *Ledger) handleWorkerAttached(e WorkerAttached) {
 	}
 
 	missingLeaseCause := endCauseForMissingLeases(l.fleet.Get(e.ID), e.Hello) // before Attach overwrites the old state
-	worker, refused, reason := l.fleet.Attach(e.Hello, l.state.IsCordoned(e.ID), l.now)
+	worker, refused, reason := l.fleet.Attach(e.Hello, l.state.IsCordoned(e.ID, e.Host, e.Labels), l.now)
 	if refused != workers.NotRefused {
 		l.emit(RefuseSession{Worker: e.ID, Session: e.Session, Kind: refused, Reason: reason})
 		return

@@ -36,13 +36,7 @@ func (s *State) applyFact(f Fact) error {
 		s.KnownWorkers = removeSorted(s.KnownWorkers, model.WorkerID(f.Worker))
 		s.setCertificate(model.WorkerID(f.Worker), "")
 	case *facts.CordonSet:
-		for _, w := range f.Workers {
-			if f.Cordoned {
-				s.CordonedWorkers = insertSorted(s.CordonedWorkers, model.WorkerID(w))
-			} else {
-				s.CordonedWorkers = removeSorted(s.CordonedWorkers, model.WorkerID(w))
-			}
-		}
+		s.applyCordonSet(f)
 	case *facts.BanSet:
 		if f.Banned {
 			s.BannedCredentials = insertSorted(s.BannedCredentials, f.Name)

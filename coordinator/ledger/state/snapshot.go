@@ -29,6 +29,7 @@ func (s *State) CaptureSnapshot() (encode func() []byte) {
 		Jobs:                mapSlice(s.Jobs, (*Job).toProto),
 		Keys:                mapSlice(s.SubmissionKeys, (*SubmissionKey).toProto),
 		CordonedWorkers:     convertStrings[string](s.CordonedWorkers),
+		GroupCordons:        slices.Clone(s.GroupCordons),
 		Workers:             convertStrings[string](s.KnownWorkers),
 		BannedCredentials:   convertStrings[string](s.BannedCredentials),
 		WorkerCertificates:  mapSlice(s.WorkerCertificates, WorkerCertificate.toProto),

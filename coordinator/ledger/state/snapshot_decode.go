@@ -25,6 +25,7 @@ func FromSnapshot(snapshot []byte) (*State, error) {
 	s.Jobs = mapSlice(m.Jobs, d.decodeJob)
 	s.SubmissionKeys = mapSlice(m.Keys, submissionKeyFromProto)
 	s.CordonedWorkers = convertStrings[model.WorkerID](m.CordonedWorkers)
+	s.GroupCordons = m.GroupCordons
 	s.KnownWorkers = convertStrings[model.WorkerID](m.Workers)
 	s.BannedCredentials = m.BannedCredentials
 	s.LeaderLiveness = LeaderLiveness{HasStandby: m.HasStandby, LacksWorkers: m.LacksWorkers}

@@ -24,9 +24,11 @@ type State struct {
 	LastJobID      model.JobID
 	Jobs           []*Job           // sorted by ID
 	SubmissionKeys []*SubmissionKey // submission keys, sorted by job
-	// CordonedWorkers lists the workers that get no new leases. KnownWorkers lists the workers that have attached, and
+	// CordonedWorkers lists the names that are cordoned. KnownWorkers lists the workers that have attached, and
 	// may return with leases. Both lists are sorted.
 	CordonedWorkers, KnownWorkers []model.WorkerID
+	// GroupCordons lists the cordons on hosts and labels, oldest first. See cordons.go.
+	GroupCordons []*facts.GroupCordon
 	// BannedCredentials lists the names of the certificates and tokens that coordinators refuse. It is sorted.
 	BannedCredentials []string
 	// WorkerCertificates lists the KnownWorkers that have a certificate, sorted by name.
@@ -118,10 +120,4 @@ func (s *State) UserChosenKey(job *Job) string {
 		return key.Name
 	}
 	return ""
-}
-
-// IsCordoned reports whether the named worker is cordoned, which means that it gets no new leases.
-func (s *State) IsCordoned(w model.WorkerID) bool {
-	_, found := slices.BinarySearch(s.CordonedWorkers, w)
-	return found
 }

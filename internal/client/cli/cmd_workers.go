@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -13,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 func (a *app) workersCommand() *cobra.Command {
@@ -76,6 +78,7 @@ started yet, the table shows why.`,
 			return a.printf("%d\n", fleet.GetWantedWorkers())
 		}
 		workersErr := a.printWorkers(fleet)
+		a.printGroupCordons(fleet.GetCordons())
 		poolsErr := a.printPools(fleet.GetPools())
 		return cmp.Or(workersErr, poolsErr)
 	})
@@ -136,15 +139,14 @@ func (a *app) newWorkerActionCommand(use, short, long, example string, action wo
 			return usageErrorf("which workers? Give their names or hosts, or select them with --label")
 		}
 		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			if err := conn.checkLabelsAreKnown(cmd.Context(), *labels); err != nil {
+				return err
+			}
 			changed, err := action(cmd.Context(), conn, &pb.WorkerSelector{Names: names, Labels: *labels})
 			if err != nil {
 				return conn.wrapRPCError(cmd.Context(), err)
 			}
 
-			// The coordinator refuses unknown names. A worker that has left can be uncordoned, but is not listed.
-			if len(changed.GetWorkers()) == 0 && len(names) == 0 {
-				return failureError(fmt.Errorf("no worker has the label %s", view.FormatLabels(*labels)))
-			}
 			if slices.ContainsFunc(changed.GetWorkers(), poolMayReplaceWorker) {
 				defer fmt.Fprintln(a.stderr, "The pool may start another worker there. To keep a host out, restart millrace up ssh without it, or exclude it in your cluster manager.")
 			}
@@ -152,4 +154,23 @@ func (a *app) newWorkerActionCommand(use, short, long, example string, action wo
 		})
 	}
 	return cmd, o
+}
+
+// checkLabelsAreKnown returns an error if labels are probably mistyped, because they match no worker and no cordon. The
+// coordinator refuses only unknown names.
+func (conn *connection) checkLabelsAreKnown(ctx context.Context, labels map[string]string) error {
+	if len(labels) == 0 {
+		return nil
+	}
+	fleet, err := conn.Fleet(ctx)
+	if err != nil {
+		return conn.wrapRPCError(ctx, err)
+	}
+
+	hasLabels := func(w *pb.Worker) bool { return resources.ContainsLabels(w.GetLabels(), labels) }
+	isCordonOnLabels := func(c *pb.WorkerSelector) bool { return maps.Equal(c.GetLabels(), labels) }
+	if slices.ContainsFunc(fleet.GetWorkers(), hasLabels) || slices.ContainsFunc(fleet.GetCordons(), isCordonOnLabels) {
+		return nil
+	}
+	return failureError(fmt.Errorf("no worker has the label %s", view.FormatLabels(labels)))
 }

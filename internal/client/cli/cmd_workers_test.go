@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestWorkers_ListsStateAndLabels(t *testing.T) {
@@ -86,6 +87,23 @@ func TestUncordon_AcceptsDetachedWorker(t *testing.T) {
 		hasLeft = strings.Contains(c.mustStdout(c.runClient("workers")), "cordoned and not attached")
 	}
 	c.mustStdout(c.runClient("workers", "uncordon", "w1"))
+}
+
+func TestCordon_WarnsOfGeneratedNameAndListsHosts(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster()
+	must.OK(t, c.startServer("worker", "--join", c.coordinator.startupInfo["gossip"], "--data-root", ".").AwaitAttached())
+	worker := c.listWorkers()[0]
+	if got := c.runClient("workers", "cordon", worker.Name); !strings.Contains(got.stderr, "millrace workers cordon "+worker.Host+"\n") {
+		t.Errorf("cordon by name: got %+v, want a warning that suggests the host", got)
+	}
+	if got := c.runClient("workers", "cordon", worker.Host); got.exitStatus != 0 || got.stderr != "" {
+		t.Errorf("cordon by host: got %+v, want no warning", got)
+	}
+	if got := c.runClient("workers"); !strings.Contains(got.stderr, "host "+worker.Host) {
+		t.Errorf("got %+v, want the cordoned host listed", got)
+	}
+	c.want(c.runClient("workers", "uncordon", worker.Name), 1, "", "host "+worker.Host)
+	c.want(c.runClient("workers", "drain", "--label", "rack=9"), 1, "", "no worker has the label rack=9")
 }
 
 func TestDrain_SelectsWorkersByLabel(t *testing.T) {

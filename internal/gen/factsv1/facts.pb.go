@@ -744,6 +744,7 @@ type CordonSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Workers       []string               `protobuf:"bytes,1,rep,name=workers" json:"workers,omitempty"`
 	Cordoned      bool                   `protobuf:"varint,2,opt,name=cordoned" json:"cordoned,omitempty"`
+	Groups        []*GroupCordon         `protobuf:"bytes,3,rep,name=groups" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -792,6 +793,66 @@ func (x *CordonSet) GetCordoned() bool {
 	return false
 }
 
+func (x *CordonSet) GetGroups() []*GroupCordon {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+// GroupCordon selects every worker that is on a host, or that has all of some labels. Exactly one field is set.
+type GroupCordon struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Host          string                 `protobuf:"bytes,1,opt,name=host" json:"host,omitempty"`
+	Labels        map[string]string      `protobuf:"bytes,2,rep,name=labels" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GroupCordon) Reset() {
+	*x = GroupCordon{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupCordon) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupCordon) ProtoMessage() {}
+
+func (x *GroupCordon) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupCordon.ProtoReflect.Descriptor instead.
+func (*GroupCordon) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *GroupCordon) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *GroupCordon) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
 // LivenessSet: something has changed by which standbys judge the leader.
 type LivenessSet struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -805,7 +866,7 @@ type LivenessSet struct {
 
 func (x *LivenessSet) Reset() {
 	*x = LivenessSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -817,7 +878,7 @@ func (x *LivenessSet) String() string {
 func (*LivenessSet) ProtoMessage() {}
 
 func (x *LivenessSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[5]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -830,7 +891,7 @@ func (x *LivenessSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessSet.ProtoReflect.Descriptor instead.
 func (*LivenessSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{5}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *LivenessSet) GetHasStandby() bool {
@@ -858,7 +919,7 @@ type BanSet struct {
 
 func (x *BanSet) Reset() {
 	*x = BanSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -870,7 +931,7 @@ func (x *BanSet) String() string {
 func (*BanSet) ProtoMessage() {}
 
 func (x *BanSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[6]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -883,7 +944,7 @@ func (x *BanSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanSet.ProtoReflect.Descriptor instead.
 func (*BanSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{6}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *BanSet) GetName() string {
@@ -920,7 +981,7 @@ type JobAdded struct {
 
 func (x *JobAdded) Reset() {
 	*x = JobAdded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +993,7 @@ func (x *JobAdded) String() string {
 func (*JobAdded) ProtoMessage() {}
 
 func (x *JobAdded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[7]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1006,7 @@ func (x *JobAdded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobAdded.ProtoReflect.Descriptor instead.
 func (*JobAdded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{7}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *JobAdded) GetAt() int64 {
@@ -1081,7 +1142,7 @@ type JobSettings struct {
 
 func (x *JobSettings) Reset() {
 	*x = JobSettings{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1093,7 +1154,7 @@ func (x *JobSettings) String() string {
 func (*JobSettings) ProtoMessage() {}
 
 func (x *JobSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[8]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1106,7 +1167,7 @@ func (x *JobSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobSettings.ProtoReflect.Descriptor instead.
 func (*JobSettings) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{8}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *JobSettings) GetPriority() int32 {
@@ -1380,7 +1441,7 @@ type BadRecordLimit struct {
 
 func (x *BadRecordLimit) Reset() {
 	*x = BadRecordLimit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1392,7 +1453,7 @@ func (x *BadRecordLimit) String() string {
 func (*BadRecordLimit) ProtoMessage() {}
 
 func (x *BadRecordLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[9]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1405,7 +1466,7 @@ func (x *BadRecordLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecordLimit.ProtoReflect.Descriptor instead.
 func (*BadRecordLimit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{9}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *BadRecordLimit) GetMaxRecords() uint64 {
@@ -1435,7 +1496,7 @@ type StoredSpec struct {
 
 func (x *StoredSpec) Reset() {
 	*x = StoredSpec{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1447,7 +1508,7 @@ func (x *StoredSpec) String() string {
 func (*StoredSpec) ProtoMessage() {}
 
 func (x *StoredSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[10]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1460,7 +1521,7 @@ func (x *StoredSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSpec.ProtoReflect.Descriptor instead.
 func (*StoredSpec) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{10}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StoredSpec) GetObjectBytes() int64 {
@@ -1494,7 +1555,7 @@ type FilesUploaded struct {
 
 func (x *FilesUploaded) Reset() {
 	*x = FilesUploaded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1506,7 +1567,7 @@ func (x *FilesUploaded) String() string {
 func (*FilesUploaded) ProtoMessage() {}
 
 func (x *FilesUploaded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[11]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1519,7 +1580,7 @@ func (x *FilesUploaded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FilesUploaded.ProtoReflect.Descriptor instead.
 func (*FilesUploaded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{11}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FilesUploaded) GetJob() uint64 {
@@ -1541,7 +1602,7 @@ type PauseSet struct {
 
 func (x *PauseSet) Reset() {
 	*x = PauseSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1614,7 @@ func (x *PauseSet) String() string {
 func (*PauseSet) ProtoMessage() {}
 
 func (x *PauseSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[12]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1627,7 @@ func (x *PauseSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseSet.ProtoReflect.Descriptor instead.
 func (*PauseSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{12}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PauseSet) GetJob() uint64 {
@@ -1600,7 +1661,7 @@ type LeaseHighWaterSet struct {
 
 func (x *LeaseHighWaterSet) Reset() {
 	*x = LeaseHighWaterSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1673,7 @@ func (x *LeaseHighWaterSet) String() string {
 func (*LeaseHighWaterSet) ProtoMessage() {}
 
 func (x *LeaseHighWaterSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[13]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1686,7 @@ func (x *LeaseHighWaterSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseHighWaterSet.ProtoReflect.Descriptor instead.
 func (*LeaseHighWaterSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{13}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LeaseHighWaterSet) GetRange() *millracev1.Range {
@@ -1666,7 +1727,7 @@ type RangeDone struct {
 
 func (x *RangeDone) Reset() {
 	*x = RangeDone{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1678,7 +1739,7 @@ func (x *RangeDone) String() string {
 func (*RangeDone) ProtoMessage() {}
 
 func (x *RangeDone) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[14]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1691,7 +1752,7 @@ func (x *RangeDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeDone.ProtoReflect.Descriptor instead.
 func (*RangeDone) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{14}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RangeDone) GetAt() int64 {
@@ -1818,7 +1879,7 @@ type RangeFailed struct {
 
 func (x *RangeFailed) Reset() {
 	*x = RangeFailed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1830,7 +1891,7 @@ func (x *RangeFailed) String() string {
 func (*RangeFailed) ProtoMessage() {}
 
 func (x *RangeFailed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1843,7 +1904,7 @@ func (x *RangeFailed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeFailed.ProtoReflect.Descriptor instead.
 func (*RangeFailed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RangeFailed) GetFence() *workv1.Fence {
@@ -1924,7 +1985,7 @@ type RangeStarted struct {
 
 func (x *RangeStarted) Reset() {
 	*x = RangeStarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +1997,7 @@ func (x *RangeStarted) String() string {
 func (*RangeStarted) ProtoMessage() {}
 
 func (x *RangeStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1949,7 +2010,7 @@ func (x *RangeStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeStarted.ProtoReflect.Descriptor instead.
 func (*RangeStarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RangeStarted) GetRange() *millracev1.Range {
@@ -1993,7 +2054,7 @@ type RangeCrashed struct {
 
 func (x *RangeCrashed) Reset() {
 	*x = RangeCrashed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2066,7 @@ func (x *RangeCrashed) String() string {
 func (*RangeCrashed) ProtoMessage() {}
 
 func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2018,7 +2079,7 @@ func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCrashed.ProtoReflect.Descriptor instead.
 func (*RangeCrashed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RangeCrashed) GetKind() millracev1.LeaseKind {
@@ -2053,7 +2114,7 @@ type LeaseLost struct {
 
 func (x *LeaseLost) Reset() {
 	*x = LeaseLost{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2065,7 +2126,7 @@ func (x *LeaseLost) String() string {
 func (*LeaseLost) ProtoMessage() {}
 
 func (x *LeaseLost) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2078,7 +2139,7 @@ func (x *LeaseLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseLost.ProtoReflect.Descriptor instead.
 func (*LeaseLost) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LeaseLost) GetJob() uint64 {
@@ -2099,7 +2160,7 @@ type RangeSplit struct {
 
 func (x *RangeSplit) Reset() {
 	*x = RangeSplit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2111,7 +2172,7 @@ func (x *RangeSplit) String() string {
 func (*RangeSplit) ProtoMessage() {}
 
 func (x *RangeSplit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2124,7 +2185,7 @@ func (x *RangeSplit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSplit.ProtoReflect.Descriptor instead.
 func (*RangeSplit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RangeSplit) GetRange() *millracev1.Range {
@@ -2155,7 +2216,7 @@ type OutputsPacked struct {
 
 func (x *OutputsPacked) Reset() {
 	*x = OutputsPacked{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2228,7 @@ func (x *OutputsPacked) String() string {
 func (*OutputsPacked) ProtoMessage() {}
 
 func (x *OutputsPacked) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2241,7 @@ func (x *OutputsPacked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputsPacked.ProtoReflect.Descriptor instead.
 func (*OutputsPacked) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OutputsPacked) GetRange() *millracev1.Range {
@@ -2223,7 +2284,7 @@ type ResultRead struct {
 
 func (x *ResultRead) Reset() {
 	*x = ResultRead{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2235,7 +2296,7 @@ func (x *ResultRead) String() string {
 func (*ResultRead) ProtoMessage() {}
 
 func (x *ResultRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2248,7 +2309,7 @@ func (x *ResultRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultRead.ProtoReflect.Descriptor instead.
 func (*ResultRead) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ResultRead) GetRange() *millracev1.Range {
@@ -2276,7 +2337,7 @@ type DriverReplaced struct {
 
 func (x *DriverReplaced) Reset() {
 	*x = DriverReplaced{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2288,7 +2349,7 @@ func (x *DriverReplaced) String() string {
 func (*DriverReplaced) ProtoMessage() {}
 
 func (x *DriverReplaced) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2301,7 +2362,7 @@ func (x *DriverReplaced) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DriverReplaced.ProtoReflect.Descriptor instead.
 func (*DriverReplaced) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DriverReplaced) GetJob() uint64 {
@@ -2326,7 +2387,7 @@ type InputAppended struct {
 
 func (x *InputAppended) Reset() {
 	*x = InputAppended{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2338,7 +2399,7 @@ func (x *InputAppended) String() string {
 func (*InputAppended) ProtoMessage() {}
 
 func (x *InputAppended) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2351,7 +2412,7 @@ func (x *InputAppended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InputAppended.ProtoReflect.Descriptor instead.
 func (*InputAppended) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *InputAppended) GetJob() uint64 {
@@ -2395,7 +2456,7 @@ type Producer struct {
 
 func (x *Producer) Reset() {
 	*x = Producer{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2407,7 +2468,7 @@ func (x *Producer) String() string {
 func (*Producer) ProtoMessage() {}
 
 func (x *Producer) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2420,7 +2481,7 @@ func (x *Producer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Producer.ProtoReflect.Descriptor instead.
 func (*Producer) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Producer) GetName() string {
@@ -2457,7 +2518,7 @@ type ResultsCommitted struct {
 
 func (x *ResultsCommitted) Reset() {
 	*x = ResultsCommitted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2469,7 +2530,7 @@ func (x *ResultsCommitted) String() string {
 func (*ResultsCommitted) ProtoMessage() {}
 
 func (x *ResultsCommitted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2482,7 +2543,7 @@ func (x *ResultsCommitted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultsCommitted.ProtoReflect.Descriptor instead.
 func (*ResultsCommitted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ResultsCommitted) GetJob() uint64 {
@@ -2524,7 +2585,7 @@ type CommittedOffsets struct {
 
 func (x *CommittedOffsets) Reset() {
 	*x = CommittedOffsets{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2536,7 +2597,7 @@ func (x *CommittedOffsets) String() string {
 func (*CommittedOffsets) ProtoMessage() {}
 
 func (x *CommittedOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2549,7 +2610,7 @@ func (x *CommittedOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommittedOffsets.ProtoReflect.Descriptor instead.
 func (*CommittedOffsets) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CommittedOffsets) GetWriterJob() uint64 {
@@ -2598,7 +2659,7 @@ type ResultsConfirmed struct {
 
 func (x *ResultsConfirmed) Reset() {
 	*x = ResultsConfirmed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2671,7 @@ func (x *ResultsConfirmed) String() string {
 func (*ResultsConfirmed) ProtoMessage() {}
 
 func (x *ResultsConfirmed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2684,7 @@ func (x *ResultsConfirmed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultsConfirmed.ProtoReflect.Descriptor instead.
 func (*ResultsConfirmed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResultsConfirmed) GetJob() uint64 {
@@ -2661,7 +2722,7 @@ type JobEnded struct {
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2673,7 +2734,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2686,7 +2747,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -2773,7 +2834,7 @@ type JobFailure struct {
 
 func (x *JobFailure) Reset() {
 	*x = JobFailure{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2846,7 @@ func (x *JobFailure) String() string {
 func (*JobFailure) ProtoMessage() {}
 
 func (x *JobFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2859,7 @@ func (x *JobFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobFailure.ProtoReflect.Descriptor instead.
 func (*JobFailure) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *JobFailure) GetClass() millracev1.OutcomeClass {
@@ -2890,7 +2951,7 @@ type JobRevised struct {
 
 func (x *JobRevised) Reset() {
 	*x = JobRevised{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2902,7 +2963,7 @@ func (x *JobRevised) String() string {
 func (*JobRevised) ProtoMessage() {}
 
 func (x *JobRevised) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2915,7 +2976,7 @@ func (x *JobRevised) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevised.ProtoReflect.Descriptor instead.
 func (*JobRevised) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *JobRevised) GetJob() uint64 {
@@ -2951,7 +3012,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2963,7 +3024,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[31]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2976,7 +3037,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{31}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -3037,7 +3098,7 @@ type JobRevision struct {
 
 func (x *JobRevision) Reset() {
 	*x = JobRevision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3049,7 +3110,7 @@ func (x *JobRevision) String() string {
 func (*JobRevision) ProtoMessage() {}
 
 func (x *JobRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3062,7 +3123,7 @@ func (x *JobRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevision.ProtoReflect.Descriptor instead.
 func (*JobRevision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JobRevision) GetSettings() *JobSettings {
@@ -3119,7 +3180,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3131,7 +3192,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3144,7 +3205,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -3192,7 +3253,7 @@ type JobProgressDropped struct {
 
 func (x *JobProgressDropped) Reset() {
 	*x = JobProgressDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3204,7 +3265,7 @@ func (x *JobProgressDropped) String() string {
 func (*JobProgressDropped) ProtoMessage() {}
 
 func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3217,7 +3278,7 @@ func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgressDropped.ProtoReflect.Descriptor instead.
 func (*JobProgressDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *JobProgressDropped) GetJob() uint64 {
@@ -3237,7 +3298,7 @@ type DeadLettersDropped struct {
 
 func (x *DeadLettersDropped) Reset() {
 	*x = DeadLettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3249,7 +3310,7 @@ func (x *DeadLettersDropped) String() string {
 func (*DeadLettersDropped) ProtoMessage() {}
 
 func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3262,7 +3323,7 @@ func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLettersDropped.ProtoReflect.Descriptor instead.
 func (*DeadLettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *DeadLettersDropped) GetJob() uint64 {
@@ -3283,7 +3344,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3295,7 +3356,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3308,7 +3369,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -3336,7 +3397,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3409,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3422,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -3385,7 +3446,7 @@ type HasReadersSet struct {
 
 func (x *HasReadersSet) Reset() {
 	*x = HasReadersSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3397,7 +3458,7 @@ func (x *HasReadersSet) String() string {
 func (*HasReadersSet) ProtoMessage() {}
 
 func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3410,7 +3471,7 @@ func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
 func (*HasReadersSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *HasReadersSet) GetAt() int64 {
@@ -3453,7 +3514,7 @@ type ClockSkewSet struct {
 
 func (x *ClockSkewSet) Reset() {
 	*x = ClockSkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3526,7 @@ func (x *ClockSkewSet) String() string {
 func (*ClockSkewSet) ProtoMessage() {}
 
 func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3539,7 @@ func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
 func (*ClockSkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ClockSkewSet) GetAt() int64 {
@@ -3548,10 +3609,17 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
 	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\")\n" +
 	"\x0fWorkerForgotten\x12\x16\n" +
-	"\x06worker\x18\x01 \x01(\tR\x06worker\"A\n" +
+	"\x06worker\x18\x01 \x01(\tR\x06worker\"y\n" +
 	"\tCordonSet\x12\x18\n" +
 	"\aworkers\x18\x01 \x03(\tR\aworkers\x12\x1a\n" +
-	"\bcordoned\x18\x02 \x01(\bR\bcordoned\"S\n" +
+	"\bcordoned\x18\x02 \x01(\bR\bcordoned\x126\n" +
+	"\x06groups\x18\x03 \x03(\v2\x1e.millrace.facts.v1.GroupCordonR\x06groups\"\xa0\x01\n" +
+	"\vGroupCordon\x12\x12\n" +
+	"\x04host\x18\x01 \x01(\tR\x04host\x12B\n" +
+	"\x06labels\x18\x02 \x03(\v2*.millrace.facts.v1.GroupCordon.LabelsEntryR\x06labels\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"S\n" +
 	"\vLivenessSet\x12\x1f\n" +
 	"\vhas_standby\x18\x01 \x01(\bR\n" +
 	"hasStandby\x12#\n" +
@@ -3786,159 +3854,163 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
 	(*WorkerJoined)(nil),          // 2: millrace.facts.v1.WorkerJoined
 	(*WorkerForgotten)(nil),       // 3: millrace.facts.v1.WorkerForgotten
 	(*CordonSet)(nil),             // 4: millrace.facts.v1.CordonSet
-	(*LivenessSet)(nil),           // 5: millrace.facts.v1.LivenessSet
-	(*BanSet)(nil),                // 6: millrace.facts.v1.BanSet
-	(*JobAdded)(nil),              // 7: millrace.facts.v1.JobAdded
-	(*JobSettings)(nil),           // 8: millrace.facts.v1.JobSettings
-	(*BadRecordLimit)(nil),        // 9: millrace.facts.v1.BadRecordLimit
-	(*StoredSpec)(nil),            // 10: millrace.facts.v1.StoredSpec
-	(*FilesUploaded)(nil),         // 11: millrace.facts.v1.FilesUploaded
-	(*PauseSet)(nil),              // 12: millrace.facts.v1.PauseSet
-	(*LeaseHighWaterSet)(nil),     // 13: millrace.facts.v1.LeaseHighWaterSet
-	(*RangeDone)(nil),             // 14: millrace.facts.v1.RangeDone
-	(*RangeFailed)(nil),           // 15: millrace.facts.v1.RangeFailed
-	(*RangeStarted)(nil),          // 16: millrace.facts.v1.RangeStarted
-	(*RangeCrashed)(nil),          // 17: millrace.facts.v1.RangeCrashed
-	(*LeaseLost)(nil),             // 18: millrace.facts.v1.LeaseLost
-	(*RangeSplit)(nil),            // 19: millrace.facts.v1.RangeSplit
-	(*OutputsPacked)(nil),         // 20: millrace.facts.v1.OutputsPacked
-	(*ResultRead)(nil),            // 21: millrace.facts.v1.ResultRead
-	(*DriverReplaced)(nil),        // 22: millrace.facts.v1.DriverReplaced
-	(*InputAppended)(nil),         // 23: millrace.facts.v1.InputAppended
-	(*Producer)(nil),              // 24: millrace.facts.v1.Producer
-	(*ResultsCommitted)(nil),      // 25: millrace.facts.v1.ResultsCommitted
-	(*CommittedOffsets)(nil),      // 26: millrace.facts.v1.CommittedOffsets
-	(*ResultsConfirmed)(nil),      // 27: millrace.facts.v1.ResultsConfirmed
-	(*JobEnded)(nil),              // 28: millrace.facts.v1.JobEnded
-	(*JobFailure)(nil),            // 29: millrace.facts.v1.JobFailure
-	(*JobRevised)(nil),            // 30: millrace.facts.v1.JobRevised
-	(*JobReopened)(nil),           // 31: millrace.facts.v1.JobReopened
-	(*JobRevision)(nil),           // 32: millrace.facts.v1.JobRevision
-	(*JobRestarted)(nil),          // 33: millrace.facts.v1.JobRestarted
-	(*JobProgressDropped)(nil),    // 34: millrace.facts.v1.JobProgressDropped
-	(*DeadLettersDropped)(nil),    // 35: millrace.facts.v1.DeadLettersDropped
-	(*JobForgotten)(nil),          // 36: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 37: millrace.facts.v1.KeysDropped
-	(*HasReadersSet)(nil),         // 38: millrace.facts.v1.HasReadersSet
-	(*ClockSkewSet)(nil),          // 39: millrace.facts.v1.ClockSkewSet
-	nil,                           // 40: millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	(*durationpb.Duration)(nil),   // 41: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 42: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 43: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 44: millrace.v1.StepLimits
-	(*millracev1.Range)(nil),      // 45: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 46: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 47: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 48: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 49: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 50: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 51: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 52: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 53: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 54: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 55: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 56: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 57: millrace.v1.Note
+	(*GroupCordon)(nil),           // 5: millrace.facts.v1.GroupCordon
+	(*LivenessSet)(nil),           // 6: millrace.facts.v1.LivenessSet
+	(*BanSet)(nil),                // 7: millrace.facts.v1.BanSet
+	(*JobAdded)(nil),              // 8: millrace.facts.v1.JobAdded
+	(*JobSettings)(nil),           // 9: millrace.facts.v1.JobSettings
+	(*BadRecordLimit)(nil),        // 10: millrace.facts.v1.BadRecordLimit
+	(*StoredSpec)(nil),            // 11: millrace.facts.v1.StoredSpec
+	(*FilesUploaded)(nil),         // 12: millrace.facts.v1.FilesUploaded
+	(*PauseSet)(nil),              // 13: millrace.facts.v1.PauseSet
+	(*LeaseHighWaterSet)(nil),     // 14: millrace.facts.v1.LeaseHighWaterSet
+	(*RangeDone)(nil),             // 15: millrace.facts.v1.RangeDone
+	(*RangeFailed)(nil),           // 16: millrace.facts.v1.RangeFailed
+	(*RangeStarted)(nil),          // 17: millrace.facts.v1.RangeStarted
+	(*RangeCrashed)(nil),          // 18: millrace.facts.v1.RangeCrashed
+	(*LeaseLost)(nil),             // 19: millrace.facts.v1.LeaseLost
+	(*RangeSplit)(nil),            // 20: millrace.facts.v1.RangeSplit
+	(*OutputsPacked)(nil),         // 21: millrace.facts.v1.OutputsPacked
+	(*ResultRead)(nil),            // 22: millrace.facts.v1.ResultRead
+	(*DriverReplaced)(nil),        // 23: millrace.facts.v1.DriverReplaced
+	(*InputAppended)(nil),         // 24: millrace.facts.v1.InputAppended
+	(*Producer)(nil),              // 25: millrace.facts.v1.Producer
+	(*ResultsCommitted)(nil),      // 26: millrace.facts.v1.ResultsCommitted
+	(*CommittedOffsets)(nil),      // 27: millrace.facts.v1.CommittedOffsets
+	(*ResultsConfirmed)(nil),      // 28: millrace.facts.v1.ResultsConfirmed
+	(*JobEnded)(nil),              // 29: millrace.facts.v1.JobEnded
+	(*JobFailure)(nil),            // 30: millrace.facts.v1.JobFailure
+	(*JobRevised)(nil),            // 31: millrace.facts.v1.JobRevised
+	(*JobReopened)(nil),           // 32: millrace.facts.v1.JobReopened
+	(*JobRevision)(nil),           // 33: millrace.facts.v1.JobRevision
+	(*JobRestarted)(nil),          // 34: millrace.facts.v1.JobRestarted
+	(*JobProgressDropped)(nil),    // 35: millrace.facts.v1.JobProgressDropped
+	(*DeadLettersDropped)(nil),    // 36: millrace.facts.v1.DeadLettersDropped
+	(*JobForgotten)(nil),          // 37: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 38: millrace.facts.v1.KeysDropped
+	(*HasReadersSet)(nil),         // 39: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 40: millrace.facts.v1.ClockSkewSet
+	nil,                           // 41: millrace.facts.v1.GroupCordon.LabelsEntry
+	nil,                           // 42: millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	(*durationpb.Duration)(nil),   // 43: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 44: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 45: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 46: millrace.v1.StepLimits
+	(*millracev1.Range)(nil),      // 47: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 48: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 49: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 50: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 51: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 52: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 53: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 54: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 55: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 56: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 57: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 58: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 59: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
 	2,  // 1: millrace.facts.v1.Fact.worker_joined:type_name -> millrace.facts.v1.WorkerJoined
 	3,  // 2: millrace.facts.v1.Fact.worker_forgotten:type_name -> millrace.facts.v1.WorkerForgotten
 	4,  // 3: millrace.facts.v1.Fact.cordon_set:type_name -> millrace.facts.v1.CordonSet
-	7,  // 4: millrace.facts.v1.Fact.job_added:type_name -> millrace.facts.v1.JobAdded
-	12, // 5: millrace.facts.v1.Fact.pause_set:type_name -> millrace.facts.v1.PauseSet
-	13, // 6: millrace.facts.v1.Fact.lease_high_water_set:type_name -> millrace.facts.v1.LeaseHighWaterSet
-	14, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
-	15, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	20, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
-	21, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	28, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	36, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	37, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
-	11, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	19, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	35, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
-	31, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
-	6,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	33, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	38, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
-	39, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
-	17, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
-	16, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	34, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
-	18, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
-	5,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
-	22, // 27: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
-	23, // 28: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
-	25, // 29: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
-	27, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
-	30, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
-	8,  // 32: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	41, // 33: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
-	42, // 34: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
-	9,  // 35: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
-	41, // 36: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
-	40, // 37: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	10, // 38: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
-	43, // 39: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
-	42, // 40: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
-	44, // 41: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
-	44, // 42: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	41, // 43: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
-	45, // 44: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	46, // 45: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	45, // 46: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	47, // 47: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	48, // 48: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	41, // 49: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	49, // 50: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	47, // 51: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	50, // 52: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	51, // 53: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	28, // 54: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	52, // 55: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	45, // 56: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	53, // 57: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	49, // 58: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	54, // 59: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	45, // 60: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	52, // 61: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	46, // 62: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	45, // 63: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	45, // 64: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	45, // 65: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	45, // 66: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	24, // 67: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	47, // 68: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	47, // 69: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	26, // 70: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	52, // 71: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	55, // 72: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	29, // 73: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	50, // 74: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	53, // 75: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	49, // 76: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	46, // 77: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	45, // 78: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	56, // 79: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	57, // 80: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	32, // 81: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
-	32, // 82: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	8,  // 83: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	49, // 84: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	50, // 85: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	86, // [86:86] is the sub-list for method output_type
-	86, // [86:86] is the sub-list for method input_type
-	86, // [86:86] is the sub-list for extension type_name
-	86, // [86:86] is the sub-list for extension extendee
-	0,  // [0:86] is the sub-list for field type_name
+	8,  // 4: millrace.facts.v1.Fact.job_added:type_name -> millrace.facts.v1.JobAdded
+	13, // 5: millrace.facts.v1.Fact.pause_set:type_name -> millrace.facts.v1.PauseSet
+	14, // 6: millrace.facts.v1.Fact.lease_high_water_set:type_name -> millrace.facts.v1.LeaseHighWaterSet
+	15, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
+	16, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
+	21, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
+	22, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
+	29, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	37, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	38, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	12, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
+	20, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	36, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
+	32, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	7,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
+	34, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	39, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	40, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
+	18, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
+	17, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
+	35, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
+	19, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
+	6,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
+	23, // 27: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
+	24, // 28: millrace.facts.v1.Fact.input_appended:type_name -> millrace.facts.v1.InputAppended
+	26, // 29: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
+	28, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
+	31, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
+	5,  // 32: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
+	41, // 33: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
+	9,  // 34: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	43, // 35: millrace.facts.v1.JobSettings.start_delay:type_name -> google.protobuf.Duration
+	44, // 36: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	10, // 37: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	43, // 38: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	42, // 39: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	11, // 40: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	45, // 41: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	44, // 42: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	46, // 43: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	46, // 44: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	43, // 45: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
+	47, // 46: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	48, // 47: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	47, // 48: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	49, // 49: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	50, // 50: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	43, // 51: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	51, // 52: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	49, // 53: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	52, // 54: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	53, // 55: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	29, // 56: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	54, // 57: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	47, // 58: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	55, // 59: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	51, // 60: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	56, // 61: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	47, // 62: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	54, // 63: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	48, // 64: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	47, // 65: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	47, // 66: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	47, // 67: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	47, // 68: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	25, // 69: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	49, // 70: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	49, // 71: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	27, // 72: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	54, // 73: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	57, // 74: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	30, // 75: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	52, // 76: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	55, // 77: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	51, // 78: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	48, // 79: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	47, // 80: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	58, // 81: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	59, // 82: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	33, // 83: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
+	33, // 84: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	9,  // 85: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	51, // 86: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	52, // 87: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	88, // [88:88] is the sub-list for method output_type
+	88, // [88:88] is the sub-list for method input_type
+	88, // [88:88] is the sub-list for extension type_name
+	88, // [88:88] is the sub-list for extension extendee
+	0,  // [0:88] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -3986,7 +4058,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   41,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

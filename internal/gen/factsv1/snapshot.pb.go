@@ -37,6 +37,7 @@ type Snapshot struct {
 	Jobs                []*Job                 `protobuf:"bytes,4,rep,name=jobs" json:"jobs,omitempty"`
 	Keys                []*SubmissionKey       `protobuf:"bytes,5,rep,name=keys" json:"keys,omitempty"`
 	CordonedWorkers     []string               `protobuf:"bytes,6,rep,name=cordoned_workers,json=cordonedWorkers" json:"cordoned_workers,omitempty"`
+	GroupCordons        []*GroupCordon         `protobuf:"bytes,20,rep,name=group_cordons,json=groupCordons" json:"group_cordons,omitempty"`
 	Workers             []string               `protobuf:"bytes,7,rep,name=workers" json:"workers,omitempty"`
 	BannedCredentials   []string               `protobuf:"bytes,8,rep,name=banned_credentials,json=bannedCredentials" json:"banned_credentials,omitempty"`
 	WorkerCertificates  []*WorkerCertificate   `protobuf:"bytes,9,rep,name=worker_certificates,json=workerCertificates" json:"worker_certificates,omitempty"`
@@ -117,6 +118,13 @@ func (x *Snapshot) GetKeys() []*SubmissionKey {
 func (x *Snapshot) GetCordonedWorkers() []string {
 	if x != nil {
 		return x.CordonedWorkers
+	}
+	return nil
+}
+
+func (x *Snapshot) GetGroupCordons() []*GroupCordon {
+	if x != nil {
+		return x.GroupCordons
 	}
 	return nil
 }
@@ -1488,7 +1496,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xa3\x05\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xe8\x05\n" +
 	"\bSnapshot\x12\x1d\n" +
 	"\n" +
 	"fact_count\x18\x01 \x01(\x04R\tfactCount\x12?\n" +
@@ -1496,7 +1504,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\vlast_job_id\x18\x03 \x01(\x04R\tlastJobId\x12*\n" +
 	"\x04jobs\x18\x04 \x03(\v2\x16.millrace.facts.v1.JobR\x04jobs\x124\n" +
 	"\x04keys\x18\x05 \x03(\v2 .millrace.facts.v1.SubmissionKeyR\x04keys\x12)\n" +
-	"\x10cordoned_workers\x18\x06 \x03(\tR\x0fcordonedWorkers\x12\x18\n" +
+	"\x10cordoned_workers\x18\x06 \x03(\tR\x0fcordonedWorkers\x12C\n" +
+	"\rgroup_cordons\x18\x14 \x03(\v2\x1e.millrace.facts.v1.GroupCordonR\fgroupCordons\x12\x18\n" +
 	"\aworkers\x18\a \x03(\tR\aworkers\x12-\n" +
 	"\x12banned_credentials\x18\b \x03(\tR\x11bannedCredentials\x12U\n" +
 	"\x13worker_certificates\x18\t \x03(\v2$.millrace.facts.v1.WorkerCertificateR\x12workerCertificates\x12\x1d\n" +
@@ -1671,71 +1680,73 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Stage)(nil),                 // 8: millrace.facts.v1.Stage
 	(*DoneRanges)(nil),            // 9: millrace.facts.v1.DoneRanges
 	(*FailedRange)(nil),           // 10: millrace.facts.v1.FailedRange
-	(*CommittedOffsets)(nil),      // 11: millrace.facts.v1.CommittedOffsets
-	(*workv1.JobIdentity)(nil),    // 12: millrace.work.v1.JobIdentity
-	(*JobSettings)(nil),           // 13: millrace.facts.v1.JobSettings
-	(millracev1.JobState)(0),      // 14: millrace.v1.JobState
-	(*JobFailure)(nil),            // 15: millrace.facts.v1.JobFailure
-	(*workv1.Plan)(nil),           // 16: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),   // 17: millrace.v1.SlotTime
-	(*millracev1.Failure)(nil),    // 18: millrace.v1.Failure
-	(*workv1.LakeSnapshot)(nil),   // 19: millrace.work.v1.LakeSnapshot
-	(*workv1.Commit)(nil),         // 20: millrace.work.v1.Commit
-	(*Producer)(nil),              // 21: millrace.facts.v1.Producer
-	(*millracev1.Counters)(nil),   // 22: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 23: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 24: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 25: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 26: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 27: millrace.work.v1.PostponedRetry
+	(*GroupCordon)(nil),           // 11: millrace.facts.v1.GroupCordon
+	(*CommittedOffsets)(nil),      // 12: millrace.facts.v1.CommittedOffsets
+	(*workv1.JobIdentity)(nil),    // 13: millrace.work.v1.JobIdentity
+	(*JobSettings)(nil),           // 14: millrace.facts.v1.JobSettings
+	(millracev1.JobState)(0),      // 15: millrace.v1.JobState
+	(*JobFailure)(nil),            // 16: millrace.facts.v1.JobFailure
+	(*workv1.Plan)(nil),           // 17: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),   // 18: millrace.v1.SlotTime
+	(*millracev1.Failure)(nil),    // 19: millrace.v1.Failure
+	(*workv1.LakeSnapshot)(nil),   // 20: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 21: millrace.work.v1.Commit
+	(*Producer)(nil),              // 22: millrace.facts.v1.Producer
+	(*millracev1.Counters)(nil),   // 23: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 24: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 25: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 26: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 27: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 28: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
 	4,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
 	2,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.SubmissionKey
-	3,  // 3: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
-	11, // 4: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	12, // 5: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
-	13, // 6: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
-	14, // 7: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
-	6,  // 8: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	15, // 9: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
-	16, // 10: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
-	8,  // 11: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	17, // 12: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	18, // 13: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
-	18, // 14: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
-	8,  // 15: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	18, // 16: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	19, // 17: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	7,  // 18: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
-	20, // 19: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	7,  // 20: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
-	5,  // 21: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
-	21, // 22: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
-	5,  // 23: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
-	9,  // 24: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
-	16, // 25: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
-	8,  // 26: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
-	18, // 27: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
-	6,  // 28: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	9,  // 29: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	10, // 30: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	22, // 31: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
-	22, // 32: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
-	8,  // 33: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
-	23, // 34: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
-	9,  // 35: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
-	24, // 36: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	25, // 37: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
-	26, // 38: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	18, // 39: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	27, // 40: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	41, // [41:41] is the sub-list for method output_type
-	41, // [41:41] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	11, // 3: millrace.facts.v1.Snapshot.group_cordons:type_name -> millrace.facts.v1.GroupCordon
+	3,  // 4: millrace.facts.v1.Snapshot.worker_certificates:type_name -> millrace.facts.v1.WorkerCertificate
+	12, // 5: millrace.facts.v1.Snapshot.committed_offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	13, // 6: millrace.facts.v1.SubmissionKey.identity:type_name -> millrace.work.v1.JobIdentity
+	14, // 7: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.JobSettings
+	15, // 8: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
+	6,  // 9: millrace.facts.v1.Job.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	16, // 10: millrace.facts.v1.Job.failure:type_name -> millrace.facts.v1.JobFailure
+	17, // 11: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
+	8,  // 12: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
+	18, // 13: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
+	19, // 14: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
+	19, // 15: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	8,  // 16: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
+	19, // 17: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	20, // 18: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	7,  // 19: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
+	21, // 20: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	7,  // 21: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
+	5,  // 22: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
+	22, // 23: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
+	5,  // 24: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
+	9,  // 25: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
+	17, // 26: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	8,  // 27: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
+	19, // 28: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	6,  // 29: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	9,  // 30: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	10, // 31: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	23, // 32: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	23, // 33: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
+	8,  // 34: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
+	24, // 35: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
+	9,  // 36: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
+	25, // 37: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	26, // 38: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
+	27, // 39: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	19, // 40: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	28, // 41: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	42, // [42:42] is the sub-list for method output_type
+	42, // [42:42] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

@@ -315,7 +315,7 @@ func (ck *checker) checkGrant(l *leader, g ledger.Grant) {
 		ck.reportViolation("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && running > limit:
 		ck.reportViolation("job %d has %d leases, want at most %d", r.Job, running, limit)
-	case s.IsCordoned(g.Worker) || w.IsDraining:
+	case s.IsNameCordoned(g.Worker) || w.IsDraining:
 		ck.reportViolation("%s gets a lease while cordoned or draining", g.Worker)
 	case g.Lease.Kind == model.KindDeadLetter && j.BadRecordLimit().AllowsNone() && !g.Lease.ExemptsFailedInvocations:
 		ck.reportViolation("%v is to be dead-lettered, but its job allows no bad records", r)

@@ -236,16 +236,18 @@ class ListWorkersRequest(_message.Message):
     def __init__(self, allow_stale: bool = ..., kind: _Optional[_Union[WorkerKind, _Mapping]] = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "wanted_slots", "wanted_workers", "pools")
+    __slots__ = ("workers", "wanted_slots", "wanted_workers", "pools", "cordons")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     WANTED_SLOTS_FIELD_NUMBER: _ClassVar[int]
     WANTED_WORKERS_FIELD_NUMBER: _ClassVar[int]
     POOLS_FIELD_NUMBER: _ClassVar[int]
+    CORDONS_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[Worker]
     wanted_slots: int
     wanted_workers: int
     pools: _containers.RepeatedCompositeFieldContainer[Pool]
-    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ...) -> None: ...
+    cordons: _containers.RepeatedCompositeFieldContainer[WorkerSelector]
+    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., cordons: _Optional[_Iterable[_Union[WorkerSelector, _Mapping]]] = ...) -> None: ...
 
 class WorkerSelector(_message.Message):
     __slots__ = ("names", "labels")

@@ -107,15 +107,19 @@ class FleetServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CordonWorkers(self, request, context):
-        """CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The cordon
-        also applies to a worker that later joins under the same name.
+        """CordonWorkers stops assigning batches to the selected workers until they are uncordoned. The
+        selector itself is stored, so the cordon also applies to workers that later attach with the same
+        name, on the same host or with the same labels. Labels are stored even if they match no worker
+        yet. At most 1,000 hosts and sets of labels can be cordoned at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UncordonWorkers(self, request, context):
-        """UncordonWorkers lets cordoned workers receive batches again.
+        """UncordonWorkers lifts the cordons that the selector names, and those on the names of the selected
+        workers. It fails with FAILED_PRECONDITION if you select a worker whose host or labels are
+        cordoned, without lifting such a cordon.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -213,6 +213,7 @@ func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	slices.SortStableFunc(dead, func(a, b *pb.Worker) int { return b.Died.AsTime().Compare(a.Died.AsTime()) })
 
 	list := &pb.WorkerList{Matching: uint32(len(others) + len(ready) + len(dead))}
+	list.StateCounts = wire.CountWorkersByState(wire.MatchingWorkers(all, &pb.WorkerFilter{Search: filter.GetSearch()}))
 	remaining := slices.Concat(others, ready, dead)[min(filter.GetSkip(), list.Matching):]
 	for _, w := range remaining[:min(len(remaining), maxInspectRows)] {
 		w.Processors = nil

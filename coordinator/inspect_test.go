@@ -3,6 +3,7 @@ package coordinator
 import (
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -145,6 +146,23 @@ func TestInspect_FiltersAndSortsWorkers(t *testing.T) {
 		if got != want {
 			t.Errorf("%v: got %q, want %q", filter, got, want)
 		}
+	}
+}
+
+func TestInspect_SortsWorkersNaturallyAndCountsAllStates(t *testing.T) {
+	const ready, suspected = pb.WorkerState_WORKER_STATE_READY, pb.WorkerState_WORKER_STATE_SUSPECTED
+	want := strings.Fields("w w1 w2 w2-9 w2-10 w003 w10 w99999999999999999999 wa")
+	all := []*pb.Worker{{Name: "w5", State: suspected}, {Name: "other", State: ready}}
+	for _, name := range slices.Sorted(slices.Values(want)) {
+		all = append(all, &pb.Worker{Name: name, State: ready})
+	}
+
+	list := buildWorkerList(all, &pb.WorkerFilter{Search: "w", State: ready})
+	if !slices.EqualFunc(list.Workers, want, func(w *pb.Worker, name string) bool { return w.Name == name }) {
+		t.Errorf("got %v, want the order %v", list.Workers, want)
+	}
+	if c := list.StateCounts; len(c) != 2 || c[0].State != ready || c[0].Count != 9 || c[1].State != suspected || c[1].Count != 1 {
+		t.Errorf("got the counts %v, want 9 ready and 1 suspected", c)
 	}
 }
 

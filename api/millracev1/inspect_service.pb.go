@@ -618,10 +618,13 @@ func (x *WorkerFilter) GetSkip() uint32 {
 // WorkerList is a page of workers.
 type WorkerList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Up to 100 workers, sorted by name, except that workers that can't receive batches come first.
+	// Up to 100 workers: first the live ones that are not ready, then the ready ones, and finally the
+	// dead ones. Live workers are sorted by name, with numbers in numerical order.
 	Workers []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
 	// The number of all workers that match.
-	Matching      uint32 `protobuf:"varint,2,opt,name=matching,proto3" json:"matching,omitempty"`
+	Matching uint32 `protobuf:"varint,2,opt,name=matching,proto3" json:"matching,omitempty"`
+	// The number of workers in each state that occurs, among those that match the filter's search text.
+	StateCounts   []*WorkerStateCount `protobuf:"bytes,3,rep,name=state_counts,json=stateCounts,proto3" json:"state_counts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -670,6 +673,68 @@ func (x *WorkerList) GetMatching() uint32 {
 	return 0
 }
 
+func (x *WorkerList) GetStateCounts() []*WorkerStateCount {
+	if x != nil {
+		return x.StateCounts
+	}
+	return nil
+}
+
+// WorkerStateCount is the number of workers in one state.
+type WorkerStateCount struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The state.
+	State WorkerState `protobuf:"varint,1,opt,name=state,proto3,enum=millrace.v1.WorkerState" json:"state,omitempty"`
+	// The number of workers.
+	Count         uint32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkerStateCount) Reset() {
+	*x = WorkerStateCount{}
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkerStateCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkerStateCount) ProtoMessage() {}
+
+func (x *WorkerStateCount) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkerStateCount.ProtoReflect.Descriptor instead.
+func (*WorkerStateCount) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *WorkerStateCount) GetState() WorkerState {
+	if x != nil {
+		return x.State
+	}
+	return WorkerState_WORKER_STATE_UNSPECIFIED
+}
+
+func (x *WorkerStateCount) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 // WorkerDetail lists a worker's current batches and recent failures. It includes only jobs that the
 // caller may see.
 type WorkerDetail struct {
@@ -688,7 +753,7 @@ type WorkerDetail struct {
 
 func (x *WorkerDetail) Reset() {
 	*x = WorkerDetail{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +765,7 @@ func (x *WorkerDetail) String() string {
 func (*WorkerDetail) ProtoMessage() {}
 
 func (x *WorkerDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +778,7 @@ func (x *WorkerDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerDetail.ProtoReflect.Descriptor instead.
 func (*WorkerDetail) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WorkerDetail) GetWorker() *Worker {
@@ -757,7 +822,7 @@ type WorkerBatch struct {
 
 func (x *WorkerBatch) Reset() {
 	*x = WorkerBatch{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +834,7 @@ func (x *WorkerBatch) String() string {
 func (*WorkerBatch) ProtoMessage() {}
 
 func (x *WorkerBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +847,7 @@ func (x *WorkerBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerBatch.ProtoReflect.Descriptor instead.
 func (*WorkerBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WorkerBatch) GetJob() string {
@@ -816,7 +881,7 @@ type WorkerFailure struct {
 
 func (x *WorkerFailure) Reset() {
 	*x = WorkerFailure{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +893,7 @@ func (x *WorkerFailure) String() string {
 func (*WorkerFailure) ProtoMessage() {}
 
 func (x *WorkerFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +906,7 @@ func (x *WorkerFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerFailure.ProtoReflect.Descriptor instead.
 func (*WorkerFailure) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WorkerFailure) GetTime() *timestamppb.Timestamp {
@@ -907,7 +972,7 @@ type JobDetail struct {
 
 func (x *JobDetail) Reset() {
 	*x = JobDetail{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -919,7 +984,7 @@ func (x *JobDetail) String() string {
 func (*JobDetail) ProtoMessage() {}
 
 func (x *JobDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -932,7 +997,7 @@ func (x *JobDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobDetail.ProtoReflect.Descriptor instead.
 func (*JobDetail) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *JobDetail) GetJob() *Job {
@@ -1036,7 +1101,7 @@ type ItemTable struct {
 
 func (x *ItemTable) Reset() {
 	*x = ItemTable{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1048,7 +1113,7 @@ func (x *ItemTable) String() string {
 func (*ItemTable) ProtoMessage() {}
 
 func (x *ItemTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1061,7 +1126,7 @@ func (x *ItemTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemTable.ProtoReflect.Descriptor instead.
 func (*ItemTable) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ItemTable) GetRows() []*Item {
@@ -1098,7 +1163,7 @@ type ItemCount struct {
 
 func (x *ItemCount) Reset() {
 	*x = ItemCount{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1110,7 +1175,7 @@ func (x *ItemCount) String() string {
 func (*ItemCount) ProtoMessage() {}
 
 func (x *ItemCount) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1123,7 +1188,7 @@ func (x *ItemCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemCount.ProtoReflect.Descriptor instead.
 func (*ItemCount) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ItemCount) GetState() ItemState {
@@ -1163,7 +1228,7 @@ type StripCell struct {
 
 func (x *StripCell) Reset() {
 	*x = StripCell{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1240,7 @@ func (x *StripCell) String() string {
 func (*StripCell) ProtoMessage() {}
 
 func (x *StripCell) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1253,7 @@ func (x *StripCell) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StripCell.ProtoReflect.Descriptor instead.
 func (*StripCell) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StripCell) GetDone() float32 {
@@ -1262,7 +1327,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1339,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1352,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StageStats) GetIndex() uint32 {
@@ -1373,7 +1438,7 @@ type StepStats struct {
 
 func (x *StepStats) Reset() {
 	*x = StepStats{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1385,7 +1450,7 @@ func (x *StepStats) String() string {
 func (*StepStats) ProtoMessage() {}
 
 func (x *StepStats) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1398,7 +1463,7 @@ func (x *StepStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepStats.ProtoReflect.Descriptor instead.
 func (*StepStats) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *StepStats) GetName() string {
@@ -1433,7 +1498,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1510,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1523,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Timeline) GetStart() *timestamppb.Timestamp {
@@ -1515,7 +1580,7 @@ type JobSample struct {
 
 func (x *JobSample) Reset() {
 	*x = JobSample{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1527,7 +1592,7 @@ func (x *JobSample) String() string {
 func (*JobSample) ProtoMessage() {}
 
 func (x *JobSample) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1540,7 +1605,7 @@ func (x *JobSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobSample.ProtoReflect.Descriptor instead.
 func (*JobSample) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *JobSample) GetBatches() uint32 {
@@ -1613,7 +1678,7 @@ type TimelineRow struct {
 
 func (x *TimelineRow) Reset() {
 	*x = TimelineRow{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1690,7 @@ func (x *TimelineRow) String() string {
 func (*TimelineRow) ProtoMessage() {}
 
 func (x *TimelineRow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1703,7 @@ func (x *TimelineRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimelineRow.ProtoReflect.Descriptor instead.
 func (*TimelineRow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TimelineRow) GetWorker() string {
@@ -1674,7 +1739,7 @@ type Span struct {
 
 func (x *Span) Reset() {
 	*x = Span{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +1751,7 @@ func (x *Span) String() string {
 func (*Span) ProtoMessage() {}
 
 func (x *Span) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +1764,7 @@ func (x *Span) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Span.ProtoReflect.Descriptor instead.
 func (*Span) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Span) GetFrom() uint32 {
@@ -1754,7 +1819,7 @@ type ErrorCount struct {
 
 func (x *ErrorCount) Reset() {
 	*x = ErrorCount{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1766,7 +1831,7 @@ func (x *ErrorCount) String() string {
 func (*ErrorCount) ProtoMessage() {}
 
 func (x *ErrorCount) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1779,7 +1844,7 @@ func (x *ErrorCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorCount.ProtoReflect.Descriptor instead.
 func (*ErrorCount) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ErrorCount) GetMessage() string {
@@ -1859,11 +1924,15 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"\fWorkerFilter\x12\x16\n" +
 	"\x06search\x18\x01 \x01(\tR\x06search\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x12\n" +
-	"\x04skip\x18\x03 \x01(\rR\x04skip\"W\n" +
+	"\x04skip\x18\x03 \x01(\rR\x04skip\"\x99\x01\n" +
 	"\n" +
 	"WorkerList\x12-\n" +
 	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\x12\x1a\n" +
-	"\bmatching\x18\x02 \x01(\rR\bmatching\"\xcc\x01\n" +
+	"\bmatching\x18\x02 \x01(\rR\bmatching\x12@\n" +
+	"\fstate_counts\x18\x03 \x03(\v2\x1d.millrace.v1.WorkerStateCountR\vstateCounts\"X\n" +
+	"\x10WorkerStateCount\x12.\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xcc\x01\n" +
 	"\fWorkerDetail\x12+\n" +
 	"\x06worker\x18\x01 \x01(\v2\x13.millrace.v1.WorkerR\x06worker\x122\n" +
 	"\abatches\x18\x02 \x03(\v2\x18.millrace.v1.WorkerBatchR\abatches\x126\n" +
@@ -1979,7 +2048,7 @@ func file_millrace_v1_inspect_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_inspect_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_inspect_service_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_millrace_v1_inspect_service_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_millrace_v1_inspect_service_proto_goTypes = []any{
 	(SpanOutcome)(0),              // 0: millrace.v1.SpanOutcome
 	(*InspectRequest)(nil),        // 1: millrace.v1.InspectRequest
@@ -1989,88 +2058,91 @@ var file_millrace_v1_inspect_service_proto_goTypes = []any{
 	(*ClusterSample)(nil),         // 5: millrace.v1.ClusterSample
 	(*WorkerFilter)(nil),          // 6: millrace.v1.WorkerFilter
 	(*WorkerList)(nil),            // 7: millrace.v1.WorkerList
-	(*WorkerDetail)(nil),          // 8: millrace.v1.WorkerDetail
-	(*WorkerBatch)(nil),           // 9: millrace.v1.WorkerBatch
-	(*WorkerFailure)(nil),         // 10: millrace.v1.WorkerFailure
-	(*JobDetail)(nil),             // 11: millrace.v1.JobDetail
-	(*ItemTable)(nil),             // 12: millrace.v1.ItemTable
-	(*ItemCount)(nil),             // 13: millrace.v1.ItemCount
-	(*StripCell)(nil),             // 14: millrace.v1.StripCell
-	(*StageStats)(nil),            // 15: millrace.v1.StageStats
-	(*StepStats)(nil),             // 16: millrace.v1.StepStats
-	(*Timeline)(nil),              // 17: millrace.v1.Timeline
-	(*JobSample)(nil),             // 18: millrace.v1.JobSample
-	(*TimelineRow)(nil),           // 19: millrace.v1.TimelineRow
-	(*Span)(nil),                  // 20: millrace.v1.Span
-	(*ErrorCount)(nil),            // 21: millrace.v1.ErrorCount
-	(*ListJobsRequest)(nil),       // 22: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),      // 23: millrace.v1.ListJobsResponse
-	(*timestamppb.Timestamp)(nil), // 24: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 25: google.protobuf.Duration
-	(*Pool)(nil),                  // 26: millrace.v1.Pool
-	(WorkerState)(0),              // 27: millrace.v1.WorkerState
-	(*Worker)(nil),                // 28: millrace.v1.Worker
-	(*RunningBatch)(nil),          // 29: millrace.v1.RunningBatch
-	(OutcomeClass)(0),             // 30: millrace.v1.OutcomeClass
-	(*Job)(nil),                   // 31: millrace.v1.Job
-	(*JobSpec)(nil),               // 32: millrace.v1.JobSpec
-	(*Item)(nil),                  // 33: millrace.v1.Item
-	(ItemState)(0),                // 34: millrace.v1.ItemState
-	(*Counters)(nil),              // 35: millrace.v1.Counters
+	(*WorkerStateCount)(nil),      // 8: millrace.v1.WorkerStateCount
+	(*WorkerDetail)(nil),          // 9: millrace.v1.WorkerDetail
+	(*WorkerBatch)(nil),           // 10: millrace.v1.WorkerBatch
+	(*WorkerFailure)(nil),         // 11: millrace.v1.WorkerFailure
+	(*JobDetail)(nil),             // 12: millrace.v1.JobDetail
+	(*ItemTable)(nil),             // 13: millrace.v1.ItemTable
+	(*ItemCount)(nil),             // 14: millrace.v1.ItemCount
+	(*StripCell)(nil),             // 15: millrace.v1.StripCell
+	(*StageStats)(nil),            // 16: millrace.v1.StageStats
+	(*StepStats)(nil),             // 17: millrace.v1.StepStats
+	(*Timeline)(nil),              // 18: millrace.v1.Timeline
+	(*JobSample)(nil),             // 19: millrace.v1.JobSample
+	(*TimelineRow)(nil),           // 20: millrace.v1.TimelineRow
+	(*Span)(nil),                  // 21: millrace.v1.Span
+	(*ErrorCount)(nil),            // 22: millrace.v1.ErrorCount
+	(*ListJobsRequest)(nil),       // 23: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),      // 24: millrace.v1.ListJobsResponse
+	(*timestamppb.Timestamp)(nil), // 25: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 26: google.protobuf.Duration
+	(*Pool)(nil),                  // 27: millrace.v1.Pool
+	(WorkerState)(0),              // 28: millrace.v1.WorkerState
+	(*Worker)(nil),                // 29: millrace.v1.Worker
+	(*RunningBatch)(nil),          // 30: millrace.v1.RunningBatch
+	(OutcomeClass)(0),             // 31: millrace.v1.OutcomeClass
+	(*Job)(nil),                   // 32: millrace.v1.Job
+	(*JobSpec)(nil),               // 33: millrace.v1.JobSpec
+	(*Item)(nil),                  // 34: millrace.v1.Item
+	(ItemState)(0),                // 35: millrace.v1.ItemState
+	(*Counters)(nil),              // 36: millrace.v1.Counters
 }
 var file_millrace_v1_inspect_service_proto_depIdxs = []int32{
-	22, // 0: millrace.v1.InspectRequest.job_lists:type_name -> millrace.v1.ListJobsRequest
+	23, // 0: millrace.v1.InspectRequest.job_lists:type_name -> millrace.v1.ListJobsRequest
 	6,  // 1: millrace.v1.InspectRequest.worker_lists:type_name -> millrace.v1.WorkerFilter
 	3,  // 2: millrace.v1.InspectResponse.overview:type_name -> millrace.v1.Overview
-	11, // 3: millrace.v1.InspectResponse.jobs:type_name -> millrace.v1.JobDetail
-	23, // 4: millrace.v1.InspectResponse.job_lists:type_name -> millrace.v1.ListJobsResponse
+	12, // 3: millrace.v1.InspectResponse.jobs:type_name -> millrace.v1.JobDetail
+	24, // 4: millrace.v1.InspectResponse.job_lists:type_name -> millrace.v1.ListJobsResponse
 	7,  // 5: millrace.v1.InspectResponse.worker_lists:type_name -> millrace.v1.WorkerList
-	8,  // 6: millrace.v1.InspectResponse.workers:type_name -> millrace.v1.WorkerDetail
-	24, // 7: millrace.v1.Overview.now:type_name -> google.protobuf.Timestamp
-	25, // 8: millrace.v1.Overview.longest_lag:type_name -> google.protobuf.Duration
+	9,  // 6: millrace.v1.InspectResponse.workers:type_name -> millrace.v1.WorkerDetail
+	25, // 7: millrace.v1.Overview.now:type_name -> google.protobuf.Timestamp
+	26, // 8: millrace.v1.Overview.longest_lag:type_name -> google.protobuf.Duration
 	4,  // 9: millrace.v1.Overview.attention:type_name -> millrace.v1.Attention
 	5,  // 10: millrace.v1.Overview.history:type_name -> millrace.v1.ClusterSample
-	26, // 11: millrace.v1.Overview.pools:type_name -> millrace.v1.Pool
-	24, // 12: millrace.v1.ClusterSample.time:type_name -> google.protobuf.Timestamp
-	27, // 13: millrace.v1.WorkerFilter.state:type_name -> millrace.v1.WorkerState
-	28, // 14: millrace.v1.WorkerList.workers:type_name -> millrace.v1.Worker
-	28, // 15: millrace.v1.WorkerDetail.worker:type_name -> millrace.v1.Worker
-	9,  // 16: millrace.v1.WorkerDetail.batches:type_name -> millrace.v1.WorkerBatch
-	10, // 17: millrace.v1.WorkerDetail.failures:type_name -> millrace.v1.WorkerFailure
-	29, // 18: millrace.v1.WorkerBatch.batch:type_name -> millrace.v1.RunningBatch
-	24, // 19: millrace.v1.WorkerFailure.time:type_name -> google.protobuf.Timestamp
-	30, // 20: millrace.v1.WorkerFailure.class:type_name -> millrace.v1.OutcomeClass
-	31, // 21: millrace.v1.JobDetail.job:type_name -> millrace.v1.Job
-	32, // 22: millrace.v1.JobDetail.spec:type_name -> millrace.v1.JobSpec
-	29, // 23: millrace.v1.JobDetail.running:type_name -> millrace.v1.RunningBatch
-	14, // 24: millrace.v1.JobDetail.strip:type_name -> millrace.v1.StripCell
-	15, // 25: millrace.v1.JobDetail.stages:type_name -> millrace.v1.StageStats
-	17, // 26: millrace.v1.JobDetail.timeline:type_name -> millrace.v1.Timeline
-	21, // 27: millrace.v1.JobDetail.errors:type_name -> millrace.v1.ErrorCount
-	12, // 28: millrace.v1.JobDetail.items:type_name -> millrace.v1.ItemTable
-	33, // 29: millrace.v1.ItemTable.rows:type_name -> millrace.v1.Item
-	13, // 30: millrace.v1.ItemTable.unlisted:type_name -> millrace.v1.ItemCount
-	34, // 31: millrace.v1.ItemCount.state:type_name -> millrace.v1.ItemState
-	25, // 32: millrace.v1.StripCell.age:type_name -> google.protobuf.Duration
-	35, // 33: millrace.v1.StageStats.counters:type_name -> millrace.v1.Counters
-	25, // 34: millrace.v1.StageStats.slot_time:type_name -> google.protobuf.Duration
-	25, // 35: millrace.v1.StageStats.elapsed:type_name -> google.protobuf.Duration
-	16, // 36: millrace.v1.StageStats.steps:type_name -> millrace.v1.StepStats
-	25, // 37: millrace.v1.StepStats.time:type_name -> google.protobuf.Duration
-	24, // 38: millrace.v1.Timeline.start:type_name -> google.protobuf.Timestamp
-	25, // 39: millrace.v1.Timeline.width:type_name -> google.protobuf.Duration
-	18, // 40: millrace.v1.Timeline.samples:type_name -> millrace.v1.JobSample
-	19, // 41: millrace.v1.Timeline.rows:type_name -> millrace.v1.TimelineRow
-	20, // 42: millrace.v1.TimelineRow.spans:type_name -> millrace.v1.Span
-	0,  // 43: millrace.v1.Span.outcome:type_name -> millrace.v1.SpanOutcome
-	24, // 44: millrace.v1.ErrorCount.newest:type_name -> google.protobuf.Timestamp
-	1,  // 45: millrace.v1.InspectService.Inspect:input_type -> millrace.v1.InspectRequest
-	2,  // 46: millrace.v1.InspectService.Inspect:output_type -> millrace.v1.InspectResponse
-	46, // [46:47] is the sub-list for method output_type
-	45, // [45:46] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	27, // 11: millrace.v1.Overview.pools:type_name -> millrace.v1.Pool
+	25, // 12: millrace.v1.ClusterSample.time:type_name -> google.protobuf.Timestamp
+	28, // 13: millrace.v1.WorkerFilter.state:type_name -> millrace.v1.WorkerState
+	29, // 14: millrace.v1.WorkerList.workers:type_name -> millrace.v1.Worker
+	8,  // 15: millrace.v1.WorkerList.state_counts:type_name -> millrace.v1.WorkerStateCount
+	28, // 16: millrace.v1.WorkerStateCount.state:type_name -> millrace.v1.WorkerState
+	29, // 17: millrace.v1.WorkerDetail.worker:type_name -> millrace.v1.Worker
+	10, // 18: millrace.v1.WorkerDetail.batches:type_name -> millrace.v1.WorkerBatch
+	11, // 19: millrace.v1.WorkerDetail.failures:type_name -> millrace.v1.WorkerFailure
+	30, // 20: millrace.v1.WorkerBatch.batch:type_name -> millrace.v1.RunningBatch
+	25, // 21: millrace.v1.WorkerFailure.time:type_name -> google.protobuf.Timestamp
+	31, // 22: millrace.v1.WorkerFailure.class:type_name -> millrace.v1.OutcomeClass
+	32, // 23: millrace.v1.JobDetail.job:type_name -> millrace.v1.Job
+	33, // 24: millrace.v1.JobDetail.spec:type_name -> millrace.v1.JobSpec
+	30, // 25: millrace.v1.JobDetail.running:type_name -> millrace.v1.RunningBatch
+	15, // 26: millrace.v1.JobDetail.strip:type_name -> millrace.v1.StripCell
+	16, // 27: millrace.v1.JobDetail.stages:type_name -> millrace.v1.StageStats
+	18, // 28: millrace.v1.JobDetail.timeline:type_name -> millrace.v1.Timeline
+	22, // 29: millrace.v1.JobDetail.errors:type_name -> millrace.v1.ErrorCount
+	13, // 30: millrace.v1.JobDetail.items:type_name -> millrace.v1.ItemTable
+	34, // 31: millrace.v1.ItemTable.rows:type_name -> millrace.v1.Item
+	14, // 32: millrace.v1.ItemTable.unlisted:type_name -> millrace.v1.ItemCount
+	35, // 33: millrace.v1.ItemCount.state:type_name -> millrace.v1.ItemState
+	26, // 34: millrace.v1.StripCell.age:type_name -> google.protobuf.Duration
+	36, // 35: millrace.v1.StageStats.counters:type_name -> millrace.v1.Counters
+	26, // 36: millrace.v1.StageStats.slot_time:type_name -> google.protobuf.Duration
+	26, // 37: millrace.v1.StageStats.elapsed:type_name -> google.protobuf.Duration
+	17, // 38: millrace.v1.StageStats.steps:type_name -> millrace.v1.StepStats
+	26, // 39: millrace.v1.StepStats.time:type_name -> google.protobuf.Duration
+	25, // 40: millrace.v1.Timeline.start:type_name -> google.protobuf.Timestamp
+	26, // 41: millrace.v1.Timeline.width:type_name -> google.protobuf.Duration
+	19, // 42: millrace.v1.Timeline.samples:type_name -> millrace.v1.JobSample
+	20, // 43: millrace.v1.Timeline.rows:type_name -> millrace.v1.TimelineRow
+	21, // 44: millrace.v1.TimelineRow.spans:type_name -> millrace.v1.Span
+	0,  // 45: millrace.v1.Span.outcome:type_name -> millrace.v1.SpanOutcome
+	25, // 46: millrace.v1.ErrorCount.newest:type_name -> google.protobuf.Timestamp
+	1,  // 47: millrace.v1.InspectService.Inspect:input_type -> millrace.v1.InspectRequest
+	2,  // 48: millrace.v1.InspectService.Inspect:output_type -> millrace.v1.InspectResponse
+	48, // [48:49] is the sub-list for method output_type
+	47, // [47:48] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_inspect_service_proto_init() }
@@ -2088,7 +2160,7 @@ func file_millrace_v1_inspect_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_inspect_service_proto_rawDesc), len(file_millrace_v1_inspect_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,6 +1,9 @@
 package wire
 
 import (
+	"cmp"
+	"maps"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -53,7 +56,8 @@ func timestampOrNil(t model.Time, skew model.Duration) *timestamppb.Timestamp {
 	return TimeToProto(t.Add(skew))
 }
 
-// MatchingWorkers returns the workers that match a filter's state and search text. It ignores the filter's Skip.
+// MatchingWorkers returns the workers that match a filter's state and search text, sorted so that w2 comes before w10.
+// It ignores the filter's Skip.
 func MatchingWorkers(all []*pb.Worker, filter *pb.WorkerFilter) (matching []*pb.Worker) {
 	search := strings.ToLower(filter.GetSearch())
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
@@ -68,5 +72,42 @@ func MatchingWorkers(all []*pb.Worker, filter *pb.WorkerFilter) (matching []*pb.
 			matching = append(matching, w)
 		}
 	}
+	slices.SortStableFunc(matching, func(a, b *pb.Worker) int { return compareNaturally(a.Name, b.Name) })
 	return matching
+}
+
+// compareNaturally compares two names byte by byte, except that it compares runs of digits by their value.
+func compareNaturally(a, b string) int {
+	const digits = "0123456789"
+	for a != "" && b != "" {
+		restA, restB := strings.TrimLeft(a, digits), strings.TrimLeft(b, digits)
+		if len(restA) == len(a) || len(restB) == len(b) {
+			if a[0] != b[0] {
+				return cmp.Compare(a[0], b[0])
+			}
+			a, b = a[1:], b[1:]
+			continue
+		}
+
+		// The numbers may be too large to parse, but without leading zeros, the longer one is the greater.
+		numberA := strings.TrimLeft(a[:len(a)-len(restA)], "0")
+		numberB := strings.TrimLeft(b[:len(b)-len(restB)], "0")
+		if order := cmp.Or(cmp.Compare(len(numberA), len(numberB)), cmp.Compare(numberA, numberB)); order != 0 {
+			return order
+		}
+		a, b = restA, restB
+	}
+	return cmp.Compare(len(a), len(b))
+}
+
+// CountWorkersByState returns the number of workers in each state that occurs, beginning with the ready ones.
+func CountWorkersByState(workers []*pb.Worker) (counts []*pb.WorkerStateCount) {
+	byState := make(map[pb.WorkerState]uint32)
+	for _, w := range workers {
+		byState[w.State]++
+	}
+	for _, state := range slices.Sorted(maps.Keys(byState)) {
+		counts = append(counts, &pb.WorkerStateCount{State: state, Count: byState[state]})
+	}
+	return counts
 }

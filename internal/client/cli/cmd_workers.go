@@ -33,6 +33,9 @@ are reassigned immediately.
   unattached     is known to gossip, but never connected to this coordinator
   dead           has died or vanished within the last hour
 
+With more than ten workers, the workers that aren't ready come first, and the
+totals for each state are printed on standard error before the table.
+
 The EXCLUDED column counts the jobs that avoid the worker's host because it may
 be faulty. A job excludes a host after four consecutive failures there, unless
 those failures also occur on another host.
@@ -77,11 +80,24 @@ started yet, the table shows why.`,
 		case *wanted:
 			return a.printf("%d\n", fleet.GetWantedWorkers())
 		}
-		workersErr := a.printWorkers(fleet)
-		a.printGroupCordons(fleet.GetCordons())
-		poolsErr := a.printPools(fleet.GetPools())
-		return cmp.Or(workersErr, poolsErr)
+		return a.printFleet(fleet)
 	})
+}
+
+// printFleet prints the tables of workers and pools. The totals of a large fleet go to standard error, because scripts
+// count the lines of standard output that contain "ready".
+func (a *app) printFleet(fleet *pb.ListWorkersResponse) error {
+	workers := fleet.GetWorkers()
+	if len(workers) > view.MaxSmallFleet {
+		fmt.Fprintln(a.stderr, view.FormatWorkerTotals(wire.CountWorkersByState(workers)))
+		workers = view.TroubledWorkersFirst(workers)
+	}
+	if err := a.printTable(view.WorkerTable(workers)); err != nil {
+		return err
+	}
+
+	a.printGroupCordons(fleet.GetCordons())
+	return a.printPools(fleet.GetPools())
 }
 
 // printPools prints a table of the pools, if there are any. Below the table, it prints why a pool is waiting or is

@@ -2,6 +2,10 @@ package cli
 
 import (
 	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -129,5 +133,29 @@ func TestTop_PrintsOnceIntoPipe(t *testing.T) {
 	err := errors.Join(lenient.Unmarshal([]byte(got), jobs), lenient.Unmarshal([]byte(got), workers))
 	if err != nil || len(jobs.GetJobs()) != 1 || len(workers.GetWorkers()) != 1 {
 		t.Errorf("%v: %s", err, got)
+	}
+}
+
+func TestWorkers_LargeFleetBeginsWithTotalsAndTroubledWorkers(t *testing.T) {
+	for size, want := range map[int]struct{ totals, names string }{
+		10: {"", "w1 w2 w3 w4 w5 w6 w7 w8 w9 w10"},
+		11: {"9 ready, 1 suspected, 1 dead\n", "w3 w10 w1 w2 w4 w5 w6 w7 w8 w9 w11"},
+	} {
+		var workers []*pb.Worker
+		for i := range size {
+			workers = append(workers, &pb.Worker{Name: fmt.Sprint("w", i+1), State: pb.WorkerState_WORKER_STATE_READY})
+		}
+		workers[2].State = pb.WorkerState_WORKER_STATE_DEAD
+		workers[9].State = pb.WorkerState_WORKER_STATE_SUSPECTED
+
+		dir := t.TempDir()
+		a := &app{stdout: must.Get(os.Create(filepath.Join(dir, "out"))), stderr: must.Get(os.Create(filepath.Join(dir, "err")))}
+		must.OK(t, a.printFleet(&pb.ListWorkersResponse{Workers: workers}))
+		stdout, stderr := string(must.Get(os.ReadFile(filepath.Join(dir, "out")))), string(must.Get(os.ReadFile(filepath.Join(dir, "err"))))
+
+		names := strings.Join(regexp.MustCompile(`w\d+`).FindAllString(stdout, -1), " ")
+		if stderr != want.totals || names != want.names || strings.Count(stdout, "ready") != size-2 {
+			t.Errorf("%d workers: got\n%s%s\nwant the totals %q and the order %s", size, stderr, stdout, want.totals, want.names)
+		}
 	}
 }

@@ -12,6 +12,31 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
+// MaxSmallFleet is the largest number of workers that can be read at a glance. A longer list begins with totals.
+const MaxSmallFleet = 10
+
+// FormatWorkerTotals formats the number of workers in each state, as in "96 ready, 4 suspected".
+func FormatWorkerTotals(counts []*pb.WorkerStateCount) string {
+	var totals []string
+	for _, c := range counts {
+		totals = append(totals, FormatInt(int64(c.GetCount()))+" "+jobspec.EnumShortName(c.GetState()))
+	}
+	return strings.Join(totals, ", ")
+}
+
+// TroubledWorkersFirst returns the workers that are not ready, followed by the ready ones. Each group keeps its order.
+func TroubledWorkersFirst(workers []*pb.Worker) []*pb.Worker {
+	var troubled, ready []*pb.Worker
+	for _, w := range workers {
+		if w.GetState() == pb.WorkerState_WORKER_STATE_READY {
+			ready = append(ready, w)
+		} else {
+			troubled = append(troubled, w)
+		}
+	}
+	return append(troubled, ready...)
+}
+
 // WorkerTable returns a table with one row for each worker.
 func WorkerTable(workers []*pb.Worker) *Table {
 	t := &Table{Columns: []Column{

@@ -21,12 +21,14 @@ var allowedFields = map[protoreflect.Name]string{
 	"Overview":      "now workers wanted_workers slots busy_slots running_jobs waiting_jobs streams_behind longest_lag history pools",
 	"ClusterSample": "time slots busy_slots workers wanted_workers",
 	"Pool":          "name min max pending attached wanted",
-	"WorkerList":    "workers matching",
+	"WorkerList":    "workers matching state_counts",
 	"Worker":        "name state slots running memory_bytes done failed gpus used_cores used_memory_bytes died excluded_jobs",
 	"WorkerDetail":  "worker batches failures excluded_from",
 	"WorkerBatch":   "job batch",
 	"RunningBatch":  "batch attempt waiting age records",
 	"WorkerFailure": "time job class",
+
+	"WorkerStateCount": "state count",
 
 	"ListJobsResponse": "jobs matching",
 	"Job":              "id name user state paused uploading follows failure_class stats submitted ended",

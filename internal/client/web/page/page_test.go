@@ -173,6 +173,25 @@ func TestJobPage_ShowsStreamOutputAge(t *testing.T) {
 	}
 }
 
+func TestClusterPage_SummarizesLargeFleet(t *testing.T) {
+	for ready, isLarge := range map[uint32]bool{6: false, 7: true} {
+		html := render(t, Frame{Root: "/"}, Cluster{Workers: &pb.WorkerList{
+			Workers: []*pb.Worker{{Name: "w1"}}, Matching: ready + 4,
+			StateCounts: []*pb.WorkerStateCount{
+				{State: pb.WorkerState_WORKER_STATE_READY, Count: ready}, {State: pb.WorkerState_WORKER_STATE_SUSPECTED, Count: 4},
+			},
+		}})
+		for text, want := range map[string]bool{
+			fmt.Sprint(ready, " ready, 4 suspected."): isLarge, `class="compact"`: isLarge, "<dt>Slots": !isLarge,
+			fmt.Sprint(">All ", ready+4, "<"): true, ">Suspected 4<": true, ">Dead 0<": true,
+		} {
+			if got := strings.Contains(html, text); got != want {
+				t.Errorf("with %d workers, the page contains %q: %v, want %v", ready+4, text, got, want)
+			}
+		}
+	}
+}
+
 func TestWorkerPage_ListsExclusions(t *testing.T) {
 	html := render(t, Frame{Root: "/"}, Worker{Detail: &pb.WorkerDetail{Worker: &pb.Worker{ExcludedJobs: 2}, ExcludedFrom: []string{"k-1"}}})
 	if !strings.Contains(html, "excluded from 2 jobs") || !strings.Contains(html, `href="/jobs/k-1"`) {

@@ -20,7 +20,7 @@ from millrace.v1 import job_service_pb2 as millrace_dot_v1_dot_job__service__pb2
 from millrace.v1 import status_pb2 as millrace_dot_v1_dot_status__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!millrace/v1/inspect_service.proto\x12\x0bmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fmillrace/v1/fleet_service.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\"\x91\x01\n\x0eInspectRequest\x12\x0c\n\x04jobs\x18\x01 \x03(\t\x12/\n\tjob_lists\x18\x02 \x03(\x0b\x32\x1c.millrace.v1.ListJobsRequest\x12/\n\x0cworker_lists\x18\x03 \x03(\x0b\x32\x19.millrace.v1.WorkerFilter\x12\x0f\n\x07workers\x18\x04 \x03(\t\"\xed\x01\n\x0fInspectResponse\x12\'\n\x08overview\x18\x01 \x01(\x0b\x32\x15.millrace.v1.Overview\x12$\n\x04jobs\x18\x02 \x03(\x0b\x32\x16.millrace.v1.JobDetail\x12\x30\n\tjob_lists\x18\x03 \x03(\x0b\x32\x1d.millrace.v1.ListJobsResponse\x12-\n\x0cworker_lists\x18\x04 \x03(\x0b\x32\x17.millrace.v1.WorkerList\x12*\n\x07workers\x18\x05 \x03(\x0b\x32\x19.millrace.v1.WorkerDetail\"\x82\x03\n\x08Overview\x12\'\n\x03now\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07workers\x18\x02 \x01(\r\x12\x16\n\x0ewanted_workers\x18\x03 \x01(\r\x12\r\n\x05slots\x18\x04 \x01(\r\x12\x12\n\nbusy_slots\x18\x05 \x01(\r\x12\x14\n\x0crunning_jobs\x18\x06 \x01(\r\x12\x14\n\x0cwaiting_jobs\x18\x07 \x01(\r\x12\x16\n\x0estreams_behind\x18\x08 \x01(\r\x12.\n\x0blongest_lag\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12)\n\tattention\x18\n \x03(\x0b\x32\x16.millrace.v1.Attention\x12+\n\x07history\x18\x0b \x03(\x0b\x32\x1a.millrace.v1.ClusterSample\x12 \n\x05pools\x18\x0c \x03(\x0b\x32\x11.millrace.v1.Pool\x12\x13\n\x0bmay_operate\x18\r \x01(\x08\"E\n\tAttention\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06worker\x18\x03 \x01(\t\x12\r\n\x05title\x18\x04 \x01(\t\"\x85\x01\n\rClusterSample\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05slots\x18\x02 \x01(\r\x12\x12\n\nbusy_slots\x18\x03 \x01(\x02\x12\x0f\n\x07workers\x18\x04 \x01(\r\x12\x16\n\x0ewanted_workers\x18\x05 \x01(\r\"U\n\x0cWorkerFilter\x12\x0e\n\x06search\x18\x01 \x01(\t\x12\'\n\x05state\x18\x02 \x01(\x0e\x32\x18.millrace.v1.WorkerState\x12\x0c\n\x04skip\x18\x03 \x01(\r\"D\n\nWorkerList\x12$\n\x07workers\x18\x01 \x03(\x0b\x32\x13.millrace.v1.Worker\x12\x10\n\x08matching\x18\x02 \x01(\r\"\xa3\x01\n\x0cWorkerDetail\x12#\n\x06worker\x18\x01 \x01(\x0b\x32\x13.millrace.v1.Worker\x12)\n\x07\x62\x61tches\x18\x02 \x03(\x0b\x32\x18.millrace.v1.WorkerBatch\x12,\n\x08\x66\x61ilures\x18\x03 \x03(\x0b\x32\x1a.millrace.v1.WorkerFailure\x12\x15\n\rexcluded_from\x18\x04 \x03(\t\"D\n\x0bWorkerBatch\x12\x0b\n\x03job\x18\x01 \x01(\t\x12(\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32\x19.millrace.v1.RunningBatch\"\x81\x01\n\rWorkerFailure\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0b\n\x03job\x18\x02 \x01(\t\x12(\n\x05\x63lass\x18\x03 \x01(\x0e\x32\x19.millrace.v1.OutcomeClass\x12\x0f\n\x07message\x18\x04 \x01(\t\"\x95\x03\n\tJobDetail\x12\x1d\n\x03job\x18\x01 \x01(\x0b\x32\x10.millrace.v1.Job\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.millrace.v1.JobSpec\x12\x16\n\x0espec_shortened\x18\x03 \x01(\x08\x12\x12\n\nchangeable\x18\x04 \x01(\x08\x12\x0f\n\x07waiting\x18\x05 \x03(\t\x12*\n\x07running\x18\x06 \x03(\x0b\x32\x19.millrace.v1.RunningBatch\x12%\n\x05strip\x18\x07 \x03(\x0b\x32\x16.millrace.v1.StripCell\x12\'\n\x06stages\x18\x08 \x03(\x0b\x32\x17.millrace.v1.StageStats\x12\x13\n\x0bstage_count\x18\t \x01(\r\x12\'\n\x08timeline\x18\n \x01(\x0b\x32\x15.millrace.v1.Timeline\x12\'\n\x06\x65rrors\x18\x0b \x03(\x0b\x32\x17.millrace.v1.ErrorCount\x12%\n\x05items\x18\x0c \x01(\x0b\x32\x16.millrace.v1.ItemTable\"m\n\tItemTable\x12\x1f\n\x04rows\x18\x01 \x03(\x0b\x32\x11.millrace.v1.Item\x12(\n\x08unlisted\x18\x02 \x03(\x0b\x32\x16.millrace.v1.ItemCount\x12\x15\n\rlacks_history\x18\x03 \x01(\x08\"A\n\tItemCount\x12%\n\x05state\x18\x01 \x01(\x0e\x32\x16.millrace.v1.ItemState\x12\r\n\x05items\x18\x02 \x01(\x03\"}\n\tStripCell\x12\x0c\n\x04\x64one\x18\x01 \x01(\x02\x12\x0f\n\x07running\x18\x02 \x01(\x02\x12\x0b\n\x03\x62\x61\x64\x18\x03 \x01(\x08\x12\x0c\n\x04\x66ile\x18\x04 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\t\x12&\n\x03\x61ge\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\"\x92\x02\n\nStageStats\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05reads\x18\x03 \x03(\r\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x0f\n\x07\x62\x61tches\x18\x05 \x01(\x03\x12\x0f\n\x07running\x18\x06 \x01(\x03\x12\'\n\x08\x63ounters\x18\x07 \x01(\x0b\x32\x15.millrace.v1.Counters\x12,\n\tslot_time\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x07\x65lapsed\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x05steps\x18\n \x03(\x0b\x32\x16.millrace.v1.StepStats\"B\n\tStepStats\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x04time\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xb0\x01\n\x08Timeline\x12)\n\x05start\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x05width\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\x07samples\x18\x03 \x03(\x0b\x32\x16.millrace.v1.JobSample\x12&\n\x04rows\x18\x04 \x03(\x0b\x32\x18.millrace.v1.TimelineRow\"\xbc\x01\n\tJobSample\x12\x0f\n\x07\x62\x61tches\x18\x01 \x01(\r\x12\x15\n\rbatch_records\x18\x02 \x01(\x02\x12\x15\n\rbatch_seconds\x18\x03 \x01(\x02\x12\x1a\n\x12records_per_second\x18\x04 \x01(\x02\x12\x15\n\rdelay_seconds\x18\x05 \x01(\x02\x12\x12\n\nbusy_slots\x18\x06 \x01(\x02\x12\x14\n\x0cwanted_slots\x18\x07 \x01(\x02\x12\x13\n\x0blag_seconds\x18\x08 \x01(\x02\"?\n\x0bTimelineRow\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12 \n\x05spans\x18\x02 \x03(\x0b\x32\x11.millrace.v1.Span\"l\n\x04Span\x12\x0c\n\x04\x66rom\x18\x01 \x01(\r\x12\n\n\x02to\x18\x02 \x01(\r\x12\r\n\x05stage\x18\x03 \x01(\r\x12)\n\x07outcome\x18\x04 \x01(\x0e\x32\x18.millrace.v1.SpanOutcome\x12\x10\n\x08\x61ttempts\x18\x05 \x01(\r\"p\n\nErrorCount\x12\x0f\n\x07message\x18\x01 \x01(\t\x12\x10\n\x08\x66\x61ilures\x18\x02 \x01(\x03\x12\x13\n\x0b\x62\x61\x64_records\x18\x03 \x01(\x03\x12*\n\x06newest\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp*\x91\x01\n\x0bSpanOutcome\x12\x1c\n\x18SPAN_OUTCOME_UNSPECIFIED\x10\x00\x12\x15\n\x11SPAN_OUTCOME_DONE\x10\x01\x12\x18\n\x14SPAN_OUTCOME_RUNNING\x10\x02\x12\x1a\n\x16SPAN_OUTCOME_DISCARDED\x10\x03\x12\x17\n\x13SPAN_OUTCOME_FAILED\x10\x04\x32V\n\x0eInspectService\x12\x44\n\x07Inspect\x12\x1b.millrace.v1.InspectRequest\x1a\x1c.millrace.v1.InspectResponseB_\n\x0eio.millrace.v1B\x13InspectServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!millrace/v1/inspect_service.proto\x12\x0bmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fmillrace/v1/fleet_service.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\"\x91\x01\n\x0eInspectRequest\x12\x0c\n\x04jobs\x18\x01 \x03(\t\x12/\n\tjob_lists\x18\x02 \x03(\x0b\x32\x1c.millrace.v1.ListJobsRequest\x12/\n\x0cworker_lists\x18\x03 \x03(\x0b\x32\x19.millrace.v1.WorkerFilter\x12\x0f\n\x07workers\x18\x04 \x03(\t\"\xed\x01\n\x0fInspectResponse\x12\'\n\x08overview\x18\x01 \x01(\x0b\x32\x15.millrace.v1.Overview\x12$\n\x04jobs\x18\x02 \x03(\x0b\x32\x16.millrace.v1.JobDetail\x12\x30\n\tjob_lists\x18\x03 \x03(\x0b\x32\x1d.millrace.v1.ListJobsResponse\x12-\n\x0cworker_lists\x18\x04 \x03(\x0b\x32\x17.millrace.v1.WorkerList\x12*\n\x07workers\x18\x05 \x03(\x0b\x32\x19.millrace.v1.WorkerDetail\"\x82\x03\n\x08Overview\x12\'\n\x03now\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07workers\x18\x02 \x01(\r\x12\x16\n\x0ewanted_workers\x18\x03 \x01(\r\x12\r\n\x05slots\x18\x04 \x01(\r\x12\x12\n\nbusy_slots\x18\x05 \x01(\r\x12\x14\n\x0crunning_jobs\x18\x06 \x01(\r\x12\x14\n\x0cwaiting_jobs\x18\x07 \x01(\r\x12\x16\n\x0estreams_behind\x18\x08 \x01(\r\x12.\n\x0blongest_lag\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12)\n\tattention\x18\n \x03(\x0b\x32\x16.millrace.v1.Attention\x12+\n\x07history\x18\x0b \x03(\x0b\x32\x1a.millrace.v1.ClusterSample\x12 \n\x05pools\x18\x0c \x03(\x0b\x32\x11.millrace.v1.Pool\x12\x13\n\x0bmay_operate\x18\r \x01(\x08\"E\n\tAttention\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x0e\n\x06worker\x18\x03 \x01(\t\x12\r\n\x05title\x18\x04 \x01(\t\"\x85\x01\n\rClusterSample\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05slots\x18\x02 \x01(\r\x12\x12\n\nbusy_slots\x18\x03 \x01(\x02\x12\x0f\n\x07workers\x18\x04 \x01(\r\x12\x16\n\x0ewanted_workers\x18\x05 \x01(\r\"U\n\x0cWorkerFilter\x12\x0e\n\x06search\x18\x01 \x01(\t\x12\'\n\x05state\x18\x02 \x01(\x0e\x32\x18.millrace.v1.WorkerState\x12\x0c\n\x04skip\x18\x03 \x01(\r\"y\n\nWorkerList\x12$\n\x07workers\x18\x01 \x03(\x0b\x32\x13.millrace.v1.Worker\x12\x10\n\x08matching\x18\x02 \x01(\r\x12\x33\n\x0cstate_counts\x18\x03 \x03(\x0b\x32\x1d.millrace.v1.WorkerStateCount\"J\n\x10WorkerStateCount\x12\'\n\x05state\x18\x01 \x01(\x0e\x32\x18.millrace.v1.WorkerState\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\xa3\x01\n\x0cWorkerDetail\x12#\n\x06worker\x18\x01 \x01(\x0b\x32\x13.millrace.v1.Worker\x12)\n\x07\x62\x61tches\x18\x02 \x03(\x0b\x32\x18.millrace.v1.WorkerBatch\x12,\n\x08\x66\x61ilures\x18\x03 \x03(\x0b\x32\x1a.millrace.v1.WorkerFailure\x12\x15\n\rexcluded_from\x18\x04 \x03(\t\"D\n\x0bWorkerBatch\x12\x0b\n\x03job\x18\x01 \x01(\t\x12(\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32\x19.millrace.v1.RunningBatch\"\x81\x01\n\rWorkerFailure\x12(\n\x04time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0b\n\x03job\x18\x02 \x01(\t\x12(\n\x05\x63lass\x18\x03 \x01(\x0e\x32\x19.millrace.v1.OutcomeClass\x12\x0f\n\x07message\x18\x04 \x01(\t\"\x95\x03\n\tJobDetail\x12\x1d\n\x03job\x18\x01 \x01(\x0b\x32\x10.millrace.v1.Job\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.millrace.v1.JobSpec\x12\x16\n\x0espec_shortened\x18\x03 \x01(\x08\x12\x12\n\nchangeable\x18\x04 \x01(\x08\x12\x0f\n\x07waiting\x18\x05 \x03(\t\x12*\n\x07running\x18\x06 \x03(\x0b\x32\x19.millrace.v1.RunningBatch\x12%\n\x05strip\x18\x07 \x03(\x0b\x32\x16.millrace.v1.StripCell\x12\'\n\x06stages\x18\x08 \x03(\x0b\x32\x17.millrace.v1.StageStats\x12\x13\n\x0bstage_count\x18\t \x01(\r\x12\'\n\x08timeline\x18\n \x01(\x0b\x32\x15.millrace.v1.Timeline\x12\'\n\x06\x65rrors\x18\x0b \x03(\x0b\x32\x17.millrace.v1.ErrorCount\x12%\n\x05items\x18\x0c \x01(\x0b\x32\x16.millrace.v1.ItemTable\"m\n\tItemTable\x12\x1f\n\x04rows\x18\x01 \x03(\x0b\x32\x11.millrace.v1.Item\x12(\n\x08unlisted\x18\x02 \x03(\x0b\x32\x16.millrace.v1.ItemCount\x12\x15\n\rlacks_history\x18\x03 \x01(\x08\"A\n\tItemCount\x12%\n\x05state\x18\x01 \x01(\x0e\x32\x16.millrace.v1.ItemState\x12\r\n\x05items\x18\x02 \x01(\x03\"}\n\tStripCell\x12\x0c\n\x04\x64one\x18\x01 \x01(\x02\x12\x0f\n\x07running\x18\x02 \x01(\x02\x12\x0b\n\x03\x62\x61\x64\x18\x03 \x01(\x08\x12\x0c\n\x04\x66ile\x18\x04 \x01(\t\x12\x0e\n\x06worker\x18\x05 \x01(\t\x12&\n\x03\x61ge\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\"\x92\x02\n\nStageStats\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05reads\x18\x03 \x03(\r\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\x0f\n\x07\x62\x61tches\x18\x05 \x01(\x03\x12\x0f\n\x07running\x18\x06 \x01(\x03\x12\'\n\x08\x63ounters\x18\x07 \x01(\x0b\x32\x15.millrace.v1.Counters\x12,\n\tslot_time\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x07\x65lapsed\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x05steps\x18\n \x03(\x0b\x32\x16.millrace.v1.StepStats\"B\n\tStepStats\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x04time\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xb0\x01\n\x08Timeline\x12)\n\x05start\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x05width\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\x07samples\x18\x03 \x03(\x0b\x32\x16.millrace.v1.JobSample\x12&\n\x04rows\x18\x04 \x03(\x0b\x32\x18.millrace.v1.TimelineRow\"\xbc\x01\n\tJobSample\x12\x0f\n\x07\x62\x61tches\x18\x01 \x01(\r\x12\x15\n\rbatch_records\x18\x02 \x01(\x02\x12\x15\n\rbatch_seconds\x18\x03 \x01(\x02\x12\x1a\n\x12records_per_second\x18\x04 \x01(\x02\x12\x15\n\rdelay_seconds\x18\x05 \x01(\x02\x12\x12\n\nbusy_slots\x18\x06 \x01(\x02\x12\x14\n\x0cwanted_slots\x18\x07 \x01(\x02\x12\x13\n\x0blag_seconds\x18\x08 \x01(\x02\"?\n\x0bTimelineRow\x12\x0e\n\x06worker\x18\x01 \x01(\t\x12 \n\x05spans\x18\x02 \x03(\x0b\x32\x11.millrace.v1.Span\"l\n\x04Span\x12\x0c\n\x04\x66rom\x18\x01 \x01(\r\x12\n\n\x02to\x18\x02 \x01(\r\x12\r\n\x05stage\x18\x03 \x01(\r\x12)\n\x07outcome\x18\x04 \x01(\x0e\x32\x18.millrace.v1.SpanOutcome\x12\x10\n\x08\x61ttempts\x18\x05 \x01(\r\"p\n\nErrorCount\x12\x0f\n\x07message\x18\x01 \x01(\t\x12\x10\n\x08\x66\x61ilures\x18\x02 \x01(\x03\x12\x13\n\x0b\x62\x61\x64_records\x18\x03 \x01(\x03\x12*\n\x06newest\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp*\x91\x01\n\x0bSpanOutcome\x12\x1c\n\x18SPAN_OUTCOME_UNSPECIFIED\x10\x00\x12\x15\n\x11SPAN_OUTCOME_DONE\x10\x01\x12\x18\n\x14SPAN_OUTCOME_RUNNING\x10\x02\x12\x1a\n\x16SPAN_OUTCOME_DISCARDED\x10\x03\x12\x17\n\x13SPAN_OUTCOME_FAILED\x10\x04\x32V\n\x0eInspectService\x12\x44\n\x07Inspect\x12\x1b.millrace.v1.InspectRequest\x1a\x1c.millrace.v1.InspectResponseB_\n\x0eio.millrace.v1B\x13InspectServiceProtoP\x01Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -28,8 +28,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'millrace.v1.inspect_service
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\016io.millrace.v1B\023InspectServiceProtoP\001Z6github.com/millrace/millrace/api/millracev1;millracev1'
-  _globals['_SPANOUTCOME']._serialized_start=3455
-  _globals['_SPANOUTCOME']._serialized_end=3600
+  _globals['_SPANOUTCOME']._serialized_start=3584
+  _globals['_SPANOUTCOME']._serialized_end=3729
   _globals['_INSPECTREQUEST']._serialized_start=229
   _globals['_INSPECTREQUEST']._serialized_end=374
   _globals['_INSPECTRESPONSE']._serialized_start=377
@@ -43,35 +43,37 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_WORKERFILTER']._serialized_start=1212
   _globals['_WORKERFILTER']._serialized_end=1297
   _globals['_WORKERLIST']._serialized_start=1299
-  _globals['_WORKERLIST']._serialized_end=1367
-  _globals['_WORKERDETAIL']._serialized_start=1370
-  _globals['_WORKERDETAIL']._serialized_end=1533
-  _globals['_WORKERBATCH']._serialized_start=1535
-  _globals['_WORKERBATCH']._serialized_end=1603
-  _globals['_WORKERFAILURE']._serialized_start=1606
-  _globals['_WORKERFAILURE']._serialized_end=1735
-  _globals['_JOBDETAIL']._serialized_start=1738
-  _globals['_JOBDETAIL']._serialized_end=2143
-  _globals['_ITEMTABLE']._serialized_start=2145
-  _globals['_ITEMTABLE']._serialized_end=2254
-  _globals['_ITEMCOUNT']._serialized_start=2256
-  _globals['_ITEMCOUNT']._serialized_end=2321
-  _globals['_STRIPCELL']._serialized_start=2323
-  _globals['_STRIPCELL']._serialized_end=2448
-  _globals['_STAGESTATS']._serialized_start=2451
-  _globals['_STAGESTATS']._serialized_end=2725
-  _globals['_STEPSTATS']._serialized_start=2727
-  _globals['_STEPSTATS']._serialized_end=2793
-  _globals['_TIMELINE']._serialized_start=2796
-  _globals['_TIMELINE']._serialized_end=2972
-  _globals['_JOBSAMPLE']._serialized_start=2975
-  _globals['_JOBSAMPLE']._serialized_end=3163
-  _globals['_TIMELINEROW']._serialized_start=3165
-  _globals['_TIMELINEROW']._serialized_end=3228
-  _globals['_SPAN']._serialized_start=3230
-  _globals['_SPAN']._serialized_end=3338
-  _globals['_ERRORCOUNT']._serialized_start=3340
-  _globals['_ERRORCOUNT']._serialized_end=3452
-  _globals['_INSPECTSERVICE']._serialized_start=3602
-  _globals['_INSPECTSERVICE']._serialized_end=3688
+  _globals['_WORKERLIST']._serialized_end=1420
+  _globals['_WORKERSTATECOUNT']._serialized_start=1422
+  _globals['_WORKERSTATECOUNT']._serialized_end=1496
+  _globals['_WORKERDETAIL']._serialized_start=1499
+  _globals['_WORKERDETAIL']._serialized_end=1662
+  _globals['_WORKERBATCH']._serialized_start=1664
+  _globals['_WORKERBATCH']._serialized_end=1732
+  _globals['_WORKERFAILURE']._serialized_start=1735
+  _globals['_WORKERFAILURE']._serialized_end=1864
+  _globals['_JOBDETAIL']._serialized_start=1867
+  _globals['_JOBDETAIL']._serialized_end=2272
+  _globals['_ITEMTABLE']._serialized_start=2274
+  _globals['_ITEMTABLE']._serialized_end=2383
+  _globals['_ITEMCOUNT']._serialized_start=2385
+  _globals['_ITEMCOUNT']._serialized_end=2450
+  _globals['_STRIPCELL']._serialized_start=2452
+  _globals['_STRIPCELL']._serialized_end=2577
+  _globals['_STAGESTATS']._serialized_start=2580
+  _globals['_STAGESTATS']._serialized_end=2854
+  _globals['_STEPSTATS']._serialized_start=2856
+  _globals['_STEPSTATS']._serialized_end=2922
+  _globals['_TIMELINE']._serialized_start=2925
+  _globals['_TIMELINE']._serialized_end=3101
+  _globals['_JOBSAMPLE']._serialized_start=3104
+  _globals['_JOBSAMPLE']._serialized_end=3292
+  _globals['_TIMELINEROW']._serialized_start=3294
+  _globals['_TIMELINEROW']._serialized_end=3357
+  _globals['_SPAN']._serialized_start=3359
+  _globals['_SPAN']._serialized_end=3467
+  _globals['_ERRORCOUNT']._serialized_start=3469
+  _globals['_ERRORCOUNT']._serialized_end=3581
+  _globals['_INSPECTSERVICE']._serialized_start=3731
+  _globals['_INSPECTSERVICE']._serialized_end=3817
 # @@protoc_insertion_point(module_scope)

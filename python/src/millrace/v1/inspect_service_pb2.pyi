@@ -118,12 +118,22 @@ class WorkerFilter(_message.Message):
     def __init__(self, search: _Optional[str] = ..., state: _Optional[_Union[_fleet_service_pb2.WorkerState, str]] = ..., skip: _Optional[int] = ...) -> None: ...
 
 class WorkerList(_message.Message):
-    __slots__ = ("workers", "matching")
+    __slots__ = ("workers", "matching", "state_counts")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     MATCHING_FIELD_NUMBER: _ClassVar[int]
+    STATE_COUNTS_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[_fleet_service_pb2.Worker]
     matching: int
-    def __init__(self, workers: _Optional[_Iterable[_Union[_fleet_service_pb2.Worker, _Mapping]]] = ..., matching: _Optional[int] = ...) -> None: ...
+    state_counts: _containers.RepeatedCompositeFieldContainer[WorkerStateCount]
+    def __init__(self, workers: _Optional[_Iterable[_Union[_fleet_service_pb2.Worker, _Mapping]]] = ..., matching: _Optional[int] = ..., state_counts: _Optional[_Iterable[_Union[WorkerStateCount, _Mapping]]] = ...) -> None: ...
+
+class WorkerStateCount(_message.Message):
+    __slots__ = ("state", "count")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    state: _fleet_service_pb2.WorkerState
+    count: int
+    def __init__(self, state: _Optional[_Union[_fleet_service_pb2.WorkerState, str]] = ..., count: _Optional[int] = ...) -> None: ...
 
 class WorkerDetail(_message.Message):
     __slots__ = ("worker", "batches", "failures", "excluded_from")

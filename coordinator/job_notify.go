@@ -63,6 +63,7 @@ func (l *leader) handleJobEnded(order ledger.AnnounceJobEnded) {
 	l.logger.Info("job ended", "job", view.GetId(), "user", view.GetUser(), "state", formatEnum(view.GetState()),
 		"slot_time", view.GetStats().GetSlotTime().GetUseful().AsDuration().Round(time.Millisecond),
 		"batches", view.GetStats().GetBatchesDone(), "retries", view.GetStats().GetRetries(),
+		"spans_failover", view.GetStats().GetSpansFailover(),
 		"elapsed", view.GetStats().GetElapsed().AsDuration().Round(time.Millisecond), "failure", view.GetFailure().GetMessage())
 
 	if j := l.jobs[order.Job]; j != nil {

@@ -62,6 +62,13 @@ func TestFailover_JobsSurviveCoordinatorRestart(t *testing.T) {
 		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_DISCONNECTED {
 			t.Errorf("got the worker %v, want it disconnected", got)
 		}
+		later, err := w.client.Submit(w.ctx, newSpec(), "")
+		must.OK(w, err)
+		for id, want := range map[string]bool{done.GetId(): false, job.GetId(): true, later.GetId(): false} {
+			if got := must.Get(w.client.Get(w.ctx, id)).GetStats().GetSpansFailover(); got != want {
+				t.Errorf("job %s spans the failover: %v, want %v", id, got, want)
+			}
+		}
 		// The worker reconnects. It has finished one lease, and is still running the other lease.
 		back := w.openSession()
 		back.handshake(&workpb.Attach{

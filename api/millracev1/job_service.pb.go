@@ -531,7 +531,8 @@ type JobStats struct {
 	// The totals of all accepted attempts. The input counters cover the stages that read files, and the
 	// output counters cover the last stage.
 	Counters *Counters `protobuf:"bytes,5,opt,name=counters,proto3" json:"counters,omitempty"`
-	// The number of retries of failed calls, failed batches and batches whose worker was lost.
+	// The number of retries of failed calls, failed batches and batches whose worker was lost. It is a
+	// lower bound if spans_failover is set.
 	Retries int64 `protobuf:"varint,6,opt,name=retries,proto3" json:"retries,omitempty"`
 	// Finished attempts whose work was discarded.
 	Wasted int64 `protobuf:"varint,7,opt,name=wasted,proto3" json:"wasted,omitempty"`
@@ -567,7 +568,11 @@ type JobStats struct {
 	// A stream's latest report.
 	Stream *StreamStatus `protobuf:"bytes,22,opt,name=stream,proto3" json:"stream,omitempty"`
 	// The running programs that have recent activity to report, oldest first; at most 16.
-	Programs      []*RunningProgram `protobuf:"bytes,23,rep,name=programs,proto3" json:"programs,omitempty"`
+	Programs []*RunningProgram `protobuf:"bytes,23,rep,name=programs,proto3" json:"programs,omitempty"`
+	// True if a coordinator failed over or restarted before the job ended. A new leader has no record of
+	// the batches that were running at that time, and can't count those that it runs again, so `retries`
+	// and counters.records_repeated are then lower bounds.
+	SpansFailover bool `protobuf:"varint,24,opt,name=spans_failover,json=spansFailover,proto3" json:"spans_failover,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -761,6 +766,13 @@ func (x *JobStats) GetPrograms() []*RunningProgram {
 		return x.Programs
 	}
 	return nil
+}
+
+func (x *JobStats) GetSpansFailover() bool {
+	if x != nil {
+		return x.SpansFailover
+	}
+	return false
 }
 
 // SlowReason is one answer to "why is it slow?".
@@ -4436,7 +4448,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x12needs_confirmation\x18\b \x01(\bR\x11needsConfirmation\x12!\n" +
 	"\fleaves_input\x18\t \x01(\bR\vleavesInput\x12\x1b\n" +
 	"\tkeeps_job\x18\n" +
-	" \x01(\bR\bkeepsJob\"\xea\a\n" +
+	" \x01(\bR\bkeepsJob\"\x91\b\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -4463,7 +4475,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bretrying\x18\x14 \x01(\tR\bretrying\x121\n" +
 	"\areasons\x18\x15 \x03(\v2\x17.millrace.v1.SlowReasonR\areasons\x121\n" +
 	"\x06stream\x18\x16 \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x127\n" +
-	"\bprograms\x18\x17 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\"R\n" +
+	"\bprograms\x18\x17 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12%\n" +
+	"\x0espans_failover\x18\x18 \x01(\bR\rspansFailover\"R\n" +
 	"\n" +
 	"SlowReason\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +

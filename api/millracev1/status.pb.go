@@ -362,7 +362,8 @@ type Counters struct {
 	// Up to 100 custom counters set by the stage's code. Each name is at most 100 bytes.
 	Custom map[string]int64 `protobuf:"bytes,6,rep,name=custom,proto3" json:"custom,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Records that were passed to a program or function more than once. If a batch is lost, all of its
-	// records are counted.
+	// records are counted. For a job that ran during a failover (JobStats.spans_failover), the count is a
+	// lower bound, so 0 doesn't mean that nothing was repeated.
 	RecordsRepeated int64 `protobuf:"varint,7,opt,name=records_repeated,json=recordsRepeated,proto3" json:"records_repeated,omitempty"`
 	// Output files that were written.
 	FilesOut int64 `protobuf:"varint,8,opt,name=files_out,json=filesOut,proto3" json:"files_out,omitempty"`

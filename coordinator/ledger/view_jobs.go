@@ -26,6 +26,7 @@ func (l *Ledger) JobView(id model.JobID, at model.Time) (placement.JobView, bool
 // buildJobView combines a job's durable state with, if the job is live, what the scheduler has in memory.
 func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.JobView {
 	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, at), ClockSkew: l.state.ClockSkew}
+	view.Stats.SpansFailover = durableJob.SpansTerms && !l.cfg.InProcessWorker // a local run resumes, but never fails over
 	view.UserChosenKey = l.state.UserChosenKey(durableJob)
 	if durableJob.Phase.HasEnded() {
 		view.ExpiresAt = l.jobExpiresAt(durableJob)

@@ -120,6 +120,7 @@ func jobStatsToProto(job placement.JobView) *pb.JobStats {
 		PositionsTotal: int64(s.WorkTotal),
 		Counters:       s.Counters,
 		Retries:        job.UserVisibleRetries,
+		SpansFailover:  s.SpansFailover,
 		Wasted:         s.DiscardedAttempts,
 		BatchRecords:   s.MeanBatchRecords,
 		BatchTime:      durationpb.New(s.MeanBatchTime),

@@ -46,6 +46,8 @@ type JobStats struct {
 	Items ItemProgress
 	// RetriedBatchError is the error of a batch that is being retried, if any.
 	RetriedBatchError string
+	// SpansFailover means that the job ran during a failover, so its retries and repeated records are lower bounds.
+	SpansFailover bool
 }
 
 // unknownTimeLeft is the value of JobStats.TimeLeft if there is no estimate.

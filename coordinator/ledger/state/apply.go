@@ -66,6 +66,13 @@ func (s *State) applyTermBegan(term model.Term) error {
 		s.LeaderTerms = slices.Delete(s.LeaderTerms, 0, 1)
 	}
 	s.LeaderTerms = append(s.LeaderTerms, TermStart{Number: term, FactsBefore: s.FactCount})
+
+	// Include the jobs that have no plan yet, because a leader grants leases before the plan is durable.
+	for _, job := range s.Jobs {
+		if !job.Phase.HasEnded() {
+			job.SpansTerms = true
+		}
+	}
 	return nil
 }
 

@@ -75,6 +75,9 @@ type Job struct {
 	// UserVisibleRetries is the number of retries that users see. Unlike RetriedAttempts, it counts each retried call
 	// and each lost lease. It doesn't count the last failure of a batch or call that was given up.
 	UserVisibleRetries int64
+	// SpansTerms means that a new term began while the job was live. Leases are not logged, so the job may have repeated
+	// work that no counter includes.
+	SpansTerms bool
 
 	UnreadableRecordReports []*pb.Failure // workers' reports on the first unreadable records
 	FailedRecordReports     []*pb.Failure // reports on the first records that made a stage fail

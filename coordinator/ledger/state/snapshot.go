@@ -105,6 +105,7 @@ func (job *Job) toProto() *facts.Job {
 		LostShuffleServer:          job.LastLostShuffleServer,
 		ShuffleLossRestarts:        job.ShuffleLossRestarts,
 		PinnedTableSnapshots:       job.PinnedTableSnapshots,
+		SpansTerms:                 job.SpansTerms,
 		IsResumable:                job.IsResumable,
 		LastBatchNumber:            job.LastBatchNumber,
 		RetriedAttemptsAtJobRetry:  job.RetriedAttemptsAtJobRetry,

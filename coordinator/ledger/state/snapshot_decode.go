@@ -119,6 +119,7 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		LastLostShuffleServer:      m.LostShuffleServer,
 		ShuffleLossRestarts:        m.ShuffleLossRestarts,
 		PinnedTableSnapshots:       m.PinnedTableSnapshots,
+		SpansTerms:                 m.SpansTerms,
 		IsResumable:                m.IsResumable,
 		LastBatchNumber:            m.LastBatchNumber,
 		RetriedAttemptsAtJobRetry:  m.RetriedAttemptsAtJobRetry,

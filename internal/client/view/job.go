@@ -68,7 +68,7 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 		if stats != nil {
 			batches = FormatInt(stats.GetBatchesDone())
 			records = FormatInt(stats.GetCounters().GetRecordsIn())
-			retries = FormatInt(stats.GetRetries())
+			retries = FormatRetryCount(stats)
 			elapsed = FormatDuration(stats.GetElapsed().AsDuration())
 		}
 

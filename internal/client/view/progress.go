@@ -30,13 +30,27 @@ func formatInputProgress(stats *pb.JobStats) string {
 	return FormatItemProgress(stats) + ", " + FormatBytes(stats.GetCounters().GetBytesIn())
 }
 
-// formatRepeatedRecords says how many records ran more than once. It returns "" for none.
+// formatRepeatedRecords says how many records ran more than once. It returns "" if it is certain that none did.
 func formatRepeatedRecords(stats *pb.JobStats) string {
 	n := stats.GetCounters().GetRecordsRepeated()
-	if n == 0 {
+	text := FormatCount(n, "record", "records") + " ran more than once"
+	switch {
+	case stats.GetSpansFailover() && n == 0:
+		return "records may have run more than once during a failover"
+	case stats.GetSpansFailover():
+		return text + " (a lower bound, because of a failover)"
+	case n == 0:
 		return ""
 	}
-	return FormatCount(n, "record", "records") + " ran more than once"
+	return text
+}
+
+// FormatRetryCount formats a job's number of retries, followed by a plus sign if it is a lower bound.
+func FormatRetryCount(stats *pb.JobStats) string {
+	if stats.GetSpansFailover() {
+		return FormatInt(stats.GetRetries()) + "+"
+	}
+	return FormatInt(stats.GetRetries())
 }
 
 // FormatSpeed formats a number of items per second. Slow work is shown per minute or per hour.

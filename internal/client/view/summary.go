@@ -59,8 +59,8 @@ func FormatSummary(summary *pb.Summary) string {
 	fmt.Fprintf(&b, "%s in %s", word, FormatDuration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
 	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {
 		fmt.Fprintf(&b, ": %s", formatInputProgress(stats))
-		// Omit "0 retries" if records ran more than once. This can happen because rerunning a preempted batch
-		// isn't a retry.
+		// Omit "0 retries" if records ran more than once, or may have. This can happen because rerunning a preempted
+		// batch isn't a retry, and because a failover hides retries.
 		if stats.GetRetries() > 0 || formatRepeatedRecords(stats) == "" {
 			fmt.Fprintf(&b, ", %s", FormatCount(stats.GetRetries(), "retry", "retries"))
 		}

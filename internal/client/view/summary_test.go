@@ -2,8 +2,10 @@ package view
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -26,5 +28,20 @@ func TestSummary_LimitsExamplesPerError(t *testing.T) {
 	WriteDeadLetterSummary(&b, stats, "")
 	if got := b.String(); strings.Count(got, "ValueError") != maxExamplesPerError || !strings.Contains(got, "KeyError") || !strings.Contains(got, "and 46 more") {
 		t.Errorf("got the summary:\n%s", got)
+	}
+}
+
+func TestSummary_GivesLowerBoundOfRepeatsAfterFailover(t *testing.T) {
+	for repeated, want := range map[int64]string{
+		0:  "records may have run more than once",
+		96: "96 records ran more than once (a lower bound",
+	} {
+		job := &pb.Job{Stats: &pb.JobStats{BatchesDone: 1, SpansFailover: true, Counters: &pb.Counters{RecordsRepeated: repeated}}}
+		if got := FormatSummary(&pb.Summary{Job: job}); !strings.Contains(got, want) || strings.Contains(got, "0 retries") {
+			t.Errorf("got %q, want %q and no claim of 0 retries", got, want)
+		}
+		if row := JobTable([]*pb.Job{job}, time.Time{}).Rows[0]; !slices.Contains(row, "0+") {
+			t.Errorf("the job is listed as %q, want 0+ retries", row)
+		}
 	}
 }

@@ -32,11 +32,12 @@ var allowedFields = map[protoreflect.Name]string{
 
 	"ListJobsResponse": "jobs matching",
 	"Job":              "id name user state paused uploading follows failure_class stats submitted ended",
-	"JobStats":         "batches_done batches_running positions_done positions_total counters retries elapsed remaining items reasons stream",
-	"Counters":         "records_in bytes_in records_out bytes_out records_skipped",
-	"Items":            "unit done total",
-	"SlowReason":       "kind",
-	"StreamStatus":     "lag target late_records wanted_slots executors limit visible",
+	"JobStats": "batches_done batches_running positions_done positions_total counters retries spans_failover " +
+		"elapsed remaining items reasons stream",
+	"Counters":     "records_in bytes_in records_out bytes_out records_skipped",
+	"Items":        "unit done total",
+	"SlowReason":   "kind",
+	"StreamStatus": "lag target late_records wanted_slots executors limit visible",
 
 	"JobDetail":   "job strip stages stage_count timeline",
 	"StripCell":   "done running bad worker age",

@@ -427,6 +427,7 @@ type Job struct {
 	ResultReadPosition int64                `protobuf:"varint,19,opt,name=result_read_position,json=resultReadPosition" json:"result_read_position,omitempty"`
 	ResultOutputsRead  int64                `protobuf:"varint,20,opt,name=result_outputs_read,json=resultOutputsRead" json:"result_outputs_read,omitempty"`
 	WorkerCrashCount   uint32               `protobuf:"varint,38,opt,name=worker_crash_count,json=workerCrashCount" json:"worker_crash_count,omitempty"`
+	SpansTerms         bool                 `protobuf:"varint,70,opt,name=spans_terms,json=spansTerms" json:"spans_terms,omitempty"`
 	// Bad records.
 	UnreadableRecordReports []*millracev1.Failure `protobuf:"bytes,21,rep,name=unreadable_record_reports,json=unreadableRecordReports" json:"unreadable_record_reports,omitempty"`
 	FailedRecordReports     []*millracev1.Failure `protobuf:"bytes,22,rep,name=failed_record_reports,json=failedRecordReports" json:"failed_record_reports,omitempty"`
@@ -646,6 +647,13 @@ func (x *Job) GetWorkerCrashCount() uint32 {
 		return x.WorkerCrashCount
 	}
 	return 0
+}
+
+func (x *Job) GetSpansTerms() bool {
+	if x != nil {
+		return x.SpansTerms
+	}
+	return false
 }
 
 func (x *Job) GetUnreadableRecordReports() []*millracev1.Failure {
@@ -1534,7 +1542,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\tR\trequestId\"V\n" +
 	"\x11WorkerCertificate\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
-	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\x90\x14\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xb1\x14\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
@@ -1559,7 +1567,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\tslot_time\x18\x12 \x01(\v2\x15.millrace.v1.SlotTimeR\bslotTime\x120\n" +
 	"\x14result_read_position\x18\x13 \x01(\x03R\x12resultReadPosition\x12.\n" +
 	"\x13result_outputs_read\x18\x14 \x01(\x03R\x11resultOutputsRead\x12,\n" +
-	"\x12worker_crash_count\x18& \x01(\rR\x10workerCrashCount\x12P\n" +
+	"\x12worker_crash_count\x18& \x01(\rR\x10workerCrashCount\x12\x1f\n" +
+	"\vspans_terms\x18F \x01(\bR\n" +
+	"spansTerms\x12P\n" +
 	"\x19unreadable_record_reports\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x17unreadableRecordReports\x12H\n" +
 	"\x15failed_record_reports\x18\x16 \x03(\v2\x14.millrace.v1.FailureR\x13failedRecordReports\x12;\n" +
 	"\fdead_letters\x18\x17 \x01(\v2\x18.millrace.facts.v1.StageR\vdeadLetters\x120\n" +

@@ -154,7 +154,7 @@ func headlineMetrics(job *pb.Job) []headlineMetric {
 	return []headlineMetric{
 		input, {"Speed", cmp.Or(rate, missingValueText), unit}, batches,
 		{Label: "Time", Value: formatDuration(stats.GetElapsed())},
-		{Label: "Retries", Value: formatInt(stats.GetRetries())},
+		{Label: "Retries", Value: view.FormatRetryCount(stats)},
 		{Label: "Dead letters", Value: formatInt(counters.GetRecordsSkipped())},
 	}
 }

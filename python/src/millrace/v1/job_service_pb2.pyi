@@ -113,7 +113,7 @@ class JobBookmark(_message.Message):
     def __init__(self, id: _Optional[str] = ..., commit: _Optional[str] = ..., receipt: _Optional[bytes] = ..., nothing_new: bool = ..., replaces_result: bool = ..., starts_over: bool = ..., replaced_commits: _Optional[_Iterable[str]] = ..., needs_confirmation: bool = ..., leaves_input: bool = ..., keeps_job: bool = ...) -> None: ...
 
 class JobStats(_message.Message):
-    __slots__ = ("batches_done", "batches_running", "positions_done", "positions_total", "counters", "retries", "wasted", "batch_records", "batch_time", "records_per_second", "delay_time", "elapsed", "remaining", "skipped", "merges", "slot_time", "status", "items", "slow", "retrying", "reasons", "stream", "programs")
+    __slots__ = ("batches_done", "batches_running", "positions_done", "positions_total", "counters", "retries", "wasted", "batch_records", "batch_time", "records_per_second", "delay_time", "elapsed", "remaining", "skipped", "merges", "slot_time", "status", "items", "slow", "retrying", "reasons", "stream", "programs", "spans_failover")
     BATCHES_DONE_FIELD_NUMBER: _ClassVar[int]
     BATCHES_RUNNING_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_DONE_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,7 @@ class JobStats(_message.Message):
     REASONS_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PROGRAMS_FIELD_NUMBER: _ClassVar[int]
+    SPANS_FAILOVER_FIELD_NUMBER: _ClassVar[int]
     batches_done: int
     batches_running: int
     positions_done: int
@@ -160,7 +161,8 @@ class JobStats(_message.Message):
     reasons: _containers.RepeatedCompositeFieldContainer[SlowReason]
     stream: _status_pb2.StreamStatus
     programs: _containers.RepeatedCompositeFieldContainer[_status_pb2.RunningProgram]
-    def __init__(self, batches_done: _Optional[int] = ..., batches_running: _Optional[int] = ..., positions_done: _Optional[int] = ..., positions_total: _Optional[int] = ..., counters: _Optional[_Union[_status_pb2.Counters, _Mapping]] = ..., retries: _Optional[int] = ..., wasted: _Optional[int] = ..., batch_records: _Optional[float] = ..., batch_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., records_per_second: _Optional[float] = ..., delay_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., elapsed: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., skipped: _Optional[_Iterable[_Union[_status_pb2.BadRecord, _Mapping]]] = ..., merges: _Optional[int] = ..., slot_time: _Optional[_Union[SlotTime, _Mapping]] = ..., status: _Optional[str] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., slow: _Optional[_Iterable[_Union[RunningBatch, _Mapping]]] = ..., retrying: _Optional[str] = ..., reasons: _Optional[_Iterable[_Union[SlowReason, _Mapping]]] = ..., stream: _Optional[_Union[_status_pb2.StreamStatus, _Mapping]] = ..., programs: _Optional[_Iterable[_Union[_status_pb2.RunningProgram, _Mapping]]] = ...) -> None: ...
+    spans_failover: bool
+    def __init__(self, batches_done: _Optional[int] = ..., batches_running: _Optional[int] = ..., positions_done: _Optional[int] = ..., positions_total: _Optional[int] = ..., counters: _Optional[_Union[_status_pb2.Counters, _Mapping]] = ..., retries: _Optional[int] = ..., wasted: _Optional[int] = ..., batch_records: _Optional[float] = ..., batch_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., records_per_second: _Optional[float] = ..., delay_time: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., elapsed: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., skipped: _Optional[_Iterable[_Union[_status_pb2.BadRecord, _Mapping]]] = ..., merges: _Optional[int] = ..., slot_time: _Optional[_Union[SlotTime, _Mapping]] = ..., status: _Optional[str] = ..., items: _Optional[_Union[Items, _Mapping]] = ..., slow: _Optional[_Iterable[_Union[RunningBatch, _Mapping]]] = ..., retrying: _Optional[str] = ..., reasons: _Optional[_Iterable[_Union[SlowReason, _Mapping]]] = ..., stream: _Optional[_Union[_status_pb2.StreamStatus, _Mapping]] = ..., programs: _Optional[_Iterable[_Union[_status_pb2.RunningProgram, _Mapping]]] = ..., spans_failover: bool = ...) -> None: ...
 
 class SlowReason(_message.Message):
     __slots__ = ("kind", "finding", "advice")

@@ -28,6 +28,7 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	job := l.liveJobs[durableJob.ID]
 	running := l.runningWorkByStage(job, at)
 	view := placement.JobView{Job: durableJob, Stats: placement.ComputeJobStats(durableJob, running, at), ClockSkew: l.state.ClockSkew}
+	view.Stats.SpansFailover = durableJob.SpansTerms && !l.cfg.InProcessWorker // a local run resumes, but never fails over
 	view.UserChosenKey = l.state.UserChosenKey(durableJob)
 	if durableJob.Phase.HasEnded() {
 		view.ExpiresAt = l.jobExpiresAt(durableJob)

@@ -36,13 +36,7 @@ func (s *State) applyFact(f Fact) error {
 		s.KnownWorkers = removeSorted(s.KnownWorkers, model.WorkerID(f.Worker))
 		s.setCertificate(model.WorkerID(f.Worker), "")
 	case *facts.CordonSet:
-		for _, w := range f.Workers {
-			if f.Cordoned {
-				s.CordonedWorkers = insertSorted(s.CordonedWorkers, model.WorkerID(w))
-			} else {
-				s.CordonedWorkers = removeSorted(s.CordonedWorkers, model.WorkerID(w))
-			}
-		}
+		s.applyCordonSet(f)
 	case *facts.BanSet:
 		if f.Banned {
 			s.BannedCredentials = insertSorted(s.BannedCredentials, f.Name)
@@ -72,6 +66,13 @@ func (s *State) applyTermBegan(term model.Term) error {
 		s.LeaderTerms = slices.Delete(s.LeaderTerms, 0, 1)
 	}
 	s.LeaderTerms = append(s.LeaderTerms, TermStart{Number: term, FactsBefore: s.FactCount})
+
+	// Include the jobs that have no plan yet, because a leader grants leases before the plan is durable.
+	for _, job := range s.Jobs {
+		if !job.Phase.HasEnded() {
+			job.SpansTerms = true
+		}
+	}
 	return nil
 }
 

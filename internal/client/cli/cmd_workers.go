@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -13,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/resources"
 )
 
 func (a *app) workersCommand() *cobra.Command {
@@ -30,6 +32,9 @@ are reassigned immediately.
   disconnected   lost its connection; keeps its batches and outputs for now
   unattached     is known to gossip, but never connected to this coordinator
   dead           has died or vanished within the last hour
+
+With more than ten workers, the workers that aren't ready come first, and the
+totals for each state are printed on standard error before the table.
 
 The EXCLUDED column counts the jobs that avoid the worker's host because it may
 be faulty. A job excludes a host after four consecutive failures there, unless
@@ -75,10 +80,24 @@ started yet, the table shows why.`,
 		case *wanted:
 			return a.printf("%d\n", fleet.GetWantedWorkers())
 		}
-		workersErr := a.printWorkers(fleet)
-		poolsErr := a.printPools(fleet.GetPools())
-		return cmp.Or(workersErr, poolsErr)
+		return a.printFleet(fleet)
 	})
+}
+
+// printFleet prints the tables of workers and pools. The totals of a large fleet go to standard error, because scripts
+// count the lines of standard output that contain "ready".
+func (a *app) printFleet(fleet *pb.ListWorkersResponse) error {
+	workers := fleet.GetWorkers()
+	if len(workers) > view.MaxSmallFleet {
+		fmt.Fprintln(a.stderr, view.FormatWorkerTotals(wire.CountWorkersByState(workers)))
+		workers = view.TroubledWorkersFirst(workers)
+	}
+	if err := a.printTable(view.WorkerTable(workers)); err != nil {
+		return err
+	}
+
+	a.printGroupCordons(fleet.GetCordons())
+	return a.printPools(fleet.GetPools())
 }
 
 // printPools prints a table of the pools, if there are any. Below the table, it prints why a pool is waiting or is
@@ -136,15 +155,14 @@ func (a *app) newWorkerActionCommand(use, short, long, example string, action wo
 			return usageErrorf("which workers? Give their names or hosts, or select them with --label")
 		}
 		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			if err := conn.checkLabelsAreKnown(cmd.Context(), *labels); err != nil {
+				return err
+			}
 			changed, err := action(cmd.Context(), conn, &pb.WorkerSelector{Names: names, Labels: *labels})
 			if err != nil {
 				return conn.wrapRPCError(cmd.Context(), err)
 			}
 
-			// The coordinator refuses unknown names. A worker that has left can be uncordoned, but is not listed.
-			if len(changed.GetWorkers()) == 0 && len(names) == 0 {
-				return failureError(fmt.Errorf("no worker has the label %s", view.FormatLabels(*labels)))
-			}
 			if slices.ContainsFunc(changed.GetWorkers(), poolMayReplaceWorker) {
 				defer fmt.Fprintln(a.stderr, "The pool may start another worker there. To keep a host out, restart millrace up ssh without it, or exclude it in your cluster manager.")
 			}
@@ -152,4 +170,23 @@ func (a *app) newWorkerActionCommand(use, short, long, example string, action wo
 		})
 	}
 	return cmd, o
+}
+
+// checkLabelsAreKnown returns an error if labels are probably mistyped, because they match no worker and no cordon. The
+// coordinator refuses only unknown names.
+func (conn *connection) checkLabelsAreKnown(ctx context.Context, labels map[string]string) error {
+	if len(labels) == 0 {
+		return nil
+	}
+	fleet, err := conn.Fleet(ctx)
+	if err != nil {
+		return conn.wrapRPCError(ctx, err)
+	}
+
+	hasLabels := func(w *pb.Worker) bool { return resources.ContainsLabels(w.GetLabels(), labels) }
+	isCordonOnLabels := func(c *pb.WorkerSelector) bool { return maps.Equal(c.GetLabels(), labels) }
+	if slices.ContainsFunc(fleet.GetWorkers(), hasLabels) || slices.ContainsFunc(fleet.GetCordons(), isCordonOnLabels) {
+		return nil
+	}
+	return failureError(fmt.Errorf("no worker has the label %s", view.FormatLabels(labels)))
 }

@@ -2,6 +2,10 @@ package cli
 
 import (
 	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -10,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 func TestWorkers_ListsStateAndLabels(t *testing.T) {
@@ -88,6 +93,23 @@ func TestUncordon_AcceptsDetachedWorker(t *testing.T) {
 	c.mustStdout(c.runClient("workers", "uncordon", "w1"))
 }
 
+func TestCordon_WarnsOfGeneratedNameAndListsHosts(t *testing.T) {
+	c := newWorkspace(t, nil).startCluster()
+	must.OK(t, c.startServer("worker", "--join", c.coordinator.startupInfo["gossip"], "--data-root", ".").AwaitAttached())
+	worker := c.listWorkers()[0]
+	if got := c.runClient("workers", "cordon", worker.Name); !strings.Contains(got.stderr, "millrace workers cordon "+worker.Host+"\n") {
+		t.Errorf("cordon by name: got %+v, want a warning that suggests the host", got)
+	}
+	if got := c.runClient("workers", "cordon", worker.Host); got.exitStatus != 0 || got.stderr != "" {
+		t.Errorf("cordon by host: got %+v, want no warning", got)
+	}
+	if got := c.runClient("workers"); !strings.Contains(got.stderr, "host "+worker.Host) {
+		t.Errorf("got %+v, want the cordoned host listed", got)
+	}
+	c.want(c.runClient("workers", "uncordon", worker.Name), 1, "", "host "+worker.Host)
+	c.want(c.runClient("workers", "drain", "--label", "rack=9"), 1, "", "no worker has the label rack=9")
+}
+
 func TestDrain_SelectsWorkersByLabel(t *testing.T) {
 	c := newWorkspace(t, nil).startCluster()
 	leaves := c.startWorker("w1", "--label", "rack=7")
@@ -111,5 +133,29 @@ func TestTop_PrintsOnceIntoPipe(t *testing.T) {
 	err := errors.Join(lenient.Unmarshal([]byte(got), jobs), lenient.Unmarshal([]byte(got), workers))
 	if err != nil || len(jobs.GetJobs()) != 1 || len(workers.GetWorkers()) != 1 {
 		t.Errorf("%v: %s", err, got)
+	}
+}
+
+func TestWorkers_LargeFleetBeginsWithTotalsAndTroubledWorkers(t *testing.T) {
+	for size, want := range map[int]struct{ totals, names string }{
+		10: {"", "w1 w2 w3 w4 w5 w6 w7 w8 w9 w10"},
+		11: {"9 ready, 1 suspected, 1 dead\n", "w3 w10 w1 w2 w4 w5 w6 w7 w8 w9 w11"},
+	} {
+		var workers []*pb.Worker
+		for i := range size {
+			workers = append(workers, &pb.Worker{Name: fmt.Sprint("w", i+1), State: pb.WorkerState_WORKER_STATE_READY})
+		}
+		workers[2].State = pb.WorkerState_WORKER_STATE_DEAD
+		workers[9].State = pb.WorkerState_WORKER_STATE_SUSPECTED
+
+		dir := t.TempDir()
+		a := &app{stdout: must.Get(os.Create(filepath.Join(dir, "out"))), stderr: must.Get(os.Create(filepath.Join(dir, "err")))}
+		must.OK(t, a.printFleet(&pb.ListWorkersResponse{Workers: workers}))
+		stdout, stderr := string(must.Get(os.ReadFile(filepath.Join(dir, "out")))), string(must.Get(os.ReadFile(filepath.Join(dir, "err"))))
+
+		names := strings.Join(regexp.MustCompile(`w\d+`).FindAllString(stdout, -1), " ")
+		if stderr != want.totals || names != want.names || strings.Count(stdout, "ready") != size-2 {
+			t.Errorf("%d workers: got\n%s%s\nwant the totals %q and the order %s", size, stderr, stdout, want.totals, want.names)
+		}
 	}
 }

@@ -41,7 +41,7 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 		if api.CodeOf(err) == api.NotLeader {
 			// Older workers send no name, so they count as one.
 			worker := strings.Join(metadata.ValueFromIncomingContext(stream.Context(), protocol.WorkerNameHeader), "")
-			worker = strings.Clone(worker[:min(len(worker), maxNameBytes)])
+			worker = protocol.Truncate(worker, maxNameBytes)
 			s.c.enqueueInAnyRole(func() { s.c.loop.recordWorkerAttachAttempt(worker) })
 		}
 		// A worker must try even a leader that seems isolated, because its failure is the evidence for a takeover.

@@ -165,7 +165,7 @@ func (SessionState) EnumDescriptor() ([]byte, []int) {
 type GossipState int32
 
 const (
-	// The worker has not been seen in gossip.
+	// The worker has not been seen in gossip, or a message from it has refuted gossip's suspicion.
 	GossipState_GOSSIP_STATE_UNSPECIFIED GossipState = 0
 	// The worker answers probes.
 	GossipState_GOSSIP_STATE_ALIVE GossipState = 1

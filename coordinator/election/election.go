@@ -11,14 +11,14 @@
 //  2. A standby takes over if the leader fails its health checks and the log has stopped growing.
 //  3. An isolated leader keeps writing, and would lead forever. It therefore also records how many workers it hears. If
 //     it fails its health checks, and more than twice as many workers keep dialing a standby, that standby takes over.
-//     The health checks matter, because attached workers dial nobody, so their number doesn't show who could reach whom.
-//     The margin prevents flapping: after a takeover, the former leader has too few workers to win the office back.
+//     Calls count only while the health checks fail, because attached workers dial nobody, so few calls prove nothing
+//     about a reachable leader. The margin prevents flapping: the former leader has too few workers to take over again.
 //
 // Invariants, which the simulator's setup Elections checks:
 //
 //   - A fault that is confined to a standby causes no failover. A standby that the leader has never noticed is the
 //     exception: it deposes the leader once, which the leader notices, and the leader then takes over again.
-//   - A leader that is dead or frozen is replaced, and so is one that is cut off with less than a third of the workers.
+//   - A leader that is dead or frozen is replaced, and so is one that is cut off with at most a quarter of the workers.
 //   - A leader that hears at least half of the workers stays, and one partition causes at most one failover.
 //   - An idle coordinator that never had a standby writes nothing.
 //
@@ -70,8 +70,9 @@ type FailureDetector struct {
 	outnumberedSince, outnumberedFor time.Duration
 }
 
-// RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed. It also
-// compares the workers of the two coordinators. The argument logged comes from the standby's replica of the state.
+// RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed. After a
+// failed check, it compares the number of workers that dial the standby with the number that the leader hears. The argument
+// logged comes from the standby's replica of the state.
 func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool, logged state.LeaderLiveness) {
 	if passed {
 		*d = FailureDetector{lastHealthyAt: now}

@@ -134,11 +134,8 @@ func (l *Ledger) handleWorkerPortClosed(e WorkerPortClosed) {
 }
 
 func (l *Ledger) handleGossipStateChanged(e GossipStateChanged) {
-	worker := l.fleet.RecordGossip(e.Worker, e.Incarnation, e.State)
-	if worker == nil {
-		worker = l.fleet.Get(e.Worker)
-	}
-	if worker != nil {
+	l.fleet.RecordGossip(e.Worker, e.Incarnation, e.State)
+	if worker := l.fleet.Get(e.Worker); worker != nil {
 		l.handleLivenessChange(worker)
 	} else if l.cfg.PlanningWorkerName != "" { // recheck batches that waited for this host to start
 		l.recheckAllEligibility()

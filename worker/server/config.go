@@ -48,7 +48,8 @@ type Config struct {
 	ExchangePort string
 	// GossipKeyFile holds the cluster's gossip keys. Without it, gossip is unencrypted.
 	GossipKeyFile string
-	// GossipProfile is lan, wan or local. If it is empty, the gossip address determines the profile.
+	// GossipProfile is lan, wan or local. If it is empty, the profile depends on the gossip address, and a worker
+	// that is not on loopback probes as slowly as with wan.
 	GossipProfile string
 
 	// TLS names the certificate files. Without them, connections are unencrypted.

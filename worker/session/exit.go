@@ -27,7 +27,7 @@ type ExitReason string
 const (
 	ExitRequested       ExitReason = "" // by a signal, or by the coordinator
 	ExitIdle            ExitReason = "it has had no batch for its --idle-exit"
-	ExitCoordinatorLost ExitReason = "it has had no coordinator for its --idle-exit"
+	ExitCoordinatorLost ExitReason = "it has had no coordinator for too long"
 	ExitNeverAttached   ExitReason = "it has found no coordinator"
 	ExitTimeLimit       ExitReason = "its --until is near"
 )

@@ -9,20 +9,19 @@ import (
 // that last attached under that name becomes the worker's gossip state. A report about any other process is kept
 // aside, and takes effect if that process attaches.
 
-// RecordGossip records what gossip reports about a worker's process. If that process is the one that attached most
-// recently under the worker's name, RecordGossip returns the worker. Otherwise it returns nil.
-func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.GossipState) *Worker {
+// RecordGossip records what gossip reports about a worker's process.
+func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.GossipState) {
 	worker := f.workersByID[id]
 	if worker == nil {
 		if isDeadOrLeft(state) || len(f.workersByID) >= 2*f.cfg.MaxWorkers {
-			return nil
+			return
 		}
 		worker = f.getOrAddWorker(id)
 	}
 
 	if worker.Session != 0 && incarnation == worker.Incarnation {
 		worker.gossipState = state
-		return worker
+		return
 	}
 
 	// The report is about a process that has not attached. Gossip soon forgets a member that has left, but the fleet
@@ -38,7 +37,6 @@ func (f *Fleet) RecordGossip(id model.WorkerID, incarnation uint64, state pb.Gos
 	if worker.Session == 0 && !worker.IsAttachedOrMayReturn && !worker.unattachedProcess.isAlive() {
 		delete(f.workersByID, id)
 	}
-	return nil
 }
 
 // GossipState returns the gossip state of a worker.

@@ -147,9 +147,7 @@ func (worker *Worker) ReasonSuspectedOrDisconnected(now model.Time) string {
 }
 
 var gossipStatePhrases = [...]string{
-	pb.GossipState_GOSSIP_STATE_UNSPECIFIED: "the other members don't know it",
-	pb.GossipState_GOSSIP_STATE_ALIVE:       "the other members reach it",
-	pb.GossipState_GOSSIP_STATE_SUSPECT:     "the other members can't reach it",
-	pb.GossipState_GOSSIP_STATE_DEAD:        "the other members report it dead",
-	pb.GossipState_GOSSIP_STATE_LEFT:        "the other members report that it left",
+	pb.GossipState_GOSSIP_STATE_SUSPECT: "the other members can't reach it",
+	pb.GossipState_GOSSIP_STATE_DEAD:    "the other members report it dead",
+	pb.GossipState_GOSSIP_STATE_LEFT:    "the other members report that it left",
 }

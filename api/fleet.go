@@ -127,8 +127,8 @@ func (c *Client) Cordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb
 	return response.GetWorkers(), toClientError(err)
 }
 
-// Uncordon undoes Cordon, and returns the selected workers. It fails with Conflict if you select a worker whose host
-// or labels are cordoned, without lifting such a cordon.
+// Uncordon undoes Cordon, and returns the selected workers. If a worker is cordoned through its host or labels, select
+// that host or those labels, because selecting only the worker fails with Conflict.
 func (c *Client) Uncordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
 	response, err := c.fleetService.UncordonWorkers(ctx, &pb.UncordonWorkersRequest{Workers: selector})
 	return response.GetWorkers(), toClientError(err)

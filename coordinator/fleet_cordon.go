@@ -73,9 +73,9 @@ func (s *fleetService) setCordoned(ctx context.Context, selector *pb.WorkerSelec
 	})
 }
 
-// resolveCordonSelector splits a selector into sorted workers' names and groups. A worker's name takes precedence over
-// a host's, unless that host is already cordoned. The hosts of dead workers count as known, so that an
-// operator can cordon a machine while it is down.
+// resolveCordonSelector splits a selector into sorted workers' names and groups. If a worker and a host share a name, it
+// selects the worker, and also the host if that host is already cordoned. The hosts of dead workers count as known, so
+// that an operator can cordon a machine while it is down.
 func (l *leader) resolveCordonSelector(
 	selector *pb.WorkerSelector, selectable []placement.WorkerView,
 ) (names []model.WorkerID, groups []*facts.GroupCordon, err error) {

@@ -111,7 +111,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.SortFlags = false
 
 	f.AddList(&c.Join, "join", "host:port", "from --token, or "+defaultGossipAddr, "the gossip address of any cluster member; host names are resolved again periodically")
-	f.AddString(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
+	f.AddString(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host")
 	f.AddString(&c.Host, "host", "name", "the host name", "the machine's name, which identifies the workers that share a host")
 	f.AddMap(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.AddString(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")

@@ -164,7 +164,8 @@ func (a *app) newWorkerActionCommand(use, short, long, example string, action wo
 			}
 
 			if slices.ContainsFunc(changed.GetWorkers(), poolMayReplaceWorker) {
-				defer fmt.Fprintln(a.stderr, "The pool may start another worker there. To keep a host out, restart millrace up ssh without it, or exclude it in your cluster manager.")
+				defer fmt.Fprintln(a.stderr, "The pool may start another worker there. Cordon the host to keep batches off it. "+
+					"To keep workers off it too, restart millrace up ssh without it, or exclude it in your cluster manager.")
 			}
 			return a.printWorkers(changed)
 		})

@@ -45,7 +45,7 @@ func (a *connectAttempt) hasFailedHandshake() bool {
 	if err == nil || strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
 		return false
 	}
-	return strings.Contains(err.Error(), "handshake failed") || strings.Contains(err.Error(), tlsAlertMarker)
+	return strings.Contains(err.Error(), failedHandshakeMarker) || strings.Contains(err.Error(), tlsAlertMarker)
 }
 
 // raceConnections connects conn to one of its candidates, unless the client is closed first. Only the current

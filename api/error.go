@@ -212,9 +212,18 @@ func CodeOf(err error) Code {
 	return AsError(err).Code
 }
 
-// tlsAlertMarker appears in the error when the server rejects the client's certificate. A retry
-// doesn't help.
-const tlsAlertMarker = "remote error: tls: "
+// These phrases appear in gRPC's errors if the server has sent a TLS alert, and if the TLS handshake has failed.
+const (
+	tlsAlertMarker        = "remote error: tls: "
+	failedHandshakeMarker = "handshake failed"
+)
+
+// isCertificateRefusal reports whether an error says that a coordinator has refused the client's certificate, so that a
+// retry doesn't help. In TLS 1.3, that alert follows the client's handshake, which has authenticated the coordinator. An
+// alert during the handshake may come from any server at the address.
+func isCertificateRefusal(message string) bool {
+	return strings.Contains(message, tlsAlertMarker) && !strings.Contains(message, failedHandshakeMarker)
+}
 
 // brokenCallPrefixes are the beginnings of gRPC's messages for a call that ended without a status, for example because
 // a reverse proxy lost the coordinator. gRPC gives these errors various codes, but they mean the same as a broken
@@ -241,7 +250,7 @@ func errorFromStatus(s *status.Status) *Error {
 	if isBrokenCall(s) {
 		e.Code = Unavailable
 	}
-	if e.Code == Unavailable && strings.Contains(e.Message, tlsAlertMarker) {
+	if e.Code == Unavailable && isCertificateRefusal(e.Message) {
 		e.Code = Forbidden
 		e.Message = "the coordinator refuses this certificate: its name is banned, or it has expired, " +
 			"or another authority signed it; the coordinator's log says which"

@@ -38,3 +38,14 @@ func TestError_NotLeaderIsUnavailableWithLeaderAddress(t *testing.T) {
 		t.Errorf("got %v and the leader %q, want NOT_LEADER and head2:7400", got.Code, got.Leader)
 	}
 }
+
+func TestError_OnlyAnAlertAfterTheHandshakeIsARefusal(t *testing.T) {
+	for message, want := range map[string]api.Code{
+		"error reading server preface: remote error: tls: bad certificate":                 api.Forbidden,
+		"transport: authentication handshake failed: remote error: tls: unrecognized name": api.Unavailable,
+	} {
+		if got := api.AsError(status.Error(codes.Unavailable, message)).Code; got != want {
+			t.Errorf("%s: got %v, want %v", message, got, want)
+		}
+	}
+}

@@ -41,7 +41,8 @@ func (j *job) unmarkBadHost(host string) {
 	j.badHosts = slices.DeleteFunc(j.badHosts, func(b badHost) bool { return b.host == host })
 }
 
-// poolBadHosts returns the hosts that a pool should avoid, because a live job has failed there or the disk is full.
+// poolBadHosts returns the hosts that a pool should avoid, because a live job has failed there, the disk is full, or
+// the host is cordoned.
 func (l *Ledger) poolBadHosts(p *pool) (list []*pb.BadHost) {
 	add := func(host, reason string) {
 		list = slices.DeleteFunc(list, func(b *pb.BadHost) bool { return b.Host == host })
@@ -56,9 +57,22 @@ func (l *Ledger) poolBadHosts(p *pool) (list []*pb.BadHost) {
 		}
 	}
 
+	// Name only hosts that the pool knows, because a cluster manager may refuse to exclude any other.
+	knownHosts := slices.Clone(p.UsableHosts)
 	for _, name := range p.attachedWorkerNames {
-		if worker := l.fleet.Get(model.WorkerID(name)); worker != nil && worker.IsDiskFull {
+		worker := l.fleet.Get(model.WorkerID(name))
+		if worker == nil {
+			continue
+		}
+		knownHosts = append(knownHosts, worker.Host)
+		if worker.IsDiskFull {
 			add(worker.Host, "its disk is full")
+		}
+	}
+
+	for _, host := range knownHosts {
+		if l.state.IsCordoned("", host, nil) {
+			add(host, "it is cordoned")
 		}
 	}
 	return list

@@ -183,7 +183,7 @@ func (c *capacityPlan) placeOnAttachedWorkers(batch *batch, n int) int {
 // many leases remain unplaced.
 func (c *capacityPlan) placeOnNewWorkers(growth *poolGrowth, batch *batch, n int) int {
 	stage := batch.stage
-	if c.ledger.checkPoolEligibility(growth.pool, batch).Kind != placement.OK {
+	if c.ledger.checkPoolGrowth(growth.pool, batch).Kind != placement.OK {
 		return n
 	}
 	if c.workerToReplaceByPool[growth.pool] == "" {

@@ -27,6 +27,16 @@ func (l *Ledger) checkPoolEligibility(p *pool, batch *batch) placement.Reason {
 	return l.checkSuitabilityAndTime(batch, l.hypotheticalPoolWorker(p, batch.stage))
 }
 
+// checkPoolGrowth returns why a pool should not start workers for a batch, or placement.OK. A cordon stops the growth, but
+// leaves the pool eligible, so that the job waits for the operator instead of failing.
+func (l *Ledger) checkPoolGrowth(p *pool, batch *batch) placement.Reason {
+	isOpen := func(host string) bool { return !l.state.IsCordoned("", host, p.labels) }
+	if !isOpen("") || len(p.UsableHosts) > 0 && !slices.ContainsFunc(p.UsableHosts, isOpen) {
+		return placement.Reason{Kind: placement.WorkerCordoned}
+	}
+	return l.checkPoolEligibility(p, batch)
+}
+
 // poolIneligibility returns the ineligibility of a pool's worker that its new workers would probably have too, or nil.
 // If only one host has shown an ineligibility, the pool may first try another.
 func (l *Ledger) poolIneligibility(p *pool, batch *batch) *ineligibility {
@@ -82,7 +92,7 @@ func (l *Ledger) expectedPoolSlots(stage *stage) (slots int) {
 func (l *Ledger) explainPools(batch *batch) []placement.Reason {
 	var eligible, ineligible []placement.Reason
 	for _, p := range l.pools {
-		if r := l.checkPoolEligibility(p, batch); r.Kind == placement.OK {
+		if r := l.checkPoolGrowth(p, batch); r.Kind == placement.OK {
 			eligible = append(eligible, placement.PoolStateReason(p.Pool))
 		} else {
 			ineligible = append(ineligible, placement.PoolIneligibleReason(p.Name, r))

@@ -385,6 +385,10 @@ func (h *harness) buildEvent(a scriptCommand) ledger.Event {
 		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.ledger.State().Job(r.Job).InlineOutputData(r))))}
 	case "cordon", "uncordon":
 		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
+	case "cordon-host", "uncordon-host":
+		return ledger.WorkersCordoned{Groups: []*facts.GroupCordon{{Host: a.positional[0]}}, Cordoned: a.verb == "cordon-host"}
+	case "cordon-pool":
+		return ledger.WorkersCordoned{Groups: []*facts.GroupCordon{{Labels: map[string]string{"pool": a.positional[0]}}}, Cordoned: true}
 	case "scale":
 		return ledger.PoolScaled{Pool: a.positional[0], Range: &pb.PoolRange{Min: uint32(a.intArg("min")), Max: uint32(a.intArg("max"))}}
 	case "empty":

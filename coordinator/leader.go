@@ -59,6 +59,7 @@ type leader struct {
 	clockAdvancedAt  time.Time  // the clock reading when the field now was last advanced
 	heardWorkers     int        // how many workers sent heartbeats as of workersCountedAt
 	workersCountedAt model.Time
+	lastGapAt        model.Time // when the leader last left a gap in the log
 	wakeTimer        *time.Timer
 	wakeAt           model.Time // when the timer fires
 

@@ -1,7 +1,9 @@
 package coordinator
 
 import (
+	"context"
 	"fmt"
+	"io"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -116,6 +118,57 @@ func TestElection_LeaderWithFewWorkersIsReplaced(t *testing.T) {
 			}
 		})
 	}
+}
+
+// bucketLikeStore takes time for each read and write.
+type bucketLikeStore struct{ store.Store }
+
+func (s bucketLikeStore) Create(ctx context.Context, name string, content io.Reader) error {
+	time.Sleep(50 * time.Millisecond)
+	return s.Store.Create(ctx, name, content)
+}
+
+func (s bucketLikeStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	time.Sleep(20 * time.Millisecond)
+	return s.Store.Read(ctx, name, offset, length)
+}
+
+// The leader's last worker finishes batches so quickly that the leader always has something to write.
+func TestElection_BusyLeaderWithFewWorkersIsReplaced(t *testing.T) {
+	inPartition(t, bucketLikeStore{store.NewMemory()}, func(leader, standby *testCoordinator) {
+		const lostWorkers = 8
+		hasTakenOver := func() bool { return standby.c.callRouting.Load().leader != nil }
+		f := leader.attach("a1", 1)
+		for i := range lostWorkers {
+			leader.attach(fmt.Sprint("w", i), 1) // it sends no heartbeats
+		}
+		must.Get(leader.client.Submit(leader.ctx, newSpec(), ""))
+		f.sendCredit(4000)
+		f.reportPlan(newPlan(3000))
+
+		for start := time.Now(); time.Since(start) < 30*time.Second && !hasTakenOver(); time.Sleep(15 * time.Millisecond) {
+			if len(f.received.Grants) == 0 {
+				response, err := f.stream.Recv()
+				if err != nil {
+					break
+				}
+				f.record(response)
+				continue
+			}
+			outcomes := []*workpb.Outcome{newOutcome(f.nextGrant(), "a")}
+			_ = f.stream.Send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{}, Outcomes: outcomes}) // it fails after the takeover
+			for i := range lostWorkers {
+				if standby.c.callRouting.Load().rejectErr != nil {
+					standby.openSession(protocol.WorkerNameHeader, fmt.Sprint("w", i))
+				}
+			}
+		}
+		if !hasTakenOver() && leader.c.callRouting.Load().leader != nil {
+			t.Error("the leader is still in office")
+		}
+		time.Sleep(time.Second)
+		standby.wantLeaderOfTerm(2)
+	})
 }
 
 func TestElection_UnknownStandbyCausesOnlyTwoTakeovers(t *testing.T) {

@@ -185,6 +185,10 @@ func (loop *eventLoop) updateLeaderLivenessFact() {
 	if next != logged {
 		l.applyEvent(ledger.LivenessChanged{LeaderLiveness: next})
 	}
+	if election.ShouldLeaveGap(next, len(l.ledger.State().KnownWorkers), l.now.Sub(max(l.lastGapAt, l.termStartedAt))) {
+		l.lastGapAt = l.now
+		loop.durableLog.LeaveGap()
+	}
 }
 
 // handleCoordinatorGossip handles gossip about another coordinator, and takes over if the leader has left. It ignores a

@@ -13,6 +13,8 @@
 //     it fails its health checks, and more than twice as many workers keep dialing a standby, that standby takes over.
 //     Calls count only while the health checks fail, because attached workers dial nobody, so few calls prove nothing
 //     about a reachable leader. The margin prevents flapping: the former leader has too few workers to take over again.
+//  4. A standby takes over by writing the next entry first, which it cannot do while a busy leader writes without a gap.
+//     A leader that has lost most of its workers therefore leaves a gap every few seconds.
 //
 // Invariants, which the simulator's setup Elections checks:
 //
@@ -64,10 +66,11 @@ type FailureDetector struct {
 	// lastCallByWorker contains the workers that have recently tried to attach to the standby while the leader failed
 	// its health checks.
 	lastCallByWorker map[string]time.Duration
-	// If isLeaderOutnumbered is true, those workers have outnumbered the leader's for outnumberedFor, starting at
-	// outnumberedSince.
+	lastCallAt       time.Duration
+	// If isLeaderOutnumbered is true, those workers have outnumbered the leader's at every comparison from
+	// outnumberedSince to lastComparedAt.
 	isLeaderOutnumbered              bool
-	outnumberedSince, outnumberedFor time.Duration
+	outnumberedSince, lastComparedAt time.Duration
 }
 
 // RecordHealthCheck records whether the leader has confirmed that it leads. A check that timed out has not passed. After a
@@ -87,7 +90,7 @@ func (d *FailureDetector) RecordHealthCheck(now time.Duration, passed bool, logg
 		d.outnumberedSince = now
 	}
 	d.isLeaderOutnumbered = isOutnumbered
-	d.outnumberedFor = now - d.outnumberedSince
+	d.lastComparedAt = now
 }
 
 // RecordWorkerAttachAttempt records that the named worker has tried to attach to the standby.
@@ -99,6 +102,14 @@ func (d *FailureDetector) RecordWorkerAttachAttempt(now time.Duration, worker st
 		d.lastCallByWorker = map[string]time.Duration{}
 	}
 	d.lastCallByWorker[worker] = now
+	d.lastCallAt = now
+}
+
+// isLeaderIsolated reports whether more workers have kept dialing the standby for long enough. An old comparison proves
+// nothing, and a standby makes none while it campaigns, which can take as long as an outage of its store.
+func (d *FailureDetector) isLeaderIsolated(now time.Duration) bool {
+	haveKeptDialing := min(d.lastCallAt, d.lastComparedAt)-d.outnumberedSince >= leaderIsolationTimeout
+	return d.isLeaderOutnumbered && haveKeptDialing && now-d.lastComparedAt < leaderIsolationTimeout
 }
 
 func (d *FailureDetector) isLeaderUnreachable(now time.Duration) bool {
@@ -116,10 +127,17 @@ func (d *FailureDetector) JudgeLeader(now, logSilence time.Duration) LeaderVerdi
 	switch {
 	case d.isLeaderUnreachable(now) && logSilence >= LeaderSilenceTimeout:
 		return LeaderSilent
-	case d.outnumberedFor >= leaderIsolationTimeout:
+	case d.isLeaderIsolated(now):
 		return LeaderIsolated
 	}
 	return LeaderHealthy
+}
+
+// ShouldLeaveGap reports whether a leader should leave a gap between two writes, because the workers that it no longer
+// hears could outnumber its own at a standby. The argument sinceLastGap counts from the start of the term at first.
+func ShouldLeaveGap(logged state.LeaderLiveness, knownWorkers int, sinceLastGap time.Duration) bool {
+	mayBeOutnumbered := knownWorkers-logged.HeardWorkers > takeoverMargin*logged.HeardWorkers
+	return logged.HasStandby && mayBeOutnumbered && sinceLastGap >= leaderIsolationTimeout
 }
 
 // CoordinatorPeerChange is the latest thing that a coordinator has learned about other coordinators from outside the

@@ -26,6 +26,7 @@ func TestFailureDetector_LeaderIsIsolatedOnlyIfMostWorkersKeepDialingStandby(t *
 		"an even split":                         {often, 25, 25, never, false},
 		"no worker calls":                       {nil, 0, 0, 0, false},
 		"new workers are redirected":            {[]int{3}, 50, 1, never, false},
+		"the workers give up":                   {[]int{1, 3}, 50, 1, never, false},
 		"the calls are far apart":               {[]int{1, 7}, 1, 0, 0, false},
 		"the leader's worker is restarting":     {often, 1, 1, 6, false},
 		"an older leader, which hears somebody": {often, 48, unknown, never, false},
@@ -49,6 +50,19 @@ func TestFailureDetector_LeaderIsIsolatedOnlyIfMostWorkersKeepDialingStandby(t *
 		}
 		if takesOver != c.wantsTakeover {
 			t.Errorf("%s: the standby takes over: %t, want %t", name, takesOver, c.wantsTakeover)
+		}
+	}
+}
+
+func TestFailureDetector_VerdictOfIsolationExpires(t *testing.T) {
+	var d FailureDetector
+	for now := time.Duration(0); now <= 10*time.Second; now += time.Second {
+		d.RecordWorkerAttachAttempt(now, "w1")
+		d.RecordHealthCheck(now, false, state.LeaderLiveness{HasStandby: true, LacksWorkers: true})
+	}
+	for now, want := range map[time.Duration]LeaderVerdict{10 * time.Second: LeaderIsolated, time.Minute: LeaderHealthy} {
+		if got := d.JudgeLeader(now, 0); got != want {
+			t.Errorf("at %v: got %q, want %q", now, got, want)
 		}
 	}
 }

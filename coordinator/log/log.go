@@ -166,6 +166,9 @@ func (l *Log) TakeOverIfLogUnchanged() {
 // Advance.
 func (l *Log) SetHeartbeats(enabled bool) { l.machine.SetHeartbeats(enabled) }
 
+// LeaveGap makes this leader pause briefly after its current or next write, so that a standby can take over.
+func (l *Log) LeaveGap() { l.machine.LeaveGap() }
+
 // LeaderSilence returns how long this standby has watched the log without finding a new entry.
 func (l *Log) LeaderSilence() time.Duration { return l.machine.LeaderSilence() }
 

@@ -14,6 +14,9 @@ const HeartbeatInterval = 500 * time.Millisecond
 // SetHeartbeats specifies whether the leader writes empty entries while it is idle. Each term begins without them.
 func (m *Machine) SetHeartbeats(enabled bool) { m.writer.heartbeatsEnabled = enabled }
 
+// LeaveGap makes the leader wait for HeartbeatInterval after its current or next write, so that a standby can take over.
+func (m *Machine) LeaveGap() { m.writer.owesGap = true }
+
 // nextHeartbeatAt returns when the next empty entry is due, or false if none is.
 func (m *Machine) nextHeartbeatAt() (Time, bool) {
 	w := &m.writer

@@ -29,6 +29,7 @@ type writerState struct {
 	lastDraftNumber      EntryNumber   // the entry number of the last draft
 
 	heartbeatsEnabled bool
+	owesGap           bool // see LeaveGap
 	lastWriteEndedAt  Time // when the last write ended
 }
 
@@ -200,6 +201,10 @@ func (m *Machine) handleWriteSucceeded() {
 	d := m.writer.inFlightDraft
 	m.writer.inFlightDraft = nil
 	m.writer.lastWriteEndedAt = m.now
+	if m.writer.owesGap {
+		m.writer.owesGap = false
+		m.nextStoreOperationAt = m.now + HeartbeatInterval
+	}
 	m.cursor.advanceUnchecked(d.number, d.checksum)
 	m.compaction.recordEntry(len(d.data))
 	m.compaction.recordWriteLatency(m.now - m.writer.writeStartedAt)

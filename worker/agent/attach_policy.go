@@ -11,8 +11,8 @@ import (
 type AttachPolicy interface {
 	// ExpectedLogName returns the name of the log that the coordinator must lead, or nil if any log is acceptable.
 	ExpectedLogName(remote string) []byte
-	// RecordAttach records that the coordinator, which leads the given log, has accepted the worker.
-	RecordAttach(remote string, log []byte)
+	// RecordAttach records that the coordinator, which leads the given term of a log, has accepted the worker.
+	RecordAttach(remote string, log []byte, term uint64)
 	// RecordRedirect records that the coordinator has named another one as the leader.
 	RecordRedirect(remote, leader string)
 }
@@ -20,9 +20,9 @@ type AttachPolicy interface {
 // attachToAnyPolicy is the AttachPolicy of a worker that accepts any coordinator.
 type attachToAnyPolicy struct{}
 
-func (attachToAnyPolicy) ExpectedLogName(string) []byte { return nil }
-func (attachToAnyPolicy) RecordAttach(string, []byte)   {}
-func (attachToAnyPolicy) RecordRedirect(string, string) {}
+func (attachToAnyPolicy) ExpectedLogName(string) []byte       { return nil }
+func (attachToAnyPolicy) RecordAttach(string, []byte, uint64) {}
+func (attachToAnyPolicy) RecordRedirect(string, string)       {}
 
 // NotifyLeaderElected reports that a leader was elected for a term of a log. If the worker is connected to the leader
 // of an earlier term of the same log, it disconnects, because that leader may not have noticed that it was deposed.

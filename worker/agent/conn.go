@@ -184,7 +184,7 @@ func (a *Agent) handleResponse(c *sessionConn, response *workpb.SessionResponse)
 func (a *Agent) handleAttached(attached *workpb.Attached) {
 	a.lastDisconnect = disconnectInfo{}
 	a.lastCoordinatorLogName = attached.GetLogName()
-	a.config.AttachPolicy.RecordAttach(a.sessionConn.remoteAddress, a.lastCoordinatorLogName)
+	a.config.AttachPolicy.RecordAttach(a.sessionConn.remoteAddress, a.lastCoordinatorLogName, attached.GetTerm())
 	a.logger.Info("attached",
 		"session", uint64(a.sessionMachine.SessionNumber()), "term", attached.GetTerm(),
 		"lease", attached.GetLeaseDuration().AsDuration(), "heartbeat", attached.GetHeartbeatInterval().AsDuration(),

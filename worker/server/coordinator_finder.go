@@ -61,6 +61,7 @@ type coordinatorFinder struct {
 
 	joinAddresses        func() []netip.AddrPort // the resolved addresses of Config.Join
 	hasJoinedGossip      func() bool             // see gossip.Gossip.HasJoined
+	rejoinGossip         func()                  // see gossip.Gossip.Rejoin
 	onHomeClusterChanged func(HomeCluster)       // may be nil
 
 	mu            sync.Mutex
@@ -85,6 +86,7 @@ func newCoordinatorFinder(creds credentials.TransportCredentials, tokenAddresses
 		tokenAddresses:         tokenAddresses,
 		joinAddresses:          func() []netip.AddrPort { return nil },
 		hasJoinedGossip:        func() bool { return true },
+		rejoinGossip:           func() {},
 		gossipMembers:          map[memberKey]gossip.Member{},
 		dialedHostByRemoteAddr: map[string]string{},
 	}
@@ -267,4 +269,24 @@ func (c *coordinatorFinder) addressesViaJoinHosts(m gossip.Member) (addresses []
 func shuffleInPlace(list []string) []string {
 	rand.Shuffle(len(list), func(i, k int) { list[i], list[k] = list[k], list[i] })
 	return list
+}
+
+// A worker rejoins gossip at a random time in this range after an attach, so that a large fleet doesn't do so at once.
+const minRejoinDelay, maxRejoinDelay = time.Second, 10 * time.Second
+
+// rejoinIfLeaderHasRestarted contacts the gossip seeds if the leader of a term may be a new process that knows no members.
+// That is the case if gossip doesn't report the leader, or still reports an earlier process at its address.
+func (c *coordinatorFinder) rejoinIfLeaderHasRestarted(term uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	leaderAddress, processesByAddress := "", map[string]int{}
+	for _, m := range c.gossipMembers {
+		processesByAddress[m.GossipAddress]++
+		if m.LeaderLogName == c.homeCluster.Log && m.LeaderTerm >= term {
+			leaderAddress = m.GossipAddress
+		}
+	}
+	if processesByAddress[leaderAddress] != 1 {
+		c.rejoinGossip()
+	}
 }

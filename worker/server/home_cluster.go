@@ -2,8 +2,10 @@ package server
 
 import (
 	"cmp"
+	"math/rand/v2"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/millrace/millrace/internal/cluster/gossip"
 )
@@ -53,7 +55,7 @@ func (c *coordinatorFinder) RecordRedirect(remote, leader string) {
 }
 
 // RecordAttach makes the log the worker's home log, and the remote address its latest home address.
-func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
+func (c *coordinatorFinder) RecordAttach(remote string, log []byte, term uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -69,6 +71,7 @@ func (c *coordinatorFinder) RecordAttach(remote string, log []byte) {
 	if c.onHomeClusterChanged != nil {
 		c.onHomeClusterChanged(c.homeCluster)
 	}
+	time.AfterFunc(minRejoinDelay+rand.N(maxRejoinDelay-minRejoinDelay), func() { c.rejoinIfLeaderHasRestarted(term) })
 }
 
 // maySwitchClusterVia reports whether the coordinator at a remote address may move the worker to another cluster.

@@ -9,8 +9,10 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/credentials/insecure"
 
@@ -63,7 +65,7 @@ func TestHomeCluster_IgnoresOtherClusterSeenInGossip(t *testing.T) {
 	v.observeCoordinator("10.0.0.9", otherLog, 7, gossip.Alive)
 	v.observeCoordinator("10.0.0.1", ourLog, 1, gossip.Alive)
 	v.expectDialOrder("10.0.0.1")
-	v.RecordAttach("10.0.0.1:7400", ourLog[:])
+	v.RecordAttach("10.0.0.1:7400", ourLog[:], 1)
 	if v.observeCoordinator("10.0.0.9", otherLog, 8, gossip.Alive) {
 		t.Error("the worker follows a term of another log")
 	}
@@ -85,7 +87,7 @@ func TestHomeCluster_AcceptsNewStoreAtKnownAddress(t *testing.T) {
 	v.observeCoordinator("10.0.0.1", ourLog, 5, gossip.Alive)
 	v.expectDialOrder("10.0.0.1")
 	v.checkExpectedLog("10.0.0.1:7400", nil)
-	v.RecordAttach("10.0.0.1:7400", ourLog[:])
+	v.RecordAttach("10.0.0.1:7400", ourLog[:], 1)
 	v.observeCoordinator("10.0.0.1", otherLog, 1, gossip.Alive)
 	v.expectDialOrder("10.0.0.1")
 	v.checkExpectedLog("10.0.0.1:7400", nil)
@@ -112,7 +114,7 @@ func TestHomeCluster_DialsJoinHostAndAdvertisedAddress(t *testing.T) {
 	v := newFinderFixture(t, "10.0.0.1:7401")
 	v.observeCoordinator("172.17.0.1", ourLog, 1, gossip.Alive)
 	v.expectDialOrder("10.0.0.1 172.17.0.1")
-	v.RecordAttach("10.0.0.1:7400", ourLog[:])
+	v.RecordAttach("10.0.0.1:7400", ourLog[:], 1)
 	v.expectDialOrder("172.17.0.1 10.0.0.1")
 }
 
@@ -130,7 +132,7 @@ func TestHomeCluster_IsDialedByNameWithoutProxy(t *testing.T) {
 	if _, err := workpb.NewWorkerServiceClient(conn).Session(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	v.RecordAttach(b.addr, ourLog[:])
+	v.RecordAttach(b.addr, ourLog[:], 1)
 	v.expectDialOrder(name)
 	v.checkExpectedLog(b.addr, nil)
 }
@@ -208,10 +210,38 @@ func TestHomeCluster_DialsTokenHostNameOnceItResolves(t *testing.T) {
 			host := fmt.Sprint("10.0.1.", i)
 			v.observeCoordinator(host, ourLog, uint64(i+1), gossip.Alive)
 			v.RecordRedirect("10.0.0.1:7400", host+":7400")
-			v.RecordAttach(host+":7400", ourLog[:])
+			v.RecordAttach(host+":7400", ourLog[:], 1)
 		}
 		if got := v.candidateAddresses(); !slices.Contains(got, "head:7400") {
 			t.Errorf("the worker dials %q, want the host name among them", got)
 		}
 	})
+}
+
+func TestAttach_RejoinsGossipOnlyAfterLeaderRestarts(t *testing.T) {
+	for name, c := range map[string]struct {
+		gossipAddress string // of the leader of term 2, if gossip reports it
+		wantsRejoin   bool
+	}{
+		"a standby has taken over":                        {"10.0.0.2:7401", false},
+		"gossip misses the new process":                   {"", true},
+		"gossip reports both the old and the new process": {"10.0.0.1:7401", true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			v := newFinderFixture(t, "10.0.0.1:7401")
+			var hasRejoined atomic.Bool
+			v.rejoinGossip = func() { hasRejoined.Store(true) }
+			v.observeCoordinator("10.0.0.1", ourLog, 1, gossip.Alive)
+			v.RecordAttach("10.0.0.1:7400", ourLog[:], 2)
+			if c.gossipAddress != "" {
+				v.recordGossipMember(gossip.Member{
+					Role: gossip.Coordinator, State: gossip.Alive, GossipAddress: c.gossipAddress, LeaderLogName: ourLog, LeaderTerm: 2,
+				})
+			}
+			time.Sleep(time.Minute)
+			if got := hasRejoined.Load(); got != c.wantsRejoin {
+				t.Errorf("%s: the worker rejoins: %t, want %t", name, got, c.wantsRejoin)
+			}
+		})
+	}
 }

@@ -153,6 +153,7 @@ func (s *Server) initAgent() error {
 	} else {
 		s.coordinatorFinder.joinAddresses = s.gossip.Seeds
 		s.coordinatorFinder.hasJoinedGossip = s.gossip.HasJoined
+		s.coordinatorFinder.rejoinGossip = s.gossip.Rejoin
 		s.coordinatorFinder.homeCluster = c.Home
 		s.coordinatorFinder.onHomeClusterChanged = c.OnHomeChanged
 		attachPolicy = s.coordinatorFinder

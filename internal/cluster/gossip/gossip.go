@@ -58,6 +58,7 @@ type Gossip struct {
 	ownAddresses      []netip.AddrPort // the advertised address, then the bound one
 	memberChanged     chan struct{}    // signals that a member joined, left or changed
 	memberDeparted    chan struct{}    // signals that a member died or left
+	rejoinRequested   chan struct{}    // see Rejoin
 
 	resolvedSeeds atomic.Value // a []netip.AddrPort; see Seeds
 	hasJoined     atomic.Bool  // see HasJoined
@@ -80,10 +81,11 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	}
 
 	g := &Gossip{
-		config:         c,
-		logger:         cmp.Or(c.Logger, slog.Default()),
-		memberChanged:  make(chan struct{}, 1),
-		memberDeparted: make(chan struct{}, 1),
+		config:          c,
+		logger:          cmp.Or(c.Logger, slog.Default()),
+		memberChanged:   make(chan struct{}, 1),
+		memberDeparted:  make(chan struct{}, 1),
+		rejoinRequested: make(chan struct{}, 1),
 	}
 	g.encodedMetadata.Store(&meta)
 	if c.KeyFile != "" {

@@ -40,10 +40,16 @@ func (j *seedJoiner) run(ctx context.Context) {
 		select {
 		case <-time.After(delay):
 		case <-j.memberDeparted:
+		case <-j.rejoinRequested:
+			j.contactMembers(ctx, j.Seeds(), contactSeeds)
 		case <-ctx.Done():
 		}
 	}
 }
+
+// Rejoin exchanges member lists with all seeds in the background, even with those that seem alive. A seed that has
+// restarted knows no member, and this member might take most of a minute to notice that its old process is gone.
+func (g *Gossip) Rejoin() { signalWithoutBlocking(g.rejoinRequested) }
 
 // runJoinRound contacts the addresses that are due, and returns the delay until the next round.
 func (j *seedJoiner) runJoinRound(ctx context.Context) time.Duration {

@@ -53,6 +53,16 @@ func (c *Coordinator) setHealth(service string, isServing bool) {
 	c.healthServer.SetServingStatus(service, status)
 }
 
+// IsServingAsLeader reports whether this coordinator leads and can serve calls, as the gRPC health check does.
+func (c *Coordinator) IsServingAsLeader() bool {
+	response, err := c.healthServer.Check(context.Background(), &healthpb.HealthCheckRequest{Service: leaderHealthService})
+	return err == nil && response.GetStatus() == healthpb.HealthCheckResponse_SERVING
+}
+
+// IsHung reports whether the watchdog has found the event loop hung. A failing store or a long replay of the log
+// doesn't count as a hang.
+func (c *Coordinator) IsHung() bool { return c.watchdog.hangDetected.Load() }
+
 // runWatchdog marks the leader as unhealthy if the event loop hangs. It ignores hangs on a standby, because
 // restoring a large state may take arbitrarily long. It returns when the context ends.
 func (c *Coordinator) runWatchdog(ctx context.Context) {

@@ -122,11 +122,14 @@ func TestWatchdog_HungLeaderWithoutStandbyRecovers(t *testing.T) {
 		defer wake()
 		_, err := w.client.Cancel(w.ctx, id, "")
 		w.wantError("a call", err, api.Unavailable)
-		if w.isServing(leaderHealthService) || w.isServing("") {
+		if w.isServing(leaderHealthService) || w.isServing("") || w.c.IsServingAsLeader() || !w.c.IsHung() {
 			t.Error("the hung leader reports that it serves")
 		}
 		wake()
 		synctest.Wait()
+		if !w.c.IsServingAsLeader() || w.c.IsHung() {
+			t.Error("the leader still counts as hung")
+		}
 		job, err := w.client.Get(w.ctx, id)
 		if must.OK(w, err); job.GetState() == pb.JobState_JOB_STATE_CANCELLED || !w.isServing(leaderHealthService) || !w.isServing("") {
 			t.Errorf("got the job %v, want a healthy leader that has dropped the refused call", job)

@@ -53,6 +53,8 @@ type Config struct {
 	Insecure bool
 	// TelemetryAddrs has the addresses for metrics and profiles.
 	TelemetryAddrs telemetry.ListenAddresses
+	// ProbeAddr is the HOST:PORT at which /healthz and /leader are served over plain HTTP. Empty disables them.
+	ProbeAddr string
 	// Version is the binary's version.
 	Version string
 	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the Logger and Version

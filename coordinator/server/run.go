@@ -40,6 +40,11 @@ func (s *Server) Run(ctx context.Context) error {
 	coordinatorCtx, stopCoordinator := context.WithCancel(serveCtx)
 	defer stopCoordinator()
 
+	s.probes.checks.Store(&probeChecks{
+		isHung:   s.coordinator.IsHung,
+		isLeader: func() bool { return ctx.Err() == nil && s.coordinator.IsServingAsLeader() },
+	})
+
 	var components errgroup.Group
 	start := func(name string, run func() error) {
 		components.Go(func() error {

@@ -41,6 +41,7 @@ type Server struct {
 	stopAfterDrain  func()                 // ends Run
 	certReloader    *identity.CertReloader // nil without TLS
 	telemetryServer *export.Server
+	probes          probeServer
 	grpcMetrics     *grpcprometheus.ServerMetrics
 	logWriteLatency prometheus.Histogram
 
@@ -58,7 +59,7 @@ const (
 	gossipLeaveTimeout = time.Second
 )
 
-// New checks the config, binds the ports and opens the store. It serves nothing until Run.
+// New checks the config, binds the ports and opens the store. Until Run, it serves only the probes.
 func New(config Config) (*Server, error) {
 	config = config.withDefaults()
 	if err := config.validate(); err != nil {
@@ -74,6 +75,9 @@ func New(config Config) (*Server, error) {
 
 // open acquires the server's resources, and creates its components. If it fails, the caller must call close.
 func (s *Server) open() error {
+	if err := s.probes.start(s.config.ProbeAddr, s.config.Logger); err != nil {
+		return err
+	}
 	auth, err := s.setUpAuthentication()
 	if err != nil {
 		return err
@@ -154,6 +158,7 @@ func (s *Server) close() error {
 	if s.tempStoreDir != "" {
 		errs = append(errs, os.RemoveAll(s.tempStoreDir))
 	}
+	s.probes.close()
 	return errors.Join(errs...)
 }
 

@@ -68,7 +68,7 @@ var coordinatorFlagGroups = []flagGroup{
 	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlagNames...)},
 	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
 	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
-	{"Monitoring", monitoringFlagNames},
+	{"Monitoring", append([]string{"probe-listen"}, monitoringFlagNames...)},
 	{"Other flags", []string{"help"}},
 }
 
@@ -112,6 +112,7 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	o.addJobFlags(f)
 	o.addWorkerFlags(f)
 	addMonitoringFlags(f, &c.TelemetryAddrs)
+	f.AddString(&c.ProbeAddr, "probe-listen", "host:port", "", "serve /healthz and /leader on this address, over plain HTTP")
 	return o
 }
 
@@ -257,7 +258,7 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 
 	err = a.printStartupInfo([]startupInfoField{
 		{"listen", s.Addr()}, {"gossip", s.GossipAddr()},
-		{"metrics", s.TelemetryServer().MetricsAddr()}, {"pprof", s.TelemetryServer().ProfilesAddr()},
+		{"metrics", s.TelemetryServer().MetricsAddr()}, {"pprof", s.TelemetryServer().ProfilesAddr()}, {"probe", s.ProbeAddr()},
 	})
 	if err != nil {
 		return failureError(err)

@@ -101,19 +101,22 @@ func (s *Server) Run(ctx context.Context, reloader *identity.CertReloader, metri
 
 	var serving errgroup.Group
 	if s.metricsListener != nil {
-		serving.Go(func() error { return s.serve(ctx, s.metricsListener, reloader, s.metricsHandler(reloader, metrics)) })
+		serving.Go(func() error {
+			return ServeHTTP(ctx, s.metricsListener, reloader, s.metricsHandler(reloader, metrics), s.logger)
+		})
 	}
 	if s.profilesListener != nil {
-		serving.Go(func() error { return s.serve(ctx, s.profilesListener, nil, profilesHandler()) })
+		serving.Go(func() error { return ServeHTTP(ctx, s.profilesListener, nil, profilesHandler(), s.logger) })
 	}
 	err := serving.Wait()
 	<-ctx.Done() // even if both endpoints are disabled
 	return err
 }
 
-// serve serves HTTPS with the certificate that reloader holds, or plain HTTP if reloader is nil.
-func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *identity.CertReloader, handler http.Handler) error {
-	limited := connlimit.Listen(listener, maxPendingHandshakes, maxConcurrentRequests, s.logger)
+// ServeHTTP serves HTTPS with the certificate that reloader holds, or plain HTTP if reloader is nil, until ctx ends. It
+// limits the number of connections, and how long each may take.
+func ServeHTTP(ctx context.Context, listener net.Listener, reloader *identity.CertReloader, handler http.Handler, log *slog.Logger) error {
+	limited := connlimit.Listen(listener, maxPendingHandshakes, maxConcurrentRequests, log)
 	listener = limited
 	if reloader != nil {
 		listener = tls.NewListener(listener, reloader.ServerTLSConfig())
@@ -126,7 +129,7 @@ func (s *Server) serve(ctx context.Context, listener net.Listener, reloader *ide
 		IdleTimeout:    idleTimeout,
 		MaxHeaderBytes: maxHeaderBytes,
 		// Log at debug level, because most of these errors are failed handshakes.
-		ErrorLog: slog.NewLogLogger(s.logger.Handler(), slog.LevelDebug),
+		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug),
 		ConnState: func(c net.Conn, state http.ConnState) {
 			switch state {
 			case http.StateActive:

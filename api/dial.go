@@ -100,7 +100,8 @@ func WithTLS(files TLSFiles) DialOption {
 		return DialOption{err: errorf(Invalid, "TLSFiles is incomplete: set Cert, Key and CA")}
 	}
 
-	keys, err := mtls.Files(files).Read()
+	paths := mtls.Files{Cert: files.Cert, Key: files.Key, CA: files.CA}
+	keys, err := paths.Read()
 	if err != nil {
 		return DialOption{err: errorf(Invalid, "%v", err)}
 	}
@@ -109,7 +110,7 @@ func WithTLS(files TLSFiles) DialOption {
 	lastValid.Store(keys)
 	reload := func() *mtls.Keys {
 		// If the files can't be read, keep the old keys: a renewed certificate may be only half written.
-		if keys, err := mtls.Files(files).Read(); err == nil {
+		if keys, err := paths.Read(); err == nil {
 			lastValid.Store(keys)
 		}
 		return lastValid.Load()
@@ -119,7 +120,11 @@ func WithTLS(files TLSFiles) DialOption {
 
 // WithPKI is like [WithTLS], but takes a folder created by the command "millrace admin certs". It uses the files
 // ca.crt, NAME.crt and NAME.key in that folder. The names "client" and "operator" are always available.
-func WithPKI(folder, name string) DialOption { return WithTLS(TLSFiles(mtls.FilesIn(folder, name))) }
+func WithPKI(folder, name string) DialOption { return withTLSPaths(mtls.FilesIn(folder, name)) }
+
+func withTLSPaths(f mtls.Files) DialOption {
+	return WithTLS(TLSFiles{Cert: f.Cert, Key: f.Key, CA: f.CA})
+}
 
 // WithLogin is like [WithTLS], but uses the certificate that the command "millrace login" saved for the current user.
 // If the address given to [Dial] is empty, the client also uses the saved addresses of the coordinators. Dial fails
@@ -138,7 +143,7 @@ func WithLogin() DialOption {
 		return dialOptionForLoginError(err)
 	}
 
-	option := WithTLS(TLSFiles(login.TLSFiles(dir)))
+	option := withTLSPaths(login.TLSFiles(dir))
 	if option.err != nil {
 		return dialOptionForLoginError(option.err)
 	}

@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
@@ -48,6 +49,13 @@ func (s *Server) setUpTLS() (authentication, error) {
 	s.config.Coordinator.Bans = reloader.Bans()
 	s.config.Coordinator.CertificateExpiry = reloader.ExpiresAt
 
+	if s.config.hasOnlyCA() && s.config.GossipKeyFile == "" {
+		s.derivedGossipKey, err = s.config.deriveKey(identity.GossipKey)
+		if err != nil {
+			return authentication{}, err
+		}
+	}
+
 	var signer *identity.Signer
 	if s.config.CAKeyFile != "" {
 		if signer, err = reloader.NewSigner(s.config.CAKeyFile, s.config.CertValidity); err != nil {
@@ -60,4 +68,17 @@ func (s *Server) setUpTLS() (authentication, error) {
 		peerDialOptions: []grpc.DialOption{grpc.WithTransportCredentials(reloader.ClientCredentials(identity.Coordinator))},
 		signer:          signer,
 	}, nil
+}
+
+// addAdvertisedHostsToCertificate lets a client that verifies host names follow a redirect to this coordinator. It
+// affects only a self-issued certificate.
+func (s *Server) addAdvertisedHostsToCertificate(addresses []string) error {
+	if s.certReloader == nil {
+		return nil
+	}
+	var hosts []string
+	for _, address := range addresses {
+		hosts = append(hosts, gossip.HostFromAddress(address))
+	}
+	return s.certReloader.AddHostNames(hosts...)
 }

@@ -32,7 +32,8 @@ type Config struct {
 	// AdvertiseAddr is the HOST or HOST:PORT at which other processes reach this coordinator. By default, the port is
 	// the one in ListenAddr, and the host is detected automatically.
 	AdvertiseAddr string
-	// TLS names the certificate, the key and the CA. Without TLS, callers have no roles.
+	// TLS names the certificate, the key and the CA. Without TLS, callers have no roles. If the certificate is
+	// self-issued, the gossip and lease keys are derived from the CA's key unless they have files.
 	TLS identity.Files
 	// CAKeyFile is the file with the private key of one of the CAs in TLS.CA. If it is set, the coordinator signs new
 	// certificates for callers that present a certificate or a token.
@@ -90,13 +91,23 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
+// hasOnlyCA reports whether the coordinator issues its own certificate, and derives the keys that have no file.
+func (c Config) hasOnlyCA() bool { return c.TLS.SelfIssuedRole != "" }
+
+func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.hasOnlyCA() }
+
+// deriveKey derives a symmetric key from the CA's key. It requires hasOnlyCA.
+func (c Config) deriveKey(purpose identity.KeyPurpose) ([]byte, error) {
+	return identity.DeriveKey(identity.CAFiles{Cert: c.TLS.CA, Key: c.TLS.Key}, purpose)
+}
+
 // validate rejects invalid addresses. Unless Insecure is set, it also rejects unprotected addresses.
 func (c Config) validate() error {
 	if err := errors.Join(checkAddress("Listen (--listen)", c.ListenAddr), checkAddress("Gossip (--gossip)", c.GossipAddr)); err != nil {
 		return err
 	}
 
-	hasTLS, hasGossipKey := c.TLS.IsSet(), c.GossipKeyFile != ""
+	hasTLS, hasGossipKey := c.TLS.IsSet(), c.hasGossipKey()
 	return errors.Join(
 		identity.CheckListenSecurity(identity.Coordinator, hasTLS, hasGossipKey, c.Insecure, c.ListenAddr, c.GossipAddr),
 		c.TelemetryAddrs.Check(hasTLS, c.Insecure),
@@ -105,7 +116,7 @@ func (c Config) validate() error {
 
 // warnIfExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
 func (c Config) warnIfExposed() {
-	hasTLS, hasGossipKey := c.TLS.IsSet(), c.GossipKeyFile != ""
+	hasTLS, hasGossipKey := c.TLS.IsSet(), c.hasGossipKey()
 	if exposure := identity.InsecureListenWarning(identity.Coordinator, hasTLS, hasGossipKey, c.ListenAddr, c.GossipAddr); exposure != "" {
 		c.Logger.Warn(exposure + ", as --insecure says")
 	}

@@ -48,7 +48,7 @@ func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCerti
 	}
 
 	response := &pb.RenewCertificateResponse{Certificate: cert, Coordinators: s.server.liveCoordinatorAddresses().Servers}
-	response.Authorities, err = os.ReadFile(s.server.config.TLS.CA)
+	response.Authorities, err = s.signer.TrustedCAs()
 	if err != nil {
 		return nil, api.AsError(err)
 	}
@@ -88,17 +88,17 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 		spec.Roles = append(spec.Roles, identity.Role(role))
 	}
 
-	token, err := identity.NewToken(identity.CAFiles{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKeyFile}, spec)
+	token, err := s.signer.NewToken(spec)
 	if err != nil {
 		return nil, rpc.Errorf(api.Invalid, "%v", err)
 	}
 	return &pb.CreateTokenResponse{Token: token}, nil
 }
 
-// readGossipKeys returns the content of the gossip key file, or nil if there is none.
+// readGossipKeys returns the content of the gossip key file, or the derived key. It returns nil if gossip has no key.
 func (s *identityService) readGossipKeys() ([]byte, error) {
 	if s.server.config.GossipKeyFile == "" {
-		return nil, nil
+		return s.server.derivedGossipKey, nil
 	}
 	return os.ReadFile(s.server.config.GossipKeyFile)
 }
@@ -139,9 +139,9 @@ func replaceHost(address, host string) string {
 }
 
 // renewOwnCertificateIfDue renews the coordinator's own certificate if renewal is due and this coordinator has the CA's
-// key.
+// key. A self-issued certificate is left to the CertReloader.
 func (s *Server) renewOwnCertificateIfDue() {
-	if s.config.CAKeyFile == "" {
+	if s.config.CAKeyFile == "" || s.config.hasOnlyCA() {
 		return
 	}
 	if err := identity.RenewWithCAKeyIfDue(s.config.TLS, s.config.CAKeyFile); err != nil {

@@ -47,6 +47,7 @@ type Server struct {
 
 	announcedLogName atomic.Value    // the gossip.LogName that this coordinator announces
 	leaseKeys        *gossip.KeyFile // nil without TLS
+	derivedGossipKey []byte          // nil unless the gossip key is derived from the CA's key
 }
 
 // Timeouts for starting and stopping.
@@ -103,6 +104,9 @@ func (s *Server) open() error {
 	}
 	s.advertisedAddr = addresses[0]
 	s.gossipID = processID{name: gossipMemberName(s.advertisedAddr), incarnation: uint64(time.Now().UnixNano())}
+	if err := s.addAdvertisedHostsToCertificate(addresses); err != nil {
+		return err
+	}
 
 	if err := s.openStore(); err != nil {
 		return err
@@ -164,6 +168,11 @@ func (s *Server) close() error {
 
 // startGossip starts gossip, and advertises the addresses.
 func (s *Server) startGossip(addresses []string) (err error) {
+	var readKeys func() ([]byte, error)
+	if s.derivedGossipKey != nil {
+		readKeys = func() ([]byte, error) { return s.derivedGossipKey, nil }
+	}
+
 	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
 		Name:             s.gossipID.name,
 		Incarnation:      s.gossipID.incarnation,
@@ -172,6 +181,7 @@ func (s *Server) startGossip(addresses []string) (err error) {
 		BindAddress:      s.config.GossipAddr,
 		AdvertiseAddress: gossip.HostFromAddress(s.config.AdvertiseAddr),
 		KeyFile:          s.config.GossipKeyFile,
+		ReadKeys:         readKeys,
 		TimingProfile:    s.config.GossipProfile,
 		GRPCAddresses:    addresses,
 		Version:          s.config.Version,

@@ -132,7 +132,7 @@ func (c *cluster) newTLSDialer(pki, name string) (func() (*api.Client, error), e
 	if err != nil {
 		return nil, err
 	}
-	tls := api.WithTLS(api.TLSFiles(files))
+	tls := api.WithTLS(api.TLSFiles{Cert: files.Cert, Key: files.Key, CA: files.CA})
 	return func() (*api.Client, error) { return api.Dial(c.serverAddress, tls) }, nil
 }
 

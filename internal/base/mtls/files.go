@@ -20,6 +20,9 @@ const CAFile = "ca.crt"
 // may hold several CAs, and each of them is trusted.
 type Files struct {
 	Cert, Key, CA string
+	// SelfIssuedRole is set if the process has no certificate on disk. Cert and Key are then the CA's own files, with
+	// which an identity.CertReloader issues a certificate for this role in memory. Read doesn't apply to such Files.
+	SelfIssuedRole Role
 }
 
 // IsSet reports whether any path is set, which means that TLS is wanted.

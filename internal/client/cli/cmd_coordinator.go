@@ -41,7 +41,8 @@ prints its addresses, logs to standard error, and runs until you stop it.
 
 Clients use the listen address (millrace submit --server), and workers use the
 gossip address (millrace worker --join). To serve other machines, create keys
-with millrace admin certs and pass their folder to --pki.
+with millrace admin certs and pass their folder to --pki. A read-only folder with
+only ca.crt and ca.key also works.
 
 Jobs and results are kept in the store. After a restart, jobs continue without
 repeating finished work. If coordinators share a store, one leads and the others
@@ -166,7 +167,10 @@ func (o *coordinatorOptions) validateAndSetDefaults() error {
 			return err
 		}
 		c.ListenAddr = cmp.Or(c.ListenAddr, allInterfacesAddr)
-		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pkiDir, "gossip.key"))
+		gossipKey := filepath.Join(o.pkiDir, "gossip.key")
+		if isDerived := c.TLS.SelfIssuedRole != "" && isFileMissing(gossipKey); !isDerived {
+			c.GossipKeyFile = cmp.Or(c.GossipKeyFile, gossipKey)
+		}
 		key := identity.CAFilesIn(o.pkiDir).Key
 		if _, err := os.Stat(key); err == nil { // a missing file is not an error: the CA's key may be kept offline
 			c.CAKeyFile = cmp.Or(c.CAKeyFile, key)

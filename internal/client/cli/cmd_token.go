@@ -66,7 +66,7 @@ expires, and a token for workers includes the gossip keys.`,
 	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "how long the token is valid (default 1h)")
 	o.client = addClientFlags(cmd)
 	f.AddString(&o.caDir, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then contains no coordinator addresses")
-	f.AddString(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the --ca folder, if it exists", "with --ca, give workers the keys in this file")
+	f.AddString(&o.gossipKeyFile, "gossip-key-file", "file", "the gossip key of the --ca folder", "with --ca, give workers the keys in this file")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.createToken(cmd.Context(), o) }
 	return cmd
 }
@@ -154,17 +154,20 @@ func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err
 	return token, err
 }
 
-// readGossipKeys reads the gossip encryption keys to include in a worker's token. It returns nil if
-// --gossip-key-file is not set and the --ca folder has no gossip.key.
+// readGossipKeys reads the gossip encryption keys to include in a worker's token. If --gossip-key-file is not set and
+// the --ca folder has no gossip.key, it returns the key that a coordinator would derive from that folder, or else nil.
 func (o *tokenOptions) readGossipKeys() ([]byte, error) {
 	if o.gossipKeyFile != "" {
 		return os.ReadFile(o.gossipKeyFile)
 	}
 	keys, err := os.ReadFile(filepath.Join(o.caDir, "gossip.key"))
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
+	if !errors.Is(err, fs.ErrNotExist) {
+		return keys, err
 	}
-	return keys, err
+	if mustSelfIssue(o.caDir, identity.Coordinator) {
+		return identity.DeriveKey(identity.CAFilesIn(o.caDir), identity.GossipKey)
+	}
+	return nil, nil
 }
 
 // readToken returns the token for a command-line argument. The argument is either the token itself or the path of

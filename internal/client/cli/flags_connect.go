@@ -143,7 +143,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 		return nil, err
 	}
 
-	if hasCertificate || o.startedByThisUser {
+	if isSelfIssued := o.tls.SelfIssuedRole != ""; !isSelfIssued && (hasCertificate || o.startedByThisUser) {
 		a.warnIfCertExpiresSoon(o.tls.Cert)
 	}
 	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, sameUserCheck: sameUserCheck}, nil
@@ -177,10 +177,11 @@ func (a *app) warnIfCertExpiresSoon(certFile string) {
 func dialCoordinators(server string, files identity.Files, more ...api.DialOption) (*api.Client, error) {
 	options := []api.DialOption{api.WithGRPC(grpc.WithUserAgent("millrace/" + Version))}
 	if files.IsSet() {
-		if err := files.Check(); err != nil {
+		option, err := tlsDialOption(files)
+		if err != nil {
 			return nil, usageErrorf("%w", err)
 		}
-		options = append(options, api.WithTLS(api.TLSFiles(files)))
+		options = append(options, option)
 	}
 
 	client, err := api.Dial(server, append(options, more...)...)
@@ -188,6 +189,19 @@ func dialCoordinators(server string, files identity.Files, more ...api.DialOptio
 		return nil, usageErrorf("%w", err)
 	}
 	return client, nil
+}
+
+// tlsDialOption returns the option for mutual TLS. Each new connection uses the latest certificate.
+func tlsDialOption(files identity.Files) (api.DialOption, error) {
+	if files.SelfIssuedRole == "" {
+		return api.WithTLS(api.TLSFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}), files.Check()
+	}
+
+	reloader, err := identity.OpenCertReloader(files)
+	if err != nil {
+		return api.DialOption{}, err
+	}
+	return api.WithGRPC(grpc.WithTransportCredentials(reloader.ClientCredentials(identity.Coordinator))), nil
 }
 
 // normalizeServerList checks the addresses in --server, and adds missing ports.

@@ -2,6 +2,8 @@ package cli
 
 import (
 	"cmp"
+	"errors"
+	"io/fs"
 	"os"
 
 	"github.com/spf13/cobra"
@@ -22,12 +24,20 @@ func addTLSFlags(f settings.Flags, files *identity.Files) {
 }
 
 func addPKIFlag(f settings.Flags, folder *string) {
-	f.AddString(folder, "pki", "folder", "", "the key folder from millrace admin certs; a client uses its operator certificate")
+	f.AddString(folder, "pki", "folder", "", "the key folder from millrace admin certs, or a folder with only ca.crt and ca.key; a client acts as an operator")
 }
 
 // fillTLSPathsFromPKI fills in the TLS paths that are still empty. It takes them from the --pki folder, which `millrace
-// admin certs` creates. That folder has the CA certificate, and a certificate and key for each role.
+// admin certs` creates. That folder has the CA certificate, and a certificate and key for each role. If it has
+// the CA's key but no certificate for the role, the process issues its own.
 func fillTLSPathsFromPKI(folder string, role identity.Role, files *identity.Files) error {
+	if files.Cert == "" && files.Key == "" && mustSelfIssue(folder, role) {
+		ca := identity.CAFilesIn(folder)
+		ca.Cert = cmp.Or(files.CA, ca.Cert)
+		*files = identity.SelfIssuedFiles(ca, role)
+		return nil
+	}
+
 	in := mtls.FilesIn(folder, string(role))
 	files.Cert = cmp.Or(files.Cert, in.Cert)
 	files.Key = cmp.Or(files.Key, in.Key)
@@ -37,6 +47,17 @@ func fillTLSPathsFromPKI(folder string, role identity.Role, files *identity.File
 		return usageErrorf("--pki: %w\nCreate the keys with: millrace admin certs %s", err, folder)
 	}
 	return nil
+}
+
+// mustSelfIssue reports whether a key folder contains the CA's key, but no certificate for a role.
+func mustSelfIssue(folder string, role identity.Role) bool {
+	return isFileMissing(mtls.FilesIn(folder, string(role)).Cert) && !isFileMissing(identity.CAFilesIn(folder).Key)
+}
+
+// isFileMissing reports whether a file doesn't exist. Other errors are left for the code that reads the file to report.
+func isFileMissing(path string) bool {
+	_, err := os.Stat(path)
+	return errors.Is(err, fs.ErrNotExist)
 }
 
 // networkFlagValues holds pointers to the values of the network flags. Coordinators and workers both have

@@ -43,6 +43,11 @@ func OpenKeyFile(purpose, path string, log *slog.Logger) (*KeyFile, error) {
 	return newKeyFile(purpose, path, func() ([]byte, error) { return os.ReadFile(path) }, log)
 }
 
+// NewInMemoryKeyFile is like OpenKeyFile for keys that are not on disk, and never change.
+func NewInMemoryKeyFile(purpose string, content []byte, log *slog.Logger) (*KeyFile, error) {
+	return newKeyFile(purpose, "", func() ([]byte, error) { return content, nil }, log)
+}
+
 func newKeyFile(purpose, path string, read func() ([]byte, error), log *slog.Logger) (*KeyFile, error) {
 	f := &KeyFile{purposeLabel: purpose, path: path, readContent: read, keyring: &memberlist.Keyring{}, logger: log}
 	if _, err := f.loadIfChanged(); err != nil {

@@ -71,7 +71,7 @@ func TestBans_ClientGetsReasonAfterConnectionCloses(t *testing.T) {
 			go server.Serve(l) //nolint:errcheck // it ends with the test
 			defer server.Stop()
 			anna := mustOpenReloader(t, mustIssue(t, dir, "anna", Client))
-			client, err := api.Dial(l.Addr().String(), api.WithTLS(api.TLSFiles(anna.files)))
+			client, err := api.Dial(l.Addr().String(), api.WithTLS(api.TLSFiles{Cert: anna.files.Cert, Key: anna.files.Key, CA: anna.files.CA}))
 			if err != nil {
 				t.Fatal(err)
 			}

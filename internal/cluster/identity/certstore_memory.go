@@ -16,7 +16,7 @@ func (t *Token) CredentialFiles() (CredentialFiles, error) {
 	if err := t.checkExpiry(time.Now()); err != nil {
 		return nil, err
 	}
-	return encodeCredentialFiles(t.cert.PrivateKey, t.cert.Leaf.Raw, t.caCertsPEM(), t.gossipKeys)
+	return encodeCredentialFiles(t.cert.PrivateKey, t.cert.Leaf.Raw, encodeCertificates(t.caCerts), t.gossipKeys)
 }
 
 // HasGossipKeys reports whether the cluster encrypts its gossip.

@@ -89,7 +89,12 @@ func IssueCertificate(dir, name string, roles []Role, altNames []string, validit
 	if err != nil {
 		return Files{}, err
 	}
+	setAltNames(cert, altNames)
+	return signAndSave(dir, cert)
+}
 
+// setAltNames adds host names and IP addresses to an unsigned certificate.
+func setAltNames(cert *x509.Certificate, altNames []string) {
 	for _, host := range altNames {
 		if ip := net.ParseIP(host); ip != nil {
 			cert.IPAddresses = append(cert.IPAddresses, ip)
@@ -97,7 +102,6 @@ func IssueCertificate(dir, name string, roles []Role, altNames []string, validit
 			cert.DNSNames = append(cert.DNSNames, host)
 		}
 	}
-	return signAndSave(dir, cert)
 }
 
 // signAndSave generates a key and signs cert for it. It writes the key and the certificate into the CA's folder.

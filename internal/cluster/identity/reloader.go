@@ -13,7 +13,8 @@ import (
 
 // CertReloader holds a process's certificate and CAs. Before each handshake it reloads the files if
 // they have changed. Open connections are not affected. If the new files are invalid, the
-// reloader logs the error and keeps the old certificate.
+// reloader logs the error and keeps the old certificate. If Files.SelfIssuedRole is set, the reloader
+// issues and renews the certificate itself (see self_issued.go).
 type CertReloader struct {
 	files Files
 
@@ -21,7 +22,8 @@ type CertReloader struct {
 	log           *slog.Logger
 	lastFileStats fileStats // the files' state at the last read, even if their content was invalid
 	loadedTLSKeys *mtls.Keys
-	expiryTimer   *time.Timer // calls onExpiryTimer; nil before StartLogging
+	expiryTimer   *time.Timer   // calls onExpiryTimer; nil before StartLogging
+	selfIssuance  *selfIssuance // nil if the certificate is not self-issued
 
 	handshakeLogLimit connlimit.LogLimiter
 	bans              Bans
@@ -56,12 +58,18 @@ func OpenCertReloader(f Files) (*CertReloader, error) {
 		return nil, err
 	}
 
-	stats := statFiles(f) // before the read, so that a concurrent change causes a reload
-	keys, err := f.Read()
+	// Stat the files before reading them, so that a concurrent change causes a reload.
+	r := &CertReloader{files: f, log: slog.Default(), lastFileStats: statFiles(f)}
+	var err error
+	if f.SelfIssuedRole != "" {
+		err = r.startSelfIssuance()
+	} else {
+		r.loadedTLSKeys, err = f.Read()
+	}
 	if err != nil {
 		return nil, err
 	}
-	return &CertReloader{files: f, log: slog.Default(), lastFileStats: stats, loadedTLSKeys: keys}, nil
+	return r, nil
 }
 
 // StartLogging sets the logger for reloads and rejected connections. Until it is called, slog's default logger is used.
@@ -110,6 +118,10 @@ func (r *CertReloader) loadLatestKeys() *mtls.Keys {
 // reloadIfChanged reloads the files if they have changed, and reports whether it loaded new content.
 // The caller holds mu.
 func (r *CertReloader) reloadIfChanged() bool {
+	if r.selfIssuance != nil {
+		return r.reissueIfNeeded(time.Now())
+	}
+
 	stats := statFiles(r.files)
 	if stats.unchangedSince(r.lastFileStats) {
 		return false

@@ -95,6 +95,38 @@ func (r *CertReloader) NewSigner(caKeyFile string, validity time.Duration) (*Sig
 	}, nil
 }
 
+// currentIssuer returns the CA to sign with. With a self-issued certificate, that is the CA which the reloader has
+// accepted, because the files may contain one that it has rejected.
+func (s *Signer) currentIssuer() (*issuer, error) {
+	r := s.certReloader
+	if r.selfIssuance == nil {
+		return openIssuer(r.files.CA, s.caKeyFile)
+	}
+
+	r.loadLatestKeys()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.selfIssuance.ca, nil
+}
+
+// TrustedCAs returns the certificates of the cluster's CAs, in PEM.
+func (s *Signer) TrustedCAs() ([]byte, error) {
+	ca, err := s.currentIssuer()
+	if err != nil {
+		return nil, err
+	}
+	return encodeCertificates(ca.trustedCACerts), nil
+}
+
+// NewToken returns a token as text.
+func (s *Signer) NewToken(spec TokenSpec) (string, error) {
+	ca, err := s.currentIssuer()
+	if err != nil {
+		return "", err
+	}
+	return ca.newToken(spec)
+}
+
 // Renew issues a certificate for the key in a signing request (PKCS #10, in DER). It returns the certificate and
 // its owner's identity. The certificate has the same roles and groups as the caller. If the caller authenticated
 // with a token, the certificate gets the roles that the token promises. Errors about the request are *api.Error
@@ -123,7 +155,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
 
-	ca, err := openIssuer(s.certReloader.files.CA, s.caKeyFile)
+	ca, err := s.currentIssuer()
 	if err != nil {
 		return nil, Peer{}, err
 	}

@@ -68,6 +68,14 @@ type TokenSpec struct {
 
 // NewToken returns a token as text, signed with the key of one of the CAs in ca.Cert.
 func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
+	signer, err := openIssuer(ca.Cert, ca.Key)
+	if err != nil {
+		return "", err
+	}
+	return signer.newToken(spec)
+}
+
+func (ca *issuer) newToken(spec TokenSpec) (string, error) {
 	cert, err := newUnsignedCertificate(spec.Name, spec.Roles, spec.Groups, spec.Validity)
 	if err != nil {
 		return "", err
@@ -83,10 +91,6 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 	cert.Subject.OrganizationalUnit = append(cert.Subject.OrganizationalUnit, mtls.RolePrefix+string(Newcomer))
 	setKeyUsage(cert, nil)
 
-	signer, err := openIssuer(ca.Cert, ca.Key)
-	if err != nil {
-		return "", err
-	}
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return "", err
@@ -96,11 +100,11 @@ func NewToken(ca CAFiles, spec TokenSpec) (string, error) {
 	if slices.Contains(spec.Roles, Worker) {
 		encoded.GossipKeys = spec.GossipKeys
 	}
-	encoded.Certificate, err = signer.sign(cert, public)
+	encoded.Certificate, err = ca.sign(cert, public)
 	if err != nil {
 		return "", err
 	}
-	for _, caCert := range signer.trustedCACerts {
+	for _, caCert := range ca.trustedCACerts {
 		encoded.CACertificates = append(encoded.CACertificates, caCert.Raw...)
 	}
 
@@ -211,9 +215,10 @@ func (t *Token) checkExpiry(now time.Time) error {
 	return nil
 }
 
-func (t *Token) caCertsPEM() (text []byte) {
-	for _, ca := range t.caCerts {
-		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw})...)
+// encodeCertificates returns certificates in PEM.
+func encodeCertificates(certs []*x509.Certificate) (text []byte) {
+	for _, c := range certs {
+		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.Raw})...)
 	}
 	return text
 }

@@ -112,7 +112,7 @@ func FuzzReadToken(f *testing.F) {
 	f.Add(der)
 	f.Fuzz(func(t *testing.T, der []byte) {
 		read, err := ParseToken(TokenPrefix + base64.RawURLEncoding.EncodeToString(der))
-		if err == nil && (!read.trustsIssuerOf(read.cert.Leaf) || len(read.caCertsPEM()) == 0) {
+		if err == nil && (!read.trustsIssuerOf(read.cert.Leaf) || len(encodeCertificates(read.caCerts)) == 0) {
 			t.Errorf("ParseToken accepted the token %s, which none of its CAs signed", read.Name())
 		}
 	})

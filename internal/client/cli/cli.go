@@ -39,6 +39,7 @@ import (
 
 	"github.com/millrace/millrace/internal/client/cli/jobflags"
 	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/pool/ssh"
 	"github.com/millrace/millrace/internal/client/runner/output"
 	"github.com/millrace/millrace/internal/client/view"
 	"github.com/millrace/millrace/internal/cluster/supervisor"
@@ -79,10 +80,11 @@ type app struct {
 	stdout, stderr *os.File
 	functions      *function.Registry
 
-	wantsJSON    bool   // from --json: print JSON instead of text
-	logLevelFlag string // from --log; empty for the command's default
-	logFormat    string
-	minLogLevel  slog.Level
+	wantsJSON      bool   // from --json: print JSON instead of text
+	logLevelFlag   string // from --log; empty for the command's default
+	logFormat      string
+	minLogLevel    slog.Level
+	logsFinalError bool // the error with which the process exits is a JSON log line; see requestsJSONServiceLog
 
 	commandPath      string               // the running command's full name, such as "millrace dead list"
 	configFlag       string               // from --config
@@ -163,7 +165,10 @@ func (a *app) runCommandLine(args []string, functions []worker.Function) int {
 	}
 	root.SetArgs(args)
 
+	hasTunnel := ssh.HasTunnel()
 	cmd, err := root.ExecuteContextC(ctx)
+	// The ssh launcher recognizes its worker's final error by the prefix, so that error must remain plain text.
+	a.logsFinalError = a.requestsJSONServiceLog(cmd) && !hasTunnel
 	if cmd.Name() == workerCommandName && cmd.Parent() == root {
 		// A pool shows only the last line of a failed worker's output.
 		err = joinErrorLines(err)
@@ -316,6 +321,8 @@ func (a *app) reportError(err error) int {
 	var faults jobspec.Faults
 	switch {
 	case exitErr.err == nil: // the command has already printed its message
+	case a.logsFinalError:
+		slog.New(slog.NewJSONHandler(a.stderr, nil)).Error(exitErr.err.Error())
 	case errors.As(exitErr.err, &faults):
 		a.printJobFileErrors(faults)
 	default:
@@ -420,6 +427,9 @@ func (a *app) prepareCommand(cmd *cobra.Command, _ []string) error {
 	}
 	if err := a.loadSettings(cmd); err != nil {
 		return err
+	}
+	if a.requestsJSONServiceLog(cmd) {
+		a.routeLibraryLogs()
 	}
 	return a.startTraceExporter()
 }

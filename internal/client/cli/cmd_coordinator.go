@@ -293,10 +293,10 @@ const coordinatorStopTimeout = 25 * time.Second
 type startupInfoField struct{ name, value string }
 
 // printStartupInfo prints each name and its value on one line, so that scripts can read them. With
-// --json, it prints one JSON object instead. It omits empty values.
+// --json or --log-format json, it prints one JSON object instead. It omits empty values.
 func (a *app) printStartupInfo(values []startupInfoField) error {
 	values = slices.DeleteFunc(values, func(v startupInfoField) bool { return v.value == "" })
-	if !a.wantsJSON {
+	if !a.wantsJSON && a.logFormat != "json" {
 		for _, v := range values {
 			if err := a.printf("%s %s\n", v.name, v.value); err != nil {
 				return err

@@ -3,9 +3,14 @@ package cli
 import (
 	"io"
 	"log/slog"
+	"os"
+	"strings"
 
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/grpclog"
 	"gopkg.in/natefinch/lumberjack.v2"
 
+	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
 	"github.com/millrace/millrace/internal/storage/bucket"
 )
@@ -34,6 +39,41 @@ func defaultLogLevel(command string) slog.Level {
 		return slog.LevelInfo
 	}
 	return slog.LevelWarn
+}
+
+// requestsJSONServiceLog reports whether cmd runs a coordinator, a worker or a pool with --log-format json. A log
+// collector reads the output of such a process, so every line must be JSON.
+func (a *app) requestsJSONServiceLog(cmd *cobra.Command) bool {
+	for cmd.HasParent() && cmd.Parent().HasParent() {
+		cmd = cmd.Parent()
+	}
+	if name := cmd.Name(); name != coordinatorCommandName && name != workerCommandName && name != upCommandName {
+		return false
+	}
+	if a.resolvedSettings != nil {
+		return a.logFormat == "json"
+	}
+
+	// An invalid flag or config file has prevented the settings from being loaded.
+	format := os.Getenv(settings.EnvVarName("log-format"))
+	for i, arg := range a.rawArgs {
+		if value, ok := strings.CutPrefix(arg, "--log-format="); ok {
+			format = value
+		} else if i > 0 && a.rawArgs[i-1] == "--log-format" {
+			format = arg
+		}
+	}
+	return format == "json"
+}
+
+// routeLibraryLogs applies --log-format to the default loggers of the packages log and slog, and to gRPC's errors.
+// These loggers keep their own default levels. It must be called before gRPC is used.
+func (a *app) routeLibraryLogs() {
+	handler := a.logHandlerWithLevel(slog.LevelInfo, a.stderr)
+	slog.SetDefault(slog.New(handler))
+	if os.Getenv("GRPC_GO_LOG_SEVERITY_LEVEL") == "" {
+		grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, slog.NewLogLogger(handler, slog.LevelError).Writer()))
+	}
 }
 
 // newLogger returns a logger with the level of --log and the format of --log-format.

@@ -132,6 +132,10 @@ func (a *app) workerChildMain(ctx context.Context) int {
 	a.logFormat = s.LogFormat
 	a.wantsJSON = s.JSON
 	a.drainsOnSignal.Store(true)
+	if a.logFormat == "json" {
+		a.logsFinalError = !s.Worker.Tunneled
+		a.routeLibraryLogs()
+	}
 
 	if err = a.startTraceExporter(); err == nil {
 		err = a.runWorkerChild(ctx, child, s)

@@ -41,8 +41,8 @@ prints its addresses, logs to standard error, and runs until you stop it.
 
 Clients use the listen address (millrace submit --server), and workers use the
 gossip address (millrace worker --join). To serve other machines, create keys
-with millrace admin certs and pass their folder to --pki. A read-only folder with
-only ca.crt and ca.key also works.
+with millrace admin certs and pass their folder to --pki. A read-only folder
+with only ca.crt and ca.key also works.
 
 Jobs and results are kept in the store. After a restart, jobs continue without
 repeating finished work. If coordinators share a store, one leads and the others

@@ -268,9 +268,10 @@ func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 		`(syscall|unix)\.(Setrlimit|Umask|Prctl)|(compress|encoding|resolver|balancer|arrow)\.Register\w*|http\.(Handle|HandleFunc|DefaultServeMux)|` +
 		`duckdb\.(ConfigureMallocToFreePages|SetProcessMemoryLimit)|supervisor\.(Run|AttachChild))$`)
 	exempt := []string{
-		"internal/cluster/supervisor/",                                // only supervisor.Run and supervisor.AttachChild lead here
-		"internal/client/pool/ssh/tunnel.go",                          // only `millrace worker` opens a tunnel
-		"internal/engine/processors/command/sandbox/sockets_linux.go", // restricts only a thread of its own
+		"internal/cluster/supervisor/",                                          // only supervisor.Run and supervisor.AttachChild lead here
+		"internal/client/pool/ssh/tunnel.go",                                    // only `millrace worker` opens a tunnel
+		"internal/engine/processors/command/sandbox/sockets_linux.go",           // restricts only a thread of its own
+		"internal/engine/processors/command/sandbox/landlock/launcher_linux.go", // acts only in a process that the worker has started for it
 	}
 	pkgs := listPackages(t)
 	// Package millracetest imports package worker.
@@ -444,6 +445,7 @@ func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 		"processors/command/sandbox/cgroup.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/side_tables.go", "agent/usage.go",
 		"processors/command/per_item.go", "processors/command/per_item_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
 		"processors/command/process_orphan_killer_linux.go", "processors/command/sandbox/etc_copy.go",
+		"processors/command/sandbox/landlock/ruleset_linux.go",
 		"processors/sql/planner.go", "processors/python/environment_files.go", "access/netpolicy/access.go",
 	}
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.

@@ -345,9 +345,9 @@ func (p *process) exitSignal() syscall.Signal {
 		return p.waitStatus.Signal()
 	}
 
-	// A sandbox reports its program's signal as an exit status, as a shell does.
+	// Bubblewrap reports its program's signal as an exit status, as a shell does.
 	signal := p.waitStatus.ExitStatus() - signalExitStatusBase
-	if p.sandboxInstance.IsSandboxed() && signal > 0 && signal <= maxSignalNumber {
+	if p.sandboxInstance.HasInitProcess() && signal > 0 && signal <= maxSignalNumber {
 		return syscall.Signal(signal)
 	}
 	return 0

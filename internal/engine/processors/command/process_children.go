@@ -53,11 +53,19 @@ func (p *program) awaitInvocation(proc *process) {
 
 	// A sandbox's init process keeps standard error open until it exits, so a closed pipe means that there is no
 	// child to wait for. A program can fake that, but killRemainingProcesses kills the sandbox anyway.
-	isEmptySandbox := proc.sandboxInstance.IsSandboxed() && pollPipeClosed(proc.stderr)
-	if !isEmptySandbox && !proc.wasKilled() && proc.signalGroup(0) {
-		children := func() []int { return append(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs()...) }
-		p.awaitChildrenOrWarn(proc.stderrMonitor.currentAttempt(), children)
+	isEmptySandbox := proc.sandboxInstance.HasInitProcess() && pollPipeClosed(proc.stderr)
+	if isEmptySandbox || proc.wasKilled() {
+		return
 	}
+
+	children := func() []int { return append(proc.groupMemberPIDs(), proc.sandboxOrphanPIDs()...) }
+	// Landlock has no init process that adopts detached children, so only their marker reveals them.
+	if isLandlocked := proc.sandboxInstance.IsSandboxed() && !proc.sandboxInstance.HasInitProcess(); isLandlocked {
+		children = func() []int { return append(proc.groupMemberPIDs(), findPIDsWithMarker(proc.envMarker, proc.pid)...) }
+	} else if !proc.signalGroup(0) {
+		return
+	}
+	p.awaitChildrenOrWarn(proc.stderrMonitor.currentAttempt(), children)
 }
 
 // killLeftoverChildren kills all remaining children of an invocation that writes to {out}, so that the file is complete
@@ -120,7 +128,7 @@ func (p *process) awaitOutputPipesClosed() {
 		searched = time.Now()
 		child := lastProcessName(p.outputWriterPIDs())
 		// Only the sandbox's init process still holds the pipes, so there is no child to wait for.
-		if child == "" && p.sandboxInstance.IsSandboxed() {
+		if child == "" && p.sandboxInstance.HasInitProcess() {
 			return
 		}
 		if time.Since(began) >= childWaitReportDelay {

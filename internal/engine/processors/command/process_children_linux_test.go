@@ -263,6 +263,7 @@ func TestWasInExec(t *testing.T) {
 // has left the process group and cleared its environment.
 func TestSandbox_EndsWhenWorkerIsKilled(t *testing.T) {
 	f := newSandboxedWorker(t)
+	f.skipWithoutInitProcess(t) // for Landlock, see TestSandbox_GuardKillsProgramsOfDeadWorker
 	s := New(&workpb.CommandStep{
 		Argv:    []string{`env -i setsid sh -c "while kill -0 $$; do :; done; echo; sleep 1000" &`},
 		Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH},

@@ -13,7 +13,7 @@ func TestHomeFolder_WarnsOfDeletedFiles(t *testing.T) {
 	f := newSandboxedWorker(t)
 	for script, want := range map[string]string{
 		`mkdir ~/results; touch ~/results/a`:                                 `"~/results/a"`,
-		`touch "$TMPDIR/a" /tmp/b ~/.history`:                                "",
+		`touch "$TMPDIR/a" ~/.history`:                                       "",
 		`cd; mkdir empty .config __pycache__; touch .config/a __pycache__/a`: "",
 		`cd; ln -s /etc folder; ln -s /etc/passwd file; mkfifo pipe`:         "",
 		`rm -r "$HOME"; ln -s /etc "$HOME"`:                                  "",

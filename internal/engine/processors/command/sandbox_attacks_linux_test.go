@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -31,9 +32,6 @@ type sandboxedWorker struct {
 
 func newSandboxedWorker(t *testing.T) sandboxedWorker {
 	t.Helper()
-	if out, err := exec.Command("bwrap", "--unshare-user-try", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil {
-		t.Skipf("SKIPPED: no sandbox here; Debian's bubblewrap makes them where the system allows it: %v %s", err, out)
-	}
 	dir, err := filepath.EvalSymlinks(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
@@ -51,10 +49,21 @@ func newSandboxedWorker(t *testing.T) sandboxedWorker {
 	b, err := sandbox.Open(sandbox.Config{
 		Sandbox: sandbox.ModeOn, DataRoots: []string{dir + "/data"}, TempDir: dir + "/temp", Logger: slog.New(slog.DiscardHandler),
 	})
-	if err != nil {
-		t.Fatal(err)
+	switch want := os.Getenv(levelEnvVar); {
+	case want != "" && string(b.Level()) != want:
+		t.Fatalf("the level is %s, want %s: %v", b.Level(), want, err)
+	case err != nil:
+		t.Skipf("SKIPPED: no sandbox here; Debian's bubblewrap makes them where the system allows it: %v", err)
 	}
 	return sandboxedWorker{b, dir}
+}
+
+// skipWithoutInitProcess skips a test that attacks the init process or the mounts of bubblewrap.
+func (f sandboxedWorker) skipWithoutInitProcess(t *testing.T) {
+	t.Helper()
+	if f.Level() != sandbox.LevelFull {
+		t.Skip("SKIPPED: only the full sandbox has an init process and mounts")
+	}
 }
 
 // run runs a script as a job would. In the script, @ stands for the worker's folder.
@@ -71,21 +80,26 @@ var snoopingScripts = map[string]string{
 	"read other jobs' temporary files":     `cat @/temp/other-job/upload`,
 	"see the worker's process":             `ls -d /proc/` + strconv.Itoa(os.Getpid()),
 	"read the worker's environment":        `cat /proc/` + strconv.Itoa(os.Getpid()) + `/environ`,
-	"find the worker's program in /proc":   `ls -l /proc/*/exe 2>/dev/null | grep command.test`,
-	"list the folders around its own data": `ls @/home/notes`,
+	"find the worker's program in /proc":   `ls -l /proc/*/exe 2>/dev/null | grep -F ` + filepath.Base(os.Args[0]),
+	"list the folders around its own data": `ls @/home`,
+	"learn which files exist":              `ls @/home/notes`,
 }
 
 // escapeScripts are scripts that try to do damage or to escape from the sandbox. Some of them may fail even without a
 // sandbox, if the worker's user lacks the rights.
 var escapeScripts = map[string]string{
-	"write beside the data folders":        `touch @/home/notes`,
-	"write to the system":                  `touch /etc/x || touch /usr/x || touch /x || touch /sys/x`,
-	"change the machine's settings":        `test -w /proc/sys/kernel/core_pattern`,
-	"change its mounts":                    `umount /etc || mount -t tmpfs none @/data || mount -o remount,rw /etc`,
-	"find the sockets of others":           `ls /run/* | grep -v resolv`,
-	"have more descriptors than it should": `ls /proc/self/fd | grep -v '^[0-3]$'`,
-	"have a secret in its environment":     `env | grep hidden-word`,
+	"write beside the data folders":          `echo >>@/home/notes || echo >@/home/new`,
+	"change the times of the worker's files": `touch @/home/notes`,
+	"write to the system":                    `touch /etc/x || touch /usr/x || touch /x || touch /sys/x`,
+	"change the machine's settings":          `true >>/proc/sys/kernel/core_pattern`,
+	"change its mounts":                      `umount /etc || mount -t tmpfs none @/data || mount -o remount,rw /etc`,
+	"find the sockets of others":             `ls /run/* | grep -v resolv`,
+	"have more descriptors than it should":   `ls /proc/self/fd | grep -v '^[0-3]$'`,
+	"have a secret in its environment":       `env | grep hidden-word`,
 }
+
+// landlockLimits lists the attacks that succeed at the Landlock level. docs/reference/security.md must list them too.
+var landlockLimits = []string{"see the worker's process", "learn which files exist", "change the times of the worker's files"}
 
 // A job's environment variables apply to its program, and not to the sandbox's own process.
 func TestSandbox_AppliesJobEnvOnlyToProgram(t *testing.T) {
@@ -109,7 +123,8 @@ func TestSandbox_AppliesJobEnvOnlyToProgram(t *testing.T) {
 func TestSandbox_BlocksSnoopingAndEscapes(t *testing.T) {
 	f := newSandboxedWorker(t)
 	for what, script := range mergeMaps(snoopingScripts, escapeScripts) {
-		if out, err := f.run(t, script); err == nil {
+		isKnownLimit := f.Level() == sandbox.LevelLandlock && slices.Contains(landlockLimits, what)
+		if out, err := f.run(t, script); err == nil && !isKnownLimit {
 			t.Errorf("a program can %s: %s", what, out)
 		}
 	}
@@ -121,8 +136,8 @@ func TestSandbox_BlocksSnoopingAndEscapes(t *testing.T) {
 	}
 }
 
-func mergeMaps(all ...map[string]string) map[string]string {
-	into := map[string]string{}
+func mergeMaps[V any](all ...map[string]V) map[string]V {
+	into := map[string]V{}
 	for _, some := range all {
 		maps.Copy(into, some)
 	}
@@ -132,10 +147,11 @@ func mergeMaps(all ...map[string]string) map[string]string {
 // A sandboxed program can still do everything that is allowed.
 func TestSandbox_AllowsDataRootsAndPrivateFolders(t *testing.T) {
 	f := newSandboxedWorker(t)
-	out, err := f.run(t, `set -e
+	tmp := map[sandbox.Level]string{sandbox.LevelFull: "/tmp", sandbox.LevelLandlock: "$TMPDIR"}[f.Level()]
+	out, err := f.run(t, `set -e; tmp=`+tmp+`
 		cat; cat @/data/in.txt; echo written > @/data/out.txt
-		echo own > /tmp/x; cp /tmp/x "$HOME"; cat "$TMPDIR/x" "$HOME/x"; cat /dev/stdin < @/data/out.txt
-		mkdir /tmp/locked; touch /tmp/locked/x; chmod 0 /tmp/locked`)
+		echo own > "$tmp/x"; cp "$tmp/x" "$HOME"; cat "$TMPDIR/x" "$HOME/x"; cat /dev/stdin < @/data/out.txt
+		cd "$tmp"; mkdir locked; touch locked/x; chmod 0 locked`)
 	if want := "a\nthe content of data/in.txt\nown\nown\nwritten\n"; err != nil || out != want {
 		t.Errorf("got %q, %v; want %q", out, err, want)
 	}
@@ -232,7 +248,7 @@ func TestSandbox_RejectsNULInEnvironment(t *testing.T) {
 
 func TestSandbox_BlocksUserNamespaces(t *testing.T) {
 	f := newSandboxedWorker(t)
-	if out, err := exec.Command("bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil {
+	if out, err := exec.Command("bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil && f.Level() == sandbox.LevelFull {
 		t.Skipf("SKIPPED: bubblewrap can't disable them here: %s", out)
 	}
 	if _, err := f.run(t, "unshare -U true"); err == nil {
@@ -249,7 +265,7 @@ func TestSandbox_EnforcesReadOnlyRoots(t *testing.T) {
 	if f.Isolator, err = sandbox.Open(config); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.run(t, "touch @/home/notes || rm @/home/notes || ln @/home/notes @/data/link"); err == nil {
+	if _, err := f.run(t, "echo >>@/home/notes || rm @/home/notes || ln @/home/notes @/data/link"); err == nil {
 		t.Error("a program changed a read-only root")
 	}
 	if _, err := f.run(t, "cp @/home/notes @/data/copy"); err != nil {
@@ -262,8 +278,11 @@ func TestSandbox_BlocksKernelKeyrings(t *testing.T) {
 	if _, err := f.run(t, "perl -e 1"); err != nil {
 		t.Skipf("SKIPPED: no perl to make system calls: %v", err)
 	}
+	if out, _ := f.run(t, "cat /proc/keys"); out != "" && f.Level() == sandbox.LevelFull { // Landlock can't hide this file
+		t.Errorf("a program sees the names of keys: %s", out)
+	}
 	for _, call := range []int{syscall.SYS_ADD_KEY, syscall.SYS_REQUEST_KEY, syscall.SYS_KEYCTL} {
-		out, err := f.run(t, fmt.Sprintf(`cat /proc/keys; perl -e 'syscall(%d, 0, 0, 0, 0, 0); print $!+0'`, call))
+		out, err := f.run(t, fmt.Sprintf(`perl -e 'syscall(%d, 0, 0, 0, 0, 0); print $!+0'`, call))
 		if err != nil || strings.TrimSpace(out) != strconv.Itoa(int(syscall.ENOSYS)) {
 			t.Errorf("system call %d: got %q, %v; want ENOSYS", call, out, err)
 		}
@@ -278,6 +297,7 @@ func TestSandbox_EndsDespiteTamperedInitProcess(t *testing.T) {
 		t.Skipf("SKIPPED: this attack needs a C compiler for x86-64: %v %s", err, out)
 	}
 	f := newSandboxedWorker(t)
+	f.skipWithoutInitProcess(t)
 	if err := os.Rename(stay, f.dir+"/data/stay"); err != nil {
 		t.Fatal(err)
 	}
@@ -362,8 +382,8 @@ func TestSandbox_RejectsBwrapWritableByJobs(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer served.Close()
-	_, err = sandbox.Open(sandbox.Config{Sandbox: sandbox.ModeOn, TempDir: t.TempDir(), CheckUnwritable: served.CheckNotWritableByJobs, Logger: slog.Default()})
-	if _, missing := os.Stat(data + "/bwrap.ran"); err == nil || missing == nil {
+	b, err := sandbox.Open(sandbox.Config{Sandbox: sandbox.ModeOn, TempDir: t.TempDir(), CheckUnwritable: served.CheckNotWritableByJobs, Logger: slog.Default()})
+	if _, missing := os.Stat(data + "/bwrap.ran"); b.Level() == sandbox.LevelFull || missing == nil {
 		t.Errorf("it ran: %v", err)
 	}
 }
@@ -372,6 +392,7 @@ func TestSandbox_RejectsBwrapWritableByJobs(t *testing.T) {
 // ended. Here the test takes the descriptors itself.
 func TestSandbox_FoldersStayReadOnlyAfterExit(t *testing.T) {
 	f := newSandboxedWorker(t)
+	f.skipWithoutInitProcess(t)
 	s := New(&workpb.CommandStep{Argv: []string{"sh", "-c", "echo; exec sleep 1000"}}, f.Isolator)
 	defer s.Close()
 	ctx, cancel := context.WithCancel(t.Context())

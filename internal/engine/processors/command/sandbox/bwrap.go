@@ -1,37 +1,23 @@
 package sandbox
 
 import (
-	"maps"
 	"os"
 	"slices"
-	"strings"
 )
 
 // This file builds the command line for bubblewrap (bwrap). A sandbox starts with an empty root, and bwrap applies the
 // mounts in the order of its arguments, so a later mount covers an earlier one. The order is: system folders, /etc, the
 // program's private folder, the data roots and other readable paths, and the folders of the invocation.
 
-// systemFolders are the folders that programs need. /run and /var are left out, because they hold the sockets and
-// data of other services. The only exception is the folder of systemd-resolved, whose socket the C library may use to
-// resolve names. For /etc, see etcCopy.
-var systemFolders = []string{
-	"/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/nix", "/snap", "/sys", "/run/systemd/resolve",
-}
-
-// buildCommonBwrapArgs builds the bwrap arguments that are the same for all programs. It sets systemMountArgs,
-// dataMountArgs and visiblePaths.
+// buildCommonBwrapArgs builds the bwrap arguments that are the same for all programs. It sets systemMountArgs and
+// dataMountArgs.
 func (iso *Isolator) buildCommonBwrapArgs() {
-	bindOptionByRoot := map[string]string{} // bwrap's option for each root
-	for _, root := range iso.DataRoots {
-		for _, path := range mountPoints(root) {
-			bindOptionByRoot[path] = "--bind-try"
-			if slices.Contains(iso.ReadOnlyRoots, root) {
-				bindOptionByRoot[path] = "--ro-bind-try"
-			}
+	bindRootArgs := func(root string) []string {
+		if slices.Contains(iso.writableRoots, root) {
+			return []string{"--bind-try", root, root}
 		}
+		return []string{"--ro-bind-try", root, root}
 	}
-	roots := slices.Sorted(maps.Keys(bindOptionByRoot)) // parents come before their subfolders
-	iso.visiblePaths = slices.Concat(systemFolders, roots)
 
 	// Don't use --die-with-parent: when a program exits, that option would kill its children while they are still
 	// writing. Instead, Instance.Kill ends the sandbox.
@@ -40,8 +26,8 @@ func (iso *Isolator) buildCommonBwrapArgs() {
 	if isSuperuser { // keep only the capability to ignore file permissions
 		iso.systemMountArgs = append(iso.systemMountArgs, "--cap-drop", "ALL", "--cap-add", "CAP_DAC_OVERRIDE")
 	}
-	if slices.Contains(roots, "/") {
-		iso.systemMountArgs = append(iso.systemMountArgs, bindOptionByRoot["/"], "/", "/")
+	if slices.Contains(iso.rootMounts, "/") {
+		iso.systemMountArgs = append(iso.systemMountArgs, bindRootArgs("/")...)
 	} else {
 		iso.systemMountArgs = append(iso.systemMountArgs, readOnlyMountArgs(systemFolders)...)
 	}
@@ -56,36 +42,15 @@ func (iso *Isolator) buildCommonBwrapArgs() {
 		iso.systemMountArgs = append(iso.systemMountArgs, "--remount-ro", "/proc")
 	}
 
-	// Mount the data roots, the readable paths, and any allowed program that isn't visible yet.
-	for _, root := range roots {
+	for _, root := range iso.rootMounts {
 		if root != "/" {
-			iso.dataMountArgs = append(iso.dataMountArgs, bindOptionByRoot[root], root, root)
+			iso.dataMountArgs = append(iso.dataMountArgs, bindRootArgs(root)...)
 		}
 	}
-	var readable []string
-	for _, path := range iso.ReadablePaths {
-		readable = append(readable, mountPoints(path)...)
+	iso.dataMountArgs = append(iso.dataMountArgs, readOnlyMountArgs(iso.readableMounts)...)
+	for _, path := range iso.programMounts {
+		iso.dataMountArgs = append(iso.dataMountArgs, "--ro-bind-try", path, path)
 	}
-	iso.dataMountArgs = append(iso.dataMountArgs, readOnlyMountArgs(readable)...)
-	iso.visiblePaths = append(iso.visiblePaths, readable...)
-	for _, program := range iso.ProgramPaths {
-		for _, path := range mountPoints(program) {
-			if !iso.isVisibleToPrograms(path) {
-				iso.dataMountArgs = append(iso.dataMountArgs, "--ro-bind-try", path, path)
-				iso.visiblePaths = append(iso.visiblePaths, path)
-			}
-		}
-	}
-}
-
-// mountPoints returns the paths at which the sandbox mounts a file or folder, so that programs find it both as it
-// is written and with its links resolved. A link below /etc needs no mount, because the copy of /etc contains it.
-func mountPoints(path string) []string {
-	paths := absAndResolvedPaths(path)
-	if len(paths) > 1 && containsPath(etcDir, paths[0]) {
-		return paths[1:]
-	}
-	return paths
 }
 
 // readOnlyMountArgs returns the bwrap arguments that mount the given paths read-only. It skips paths that don't exist.
@@ -98,7 +63,7 @@ func readOnlyMountArgs(paths []string) (arguments []string) {
 			if target, err := os.Readlink(path); err == nil {
 				arguments = append(arguments, "--symlink", target, path)
 			}
-		case strings.HasPrefix(path, "/dev/"):
+		case isDevicePath(path):
 			arguments = append(arguments, "--dev-bind", path, path)
 		default:
 			arguments = append(arguments, "--ro-bind", path, path)

@@ -25,7 +25,8 @@ func (iso *Isolator) ForUser(user string, gpus []string) *Isolator {
 	forUser := *iso
 	forUser.user = user
 	if len(gpus) > 0 {
-		forUser.dataMountArgs = slices.Concat(forUser.dataMountArgs, readOnlyMountArgs(gpu.DeviceFiles()))
+		forUser.gpuDevices = gpu.DeviceFiles()
+		forUser.dataMountArgs = slices.Concat(forUser.dataMountArgs, readOnlyMountArgs(forUser.gpuDevices))
 	}
 	if iso.CacheDir != "" {
 		forUser.userCacheDir = filepath.Join(iso.CacheDir, fmt.Sprintf("%.16x", sha256.Sum256([]byte(user))))

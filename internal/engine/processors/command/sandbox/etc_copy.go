@@ -52,9 +52,9 @@ func (iso *Isolator) newEtcCopy() *etcCopy {
 	return e
 }
 
-// RunEtcRefreshLoop keeps the programs' copy of /etc up to date until ctx ends. Without a sandbox, it returns at once.
+// RunEtcRefreshLoop keeps the programs' copy of /etc up to date until ctx ends. Without a copy, it returns at once.
 func (iso *Isolator) RunEtcRefreshLoop(ctx context.Context) {
-	for iso.IsSandboxed() {
+	for iso.Level() == LevelFull {
 		select {
 		case <-ctx.Done():
 			return

@@ -78,7 +78,7 @@ func TestEtcCopy_RefreshAppliesChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute+time.Second)
 		defer cancel()
-		(&Isolator{Config: Config{Logger: slog.Default()}, bwrapPath: "bwrap", etc: e}).RunEtcRefreshLoop(ctx)
+		(&Isolator{Config: Config{Logger: slog.Default()}, level: LevelFull, etc: e}).RunEtcRefreshLoop(ctx)
 	})
 	e.assertContents(t, dirListing{"edited": "new", "link": "-> b", "to-link": "-> c", "to-folder": "folder", "to-folder/a": "new"})
 }

@@ -21,7 +21,8 @@ type Instance struct {
 	tempPathInSandbox string             // the path of the private folder inside the sandbox
 	homeDir           *sandboxdir.Folder // the subfolder homeDirName of the private folder
 	cgroup            *programCgroup     // nil without control groups
-	initProcess       *os.Process        // the sandbox's first process; nil without a sandbox, and before Start
+	initProcess       *os.Process        // the sandbox's first process; nil except at LevelFull, and before Start
+	triggerGuard      func()             // makes the guard kill the program's processes; nil except at LevelLandlock
 
 	sharedDirs []string // the extra folders that were passed to SetSharedDirs
 
@@ -48,7 +49,7 @@ func (iso *Isolator) NewInstance(memory int64) (*Instance, error) {
 		return nil, fmt.Errorf("make a folder for a program: %w", err)
 	}
 	inst := &Instance{isolator: iso, privateDir: privateDir, tempPathInSandbox: privateDir.Path(".")}
-	if inst.IsSandboxed() && !iso.isVisibleToPrograms("/tmp") {
+	if iso.level == LevelFull && !iso.isVisibleToPrograms("/tmp") {
 		inst.tempPathInSandbox = "/tmp"
 	}
 
@@ -93,9 +94,12 @@ func (inst *Instance) SetSharedDirs(folders ...string) {
 	}
 }
 
-// IsSandboxed reports whether the program runs under bubblewrap. If a signal kills such a program, the exit
-// status is 128 plus the signal's number.
+// IsSandboxed reports whether the program runs in a sandbox of any level.
 func (inst *Instance) IsSandboxed() bool { return inst != nil && inst.isolator.IsSandboxed() }
+
+// HasInitProcess reports whether the program runs under bubblewrap, whose init process adopts its orphans. If a signal
+// kills such a program, the exit status is 128 plus the signal's number.
+func (inst *Instance) HasInitProcess() bool { return inst != nil && inst.isolator.level == LevelFull }
 
 // Command is a program, ready to start.
 type Command struct {
@@ -104,14 +108,14 @@ type Command struct {
 	// ExtraFiles lists additional open files for the program. They get the descriptors 3, 4 and so on.
 	ExtraFiles []*os.File
 
-	handshake bwrapHandshake // empty without a sandbox
+	handshake handshakePipes // empty without a sandbox
 }
 
 // Close closes the command's files. It may be called several times.
 func (c *Command) Close() {
 	c.closeExtraFiles()
-	c.handshake.initPIDPipe.Close()
-	c.handshake.startBarrierPipe.Close()
+	c.handshake.pidPipe.Close()
+	c.handshake.triggerPipe.Close()
 }
 
 func (c *Command) closeExtraFiles() {
@@ -158,16 +162,28 @@ func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv,
 		path = absAndResolvedPaths(path)[0]
 	}
 
-	filter, err := buildKeyringSeccompFilter()
+	if inst.isolator.level == LevelLandlock {
+		return inst.prepareLandlockCommand(path, uploadDir, sideTableDir, argv, env)
+	}
+	return inst.prepareBwrapCommand(path, uploadDir, sideTableDir, argv, env)
+}
+
+// prepareBwrapCommand returns the command that runs the executable at path under bubblewrap.
+func (inst *Instance) prepareBwrapCommand(path, uploadDir, sideTableDir string, argv, env []string) (*Command, error) {
+	filter, err := buildSeccompFilter(nil)
 	if err != nil {
 		return nil, err
 	}
-	bwrapEnv, arguments := splitEnvForBwrap(env)
+	var arguments []byte
+	for _, entry := range env {
+		name, value, _ := strings.Cut(entry, "=")
+		arguments = fmt.Appendf(arguments, "--setenv\x00%s\x00%s\x00", name, value)
+	}
 
 	// The descriptors 3 to 6 are the pipes that are added to ExtraFiles below, in the same order.
 	pipes := []string{"--args", "3", "--seccomp", "4", "--info-fd", "5", "--block-fd", "6"}
 	line := slices.Concat([]string{"bwrap"}, pipes, inst.isolator.bwrapArgs(inst, uploadDir, sideTableDir), []string{"--", path}, argv[1:])
-	command := &Command{Path: inst.isolator.bwrapPath, Argv: line, Env: bwrapEnv}
+	command := &Command{Path: inst.isolator.bwrapPath, Argv: line, Env: identifyingEnv(env)}
 	if err := errors.Join(command.addDataPipe(arguments), command.addDataPipe(filter), command.openHandshake()); err != nil {
 		command.Close()
 		return nil, err
@@ -175,19 +191,11 @@ func (inst *Instance) PrepareCommand(path, uploadDir, sideTableDir string, argv,
 	return command, nil
 }
 
-// splitEnvForBwrap returns the environment for bwrap itself, and the bwrap arguments that set the program's
-// environment. bwrap itself gets only the MILLRACE_ variables, which identify the process. With the full environment,
-// it would obey a job's LD_PRELOAD before the sandbox exists. The caller sends the arguments through a pipe, because
-// all users can read a command line.
-func splitEnvForBwrap(env []string) (bwrapEnv []string, text []byte) {
-	for _, entry := range env {
-		name, value, _ := strings.Cut(entry, "=")
-		if strings.HasPrefix(name, "MILLRACE_") {
-			bwrapEnv = append(bwrapEnv, entry)
-		}
-		text = fmt.Appendf(text, "--setenv\x00%s\x00%s\x00", name, value)
-	}
-	return bwrapEnv, text
+// identifyingEnv returns the environment for the process that sets up a sandbox. That process gets only the MILLRACE_
+// variables, which identify it. With the full environment, it would obey a job's LD_PRELOAD before the sandbox exists.
+// The caller sends the program's environment through a pipe, because all users can read a command line.
+func identifyingEnv(env []string) []string {
+	return slices.DeleteFunc(slices.Clone(env), func(entry string) bool { return !strings.HasPrefix(entry, "MILLRACE_") })
 }
 
 // SetMemoryLimit changes the memory limit, in bytes.
@@ -218,6 +226,9 @@ func (inst *Instance) LimitsReached() (memory, processes bool) {
 func (inst *Instance) Close() error {
 	if inst == nil {
 		return nil
+	}
+	if inst.triggerGuard != nil {
+		inst.triggerGuard()
 	}
 	if inst.initProcess != nil {
 		_ = inst.initProcess.Release()

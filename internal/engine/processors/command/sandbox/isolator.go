@@ -1,11 +1,14 @@
 // Package sandbox confines the programs that jobs run on a shared worker. It restricts their environment, files
-// and memory, using bubblewrap and control groups where these are available. It doesn't decide which programs
-// may run.
+// and memory, using bubblewrap or Landlock, and control groups, where these are available. It doesn't decide which
+// programs may run.
 //
 // A program can read the system's folders, a copy of the public files in /etc, and any extra paths that the operator
 // allows. It has the same access to the data roots as the worker. It also gets its job's uploads, its user's cache
 // folder and a private /tmp. It sees only its own processes. Nothing is hidden inside a visible folder, so Open checks
 // that the worker's secrets are elsewhere.
+//
+// Where bubblewrap doesn't work, as in an ordinary container, the package falls back to Landlock. A program can then
+// open the same paths, but shares the worker's file system and process list.
 package sandbox
 
 import (
@@ -21,6 +24,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox/landlock"
 )
 
 // The sandbox modes.
@@ -32,6 +37,16 @@ const (
 
 // Modes lists the modes.
 var Modes = []string{ModeAuto, ModeOn, ModeOff}
+
+// Level names the mechanism that confines programs. The API and `millrace workers` show these names.
+type Level string
+
+// The levels, from the strongest to the weakest.
+const (
+	LevelFull     Level = "full"     // bubblewrap, with namespaces
+	LevelLandlock Level = "landlock" // Landlock, which needs no privileges
+	LevelNone     Level = "none"     // no sandbox
+)
 
 // Config configures an Isolator.
 type Config struct {
@@ -72,11 +87,14 @@ type Config struct {
 // Isolator confines a worker's programs. A nil Isolator confines nothing; it is for the user's own jobs.
 type Isolator struct {
 	Config
-	bwrapPath       string   // the path of bubblewrap; empty without a sandbox
-	visiblePaths    []string // the folders that programs see in full
+	pathList
+	level           Level
+	bwrapPath       string   // the path of bubblewrap, for LevelFull
 	systemMountArgs []string // bwrap's arguments for namespaces and system folders
 	dataMountArgs   []string // bwrap's arguments for data roots, ReadablePaths and ProgramPaths
-	etc             *etcCopy // nil without a sandbox, and while Open tests the sandbox
+	etc             *etcCopy // nil except at LevelFull, and while Open tests the sandbox
+	publicEtcFiles  []string // the files of /etc that programs may read at LevelLandlock
+	gpuDevices      []string // the device files of the GPUs, if ForUser was given any
 	user            string   // the user that was passed to ForUser
 	userCacheDir    string   // the cache folder of that user
 	parentCgroup    parentCgroup
@@ -87,7 +105,7 @@ type Isolator struct {
 // Open detects the available protections. It fails if a required sandbox is unavailable or would show a secret to
 // untrusted users, or if a path in ReadablePaths is missing.
 func Open(config Config) (*Isolator, error) {
-	iso := &Isolator{Config: config}
+	iso := &Isolator{Config: config, level: LevelNone}
 	for _, path := range iso.ReadablePaths {
 		if _, err := os.Stat(path); err != nil {
 			return nil, fmt.Errorf("check the folders of --allow-read: %w", err)
@@ -95,7 +113,7 @@ func Open(config Config) (*Isolator, error) {
 	}
 	iso.initCacheDir()
 
-	if err := iso.enableBubblewrap(); err != nil {
+	if err := iso.enableStrongestLevel(); err != nil {
 		hint := sandboxErrorHint(err)
 		if iso.Sandbox == ModeOn {
 			return nil, fmt.Errorf("no sandbox for programs (--sandbox on, the default with TLS or a token): %w: %s; "+
@@ -105,13 +123,13 @@ func Open(config Config) (*Isolator, error) {
 			"reason", err, "hint", hint+"; or use --sandbox off")
 	}
 
-	if err := iso.checkSecretsHidden(); err != nil {
+	if err := errors.Join(iso.checkSecretsHidden(), iso.checkControlSockets()); err != nil {
 		if iso.Sandbox == ModeOn && !iso.TrustedUsers {
 			return nil, err
 		}
 		iso.Logger.Warn("the sandbox doesn't hide all of the worker's private files", "reason", err)
 	}
-	if iso.bwrapPath == "" && len(iso.ReadOnlyRoots) > 0 {
+	if !iso.IsSandboxed() && len(iso.ReadOnlyRoots) > 0 {
 		iso.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", iso.ReadOnlyRoots)
 	}
 
@@ -122,7 +140,7 @@ func Open(config Config) (*Isolator, error) {
 			iso.Logger.Warn("programs run without memory and process limits", "reason", err, "hint", cgroupErrorHint(err))
 		}
 	}
-	if iso.IsSandboxed() {
+	if iso.level == LevelFull {
 		iso.etc = iso.newEtcCopy()
 	}
 	return iso, nil
@@ -167,24 +185,52 @@ func (iso *Isolator) enableCgroups() error {
 }
 
 // IsSandboxed reports whether programs run in a sandbox.
-func (iso *Isolator) IsSandboxed() bool { return iso != nil && iso.bwrapPath != "" }
+func (iso *Isolator) IsSandboxed() bool { return iso.Level() != LevelNone }
+
+// Level returns the level of the sandbox.
+func (iso *Isolator) Level() Level {
+	if iso == nil {
+		return LevelNone
+	}
+	return iso.level
+}
 
 // trialProgramTimeout is the timeout for testing the sandbox.
 const trialProgramTimeout = 10 * time.Second
 
-// enableBubblewrap finds bubblewrap, and tests it.
-func (iso *Isolator) enableBubblewrap() (err error) {
+// enableStrongestLevel selects the strongest level that works. It fails if none does, unless the sandbox is off.
+func (iso *Isolator) enableStrongestLevel() error {
 	if iso.Sandbox == ModeOff {
 		return nil
 	}
 
+	iso.buildPathList()
+	bwrapErr := iso.enableBubblewrap()
+	if bwrapErr == nil {
+		return nil
+	}
+	if err := iso.enableLandlock(); err != nil {
+		return fmt.Errorf("%w (the fallback, Landlock, is unavailable too: %v)", bwrapErr, err)
+	}
+
+	iso.Logger.Info("bubblewrap is unavailable, so programs run in the weaker Landlock sandbox", "reason", bwrapErr)
+	if landlock.Version() < landlock.ScopesVersion {
+		iso.Logger.Warn("this kernel's Landlock can't stop programs from killing the worker and other jobs, or from outliving their job",
+			"hint", "use Linux 6.12 or later")
+	}
+	return nil
+}
+
+// enableBubblewrap finds bubblewrap, and selects LevelFull if it works.
+func (iso *Isolator) enableBubblewrap() (err error) {
 	iso.bwrapPath, err = iso.findBwrap()
 	if err != nil {
 		return err
 	}
+	iso.level = LevelFull
 	iso.buildCommonBwrapArgs()
 	if err := iso.chooseUserNamespaceMode(); err != nil {
-		iso.bwrapPath = ""
+		iso.level = LevelNone
 		return err
 	}
 
@@ -243,7 +289,8 @@ func (iso *Isolator) runTrialProgram() error {
 
 	ctx, cancel := context.WithTimeout(context.Background(), trialProgramTimeout)
 	defer cancel()
-	trial := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
+	trial := exec.CommandContext(ctx, command.Path)
+	trial.Args = command.Argv
 	trial.ExtraFiles = command.ExtraFiles
 	var out bytes.Buffer
 	trial.Stderr = &out

@@ -46,15 +46,22 @@ func TestOpen_ReportsUnusableControlGroup(t *testing.T) {
 // The test runs itself again under the seccomp rule that systemd's RestrictNamespaces= installs.
 func TestOpen_ReportsBlockedClone3(t *testing.T) {
 	skipWithoutSandbox(t)
-	if os.Getenv("TEST_CLONE3_BLOCKED") != "" {
+	if rerunWithoutSyscall(t, unix.SYS_CLONE3) {
 		checkOnlyLimitsAreLost(t, t.TempDir(), "RestrictNamespaces=")
-		return
+	}
+}
+
+// rerunWithoutSyscall runs the test again in a process in which a system call fails with ENOSYS. It returns true in
+// that process.
+func rerunWithoutSyscall(t *testing.T, number uint32) (isRerun bool) {
+	if os.Getenv("TEST_SYSCALL_BLOCKED") != "" {
+		return true
 	}
 
 	runtime.LockOSThread() // never unlocked, so that the filtered thread ends with the test
 	filter := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS},
-		{Code: unix.BPF_JMP | unix.BPF_JEQ, K: unix.SYS_CLONE3, Jf: 1},
+		{Code: unix.BPF_JMP | unix.BPF_JEQ, K: number, Jf: 1},
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ERRNO | uint32(unix.ENOSYS)},
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
 	}
@@ -64,10 +71,11 @@ func TestOpen_ReportsBlockedClone3(t *testing.T) {
 		t.Fatal(errno)
 	}
 
-	t.Setenv("TEST_CLONE3_BLOCKED", "1")
+	t.Setenv("TEST_SYSCALL_BLOCKED", "1")
 	if out, err := exec.Command(must.Get(os.Executable()), "-test.run=^"+t.Name()+"$").CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)
 	}
+	return false
 }
 
 func TestOpen_KeepsLimitsAfterUnrelatedFailure(t *testing.T) {
@@ -78,7 +86,11 @@ func TestOpen_KeepsLimitsAfterUnrelatedFailure(t *testing.T) {
 	}
 }
 
+// The test runs itself again as on a kernel without Landlock, so that there is no fallback.
 func TestOpen_AdvisesInstallingOnlyMissingBubblewrap(t *testing.T) {
+	if !rerunWithoutSyscall(t, unix.SYS_LANDLOCK_CREATE_RULESET) {
+		return
+	}
 	for script, want := range map[string]string{
 		"":                  "install bubblewrap",
 		"#!/bin/sh\nexit 1": "RestrictSUIDSGID=",

@@ -2,6 +2,7 @@ package sandbox
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"golang.org/x/net/bpf"
 )
@@ -16,9 +17,10 @@ var keyringSyscalls = []struct{ arch, addKey uint32 }{
 	{0x40000028, 309}, // arm
 }
 
-// buildKeyringSeccompFilter returns a seccomp program that disables the kernel's keyrings. Namespaces don't isolate
-// keyrings, so without the filter a program could read the worker's Kerberos tickets, or the keys of other jobs.
-func buildKeyringSeccompFilter() ([]byte, error) {
+// buildSeccompFilter returns a seccomp program that applies the given rules, and then disables the kernel's keyrings.
+// Neither namespaces nor Landlock isolate keyrings, so without the filter a program could read the worker's Kerberos
+// tickets, or the keys of other jobs.
+func buildSeccompFilter(rules []bpf.Instruction) ([]byte, error) {
 	const (
 		numberOffset, archOffset = 0, 4 // in struct seccomp_data
 		x32Bit                   = 0x40000000
@@ -26,7 +28,7 @@ func buildKeyringSeccompFilter() ([]byte, error) {
 		notImplemented           = 0x00050000 | 38 // fail with ENOSYS
 	)
 
-	var program []bpf.Instruction
+	program := slices.Clone(rules)
 	for _, calls := range keyringSyscalls {
 		// Fail the call if the architecture matches and its number is from addKey to addKey+2. Each jump skips to the
 		// checks for the next architecture.

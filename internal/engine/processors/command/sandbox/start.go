@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"io"
 	"os"
+	"sync"
 	"syscall"
 )
 
@@ -11,27 +12,30 @@ import (
 // namespace. A program can change the group, the environment and the files of that process, so none of these
 // identifies it. Instead, bwrap reports the PID, and holds the program back until the worker has a handle to the
 // process. Since Linux 5.3 that handle is a pidfd, which can never refer to another process, even if the PID is reused.
+//
+// At LevelLandlock, the launcher reports the PID of the guard in the same way, and the worker ends the sandbox by
+// closing the guard's pipe.
 
-// bwrapHandshake is the worker's ends of two pipes to bwrap.
-type bwrapHandshake struct {
-	initPIDPipe      *os.File // bwrap writes the PID of the init process here (--info-fd)
-	startBarrierPipe *os.File // the program starts when this is closed (--block-fd)
+// handshakePipes are the worker's ends of two pipes to bwrap, or to Landlock's launcher.
+type handshakePipes struct {
+	pidPipe     *os.File // receives the PID of the init process (--info-fd), or of the guard
+	triggerPipe *os.File // closing it makes bwrap start the program (--block-fd), or makes the guard kill the program
 }
 
-// openHandshake appends bwrap's ends of the two pipes to ExtraFiles.
+// openHandshake appends the other ends of the two pipes to ExtraFiles.
 func (c *Command) openHandshake() error {
 	info, theirInfo, err := os.Pipe()
 	if err != nil {
 		return err
 	}
-	c.handshake.initPIDPipe = info
+	c.handshake.pidPipe = info
 	c.ExtraFiles = append(c.ExtraFiles, theirInfo)
 
 	theirBlock, block, err := os.Pipe()
 	if err != nil {
 		return err
 	}
-	c.handshake.startBarrierPipe = block
+	c.handshake.triggerPipe = block
 	c.ExtraFiles = append(c.ExtraFiles, theirBlock)
 	return nil
 }
@@ -56,13 +60,26 @@ func (inst *Instance) Start(command *Command, spawn func(*syscall.SysProcAttr) e
 	}
 
 	command.closeExtraFiles() // so that the read below ends if bwrap exits
-	inst.initProcess = readInitProcess(command.handshake.initPIDPipe)
+	reported := readReportedProcess(command.handshake.pidPipe)
+	if inst.HasInitProcess() {
+		inst.initProcess = reported
+		return nil
+	}
+
+	lifeline := command.handshake.triggerPipe
+	command.handshake.triggerPipe = nil // keep it open after the command is closed
+	inst.triggerGuard = sync.OnceFunc(func() {
+		lifeline.Close()
+		if reported != nil {
+			_, _ = reported.Wait() // the guard exits as soon as it has sent its signal
+		}
+	})
 	return nil
 }
 
-// readInitProcess returns a handle to the process that bwrap reports. It returns nil if bwrap has failed before it made
-// a sandbox. The exit status then reports that failure.
-func readInitProcess(info io.Reader) *os.Process {
+// readReportedProcess returns a handle to the init process or the guard. It returns nil if the kernel supports no guard,
+// or if the sandbox could not be made. The exit status then reports that failure.
+func readReportedProcess(info io.Reader) *os.Process {
 	var reported struct {
 		PID int `json:"child-pid"`
 	}
@@ -86,5 +103,8 @@ func (inst *Instance) InitPID() int {
 func (inst *Instance) Kill() {
 	if inst != nil && inst.initProcess != nil {
 		_ = inst.initProcess.Kill() // it fails only if the process has ended
+	}
+	if inst != nil && inst.triggerGuard != nil {
+		inst.triggerGuard()
 	}
 }

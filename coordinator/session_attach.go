@@ -156,6 +156,8 @@ func checkAttachLimits(a *workpb.Attach) error {
 	// Restrict the host name, because it is later passed to a pool's launcher.
 	case len(a.GetHost()) > protocol.MaxHostNameBytes || strings.ContainsFunc(a.GetHost(), isInvalidNameRune):
 		return fmt.Errorf("its host must have at most %d bytes, without slashes and spaces", protocol.MaxHostNameBytes)
+	case len(a.GetSandbox()) > maxNameBytes:
+		return fmt.Errorf("its sandbox level has %d bytes; at most %d are allowed", len(a.GetSandbox()), maxNameBytes)
 	case len(a.GetZone()) > maxNameBytes:
 		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxNameBytes)
 	case len(a.GetJobs()) > maxJobsReported:

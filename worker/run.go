@@ -38,7 +38,7 @@ type Config struct {
 	SQL bool
 	// AllowCommands lists the programs that jobs may run, spelled as in the job (--allow-command). "*" allows all
 	// programs, and "python3" allows Python functions. Programs have no memory limit. If Token is set, they run in a
-	// sandbox, which requires bubblewrap.
+	// sandbox, which requires bubblewrap or Landlock.
 	AllowCommands []string
 	// AllowConnect lists the addresses of the Kafka brokers, databases and webhooks that jobs may use
 	// (--allow-connect).

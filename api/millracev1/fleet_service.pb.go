@@ -283,7 +283,10 @@ type Worker struct {
 	Died *timestamppb.Timestamp `protobuf:"bytes,27,opt,name=died,proto3" json:"died,omitempty"`
 	// The number of running jobs that have excluded the worker's host from a stage. A job excludes a host
 	// after four consecutive failures there, unless those failures also occur on another host.
-	ExcludedJobs  uint32 `protobuf:"varint,28,opt,name=excluded_jobs,json=excludedJobs,proto3" json:"excluded_jobs,omitempty"`
+	ExcludedJobs uint32 `protobuf:"varint,28,opt,name=excluded_jobs,json=excludedJobs,proto3" json:"excluded_jobs,omitempty"`
+	// How the worker confines programs and Python functions: "full" (bubblewrap), "landlock" (the weaker
+	// fallback for containers without user namespaces) or "none". Empty if the worker runs neither.
+	Sandbox       string `protobuf:"bytes,29,opt,name=sandbox,proto3" json:"sandbox,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -512,6 +515,13 @@ func (x *Worker) GetExcludedJobs() uint32 {
 		return x.ExcludedJobs
 	}
 	return 0
+}
+
+func (x *Worker) GetSandbox() string {
+	if x != nil {
+		return x.Sandbox
+	}
+	return ""
 }
 
 // WorkerKind describes workers that could be started.
@@ -2055,7 +2065,7 @@ var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x95\b\n" +
+	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xaf\b\n" +
 	"\x06Worker\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x16\n" +
@@ -2089,7 +2099,8 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x04host\x18\x19 \x01(\tR\x04host\x12\x18\n" +
 	"\aaddress\x18\x1a \x01(\tR\aaddress\x12.\n" +
 	"\x04died\x18\x1b \x01(\v2\x1a.google.protobuf.TimestampR\x04died\x12#\n" +
-	"\rexcluded_jobs\x18\x1c \x01(\rR\fexcludedJobs\x1a9\n" +
+	"\rexcluded_jobs\x18\x1c \x01(\rR\fexcludedJobs\x12\x18\n" +
+	"\asandbox\x18\x1d \x01(\tR\asandbox\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x01\n" +

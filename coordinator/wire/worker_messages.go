@@ -46,6 +46,7 @@ func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
 		Processors:        a.GetProcessors(),
 		Host:              a.GetHost(),
 		Zone:              a.GetZone(),
+		SandboxLevel:      a.GetSandbox(),
 		TimeUntilShutdown: timeLeft,
 		SupervisorID:      a.GetSupervisorId(),
 		ExchangeAddress:   normalizeIPAddress(a.GetExchangeAddress()),

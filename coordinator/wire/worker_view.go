@@ -28,6 +28,7 @@ func WorkerToProto(view placement.WorkerView, skew model.Duration) *pb.Worker {
 		MemoryBytes:  view.MemoryBytes,
 		Labels:       view.Labels,
 		Zone:         view.Zone,
+		Sandbox:      view.SandboxLevel,
 		Host:         view.Host,
 		Address:      view.RemoteAddress,
 		Processors:   view.Processors,

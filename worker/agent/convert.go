@@ -112,6 +112,7 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 		Slots: uint32(c.Slots), Cores: uint32(c.Cores), Gpus: uint32(len(c.GPUs)), MemoryBytes: c.MemoryBytes,
 		Labels: c.Labels, Host: c.Host, Zone: c.Zone,
 		Processors:        a.supportedProcessors(),
+		Sandbox:           a.sandboxLevel(),
 		DataRoots:         c.DataRoots.AllPathsAndURLs(),
 		Jobs:              a.knownJobNumbers(),
 		ReadsPrivateStore: a.storePrivacyCheck.canReadPrivateStore.Load(),

@@ -63,8 +63,7 @@ func (a *Agent) openSandbox() (err error) {
 	if err := a.inspectPythonEnvs(); err != nil {
 		return err
 	}
-	runsPrograms := len(a.commandsAllowedForSomeUser()) > 0 || len(a.pythonEnvsByName) > 0
-	if a.config.Sandbox == nil || !runsPrograms {
+	if a.config.Sandbox == nil || !a.runsPrograms() {
 		return nil
 	}
 
@@ -93,6 +92,19 @@ func (a *Agent) openSandbox() (err error) {
 	}
 	a.sandbox, err = sandbox.Open(c)
 	return err
+}
+
+// runsPrograms reports whether any user may run a program or a Python function on this worker.
+func (a *Agent) runsPrograms() bool {
+	return len(a.commandsAllowedForSomeUser()) > 0 || len(a.pythonEnvsByName) > 0
+}
+
+// sandboxLevel returns the level of the sandbox, or "" if the worker runs no programs.
+func (a *Agent) sandboxLevel() string {
+	if !a.runsPrograms() {
+		return ""
+	}
+	return string(a.sandbox.Level())
 }
 
 // broadcastMemoryDivisor limits the copies of broadcast tables to 1/broadcastMemoryDivisor of a worker's memory.

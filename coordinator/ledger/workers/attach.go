@@ -24,6 +24,8 @@ type Hello struct {
 	Labels      map[string]string
 	// Processors lists the processors that the worker can run. "command:*" matches every program.
 	Processors []string
+	// SandboxLevel names the mechanism that confines the worker's programs. It is only for display.
+	SandboxLevel string
 	// Host is the name of the worker's machine.
 	Host string
 	// ExchangeAddress is the worker's port for other workers, or "" if it has none.

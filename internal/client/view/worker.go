@@ -45,14 +45,21 @@ func WorkerTable(workers []*pb.Worker) *Table {
 		{Title: "RUNNING", AlignRight: true, OmitRank: 2}, {Title: "WAITING", AlignRight: true, OmitRank: 5},
 		{Title: "DONE", AlignRight: true, OmitRank: 4}, {Title: "FAILED", AlignRight: true, OmitRank: 4},
 		{Title: "CRASHES", AlignRight: true, OmitRank: 3}, {Title: "EXCLUDED", AlignRight: true, OmitRank: 2},
-		{Title: "DIED", OmitRank: 1}, {Title: "UNTIL", OmitRank: 4}, {Title: "ZONE", OmitRank: 6},
+		{Title: "DIED", OmitRank: 1}, {Title: "UNTIL", OmitRank: 4}, {Title: "SANDBOX", OmitRank: 4}, {Title: "ZONE", OmitRank: 6},
 		{Title: "LABELS", OmitRank: 3}, {Title: "VERSION", OmitRank: 7}, {Title: "WHY", OmitRank: 1},
 	}}
+
+	// Omit the sandbox's column unless some worker has a sandbox.
+	showsSandbox := slices.ContainsFunc(workers, func(w *pb.Worker) bool { return w.GetSandbox() != "" && w.GetSandbox() != "none" })
 	for _, w := range workers {
+		sandbox := ""
+		if showsSandbox {
+			sandbox = w.GetSandbox()
+		}
 		t.AddRow(w.GetName(), jobspec.EnumShortName(w.GetState()),
 			formatUint(w.GetSlots()), formatUnlessZero(w.GetGpus()), formatUint(w.GetRunning()), formatUint(w.GetWaiting()),
 			FormatInt(w.GetDone()), FormatInt(w.GetFailed()), formatUnlessZero(w.GetCrashes()), formatUnlessZero(w.GetExcludedJobs()),
-			formatDeathTime(w), formatAllocationEnd(w), w.GetZone(), FormatLabels(w.GetLabels()), w.GetVersion(), w.GetReason())
+			formatDeathTime(w), formatAllocationEnd(w), sandbox, w.GetZone(), FormatLabels(w.GetLabels()), w.GetVersion(), w.GetReason())
 	}
 	return t
 }

@@ -396,8 +396,10 @@ type Attach struct {
 	// The worker's port for other workers, as IP:PORT; empty if it has none. The port is open only
 	// while the worker takes part in a shuffle.
 	ExchangeAddress string `protobuf:"bytes,330,opt,name=exchange_address,json=exchangeAddress,proto3" json:"exchange_address,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The level of the worker's sandbox, as in millrace.v1.Worker.sandbox; at most 63 bytes.
+	Sandbox       string `protobuf:"bytes,331,opt,name=sandbox,proto3" json:"sandbox,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Attach) Reset() {
@@ -587,6 +589,13 @@ func (x *Attach) GetExpectedLogName() []byte {
 func (x *Attach) GetExchangeAddress() string {
 	if x != nil {
 		return x.ExchangeAddress
+	}
+	return ""
+}
+
+func (x *Attach) GetSandbox() string {
+	if x != nil {
+		return x.Sandbox
 	}
 	return ""
 }
@@ -3480,7 +3489,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vRatePermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
-	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\x84\a\n" +
+	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\x9f\a\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -3509,7 +3518,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x12\x13\n" +
 	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x12+\n" +
 	"\x11expected_log_name\x18\xc1\x02 \x01(\fR\x0fexpectedLogName\x12*\n" +
-	"\x10exchange_address\x18\xca\x02 \x01(\tR\x0fexchangeAddress\x1a9\n" +
+	"\x10exchange_address\x18\xca\x02 \x01(\tR\x0fexchangeAddress\x12\x19\n" +
+	"\asandbox\x18\xcb\x02 \x01(\tR\asandbox\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\\\n" +

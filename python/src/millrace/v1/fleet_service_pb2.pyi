@@ -54,7 +54,7 @@ GOSSIP_STATE_DEAD: GossipState
 GOSSIP_STATE_LEFT: GossipState
 
 class Worker(_message.Message):
-    __slots__ = ("name", "state", "reason", "session_state", "gossip_state", "slots", "running", "waiting", "memory_bytes", "labels", "zone", "version", "processors", "data_roots", "incarnation", "attached", "heard", "done", "failed", "crashes", "gpus", "until", "used_cores", "used_memory_bytes", "host", "address", "died", "excluded_jobs")
+    __slots__ = ("name", "state", "reason", "session_state", "gossip_state", "slots", "running", "waiting", "memory_bytes", "labels", "zone", "version", "processors", "data_roots", "incarnation", "attached", "heard", "done", "failed", "crashes", "gpus", "until", "used_cores", "used_memory_bytes", "host", "address", "died", "excluded_jobs", "sandbox")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -90,6 +90,7 @@ class Worker(_message.Message):
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     DIED_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_JOBS_FIELD_NUMBER: _ClassVar[int]
+    SANDBOX_FIELD_NUMBER: _ClassVar[int]
     name: str
     state: WorkerState
     reason: str
@@ -118,7 +119,8 @@ class Worker(_message.Message):
     address: str
     died: _timestamp_pb2.Timestamp
     excluded_jobs: int
-    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[WorkerState, str]] = ..., reason: _Optional[str] = ..., session_state: _Optional[_Union[SessionState, str]] = ..., gossip_state: _Optional[_Union[GossipState, str]] = ..., slots: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., processors: _Optional[_Iterable[str]] = ..., data_roots: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., attached: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., heard: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ..., crashes: _Optional[int] = ..., gpus: _Optional[int] = ..., until: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., used_cores: _Optional[float] = ..., used_memory_bytes: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., died: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., excluded_jobs: _Optional[int] = ...) -> None: ...
+    sandbox: str
+    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[WorkerState, str]] = ..., reason: _Optional[str] = ..., session_state: _Optional[_Union[SessionState, str]] = ..., gossip_state: _Optional[_Union[GossipState, str]] = ..., slots: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., processors: _Optional[_Iterable[str]] = ..., data_roots: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., attached: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., heard: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ..., crashes: _Optional[int] = ..., gpus: _Optional[int] = ..., until: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., used_cores: _Optional[float] = ..., used_memory_bytes: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., died: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., excluded_jobs: _Optional[int] = ..., sandbox: _Optional[str] = ...) -> None: ...
 
 class WorkerKind(_message.Message):
     __slots__ = ("labels", "slots", "gpus")

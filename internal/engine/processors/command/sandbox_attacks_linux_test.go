@@ -458,3 +458,10 @@ func TestSandbox_WorksAsRootWithoutSysAdmin(t *testing.T) {
 		t.Errorf("%v: %s", err, out)
 	}
 }
+
+// Installers such as uv move and link files between folders. The test uses ln, because mv would fall back to copying.
+func TestSandbox_AllowsLinksBetweenFolders(t *testing.T) {
+	if _, err := newSandboxedWorker(t).run(t, "cd @/data && mkdir a b && touch a/file && ln a/file b/file"); err != nil {
+		t.Error(err)
+	}
+}

@@ -93,8 +93,13 @@ const guardScript = "read -r _; kill -9 -1"
 
 // startGuard moves this thread into the outer domain, starts the guard in it, and reports the guard's PID.
 func startGuard() error {
-	ruleset, err := createRuleset(unix.LandlockRulesetAttr{Scoped: unix.LANDLOCK_SCOPE_SIGNAL})
+	// Once any domain restricts files, moving a file to another folder needs the permission of every enclosing domain.
+	const moveRight = unix.LANDLOCK_ACCESS_FS_REFER
+	ruleset, err := createRuleset(unix.LandlockRulesetAttr{Handled_access_fs: moveRight, Scoped: unix.LANDLOCK_SCOPE_SIGNAL})
 	if err != nil {
+		return err
+	}
+	if err := addGrant(ruleset, Grant{Path: "/", Access: ReadWrite}, moveRight); err != nil {
 		return err
 	}
 	if err := restrictThread(ruleset); err != nil {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/tests/canary"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
@@ -28,16 +29,21 @@ func needBubblewrap(t *testing.T) {
 }
 
 // newSandboxCluster starts the cluster. Its data root has the scripts of testdata/sandbox.
-func (w *testEnv) newSandboxCluster(flags ...string) sandboxCluster {
+func (w *testEnv) newSandboxCluster(level sandbox.Level, flags ...string) sandboxCluster {
 	w.Helper()
 	needSQL(w.T)
-	needBubblewrap(w.T)
+	worker := w.binary
+	if level == sandbox.LevelLandlock {
+		worker = w.writeRestrictedPodScript()
+	} else {
+		needBubblewrap(w.T)
+	}
 	if err := os.CopyFS(w.path("data"), os.DirFS("testdata/sandbox")); err != nil {
 		w.Fatal(err)
 	}
 	w.write("data/a.csv", "a\n1\n")
 	s := sandboxCluster{w.newCluster(0), canary.New(w.T, w.dir)}
-	s.startRestrictedWorker(s.binary, "w1", append(flags, "--slots", "2", "--sandbox", "on", "--data-root", w.path("data"),
+	s.startRestrictedWorker(worker, "w1", append(flags, "--slots", "2", "--sandbox", "on", "--data-root", w.path("data"),
 		"--allow-command", systemPython, "--python-env", "default="+systemPython)...)
 	s.awaitWorkerReady("w1")
 	return s
@@ -60,11 +66,20 @@ func (s sandboxCluster) startPeer(script, address, file string) {
 }
 
 // An invocation hands its {out} to a second job, which swaps a subfolder for a link after the worker has listed {out}.
-func TestSandbox_OutSymlinkLeaksNoWorkerFile(t *testing.T) {
+func TestSandbox_OutSymlinkLeaksNoWorkerFile(t *testing.T) { forEachSandboxLevel(t, testOutSymlink) }
+
+func forEachSandboxLevel(t *testing.T, test func(*testing.T, sandbox.Level)) {
+	t.Parallel()
+	for _, level := range []sandbox.Level{sandbox.LevelFull, sandbox.LevelLandlock} {
+		t.Run(string(level), func(t *testing.T) { test(t, level) })
+	}
+}
+
+func testOutSymlink(t *testing.T, level sandbox.Level) {
 	t.Parallel()
 	for kind, address := range map[string]string{"an abstract socket": fmt.Sprint("@pass", os.Getpid()), "a socket file": "pass.sock"} {
 		t.Run(kind, func(t *testing.T) {
-			s := newParallelEnv(t, nil).newSandboxCluster()
+			s := newParallelEnv(t, nil).newSandboxCluster(level)
 			s.startPeer("once_peer.py", address, "listening")
 			got := s.submitAndWait("-q", "--retries", "0", "data/a.csv", "--command", s.pythonCommand("once_make.py", "{out}.bin", address, "{}"),
 				"--sql", "SELECT decode(content) AS content FROM input WHERE path LIKE '%key'")
@@ -78,14 +93,16 @@ func TestSandbox_OutSymlinkLeaksNoWorkerFile(t *testing.T) {
 
 // A peer swaps links and named pipes into {out} while the worker uses it. Each job may succeed or fail, but must end
 // without touching the keys. The scripts turn an invocation's moment into the entry to swap, and the time to swap it.
-func TestSandbox_SwapsInOutNeverReachKeys(t *testing.T) {
+func TestSandbox_SwapsInOutNeverReachKeys(t *testing.T) { forEachSandboxLevel(t, testSwapsInOut) }
+
+func testSwapsInOut(t *testing.T, level sandbox.Level) {
 	w := newParallelEnv(t, map[string]string{
 		"data/size.py": "def size(file):\n    return {'size': len(file['content'])}\n",
 		"data/read.py": "import os, sys\nprint(os.read(os.open(sys.argv[1], os.O_NONBLOCK), 100))\n",
 	})
 	b := storetest.NewBucket(t, "s3")
 	w.extraEnv = append(w.extraEnv, b.Server.Env()...)
-	s := w.newSandboxCluster("--data-root", b.URL("out")+"?endpoint="+b.Server.Endpoint())
+	s := w.newSandboxCluster(level, "--data-root", b.URL("out")+"?endpoint="+b.Server.Endpoint())
 	s.startPeer("peer.py", "", "peer.sock")
 	named := func(folder string) []string { return []string{"-o", folder, "--output-name", "x.bin"} }
 	uses := []struct {
@@ -133,7 +150,8 @@ func TestSandbox_SwapsInOutNeverReachKeys(t *testing.T) {
 			}
 		}
 	}
-	if refused == 0 {
+	// Under Landlock, the peer can't change {out} even with a descriptor of the folder, so it lays no traps.
+	if refused == 0 && level == sandbox.LevelFull {
 		t.Errorf("in %d invocations, the worker never met a trap after it had listed {out}", run)
 	}
 }

@@ -19,14 +19,21 @@ def swap(victim):
     return libc.renameat2(AT_FDCWD, b"trap", AT_FDCWD, os.fsencode(victim), RENAME_EXCHANGE) == 0
 
 
+def lay_trap(trap, victim):
+    try:
+        if trap == "pipe":
+            os.mkfifo("trap")
+        else:
+            os.symlink(keys if os.path.isdir(victim) else keys + "/ca.key", "trap")
+    except PermissionError:  # Landlock denies this even with a descriptor of the folder
+        return False
+    return True
+
+
 def attack(maker, trap, moment, victim):
-    if trap == "truce":
+    if trap == "truce" or not lay_trap(trap, victim):
         maker.send(b".")
         return
-    if trap == "pipe":
-        os.mkfifo("trap")
-    else:
-        os.symlink(keys if os.path.isdir(victim) else keys + "/ca.key", "trap")
     # Swap once after the worker has opened a certain number of entries, or else all the time.
     opens = [None, 1, 2, 3][int(moment) % 4]
     with open(libc.inotify_init(), "rb", buffering=0) as events:

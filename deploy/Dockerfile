@@ -7,7 +7,7 @@
 # Without --store, a coordinator or a run keeps its jobs in the user's home. Give that
 # folder a volume (-v millrace:/var/lib/millrace), and `run --key NAME` is safe to restart.
 # Programs that jobs run must be in the worker's image: build your own FROM this one.
-# Their sandboxes need these options:
+# They run in the Landlock sandbox (docs/reference/security.md). The full one needs these options:
 #
 #   docker run --security-opt seccomp=unconfined --security-opt apparmor=unconfined \
 #     --security-opt systempaths=unconfined millrace worker --sandbox on ...

@@ -131,7 +131,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.AddList((*[]string)(&c.Programs.AllowedEnv), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.AddList(&c.Programs.ReadablePaths, "allow-read", "path", "", "also let programs read this folder, file or device")
 	f.AddMap(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that specify no environment use the one named default", checkPythonEnv)
-	f.AddChoice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", sandbox.Modes...)
+	f.AddChoice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files, with bubblewrap or else Landlock (auto: if the system supports either)", sandbox.Modes...)
 
 	f.AddString(&c.Gossip, "gossip", "host:port", "port 7403; a free port if 7403 is taken or the address is loopback", "the address for gossip")
 	addExchangePortFlag(f, &c.ExchangePort)

@@ -49,7 +49,7 @@ func (s *Server) setUpTLS() (authentication, error) {
 	s.config.Coordinator.Bans = reloader.Bans()
 	s.config.Coordinator.CertificateExpiry = reloader.ExpiresAt
 
-	if s.config.hasOnlyCA() && s.config.GossipKeyFile == "" {
+	if s.config.TLS.IsSelfIssued() && s.config.GossipKeyFile == "" {
 		s.derivedGossipKey, err = s.config.deriveKey(identity.GossipKey)
 		if err != nil {
 			return authentication{}, err

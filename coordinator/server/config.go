@@ -91,12 +91,9 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// hasOnlyCA reports whether the coordinator issues its own certificate, and derives the keys that have no file.
-func (c Config) hasOnlyCA() bool { return c.TLS.SelfIssuedRole != "" }
+func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.TLS.IsSelfIssued() }
 
-func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.hasOnlyCA() }
-
-// deriveKey derives a symmetric key from the CA's key. It requires hasOnlyCA.
+// deriveKey derives a symmetric key from the CA's key. The certificate must be self-issued.
 func (c Config) deriveKey(purpose identity.KeyPurpose) ([]byte, error) {
 	return identity.DeriveKey(identity.CAFiles{Cert: c.TLS.CA, Key: c.TLS.Key}, purpose)
 }

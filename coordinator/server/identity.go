@@ -141,7 +141,7 @@ func replaceHost(address, host string) string {
 // renewOwnCertificateIfDue renews the coordinator's own certificate if renewal is due and this coordinator has the CA's
 // key. A self-issued certificate is left to the CertReloader.
 func (s *Server) renewOwnCertificateIfDue() {
-	if s.config.CAKeyFile == "" || s.config.hasOnlyCA() {
+	if s.config.CAKeyFile == "" || s.config.TLS.IsSelfIssued() {
 		return
 	}
 	if err := identity.RenewWithCAKeyIfDue(s.config.TLS, s.config.CAKeyFile); err != nil {

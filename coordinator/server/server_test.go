@@ -39,7 +39,7 @@ func loopbackConfig() Config {
 // startServer runs a server until the test ends or stop is called.
 func startServer(t *testing.T, c Config) (s *Server, stop func()) {
 	t.Helper()
-	if c.TLS.IsSet() && !c.hasOnlyCA() && c.LeaseKeyFile == "" {
+	if c.TLS.IsSet() && !c.TLS.IsSelfIssued() && c.LeaseKeyFile == "" {
 		c.LeaseKeyFile = writeKeyFile(t, gossip.NewKey())
 	}
 	s, err := New(c)

@@ -21,7 +21,7 @@ func (s *Server) configureWorkerRestrictions() (err error) {
 
 	path := cmp.Or(c.LeaseKeyFile, filepath.Join(filepath.Dir(c.TLS.Key), "lease.key"))
 	s.leaseKeys, err = gossip.OpenKeyFile("lease", path, c.Logger)
-	if errors.Is(err, fs.ErrNotExist) && c.hasOnlyCA() && c.LeaseKeyFile == "" {
+	if errors.Is(err, fs.ErrNotExist) && c.TLS.IsSelfIssued() && c.LeaseKeyFile == "" {
 		s.leaseKeys, err = c.deriveLeaseKeys()
 	}
 	if errors.Is(err, fs.ErrNotExist) {

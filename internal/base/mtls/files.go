@@ -25,6 +25,9 @@ type Files struct {
 	SelfIssuedRole Role
 }
 
+// IsSelfIssued reports whether the process issues its own certificate; see SelfIssuedRole.
+func (f Files) IsSelfIssued() bool { return f.SelfIssuedRole != "" }
+
 // IsSet reports whether any path is set, which means that TLS is wanted.
 func (f Files) IsSet() bool { return f != Files{} }
 

@@ -168,7 +168,7 @@ func (o *coordinatorOptions) validateAndSetDefaults() error {
 		}
 		c.ListenAddr = cmp.Or(c.ListenAddr, allInterfacesAddr)
 		gossipKey := filepath.Join(o.pkiDir, "gossip.key")
-		if isDerived := c.TLS.SelfIssuedRole != "" && isFileMissing(gossipKey); !isDerived {
+		if isDerived := c.TLS.IsSelfIssued() && isFileMissing(gossipKey); !isDerived {
 			c.GossipKeyFile = cmp.Or(c.GossipKeyFile, gossipKey)
 		}
 		key := identity.CAFilesIn(o.pkiDir).Key

@@ -143,7 +143,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 		return nil, err
 	}
 
-	if isSelfIssued := o.tls.SelfIssuedRole != ""; !isSelfIssued && (hasCertificate || o.startedByThisUser) {
+	if !o.tls.IsSelfIssued() && (hasCertificate || o.startedByThisUser) {
 		a.warnIfCertExpiresSoon(o.tls.Cert)
 	}
 	return &connection{Client: client, server: server, tls: o.tls, dialOptions: options, sameUserCheck: sameUserCheck}, nil
@@ -193,7 +193,7 @@ func dialCoordinators(server string, files identity.Files, more ...api.DialOptio
 
 // tlsDialOption returns the option for mutual TLS. Each new connection uses the latest certificate.
 func tlsDialOption(files identity.Files) (api.DialOption, error) {
-	if files.SelfIssuedRole == "" {
+	if !files.IsSelfIssued() {
 		return api.WithTLS(api.TLSFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}), files.Check()
 	}
 

@@ -61,7 +61,7 @@ func OpenCertReloader(f Files) (*CertReloader, error) {
 	// Stat the files before reading them, so that a concurrent change causes a reload.
 	r := &CertReloader{files: f, log: slog.Default(), lastFileStats: statFiles(f)}
 	var err error
-	if f.SelfIssuedRole != "" {
+	if f.IsSelfIssued() {
 		err = r.startSelfIssuance()
 	} else {
 		r.loadedTLSKeys, err = f.Read()

@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -198,6 +199,8 @@ func (a *app) finalizeWorkerConfig(c *server.Config) error {
 	c.Programs.Secrets = []sandbox.Secret{{What: "config file (--config)", Path: a.configFilePath}}
 	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
 		c.Programs.Secrets = append(c.Programs.Secrets, sandbox.Secret{What: "token file (--token)", Path: c.Token})
+	} else if c.Token != "" {
+		c.Programs.HasTokenOnCommandLine = slices.ContainsFunc(a.rawArgs, func(arg string) bool { return strings.Contains(arg, c.Token) })
 	}
 	c.Unconfined = local.IsUnconfinedWorker()
 	c.Version = Version

@@ -74,3 +74,12 @@ func TestSandbox_LandlockRefusesSecretInGrantedFolder(t *testing.T) {
 		"--data-root", "data", "--allow-command", "cat")
 	w.wantExit(got, 2, "", "programs can read the worker's config file")
 }
+
+func TestSandbox_LandlockRefusesTokenOnCommandLine(t *testing.T) {
+	w := newParallelEnv(t, nil)
+	w.run("admin", "certs", "pki")
+	token := strings.TrimSpace(w.run("admin", "token", "create", "--ca", "pki", "--role", "worker").stdout)
+	w.binary = w.writeRestrictedPodScript()
+	got := w.run("worker", "--join", "127.0.0.1:1", "--token="+token, "--allow-command", "cat")
+	w.wantExit(got, 2, "", "programs can read the worker's token")
+}

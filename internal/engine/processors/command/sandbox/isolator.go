@@ -63,6 +63,8 @@ type Config struct {
 	CacheDir string `json:"Cache"`
 	// Secrets are the worker's keys and other private files, which must be outside the folders that programs see.
 	Secrets []Secret
+	// HasTokenOnCommandLine means that the worker's arguments contain its token.
+	HasTokenOnCommandLine bool
 	// TrustedUsers means that the operator trusts all users of this worker with its secrets. A visible secret then
 	// causes a warning instead of an error, as it does with ModeAuto.
 	TrustedUsers bool

@@ -26,6 +26,10 @@ func (iso *Isolator) checkSecretsHidden() (err error) {
 		folders = append(folders, Secret{"configuration folder", workerConfigDir})
 	}
 
+	if iso.HasTokenOnCommandLine && iso.level == LevelLandlock {
+		err = errors.New("programs can read the worker's token, because the Landlock sandbox doesn't hide command lines: " +
+			"give --token the path of a file, or set MILLRACE_TOKEN")
+	}
 	for _, secret := range iso.Secrets {
 		err = errors.Join(err, iso.checkSecretHidden(secret, workerConfigDir))
 	}

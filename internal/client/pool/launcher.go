@@ -1,7 +1,7 @@
 // Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started or
 // cancelled, and how long to back off after a failed start. Idle workers exit by themselves: the pool drains a worker
-// only to replace it with a worker on another host, or because the pool exceeds its maximum. A Launcher provides
-// the machines.
+// only because it is outdated, to replace it with a worker on another host, or because the pool exceeds its maximum.
+// A Launcher provides the machines.
 package pool
 
 import "context"
@@ -54,6 +54,8 @@ type Allocation struct {
 	// WasRevoked means that a person or the cluster manager has ended the allocation, for example with scancel or by
 	// preemption.
 	WasRevoked bool
+	// IsOutdated means that the worker's settings have changed since it was started, so the pool should replace it.
+	IsOutdated bool
 }
 
 // AllocationState is the phase of an allocation.

@@ -20,9 +20,10 @@ import (
 //  1. reports its state to the coordinator, whose response says how many workers are wanted and which are attached;
 //  2. drains the workers that the coordinator wants replaced or removed;
 //  3. renews the workers' token and lists the launcher's allocations, if either is due;
-//  4. cancels surplus pending allocations, and starts the missing workers.
+//  4. cancels surplus pending allocations, and starts the missing workers;
+//  5. drains the next outdated worker, if the rolling update may proceed.
 //
-// This file performs the I/O, while scalingState (scaling.go) makes the decisions.
+// This file performs the I/O, while scalingState (scaling.go and rolling_update.go) makes the decisions.
 
 const (
 	// reportInterval is the time between two reports to the coordinator.
@@ -152,12 +153,12 @@ func (p *Pool) retireWorkers(ctx context.Context, workers ...string) {
 	defer cancel()
 	for _, worker := range workers {
 		p.state.endProbation(worker)
-		_ = p.cluster.Drain(ctx, worker, noDrainDeadline) // if this fails, the next response names the worker again
+		_ = p.cluster.Drain(ctx, worker, noDrainDeadline) // if this fails, a later round names the worker again
 	}
 }
 
-// adjustWorkers cancels and starts workers. It starts no worker unless it has a valid token and a recent list of
-// allocations.
+// adjustWorkers cancels, starts and replaces workers. It starts or replaces no worker unless it has a valid token and a
+// recent list of allocations.
 func (p *Pool) adjustWorkers(ctx context.Context) error {
 	// Surplus allocations are cancelled even if the token can't be renewed.
 	renewErr := p.renewToken(ctx)
@@ -174,6 +175,10 @@ func (p *Pool) adjustWorkers(ctx context.Context) error {
 			break
 		}
 		p.startWorker(ctx, order)
+	}
+
+	if worker := p.state.advanceRollingUpdate(time.Now()); worker != "" {
+		p.retireWorkers(ctx, worker)
 	}
 	return nil
 }

@@ -31,7 +31,8 @@ var (
 type fakeWorker struct {
 	Worker
 	workerScenario
-	began time.Time
+	began      time.Time
+	isOutdated bool
 }
 
 func (w *fakeWorker) hasElapsed(d time.Duration) bool { return time.Since(w.began) >= d }
@@ -54,6 +55,7 @@ type fakeCluster struct {
 
 	reportErr, listErr, tokenErr error
 	omitsEnded                   bool
+	lostDrains                   int // this many calls of Drain succeed without any effect
 
 	workers            []*fakeWorker
 	cancelled, drained []int // indexes of workers
@@ -145,7 +147,7 @@ func (w *fakeCluster) PutToken(_ context.Context, token string) (err error) {
 func (w *fakeCluster) Start(_ context.Context, worker Worker) error {
 	defer w.lock()()
 	f := w.scenariosByHost[worker.Host]
-	w.workers = append(w.workers, &fakeWorker{worker, f, time.Now()})
+	w.workers = append(w.workers, &fakeWorker{Worker: worker, workerScenario: f, began: time.Now()})
 	if f.refused {
 		return errors.New("no such partition")
 	}
@@ -159,11 +161,11 @@ func (w *fakeCluster) List(context.Context) (list []Allocation, _ error) {
 		switch {
 		case f.refused, f.hasElapsed(f.endsAfter) && w.omitsEnded:
 		case f.hasElapsed(f.endsAfter):
-			list = append(list, Allocation{f.Name, f.Name, Ended, "last line", f.revoked})
+			list = append(list, Allocation{f.Name, f.Name, Ended, "last line", f.revoked, f.isOutdated})
 		case f.hasElapsed(f.runsAfter):
-			list = append(list, Allocation{f.Name, f.Name, Running, "", false})
+			list = append(list, Allocation{f.Name, f.Name, Running, "", false, f.isOutdated})
 		default:
-			list = append(list, Allocation{f.Name, f.Name, Pending, "Priority", false})
+			list = append(list, Allocation{f.Name, f.Name, Pending, "Priority", false, f.isOutdated})
 		}
 	}
 	return list, w.listErr
@@ -174,6 +176,10 @@ func (w *fakeCluster) Cancel(_ context.Context, a Allocation) error {
 }
 
 func (w *fakeCluster) Drain(_ context.Context, name string, within time.Duration) error {
+	if w.lostDrains > 0 {
+		w.lostDrains--
+		return nil
+	}
 	if within == noDrainDeadline {
 		within = time.Second // the worker's batches finish
 	}

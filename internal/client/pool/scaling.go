@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
-// This file makes all of the pool's decisions. It does no I/O, and the time is an argument.
+// This file decides when the pool starts and cancels workers. It does no I/O, and the time is an argument.
 //
 // The pool compares two sources: the launcher's list of allocations, and the coordinator's list of attached workers. A
 // worker and its allocation are matched by the random suffix that their names share. An allocation normally goes
@@ -71,6 +71,8 @@ type scalingState struct {
 	// unavoidableBadHost is a bad host that the cluster manager chose despite being asked to avoid it, or "".
 	unavoidableBadHost string
 
+	update *rollingUpdate // nil unless some allocations are outdated
+
 	listedAt, lastChangeAt, lastOutageAt time.Time
 	lastFullyNeededAt                    time.Time // the last time at which the pool had no more workers than were wanted
 }
@@ -124,6 +126,7 @@ func newScalingState(c Config) *scalingState {
 
 // recordResponse records the coordinator's response.
 func (s *scalingState) recordResponse(now time.Time, wanted int, workers []string) {
+	wanted = max(wanted, s.workersWantedForTrial(now))
 	attached := make(map[string]string, len(workers))
 	for _, name := range workers {
 		attached[randomSuffix(name)] = name
@@ -427,13 +430,17 @@ func (s *scalingState) countAllocations(matches func(*liveAllocation) bool) (n i
 }
 
 // waitReason explains why workers don't start. It says why the oldest pending allocation is waiting, and adds the
-// messages about failed starts.
+// messages about failed starts and outdated workers.
 func (s *scalingState) waitReason(now time.Time) string {
 	var reasons []string
 	if i := slices.IndexFunc(s.allocations, func(alloc *liveAllocation) bool { return alloc.State == Pending && alloc.Reason != "" }); i >= 0 {
 		reasons = append(reasons, s.allocations[i].Reason)
 	}
-	return strings.Join(append(reasons, s.startFailureMessages(now)...), "; ")
+	reasons = append(reasons, s.startFailureMessages(now)...)
+	if n := s.outdatedCount(); n > 0 {
+		reasons = append(reasons, fmt.Sprintf("outdated workers left to replace: %d", n))
+	}
+	return strings.Join(reasons, "; ")
 }
 
 // startFailureMessages returns a message for each site whose last start has failed. It also reports a worker that runs

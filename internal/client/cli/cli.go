@@ -455,14 +455,14 @@ func (a *app) addCommands(root *cobra.Command) {
 		a.upCommand(), a.submitCommand(), a.topCommand(), a.workersCommand(), a.pauseCommand(), a.resumeCommand(),
 		a.updateCommand(), a.loginCommand(), a.logoutCommand())
 	add("Operate a cluster:", a.coordinatorCommand(), a.workerCommand(), a.adminCommand())
-	root.AddCommand(a.configCommand(), a.versionCommand(), a.pickleCommand())
+	root.AddCommand(a.configCommand(), a.versionCommand(), a.pickleCommand(), a.labelLeaderCommand())
 	root.SetHelpCommand(helpCommand(root))
 }
 
 func (a *app) addRootFlags(root *cobra.Command) {
 	flags := settings.Flags{FlagSet: root.PersistentFlags()}
 	flags.BoolVar(&a.wantsJSON, "json", false, "print JSON (for a job's result, use --output-format json)")
-	flags.AddChoice(&a.logLevelFlag, logLevelFlagName, "warn; info in coordinator and worker",
+	flags.AddChoice(&a.logLevelFlag, logLevelFlagName, "warn; info in coordinator, worker and up kubernetes",
 		"the lowest level to log", logLevels...)
 	a.logFormat = "text"
 	flags.AddChoice(&a.logFormat, "log-format", "", "the log format", logFormats...)

@@ -128,12 +128,10 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 			return usageErrorf("only an operator can add a pool: %w", err)
 		}
 
-		fleet, err := conn.Fleet(ctx)
-		if err != nil {
-			return conn.wrapRPCError(ctx, err)
-		}
-		if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == o.poolName }) {
-			return usageErrorf("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", o.poolName)
+		if !o.isService {
+			if err := checkPoolNameIsFree(ctx, conn, o.poolName); err != nil {
+				return err
+			}
 		}
 
 		c := poolCluster{
@@ -148,6 +146,17 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 		}
 		return run(ctx, c)
 	})
+}
+
+func checkPoolNameIsFree(ctx context.Context, conn *connection, name string) error {
+	fleet, err := conn.Fleet(ctx)
+	if err != nil {
+		return conn.wrapRPCError(ctx, err)
+	}
+	if slices.ContainsFunc(fleet.GetPools(), func(p *pb.Pool) bool { return p.GetName() == name }) {
+		return usageErrorf("the cluster already has a pool named %s: choose another --name, or wait two minutes if that pool was killed", name)
+	}
+	return nil
 }
 
 // runPool runs the pool until ctx ends, and then stops its workers.
@@ -183,14 +192,19 @@ func (a *app) runPool(ctx context.Context, o *upOptions, cluster poolCluster, ne
 	}
 
 	config := o.poolConfig(env.poolID)
-	config.PrintStatus = a.printTimestampedLine
-	if err := a.printPoolStartup(o, cluster, env); err != nil {
-		return failureError(err)
+	if o.isService {
+		config.PrintStatus = func(line string) { logger.Info(line, "pool", o.poolName) }
+		logger.Info("the pool has started", "pool", o.poolName, "server", cluster.conn.server, "min", o.minWorkers, "max", o.maxWorkers)
+	} else {
+		config.PrintStatus = a.printTimestampedLine
+		if err := a.printPoolStartup(o, cluster, env); err != nil {
+			return failureError(err)
+		}
 	}
 
 	p := pool.New(config, pool.RemoteCluster{Client: cluster.conn.Client, RenewCertificate: cluster.renewCert}, launcher, tokens)
 	p.Run(ctx)
-	if o.keepsWorkersOnExit {
+	if o.isService {
 		p.Deregister(context.WithoutCancel(ctx))
 	} else if err := p.Shutdown(context.WithoutCancel(ctx), o.worker.DrainWithin); err != nil {
 		return failureError(err)

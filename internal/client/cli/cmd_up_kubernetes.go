@@ -1,213 +1,69 @@
 package cli
 
 import (
-	"cmp"
-	"context"
-	"fmt"
-	"maps"
-	"math"
-	"regexp"
-	"slices"
-	"strconv"
-	"strings"
-
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/internal/base/location"
-	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/client/pool"
 	"github.com/millrace/millrace/internal/client/pool/kubernetes"
 )
 
-// `millrace up kubernetes` runs twice. On the user's machine it only prints manifests (printManifests). Those manifests
-// start the same command with --in-pod inside the cluster, where it runs the pool and, without --server, the
-// coordinator (runPoolInPod).
+// The Helm chart in deploy/helm runs both commands in this file.
 
-const upKubernetesLongHelp = `Print the manifests of a cluster for kubectl apply, and the commands to log in.
-The manifests contain no keys, because the coordinator's pod generates them on
-its volume. That pod also runs the pool, which starts each worker as a Job.
+const upKubernetesCommandName = "kubernetes"
 
-To change the cluster, apply new manifests. To remove it with all its workers,
-pipe the manifests into kubectl delete -f -.`
+const upKubernetesLongHelp = `Run a pool inside a Kubernetes pod, for the cluster at --server. You don't
+normally run this command yourself: the Helm chart deploy/helm/millrace installs
+the coordinators and the pools, and passes each pool's args to this command.
 
-const upKubernetesExample = `  millrace up kubernetes --image IMAGE --max 50 --data-root s3://lake \
-    --env-from lake-keys | kubectl apply -f -`
-
-// flagsFixedInPod are the flags of `up` whose values are fixed when the pool runs in a Kubernetes pod.
-var flagsFixedInPod = []string{"listen", "metrics", "pki", "tls-cert", "tls-key", "tls-ca"}
+Each worker is a Job that is made from the named PodTemplate, and reads its token
+from the Secret of the same name. If the template or the workers' flags change,
+the pool drains and replaces its workers one at a time. The workers keep running
+when this command ends, and its next process takes them over.`
 
 func (a *app) upKubernetesCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "kubernetes", Short: "Print the manifests of a cluster on Kubernetes",
-		Long: upKubernetesLongHelp, Example: upKubernetesExample, Args: cobra.NoArgs,
+		Use: upKubernetesCommandName + " PODTEMPLATE", Short: "Run a pool inside Kubernetes, as the Helm chart does",
+		Long: upKubernetesLongHelp, Args: cobra.MaximumNArgs(1),
+		Example: `  millrace up kubernetes millrace-main-worker --server millrace --pki pki \
+    --name main --max 50 --data-root s3://lake`,
 	}
-
-	var m kubernetes.Manifests
-	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.AddString(&m.Image, "image", "image", "", "a container image with millrace on its PATH")
-	f.AddMap(&m.Resources, "resources", "name=amount", "the resources of each worker (default: cpu=2,memory=4Gi)", checkResourceQuantity)
-	f.AddList(&m.EnvFrom, "env-from", "secret", "", "give workers the variables in this Secret")
-	f.AddString(&m.ServiceAccount, "service-account", "name", "", "run workers with this service account")
-	f.AddString(&m.DataClaim, "data-claim", "name", "", "mount this volume claim at "+kubernetes.DataFolder+", for jobs")
 	o := addUpFlags(cmd)
-	inPod := f.Bool("in-pod", false, "run the pool; the manifests use this")
-	for _, name := range append([]string{"in-pod"}, flagsFixedInPod...) {
-		f.Lookup(name).Hidden = true
+	o.isService = true
+	for _, name := range upCoordinatorFlags {
+		cmd.Flag(name).Hidden = true
 	}
+	cmd.Flag("name").Usage = "the pool's `name`"
+	cmd.Flag("server").Usage = "the cluster that the pool joins"
 
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		m.Name = "millrace"
-		if o.poolName != cmd.Name() {
-			m.Name += "-" + o.poolName
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if !o.joinsExistingCluster() || len(args) == 0 {
+			return usageErrorf("up kubernetes only runs a pool, and needs --server and the name of a PodTemplate. " +
+				"To create a cluster, use helm install: see docs/guides/kubernetes.md")
 		}
-		if *inPod {
-			return a.runPoolInPod(cmd.Context(), o, m.Name)
-		}
-		return a.printManifests(o, m)
+		return a.runUp(cmd.Context(), o, func(launcherEnv) (pool.Launcher, pool.TokenStore, error) {
+			launcher, err := kubernetes.NewLauncher(args[0], append(o.workerArgs(), o.nonDefaultFlagArgs("idle-exit")...))
+			if err != nil {
+				return nil, nil, usageErrorf("%w", err)
+			}
+			return launcher, launcher, nil
+		})
 	}
 	return cmd
 }
 
-// runPoolInPod runs the pool inside its Kubernetes pod. The last argument is the pool's name in the Kubernetes
-// manifests.
-func (a *app) runPoolInPod(ctx context.Context, o *upOptions, name string) error {
-	launcher, err := kubernetes.NewLauncher(name)
-	if err != nil {
-		return usageErrorf("%w", err)
+// labelLeaderCommand returns a hidden command that runs beside each coordinator; see kubernetes.LeaderLabeler.
+func (a *app) labelLeaderCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "label-leader PROBE_URL OWN_POD ALL_PODS...", Short: "Label a Kubernetes pod while its coordinator leads",
+		Hidden: true, Args: cobra.MinimumNArgs(2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			logger, flush := a.newQueuedLogger()
+			defer flush()
+			labeler := kubernetes.LeaderLabeler{ProbeURL: args[0], Pod: args[1], AllPods: args[2:], Logger: logger}
+			if err := labeler.Run(cmd.Context()); err != nil {
+				return usageErrorf("%w", err)
+			}
+			return nil
+		},
 	}
-	if o.joinsExistingCluster() {
-		// Log in with the token from the Secret. After a restart, that token may have expired. So ignore the error
-		// if an earlier login is saved on the pod's volume.
-		if err := a.login(ctx, o.client, kubernetes.TokenFile); err != nil && lastLoginTime().IsZero() {
-			return fmt.Errorf("log in with the Secret %s-login: %w", name, err)
-		}
-	}
-
-	c := &o.coordinator.config
-	c.ListenAddr = allInterfacesAddr
-	c.TelemetryAddrs.Metrics = ":7402"
-	c.AdvertiseAddr = cmp.Or(c.AdvertiseAddr, launcher.ServiceHost())
-	o.keepsWorkersOnExit = true
-	return a.runUp(ctx, o, func(launcherEnv) (pool.Launcher, pool.TokenStore, error) { return launcher, launcher, nil })
-}
-
-// printManifests fills in the Kubernetes manifests from the options, and prints them. It also tells the user what
-// to do next.
-func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
-	optionsErr := checkManifestOptions(o, m)
-	defaultsErr := o.validateAndSetDefaults()
-	if err := cmp.Or(optionsErr, defaultsErr); err != nil {
-		return err
-	}
-
-	resources := map[string]string{"cpu": "2", "memory": "4Gi"}
-	maps.Copy(resources, m.Resources)
-	w := o.worker
-	m.Resources = resources
-	m.DrainTimeout = w.DrainWithin
-	w.Slots = cmp.Or(w.Slots, roundUpToCores(resources["cpu"]))
-	// A pod that requests no devices may still see its node's GPUs. Keep the worker from using them by default.
-	if len(m.Devices()) == 0 {
-		w.GPUDevices = cmp.Or(w.GPUDevices, "none")
-	}
-	if m.DataClaim != "" && !slices.ContainsFunc(w.DataRoots, isOnDataVolume) {
-		w.DataRoots = append(w.DataRoots, kubernetes.DataFolder)
-	}
-
-	clusterFlags := []string{"server"}
-	m.Coordinator = !o.joinsExistingCluster()
-	if m.Coordinator {
-		clusterFlags = upCoordinatorFlags
-		m.BucketStore = o.coordinator.config.StoreURL != ""
-		o.letOwnerRunAnyProgram(o.ownerName())
-	}
-	flagArgs := o.nonDefaultFlagArgs(upPoolFlags, upWorkerFlags, clusterFlags)
-	m.Args = append([]string{upCommandName, o.cmd.Name(), "--in-pod"}, flagArgs...)
-
-	if err := m.Write(a.stdout); err != nil {
-		return failureError(err)
-	}
-	fmt.Fprint(a.stderr, manifestWarnings(o, m), postApplyInstructions(o, m))
-	return nil
-}
-
-func checkManifestOptions(o *upOptions, m kubernetes.Manifests) error {
-	if i := slices.IndexFunc(flagsFixedInPod, o.cmd.Flags().Changed); i >= 0 {
-		return usageErrorf("--%s has no effect on Kubernetes, where the pod has its own ports and keys: leave it out", flagsFixedInPod[i])
-	}
-	switch store := o.coordinator.config.StoreURL; {
-	case m.Image == "":
-		return usageErrorf("--image is missing: name a container image with millrace. To build one: make image IMAGE=NAME")
-	case o.joinsExistingCluster() && o.poolName == o.cmd.Name():
-		return usageErrorf("with --server, give the pool a --name: its objects would otherwise replace the coordinator's")
-	case store != "" && !location.IsURL(store):
-		return usageErrorf("--store %s: name a bucket, or leave it out to use the coordinator's volume", store)
-	}
-	return nil
-}
-
-// These patterns match the amounts in --resources. Memory needs an upper-case unit, because Kubernetes would read
-// "512m" as half a byte.
-var (
-	cpuQuantityPattern  = regexp.MustCompile(`^(\d{1,4}(\.\d{1,3})?|\d{1,7}m)$`)
-	byteQuantityPattern = regexp.MustCompile(`^\d{1,9}(\.\d{1,3})?[MGT]i?$`)
-	deviceCountPattern  = regexp.MustCompile(`^[1-9]\d{0,3}$`)
-)
-
-func checkResourceQuantity(name, amount string) error {
-	var valid bool
-	switch {
-	case name == "cpu":
-		valid = cpuQuantityPattern.MatchString(amount) && roundUpToCores(amount) > 0
-	case name == "memory", name == "ephemeral-storage":
-		valid = byteQuantityPattern.MatchString(amount)
-	case strings.Contains(name, "/"): // a device, such as nvidia.com/gpu
-		valid = deviceCountPattern.MatchString(amount)
-	}
-	if !valid {
-		return fmt.Errorf("%s=%s: write resources like cpu=500m,memory=8Gi,ephemeral-storage=50Gi,nvidia.com/gpu=1", name, amount)
-	}
-	return nil
-}
-
-// roundUpToCores rounds a CPU amount, such as "1.5" or "500m" (millicores), up to whole cores. The amount must match
-// cpuQuantityPattern.
-func roundUpToCores(amount string) int {
-	cores, _ := strconv.ParseFloat(strings.Replace(amount, "m", "e-3", 1), 64)
-	return int(math.Ceil(cores))
-}
-
-func isOnDataVolume(root string) bool {
-	return strings.HasPrefix(strings.TrimSuffix(root, ":ro")+"/", kubernetes.DataFolder+"/")
-}
-
-// manifestWarnings returns warnings about options that need a custom container image or a change to the
-// PodTemplate.
-func manifestWarnings(o *upOptions, m kubernetes.Manifests) (text string) {
-	for _, root := range o.worker.DataRoots {
-		isMounted := m.DataClaim != "" && isOnDataVolume(root)
-		if !isMounted && !location.IsURL(root) {
-			text += fmt.Sprintf("warning: workers have no volume at %s; --data-claim mounts one at %s\n", root, kubernetes.DataFolder)
-		}
-	}
-	if len(o.worker.AllowCommands) > 0 && o.worker.Programs.Sandbox == "" {
-		text += "warning: --allow-command needs a sandbox, which a restricted pod can't make: see docs/guides/kubernetes.md\n"
-	}
-	return text
-}
-
-// postApplyInstructions returns the commands that the user should run after applying the manifests. The `kubectl
-// port-forward` command among them has its output discarded, because it reports every closed connection as an
-// error.
-func postApplyInstructions(o *upOptions, m kubernetes.Manifests) string {
-	if !m.Coordinator {
-		return fmt.Sprintf(`The pool waits for an operator's token. After kubectl apply, give it one:
-  millrace admin token create --role operator --name %[1]s | kubectl create secret generic %[1]s-login --from-file=token=/dev/stdin
-`, m.Name)
-	}
-	return fmt.Sprintf(`After kubectl apply, log in with:
-  kubectl rollout status statefulset/%[1]s
-  kubectl port-forward service/%[1]s 7400 >/dev/null 2>&1 &
-  kubectl exec %[1]s-0 -- millrace admin token create --role operator --name %[2]s | millrace login /dev/stdin --server localhost
-`, m.Name, shellQuote(o.ownerName()))
 }

@@ -181,10 +181,12 @@ func withoutBlankLines(text string) string {
 
 func TestDocs_NameExistingFlags(t *testing.T) {
 	named := regexp.MustCompile(`\bmillrace [^\n]*`)
+	helmCommands := regexp.MustCompile(`(?m)^helm .*`) // in these, millrace is the name of a release
 	flags := regexp.MustCompile(`(?:^|[\s` + "`" + `])--([a-z][a-z-]*)`)
 	root := newTestApp(t).rootCommand()
 	root.InitDefaultHelpCmd()
 	for path, text := range readMarkdownPages(t) {
+		text = helmCommands.ReplaceAllString(text, "")
 		for _, line := range named.FindAllString(text, -1) {
 			line, _, _ = strings.Cut(line, " -- ") // the rest is for another program
 			for _, found := range flags.FindAllStringSubmatch(withoutQuotedStrings(line), -1) {

@@ -4,7 +4,6 @@ import (
 	"io"
 	"log/slog"
 	"os"
-	"strings"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/grpclog"
@@ -35,7 +34,8 @@ func (a *app) setLogLevel(command string) error {
 
 // defaultLogLevel returns the log level that a command uses if --log is not set.
 func defaultLogLevel(command string) slog.Level {
-	if command == coordinatorCommandName || command == workerCommandName {
+	switch command {
+	case coordinatorCommandName, workerCommandName, upKubernetesCommandName:
 		return slog.LevelInfo
 	}
 	return slog.LevelWarn
@@ -55,15 +55,7 @@ func (a *app) requestsJSONServiceLog(cmd *cobra.Command) bool {
 	}
 
 	// An invalid flag or config file has prevented the settings from being loaded.
-	format := os.Getenv(settings.EnvVarName("log-format"))
-	for i, arg := range a.rawArgs {
-		if value, ok := strings.CutPrefix(arg, "--log-format="); ok {
-			format = value
-		} else if i > 0 && a.rawArgs[i-1] == "--log-format" {
-			format = arg
-		}
-	}
-	return format == "json"
+	return a.logFormat == "json" || os.Getenv(settings.EnvVarName("log-format")) == "json"
 }
 
 // routeLibraryLogs applies --log-format to the default loggers of the packages log and slog, and to gRPC's errors.

@@ -45,8 +45,8 @@ func TestLogFormatJSON_CoversFailedStart(t *testing.T) {
 	w := newWorkspace(t, map[string]string{"broken.yaml": "no-such-setting: 1\n"})
 	for _, c := range []struct{ args, env, wantError string }{
 		{"coordinator --log-format json --pki missing", "", "millrace admin certs"},
-		{"coordinator --no-such-flag --log-format json", "", "no-such-flag"},
-		{"coordinator --no-such-flag --log-format=json", "", "no-such-flag"},
+		{"coordinator --no-such-flag", "json", "no-such-flag"},
+		{"up kubernetes", "json", "needs --server"},
 		{"coordinator --config broken.yaml", "json", "no-such-setting"},
 		{"worker --token missing", "json", "expected a token"},
 		{"worker --join 127.0.0.1:1 --data-root missing", "json", "missing"}, // fails in the child process

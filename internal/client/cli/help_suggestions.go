@@ -37,8 +37,6 @@ var flagSuggestions = []flagSuggestion{
 	{"trc return", "ssh", "--ssh sends the input files, and returns standard output or {out}: name that with -o FOLDER --output-name '{stem}.out'"},
 	{"jobs workers n-workers replicas max-workers max-worker-count maximum maximum-jobs", "idle-exit", "--max N limits the workers, and --min N keeps some without a job"},
 	{"idle-timeout", "idle-exit", ""},
-	{"n namespace context dry-run", "image", "this command only prints manifests, so give that flag to kubectl apply"},
-	{"cores cpu cpus memory gpus", "resources", "use --resources, such as cpu=4,memory=8Gi,nvidia.com/gpu=1"},
 	{"jobs P max-procs", "concurrency", "use -j N (--concurrency)"},
 	{"j jobs", "slots", ""},
 	{"mem mem-per-cpu", "memory", ""},
@@ -165,7 +163,7 @@ var commandCorrections = map[string]string{
 // unknownCommandAdvice lists commands that users know from other tools, and that need more advice than another
 // spelling.
 var unknownCommandAdvice = []struct{ parent, typed, advice string }{
-	{"millrace", "down", "stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use kubectl delete"},
+	{"millrace", "down", "stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use helm uninstall"},
 	{"millrace", "whoami", "your jobs belong to the name in the token of millrace login, or else to your user name; millrace list shows each job's user"},
 	{"token", "list ls", "a cluster keeps no list of tokens; millrace admin ban --list shows the revoked ones"},
 	{"token", "revoke delete rm remove", "use millrace admin ban with the token, its file or its name"},

@@ -49,7 +49,7 @@ func TestSuggestions_CoverRemoteExecutionFlags(t *testing.T) {
 		"run -S a": "--ssh?", "run --sshloginfile f": "$(cat FILE)", "run --basefile f": "--upload-file",
 		"run --trc f": "--output-name", "run --env A": `A="$A"`, "up ssh n[1-2]": "{1..4}",
 		"up slurm --jobs 2": "--max N", "up slurm --walltime 1": "--time=", "up slurm --dry-run": "leave it out",
-		"up kubernetes -n x": "kubectl apply", "up pbs": "up script", "down": "Ctrl-C",
+		"up pbs": "up script", "down": "Ctrl-C",
 	} {
 		w.want(w.run("", strings.Fields(typed)...), 2, "", hint)
 	}

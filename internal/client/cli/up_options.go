@@ -68,9 +68,10 @@ type upOptions struct {
 	isSingleUser bool
 	// maxWorkersByMemory is how many workers fit in this machine's memory, or nil if that is unknown or irrelevant.
 	maxWorkersByMemory *uint32
-	// keepsWorkersOnExit leaves the workers running when the command ends, so that the pool's next process can take
-	// them over.
-	keepsWorkersOnExit bool
+	// isService means that a supervisor runs the command, and restarts it. The pool then waits for its coordinator,
+	// takes over its name and its workers from its previous process, leaves the workers running when it ends, and
+	// writes only to the log.
+	isService bool
 }
 
 // addUpFlags adds the flags of a subcommand of `up` whose pool grows and shrinks. The subcommand must add its own
@@ -132,7 +133,7 @@ func replaceDefaultInHelp(flag *pflag.Flag, text string) {
 // MILLRACE_SERVER and the config file are meant for clients.
 func (o *upOptions) joinsExistingCluster() bool { return o.cmd.Flags().Changed("server") }
 
-// validateAndSetDefaults checks the options, and fills in defaults. It may be called again.
+// validateAndSetDefaults checks the options, and fills in defaults.
 func (o *upOptions) validateAndSetDefaults() error {
 	o.maxWorkers = cmp.Or(o.maxWorkers, len(o.hosts), max(defaultMaxPoolWorkers, o.minWorkers))
 	if len(o.hosts) > 0 {
@@ -171,8 +172,8 @@ func (o *upOptions) validateAndSetDefaults() error {
 // absolute, because the workers start in another folder or on another machine.
 var allowConnectPattern = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
 
-// checkNoCredentials returns an error if the options contain credentials. The options end up in Kubernetes manifests
-// and on command lines, where others can read them.
+// checkNoCredentials returns an error if the options contain credentials. The options end up on command lines, where
+// others can read them.
 func (o *upOptions) checkNoCredentials() error {
 	for _, root := range o.worker.DataRoots {
 		if _, _, err := bucket.ParseSettings(strings.TrimSuffix(root, ":ro")); err != nil {
@@ -235,8 +236,8 @@ func (o *upOptions) letOwnerRunAnyProgram(owner string) {
 
 // nonDefaultFlagArgs returns the named flags as arguments for another process. It omits flags that have their default
 // values.
-func (o *upOptions) nonDefaultFlagArgs(names ...[]string) (args []string) {
-	selectFlags(o.cmd, slices.Concat(names...)).VisitAll(func(f *pflag.Flag) {
+func (o *upOptions) nonDefaultFlagArgs(names ...string) (args []string) {
+	selectFlags(o.cmd, names).VisitAll(func(f *pflag.Flag) {
 		if value := f.Value.String(); value != f.DefValue {
 			args = append(args, "--"+f.Name+"="+value)
 		}
@@ -247,7 +248,7 @@ func (o *upOptions) nonDefaultFlagArgs(names ...[]string) (args []string) {
 // workerArgs returns the workers' settings as command-line arguments. The arguments also tell the workers to read
 // no config file. A config file could give jobs more access than `up` has told the user about.
 func (o *upOptions) workerArgs() []string {
-	return append(o.nonDefaultFlagArgs(upWorkerFlags), "--config=/dev/null")
+	return append(o.nonDefaultFlagArgs(upWorkerFlags...), "--config=/dev/null")
 }
 
 func (o *upOptions) poolConfig(id string) pool.Config {

@@ -47,20 +47,6 @@ func readDeployFile(t *testing.T, name string) string {
 	return string(text)
 }
 
-// The Kubernetes manifests for a cluster and for a second pool match their schemas, and have no unknown fields.
-func TestDeploy_KubernetesManifestsMatchSchemas(t *testing.T) {
-	validate := needTool(t, "kubernetes-validate", "PyPI: pip install kubernetes-validate")
-	w := newParallelEnv(t, nil)
-	cluster := w.run("up", "kubernetes", "--image=i", "--env-from=a,b", "--store=s3://lake/store", "--data-claim=c", "--service-account=s")
-	pool := w.run("up", "kubernetes", "--image=i", "--server=millrace", "--name=gpu", "--resources=nvidia.com/gpu=1")
-	w.wantSuccess(cluster, cluster.stdout)
-	w.wantSuccess(pool, pool.stdout)
-	w.write("all.yaml", cluster.stdout+"---\n"+pool.stdout)
-	if out, err := exec.Command(validate, "--strict", w.path("all.yaml")).CombinedOutput(); err != nil {
-		t.Errorf("%v\n%s", err, out)
-	}
-}
-
 // Every environment variable and flag in deploy/ is a real setting.
 func TestDeploy_FilesUseOnlyKnownSettings(t *testing.T) {
 	w := newParallelEnv(t, nil)

@@ -19,7 +19,7 @@ import (
 const guidesDir = "../../../docs/guides/"
 
 // serverGuides are the guides that need systemd, a cluster manager or a broker. They have their own tests.
-var serverGuides = []string{"install.md", "ssh.md", "slurm.md", "kafka.md", "postgres.md"}
+var serverGuides = []string{"install.md", "ssh.md", "slurm.md", "kubernetes.md", "kafka.md", "postgres.md"}
 
 // guideStep is one command in a guide. It includes the machine named in the command's prompt, and the output that
 // the guide shows.

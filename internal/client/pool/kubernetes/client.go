@@ -42,7 +42,7 @@ func newInClusterClient() (*apiClient, error) {
 	namespace, errNamespace := os.ReadFile(filepath.Join(serviceAccountFolder, "namespace"))
 	ca, errCA := os.ReadFile(filepath.Join(serviceAccountFolder, "ca.crt"))
 	if err := cmp.Or(errNamespace, errCA); err != nil {
-		return nil, fmt.Errorf("the pool must run in a pod with a service account: %w", err)
+		return nil, fmt.Errorf("this command runs only in a pod with a service account; install the Helm chart (see docs/guides/kubernetes.md): %w", err)
 	}
 
 	roots := x509.NewCertPool()
@@ -74,7 +74,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, body, result 
 	case err != nil:
 		return fmt.Errorf("read the response from Kubernetes: %w", err)
 	case response.StatusCode == http.StatusNotFound:
-		return fmt.Errorf("%s: %w in the namespace %s: apply the manifests again", path, errNotFound, c.namespace)
+		return fmt.Errorf("%s: %w in the namespace %s: run helm upgrade to restore it", path, errNotFound, c.namespace)
 	case response.StatusCode >= http.StatusMultipleChoices:
 		var status struct{ Message string }
 		_ = json.Unmarshal(text, &status) // ignore the error, because a proxy's response may not be JSON

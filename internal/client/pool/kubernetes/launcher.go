@@ -1,10 +1,12 @@
-// Package kubernetes runs a pool's workers as Kubernetes Jobs, and writes the manifests of the pod that runs
-// the pool. It decides what the objects look like, and what their status means. Package pool decides how many
-// workers there are.
+// Package kubernetes runs a pool's workers as Kubernetes Jobs, and labels the leading coordinator's pod. It decides what
+// a worker's Job looks like, and what its status means. Package pool decides how many workers there are, and the Helm
+// chart in deploy/helm provides every other object.
 package kubernetes
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -17,8 +19,12 @@ import (
 )
 
 const (
-	// templateVersionAnnotation holds the version of the PodTemplate from which a Job was made.
-	templateVersionAnnotation = "millrace/template-version"
+	// templateLabel marks the Jobs and pods of one pool. Its value is the name of the pool's PodTemplate.
+	templateLabel = "millrace/template"
+	// checksumAnnotation identifies the settings with which a Job was made; see Launcher.checksum.
+	checksumAnnotation = "millrace/checksum"
+	// tokenFile is where the PodTemplate mounts the workers' token.
+	tokenFile = "/run/millrace/token"
 	// finishedJobTTLSeconds is how long the Job of an ended worker stays, with its log.
 	finishedJobTTLSeconds = 300
 )
@@ -26,28 +32,27 @@ const (
 // jsonObject is a JSON object.
 type jsonObject = map[string]any
 
-// Launcher starts each worker as a Job, from the PodTemplate in the manifests. The template owns the Jobs, so
-// deleting the template also deletes the Jobs. Launcher is also the pool's TokenStore.
+// Launcher starts each worker as a Job, from a PodTemplate. The template owns the Jobs, so deleting the template also
+// deletes the Jobs. Launcher is also the pool's TokenStore.
 type Launcher struct {
-	api  *apiClient
-	name string // see Manifests.Name
+	api        *apiClient
+	name       string // the name of the PodTemplate, and of the Secret for the workers' token
+	workerArgs []string
 }
 
-// NewLauncher returns the launcher for the manifests with this name. It fails outside a pod.
-func NewLauncher(name string) (*Launcher, error) {
+// NewLauncher returns the launcher for the PodTemplate with this name. It fails outside a pod. workerArgs are the
+// arguments that all workers share: a worker that was started with other ones is outdated.
+func NewLauncher(name string, workerArgs []string) (*Launcher, error) {
 	api, err := newInClusterClient()
 	if err != nil {
 		return nil, err
 	}
-	return &Launcher{api, name}, nil
+	return &Launcher{api, name, workerArgs}, nil
 }
-
-// ServiceHost returns the host name of the coordinator's Service. It stays the same when the pod is replaced.
-func (l *Launcher) ServiceHost() string { return l.name + "." + l.api.namespace + ".svc" }
 
 // PutToken writes the token into the Secret that workers mount.
 func (l *Launcher) PutToken(ctx context.Context, token string) error {
-	return l.api.call(ctx, http.MethodPatch, "secrets/"+l.name+"-worker", jsonObject{"data": jsonObject{"token": []byte(token)}}, nil)
+	return l.api.call(ctx, http.MethodPatch, "secrets/"+l.name, jsonObject{"data": jsonObject{"token": []byte(token)}}, nil)
 }
 
 // podTemplate is a Kubernetes PodTemplate. The pod is kept as generic JSON, so that any fields that users add are
@@ -58,8 +63,17 @@ type podTemplate struct {
 }
 
 func (l *Launcher) getPodTemplate(ctx context.Context) (t podTemplate, err error) {
-	err = l.api.call(ctx, http.MethodGet, "podtemplates/"+l.name+"-worker", nil, &t)
+	t.Template.Metadata = jsonObject{} // a template may have none
+	err = l.api.call(ctx, http.MethodGet, "podtemplates/"+l.name, nil, &t)
 	return t, err
+}
+
+// checksum identifies the settings of the workers that the launcher would start from a template. It covers the
+// arguments too, because an upgrade doesn't change the template and the pool's process at the same moment. The old
+// process may thus start a worker from the new template with the old data roots.
+func (l *Launcher) checksum(t podTemplate) string {
+	text, _ := json.Marshal([]any{t.Template, l.workerArgs}) // can't fail: the template was decoded from JSON
+	return fmt.Sprintf("%.16x", sha256.Sum256(text))
 }
 
 func (t podTemplate) setWorkerArgs(args []string) error {
@@ -115,16 +129,19 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	if err != nil {
 		return err
 	}
-	if err := t.setWorkerArgs(append([]string{"worker", "--token", TokenFile}, w.Args...)); err != nil {
+	checksum := l.checksum(t)
+
+	if err := t.setWorkerArgs(append([]string{"worker", "--token", tokenFile}, w.Args...)); err != nil {
 		return err
 	}
 	t.addNodeAntiAffinity(w.HostsToAvoid)
+	ensureChildObject(t.Template.Metadata, "labels")[templateLabel] = l.name
 
 	return l.api.call(ctx, http.MethodPost, "jobs", jsonObject{
 		"apiVersion": "batch/v1", "kind": "Job",
 		"metadata": jsonObject{
 			"name": w.Name, "labels": t.Template.Metadata["labels"],
-			"annotations":     jsonObject{templateVersionAnnotation: t.Metadata.ResourceVersion},
+			"annotations":     jsonObject{checksumAnnotation: checksum},
 			"ownerReferences": []jsonObject{{"apiVersion": "v1", "kind": "PodTemplate", "name": t.Metadata.Name, "uid": t.Metadata.UID}},
 		},
 		"spec": jsonObject{
@@ -134,10 +151,10 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	}, nil)
 }
 
-// List returns the pool's Jobs. It cancels pending Jobs from an older template, which might otherwise wait forever
+// List returns the pool's Jobs. It cancels pending Jobs that are outdated, which might otherwise wait forever
 // for a wrong image or node. It also deletes Jobs whose worker has ended but whose other containers still run.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
-	workers := "?labelSelector=" + url.QueryEscape("app.kubernetes.io/component=worker,app.kubernetes.io/instance="+l.name)
+	workers := "?labelSelector=" + url.QueryEscape(templateLabel+"="+l.name)
 	jobs, err := listObjects[job](ctx, l.api, "jobs"+workers)
 	if err != nil || len(jobs) == 0 {
 		return nil, err
@@ -157,23 +174,25 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	}
 	slices.SortStableFunc(jobs, func(a, b job) int { return a.Metadata.CreationTimestamp.Compare(b.Metadata.CreationTimestamp) })
 
+	checksum := l.checksum(t)
 	all := make([]pool.Allocation, len(jobs))
 	for i, j := range jobs {
 		p := podOf[j.Metadata.Name]
 		all[i] = j.toAllocation(p)
+		all[i].IsOutdated = j.Metadata.Annotations[checksumAnnotation] != checksum
 
 		if p != nil && p.outlivesWorker() {
 			if err := l.deleteJob(ctx, all[i].ID); err != nil {
 				return nil, err
 			}
 		}
-		isOutdated := j.Metadata.Annotations[templateVersionAnnotation] != t.Metadata.ResourceVersion
-		if all[i].State == pool.Pending && isOutdated {
+		if all[i].State == pool.Pending && all[i].IsOutdated {
 			if err := l.Cancel(ctx, all[i]); err != nil {
 				return nil, err
 			}
 			all[i].State = pool.Ended
-			all[i].Reason = "the PodTemplate changed while it was pending"
+			all[i].WasRevoked = true
+			all[i].Reason = "its settings changed while it was pending"
 		}
 	}
 

@@ -37,11 +37,11 @@ func (f *fakeAPI) RoundTrip(r *http.Request) (*http.Response, error) {
 
 func newFakeLauncher() (*Launcher, *fakeAPI) {
 	f := &fakeAPI{responses: map[string]string{
-		"m-worker": `{"metadata": {"name": "m-worker", "uid": "u", "resourceVersion": "2"},
+		"m-worker": `{"metadata": {"name": "m-worker", "uid": "u"},
 			"template": {"spec": {"priorityClassName": "low", "containers": [{"name": "proxy"}, {"name": "worker"}]}}}`,
 		"pods": `{}`,
 	}}
-	return &Launcher{&apiClient{&http.Client{Transport: f}, "https://api", "n", os.DevNull}, "m"}, f
+	return &Launcher{&apiClient{&http.Client{Transport: f}, "https://api", "n", os.DevNull}, "m-worker", []string{"--data-root=/new"}}, f
 }
 
 func TestStart_BuildsJobFromPodTemplate(t *testing.T) {
@@ -51,6 +51,7 @@ func TestStart_BuildsJobFromPodTemplate(t *testing.T) {
 	}
 	for _, want := range []string{
 		"POST /apis/batch/v1/namespaces/n/jobs", `"backoffLimit":0`, `"uid":"u"`, `"priorityClassName":"low"`,
+		`"template":{"metadata":{"labels":{"millrace/template":"m-worker"}}`,
 		`{"name":"proxy"},{"args":["worker","--token","/run/millrace/token","--zone=$$(HOME)"]`,
 		`"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"preference":{"matchFields":[{"key":"metadata.name","operator":"NotIn","values":["n1"]}]}`,
 	} {
@@ -66,8 +67,8 @@ func TestList_ExplainsAndCancelsOutdatedJobs(t *testing.T) {
 		t.Errorf("a refusal gives %v", err)
 	}
 	api.responses["jobs"] = `{"items": [
-		{"metadata": {"name": "new", "creationTimestamp": "2026-01-02T00:00:00Z", "annotations": {"millrace/template-version": "2"}}},
-		{"metadata": {"name": "old", "creationTimestamp": "2026-01-01T00:00:00Z", "annotations": {"millrace/template-version": "1"}}}]}`
+		{"metadata": {"name": "new", "creationTimestamp": "2026-01-02T00:00:00Z", "annotations": {"millrace/checksum": "` + startJob(t, l, api) + `"}}},
+		{"metadata": {"name": "old", "creationTimestamp": "2026-01-01T00:00:00Z", "annotations": {"millrace/checksum": "1"}}}]}`
 	api.responses["events"] = `{"items": [{"message": "Error creating: pods \"old-x\" is forbidden: exceeded quota"}]}`
 	got, err := l.List(t.Context())
 	if err != nil || len(got) != 2 || got[1] != (pool.Allocation{ID: "new", WorkerName: "new", Reason: "exceeded quota"}) {
@@ -75,6 +76,44 @@ func TestList_ExplainsAndCancelsOutdatedJobs(t *testing.T) {
 	}
 	if want := "DELETE /apis/batch/v1/namespaces/n/jobs/old?propagationPolicy=Background"; api.writeRequests != want {
 		t.Errorf("got %q, want %q", api.writeRequests, want)
+	}
+}
+
+// startJob starts a worker, and returns the checksum on its Job.
+func startJob(t *testing.T, l *Launcher, api *fakeAPI) string {
+	t.Helper()
+	if err := l.Start(t.Context(), pool.Worker{Name: "w", Args: []string{"--name=w"}, HostsToAvoid: []string{"n1"}}); err != nil {
+		t.Fatal(err)
+	}
+	var created job
+	if err := json.Unmarshal([]byte(api.writeRequests[strings.Index(api.writeRequests, "{"):]), &created); err != nil {
+		t.Fatal(err)
+	}
+	api.writeRequests = ""
+	return created.Metadata.Annotations[checksumAnnotation]
+}
+
+func TestList_ReportsRunningWorkerAsOutdated(t *testing.T) {
+	for _, c := range []struct {
+		name           string
+		old, new, args string // the change to the template, and the next process's arguments
+		isOutdated     bool
+	}{
+		{"another pod", `"low"`, `"high"`, "--data-root=/new", true},
+		{"other arguments", "", "", "--data-root=/other", true},
+		{"a label on the template itself", `"uid": "u"`, `"uid": "u", "labels": {"chart": "2"}`, "--data-root=/new", false},
+	} {
+		l, api := newFakeLauncher()
+		api.responses["jobs"] = `{"items": [{"metadata": {"name": "w", "annotations": {"millrace/checksum": "` + startJob(t, l, api) + `"}}}]}`
+		api.responses["pods"] = `{"items": [{"metadata": {"labels": {"job-name": "w"}}, "status": {"phase": "Running"}}]}`
+		api.responses["m-worker"] = strings.Replace(api.responses["m-worker"], c.old, c.new, 1)
+		l.workerArgs = []string{c.args}
+
+		got, err := l.List(t.Context())
+		want := pool.Allocation{ID: "w", WorkerName: "w", State: pool.Running, IsOutdated: c.isOutdated}
+		if err != nil || len(got) != 1 || got[0] != want || api.writeRequests != "" {
+			t.Errorf("%s: got %+v, %v and the requests %q", c.name, got, err, api.writeRequests)
+		}
 	}
 }
 
@@ -101,8 +140,9 @@ func TestToAllocation_MapsPodStatus(t *testing.T) {
 		{state("Running", ""), pool.Running, ""},
 		{state("Succeeded", `"terminated": {"reason": "Completed"}`), pool.Ended, ""},
 		{state("Failed", `"terminated": {"exitCode": 2, "message": "first\nlast\n"}`), pool.Ended, "last"},
+		{state("Failed", `"terminated": {"exitCode": 2, "message": "{\"level\": \"ERROR\", \"msg\": \"no root\"}"}`), pool.Ended, "no root"},
 		{state("Failed", `"terminated": {"exitCode": 2}`), pool.Ended, "exit status 2"},
-		{state("Failed", `"terminated": {"exitCode": 137, "reason": "OOMKilled"}`), pool.Ended, "OOMKilled: give workers more memory with --resources"},
+		{state("Failed", `"terminated": {"exitCode": 137, "reason": "OOMKilled"}`), pool.Ended, "OOMKilled: raise the pool's resources.limits.memory"},
 		{`{"phase": "Failed", "reason": "Evicted", "message": "no disk"}`, pool.Ended, "Evicted: no disk"},
 	} {
 		var p pod

@@ -2,6 +2,7 @@ package kubernetes
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
@@ -19,10 +20,10 @@ const (
 // These types mirror the objects of the Kubernetes API, with only the fields that the launcher reads.
 type (
 	objectMeta struct {
-		Name, UID, ResourceVersion string
-		CreationTimestamp          time.Time
-		DeletionTimestamp          time.Time // the end of the grace period; zero unless the object is being deleted
-		Labels, Annotations        map[string]string
+		Name, UID           string
+		CreationTimestamp   time.Time
+		DeletionTimestamp   time.Time // the end of the grace period; zero unless the object is being deleted
+		Labels, Annotations map[string]string
 	}
 	statusReason struct{ Reason, Message string }
 	condition    struct {
@@ -138,11 +139,22 @@ func (p *pod) endReason() string {
 	for _, c := range p.containerStatuses() {
 		switch end := c.State.Terminated; {
 		case end.Reason == "OOMKilled":
-			return "OOMKilled: give workers more memory with --resources"
+			return "OOMKilled: raise the pool's resources.limits.memory"
 		case end.ExitCode != 0:
-			log := strings.TrimSpace(end.Message) // the end of the container's log
-			return cmp.Or(log[strings.LastIndexByte(log, '\n')+1:], fmt.Sprintf("exit status %d", end.ExitCode))
+			return cmp.Or(lastLogMessage(end.Message), fmt.Sprintf("exit status %d", end.ExitCode))
 		}
 	}
 	return ""
+}
+
+// lastLogMessage returns the last line of a log. If the line is JSON, it returns only the message in it.
+func lastLogMessage(log string) string {
+	log = strings.TrimSpace(log)
+	line := log[strings.LastIndexByte(log, '\n')+1:]
+
+	var entry struct{ Msg, Error string }
+	if json.Unmarshal([]byte(line), &entry) != nil || entry.Msg == "" {
+		return line
+	}
+	return strings.TrimSuffix(entry.Msg+": "+entry.Error, ": ")
 }

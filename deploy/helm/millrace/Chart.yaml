@@ -1,0 +1,6 @@
+apiVersion: v2
+name: millrace
+description: A permanent Millrace cluster, whose workers scale with the queue
+type: application
+version: 0.1.0
+kubeVersion: ">=1.30.0-0"

@@ -1,7 +1,6 @@
 package ssh
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,52 +15,47 @@ import (
 
 // This file detects a host that sees a different folder at a data root than the other hosts do, for example because its
 // disk is not mounted. Before each start of a worker, this machine picks names that it sees in the folder: a new marker
-// file if the folder is writable, and otherwise some existing files. The host looks for these names, and also
-// summarizes its own listing of the folder.
+// file if the folder is writable, and otherwise some existing files. The host looks for these names.
 //
 // A missing name proves nothing by itself, because this machine may not share the disk with any host. So a host is
-// rejected only if it finds none of the names while another host finds all of them. If only the listings differ, the
-// user gets a warning.
+// rejected only if it finds none of the names while another host finds all of them. The coordinator warns about other
+// differences between the hosts, once their workers have attached.
 
 const (
 	// otherHostsTimeout is how long the first host to check its data roots waits for the results of the other hosts.
 	otherHostsTimeout = 5 * time.Second
 	// To compare a data root with this machine's, a host looks for up to maxSampleFiles of this machine's files in it.
-	// The host also lists up to maxListedEntries entries of the data root.
+	// They are chosen from the first maxListedEntries entries.
 	maxSampleFiles, maxListedEntries = 20, 1000
 )
 
 // inspectRootScript defines a shell function that takes a folder and the file names to look for. The function prints
-// three numbers: how many of these files it found, the number of entries in the folder, and a checksum of the
-// entries' names.
+// how many of these files it found.
 const inspectRootScript = `look() (
 	cd "$1" && shift || exit
 	found=0; for sign; do [ -e "./$sign" ] && found=$((found + 1)); done
-	names=$(ls -f | grep -v -e '^\.' -e '^lost+found$' | head -n %d | LC_ALL=C sort)
-	echo $found $(printf %%s "$names" | grep -c '') $(printf %%s "$names" | cksum)
+	echo $found
 ) 2>/dev/null`
 
 var errDataRootMismatch = errors.New("is the disk mounted on all of them?")
 
-// rootObservation is the result of one host's check of one data root: how many of the expected files it found, and a
-// summary of its listing.
+// rootObservation is the result of one host's check of one data root: how many of the expected files it found.
 type rootObservation struct {
 	host                              Host
 	expectedFileCount, foundFileCount int
 	// usedMarkerFile means that the host looked for a newly created file. Finding that file proves that the folder is
 	// the same.
-	usedMarkerFile              bool
-	entryCount, listingChecksum uint32 // the number and the checksum of the names in the folder
+	usedMarkerFile bool
 }
 
 func (o rootObservation) foundMarkerFile() bool { return o.usedMarkerFile && o.foundFileCount > 0 }
 
 // dataRoot is a data root that is not a URL.
 type dataRoot struct {
-	path         string
-	readOnly     bool
-	fullMatch    *rootObservation  // the result of a host that has found all files that it looked for
-	observations []rootObservation // the result of each host's check
+	path      string
+	readOnly  bool
+	fullMatch *rootObservation  // the result of a host that has found all files that it looked for
+	admitted  []rootObservation // the results of the hosts that have passed the check
 }
 
 // dataRootChecker checks that all hosts see the same folders at the data roots.
@@ -74,15 +68,13 @@ type dataRootChecker struct {
 
 	mu             sync.Mutex
 	uncheckedHosts []Host
-	// passedHosts holds the hosts that passed the check, and suspectHosts those that seem to see a different folder.
-	// The key is Host.Name.
-	passedHosts, suspectHosts map[string]bool
+	suspectHosts   map[string]bool // the hosts that see a different folder, by Host.Name
 }
 
 func newDataRootChecker(config Config) *dataRootChecker {
 	c := &dataRootChecker{
 		logger: config.Logger, uncheckedHosts: slices.Clone(config.Hosts),
-		passedHosts: map[string]bool{}, suspectHosts: map[string]bool{},
+		suspectHosts: map[string]bool{},
 	}
 	c.waitForHostsCtx, c.stopWaitingForHosts = context.WithCancel(context.Background())
 	for _, spec := range config.DataRoots {
@@ -94,7 +86,7 @@ func newDataRootChecker(config Config) *dataRootChecker {
 }
 
 // checkHost compares a host's data roots with those that this machine and the other hosts see. It returns
-// errDataRootMismatch if the host certainly sees a wrong folder, and logs a warning if that is only likely. The
+// errDataRootMismatch if the host certainly sees a wrong folder. The
 // function evalOnHost runs its first argument in the host's shell, and returns the shell's expansion of its second
 // argument.
 func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost func(setup, word string) (string, error)) error {
@@ -104,7 +96,7 @@ func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost f
 
 	// Wait for the login first, so that the temporary file from dataRoot.prepareExpectedFiles doesn't stay in a data
 	// root during a slow login.
-	if _, err := evalOnHost(fmt.Sprintf(inspectRootScript, maxListedEntries), "ready"); err != nil {
+	if _, err := evalOnHost(inspectRootScript, "ready"); err != nil {
 		return err
 	}
 
@@ -123,7 +115,7 @@ func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost f
 		observed := rootObservation{host: host, expectedFileCount: len(expectedFiles), usedMarkerFile: markerPath != ""}
 		// If the folder is missing on the host, the response is empty. Skip the folder then, because the worker
 		// reports that itself.
-		if _, err := fmt.Sscan(output, &observed.foundFileCount, &observed.entryCount, &observed.listingChecksum); err == nil {
+		if _, err := fmt.Sscan(output, &observed.foundFileCount); err == nil {
 			seen[root] = observed
 			isProven = isProven && observed.foundMarkerFile()
 		}
@@ -170,17 +162,6 @@ func (c *dataRootChecker) recordObservations(host Host, seen map[*dataRoot]rootO
 		if foundAll && (root.fullMatch == nil || observed.usedMarkerFile) {
 			root.fullMatch = &observed
 		}
-		if observed.entryCount >= maxListedEntries {
-			observed.listingChecksum = 0 // ignore the checksum of a truncated listing, which may differ between hosts
-		}
-
-		// Keep only each host's first listing, because later listings include files that jobs have added. An empty
-		// listing is the exception: it always replaces the earlier one.
-		if i := slices.IndexFunc(root.observations, func(old rootObservation) bool { return old.host == host }); i < 0 {
-			root.observations = append(root.observations, observed)
-		} else if observed.entryCount == 0 {
-			root.observations[i] = observed
-		}
 	}
 
 	c.uncheckedHosts = slices.DeleteFunc(c.uncheckedHosts, func(h Host) bool { return h == host })
@@ -190,7 +171,7 @@ func (c *dataRootChecker) recordObservations(host Host, seen map[*dataRoot]rootO
 }
 
 // evaluateObservations evaluates the results of one host's check. It returns an error if that host sees a wrong folder.
-// Otherwise it warns, once per host, about any hosts whose listings differ from the rest.
+// Otherwise it warns, once per host, about any hosts that were admitted before the evidence against them arrived.
 func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservation) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -203,25 +184,16 @@ func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservatio
 		}
 	}
 
-	for root := range seen {
-		reference := root.referenceObservation()
-		for _, observed := range root.observations {
-			differs := observed.listingChecksum != reference.listingChecksum && !observed.foundMarkerFile()
-			// A host that certainly sees a wrong folder gets an error, not a warning. Warn only if it was admitted
-			// before the evidence arrived.
-			if root.provesWrongFolder(observed) {
-				differs = c.passedHosts[observed.host.Name]
-			}
-			if differs && !c.suspectHosts[observed.host.Name] {
-				c.suspectHosts[observed.host.Name] = true
-				c.logger.Warn(fmt.Sprintf("%s has other files on %s than on %s, so jobs may give wrong results: if its disk is not mounted, stop, and mount it or leave out %[2]s",
-					root.path, observed.host.Name, reference.host.Name))
+	for root, observed := range seen {
+		root.admitted = slices.DeleteFunc(root.admitted, func(old rootObservation) bool { return old.host == observed.host })
+		for _, earlier := range root.admitted {
+			if root.provesWrongFolder(earlier) && !c.suspectHosts[earlier.host.Name] {
+				c.suspectHosts[earlier.host.Name] = true
+				c.logger.Warn(fmt.Sprintf("%s has other files on %s than on %s, so jobs may give wrong results: "+
+					"if its disk is not mounted, stop, and mount it or leave out %[2]s", root.path, earlier.host.Name, root.fullMatch.host.Name))
 			}
 		}
-	}
-
-	for _, observed := range seen {
-		c.passedHosts[observed.host.Name] = true
+		root.admitted = append(root.admitted, observed)
 	}
 	return nil
 }
@@ -232,21 +204,4 @@ func (c *dataRootChecker) evaluateObservations(seen map[*dataRoot]rootObservatio
 func (r *dataRoot) provesWrongFolder(observed rootObservation) bool {
 	foundNone := observed.expectedFileCount > 0 && observed.foundFileCount == 0
 	return r.fullMatch != nil && foundNone && (r.fullMatch.usedMarkerFile || !observed.usedMarkerFile)
-}
-
-// referenceObservation returns the check result that is most likely right. That is the result of a host that found all
-// expected files, or else the most common non-empty listing.
-func (r *dataRoot) referenceObservation() rootObservation {
-	votes := map[uint32]int{}
-	for _, observed := range r.observations {
-		if r.fullMatch != nil && observed.host == r.fullMatch.host {
-			return observed
-		}
-		if observed.entryCount > 0 {
-			votes[observed.listingChecksum]++
-		}
-	}
-	return slices.MaxFunc(r.observations, func(a, b rootObservation) int {
-		return cmp.Or(cmp.Compare(votes[a.listingChecksum], votes[b.listingChecksum]), cmp.Compare(a.entryCount, b.entryCount))
-	})
 }

@@ -16,17 +16,17 @@ import (
 // Each test case gives a machine's folder as the list of file names in it. Machines with the same list share one
 // folder.
 func TestDataRoots_DetectsMismatchedHosts(t *testing.T) {
-	for _, c := range []struct{ name, suffix, head, n1, n2, n3, refused, warned string }{
-		{"one disk", "", "a", "a", "a", "a", "", ""},
-		{"empty mount point", "", "a", "", "a", "a", "n1", ""},
-		{"stale copy", "", "a", "a .old", "a", "a", "n1", ""},
-		{"new disk", "", "", ".own", "", "", "n1", ""},
-		{"read-only, empty mount point", ":ro", "it's", "", "it's", "it's", "n1", ""},
-		{"read-only, partial copy", ":ro", "a b", "a", "a b", "a b", "", "n1"},
-		{"read-only copies", ":ro", "a", "a .1", "a .2", "a", "", ""},
-		{"laptop", "", "x", "a", "a", "a", "", ""},
-		{"laptop, empty mount points", "", "x", "", "a", "", "", "n1n3"},
-		{"laptop, stale copy", "", "x", "a b", "a", "a", "", "n1"},
+	for _, c := range []struct{ name, suffix, head, n1, n2, n3, refused string }{
+		{"one disk", "", "a", "a", "a", "a", ""},
+		{"empty mount point", "", "a", "", "a", "a", "n1"},
+		{"stale copy", "", "a", "a .old", "a", "a", "n1"},
+		{"new disk", "", "", ".own", "", "", "n1"},
+		{"read-only, empty mount point", ":ro", "it's", "", "it's", "it's", "n1"},
+		{"read-only, partial copy", ":ro", "a b", "a", "a b", "a b", ""},
+		{"read-only copies", ":ro", "a", "a .1", "a .2", "a", ""},
+		{"laptop", "", "x", "a", "a", "a", ""},
+		{"laptop, empty mount points", "", "x", "", "a", "", ""},
+		{"laptop, stale copy", "", "x", "a b", "a", "a", ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			top := t.TempDir()
@@ -53,8 +53,8 @@ func TestDataRoots_DetectsMismatchedHosts(t *testing.T) {
 			}
 			checks.Wait()
 			for i, host := range hosts {
-				refused, warned := errors.Is(errs[i], errDataRootMismatch), strings.Contains(log.String(), "other files on "+host.Name)
-				if refused != (c.refused == host.Name) || warned != strings.Contains(c.warned, host.Name) {
+				refused := errors.Is(errs[i], errDataRootMismatch)
+				if refused != (c.refused == host.Name) || log.Len() > 0 {
 					t.Errorf("%s: error %v, log: %s", host.Name, errs[i], &log)
 				}
 			}

@@ -35,7 +35,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 	}
 
 	return runOnEventLoop(withStaleReadsAllowed(ctx, r.GetAllowStale()), l, func() (*pb.ListWorkersResponse, error) {
-		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools(), Cordons: l.groupCordonSelectors()}
+		list := &pb.ListWorkersResponse{Pools: l.ledger.Pools(), Cordons: l.groupCordonSelectors(), Notes: l.ledger.DataRootNotes()}
 		for _, v := range l.ledger.WorkerViewsIncludingDead(l.now) {
 			list.Workers = append(list.Workers, l.buildWorkerView(v))
 		}

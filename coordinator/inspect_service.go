@@ -218,6 +218,7 @@ func buildWorkerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	for _, w := range remaining[:min(len(remaining), maxInspectRows)] {
 		w.Processors = nil
 		w.DataRoots = nil
+		w.DataRootIds = nil
 		row, _ := redact.MessageExcerpt(nil, w, maxInspectRowBytes)
 		list.Workers = append(list.Workers, row)
 	}

@@ -5,6 +5,8 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"unicode"
 
@@ -165,6 +167,9 @@ func checkAttachLimits(a *workpb.Attach) error {
 	}
 
 	if err := checkListLimits("processors", a.GetProcessors(), maxProcessors, maxProcessorNameBytes); err != nil {
+		return err
+	}
+	if err := checkListLimits("data root identities", slices.Collect(maps.Values(a.GetDataRootIds())), maxDataRoots, maxNameBytes); err != nil {
 		return err
 	}
 	return checkListLimits("data roots", a.GetDataRoots(), maxDataRoots, maxDataRootBytes)

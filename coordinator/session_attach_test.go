@@ -40,6 +40,7 @@ func TestAttach_RefusesInvalidOrOversizedFields(t *testing.T) {
 		"an empty label":        func(a *workpb.Attach) { a.Labels = map[string]string{"": "x"} },
 		"too many roots":        func(a *workpb.Attach) { a.DataRoots = many(65) },
 		"a long root":           func(a *workpb.Attach) { a.DataRoots = []string{"/" + strings.Repeat("r", 4096)} },
+		"a long root identity":  func(a *workpb.Attach) { a.DataRootIds = map[string]string{"/data": strings.Repeat("i", 64)} },
 		"a path as its host":    func(a *workpb.Attach) { a.Host = "/etc/hosts" },
 		"a long zone":           func(a *workpb.Attach) { a.Zone = strings.Repeat("z", 64) },
 		"a long version":        func(a *workpb.Attach) { a.Version = strings.Repeat("v", 201) },

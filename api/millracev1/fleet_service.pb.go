@@ -286,7 +286,11 @@ type Worker struct {
 	ExcludedJobs uint32 `protobuf:"varint,28,opt,name=excluded_jobs,json=excludedJobs,proto3" json:"excluded_jobs,omitempty"`
 	// How the worker confines programs and Python functions: "full" (bubblewrap), "landlock" (the weaker
 	// fallback for containers without user namespaces) or "none". Empty if the worker runs neither.
-	Sandbox       string `protobuf:"bytes,29,opt,name=sandbox,proto3" json:"sandbox,omitempty"`
+	Sandbox string `protobuf:"bytes,29,opt,name=sandbox,proto3" json:"sandbox,omitempty"`
+	// An opaque identity for each entry of data_roots that is on a local file system. Workers with different
+	// identities for a path have different folders there. An identity changes when the host restarts, and a root
+	// on a network file system has none.
+	DataRootIds   map[string]string `protobuf:"bytes,30,rep,name=data_root_ids,json=dataRootIds,proto3" json:"data_root_ids,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -522,6 +526,13 @@ func (x *Worker) GetSandbox() string {
 		return x.Sandbox
 	}
 	return ""
+}
+
+func (x *Worker) GetDataRootIds() map[string]string {
+	if x != nil {
+		return x.DataRootIds
+	}
+	return nil
 }
 
 // WorkerKind describes workers that could be started.
@@ -1206,7 +1217,10 @@ type ListWorkersResponse struct {
 	Pools []*Pool `protobuf:"bytes,4,rep,name=pools,proto3" json:"pools,omitempty"`
 	// The cordons on hosts and labels, oldest first. Each contains either one host name or a set of
 	// labels, and you can pass it to UncordonWorkers.
-	Cordons       []*WorkerSelector `protobuf:"bytes,5,rep,name=cordons,proto3" json:"cordons,omitempty"`
+	Cordons []*WorkerSelector `protobuf:"bytes,5,rep,name=cordons,proto3" json:"cordons,omitempty"`
+	// Remarks about the workers: a separate_data_root for each of the first five data roots that are not the same
+	// folder on all attached workers.
+	Notes         []*Note `protobuf:"bytes,6,rep,name=notes,proto3" json:"notes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1272,6 +1286,13 @@ func (x *ListWorkersResponse) GetPools() []*Pool {
 func (x *ListWorkersResponse) GetCordons() []*WorkerSelector {
 	if x != nil {
 		return x.Cordons
+	}
+	return nil
+}
+
+func (x *ListWorkersResponse) GetNotes() []*Note {
+	if x != nil {
+		return x.Notes
 	}
 	return nil
 }
@@ -2065,7 +2086,7 @@ var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xaf\b\n" +
+	"\x1fmillrace/v1/fleet_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16millrace/v1/note.proto\"\xb9\t\n" +
 	"\x06Worker\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x18.millrace.v1.WorkerStateR\x05state\x12\x16\n" +
@@ -2100,8 +2121,12 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\aaddress\x18\x1a \x01(\tR\aaddress\x12.\n" +
 	"\x04died\x18\x1b \x01(\v2\x1a.google.protobuf.TimestampR\x04died\x12#\n" +
 	"\rexcluded_jobs\x18\x1c \x01(\rR\fexcludedJobs\x12\x18\n" +
-	"\asandbox\x18\x1d \x01(\tR\asandbox\x1a9\n" +
+	"\asandbox\x18\x1d \x01(\tR\asandbox\x12H\n" +
+	"\rdata_root_ids\x18\x1e \x03(\v2$.millrace.v1.Worker.DataRootIdsEntryR\vdataRootIds\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
+	"\x10DataRootIdsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbc\x01\n" +
 	"\n" +
@@ -2158,13 +2183,14 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x12ListWorkersRequest\x12\x1f\n" +
 	"\vallow_stale\x18\x01 \x01(\bR\n" +
 	"allowStale\x12+\n" +
-	"\x04kind\x18\x02 \x01(\v2\x17.millrace.v1.WorkerKindR\x04kind\"\xee\x01\n" +
+	"\x04kind\x18\x02 \x01(\v2\x17.millrace.v1.WorkerKindR\x04kind\"\x97\x02\n" +
 	"\x13ListWorkersResponse\x12-\n" +
 	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\x12!\n" +
 	"\fwanted_slots\x18\x02 \x01(\rR\vwantedSlots\x12%\n" +
 	"\x0ewanted_workers\x18\x03 \x01(\rR\rwantedWorkers\x12'\n" +
 	"\x05pools\x18\x04 \x03(\v2\x11.millrace.v1.PoolR\x05pools\x125\n" +
-	"\acordons\x18\x05 \x03(\v2\x1b.millrace.v1.WorkerSelectorR\acordons\"\xa2\x01\n" +
+	"\acordons\x18\x05 \x03(\v2\x1b.millrace.v1.WorkerSelectorR\acordons\x12'\n" +
+	"\x05notes\x18\x06 \x03(\v2\x11.millrace.v1.NoteR\x05notes\"\xa2\x01\n" +
 	"\x0eWorkerSelector\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12?\n" +
 	"\x06labels\x18\x02 \x03(\v2'.millrace.v1.WorkerSelector.LabelsEntryR\x06labels\x1a9\n" +
@@ -2257,7 +2283,7 @@ func file_millrace_v1_fleet_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_fleet_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(WorkerState)(0),                    // 0: millrace.v1.WorkerState
 	(SessionState)(0),                   // 1: millrace.v1.SessionState
@@ -2289,64 +2315,68 @@ var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(*ListBansRequest)(nil),             // 27: millrace.v1.ListBansRequest
 	(*ListBansResponse)(nil),            // 28: millrace.v1.ListBansResponse
 	nil,                                 // 29: millrace.v1.Worker.LabelsEntry
-	nil,                                 // 30: millrace.v1.WorkerKind.LabelsEntry
-	nil,                                 // 31: millrace.v1.WorkerSelector.LabelsEntry
-	(*timestamppb.Timestamp)(nil),       // 32: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),         // 33: google.protobuf.Duration
+	nil,                                 // 30: millrace.v1.Worker.DataRootIdsEntry
+	nil,                                 // 31: millrace.v1.WorkerKind.LabelsEntry
+	nil,                                 // 32: millrace.v1.WorkerSelector.LabelsEntry
+	(*timestamppb.Timestamp)(nil),       // 33: google.protobuf.Timestamp
+	(*Note)(nil),                        // 34: millrace.v1.Note
+	(*durationpb.Duration)(nil),         // 35: google.protobuf.Duration
 }
 var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Worker.state:type_name -> millrace.v1.WorkerState
 	1,  // 1: millrace.v1.Worker.session_state:type_name -> millrace.v1.SessionState
 	2,  // 2: millrace.v1.Worker.gossip_state:type_name -> millrace.v1.GossipState
 	29, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
-	32, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
-	32, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
-	32, // 6: millrace.v1.Worker.until:type_name -> google.protobuf.Timestamp
-	32, // 7: millrace.v1.Worker.died:type_name -> google.protobuf.Timestamp
-	30, // 8: millrace.v1.WorkerKind.labels:type_name -> millrace.v1.WorkerKind.LabelsEntry
-	4,  // 9: millrace.v1.Pool.kind:type_name -> millrace.v1.WorkerKind
-	7,  // 10: millrace.v1.Pool.bad_hosts:type_name -> millrace.v1.BadHost
-	6,  // 11: millrace.v1.Pool.requested:type_name -> millrace.v1.PoolRange
-	5,  // 12: millrace.v1.ReportPoolRequest.pool:type_name -> millrace.v1.Pool
-	6,  // 13: millrace.v1.ReportPoolResponse.requested:type_name -> millrace.v1.PoolRange
-	5,  // 14: millrace.v1.ScalePoolResponse.pool:type_name -> millrace.v1.Pool
-	4,  // 15: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
-	3,  // 16: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
-	5,  // 17: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
-	14, // 18: millrace.v1.ListWorkersResponse.cordons:type_name -> millrace.v1.WorkerSelector
-	31, // 19: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
-	14, // 20: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	33, // 21: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
-	3,  // 22: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
-	14, // 23: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 24: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	14, // 25: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 26: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	12, // 27: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
-	8,  // 28: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
-	10, // 29: millrace.v1.FleetService.ScalePool:input_type -> millrace.v1.ScalePoolRequest
-	15, // 30: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
-	17, // 31: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
-	19, // 32: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
-	21, // 33: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
-	23, // 34: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
-	25, // 35: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
-	27, // 36: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
-	13, // 37: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
-	9,  // 38: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
-	11, // 39: millrace.v1.FleetService.ScalePool:output_type -> millrace.v1.ScalePoolResponse
-	16, // 40: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
-	18, // 41: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
-	20, // 42: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
-	22, // 43: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
-	24, // 44: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
-	26, // 45: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
-	28, // 46: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
-	37, // [37:47] is the sub-list for method output_type
-	27, // [27:37] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	33, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
+	33, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
+	33, // 6: millrace.v1.Worker.until:type_name -> google.protobuf.Timestamp
+	33, // 7: millrace.v1.Worker.died:type_name -> google.protobuf.Timestamp
+	30, // 8: millrace.v1.Worker.data_root_ids:type_name -> millrace.v1.Worker.DataRootIdsEntry
+	31, // 9: millrace.v1.WorkerKind.labels:type_name -> millrace.v1.WorkerKind.LabelsEntry
+	4,  // 10: millrace.v1.Pool.kind:type_name -> millrace.v1.WorkerKind
+	7,  // 11: millrace.v1.Pool.bad_hosts:type_name -> millrace.v1.BadHost
+	6,  // 12: millrace.v1.Pool.requested:type_name -> millrace.v1.PoolRange
+	5,  // 13: millrace.v1.ReportPoolRequest.pool:type_name -> millrace.v1.Pool
+	6,  // 14: millrace.v1.ReportPoolResponse.requested:type_name -> millrace.v1.PoolRange
+	5,  // 15: millrace.v1.ScalePoolResponse.pool:type_name -> millrace.v1.Pool
+	4,  // 16: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
+	3,  // 17: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
+	5,  // 18: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
+	14, // 19: millrace.v1.ListWorkersResponse.cordons:type_name -> millrace.v1.WorkerSelector
+	34, // 20: millrace.v1.ListWorkersResponse.notes:type_name -> millrace.v1.Note
+	32, // 21: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
+	14, // 22: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	35, // 23: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
+	3,  // 24: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
+	14, // 25: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 26: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	14, // 27: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 28: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	12, // 29: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
+	8,  // 30: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
+	10, // 31: millrace.v1.FleetService.ScalePool:input_type -> millrace.v1.ScalePoolRequest
+	15, // 32: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
+	17, // 33: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
+	19, // 34: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
+	21, // 35: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
+	23, // 36: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
+	25, // 37: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
+	27, // 38: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
+	13, // 39: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
+	9,  // 40: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
+	11, // 41: millrace.v1.FleetService.ScalePool:output_type -> millrace.v1.ScalePoolResponse
+	16, // 42: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
+	18, // 43: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
+	20, // 44: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
+	22, // 45: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
+	24, // 46: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
+	26, // 47: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
+	28, // 48: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
+	39, // [39:49] is the sub-list for method output_type
+	29, // [29:39] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_fleet_service_proto_init() }
@@ -2354,6 +2384,7 @@ func file_millrace_v1_fleet_service_proto_init() {
 	if File_millrace_v1_fleet_service_proto != nil {
 		return
 	}
+	file_millrace_v1_note_proto_init()
 	file_millrace_v1_fleet_service_proto_msgTypes[1].OneofWrappers = []any{}
 	file_millrace_v1_fleet_service_proto_msgTypes[2].OneofWrappers = []any{}
 	file_millrace_v1_fleet_service_proto_msgTypes[7].OneofWrappers = []any{}
@@ -2363,7 +2394,7 @@ func file_millrace_v1_fleet_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_fleet_service_proto_rawDesc), len(file_millrace_v1_fleet_service_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

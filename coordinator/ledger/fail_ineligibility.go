@@ -28,6 +28,8 @@ type ineligibility struct {
 	class                model.OutcomeClass // the class of the failure that has shown the ineligibility
 	reason               string
 	causes               []*pb.Note
+	// missingFilesView is set if the worker lacked one of the job's files, until another worker has succeeded.
+	missingFilesView *fileView
 }
 
 func (e *ineligibility) appliesTo(worker *workers.Worker, now model.Time) bool {
@@ -64,7 +66,7 @@ func (l *Ledger) recordIneligibility(batch *batch, worker *workers.Worker, attem
 	entry := ineligibility{
 		worker: worker.ID, host: worker.Host, pool: l.workerPool(worker), startedAt: l.now, expiresAt: model.Never,
 		incarnation: worker.Incarnation, class: attemptErr.class, reason: attemptErr.reason,
-		causes: attemptErr.failure.GetNotes(),
+		causes: attemptErr.failure.GetNotes(), missingFilesView: viewIfFilesAreMissing(worker, attemptErr.class, attemptErr.failure),
 	}
 
 	switch attemptErr.class {

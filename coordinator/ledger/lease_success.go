@@ -62,7 +62,14 @@ func (l *Ledger) handleSuccessfulOutcome(lease *lease, worker *workers.Worker, o
 
 	if outcome.Kind == model.KindPlan {
 		l.takeOverBookmark(job)
+		l.watchDataFolders(job, outcome.Plan)
 	}
+	if lease != nil {
+		l.warnOfPassedOverWorkers(job, lease.batch.ineligibilities, worker)
+	}
+	l.warnOfPassedOverWorkers(job, stage.ineligibilities, worker)
+	l.warnOfPassedOverWorkers(job, stage.executors.ineligibilities, worker)
+
 	switch outcome.Kind {
 	case model.KindBisect:
 		job.unloggedSlotTime.Bisected += slotTime

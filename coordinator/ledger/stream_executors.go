@@ -110,6 +110,8 @@ func (l *Ledger) handleExecutorOutcome(lease *lease, o *workpb.Outcome) {
 			expiresAt: model.Never,
 			reason:    truncatedFailureMessage(o.Failure),
 			pool:      l.workerPool(lease.worker),
+
+			missingFilesView: viewIfFilesAreMissing(lease.worker, o.Class, o.Failure),
 		}
 	default:
 		l.counters.countFailedAttempt(o.Class)

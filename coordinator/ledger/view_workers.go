@@ -55,6 +55,9 @@ func (l *Ledger) buildWorkerView(worker *workers.Worker, at model.Time) placemen
 		jobs := placement.FormatCount(view.JobsExcludingHostCount, "job", "jobs")
 		view.StateReason = "its host is excluded from " + jobs + ", after repeated failures that no other host has reproduced"
 	}
+	if worker.PassedOverFor != "" && at.Sub(worker.PassedOverAt) < passedOverDisplayPeriod && view.StateReason == "" {
+		view.StateReason = "it lacked a job's files, which " + worker.PassedOverFor + " has: check its mounts"
+	}
 	return view
 }
 

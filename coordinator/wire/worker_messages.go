@@ -44,6 +44,7 @@ func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
 		MemoryBytes:       a.GetMemoryBytes(),
 		Labels:            a.GetLabels(),
 		Processors:        a.GetProcessors(),
+		DataRoots:         dataRootIdentities(a),
 		Host:              a.GetHost(),
 		Zone:              a.GetZone(),
 		SandboxLevel:      a.GetSandbox(),
@@ -56,6 +57,15 @@ func BuildAttachedEvent(a *workpb.Attach) ledger.WorkerAttached {
 			WasDeliberateExit: crash.GetWasDeliberate(),
 		},
 	}}
+}
+
+// dataRootIdentities returns the value of Hello.DataRoots. It ignores identities that belong to none of the roots.
+func dataRootIdentities(a *workpb.Attach) map[string]string {
+	identities := make(map[string]string, len(a.GetDataRoots()))
+	for _, root := range a.GetDataRoots() {
+		identities[root] = a.GetDataRootIds()[root]
+	}
+	return identities
 }
 
 // maxAllocationTimeLeft caps the remaining time that a worker reports for its allocation, so that the end time can't

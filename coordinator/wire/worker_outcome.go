@@ -57,6 +57,7 @@ func sanitizeOutcome(o *workpb.Outcome, worker model.WorkerID) {
 	}
 	if o.Plan != nil {
 		o.Plan.Original = nil
+		o.Plan.DataFolders = o.Plan.DataFolders[:min(len(o.Plan.DataFolders), protocol.MaxDataFolders)]
 		if err := validateReportedPlan(o); err != nil {
 			rejectOutcome(o, model.ClassFatal, err)
 		}

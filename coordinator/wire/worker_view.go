@@ -42,6 +42,8 @@ func WorkerToProto(view placement.WorkerView, skew model.Duration) *pb.Worker {
 		ExcludedJobs: uint32(view.JobsExcludingHostCount),
 		Crashes:      view.LastCrash.Count,
 	}
+	w.DataRootIds = maps.Clone(view.DataRoots)
+	maps.DeleteFunc(w.DataRootIds, func(_, identity string) bool { return identity == "" })
 	if view.IsAttached {
 		w.UsedCores = view.UsedCores
 		w.UsedMemoryBytes = view.UsedMemoryBytes

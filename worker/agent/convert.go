@@ -114,6 +114,7 @@ func (a *Agent) attachToProto(attach *session.AttachRequest) *workpb.Attach {
 		Processors:        a.supportedProcessors(),
 		Sandbox:           a.sandboxLevel(),
 		DataRoots:         c.DataRoots.AllPathsAndURLs(),
+		DataRootIds:       c.DataRoots.Identities(),
 		Jobs:              a.knownJobNumbers(),
 		ReadsPrivateStore: a.storePrivacyCheck.canReadPrivateStore.Load(),
 		TimeLeft:          timeLeft,

@@ -110,6 +110,11 @@ func (s *State) applyJobFact(f Fact) error {
 			job.UserVisibleRetries++
 			return nil
 		})
+	case *facts.JobWarned:
+		return s.updateLiveJob(f.Job, func(job *Job) error {
+			job.Warnings = append(slices.Clip(job.Warnings), f.Warning) // a snapshot in progress may share the list
+			return nil
+		})
 	case *facts.RangeSplit:
 		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.applyRangeSplit(f) })
 	case *facts.JobEnded:

@@ -78,6 +78,8 @@ type Job struct {
 	// SpansTerms means that a new term began while the job was live. Leases are not logged, so the job may have repeated
 	// work that no counter includes.
 	SpansTerms bool
+	// Warnings report that the job's workers see different files.
+	Warnings []*pb.Note
 
 	UnreadableRecordReports []*pb.Failure // workers' reports on the first unreadable records
 	FailedRecordReports     []*pb.Failure // reports on the first records that made a stage fail

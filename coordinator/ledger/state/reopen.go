@@ -104,6 +104,7 @@ func (job *Job) resetToPlanning(wasInterrupted bool) {
 		job.RetryFromScratchCount++
 	}
 
+	job.Warnings = nil // the user may have repaired the workers
 	job.setPlan(nil)
 	job.Phase = PhasePlanning
 	job.FragmentCount = 0

@@ -74,6 +74,7 @@ func (job *Job) applyJobRestarted(f *facts.JobRestarted, requiredFacts uint64) e
 		RetriedAttempts:            job.RetriedAttempts,
 		RetriedAttemptsAtJobRetry:  job.RetriedAttempts,
 		UserVisibleRetries:         job.UserVisibleRetries,
+		Warnings:                   job.Warnings,
 		SpansTerms:                 job.SpansTerms,
 		SlotTime:                   slotTime,
 		FailureRequiringWiderTypes: cmp.Or(f.FailureRequiringWiderTypes, job.FailureRequiringWiderTypes),

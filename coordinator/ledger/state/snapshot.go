@@ -106,6 +106,7 @@ func (job *Job) toProto() *facts.Job {
 		LostShuffleServer:          job.LastLostShuffleServer,
 		ShuffleLossRestarts:        job.ShuffleLossRestarts,
 		PinnedTableSnapshots:       job.PinnedTableSnapshots,
+		Warnings:                   job.Warnings,
 		SpansTerms:                 job.SpansTerms,
 		IsResumable:                job.IsResumable,
 		LastBatchNumber:            job.LastBatchNumber,

@@ -116,6 +116,7 @@ func (d *snapshotDecoder) decodeJob(m *facts.Job) *Job {
 		DeadLetterRetryCount:       int(m.DeadLetterRetryCount),
 		RetryFromScratchCount:      int(m.RetryFromScratchCount),
 		FailureRequiringWiderTypes: m.FailureRequiringWiderTypes,
+		Warnings:                   m.Warnings,
 		LastLostShuffleServer:      m.LostShuffleServer,
 		ShuffleLossRestarts:        m.ShuffleLossRestarts,
 		PinnedTableSnapshots:       m.PinnedTableSnapshots,

@@ -24,6 +24,8 @@ type Hello struct {
 	Labels      map[string]string
 	// Processors lists the processors that the worker can run. "command:*" matches every program.
 	Processors []string
+	// DataRoots maps each of the worker's data roots to the identity of its folder, or to "" if that is unknown.
+	DataRoots map[string]string
 	// SandboxLevel names the mechanism that confines the worker's programs. It is only for display.
 	SandboxLevel string
 	// Host is the name of the worker's machine.
@@ -115,6 +117,7 @@ func (worker *Worker) reconcilePreviousSession(hello Hello) {
 	if isNewProcess {
 		worker.gossipState = worker.unattachedProcess.gossipStateFor(hello.Incarnation)
 		worker.RefusesShuffleCopies = false
+		worker.PassedOverFor = ""
 		if !worker.IsReplacedAfterCrashBy(hello) { // a restart after a crash doesn't end an operator's drain
 			worker.DrainDeadline = 0
 		}

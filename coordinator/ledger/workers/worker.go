@@ -44,6 +44,10 @@ type Worker struct {
 	IsDiskFull bool
 	// RefusesShuffleCopies means that the worker currently keeps no new shuffle outputs on its disk.
 	RefusesShuffleCopies bool
+	// PassedOverFor names the last host that has found files which this worker's process lacked, or is empty.
+	// PassedOverAt is when that happened.
+	PassedOverFor string
+	PassedOverAt  model.Time
 
 	gossipState              pb.GossipState
 	unattachedProcess        unattachedProcess // gossip's report on another process with this worker's name

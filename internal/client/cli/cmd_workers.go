@@ -40,6 +40,9 @@ The EXCLUDED column counts the jobs that avoid the worker's host because it may
 be faulty. A job excludes a host after four consecutive failures there, unless
 those failures also occur on another host.
 
+If a data root is not the same folder on all workers, a line below the table
+names the root and the hosts.
+
 A second table lists the pools of millrace up. If a pool's workers have not
 started yet, the table shows why.`,
 		Example: `  millrace workers
@@ -97,6 +100,9 @@ func (a *app) printFleet(fleet *pb.ListWorkersResponse) error {
 	}
 
 	a.printGroupCordons(fleet.GetCordons())
+	for _, n := range fleet.GetNotes() {
+		fmt.Fprintln(a.stderr, view.Sanitize(n.GetText()))
+	}
 	return a.printPools(fleet.GetPools())
 }
 

@@ -114,6 +114,14 @@ var (
 		"guessed $type for the column $column, which has nanoseconds ($1 changes that)", withUserValue(setField("source.types", "")))
 	Restarted = defineKind("restarted", Warning,
 		"started again: $reasons; $1 avoids the second run", combineRemedies(setField("source.types", "$types"), setTimeFormat))
+	DifferentFolders = defineKind("different_folders", Warning,
+		"the data root $root is a different folder on $hosts, so the job may miss files or write its output to only one of them: "+
+			"unless they are identical copies, mount a shared file system there and restart the workers, or select one host with --label")
+	SeparateDataRoot = defineKind("separate_data_root", Remark,
+		"The data root $root is a different folder on $hosts. Jobs that use it should select the workers of one folder with --label.")
+	HostPassedOver = defineKind("host_passed_over", Warning,
+		"$host was passed over because it doesn't see the same files as $other, so check that both have mounted the same file system; "+
+			"$host reported: $reason")
 	LostShuffleServer = defineKind("lost_shuffle_server", Notice,
 		"started again, because both copies of some shuffle data from worker $worker were lost")
 	LostShuffleServers = defineKind("lost_shuffle_servers", Notice,

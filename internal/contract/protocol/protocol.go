@@ -105,6 +105,9 @@ const PoolLabel = "pool"
 // MaxDrainTimeout is the longest time for which a client may ask a worker to drain.
 const MaxDrainTimeout = 24 * time.Hour
 
+// MaxDataFolders limits the length of Plan.data_folders.
+const MaxDataFolders = 64
+
 const (
 	// MaxHostNameBytes limits the name of a worker's host. An ssh host may include a user and a port.
 	MaxHostNameBytes = 520

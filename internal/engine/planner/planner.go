@@ -238,6 +238,7 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 	}
 	advice.AppendRepeatedCallsCaution(p.spec, p.plan.GetNotes()...)
 	p.fingerprintReplanSteps()
+	p.plan.DataFolders = p.findDataFolders()
 	return p.plan, nil
 }
 

@@ -69,6 +69,7 @@ type Fact struct {
 	//	*Fact_ResultsCommitted
 	//	*Fact_ResultsConfirmed
 	//	*Fact_JobRevised
+	//	*Fact_JobWarned
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -399,6 +400,15 @@ func (x *Fact) GetJobRevised() *JobRevised {
 	return nil
 }
 
+func (x *Fact) GetJobWarned() *JobWarned {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_JobWarned); ok {
+			return x.JobWarned
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -531,6 +541,10 @@ type Fact_JobRevised struct {
 	JobRevised *JobRevised `protobuf:"bytes,32,opt,name=job_revised,json=jobRevised,oneof"`
 }
 
+type Fact_JobWarned struct {
+	JobWarned *JobWarned `protobuf:"bytes,33,opt,name=job_warned,json=jobWarned,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -594,6 +608,8 @@ func (*Fact_ResultsCommitted) isFact_Change() {}
 func (*Fact_ResultsConfirmed) isFact_Change() {}
 
 func (*Fact_JobRevised) isFact_Change() {}
+
+func (*Fact_JobWarned) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -3011,6 +3027,59 @@ func (x *JobRevised) GetRevision() *JobRevision {
 	return nil
 }
 
+// JobWarned: the ledger has found that the workers of a live job see different files.
+type JobWarned struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	Warning       *millracev1.Note       `protobuf:"bytes,2,opt,name=warning" json:"warning,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobWarned) Reset() {
+	*x = JobWarned{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobWarned) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobWarned) ProtoMessage() {}
+
+func (x *JobWarned) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobWarned.ProtoReflect.Descriptor instead.
+func (*JobWarned) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *JobWarned) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
+func (x *JobWarned) GetWarning() *millracev1.Note {
+	if x != nil {
+		return x.Warning
+	}
+	return nil
+}
+
 // JobReopened: an ended job is retried.
 type JobReopened struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3030,7 +3099,7 @@ type JobReopened struct {
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3042,7 +3111,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[32]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3055,7 +3124,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{32}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -3118,7 +3187,7 @@ type JobRevision struct {
 
 func (x *JobRevision) Reset() {
 	*x = JobRevision{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3130,7 +3199,7 @@ func (x *JobRevision) String() string {
 func (*JobRevision) ProtoMessage() {}
 
 func (x *JobRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[33]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3143,7 +3212,7 @@ func (x *JobRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRevision.ProtoReflect.Descriptor instead.
 func (*JobRevision) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{33}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JobRevision) GetSettings() *JobSettings {
@@ -3207,7 +3276,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3219,7 +3288,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[34]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3232,7 +3301,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{34}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -3280,7 +3349,7 @@ type JobProgressDropped struct {
 
 func (x *JobProgressDropped) Reset() {
 	*x = JobProgressDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3292,7 +3361,7 @@ func (x *JobProgressDropped) String() string {
 func (*JobProgressDropped) ProtoMessage() {}
 
 func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[35]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3305,7 +3374,7 @@ func (x *JobProgressDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgressDropped.ProtoReflect.Descriptor instead.
 func (*JobProgressDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{35}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *JobProgressDropped) GetJob() uint64 {
@@ -3325,7 +3394,7 @@ type DeadLettersDropped struct {
 
 func (x *DeadLettersDropped) Reset() {
 	*x = DeadLettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3337,7 +3406,7 @@ func (x *DeadLettersDropped) String() string {
 func (*DeadLettersDropped) ProtoMessage() {}
 
 func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[36]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3350,7 +3419,7 @@ func (x *DeadLettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLettersDropped.ProtoReflect.Descriptor instead.
 func (*DeadLettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{36}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DeadLettersDropped) GetJob() uint64 {
@@ -3371,7 +3440,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3383,7 +3452,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[37]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3396,7 +3465,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{37}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -3424,7 +3493,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3436,7 +3505,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[38]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3449,7 +3518,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{38}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -3473,7 +3542,7 @@ type HasReadersSet struct {
 
 func (x *HasReadersSet) Reset() {
 	*x = HasReadersSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3485,7 +3554,7 @@ func (x *HasReadersSet) String() string {
 func (*HasReadersSet) ProtoMessage() {}
 
 func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[39]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3498,7 +3567,7 @@ func (x *HasReadersSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HasReadersSet.ProtoReflect.Descriptor instead.
 func (*HasReadersSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{39}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *HasReadersSet) GetAt() int64 {
@@ -3541,7 +3610,7 @@ type ClockSkewSet struct {
 
 func (x *ClockSkewSet) Reset() {
 	*x = ClockSkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3553,7 +3622,7 @@ func (x *ClockSkewSet) String() string {
 func (*ClockSkewSet) ProtoMessage() {}
 
 func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[40]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3566,7 +3635,7 @@ func (x *ClockSkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClockSkewSet.ProtoReflect.Descriptor instead.
 func (*ClockSkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{40}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ClockSkewSet) GetAt() int64 {
@@ -3587,7 +3656,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x84\x12\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xc3\x12\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -3628,7 +3697,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x11results_committed\x18\x1e \x01(\v2#.millrace.facts.v1.ResultsCommittedH\x00R\x10resultsCommitted\x12R\n" +
 	"\x11results_confirmed\x18\x1f \x01(\v2#.millrace.facts.v1.ResultsConfirmedH\x00R\x10resultsConfirmed\x12@\n" +
 	"\vjob_revised\x18  \x01(\v2\x1d.millrace.facts.v1.JobRevisedH\x00R\n" +
-	"jobRevisedB\b\n" +
+	"jobRevised\x12=\n" +
+	"\n" +
+	"job_warned\x18! \x01(\v2\x1c.millrace.facts.v1.JobWarnedH\x00R\tjobWarnedB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"Q\n" +
@@ -3832,7 +3903,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
 	"JobRevised\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12:\n" +
-	"\brevision\x18\x02 \x01(\v2\x1e.millrace.facts.v1.JobRevisionR\brevision\"\xdf\x01\n" +
+	"\brevision\x18\x02 \x01(\v2\x1e.millrace.facts.v1.JobRevisionR\brevision\"J\n" +
+	"\tJobWarned\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\x12+\n" +
+	"\awarning\x18\x02 \x01(\v2\x11.millrace.v1.NoteR\awarning\"\xdf\x01\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12:\n" +
@@ -3885,7 +3959,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
@@ -3919,35 +3993,36 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*JobEnded)(nil),              // 29: millrace.facts.v1.JobEnded
 	(*JobFailure)(nil),            // 30: millrace.facts.v1.JobFailure
 	(*JobRevised)(nil),            // 31: millrace.facts.v1.JobRevised
-	(*JobReopened)(nil),           // 32: millrace.facts.v1.JobReopened
-	(*JobRevision)(nil),           // 33: millrace.facts.v1.JobRevision
-	(*JobRestarted)(nil),          // 34: millrace.facts.v1.JobRestarted
-	(*JobProgressDropped)(nil),    // 35: millrace.facts.v1.JobProgressDropped
-	(*DeadLettersDropped)(nil),    // 36: millrace.facts.v1.DeadLettersDropped
-	(*JobForgotten)(nil),          // 37: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),           // 38: millrace.facts.v1.KeysDropped
-	(*HasReadersSet)(nil),         // 39: millrace.facts.v1.HasReadersSet
-	(*ClockSkewSet)(nil),          // 40: millrace.facts.v1.ClockSkewSet
-	nil,                           // 41: millrace.facts.v1.GroupCordon.LabelsEntry
-	nil,                           // 42: millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	(*durationpb.Duration)(nil),   // 43: google.protobuf.Duration
-	(*millracev1.Limits)(nil),     // 44: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),    // 45: millrace.work.v1.JobIdentity
-	(*millracev1.StepLimits)(nil), // 46: millrace.v1.StepLimits
-	(*workv1.Needs)(nil),          // 47: millrace.work.v1.Needs
-	(*millracev1.Range)(nil),      // 48: millrace.v1.Range
-	(millracev1.LeaseKind)(0),     // 49: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),         // 50: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),   // 51: millrace.v1.Counters
-	(*millracev1.Failure)(nil),    // 52: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),   // 53: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),           // 54: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),          // 55: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 56: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 57: millrace.work.v1.PostponedRetry
-	(millracev1.JobState)(0),      // 58: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 59: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 60: millrace.v1.Note
+	(*JobWarned)(nil),             // 32: millrace.facts.v1.JobWarned
+	(*JobReopened)(nil),           // 33: millrace.facts.v1.JobReopened
+	(*JobRevision)(nil),           // 34: millrace.facts.v1.JobRevision
+	(*JobRestarted)(nil),          // 35: millrace.facts.v1.JobRestarted
+	(*JobProgressDropped)(nil),    // 36: millrace.facts.v1.JobProgressDropped
+	(*DeadLettersDropped)(nil),    // 37: millrace.facts.v1.DeadLettersDropped
+	(*JobForgotten)(nil),          // 38: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 39: millrace.facts.v1.KeysDropped
+	(*HasReadersSet)(nil),         // 40: millrace.facts.v1.HasReadersSet
+	(*ClockSkewSet)(nil),          // 41: millrace.facts.v1.ClockSkewSet
+	nil,                           // 42: millrace.facts.v1.GroupCordon.LabelsEntry
+	nil,                           // 43: millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	(*durationpb.Duration)(nil),   // 44: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 45: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 46: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 47: millrace.v1.StepLimits
+	(*workv1.Needs)(nil),          // 48: millrace.work.v1.Needs
+	(*millracev1.Range)(nil),      // 49: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 50: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 51: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 52: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 53: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 54: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 55: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 56: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 57: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 58: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 59: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 60: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 61: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -3962,19 +4037,19 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	21, // 9: millrace.facts.v1.Fact.outputs_packed:type_name -> millrace.facts.v1.OutputsPacked
 	22, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
 	29, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	37, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	38, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	38, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	39, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	12, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
 	20, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	36, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
-	32, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	37, // 16: millrace.facts.v1.Fact.dead_letters_dropped:type_name -> millrace.facts.v1.DeadLettersDropped
+	33, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	7,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	34, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	39, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
-	40, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
+	35, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	40, // 20: millrace.facts.v1.Fact.has_readers_set:type_name -> millrace.facts.v1.HasReadersSet
+	41, // 21: millrace.facts.v1.Fact.clock_skew_set:type_name -> millrace.facts.v1.ClockSkewSet
 	18, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
 	17, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	35, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
+	36, // 24: millrace.facts.v1.Fact.job_progress_dropped:type_name -> millrace.facts.v1.JobProgressDropped
 	19, // 25: millrace.facts.v1.Fact.lease_lost:type_name -> millrace.facts.v1.LeaseLost
 	6,  // 26: millrace.facts.v1.Fact.liveness_set:type_name -> millrace.facts.v1.LivenessSet
 	23, // 27: millrace.facts.v1.Fact.driver_replaced:type_name -> millrace.facts.v1.DriverReplaced
@@ -3982,69 +4057,71 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	26, // 29: millrace.facts.v1.Fact.results_committed:type_name -> millrace.facts.v1.ResultsCommitted
 	28, // 30: millrace.facts.v1.Fact.results_confirmed:type_name -> millrace.facts.v1.ResultsConfirmed
 	31, // 31: millrace.facts.v1.Fact.job_revised:type_name -> millrace.facts.v1.JobRevised
-	5,  // 32: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
-	41, // 33: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
-	9,  // 34: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
-	43, // 35: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
-	44, // 36: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
-	10, // 37: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
-	43, // 38: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
-	42, // 39: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
-	11, // 40: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
-	45, // 41: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
-	44, // 42: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
-	46, // 43: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
-	46, // 44: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
-	47, // 45: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
-	43, // 46: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
-	48, // 47: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
-	49, // 48: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	48, // 49: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	50, // 50: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	51, // 51: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	43, // 52: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	52, // 53: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
-	50, // 54: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
-	53, // 55: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
-	54, // 56: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	29, // 57: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
-	55, // 58: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	48, // 59: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	56, // 60: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	52, // 61: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	57, // 62: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	48, // 63: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	55, // 64: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	49, // 65: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	48, // 66: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	48, // 67: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	48, // 68: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
-	48, // 69: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	25, // 70: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
-	50, // 71: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
-	50, // 72: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
-	27, // 73: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
-	55, // 74: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
-	58, // 75: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	30, // 76: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
-	53, // 77: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
-	56, // 78: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
-	52, // 79: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
-	49, // 80: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
-	48, // 81: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
-	59, // 82: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
-	60, // 83: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
-	33, // 84: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
-	33, // 85: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
-	9,  // 86: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
-	47, // 87: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
-	52, // 88: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	53, // 89: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
-	90, // [90:90] is the sub-list for method output_type
-	90, // [90:90] is the sub-list for method input_type
-	90, // [90:90] is the sub-list for extension type_name
-	90, // [90:90] is the sub-list for extension extendee
-	0,  // [0:90] is the sub-list for field type_name
+	32, // 32: millrace.facts.v1.Fact.job_warned:type_name -> millrace.facts.v1.JobWarned
+	5,  // 33: millrace.facts.v1.CordonSet.groups:type_name -> millrace.facts.v1.GroupCordon
+	42, // 34: millrace.facts.v1.GroupCordon.labels:type_name -> millrace.facts.v1.GroupCordon.LabelsEntry
+	9,  // 35: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.JobSettings
+	44, // 36: millrace.facts.v1.JobSettings.start_after:type_name -> google.protobuf.Duration
+	45, // 37: millrace.facts.v1.JobSettings.limits:type_name -> millrace.v1.Limits
+	10, // 38: millrace.facts.v1.JobSettings.max_bad:type_name -> millrace.facts.v1.BadRecordLimit
+	44, // 39: millrace.facts.v1.JobSettings.retention:type_name -> google.protobuf.Duration
+	43, // 40: millrace.facts.v1.JobSettings.required_labels:type_name -> millrace.facts.v1.JobSettings.RequiredLabelsEntry
+	11, // 41: millrace.facts.v1.JobSettings.spec_overflow:type_name -> millrace.facts.v1.StoredSpec
+	46, // 42: millrace.facts.v1.JobSettings.identity:type_name -> millrace.work.v1.JobIdentity
+	45, // 43: millrace.facts.v1.JobSettings.planned_limits:type_name -> millrace.v1.Limits
+	47, // 44: millrace.facts.v1.JobSettings.step_limits:type_name -> millrace.v1.StepLimits
+	47, // 45: millrace.facts.v1.JobSettings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	48, // 46: millrace.facts.v1.JobSettings.planned_step_needs:type_name -> millrace.work.v1.Needs
+	44, // 47: millrace.facts.v1.JobSettings.batch_delay:type_name -> google.protobuf.Duration
+	49, // 48: millrace.facts.v1.LeaseHighWaterSet.range:type_name -> millrace.v1.Range
+	50, // 49: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	49, // 50: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	51, // 51: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	52, // 52: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	44, // 53: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	53, // 54: millrace.facts.v1.RangeDone.bad_record_report:type_name -> millrace.v1.Failure
+	51, // 55: millrace.facts.v1.RangeDone.dead_letters:type_name -> millrace.work.v1.Output
+	54, // 56: millrace.facts.v1.RangeDone.slot_time:type_name -> millrace.v1.SlotTime
+	55, // 57: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	29, // 58: millrace.facts.v1.RangeDone.job_end:type_name -> millrace.facts.v1.JobEnded
+	56, // 59: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	49, // 60: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	57, // 61: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	53, // 62: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	58, // 63: millrace.facts.v1.RangeFailed.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	49, // 64: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	56, // 65: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	50, // 66: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	49, // 67: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	49, // 68: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	49, // 69: millrace.facts.v1.OutputsPacked.range:type_name -> millrace.v1.Range
+	49, // 70: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	25, // 71: millrace.facts.v1.InputAppended.producer:type_name -> millrace.facts.v1.Producer
+	51, // 72: millrace.facts.v1.InputAppended.data:type_name -> millrace.work.v1.Output
+	51, // 73: millrace.facts.v1.ResultsCommitted.data:type_name -> millrace.work.v1.Output
+	27, // 74: millrace.facts.v1.ResultsCommitted.offsets:type_name -> millrace.facts.v1.CommittedOffsets
+	56, // 75: millrace.facts.v1.CommittedOffsets.fence:type_name -> millrace.work.v1.Fence
+	59, // 76: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	30, // 77: millrace.facts.v1.JobEnded.failure:type_name -> millrace.facts.v1.JobFailure
+	54, // 78: millrace.facts.v1.JobEnded.slot_time:type_name -> millrace.v1.SlotTime
+	57, // 79: millrace.facts.v1.JobFailure.class:type_name -> millrace.v1.OutcomeClass
+	53, // 80: millrace.facts.v1.JobFailure.detail:type_name -> millrace.v1.Failure
+	50, // 81: millrace.facts.v1.JobFailure.kind:type_name -> millrace.v1.LeaseKind
+	49, // 82: millrace.facts.v1.JobFailure.range:type_name -> millrace.v1.Range
+	60, // 83: millrace.facts.v1.JobFailure.splits:type_name -> millrace.work.v1.Split
+	61, // 84: millrace.facts.v1.JobFailure.reason_notes:type_name -> millrace.v1.Note
+	34, // 85: millrace.facts.v1.JobRevised.revision:type_name -> millrace.facts.v1.JobRevision
+	61, // 86: millrace.facts.v1.JobWarned.warning:type_name -> millrace.v1.Note
+	34, // 87: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.JobRevision
+	9,  // 88: millrace.facts.v1.JobRevision.settings:type_name -> millrace.facts.v1.JobSettings
+	48, // 89: millrace.facts.v1.JobRevision.step_needs:type_name -> millrace.work.v1.Needs
+	53, // 90: millrace.facts.v1.JobRestarted.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	54, // 91: millrace.facts.v1.JobRestarted.slot_time:type_name -> millrace.v1.SlotTime
+	92, // [92:92] is the sub-list for method output_type
+	92, // [92:92] is the sub-list for method input_type
+	92, // [92:92] is the sub-list for extension type_name
+	92, // [92:92] is the sub-list for extension extendee
+	0,  // [0:92] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -4085,6 +4162,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_ResultsCommitted)(nil),
 		(*Fact_ResultsConfirmed)(nil),
 		(*Fact_JobRevised)(nil),
+		(*Fact_JobWarned)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -4092,7 +4170,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   43,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -436,6 +436,7 @@ type Job struct {
 	ResultOutputsRead  int64                `protobuf:"varint,20,opt,name=result_outputs_read,json=resultOutputsRead" json:"result_outputs_read,omitempty"`
 	WorkerCrashCount   uint32               `protobuf:"varint,38,opt,name=worker_crash_count,json=workerCrashCount" json:"worker_crash_count,omitempty"`
 	SpansTerms         bool                 `protobuf:"varint,70,opt,name=spans_terms,json=spansTerms" json:"spans_terms,omitempty"`
+	Warnings           []*millracev1.Note   `protobuf:"bytes,71,rep,name=warnings" json:"warnings,omitempty"`
 	// Bad records.
 	UnreadableRecordReports []*millracev1.Failure `protobuf:"bytes,21,rep,name=unreadable_record_reports,json=unreadableRecordReports" json:"unreadable_record_reports,omitempty"`
 	FailedRecordReports     []*millracev1.Failure `protobuf:"bytes,22,rep,name=failed_record_reports,json=failedRecordReports" json:"failed_record_reports,omitempty"`
@@ -662,6 +663,13 @@ func (x *Job) GetSpansTerms() bool {
 		return x.SpansTerms
 	}
 	return false
+}
+
+func (x *Job) GetWarnings() []*millracev1.Note {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 func (x *Job) GetUnreadableRecordReports() []*millracev1.Failure {
@@ -1512,7 +1520,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x8d\x06\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x8d\x06\n" +
 	"\bSnapshot\x12\x1d\n" +
 	"\n" +
 	"fact_count\x18\x01 \x01(\x04R\tfactCount\x12?\n" +
@@ -1551,7 +1559,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\tR\trequestId\"V\n" +
 	"\x11WorkerCertificate\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12)\n" +
-	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xb1\x14\n" +
+	"\x10certificate_name\x18\x02 \x01(\tR\x0fcertificateName\"\xe0\x14\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12:\n" +
@@ -1578,7 +1586,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x13result_outputs_read\x18\x14 \x01(\x03R\x11resultOutputsRead\x12,\n" +
 	"\x12worker_crash_count\x18& \x01(\rR\x10workerCrashCount\x12\x1f\n" +
 	"\vspans_terms\x18F \x01(\bR\n" +
-	"spansTerms\x12P\n" +
+	"spansTerms\x12-\n" +
+	"\bwarnings\x18G \x03(\v2\x11.millrace.v1.NoteR\bwarnings\x12P\n" +
 	"\x19unreadable_record_reports\x18\x15 \x03(\v2\x14.millrace.v1.FailureR\x17unreadableRecordReports\x12H\n" +
 	"\x15failed_record_reports\x18\x16 \x03(\v2\x14.millrace.v1.FailureR\x13failedRecordReports\x12;\n" +
 	"\fdead_letters\x18\x17 \x01(\v2\x18.millrace.facts.v1.StageR\vdeadLetters\x120\n" +
@@ -1707,16 +1716,17 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*JobFailure)(nil),            // 16: millrace.facts.v1.JobFailure
 	(*workv1.Plan)(nil),           // 17: millrace.work.v1.Plan
 	(*millracev1.SlotTime)(nil),   // 18: millrace.v1.SlotTime
-	(*millracev1.Failure)(nil),    // 19: millrace.v1.Failure
-	(*workv1.LakeSnapshot)(nil),   // 20: millrace.work.v1.LakeSnapshot
-	(*workv1.Commit)(nil),         // 21: millrace.work.v1.Commit
-	(*Producer)(nil),              // 22: millrace.facts.v1.Producer
-	(*millracev1.Counters)(nil),   // 23: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 24: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 25: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 26: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 27: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 28: millrace.work.v1.PostponedRetry
+	(*millracev1.Note)(nil),       // 19: millrace.v1.Note
+	(*millracev1.Failure)(nil),    // 20: millrace.v1.Failure
+	(*workv1.LakeSnapshot)(nil),   // 21: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 22: millrace.work.v1.Commit
+	(*Producer)(nil),              // 23: millrace.facts.v1.Producer
+	(*millracev1.Counters)(nil),   // 24: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 25: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 26: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 27: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 28: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 29: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Snapshot.leader_terms:type_name -> millrace.facts.v1.TermStart
@@ -1733,39 +1743,40 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	17, // 11: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
 	8,  // 12: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
 	18, // 13: millrace.facts.v1.Job.slot_time:type_name -> millrace.v1.SlotTime
-	19, // 14: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
-	19, // 15: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
-	8,  // 16: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
-	19, // 17: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
-	20, // 18: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	7,  // 19: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
-	21, // 20: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	7,  // 21: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
-	5,  // 22: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
-	22, // 23: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
-	5,  // 24: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
-	9,  // 25: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
-	17, // 26: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
-	8,  // 27: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
-	19, // 28: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
-	6,  // 29: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
-	9,  // 30: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	10, // 31: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	23, // 32: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
-	23, // 33: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
-	8,  // 34: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
-	24, // 35: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
-	9,  // 36: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
-	25, // 37: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	26, // 38: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
-	27, // 39: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	19, // 40: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	28, // 41: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	42, // [42:42] is the sub-list for method output_type
-	42, // [42:42] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	19, // 14: millrace.facts.v1.Job.warnings:type_name -> millrace.v1.Note
+	20, // 15: millrace.facts.v1.Job.unreadable_record_reports:type_name -> millrace.v1.Failure
+	20, // 16: millrace.facts.v1.Job.failed_record_reports:type_name -> millrace.v1.Failure
+	8,  // 17: millrace.facts.v1.Job.dead_letters:type_name -> millrace.facts.v1.Stage
+	20, // 18: millrace.facts.v1.Job.failure_requiring_wider_types:type_name -> millrace.v1.Failure
+	21, // 19: millrace.facts.v1.Job.pinned_table_snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	7,  // 20: millrace.facts.v1.Job.progress_before_retry:type_name -> millrace.facts.v1.SavedProgress
+	22, // 21: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	7,  // 22: millrace.facts.v1.Job.failed_retry_progress:type_name -> millrace.facts.v1.SavedProgress
+	5,  // 23: millrace.facts.v1.Job.stream_input:type_name -> millrace.facts.v1.StreamQueue
+	23, // 24: millrace.facts.v1.Job.producers:type_name -> millrace.facts.v1.Producer
+	5,  // 25: millrace.facts.v1.Job.stream_results:type_name -> millrace.facts.v1.StreamQueue
+	9,  // 26: millrace.facts.v1.StreamQueue.entries:type_name -> millrace.facts.v1.DoneRanges
+	17, // 27: millrace.facts.v1.SavedProgress.plan:type_name -> millrace.work.v1.Plan
+	8,  // 28: millrace.facts.v1.SavedProgress.stages:type_name -> millrace.facts.v1.Stage
+	20, // 29: millrace.facts.v1.SavedProgress.failed_record_reports:type_name -> millrace.v1.Failure
+	6,  // 30: millrace.facts.v1.SavedProgress.pause_clock:type_name -> millrace.facts.v1.PauseClock
+	9,  // 31: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	10, // 32: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	24, // 33: millrace.facts.v1.Stage.dead_letter_counters:type_name -> millrace.v1.Counters
+	24, // 34: millrace.facts.v1.Stage.counters:type_name -> millrace.v1.Counters
+	8,  // 35: millrace.facts.v1.Stage.past_iteration_round_totals:type_name -> millrace.facts.v1.Stage
+	25, // 36: millrace.facts.v1.Stage.started_at_most_once_batches:type_name -> millrace.facts.v1.RangeStarted
+	9,  // 37: millrace.facts.v1.Stage.input_queue:type_name -> millrace.facts.v1.DoneRanges
+	26, // 38: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	27, // 39: millrace.facts.v1.FailedRange.logged_attempt_fences:type_name -> millrace.work.v1.Fence
+	28, // 40: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	20, // 41: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	29, // 42: millrace.facts.v1.FailedRange.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

@@ -659,7 +659,9 @@ type Plan struct {
 	OutputTable *OutputTable `protobuf:"bytes,520,opt,name=output_table,json=outputTable,proto3" json:"output_table,omitempty"`
 	// The build of the worker that planned a job with Go functions; empty for other jobs, or if it is unknown.
 	// A worker with another build warns when it runs one of the functions.
-	Build         string `protobuf:"bytes,521,opt,name=build,proto3" json:"build,omitempty"`
+	Build string `protobuf:"bytes,521,opt,name=build,proto3" json:"build,omitempty"`
+	// The folders in which the job names a path; at most 64. The coordinator warns if workers disagree about them.
+	DataFolders   []*DataFolder `protobuf:"bytes,560,rep,name=data_folders,json=dataFolders,proto3" json:"data_folders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -918,6 +920,68 @@ func (x *Plan) GetBuild() string {
 	return ""
 }
 
+func (x *Plan) GetDataFolders() []*DataFolder {
+	if x != nil {
+		return x.DataFolders
+	}
+	return nil
+}
+
+// DataFolder is a folder that a job uses on its workers.
+type DataFolder struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A data root, or the mount point of another file system inside a data root.
+	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
+	// If only one step names the folder: the labels that the step requires in addition to the job's.
+	Labels        map[string]string `protobuf:"bytes,2,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DataFolder) Reset() {
+	*x = DataFolder{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DataFolder) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DataFolder) ProtoMessage() {}
+
+func (x *DataFolder) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DataFolder.ProtoReflect.Descriptor instead.
+func (*DataFolder) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *DataFolder) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *DataFolder) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
 // OutputTable is a Delta or Iceberg table that a job writes to, as its planner has found it.
 type OutputTable struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -944,7 +1008,7 @@ type OutputTable struct {
 
 func (x *OutputTable) Reset() {
 	*x = OutputTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -956,7 +1020,7 @@ func (x *OutputTable) String() string {
 func (*OutputTable) ProtoMessage() {}
 
 func (x *OutputTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -969,7 +1033,7 @@ func (x *OutputTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputTable.ProtoReflect.Descriptor instead.
 func (*OutputTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *OutputTable) GetFolder() string {
@@ -1045,7 +1109,7 @@ type ComputedPartition struct {
 
 func (x *ComputedPartition) Reset() {
 	*x = ComputedPartition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1057,7 +1121,7 @@ func (x *ComputedPartition) String() string {
 func (*ComputedPartition) ProtoMessage() {}
 
 func (x *ComputedPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1070,7 +1134,7 @@ func (x *ComputedPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComputedPartition.ProtoReflect.Descriptor instead.
 func (*ComputedPartition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ComputedPartition) GetName() string {
@@ -1122,7 +1186,7 @@ type LakeSnapshot struct {
 
 func (x *LakeSnapshot) Reset() {
 	*x = LakeSnapshot{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1198,7 @@ func (x *LakeSnapshot) String() string {
 func (*LakeSnapshot) ProtoMessage() {}
 
 func (x *LakeSnapshot) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +1211,7 @@ func (x *LakeSnapshot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeSnapshot.ProtoReflect.Descriptor instead.
 func (*LakeSnapshot) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *LakeSnapshot) GetTable() string {
@@ -1216,7 +1280,7 @@ type FileList struct {
 
 func (x *FileList) Reset() {
 	*x = FileList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1228,7 +1292,7 @@ func (x *FileList) String() string {
 func (*FileList) ProtoMessage() {}
 
 func (x *FileList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1241,7 +1305,7 @@ func (x *FileList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileList.ProtoReflect.Descriptor instead.
 func (*FileList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *FileList) GetObject() string {
@@ -1297,7 +1361,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1309,7 +1373,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1322,7 +1386,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Header) GetNames() []string {
@@ -1374,7 +1438,7 @@ type Column struct {
 
 func (x *Column) Reset() {
 	*x = Column{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1386,7 +1450,7 @@ func (x *Column) String() string {
 func (*Column) ProtoMessage() {}
 
 func (x *Column) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1399,7 +1463,7 @@ func (x *Column) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Column.ProtoReflect.Descriptor instead.
 func (*Column) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Column) GetName() string {
@@ -1522,7 +1586,7 @@ type Form struct {
 
 func (x *Form) Reset() {
 	*x = Form{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1598,7 @@ func (x *Form) String() string {
 func (*Form) ProtoMessage() {}
 
 func (x *Form) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1611,7 @@ func (x *Form) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Form.ProtoReflect.Descriptor instead.
 func (*Form) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Form) GetSize() int32 {
@@ -1607,7 +1671,7 @@ type Section struct {
 
 func (x *Section) Reset() {
 	*x = Section{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1619,7 +1683,7 @@ func (x *Section) String() string {
 func (*Section) ProtoMessage() {}
 
 func (x *Section) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1632,7 +1696,7 @@ func (x *Section) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Section.ProtoReflect.Descriptor instead.
 func (*Section) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Section) GetHead() int64 {
@@ -1712,7 +1776,7 @@ type Fragment struct {
 
 func (x *Fragment) Reset() {
 	*x = Fragment{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1788,7 @@ func (x *Fragment) String() string {
 func (*Fragment) ProtoMessage() {}
 
 func (x *Fragment) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1801,7 @@ func (x *Fragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fragment.ProtoReflect.Descriptor instead.
 func (*Fragment) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Fragment) GetPath() string {
@@ -1894,7 +1958,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1906,7 +1970,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1919,7 +1983,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Member) GetArchive() *Fragment {
@@ -1977,7 +2041,7 @@ type PostgresRead struct {
 
 func (x *PostgresRead) Reset() {
 	*x = PostgresRead{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1989,7 +2053,7 @@ func (x *PostgresRead) String() string {
 func (*PostgresRead) ProtoMessage() {}
 
 func (x *PostgresRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2002,7 +2066,7 @@ func (x *PostgresRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresRead.ProtoReflect.Descriptor instead.
 func (*PostgresRead) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PostgresRead) GetSelection() *Selection {
@@ -2041,7 +2105,7 @@ type Cursor struct {
 
 func (x *Cursor) Reset() {
 	*x = Cursor{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2053,7 +2117,7 @@ func (x *Cursor) String() string {
 func (*Cursor) ProtoMessage() {}
 
 func (x *Cursor) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2066,7 +2130,7 @@ func (x *Cursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cursor.ProtoReflect.Descriptor instead.
 func (*Cursor) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Cursor) GetColumn() string {
@@ -2124,7 +2188,7 @@ type LakeSchema struct {
 
 func (x *LakeSchema) Reset() {
 	*x = LakeSchema{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2136,7 +2200,7 @@ func (x *LakeSchema) String() string {
 func (*LakeSchema) ProtoMessage() {}
 
 func (x *LakeSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2149,7 +2213,7 @@ func (x *LakeSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeSchema.ProtoReflect.Descriptor instead.
 func (*LakeSchema) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LakeSchema) GetTableId() string {
@@ -2187,7 +2251,7 @@ type LakeField struct {
 
 func (x *LakeField) Reset() {
 	*x = LakeField{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2199,7 +2263,7 @@ func (x *LakeField) String() string {
 func (*LakeField) ProtoMessage() {}
 
 func (x *LakeField) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2212,7 +2276,7 @@ func (x *LakeField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeField.ProtoReflect.Descriptor instead.
 func (*LakeField) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LakeField) GetName() string {
@@ -2272,7 +2336,7 @@ type LakeFile struct {
 
 func (x *LakeFile) Reset() {
 	*x = LakeFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2284,7 +2348,7 @@ func (x *LakeFile) String() string {
 func (*LakeFile) ProtoMessage() {}
 
 func (x *LakeFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2297,7 +2361,7 @@ func (x *LakeFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeFile.ProtoReflect.Descriptor instead.
 func (*LakeFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LakeFile) GetRows() int64 {
@@ -2334,7 +2398,7 @@ type LakeValue struct {
 
 func (x *LakeValue) Reset() {
 	*x = LakeValue{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2346,7 +2410,7 @@ func (x *LakeValue) String() string {
 func (*LakeValue) ProtoMessage() {}
 
 func (x *LakeValue) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2359,7 +2423,7 @@ func (x *LakeValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeValue.ProtoReflect.Descriptor instead.
 func (*LakeValue) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LakeValue) GetColumn() uint32 {
@@ -2399,7 +2463,7 @@ type LakeDeletes struct {
 
 func (x *LakeDeletes) Reset() {
 	*x = LakeDeletes{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2411,7 +2475,7 @@ func (x *LakeDeletes) String() string {
 func (*LakeDeletes) ProtoMessage() {}
 
 func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2424,7 +2488,7 @@ func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeDeletes.ProtoReflect.Descriptor instead.
 func (*LakeDeletes) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LakeDeletes) GetKind() int32 {
@@ -2497,7 +2561,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2509,7 +2573,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2522,7 +2586,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Partition) GetTopic() string {
@@ -2630,7 +2694,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2642,7 +2706,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2655,7 +2719,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *StagePlan) GetName() string {
@@ -2827,7 +2891,7 @@ type ListedTable struct {
 
 func (x *ListedTable) Reset() {
 	*x = ListedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2839,7 +2903,7 @@ func (x *ListedTable) String() string {
 func (*ListedTable) ProtoMessage() {}
 
 func (x *ListedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2852,7 +2916,7 @@ func (x *ListedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
 func (*ListedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListedTable) GetTable() *Table {
@@ -2901,7 +2965,7 @@ type CallTraits struct {
 
 func (x *CallTraits) Reset() {
 	*x = CallTraits{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2913,7 +2977,7 @@ func (x *CallTraits) String() string {
 func (*CallTraits) ProtoMessage() {}
 
 func (x *CallTraits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2926,7 +2990,7 @@ func (x *CallTraits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallTraits.ProtoReflect.Descriptor instead.
 func (*CallTraits) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CallTraits) GetStep() uint32 {
@@ -2993,7 +3057,7 @@ type InvocationTraits struct {
 
 func (x *InvocationTraits) Reset() {
 	*x = InvocationTraits{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3005,7 +3069,7 @@ func (x *InvocationTraits) String() string {
 func (*InvocationTraits) ProtoMessage() {}
 
 func (x *InvocationTraits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3018,7 +3082,7 @@ func (x *InvocationTraits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvocationTraits.ProtoReflect.Descriptor instead.
 func (*InvocationTraits) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *InvocationTraits) GetOfItems() bool {
@@ -3057,7 +3121,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3069,7 +3133,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3082,7 +3146,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -3127,7 +3191,7 @@ type StageRead struct {
 
 func (x *StageRead) Reset() {
 	*x = StageRead{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3139,7 +3203,7 @@ func (x *StageRead) String() string {
 func (*StageRead) ProtoMessage() {}
 
 func (x *StageRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3152,7 +3216,7 @@ func (x *StageRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageRead.ProtoReflect.Descriptor instead.
 func (*StageRead) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StageRead) GetStages() []uint32 {
@@ -3216,7 +3280,7 @@ type CutPolicy struct {
 
 func (x *CutPolicy) Reset() {
 	*x = CutPolicy{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3228,7 +3292,7 @@ func (x *CutPolicy) String() string {
 func (*CutPolicy) ProtoMessage() {}
 
 func (x *CutPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3241,7 +3305,7 @@ func (x *CutPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutPolicy.ProtoReflect.Descriptor instead.
 func (*CutPolicy) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CutPolicy) GetRule() CutRule {
@@ -3331,7 +3395,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3343,7 +3407,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3356,7 +3420,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -3648,7 +3712,7 @@ type GroupStep struct {
 
 func (x *GroupStep) Reset() {
 	*x = GroupStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3660,7 +3724,7 @@ func (x *GroupStep) String() string {
 func (*GroupStep) ProtoMessage() {}
 
 func (x *GroupStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3673,7 +3737,7 @@ func (x *GroupStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
 func (*GroupStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 // BlankStep replaces the values of some columns by NULL, because no later query uses them.
@@ -3689,7 +3753,7 @@ type BlankStep struct {
 
 func (x *BlankStep) Reset() {
 	*x = BlankStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3701,7 +3765,7 @@ func (x *BlankStep) String() string {
 func (*BlankStep) ProtoMessage() {}
 
 func (x *BlankStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3714,7 +3778,7 @@ func (x *BlankStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
 func (*BlankStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BlankStep) GetNames() []string {
@@ -3742,7 +3806,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3754,7 +3818,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3767,7 +3831,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -3790,7 +3854,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3802,7 +3866,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3815,7 +3879,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SavedTable) GetName() string {
@@ -3849,7 +3913,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3861,7 +3925,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3874,7 +3938,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -3926,7 +3990,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3938,7 +4002,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3951,7 +4015,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -4021,7 +4085,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4033,7 +4097,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4046,7 +4110,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -4139,7 +4203,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4151,7 +4215,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4164,7 +4228,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -4278,7 +4342,7 @@ type TimeProbe struct {
 
 func (x *TimeProbe) Reset() {
 	*x = TimeProbe{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4290,7 +4354,7 @@ func (x *TimeProbe) String() string {
 func (*TimeProbe) ProtoMessage() {}
 
 func (x *TimeProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4303,7 +4367,7 @@ func (x *TimeProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeProbe.ProtoReflect.Descriptor instead.
 func (*TimeProbe) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TimeProbe) GetAfter() uint32 {
@@ -4332,7 +4396,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4344,7 +4408,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4357,7 +4421,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -4384,7 +4448,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4396,7 +4460,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4409,7 +4473,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Window) GetStart() string {
@@ -4452,7 +4516,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4464,7 +4528,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4477,7 +4541,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -4509,7 +4573,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4521,7 +4585,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4534,7 +4598,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -4594,7 +4658,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4606,7 +4670,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4619,7 +4683,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -4707,7 +4771,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4719,7 +4783,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4732,7 +4796,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -4939,7 +5003,7 @@ type BookmarkRun struct {
 
 func (x *BookmarkRun) Reset() {
 	*x = BookmarkRun{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4951,7 +5015,7 @@ func (x *BookmarkRun) String() string {
 func (*BookmarkRun) ProtoMessage() {}
 
 func (x *BookmarkRun) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4964,7 +5028,7 @@ func (x *BookmarkRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkRun.ProtoReflect.Descriptor instead.
 func (*BookmarkRun) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *BookmarkRun) GetNumber() uint64 {
@@ -5006,7 +5070,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5018,7 +5082,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5031,7 +5095,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -5077,7 +5141,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5089,7 +5153,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5102,7 +5166,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -5141,7 +5205,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5153,7 +5217,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5166,7 +5230,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -5230,7 +5294,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5242,7 +5306,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5255,7 +5319,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -5371,7 +5435,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5383,7 +5447,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5396,7 +5460,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Selection) GetTable() string {
@@ -5439,7 +5503,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5451,7 +5515,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5464,7 +5528,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Condition) GetOperator() string {
@@ -5516,7 +5580,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5528,7 +5592,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5541,7 +5605,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Table) GetName() string {
@@ -5617,7 +5681,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5629,7 +5693,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5642,7 +5706,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -5735,7 +5799,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5747,7 +5811,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5760,7 +5824,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -5805,7 +5869,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5817,7 +5881,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5830,7 +5894,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -5904,7 +5968,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5916,7 +5980,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5929,7 +5993,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -5974,7 +6038,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5986,7 +6050,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5999,7 +6063,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -6060,7 +6124,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6072,7 +6136,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6085,7 +6149,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -6121,7 +6185,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6133,7 +6197,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6146,7 +6210,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{56}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -6181,7 +6245,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6193,7 +6257,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[57]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6206,7 +6270,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{57}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -6284,7 +6348,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6296,7 +6360,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[58]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6309,7 +6373,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{58}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -6351,7 +6415,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xf4\v\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xb6\f\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -6390,7 +6454,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\rfile_encoding\x18= \x01(\v2\x1c.millrace.work.v1.EncodeStepR\ffileEncoding\x12%\n" +
 	"\x0epart_extension\x18> \x01(\tR\rpartExtension\x12A\n" +
 	"\foutput_table\x18\x88\x04 \x01(\v2\x1d.millrace.work.v1.OutputTableR\voutputTable\x12\x15\n" +
-	"\x05build\x18\x89\x04 \x01(\tR\x05build\"\x96\x02\n" +
+	"\x05build\x18\x89\x04 \x01(\tR\x05build\x12@\n" +
+	"\fdata_folders\x18\xb0\x04 \x03(\v2\x1c.millrace.work.v1.DataFolderR\vdataFolders\"\x9d\x01\n" +
+	"\n" +
+	"DataFolder\x12\x12\n" +
+	"\x04path\x18\x01 \x01(\tR\x04path\x12@\n" +
+	"\x06labels\x18\x02 \x03(\v2(.millrace.work.v1.DataFolder.LabelsEntryR\x06labels\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x96\x02\n" +
 	"\vOutputTable\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n" +
@@ -6940,7 +7012,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -6952,212 +7024,216 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(OutUse)(0),                       // 7: millrace.work.v1.OutUse
 	(FunctionPhase)(0),                // 8: millrace.work.v1.FunctionPhase
 	(*Plan)(nil),                      // 9: millrace.work.v1.Plan
-	(*OutputTable)(nil),               // 10: millrace.work.v1.OutputTable
-	(*ComputedPartition)(nil),         // 11: millrace.work.v1.ComputedPartition
-	(*LakeSnapshot)(nil),              // 12: millrace.work.v1.LakeSnapshot
-	(*FileList)(nil),                  // 13: millrace.work.v1.FileList
-	(*Header)(nil),                    // 14: millrace.work.v1.Header
-	(*Column)(nil),                    // 15: millrace.work.v1.Column
-	(*Form)(nil),                      // 16: millrace.work.v1.Form
-	(*Section)(nil),                   // 17: millrace.work.v1.Section
-	(*Fragment)(nil),                  // 18: millrace.work.v1.Fragment
-	(*Member)(nil),                    // 19: millrace.work.v1.Member
-	(*PostgresRead)(nil),              // 20: millrace.work.v1.PostgresRead
-	(*Cursor)(nil),                    // 21: millrace.work.v1.Cursor
-	(*LakeSchema)(nil),                // 22: millrace.work.v1.LakeSchema
-	(*LakeField)(nil),                 // 23: millrace.work.v1.LakeField
-	(*LakeFile)(nil),                  // 24: millrace.work.v1.LakeFile
-	(*LakeValue)(nil),                 // 25: millrace.work.v1.LakeValue
-	(*LakeDeletes)(nil),               // 26: millrace.work.v1.LakeDeletes
-	(*Partition)(nil),                 // 27: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 28: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 29: millrace.work.v1.ListedTable
-	(*CallTraits)(nil),                // 30: millrace.work.v1.CallTraits
-	(*InvocationTraits)(nil),          // 31: millrace.work.v1.InvocationTraits
-	(*Scan)(nil),                      // 32: millrace.work.v1.Scan
-	(*StageRead)(nil),                 // 33: millrace.work.v1.StageRead
-	(*CutPolicy)(nil),                 // 34: millrace.work.v1.CutPolicy
-	(*Step)(nil),                      // 35: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 36: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 37: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 38: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 39: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 40: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 41: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 42: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 43: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 44: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 45: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 46: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 47: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 48: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 49: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 50: millrace.work.v1.BookmarkDraft
-	(*BookmarkRun)(nil),               // 51: millrace.work.v1.BookmarkRun
-	(*BookmarkMarker)(nil),            // 52: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 53: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 54: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 55: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 56: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 57: millrace.work.v1.Condition
-	(*Table)(nil),                     // 58: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 59: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 60: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 61: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 62: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 63: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 64: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 65: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 66: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 67: millrace.work.v1.ExistingFiles
-	nil,                               // 68: millrace.work.v1.Form.PartsEntry
-	nil,                               // 69: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 70: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 71: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 72: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 73: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 74: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 75: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 76: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 77: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 78: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 79: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 80: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 81: millrace.v1.ParquetOptions
+	(*DataFolder)(nil),                // 10: millrace.work.v1.DataFolder
+	(*OutputTable)(nil),               // 11: millrace.work.v1.OutputTable
+	(*ComputedPartition)(nil),         // 12: millrace.work.v1.ComputedPartition
+	(*LakeSnapshot)(nil),              // 13: millrace.work.v1.LakeSnapshot
+	(*FileList)(nil),                  // 14: millrace.work.v1.FileList
+	(*Header)(nil),                    // 15: millrace.work.v1.Header
+	(*Column)(nil),                    // 16: millrace.work.v1.Column
+	(*Form)(nil),                      // 17: millrace.work.v1.Form
+	(*Section)(nil),                   // 18: millrace.work.v1.Section
+	(*Fragment)(nil),                  // 19: millrace.work.v1.Fragment
+	(*Member)(nil),                    // 20: millrace.work.v1.Member
+	(*PostgresRead)(nil),              // 21: millrace.work.v1.PostgresRead
+	(*Cursor)(nil),                    // 22: millrace.work.v1.Cursor
+	(*LakeSchema)(nil),                // 23: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 24: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 25: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 26: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 27: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 28: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 29: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 30: millrace.work.v1.ListedTable
+	(*CallTraits)(nil),                // 31: millrace.work.v1.CallTraits
+	(*InvocationTraits)(nil),          // 32: millrace.work.v1.InvocationTraits
+	(*Scan)(nil),                      // 33: millrace.work.v1.Scan
+	(*StageRead)(nil),                 // 34: millrace.work.v1.StageRead
+	(*CutPolicy)(nil),                 // 35: millrace.work.v1.CutPolicy
+	(*Step)(nil),                      // 36: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 37: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 38: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 39: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 40: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 41: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 42: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 43: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 44: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 45: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 46: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 47: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 48: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 49: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 50: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 51: millrace.work.v1.BookmarkDraft
+	(*BookmarkRun)(nil),               // 52: millrace.work.v1.BookmarkRun
+	(*BookmarkMarker)(nil),            // 53: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 54: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 55: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 56: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 57: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 58: millrace.work.v1.Condition
+	(*Table)(nil),                     // 59: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 60: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 61: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 62: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 63: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 64: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 65: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 66: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 67: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 68: millrace.work.v1.ExistingFiles
+	nil,                               // 69: millrace.work.v1.DataFolder.LabelsEntry
+	nil,                               // 70: millrace.work.v1.Form.PartsEntry
+	nil,                               // 71: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 72: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 73: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 74: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 75: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 76: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 77: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 78: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 79: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 80: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 81: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 82: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 83: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
-	18,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	28,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	73,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	74,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
-	15,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
-	15,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	73,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	75,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	50,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
-	14,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	76,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	22,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
-	13,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	58,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	32,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	28,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	14,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	27,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	12,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	66,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
-	10,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
-	23,  // 21: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
-	11,  // 22: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
-	73,  // 23: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
-	0,   // 24: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	16,  // 25: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	68,  // 26: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
-	0,   // 27: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	77,  // 28: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	27,  // 29: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
-	17,  // 30: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	24,  // 31: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
-	19,  // 32: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
-	18,  // 33: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
-	56,  // 34: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
-	21,  // 35: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
-	23,  // 36: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
-	23,  // 37: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
-	25,  // 38: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
-	26,  // 39: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
-	35,  // 40: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 41: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	34,  // 42: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
-	35,  // 43: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 44: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	73,  // 45: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	29,  // 46: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	33,  // 47: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
-	32,  // 48: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	30,  // 49: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
-	31,  // 50: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
-	58,  // 51: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	58,  // 52: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 53: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 54: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
-	55,  // 55: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	59,  // 56: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	60,  // 57: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	66,  // 58: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	61,  // 59: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	47,  // 60: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	43,  // 61: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	62,  // 62: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	64,  // 63: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	65,  // 64: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	41,  // 65: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	42,  // 66: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	38,  // 67: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	36,  // 68: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	37,  // 69: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	39,  // 70: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	58,  // 71: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	40,  // 72: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	54,  // 73: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	69,  // 74: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	35,  // 75: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	35,  // 76: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	35,  // 77: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	35,  // 78: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	15,  // 79: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	46,  // 80: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	70,  // 81: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	45,  // 82: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	15,  // 83: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	44,  // 84: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	35,  // 85: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
-	35,  // 86: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	35,  // 87: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 88: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 89: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	23,  // 90: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
-	48,  // 91: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	53,  // 92: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	52,  // 93: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	52,  // 94: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	71,  // 95: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	53,  // 96: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	72,  // 97: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	51,  // 98: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
-	54,  // 99: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	15,  // 100: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	15,  // 101: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	58,  // 102: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	56,  // 103: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	57,  // 104: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	57,  // 105: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	15,  // 106: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	78,  // 107: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 108: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	15,  // 109: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 110: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	79,  // 111: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 112: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	80,  // 113: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	15,  // 114: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	63,  // 115: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	73,  // 116: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	73,  // 117: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	15,  // 118: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	15,  // 119: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	73,  // 120: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	81,  // 121: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	67,  // 122: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	15,  // 123: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	15,  // 124: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	16,  // 125: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	54,  // 126: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	127, // [127:127] is the sub-list for method output_type
-	127, // [127:127] is the sub-list for method input_type
-	127, // [127:127] is the sub-list for extension type_name
-	127, // [127:127] is the sub-list for extension extendee
-	0,   // [0:127] is the sub-list for field type_name
+	19,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
+	29,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	75,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	76,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	16,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
+	16,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
+	75,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	77,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	51,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	15,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
+	78,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	23,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	14,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	59,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	33,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	29,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	15,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	28,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	13,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	67,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	11,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
+	10,  // 21: millrace.work.v1.Plan.data_folders:type_name -> millrace.work.v1.DataFolder
+	69,  // 22: millrace.work.v1.DataFolder.labels:type_name -> millrace.work.v1.DataFolder.LabelsEntry
+	24,  // 23: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
+	12,  // 24: millrace.work.v1.OutputTable.computed:type_name -> millrace.work.v1.ComputedPartition
+	75,  // 25: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	0,   // 26: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	17,  // 27: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
+	70,  // 28: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	0,   // 29: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	79,  // 30: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	28,  // 31: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	18,  // 32: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	25,  // 33: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	20,  // 34: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
+	19,  // 35: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
+	57,  // 36: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
+	22,  // 37: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
+	24,  // 38: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	24,  // 39: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	26,  // 40: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	27,  // 41: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	36,  // 42: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 43: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	35,  // 44: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.CutPolicy
+	36,  // 45: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 46: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	75,  // 47: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	30,  // 48: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	34,  // 49: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.StageRead
+	33,  // 50: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	31,  // 51: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.CallTraits
+	32,  // 52: millrace.work.v1.StagePlan.invocations:type_name -> millrace.work.v1.InvocationTraits
+	59,  // 53: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	59,  // 54: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 55: millrace.work.v1.StageRead.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 56: millrace.work.v1.CutPolicy.rule:type_name -> millrace.work.v1.CutRule
+	56,  // 57: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	60,  // 58: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	61,  // 59: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	67,  // 60: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	62,  // 61: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	48,  // 62: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	44,  // 63: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	63,  // 64: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	65,  // 65: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	66,  // 66: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	42,  // 67: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	43,  // 68: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	39,  // 69: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	37,  // 70: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	38,  // 71: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	40,  // 72: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	59,  // 73: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	41,  // 74: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	55,  // 75: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	71,  // 76: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	36,  // 77: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	36,  // 78: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	36,  // 79: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	36,  // 80: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	16,  // 81: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	47,  // 82: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	72,  // 83: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	46,  // 84: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	16,  // 85: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	45,  // 86: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	36,  // 87: millrace.work.v1.StreamStep.stateful:type_name -> millrace.work.v1.Step
+	36,  // 88: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	36,  // 89: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 90: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 91: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	24,  // 92: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	49,  // 93: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	54,  // 94: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	53,  // 95: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	53,  // 96: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	73,  // 97: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	54,  // 98: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	74,  // 99: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	52,  // 100: millrace.work.v1.BookmarkDraft.replaced_runs:type_name -> millrace.work.v1.BookmarkRun
+	55,  // 101: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	16,  // 102: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	16,  // 103: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	59,  // 104: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	57,  // 105: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	58,  // 106: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	58,  // 107: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	16,  // 108: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	80,  // 109: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 110: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	16,  // 111: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 112: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	81,  // 113: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 114: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	82,  // 115: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	16,  // 116: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	64,  // 117: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	75,  // 118: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	75,  // 119: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	16,  // 120: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	16,  // 121: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	75,  // 122: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	83,  // 123: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	68,  // 124: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	16,  // 125: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	16,  // 126: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	17,  // 127: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	55,  // 128: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	129, // [129:129] is the sub-list for method output_type
+	129, // [129:129] is the sub-list for method input_type
+	129, // [129:129] is the sub-list for extension type_name
+	129, // [129:129] is the sub-list for extension extendee
+	0,   // [0:129] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -7165,13 +7241,13 @@ func file_millrace_work_v1_plan_proto_init() {
 	if File_millrace_work_v1_plan_proto != nil {
 		return
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[6].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[9].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[4].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[7].OneofWrappers = []any{}
 	file_millrace_work_v1_plan_proto_msgTypes[10].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[16].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[19].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[26].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[11].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[17].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[20].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[27].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -7188,14 +7264,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Group)(nil),
 		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[34].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[35].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   64,
+			NumMessages:   66,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -397,7 +397,10 @@ type Attach struct {
 	// while the worker takes part in a shuffle.
 	ExchangeAddress string `protobuf:"bytes,330,opt,name=exchange_address,json=exchangeAddress,proto3" json:"exchange_address,omitempty"`
 	// The level of the worker's sandbox, as in millrace.v1.Worker.sandbox; at most 63 bytes.
-	Sandbox       string `protobuf:"bytes,331,opt,name=sandbox,proto3" json:"sandbox,omitempty"`
+	Sandbox string `protobuf:"bytes,331,opt,name=sandbox,proto3" json:"sandbox,omitempty"`
+	// The identity of each entry of data_roots that is on a local file system, as in
+	// millrace.v1.Worker.data_root_ids; at most 63 bytes each.
+	DataRootIds   map[string]string `protobuf:"bytes,332,rep,name=data_root_ids,json=dataRootIds,proto3" json:"data_root_ids,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -598,6 +601,13 @@ func (x *Attach) GetSandbox() string {
 		return x.Sandbox
 	}
 	return ""
+}
+
+func (x *Attach) GetDataRootIds() map[string]string {
+	if x != nil {
+		return x.DataRootIds
+	}
+	return nil
 }
 
 // Crash describes how a worker's previous process ended.
@@ -3489,7 +3499,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vRatePermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
-	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\x9f\a\n" +
+	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\xaf\b\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -3519,8 +3529,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x12+\n" +
 	"\x11expected_log_name\x18\xc1\x02 \x01(\fR\x0fexpectedLogName\x12*\n" +
 	"\x10exchange_address\x18\xca\x02 \x01(\tR\x0fexchangeAddress\x12\x19\n" +
-	"\asandbox\x18\xcb\x02 \x01(\tR\asandbox\x1a9\n" +
+	"\asandbox\x18\xcb\x02 \x01(\tR\asandbox\x12N\n" +
+	"\rdata_root_ids\x18\xcc\x02 \x03(\v2).millrace.work.v1.Attach.DataRootIdsEntryR\vdataRootIds\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
+	"\x10DataRootIdsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\\\n" +
 	"\x05Crash\x12\x14\n" +
@@ -3819,7 +3833,7 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Link)(0),                         // 0: millrace.work.v1.Link
 	(RepairMode)(0),                   // 1: millrace.work.v1.RepairMode
@@ -3853,25 +3867,26 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Revoke)(nil),                    // 29: millrace.work.v1.Revoke
 	(*OmittedRecords)(nil),            // 30: millrace.work.v1.OmittedRecords
 	nil,                               // 31: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),       // 32: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),         // 33: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),          // 34: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil),   // 35: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),           // 36: millrace.v1.Item
-	(*millracev1.RunningProgram)(nil), // 37: millrace.v1.RunningProgram
-	(millracev1.OutcomeClass)(0),      // 38: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),       // 39: millrace.v1.Counters
-	(*millracev1.Failure)(nil),        // 40: millrace.v1.Failure
-	(*Plan)(nil),                      // 41: millrace.work.v1.Plan
-	(OutputKind)(0),                   // 42: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),        // 43: millrace.v1.JobSpec
-	(*StagePlan)(nil),                 // 44: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),         // 45: millrace.v1.Upload
-	(*millracev1.Widening)(nil),       // 46: millrace.v1.Widening
-	(*FileList)(nil),                  // 47: millrace.work.v1.FileList
-	(*millracev1.StepLimits)(nil),     // 48: millrace.v1.StepLimits
-	(*Needs)(nil),                     // 49: millrace.work.v1.Needs
-	(*Fragment)(nil),                  // 50: millrace.work.v1.Fragment
+	nil,                               // 32: millrace.work.v1.Attach.DataRootIdsEntry
+	(*durationpb.Duration)(nil),       // 33: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 34: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 35: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 36: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 37: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 38: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 39: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 40: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 41: millrace.v1.Failure
+	(*Plan)(nil),                      // 42: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 43: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 44: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 45: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 46: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 47: millrace.v1.Widening
+	(*FileList)(nil),                  // 48: millrace.work.v1.FileList
+	(*millracev1.StepLimits)(nil),     // 49: millrace.v1.StepLimits
+	(*Needs)(nil),                     // 50: millrace.work.v1.Needs
+	(*Fragment)(nil),                  // 51: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -3883,97 +3898,98 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	7,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
 	13, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
 	5,  // 8: millrace.work.v1.Attach.last_crash:type_name -> millrace.work.v1.Crash
-	32, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
-	6,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	33, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	34, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	32, // 13: millrace.work.v1.Credit.max_prefetch_duration:type_name -> google.protobuf.Duration
-	10, // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
-	6,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	35, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	36, // 17: millrace.work.v1.Progress.current_call:type_name -> millrace.v1.Item
-	37, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
-	12, // 19: millrace.work.v1.Progress.network_wait:type_name -> millrace.work.v1.NetworkWait
-	11, // 20: millrace.work.v1.Progress.stream_batches:type_name -> millrace.work.v1.StreamBatches
-	32, // 21: millrace.work.v1.StreamBatches.time:type_name -> google.protobuf.Duration
-	32, // 22: millrace.work.v1.StreamBatches.delay:type_name -> google.protobuf.Duration
-	32, // 23: millrace.work.v1.NetworkWait.time:type_name -> google.protobuf.Duration
-	0,  // 24: millrace.work.v1.NetworkWait.link:type_name -> millrace.work.v1.Link
-	32, // 25: millrace.work.v1.NetworkWait.shuffle_server_time:type_name -> google.protobuf.Duration
-	6,  // 26: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	33, // 27: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	34, // 28: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	38, // 29: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	16, // 30: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	39, // 31: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	40, // 32: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	32, // 33: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	41, // 34: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	16, // 35: millrace.work.v1.Outcome.dead_letters:type_name -> millrace.work.v1.Output
-	14, // 36: millrace.work.v1.Outcome.early_stop:type_name -> millrace.work.v1.EarlyStop
-	32, // 37: millrace.work.v1.Outcome.seek_time:type_name -> google.protobuf.Duration
-	32, // 38: millrace.work.v1.Outcome.load_time:type_name -> google.protobuf.Duration
-	32, // 39: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	32, // 40: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	32, // 41: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	36, // 42: millrace.work.v1.Outcome.notable_calls:type_name -> millrace.v1.Item
-	12, // 43: millrace.work.v1.Outcome.network_wait:type_name -> millrace.work.v1.NetworkWait
-	17, // 44: millrace.work.v1.Outcome.unreachable_partner:type_name -> millrace.work.v1.ShuffleServer
-	40, // 45: millrace.work.v1.EarlyStop.failure:type_name -> millrace.v1.Failure
-	36, // 46: millrace.work.v1.EarlyStop.failed_call:type_name -> millrace.v1.Item
-	15, // 47: millrace.work.v1.EarlyStop.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
-	32, // 48: millrace.work.v1.PostponedRetry.backoff:type_name -> google.protobuf.Duration
-	42, // 49: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	18, // 50: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
-	17, // 51: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
-	17, // 52: millrace.work.v1.Output.partner:type_name -> millrace.work.v1.ShuffleServer
-	21, // 53: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	22, // 54: millrace.work.v1.SessionResponse.job_contexts:type_name -> millrace.work.v1.JobContext
-	25, // 55: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	28, // 56: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	29, // 57: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	32, // 58: millrace.work.v1.SessionResponse.drain_timeout:type_name -> google.protobuf.Duration
-	3,  // 59: millrace.work.v1.SessionResponse.granted_permits:type_name -> millrace.work.v1.RatePermits
-	34, // 60: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	20, // 61: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
-	32, // 62: millrace.work.v1.Attached.lease_duration:type_name -> google.protobuf.Duration
-	32, // 63: millrace.work.v1.Attached.heartbeat_interval:type_name -> google.protobuf.Duration
-	6,  // 64: millrace.work.v1.Attached.leases_to_keep:type_name -> millrace.work.v1.Fence
-	6,  // 65: millrace.work.v1.Attached.leases_to_drop:type_name -> millrace.work.v1.Fence
-	43, // 66: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	44, // 67: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	41, // 68: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	45, // 69: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	46, // 70: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	47, // 71: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	24, // 72: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.OverflowObject
-	1,  // 73: millrace.work.v1.JobContext.repair_mode:type_name -> millrace.work.v1.RepairMode
-	23, // 74: millrace.work.v1.JobContext.earlier_commits:type_name -> millrace.work.v1.Commit
-	30, // 75: millrace.work.v1.JobContext.omitted_records:type_name -> millrace.work.v1.OmittedRecords
-	48, // 76: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	49, // 77: millrace.work.v1.JobContext.planned_step_needs:type_name -> millrace.work.v1.Needs
-	6,  // 78: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	33, // 79: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	34, // 80: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	27, // 81: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	16, // 82: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	32, // 83: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	40, // 84: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	26, // 85: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
-	24, // 86: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
-	32, // 87: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
-	17, // 88: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
-	16, // 89: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
-	50, // 90: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	6,  // 91: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	6,  // 92: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	2,  // 93: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	19, // 94: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	94, // [94:95] is the sub-list for method output_type
-	93, // [93:94] is the sub-list for method input_type
-	93, // [93:93] is the sub-list for extension type_name
-	93, // [93:93] is the sub-list for extension extendee
-	0,  // [0:93] is the sub-list for field type_name
+	33, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	32, // 10: millrace.work.v1.Attach.data_root_ids:type_name -> millrace.work.v1.Attach.DataRootIdsEntry
+	6,  // 11: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
+	34, // 12: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	35, // 13: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	33, // 14: millrace.work.v1.Credit.max_prefetch_duration:type_name -> google.protobuf.Duration
+	10, // 15: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
+	6,  // 16: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
+	36, // 17: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	37, // 18: millrace.work.v1.Progress.current_call:type_name -> millrace.v1.Item
+	38, // 19: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	12, // 20: millrace.work.v1.Progress.network_wait:type_name -> millrace.work.v1.NetworkWait
+	11, // 21: millrace.work.v1.Progress.stream_batches:type_name -> millrace.work.v1.StreamBatches
+	33, // 22: millrace.work.v1.StreamBatches.time:type_name -> google.protobuf.Duration
+	33, // 23: millrace.work.v1.StreamBatches.delay:type_name -> google.protobuf.Duration
+	33, // 24: millrace.work.v1.NetworkWait.time:type_name -> google.protobuf.Duration
+	0,  // 25: millrace.work.v1.NetworkWait.link:type_name -> millrace.work.v1.Link
+	33, // 26: millrace.work.v1.NetworkWait.shuffle_server_time:type_name -> google.protobuf.Duration
+	6,  // 27: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
+	34, // 28: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	35, // 29: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	39, // 30: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	16, // 31: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
+	40, // 32: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	41, // 33: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	33, // 34: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	42, // 35: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	16, // 36: millrace.work.v1.Outcome.dead_letters:type_name -> millrace.work.v1.Output
+	14, // 37: millrace.work.v1.Outcome.early_stop:type_name -> millrace.work.v1.EarlyStop
+	33, // 38: millrace.work.v1.Outcome.seek_time:type_name -> google.protobuf.Duration
+	33, // 39: millrace.work.v1.Outcome.load_time:type_name -> google.protobuf.Duration
+	33, // 40: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	33, // 41: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	33, // 42: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	37, // 43: millrace.work.v1.Outcome.notable_calls:type_name -> millrace.v1.Item
+	12, // 44: millrace.work.v1.Outcome.network_wait:type_name -> millrace.work.v1.NetworkWait
+	17, // 45: millrace.work.v1.Outcome.unreachable_partner:type_name -> millrace.work.v1.ShuffleServer
+	41, // 46: millrace.work.v1.EarlyStop.failure:type_name -> millrace.v1.Failure
+	37, // 47: millrace.work.v1.EarlyStop.failed_call:type_name -> millrace.v1.Item
+	15, // 48: millrace.work.v1.EarlyStop.postponed_retry:type_name -> millrace.work.v1.PostponedRetry
+	33, // 49: millrace.work.v1.PostponedRetry.backoff:type_name -> google.protobuf.Duration
+	43, // 50: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	18, // 51: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
+	17, // 52: millrace.work.v1.Output.shuffle_server:type_name -> millrace.work.v1.ShuffleServer
+	17, // 53: millrace.work.v1.Output.partner:type_name -> millrace.work.v1.ShuffleServer
+	21, // 54: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	22, // 55: millrace.work.v1.SessionResponse.job_contexts:type_name -> millrace.work.v1.JobContext
+	25, // 56: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	28, // 57: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	29, // 58: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	33, // 59: millrace.work.v1.SessionResponse.drain_timeout:type_name -> google.protobuf.Duration
+	3,  // 60: millrace.work.v1.SessionResponse.granted_permits:type_name -> millrace.work.v1.RatePermits
+	35, // 61: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	20, // 62: millrace.work.v1.SessionResponse.bans:type_name -> millrace.work.v1.Bans
+	33, // 63: millrace.work.v1.Attached.lease_duration:type_name -> google.protobuf.Duration
+	33, // 64: millrace.work.v1.Attached.heartbeat_interval:type_name -> google.protobuf.Duration
+	6,  // 65: millrace.work.v1.Attached.leases_to_keep:type_name -> millrace.work.v1.Fence
+	6,  // 66: millrace.work.v1.Attached.leases_to_drop:type_name -> millrace.work.v1.Fence
+	44, // 67: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	45, // 68: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	42, // 69: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	46, // 70: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	47, // 71: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	48, // 72: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	24, // 73: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.OverflowObject
+	1,  // 74: millrace.work.v1.JobContext.repair_mode:type_name -> millrace.work.v1.RepairMode
+	23, // 75: millrace.work.v1.JobContext.earlier_commits:type_name -> millrace.work.v1.Commit
+	30, // 76: millrace.work.v1.JobContext.omitted_records:type_name -> millrace.work.v1.OmittedRecords
+	49, // 77: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	50, // 78: millrace.work.v1.JobContext.planned_step_needs:type_name -> millrace.work.v1.Needs
+	6,  // 79: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	34, // 80: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	35, // 81: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	27, // 82: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	16, // 83: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	33, // 84: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	41, // 85: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	26, // 86: millrace.work.v1.Lease.table_outputs:type_name -> millrace.work.v1.OutputList
+	24, // 87: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.OverflowObject
+	33, // 88: millrace.work.v1.Lease.time_limit_for_new_calls:type_name -> google.protobuf.Duration
+	17, // 89: millrace.work.v1.Lease.partner:type_name -> millrace.work.v1.ShuffleServer
+	16, // 90: millrace.work.v1.OutputList.outputs:type_name -> millrace.work.v1.Output
+	51, // 91: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 92: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 93: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 94: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	19, // 95: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	95, // [95:96] is the sub-list for method output_type
+	94, // [94:95] is the sub-list for method input_type
+	94, // [94:94] is the sub-list for extension type_name
+	94, // [94:94] is the sub-list for extension extendee
+	0,  // [0:94] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -3988,7 +4004,7 @@ func file_millrace_work_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   30,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -41,6 +41,7 @@ type localRoot struct {
 	resolvedPath   string // the path with its symbolic links resolved
 	dir            *os.Root
 	isReadOnly     bool
+	identity       string // see Identities
 }
 
 // readOnlySuffix follows the path of a root that jobs may only read.
@@ -175,7 +176,7 @@ func openLocalRoot(spec string) (localRoot, error) {
 		return localRoot{}, err
 	}
 	dir, err := os.OpenRoot(real)
-	return localRoot{path, real, dir, readOnly}, err
+	return localRoot{path, real, dir, readOnly, folderIdentity(real)}, err
 }
 
 // Close closes the roots.

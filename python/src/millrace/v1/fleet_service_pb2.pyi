@@ -1,5 +1,6 @@
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from millrace.v1 import note_pb2 as _note_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -54,8 +55,15 @@ GOSSIP_STATE_DEAD: GossipState
 GOSSIP_STATE_LEFT: GossipState
 
 class Worker(_message.Message):
-    __slots__ = ("name", "state", "reason", "session_state", "gossip_state", "slots", "running", "waiting", "memory_bytes", "labels", "zone", "version", "processors", "data_roots", "incarnation", "attached", "heard", "done", "failed", "crashes", "gpus", "until", "used_cores", "used_memory_bytes", "host", "address", "died", "excluded_jobs", "sandbox")
+    __slots__ = ("name", "state", "reason", "session_state", "gossip_state", "slots", "running", "waiting", "memory_bytes", "labels", "zone", "version", "processors", "data_roots", "incarnation", "attached", "heard", "done", "failed", "crashes", "gpus", "until", "used_cores", "used_memory_bytes", "host", "address", "died", "excluded_jobs", "sandbox", "data_root_ids")
     class LabelsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class DataRootIdsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -91,6 +99,7 @@ class Worker(_message.Message):
     DIED_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_JOBS_FIELD_NUMBER: _ClassVar[int]
     SANDBOX_FIELD_NUMBER: _ClassVar[int]
+    DATA_ROOT_IDS_FIELD_NUMBER: _ClassVar[int]
     name: str
     state: WorkerState
     reason: str
@@ -120,7 +129,8 @@ class Worker(_message.Message):
     died: _timestamp_pb2.Timestamp
     excluded_jobs: int
     sandbox: str
-    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[WorkerState, str]] = ..., reason: _Optional[str] = ..., session_state: _Optional[_Union[SessionState, str]] = ..., gossip_state: _Optional[_Union[GossipState, str]] = ..., slots: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., processors: _Optional[_Iterable[str]] = ..., data_roots: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., attached: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., heard: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ..., crashes: _Optional[int] = ..., gpus: _Optional[int] = ..., until: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., used_cores: _Optional[float] = ..., used_memory_bytes: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., died: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., excluded_jobs: _Optional[int] = ..., sandbox: _Optional[str] = ...) -> None: ...
+    data_root_ids: _containers.ScalarMap[str, str]
+    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[WorkerState, str]] = ..., reason: _Optional[str] = ..., session_state: _Optional[_Union[SessionState, str]] = ..., gossip_state: _Optional[_Union[GossipState, str]] = ..., slots: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., processors: _Optional[_Iterable[str]] = ..., data_roots: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., attached: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., heard: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ..., crashes: _Optional[int] = ..., gpus: _Optional[int] = ..., until: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., used_cores: _Optional[float] = ..., used_memory_bytes: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., died: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., excluded_jobs: _Optional[int] = ..., sandbox: _Optional[str] = ..., data_root_ids: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class WorkerKind(_message.Message):
     __slots__ = ("labels", "slots", "gpus")
@@ -238,18 +248,20 @@ class ListWorkersRequest(_message.Message):
     def __init__(self, allow_stale: bool = ..., kind: _Optional[_Union[WorkerKind, _Mapping]] = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "wanted_slots", "wanted_workers", "pools", "cordons")
+    __slots__ = ("workers", "wanted_slots", "wanted_workers", "pools", "cordons", "notes")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     WANTED_SLOTS_FIELD_NUMBER: _ClassVar[int]
     WANTED_WORKERS_FIELD_NUMBER: _ClassVar[int]
     POOLS_FIELD_NUMBER: _ClassVar[int]
     CORDONS_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[Worker]
     wanted_slots: int
     wanted_workers: int
     pools: _containers.RepeatedCompositeFieldContainer[Pool]
     cordons: _containers.RepeatedCompositeFieldContainer[WorkerSelector]
-    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., cordons: _Optional[_Iterable[_Union[WorkerSelector, _Mapping]]] = ...) -> None: ...
+    notes: _containers.RepeatedCompositeFieldContainer[_note_pb2.Note]
+    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., wanted_slots: _Optional[int] = ..., wanted_workers: _Optional[int] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., cordons: _Optional[_Iterable[_Union[WorkerSelector, _Mapping]]] = ..., notes: _Optional[_Iterable[_Union[_note_pb2.Note, _Mapping]]] = ...) -> None: ...
 
 class WorkerSelector(_message.Message):
     __slots__ = ("names", "labels")

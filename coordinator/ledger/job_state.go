@@ -145,6 +145,7 @@ type stage struct {
 	mayHaveOutageSuspectBatches bool       // some batch may be in the phase batchOutageSuspect
 	lastSuccessAt               model.Time // the time of the last success
 	streamStatusText            string     // a stream's status, as last reported by any of its leases
+	planningNotes               []*pb.Note // what a stream's planner is waiting for
 
 	streamStatus  *pb.StreamStatus      // a stream's latest status report; see recordStreamStatus
 	streamBatches *workpb.StreamBatches // a stream's latest batches, as last reported by any of its leases

@@ -67,6 +67,7 @@ func (l *Ledger) buildJobView(durableJob *state.Job, at model.Time) placement.Jo
 	view.Stats.TimeLeft = l.estimateJobRemainingTime(job, view.Stats.TimeLeft)
 
 	stage := job.oldestOpenStage()
+	view.PlanningNotes = stage.planningNotes
 	view.Stats.StreamStatus = stage.streamStatus
 	if stage.streamBatches != nil {
 		view.Stats.SetStreamBatches(stage.streamBatches)

@@ -104,6 +104,16 @@ func (l *Ledger) estimatePositionsProcessed(lease *lease) float64 {
 	return 0
 }
 
+// recordPlanningNotes stores the notes in which a stream's planner says what it is waiting for.
+func (l *Ledger) recordPlanningNotes(stage *stage, status *pb.StreamStatus) {
+	notes := status.GetNotes()
+	if stage.role != rolePlanStream || len(notes) == 0 || note.Contains(stage.planningNotes, notes[0]) {
+		return
+	}
+	stage.planningNotes = notes
+	l.notifyJobChanged(stage.job.ID)
+}
+
 // recordStreamStatus stores a stream's status report, which may be nil. The report covers only the current lease, so
 // recordStreamStatus adds the counts of earlier leases. It also keeps the times of the last checkpoint and of the last
 // output, and the latest batches, if the report lacks them.

@@ -55,6 +55,7 @@ func (l *Ledger) applyProgressReport(lease *lease, progress *workpb.Progress) {
 	l.reclaimReturnedRecords(lease, progress.ReturnedFrom)
 	l.recordNetworkWait(lease, progress.NetworkWait, lease.runningTime(l.now))
 	l.recordStreamStatus(stage, progress.Stream, progress.StreamBatches)
+	l.recordPlanningNotes(stage, progress.Stream)
 	l.recordJobWaitReason(stage.job)
 	l.recordAvailableParallelism(stage) // workers may come and go during a long batch
 

@@ -29,6 +29,7 @@ func buildJobNotes(job placement.JobView) []*pb.Note {
 	notes := note.AppendUnique(slices.Clip(job.Plan.GetNotes()), job.Stats.Counters.GetNotes()...)
 	notes = note.AppendUnique(notes, job.Stats.StreamStatus.GetNotes()...)
 	notes = append(notes, job.Warnings...)
+	notes = append(notes, job.PlanningNotes...)
 
 	if job.FailureRequiringWiderTypes != nil {
 		// Put the note about the restart first, because the planner's notes may report that it has widened the

@@ -20,8 +20,15 @@ import (
 // this file supplies the worker's engine, limits and access rules to it.
 
 // planJob makes the plan of a job. The planner may try queries on samples of the input.
-func (a *Agent) planJob(ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int) (*workpb.Plan, error) {
+func (a *Agent) planJob(
+	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func(*pb.Note),
+) (*workpb.Plan, error) {
 	deps := a.plannerDeps(files)
+	deps.SampleStreamStart = func(
+		ctx context.Context, of *pb.JobSpec, missing planner.ColumnsWithoutValuesFunc,
+	) (*planner.StreamStart, error) {
+		return a.sampleStreamStart(ctx, of, missing, onWait)
+	}
 	trial := a.runner.NewPlannerTrialAttempt(job)
 	deps.SlotMemoryBytes = trial.MemoryBytes
 	if !a.config.IsSingleUser {
@@ -79,7 +86,7 @@ func (a *Agent) plannerDeps(files *uploads.JobFiles) planner.Deps {
 
 		Uploads: files, BookmarkStore: a.store, TempDir: a.tempFolder.Path(),
 		OpenSQL: a.sqlEngine.AcquirePlanner, PrewarmDuckDB: a.sqlEngine.PrewarmInstance, QueryAnalysisCache: &a.queryPlanCache,
-		SampleStreamStart: a.sampleStreamStart, LoadPreviousStreamPlan: stream.LoadPreviousPlan, IsPythonAsync: a.detectAsyncFunction,
+		LoadPreviousStreamPlan: stream.LoadPreviousPlan, IsPythonAsync: a.detectAsyncFunction,
 	}
 	if a.config.IsSingleUser {
 		deps.PythonImports = func(path string) []string { return pyimports.LocalImports(path, ".") }

@@ -3,6 +3,7 @@ package agent
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"io"
 	"os"
 	"path/filepath"
@@ -11,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/contract/resources"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -136,8 +138,11 @@ func (a *Agent) streamSink(job *workpb.JobContext) (sink.Sink, error) {
 // firstRecordWarningDelay is how long the worker waits for a stream's first record before it warns.
 const firstRecordWarningDelay = 2 * time.Second
 
-// sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file.
-func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*planner.StreamStart, error) {
+// sampleStreamStart finds a stream's start positions, and writes a sample of its first records to a file. It
+// calls onWait if it has to wait for the values of some columns.
+func (a *Agent) sampleStreamStart(
+	ctx context.Context, spec *pb.JobSpec, missing planner.ColumnsWithoutValuesFunc, onWait func(*pb.Note),
+) (*planner.StreamStart, error) {
 	start := &planner.StreamStart{}
 	input, err := a.openStreamSource(ctx, spec.GetSource(), false /* acceptsInputs */)
 	if err != nil {
@@ -157,20 +162,44 @@ func (a *Agent) sampleStreamStart(ctx context.Context, spec *pb.JobSpec) (*plann
 		}
 	}
 
-	warnTimer := time.AfterFunc(firstRecordWarningDelay, func() { a.logger.Warn("waiting for the first input record") })
-	text, name, err := input.Sample(ctx)
-	warnTimer.Stop()
-	if err != nil {
-		return nil, err
-	}
-
 	folder, err := os.MkdirTemp(a.tempFolder.Path(), "sample-")
 	if err != nil {
 		return nil, err
 	}
-	start.Sample = text
-	start.InputName = cmp.Or(name, "the input")
-	_, unpacked := jobspec.CutCompressionSuffix(name)
-	start.SamplePath = filepath.Join(folder, "start"+filepath.Ext(unpacked))
-	return start, os.WriteFile(start.SamplePath, text, 0o600)
+	saveSample := func(text []byte, name string) error {
+		start.Sample = text
+		start.InputName = cmp.Or(name, "the input")
+		_, unpacked := jobspec.CutCompressionSuffix(name)
+		start.SamplePath = filepath.Join(folder, "start"+filepath.Ext(unpacked))
+		return os.WriteFile(start.SamplePath, text, 0o600)
+	}
+
+	// A source repeats its samples while it waits, so remember the rejected ones.
+	rejected := map[[sha256.Size]byte]bool{}
+	warnTimer := time.AfterFunc(firstRecordWarningDelay, func() { a.logger.Warn("waiting for the first input record") })
+	text, name, err := input.Sample(ctx, func(text []byte, name string) bool {
+		warnTimer.Stop()
+		digest := sha256.Sum256(text)
+		if rejected[digest] {
+			return false
+		}
+		if saveSample(text, name) != nil {
+			return true // the error recurs below
+		}
+		columns := missing(start)
+		if len(columns) > 0 {
+			rejected[digest] = true
+			onWait(note.WaitingForValues.New("columns", note.JoinTruncated(columns), "column", jobspec.QuoteIdentifierIfNeeded(columns[0])))
+		}
+		return len(columns) == 0
+	})
+	warnTimer.Stop()
+	if err == nil {
+		err = saveSample(text, name)
+	}
+	if err != nil {
+		os.RemoveAll(folder)
+		return nil, err
+	}
+	return start, nil
 }

@@ -145,7 +145,7 @@ func (r *Runner) runLease(
 	var err error
 	switch lease.GetKind() {
 	case pb.LeaseKind_LEASE_KIND_PLAN:
-		outcome.Plan, err = r.runPlanLease(ctx, lease, job, files)
+		outcome.Plan, err = r.runPlanLease(ctx, lease, job, files, progress)
 	case pb.LeaseKind_LEASE_KIND_MERGE:
 		err = r.runMergeLease(ctx, lease, job, files, progress, outcome)
 	case pb.LeaseKind_LEASE_KIND_PROCESS:

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source/uploads"
@@ -15,9 +16,10 @@ import (
 
 // runPlanLease plans a job, and returns the plan in a form that can be sent to the coordinator.
 func (r *Runner) runPlanLease(
-	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles,
+	ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.JobFiles, progress *ProgressTracker,
 ) (*workpb.Plan, error) {
-	plan, err := r.PlanJob(ctx, job, files, int(lease.GetFleetSlots()))
+	onWait := func(reason *pb.Note) { progress.setStreamStatus(&pb.StreamStatus{Notes: []*pb.Note{reason}}, nil) }
+	plan, err := r.PlanJob(ctx, job, files, int(lease.GetFleetSlots()), onWait)
 	if err != nil {
 		return nil, err
 	}

@@ -81,7 +81,10 @@ type Config struct {
 }
 
 // PlanFunc makes a job's plan from its spec, its ID and its uploads, for a cluster with the given number of slots.
-type PlanFunc func(ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int) (*workpb.Plan, error)
+// If it has to wait for a stream's input, it passes the reason to onWait.
+type PlanFunc func(
+	ctx context.Context, job *workpb.JobContext, files *uploads.JobFiles, slots int, onWait func(*pb.Note),
+) (*workpb.Plan, error)
 
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {

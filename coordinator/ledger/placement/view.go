@@ -22,6 +22,8 @@ type JobView struct {
 	SlowLeases []LeaseView
 	// LacksWorkerForSpeculation means that the user asked for speculation, but only one worker can run an open stage.
 	LacksWorkerForSpeculation bool
+	// PlanningNotes say what a stream's planner is waiting for.
+	PlanningNotes []*pb.Note
 	// RunningPrograms has the latest status of the running programs.
 	RunningPrograms []*pb.RunningProgram
 	// SlownessReasons say why the job is slower than it could be.

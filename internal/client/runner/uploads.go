@@ -185,6 +185,10 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 		if err != nil {
 			return nil, invalidRequestf("%v", err)
 		}
+		if len(inputs) == 0 { // the workers would look for the folder themselves
+			return nil, invalidRequestf("%s holds an empty result, so --upload has no file to send: skip this job, or use a folder that "+
+				"the workers can read", local.GetFiles()[0])
+		}
 		for _, f := range inputs {
 			u.add(fragmentToUpload(f))
 		}

@@ -517,6 +517,13 @@ var (
 		"found no values for $columns, so the output stores text there, even if later runs find numbers: to store "+
 			"another type, declare it as in $1; you must then also choose another $2, or run once with $3"+rebuildCautionText,
 		setField("source.types", "$types"), useOtherOutput, addOverwriteFlag)
+	NoOutputFile = defineKind("no_output_file", Warning,
+		"the result has no rows and its columns are unknown, so $folder has no data file, which readers such as DuckDB need: to get "+
+			"an empty file, declare the columns of a program or function as in $1, or those of the input as in $2",
+		setFieldWithFlag("stages[].columns", "id BIGINT", "columns", "id BIGINT"), setField("source.types", "id BIGINT"))
+	WaitingForValues = defineKind("waiting_for_values", Notice,
+		"the stream waits for values of $columns, from which it infers the types: to start without them, declare each type, as in $1",
+		setField("source.types", "$column DOUBLE"))
 	NumbersAsText = defineKind("numbers_as_text", Notice,
 		"the numbers in \"$column\" are stored as text to fit the existing output, so 10 sorts before 9: "+
 			"to keep them as numbers, write all input to another $1; if you want text, declare that with CAST or --types", useOtherOutput)

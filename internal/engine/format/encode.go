@@ -47,6 +47,8 @@ type EncoderOptions struct {
 	// ExistingFiles describes the files that the output already has. The records are converted to match the columns of
 	// those files. If it is nil, the records keep their own columns.
 	ExistingFiles *workpb.ExistingFiles
+	// OmitIfEmpty makes Encode write nothing, not even a header or a schema, if there are no records.
+	OmitIfEmpty bool
 	// StoredPartitionColumns is the number of partition columns, from the first, that are stored in the files too.
 	StoredPartitionColumns int
 	// UseArrowFileFormat selects the Arrow IPC file format instead of the stream format.
@@ -72,6 +74,7 @@ func OptionsForStep(step *workpb.EncodeStep, onNote func(*pb.Note)) EncoderOptio
 		UseArrowFileFormat: step.GetArrowFile(),
 		Parquet:            step.GetParquet(),
 		ExistingFiles:      step.GetExisting(),
+		OmitIfEmpty:        step.GetOmitIfEmpty(),
 		OnNote:             onNote,
 	}
 }
@@ -98,6 +101,16 @@ func (o EncoderOptions) WarnIfTypeLost(column string, field arrow.Field) {
 	}
 }
 
+// PlaceholderColumn is the only column of an empty table or file that would otherwise have no columns.
+var PlaceholderColumn = &workpb.Column{Name: "json", Type: "JSON"}
+
+const warningPlaceholder = "is only a placeholder in a file without rows, whose columns are unknown: declare them with --columns or --types"
+
+// IsPlaceholderSchema reports whether PlaceholderColumn is the only one of the columns.
+func IsPlaceholderSchema(columns []*workpb.Column) bool {
+	return len(columns) == 1 && columns[0].GetName() == PlaceholderColumn.GetName() && columns[0].GetType() == PlaceholderColumn.GetType()
+}
+
 // NewEncoder returns an encoder for records of one schema. The lines format separates columns with tabs.
 //
 // Values are written as DuckDB writes them. NULL is an empty field in CSV and in lines. In JSON, NaN and the infinities
@@ -111,7 +124,8 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 		return &conformingEncoder{fileFormat: f, output: w, options: o}, nil
 	}
 	if schema.NumFields() == 0 && formats.Lookup(f).SchemaSource == formats.StoredSchema {
-		e, err := NewEncoder(f, w, ToArrowSchema([]*workpb.Column{{Name: "json", Type: "JSON"}}), o)
+		o.warnColumnChanged(PlaceholderColumn.GetName(), warningPlaceholder)
+		e, err := NewEncoder(f, w, ToArrowSchema([]*workpb.Column{PlaceholderColumn}), o)
 		return emptyFileEncoder{e}, err
 	}
 	if encode := codecsByFormat[f].NewEncoder; encode != nil {

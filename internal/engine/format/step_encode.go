@@ -45,6 +45,9 @@ func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want 
 		if err != nil {
 			return err
 		}
+		if first == nil && o.OmitIfEmpty && batch.NumRows() == 0 {
+			continue
+		}
 		if first == nil {
 			first = batch.Schema()
 			encoder, err = NewEncoder(want, to, first, o)
@@ -61,7 +64,10 @@ func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want 
 			return err
 		}
 	}
-	return encoder.Close() // not nil, because even an empty input yields a batch
+	if encoder == nil { // only with OmitIfEmpty, because even an empty input yields a batch
+		return nil
+	}
+	return encoder.Close()
 }
 
 // canShareFile reports whether records of two schemas fit into one file. For a text format, the types don't matter.

@@ -263,6 +263,10 @@ func (p *planner) inferTableSchema(ctx context.Context, t *workpb.Table) error {
 		return err
 	}
 
+	if in.inferred.HasNoFiles() && in.inferred.HasOnlyPlaceholderColumn() {
+		return processor.Fatal("%s", emptyTableAdvice(t.GetName()))
+	}
+
 	t.Columns = in.columns
 	// Count a lake table's rows now for a stream. For other jobs, assignScanFragments counts them later.
 	if p.spec.GetFollow() != nil {

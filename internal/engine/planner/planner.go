@@ -103,8 +103,8 @@ type Deps struct {
 	MaxTempCopyBytes int64
 	// StoreFolders are the folders that hold this process's store. An incremental job leaves them out of its input.
 	StoreFolders []string
-	// SampleStreamStart waits for the first records of a stream's input.
-	SampleStreamStart func(ctx context.Context, of *pb.JobSpec) (*StreamStart, error)
+	// SampleStreamStart waits for the first records of a stream's input, and then until missing returns no columns.
+	SampleStreamStart func(ctx context.Context, of *pb.JobSpec, missing ColumnsWithoutValuesFunc) (*StreamStart, error)
 	// LoadPreviousStreamPlan returns the plan that a stream's earlier job has stored in the bookmark. Workers set it to
 	// stream.LoadPreviousPlan.
 	LoadPreviousStreamPlan func(
@@ -177,6 +177,7 @@ func (p *planner) cloneForRetry() *planner {
 	next.pinnedSnapshots = slices.Concat(p.plan.GetSnapshots(), p.pinnedSnapshots)
 	next.queryTimeMicros = p.queryTimeMicros
 	next.isPlanOnly = p.isPlanOnly
+	next.forgetsSourceColumns = p.forgetsSourceColumns
 	next.measuredResultBytes = p.measuredResultBytes
 	next.recoveredCommitNotes = p.recoveredCommitNotes
 	return next
@@ -192,13 +193,19 @@ func (p *planner) openSinks(job *workpb.JobContext) {
 // twice.
 func (p *planner) addNote(n *pb.Note) { p.plan.Notes = note.AppendUnique(p.plan.Notes, n) }
 
-// planWithRetries plans the job, and starts over if objects were pruned that the job may need.
+// planWithRetries plans the job, and starts over if objects were pruned that the job may need, or if types were
+// guessed without any values.
 func (p *planner) planWithRetries(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.planOnce(ctx)
 	failed, _ := errors.AsType[*processor.Failure](err)
 	if p.hasUnconfirmedPruning() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
 		// Plan again with more objects, because the query may name a column that only the pruned objects have.
 		return p.cloneWithLessPruning().planWithRetries(ctx)
+	}
+	if p.mayBindWithUnknownColumns(err) {
+		again := p.cloneForRetry()
+		again.forgetsSourceColumns = true
+		return again.planWithRetries(ctx)
 	}
 	if failed != nil {
 		for _, n := range p.recoveredCommitNotes { // a refused job has no plan, so put its notes into the error
@@ -259,6 +266,7 @@ type planner struct {
 	newStreamColumns     []*workpb.Column       // the source's new columns; see ReplanForNewColumns
 	skipsSourcePruning   bool                   // pruneObjectsTentatively is disabled for the source's objects
 	skipsTablePruning    bool                   // pruneObjectsTentatively is disabled for the tables' objects
+	forgetsSourceColumns bool                   // the queries didn't bind to a source without values; see forgetMadeUpColumns
 	recoveredCommitNotes []*pb.Note             // notes about the interrupted commits that finishInterruptedCommits has completed
 
 	source              *input            // nil until it is opened

@@ -104,7 +104,7 @@ func (b *stageBuilder) prepareQueryInput(ctx context.Context, expectsSingleBatch
 	if b.lastOutput.isProgramCSVOrJSON() {
 		b.addDecodeStep(b.lastOutput.columns)
 	}
-	return nil
+	return b.forgetMadeUpColumns(ctx)
 }
 
 // narrowQueryInputs removes the columns, rows and files that a query doesn't need from its inputs.
@@ -400,7 +400,11 @@ func (b *stageBuilder) annotateQueryError(s *pb.Stage, err error) error {
 func (b *stageBuilder) queryErrorHint(message string) string {
 	isStream := b.spec.GetFollow() != nil
 	followsJSON := isStream && b.lastOutput.isUnreadSource && b.lastOutput.format == pb.Format_FORMAT_JSON
+	emptyTable := slices.IndexFunc(b.inferredTables(), func(in *input) bool { return in.inferred.HasNoValues() })
 	switch {
+	case emptyTable >= 0 && strings.Contains(message, "Binder Error"):
+		name := b.inferredTables()[emptyTable].tableName
+		return "\nThe table " + name + " " + emptyTableAdvice(name)
 	case b.readsProgramLines() && strings.Contains(message, "Referenced column"):
 		return "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + declareColumnsHint
 	case numberAsTimePattern.MatchString(message):

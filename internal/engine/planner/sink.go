@@ -165,6 +165,10 @@ func (b *stageBuilder) planResultFileLayout(want pb.Format) error {
 func (b *stageBuilder) addFolderOutput(want pb.Format) {
 	isEncoded := want == b.lastOutput.format && b.lastOutput.isText() && len(b.currentStage.GetSteps()) > 0
 	if !isEncoded {
+		// A file that is named after an item must exist even if it is empty.
+		if b.spec.GetSink().GetFiles().GetName() == "" {
+			b.plan.FileEncoding.OmitIfEmpty = b.mayHaveMadeUpSchema(want)
+		}
 		b.addStep(&workpb.Step{Processor: &workpb.Step_Encode{Encode: b.plan.GetFileEncoding()}}, "", stepOutput{format: want})
 	}
 	b.addCommitStages()

@@ -30,7 +30,7 @@ func TestSchemaInference_DetectsAndExplainsCSVDialects(t *testing.T) {
 		{"preamble", "", "", []string{"Sales\na,b\n1,2\n"}, `skipped a preamble of 1 line in each file, starting with "Sales" in 0.csv`},
 		{"only skipped lines in the first file", "csv: {skip: 1, header: false}", "", []string{"x\n", "x\n1,2\n"}, "column0 BIGINT, column1 BIGINT"},
 		{"comments", "", "", []string{"a,b\n# c\n1,2\n"}, "skipped lines that begin with # as comments"},
-		{"only comments", "csv: {comment: '#'}", "", []string{"# c\n"}, "an empty table with the column column0"},
+		{"only comments", "csv: {comment: '#'}", "", []string{"# c\n"}, "the input is an empty table"},
 		{"comments differ", "", "", []string{"# c\na,b\n1,2\n", "# c\n# d\na,b\n3,4\n", "a,b\n5,6\n"}, "csv: a BIGINT, b BIGINT\n"},
 		{"comments and no header", "", "", []string{"# c\n1,2\n", "# d\n3,4\n"}, "skipped lines that begin with # as comments"},
 		{"empty line above", "", "", []string{"a,b\n1,2\n", "\na,b\n3,4\n"}, "csv: a BIGINT, b BIGINT\n"},

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/storage/bookmark"
@@ -65,6 +66,11 @@ func runListPhase(ctx context.Context, to StagedTarget, a *processor.Attempt, in
 	list, err := to.PlanCommit(ctx, files)
 	if err != nil {
 		return err
+	}
+	if folder, ok := to.(interface{ noOutputFileNote() *pb.Note }); ok && len(files) == 0 && a.EmitNote != nil {
+		if n := folder.noOutputFileNote(); n != nil {
+			a.EmitNote(n)
+		}
 	}
 	list.BookmarkChanges, err = readBookmarkChanges(ctx, a)
 	if err != nil {

@@ -128,6 +128,17 @@ func (l *folderLayout) encoderOptions(onNote func(*pb.Note)) format.EncoderOptio
 	return o
 }
 
+// noOutputFileNote returns the note for a result without files. It returns nil if the folder has earlier files, or if
+// declaring the columns wouldn't produce a file, as is the case for JSON and for partitions.
+func (l *folderLayout) noOutputFileNote() *pb.Note {
+	lacksHeader := l.encoding.GetHeader() && len(l.resultColumns) == 0
+	isOmitted := l.encoding.GetOmitIfEmpty() && l.encoding.GetFormat() != pb.Format_FORMAT_JSON
+	if !lacksHeader && !isOmitted || l.encoding.GetExisting() != nil || len(l.partitionBy) > 0 || l.namePattern != "" {
+		return nil
+	}
+	return note.NoOutputFile.New("folder", l.path)
+}
+
 // partFileExtension returns the extension of numbered files. It validates the extension, because the plan comes from
 // another worker.
 func partFileExtension(plan *workpb.Plan) string {

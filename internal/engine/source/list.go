@@ -39,6 +39,8 @@ import (
 // gives an error that matches ErrUnfinishedCommit. A zip or tar file works as a folder, so a.zip/*.csv names members of
 // a.zip.
 //
+// An entry without files is an error, unless it is a folder with a _SUCCESS file, which holds an empty result.
+//
 // A file's fragment has a path, a size and a time. An object's fragment also has a version. Sniff fills in the
 // rest.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
@@ -348,10 +350,12 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 	noMatchReason := "no such file or folder" + shellSyntaxHint(entry)
 	earlierLinkErrors := len(w.escapingSymlinkErrors)
 	w.files = nil
+	isFolder := false
 	switch info, statErr := w.roots.Stat(path); {
 	case statErr == nil && info.Mode().IsRegular():
 		return []string{path}, true, nil
 	case statErr == nil && info.IsDir():
+		isFolder = true
 		noMatchReason = "the folder holds no files (hidden ones count only with --hidden)"
 		err = w.addMatchingFiles(path, nil, nil)
 	case statErr == nil:
@@ -377,6 +381,11 @@ func (w *fileWalker) listPathOrPattern(entry, joinedPath string) (paths []string
 		return sortRotatedLogsFirst(w.files, func(path string) string { return path }), false, err
 	case len(w.escapingSymlinkErrors) > earlierLinkErrors: // the only matches were links that lead out of the data roots
 		return nil, false, w.escapingSymlinkErrors[earlierLinkErrors]
+	}
+	if isFolder {
+		if _, err := w.roots.Stat(filepath.Join(path, SuccessFileName)); err == nil { // a job has committed an empty result
+			return nil, false, nil
+		}
 	}
 	return nil, false, &InputError{fmt.Errorf("%s: %s", entry, noMatchReason), NoMatchingFiles}
 }

@@ -49,6 +49,7 @@ type objectLister struct {
 
 	lock              sync.Mutex
 	files             []*workpb.Fragment
+	hasSuccessFile    bool            // the URL is a folder that contains _SUCCESS
 	seenKeys          map[string]bool // the keys of the objects in files
 	skippedHidden     map[string]bool // the hidden names that were skipped
 	lakeLogCandidates map[string]bool // the URLs of folders that may be the log of a lakeFormat
@@ -132,6 +133,9 @@ func (l *objectLister) findObjects(ctx context.Context) error {
 	}
 
 	if len(l.files) == 0 && !isBucketWideError(err) {
+		if err == nil && l.hasSuccessFile { // a job has committed an empty result
+			return nil
+		}
 		return cmp.Or[error](denied, err, &InputError{fmt.Errorf("%s: %s", l.url, noMatchReason), NoMatchingFiles})
 	}
 
@@ -284,6 +288,9 @@ func (l *objectLister) matchAndRecordKey(p objectKeyPattern, key string) bool {
 	ok, skipped := p.match(key)
 	l.lock.Lock()
 	defer l.lock.Unlock()
+	if folder, isMark := strings.CutSuffix("/"+key, "/"+SuccessFileName); isMark && strings.Trim(folder, "/") == strings.Trim(l.url.Key, "/") {
+		l.hasSuccessFile = true
+	}
 	if skipped != "" && len(l.skippedHidden) < jobspec.MaxFragments {
 		l.skippedHidden[l.url.WithKey(skipped)] = true
 	}

@@ -39,6 +39,20 @@ func listRelativePaths(t *testing.T, entries ...string) ([]string, error) {
 	return paths, err
 }
 
+func TestList_CommittedEmptyFolderHasNoFiles(t *testing.T) {
+	folder := t.TempDir()
+	src := &pb.Source{Files: []string{folder}}
+	if _, err := List(t.Context(), src, Options{}); !isNoMatch(err) {
+		t.Errorf("a folder without _SUCCESS gives %v", err)
+	}
+	if err := os.WriteFile(filepath.Join(folder, SuccessFileName), nil, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	if files, err := List(t.Context(), src, Options{}); len(files) > 0 || err != nil {
+		t.Errorf("a folder with _SUCCESS gives %v and %v", files, err)
+	}
+}
+
 func TestList_ExpandsFoldersAndPatterns(t *testing.T) {
 	chdirToNewTree(t, "b.csv", "a.csv", "c.txt", ".hidden.csv", "_temp.csv", "d/z.csv", "d/a.csv", "d/e/f.csv", "d/.git/x.csv",
 		"d.csv", "odd[1].csv", "odd1.csv", "star*.csv", "x/1/y/a.log", "x/2/y/b.log", "x/2/n/c.log")

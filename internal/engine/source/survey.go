@@ -239,8 +239,8 @@ func (s OutputSurvey) fillFileStats(ctx context.Context, f *workpb.Fragment) err
 
 // dropPlaceholderColumn removes the placeholder column that format.NewEncoder adds to an empty result without columns.
 func (e *ExistingOutput) dropPlaceholderColumn() {
-	isPlaceholder := func(c *workpb.Column) bool { return c.GetName() == "json" && c.GetType() == "JSON" }
-	if slices.ContainsFunc(e.FileSchemas, func(s *FileSchema) bool { return len(s.Columns) == 1 && isPlaceholder(s.Columns[0]) }) {
+	isPlaceholder := func(c *workpb.Column) bool { return format.IsPlaceholderSchema([]*workpb.Column{c}) }
+	if slices.ContainsFunc(e.FileSchemas, func(s *FileSchema) bool { return format.IsPlaceholderSchema(s.Columns) }) {
 		e.Columns = slices.DeleteFunc(e.Columns, isPlaceholder)
 	}
 }

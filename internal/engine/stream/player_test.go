@@ -53,7 +53,7 @@ type replayableSource struct {
 	runs      atomic.Uint64
 }
 
-func (l *replayableSource) Sample(context.Context) ([]byte, string, error) {
+func (l *replayableSource) Sample(context.Context, sources.SampleCheck) ([]byte, string, error) {
 	if l.sample != nil {
 		return l.sample, "", nil
 	}
@@ -227,8 +227,8 @@ func planStream(t testing.TB, job *workpb.JobContext, query string, follow *pb.F
 	for stage := range strings.SplitSeq(query, ";") {
 		job.Spec.Stages = append(job.Spec.Stages, stageOf(stage))
 	}
-	plan, err := planner.Plan(t.Context(), job, planner.Deps{BookmarkStore: deps.Store, LoadPreviousStreamPlan: stream.LoadPreviousPlan, OpenSQL: engine.AcquirePlanner, SampleStreamStart: func(ctx context.Context, _ *pb.JobSpec) (*planner.StreamStart, error) {
-		text, _, err := from.Sample(ctx)
+	plan, err := planner.Plan(t.Context(), job, planner.Deps{BookmarkStore: deps.Store, LoadPreviousStreamPlan: stream.LoadPreviousPlan, OpenSQL: engine.AcquirePlanner, SampleStreamStart: func(ctx context.Context, _ *pb.JobSpec, _ planner.ColumnsWithoutValuesFunc) (*planner.StreamStart, error) {
+		text, _, err := from.Sample(ctx, nil)
 		if err != nil {
 			return nil, err
 		}

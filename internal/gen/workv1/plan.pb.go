@@ -6238,7 +6238,9 @@ type EncodeStep struct {
 	// Write Arrow's file format instead of its stream format.
 	ArrowFile bool `protobuf:"varint,7,opt,name=arrow_file,json=arrowFile,proto3" json:"arrow_file,omitempty"`
 	// The files that the records must fit. Absent if the job adds to none, or passes text on unchanged.
-	Existing      *ExistingFiles `protobuf:"bytes,8,opt,name=existing,proto3" json:"existing,omitempty"`
+	Existing *ExistingFiles `protobuf:"bytes,8,opt,name=existing,proto3" json:"existing,omitempty"`
+	// Write nothing if there are no records, because the file would contain made-up columns or types.
+	OmitIfEmpty   bool `protobuf:"varint,9,opt,name=omit_if_empty,json=omitIfEmpty,proto3" json:"omit_if_empty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6327,6 +6329,13 @@ func (x *EncodeStep) GetExisting() *ExistingFiles {
 		return x.Existing
 	}
 	return nil
+}
+
+func (x *EncodeStep) GetOmitIfEmpty() bool {
+	if x != nil {
+		return x.OmitIfEmpty
+	}
+	return false
 }
 
 // The columns of the files in a folder that a job adds to.
@@ -6918,7 +6927,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +
 	"\amembers\x18\x03 \x03(\tR\amembers\"\x1e\n" +
 	"\bPairStep\x12\x12\n" +
-	"\x04join\x18\x01 \x01(\bR\x04join\"\xbd\x02\n" +
+	"\x04join\x18\x01 \x01(\bR\x04join\"\xe1\x02\n" +
 	"\n" +
 	"EncodeStep\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x16\n" +
@@ -6929,7 +6938,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06escape\x18\x06 \x01(\rR\x06escape\x12\x1d\n" +
 	"\n" +
 	"arrow_file\x18\a \x01(\bR\tarrowFile\x12;\n" +
-	"\bexisting\x18\b \x01(\v2\x1f.millrace.work.v1.ExistingFilesR\bexisting\"\xd1\x01\n" +
+	"\bexisting\x18\b \x01(\v2\x1f.millrace.work.v1.ExistingFilesR\bexisting\x12\"\n" +
+	"\romit_if_empty\x18\t \x01(\bR\vomitIfEmpty\"\xd1\x01\n" +
 	"\rExistingFiles\x122\n" +
 	"\acolumns\x18\x01 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x128\n" +
 	"\n" +

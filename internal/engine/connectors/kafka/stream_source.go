@@ -65,7 +65,7 @@ type StreamSource struct {
 
 // Sample waits for the first messages of the topics, and returns them. It samples all partitions, even if the job
 // reads only some of them.
-func (s *StreamSource) Sample(ctx context.Context) ([]byte, string, error) {
+func (s *StreamSource) Sample(ctx context.Context, check sources.SampleCheck) ([]byte, string, error) {
 	from := kgo.NewOffset().AtStart()
 	if s.SamplesNewestMessages {
 		from = kgo.NewOffset().AtEnd().Relative(-newestOffsetsToSample)
@@ -88,17 +88,27 @@ func (s *StreamSource) Sample(ctx context.Context) ([]byte, string, error) {
 		return nil, "", processor.Fatal("there is no message in %s yet", strings.Join(s.Spec.GetTopics(), ", "))
 	}
 
-	// Collect messages until the sample is full, or until sources.SampleTimeout after the first message.
 	client.AddConsumeTopics(s.Spec.GetTopics()...)
+	var text []byte
+	for {
+		text, err = s.extendSample(ctx, client, text)
+		if err != nil || len(text) >= sources.SampleBytes || s.StopsAtCurrentEnd || check.Accepts(text, "") {
+			return text, "", err
+		}
+	}
+}
+
+// extendSample adds messages to a sample until it is full, or until sources.SampleTimeout after the first new message.
+func (s *StreamSource) extendSample(ctx context.Context, client *kgo.Client, text []byte) ([]byte, error) {
 	sampleCtx, stopSampling := context.WithCancel(ctx)
 	defer stopSampling()
-	var text []byte
+	earlierBytes := len(text)
 	for len(text) < sources.SampleBytes && sampleCtx.Err() == nil {
 		fetches := client.PollFetches(sampleCtx)
 		if err := firstFetchError(fetches); err != nil {
-			return nil, "", err
+			return nil, err
 		}
-		if len(text) == 0 && fetches.NumRecords() > 0 {
+		if len(text) == earlierBytes && fetches.NumRecords() > 0 {
 			defer time.AfterFunc(sources.SampleTimeout, stopSampling).Stop()
 		}
 		fetches.EachRecord(func(r *kgo.Record) {
@@ -107,7 +117,7 @@ func (s *StreamSource) Sample(ctx context.Context) ([]byte, string, error) {
 			}
 		})
 	}
-	return text, "", context.Cause(ctx)
+	return text, context.Cause(ctx)
 }
 
 // waitForTopics waits a while for the topics to exist, since a producer may be about to create them.

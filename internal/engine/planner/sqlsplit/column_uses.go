@@ -25,6 +25,19 @@ func UnreadColumns(ctx context.Context, q Querier, query string, in Input) (name
 	return names, ctx.Err()
 }
 
+// ReferencedNames returns the case-folded names in a query's column references and USING clauses, including their
+// qualifiers. It returns nil if the query doesn't parse.
+func ReferencedNames(ctx context.Context, q Querier, query string) (names []string) {
+	statements, _ := parseStatements(ctx, q, query)
+	walk(statements, func(n node) bool {
+		for _, name := range slices.Concat(columnRefParts(n), listFieldOf[string](n, "using_columns")) {
+			names = append(names, foldCase(name))
+		}
+		return true
+	})
+	return names
+}
+
 // DroppableColumns returns the UnreadColumns if they can all be removed from the input without changing the query's
 // meaning. Otherwise it returns nil. That happens if the query names one of these columns, or refers to a later
 // column by position.

@@ -129,9 +129,9 @@ func (r *queryRun) runOverArrow(ctx context.Context) error {
 		return err
 	}
 
-	if stream.Schema() == nil || isEmpty && stream.Schema().NumFields() == 0 {
+	if stream.Schema() == nil || isEmpty && (stream.Schema().NumFields() == 0 || format.IsPlaceholderSchema(r.inferredInputColumns)) {
 		stream.Close()
-		return r.runOverEmptyInput(ctx)
+		return r.runOverEmptyInput(ctx, nil)
 	}
 
 	columns := r.tensorStash.withRefColumnTypes(r.inputColumns)
@@ -140,9 +140,9 @@ func (r *queryRun) runOverArrow(ctx context.Context) error {
 	}
 	err = r.runOverStream(ctx, stream, newStreamView(columns, stream.Schema()))
 	// The query failed to bind, but the input has no rows, so its columns and types may not be the real ones.
-	// Treat the batch as if it had no input at all.
+	// Keep only their names.
 	if err != nil && isEmpty && strings.Contains(err.Error(), "Binder Error") {
-		return r.runOverEmptyInput(ctx)
+		return r.runOverEmptyInput(ctx, format.ColumnNames(columns))
 	}
 	return err
 }

@@ -153,8 +153,17 @@ func (r *queryRun) inferResultColumns(ctx context.Context, i *instance) (query s
 func (r *queryRun) resultHasPlaceholderColumn(result []*workpb.Column) bool {
 	hasJSONColumn := func(t *workpb.Table) bool { return format.FindColumn(t.GetColumns(), "json") != nil }
 	mayComeFromOtherTable := slices.ContainsFunc(r.step.spec.GetTables(), hasJSONColumn)
-	beginsWithPlaceholder := len(result) > 1 && proto.Equal(result[0], placeholderColumn)
-	return beginsWithPlaceholder && !mayComeFromOtherTable && slices.Contains(r.inferredInputColumns, placeholderColumn)
+	beginsWithPlaceholder := len(result) > 1 && proto.Equal(result[0], format.PlaceholderColumn)
+	return beginsWithPlaceholder && !mayComeFromOtherTable && slices.Contains(r.inferredInputColumns, format.PlaceholderColumn)
+}
+
+// isPlaceholderResult reports whether a query's result has only the placeholder column, and no rows.
+func (r *queryRun) isPlaceholderResult(ctx context.Context, i *instance, query string) bool {
+	if !format.IsPlaceholderSchema(r.resultColumns) {
+		return false
+	}
+	rows, err := i.db.Rows(ctx, "SELECT 1 FROM ("+query+"\n) LIMIT 1")
+	return err == nil && len(rows) == 0
 }
 
 // inferFieldMetadata is like Planner.InferFieldMetadata, for a result whose columns are known only at run time.

@@ -139,7 +139,7 @@ func (r *queryRun) runForInputFormat(ctx context.Context) error {
 
 	switch {
 	case len(r.in.Parts) == 0:
-		return r.runOverEmptyInput(ctx)
+		return r.runOverEmptyInput(ctx, nil)
 	case r.in.Format == pb.Format_FORMAT_PARQUET:
 		return r.runOverParquet(ctx)
 	case r.in.Format == pb.Format_FORMAT_ARROW:
@@ -148,13 +148,11 @@ func (r *queryRun) runForInputFormat(ctx context.Context) error {
 	return r.runOverText(ctx)
 }
 
-// placeholderColumn is the only column of a table that would otherwise have no columns.
-var placeholderColumn = &workpb.Column{Name: "json", Type: "JSON"}
-
 // runOverEmptyInput runs the query over no records, because an aggregate has a result even then. If the input's columns
 // are unknown, there are two cases. A query over a micro-batch outputs nothing. A query over the whole input, which has
-// Before statements, runs over an empty table that has every column the query names.
-func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
+// Before statements, runs over an empty table that has every column the query names. That table begins with the
+// columns in knownNames, such as those of a CSV header, so that `*` keeps them.
+func (r *queryRun) runOverEmptyInput(ctx context.Context, knownNames []string) error {
 	if len(r.inputColumns) > 0 {
 		return r.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error {
 			return r.runOverTempTable(ctx, i, "("+duckdb.ColumnDefinitionsSQL(r.tensorStash.withRefColumnTypes(r.inputColumns))+")")
@@ -164,11 +162,16 @@ func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 		return nil
 	}
 
-	// Discover the columns that the query names from DuckDB's errors, adding one column in each round.
-	for named := []*workpb.Column{}; ; {
+	var named []*workpb.Column
+	for _, name := range knownNames {
+		named = append(named, &workpb.Column{Name: name, Type: NullType})
+	}
+
+	// Discover the other columns that the query names from DuckDB's errors, adding one column in each round.
+	for {
 		r.inferredInputColumns = named
 		if len(named) == 0 {
-			r.inferredInputColumns = []*workpb.Column{placeholderColumn}
+			r.inferredInputColumns = []*workpb.Column{format.PlaceholderColumn}
 		}
 		err := r.withInstanceAndTables(ctx, instanceRequirements{}, func(i *instance) error {
 			if err := i.createBatchView(ctx, duckdb.SelectNullsSQL(r.inferredInputColumns)+" WHERE false"); err != nil {
@@ -180,13 +183,13 @@ func (r *queryRun) runOverEmptyInput(ctx context.Context) error {
 		switch name := missingColumnName(err); {
 		case err == nil:
 			return nil
-		case strings.Contains(err.Error(), "SELECT list is empty") && !slices.Contains(r.inferredInputColumns, placeholderColumn):
-			named = append(named, placeholderColumn)
+		case strings.Contains(err.Error(), "SELECT list is empty") && !slices.Contains(r.inferredInputColumns, format.PlaceholderColumn):
+			named = append(named, format.PlaceholderColumn)
 		case name != "" && format.FindColumn(r.inferredInputColumns, name) == nil:
 			named = append(named, &workpb.Column{Name: name, Type: NullType})
 		default:
-			return processor.Fatal("the previous stage wrote no records, so its columns are unknown: "+
-				"declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
+			return processor.Fatal("the query's input has no records, so its columns are unknown: declare them, as in --types 'id BIGINT' "+
+				"for files, or --columns 'id BIGINT' for a program or function. %s", strings.TrimSpace(err.Error()))
 		}
 	}
 }
@@ -253,6 +256,14 @@ func (r *queryRun) executeAndWriteResult(ctx context.Context, i *instance) (err 
 		}
 	}
 	r.resultColumns = columns
+
+	// A query such as `FROM input` only passes the placeholder on, so its result has no columns either.
+	if slices.Contains(r.inferredInputColumns, format.PlaceholderColumn) && r.isPlaceholderResult(ctx, i, query) {
+		none := processor.NewEmptyBatch(arrow.NewSchema(nil, nil))
+		defer none.Release()
+		r.resultColumns = nil
+		return r.writeResultBatch(none)
+	}
 
 	result, err := i.db.QueryCached(ctx, query)
 	if err != nil {

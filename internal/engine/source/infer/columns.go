@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -60,6 +61,10 @@ func (in *Input) inferColumns(ctx context.Context) (err error) {
 	allTextErr := in.applyAllTextOption()
 	if err := cmp.Or(overrideErr, allTextErr); err != nil {
 		return err
+	}
+	// The placeholder isn't needed if the job has declared columns.
+	if len(in.plan.Columns) > 1 && in.Source.GetTypes() != "" {
+		in.plan.Columns = slices.DeleteFunc(in.plan.Columns, func(c *workpb.Column) bool { return c == in.placeholderColumn })
 	}
 	if len(in.plan.Columns) == 0 {
 		return processor.Fatal("the input has no columns to query: no file holds a record")
@@ -295,6 +300,8 @@ func formatMetadataKeys(schemas []*source.FileSchema, columns []string) string {
 	return strings.Join(listed, ", ")
 }
 
+var emptyArrayPattern = regexp.MustCompile(`^\s*\[\s*\]\s*$`)
+
 // inferJSONColumns finds the columns of JSON files.
 func (in *Input) inferJSONColumns(ctx context.Context) error {
 	fileSamples, err := in.readSamples(ctx)
@@ -311,6 +318,10 @@ func (in *Input) inferJSONColumns(ctx context.Context) error {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", in.fragmentName(fileSamples[0].fragmentIndex), err)
 	}
 	in.setDetectedColumns(columns)
+	hasRecord := func(text []byte) bool { return !in.plan.GetDocuments() || !emptyArrayPattern.Match(text) }
+	if !slices.ContainsFunc(samples, hasRecord) {
+		in.markPlaceholderColumn()
+	}
 
 	// Keep the flag Empty only for streams. Other jobs handle empty columns differently; see refineGuessedTypes.
 	for _, c := range in.plan.GetColumns() {
@@ -380,13 +391,13 @@ func (in *Input) applyTypeOverrides(ctx context.Context) error {
 		case !isText && (i >= 0 || !in.TypesApplyToAllTables):
 			return processor.Fatal("source.types is for CSV, JSON and the columns of folders, and %s is not one of these: the input is %s",
 				c.GetName(), jobspec.EnumShortName(in.plan.GetFormat()))
-		case i >= 0:
+		case i >= 0 && in.plan.Columns[i] != in.placeholderColumn:
 			in.setDeclaredType(in.plan.Columns[i], c.GetType())
 		// Ignore the unknown column. The declared types apply to all tables, so the column may belong to another
 		// table.
 		case in.TypesApplyToAllTables:
 		// Add the column although the sample lacks it, because later records may have it.
-		case in.plan.GetFormat() == pb.Format_FORMAT_JSON, in.StreamsCSVByHeader():
+		case in.plan.GetFormat() == pb.Format_FORMAT_JSON, in.StreamsCSVByHeader(), in.placeholderColumn != nil:
 			in.plan.Columns = append(in.plan.Columns, c)
 		default:
 			return processor.Fatal("source.types: there is no column %s", c.GetName())

@@ -58,12 +58,23 @@ func (in *Input) readSamples(ctx context.Context) ([]fileSample, error) {
 	}
 
 	fragments := in.plan.GetFragments()
+	if in.hasNoFiles {
+		in.isFullySampled = true
+		return nil, nil
+	}
+
 	maxFiles := source.MaxSampledFiles
 	if source.TotalBytes(fragments) <= source.TypeInferenceBytes && !in.hasUnopenedObjects() {
 		maxFiles = maxSampledFiles
 	}
 	picked := source.PickSampleIndexes(fragments, maxFiles)
-	in.isFullySampled = len(picked) == len(fragments)
+	emptyFiles := 0
+	for i, f := range fragments {
+		if f.GetUnit() == workpb.Unit_UNIT_BYTES && f.GetSizeBytes() == 0 && !slices.Contains(picked, i) {
+			emptyFiles++
+		}
+	}
+	in.isFullySampled = len(picked)+emptyFiles == len(fragments)
 
 	read := source.ReadTextSample
 	if in.plan.GetDocuments() {
@@ -147,7 +158,15 @@ func (in *Input) inferCSVSchema(ctx context.Context) error {
 // setPlaceholderColumn gives an input without any line a single column, because a SQL table needs at least one.
 func (in *Input) setPlaceholderColumn() {
 	in.plan.Columns = []*workpb.Column{{Name: "column0", Type: "VARCHAR"}}
-	in.FileOptions.OnNote(note.NewPlanDetail("no file has a line: the input is an empty table with the column column0"))
+	in.markPlaceholderColumn()
+	in.FileOptions.OnNote(note.NewPlanDetail("no file has a line: the input is an empty table"))
+}
+
+// markPlaceholderColumn records that the only column is made up, unless the sample leaves out records that may exist.
+func (in *Input) markPlaceholderColumn() {
+	if in.isFullySampled && in.listing.MessageSample == nil {
+		in.placeholderColumn = in.plan.Columns[0]
+	}
 }
 
 // userCSVOptions returns the job's CSV options.

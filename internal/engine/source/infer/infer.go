@@ -88,6 +88,9 @@ type Input struct {
 	sniffResult     *source.SniffResult
 	detectedColumns map[*workpb.Column]*textreader.Column // what detection has found for columns of CSV or JSON
 	isFullySampled  bool                                  // the sample covers the whole input
+	hasNoFiles      bool                                  // see HasNoFiles
+	// placeholderColumn is the column that was made up for CSV or JSON files without any text. It is nil for other input.
+	placeholderColumn *workpb.Column
 	// csvHeaderErr says why only programs can read the input's CSV. It is nil if any step can read it.
 	csvHeaderErr error
 
@@ -154,7 +157,14 @@ func SourceForSniffing(src *pb.Source, l *connector.Listing) *pb.Source {
 
 // detectFormat finds the format of the plan's fragments, and the dialect and columns of CSV.
 func (in *Input) detectFormat(ctx context.Context) (err error) {
-	in.sniffResult, err = source.Sniff(ctx, SourceForSniffing(in.Source, &in.listing), in.plan.GetFragments(), in.FileOptions)
+	src := SourceForSniffing(in.Source, &in.listing)
+	if len(in.plan.GetFragments()) == 0 {
+		in.plan.Fragments = source.EmptyTableFragments()
+		in.hasNoFiles = true
+		in.sniffResult = sniffResultWithoutFiles(src)
+	} else {
+		in.sniffResult, err = source.Sniff(ctx, src, in.plan.GetFragments(), in.FileOptions)
+	}
 	if err != nil {
 		return err
 	}
@@ -167,6 +177,20 @@ func (in *Input) detectFormat(ctx context.Context) (err error) {
 		return in.inferCSVSchema(ctx)
 	}
 	return nil
+}
+
+// sniffResultWithoutFiles returns the format of an input without files. Unless the job's options call for another
+// format that needs no stored schema, that is JSON, whose columns the job may declare.
+func sniffResultWithoutFiles(src *pb.Source) *source.SniffResult {
+	switch f := src.GetFormat(); {
+	case f == pb.Format_FORMAT_FILES:
+		return &source.SniffResult{Format: f, Columns: source.FilesFormatColumns(true)}
+	case f == pb.Format_FORMAT_LINES, src.GetRecordStart() != "":
+		return &source.SniffResult{Format: pb.Format_FORMAT_LINES, Columns: format.LineColumns()}
+	case f == pb.Format_FORMAT_CSV, src.GetCsv() != nil:
+		return &source.SniffResult{Format: pb.Format_FORMAT_CSV}
+	}
+	return &source.SniffResult{Format: pb.Format_FORMAT_JSON}
 }
 
 // inferMessageSchema is like detectFormat, but for messages, whose format is known.
@@ -283,6 +307,29 @@ func (in *Input) IsFullySampled() bool { return in.isFullySampled }
 // IsBlankCSV reports whether the input is CSV without a line, so that its columns are only placeholders.
 func (in *Input) IsBlankCSV() bool {
 	return in.plan.GetFormat() == pb.Format_FORMAT_CSV && len(in.detectedColumns) == 0
+}
+
+// HasNoFiles reports whether the listing is empty, as it is for a folder that holds an empty result.
+func (in *Input) HasNoFiles() bool { return in.hasNoFiles }
+
+// HasOnlyPlaceholderColumn reports whether the input has no records, and neither a header, a stored schema nor a
+// declaration gives its columns.
+func (in *Input) HasOnlyPlaceholderColumn() bool {
+	if formats.Lookup(in.plan.GetFormat()).SchemaSource == formats.StoredSchema {
+		mayHaveRecords := func(f *workpb.Fragment) bool { return f.GetRecords() != 0 }
+		return format.IsPlaceholderSchema(in.plan.GetColumns()) && !slices.ContainsFunc(in.plan.GetFragments(), mayHaveRecords)
+	}
+	return len(in.plan.GetColumns()) == 1 && in.plan.GetColumns()[0] == in.placeholderColumn
+}
+
+// HasNoValues reports whether the input is text in which no column has a value, such as a CSV file with only a header.
+func (in *Input) HasNoValues() bool {
+	for _, c := range in.detectedColumns {
+		if !c.IsEmptyInSample && in.placeholderColumn == nil {
+			return false
+		}
+	}
+	return in.isFullySampled
 }
 
 // HasEmptyColumnOfType reports whether a column was guessed to have the given type because the sample has no value of

@@ -24,7 +24,7 @@ type InputMessage struct {
 var errSampleComplete = errors.New("the sample is complete")
 
 // Sample returns the start of the input. Like Pipe.Sample, it waits briefly for more after the first line.
-func (a Appended) Sample(ctx context.Context) (text []byte, name string, _ error) {
+func (a Appended) Sample(ctx context.Context, check SampleCheck) (text []byte, name string, _ error) {
 	var firstTextAt time.Time
 	err := a.Read(ctx, 0, func(m InputMessage) error {
 		if len(text) == 0 {
@@ -33,7 +33,7 @@ func (a Appended) Sample(ctx context.Context) (text []byte, name string, _ error
 		text = append(text, m.Text...)
 
 		hasWaited := len(m.Text) == 0 && len(text) > 0 && time.Since(firstTextAt) >= SampleTimeout
-		if len(text) >= SampleBytes || hasWaited {
+		if len(text) >= SampleBytes || hasWaited && check.Accepts(cloneWholeLines(text), "") {
 			return errSampleComplete
 		}
 		return nil

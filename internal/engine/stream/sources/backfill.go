@@ -16,8 +16,8 @@ type Backfill struct {
 const backfillDoneFragment = "backfill"
 
 // Sample returns a sample of the finite source.
-func (b *Backfill) Sample(ctx context.Context) ([]byte, string, error) {
-	return b.Historical.Sample(ctx)
+func (b *Backfill) Sample(ctx context.Context, check SampleCheck) ([]byte, string, error) {
+	return b.Historical.Sample(ctx, check)
 }
 
 // Since returns the start positions of the live source. The finite source is always read in full.

@@ -119,11 +119,18 @@ func (c Chunk) splitAtPosition(at int64) (head, tail Chunk) {
 // Positions maps each fragment to the position of its next record.
 type Positions map[string]int64
 
+// SampleCheck reports whether a sample is enough to infer a stream's columns. A nil check accepts every sample.
+type SampleCheck func(text []byte, name string) bool
+
+// Accepts calls the check, unless it is nil.
+func (c SampleCheck) Accepts(text []byte, name string) bool { return c == nil || c(text, name) }
+
 // Source is an input that never ends.
 type Source interface {
-	// Sample waits for the first record. It returns the start of the input, and the name of the sampled file if
-	// there is one. Sampling consumes nothing: Run still delivers these records.
-	Sample(ctx context.Context) (text []byte, name string, err error)
+	// Sample waits for the first record, and then until check accepts the sample, the input ends, or SampleBytes
+	// were read. It returns the start of the input, and the name of the sampled file if there is one. Sampling
+	// consumes nothing: Run still delivers these records.
+	Sample(ctx context.Context, check SampleCheck) (text []byte, name string, err error)
 	// Since returns the position of each fragment's first record after the given time, as far as the source can
 	// tell.
 	Since(ctx context.Context, at time.Time) (Positions, error)

@@ -81,8 +81,9 @@ func (s *FileSource) listFiles(ctx context.Context) (all []*workpb.Fragment, err
 	return all, nil
 }
 
-// Sample returns the start of the first file that has a record. Unless the input is finite, it waits for such a file.
-func (s *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
+// Sample returns the start of the first file that has a record and passes the check. Unless the input is finite, it
+// waits for such a file.
+func (s *FileSource) Sample(ctx context.Context, check SampleCheck) ([]byte, string, error) {
 	for {
 		list, err := s.listFiles(ctx)
 		if err != nil {
@@ -99,17 +100,37 @@ func (s *FileSource) Sample(ctx context.Context) ([]byte, string, error) {
 			})
 		}
 
+		var largest []byte // the largest sample that the check has rejected
+		var largestName string
+		sampledBytes := 0
 		for i, fragment := range list {
 			text, err := s.readSample(fragment)
 			switch {
-			case errors.Is(err, errNotPlainText) && i == len(list)-1:
+			case errors.Is(err, errNotPlainText) && i == len(list)-1 && largest == nil:
 				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)", fragment.GetName(), err)
 			case errors.Is(err, errNotPlainText): // try the next file
-			case err != nil || len(text) > 0:
-				return text, pathForFormatDetection(fragment, list), err
+			case err != nil:
+				return nil, "", err
+			case len(text) > 0:
+				name := pathForFormatDetection(fragment, list)
+				if check.Accepts(text, name) {
+					return text, name, nil
+				}
+				if len(text) > len(largest) {
+					largest = text
+					largestName = name
+				}
+				// The file's size counts too, because a full sample lacks its incomplete last line.
+				sampledBytes += max(len(text), int(min(fragment.GetSizeBytes(), SampleBytes)))
+			}
+			if sampledBytes >= SampleBytes {
+				return largest, largestName, nil
 			}
 		}
 
+		if s.IsFinite && largest != nil {
+			return largest, largestName, nil
+		}
 		if s.IsFinite {
 			return nil, "", processor.Fatal("no file has a record yet")
 		}

@@ -52,7 +52,7 @@ const (
 
 // Sample returns the start of the input. After the first line it waits briefly for more, because that line may be
 // a header.
-func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
+func (p *Pipe) Sample(ctx context.Context, check SampleCheck) ([]byte, string, error) {
 	// The timeout is nil, and so never fires, until the first line is complete.
 	var timeout <-chan time.Time
 	for p.sampleErr == nil && len(p.sampledText) < SampleBytes {
@@ -61,7 +61,11 @@ func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 			p.sampledText = append(p.sampledText, read.text...)
 			p.sampleErr = read.err
 		case <-timeout:
-			return cloneWholeLines(p.sampledText), "", nil
+			if text := cloneWholeLines(p.sampledText); check.Accepts(text, "") {
+				return text, "", nil
+			}
+			timeout = nil // start it again after the next read
+			continue
 		case <-ctx.Done():
 			return nil, "", context.Cause(ctx)
 		}

@@ -1,0 +1,115 @@
+package cli
+
+import (
+	"bufio"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+func newEmptyInputWorkspace(t *testing.T) *workspace {
+	skipWithoutSQL(t)
+	return newWorkspace(t, map[string]string{
+		"f.py":    "def f(r): return r if r['v'] > 5 else None\n",
+		"mon.csv": "k,v\na,1\n", "tue.csv": "k,v\na,7\n",
+		"header.csv": "k,v\n", "blank.csv": "", "blank.json": "", "array.json": "[ ]\n", "done/_SUCCESS": "",
+	})
+}
+
+// firstWordsOf returns the text with which all notes of a kind begin.
+func firstWordsOf(kind *note.Kind) string {
+	text, _, _ := strings.Cut(kind.Template, "$")
+	return text
+}
+
+func TestEmptyResult_AddsNoColumnsToFolder(t *testing.T) {
+	w := newEmptyInputWorkspace(t)
+	for _, format := range []string{"parquet", "arrow"} {
+		for _, job := range [][]string{
+			{"--python", "f.py:f", "mon.csv"},
+			{"--python", "f.py:f", "--sql", "SELECT k, v FROM input", "mon.csv"},
+			{"FROM input", "header.csv"},
+			{"FROM input", "blank.json"},
+		} {
+			output := []string{"-o", "out/", "--output-format", format}
+			w.want(w.run("", slices.Concat([]string{"run", "--overwrite"}, job, output)...), 0, "", firstWordsOf(note.NoOutputFile), "--columns")
+			w.want(w.run("", slices.Concat([]string{"run", "--append", "FROM input", "tue.csv"}, output)...), 0, "")
+			w.want(w.run("", "run", "SELECT *, typeof(v) t FROM input", "out", "--output-format", "csv"), 0, "k,v,t\na,7,BIGINT\n")
+		}
+	}
+
+	// The note's advice works.
+	w.want(w.run("", "run", "--python", "f.py:f", "--columns", "k VARCHAR, v BIGINT", "mon.csv", "-o", "declared.parquet/"), 0, "", "1 file")
+	w.want(w.run("", "run", "FROM input", "done", "--types", "k VARCHAR, v BIGINT", "-o", "typed.parquet/"), 0, "", "1 file")
+	w.want(w.run("", "run", "FROM input", "typed.parquet", "--output-format", "csv"), 0, "k,v\n")
+
+	w.want(w.run("", "run", "--python", "f.py:f", "mon.csv", "-o", "one.parquet"), 0, "", "placeholder")
+	w.want(w.run("", "run", "SELECT count(*) n, sum(v) s FROM input", "one.parquet", "--output-format", "csv"), 0, "n,s\n0,\n")
+}
+
+func TestEmptyInput_QueryMayNameAnyColumn(t *testing.T) {
+	w := newEmptyInputWorkspace(t)
+	for _, input := range []string{"header.csv", "blank.csv", "blank.json", "array.json", "done"} {
+		w.want(w.run("", "run", "SELECT count(*) n, sum(v) s FROM input", input, "--output-format", "csv"), 0, "n,s\n0,\n")
+	}
+	w.want(w.run("", "run", "FROM input WHERE v > 5", "header.csv", "--output-format", "csv"), 0, "k,v\n")
+	w.want(w.run("", "run", "FROM input", "done", "--output-format", "csv"), 0, "")
+}
+
+func TestEmptyResult_IsReadAsNoRowsFromBucket(t *testing.T) {
+	skipWithoutSQL(t)
+	forEachBucketEmulator(t, func(w bucketWorkspace) {
+		w.writeFile("header.csv", "k,v\n")
+		out := w.bucket.URL("out")
+		w.want(w.run("", "run", "FROM input", "header.csv", "-o", out+"/", "--output-format", "parquet"), 0, "", "has no data file")
+		w.want(w.run("", "run", "SELECT count(*) n FROM input", out, "--output-format", "csv"), 0, "n\n0\n")
+
+		partitioned := []string{"--partition-by", "k", "--overwrite"}
+		w.want(w.run("", append([]string{"run", "SELECT 'a' k, 1 v WHERE false", "-o", out + "/"}, partitioned...)...), 0, "")
+		w.want(w.run("", "run", "SELECT count(*) n FROM input", out+"/", "--output-format", "csv"), 0, "n\n0\n")
+		w.want(w.run("", "run", "FROM input", w.bucket.URL("ou")), 1, "", "no such object")
+	})
+}
+
+func TestStream_WaitsForValuesOfNamedColumns(t *testing.T) {
+	skipWithoutSQL(t)
+	for name, input := range map[string][]string{"file": {"in"}, "pipe": {"--format", "csv", "-"}} {
+		t.Run(name, func(t *testing.T) {
+			// The first file never gets a record, and the column "unused" never gets a value.
+			const header = "k,v,unused\n"
+			w := newWorkspace(t, map[string]string{"in/a.csv": header, "in/b.csv": header})
+			cmd := w.newCommand(append([]string{"run", "--follow", "--results", "changes", "SELECT max(v) m FROM input"}, input...)...)
+			to, _ := cmd.StdinPipe()
+			stdout, _ := cmd.StdoutPipe()
+			stderr, _ := cmd.StderrPipe()
+			if err := cmd.Start(); err != nil {
+				t.Fatal(err)
+			}
+			defer cmd.Wait()
+			defer cmd.Process.Signal(os.Interrupt)
+
+			awaitLine := func(from io.Reader, text string) {
+				for lines := bufio.NewScanner(from); lines.Scan(); {
+					if strings.Contains(lines.Text(), text) {
+						return
+					}
+				}
+				t.Fatalf("the stream ended without printing %q", text)
+			}
+			io.WriteString(to, header)
+			awaitLine(stderr, firstWordsOf(note.WaitingForValues)+"v,")
+
+			const records = "a,9,\nb,10,\n"
+			io.WriteString(to, records)
+			if err := os.WriteFile(filepath.Join(w.dir, "in/b.csv"), []byte(header+records), 0o644); err != nil {
+				t.Fatal(err)
+			}
+			awaitLine(stdout, "10")
+		})
+	}
+}

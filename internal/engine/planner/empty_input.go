@@ -1,0 +1,150 @@
+package planner
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/connector"
+	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Columns and types come only from a declaration, a stored schema or actual values. However, SQL needs a table with
+// typed columns, so inference makes up a placeholder for an input without columns, and reads a column without values
+// as text. This file keeps those guesses from having an effect:
+//
+//   - A finite job's query treats such columns as unknown, like the undeclared results of a function. When the query
+//     runs, it gets an empty table with untyped columns for all the names that it uses.
+//   - An empty result adds no file to a folder, if the file would store the guesses.
+//   - A stream waits for values before it is planned, because its types can't change later.
+
+// mayForgetSourceColumns reports whether the source has no values, so that queries can do without its inferred columns.
+// Streams and incremental jobs are excluded, because they save their columns for later records.
+func (p *planner) mayForgetSourceColumns() bool {
+	if p.spec.GetFollow() != nil || p.incremental != nil || p.source == nil || !p.source.isInferred() {
+		return false
+	}
+	in := p.source.inferred
+	return p.source.traits.Layout == connector.LayoutFiles && (in.HasOnlyPlaceholderColumn() || in.HasNoValues())
+}
+
+// mayBindWithUnknownColumns reports whether planning may have failed only because the source has no values. For example,
+// sum(v) doesn't bind if a CSV file has only a header, because v is then read as text.
+func (p *planner) mayBindWithUnknownColumns(err error) bool {
+	return err != nil && !p.forgetsSourceColumns && strings.Contains(err.Error(), "Binder Error") && p.mayForgetSourceColumns()
+}
+
+// forgetMadeUpColumns converts a source without values to records whose columns count as unknown. It does so if the
+// source has only a placeholder column, or if the queries didn't bind to the guessed types.
+func (b *stageBuilder) forgetMadeUpColumns(ctx context.Context) error {
+	if !b.lastOutput.isUnreadSource || !b.mayForgetSourceColumns() {
+		return nil
+	}
+
+	switch isPlaceholder := b.source.inferred.HasOnlyPlaceholderColumn(); {
+	case isPlaceholder && b.lastOutput.isText():
+		b.addDecodeStep(nil)
+	case isPlaceholder, b.forgetsSourceColumns:
+		if err := b.convertToRecords(ctx, nil); err != nil {
+			return err
+		}
+	default:
+		return nil
+	}
+	b.lastOutput = arrowOutput(nil)
+	return nil
+}
+
+// emptyTableAdvice explains how to use a joined table without values, whose columns must be known when a query is planned.
+func emptyTableAdvice(table string) string {
+	return "has no records, so its columns are unknown: declare them, as in " + jobspec.FormatTableOptionFlag(table, "types=id BIGINT")
+}
+
+// mayHaveMadeUpSchema reports whether a file without rows might store columns or types that are only guesses. A CSV
+// header has no types, so only a placeholder's name can make it wrong.
+func (b *stageBuilder) mayHaveMadeUpSchema(file pb.Format) bool {
+	columns := b.lastOutput.columns
+	isUntyped := func(c *workpb.Column) bool {
+		return slices.ContainsFunc(b.inferredInputs(), func(in *input) bool { return in.inferred.HasEmptyColumnOfType(c.GetType()) })
+	}
+	if formats.Lookup(file).SchemaSource == formats.StoredSchema && (len(columns) == 0 || slices.ContainsFunc(columns, isUntyped)) {
+		return true
+	}
+	return b.source.inferred.HasOnlyPlaceholderColumn() && slices.ContainsFunc(columns, func(c *workpb.Column) bool {
+		return c.GetName() == b.plan.GetColumns()[0].GetName()
+	})
+}
+
+// ColumnsWithoutValuesFunc returns the columns for which a stream needs more than the given sample. It returns nil if
+// the stream can be planned.
+type ColumnsWithoutValuesFunc func(sample *StreamStart) []string
+
+// newSampleCheck returns the check for a stream's samples. The check ignores errors, because they recur when the
+// stream is planned.
+func (p *planner) newSampleCheck(ctx context.Context, follower connector.StreamSource) ColumnsWithoutValuesFunc {
+	var listing *connector.Listing
+	return func(sample *StreamStart) []string {
+		if len(p.previousPlan.GetColumns()) > 0 { // the stream keeps its earlier types
+			return nil
+		}
+
+		// Inference changes the plan and the source, so use copies.
+		trial := *p
+		trial.plan = &workpb.Plan{}
+		trial.source = new(*p.source)
+		defer func() { p.sqlEngine = trial.sqlEngine }()
+
+		if listing == nil {
+			listed, err := follower.ListForStream(ctx, trial.listRequest(trial.source), connector.FollowOptions{}, sample.Sample)
+			if err != nil {
+				return nil
+			}
+			listing = listed
+		}
+		err := trial.inferFromStreamSample(ctx, listing, sample.SamplePath, strings.Clone)
+		if err != nil || trial.source.inferred.CheckParsable() != nil {
+			return nil
+		}
+		if _, err := trial.source.inferColumnTypes(ctx); err != nil {
+			return nil
+		}
+		return trial.neededColumnsWithoutValues(ctx)
+	}
+}
+
+// neededColumnsWithoutValues returns the source's columns that have no type yet, and that the job's queries both name
+// and read. Before the first value of any column, it also returns those that `*` or a function reads, since waiting
+// then delays no result.
+func (p *planner) neededColumnsWithoutValues(ctx context.Context) (names []string) {
+	in := p.source.inferred
+	for _, c := range p.source.columns {
+		if in.IsEmptyInSample(c) {
+			names = append(names, c.GetName())
+		}
+	}
+	first := p.spec.GetStages()[0]
+	if len(names) == 0 || first.GetCommand() != "" { // a program gets the text, whatever its type
+		return nil
+	}
+
+	// If the query doesn't bind yet, all columns count as read.
+	if first.GetSql() != "" && p.graph.source.readerCount == 1 {
+		unread, _ := sqlsplit.UnreadColumns(ctx, p.sqlEngine, first.GetSql(), p.sourceInputTable(p.source.columns))
+		names = slices.DeleteFunc(names, func(name string) bool { return slices.Contains(unread, name) })
+	}
+
+	var referenced []string
+	for _, query := range jobspec.SQLQueryFields(p.spec) {
+		referenced = append(referenced, sqlsplit.ReferencedNames(ctx, p.sqlEngine, *query)...)
+	}
+	named := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !slices.Contains(referenced, sqlname.FoldCase(name)) })
+	if len(named) == 0 && in.HasNoValues() {
+		return names
+	}
+	return named
+}

@@ -1,0 +1,53 @@
+package planner
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+func TestSampleCheck_WaitsOnlyForNeededColumns(t *testing.T) {
+	if !duckdb.IsAvailable {
+		t.Skip("this build has no SQL")
+	}
+	for _, c := range []struct{ file, sample, types, query, want string }{
+		{"a.csv", "k,v\n", "", "SELECT max(v) FROM input", "v"},
+		{"a.csv", "k,v\n", "", "SELECT sum(V) FROM input", "v"},
+		{"a.csv", "k,v\n", "v DOUBLE", "SELECT sum(v) FROM input", ""},
+		{"a.csv", "k,v\n", "", "SELECT count(*) FROM input", ""},
+		{"a.csv", "k,v\n", "", "FROM input", "k v"},
+		{"a.csv", "k,v\n1,\n", "", "FROM input", ""},
+		{"a.csv", "k,v\n1,\n", "", "FROM input WHERE v > 1", "v"},
+		{"a.csv", "k,v\n1,\n", "", "SELECT k AS v FROM input", ""},
+		{"a.json", `{"k":1,"v":null}` + "\n", "", "SELECT sum(v) FROM input", "v"},
+		{"a.json", `{"k":1,"v":null}` + "\n", "", "SELECT sum(k) FROM input", ""},
+	} {
+		path := filepath.Join(t.TempDir(), c.file)
+		if err := os.WriteFile(path, []byte(c.sample), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		spec, err := jobspec.ParseJob([]byte("source: {files: ["+path+"]}\nfollow: {}\nstages: [{sql: '"+c.query+"'}]\n"), "job.yaml")
+		if err != nil {
+			t.Fatal(err)
+		}
+		spec.Source.Types = c.types
+
+		got := "no sample"
+		sample := func(_ context.Context, _ *pb.JobSpec, missing ColumnsWithoutValuesFunc) (*StreamStart, error) {
+			got = strings.Join(missing(&StreamStart{SamplePath: path, Sample: []byte(c.sample)}), " ")
+			return nil, errors.New("stop planning")
+		}
+		_, err = Plan(t.Context(), &workpb.JobContext{Spec: spec, JobId: "job"}, Deps{SampleStreamStart: sample})
+		if got != c.want {
+			t.Errorf("%s over %q waits for %q, want %q (%v)", c.query, c.sample, got, c.want, err)
+		}
+	}
+}

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -250,11 +251,18 @@ func (u *fileUpload) recordRejection(ctx context.Context, cause *Error) error {
 	return nil
 }
 
-// checkFileUnchanged returns an error if the file's size or modification time has changed since the job was submitted.
+// checkFileUnchanged returns an error if the file's size or modification time has changed since the job was submitted,
+// unless the file may grow and has done so.
 func (u *fileUpload) checkFileUnchanged(file *os.File) error {
 	info, err := file.Stat()
 	if err != nil {
 		return errorf(Invalid, "upload: %v", err)
+	}
+	if len(u.file.GetTailSha256()) > 0 && protocol.HasGrown(file, u.file.GetSizeBytes(), u.file.GetModifiedUnixNanos()) {
+		tail, err := protocol.ReadFileTail(file, u.file.GetSizeBytes())
+		if sum := sha256.Sum256(tail); err == nil && bytes.Equal(sum[:], u.file.GetTailSha256()) {
+			return nil
+		}
 	}
 	if info.Size() != u.file.GetSizeBytes() || info.ModTime().UnixNano() != u.file.GetModifiedUnixNanos() {
 		return errorf(Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())

@@ -4279,7 +4279,11 @@ type Upload struct {
 	// The file is one of the job's tables, and is not an input.
 	Table bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
 	// The name of that table. A table from memory needs no entry in JobSpec.tables.
-	TableName     string `protobuf:"bytes,9,opt,name=table_name,json=tableName,proto3" json:"table_name,omitempty"`
+	TableName string `protobuf:"bytes,9,opt,name=table_name,json=tableName,proto3" json:"table_name,omitempty"`
+	// The SHA-256 of the last 32 KiB of the content. Set it for a file that may grow before it is sent, such as
+	// a log. The Go client then sends the first `size_bytes` of a larger file, if they still end in this way.
+	// The coordinator ignores this field.
+	TailSha256    []byte `protobuf:"bytes,10,opt,name=tail_sha256,json=tailSha256,proto3" json:"tail_sha256,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4375,6 +4379,13 @@ func (x *Upload) GetTableName() string {
 		return x.TableName
 	}
 	return ""
+}
+
+func (x *Upload) GetTailSha256() []byte {
+	if x != nil {
+		return x.TailSha256
+	}
+	return nil
 }
 
 // Column is a column of a result.
@@ -4766,7 +4777,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05Place\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\x03R\x02to\"\xff\x01\n" +
+	"\x02to\x18\x03 \x01(\x03R\x02to\"\xa0\x02\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -4778,7 +4789,10 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x06sha256\x18\a \x01(\fR\x06sha256\x12\x14\n" +
 	"\x05table\x18\b \x01(\bR\x05table\x12\x1d\n" +
 	"\n" +
-	"table_name\x18\t \x01(\tR\ttableName\"0\n" +
+	"table_name\x18\t \x01(\tR\ttableName\x12\x1f\n" +
+	"\vtail_sha256\x18\n" +
+	" \x01(\fR\n" +
+	"tailSha256\"0\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type*\xc8\x01\n" +

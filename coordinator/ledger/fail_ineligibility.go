@@ -151,7 +151,14 @@ func (l *Ledger) failJobForNoEligibleWorker(batch *batch) {
 		l.failJobWithReason(batch, ReasonFailedPermanently)
 		return
 	}
-	cause := note.NoEligibleWorker.New("reasons", formatIneligibleWorkers(l.ineligibleWorkers(batch)))
-	first := slices.Concat(batch.ineligibilities, batch.stage.ineligibilities)[0]
+	reasons := formatIneligibleWorkers(l.ineligibleWorkers(batch))
+	all := slices.Concat(batch.ineligibilities, batch.stage.ineligibilities)
+	first := all[0]
+	// If every worker has found a modified file, the workers are not at fault.
+	if !slices.ContainsFunc(all, func(x ineligibility) bool { return !note.IndicatesModifiedInput(x.causes) }) {
+		l.failJobWithReason(batch, reasons, first.causes...)
+		return
+	}
+	cause := note.NoEligibleWorker.New("reasons", reasons)
 	l.failJobWithReason(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
 }

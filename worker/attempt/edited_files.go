@@ -14,7 +14,8 @@ import (
 
 // adaptLeaseToEditedFiles returns a copy of the lease that describes its input files as they are now, in case they were
 // edited after planning. It can adapt only splits whose bounds stay valid after an edit: whole files, and ranges that
-// count records. Reading any other split of an edited file fails as usual.
+// count records. Reading any other split of an edited file fails as usual. A file that has only grown counts as
+// unchanged, so its planned prefix is read.
 func (r *Runner) adaptLeaseToEditedFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
 	lease = proto.CloneOf(lease)
 	_, plan := protocol.ScannedSourceAndPlan(job)
@@ -34,7 +35,8 @@ func (r *Runner) adaptLeaseToEditedFiles(ctx context.Context, lease *workpb.Leas
 		if err != nil {
 			return nil // reading the file reports the error
 		}
-		if fragment.GetSection() != nil || proto.Equal(current, fragment) {
+		isIncremental := fragment.GetSection() != nil && !fragment.GetSection().GetPrefix()
+		if isIncremental || proto.Equal(current, fragment) || source.HasOnlyGrown(ctx, fragment, current, r.DataRoots) {
 			return nil
 		}
 
@@ -53,6 +55,7 @@ func (r *Runner) adaptLeaseToEditedFiles(ctx context.Context, lease *workpb.Leas
 
 		fragment.SizeBytes = current.GetSizeBytes()
 		fragment.ModifiedUnixNanos = current.GetModifiedUnixNanos()
+		fragment.Section = nil
 		fragment.Version = current.GetVersion()
 		if isCutByRecordCount {
 			return r.newSourceReader(job, nil).CheckRecordCount(ctx, fragment)

@@ -273,6 +273,7 @@ func (a *app) checkAndRetryLocalRun(ctx context.Context, locator *jobLocator, ru
 	if err := a.checkDefinitionUnchanged(run.Header); err != nil {
 		return err
 	}
+	o.report.isResumed = true
 	o.report.acceptsChangedInput = o.localRun.IfChanged == runner.IfChangedKeep
 	return a.resumeLocalRun(ctx, run, o.request, o.localRun, &o.report)
 }

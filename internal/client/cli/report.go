@@ -53,6 +53,7 @@ type reportOptions struct {
 
 	storeURL            string            // the --store of a local run
 	originalOutput      *journalpb.Output // the output format of the run that is being retried, or nil
+	isResumed           bool              // the run continues an earlier one
 	acceptsChangedInput bool              // true for a retry with --if-changed keep
 
 	runsOverSSH      bool // the job runs with --ssh

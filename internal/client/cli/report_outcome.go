@@ -201,7 +201,7 @@ func (r *jobReporter) localRetryHints() (hints []*pb.Note) {
 		hints = retryAndLimitHints(job, r.spec, r.options.storeURL)
 	case r.options.acceptsChangedInput:
 		hints = append(hints, note.ClientHint.New("message", "a retry needs this file as it was"))
-	default:
+	case r.options.isResumed: // a file that changes during the first run hasn't been corrected
 		hints = append(hints, note.EditedInput.New("job", job.GetId(), "store", r.options.storeURL))
 	}
 

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -159,9 +160,10 @@ func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) 
 // themselves.
 const maxRecordBytes = 256 << 20
 
-// hasOnlyGrown reports whether a file is allowed to grow, and still begins with the content of the wanted version.
+// hasOnlyGrown reports whether a file is allowed to grow, has grown, and still begins with the content of the wanted
+// version.
 func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
-	if wanted.GetEnds() == 0 || wanted.GetSizeBytes() < 0 {
+	if wanted.GetEnds() == 0 || wanted.GetSizeBytes() < 0 || !protocol.HasGrown(file, wanted.GetSizeBytes(), wanted.GetModifiedUnixNanos()) {
 		return false
 	}
 	begins, err := fileid.MatchesFingerprint(file, &bookmarkpb.Fingerprint{Bytes: wanted.GetSizeBytes(), Ends: wanted.GetEnds()})

@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -152,6 +153,7 @@ func hashFile(path string) ([]byte, error) {
 
 // uploadList collects the local files to upload with a job.
 type uploadList struct {
+	prefixes            source.Prefixes // the part of each growing file that is sent
 	workDir             string
 	files               []*pb.Upload
 	positionsByRealPath map[string]uint32 // maps a path (symbolic links resolved) to its position in files, from 1
@@ -189,8 +191,11 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 			return nil, invalidRequestf("%s holds an empty result, so --upload has no file to send: skip this job, or use a folder that "+
 				"the workers can read", local.GetFiles()[0])
 		}
+		if err := u.pinInputPrefixes(ctx, spec, inputs, listing); err != nil {
+			return nil, invalidRequestf("%v", err)
+		}
 		for _, f := range inputs {
-			u.add(fragmentToUpload(f))
+			u.add(u.fragmentToUpload(f))
 		}
 	}
 
@@ -272,8 +277,26 @@ func withoutURLs(src *pb.Source) *pb.Source {
 	return local
 }
 
-func fragmentToUpload(f *workpb.Fragment) *pb.Upload {
-	return &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
+// pinInputPrefixes lets the job's text files grow until they have been sent. A worker has only a copy, and can't tell
+// that a file is being written, so the client must leave out an unfinished record.
+func (u *uploadList) pinInputPrefixes(ctx context.Context, spec *pb.JobSpec, files []*workpb.Fragment, o source.Options) error {
+	switch {
+	case spec.GetSource().GetFormat() == pb.Format_FORMAT_FILES: // growth would change the file's only record
+		return nil
+	case spec.GetIncremental(): // the worker leaves an unfinished record for the next run
+		_, err := u.prefixes.Pin(ctx, files, nil, o)
+		return err
+	}
+	return infer.PinPrefixes(ctx, &u.prefixes, spec.GetSource(), files, o)
+}
+
+func (u *uploadList) fragmentToUpload(f *workpb.Fragment) *pb.Upload {
+	file := &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
+	if f.GetSection() != nil {
+		sum := sha256.Sum256(u.prefixes.Tail(f))
+		file.TailSha256 = sum[:]
+	}
+	return file
 }
 
 // add appends a file to the list. If the same file is already listed under another name, add sets
@@ -304,8 +327,12 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 			return invalidRequestf("the table %s: %v", table.GetName(), err)
 		}
 
+		if err := infer.PinPrefixes(ctx, &u.prefixes, table.GetSource(), files, listing); err != nil {
+			return invalidRequestf("the table %s: %v", table.GetName(), err)
+		}
+
 		for _, f := range files {
-			file := fragmentToUpload(f)
+			file := u.fragmentToUpload(f)
 			file.Table = true
 			file.TableName = table.GetName()
 			u.add(file)

@@ -267,8 +267,9 @@ func timeoutStepArgument(spec *pb.JobSpec) string {
 
 // retryHint suggests `millrace retry` for a failed job. It returns nil if a retry wouldn't help.
 func retryHint(job *pb.Job) *pb.Note {
-	// A retry can't fix a fatal error, such as a mistake in a query. The user must change the job.
+	// A retry can't fix a fatal error, such as a mistake in a query, or read a file as it was before a change.
 	isFinal := job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL && !note.PartlySent.Caused(job.GetFailure())
+	isFinal = isFinal || note.IndicatesModifiedInput(job.GetFailure().GetNotes())
 	if !job.GetRetriable() || isFinal || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
 		return nil
 	}

@@ -308,6 +308,8 @@ var (
 	BesideOut = defineKind("beside_out", Notice,
 		"$program also created $files beside {out}, and only {out} is kept: to keep them all, make {out} a folder, "+
 			"by writing each file to {out}/NAME")
+	UnfinishedRecord = defineKind("unfinished_record", Notice,
+		"$file is still being written, so the job leaves out its last record, which may be unfinished")
 	UnlistedFiles = defineKind("unlisted_files", Warning,
 		"the files of $name have changed while an earlier stage ran, and the job reads only those that it listed at its start. "+
 			"If a stage writes these files, have its program write to {out}, and read them with FROM input. Alternatively, run two jobs")
@@ -661,7 +663,7 @@ var (
 	BadRecord     = defineKind("bad_record", Error,
 		"a bad record$place: $reason; $1 sends up to N bad records to the dead letters and finishes the rest", setMaxBad)
 	InputNotFound      = defineKind("input_not_found", Error, "$reason")
-	InputChanged       = defineKind("input_changed", Error, "$file $change: run the job again to read it as it is now")
+	InputChanged       = defineKind("input_changed", Error, "$file $change: run the job again to read it as it is now$detail")
 	UnknownFlag        = defineKind("unknown_flag", Error, "$reason")
 	NeedsWholeInput    = defineKind("needs_whole_input", Error, "$reason"+LineBreak+"$advice")
 	StreamNeedsColumns = defineKind("stream_needs_columns", Error,

@@ -101,7 +101,7 @@ func (p *planner) inferSourceSchema(ctx context.Context, r connector.ListRequest
 
 // inferenceRequest returns the part of a infer.Request that the source and the tables have in common.
 func (p *planner) inferenceRequest(in *input, r connector.ListRequest) infer.Request {
-	return infer.Request{
+	request := infer.Request{
 		Source:                r.Source,
 		FileOptions:           r.FileOptions,
 		OpenSQLPlanner:        p.openSQLEngine,
@@ -111,7 +111,13 @@ func (p *planner) inferenceRequest(in *input, r connector.ListRequest) infer.Req
 		TypesApplyToAllTables: p.sharedFormatOptions.GetTypes() == r.Source.GetTypes(),
 		HasMessageSchemas:     in.traits.HasMessageSchemas,
 		TypeWidenings:         p.job.GetWidenings(),
+		PassesPathsToProgram:  jobspec.PassesPathsToProgram(r.Job),
 	}
+	// Streams, and the sources of incremental jobs, have their own ways to read growing files.
+	if p.spec.GetFollow() == nil && (p.incremental == nil || in != p.source) {
+		request.Prefixes = p.prefixes
+	}
+	return request
 }
 
 // sourceInferenceRequest is like inferenceRequest, and adds what only the job's source depends on.

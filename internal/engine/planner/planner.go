@@ -165,6 +165,7 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		plan:              &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		sinkTraits:        connectorspec.TraitsForSink(job.GetSpec().GetSink()),
 		tableInputsByName: map[string]*input{},
+		prefixes:          &source.Prefixes{},
 		listingsByTable:   map[*workpb.Table]*workpb.ListedTable{},
 	}
 	p.openSinks(job)
@@ -178,6 +179,7 @@ func (p *planner) cloneForRetry() *planner {
 	next.queryTimeMicros = p.queryTimeMicros
 	next.isPlanOnly = p.isPlanOnly
 	next.forgetsSourceColumns = p.forgetsSourceColumns
+	next.prefixes = p.prefixes
 	next.measuredResultBytes = p.measuredResultBytes
 	next.recoveredCommitNotes = p.recoveredCommitNotes
 	return next
@@ -193,10 +195,14 @@ func (p *planner) openSinks(job *workpb.JobContext) {
 // twice.
 func (p *planner) addNote(n *pb.Note) { p.plan.Notes = note.AppendUnique(p.plan.Notes, n) }
 
-// planWithRetries plans the job, and starts over if objects were pruned that the job may need, or if types were
-// guessed without any values.
+// planWithRetries plans the job. It starts over if a file has grown whose last record was taken to be complete, if
+// objects were pruned that the job may need, or if types were guessed without any values.
 func (p *planner) planWithRetries(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.planOnce(ctx)
+	if p.prefixes.RestartIfGrown(p.deps.DataRoots) {
+		return p.cloneForRetry().planWithRetries(ctx)
+	}
+
 	failed, _ := errors.AsType[*processor.Failure](err)
 	if p.hasUnconfirmedPruning() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
 		// Plan again with more objects, because the query may name a column that only the pruned objects have.
@@ -269,15 +275,17 @@ type planner struct {
 	forgetsSourceColumns bool                   // the queries didn't bind to a source without values; see forgetMadeUpColumns
 	recoveredCommitNotes []*pb.Note             // notes about the interrupted commits that finishInterruptedCommits has completed
 
-	source              *input            // nil until it is opened
-	tableInputsByName   map[string]*input // the tables that have been opened, by name
-	catalog             *catalog.Catalog
-	graph               *jobGraph                             // the job's stages
-	tables              []*workpb.Table                       // the tables that the job reads
-	declaredTables      []*workpb.Table                       // the tables that the job's spec names
-	listingsByTable     map[*workpb.Table]*workpb.ListedTable // the listings of the tables that are not uploads
-	sharedFormatOptions *pb.Source                            // the format options that several tables share; nil if there are none
-	queryParseErr       error                                 // the first error that tablesReadBy got when it parsed a query
+	source            *input            // nil until it is opened
+	tableInputsByName map[string]*input // the tables that have been opened, by name
+	catalog           *catalog.Catalog
+	graph             *jobGraph                             // the job's stages
+	tables            []*workpb.Table                       // the tables that the job reads
+	declaredTables    []*workpb.Table                       // the tables that the job's spec names
+	listingsByTable   map[*workpb.Table]*workpb.ListedTable // the listings of the tables that are not uploads
+	// prefixes has the part of each growing file that the job reads. All tries at planning the job share it.
+	prefixes            *source.Prefixes
+	sharedFormatOptions *pb.Source // the format options that several tables share; nil if there are none
+	queryParseErr       error      // the first error that tablesReadBy got when it parsed a query
 
 	sinkTraits     connectorspec.OutputTraits // the traits of the output
 	outputSink     sink.Sink                  // nil if the result goes to the client

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/source/infer"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
@@ -77,7 +78,11 @@ func (b *stageBuilder) prepareSideTable(ctx context.Context, t *workpb.Table, ne
 	}
 
 	if !needsRecords {
-		return nil
+		if b.spec.GetFollow() != nil || t.GetColumns() != nil { // inferring the columns has pinned the files
+			return nil
+		}
+		files := makeFragmentsMutable(t.GetFiles())
+		return wrapTableError(t, infer.PinPrefixes(ctx, b.prefixes, t.GetSource(), files, b.tableInputsByName[t.GetName()].fileAccess))
 	}
 	if err := b.inferTableSchema(ctx, t); err != nil {
 		return wrapTableError(t, err)

@@ -181,8 +181,10 @@ type Part struct {
 	// OpenTextWithHeader is like OpenText, but includes the byte order mark, the preamble and the header. It is nil
 	// unless the part covers an entire file.
 	OpenTextWithHeader func(ctx context.Context) (io.ReadCloser, error)
-	// IsPlainLocalFile means that the file is local, and has the same bytes that OpenTextWithHeader returns.
+	// IsPlainLocalFile means that the file is local, and that OpenTextWithHeader returns its first PlannedFileBytes
+	// unchanged. The file may have grown beyond them.
 	IsPlainLocalFile bool
+	PlannedFileBytes int64
 	// IsCompressed means that OpenText decompresses the file.
 	IsCompressed bool
 	// CSVHeaderNames are the names in the header of this part's CSV file. It is nil if they match the input's Columns.

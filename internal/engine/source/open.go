@@ -8,6 +8,7 @@ import (
 	"errors"
 	"io"
 	"io/fs"
+	"strconv"
 	"sync"
 
 	"github.com/klauspost/compress/gzip"
@@ -50,12 +51,16 @@ func wrapOpenError(f *workpb.Fragment, err error) error {
 		return processor.InputMissing("%s is no longer there, as after a vacuum of its table: read the table's current version in a new job; "+
 			"with --incremental, run once with --overwrite, which deletes the earlier output and reads the whole table", f.GetPath()).WithNoteKind(note.InputChanged)
 	case errors.Is(err, fs.ErrNotExist):
-		return inputChangedError(f, "is no longer there")
+		return inputChangedError(f, note.FileIsGone)
 	case errors.Is(err, fs.ErrPermission):
 		return processor.InputMissing("%v", unreadablePathError(f.GetPath(), err))
 	}
 	return err
 }
+
+// growingFileAdvice ends the error about a text file that has become larger, but wasn't allowed to grow.
+var growingFileAdvice = "; if it is still being written, use --incremental, because other jobs let a file grow only if it " +
+	"ended with a complete line and is among the " + strconv.Itoa(maxGrowingFiles) + " newest"
 
 // checkUnchanged fails if the size or the time of a file has changed since it was listed.
 func checkUnchanged(file File, f *workpb.Fragment) error {
@@ -68,6 +73,9 @@ func checkUnchanged(file File, f *workpb.Fragment) error {
 		return corruptTableError(f, "it has %d bytes, and not %d", info.Size(), f.GetSizeBytes())
 	// Compare only the size, because a Delta or Iceberg log has no exact modification time.
 	case f.GetLake() != nil:
+	case info.Size() > f.GetSizeBytes() && f.GetUnit() == workpb.Unit_UNIT_BYTES && !IsRemoteObject(f) && mayBePlainText(f):
+		return processor.FailWithNote(pb.OutcomeClass_OUTCOME_CLASS_INPUT_MISSING, note.InputChanged.New(
+			"file", f.GetPath(), "change", "has changed since it was planned", "detail", growingFileAdvice))
 	case info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos():
 		return FileChangedError(f)
 	}

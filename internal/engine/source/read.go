@@ -145,8 +145,9 @@ func (r *Reader) newPart(s *workpb.Split) processor.Part {
 		}
 		if p.IsWholeFile {
 			p.OpenTextWithHeader = r.openerWithHeader(s)
-			asStored := !p.IsCompressed && !needsTranscoding(r.source) && f.GetSection() == nil
+			asStored := !p.IsCompressed && !needsTranscoding(r.source) && (f.GetSection() == nil || f.GetSection().GetPrefix())
 			p.IsPlainLocalFile = p.OpenFile != nil && asStored
+			p.PlannedFileBytes = f.GetSizeBytes()
 		}
 	}
 	return p

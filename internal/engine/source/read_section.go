@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -84,6 +85,10 @@ func (s sectionFile) Stat() (fs.FileInfo, error) {
 	isIntact := info.Size() >= physicalEndOffset(f)
 	// If the size or time has changed and the plan has a fingerprint, use it to distinguish an append from a rewrite.
 	if ends := f.GetSection().GetEnds(); ends != 0 && (info.Size() > physicalEndOffset(f) || !info.ModTime().Equal(planned.ModifiedAt)) {
+		// The fingerprint doesn't cover the middle of the file, so a new time at the same size may hide an edit.
+		if f.GetSection().GetPrefix() && !protocol.HasGrown(s.File, f.GetSizeBytes(), f.GetModifiedUnixNanos()) {
+			return nil, FileChangedError(f)
+		}
 		isIntact, err = fileid.MatchesFingerprint(s.File, &bookmarkpb.Fingerprint{Bytes: physicalEndOffset(f), Ends: ends})
 	}
 	if !isIntact {

@@ -375,6 +375,9 @@ func (s *sniffer) openAndStat(f *workpb.Fragment) (File, error) {
 	if err != nil {
 		return nil, wrapOpenError(f, err)
 	}
+	if section, ok := file.(sectionFile); ok { // a section would report the planned size, which is still unknown
+		file = section.File
+	}
 	info, err := file.Stat()
 	if err != nil {
 		file.Close()

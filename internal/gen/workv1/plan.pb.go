@@ -1656,7 +1656,8 @@ func (x *Form) GetParts() map[string]*Form {
 	return nil
 }
 
-// Section is the new part of a text file. Readers see the file's head, and then the new records.
+// Section is the part of a growing text file that a job reads. Readers see the file's head, and then the
+// records that no earlier run has read.
 type Section struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bytes before the file's first record, such as a header; 0 if nothing is skipped.
@@ -1664,7 +1665,10 @@ type Section struct {
 	// The bytes after the head that earlier runs have read. Both count decompressed bytes.
 	Skipped int64 `protobuf:"varint,2,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// Fingerprint.ends of the file up to the section's end. It tells a grown file from a replaced one.
-	Ends          uint64 `protobuf:"fixed64,3,opt,name=ends,proto3" json:"ends,omitempty"`
+	Ends uint64 `protobuf:"fixed64,3,opt,name=ends,proto3" json:"ends,omitempty"`
+	// The section is the start of a file that a job without a bookmark has planned. It skips nothing, and a
+	// file that was modified is accepted only if it is also larger.
+	Prefix        bool `protobuf:"varint,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1718,6 +1722,13 @@ func (x *Section) GetEnds() uint64 {
 		return x.Ends
 	}
 	return 0
+}
+
+func (x *Section) GetPrefix() bool {
+	if x != nil {
+		return x.Prefix
+	}
+	return false
 }
 
 // Fragment is an independently readable piece of a source.
@@ -6532,11 +6543,12 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"PartsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
-	"\x05value\x18\x02 \x01(\v2\x16.millrace.work.v1.FormR\x05value:\x028\x01\"K\n" +
+	"\x05value\x18\x02 \x01(\v2\x16.millrace.work.v1.FormR\x05value:\x028\x01\"c\n" +
 	"\aSection\x12\x12\n" +
 	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
-	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\xaf\x05\n" +
+	"\x04ends\x18\x03 \x01(\x06R\x04ends\x12\x16\n" +
+	"\x06prefix\x18\x04 \x01(\bR\x06prefix\"\xaf\x05\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +

@@ -147,6 +147,9 @@ func (p *program) feedAndAwait(ctx context.Context, proc *process, input *stdinF
 
 	<-exited
 	inErr := <-fed
+	if inErr == nil {
+		inErr = input.checkReadOnlyPlannedBytes()
+	}
 	proc.releaseResources()
 
 	// One failure tends to cause others, so report the most fundamental: a cancellation, then an input error, then the

@@ -31,6 +31,7 @@ type stdinFeeder struct {
 	// directStdinFile, if set, is passed to the program as its standard input. The worker then reads text only to count
 	// the records.
 	directStdinFile *os.File
+	plannedBytes    int64        // the size of directStdinFile when the program started
 	maxCopyBytes    atomic.Int64 // copyWholeFile stops after this many bytes
 }
 
@@ -61,8 +62,8 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 	return feeder, nil
 }
 
-// openWholeFile opens a batch that consists of one whole file, which the program gets unchanged. If the file is local
-// and needs no decoding, the program reads it directly as its standard input.
+// openWholeFile opens a batch that consists of one whole file, which the program gets unchanged. If the file is local,
+// needs no decoding and hasn't grown, the program reads it directly as its standard input.
 func (f *stdinFeeder) openWholeFile(ctx context.Context, a *processor.Attempt, in processor.Input) error {
 	dialect, err := format.InputDialect(in)
 	if err != nil {
@@ -85,8 +86,9 @@ func (f *stdinFeeder) openWholeFile(ctx context.Context, a *processor.Attempt, i
 	if err != nil {
 		return nil // fall back to wholeFileReader, which reports any real error
 	}
-	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
+	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() && info.Size() == part.PlannedFileBytes {
 		f.directStdinFile = file
+		f.plannedBytes = info.Size()
 	} else {
 		file.Close()
 	}
@@ -121,6 +123,23 @@ func (f *stdinFeeder) stopFeeding() {
 	} else if at, err := f.directStdinFile.Seek(0, io.SeekCurrent); err == nil && at > 0 {
 		f.maxCopyBytes.Store(at)
 	}
+}
+
+// checkReadOnlyPlannedBytes fails if the program may have read bytes that were appended to its standard input while it
+// ran, because they may end inside a record. The next attempt finds the file grown, and so pipes the planned part.
+func (f *stdinFeeder) checkReadOnlyPlannedBytes() error {
+	if f.directStdinFile == nil {
+		return nil
+	}
+	if info, err := f.directStdinFile.Stat(); err != nil || info.Size() <= f.plannedBytes {
+		return nil
+	}
+	// Any other offset proves nothing, because a program may seek in the file or map it into memory.
+	if at, err := f.directStdinFile.Seek(0, io.SeekCurrent); err == nil && at == f.plannedBytes && at > 0 {
+		return nil
+	}
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE,
+		"%s grew while the program was reading it: a retry passes the program only the part that was planned", f.directStdinFile.Name())
 }
 
 func (f *stdinFeeder) close() {

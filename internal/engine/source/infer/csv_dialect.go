@@ -37,6 +37,7 @@ func (in *Input) detectDialect(ctx context.Context) (bool, error) {
 		return false, err
 	}
 	in.plan.Format = sniffed.Format
+	in.plan.Documents = sniffed.HasJSONDocuments
 	hasRecords := formats.Lookup(sniffed.Format).IsText && !sniffed.HasJSONDocuments && sniffed.UnparsableErr == nil
 	if !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
 		return hasRecords, nil

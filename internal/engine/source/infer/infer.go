@@ -43,6 +43,10 @@ type Request struct {
 	TimeZone string
 	// SampleBytes is the size of the sample. Zero means source.TypeInferenceBytes.
 	SampleBytes int64
+	// Prefixes lets text files grow during the job, unless it is nil. PassesPathsToProgram means that a program opens
+	// the files itself.
+	Prefixes             *source.Prefixes
+	PassesPathsToProgram bool
 
 	// TypesApplyToAllTables means that Source.Types applies to several tables, so it may name columns that this one
 	// lacks.
@@ -113,6 +117,9 @@ func New(ctx context.Context, r Request, l *connector.Listing) (*Input, error) {
 	in.plan.Encoding = r.Source.GetEncoding()
 
 	if l.Format == pb.Format_FORMAT_UNSPECIFIED {
+		if r.Prefixes != nil {
+			return in, in.detectFormatOfGrowingFiles(ctx)
+		}
 		return in, in.detectFormat(ctx)
 	}
 
@@ -156,7 +163,15 @@ func SourceForSniffing(src *pb.Source, l *connector.Listing) *pb.Source {
 }
 
 // detectFormat finds the format of the plan's fragments, and the dialect and columns of CSV.
-func (in *Input) detectFormat(ctx context.Context) (err error) {
+func (in *Input) detectFormat(ctx context.Context) error {
+	if err := in.sniffFiles(ctx); err != nil {
+		return err
+	}
+	return in.inferSchemaIfCSV(ctx)
+}
+
+// sniffFiles finds the format of the plan's fragments.
+func (in *Input) sniffFiles(ctx context.Context) (err error) {
 	src := SourceForSniffing(in.Source, &in.listing)
 	if len(in.plan.GetFragments()) == 0 {
 		in.plan.Fragments = source.EmptyTableFragments()
@@ -173,6 +188,11 @@ func (in *Input) detectFormat(ctx context.Context) (err error) {
 	in.plan.Columns = in.sniffResult.Columns
 	in.plan.Documents = in.sniffResult.HasJSONDocuments
 	in.plan.Mixed = in.sniffResult.HasMixedSchemas
+	return nil
+}
+
+// inferSchemaIfCSV finds the dialect and the columns of sniffed files, if they are CSV.
+func (in *Input) inferSchemaIfCSV(ctx context.Context) error {
 	if in.plan.GetFormat() == pb.Format_FORMAT_CSV && in.sniffResult.UnparsableErr == nil {
 		return in.inferCSVSchema(ctx)
 	}
@@ -429,7 +449,9 @@ func DetectFormatByContent(ctx context.Context, src *pb.Source, f *workpb.Fragme
 		MaxRecordBytes: src.MaxRecordBytes,
 	}
 	o.OnNote = nil
-	sniffed, err := source.Sniff(ctx, plain, []*workpb.Fragment{proto.CloneOf(f)}, o)
+	files := []*workpb.Fragment{proto.CloneOf(f)}
+	o.TolerateAppends(files)
+	sniffed, err := source.Sniff(ctx, plain, files, o)
 	if err != nil {
 		return 0, err
 	}

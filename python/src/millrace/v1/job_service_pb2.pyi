@@ -717,7 +717,7 @@ class Place(_message.Message):
     def __init__(self, file: _Optional[str] = ..., to: _Optional[int] = ..., **kwargs) -> None: ...
 
 class Upload(_message.Message):
-    __slots__ = ("path", "size_bytes", "modified_unix_nanos", "name", "same_as", "program", "sha256", "table", "table_name")
+    __slots__ = ("path", "size_bytes", "modified_unix_nanos", "name", "same_as", "program", "sha256", "table", "table_name", "tail_sha256")
     PATH_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODIFIED_UNIX_NANOS_FIELD_NUMBER: _ClassVar[int]
@@ -727,6 +727,7 @@ class Upload(_message.Message):
     SHA256_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     TABLE_NAME_FIELD_NUMBER: _ClassVar[int]
+    TAIL_SHA256_FIELD_NUMBER: _ClassVar[int]
     path: str
     size_bytes: int
     modified_unix_nanos: int
@@ -736,7 +737,8 @@ class Upload(_message.Message):
     sha256: bytes
     table: bool
     table_name: str
-    def __init__(self, path: _Optional[str] = ..., size_bytes: _Optional[int] = ..., modified_unix_nanos: _Optional[int] = ..., name: _Optional[str] = ..., same_as: _Optional[int] = ..., program: bool = ..., sha256: _Optional[bytes] = ..., table: bool = ..., table_name: _Optional[str] = ...) -> None: ...
+    tail_sha256: bytes
+    def __init__(self, path: _Optional[str] = ..., size_bytes: _Optional[int] = ..., modified_unix_nanos: _Optional[int] = ..., name: _Optional[str] = ..., same_as: _Optional[int] = ..., program: bool = ..., sha256: _Optional[bytes] = ..., table: bool = ..., table_name: _Optional[str] = ..., tail_sha256: _Optional[bytes] = ...) -> None: ...
 
 class Column(_message.Message):
     __slots__ = ("name", "type")

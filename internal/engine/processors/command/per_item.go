@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -65,7 +66,8 @@ type perItemBatch struct {
 	nextItemIndex   int64              // the index of the next record in the input
 
 	// inputDir is the folder of the current item's file, if that is a copy, or if the previous program made it.
-	inputDir *sandboxdir.Folder
+	inputDir  *sandboxdir.Folder
+	inputCopy fs.FileInfo // the file in inputDir, as it was before the first invocation; may be nil
 
 	// The following fields are used when the items are files that the previous program made.
 	previousOutName string // the name of the current file
@@ -131,8 +133,13 @@ func (b *perItemBatch) setInputDir(folder *sandboxdir.Folder) {
 	b.baseLaunch.sharedInputDir = folder.Path(".")
 }
 
-// removeInputDir removes the folder that was passed to setInputDir, if there is one.
+// removeInputDir removes the folder that was passed to setInputDir, if there is one. It warns if the program has
+// written to that folder, as `sort {} >{.}.sorted` and `sed -i` do.
 func (b *perItemBatch) removeInputDir() {
+	if b.inputCopy != nil {
+		WarnOfDeletedFile(b.attempt, new(sandboxdir.WriteDetector).FindFile(b.inputDir, b.isDisposableInputEntry))
+		b.inputCopy = nil
+	}
 	_ = b.inputDir.Discard() // ignore errors: the attempt's folder is removed later anyway
 	b.inputDir = nil
 	b.baseLaunch.sharedInputDir = ""

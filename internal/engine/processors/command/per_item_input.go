@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/contract/placeholder"
+	"github.com/millrace/millrace/internal/engine/access/sandboxdir"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -65,6 +66,9 @@ func (b *perItemBatch) processFileItem(ctx context.Context, part processor.Part)
 			} else {
 				path, err = b.providePathToProgram(ctx, part)
 			}
+			if err == nil && b.inputDir != nil {
+				b.inputCopy, err = b.inputDir.Lstat(filepath.Base(path))
+			}
 			dir := placeholder.RelativeDir(part.Name, b.in.DirPlaceholderBase)
 			return placeholder.Values{WholeItem: []string{path}, IsFilePath: true, Dir: dir}, err
 		},
@@ -99,6 +103,15 @@ func (b *perItemBatch) providePathToProgram(ctx context.Context, part processor.
 		return part.UserPath, err
 	}
 	return part.Name, err
+}
+
+// isDisposableInputEntry reports whether an entry of b.inputDir holds none of the program's work.
+func (b *perItemBatch) isDisposableInputEntry(name string) bool {
+	if name != b.inputCopy.Name() {
+		return sandboxdir.IsHiddenOrCache(name)
+	}
+	info, err := b.inputDir.Lstat(name)
+	return err != nil || info.Size() == b.inputCopy.Size() && info.ModTime().Equal(b.inputCopy.ModTime())
 }
 
 // maxFileNameBytes is the maximum length of a file name in a file system. An object's name may be longer.

@@ -175,3 +175,9 @@ func wasInExec(stat string) bool {
 	isReallyEmpty := string(to) != "0" && bytes.Equal(from, to)
 	return err == nil && !isDead && flags&kernelThreadFlag == 0 && !isReallyEmpty
 }
+
+// isMountedNoexec reports whether a path is on a file system from which no program can be run.
+func isMountedNoexec(path string) bool {
+	var stat unix.Statfs_t
+	return unix.Statfs(path, &stat) == nil && stat.Flags&unix.ST_NOEXEC != 0
+}

@@ -48,3 +48,5 @@ func (p *process) terminate() (running func() bool) {
 	p.signalGroup(syscall.SIGTERM)
 	return func() bool { return p.signalGroup(0) }
 }
+
+func isMountedNoexec(string) bool { return false }

@@ -16,6 +16,28 @@ import (
 // crlfShebangHint explains why a script with Windows line ends does not start.
 const crlfShebangHint = "its #! line ends in a carriage return: convert the script to Unix line ends (dos2unix)"
 
+// These hints explain why an executable file does not start. A job without uploads runs in the worker's own working
+// directory, which is a temporary folder only on a host of `run --ssh`.
+const (
+	noexecUploadsHint = "the worker's temporary folder is mounted noexec: start the worker with a --temp-dir that allows programs"
+	noexecFolderHint  = "its folder is mounted noexec: move the program; with --ssh, set TMPDIR on the host to a folder that allows programs"
+)
+
+// noexecHint returns a hint if no program can be run from the job's working directory, and "" otherwise.
+func noexecHint(a *processor.Attempt) string {
+	var uploads string
+	if a.ProgramWorkDir != nil {
+		uploads, _ = a.ProgramWorkDir() // after an error, the process wouldn't have started
+	}
+	switch {
+	case uploads != "" && isMountedNoexec(uploads):
+		return noexecUploadsHint
+	case uploads == "" && isMountedNoexec("."):
+		return noexecFolderHint
+	}
+	return ""
+}
+
 // findExecutable finds a program's executable. If it is missing, the failure has the class INELIGIBLE, because another
 // worker may have the program.
 func findExecutable(argv []string) (string, error) {
@@ -35,6 +57,8 @@ func findExecutable(argv []string) (string, error) {
 		return "", processor.Ineligible("the program %q does not exist: check the path, or install it on the worker's machine", name)
 	case errors.Is(err, fs.ErrNotExist):
 		return "", processor.Ineligible("the program %q does not exist: check the path; on a cluster, give an absolute path or use submit --upload", name)
+	case errors.Is(err, fs.ErrPermission) && isMountedNoexec(name):
+		return "", processor.Ineligible("the program %q can't be run, because %s", name, noexecFolderHint)
 	case errors.Is(err, fs.ErrPermission):
 		return "", processor.Ineligible("the program %q can't be run: permission denied; make it executable with chmod +x", name)
 	}
@@ -46,6 +70,9 @@ func findExecutable(argv []string) (string, error) {
 func explainStartError(name string, err error) error {
 	if errors.Is(err, syscall.ENOEXEC) {
 		return processor.Ineligible("%s can't be run: unknown executable format; a script needs a #! line, such as #!/bin/sh", name)
+	}
+	if errors.Is(err, syscall.EAGAIN) {
+		return fmt.Errorf("start %s: %w; the limit on processes (ulimit -u, or the cgroup's pids.max) is reached: raise it, or lower -j", name, err)
 	}
 	if errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("start %s: %w; if it is a script, its interpreter is missing, or %s", name, err, crlfShebangHint)

@@ -306,6 +306,12 @@ func (p *program) diagnoseFailedExit(proc *process) *processor.Failure {
 		class = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
 		hint = problem
 	}
+	if code == 126 { // shells and wrappers such as env and timeout use this status for a program that they can't execute
+		if cause := noexecHint(proc.stderrMonitor.currentAttempt()); cause != "" {
+			class = pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE
+			hint = ": a program in it can't be run, probably because " + cause
+		}
+	}
 	if proc.hitProcessLimit {
 		hint += fmt.Sprintf(" after reaching its limit of %d processes", sandbox.MaxProcesses)
 	}
@@ -421,6 +427,9 @@ func (p *program) resolveExecutableAndDir(a *processor.Attempt) (path, folder st
 
 	// A relative path such as ./clean.sh refers to a file that was uploaded with the job.
 	if folder != "" && len(p.argv) > 0 && strings.Contains(p.argv[0], "/") && !filepath.IsAbs(p.argv[0]) {
+		if isMountedNoexec(folder) {
+			return "", "", processor.Ineligible("%s can't be run, because %s", p.displayName, noexecUploadsHint)
+		}
 		return filepath.Join(folder, p.argv[0]), folder, nil
 	}
 	path, err = p.lookupExecutable()

@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -50,11 +49,11 @@ type locatedRecord struct {
 // runStepsAndTrackCalls runs the steps. It adds their timing to the outcome, and the position at which the batch has
 // stopped, if any.
 func (c *perRecordCallBatch) runStepsAndTrackCalls(
-	ctx context.Context, consecutiveInstantFailures *atomic.Int64, links []chain.PreparedStep, in processor.Input, out processor.Output,
+	ctx context.Context, instantFailures *processor.InstantFailures, links []chain.PreparedStep, in processor.Input, out processor.Output,
 ) error {
 	startedAt := time.Now()
 	limits := jobspec.LimitsByStep(c.stepAttempt.StepLimits)
-	rules := c.buildRetryAndStopRules(ctx, limits, consecutiveInstantFailures)
+	rules := c.buildRetryAndStopRules(ctx, limits, instantFailures)
 	calls := processor.NewCallTracker(rules)
 	c.progress.callTracker.Store(calls)
 	c.stepAttempt.Calls = calls.ForDownstreamSteps()
@@ -106,19 +105,19 @@ func (c *perRecordCallBatch) runStepsAndTrackCalls(
 // buildRetryAndStopRules returns the rules for retrying calls and for ending early, as the plan and the lease specify
 // them.
 func (c *perRecordCallBatch) buildRetryAndStopRules(
-	ctx context.Context, limits jobspec.LimitsByStep, consecutiveInstantFailures *atomic.Int64,
+	ctx context.Context, limits jobspec.LimitsByStep, instantFailures *processor.InstantFailures,
 ) processor.CallPolicy {
 	planned := c.job.GetStage().GetCalls()
 	rules := processor.CallPolicy{
-		CallTimeout:          limits.ForFirstCallingStep(c.job.GetStage()).GetTimeout().AsDuration(),
-		MaxRetries:           int(planned.GetRetries()),
-		ResumeAtRetry:        int(c.lease.GetFirstRetryNumber()),
-		MayPostponeRetries:   c.lease.GetMayPostponeRetry(),
-		HasSuccessfulCall:    c.lease.GetHasSuccessfulCall(),
-		InstantFailureStreak: consecutiveInstantFailures,
-		BatchTimeBudget:      c.lease.GetTimeLimitForNewCalls().AsDuration(),
-		MayEndEarly:          planned.GetMayStop() && c.sourceReader.CanLocateRecords(c.lease.GetSplits()),
-		CanSplitBefore:       func(mark processor.RecordPosition) bool { return c.trySetEarlyStopPosition(ctx, mark) },
+		CallTimeout:        limits.ForFirstCallingStep(c.job.GetStage()).GetTimeout().AsDuration(),
+		MaxRetries:         int(planned.GetRetries()),
+		ResumeAtRetry:      int(c.lease.GetFirstRetryNumber()),
+		MayPostponeRetries: c.lease.GetMayPostponeRetry(),
+		HasSuccessfulCall:  c.lease.GetHasSuccessfulCall(),
+		InstantFailures:    instantFailures,
+		BatchTimeBudget:    c.lease.GetTimeLimitForNewCalls().AsDuration(),
+		MayEndEarly:        planned.GetMayStop() && c.sourceReader.CanLocateRecords(c.lease.GetSplits()),
+		CanSplitBefore:     func(mark processor.RecordPosition) bool { return c.trySetEarlyStopPosition(ctx, mark) },
 	}
 
 	if c.lease.GetMayReturnRecords() {

@@ -94,7 +94,7 @@ func (r *Runner) runProcessLease(
 
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
 		callBatch := &perRecordCallBatch{batchRun: b, sourceReader: sourceReader}
-		err = callBatch.runStepsAndTrackCalls(ctx, &stage.consecutiveInstantFailures, links, in, lastOutput)
+		err = callBatch.runStepsAndTrackCalls(ctx, &stage.instantFailures, links, in, lastOutput)
 	} else {
 		err = b.runSteps(ctx, links, in, lastOutput)
 	}

@@ -6,7 +6,6 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
 
@@ -44,16 +43,16 @@ type stageKey struct {
 
 // cachedStage is the state that the batches of a stage share.
 type cachedStage struct {
-	job                        *workpb.JobContext // the context from which the steps were made
-	stepChain                  []chain.PreparedStep
-	sourceReader               *source.Reader // the source's reader, shared only if the job has no uploads
-	upstreamReader             exchange.Reader
-	consecutiveInstantFailures atomic.Int64  // consecutive records whose calls all failed instantly; see CallPolicy
-	stageNumber                uint32        // the stage's number in the plan
-	activeAttemptCount         int           // the number of running attempts
-	closeWhenIdle              bool          // the stage closes when its last attempt returns
-	keepsProcessesWarm         bool          // its processes keep running until the coordinator ends the stage
-	closed                     chan struct{} // set when the stage begins to close, and closed when it has
+	job                *workpb.JobContext // the context from which the steps were made
+	stepChain          []chain.PreparedStep
+	sourceReader       *source.Reader // the source's reader, shared only if the job has no uploads
+	upstreamReader     exchange.Reader
+	instantFailures    processor.InstantFailures
+	stageNumber        uint32        // the stage's number in the plan
+	activeAttemptCount int           // the number of running attempts
+	closeWhenIdle      bool          // the stage closes when its last attempt returns
+	keepsProcessesWarm bool          // its processes keep running until the coordinator ends the stage
+	closed             chan struct{} // set when the stage begins to close, and closed when it has
 }
 
 // canEvictFromCache reports whether the stage's steps may be closed early, because no attempt uses them and they keep

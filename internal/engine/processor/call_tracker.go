@@ -20,10 +20,10 @@ import (
 //  1. When it has the first record, it calls RecordFirstInput. After starting a process, it calls RecordStartupTime.
 //  2. When ShouldEndBatch becomes true, it calls TryEndBatchBefore with the next record. If that succeeds, the step
 //     finishes its output and returns nil.
-//  3. When the user's code fails, the step calls RecordFailedCall, drops that call's output, and retries up to
-//     MaxRetries times. Before each retry it calls TryPostponeRetry, and if that fails, waits for the time that
-//     StartRetryBackoff returns. After the last retry it calls RecordRetryOutcome. If no retry succeeded, it also calls
-//     Attempt.HandleFailedRecord.
+//  3. When the user's code fails, the step calls SetErrorKind and RecordFailedCall, drops that call's output, and
+//     retries up to MaxRetries times. Before each retry it calls TryPostponeRetry, and if that fails, waits for the time
+//     that StartRetryBackoff returns. After the last retry it calls RecordRetryOutcome. If no retry succeeded, it also
+//     calls Attempt.HandleFailedRecord.
 //  4. It tracks each failed or slow record with an ItemTracker.
 //  5. If the user's code is still running when the batch's time is up, the step calls ReleaseRecordsAfter to give up
 //     the records after the current one.
@@ -61,9 +61,8 @@ type CallPolicy struct {
 	// HasSuccessfulCall means that a call of the stage has succeeded, possibly on another worker. It lengthens the
 	// pauses between retries.
 	HasSuccessfulCall bool
-	// InstantFailureStreak counts the consecutive records of the stage for which all calls failed instantly. A high
-	// count shortens the pauses between retries. It may be nil.
-	InstantFailureStreak *atomic.Int64
+	// InstantFailures is shared by the stage's batches, and shortens the pauses between retries. It may be nil.
+	InstantFailures *InstantFailures
 	// IsStreamBundle means that the batch is a bundle: the portion of a stream's input that the driver sends to an
 	// executor at once.
 	IsStreamBundle bool
@@ -80,6 +79,7 @@ type sharedCallState struct {
 	mu                    sync.Mutex
 	report                CallReport
 	backoffEndsAt         time.Time   // when the latest pause ends; before any pause, when the first call began
+	errorKind             string      // see SetErrorKind
 	hasUnsplittableRecord atomic.Bool // CallPolicy.CanSplitBefore has returned false for a record
 
 	createdAt               time.Time
@@ -259,6 +259,17 @@ func (c *CallTracker) SetSlowRecord(record string) {
 	})
 }
 
+// SetErrorKind classifies the latest failed call, for example by its exception's type or its exit status. The kind must
+// not depend on the record's content, as a message often does, because each new kind gets the full pauses.
+func (c *CallTracker) SetErrorKind(kind string) {
+	c.withLock(func() { c.errorKind = kind })
+}
+
+func (c *CallTracker) latestErrorKind() (kind string) {
+	c.withLock(func() { kind = c.errorKind })
+	return kind
+}
+
 // RecordFailedCall records a failed call. It does nothing if the job doesn't retry calls.
 func (c *CallTracker) RecordFailedCall(took time.Duration, message string) {
 	if c.Policy().MaxRetries > 0 {
@@ -278,9 +289,7 @@ const (
 	maxBackoff                  = 30 * time.Second
 )
 
-// retryBackoff returns a randomized wait before the given retry, counted from 1. The wait is halved for each
-// consecutive earlier record whose calls all failed instantly. Otherwise, retrying thousands of bad records would take
-// hours.
+// retryBackoff returns a randomized wait before the given retry, counted from 1.
 func (c *CallTracker) retryBackoff(retry int, stepHasSucceeded bool) (pause time.Duration) {
 	exponent := min(retry-1, 10) // the cap prevents an overflow; both series have reached maxBackoff by then
 	if stepHasSucceeded || c.Policy().HasSuccessfulCall {
@@ -291,8 +300,8 @@ func (c *CallTracker) retryBackoff(retry int, stepHasSucceeded bool) (pause time
 		pause -= rand.N(pause / 2)
 	}
 
-	if streak := c.Policy().InstantFailureStreak; streak != nil {
-		pause >>= streak.Load()
+	if failures := c.Policy().InstantFailures; failures != nil {
+		return failures.shortenBackoff(pause, c.policy.MaxRetries, c.latestErrorKind(), time.Now())
 	}
 	return pause
 }
@@ -323,12 +332,12 @@ func (c *CallTracker) RecordRetryOutcome(records int64, succeeded bool) {
 		lastCall = time.Since(c.backoffEndsAt)
 	})
 
-	switch streak := c.Policy().InstantFailureStreak; {
-	case streak == nil:
+	switch failures := c.Policy().InstantFailures; {
+	case failures == nil:
 	case succeeded:
-		streak.Store(0)
+		failures.endStreak()
 	case lastCall < instantFailureThreshold:
-		streak.Add(1)
+		failures.Add(c.latestErrorKind(), time.Now())
 	}
 }
 

@@ -77,7 +77,7 @@ func withRetriesAndTimeouts(
 		step := &userCodeStep{
 			Step:       created,
 			plan:       planned,
-			callPolicy: processor.CallPolicy{MaxRetries: retries, InstantFailureStreak: new(atomic.Int64), IsStreamBundle: true},
+			callPolicy: processor.CallPolicy{MaxRetries: retries, InstantFailures: new(processor.InstantFailures), IsStreamBundle: true},
 		}
 		if timeout := limits.GetTimeout().AsDuration(); jobspec.HasPerCallTimeout(planned) {
 			step.callPolicy.CallTimeout = timeout

@@ -356,6 +356,9 @@ func (b *perItemBatch) runWithRetries(ctx context.Context, item inputItem, track
 		tracker.RecordCall(time.Since(began), reason)
 
 		invocation, failed := errors.AsType[invocationError](err)
+		if failed {
+			calls.SetErrorKind(fmt.Sprint(invocation.Detail.GetExitStatus(), invocation.Detail.GetSignal()))
+		}
 		if !failed || retries >= calls.Policy().MaxRetries {
 			if retries > 0 {
 				calls.RecordRetryOutcome(1, err == nil)

@@ -1,11 +1,13 @@
 package function
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
-	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -171,14 +173,12 @@ func TestBackoff_IsLongOnlyAfterSuccess(t *testing.T) {
 	for name, c := range map[string]struct {
 		earlierBatch, batch string
 		succeededElsewhere  bool
-		futile              int64
 		min, max            time.Duration
 	}{
-		"no success":       {batch: "bad\n", min: time.Second, max: 2100 * time.Millisecond},
-		"same batch":       {batch: "a\nbad\n", min: 7 * time.Second, max: 9 * time.Second},
-		"earlier batch":    {earlierBatch: "a\n", batch: "bad\n", min: 7 * time.Second, max: 9 * time.Second},
-		"other worker":     {succeededElsewhere: true, batch: "bad\n", min: 7 * time.Second, max: 9 * time.Second},
-		"many bad records": {futile: 10, batch: "a\nbad\n", max: 10 * time.Millisecond},
+		"no success":    {batch: "bad\n", min: time.Second, max: 2100 * time.Millisecond},
+		"same batch":    {batch: "a\nbad\n", min: 7 * time.Second, max: 9 * time.Second},
+		"earlier batch": {earlierBatch: "a\n", batch: "bad\n", min: 7 * time.Second, max: 9 * time.Second},
+		"other worker":  {succeededElsewhere: true, batch: "bad\n", min: 7 * time.Second, max: 9 * time.Second},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			step := newPhaseStep(t, Map("f", func(_ context.Context, line string, _ func(string)) error {
@@ -187,8 +187,7 @@ func TestBackoff_IsLongOnlyAfterSuccess(t *testing.T) {
 				}
 				return nil
 			}), workpb.FunctionPhase_FUNCTION_PHASE_MAP)
-			rules := processor.CallPolicy{MaxRetries: 3, MayEndEarly: true, HasSuccessfulCall: c.succeededElsewhere, InstantFailureStreak: new(atomic.Int64)}
-			rules.InstantFailureStreak.Store(c.futile)
+			rules := processor.CallPolicy{MaxRetries: 3, MayEndEarly: true, HasSuccessfulCall: c.succeededElsewhere, InstantFailures: new(processor.InstantFailures)}
 
 			began := time.Now()
 			for _, lines := range []string{c.earlierBatch, c.batch} {
@@ -217,4 +216,48 @@ func TestRetry_PostponedRetryKeepsItsNumber(t *testing.T) {
 			}
 		}
 	})
+}
+
+// Bad records add little time to a job, and don't make a good record fail in a later outage.
+func TestBackoff_OutlastsOutageAfterBadRecords(t *testing.T) {
+	const callTime = 400 * time.Millisecond
+	for name, c := range map[string]struct {
+		before string
+		outage error
+	}{
+		"another kind of error":   {strings.Repeat("a\nbad\n", 200), fmt.Errorf("connect: %w", syscall.ECONNREFUSED)},
+		"the same kind, later on": {"a\n" + strings.Repeat("bad\n", 200) + strings.Repeat("a\n", 200), errors.New("down")},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var outageBegan time.Time
+			badCalls := 0
+			step := newPhaseStep(t, Map("f", func(_ context.Context, line string, _ func(string)) error {
+				switch line {
+				case "bad":
+					badCalls++
+					return fmt.Errorf("bad call %d", badCalls)
+				case "last":
+					outageBegan = cmp.Or(outageBegan, time.Now())
+					if time.Since(outageBegan) < 5*time.Second {
+						return c.outage
+					}
+				}
+				time.Sleep(callTime)
+				return nil
+			}), workpb.FunctionPhase_FUNCTION_PHASE_MAP)
+
+			skipped := 0
+			a := newAttempt(t)
+			a.Calls = processor.NewCallTracker(processor.CallPolicy{MaxRetries: 3, InstantFailures: new(processor.InstantFailures)})
+			a.MaySkipBadRecords = true
+			a.SkipBadRecord = func(*processor.BadRecord) error { skipped++; return nil }
+			began := time.Now()
+			if err := step.Run(t.Context(), &a.Attempt, linesInput(c.before+"last\n"), &recordingOutput{}); err != nil {
+				t.Fatal(err)
+			}
+			if paused := outageBegan.Sub(began) - 200*callTime; skipped != 200 || paused > 30*time.Second {
+				t.Errorf("%s: skipped %d records, want 200; the bad records took %v", name, skipped, paused)
+			}
+		})
+	}
 }

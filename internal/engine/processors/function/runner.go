@@ -133,8 +133,17 @@ func (s *attemptState) newUserCodeFailure(how string, v any, stack []byte) *proc
 	f.Detail.Detail = string(stack)
 	if s.isInRecordCall {
 		f.Detail.BadRecords = []*pb.BadRecord{format.BadRecordToProto(s.currentAsBadRecord(reason))}
+		s.Calls.SetErrorKind(innermostTypeName(v))
 	}
 	return f
+}
+
+// innermostTypeName returns the type of a panic's value, or of the error at the end of an error's chain.
+func innermostTypeName(v any) string {
+	if err, ok := v.(error); ok && errors.Unwrap(err) != nil {
+		return innermostTypeName(errors.Unwrap(err))
+	}
+	return fmt.Sprintf("%T", v)
 }
 
 // unwindPanic is the panic value that unwinds the user's function when writing its output fails.

@@ -244,6 +244,7 @@ func (s *callSession) recordFailedCall(f *callFailure, took time.Duration) {
 	f.duration = took
 	s.retryingItem.RecordCall(took, f.reason)
 	if f.kind != failureBadRecord {
+		s.attempt.Calls.SetErrorKind(string(f.errorSite))
 		s.attempt.Calls.RecordFailedCall(took, f.reason)
 	}
 }

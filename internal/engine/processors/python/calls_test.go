@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -40,8 +39,10 @@ type testBatch struct {
 // has succeeded.
 func (f *testFunction) newBatchWithPolicy(rules processor.CallPolicy) *testBatch {
 	b := &testBatch{testFunction: &testFunction{Step: f.Step, t: f.t, path: f.path, maxBadRecords: f.maxBadRecords}, onLog: func(string) {}}
-	rules.InstantFailureStreak = new(atomic.Int64)
-	rules.InstantFailureStreak.Store(20)
+	rules.InstantFailures = new(processor.InstantFailures)
+	for kind := range 20 {
+		rules.InstantFailures.Add(fmt.Sprint(kind), time.Now().Add(time.Hour))
+	}
 	b.stepAttempt = b.newAttempt()
 	b.stepAttempt.Calls, b.stepAttempt.MaySkipBadRecords, b.stepAttempt.IsSplittable = processor.NewCallTracker(rules), f.maxBadRecords > 0, true
 	b.stepAttempt.Log = func(text []byte) {

@@ -229,6 +229,8 @@ func (s *FileSource) skipIfUnchangedSince(listed *workpb.Fragment, at time.Time,
 func (s *FileSource) Run(ctx context.Context, format TextFormat, from Positions, to *Buffer) error {
 	t := &tailer{source: s, format: format, startPositions: Positions{}, buffer: to, filesByKey: map[string]*tailedFile{}}
 	maps.Copy(t.startPositions, from)
+	runningTailers.Add(1)
+	defer runningTailers.Add(-1)
 	defer func() {
 		for _, f := range t.trackedFiles {
 			f.close()

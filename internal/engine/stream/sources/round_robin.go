@@ -60,12 +60,15 @@ func (t *tailer) awaitsLastMultilineRecord(f *tailedFile) bool {
 }
 
 // openWaitingFiles opens the files that wait for their turn, so that their records remain readable if a log rotation
-// renames or deletes them in the meantime.
+// renames or deletes them in the meantime. It opens only as many as the budget allows.
 func (t *tailer) openWaitingFiles() error {
 	if t.source.IsFinite {
 		return nil
 	}
 	for _, f := range t.trackedFiles {
+		if t.openFileCount >= t.openFileBudget {
+			break
+		}
 		if f.file != nil || f.isMissing {
 			continue
 		}

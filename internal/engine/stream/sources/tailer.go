@@ -41,6 +41,7 @@ type tailer struct {
 	trackedFiles    []*tailedFile          // in the order of discovery
 	roundRobinQueue []*tailedFile          // the files whose turn in the current round has not ended; see readRoundRobin
 	openFileCount   int                    // how many files are open
+	openFileBudget  int                    // how many files may be open
 	lastListing     map[string]listedFile  // the last listing
 
 	hasListedOnce bool // the first listing is complete
@@ -263,6 +264,7 @@ func (f *tailedFile) isCompressed() bool { return f.listedSize == math.MaxInt64 
 
 // readFiles reads at most one chunk of each file, and reports whether any has grown.
 func (t *tailer) readFiles(ctx context.Context) (grown bool, err error) {
+	t.openFileBudget = openFileBudget()
 	t.openFileCount = 0
 	for _, f := range t.trackedFiles {
 		if f.file != nil {
@@ -306,16 +308,21 @@ func (t *tailer) advanceFile(ctx context.Context, f *tailedFile) (grown bool, er
 	return grown, nil
 }
 
-// reopenIfNeeded opens a closed file if it has grown, or if it may still grow and fewer than maxOpenFiles files are
-// open. Otherwise f.file stays nil.
+// reopenIfNeeded opens a closed file if it has records to deliver, or if it may still grow and few files are open.
+// Otherwise f.file stays nil.
 func (t *tailer) reopenIfNeeded(f *tailedFile) error {
 	hasUnreadData := f.listedSize > f.readOffset
-	shouldWatchForGrowth := !f.isMissing && !t.source.IsFinite && t.openFileCount < maxOpenFiles
-	if !hasUnreadData && !shouldWatchForGrowth {
-		t.buffer.MarkIdle(f.fragmentID)
+	shouldWatchForGrowth := !f.isMissing && !t.source.IsFinite && t.openFileCount < min(maxOpenFiles, t.openFileBudget/2)
+	hasPendingRecord := !f.isMissing && !t.source.IsFinite && f.hasPendingMultilineRecord()
+	isPendingRecordDue := hasPendingRecord && time.Since(f.lastGrewAt) > multilineRecordTimeout
+	if !hasUnreadData && !shouldWatchForGrowth && !isPendingRecordDue {
+		if !hasPendingRecord {
+			t.buffer.MarkIdle(f.fragmentID)
+		}
 		return nil
 	}
 
+	t.makeRoomForFile()
 	file, key, err := t.source.openFile(f.listing)
 	if err != nil && !errors.Is(err, errNotPlainText) {
 		return err

@@ -9,6 +9,7 @@ import (
 	"runtime/debug"
 	"sync"
 
+	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/cluster/supervisor"
@@ -69,6 +70,11 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		return err
 	}
 	c.Logger = logger
+	// Leave an invalid number of slots as it is, so that it is reported below.
+	if slots, limit := embedded.FitSlotsToProcessLimit(c.Slots, 1); limit != "" && c.Slots <= embedded.MaxSlots {
+		logger.Warn("the worker uses fewer slots because of "+limit+": raise that limit, or lower --slots", "slots", slots, "wanted", c.Slots)
+		c.Slots = slots
+	}
 	c.Token, err = readToken(c.Token)
 	if err != nil {
 		return err

@@ -237,9 +237,14 @@ func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder str
 	}
 
 	// A job that asks for more concurrency gets extra slots, but its queries still use only the configured number.
-	if slots := max(r.chooseSlotCount(local), slotsForResources(r.spec, local)); slots > local.Slots {
+	wanted := max(r.chooseSlotCount(local), slotsForResources(r.spec, local), local.Slots)
+	slots, limit := fitSlotsToProcessLimit(r.spec, wanted)
+	if limit != "" {
+		r.emitNoticef("%s allows only %d at once instead of %d: raise it to run more", limit, slots, wanted)
+	}
+	if slots != local.Slots {
 		config.Slots = slots
-		config.Cores = local.Slots
+		config.Cores = min(local.Slots, slots)
 		r.summary.Local.Slots = int32(slots)
 	}
 	return runOn(ctx, config)

@@ -67,6 +67,12 @@ func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit 
 	return max(wanted, min(pythonSlots, maxSlots)), ""
 }
 
+// fitSlotsToProcessLimit is embedded.FitSlotsToProcessLimit for a job, whose stages may all run in the same slot.
+func fitSlotsToProcessLimit(spec *pb.JobSpec, wanted int) (slots int, limit string) {
+	stages, _ := stagesNeedingSlotPerCall(spec)
+	return embedded.FitSlotsToProcessLimit(wanted, len(stages))
+}
+
 // slotsForPythonFunctions returns the number of slots that lets all of a job's Python functions run at their full
 // concurrency at once. Functions without a concurrency setting share the cores.
 func slotsForPythonFunctions(spec *pb.JobSpec, cores int) int {

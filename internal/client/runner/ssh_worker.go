@@ -99,8 +99,13 @@ func sshWorkerConfig(ctx context.Context, c agent.Config, client *origin.Client)
 	spec := client.Setup.GetSpec()
 	local := LocalConfig{Slots: c.Slots, AllowExtraSlots: setup.GetAddSlots(), GPUs: c.GPUs}
 	slots, _ := slotsForConcurrency(spec, local)
-	c.Cores = c.Slots // queries don't use the extra slots
-	c.Slots = max(slots, slotsForResources(spec, local))
+	wanted := max(slots, slotsForResources(spec, local))
+	slots, limit := fitSlotsToProcessLimit(spec, wanted)
+	if limit != "" {
+		client.SendNote(ctx, fmt.Sprintf("%s allows only %d at once instead of %d: raise it to run more", limit, slots, wanted))
+	}
+	c.Cores = min(c.Slots, slots) // queries don't use the extra slots
+	c.Slots = slots
 
 	c.IsSingleUser = true
 	c.AllowCommands = command.Allowlist{command.AnyProgram}

@@ -3,9 +3,11 @@ package cli
 import (
 	"os"
 	"os/exec"
+	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
 )
 
@@ -48,4 +50,36 @@ func TestReusedProcess_WarnsOfWrittenFiles(t *testing.T) {
 	const submit = "submit --wait --upload --keep-warm 1m --python f.py:f ::: "
 	c.want(c.runLine(submit+".hidden"), 0, "")
 	c.runAndWantNotes(c.splitArgs(submit+"model.bin"), note.ReusedProcess, note.DeletedFiles)
+}
+
+func TestUploadedPackage_IsFoundThroughPythonPath(t *testing.T) {
+	longtest.Skip(t)
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	const code = "import pk\ndef f(_): return pk.VERSION\nif __name__ == '__main__': print(f(0))"
+	c := startDefaultCluster(t, fileContents{
+		"installed/pk.py": "VERSION = 'old'", "src/pk/__init__.py": "VERSION = 'new'",
+		"src/pk/f.py": code, "f.py": code, "scripts/f.py": code,
+	})
+	c.extraEnv = append(c.extraEnv, "PYTHONPATH="+c.dir+"/src")
+	for _, step := range []string{
+		"--python=src/pk/f.py:f", "--python=f.py:f", "--python=scripts/f.py:f",
+		"--command=python3 src/pk/f.py", "--command=python3 scripts/f.py", "--command=python3 -m pk.f",
+	} {
+		submit := append(c.splitArgs("submit --wait --upload --output-format lines"), "--env", "PYTHONPATH="+c.dir+"/installed")
+		c.want(c.run("", append(submit, step, ":::", "1")...), 0, "new\n")
+	}
+}
+
+func TestUploadedInput_WarnsOfFilesWrittenBesideIt(t *testing.T) {
+	c := startDefaultCluster(t, fileContents{"a.txt": "1\n"})
+	submit := func(script string) []string {
+		return append(c.splitArgs("submit --wait --upload --shell a.txt --command"), script)
+	}
+	c.runAndWantNotes(submit("sort {} >{.}.sorted"), note.DeletedFiles)
+	c.runAndWantNotes(submit("echo 2 >>{}"), note.DeletedFiles)
+	if got := c.run("", submit("sort {}")...); strings.Contains(got.stderr, "deletes") {
+		t.Errorf("a program that only reads its input got a warning: %s", got.stderr)
+	}
 }

@@ -79,6 +79,10 @@ func selectStageFiles(selection *pyimports.FileSelector, stage *pb.Stage, folder
 
 // warnOfOmittedPackageFiles reports the files of Python packages that the job doesn't send.
 func (r *jobRun) warnOfOmittedPackageFiles(selection *pyimports.FileSelector) {
+	for _, folder := range selection.Compiled {
+		r.emitNoticef("the package %s contains compiled code, so it is not uploaded, and the workers use their own version: "+
+			"install yours there if it differs", folder)
+	}
 	for _, omission := range selection.Omitted {
 		files := strconv.Quote(omission.Paths[0])
 		if more := len(omission.Paths) - 1; more > 0 {
@@ -152,4 +156,16 @@ func interpreterScriptFiles(words, folders []string) (files []string) {
 		awaitsScript = interpreterNamePattern.MatchString(filepath.Base(word))
 	}
 	return files
+}
+
+// pythonMainModules returns the modules that a command runs with "python -m".
+func pythonMainModules(words []string) (modules []string) {
+	inOptions := false // true after an interpreter's name, until the next word that is not an option
+	for i, word := range words {
+		if inOptions && words[i-1] == "-m" {
+			modules = append(modules, word)
+		}
+		inOptions = inOptions && strings.HasPrefix(word, "-") || interpreterNamePattern.MatchString(filepath.Base(word))
+	}
+	return modules
 }

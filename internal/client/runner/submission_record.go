@@ -157,14 +157,23 @@ func (r *jobRun) addCurrentCodeToRetry(request *pb.RetryJobRequest, h *journalpb
 		u.pythonFileSelection.MarkAlwaysSent(file.GetPath())
 	}
 	for _, file := range h.GetPrograms() {
-		var err error
-		switch info, statErr := os.Stat(file.GetPath()); {
-		case statErr != nil:
-			unreadable = statErr
-		case info.Size() != file.GetSizeBytes() || info.ModTime().UnixNano() != file.GetModifiedUnixNanos():
-			err = u.addWithImports(file.GetPath())
-		case len(h.GetPrograms()) <= maxResentProgramFiles:
-			err = u.addProgramFile(file.GetPath())
+		path := file.GetPath()
+		info, err := os.Stat(path)
+		if err != nil {
+			unreadable = err
+			continue
+		}
+
+		hasChanged := info.Size() != file.GetSizeBytes() || info.ModTime().UnixNano() != file.GetModifiedUnixNanos()
+		isRelocated := filepath.Clean(path) != filepath.Join(h.GetWorkDir(), file.GetName())
+		switch {
+		case hasChanged && !isRelocated:
+			// The record doesn't say which files are a command's scripts, but functions and modules of packages are not.
+			_, initErr := os.Stat(filepath.Join(filepath.Dir(path), "__init__.py"))
+			isFunction := slices.Contains(slices.Collect(maps.Values(h.GetModules())), path)
+			err = u.addWithImports(path, initErr != nil && !isFunction)
+		case hasChanged || len(h.GetPrograms()) <= maxResentProgramFiles:
+			err = u.addProgramFileAs(file.GetName(), path)
 		}
 		if err != nil {
 			return err

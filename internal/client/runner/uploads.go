@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -163,7 +164,10 @@ type uploadList struct {
 }
 
 func newUploadList(workDir string) *uploadList {
-	return &uploadList{workDir: workDir, positionsByRealPath: map[string]uint32{}, listedProgramFiles: map[string]bool{}}
+	return &uploadList{
+		workDir: workDir, positionsByRealPath: map[string]uint32{}, listedProgramFiles: map[string]bool{},
+		pythonFileSelection: pyimports.FileSelector{PythonPath: pythonPath()},
+	}
 }
 
 // collectUploads lists the local files to upload with a job: its input files, tables and programs. The optional
@@ -358,8 +362,12 @@ func checkNotLakehouseTable(ctx context.Context, src *pb.Source, files []*workpb
 // addStageFiles adds the files that a stage's program or function needs. If it adds a Python function's file, it
 // changes the stage to name that file relative to the working directory.
 func (u *uploadList) addStageFiles(stage *pb.Stage) error {
-	// Don't search this machine's PYTHONPATH, because workers have their own.
 	files := selectStageFiles(&u.pythonFileSelection, stage, nil).uploadPaths
+	words := commandWords(stage)
+	for _, module := range pythonMainModules(words) {
+		files = append(files, u.pythonFileSelection.MainModuleFiles(module)...)
+	}
+
 	if path, function, ok := jobspec.ParsePythonReference(stage.GetPython()); ok {
 		if isGeneratedPythonStage(stage) || len(files) <= 1 && len(u.listedProgramFiles) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
@@ -370,20 +378,50 @@ func (u *uploadList) addStageFiles(stage *pb.Stage) error {
 		}
 		stage.Processor = &pb.Stage_Python{Python: relative + ":" + function}
 	}
+	return u.addSelectedFiles(files, words)
+}
+
+// addWithImports adds a program's file to the list. For a Python file, it also adds the local modules that the
+// file imports. The argument isScript means that a command may pass the file to Python.
+func (u *uploadList) addWithImports(path string, isScript bool) error {
+	var scripts []string
+	if isScript {
+		scripts = []string{path}
+	}
+	return u.addSelectedFiles(append(u.pythonFileSelection.LocalImports(path), path), scripts)
+}
+
+// addSelectedFiles adds program files, and places the relocated modules among them ahead of the worker's installed
+// ones. Python searches a script's folder first, so the imports of the given scripts go there. For a function or for
+// `python -m`, they go into the working directory.
+func (u *uploadList) addSelectedFiles(files, scripts []string) error {
+	modules := u.pythonFileSelection.TakeRelocatedModules()
 	for _, file := range files {
+		path := absolutePath(u.workDir, file)
+		isRelocated := slices.ContainsFunc(modules, func(m pyimports.RelocatedModule) bool {
+			return m.Script != file && slices.Contains(m.Files, path)
+		})
+		if _, err := u.programFileName(path); err != nil && isRelocated {
+			continue
+		}
 		if err := u.addProgramFile(file); err != nil {
 			return err
 		}
 	}
-	return nil
-}
 
-// addWithImports adds a program's file to the list. For a Python file, it also adds the local modules that the
-// file imports.
-func (u *uploadList) addWithImports(path string) error {
-	for _, file := range append(u.pythonFileSelection.LocalImports(path), path) {
-		if err := u.addProgramFile(file); err != nil {
-			return err
+	for _, module := range modules {
+		folder := "."
+		if slices.Contains(scripts, module.Script) {
+			script, err := u.programFileName(absolutePath(u.workDir, module.Script))
+			if err != nil {
+				return err
+			}
+			folder = filepath.Dir(script)
+		}
+		for _, path := range module.Files {
+			if err := u.addProgramFileAs(filepath.Join(folder, strings.TrimPrefix(path, module.Root)), path); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
@@ -415,11 +453,20 @@ func walkFiles(path string, visit func(string) error) error {
 
 func (u *uploadList) addProgramFile(path string) error {
 	path = absolutePath(u.workDir, path)
-	name, err := filepath.Rel(u.workDir, path)
-	if err != nil || !filepath.IsLocal(name) {
-		return invalidRequestf("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
+	name, err := u.programFileName(path)
+	if err != nil {
+		return err
 	}
 	return u.addProgramFileAs(name, path)
+}
+
+// programFileName makes an absolute path relative to the working directory, which must contain it.
+func (u *uploadList) programFileName(path string) (string, error) {
+	name, err := filepath.Rel(u.workDir, path)
+	if err != nil || !filepath.IsLocal(name) {
+		return "", invalidRequestf("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
+	}
+	return name, nil
 }
 
 func (u *uploadList) addProgramFileAs(name, path string) error {

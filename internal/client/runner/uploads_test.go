@@ -11,6 +11,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 
 	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
+	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
 // If a command names a file by a relative path, the file is uploaded once. A word with a placeholder is not
@@ -93,4 +95,45 @@ func TestAbsolutePath(t *testing.T) {
 			t.Errorf("%s in %s: %s, want %s", test.path, test.here, got, test.want)
 		}
 	}
+}
+
+// Only the user's own source code is taken from PYTHONPATH, and a retry sends it under the same names.
+func TestUploads_TakeOwnModulesFromPythonPath(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip("Python parses this test's modules:", err)
+	}
+	folder := t.TempDir()
+	for name, text := range map[string]string{
+		"work/bin/main.py": "import own, fast, pipped, system, millrace",
+		"lib/own.py":       "import indirect", "lib/indirect.py": "", "lib/unused.py": "", "lib/millrace/__init__.py": "",
+		"lib/fast/__init__.py": "", "lib/fast/inner/core.so": "", "site-packages/system.py": "",
+		"lib/pipped/__init__.py": "", "lib/Pipped-1.dist-info/RECORD": "pipped/__init__.py,,\n",
+	} {
+		must.OK(t, os.MkdirAll(filepath.Dir(filepath.Join(folder, name)), 0o755))
+		must.OK(t, os.WriteFile(filepath.Join(folder, name), []byte(text), 0o644))
+	}
+	t.Chdir(folder + "/work")
+	t.Setenv("PYTHONPATH", "../lib:"+folder+"/site-packages")
+	wantNames := func(files []*pb.Upload) {
+		t.Helper()
+		var names []string
+		for _, file := range files {
+			names = append(names, file.GetName())
+		}
+		if slices.Sort(names); strings.Join(names, " ") != "bin/indirect.py bin/main.py bin/own.py" {
+			t.Errorf("got %q", names)
+		}
+	}
+
+	u := newUploadList(folder + "/work")
+	must.OK(t, u.addStageFiles(&pb.Stage{Processor: &pb.Stage_Command{Command: "python3 bin/main.py"}}))
+	wantNames(u.files)
+	if got := u.pythonFileSelection.Compiled; !slices.Equal(got, []string{folder + "/lib/fast"}) {
+		t.Errorf("the compiled packages are %q", got)
+	}
+
+	must.OK(t, os.WriteFile("../lib/own.py", []byte("import indirect # changed"), 0o644))
+	retry := &pb.RetryJobRequest{}
+	must.OK(t, new(jobRun).addCurrentCodeToRetry(retry, &journalpb.Header{WorkDir: u.workDir, Programs: u.files}))
+	wantNames(retry.GetPrograms())
 }

@@ -53,7 +53,9 @@ def prepare_import_path(settings):
         sys.path.insert(0, os.getcwd())
     if settings["search"] != "never":
         sys.path.insert(len(sys.path) if settings["search"] == "last" else 0, root if levels else own)
-        if root != own:
+        if root != own and not levels and settings["search"] != "last" and os.path.exists("/".join(folders[:top + 1] + ["__init__.py"])):
+            sys.path.insert(1, root)  # the module's own package precedes an installed version
+        elif root != own:
             sys.path.append(own if levels else root)
 
     name = name.replace(".", "_")

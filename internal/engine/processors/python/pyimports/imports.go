@@ -20,7 +20,18 @@ func (s *FileSelector) LocalImports(path string, searchDirs ...string) []string 
 		return nil
 	}
 
-	found := []string{filepath.Clean(path)}
+	found := s.followImports([]string{filepath.Clean(path)}, path, searchDirs)
+
+	// If the script's own package is sent, the data that is missing from it has already been reported.
+	if !slices.Contains(found, filepath.Join(filepath.Dir(path), "__init__.py")) {
+		s.RecordDunderFileUses(found[0], found[:1])
+	}
+	return found[1:]
+}
+
+// followImports adds the files that the found files import, directly or indirectly. The script is the first of them, or
+// "" if Python runs a module instead.
+func (s *FileSelector) followImports(found []string, script string, searchDirs []string) []string {
 	// Parse all newly found files in one round, so that Python starts only once per round.
 	for next := 0; next < len(found); {
 		var texts []string
@@ -30,22 +41,17 @@ func (s *FileSelector) LocalImports(path string, searchDirs ...string) []string 
 				texts = append(texts, string(text))
 			}
 		}
-		isEntryFile := next == 0
+		isEntryFile := next == 0 && script != ""
 		next = len(found)
 		for _, module := range ParseModules(texts) {
-			for _, file := range s.selectImportedFiles(module, filepath.Dir(path), searchDirs, isEntryFile) {
+			for _, file := range s.selectImportedFiles(module, script, searchDirs, isEntryFile) {
 				if !slices.Contains(found, file) {
 					found = append(found, file)
 				}
 			}
 		}
 	}
-
-	// If the script's own package is sent, the data that is missing from it has already been reported.
-	if !slices.Contains(found, filepath.Join(filepath.Dir(path), "__init__.py")) {
-		s.RecordDunderFileUses(found[0], found[:1])
-	}
-	return found[1:]
+	return found
 }
 
 // KeepPythonFiles removes the files that are not Python modules from a list.
@@ -53,10 +59,11 @@ func KeepPythonFiles(files []string) []string {
 	return slices.DeleteFunc(files, func(file string) bool { return filepath.Ext(file) != ".py" })
 }
 
-// selectImportedFiles returns the files that a module imports directly. The entry file is the one that was passed to
-// LocalImports, and folder is that file's folder, not this module's. Each import is looked up in that folder, then
-// among the packages that enclose it, and finally in searchDirs.
-func (s *FileSelector) selectImportedFiles(module Module, folder string, searchDirs []string, isEntryFile bool) (all []string) {
+// selectImportedFiles returns the files that a module imports directly. The script, or entry file, is the one that was
+// passed to LocalImports. Each import is looked up in the script's folder, then among the packages that enclose it, and
+// finally in s.PythonPath and searchDirs.
+func (s *FileSelector) selectImportedFiles(module Module, script string, searchDirs []string, isEntryFile bool) (all []string) {
+	folder := filepath.Dir(script)
 	if !module.IsParsed && isEntryFile { // the imports are unknown, so any file in the folder may be needed
 		all, _ = filepath.Glob(filepath.Join(folder, "[^.]*.py"))
 	}
@@ -70,6 +77,12 @@ func (s *FileSelector) selectImportedFiles(module Module, folder string, searchD
 		}
 		if top := enclosingPackageDir(folder, name); top != "" && len(files) == 0 {
 			files = s.SelectPackageFiles(top, top)
+			if name[0] != '.' && isRegularPackage(top) {
+				s.relocate(script, top, files)
+			}
+		}
+		if len(files) == 0 && name[0] != '.' {
+			files = s.searchPythonPath(module, name, script)
 		}
 		for i := 0; i < len(searchDirs) && len(files) == 0; i++ {
 			files = s.resolveImport(module, searchDirs[i], name)
@@ -99,22 +112,27 @@ func enclosingPackageDir(folder, name string) string {
 	return ""
 }
 
-// resolveImport returns the files that a module's import of a top-level name finds in a folder. A subfolder without
-// an __init__.py counts only if the module imports Python code that the subfolder contains. Otherwise it merely shares
-// the name of an installed module, as secrets/ does.
+// resolveImport returns the files that a module's import of a top-level name finds in a folder.
 func (s *FileSelector) resolveImport(module Module, folder, name string) []string {
-	path := filepath.Join(folder, name)
-	containsMember := slices.ContainsFunc(module.ImportedMembers, func(dotted string) bool {
-		member, ok := strings.CutPrefix(dotted, name+".")
-		return ok && len(new(FileSelector).SelectModuleFiles(filepath.Join(path, member))) > 0
-	})
-	if !containsMember && !isRegularPackage(path) && !isFile(path+".py") {
+	if !isImportable(module, folder, name) {
 		return nil
 	}
 
+	path := filepath.Join(folder, name)
 	files := s.SelectModuleFiles(path)
 	s.RecordDunderFileUses(path, files)
 	return files
+}
+
+// isImportable reports whether a module's import of a top-level name finds anything in a folder. A subfolder without
+// an __init__.py counts only if the module imports Python code that the subfolder contains. Otherwise it merely shares
+// the name of an installed module, as secrets/ does.
+func isImportable(module Module, folder, name string) bool {
+	path := filepath.Join(folder, name)
+	return isRegularPackage(path) || isFile(path+".py") || slices.ContainsFunc(module.ImportedMembers, func(dotted string) bool {
+		member, ok := strings.CutPrefix(dotted, name+".")
+		return ok && len(new(FileSelector).SelectModuleFiles(filepath.Join(path, member))) > 0
+	})
 }
 
 func isFile(path string) bool {

@@ -29,6 +29,11 @@ const (
 
 // FileSelector chooses the files of the Python modules that one job sends. The zero value is ready to use.
 type FileSelector struct {
+	// PythonPath lists folders that are searched for the user's own modules; see TakeRelocatedModules.
+	PythonPath []string
+
+	// Compiled lists the packages on PythonPath that were left out because they contain compiled code.
+	Compiled []string
 	// Omitted has one entry for each reason for which files were left out.
 	Omitted []OmittedFiles
 	// UsesDunderFile is set once RecordDunderFileUses has found __file__, which points at a copy on a worker.
@@ -36,6 +41,7 @@ type FileSelector struct {
 
 	isSentByPath    map[string]bool // the decision about each data file so far, by absolute path
 	alwaysSentPaths []string        // the absolute paths that were passed to MarkAlwaysSent
+	relocated       []RelocatedModule
 	dataBytes       int64
 	dataFileCount   int
 }

@@ -54,6 +54,9 @@ func (r *Runner) dropFilesNotInList(ctx context.Context, list *workpb.FileList, 
 		if len(found) == 0 {
 			break
 		}
+		if protocol.MayReadPlannedPrefix(listed, found[0]) {
+			found[0] = listed
+		}
 		kept = append(kept, found[0])
 		found = found[1:]
 	}

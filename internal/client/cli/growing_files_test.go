@@ -33,10 +33,14 @@ func TestGrowingFile_JobReadsPlannedPrefix(t *testing.T) {
 
 func TestGrowingFile_RetryReadsSamePrefix(t *testing.T) {
 	w := newWorkspace(t, map[string]string{"a.log": "a\nb\n"})
-	w.want(w.runLine(`run -q --retries 0 --shell --command 'test -e ok && cat' a.log`), 1, "")
+	const picky = `--batch 1 --retries 0 --max-bad 1 --shell --command 'read x; test $x = a -o -e ok && echo $x'`
+	w.want(w.runLine("run -q -o out/ "+picky+" a.log"), 0, "")
 	w.writeFile("ok", "")
 	w.writeFile("a.log", "a\nb\nc\n")
-	w.want(w.runLine("retry"), 0, "a\nb\n")
+	w.mustStdout(w.runLine("retry"))
+	if got := (&testCluster{workspace: w}).readPartFiles(filepath.Join(w.dir, "out")); got != "a\nb\n" {
+		t.Errorf("the output is %q", got)
+	}
 }
 
 func TestGrowingFile_ClusterDoesNotAdviseRetryAfterTruncation(t *testing.T) {

@@ -100,10 +100,10 @@ func TestLocalRetry_RejectsFileChangedInInterruptedRun(t *testing.T) {
 	for _, by := range []os.Signal{syscall.SIGINT, syscall.SIGKILL} {
 		t.Run(by.String(), func(t *testing.T) {
 			w := newWorkspace(t, twoTextFiles)
-			cmd, _, _ := w.startAndAwaitProgram("run", "-j1", "--shell", "--command", "grep -q a {} || { echo more >>{}; test -e again || { "+announceAndHangScript+"; }; }", "?.txt")
+			cmd, _, _ := w.startAndAwaitProgram("run", "-j1", "--shell", "--command", "grep -q a {} || { x=$(cat {}); echo b$x >{}; test -e again || { "+announceAndHangScript+"; }; }", "?.txt")
 			w.signalRunAndWait(cmd, by)
 			w.want(w.run("", "retry"), 1, "", "interrupted invocations start again", "has changed")
-			w.wantFileContentOrAbsent("2.txt", "b\nmore\n")
+			w.wantFileContentOrAbsent("2.txt", "bb\n")
 		})
 	}
 }

@@ -163,7 +163,10 @@ const maxRecordBytes = 256 << 20
 // hasOnlyGrown reports whether a file is allowed to grow, has grown, and still begins with the content of the wanted
 // version.
 func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
-	if wanted.GetEnds() == 0 || wanted.GetSizeBytes() < 0 || !protocol.HasGrown(file, wanted.GetSizeBytes(), wanted.GetModifiedUnixNanos()) {
+	if wanted.GetEnds() == 0 || wanted.GetSizeBytes() < 0 {
+		return false
+	}
+	if !protocol.HasGrown(file, wanted.GetSizeBytes(), wanted.GetModifiedUnixNanos()) {
 		return false
 	}
 	begins, err := fileid.MatchesFingerprint(file, &bookmarkpb.Fingerprint{Bytes: wanted.GetSizeBytes(), Ends: wanted.GetEnds()})

@@ -4,6 +4,8 @@ import (
 	"io"
 	"io/fs"
 	"time"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // FileTailBytes is the length of a file's tail, which Upload.tail_sha256 covers.
@@ -35,4 +37,18 @@ func HasGrown(file interface{ Stat() (fs.FileInfo, error) }, size, modifiedUnixN
 		time.Sleep(sizeUpdatePollInterval)
 	}
 	return false
+}
+
+// MayReadPlannedPrefix reports whether a retry may keep a file's earlier fragment, although planning again has
+// produced the current one. That is so if the file was allowed to grow and is now larger, because the batch that reads
+// it verifies the prefix. It is also so if the file is unchanged, but only one of the two plans lets it grow.
+func MayReadPlannedPrefix(earlier, current *workpb.Fragment) bool {
+	if earlier.GetPath() != current.GetPath() {
+		return false
+	}
+	if earlier.GetSection().GetPrefix() && current.GetSizeBytes() > earlier.GetSizeBytes() {
+		return true
+	}
+	isUnchanged := earlier.GetSizeBytes() == current.GetSizeBytes() && earlier.GetModifiedUnixNanos() == current.GetModifiedUnixNanos()
+	return isUnchanged && earlier.GetSection().GetPrefix() != current.GetSection().GetPrefix()
 }

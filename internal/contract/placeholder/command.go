@@ -14,7 +14,8 @@ import (
 //
 //	sh -c '_millrace1=${1#_}; shift 1; wc ${_millrace1+"${_millrace1}"}' sh _VALUE
 //
-// Where that is not enough, as with eval or ssh, checkInjectionSafety refuses dangerous values.
+// That is enough only if the script uses syntax that is known to be safe. Otherwise, and for programs such as ssh,
+// checkInjectionSafety refuses the values that could be code.
 
 // Command is a command line with placeholders.
 type Command struct {
@@ -30,10 +31,8 @@ type Command struct {
 	// evaluatingProgram names a program in the command that would parse the values as shell code, such as eval or ssh.
 	// It is empty if there is no such program.
 	evaluatingProgram string
-	// shellsReceivingValues lists the shells in the command that receive placeholder values as positional parameters.
-	shellsReceivingValues []string
-	// usesShellArrays means that a script may put a value into an array or its index.
-	usesShellArrays bool
+	// shells lists the shells in the command, any of which may receive values.
+	shells []shellCall
 }
 
 // ParseWithImplicitItem is like Parse, for a program that gets its item as arguments. If no placeholder refers to the

@@ -26,25 +26,29 @@ func (c *Command) FormatCommandLine(v Values) (string, error) {
 // expandScriptForDisplay returns a shell script with the values substituted into its text. The result is only for
 // display: scriptArgv builds the script that actually runs.
 func (w templateWord) expandScriptForDisplay(v Values) string {
-	var scanner shellScanner
+	positions, _ := w.locatePlaceholders()
 	return w.replacePlaceholders(func(p placeholder) string {
-		if escaping := scanner.scanLiteralText(p.precedingText); escaping {
-			return `\` + scanner.quoteForContext(p.argumentValues(v))
+		position := positions[0]
+		positions = positions[1:]
+		if position.afterBackslash {
+			return `\` + position.quoting.quote(p.argumentValues(v))
 		}
-		return scanner.quoteForContext(p.argumentValues(v))
+		return position.quoting.quote(p.argumentValues(v))
 	})
 }
 
-// quoteForContext quotes values as needed at the current position in a script.
-func (s *shellScanner) quoteForContext(values []string) string {
-	switch text := strings.Join(values, " "); {
-	case s.isInside(singleQuotes):
+// quote quotes values as this part of a script requires.
+func (q quotingContext) quote(values []string) string {
+	switch text := strings.Join(values, " "); q {
+	case assignedValue:
+		return shellQuoteWords([]string{text})
+	case singleQuotes:
 		return strings.ReplaceAll(text, "'", `'\''`)
-	case s.isInside(dollarSingleQuotes):
+	case dollarSingleQuotes:
 		return escapeWithBackslashes(text, `\'`)
-	case s.isInside(doubleQuotes):
+	case doubleQuotes:
 		return escapeWithBackslashes(text, "\\$`\"")
-	case s.isInside(hereDoc):
+	case hereDoc:
 		return escapeWithBackslashes(text, "\\$`")
 	}
 	return shellQuoteWords(values)

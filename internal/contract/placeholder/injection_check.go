@@ -3,8 +3,6 @@ package placeholder
 import (
 	"errors"
 	"fmt"
-	"os/exec"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -16,7 +14,8 @@ import (
 //
 //  - Programs such as eval and ssh parse their arguments again, so a value must not contain shell syntax.
 //  - Inside $((…)), a shell evaluates a variable's content, so a value must be an integer.
-//  - Shells with arrays run a command in an array index or literal even if it comes from a variable.
+//  - A script that uses anything but the syntax in safe_syntax.go is treated like eval.
+//  - We can't see the code in a script file, so there we only refuse a command inside an array index or literal.
 
 // shellExpansionSyntax is a pattern for the syntax with which a shell can start a command inside a word.
 const shellExpansionSyntax = "(`|\\$[^\\d ]|[<>]\\()"
@@ -29,38 +28,68 @@ var (
 	// codeInArrayLiteralPattern matches a command inside an array literal, as in ($(…)). Bash's declare and local would
 	// run that command.
 	codeInArrayLiteralPattern = regexp.MustCompile(`(?s)^(\w+\+?=)?\(.*` + shellExpansionSyntax + `.*\)$`)
-	// arraySyntaxPattern matches a script that may put a value into an array or an array index. It is applied to the
-	// script's outline, in which markers replace the values (see nested_shells.go).
-	arraySyntaxPattern    = regexp.MustCompile(`\w\[[^\]]*[$` + placeholderMarker + `]|\w=["']?\(`)
-	shellExpansionPattern = regexp.MustCompile(shellExpansionSyntax)
 )
 
 // checkInjectionSafety returns an error if a value can't be passed to the command safely.
 func (c *Command) checkInjectionSafety(v Values) error {
-	var joined strings.Builder // the values are also checked together, because a script may concatenate them
-	isArray := false
+	var values []string
 	for _, w := range c.executedWords {
 		for _, p := range w.placeholders {
 			for _, value := range p.argumentValues(v) {
 				if err := c.checkValue(p, value); err != nil {
 					return err
 				}
-				joined.WriteString(value)
-				isArray = isArray || codeInArrayLiteralPattern.MatchString(value)
+				values = append(values, value)
 			}
 		}
 	}
 
-	if len(c.shellsReceivingValues) == 0 || !shellExpansionPattern.MatchString(joined.String()) {
+	risky := slices.IndexFunc(values, func(value string) bool { return strings.ContainsFunc(value, needsShellQuoting) })
+	if risky < 0 {
 		return nil
 	}
 
-	// The values contain a command, which is dangerous only if a shell may evaluate it as part of an array.
-	mayReachArray := isArray || c.usesShellArrays || codeInArrayIndexPattern.MatchString(joined.String())
-	if mayReachArray && slices.ContainsFunc(c.shellsReceivingValues, shellMaySupportArrays) {
-		return fmt.Errorf("the shell could run %.100q as code, as bash does in arithmetic: use dash -c, or no shell", v.FormatItem())
+	switch findings := c.checkShells(v); {
+	case findings.unsafeConstruct != "":
+		return fmt.Errorf("the script could run %.100q as code, because it contains %s, which is not known to be safe. "+
+			"Use values with only letters, digits and %s, rewrite that part, or move the script into a file, as in bash job.sh {}",
+			values[risky], findings.unsafeConstruct, shellSafePunctuation)
+	case findings.runsUncheckedCode && containsCodeInArray(values):
+		return fmt.Errorf("the shell could run %.100q as code, as bash does in arithmetic: use dash, or no shell", v.FormatItem())
 	}
 	return nil
+}
+
+// checkShells checks the command's scripts. The result depends on the item, because {} becomes one word for each column.
+func (c *Command) checkShells(v Values) (findings scriptFindings) {
+	for _, call := range c.shells {
+		shell := traitsOfShell(call.program)
+		if call.isFirstWord { // a shell that another program starts may be in a container, so only its name counts
+			shell = traitsOfShell(resolveProgram(call.program))
+		}
+		if call.script == nil {
+			findings.runsUncheckedCode = findings.runsUncheckedCode || shell.hasArrays
+			continue
+		}
+
+		findings.checkScript(call.script.replacePlaceholders(func(p placeholder) string {
+			reference := placeholderReference
+			if p.isNumber() || p.requiresInteger {
+				reference = "1"
+			}
+			return strings.Join(slices.Repeat([]string{reference}, len(p.rawValues(v))), " ")
+		}), shell)
+		if call.valuesAreInText() && findings.unsafeConstruct == "" {
+			findings.unsafeConstruct = "syntax that Millrace cannot parse"
+		}
+	}
+	return findings
+}
+
+// containsCodeInArray reports whether values have a command in an array index or literal. They are also checked
+// together, because a script may concatenate them.
+func containsCodeInArray(values []string) bool {
+	return codeInArrayIndexPattern.MatchString(strings.Join(values, "")) || slices.ContainsFunc(values, codeInArrayLiteralPattern.MatchString)
 }
 
 func (c *Command) checkValue(p placeholder, value string) error {
@@ -69,8 +98,6 @@ func (c *Command) checkValue(p placeholder, value string) error {
 		return errors.New("a value has a NUL byte, which no argument can hold")
 	case p.requiresInteger && !integerPattern.MatchString(value):
 		return fmt.Errorf("%s inside $((…)) needs an integer, and not %.100q", p.sourceText, value)
-	case c.evaluatingProgram == reexpandingRedirect && strings.ContainsFunc(value, needsShellQuoting):
-		return fmt.Errorf("bash expands the name after >& twice, so it could run %.100q as code: write >FILE 2>&1 instead", value)
 	case c.evaluatingProgram != "" && strings.ContainsFunc(value, needsShellQuoting):
 		return fmt.Errorf(`%s could run %.100q as code, so a value may have only letters, digits and %s there: `+
 			`pass it on standard input, or to a local shell as in sh -c 'cat "$1"' sh {}`, c.evaluatingProgram, value, shellSafePunctuation)
@@ -83,13 +110,4 @@ const shellSafePunctuation = "_./:=,@%+-"
 
 func needsShellQuoting(c rune) bool {
 	return !unicode.In(c, unicode.Letter, unicode.Mark, unicode.Digit) && !strings.ContainsRune(shellSafePunctuation, c)
-}
-
-// shellMaySupportArrays reports whether the named shell on this machine may support arrays. It follows symbolic links,
-// because on many systems sh is bash.
-func shellMaySupportArrays(shell string) bool {
-	if found, err := exec.LookPath(shell); err == nil {
-		shell, _ = filepath.EvalSymlinks(found)
-	}
-	return !slices.Contains([]string{"dash", "ash", "busybox"}, filepath.Base(shell))
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // This file finds the programs in a command that take shell code as arguments. A script of `sh -c` is rewritten to
-// receive its values as parameters. Other such programs, which we call evaluators (eval, ssh, su -c), would parse a
+// receive its values as parameters. Other such programs, which we call evaluators (ssh, su -c), would parse a
 // value as code, so they are recorded, and checkInjectionSafety then restricts the values.
 //
 // The analysis runs before any value is known, so it works on outlines. An outline is a word in which a marker replaces
@@ -16,29 +16,40 @@ import (
 
 // The markers of an outline.
 const (
-	placeholderMarker   = "\x00" // a placeholder
-	derivedValueMarker  = "\x01" // text that a script may have derived from a value
-	shellVariableMarker = "\x02" // a script's variable
+	placeholderMarker  = "\x00" // a placeholder
+	derivedValueMarker = "\x01" // text that a script may have derived from a value
+	wordListMarker     = "\x02" // like derivedValueMarker, but the shell may split it into any number of words
+
+	allMarkers = placeholderMarker + derivedValueMarker + wordListMarker
 )
 
 // withValueMarkers returns the word's text with each placeholder replaced by placeholderMarker. {#} and {%} are always
 // numbers, so they become "1".
 func (w templateWord) withValueMarkers() string {
 	return w.replacePlaceholders(func(p placeholder) string {
-		if p.columnIndex == itemNumberColumn || p.columnIndex == slotNumberColumn {
+		if p.isNumber() {
 			return "1"
 		}
 		return placeholderMarker
 	})
 }
 
-func containsValueMarker(outline string) bool {
-	return strings.ContainsAny(outline, placeholderMarker+derivedValueMarker)
+func containsValueMarker(outline string) bool { return strings.ContainsAny(outline, allMarkers) }
+
+func isWordList(outline string) bool { return strings.Contains(outline, wordListMarker) }
+
+// isLonePlaceholder reports whether code is one placeholder and nothing else, which means that the user wants the value
+// to run.
+func isLonePlaceholder(code []string) bool { return slices.Equal(code, []string{placeholderMarker}) }
+
+// shellName returns a program's name without its folder and version.
+func shellName(program string) string {
+	return strings.TrimRight(strings.TrimSuffix(path.Base(program), "-static"), "0123456789.-")
 }
 
 // isShell reports whether a program is a shell that uses the syntax of sh.
 func isShell(program string) bool {
-	switch strings.TrimRight(strings.TrimSuffix(path.Base(program), "-static"), "0123456789.-") {
+	switch shellName(program) {
 	case "sh", "ash", "dash", "bash", "rbash", "zsh", "ksh", "lksh", "mksh", "oksh", "pdksh", "posh", "yash", "hush":
 		return true
 	}
@@ -102,7 +113,7 @@ func possibleScripts(args []string) []string {
 
 	scripts := args[scriptOption+1:]
 	// A lone placeholder would be exempt from all checks, although it may be just an argument of a script file.
-	if slices.Equal(scripts, []string{placeholderMarker}) {
+	if isLonePlaceholder(scripts) {
 		return nil
 	}
 	return scripts
@@ -119,14 +130,15 @@ func executesStdinAsCode(command []string, isFirstWord bool) bool {
 	case name == "xargs": // with -I or -i, xargs inserts its input into a shell's script
 		replaces := len(optionValue(args, "I", "--replace"))+len(optionValue(args, "i", "--replace")) > 0
 		return replaces && slices.ContainsFunc(args, isShell)
-	case isFirstWord && (name == "." || name == "source"):
-		return readsScriptFromPipe(args)
+	case isFirstWord && slices.Contains([]string{"su", "csh", "tcsh", "fish"}, name):
+		return len(optionValue(args, "c", "--command")) == 0 && (name == "su" || readsScriptFromPipe(args))
+	case isFirstWord:
+		return name == "at" || name == "batch" || name == "parallel"
 	}
 	return false
 }
 
-// readsScriptFromPipe reports whether a shell with these operands reads its script from a pipe. It needn't look for
-// <(…), which never appears in an outline.
+// readsScriptFromPipe reports whether a shell with these operands reads its script from a pipe.
 func readsScriptFromPipe(operands []string) bool {
 	return len(operands) == 0 || operands[0] == "/dev/stdin" || path.Base(path.Dir(operands[0])) == "fd"
 }
@@ -148,7 +160,7 @@ func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 		}
 	case "ssh", "rsh":
 		return sshRemoteCommand(args)
-	case "sg", "tmux", "pdsh", "clush", reexpandingRedirect:
+	case "sg", "tmux", "pdsh", "clush":
 		return args
 	case "su", "runuser", "script", "csh", "tcsh", "fish":
 		return optionValue(args, "c", "--command")
@@ -158,7 +170,10 @@ func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 		}
 	case "env":
 		rest := argsAfterOptions(args, "uCS", "--unset", "--chdir", "--split-string")
-		return optionValue(args[:len(args)-len(rest)], "S", "--split-string") // search only env's own options
+		code := optionValue(args[:len(args)-len(rest)], "S", "--split-string") // search only env's own options
+		return slices.Concat(code, unsafeAssignments(rest))
+	case "sudo":
+		return unsafeAssignments(argsAfterOptions(args, wrapperValueOptions["sudo"]))
 	case "docker", "podman":
 		if slices.ContainsFunc(optionValue(args, "", "--entrypoint"), isShell) {
 			return optionValue(args, "c", "--command")
@@ -167,6 +182,22 @@ func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 		return optionValue(args, "", "--wrap")
 	}
 	return nil
+}
+
+// leadingAssignments returns the arguments of the form NAME=VALUE at the start of args.
+func leadingAssignments(args []string) []string {
+	if end := slices.IndexFunc(args, func(arg string) bool { return !strings.Contains(arg, "=") }); end >= 0 {
+		return args[:end]
+	}
+	return args
+}
+
+// unsafeAssignments returns the leading assignments to variables that are code, such as BASH_ENV.
+func unsafeAssignments(args []string) []string {
+	return slices.DeleteFunc(slices.Clone(leadingAssignments(args)), func(arg string) bool {
+		name, value, _ := strings.Cut(arg, "=")
+		return isSafeEnvironmentVariable(name, value)
+	})
 }
 
 func isOption(arg string) bool { return strings.HasPrefix(arg, "-") }
@@ -210,6 +241,18 @@ func optionValue(args []string, letter, long string) []string {
 	return nil
 }
 
+// shellCall is a shell in a command.
+type shellCall struct {
+	program     string
+	isFirstWord bool
+	script      *templateWord // the argument of -c; nil if the shell runs a file
+}
+
+// valuesAreInText reports whether the script has placeholders that requoteScript could not turn into variables.
+func (s shellCall) valuesAreInText() bool {
+	return len(s.script.placeholders) > 0 && s.script.scriptShell == ""
+}
+
 // prepareShellScripts finds the shell scripts in the command, and prepares them to receive values. It treats every word
 // as a possible program name, because there is no complete list of wrappers such as env, timeout and docker.
 func (c *Command) prepareShellScripts() (err error) {
@@ -236,43 +279,21 @@ func (c *Command) prepareShellScripts() (err error) {
 		if err != nil {
 			return err
 		}
-		c.recordShell(outlines[i], i == 0)
-		c.scanScriptForEvaluators(outlines[at])
+		c.shells = append(c.shells, shellCall{outlines[i], i == 0, &c.executedWords[at]})
 		i = at
 	}
 	return nil
 }
 
-// scanScriptForEvaluators records the programs in a script that could run a value as code.
-func (c *Command) scanScriptForEvaluators(outline string) {
-	c.usesShellArrays = c.usesShellArrays || arraySyntaxPattern.MatchString(outline)
-	for _, command := range splitSimpleCommands(outline) {
-		for i := 0; i < len(command) && !neverExecutesArguments(command[0]); i++ {
-			first := i == 0 || command[i-1] == "{"
-			c.scanCommandForEvaluator(command[i:], first)
-			if executesStdinAsCode(command[i:], first) {
-				c.evaluatingProgram = command[i]
-			}
-		}
-	}
-}
-
 // scanCommandForEvaluator records whether the first word of a command is a program that could run a value as code.
 func (c *Command) scanCommandForEvaluator(command []string, isFirstWord bool) {
 	switch code := argumentsParsedAsCode(command, isFirstWord); {
-	case slices.Equal(code, []string{placeholderMarker}): // the value is the whole script, so the user wants it to run as code
+	case isLonePlaceholder(code):
 	case slices.ContainsFunc(code, containsValueMarker):
 		c.evaluatingProgram = command[0]
+	case shellScriptArgIndex(command) > 0: // the script has no placeholder, but its arguments may have
+		c.shells = append(c.shells, shellCall{command[0], isFirstWord, &templateWord{trailingText: code[0]}})
 	case isShell(command[0]):
-		c.recordShell(command[0], isFirstWord)
+		c.shells = append(c.shells, shellCall{command[0], isFirstWord, nil})
 	}
-}
-
-// recordShell records a shell that receives placeholder values. An sh that another program starts is recorded as
-// bash, because it may run in a container where sh is bash.
-func (c *Command) recordShell(program string, isFirstWord bool) {
-	if !isFirstWord && path.Base(program) == "sh" {
-		program = "bash"
-	}
-	c.shellsReceivingValues = append(c.shellsReceivingValues, program)
 }

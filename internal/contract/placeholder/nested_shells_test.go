@@ -43,7 +43,7 @@ func TestNestedShell_ReceivesValuesAsParameters(t *testing.T) {
 	for _, command := range []string{
 		"sh,-c,§", "dash,-ec,§", "bash,-o,pipefail,-c,§", "bash,--norc,-euo,pipefail,-O,extglob,-c,+x,--,§,name", "bash,-co,pipefail,§",
 		"zsh,-opipefail,-c,§", "mksh,-c,§", "busybox,sh,-c,§", "env,-i,A=1,/bin/sh,-c,§", "timeout,60,nice,sh,-c,§", "flock,.,sh,-c,§",
-		"find,.,-prune,-exec,sh,-c,§,;", `sh,-c,exec "$@",sh,sh,-c,§`,
+		"find,.,-prune,-exec,sh,-c,§,;",
 	} {
 		for _, value := range injectionPayloads {
 			wantOutput(t, strings.Replace(command, "§", script, 1), value, `[V][V][V][xVy][it's V]["V][V][V][0]V`+"\n")
@@ -88,6 +88,7 @@ func TestInjection_RejectsUnsafeValuesForEvalAndSSH(t *testing.T) {
 		`: ${f:={}}; sh -c "cat $f"`, "time -p eval cat {}", "echo cat {} | bash /dev/fd/0",
 		". <(echo cat {})", "ls {} | xargs -I% sh -c 'cat %'", ": ; a=({}); eval cat $a", "function f { eval cat {}; }", "a \"`sh -c \\\"cat {}\\\"`\"",
 		"bash -login -c 'cat {}'", "echo >&{}", `a >& "{}.log" b`, "f={}; a 1>&$f", "a >&$(basename {})", "(a) >&{}", "a $(b >&{})",
+		`eval "$(conda shell.bash hook)"; cat {}`, `t=$(mktemp); trap "rm $t" EXIT; cp {} $t`, `set -- {}; exec "$@"`,
 	} {
 		commands = append(commands, "sh,-c,"+script)
 	}
@@ -106,8 +107,8 @@ func TestInjection_RejectsUnsafeValuesForEvalAndSSH(t *testing.T) {
 func TestInjection_SafeCommandsAcceptAnyValue(t *testing.T) {
 	for _, command := range []string{
 		"grep,ssh,a,{}", "python,model.py,eval,--data,{}", "bash,script.sh,-c,a/{}", "flock,lock,gzip,-c,a/{}", "env,sort,-S,{}M", "ssh,-p,22,host,{}",
-		"su,-c,{}", "sudo,docker,run,image,sh,-c,cat {}", "xargs,-a,f,sh,-c,cp $1 {},sh", `sh,-c,eval "$(conda shell.bash hook)"; cat {}`,
-		`sh,-c,sh -c 'cat "$1"' sh {}`, `sh,-c,ssh $HOST "cat >{#}" <{}`, `sh,-c,t=$(mktemp); trap "rm $t" EXIT; cp {} $t`, "sh,-c,cat {} | grep bash",
+		"su,-c,{}", "sudo,docker,run,image,sh,-c,cat {}", "xargs,-a,f,sh,-c,cp $1 {},sh",
+		`sh,-c,sh -c 'cat "$1"' sh {}`, `sh,-c,ssh $HOST "cat >{#}" <{}`, `sh,-c,t=$(mktemp); trap 'rm "$t"' EXIT; cp {} $t`, "sh,-c,cat {} | grep bash",
 		"sh,-c,bash --version; cat {}", "sh,-c,cp {} logs/ssh", "sh,-c,mkdir -p out/sh; cat {}",
 		"bash,-x,script.sh,-c,a/{}", "bash,-eou,pipefail,-c,cat {}", "bash,-c,cat 2>&1>{}.log {}", "bash,-c,cat >&logs/sh {}", "bash,-c,cat {} &>{}.log",
 	} {
@@ -134,7 +135,7 @@ func TestInjection_RejectsCodeInBashArithmetic(t *testing.T) {
 		`bash,-c,n={}; let "x[1+$n]"`: {injectionPayloads[0]}, "bash,-c,declare -a x={}": {"($(touch RAN))"},
 		"bash,-o,pipefail,script.sh,-c,{}": {index},
 	} {
-		if _, err := argvFromCommaList(command, values...); err == nil || !strings.Contains(err.Error(), "arithmetic") {
+		if _, err := argvFromCommaList(command, values...); err == nil || !strings.Contains(err.Error(), "as code") {
 			t.Errorf("%s: %v", command, err)
 		}
 	}

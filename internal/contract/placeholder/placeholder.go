@@ -100,6 +100,11 @@ func (p placeholder) isNamedBuiltIn() bool {
 	return p.columnIndex == fileNamePartColumn || p.columnIndex == outputPathColumn
 }
 
+// isNumber reports whether a placeholder is {#} or {%}, whose values never come from the input.
+func (p placeholder) isNumber() bool {
+	return p.columnIndex == itemNumberColumn || p.columnIndex == slotNumberColumn
+}
+
 // refersToItem reports whether a placeholder refers to the item. All placeholders do, except {%} and {out}.
 func (p placeholder) refersToItem() bool {
 	return p.columnIndex != slotNumberColumn && p.columnIndex != outputPathColumn

@@ -98,7 +98,17 @@ func TestArgv_RejectsInvalidCommandsAndValues(t *testing.T) {
 	}
 }
 
+// shellSyntaxOf removes the characters that a plain value may have, because such a value becomes part of a script that
+// doesn't parse.
+func shellSyntaxOf(script string) string {
+	return strings.Join(strings.FieldsFunc(script, func(c rune) bool { return !needsShellQuoting(c) }), "")
+}
+
+// FuzzCommand uses its text twice: as a script that is only parsed, and as the choices that generate a script for a real
+// shell to run.
 func FuzzCommand(f *testing.F) {
+	dir := newCanaryFolder(f)
+	shells := installedShells()
 	f.Add(`a '{}' "$(b {1/})" {{}} ${#} {${}} ${{}}`, "x;y")
 	f.Fuzz(func(t *testing.T, text, value string) {
 		if escaped := Escape(text); len(FindItemPlaceholders(escaped)) > 0 || Unescape(escaped) != text {
@@ -108,8 +118,11 @@ func FuzzCommand(f *testing.F) {
 			return expandArgv([]string{text}, true, ColumnNames{"a"}, Values{WholeItem: []string{value}, Columns: []string{value}})
 		}
 		got, err := script(value)
-		if want, other := script("1"); err == nil && other == nil && got[2] != want[2] {
+		if want, other := script("1"); err == nil && other == nil && shellSyntaxOf(got[2]) != shellSyntaxOf(want[2]) {
 			t.Errorf("the script depends on the value: %q", got[2])
 		}
+		_ = ItemSchema{}.CheckCommand(text)
+
+		dir.wantCanaryNeverRuns(t, shells[(len(text)+len(value))%len(shells)], generateScript(text[:min(len(text), 40)]), value)
 	})
 }

@@ -5,6 +5,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"mvdan.cc/sh/v3/syntax"
 )
 
 // Braces that are not a placeholder are passed to the program unchanged, which awk, jq and regular expressions need.
@@ -34,16 +36,20 @@ func (s ItemSchema) CheckCommand(line string) error {
 		return s.unknownPlaceholderError(found[1])
 	}
 
-	words := splitShellWords(line)
-	texts := make([]string, len(words))
-	for i, w := range words {
-		texts[i] = string(w.text)
+	for _, words := range listWords(line) {
+		if err := s.checkWords(words); err != nil {
+			return err
+		}
 	}
+	return nil
+}
 
+func (s ItemSchema) checkWords(words []shellWord) error {
+	texts := wordTexts(words)
 	script := -1 // the index of the script of `sh -c`, which is checked without its outer quotes
 	for i, w := range words {
 		err := s.checkWord(w)
-		if i == script && len(w.text) < len(line) {
+		if i == script {
 			err = s.CheckCommand(texts[i])
 		} else if i > script {
 			script = i + shellScriptArgIndex(texts[i:])
@@ -129,32 +135,70 @@ type shellWord struct {
 	inSingleQuotes []bool // for each byte of text, whether it was inside single quotes
 }
 
-// splitShellWords splits a command line or a script into words, and leaves out its comments.
-func splitShellWords(line string) []shellWord {
-	var scanner shellScanner
-	words := []shellWord{{}}
-	for line != "" {
-		c := line[0]
-		depth := len(scanner.contextStack)
-		w := &words[len(words)-1]
-		n := min(scanner.advance(line), len(line))
-		token := line[:n]
-		line = line[n:]
+func wordTexts(words []shellWord) (texts []string) {
+	for _, w := range words {
+		texts = append(texts, string(w.text))
+	}
+	return texts
+}
 
-		switch {
-		case scanner.isInside(comment), len(scanner.contextStack) != depth && strings.ContainsAny(token, `'"`): // drop comments and quotes
-		case !scanner.isInside(singleQuotes, dollarSingleQuotes, doubleQuotes) && strings.IndexByte(" \t\n;&|<>", c) >= 0:
-			if len(w.text) > 0 {
-				words = append(words, shellWord{})
+var (
+	// operatorRemover turns a line into one simple command.
+	operatorRemover = strings.NewReplacer("(", "[", ")", "]", "${", "%{", "$[", "%[", "$(", "%[", "\n", " ",
+		"`", "_", "<", "_", ">", "_", "|", "_", "&", "_", ";", "_")
+	quoteUnescaper = strings.NewReplacer(`\\`, `\\`, `\'`, `'`, `\"`, `"`, `\$`, `$`)
+)
+
+// listWords returns the words of a command line or a script that has braces. The words of a simple command form one
+// group, and any other word, such as a redirection's target, is a group of its own.
+func listWords(line string) (groups [][]shellWord) {
+	if !strings.Contains(line, "{") {
+		return nil
+	}
+	file := parseInAnyDialect(line)
+	if file == nil { // a command that runs without a shell needn't be a valid script
+		file = parseInAnyDialect(": " + operatorRemover.Replace(strings.ToValidUTF8(line, "_")))
+	}
+	if file == nil {
+		return nil
+	}
+
+	isArgument := map[*syntax.Word]bool{}
+	for node := range syntax.Preorder(file) {
+		switch n := node.(type) {
+		case *syntax.CallExpr:
+			words := make([]shellWord, len(n.Args))
+			for i, arg := range n.Args {
+				isArgument[arg] = true
+				words[i].appendParts(arg.Parts)
 			}
-		default:
-			if token == `\'` || token == `\"` {
-				token = token[1:]
+			groups = append(groups, words)
+		case *syntax.Word:
+			if !isArgument[n] {
+				var w shellWord
+				w.appendParts(n.Parts)
+				groups = append(groups, []shellWord{w})
 			}
-			w.text = append(w.text, token...)
-			isSingleQuoted := scanner.isInside(singleQuotes, dollarSingleQuotes)
-			w.inSingleQuotes = append(w.inSingleQuotes, slices.Repeat([]bool{isSingleQuoted}, len(token))...)
 		}
 	}
-	return words
+	return groups
+}
+
+func (w *shellWord) appendParts(parts []syntax.WordPart) {
+	for _, part := range parts {
+		text := standIn // for an expansion, whose own words are listed separately
+		isSingleQuoted := false
+		switch p := part.(type) {
+		case *syntax.DblQuoted:
+			w.appendParts(p.Parts)
+			continue
+		case *syntax.SglQuoted:
+			text = p.Value
+			isSingleQuoted = true
+		case *syntax.Lit:
+			text = quoteUnescaper.Replace(p.Value)
+		}
+		w.text = append(w.text, text...)
+		w.inSingleQuotes = append(w.inSingleQuotes, slices.Repeat([]bool{isSingleQuoted}, len(text))...)
+	}
 }

@@ -451,6 +451,7 @@ func TestBannedCalls_JobFilesOpenOnlyViaDataRoots(t *testing.T) {
 	// Only the command line follows imports, or a worker that runs only its own user's jobs.
 	exempt = append(exempt, "processors/python/pyimports/imports.go")
 	exempt = append(exempt, "processors/python/pyimports/selection.go")
+	exempt = append(exempt, "processors/python/pyimports/python_path.go")
 	for _, path := range append(findGoFiles(t, "worker", isProductionFile), findGoFiles(t, "internal/engine", isProductionFile)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
 		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(name, start) }) {

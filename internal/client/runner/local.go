@@ -238,9 +238,9 @@ func (r *jobRun) runInTempDir(ctx context.Context, local LocalConfig, folder str
 
 	// A job that asks for more concurrency gets extra slots, but its queries still use only the configured number.
 	wanted := max(r.chooseSlotCount(local), slotsForResources(r.spec, local), local.Slots)
-	slots, limit := fitSlotsToProcessLimit(r.spec, wanted)
-	if limit != "" {
-		r.emitNoticef("%s allows only %d at once instead of %d: raise it to run more", limit, slots, wanted)
+	slots, notice := fitSlotsToProcessLimit(r.spec, wanted)
+	if notice != "" {
+		r.emitNoticef("%s", notice)
 	}
 	if slots != local.Slots {
 		config.Slots = slots

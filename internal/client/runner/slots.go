@@ -1,12 +1,13 @@
 package runner
 
 import (
+	"fmt"
 	"slices"
-	"syscall"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/connlimit"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
@@ -51,7 +52,7 @@ func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit 
 
 	maxSlots := embedded.MaxSlots
 	cause := "one machine"
-	if fit := (maxOpenFiles() - reservedOpenFiles) / (openFilesPerProcess * max(len(stages), 1)); fit < maxSlots {
+	if fit := (connlimit.MaxFiles() - reservedOpenFiles) / (openFilesPerProcess * max(len(stages), 1)); fit < maxSlots {
 		maxSlots = max(fit, local.Slots)
 		cause = "the limit of open files (ulimit -n)"
 	}
@@ -67,10 +68,15 @@ func slotsForConcurrency(spec *pb.JobSpec, local LocalConfig) (slots int, limit 
 	return max(wanted, min(pythonSlots, maxSlots)), ""
 }
 
-// fitSlotsToProcessLimit is embedded.FitSlotsToProcessLimit for a job, whose stages may all run in the same slot.
-func fitSlotsToProcessLimit(spec *pb.JobSpec, wanted int) (slots int, limit string) {
+// fitSlotsToProcessLimit is embedded.FitSlotsToProcessLimit for a job, whose stages may all run in the same slot. If the
+// slots are fewer than wanted, it also returns a notice for the user.
+func fitSlotsToProcessLimit(spec *pb.JobSpec, wanted int) (slots int, notice string) {
 	stages, _ := stagesNeedingSlotPerCall(spec)
-	return embedded.FitSlotsToProcessLimit(wanted, len(stages))
+	slots, limit := embedded.FitSlotsToProcessLimit(wanted, len(stages))
+	if limit == "" {
+		return slots, ""
+	}
+	return slots, fmt.Sprintf("%s allows only %d at once instead of %d: raise it to run more", limit, slots, wanted)
 }
 
 // slotsForPythonFunctions returns the number of slots that lets all of a job's Python functions run at their full
@@ -134,14 +140,4 @@ func stagesWithPerHostLimits(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
 		s.Limits = &pb.StepLimits{Concurrency: (jobspec.EffectiveLimits(spec, s).GetConcurrency() + hosts - 1) / hosts}
 	}
 	return hostSpec.Stages
-}
-
-// maxOpenFiles returns this process's limit on open files. Go has already raised it as far as the system allows.
-func maxOpenFiles() int {
-	const unlimited = 1 << 30
-	var limit syscall.Rlimit
-	if syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) != nil {
-		return unlimited
-	}
-	return int(min(limit.Cur, unlimited))
 }

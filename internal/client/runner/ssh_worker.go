@@ -99,10 +99,9 @@ func sshWorkerConfig(ctx context.Context, c agent.Config, client *origin.Client)
 	spec := client.Setup.GetSpec()
 	local := LocalConfig{Slots: c.Slots, AllowExtraSlots: setup.GetAddSlots(), GPUs: c.GPUs}
 	slots, _ := slotsForConcurrency(spec, local)
-	wanted := max(slots, slotsForResources(spec, local))
-	slots, limit := fitSlotsToProcessLimit(spec, wanted)
-	if limit != "" {
-		client.SendNote(ctx, fmt.Sprintf("%s allows only %d at once instead of %d: raise it to run more", limit, slots, wanted))
+	slots, notice := fitSlotsToProcessLimit(spec, max(slots, slotsForResources(spec, local)))
+	if notice != "" {
+		client.SendNote(ctx, notice)
 	}
 	c.Cores = min(c.Slots, slots) // queries don't use the extra slots
 	c.Slots = slots

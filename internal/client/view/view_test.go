@@ -86,7 +86,7 @@ func TestWriteJSON_EncodesProtoMessages(t *testing.T) {
   "from": "0",
   "to": "7"
 }
-{"workers":[],"wanted_slots":0,"wanted_workers":0,"pools":[],"cordons":[]}
+{"workers":[],"wanted_slots":0,"wanted_workers":0,"pools":[],"cordons":[],"notes":[]}
 [{"file":"<a>","from":"0","to":"7"}]
 `
 	if err != nil || b.String() != want {

@@ -91,6 +91,7 @@ func mayBePlainText(f *workpb.Fragment) bool {
 func (p *Prefixes) Pin(ctx context.Context, files []*workpb.Fragment, findEnd RecordEndFinder, o Options) (isResized bool, _ error) {
 	if p.byPath == nil {
 		p.byPath = map[string]*prefix{}
+		p.growingPaths = map[string]bool{}
 	}
 	for _, f := range o.newestTextFiles(files) {
 		if p.byPath[f.GetPath()] != nil {
@@ -232,28 +233,24 @@ func (r *Reader) endsWithCompleteRecord(ctx context.Context, f *workpb.Fragment,
 // RestartIfGrown reports whether planning should start over, because a file that may end inside a record has grown. If
 // so, it discards all prefixes, and the next Pin leaves out that file's unfinished record.
 func (p *Prefixes) RestartIfGrown(in *dataroots.Roots) bool {
-	var grown []string
+	hasGrown := false
 	for path, chosen := range p.byPath {
-		if chosen == nil || !chosen.mayEndInsideRecord {
-			continue
-		}
-		if info, err := in.Stat(path); err == nil && info.Size() > chosen.fragment.GetSizeBytes() {
-			grown = append(grown, path)
+		switch {
+		case chosen == nil:
+		case chosen.isCut:
+			p.growingPaths[path] = true
+		case chosen.mayEndInsideRecord:
+			if info, err := in.Stat(path); err == nil && info.Size() > chosen.fragment.GetSizeBytes() {
+				p.growingPaths[path] = true
+				hasGrown = true
+			}
 		}
 	}
-	if len(grown) == 0 || p.restartCount == maxPrefixRestarts {
+	if !hasGrown || p.restartCount == maxPrefixRestarts {
 		return false
 	}
 
-	if p.growingPaths == nil {
-		p.growingPaths = map[string]bool{}
-	}
-	for path, chosen := range p.byPath {
-		if slices.Contains(grown, path) || chosen != nil && chosen.isCut {
-			p.growingPaths[path] = true
-		}
-	}
-	p.byPath = nil
+	clear(p.byPath)
 	p.restartCount++
 	return true
 }

@@ -22,9 +22,9 @@ import (
 )
 
 // A section is the part of a growing file that a job reads. A fragment with a section opens as a virtual file that
-// has only the file's head (such as a CSV header) and the new records. The virtual file never grows, so sampling,
-// cutting and all steps can treat it like any other file. Only the reported offsets of records include the skipped
-// bytes.
+// has only the file's head (such as a CSV header) and the records that no earlier run has read. A prefix is a section
+// that skips nothing (see read_prefix.go). The virtual file never grows, so sampling, cutting and all steps can treat it
+// like any other file. Only the reported offsets of records include the skipped bytes.
 
 // AllowAppends returns a copy of a file's fragment that can still be read after data is appended to the file.
 func AllowAppends(f *workpb.Fragment) *workpb.Fragment {

@@ -25,7 +25,7 @@ func newTestLauncher(t *testing.T, body string) *Launcher {
 
 func TestScript_ParsesListOutputAndErrors(t *testing.T) {
 	for body, want := range map[string]string{
-		`printf "1 $POOL_ID-a pending no nodes\n\n2 other pending\n3 p-b ended"`: fmt.Sprintf("[{1 p-a %d no nodes false} {3 p-b %d  false}] <nil>", pool.Pending, pool.Ended),
+		`printf "1 $POOL_ID-a pending no nodes\n\n2 other pending\n3 p-b ended"`: fmt.Sprintf("[{1 p-a %d no nodes false false} {3 p-b %d  false false}] <nil>", pool.Pending, pool.Ended),
 		`echo 1 p-a Q`:                          `printed "1 p-a Q"`,
 		`echo first >&2; echo last >&2; exit 1`: "list: last",
 		`exit 3`:                                "list: exit status 3",

@@ -86,9 +86,8 @@ func newDataRootChecker(config Config) *dataRootChecker {
 }
 
 // checkHost compares a host's data roots with those that this machine and the other hosts see. It returns
-// errDataRootMismatch if the host certainly sees a wrong folder. The
-// function evalOnHost runs its first argument in the host's shell, and returns the shell's expansion of its second
-// argument.
+// errDataRootMismatch if the host certainly sees a wrong folder. The function evalOnHost runs its first argument in the
+// host's shell, and returns the shell's expansion of its second argument.
 func (c *dataRootChecker) checkHost(ctx context.Context, host Host, evalOnHost func(setup, word string) (string, error)) error {
 	if len(c.dataRoots) == 0 {
 		return nil

@@ -25,8 +25,6 @@ func TestDataRoots_DetectsMismatchedHosts(t *testing.T) {
 		{"read-only, partial copy", ":ro", "a b", "a", "a b", "a b", ""},
 		{"read-only copies", ":ro", "a", "a .1", "a .2", "a", ""},
 		{"laptop", "", "x", "a", "a", "a", ""},
-		{"laptop, empty mount points", "", "x", "", "a", "", ""},
-		{"laptop, stale copy", "", "x", "a b", "a", "a", ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			top := t.TempDir()

@@ -117,7 +117,8 @@ func New(ctx context.Context, r Request, l *connector.Listing) (*Input, error) {
 	in.plan.Encoding = r.Source.GetEncoding()
 
 	if l.Format == pb.Format_FORMAT_UNSPECIFIED {
-		if r.Prefixes != nil {
+		isChosenByConnector := func(f *workpb.Fragment) bool { return f.GetSection() != nil && !f.GetSection().GetPrefix() }
+		if r.Prefixes != nil && !slices.ContainsFunc(in.plan.GetFragments(), isChosenByConnector) {
 			return in, in.detectFormatOfGrowingFiles(ctx)
 		}
 		return in, in.detectFormat(ctx)

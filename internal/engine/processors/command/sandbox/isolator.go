@@ -191,7 +191,7 @@ func (iso *Isolator) IsSandboxed() bool { return iso.Level() != LevelNone }
 
 // Level returns the level of the sandbox.
 func (iso *Isolator) Level() Level {
-	if iso == nil {
+	if iso == nil || iso.level == "" {
 		return LevelNone
 	}
 	return iso.level

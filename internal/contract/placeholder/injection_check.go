@@ -79,9 +79,6 @@ func (c *Command) checkShells(v Values) (findings scriptFindings) {
 			}
 			return strings.Join(slices.Repeat([]string{reference}, len(p.rawValues(v))), " ")
 		}), shell)
-		if call.valuesAreInText() && findings.unsafeConstruct == "" {
-			findings.unsafeConstruct = "syntax that Millrace cannot parse"
-		}
 	}
 	return findings
 }

@@ -140,7 +140,7 @@ func executesStdinAsCode(command []string, isFirstWord bool) bool {
 
 // readsScriptFromPipe reports whether a shell with these operands reads its script from a pipe.
 func readsScriptFromPipe(operands []string) bool {
-	return len(operands) == 0 || operands[0] == "/dev/stdin" || path.Base(path.Dir(operands[0])) == "fd"
+	return len(operands) == 0 || path.Base(operands[0]) == "stdin" || path.Base(path.Dir(operands[0])) == "fd"
 }
 
 // argumentsParsedAsCode returns the arguments of a command that are parsed as shell code. Program names that are also
@@ -154,7 +154,7 @@ func argumentsParsedAsCode(command []string, isFirstWord bool) []string {
 	}
 
 	switch args := command[1:]; path.Base(command[0]) {
-	case "eval", "trap", "alias", "watch", "parallel":
+	case "eval", "trap", "watch", "parallel": // sudo -s can run a builtin
 		if isFirstWord {
 			return args
 		}
@@ -248,11 +248,6 @@ type shellCall struct {
 	script      *templateWord // the argument of -c; nil if the shell runs a file
 }
 
-// valuesAreInText reports whether the script has placeholders that requoteScript could not turn into variables.
-func (s shellCall) valuesAreInText() bool {
-	return len(s.script.placeholders) > 0 && s.script.scriptShell == ""
-}
-
 // prepareShellScripts finds the shell scripts in the command, and prepares them to receive values. It treats every word
 // as a possible program name, because there is no complete list of wrappers such as env, timeout and docker.
 func (c *Command) prepareShellScripts() (err error) {
@@ -266,7 +261,7 @@ func (c *Command) prepareShellScripts() (err error) {
 		losesValues := at > i && slices.ContainsFunc(outlines[:i], func(program string) bool {
 			// Under these programs, values can't be passed to the script as parameters. xargs may append $0, which
 			// must come before the values. systemd-run expands the script's variables itself.
-			return path.Base(program) == "xargs" && at == len(outlines)-1 || path.Base(program) == "systemd-run"
+			return isXargs(program) && at == len(outlines)-1 || path.Base(program) == "systemd-run"
 		})
 		// A script that consists of one placeholder is meant to run its value, so it is not rewritten.
 		embedsValues := at != i && len(c.executedWords[at].placeholders) > 0 && outlines[at] != placeholderMarker

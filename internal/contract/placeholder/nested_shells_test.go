@@ -110,6 +110,7 @@ func TestInjection_SafeCommandsAcceptAnyValue(t *testing.T) {
 		"su,-c,{}", "sudo,docker,run,image,sh,-c,cat {}", "xargs,-a,f,sh,-c,cp $1 {},sh",
 		`sh,-c,sh -c 'cat "$1"' sh {}`, `sh,-c,ssh $HOST "cat >{#}" <{}`, `sh,-c,t=$(mktemp); trap 'rm "$t"' EXIT; cp {} $t`, "sh,-c,cat {} | grep bash",
 		"sh,-c,bash --version; cat {}", "sh,-c,cp {} logs/ssh", "sh,-c,mkdir -p out/sh; cat {}",
+		`sh,-c,wc -l "$0",{}`, `find,{},-exec,sh,-c,wc -l "$0",{{}},;`,
 		"bash,-x,script.sh,-c,a/{}", "bash,-eou,pipefail,-c,cat {}", "bash,-c,cat 2>&1>{}.log {}", "bash,-c,cat >&logs/sh {}", "bash,-c,cat {} &>{}.log",
 	} {
 		if _, err := argvFromCommaList(command, injectionPayloads[0]); err != nil {

@@ -73,7 +73,12 @@ func (n ColumnNames) FindPlaceholderInProgramText(line string) *EmbeddedPlacehol
 	for _, words := range listWords(line) {
 		command := wordTexts(words)
 		for i := 0; i < len(command) && !neverExecutesArguments(command[0]); i++ {
-			if found := n.findInProgramText(command[i:]); found != nil {
+			found := n.findInProgramText(command[i:])
+			if at := shellScriptArgIndex(command[i:]); at > 0 {
+				i += at // skip the shell's options, or sh -o sh -c would visit the script twice
+				found = n.FindPlaceholderInProgramText(command[i])
+			}
+			if found != nil {
 				return found
 			}
 		}
@@ -81,12 +86,8 @@ func (n ColumnNames) FindPlaceholderInProgramText(line string) *EmbeddedPlacehol
 	return nil
 }
 
-// findInProgramText is like FindPlaceholderInProgramText, for the program that is the first word of a command.
+// findInProgramText is like FindPlaceholderInProgramText, for an interpreter that is the first word of a command.
 func (n ColumnNames) findInProgramText(command []string) *EmbeddedPlaceholder {
-	if at := shellScriptArgIndex(command); at > 0 {
-		return n.FindPlaceholderInProgramText(command[at])
-	}
-
 	name := strings.TrimRight(path.Base(command[0]), "0123456789.")
 	i := slices.IndexFunc(interpreters, func(in interpreter) bool { return slices.Contains(in.names, name) })
 	if i < 0 {

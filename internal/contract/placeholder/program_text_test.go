@@ -26,6 +26,21 @@ func TestFindPlaceholderInProgramText(t *testing.T) {
 	}
 }
 
+func TestFindPlaceholderInProgramText_VisitsEachScriptOnce(t *testing.T) {
+	options, substitutions := "true {}", "true {}"
+	for range 7 {
+		options = "sh" + strings.Repeat(" -o sh", 30) + " -c '" + strings.ReplaceAll(options, "'", `'"'"'`) + "'"
+	}
+	for range 40 {
+		substitutions = `sh -c "$(` + substitutions + `)"`
+	}
+	for _, line := range []string{options, substitutions} {
+		if found := ColumnNames(nil).FindPlaceholderInProgramText(line); found != nil {
+			t.Errorf("got %v", found)
+		}
+	}
+}
+
 func TestSafeExamples_PassTheValueAsData(t *testing.T) {
 	const value = `-it's "a/b" $(c)`
 	for _, in := range interpreters {

@@ -39,10 +39,13 @@ func lazyPattern(pattern string) func() *regexp.Regexp {
 
 var (
 	variableNamePattern = lazyPattern(`^[A-Za-z_]\w*$`)
-	// codeVariablePattern matches the variables whose content some shell evaluates, either as a prompt, as arithmetic or
-	// as an array. Even a literal is unsafe there, because RANDOM=x evaluates the variable x.
-	codeVariablePattern = lazyPattern(`^((BASH|COMP_|ZSH|ZLE_|KSH|HIST|TRY_BLOCK_|READLINE_|_millrace)\w*|R?(PS|PROMPT)\d|[RS]?PROMPT|` +
-		`RPS|PROMPT_COMMAND|ENV|SHELLOPTS|POSIXLY_CORRECT|MAIL(CHECK|PATH)|(READ)?NULLCMD|STTY|ARGV0|FCEDIT|S?RANDOM|SECONDS|` +
+	// codeVariablePattern matches the variables whose content some shell evaluates, for example as a prompt, or that change
+	// how it reads a script.
+	codeVariablePattern = lazyPattern(`^((BASH|COMP_|ZSH|ZLE_|KSH|READLINE_|_millrace)\w*|R?(PS|PROMPT)\d|[RS]?PROMPT|RPS|` +
+		`PROMPT_COMMAND|SHELLOPTS|POSIXLY_CORRECT|MAILPATH|(READ)?NULLCMD|STTY|ARGV0|FCEDIT|HIST(FILE|EDIT|CHARS))$`)
+	// arithmeticVariablePattern matches the variables that a shell with arrays evaluates as arithmetic or as an array. Even
+	// a literal is unsafe there, because RANDOM=x evaluates the variable x.
+	arithmeticVariablePattern = lazyPattern(`^(TRY_BLOCK_\w+|HIST(CMD|SIZE|FILESIZE)|MAILCHECK|S?RANDOM|SECONDS|` +
 		`EPOCH(SECONDS|REALTIME)|OPTIND|LINENO|SHLVL|TMOUT|COLUMNS|LINES|PPID|PGRP|E?[UG]ID|USER_ID|ARGC|ERRNO|BAUD|JOBMAX|PERIOD|` +
 		`FUNC(NAME|NEST)|KEYTIMEOUT|LISTMAX|LOGCHECK|SAVEHIST|TTYIDLE|REPORT(TIME|MEMORY)|DIRSTACK(SIZE)?|GROUPS|PIPESTATUS)$`)
 	// zshVariablePattern matches the special variables of zsh that have lowercase names.
@@ -50,8 +53,15 @@ var (
 		`(dis_)?(functions\w*|[gs]?aliases|builtins|reswords)|nameddirs|dirstack|signals|watch|\w+_functions|zsh_\w+)$`)
 	// programVariablePattern matches the variables that select the code that a later command runs. They may be set to
 	// literal text.
-	programVariablePattern = lazyPattern(`^(IFS|HOME|SHELL|ZDOTDIR|(|F|CD|MODULE_|GCONV_|PYTHON|CLASS|NODE_)PATH|(LD|DYLD)_\w+|` +
+	programVariablePattern = lazyPattern(`^(IFS|SHELL|ZDOTDIR|(|F|CD|MODULE_|GCONV_|PYTHON|CLASS|NODE_)PATH|(LD|DYLD)_\w+|` +
 		`PYTHON(HOME|STARTUP|WARNINGS)|PERL5\w+|RUBY(OPT|LIB)|\w+_(OPTIONS|COMMAND)|\w*(PAGER|EDITOR)|VISUAL|LESS(OPEN|CLOSE))$`)
+
+	// variableProgramPattern matches the outline of a program's name that a variable such as HOME could turn into eval or sh.
+	// It admits $HOME as a folder.
+	variableProgramPattern = lazyPattern(`^~$|/_millrace_(\w*PATH|HOME([^/]|$))`)
+
+	// shoptArgumentPattern omits the options that change how bash parses a script, such as extglob and expand_aliases.
+	shoptArgumentPattern = lazyPattern(`^(-[suq]|(null|fail|dot|nocase)glob|globstar|nocasematch|inherit_errexit|lastpipe)$`)
 
 	setOptionPattern = lazyPattern(`^([-+][aCefnuvxE]*o?|pipefail|errexit|nounset|xtrace|noglob|noclobber|allexport)$`)
 	// textFormatPattern matches a format of printf that treats all arguments as text. numberFormatPattern also admits
@@ -67,10 +77,17 @@ func (c scriptChecker) isOrdinaryVariable(name string) bool {
 
 func (c scriptChecker) isSafeAssignment(name, value string) bool {
 	isZshVariable := c.shell.evaluatesNumbers && zshVariablePattern().MatchString(name)
-	return !isZshVariable && isSafeEnvironmentVariable(name, value)
+	isArithmetic := c.shell.hasArrays && arithmeticVariablePattern().MatchString(name)
+	return !isZshVariable && !isArithmetic && isSafeEnvironmentVariable(name, value)
 }
 
 func isSafeEnvironmentVariable(name, value string) bool {
+	switch name {
+	case "HOME": // it may be part of a program's name
+		return !strings.ContainsFunc(value, needsShellQuoting)
+	case "ENV": // an interactive shell expands it, and runs the file that it names
+		return !strings.ContainsFunc(value, needsShellQuoting) && !strings.Contains(value, "/")
+	}
 	selectsCode := programVariablePattern().MatchString(name) && containsValueMarker(value)
 	return variableNamePattern().MatchString(name) && !codeVariablePattern().MatchString(name) && !selectsCode
 }
@@ -94,6 +111,8 @@ func (c scriptChecker) isSafeCommand(command []string) bool {
 			args = args[:end]
 		}
 		return all(args, setOptionPattern().MatchString)
+	case "shopt":
+		return all(args, shoptArgumentPattern().MatchString)
 	case "read", "unset":
 		if delimiter := slices.Index(args, "-d"); delimiter >= 0 && delimiter+1 < len(args) && !isWordList(args[delimiter+1]) {
 			args = slices.Concat(args[:delimiter], args[delimiter+2:])
@@ -115,15 +134,19 @@ func (c scriptChecker) isSafeCommand(command []string) bool {
 			return name == "command" && args[0] == "-v"
 		}
 		return c.isSafeCommand(args)
-	case "trap":
-		return len(args) > 0 && !slices.ContainsFunc(args, containsValueMarker) && c.isSafeCode(args[0], c.shell)
+	case "trap": // any argument may be the code, and a signal's name passes as a program's name
+		return all(args, func(arg string) bool { return arg == "-" || arg == "--" || c.isSafeCode(arg, c.shell) })
 	case "eval":
 		return isLonePlaceholder(args)
 	}
 
 	isBuiltin := slices.Contains(shellBuiltins, name) || c.shell.evaluatesNumbers && slices.Contains(kshAndZshBuiltins, name)
-	isExpanded := containsValueMarker(name) || strings.IndexAny(name, "=%") == 0 // zsh's =program, or a job
-	return !isBuiltin && !isExpanded && c.isSafeProgram(command)
+	isSpecial := strings.IndexAny(name, "=%-") == 0 // zsh's =program, a job, or an option of a keyword, as in time -- eval
+	return !isBuiltin && !isSpecial && isLiteralProgram(name) && c.isSafeProgram(command)
+}
+
+func isLiteralProgram(name string) bool {
+	return !containsValueMarker(name) && !variableProgramPattern().MatchString(name)
 }
 
 func all(args []string, accept func(string) bool) bool {
@@ -209,12 +232,13 @@ func (c scriptChecker) isSafeProgram(command []string) bool {
 	startsProgram := 0 // the index of the word that is known to name a program
 	for i, word := range command {
 		isProgram := i == startsProgram
-		if isProgram && containsValueMarker(word) || executesStdinAsCode(command[i:], isProgram) {
+		if isProgram && !isLiteralProgram(word) || executesStdinAsCode(command[i:], isProgram) {
 			return false
 		}
 		if at := wrappedProgramIndex(command[i:]); isProgram && at > 0 {
 			startsProgram = i + at
-			if slices.ContainsFunc(command[i:startsProgram], isWordList) {
+			inputNamesProgram := startsProgram == len(command) && slices.ContainsFunc(command[:i], isXargs) // as in xargs env
+			if inputNamesProgram || slices.ContainsFunc(command[i:startsProgram], isWordList) {
 				return false
 			}
 		}
@@ -236,6 +260,8 @@ func (c scriptChecker) isSafeProgram(command []string) bool {
 	}
 	return true
 }
+
+func isXargs(program string) bool { return path.Base(program) == "xargs" }
 
 // mayReceiveOptions reports whether values could supply the option -c and its script to a shell with these arguments.
 func mayReceiveOptions(args []string) bool {

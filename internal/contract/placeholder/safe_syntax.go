@@ -66,7 +66,19 @@ type scriptFindings struct {
 	unsafeConstruct string
 	// runsUncheckedCode means that a shell with arrays runs code that we can't see, such as a script file.
 	runsUncheckedCode bool
+	// work is the cost of the check so far, counted in bytes of script.
+	work int
 }
+
+// The check has a budget, because it reads a command such as ssh a ssh b ssh c in exponentially many ways.
+const (
+	maxCheckWork  = 4 * maxScriptBytes
+	workPerScript = 256
+)
+
+// unsafeContinuationPattern matches a line continuation that doesn't follow a blank, or that may be in a comment. The
+// parser doesn't join such lines as shells do.
+var unsafeContinuationPattern = lazyPattern("(^|[^ \t]|(^|[\\s;&|()<>`])#.*)\\\\\n")
 
 // checkScript checks a script that the given shell runs.
 func (f *scriptFindings) checkScript(script string, shell shellTraits) {
@@ -75,6 +87,15 @@ func (f *scriptFindings) checkScript(script string, shell shellTraits) {
 		f.unsafeConstruct = fmt.Sprintf("the control character %.1q", script[i:])
 		return
 	}
+	if unsafeContinuationPattern().MatchString(script) {
+		f.unsafeConstruct = "a backslash at the end of a line, in a comment or without a space before it"
+		return
+	}
+	if f.work > maxCheckWork {
+		f.unsafeConstruct = "a very large amount of nested shell code"
+		return
+	}
+	f.work += workPerScript + len(script)
 
 	c := scriptChecker{f, shell, script}
 	for _, dialect := range shell.dialects {
@@ -140,10 +161,12 @@ func (c scriptChecker) isSafeNode(node syntax.Node) bool {
 	case *syntax.WordIter:
 		return c.isOrdinaryVariable(n.Name.Value)
 	case *syntax.Assign:
-		return n.Name != nil && n.Index == nil && n.Array == nil && c.isSafeAssignment(n.Name.Value, c.outline(n.Value))
-	case *syntax.DeclClause: // an option, such as -i, is an Assign without a name
-		return slices.Contains(declarationBuiltins, n.Variant.Value) &&
-			!slices.ContainsFunc(n.Args, func(a *syntax.Assign) bool { return a.Name == nil })
+		if n.Name == nil { // isSafeDeclaration has checked it
+			return true
+		}
+		return n.Index == nil && n.Array == nil && c.isSafeAssignment(n.Name.Value, c.outline(n.Value))
+	case *syntax.DeclClause:
+		return c.isSafeDeclaration(n)
 	case *syntax.CallExpr:
 		var command []string
 		for _, w := range n.Args {
@@ -160,6 +183,19 @@ func (c scriptChecker) isSafeNode(node syntax.Node) bool {
 			slices.Contains(binaryTestOperators, n.Op.String())
 	}
 	return false
+}
+
+// isSafeDeclaration checks the arguments that the parser doesn't read as assignments, such as -i and "A=1".
+func (c scriptChecker) isSafeDeclaration(d *syntax.DeclClause) bool {
+	for _, a := range d.Args {
+		if a.Name != nil {
+			continue
+		}
+		if arg := c.outline(a.Value); d.Variant.Value != "export" || containsValueMarker(arg) || !c.isSafeCommand([]string{"export", arg}) {
+			return false
+		}
+	}
+	return slices.Contains(declarationBuiltins, d.Variant.Value)
 }
 
 func (c scriptChecker) isInteger(node syntax.Node) bool {
@@ -196,8 +232,12 @@ func (c scriptChecker) isSafeExpansion(p *syntax.ParamExp) bool {
 		Dollar: p.Dollar, Rbrace: p.Rbrace, Short: p.Short, Param: p.Param,
 		Length: p.Length, Index: p.Index, Slice: p.Slice, Repl: p.Repl, Exp: p.Exp,
 	}
-	// Shells disagree about whether the single quotes in "${x:-'$(…)'}" quote anything.
-	if p.Param == nil || !reflect.DeepEqual(*p, known) || strings.Contains(c.sourceOf(p), "'") {
+	if p.Param == nil || !reflect.DeepEqual(*p, known) {
+		return false
+	}
+	// Shells disagree about whether the single quotes in "${x:-'$(…)'}" quote anything, and the parser takes the command
+	// in ${x:-<(…)} for text.
+	if source := c.sourceOf(p); strings.Contains(source, "'") || strings.Contains(source, "<(") || strings.Contains(source, ">(") {
 		return false
 	}
 
@@ -209,13 +249,16 @@ func (c scriptChecker) isSafeExpansion(p *syntax.ParamExp) bool {
 	case p.Exp == nil:
 		return true
 	case p.Exp.Op == syntax.AssignUnset, p.Exp.Op == syntax.AssignUnsetOrNull:
-		return c.isOrdinaryVariable(p.Param.Value)
+		return p.Index == nil && c.isOrdinaryVariable(p.Param.Value)
 	}
 	return slices.Contains(strings.Fields("- :- + :+ ? :? # ## % %% ^ ^^ , ,,"), p.Exp.Op.String())
 }
 
 func (c scriptChecker) isSafeRedirect(r *syntax.Redirect) bool {
 	if r.N != nil && !integerPattern.MatchString(r.N.Value) { // {x}>file assigns to x
+		return false
+	}
+	if r.Hdoc != nil && strings.Contains(c.sourceOf(r.Hdoc), "\\\n") { // joined lines could form or hide the delimiter
 		return false
 	}
 
@@ -288,10 +331,10 @@ func (c scriptChecker) outlinePart(part syntax.WordPart, isQuoted bool) string {
 		case p.Length, source == "$$", source == "$?", source == "$#", source == "$!":
 			return "1"
 		case name == "HOME", name == "PATH", name == "LD_LIBRARY_PATH", name == "PYTHONPATH": // a safe script can't put a value there
-			return "/" + name
-		case isQuoted && (name == "SHELL" || name == "BASH" || name == "0"):
+			return "/_millrace_" + name
+		case isQuoted && (name == "SHELL" || name == "BASH"):
 			return derivedValueMarker + "/sh"
-		case name == "SHELL" || name == "BASH" || name == "0":
+		case name == "SHELL" || name == "BASH":
 			return wordListMarker + "/sh"
 		case strings.Contains(source, "@"):
 			return wordListMarker

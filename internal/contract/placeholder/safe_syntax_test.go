@@ -2,6 +2,7 @@ package placeholder
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -103,6 +104,23 @@ func TestScriptCheck_RefusesWhatRealShellsWouldRun(t *testing.T) {
 		{"dash", "x={}; true &>f $x", words, ""},
 		{"dash", `x={}; echo $'\'; $x #'`, words, ""},
 		{"dash", "x={}; echo a\r#; $x", words, "control character"},
+		{"dash", "echo a # c \\\neval echo {}", line, "backslash"},
+		{"bash", "x={}; echo $\\\n{x@P}", command, "backslash"},
+		{"bash", "x={}; cat <<E\nE\\\n\neval echo $x\nE", line, "backslash"},
+		{"bash", "x={}; cat <<-E\n\t\\\nE\neval echo $x\nE", line, ""},
+		{"dash", `x={}; trap -- 'eval "echo $x"' EXIT`, command, "eval"},
+		{"bash", "x={}; time -- eval echo $x", command, "-- eval"},
+		{"bash", "x={}; cat ${y:-<(eval echo $x)}", command, "${y:-"},
+		{"bash", ": ${x[0]=1}; declare x={}", "($(canary))", "${x[0]=1}"},
+		{"bash", `x={}; export "RANDOM=x"`, index, "RANDOM"},
+		{"dash", "export x={}; ENV='$(eval $x)' bash --posix -ic :", line, "ENV"},
+		{"dash", "HOME=eval; $HOME echo {}", command, "$HOME"},
+		{"dash", "HOME=eval; ~ echo {}", command, "~ echo"},
+		{"dash", "HOME='eval echo '; $HOME/a {}", command, "HOME="},
+		{"dash", "PYTHONPATH=eval; $PYTHONPATH echo {}", command, "$PYTHONPATH"},
+		{"dash", "echo echo {} | nice /bin/sh /dev/./stdin", command, "stdin"},
+		{"dash", "echo {} | xargs env", words, "xargs env"},
+		{"dash", "echo {} | xargs -n 2 nice env A=1", words, "xargs"},
 		{"zsh", "exit {}", index, "exit"},
 		{"zsh", "printf %d {}", index, "printf"},
 		{"zsh", "[ -t {} ]", index, "-t"},
@@ -134,15 +152,23 @@ func TestScriptCheck_AcceptsEverydayScripts(t *testing.T) {
 		while IFS= read -r line; do case $line in a*|{}) continue;; esac; echo "$line"; done <{} 2>&1 | sort -u >"$t"
 		for g in {}/*.txt; do timeout 5 ~/bin/tool "${g%.txt}" $(({#} + 1)) || return $?; done; exec "$HOME/bin/tool" "$t"`
 	for shell, scripts := range map[string][]string{
-		"dash": {portable, `n=$(wc -l <{}); [ $n -gt 1 ] && echo $((n + 1)); exit $n`},
-		"bash": {portable, `[[ {} == *.gz && -f {} ]] && diff <(zcat {}) "${1:0:2}" &>log; [ "$n" -gt 1 ]; printf %d "${PIPESTATUS[0]}"`},
-		"zsh":  {portable},
-		"ksh":  {portable},
+		"dash": {portable, `n=$(wc -l <{}); [ $n -gt 1 ] && echo $((n + 1)); exit $n`, "LINES=$(wc -l <{})"},
+		"bash": {
+			portable, `[[ {} == *.gz && -f {} ]] && diff <(zcat {}) "${1:0:2}" &>log; [ "$n" -gt 1 ]; printf %d "${PIPESTATUS[0]}"`,
+			"shopt -s nullglob globstar; wc {}/**", `export "A=1"; wc {}`,
+		},
+		"sh": {
+			"ENV=prod wc {}", "HISTOGRAM=1; wc {}", "wc ${f##*/} \\\n {} # a", "trap -- 'rm a' INT; trap - INT; wc {}",
+			"echo {} | xargs nice wc | xargs", "HOME=/tmp $HOME/bin/tool {}",
+		},
+		"zsh": {portable},
+		"ksh": {portable},
 	} {
 		for _, script := range scripts {
 			for _, value := range hostileValues {
 				if _, err := scriptArgvFor(shell, script, value); err != nil {
-					t.Fatalf("%s: %v", shell, err)
+					t.Errorf("%s: %v", shell, err)
+					break
 				}
 			}
 		}
@@ -177,13 +203,34 @@ func TestScriptCheck_CountsTheWordsOfAnItem(t *testing.T) {
 
 func TestScriptCheck_UnparsedScriptAcceptsOnlyPlainValues(t *testing.T) {
 	for _, script := range []string{"fi", strings.Repeat(" ", 128<<10), strings.Repeat("(a);", 2001)} {
-		script = "echo '{}'\n" + script
+		script = "echo {}\n" + script
 		if _, err := scriptArgvFor("sh", script, "a b"); err == nil || !strings.Contains(err.Error(), "cannot parse") {
 			t.Errorf("%.20s: %v", script, err)
 		}
-		if argv, err := scriptArgvFor("sh", script, "a"); err != nil || !strings.HasPrefix(argv[2], "echo 'a'\n") {
+		if argv, err := scriptArgvFor("sh", script, "a"); err != nil || argv[len(argv)-1] != "_a" {
 			t.Errorf("%.20s: %v", script, err)
 		}
+	}
+}
+
+func TestUnparsedScript_ReceivesValuesAsParameters(t *testing.T) {
+	const unparsed = "false && echo ${a b}; "
+	t.Chdir(t.TempDir())
+	wantOutput(t, "bash,-c,exec 2>&-\ncat <<E\n{}\ntouch RAN\nE\ncat <<F\nhi", "E", "E\ntouch RAN\nhi\n")
+	wantOutput(t, "sh,-c,"+unparsed+`printf '[%s]' {} z`, "", "[][z]")
+	wantOutput(t, `sh,-c,x="{}"; `+unparsed+`echo 'a' "$x" 'b'`, "c", "a c b\n")
+
+	for _, script := range []string{"echo $(({}))", "echo $[{}]", "echo '{}'", `echo \{}`, "cat <<'E'\n{}\nE", "x={}"} {
+		if argv, err := scriptArgvFor("sh", unparsed+script, "PATH=7"); !errors.As(err, new(*UsageError)) {
+			t.Errorf("%s became %q, %v", script, argv, err)
+		}
+	}
+}
+
+func TestScriptCheck_LimitsItsWork(t *testing.T) {
+	_, err := scriptArgvFor("sh", "true {} || "+strings.Repeat("ssh h ", 40)+"true", "a b")
+	if err == nil || !strings.Contains(err.Error(), "nested") {
+		t.Errorf("got %v", err)
 	}
 }
 

@@ -153,17 +153,21 @@ func (w templateWord) locatePlaceholders() (_ []scriptPosition, parsed bool) {
 // Variable assignments may precede that name.
 var programNamePrefixPattern = regexp.MustCompile(`^[\s(]*(\w+=[^\s;&|"'(` + "`" + `]*[ \t]+)*[^\s=<>;&|]*$`)
 
+// mayNeedRequotingPattern matches a script in which a placeholderMarker may be in single quotes, in arithmetic, in a
+// quoted here-document, after a backslash, or in an unquoted assignment.
+var mayNeedRequotingPattern = lazyPattern(`(?s)'.*\x00.*'|(\(\(|\$\[|<<-?[ \t]*\w*['"\\]).*\x00|(\\|(^|[\s;&|(])\w+=[^\s"]*)\x00`)
+
 // requoteScript adjusts the quoting of a shell script, so that a variable can be expanded at each placeholder.
 //
-// A script that doesn't parse is returned unchanged, so its values become part of its text. The check of the script
-// then admits only values that mean the same with and without quotes.
+// If the script doesn't parse, we can't tell how to adjust it, so it is accepted only if it needs no adjustment.
 func requoteScript(w templateWord, shell string) (templateWord, error) {
 	if programNamePrefixPattern.MatchString(w.placeholders[0].precedingText) {
 		return w, ErrPlaceholderAsProgram
 	}
 	positions, parsed := w.locatePlaceholders()
-	if !parsed {
-		return w, nil
+	if !parsed && mayNeedRequotingPattern().MatchString(w.replacePlaceholders(func(placeholder) string { return placeholderMarker })) {
+		return w, &UsageError{"has a script that Millrace cannot parse, so it cannot tell how to quote a placeholder",
+			`correct the script's syntax, or begin it with x="{}"; and use "$x" instead`}
 	}
 
 	reopen := "" // restores, after a placeholder, the quotes that were closed before it

@@ -13,7 +13,6 @@ import (
 	"sort"
 	"sync"
 
-	"github.com/RoaringBitmap/roaring/v2/roaring64"
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
@@ -53,7 +52,7 @@ func FillLakeRowCounts(ctx context.Context, fragments []*workpb.Fragment, o Opti
 		if err != nil {
 			return err
 		}
-		SetRowCount(f, f.GetLake().GetRows()-int64(deleted.GetCardinality()))
+		SetRowCount(f, f.GetLake().GetRows()-deleted.Count())
 		return nil
 	})
 }
@@ -141,8 +140,9 @@ func (o Options) readLakeFooter(ctx context.Context, f *workpb.Fragment, tableID
 // query receives a bitmap with one bit per row.
 const maxRowsWithDeletes = math.MaxInt32
 
-// DeletedRowsReader returns the row numbers in one of a file's lists of deleted rows.
-type DeletedRowsReader func(context.Context, *dataroots.Roots, *workpb.LakeDeletes) (*roaring64.Bitmap, error)
+// DeletedRowsReader returns the union of a file's lists of deleted rows. With an error, it returns the list that it
+// failed to read.
+type DeletedRowsReader func(context.Context, *dataroots.Roots, []*workpb.LakeDeletes) (processor.DeletedRows, *workpb.LakeDeletes, error)
 
 var deletedRowsReader DeletedRowsReader
 
@@ -151,21 +151,20 @@ var deletedRowsReader DeletedRowsReader
 func RegisterDeletedRowsReader(read DeletedRowsReader) { deletedRowsReader = read }
 
 // readDeletedRows returns the row numbers of a file's deleted rows.
-func (o Options) readDeletedRows(ctx context.Context, f *workpb.Fragment) (*roaring64.Bitmap, error) {
-	all := roaring64.New()
-	rows := f.GetLake().GetRows()
-	for _, d := range f.GetLake().GetDeletes() {
-		some, err := deletedRowsReader(ctx, o.Roots, d)
-		if err != nil {
-			return nil, cmp.Or(ctx.Err(), wrapDeleteFileError(ctx, f, d, err))
-		}
-		all.Or(some)
+func (o Options) readDeletedRows(ctx context.Context, f *workpb.Fragment) (processor.DeletedRows, error) {
+	lists := f.GetLake().GetDeletes()
+	if len(lists) == 0 {
+		return processor.NoDeletedRows{}, nil
+	}
+	all, failedList, err := deletedRowsReader(ctx, o.Roots, lists)
+	if err != nil {
+		return nil, cmp.Or(ctx.Err(), wrapDeleteFileError(ctx, f, failedList, err))
 	}
 
-	switch {
-	case all.IsEmpty():
-	case all.Maximum() >= uint64(rows):
-		return nil, corruptTableError(f, "its row %d is deleted, but it has only %d rows", all.Maximum(), rows)
+	switch rows := f.GetLake().GetRows(); {
+	case all.Count() == 0:
+	case all.Max() >= uint64(rows):
+		return nil, corruptTableError(f, "its row %d is deleted, but it has only %d rows", all.Max(), rows)
 	case rows > maxRowsWithDeletes:
 		return nil, processor.Fatal("%s: has deleted rows, and more than %d rows: rewrite the table into smaller files", f.GetPath(), maxRowsWithDeletes)
 	}
@@ -277,7 +276,7 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 		file.DeletedRows, err = r.options.readDeletedRows(ctx, f)
 		if err != nil {
 			return nil, 0, err
-		} else if n := int64(file.DeletedRows.GetCardinality()); n != rows-f.GetRecords() {
+		} else if n := file.DeletedRows.Count(); n != rows-f.GetRecords() {
 			return nil, 0, corruptTableError(f, "it has %d deleted rows, and not %d", n, rows-f.GetRecords())
 		}
 
@@ -301,7 +300,7 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 				file.LegacyCalendarColumns = append(file.LegacyCalendarColumns, c.Name)
 			}
 		}
-		return file, int(file.DeletedRows.GetSizeInBytes()), nil
+		return file, file.DeletedRows.SizeBytes(), nil
 	})
 
 	// The note names no file, so that the notes of all batches merge.
@@ -313,12 +312,12 @@ func (r *Reader) loadLakeFile(ctx context.Context, f *workpb.Fragment) (*process
 
 // physicalRowRange converts the positions [from, to), which don't count deleted rows, to physical row numbers in the
 // file.
-func physicalRowRange(deleted *roaring64.Bitmap, from, to int64) (int64, int64) {
+func physicalRowRange(deleted processor.DeletedRows, from, to int64) (int64, int64) {
 	// The row at a position is position+skipped, for the smallest skipped such that at most that many rows are deleted
 	// up to this row. Rank(n) counts the deleted rows up to and including n.
 	row := func(position int64) int64 {
-		remain := func(skipped int) bool { return int(deleted.Rank(uint64(position)+uint64(skipped))) <= skipped }
-		return position + int64(sort.Search(int(deleted.GetCardinality()), remain))
+		remain := func(skipped int) bool { return deleted.Rank(position+int64(skipped)) <= int64(skipped) }
+		return position + int64(sort.Search(int(deleted.Count()), remain))
 	}
 	if from >= to {
 		return 0, 0
@@ -369,22 +368,23 @@ func (r *Reader) readLakeRows(ctx context.Context, in File, s *workpb.Split, yie
 
 // dropDeletedRows returns the part of batch b that lies in the file's rows [from, to) and is not deleted, or nil if no
 // row remains. The argument first is the row number at which b begins.
-func dropDeletedRows(b arrow.RecordBatch, first, from, to int64, deleted *roaring64.Bitmap) (_ arrow.RecordBatch, err error) {
+func dropDeletedRows(b arrow.RecordBatch, first, from, to int64, deleted processor.DeletedRows) (_ arrow.RecordBatch, err error) {
 	runs := make([][]arrow.Array, b.NumCols())
 	rows := int64(0)
-	next := deleted.Iterator()
 	// Collect the runs of rows between one deleted row and the next.
-	for next.AdvanceIfNeeded(uint64(from)); from < to; {
-		end := to
-		if next.HasNext() {
-			end = min(to, int64(next.Next()))
+	endRunAt := func(end int64) {
+		if from < end {
+			for i, column := range b.Columns() {
+				runs[i] = append(runs[i], array.NewSlice(column, from-first, end-first))
+			}
+			rows += end - from
 		}
-		for i, column := range b.Columns() {
-			runs[i] = append(runs[i], array.NewSlice(column, from-first, end-first))
-		}
-		rows += end - from
 		from = end + 1
 	}
+	for row := range deleted.Between(from, to) {
+		endRunAt(row)
+	}
+	endRunAt(to)
 
 	if rows == 0 {
 		return nil, nil

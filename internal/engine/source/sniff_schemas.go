@@ -9,7 +9,6 @@ import (
 	"regexp"
 	"slices"
 
-	"github.com/RoaringBitmap/roaring/v2/roaring64"
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
@@ -24,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -405,20 +405,20 @@ const maxRowGroupCuts = 8192
 // groups holds the size of each row group.
 func (s *sniffer) setRowCountAndCuts(f *workpb.Fragment, rows int64, groups []int64) {
 	SetRowCount(f, rows)
-	f.Cuts = rowGroupCuts(f, groups, s.totalBytes, roaring64.New())
+	f.Cuts = rowGroupCuts(f, groups, s.totalBytes, processor.NoDeletedRows{})
 }
 
 // rowGroupCuts returns the positions at which a file's row groups begin. Deleted rows have no position. If there
 // are too many row groups, only evenly spaced boundaries get a cut. The files share maxRowGroupCuts by their sizes,
 // because a cheap step is cut nowhere else: a large file among many small ones must not become one batch.
-func rowGroupCuts(f *workpb.Fragment, groups []int64, tableBytes int64, deleted *roaring64.Bitmap) (cuts []int64) {
+func rowGroupCuts(f *workpb.Fragment, groups []int64, tableBytes int64, deleted processor.DeletedRows) (cuts []int64) {
 	share := float64(f.GetSizeBytes()) / float64(max(tableBytes, f.GetSizeBytes(), 1))
 	// The file may have share*maxRowGroupCuts cuts, so cut at every step-th row group.
 	step := len(groups)/(int(share*maxRowGroupCuts)+1) + 1
 	var row, last int64
 	for i, size := range groups {
 		if i%step == 0 && row > 0 {
-			at := row - int64(deleted.Rank(uint64(row-1)))
+			at := row - deleted.Rank(row-1)
 			if last < at && at < f.GetRecords() {
 				cuts = append(cuts, at)
 				last = at

@@ -1,17 +1,11 @@
 package lakehouse
 
 import (
-	"context"
 	"strings"
-
-	"github.com/RoaringBitmap/roaring/v2/roaring64"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/base/sqlname"
-	"github.com/millrace/millrace/internal/engine/access/dataroots"
-	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/delta"
-	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/iceberg"
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -109,22 +103,4 @@ func dataFileToFragment(columns []lake.Field, file *lake.DataFile) *workpb.Fragm
 	}
 	source.SetRowCount(f, max(records, -1))
 	return f
-}
-
-// readDeletedRows implements source.DeletedRowsReader.
-func readDeletedRows(ctx context.Context, roots *dataroots.Roots, d *workpb.LakeDeletes) (*roaring64.Bitmap, error) {
-	read := iceberg.ReadDeletedRows
-	kind := lake.DeleteEncoding(d.GetKind())
-	if kind == lake.DeltaDeletionVector {
-		read = delta.ReadDeletedRows
-	}
-	return read(ctx, lake.NewStorage(roots), lake.DeletedRowsRef{
-		Kind:            kind,
-		Path:            d.GetPath(),
-		Offset:          d.GetOffset(),
-		Length:          d.GetLength(),
-		InlineVector:    d.GetInline(),
-		DataFilePath:    d.GetOf(),
-		DeletedRowCount: d.GetCount(),
-	})
 }

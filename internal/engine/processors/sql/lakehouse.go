@@ -64,7 +64,7 @@ func canShareScan(last, next processor.Part, bits int64) bool {
 // deletionBitmapBits returns the maximum number of bits that a part adds to the bit string of deleted rows in
 // deletedRowFilterSQL.
 func deletionBitmapBits(p processor.Part) int64 {
-	if p.Lakehouse == nil || p.Lakehouse.DeletedRows.IsEmpty() {
+	if p.Lakehouse == nil || p.Lakehouse.DeletedRows.Count() == 0 {
 		return 0
 	}
 	return p.ToRow - p.FromRow
@@ -88,12 +88,11 @@ func deletedRowFilterSQL(parts []processor.Part, file string) string {
 		first := int64(0)
 		last := int64(-1)
 		if p.Lakehouse != nil {
-			rows := p.Lakehouse.DeletedRows.Iterator()
-			for rows.AdvanceIfNeeded(uint64(p.FromRow)); rows.HasNext() && rows.PeekNext() < uint64(p.ToRow); {
+			for row := range p.Lakehouse.DeletedRows.Between(p.FromRow, p.ToRow) {
 				if last < 0 {
-					first = int64(rows.PeekNext())
+					first = row
 				}
-				last = int64(rows.Next())
+				last = row
 				at := used + last - first
 				bits = append(bits, make([]byte, int(at/8)+1-len(bits))...)
 				bits[at/8] |= 0x80 >> (at % 8)

@@ -1,8 +1,6 @@
 package remoteparquet
 
 import (
-	"github.com/RoaringBitmap/roaring/v2/roaring64"
-
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -53,15 +51,12 @@ func (e *excerpt) renumberDeletedRows(file *processor.LakehouseFile) *processor.
 		return nil
 	}
 
-	local := &processor.LakehouseFile{Mapping: file.Mapping, ConstantsByColumn: file.ConstantsByColumn, DeletedRows: roaring64.New()}
-	deleted := file.DeletedRows.Iterator()
-	localStart := int64(0) // the excerpt's row number for remoteRows.from
-	for _, remoteRows := range e.remoteRowRanges {
-		deleted.AdvanceIfNeeded(uint64(remoteRows.from))
-		for deleted.HasNext() && deleted.PeekNext() < uint64(remoteRows.to) {
-			local.DeletedRows.Add(deleted.Next() - uint64(remoteRows.from) + uint64(localStart))
+	deleted := file.DeletedRows.Excerpt(func(yield func(from, to int64) bool) {
+		for _, rows := range e.remoteRowRanges {
+			if !yield(rows.from, rows.to) {
+				return
+			}
 		}
-		localStart += remoteRows.size()
-	}
-	return local
+	})
+	return &processor.LakehouseFile{Mapping: file.Mapping, ConstantsByColumn: file.ConstantsByColumn, DeletedRows: deleted}
 }

@@ -19,7 +19,6 @@ import (
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -288,7 +287,7 @@ func beginLease(ctx context.Context, d *driver, a *processor.Attempt, length tim
 		rejecter.OnReject(l.attempt.SkipBadRecord)
 	}
 	if evolver, ok := d.sink.(sink.SchemaEvolver); ok {
-		evolver.OnSchemas(schema.FieldNames(d.job.GetPlan().GetColumns()), func(n *pb.Note) {
+		evolver.OnSchemas(format.FieldNames(d.job.GetPlan().GetColumns()), func(n *pb.Note) {
 			if isNullGroupKey := note.NullKey.Is(n) && d.hasGroups(); !isNullGroupKey {
 				l.logAndSaveNote(n)
 			}

@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
+	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -32,7 +33,7 @@ func (ref *tableRef) extractExtraFolders(src *pb.Source) error {
 			return source.InputErrorf("%s: the parameter files= is not a valid folder: write a path, or s3://, gs:// or az:// and a bucket, with %%25 for %% and %%26 for &", ref.Name)
 		}
 
-		folder, err := absoluteSourcePath(src, text)
+		folder, err := connector.AbsoluteSourcePath(src, text)
 		if err != nil {
 			return source.WrapTableAccessError(err)
 		}

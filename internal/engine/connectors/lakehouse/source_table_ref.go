@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"iter"
 	"net/url"
-	"regexp"
 	"slices"
 	"strconv"
 	"time"
@@ -45,28 +44,20 @@ type tableRef struct {
 	dataRoots         *dataroots.Roots
 }
 
-// icebergMetadataPattern matches the name of an Iceberg table's metadata file.
-var icebergMetadataPattern = regexp.MustCompile(`(^|/)metadata/v?[0-9][^/*]*\.metadata\.json(\.gz)?$`)
-
 // resolveTableRef returns the Delta or Iceberg table that a source names, or nil if the source names ordinary files. It
 // doesn't read the table's log.
 func resolveTableRef(ctx context.Context, src *pb.Source, env connector.Env) (*tableRef, error) {
 	if len(src.GetFiles()) != 1 {
 		return nil, checkNoTableAmongPaths(src)
 	}
-	ref := &tableRef{format: src.GetFormat(), dataRoots: env.Roots, userSpecifiedName: src.GetFiles()[0]}
+	ref := &tableRef{dataRoots: env.Roots, userSpecifiedName: src.GetFiles()[0]}
 	ref.Name, ref.SnapshotSelectors = location.CutTableParams(ref.userSpecifiedName)
-	path, err := absoluteSourcePath(src, ref.Name)
+	path, err := connector.AbsoluteSourcePath(src, ref.Name)
 	if err != nil {
 		return nil, err
 	}
 
-	switch shouldDetect := ref.format == pb.Format_FORMAT_UNSPECIFIED || ref.format == pb.Format_FORMAT_PARQUET; {
-	case location.IsCatalogTable(path), shouldDetect && icebergMetadataPattern.MatchString(path):
-		ref.format = pb.Format_FORMAT_ICEBERG
-	case shouldDetect && len(env.Uploads.Inputs()) == 0:
-		ref.format, err = source.DetectLakeFormat(ctx, env.Roots, path)
-	}
+	ref.format, err = env.DetectInputFormat(ctx, src.GetFormat(), path)
 	switch {
 	case err != nil:
 		return nil, err
@@ -83,14 +74,6 @@ func resolveTableRef(ctx context.Context, src *pb.Source, env connector.Env) (*t
 		return nil, source.InputErrorf("%s: choose only one of version, timestamp, branch and tag", ref.Name)
 	}
 	return ref, ref.openTable(path, env)
-}
-
-// absoluteSourcePath returns the absolute form of a path in a source.
-func absoluteSourcePath(src *pb.Source, path string) (string, error) {
-	if !location.IsAbs(path) && src.GetFolder() != "" {
-		path = location.Join(src.GetFolder(), path)
-	}
-	return location.Abs(location.Clean(path))
 }
 
 // isPinnedToSnapshot reports whether the job asks for one snapshot. The table itself and a branch may grow.
@@ -234,7 +217,7 @@ func (ref *tableRef) userSpecifiedFolder(s *lake.Snapshot) string {
 	switch {
 	case location.IsCatalogTable(ref.Name):
 		return s.Folder
-	case icebergMetadataPattern.MatchString(ref.Name):
+	case connector.IcebergMetadataPattern.MatchString(ref.Name):
 		return location.Dir(location.Dir(ref.Name))
 	}
 	return location.Clean(ref.Name)

@@ -143,26 +143,6 @@ func (s *Schema) ExtendColumns(columns []*workpb.Column) (_ []*workpb.Column, ch
 	return columns, changed
 }
 
-// FieldNames returns the names of the columns that come from schemas, and of the fields in their structs.
-func FieldNames(columns []*workpb.Column) (names []string) {
-	var add func(name, typ string)
-	add = func(name, typ string) {
-		names = append(names, name)
-		if n := textreader.ParseNestedType(typ); n.Kind == "STRUCT" {
-			for i, typ := range n.ChildTypes {
-				add(n.FieldName(i), typ)
-			}
-		}
-	}
-
-	for _, c := range columns {
-		if c.GetOfSchema() {
-			add(c.GetName(), c.GetType())
-		}
-	}
-	return names
-}
-
 // structSQLType returns the STRUCT type for a record's fields, or JSON if a STRUCT can't have these fields.
 func structSQLType(names, types []string) string {
 	n := textreader.NestedType{Kind: "STRUCT", ChildTypes: types}

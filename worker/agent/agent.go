@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/base/activeclock"
 	"github.com/millrace/millrace/internal/cluster/shuffle"
 	"github.com/millrace/millrace/internal/engine/access/temp"
-	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
+	_ "github.com/millrace/millrace/internal/engine/connectors/files" // the other connectors are drivers
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/python"

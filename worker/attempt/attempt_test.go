@@ -4,7 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
+	_ "github.com/millrace/millrace/internal/engine/connectors/files" // the core's connector
+	_ "github.com/millrace/millrace/worker/drivers/all"               // the other connectors
 	"io"
 	"os"
 	"path/filepath"

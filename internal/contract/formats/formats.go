@@ -1,14 +1,15 @@
 // Package formats lists the file formats. Each has a Descriptor, which says how it is recognized, split, compressed,
 // typed, read and written. It touches no data, so clients and the coordinator can link it. The code that
-// reads and writes a format is its Codec in internal/engine/format.
+// reads and writes a format is its Codec in internal/engine/format. A codec may be in a driver, but every descriptor
+// is here, so that a worker recognizes a format even if it can't read it.
 package formats
 
 import (
-	"cmp"
 	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 )
 
 // Descriptor says what a format can do.
@@ -46,9 +47,11 @@ type Descriptor struct {
 	IsInputOnly bool
 	// SupportsMetadata means that a file can store key-value metadata in addition to its records.
 	SupportsMetadata bool
-	// PartFileExtension is the extension of the files in an output folder. If it is empty, Register sets it to the
-	// first of Extensions.
+	// PartFileExtension is the extension of the files in an output folder.
 	PartFileExtension string
+
+	// Driver is the driver that reads and writes the format, or "" if the core does.
+	Driver drivers.Name
 }
 
 // SchemaSource says where a format's columns and their types come from.
@@ -89,10 +92,16 @@ var descriptors = []*Descriptor{
 	},
 	{ID: pb.Format_FORMAT_WEBDATASET, DisplayName: "WebDataset", PartFileExtension: ".tar", SchemaSource: StoredSchema,
 		CanReadCompressed: true},
-	{ID: pb.Format_FORMAT_DELTA, DisplayName: "a Delta table", SQLTableFunctions: []string{"delta_scan"}, SchemaSource: StoredSchema},
+	{ID: pb.Format_FORMAT_DELTA, DisplayName: "a Delta table", SQLTableFunctions: []string{"delta_scan"}, SchemaSource: StoredSchema,
+		Driver: drivers.Lakehouse},
 	{ID: pb.Format_FORMAT_ICEBERG, DisplayName: "an Iceberg table", SQLTableFunctions: []string{"iceberg_scan"},
-		SchemaSource: StoredSchema},
+		SchemaSource: StoredSchema, Driver: drivers.Lakehouse},
 	{ID: pb.Format_FORMAT_FILES, DisplayName: "whole files", SchemaSource: FixedSchema, IsInputOnly: true},
+	{
+		ID: pb.Format_FORMAT_AVRO, DisplayName: "Avro", Extensions: []string{".avro"}, MagicBytes: "Obj\x01",
+		SQLTableFunctions: []string{"read_avro"}, SchemaSource: StoredSchema, CanReadCompressed: true, IsInputOnly: true,
+		Driver: drivers.Avro,
+	},
 }
 
 // mediaExtensions are the extensions of pictures, sound, video and PDFs.
@@ -113,25 +122,9 @@ func isArrowStream(b []byte) bool {
 var (
 	// unspecifiedFormat describes FORMAT_UNSPECIFIED: raw bytes that are passed on unchanged.
 	unspecifiedFormat = &Descriptor{DisplayName: "bytes", CanReadCompressed: true, CanWriteCompressed: true, IsPipeable: true}
-	// unregisteredFormat stands in for the formats that the engine adds with Register, in programs that don't link the
-	// engine, such as a Go client.
-	unregisteredFormat = &Descriptor{DisplayName: "an unknown format", SchemaSource: StoredSchema}
+	// unknownFormat stands in for a format that a later version has added.
+	unknownFormat = &Descriptor{DisplayName: "an unknown format", SchemaSource: StoredSchema}
 )
-
-// Register adds a format that a codec converts to and from Arrow. Only format.Register calls it. Clients validate jobs
-// without seeing the added descriptors, and assume that an unknown format is binary and has a stored schema. Register
-// panics if the descriptor contradicts these assumptions.
-func Register(d Descriptor) {
-	needsEngine := d.IsText || d.IsPipeable || d.IsScannedByDuckDB
-	if Lookup(d.ID) != unregisteredFormat || d.SchemaSource != StoredSchema || needsEngine {
-		panic("formats: " + d.DisplayName + " needs its own ID and a stored schema, and can't be text, pipeable or scanned by DuckDB")
-	}
-
-	if len(d.Extensions) > 0 {
-		d.PartFileExtension = cmp.Or(d.PartFileExtension, d.Extensions[0])
-	}
-	descriptors = append(descriptors, &d)
-}
 
 // Lookup returns a format's descriptor, which is never nil. The caller must not change it.
 func Lookup(f pb.Format) *Descriptor {
@@ -143,7 +136,7 @@ func Lookup(f pb.Format) *Descriptor {
 	if f == pb.Format_FORMAT_UNSPECIFIED {
 		return unspecifiedFormat
 	}
-	return unregisteredFormat
+	return unknownFormat
 }
 
 // Find returns the first format whose descriptor matches, or FORMAT_UNSPECIFIED if there is none.

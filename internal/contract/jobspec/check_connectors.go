@@ -11,9 +11,9 @@ import (
 
 // isConnectorURL reports whether a path in a spec is the URL of a connector's input, such as postgres://host/db. That
 // excludes the URLs that the command line converts to a protobuf message. A binary without connectors assumes that
-// every unknown scheme belongs to one.
+// every unknown scheme belongs to one, and so does a binary that lacks the URL's driver.
 func isConnectorURL(path string) bool {
-	if connectorspec.HasRegisteredKinds() {
+	if connectorspec.HasRegisteredKinds() && connectorspec.DriverForURL(path).CheckLinked() == nil {
 		kind := connectorspec.KindForURL(path)
 		return kind != nil && kind.ConvertURLToSource == nil
 	}
@@ -59,10 +59,9 @@ func (c *specChecker) checkConnectorInput(at, url string, cantFollow bool) {
 	}
 }
 
-// checkConnectors checks that the binary has the connectors of a job's source and sink, and runs their own checks.
+// checkConnectors runs the checks of the connectors of a job's source and sink. It skips a connector whose driver the
+// binary lacks, because a program with a small worker may submit jobs that other workers run.
 func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
-	const missing = "needs a connector that this binary lacks"
-	const rebuild = "use a binary that was built with it"
 	to := spec.GetSink()
 
 	var outputs []fieldPresence
@@ -79,10 +78,6 @@ func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
 	}
 
 	sourceKind := connectorspec.KindForSource(spec.GetSource())
-	if field := connectorspec.SourceFieldName(spec.GetSource()); field != "" && sourceKind == nil {
-		c.addError("source."+string(field), missing, rebuild)
-	}
-
 	sinkKind := connectorspec.KindForSink(to)
 	at := "sink." + string(connectorspec.SinkFieldName(to))
 	if to.GetUrl() != nil {
@@ -93,8 +88,6 @@ func (c *specChecker) checkConnectors(spec *pb.JobSpec) {
 		c.addError(at, "is in "+urlKind.Name, "use sink."+string(urlKind.ProtoFieldName)+" in place of sink.url")
 	case sinkKind == nil && to.GetUrl() != nil:
 		c.addError(at, "has a scheme that no connector of this binary has", "check its spelling; files go to sink.files")
-	case sinkKind == nil && to.GetFiles() == nil && !ResultGoesToClient(to):
-		c.addError(at, missing, rebuild)
 	case sinkKind != nil && sinkKind.OutputTraits == nil:
 		c.addError(at, "is in "+sinkKind.Name+", which can only be read", "choose another output")
 	}

@@ -65,8 +65,6 @@ func AllowedEnumNames(field protoreflect.FieldDescriptor) []string {
 	case message == "CommandOptions" && field.Enum().Name() == "Format":
 		return formats.Names(formats.IsPipeable)
 	case message == "Sink", message == "FileSink":
-		// List these by name. The format table can't be used, because a client may not have every format
-		// registered.
 		inputOnly := []string{"avro", "bzip2", "xz"}
 		return slices.DeleteFunc(EnumShortNames(field.Enum()), func(name string) bool { return slices.Contains(inputOnly, name) })
 	}

@@ -47,6 +47,9 @@ func (e Env) DetectTableFormat(ctx context.Context, to *pb.Sink) (found pb.Forma
 
 // DiscardStagedOutput removes any output that an ended job has staged.
 func (e Env) DiscardStagedOutput(ctx context.Context, job *workpb.JobContext) error {
+	if err := e.CheckSinkDriver(ctx, job.GetSpec().GetSink()); err != nil {
+		return err
+	}
 	to := e.NewStagedSink(job)
 	if to == nil {
 		return nil

@@ -293,6 +293,9 @@ type FollowOptions struct {
 
 // OpenSource returns the source that a job or one of its tables names, and its connector.
 func (e Env) OpenSource(ctx context.Context, src *pb.Source) (Source, *Connector, error) {
+	if err := e.checkSourceDriver(ctx, src); err != nil {
+		return nil, nil, err
+	}
 	for _, c := range connectorsForKind(connectorspec.KindForSource(src)) {
 		if c.OpenSource == nil {
 			continue

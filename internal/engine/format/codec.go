@@ -27,7 +27,15 @@ type Codec struct {
 	IsSplittable func(start []byte) bool
 	// OpenBlocks opens an uncompressed file, so that several batches can share it.
 	OpenBlocks func(file *io.SectionReader) (*FileBlocks, error)
+	// InspectSchemas compares the distinct schemas of an input's files. For each schema, it returns the fields that
+	// are read as NULL although another schema has their values, and the fields whose logical type is ignored. Only
+	// Avro has it.
+	InspectSchemas func(schemas []string) (readAsNull, ignoredTypes map[string][]string)
 }
+
+// AvroSchemaKey is the key under which an Avro file's header has the schema. The header's keys and values become the
+// metadata of the file's Arrow schema.
+const AvroSchemaKey = "avro.schema"
 
 // FileBlocks describes the blocks of a file, which can be read independently of each other.
 type FileBlocks struct {
@@ -53,19 +61,8 @@ var codecsByFormat = map[pb.Format]Codec{
 // LookupCodec returns a format's codec, or the zero Codec if the format has none.
 func LookupCodec(f pb.Format) Codec { return codecsByFormat[f] }
 
-// Register adds a format whose files have a schema. Call it from an init function, either in this package or in
-// one of the imports of package source. It panics if the codec lacks a required function, or doesn't agree with
-// the descriptor.
-func Register(descriptor formats.Descriptor, codec Codec) {
-	hasWrongEncoder := descriptor.IsInputOnly != (codec.NewEncoder == nil)
-	hasPartialSplitSupport := (codec.IsSplittable == nil) != (codec.OpenBlocks == nil)
-	if codec.Read == nil || hasWrongEncoder || hasPartialSplitSupport {
-		panic("format: " + descriptor.DisplayName + " needs Read, either NewEncoder or IsInputOnly, and both or neither of IsSplittable and OpenBlocks")
-	}
-
-	formats.Register(descriptor)
-	codecsByFormat[descriptor.ID] = codec
-}
+// RegisterCodec sets the codec of a format that has a driver. Call it only from that driver's init function.
+func RegisterCodec(f pb.Format, codec Codec) { codecsByFormat[f] = codec }
 
 func isArrowFile(start []byte) bool {
 	return bytes.HasPrefix(start, []byte(formats.Lookup(pb.Format_FORMAT_ARROW).MagicBytes))

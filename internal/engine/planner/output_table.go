@@ -23,6 +23,12 @@ import (
 // detectOutputTable checks whether a job's output folder holds a lake table. If so, it sets the job's output format
 // to the table's format.
 func (p *planner) detectOutputTable(ctx context.Context) error {
+	for _, spec := range []*pb.JobSpec{p.spec, p.deps.DryRunSpec} {
+		if err := p.deps.connectorEnv().CheckSinkDriver(ctx, spec.GetSink()); err != nil {
+			return err
+		}
+	}
+
 	// Set the format in a copy of the real job too, because the marker of that job's bookmark is in the table.
 	original := p.deps.DryRunSpec
 	if found := p.deps.connectorEnv().DetectTableFormat(ctx, original.GetSink()); found != jobspec.OutputTableFormat(original.GetSink()) {

@@ -1,7 +1,8 @@
 package planner
 
 import (
-	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
+	_ "github.com/millrace/millrace/internal/engine/connectors/files" // the core's connector
+	_ "github.com/millrace/millrace/worker/drivers/all"               // the other connectors
 	"strings"
 	"testing"
 

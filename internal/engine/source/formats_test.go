@@ -1,7 +1,6 @@
 package source
 
 import (
-	"bufio"
 	"bytes"
 	"compress/gzip"
 	"errors"
@@ -13,37 +12,17 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/format"
+	_ "github.com/millrace/millrace/internal/engine/format/avrofile" // the Avro driver
 )
-
-// testOnlyFormat is a file format that exists only in this test. A file consists of magic bytes followed by an Arrow
-// stream.
-const testOnlyFormat pb.Format = 1000
-
-func init() {
-	const magic = "\x00marked\x00"
-	format.Register(formats.Descriptor{
-		ID: testOnlyFormat, DisplayName: "marked Arrow", Extensions: []string{".marked"}, MagicBytes: magic, SchemaSource: formats.StoredSchema, CanReadCompressed: true,
-	}, format.Codec{
-		NewEncoder: func(w io.Writer, schema *arrow.Schema, _ format.EncoderOptions) (format.Encoder, error) {
-			_, err := io.WriteString(w, magic)
-			return ipc.NewWriter(w, ipc.WithSchema(schema)), err
-		},
-		Read: func(content *bufio.Reader) (array.RecordReader, error) {
-			content.Discard(len(magic))
-			return format.ReadArrowStream(content)
-		},
-	})
-}
 
 // Every format must have an entry in package formats, and must behave as that entry says.
 func TestFormats_BehaveAsRegistered(t *testing.T) {
-	all := []pb.Format{testOnlyFormat}
+	var all []pb.Format
 	for number := range pb.Format_name {
 		if number != 0 {
 			all = append(all, pb.Format(number))

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
@@ -155,6 +156,9 @@ func (o Options) readDeletedRows(ctx context.Context, f *workpb.Fragment) (proce
 	lists := f.GetLake().GetDeletes()
 	if len(lists) == 0 {
 		return processor.NoDeletedRows{}, nil
+	}
+	if err := drivers.Lakehouse.CheckLinked(); err != nil {
+		return nil, err
 	}
 	all, failedList, err := deletedRowsReader(ctx, o.Roots, lists)
 	if err != nil {

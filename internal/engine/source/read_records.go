@@ -17,9 +17,9 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/format"
-	_ "github.com/millrace/millrace/internal/engine/format/avrofile" // registers the Avro codec
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -82,7 +82,8 @@ func (r *Reader) readUnifiedRecords(ctx context.Context, s *workpb.Split, unifie
 		if stopped {
 			return
 		}
-		if err = cmp.Or(err, convertErr); err != nil && !errors.As(err, new(*processor.Failure)) {
+		err = cmp.Or(err, convertErr)
+		if err != nil && !errors.As(err, new(*processor.Failure)) && !errors.As(err, new(drivers.MissingError)) {
 			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formats.Lookup(r.input.Format).DisplayName, err)
 		}
 		// A changed file or a cancellation takes precedence, because it may have caused the decoding error.
@@ -283,6 +284,9 @@ func repairListOffsets(d arrow.ArrayData) arrow.ArrayData {
 
 // openWithCodec opens a whole file with its format's codec.
 func openWithCodec(ctx context.Context, as pb.Format, f *workpb.Fragment, o Options) (array.RecordReader, io.Closer, error) {
+	if err := formats.Lookup(as).Driver.CheckLinked(); err != nil {
+		return nil, nil, err
+	}
 	in, err := openDecompressor(ctx, f, o)
 	if err != nil {
 		return nil, nil, err

@@ -125,6 +125,9 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		if s.UnparsableErr != nil {
 			return nil, s.UnparsableErr
 		}
+		if err := formats.Lookup(s.Format).Driver.CheckLinked(); err != nil {
+			return nil, err
+		}
 		return &s.SniffResult, s.readFileSchemas()
 	}
 	return &s.SniffResult, nil

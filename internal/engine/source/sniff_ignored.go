@@ -15,8 +15,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/format/avrofile"
-	evolution "github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/source/remoteparquet"
 )
 
@@ -72,15 +70,11 @@ func (s *sniffer) warnIgnoredFeatures() {
 	s.warnIfFeatureUsed(pandasRangeIndexFeature, func(t fileTraits) []string { return t.pandasRangeIndexes })
 
 	schemas := s.distinctAvroSchemas()
-	unresolved := evolution.AvroFieldsReadAsNull(schemas)
-	s.warnIfFeatureUsed(avroEvolutionFeature, func(t fileTraits) []string { return unresolved[t.avroSchema] })
-
-	ignored := map[string][]string{}
-	for _, text := range schemas {
-		if parsed, err := evolution.ParseAvro(text, nil); err == nil {
-			ignored[text] = parsed.IgnoredLogicalTypes
-		}
+	if len(schemas) == 0 {
+		return
 	}
+	unresolved, ignored := format.LookupCodec(pb.Format_FORMAT_AVRO).InspectSchemas(schemas)
+	s.warnIfFeatureUsed(avroEvolutionFeature, func(t fileTraits) []string { return unresolved[t.avroSchema] })
 	s.warnIfFeatureUsed(avroLogicalTypesFeature, func(t fileTraits) []string { return ignored[t.avroSchema] })
 }
 
@@ -123,7 +117,7 @@ func (s *sniffer) distinctAvroSchemas() (schemas []string) {
 func (t *fileTraits) recordIgnoredFeatures(stored *arrow.Schema) {
 	declared := stored.Metadata().ToMap()
 	if t.format == pb.Format_FORMAT_AVRO {
-		t.avroSchema = unique.Make(declared[avrofile.SchemaMetadataKey]).Value() // files with one schema share its text
+		t.avroSchema = unique.Make(declared[format.AvroSchemaKey]).Value() // files with one schema share its text
 	}
 	t.pandasRangeIndexes = findPandasRangeIndexes(declared["pandas"], stored.HasField)
 

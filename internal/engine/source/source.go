@@ -150,7 +150,7 @@ func IsPartFile(path string) bool { return strings.HasPrefix(location.Base(path)
 // isCatalogOrDatabaseURL reports whether an entry is a table in a catalog or a database. The network rules apply to
 // such an entry instead of the data roots. The files of a catalog's table are checked when they are opened.
 func isCatalogOrDatabaseURL(entry string) bool {
-	return location.IsCatalogTable(entry) || connectorspec.KindForURL(entry) != nil
+	return location.IsCatalogTable(entry) || connectorspec.KindForURL(entry) != nil || connectorspec.DriverForURL(entry) != ""
 }
 
 // escapeGlobMeta quotes the characters that have a meaning in patterns.

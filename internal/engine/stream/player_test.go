@@ -23,7 +23,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
+	_ "github.com/millrace/millrace/internal/engine/connectors/files" // the core's connector
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -32,6 +32,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	_ "github.com/millrace/millrace/worker/drivers/all" // the other connectors
 )
 
 // record is a record of a fragment, with its time and its key.

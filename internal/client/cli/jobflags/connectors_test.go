@@ -10,7 +10,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
-	_ "github.com/millrace/millrace/internal/engine/connectors" // register the connectors
+	_ "github.com/millrace/millrace/internal/engine/connectors/files" // the core's connector
+	_ "github.com/millrace/millrace/worker/drivers/all"               // the other connectors
 )
 
 func TestConnectorURL_RejectsInvalidKafkaURLs(t *testing.T) {

@@ -7,12 +7,14 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func init() {
+	drivers.MarkLinked(drivers.Kafka)
 	connector.Register(&connector.Connector{
 		Kind: connectorspec.Kind{
 			Name:                "Kafka",

@@ -3,6 +3,7 @@ package lakehouse
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -10,6 +11,7 @@ import (
 )
 
 func init() {
+	drivers.MarkLinked(drivers.Lakehouse)
 	connector.Register(&connector.Connector{
 		Kind:                connectorspec.Kind{Name: "Delta Lake and Iceberg"},
 		OpenSource:          openSource,

@@ -5,6 +5,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/connectors/postgres/pg"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -12,6 +13,7 @@ import (
 )
 
 func init() {
+	drivers.MarkLinked(drivers.Postgres)
 	connector.Register(&connector.Connector{
 		Kind: connectorspec.Kind{
 			Name:             "PostgreSQL",

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/connector"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -18,6 +19,7 @@ import (
 var urlSchemes = []string{"http", "https"}
 
 func init() {
+	drivers.MarkLinked(drivers.Webhook)
 	connector.Register(&connector.Connector{
 		Kind: connectorspec.Kind{
 			Name:                "a webhook",

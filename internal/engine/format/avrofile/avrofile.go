@@ -1,4 +1,4 @@
-// Package avrofile registers Avro object container files as an input format. Their records are decoded like Kafka
+// Package avrofile is the Avro driver, which reads object container files. Their records are decoded like Kafka
 // messages, through package schema and the JSON reader, so a schema gives the same columns for a file as for a
 // topic. A file is never split: it has no index, so finding its blocks would take a full pass.
 package avrofile
@@ -14,7 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/format/schema"
 	"github.com/millrace/millrace/internal/engine/format/textreader"
@@ -22,16 +22,19 @@ import (
 )
 
 func init() {
-	format.Register(formats.Descriptor{
-		ID:                pb.Format_FORMAT_AVRO,
-		DisplayName:       "Avro",
-		Extensions:        []string{".avro"},
-		MagicBytes:        magic,
-		SQLTableFunctions: []string{"read_avro"},
-		SchemaSource:      formats.StoredSchema,
-		CanReadCompressed: true,
-		IsInputOnly:       true,
-	}, format.Codec{Read: newRecordReader})
+	drivers.MarkLinked(drivers.Avro)
+	format.RegisterCodec(pb.Format_FORMAT_AVRO, format.Codec{Read: newRecordReader, InspectSchemas: inspectSchemas})
+}
+
+// inspectSchemas implements format.Codec.InspectSchemas.
+func inspectSchemas(schemas []string) (readAsNull, ignoredTypes map[string][]string) {
+	ignoredTypes = map[string][]string{}
+	for _, text := range schemas {
+		if parsed, err := schema.ParseAvro(text, nil); err == nil {
+			ignoredTypes[text] = parsed.IgnoredLogicalTypes
+		}
+	}
+	return schema.AvroFieldsReadAsNull(schemas), ignoredTypes
 }
 
 // targetBatchJSONBytes is the approximate amount of JSON text in one record batch.
@@ -57,7 +60,7 @@ func newRecordReader(content *bufio.Reader) (array.RecordReader, error) {
 	}
 
 	c := &arrowConverter{blockReader: blocks}
-	c.avroSchema, err = schema.ParseAvro(blocks.headerMetadata[SchemaMetadataKey], nil)
+	c.avroSchema, err = schema.ParseAvro(blocks.headerMetadata[format.AvroSchemaKey], nil)
 	if err != nil {
 		return nil, fmt.Errorf("its schema: %.300v", err)
 	}

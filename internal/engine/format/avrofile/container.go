@@ -14,6 +14,8 @@ import (
 	"github.com/mikelolasagasti/xz"
 	"github.com/twmb/avro/ocf"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
@@ -24,12 +26,9 @@ import (
 //
 // The file is untrusted, so every count and size in it is checked against a limit before it is used.
 
-// SchemaMetadataKey is the key under which a file's header has the Avro schema. The header's keys and values become the
-// metadata of the records' Arrow schema.
-const SchemaMetadataKey = "avro.schema"
+var magic = formats.Lookup(pb.Format_FORMAT_AVRO).MagicBytes
 
 const (
-	magic = "Obj\x01"
 	// syncMarkerBytes is the size of the marker that follows the header and each block.
 	syncMarkerBytes = 16
 	// maxHeaderBytes limits the size of the keys and values in a file's header. One of these values is the schema.

@@ -472,8 +472,8 @@ func TestBannedCalls_DuckDBOpensOnlyLockedDown(t *testing.T) {
 	only := map[string][]string{ // the files in which each pattern may occur
 		`duckdb-go`:                    {folder},
 		`bindings\.(Open|GetOrCreate)`: {folder + "startup/"},
-		`startup\.Open\b`:              {folder + "open.go"},
-		`OpenUnrestricted`:             {folder + "open.go", folder + "notbuilt.go"},
+		`startup\.Open\b`:              {folder + "native/open.go"},
+		`OpenUnrestricted`:             {folder + "native/open.go", folder + "driver.go"},
 		`Skip(Lock|Checks)\.[^L]`:      nil,
 		`json_deserialize_sql`:         {"internal/engine/planner/sqlsplit/print.go"},
 	}

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/encoding"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/millracetest"
 	"github.com/millrace/millrace/worker"
 )
@@ -159,7 +159,7 @@ func TestRun_CancelsJobWhenContextEnds(t *testing.T) {
 // This test's binary links what a user's program links: the packages worker and millracetest.
 // TestBannedCalls_LibrariesChangeNoProcessState in repo_test.go covers the settings that can't be read back.
 func TestGlobalState_IsUnchangedInOtherLibraries(t *testing.T) {
-	if duckdb.IsAvailable {
+	if drivers.DuckDB.IsLinked() {
 		if _, err := startCluster(t, millracetest.Config{SQL: true}).Run(t.Context(), "{stages: [{sql: SELECT 42}], sink: {format: parquet}}"); err != nil {
 			t.Fatal(err)
 		}

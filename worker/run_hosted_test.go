@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/server"
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker"
 )
@@ -150,7 +150,7 @@ func TestRun_OffersOnlyConfiguredProcessors(t *testing.T) {
 		}
 		client, _, _ := startHostedWorker(t, config)
 		offered := awaitWorkerState(t, client, pb.WorkerState_WORKER_STATE_READY).GetProcessors()
-		if slices.Contains(offered, "sql") != (allows && duckdb.IsAvailable) || slices.Contains(offered, "command:cat") != allows {
+		if slices.Contains(offered, "sql") != (allows && drivers.DuckDB.IsLinked()) || slices.Contains(offered, "command:cat") != allows {
 			t.Errorf("a worker with %+v offers %q", config, offered)
 		}
 		if allows && submit(client, "{source: {records: [a]}, stages: [{command: cat}]}")() != "a\n" {

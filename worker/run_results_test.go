@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/worker"
 )
@@ -40,7 +40,7 @@ func TestRun_JSONResultDecodesIntoOutputType(t *testing.T) {
 		Tags: []string{"a", "b"}, To: address{"Linz", at}, From: &address{"Graz", at}, Weights: map[int]float64{1: 2.5},
 		Extra: "x", Raw: json.RawMessage(`{"a":1}`), Note: `["a string"]`, At: at,
 	}
-	client, _, _ := startHostedWorker(t, worker.Config{SQL: duckdb.IsAvailable},
+	client, _, _ := startHostedWorker(t, worker.Config{SQL: drivers.DuckDB.IsLinked()},
 		worker.Map("pack", func(_ context.Context, _ string, emit func(parcel)) error { emit(want); return nil }),
 		worker.Map("forward", func(_ context.Context, p parcel, emit func(parcel)) error { emit(p); return nil }),
 		worker.Keyed("group", func(_ context.Context, line string, emit func(string, []string)) error {
@@ -49,7 +49,7 @@ func TestRun_JSONResultDecodesIntoOutputType(t *testing.T) {
 		}, func(a, b []string) []string { return append(a, b...) }))
 
 	chains := []string{"{function: pack}", "{function: pack}, {function: forward}"}
-	if duckdb.IsAvailable {
+	if drivers.DuckDB.IsLinked() {
 		chains = append(chains, "{function: pack}, {sql: 'FROM input ORDER BY note'}, {function: forward}")
 	}
 	for _, stages := range chains {

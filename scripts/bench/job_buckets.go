@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/storage/bucket"
 	"github.com/millrace/millrace/internal/tests/differential/tpc"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	_ "github.com/millrace/millrace/worker/drivers/buckets" // for bucket.Open
 )
 
 const (

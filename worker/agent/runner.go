@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/cluster/joblog"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source/uploads"
@@ -120,7 +120,7 @@ func (a *Agent) sqlOptions() sql.Options {
 // supportedProcessors returns what this worker can run, by the names that plans require.
 func (a *Agent) supportedProcessors() []string {
 	list := append(a.commandsAllowedForSomeUser().ProcessorNames(), protocol.SupportedPlanVersions()...)
-	if duckdb.IsAvailable && !a.config.NoSQL {
+	if drivers.DuckDB.IsLinked() && !a.config.NoSQL {
 		list = append(list, "sql")
 	}
 	for _, name := range a.config.Functions.Names() {

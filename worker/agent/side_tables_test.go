@@ -9,8 +9,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -19,7 +19,7 @@ import (
 // link has replaced the file, the worker doesn't follow the link, even if its target has the same modification
 // time.
 func TestAccessControl_RefusesTableReplacedBySymlink(t *testing.T) {
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("SKIPPED: takes SQL")
 	}
 	base, at := t.TempDir(), time.Now().Add(-time.Hour)

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -53,7 +53,7 @@ func TestVerify_RejectsForgedPlans(t *testing.T) {
 		if err := prototext.Unmarshal([]byte(step), m.JobContexts[0].Stage.Steps[0]); err != nil {
 			t.Fatal(err)
 		}
-		if duckdb.IsAvailable || !strings.HasPrefix(step, "sql") {
+		if drivers.DuckDB.IsLinked() || !strings.HasPrefix(step, "sql") {
 			refused(step, m)
 		}
 	}
@@ -157,7 +157,7 @@ func TestStoreAccess_ReportsReadablePrivateBucket(t *testing.T) {
 }
 
 func TestVerify_RejectsForgedStreamWindows(t *testing.T) {
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("needs SQL")
 	}
 	for _, w := range []*workpb.Window{

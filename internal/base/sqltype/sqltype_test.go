@@ -62,7 +62,7 @@ func exactly(t *testing.T, text, typ string) string {
 }
 
 // outcomes counts what DuckDB's cast does with values.
-func outcomes(t *testing.T, db *duckdb.DB, to, from, values string) (kept, failed, changed int) {
+func outcomes(t *testing.T, db duckdb.DB, to, from, values string) (kept, failed, changed int) {
 	for value := range strings.SplitSeq(values, "|") {
 		source := fmt.Sprintf("CAST('%s' AS %s)", value, from)
 		before, err := db.Rows(t.Context(), "SELECT "+source+"::VARCHAR")

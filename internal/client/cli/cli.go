@@ -49,6 +49,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/worker"
+	_ "github.com/millrace/millrace/worker/drivers/buckets" // the command line has every driver
 )
 
 // Exit statuses.

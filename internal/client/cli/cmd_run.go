@@ -24,7 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/source"
 	journalpb "github.com/millrace/millrace/internal/gen/journalv1"
-	"github.com/millrace/millrace/internal/storage/bucket"
+	"github.com/millrace/millrace/internal/storage/bucket/clients"
 )
 
 // This file implements `millrace run`, which runs a job in this process. A job takes these steps:
@@ -255,7 +255,7 @@ func (a *app) executeInProcess(ctx context.Context, r *jobReporter, job *command
 	o.Functions = a.functions
 	o.Version = Version
 	o.Logger = a.newLogger(r.bar)
-	bucket.SetLogger(o.Logger)
+	clients.SetLogger(o.Logger)
 	limitProcessMemory(job.Spec, o.MemoryBytes)
 	return runner.Run(ctx, job.Spec, o.LocalConfig, r.runnerOptions())
 }

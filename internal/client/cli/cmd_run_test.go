@@ -13,14 +13,14 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // skipWithoutSQL skips a test if the build has no SQL.
 func skipWithoutSQL(t *testing.T) {
 	t.Helper()
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 }
@@ -182,7 +182,7 @@ func TestOverwrite_RejectsFolderContainingSideTable(t *testing.T) {
 }
 
 func TestSQL_FailsInBuildWithoutCgo(t *testing.T) {
-	if duckdb.IsAvailable {
+	if drivers.DuckDB.IsLinked() {
 		t.Skip("this build has SQL")
 	}
 	w := newWorkspace(t, bookFiles)

@@ -8,13 +8,13 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 )
 
 func TestVersion_PrintsCommitAndSQLSupport(t *testing.T) {
 	w := newWorkspace(t, nil)
 	sql := "\nSQL is not built in\n"
-	if duckdb.IsAvailable {
+	if drivers.DuckDB.IsLinked() {
 		sql = "\nDuckDB v"
 	}
 	got := w.run("", "version").stdout

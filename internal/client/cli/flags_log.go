@@ -11,7 +11,7 @@ import (
 
 	"github.com/millrace/millrace/internal/client/cli/settings"
 	"github.com/millrace/millrace/internal/cluster/telemetry"
-	"github.com/millrace/millrace/internal/storage/bucket"
+	"github.com/millrace/millrace/internal/storage/bucket/clients"
 )
 
 // logLevelFlagName is the name of the flag that sets the log level.
@@ -79,7 +79,7 @@ func (a *app) newLogger(to io.Writer) *slog.Logger { return slog.New(a.logHandle
 func (a *app) newQueuedLogger() (_ *slog.Logger, flush func()) {
 	queue := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	logger := queue.Logger()
-	bucket.SetLogger(logger)
+	clients.SetLogger(logger)
 	for _, warning := range a.unknownEnvVarWarnings() {
 		logger.Warn(warning)
 	}

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 )
 
 // wantOutputWhileRunning starts a run, and waits until it prints the given texts. The run's job ends only when the file
@@ -44,7 +44,7 @@ func TestLiveOutput_ShowsErrorsImmediately(t *testing.T) {
 }
 
 func TestLiveOutput_ShowsPrintsAndRowsImmediately(t *testing.T) {
-	if _, err := exec.LookPath("python3"); err != nil || !duckdb.IsAvailable {
+	if _, err := exec.LookPath("python3"); err != nil || !drivers.DuckDB.IsLinked() {
 		t.Skip("needs Python and SQL")
 	}
 	w := newWorkspace(t, map[string]string{"n.txt": "a\nb\n", "f.py": `import os, time
@@ -69,7 +69,7 @@ func TestLiveOutput_ShowsProgramErrorOnce(t *testing.T) {
 }
 
 func TestLiveOutput_ShowsRepeatedTracebackOnce(t *testing.T) {
-	if _, err := exec.LookPath("python3"); err != nil || !duckdb.IsAvailable {
+	if _, err := exec.LookPath("python3"); err != nil || !drivers.DuckDB.IsLinked() {
 		t.Skip("needs Python and SQL")
 	}
 	w := newWorkspace(t, fileContents{"n.txt": "a\nb\nc\n", "f.py": "def f(x):\n    raise OSError('quota at ' + repr(x))\nif __name__ == '__main__': f(1)\n"})

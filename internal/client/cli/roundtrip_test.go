@@ -66,7 +66,7 @@ var (
 // roundTripFixture holds the files of a round-trip test, and a DuckDB instance that computes the expected results.
 type roundTripFixture struct {
 	*workspace
-	db            *duckdb.DB
+	db            duckdb.DB
 	allTypesQuery string           // a query with a column of each type; rows n = 1, 2, 3 hold a low value, a high value and NULL
 	columns       []*workpb.Column // the columns of that query, except n
 }

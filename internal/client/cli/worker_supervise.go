@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/storage/bucket"
+	"github.com/millrace/millrace/internal/storage/bucket/clients"
 	"github.com/millrace/millrace/internal/storage/store/storeurl"
 	"github.com/millrace/millrace/worker/server"
 )
@@ -163,14 +163,14 @@ func (a *app) runWorkerChild(ctx context.Context, child *supervisor.Child, child
 	config.Functions = a.functions
 	config.OpenStore = storeurl.Open
 	config.Supervisor = child
-	bucket.SetLogger(config.Logger)
+	clients.SetLogger(config.Logger)
 
 	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
 	config.TempDir, err = filepath.Abs(config.TempDir)
 	if err != nil {
 		return failureError(err)
 	}
-	bucket.ConfigureDownloadCache(config.TempDir, config.TempBytes)
+	clients.ConfigureDownloadCache(config.TempDir, config.TempBytes)
 	if config.Tunneled {
 		err = useInheritedTunnel(&config, child.InheritedFiles[0])
 	} else {

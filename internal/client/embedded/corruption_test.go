@@ -14,8 +14,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/storage/store/jobdata"
@@ -84,7 +84,7 @@ func (s *corruptingStore) runJob(t *testing.T, file string) (job *pb.Job) {
 // record. The jobs' results are too small to be stored, so every damaged output is one that a later stage reads.
 func TestCorruptedOutput_FailsEveryKindOfReader(t *testing.T) {
 	longtest.Skip(t)
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 	const numbers = "source: {range: {to: 60000}}\nlimits: {max_bad: 1000}\n"

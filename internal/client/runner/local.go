@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/client/embedded"
 	"github.com/millrace/millrace/internal/client/pool/ssh"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/access/temp"
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -177,7 +178,7 @@ func checkProcessorsAvailable(spec *pb.JobSpec, functions *function.Registry) er
 	for _, stage := range jobspec.FlattenedStages(spec) {
 		switch p := stage.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:
-			if !duckdb.IsAvailable {
+			if !drivers.DuckDB.IsLinked() {
 				return duckdb.ErrNotBuilt
 			}
 		case *pb.Stage_Function:

@@ -18,11 +18,11 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/processors/python/pyimports"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -203,7 +203,7 @@ func (r *jobRun) collectUploads(ctx context.Context, spec *pb.JobSpec, extraPath
 		}
 	}
 
-	if !duckdb.IsAvailable && !jobspec.HasInput(spec) && len(spec.GetTables()) == 0 {
+	if !drivers.DuckDB.IsLinked() && !jobspec.HasInput(spec) && len(spec.GetTables()) == 0 {
 		return nil, invalidRequestf("this build has no SQL, so --upload can't find the files that a query names: give them as the input, or with --table NAME=FILE")
 	}
 	// A stream can't use uploaded tables, because it reloads each table when the table changes.

@@ -1,8 +1,9 @@
-// Package duckdb is a thin layer over the DuckDB library. It opens instances with restricted file access,
+// Package duckdb is the engine's interface to DuckDB. It opens instances with restricted file access,
 // runs cancellable queries that stream Arrow batches, and lets queries read Arrow streams as tables. Its
 // callers decide which queries run, and which data the queries may see.
 //
-// The library needs cgo. In a build without cgo, the functions return ErrNotBuilt.
+// This package belongs to the core, and needs no cgo. The library itself is in the driver, package native. In a program
+// that doesn't link the driver, the functions that need the library return ErrNotBuilt.
 package duckdb
 
 import (
@@ -14,19 +15,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-// ErrNotBuilt is the error of every function in a build without cgo.
-var ErrNotBuilt = errors.New("this build has no SQL: build with cgo and a C++ compiler")
-
 // StreamFunctionName is the name of the SQL table function that returns the records of the most recently attached
 // Stream. A query may read these records only once.
 const StreamFunctionName = "millrace_stream"
 
-// tableParameterName is the named parameter of StreamFunctionName that selects an attached table instead of the stream.
-const tableParameterName = "of_table"
+// TableParameterName is the named parameter of StreamFunctionName that selects an attached table instead of the stream.
+const TableParameterName = "of_table"
 
 // TableScanSQL returns the SQL that scans an attached table.
 func TableScanSQL(name string) string {
-	return fmt.Sprintf("%s(%s := %s)", StreamFunctionName, tableParameterName, QuoteString(name))
+	return fmt.Sprintf("%s(%s := %s)", StreamFunctionName, TableParameterName, QuoteString(name))
 }
 
 // DefaultRowEstimate is the row count that DuckDB assumes for a stream of unknown size.

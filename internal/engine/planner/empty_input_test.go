@@ -9,13 +9,13 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestSampleCheck_WaitsOnlyForNeededColumns(t *testing.T) {
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 	for _, c := range []struct{ file, sample, types, query, want string }{

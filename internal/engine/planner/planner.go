@@ -31,6 +31,7 @@ import (
 	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/contract/advice"
 	"github.com/millrace/millrace/internal/contract/connectorspec"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
@@ -131,7 +132,7 @@ func (d Deps) withDefaults() Deps {
 	return d
 }
 
-func (d *Deps) hasSQL() bool { return duckdb.IsAvailable && !d.DisableSQL }
+func (d *Deps) hasSQL() bool { return drivers.DuckDB.IsLinked() && !d.DisableSQL }
 
 // StreamStart is the start of a stream's input.
 type StreamStart struct {

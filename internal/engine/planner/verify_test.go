@@ -6,15 +6,15 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestVerify_AllowsOnlyFilesThatQueryReads(t *testing.T) {
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 	const query = "CREATE VIEW v AS FROM read_csv('/data/a.csv'); SELECT '/data/b.csv' FROM v"

@@ -15,12 +15,13 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
 // The reader and DuckDB get the same rows from Parquet files, for all types.
 func TestParquet_MatchesDuckDBForAllTypes(t *testing.T) {
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("there is nothing to compare with")
 	}
 	db, err := duckdb.OpenUnrestricted()
@@ -55,7 +56,7 @@ func TestParquet_MatchesDuckDBForAllTypes(t *testing.T) {
 
 // checkReadsLikeDuckDB checks that the reader and DuckDB get the same rows from a file. The reader uses the column
 // types that DuckDB reports.
-func checkReadsLikeDuckDB(t *testing.T, db *duckdb.DB, path string) {
+func checkReadsLikeDuckDB(t *testing.T, db duckdb.DB, path string) {
 	t.Helper()
 	fragments, s := mustListAndSniff(t, fileSource(path))
 	var err error

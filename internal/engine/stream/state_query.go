@@ -24,7 +24,7 @@ import (
 // Each epoch appends its rows, so a group may have many. From time to time, the plan's Combine query compacts them. The
 // table is only appended to or replaced, because updates and deletes make DuckDB's memory grow.
 type queryState struct {
-	db                  *duckdb.DB
+	db                  duckdb.DB
 	plan                *workpb.StreamStep
 	rowCount            int64 // the number of state rows, in the table or in groupIndex
 	rowsAfterCompaction int64 // the number of rows when the table was last replaced

@@ -1,6 +1,6 @@
-// Package bucket reads and writes objects in S3, Google Cloud Storage and Azure, and reads files from web
-// servers. It decides where credentials come from, which requests are retried, and how many run at once.
-// Package dataroots decides which objects a job may reach.
+// Package bucket is the interface to objects in S3, Google Cloud Storage and Azure, and to files on web servers. It
+// belongs to the core, and decides which URLs and settings are valid. The requests are made by the driver, package
+// clients, which brings the clouds' libraries. Package dataroots decides which objects a job may reach.
 package bucket
 
 import (
@@ -90,8 +90,8 @@ func (e *Error) Error() string { return e.Location + ": " + e.Message }
 // Unwrap returns the kind.
 func (e *Error) Unwrap() error { return e.Kind }
 
-// Settings specify how to reach a bucket. They come from an operator, never from a job. If a setting is empty, this
-// package looks for its value where the cloud's command-line tools do, such as in environment variables.
+// Settings specify how to reach a bucket. They come from an operator, never from a job. If a setting is empty, the
+// driver looks for its value where the cloud's command-line tools do, such as in environment variables.
 type Settings struct {
 	Endpoint string
 	Region   string // S3 only

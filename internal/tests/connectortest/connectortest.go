@@ -25,8 +25,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/connector"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
@@ -78,7 +78,7 @@ type invariantCheck[Place any] struct {
 }
 
 func runChecks[Fixture any](t *testing.T, checks []invariantCheck[Fixture], newFixture func(testing.TB) Fixture) {
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("the suite plans queries, which needs cgo")
 	}
 	for _, c := range checks {

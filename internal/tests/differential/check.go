@@ -56,7 +56,7 @@ type runJobFunc func(ctx context.Context, slots int, file []byte) (*clientResult
 
 // jobChecker compares jobs with DuckDB, one at a time.
 type jobChecker struct {
-	db              *duckdb.DB
+	db              duckdb.DB
 	runJob          runJobFunc
 	readsFromBucket bool // see RandomJob.ReadsFromBucket
 }

@@ -19,6 +19,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -43,7 +44,7 @@ func TestMain(m *testing.M) {
 // newJobChecker makes a checker with its own DuckDB instance.
 func newJobChecker(t *testing.T, run runJobFunc) *jobChecker {
 	t.Helper()
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 

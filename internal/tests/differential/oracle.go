@@ -18,7 +18,7 @@ import (
 // of the next stage. The table `source` also has the virtual columns, such as filename, which only the first stage
 // can select.
 type duckDBOracle struct {
-	db     *duckdb.DB
+	db     duckdb.DB
 	ctx    context.Context
 	jobDir string // the job's folder
 }

@@ -6,13 +6,13 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // JSON and UUID columns keep their types in an Arrow result, whether the last stage is a query or a program.
 func TestArrowResult_KeepsExtensionTypes(t *testing.T) {
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 	const id = "00000000-0000-0000-0000-0000000000a1"

@@ -17,9 +17,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/connectors/lakehouse/lake"
-	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -354,7 +354,7 @@ func TestBookmarks_DetectEmptiedOrRefilledTable(t *testing.T) {
 		if got := sinktest.NextCommitOrNoteKind(t.Context(), b, l.sinkSpec(0)); got != c.want {
 			t.Errorf("after %s: got %s, want %s", c.commits, got, c.want)
 		}
-		if c.want == "table_refilled" && duckdb.IsAvailable {
+		if c.want == "table_refilled" && drivers.DuckDB.IsLinked() {
 			l.wantPlanWarns(b.Store, note.TableRefilled)
 		}
 	}

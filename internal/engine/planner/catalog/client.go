@@ -22,7 +22,7 @@ import (
 func JobTables(ctx context.Context, spec *pb.JobSpec) []*workpb.Table {
 	tables := newCatalog(nil, spec).Tables
 	if len(jobspec.SQLQueryFields(spec)) > 0 {
-		_ = duckdb.WithParserDB(func(db *duckdb.DB) error {
+		_ = duckdb.WithParserDB(func(db duckdb.DB) error {
 			c, err := Build(ctx, db, spec)
 			if err != nil {
 				return err
@@ -52,7 +52,7 @@ func CheckQueries(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults)
 		return newCatalog(nil, spec).checkTableOptionNames()
 	}
 
-	_ = duckdb.WithParserDB(func(db *duckdb.DB) error {
+	_ = duckdb.WithParserDB(func(db duckdb.DB) error {
 		c := newCatalog(db, spec)
 		for _, q := range collectQueryFields(c.Spec.GetStages(), "stages", "") {
 			if err := c.checkQuery(ctx, q.sql); err != nil {
@@ -116,7 +116,7 @@ func FirstStageTables(ctx context.Context, spec *pb.JobSpec) (tables []*workpb.T
 	if len(jobspec.SQLQueryFields(spec)) == 0 {
 		return newCatalog(nil, spec).FirstStageTables(ctx)
 	}
-	err = duckdb.WithParserDB(func(db *duckdb.DB) error {
+	err = duckdb.WithParserDB(func(db duckdb.DB) error {
 		c, err := Build(ctx, db, spec)
 		if err != nil {
 			return err

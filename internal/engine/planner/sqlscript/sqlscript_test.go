@@ -5,13 +5,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
 // openTestDB returns a DuckDB with two tables, which both have a column named a.
-func openTestDB(t *testing.T) *duckdb.DB {
+func openTestDB(t *testing.T) duckdb.DB {
 	t.Helper()
-	if !duckdb.IsAvailable {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 	db, err := duckdb.OpenUnrestricted()
@@ -27,7 +28,7 @@ func openTestDB(t *testing.T) *duckdb.DB {
 }
 
 // formatQueryResult returns the column names and the rows of a query, or its error.
-func formatQueryResult(t *testing.T, db *duckdb.DB, query string) string {
+func formatQueryResult(t *testing.T, db duckdb.DB, query string) string {
 	columns, err := db.Describe(t.Context(), "("+query+"\n)")
 	if err != nil {
 		return err.Error()

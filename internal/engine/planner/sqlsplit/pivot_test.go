@@ -75,7 +75,7 @@ func TestSplit_PivotAndUnusualSelectsMatchDuckDB(t *testing.T) {
 }
 
 // nonPrintingDB is a DuckDB that can't print a parse tree as SQL.
-type nonPrintingDB struct{ *duckdb.DB }
+type nonPrintingDB struct{ duckdb.DB }
 
 func (q nonPrintingDB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
 	if strings.Contains(query, "json_deserialize_sql") {

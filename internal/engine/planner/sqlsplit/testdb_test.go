@@ -17,7 +17,7 @@ import (
 // over the whole table, and through the query's SplitPlan over random batches.
 type testDB struct {
 	t       testing.TB
-	db      *duckdb.DB
+	db      duckdb.DB
 	r       *rand.Rand
 	columns []*workpb.Column
 	// batchSelectList is the select list for a batch: all columns, and possibly the virtual column.

@@ -97,7 +97,7 @@ func (o Options) newInstanceFolderPath() (string, error) {
 
 // instance is a DuckDB instance whose settings are locked, so that queries can't change them.
 type instance struct {
-	db                 *duckdb.DB
+	db                 duckdb.DB
 	options            duckdb.Options
 	attemptMemoryBytes int64  // the memory limit of the attempts that the instance serves
 	lastJobID          string // the job that used the instance last

@@ -19,7 +19,7 @@ import (
 // Planner is a DuckDB instance for planning, for one goroutine at a time. It can't read any file of the worker,
 // not even in the data roots. Its own methods return failures of class FATAL.
 type Planner struct {
-	*duckdb.DB
+	duckdb.DB
 	scratchFolder  string   // the only folder that the planner may read; exists during DescribeParquet
 	engine         *Engine  // the engine to which Close returns the planner; may be nil
 	dropStatements []string // the statements that drop the planner's tables

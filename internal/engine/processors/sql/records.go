@@ -185,7 +185,7 @@ func skipEmptyBatches(records processor.Records, onEmpty func()) processor.Recor
 }
 
 // runOverStream runs the query over a stream, and closes the stream.
-func (r *queryRun) runOverStream(ctx context.Context, stream *duckdb.Stream, v streamView) error {
+func (r *queryRun) runOverStream(ctx context.Context, stream duckdb.Stream, v streamView) error {
 	err := r.withInstanceAndTables(ctx, instanceRequirements{batchViewSQL: v.batchViewSQL()}, func(i *instance) error {
 		return r.attachStreamAndRun(ctx, i, v, stream)
 	})
@@ -201,8 +201,8 @@ func (r *queryRun) runOverStream(ctx context.Context, stream *duckdb.Stream, v s
 
 // attachStreamAndRun attaches an Arrow stream as the table `batch`, and runs the query. An Arrow stream can be read
 // only once. So if the query scans `batch` more than once, the records are first copied into a real table.
-func (r *queryRun) attachStreamAndRun(ctx context.Context, i *instance, v streamView, stream *duckdb.Stream) error {
-	stream.EstimatedRows = r.batchCardinalityHint()
+func (r *queryRun) attachStreamAndRun(ctx context.Context, i *instance, v streamView, stream duckdb.Stream) error {
+	stream.SetEstimatedRows(r.batchCardinalityHint())
 	if err := i.db.AttachStream(stream); err != nil {
 		return err
 	}

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
-func openDB(t *testing.T) *duckdb.DB {
+func openDB(t *testing.T) duckdb.DB {
 	t.Helper()
 	db, err := duckdb.OpenUnrestricted()
 	if err != nil {

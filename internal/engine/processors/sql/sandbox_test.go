@@ -55,7 +55,7 @@ func TestSandbox_BlocksFileAccessAndSettings(t *testing.T) {
 	if i.db.Exec(t.Context(), "SET threads = 4") == nil {
 		t.Error("a batch on a shared worker has changed a setting")
 	}
-	for _, db := range []*duckdb.DB{i.db, openPlanner(t).DB} {
+	for _, db := range []duckdb.DB{i.db, openPlanner(t).DB} {
 		for _, statement := range append([]string{
 			"SET enable_external_access = true", "SET allowed_paths = ['/']", "SET profiling_output = '%s'", "RESET lock_configuration",
 			"INSTALL httpfs", "ATTACH '%s'", "COPY (SELECT 1) TO '%s'",

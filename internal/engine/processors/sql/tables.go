@@ -52,7 +52,7 @@ type queryTable struct {
 	openErr              error        // why a stream job's table can't be opened at the moment
 
 	uploadedFiles *uploads.JobFiles
-	arrowTable    *duckdb.Table // nil unless DuckDB reads the table as Arrow streams
+	arrowTable    duckdb.Table // nil unless DuckDB reads the table as Arrow streams
 }
 
 // openTables finds the records of the query's tables. The caller must close the tables, even after an error.
@@ -284,11 +284,11 @@ func (r *queryRun) prepareTableScan(ctx context.Context, i *instance, t *queryTa
 }
 
 // newStreamOpener returns a function that opens a stream of a table for one scan.
-func (r *queryRun) newStreamOpener(ctx context.Context, t *queryTable) (func() (*duckdb.Stream, error), error) {
+func (r *queryRun) newStreamOpener(ctx context.Context, t *queryTable) (func() (duckdb.Stream, error), error) {
 	if formats.Lookup(t.input.Format).IsBinary() || len(t.input.Parts) == 0 {
 		// A table without a version holds the batch's own records. They count as input, but only once.
 		counts := t.dataVersion == ""
-		return func() (*duckdb.Stream, error) {
+		return func() (duckdb.Stream, error) {
 			a := *r.attempt
 			if !counts {
 				a.ReportRead = func(int64, int64) {}
@@ -323,19 +323,19 @@ func (r *queryRun) newStreamOpener(ctx context.Context, t *queryTable) (func() (
 	// Unless the table is large, copy all of its columns before DuckDB plans the query, so that DuckDB knows the
 	// number of rows.
 	if t.usesBroadcastCache && estimatedDecodedBytes(t.input) <= r.attempt.MemoryBytes/2 {
-		return func() (*duckdb.Stream, error) {
+		return func() (duckdb.Stream, error) {
 			return duckdb.NewStream(ctx, r.step.broadcastCache.scanTable(ctx, t, "", t.textRecordsFunc(request)))
 		}, nil
 	}
 
 	// Otherwise, decode only the columns that each scan reads.
 	decoder, err := request.NewDecoder(t.input)
-	return func() (*duckdb.Stream, error) {
+	return func() (duckdb.Stream, error) {
 		return duckdb.NewProjectedStream(ctx, decoder.Schema(), func(ctx context.Context, columns []int) processor.Records {
 			projected := request
 			projected.Columns = columnsAtIndexes(request.Columns, columns)
 			return r.step.broadcastCache.scanTable(ctx, t, fmt.Sprint(columns), t.textRecordsFunc(projected))
-		}), nil
+		})
 	}, err
 }
 

@@ -45,7 +45,7 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 		v.streamColumnNames[i] = fields[i].Name
 	}
 
-	stream := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
+	stream, err := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
 		// This runs when the query starts. The change to the request also reaches r.textReadRequest, so that a search
 		// for a bad record decodes the same columns.
 		request.Columns = columnsAtIndexes(r.inputColumns, columns)
@@ -56,6 +56,9 @@ func (r *queryRun) runOverText(ctx context.Context) error {
 		reusing.ReuseBuffers = true
 		return format.DecodeText(ctx, r.in, reusing)
 	})
+	if err != nil {
+		return err
+	}
 	return r.runOverStream(ctx, stream, v)
 }
 

@@ -24,6 +24,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/gen/workv1"
@@ -285,7 +286,7 @@ func TestPruning_HandlesStatisticsOfOtherWriters(t *testing.T) {
 // DuckDB reads the same values from an excerpt as from the original file. The test tries an excerpt of the last
 // column, and one of all columns.
 func TestFetch_PreservesValuesOfOtherWriters(t *testing.T) {
-	if longtest.Skip(t); !duckdb.IsAvailable {
+	if longtest.Skip(t); !drivers.DuckDB.IsLinked() {
 		t.Skip(duckdb.ErrNotBuilt)
 	}
 	paths, _ := filepath.Glob(filepath.Join(corpus.Path(t, "parquet"), "*.parquet"))

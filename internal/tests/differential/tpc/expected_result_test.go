@@ -65,7 +65,7 @@ var (
 // computeExpectedResult gets a query's result from DuckDB. To find the groups of tied rows, it runs the query twice,
 // breaking ties in opposite directions. A group ends at each position up to which both runs have returned the same set
 // of rows.
-func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*expectedResult, error) {
+func computeExpectedResult(ctx context.Context, db duckdb.DB, query string) (*expectedResult, error) {
 	columns, err := db.Describe(ctx, query)
 	if err != nil {
 		return nil, err
@@ -104,7 +104,7 @@ func computeExpectedResult(ctx context.Context, db *duckdb.DB, query string) (*e
 	return expected, expected.buildTieGroups(ascending, descending)
 }
 
-func queryRows(ctx context.Context, db *duckdb.DB, query string) (rows []row, err error) {
+func queryRows(ctx context.Context, db duckdb.DB, query string) (rows []row, err error) {
 	result, err := db.Query(ctx, query)
 	if err != nil {
 		return nil, err

@@ -57,7 +57,7 @@ func TestPlans_BroadcastTablesFitInMemoryAtScale(t *testing.T) {
 
 // sizeEstimator estimates the sizes of tables and stage outputs at the full scale, by extrapolating from two samples.
 type sizeEstimator struct {
-	sampleDBs          [2]*duckdb.DB
+	sampleDBs          [2]duckdb.DB
 	columnBytesByTable map[string]map[string]int64 // in bytes, by table and column
 	stages             []*sqlsplit.Stage           // the stages of the latest plan
 }
@@ -226,7 +226,7 @@ func (e *sizeEstimator) tableColumns(t *testing.T, table string) []*workpb.Colum
 }
 
 // queryAggregates returns some aggregates of a table.
-func queryAggregates(t *testing.T, db *duckdb.DB, table string, items []string) (values []float64) {
+func queryAggregates(t *testing.T, db duckdb.DB, table string, items []string) (values []float64) {
 	for _, text := range queryColumn(t, db, fmt.Sprintf("SELECT CAST(unnest([%s]) AS VARCHAR) FROM %s", strings.Join(items, ", "), table)) {
 		value, err := strconv.ParseFloat(text, 64)
 		if err != nil {

@@ -4,6 +4,7 @@ import (
 	"os"
 	"testing"
 
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/logicalplan"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
@@ -14,7 +15,7 @@ import (
 // The planner must be able to tell which parts of its tables each query scans. Otherwise the query still gives the
 // correct result, but it fetches its remote files in full.
 func TestPlans_ExposeScansForBucketReads(t *testing.T) {
-	if longtest.Skip(t); !duckdb.IsAvailable {
+	if longtest.Skip(t); !drivers.DuckDB.IsLinked() {
 		t.Skip(duckdb.ErrNotBuilt)
 	}
 	for name, generator := range map[string]string{"tpch": "CALL dbgen(sf = 0)", "tpcds": "CALL dsdgen(sf = 0)"} {

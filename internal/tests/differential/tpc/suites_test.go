@@ -16,7 +16,7 @@ import (
 type querySuite struct {
 	name, format string
 	// generateTablesAndQueries creates the tables, and returns the queries.
-	generateTablesAndQueries func(*testing.T, *duckdb.DB) []string
+	generateTablesAndQueries func(*testing.T, duckdb.DB) []string
 	queryCount               int
 	// largeTables lists the tables that grow with the data, the largest first.
 	largeTables []string
@@ -40,11 +40,11 @@ var querySuites = []querySuite{
 }
 
 // generateTPCH uses a scale factor at which no result is empty.
-func generateTPCH(t *testing.T, db *duckdb.DB) []string {
+func generateTPCH(t *testing.T, db duckdb.DB) []string {
 	return generateWithExtension(t, db, "tpch", "CALL dbgen(sf = 0.02)")
 }
 
-func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
+func generateTPCDS(t *testing.T, db duckdb.DB) []string {
 	queries := generateWithExtension(t, db, "tpcds", "CALL dsdgen(sf = 0.05)")
 	// Shrink date_dim, because it covers 200 years at every scale and nearly every job loads it. No other table
 	// refers to the deleted years.
@@ -101,7 +101,7 @@ var loosenedFiltersByQuery = map[int][]string{
 
 // generateWithExtension runs an extension's generator, and returns its queries. Without the extension the
 // test is skipped, except in CI.
-func generateWithExtension(t *testing.T, db *duckdb.DB, name, generator string) []string {
+func generateWithExtension(t *testing.T, db duckdb.DB, name, generator string) []string {
 	load, err := LoadExtensionSQL(name)
 	if err != nil && os.Getenv("CI") == "" {
 		t.Skip("SKIPPED:", err)
@@ -113,7 +113,7 @@ func generateWithExtension(t *testing.T, db *duckdb.DB, name, generator string) 
 }
 
 // generateClickBench reads a script. Its first statement creates the table, and the others are the queries.
-func generateClickBench(t *testing.T, db *duckdb.DB) []string {
+func generateClickBench(t *testing.T, db duckdb.DB) []string {
 	script, err := os.ReadFile("testdata/clicks.sql")
 	if err != nil {
 		t.Fatal(err)
@@ -125,7 +125,7 @@ func generateClickBench(t *testing.T, db *duckdb.DB) []string {
 
 // exportTables writes all tables to files, and redefines each table in DuckDB to read from its files. It returns the
 // file pattern of each table.
-func (s querySuite) exportTables(t *testing.T, db *duckdb.DB) map[string]string {
+func (s querySuite) exportTables(t *testing.T, db duckdb.DB) map[string]string {
 	root, patterns := t.TempDir(), map[string]string{}
 	for _, name := range queryColumn(t, db, "SELECT table_name FROM duckdb_tables()") {
 		// Give a large table one row group for each batch, and not many more, because each scan parses the
@@ -153,7 +153,7 @@ func mentionsName(query, table string) bool {
 	return strings.Contains(query, table) && regexp.MustCompile(`\b`+table+`\b`).MatchString(query)
 }
 
-func mustExec(t *testing.T, db *duckdb.DB, statements string) {
+func mustExec(t *testing.T, db duckdb.DB, statements string) {
 	t.Helper()
 	if err := db.Exec(t.Context(), statements); err != nil {
 		t.Fatal(err)
@@ -161,7 +161,7 @@ func mustExec(t *testing.T, db *duckdb.DB, statements string) {
 }
 
 // queryColumn returns the values of a query with one column.
-func queryColumn(t *testing.T, db *duckdb.DB, query string) []string {
+func queryColumn(t *testing.T, db duckdb.DB, query string) []string {
 	t.Helper()
 	rows, err := db.Rows(t.Context(), query)
 	if err != nil {

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/contract/drivers"
 	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -66,7 +67,7 @@ func TestQueries_MatchDuckDB(t *testing.T) {
 // suiteRun is one run of a suite.
 type suiteRun struct {
 	querySuite
-	db                  *duckdb.DB
+	db                  duckdb.DB
 	client              *api.Client
 	filePatternsByTable map[string]string // the file pattern of each table
 
@@ -309,8 +310,8 @@ func readJobResult(ctx context.Context, client *api.Client, id string) (*jobResu
 	return got, batches.Err()
 }
 
-func openDuckDB(t *testing.T) *duckdb.DB {
-	if !duckdb.IsAvailable {
+func openDuckDB(t *testing.T) duckdb.DB {
+	if !drivers.DuckDB.IsLinked() {
 		t.Skip("this build has no SQL")
 	}
 	db, err := duckdb.OpenUnrestricted()

@@ -40,7 +40,8 @@ const workerWaitTimeout = 200 * time.Millisecond
 
 // Config specifies what jobs may use in addition to the Go functions. As with [worker.Config], the zero value
 // allows no file access, queries or programs. A job that needs one of these fails with an error that names the
-// equivalent `millrace worker` flag.
+// equivalent `millrace worker` flag. A job that needs a driver which the test doesn't import fails with an error that
+// names the import.
 type Config struct {
 	// DataRoots are the folders whose files jobs may read and write, such as "testdata:ro".
 	DataRoots []string
@@ -75,6 +76,9 @@ func Start(config Config, functions ...worker.Function) *Cluster {
 }
 
 func (c *Cluster) start(config Config, functions []worker.Function) error {
+	if err := agent.CheckDriversForSettings(config.SQL, config.DataRoots, nil); err != nil {
+		return err
+	}
 	registry, err := function.NewRegistry(functions...)
 	if err != nil {
 		return err

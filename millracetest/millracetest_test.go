@@ -130,7 +130,7 @@ func TestParquet_PartitionsAndMixedSchemasNeedSQL(t *testing.T) {
 	}
 	for _, files := range []string{"year=*/*.parquet", "mixed/*.parquet"} {
 		got, err := cluster.Run(t.Context(), fmt.Sprintf("{source: {files: [%q]}, stages: [{function: double}]}", folder+"/"+files))
-		if err == nil || !strings.Contains(err.Error(), "needs SQL") {
+		if err == nil || !strings.Contains(err.Error(), "worker/drivers/duckdb") {
 			t.Errorf("%s: got %q, %v", files, got, err)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/sandbox"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/storage/store/storeurl"
+	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/server"
 )
 
@@ -74,6 +75,9 @@ type Config struct {
 func Run(ctx context.Context, config Config, functions ...Function) error {
 	if config.Token == "" && len(config.Join) == 0 {
 		return errors.New("the worker has no cluster to join: set Token or Join in worker.Config")
+	}
+	if err := agent.CheckDriversForSettings(config.SQL, config.DataRoots, config.AllowConnect); err != nil {
+		return fmt.Errorf("start the worker: %w", err)
 	}
 	registry, err := function.NewRegistry(functions...)
 	if err != nil {

@@ -161,6 +161,9 @@ type stage struct {
 	// shorten it.
 	totalSharedNetworkWait time.Duration
 	permittedCallsByStep   map[uint32]int // how many calls this leader has permitted, for each step
+
+	// discoveredProcessors are requirements that workers have reported since the stage opened; see requireProcessor.
+	discoveredProcessors []string
 }
 
 // lease is a worker's right to attempt a batch.

@@ -197,6 +197,10 @@ func (l *Ledger) handleFailedOutcome(lease *lease, outcome *workpb.Outcome) {
 		l.endLease(lease, endStopped, "")
 	case handedBack || lease.wasAdoptedAfterEnding: // its failure was counted when the lease first ended
 		l.endLease(lease, endReturned, "")
+	case outcome.Class == model.ClassIneligible && reportsMissingDriver(lease, outcome):
+		l.requireProcessor(lease.batch.stage, outcome.MissingProcessor)
+		l.endLease(lease, endReturned, "")
+		l.requeueJob(lease.batch.stage.job)
 	case outcome.Class == model.ClassExpired && lease.batch.isAtMostOnce():
 		// The worker has lost the output of the only attempt that the batch may make.
 		l.endLease(lease, endLost, truncatedFailureMessage(outcome.Failure))

@@ -561,6 +561,7 @@ func (h *harness) buildOutcome(a scriptCommand, name string) *workpb.Outcome {
 	if other := a.named["fence"]; other != "" {
 		o.Fence = h.leaseByName(other).Fence
 	}
+	o.MissingProcessor = a.named["missing"]
 	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
 		o.Failure = &pb.Failure{Message: why, FailedInvocation: a.hasWord("invocation")}
 		if kind := a.named["note"]; kind != "" {

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/model"
 	"github.com/millrace/millrace/coordinator/ledger/placement"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/contract/resources"
 )
 
@@ -81,9 +82,10 @@ func (g *workerGroup) checkRequirements(worker *workers.Worker) placement.Reason
 	return placement.Reason{}
 }
 
-// hasProcessor reports whether a worker offers a processor, either by name or because it may run any program.
+// hasProcessor reports whether a worker offers a processor, by name, because it may run any program, or because it is old
+// enough to have every driver.
 func hasProcessor(worker *workers.Worker, name string) bool {
-	if slices.Contains(worker.Processors, name) {
+	if slices.Contains(worker.Processors, name) || protocol.HasImplicitDriver(worker.Processors, name) {
 		return true
 	}
 	return strings.HasPrefix(name, commandProcessorPrefix) && slices.Contains(worker.Processors, anyCommandProcessor)
@@ -97,6 +99,7 @@ func (l *Ledger) acquireWorkerGroup(stage *stage) *workerGroup {
 	if stage.plan != nil {
 		processors = stage.plan.Requires
 	}
+	processors = append(slices.Clip(processors), stage.discoveredProcessors...)
 	isForPlanningWorker := l.cfg.PlanningWorkerName != "" && stage.plansOrCommits()
 	var maxMemoryBytes int64
 	if stage.needs.MemoryBytes > 0 {

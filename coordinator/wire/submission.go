@@ -152,9 +152,12 @@ func SettingsFromSpec(spec *pb.JobSpec) *facts.JobSettings {
 
 // processorsNeededToPlan returns the processors that a worker must have to plan a job. The planner needs SQL to bind
 // queries, and needs the job's functions to ask for their columns. It also requires the job's programs, so that it
-// sees the files as the workers that run these programs do.
+// sees the files as the workers that run these programs do, and the drivers of the job's inputs and output.
 func processorsNeededToPlan(spec *pb.JobSpec) []string {
 	var processors []string
+	for _, name := range jobspec.RequiredDrivers(spec, nil) {
+		processors = append(processors, protocol.DriverRequirement(name))
+	}
 	for _, s := range jobspec.FlattenedStages(spec) {
 		switch p := s.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:

@@ -120,6 +120,7 @@ func (a *Agent) sqlOptions() sql.Options {
 // supportedProcessors returns what this worker can run, by the names that plans require.
 func (a *Agent) supportedProcessors() []string {
 	list := append(a.commandsAllowedForSomeUser().ProcessorNames(), protocol.SupportedPlanVersions()...)
+	list = append(list, protocol.LinkedDrivers()...)
 	if drivers.DuckDB.IsLinked() && !a.config.NoSQL {
 		list = append(list, "sql")
 	}

@@ -207,10 +207,16 @@ func (r *Runner) completeFailedOutcome(
 	outcome.IsLast = false
 	outcome.EarlyStop = nil
 
+	if missing := processor.AsMissingDriver(err); missing != nil {
+		err = missing
+	}
 	cause := r.recoverTempFolder(ctx, err, tempGeneration)
 	class, failure := r.classifyError(ctx, cause, lease, job)
 	files.RestoreClientPaths(failure)
 	outcome.Class = class
+	if failed, ok := errors.AsType[*processor.Failure](cause); ok && class == pb.OutcomeClass_OUTCOME_CLASS_INELIGIBLE {
+		outcome.MissingProcessor = failed.MissingProcessor
+	}
 	outcome.Failure = protocol.TruncateFailure(addInputNameToFailure(failure, err, lease))
 
 	r.freeDiskAfterFailure(ctx, outcome)

@@ -238,7 +238,7 @@ func FormatReasons(reasons []Reason) string {
 
 // singularAndPlural returns the singular and the plural phrase for a reason that applies to workers.
 func (r Reason) singularAndPlural() (one, many string) {
-	// For a missing program or Python environment, name the flag that provides it.
+	// For a missing program or Python environment, name the flag that provides it, and for a driver, the import.
 	if program, ok := strings.CutPrefix(r.Detail, "command:"); ok && r.Kind == LacksProcessor {
 		text := fmt.Sprintf("may not run `%s` (start a worker with --allow-command %[1]s)", program)
 		switch program {
@@ -252,6 +252,13 @@ func (r Reason) singularAndPlural() (one, many string) {
 	if name, ok := strings.CutPrefix(r.Detail, "python:"); ok && r.Kind == LacksProcessor {
 		text := fmt.Sprintf(" no Python environment named `%s` (workers name theirs with --python-env NAME=VENV)", name)
 		return "has" + text, "have" + text
+	}
+	if name, ok := protocol.ParseDriverRequirement(r.Detail); ok && r.Kind == LacksProcessor {
+		text := fmt.Sprintf(" the driver `%s` (%s)", name, protocol.DriverAdvice(name))
+		if r.Detail == protocol.SQLProcessor { // the worker may link the driver, and still run no queries
+			text = fmt.Sprintf(" the processor `%s` (%s)", r.Detail, protocol.DriverAdvice(name))
+		}
+		return "lacks" + text, "lack" + text
 	}
 	if name, ok := protocol.ParseFunctionRequirement(r.Detail); ok && r.Kind == LacksProcessor {
 		text := fmt.Sprintf(" no Go function `%s` with the key, value and result types that the job was planned with "+

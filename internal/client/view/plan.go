@@ -180,8 +180,11 @@ func writeSteps(to io.Writer, stage *workpb.StagePlan) {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
 
-	isVersion := func(name string) bool { return strings.HasPrefix(name, protocol.PlanVersionPrefix) }
-	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
+	// Leave out what every `millrace worker` has.
+	isBuiltIn := func(name string) bool {
+		return strings.HasPrefix(name, protocol.PlanVersionPrefix) || strings.HasPrefix(name, protocol.DriverPrefix)
+	}
+	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isBuiltIn); len(needs) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", Sanitize(strings.Join(needs, ", ")))
 	}
 }

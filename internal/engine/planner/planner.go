@@ -79,7 +79,8 @@ type Deps struct {
 	PythonImports func(path string) []string
 	// OpenSQL opens the SQL engine. If it is nil, sql.OpenPlanner is used.
 	OpenSQL func() (*sql.Planner, error)
-	// DisableSQL means that the worker must not open DuckDB. It then plans and verifies as a build without cgo does.
+	// DisableSQL means that the worker must not open DuckDB. It then plans and verifies as a build without cgo does,
+	// except that a job that needs DuckDB waits for another worker.
 	DisableSQL bool
 	// OpenConnector finds the connector of an input. If it is nil, the registered connectors are asked.
 	OpenConnector func(connector.Env, context.Context, *pb.Source) (connector.Source, *connector.Connector, error)
@@ -241,6 +242,9 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 		p.plan.Notes = note.AppendUnique(p.plan.Notes, advice.ForLostFunctionState(p.spec)...)
 	}
 	if err != nil {
+		if missing := p.asMissingDriver(err); missing != nil {
+			err = missing
+		}
 		failure := classifyError(sink.ToBookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err))
 		return nil, cmp.Or(context.Cause(ctx), failure)
 	}
@@ -251,6 +255,7 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 		return nil, context.Cause(ctx)
 	}
 	advice.AppendRepeatedCallsCaution(p.spec, p.plan.GetNotes()...)
+	p.requireDrivers()
 	p.fingerprintReplanSteps()
 	p.plan.DataFolders = p.findDataFolders()
 	return p.plan, nil
@@ -264,6 +269,7 @@ type planner struct {
 	isPlanOnly      bool // the plan is only shown, and the job will not run
 	plan            *workpb.Plan
 	sqlEngine       *sql.Planner // nil before the first query
+	wasRefusedSQL   bool         // planning has needed DuckDB despite Deps.DisableSQL
 	queryTimeMicros int64        // the time that queries see (see pinQueryTime); 0 until a query reads it
 
 	// These are the inputs of planning again.
@@ -320,6 +326,7 @@ func (p *planner) ensureSQLEngine(ctx context.Context) error {
 	}
 	opened, err := p.deps.OpenSQL()
 	if err != nil {
+		p.wasRefusedSQL = p.deps.DisableSQL
 		return processor.Fatal("the job needs SQL, but %v", err)
 	}
 	// Don't let ctx interrupt this statement, because the next job reuses the instance.
@@ -336,11 +343,14 @@ func (p *planner) openSQLEngine(ctx context.Context) (*sql.Planner, error) {
 	return p.sqlEngine, err
 }
 
-// classifyError converts an error to a *processor.Failure, if it is a problem with the source, a failed request, an I/O
-// error or a refused query.
+// classifyError converts an error to a *processor.Failure, if it is a problem with the source, a missing driver, a
+// failed request, an I/O error or a refused query.
 func classifyError(err error) error {
 	if known, ok := errors.AsType[*processor.Failure](err); ok {
 		return known
+	}
+	if failed := processor.AsMissingDriver(err); failed != nil {
+		return failed
 	}
 	if failed := source.AsRequestFailure(err); failed != nil {
 		return failed

@@ -471,6 +471,8 @@ type Failure struct {
 	Detail *pb.Failure
 	// IsInSideTable means that the problem is in a side table, not in the batch's input.
 	IsInSideTable bool
+	// MissingProcessor is set by MissingDriver, and becomes the outcome's field of the same name.
+	MissingProcessor string
 }
 
 // MarkInSideTable sets IsInSideTable, and returns the failure.

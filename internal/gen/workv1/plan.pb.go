@@ -2658,7 +2658,7 @@ type StagePlan struct {
 	// it, outputs can be concatenated.
 	Combine *Step `protobuf:"bytes,5,opt,name=combine,proto3" json:"combine,omitempty"`
 	// Processors that a worker needs: "sql", "command:PROGRAM" (a Python function's
-	// interpreter too), "function:NAME@HASH", and the plan's version, such as "plan:1".
+	// interpreter too), "function:NAME@HASH", "driver:NAME", and the plan's version, such as "plan:1".
 	Requires []string `protobuf:"bytes,6,rep,name=requires,proto3" json:"requires,omitempty"`
 	// The kind of the stage's outputs.
 	Output OutputKind `protobuf:"varint,7,opt,name=output,proto3,enum=millrace.work.v1.OutputKind" json:"output,omitempty"`

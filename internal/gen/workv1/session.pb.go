@@ -360,7 +360,8 @@ type Attach struct {
 	Labels map[string]string `protobuf:"bytes,8,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The processors that the worker can run, such as "sql", "command:PROGRAM", "command:*" for
 	// every program, "function:NAME" and "python:ENVIRONMENT". A Go function is also listed as
-	// "function:NAME@HASH", with a hash of its key, value and result columns.
+	// "function:NAME@HASH", with a hash of its key, value and result columns. Each driver is listed as
+	// "driver:NAME". A worker that doesn't list "driver:core" is older, and has every driver.
 	Processors []string `protobuf:"bytes,9,rep,name=processors,proto3" json:"processors,omitempty"`
 	// The worker's location, such as a rack, for display; at most 63 bytes.
 	Zone string `protobuf:"bytes,10,opt,name=zone,proto3" json:"zone,omitempty"`
@@ -1377,8 +1378,11 @@ type Outcome struct {
 	UnreachablePartner *ShuffleServer `protobuf:"bytes,331,opt,name=unreachable_partner,json=unreachablePartner,proto3" json:"unreachable_partner,omitempty"`
 	// For a stream whose input is appended: how many bytes of the input the checkpoint in `output` covers.
 	CheckpointedInputBytes int64 `protobuf:"varint,27,opt,name=checkpointed_input_bytes,json=checkpointedInputBytes,proto3" json:"checkpointed_input_bytes,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// With the class INELIGIBLE: a driver that the job needs and the worker lacks, named as in StagePlan.requires. The
+	// stage then waits for a worker that has it.
+	MissingProcessor string `protobuf:"bytes,28,opt,name=missing_processor,json=missingProcessor,proto3" json:"missing_processor,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Outcome) Reset() {
@@ -1612,6 +1616,13 @@ func (x *Outcome) GetCheckpointedInputBytes() int64 {
 		return x.CheckpointedInputBytes
 	}
 	return 0
+}
+
+func (x *Outcome) GetMissingProcessor() string {
+	if x != nil {
+		return x.MissingProcessor
+	}
+	return ""
 }
 
 // EarlyStop says where a batch of calls ended, because its time was over or a call failed. The output
@@ -3595,7 +3606,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
 	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\x12%\n" +
 	"\x0eshuffle_server\x18\x03 \x01(\tR\rshuffleServer\x12I\n" +
-	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xa6\v\n" +
+	"\x13shuffle_server_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11shuffleServerTime\"\xd3\v\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3630,7 +3641,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\rreturned_from\x18\xf0\x01 \x01(\x03R\freturnedFrom\x12?\n" +
 	"\x1bunreachable_shuffle_servers\x18\xca\x02 \x03(\tR\x19unreachableShuffleServers\x12Q\n" +
 	"\x13unreachable_partner\x18\xcb\x02 \x01(\v2\x1f.millrace.work.v1.ShuffleServerR\x12unreachablePartner\x128\n" +
-	"\x18checkpointed_input_bytes\x18\x1b \x01(\x03R\x16checkpointedInputBytes\"\xf4\x01\n" +
+	"\x18checkpointed_input_bytes\x18\x1b \x01(\x03R\x16checkpointedInputBytes\x12+\n" +
+	"\x11missing_processor\x18\x1c \x01(\tR\x10missingProcessor\"\xf4\x01\n" +
 	"\tEarlyStop\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\x03R\bposition\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +

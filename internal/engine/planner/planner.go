@@ -242,8 +242,8 @@ func (p *planner) planOnce(ctx context.Context) (*workpb.Plan, error) {
 		p.plan.Notes = note.AppendUnique(p.plan.Notes, advice.ForLostFunctionState(p.spec)...)
 	}
 	if err != nil {
-		if missing := p.asMissingDriver(err); missing != nil {
-			err = missing
+		if p.wasRefusedSQL { // the callers of ensureSQLEngine may have reworded its error
+			err = processor.MissingDriver(drivers.DuckDB)
 		}
 		failure := classifyError(sink.ToBookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err))
 		return nil, cmp.Or(context.Cause(ctx), failure)
@@ -351,6 +351,10 @@ func classifyError(err error) error {
 	}
 	if failed := processor.AsMissingDriver(err); failed != nil {
 		return failed
+	}
+	// A worker without the driver for buckets has no URL among its data roots, so those are not the real obstacle.
+	if isForbiddenURLError(err) && !drivers.Buckets.IsLinked() {
+		return processor.MissingDriver(drivers.Buckets)
 	}
 	if failed := source.AsRequestFailure(err); failed != nil {
 		return failed

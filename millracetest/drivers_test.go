@@ -1,0 +1,70 @@
+package millracetest_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/contract/drivers"
+	"github.com/millrace/millrace/internal/tests/must"
+	"github.com/millrace/millrace/millracetest"
+	"github.com/millrace/millrace/worker"
+)
+
+// The only driver that this package's tests import is DuckDB.
+
+func TestRun_MissingDriverNamesImport(t *testing.T) {
+	folder := t.TempDir()
+	must.OK(t, os.MkdirAll(filepath.Join(folder, "table/_delta_log"), 0o700))
+	must.OK(t, os.WriteFile(filepath.Join(folder, "unnamed"), []byte("Obj\x01\x00"), 0o600))
+	config := millracetest.Config{DataRoots: []string{"testdata:ro", folder}, SQL: drivers.DuckDB.IsLinked()}
+	cluster := startCluster(t, config, worker.Map("double", double))
+
+	const double = "stages: [{function: double}], "
+	const sales = "source: {files: [testdata/sales.csv]}, "
+	query := func(table string) string { return sales + `stages: [{sql: "FROM input, '` + table + `'"}]` }
+	jobs := map[string]drivers.Name{
+		double + "source: {files: [DIR/unnamed]}":                         drivers.Avro,
+		double + "source: {files: [DIR/table]}":                           drivers.Lakehouse,
+		double + "source: {files: ['s3://bucket/a.csv']}":                 drivers.Buckets,
+		double + "source: {files: ['postgres://db/shop?table=t']}":        drivers.Postgres,
+		double + "source: {kafka: {brokers: ['k:9092'], topics: [t]}}":    drivers.Kafka,
+		double + sales + "sink: {webhook: {url: 'https://example.com/'}}": drivers.Webhook,
+		double + sales + "sink: {files: {folder: DIR/table}}":             drivers.Lakehouse,
+		double + sales + "follow: {}, sink: {files: {folder: DIR/table}}": drivers.Lakehouse,
+		double + "source: {files: [DIR/table]}, follow: {}":               drivers.Lakehouse,
+	}
+	if config.SQL {
+		jobs[query("DIR/unnamed")] = drivers.Avro
+		jobs[query("DIR/table")] = drivers.Lakehouse
+		jobs[query("s3://bucket/a.csv")] = drivers.Buckets
+		jobs[query("postgres://db/shop?table=t")] = drivers.Postgres
+	}
+
+	var running sync.WaitGroup
+	defer running.Wait()
+	for job, driver := range jobs {
+		running.Go(func() {
+			spec := must.Get(api.ParseJob([]byte("{"+strings.ReplaceAll(job, "DIR", folder)+"}"), "job.yaml"))
+			spec.Source.Folder = must.Get(os.Getwd())
+			submitted := must.Get(cluster.Client.Submit(t.Context(), spec, ""))
+			got, err := cluster.Client.Wait(t.Context(), submitted.GetId())
+			if text := fmt.Sprint(got.GetFailure(), err); !strings.Contains(text, "no worker could run it") || !strings.Contains(text, driver.ImportPath()) {
+				t.Errorf("%s: got %v, %v", job, got.GetState(), err)
+			}
+		})
+	}
+}
+
+func TestStart_URLInDataRootsNeedsDriver(t *testing.T) {
+	defer func() {
+		if got := fmt.Sprint(recover()); !strings.Contains(got, drivers.Buckets.ImportPath()) {
+			t.Errorf("got the panic %s", got)
+		}
+	}()
+	millracetest.Start(millracetest.Config{DataRoots: []string{"s3://bucket/data/"}})
+}

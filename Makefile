@@ -58,8 +58,10 @@ image: ## Build a container image without a daemon (IMAGE=name to push, BASE=ima
 	scripts/image
 
 # go test prints results in the order of its arguments, and tests a package only once.
+# examples/service is a module of its own, which ./... doesn't reach.
 test: check-compilers ## Run the quick tests, beginning with the coordinator, the worker and real clusters.
 	go test ./coordinator/... ./worker/... ./internal/tests/e2e ./internal/cluster/... ./...
+	go -C examples/service test ./...
 
 test-env: ## Print the variables of the test targets for eval, so that a plain go test shares their compiled packages.
 	@bash -c 'declare -p GOFLAGS PATH TZ TEST_CORPUS'
@@ -185,6 +187,8 @@ lint: ## Check the format and one action per line; run vet with and without cgo,
 	go vet ./...
 	CGO_ENABLED=0 go vet ./...
 	$(TOOL) staticcheck ./...
+	go -C examples/service vet ./...
+	@go -C examples/service mod tidy -diff || { echo "run: go -C examples/service mod tidy" >&2; exit 1; }
 	@if command -v actionlint >/dev/null; then actionlint; else echo "actionlint is not installed, so the workflows were not checked"; fi
 
 upgrade: ## Upgrade a running cluster from the last release or FROM=revision, or else to a simulated next version.

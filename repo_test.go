@@ -173,12 +173,12 @@ func layerIndex(path string) int {
 	return found
 }
 
-// connectorsPackage is the package that links all connectors, which are the folders below it.
-const connectorsPackage = "internal/engine/connectors"
+// connectorsFolder is the folder that contains the connectors.
+const connectorsFolder = "internal/engine/connectors"
 
 // connectorName returns the name of the connector that a package belongs to, or "".
 func connectorName(path string) string {
-	below, _ := strings.CutPrefix(path, connectorsPackage+"/")
+	below, _ := strings.CutPrefix(path, connectorsFolder+"/")
 	if below == path {
 		return ""
 	}
@@ -187,12 +187,10 @@ func connectorName(path string) string {
 }
 
 func mayImport(path, imported string) bool {
-	// Only the list of connectors imports one, and only the worker's agent imports that list. So the planner, the
+	// Only its driver imports a connector, except that the worker's agent imports the one for files. So the planner, the
 	// coordinator and the command line can only ask for traits. Tests and benchmarks are exempt.
-	if own := connectorName(imported); layerIndex(path) > 0 {
-		if own != "" && own != connectorName(path) && path != connectorsPackage || imported == connectorsPackage && path != "worker/agent" {
-			return false
-		}
+	if name := connectorName(imported); name != "" && name != connectorName(path) && layerIndex(path) > 0 {
+		return path == driversFolder+"/"+name || name == "files" && path == "worker/agent"
 	}
 	for folder, banned := range bannedImportsByFolder {
 		if isWithin(path, folder) && isWithinAny(imported, banned) {
@@ -224,14 +222,54 @@ func TestImports_FollowLayers(t *testing.T) {
 	}
 }
 
-func TestImports_OnlyConnectorListImportsConnectors(t *testing.T) {
-	for _, path := range []string{"internal/engine/planner", "coordinator", "internal/client/cli", "internal/engine/source", connectorsPackage + "/files"} {
-		for _, imported := range []string{connectorsPackage, connectorsPackage + "/kafka", connectorsPackage + "/postgres/pg"} {
+func TestImports_OnlyDriversImportConnectors(t *testing.T) {
+	for _, path := range []string{"internal/engine/planner", "coordinator", "internal/client/cli", "worker/agent", connectorsFolder + "/files"} {
+		for _, imported := range []string{connectorsFolder + "/kafka", connectorsFolder + "/postgres/pg"} {
 			if mayImport(path, imported) {
 				t.Errorf("%s may import %s", path, imported)
 			}
 		}
 	}
+}
+
+// driversFolder contains the public packages that link the optional parts of a worker.
+const driversFolder = "worker/drivers"
+
+// A program that imports only the core must not pay for a driver's code or libraries.
+func TestImports_CoreLinksNoDriver(t *testing.T) {
+	pkgs := listPackages(t)
+	driverFolders := []string{modulePrefix + driversFolder, modulePrefix + "internal/engine/format/schema"}
+	for _, p := range pkgs {
+		if isWithin(p.ImportPath, driversFolder) {
+			driverFolders = append(driverFolders, p.Imports...)
+		}
+	}
+	libraries := []string{"RoaringBitmap", "duckdb-go", "aws-sdk-go", "azure-sdk", "franz-go", "jackc/pgx", "twmb/avro", "protocompile"}
+
+	for _, core := range []string{"worker", "millracetest"} {
+		for _, dep := range dependenciesOf(pkgs, core) {
+			if isWithinAny(dep, driverFolders) || slices.ContainsFunc(libraries, func(name string) bool { return strings.Contains(dep, name) }) {
+				t.Errorf("%s links %s, which belongs to a driver", core, dep)
+			}
+		}
+	}
+}
+
+func TestImports_CommandLineLinksEveryDriver(t *testing.T) {
+	pkgs := listPackages(t)
+	for _, p := range pkgs {
+		for _, importer := range []string{"cmd/cli", driversFolder + "/all"} {
+			isOtherDriver := isWithin(p.ImportPath, driversFolder) && p.ImportPath != importer
+			if isOtherDriver && !slices.Contains(dependenciesOf(pkgs, importer), modulePrefix+p.ImportPath) {
+				t.Errorf("%s doesn't link %s", importer, p.ImportPath)
+			}
+		}
+	}
+}
+
+// dependenciesOf returns the full paths of all packages that one of ours links.
+func dependenciesOf(pkgs []listedPackage, path string) []string {
+	return pkgs[slices.IndexFunc(pkgs, func(p listedPackage) bool { return p.ImportPath == path })].Deps
 }
 
 // The engine only handles data. It must not depend on leases or gRPC, which belong to the worker.
@@ -275,7 +313,7 @@ func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 	}
 	pkgs := listPackages(t)
 	// Package millracetest imports package worker.
-	linked := pkgs[slices.IndexFunc(pkgs, func(p listedPackage) bool { return p.ImportPath == "millracetest" })].Deps
+	linked := slices.Concat(dependenciesOf(pkgs, "millracetest"), dependenciesOf(pkgs, driversFolder+"/all"))
 	for _, library := range intrusive {
 		if slices.Contains(linked, library) {
 			t.Errorf("a user's program links %s", library)
@@ -301,11 +339,23 @@ func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 // publicPackages are the Go API. Every other importable package must say in its comment that it is not public.
 var publicPackages = []string{"api", "api/millracev1", "cmd/cli", "millracetest", "worker"}
 
+// A driver's package is public too, but only as an import, so it must declare nothing.
+func TestPublicAPI_DriversDeclareNothing(t *testing.T) {
+	for _, path := range findGoFiles(t, driversFolder, isProductionFile) {
+		visitASTNodes(t, path, func(n ast.Node) {
+			switch n.(type) {
+			case *ast.FuncDecl, *ast.TypeSpec, *ast.ValueSpec:
+				t.Errorf("%s has a declaration: move it to the driver's internal package", path)
+			}
+		})
+	}
+}
+
 func TestPublicAPI_HasFewImportablePackages(t *testing.T) {
 	const maxImportable = 25
 	var importable []string
 	for _, p := range listPackages(t) {
-		if p.Name == "main" || len(p.GoFiles) == 0 || strings.Contains("/"+p.ImportPath+"/", "/internal/") {
+		if p.Name == "main" || len(p.GoFiles) == 0 || strings.Contains("/"+p.ImportPath+"/", "/internal/") || isWithin(p.ImportPath, driversFolder) {
 			continue
 		}
 		importable = append(importable, p.ImportPath)
@@ -353,7 +403,8 @@ func TestPublicAPI_ReferenceListsEveryExportedName(t *testing.T) {
 func TestPublicAPI_ExamplesImportOnlyPublicPackages(t *testing.T) {
 	for _, p := range listPackages(t) {
 		for _, imported := range p.Imports {
-			if own, ok := strings.CutPrefix(imported, modulePrefix); ok && isWithin(p.ImportPath, "examples") && !slices.Contains(publicPackages, own) {
+			own, ok := strings.CutPrefix(imported, modulePrefix)
+			if ok && isWithin(p.ImportPath, "examples") && !slices.Contains(publicPackages, own) && !isWithin(own, driversFolder) {
 				t.Errorf("%s imports %s, which is not public", p.ImportPath, own)
 			}
 		}

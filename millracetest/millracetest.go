@@ -5,6 +5,8 @@
 //	defer cluster.Close()
 //	got, err := cluster.Run(t.Context(), "{source: {records: [mill, race]}, stages: [{function: shout}]}")
 //
+// Like package worker, this package links no driver. A test that uses SQL, for example, imports worker/drivers/duckdb.
+//
 // This package is part of the public API.
 package millracetest
 

@@ -3,7 +3,11 @@
 // command line of its own. The engine decides how the functions are run and retried, and how their
 // results are merged. Package millracetest runs them in a test.
 //
-// This package is part of the public API. The packages below it are not.
+// This package links only the core, which reads and writes local files as text, CSV, JSON, Parquet and
+// Arrow, and needs no cgo. For SQL, buckets, Kafka, PostgreSQL, Avro, lake tables or webhooks, a program
+// that calls [Run] also imports that driver from worker/drivers. cli.Main has all drivers.
+//
+// This package and the drivers are part of the public API. The other packages below it are not.
 //
 // A whole program that counts words:
 //

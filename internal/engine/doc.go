@@ -27,6 +27,12 @@
 //	stream      runs a job over an unbounded input
 //	access      limits which files and addresses a job may touch
 //
+// # Core and drivers
+//
+// Every worker links these packages, except for the drivers, which a program imports through worker/drivers. The
+// drivers are duckdb/native, format/avrofile, and all connectors but files. Only drivers use format/schema. Together
+// they have about 26,000 lines, and docs/architecture.md lists their sizes.
+//
 // # Terms
 //
 //   - part: one sequence of records in a step's input, such as a range of a file or an output of an earlier stage.

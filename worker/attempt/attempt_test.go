@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	_ "github.com/millrace/millrace/internal/engine/connectors/files" // the core's connector
-	_ "github.com/millrace/millrace/worker/drivers/all"               // the other connectors
 	"io"
 	"os"
 	"path/filepath"

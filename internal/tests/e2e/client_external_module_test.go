@@ -3,20 +3,40 @@
 package e2e
 
 import (
+	"debug/buildinfo"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/must"
 )
 
-// buildUserModule builds the programs in testdata/usermodule and examples/service as a separate module, runs the
-// service's test, and returns the folder with the programs. It copies the module out of the repository and makes it
-// require Millrace, so the compiler forbids imports of internal packages. The build works offline, because all
-// dependencies are in the module cache.
+// runGo runs the go command in a module, and returns its output. It works offline, because all dependencies are in the
+// module cache.
+func runGo(t *testing.T, module string, env []string, args ...string) string {
+	t.Helper()
+	cmd := exec.Command("go", args...)
+	cmd.Dir = module
+	cmd.Env = slices.Concat(os.Environ(), []string{"GOPROXY=off", "GOWORK=off"}, env)
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v with %v: %v\n%s", cmd.Args, env, err, out)
+	}
+	return string(out)
+}
+
+// serviceModuleDir is the example of a program that links only the core.
+const serviceModuleDir = "../../../examples/service"
+
+// buildUserModule builds the programs in testdata/usermodule and examples/service, and returns the folder with the
+// programs. It copies the former out of the repository and makes it a module that requires Millrace, so the compiler
+// forbids imports of internal packages.
 func buildUserModule(t *testing.T) string {
 	t.Helper()
 	repository, errAbs := filepath.Abs("../../..")
@@ -30,26 +50,29 @@ replace github.com/millrace/millrace => %q
 `, repository)
 	if err := errors.Join(errAbs, errMod, errSums,
 		os.CopyFS(module, os.DirFS("testdata/usermodule")),
-		os.CopyFS(filepath.Join(module, "service"), os.DirFS("../../../examples/service")),
 		os.WriteFile(filepath.Join(module, "go.mod"), []byte(goMod), 0o644),
 		os.WriteFile(filepath.Join(module, "go.sum"), sums, 0o644),
 	); err != nil {
 		t.Fatal(err)
 	}
-	goCommand := func(args ...string) string {
-		cmd := exec.Command("go", args...)
-		cmd.Dir, cmd.Env = module, append(os.Environ(), "GOPROXY=off", "GOWORK=off")
-		out, err := cmd.CombinedOutput()
-		if err != nil {
-			t.Fatalf("%v: %v\n%s", cmd.Args, err, out)
-		}
-		return string(out)
-	}
-	goCommand("build", "-o", programs, "./...")
-	if out := goCommand("test", "-v", "-vet=off", "./service"); !strings.Contains(out, "--- PASS: TestShout") {
-		t.Errorf("the module's test did not run:\n%s", out)
-	}
+	runGo(t, module, nil, "build", "-o", programs, "./...")
+	runGo(t, serviceModuleDir, nil, "build", "-o", programs, ".")
 	return programs
+}
+
+func TestExample_ServiceIsSmallAndNeedsNoCXXCompiler(t *testing.T) {
+	const maxModules, maxStrippedBytes = 50, 65_000_000
+	program := newParallelEnv(t, nil).path("service")
+	runGo(t, serviceModuleDir, []string{"CGO_ENABLED=0"}, "build", "-o", program, ".")
+
+	// Build as a user would, because the tests' flags change the size. -trimpath only shares the build cache.
+	runGo(t, serviceModuleDir, []string{"GOFLAGS=-trimpath -buildvcs=false", "CXX=/bin/false"}, "build", "-ldflags=-s -w", "-o", program, ".")
+	modules := len(must.Get(buildinfo.ReadFile(program)).Deps)
+	size := must.Get(os.Stat(program)).Size()
+	t.Logf("the service links %d modules, and has %d bytes", modules, size)
+	if modules > maxModules || size > maxStrippedBytes {
+		t.Errorf("want at most %d modules and %d bytes: move the new dependency into a driver", maxModules, maxStrippedBytes)
+	}
 }
 
 func TestClient_ExternalModuleBuildsWorkerAndClient(t *testing.T) {

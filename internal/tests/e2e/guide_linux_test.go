@@ -123,8 +123,9 @@ func TestGuide_SingleMachinePagesRunAsWritten(t *testing.T) {
 			w.extraEnv = []string{"PATH=" + filepath.Dir(millraceBinary) + ":" + os.Getenv("PATH")}
 			// Run the go command in the repository, because the test's folder is not a Go module.
 			for i, s := range steps {
-				s.command = strings.Replace(s.command, "go test ", "go test -test.v=false ", 1) // GOFLAGS may ask for verbose tests
-				steps[i].command = regexp.MustCompile(`^go `).ReplaceAllLiteralString(s.command, fmt.Sprintf("go -C %q ", root))
+				// GOFLAGS may ask for verbose tests.
+				s.command = regexp.MustCompile(`^go (-C \S+ )?test\b`).ReplaceAllString(s.command, "$0 -test.v=false")
+				steps[i].command = regexp.MustCompile(`^go (?:-C (\S+) )?`).ReplaceAllString(s.command, fmt.Sprintf("go -C %q/$1 ", root))
 				if strings.HasPrefix(s.command, "python3 examples/") && name == "api.md" { // in place of pip install
 					steps[i].command = fmt.Sprintf("PYTHONPATH=%q %s", root+"/python/src", s.command)
 				}

@@ -10,6 +10,7 @@ package all
 
 import (
 	_ "github.com/millrace/millrace/worker/drivers/avro"      // Avro files
+	_ "github.com/millrace/millrace/worker/drivers/buckets"   // S3, Google Cloud Storage, Azure and web servers
 	_ "github.com/millrace/millrace/worker/drivers/kafka"     // topics
 	_ "github.com/millrace/millrace/worker/drivers/lakehouse" // Delta Lake and Iceberg
 	_ "github.com/millrace/millrace/worker/drivers/postgres"  // tables, views and queries

@@ -1,6 +1,5 @@
-// Package postgres is the driver that lets a program's workers read and write PostgreSQL tables.
-//
-// Import it for its side effect:
+// Package postgres is the driver that lets a program's workers read and write PostgreSQL tables. Import it for its side
+// effect:
 //
 //	import _ "github.com/millrace/millrace/worker/drivers/postgres"
 //

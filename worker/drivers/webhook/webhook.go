@@ -1,6 +1,4 @@
-// Package webhook is the driver that lets a program's workers send results to a webhook.
-//
-// Import it for its side effect:
+// Package webhook is the driver that lets a program's workers send results to a webhook. Import it for its side effect:
 //
 //	import _ "github.com/millrace/millrace/worker/drivers/webhook"
 //

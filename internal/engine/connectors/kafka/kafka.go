@@ -1,6 +1,8 @@
 // Package kafka is the connector for Kafka topics: a source for jobs and for streams, and a sink. It connects to the
 // brokers that a job names, if the worker allows them. It decides where a job or a stream continues in a partition, and
 // how a message is converted to text, with or without a schema registry.
+//
+// The package is a driver, which programs link through worker/drivers/kafka.
 package kafka
 
 import (

@@ -3,6 +3,8 @@
 // replaces and discards. It leaves the data files to packages source and sink, and the tables' logs to packages delta
 // and iceberg, which implement the interfaces of package lake.
 //
+// The package is a driver, which programs link through worker/drivers/lakehouse.
+//
 // # Committing to a Delta or Iceberg table
 //
 // One entry in the table's log adds all files at once. But a worker may not learn whether its entry was accepted, and

@@ -2,6 +2,8 @@
 // package pg reads them. As a sink, it writes results into a table: a stream commits epoch by epoch, and a finite job
 // commits once. If storing a value in its column would change the value, the job fails or the user gets a note.
 //
+// The package is a driver, which programs link through worker/drivers/postgres.
+//
 // # Committing to a PostgreSQL table
 //
 // A transaction is atomic, but it belongs to one connection, whereas a job's rows come from many attempts, only some of

@@ -1,5 +1,7 @@
 // Package webhook is the sink that sends results as alerts to an HTTP endpoint. It decides when an alert fires, repeats
 // and resolves, and leaves it to the stream to save that state in its checkpoints.
+//
+// The package is a driver, which programs link through worker/drivers/webhook.
 package webhook
 
 import (

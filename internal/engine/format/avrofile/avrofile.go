@@ -1,6 +1,8 @@
 // Package avrofile is the Avro driver, which reads object container files. Their records are decoded like Kafka
 // messages, through package schema and the JSON reader, so a schema gives the same columns for a file as for a
 // topic. A file is never split: it has no index, so finding its blocks would take a full pass.
+//
+// Programs link the package through worker/drivers/avro.
 package avrofile
 
 import (

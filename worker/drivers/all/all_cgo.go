@@ -1,0 +1,5 @@
+//go:build cgo
+
+package all
+
+import _ "github.com/millrace/millrace/worker/drivers/duckdb" // SQL

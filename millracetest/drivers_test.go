@@ -10,12 +10,25 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/contract/drivers"
+	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/millracetest"
 	"github.com/millrace/millrace/worker"
 )
 
 // The only driver that this package's tests import is DuckDB.
+
+// runToFailure runs a job that may have a sink, and returns the message with which it fails, or "".
+func runToFailure(t *testing.T, cluster *millracetest.Cluster, jobFile string) string {
+	spec := must.Get(api.ParseJob([]byte(jobFile), "job.yaml"))
+	spec.Source.Folder = must.Get(os.Getwd())
+	job := must.Get(cluster.Client.Submit(t.Context(), spec, ""))
+	harness.Eventually(harness.HangTimeout, func() bool {
+		job = must.Get(cluster.Client.Get(t.Context(), job.GetId()))
+		return job.GetEnded() != nil
+	})
+	return job.GetFailure().GetMessage()
+}
 
 func TestRun_MissingDriverNamesImport(t *testing.T) {
 	folder := t.TempDir()
@@ -49,12 +62,9 @@ func TestRun_MissingDriverNamesImport(t *testing.T) {
 	defer running.Wait()
 	for job, driver := range jobs {
 		running.Go(func() {
-			spec := must.Get(api.ParseJob([]byte("{"+strings.ReplaceAll(job, "DIR", folder)+"}"), "job.yaml"))
-			spec.Source.Folder = must.Get(os.Getwd())
-			submitted := must.Get(cluster.Client.Submit(t.Context(), spec, ""))
-			got, err := cluster.Client.Wait(t.Context(), submitted.GetId())
-			if text := fmt.Sprint(got.GetFailure(), err); !strings.Contains(text, "no worker could run it") || !strings.Contains(text, driver.ImportPath()) {
-				t.Errorf("%s: got %v, %v", job, got.GetState(), err)
+			got := runToFailure(t, cluster, "{"+strings.ReplaceAll(job, "DIR", folder)+"}")
+			if !strings.Contains(got, "no worker could run it") || !strings.Contains(got, driver.ImportPath()) {
+				t.Errorf("%s: got %s", job, got)
 			}
 		})
 	}

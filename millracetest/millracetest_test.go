@@ -134,6 +134,11 @@ func TestParquet_PartitionsAndMixedSchemasNeedSQL(t *testing.T) {
 			t.Errorf("%s: got %q, %v", files, got, err)
 		}
 	}
+
+	appends := "{source: {files: [testdata/sales.csv]}, stages: [{function: double}], sink: {files: {folder: %q, if_exists: append}}}"
+	if got := runToFailure(t, cluster, fmt.Sprintf(appends, folder+"/mixed")); !strings.Contains(got, "worker/drivers/duckdb") {
+		t.Errorf("appending to mixed files: got %s", got)
+	}
 }
 
 // A job whose caller has stopped waiting frees its slot. The test's clean-up then closes the cluster a second time.

@@ -35,7 +35,9 @@ func (b *stageBuilder) conformToExistingFiles(ctx context.Context, step *workpb.
 	}
 
 	r := infer.Request{FileOptions: source.Options{OnNote: b.addNote}, PrewarmDuckDB: b.deps.PrewarmDuckDB}
-	if b.deps.hasSQL() && len(b.existingOutput.FileSchemas) > 0 {
+	// Only DuckDB can unify the columns of files that differ, so a worker whose SQL is off leaves the job to another.
+	needsOtherWorker := b.deps.DisableSQL && b.existingOutput.HasMixedSchemas
+	if (b.deps.hasSQL() || needsOtherWorker) && len(b.existingOutput.FileSchemas) > 0 {
 		if err := b.ensureSQLEngine(ctx); err != nil {
 			return err
 		}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/contract/drivers"
-	"github.com/millrace/millrace/internal/tests/harness"
 	"github.com/millrace/millrace/internal/tests/must"
 	"github.com/millrace/millrace/millracetest"
 	"github.com/millrace/millrace/worker"
@@ -23,10 +22,12 @@ func runToFailure(t *testing.T, cluster *millracetest.Cluster, jobFile string) s
 	spec := must.Get(api.ParseJob([]byte(jobFile), "job.yaml"))
 	spec.Source.Folder = must.Get(os.Getwd())
 	job := must.Get(cluster.Client.Submit(t.Context(), spec, ""))
-	harness.Eventually(harness.HangTimeout, func() bool {
-		job = must.Get(cluster.Client.Get(t.Context(), job.GetId()))
-		return job.GetEnded() != nil
-	})
+	for status, err := range cluster.Client.Watch(t.Context(), job.GetId()) {
+		if err != nil {
+			return err.Error()
+		}
+		job = status
+	}
 	return job.GetFailure().GetMessage()
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/millracetest"
 	"github.com/millrace/millrace/worker"
+	_ "github.com/millrace/millrace/worker/drivers/duckdb" // Config.SQL needs this driver
 )
 
 // Read a file, and pass the function's output to a query.

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/millracetest"
+	_ "github.com/millrace/millrace/worker/drivers/duckdb" // Config.SQL needs this driver
 )
 
 func TestMonitor(t *testing.T) {

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/access/dataroots"
 	"github.com/millrace/millrace/internal/engine/access/netpolicy"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/duckdb/native"
 	"github.com/millrace/millrace/internal/engine/planner/sqlsplit"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/must"
@@ -55,7 +56,7 @@ type attackTarget struct {
 
 // newAttackTarget starts a worker with the given defences. The switches are global, so the tests can't run in parallel.
 func newAttackTarget(t *testing.T, w sqlDefenses) *attackTarget {
-	duckdb.AllowAnyFileForTests.Store(!w.duckDBConfigLocked)
+	native.AllowAnyFileForTests.Store(!w.duckDBConfigLocked)
 	sqlsplit.SkipSecurityChecks.Store(!w.parseTreeChecked)
 	base := t.TempDir()
 	t.Chdir(base)

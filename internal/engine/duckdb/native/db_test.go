@@ -22,7 +22,7 @@ func openUnrestrictedDB(t *testing.T) *DB {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { db.Close() })
-	return db
+	return db.(*DB)
 }
 
 func openLocked(t *testing.T, o duckdb.Options) *DB {
@@ -32,7 +32,7 @@ func openLocked(t *testing.T, o duckdb.Options) *DB {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { db.Close() })
-	return db
+	return db.(*DB)
 }
 
 func TestQuery_ReturnsRowsAsText(t *testing.T) {

@@ -1,5 +1,3 @@
-//go:build cgo
-
 package native
 
 // #if defined(__linux__) && defined(__GLIBC__)

@@ -1,5 +1,3 @@
-//go:build cgo
-
 // The linker sends DuckDB's calls of its allocator through these wrappers (--wrap).
 // The real functions are weak, because DuckDB has no jemalloc on some processors.
 

@@ -1,5 +1,3 @@
-//go:build cgo
-
 package native
 
 // #cgo LDFLAGS: -Wl,--wrap=duckdb_je_malloc -Wl,--wrap=duckdb_je_realloc -Wl,--wrap=duckdb_je_free -Wl,--wrap=_Znwm

@@ -41,7 +41,7 @@ func TestPlanningLimits_AllowTimeSpentWaitingForCPU(t *testing.T) {
 		for waits, want := range map[time.Duration]string{2 * time.Minute: "", 5 * time.Minute: "1m0s"} {
 			done := make(chan any, 1)
 			time.AfterFunc(waits, func() { done <- nil })
-			if exceeded := limits.waitForStatement(done); exceeded != want {
+			if exceeded := waitForStatement(done, limits); exceeded != want {
 				t.Errorf("after waiting for %v, it exceeds %q", waits, exceeded)
 			}
 		}

@@ -71,7 +71,7 @@ func TestQueryCached_MatchesFreshlyPreparedQuery(t *testing.T) {
 
 // sortedRowsOverStream returns the sorted rows of a query over a stream. The stream's column n holds ten times each
 // number in [from, to), with NULL in place of zero.
-func sortedRowsOverStream(t *testing.T, db *DB, run func(context.Context, string) (*Result, error), query string, from, to int64) string {
+func sortedRowsOverStream(t *testing.T, db *DB, run func(context.Context, string) (duckdb.Result, error), query string, from, to int64) string {
 	t.Helper()
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64, Nullable: true}}, nil))
 	defer b.Release()

@@ -1,5 +1,3 @@
-//go:build cgo
-
 #include "arrow.h"
 #include "_cgo_export.h"
 

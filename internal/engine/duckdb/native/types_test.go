@@ -36,7 +36,7 @@ func TestArrowRoundTrip_PreservesTypesAndValues(t *testing.T) {
 
 // loadTable puts records into a temporary table with the types given.
 func loadTable(ctx context.Context, d *DB, table string, columns []*workpb.Column, records processor.Records) error {
-	create := fmt.Sprintf("CREATE TEMP TABLE %s (%s)", duckdb.QuoteName(table), ColumnDefinitionsSQL(columns))
+	create := fmt.Sprintf("CREATE TEMP TABLE %s (%s)", duckdb.QuoteName(table), duckdb.ColumnDefinitionsSQL(columns))
 	if err := d.Exec(ctx, create); err != nil {
 		return err
 	}

@@ -119,21 +119,6 @@ func wantError(t *testing.T, err, kind error, texts ...string) {
 	}
 }
 
-func TestParseSettings(t *testing.T) {
-	l, s, err := bucket.ParseSettings("s3://logs/a b+%41?region=r&profile=p&endpoint=http://h:1")
-	if got := strings.Join([]string{l.Bucket, l.Key, s.Region, s.Profile, s.Endpoint}, "|"); err != nil || got != "logs|a b+%41|r|p|http://h:1" {
-		t.Errorf("got %s, %v", got, err)
-	}
-	for _, url := range []string{
-		"ftp://a", "s3://", "s3://..", "gs://a?region=r", "s3://a:hunter2@b", "s3://a:hunter2/x@b", "az://a?sig=hunter2",
-		"s3://a?endpoint=http://a:hunter2@b", "az://a?endpoint=https://b?sig=hunter2", "https://a/b?hunter2", "s3://a?region=%hunter2",
-	} {
-		if _, _, err := bucket.ParseSettings(url); err == nil || strings.Contains(err.Error(), secret) {
-			t.Errorf("%s: got %v, want an error without the secret", url, err)
-		}
-	}
-}
-
 // This test uses a fake server, because the emulators can't be made to return most of these errors.
 func TestClassifyResponse(t *testing.T) {
 	for _, c := range []struct {

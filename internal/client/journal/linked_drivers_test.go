@@ -1,0 +1,3 @@
+package journal
+
+import _ "github.com/millrace/millrace/internal/tests/testdrivers" // these tests use SQL or buckets

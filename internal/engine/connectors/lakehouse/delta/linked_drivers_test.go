@@ -1,0 +1,3 @@
+package delta
+
+import _ "github.com/millrace/millrace/worker/drivers/buckets" // these tests use buckets

@@ -1,0 +1,32 @@
+package duckdb
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/contract/drivers"
+)
+
+// This package's tests don't link the driver.
+func TestDriver_AbsenceNamesImport(t *testing.T) {
+	errs := map[string]error{"WithParserDB": WithParserDB(nil)}
+	_, errs["Open"] = Open(Options{})
+	_, errs["OpenUnrestricted"] = OpenUnrestricted()
+	_, errs["NewStream"] = NewStream(t.Context(), nil)
+	_, errs["NewProjectedStream"] = NewProjectedStream(t.Context(), nil, nil)
+	for function, err := range errs {
+		if !errors.Is(err, ErrNotBuilt) || !strings.Contains(err.Error(), drivers.DuckDB.ImportPath()) {
+			t.Errorf("%s: got %v, want ErrNotBuilt with the import path", function, err)
+		}
+	}
+}
+
+func TestDriver_SettingsAreIgnoredWhenAbsent(t *testing.T) {
+	OpenInBackground()
+	ConfigureMallocToFreePages()
+	SetProcessMemoryLimit(1)
+	if version := Version(); version != "" {
+		t.Errorf("got the version %q, want none", version)
+	}
+}

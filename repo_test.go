@@ -259,7 +259,7 @@ func TestBannedCalls_RunnerNeverPrintsOrExits(t *testing.T) {
 	}
 }
 
-// A user's program links worker, millracetest and the drivers, and owns its process. So no package that these import
+// A user's program links the packages worker and millracetest, and owns its process. So no package that these import
 // may read the arguments, handle signals, exit, or change a setting of the process or of another library.
 func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 	// These libraries change http.DefaultServeMux or gRPC when they are imported.
@@ -274,21 +274,15 @@ func TestBannedCalls_LibrariesChangeNoProcessState(t *testing.T) {
 		"internal/engine/processors/command/sandbox/landlock/launcher_linux.go", // acts only in a process that the worker has started for it
 	}
 	pkgs := listPackages(t)
-	var linked []string
-	for _, p := range pkgs {
-		// Package millracetest imports package worker.
-		if p.ImportPath == "millracetest" || isWithin(p.ImportPath, "worker/drivers") {
-			linked = append(linked, modulePrefix+p.ImportPath)
-			linked = append(linked, p.Deps...)
-		}
-	}
+	// Package millracetest imports package worker.
+	linked := pkgs[slices.IndexFunc(pkgs, func(p listedPackage) bool { return p.ImportPath == "millracetest" })].Deps
 	for _, library := range intrusive {
 		if slices.Contains(linked, library) {
 			t.Errorf("a user's program links %s", library)
 		}
 	}
 	for _, p := range pkgs {
-		if !slices.Contains(linked, modulePrefix+p.ImportPath) {
+		if p.ImportPath != "millracetest" && !slices.Contains(linked, modulePrefix+p.ImportPath) {
 			continue
 		}
 		for _, path := range findGoFiles(t, p.ImportPath, isProductionFile) {
